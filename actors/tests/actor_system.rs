@@ -50,6 +50,7 @@ fn config(checkpoint_policy: CheckpointPolicy) -> ActorSystemConfig {
         hash_compactions: false,
         watch_threads: WatchThreads::Own(NonZeroUsize::MIN.saturating_add(1)),
         watch_progress: Duration::from_secs(600),
+        watch_response_bytes_max: usize::MAX,
         watch_fragment_bytes: 2 << 20,
         peer_tls: None,
         token_ttl: Duration::from_secs(300),

@@ -279,6 +279,7 @@ fn actor_system_config(
         hash_compactions: true,
         watch_threads: watch_threads(),
         watch_progress: config.watch_progress_notify_interval,
+        watch_response_bytes_max: memory::max_response_bytes() as usize,
         watch_fragment_bytes: usize::try_from(fragment).unwrap_or(usize::MAX),
         peer_tls,
         token_ttl: config.auth.simple_token_ttl,

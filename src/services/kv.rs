@@ -18,7 +18,7 @@ use castd_proto::etcdserverpb::{
 };
 
 use super::read_threads::Cost;
-use super::{Call, ServiceError, ServiceResult, Services, validate};
+use super::{Call, ServiceError, ServiceResult, Services, response_size, validate};
 use crate::metrics::RequestKind;
 
 pub(crate) async fn range(call: Call, request: RangeRequest) -> ServiceResult<RangeResponse> {
@@ -42,7 +42,7 @@ async fn read_range(call: &Call, request: RangeRequest) -> ServiceResult<RangeRe
     call.read(Cost::of(&view, [&request]), view, move |services, view, wait| {
         let access = view.cluster().auth.access(&caller);
         if wait.is_some() {
-            view.check_size(&request, services.options.max_response_bytes)?;
+            response_size::check(services, view, std::slice::from_ref(&request), &access)?;
         }
         let mut response = read_view(services, view, &request, &access, wait, started)?;
         response.header = Some(services.actors.header(view.revision()));
@@ -85,6 +85,7 @@ pub(crate) async fn delete_range(
     request: DeleteRangeRequest,
 ) -> ServiceResult<DeleteRangeResponse> {
     validate::delete_range(&request)?;
+    response_size::check_write(&call, response_size::of_delete(&request)).await?;
     let applied = call.propose(RequestKind::DeleteRange, Op::DeleteRange(request)).await?;
     let Outcome::DeleteRange(mut response) = applied.outcome else {
         return Err(unexpected_outcome());
@@ -100,6 +101,7 @@ pub(crate) async fn txn(call: Call, request: TxnRequest) -> ServiceResult<TxnRes
     if all_ops(&request, |op| matches!(op, Request::RequestRange(_))) {
         return read_only_txn(&call, request).await;
     }
+    response_size::check_write(&call, response_size::of_txn(&request)).await?;
     let applied = call.propose(RequestKind::Txn, Op::Txn(request)).await?;
     let Outcome::Txn(mut response) = applied.outcome else { return Err(unexpected_outcome()) };
     response.header = call.header(applied.revision);
@@ -128,9 +130,7 @@ async fn read_only_txn(call: &Call, request: TxnRequest) -> ServiceResult<TxnRes
     let result = call
         .read(txn_cost(&view, &request), view, move |services, view, wait| {
             let access = view.cluster().auth.access(&caller);
-            if wait.is_some() {
-                check_sizes(view, &request, services.options.max_response_bytes)?;
-            }
+            response_size::check(services, view, &response_size::of_txn(&request), &access)?;
             let mut response = view.read_txn(&request, &access, wait)?;
             services.metrics.services.ranges.inc_by(response.responses.len() as u64);
             response.header = Some(services.actors.header(view.revision()));
@@ -141,15 +141,6 @@ async fn read_only_txn(call: &Call, request: TxnRequest) -> ServiceResult<TxnRes
     result
 }
 
-/// Checks the size of each range in both branches.
-fn check_sizes(view: &View, request: &TxnRequest, bytes_max: u64) -> Result<(), ReadError> {
-    let mut operations = request.success.iter().chain(&request.failure);
-    operations.try_for_each(|op| match &op.request {
-        Some(Request::RequestRange(range)) => view.check_size(range, bytes_max),
-        _ => Ok(()),
-    })
-}
-
 /// The cost of a read-only transaction: of everything it compares, and of both branches.
 fn txn_cost(view: &View, request: &TxnRequest) -> Cost {
     let compared = request.compare.iter().map(|compare| RangeRequest {
@@ -157,11 +148,7 @@ fn txn_cost(view: &View, request: &TxnRequest) -> Cost {
         range_end: compare.range_end.clone(),
         ..RangeRequest::default()
     });
-    let read = request.success.iter().chain(&request.failure).filter_map(|op| match &op.request {
-        Some(Request::RequestRange(range)) => Some(range.clone()),
-        _ => None,
-    });
-    Cost::of(view, compared.chain(read))
+    Cost::of(view, compared.chain(response_size::of_txn(request)))
 }
 
 /// Whether `predicate` holds for every operation of both branches.

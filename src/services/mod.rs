@@ -25,6 +25,7 @@ pub(crate) mod maintenance;
 pub(crate) mod range_stream;
 mod read_threads;
 mod reply;
+mod response_size;
 mod send_quota;
 pub(crate) mod snapshot;
 mod state;

@@ -18,6 +18,9 @@ use super::{Call, Responses, ServiceError, validate};
 /// Keys of the first response. The number for later ones depends on the size of the previous one.
 const FIRST_KEYS: i64 = 10;
 
+/// Limits a page of large values that follows pages of small ones.
+const PAGE_BYTES_MAX: u64 = 16 << 20;
+
 /// Each chunk is one [`RangeStreamResponse`].
 pub(crate) async fn range_stream(
     call: Call,
@@ -81,6 +84,10 @@ impl RangeReader {
         let view = self.call.services.actors.view();
         self.call.services.metrics.services.ranges.inc();
         let access = view.cluster().auth.access(&self.caller);
+        while self.request.limit > 1 && view.bytes_to_read(&self.request, &access) > PAGE_BYTES_MAX
+        {
+            self.request.limit /= 2;
+        }
         let found = view.page(&self.request, &access, wait)?;
         let keys = found.kvs.len() as i64;
         let is_last = self.request.count_only || !found.more || keys >= self.remaining_keys;

@@ -47,7 +47,7 @@ pub(super) fn too_large(bytes: u64) -> ServiceError {
         }
         false => format!(
             "castd: a response of {bytes} bytes needs too much of this member's memory: read the keys \
-             in several requests with a limit"
+             in several requests with a low limit"
         ),
     };
     ServiceError::new(Code::ResourceExhausted, text)

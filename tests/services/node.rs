@@ -105,6 +105,7 @@ async fn start_configured(
         hash_compactions: false,
         watch_threads: WatchThreads::Own(std::num::NonZeroUsize::MIN.saturating_add(1)),
         watch_progress: Duration::from_secs(600),
+        watch_response_bytes_max: usize::MAX,
         watch_fragment_bytes: 2 << 20,
         version: "3.7.1".to_owned(),
         registry: registry.clone(),

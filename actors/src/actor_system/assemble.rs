@@ -381,7 +381,10 @@ impl Assembler<'_> {
     ) -> Result<HubParts, StartError> {
         let Identity { cluster_id, member_id } = self.identity;
         Ok(HubParts {
-            settings: HubSettings::new(cluster_id, member_id, self.config.watch_fragment_bytes),
+            settings: HubSettings {
+                response_bytes_max: self.config.watch_response_bytes_max,
+                ..HubSettings::new(cluster_id, member_id, self.config.watch_fragment_bytes)
+            },
             edges: HubEdges {
                 view: self.published.view.clone(),
                 raft: self.published.raft_status.clone(),

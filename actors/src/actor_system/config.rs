@@ -83,6 +83,8 @@ pub struct ActorSystemConfig {
     pub watch_progress: Duration,
     /// Larger watch responses are split for watchers that asked for fragments.
     pub watch_fragment_bytes: usize,
+    /// Watchers are cancelled when the events of one revision are larger.
+    pub watch_response_bytes_max: usize,
     /// Connects to members with an `https` URL.
     pub peer_tls: Option<Arc<Connector>>,
     /// How long a simple token is valid that is not used.

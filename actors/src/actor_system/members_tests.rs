@@ -45,6 +45,7 @@ fn member() -> Assembled {
         hash_compactions: false,
         watch_threads: WatchThreads::Consensus,
         watch_progress: Duration::from_secs(600),
+        watch_response_bytes_max: usize::MAX,
         watch_fragment_bytes: 2 << 20,
         peer_tls: None,
         token_ttl: Duration::from_secs(300),

@@ -22,11 +22,15 @@ const UNSAVED_BYTES_MAX: u64 = 32 << 20;
 const SCRUBBED_RECORDS: usize = 100_000;
 
 impl Opened {
-    /// Writes the checkpoint again, without compacted revisions.
+    /// Writes a checkpoint of all committed entries, without compacted revisions.
     ///
     /// # Errors
     /// When it cannot be written.
     pub fn defragment(&mut self) -> Result<(), StoreError> {
+        self.apply_committed().map_err(StoreError::Caller)?;
+        while self.store.is_marking() {
+            self.store.scrub(SCRUBBED_RECORDS);
+        }
         let (meta, applied) = (self.meta(), (self.applied, self.applied_term));
         self.store.defragment();
         loop {
@@ -53,6 +57,14 @@ impl Opened {
     /// # Errors
     /// When the log cannot be read.
     pub fn into_export(mut self) -> Result<(Export, HardState, Vec<Entry>), String> {
+        let (hard_state, pending) = self.apply_committed()?;
+        let meta = self.meta();
+        let view = self.store.view(self.applied, self.applied_term, Arc::new(self.cluster));
+        Ok((Export::new(meta, Arc::new(view)), hard_state, pending))
+    }
+
+    /// Returns raft's hard state, and the entries that may not be committed.
+    fn apply_committed(&mut self) -> Result<(HardState, Vec<Entry>), String> {
         let state = self.log.initial_state().map_err(|error| error.to_string())?;
         let (first, last) = (self.applied + 1, self.log.last());
         let entries = match first > last {
@@ -63,9 +75,7 @@ impl Opened {
         let commit = state.hard_state.commit;
         let pending = committed.split_off(committed.partition_point(|entry| entry.index <= commit));
         self.apply(&committed)?;
-        let meta = self.meta();
-        let view = self.store.view(self.applied, self.applied_term, Arc::new(self.cluster));
-        Ok((Export::new(meta, Arc::new(view)), state.hard_state, pending))
+        Ok((state.hard_state, pending))
     }
 
     fn apply(&mut self, entries: &[Entry]) -> Result<(), String> {
@@ -76,7 +86,7 @@ impl Opened {
             let Some(plan) = core.plan(vec![Committed { entries }])? else { continue };
             for operation in plan.batch.operations {
                 // A refused operation has no effect.
-                let _ = self.store.apply(operation.kind, &operation.access, &mut Vec::new());
+                let _ = self.store.apply(operation.kind, &operation.access, false, &mut Vec::new());
             }
             self.store.finish_batch();
             (self.applied, self.applied_term) = (plan.batch.index, plan.batch.term);

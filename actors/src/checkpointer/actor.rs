@@ -2,7 +2,7 @@
 
 use std::io;
 use std::thread::JoinHandle;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use super::metrics::CheckpointMetrics;
 use super::{CheckpointEvents, CheckpointJob, CheckpointMessage, CheckpointStore, StoreError};
@@ -10,6 +10,9 @@ use crate::shared::{
     FatalReport, MailboxRegistry, SendError, ThreadInbox, ThreadMailbox, lower_priority,
     spawn_thread,
 };
+
+/// Interval of closing removed files between checkpoints.
+const CLOSE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How the checkpointer's thread runs.
 #[derive(Clone, Debug)]
@@ -159,7 +162,8 @@ impl CheckpointWriter {
 
     fn run(mut self) {
         while !self.stopped
-            && let Some(message) = self.inbox.take()
+            && let Some(message) =
+                self.inbox.take_with_idle_task(CLOSE_INTERVAL, || self.store.close_removed_files())
         {
             if let Err(error) = self.serve(message) {
                 return self.events.failed(error);

@@ -116,17 +116,16 @@ impl Mvcc {
             if matches!(message, MvccMessage::Stop) {
                 return self.checkpoints.stop(&mut self.store, &self.view.get());
             }
-            let applied_bytes = match &message {
-                MvccMessage::Apply(batch) => Some(batch.log_bytes),
-                _ => None,
-            };
+            let is_batch = matches!(message, MvccMessage::Apply(_));
+            let size_before = self.store.db_size();
             self.handle(message);
-            if applied_bytes.is_some() {
+            if is_batch {
                 self.report_slow_apply(started.elapsed());
             }
             inbox.stats().record_busy_time(started);
-            if self.store.unsaved_bytes() > UNSAVED_BYTES_MAX {
-                let bytes = applied_bytes.unwrap_or_default() as f64;
+            if is_batch && self.store.unsaved_bytes() > UNSAVED_BYTES_MAX {
+                // Not the size of the entries: a put with `ignore_value` writes much more.
+                let bytes = self.store.db_size().saturating_sub(size_before) as f64;
                 std::thread::sleep(Duration::from_secs_f64(bytes / SLOW_BYTES_PER_SECOND));
             }
         }
@@ -173,6 +172,8 @@ impl Mvcc {
                 self.defragmenting.get_or_insert_with(Instant::now);
                 self.metrics.defrag.inflight.set(1);
                 self.store.defragment();
+                // Compactor finishes it if the client leaves. If the mailbox is full, it is awake already.
+                let _ = self.edges.compactor.try_send(CompactorMessage::Compacted);
                 begun.send(());
             }
             MvccMessage::Install(install) => self.install(install),
@@ -197,7 +198,8 @@ impl Mvcc {
         for Operation { name, kind, access, reply } in batch.operations {
             let physical = matches!(&kind, OperationKind::Compaction(request) if request.physical);
             let cost_bytes = operation_cost_bytes(&kind);
-            let mut outcome = self.apply_operation(kind, &access, &mut lease_changes);
+            let mut outcome =
+                self.apply_operation(kind, &access, reply.is_some(), &mut lease_changes);
             // As in etcd, the write is done, and the client gets an error nevertheless.
             if outcome.is_ok()
                 && !replays
@@ -252,12 +254,13 @@ impl Mvcc {
         &mut self,
         kind: OperationKind,
         access: &Access,
+        needs_response: bool,
         lease_changes: &mut Vec<LeaseChange>,
     ) -> Result<Outcome, Error> {
         if matches!(kind, OperationKind::Txn(_)) {
             self.metrics.txns.inc();
         }
-        let outcome = self.store.apply(kind, access, lease_changes);
+        let outcome = self.store.apply(kind, access, needs_response, lease_changes);
         if matches!(outcome, Ok(Outcome::Compaction(_))) {
             self.compacting.push(Instant::now());
         }
@@ -347,6 +350,7 @@ impl Mvcc {
         }
         if progress.done {
             if let Some(started) = self.defragmenting.take() {
+                self.checkpoints.free_disk_space();
                 self.metrics.defrag.inflight.set(0);
                 self.metrics.defrag.seconds.observe(started.elapsed().as_secs_f64());
             }

@@ -48,6 +48,10 @@ pub(super) struct CheckpointSchedule {
     log_bytes: u64,
     /// Raft index of the last checkpoint that was ordered.
     last_index: u64,
+    /// Raft index of the last snapshot that was installed.
+    installed_index: Option<u64>,
+    /// How much disk space the next checkpoint frees. With [`Reclaim::All`] it is due at once.
+    reclaim: Reclaim,
 }
 
 impl CheckpointSchedule {
@@ -69,6 +73,8 @@ impl CheckpointSchedule {
             state: State::Idle,
             log_bytes: 0,
             last_index,
+            installed_index: None,
+            reclaim: Reclaim::Paced,
         }
     }
 
@@ -87,6 +93,11 @@ impl CheckpointSchedule {
         }
     }
 
+    /// Makes a checkpoint due that rewrites all files with gaps.
+    pub(super) fn free_disk_space(&mut self) {
+        self.reclaim = Reclaim::All;
+    }
+
     /// Orders the last checkpoint if it is due, even while another one is being written: it saves
     /// the next start from replaying the log.
     pub(super) fn stop(&mut self, store: &mut Store, view: &View) {
@@ -97,11 +108,15 @@ impl CheckpointSchedule {
 
     fn is_due(&self, view: &View) -> bool {
         let entries = view.applied_index().saturating_sub(self.last_index);
-        self.log_bytes >= self.policy.log_bytes || entries >= self.policy.entries
+        self.log_bytes >= self.policy.log_bytes
+            || entries >= self.policy.entries
+            || self.reclaim == Reclaim::All
     }
 
     fn order(&mut self, store: &mut Store, view: &View) {
-        let job = self.job(store, view, Origin::Log);
+        // Until an entry after a snapshot is applied, the reset of the raft log may not be durable.
+        let is_snapshot = self.installed_index == Some(view.applied_index());
+        let job = self.job(store, view, if is_snapshot { Origin::Installed } else { Origin::Log });
         if self.checkpointer.try_write(job).is_ok() {
             self.state = State::Writing;
             self.restart_counts(view.applied_index());
@@ -111,6 +126,7 @@ impl CheckpointSchedule {
     fn restart_counts(&mut self, index: u64) {
         self.log_bytes = 0;
         self.last_index = index;
+        self.reclaim = Reclaim::Paced;
     }
 
     fn job(&self, store: &mut Store, view: &View, origin: Origin) -> CheckpointJob {
@@ -120,7 +136,7 @@ impl CheckpointSchedule {
             applied_index: view.applied_index() + u64::from(ahead),
             applied_term: view.applied_term(),
             meta: self.meta(store, view, origin).to_bytes(),
-            reclaim: Reclaim::Paced,
+            reclaim: self.reclaim,
             view: Arc::new(store.view_after_scrub(view)),
         }
     }
@@ -159,6 +175,7 @@ impl CheckpointSchedule {
     /// checkpoint is durable.
     pub(super) fn installed(&mut self, index: u64, store: &mut Store, view: &View) {
         self.restart_counts(index);
+        self.installed_index = Some(index);
         let job = self.job(store, view, Origin::Installed);
         match self.state {
             State::Idle => self.order_snapshot(job),

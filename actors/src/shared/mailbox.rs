@@ -320,6 +320,16 @@ impl<M> ThreadInbox<M> {
         Some(message)
     }
 
+    /// As [`Self::take`]. Runs `task` after each `interval` without a message.
+    pub fn take_with_idle_task(&self, interval: Duration, mut task: impl FnMut()) -> Option<M> {
+        loop {
+            match self.receiver.recv_timeout(interval) {
+                Err(crossbeam::RecvTimeoutError::Timeout) => task(),
+                received => return received.ok().inspect(|_| self.stats.record_batch(1)),
+            }
+        }
+    }
+
     /// The next queued message, if there is one.
     pub fn try_take(&self) -> Option<M> {
         let message = self.receiver.try_recv().ok()?;

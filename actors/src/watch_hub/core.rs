@@ -25,6 +25,8 @@ pub struct HubSettings {
     pub member_id: u64,
     /// Size in bytes above which responses to watchers with `fragment` are split.
     pub fragment_bytes: usize,
+    /// Watchers are cancelled when the events of one revision are larger.
+    pub response_bytes_max: usize,
     /// Maximum size of a shard's event logs.
     pub log_bytes: usize,
     /// Limits of one read from the store.
@@ -35,7 +37,14 @@ impl HubSettings {
     /// The defaults for a member of a cluster.
     pub fn new(cluster_id: u64, member_id: u64, fragment_bytes: usize) -> Self {
         let read_limits = PieceLimits { records: 4096, bytes: 2 * RESPONSE_EVENTS_BYTES };
-        Self { cluster_id, member_id, fragment_bytes, log_bytes: 16 << 20, read_limits }
+        Self {
+            cluster_id,
+            member_id,
+            fragment_bytes,
+            response_bytes_max: usize::MAX,
+            log_bytes: 16 << 20,
+            read_limits,
+        }
     }
 
     pub(super) fn header(&self, revision: i64, raft_term: u64) -> ResponseHeader {

@@ -4,6 +4,7 @@
 //! concatenation of its fields.
 
 use std::sync::OnceLock;
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 use bytes::{BufMut, Bytes, BytesMut};
 use castd_proto::etcdserverpb::{ResponseHeader, WatchResponse};
@@ -27,6 +28,10 @@ const ZERO_COPY_BYTES_MIN: usize = 4 * 1024;
 /// Maximum size of the events in a response: the largest message that gRPC clients accept.
 const RESPONSE_EVENTS_BYTES_MAX: usize = i32::MAX as usize - RESPONSE_OVERHEAD_BYTES;
 
+/// Most bytes of previous pairs that the hub's own thread copies at a time. One small deletion can have
+/// the whole store as previous pairs.
+pub(super) const COPIED_BYTES_MAX: usize = 4 << 20;
+
 /// Upper bound for a response without its events.
 const RESPONSE_OVERHEAD_BYTES: usize = 80;
 
@@ -44,6 +49,8 @@ pub struct EventBlock {
     plain: Box<[OnceLock<Bytes>]>,
     /// `None` if the previous pair was not in memory.
     with_prev_kv: Box<[OnceLock<Option<Bytes>>]>,
+    /// Size of the previous pairs in `with_prev_kv`.
+    copied_bytes: AtomicUsize,
 }
 
 impl EventBlock {
@@ -51,7 +58,7 @@ impl EventBlock {
     pub fn new(records: Vec<Record>) -> Self {
         let plain = records.iter().map(|_| OnceLock::new()).collect();
         let with_prev_kv = records.iter().map(|_| OnceLock::new()).collect();
-        Self { plain, with_prev_kv, records }
+        Self { plain, with_prev_kv, records, copied_bytes: AtomicUsize::new(0) }
     }
 
     /// The encoded event of a record.
@@ -60,9 +67,17 @@ impl EventBlock {
     }
 
     /// The encoded event of a record with the previous key-value pair, which is read from
-    /// `view`. `None` if that is on disk only.
+    /// `view`. `None` if that is on disk only, or too many were copied already.
     pub(super) fn with_prev_kv(&self, at: usize, view: &View) -> Option<Bytes> {
-        let encode = || encode_event_with_prev_kv(&self.records[at], view, None).ok();
+        let encode = || {
+            if self.copied_bytes.load(Ordering::Relaxed) > COPIED_BYTES_MAX {
+                return None;
+            }
+            let record = &self.records[at];
+            let event = encode_event_with_prev_kv(record, view, None).ok()?;
+            self.copied_bytes.fetch_add(event.len() - record.value.len(), Ordering::Relaxed);
+            Some(event)
+        };
         self.with_prev_kv[at].get_or_init(encode).clone()
     }
 }
@@ -129,8 +144,8 @@ impl EncodedEvents {
         self.ends.last().map(|(_, revision)| *revision)
     }
 
-    pub(super) fn fits_response(&self) -> bool {
-        self.bytes.len() <= RESPONSE_EVENTS_BYTES_MAX
+    pub(super) fn fits_response(&self, bytes_max: usize) -> bool {
+        self.bytes.len() <= bytes_max.min(RESPONSE_EVENTS_BYTES_MAX)
     }
 
     /// Number of events.

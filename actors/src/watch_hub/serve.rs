@@ -175,7 +175,7 @@ impl HubCore {
             let Some(read) = read else { return NextEvents::NotLogged };
             read
         };
-        if events.fits_response() {
+        if events.fits_response(self.settings.response_bytes_max) {
             NextEvents::Found(events, end_revision)
         } else {
             NextEvents::TooLarge
@@ -196,6 +196,7 @@ impl HubCore {
             next_revision: group.next_revision,
             options: group.options,
             limits: self.settings.read_limits,
+            response_bytes_max: self.settings.response_bytes_max,
         };
         let from_disk = self.streams[slot].from_disk.take();
         if let Some(found) = from_disk.filter(|found| read.gives(found)) {

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::encode::{EncodedEvents, encode_event, encode_event_with_prev_kv};
+use super::encode::{COPIED_BYTES_MAX, EncodedEvents, encode_event, encode_event_with_prev_kv};
 use super::options::WatchOptions;
 use crate::mvcc::{KeyRange, MayWait, NotInMemory, PieceLimits, View};
 use crate::shared::{InjectedFault, is_injected};
@@ -17,6 +17,7 @@ pub(super) struct StoreRead {
     pub(super) next_revision: i64,
     pub(super) options: WatchOptions,
     pub(super) limits: PieceLimits,
+    pub(super) response_bytes_max: usize,
 }
 
 /// The result of a [`StoreRead`].
@@ -38,7 +39,7 @@ impl StoreRead {
     }
 
     pub(super) fn run(&self, wait: Option<MayWait>) -> Result<StoreEvents, NotInMemory> {
-        let Self { view, range, next_revision, options, limits } = self;
+        let Self { view, range, next_revision, options, limits, response_bytes_max } = self;
         let changes = view.changes(range, *next_revision, *limits, wait)?;
         let found = |events: &[(i64, Bytes)], end_revision| {
             Ok(StoreEvents {
@@ -55,6 +56,13 @@ impl StoreRead {
             // With `prev_kv`, events can be much larger than the records that were read.
             if bytes >= limits.bytes && main != last {
                 return found(&events, last);
+            }
+            if bytes > *response_bytes_max {
+                // They are not sent: the watchers are cancelled.
+                return found(&events, main - 1);
+            }
+            if bytes > COPIED_BYTES_MAX && wait.is_none() {
+                return Err(NotInMemory);
             }
             last = main;
             if options.accepts(record.is_tombstone()) {

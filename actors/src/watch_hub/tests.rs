@@ -149,7 +149,7 @@ impl World {
         };
         let success = keys.map(put).collect();
         let txn = TxnRequest { success, ..TxnRequest::default() };
-        self.store.txn(txn, &Access::unrestricted()).unwrap();
+        self.store.txn(txn, &Access::unrestricted(), true).unwrap();
     }
 
     fn publish(&mut self) {

@@ -3,6 +3,7 @@ package cluster
 import (
 	"context"
 	"fmt"
+	"slices"
 	"strings"
 	"sync"
 	"testing"
@@ -31,10 +32,7 @@ func TestStoreLargerThanMemory(t *testing.T) {
 	value := string(make([]byte, 10<<10))
 	putAll(ctx, t, client, value)
 
-	_, err := client.Get(ctx, "", clientv3.WithPrefix())
-	if code, text := harness.ErrorParts(err); code != codes.ResourceExhausted || !strings.Contains(text, "needs too much") {
-		t.Errorf("get of all keys: %v", err)
-	}
+	refuseLargeResponses(ctx, t, client)
 
 	var work sync.WaitGroup
 	done, stop := context.WithCancel(ctx)
@@ -78,6 +76,36 @@ func TestStoreLargerThanMemory(t *testing.T) {
 	others.Wait()
 	stop()
 	work.Wait()
+
+	previous := client.Watch(ctx, "large/", clientv3.WithPrefix(), clientv3.WithPrevKV(), clientv3.WithCreatedNotify())
+	<-previous
+	_, err := client.Delete(ctx, "large/", clientv3.WithPrefix())
+	harness.Fatal(t, err)
+	if last := <-previous; len(last.Events) > 0 {
+		t.Error("the watch of all previous values was not cancelled")
+	}
+	_, err = client.Put(ctx, "k", "")
+	harness.Fatal(t, err)
+}
+
+func refuseLargeResponses(ctx context.Context, t *testing.T, client *clientv3.Client) {
+	t.Helper()
+	get := func(options ...clientv3.OpOption) clientv3.Op {
+		return clientv3.OpGet("large/", append(options, clientv3.WithPrefix())...)
+	}
+	for name, op := range map[string]clientv3.Op{
+		"all keys":         get(),
+		"high limit":       get(clientv3.WithLimit(largeKeys)),
+		"sorted by value":  get(clientv3.WithLimit(1), clientv3.WithSort(clientv3.SortByValue, clientv3.SortAscend)),
+		"many ranges":      clientv3.OpTxn(nil, slices.Repeat([]clientv3.Op{get(clientv3.WithLimit(1000))}, 100), nil),
+		"range in a write": clientv3.OpTxn(nil, []clientv3.Op{clientv3.OpPut("k", ""), get()}, nil),
+		"deleted pairs":    clientv3.OpDelete("large/", clientv3.WithPrefix(), clientv3.WithPrevKV()),
+	} {
+		_, err := client.Do(ctx, op)
+		if code, text := harness.ErrorParts(err); code != codes.ResourceExhausted || !strings.Contains(text, "needs too much") {
+			t.Fatalf("%s: %v", name, err)
+		}
+	}
 }
 
 func putAll(ctx context.Context, t *testing.T, client *clientv3.Client, value string) {

@@ -75,6 +75,10 @@ impl CheckpointStore for SledStore {
         self.0.write(job)
     }
 
+    fn close_removed_files(&mut self) {
+        self.0.close_removed_files();
+    }
+
     fn block_files(&self) -> Option<Arc<BlockFiles>> {
         self.0.block_files()
     }

@@ -102,6 +102,9 @@ pub trait CheckpointStore: Send {
     /// retry after a failed fsync: stop the member.
     fn write(&mut self, job: &CheckpointJob) -> Result<CheckpointWritten, StoreError>;
 
+    /// Frees the disk space of removed files that are no longer read.
+    fn close_removed_files(&mut self) {}
+
     /// Its block files, to which a snapshot may be received.
     fn block_files(&self) -> Option<Arc<BlockFiles>> {
         None

@@ -335,7 +335,7 @@ impl CheckpointStore for VolumeStore {
         self.remove_unlisted(&old)?;
         self.removed
             .extend(old.into_values().filter(|file| !self.listed.contains_key(&file.number)));
-        self.removed.retain(|file| Arc::strong_count(file) > 1);
+        self.close_removed_files();
         self.crash_point()?;
         Ok(CheckpointWritten {
             applied_index: job.applied_index,
@@ -347,6 +347,10 @@ impl CheckpointStore for VolumeStore {
             disk_bytes: self.disk_bytes(),
             saved,
         })
+    }
+
+    fn close_removed_files(&mut self) {
+        self.removed.retain(|file| Arc::strong_count(file) > 1);
     }
 
     fn block_files(&self) -> Option<Arc<BlockFiles>> {

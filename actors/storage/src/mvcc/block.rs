@@ -103,7 +103,7 @@ impl Block {
     ///
     /// # Errors
     /// When it must be read from the disk and `wait` does not permit that.
-    fn value(&self, slot: usize, wait: Option<MayWait>) -> Result<Bytes, NotInMemory> {
+    pub(super) fn value(&self, slot: usize, wait: Option<MayWait>) -> Result<Bytes, NotInMemory> {
         let at = self.value_range(slot);
         match &self.values {
             Values::Unsaved(all) => Ok(all.slice(without_checksum(at))),
@@ -130,7 +130,12 @@ impl Block {
             return slots.iter().map(|slot| self.value(*slot, wait)).collect();
         }
         let values = self.values(wait)?;
-        let value = |slot: &usize| values.slice(without_checksum(self.value_range(*slot)));
+        // A slice keeps all values in memory. That costs nothing if the cache or the log has them, too.
+        let must_copy = values.is_unique() && wanted_bytes * 4 < values.len() * 3;
+        let value = |slot: &usize| {
+            let at = without_checksum(self.value_range(*slot));
+            if must_copy { Bytes::copy_from_slice(&values[at]) } else { values.slice(at) }
+        };
         Ok(slots.iter().map(value).collect())
     }
 
@@ -216,11 +221,15 @@ impl Block {
         if self.place().is_some() { self.values_bytes() } else { 0 }
     }
 
-    /// The same block, now at `place` on disk. Its values remain cached.
-    pub(super) fn saved_at(&self, place: Place) -> Self {
+    /// Moves the values to the cache, if `place` is the first that they are saved at.
+    pub(super) fn cache_at(&self, place: &Place) {
         if let Values::Unsaved(all) = &self.values {
             place.cache_values(all.clone());
         }
+    }
+
+    /// The same block, now at `place` on disk.
+    pub(super) fn saved_at(&self, place: Place) -> Self {
         Self { keys: self.keys.clone(), values: Values::Saved(place), ..*self }
     }
 
@@ -370,6 +379,12 @@ impl BlockBuilder {
             keys: Vec::with_capacity(sum(|block| block.ends(block.len()).0)),
             values: Vec::with_capacity(sum(Block::values_bytes)),
         }
+    }
+
+    /// A builder with exactly the capacity for the values of `records`, if they fit into one block.
+    pub(super) fn for_records(records: &[Record]) -> Self {
+        let values_bytes: usize = records.iter().map(|it| it.value.len() + CHECKSUM_LEN).sum();
+        Self { values: Vec::with_capacity(values_bytes.min(BLOCK_BYTES)), ..Self::default() }
     }
 
     /// Bytes added so far.

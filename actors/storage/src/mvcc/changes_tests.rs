@@ -83,7 +83,7 @@ fn apply(store: &mut Store, disk: &SimDisk, step: &Step) {
         Step::Write(writes) => {
             let success = writes.iter().map(request).collect();
             let txn = TxnRequest { success, ..TxnRequest::default() };
-            store.txn(txn, &Access::unrestricted()).unwrap();
+            store.txn(txn, &Access::unrestricted(), true).unwrap();
         }
         Step::Puts(number, times) => {
             for _ in 0..*times {

@@ -170,10 +170,17 @@ impl Store {
         self.log.seal_tail();
     }
 
-    /// Notes that a checkpoint has saved blocks. Their values may leave the memory.
+    /// Notes that a checkpoint has saved blocks. Their values move to the cache, unless they are
+    /// overwritten already: old revisions are rarely read.
     pub fn blocks_saved(&mut self, saved: &SavedBlocks) {
         for (block, place) in &saved.0 {
             self.log.saved(block, place);
+            // One record is the sample for its block.
+            let slot = block.len() / 2;
+            let newest = self.index.get(block.key(slot));
+            if newest.is_some_and(|entry| entry.revision == block.revision(slot)) {
+                block.cache_at(place);
+            }
         }
     }
 }

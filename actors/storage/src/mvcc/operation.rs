@@ -138,7 +138,8 @@ pub enum LeaseChange {
 }
 
 impl Store {
-    /// Applies an operation. Appends what it did to leases to `lease_changes`.
+    /// Applies an operation. Appends what it did to leases to `lease_changes`. Without
+    /// `needs_response`, as on other members and after a restart, the outcome lacks the pairs of ranges.
     ///
     /// # Errors
     /// As the method of [`Store`] for that operation; nothing has changed then.
@@ -146,14 +147,17 @@ impl Store {
         &mut self,
         operation: OperationKind,
         access: &Access,
+        needs_response: bool,
         lease_changes: &mut Vec<LeaseChange>,
     ) -> Result<Outcome, Error> {
         match operation {
             OperationKind::Put(request) => self.put(request, access).map(Outcome::Put),
             OperationKind::DeleteRange(request) => {
-                self.delete_range(&request, access).map(Outcome::DeleteRange)
+                self.apply_delete(&request, access, needs_response).map(Outcome::DeleteRange)
             }
-            OperationKind::Txn(request) => self.txn(request, access).map(Outcome::Txn),
+            OperationKind::Txn(request) => {
+                self.txn(request, access, needs_response).map(Outcome::Txn)
+            }
             OperationKind::Compaction(request) => self.compact(&request).map(Outcome::Compaction),
             OperationKind::LeaseGrant(request) => {
                 let response = self.lease_grant(&request)?;

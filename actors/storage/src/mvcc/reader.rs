@@ -142,14 +142,7 @@ impl<'a> Reader<'a> {
         if request.count_only {
             return Ok(RangeResponse::default());
         }
-        let range = KeyRange::new(&request.key, &request.range_end);
-        let limit = usize::try_from(request.limit).unwrap_or(0);
-        let max = match limit == 0 || needs_all_pairs(request) {
-            true => usize::MAX,
-            false => limit.saturating_add(1),
-        };
-        let mut found = self.find_all(&range, request.revision, max);
-        filter(&mut found, request);
+        let (mut found, limit) = self.candidates(request);
         let sorts_by_value = request.sort_target == SortTarget::Value as i32;
         if sorts_by_value {
             self.read_values(&mut found)?;
@@ -169,11 +162,30 @@ impl<'a> Reader<'a> {
         Ok(RangeResponse { header: None, kvs, more, count: 0 })
     }
 
-    /// Size of all keys and values that the request finds. Reads no values.
-    pub(super) fn response_bytes(&self, request: &RangeRequest) -> u64 {
+    /// The pairs that pass the filters, not sorted yet, and the limit: 0 for none.
+    fn candidates(&self, request: &RangeRequest) -> (Vec<Found<'a>>, usize) {
         let range = KeyRange::new(&request.key, &request.range_end);
-        let mut found = self.find_all(&range, request.revision, usize::MAX);
+        let limit = usize::try_from(request.limit).unwrap_or(0);
+        let max = match limit == 0 || needs_all_pairs(request) {
+            true => usize::MAX,
+            false => limit.saturating_add(1),
+        };
+        let mut found = self.find_all(&range, request.revision, max);
         filter(&mut found, request);
+        (found, limit)
+    }
+
+    /// Size of the records whose values [`Self::page`] reads. Reads no values itself.
+    pub(super) fn bytes_to_read(&self, request: &RangeRequest) -> u64 {
+        let sorts_by_value = request.sort_target == SortTarget::Value as i32;
+        if request.count_only || request.keys_only && !sorts_by_value {
+            return 0;
+        }
+        let (mut found, limit) = self.candidates(request);
+        if limit > 0 && !sorts_by_value {
+            sort(&mut found, request);
+            found.truncate(limit);
+        }
         let bytes = |(block, slot): (&Block, usize)| block.record_bytes(slot) as u64;
         found.iter().filter_map(|found| found.at.map(bytes)).sum()
     }
@@ -234,6 +246,10 @@ impl<'a> Reader<'a> {
         let bytes = || found.iter().filter_map(|found| found.at.map(saved_bytes)).sum::<usize>();
         if self.wait.is_none() && bytes() > COPIED_BYTES_MAX {
             return Err(ReadError::ManyNotInMemory);
+        }
+        if let [Found { record, at: Some((block, slot)) }] = found {
+            record.value = block.value(*slot, self.wait)?;
+            return Ok(());
         }
         let mut order: Vec<usize> = (0..found.len()).filter(|n| found[*n].at.is_some()).collect();
         order.sort_by_key(|n| found[*n].record.revision);

@@ -78,6 +78,8 @@ impl Default for Store {
 pub(super) struct Transaction {
     main: i64,
     changes: u32,
+    /// Otherwise no ranges are read for the response.
+    pub(super) needs_response: bool,
 }
 
 impl Transaction {
@@ -109,8 +111,8 @@ impl Store {
         self.log.bytes()
     }
 
-    pub(super) fn begin(&self) -> Transaction {
-        Transaction { main: self.revision + 1, changes: 0 }
+    pub(super) fn begin(&self, needs_response: bool) -> Transaction {
+        Transaction { main: self.revision + 1, changes: 0, needs_response }
     }
 
     pub(super) fn commit(&mut self, transaction: &Transaction) {
@@ -140,7 +142,7 @@ impl Store {
     pub fn put(&mut self, request: PutRequest, access: &Access) -> Result<PutResponse, Error> {
         self.check_put_access(&request, access)?;
         self.check_put(&request)?;
-        let mut transaction = self.begin();
+        let mut transaction = self.begin(true);
         let response = self.put_in(&mut transaction, request);
         self.commit(&transaction);
         Ok(response)
@@ -155,8 +157,17 @@ impl Store {
         request: &DeleteRangeRequest,
         access: &Access,
     ) -> Result<DeleteRangeResponse, Error> {
+        self.apply_delete(request, access, true)
+    }
+
+    pub(super) fn apply_delete(
+        &mut self,
+        request: &DeleteRangeRequest,
+        access: &Access,
+        needs_response: bool,
+    ) -> Result<DeleteRangeResponse, Error> {
         check_delete_access(request, access)?;
-        let mut transaction = self.begin();
+        let mut transaction = self.begin(needs_response);
         let response = self.delete_range_in(&mut transaction, request);
         self.commit(&transaction);
         Ok(response)
@@ -245,7 +256,7 @@ impl Store {
         };
         let mut response = DeleteRangeResponse::default();
         for (key, entry) in live {
-            if request.prev_kv {
+            if request.prev_kv && transaction.needs_response {
                 response.prev_kvs.extend(self.key_value(entry));
             }
             response.deleted += 1;
@@ -294,7 +305,7 @@ impl Store {
     ) -> Result<LeaseRevokeResponse, Error> {
         self.leases.check_write_access(request.id, access)?;
         let keys = self.leases.revoke(request.id)?;
-        let mut transaction = self.begin();
+        let mut transaction = self.begin(true);
         for key in keys {
             self.writes.deletes += 1;
             self.delete_key(&mut transaction, Bytes::from(key));
@@ -348,7 +359,7 @@ impl Store {
     /// Ends a batch: moves its records into the log and returns them.
     pub fn finish_batch(&mut self) -> Vec<Record> {
         let records = std::mem::take(&mut self.pending);
-        let mut builder = BlockBuilder::default();
+        let mut builder = BlockBuilder::for_records(&records);
         for record in &records {
             builder.push(record);
             if builder.bytes() >= BLOCK_BYTES {

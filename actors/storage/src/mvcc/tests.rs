@@ -364,3 +364,12 @@ fn value_on_disk_is_read_only_with_permission_to_wait() {
     let keys_only = RangeRequest { keys_only: true, ..request.clone() };
     assert!(view(&store).range(&keys_only, &Access::unrestricted(), None).is_ok());
 }
+
+#[test]
+fn deletion_without_a_client_reads_no_pairs() {
+    let (mut store, access) = (Store::default(), Access::unrestricted());
+    store.put(PutRequest { key: "k".into(), ..Default::default() }, &access).unwrap();
+    let request = DeleteRangeRequest { key: "k".into(), prev_kv: true, ..Default::default() };
+    let response = store.apply_delete(&request, &access, false).unwrap();
+    assert_eq!((response.deleted, response.prev_kvs.len()), (1, 0));
+}

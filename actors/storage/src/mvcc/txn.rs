@@ -25,16 +25,22 @@ struct Branch {
 }
 
 impl Store {
-    /// Applies a transaction completely, or returns an error and changes nothing.
+    /// Applies a transaction completely, or returns an error and changes nothing. For
+    /// `needs_response`, see [`Store::apply`].
     ///
     /// # Errors
     /// Those of `access`, or the first error of an operation: [`Error::KeyNotFound`],
     /// [`Error::LeaseNotFound`], [`Error::Compacted`], [`Error::FutureRevision`].
-    pub fn txn(&mut self, request: TxnRequest, access: &Access) -> Result<TxnResponse, Error> {
+    pub fn txn(
+        &mut self,
+        request: TxnRequest,
+        access: &Access,
+        needs_response: bool,
+    ) -> Result<TxnResponse, Error> {
         check_access(&request, access, &|put| self.check_put_access(put, access))?;
         let branch = self.choose(&request).map_err(ReadError::after_waiting)?;
         self.check(&request, &branch)?;
-        let mut transaction = self.begin();
+        let mut transaction = self.begin(needs_response);
         let response = self.run(&mut transaction, request, &branch)?;
         self.commit(&transaction);
         Ok(response)
@@ -82,6 +88,7 @@ impl Store {
         let mut responses = Vec::with_capacity(ops.len());
         for op in ops {
             let response = match op.request {
+                Some(Request::RequestRange(_)) if !transaction.needs_response => None,
                 Some(Request::RequestRange(range)) => {
                     let reader = self.reader(Some(transaction));
                     let mut response = reader.range(&range).map_err(ReadError::after_waiting)?;

@@ -68,22 +68,13 @@ impl View {
         self.reader(wait).range(request)
     }
 
-    /// Checks, before its values are read, that the response to a range request without a limit has at
-    /// most about `bytes_max` bytes.
-    ///
-    /// # Errors
-    /// [`ReadError::TooLarge`], or those of the range.
-    pub fn check_size(&self, request: &RangeRequest, bytes_max: u64) -> Result<(), ReadError> {
-        let is_short = request.limit > 0 || request.count_only || request.keys_only;
-        if is_short || self.db_size_in_use() <= bytes_max {
-            return Ok(());
-        }
+    /// The memory that a range request needs for its pairs; 0 if it is going to be refused. Reads no values.
+    pub fn bytes_to_read(&self, request: &RangeRequest, access: &Access) -> u64 {
         let reader = self.reader(None);
-        reader.check_revision(request.revision)?;
-        match reader.response_bytes(request) {
-            bytes if bytes > bytes_max => Err(ReadError::TooLarge(bytes)),
-            _ => Ok(()),
-        }
+        let permitted = access.check_read(&request.key, &request.range_end);
+        permitted
+            .and(reader.check_revision(request.revision))
+            .map_or(0, |()| reader.bytes_to_read(request))
     }
 
     /// Number of keys from `key` to `range_end` at the newest revision.

@@ -285,6 +285,7 @@ fn actor_system_config(
         hash_compactions: false,
         watch_threads: WatchThreads::Consensus,
         watch_progress: WATCH_PROGRESS,
+        watch_response_bytes_max: usize::MAX,
         watch_fragment_bytes: config.fragment_bytes,
         peer_tls: None,
         token_ttl: Duration::from_secs(300),
