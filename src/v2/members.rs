@@ -44,7 +44,9 @@ struct Change {
 }
 
 pub(super) async fn serve(call: &Call) -> Response {
-    if call.parts.method != Method::GET && !auth::is_admin(call).await {
+    // With users of v3, only their root may change the members, and it cannot log in here.
+    let has_v3_users = call.services.actors.view().cluster().auth.is_enabled();
+    if call.parts.method != Method::GET && (has_v3_users || !auth::is_admin(call).await) {
         return auth::unauthorized();
     }
     let id = call.path["/v2/members".len()..].strip_prefix(b"/").unwrap_or_default();

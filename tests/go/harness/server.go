@@ -300,7 +300,10 @@ func (s *Server) spawn() error {
 		"--logger=zap",
 		"--log-level=info",
 	}
-	args = slices.Concat(args, security().flags, s.bootstrapFlags, s.extraFlags)
+	return s.spawnWith(slices.Concat(args, security().flags, s.bootstrapFlags, s.extraFlags))
+}
+
+func (s *Server) spawnWith(args []string) error {
 	for i := range args {
 		args[i] = strings.ReplaceAll(args[i], "$ADDR", s.Addr)
 	}
@@ -483,6 +486,18 @@ func openClient(t testing.TB, servers ...*Server) *clientv3.Client {
 	}
 	t.Cleanup(func() { _ = c.Close() })
 	return c
+}
+
+// EnableAuth adds the user root with the password x, and enables auth.
+func (s *Server) EnableAuth(t testing.TB) {
+	t.Helper()
+	admin, ctx := s.Client(t), Context(t, readyTimeout)
+	_, err := admin.UserAdd(ctx, "root", "x")
+	Fatal(t, err)
+	_, err = admin.UserGrantRole(ctx, "root", "root")
+	Fatal(t, err)
+	_, err = admin.AuthEnable(ctx)
+	Fatal(t, err)
 }
 
 // Conn opens a plain gRPC connection, without retries and error conversion.
