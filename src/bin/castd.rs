@@ -21,6 +21,10 @@ unsafe extern "C" {
 }
 
 fn main() -> ExitCode {
+    // With huge pages, a partially received request occupies 2 MiB, and its event loop is blocked
+    // while the kernel clears them. Fails on old kernels.
+    #[cfg(target_os = "linux")]
+    let _ = rustix::thread::disable_transparent_huge_pages(true);
     let mut args = std::env::args_os().skip(1).map(|arg| arg.to_string_lossy().into_owned());
     match args.next().as_deref() {
         Some("health") => {
@@ -72,10 +76,6 @@ fn serve(config: Config) -> ExitCode {
     config.notices.iter().for_each(|notice| logger.write(notice));
     // Only the owner may read the data directory's files.
     rustix::process::umask(Mode::RWXG | Mode::RWXO);
-    // With huge pages, a partially received request occupies 2 MiB, and its event loop is blocked
-    // while the kernel clears them. Fails on old kernels.
-    #[cfg(target_os = "linux")]
-    let _ = rustix::thread::disable_transparent_huge_pages(true);
     let run = async {
         actix::spawn(purge_memory());
         node::run(config).await

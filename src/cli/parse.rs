@@ -5,7 +5,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::error::{ContextKind, ContextValue, ErrorKind};
-use clap::{ArgAction, Command, Parser};
+use clap::{Arg, ArgAction, Command, Parser};
 
 use crate::config::parse_duration;
 
@@ -42,7 +42,7 @@ pub(crate) fn parse<C: Parser>(
 /// Leaves out the list of arguments, which the usage shows already.
 fn with_short_help(command: Command) -> Command {
     // Of repeated flags the last value counts.
-    let command = command.args_override_self(true);
+    let command = command.args_override_self(true).mut_args(with_go_rules);
     let has_arguments = command.get_positionals().next().is_some();
     let command = match has_arguments && !command.has_subcommands() {
         true => command.help_template(
@@ -51,6 +51,15 @@ fn with_short_help(command: Command) -> Command {
         false => command,
     };
     command.mut_subcommands(with_short_help)
+}
+
+/// An empty variable counts as not set, and the value of a flag may begin with a hyphen.
+fn with_go_rules(arg: Arg) -> Arg {
+    let is_empty = arg.get_env().and_then(std::env::var_os).is_some_and(|value| value.is_empty());
+    let arg = if is_empty { arg.env(None) } else { arg };
+    let needs_value =
+        !arg.is_positional() && arg.get_action().takes_values() && arg.get_num_args().is_none();
+    if needs_value { arg.allow_hyphen_values(true) } else { arg }
 }
 
 /// Rewrites `--flag=true` and `--flag=false`, which Go accepts, for flags without a value.

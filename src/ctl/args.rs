@@ -1,5 +1,6 @@
 //! The command line: commands and flags of etcdctl 3.7, and `top`.
 
+use std::ffi::OsString;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -51,6 +52,22 @@ pub(super) struct Global {
     #[arg(long, global = true, env = "ETCDCTL_HEX", hide = true,
           value_parser = BoolishValueParser::new())]
     pub(super) hex: bool,
+    /// Log connections and requests to standard error.
+    #[arg(long, global = true, env = "ETCDCTL_DEBUG", hide = true,
+          value_parser = BoolishValueParser::new())]
+    pub(super) debug: bool,
+    /// The largest request in bytes; 0 means 2 MiB.
+    #[arg(
+        long,
+        global = true,
+        env = "ETCDCTL_MAX_REQUEST_BYTES",
+        hide = true,
+        default_value_t = 0
+    )]
+    pub(super) max_request_bytes: usize,
+    /// The largest response in bytes; 0 means 2 GiB.
+    #[arg(long, global = true, env = "ETCDCTL_MAX_RECV_BYTES", hide = true, default_value_t = 0)]
+    pub(super) max_recv_bytes: usize,
     /// Timeout for connecting.
     #[arg(long, global = true, env = "ETCDCTL_DIAL_TIMEOUT", hide = true, default_value = "2s",
           value_parser = parse_go_duration)]
@@ -301,7 +318,7 @@ pub(super) struct Get {
     #[arg(long)]
     pub(super) stream: bool,
     #[arg(value_name = "<key> [range end]")]
-    pub(super) args: Vec<String>,
+    pub(super) args: Vec<OsString>,
 }
 
 #[derive(Args, Debug)]
@@ -320,7 +337,7 @@ pub(super) struct Put {
     pub(super) ignore_lease: bool,
     /// Without a value, it is read from standard input.
     #[arg(value_name = "<key> [value]")]
-    pub(super) args: Vec<String>,
+    pub(super) args: Vec<OsString>,
 }
 
 #[derive(Args, Debug)]
@@ -338,7 +355,7 @@ pub(super) struct Del {
     #[arg(long)]
     pub(super) range: bool,
     #[arg(value_name = "<key> [range end]")]
-    pub(super) args: Vec<String>,
+    pub(super) args: Vec<OsString>,
 }
 
 #[derive(Args, Debug)]

@@ -10,9 +10,12 @@ use tonic::{Code, Status};
 
 use super::args::Global;
 use crate::cli::Failure;
+use crate::grpc::with_go_text;
 
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(5);
-const RETRY_PAUSE: Duration = Duration::from_millis(100);
+const REQUEST_BYTES_MAX: usize = 2 << 20;
+const RESPONSE_BYTES_MAX: usize = i32::MAX as usize;
+pub(super) const RETRY_PAUSE: Duration = Duration::from_millis(100);
 /// A request may succeed before a shorter timeout is noticed.
 const TIMER_PRECISION: Duration = Duration::from_millis(1);
 
@@ -47,6 +50,7 @@ impl Servers {
             is_insecure: global.insecure_transport,
         };
         let tls = security.connector(&endpoints)?;
+        let limit_or = |limit, default| if limit == 0 { default } else { limit };
         let options = ClientOptions {
             tls,
             endpoints,
@@ -58,6 +62,9 @@ impl Servers {
             connect_timeout: global.dial_timeout,
             keepalive_interval: global.keepalive_time,
             keepalive_timeout: global.keepalive_timeout,
+            keepalive_while_idle: false,
+            max_request_bytes: limit_or(global.max_request_bytes, REQUEST_BYTES_MAX),
+            max_response_bytes: limit_or(global.max_recv_bytes, RESPONSE_BYTES_MAX),
         };
         Ok(Self { options, timeout: global.command_timeout.unwrap_or(COMMAND_TIMEOUT) })
     }
@@ -180,7 +187,7 @@ impl Connection {
         self.retry(R::IS_READ, || self.client.call(request.clone())).await
     }
 
-    async fn retry<T, F: Future<Output = Result<T, Status>>>(
+    pub(super) async fn retry<T, F: Future<Output = Result<T, Status>>>(
         &self,
         is_read: bool,
         attempt: impl Fn() -> F,
@@ -219,6 +226,7 @@ impl Connection {
 
 /// The text of an error as in etcdctl, with what can be done about it.
 pub(super) fn describe(status: &Status) -> String {
+    let status = &with_go_text(status.clone());
     let text = status.message();
     let is_plain = text.starts_with("etcdserver: ") || text.starts_with("context deadline");
     let text = match is_plain {

@@ -1,7 +1,9 @@
 //! Commands that read and write keys. The requests of `get`, `put` and `del` are also the lines of a
 //! transaction.
 
+use std::ffi::OsString;
 use std::io::Read;
+use std::os::unix::ffi::OsStrExt;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -71,7 +73,7 @@ async fn stream(context: &Context, request: RangeRequest) -> Result<RangeRespons
 }
 
 /// Key and end of a range, as the flags describe it.
-fn range(args: &[String], is_prefix: bool, from_key: bool) -> Result<(Bytes, Bytes), Failure> {
+fn range(args: &[OsString], is_prefix: bool, from_key: bool) -> Result<(Bytes, Bytes), Failure> {
     if is_prefix && from_key {
         return Err(Failure::bad_arguments(
             "`--prefix` and `--from-key` cannot be set at the same time, choose one",
@@ -175,7 +177,7 @@ pub(super) fn put_request(options: &Put) -> Result<PutRequest, Failure> {
     }
     let value = match options.args.get(1) {
         _ if options.ignore_value => Vec::new(),
-        Some(value) => value.clone().into_bytes(),
+        Some(value) => value.as_bytes().to_vec(),
         None => {
             let mut value = Vec::new();
             std::io::stdin().read_to_end(&mut value)?;
@@ -189,7 +191,7 @@ pub(super) fn put_request(options: &Put) -> Result<PutRequest, Failure> {
         Failure::bad_arguments(format!("bad lease ID ({error}), expecting ID in Hex"))
     })?;
     Ok(PutRequest {
-        key: key.clone().into(),
+        key: Bytes::copy_from_slice(key.as_bytes()),
         value: value.into(),
         lease,
         prev_kv: options.prev_kv,

@@ -1,19 +1,17 @@
 //! `lock` and `elect`.
 
-use std::time::Duration;
-
-use castd_client::KeepAlive;
+use castd_client::{KeepAlive, is_connection_lost};
 use castd_proto::etcdserverpb::{
     LeaseGrantRequest, LeaseRevokeRequest, RangeRequest, RangeResponse,
 };
-use castd_proto::v3electionpb::{CampaignRequest, LeaderRequest, ResignRequest};
-use castd_proto::v3lockpb::{LockRequest, UnlockRequest};
+use castd_proto::v3electionpb::{CampaignRequest, LeaderRequest};
+use castd_proto::v3lockpb::LockRequest;
 use tokio::process::Command;
 use tokio::signal::unix::{SignalKind, signal};
 
 use super::Context;
 use super::args::Global;
-use super::connect::describe;
+use super::connect::{RETRY_PAUSE, describe};
 use super::keys::print_range;
 use crate::cli::Failure;
 
@@ -24,12 +22,16 @@ const CANDIDATE_TTL: i64 = 60;
 struct Session {
     id: i64,
     renewals: KeepAlive,
+    is_expired: bool,
 }
 
 impl Session {
     async fn begin(context: &Context, ttl: i64) -> Result<Self, Failure> {
         let lease = context.connection.call(LeaseGrantRequest { ttl, id: 0 }).await?;
-        Ok(Self { id: lease.id, renewals: context.connection.client.keep_alive(lease.id) })
+        let mut renewals = context.connection.client.keep_alive(lease.id);
+        // From the first renewal on, the end of the lease is noticed also without a server.
+        renewals.next().await.map_err(|status| Failure::new(1, describe(&status)))?;
+        Ok(Self { id: lease.id, renewals, is_expired: false })
     }
 
     /// Runs `work` as long as the lease lives and no signal arrives; `None` after a signal.
@@ -42,7 +44,10 @@ impl Session {
         let expired = async { while let Ok(Some(_)) = self.renewals.next().await {} };
         tokio::select! {
             done = work => done.map(Some),
-            () = expired => Err(Failure::new(1, "session expired")),
+            () = expired => {
+                self.is_expired = true;
+                Err(Failure::new(1, "session expired"))
+            }
             _ = interrupt.recv() => Ok(None),
             _ = terminate.recv() => Ok(None),
         }
@@ -52,13 +57,12 @@ impl Session {
     async fn run(&mut self, program: &str, mut command: Command) -> Result<(), Failure> {
         let failed = |error| Failure::new(1, format!("{program}: {error}"));
         let mut child = command.spawn().map_err(failed)?;
-        let mut is_held = true;
         let status = loop {
             tokio::select! {
                 status = child.wait() => break status?,
-                renewal = self.renewals.next(), if is_held => {
-                    is_held = matches!(renewal, Ok(Some(_)));
-                    if !is_held {
+                renewal = self.renewals.next(), if !self.is_expired => {
+                    self.is_expired = !matches!(renewal, Ok(Some(_)));
+                    if self.is_expired {
                         eprintln!("Warning: session expired: others may take the lock");
                     }
                 }
@@ -73,16 +77,25 @@ impl Session {
         }
     }
 
+    /// Revokes the lease, which releases the lock or ends the leadership.
     async fn end(self, context: &Context) {
+        if self.is_expired {
+            return;
+        }
         // Ignore an error: the lease expires.
         let _ = context.connection.request(LeaseRevokeRequest { id: self.id }).await;
     }
 }
 
-/// Waits for a response without the timeout of other commands.
+/// Waits for a lock or an election, without the timeout of other commands. Asks again after a lost
+/// connection, which is safe with the same lease.
 async fn wait<R: castd_client::Rpc>(context: &Context, request: R) -> Result<R::Response, Failure> {
-    let response = context.connection.client.call(request).await;
-    response.map_err(|status| Failure::new(1, describe(&status)))
+    loop {
+        match context.connection.client.call(request.clone()).await {
+            Err(status) if is_connection_lost(&status) => tokio::time::sleep(RETRY_PAUSE).await,
+            result => return result.map_err(|status| Failure::new(1, describe(&status))),
+        }
+    }
 }
 
 pub(super) async fn lock(global: &Global, ttl: i64, args: &[String]) -> Result<(), Failure> {
@@ -98,7 +111,7 @@ pub(super) async fn lock(global: &Global, ttl: i64, args: &[String]) -> Result<(
     let result = match locked {
         Ok(Some(lock)) => {
             let revision = lock.header.unwrap_or_default().revision;
-            let held = match command {
+            match command {
                 [] => hold(&context, &mut session, &lock.key).await,
                 [program, args @ ..] => {
                     let mut command = Command::new(program);
@@ -106,10 +119,7 @@ pub(super) async fn lock(global: &Global, ttl: i64, args: &[String]) -> Result<(
                     command.env("ETCD_LOCK_KEY", String::from_utf8_lossy(&lock.key).as_ref());
                     session.run(program, command).await
                 }
-            };
-            // Ignore an error: the end of the lease releases the lock.
-            let _ = context.connection.request(UnlockRequest { key: lock.key }).await;
-            held
+            }
         }
         Ok(None) => Err(Failure::new(1, "context canceled")),
         Err(failure) => Err(failure),
@@ -144,17 +154,26 @@ pub(super) async fn elect(global: &Global, listen: bool, args: &[String]) -> Res
 async fn observe(context: &Context, name: &str) -> Result<(), Failure> {
     let failed = |status: tonic::Status| Failure::new(1, describe(&status));
     let request = LeaderRequest { name: name.to_owned().into() };
-    let mut leaders = context.connection.client.stream(request).await.map_err(failed)?;
+    let connection = &context.connection;
+    let open = || connection.retry(true, || connection.client.stream(request.clone()));
+    let mut leaders = open().await.map_err(failed)?;
     let (mut interrupt, mut terminate) =
         (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?);
     loop {
         let leader = tokio::select! {
-            leader = leaders.message() => leader.map_err(failed)?,
+            leader = leaders.message() => leader,
             _ = interrupt.recv() => return Ok(()),
             _ = terminate.recv() => return Ok(()),
         };
-        let Some(leader) = leader else {
-            return Err(Failure::new(1, "elect: observer lost"));
+        let leader = match leader {
+            Ok(Some(leader)) => leader,
+            Ok(None) => return Err(Failure::new(1, "elect: observer lost")),
+            Err(status) if is_connection_lost(&status) => {
+                tokio::time::sleep(RETRY_PAUSE).await;
+                leaders = open().await.map_err(failed)?;
+                continue;
+            }
+            Err(status) => return Err(failed(status)),
         };
         let kvs: Vec<_> = leader.kv.into_iter().collect();
         let count = kvs.len() as i64;
@@ -173,12 +192,7 @@ async fn campaign(context: &Context, name: &str, proposal: &str) -> Result<(), F
     let result = match session.guard(wait(context, request)).await {
         Ok(Some(response)) => {
             let leader = response.leader.unwrap_or_default();
-            let led = hold(context, &mut session, &leader.key).await;
-            // Ignore an error: the end of the lease ends the leadership.
-            let resign = ResignRequest { leader: Some(leader) };
-            let resigning = context.connection.request(resign);
-            let _ = tokio::time::timeout(Duration::from_secs(1), resigning).await;
-            led
+            hold(context, &mut session, &leader.key).await
         }
         Ok(None) => Err(Failure::new(1, "context canceled")),
         Err(failure) => Err(failure),

@@ -21,6 +21,9 @@ use crate::cli::Failure;
 /// Keys in each read of the first copy.
 const PAGE_KEYS: i64 = 1000;
 
+/// The most bytes in one transaction of the first copy, well below what servers accept by default.
+const COPY_BYTES_MAX: usize = 512 << 10;
+
 /// How often the number of copied keys is printed.
 const REPORT_INTERVAL: Duration = Duration::from_secs(30);
 
@@ -117,8 +120,16 @@ impl Mirror {
                 revision = page.header.unwrap_or_default().revision;
             }
             let last = page.kvs.last().map(|kv| kv.key.clone());
-            let puts = page.kvs.into_iter().map(|kv| self.put(&kv.key, kv.value));
-            self.write(puts.collect()).await?;
+            let (mut puts, mut size_bytes) = (Vec::new(), 0);
+            for put in page.kvs.into_iter().map(|kv| self.put(&kv.key, kv.value)) {
+                if size_bytes + put.encoded_len() > COPY_BYTES_MAX {
+                    self.write(std::mem::take(&mut puts)).await?;
+                    size_bytes = 0;
+                }
+                size_bytes += put.encoded_len();
+                puts.push(put);
+            }
+            self.write(puts).await?;
             match last {
                 Some(last) if page.more => key = [&last[..], b"\0"].concat().into(),
                 _ => return Ok(revision),

@@ -31,6 +31,7 @@ pub(crate) use connect::Security;
 
 use crate::cli::{self, Failure, Format};
 use crate::config::ETCD_VERSION;
+use crate::logging::{self, Level, LogConfig};
 
 /// What every command needs.
 struct Context {
@@ -70,6 +71,10 @@ pub fn run(args: impl IntoIterator<Item = OsString>) -> ExitCode {
 
 async fn execute(cli: Cli) -> Result<(), Failure> {
     let global = &cli.global;
+    if global.debug {
+        let log = LogConfig { level: Level::Debug, ..LogConfig::early() };
+        logging::init(&log).map_err(|error| Failure::new(1, error.to_string()))?;
+    }
     let Some(command) = cli.command else {
         println!("{}", Cli::command().render_help());
         return Ok(());

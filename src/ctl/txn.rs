@@ -1,6 +1,8 @@
 //! `txn`: reads conditions and requests from standard input.
 
+use std::ffi::OsString;
 use std::io::BufRead;
+use std::os::unix::ffi::OsStringExt;
 
 use castd_proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use castd_proto::etcdserverpb::request_op::Request;
@@ -159,7 +161,7 @@ fn parse_request(line: &str) -> Result<RequestOp, Failure> {
 ///
 /// # Errors
 /// When a quote is not closed, or an escape is invalid.
-pub(super) fn split(line: &str) -> Result<Vec<String>, String> {
+pub(super) fn split(line: &str) -> Result<Vec<OsString>, String> {
     let mut words = Vec::new();
     let mut rest = line.trim_start();
     while let Some(first) = rest.chars().next() {
@@ -168,16 +170,16 @@ pub(super) fn split(line: &str) -> Result<Vec<String>, String> {
             '"' => {
                 let (word, rest) =
                     unquote(rest).ok_or_else(|| format!("invalid quotes: {rest}"))?;
-                (String::from_utf8(word).map_err(|error| error.to_string())?, rest)
+                (OsString::from_vec(word), rest)
             }
             '\'' => {
                 let (word, rest) =
                     rest[1..].split_once('\'').ok_or_else(|| format!("invalid quotes: {rest}"))?;
-                (word.to_owned(), rest)
+                (word.into(), rest)
             }
             _ => {
                 let end = rest.find(char::is_whitespace).unwrap_or(rest.len());
-                (rest[..end].to_owned(), &rest[end..])
+                (rest[..end].into(), &rest[end..])
             }
         };
         words.push(word);

@@ -39,7 +39,7 @@ pub(super) async fn run(global: &Global, options: Watch) -> Result<(), Failure> 
     }
     let request = create_request(&options, &defaults).map_err(Failure::bad_arguments)?;
     let context = Context::new(global).await?;
-    let watcher = context.connection.client.watch(request).require_leader();
+    let watcher = context.connection.client.require_leader().watch(request);
     // No progress requests will come.
     let (_progress, requests) = watch::channel(());
     follow(watcher, context.printer, options.exec, requests).await?;
@@ -166,7 +166,7 @@ async fn interactive(context: &Context, defaults: &[String]) -> Result<(), Failu
     let mut watches = JoinSet::new();
     while let Some(line) = lines.recv().await {
         let words = split(&line).map_err(|text| Failure::new(INVALID_INPUT, text))?;
-        match words.first().map(String::as_str) {
+        match words.first().and_then(|word| word.to_str()) {
             None => eprintln!("Invalid command: {line} (watch and progress supported)"),
             Some("progress") => progress.send_replace(()),
             Some("watch") if words.len() < 2 && defaults.is_empty() => {
@@ -199,12 +199,12 @@ struct Line {
 
 fn start(
     client: &Client,
-    words: &[String],
+    words: &[std::ffi::OsString],
     defaults: &[String],
 ) -> Result<(Watcher, Vec<String>), String> {
     let options = Line::try_parse_from(words).map_err(|error| error.to_string())?.options;
     let request = create_request(&options, defaults)?;
-    Ok((client.watch(request).require_leader(), options.exec))
+    Ok((client.require_leader().watch(request), options.exec))
 }
 
 /// Reads standard input on a thread of its own.

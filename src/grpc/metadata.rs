@@ -53,7 +53,7 @@ fn token(headers: &HeaderMap) -> Option<Secret> {
 }
 
 /// Whether the client wants an error when there is no leader.
-pub(super) fn requires_leader(headers: &HeaderMap) -> bool {
+pub(crate) fn requires_leader(headers: &HeaderMap) -> bool {
     headers.get(&HAS_LEADER).is_some_and(|value| value.as_bytes() == b"true")
 }
 

@@ -22,9 +22,10 @@ mod status;
 pub(crate) use framed::begin_fan_out;
 pub(crate) use framed::{end_fan_out, is_fanning_out};
 pub(crate) use handler::with_go_status;
-pub(crate) use metadata::parse_timeout;
+pub(crate) use metadata::{parse_timeout, requires_leader};
 pub use methods::{Kind, Method};
 pub(crate) use raw_codec::RawCodec;
+pub(crate) use status::with_go_text;
 
 use std::sync::Arc;
 

@@ -20,7 +20,7 @@ impl From<Status> for ServiceError {
 
 /// Replaces tonic's status for a message that is too long by that of grpc-go, which etcd's clients
 /// know. Leaves every other status as it is.
-pub(super) fn with_go_text(status: Status) -> Status {
+pub(crate) fn with_go_text(status: Status) -> Status {
     match (status.code(), go_text(status.message())) {
         (Code::OutOfRange, Some(text)) => Status::resource_exhausted(text),
         _ => status,

@@ -123,10 +123,10 @@ impl<'a> DiscoveryClient<'a> {
             endpoints: service.endpoints.clone(),
             tls: tls.map_err(DiscoveryError::Client)?.map(Arc::new),
             credentials: service.credentials.clone(),
-            token: None,
             connect_timeout: service.dial_timeout,
             keepalive_interval: service.keepalive_time,
             keepalive_timeout: service.keepalive_timeout,
+            ..ClientOptions::default()
         });
         let client = client.map_err(DiscoveryError::Client)?;
         let prefix = format!("/_etcd/registry/{}", service.token);

@@ -11,7 +11,7 @@ use clap::{Args, Parser, Subcommand};
 use tokio::net::{TcpListener, TcpStream};
 
 use crate::cli::{self, Failure};
-use crate::logging::{self, LogConfig, Output};
+use crate::logging::{self, Level, LogConfig};
 use crate::server::ACCEPT_BACKOFF;
 
 /// The name of the command line's first argument, if it starts a proxy.
@@ -89,7 +89,11 @@ pub fn run(args: impl IntoIterator<Item = OsString>) -> ExitCode {
         Ok(cli) => cli,
         Err(exit) => return exit,
     };
-    let log = LogConfig { outputs: vec![Output::Stderr], ..LogConfig::default() };
+    let level = match &cli.command {
+        Command::GrpcProxy { command: GrpcProxy::Start(options) } if options.debug => Level::Debug,
+        _ => Level::Info,
+    };
+    let log = LogConfig { level, ..LogConfig::early() };
     let _logger = match logging::init(&log) {
         Ok(logger) => logger,
         Err(error) => {
@@ -113,7 +117,8 @@ pub fn run(args: impl IntoIterator<Item = OsString>) -> ExitCode {
 }
 
 async fn listen(address: &str) -> Result<TcpListener, Failure> {
-    let listening = TcpListener::bind(address).await;
+    let default_host = if address.starts_with(':') { "0.0.0.0" } else { "" };
+    let listening = TcpListener::bind(format!("{default_host}{address}")).await;
     listening.map_err(|error| Failure::new(1, format!("cannot listen on {address}: {error}")))
 }
 

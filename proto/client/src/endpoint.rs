@@ -66,7 +66,11 @@ impl Endpoint {
         };
         let address = match scheme.starts_with("unix") {
             true => Address::Unix(address.to_owned()),
-            false => Address::Tcp(address.trim_end_matches('/').to_owned()),
+            false => {
+                let address = address.split_once('/').map_or(address, |(address, _path)| address);
+                let default_host = if address.starts_with(':') { "localhost" } else { "" };
+                Address::Tcp(format!("{default_host}{address}"))
+            }
         };
         Ok(Self { address, tls: tls.cloned() })
     }
@@ -114,10 +118,14 @@ pub(crate) async fn connect(
         let connected = tokio::time::timeout(timeout, connecting).await;
         match connected.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())) {
             Ok(socket) => {
+                tracing::debug!(endpoint = %endpoint.address, "connected");
                 newest.store(number, Ordering::Relaxed);
                 return Ok(TokioIo::new(socket));
             }
-            Err(source) => failed = ConnectError { endpoint: endpoint.address.to_string(), source },
+            Err(source) => {
+                tracing::debug!(endpoint = %endpoint.address, error = %source, "cannot connect");
+                failed = ConnectError { endpoint: endpoint.address.to_string(), source };
+            }
         }
     }
     Err(failed)
@@ -142,6 +150,7 @@ mod tests {
         assert_eq!(parsed("https://[::1]:1", Some(&tls)), Ok((tcp("[::1]:1"), true)));
         assert_eq!(parsed("unix://a:1", Some(&tls)), Ok((Address::Unix("a:1".into()), false)));
         assert!(parsed("https://a:1", None).unwrap_err().contains("https://a:1"));
+        assert_eq!(parsed(":1/path", None), Ok((tcp("localhost:1"), false)));
         assert!(parsed("ftp://a", None).unwrap_err().contains("scheme ftp"));
     }
 }

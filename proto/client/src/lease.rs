@@ -4,8 +4,9 @@ use std::time::Duration;
 
 use castd_proto::etcdserverpb::lease_client::LeaseClient;
 use castd_proto::etcdserverpb::{LeaseKeepAliveRequest, LeaseKeepAliveResponse};
+use tokio::sync::mpsc;
 use tokio::time::Instant;
-use tokio_stream::StreamExt;
+use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
 use super::{Client, is_connection_lost};
@@ -37,7 +38,13 @@ impl KeepAlive {
         }
         loop {
             let sent = Instant::now();
-            match self.client.keep_alive_once(self.id).await {
+            let renewal = self.client.keep_alive_once(self.id);
+            let result = match self.due {
+                Some((_, expiry)) => tokio::time::timeout_at(expiry, renewal).await,
+                None => Ok(renewal.await),
+            };
+            let Ok(result) = result else { return Ok(None) };
+            match result {
                 Ok(response) if response.ttl <= 0 => return Ok(None),
                 Ok(response) => {
                     let ttl = Duration::from_secs(response.ttl.unsigned_abs());
@@ -61,20 +68,27 @@ impl Client {
     /// # Errors
     /// That of the server or the connection.
     pub async fn keep_alive_once(&self, id: i64) -> Result<LeaseKeepAliveResponse, Status> {
-        let result = self.renew_lease(id).await;
+        let attempt = || self.on_healthy_member(|client| client.renew_lease(id));
+        let result = attempt().await;
         match &result {
-            Err(status) if self.forget_token(status).await => self.renew_lease(id).await,
+            Err(status) if self.forget_token(status).await => attempt().await,
             _ => result,
         }
     }
 
-    async fn renew_lease(&self, id: i64) -> Result<LeaseKeepAliveResponse, Status> {
+    async fn renew_lease(self, id: i64) -> Result<LeaseKeepAliveResponse, Status> {
         // Stays open until the response: etcd's proxy ends its part when the client does.
-        let renewal = tokio_stream::once(LeaseKeepAliveRequest { id });
-        let renewal = renewal.chain(tokio_stream::pending());
-        let request = self.authenticated(renewal).await?;
+        let (requests, receiver) = mpsc::channel(1);
+        // There is room for it.
+        let _ = requests.try_send(LeaseKeepAliveRequest { id });
+        let request = self.authenticated(ReceiverStream::new(receiver)).await?;
         let response = LeaseClient::new(self.channel()).lease_keep_alive(request).await?;
         let none = || Status::unavailable("the server did not answer the renewal of the lease");
-        response.into_inner().message().await?.ok_or_else(none)
+        let mut responses = response.into_inner();
+        let response = responses.message().await?.ok_or_else(none)?;
+        // End the stream in order: servers limit how many streams a client may reset.
+        drop(requests);
+        let _ = responses.message().await;
+        Ok(response)
     }
 }

@@ -26,10 +26,12 @@
 //! ```
 //!
 //! [`Client::call`] takes any request of etcd's API and returns its response. The client connects to
-//! the next endpoint when one fails, logs in again when its token has expired, and repeats reads after
-//! a lost connection. It never repeats a write that may have reached the server. [`Watcher`] and
+//! the next endpoint when one fails or has no leader, logs in again when its token has expired, and
+//! repeats reads after a lost connection.
+//! It never repeats a write that may have reached the server. [`Watcher`] and
 //! [`KeepAlive`] continue on another endpoint.
 
+mod channels;
 mod credentials;
 mod endpoint;
 mod lease;
@@ -39,12 +41,11 @@ pub mod srv;
 mod watch;
 
 use std::sync::Arc;
-use std::sync::atomic::AtomicUsize;
 use std::time::Duration;
 
 use bytes::Bytes;
 use castd_proto::etcdserverpb::auth_client::AuthClient;
-use castd_proto::etcdserverpb::{AuthenticateRequest, WatchCreateRequest};
+use castd_proto::etcdserverpb::{AuthenticateRequest, MemberListRequest, WatchCreateRequest};
 use castd_tls::Connector;
 use http::uri::PathAndQuery;
 use tokio::sync::Mutex;
@@ -53,7 +54,6 @@ use tonic::metadata::AsciiMetadataValue;
 use tonic::transport::Channel;
 use tonic::{Code, Request, Status, Streaming};
 use tonic_prost::ProstCodec;
-use tower::service_fn;
 
 /// The messages of etcd's API.
 pub use castd_proto as proto;
@@ -66,11 +66,11 @@ pub use namespace::Namespace;
 pub use rpc::{Rpc, StreamRpc};
 pub use watch::Watcher;
 
-use endpoint::Endpoint;
+use channels::Channels;
 
-/// The most bytes of responses that wait to be read: as many as HTTP/2 allows. Each stream has a limit of
-/// its own, so that watches that are not read do not stop other requests.
-const CONNECTION_WINDOW: u32 = i32::MAX as u32;
+/// Errors of a member that has not begun a request, which another member may serve.
+const NO_LEADER: &str = "etcdserver: no leader";
+const IS_LEARNER: &str = "etcdserver: rpc not supported for learner";
 
 /// How to connect, and as whom.
 #[derive(Clone, Debug)]
@@ -85,10 +85,16 @@ pub struct ClientOptions {
     pub token: Option<String>,
     /// Timeout for connecting to one endpoint.
     pub connect_timeout: Duration,
-    /// Interval of HTTP/2 pings.
+    /// Interval of HTTP/2 pings, raised to 10 seconds if it is shorter. Zero disables them.
     pub keepalive_interval: Duration,
     /// How long a ping may take.
     pub keepalive_timeout: Duration,
+    /// Also ping while no request is open. etcd closes such connections, castd does not.
+    pub keepalive_while_idle: bool,
+    /// Larger requests fail without being sent.
+    pub max_request_bytes: usize,
+    /// Larger responses are an error.
+    pub max_response_bytes: usize,
 }
 
 impl Default for ClientOptions {
@@ -101,6 +107,9 @@ impl Default for ClientOptions {
             connect_timeout: Duration::from_secs(2),
             keepalive_interval: Duration::from_secs(10),
             keepalive_timeout: Duration::from_secs(6),
+            keepalive_while_idle: false,
+            max_request_bytes: usize::MAX,
+            max_response_bytes: usize::MAX,
         }
     }
 }
@@ -108,9 +117,12 @@ impl Default for ClientOptions {
 /// A client. Clones share the connection and the token.
 #[derive(Clone, Debug)]
 pub struct Client {
-    channel: Channel,
+    channels: Arc<parking_lot::Mutex<Channels>>,
     credentials: Option<Credentials>,
     token: Arc<Mutex<Token>>,
+    needs_leader: bool,
+    max_request_bytes: usize,
+    max_response_bytes: usize,
 }
 
 /// What proves to the server who the user is.
@@ -129,44 +141,54 @@ impl Client {
     /// # Errors
     /// When there is no endpoint, or one is invalid; with its name.
     pub fn new(options: ClientOptions) -> Result<Self, String> {
-        let parse = |text: &String| Endpoint::parse(text, options.tls.as_ref());
-        let endpoints: Vec<Endpoint> =
-            options.endpoints.iter().map(parse).collect::<Result<_, _>>()?;
-        let first = endpoints.first().ok_or("no endpoint")?;
-        let scheme = if first.tls.is_some() { "https" } else { "http" };
-        let host = match &first.address {
-            endpoint::Address::Tcp(address) => address,
-            endpoint::Address::Unix(_) => "localhost",
-        };
-        let channel = Channel::from_shared(format!("{scheme}://{host}"))
-            .map_err(|error| format!("endpoint {host}: {error}"))?
-            .http2_keep_alive_interval(options.keepalive_interval)
-            .keep_alive_timeout(options.keepalive_timeout)
-            .keep_alive_while_idle(true)
-            .initial_connection_window_size(CONNECTION_WINDOW);
-        let (endpoints, newest) = (Arc::new(endpoints), Arc::new(AtomicUsize::new(0)));
-        let connect = move |_| {
-            let (endpoints, newest) = (Arc::clone(&endpoints), Arc::clone(&newest));
-            async move { endpoint::connect(&endpoints, &newest, options.connect_timeout).await }
-        };
-        let channel = channel.connect_with_connector_lazy(service_fn(connect));
+        let channels = Arc::new(parking_lot::Mutex::new(Channels::new(options.clone())?));
         let token = match options.token {
             Some(token) => Token::Valid(token.parse().map_err(|_| "the token is invalid")?),
             None => Token::Missing,
         };
         let token = Arc::new(Mutex::new(token));
-        Ok(Self { channel, credentials: options.credentials, token })
+        Ok(Self {
+            channels,
+            credentials: options.credentials,
+            token,
+            needs_leader: false,
+            max_request_bytes: options.max_request_bytes,
+            max_response_bytes: options.max_response_bytes,
+        })
     }
 
     /// A client that shares the connection, but sends this token, or none.
     pub fn with_token(&self, token: Option<AsciiMetadataValue>) -> Self {
         let token = token.map_or(Token::NotNeeded, Token::Valid);
-        Self { channel: self.channel(), credentials: None, token: Arc::new(Mutex::new(token)) }
+        Self { credentials: None, token: Arc::new(Mutex::new(token)), ..self.clone() }
+    }
+
+    /// A client that shares the connection, but whose requests and watches fail while their member has
+    /// no leader. Otherwise requests wait, and watches are silent.
+    #[must_use]
+    pub fn require_leader(&self) -> Self {
+        Self { needs_leader: true, ..self.clone() }
+    }
+
+    /// Replaces the endpoints by the client URLs of the voting members. Open streams keep their connection.
+    ///
+    /// # Errors
+    /// That of the server or the connection, or when a URL is invalid.
+    pub async fn sync_endpoints(&self) -> Result<(), Status> {
+        let members = self.call(MemberListRequest { linearizable: true }).await?.members;
+        let voters = members.into_iter().filter(|member| !member.is_learner);
+        let endpoints: Vec<String> = voters.flat_map(|member| member.client_urls).collect();
+        let mut channels = self.channels.lock();
+        if endpoints != channels.options.endpoints {
+            let options = ClientOptions { endpoints, ..channels.options.clone() };
+            *channels = Channels::new(options).map_err(Status::failed_precondition)?;
+        }
+        Ok(())
     }
 
     /// For the generated clients in [`proto`].
     pub fn channel(&self) -> Channel {
-        self.channel.clone()
+        self.channels.lock().channel()
     }
 
     /// Sends a request and returns its response.
@@ -175,16 +197,35 @@ impl Client {
     /// That of the server or the connection. After a lost connection, a write may have been carried
     /// out.
     pub async fn call<R: Rpc>(&self, message: R) -> Result<R::Response, Status> {
-        let result = self.call_once(message.clone()).await;
+        let attempt = || self.on_healthy_member(|client| client.call_once(message.clone()));
+        let result = attempt().await;
         match &result {
             Err(status)
                 if self.forget_token(status).await
                     || (R::IS_READ && is_connection_lost(status)) =>
             {
-                self.call_once(message).await
+                attempt().await
             }
             _ => result,
         }
+    }
+
+    /// Passes over learners, and members without a leader. At the last endpoint the request waits for one.
+    async fn on_healthy_member<T, F: Future<Output = Result<T, Status>>>(
+        &self,
+        request: impl Fn(Self) -> F,
+    ) -> Result<T, Status> {
+        let endpoints = self.channels.lock().options.endpoints.len();
+        for _ in 1..endpoints {
+            let position = self.channels.lock().current;
+            match request(self.require_leader()).await {
+                Err(status) if matches!(status.message(), NO_LEADER | IS_LEARNER) => {
+                    self.channels.lock().leave(position)
+                }
+                result => return result,
+            }
+        }
+        request(self.clone()).await
     }
 
     /// Forgets the token if the server has rejected it. Then the next request logs in again.
@@ -196,11 +237,18 @@ impl Client {
         is_rejected
     }
 
-    async fn call_once<R: Rpc>(&self, message: R) -> Result<R::Response, Status> {
+    async fn call_once<R: Rpc>(self, message: R) -> Result<R::Response, Status> {
+        let (size_bytes, limit) = (message.encoded_len(), self.max_request_bytes);
+        if size_bytes > limit {
+            let text = format!("trying to send message larger than max ({size_bytes} vs. {limit})");
+            return Err(Status::resource_exhausted(text));
+        }
         let request = self.authenticated(message).await?;
         let codec = ProstCodec::<R, R::Response>::default();
         let path = PathAndQuery::from_static(R::PATH);
         let response = self.grpc().await?.unary(request, path, codec).await;
+        let code = response.as_ref().map_or_else(Status::code, |_| Code::Ok);
+        tracing::debug!(method = R::PATH, size_bytes, ?code, "request finished");
         Ok(response.map_err(unavailable_if_lost)?.into_inner())
     }
 
@@ -228,7 +276,7 @@ impl Client {
     }
 
     async fn grpc(&self) -> Result<Grpc<Channel>, Status> {
-        let mut grpc = Grpc::new(self.channel()).max_decoding_message_size(usize::MAX);
+        let mut grpc = Grpc::new(self.channel()).max_decoding_message_size(self.max_response_bytes);
         grpc.ready().await.map_err(|error| Status::unavailable(error.to_string()))?;
         Ok(grpc)
     }
@@ -249,6 +297,9 @@ impl Client {
     /// That of the login.
     pub async fn authenticated<T>(&self, message: T) -> Result<Request<T>, Status> {
         let mut request = Request::new(message);
+        if self.needs_leader {
+            request.metadata_mut().insert("hasleader", AsciiMetadataValue::from_static("true"));
+        }
         // Other requests wait for a login that is in progress.
         let mut token = self.token.lock().await;
         if let Token::Missing = *token {
@@ -311,7 +362,7 @@ fn is_token_rejected(status: &Status) -> bool {
 }
 
 /// Whether the connection, or the server behind it, has gone.
-fn is_connection_lost(status: &Status) -> bool {
+pub fn is_connection_lost(status: &Status) -> bool {
     // tonic reports broken streams as `Unknown` or `Internal`, with their cause.
     status.code() == Code::Unavailable || std::error::Error::source(status).is_some()
 }

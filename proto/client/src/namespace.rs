@@ -29,6 +29,11 @@ impl Namespace {
         self.0.is_empty()
     }
 
+    /// Whether a key of the server belongs to it.
+    pub fn contains(&self, key: &[u8]) -> bool {
+        key.starts_with(&self.0)
+    }
+
     /// Translates the key of a request.
     pub fn add(&self, key: &mut Bytes) {
         if !self.is_everything() {
@@ -48,7 +53,7 @@ impl Namespace {
 
     /// Translates the key of a response.
     pub fn strip(&self, key: &mut Bytes) {
-        if key.starts_with(&self.0) {
+        if self.contains(key) {
             *key = key.slice(self.0.len()..);
         }
     }

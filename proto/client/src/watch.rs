@@ -9,13 +9,11 @@ use castd_proto::etcdserverpb::{
 };
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::metadata::AsciiMetadataValue;
 use tonic::{Status, Streaming};
 
-use super::{Client, is_connection_lost, is_token_rejected};
+use super::{Client, NO_LEADER, is_connection_lost, is_token_rejected};
 
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
-const NO_LEADER: &str = "etcdserver: no leader";
 /// The most requests that wait to be sent.
 const REQUESTS_MAX: usize = 8;
 
@@ -26,7 +24,6 @@ pub struct Watcher {
     /// With the revision after the last response.
     request: WatchCreateRequest,
     stream: Option<Stream>,
-    needs_leader: bool,
     /// The server has accepted the token since the last login.
     is_token_accepted: bool,
 }
@@ -39,13 +36,7 @@ struct Stream {
 
 impl Watcher {
     pub(crate) fn new(client: Client, request: WatchCreateRequest) -> Self {
-        Self { client, request, stream: None, needs_leader: false, is_token_accepted: true }
-    }
-
-    /// Ends the watch with an error when its member has lost the leader, and with it perhaps all new events.
-    #[must_use]
-    pub fn require_leader(self) -> Self {
-        Self { needs_leader: true, ..self }
+        Self { client, request, stream: None, is_token_accepted: true }
     }
 
     /// The next response: the creation of the watch, events, or the end if `canceled` is set. After
@@ -70,7 +61,7 @@ impl Watcher {
                     self.advance(&response);
                     return Ok(response);
                 }
-                Err(status) if self.needs_leader && status.message() == NO_LEADER => {
+                Err(status) if self.client.needs_leader && status.message() == NO_LEADER => {
                     return Err(status);
                 }
                 Err(status) if is_connection_lost(&status) => {
@@ -95,7 +86,11 @@ impl Watcher {
         let stream = match &mut self.stream {
             Some(stream) => stream,
             None => {
-                let stream = self.open().await?;
+                let open = |client| Self::open(client, self.request.clone());
+                let stream = match self.client.needs_leader {
+                    true => self.client.on_healthy_member(open).await?,
+                    false => open(self.client.clone()).await?,
+                };
                 self.stream.insert(stream)
             }
         };
@@ -103,17 +98,15 @@ impl Watcher {
         stream.responses.message().await?.ok_or_else(ended)
     }
 
-    async fn open(&self) -> Result<Stream, Status> {
-        let create = RequestUnion::CreateRequest(self.request.clone());
+    async fn open(client: Client, request: WatchCreateRequest) -> Result<Stream, Status> {
+        let create = RequestUnion::CreateRequest(request);
         let (requests, receiver) = mpsc::channel(REQUESTS_MAX);
         // There is room for it.
         let _ = requests.try_send(WatchRequest { request_union: Some(create) });
-        let mut request = self.client.authenticated(ReceiverStream::new(receiver)).await?;
-        if self.needs_leader {
-            request.metadata_mut().insert("hasleader", AsciiMetadataValue::from_static("true"));
-        }
-        let client = WatchClient::new(self.client.channel());
-        let response = client.max_decoding_message_size(usize::MAX).watch(request).await?;
+        let request = client.authenticated(ReceiverStream::new(receiver)).await?;
+        let watches = WatchClient::new(client.channel());
+        let response =
+            watches.max_decoding_message_size(client.max_response_bytes).watch(request).await?;
         Ok(Stream { requests, responses: response.into_inner() })
     }
 

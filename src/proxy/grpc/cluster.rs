@@ -69,6 +69,19 @@ impl Advertised {
     }
 }
 
+/// Follows changes of the cluster's members, unless `interval` is zero.
+pub(super) async fn sync_endpoints(client: &Client, interval: Duration) {
+    if interval.is_zero() {
+        return std::future::pending().await;
+    }
+    loop {
+        tokio::time::sleep(interval).await;
+        if let Err(status) = client.sync_endpoints().await {
+            tracing::warn!(error = status.message(), "cannot update the endpoints");
+        }
+    }
+}
+
 fn hostname() -> String {
     rustix::system::uname().nodename().to_string_lossy().into_owned()
 }

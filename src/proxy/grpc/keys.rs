@@ -10,15 +10,18 @@ use castd_proto::etcdserverpb::{
     DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse, RangeRequest, RangeResponse,
     TxnRequest, TxnResponse,
 };
+use parking_lot::Mutex;
 use prost::Message;
-use quick_cache::sync::Cache;
+use quick_cache::Weighter;
+use quick_cache::unsync::Cache;
 use tonic::Status;
-use tonic::metadata::AsciiMetadataValue;
 
+use super::caller::Caller;
 use super::metrics::Metrics;
 
-/// The most responses in the cache.
-const CACHE_RESPONSES: usize = 2048;
+/// Limits of the cache. Each write is compared with all responses in it.
+const CACHE_RESPONSES: u64 = 2048;
+const CACHE_BYTES: u64 = 64 << 20;
 
 /// Serializable reads may be stale, but no more than this because of the cache.
 const CACHE_TIME: Duration = Duration::from_secs(1);
@@ -27,64 +30,90 @@ const CACHE_TIME: Duration = Duration::from_secs(1);
 pub(super) struct Keys {
     client: Client,
     namespace: Namespace,
-    /// By token and request, because the token decides what a client may read.
-    cache: Cache<(Option<AsciiMetadataValue>, Bytes), Arc<Cached>>,
+    cache: Mutex<ReadCache>,
     metrics: Arc<Metrics>,
 }
 
+struct ReadCache {
+    /// By caller and encoded request.
+    responses: Cache<(Caller, Bytes), Arc<Cached>, Size>,
+    /// Number of finished writes. A read during which it changes may have missed one, and is not cached.
+    writes: u64,
+}
+
+#[derive(Clone)]
+struct Size;
+
+impl Weighter<(Caller, Bytes), Arc<Cached>> for Size {
+    fn weight(&self, (_, request): &(Caller, Bytes), cached: &Arc<Cached>) -> u64 {
+        ((request.len() + cached.size_bytes) as u64).max(CACHE_BYTES / CACHE_RESPONSES)
+    }
+}
+
 struct Cached {
+    size_bytes: usize,
     read: Instant,
     key: Bytes,
     range_end: Bytes,
     response: RangeResponse,
 }
 
-type Token = Option<AsciiMetadataValue>;
-
 impl Keys {
     pub(super) fn new(client: Client, namespace: Namespace, metrics: Arc<Metrics>) -> Self {
-        Self { client, namespace, cache: Cache::new(CACHE_RESPONSES), metrics }
+        let responses = Cache::with_weighter(CACHE_BYTES, Size);
+        Self { client, namespace, cache: Mutex::new(ReadCache { responses, writes: 0 }), metrics }
     }
 
     pub(super) async fn range(
         &self,
-        token: Token,
+        caller: Caller,
         mut request: RangeRequest,
     ) -> Result<RangeResponse, Status> {
         self.namespace.add_to_get(&mut request);
-        let (key, range_end) = (request.key.clone(), request.range_end.clone());
-        let entry = (token.clone(), Bytes::from(request.encode_to_vec()));
-        if request.serializable
-            && let Some(cached) = self.cache.get(&entry)
-            && cached.read.elapsed() < CACHE_TIME
-        {
+        if !request.serializable {
+            return self.read(&caller, request).await;
+        }
+        let entry = (caller, Bytes::from(request.encode_to_vec()));
+        let (cached, writes) = {
+            let cache = self.cache.lock();
+            (cache.responses.get(&entry).cloned(), cache.writes)
+        };
+        if let Some(cached) = cached.filter(|cached| cached.read.elapsed() < CACHE_TIME) {
             self.metrics.cache_hits.inc();
             return Ok(cached.response.clone());
         }
-        let (is_cached, read) = (request.serializable, Instant::now());
-        self.metrics.cache_misses.add(i64::from(is_cached));
-        let mut response = self.client.with_token(token).call(request).await?;
-        self.namespace.strip_range(&mut response);
-        if is_cached {
-            let response = response.clone();
-            self.cache.insert(entry, Arc::new(Cached { read, key, range_end, response }));
+        self.metrics.cache_misses.inc();
+        let (read, key, range_end) =
+            (Instant::now(), request.key.clone(), request.range_end.clone());
+        let response = self.read(&entry.0, request).await?;
+        let size_bytes = response.encoded_len() + size_of_val(&response.kvs[..]);
+        let cached = Cached { size_bytes, read, key, range_end, response: response.clone() };
+        let mut cache = self.cache.lock();
+        if cache.writes == writes {
+            cache.responses.insert(entry, Arc::new(cached));
         }
+        Ok(response)
+    }
+
+    async fn read(&self, caller: &Caller, request: RangeRequest) -> Result<RangeResponse, Status> {
+        let mut response = caller.client(&self.client).call(request).await?;
+        self.namespace.strip_range(&mut response);
         Ok(response)
     }
 
     /// Number of responses in the cache.
     pub(super) fn cached(&self) -> usize {
-        self.cache.len()
+        self.cache.lock().responses.len()
     }
 
     pub(super) async fn put(
         &self,
-        token: Token,
+        caller: Caller,
         mut request: PutRequest,
     ) -> Result<PutResponse, Status> {
         self.namespace.add(&mut request.key);
         let key = request.key.clone();
-        let response = self.client.with_token(token).call(request).await;
+        let response = caller.client(&self.client).call(request).await;
         self.forget(&[(key, Bytes::new())]);
         let mut response = response?;
         if let Some(previous) = &mut response.prev_kv {
@@ -95,12 +124,12 @@ impl Keys {
 
     pub(super) async fn delete_range(
         &self,
-        token: Token,
+        caller: Caller,
         mut request: DeleteRangeRequest,
     ) -> Result<DeleteRangeResponse, Status> {
         self.namespace.add_to_range(&mut request.key, &mut request.range_end);
         let range = (request.key.clone(), request.range_end.clone());
-        let response = self.client.with_token(token).call(request).await;
+        let response = caller.client(&self.client).call(request).await;
         self.forget(&[range]);
         let mut response = response?;
         response.prev_kvs.iter_mut().for_each(|kv| self.namespace.strip(&mut kv.key));
@@ -109,13 +138,13 @@ impl Keys {
 
     pub(super) async fn txn(
         &self,
-        token: Token,
+        caller: Caller,
         mut request: TxnRequest,
     ) -> Result<TxnResponse, Status> {
         self.namespace.add_to_txn(&mut request);
         let mut written = Vec::new();
         add_written(&request, &mut written);
-        let response = self.client.with_token(token).call(request).await;
+        let response = caller.client(&self.client).call(request).await;
         self.forget(&written);
         let mut response = response?;
         self.namespace.strip_txn(&mut response);
@@ -124,8 +153,10 @@ impl Keys {
 
     /// Removes responses that may contain these ranges, so that clients read their own writes.
     fn forget(&self, written: &[(Bytes, Bytes)]) {
-        if !written.is_empty() && !self.cache.is_empty() {
-            self.cache.retain(|_, cached| {
+        if !written.is_empty() {
+            let mut cache = self.cache.lock();
+            cache.writes += 1;
+            cache.responses.retain(|_, cached| {
                 let range = (&cached.key, &cached.range_end);
                 !written.iter().any(|(key, range_end)| overlap(range, (key, range_end)))
             });

@@ -9,11 +9,14 @@ use castd_proto::etcdserverpb::{LeaseKeepAliveRequest, LeaseKeepAliveResponse};
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::metadata::AsciiMetadataValue;
 use tonic::{Status, Streaming};
 
-/// A renewal serves later ones for this share of the TTL, as a divisor.
+use super::caller::Caller;
+
+/// A renewal serves later ones for this share of the TTL, as a divisor, and for this time at most: the
+/// lease may be revoked without the proxy.
 const SHARED_SHARE: u32 = 10;
+const SHARED_MAX: Duration = Duration::from_secs(1);
 
 /// Renewals are forgotten from time to time when there are more than this.
 const RENEWALS_MAX: usize = 10_000;
@@ -21,7 +24,7 @@ const RENEWALS_MAX: usize = 10_000;
 /// The most responses that wait to be sent to a client.
 const SEND_MAX: usize = 16;
 
-type Key = (Option<AsciiMetadataValue>, i64);
+type Key = (Caller, i64);
 
 /// The last renewal of each lease. Held while the lease is renewed, so that others wait for it.
 #[derive(Default)]
@@ -46,14 +49,14 @@ impl Leases {
     /// Serves a client's stream of renewals.
     pub(super) fn keep_alive(
         self: Arc<Self>,
-        token: Option<AsciiMetadataValue>,
+        caller: Caller,
         mut requests: Streaming<LeaseKeepAliveRequest>,
     ) -> ReceiverStream<Result<LeaseKeepAliveResponse, Status>> {
         let (sender, responses) = mpsc::channel(SEND_MAX);
         tokio::spawn(async move {
             while let Some(request) = requests.message().await.transpose() {
                 let response = match request {
-                    Ok(request) => self.renew((token.clone(), request.id)).await,
+                    Ok(request) => self.renew((caller.clone(), request.id)).await,
                     Err(status) => Err(status),
                 };
                 let is_error = response.is_err();
@@ -65,8 +68,13 @@ impl Leases {
         ReceiverStream::new(responses)
     }
 
+    /// Forgets all renewals, after a lease was revoked.
+    pub(super) fn forget(&self) {
+        self.renewals.0.lock().clear();
+    }
+
     async fn renew(&self, key: Key) -> Result<LeaseKeepAliveResponse, Status> {
-        let (token, id) = key.clone();
+        let (caller, id) = key.clone();
         let lease = {
             let mut renewals = self.renewals.0.lock();
             if renewals.len() > RENEWALS_MAX {
@@ -77,14 +85,12 @@ impl Leases {
         let mut last = lease.lock().await;
         if let Some(Renewal { sent, response }) = *last {
             let ttl = Duration::from_secs(response.ttl.max(0).unsigned_abs());
-            if sent.elapsed() < ttl / SHARED_SHARE {
-                // It expires earlier than after a renewal now.
-                let ttl = response.ttl - sent.elapsed().as_secs() as i64;
-                return Ok(LeaseKeepAliveResponse { ttl, ..response });
+            if sent.elapsed() < SHARED_MAX.min(ttl / SHARED_SHARE) {
+                return Ok(response);
             }
         }
         let sent = Instant::now();
-        let response = self.client.with_token(token).keep_alive_once(id).await?;
+        let response = caller.client(&self.client).keep_alive_once(id).await?;
         *last = Some(Renewal { sent, response });
         Ok(response)
     }

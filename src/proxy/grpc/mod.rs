@@ -4,9 +4,11 @@
 //! a second. All other requests are forwarded as they are. Clients' tokens are passed on, and nothing is
 //! shared between clients with different tokens.
 
+mod caller;
 mod cluster;
 mod keys;
 mod lease;
+mod locks;
 mod metrics;
 mod pages;
 mod watch;
@@ -39,7 +41,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
 use tonic::body::Body;
 use tonic::codec::BufferSettings;
-use tonic::metadata::{AsciiMetadataValue, GRPC_CONTENT_TYPE};
+use tonic::metadata::GRPC_CONTENT_TYPE;
 use tonic::server::Grpc;
 use tonic::{Status, Streaming};
 use tonic_prost::ProstCodec;
@@ -49,7 +51,8 @@ use super::{Servers, accept, listen, termination};
 use crate::cli::{Failure, parse_go_duration};
 use crate::grpc::{Method, is_grpc, with_go_status};
 use crate::server::{ServerOptions, client_builder};
-use cluster::Advertised;
+use caller::Caller;
+use cluster::{Advertised, sync_endpoints};
 use keys::Keys;
 use lease::Leases;
 use metrics::Metrics;
@@ -92,6 +95,18 @@ pub(super) struct Options {
     /// The largest request of a client, in bytes.
     #[arg(long, default_value_t = 1_572_864)]
     max_send_bytes: usize,
+    /// The largest response of a member with keys or events, in bytes.
+    #[arg(long, default_value_t = i32::MAX as usize)]
+    max_recv_bytes: usize,
+    /// Interval of replacing the endpoints by the client URLs of the members; 0 disables it.
+    #[arg(long, default_value = "0", value_parser = parse_go_duration)]
+    endpoints_auto_sync_interval: Duration,
+    /// Also ping the member while no request is open.
+    #[arg(long)]
+    permit_without_stream: bool,
+    /// Log connections and requests.
+    #[arg(long)]
+    pub(super) debug: bool,
     /// Interval of pings to idle clients.
     #[arg(long, default_value = "2h", value_parser = parse_go_duration)]
     grpc_keepalive_interval: Duration,
@@ -210,6 +225,7 @@ pub(super) async fn run(options: Options) -> Result<(), Failure> {
     tokio::select! {
         () = accept(listener, serve_with(builder, tls.clone())) => Ok(()),
         () = serve_metrics => Ok(()),
+        () = sync_endpoints(&proxy.client, options.endpoints_auto_sync_interval) => Ok(()),
         () = advertised.register(client) => Ok(()),
         ended = termination() => Ok(ended?),
     }
@@ -239,6 +255,8 @@ async fn upstream(options: &Options) -> Result<ClientOptions, Failure> {
         connect_timeout: CONNECT_TIMEOUT,
         keepalive_interval: options.dial_keepalive_time,
         keepalive_timeout: options.dial_keepalive_timeout,
+        keepalive_while_idle: options.permit_without_stream,
+        max_response_bytes: options.max_recv_bytes,
         ..ClientOptions::default()
     })
 }
@@ -281,6 +299,10 @@ fn acceptor(options: &Options, protocols: &[&str]) -> Result<Option<Arc<Acceptor
                 vec![host.to_owned()],
                 options.self_signed_cert_validity,
             )?
+        }
+        (None, None) if options.trusted_ca_file.is_some() || options.client_crl_file.is_some() => {
+            let text = "--trusted-ca-file and --client-crl-file need --cert-file and --key-file";
+            return Err(Failure::new(1, text));
         }
         (None, None) => return Ok(None),
         _ => return Err(Failure::new(1, "--cert-file and --key-file need each other")),
@@ -338,59 +360,53 @@ where
     let _ = builder.serve_connection(TokioIo::new(socket), service).await;
 }
 
-/// The token of a client's request.
-fn token(headers: &HeaderMap) -> Option<AsciiMetadataValue> {
-    let value = headers.get("token").or_else(|| headers.get(http::header::AUTHORIZATION))?;
-    AsciiMetadataValue::try_from(value.as_bytes()).ok()
-}
-
 impl Proxy {
     async fn respond(self: Arc<Self>, request: Request<Incoming>) -> Response<Body> {
         if !is_grpc(&request) {
             return pages::respond(&self, request.uri().path()).await;
         }
-        let token = token(request.headers());
+        let caller = Caller::of(request.headers());
         match Method::find(request.uri().path()) {
             Some(Method::Range) => {
                 self.unary(request, move |proxy, request| async move {
-                    proxy.keys.range(token, request).await
+                    proxy.keys.range(caller, request).await
                 })
                 .await
             }
             Some(Method::Put) => {
                 self.unary(request, move |proxy, request| async move {
-                    proxy.keys.put(token, request).await
+                    proxy.keys.put(caller, request).await
                 })
                 .await
             }
             Some(Method::DeleteRange) => {
                 self.unary(request, move |proxy, request| async move {
-                    proxy.keys.delete_range(token, request).await
+                    proxy.keys.delete_range(caller, request).await
                 })
                 .await
             }
             Some(Method::Txn) => {
                 self.unary(request, move |proxy, request| async move {
-                    proxy.keys.txn(token, request).await
+                    proxy.keys.txn(caller, request).await
                 })
                 .await
             }
             Some(Method::LeaseTimeToLive) => {
-                self.unary(request, move |proxy, request| proxy.time_to_live(token, request)).await
+                self.unary(request, move |proxy, request| proxy.time_to_live(caller, request)).await
             }
             Some(Method::MemberList) => {
                 self.unary(request, move |proxy, _: MemberListRequest| async move {
-                    proxy.advertised.members(&proxy.client.with_token(token)).await
+                    proxy.advertised.members(&caller.client(&proxy.client)).await
                 })
                 .await
             }
-            Some(Method::Watch) => self.watch(token, request),
+            Some(Method::Watch) => self.watch(caller, request),
             Some(Method::LeaseKeepAlive) => {
                 let leases = Arc::clone(&self.leases);
                 let serve = service_fn(
                     move |requests: tonic::Request<Streaming<LeaseKeepAliveRequest>>| {
                         let requests = requests.into_inner();
-                        let responses = Arc::clone(&leases).keep_alive(token.clone(), requests);
+                        let responses = Arc::clone(&leases).keep_alive(caller.clone(), requests);
                         ready(Ok(tonic::Response::new(responses)))
                     },
                 );
@@ -399,6 +415,14 @@ impl Proxy {
             Some(Method::RangeStream) if !self.namespace.is_everything() => {
                 Status::unimplemented("castd: RangeStream does not work with --namespace")
                     .into_http()
+            }
+            Some(Method::LeaseRevoke) => {
+                let response = self.forward(request).await;
+                self.leases.forget();
+                response
+            }
+            Some(method) if !self.namespace.is_everything() => {
+                self.forward_in_namespace(method, caller, request).await
             }
             _ => self.forward(request).await,
         }
@@ -430,16 +454,12 @@ impl Proxy {
         with_go_status(grpc.unary(serve, request).await)
     }
 
-    fn watch(
-        &self,
-        token: Option<AsciiMetadataValue>,
-        request: Request<Incoming>,
-    ) -> Response<Body> {
+    fn watch(&self, caller: Caller, request: Request<Incoming>) -> Response<Body> {
         let decoder =
             ProstCodec::<WatchRequest, WatchRequest>::raw_decoder(BufferSettings::default());
         let limit = Some(self.max_request_bytes + MESSAGE_OVERHEAD_BYTES);
         let requests = Streaming::new_request(decoder, request.into_body(), None, limit);
-        let responses = Arc::clone(&self.watches).serve(token, requests);
+        let responses = watch::serve(Arc::clone(&self.watches), caller, requests);
         // The stream ends with an error, or because the client has gone.
         let frames = responses.map(|chunk| match chunk {
             Ok(chunk) => Ok(Frame::data(chunk)),
@@ -455,10 +475,11 @@ impl Proxy {
 
     async fn time_to_live(
         self: Arc<Self>,
-        token: Option<AsciiMetadataValue>,
+        caller: Caller,
         request: LeaseTimeToLiveRequest,
     ) -> Result<LeaseTimeToLiveResponse, Status> {
-        let mut response = self.client.with_token(token).call(request).await?;
+        let mut response = caller.client(&self.client).call(request).await?;
+        response.keys.retain(|key| self.namespace.contains(key));
         response.keys.iter_mut().for_each(|key| self.namespace.strip(key));
         Ok(response)
     }

@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"castd.test/conformance/harness"
+	clientv3 "go.etcd.io/etcd/client/v3"
 )
 
 // castctl returns a command of castctl, which comes with castd.
@@ -101,4 +102,81 @@ func TestCastctlReportsAWatchWithoutALeader(t *testing.T) {
 	if !errors.As(err, &exit) || exit.ExitCode() != 5 || !strings.Contains(string(output), "watch was canceled (etcdserver: no leader)") {
 		t.Errorf("%v: %s", err, output)
 	}
+}
+
+func TestCastctlLimitsMessagesAndLogsRequests(t *testing.T) {
+	s := harness.StartAlone(t)
+	for args, want := range map[string]string{
+		"--max-request-bytes=5 put k value": "ResourceExhausted desc = trying to send message larger than max (10 vs. 5)",
+		"--max-recv-bytes=5 get k":          "ResourceExhausted desc = grpc: received message larger than max",
+		"--debug get k":                     "/etcdserverpb.KV/Range",
+	} {
+		output, _ := castctl(t, s, s.Addr, strings.Fields(args)...).CombinedOutput()
+		if !strings.Contains(string(output), want) {
+			t.Errorf("castctl %s: %s", args, output)
+		}
+	}
+}
+
+func TestCastctlLockEndsWithItsLeaseWhenTheServerHangs(t *testing.T) {
+	s := harness.StartAlone(t)
+	output := start(t, castctl(t, s, s.Addr, "lock", "--ttl=3", "--keepalive-time=1h", "l"))
+	if !output.waitForLines(2) {
+		t.Fatalf("no lock: %s", output)
+	}
+	s.Pause(t)
+	if !output.waitForLines(3) || !strings.Contains(output.String(), "session expired") {
+		t.Errorf("the lock is still held: %s", output)
+	}
+}
+
+func TestCastctlLockKeepsWaitingAcrossARestart(t *testing.T) {
+	s := harness.StartAlone(t)
+	c, ctx := s.Client(t), harness.Context(t, time.Minute)
+	held, err := c.Put(ctx, "l/holder", "")
+	harness.Fatal(t, err)
+	output := start(t, castctl(t, s, s.Addr, "lock", "--ttl=60", "l", "echo", "locked"))
+	<-c.Watch(ctx, "l/", clientv3.WithPrefix(), clientv3.WithRev(held.Header.Revision+1))
+	s.Kill(t)
+	s.Restart(t)
+	_, err = s.Client(t).Delete(ctx, "l/holder")
+	harness.Fatal(t, err)
+	output.waitForLines(1)
+	harness.Equal(t, "output", output.String(), "locked\n")
+}
+
+func TestCastctlLocksAndElectsInTheNamespaceOfAProxy(t *testing.T) {
+	s := harness.StartAlone(t)
+	proxy := harness.StartServerProxy(t, "grpc-proxy", "--endpoints="+s.Addr, "--namespace=app/")
+	for _, args := range [][]string{{"lock", "l"}, {"elect", "e", "me"}, {"elect", "e", "-l"}} {
+		output := start(t, castctl(t, s, proxy.Addr, args...))
+		if !output.waitForLines(2) || !strings.HasPrefix(output.String(), args[1]+"/") {
+			t.Fatalf("castctl %s: %s", args, output)
+		}
+	}
+	found, err := s.Client(t).Get(harness.Context(t, waitTimeout), "app/", clientv3.WithPrefix())
+	harness.Fatal(t, err)
+	harness.Equal(t, "keys in the namespace", found.Count, 2)
+}
+
+func TestCastctlMirrorsLargeValues(t *testing.T) {
+	source, mirror := harness.StartAlone(t), harness.StartAlone(t)
+	c, ctx := source.Client(t), harness.Context(t, waitTimeout)
+	for _, key := range []string{"a", "b", "c"} {
+		_, err := c.Put(ctx, key, strings.Repeat("v", 1<<20))
+		harness.Fatal(t, err)
+	}
+	output := start(t, castctl(t, source, source.Addr, "make-mirror", mirror.Addr))
+	if last := <-mirror.Client(t).Watch(ctx, "c", clientv3.WithRev(1)); len(last.Events) == 0 {
+		t.Errorf("the last key was not copied: %s", output)
+	}
+}
+
+func TestCastctlAcceptsAnyBytesAndEmptyVariables(t *testing.T) {
+	s := harness.StartAlone(t)
+	harness.Fatal(t, castctl(t, s, s.Addr, "put", "\xff", "\xfe").Run())
+	get := castctl(t, s, s.Addr, "get", "\xff", "--limit", "-1")
+	get.Env = append(get.Environ(), "ETCDCTL_CACERT=", "ETCDCTL_WRITE_OUT=")
+	output, _ := get.CombinedOutput()
+	harness.Equal(t, "output", string(output), "\xff\n\xfe\n")
 }

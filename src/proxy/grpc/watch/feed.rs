@@ -1,0 +1,200 @@
+//! Takes a client's events from the shared watch, or from a watch of its own while it is behind.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicI64, Ordering};
+
+use bytes::Bytes;
+use castd_client::Watcher;
+use castd_proto::etcdserverpb::{WatchCreateRequest, WatchResponse};
+use castd_proto::mvccpb::Event;
+use prost::Message;
+use tokio::sync::{Notify, broadcast};
+use tonic::Status;
+
+use super::hub::{Key, Shared, SharedWatch, WatchHub, event_revision, next_revision};
+
+/// What a feed yields.
+pub(super) enum Item {
+    /// A response without a watch id, and the revision of its last event.
+    Response(Bytes, i64),
+    /// All events up to this revision were sent.
+    Progress(i64),
+    /// The same, with the response for a client that wants to know it regularly.
+    Notification(Bytes, i64),
+    /// The last response.
+    End(Bytes),
+    /// The cluster has refused the watch, or has ended its stream with an error.
+    Failed(Status),
+}
+
+/// The source of the responses for a group of equal watches of one client.
+pub(super) struct Feed {
+    hub: Arc<WatchHub>,
+    key: Key,
+    request: WatchCreateRequest,
+    /// The first revision whose events were not sent; 0 if the watch begins now.
+    next: i64,
+    /// The same for the group.
+    pub(super) position: Arc<AtomicI64>,
+    source: Source,
+    is_ended: bool,
+    /// Wakes the watch when its client asks for progress.
+    pub(super) progress: Arc<Notify>,
+}
+
+enum Source {
+    /// The watch has not begun, or begins before the shared one.
+    None,
+    Shared {
+        watch: Arc<SharedWatch>,
+        responses: broadcast::Receiver<Arc<Shared>>,
+    },
+    Own(Box<Watcher>),
+}
+
+impl Feed {
+    /// `next` is the start revision, which is not part of `request`.
+    pub(super) fn new(
+        hub: Arc<WatchHub>,
+        key: Key,
+        request: WatchCreateRequest,
+        next: i64,
+    ) -> Self {
+        let (position, progress) = (Arc::default(), Arc::default());
+        Self { hub, key, request, next, position, source: Source::None, is_ended: false, progress }
+    }
+
+    pub(super) async fn next(mut self) -> Option<(Item, Self)> {
+        if self.is_ended {
+            return None;
+        }
+        let item = self.receive().await.unwrap_or_else(Item::Failed);
+        self.is_ended = matches!(item, Item::End(_) | Item::Failed(_));
+        self.publish_position();
+        Some((item, self))
+    }
+
+    fn publish_position(&self) {
+        let is_shared = matches!(self.source, Source::Shared { .. });
+        self.position.store(if is_shared { self.next } else { 0 }, Ordering::Relaxed);
+    }
+
+    async fn receive(&mut self) -> Result<Item, Status> {
+        loop {
+            match &mut self.source {
+                Source::None => self.own(),
+                Source::Shared { watch, responses } => {
+                    let shared = tokio::select! {
+                        shared = responses.recv() => shared,
+                        () = self.progress.notified() => {
+                            watch.progress.notify_one();
+                            continue;
+                        }
+                    };
+                    match shared.map(|shared| self.take_shared(&shared)) {
+                        Ok(Some(item)) => return Ok(item),
+                        Ok(None) => {}
+                        // This client was too slow, or the watch has ended.
+                        Err(_) => self.own(),
+                    }
+                }
+                Source::Own(watcher) => {
+                    let response = tokio::select! {
+                        response = watcher.next() => response?,
+                        () = self.progress.notified() => {
+                            watcher.request_progress();
+                            continue;
+                        }
+                    };
+                    let is_live = !response.canceled;
+                    if is_live && (response.created || !response.events.is_empty()) {
+                        // The answer comes after all events that are known now.
+                        watcher.request_progress();
+                    }
+                    if !(is_live && response.created) {
+                        return self.take_own(response).await;
+                    }
+                }
+            }
+        }
+    }
+
+    /// What this client gets of a response to the shared watch.
+    fn take_shared(&mut self, shared: &Shared) -> Option<Item> {
+        let Shared { response, encoded, next } = shared;
+        if response.canceled {
+            return Some(Item::End(encoded.clone()));
+        }
+        if response.events.is_empty() {
+            self.next = self.next.max(*next);
+            return Some(match self.request.progress_notify {
+                true => Item::Notification(encoded.clone(), next - 1),
+                false => Item::Progress(next - 1),
+            });
+        }
+        if *next <= self.next {
+            return None;
+        }
+        let has_received = |event: &Event| event_revision(event) < self.next;
+        let item = match response.events.first().is_some_and(has_received) {
+            false => encoded.clone(),
+            true => {
+                let mut response = response.clone();
+                response.events.retain(|event| !has_received(event));
+                response.encode_to_vec().into()
+            }
+        };
+        self.next = *next;
+        Some(Item::Response(item, next - 1))
+    }
+
+    /// What this client gets of a response to its own watch.
+    async fn take_own(&mut self, mut response: WatchResponse) -> Result<Item, Status> {
+        self.next = self.next.max(next_revision(&response));
+        if response.events.is_empty() && !response.canceled {
+            // If a new shared watch is refused, this one continues.
+            let _ = self.share().await;
+            return Ok(Item::Progress(self.next - 1));
+        }
+        self.hub.namespace.strip_watch(&mut response);
+        response.watch_id = 0;
+        let encoded = response.encode_to_vec().into();
+        match response.canceled {
+            true => Ok(Item::End(encoded)),
+            false => Ok(Item::Response(encoded, self.next - 1)),
+        }
+    }
+
+    /// Begins the watch, and returns its first revision.
+    pub(super) async fn begin(&mut self) -> Result<i64, Status> {
+        self.share().await?;
+        self.publish_position();
+        Ok(self.next)
+    }
+
+    /// Uses the shared watch if this client has all events before its position, or begins now.
+    async fn share(&mut self) -> Result<(), Status> {
+        let watch = self.hub.join(&self.key, &self.request).await?;
+        let responses = {
+            let position = watch.position.lock();
+            let has_all = self.next == 0 || self.next >= position.next;
+            let responses = position.responses.as_ref().filter(|_| has_all);
+            let responses = responses.map(broadcast::Sender::subscribe);
+            if has_all {
+                self.next = self.next.max(position.next);
+            }
+            responses
+        };
+        if let Some(responses) = responses {
+            self.source = Source::Shared { watch, responses };
+        }
+        Ok(())
+    }
+
+    /// Begins a watch of its own at the client's position.
+    fn own(&mut self) {
+        let request = WatchCreateRequest { start_revision: self.next, ..self.request.clone() };
+        let client = self.key.0.client(&self.hub.client);
+        self.source = Source::Own(Box::new(client.watch(request)));
+    }
+}

@@ -1,0 +1,311 @@
+//! The shared watches: one watch of the cluster for all clients with the same request.
+
+use std::collections::HashMap;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use bytes::Bytes;
+use castd_client::{Client, Namespace, Watcher};
+use castd_proto::etcdserverpb::{RangeRequest, ResponseHeader, WatchCreateRequest, WatchResponse};
+use castd_proto::mvccpb::Event;
+use parking_lot::Mutex;
+use prost::Message;
+use tokio::sync::{Notify, OnceCell, broadcast};
+use tonic::Status;
+
+use crate::proxy::grpc::caller::Caller;
+use crate::proxy::grpc::metrics::Metrics;
+
+/// The most responses that a client may be behind the others that share a watch.
+const RESPONSES_MAX: usize = 256;
+
+/// How often it is checked whether clients have caught up, and how long one may be stuck.
+const ROOM_INTERVAL: Duration = Duration::from_millis(1);
+const STUCK_AFTER: Duration = Duration::from_millis(500);
+
+/// How often it is checked whether a shared watch is still used.
+const UNUSED_INTERVAL: Duration = Duration::from_secs(1);
+
+/// What clients must have in common to share a watch: the caller, and
+/// the request without its revision and id.
+pub(super) type Key = (Caller, Bytes);
+
+/// All shared watches.
+pub(in crate::proxy::grpc) struct WatchHub {
+    pub(super) client: Client,
+    pub(super) namespace: Namespace,
+    shared: Mutex<HashMap<Key, Weak<SharedWatch>>>,
+    /// With the highest revision that was received. Go clients need a header in each response.
+    pub(super) latest: Mutex<ResponseHeader>,
+    pub(super) metrics: Arc<Metrics>,
+}
+
+/// A watch of the cluster that has no missing events. Open as long as a client has it.
+#[derive(Default)]
+pub(super) struct SharedWatch {
+    pub(super) position: Mutex<Position>,
+    started: OnceCell<()>,
+    /// Wakes the task that asks the cluster for the progress of this watch.
+    pub(super) progress: Arc<Notify>,
+}
+
+#[derive(Default)]
+pub(super) struct Position {
+    /// The first revision whose events were not sent.
+    pub(super) next: i64,
+    /// `None` after the watch was canceled.
+    pub(super) responses: Option<broadcast::Sender<Arc<Shared>>>,
+}
+
+/// A response for all clients of a shared watch.
+pub(super) struct Shared {
+    pub(super) response: WatchResponse,
+    /// Without a watch id.
+    pub(super) encoded: Bytes,
+    /// The first revision whose events are not in this response or an earlier one.
+    pub(super) next: i64,
+}
+
+impl WatchHub {
+    pub(in crate::proxy::grpc) fn new(
+        client: Client,
+        namespace: Namespace,
+        metrics: Arc<Metrics>,
+    ) -> Arc<Self> {
+        let (shared, latest) = (Mutex::default(), Mutex::default());
+        Arc::new(Self { client, namespace, shared, latest, metrics })
+    }
+
+    /// The shared watch for a request.
+    pub(super) async fn join(
+        self: &Arc<Self>,
+        key: &Key,
+        request: &WatchCreateRequest,
+    ) -> Result<Arc<SharedWatch>, Status> {
+        let watch = {
+            let mut shared = self.shared.lock();
+            match shared.get(key).and_then(Weak::upgrade).filter(|watch| !watch.has_ended()) {
+                Some(watch) => watch,
+                None => {
+                    // Only before the table would grow, so that the cost per watch is constant.
+                    if shared.len() == shared.capacity() {
+                        shared.retain(|_, watch| watch.strong_count() > 0);
+                        let used = shared.len();
+                        shared.reserve(used);
+                    }
+                    let watch = Arc::new(SharedWatch::default());
+                    shared.insert(key.clone(), Arc::downgrade(&watch));
+                    watch
+                }
+            }
+        };
+        if !watch.started.initialized() {
+            // In a task of its own: several clients may wait for this, and each may stop at any time to
+            // do something else first.
+            let (hub, watch) = (Arc::clone(self), Arc::clone(&watch));
+            let (caller, request) = (key.0.clone(), request.clone());
+            let start = async move {
+                watch
+                    .started
+                    .get_or_try_init(|| hub.start(&watch, caller, request))
+                    .await
+                    .map(|_| ())
+            };
+            tokio::spawn(start).await.map_err(|error| Status::internal(error.to_string()))??;
+        }
+        Ok(watch)
+    }
+
+    async fn start(
+        self: &Arc<Self>,
+        watch: &Arc<SharedWatch>,
+        caller: Caller,
+        request: WatchCreateRequest,
+    ) -> Result<(), Status> {
+        let (watcher, revision) = self.open(&caller, request).await?;
+        let (responses, _) = broadcast::channel(RESPONSES_MAX);
+        *watch.position.lock() = Position { next: revision + 1, responses: Some(responses) };
+        let progress = Arc::clone(&watch.progress);
+        tokio::spawn(Arc::clone(self).follow(watcher, Arc::downgrade(watch), progress));
+        Ok(())
+    }
+
+    /// Creates a watch of the cluster. Returns it with the revision after which it begins.
+    async fn open(
+        &self,
+        caller: &Caller,
+        request: WatchCreateRequest,
+    ) -> Result<(Watcher, i64), Status> {
+        let mut watcher = caller.client(&self.client).watch(request);
+        let created = watcher.next().await?;
+        self.record(created.header);
+        match created.canceled {
+            true => Err(Status::cancelled(created.cancel_reason)),
+            false => Ok((watcher, revision(&created))),
+        }
+    }
+
+    /// Checks that the caller may join an existing watch. Members check permissions only when a watch
+    /// is created, and they may have changed since. Returns the member's revision, or 0 without such a watch.
+    pub(super) async fn check_permission(
+        &self,
+        key: &Key,
+        request: &WatchCreateRequest,
+    ) -> Result<i64, Status> {
+        if self.position(key).is_none() {
+            return Ok(0);
+        }
+        let count = RangeRequest {
+            key: request.key.clone(),
+            range_end: request.range_end.clone(),
+            serializable: true,
+            count_only: true,
+            ..RangeRequest::default()
+        };
+        match key.0.client(&self.client).call(count).await {
+            Ok(counted) => {
+                self.record(counted.header);
+                Ok(counted.header.unwrap_or_default().revision)
+            }
+            // A watch waits for a connection, and is refused with the text that clients expect.
+            Err(_) => self.open(&key.0, request.clone()).await.map(|(_, revision)| revision),
+        }
+    }
+
+    /// Passes on the responses of a shared watch, until no client needs them.
+    async fn follow(
+        self: Arc<Self>,
+        mut watcher: Watcher,
+        watch: Weak<SharedWatch>,
+        progress: Arc<Notify>,
+    ) {
+        let mut unused = tokio::time::interval(UNUSED_INTERVAL);
+        let mut has_stuck_client = false;
+        loop {
+            let response = tokio::select! {
+                response = watcher.next() => response,
+                () = progress.notified() => {
+                    watcher.request_progress();
+                    continue;
+                }
+                _ = unused.tick() => match watch.strong_count() {
+                    0 => return,
+                    _ => continue,
+                },
+            };
+            let Some(watch) = watch.upgrade() else { return };
+            let Ok(response) = response else {
+                // Each client tries a watch of its own, and gets the error from that.
+                watch.position.lock().responses = None;
+                return;
+            };
+            self.record(response.header);
+            if response.created && !response.canceled {
+                continue;
+            }
+            has_stuck_client = !watch.wait_for_room(has_stuck_client).await;
+            if !self.pass_on(response, &watch) {
+                return;
+            }
+        }
+    }
+
+    /// Sends a response to all clients of a watch. Returns false if it is the last one.
+    fn pass_on(&self, mut response: WatchResponse, watch: &SharedWatch) -> bool {
+        self.namespace.strip_watch(&mut response);
+        response.watch_id = 0;
+        let (encoded, is_last) = (response.encode_to_vec().into(), response.canceled);
+        let mut position = watch.position.lock();
+        let next = position.next.max(next_revision(&response));
+        position.next = next;
+        if let Some(responses) = &position.responses {
+            if !response.events.is_empty() {
+                self.metrics
+                    .merged_events
+                    .inc_by(responses.receiver_count().saturating_sub(1) as u64);
+            }
+            // Fails when all clients have gone.
+            let _ = responses.send(Arc::new(Shared { response, encoded, next }));
+        }
+        if is_last {
+            position.responses = None;
+        }
+        !is_last
+    }
+
+    fn record(&self, header: Option<ResponseHeader>) {
+        let mut latest = self.latest.lock();
+        if let Some(header) = header.filter(|header| header.revision >= latest.revision) {
+            *latest = header;
+        }
+    }
+
+    /// The first revision whose events a shared watch has not sent, if there is one.
+    pub(super) fn position(&self, key: &Key) -> Option<i64> {
+        let watch = self.shared.lock().get(key).and_then(Weak::upgrade)?;
+        let position = watch.position.lock();
+        position.responses.is_some().then_some(position.next)
+    }
+
+    /// The response about the creation of a watch that gets events from `next` on.
+    pub(super) fn created(&self, next: i64) -> Bytes {
+        let latest = *self.latest.lock();
+        let header = Some(ResponseHeader { revision: latest.revision.min(next - 1), ..latest });
+        let created = WatchResponse { header, created: true, ..WatchResponse::default() };
+        created.encode_to_vec().into()
+    }
+
+    /// A response about a watch that has ended, or does not begin.
+    pub(super) fn canceled(&self, created: bool, reason: &str) -> Bytes {
+        let response = WatchResponse {
+            header: Some(*self.latest.lock()),
+            created,
+            canceled: true,
+            cancel_reason: reason.to_owned(),
+            ..WatchResponse::default()
+        };
+        response.encode_to_vec().into()
+    }
+}
+
+impl SharedWatch {
+    fn has_ended(&self) -> bool {
+        self.started.initialized() && self.position.lock().responses.is_none()
+    }
+
+    /// Waits while clients are as far behind as possible, so that the cluster waits and not each of
+    /// them needs a watch of its own. Returns false if one is stuck, after which nobody waits for it
+    /// again.
+    async fn wait_for_room(&self, has_stuck_client: bool) -> bool {
+        let Some(responses) = self.position.lock().responses.clone() else { return true };
+        let mut lag = responses.len();
+        let mut waited = if has_stuck_client { STUCK_AFTER } else { Duration::ZERO };
+        while lag >= RESPONSES_MAX {
+            if waited >= STUCK_AFTER {
+                return false;
+            }
+            tokio::time::sleep(ROOM_INTERVAL).await;
+            waited = if responses.len() < lag { Duration::ZERO } else { waited + ROOM_INTERVAL };
+            lag = responses.len();
+        }
+        true
+    }
+}
+
+fn revision(response: &WatchResponse) -> i64 {
+    response.header.as_ref().map_or(0, |header| header.revision)
+}
+
+pub(super) fn event_revision(event: &Event) -> i64 {
+    event.kv.as_ref().map_or(0, |kv| kv.mod_revision)
+}
+
+/// The first revision whose events are not in this response or an earlier one.
+pub(super) fn next_revision(response: &WatchResponse) -> i64 {
+    match response.events.last().map(event_revision) {
+        // The rest of the revision follows.
+        Some(revision) if response.fragment => revision,
+        Some(revision) => revision + 1,
+        None => revision(response) + 1,
+    }
+}

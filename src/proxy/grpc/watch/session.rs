@@ -1,0 +1,402 @@
+//! A client's watch stream: its watch ids, progress requests, and the encoding of its responses.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicI64, Ordering};
+use std::time::Duration;
+
+use bytes::{BufMut, Bytes, BytesMut};
+use castd_actors::Error;
+use castd_proto::etcdserverpb::watch_request::RequestUnion;
+use castd_proto::etcdserverpb::{
+    ResponseHeader, WatchCancelRequest, WatchCreateRequest, WatchRequest, WatchResponse,
+};
+use futures::FutureExt;
+use futures::stream::{self, AbortHandle, BoxStream, SelectAll, StreamExt, abortable};
+use prost::Message;
+use prost::encoding::{encode_varint, encoded_len_varint};
+use tokio::sync::{Notify, mpsc};
+use tokio::time::MissedTickBehavior;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::{Code, Status, Streaming};
+
+use super::feed::{Feed, Item};
+use super::hub::{Key, WatchHub, event_revision};
+use crate::proxy::grpc::caller::Caller;
+
+/// The most chunks of responses that wait to be sent to a client, and the size from which no more
+/// responses are added to one.
+const CHUNKS_MAX: usize = 2;
+const CHUNK_BYTES: usize = 32 << 10;
+
+/// Interval of repeating progress requests: they are lost with a connection, and etcd drops some.
+const PROGRESS_RETRY: Duration = Duration::from_millis(200);
+
+/// The most bytes of responses that wait for the answer to a progress request.
+const HELD_BYTES_MAX: usize = 4 << 20;
+
+/// The field `watch_id` of a response: number 2, a varint.
+const WATCH_ID_TAG: u8 = 2 << 3;
+
+/// Serves a client's stream of requests. The responses are encoded, with the headers of gRPC.
+pub(in crate::proxy::grpc) fn serve(
+    hub: Arc<WatchHub>,
+    caller: Caller,
+    requests: Streaming<WatchRequest>,
+) -> ReceiverStream<Result<Bytes, Status>> {
+    let (sender, responses) = mpsc::channel(CHUNKS_MAX);
+    let mut session = Session {
+        hub,
+        caller,
+        watches: SelectAll::new(),
+        groups: HashMap::new(),
+        group_of_id: HashMap::new(),
+        next_group: 0,
+        next_id: 0,
+        progress: None,
+        sent: 0,
+        outgoing: BytesMut::new(),
+    };
+    tokio::spawn(async move {
+        let result = session.run(requests, &sender).await;
+        session.hub.metrics.merged_watchers.sub(session.group_of_id.len() as i64);
+        if let Err(status) = result {
+            // Fails when the client has gone.
+            let _ = sender.send(Err(status)).await;
+        }
+    });
+    ReceiverStream::new(responses)
+}
+
+/// A client's stream.
+struct Session {
+    hub: Arc<WatchHub>,
+    caller: Caller,
+    watches: SelectAll<BoxStream<'static, (u64, Item)>>,
+    groups: HashMap<u64, Group>,
+    group_of_id: HashMap<i64, u64>,
+    next_group: u64,
+    next_id: i64,
+    progress: Option<Progress>,
+    /// The highest revision whose events were sent.
+    sent: i64,
+    /// Responses to send, with the headers of gRPC.
+    outgoing: BytesMut,
+}
+
+/// Watches of a client that have the same options and have received the same events.
+struct Group {
+    key: Key,
+    ids: Vec<i64>,
+    /// The first revision whose events were not sent; 0 if it is behind the shared watch.
+    next: Arc<AtomicI64>,
+    watch: AbortHandle,
+    /// Asks for their progress.
+    progress: Arc<Notify>,
+}
+
+/// An answer about the progress of all watches that the client waits for. Its revision must not be
+/// below that of any event sent before, so events are held until the answer is known.
+#[derive(Default)]
+struct Progress {
+    /// The revisions that the groups have reached since they were asked.
+    reached: HashMap<u64, i64>,
+    /// The client has asked again: there has to be another answer.
+    is_repeated: bool,
+    /// Watch ids and responses with their revisions, in order.
+    held: Vec<(i64, i64, Bytes)>,
+    held_bytes: usize,
+}
+
+impl Session {
+    async fn run(
+        &mut self,
+        mut requests: Streaming<WatchRequest>,
+        sender: &mpsc::Sender<Result<Bytes, Status>>,
+    ) -> Result<(), Status> {
+        let mut is_open = true;
+        let mut retry = tokio::time::interval(PROGRESS_RETRY);
+        retry.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        loop {
+            tokio::select! {
+                request = requests.message(), if is_open => match request? {
+                    Some(request) => self.handle(request).await?,
+                    None => is_open = false,
+                },
+                Some((group, item)) = self.watches.next() => self.pass_on(group, item)?,
+                _ = retry.tick(), if self.progress.is_some() => self.ask_for_progress(),
+                () = sender.closed() => return Ok(()),
+            }
+            while self.outgoing.len() < CHUNK_BYTES
+                && let Some(Some((group, item))) = self.watches.next().now_or_never()
+            {
+                self.pass_on(group, item)?;
+            }
+            if !self.outgoing.is_empty()
+                && sender.send(Ok(self.outgoing.split().freeze())).await.is_err()
+            {
+                return Ok(());
+            }
+        }
+    }
+
+    async fn handle(&mut self, request: WatchRequest) -> Result<(), Status> {
+        match request.request_union {
+            Some(RequestUnion::CreateRequest(request)) => {
+                let (id, created) = match self.create(request).await {
+                    Ok(created) => created,
+                    Err(status) if status.code() == Code::Cancelled => {
+                        (-1, self.hub.canceled(true, status.message()))
+                    }
+                    Err(status) => return Err(status),
+                };
+                self.write(id, &created);
+            }
+            Some(RequestUnion::CancelRequest(WatchCancelRequest { watch_id })) => {
+                let Some(number) = self.group_of_id.remove(&watch_id) else { return Ok(()) };
+                self.hub.metrics.merged_watchers.dec();
+                if let Some(group) = self.groups.get_mut(&number) {
+                    group.ids.retain(|id| *id != watch_id);
+                    if group.ids.is_empty() {
+                        group.watch.abort();
+                        self.groups.remove(&number);
+                    }
+                }
+                let canceled = self.hub.canceled(false, "");
+                self.send(watch_id, i64::MAX, &canceled);
+                self.answer_progress();
+            }
+            Some(RequestUnion::ProgressRequest(_)) => match &mut self.progress {
+                Some(progress) => progress.is_repeated = true,
+                None if self.groups.is_empty() => {}
+                None => {
+                    self.progress = Some(Progress::default());
+                    self.ask_for_progress();
+                }
+            },
+            None => {}
+        }
+        Ok(())
+    }
+
+    fn ask_for_progress(&self) {
+        self.groups.values().for_each(|group| group.progress.notify_one());
+    }
+
+    /// Sends a response, unless events are held.
+    fn send(&mut self, id: i64, revision: i64, response: &Bytes) {
+        match &mut self.progress {
+            Some(progress) => {
+                progress.held_bytes += response.len();
+                progress.held.push((id, revision, response.clone()));
+            }
+            None => {
+                self.sent = self.sent.max(if revision == i64::MAX { 0 } else { revision });
+                self.write(id, response);
+            }
+        }
+    }
+
+    /// Adds a response with the header of gRPC and the watch id, which may be anywhere in a message.
+    fn write(&mut self, id: i64, response: &Bytes) {
+        let id_bytes = if id == 0 { 0 } else { 1 + encoded_len_varint(id as u64) };
+        self.outgoing.reserve(5 + response.len() + id_bytes);
+        self.outgoing.put_u8(0);
+        // Longer messages do not exist in gRPC.
+        self.outgoing.put_u32((response.len() + id_bytes) as u32);
+        self.outgoing.put_slice(response);
+        if id != 0 {
+            self.outgoing.put_u8(WATCH_ID_TAG);
+            encode_varint(id as u64, &mut self.outgoing);
+        }
+    }
+
+    /// Begins a watch. Returns its id and the response about that: clients expect these in the order of
+    /// their requests. An error with the code `Cancelled` refuses this watch, others end the stream.
+    async fn create(&mut self, mut request: WatchCreateRequest) -> Result<(i64, Bytes), Status> {
+        if request.start_revision < 0 {
+            return Err(Status::cancelled(Error::Compacted.to_string()));
+        }
+        let id = match request.watch_id {
+            0 => {
+                while self.group_of_id.contains_key(&self.next_id) {
+                    self.next_id += 1;
+                }
+                self.next_id += 1;
+                self.next_id - 1
+            }
+            id if self.group_of_id.contains_key(&id) => {
+                return Err(Status::cancelled(
+                    "mvcc: duplicate watch ID provided on the WatchStream",
+                ));
+            }
+            id => id,
+        };
+        self.hub.namespace.add_to_watch(&mut request);
+        let next = request.start_revision;
+        let request =
+            WatchCreateRequest { start_revision: 0, watch_id: 0, fragment: false, ..request };
+        let key = (self.caller.clone(), Bytes::from(request.encode_to_vec()));
+        let revision = self.hub.check_permission(&key, &request).await?;
+        // The position of an idle shared watch may be compacted by now.
+        let start = if next == 0 { revision + 1 } else { next };
+        if next == 0
+            && let Some(first) = self.join_group(&key, id)
+        {
+            return Ok((id, self.hub.created(first.max(start))));
+        }
+        let mut feed = Feed::new(Arc::clone(&self.hub), key.clone(), request, next);
+        let (progress, position) = (Arc::clone(&feed.progress), Arc::clone(&feed.position));
+        let first = feed.begin().await?;
+        let items = stream::unfold(feed, Feed::next);
+        if self.progress.is_some() {
+            progress.notify_one();
+        }
+        let number = self.next_group;
+        self.next_group += 1;
+        let (items, watch) = abortable(items);
+        self.groups.insert(number, Group { key, ids: vec![id], next: position, watch, progress });
+        self.add_id(id, number);
+        self.watches.push(items.map(move |item| (number, item)).boxed());
+        Ok((id, self.hub.created(first.max(start))))
+    }
+
+    /// Adds a watch that begins now to a group with all events so far. Returns its first revision.
+    fn join_group(&mut self, key: &Key, id: i64) -> Option<i64> {
+        let current = self.hub.position(key)?;
+        let is_current =
+            |group: &&mut Group| group.key == *key && group.next.load(Ordering::Relaxed) == current;
+        // Most clients create many equal watches one after the other, or none.
+        let number = self.next_group.checked_sub(1)?;
+        let group = self.groups.get_mut(&number).filter(is_current)?;
+        group.ids.push(id);
+        self.add_id(id, number);
+        Some(current)
+    }
+
+    fn add_id(&mut self, id: i64, group: u64) {
+        self.group_of_id.insert(id, group);
+        self.hub.metrics.merged_watchers.inc();
+    }
+
+    /// Passes on what a group yields.
+    fn pass_on(&mut self, number: u64, item: Item) -> Result<(), Status> {
+        match item {
+            Item::Response(response, revision) => {
+                let watchers = self.groups.get(&number).map_or(0, |group| group.ids.len());
+                self.hub.metrics.merged_events.inc_by(watchers.saturating_sub(1) as u64);
+                self.send_to_group(number, revision, &response);
+            }
+            Item::End(response) => {
+                self.send_to_group(number, i64::MAX, &response);
+                for id in self.groups.remove(&number).into_iter().flat_map(|group| group.ids) {
+                    self.group_of_id.remove(&id);
+                    self.hub.metrics.merged_watchers.dec();
+                }
+            }
+            Item::Failed(status) => return Err(status),
+            Item::Progress(revision) => self.record_progress(number, revision),
+            Item::Notification(response, revision) => {
+                self.send_to_group(number, revision, &response);
+                self.record_progress(number, revision);
+            }
+        }
+        self.answer_progress();
+        self.limit_held();
+        Ok(())
+    }
+
+    /// Sends the held responses if they take too much memory. The progress request then needs a later
+    /// revision for its answer.
+    fn limit_held(&mut self) {
+        if let Some(full) = self.progress.take_if(|progress| progress.held_bytes > HELD_BYTES_MAX) {
+            full.held.iter().for_each(|(id, last, response)| self.send(*id, *last, response));
+            self.progress = Some(Progress { is_repeated: full.is_repeated, ..Progress::default() });
+        }
+    }
+
+    fn send_to_group(&mut self, number: u64, revision: i64, response: &Bytes) {
+        let Some(group) = self.groups.get_mut(&number) else { return };
+        let ids = std::mem::take(&mut group.ids);
+        ids.iter().for_each(|id| self.send(*id, revision, response));
+        if let Some(group) = self.groups.get_mut(&number) {
+            group.ids = ids;
+        }
+    }
+
+    fn record_progress(&mut self, number: u64, revision: i64) {
+        if let Some(progress) = &mut self.progress {
+            progress.reached.insert(number, revision);
+        }
+    }
+
+    /// Answers the client's question about progress once all groups have answered.
+    fn answer_progress(&mut self) {
+        let Some(progress) = &mut self.progress else { return };
+        if progress.reached.len() < self.groups.len()
+            || self.groups.keys().any(|number| !progress.reached.contains_key(number))
+        {
+            return;
+        }
+        let reached = std::mem::take(&mut progress.reached);
+        let revision = reached.into_values().min().unwrap_or(self.sent);
+        if revision < self.sent {
+            return self.ask_for_progress();
+        }
+        let Progress { held, is_repeated, .. } = self.progress.take().unwrap_or_default();
+        let mut after = Vec::new();
+        for (id, last, response) in held {
+            if last <= revision {
+                self.send(id, last, &response);
+                continue;
+            }
+            let (earlier, later) = split(response, revision);
+            earlier.iter().for_each(|earlier| self.send(id, revision, earlier));
+            after.push((id, last, later));
+        }
+        let header = Some(ResponseHeader { revision, ..*self.hub.latest.lock() });
+        let answer = WatchResponse { header, ..WatchResponse::default() };
+        self.send(-1, revision, &answer.encode_to_vec().into());
+        after.iter().for_each(|(id, revision, response)| self.send(*id, *revision, response));
+        if is_repeated {
+            self.progress = Some(Progress::default());
+            self.ask_for_progress();
+        }
+    }
+}
+
+/// Separates the events up to a revision from later ones, if there are both.
+fn split(encoded: Bytes, revision: i64) -> (Option<Bytes>, Bytes) {
+    let mut later = WatchResponse::decode(encoded.clone()).expect("the proxy encoded it");
+    let count = later.events.partition_point(|event| event_revision(event) <= revision);
+    if count == 0 {
+        return (None, encoded);
+    }
+    let events = later.events.drain(..count).collect();
+    let header = later.header.map(|header| ResponseHeader { revision, ..header });
+    let earlier = WatchResponse { header, events, ..later.clone() };
+    (Some(earlier.encode_to_vec().into()), later.encode_to_vec().into())
+}
+
+#[cfg(test)]
+mod tests {
+    use castd_proto::mvccpb::{Event, KeyValue};
+
+    use super::*;
+
+    fn response(revisions: &[i64]) -> Bytes {
+        let event = |&mod_revision| {
+            let kv = Some(KeyValue { mod_revision, ..KeyValue::default() });
+            Event { kv, ..Event::default() }
+        };
+        let events = revisions.iter().map(event).collect();
+        WatchResponse { watch_id: 7, events, ..WatchResponse::default() }.encode_to_vec().into()
+    }
+
+    #[test]
+    fn responses_are_split_between_revisions() {
+        let all = response(&[2, 3, 3, 4]);
+        assert_eq!(split(all.clone(), 3), (Some(response(&[2, 3, 3])), response(&[4])));
+        assert_eq!(split(all.clone(), 1), (None, all));
+    }
+}
