@@ -308,7 +308,7 @@ impl Mvcc {
     fn checkpoint_written(&mut self, checkpoint: &CheckpointWritten) {
         self.store.blocks_saved(&checkpoint.saved);
         self.publish_same_state();
-        self.checkpoints.written(checkpoint.applied_index);
+        self.checkpoints.written(checkpoint);
         // Much may have been applied meanwhile, and no later batch may come to order it.
         self.checkpoints.order_if_due(&mut self.store, &self.view.get());
     }

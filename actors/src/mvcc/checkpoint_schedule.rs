@@ -8,7 +8,7 @@ use std::sync::Arc;
 use prometheus::IntGauge;
 
 use super::{Origin, Store, StoreMeta, View};
-use crate::checkpointer::{CheckpointJob, CheckpointerHandle, Reclaim};
+use crate::checkpointer::{CheckpointJob, CheckpointWritten, CheckpointerHandle, Reclaim};
 use crate::raft_node::RaftCompletion;
 use crate::shared::{InjectedFault, Mailbox, SendError, is_injected};
 use crate::wal_writer::Identity;
@@ -50,8 +50,10 @@ pub(super) struct CheckpointSchedule {
     last_index: u64,
     /// Raft index of the last snapshot that was installed.
     installed_index: Option<u64>,
-    /// How much disk space the next checkpoint frees. With [`Reclaim::All`] it is due at once.
+    /// How much disk space the next checkpoint frees. With [`Reclaim::Stepwise`] it is due at once.
     reclaim: Reclaim,
+    /// The same for the last checkpoint that was ordered.
+    last_reclaim: Reclaim,
 }
 
 impl CheckpointSchedule {
@@ -75,6 +77,7 @@ impl CheckpointSchedule {
             last_index,
             installed_index: None,
             reclaim: Reclaim::Paced,
+            last_reclaim: Reclaim::Paced,
         }
     }
 
@@ -93,9 +96,9 @@ impl CheckpointSchedule {
         }
     }
 
-    /// Makes a checkpoint due that rewrites all files with gaps.
+    /// Makes checkpoints due until all files with gaps are rewritten.
     pub(super) fn free_disk_space(&mut self) {
-        self.reclaim = Reclaim::All;
+        self.reclaim = Reclaim::Stepwise;
     }
 
     /// Orders the last checkpoint if it is due, even while another one is being written: it saves
@@ -110,7 +113,7 @@ impl CheckpointSchedule {
         let entries = view.applied_index().saturating_sub(self.last_index);
         self.log_bytes >= self.policy.log_bytes
             || entries >= self.policy.entries
-            || self.reclaim == Reclaim::All
+            || self.reclaim == Reclaim::Stepwise
     }
 
     fn order(&mut self, store: &mut Store, view: &View) {
@@ -126,7 +129,7 @@ impl CheckpointSchedule {
     fn restart_counts(&mut self, index: u64) {
         self.log_bytes = 0;
         self.last_index = index;
-        self.reclaim = Reclaim::Paced;
+        self.last_reclaim = std::mem::replace(&mut self.reclaim, Reclaim::Paced);
     }
 
     fn job(&self, store: &mut Store, view: &View, origin: Origin) -> CheckpointJob {
@@ -155,7 +158,11 @@ impl CheckpointSchedule {
     }
 
     /// Handles a durable checkpoint.
-    pub(super) fn written(&mut self, index: u64) {
+    pub(super) fn written(&mut self, checkpoint: &CheckpointWritten) {
+        if self.last_reclaim == Reclaim::Stepwise && checkpoint.saved.has_moved_blocks() {
+            self.free_disk_space();
+        }
+        let index = checkpoint.applied_index;
         match std::mem::take(&mut self.state) {
             State::Idle | State::Writing => {
                 self.raft.send_blocking(RaftCompletion::CheckpointWritten { index });

@@ -81,7 +81,7 @@ func TestStoreLargerThanMemory(t *testing.T) {
 	<-previous
 	_, err := client.Delete(ctx, "large/", clientv3.WithPrefix())
 	harness.Fatal(t, err)
-	if last := <-previous; len(last.Events) > 0 {
+	if last, isOpen := <-previous; isOpen && !last.Canceled {
 		t.Error("the watch of all previous values was not cancelled")
 	}
 	_, err = client.Put(ctx, "k", "")

@@ -52,6 +52,7 @@ fn files_with_gaps(files: &[FileUse], reclaim: Reclaim, limits: Limits) -> BTree
     // A rewrite pays from this share of gaps on, in tenths.
     let (tenths, mut budget) = match reclaim {
         Reclaim::Paced => (5, limits.rewrite_bytes),
+        Reclaim::Stepwise => (1, limits.rewrite_bytes),
         Reclaim::All => (1, u64::MAX),
     };
     let has_gaps =
@@ -98,6 +99,11 @@ mod tests {
         assert_eq!(plan(&sizes, Reclaim::Paced), [1, 3]);
         assert_eq!(plan(&sizes[2..3], Reclaim::Paced), [0], "one file is always allowed");
         assert_eq!(plan(&sizes, Reclaim::All), [0, 1, 2, 3]);
+    }
+
+    #[test]
+    fn stepwise_plan_rewrites_small_gaps_within_budget() {
+        assert_eq!(plan(&[(1000, 1000), (1000, 800), (1000, 700)], Reclaim::Stepwise), [2]);
     }
 
     #[test]

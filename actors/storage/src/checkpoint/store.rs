@@ -16,6 +16,9 @@ pub enum Reclaim {
     /// Rewrite files that are mostly gaps, within a budget for each checkpoint.
     #[default]
     Paced,
+    /// The files of [`Self::All`], as many as [`Self::Paced`] permits. Needs little free disk space, and
+    /// does not delay the next checkpoint.
+    Stepwise,
     /// Rewrite every file with noticeable gaps.
     All,
 }

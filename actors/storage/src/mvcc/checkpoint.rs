@@ -190,6 +190,11 @@ impl Store {
 pub struct SavedBlocks(pub(crate) Vec<(Arc<Block>, Place)>);
 
 impl SavedBlocks {
+    /// Whether blocks were copied from older files.
+    pub fn has_moved_blocks(&self) -> bool {
+        self.0.iter().any(|(block, _)| block.place().is_some())
+    }
+
     /// Writes blocks to new files; see [`BlockFileWriter::create`] for `is_urgent`.
     pub(crate) fn write<'a>(
         files: &Arc<BlockFiles>,
