@@ -30,8 +30,11 @@ impl Session {
         let lease = context.connection.call(LeaseGrantRequest { ttl, id: 0 }).await?;
         let mut renewals = context.connection.client.keep_alive(lease.id);
         // From the first renewal on, the end of the lease is noticed also without a server.
-        renewals.next().await.map_err(|status| Failure::new(1, describe(&status)))?;
-        Ok(Self { id: lease.id, renewals, is_expired: false })
+        match tokio::time::timeout(context.connection.timeout, renewals.next()).await {
+            Ok(Ok(Some(_))) => Ok(Self { id: lease.id, renewals, is_expired: false }),
+            Ok(Err(status)) => Err(Failure::new(1, describe(&status))),
+            Ok(Ok(None)) | Err(_) => Err(Failure::new(1, "session expired")),
+        }
     }
 
     /// Runs `work` as long as the lease lives and no signal arrives; `None` after a signal.

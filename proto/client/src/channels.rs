@@ -46,10 +46,14 @@ impl Channels {
         self.all[self.current].clone()
     }
 
+    pub(crate) fn select(&mut self, position: usize) {
+        self.current = position % self.all.len();
+    }
+
     /// Moves on to the next channel, unless another request has left the one at `position` already.
     pub(crate) fn leave(&mut self, position: usize) {
         if self.current == position {
-            self.current = (position + 1) % self.all.len();
+            self.select(position + 1);
         }
     }
 }

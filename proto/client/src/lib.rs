@@ -210,20 +210,27 @@ impl Client {
         }
     }
 
-    /// Passes over learners, and members without a leader. At the last endpoint the request waits for one.
+    /// Passes over learners, and members without a leader. If none has one, the request waits.
     async fn on_healthy_member<T, F: Future<Output = Result<T, Status>>>(
         &self,
         request: impl Fn(Self) -> F,
     ) -> Result<T, Status> {
         let endpoints = self.channels.lock().options.endpoints.len();
-        for _ in 1..endpoints {
+        if endpoints == 1 {
+            return request(self.clone()).await;
+        }
+        let mut voter = None;
+        for _ in 0..endpoints {
             let position = self.channels.lock().current;
             match request(self.require_leader()).await {
-                Err(status) if matches!(status.message(), NO_LEADER | IS_LEARNER) => {
-                    self.channels.lock().leave(position)
-                }
+                Err(status) if status.message() == NO_LEADER => voter = voter.or(Some(position)),
+                Err(status) if status.message() == IS_LEARNER => {}
                 result => return result,
             }
+            self.channels.lock().leave(position);
+        }
+        if let Some(position) = voter {
+            self.channels.lock().select(position);
         }
         request(self.clone()).await
     }
@@ -296,10 +303,7 @@ impl Client {
     /// # Errors
     /// That of the login.
     pub async fn authenticated<T>(&self, message: T) -> Result<Request<T>, Status> {
-        let mut request = Request::new(message);
-        if self.needs_leader {
-            request.metadata_mut().insert("hasleader", AsciiMetadataValue::from_static("true"));
-        }
+        let mut request = self.request(message);
         // Other requests wait for a login that is in progress.
         let mut token = self.token.lock().await;
         if let Token::Missing = *token {
@@ -311,10 +315,21 @@ impl Client {
         Ok(request)
     }
 
+    fn request<T>(&self, message: T) -> Request<T> {
+        let mut request = Request::new(message);
+        if self.needs_leader {
+            request.metadata_mut().insert("hasleader", AsciiMetadataValue::from_static("true"));
+        }
+        request
+    }
+
     async fn log_in(&self) -> Result<Token, Status> {
         let Some(credentials) = &self.credentials else { return Ok(Token::NotNeeded) };
-        let login: AuthenticateRequest = credentials.into();
-        match AuthClient::new(self.channel()).authenticate(login).await {
+        let attempt = |client: Self| {
+            let login = client.request::<AuthenticateRequest>(credentials.into());
+            async move { AuthClient::new(client.channel()).authenticate(login).await }
+        };
+        match Box::pin(self.on_healthy_member(attempt)).await {
             Ok(response) => {
                 let invalid = |_| Status::internal("the server has returned an invalid token");
                 Ok(Token::Valid(response.into_inner().token.parse().map_err(invalid)?))

@@ -73,6 +73,11 @@ impl Watcher {
         }
     }
 
+    /// Whether the watch has a stream. Without one, progress requests are lost.
+    pub fn is_connected(&self) -> bool {
+        self.stream.is_some()
+    }
+
     /// Asks for a response with the current revision, once all earlier events were sent.
     pub fn request_progress(&self) {
         if let Some(stream) = &self.stream {

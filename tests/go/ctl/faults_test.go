@@ -161,7 +161,7 @@ func TestCastctlLocksAndElectsInTheNamespaceOfAProxy(t *testing.T) {
 
 func TestCastctlMirrorsLargeValues(t *testing.T) {
 	source, mirror := harness.StartAlone(t), harness.StartAlone(t)
-	c, ctx := source.Client(t), harness.Context(t, waitTimeout)
+	c, ctx := source.Client(t), harness.Context(t, time.Minute)
 	for _, key := range []string{"a", "b", "c"} {
 		_, err := c.Put(ctx, key, strings.Repeat("v", 1<<20))
 		harness.Fatal(t, err)

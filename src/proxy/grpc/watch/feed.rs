@@ -101,7 +101,7 @@ impl Feed {
                 Source::Own(watcher) => {
                     let response = tokio::select! {
                         response = watcher.next() => response?,
-                        () = self.progress.notified() => {
+                        () = self.progress.notified(), if watcher.is_connected() => {
                             watcher.request_progress();
                             continue;
                         }
@@ -165,9 +165,10 @@ impl Feed {
         }
     }
 
-    /// Begins the watch, and returns its first revision.
-    pub(super) async fn begin(&mut self) -> Result<i64, Status> {
+    /// Begins the watch at `start` or later, and returns its first revision.
+    pub(super) async fn begin(&mut self, start: i64) -> Result<i64, Status> {
         self.share().await?;
+        self.next = self.next.max(start);
         self.publish_position();
         Ok(self.next)
     }

@@ -184,7 +184,7 @@ impl WatchHub {
         loop {
             let response = tokio::select! {
                 response = watcher.next() => response,
-                () = progress.notified() => {
+                () = progress.notified(), if watcher.is_connected() => {
                     watcher.request_progress();
                     continue;
                 }

@@ -241,13 +241,13 @@ impl Session {
         // The position of an idle shared watch may be compacted by now.
         let start = if next == 0 { revision + 1 } else { next };
         if next == 0
-            && let Some(first) = self.join_group(&key, id)
+            && let Some(first) = self.join_group(&key, id, start)
         {
-            return Ok((id, self.hub.created(first.max(start))));
+            return Ok((id, self.hub.created(first)));
         }
         let mut feed = Feed::new(Arc::clone(&self.hub), key.clone(), request, next);
         let (progress, position) = (Arc::clone(&feed.progress), Arc::clone(&feed.position));
-        let first = feed.begin().await?;
+        let first = feed.begin(start).await?;
         let items = stream::unfold(feed, Feed::next);
         if self.progress.is_some() {
             progress.notify_one();
@@ -258,12 +258,12 @@ impl Session {
         self.groups.insert(number, Group { key, ids: vec![id], next: position, watch, progress });
         self.add_id(id, number);
         self.watches.push(items.map(move |item| (number, item)).boxed());
-        Ok((id, self.hub.created(first.max(start))))
+        Ok((id, self.hub.created(first)))
     }
 
     /// Adds a watch that begins now to a group with all events so far. Returns its first revision.
-    fn join_group(&mut self, key: &Key, id: i64) -> Option<i64> {
-        let current = self.hub.position(key)?;
+    fn join_group(&mut self, key: &Key, id: i64, start: i64) -> Option<i64> {
+        let current = self.hub.position(key)?.max(start);
         let is_current =
             |group: &&mut Group| group.key == *key && group.next.load(Ordering::Relaxed) == current;
         // Most clients create many equal watches one after the other, or none.
