@@ -29,7 +29,7 @@ impl Session {
     async fn begin(context: &Context, ttl: i64) -> Result<Self, Failure> {
         let lease = context.connection.call(LeaseGrantRequest { ttl, id: 0 }).await?;
         let mut renewals = context.connection.client.keep_alive(lease.id);
-        // From the first renewal on, the end of the lease is noticed also without a server.
+        // Renew now: only then does `renewals` know the expiry time, in case the server hangs.
         match tokio::time::timeout(context.connection.timeout, renewals.next()).await {
             Ok(Ok(Some(_))) => Ok(Self { id: lease.id, renewals, is_expired: false }),
             Ok(Err(status)) => Err(Failure::new(1, describe(&status))),

@@ -11,7 +11,7 @@ use castd_proto::etcdserverpb::{DeleteRangeRequest, RangeRequest, RequestOp, Txn
 use super::read_threads::Cost;
 use super::{Call, ServiceError, Services};
 
-/// Checks the ranges of one response together.
+/// Fails if the total size of `ranges` exceeds the maximum response size.
 pub(super) fn check(
     services: &Services,
     view: &View,
@@ -39,10 +39,11 @@ pub(super) async fn check_write(
     let (access, shared) = (Box::pin(call.access()).await?, Arc::clone(services));
     let cost = Cost::of(&services.actors.view(), &ranges);
     let check = move || check(&shared, &shared.actors.view(), &ranges, &access);
-    Ok(match cost {
+    let checked = match cost {
         Cost::Short => check(),
         _ => Box::pin(services.read_threads.run(cost, move |_| check())).await?,
-    }?)
+    };
+    Ok(checked?)
 }
 
 fn always_fit(services: &Services, view: &View, ranges: &[RangeRequest]) -> bool {

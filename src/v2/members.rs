@@ -44,7 +44,7 @@ struct Change {
 }
 
 pub(super) async fn serve(call: &Call) -> Response {
-    // With users of v3, only their root may change the members, and it cannot log in here.
+    // With v3 auth, membership changes need v3's root user, who cannot log in to the v2 API.
     let has_v3_users = call.services.actors.view().cluster().auth.is_enabled();
     if call.parts.method != Method::GET && (has_v3_users || !auth::is_admin(call).await) {
         return auth::unauthorized();

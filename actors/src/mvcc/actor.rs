@@ -124,7 +124,7 @@ impl Mvcc {
             }
             inbox.stats().record_busy_time(started);
             if is_batch && self.store.unsaved_bytes() > UNSAVED_BYTES_MAX {
-                // Not the size of the entries: a put with `ignore_value` writes much more.
+                // Throttle by the store's growth: with `ignore_value`, a small entry writes a large value.
                 let bytes = self.store.db_size().saturating_sub(size_before) as f64;
                 std::thread::sleep(Duration::from_secs_f64(bytes / SLOW_BYTES_PER_SECOND));
             }
@@ -172,7 +172,8 @@ impl Mvcc {
                 self.defragmenting.get_or_insert_with(Instant::now);
                 self.metrics.defrag.inflight.set(1);
                 self.store.defragment();
-                // Compactor finishes it if the client leaves. If the mailbox is full, it is awake already.
+                // Wake Compactor, which finishes the defragmentation if the client disconnects.
+                // A full mailbox wakes it, too.
                 let _ = self.edges.compactor.try_send(CompactorMessage::Compacted);
                 begun.send(());
             }

@@ -52,7 +52,7 @@ pub(super) struct CheckpointSchedule {
     installed_index: Option<u64>,
     /// How much disk space the next checkpoint frees. With [`Reclaim::Stepwise`] it is due at once.
     reclaim: Reclaim,
-    /// The same for the last checkpoint that was ordered.
+    /// The value of `reclaim` in the last checkpoint that was ordered.
     last_reclaim: Reclaim,
 }
 
@@ -117,7 +117,8 @@ impl CheckpointSchedule {
     }
 
     fn order(&mut self, store: &mut Store, view: &View) {
-        // Until an entry after a snapshot is applied, the reset of the raft log may not be durable.
+        // Right after a snapshot, the WAL on disk may still end before the snapshot's index. A start
+        // accepts that only from a checkpoint with `Origin::Installed`.
         let is_snapshot = self.installed_index == Some(view.applied_index());
         let job = self.job(store, view, if is_snapshot { Origin::Installed } else { Origin::Log });
         if self.checkpointer.try_write(job).is_ok() {

@@ -58,7 +58,7 @@ impl StoreRead {
                 return found(&events, last);
             }
             if bytes > *response_bytes_max {
-                // They are not sent: the watchers are cancelled.
+                // Stop reading: the hub cancels watchers whose events are this large.
                 return found(&events, main - 1);
             }
             if bytes > COPIED_BYTES_MAX && wait.is_none() {

@@ -79,14 +79,14 @@ impl Client {
     async fn renew_lease(self, id: i64) -> Result<LeaseKeepAliveResponse, Status> {
         // Stays open until the response: etcd's proxy ends its part when the client does.
         let (requests, receiver) = mpsc::channel(1);
-        // There is room for it.
+        // Cannot fail: the channel is empty.
         let _ = requests.try_send(LeaseKeepAliveRequest { id });
         let request = self.authenticated(ReceiverStream::new(receiver)).await?;
         let response = LeaseClient::new(self.channel()).lease_keep_alive(request).await?;
         let none = || Status::unavailable("the server did not answer the renewal of the lease");
         let mut responses = response.into_inner();
         let response = responses.message().await?.ok_or_else(none)?;
-        // End the stream in order: servers limit how many streams a client may reset.
+        // Close the stream gracefully: servers limit how many streams a client may reset.
         drop(requests);
         let _ = responses.message().await;
         Ok(response)

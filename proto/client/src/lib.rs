@@ -27,9 +27,9 @@
 //!
 //! [`Client::call`] takes any request of etcd's API and returns its response. The client connects to
 //! the next endpoint when one fails or has no leader, logs in again when its token has expired, and
-//! repeats reads after a lost connection.
-//! It never repeats a write that may have reached the server. [`Watcher`] and
-//! [`KeepAlive`] continue on another endpoint.
+//! repeats reads after a lost connection. It never repeats a write that may have been applied, except
+//! a `MemberPromote` that timed out without a leader. [`Watcher`] and [`KeepAlive`]
+//! continue on another endpoint.
 
 mod channels;
 mod credentials;
@@ -68,7 +68,7 @@ pub use watch::Watcher;
 
 use channels::Channels;
 
-/// Errors of a member that has not begun a request, which another member may serve.
+/// After these errors a request is repeated at the next endpoint.
 const NO_LEADER: &str = "etcdserver: no leader";
 const IS_LEARNER: &str = "etcdserver: rpc not supported for learner";
 
@@ -210,7 +210,8 @@ impl Client {
         }
     }
 
-    /// Passes over learners, and members without a leader. If none has one, the request waits.
+    /// Tries the endpoints in turn, skipping learners and members without a leader. If all are
+    /// skipped, sends the request to a voting member, where it waits for an election.
     async fn on_healthy_member<T, F: Future<Output = Result<T, Status>>>(
         &self,
         request: impl Fn(Self) -> F,

@@ -35,7 +35,7 @@ pub(super) struct Keys {
 }
 
 struct ReadCache {
-    /// By caller and encoded request.
+    /// Cached responses, keyed by caller and encoded range request.
     responses: Cache<(Caller, Bytes), Arc<Cached>, Size>,
     /// Number of finished writes. A read during which it changes may have missed one, and is not cached.
     writes: u64,

@@ -3,7 +3,6 @@ package ctl
 import (
 	"fmt"
 	"os"
-	"path/filepath"
 	"regexp"
 	"strings"
 	"testing"
@@ -30,7 +29,7 @@ func TestOutputOfCastctlEqualsThatOfEtcdctl37(t *testing.T) {
 		t.Skipf("%s is not set", ctl37Env)
 	}
 	etcdctl := findVersion(t, "3.7", ctl37Env, "etcdctl", "version")
-	castctl := filepath.Join(filepath.Dir(os.Getenv(harness.BinaryEnv)), "castctl")
+	castctl := harness.ToolPath("castctl")
 	for file, text := range map[string]string{"steps.txt": stepsText, "steps_auth.txt": authStepsText} {
 		steps, err := parse(text)
 		harness.Fatal(t, err)

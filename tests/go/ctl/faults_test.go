@@ -4,9 +4,7 @@ import (
 	"errors"
 	"fmt"
 	"net"
-	"os"
 	"os/exec"
-	"path/filepath"
 	"strings"
 	"testing"
 	"time"
@@ -21,7 +19,7 @@ func castctl(t *testing.T, s *harness.Server, endpoints string, args ...string) 
 	if !s.IsCastd() {
 		t.Skip("castctl comes with castd")
 	}
-	path := filepath.Join(filepath.Dir(os.Getenv(harness.BinaryEnv)), "castctl")
+	path := harness.ToolPath("castctl")
 	r := &runner{etcdctl: path, addr: endpoints}
 	return r.command(harness.Context(t, 2*time.Minute), args)
 }

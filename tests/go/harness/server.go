@@ -220,6 +220,9 @@ func Main(m *testing.M) {
 
 func binary() string { return os.Getenv(BinaryEnv) }
 
+// ToolPath returns the path of castctl or castutl, which are beside the server under test.
+func ToolPath(name string) string { return filepath.Join(filepath.Dir(binary()), name) }
+
 // prepare creates a server without starting it.
 func prepare(path, name string, flags []string) (*Server, error) {
 	dir, err := os.MkdirTemp("", "conformance-")

@@ -33,7 +33,7 @@ func TestDefragmentFreesDiskSpaceWithoutFurtherWrites(t *testing.T) {
 			_, err = c.Put(ctx, "other", "")
 			harness.Fatal(t, err)
 			s.Stop(t)
-			castutl := filepath.Join(filepath.Dir(os.Getenv(harness.BinaryEnv)), "castutl")
+			castutl := harness.ToolPath("castutl")
 			err = exec.Command(castutl, "defrag", "--data-dir", s.DataDir()).Run()
 		} else {
 			_, err = c.Defragment(ctx, s.Addr)

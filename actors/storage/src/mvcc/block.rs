@@ -221,7 +221,7 @@ impl Block {
         if self.place().is_some() { self.values_bytes() } else { 0 }
     }
 
-    /// Moves the values to the cache, if `place` is the first that they are saved at.
+    /// Caches the values under `place`. Does nothing if the block was on disk before.
     pub(super) fn cache_at(&self, place: &Place) {
         if let Values::Unsaved(all) = &self.values {
             place.cache_values(all.clone());

@@ -175,7 +175,7 @@ impl Store {
     pub fn blocks_saved(&mut self, saved: &SavedBlocks) {
         for (block, place) in &saved.0 {
             self.log.saved(block, place);
-            // One record is the sample for its block.
+            // Check only the middle record, as an estimate for the whole block.
             let slot = block.len() / 2;
             let newest = self.index.get(block.key(slot));
             if newest.is_some_and(|entry| entry.revision == block.revision(slot)) {

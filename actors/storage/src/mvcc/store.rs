@@ -78,7 +78,7 @@ impl Default for Store {
 pub(super) struct Transaction {
     main: i64,
     changes: u32,
-    /// Otherwise no ranges are read for the response.
+    /// Whether a client waits for the response. If not, ranges and deleted pairs are not read.
     pub(super) needs_response: bool,
 }
 

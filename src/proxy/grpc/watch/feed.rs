@@ -1,4 +1,4 @@
-//! Takes a client's events from the shared watch, or from a watch of its own while it is behind.
+//! Takes a client's events from the shared watch, or from a dedicated watch while it is behind.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
@@ -13,13 +13,13 @@ use tonic::Status;
 
 use super::hub::{Key, Shared, SharedWatch, WatchHub, event_revision, next_revision};
 
-/// What a feed yields.
+/// The output of a [`Feed`].
 pub(super) enum Item {
     /// A response without a watch id, and the revision of its last event.
     Response(Bytes, i64),
     /// All events up to this revision were sent.
     Progress(i64),
-    /// The same, with the response for a client that wants to know it regularly.
+    /// As `Progress`, with the response for a watch that has `progress_notify`.
     Notification(Bytes, i64),
     /// The last response.
     End(Bytes),
@@ -34,7 +34,7 @@ pub(super) struct Feed {
     request: WatchCreateRequest,
     /// The first revision whose events were not sent; 0 if the watch begins now.
     next: i64,
-    /// The same for the group.
+    /// Copy of `next` for the session; 0 while the shared watch is not used.
     pub(super) position: Arc<AtomicI64>,
     source: Source,
     is_ended: bool,
@@ -49,7 +49,7 @@ enum Source {
         watch: Arc<SharedWatch>,
         responses: broadcast::Receiver<Arc<Shared>>,
     },
-    Own(Box<Watcher>),
+    Dedicated(Box<Watcher>),
 }
 
 impl Feed {
@@ -70,11 +70,11 @@ impl Feed {
         }
         let item = self.receive().await.unwrap_or_else(Item::Failed);
         self.is_ended = matches!(item, Item::End(_) | Item::Failed(_));
-        self.publish_position();
+        self.publish_next_revision();
         Some((item, self))
     }
 
-    fn publish_position(&self) {
+    fn publish_next_revision(&self) {
         let is_shared = matches!(self.source, Source::Shared { .. });
         self.position.store(if is_shared { self.next } else { 0 }, Ordering::Relaxed);
     }
@@ -82,7 +82,7 @@ impl Feed {
     async fn receive(&mut self) -> Result<Item, Status> {
         loop {
             match &mut self.source {
-                Source::None => self.own(),
+                Source::None => self.open_dedicated_watch(),
                 Source::Shared { watch, responses } => {
                     let shared = tokio::select! {
                         shared = responses.recv() => shared,
@@ -91,14 +91,14 @@ impl Feed {
                             continue;
                         }
                     };
-                    match shared.map(|shared| self.take_shared(&shared)) {
+                    match shared.map(|shared| self.handle_shared_response(&shared)) {
                         Ok(Some(item)) => return Ok(item),
                         Ok(None) => {}
                         // This client was too slow, or the watch has ended.
-                        Err(_) => self.own(),
+                        Err(_) => self.open_dedicated_watch(),
                     }
                 }
-                Source::Own(watcher) => {
+                Source::Dedicated(watcher) => {
                     let response = tokio::select! {
                         response = watcher.next() => response?,
                         () = self.progress.notified(), if watcher.is_connected() => {
@@ -112,15 +112,15 @@ impl Feed {
                         watcher.request_progress();
                     }
                     if !(is_live && response.created) {
-                        return self.take_own(response).await;
+                        return self.handle_dedicated_response(response).await;
                     }
                 }
             }
         }
     }
 
-    /// What this client gets of a response to the shared watch.
-    fn take_shared(&mut self, shared: &Shared) -> Option<Item> {
+    /// Drops the events that the client has received already.
+    fn handle_shared_response(&mut self, shared: &Shared) -> Option<Item> {
         let Shared { response, encoded, next } = shared;
         if response.canceled {
             return Some(Item::End(encoded.clone()));
@@ -148,12 +148,15 @@ impl Feed {
         Some(Item::Response(item, next - 1))
     }
 
-    /// What this client gets of a response to its own watch.
-    async fn take_own(&mut self, mut response: WatchResponse) -> Result<Item, Status> {
+    /// A progress response means that the client has caught up and may join the shared watch.
+    async fn handle_dedicated_response(
+        &mut self,
+        mut response: WatchResponse,
+    ) -> Result<Item, Status> {
         self.next = self.next.max(next_revision(&response));
         if response.events.is_empty() && !response.canceled {
-            // If a new shared watch is refused, this one continues.
-            let _ = self.share().await;
+            // If a new shared watch is refused, the dedicated one continues.
+            let _ = self.try_join_shared_watch().await;
             return Ok(Item::Progress(self.next - 1));
         }
         self.hub.namespace.strip_watch(&mut response);
@@ -167,14 +170,14 @@ impl Feed {
 
     /// Begins the watch at `start` or later, and returns its first revision.
     pub(super) async fn begin(&mut self, start: i64) -> Result<i64, Status> {
-        self.share().await?;
+        self.try_join_shared_watch().await?;
         self.next = self.next.max(start);
-        self.publish_position();
+        self.publish_next_revision();
         Ok(self.next)
     }
 
     /// Uses the shared watch if this client has all events before its position, or begins now.
-    async fn share(&mut self) -> Result<(), Status> {
+    async fn try_join_shared_watch(&mut self) -> Result<(), Status> {
         let watch = self.hub.join(&self.key, &self.request).await?;
         let responses = {
             let position = watch.position.lock();
@@ -192,10 +195,10 @@ impl Feed {
         Ok(())
     }
 
-    /// Begins a watch of its own at the client's position.
-    fn own(&mut self) {
+    /// Begins a dedicated watch at the client's position.
+    fn open_dedicated_watch(&mut self) {
         let request = WatchCreateRequest { start_revision: self.next, ..self.request.clone() };
         let client = self.key.0.client(&self.hub.client);
-        self.source = Source::Own(Box::new(client.watch(request)));
+        self.source = Source::Dedicated(Box::new(client.watch(request)));
     }
 }

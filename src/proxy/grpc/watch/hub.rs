@@ -23,11 +23,11 @@ const RESPONSES_MAX: usize = 256;
 const ROOM_INTERVAL: Duration = Duration::from_millis(1);
 const STUCK_AFTER: Duration = Duration::from_millis(500);
 
-/// How often it is checked whether a shared watch is still used.
+/// Interval of checking whether a shared watch still has clients.
 const UNUSED_INTERVAL: Duration = Duration::from_secs(1);
 
-/// What clients must have in common to share a watch: the caller, and
-/// the request without its revision and id.
+/// Watches with equal keys are shared: the caller, and the encoded create request without
+/// `start_revision` and `watch_id`.
 pub(super) type Key = (Caller, Bytes);
 
 /// All shared watches.
@@ -87,7 +87,7 @@ impl WatchHub {
             match shared.get(key).and_then(Weak::upgrade).filter(|watch| !watch.has_ended()) {
                 Some(watch) => watch,
                 None => {
-                    // Only before the table would grow, so that the cost per watch is constant.
+                    // Remove unused entries only when the table is full, for amortized constant cost.
                     if shared.len() == shared.capacity() {
                         shared.retain(|_, watch| watch.strong_count() > 0);
                         let used = shared.len();
@@ -138,7 +138,7 @@ impl WatchHub {
     ) -> Result<(Watcher, i64), Status> {
         let mut watcher = caller.client(&self.client).watch(request);
         let created = watcher.next().await?;
-        self.record(created.header);
+        self.record_header(created.header);
         match created.canceled {
             true => Err(Status::cancelled(created.cancel_reason)),
             false => Ok((watcher, revision(&created))),
@@ -164,10 +164,10 @@ impl WatchHub {
         };
         match key.0.client(&self.client).call(count).await {
             Ok(counted) => {
-                self.record(counted.header);
+                self.record_header(counted.header);
                 Ok(counted.header.unwrap_or_default().revision)
             }
-            // A watch waits for a connection, and is refused with the text that clients expect.
+            // Ask with a real watch: it waits for a connection and has the exact cancel reason.
             Err(_) => self.open(&key.0, request.clone()).await.map(|(_, revision)| revision),
         }
     }
@@ -195,11 +195,11 @@ impl WatchHub {
             };
             let Some(watch) = watch.upgrade() else { return };
             let Ok(response) = response else {
-                // Each client tries a watch of its own, and gets the error from that.
+                // Each client tries a dedicated watch, and gets the error from that.
                 watch.position.lock().responses = None;
                 return;
             };
-            self.record(response.header);
+            self.record_header(response.header);
             if response.created && !response.canceled {
                 continue;
             }
@@ -233,14 +233,14 @@ impl WatchHub {
         !is_last
     }
 
-    fn record(&self, header: Option<ResponseHeader>) {
+    fn record_header(&self, header: Option<ResponseHeader>) {
         let mut latest = self.latest.lock();
         if let Some(header) = header.filter(|header| header.revision >= latest.revision) {
             *latest = header;
         }
     }
 
-    /// The first revision whose events a shared watch has not sent, if there is one.
+    /// The next revision that the shared watch for `key` sends; `None` if no such watch is running.
     pub(super) fn position(&self, key: &Key) -> Option<i64> {
         let watch = self.shared.lock().get(key).and_then(Weak::upgrade)?;
         let position = watch.position.lock();
@@ -274,7 +274,7 @@ impl SharedWatch {
     }
 
     /// Waits while clients are as far behind as possible, so that the cluster waits and not each of
-    /// them needs a watch of its own. Returns false if one is stuck, after which nobody waits for it
+    /// them needs a dedicated watch. Returns false if one is stuck, after which nobody waits for it
     /// again.
     async fn wait_for_room(&self, has_stuck_client: bool) -> bool {
         let Some(responses) = self.position.lock().responses.clone() else { return true };

@@ -91,7 +91,7 @@ struct Group {
     /// The first revision whose events were not sent; 0 if it is behind the shared watch.
     next: Arc<AtomicI64>,
     watch: AbortHandle,
-    /// Asks for their progress.
+    /// Makes the group's feed send a progress request.
     progress: Arc<Notify>,
 }
 
@@ -211,7 +211,7 @@ impl Session {
         }
     }
 
-    /// Begins a watch. Returns its id and the response about that: clients expect these in the order of
+    /// Begins a watch. Returns its id and the `created` response: clients expect these in the order of
     /// their requests. An error with the code `Cancelled` refuses this watch, others end the stream.
     async fn create(&mut self, mut request: WatchCreateRequest) -> Result<(i64, Bytes), Status> {
         if request.start_revision < 0 {
@@ -266,7 +266,7 @@ impl Session {
         let current = self.hub.position(key)?.max(start);
         let is_current =
             |group: &&mut Group| group.key == *key && group.next.load(Ordering::Relaxed) == current;
-        // Most clients create many equal watches one after the other, or none.
+        // Only the newest group is checked: clients usually create equal watches in a row.
         let number = self.next_group.checked_sub(1)?;
         let group = self.groups.get_mut(&number).filter(is_current)?;
         group.ids.push(id);
@@ -279,7 +279,7 @@ impl Session {
         self.hub.metrics.merged_watchers.inc();
     }
 
-    /// Passes on what a group yields.
+    /// Sends an item of a group's feed to the client.
     fn pass_on(&mut self, number: u64, item: Item) -> Result<(), Status> {
         match item {
             Item::Response(response, revision) => {
@@ -302,13 +302,13 @@ impl Session {
             }
         }
         self.answer_progress();
-        self.limit_held();
+        self.flush_held_responses_if_full();
         Ok(())
     }
 
     /// Sends the held responses if they take too much memory. The progress request then needs a later
     /// revision for its answer.
-    fn limit_held(&mut self) {
+    fn flush_held_responses_if_full(&mut self) {
         if let Some(full) = self.progress.take_if(|progress| progress.held_bytes > HELD_BYTES_MAX) {
             full.held.iter().for_each(|(id, last, response)| self.send(*id, *last, response));
             self.progress = Some(Progress { is_repeated: full.is_repeated, ..Progress::default() });
@@ -330,7 +330,7 @@ impl Session {
         }
     }
 
-    /// Answers the client's question about progress once all groups have answered.
+    /// Answers the client's progress request once all groups have answered.
     fn answer_progress(&mut self) {
         let Some(progress) = &mut self.progress else { return };
         if progress.reached.len() < self.groups.len()
@@ -384,7 +384,7 @@ mod tests {
 
     use super::*;
 
-    fn response(revisions: &[i64]) -> Bytes {
+    fn encoded_response(revisions: &[i64]) -> Bytes {
         let event = |&mod_revision| {
             let kv = Some(KeyValue { mod_revision, ..KeyValue::default() });
             Event { kv, ..Event::default() }
@@ -395,8 +395,11 @@ mod tests {
 
     #[test]
     fn responses_are_split_between_revisions() {
-        let all = response(&[2, 3, 3, 4]);
-        assert_eq!(split(all.clone(), 3), (Some(response(&[2, 3, 3])), response(&[4])));
+        let all = encoded_response(&[2, 3, 3, 4]);
+        assert_eq!(
+            split(all.clone(), 3),
+            (Some(encoded_response(&[2, 3, 3])), encoded_response(&[4]))
+        );
         assert_eq!(split(all.clone(), 1), (None, all));
     }
 }
