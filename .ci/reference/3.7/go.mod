@@ -1,4 +1,4 @@
-// Builds the etcd and the etcdctl that castd is compatible with, to compare with: see ../install-reference.
+// Builds the etcd and the etcdctl that castd is compatible with, to compare with: see ../../install-reference.
 module castd.test/reference
 
 go 1.26
