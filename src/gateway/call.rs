@@ -1,6 +1,5 @@
 //! Translates requests in JSON to gRPC calls on this member.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -10,25 +9,20 @@ use futures::future::{Fuse, ready};
 use futures::stream::{self, BoxStream, StreamExt};
 use http::header::AUTHORIZATION;
 use http::{HeaderMap, HeaderName};
-use http_body::Body as _;
-use parking_lot::Mutex;
+use http_body::Frame;
+use http_body_util::{BodyExt, StreamBody};
 use prost_reflect::MessageDescriptor;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 use tonic::body::Body;
-use tonic::client::Grpc;
-use tonic::metadata::MetadataMap;
-use tonic::{Status, Streaming};
-use tower::service_fn;
+use tonic::{Code, Status};
 
 use super::json;
 use super::json_values::JsonValues;
 use super::routes::Route;
-use crate::grpc::{self, RawCodec};
-use crate::services::{ReservedQuota, Services};
-
-/// Longer responses are translated on a blocking thread.
-const INLINE_BYTES: usize = 1 << 20;
+use super::transcode::{JsonPiece, Transcoder};
+use crate::grpc;
+use crate::services::{Services, prefix};
 
 const TIMEOUT: HeaderName = HeaderName::from_static("grpc-timeout");
 
@@ -37,16 +31,12 @@ const METADATA_PREFIX: &str = "grpc-metadata-";
 
 /// The responses of a call, as JSON.
 pub(super) struct Responses {
-    messages: Streaming<Bytes>,
-    descriptor: MessageDescriptor,
+    body: Body,
+    transcoder: Transcoder,
     /// Receives the error of a request that is not valid. It ends the call.
     bad_request: Fuse<oneshot::Receiver<Status>>,
-    /// For a large response.
-    quota: Quota,
     deadline: Option<Instant>,
 }
-
-type Quota = Arc<Mutex<Option<ReservedQuota>>>;
 
 impl Responses {
     /// Starts a call. An empty body stands for a request without fields, except in a stream of
@@ -76,59 +66,62 @@ impl Responses {
             let request = request?;
             stream::once(ready(request)).boxed()
         };
-        let mut request = tonic::Request::new(requests);
-        *request.metadata_mut() = metadata(headers);
-        let deadline = timeout(headers)?.map(|timeout| Instant::now() + timeout);
-        let quota = Quota::default();
-        let reserved = Arc::clone(&quota);
-        let member = service_fn(move |request: http::Request<Body>| {
-            let (services, reserved) = (Arc::clone(&services), Arc::clone(&reserved));
-            async move {
-                let response = grpc::serve(Arc::clone(&services), request).await;
-                if response.body().size_hint().lower() > INLINE_BYTES as u64 {
-                    let quota = services.reserve_json_quota().await;
-                    *reserved.lock() = Some(quota);
-                }
-                Ok::<_, Infallible>(response)
-            }
+        let frames = requests.map(|message| {
+            let frame = [&prefix(message.len() as u64)?[..], &message].concat();
+            Ok::<_, Status>(Frame::data(Bytes::from(frame)))
         });
-        let mut client = Grpc::new(member).max_decoding_message_size(usize::MAX);
-        let calling = client.streaming(request, route.grpc_path.clone(), RawCodec);
-        Ok(Self {
-            messages: until(deadline, calling).await??.into_inner(),
-            descriptor: route.method.output(),
-            bad_request: received.fuse(),
-            quota,
-            deadline,
-        })
+        let mut request = http::Request::new(Body::new(StreamBody::new(frames)));
+        *request.uri_mut() = route.grpc_path.clone().into();
+        *request.headers_mut() = metadata(headers);
+        let deadline = timeout(headers)?.map(|timeout| Instant::now() + timeout);
+        let (head, body) = until(deadline, grpc::serve(services, request)).await?.into_parts();
+        check_status(&head.headers)?;
+        let transcoder = Transcoder::new(route.method.output());
+        Ok(Self { body, transcoder, bad_request: received.fuse(), deadline })
     }
 
-    /// The next response; `None` at the end.
+    /// Whether a response has begun and not ended. An error cannot be written as JSON then.
+    pub(super) fn is_inside_message(&self) -> bool {
+        self.transcoder.is_inside_message()
+    }
+
+    /// The next piece of a response; `None` at the end.
     ///
     /// # Errors
     /// The call's status, or the error of a request.
-    pub(super) async fn next(&mut self) -> Option<Result<Bytes, Status>> {
-        let message = async {
-            tokio::select! {
+    pub(super) async fn next(&mut self) -> Option<Result<JsonPiece, Status>> {
+        let piece = until(self.deadline, self.receive()).await.and_then(|piece| piece).transpose();
+        // The call may have ended because of the error.
+        piece.or_else(|| (&mut self.bad_request).now_or_never()?.ok().map(Err))
+    }
+
+    async fn receive(&mut self) -> Result<Option<JsonPiece>, Status> {
+        if self.is_inside_message() {
+            // Other connections of this thread do not wait for a long response.
+            tokio::task::yield_now().await;
+        }
+        loop {
+            if let Some(piece) = self.transcoder.next()? {
+                return Ok(Some(piece));
+            }
+            let frame = tokio::select! {
                 biased;
-                Ok(error) = &mut self.bad_request => Err(error),
-                message = self.messages.message() => message,
+                Ok(error) = &mut self.bad_request => return Err(error),
+                frame = self.body.frame() => frame,
+            };
+            let Some(frame) = frame.transpose()? else { return Ok(None) };
+            match frame.into_data() {
+                Ok(bytes) => self.transcoder.push(bytes),
+                Err(frame) => frame.trailers_ref().map_or(Ok(()), check_status)?,
             }
-        };
-        match until(self.deadline, message).await.and_then(|message| message) {
-            Ok(Some(message)) => {
-                let json = to_json(message, self.descriptor.clone()).await;
-                let quota = self.quota.lock().take();
-                Some(json.map(|json| match quota {
-                    Some(quota) => quota.hold(json),
-                    None => json.into(),
-                }))
-            }
-            // The call may have ended because of the error.
-            Ok(None) => (&mut self.bad_request).now_or_never()?.ok().map(Err),
-            Err(status) => Some(Err(status)),
         }
     }
+}
+
+/// # Errors
+/// The status in headers or trailers, unless it is `Ok`.
+fn check_status(headers: &HeaderMap) -> Result<(), Status> {
+    Status::from_header_map(headers).filter(|status| status.code() != Code::Ok).map_or(Ok(()), Err)
 }
 
 /// # Errors
@@ -172,16 +165,8 @@ where
     .boxed()
 }
 
-async fn to_json(message: Bytes, descriptor: MessageDescriptor) -> Result<Vec<u8>, Status> {
-    if message.len() <= INLINE_BYTES {
-        return json::write(message, descriptor);
-    }
-    let written = tokio::task::spawn_blocking(move || json::write(message, descriptor)).await;
-    written.unwrap_or_else(|error| Err(Status::internal(format!("castd: {error}"))))
-}
-
 /// The metadata of a gRPC request: the token, and headers with a prefix.
-fn metadata(headers: &HeaderMap) -> MetadataMap {
+fn metadata(headers: &HeaderMap) -> HeaderMap {
     let mut metadata = HeaderMap::new();
     for (name, value) in headers {
         let name = match name.as_str().strip_prefix(METADATA_PREFIX) {
@@ -192,5 +177,5 @@ fn metadata(headers: &HeaderMap) -> MetadataMap {
             metadata.append(name, value.clone());
         }
     }
-    MetadataMap::from_headers(metadata)
+    metadata
 }

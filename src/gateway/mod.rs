@@ -14,28 +14,30 @@ mod json;
 mod json_values;
 mod openapi;
 mod routes;
+mod transcode;
 mod websocket;
 
 pub(crate) use routes::is_gateway_path;
 pub(crate) use websocket::WebSocketTask;
 
-use std::convert::Infallible;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use futures::stream::{self, StreamExt};
+use futures::stream::{self, StreamExt, TryStreamExt};
 use http::header::CONTENT_TYPE;
 use http::{HeaderValue, Method, Request, Response, StatusCode};
 use http_body::Frame;
 use http_body_util::{Full, StreamBody};
 use serde::Serialize;
 use tonic::body::Body;
+use tonic::codegen::StdError;
 use tonic::{Code, Status};
 
 use crate::services::Services;
 use call::Responses;
 use json_values::JsonValues;
 use routes::Route;
+use transcode::JsonPiece;
 
 const JSON: HeaderValue = HeaderValue::from_static("application/json");
 
@@ -72,13 +74,14 @@ where
     let first = responses.next().await;
     if !route.is_stream() {
         return match first {
-            Some(Ok(json)) => respond(StatusCode::OK, Full::new(json)),
+            Some(Ok(json)) if json.is_last => respond(StatusCode::OK, Full::new(json.text.into())),
+            Some(Ok(first)) => respond(StatusCode::OK, pieces(route, Some(first), responses)),
             Some(Err(status)) => reject(&status),
             None => reject(&Status::internal("castd: a call ended without a response")),
         };
     }
     match first.transpose() {
-        Ok(first) => respond(StatusCode::OK, lines(first, responses)),
+        Ok(first) => respond(StatusCode::OK, pieces(route, first, responses)),
         Err(status) => reject_stream(&status),
     }
 }
@@ -90,7 +93,7 @@ fn max_json_bytes(services: &Services) -> usize {
 
 fn respond<B>(status: StatusCode, body: B) -> Response<Body>
 where
-    B: http_body::Body<Data = Bytes, Error = Infallible> + Send + 'static,
+    B: http_body::Body<Data = Bytes, Error: Into<StdError>> + Send + 'static,
 {
     let mut response = Response::new(Body::new(body));
     *response.status_mut() = status;
@@ -98,34 +101,47 @@ where
     response
 }
 
-/// The responses of a stream, a line each.
-fn lines(
-    first: Option<Bytes>,
+/// A long response, or the responses of a stream with a line each. An error inside a response aborts
+/// the body, so that the client does not take it for complete.
+fn pieces(
+    route: &'static Route,
+    first: Option<JsonPiece>,
     responses: Responses,
-) -> impl http_body::Body<Data = Bytes, Error = Infallible> + Send {
-    let rest = stream::unfold(Some(responses), async |responses| {
+) -> impl http_body::Body<Data = Bytes, Error = Status> + Send {
+    let text =
+        |piece: JsonPiece| if route.is_stream() { line(Ok(piece)) } else { piece.text.into() };
+    let rest = stream::unfold(Some(responses), move |responses| async move {
         let mut responses = responses?;
-        let response = responses.next().await?;
-        let is_open = response.is_ok();
-        Some((response, is_open.then_some(responses)))
+        Some(match responses.next().await? {
+            Ok(piece) => (Ok(text(piece)), Some(responses)),
+            Err(status) if responses.is_inside_message() || !route.is_stream() => {
+                (Err(status), None)
+            }
+            Err(status) => (Ok(line(Err(status))), None),
+        })
     });
-    let all = stream::iter(first.map(Ok)).chain(rest);
-    StreamBody::new(all.map(|response| Ok(Frame::data(line(response)))))
+    StreamBody::new(stream::iter(first.map(text).map(Ok)).chain(rest).map_ok(Frame::data))
 }
 
-fn line(response: Result<Bytes, Status>) -> Bytes {
-    let mut line = stream_item(response);
-    line.push(b'\n');
-    line.into()
+fn line(response: Result<JsonPiece, Status>) -> Bytes {
+    let JsonPiece { mut text, is_last, .. } = stream_item(response);
+    text.extend(is_last.then_some(b'\n'));
+    text.into()
 }
 
-/// A response of a stream, or the error that ends it.
-fn stream_item(response: Result<Bytes, Status>) -> Vec<u8> {
-    let (name, json) = match response {
-        Ok(json) => ("result", json),
-        Err(status) => ("error", error_json(&status).into()),
-    };
-    [b"{\"", name.as_bytes(), b"\":", &json, b"}"].concat()
+/// A piece of a stream's response, or the error that ends the stream.
+fn stream_item(response: Result<JsonPiece, Status>) -> JsonPiece {
+    let start = if response.is_ok() { r#"{"result":"# } else { r#"{"error":"# };
+    let mut piece = response.unwrap_or_else(|status| error_piece(&status));
+    if piece.is_first {
+        piece.text.splice(..0, start.bytes());
+    }
+    piece.text.extend(piece.is_last.then_some(b'}'));
+    piece
+}
+
+fn error_piece(status: &Status) -> JsonPiece {
+    JsonPiece { text: error_json(status), is_first: true, is_last: true }
 }
 
 /// The response of a call that has failed.

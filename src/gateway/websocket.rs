@@ -23,15 +23,16 @@ use tokio_stream::wrappers::ReceiverStream;
 use tokio_tungstenite::WebSocketStream;
 use tokio_tungstenite::tungstenite::Error;
 use tokio_tungstenite::tungstenite::handshake::derive_accept_key;
-use tokio_tungstenite::tungstenite::protocol::frame::coding::CloseCode;
-use tokio_tungstenite::tungstenite::protocol::{CloseFrame, Message, Role, WebSocketConfig};
+use tokio_tungstenite::tungstenite::protocol::frame::coding::{CloseCode, Data, OpCode};
+use tokio_tungstenite::tungstenite::protocol::{CloseFrame, Message, Role, WebSocketConfig, frame};
 use tonic::Status;
 use tonic::body::Body;
 
 use super::call::Responses;
 use super::json_values::JsonValues;
 use super::routes::Route;
-use super::{max_json_bytes, reject, stream_item};
+use super::transcode::JsonPiece;
+use super::{error_piece, max_json_bytes, reject, stream_item};
 use crate::services::Services;
 
 /// Small, because many WebSockets are idle.
@@ -183,17 +184,21 @@ async fn send_responses<B>(
     };
     while let Some(response) = responses.next().await {
         let is_error = response.is_err();
-        if sink.send(message(route, response)).await.is_err() || is_error || !route.is_stream() {
+        if is_error && responses.is_inside_message() {
+            return;
+        }
+        if sink.send(message(route, response)).await.is_err() || is_error {
             return;
         }
     }
 }
 
-fn message(route: &Route, response: Result<Bytes, Status>) -> Message {
-    let json = match response {
-        response if route.is_stream() => stream_item(response),
-        Ok(json) => json.into(),
-        Err(status) => super::error_json(&status),
+/// A long response is one message of several frames.
+fn message(route: &Route, response: Result<JsonPiece, Status>) -> Message {
+    let piece = match route.is_stream() {
+        true => stream_item(response),
+        false => response.unwrap_or_else(|status| error_piece(&status)),
     };
-    Message::text(String::from_utf8(json).expect("JSON is UTF-8"))
+    let opcode = OpCode::Data(if piece.is_first { Data::Text } else { Data::Continue });
+    Message::Frame(frame::Frame::message(piece.text, opcode, piece.is_last))
 }

@@ -119,7 +119,7 @@ fn reject_compressed(headers: &HeaderMap) -> Result<(), Status> {
 }
 
 /// A response body: the parts of each chunk, then trailers.
-struct FramedBody<S> {
+pub(super) struct FramedBody<S> {
     responses: ResponseStream<S>,
     /// The parts of the last chunk that are still to be sent.
     parts: vec::IntoIter<Bytes>,
@@ -130,7 +130,7 @@ struct FramedBody<S> {
 }
 
 impl<S> FramedBody<S> {
-    fn new(responses: ResponseStream<S>, metrics: Arc<Metrics>, method: Method) -> Self {
+    pub(super) fn new(responses: ResponseStream<S>, metrics: Arc<Metrics>, method: Method) -> Self {
         Self { responses, parts: Vec::new().into_iter(), metrics, method, has_ended: false }
     }
 
@@ -138,7 +138,9 @@ impl<S> FramedBody<S> {
         let messages = u64::from(chunk.responses);
         self.metrics.calls.record_sent_batch(self.method, messages, chunk.message_bytes());
         self.parts = chunk.parts.into_iter();
-        begin_fan_out();
+        if self.method == Method::Watch {
+            begin_fan_out();
+        }
     }
 
     fn end(&mut self, status: &Status) -> Result<Frame<Bytes>, Status> {

@@ -66,13 +66,13 @@ fn ended_calls(registry: &Registry, code: &str) -> (u64, u64) {
 
 fn chunk(responses: u32, parts: &[&'static str]) -> Result<Chunk, ServiceError> {
     let parts = parts.iter().map(|part| Bytes::from_static(part.as_bytes())).collect();
-    Ok(Chunk { parts, responses })
+    Ok(Chunk { parts, responses, deferred: None })
 }
 
 #[tokio::test]
 async fn body_sends_parts_in_order_without_copying() {
     let first = Bytes::from(vec![7; 100]);
-    let shared = Chunk { parts: vec![first.clone()], responses: 1 };
+    let shared = Chunk { parts: vec![first.clone()], responses: 1, deferred: None };
     let chunks = [Ok(shared), chunk(2, &["one", "two"]), chunk(0, &[]), chunk(1, &["three"])];
     let mut fixture = Fixture::new(stream::iter(chunks));
     assert_eq!(fixture.data().await.as_ptr(), first.as_ptr(), "copied");
@@ -91,8 +91,8 @@ async fn metrics_count_messages_and_bytes_without_prefixes() {
     let mut part = vec![0; PREFIX_BYTES];
     part[PREFIX_BYTES - 1] = u8::try_from(response.encoded_len()).unwrap();
     response.encode(&mut part).unwrap();
-    let one = Chunk { parts: vec![part.clone().into()], responses: 1 };
-    let two = Chunk { parts: vec![part.clone().into(), part.into()], responses: 2 };
+    let one = Chunk { parts: vec![part.clone().into()], responses: 1, deferred: None };
+    let two = Chunk { parts: vec![part.clone().into(), part.into()], responses: 2, deferred: None };
     assert_eq!(two.decode().unwrap(), [response.clone(), response.clone()]);
     let mut fixture = Fixture::new(stream::iter([Ok(one), Ok(two)]));
     for _ in 0..3 {

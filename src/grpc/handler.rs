@@ -4,10 +4,10 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use castd_actors::Chunk;
-use futures::future::{BoxFuture, Either, Map, ready};
+use futures::future::{BoxFuture, Either, Map, pending, ready};
 use futures::{FutureExt, StreamExt, TryStreamExt};
-use http::{HeaderMap, HeaderName, HeaderValue, Request, Response};
-use http_body_util::{BodyExt, Full};
+use http::{HeaderName, Request, Response};
+use parking_lot::Mutex;
 use prost::Message;
 use tonic::body::Body;
 use tonic::codegen::StdError;
@@ -16,6 +16,7 @@ use tonic::server::{Grpc, ServerStreamingService, StreamingService, UnaryService
 use tonic::{Code, Status, Streaming};
 
 use super::codec::CountingCodec;
+use super::framed::FramedBody;
 use super::metadata::{admit, requires_leader};
 use super::methods::Method;
 use super::recorder::CallRecorder;
@@ -48,19 +49,18 @@ where
     let handler = Handler { services, method, function: Some(function), recorder: None };
     let mut response = with_go_status(grpc.unary(UnaryCall(handler), request).await);
     recorder.set_code(code_of(&response));
-    if let Some(chunk) = response.extensions_mut().remove::<Chunk>() {
-        metrics.calls.record_sent(method, chunk.message_bytes());
-        return response.map(|_| encoded_body(chunk));
+    let encoded = response.extensions_mut().remove::<EncodedResponse>();
+    if let Some(chunks) = encoded.and_then(|encoded| encoded.0.lock().take()) {
+        // A shutdown completes the response, as that of any request in progress.
+        let chunks = ResponseStream::new(chunks, pending().boxed(), Some(recorder));
+        return response.map(|_| Body::new(FramedBody::new(chunks, metrics, method)));
     }
     response
 }
 
-/// The body of a response that is encoded already. It is sent without being copied.
-fn encoded_body(mut chunk: Chunk) -> Body {
-    let frame = chunk.parts.pop().unwrap_or_default();
-    let trailers = HeaderMap::from_iter([(GRPC_STATUS.clone(), HeaderValue::from_static("0"))]);
-    Body::new(Full::new(frame).with_trailers(ready(Some(Ok(trailers)))))
-}
+/// The pieces of a response, in a form that can be an extension: these must be `Clone` and `Sync`.
+#[derive(Clone)]
+struct EncodedResponse(Arc<Mutex<Option<Responses<Chunk>>>>);
 
 /// Serves a call with one request and a stream of responses.
 pub(super) async fn server_stream<B, Req, Resp, F, Fut>(
@@ -164,9 +164,9 @@ type IntoTonic<Resp> = fn(ServiceResult<Resp>) -> Result<tonic::Response<Resp>, 
 fn into_tonic<Resp: Default>(result: ServiceResult<Resp>) -> Result<tonic::Response<Resp>, Status> {
     match result? {
         Reply::Message(message) => Ok(tonic::Response::new(message)),
-        Reply::Encoded(chunk) => {
+        Reply::Encoded(chunks) => {
             let mut response = tonic::Response::new(Resp::default());
-            response.extensions_mut().insert(chunk);
+            response.extensions_mut().insert(EncodedResponse(Arc::new(Mutex::new(Some(chunks)))));
             Ok(response)
         }
     }

@@ -13,7 +13,6 @@ mod handler;
 mod health;
 mod metadata;
 mod methods;
-mod raw_codec;
 mod recorder;
 mod response_stream;
 mod status;
@@ -24,7 +23,6 @@ pub(crate) use framed::{end_fan_out, is_fanning_out};
 pub(crate) use handler::with_go_status;
 pub(crate) use metadata::{parse_timeout, requires_leader};
 pub use methods::{Kind, Method};
-pub(crate) use raw_codec::RawCodec;
 pub(crate) use status::with_go_text;
 
 use std::sync::Arc;

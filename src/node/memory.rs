@@ -2,17 +2,15 @@
 
 use std::path::Path;
 
-use crate::services::SEND_BYTES_MAX;
-
 /// The default budget is this share of the memory limit, as a divisor, within these limits. More brings
 /// little: other values are in the page cache.
 const BUDGET_SHARE: u64 = 64;
 const BUDGET_MIN: u64 = 8 << 20;
 const BUDGET_MAX: u64 = 32 << 20;
 
-/// The longest response is this share of the memory limit, as a divisor. Two are made at a time, and
-/// each is in memory twice while it is encoded.
+/// Large responses together take the memory limit divided by this number, and at most this many bytes.
 const RESPONSE_SHARE: u64 = 8;
+const RESPONSES_MAX: u64 = 256 << 20;
 
 /// A follower with a slow disk or store holds at most this share of the memory limit, as a divisor, and
 /// at most this many bytes of entries. A leader holds several times that for a follower that receives a
@@ -30,10 +28,9 @@ pub(super) fn default_budget_bytes() -> u64 {
     limit_bytes().map_or(BUDGET_MAX, |bytes| (bytes / BUDGET_SHARE).clamp(BUDGET_MIN, BUDGET_MAX))
 }
 
-/// The longest response to a range request.
+/// The memory for all large responses together.
 pub(super) fn max_response_bytes() -> u64 {
-    let limit = limit_bytes().map_or(u64::MAX, |bytes| bytes / RESPONSE_SHARE);
-    limit.min(SEND_BYTES_MAX as u64)
+    limit_bytes().map_or(RESPONSES_MAX, |bytes| (bytes / RESPONSE_SHARE).min(RESPONSES_MAX))
 }
 
 /// The memory that the process may use.

@@ -1,14 +1,14 @@
 //! Replaces the files of etcd in a data directory by castd's.
 //!
-//! Each of the directories `wal` and `snap` is replaced by a new one, which is written beside it:
+//! The directories `wal` and `snap` stay where they are, as each may be a mount point, a link or the
+//! data directory itself. Their files are exchanged through directories inside them:
 //!
-//! ```text
-//! wal             snap             etcd's files: read, never changed
-//! wal.import      snap.import      castd's files, while they are written
-//! wal.etcd        snap.etcd        etcd's files afterwards
-//! ```
-//! When everything is durable, the directories are renamed, beginning with `wal`. Before that a start
-//! begins again, and after it a start completes the renaming.
+//! 1. castd's files are written into `wal.import` and `snap.import`.
+//! 2. etcd's log moves into `wal.etcd`. From then on etcd cannot start, and so cannot outdate the import.
+//! 3. `snap.import` becomes `snap.ready`. A start undoes the steps before this one, and completes the
+//!    steps after it.
+//! 4. etcd's other files move into `snap.etcd`, and castd's files to their places.
+//! 5. `wal.etcd` and `snap.etcd` move beside their directories, where the file system allows it.
 
 use std::fs::{self, File};
 use std::io;
@@ -18,7 +18,10 @@ use std::time::Instant;
 use castd_actors::EtcdVersion;
 use castd_actors::actor_system::{OpenError, create};
 use castd_actors::block_file::BlockFiles;
-use castd_actors::etcd::{EtcdError, has_member, has_never_started, read_member};
+use castd_actors::disk::{Disk, RealDisk};
+use castd_actors::etcd::{
+    EtcdError, has_member, has_never_started, has_unused_database, read_member,
+};
 use castd_actors::wal_writer::WalOptions;
 use rustix::fs::{FlockOperation, flock};
 
@@ -42,6 +45,18 @@ pub enum MigrationError {
          another place first"
     )]
     Exists(PathBuf),
+    /// The directory has `.snap` files of etcd, but no database.
+    #[error("cannot take over the data of etcd: {0} is missing")]
+    Missing(PathBuf),
+    /// etcd and castd have both written data into the directory.
+    #[error(
+        "{0} has data of castd, and a database that etcd has used: to continue with the data of castd, \
+         move the file db to another place"
+    )]
+    Both(PathBuf),
+    /// A migration was interrupted, and cannot be completed with these settings.
+    #[error("the migration in {0} was interrupted: start castd with the same flags as before")]
+    Interrupted(PathBuf),
     /// A file operation failed.
     #[error("cannot take over the data of etcd: cannot {action} {path}: {source}")]
     Io {
@@ -54,83 +69,196 @@ pub enum MigrationError {
     },
 }
 
-/// A directory of etcd, and the two beside it.
-struct DirectorySwap {
-    current: PathBuf,
+const DISK: RealDisk = RealDisk { unsafe_no_fsync: false };
+
+/// While this file exists, etcd does not take a directory without its log for that of a new member.
+const GUARD: &str = "castd-migration.wal";
+
+/// In the directory `snap`: castd's files, once they are complete.
+const READY: &str = "snap.ready";
+
+/// The directory `wal` or `snap`, and the directories for the exchange of its files.
+struct Directory {
+    path: PathBuf,
     import: PathBuf,
-    etcd: PathBuf,
+    kept: PathBuf,
 }
 
-impl DirectorySwap {
-    fn new(current: &Path) -> Self {
-        let beside = |extension: &str| {
-            let mut name = current.as_os_str().to_owned();
-            name.push(extension);
-            PathBuf::from(name)
-        };
-        Self { current: current.to_path_buf(), import: beside(".import"), etcd: beside(".etcd") }
-    }
-
-    /// Moves etcd's directory away, and castd's to its place. Continues where an earlier call was
-    /// interrupted.
-    fn replace(&self) -> Result<(), MigrationError> {
-        if !self.import.exists() {
-            return Ok(());
+impl Directory {
+    fn new(path: &Path, name: &str) -> Self {
+        let path = path.canonicalize().unwrap_or_else(|_| path.to_path_buf());
+        Self {
+            import: path.join(format!("{name}.import")),
+            kept: path.join(format!("{name}.etcd")),
+            path,
         }
-        if !self.etcd.exists() {
-            rename(&self.current, &self.etcd)?;
-        }
-        rename(&self.import, &self.current)
     }
 }
 
 /// Replaces the files of etcd in these directories, if there are any.
 ///
 /// # Errors
-/// When etcd runs, or its files are damaged, of a newer version, or have v2 keys.
+/// When etcd runs, or its files are damaged, incomplete or of a newer version.
 pub fn migrate(snap_dir: &Path, wal_dir: &Path) -> Result<(), MigrationError> {
-    let (snap, wal) = (DirectorySwap::new(snap_dir), DirectorySwap::new(wal_dir));
-    let has_begun_renaming = wal.etcd.exists() && snap.import.exists();
-    // Held until the directories are renamed.
-    let mut _lock = None;
-    if !has_begun_renaming {
-        if !has_member(snap_dir) {
-            return Ok(());
-        }
-        let started = Instant::now();
-        _lock = Some(lock_database(snap_dir)?);
-        if has_never_started(snap_dir, wal_dir)? {
-            let (unused, kept) = (snap_dir.join("db"), snap_dir.join("db.etcd"));
-            tracing::info!(path = %unused.display(), "ignoring the empty database of etcd");
-            return rename(&unused, &kept);
-        }
-        tracing::info!(dir = %snap_dir.display(), "taking over the data of etcd");
-        import(&snap, &wal)?;
-        tracing::info!(
-            { took = ?started.elapsed(), kept = %snap.etcd.display() },
-            "took over the data of etcd; its files are kept"
-        );
+    finish_renaming_directories(snap_dir, wal_dir)?;
+    let (snap, wal) = (Directory::new(snap_dir, "snap"), Directory::new(wal_dir, "wal"));
+    let _lock = has_member(snap_dir).then(|| lock_database(snap_dir)).transpose()?;
+    if snap.path.join(READY).exists() {
+        finish(&snap, &wal)?;
     }
-    wal.replace()?;
-    snap.replace()
+    undo(&snap, &wal)?;
+    let database = snap_dir.join("db");
+    if !has_member(snap_dir) {
+        let has_others = !has_checkpoint(snap_dir) && !list(snap_dir, is_etcd_snapshot)?.is_empty();
+        return if has_others { Err(MigrationError::Missing(database)) } else { Ok(()) };
+    }
+    if !has_etcd_data(snap_dir)? || has_never_started(snap_dir, wal_dir)? {
+        tracing::info!(path = %database.display(), "ignoring the empty database of etcd");
+        return rename(&database, &snap_dir.join("db.etcd"));
+    }
+    let kept = [&snap, &wal].map(|dir| [dir.kept.clone(), beside(&dir.path, ".etcd")]);
+    if let Some(earlier) = kept.into_iter().flatten().find(|path| path.exists()) {
+        return Err(MigrationError::Exists(earlier));
+    }
+    let started = Instant::now();
+    tracing::info!(dir = %snap_dir.display(), "taking over the data of etcd");
+    if let Err(error) = prepare(&snap, &wal) {
+        return undo(&snap, &wal).and(Err(error));
+    }
+    let kept = finish(&snap, &wal)?;
+    tracing::info!(
+        { took = ?started.elapsed(), kept = %kept.display() },
+        "took over the data of etcd; its files are kept"
+    );
+    Ok(())
 }
 
-fn import(snap: &DirectorySwap, wal: &DirectorySwap) -> Result<(), MigrationError> {
-    for dir in [snap, wal] {
-        if dir.etcd.exists() {
-            return Err(MigrationError::Exists(dir.etcd.clone()));
-        }
-        if dir.import.exists() {
-            fs::remove_dir_all(&dir.import).map_err(failed("remove", &dir.import))?;
-        }
+/// Whether the directory is still etcd's. An etcd that is started on castd's files fails, and leaves an
+/// unused database, which does not count.
+///
+/// # Errors
+/// When the directory has data of both, or a migration was interrupted.
+pub(crate) fn has_etcd_data(snap_dir: &Path) -> Result<bool, MigrationError> {
+    if snap_dir.join(READY).exists() {
+        return Err(MigrationError::Interrupted(snap_dir.to_path_buf()));
     }
+    match (has_member(snap_dir), has_checkpoint(snap_dir)) {
+        (true, true) if !has_unused_database(snap_dir)? => {
+            Err(MigrationError::Both(snap_dir.to_path_buf()))
+        }
+        (has_database, has_checkpoint) => Ok(has_database && !has_checkpoint),
+    }
+}
+
+fn has_checkpoint(snap_dir: &Path) -> bool {
+    snap_dir.join("manifest").exists()
+}
+
+fn is_etcd_snapshot(name: &str) -> bool {
+    name == "db" || name.contains(".snap")
+}
+
+/// Steps 1 to 3.
+fn prepare(snap: &Directory, wal: &Directory) -> Result<(), MigrationError> {
     let files = BlockFiles::for_import(&snap.import).map_err(failed("create", &snap.import))?;
-    let member = read_member(&snap.current, &wal.current, EtcdVersion::V3_7, files)?;
+    sync_parent(&snap.import).map_err(failed("sync", &snap.import))?;
+    let member = read_member(&snap.path, &wal.path, EtcdVersion::V3_7, files)?;
     create(WalOptions::new(&wal.import), &snap.import, member)?;
-    for dir in [snap, wal] {
-        sync_parent(&dir.import).map_err(failed("sync", &dir.import))?;
+    let guard = wal.path.join(GUARD);
+    File::create(&guard).and_then(|_| sync_parent(&guard)).map_err(failed("create", &guard))?;
+    move_files(&wal.path, &wal.kept, |name| name.ends_with(".wal") && name != GUARD)?;
+    rename(&snap.import, &snap.path.join(READY))
+}
+
+/// Undoes steps 1 and 2, if they have begun.
+fn undo(snap: &Directory, wal: &Directory) -> Result<(), MigrationError> {
+    if !snap.import.exists() {
+        return Ok(());
+    }
+    move_files(&wal.kept, &wal.path, |_| true)?;
+    remove(&wal.kept, |path| fs::remove_dir(path))?;
+    remove(&wal.path.join(GUARD), |path| fs::remove_file(path))?;
+    remove(&wal.import, |path| fs::remove_dir_all(path))?;
+    remove(&snap.import, |path| fs::remove_dir_all(path))
+}
+
+/// Steps 4 and 5. Returns the directory that has etcd's database.
+fn finish(snap: &Directory, wal: &Directory) -> Result<PathBuf, MigrationError> {
+    let ready = snap.path.join(READY);
+    if !wal.kept.exists() {
+        return Err(MigrationError::Interrupted(snap.path.clone()));
+    }
+    move_files(&snap.path, &snap.kept, is_etcd_snapshot)?;
+    move_files(&wal.import, &wal.path, |_| true)?;
+    move_files(&ready, &snap.path, |_| true)?;
+    remove(&wal.path.join(GUARD), |path| fs::remove_file(path))?;
+    remove(&wal.import, |path| fs::remove_dir(path))?;
+    remove(&ready, |path| fs::remove_dir(path))?;
+    let move_beside = |dir: &Directory| {
+        let target = beside(&dir.path, ".etcd");
+        if fs::rename(&dir.kept, &target).is_ok() { target } else { dir.kept.clone() }
+    };
+    // Nothing is put beside the data directory.
+    if !snap.path.starts_with(&wal.path) {
+        move_beside(wal);
+    }
+    Ok(move_beside(snap))
+}
+
+/// Completes an interrupted migration of castd 0.1, which renames whole directories, `wal` first.
+fn finish_renaming_directories(snap_dir: &Path, wal_dir: &Path) -> Result<(), MigrationError> {
+    let has_begun =
+        beside(wal_dir, ".etcd").exists() && has_checkpoint(&beside(snap_dir, ".import"));
+    if !has_begun || has_checkpoint(snap_dir) {
+        return Ok(());
+    }
+    for dir in [wal_dir, snap_dir].into_iter().filter(|dir| beside(dir, ".import").exists()) {
+        if !beside(dir, ".etcd").exists() {
+            rename(dir, &beside(dir, ".etcd"))?;
+        }
+        rename(&beside(dir, ".import"), dir)?;
     }
     Ok(())
+}
+
+fn beside(dir: &Path, extension: &str) -> PathBuf {
+    let mut name = dir.components().as_path().as_os_str().to_owned();
+    name.push(extension);
+    name.into()
+}
+
+/// The wanted names in a directory, in order; none if it does not exist.
+fn list(dir: &Path, is_wanted: fn(&str) -> bool) -> Result<Vec<String>, MigrationError> {
+    let mut names = match DISK.list(dir) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
+        names => names.map_err(failed("read", dir))?,
+    };
+    names.retain(|name| is_wanted(name));
+    names.sort_unstable();
+    Ok(names)
+}
+
+/// Moves files durably, and replaces none. The outer directory always has the newest files of a log, so
+/// that etcd never finds a log without its end.
+fn move_files(from: &Path, to: &Path, is_wanted: fn(&str) -> bool) -> Result<(), MigrationError> {
+    let mut names = list(from, is_wanted)?;
+    if from.starts_with(to) {
+        names.reverse();
+    }
+    for name in names.iter().filter(|name| !to.join(name).exists()) {
+        DISK.create_dir(to).map_err(failed("create", to))?;
+        rename(&from.join(name), &to.join(name))?;
+        DISK.sync_dir(from).map_err(failed("sync", from))?;
+    }
+    Ok(())
+}
+
+/// Removes a file or directory durably, if it exists.
+fn remove(path: &Path, remove: fn(&Path) -> io::Result<()>) -> Result<(), MigrationError> {
+    match path.exists() {
+        true => remove(path).and_then(|()| sync_parent(path)).map_err(failed("remove", path)),
+        false => Ok(()),
+    }
 }
 
 /// Locks the database as etcd does while it runs.

@@ -12,7 +12,7 @@ use castd_actors::actor_system::{
 };
 use castd_actors::block_file::{CacheMetrics, ValueCache};
 use castd_actors::compactor::{AutoCompaction, ScrubPace};
-use castd_actors::mvcc::CheckpointPolicy;
+use castd_actors::mvcc::{CheckpointPolicy, PIECE_BYTES};
 use castd_actors::quota::Quota;
 use castd_actors::shared::FatalReport;
 use castd_actors::wal_writer::{self, WalOptions};
@@ -279,7 +279,7 @@ fn actor_system_config(
         hash_compactions: true,
         watch_threads: watch_threads(),
         watch_progress: config.watch_progress_notify_interval,
-        watch_response_bytes_max: memory::max_response_bytes() as usize,
+        watch_response_bytes_max: PIECE_BYTES,
         watch_fragment_bytes: usize::try_from(fragment).unwrap_or(usize::MAX),
         peer_tls,
         token_ttl: config.auth.simple_token_ttl,
@@ -451,7 +451,8 @@ async fn transfer_leadership(actors: &ActorSystem, config: &Config) {
 
 fn lock_memory() -> Result<(), RunError> {
     use rustix::mm::{MlockAllFlags, mlockall};
-    mlockall(MlockAllFlags::CURRENT | MlockAllFlags::FUTURE)
+    // Only pages in use are locked: the allocator and the stacks reserve far more.
+    mlockall(MlockAllFlags::CURRENT | MlockAllFlags::FUTURE | MlockAllFlags::ONFAULT)
         .map_err(|error| RunError::System { action: "lock memory", source: error.into() })
 }
 

@@ -19,7 +19,7 @@ use castd_proto::etcdserverpb::{
 use rand::Rng;
 
 use super::kv::unexpected_outcome;
-use super::{Call, ServiceError, ServiceResult};
+use super::{Call, ServiceError, ServiceResult, validate};
 use crate::auth::{Passwords, Tokens};
 use crate::metrics::RequestKind;
 
@@ -47,18 +47,54 @@ changes! {
     user_delete: AuthUserDeleteRequest -> AuthUserDeleteResponse, AuthUserDelete;
     user_grant_role: AuthUserGrantRoleRequest -> AuthUserGrantRoleResponse, AuthUserGrantRole;
     user_revoke_role: AuthUserRevokeRoleRequest -> AuthUserRevokeRoleResponse, AuthUserRevokeRole;
-    role_add: AuthRoleAddRequest -> AuthRoleAddResponse, AuthRoleAdd;
     role_delete: AuthRoleDeleteRequest -> AuthRoleDeleteResponse, AuthRoleDelete;
-    role_grant_permission: AuthRoleGrantPermissionRequest -> AuthRoleGrantPermissionResponse,
-        AuthRoleGrantPermission;
     role_revoke_permission: AuthRoleRevokePermissionRequest -> AuthRoleRevokePermissionResponse,
         AuthRoleRevokePermission;
+}
+
+pub(crate) async fn role_add(
+    call: Call,
+    request: AuthRoleAddRequest,
+) -> ServiceResult<AuthRoleAddResponse> {
+    validate::name(&request.name)?;
+    let header = change(&call, RequestKind::AuthRoleAdd, Op::AuthRoleAdd(request)).await?;
+    Ok(AuthRoleAddResponse { header }.into())
+}
+
+/// Grants a permission by entries that have the same effect in etcd and castd; see
+/// [`Rules`](castd_actors::log_entry::Rules).
+pub(crate) async fn role_grant_permission(
+    call: Call,
+    request: AuthRoleGrantPermissionRequest,
+) -> ServiceResult<AuthRoleGrantPermissionResponse> {
+    let (header, mut held) =
+        read(&call, |auth| Ok(auth.role(&request.name).unwrap_or_default())).await?;
+    let granted = request.perm.clone().unwrap_or_default();
+    held.retain(|permission| permission.key == granted.key);
+    if held.iter().skip(1).any(|permission| permission.range_end == granted.range_end) {
+        held.retain(|permission| permission.range_end == granted.range_end);
+        if held.iter().all(|permission| *permission == granted) {
+            // A revocation would deny the role's requests until the grant is applied.
+            return Ok(AuthRoleGrantPermissionResponse { header }.into());
+        }
+        let (role, key, range_end) = (request.name.clone(), granted.key, granted.range_end);
+        let op =
+            Op::AuthRoleRevokePermission(AuthRoleRevokePermissionRequest { role, key, range_end });
+        match change(&call, RequestKind::AuthRoleRevokePermission, op).await {
+            Ok(_) | Err(Error::PermissionNotGranted) => {}
+            Err(error) => return Err(error.into()),
+        }
+    }
+    let op = Op::AuthRoleGrantPermission(request);
+    let header = change(&call, RequestKind::AuthRoleGrantPermission, op).await?;
+    Ok(AuthRoleGrantPermissionResponse { header }.into())
 }
 
 pub(crate) async fn user_add(
     call: Call,
     mut request: AuthUserAddRequest,
 ) -> ServiceResult<AuthUserAddResponse> {
+    validate::name(&request.name)?;
     let password = Secret::from(std::mem::take(&mut request.password));
     if !request.options.is_some_and(|options| options.no_password) {
         request.hashed_password = call.services.options.passwords.hash(password).await?;

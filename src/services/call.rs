@@ -4,27 +4,18 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use castd_actors::auth::{Access, Caller, Secret};
-use castd_actors::block_file::MayWait;
-use castd_actors::mvcc::ReadError;
-use castd_actors::{Applied, Error, View};
+use castd_actors::{Applied, Error};
 use castd_proto::etcdserverpb::ResponseHeader;
 use castd_proto::etcdserverpb::internal_raft_request::Op;
 use futures::FutureExt;
 use prometheus::IntGauge;
-use prost::Message;
 
-use super::read_threads::Cost;
-use super::reply::encode;
-use super::{Reply, ServiceError, ServiceResult, Services};
+use super::Services;
 use crate::auth::Tokens;
 use crate::metrics::RequestKind;
 
 /// Bytes that a proposal adds to the request in it: header, tag and length.
 const PROPOSAL_OVERHEAD_BYTES: usize = 15;
-
-/// Responses with more keys or bytes than this are encoded on a read thread.
-const SMALL_RESPONSE_KEYS: usize = 4096;
-const SMALL_RESPONSE_BYTES: usize = 1 << 20;
 
 /// Who may make a request while auth is enabled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -208,71 +199,6 @@ impl Call {
             self.services.metrics.services.record_read_index_failure();
         }
         result.map(|()| Instant::now())
-    }
-
-    /// Reads the response from the newest view. Anything but a short read of values in memory runs
-    /// on a read thread, which also encodes the response. `view` is for short reads: a queued read
-    /// takes the newest view when it starts, so that it keeps no old one in memory.
-    ///
-    /// # Errors
-    /// Those of `read`.
-    pub(super) async fn read<M: Message + 'static>(
-        &self,
-        cost: Cost,
-        view: Arc<View>,
-        read: impl Fn(&Services, &View, Option<MayWait>) -> Result<M, ReadError> + Send + 'static,
-    ) -> ServiceResult<M> {
-        let mut is_short = false;
-        if cost == Cost::Short {
-            match read(&self.services, &view, None) {
-                Ok(response) => return self.reply(response, 0).await,
-                Err(ReadError::NotInMemory) => is_short = true,
-                Err(ReadError::ManyNotInMemory) => {}
-                Err(error) => return Err(error.into()),
-            }
-        }
-        drop(view);
-        let services = Arc::clone(&self.services);
-        let read = move |wait| {
-            read(&services, &services.actors.view(), Some(wait)).map_err(ServiceError::from)
-        };
-        if is_short {
-            // It needs no quota, for which it would wait for other reads of its connection.
-            let response = Box::pin(self.services.read_threads.run(Cost::Short, read)).await??;
-            return self.reply(response, 0).await;
-        }
-        self.encode(cost.max(Cost::Page), read).await
-    }
-
-    /// Replies with a message that contains this number of keys. Encodes it on a read thread if
-    /// it is large.
-    ///
-    /// # Errors
-    /// When it is too long to be sent.
-    pub(super) async fn reply<M: Message + 'static>(
-        &self,
-        message: M,
-        keys: usize,
-    ) -> ServiceResult<M> {
-        // Computing the length of many keys already takes long.
-        if keys <= SMALL_RESPONSE_KEYS && message.encoded_len() <= SMALL_RESPONSE_BYTES {
-            return Ok(Reply::Message(message));
-        }
-        self.encode(Cost::Page, move |_| Ok(message)).await
-    }
-
-    /// Makes and encodes a message on a read thread, once the connection has quota for it.
-    async fn encode<M: Message + 'static>(
-        &self,
-        cost: Cost,
-        make: impl FnOnce(MayWait) -> Result<M, ServiceError> + Send + 'static,
-    ) -> ServiceResult<M> {
-        // Boxed, so that the futures of short requests do not reserve its size.
-        let encoding = Box::pin(async move {
-            let quota = self.services.send_quota.reserve().await;
-            self.services.read_threads.run(cost, move |wait| encode(&make(wait)?, quota)).await?
-        });
-        encoding.await.map(Reply::Encoded)
     }
 
     /// The header of a response that was read or applied at `revision`.

@@ -5,6 +5,7 @@
 
 use std::collections::VecDeque;
 use std::iter;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -20,9 +21,10 @@ use castd_proto::etcdserverpb::{
     RequestOp, ResponseHeader, TxnRequest, TxnResponse, WatchCreateRequest,
 };
 use castd_proto::mvccpb::{Event, KeyValue};
+use futures::TryStreamExt;
 use tokio::sync::mpsc;
 
-use super::{Call, ServiceError, kv, lease};
+use super::{Call, ServiceError, Services, kv, lease, watch};
 
 /// TTL of the lease of an entrant that names none, in seconds, as in etcd.
 const DEFAULT_TTL_S: i64 = 60;
@@ -57,7 +59,7 @@ pub(super) async fn lease_or_new(call: &Call, id: i64) -> Result<i64, ServiceErr
     }
     call.require_user().await?;
     let request = LeaseGrantRequest { ttl: DEFAULT_TTL_S, id: 0 };
-    Ok(lease::grant(call.clone(), request).await?.into_message().id)
+    Ok(lease::grant(call.clone(), request).await?.into_message().await?.id)
 }
 
 /// An entrant. Its creation revision tells its key from a later one with the same name.
@@ -137,7 +139,7 @@ impl Entrant {
         let reads = [own, next_older].map(|range| operation(Request::RequestRange(range)));
         let reads = TxnRequest { success: reads.into(), ..TxnRequest::default() };
         loop {
-            let read = kv::txn(call.clone(), reads.clone()).await?.into_message();
+            let read = kv::txn(call.clone(), reads.clone()).await?.into_message().await?;
             let Some(own) = found(&read, 0) else { return Ok(None) };
             let Some(older) = found(&read, 1) else {
                 if own.mod_revision == written {
@@ -215,7 +217,7 @@ impl Entry {
             success: with_reads(put),
             failure: with_reads(put_again),
         };
-        let response = kv::txn(call.clone(), request).await?.into_message();
+        let response = kv::txn(call.clone(), request).await?.into_message().await?;
 
         let created = found(&response, 1).map_or(0, |own| own.create_revision);
         let leads = found(&response, 2).is_some_and(|leader| leader.key == key);
@@ -293,7 +295,7 @@ async fn transact(
     condition: Compare,
     then: Request,
 ) -> Result<TxnResponse, ServiceError> {
-    Ok(kv::txn(call.clone(), conditional(condition, then)).await?.into_message())
+    kv::txn(call.clone(), conditional(condition, then)).await?.into_message().await
 }
 
 /// The first key that an operation of a transaction has found.
@@ -322,7 +324,7 @@ fn first_of(range: &KeyRange, keys_only: bool) -> RangeRequest {
 /// # Errors
 /// Those of the read.
 pub(super) async fn leader(call: &Call, range: &KeyRange) -> Result<RangeResponse, ServiceError> {
-    Ok(kv::range(call.clone(), first_of(range, false)).await?.into_message())
+    kv::range(call.clone(), first_of(range, false)).await?.into_message().await
 }
 
 pub(super) fn is_deletion(event: &Event) -> bool {
@@ -333,6 +335,7 @@ pub(super) fn is_deletion(event: &Event) -> bool {
 pub(super) struct Events {
     /// Keeps the watch open.
     _stream: WatchStreamHandle,
+    services: Arc<Services>,
     responses: mpsc::Receiver<Box<Chunk>>,
     received: VecDeque<(Option<ResponseHeader>, Event)>,
 }
@@ -357,7 +360,12 @@ impl Events {
         if !stream.ask(ranges.into_iter().map(create).collect()).await {
             return Err(Error::Stopped.into());
         }
-        Ok(Self { _stream: stream, responses, received: VecDeque::new() })
+        Ok(Self {
+            _stream: stream,
+            services: Arc::clone(&call.services),
+            responses,
+            received: VecDeque::new(),
+        })
     }
 
     /// The next event, with the header of its response. `None` when the watch was cancelled, as after
@@ -369,7 +377,14 @@ impl Events {
         &mut self,
     ) -> Result<Option<(Option<ResponseHeader>, Event)>, ServiceError> {
         while self.received.is_empty() {
-            let chunk = self.responses.recv().await.ok_or(Error::Stopped)?;
+            let mut chunk = self.responses.recv().await.ok_or(Error::Stopped)?;
+            if let Some(events) = chunk.deferred.take() {
+                let pieces = watch::read_deferred(Arc::clone(&self.services), events);
+                let Ok(parts) = pieces.map_ok(|piece| piece.parts).try_concat().await else {
+                    return Ok(None);
+                };
+                chunk.parts.extend(parts);
+            }
             for response in chunk.decode().unwrap_or_default() {
                 if response.canceled {
                     return Ok(None);

@@ -3,8 +3,6 @@
 use castd_actors::mvcc::ReadError;
 use castd_actors::{Code, Error};
 
-use super::reply::too_large;
-
 /// Why a request failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum ServiceError {
@@ -18,10 +16,7 @@ pub(crate) enum ServiceError {
 
 impl From<ReadError> for ServiceError {
     fn from(error: ReadError) -> Self {
-        match error {
-            ReadError::TooLarge(bytes) => too_large(bytes),
-            error => error.after_waiting().into(),
-        }
+        error.after_waiting().into()
     }
 }
 

@@ -6,7 +6,7 @@ use std::time::Instant;
 use bytes::Bytes;
 use castd_actors::auth::Access;
 use castd_actors::block_file::MayWait;
-use castd_actors::mvcc::ReadError;
+use castd_actors::mvcc::{Allowance, ReadError};
 use castd_actors::quota::{put_cost_bytes, txn_cost_bytes};
 use castd_actors::{Code, Error, Outcome, View};
 use castd_proto::etcdserverpb::internal_raft_request::Op;
@@ -14,11 +14,11 @@ use castd_proto::etcdserverpb::request_op::Request;
 use castd_proto::etcdserverpb::response_op::Response;
 use castd_proto::etcdserverpb::{
     CompactionRequest, CompactionResponse, DeleteRangeRequest, DeleteRangeResponse, PutRequest,
-    PutResponse, RangeRequest, RangeResponse, RequestOp, ResponseOp, TxnRequest, TxnResponse,
+    PutResponse, RangeRequest, RangeResponse, RequestOp, TxnRequest, TxnResponse,
 };
 
 use super::read_threads::Cost;
-use super::{Call, ServiceError, ServiceResult, Services, response_size, validate};
+use super::{Call, ServiceError, ServiceResult, Services, validate};
 use crate::metrics::RequestKind;
 
 pub(crate) async fn range(call: Call, request: RangeRequest) -> ServiceResult<RangeResponse> {
@@ -39,15 +39,18 @@ async fn read_range(call: &Call, request: RangeRequest) -> ServiceResult<RangeRe
     };
     let caller = call.caller().await?;
     let view = call.services.actors.view();
-    call.read(Cost::of(&view, [&request]), view, move |services, view, wait| {
-        let access = view.cluster().auth.access(&caller);
-        if wait.is_some() {
-            response_size::check(services, view, std::slice::from_ref(&request), &access)?;
-        }
-        let mut response = read_view(services, view, &request, &access, wait, started)?;
-        response.header = Some(services.actors.header(view.revision()));
-        Ok(response)
-    })
+    call.read(
+        Cost::of(&view, [&request]),
+        view,
+        Response::ResponseRange,
+        move |services, view, wait, allowance| {
+            let access = view.cluster().auth.access(&caller);
+            let mut response =
+                read_view(services, view, &request, &access, wait, allowance, started)?;
+            response.header = Some(services.actors.header(view.revision()));
+            Ok(response)
+        },
+    )
     .await
 }
 
@@ -58,10 +61,11 @@ fn read_view(
     request: &RangeRequest,
     access: &Access,
     wait: Option<MayWait>,
+    allowance: &mut Allowance,
     started: Instant,
 ) -> Result<RangeResponse, ReadError> {
     let metrics = &services.metrics.services;
-    let result = view.range(request, access, wait);
+    let result = view.range_within(request, access, wait, allowance);
     if matches!(result, Err(ReadError::NotInMemory | ReadError::ManyNotInMemory)) {
         // The read is repeated.
         return result;
@@ -77,7 +81,7 @@ pub(crate) async fn put(call: Call, request: PutRequest) -> ServiceResult<PutRes
     let applied = call.propose(RequestKind::Put, Op::Put(request)).await?;
     let Outcome::Put(mut response) = applied.outcome else { return Err(unexpected_outcome()) };
     response.header = call.header(applied.revision);
-    Ok(response.into())
+    call.complete(response, Response::ResponsePut, applied.deferred).await
 }
 
 pub(crate) async fn delete_range(
@@ -85,14 +89,12 @@ pub(crate) async fn delete_range(
     request: DeleteRangeRequest,
 ) -> ServiceResult<DeleteRangeResponse> {
     validate::delete_range(&request)?;
-    response_size::check_write(&call, response_size::of_delete(&request)).await?;
     let applied = call.propose(RequestKind::DeleteRange, Op::DeleteRange(request)).await?;
     let Outcome::DeleteRange(mut response) = applied.outcome else {
         return Err(unexpected_outcome());
     };
     response.header = call.header(applied.revision);
-    let keys = response.prev_kvs.len();
-    call.reply(response, keys).await
+    call.complete(response, Response::ResponseDeleteRange, applied.deferred).await
 }
 
 pub(crate) async fn txn(call: Call, request: TxnRequest) -> ServiceResult<TxnResponse> {
@@ -101,23 +103,10 @@ pub(crate) async fn txn(call: Call, request: TxnRequest) -> ServiceResult<TxnRes
     if all_ops(&request, |op| matches!(op, Request::RequestRange(_))) {
         return read_only_txn(&call, request).await;
     }
-    response_size::check_write(&call, response_size::of_txn(&request)).await?;
     let applied = call.propose(RequestKind::Txn, Op::Txn(request)).await?;
     let Outcome::Txn(mut response) = applied.outcome else { return Err(unexpected_outcome()) };
     response.header = call.header(applied.revision);
-    let keys = count_keys(&response);
-    call.reply(response, keys).await
-}
-
-/// Number of keys in the response of a transaction.
-fn count_keys(response: &TxnResponse) -> usize {
-    let in_op = |op: &ResponseOp| match &op.response {
-        Some(Response::ResponseRange(found)) => found.kvs.len(),
-        Some(Response::ResponseDeleteRange(deleted)) => deleted.prev_kvs.len(),
-        Some(Response::ResponseTxn(nested)) => count_keys(nested),
-        Some(Response::ResponsePut(_)) | None => 0,
-    };
-    response.responses.iter().map(in_op).sum()
+    call.complete(response, Response::ResponseTxn, applied.deferred).await
 }
 
 async fn read_only_txn(call: &Call, request: TxnRequest) -> ServiceResult<TxnResponse> {
@@ -128,14 +117,18 @@ async fn read_only_txn(call: &Call, request: TxnRequest) -> ServiceResult<TxnRes
     let caller = call.caller().await?;
     let view = call.services.actors.view();
     let result = call
-        .read(txn_cost(&view, &request), view, move |services, view, wait| {
-            let access = view.cluster().auth.access(&caller);
-            response_size::check(services, view, &response_size::of_txn(&request), &access)?;
-            let mut response = view.read_txn(&request, &access, wait)?;
-            services.metrics.services.ranges.inc_by(response.responses.len() as u64);
-            response.header = Some(services.actors.header(view.revision()));
-            Ok(response)
-        })
+        .read(
+            txn_cost(&view, &request),
+            view,
+            Response::ResponseTxn,
+            move |services, view, wait, allowance| {
+                let access = view.cluster().auth.access(&caller);
+                let mut response = view.read_txn(&request, &access, wait, allowance)?;
+                services.metrics.services.ranges.inc_by(response.responses.len() as u64);
+                response.header = Some(services.actors.header(view.revision()));
+                Ok(response)
+            },
+        )
         .await;
     call.record_latency(RequestKind::ReadonlyTxn, result.is_ok(), started.elapsed());
     result
@@ -148,7 +141,12 @@ fn txn_cost(view: &View, request: &TxnRequest) -> Cost {
         range_end: compare.range_end.clone(),
         ..RangeRequest::default()
     });
-    Cost::of(view, compared.chain(response_size::of_txn(request)))
+    let ranges =
+        request.success.iter().chain(&request.failure).filter_map(|op| match &op.request {
+            Some(Request::RequestRange(range)) => Some(range.clone()),
+            _ => None,
+        });
+    Cost::of(view, compared.chain(ranges))
 }
 
 /// Whether `predicate` holds for every operation of both branches.
@@ -193,6 +191,7 @@ pub(crate) async fn check_read(services: &Arc<Services>, serializable: bool) -> 
         false => Call::internal(services).read_index().await?,
     };
     // It needs no values.
-    read_view(services, &services.actors.view(), &request, &Access::unrestricted(), None, started)
+    let (view, mut allowance) = (services.actors.view(), Allowance::new(usize::MAX));
+    read_view(services, &view, &request, &Access::unrestricted(), None, &mut allowance, started)
         .map_or_else(|error| Err(error.after_waiting()), |_| Ok(()))
 }

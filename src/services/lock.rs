@@ -15,6 +15,6 @@ pub(crate) async fn lock(call: Call, request: LockRequest) -> ServiceResult<Lock
 
 pub(crate) async fn unlock(call: Call, request: UnlockRequest) -> ServiceResult<UnlockResponse> {
     let delete = DeleteRangeRequest { key: request.key, ..DeleteRangeRequest::default() };
-    let deleted = kv::delete_range(call, delete).await?.into_message();
+    let deleted = kv::delete_range(call, delete).await?.into_message().await?;
     Ok(UnlockResponse { header: deleted.header }.into())
 }

@@ -11,6 +11,7 @@
 //! order of the log, or keep state that a client can change.
 
 pub(crate) mod auth;
+mod budget;
 mod call;
 pub(crate) mod cluster;
 mod contest;
@@ -22,11 +23,11 @@ pub(crate) mod lease;
 mod lease_ids;
 pub(crate) mod lock;
 pub(crate) mod maintenance;
+mod pieces;
 pub(crate) mod range_stream;
+mod read;
 mod read_threads;
 mod reply;
-mod response_size;
-mod send_quota;
 pub(crate) mod snapshot;
 mod state;
 mod validate;
@@ -34,8 +35,7 @@ pub(crate) mod watch;
 
 pub(crate) use call::{Call, Rule};
 pub(crate) use error::ServiceError;
-pub(crate) use reply::{Reply, SEND_BYTES_MAX};
-pub(crate) use send_quota::ReservedQuota;
+pub(crate) use reply::{PREFIX_BYTES, Reply, SEND_BYTES_MAX, prefix};
 pub(crate) use state::{LeaderMonitor, Phase};
 pub use state::{ServiceOptions, Services};
 

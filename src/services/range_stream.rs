@@ -4,16 +4,14 @@ use std::sync::Arc;
 
 use castd_actors::auth::Caller;
 use castd_actors::block_file::MayWait;
-use castd_actors::mvcc::ReadError;
-use castd_actors::{Chunk, Error};
+use castd_actors::mvcc::{MessagePlan, RangeSummary, ReadError};
+use castd_actors::{Chunk, Error, View};
 use castd_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
-use castd_proto::etcdserverpb::{RangeRequest, RangeResponse, RangeStreamResponse};
-use futures::stream::{self, StreamExt};
-use prost::Message;
+use castd_proto::etcdserverpb::{RangeRequest, RangeResponse};
+use futures::stream::{self, StreamExt, TryStreamExt};
 
 use super::read_threads::Cost;
-use super::reply::encode;
-use super::{Call, Responses, ServiceError, validate};
+use super::{Call, Responses, ServiceError, pieces, validate};
 
 /// Keys of the first response. The number for later ones depends on the size of the previous one.
 const FIRST_KEYS: i64 = 10;
@@ -21,7 +19,10 @@ const FIRST_KEYS: i64 = 10;
 /// Limits a page of large values that follows pages of small ones.
 const PAGE_BYTES_MAX: u64 = 16 << 20;
 
-/// Each chunk is one [`RangeStreamResponse`].
+/// The only field of `RangeStreamResponse`.
+const RANGE_RESPONSE: u32 = 1;
+
+/// The chunks are pieces of `RangeStreamResponse`s.
 pub(crate) async fn range_stream(
     call: Call,
     request: RangeRequest,
@@ -33,11 +34,11 @@ pub(crate) async fn range_stream(
     let caller = call.caller().await?;
     let responses = stream::unfold(Some(RangeReader::new(call, caller, request)), |reader| async {
         match reader?.next().await {
-            Ok((chunk, reader)) => Some((Ok(chunk), reader)),
+            Ok((page, reader)) => Some((Ok(page), reader)),
             Err(error) => Some((Err(error), None)),
         }
     });
-    Ok(responses.boxed())
+    Ok(responses.try_flatten().boxed())
 }
 
 /// Reads the range page by page. Each page is read from the newest view, so that a slow client
@@ -69,41 +70,42 @@ impl RangeReader {
     }
 
     /// The next response, and the reader unless it was the last one.
-    async fn next(mut self) -> Result<(Chunk, Option<Self>), ServiceError> {
+    async fn next(mut self) -> Result<(Responses<Chunk>, Option<Self>), ServiceError> {
         let services = Arc::clone(&self.call.services);
-        let quota = services.send_quota.reserve().await;
         let work = move |wait| {
-            let (response, is_last) = self.read(wait)?;
-            Ok::<_, ServiceError>((encode(&response, quota)?, (!is_last).then_some(self)))
+            let view = self.call.services.actors.view();
+            let (plan, is_last) = self.plan(&view, wait)?;
+            Ok::<_, Error>((view, plan, (!is_last).then_some(self)))
         };
-        services.read_threads.run(Cost::Page, work).await?
+        let (view, plan, reader) = services.read_threads.run(Cost::Page, work).await??;
+        Ok((pieces::send(&services, view, plan.into_field(RANGE_RESPONSE))?, reader))
     }
 
-    /// Reads the next page. Returns the response, and whether it is the last one.
-    fn read(&mut self, wait: MayWait) -> Result<(RangeStreamResponse, bool), Error> {
-        let view = self.call.services.actors.view();
+    /// Plans the next page. Returns its `RangeResponse`, and whether it is the last one.
+    fn plan(&mut self, view: &View, wait: MayWait) -> Result<(MessagePlan, bool), Error> {
         self.call.services.metrics.services.ranges.inc();
         let access = view.cluster().auth.access(&self.caller);
-        while self.request.limit > 1 && view.bytes_to_read(&self.request, &access) > PAGE_BYTES_MAX
-        {
+        let (pairs, found) = loop {
+            let (pairs, found) = view.plan_page(&self.request, &access, wait)?;
+            if self.request.limit <= 1 || pairs.size_bytes() <= PAGE_BYTES_MAX {
+                break (pairs, found);
+            }
             self.request.limit /= 2;
+        };
+        if found.more && (found.pairs as i64) < self.remaining_keys {
+            self.advance(found, pairs.size_bytes() as usize);
+            return Ok((pairs, false));
         }
-        let found = view.page(&self.request, &access, wait)?;
-        let keys = found.kvs.len() as i64;
-        let is_last = self.request.count_only || !found.more || keys >= self.remaining_keys;
-        let mut response = RangeResponse::default();
-        if is_last {
-            response.header = self.call.header(self.revision);
-            response.more = found.more;
-            // Only in the last response, because counting can take as long as reading.
-            let counted = view.range(&self.count_request(), &access, Some(wait));
-            let counted = counted.map_err(ReadError::after_waiting)?;
-            response.count = self.sent_keys + counted.count;
-        } else {
-            self.advance(&found);
-        }
-        response.kvs = found.kvs;
-        Ok((RangeStreamResponse { range_response: Some(response) }, is_last))
+        // Only in the last response, because counting can take as long as reading.
+        let counted = view.range(&self.count_request(), &access, Some(wait));
+        let count = self.sent_keys + counted.map_err(ReadError::after_waiting)?.count;
+        let header =
+            RangeResponse { header: self.call.header(self.revision), ..Default::default() };
+        let totals = RangeResponse { more: found.more, count, ..Default::default() };
+        Ok((
+            MessagePlan::from_fields(&header).chain(pairs).chain(MessagePlan::from_fields(&totals)),
+            true,
+        ))
     }
 
     /// Counts the keys from the start of the current page.
@@ -112,14 +114,13 @@ impl RangeReader {
     }
 
     /// Prepares the request for the page after `found`.
-    fn advance(&mut self, found: &RangeResponse) {
-        let Some(last) = found.kvs.last() else { return };
-        let keys = found.kvs.len() as i64;
+    fn advance(&mut self, found: RangeSummary, page_bytes: usize) {
+        let keys = found.pairs as i64;
         self.sent_keys += keys;
         self.remaining_keys -= keys;
-        self.request.key = [&last.key[..], b"\0"].concat().into();
+        self.request.key = found.next_key;
         let target = self.call.services.options.max_request_bytes;
-        let limit = next_limit(self.request.limit, found.encoded_len(), target);
+        let limit = next_limit(self.request.limit, page_bytes, target);
         self.request.limit = limit.min(self.remaining_keys);
     }
 }

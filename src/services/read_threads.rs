@@ -22,7 +22,7 @@ const SHORT_READ_KEYS: i64 = 4096;
 /// Reads of cost [`Cost::Page`] that run at a time.
 const PAGES_MAX: usize = 8;
 
-/// Reads of cost [`Cost::Scan`] that run at a time. Each keeps its whole response in memory.
+/// Reads of cost [`Cost::Scan`] that run at a time. Each may sort all keys.
 const SCANS_MAX: usize = 2;
 
 /// Reads of cost [`Cost::Snapshot`] that run at a time. Each keeps one state of the store in memory.

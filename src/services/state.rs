@@ -7,12 +7,12 @@ use castd_actors::shared::ticks;
 use castd_actors::{ActorSystem, Error};
 use futures::StreamExt;
 use futures::future::BoxFuture;
-use tokio::sync::watch;
+use tokio::sync::{Semaphore, watch};
 
+use super::budget::ResponseBudget;
 use super::lease_ids::LeaseIds;
 use super::read_threads::ReadThreads;
 use super::reply::SEND_BYTES_MAX;
-use super::send_quota::{ReservedQuota, SendQuota};
 use crate::auth::{Passwords, Tokens};
 use crate::metrics::Metrics;
 use crate::v2::ReadCounters;
@@ -23,6 +23,9 @@ const MESSAGE_OVERHEAD_BYTES: usize = 512 * 1024;
 /// Election timeouts without a leader after which streams that require one end.
 const LEADERLESS_TIMEOUTS: u32 = 3;
 
+/// Responses that one connection sends in pieces at a time. Each has about 100 KiB of buffers.
+const LARGE_RESPONSES_MAX: usize = 128;
+
 /// Configuration of the services.
 #[derive(Clone, Debug)]
 pub struct ServiceOptions {
@@ -30,7 +33,7 @@ pub struct ServiceOptions {
     pub version: String,
     /// The largest proposal, in bytes. A message may be 512 KiB larger.
     pub max_request_bytes: usize,
-    /// The longest response to a range request, in bytes. It limits the memory that a client can use.
+    /// The memory for all large responses together, in bytes.
     pub max_response_bytes: u64,
     /// The most operations in a transaction.
     pub max_txn_ops: usize,
@@ -97,10 +100,9 @@ pub struct Services {
     pub(crate) metrics: Arc<Metrics>,
     pub(super) lease_ids: Arc<LeaseIds>,
     pub(super) read_threads: Arc<ReadThreads>,
-    /// Limits the large responses of one connection.
-    pub(super) send_quota: SendQuota,
-    /// For large responses that are translated to JSON.
-    json_quota: SendQuota,
+    pub(super) budget: ResponseBudget,
+    /// Limits the responses that one connection sends in pieces.
+    pub(super) large_responses: Arc<Semaphore>,
     /// The user in the certificate of this connection's client.
     pub(crate) common_name: Option<Arc<str>>,
     /// Reads through the v2 API.
@@ -124,8 +126,8 @@ impl Services {
         Self {
             lease_ids: Arc::new(LeaseIds::new(member_id, SystemTime::now())),
             read_threads: Arc::new(ReadThreads::new()),
-            send_quota: SendQuota::new(),
-            json_quota: SendQuota::new(),
+            budget: ResponseBudget::new(options.max_response_bytes),
+            large_responses: Arc::new(Semaphore::new(LARGE_RESPONSES_MAX)),
             common_name: None,
             v2_reads: Arc::default(),
             started: SystemTime::now(),
@@ -143,18 +145,13 @@ impl Services {
         Self { actors, ..self.clone() }
     }
 
-    /// The same services for one connection, with a send quota of its own, and the common name of
+    /// The same services for one connection, with its own limit of large responses, and the common name of
     /// the client's certificate if it has one.
     pub(crate) fn for_connection(&self, common_name: Option<String>) -> Self {
         let common_name = common_name.filter(|_| self.options.accepts_certificates);
         let common_name = common_name.map(Arc::from);
-        let (send_quota, json_quota) = (SendQuota::new(), SendQuota::new());
-        Self { send_quota, json_quota, common_name, ..self.clone() }
-    }
-
-    /// Waits until this connection may have another large response in JSON.
-    pub(crate) async fn reserve_json_quota(&self) -> ReservedQuota {
-        self.json_quota.reserve().await
+        let large_responses = Arc::new(Semaphore::new(LARGE_RESPONSES_MAX));
+        Self { large_responses, common_name, ..self.clone() }
     }
 
     /// Whether a request without a token would be made as the user of the client's certificate.

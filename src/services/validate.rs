@@ -2,6 +2,7 @@
 //!
 //! The rules and their order are etcd's, because clients see the first error.
 
+use castd_actors::mvcc::LEASE_TTL_MAX_S;
 use castd_actors::{Code, Error};
 use castd_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use castd_proto::etcdserverpb::request_op::Request;
@@ -10,9 +11,6 @@ use castd_proto::etcdserverpb::{
 };
 
 use super::{ServiceError, duplicate_keys};
-
-/// The longest time to live of a lease, in seconds.
-const LEASE_TTL_MAX_S: i64 = 9_000_000_000;
 
 /// # Errors
 /// `EmptyKey`, then `InvalidSortOption`.
@@ -97,6 +95,19 @@ pub(super) fn txn(request: &TxnRequest, ops_max: usize) -> Result<(), Error> {
 /// `LeaseTtlTooLarge`.
 pub(super) fn lease_ttl(ttl_s: i64) -> Result<(), Error> {
     if ttl_s > LEASE_TTL_MAX_S { Err(Error::LeaseTtlTooLarge) } else { Ok(()) }
+}
+
+/// Checks the name of a new user or role.
+///
+/// # Errors
+/// `InvalidArgument` when it is too long to be a key in a backup.
+pub(super) fn name(name: &str) -> Result<(), ServiceError> {
+    const NAME_BYTES_MAX: usize = 32 << 10;
+    if name.len() > NAME_BYTES_MAX {
+        let text = format!("castd: a name may have {NAME_BYTES_MAX} bytes at most");
+        return Err(ServiceError::new(Code::InvalidArgument, text));
+    }
+    Ok(())
 }
 
 fn txn_ops(request: &TxnRequest, ops_max: usize) -> Result<(), Error> {

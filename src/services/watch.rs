@@ -2,24 +2,26 @@
 //!
 //! A task of each stream passes its requests to the watch hub, so that a client can send requests
 //! while it receives responses. The task ends with the last request. The stream stays open until
-//! the client drops it or the hub closes it. The hub encodes the responses.
+//! the client drops it or the hub closes it. The hub encodes the responses, except large ones.
 
 use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 
 use castd_actors::auth::Access;
-use castd_actors::watch_hub::REQUEST_BATCH_MAX;
+use castd_actors::mvcc::MessagePlan;
+use castd_actors::watch_hub::{DeferredEvents, REQUEST_BATCH_MAX};
 use castd_actors::{Chunk, Error, StreamRequest, WatchStreamHandle};
-use castd_proto::etcdserverpb::WatchRequest;
 use castd_proto::etcdserverpb::watch_request::RequestUnion;
-use futures::{FutureExt, Stream, StreamExt};
+use castd_proto::etcdserverpb::{ResponseHeader, WatchRequest, WatchResponse};
+use futures::{FutureExt, Stream, StreamExt, TryFutureExt};
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::AbortHandle;
 
-use super::{Call, Requests, ServiceError};
+use super::read_threads::Cost;
+use super::{Call, Requests, Responses, ServiceError, Services, pieces};
 
-/// Each chunk contains whole responses.
+/// A large response may continue in the next chunk.
 pub(crate) async fn watch(
     call: Call,
     requests: Requests<WatchRequest>,
@@ -27,8 +29,16 @@ pub(crate) async fn watch(
     let (handle, responses) = call.services.actors.watch().await?;
     let handle = Arc::new(handle);
     let (error_sender, request_error) = oneshot::channel();
+    let services = Arc::clone(&call.services);
     let forwarder = spawn_forwarder(Arc::clone(&handle), call, requests, error_sender);
-    Ok(WatchStream { responses, request_error: Some(request_error), forwarder, _handle: handle })
+    Ok(WatchStream {
+        services,
+        pieces: None,
+        responses,
+        request_error: Some(request_error),
+        forwarder,
+        _handle: handle,
+    })
 }
 
 /// Spawns the task that passes requests to the hub.
@@ -119,8 +129,42 @@ where
     }
 }
 
+/// Reads the response, or its fragments, for events that the hub has deferred.
+pub(super) fn read_deferred(
+    services: Arc<Services>,
+    events: Box<DeferredEvents>,
+) -> Responses<Chunk> {
+    let actors = services.actors.clone();
+    let plan = move |_| {
+        let DeferredEvents { header, watch_id, filter, fragment_bytes } = *events;
+        let view = actors.view();
+        if view.compact_revision() > filter.revision {
+            return Err(pieces::compacted());
+        }
+        let fragments = filter.plan(&view, fragment_bytes.map_or(u64::MAX, |bytes| bytes as u64));
+        let count = fragments.len();
+        let response = |(events, number): (MessagePlan, usize)| {
+            let fragment = number < count;
+            // A header names only revisions whose events are all sent.
+            let revision = if fragment { filter.revision - 1 } else { header.revision };
+            let header = Some(ResponseHeader { revision, ..header });
+            let fields = WatchResponse { header, watch_id, fragment, ..Default::default() };
+            MessagePlan::from_fields(&fields).chain(events)
+        };
+        Ok((view, fragments.into_iter().zip(1..).map(response).collect()))
+    };
+    let sending = async move {
+        let (view, responses) = services.read_threads.run(Cost::Page, plan).await??;
+        pieces::send_all(&services, view, responses)
+    };
+    sending.try_flatten_stream().boxed()
+}
+
 /// The responses of a watch stream.
 pub(crate) struct WatchStream {
+    services: Arc<Services>,
+    /// The rest of a large response. It comes before further `responses`.
+    pieces: Option<Responses<Chunk>>,
     responses: mpsc::Receiver<Box<Chunk>>,
     /// The error of the client's last request; `None` once the requests have ended.
     request_error: Option<oneshot::Receiver<ServiceError>>,
@@ -146,8 +190,19 @@ impl Stream for WatchStream {
     type Item = Result<Chunk, ServiceError>;
 
     fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        if let Some(pieces) = &mut self.pieces {
+            match ready!(pieces.poll_next_unpin(context)) {
+                None => self.pieces = None,
+                piece => return Poll::Ready(piece),
+            }
+        }
         match self.responses.poll_recv(context) {
-            Poll::Ready(Some(chunk)) => Poll::Ready(Some(Ok(*chunk))),
+            Poll::Ready(Some(mut chunk)) => {
+                if let Some(events) = chunk.deferred.take() {
+                    self.pieces = Some(read_deferred(Arc::clone(&self.services), events));
+                }
+                Poll::Ready(Some(Ok(*chunk)))
+            }
             Poll::Ready(None) => Poll::Ready(Some(Err(Error::Stopped.into()))),
             Poll::Pending => match self.poll_request_error(context) {
                 Some(error) => Poll::Ready(Some(Err(error))),

@@ -7,14 +7,14 @@ use std::time::{Duration, Instant};
 
 use castd_actors::actor_system::{InitialState, Opened, open};
 use castd_actors::block_file::ValueCache;
-use castd_actors::etcd::{has_member, write_member};
+use castd_actors::etcd::write_member;
 use castd_actors::log_entry::decode_request;
 use castd_actors::wal_writer::{WalOptions, exists};
 use castd_actors::{ClusterState, EtcdVersion, Identity};
 use castd_proto::etcdserverpb::internal_raft_request::Op;
 
 use crate::cli::{Failure, Progress};
-use crate::node::{DataDir, DataDirError, sync_parent};
+use crate::node::{DataDir, DataDirError, has_etcd_data, sync_parent};
 
 /// Interval of attempts to lock a data directory that is in use.
 const LOCK_RETRY_INTERVAL: Duration = Duration::from_millis(100);
@@ -87,7 +87,7 @@ impl StoppedMember {
             opened.into_export().map_err(|reason| Failure::new(1, reason))?;
         let mut requests = entries.iter().map(|entry| decode_request(entry.data.clone()));
         let is_pending = requests.any(|request| matches!(request, Ok((_, Op::V2(_)))));
-        let is_v2_used = is_pending || export.meta().cluster.v2.0.is_used();
+        let is_v2_used = is_pending || export.meta().cluster.v2.0.has_keys();
         if is_v2_used && version >= EtcdVersion::V3_6 {
             let text = "the v2 API was used, which etcd has only before 3.6: add --etcd-version 3.5, or copy its \
                         keys to the v3 API, and move to etcd with 'castctl snapshot save' and 'etcdutl \
@@ -109,7 +109,7 @@ impl StoppedMember {
     }
 
     fn check(&self) -> Result<(), Failure> {
-        if has_member(&self.snap_dir) {
+        if has_etcd_data(&self.snap_dir)? {
             let text = format!("{} belongs to etcd: use etcdutl", self.data_dir.display());
             return Err(Failure::new(1, text));
         }

@@ -27,11 +27,12 @@ fn full_read(client: &mut SendRequest<Bytes>) -> ResponseFuture {
 }
 
 #[actix::test]
-async fn full_read_waits_until_the_client_reads_earlier_ones() {
+async fn unread_responses_do_not_block_other_clients() {
     let dir = tempfile::tempdir().unwrap();
-    let node = start(dir.path(), ServiceOptions::default()).await;
+    let options = ServiceOptions { max_response_bytes: 1 << 20, ..ServiceOptions::default() };
+    let node = start(dir.path(), options).await;
     let mut kv = node.kv();
-    // 40 MB: more than a response may take of the quota.
+    // 40 MB: far more than the budget.
     for txn in 0..TXNS {
         let success = (0..TXN_PUTS)
             .map(|n| {
@@ -42,17 +43,13 @@ async fn full_read_waits_until_the_client_reads_earlier_ones() {
         kv.txn(TxnRequest { success, ..TxnRequest::default() }).await.unwrap();
     }
     let mut client = node.http2().await;
-    let first = full_read(&mut client).await.unwrap();
-    let _second = full_read(&mut client).await.unwrap();
-    let mut third = full_read(&mut client);
-    // Another connection is served, with more than one read that came after the third.
-    for _ in 0..2 {
-        let found = kv.range(all_keys()).await.unwrap().into_inner();
-        assert_eq!(found.kvs.len(), TXNS * TXN_PUTS);
+    let mut unread = Vec::new();
+    for _ in 0..8 {
+        unread.push(full_read(&mut client).await.unwrap());
     }
-    assert!(futures::poll!(&mut third).is_pending());
-    // Cancels the call.
-    drop(first);
-    third.await.unwrap();
+    let found = kv.range(all_keys()).await.unwrap().into_inner();
+    assert_eq!(found.kvs.len(), TXNS * TXN_PUTS);
+    // Cancels the calls.
+    drop(unread);
     node.stop().await;
 }

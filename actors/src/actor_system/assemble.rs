@@ -169,7 +169,7 @@ pub fn assemble(
     config: &ActorSystemConfig,
     life: &Incarnation,
 ) -> Result<Assembled, StartError> {
-    let Opened { identity, store, cluster, applied, applied_term, log, .. } = opened;
+    let Opened { identity, mut store, cluster, applied, applied_term, log, .. } = opened;
     let mailbox_registry = MailboxRegistry::default();
     let (mailboxes, inboxes) = mailboxes(&mailbox_registry, config.watch_threads.shards());
     let credits = Credits::new(PENDING_BYTES_MAX);
@@ -190,6 +190,7 @@ pub fn assemble(
 
     let (wal_handle, wal) = assembler.wal(opened.wal, &mailbox_registry)?;
     let block_files = opened.checkpoints.block_files();
+    store.set_block_files(block_files.clone());
     let (checkpointer, checkpoint_writer) =
         assembler.checkpoint_writer(opened.checkpoints, &mailbox_registry)?;
     let mvcc = assembler.mvcc(store, log.last(), checkpointer.clone())?;
@@ -469,7 +470,11 @@ impl Assembler<'_> {
 fn lease_settings(election: Duration) -> (LeaseSettings, KeepAliveSettings) {
     let ms = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
     let election_ms = ms(election);
-    let leases = LeaseSettings { promotion_grace_ms: election_ms, ..LeaseSettings::default() };
+    let leases = LeaseSettings {
+        promotion_grace_ms: election_ms,
+        ttl_min_s: lease_ttl_min_s(election),
+        ..LeaseSettings::default()
+    };
     let keep_alives = KeepAliveSettings {
         timeout_ms: ms(request_timeout(election)),
         confirmation_valid_ms: election_ms / 2,

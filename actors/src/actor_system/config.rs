@@ -83,7 +83,7 @@ pub struct ActorSystemConfig {
     pub watch_progress: Duration,
     /// Larger watch responses are split for watchers that asked for fragments.
     pub watch_fragment_bytes: usize,
-    /// Watchers are cancelled when the events of one revision are larger.
+    /// Larger events of one revision are [deferred](crate::watch_hub::DeferredEvents).
     pub watch_response_bytes_max: usize,
     /// Connects to members with an `https` URL.
     pub peer_tls: Option<Arc<Connector>>,

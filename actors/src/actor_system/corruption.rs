@@ -28,7 +28,8 @@ impl ActorSystem {
     /// compactions, if they hash them.
     pub fn compaction_hash(&self, revision: i64) -> Option<HashKv> {
         let hashes = self.compaction_hashes.get();
-        let found = hashes.iter().find(|hash| hash.hash_revision == revision)?;
+        // 0 stands for the newest revision, also after a compaction at 0.
+        let found = hashes.iter().find(|hash| hash.hash_revision == revision && revision != 0)?;
         Some(HashKv { revision: self.view().revision(), ..*found })
     }
 
@@ -37,7 +38,7 @@ impl ActorSystem {
     /// # Errors
     /// [`Error::Compacted`], [`Error::FutureRevision`], [`Error::Stopped`].
     pub(super) async fn hash_kv(&self, revision: i64) -> Result<HashKv, Error> {
-        if let Some(hash) = self.compaction_hash(revision) {
+        if let Some(hash) = self.compaction_hash(revision).filter(|hash| hash.is_comparable) {
             return Ok(hash);
         }
         let view = self.view();
@@ -136,7 +137,8 @@ impl ActorSystem {
     /// Compares the hash of the newest compaction after `checked` that all members know.
     async fn compare_compactions(&self, timeout: Duration, checked: &mut i64) -> Result<(), Error> {
         let hashes = self.compaction_hashes.get();
-        for own in hashes.iter().rev().take_while(|hash| hash.hash_revision > *checked) {
+        let comparable = hashes.iter().filter(|hash| hash.is_comparable);
+        for own in comparable.rev().take_while(|hash| hash.hash_revision > *checked) {
             let answers = self.ask_hashes(own.hash_revision, timeout).await;
             let own_id = self.identity.member_id;
             match compare_compaction(own_id, own, &answers) {
@@ -262,7 +264,13 @@ fn compare_compaction(own_id: u64, own: &HashKv, answers: &Answers) -> Compariso
 mod tests {
     use super::*;
 
-    const OWN: HashKv = HashKv { hash: 7, compact_revision: 10, hash_revision: 20, revision: 25 };
+    const OWN: HashKv = HashKv {
+        hash: 7,
+        compact_revision: 10,
+        hash_revision: 20,
+        revision: 25,
+        is_comparable: true,
+    };
 
     fn answer(hash: u32, compact_revision: i64, revision: i64) -> answer::HashKv {
         answer::HashKv { hash, compact_revision, revision }

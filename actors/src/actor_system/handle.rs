@@ -16,7 +16,7 @@ use super::request_batcher::{ReadWaiter, RequestBatcher};
 use crate::auth::{Caller, SimpleTokens};
 use crate::compactor::CompactorMessage;
 use crate::lease_manager::LeaseMessage;
-use crate::log_entry::introduced_in;
+use crate::log_entry::{introduced_in, is_shallow, prepare_txn};
 use crate::mvcc::{Applied, HashKv, MvccMessage, QueryReply, View};
 use crate::peer_transport::{PeerMessage, PeerService, PeerStatus};
 use crate::proposer::Proposer;
@@ -145,6 +145,11 @@ impl ActorSystem {
             Op::LeaseGrant(mut grant) => {
                 grant.ttl = grant.ttl.max(self.lease_ttl_min_s);
                 Op::LeaseGrant(grant)
+            }
+            Op::Txn(txn) if !is_shallow(&txn) => return Err(Error::TxnTooDeep),
+            Op::Txn(mut txn) => {
+                prepare_txn(&mut txn, self.view().compact_revision());
+                Op::Txn(txn)
             }
             op => op,
         };

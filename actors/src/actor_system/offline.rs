@@ -79,6 +79,7 @@ impl Opened {
     }
 
     fn apply(&mut self, entries: &[Entry]) -> Result<(), String> {
+        self.store.set_block_files(self.checkpoints.block_files());
         let mut core = ApplyCore::new(std::mem::take(&mut self.cluster));
         for entries in entries.chunks(BATCH_ENTRIES) {
             let entries = entries.iter().cloned();
@@ -86,7 +87,7 @@ impl Opened {
             let Some(plan) = core.plan(vec![Committed { entries }])? else { continue };
             for operation in plan.batch.operations {
                 // A refused operation has no effect.
-                let _ = self.store.apply(operation.kind, &operation.access, false, &mut Vec::new());
+                let _ = self.store.apply(operation.kind, &operation.access, None, &mut Vec::new());
             }
             self.store.finish_batch();
             (self.applied, self.applied_term) = (plan.batch.index, plan.batch.term);

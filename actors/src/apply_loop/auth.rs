@@ -11,6 +11,7 @@ use tracing::info;
 
 use crate::auth::{Access, Secret, TokenChange};
 use crate::cluster::ClusterState;
+use crate::log_entry::Rules;
 use crate::mvcc::Outcome;
 use crate::shared::Error;
 
@@ -43,6 +44,7 @@ pub(super) fn apply(
     cluster: &mut Arc<ClusterState>,
     op: Op,
     index: u64,
+    rules: Rules,
     username: &str,
     access: &Access,
     tokens: &mut Vec<TokenChange>,
@@ -78,7 +80,7 @@ pub(super) fn apply(
         Op::AuthUserRevokeRole(request) => state.revoke_role(&request.name, &request.role)?,
         Op::AuthRoleAdd(request) => state.add_role(&request.name)?,
         Op::AuthRoleDelete(request) => state.delete_role(&request.role)?,
-        Op::AuthRoleGrantPermission(request) => state.grant_permission(request)?,
+        Op::AuthRoleGrantPermission(request) => state.grant_permission_by(rules, request)?,
         Op::AuthRoleRevokePermission(request) => state.revoke_permission(request)?,
         _ => {}
     }

@@ -13,7 +13,7 @@ use raft::eraftpb::{ConfChange, Entry, EntryType};
 use super::{Committed, CommittedEntry, auth, membership};
 use crate::auth::{Access, Caller, TokenChange};
 use crate::cluster::ClusterState;
-use crate::log_entry::decode_request;
+use crate::log_entry::{Rules, decode_request};
 use crate::mvcc::{ApplyBatch, Operation, OperationKind, OperationName, Outcome};
 use crate::shared::{Error, InjectedFault, is_injected};
 
@@ -107,7 +107,11 @@ impl ApplyCore {
             return Ok(Some((change.name, kind, Access::unrestricted())));
         }
         let index = entry.index;
-        let (header, op) = decode_request(entry.data)?;
+        let (header, mut op) = decode_request(entry.data)?;
+        let rules = Rules::of(&header);
+        if let Op::Txn(txn) = &mut op {
+            rules.translate_txn(txn);
+        }
         let name = operation_name(&op);
         // The default does not allocate, and most entries have it.
         let username = match header.username.is_empty() {
@@ -120,7 +124,7 @@ impl ApplyCore {
             true => {
                 let tokens = &mut plan.token_changes;
                 let (cluster, username) = (&mut self.cluster, &caller.username);
-                let outcome = auth::apply(cluster, op, index, username, &access, tokens);
+                let outcome = auth::apply(cluster, op, index, rules, username, &access, tokens);
                 OperationKind::Decided(outcome)
             }
             false => self.apply_operation(op),
@@ -139,7 +143,7 @@ impl ApplyCore {
             }
             Op::Put(request) => OperationKind::Put(request),
             Op::DeleteRange(request) => OperationKind::DeleteRange(request),
-            Op::Txn(request) => OperationKind::Txn(request),
+            Op::Txn(request) => OperationKind::of_txn(request),
             Op::Compaction(request) => OperationKind::Compaction(request),
             Op::LeaseGrant(request) => OperationKind::LeaseGrant(request),
             Op::LeaseRevoke(request) => OperationKind::LeaseRevoke(request),

@@ -39,9 +39,7 @@ pub(super) fn apply_change(
         }
     }
     if outcome.is_ok() {
-        // As in etcd, a removal increases the index of the v2 API by two.
-        let is_removal = matches!(change, MemberChange::Remove { .. });
-        cluster.record_in_v2(if is_removal { 2 } else { 1 });
+        cluster.record_in_v2(change.v2_changes());
     }
     let name = match change {
         MemberChange::Add { .. } => OperationName::ClusterMemberAdd,

@@ -1,4 +1,4 @@
-//! The actor: one OS thread of low priority that writes one checkpoint after the other.
+//! The actor: one OS thread that writes one checkpoint after the other.
 
 use std::io;
 use std::thread::JoinHandle;
@@ -19,13 +19,14 @@ const CLOSE_INTERVAL: Duration = Duration::from_secs(1);
 pub struct CheckpointerOptions {
     /// Capacity of the mailbox: requests that may wait while a checkpoint is written.
     pub capacity: usize,
-    /// Added to the thread's nice value, 0 to 19, so that the write path gets the CPU first.
+    /// Added to the thread's nice value, 0 to 19. The default is 0: writes wait for checkpoints, so on a
+    /// busy machine a low priority would stall them.
     pub nice: i32,
 }
 
 impl Default for CheckpointerOptions {
     fn default() -> Self {
-        Self { capacity: 1, nice: 10 }
+        Self { capacity: 1, nice: 0 }
     }
 }
 

@@ -26,6 +26,9 @@ const HASHES_MAX: usize = 10;
 /// Compactions that wait to be hashed.
 const HASHES_WAITING_MAX: usize = 4;
 
+/// Most values that waiting hashes keep in memory. On a busy machine they wait long.
+const HASHES_WAITING_BYTES_MAX: u64 = 32 << 20;
+
 /// Added to the nice value of the thread that hashes.
 const HASH_NICE: i32 = 10;
 
@@ -154,7 +157,8 @@ impl Compactor {
     /// Hashes the history before a compaction, after those that came before. Skips it if too many wait:
     /// each keeps its history.
     fn hash(&mut self, view: Arc<View>, previous: i64, context: &mut impl Scheduler<Self>) {
-        if self.to_hash.len() < HASHES_WAITING_MAX {
+        let kept_bytes: u64 = self.to_hash.iter().map(|(view, _)| view.unsaved_bytes()).sum();
+        if self.to_hash.len() < HASHES_WAITING_MAX && kept_bytes < HASHES_WAITING_BYTES_MAX {
             self.to_hash.push_back((view, previous));
         }
         if !self.is_hashing {

@@ -39,6 +39,8 @@ pub struct LeaseSettings {
     pub checkpoints_per_tick: usize,
     /// A longer time without a call means that the member was paused. It does not count.
     pub stall_ms: u64,
+    /// Shorter TTLs are raised to this one. etcd proposes a TTL as its client sent it.
+    pub ttl_min_s: i64,
 }
 
 impl Default for LeaseSettings {
@@ -51,6 +53,7 @@ impl Default for LeaseSettings {
             checkpoint_interval_ms: 300_000,
             checkpoints_per_tick: 1000,
             stall_ms: 1500,
+            ttl_min_s: 0,
         }
     }
 }
@@ -116,6 +119,7 @@ impl LeaseCore {
     /// Replaces all leases, in the form of [`LeaseCore::new`].
     pub fn reset(&mut self, leases: impl IntoIterator<Item = (i64, i64, i64)>, now_ms: u64) {
         let lease = |(id, granted_ttl_s, checkpointed_ttl_s)| {
+            let granted_ttl_s = self.settings.ttl_min_s.max(granted_ttl_s);
             (id, Lease { granted_ttl_s, checkpointed_ttl_s, ..Lease::default() })
         };
         let leases = leases.into_iter().map(lease).collect();
@@ -129,6 +133,7 @@ impl LeaseCore {
         let now_ms = self.clock.at(now_ms);
         match change {
             LeaseChange::Granted { id, ttl_s } => {
+                let ttl_s = ttl_s.max(self.settings.ttl_min_s);
                 self.leases.insert(id, Lease { granted_ttl_s: ttl_s, ..Lease::default() });
                 self.set_expiry(id, now_ms.saturating_add(millis(ttl_s)), now_ms);
             }

@@ -1,5 +1,6 @@
 //! The actor: applies batches to the store, publishes views, and tells the other actors.
 
+use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -8,9 +9,9 @@ use tokio::sync::oneshot;
 use super::checkpoint_schedule::CheckpointSchedule;
 use super::reply::ReplyBatch;
 use super::{
-    Applied, ApplyBatch, CheckpointPolicy, EventBatch, LeaseChange, MvccMessage, MvccMetrics,
-    Operation, OperationKind, Origin, Outcome, QueryReply, Record, Reply, ScrubProgress, Store,
-    View,
+    Allowance, Applied, ApplyBatch, CheckpointPolicy, DeferredPairs, EventBatch, LeaseChange,
+    MvccMessage, MvccMetrics, Operation, OperationKind, Origin, Outcome, QueryReply, Record, Reply,
+    ScrubProgress, Store, View,
 };
 use crate::apply_loop::Install;
 use crate::auth::Access;
@@ -24,10 +25,16 @@ use crate::snapshot::Export;
 use crate::wal_writer::Identity;
 use crate::watch_hub::HubMessage;
 
-/// Values stay in memory until a checkpoint has saved them. With more than this, writes are slowed down
-/// to a rate at which checkpoints catch up.
+/// Values stay in memory until a checkpoint has saved them. Above the first size, writes slow down, so
+/// that a checkpoint usually catches up without a pause. Above the second, they wait for it.
+const UNSAVED_BYTES_SLOW: u64 = 96 << 20;
 const UNSAVED_BYTES_MAX: u64 = 128 << 20;
 const SLOW_BYTES_PER_SECOND: f64 = 32e6;
+
+/// Most bytes of pairs that are read for one reply, and for all replies of a batch. The services read
+/// other pairs from a view.
+const REPLY_BYTES_MAX: usize = 16 << 10;
+const BATCH_REPLY_BYTES_MAX: usize = 8 << 20;
 
 /// The mailboxes that Mvcc sends to.
 #[derive(Debug)]
@@ -111,24 +118,43 @@ impl Mvcc {
 
     /// Runs until [`MvccMessage::Stop`] or until all senders are gone.
     pub fn run(mut self, inbox: &ThreadInbox<MvccMessage>) {
-        while let Some(message) = inbox.take() {
+        let mut held = VecDeque::new();
+        while let Some(message) = self.next_message(inbox, &mut held) {
             let started = Instant::now();
             if matches!(message, MvccMessage::Stop) {
                 return self.checkpoints.stop(&mut self.store, &self.view.get());
             }
             let is_batch = matches!(message, MvccMessage::Apply(_));
-            let size_before = self.store.db_size();
+            let unsaved_before = self.store.unsaved_bytes();
             self.handle(message);
             if is_batch {
                 self.report_slow_apply(started.elapsed());
             }
             inbox.stats().record_busy_time(started);
-            if is_batch && self.store.unsaved_bytes() > UNSAVED_BYTES_MAX {
-                // Throttle by the store's growth: with `ignore_value`, a small entry writes a large value.
-                let bytes = self.store.db_size().saturating_sub(size_before) as f64;
+            if is_batch && self.store.unsaved_bytes() > UNSAVED_BYTES_SLOW {
+                let bytes = self.store.unsaved_bytes().saturating_sub(unsaved_before) as f64;
                 std::thread::sleep(Duration::from_secs_f64(bytes / SLOW_BYTES_PER_SECOND));
             }
         }
+    }
+
+    /// The next message. While too many values are unsaved, it is the report of a checkpoint, and other
+    /// messages wait in `held`. The windows of their senders limit their number.
+    fn next_message(
+        &self,
+        inbox: &ThreadInbox<MvccMessage>,
+        held: &mut VecDeque<MvccMessage>,
+    ) -> Option<MvccMessage> {
+        while self.store.unsaved_bytes() > UNSAVED_BYTES_MAX && self.checkpoints.is_writing() {
+            match inbox.take()? {
+                // The next start applies the held batches from the log.
+                message @ (MvccMessage::CheckpointWritten(_) | MvccMessage::Stop) => {
+                    return Some(message);
+                }
+                message => held.push_back(message),
+            }
+        }
+        held.pop_front().or_else(|| inbox.take())
     }
 
     /// Handles one message without blocking, for the simulator. Returns false when no message
@@ -191,16 +217,24 @@ impl Mvcc {
     fn apply(&mut self, batch: ApplyBatch) {
         let mut replies = ReplyBatch::default();
         let mut lease_changes = Vec::new();
-        let previous = self.store.compact_revision();
+        let (revision_before, previous) = (self.store.revision(), self.store.compact_revision());
         // The quota does not apply to entries of an earlier run: space may have been freed since.
         let replays = self.view.get().applied_index() < self.settings.replay_end;
         let mut over_quota = None;
+        let mut reply_bytes_left = BATCH_REPLY_BYTES_MAX;
+        // Replies with deferred pairs, which need the view after the batch.
+        let mut incomplete = Vec::new();
         let mut started = Instant::now();
         for Operation { name, kind, access, reply } in batch.operations {
             let physical = matches!(&kind, OperationKind::Compaction(request) if request.physical);
             let cost_bytes = operation_cost_bytes(&kind);
-            let mut outcome =
-                self.apply_operation(kind, &access, reply.is_some(), &mut lease_changes);
+            let allowed_bytes = REPLY_BYTES_MAX.min(reply_bytes_left);
+            let mut allowance = Allowance::new(allowed_bytes);
+            let reply = reply.filter(Reply::is_awaited);
+            let for_reply = reply.is_some().then_some(&mut allowance);
+            let mut outcome = self.apply_operation(kind, &access, for_reply, &mut lease_changes);
+            reply_bytes_left -= allowed_bytes - allowance.left_bytes();
+            let ranges = allowance.into_deferred();
             // As in etcd, the write is done, and the client gets an error nevertheless.
             if outcome.is_ok()
                 && !replays
@@ -215,20 +249,28 @@ impl Mvcc {
             self.metrics.applies.observe(name, &outcome, ended - started);
             started = ended;
             let revision = self.store.revision();
-            let result = outcome.map(|outcome| Applied { revision, outcome });
+            let result = outcome.map(|outcome| Applied { revision, outcome, deferred: None });
             match (reply, result) {
                 (None, _) => {}
                 (Some(reply), Ok(applied)) if physical => {
                     self.physical.push((self.store.compact_revision(), reply, applied));
                 }
+                (Some(reply), Ok(applied)) if !ranges.is_empty() => {
+                    incomplete.push((reply, applied, ranges))
+                }
                 (Some(reply), result) => replies.add(reply, result),
             }
         }
         self.metrics.applies.flush();
-        self.metrics.add_writes(self.store.take_writes());
+        let writes = self.store.take_writes();
+        self.metrics.add_writes(writes);
         let records = self.store.finish_batch();
         let view = Arc::new(self.store.view(batch.index, batch.term, batch.cluster));
         self.view.set(Arc::clone(&view));
+        for (reply, applied, ranges) in incomplete {
+            let deferred = Some(Box::new(DeferredPairs { ranges, view: Arc::clone(&view) }));
+            replies.add(reply, Ok(Applied { deferred, ..applied }));
+        }
         // Before the replies, so that a client finds a lease that was granted to it.
         if !lease_changes.is_empty() {
             self.edges.leases.send_blocking(LeaseMessage::Changed(lease_changes));
@@ -247,21 +289,22 @@ impl Mvcc {
             let message = CompactorMessage::Hash { view: Arc::clone(&view), previous };
             let _ = self.edges.compactor.try_send(message);
         }
-        self.publish_changes(&view, records);
-        self.checkpoints.applied(batch.log_bytes, &mut self.store, &view);
+        self.publish_changes(&view, (view.revision() > revision_before).then_some(records));
+        // With `ignore_value`, a start would write much more than it reads from the log.
+        self.checkpoints.applied(batch.log_bytes.max(writes.bytes), &mut self.store, &view);
     }
 
     fn apply_operation(
         &mut self,
         kind: OperationKind,
         access: &Access,
-        needs_response: bool,
+        allowance: Option<&mut Allowance>,
         lease_changes: &mut Vec<LeaseChange>,
     ) -> Result<Outcome, Error> {
-        if matches!(kind, OperationKind::Txn(_)) {
+        if matches!(kind, OperationKind::Txn(_) | OperationKind::PackedTxn(_)) {
             self.metrics.txns.inc();
         }
-        let outcome = self.store.apply(kind, access, needs_response, lease_changes);
+        let outcome = self.store.apply(kind, access, allowance, lease_changes);
         if matches!(outcome, Ok(Outcome::Compaction(_))) {
             self.compacting.push(Instant::now());
         }
@@ -271,9 +314,8 @@ impl Mvcc {
     /// Sends a batch's changes to the watch hub and its index to RaftNode. This never blocks for
     /// long: the mailboxes are sized to their windows, or drained by actors that never wait for
     /// Mvcc.
-    fn publish_changes(&self, view: &Arc<View>, records: Vec<Record>) {
-        if !records.is_empty() {
-            self.metrics.add_put_bytes(&records);
+    fn publish_changes(&self, view: &Arc<View>, changes: Option<Vec<Record>>) {
+        if let Some(records) = changes {
             let batch = EventBatch::new(Arc::clone(view), records);
             self.send_to_hub(|| HubMessage::Events(batch.clone()));
         }
@@ -294,7 +336,7 @@ impl Mvcc {
         assert_eq!((state.index(), state.term()), (index, term), "raft accepted another state");
         let (store, meta) = state.into_state();
         assert_eq!(meta.cluster_id, self.identity.cluster_id, "a snapshot of another cluster");
-        self.store = store;
+        self.store.replace(store);
         let before = self.view.get().applied_index();
         let applied = if is_injected(InjectedFault::SnapshotWithoutIndex) { before } else { index };
         let view = Arc::new(self.store.view(applied, term, Arc::new(meta.cluster)));
@@ -366,6 +408,7 @@ fn operation_cost_bytes(kind: &OperationKind) -> u64 {
     match kind {
         OperationKind::Put(request) => put_cost_bytes(request),
         OperationKind::Txn(request) => txn_cost_bytes(request),
+        OperationKind::PackedTxn(packed) => txn_cost_bytes(&packed.unpack()),
         OperationKind::LeaseGrant(_) => LEASE_COST_BYTES,
         _ => 0,
     }

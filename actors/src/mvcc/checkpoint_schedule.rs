@@ -96,6 +96,11 @@ impl CheckpointSchedule {
         }
     }
 
+    /// Whether a checkpoint is ordered and not reported yet.
+    pub(super) fn is_writing(&self) -> bool {
+        !matches!(self.state, State::Idle)
+    }
+
     /// Makes checkpoints due until all files with gaps are rewritten.
     pub(super) fn free_disk_space(&mut self) {
         self.reclaim = Reclaim::Stepwise;

@@ -113,7 +113,7 @@ pub struct Operation {
 pub struct EventBatch {
     /// The store after the batch.
     pub view: Arc<View>,
-    /// The changes.
+    /// The changes. Empty if they are too large for memory: then they must be read from the view.
     pub block: Arc<EventBlock>,
 }
 

@@ -8,7 +8,7 @@ use prometheus::{
     Histogram, HistogramOpts, HistogramVec, IntCounter, IntGauge, Registry, exponential_buckets,
 };
 
-use super::{OperationName, Record, Writes};
+use super::{OperationName, Writes};
 use crate::shared::Error;
 
 /// The metrics of Mvcc.
@@ -62,13 +62,9 @@ impl MvccMetrics {
     }
 
     pub(super) fn add_writes(&self, writes: Writes) {
+        self.put_bytes.add(i64::try_from(writes.bytes).unwrap_or(i64::MAX));
         self.puts.inc_by(writes.puts);
         self.deletes.inc_by(writes.deletes);
-    }
-
-    pub(super) fn add_put_bytes(&self, records: &[Record]) {
-        let bytes: usize = records.iter().map(|record| record.key.len() + record.value.len()).sum();
-        self.put_bytes.add(i64::try_from(bytes).unwrap_or(i64::MAX));
     }
 }
 

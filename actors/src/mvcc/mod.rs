@@ -4,7 +4,7 @@
 //! and snapshots from ApplyLoop in log order, scrub steps from Compactor, and reports of durable
 //! checkpoints from Checkpointer. **Sends** events to WatchHub, lease changes to LeaseManager,
 //! replies to proposers, and writes above the quota to Compactor. After each batch it publishes an
-//! immutable [`View`], which serves all reads. **Never** decides by a clock and never reads a disk.
+//! immutable [`View`], which serves all reads. **Never** decides by a clock.
 
 mod actor;
 mod checkpoint_schedule;
@@ -19,8 +19,10 @@ mod actor_tests;
 
 pub use castd_storage::block_file::{MayWait, NotInMemory};
 pub use castd_storage::mvcc::{
-    Applied, HashKv, LeaseChange, LeaseKeys, LogBlock, OperationKind, OperationName, Origin,
-    Outcome, PieceLimits, ReadError, Record, ScrubProgress, Store, StoreMeta, View, Writes,
+    Allowance, Applied, DeferredPairs, DeferredRanges, EventFilter, HashKv, LEASE_TTL_MAX_S,
+    LeaseChange, LeaseKeys, LogBlock, MessagePlan, OperationKind, OperationName, Origin, Outcome,
+    PIECE_BYTES, Piece, PieceLimits, Position, RangeSummary, ReadError, Record, ScrubProgress,
+    Store, StoreMeta, View, Writes,
 };
 pub use castd_storage::{KeyRange, Revision};
 

@@ -25,6 +25,11 @@ impl Reply {
         (Self { sender, batcher, _permit: permit }, receiver)
     }
 
+    /// Whether the caller still waits for the outcome.
+    pub(super) fn is_awaited(&self) -> bool {
+        !self.sender.is_closed()
+    }
+
     /// Sends the outcome. The client may be gone; ignore the error.
     pub fn send(self, outcome: Result<Applied, Error>) {
         let _ = self.sender.send(outcome);

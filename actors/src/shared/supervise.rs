@@ -34,7 +34,10 @@ pub fn spawn_thread(
     fatal: FatalReport,
     body: impl FnOnce() + Send + 'static,
 ) -> std::io::Result<JoinHandle<()>> {
-    std::thread::Builder::new().name(actor.to_owned()).spawn(move || fail_stop(actor, &fatal, body))
+    // Mvcc applies nested transactions by recursion. Only the pages in use take memory.
+    const STACK_BYTES: usize = 16 << 20;
+    let thread = std::thread::Builder::new().name(actor.to_owned()).stack_size(STACK_BYTES);
+    thread.spawn(move || fail_stop(actor, &fatal, body))
 }
 
 /// The message of a panic.

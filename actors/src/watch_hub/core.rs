@@ -25,7 +25,7 @@ pub struct HubSettings {
     pub member_id: u64,
     /// Size in bytes above which responses to watchers with `fragment` are split.
     pub fragment_bytes: usize,
-    /// Watchers are cancelled when the events of one revision are larger.
+    /// Larger events of one revision are not read from the store by the hub, but deferred.
     pub response_bytes_max: usize,
     /// Maximum size of a shard's event logs.
     pub log_bytes: usize,
@@ -36,7 +36,11 @@ pub struct HubSettings {
 impl HubSettings {
     /// The defaults for a member of a cluster.
     pub fn new(cluster_id: u64, member_id: u64, fragment_bytes: usize) -> Self {
-        let read_limits = PieceLimits { records: 4096, bytes: 2 * RESPONSE_EVENTS_BYTES };
+        let read_limits = PieceLimits {
+            records: 4096,
+            bytes: 2 * RESPONSE_EVENTS_BYTES,
+            revision_bytes: usize::MAX,
+        };
         Self {
             cluster_id,
             member_id,
@@ -192,18 +196,28 @@ impl HubCore {
             // The shard has started from a later view.
             return;
         }
+        let first_revision = self.view.revision() + 1;
         self.view = Arc::clone(&batch.view);
         self.metrics.set_revision(self.view.revision());
+        if batch.block.records.is_empty() {
+            for range in self.ranges.skip_logging(&self.view, first_revision) {
+                self.enqueue_range(range, first_revision, true);
+            }
+        }
         let changed_ranges = self.ranges.append(&batch.block, &self.view);
         let Some(first) = batch.block.records.first() else { return self.schedule_progress() };
         for range in changed_ranges {
-            for index in 0..self.ranges.get(range).groups.len() {
-                let group_slot = self.ranges.get(range).groups[index];
-                self.enqueue(group_slot, first.revision.main, false);
-            }
+            self.enqueue_range(range, first.revision.main, false);
             self.ranges.drop_log_if_unused(range);
         }
         self.schedule_progress();
+    }
+
+    /// As [`Self::enqueue`], for all watcher groups of a range.
+    fn enqueue_range(&mut self, range: u32, first_revision: i64, is_unsynced: bool) {
+        for index in 0..self.ranges.get(range).groups.len() {
+            self.enqueue(self.ranges.get(range).groups[index], first_revision, is_unsynced);
+        }
     }
 
     /// Continues from a snapshot: `view` is a later state of the same history, whose events

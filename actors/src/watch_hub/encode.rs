@@ -3,8 +3,8 @@
 //! once and put behind the header and id of each watcher: an encoded protobuf message is the
 //! concatenation of its fields.
 
-use std::sync::OnceLock;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, OnceLock};
 
 use bytes::{BufMut, Bytes, BytesMut};
 use castd_proto::etcdserverpb::{ResponseHeader, WatchResponse};
@@ -12,8 +12,8 @@ use castd_proto::mvccpb::{Event, event::EventType};
 use prost::Message;
 use prost::encoding::{encode_varint, encoded_len_varint};
 
-use super::{Chunk, PREFIX_BYTES};
-use crate::mvcc::{MayWait, NotInMemory, Record, Revision, View};
+use super::{Chunk, DeferredEvents, PREFIX_BYTES};
+use crate::mvcc::{EventFilter, MayWait, NotInMemory, Record, Revision, View};
 
 /// Usual size of a chunk: about one HTTP/2 frame.
 pub(super) const CHUNK_BYTES: usize = 16 * 1024;
@@ -24,9 +24,6 @@ pub(super) const RESPONSE_EVENTS_BYTES: usize = CHUNK_BYTES - 256;
 /// Events of this size are sent without a copy. Copying smaller ones behind each watcher's
 /// header is cheaper than another buffer.
 const ZERO_COPY_BYTES_MIN: usize = 4 * 1024;
-
-/// Maximum size of the events in a response: the largest message that gRPC clients accept.
-const RESPONSE_EVENTS_BYTES_MAX: usize = i32::MAX as usize - RESPONSE_OVERHEAD_BYTES;
 
 /// Most bytes of previous pairs that the hub's own thread copies at a time. One small deletion can have
 /// the whole store as previous pairs.
@@ -117,6 +114,8 @@ pub(super) struct EncodedEvents {
     bytes: Bytes,
     /// The end of each event in `bytes`, and its revision.
     ends: Vec<(usize, i64)>,
+    /// Instead of the bytes: events that are too large to be encoded at once, and their number.
+    deferred: Option<Arc<(EventFilter, usize)>>,
 }
 
 impl EncodedEvents {
@@ -136,21 +135,23 @@ impl EncodedEvents {
                 bytes.freeze()
             }
         };
-        Self { bytes, ends }
+        Self { bytes, ends, deferred: None }
+    }
+
+    /// Stands for this number of events, which the receiver of the stream reads.
+    pub(super) fn deferred(filter: EventFilter, count: usize) -> Self {
+        Self { deferred: (count > 0).then(|| Arc::new((filter, count))), ..Self::default() }
     }
 
     /// The revision of the last event, if there are events.
     pub(super) fn last_revision(&self) -> Option<i64> {
-        self.ends.last().map(|(_, revision)| *revision)
-    }
-
-    pub(super) fn fits_response(&self, bytes_max: usize) -> bool {
-        self.bytes.len() <= bytes_max.min(RESPONSE_EVENTS_BYTES_MAX)
+        let deferred = self.deferred.as_deref().map(|(filter, _)| filter.revision);
+        deferred.or(self.ends.last().map(|(_, revision)| *revision))
     }
 
     /// Number of events.
     pub(super) fn count(&self) -> usize {
-        self.ends.len()
+        self.deferred.as_deref().map_or(self.ends.len(), |(_, count)| *count)
     }
 
     /// Splits the events into fragments of at most `limit` bytes, or of a single event. Each
@@ -205,6 +206,7 @@ pub(super) struct ChunkBuilder {
     size_bytes: usize,
     responses: u32,
     has_events: bool,
+    deferred: Option<Box<DeferredEvents>>,
 }
 
 impl ChunkBuilder {
@@ -219,7 +221,7 @@ impl ChunkBuilder {
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        self.responses == 0
+        self.responses == 0 && self.deferred.is_none()
     }
 
     /// Whether a single response has made the chunk much larger than usual.
@@ -251,6 +253,14 @@ impl ChunkBuilder {
             return false;
         }
         self.has_events = true;
+        if let Some((filter, _)) = events.deferred.as_deref() {
+            let (header, filter) = (header.header, filter.clone());
+            self.deferred =
+                Some(Box::new(DeferredEvents { header, watch_id, filter, fragment_bytes }));
+            // Deferred events come last in their chunk, so it is full.
+            self.size_bytes += CHUNK_BYTES;
+            return true;
+        }
         match fragment_bytes.filter(|limit| length > *limit) {
             None => self.push_event_response(header, watch_id, &events.bytes, false),
             Some(limit) => {
@@ -320,7 +330,7 @@ impl ChunkBuilder {
             self.parts.reserve_exact(1);
             self.parts.push(self.buffer.freeze());
         }
-        Chunk { parts: self.parts, responses: self.responses }
+        Chunk { parts: self.parts, responses: self.responses, deferred: self.deferred }
     }
 }
 

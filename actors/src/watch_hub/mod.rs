@@ -48,7 +48,7 @@ mod watched_range;
 use std::sync::Arc;
 
 use bytes::{Buf, Bytes};
-use castd_proto::etcdserverpb::{WatchCreateRequest, WatchResponse};
+use castd_proto::etcdserverpb::{ResponseHeader, WatchCreateRequest, WatchResponse};
 use prost::Message;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::sync::mpsc::Sender;
@@ -60,7 +60,7 @@ pub use handle::{WatchHubHandle, WatchStreamHandle};
 pub use metrics::HubMetrics;
 
 use crate::auth::Access;
-use crate::mvcc::{EventBatch, View};
+use crate::mvcc::{EventBatch, EventFilter, View};
 
 /// Identifies a watch stream.
 pub type StreamId = u64;
@@ -84,6 +84,22 @@ pub struct Chunk {
     pub parts: Vec<Bytes>,
     /// Number of responses.
     pub responses: u32,
+    /// Events that follow the responses.
+    pub deferred: Option<Box<DeferredEvents>>,
+}
+
+/// A watcher's events that are too large for the hub to encode. The receiver of the stream reads them
+/// from the store while it sends them.
+#[derive(Clone, Debug)]
+pub struct DeferredEvents {
+    /// The header of the response.
+    pub header: ResponseHeader,
+    /// The watcher.
+    pub watch_id: i64,
+    /// The events.
+    pub filter: EventFilter,
+    /// The size of fragments, if the watcher accepts them.
+    pub fragment_bytes: Option<usize>,
 }
 
 impl Chunk {

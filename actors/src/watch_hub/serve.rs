@@ -19,9 +19,6 @@ use crate::shared::{InjectedFault, is_injected};
 /// fill the chunk before.
 const STEPS_MAX: usize = 1024;
 
-/// Cancel reason of watchers whose events do not fit into a response.
-const TOO_LARGE: &str = "castd: the events of one revision exceed the maximum response size";
-
 /// The next events of a watcher group.
 enum NextEvents {
     /// The matching events, and the revision up to which they are complete.
@@ -30,8 +27,6 @@ enum NextEvents {
     NotLogged,
     /// The next revision is compacted.
     Compacted,
-    /// The events of one revision exceed the maximum response size.
-    TooLarge,
     /// Some values are on disk only, and must be read on another thread.
     OnDisk(Box<StoreRead>),
 }
@@ -122,11 +117,7 @@ impl HubCore {
                     }
                     NextEvents::Compacted => {
                         let compact_revision = self.compact_revision;
-                        self.cancel_front(slot, group_slot, chunk, compact_revision, "");
-                        continue;
-                    }
-                    NextEvents::TooLarge => {
-                        self.cancel_front(slot, group_slot, chunk, 0, TOO_LARGE);
+                        self.cancel_front(slot, group_slot, chunk, compact_revision);
                         continue;
                     }
                     NextEvents::OnDisk(read) => {
@@ -175,11 +166,7 @@ impl HubCore {
             let Some(read) = read else { return NextEvents::NotLogged };
             read
         };
-        if events.fits_response(self.settings.response_bytes_max) {
-            NextEvents::Found(events, end_revision)
-        } else {
-            NextEvents::TooLarge
-        }
+        NextEvents::Found(events, end_revision)
     }
 
     /// Reads a group's next events from the store, and the revision up to which they are
@@ -304,7 +291,6 @@ impl HubCore {
         group_slot: u32,
         chunk: &mut ChunkBuilder,
         compact_revision: i64,
-        reason: &str,
     ) {
         // As in etcd, the response to a compacted watcher has no reason and no revision in its
         // header.
@@ -319,7 +305,6 @@ impl HubCore {
                 watch_id: id,
                 canceled: true,
                 compact_revision,
-                cancel_reason: reason.to_owned(),
                 ..WatchResponse::default()
             });
             stream.watchers.remove(&id);

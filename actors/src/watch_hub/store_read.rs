@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 use super::encode::{COPIED_BYTES_MAX, EncodedEvents, encode_event, encode_event_with_prev_kv};
 use super::options::WatchOptions;
-use crate::mvcc::{KeyRange, MayWait, NotInMemory, PieceLimits, View};
+use crate::mvcc::{EventFilter, KeyRange, MayWait, NotInMemory, PieceLimits, View};
 use crate::shared::{InjectedFault, is_injected};
 
 /// Reads the next events of an unsynced watcher group from the store.
@@ -38,17 +38,31 @@ impl StoreRead {
             && self.range == events.range
     }
 
+    fn result(&self, events: EncodedEvents, end_revision: i64) -> StoreEvents {
+        let Self { next_revision, options, .. } = *self;
+        StoreEvents { range: self.range.clone(), next_revision, options, events, end_revision }
+    }
+
+    /// Leaves the events of a large revision to the receiver of the stream.
+    fn defer(&self, revision: i64, wait: Option<MayWait>) -> Result<StoreEvents, NotInMemory> {
+        // Counting them takes too long for the hub's thread.
+        wait.ok_or(NotInMemory)?;
+        let WatchOptions { prev_kv, no_put, no_delete, .. } = self.options;
+        let filter =
+            EventFilter { revision, range: self.range.clone(), no_put, no_delete, prev_kv };
+        let count = filter.count(&self.view);
+        Ok(self.result(EncodedEvents::deferred(filter, count), revision))
+    }
+
     pub(super) fn run(&self, wait: Option<MayWait>) -> Result<StoreEvents, NotInMemory> {
         let Self { view, range, next_revision, options, limits, response_bytes_max } = self;
-        let changes = view.changes(range, *next_revision, *limits, wait)?;
+        let limits = PieceLimits { revision_bytes: *response_bytes_max, ..*limits };
+        let changes = view.changes(range, *next_revision, limits, wait)?;
+        if changes.next == *next_revision && changes.next <= view.revision() {
+            return self.defer(changes.next, wait);
+        }
         let found = |events: &[(i64, Bytes)], end_revision| {
-            Ok(StoreEvents {
-                range: range.clone(),
-                next_revision: *next_revision,
-                options: *options,
-                events: EncodedEvents::new(events),
-                end_revision,
-            })
+            Ok(self.result(EncodedEvents::new(events), end_revision))
         };
         let (mut events, mut bytes, mut last) = (Vec::new(), 0, 0);
         for record in &changes.records {
@@ -56,10 +70,6 @@ impl StoreRead {
             // With `prev_kv`, events can be much larger than the records that were read.
             if bytes >= limits.bytes && main != last {
                 return found(&events, last);
-            }
-            if bytes > *response_bytes_max {
-                // Stop reading: the hub cancels watchers whose events are this large.
-                return found(&events, main - 1);
             }
             if bytes > COPIED_BYTES_MAX && wait.is_none() {
                 return Err(NotInMemory);
@@ -72,6 +82,14 @@ impl StoreRead {
                 };
                 bytes += event.len();
                 events.push((main, event));
+            }
+            if bytes > *response_bytes_max {
+                events.retain(|(revision, _)| *revision < main);
+                return if events.is_empty() {
+                    self.defer(main, wait)
+                } else {
+                    found(&events, main - 1)
+                };
             }
         }
         let is_synced = changes.next > view.revision();

@@ -4,7 +4,7 @@
 //! Events are kept only while a watcher group has still to read them, and the logs of a shard
 //! share a size limit. Groups that are further behind read from the store.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 
 use bytes::Bytes;
 use smallvec::SmallVec;
@@ -13,13 +13,17 @@ use super::encode::{EncodedEvents, EventBlock, RESPONSE_EVENTS_BYTES};
 use super::options::WatchOptions;
 use super::paged_slab::PagedSlab;
 use super::range_index::RangeIndex;
-use crate::mvcc::{KeyRange, View};
+use crate::mvcc::{KeyRange, Revision, View};
 
 /// Memory of a logged event besides its encodings.
 const EVENT_OVERHEAD_BYTES: usize = 96;
 /// Maximum number of events in the logs of a shard, dropped ones that were not yet removed
 /// from the common order included.
 const LOGGED_EVENTS_MAX: usize = 1 << 18;
+
+/// Most events of one revision that are copied into a response, which a stream keeps until its client
+/// reads it. Larger revisions are read from the store, in pieces.
+const JOINED_BYTES_MAX: usize = 2 << 20;
 
 #[derive(Debug)]
 struct LoggedEvent {
@@ -123,6 +127,9 @@ impl EventLog {
                 let encoded = if options.prev_kv { &event.with_prev_kv } else { &event.plain };
                 let encoded = encoded.as_ref()?;
                 bytes += encoded.len();
+                if bytes > JOINED_BYTES_MAX && events.last().is_some_and(|(at, _)| *at == last) {
+                    return None;
+                }
                 events.push((event.revision, encoded.clone()));
             }
         }
@@ -294,6 +301,20 @@ impl WatchedRanges {
         }
         self.matching = matching;
         self.trim_logs();
+        changed
+    }
+
+    /// Notes that the events from `first_revision` on are in the view only. Drops the logs of the ranges
+    /// that contain their keys, and returns the slots of these ranges.
+    pub(super) fn skip_logging(&mut self, view: &View, first_revision: i64) -> BTreeSet<u32> {
+        let mut changed = BTreeSet::new();
+        for record in view.keys_from(Revision::start_of(first_revision)) {
+            let key_of = |slot: u32| self.ranges[slot].range.start();
+            self.index.for_each_containing(&record.key, key_of, |slot| {
+                changed.insert(slot);
+            });
+        }
+        changed.iter().for_each(|slot| self.drop_log(*slot));
         changed
     }
 

@@ -67,6 +67,11 @@ pub enum MemberChange {
 }
 
 impl MemberChange {
+    /// By how much the change increases the index of the v2 API, as in etcd.
+    pub fn v2_changes(&self) -> u32 {
+        if matches!(self, Self::Remove { .. }) { 2 } else { 1 }
+    }
+
     /// The id of the member that is added or changed.
     pub fn member_id(&self) -> u64 {
         match self {

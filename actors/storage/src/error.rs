@@ -57,6 +57,8 @@ errors! {
     ValueProvided, InvalidArgument, "etcdserver: value is provided";
     LeaseProvided, InvalidArgument, "etcdserver: lease is provided";
     TooManyOps, InvalidArgument, "etcdserver: too many operations in txn request";
+    // Not in etcd.
+    TxnTooDeep, InvalidArgument, "castd: transactions are nested too deeply";
     DuplicateKey, InvalidArgument, "etcdserver: duplicate key given in txn request";
     InvalidClientApiVersion, InvalidArgument, "etcdserver: invalid client api version";
     InvalidSortOption, InvalidArgument, "etcdserver: invalid sort option";

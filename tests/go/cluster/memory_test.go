@@ -3,8 +3,6 @@ package cluster
 import (
 	"context"
 	"fmt"
-	"slices"
-	"strings"
 	"sync"
 	"testing"
 	"time"
@@ -12,7 +10,6 @@ import (
 	"castd.test/conformance/harness"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	clientv3 "go.etcd.io/etcd/client/v3"
-	"google.golang.org/grpc/codes"
 )
 
 const (
@@ -31,8 +28,6 @@ func TestStoreLargerThanMemory(t *testing.T) {
 	client := server.SingleClient(t)
 	value := string(make([]byte, 10<<10))
 	putAll(ctx, t, client, value)
-
-	refuseLargeResponses(ctx, t, client)
 
 	var work sync.WaitGroup
 	done, stop := context.WithCancel(ctx)
@@ -76,36 +71,6 @@ func TestStoreLargerThanMemory(t *testing.T) {
 	others.Wait()
 	stop()
 	work.Wait()
-
-	previous := client.Watch(ctx, "large/", clientv3.WithPrefix(), clientv3.WithPrevKV(), clientv3.WithCreatedNotify())
-	<-previous
-	_, err := client.Delete(ctx, "large/", clientv3.WithPrefix())
-	harness.Fatal(t, err)
-	if last, isOpen := <-previous; isOpen && !last.Canceled {
-		t.Error("the watch of all previous values was not cancelled")
-	}
-	_, err = client.Put(ctx, "k", "")
-	harness.Fatal(t, err)
-}
-
-func refuseLargeResponses(ctx context.Context, t *testing.T, client *clientv3.Client) {
-	t.Helper()
-	get := func(options ...clientv3.OpOption) clientv3.Op {
-		return clientv3.OpGet("large/", append(options, clientv3.WithPrefix())...)
-	}
-	for name, op := range map[string]clientv3.Op{
-		"all keys":         get(),
-		"high limit":       get(clientv3.WithLimit(largeKeys)),
-		"sorted by value":  get(clientv3.WithLimit(1), clientv3.WithSort(clientv3.SortByValue, clientv3.SortAscend)),
-		"many ranges":      clientv3.OpTxn(nil, slices.Repeat([]clientv3.Op{get(clientv3.WithLimit(1000))}, 100), nil),
-		"range in a write": clientv3.OpTxn(nil, []clientv3.Op{clientv3.OpPut("k", ""), get()}, nil),
-		"deleted pairs":    clientv3.OpDelete("large/", clientv3.WithPrefix(), clientv3.WithPrevKV()),
-	} {
-		_, err := client.Do(ctx, op)
-		if code, text := harness.ErrorParts(err); code != codes.ResourceExhausted || !strings.Contains(text, "needs too much") {
-			t.Fatalf("%s: %v", name, err)
-		}
-	}
 }
 
 func putAll(ctx context.Context, t *testing.T, client *clientv3.Client, value string) {

@@ -157,7 +157,7 @@ impl Sim {
         }
         for (index, reply) in replies {
             let revision = i64::try_from(index).unwrap();
-            reply.send(Ok(Applied { revision, outcome: Outcome::Done }));
+            reply.send(Ok(Applied { revision, outcome: Outcome::Done, deferred: None }));
         }
         self.complete(id, RaftCompletion::Applied { index });
     }

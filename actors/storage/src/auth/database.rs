@@ -1,49 +1,68 @@
 //! Users and roles as etcd's database has them.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use castd_proto::authpb;
 
+use super::name::{name_from_bytes, name_to_bytes};
 use super::{AuthState, Config, Permission, User};
+
+/// As [`authpb::User`], with any bytes as the names of roles.
+#[derive(Clone, PartialEq, prost::Message)]
+#[prost(skip_debug)]
+pub(crate) struct DatabaseUser {
+    #[prost(bytes = "vec", tag = "1")]
+    pub(crate) name: Vec<u8>,
+    #[prost(bytes = "vec", tag = "2")]
+    password: Vec<u8>,
+    #[prost(bytes = "vec", repeated, tag = "3")]
+    roles: Vec<Vec<u8>>,
+    #[prost(message, optional, tag = "4")]
+    options: Option<authpb::UserAddOptions>,
+}
 
 impl AuthState {
     /// The state in a database.
     ///
     /// # Errors
-    /// When a name is not valid UTF-8.
+    /// When two names cannot be told apart; see [`name_from_bytes`].
     pub(crate) fn from_database(
         enabled: bool,
         revision: u64,
-        users: Vec<authpb::User>,
+        users: Vec<DatabaseUser>,
         roles: Vec<authpb::Role>,
     ) -> Result<Self, String> {
-        let name = |name: bytes::Bytes| {
-            String::from_utf8(name.to_vec()).map_err(|_| format!("the name {name:?} is not UTF-8"))
-        };
-        let user = |user: authpb::User| {
+        let user = |user: DatabaseUser| {
             let no_password = user.options.is_some_and(|options| options.no_password);
-            let (password_hash, roles) = (user.password.to_vec(), user.roles.into_iter().collect());
-            Ok((name(user.name)?, User { password_hash, no_password, roles }))
+            let roles = user.roles.iter().map(|role| name_from_bytes(role)).collect();
+            (name_from_bytes(&user.name), User { password_hash: user.password, no_password, roles })
         };
         let role = |role: authpb::Role| {
             let permissions = role.key_permission.into_iter().map(|permission| {
                 let (key, range_end) = (permission.key.to_vec(), permission.range_end.to_vec());
                 Permission { kind: permission.perm_type, key, range_end }
             });
-            Ok((name(role.name)?, permissions.collect()))
+            (name_from_bytes(&role.name), permissions.collect())
         };
-        let users = users.into_iter().map(user).collect::<Result<BTreeMap<_, _>, String>>()?;
-        let roles = roles.into_iter().map(role).collect::<Result<BTreeMap<_, _>, String>>()?;
+        let names = users.len() + roles.len();
+        let users: BTreeMap<_, _> = users.into_iter().map(user).collect();
+        let roles: BTreeMap<_, _> = roles.into_iter().map(role).collect();
+        if users.len() + roles.len() != names {
+            return Err("two users or roles have the same name".to_owned());
+        }
         // Before the first change, etcd has no revision in its database.
         Ok(Config { enabled, revision: revision.max(1), users, roles }.into())
     }
 
     /// The users for a database, in order.
-    pub(crate) fn database_users(&self) -> impl Iterator<Item = authpb::User> {
-        self.config.users.iter().map(|(name, user)| authpb::User {
-            name: name.clone().into(),
-            password: user.password_hash.clone().into(),
-            roles: user.roles.iter().cloned().collect(),
+    pub(crate) fn database_users(&self) -> impl Iterator<Item = DatabaseUser> {
+        self.config.users.iter().map(|(name, user)| DatabaseUser {
+            name: name_to_bytes(name),
+            password: user.password_hash.clone(),
+            // etcd searches the roles in the order of their bytes.
+            roles: Vec::from_iter(BTreeSet::from_iter(
+                user.roles.iter().map(|role| name_to_bytes(role)),
+            )),
             options: Some(authpb::UserAddOptions { no_password: user.no_password }),
         })
     }
@@ -51,7 +70,7 @@ impl AuthState {
     /// The roles for a database, in order.
     pub(crate) fn database_roles(&self) -> impl Iterator<Item = authpb::Role> {
         self.config.roles.iter().map(|(name, permissions)| authpb::Role {
-            name: name.clone().into(),
+            name: name_to_bytes(name).into(),
             key_permission: permissions.iter().map(Permission::to_message).collect(),
         })
     }

@@ -7,6 +7,7 @@ mod access;
 mod caller;
 mod database;
 mod key_set;
+mod name;
 mod secret;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -24,9 +25,12 @@ use castd_proto::etcdserverpb::{
 
 pub use access::Access;
 pub use caller::Caller;
+pub(crate) use database::DatabaseUser;
 use key_set::KeySet;
+pub(crate) use name::name_from_bytes;
 pub use secret::Secret;
 
+use crate::log_entry::Rules;
 use crate::{Error, InjectedFault, is_injected};
 
 /// The user who can enable auth and cannot be deleted, and the role that permits everything.
@@ -359,6 +363,19 @@ impl AuthState {
         &mut self,
         request: &AuthRoleGrantPermissionRequest,
     ) -> Result<(), Error> {
+        self.grant_permission_by(Rules::Castd, request)
+    }
+
+    /// As [`Self::grant_permission`]. By etcd's rules, only the first permission with the key can
+    /// change its type.
+    ///
+    /// # Errors
+    /// As [`Self::grant_permission`].
+    pub fn grant_permission_by(
+        &mut self,
+        rules: Rules,
+        request: &AuthRoleGrantPermissionRequest,
+    ) -> Result<(), Error> {
         let granted = request.perm.as_ref().ok_or(Error::PermissionNotGiven)?;
         let (key, range_end) = (&granted.key, &granted.range_end);
         let is_range = range_end.is_empty() || range_end[..] == [0] || key < range_end;
@@ -366,8 +383,9 @@ impl AuthState {
             return Err(Error::InvalidAuthManagement);
         }
         let permissions = self.config.roles.get_mut(&request.name).ok_or(Error::RoleNotFound)?;
-        let same = permissions.iter_mut().find(|p| p.key == *key && p.range_end == *range_end);
-        match same {
+        let with_key = permissions.iter_mut().filter(|permission| permission.key == *key);
+        let candidates = if rules == Rules::Etcd { 1 } else { usize::MAX };
+        match with_key.take(candidates).find(|permission| permission.range_end == *range_end) {
             Some(permission) => permission.kind = granted.perm_type,
             None => {
                 let at = permissions.partition_point(|permission| permission.key <= *key);

@@ -113,6 +113,11 @@ impl BlockFiles {
         self.cache.bytes()
     }
 
+    /// Ends the process because a file cannot be written.
+    pub(crate) fn fail_write(&self, error: &io::Error) -> ! {
+        self.cache.fail(&format!("cannot write blocks in {}: {error}", self.dir.display()))
+    }
+
     /// Size of a full file.
     pub(crate) fn file_bytes(&self) -> u64 {
         self.options.file_bytes

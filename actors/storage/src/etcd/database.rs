@@ -70,8 +70,9 @@ impl EtcdDatabase {
     }
 
     fn leases(&self) -> Pairs {
-        let pair = |&(id, ttl, remaining_ttl): &(i64, i64, i64)| {
-            (id.to_be_bytes().to_vec(), Lease { id, ttl, remaining_ttl }.encode_to_vec())
+        // By default etcd never clears a lease checkpoint, so each renewal would grant only the remainder.
+        let pair = |&(id, ttl, _): &(i64, i64, i64)| {
+            (id.to_be_bytes().to_vec(), Lease { id, ttl, remaining_ttl: 0 }.encode_to_vec())
         };
         self.meta.leases.iter().map(pair).collect()
     }

@@ -14,7 +14,7 @@ use raft::eraftpb::{Entry, HardState};
 use super::database::Lease;
 use super::error::EtcdError;
 use super::v2_bucket;
-use crate::auth::AuthState;
+use crate::auth::{AuthState, DatabaseUser};
 use crate::block_file::BlockFiles;
 use crate::cluster::{ClusterState, SeparatelyEncoded};
 use crate::log_entry::MemberJson;
@@ -244,7 +244,7 @@ impl DatabaseFile {
         let is_enabled = auth.get(&b"authEnabled"[..]).is_some_and(|value| value[..] == [1]);
         let (mut users, mut roles) = (Vec::new(), Vec::new());
         for (name, bytes) in self.bucket("authUsers")? {
-            users.push(self.decode::<authpb::User>("user", &name, &bytes)?);
+            users.push(self.decode::<DatabaseUser>("user", &name, &bytes)?);
         }
         for (name, bytes) in self.bucket("authRoles")? {
             roles.push(self.decode::<authpb::Role>("role", &name, &bytes)?);

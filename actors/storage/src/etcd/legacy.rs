@@ -49,10 +49,10 @@ struct Request {
     id: Option<u64>,
     #[prost(string, optional, tag = "2")]
     method: Option<String>,
-    #[prost(string, optional, tag = "3")]
-    path: Option<String>,
-    #[prost(string, optional, tag = "4")]
-    value: Option<String>,
+    #[prost(bytes = "vec", optional, tag = "3")]
+    path: Option<Vec<u8>>,
+    #[prost(bytes = "vec", optional, tag = "4")]
+    value: Option<Vec<u8>>,
 }
 
 /// The content of a `.snap` file.
@@ -74,38 +74,31 @@ pub(super) struct V2Store {
 }
 
 impl V2Store {
-    /// Reads the newest intact `.snap` file, if there is one. etcd writes them in place, so that a
-    /// power failure can leave a damaged one.
-    pub(super) fn read(dir: &Path) -> Result<Self, EtcdError> {
-        for path in snapshot_files(dir)? {
-            match Self::read_file(&path) {
-                Ok(store) => return Ok(store),
-                Err(error) => tracing::warn!(%error, "ignoring a damaged snapshot file"),
-            }
-        }
-        Ok(Self::default())
+    /// The store before the first entry.
+    pub(super) fn initial() -> Self {
+        let v2 = SeparatelyEncoded(Arc::new(keys::V2Store::new(0, 0, false)));
+        Self { snapshot: (0, 0), cluster: ClusterState { v2, ..ClusterState::default() } }
     }
 
-    fn read_file(path: &Path) -> Result<Self, EtcdError> {
+    /// Reads a `.snap` file.
+    pub(super) fn read_file(path: &Path) -> Result<Self, EtcdError> {
         let file = fs::read(path).map_err(EtcdError::io("read", path))?;
         Self::decode(file.into()).map_err(|reason| EtcdError::invalid(path, reason))
     }
 
-    fn decode(file: Bytes) -> Result<Self, String> {
+    pub(super) fn decode(file: Bytes) -> Result<Self, String> {
         let file = SnapshotFile::decode(file).map_err(|error| error.to_string())?;
         let data = file.data.clone().unwrap_or_default();
         if crc32c::crc32c(&data) != file.crc() {
             return Err("its checksum is wrong".to_owned());
         }
         let snapshot = Snapshot::decode(data).map_err(|error| error.to_string())?;
-        let metadata = snapshot.metadata.unwrap_or_default();
+        let metadata = snapshot.metadata.ok_or("it is empty")?;
         let mut store = Self { snapshot: (metadata.index, metadata.term), ..Self::default() };
-        if !snapshot.data.is_empty() {
-            let json: Value =
-                serde_json::from_slice(&snapshot.data).map_err(|error| error.to_string())?;
-            store.take_members(&json["Root"]["Children"]["0"]["Children"])?;
-            store.take_keys(&json)?;
-        }
+        let json: Value =
+            serde_json::from_slice(&snapshot.data).map_err(|error| error.to_string())?;
+        store.take_members(&json["Root"]["Children"]["0"]["Children"])?;
+        store.take_keys(&json)?;
         Ok(store)
     }
 
@@ -128,28 +121,38 @@ impl V2Store {
         Ok(())
     }
 
-    /// Takes over the keys and users of the v2 API, if there are any.
+    /// Takes over the keys, users and index of the v2 API.
     fn take_keys(&mut self, json: &Value) -> Result<(), String> {
         let mut root = Node::default();
+        root.insert("1", Node::default());
         for name in ["1", "2"] {
             let directory = &json["Root"]["Children"][name];
             if directory.is_object() {
                 root.insert(name, import_node(directory)?);
             }
         }
-        if root.children().any(|(_, directory)| directory.children().next().is_some()) {
-            let index = json["CurrentIndex"].as_u64().ok_or("it has no index")?;
-            self.cluster.v2 = SeparatelyEncoded(Arc::new(keys::V2Store::imported(index, root)));
+        let index = json["CurrentIndex"].as_u64().unwrap_or_default();
+        let keys = keys::V2Store::imported(index, root);
+        if index == 0 && keys.has_keys() {
+            return Err("it has no index".to_owned());
         }
+        self.cluster.v2 = SeparatelyEncoded(Arc::new(keys));
         Ok(())
+    }
+
+    /// Counts changes of the members or the version in the index.
+    fn count(&mut self, changes: u32) {
+        (0..changes).for_each(|_| Arc::make_mut(&mut self.cluster.v2.0).record_cluster_change());
     }
 
     /// Applies an entry that [`upgrade`] has replaced.
     pub(super) fn apply(&mut self, entry: &Entry) {
         if entry.entry_type() != EntryType::EntryNormal {
-            if let Ok(change) = decode_member_change(&entry.data) {
-                // A refused change has no effect, as when it was applied.
-                let _ = self.cluster.change(&change);
+            // A refused change has no effect, as when it was applied.
+            if let Ok(change) = decode_member_change(&entry.data)
+                && self.cluster.change(&change).is_ok()
+            {
+                self.count(change.v2_changes());
             }
             return;
         }
@@ -159,7 +162,9 @@ impl V2Store {
                     let attributes = published.member_attributes.unwrap_or_default();
                     (member.name, member.client_urls) = (attributes.name, attributes.client_urls);
                 }
+                self.count(1);
             }
+            Ok((_, Op::ClusterVersionSet(_))) => self.count(1),
             Ok((_, Op::V2(request))) => drop(self.cluster.apply_v2(&request)),
             _ => {}
         }
@@ -190,8 +195,12 @@ fn import_node(json: &Value) -> Result<Node, String> {
     Ok(node)
 }
 
+pub(super) fn snapshot_path(dir: &Path, (index, term): (u64, u64)) -> PathBuf {
+    dir.join(format!("{term:016x}-{index:016x}.snap"))
+}
+
 /// The paths of the `.snap` files, the newest first.
-fn snapshot_files(dir: &Path) -> Result<Vec<PathBuf>, EtcdError> {
+pub(super) fn snapshot_files(dir: &Path) -> Result<Vec<PathBuf>, EtcdError> {
     let mut files = Vec::new();
     for file in fs::read_dir(dir).map_err(EtcdError::io("read", dir))? {
         let path = file.map_err(EtcdError::io("read", dir))?.path();
@@ -220,11 +229,12 @@ pub(super) fn upgrade(
         return Ok(());
     }
     let request = Request::decode(entry.data.clone()).map_err(|error| error.to_string())?;
-    let (path, value) = (request.path(), request.value());
+    let (path, value) =
+        (String::from_utf8_lossy(request.path()), String::from_utf8_lossy(request.value()));
     let member = path.strip_prefix(MEMBERS_PATH).and_then(|rest| rest.strip_suffix(ATTRIBUTES));
     let op = match (request.method(), member) {
         ("PUT", _) if path == VERSION_PATH => {
-            Op::ClusterVersionSet(ClusterVersionSetRequest { ver: value.to_owned() })
+            Op::ClusterVersionSet(ClusterVersionSetRequest { ver: value.into_owned() })
         }
         ("PUT", Some(id)) => {
             let member_id = u64::from_str_radix(id, 16).map_err(|error| error.to_string())?;
@@ -311,6 +321,11 @@ pub(super) fn downgrade(entry: &mut Entry, version: EtcdVersion) -> Result<(), S
             let json = attributes_json(&attributes.name, &attributes.client_urls);
             (format!("{MEMBERS_PATH}{:x}{ATTRIBUTES}", request.member_id), json)
         }
+        // etcd must not see a lease checkpoint, as in its database.
+        Op::LeaseCheckpoint(_) => {
+            entry.data = Bytes::new();
+            return Ok(());
+        }
         Op::AuthUserAdd(_) | Op::AuthUserChangePassword(_) if is_old => {
             return Err(format!(
                 "etcd {version} cannot read the hashed password in entry {} of the log; start \
@@ -321,7 +336,7 @@ pub(super) fn downgrade(entry: &mut Entry, version: EtcdVersion) -> Result<(), S
         _ => return Ok(()),
     };
     if is_old {
-        let (method, path, value) = (Some("PUT".to_owned()), Some(path), Some(value));
+        let (method, path, value) = (Some("PUT".to_owned()), Some(path.into()), Some(value.into()));
         entry.data = Request { id: Some(header.id), method, path, value }.encode_to_vec().into();
     }
     Ok(())
@@ -339,14 +354,18 @@ pub(super) fn write_snapshot(
     cluster: &ClusterState,
     version: EtcdVersion,
 ) -> Result<(), EtcdError> {
-    let path = dir.join(format!("{term:016x}-{index:016x}.snap"));
-    let metadata = Some(SnapshotMetadata { conf_state: Some(conf_state), index, term });
-    let data = v2_store(cluster, version).to_string().into();
-    let data = Bytes::from(Snapshot { data, metadata }.encode_to_vec());
-    let file = SnapshotFile { crc: Some(crc32c::crc32c(&data)), data: Some(data) };
+    let path = snapshot_path(dir, (index, term));
+    let metadata = SnapshotMetadata { conf_state: Some(conf_state), index, term };
+    let file = encode_snapshot(v2_store(cluster, version).to_string().into(), metadata);
     let mut out = File::create_new(&path).map_err(EtcdError::io("create", &path))?;
-    out.write_all(&file.encode_to_vec()).map_err(EtcdError::io("write", &path))?;
+    out.write_all(&file).map_err(EtcdError::io("write", &path))?;
     out.sync_all().map_err(EtcdError::io("sync", &path))
+}
+
+/// The content of a `.snap` file.
+pub(super) fn encode_snapshot(data: Bytes, metadata: SnapshotMetadata) -> Vec<u8> {
+    let data = Bytes::from(Snapshot { data, metadata: Some(metadata) }.encode_to_vec());
+    SnapshotFile { crc: Some(crc32c::crc32c(&data)), data: Some(data) }.encode_to_vec()
 }
 
 /// The v2 store with the members, the cluster version, and the keys of clients.

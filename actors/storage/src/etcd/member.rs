@@ -6,22 +6,32 @@ use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::Path;
 use std::sync::Arc;
 
-use raft::eraftpb::{Entry, HardState};
+use raft::eraftpb::{Entry, EntryType, HardState};
 
 use super::database::EtcdDatabase;
 use super::error::EtcdError;
 use super::import::{DatabaseFile, ImportedMember, ImportedStore};
-use super::legacy::{self, V2Store};
-use super::wal;
+use super::{history, legacy, wal};
 use crate::EtcdVersion;
 use crate::block_file::BlockFiles;
 use crate::cluster::{ClusterState, SeparatelyEncoded};
+use crate::log_entry::{decode_member_change, decode_request};
 use crate::snapshot::Export;
 use crate::wal::Identity;
 
 /// Whether a member's snapshot directory was written by etcd.
 pub fn has_member(snap_dir: &Path) -> bool {
     snap_dir.join("db").is_file()
+}
+
+/// Whether etcd has never applied an entry to the database in this directory.
+///
+/// # Errors
+/// When the database cannot be read.
+pub fn has_unused_database(snap_dir: &Path) -> Result<bool, EtcdError> {
+    let path = snap_dir.join("db");
+    let is_empty = path.metadata().map_err(EtcdError::io("read", &path))?.len() == 0;
+    Ok(is_empty || DatabaseFile::open(&path)?.is_unused()?)
 }
 
 /// Whether etcd has created the database, but failed to start for the first time: there is no log.
@@ -33,7 +43,7 @@ pub fn has_never_started(snap_dir: &Path, wal_dir: &Path) -> Result<bool, EtcdEr
         return Ok(false);
     }
     let path = snap_dir.join("db");
-    if DatabaseFile::open(&path)?.is_unused()? {
+    if has_unused_database(snap_dir)? && legacy::snapshot_files(snap_dir)?.is_empty() {
         return Ok(true);
     }
     let reason = "the log of this database is missing: if a restore was interrupted, repeat it; \
@@ -52,63 +62,74 @@ pub fn read_member(
     newest: EtcdVersion,
     files: Arc<BlockFiles>,
 ) -> Result<ImportedMember, EtcdError> {
-    let mut v2_store = V2Store::read(snap_dir)?;
-    let (snapshot_index, snapshot_term) = v2_store.snapshot;
     let mut path = snap_dir.join("db");
     let mut database = DatabaseFile::open(&path)?;
+    let (mut v2_store, mut log) = history::read(snap_dir, wal_dir, database.index()?)?;
+    let (snapshot_index, snapshot_term) = v2_store.snapshot;
     if database.index()? < snapshot_index {
         // etcd stopped after it had received a snapshot, and before it replaced its database.
         path = snap_dir.join(format!("{snapshot_index:016x}.snap.db"));
         database = DatabaseFile::open(&path)?;
     }
-    let ImportedStore { store, mut meta, index, term: meta_term, storage_version } =
+    let ImportedStore { store, mut meta, index, storage_version, .. } =
         database.read_store(Some(files), &|_| {})?;
     for version in [&storage_version, &meta.cluster.version].into_iter().flatten() {
         check_version(&path, version, newest)?;
     }
-    let mut log = wal::read_log(wal_dir, index.min(snapshot_index))?;
+    // etcd 3.4 saves the index only with a change of its keys or a snapshot. The first entries, which
+    // add the founders, count as applied.
+    let is_founding =
+        |entry: &&Entry| entry.term == 1 && entry.entry_type() == EntryType::EntryConfChange;
+    let index = log
+        .entries
+        .iter()
+        .take_while(is_founding)
+        .fold(index, |index, entry| index.max(entry.index));
+    // etcd 3.4 does not update the term in its database.
+    let term = (index == snapshot_index).then_some(snapshot_term).or_else(|| log.term(index));
+    let term = term.ok_or_else(|| {
+        let database = path.display();
+        EtcdError::invalid(wal_dir, format!("entry {index} is missing, which is in {database}"))
+    })?;
     (meta.cluster_id, meta.member_id) = (log.cluster_id, log.member_id);
-    let mut cluster = (index == snapshot_index).then(|| v2_store.cluster.clone());
     for entry in &mut log.entries {
         let at = entry.index;
         let invalid = |reason: String| EtcdError::invalid(wal_dir, format!("entry {at}: {reason}"));
         legacy::upgrade(entry, &meta.cluster.members).map_err(invalid)?;
-        if at > snapshot_index && at <= index {
-            v2_store.apply(entry);
-        }
-        if at == index {
-            cluster = Some(v2_store.cluster.clone());
-        }
-        if at > index {
-            legacy::hash_password(entry).map_err(invalid)?;
+        match at <= index {
+            true => v2_store.apply(entry),
+            false => {
+                check_entry(entry).and_then(|()| legacy::hash_password(entry)).map_err(invalid)?
+            }
         }
     }
-    let ClusterState { members, removed, v2, .. } = cluster.unwrap_or_default();
-    meta.cluster.v2 = v2;
-    // Those in the database can be of another cluster, after a restore by etcd 3.4.
-    (meta.cluster.members, meta.cluster.removed) = (members, removed);
-    // etcd 3.4 does not update the term in its database.
-    let term = (index == snapshot_index).then_some(snapshot_term).or_else(|| log.term(index));
-    let term = term.or(meta_term).ok_or_else(|| {
-        let database = path.display();
-        EtcdError::invalid(wal_dir, format!("entry {index} is missing, which is in {database}"))
-    })?;
     log.entries.retain(|entry| entry.index > index);
-    let first = log.entries.first().map_or(index + 1, |entry| entry.index);
-    let last = log.entries.last().map_or(index, |entry| entry.index);
-    if first != index + 1 || last < log.hard_state.commit {
-        let commit = log.hard_state.commit;
+    let ClusterState { members, removed, v2, .. } = v2_store.cluster;
+    // Before etcd 3.6, the members in the database can be of another cluster, after a restore.
+    let is_since_3_6 = meta.cluster.is_at_least(EtcdVersion::V3_6);
+    if is_since_3_6 && !members.keys().eq(meta.cluster.members.keys()) {
+        let (own, logged) = (meta.cluster.members.keys(), members.keys());
         return Err(EtcdError::invalid(
-            wal_dir,
-            format!(
-                "the log should have the entries from {} to {commit}, but has {first} to {last}",
-                index + 1
-            ),
+            &path,
+            format!("it has the members {own:x?}, but the log and the .snap file have {logged:x?}"),
         ));
     }
+    (meta.cluster.members, meta.cluster.removed) = (members, removed);
+    // From etcd 3.6 on, the index of the v2 API differs between members.
+    meta.cluster.v2 =
+        if is_since_3_6 && !v2.0.has_keys() { SeparatelyEncoded::default() } else { v2 };
     let HardState { term: current, vote, commit } = log.hard_state;
     let hard_state = HardState { term: current.max(term), vote, commit: commit.max(index) };
     Ok(ImportedMember { store, meta, applied: (index, term), hard_state, entries: log.entries })
+}
+
+/// Checks that an entry can be applied: after the migration, it would end the member at each start.
+fn check_entry(entry: &Entry) -> Result<(), String> {
+    match entry.entry_type() {
+        _ if entry.data.is_empty() => Ok(()),
+        EntryType::EntryNormal => decode_request(entry.data.clone()).map(drop),
+        _ => decode_member_change(&entry.data).map(drop),
+    }
 }
 
 fn check_version(path: &Path, version: &str, newest: EtcdVersion) -> Result<(), EtcdError> {

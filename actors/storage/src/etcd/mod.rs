@@ -7,12 +7,15 @@
 //! | `v2_bucket` | the keys of the v2 API in it |
 //! | `wal` | `member/wal/*.wal`: etcd's write-ahead log |
 //! | `legacy` | what etcd 3.4 and 3.5 write differently: members in `member/snap/*.snap`, requests of the v2 API in the log |
+//! | `history` | checks `.snap` files and the log against each other |
 //! | `member` | a whole data directory |
 //!
 //! Everything that is read is checked: a damaged file is an error that names it, never a panic.
 
 mod database;
 mod error;
+mod fuzz;
+mod history;
 mod import;
 mod legacy;
 mod member;
@@ -24,5 +27,6 @@ mod tests;
 
 pub use database::EtcdDatabase;
 pub use error::EtcdError;
+pub use fuzz::{fuzz_log, fuzz_snapshot};
 pub use import::{ImportedMember, ImportedStore, read_store};
-pub use member::{has_member, has_never_started, read_member, write_member};
+pub use member::{has_member, has_never_started, has_unused_database, read_member, write_member};

@@ -149,7 +149,8 @@ proptest! {
         let v2 = &expected.cluster.v2.0;
         let v2 = SeparatelyEncoded(Arc::new(V2Store::imported(v2.index(), v2.root().clone())));
         let cluster = ClusterState { version: Some(version.to_string()), v2, ..expected.cluster };
-        prop_assert_eq!(member.meta, StoreMeta { cluster, ..expected });
+        let leases = expected.leases.iter().map(|&(id, ttl_s, _)| (id, ttl_s, 0)).collect();
+        prop_assert_eq!(member.meta, StoreMeta { cluster, leases, ..expected });
         prop_assert_eq!(hashes(&member.store), hashes(&store));
         prop_assert_eq!(member.store.leases().keys_of(5), store.leases().keys_of(5));
         prop_assert_eq!((member.applied, member.hard_state), ((77, 4), HARD_STATE));
@@ -293,4 +294,23 @@ fn plain_passwords_of_etcd_3_4_are_hashed() {
     auth.add_user(&request).unwrap();
     let hash = String::from_utf8(auth.user("ann").unwrap().password_hash.clone()).unwrap();
     assert!(bcrypt::verify("secret", &hash).unwrap());
+}
+
+#[test]
+fn lease_checkpoints_reach_neither_exports_nor_backups() {
+    use castd_proto::etcdserverpb::LeaseGrantRequest;
+    let (dir, mut store) = (tempfile::tempdir().unwrap(), Store::default());
+    store.lease_grant(&LeaseGrantRequest { id: 5, ttl: 330 }).unwrap();
+    store.lease_checkpoint(5, 30);
+    write(dir.path(), &store, EtcdVersion::V3_7);
+    back_up(&store, &dir.path().join("backup"));
+    for file in ["member/snap/db", "backup"] {
+        assert_eq!(
+            read_store(&dir.path().join(file), None, &|_| {}).unwrap().meta.leases,
+            [(5, 330, 0)]
+        );
+    }
+    let mut pending = entry(78, Some(Op::LeaseCheckpoint(Default::default())));
+    legacy::downgrade(&mut pending, EtcdVersion::V3_7).unwrap();
+    assert!(pending.data.is_empty());
 }

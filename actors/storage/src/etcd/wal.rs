@@ -91,14 +91,12 @@ pub(super) struct EtcdLog {
 }
 
 impl EtcdLog {
-    /// The term of an index that is in the log or a snapshot.
+    /// The term of an entry.
     pub(super) fn term(&self, index: u64) -> Option<u64> {
-        let entry = self.entries.iter().find(|entry| entry.index == index);
-        let snapshot = self.snapshots.iter().find(|(at, _)| *at == index);
-        entry.map(|entry| entry.term).or(snapshot.map(|(_, term)| *term))
+        self.entries.iter().find(|entry| entry.index == index).map(|entry| entry.term)
     }
 
-    fn take(&mut self, kind: i64, data: Bytes) -> Result<(), String> {
+    pub(super) fn take(&mut self, kind: i64, data: Bytes) -> Result<(), String> {
         let failed = |error: prost::DecodeError| error.to_string();
         match kind {
             METADATA => {
@@ -130,7 +128,7 @@ impl EtcdLog {
                 "entry {index} has the kind {entry_type}, which castd does not know"
             ));
         }
-        let next = self.entries.last().map_or(index, |entry| entry.index + 1);
+        let next = self.entries.last().map_or(index, |entry| entry.index.saturating_add(1));
         if index > next {
             // A snapshot has replaced the entries before.
             self.entries.clear();
@@ -144,8 +142,8 @@ impl EtcdLog {
     }
 }
 
-/// The log's files with the index of their first entry, in order.
-pub(super) fn files(dir: &Path) -> Result<Vec<(u64, PathBuf)>, EtcdError> {
+/// The log's files with their sequence number and the index of their first entry, in order.
+pub(super) fn files(dir: &Path) -> Result<Vec<(u64, u64, PathBuf)>, EtcdError> {
     let mut files = Vec::new();
     for file in fs::read_dir(dir).map_err(EtcdError::io("read", dir))? {
         let path = file.map_err(EtcdError::io("read", dir))?.path();
@@ -159,10 +157,7 @@ pub(super) fn files(dir: &Path) -> Result<Vec<(u64, PathBuf)>, EtcdError> {
         }
     }
     files.sort_unstable();
-    if let Some(pair) = files.windows(2).find(|pair| pair[0].0 + 1 != pair[1].0) {
-        return Err(EtcdError::invalid(&pair[1].2, "the file before it is missing"));
-    }
-    Ok(files.into_iter().map(|(_, index, path)| (index, path)).collect())
+    Ok(files)
 }
 
 /// Reads the log from an index at or before `from` on.
@@ -172,29 +167,38 @@ pub(super) fn files(dir: &Path) -> Result<Vec<(u64, PathBuf)>, EtcdError> {
 /// acknowledged.
 pub(super) fn read_log(dir: &Path, from: u64) -> Result<EtcdLog, EtcdError> {
     let files = files(dir)?;
-    let first = files.iter().rposition(|(index, _)| *index <= from);
+    let first = files.iter().rposition(|(_, index, _)| *index <= from);
     let first = first
         .ok_or_else(|| EtcdError::invalid(dir, format!("the log with entry {from} is missing")))?;
+    if let Some(pair) = files[first..].windows(2).find(|pair| pair[1].0 - pair[0].0 != 1) {
+        return Err(EtcdError::invalid(&pair[1].2, "the file before it is missing"));
+    }
     let (mut log, mut crc) = (EtcdLog::default(), None);
-    for (number, (_, path)) in files.iter().enumerate().skip(first) {
+    for (number, (_, _, path)) in files.iter().enumerate().skip(first) {
         let is_last = number + 1 == files.len();
-        read_file(path, is_last, &mut crc, &mut log)?;
+        let file = Bytes::from(fs::read(path).map_err(EtcdError::io("read", path))?);
+        // etcd gives a file its name only after it has written the ids into it.
+        log.member_id = 0;
+        read_file(path, &file, is_last, &mut crc, &mut log)?;
+        if log.member_id == 0 {
+            return Err(EtcdError::invalid(path, "it is empty or cut short"));
+        }
     }
     Ok(log)
 }
 
-fn read_file(
+pub(super) fn read_file(
     path: &Path,
+    file: &Bytes,
     is_last: bool,
     crc: &mut Option<u32>,
     log: &mut EtcdLog,
 ) -> Result<(), EtcdError> {
-    let file = Bytes::from(fs::read(path).map_err(EtcdError::io("read", path))?);
     let mut at = 0;
-    while let Some(frame) = frame_at(&file, at) {
+    while let Some(frame) = frame_at(file, at) {
         let record = frame.and_then(|(bytes, next)| Some((decode_record(bytes, crc)?, next)));
         let Some((record, next)) = record else {
-            if is_last && is_torn(&file, at) {
+            if is_last && is_torn(file, at) {
                 tracing::warn!(
                     path = %path.display(), offset = at,
                     "ignoring a torn write at the end of the log; it was never acknowledged"
@@ -208,6 +212,12 @@ fn read_file(
                 .map_err(|reason| EtcdError::invalid(path, format!("offset {at}: {reason}")))?;
         }
         at = next;
+    }
+    if has_records_after(file, at, |a, b| (a, b) == (HARD_STATE, ENTRY)) {
+        return Err(EtcdError::invalid(
+            path,
+            format!("it has zeros at offset {at}, and records after them"),
+        ));
     }
     Ok(())
 }
@@ -270,7 +280,9 @@ fn has_zero_sector(file: &[u8], mut from: usize, end: usize) -> bool {
 /// Whether somewhere after an offset two records follow each other, as their checksums show, whose
 /// kinds are `expected`.
 fn has_records_after(file: &Bytes, at: usize, expected: impl Fn(i64, i64) -> bool) -> bool {
-    (at..file.len()).step_by(8).skip(1).any(|at| {
+    // Most of the last file is zeros.
+    let sectors = file.chunks(SECTOR_BYTES).rposition(|sector| sector != [0; SECTOR_BYTES]);
+    (at..sectors.map_or(0, |last| (last + 1) * SECTOR_BYTES)).step_by(8).skip(1).any(|at| {
         let first = frame_at(file, at).flatten();
         let first = first.and_then(|(bytes, next)| Some((Record::decode(bytes).ok()?, next)));
         let Some((first, next)) = first else { return false };

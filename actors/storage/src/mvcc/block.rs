@@ -73,6 +73,11 @@ impl Block {
         self.keys_range(slot).len() + self.value_range(slot).len()
     }
 
+    /// Size of the value at `slot` in bytes.
+    pub(super) fn value_bytes(&self, slot: usize) -> usize {
+        without_checksum(self.value_range(slot)).len()
+    }
+
     /// The record at `slot` without its value. `slot` must be below [`Block::len`].
     pub fn record_keys(&self, slot: usize) -> Record {
         record::decode_keys(&self.keys, self.keys_range(slot))

@@ -33,13 +33,16 @@ pub struct Changes {
     pub next: i64,
 }
 
-/// Limits of one piece. It always holds at least one whole revision.
+/// Limits of one piece. It holds at least one whole revision, unless that exceeds `revision_bytes`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PieceLimits {
     /// Most records to scan, in the range or not. This limits the time.
     pub records: usize,
     /// Most bytes of keys and values to return. This limits the memory.
     pub bytes: usize,
+    /// Most memory for the changes of one revision. The piece ends before a larger revision, even if it
+    /// is empty then.
+    pub revision_bytes: usize,
 }
 
 impl View {
@@ -240,7 +243,10 @@ impl PieceBuilder {
     /// the whole revision is removed and belongs to the next piece.
     fn add(&mut self, record: Record) -> bool {
         self.bytes += record.key.len() + record.value.len();
-        if self.bytes > self.limits.bytes && self.complete > 0 {
+        let memory_bytes = self.bytes + (self.records.len() - self.complete) * size_of::<Record>();
+        if self.bytes > self.limits.bytes && self.complete > 0
+            || memory_bytes > self.limits.revision_bytes
+        {
             self.records.truncate(self.complete);
             return false;
         }

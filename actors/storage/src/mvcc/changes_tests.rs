@@ -121,9 +121,17 @@ fn range() -> impl Strategy<Value = KeyRange> {
 
 fn limits() -> impl Strategy<Value = PieceLimits> {
     prop_oneof![
-        (0usize..30, 0usize..300).prop_map(|(records, bytes)| PieceLimits { records, bytes }),
-        (0usize..1000).prop_map(|bytes| PieceLimits { records: 4096, bytes }),
-        Just(PieceLimits { records: 4096, bytes: usize::MAX }),
+        (0usize..30, 0usize..300).prop_map(|(records, bytes)| PieceLimits {
+            records,
+            bytes,
+            revision_bytes: usize::MAX
+        }),
+        (0usize..1000).prop_map(|bytes| PieceLimits {
+            records: 4096,
+            bytes,
+            revision_bytes: usize::MAX
+        }),
+        Just(PieceLimits { records: 4096, bytes: usize::MAX, revision_bytes: usize::MAX }),
     ]
 }
 
@@ -210,7 +218,7 @@ fn watched() -> KeyRange {
 }
 
 fn changes(view: &View, range: &KeyRange, from: i64) -> Changes {
-    let limits = PieceLimits { records: 4096, bytes: 1 << 20 };
+    let limits = PieceLimits { records: 4096, bytes: 1 << 20, revision_bytes: usize::MAX };
     view.changes(range, from, limits, None).unwrap()
 }
 

@@ -25,6 +25,8 @@ pub struct HashKv {
     pub hash_revision: i64,
     /// The newest revision at that time.
     pub revision: i64,
+    /// Whether castd 0.1 computes the same hash. If not, members must not compare it.
+    pub is_comparable: bool,
 }
 
 impl View {
@@ -36,20 +38,30 @@ impl View {
     /// [`Error::Compacted`] or [`Error::FutureRevision`].
     pub fn hash_kv(&self, revision: i64, wait: MayWait) -> Result<HashKv, Error> {
         self.reader(None).check_revision(revision)?;
-        let upto = if revision <= 0 { self.revision } else { revision };
-        Ok(self.hash_history(self.compact_revision, upto, wait))
+        let upto = if revision == 0 { self.revision } else { revision };
+        Ok(self.hash_history(self.compact_revision, upto, false, wait))
     }
 
     /// Hashes history up to the compact revision as it was before the compaction, when the compact
     /// revision was `previous`. The compacted records must not be freed yet.
     pub fn hash_compaction(&self, previous: i64, wait: MayWait) -> HashKv {
-        self.hash_history(previous, self.compact_revision, wait)
+        let upto = self.compact_revision;
+        let records = self.log.keys_from(Revision::start_of(upto));
+        let mut at_revision = records.take_while(|record| record.revision.main == upto);
+        self.hash_history(previous, upto, at_revision.any(|record| record.is_tombstone()), wait)
     }
 
-    fn hash_history(&self, compact_revision: i64, upto: i64, wait: MayWait) -> HashKv {
-        // When no key exists, etcd does not skip what the compaction has kept.
+    fn hash_history(
+        &self,
+        compact_revision: i64,
+        upto: i64,
+        keeps_deletion: bool,
+        wait: MayWait,
+    ) -> HashKv {
+        // When no key exists, etcd does not skip what the compaction has kept. For the hash of a
+        // compaction, a deletion at its revision counts as a key.
         let has_keys = self.reader(None).count(&KeyRange::From(Bytes::new()), upto) > 0;
-        let kept_at = if has_keys { upto } else { compact_revision };
+        let kept_at = if has_keys || keeps_deletion { upto } else { compact_revision };
         let records = self.records_from(Revision::ZERO, wait);
         let hash = records
             .take_while(|record| record.revision.main <= upto)
@@ -57,7 +69,14 @@ impl View {
                 record.revision.main > compact_revision || self.is_found_at(record, kept_at)
             })
             .fold(crc32c::crc32c(BUCKET), |hash, record| append(hash, &record));
-        HashKv { hash, compact_revision, hash_revision: upto, revision: self.revision }
+        let is_comparable = has_keys || !keeps_deletion;
+        HashKv {
+            hash,
+            compact_revision,
+            hash_revision: upto,
+            revision: self.revision,
+            is_comparable,
+        }
     }
 
     /// Hashes all records, including dead ones that are not freed yet.

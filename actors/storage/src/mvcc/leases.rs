@@ -8,6 +8,9 @@ use bytes::Bytes;
 use crate::auth::Access;
 use crate::{Error, InjectedFault, is_injected};
 
+/// The longest time to live of a lease, in seconds.
+pub const LEASE_TTL_MAX_S: i64 = 9_000_000_000;
+
 /// A lease.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Lease {

@@ -5,6 +5,8 @@
 //! of it, which any thread can read. Values that a checkpoint has saved may be on disk only; see
 //! [`block_file`](crate::block_file).
 
+mod allowance;
+mod batch;
 mod block;
 mod builder;
 mod changes;
@@ -15,9 +17,10 @@ mod index;
 mod leases;
 mod log;
 mod operation;
+mod pieces;
 mod reader;
 mod record;
-mod sort;
+mod selection;
 mod store;
 mod txn;
 mod view;
@@ -27,6 +30,7 @@ mod changes_tests;
 #[cfg(test)]
 mod tests;
 
+pub use allowance::{Allowance, DeferredRanges};
 pub(crate) use block::Block;
 pub use block::fuzz_block;
 pub use builder::StoreBuilder;
@@ -34,10 +38,11 @@ pub use changes::{Changes, PieceLimits};
 pub use checkpoint::{Origin, SavedBlocks, StoreMeta};
 pub use compaction::ScrubProgress;
 pub use hash::HashKv;
-pub use leases::LeaseKeys;
+pub use leases::{LEASE_TTL_MAX_S, LeaseKeys};
 pub(crate) use log::DeadRecords;
 pub use log::LogBlock;
-pub use operation::{Applied, LeaseChange, OperationKind, OperationName, Outcome};
+pub use operation::{Applied, DeferredPairs, LeaseChange, OperationKind, OperationName, Outcome};
+pub use pieces::{EventFilter, MessagePlan, PIECE_BYTES, Piece, Position, RangeSummary};
 pub use reader::ReadError;
 pub use record::Record;
 pub use store::{Store, Writes};

@@ -8,9 +8,12 @@ use castd_proto::etcdserverpb::{
     LeaseRevokeResponse, PutRequest, PutResponse, TxnRequest, TxnResponse,
 };
 
+use super::allowance::{Allowance, DeferredRanges};
 use super::store::Store;
+use super::view::View;
 use crate::Error;
 use crate::auth::{Access, Secret};
+use crate::log_entry::PackedTxn;
 use crate::v2::{Event, V2Error};
 
 macro_rules! operation_names {
@@ -75,12 +78,36 @@ pub enum OperationKind {
     Put(PutRequest),
     DeleteRange(DeleteRangeRequest),
     Txn(TxnRequest),
+    /// A transaction with many operations.
+    PackedTxn(PackedTxn),
     Compaction(CompactionRequest),
     LeaseGrant(LeaseGrantRequest),
     LeaseRevoke(LeaseRevokeRequest),
     LeaseCheckpoint(LeaseCheckpointRequest),
     /// Applied by ApplyLoop already. It passes through the store to keep replies in order.
     Decided(Result<Outcome, Error>),
+}
+
+impl OperationKind {
+    /// The operation of a transaction, in the form that takes less memory.
+    pub fn of_txn(request: TxnRequest) -> Self {
+        PackedTxn::pack_if_long(&request).map_or(Self::Txn(request), Self::PackedTxn)
+    }
+}
+
+/// The pairs that are missing in the response to a write, and the view that has them.
+#[derive(Clone, Debug)]
+pub struct DeferredPairs {
+    /// The ranges of the pairs.
+    pub ranges: DeferredRanges,
+    /// The first view after the write.
+    pub view: Arc<View>,
+}
+
+impl PartialEq for DeferredPairs {
+    fn eq(&self, other: &Self) -> bool {
+        self.ranges == other.ranges && Arc::ptr_eq(&self.view, &other.view)
+    }
 }
 
 /// The result of an applied operation.
@@ -90,6 +117,8 @@ pub struct Applied {
     pub revision: i64,
     /// The response, without the outer header.
     pub outcome: Outcome,
+    /// The pairs that are too large for `outcome`.
+    pub deferred: Option<Box<DeferredPairs>>,
 }
 
 /// The response to an operation.
@@ -139,7 +168,7 @@ pub enum LeaseChange {
 
 impl Store {
     /// Applies an operation. Appends what it did to leases to `lease_changes`. Without
-    /// `needs_response`, as on other members and after a restart, the outcome lacks the pairs of ranges.
+    /// an `allowance`, as on other members and after a restart, the outcome has no pairs.
     ///
     /// # Errors
     /// As the method of [`Store`] for that operation; nothing has changed then.
@@ -147,16 +176,21 @@ impl Store {
         &mut self,
         operation: OperationKind,
         access: &Access,
-        needs_response: bool,
+        allowance: Option<&mut Allowance>,
         lease_changes: &mut Vec<LeaseChange>,
     ) -> Result<Outcome, Error> {
         match operation {
-            OperationKind::Put(request) => self.put(request, access).map(Outcome::Put),
+            OperationKind::Put(request) => {
+                self.apply_put(request, access, allowance).map(Outcome::Put)
+            }
             OperationKind::DeleteRange(request) => {
-                self.apply_delete(&request, access, needs_response).map(Outcome::DeleteRange)
+                self.apply_delete(&request, access, allowance).map(Outcome::DeleteRange)
             }
             OperationKind::Txn(request) => {
-                self.txn(request, access, needs_response).map(Outcome::Txn)
+                self.apply_txn(request, access, allowance).map(Outcome::Txn)
+            }
+            OperationKind::PackedTxn(packed) => {
+                self.apply_txn(packed.unpack(), access, allowance).map(Outcome::Txn)
             }
             OperationKind::Compaction(request) => self.compact(&request).map(Outcome::Compaction),
             OperationKind::LeaseGrant(request) => {

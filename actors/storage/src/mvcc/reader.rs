@@ -1,5 +1,8 @@
 //! Range reads at the newest or an older revision.
 
+use std::borrow::Borrow;
+
+use bytes::Bytes;
 use castd_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use castd_proto::etcdserverpb::{RangeRequest, RangeResponse};
 
@@ -7,7 +10,7 @@ use super::block::Block;
 use super::index::{Entry, Index};
 use super::log::{BLOCKS_AHEAD, RevisionLog};
 use super::record::Record;
-use super::sort::sort_as_go;
+use super::selection::Slot;
 use crate::block_file::{MayWait, NotInMemory};
 use crate::{Error, KeyRange, Revision};
 
@@ -20,8 +23,6 @@ pub enum ReadError {
     NotInMemory,
     /// So must many values, or they must be copied from the page cache.
     ManyNotInMemory,
-    /// The response would have this many bytes, more than the caller permits.
-    TooLarge(u64),
 }
 
 impl From<Error> for ReadError {
@@ -39,12 +40,15 @@ impl From<NotInMemory> for ReadError {
 /// Most bytes of values that a read copies without permission to wait.
 const COPIED_BYTES_MAX: usize = 1 << 20;
 
+/// Most pairs that a read with limited memory holds before it filters and sorts them.
+const CANDIDATES_MAX: usize = 1 << 14;
+
 impl ReadError {
     /// The client's error, after a read that may wait for the disk.
     pub fn after_waiting(self) -> Error {
         match self {
             Self::Refused(error) => error,
-            _ => unreachable!("a read that may wait finds all values, of any size"),
+            _ => unreachable!("a read that may wait finds all values"),
         }
     }
 }
@@ -58,6 +62,8 @@ pub(super) struct Reader<'a> {
     /// Records of the current batch, in revision order, not yet in the log.
     pub(super) pending: &'a [Record],
     pub(super) revision: i64,
+    /// The last change that a read of the newest revision sees.
+    pub(super) last_change: Revision,
     pub(super) compact_revision: i64,
     /// Whether the read may wait for the disk.
     pub(super) wait: Option<MayWait>,
@@ -65,9 +71,25 @@ pub(super) struct Reader<'a> {
 
 /// A record that a read has found, without its value, and the block and slot of that. A pending
 /// record is complete.
-struct Found<'a> {
-    record: Record,
-    at: Option<(&'a Block, usize)>,
+pub(super) struct Found<'a> {
+    pub(super) record: Record,
+    at: Option<Slot<'a>>,
+}
+
+impl<'a> From<Slot<'a>> for Found<'a> {
+    fn from((block, slot): Slot<'a>) -> Self {
+        Self { record: block.record_keys(slot), at: Some((block, slot)) }
+    }
+}
+
+impl Found<'_> {
+    /// About the size of the pair in a response.
+    fn size_bytes(&self, has_value: bool) -> usize {
+        const NUMBERS_BYTES: usize = 32;
+        let value_bytes =
+            self.at.map_or(self.record.value.len(), |(block, slot)| block.value_bytes(slot));
+        NUMBERS_BYTES + self.record.key.len() + if has_value { value_bytes } else { 0 }
+    }
 }
 
 impl<'a> Reader<'a> {
@@ -85,17 +107,22 @@ impl<'a> Reader<'a> {
             return Some(Found { record: self.pending[at].clone(), at: None });
         }
         let (found, slot) = self.log.find(revision)?;
-        Some(Found { record: found.block.record_keys(slot), at: Some((&found.block, slot)) })
+        Some((&*found.block, slot).into())
     }
 
     /// The record that a read at `revision` finds for a key, given the key's newest entry;
     /// `None` when the key did not exist then.
     pub(super) fn find_at(&self, newest: Entry, revision: i64) -> Option<Revision> {
-        if newest.revision.main <= revision {
+        self.find_upto(newest, Revision::end_of(revision))
+    }
+
+    /// As [`Self::find_at`], after the change `upto`, which may be inside a transaction.
+    pub(super) fn find_upto(&self, newest: Entry, upto: Revision) -> Option<Revision> {
+        if newest.revision <= upto {
             return newest.is_live().then_some(newest.revision);
         }
         let mut record = self.find(newest.revision)?.record;
-        while record.revision.main > revision {
+        while record.revision > upto {
             if record.previous == Revision::ZERO {
                 return None;
             }
@@ -118,76 +145,93 @@ impl<'a> Reader<'a> {
         Ok(())
     }
 
+    /// As [`Self::check_revision`]. In a transaction, etcd also compares negative revisions with the
+    /// compact revision.
+    pub(super) fn check_revision_in_txn(&self, revision: i64) -> Result<(), Error> {
+        if revision != 0 && revision < self.compact_revision {
+            return Err(Error::Compacted);
+        }
+        self.check_revision(revision)
+    }
+
+    /// The last change that a request sees.
+    pub(super) fn last_visible(&self, request: &RangeRequest) -> Revision {
+        match self.is_newest(request.revision) {
+            true => self.last_change,
+            false => Revision::end_of(request.revision),
+        }
+    }
+
     /// Serves a range request in etcd's order: count the whole range, then filter, sort, and apply
     /// the limit. Without a sort order the limit comes before the sort, whatever its target.
+    /// Subtracts the size of the pairs from `left_bytes`, or returns `None` if they are larger.
+    /// `usize::MAX` stands for no limit.
     ///
     /// # Errors
     /// [`Error::FutureRevision`] or [`Error::Compacted`].
-    pub(super) fn range(&self, request: &RangeRequest) -> Result<RangeResponse, ReadError> {
-        let mut response = self.page(request)?;
+    pub(super) fn range_within(
+        &self,
+        request: &RangeRequest,
+        left_bytes: &mut usize,
+    ) -> Result<Option<RangeResponse>, ReadError> {
+        let Some(mut response) = self.page(request, left_bytes)? else { return Ok(None) };
         let has_whole_range = request.limit <= 0 && !request.count_only && !has_filters(request);
         response.count = match has_whole_range {
             true => clamp(response.kvs.len() as u64),
             false => self.count(&KeyRange::new(&request.key, &request.range_end), request.revision),
         };
-        Ok(response)
+        Ok(Some(response))
     }
 
-    /// As [`Self::range`], without the count: the cost depends on the returned pairs only.
-    ///
-    /// # Errors
-    /// [`Error::FutureRevision`] or [`Error::Compacted`].
-    pub(super) fn page(&self, request: &RangeRequest) -> Result<RangeResponse, ReadError> {
+    /// As [`Self::range_within`], without the count.
+    fn page(
+        &self,
+        request: &RangeRequest,
+        left_bytes: &mut usize,
+    ) -> Result<Option<RangeResponse>, ReadError> {
         self.check_revision(request.revision)?;
         if request.count_only {
-            return Ok(RangeResponse::default());
+            return Ok(Some(RangeResponse::default()));
         }
-        let (mut found, limit) = self.candidates(request);
+        let is_limited = *left_bytes < usize::MAX;
+        let too_many = if is_limited { CANDIDATES_MAX.min(*left_bytes + 1) } else { usize::MAX };
+        let range = KeyRange::new(&request.key, &request.range_end);
+        let mut found =
+            self.find_all(&range, request.revision, candidates_max(request).min(too_many));
+        if found.len() == too_many {
+            return Ok(None);
+        }
+        found.retain(|found| passes_filters(request, || &found.record));
+        let size_bytes = |found: &[Found<'_>], has_values: bool| -> usize {
+            found.iter().map(|found| found.size_bytes(has_values)).sum()
+        };
         let sorts_by_value = request.sort_target == SortTarget::Value as i32;
         if sorts_by_value {
+            if size_bytes(&found, true) > *left_bytes {
+                return Ok(None);
+            }
             self.read_values(&mut found)?;
         }
         sort(&mut found, request);
+        let limit = usize::try_from(request.limit).unwrap_or(0);
         let more = limit > 0 && found.len() > limit;
         if more {
             found.truncate(limit);
         }
+        if is_limited {
+            let Some(left) = left_bytes.checked_sub(size_bytes(&found, !request.keys_only)) else {
+                return Ok(None);
+            };
+            *left_bytes = left;
+        }
         if request.keys_only {
             // Pending records and those that were sorted by value have one.
-            found.iter_mut().for_each(|found| found.record.value.clear());
+            found.iter_mut().for_each(|found| found.record.value = Bytes::new());
         } else if !sorts_by_value {
             self.read_values(&mut found)?;
         }
         let kvs = found.into_iter().map(|found| found.record.into_key_value()).collect();
-        Ok(RangeResponse { header: None, kvs, more, count: 0 })
-    }
-
-    /// The pairs that pass the filters, not sorted yet, and the limit: 0 for none.
-    fn candidates(&self, request: &RangeRequest) -> (Vec<Found<'a>>, usize) {
-        let range = KeyRange::new(&request.key, &request.range_end);
-        let limit = usize::try_from(request.limit).unwrap_or(0);
-        let max = match limit == 0 || needs_all_pairs(request) {
-            true => usize::MAX,
-            false => limit.saturating_add(1),
-        };
-        let mut found = self.find_all(&range, request.revision, max);
-        filter(&mut found, request);
-        (found, limit)
-    }
-
-    /// Size of the records whose values [`Self::page`] reads. Reads no values itself.
-    pub(super) fn bytes_to_read(&self, request: &RangeRequest) -> u64 {
-        let sorts_by_value = request.sort_target == SortTarget::Value as i32;
-        if request.count_only || request.keys_only && !sorts_by_value {
-            return 0;
-        }
-        let (mut found, limit) = self.candidates(request);
-        if limit > 0 && !sorts_by_value {
-            sort(&mut found, request);
-            found.truncate(limit);
-        }
-        let bytes = |(block, slot): (&Block, usize)| block.record_bytes(slot) as u64;
-        found.iter().filter_map(|found| found.at.map(bytes)).sum()
+        Ok(Some(RangeResponse { header: None, kvs, more, count: 0 }))
     }
 
     /// Number of keys in `range` at `revision`. Costs O(log n) at the newest revision, otherwise
@@ -238,7 +282,7 @@ impl<'a> Reader<'a> {
     }
 
     /// Reads the values, block by block.
-    fn read_values(&self, found: &mut [Found<'_>]) -> Result<(), ReadError> {
+    pub(super) fn read_values(&self, found: &mut [Found<'_>]) -> Result<(), ReadError> {
         let saved_bytes = |(block, slot): (&Block, usize)| match block.place() {
             Some(_) => block.record_bytes(slot),
             None => 0,
@@ -279,9 +323,14 @@ impl<'a> Reader<'a> {
     }
 }
 
-/// Whether the limit can only be applied after filtering or sorting all pairs.
-fn needs_all_pairs(request: &RangeRequest) -> bool {
-    request.sort_order != SortOrder::None as i32 || has_filters(request)
+/// Number of pairs that a request examines. With a sort order or filters, the limit can only be
+/// applied afterwards.
+pub(super) fn candidates_max(request: &RangeRequest) -> usize {
+    let needs_all = request.sort_order != SortOrder::None as i32 || has_filters(request);
+    match usize::try_from(request.limit) {
+        Ok(limit) if limit > 0 && !needs_all => limit.saturating_add(1),
+        _ => usize::MAX,
+    }
 }
 
 fn has_filters(request: &RangeRequest) -> bool {
@@ -291,36 +340,41 @@ fn has_filters(request: &RangeRequest) -> bool {
         || request.max_create_revision != 0
 }
 
-fn filter(found: &mut Vec<Found<'_>>, request: &RangeRequest) {
+/// Whether a record is within the request's bounds. Calls `record` only if there are bounds.
+pub(super) fn passes_filters<R: Borrow<Record>>(
+    request: &RangeRequest,
+    record: impl FnOnce() -> R,
+) -> bool {
+    if !has_filters(request) {
+        return true;
+    }
     let keep_at_most = |bound: i64, value: i64| bound == 0 || value <= bound;
     let keep_at_least = |bound: i64, value: i64| bound == 0 || value >= bound;
-    found.retain(|Found { record, .. }| {
-        keep_at_most(request.max_mod_revision, record.revision.main)
-            && keep_at_least(request.min_mod_revision, record.revision.main)
-            && keep_at_most(request.max_create_revision, record.create_revision)
-            && keep_at_least(request.min_create_revision, record.create_revision)
-    });
+    let &Record { revision, create_revision, .. } = record().borrow();
+    keep_at_most(request.max_mod_revision, revision.main)
+        && keep_at_least(request.min_mod_revision, revision.main)
+        && keep_at_most(request.max_create_revision, create_revision)
+        && keep_at_least(request.min_create_revision, create_revision)
 }
 
+/// Ties stay in the order of their keys.
 fn sort(found: &mut [Found<'_>], request: &RangeRequest) {
     let target = SortTarget::try_from(request.sort_target).unwrap_or(SortTarget::Key);
     let descends = request.sort_order == SortOrder::Descend as i32;
     if target == SortTarget::Key && !descends {
         return;
     }
-    let is_less = |a: &Record, b: &Record| match target {
-        SortTarget::Key => a.key < b.key,
-        SortTarget::Version => a.version < b.version,
-        SortTarget::Create => a.create_revision < b.create_revision,
-        SortTarget::Mod => a.revision.main < b.revision.main,
-        SortTarget::Value => a.value < b.value,
+    let compare = |a: &Record, b: &Record| match target {
+        SortTarget::Key => a.key.cmp(&b.key),
+        SortTarget::Version => a.version.cmp(&b.version),
+        SortTarget::Create => a.create_revision.cmp(&b.create_revision),
+        SortTarget::Mod => a.revision.main.cmp(&b.revision.main),
+        SortTarget::Value => a.value.cmp(&b.value),
     };
-    sort_as_go(
-        found,
-        |Found { record: a, .. }, Found { record: b, .. }| {
-            if descends { is_less(b, a) } else { is_less(a, b) }
-        },
-    );
+    found.sort_by(|a, b| match descends {
+        true => compare(&b.record, &a.record),
+        false => compare(&a.record, &b.record),
+    });
 }
 
 /// Converts a count to etcd's signed field.

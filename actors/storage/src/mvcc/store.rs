@@ -9,14 +9,15 @@ use bytes::Bytes;
 use castd_proto::etcdserverpb::{
     CompactionRequest, CompactionResponse, DeleteRangeRequest, DeleteRangeResponse,
     LeaseGrantRequest, LeaseGrantResponse, LeaseRevokeRequest, LeaseRevokeResponse, PutRequest,
-    PutResponse,
+    PutResponse, RangeRequest,
 };
 use castd_proto::mvccpb::KeyValue;
 
-use super::block::{BLOCK_BYTES, BlockBuilder};
+use super::allowance::Allowance;
+use super::batch::Batch;
 use super::compaction::{Compaction, ScrubProgress};
 use super::index::{Entry, Index};
-use super::leases::LeaseTable;
+use super::leases::{LEASE_TTL_MAX_S, LeaseTable};
 use super::log::RevisionLog;
 use super::reader::Reader;
 use super::record::Record;
@@ -32,6 +33,9 @@ const NEVER_COMPACTED: i64 = -1;
 /// The revision of an empty store.
 const FIRST_REVISION: i64 = 1;
 
+/// Keys of a deleted range that are collected at a time.
+const DELETED_KEYS_PER_STEP: usize = 1024;
+
 /// The state machine.
 #[derive(Debug)]
 pub struct Store {
@@ -41,8 +45,7 @@ pub struct Store {
     pub(super) revision: i64,
     pub(super) compact_revision: i64,
     pub(super) compaction: Compaction,
-    /// Records of the current batch, not yet in the log.
-    pub(super) pending: Vec<Record>,
+    pub(super) batch: Batch,
     /// Writes of the current batch.
     writes: Writes,
 }
@@ -55,6 +58,8 @@ pub struct Writes {
     /// Deletions: one for each range, however many keys it has, and one for each key of a
     /// revoked lease.
     pub deletes: u64,
+    /// Size of the written keys and values.
+    pub bytes: u64,
 }
 
 impl Default for Store {
@@ -66,7 +71,7 @@ impl Default for Store {
             revision: FIRST_REVISION,
             compact_revision: NEVER_COMPACTED,
             compaction: Compaction::default(),
-            pending: Vec::new(),
+            batch: Batch::default(),
             writes: Writes::default(),
         }
     }
@@ -75,14 +80,14 @@ impl Default for Store {
 /// A transaction in progress. All its changes share one main revision, which is used up only if
 /// there is a change.
 #[derive(Debug)]
-pub(super) struct Transaction {
+pub(super) struct Transaction<'a> {
     main: i64,
     changes: u32,
-    /// Whether a client waits for the response. If not, ranges and deleted pairs are not read.
-    pub(super) needs_response: bool,
+    /// Limits the response. `None` if no client waits: then no pairs are read.
+    pub(super) allowance: Option<&'a mut Allowance>,
 }
 
-impl Transaction {
+impl Transaction<'_> {
     fn next(&mut self) -> Revision {
         let revision = Revision::new(self.main, self.changes);
         self.changes += 1;
@@ -111,8 +116,8 @@ impl Store {
         self.log.bytes()
     }
 
-    pub(super) fn begin(&self, needs_response: bool) -> Transaction {
-        Transaction { main: self.revision + 1, changes: 0, needs_response }
+    pub(super) fn begin<'a>(&self, allowance: Option<&'a mut Allowance>) -> Transaction<'a> {
+        Transaction { main: self.revision + 1, changes: 0, allowance }
     }
 
     pub(super) fn commit(&mut self, transaction: &Transaction) {
@@ -123,12 +128,18 @@ impl Store {
 
     /// Reads the store as it is in the middle of `transaction`. Its writer may wait for the disk.
     pub(super) fn reader(&self, transaction: Option<&Transaction>) -> Reader<'_> {
-        let own = transaction.is_some_and(|transaction| transaction.changes > 0);
+        let last_change = match transaction {
+            Some(Transaction { main, changes: changes @ 1.., .. }) => {
+                Revision::new(*main, changes - 1)
+            }
+            _ => Revision::end_of(self.revision),
+        };
         Reader {
             index: &self.index,
             log: &self.log,
-            pending: &self.pending,
-            revision: self.revision + i64::from(own),
+            pending: &self.batch.pending,
+            revision: last_change.main,
+            last_change,
             compact_revision: self.compact_revision,
             wait: Some(MayWait::writer()),
         }
@@ -140,9 +151,18 @@ impl Store {
     /// Those of `access`, [`Error::KeyNotFound`] or [`Error::LeaseNotFound`]; nothing has changed
     /// then.
     pub fn put(&mut self, request: PutRequest, access: &Access) -> Result<PutResponse, Error> {
+        self.apply_put(request, access, Some(&mut Allowance::new(usize::MAX)))
+    }
+
+    pub(super) fn apply_put(
+        &mut self,
+        request: PutRequest,
+        access: &Access,
+        allowance: Option<&mut Allowance>,
+    ) -> Result<PutResponse, Error> {
         self.check_put_access(&request, access)?;
         self.check_put(&request)?;
-        let mut transaction = self.begin(true);
+        let mut transaction = self.begin(allowance);
         let response = self.put_in(&mut transaction, request);
         self.commit(&transaction);
         Ok(response)
@@ -157,17 +177,17 @@ impl Store {
         request: &DeleteRangeRequest,
         access: &Access,
     ) -> Result<DeleteRangeResponse, Error> {
-        self.apply_delete(request, access, true)
+        self.apply_delete(request, access, Some(&mut Allowance::new(usize::MAX)))
     }
 
     pub(super) fn apply_delete(
         &mut self,
         request: &DeleteRangeRequest,
         access: &Access,
-        needs_response: bool,
+        allowance: Option<&mut Allowance>,
     ) -> Result<DeleteRangeResponse, Error> {
         check_delete_access(request, access)?;
-        let mut transaction = self.begin(needs_response);
+        let mut transaction = self.begin(allowance);
         let response = self.delete_range_in(&mut transaction, request);
         self.commit(&transaction);
         Ok(response)
@@ -187,14 +207,14 @@ impl Store {
 
     /// Checks what [`Store::put`] can fail on.
     pub(super) fn check_put(&self, request: &PutRequest) -> Result<(), Error> {
+        if request.lease != 0 && !self.leases.contains(request.lease) {
+            return Err(Error::LeaseNotFound);
+        }
         if request.ignore_value || request.ignore_lease {
             let live = self.index.get(&request.key).is_some_and(|entry| entry.is_live());
             if !live {
                 return Err(Error::KeyNotFound);
             }
-        }
-        if request.lease != 0 && !self.leases.contains(request.lease) {
-            return Err(Error::LeaseNotFound);
         }
         Ok(())
     }
@@ -205,6 +225,8 @@ impl Store {
         request: PutRequest,
     ) -> PutResponse {
         self.writes.puts += 1;
+        let prev_kv =
+            self.previous_pairs(transaction, request.prev_kv, &request.key, &Bytes::new()).pop();
         let revision = transaction.next();
         let ignore_lease = request.ignore_lease;
         let (previous, entry) = self.index.update(&request.key, |previous| {
@@ -218,22 +240,28 @@ impl Store {
         });
         let live = previous.filter(Entry::is_live);
         self.leases.attach(&request.key, live.map_or(0, |entry| entry.lease), entry.lease);
-        let needs_old = request.prev_kv || request.ignore_value;
-        let old = live.filter(|_| needs_old).and_then(|entry| self.key_value(entry));
-        let value = match &old {
-            Some(old) if request.ignore_value => old.value.clone(),
-            _ => request.value,
+        let value = match live.filter(|_| request.ignore_value) {
+            Some(old) => {
+                let old = self.reader(None).record(old.revision).expect("the writer may wait");
+                old.map(|record| record.value).unwrap_or_default()
+            }
+            None => request.value,
         };
-        self.pending.push(Record {
-            revision,
-            previous: previous.map_or(Revision::ZERO, |entry| entry.revision),
-            create_revision: entry.create_revision,
-            version: entry.version,
-            lease: entry.lease,
-            key: request.key,
-            value,
-        });
-        PutResponse { header: None, prev_kv: old.filter(|_| request.prev_kv) }
+        self.writes.bytes += (request.key.len() + value.len()) as u64;
+        let derived_bytes = if request.ignore_value { value.len() } else { 0 };
+        self.push_record(
+            derived_bytes,
+            Record {
+                revision,
+                previous: previous.map_or(Revision::ZERO, |entry| entry.revision),
+                create_revision: entry.create_revision,
+                version: entry.version,
+                lease: entry.lease,
+                key: request.key,
+                value,
+            },
+        );
+        PutResponse { header: None, prev_kv }
     }
 
     pub(super) fn delete_range_in(
@@ -242,27 +270,19 @@ impl Store {
         request: &DeleteRangeRequest,
     ) -> DeleteRangeResponse {
         self.writes.deletes += 1;
-        let range = KeyRange::new(&request.key, &request.range_end);
-        let live: Vec<(Bytes, Entry)> = match &range {
-            KeyRange::Single(key) => {
-                let entry = self.index.get(key).filter(Entry::is_live);
-                entry.map(|entry| (key.clone(), entry)).into_iter().collect()
-            }
-            _ => self
-                .index
-                .iter_live(&range)
-                .map(|(key, entry)| (Bytes::copy_from_slice(key), entry))
-                .collect(),
-        };
-        let mut response = DeleteRangeResponse::default();
-        for (key, entry) in live {
-            if request.prev_kv && transaction.needs_response {
-                response.prev_kvs.extend(self.key_value(entry));
-            }
-            response.deleted += 1;
-            self.delete_key(transaction, key);
+        let mut range = KeyRange::new(&request.key, &request.range_end);
+        let prev_kvs =
+            self.previous_pairs(transaction, request.prev_kv, &request.key, &request.range_end);
+        let mut response = DeleteRangeResponse { prev_kvs, ..Default::default() };
+        loop {
+            let live = self.index.iter_live(&range).take(DELETED_KEYS_PER_STEP);
+            let keys: Vec<Bytes> = live.map(|(key, _)| Bytes::copy_from_slice(key)).collect();
+            let last = keys.get(DELETED_KEYS_PER_STEP - 1).cloned();
+            response.deleted += keys.len() as i64;
+            keys.into_iter().for_each(|key| self.delete_key(transaction, key));
+            let Some(last) = last else { return response };
+            range = KeyRange::new(&last, &request.range_end);
         }
-        response
     }
 
     /// Deletes a live key by writing a tombstone.
@@ -271,25 +291,35 @@ impl Store {
         let tombstone = Entry { revision, create_revision: 0, version: 0, lease: 0 };
         let previous = self.index.set(&key, tombstone);
         self.leases.attach(&key, previous.map_or(0, |entry| entry.lease), 0);
-        self.pending.push(Record {
-            revision,
-            previous: previous.map_or(Revision::ZERO, |entry| entry.revision),
-            create_revision: 0,
-            version: 0,
-            lease: 0,
-            key,
-            value: Bytes::new(),
-        });
+        self.writes.bytes += key.len() as u64;
+        self.push_record(
+            size_of::<Record>() + key.len(),
+            Record {
+                revision,
+                previous: previous.map_or(Revision::ZERO, |entry| entry.revision),
+                create_revision: 0,
+                version: 0,
+                lease: 0,
+                key,
+                value: Bytes::new(),
+            },
+        );
     }
 
     /// Grants a lease.
     ///
     /// # Errors
-    /// [`Error::LeaseExists`].
+    /// [`Error::LeaseNotFound`] for id 0, [`Error::LeaseTtlTooLarge`], [`Error::LeaseExists`].
     pub fn lease_grant(
         &mut self,
         request: &LeaseGrantRequest,
     ) -> Result<LeaseGrantResponse, Error> {
+        if request.id == 0 {
+            return Err(Error::LeaseNotFound);
+        }
+        if request.ttl > LEASE_TTL_MAX_S {
+            return Err(Error::LeaseTtlTooLarge);
+        }
         self.leases.grant(request.id, request.ttl)?;
         Ok(LeaseGrantResponse { id: request.id, ttl: request.ttl, ..Default::default() })
     }
@@ -305,7 +335,7 @@ impl Store {
     ) -> Result<LeaseRevokeResponse, Error> {
         self.leases.check_write_access(request.id, access)?;
         let keys = self.leases.revoke(request.id)?;
-        let mut transaction = self.begin(true);
+        let mut transaction = self.begin(None);
         for key in keys {
             self.writes.deletes += 1;
             self.delete_key(&mut transaction, Bytes::from(key));
@@ -356,29 +386,9 @@ impl Store {
         self.compaction.rewrite_all(&self.log);
     }
 
-    /// Ends a batch: moves its records into the log and returns them.
-    pub fn finish_batch(&mut self) -> Vec<Record> {
-        let records = std::mem::take(&mut self.pending);
-        let mut builder = BlockBuilder::for_records(&records);
-        for record in &records {
-            builder.push(record);
-            if builder.bytes() >= BLOCK_BYTES {
-                self.log_block(std::mem::take(&mut builder));
-            }
-        }
-        self.log_block(builder);
-        records
-    }
-
     /// Number of writes since the last call.
     pub fn take_writes(&mut self) -> Writes {
         std::mem::take(&mut self.writes)
-    }
-
-    fn log_block(&mut self, builder: BlockBuilder) {
-        if let Some(block) = builder.finish() {
-            self.log.push(block);
-        }
     }
 
     /// An immutable view of the store. Must be called between two batches.
@@ -399,9 +409,26 @@ impl Store {
         self.view(last.applied_index, last.applied_term, Arc::clone(&last.cluster))
     }
 
-    fn key_value(&self, entry: Entry) -> Option<KeyValue> {
-        let record = self.reader(None).record(entry.revision).expect("the writer may wait");
-        record.map(|record| record.to_key_value())
+    /// Reads the pairs that a write is about to replace, if its client has asked for them and waits.
+    fn previous_pairs(
+        &self,
+        transaction: &mut Transaction<'_>,
+        is_wanted: bool,
+        key: &Bytes,
+        range_end: &Bytes,
+    ) -> Vec<KeyValue> {
+        let reader = self.reader(Some(transaction));
+        let Some(allowance) = &mut transaction.allowance else { return Vec::new() };
+        if !is_wanted {
+            allowance.skip();
+            return Vec::new();
+        }
+        let request =
+            RangeRequest { key: key.clone(), range_end: range_end.clone(), ..Default::default() };
+        allowance
+            .read(&reader, &request)
+            .expect("the writer can always read the newest revision")
+            .kvs
     }
 }
 

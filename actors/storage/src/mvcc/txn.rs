@@ -8,6 +8,7 @@ use castd_proto::etcdserverpb::{
 };
 use std::cmp::Ordering;
 
+use super::allowance::Allowance;
 use super::index::Entry;
 use super::reader::{ReadError, Reader};
 use super::store::{Store, Transaction, check_delete_access};
@@ -25,8 +26,8 @@ struct Branch {
 }
 
 impl Store {
-    /// Applies a transaction completely, or returns an error and changes nothing. For
-    /// `needs_response`, see [`Store::apply`].
+    /// Applies a transaction completely, or returns an error and changes nothing. Without
+    /// `needs_response`, the response has no results.
     ///
     /// # Errors
     /// Those of `access`, or the first error of an operation: [`Error::KeyNotFound`],
@@ -37,10 +38,19 @@ impl Store {
         access: &Access,
         needs_response: bool,
     ) -> Result<TxnResponse, Error> {
+        self.apply_txn(request, access, needs_response.then_some(&mut Allowance::new(usize::MAX)))
+    }
+
+    pub(super) fn apply_txn(
+        &mut self,
+        request: TxnRequest,
+        access: &Access,
+        allowance: Option<&mut Allowance>,
+    ) -> Result<TxnResponse, Error> {
         check_access(&request, access, &|put| self.check_put_access(put, access))?;
         let branch = self.choose(&request).map_err(ReadError::after_waiting)?;
         self.check(&request, &branch)?;
-        let mut transaction = self.begin(needs_response);
+        let mut transaction = self.begin(allowance);
         let response = self.run(&mut transaction, request, &branch)?;
         self.commit(&transaction);
         Ok(response)
@@ -65,7 +75,7 @@ impl Store {
         for op in operations(request, branch.succeeded) {
             match &op.request {
                 Some(Request::RequestRange(range)) => {
-                    self.reader(None).check_revision(range.revision)?;
+                    self.reader(None).check_revision_in_txn(range.revision)?;
                 }
                 Some(Request::RequestPut(put)) => self.check_put(put)?,
                 Some(Request::RequestTxn(inner)) => {
@@ -85,13 +95,15 @@ impl Store {
     ) -> Result<TxnResponse, Error> {
         let ops = if branch.succeeded { request.success } else { request.failure };
         let mut nested = branch.nested.iter();
-        let mut responses = Vec::with_capacity(ops.len());
+        let mut responses =
+            Vec::with_capacity(transaction.allowance.as_ref().map_or(0, |_| ops.len()));
         for op in ops {
             let response = match op.request {
-                Some(Request::RequestRange(_)) if !transaction.needs_response => None,
                 Some(Request::RequestRange(range)) => {
                     let reader = self.reader(Some(transaction));
-                    let mut response = reader.range(&range).map_err(ReadError::after_waiting)?;
+                    let Some(allowance) = &mut transaction.allowance else { continue };
+                    let mut response =
+                        allowance.read(&reader, &range).map_err(ReadError::after_waiting)?;
                     response.header = self.header(transaction);
                     Some(Response::ResponseRange(response))
                 }
@@ -113,7 +125,9 @@ impl Store {
                 }
                 None => None,
             };
-            responses.push(ResponseOp { response });
+            if transaction.allowance.is_some() {
+                responses.push(ResponseOp { response });
+            }
         }
         Ok(TxnResponse { header: None, succeeded: branch.succeeded, responses })
     }
@@ -134,6 +148,7 @@ impl View {
         request: &TxnRequest,
         access: &Access,
         wait: Option<MayWait>,
+        allowance: &mut Allowance,
     ) -> Result<TxnResponse, ReadError> {
         check_access(request, access, &|_| Err(Error::KeyNotFound))?;
         let reader = self.reader(wait);
@@ -142,7 +157,8 @@ impl View {
             let Some(Request::RequestRange(range)) = &op.request else {
                 return Err(Error::KeyNotFound.into());
             };
-            let mut response = reader.range(range)?;
+            reader.check_revision_in_txn(range.revision)?;
+            let mut response = allowance.read(&reader, range)?;
             response.header = header_in_txn(reader.revision);
             Ok(ResponseOp { response: Some(Response::ResponseRange(response)) })
         };

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use castd_proto::etcdserverpb::{RangeRequest, RangeResponse};
 
+use super::allowance::Allowance;
 use super::index::Index;
 use super::log::RevisionLog;
 use super::reader::{ReadError, Reader};
@@ -12,7 +13,7 @@ use super::record::Record;
 use crate::auth::Access;
 use crate::block_file::{MayWait, NotInMemory};
 use crate::cluster::ClusterState;
-use crate::{Error, KeyRange, Revision};
+use crate::{KeyRange, Revision};
 
 /// The state after one batch of operations. It never changes, so readers need no lock and long
 /// scans do not block writes.
@@ -56,7 +57,7 @@ impl View {
     /// Serves a range request that was validated.
     ///
     /// # Errors
-    /// Those of `access`, [`Error::FutureRevision`] or [`Error::Compacted`], and
+    /// Those of `access`, `FutureRevision` or `Compacted`, and
     /// [`ReadError::NotInMemory`] without `wait`.
     pub fn range(
         &self,
@@ -64,36 +65,27 @@ impl View {
         access: &Access,
         wait: Option<MayWait>,
     ) -> Result<RangeResponse, ReadError> {
-        access.check_read(&request.key, &request.range_end)?;
-        self.reader(wait).range(request)
+        self.range_within(request, access, wait, &mut Allowance::new(usize::MAX))
     }
 
-    /// The memory that a range request needs for its pairs; 0 if it is going to be refused. Reads no values.
-    pub fn bytes_to_read(&self, request: &RangeRequest, access: &Access) -> u64 {
-        let reader = self.reader(None);
-        let permitted = access.check_read(&request.key, &request.range_end);
-        permitted
-            .and(reader.check_revision(request.revision))
-            .map_or(0, |()| reader.bytes_to_read(request))
+    /// As [`Self::range`]. Defers the pairs if they exceed the allowance.
+    ///
+    /// # Errors
+    /// As [`Self::range`].
+    pub fn range_within(
+        &self,
+        request: &RangeRequest,
+        access: &Access,
+        wait: Option<MayWait>,
+        allowance: &mut Allowance,
+    ) -> Result<RangeResponse, ReadError> {
+        access.check_read(&request.key, &request.range_end)?;
+        allowance.read(&self.reader(wait), request)
     }
 
     /// Number of keys from `key` to `range_end` at the newest revision.
     pub fn count(&self, key: &Bytes, range_end: &Bytes) -> i64 {
         self.reader(None).count(&KeyRange::new(key, range_end), 0)
-    }
-
-    /// As [`Self::range`], without the count: the cost depends on the returned pairs only.
-    ///
-    /// # Errors
-    /// As [`Self::range`].
-    pub fn page(
-        &self,
-        request: &RangeRequest,
-        access: &Access,
-        wait: MayWait,
-    ) -> Result<RangeResponse, Error> {
-        access.check_read(&request.key, &request.range_end)?;
-        self.reader(Some(wait)).page(request).map_err(ReadError::after_waiting)
     }
 
     /// Bytes of all records, including dead ones that are not freed yet.
@@ -138,12 +130,18 @@ impl View {
         self.log.records_from(from, wait)
     }
 
+    /// All records from revision `from` on without their values, in order.
+    pub fn keys_from(&self, from: Revision) -> impl Iterator<Item = Record> {
+        self.log.keys_from(from)
+    }
+
     pub(super) fn reader(&self, wait: Option<MayWait>) -> Reader<'_> {
         Reader {
             index: &self.index,
             log: &self.log,
             pending: &[],
             revision: self.revision,
+            last_change: Revision::end_of(self.revision),
             compact_revision: self.compact_revision,
             wait,
         }

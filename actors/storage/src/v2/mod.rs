@@ -140,7 +140,12 @@ impl V2Store {
         Self { index, root, expirations, bytes, forgotten: index, ..Self::default() }
     }
 
-    /// Whether there has been a request.
+    /// Whether there are keys or users.
+    pub fn has_keys(&self) -> bool {
+        self.root.children().any(|(_, directory)| directory.children().next().is_some())
+    }
+
+    /// Whether there has been a request, or the index comes from etcd.
     pub fn is_used(&self) -> bool {
         self.index > 0
     }

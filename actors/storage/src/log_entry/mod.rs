@@ -1,6 +1,13 @@
 //! The data of raft log entries, in etcd's format: an [`InternalRaftRequest`], or a change of the
 //! members as `ConfChange` with a JSON context.
 
+mod lenient;
+mod packed;
+mod rules;
+
+pub use packed::PackedTxn;
+pub use rules::{Rules, is_shallow, prepare_txn};
+
 use bytes::Bytes;
 use castd_proto::etcdserverpb::internal_raft_request::Op;
 use castd_proto::etcdserverpb::{InternalRaftRequest, RequestHeader};
@@ -35,7 +42,10 @@ pub fn encode_request(header: &RequestHeader, op: Op) -> Bytes {
 /// # Errors
 /// When it is invalid, or has no operation that this version knows.
 pub fn decode_request(data: Bytes) -> Result<(RequestHeader, Op), String> {
-    let request = InternalRaftRequest::decode(data).map_err(|error| error.to_string())?;
+    let request = match InternalRaftRequest::decode(data.clone()) {
+        Ok(request) if request.op.is_some() => request,
+        _ => lenient::decode(data).map_err(|error| error.to_string())?,
+    };
     let op = request.op.ok_or("it has no operation that this version knows")?;
     Ok((request.header.unwrap_or_default(), op))
 }

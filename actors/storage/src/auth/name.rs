@@ -1,0 +1,45 @@
+//! Names of users and roles that are not UTF-8, which etcd accepts up to 3.6.
+//!
+//! The API of etcd 3.7 has only valid strings. So castd shows each invalid byte as a character for
+//! private use, U+10FE00 plus the byte, and writes the byte again into etcd's files.
+
+const ESCAPE_BASE: u32 = 0x10_fe00;
+
+/// The name that stands for these bytes.
+pub(crate) fn name_from_bytes(bytes: &[u8]) -> String {
+    let mut name = String::with_capacity(bytes.len());
+    for chunk in bytes.utf8_chunks() {
+        name.push_str(chunk.valid());
+        let escape = |byte: &u8| char::from_u32(ESCAPE_BASE + u32::from(*byte));
+        name.extend(chunk.invalid().iter().filter_map(escape));
+    }
+    name
+}
+
+/// The bytes that [`name_from_bytes`] turns into `name`.
+pub(super) fn name_to_bytes(name: &str) -> Vec<u8> {
+    let mut bytes = Vec::with_capacity(name.len());
+    for character in name.chars() {
+        match u8::try_from(u32::from(character).wrapping_sub(ESCAPE_BASE)) {
+            Ok(byte) => bytes.push(byte),
+            Err(_) => bytes.extend_from_slice(character.encode_utf8(&mut [0; 4]).as_bytes()),
+        }
+    }
+    // A client may have chosen such characters; they must not turn into another user's name.
+    if name_from_bytes(&bytes) == name { bytes } else { name.into() }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn names_survive_both_directions() {
+        for bytes in [&b"root"[..], b"\xff", b"a\xc3", "ä".as_bytes()] {
+            assert_eq!(name_to_bytes(&name_from_bytes(bytes)), bytes);
+        }
+        for name in ["\u{10fe72}oot", "\u{10fec3}\u{10fea4}"] {
+            assert_eq!(name_to_bytes(name), name.as_bytes());
+        }
+    }
+}

@@ -1,0 +1,34 @@
+//! Fuzz targets. Each reads its input as a file, and as the content of a file with valid checksums.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+
+use bytes::Bytes;
+
+use super::legacy::{self, V2Store};
+use super::wal::{self, EtcdLog};
+
+/// Reads a file of etcd's log, and applies its entries to the members. Must return for every input.
+#[doc(hidden)]
+pub fn fuzz_log(data: &[u8]) {
+    let (mut data, mut log) = (Bytes::copy_from_slice(data), EtcdLog::default());
+    let _ = wal::read_file(Path::new("fuzz"), &data, true, &mut None, &mut log);
+    while let Some(&[kind, length]) = data.first_chunk() {
+        let record = data.split_to(data.len().min(2 + usize::from(length)));
+        let _ = log.take(kind.into(), record.slice(2..));
+    }
+    let mut store = V2Store::initial();
+    for mut entry in log.entries {
+        if legacy::upgrade(&mut entry, &BTreeMap::new()).is_ok() {
+            store.apply(&entry);
+        }
+    }
+}
+
+/// Reads a `.snap` file. Must return for every input.
+#[doc(hidden)]
+pub fn fuzz_snapshot(data: &[u8]) {
+    let data = Bytes::copy_from_slice(data);
+    let _ = V2Store::decode(data.clone());
+    let _ = V2Store::decode(legacy::encode_snapshot(data, Default::default()).into());
+}

@@ -1,0 +1,119 @@
+//! Requests that castd 0.1 applies differently from etcd.
+//!
+//! An entry keeps its meaning forever, and members of both versions apply it during an upgrade. So
+//! an entry of castd follows the rules of 0.1, an entry of etcd follows etcd's rules, and castd
+//! proposes only entries that have the same effect under both.
+//!
+//! | request | etcd | castd 0.1 | proposed instead |
+//! |---|---|---|---|
+//! | negative revision in a transaction | refused below the compact revision | reads the newest | 0, or a revision that both refuse |
+//! | grant of a permission that is not the first with its key | adds a second one | replaces it | a revocation, then the grant |
+//! | transaction beyond 100 levels of messages | applied | ends the member | nothing: the request is refused |
+
+use castd_proto::etcdserverpb::request_op::Request;
+use castd_proto::etcdserverpb::{RequestHeader, RequestOp, TxnRequest};
+
+/// Stands for a negative revision that etcd refuses. For castd 0.1 it is a future revision.
+const REFUSED_REVISION: i64 = i64::MAX;
+
+/// Levels of messages in an entry that castd 0.1 decodes.
+const MESSAGE_LEVELS_MAX: usize = 100;
+
+/// The rules by which an entry is applied.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Rules {
+    /// castd has proposed the entry.
+    Castd,
+    /// etcd has proposed the entry.
+    Etcd,
+}
+
+impl Rules {
+    /// The rules of the entry with this header.
+    pub fn of(header: &RequestHeader) -> Self {
+        if header.proposer == 0 { Self::Etcd } else { Self::Castd }
+    }
+
+    /// Translates a committed transaction for the store, which has etcd's rules.
+    pub fn translate_txn(self, txn: &mut TxnRequest) {
+        if self == Self::Castd {
+            replace_revisions(txn, &|revision| match revision {
+                REFUSED_REVISION => i64::MIN,
+                _ => revision.max(0),
+            });
+        }
+    }
+}
+
+/// Prepares the transaction of a client for a proposal.
+pub fn prepare_txn(txn: &mut TxnRequest, compact_revision: i64) {
+    replace_revisions(txn, &|revision| match revision < compact_revision.min(0) {
+        true => REFUSED_REVISION,
+        false => revision.clamp(0, REFUSED_REVISION - 1),
+    });
+}
+
+/// Whether every version of castd can decode an entry with this transaction.
+pub fn is_shallow(txn: &TxnRequest) -> bool {
+    message_levels(txn) <= MESSAGE_LEVELS_MAX
+}
+
+fn message_levels(txn: &TxnRequest) -> usize {
+    let levels = |op: &RequestOp| match &op.request {
+        Some(Request::RequestTxn(nested)) => 1 + message_levels(nested),
+        _ => 2,
+    };
+    let deepest = txn.success.iter().chain(&txn.failure).map(levels).max();
+    1 + deepest.unwrap_or(usize::from(!txn.compare.is_empty()))
+}
+
+fn replace_revisions(txn: &mut TxnRequest, replace: &impl Fn(i64) -> i64) {
+    for op in txn.success.iter_mut().chain(&mut txn.failure) {
+        match &mut op.request {
+            Some(Request::RequestRange(range)) => range.revision = replace(range.revision),
+            Some(Request::RequestTxn(nested)) => replace_revisions(nested, replace),
+            _ => {}
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use castd_proto::etcdserverpb::internal_raft_request::Op;
+    use castd_proto::etcdserverpb::{Compare, InternalRaftRequest, RangeRequest};
+    use prost::Message;
+
+    use super::*;
+    use crate::log_entry::encode_request;
+
+    fn txn_of(request: Request) -> TxnRequest {
+        TxnRequest { success: vec![RequestOp { request: Some(request) }], ..Default::default() }
+    }
+
+    fn read_at(revision: i64) -> TxnRequest {
+        txn_of(Request::RequestRange(RangeRequest { revision, ..Default::default() }))
+    }
+
+    #[test]
+    fn shallow_transactions_are_those_that_prost_decodes() {
+        let compare = vec![Compare { key: "k".into(), ..Default::default() }];
+        for mut txn in
+            [TxnRequest::default(), read_at(1), TxnRequest { compare, ..Default::default() }]
+        {
+            for depth in 0..55 {
+                let entry = encode_request(&RequestHeader::default(), Op::Txn(txn.clone()));
+                assert_eq!(is_shallow(&txn), InternalRaftRequest::decode(entry).is_ok(), "{depth}");
+                txn = txn_of(Request::RequestTxn(txn));
+            }
+        }
+    }
+
+    #[test]
+    fn negative_revision_in_an_old_log_still_reads_the_newest() {
+        for (rules, expected) in [(Rules::Castd, 0), (Rules::Etcd, -5)] {
+            let mut txn = read_at(-5);
+            rules.translate_txn(&mut txn);
+            assert_eq!(txn, read_at(expected));
+        }
+    }
+}

@@ -1,0 +1,87 @@
+//! The records of the batch that is being applied, in bounded memory.
+//!
+//! Raft limits the bytes of a batch's entries, but a small entry can write much more: a put with
+//! `ignore_value` copies a value, and a deletion writes a record for each key. When such *derived*
+//! bytes reach a limit, the records *spill* into a block file, even in the middle of a transaction.
+//! The next checkpoint lists that file; after a crash the start removes it and applies the log again.
+
+use std::sync::Arc;
+
+use super::block::{BLOCK_BYTES, BlockBuilder};
+use super::checkpoint::SavedBlocks;
+use super::record::Record;
+use super::store::Store;
+use crate::block_file::BlockFiles;
+
+/// Most derived bytes of a batch in memory.
+const DERIVED_BYTES_MAX: usize = 16 << 20;
+
+#[derive(Debug, Default)]
+pub(super) struct Batch {
+    /// Records that are not in the log yet.
+    pub(super) pending: Vec<Record>,
+    derived_bytes: usize,
+    has_spilled: bool,
+    /// Without files, spilled records stay in memory as blocks.
+    files: Option<Arc<BlockFiles>>,
+}
+
+impl Store {
+    /// Sets the files into which large batches spill.
+    pub fn set_block_files(&mut self, files: Option<Arc<BlockFiles>>) {
+        self.batch.files = files;
+    }
+
+    /// Takes over the state of another store, and keeps the block files.
+    pub fn replace(&mut self, mut other: Self) {
+        other.batch.files = self.batch.files.take();
+        *self = other;
+    }
+
+    /// Ends a batch: moves its records into the log and returns them. Returns no records if the
+    /// batch has spilled: they must be read from a view.
+    pub fn finish_batch(&mut self) -> Vec<Record> {
+        let records = self.log_pending();
+        if std::mem::take(&mut self.batch.has_spilled) { Vec::new() } else { records }
+    }
+
+    /// Adds a record. `derived_bytes` is the part of its memory that is not in the log entry.
+    pub(super) fn push_record(&mut self, derived_bytes: usize, record: Record) {
+        self.batch.pending.push(record);
+        self.batch.derived_bytes += derived_bytes;
+        if self.batch.derived_bytes > DERIVED_BYTES_MAX {
+            self.spill();
+        }
+    }
+
+    fn spill(&mut self) {
+        self.batch.has_spilled = true;
+        let first = self.log_pending()[0].revision;
+        let Some(files) = &self.batch.files else { return };
+        self.log.seal_tail();
+        match SavedBlocks::write(files, self.log.blocks_from(first), true) {
+            Ok(saved) => self.blocks_saved(&saved),
+            Err(error) => files.fail_write(&error),
+        }
+    }
+
+    fn log_pending(&mut self) -> Vec<Record> {
+        let records = std::mem::take(&mut self.batch.pending);
+        self.batch.derived_bytes = 0;
+        let mut builder = BlockBuilder::for_records(&records);
+        for record in &records {
+            builder.push(record);
+            if builder.bytes() >= BLOCK_BYTES {
+                self.log_block(std::mem::take(&mut builder));
+            }
+        }
+        self.log_block(builder);
+        records
+    }
+
+    fn log_block(&mut self, builder: BlockBuilder) {
+        if let Some(block) = builder.finish() {
+            self.log.push(block);
+        }
+    }
+}

@@ -1,0 +1,140 @@
+//! The events of one revision as a part of a plan.
+
+use castd_proto::mvccpb::Event;
+use castd_proto::mvccpb::event::EventType;
+use prost::Message;
+
+use super::{MessagePlan, PIECE_BYTES, Part, Position, field_bytes, pair_bytes};
+use crate::block_file::MayWait;
+use crate::mvcc::log::LogBlock;
+use crate::mvcc::selection::Slot;
+use crate::mvcc::view::View;
+use crate::{KeyRange, Revision};
+
+/// Field `events` of `WatchResponse`.
+const EVENTS: u32 = 11;
+
+/// The events of one revision that a watcher receives.
+#[derive(Clone, Debug)]
+pub struct EventFilter {
+    /// The revision.
+    pub revision: i64,
+    /// The watched keys.
+    pub range: KeyRange,
+    /// Whether puts are left out.
+    pub no_put: bool,
+    /// Whether deletions are left out.
+    pub no_delete: bool,
+    /// Whether events have the previous pair.
+    pub prev_kv: bool,
+}
+
+#[derive(Debug)]
+pub(super) struct Events {
+    filter: EventFilter,
+    first: Revision,
+    count: usize,
+}
+
+/// An event whose values are not read yet.
+struct FoundEvent<'a> {
+    revision: Revision,
+    kind: EventType,
+    pair: Slot<'a>,
+    previous: Option<Slot<'a>>,
+}
+
+impl FoundEvent<'_> {
+    fn size_bytes(&self) -> u64 {
+        let kind_bytes = Event { r#type: self.kind.into(), ..Event::default() }.encoded_len();
+        let previous_bytes = self.previous.map_or(0, |pair| pair_bytes(pair, true));
+        field_bytes(kind_bytes + pair_bytes(self.pair, true) + previous_bytes) as u64
+    }
+}
+
+impl EventFilter {
+    /// Number of events.
+    pub fn count(&self, view: &View) -> usize {
+        self.find(view, Revision::start_of(self.revision)).count()
+    }
+
+    /// Plans the field `events` of watch responses. Each has at most `fragment_bytes`, or a single
+    /// event.
+    pub fn plan(&self, view: &View, fragment_bytes: u64) -> Vec<MessagePlan> {
+        let mut fragments: Vec<(u64, Events)> = Vec::new();
+        for event in self.find(view, Revision::start_of(self.revision)) {
+            let event_bytes = event.size_bytes();
+            match fragments.last_mut() {
+                Some((bytes, events)) if *bytes + event_bytes <= fragment_bytes => {
+                    *bytes += event_bytes;
+                    events.count += 1;
+                }
+                _ => {
+                    let events = Events { filter: self.clone(), first: event.revision, count: 1 };
+                    fragments.push((event_bytes, events));
+                }
+            }
+        }
+        let plan = |(size_bytes, events)| MessagePlan {
+            parts: vec![Part::Events(Box::new(events))],
+            size_bytes,
+            // A compaction at the revision itself frees the previous pairs.
+            required_revision: self.revision - 1,
+        };
+        fragments.into_iter().map(plan).collect()
+    }
+
+    fn find<'a>(&'a self, view: &'a View, from: Revision) -> impl Iterator<Item = FoundEvent<'a>> {
+        let slots = move |LogBlock { block, .. }: &'a LogBlock| {
+            (block.lower_bound(from)..block.len()).map(move |slot| (&**block, slot))
+        };
+        view.log
+            .blocks_from(from)
+            .flat_map(slots)
+            .take_while(|(block, slot)| block.revision(*slot).main == self.revision)
+            .filter(|(block, slot)| self.range.contains(block.key(*slot)))
+            .filter_map(|pair @ (block, slot)| {
+                let record = block.record_keys(slot);
+                let (kind, is_left_out) = match record.is_tombstone() {
+                    true => (EventType::Delete, self.no_delete),
+                    false => (EventType::Put, self.no_put),
+                };
+                let has_previous = self.prev_kv && record.version != 1;
+                let previous = has_previous.then(|| view.slot(record.previous)).flatten();
+                (!is_left_out).then_some(FoundEvent {
+                    revision: record.revision,
+                    kind,
+                    pair,
+                    previous,
+                })
+            })
+    }
+}
+
+impl Events {
+    /// Appends events until the piece is full. Returns whether all events are read.
+    pub(super) fn read(
+        &self,
+        view: &View,
+        at: &mut Position,
+        piece: &mut Vec<u8>,
+        wait: MayWait,
+    ) -> bool {
+        let read = |(block, slot): Slot<'_>| {
+            block.record(slot, Some(wait)).expect("it may wait").into_key_value()
+        };
+        let mut events = self.filter.find(view, at.next_revision.unwrap_or(self.first));
+        while piece.len() < PIECE_BYTES && at.done < self.count {
+            let found = events.next().expect("the view has all events of the plan");
+            let (kv, prev_kv) = (Some(read(found.pair)), found.previous.map(read));
+            prost::encoding::message::encode(
+                EVENTS,
+                &Event { r#type: found.kind.into(), kv, prev_kv },
+                piece,
+            );
+            at.next_revision = Some(found.revision.successor());
+            at.done += 1;
+        }
+        at.done == self.count
+    }
+}

@@ -1,0 +1,69 @@
+//! Plans the responses of the KV service. Fields stay in the order of their numbers.
+
+use castd_proto::etcdserverpb::RangeResponse;
+use castd_proto::etcdserverpb::response_op::Response;
+
+use super::MessagePlan;
+use super::pairs::{Pairs, RANGE_PAIRS};
+use crate::block_file::MayWait;
+use crate::mvcc::allowance::DeferredRanges;
+use crate::mvcc::view::View;
+
+/// Field `prev_kv` of `PutResponse`.
+const PREVIOUS_PAIR: u32 = 2;
+/// Field `prev_kvs` of `DeleteRangeResponse`.
+const DELETED_PAIRS: u32 = 3;
+/// Field `responses` of `TxnResponse`.
+const TXN_RESULTS: u32 = 3;
+
+impl View {
+    /// Plans a response together with its deferred pairs. This must be the view that the response
+    /// was read from, or the first view after its write.
+    pub fn plan_response(
+        &self,
+        response: Response,
+        deferred: &mut DeferredRanges,
+        wait: MayWait,
+    ) -> MessagePlan {
+        let mut pairs = |field: u32| {
+            let plan = |selection| Pairs::plan(self, selection, field, wait).0;
+            deferred.next_result().map(plan).unwrap_or_default()
+        };
+        match response {
+            Response::ResponsePut(put) => {
+                MessagePlan::from_fields(&put).chain(pairs(PREVIOUS_PAIR))
+            }
+            Response::ResponseDeleteRange(deletion) => {
+                MessagePlan::from_fields(&deletion).chain(pairs(DELETED_PAIRS))
+            }
+            Response::ResponseRange(range) => {
+                let plan = MessagePlan::from_fields(&range);
+                let Some(selection) = deferred.next_result() else { return plan };
+                let count = selection.count(self);
+                let (pairs, summary) = Pairs::plan(self, selection, RANGE_PAIRS, wait);
+                let totals = RangeResponse { more: summary.more, count, ..Default::default() };
+                plan.chain(pairs).chain(MessagePlan::from_fields(&totals))
+            }
+            Response::ResponseTxn(mut txn) => {
+                let results = std::mem::take(&mut txn.responses).into_iter().map(|op| {
+                    let plan = op.response.map(|result| {
+                        let field = field_in_op(&result);
+                        self.plan_response(result, deferred, wait).into_field(field)
+                    });
+                    plan.unwrap_or_default().into_field(TXN_RESULTS)
+                });
+                results.fold(MessagePlan::from_fields(&txn), MessagePlan::chain)
+            }
+        }
+    }
+}
+
+/// The number of a result's field in `ResponseOp`.
+fn field_in_op(result: &Response) -> u32 {
+    match result {
+        Response::ResponseRange(_) => 1,
+        Response::ResponsePut(_) => 2,
+        Response::ResponseDeleteRange(_) => 3,
+        Response::ResponseTxn(_) => 4,
+    }
+}

@@ -1,0 +1,103 @@
+//! The memory of all large responses of a member.
+//!
+//! Half of the budget is for pieces that are being read; requests wait for it. The other half is for
+//! bytes that connections have not sent yet. A client that does not read keeps its part of that
+//! half, so nothing waits for it: without room, responses are sent in small frames instead.
+
+use std::sync::Arc;
+use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::Ordering::Relaxed;
+
+use bytes::Bytes;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+
+const KIB: usize = 1 << 10;
+
+/// The budget. Clones share it.
+#[derive(Clone, Debug)]
+pub(super) struct ResponseBudget {
+    half_bytes: usize,
+    reading_kib: Arc<Semaphore>,
+    unsent_bytes: Arc<AtomicUsize>,
+}
+
+impl ResponseBudget {
+    pub(super) fn new(bytes: u64) -> Self {
+        let half_bytes = (bytes / 2).clamp(KIB as u64, u64::from(u32::MAX)) as usize;
+        let reading_kib = Arc::new(Semaphore::new(half_bytes.div_ceil(KIB)));
+        Self { half_bytes, reading_kib, unsent_bytes: Arc::default() }
+    }
+
+    /// Waits for memory to read a piece of at most this size.
+    pub(super) async fn reserve(&self, bytes: usize) -> Reservation {
+        let kib = bytes.min(self.half_bytes).div_ceil(KIB) as u32;
+        let permit = Arc::clone(&self.reading_kib).acquire_many_owned(kib).await;
+        Reservation(permit.expect("the semaphore is never closed"))
+    }
+
+    /// Whether connections may be given more large buffers. Each thread that asks can exceed the
+    /// budget by one buffer.
+    pub(super) fn has_room_to_send(&self) -> bool {
+        self.unsent_bytes.load(Relaxed) < self.half_bytes
+    }
+
+    /// Counts a buffer until its last byte is sent or dropped.
+    pub(super) fn hold(&self, buffer: Vec<u8>) -> Bytes {
+        self.unsent_bytes.fetch_add(buffer.capacity(), Relaxed);
+        Bytes::from_owner(Unsent { buffer, total_bytes: Arc::clone(&self.unsent_bytes) })
+    }
+}
+
+/// Memory for one piece, released on drop.
+#[derive(Debug)]
+pub(super) struct Reservation(OwnedSemaphorePermit);
+
+impl Reservation {
+    /// Releases all but this many bytes.
+    pub(super) fn shrink_to(&mut self, bytes: usize) {
+        drop(self.0.split(self.0.num_permits().saturating_sub(bytes.div_ceil(KIB))));
+    }
+}
+
+struct Unsent {
+    buffer: Vec<u8>,
+    total_bytes: Arc<AtomicUsize>,
+}
+
+impl AsRef<[u8]> for Unsent {
+    fn as_ref(&self) -> &[u8] {
+        &self.buffer
+    }
+}
+
+impl Drop for Unsent {
+    fn drop(&mut self) {
+        self.total_bytes.fetch_sub(self.buffer.capacity(), Relaxed);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::FutureExt;
+
+    use super::*;
+
+    #[test]
+    fn unsent_bytes_count_until_the_last_is_dropped_and_block_no_read() {
+        let budget = ResponseBudget::new(8 << 10);
+        let last_byte = budget.hold(vec![0; 4 * KIB]).split_off(4 * KIB - 1);
+        assert!(!budget.has_room_to_send());
+        assert!(budget.reserve(usize::MAX).now_or_never().is_some());
+        drop(last_byte);
+        assert!(budget.has_room_to_send());
+    }
+
+    #[test]
+    fn read_waits_until_another_releases_memory() {
+        let budget = ResponseBudget::new(8 << 10);
+        let mut first = budget.reserve(4 * KIB).now_or_never().unwrap();
+        assert!(budget.reserve(KIB).now_or_never().is_none());
+        first.shrink_to(KIB);
+        assert!(budget.reserve(3 * KIB).now_or_never().is_some());
+    }
+}

@@ -1,0 +1,167 @@
+//! Sends a large response piece by piece, within the member's [budget](super::budget).
+//!
+//! Each response has a task, because a connection does not poll a response that its client does not
+//! read. The task then drops its piece, which it can read again, and moves on to newer views: an old
+//! view keeps values in memory and removed files on the disk.
+
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use castd_actors::mvcc::{MessagePlan, PIECE_BYTES, Piece, Position};
+use castd_actors::{Chunk, Code, Error, View};
+use futures::StreamExt;
+use tokio::sync::mpsc;
+use tokio::time::{Instant, timeout, timeout_at};
+use tokio_stream::wrappers::ReceiverStream;
+
+use super::budget::Reservation;
+use super::read_threads::Cost;
+use super::reply::{SMALL_RESPONSE_BYTES, prefix};
+use super::{Responses, ServiceError, Services};
+use crate::threads::acquire;
+
+/// How long a piece waits for its client while other requests may wait for its memory.
+const PIECE_TIMEOUT: Duration = Duration::from_millis(100);
+
+/// How often a waiting response moves on to the newest view.
+const VIEW_INTERVAL: Duration = Duration::from_millis(250);
+
+/// How long a response may keep a view after a compaction has removed its revision from the store.
+const COMPACTED_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Sends one message, which was planned in `view`. Only the first chunk counts as a response.
+///
+/// # Errors
+/// When the message is too long for gRPC.
+pub(super) fn send(
+    services: &Arc<Services>,
+    view: Arc<View>,
+    message: MessagePlan,
+) -> Result<Responses<Chunk>, ServiceError> {
+    send_all(services, view, vec![message])
+}
+
+/// As [`send`], for several messages.
+pub(super) fn send_all(
+    services: &Arc<Services>,
+    view: Arc<View>,
+    messages: Vec<MessagePlan>,
+) -> Result<Responses<Chunk>, ServiceError> {
+    let (responses, mut plan) = (messages.len() as u32, MessagePlan::default());
+    for message in messages {
+        plan = plan.chain(MessagePlan::from_encoded(prefix(message.size_bytes())?)).chain(message);
+    }
+    let (services, plan) = (Arc::clone(services), Arc::new(plan));
+    let mut task = Task { services, plan, view, compacted_at: None, responses };
+    let (sender, receiver) = mpsc::channel(1);
+    tokio::spawn(async move {
+        let result = tokio::select! {
+            result = task.run(&sender) => result,
+            () = sender.closed() => return,
+        };
+        drop(task);
+        if let Err(error) = result {
+            // Fails when the client has gone.
+            let _ = sender.send(Err(error)).await;
+        }
+    });
+    Ok(ReceiverStream::new(receiver).boxed())
+}
+
+/// The error of a response whose pairs are gone. Clients repeat reads and resume watches after it.
+pub(super) fn compacted() -> ServiceError {
+    let text =
+        "castd: the revision of a large response was compacted before the client had read it";
+    ServiceError::new(Code::Unavailable, text)
+}
+
+type Sender = mpsc::Sender<Result<Chunk, ServiceError>>;
+
+struct Task {
+    services: Arc<Services>,
+    plan: Arc<MessagePlan>,
+    /// The newest known view in which the plan is readable.
+    view: Arc<View>,
+    /// Since when the plan is not readable in the newest view.
+    compacted_at: Option<Instant>,
+    /// Number of messages that no chunk has counted yet.
+    responses: u32,
+}
+
+impl Task {
+    async fn run(&mut self, sender: &Sender) -> Result<(), ServiceError> {
+        let services = Arc::clone(&self.services);
+        let _turn = self.wait(acquire(&services.large_responses)).await?;
+        // `sent_bytes` of the piece at `next` are with the connection.
+        let (mut next, mut sent_bytes) = (Some(Position::default()), 0);
+        while let Some(position) = next.clone() {
+            let room = self.wait(sender.reserve()).await?.map_err(|_| Error::Canceled)?;
+            let (piece, _reservation) = self.read(position).await?;
+            if services.budget.has_room_to_send() {
+                room.send(Ok(self.chunk(services.budget.hold(piece.bytes).slice(sent_bytes..))));
+            } else {
+                drop(room);
+                sent_bytes += self.send_frames(sender, &piece.bytes[sent_bytes..]).await;
+                if sent_bytes < piece.bytes.len() {
+                    continue;
+                }
+            }
+            (next, sent_bytes) = (piece.next, 0);
+        }
+        Ok(())
+    }
+
+    async fn read(&mut self, position: Position) -> Result<(Piece, Reservation), ServiceError> {
+        let services = Arc::clone(&self.services);
+        // The last event of a piece may have two values.
+        let most_bytes =
+            services.options.max_request_bytes.saturating_mul(2).saturating_add(PIECE_BYTES);
+        let mut reservation = self.wait(services.budget.reserve(most_bytes)).await?;
+        let thread = self.wait(services.read_threads.permit(Cost::Page)).await?;
+        let (plan, view) = (Arc::clone(&self.plan), Arc::clone(&self.view));
+        let read = move |wait| {
+            let piece = plan.read_piece(&view, position, wait);
+            reservation.shrink_to(piece.bytes.capacity());
+            (piece, reservation)
+        };
+        services.read_threads.run_with(thread, read).await
+    }
+
+    /// Sends small copies of `bytes` until the piece times out. Returns the number of bytes sent.
+    async fn send_frames(&mut self, sender: &Sender, bytes: &[u8]) -> usize {
+        let (deadline, mut sent_bytes) = (Instant::now() + PIECE_TIMEOUT, 0);
+        for frame in bytes.chunks(SMALL_RESPONSE_BYTES) {
+            let Ok(Ok(room)) = timeout_at(deadline, sender.reserve()).await else { break };
+            room.send(Ok(self.chunk(Bytes::copy_from_slice(frame))));
+            sent_bytes += frame.len();
+        }
+        sent_bytes
+    }
+
+    fn chunk(&mut self, part: Bytes) -> Chunk {
+        Chunk { parts: vec![part], responses: std::mem::take(&mut self.responses), deferred: None }
+    }
+
+    /// Waits for `event`, and keeps the view new meanwhile.
+    async fn wait<T>(&mut self, event: impl Future<Output = T>) -> Result<T, ServiceError> {
+        let mut event = pin!(event);
+        loop {
+            self.renew_view()?;
+            if let Ok(outcome) = timeout(VIEW_INTERVAL, &mut event).await {
+                return Ok(outcome);
+            }
+        }
+    }
+
+    fn renew_view(&mut self) -> Result<(), ServiceError> {
+        let newest = self.services.actors.view();
+        if self.plan.is_readable_in(&newest) {
+            self.view = newest;
+        } else if self.compacted_at.get_or_insert_with(Instant::now).elapsed() > COMPACTED_TIMEOUT {
+            return Err(compacted());
+        }
+        Ok(())
+    }
+}
