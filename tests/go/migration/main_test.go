@@ -29,6 +29,7 @@ func etcds(t testing.TB) map[string]string {
 	found := map[string]string{
 		"3.4": tool(t, "CASTD_REFERENCE_ETCD_34"),
 		"3.5": tool(t, "CASTD_REFERENCE_ETCD_35"),
+		"3.6": tool(t, "CASTD_REFERENCE_ETCD_36"),
 		"3.7": tool(t, harness.ReferenceEnv),
 	}
 	return found

@@ -21,7 +21,7 @@ func TestClusterMovesToCastdAndBack(t *testing.T) {
 	for version, etcd := range etcds(t) {
 		for _, members := range []int{1, 3} {
 			keys := 5_000
-			if members == 1 && !testing.Short() {
+			if members == 1 && harness.IsFull() {
 				keys = 1_000_000
 			}
 			t.Run(fmt.Sprintf("%s with %d members", version, members), func(t *testing.T) {
@@ -83,6 +83,9 @@ func TestKilledMigrationStartsOverOrContinues(t *testing.T) {
 		time.Sleep(pause) // the moment of the kill
 		s.Kill(t)
 		kept := filepath.Join(s.DataDir(), "member/snap.etcd/db")
+		if _, err := os.Stat(kept); err != nil {
+			kept = filepath.Join(s.DataDir(), "member/snap/snap.etcd/db")
+		}
 		if _, err := os.Stat(kept); err == nil {
 			harness.Equal(t, "hash of the kept database", hashFile(t, kept), original)
 			break

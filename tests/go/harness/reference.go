@@ -1,0 +1,24 @@
+package harness
+
+import (
+	"os"
+	"strings"
+	"testing"
+)
+
+// FastFlags make a single member start, and users log in, quickly.
+var FastFlags = []string{"--heartbeat-interval=10", "--election-timeout=100", "--bcrypt-cost=4"}
+
+// Etcd returns the path of the reference etcd with a version such as 3.5.
+func Etcd(t testing.TB, version string) string {
+	t.Helper()
+	variable := strings.TrimSuffix(ReferenceEnv+"_"+strings.ReplaceAll(version, ".", ""), "_37")
+	path := os.Getenv(variable)
+	if path == "" {
+		t.Fatalf("%s is not set: see .ci/install-reference", variable)
+	}
+	return path
+}
+
+// IsFull returns whether the long variants of tests are wanted.
+func IsFull() bool { return os.Getenv("CASTD_FULL") == "1" }

@@ -1,0 +1,81 @@
+package migration
+
+import (
+	"fmt"
+	"os"
+	"path/filepath"
+	"strings"
+	"testing"
+
+	"castd.test/conformance/harness"
+	clientv3 "go.etcd.io/etcd/client/v3"
+)
+
+func TestMemberStartsAfterEtcdWasStartedByMistake(t *testing.T) {
+	s := harness.StartAlone(t, harness.FastFlags...)
+	fill(t, s, 300)
+	want := state(t, s)
+	for version, etcd := range etcds(t) {
+		s.Kill(t)
+		s.UseBinary(etcd)
+		s.Launch(t)
+		s.WaitForExit(t)
+		run(t, castutl(), "export", "--data-dir", s.DataDir(), "--output", filepath.Join(t.TempDir(), "export"))
+		s.UseBinary(castd())
+		s.Restart(t)
+		harness.Equal(t, "state after etcd "+version, state(t, s), want)
+	}
+}
+
+// Starts, versions and members count in the index, also before the first key.
+func TestIndexesOfTheV2APIAreThoseOfEtcd(t *testing.T) {
+	for _, version := range []string{"3.4", "3.5"} {
+		for _, keys := range []int{0, 2} {
+			var states []string
+			for _, last := range []string{harness.Etcd(t, version), castd()} {
+				s := harness.StartBinary(t, harness.Etcd(t, version), append([]string{"--enable-v2"}, harness.FastFlags...)...)
+				harness.Eventually(t, testTimeout, "the cluster version is set", func() error {
+					if !strings.Contains(s.Log(t), "set initial cluster version") {
+						return os.ErrNotExist
+					}
+					return nil
+				})
+				for round := range 2 {
+					s.Stop(t)
+					s.Restart(t)
+					if round < keys {
+						v2(t, s, "POST", "keys/queue", "value=1")
+					}
+				}
+				s.Stop(t)
+				s.UseBinary(last)
+				s.Restart(t)
+				states = append(states, v2State(t, s))
+				index := v2(t, s, "GET", "keys/none", "")
+				// The member, the version and four starts; castd raises the version instead of the last start.
+				want := 6 + keys
+				if !strings.Contains(index, fmt.Sprintf(`"index":%d}`, want)) {
+					t.Errorf("%s after etcd %s: want index %d: %s", last, version, want, index)
+				}
+			}
+			harness.Equal(t, "keys of etcd "+version, states[1], states[0])
+		}
+	}
+}
+
+// The previous version commits this transaction, and then cannot apply it.
+func TestLogThatEndsThePreviousVersionIsApplied(t *testing.T) {
+	s := harness.StartBinary(t, tool(t, "CASTD_PREVIOUS_BIN"))
+	op := clientv3.OpPut("deep", "value")
+	for range 50 {
+		op = clientv3.OpTxn(nil, []clientv3.Op{op}, nil)
+	}
+	ctx := harness.Context(t, testTimeout)
+	_, _ = s.Client(t).Do(ctx, op)
+	s.WaitForExit(t)
+	s.UseBinary(castd())
+	s.Restart(t)
+	found, err := s.Client(t).Get(ctx, "deep")
+	harness.Fatal(t, err)
+	harness.Equal(t, "keys", harness.FormatKeys(found.Kvs), "deep")
+}
