@@ -14,7 +14,7 @@ libfuzzer_sys::fuzz_target!(|data: &[u8]| {
     match op {
         Op::Put(put) => drop(store.put(put, &access)),
         Op::DeleteRange(delete) => drop(store.delete_range(&delete, &access)),
-        Op::Txn(txn) => drop(store.txn(txn, &access)),
+        Op::Txn(txn) => drop(store.txn(txn, &access, true)),
         Op::Compaction(compaction) => drop(store.compact(&compaction)),
         Op::LeaseGrant(grant) => drop(store.lease_grant(&grant)),
         Op::LeaseRevoke(revoke) => drop(store.lease_revoke(&revoke, &access)),
