@@ -122,6 +122,17 @@ impl Disk for RealDisk {
     }
 }
 
+/// Ignores the errors of an optional system call that say nothing about the disk: the kernel or the file
+/// system lacks the call, a filter forbids it, or it was interrupted.
+#[cfg(target_os = "linux")]
+fn ignore_unavailable(error: io::Error) -> io::Result<()> {
+    use libc::{EACCES, EAGAIN, EINTR, EINVAL, ENOSYS, EOPNOTSUPP, EPERM};
+    match error.raw_os_error() {
+        Some(ENOSYS | EOPNOTSUPP | EINVAL | EPERM | EACCES | EINTR | EAGAIN) => Ok(()),
+        _ => Err(error),
+    }
+}
+
 impl DiskFile for RealFile {
     fn len(&self) -> io::Result<u64> {
         Ok(self.file.metadata()?.len())
@@ -133,14 +144,12 @@ impl DiskFile for RealFile {
 
     #[cfg(target_os = "linux")]
     fn try_read_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<bool> {
-        use rustix::io::{Errno, ReadWriteFlags, preadv2};
+        use rustix::io::{ReadWriteFlags, preadv2};
         let length = buffer.len();
         let mut buffers = [io::IoSliceMut::new(buffer)];
         match preadv2(&self.file, &mut buffers, offset, ReadWriteFlags::NOWAIT) {
             Ok(read) => Ok(read == length),
-            // Not all file systems can tell whether they would wait.
-            Err(Errno::AGAIN | Errno::NOTSUP | Errno::INVAL | Errno::INTR) => Ok(false),
-            Err(error) => Err(error.into()),
+            Err(error) => ignore_unavailable(error.into()).map(|()| false),
         }
     }
 
@@ -157,11 +166,8 @@ impl DiskFile for RealFile {
     #[cfg(target_os = "linux")]
     fn reserve(&mut self, bytes: u64) -> io::Result<()> {
         use rustix::fs::{FallocateFlags, fallocate};
-        use rustix::io::Errno;
-        match fallocate(&self.file, FallocateFlags::empty(), 0, bytes) {
-            Err(Errno::OPNOTSUPP | Errno::NOSYS | Errno::INVAL) => Ok(()),
-            other => other.map_err(io::Error::from),
-        }
+        fallocate(&self.file, FallocateFlags::empty(), 0, bytes)
+            .or_else(|error| ignore_unavailable(error.into()))
     }
 
     #[cfg(not(target_os = "linux"))]
@@ -189,12 +195,8 @@ impl DiskFile for RealFile {
         if result == 0 {
             return Ok(());
         }
-        let error = io::Error::last_os_error();
-        // Not all file systems support the call. Without it only the caller's own limit remains.
-        match error.raw_os_error() {
-            Some(libc::ENOSYS | libc::EOPNOTSUPP | libc::EINVAL) => Ok(()),
-            _ => Err(error),
-        }
+        // Without the call only the caller's own limit remains.
+        ignore_unavailable(io::Error::last_os_error())
     }
 
     fn sync_data(&mut self) -> io::Result<()> {

@@ -10,6 +10,7 @@ use std::fs::File;
 use std::io::{self, Read};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use super::StoreError;
 
@@ -18,8 +19,14 @@ pub(super) const DB: &str = "db";
 pub(super) const CONF: &str = "conf";
 const COPY_BYTES: usize = 256 * 1024;
 
+/// Gives each database a path of its own. sled removes that path, at times on another thread after the
+/// database was closed.
+static NEXT_NUMBER: AtomicU64 = AtomicU64::new(0);
+
 /// A directory for one sled database. Removed when dropped.
 pub(super) struct ScratchDir {
+    /// Contains only `dir`.
+    parent: PathBuf,
     dir: PathBuf,
     db: File,
 }
@@ -28,13 +35,15 @@ impl ScratchDir {
     /// Creates an empty scratch directory in `dir`. There may be one at a time.
     pub(super) fn create(dir: &Path) -> Result<Self, StoreError> {
         remove(dir)?;
-        let dir = dir.join(NAME);
+        let parent = dir.join(NAME);
+        std::fs::create_dir(&parent).map_err(StoreError::io("create", &parent))?;
+        let dir = parent.join(NEXT_NUMBER.fetch_add(1, Ordering::Relaxed).to_string());
         std::fs::create_dir(&dir).map_err(StoreError::io("create", &dir))?;
         let path = dir.join(DB);
         let db = file_in_memory(&path)
             .or_else(|_| File::options().read(true).write(true).create_new(true).open(&path))
             .map_err(StoreError::io("create", &path))?;
-        Ok(Self { dir, db })
+        Ok(Self { parent, dir, db })
     }
 
     /// The directory for sled.
@@ -49,7 +58,7 @@ impl ScratchDir {
     ) -> Result<(), StoreError> {
         let (mut offset, mut buffer) = (0, vec![0u8; COPY_BYTES]);
         loop {
-            let read = self.db.read_at(&mut buffer, offset);
+            let read = retry_interrupted(|| self.db.read_at(&mut buffer, offset));
             let read = read.map_err(StoreError::io("read", &self.dir.join(DB)))?;
             if read == 0 {
                 return Ok(());
@@ -63,7 +72,8 @@ impl ScratchDir {
     pub(super) fn fill_db(&self, from: &mut File, path: &Path) -> Result<(u64, u32), StoreError> {
         let (mut offset, mut crc, mut buffer) = (0, 0, vec![0u8; COPY_BYTES]);
         loop {
-            let read = from.read(&mut buffer).map_err(StoreError::io("read", path))?;
+            let read = retry_interrupted(|| from.read(&mut buffer))
+                .map_err(StoreError::io("read", path))?;
             if read == 0 {
                 return Ok((offset, crc));
             }
@@ -78,9 +88,18 @@ impl ScratchDir {
 
 impl Drop for ScratchDir {
     fn drop(&mut self) {
-        if let Err(error) = std::fs::remove_dir_all(&self.dir) {
+        if let Err(error) = std::fs::remove_dir_all(&self.parent) {
             // The next scratch directory replaces it.
             tracing::debug!(%error, "failed to remove scratch directory of checkpoint");
+        }
+    }
+}
+
+fn retry_interrupted(mut read: impl FnMut() -> io::Result<usize>) -> io::Result<usize> {
+    loop {
+        match read() {
+            Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+            result => return result,
         }
     }
 }

@@ -79,6 +79,8 @@ fn segment_bytes_for(layout: &VolumeLayout) -> u32 {
 /// A sled database. Panics of sled become errors.
 struct Engine {
     db: Option<sled::Db>,
+    /// Dropping it may remove the directory of the database.
+    _config: sled::Config,
     volume: PathBuf,
 }
 
@@ -89,12 +91,14 @@ impl Engine {
     fn open(scratch: &ScratchDir, segment_bytes: u32, volume: &Path) -> Result<Self, StoreError> {
         let config = sled::Config::new()
             .path(scratch.dir())
+            // Otherwise sled calls `sync_file_range`, and fails where that is forbidden.
+            .temporary(true)
             .cache_capacity(CACHE_BYTES)
             .flush_every_ms(None)
             .mode(sled::Mode::HighThroughput)
             .segment_size(segment_bytes as usize);
         let db = catch_panic(volume, || config.open())?;
-        Ok(Self { db: Some(db), volume: volume.to_owned() })
+        Ok(Self { db: Some(db), _config: config, volume: volume.to_owned() })
     }
 
     fn run<T>(&self, f: impl FnOnce(&sled::Db) -> sled::Result<T>) -> Result<T, StoreError> {
@@ -161,12 +165,12 @@ impl NewVolume for NewDatabase {
     fn finish(self: Box<Self>) -> Result<VolumeFiles, StoreError> {
         let Self { dir, segment_bytes, mut engine, scratch } = *self;
         engine.run(|db| db.flush())?;
-        engine.close()?;
         check_no_blobs(&scratch, &dir)?;
-        std::fs::create_dir(&dir).map_err(StoreError::io("create", &dir))?;
-        let db = write_file(&dir.join(DB), |write| scratch.read_db(write))?;
         let conf_path = scratch.dir().join(CONF);
         let conf = std::fs::read(&conf_path).map_err(StoreError::io("read", &conf_path))?;
+        engine.close()?;
+        std::fs::create_dir(&dir).map_err(StoreError::io("create", &dir))?;
+        let db = write_file(&dir.join(DB), |write| scratch.read_db(write))?;
         let conf = write_file(&dir.join(CONF), |write| write(&conf))?;
         let synced = File::open(&dir).and_then(|dir| dir.sync_all());
         synced.map_err(StoreError::io("fsync", &dir))?;
