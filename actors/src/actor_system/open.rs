@@ -7,6 +7,7 @@ use std::time::Instant;
 
 use castd_proto::etcdserverpb::internal_raft_request::Op;
 use castd_storage::block_file::ValueCache;
+use castd_storage::is_format1_meta;
 use crossbeam_channel::Receiver;
 use raft::eraftpb::{Entry, EntryType};
 
@@ -120,6 +121,10 @@ pub(crate) fn open_in(
     if meta.origin == Origin::Initial {
         // From now on, a missing log is an error.
         mark_log_created(checkpoints.as_mut(), &mut store, &meta, &checkpoint)?;
+    } else if is_format1_meta(&checkpoint.meta) {
+        let position = (checkpoint.applied_index, checkpoint.applied_term);
+        write_checkpoint(checkpoints.as_mut(), &mut store, &meta, position, Reclaim::Paced)?;
+        tracing::info!("converted data directory from format 1");
     }
     if force_new {
         force_new_cluster(&mut wal, &mut log, &checkpoint, &meta, initial_state.cluster())?;

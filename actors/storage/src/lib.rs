@@ -12,6 +12,7 @@
 //! | [`checkpoint`] | checkpoints of the state on disk |
 //! | [`snapshot`] | the format in which members send their state to each other |
 //! | [`etcd`] | the files of etcd: backups, and data directories to and from which members migrate |
+//! | `format1` | the conversion of data in castd's first format |
 //! | [`disk`] | the file operations of log and checkpoints |
 //! | `sim` | a simulated disk that loses power (feature `sim`) |
 //!
@@ -26,6 +27,7 @@ mod codec;
 pub mod disk;
 mod error;
 pub mod etcd;
+mod format1;
 mod injected_faults;
 pub mod log_entry;
 pub mod mvcc;
@@ -39,6 +41,7 @@ pub mod wal;
 
 pub use codec::CodecError;
 pub use error::{Code, Error};
+pub use format1::is_format1_meta;
 #[cfg(feature = "fault-injection")]
 pub use injected_faults::inject_fault;
 pub use injected_faults::{InjectedFault, is_injected};

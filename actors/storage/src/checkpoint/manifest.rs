@@ -11,15 +11,15 @@ use super::StoreError;
 use super::dir::CheckpointDir;
 use super::volume::VolumeEntry;
 use crate::Revision;
-use crate::codec;
+use crate::{codec, format1};
 
 const MAGIC: &[u8; 8] = b"castdckp";
 /// The format that this program writes: there is one volume, with a [`Directory`] of the blocks.
 ///
 /// [`Directory`]: super::directory::Directory
 const FORMAT: u32 = 3;
-/// An older format that it reads: the volumes have the blocks themselves. Format 1 belongs to raft
-/// logs whose entries had another encoding.
+/// An older format that it reads: the volumes have the blocks themselves. Format 1 differs from it
+/// only in [`Manifest::meta`].
 const FORMAT_WITH_BLOCKS: u32 = 2;
 const CRC_BYTES: usize = 4;
 /// Far above the size of any manifest.
@@ -87,7 +87,7 @@ fn decode(file: &[u8]) -> Result<Found, Unreadable> {
     };
     match u32::from_le_bytes(*format) {
         FORMAT => decode(Found::WithDirectory),
-        FORMAT_WITH_BLOCKS => decode(Found::WithBlocks),
+        FORMAT_WITH_BLOCKS | format1::VERSION => decode(Found::WithBlocks),
         other => Err(Unreadable::OtherFormat(other)),
     }
 }

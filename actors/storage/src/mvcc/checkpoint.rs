@@ -16,6 +16,7 @@ use crate::Revision;
 use crate::block_file::{BlockFileWriter, BlockFiles, MayWait, Place};
 use crate::cluster::{ClusterState, SeparatelyEncoded};
 use crate::codec::{self, CodecError};
+use crate::format1;
 use crate::v2::V2Store;
 
 /// The part of the state that is not in records.
@@ -78,6 +79,7 @@ impl StoreMeta {
     /// When the bytes are damaged or of another version.
     pub fn from_bytes(bytes: &[u8]) -> Result<Self, CodecError> {
         match bytes.split_first() {
+            Some((&format1::META_VERSION, rest)) => format1::convert_meta(rest),
             Some((&META_VERSION, rest)) => codec::read(rest),
             Some((&META_VERSION_WITH_V2, rest)) => {
                 let (mut meta, v2): (Self, V2Store) = codec::read(rest)?;

@@ -357,7 +357,7 @@ impl Wal {
     }
 
     /// Syncs the current segment and starts the next one, with space for at least `bytes` bytes.
-    fn roll(&mut self, bytes: u64) -> Result<(), WalError> {
+    pub(super) fn roll(&mut self, bytes: u64) -> Result<(), WalError> {
         self.close_batch()?;
         self.writer.write()?;
         if self.writer.is_dirty() {

@@ -4,6 +4,7 @@ use bytes::Bytes;
 use raft::eraftpb::{Entry, HardState};
 
 use super::{WalError, codec};
+use crate::format1;
 
 /// The member that a log belongs to. Written into every segment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -36,7 +37,7 @@ pub(super) const HEADER_BYTES: usize = 24;
 const HEADER_CHECKED_BYTES: usize = 20;
 /// Records start at multiples of this.
 pub(super) const ALIGN: usize = 8;
-/// The only format that this program writes and reads. Since version 2, entries have etcd's format.
+/// The format that this program writes, in which entries have etcd's encoding. It also reads format 1.
 pub(super) const FORMAT_VERSION: u32 = 2;
 
 /// The kind of a payload. The numbers are on disk.
@@ -228,7 +229,7 @@ pub(super) fn encode_metadata(metadata: &Metadata, out: &mut Vec<u8>) -> Result<
 /// Decodes a segment's metadata. Returns `Err(Ok(version))` for another format.
 pub(super) fn decode_metadata(payload: &[u8]) -> Result<Metadata, Result<u32, String>> {
     let (version, _): (u32, _) = codec::decode_front(payload).map_err(Err)?;
-    if version != FORMAT_VERSION {
+    if version != FORMAT_VERSION && version != format1::VERSION {
         return Err(Ok(version));
     }
     codec::decode(payload).map_err(Err)
@@ -274,15 +275,24 @@ pub(super) fn encode_entry(entry: &Entry, out: &mut Vec<u8>) -> Result<(), WalEr
 }
 
 /// Decodes an entries record. Returns only the entries after `after_index`; they share one copy of
-/// the payload.
-pub(super) fn decode_entries(payload: &[u8], after_index: u64) -> Result<EntryBatch, String> {
+/// the payload. `version` is the format of the segment.
+pub(super) fn decode_entries(
+    payload: &[u8],
+    version: u32,
+    after_index: u64,
+) -> Result<EntryBatch, String> {
     let (first, mut rest): (u64, _) = codec::decode_front(payload)?;
     let mut batch = EntryBatch { first, last: first, after_term: None, entries: Vec::new() };
     let mut shared: Option<Bytes> = None;
     let mut index = first;
     while !rest.is_empty() {
         let (header, body): (EntryHeader, _) = codec::decode_front(rest)?;
-        let end = header.data_bytes as usize;
+        let (context_bytes, body): (u32, _) = match version {
+            format1::VERSION => codec::decode_front(body)?,
+            _ => (0, body),
+        };
+        let data_bytes = header.data_bytes as usize;
+        let end = data_bytes.saturating_add(context_bytes as usize);
         if body.len() < end {
             return Err(format!("entry {index} exceeds its record"));
         }
@@ -296,7 +306,7 @@ pub(super) fn decode_entries(payload: &[u8], after_index: u64) -> Result<EntryBa
                 entry_type: header.entry_type,
                 term: header.term,
                 index,
-                data: all.slice(start..start + end),
+                data: all.slice(start..start + data_bytes),
                 ..Entry::default()
             });
         }
@@ -306,6 +316,13 @@ pub(super) fn decode_entries(payload: &[u8], after_index: u64) -> Result<EntryBa
     }
     if first == 0 || index == first {
         return Err("a batch of entries is empty or begins at index 0".into());
+    }
+    if version == format1::VERSION {
+        for entry in &mut batch.entries {
+            format1::convert_entry(entry).map_err(|error| {
+                format!("entry {} of format 1 is invalid: {error}", entry.index)
+            })?;
+        }
     }
     Ok(batch)
 }
@@ -379,11 +396,12 @@ mod tests {
         let mut payload = Vec::new();
         encode_batch_start(7, &mut payload).unwrap();
         entries.iter().for_each(|entry| encode_entry(entry, &mut payload).unwrap());
-        let batch = decode_entries(&payload, 8).unwrap();
+        let batch = decode_entries(&payload, FORMAT_VERSION, 8).unwrap();
         assert_eq!((batch.first, batch.last, batch.after_term), (7, 9, Some(1 << 40)));
         assert_eq!(batch.entries, entries[2..]);
         for length in 0..payload.len() {
-            let count = decode_entries(&payload[..length], 0).map_or(0, |b| b.entries.len());
+            let count = decode_entries(&payload[..length], FORMAT_VERSION, 0)
+                .map_or(0, |b| b.entries.len());
             assert!(count < 3, "truncated to {length}");
         }
     }

@@ -88,9 +88,11 @@ pub fn fuzz_segment(bytes: &[u8]) {
             crc: 0,
             next,
         };
-        let mut replay = Replay::new(2);
-        let _ = replay.begin_segment(1);
-        let _ = replay.apply(&record);
+        for version in 1..=FORMAT_VERSION {
+            let mut replay = Replay::new(2);
+            let _ = replay.begin_segment(1, version);
+            let _ = replay.apply(&record);
+        }
         let _ = record::decode_metadata(bytes);
     }
     let _ = segment::find_later_records(bytes, 0, 0, 0);
@@ -225,6 +227,10 @@ fn open_unless(
     let allocator = allocator(pool_for(&disk, &options)?)?;
     let mut wal = Wal::resume(disk, allocator, options, identity, writer, state);
     wal.begin_epoch()?;
+    if replay.version != FORMAT_VERSION {
+        // All entries of a segment have the format that its metadata names.
+        wal.roll(0)?;
+    }
     Ok((wal, recovered))
 }
 
@@ -355,7 +361,7 @@ impl Reader {
         }
         let second = head(first.next)?;
         let damaged = |detail| WalError::damaged(path, first.next, detail);
-        self.replay.begin_segment(metadata.first_index).map_err(damaged)?;
+        self.replay.begin_segment(metadata.first_index, metadata.version).map_err(damaged)?;
         if second.kind != Some(Kind::HardState) {
             return Err(damaged("the second record is not a hard state".into()));
         }

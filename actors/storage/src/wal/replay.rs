@@ -9,6 +9,8 @@ use super::record::{self, Kind, Record, SnapshotMarker};
 pub(super) struct Replay {
     /// Entries up to this index are not needed.
     after_index: u64,
+    /// The format of the current segment.
+    pub(super) version: u32,
     /// The log has every entry from this index on.
     pub(super) first_index: u64,
     /// The last index in the log.
@@ -29,7 +31,8 @@ impl Replay {
     }
 
     /// Starts the next segment, of which the next entry has `first_index`.
-    pub(super) fn begin_segment(&mut self, first_index: u64) -> Result<(), String> {
+    pub(super) fn begin_segment(&mut self, first_index: u64, version: u32) -> Result<(), String> {
+        self.version = version;
         let last = first_index.checked_sub(1).ok_or("the segment begins with index 0")?;
         if self.segment_max.is_empty() {
             (self.first_index, self.last_index) = (first_index, last);
@@ -53,7 +56,7 @@ impl Replay {
     }
 
     fn apply_entries(&mut self, payload: &[u8]) -> Result<(), String> {
-        let batch = record::decode_entries(payload, self.after_index)?;
+        let batch = record::decode_entries(payload, self.version, self.after_index)?;
         let (first, last) = (batch.first, self.last_index);
         if first > last + 1 {
             return Err(format!("entry {first} follows entry {last}"));

@@ -1,0 +1,255 @@
+//! Converts data of format 1, which had its own encoding of log entries, and no users.
+//!
+//! | part | difference from format 2 |
+//! |---|---|
+//! | WAL record | each entry also has raft's context |
+//! | entry | a [`Request`], or a `ConfChange` with a [`Change`] |
+//! | checkpoint | its state is a [`Meta`] |
+//!
+//! Entries and state are converted while they are read. At its first start, a member continues the WAL
+//! in a new segment and writes a new checkpoint. Each of the two steps is one rename of a file, and each
+//! file names its own format, so the data opens after a crash at any point. Segments of format 1 are
+//! released like others, once a checkpoint covers them.
+//!
+//! A converted entry keeps its index and term, and depends on nothing but the old entry. So the logs of
+//! members that convert separately still match, and raft decides about entries that are not committed.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+use castd_proto::etcdserverpb::{
+    ClusterMemberAttrSetRequest, InternalRaftRequest, MemberAttributes, RequestHeader,
+};
+use prost::Message;
+use raft::eraftpb::{ConfChange, Entry, EntryType};
+
+use crate::cluster::{Alarm, ClusterState, MemberChange, MemberInfo};
+use crate::codec::{self, CodecError};
+use crate::log_entry::conf_change;
+use crate::mvcc::{Origin, StoreMeta};
+
+/// The format's number in WAL segments and in the manifest.
+pub(crate) const VERSION: u32 = 1;
+/// The first byte of an encoded [`Meta`].
+pub(crate) const META_VERSION: u8 = 2;
+
+/// The proposer of all converted entries. Not 0, which marks the entries of etcd, and not the id of a
+/// member, which would take an entry for the answer to one of its proposals.
+const PROPOSER: u64 = u64::MAX;
+
+/// Why an entry cannot be converted.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum EntryError {
+    #[error(transparent)]
+    Decode(#[from] prost::DecodeError),
+    #[error("it has no known operation")]
+    UnknownOperation,
+}
+
+/// [`StoreMeta`] in format 1.
+#[derive(bincode::Decode)]
+struct Meta {
+    cluster_id: u64,
+    member_id: u64,
+    revision: i64,
+    compact_revision: i64,
+    leases: Vec<(i64, i64, i64)>,
+    members: BTreeMap<u64, MemberInfo>,
+    removed: BTreeSet<u64>,
+    alarms: BTreeSet<Alarm>,
+    version: Option<String>,
+    origin: Origin,
+}
+
+/// The data of a normal entry.
+#[derive(Message)]
+struct Request {
+    #[prost(uint64, tag = "1")]
+    id: u64,
+    /// Unless it is 0, the request has no effect in an entry of another term.
+    #[prost(uint64, tag = "4")]
+    only_in_term: u64,
+    #[prost(oneof = "Op", tags = "10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21")]
+    op: Option<Op>,
+}
+
+/// Messages that have etcd's encoding stay encoded, so that no limit of the decoder applies to them.
+#[derive(prost::Oneof)]
+enum Op {
+    #[prost(bytes = "bytes", tag = "10")]
+    Put(Bytes),
+    #[prost(bytes = "bytes", tag = "11")]
+    DeleteRange(Bytes),
+    #[prost(bytes = "bytes", tag = "12")]
+    Txn(Bytes),
+    #[prost(bytes = "bytes", tag = "13")]
+    Compaction(Bytes),
+    #[prost(bytes = "bytes", tag = "14")]
+    LeaseGrant(Bytes),
+    #[prost(bytes = "bytes", tag = "15")]
+    LeaseRevoke(Bytes),
+    #[prost(bytes = "bytes", tag = "16")]
+    LeaseCheckpoint(Bytes),
+    #[prost(bytes = "bytes", tag = "17")]
+    Alarm(Bytes),
+    #[prost(message, tag = "18")]
+    Attributes(Attributes),
+    #[prost(bytes = "bytes", tag = "19")]
+    ClusterVersion(Bytes),
+    #[prost(bytes = "bytes", tag = "20")]
+    Range(Bytes),
+    #[prost(message, tag = "21")]
+    PeerUrls(PeerUrls),
+}
+
+#[derive(Message)]
+struct Attributes {
+    #[prost(uint64, tag = "1")]
+    member_id: u64,
+    #[prost(string, tag = "2")]
+    name: String,
+    #[prost(string, repeated, tag = "3")]
+    client_urls: Vec<String>,
+}
+
+#[derive(Message)]
+struct PeerUrls {
+    #[prost(uint64, tag = "1")]
+    id: u64,
+    #[prost(string, repeated, tag = "2")]
+    peer_urls: Vec<String>,
+}
+
+/// The context of a `ConfChange`, which describes the whole change.
+#[derive(Message)]
+struct Change {
+    #[prost(int32, tag = "1")]
+    kind: i32,
+    #[prost(uint64, tag = "2")]
+    id: u64,
+    #[prost(string, repeated, tag = "3")]
+    peer_urls: Vec<String>,
+    #[prost(bool, tag = "4")]
+    is_learner: bool,
+    #[prost(uint32, tag = "5")]
+    max_learners: u32,
+}
+
+/// Whether the encoded state of a checkpoint has format 1.
+pub fn is_format1_meta(bytes: &[u8]) -> bool {
+    bytes.first() == Some(&META_VERSION)
+}
+
+/// Converts the state of a checkpoint, without its first byte.
+pub(crate) fn convert_meta(bytes: &[u8]) -> Result<StoreMeta, CodecError> {
+    let meta: Meta = codec::read(bytes)?;
+    let Meta { cluster_id, member_id, revision, compact_revision, leases, origin, .. } = meta;
+    let Meta { members, removed, alarms, version, .. } = meta;
+    let cluster = ClusterState { members, removed, alarms, version, ..ClusterState::default() };
+    Ok(StoreMeta { cluster_id, member_id, revision, compact_revision, leases, cluster, origin })
+}
+
+/// Converts the type and the data of an entry.
+pub(crate) fn convert_entry(entry: &mut Entry) -> Result<(), EntryError> {
+    let (entry_type, data) = match EntryType::try_from(entry.entry_type) {
+        _ if entry.data.is_empty() => NO_EFFECT,
+        Ok(EntryType::EntryNormal) => convert_request(entry)?,
+        Ok(EntryType::EntryConfChange) => encode_change(&decode_change(&entry.data)?),
+        _ => return Err(EntryError::UnknownOperation),
+    };
+    (entry.entry_type, entry.data) = (entry_type.into(), data.into());
+    Ok(())
+}
+
+/// The type and the data of a converted entry.
+type Content = (EntryType, Vec<u8>);
+
+const NO_EFFECT: Content = (EntryType::EntryNormal, Vec::new());
+
+fn convert_request(entry: &Entry) -> Result<Content, EntryError> {
+    let Request { id, only_in_term, op } = Request::decode(entry.data.clone())?;
+    if only_in_term != 0 && only_in_term != entry.term {
+        return Ok(NO_EFFECT);
+    }
+    // The operation's field number in `InternalRaftRequest`.
+    let (field, message) = match op.ok_or(EntryError::UnknownOperation)? {
+        Op::Range(message) => (3, message),
+        Op::Put(message) => (4, message),
+        Op::DeleteRange(message) => (5, message),
+        Op::Txn(message) => (6, message),
+        Op::Compaction(message) => (7, message),
+        Op::LeaseGrant(message) => (8, message),
+        Op::LeaseRevoke(message) => (9, message),
+        Op::Alarm(message) => (10, message),
+        Op::LeaseCheckpoint(message) => (11, message),
+        Op::ClusterVersion(message) => (1300, message),
+        Op::Attributes(Attributes { member_id, name, client_urls }) => {
+            let member_attributes = Some(MemberAttributes { name, client_urls });
+            let request = ClusterMemberAttrSetRequest { member_id, member_attributes };
+            (1301, request.encode_to_vec().into())
+        }
+        Op::PeerUrls(PeerUrls { id, peer_urls }) => {
+            return Ok(encode_change(&MemberChange::Update { id, peer_urls }));
+        }
+    };
+    let header = Some(RequestHeader { id, proposer: PROPOSER, ..RequestHeader::default() });
+    let mut data = InternalRaftRequest { header, op: None }.encode_to_vec();
+    prost::encoding::bytes::encode(field, &message, &mut data);
+    Ok((EntryType::EntryNormal, data))
+}
+
+fn decode_change(data: &[u8]) -> Result<MemberChange, EntryError> {
+    let Change { kind, id, peer_urls, is_learner, max_learners } =
+        Change::decode(ConfChange::decode(data)?.context)?;
+    let member = MemberInfo { id, peer_urls, is_learner, ..MemberInfo::default() };
+    match kind {
+        0 => Ok(MemberChange::Add { member, max_learners }),
+        1 => Ok(MemberChange::Promote { id }),
+        2 => Ok(MemberChange::Remove { id }),
+        _ => Err(EntryError::UnknownOperation),
+    }
+}
+
+fn encode_change(change: &MemberChange) -> Content {
+    match change.member_id() {
+        // No member has this id, so the change was refused. In format 2 it is invalid.
+        raft::INVALID_ID => NO_EFFECT,
+        _ => (EntryType::EntryConfChange, conf_change(0, change).encode_to_vec()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use castd_proto::etcdserverpb::internal_raft_request::Op as NewOp;
+    use castd_proto::etcdserverpb::{LeaseCheckpoint, LeaseCheckpointRequest};
+
+    use super::*;
+    use crate::log_entry::decode_request;
+
+    fn convert(term: u64, data: &'static [u8]) -> Result<Bytes, EntryError> {
+        let mut entry = Entry { term, data: data.into(), ..Entry::default() };
+        convert_entry(&mut entry).map(|()| entry.data)
+    }
+
+    #[test]
+    fn request_of_a_leader_has_an_effect_only_in_its_term() {
+        // In term 3, lease 7 has 9 seconds left.
+        let data = b"\x20\x03\x82\x01\x06\x0a\x04\x08\x07\x10\x09";
+        let (header, op) = decode_request(convert(3, data).unwrap()).unwrap();
+        let checkpoints = vec![LeaseCheckpoint { id: 7, remaining_ttl: 9 }];
+        assert_eq!(op, NewOp::LeaseCheckpoint(LeaseCheckpointRequest { checkpoints }));
+        assert_ne!(header.proposer, 0);
+        assert!(convert(4, data).unwrap().is_empty());
+    }
+
+    #[test]
+    fn update_of_member_zero_has_no_effect() {
+        assert!(convert(1, b"\xaa\x01\x03\x12\x01u").unwrap().is_empty());
+    }
+
+    #[test]
+    fn invalid_request_is_an_error() {
+        assert!(matches!(convert(1, b"\x08\x01"), Err(EntryError::UnknownOperation)));
+        assert!(matches!(convert(1, b"\x52\x05"), Err(EntryError::Decode(_))));
+    }
+}
