@@ -1,7 +1,7 @@
 //! The configuration file, YAML or JSON, in etcd's format: durations as integer nanoseconds,
 //! TLS settings as objects, lists of URLs as one string.
 //!
-//! Receives: the file's text. Sends: the values it sets, or an error with key and line. Never:
+//! Receives: the file's bytes. Sends: the values it sets, or an error with key and line. Never:
 //! opens a file.
 
 use super::go::GoDuration;
@@ -9,23 +9,46 @@ use super::settings::{Settings, Source};
 use super::table::{self, FileKey, Flag};
 use super::url::Url;
 use super::value::{Kind, Value};
+use super::yaml::{self, Content, Meaning, Node, Position, Scalar, YamlError};
 use crate::logging::Notice;
-use serde::de::{
-    DeserializeSeed, Deserializer, Error, IgnoredAny, MapAccess, SeqAccess, Unexpected, Visitor,
-};
-use std::fmt;
+use std::collections::HashMap;
 
-/// Applies the text of a file to `settings`.
+/// Why a file is refused.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum FileError {
+    #[error(transparent)]
+    Yaml(#[from] YamlError),
+    #[error("invalid type: {0}, expected an object with settings")]
+    NoObject(String),
+    #[error("{key}: {error} at {position}")]
+    Value { key: String, error: ValueError, position: Position },
+}
+
+/// Why the value of a key is refused.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum ValueError {
+    #[error("invalid type: {found}, expected {expected} for {name}")]
+    Type { found: String, expected: &'static str, name: &'static str },
+    #[error("invalid value: integer `{found}`, expected {expected} for {name}")]
+    Range { found: i128, expected: &'static str, name: &'static str },
+    #[error("{0}")]
+    Text(String),
+    #[error("the key differs only in case from {0}")]
+    Ambiguous(String),
+}
+
+/// Applies the content of a file to `settings`.
 pub(crate) fn apply(
-    text: &str,
+    bytes: &[u8],
     settings: &mut Settings,
     notices: &mut Vec<Notice>,
-) -> Result<(), String> {
-    let Some(document) = serde_yaml_ng::Deserializer::from_str(text).next() else {
-        return Ok(());
-    };
-    let reader = ObjectReader { name: "", settings, notices };
-    reader.deserialize(document).map_err(|e| e.to_string())
+) -> Result<(), FileError> {
+    let document = yaml::parse(bytes)?;
+    if let Some(position) = document.ignored {
+        let notice = Notice::warn("further document in the configuration file, ignored");
+        notices.push(notice.with("position", position.to_string()));
+    }
+    document.root.map_or(Ok(()), |root| apply_object("", &root, settings, notices))
 }
 
 /// What a key sets.
@@ -64,61 +87,71 @@ const OBJECTS: [(&str, &str, &str); 7] = [
     ("discovery-config.client", "auth", "discovery-config.client.auth"),
 ];
 
-/// Reads an object of the file; `name` is empty for the top level.
-struct ObjectReader<'a> {
+/// Applies an object of the file; `name` is empty for the top level.
+fn apply_object(
     name: &'static str,
-    settings: &'a mut Settings,
-    notices: &'a mut Vec<Notice>,
-}
-
-impl<'de> DeserializeSeed<'de> for ObjectReader<'_> {
-    type Value = ();
-
-    fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> Result<(), D::Error> {
-        deserializer.deserialize_any(self)
-    }
-}
-
-impl<'de> Visitor<'de> for ObjectReader<'_> {
-    type Value = ();
-
-    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self.name {
-            "" => f.write_str("an object with settings"),
-            name => write!(f, "an object for {name}"),
+    node: &Node,
+    settings: &mut Settings,
+    notices: &mut Vec<Notice>,
+) -> Result<(), FileError> {
+    let mut entries: Vec<_> = match &node.content {
+        Content::Object(object) => object.iter().collect(),
+        _ if node.is_null() => return Ok(()),
+        _ if name.is_empty() => return Err(FileError::NoObject(describe(node))),
+        _ => {
+            let error = ValueError::Type { found: describe(node), expected: "an object", name };
+            return Err(FileError::Value { key: name.to_owned(), error, position: node.position });
         }
-    }
-
-    fn visit_unit<E>(self) -> Result<(), E> {
-        Ok(())
-    }
-
-    fn visit_none<E>(self) -> Result<(), E> {
-        Ok(())
-    }
-
-    fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<(), A::Error> {
-        while let Some(key) = map.next_key::<String>()? {
-            match find_key(self.name, &key) {
-                KeyTarget::Setting(flag) => {
-                    let value = map.next_value_seed(ValueReader(flag))?;
-                    self.settings.set(flag, value, Source::File);
-                }
-                KeyTarget::Object(name) => map.next_value_seed(ObjectReader {
-                    name,
-                    settings: self.settings,
-                    notices: self.notices,
-                })?,
-                KeyTarget::Unknown => {
-                    map.next_value::<IgnoredAny>()?;
-                    let place =
-                        if self.name.is_empty() { key } else { format!("{}.{key}", self.name) };
-                    let notice = Notice::warn("unknown key in the configuration file, ignored");
-                    self.notices.push(notice.with("key", place));
-                }
+    };
+    entries.sort_by_key(|(_, value)| value.position);
+    let mut spellings = HashMap::new();
+    for (key, value) in entries {
+        let path = if name.is_empty() { key.clone() } else { format!("{name}.{key}") };
+        let refuse =
+            |error| FileError::Value { key: path.clone(), error, position: value.position };
+        // Unicode has a second lower-case s.
+        let folded = key.to_lowercase().replace('\u{17f}', "s");
+        match (find_key(name, &folded), spellings.insert(folded, key)) {
+            (KeyTarget::Unknown, _) => {
+                let notice = Notice::warn("unknown key in the configuration file, ignored");
+                notices.push(notice.with("key", path));
             }
+            (_, Some(other)) => return Err(refuse(ValueError::Ambiguous(other.clone()))),
+            // A key without a value is like no key. etcd's sample file has many.
+            _ if value.is_null() => {}
+            (KeyTarget::Setting(flag), None) => {
+                settings.set(flag, ValueReader(flag).read(value).map_err(refuse)?, Source::File);
+            }
+            (KeyTarget::Object(name), None) => apply_object(name, value, settings, notices)?,
         }
-        Ok(())
+    }
+    Ok(())
+}
+
+/// A value and its type, for errors.
+fn describe(node: &Node) -> String {
+    match &node.content {
+        Content::List(_) => "sequence".to_owned(),
+        Content::Object(_) => "map".to_owned(),
+        Content::Scalar(Scalar { text, meaning }) => match meaning {
+            Meaning::Null => "null".to_owned(),
+            Meaning::Bool(_) => format!("boolean `{text}`"),
+            Meaning::Integer(_) => format!("integer `{text}`"),
+            Meaning::Float(_) => format!("floating point `{text}`"),
+            Meaning::Text | Meaning::Merge => format!("string {text:?}"),
+        },
+    }
+}
+
+/// Whether a scalar may stand for its text. This includes `off` and `007`, which are text in YAML 1.2.
+fn is_text(Scalar { text, meaning }: &Scalar) -> bool {
+    match meaning {
+        Meaning::Bool(_) => yaml::parse_switch(text).is_some(),
+        Meaning::Integer(_) | Meaning::Float(_) => {
+            let digits = text.trim_start_matches(['+', '-']);
+            digits.contains('_') || digits.len() > 1 && digits.starts_with('0')
+        }
+        Meaning::Null | Meaning::Text | Meaning::Merge => true,
     }
 }
 
@@ -163,93 +196,55 @@ impl ValueReader {
     fn setup_error(&self, error: &str) -> String {
         format!("unexpected error setting up {}: {error}", self.0.name)
     }
-}
 
-impl<'de> DeserializeSeed<'de> for ValueReader {
-    type Value = Option<Value>;
-
-    fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> Result<Self::Value, D::Error> {
-        deserializer.deserialize_any(self)
-    }
-}
-
-impl<'de> Visitor<'de> for ValueReader {
-    type Value = Option<Value>;
-
-    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} for {}", self.expected(), self.0.name)
-    }
-
-    fn visit_unit<E>(self) -> Result<Self::Value, E> {
-        Ok(None)
-    }
-
-    fn visit_bool<E: Error>(self, on: bool) -> Result<Self::Value, E> {
-        match self.0.kind {
-            Kind::Bool => Ok(Some(Value::Bool(on))),
-            _ => Err(E::invalid_type(Unexpected::Bool(on), &self)),
-        }
-    }
-
-    fn visit_u64<E: Error>(self, number: u64) -> Result<Self::Value, E> {
-        let wrong = E::invalid_value(Unexpected::Unsigned(number), &self);
-        match (self.0.kind, i64::try_from(number)) {
-            (Kind::Uint, _) => Ok(Some(Value::Uint(number))),
-            (Kind::Uint32, _) if u32::try_from(number).is_ok() => Ok(Some(Value::Uint(number))),
-            (Kind::Int, Ok(signed)) => Ok(Some(Value::Int(signed))),
-            (Kind::Duration, Ok(nanos)) => Ok(Some(Value::Duration(GoDuration(nanos)))),
-            (Kind::Uint32 | Kind::Int | Kind::Duration, _) => Err(wrong),
-            _ => Err(E::invalid_type(Unexpected::Unsigned(number), &self)),
-        }
-    }
-
-    fn visit_i64<E: Error>(self, number: i64) -> Result<Self::Value, E> {
-        match self.0.kind {
-            Kind::Int => Ok(Some(Value::Int(number))),
-            Kind::Duration => Ok(Some(Value::Duration(GoDuration(number)))),
-            Kind::Uint | Kind::Uint32 if number < 0 => {
-                Err(E::invalid_value(Unexpected::Signed(number), &self))
+    fn read(&self, node: &Node) -> Result<Option<Value>, ValueError> {
+        let is_list = matches!(self.0.kind, Kind::List | Kind::UniqueList);
+        match &node.content {
+            Content::List(items) if is_list => {
+                let items = items.iter().map(|item| match &item.content {
+                    _ if item.is_null() => Ok(String::new()),
+                    Content::Scalar(scalar) => Ok(scalar.text.clone()),
+                    _ => Err(self.type_error(item)),
+                });
+                let items = items.collect::<Result<Vec<_>, _>>()?;
+                Ok((!items.is_empty()).then_some(Value::List(items)))
             }
-            Kind::Uint | Kind::Uint32 => self.visit_u64(number.unsigned_abs()),
-            _ => Err(E::invalid_type(Unexpected::Signed(number), &self)),
+            Content::Scalar(scalar) if !is_list => self.read_scalar(scalar, node),
+            _ => Err(self.type_error(node)),
         }
     }
 
-    fn visit_f64<E: Error>(self, number: f64) -> Result<Self::Value, E> {
+    fn read_scalar(&self, scalar: &Scalar, node: &Node) -> Result<Option<Value>, ValueError> {
         // `1e3` and `100.0` are integers. Above 2^53 a float is not exact.
         const MAX_EXACT: f64 = 9_007_199_254_740_992.0;
-        if number.fract() == 0.0 && number.abs() <= MAX_EXACT {
-            return self.visit_i64(number as i64);
-        }
-        Err(E::invalid_type(Unexpected::Float(number), &self))
-    }
-
-    fn visit_str<E: Error>(self, text: &str) -> Result<Self::Value, E> {
-        match self.0.kind {
-            // The further booleans of YAML 1.1, which etcd's parser accepts.
-            Kind::Bool => match text.to_ascii_lowercase().as_str() {
-                "yes" | "on" | "y" => Ok(Some(Value::Bool(true))),
-                "no" | "off" | "n" => Ok(Some(Value::Bool(false))),
-                _ => Err(E::invalid_type(Unexpected::Str(text), &self)),
+        let value = match (self.0.kind, scalar.meaning) {
+            (Kind::Bool, Meaning::Bool(on)) => Some(Value::Bool(on)),
+            (Kind::Bool, _) => yaml::parse_switch(&scalar.text).map(Value::Bool),
+            (Kind::Uint | Kind::Uint32 | Kind::Int | Kind::Duration, meaning) => match meaning {
+                Meaning::Integer(number) => Some(self.read_integer(number)?),
+                Meaning::Float(number) if number.fract() == 0.0 && number.abs() <= MAX_EXACT => {
+                    Some(self.read_integer(number as i128)?)
+                }
+                _ => None,
             },
-            Kind::Uint
-            | Kind::Uint32
-            | Kind::Int
-            | Kind::Duration
-            | Kind::List
-            | Kind::UniqueList => Err(E::invalid_type(Unexpected::Str(text), &self)),
-            _ => self.read_text(text).map_err(E::custom),
-        }
+            _ if is_text(scalar) => return self.read_text(&scalar.text).map_err(ValueError::Text),
+            _ => None,
+        };
+        value.map(Some).ok_or_else(|| self.type_error(node))
     }
 
-    fn visit_seq<A: SeqAccess<'de>>(self, mut seq: A) -> Result<Self::Value, A::Error> {
-        if !matches!(self.0.kind, Kind::List | Kind::UniqueList) {
-            return Err(A::Error::invalid_type(Unexpected::Seq, &self));
-        }
-        let mut items = Vec::new();
-        while let Some(item) = seq.next_element::<String>()? {
-            items.push(item);
-        }
-        Ok(if items.is_empty() { None } else { Some(Value::List(items)) })
+    fn read_integer(&self, number: i128) -> Result<Value, ValueError> {
+        let value = match self.0.kind {
+            Kind::Uint => number.try_into().map(Value::Uint),
+            Kind::Uint32 => u32::try_from(number).map(|number| Value::Uint(number.into())),
+            Kind::Duration => number.try_into().map(|nanos| Value::Duration(GoDuration(nanos))),
+            _ => number.try_into().map(Value::Int),
+        };
+        let (expected, name) = (self.expected(), self.0.name);
+        value.map_err(|_| ValueError::Range { found: number, expected, name })
+    }
+
+    fn type_error(&self, node: &Node) -> ValueError {
+        ValueError::Type { found: describe(node), expected: self.expected(), name: self.0.name }
     }
 }

@@ -26,6 +26,7 @@ mod tests;
 mod tls;
 mod url;
 mod value;
+mod yaml;
 
 pub(crate) use bootstrap::{check_same_urls, needs_lookup};
 pub use go::{GoDuration, parse_duration};
@@ -219,10 +220,9 @@ impl Loader<'_> {
     fn read_file(&mut self, path: &str) -> Result<Settings, String> {
         let bytes = (self.system.read_file)(Path::new(path))
             .map_err(|e| format!("open {path}: {}", plain_io_error(&e)))?;
-        let text =
-            String::from_utf8(bytes).map_err(|_| format!("{path}: the file is not UTF-8"))?;
         let mut settings = Settings::defaults();
-        file::apply(&text, &mut settings, &mut self.notices).map_err(|e| format!("{path}: {e}"))?;
+        file::apply(&bytes, &mut settings, &mut self.notices)
+            .map_err(|e| format!("{path}: {e}"))?;
         let text = "loaded server configuration, other configuration command line flags and \
                     environment variables will be ignored if provided";
         self.notices.push(Notice::info(text).with("path", path));

@@ -139,6 +139,13 @@ fn invalid_file_value_is_rejected_with_key_and_line() {
             "feature-gates: Foo=true",
             "feature-gates: unrecognized feature gate: Foo at line 1 column 16",
         ),
+        ("a: b\n\u{feff}name: c", "byte order mark in the middle of the file at line 2 column 1"),
+        ("a: b\r\nc: \x1a", "control character '\\u{1a}' is not allowed at line 2 column 4"),
+        ("name: a\nName: b", "Name: the key differs only in case from name at line 2 column 7"),
+        ("a: &a [*a]", "unknown anchor a at line 1 column 8"),
+        ("<<: a", "the merge key << needs an object or a list of objects at line 1 column 5"),
+        ("[a]: b", "a list or an object is used as a key at line 1 column 1"),
+        ("max-wals: !!int a", "the value does not match its tag !!int at line 1 column 11"),
         ("a: b: c", "mapping values are not allowed in this context at line 1 column 5"),
     ];
     for (file, error) in cases {
@@ -227,6 +234,36 @@ fn sample_files_of_etcd_are_accepted() {
     let without_effect = notice(&config.notices, "flag has no effect in castd");
     assert_eq!(field(without_effect, "flag-name"), "enable-pprof");
     assert_eq!(config.initial_cluster.to_string(), "default=http://localhost:2380");
+}
+
+#[test]
+fn further_document_is_logged_as_warning() {
+    let warning = "further document in the configuration file, ignored";
+    let config = expect_config(load_file("name: a\n---\nname: b\n"));
+    assert_eq!(config.name, "a");
+    assert_eq!(field(notice(&config.notices, warning), "position"), "line 3 column 1");
+    let config = expect_config(load_file("name: a\n---\n"));
+    assert!(!messages(&config.notices, Level::Warn).contains(&warning));
+}
+
+#[test]
+fn key_without_value_does_not_conflict_with_discovery() {
+    expect_config(load_file("initial-cluster:\ndiscovery-srv: example.com\n"));
+}
+
+#[test]
+fn text_that_is_a_boolean_or_number_only_in_yaml_1_1_needs_no_quotes() {
+    for name in ["n", "off", "007", "1_2", "inf"] {
+        assert_eq!(expect_config(load_file(&format!("name: {name}"))).name, name);
+    }
+}
+
+#[test]
+fn deep_nesting_is_rejected() {
+    let by_aliases = format!("a: &a x\n{}", "b: &b [*a, *a]\na: &a [*b, *b]\n".repeat(1000));
+    for file in ["[".repeat(1000), by_aliases] {
+        assert!(expect_error(load_file(&file)).contains("nested too deeply"));
+    }
 }
 
 #[test]

@@ -1,0 +1,152 @@
+//! Reads a YAML or JSON file into a tree, with the meaning that it has for etcd.
+//!
+//! Aliases and merge keys are resolved. Of two equal keys the later one counts, also if it comes from a
+//! merge. Only the first document counts.
+
+mod encoding;
+mod error;
+mod events;
+mod scalar;
+
+use std::collections::{BTreeMap, HashMap};
+use std::rc::Rc;
+
+use error::Problem;
+pub(super) use error::{Position, YamlError};
+use events::{Event, EventKind, Parser};
+pub(super) use scalar::{Meaning, Scalar, parse_switch};
+
+/// Most levels of lists and objects, which are read and dropped recursively.
+const LEVELS_MAX: usize = 100;
+
+/// A value. Aliases share it, so they cannot make the tree grow exponentially.
+pub(super) struct Node {
+    pub(super) content: Content,
+    pub(super) position: Position,
+    /// Levels of values in this one.
+    height: usize,
+}
+
+pub(super) enum Content {
+    Scalar(Scalar),
+    List(Vec<Rc<Node>>),
+    Object(Object),
+}
+
+type Object = BTreeMap<String, Rc<Node>>;
+
+impl Node {
+    pub(super) fn is_null(&self) -> bool {
+        matches!(self.content, Content::Scalar(Scalar { meaning: Meaning::Null, .. }))
+    }
+}
+
+/// The content of a file.
+pub(super) struct Document {
+    /// `None` for an empty file.
+    pub(super) root: Option<Rc<Node>>,
+    /// The start of a further document that is not empty.
+    pub(super) ignored: Option<Position>,
+}
+
+pub(super) fn parse(bytes: &[u8]) -> Result<Document, YamlError> {
+    let text = encoding::decode(bytes)?;
+    let mut reader = Reader { parser: Parser::new(&text), anchors: HashMap::new() };
+    let root = reader.next_node(0)?;
+    // The end of the document.
+    reader.parser.next_event()?;
+    Ok(Document { root, ignored: reader.find_further_document()? })
+}
+
+struct Reader<'a> {
+    parser: Parser<'a>,
+    anchors: HashMap<String, Rc<Node>>,
+}
+
+impl Reader<'_> {
+    /// The next value; `None` at the end of the enclosing one.
+    fn next_node(&mut self, depth: usize) -> Result<Option<Rc<Node>>, YamlError> {
+        let Event { kind, anchor, position } = self.parser.next_event()?;
+        if depth > LEVELS_MAX {
+            return Err(Problem::TooDeep.at(position));
+        }
+        let (content, height) = match kind {
+            EventKind::End | EventKind::StreamEnd => return Ok(None),
+            EventKind::DocumentStart => return self.next_node(depth),
+            EventKind::Alias(name) => {
+                return match self.anchors.get(&name) {
+                    Some(node) if node.height > LEVELS_MAX => Err(Problem::TooDeep.at(position)),
+                    Some(node) => Ok(Some(Rc::clone(node))),
+                    None => Err(Problem::UnknownAnchor(name).at(position)),
+                };
+            }
+            EventKind::Scalar { text, tag, is_plain } => {
+                let scalar = Scalar::new(text, tag.as_deref(), is_plain);
+                (Content::Scalar(scalar.map_err(|problem| problem.at(position))?), 0)
+            }
+            EventKind::SequenceStart | EventKind::MappingStart => {
+                let children = std::iter::from_fn(|| self.next_node(depth + 1).transpose());
+                let children = children.collect::<Result<Vec<_>, _>>()?;
+                let height = children.iter().map(|child| child.height + 1).max().unwrap_or(0);
+                match kind {
+                    EventKind::SequenceStart => (Content::List(children), height),
+                    _ => (Content::Object(build_object(&children)?), height),
+                }
+            }
+        };
+        let node = Rc::new(Node { content, position, height });
+        // The last anchor of a name counts, which may be inside this value.
+        if let Some(name) = anchor
+            && self.anchors.get(&name).is_none_or(|other| other.position < position)
+        {
+            self.anchors.insert(name, Rc::clone(&node));
+        }
+        Ok(Some(node))
+    }
+
+    fn find_further_document(&mut self) -> Result<Option<Position>, YamlError> {
+        // A line with less indentation than the first one ends the document. etcd drops the rest.
+        self.parser.next_event().map_err(|error| Problem::TrailingText.at(error.position))?;
+        loop {
+            match self.parser.next_event() {
+                Ok(Event { kind, position, .. }) => match kind {
+                    EventKind::StreamEnd => return Ok(None),
+                    EventKind::DocumentStart | EventKind::End => {}
+                    EventKind::Scalar { text, .. } if text.is_empty() => {}
+                    _ => return Ok(Some(position)),
+                },
+                Err(error) => return Ok(Some(error.position)),
+            }
+        }
+    }
+}
+
+fn build_object(keys_and_values: &[Rc<Node>]) -> Result<Object, YamlError> {
+    let mut object = Object::new();
+    for [key, value] in keys_and_values.as_chunks().0 {
+        match &key.content {
+            Content::Scalar(key) if key.meaning == Meaning::Merge => object.extend(merged(value)?),
+            Content::Scalar(key) => object.extend([(key.text.clone(), Rc::clone(value))]),
+            _ => return Err(Problem::ComplexKey.at(key.position)),
+        }
+    }
+    Ok(object)
+}
+
+/// The keys that a merge adds. In a list of objects, the first one that has a key decides.
+fn merged(value: &Rc<Node>) -> Result<Object, YamlError> {
+    let sources = match &value.content {
+        Content::List(items) => items.as_slice(),
+        _ => std::slice::from_ref(value),
+    };
+    let mut all = Object::new();
+    for source in sources {
+        let Content::Object(object) = &source.content else {
+            return Err(Problem::Merge.at(source.position));
+        };
+        for (key, value) in object {
+            all.entry(key.clone()).or_insert_with(|| Rc::clone(value));
+        }
+    }
+    Ok(all)
+}

@@ -1,0 +1,89 @@
+//! The types of scalars in YAML 1.1: `off` is a boolean, `010` is 8, and `1_000` is 1000.
+
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+
+use super::error::Problem;
+use crate::config::go;
+
+/// What `!!` stands for in a tag.
+const TAG_PREFIX: &str = "tag:yaml.org,2002:";
+
+/// A value that is no list and no object.
+pub(crate) struct Scalar {
+    pub(crate) text: String,
+    pub(crate) meaning: Meaning,
+}
+
+#[derive(Clone, Copy, PartialEq)]
+pub(crate) enum Meaning {
+    Null,
+    Bool(bool),
+    Integer(i128),
+    Float(f64),
+    Text,
+    /// The key `<<`.
+    Merge,
+}
+
+impl Scalar {
+    pub(super) fn new(text: String, tag: Option<&str>, is_plain: bool) -> Result<Self, Problem> {
+        let Some(tag) = tag else {
+            let meaning = if is_plain { infer(&text) } else { Meaning::Text };
+            return Ok(Self { text, meaning });
+        };
+        let tag = tag.strip_prefix(TAG_PREFIX).unwrap_or_default();
+        let mismatch = || Problem::Tag(tag.to_owned());
+        let inferred = infer(&text);
+        let meaning = match (tag, inferred) {
+            (_, Meaning::Merge) if is_plain => inferred,
+            ("null", Meaning::Null)
+            | ("bool", Meaning::Bool(_))
+            | ("int" | "float", Meaning::Integer(_))
+            | ("float", Meaning::Float(_))
+            | ("merge", Meaning::Merge) => inferred,
+            ("null" | "bool" | "int" | "float", _) => return Err(mismatch()),
+            ("binary", _) => {
+                let bytes = STANDARD.decode(text.replace('\n', "")).map_err(|_| mismatch())?;
+                let text = String::from_utf8(bytes).map_err(|_| mismatch())?;
+                return Ok(Self { text, meaning: Meaning::Text });
+            }
+            _ => Meaning::Text,
+        };
+        Ok(Self { text, meaning })
+    }
+}
+
+/// The meaning of a scalar without quotes and tag.
+fn infer(text: &str) -> Meaning {
+    match text {
+        "" | "~" | "null" | "Null" | "NULL" => Meaning::Null,
+        "true" | "True" | "TRUE" => Meaning::Bool(true),
+        "false" | "False" | "FALSE" => Meaning::Bool(false),
+        "<<" => Meaning::Merge,
+        _ => {
+            parse_switch(text).map(Meaning::Bool).or_else(|| number(text)).unwrap_or(Meaning::Text)
+        }
+    }
+}
+
+/// The booleans other than `true` and `false`.
+pub(crate) fn parse_switch(text: &str) -> Option<bool> {
+    match text.to_ascii_lowercase().as_str() {
+        "yes" | "on" | "y" => Some(true),
+        "no" | "off" | "n" => Some(false),
+        _ => None,
+    }
+}
+
+fn number(text: &str) -> Option<Meaning> {
+    if text.starts_with('_') {
+        return None;
+    }
+    let digits = text.replace('_', "");
+    let signed = go::parse_int(&digits).map(i128::from);
+    match signed.or_else(|_| go::parse_uint(&digits).map(i128::from)) {
+        Ok(integer) => Some(Meaning::Integer(integer)),
+        Err(_) => digits.parse().ok().filter(|float: &f64| float.is_finite()).map(Meaning::Float),
+    }
+}
