@@ -12,6 +12,7 @@ use tokio::sync::{Notify, broadcast};
 use tonic::Status;
 
 use super::hub::{Key, Shared, SharedWatch, WatchHub, event_revision, next_revision};
+use super::resume;
 
 /// The output of a [`Feed`].
 pub(super) enum Item {
@@ -111,8 +112,15 @@ impl Feed {
                         // The answer comes after all events that are known now.
                         watcher.request_progress();
                     }
-                    if !(is_live && response.created) {
+                    if !response.created {
                         return self.handle_dedicated_response(response).await;
+                    }
+                    // A watch may begin at a revision that the cluster has never had.
+                    let reached = self.hub.latest.lock().revision.min(self.next - 1);
+                    let client = self.key.0.client(&self.hub.client);
+                    let last = resume::check(&client, &self.request.key, response, reached).await?;
+                    if let Some(last) = last {
+                        return self.handle_dedicated_response(last).await;
                     }
                 }
             }
@@ -153,6 +161,7 @@ impl Feed {
         &mut self,
         mut response: WatchResponse,
     ) -> Result<Item, Status> {
+        self.hub.record_header(response.header);
         self.next = self.next.max(next_revision(&response));
         if response.events.is_empty() && !response.canceled {
             // If a new shared watch is refused, the dedicated one continues.

@@ -13,6 +13,7 @@ use prost::Message;
 use tokio::sync::{Notify, OnceCell, broadcast};
 use tonic::Status;
 
+use super::resume;
 use crate::proxy::grpc::caller::Caller;
 use crate::proxy::grpc::metrics::Metrics;
 
@@ -122,11 +123,18 @@ impl WatchHub {
         caller: Caller,
         request: WatchCreateRequest,
     ) -> Result<(), Status> {
+        let (client, key) = (caller.client(&self.client), request.key.clone());
         let (watcher, revision) = self.open(&caller, request).await?;
         let (responses, _) = broadcast::channel(RESPONSES_MAX);
         *watch.position.lock() = Position { next: revision + 1, responses: Some(responses) };
         let progress = Arc::clone(&watch.progress);
-        tokio::spawn(Arc::clone(self).follow(watcher, Arc::downgrade(watch), progress));
+        tokio::spawn(Arc::clone(self).follow(
+            watcher,
+            client,
+            key,
+            Arc::downgrade(watch),
+            progress,
+        ));
         Ok(())
     }
 
@@ -152,9 +160,18 @@ impl WatchHub {
         key: &Key,
         request: &WatchCreateRequest,
     ) -> Result<i64, Status> {
-        if self.position(key).is_none() {
-            return Ok(0);
+        let Some(next) = self.position(key) else { return Ok(0) };
+        let revision = self.read_revision(key, request).await?;
+        if revision < next - 1 {
+            // The member lags or was restored. The shared watch would skip its next events, so new
+            // clients get another one.
+            self.shared.lock().remove(key);
         }
+        Ok(revision)
+    }
+
+    /// The member's revision, if the caller may read the keys of the watch.
+    async fn read_revision(&self, key: &Key, request: &WatchCreateRequest) -> Result<i64, Status> {
         let count = RangeRequest {
             key: request.key.clone(),
             range_end: request.range_end.clone(),
@@ -176,10 +193,17 @@ impl WatchHub {
     async fn follow(
         self: Arc<Self>,
         mut watcher: Watcher,
+        client: Client,
+        key: Bytes,
         watch: Weak<SharedWatch>,
         progress: Arc<Notify>,
     ) {
-        let mut unused = tokio::time::interval(UNUSED_INTERVAL);
+        // One future for all checks, so that a check does not interrupt a slow attempt to connect.
+        let mut unused = std::pin::pin!(async {
+            while watch.strong_count() > 0 {
+                tokio::time::sleep(UNUSED_INTERVAL).await;
+            }
+        });
         let mut has_stuck_client = false;
         loop {
             let response = tokio::select! {
@@ -188,21 +212,24 @@ impl WatchHub {
                     watcher.request_progress();
                     continue;
                 }
-                _ = unused.tick() => match watch.strong_count() {
-                    0 => return,
-                    _ => continue,
-                },
+                () = &mut unused => return,
             };
             let Some(watch) = watch.upgrade() else { return };
+            let response = match response {
+                Ok(created) if created.created => {
+                    self.record_header(created.header);
+                    let reached = watch.position.lock().next - 1;
+                    resume::check(&client, &key, created, reached).await
+                }
+                other => other.map(Some),
+            };
             let Ok(response) = response else {
                 // Each client tries a dedicated watch, and gets the error from that.
                 watch.position.lock().responses = None;
                 return;
             };
+            let Some(response) = response else { continue };
             self.record_header(response.header);
-            if response.created && !response.canceled {
-                continue;
-            }
             has_stuck_client = !watch.wait_for_room(has_stuck_client).await;
             if !self.pass_on(response, &watch) {
                 return;
@@ -233,7 +260,7 @@ impl WatchHub {
         !is_last
     }
 
-    fn record_header(&self, header: Option<ResponseHeader>) {
+    pub(super) fn record_header(&self, header: Option<ResponseHeader>) {
         let mut latest = self.latest.lock();
         if let Some(header) = header.filter(|header| header.revision >= latest.revision) {
             *latest = header;

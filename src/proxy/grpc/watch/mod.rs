@@ -5,6 +5,7 @@
 
 mod feed;
 mod hub;
+mod resume;
 mod session;
 
 pub(super) use hub::WatchHub;

@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::{BufMut, Bytes, BytesMut};
 use castd_actors::Error;
@@ -34,6 +34,8 @@ const PROGRESS_RETRY: Duration = Duration::from_millis(200);
 
 /// The most bytes of responses that wait for the answer to a progress request.
 const HELD_BYTES_MAX: usize = 4 << 20;
+/// The longest time that they wait. A member does not answer for a watch that is ahead of it.
+const HELD_TIME_MAX: Duration = Duration::from_secs(2);
 
 /// The field `watch_id` of a response: number 2, a varint.
 const WATCH_ID_TAG: u8 = 2 << 3;
@@ -90,6 +92,8 @@ struct Group {
     ids: Vec<i64>,
     /// The first revision whose events were not sent; 0 if it is behind the shared watch.
     next: Arc<AtomicI64>,
+    /// The highest revision of the responses and the progress that its feed has delivered.
+    delivered: i64,
     watch: AbortHandle,
     /// Makes the group's feed send a progress request.
     progress: Arc<Notify>,
@@ -106,6 +110,14 @@ struct Progress {
     /// Watch ids and responses with their revisions, in order.
     held: Vec<(i64, i64, Bytes)>,
     held_bytes: usize,
+    held_since: Option<Instant>,
+}
+
+impl Progress {
+    fn is_over_limit(&self) -> bool {
+        self.held_bytes > HELD_BYTES_MAX
+            || self.held_since.is_some_and(|since| since.elapsed() > HELD_TIME_MAX)
+    }
 }
 
 impl Session {
@@ -124,7 +136,10 @@ impl Session {
                     None => is_open = false,
                 },
                 Some((group, item)) = self.watches.next() => self.pass_on(group, item)?,
-                _ = retry.tick(), if self.progress.is_some() => self.ask_for_progress(),
+                _ = retry.tick(), if self.progress.is_some() => {
+                    self.flush_held_responses_over_limit();
+                    self.ask_for_progress();
+                }
                 () = sender.closed() => return Ok(()),
             }
             while self.outgoing.len() < CHUNK_BYTES
@@ -187,6 +202,7 @@ impl Session {
     fn send(&mut self, id: i64, revision: i64, response: &Bytes) {
         match &mut self.progress {
             Some(progress) => {
+                progress.held_since.get_or_insert_with(Instant::now);
                 progress.held_bytes += response.len();
                 progress.held.push((id, revision, response.clone()));
             }
@@ -255,7 +271,8 @@ impl Session {
         let number = self.next_group;
         self.next_group += 1;
         let (items, watch) = abortable(items);
-        self.groups.insert(number, Group { key, ids: vec![id], next: position, watch, progress });
+        let group = Group { key, ids: vec![id], next: position, delivered: 0, watch, progress };
+        self.groups.insert(number, group);
         self.add_id(id, number);
         self.watches.push(items.map(move |item| (number, item)).boxed());
         Ok((id, self.hub.created(first)))
@@ -302,14 +319,14 @@ impl Session {
             }
         }
         self.answer_progress();
-        self.flush_held_responses_if_full();
+        self.flush_held_responses_over_limit();
         Ok(())
     }
 
-    /// Sends the held responses if they take too much memory. The progress request then needs a later
-    /// revision for its answer.
-    fn flush_held_responses_if_full(&mut self) {
-        if let Some(full) = self.progress.take_if(|progress| progress.held_bytes > HELD_BYTES_MAX) {
+    /// Sends the held responses if they take too much memory or time. The progress request then needs a
+    /// later revision for its answer.
+    fn flush_held_responses_over_limit(&mut self) {
+        if let Some(full) = self.progress.take_if(|progress| progress.is_over_limit()) {
             full.held.iter().for_each(|(id, last, response)| self.send(*id, *last, response));
             self.progress = Some(Progress { is_repeated: full.is_repeated, ..Progress::default() });
         }
@@ -317,6 +334,7 @@ impl Session {
 
     fn send_to_group(&mut self, number: u64, revision: i64, response: &Bytes) {
         let Some(group) = self.groups.get_mut(&number) else { return };
+        group.delivered = group.delivered.max(revision);
         let ids = std::mem::take(&mut group.ids);
         ids.iter().for_each(|id| self.send(*id, revision, response));
         if let Some(group) = self.groups.get_mut(&number) {
@@ -325,6 +343,9 @@ impl Session {
     }
 
     fn record_progress(&mut self, number: u64, revision: i64) {
+        if let Some(group) = self.groups.get_mut(&number) {
+            group.delivered = group.delivered.max(revision);
+        }
         if let Some(progress) = &mut self.progress {
             progress.reached.insert(number, revision);
         }
@@ -340,6 +361,9 @@ impl Session {
         }
         let reached = std::mem::take(&mut progress.reached);
         let revision = reached.into_values().min().unwrap_or(self.sent);
+        // Watches that have ended do not count: they may be from before a restore.
+        let delivered = self.groups.values().map(|group| group.delivered).max();
+        self.sent = self.sent.min(delivered.unwrap_or(0));
         if revision < self.sent {
             return self.ask_for_progress();
         }
