@@ -5,8 +5,8 @@ use std::path::Path;
 
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
-use x509_parser::extensions::GeneralName;
-use x509_parser::prelude::X509Certificate;
+
+use crate::x509::{Name, Parsed};
 
 /// The names in a client's certificate.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -33,29 +33,18 @@ impl Certificate {
 
     /// The names in an encoded certificate; `None` if it is invalid.
     pub(crate) fn parse(der: &CertificateDer<'_>) -> Option<Self> {
-        let certificate = parse(der)?;
-        let common_name = certificate.subject().iter_common_name().last();
-        let mut names = Self {
-            common_name: common_name.and_then(|name| name.as_str().ok()).unwrap_or("").to_owned(),
-            ..Self::default()
-        };
-        let alternatives = certificate.subject_alternative_name().ok().flatten();
-        for name in alternatives.iter().flat_map(|names| &names.value.general_names) {
-            match name {
-                GeneralName::DNSName(name) => names.dns_names.push((*name).to_owned()),
-                GeneralName::IPAddress(bytes) => names.addresses.extend(address(bytes)),
-                _ => {}
-            }
-        }
-        Some(names)
+        Parsed::new(der).ok().as_ref().map(Self::of)
     }
-}
 
-pub(crate) fn parse<'a>(der: &'a CertificateDer<'_>) -> Option<X509Certificate<'a>> {
-    x509_parser::parse_x509_certificate(der).ok().map(|(_, certificate)| certificate)
-}
-
-fn address(bytes: &[u8]) -> Option<IpAddr> {
-    let v4 = <[u8; 4]>::try_from(bytes).map(IpAddr::from);
-    v4.or_else(|_| <[u8; 16]>::try_from(bytes).map(IpAddr::from)).ok()
+    pub(crate) fn of(certificate: &Parsed<'_>) -> Self {
+        let dns_name = |name: &Name<'_>| match *name {
+            Name::Dns(name) => Some(name.to_owned()),
+            _ => None,
+        };
+        Self {
+            common_name: certificate.common_name.clone(),
+            dns_names: certificate.names().iter().filter_map(dns_name).collect(),
+            addresses: certificate.names().iter().filter_map(Name::address).collect(),
+        }
+    }
 }

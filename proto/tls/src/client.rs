@@ -3,9 +3,9 @@
 use std::io;
 use std::sync::Arc;
 
-use rustls::ClientConfig;
 use rustls::client::Resumption;
 use rustls::pki_types::ServerName;
+use rustls::{CertificateError, ClientConfig, Error};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
@@ -70,7 +70,17 @@ impl Connector {
             .map_err(|error| io::Error::new(io::ErrorKind::InvalidInput, error))?;
         let mut config = ClientConfig::clone(&self.config.get());
         config.alpn_protocols = vec![protocol.as_bytes().to_vec()];
-        TlsConnector::from(Arc::new(config)).connect(name, socket).await
+        TlsConnector::from(Arc::new(config)).connect(name, socket).await.map_err(with_reason)
+    }
+}
+
+/// rustls prints the errors of a custom verifier in their debug format.
+fn with_reason(error: io::Error) -> io::Error {
+    match error.get_ref().and_then(|reason| reason.downcast_ref()) {
+        Some(Error::InvalidCertificate(CertificateError::Other(reason))) => {
+            io::Error::new(error.kind(), format!("invalid peer certificate: {reason}"))
+        }
+        _ => error,
     }
 }
 

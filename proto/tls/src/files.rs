@@ -12,16 +12,29 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
 
 use crate::KeyPairFiles;
-use crate::certificate::parse;
 
-/// What differs when a file was replaced or written: device, inode, size and time.
+/// What differs when a file was replaced or written: device, inode, size and change time. Unlike
+/// the modification time, the change time cannot be preserved by a copy.
 type Stamp = Option<(u64, u64, u64, i64, i64)>;
 
 /// A value that is loaded from files, and again when they have changed.
 pub(crate) struct Reloading<T> {
     paths: Vec<PathBuf>,
     load: Box<dyn Fn() -> Result<T, String> + Send + Sync>,
-    current: Mutex<(Vec<Stamp>, Arc<T>)>,
+    current: Mutex<Loaded<T>>,
+}
+
+/// The last valid value, and the outcome of the last attempt to load one.
+struct Loaded<T> {
+    value: Arc<T>,
+    stamps: Vec<Stamp>,
+    has_failed: bool,
+}
+
+impl<T> std::fmt::Debug for Reloading<T> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Reloading").field("paths", &self.paths).finish_non_exhaustive()
+    }
 }
 
 impl<T> Reloading<T> {
@@ -31,7 +44,7 @@ impl<T> Reloading<T> {
         load: impl Fn() -> Result<T, String> + Send + Sync + 'static,
     ) -> Result<Self, String> {
         let stamps = stamps(&paths);
-        let current = Mutex::new((stamps, Arc::new(load()?)));
+        let current = Mutex::new(Loaded { value: Arc::new(load()?), stamps, has_failed: false });
         Ok(Self { paths, load: Box::new(load), current })
     }
 
@@ -41,27 +54,32 @@ impl<T> Reloading<T> {
         // Taken before loading, so that a change in the meantime is noticed the next time.
         let newest = stamps(&self.paths);
         let mut current = self.current.lock();
-        if current.0 != newest {
-            current.0 = newest;
-            match (self.load)() {
+        let has_changed = current.stamps != newest;
+        // A failure can end without a change of the files: a lack of file descriptors, for example.
+        if has_changed || current.has_failed {
+            let result = (self.load)();
+            current.stamps = newest;
+            current.has_failed = result.is_err();
+            match result {
                 Ok(value) => {
                     tracing::info!(files = ?self.paths, "reloaded TLS files");
-                    current.1 = Arc::new(value);
+                    current.value = Arc::new(value);
                 }
+                Err(_) if !has_changed => {}
                 Err(error) => tracing::warn!(
                     error,
                     "failed to reload TLS files; the previous certificates stay in use"
                 ),
             }
         }
-        Arc::clone(&current.1)
+        Arc::clone(&current.value)
     }
 }
 
 fn stamps(paths: &[PathBuf]) -> Vec<Stamp> {
     let stamp = |path: &PathBuf| {
         let file = fs::metadata(path).ok()?;
-        Some((file.dev(), file.ino(), file.size(), file.mtime(), file.mtime_nsec()))
+        Some((file.dev(), file.ino(), file.size(), file.ctime(), file.ctime_nsec()))
     };
     paths.iter().map(stamp).collect()
 }
@@ -101,11 +119,26 @@ pub(crate) fn key_pair(
     let key = provider.key_provider.load_private_key(key);
     let key = key.map_err(|error| format!("{path} has no valid private key: {error}"))?;
     // Not rustls' own check, which rejects certificates of X.509 version 1.
-    let certificate = chain.first().and_then(parse);
-    let public_key = certificate.as_ref().map(|certificate| certificate.public_key().raw);
+    let certificate = chain.first().and_then(|der| x509_parser::parse_x509_certificate(der).ok());
+    let public_key = certificate.as_ref().map(|(_, certificate)| certificate.public_key().raw);
     if public_key.is_none() || key.public_key().is_some_and(|key| Some(&*key) != public_key) {
         let certificate = files.certificate.display();
         return Err(format!("{certificate}, {path}: tls: private key does not match public key"));
     }
     Ok(Arc::new(CertifiedKey::new(chain, key).into()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn failed_reload_is_retried_without_another_change() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let results = Mutex::new([Ok(1), Err("too many open files".to_owned()), Ok(2)].into_iter());
+        let load = move || results.lock().next().unwrap();
+        let value = Reloading::new(vec![file.path().to_owned()], load).unwrap();
+        fs::write(&file, "renewed").unwrap();
+        assert_eq!([*value.get(), *value.get(), *value.get()], [1, 2, 2]);
+    }
 }

@@ -7,11 +7,11 @@
 mod certificate;
 mod client;
 mod files;
-mod go_rules;
 mod self_signed;
 mod server;
 mod suites;
 mod verify;
+mod x509;
 
 use std::path::PathBuf;
 
@@ -31,7 +31,7 @@ pub struct KeyPairFiles {
     pub key: PathBuf,
 }
 
-/// The names that a client's certificate must have.
+/// The names that the other side's certificate must have.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum AllowedNames {
     /// Any.
@@ -57,7 +57,7 @@ pub struct TlsOptions {
     pub client_cert_auth: bool,
     /// Serial numbers of client certificates that are rejected.
     pub revocation_list: Option<PathBuf>,
-    /// The names that clients must have.
+    /// The names that clients must have, and the servers that a [`Connector`] verifies.
     pub allowed_names: AllowedNames,
     /// The cipher suites and protocol versions.
     pub cipher_suites: CipherSuites,

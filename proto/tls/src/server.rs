@@ -12,7 +12,8 @@ use tokio_rustls::server::TlsStream;
 
 use crate::certificate::Certificate;
 use crate::files::{self, Reloading};
-use crate::verify::ClientVerifier;
+use crate::verify::{ClientVerifier, RevocationList};
+use crate::x509::Invalid;
 use crate::{KeyPairFiles, TlsOptions};
 
 /// Accepts TLS connections.
@@ -36,9 +37,11 @@ impl Acceptor {
         let protocols: Vec<Vec<u8>> =
             protocols.iter().map(|name| name.as_bytes().to_vec()).collect();
         let mut paths = vec![files.certificate.clone(), files.key.clone()];
-        paths.extend(options.trusted_ca.iter().chain(&options.revocation_list).cloned());
+        paths.extend(options.trusted_ca.clone());
+        let revoked = options.revocation_list.as_deref().filter(|_| needs_certificate(options));
+        let revoked = revoked.map(RevocationList::load).transpose()?;
         let options = options.clone();
-        Reloading::new(paths, move || load(&options, &files, &protocols)).map(Self)
+        Reloading::new(paths, move || load(&options, &files, &protocols, revoked.clone())).map(Self)
     }
 
     /// Makes the handshake. Returns the connection, and the client's certificate if it has one.
@@ -76,18 +79,9 @@ fn with_go_text(error: io::Error) -> io::Error {
         }
         Some(Error::InvalidCertificate(reason)) => match reason {
             Certificate::Other(reason) => reason.0.to_string(),
-            Certificate::Expired
-            | Certificate::ExpiredContext { .. }
-            | Certificate::NotValidYet
-            | Certificate::NotValidYetContext { .. } => {
-                unverified("certificate has expired or is not yet valid")
-            }
-            Certificate::UnknownIssuer | Certificate::BadSignature => {
-                unverified("certificate signed by unknown authority")
-            }
-            Certificate::InvalidPurpose | Certificate::InvalidPurposeContext { .. } => {
-                unverified("certificate specifies an incompatible key usage")
-            }
+            Certificate::Expired => unverified(Invalid::Expired),
+            Certificate::UnknownIssuer => unverified(Invalid::UnknownIssuer),
+            Certificate::InvalidPurpose => unverified(Invalid::Usage),
             _ => return error,
         },
         _ => return error,
@@ -95,24 +89,30 @@ fn with_go_text(error: io::Error) -> io::Error {
     io::Error::new(error.kind(), text)
 }
 
-fn unverified(reason: &str) -> String {
+fn unverified(reason: Invalid) -> String {
     format!("tls: failed to verify certificate: x509: {reason}")
+}
+
+fn needs_certificate(options: &TlsOptions) -> bool {
+    options.client_cert_auth || options.trusted_ca.is_some()
 }
 
 fn load(
     options: &TlsOptions,
     files: &KeyPairFiles,
     protocols: &[Vec<u8>],
+    revoked: Option<RevocationList>,
 ) -> Result<ServerConfig, String> {
     let provider = options.cipher_suites.provider();
     let versions = options.cipher_suites.versions(&provider);
     let builder = ServerConfig::builder_with_provider(Arc::clone(&provider))
         .with_protocol_versions(&versions)
         .map_err(|error| error.to_string())?;
-    let needs_certificate = options.client_cert_auth || options.trusted_ca.is_some();
+    let needs_certificate = needs_certificate(options);
     let builder = match needs_certificate {
         true => {
-            builder.with_client_cert_verifier(Arc::new(ClientVerifier::load(options, &provider)?))
+            let verifier = ClientVerifier::load(options, &provider, revoked)?;
+            builder.with_client_cert_verifier(Arc::new(verifier))
         }
         false => builder.with_no_client_auth(),
     };

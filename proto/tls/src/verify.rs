@@ -1,134 +1,159 @@
-//! Verifies certificates as Go and etcd do.
+//! Decides in a handshake whether the other side's certificate is accepted, as etcd does.
 
 use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::Arc;
 
-use rustls::client::WebPkiServerVerifier;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::crypto::{
-    CryptoProvider, WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature,
-    verify_tls13_signature_with_raw_key,
+    CryptoProvider, WebPkiSupportedAlgorithms, verify_tls13_signature_with_raw_key,
 };
 use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{
-    CertificateDer, CertificateRevocationListDer, ServerName, SubjectPublicKeyInfoDer, UnixTime,
-};
+use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, ServerName, UnixTime};
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
-use rustls::server::{ParsedCertificate, WebPkiClientVerifier};
 use rustls::{
-    CertificateError, DigitallySignedStruct, DistinguishedName, Error, OtherError, RootCertStore,
-    SignatureScheme,
+    CertificateError, DigitallySignedStruct, DistinguishedName, Error, OtherError, SignatureScheme,
 };
 
-use crate::certificate::{Certificate, parse};
-use crate::go_rules::{self, Side};
-use crate::{AllowedNames, TlsOptions, files};
+use crate::certificate::Certificate;
+use crate::files::{self, Reloading};
+use crate::x509::{Invalid, Parsed, Roots, Usage};
+use crate::{AllowedNames, TlsOptions};
 
-/// The trusted certificates.
-#[derive(Clone, Debug)]
-pub(crate) struct Roots {
-    store: Arc<RootCertStore>,
-    certificates: Vec<CertificateDer<'static>>,
+/// Why a certificate is rejected.
+#[derive(Debug, thiserror::Error)]
+enum Rejected {
+    #[error("tls: failed to verify certificate: x509: {0}")]
+    Invalid(Invalid),
+    /// etcd has this text for servers, too.
+    #[error("client certificate authentication failed")]
+    NameNotAllowed,
+    #[error("transport: certificate serial {0} revoked")]
+    Revoked(String),
 }
 
-impl Roots {
-    /// Those of the file, or else of the system.
-    pub(crate) fn load(trusted_ca: Option<&Path>) -> Result<Self, String> {
-        let certificates = match trusted_ca {
-            Some(path) => files::certificates(path)?,
-            None => rustls_native_certs::load_native_certs().certs,
-        };
-        let mut store = RootCertStore::empty();
-        let (added, _) = store.add_parsable_certificates(certificates.iter().cloned());
-        if added == 0 {
-            return Err(match trusted_ca {
-                Some(path) => format!("{} has no valid CA certificate", path.display()),
-                None => {
-                    "the system has no trusted CA certificates: set a trusted CA file".to_owned()
-                }
-            });
+impl From<Rejected> for Error {
+    fn from(reason: Rejected) -> Self {
+        CertificateError::Other(OtherError(Arc::new(reason))).into()
+    }
+}
+
+impl From<Invalid> for Error {
+    fn from(reason: Invalid) -> Self {
+        // The variants of rustls select the alert that the other side gets.
+        match reason {
+            Invalid::Expired => CertificateError::Expired.into(),
+            Invalid::UnknownIssuer => CertificateError::UnknownIssuer.into(),
+            Invalid::Usage => CertificateError::InvalidPurpose.into(),
+            _ => Rejected::Invalid(reason).into(),
         }
-        Ok(Self { store: Arc::new(store), certificates })
     }
 }
 
-fn rejected(reason: String) -> Error {
-    Error::InvalidCertificate(CertificateError::Other(OtherError(Arc::new(Rejected(reason)))))
-}
-
+/// The rules that apply to both clients and servers.
 #[derive(Debug)]
-struct Rejected(String);
-
-impl std::fmt::Display for Rejected {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str(&self.0)
-    }
-}
-
-impl std::error::Error for Rejected {}
-
-/// Verifies client certificates.
-#[derive(Debug)]
-pub(crate) struct ClientVerifier {
-    webpki: Arc<dyn ClientCertVerifier>,
-    algorithms: WebPkiSupportedAlgorithms,
+struct Trust {
     roots: Roots,
+    algorithms: WebPkiSupportedAlgorithms,
     allowed_names: AllowedNames,
-    /// Serial numbers that are rejected, whoever has issued the certificate.
-    revoked: BTreeSet<Vec<u8>>,
 }
 
-impl ClientVerifier {
-    pub(crate) fn load(
-        options: &TlsOptions,
-        provider: &Arc<CryptoProvider>,
-    ) -> Result<Self, String> {
-        let roots = Roots::load(options.trusted_ca.as_deref())?;
-        let algorithms = provider.signature_verification_algorithms;
-        let builder = WebPkiClientVerifier::builder_with_provider(
-            Arc::clone(&roots.store),
-            Arc::clone(provider),
-        );
-        let revoked = options.revocation_list.as_deref().map(revoked_serials).transpose()?;
+impl Trust {
+    fn load(options: &TlsOptions, provider: &CryptoProvider) -> Result<Self, String> {
         Ok(Self {
-            webpki: builder.build().map_err(|error| error.to_string())?,
-            algorithms,
-            roots,
+            roots: load_roots(options.trusted_ca.as_deref())?,
+            algorithms: provider.signature_verification_algorithms,
             allowed_names: options.allowed_names.clone(),
-            revoked: revoked.unwrap_or_default(),
         })
     }
 
-    fn check_names(&self, certificate: &CertificateDer<'_>) -> Result<(), Error> {
+    fn verify(
+        &self,
+        leaf: &Parsed<'_>,
+        intermediates: &[Parsed<'_>],
+        usage: Usage,
+        now: UnixTime,
+    ) -> Result<(), Error> {
+        self.roots.verify(leaf, intermediates, usage, self.algorithms.all, now)?;
         let is_allowed = match &self.allowed_names {
             AllowedNames::Any => true,
-            AllowedNames::CommonNames(allowed) => {
-                Certificate::parse(certificate).is_some_and(|it| allowed.contains(&it.common_name))
-            }
-            AllowedNames::Hostnames(allowed) => {
-                let parsed = ParsedCertificate::try_from(certificate)?;
-                allowed.iter().any(|host| {
-                    let name = ServerName::try_from(host.as_str());
-                    name.is_ok_and(|name| {
-                        rustls::client::verify_server_name(&parsed, &name).is_ok()
-                    })
-                })
-            }
+            AllowedNames::CommonNames(names) => names.contains(&leaf.common_name),
+            AllowedNames::Hostnames(hosts) => hosts.iter().any(|host| leaf.is_valid_for(host)),
         };
-        if is_allowed {
-            return Ok(());
+        if is_allowed { Ok(()) } else { Err(Rejected::NameNotAllowed.into()) }
+    }
+}
+
+/// The certificates of the file, or else of the system.
+fn load_roots(trusted_ca: Option<&Path>) -> Result<Roots, String> {
+    let certificates = match trusted_ca {
+        Some(path) => files::certificates(path)?,
+        None => rustls_native_certs::load_native_certs().certs,
+    };
+    let mut roots = Roots::default();
+    for (certificate, position) in certificates.iter().zip(1..) {
+        if let (Err(error), Some(path)) = (roots.add(certificate), trusted_ca) {
+            tracing::warn!(path = %path.display(), position, %error, "skipped a CA certificate");
         }
-        Err(rejected("client certificate authentication failed".to_owned()))
+    }
+    if roots.subjects().next().is_none() {
+        return Err(match trusted_ca {
+            Some(path) => format!("{} has no valid CA certificate", path.display()),
+            None => "the system has no trusted CA certificates: set a trusted CA file".to_owned(),
+        });
+    }
+    Ok(roots)
+}
+
+fn parse_all<'a>(certificates: &'a [CertificateDer<'_>]) -> Result<Vec<Parsed<'a>>, Invalid> {
+    certificates.iter().map(|certificate| Parsed::new(certificate)).collect()
+}
+
+/// Unlike the function of rustls, this one supports all certificates that [`Parsed`] does.
+fn verify_tls12_signature(
+    message: &[u8],
+    certificate: &CertificateDer<'_>,
+    signed: &DigitallySignedStruct,
+    algorithms: &WebPkiSupportedAlgorithms,
+) -> Result<HandshakeSignatureValid, Error> {
+    let key = Parsed::new(certificate)?.key;
+    let schemes = algorithms.mapping.iter().filter(|(scheme, _)| *scheme == signed.scheme);
+    let mut algorithms = schemes.flat_map(|(_, algorithms)| *algorithms);
+    match algorithms.any(|algorithm| key.has_signed(*algorithm, message, signed.signature())) {
+        true => Ok(HandshakeSignatureValid::assertion()),
+        false => Err(CertificateError::BadSignature.into()),
+    }
+}
+
+fn verify_tls13_signature(
+    message: &[u8],
+    certificate: &CertificateDer<'_>,
+    signed: &DigitallySignedStruct,
+    algorithms: &WebPkiSupportedAlgorithms,
+) -> Result<HandshakeSignatureValid, Error> {
+    let key = Parsed::new(certificate)?.key;
+    if !key.is_supported() {
+        return Err(Invalid::Malformed("or unsupported public key").into());
+    }
+    verify_tls13_signature_with_raw_key(message, &key.encoded.into(), signed, algorithms)
+}
+
+/// Serial numbers that are rejected, whoever has issued the certificate.
+///
+/// Reloaded separately, so that a revocation applies while another TLS file is invalid.
+#[derive(Clone, Debug)]
+pub(crate) struct RevocationList(Arc<Reloading<BTreeSet<Vec<u8>>>>);
+
+impl RevocationList {
+    pub(crate) fn load(path: &Path) -> Result<Self, String> {
+        let path = path.to_owned();
+        Ok(Self(Arc::new(Reloading::new(vec![path.clone()], move || revoked_serials(&path))?)))
     }
 
-    fn check_revocation(&self, certificate: &CertificateDer<'_>) -> Result<(), Error> {
-        // Revocation cannot be ruled out for a certificate without a readable serial number.
-        let parsed = parse(certificate).ok_or(CertificateError::BadEncoding)?;
-        let serial = parsed.tbs_certificate.serial.to_bytes_be();
-        if self.revoked.contains(&serial) {
-            let hex: String = serial.iter().map(|byte| format!("{byte:02x}")).collect();
-            return Err(rejected(format!("transport: certificate serial {hex} revoked")));
+    fn check(&self, certificate: &Parsed<'_>) -> Result<(), Rejected> {
+        if self.0.get().contains(certificate.serial) {
+            let hex = certificate.serial.iter().map(|byte| format!("{byte:02x}")).collect();
+            return Err(Rejected::Revoked(hex));
         }
         Ok(())
     }
@@ -144,9 +169,30 @@ fn revoked_serials(path: &Path) -> Result<BTreeSet<Vec<u8>>, String> {
     Ok(list.iter_revoked_certificates().map(|entry| entry.user_certificate.to_bytes_be()).collect())
 }
 
+/// Verifies client certificates.
+#[derive(Debug)]
+pub(crate) struct ClientVerifier {
+    trust: Trust,
+    /// Sent to clients, which select their certificate by these names.
+    root_subjects: Vec<DistinguishedName>,
+    revoked: Option<RevocationList>,
+}
+
+impl ClientVerifier {
+    pub(crate) fn load(
+        options: &TlsOptions,
+        provider: &CryptoProvider,
+        revoked: Option<RevocationList>,
+    ) -> Result<Self, String> {
+        let trust = Trust::load(options, provider)?;
+        let root_subjects = trust.roots.subjects().cloned().map(Into::into).collect();
+        Ok(Self { trust, root_subjects, revoked })
+    }
+}
+
 impl ClientCertVerifier for ClientVerifier {
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
-        self.webpki.root_hint_subjects()
+        &self.root_subjects
     }
 
     fn verify_client_cert(
@@ -155,17 +201,11 @@ impl ClientCertVerifier for ClientVerifier {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        let trusted = &self.roots.certificates;
-        if let Err(error) = self.webpki.verify_client_cert(end_entity, intermediates, now)
-            && !go_rules::accepts(Side::Client, end_entity, trusted, &self.algorithms, now)
-        {
-            return Err(error);
+        let (leaf, intermediates) = (Parsed::new(end_entity)?, parse_all(intermediates)?);
+        self.trust.verify(&leaf, &intermediates, Usage::Client, now)?;
+        if let Some(revoked) = &self.revoked {
+            [&leaf].into_iter().chain(&intermediates).try_for_each(|it| revoked.check(it))?;
         }
-        self.check_names(end_entity)?;
-        [end_entity]
-            .into_iter()
-            .chain(intermediates)
-            .try_for_each(|it| self.check_revocation(it))?;
         Ok(ClientCertVerified::assertion())
     }
 
@@ -175,20 +215,7 @@ impl ClientCertVerifier for ClientVerifier {
         cert: &CertificateDer<'_>,
         dss: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        let Some(certificate) = go_rules::parse_version_1(cert) else {
-            return self.webpki.verify_tls12_signature(message, cert, dss);
-        };
-        let mut algorithms = self.algorithms.mapping.iter();
-        let algorithms = algorithms.find(|(scheme, _)| *scheme == dss.scheme).map(|it| it.1);
-        match go_rules::has_signed(
-            &certificate,
-            algorithms.unwrap_or(&[]),
-            message,
-            dss.signature(),
-        ) {
-            true => Ok(HandshakeSignatureValid::assertion()),
-            false => Err(CertificateError::BadSignature.into()),
-        }
+        verify_tls12_signature(message, cert, dss, &self.trust.algorithms)
     }
 
     fn verify_tls13_signature(
@@ -197,15 +224,11 @@ impl ClientCertVerifier for ClientVerifier {
         cert: &CertificateDer<'_>,
         dss: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        let Some(certificate) = go_rules::parse_version_1(cert) else {
-            return self.webpki.verify_tls13_signature(message, cert, dss);
-        };
-        let key = SubjectPublicKeyInfoDer::from(certificate.public_key().raw);
-        verify_tls13_signature_with_raw_key(message, &key, dss, &self.algorithms)
+        verify_tls13_signature(message, cert, dss, &self.trust.algorithms)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.webpki.supported_verify_schemes()
+        self.trust.algorithms.supported_schemes()
     }
 }
 
@@ -214,7 +237,7 @@ impl ClientCertVerifier for ClientVerifier {
 pub(crate) struct ServerVerifier {
     algorithms: WebPkiSupportedAlgorithms,
     /// `None` to accept any certificate.
-    trusted: Option<(Arc<WebPkiServerVerifier>, Roots)>,
+    trust: Option<Trust>,
 }
 
 impl ServerVerifier {
@@ -224,15 +247,9 @@ impl ServerVerifier {
     ) -> Result<Self, String> {
         let algorithms = provider.signature_verification_algorithms;
         if options.skip_server_verification {
-            return Ok(Self { algorithms, trusted: None });
+            return Ok(Self { algorithms, trust: None });
         }
-        let roots = Roots::load(options.trusted_ca.as_deref())?;
-        let builder = WebPkiServerVerifier::builder_with_provider(
-            Arc::clone(&roots.store),
-            Arc::clone(provider),
-        );
-        let webpki = builder.build().map_err(|error| error.to_string())?;
-        Ok(Self { algorithms, trusted: Some((webpki, roots)) })
+        Ok(Self { algorithms, trust: Some(Trust::load(options, provider)?) })
     }
 }
 
@@ -242,28 +259,19 @@ impl ServerCertVerifier for ServerVerifier {
         end_entity: &CertificateDer<'_>,
         intermediates: &[CertificateDer<'_>],
         server_name: &ServerName<'_>,
-        ocsp_response: &[u8],
+        _ocsp_response: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        let Some((webpki, roots)) = &self.trusted else {
-            return Ok(ServerCertVerified::assertion());
-        };
-        let verified =
-            webpki.verify_server_cert(end_entity, intermediates, server_name, ocsp_response, now);
-        if verified.is_err()
-            && go_rules::accepts(
-                Side::Server,
-                end_entity,
-                &roots.certificates,
-                &self.algorithms,
-                now,
-            )
-        {
-            let parsed = ParsedCertificate::try_from(end_entity)?;
-            rustls::client::verify_server_name(&parsed, server_name)?;
-            return Ok(ServerCertVerified::assertion());
+        let Some(trust) = &self.trust else { return Ok(ServerCertVerified::assertion()) };
+        let leaf = Parsed::new(end_entity)?;
+        trust.verify(&leaf, &parse_all(intermediates)?, Usage::Server, now)?;
+        if !leaf.is_valid_for(&server_name.to_str()) {
+            let Certificate { dns_names: mut presented, addresses, .. } = Certificate::of(&leaf);
+            presented.extend(addresses.iter().map(ToString::to_string));
+            let expected = server_name.to_owned();
+            return Err(CertificateError::NotValidForNameContext { expected, presented }.into());
         }
-        verified
+        Ok(ServerCertVerified::assertion())
     }
 
     fn verify_tls12_signature(
