@@ -14,10 +14,11 @@ use base64::Engine;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
 use castd_actors::Error;
 use castd_actors::auth::Caller;
+use rustls::pki_types::PrivateKeyDer;
 use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer, SubjectPublicKeyInfoDer};
 use serde::Deserialize;
 use serde_json::json;
+use x509_parser::pem::Pem;
 
 /// The settings of `--auth-token=jwt`.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -143,15 +144,15 @@ impl Verifier {
 
     /// Reads a public key or a certificate.
     fn load(method: Method, path: &Path) -> Result<Self, String> {
-        let pem = read(path)?;
-        if let Ok(key) = SubjectPublicKeyInfoDer::from_pem_slice(&pem) {
-            return Ok(Self::new(method, &key));
-        }
-        let certificate =
-            CertificateDer::from_pem_slice(&pem).map_err(|_| invalid_key(method, path))?;
-        let (_, certificate) = x509_parser::parse_x509_certificate(&certificate)
-            .map_err(|_| invalid_key(method, path))?;
-        Ok(Self::new(method, certificate.public_key().raw))
+        let text = read(path)?;
+        // Not the PEM reader of rustls, which skips `RSA PUBLIC KEY`.
+        let blocks = Pem::iter_from_buffer(&text).map_while(Result::ok);
+        let mut verifiers = blocks.map(|block| match block.parse_x509() {
+            Ok(certificate) => Self::new(method, certificate.public_key().raw),
+            Err(_) => Self::new(method, &block.contents),
+        });
+        let is_usable = |it: &Self| matches!(it, Self::PublicKey(key) if key.parse().is_ok());
+        verifiers.find(is_usable).ok_or_else(|| invalid_key(method, path))
     }
 
     fn is_valid(&self, message: &[u8], signature: &[u8]) -> bool {
@@ -187,8 +188,14 @@ struct Header {
 struct Claims {
     username: String,
     revision: f64,
-    exp: Option<f64>,
-    nbf: Option<f64>,
+    #[serde(default = "never")]
+    exp: f64,
+    #[serde(default)]
+    nbf: f64,
+}
+
+fn never() -> f64 {
+    f64::INFINITY
 }
 
 impl JwtKey {
@@ -246,9 +253,8 @@ impl JwtKey {
             return None;
         }
         let claims: Claims = decode(claims)?;
-        let is_expired = claims.exp.is_some_and(|exp| now() >= exp);
-        let is_early = claims.nbf.is_some_and(|nbf| now() < nbf);
-        if is_expired || is_early {
+        // etcd drops the fractions.
+        if !(claims.nbf.floor()..claims.exp.floor()).contains(&now()) {
             return None;
         }
         Some(Caller { username: claims.username.into(), revision: claims.revision as u64 })
@@ -279,5 +285,7 @@ fn encode(part: &serde_json::Value) -> String {
 }
 
 fn decode<T: for<'a> Deserialize<'a>>(part: &str) -> Option<T> {
-    serde_json::from_slice(&BASE64_URL_SAFE_NO_PAD.decode(part).ok()?).ok()
+    let json = BASE64_URL_SAFE_NO_PAD.decode(part).ok()?;
+    // Parsed as an object first, because serde also reads a struct from an array.
+    serde_json::from_value(serde_json::Value::Object(serde_json::from_slice(&json).ok()?)).ok()
 }
