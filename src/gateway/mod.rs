@@ -42,10 +42,15 @@ use transcode::JsonPiece;
 const JSON: HeaderValue = HeaderValue::from_static("application/json");
 
 /// Serves a request with a [path of the gateway](is_gateway_path).
-pub(crate) async fn serve<B>(services: Arc<Services>, request: Request<B>) -> Response<Body>
+pub(crate) async fn serve<B>(mut services: Arc<Services>, request: Request<B>) -> Response<Body>
 where
     B: http_body::Body<Data = Bytes> + Send + 'static,
 {
+    // As in etcd, only a token is a login here. Over gRPC, a certificate with an empty common name
+    // is enough for the calls that need a login but no permission.
+    if services.common_name.is_some() {
+        Arc::make_mut(&mut services).common_name = None;
+    }
     let path = request.uri().path();
     if path == openapi::PATH && request.method() == Method::GET {
         return respond(StatusCode::OK, Full::new(openapi::document()));
