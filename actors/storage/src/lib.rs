@@ -32,6 +32,7 @@ mod injected_faults;
 pub mod log_entry;
 pub mod mvcc;
 mod revision;
+mod rules;
 #[cfg(any(test, feature = "sim"))]
 pub mod sim;
 pub mod snapshot;

@@ -30,7 +30,7 @@ use key_set::KeySet;
 pub(crate) use name::name_from_bytes;
 pub use secret::Secret;
 
-use crate::log_entry::Rules;
+use crate::rules::Rules;
 use crate::{Error, InjectedFault, is_injected};
 
 /// The user who can enable auth and cannot be deleted, and the role that permits everything.

@@ -3,10 +3,9 @@
 
 mod lenient;
 mod packed;
-mod rules;
 
+pub use crate::rules::{Rules, is_shallow, prepare_txn};
 pub use packed::PackedTxn;
-pub use rules::{Rules, is_shallow, prepare_txn};
 
 use bytes::Bytes;
 use castd_proto::etcdserverpb::internal_raft_request::Op;

@@ -9,7 +9,16 @@ use std::collections::VecDeque;
 use castd_proto::etcdserverpb::{RangeRequest, RangeResponse};
 
 use super::reader::{ReadError, Reader};
-use super::selection::Selection;
+use crate::Revision;
+
+/// A range request at a point of the history, which may be inside a transaction. It selects the
+/// same pairs in every view that has this point.
+#[derive(Clone, Debug, PartialEq)]
+pub(super) struct Selection {
+    pub(super) request: RangeRequest,
+    /// The last change that the request sees.
+    pub(super) upto: Revision,
+}
 
 /// The memory that one response may still take, and the ranges that did not fit.
 #[derive(Debug)]

@@ -16,16 +16,6 @@ use crate::block_file::BlockFiles;
 /// Most derived bytes of a batch in memory.
 const DERIVED_BYTES_MAX: usize = 16 << 20;
 
-#[derive(Debug, Default)]
-pub(super) struct Batch {
-    /// Records that are not in the log yet.
-    pub(super) pending: Vec<Record>,
-    derived_bytes: usize,
-    has_spilled: bool,
-    /// Without files, spilled records stay in memory as blocks.
-    files: Option<Arc<BlockFiles>>,
-}
-
 impl Store {
     /// Sets the files into which large batches spill.
     pub fn set_block_files(&mut self, files: Option<Arc<BlockFiles>>) {

@@ -25,6 +25,9 @@ pub struct Block {
     values: Values,
 }
 
+/// A record's block, and its slot there.
+pub(super) type Slot<'a> = (&'a Block, usize);
+
 /// The value part of a block.
 #[derive(Debug)]
 enum Values {

@@ -6,11 +6,10 @@ use bytes::Bytes;
 use castd_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use castd_proto::etcdserverpb::{RangeRequest, RangeResponse};
 
-use super::block::Block;
+use super::block::{Block, Slot};
 use super::index::{Entry, Index};
 use super::log::{BLOCKS_AHEAD, RevisionLog};
 use super::record::Record;
-use super::selection::Slot;
 use crate::block_file::{MayWait, NotInMemory};
 use crate::{Error, KeyRange, Revision};
 

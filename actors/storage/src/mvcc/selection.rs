@@ -1,26 +1,14 @@
 //! Finds the pairs of a range request without keeping their keys or values in memory.
 
 use bytes::Bytes;
-use castd_proto::etcdserverpb::RangeRequest;
 use castd_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 
-use super::block::Block;
+use super::allowance::Selection;
+use super::block::Slot;
 use super::reader::{candidates_max, passes_filters};
 use super::view::View;
 use crate::block_file::MayWait;
 use crate::{KeyRange, Revision};
-
-/// A record's block, and its slot there.
-pub(super) type Slot<'a> = (&'a Block, usize);
-
-/// A range request at a point of the history, which may be inside a transaction. It selects the
-/// same pairs in every view that has this point.
-#[derive(Clone, Debug, PartialEq)]
-pub(super) struct Selection {
-    pub(super) request: RangeRequest,
-    /// The last change that the request sees.
-    pub(super) upto: Revision,
-}
 
 impl Selection {
     /// The highest compact revision that keeps all selected pairs.

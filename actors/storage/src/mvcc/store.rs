@@ -14,7 +14,6 @@ use castd_proto::etcdserverpb::{
 use castd_proto::mvccpb::KeyValue;
 
 use super::allowance::Allowance;
-use super::batch::Batch;
 use super::compaction::{Compaction, ScrubProgress};
 use super::index::{Entry, Index};
 use super::leases::{LEASE_TTL_MAX_S, LeaseTable};
@@ -23,7 +22,7 @@ use super::reader::Reader;
 use super::record::Record;
 use super::view::View;
 use crate::auth::Access;
-use crate::block_file::MayWait;
+use crate::block_file::{BlockFiles, MayWait};
 use crate::cluster::ClusterState;
 use crate::{Error, KeyRange, Revision};
 
@@ -48,6 +47,17 @@ pub struct Store {
     pub(super) batch: Batch,
     /// Writes of the current batch.
     writes: Writes,
+}
+
+/// The batch that is being applied; see `batch.rs`.
+#[derive(Debug, Default)]
+pub(super) struct Batch {
+    /// Records that are not in the log yet.
+    pub(super) pending: Vec<Record>,
+    pub(super) derived_bytes: usize,
+    pub(super) has_spilled: bool,
+    /// Without files, spilled records stay in memory as blocks.
+    pub(super) files: Option<Arc<BlockFiles>>,
 }
 
 /// Number of writes, including those inside transactions.

@@ -6,8 +6,8 @@ use prost::Message;
 
 use super::{MessagePlan, PIECE_BYTES, Part, Position, field_bytes, pair_bytes};
 use crate::block_file::MayWait;
+use crate::mvcc::block::Slot;
 use crate::mvcc::log::LogBlock;
-use crate::mvcc::selection::Slot;
 use crate::mvcc::view::View;
 use crate::{KeyRange, Revision};
 

@@ -20,7 +20,7 @@ use prost::encoding::{WireType, encode_key, encode_varint, encoded_len_varint};
 pub use events::EventFilter;
 pub use pairs::RangeSummary;
 
-use super::selection::Slot;
+use super::block::Slot;
 use super::view::View;
 use crate::Revision;
 use crate::block_file::MayWait;

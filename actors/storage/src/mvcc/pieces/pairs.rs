@@ -8,8 +8,9 @@ use castd_proto::etcdserverpb::RangeRequest;
 use super::{MessagePlan, PIECE_BYTES, Part, Position, pair_bytes};
 use crate::auth::Access;
 use crate::block_file::MayWait;
+use crate::mvcc::allowance::Selection;
+use crate::mvcc::block::Slot;
 use crate::mvcc::reader::Found;
-use crate::mvcc::selection::{Selection, Slot};
 use crate::mvcc::view::View;
 use crate::{Error, Revision};
 
