@@ -3,36 +3,36 @@
 //! This crate is everything between the network and the actor system (`castd-actors`), which
 //! stores and replicates the data.
 //!
-//! | module | contents |
+//! Each line uses only the lines below it.
+//!
+//! | modules | contents |
 //! |---|---|
-//! | [`config`] | flags, environment variables, configuration file |
-//! | [`logging`] | logs in etcd's format |
+//! | [`tools`], [`proxy`] | `castctl` and `castutl`; `castd gateway` and `castd grpc-proxy` |
 //! | [`node`] | start and shutdown of a member |
-//! | [`proxy`] | `castd gateway` and `castd grpc-proxy` |
 //! | [`server`] | listeners and connections |
-//! | [`grpc`] | etcd's gRPC API |
-//! | [`gateway`] | the JSON gateway |
-//! | [`http`] | health checks, versions, metrics |
+//! | [`api`] | the adapters for gRPC, JSON, the v2 API and plain HTTP |
 //! | [`services`] | the handlers of etcd's services |
-//! | `v2` | the v2 API |
-//! | [`auth`] | passwords and tokens |
-//! | [`metrics`] | metrics under etcd's names |
-//! | [`ctl`] | `castctl`, the client for the command line |
-//! | [`utl`] | `castutl`, the tool for files of members that do not run |
+//! | `cli`, [`config`] | shared code of command lines; flags, environment variables, configuration file |
+//! | [`auth`], [`metrics`], [`logging`] | passwords and tokens; metrics and logs as in etcd |
+//! | `methods`, `error`, `fetch`, `threads`, `os` | the table of methods, errors of requests, an HTTP client, helpers |
 
+pub mod api;
 pub mod auth;
 mod cli;
 pub mod config;
-pub mod ctl;
-pub mod gateway;
-pub mod grpc;
-pub mod http;
+mod error;
+mod fetch;
 pub mod logging;
+mod methods;
 pub mod metrics;
 pub mod node;
+mod os;
 pub mod proxy;
 pub mod server;
 pub mod services;
 mod threads;
-pub mod utl;
-mod v2;
+pub mod tools;
+
+// The paths of version 0.1.
+pub use api::{grpc, http, json as gateway};
+pub use tools::{ctl, utl};

@@ -7,7 +7,7 @@ use castd_actors::shared::lower_priority;
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use crate::services::ServiceError;
+use crate::error::ServiceError;
 
 /// Added to the nice value of these threads, so that raft and short requests go first.
 const NICE: i32 = 5;

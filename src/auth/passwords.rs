@@ -13,7 +13,7 @@ use castd_actors::{Code, Error};
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
-use crate::services::ServiceError;
+use crate::error::ServiceError;
 use crate::threads::{Threads, acquire};
 
 /// The costs that bcrypt supports, and the one that replaces others.

@@ -4,10 +4,12 @@
 mod output;
 mod parse;
 mod progress;
+mod security;
 
 pub(crate) use output::{Column, Format, human_bytes, print_completion, table, write};
 pub(crate) use parse::{parse, parse_go_duration};
 pub(crate) use progress::Progress;
+pub(crate) use security::Security;
 
 use std::process::ExitCode;
 

@@ -7,7 +7,7 @@ use std::sync::OnceLock;
 use prometheus::{Histogram, HistogramOpts, HistogramVec, IntCounter, IntCounterVec, Registry};
 
 use super::{counter, register};
-use crate::grpc::{Kind, Method};
+use crate::methods::{Kind, Method};
 
 /// The values of the label `grpc_code`, indexed by code.
 const CODES: [&str; 17] = [

@@ -96,12 +96,6 @@ impl DataDir {
     }
 }
 
-/// Makes a rename or a new file in the directory of `path` durable.
-pub(crate) fn sync_parent(path: &Path) -> io::Result<()> {
-    let parent = path.parent().filter(|parent| !parent.as_os_str().is_empty());
-    File::open(parent.unwrap_or(Path::new("."))).and_then(|dir| dir.sync_all())
-}
-
 /// Logs etcd's warning when other users may access the directory.
 fn warn_about_permissions(data_dir: &Path) {
     let Ok(metadata) = data_dir.metadata() else { return };

@@ -12,7 +12,7 @@ use serde::Deserialize;
 
 use super::discovery::{DiscoveryError, Registry};
 use crate::config::InitialCluster;
-use crate::http::send;
+use crate::fetch::send;
 
 /// Timeout of a request that does not wait for a change.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);

@@ -25,7 +25,7 @@ use castd_actors::etcd::{
 use castd_actors::wal_writer::WalOptions;
 use rustix::fs::{FlockOperation, flock};
 
-use super::data_dir::sync_parent;
+use crate::os::sync_parent;
 
 /// Why the files of etcd cannot be replaced. Nothing has changed then.
 #[derive(Debug, thiserror::Error)]

@@ -21,10 +21,9 @@ mod v2_expiry;
 mod version;
 
 pub use bootstrap::restored_cluster;
+pub(crate) use data_dir::RESTORING;
 pub use data_dir::{DataDir, DataDirError};
-pub(crate) use data_dir::{RESTORING, sync_parent};
 pub(crate) use migration::has_etcd_data;
 pub use migration::{MigrationError, migrate};
 pub use probe::probe;
-pub(crate) use run::notify_ready;
 pub use run::{RunError, StopReason, run};

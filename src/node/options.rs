@@ -6,9 +6,9 @@ use std::sync::Arc;
 use rustix::io::Errno;
 
 use super::memory;
+use crate::api::http::HttpOptions;
 use crate::auth::{JwtKey, Passwords, Tokens};
 use crate::config::{Config, ETCD_VERSION, MetricsDetail, TokenKind, Url};
-use crate::http::HttpOptions;
 use crate::server::{Endpoint, ServerOptions};
 use crate::services::ServiceOptions;
 

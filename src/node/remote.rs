@@ -13,8 +13,8 @@ use hyper_util::rt::TokioIo;
 use serde::Deserialize;
 use tokio::time::timeout;
 
+use crate::api::http::{CASTD_VERSION_HEADER, CLUSTER_ID_HEADER};
 use crate::config::{Scheme, Url};
-use crate::http::{CASTD_VERSION_HEADER, CLUSTER_ID_HEADER};
 
 /// Far more than the largest member list.
 const BODY_BYTES_MAX: usize = 1 << 20;

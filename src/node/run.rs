@@ -29,6 +29,7 @@ use super::{descriptors, memory, tls, v2_expiry, version};
 use crate::config::{self, Config, Discovery, ETCD_VERSION};
 use crate::logging::FATAL;
 use crate::metrics::register_features;
+use crate::os::notify_ready;
 use crate::server::{Listeners, ServeError, ServerHandle, serve};
 
 /// Log size and number of entries that trigger a checkpoint. A restart replays up to twice as
@@ -485,9 +486,4 @@ impl Signals {
             _ = self.interrupt.recv() => SignalKind::interrupt().as_raw_value(),
         }
     }
-}
-/// Tells the service manager that this process serves clients.
-pub(crate) fn notify_ready() {
-    // Fails when no service manager has started this process.
-    let _ = sd_notify::notify(false, &[sd_notify::NotifyState::Ready]);
 }

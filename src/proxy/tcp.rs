@@ -57,7 +57,7 @@ pub(super) async fn run(options: Options) -> Result<(), Failure> {
     let listener = listen(&options.listen_addr).await?;
     let addresses: Vec<&str> = gateway.members.iter().map(|member| &member.address[..]).collect();
     tracing::info!(address = %listener.local_addr()?, endpoints = ?addresses, "started the gateway");
-    crate::node::notify_ready();
+    crate::os::notify_ready();
     let forward = |client| {
         let gateway = Arc::clone(&gateway);
         async move { gateway.forward(client).await }

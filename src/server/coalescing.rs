@@ -21,7 +21,7 @@ use std::task::{Context, Poll, Wake, Waker, ready};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use super::authority::PREFACE;
-use crate::grpc;
+use crate::api::grpc;
 
 /// Size of the write buffer.
 const BUFFER_BYTES: usize = 64 * 1024;

@@ -26,9 +26,9 @@ use super::options::ServerOptions;
 use super::preface_timeout::PrefaceTimeout;
 use super::read_filter::FilteredSocket;
 use super::socket::Socket;
-use crate::gateway::WebSocketTask;
-use crate::grpc;
-use crate::http::ClientHttp;
+use crate::api::grpc;
+use crate::api::http::ClientHttp;
+use crate::api::json::WebSocketTask;
 use crate::services::{Phase, Services};
 
 /// Flow control window of a client's stream, in bytes.
@@ -282,7 +282,7 @@ async fn respond_http(
         }
         Role::Metrics => &context.metrics_http,
         Role::Peer => &context.peer_http,
-        Role::GrpcOnly => return crate::http::not_found().map(Body::new),
+        Role::GrpcOnly => return crate::api::http::not_found().map(Body::new),
     };
     let Ok(response) = router.clone().oneshot(request.map(axum::body::Body::new)).await;
     response.map(Body::new)

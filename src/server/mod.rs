@@ -1,7 +1,7 @@
 //! Listeners and their connections.
 //!
 //! Owns: sockets, HTTP/1 and HTTP/2, limits of connections and streams, and graceful shutdown.
-//! Sends each request to [`grpc`](crate::grpc) or [`http`](crate::http). Never does: interpret a
+//! Sends each request to [`grpc`](crate::api::grpc) or [`http`](crate::api::http). Never does: interpret a
 //! request.
 //!
 //! The first arbiter accepts all connections, and distributes them over all arbiters in turn.
@@ -36,7 +36,7 @@ use tokio::net::{TcpListener, TcpStream, UnixListener, UnixStream};
 use tokio::sync::{mpsc, watch};
 use tonic::service::Routes;
 
-use crate::http::HttpServices;
+use crate::api::http::HttpServices;
 use crate::metrics::{ActorSystemCollector, Metrics, ProcessCollector};
 use crate::services::{LeaderMonitor, Phase, Services};
 use connection::ConnectionContext;

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use super::Tls;
-use crate::http::HttpOptions;
+use crate::api::http::HttpOptions;
 use crate::services::ServiceOptions;
 
 /// The most connections at a time. More wait until one ends.

@@ -12,23 +12,11 @@ use prometheus::IntGauge;
 
 use super::Services;
 use crate::auth::Tokens;
+use crate::methods::Rule;
 use crate::metrics::RequestKind;
 
 /// Bytes that a proposal adds to the request in it: header, tag and length.
 const PROPOSAL_OVERHEAD_BYTES: usize = 15;
-
-/// Who may make a request while auth is enabled.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Rule {
-    /// Everybody.
-    Anyone,
-    /// Users with permissions for the keys that are read or written. The store checks them.
-    Keys,
-    /// Every user. The handler may require more.
-    User,
-    /// Users with the role `root`.
-    Admin,
-}
 
 /// The services, and what is known of the caller.
 #[derive(Clone)]

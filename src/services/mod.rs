@@ -5,8 +5,8 @@
 //! plain [`futures::Stream`]s.
 //!
 //! Owns: validation, size limits, the space quota, timeouts, response headers, and the metrics
-//! of requests. Receives: requests from [`grpc`](crate::grpc), health checks from
-//! [`http`](crate::http). Sends: proposals, read indexes and watches to the
+//! of requests. Receives: requests from [`grpc`](crate::api::grpc), health checks from
+//! [`http`](crate::api::http). Sends: proposals, read indexes and watches to the
 //! [`ActorSystem`](castd_actors::ActorSystem). Never does: decide anything that depends on the
 //! order of the log, or keep state that a client can change.
 
@@ -17,7 +17,6 @@ pub(crate) mod cluster;
 mod contest;
 mod duplicate_keys;
 pub(crate) mod election;
-mod error;
 pub(crate) mod kv;
 pub(crate) mod lease;
 mod lease_ids;
@@ -33,8 +32,8 @@ mod state;
 mod validate;
 pub(crate) mod watch;
 
-pub(crate) use call::{Call, Rule};
-pub(crate) use error::ServiceError;
+pub(crate) use crate::error::ServiceError;
+pub(crate) use call::Call;
 pub(crate) use reply::{PREFIX_BYTES, Reply, SEND_BYTES_MAX, prefix};
 pub(crate) use state::{LeaderMonitor, Phase};
 pub use state::{ServiceOptions, Services};

@@ -1,6 +1,7 @@
 //! What all requests share: the actor system, options, metrics and limits.
 
 use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
 use std::time::{Duration, SystemTime};
 
 use castd_actors::shared::ticks;
@@ -15,7 +16,6 @@ use super::read_threads::ReadThreads;
 use super::reply::SEND_BYTES_MAX;
 use crate::auth::{Passwords, Tokens};
 use crate::metrics::Metrics;
-use crate::v2::ReadCounters;
 
 /// Bytes that a message may have beyond the largest request, as in etcd.
 const MESSAGE_OVERHEAD_BYTES: usize = 512 * 1024;
@@ -79,6 +79,14 @@ impl Default for ServiceOptions {
             passwords: Arc::new(Passwords::new(10)),
         }
     }
+}
+
+/// Reads and watches of the v2 API on this member. Replicated changes are counted by the store.
+#[derive(Debug, Default)]
+pub(crate) struct ReadCounters {
+    pub(crate) succeeded: AtomicU64,
+    pub(crate) failed: AtomicU64,
+    pub(crate) watches: AtomicU64,
 }
 
 /// The phases of a shutdown.

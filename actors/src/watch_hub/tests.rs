@@ -111,7 +111,7 @@ fn read_from_disk(read: &StoreRead) -> StoreEvents {
 impl World {
     fn new() -> Self {
         // Small limits, so that all of them are reached.
-        let read_limits = PieceLimits { records: 4, bytes: 1000 };
+        let read_limits = PieceLimits { records: 4, bytes: 1000, revision_bytes: usize::MAX };
         Self::with(HubSettings {
             log_bytes: 2000,
             read_limits,

@@ -5,7 +5,7 @@ use http::HeaderMap;
 use http::header::AUTHORIZATION;
 use tonic::metadata::AsciiMetadataValue;
 
-use crate::grpc::requires_leader;
+use crate::api::grpc::requires_leader;
 
 /// Only equal callers share watches, renewals and cached reads.
 #[derive(Clone, PartialEq, Eq, Hash)]

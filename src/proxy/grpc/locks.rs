@@ -18,7 +18,7 @@ use tower::service_fn;
 
 use super::Proxy;
 use super::caller::Caller;
-use crate::grpc::Method;
+use crate::api::grpc::Method;
 
 /// Selects the fields of a message that are keys.
 type KeyFields<M> = fn(&mut M) -> Vec<&mut Bytes>;

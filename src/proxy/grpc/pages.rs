@@ -8,7 +8,8 @@ use tonic::Code;
 use tonic::body::Body;
 
 use super::Proxy;
-use crate::http::{fetch, not_found};
+use crate::api::http::not_found;
+use crate::fetch::fetch;
 
 const TEXT: HeaderValue = HeaderValue::from_static("text/plain; version=0.0.4; charset=utf-8");
 

@@ -370,6 +370,6 @@ fn deletion_without_a_client_reads_no_pairs() {
     let (mut store, access) = (Store::default(), Access::unrestricted());
     store.put(PutRequest { key: "k".into(), ..Default::default() }, &access).unwrap();
     let request = DeleteRangeRequest { key: "k".into(), prev_kv: true, ..Default::default() };
-    let response = store.apply_delete(&request, &access, false).unwrap();
+    let response = store.apply_delete(&request, &access, None).unwrap();
     assert_eq!((response.deleted, response.prev_kvs.len()), (1, 0));
 }

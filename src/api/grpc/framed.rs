@@ -1,0 +1,190 @@
+//! Streams whose responses are already encoded and framed. They are sent without a codec.
+
+use std::cell::Cell;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+use std::vec;
+
+use bytes::Bytes;
+use castd_actors::Chunk;
+use futures::{Stream, StreamExt, TryStreamExt};
+use http::{HeaderMap, HeaderName, Request, Response, header};
+use http_body::Frame;
+use prost::Message;
+use tonic::body::Body;
+use tonic::codegen::StdError;
+use tonic::metadata::{GRPC_CONTENT_TYPE, MetadataValue};
+use tonic::{Status, Streaming};
+
+use super::codec::Counting;
+use super::metadata::{admit, requires_leader};
+use super::recorder::CallRecorder;
+use super::response_stream::ResponseStream;
+use crate::methods::Method;
+use crate::metrics::Metrics;
+use crate::services::{Call, Requests, ServiceError, Services};
+
+const ACCEPT_ENCODING: &str = "grpc-accept-encoding";
+static ENCODING: HeaderName = HeaderName::from_static("grpc-encoding");
+
+thread_local! {
+    static IS_FANNING_OUT: Cell<bool> = const { Cell::new(false) };
+}
+
+/// Whether stream responses were sent on this thread since the last [`end_fan_out`]. More are
+/// likely to follow, because many clients watch the same keys.
+pub(crate) fn is_fanning_out() -> bool {
+    IS_FANNING_OUT.get()
+}
+
+/// Called when a stream response is sent.
+pub(crate) fn begin_fan_out() {
+    IS_FANNING_OUT.set(true);
+}
+
+/// Called when the thread has sent all responses that were ready.
+pub(crate) fn end_fan_out() {
+    IS_FANNING_OUT.set(false);
+}
+
+/// Serves a call with a stream of requests and chunks of encoded responses.
+pub(super) async fn framed_stream<B, Req, S, F, Fut>(
+    services: Arc<Services>,
+    method: Method,
+    request: Request<B>,
+    function: F,
+) -> Response<Body>
+where
+    B: http_body::Body<Data = Bytes> + Send + 'static,
+    B::Error: Into<StdError> + Send,
+    Req: Message + Default + 'static,
+    S: Stream<Item = Result<Chunk, ServiceError>> + Unpin + Send + 'static,
+    F: FnOnce(Call, Requests<Req>) -> Fut,
+    Fut: Future<Output = Result<S, ServiceError>>,
+{
+    let mut recorder = CallRecorder::start(&services, method);
+    let metrics = Arc::clone(&services.metrics);
+    let interruption = services.stream_interruption(requires_leader(request.headers()));
+    match open(services, method, request, function).await {
+        Ok(responses) => {
+            let responses = ResponseStream::new(responses, interruption, Some(recorder));
+            let mut response =
+                Response::new(Body::new(FramedBody::new(responses, metrics, method)));
+            response.headers_mut().insert(header::CONTENT_TYPE, GRPC_CONTENT_TYPE);
+            response
+        }
+        Err(status) => {
+            recorder.set_code(status.code());
+            status.into_http()
+        }
+    }
+}
+
+/// Calls the handler. Drops the request's headers, which a stream would keep for as long as it is
+/// open.
+async fn open<B, Req, S, F, Fut>(
+    services: Arc<Services>,
+    method: Method,
+    request: Request<B>,
+    function: F,
+) -> Result<S, Status>
+where
+    B: http_body::Body<Data = Bytes> + Send + 'static,
+    B::Error: Into<StdError> + Send,
+    Req: Message + Default + 'static,
+    F: FnOnce(Call, Requests<Req>) -> Fut,
+    Fut: Future<Output = Result<S, ServiceError>>,
+{
+    reject_compressed(request.headers())?;
+    let decoder = Counting::<Req>::without_buffer(&services.metrics, method);
+    let limit = services.options.max_message_bytes();
+    let call = admit(services, method, request.headers()).map_err(ServiceError::from)?;
+    let requests = Streaming::new_request(decoder, request.into_body(), None, Some(limit));
+    let call = call.authorize(method.rule()).await.map_err(ServiceError::from)?;
+    function(call, requests.map_err(ServiceError::from).boxed()).await.map_err(Status::from)
+}
+
+/// # Errors
+/// `Unimplemented` when the client compresses its requests.
+fn reject_compressed(headers: &HeaderMap) -> Result<(), Status> {
+    let Some(encoding) = headers.get(&ENCODING).filter(|encoding| *encoding != "identity") else {
+        return Ok(());
+    };
+    let name = String::from_utf8_lossy(encoding.as_bytes());
+    let text = format!("Content is compressed with `{name}` which isn't supported");
+    let mut status = Status::unimplemented(text);
+    status.metadata_mut().insert(ACCEPT_ENCODING, MetadataValue::from_static("identity"));
+    Err(status)
+}
+
+/// A response body: the parts of each chunk, then trailers.
+pub(super) struct FramedBody<S> {
+    responses: ResponseStream<S>,
+    /// The parts of the last chunk that are still to be sent.
+    parts: vec::IntoIter<Bytes>,
+    metrics: Arc<Metrics>,
+    method: Method,
+    /// Whether the trailers were sent.
+    has_ended: bool,
+}
+
+impl<S> FramedBody<S> {
+    pub(super) fn new(responses: ResponseStream<S>, metrics: Arc<Metrics>, method: Method) -> Self {
+        Self { responses, parts: Vec::new().into_iter(), metrics, method, has_ended: false }
+    }
+
+    fn begin_chunk(&mut self, chunk: Chunk) {
+        let messages = u64::from(chunk.responses);
+        self.metrics.calls.record_sent_batch(self.method, messages, chunk.message_bytes());
+        self.parts = chunk.parts.into_iter();
+        if self.method == Method::Watch {
+            begin_fan_out();
+        }
+    }
+
+    fn end(&mut self, status: &Status) -> Result<Frame<Bytes>, Status> {
+        self.has_ended = true;
+        let mut trailers = HeaderMap::new();
+        status.add_header(&mut trailers)?;
+        Ok(Frame::trailers(trailers))
+    }
+}
+
+impl<S> http_body::Body for FramedBody<S>
+where
+    S: Stream<Item = Result<Chunk, ServiceError>> + Unpin,
+{
+    type Data = Bytes;
+    type Error = Status;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+        let this = &mut *self;
+        loop {
+            if let Some(part) = this.parts.next() {
+                return Poll::Ready(Some(Ok(Frame::data(part))));
+            }
+            // Frees the list of parts, so that an idle stream does not keep it.
+            this.parts = Vec::new().into_iter();
+            if this.has_ended {
+                return Poll::Ready(None);
+            }
+            match ready!(Pin::new(&mut this.responses).poll_next(context)) {
+                Some(Ok(chunk)) => this.begin_chunk(chunk),
+                Some(Err(status)) => return Poll::Ready(Some(this.end(&status))),
+                None => return Poll::Ready(Some(this.end(&Status::ok("")))),
+            }
+        }
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.has_ended
+    }
+}
+
+#[cfg(test)]
+#[path = "framed_tests.rs"]
+mod tests;

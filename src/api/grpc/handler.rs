@@ -1,0 +1,272 @@
+//! Runs the services' handlers on tonic: decodes requests, encodes responses, counts calls.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use castd_actors::Chunk;
+use futures::future::{BoxFuture, Either, Map, pending, ready};
+use futures::{FutureExt, StreamExt, TryStreamExt};
+use http::{HeaderName, Request, Response};
+use parking_lot::Mutex;
+use prost::Message;
+use tonic::body::Body;
+use tonic::codegen::StdError;
+use tonic::metadata::MetadataMap;
+use tonic::server::{Grpc, ServerStreamingService, StreamingService, UnaryService};
+use tonic::{Code, Status, Streaming};
+
+use super::codec::CountingCodec;
+use super::framed::FramedBody;
+use super::metadata::{admit, requires_leader};
+use super::recorder::CallRecorder;
+use super::response_stream::ResponseStream;
+use super::status::with_go_text;
+use crate::methods::{Method, Rule};
+use crate::services::{
+    Call, Reply, Requests, Responses, SEND_BYTES_MAX, ServiceError, ServiceResult, Services,
+};
+
+static GRPC_STATUS: HeaderName = HeaderName::from_static("grpc-status");
+
+/// Serves a call with one request and one response.
+pub(super) async fn unary<B, Req, Resp, F, Fut>(
+    services: Arc<Services>,
+    method: Method,
+    request: Request<B>,
+    function: F,
+) -> Response<Body>
+where
+    B: http_body::Body<Data = Bytes> + Send + 'static,
+    B::Error: Into<StdError> + Send,
+    Req: Message + Default + 'static,
+    Resp: Message + Default + 'static,
+    F: FnOnce(Call, Req) -> Fut + Send + 'static,
+    Fut: Future<Output = ServiceResult<Resp>> + Send + 'static,
+{
+    let mut recorder = CallRecorder::start(&services, method);
+    let metrics = Arc::clone(&services.metrics);
+    let mut grpc = grpc(&services, method);
+    let handler = Handler { services, method, function: Some(function), recorder: None };
+    let mut response = with_go_status(grpc.unary(UnaryCall(handler), request).await);
+    recorder.set_code(code_of(&response));
+    let encoded = response.extensions_mut().remove::<EncodedResponse>();
+    if let Some(chunks) = encoded.and_then(|encoded| encoded.0.lock().take()) {
+        // A shutdown completes the response, as that of any request in progress.
+        let chunks = ResponseStream::new(chunks, pending().boxed(), Some(recorder));
+        return response.map(|_| Body::new(FramedBody::new(chunks, metrics, method)));
+    }
+    response
+}
+
+/// The pieces of a response, in a form that can be an extension: these must be `Clone` and `Sync`.
+#[derive(Clone)]
+struct EncodedResponse(Arc<Mutex<Option<Responses<Chunk>>>>);
+
+/// Serves a call with one request and a stream of responses.
+pub(super) async fn server_stream<B, Req, Resp, F, Fut>(
+    services: Arc<Services>,
+    method: Method,
+    request: Request<B>,
+    function: F,
+) -> Response<Body>
+where
+    B: http_body::Body<Data = Bytes> + Send + 'static,
+    B::Error: Into<StdError> + Send,
+    Req: Message + Default + 'static,
+    Resp: Message + 'static,
+    F: FnOnce(Call, Req) -> Fut + Send + 'static,
+    Fut: Future<Output = Result<Responses<Resp>, ServiceError>> + Send + 'static,
+{
+    let recorder = Some(CallRecorder::start(&services, method));
+    let mut grpc = grpc(&services, method);
+    let handler = Handler { services, method, function: Some(function), recorder };
+    with_go_status(grpc.server_streaming(StreamCall(handler), request).await)
+}
+
+/// Serves a call with a stream of requests and a stream of responses.
+pub(super) async fn bidi_stream<B, Req, Resp, F, Fut>(
+    services: Arc<Services>,
+    method: Method,
+    request: Request<B>,
+    function: F,
+) -> Response<Body>
+where
+    B: http_body::Body<Data = Bytes> + Send + 'static,
+    B::Error: Into<StdError> + Send,
+    Req: Message + Default + 'static,
+    Resp: Message + 'static,
+    F: FnOnce(Call, Requests<Req>) -> Fut + Send + 'static,
+    Fut: Future<Output = Result<Responses<Resp>, ServiceError>> + Send + 'static,
+{
+    let recorder = Some(CallRecorder::start(&services, method));
+    let mut grpc = grpc(&services, method);
+    let handler = Handler { services, method, function: Some(function), recorder };
+    with_go_status(grpc.streaming(StreamCall(handler), request).await)
+}
+
+/// Rejects a call of a method that castd does not implement.
+pub(super) fn unimplemented(services: &Services, method: Method) -> Response<Body> {
+    CallRecorder::start(services, method).set_code(Code::Unimplemented);
+    let (service, name) = (method.service(), method.name());
+    Status::unimplemented(format!("castd: {service}/{name} is not supported yet")).into_http()
+}
+
+fn grpc<E, D>(services: &Services, method: Method) -> Grpc<CountingCodec<E, D>>
+where
+    E: Message + 'static,
+    D: Message + Default + 'static,
+{
+    Grpc::new(CountingCodec::new(&services.metrics, method))
+        .max_decoding_message_size(services.options.max_message_bytes())
+        .max_encoding_message_size(SEND_BYTES_MAX)
+}
+
+/// The status code in the headers of a response. A response with messages has it in its trailers.
+fn code_of(response: &Response<Body>) -> Code {
+    response.headers().get(&GRPC_STATUS).map_or(Code::Ok, |code| Code::from_bytes(code.as_bytes()))
+}
+
+/// As [`with_go_text`], for a response of tonic.
+pub(crate) fn with_go_status(response: Response<Body>) -> Response<Body> {
+    if code_of(&response) != Code::OutOfRange {
+        return response;
+    }
+    match Status::from_header_map(response.headers()) {
+        Some(status) => with_go_text(status).into_http(),
+        None => response,
+    }
+}
+
+/// A handler function and its context.
+struct Handler<F> {
+    services: Arc<Services>,
+    method: Method,
+    /// Called once.
+    function: Option<F>,
+    /// `None` for a unary call, whose end [`unary`] records.
+    recorder: Option<CallRecorder>,
+}
+
+impl<F> Handler<F> {
+    fn admit(&mut self, metadata: &MetadataMap) -> Result<(Call, F), Status> {
+        let call = admit(Arc::clone(&self.services), self.method, metadata.as_ref());
+        let call = call.map_err(ServiceError::from)?;
+        let called = || Status::internal("castd: a handler was called twice");
+        Ok((call, self.function.take().ok_or_else(called)?))
+    }
+}
+
+struct UnaryCall<F>(Handler<F>);
+
+type IntoTonic<Resp> = fn(ServiceResult<Resp>) -> Result<tonic::Response<Resp>, Status>;
+
+/// An encoded response is passed as an extension of an empty one, which is never encoded.
+fn into_tonic<Resp: Default>(result: ServiceResult<Resp>) -> Result<tonic::Response<Resp>, Status> {
+    match result? {
+        Reply::Message(message) => Ok(tonic::Response::new(message)),
+        Reply::Encoded(chunks) => {
+            let mut response = tonic::Response::new(Resp::default());
+            response.extensions_mut().insert(EncodedResponse(Arc::new(Mutex::new(Some(chunks)))));
+            Ok(response)
+        }
+    }
+}
+
+impl<Req, Resp, F, Fut> UnaryService<Req> for UnaryCall<F>
+where
+    Req: Send + 'static,
+    Resp: Message + Default + 'static,
+    F: FnOnce(Call, Req) -> Fut + Send + 'static,
+    Fut: Future<Output = ServiceResult<Resp>> + Send + 'static,
+{
+    type Response = Resp;
+    type Future = Either<
+        Map<Fut, IntoTonic<Resp>>,
+        BoxFuture<'static, Result<tonic::Response<Resp>, Status>>,
+    >;
+
+    fn call(&mut self, request: tonic::Request<Req>) -> Self::Future {
+        let rule = self.0.method.rule();
+        let (call, function) = match self.0.admit(request.metadata()) {
+            Ok(admitted) => admitted,
+            Err(status) => return Either::Right(Box::pin(ready(Err(status)))),
+        };
+        let request = request.into_inner();
+        if matches!(rule, Rule::Keys | Rule::Anyone) {
+            let into_tonic: IntoTonic<Resp> = into_tonic::<Resp>;
+            return Either::Left(function(call, request).map(into_tonic));
+        }
+        Either::Right(Box::pin(async move {
+            let call = call.authorize(rule).await.map_err(ServiceError::from)?;
+            into_tonic(function(call, request).await)
+        }))
+    }
+}
+
+struct StreamCall<F>(Handler<F>);
+
+type TonicStream<Resp> = ResponseStream<Responses<Resp>>;
+type StreamFuture<Resp> = BoxFuture<'static, Result<tonic::Response<TonicStream<Resp>>, Status>>;
+
+impl<F> StreamCall<F> {
+    fn open<M, Resp, Fut>(&mut self, request: tonic::Request<M>) -> StreamFuture<Resp>
+    where
+        F: FnOnce(Call, M) -> Fut + Send + 'static,
+        Fut: Future<Output = Result<Responses<Resp>, ServiceError>> + Send + 'static,
+        M: Send + 'static,
+        Resp: 'static,
+    {
+        let admitted = self.0.admit(request.metadata());
+        let requires_leader = requires_leader(request.metadata().as_ref());
+        let interruption = self.0.services.stream_interruption(requires_leader);
+        let mut recorder = self.0.recorder.take();
+        let rule = self.0.method.rule();
+        Box::pin(async move {
+            let opened = match admitted {
+                Ok((call, function)) => match call.authorize(rule).await {
+                    Ok(call) => function(call, request.into_inner()).await.map_err(Status::from),
+                    Err(error) => Err(ServiceError::from(error).into()),
+                },
+                Err(status) => Err(status),
+            };
+            if let (Err(status), Some(recorder)) = (&opened, &mut recorder) {
+                recorder.set_code(status.code());
+            }
+            opened.map(|responses| {
+                tonic::Response::new(ResponseStream::new(responses, interruption, recorder))
+            })
+        })
+    }
+}
+
+impl<Req, Resp, F, Fut> ServerStreamingService<Req> for StreamCall<F>
+where
+    F: FnOnce(Call, Req) -> Fut + Send + 'static,
+    Fut: Future<Output = Result<Responses<Resp>, ServiceError>> + Send + 'static,
+    Req: Send + 'static,
+    Resp: 'static,
+{
+    type Response = Resp;
+    type ResponseStream = TonicStream<Resp>;
+    type Future = StreamFuture<Resp>;
+
+    fn call(&mut self, request: tonic::Request<Req>) -> Self::Future {
+        self.open(request)
+    }
+}
+
+impl<Req, Resp, F, Fut> StreamingService<Req> for StreamCall<F>
+where
+    F: FnOnce(Call, Requests<Req>) -> Fut + Send + 'static,
+    Fut: Future<Output = Result<Responses<Resp>, ServiceError>> + Send + 'static,
+    Req: Send + 'static,
+    Resp: 'static,
+{
+    type Response = Resp;
+    type ResponseStream = TonicStream<Resp>;
+    type Future = StreamFuture<Resp>;
+
+    fn call(&mut self, request: tonic::Request<Streaming<Req>>) -> Self::Future {
+        self.open(request.map(|requests| requests.map_err(ServiceError::from).boxed()))
+    }
+}

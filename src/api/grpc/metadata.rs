@@ -1,0 +1,99 @@
+//! The request metadata that etcd's clients send.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use castd_actors::Error;
+use castd_actors::auth::Secret;
+use http::{HeaderMap, HeaderName, header};
+
+use crate::methods::Method;
+use crate::services::{Call, Services};
+
+static CLIENT_API_VERSION: HeaderName = HeaderName::from_static("client-api-version");
+static GRPC_TIMEOUT: HeaderName = HeaderName::from_static("grpc-timeout");
+static HAS_LEADER: HeaderName = HeaderName::from_static("hasleader");
+static TOKEN: HeaderName = HeaderName::from_static("token");
+
+/// Checks whether this member may serve a request.
+///
+/// # Errors
+/// `NotSupportedForLearner`, `InvalidClientApiVersion`, `NoLeader`.
+pub(super) fn admit(
+    services: Arc<Services>,
+    method: Method,
+    headers: &HeaderMap,
+) -> Result<Call, Error> {
+    let raft = services.actors.raft_status();
+    // raft's configuration can lag behind the list of members, which decides.
+    let is_learner = raft.is_learner && services.actors.is_learner();
+    if is_learner && !method.is_for_learners() {
+        return Err(Error::NotSupportedForLearner);
+    }
+    let version = match headers.get(&CLIENT_API_VERSION) {
+        Some(value) => {
+            let text = std::str::from_utf8(value.as_bytes());
+            Some(text.map_err(|_| Error::InvalidClientApiVersion)?)
+        }
+        None => None,
+    };
+    services.metrics.calls.record_client_version(method.kind(), version);
+    if requires_leader(headers) && raft.leader == 0 {
+        return Err(Error::NoLeader);
+    }
+    let timeout = headers.get(&GRPC_TIMEOUT).and_then(|value| parse_timeout(value.as_bytes()));
+    Ok(Call { services, is_learner, timeout, token: token(headers) })
+}
+
+/// The auth token of a request.
+fn token(headers: &HeaderMap) -> Option<Secret> {
+    let value = headers.get(&TOKEN).or_else(|| headers.get(header::AUTHORIZATION))?;
+    let text = String::from_utf8_lossy(value.as_bytes());
+    Some(text.strip_prefix("Bearer ").unwrap_or(&text).to_owned().into())
+}
+
+/// Whether the client wants an error when there is no leader.
+pub(crate) fn requires_leader(headers: &HeaderMap) -> bool {
+    headers.get(&HAS_LEADER).is_some_and(|value| value.as_bytes() == b"true")
+}
+
+/// Parses a `grpc-timeout`: up to eight digits and a unit.
+pub(crate) fn parse_timeout(text: &[u8]) -> Option<Duration> {
+    let (unit, digits) = text.split_last()?;
+    if digits.is_empty() || digits.len() > 8 || !digits.iter().all(u8::is_ascii_digit) {
+        return None;
+    }
+    let count = digits.iter().fold(0, |count, digit| count * 10 + u64::from(digit - b'0'));
+    match unit {
+        b'H' => Some(Duration::from_secs(count * 3600)),
+        b'M' => Some(Duration::from_secs(count * 60)),
+        b'S' => Some(Duration::from_secs(count)),
+        b'm' => Some(Duration::from_millis(count)),
+        b'u' => Some(Duration::from_micros(count)),
+        b'n' => Some(Duration::from_nanos(count)),
+        _ => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn timeout_is_parsed_in_every_unit() {
+        let cases: [(&[u8], Option<Duration>); 9] = [
+            (b"5S", Some(Duration::from_secs(5))),
+            (b"4999932u", Some(Duration::from_micros(4_999_932))),
+            (b"100m", Some(Duration::from_millis(100))),
+            (b"99999999H", Some(Duration::from_secs(99_999_999 * 3600))),
+            (b"1M", Some(Duration::from_secs(60))),
+            (b"7n", Some(Duration::from_nanos(7))),
+            (b"123456789S", None),
+            (b"S", None),
+            (b"5x", None),
+        ];
+        for (text, expected) in cases {
+            assert_eq!(parse_timeout(text), expected, "{}", text.escape_ascii());
+        }
+    }
+}

@@ -1,0 +1,147 @@
+//! etcd's gRPC API on tonic: an adapter between HTTP/2 requests and the
+//! [`services`](crate::services).
+//!
+//! Owns: request metadata, the codec, status codes, and the metrics of
+//! calls. Receives: HTTP/2 requests from the connections. Never does: decide what a request means.
+//!
+//! One function finds the handler by the request's path and calls tonic with castd's codec. The
+//! generated servers would repeat that for each service, with another allocation for each call.
+
+mod codec;
+mod framed;
+mod handler;
+mod health;
+mod metadata;
+mod recorder;
+mod response_stream;
+mod status;
+
+pub use crate::methods::{Kind, Method};
+#[cfg(test)]
+pub(crate) use framed::begin_fan_out;
+pub(crate) use framed::{end_fan_out, is_fanning_out};
+pub(crate) use handler::with_go_status;
+pub(crate) use metadata::{parse_timeout, requires_leader};
+pub(crate) use status::with_go_text;
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use castd_actors::{Chunk, Code};
+use castd_proto::etcdserverpb::RangeRequest;
+use futures::StreamExt;
+use http::{Request, Response, Version, header};
+use tonic::Status;
+use tonic::body::Body;
+use tonic::codegen::StdError;
+
+use crate::methods;
+use crate::services::{
+    Call, Requests, Responses, ServiceError, Services, auth, cluster, election, kv, lease, lock,
+    maintenance, range_stream, snapshot, watch,
+};
+use framed::framed_stream;
+use handler::{bidi_stream, server_stream, unary, unimplemented};
+
+/// Whether this is a gRPC request, of any method.
+pub(crate) fn is_grpc<B>(request: &Request<B>) -> bool {
+    let content_type = request.headers().get(header::CONTENT_TYPE);
+    request.version() == Version::HTTP_2
+        && content_type.is_some_and(|value| value.as_bytes().starts_with(b"application/grpc"))
+}
+
+/// Serves a gRPC request. Dropping the future cancels the call.
+pub(crate) async fn serve<B>(services: Arc<Services>, request: Request<B>) -> Response<Body>
+where
+    B: http_body::Body<Data = Bytes> + Send + 'static,
+    B::Error: Into<StdError> + Send,
+{
+    let Some(method) = Method::find(request.uri().path()) else {
+        let text = methods::unknown(request.uri().path());
+        return Status::unimplemented(text).into_http();
+    };
+    // The other methods are boxed, so that their size does not add to the future of these, which
+    // are called most.
+    match method {
+        Method::Put => unary(services, method, request, kv::put).await,
+        Method::Range => unary(services, method, request, kv::range).await,
+        Method::Txn => unary(services, method, request, kv::txn).await,
+        _ => Box::pin(serve_other(services, method, request.map(Body::new))).await,
+    }
+}
+
+async fn serve_other(
+    services: Arc<Services>,
+    method: Method,
+    request: Request<Body>,
+) -> Response<Body> {
+    match method {
+        Method::Put | Method::Range | Method::Txn => {
+            Status::internal("castd: a method was not dispatched").into_http()
+        }
+        Method::DeleteRange => unary(services, method, request, kv::delete_range).await,
+        Method::Compact => unary(services, method, request, kv::compact).await,
+        Method::RangeStream => framed_stream(services, method, request, range).await,
+        Method::Watch => framed_stream(services, method, request, watch::watch).await,
+        Method::LeaseGrant => unary(services, method, request, lease::grant).await,
+        Method::LeaseRevoke => unary(services, method, request, lease::revoke).await,
+        Method::LeaseKeepAlive => bidi_stream(services, method, request, lease::keep_alive).await,
+        Method::LeaseTimeToLive => unary(services, method, request, lease::time_to_live).await,
+        Method::LeaseLeases => unary(services, method, request, lease::leases).await,
+        Method::MemberList => unary(services, method, request, cluster::member_list).await,
+        Method::MemberAdd => unary(services, method, request, cluster::member_add).await,
+        Method::MemberRemove => unary(services, method, request, cluster::member_remove).await,
+        Method::MemberUpdate => unary(services, method, request, cluster::member_update).await,
+        Method::MemberPromote => unary(services, method, request, cluster::member_promote).await,
+        Method::Alarm => unary(services, method, request, maintenance::alarm).await,
+        Method::Status => unary(services, method, request, maintenance::status).await,
+        Method::Defragment => unary(services, method, request, maintenance::defragment).await,
+        Method::Hash => unary(services, method, request, maintenance::hash).await,
+        Method::HashKv => unary(services, method, request, maintenance::hash_kv).await,
+        Method::MoveLeader => unary(services, method, request, maintenance::move_leader).await,
+        Method::AuthStatus => unary(services, method, request, auth::status).await,
+        Method::Authenticate => unary(services, method, request, auth::authenticate).await,
+        Method::AuthEnable => unary(services, method, request, auth::enable).await,
+        Method::AuthDisable => unary(services, method, request, auth::disable).await,
+        Method::UserAdd => unary(services, method, request, auth::user_add).await,
+        Method::UserGet => unary(services, method, request, auth::user_get).await,
+        Method::UserList => unary(services, method, request, auth::user_list).await,
+        Method::UserDelete => unary(services, method, request, auth::user_delete).await,
+        Method::UserChangePassword => {
+            unary(services, method, request, auth::user_change_password).await
+        }
+        Method::UserGrantRole => unary(services, method, request, auth::user_grant_role).await,
+        Method::UserRevokeRole => unary(services, method, request, auth::user_revoke_role).await,
+        Method::RoleAdd => unary(services, method, request, auth::role_add).await,
+        Method::RoleGet => unary(services, method, request, auth::role_get).await,
+        Method::RoleList => unary(services, method, request, auth::role_list).await,
+        Method::RoleDelete => unary(services, method, request, auth::role_delete).await,
+        Method::RoleGrantPermission => {
+            unary(services, method, request, auth::role_grant_permission).await
+        }
+        Method::RoleRevokePermission => {
+            unary(services, method, request, auth::role_revoke_permission).await
+        }
+        Method::Lock => unary(services, method, request, lock::lock).await,
+        Method::Unlock => unary(services, method, request, lock::unlock).await,
+        Method::Campaign => unary(services, method, request, election::campaign).await,
+        Method::Proclaim => unary(services, method, request, election::proclaim).await,
+        Method::Leader => unary(services, method, request, election::leader).await,
+        Method::Observe => server_stream(services, method, request, election::observe).await,
+        Method::Resign => unary(services, method, request, election::resign).await,
+        Method::HealthCheck => unary(services, method, request, health::check).await,
+        Method::HealthWatch => server_stream(services, method, request, health::watch).await,
+        Method::Snapshot => server_stream(services, method, request, snapshot::snapshot).await,
+        Method::Downgrade => unimplemented(&services, method),
+    }
+}
+
+/// `RangeStream` has one request, but its responses are framed as those of a watch.
+async fn range(
+    call: Call,
+    mut requests: Requests<RangeRequest>,
+) -> Result<Responses<Chunk>, ServiceError> {
+    let missing = || ServiceError::new(Code::Internal, "Missing request message.");
+    let request = requests.next().await.ok_or_else(missing)??;
+    range_stream::range_stream(call, request).await
+}

@@ -1,0 +1,117 @@
+//! etcd's HTTP endpoints: health checks, versions, metrics, members and debug variables. The JSON
+//! [`gateway`](crate::api::json) is reached through them.
+//!
+//! Owns: paths, and response texts, which are exactly etcd's because probes and scripts compare
+//! them. Reads everything from the [`Services`].
+
+mod client;
+mod debug;
+mod health;
+mod members;
+mod probe;
+mod version;
+
+use std::sync::Arc;
+
+use axum::Router;
+use axum::extract::State;
+use axum::response::{IntoResponse, Response};
+use axum::routing::any;
+use http::header::{ALLOW, CONTENT_TYPE};
+use http::{HeaderName, HeaderValue, Method, StatusCode};
+use prometheus::{Registry, TextEncoder};
+
+use super::plain::{TEXT, go_error};
+use crate::services::Services;
+
+pub use super::plain::CLUSTER_ID_HEADER;
+pub(crate) use super::plain::not_found;
+pub(crate) use client::ClientHttp;
+pub use client::HttpOptions;
+
+/// Header of castd's version. A response without it comes from etcd, whose members cannot join a
+/// cluster of castd.
+pub const CASTD_VERSION_HEADER: HeaderName = HeaderName::from_static("x-castd-version");
+
+const JSON: HeaderValue = HeaderValue::from_static("application/json");
+const METRICS: HeaderValue = HeaderValue::from_static("text/plain; version=0.0.4; charset=utf-8");
+
+/// The state of the handlers.
+#[derive(Clone)]
+pub struct HttpServices {
+    services: Arc<Services>,
+    registry: Registry,
+}
+
+impl HttpServices {
+    /// `/metrics` shows `registry`.
+    pub fn new(services: Arc<Services>, registry: Registry) -> Self {
+        Self { services, registry }
+    }
+
+    /// The endpoints for clients.
+    pub(crate) fn client(&self, options: HttpOptions) -> ClientHttp {
+        let routes = self
+            .probes()
+            .route("/version", any(version::version))
+            .route("/debug/vars", any(debug::vars))
+            .with_state(self.clone());
+        ClientHttp { options, routes, registry: self.registry.clone() }
+    }
+
+    /// The endpoints of the metrics listeners.
+    pub fn metrics_routes(&self) -> Router {
+        self.probes().with_state(self.clone())
+    }
+
+    /// The endpoints for other members.
+    pub fn peer_routes(&self) -> Router {
+        Router::new()
+            .route("/version", any(version::version))
+            .route("/members", any(members::members))
+            .fallback(async || not_found())
+            .with_state(self.clone())
+    }
+
+    fn probes(&self) -> Router<Self> {
+        let routes = Router::new()
+            .route("/metrics", any(metrics))
+            .route("/health", any(health::health))
+            .fallback(async || not_found());
+        probe::routes(routes)
+    }
+}
+
+async fn metrics(State(http): State<HttpServices>) -> Response {
+    // On a blocking thread, because gathering reads files in /proc.
+    let gathered = tokio::task::spawn_blocking(move || {
+        TextEncoder::new().encode_to_string(&http.registry.gather())
+    });
+    match gathered.await {
+        Ok(Ok(text)) => ([(CONTENT_TYPE, METRICS)], text).into_response(),
+        Ok(Err(error)) => go_error(StatusCode::INTERNAL_SERVER_ERROR, &error.to_string()),
+        Err(error) => go_error(StatusCode::INTERNAL_SERVER_ERROR, &error.to_string()),
+    }
+}
+
+/// The error response for methods other than GET.
+fn reject_other_than_get(method: &Method) -> Option<Response> {
+    if method == Method::GET {
+        return None;
+    }
+    let mut response = go_error(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed");
+    response.headers_mut().insert(ALLOW, HeaderValue::from_static("GET"));
+    Some(response)
+}
+
+/// The parameters of a query, in order.
+type Params = Vec<(String, String)>;
+
+/// All values of a query parameter that are not empty.
+fn values<'a>(params: &'a Params, name: &str) -> Vec<&'a str> {
+    params
+        .iter()
+        .filter(|(key, value)| key == name && !value.is_empty())
+        .map(|(_, value)| value.as_str())
+        .collect()
+}

@@ -1,0 +1,189 @@
+//! etcd's JSON gateway: the gRPC methods as HTTP requests with JSON bodies, for clients without
+//! gRPC.
+//!
+//! `POST /v3/kv/range` with `{"key":"Zm9v"}` is the call `etcdserverpb.KV/Range`. A stream of
+//! responses is sent as lines of `{"result":…}`; with a WebSocket, each line is a message, and so
+//! is each request.
+//!
+//! Owns: paths, the translation between JSON and protobuf, and HTTP status codes. Sends: gRPC
+//! requests to the member's own [`grpc`](crate::api::grpc) adapter, so that permissions, limits, errors
+//! and metrics are the same. Never does: interpret a message.
+
+mod call;
+mod codec;
+mod json_values;
+mod openapi;
+mod routes;
+mod transcode;
+mod websocket;
+
+pub(crate) use routes::is_gateway_path;
+pub(crate) use websocket::WebSocketTask;
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures::stream::{self, StreamExt, TryStreamExt};
+use http::header::CONTENT_TYPE;
+use http::{HeaderValue, Method, Request, Response, StatusCode};
+use http_body::Frame;
+use http_body_util::{Full, StreamBody};
+use serde::Serialize;
+use tonic::body::Body;
+use tonic::codegen::StdError;
+use tonic::{Code, Status};
+
+use crate::services::Services;
+use call::Responses;
+use json_values::JsonValues;
+use routes::Route;
+use transcode::JsonPiece;
+
+const JSON: HeaderValue = HeaderValue::from_static("application/json");
+
+/// Serves a request with a [path of the gateway](is_gateway_path).
+pub(crate) async fn serve<B>(mut services: Arc<Services>, request: Request<B>) -> Response<Body>
+where
+    B: http_body::Body<Data = Bytes> + Send + 'static,
+{
+    // As in etcd, only a token is a login here. Over gRPC, a certificate with an empty common name
+    // is enough for the calls that need a login but no permission.
+    if services.common_name.is_some() {
+        Arc::make_mut(&mut services).common_name = None;
+    }
+    let path = request.uri().path();
+    if path == openapi::PATH && request.method() == Method::GET {
+        return respond(StatusCode::OK, Full::new(openapi::document()));
+    }
+    let route = Route::find(path);
+    if let Some(route) = route.filter(|_| websocket::is_upgrade(&request)) {
+        return websocket::accept(route, services, request);
+    }
+    let (head, body) = request.into_parts();
+    let mut values = JsonValues::new(body, max_json_bytes(&services));
+    let route = match route {
+        Some(route) if head.method == Method::POST => route,
+        route => {
+            values.discard_rest().await;
+            return reject(&match route {
+                Some(_) => Status::unimplemented("Method Not Allowed"),
+                None => Status::not_found("Not Found"),
+            });
+        }
+    };
+    let mut responses = match Responses::start(route, services, &head.headers, values).await {
+        Ok(responses) => responses,
+        Err(status) if route.is_stream() => return reject_stream(&status),
+        Err(status) => return reject(&status),
+    };
+    let first = responses.next().await;
+    if !route.is_stream() {
+        return match first {
+            Some(Ok(json)) if json.is_last => respond(StatusCode::OK, Full::new(json.text.into())),
+            Some(Ok(first)) => respond(StatusCode::OK, pieces(route, Some(first), responses)),
+            Some(Err(status)) => reject(&status),
+            None => reject(&Status::internal("castd: a call ended without a response")),
+        };
+    }
+    match first.transpose() {
+        Ok(first) => respond(StatusCode::OK, pieces(route, first, responses)),
+        Err(status) => reject_stream(&status),
+    }
+}
+
+/// The longest JSON value of a request. Base64 and escapes make JSON longer than protobuf.
+fn max_json_bytes(services: &Services) -> usize {
+    services.options.max_message_bytes().saturating_mul(2)
+}
+
+fn respond<B>(status: StatusCode, body: B) -> Response<Body>
+where
+    B: http_body::Body<Data = Bytes, Error: Into<StdError>> + Send + 'static,
+{
+    let mut response = Response::new(Body::new(body));
+    *response.status_mut() = status;
+    response.headers_mut().insert(CONTENT_TYPE, JSON);
+    response
+}
+
+/// A long response, or the responses of a stream with a line each. An error inside a response aborts
+/// the body, so that the client does not take it for complete.
+fn pieces(
+    route: &'static Route,
+    first: Option<JsonPiece>,
+    responses: Responses,
+) -> impl http_body::Body<Data = Bytes, Error = Status> + Send {
+    let text =
+        |piece: JsonPiece| if route.is_stream() { line(Ok(piece)) } else { piece.text.into() };
+    let rest = stream::unfold(Some(responses), move |responses| async move {
+        let mut responses = responses?;
+        Some(match responses.next().await? {
+            Ok(piece) => (Ok(text(piece)), Some(responses)),
+            Err(status) if responses.is_inside_message() || !route.is_stream() => {
+                (Err(status), None)
+            }
+            Err(status) => (Ok(line(Err(status))), None),
+        })
+    });
+    StreamBody::new(stream::iter(first.map(text).map(Ok)).chain(rest).map_ok(Frame::data))
+}
+
+fn line(response: Result<JsonPiece, Status>) -> Bytes {
+    let JsonPiece { mut text, is_last, .. } = stream_item(response);
+    text.extend(is_last.then_some(b'\n'));
+    text.into()
+}
+
+/// A piece of a stream's response, or the error that ends the stream.
+fn stream_item(response: Result<JsonPiece, Status>) -> JsonPiece {
+    let start = if response.is_ok() { r#"{"result":"# } else { r#"{"error":"# };
+    let mut piece = response.unwrap_or_else(|status| error_piece(&status));
+    if piece.is_first {
+        piece.text.splice(..0, start.bytes());
+    }
+    piece.text.extend(piece.is_last.then_some(b'}'));
+    piece
+}
+
+fn error_piece(status: &Status) -> JsonPiece {
+    JsonPiece { text: error_json(status), is_first: true, is_last: true }
+}
+
+/// The response of a call that has failed.
+fn reject(status: &Status) -> Response<Body> {
+    respond(http_status(status.code()), Full::new(error_json(status).into()))
+}
+
+/// The response of a stream that has failed before its first message.
+fn reject_stream(status: &Status) -> Response<Body> {
+    respond(http_status(status.code()), Full::new(line(Err(status.clone()))))
+}
+
+fn error_json(status: &Status) -> Vec<u8> {
+    #[derive(Serialize)]
+    struct Error<'a> {
+        code: i32,
+        message: &'a str,
+    }
+    let error = Error { code: status.code().into(), message: status.message() };
+    serde_json::to_vec(&error).expect("numbers and strings can be written")
+}
+
+/// The HTTP status code of a gRPC status code, as in grpc-gateway.
+fn http_status(code: Code) -> StatusCode {
+    let number = match code {
+        Code::Ok => 200,
+        Code::InvalidArgument | Code::FailedPrecondition | Code::OutOfRange => 400,
+        Code::Unauthenticated => 401,
+        Code::PermissionDenied => 403,
+        Code::NotFound => 404,
+        Code::AlreadyExists | Code::Aborted => 409,
+        Code::ResourceExhausted => 429,
+        Code::Cancelled => 499,
+        Code::Unknown | Code::Internal | Code::DataLoss => 500,
+        Code::Unimplemented => 501,
+        Code::Unavailable => 503,
+        Code::DeadlineExceeded => 504,
+    };
+    StatusCode::from_u16(number).expect("all are valid")
+}

@@ -1,0 +1,142 @@
+//! The gateway's paths, and the gRPC methods behind them.
+
+use std::sync::LazyLock;
+
+use castd_proto::FILE_DESCRIPTORS;
+use http::uri::PathAndQuery;
+use prost_reflect::{DescriptorPool, MethodDescriptor};
+
+use crate::api::grpc::Method;
+
+/// All paths, without the prefix `/v3`.
+const PATHS: [(&str, Method); 51] = [
+    ("/kv/range", Method::Range),
+    ("/kv/put", Method::Put),
+    ("/kv/deleterange", Method::DeleteRange),
+    ("/kv/txn", Method::Txn),
+    ("/kv/compaction", Method::Compact),
+    ("/kv/lease/revoke", Method::LeaseRevoke),
+    ("/kv/lease/timetolive", Method::LeaseTimeToLive),
+    ("/kv/lease/leases", Method::LeaseLeases),
+    ("/watch", Method::Watch),
+    ("/lease/grant", Method::LeaseGrant),
+    ("/lease/revoke", Method::LeaseRevoke),
+    ("/lease/keepalive", Method::LeaseKeepAlive),
+    ("/lease/timetolive", Method::LeaseTimeToLive),
+    ("/lease/leases", Method::LeaseLeases),
+    ("/cluster/member/add", Method::MemberAdd),
+    ("/cluster/member/remove", Method::MemberRemove),
+    ("/cluster/member/update", Method::MemberUpdate),
+    ("/cluster/member/list", Method::MemberList),
+    ("/cluster/member/promote", Method::MemberPromote),
+    ("/maintenance/alarm", Method::Alarm),
+    ("/maintenance/status", Method::Status),
+    ("/maintenance/defragment", Method::Defragment),
+    ("/maintenance/hash", Method::Hash),
+    ("/maintenance/hashkv", Method::HashKv),
+    ("/maintenance/snapshot", Method::Snapshot),
+    ("/maintenance/transfer-leadership", Method::MoveLeader),
+    ("/maintenance/downgrade", Method::Downgrade),
+    ("/auth/enable", Method::AuthEnable),
+    ("/auth/disable", Method::AuthDisable),
+    ("/auth/status", Method::AuthStatus),
+    ("/auth/authenticate", Method::Authenticate),
+    ("/auth/user/add", Method::UserAdd),
+    ("/auth/user/get", Method::UserGet),
+    ("/auth/user/list", Method::UserList),
+    ("/auth/user/delete", Method::UserDelete),
+    ("/auth/user/changepw", Method::UserChangePassword),
+    ("/auth/user/grant", Method::UserGrantRole),
+    ("/auth/user/revoke", Method::UserRevokeRole),
+    ("/auth/role/add", Method::RoleAdd),
+    ("/auth/role/get", Method::RoleGet),
+    ("/auth/role/list", Method::RoleList),
+    ("/auth/role/delete", Method::RoleDelete),
+    ("/auth/role/grant", Method::RoleGrantPermission),
+    ("/auth/role/revoke", Method::RoleRevokePermission),
+    ("/lock/lock", Method::Lock),
+    ("/lock/unlock", Method::Unlock),
+    ("/election/campaign", Method::Campaign),
+    ("/election/proclaim", Method::Proclaim),
+    ("/election/leader", Method::Leader),
+    ("/election/observe", Method::Observe),
+    ("/election/resign", Method::Resign),
+];
+
+/// The prefixes of etcd 3.4 and later, and of 3.3.
+const PREFIXES: [&str; 3] = ["/v3/", "/v3beta/", "/v3alpha/"];
+
+/// A path and its method.
+pub(super) struct Route {
+    /// Without the prefix `/v3`.
+    pub(super) path: &'static str,
+    /// The path of the gRPC request.
+    pub(super) grpc_path: PathAndQuery,
+    pub(super) method: MethodDescriptor,
+}
+
+/// All routes. Created for the first request, because many members never get one.
+pub(super) static ROUTES: LazyLock<Vec<Route>> = LazyLock::new(|| {
+    let pool = DescriptorPool::decode(FILE_DESCRIPTORS).expect("the build has encoded them");
+    PATHS.iter().map(|(path, method)| Route::new(&pool, path, *method)).collect()
+});
+
+impl Route {
+    fn new(pool: &DescriptorPool, path: &'static str, method: Method) -> Self {
+        let service = pool.get_service_by_name(method.service());
+        let found = service.and_then(|s| s.methods().find(|m| m.name() == method.name()));
+        let grpc_path = format!("/{}/{}", method.service(), method.name());
+        Self {
+            path,
+            grpc_path: grpc_path.parse().expect("the names are identifiers"),
+            method: found.expect("a test finds the method of every path"),
+        }
+    }
+
+    /// The route of a request.
+    pub(super) fn find(path: &str) -> Option<&'static Self> {
+        let path = without_extra_slashes(path);
+        let prefix = PREFIXES.iter().find(|prefix| path.starts_with(**prefix))?;
+        let rest = &path[prefix.len() - 1..];
+        ROUTES.iter().find(|route| route.path == rest)
+    }
+
+    /// Whether the response is a stream of messages.
+    pub(super) fn is_stream(&self) -> bool {
+        self.method.is_server_streaming()
+    }
+}
+
+/// Whether the gateway serves this path, if only with an error.
+pub(crate) fn is_gateway_path(path: &str) -> bool {
+    PREFIXES.iter().any(|prefix| without_extra_slashes(path).starts_with(prefix))
+}
+
+/// The path with one slash at its start. Some clients add theirs to a URL that ends in one.
+fn without_extra_slashes(path: &str) -> &str {
+    let extra = path.len() - path.trim_start_matches('/').len();
+    &path[extra.saturating_sub(1)..]
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_method_with_a_http_rule_has_a_path() {
+        let missing = |method: &&Method| !PATHS.iter().any(|(_, known)| known == *method);
+        let missing: Vec<&str> = Method::ALL.iter().filter(missing).map(|m| m.name()).collect();
+        assert_eq!(missing, ["RangeStream", "Check", "Watch"]);
+        assert_eq!(ROUTES.len(), PATHS.len());
+    }
+
+    #[test]
+    fn route_is_found_under_every_prefix() {
+        for path in ["/v3/kv/range", "/v3beta/kv/range", "/v3alpha/kv/range", "//v3/kv/range"] {
+            assert_eq!(Route::find(path).unwrap().grpc_path.as_str(), "/etcdserverpb.KV/Range");
+        }
+        for path in ["/v3/kv/steal", "/v3/kv/range/", "/v2/kv/range", "/v3"] {
+            assert!(Route::find(path).is_none(), "{path}");
+        }
+    }
+}

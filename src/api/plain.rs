@@ -1,0 +1,23 @@
+//! Parts of plain HTTP responses that several adapters share.
+
+use axum::body::Body;
+use axum::response::{IntoResponse, Response};
+use http::header::{CONTENT_TYPE, X_CONTENT_TYPE_OPTIONS};
+use http::{HeaderName, HeaderValue, StatusCode};
+
+/// Header of the cluster's id in a member's response.
+pub const CLUSTER_ID_HEADER: HeaderName = HeaderName::from_static("x-etcd-cluster-id");
+
+pub(super) const TEXT: HeaderValue = HeaderValue::from_static("text/plain; charset=utf-8");
+
+/// An error response like that of Go's `http.Error`.
+pub(crate) fn go_error(status: StatusCode, text: &str) -> Response {
+    let nosniff = HeaderValue::from_static("nosniff");
+    let headers = [(CONTENT_TYPE, TEXT), (X_CONTENT_TYPE_OPTIONS, nosniff)];
+    (status, headers, format!("{text}\n")).into_response()
+}
+
+/// The response for an unknown path.
+pub(crate) fn not_found() -> Response<Body> {
+    go_error(StatusCode::NOT_FOUND, "404 page not found")
+}

@@ -1,0 +1,236 @@
+//! etcd's v2 API over HTTP, for `--enable-v2`: keys, members, statistics, and users of its own.
+//!
+//! Owns: paths, parameters, and response texts. Reads the keys that ApplyLoop publishes, and proposes
+//! changes. Users and roles are in the same store as the keys, as in etcd.
+
+mod auth;
+mod form;
+mod json;
+mod keys;
+mod members;
+mod stats;
+
+use std::sync::Arc;
+
+use axum::body::Body;
+use axum::response::{IntoResponse, Response};
+use bytes::Bytes;
+use castd_actors::auth::Caller;
+use castd_actors::v2::{Event, V2Error, V2Store};
+use castd_actors::{Error, Outcome};
+use castd_proto::etcdserverpb::V2Request;
+use castd_proto::etcdserverpb::internal_raft_request::Op;
+use http::header::{ALLOW, CONTENT_TYPE, LOCATION};
+use http::request::Parts;
+use http::{HeaderMap, HeaderValue, Method, Request, StatusCode};
+use http_body_util::{BodyExt, Limited};
+use prometheus::Registry;
+
+use crate::api::plain::{CLUSTER_ID_HEADER, go_error, not_found};
+use crate::services::Services;
+
+const JSON: HeaderValue = HeaderValue::from_static("application/json");
+
+/// The longest body, as in Go.
+const BODY_BYTES_MAX: usize = 10 << 20;
+
+/// Whether a request is for this API.
+pub(crate) fn is_v2_path(path: &str) -> bool {
+    path.strip_prefix("/v2").is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
+}
+
+/// A request with what is needed to respond to it.
+struct Call {
+    services: Arc<Services>,
+    parts: Parts,
+    /// The decoded path.
+    path: Vec<u8>,
+    /// `None` if it is too long.
+    body: Option<Bytes>,
+}
+
+/// Serves a request.
+pub(crate) async fn serve<B>(
+    services: Arc<Services>,
+    registry: &Registry,
+    request: Request<B>,
+) -> Response
+where
+    B: http_body::Body<Data = Bytes, Error: Into<axum::BoxError>> + Send + 'static,
+{
+    let (parts, body) = request.into_parts();
+    let Ok(path) = form::unescape(parts.uri.path().as_bytes(), false) else {
+        return go_error(StatusCode::BAD_REQUEST, "400 Bad Request");
+    };
+    if let Some(clean) = form::clean_path(&path) {
+        return redirect(&parts, &clean);
+    }
+    let route = route(&path);
+    let allowed: &[Method] = match route {
+        Route::Keys => &[Method::HEAD, Method::GET, Method::PUT, Method::POST, Method::DELETE],
+        Route::Members => &[Method::GET, Method::POST, Method::DELETE, Method::PUT],
+        Route::Machines => &[Method::GET, Method::HEAD],
+        Route::Enable | Route::User | Route::Role => &[Method::GET, Method::PUT, Method::DELETE],
+        Route::SelfStats | Route::LeaderStats | Route::StoreStats | Route::Users | Route::Roles => {
+            &[Method::GET]
+        }
+        Route::Unknown => return not_found(),
+    };
+    if !allowed.contains(&parts.method) {
+        return method_not_allowed(allowed);
+    }
+    let body = Limited::new(body, BODY_BYTES_MAX).collect().await;
+    let body = body.ok().map(http_body_util::Collected::to_bytes);
+    let call = Call { services, parts, path, body };
+    match route {
+        Route::Keys => keys::serve(&call).await,
+        Route::Members => members::serve(&call).await,
+        Route::Machines => members::machines(&call),
+        Route::SelfStats => stats::of_self(&call, registry),
+        Route::LeaderStats => stats::of_leader(&call, registry),
+        Route::StoreStats => stats::of_store(&call),
+        Route::Enable => auth::serve_enable(&call).await,
+        Route::Users | Route::User => auth::serve_users(&call).await,
+        Route::Roles | Route::Role => auth::serve_roles(&call).await,
+        Route::Unknown => not_found(),
+    }
+}
+
+/// What a path is for.
+#[derive(Clone, Copy)]
+enum Route {
+    Keys,
+    Members,
+    Machines,
+    SelfStats,
+    LeaderStats,
+    StoreStats,
+    Enable,
+    Users,
+    User,
+    Roles,
+    Role,
+    Unknown,
+}
+
+fn route(path: &[u8]) -> Route {
+    match path {
+        b"/v2/machines" => Route::Machines,
+        b"/v2/stats/self" => Route::SelfStats,
+        b"/v2/stats/leader" => Route::LeaderStats,
+        b"/v2/stats/store" => Route::StoreStats,
+        b"/v2/auth/enable" => Route::Enable,
+        b"/v2/auth/users" | b"/v2/auth/users/" => Route::Users,
+        b"/v2/auth/roles" | b"/v2/auth/roles/" => Route::Roles,
+        b"/v2/keys" => Route::Keys,
+        b"/v2/members" => Route::Members,
+        _ if path.starts_with(b"/v2/keys/") => Route::Keys,
+        _ if path.starts_with(b"/v2/members/") => Route::Members,
+        _ if path.starts_with(b"/v2/auth/users/") => Route::User,
+        _ if path.starts_with(b"/v2/auth/roles/") => Route::Role,
+        _ => Route::Unknown,
+    }
+}
+
+/// Sends a client to the path without empty elements and dots.
+fn redirect(parts: &Parts, clean: &[u8]) -> Response {
+    let query = parts.uri.query().map(|query| format!("?{query}")).unwrap_or_default();
+    let location = form::escape_path(clean) + &query;
+    let is_get = parts.method == Method::GET;
+    let text = match is_get {
+        true => {
+            let link = location.replace('&', "&amp;");
+            format!("<a href=\"{link}\">Moved Permanently</a>.\n\n")
+        }
+        false => String::new(),
+    };
+    let mut response = (StatusCode::MOVED_PERMANENTLY, text).into_response();
+    response.headers_mut().remove(CONTENT_TYPE);
+    if is_get || parts.method == Method::HEAD {
+        let html = HeaderValue::from_static("text/html; charset=utf-8");
+        response.headers_mut().insert(CONTENT_TYPE, html);
+    }
+    // Cannot fail: the path is escaped, and the query was part of a valid URI.
+    if let Ok(location) = HeaderValue::try_from(location) {
+        response.headers_mut().insert(LOCATION, location);
+    }
+    response
+}
+
+fn method_not_allowed(allowed: &[Method]) -> Response {
+    let mut response = go_error(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed");
+    let names: Vec<&str> = allowed.iter().map(Method::as_str).collect();
+    if let Ok(names) = HeaderValue::try_from(names.join(",")) {
+        response.headers_mut().insert(ALLOW, names);
+    }
+    response
+}
+
+/// An error of the members and the auth API.
+fn message(status: StatusCode, text: &str) -> Response {
+    let body = format!("{{\"message\":{}}}", json::quote(text.as_bytes()));
+    (status, [(CONTENT_TYPE, JSON)], body).into_response()
+}
+
+impl Call {
+    /// The newest keys.
+    fn store(&self) -> Arc<V2Store> {
+        let actors = &self.services.actors;
+        let published = Arc::clone(&actors.v2_store().borrow());
+        if published.is_used() { published } else { actors.view().cluster().v2_store() }
+    }
+
+    fn headers(&self) -> &HeaderMap {
+        &self.parts.headers
+    }
+
+    /// Replicates and applies a change.
+    ///
+    /// # Errors
+    /// The outer one when the cluster cannot apply it, the inner one when the store refuses it.
+    async fn propose(&self, request: V2Request) -> Result<Result<Arc<Event>, V2Error>, Error> {
+        let caller = Caller::internal();
+        let proposing = self.services.actors.propose(&caller, Op::V2(request));
+        let applied = self.with_timeout(proposing).await?;
+        match applied.outcome {
+            Outcome::V2(Ok(Some(event))) => Ok(Ok(event)),
+            Outcome::V2(Err(error)) => Ok(Err(error)),
+            outcome => unreachable!("a v2 request has another outcome: {outcome:?}"),
+        }
+    }
+
+    /// Waits for the cluster as long as etcd does.
+    ///
+    /// # Errors
+    /// That of the work; `Timeout` also when there was no leader.
+    async fn with_timeout<T>(
+        &self,
+        work: impl Future<Output = Result<T, Error>>,
+    ) -> Result<T, Error> {
+        let options = &self.services.options;
+        let timeout = options.request_timeout() + options.election_timeout;
+        match tokio::time::timeout(timeout, work).await {
+            Err(_) | Ok(Err(Error::NeverProposed)) => Err(Error::Timeout),
+            Ok(result) => result,
+        }
+    }
+
+    /// Adds the cluster's id to a response.
+    fn identified(&self, mut response: Response) -> Response {
+        let id = format!("{:x}", self.services.actors.identity().cluster_id);
+        if let Ok(id) = HeaderValue::try_from(id) {
+            response.headers_mut().insert(CLUSTER_ID_HEADER, id);
+        }
+        response
+    }
+}
+
+/// A successful response of the members and the auth API.
+fn json_line(status: StatusCode, json: &str) -> Response {
+    (status, [(CONTENT_TYPE, JSON)], format!("{json}\n")).into_response()
+}
+
+/// A successful response of the auth API without a body.
+fn empty() -> Response {
+    ([(CONTENT_TYPE, JSON)], Body::empty()).into_response()
+}

@@ -1,0 +1,187 @@
+//! The table of gRPC methods.
+
+/// Who may make a request while auth is enabled.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Rule {
+    /// Everybody.
+    Anyone,
+    /// Users with permissions for the keys that are read or written. The store checks them.
+    Keys,
+    /// Every user. The handler may require more.
+    User,
+    /// Users with the role `root`.
+    Admin,
+}
+
+/// Whether requests and responses are single messages or streams.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Kind {
+    /// One request, one response.
+    Unary,
+    /// One request, many responses.
+    ServerStream,
+    /// Many of both.
+    BidiStream,
+}
+
+impl Kind {
+    /// The value of the metrics' label `grpc_type`.
+    pub fn label(self) -> &'static str {
+        match self {
+            Self::Unary => "unary",
+            Self::ServerStream => "server_stream",
+            Self::BidiStream => "bidi_stream",
+        }
+    }
+}
+
+macro_rules! methods {
+    ($($variant:ident: $service:literal / $name:literal $kind:ident $rule:ident;)*) => {
+        /// A gRPC method. Its number is the index in tables of metrics.
+        #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+        #[repr(u8)]
+        pub enum Method {
+            $(#[doc = concat!("`", $service, "/", $name, "`")] $variant,)*
+        }
+
+        impl Method {
+            /// Every method, by its number.
+            pub const ALL: &'static [Method] = &[$(Method::$variant,)*];
+
+            /// The method with this path.
+            pub fn find(path: &str) -> Option<Self> {
+                match path {
+                    $(concat!("/", $service, "/", $name) => Some(Self::$variant),)*
+                    _ => None,
+                }
+            }
+
+            /// The service's full name.
+            pub fn service(self) -> &'static str {
+                match self { $(Self::$variant => $service,)* }
+            }
+
+            /// The name within the service.
+            pub fn name(self) -> &'static str {
+                match self { $(Self::$variant => $name,)* }
+            }
+
+            /// Who may call it.
+            pub(crate) fn rule(self) -> Rule {
+                match self { $(Self::$variant => Rule::$rule,)* }
+            }
+
+            /// Whether learners serve at least some of its requests.
+            pub fn is_for_learners(self) -> bool {
+                matches!(self, Self::Range | Self::Status | Self::Snapshot)
+            }
+
+            /// Whether it is a stream.
+            pub fn kind(self) -> Kind {
+                match self { $(Self::$variant => Kind::$kind,)* }
+            }
+        }
+    };
+}
+
+methods! {
+    Put: "etcdserverpb.KV" / "Put" Unary Keys;
+    Range: "etcdserverpb.KV" / "Range" Unary Keys;
+    Txn: "etcdserverpb.KV" / "Txn" Unary Keys;
+    DeleteRange: "etcdserverpb.KV" / "DeleteRange" Unary Keys;
+    Compact: "etcdserverpb.KV" / "Compact" Unary Admin;
+    RangeStream: "etcdserverpb.KV" / "RangeStream" ServerStream Keys;
+    Watch: "etcdserverpb.Watch" / "Watch" BidiStream Keys;
+    LeaseGrant: "etcdserverpb.Lease" / "LeaseGrant" Unary User;
+    LeaseRevoke: "etcdserverpb.Lease" / "LeaseRevoke" Unary User;
+    LeaseKeepAlive: "etcdserverpb.Lease" / "LeaseKeepAlive" BidiStream Keys;
+    LeaseTimeToLive: "etcdserverpb.Lease" / "LeaseTimeToLive" Unary User;
+    LeaseLeases: "etcdserverpb.Lease" / "LeaseLeases" Unary User;
+    MemberAdd: "etcdserverpb.Cluster" / "MemberAdd" Unary Admin;
+    MemberRemove: "etcdserverpb.Cluster" / "MemberRemove" Unary Admin;
+    MemberUpdate: "etcdserverpb.Cluster" / "MemberUpdate" Unary Admin;
+    MemberList: "etcdserverpb.Cluster" / "MemberList" Unary User;
+    MemberPromote: "etcdserverpb.Cluster" / "MemberPromote" Unary Admin;
+    Alarm: "etcdserverpb.Maintenance" / "Alarm" Unary User;
+    Status: "etcdserverpb.Maintenance" / "Status" Unary User;
+    Defragment: "etcdserverpb.Maintenance" / "Defragment" Unary Admin;
+    Hash: "etcdserverpb.Maintenance" / "Hash" Unary Admin;
+    HashKv: "etcdserverpb.Maintenance" / "HashKV" Unary Admin;
+    Snapshot: "etcdserverpb.Maintenance" / "Snapshot" ServerStream Admin;
+    MoveLeader: "etcdserverpb.Maintenance" / "MoveLeader" Unary Admin;
+    Downgrade: "etcdserverpb.Maintenance" / "Downgrade" Unary Admin;
+    AuthEnable: "etcdserverpb.Auth" / "AuthEnable" Unary Admin;
+    AuthDisable: "etcdserverpb.Auth" / "AuthDisable" Unary Admin;
+    AuthStatus: "etcdserverpb.Auth" / "AuthStatus" Unary Anyone;
+    Authenticate: "etcdserverpb.Auth" / "Authenticate" Unary Anyone;
+    UserAdd: "etcdserverpb.Auth" / "UserAdd" Unary Admin;
+    UserGet: "etcdserverpb.Auth" / "UserGet" Unary User;
+    UserList: "etcdserverpb.Auth" / "UserList" Unary Admin;
+    UserDelete: "etcdserverpb.Auth" / "UserDelete" Unary Admin;
+    UserChangePassword: "etcdserverpb.Auth" / "UserChangePassword" Unary Admin;
+    UserGrantRole: "etcdserverpb.Auth" / "UserGrantRole" Unary Admin;
+    UserRevokeRole: "etcdserverpb.Auth" / "UserRevokeRole" Unary Admin;
+    RoleAdd: "etcdserverpb.Auth" / "RoleAdd" Unary Admin;
+    RoleGet: "etcdserverpb.Auth" / "RoleGet" Unary User;
+    RoleList: "etcdserverpb.Auth" / "RoleList" Unary Admin;
+    RoleDelete: "etcdserverpb.Auth" / "RoleDelete" Unary Admin;
+    RoleGrantPermission: "etcdserverpb.Auth" / "RoleGrantPermission" Unary Admin;
+    RoleRevokePermission: "etcdserverpb.Auth" / "RoleRevokePermission" Unary Admin;
+    Lock: "v3lockpb.Lock" / "Lock" Unary Keys;
+    Unlock: "v3lockpb.Lock" / "Unlock" Unary Keys;
+    Campaign: "v3electionpb.Election" / "Campaign" Unary Keys;
+    Proclaim: "v3electionpb.Election" / "Proclaim" Unary Keys;
+    Leader: "v3electionpb.Election" / "Leader" Unary Keys;
+    Observe: "v3electionpb.Election" / "Observe" ServerStream Keys;
+    Resign: "v3electionpb.Election" / "Resign" Unary Keys;
+    HealthCheck: "grpc.health.v1.Health" / "Check" Unary Anyone;
+    HealthWatch: "grpc.health.v1.Health" / "Watch" ServerStream Anyone;
+}
+
+/// The error text of grpc-go for an unknown path.
+pub(crate) fn unknown(path: &str) -> String {
+    let trimmed = path.strip_prefix('/').unwrap_or(path);
+    let Some((service, method)) = trimmed.rsplit_once('/') else {
+        return format!("malformed method name: {path:?}");
+    };
+    if Method::ALL.iter().any(|known| known.service() == service) {
+        format!("unknown method {method} for service {service}")
+    } else {
+        format!("unknown service {service}")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn method_is_found_by_its_path() {
+        for (number, method) in Method::ALL.iter().enumerate() {
+            assert_eq!(*method as usize, number);
+            let path = format!("/{}/{}", method.service(), method.name());
+            assert_eq!(Method::find(&path), Some(*method));
+        }
+        assert_eq!(Method::find("/etcdserverpb.KV/Steal"), None);
+    }
+
+    #[test]
+    fn learners_serve_three_methods() {
+        let names: Vec<&str> = Method::ALL
+            .iter()
+            .filter(|method| method.is_for_learners())
+            .map(|m| m.name())
+            .collect();
+        assert_eq!(names, ["Range", "Status", "Snapshot"]);
+    }
+
+    #[test]
+    fn unknown_path_has_error_text_of_grpc_go() {
+        assert_eq!(unknown("/a.B/C"), "unknown service a.B");
+        assert_eq!(
+            unknown("/etcdserverpb.KV/Steal"),
+            "unknown method Steal for service etcdserverpb.KV"
+        );
+        assert_eq!(unknown("/x"), "malformed method name: \"/x\"");
+    }
+}

@@ -1,0 +1,109 @@
+//! The flags of the proxy.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use clap::Args;
+use futures::StreamExt;
+
+use crate::cli::parse_go_duration;
+use crate::proxy::Servers;
+
+/// Timeout for TLS handshakes, and for connecting to a member.
+pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+
+#[derive(Args, Debug)]
+pub(in crate::proxy) struct Options {
+    /// The address to listen on.
+    #[arg(long, default_value = "127.0.0.1:23790")]
+    pub(super) listen_addr: String,
+    #[command(flatten)]
+    pub(super) servers: Servers,
+    /// Another address to serve metrics and health checks on, as a URL.
+    #[arg(long)]
+    pub(super) metrics_addr: Option<String>,
+    /// This proxy's address for clients, which it returns as the only member.
+    #[arg(long, default_value = "127.0.0.1:23790")]
+    pub(super) advertise_client_url: String,
+    /// The prefix under which all proxies of this cluster register.
+    #[arg(long, default_value = "", hide_default_value = true)]
+    pub(super) resolver_prefix: String,
+    /// TTL of the registration, in seconds.
+    #[arg(long, default_value_t = 0, hide_default_value = true, allow_negative_numbers = true)]
+    pub(super) resolver_ttl: i64,
+    /// The prefix of all keys, which clients do not see.
+    #[arg(long, default_value = "", hide_default_value = true)]
+    pub(super) namespace: String,
+    /// The directory of generated certificates.
+    #[arg(long, default_value = "default.proxy")]
+    pub(super) data_dir: PathBuf,
+    /// The most streams of a connection.
+    #[arg(long, default_value_t = u32::MAX, hide_default_value = true)]
+    pub(super) max_concurrent_streams: u32,
+    /// The largest request of a client, in bytes.
+    #[arg(long, default_value_t = 1_572_864)]
+    pub(super) max_send_bytes: usize,
+    /// The largest response of a member with keys or events, in bytes.
+    #[arg(long, default_value_t = i32::MAX as usize)]
+    pub(super) max_recv_bytes: usize,
+    /// Interval of replacing the endpoints by the client URLs of the members; 0 disables it.
+    #[arg(long, default_value = "0", value_parser = parse_go_duration)]
+    pub(super) endpoints_auto_sync_interval: Duration,
+    /// Also ping the member while no request is open.
+    #[arg(long)]
+    pub(super) permit_without_stream: bool,
+    /// Log connections and requests.
+    #[arg(long)]
+    pub(in crate::proxy) debug: bool,
+    /// Interval of pings to idle clients.
+    #[arg(long, default_value = "2h", value_parser = parse_go_duration)]
+    pub(super) grpc_keepalive_interval: Duration,
+    /// Timeout for a client's response to a ping.
+    #[arg(long, default_value = "20s", value_parser = parse_go_duration)]
+    pub(super) grpc_keepalive_timeout: Duration,
+    /// Interval of pings to the member.
+    #[arg(long, default_value = "10s", value_parser = parse_go_duration)]
+    pub(super) dial_keepalive_time: Duration,
+    /// Timeout for the member's response to a ping.
+    #[arg(long, default_value = "20s", value_parser = parse_go_duration)]
+    pub(super) dial_keepalive_timeout: Duration,
+    /// This proxy's certificate for members.
+    #[arg(long)]
+    pub(super) cert: Option<PathBuf>,
+    /// The key of this certificate.
+    #[arg(long)]
+    pub(super) key: Option<PathBuf>,
+    /// The CA certificates of the members.
+    #[arg(long)]
+    pub(super) cacert: Option<PathBuf>,
+    /// Do not verify the members' certificates: for tests only.
+    #[arg(long)]
+    pub(super) insecure_skip_tls_verify: bool,
+    /// This proxy's certificate for clients.
+    #[arg(long)]
+    pub(super) cert_file: Option<PathBuf>,
+    /// The key of this certificate.
+    #[arg(long)]
+    pub(super) key_file: Option<PathBuf>,
+    /// The CA certificates of clients, which then need a certificate.
+    #[arg(long)]
+    pub(super) trusted_ca_file: Option<PathBuf>,
+    /// The cipher suites for TLS 1.2 with clients.
+    #[arg(long, value_delimiter = ',')]
+    pub(super) listen_cipher_suites: Vec<String>,
+    /// The lowest version of TLS for clients: TLS1.2 or TLS1.3.
+    #[arg(long, default_value = "TLS1.2")]
+    pub(super) tls_min_version: String,
+    /// The highest one; the newest if it is empty.
+    #[arg(long, default_value = "", hide_default_value = true)]
+    pub(super) tls_max_version: String,
+    /// Serial numbers of client certificates that are rejected.
+    #[arg(long)]
+    pub(super) client_crl_file: Option<PathBuf>,
+    /// Generate a certificate for clients.
+    #[arg(long)]
+    pub(super) auto_tls: bool,
+    /// The validity of the generated certificate, in years.
+    #[arg(long, default_value_t = 1)]
+    pub(super) self_signed_cert_validity: u32,
+}

@@ -1,0 +1,223 @@
+//! Serves connections, and passes each request to its handler or to a member.
+
+use std::convert::Infallible;
+use std::sync::Arc;
+
+use castd_client::{Client, ClientOptions, Namespace};
+use castd_proto::etcdserverpb::{
+    LeaseKeepAliveRequest, LeaseTimeToLiveRequest, LeaseTimeToLiveResponse, MemberListRequest,
+    WatchRequest,
+};
+use castd_tls::Acceptor;
+use futures::StreamExt;
+use futures::future::ready;
+use http::header::CONTENT_TYPE;
+use http::{HeaderMap, Request, Response};
+use http_body_util::StreamBody;
+use hyper::body::{Frame, Incoming};
+use hyper::service::service_fn as http_service;
+use hyper_util::rt::{TokioExecutor, TokioIo};
+use hyper_util::server::conn::auto;
+use prost::Message;
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::TcpStream;
+use tonic::body::Body;
+use tonic::codec::BufferSettings;
+use tonic::metadata::GRPC_CONTENT_TYPE;
+use tonic::server::Grpc;
+use tonic::{Status, Streaming};
+use tonic_prost::ProstCodec;
+use tower::{Service, ServiceExt, service_fn};
+
+use super::caller::Caller;
+use super::cluster::Advertised;
+use super::keys::Keys;
+use super::lease::Leases;
+use super::metrics::Metrics;
+use super::options::CONNECT_TIMEOUT;
+use super::watch::WatchHub;
+use super::{pages, watch};
+use crate::api::grpc::{Method, is_grpc, with_go_status};
+
+/// Requests may be this much larger than the limit, as in etcd. The member returns the error.
+const MESSAGE_OVERHEAD_BYTES: usize = 512 << 10;
+
+/// Serves requests. One for all connections.
+pub(super) struct Proxy {
+    pub(super) client: Client,
+    /// For pages that members serve.
+    pub(super) upstream: ClientOptions,
+    pub(super) metrics: Arc<Metrics>,
+    pub(super) keys: Keys,
+    pub(super) watches: Arc<WatchHub>,
+    pub(super) leases: Arc<Leases>,
+    pub(super) namespace: Namespace,
+    pub(super) advertised: Advertised,
+    pub(super) max_request_bytes: usize,
+}
+
+pub(super) async fn serve(
+    proxy: Arc<Proxy>,
+    builder: auto::Builder<TokioExecutor>,
+    tls: Option<Arc<Acceptor>>,
+    socket: TcpStream,
+) {
+    let Some(tls) = tls else { return serve_connection(proxy, builder, socket).await };
+    match tokio::time::timeout(CONNECT_TIMEOUT, tls.accept(socket)).await {
+        Ok(Ok((socket, _))) => serve_connection(proxy, builder, socket).await,
+        Ok(Err(error)) => tracing::warn!(%error, "rejected a connection"),
+        Err(_) => tracing::warn!("rejected a connection: TLS handshake timeout"),
+    }
+}
+
+async fn serve_connection<S>(proxy: Arc<Proxy>, builder: auto::Builder<TokioExecutor>, socket: S)
+where
+    S: AsyncRead + AsyncWrite + Send + Unpin + 'static,
+{
+    let service = http_service(move |request| {
+        let proxy = Arc::clone(&proxy);
+        async move { Ok::<_, Infallible>(proxy.respond(request).await) }
+    });
+    // Errors of a connection concern its client only.
+    let _ = builder.serve_connection(TokioIo::new(socket), service).await;
+}
+
+impl Proxy {
+    async fn respond(self: Arc<Self>, request: Request<Incoming>) -> Response<Body> {
+        if !is_grpc(&request) {
+            return pages::respond(&self, request.uri().path()).await;
+        }
+        let caller = Caller::of(request.headers());
+        match Method::find(request.uri().path()) {
+            Some(Method::Range) => {
+                self.unary(request, move |proxy, request| async move {
+                    proxy.keys.range(caller, request).await
+                })
+                .await
+            }
+            Some(Method::Put) => {
+                self.unary(request, move |proxy, request| async move {
+                    proxy.keys.put(caller, request).await
+                })
+                .await
+            }
+            Some(Method::DeleteRange) => {
+                self.unary(request, move |proxy, request| async move {
+                    proxy.keys.delete_range(caller, request).await
+                })
+                .await
+            }
+            Some(Method::Txn) => {
+                self.unary(request, move |proxy, request| async move {
+                    proxy.keys.txn(caller, request).await
+                })
+                .await
+            }
+            Some(Method::LeaseTimeToLive) => {
+                self.unary(request, move |proxy, request| proxy.time_to_live(caller, request)).await
+            }
+            Some(Method::MemberList) => {
+                self.unary(request, move |proxy, _: MemberListRequest| async move {
+                    proxy.advertised.members(&caller.client(&proxy.client)).await
+                })
+                .await
+            }
+            Some(Method::Watch) => self.watch(caller, request),
+            Some(Method::LeaseKeepAlive) => {
+                let leases = Arc::clone(&self.leases);
+                let serve = service_fn(
+                    move |requests: tonic::Request<Streaming<LeaseKeepAliveRequest>>| {
+                        let requests = requests.into_inner();
+                        let responses = Arc::clone(&leases).keep_alive(caller.clone(), requests);
+                        ready(Ok(tonic::Response::new(responses)))
+                    },
+                );
+                Grpc::new(ProstCodec::default()).streaming(serve, request).await
+            }
+            Some(Method::RangeStream) if !self.namespace.is_everything() => {
+                Status::unimplemented("castd: RangeStream does not work with --namespace")
+                    .into_http()
+            }
+            Some(Method::LeaseRevoke) => {
+                let response = self.forward(request).await;
+                self.leases.forget();
+                response
+            }
+            Some(method) if !self.namespace.is_everything() => {
+                self.forward_in_namespace(method, caller, request).await
+            }
+            _ => self.forward(request).await,
+        }
+    }
+
+    /// Serves a call with one request and one response.
+    pub(super) async fn unary<Q, A, F>(
+        self: Arc<Self>,
+        request: Request<Incoming>,
+        handler: impl FnOnce(Arc<Self>, Q) -> F + Send + 'static,
+    ) -> Response<Body>
+    where
+        Q: Message + Default + 'static,
+        A: Message + Default + 'static,
+        F: Future<Output = Result<A, Status>> + Send + 'static,
+    {
+        let mut grpc = Grpc::new(ProstCodec::<A, Q>::default())
+            .max_decoding_message_size(self.max_request_bytes + MESSAGE_OVERHEAD_BYTES)
+            .max_encoding_message_size(usize::MAX);
+        let mut handler = Some(handler);
+        let serve = service_fn(move |request: tonic::Request<Q>| {
+            let called =
+                handler.take().map(|handler| handler(Arc::clone(&self), request.into_inner()));
+            async move {
+                let called = called.ok_or_else(|| Status::internal("a call was served twice"))?;
+                called.await.map(tonic::Response::new)
+            }
+        });
+        with_go_status(grpc.unary(serve, request).await)
+    }
+
+    fn watch(&self, caller: Caller, request: Request<Incoming>) -> Response<Body> {
+        let decoder =
+            ProstCodec::<WatchRequest, WatchRequest>::raw_decoder(BufferSettings::default());
+        let limit = Some(self.max_request_bytes + MESSAGE_OVERHEAD_BYTES);
+        let requests = Streaming::new_request(decoder, request.into_body(), None, limit);
+        let responses = watch::serve(Arc::clone(&self.watches), caller, requests);
+        // The stream ends with an error, or because the client has gone.
+        let frames = responses.map(|chunk| match chunk {
+            Ok(chunk) => Ok(Frame::data(chunk)),
+            Err(status) => {
+                let mut trailers = HeaderMap::new();
+                status.add_header(&mut trailers).map(|()| Frame::trailers(trailers))
+            }
+        });
+        let mut response = Response::new(Body::new(StreamBody::new(frames)));
+        response.headers_mut().insert(CONTENT_TYPE, GRPC_CONTENT_TYPE);
+        response
+    }
+
+    async fn time_to_live(
+        self: Arc<Self>,
+        caller: Caller,
+        request: LeaseTimeToLiveRequest,
+    ) -> Result<LeaseTimeToLiveResponse, Status> {
+        let mut response = caller.client(&self.client).call(request).await?;
+        response.keys.retain(|key| self.namespace.contains(key));
+        response.keys.iter_mut().for_each(|key| self.namespace.strip(key));
+        Ok(response)
+    }
+
+    /// Forwards a request and its response as they are.
+    pub(super) async fn forward(&self, request: Request<Incoming>) -> Response<Body> {
+        let forwarded = async {
+            let mut channel = self.client.channel();
+            channel.ready().await?.call(request.map(Body::new)).await
+        };
+        match forwarded.await {
+            Ok(response) => response,
+            Err(error) => {
+                let status = Status::from_error(Box::new(error));
+                Status::unavailable(status.message()).into_http()
+            }
+        }
+    }
+}

@@ -1,0 +1,62 @@
+//! TLS of the proxy's listeners.
+
+use std::sync::Arc;
+
+use castd_tls::{Acceptor, CipherSuites, KeyPairFiles, TlsOptions, Version, create_self_signed};
+use tower::ServiceExt;
+
+use super::options::Options;
+use crate::cli::Failure;
+
+/// TLS for clients, if there is a certificate.
+pub(super) fn acceptor(
+    options: &Options,
+    protocols: &[&str],
+) -> Result<Option<Arc<Acceptor>>, Failure> {
+    let server = match (&options.cert_file, &options.key_file) {
+        (Some(certificate), Some(key)) => {
+            KeyPairFiles { certificate: certificate.clone(), key: key.clone() }
+        }
+        (None, None) if options.auto_tls => {
+            let directory = options.data_dir.join("fixtures/proxy");
+            std::fs::create_dir_all(&directory)?;
+            let host = options.listen_addr.rsplit_once(':').map_or("", |(host, _)| host);
+            create_self_signed(
+                &directory,
+                vec![host.to_owned()],
+                options.self_signed_cert_validity,
+            )?
+        }
+        (None, None) if options.trusted_ca_file.is_some() || options.client_crl_file.is_some() => {
+            let text = "--trusted-ca-file and --client-crl-file need --cert-file and --key-file";
+            return Err(Failure::new(1, text));
+        }
+        (None, None) => return Ok(None),
+        _ => return Err(Failure::new(1, "--cert-file and --key-file need each other")),
+    };
+    let version = |text: &str, default| match text {
+        "" => Ok(default),
+        "TLS1.2" => Ok(Version::Tls12),
+        "TLS1.3" => Ok(Version::Tls13),
+        _ => Err(Failure::new(1, format!("unexpected TLS version {text:?}"))),
+    };
+    let min = version(&options.tls_min_version, Version::Tls12)?;
+    let max = version(&options.tls_max_version, Version::Tls13)?;
+    let mut names = options.listen_cipher_suites.clone();
+    names.retain(|name| !name.is_empty());
+    let suites = CipherSuites::new(&names, min, max);
+    let (cipher_suites, skipped) = suites.map_err(|error| Failure::new(1, error))?;
+    if !skipped.is_empty() {
+        tracing::warn!(?skipped, "these cipher suites do not exist in castd");
+    }
+    let tls = TlsOptions {
+        server: Some(server),
+        cipher_suites,
+        trusted_ca: options.trusted_ca_file.clone(),
+        client_cert_auth: options.trusted_ca_file.is_some(),
+        revocation_list: options.client_crl_file.clone(),
+        ..TlsOptions::default()
+    };
+    let acceptor = Acceptor::new(&tls, protocols).map_err(|error| Failure::new(1, error))?;
+    Ok(Some(Arc::new(acceptor)))
+}

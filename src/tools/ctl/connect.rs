@@ -1,0 +1,221 @@
+//! Connections to servers, and the errors of requests.
+
+use std::io::IsTerminal;
+use std::time::Duration;
+
+use castd_client::{Client, ClientOptions, Credentials, Rpc, connect_error, srv};
+use tonic::{Code, Status};
+
+use super::args::Global;
+use crate::api::grpc::with_go_text;
+use crate::cli::{Failure, Security};
+
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(5);
+const REQUEST_BYTES_MAX: usize = 2 << 20;
+const RESPONSE_BYTES_MAX: usize = i32::MAX as usize;
+pub(super) const RETRY_PAUSE: Duration = Duration::from_millis(100);
+/// A request may succeed before a shorter timeout is noticed.
+const TIMER_PRECISION: Duration = Duration::from_millis(1);
+
+/// The exit code when there is no connection.
+pub(super) const BAD_CONNECTION: u8 = 2;
+
+/// How to connect.
+#[derive(Clone)]
+pub(super) struct Servers {
+    pub(super) options: ClientOptions,
+    timeout: Duration,
+}
+
+impl Servers {
+    pub(super) async fn new(global: &Global) -> Result<Self, Failure> {
+        let endpoints = endpoints(global).await?;
+        let security = Security {
+            cert: global.cert.as_ref(),
+            key: global.key.as_ref(),
+            cacert: global.cacert.as_ref(),
+            skip_verification: global.insecure_skip_tls_verify,
+            is_insecure: global.insecure_transport,
+        };
+        let tls = security.connector(&endpoints)?;
+        let limit_or = |limit, default| if limit == 0 { default } else { limit };
+        let options = ClientOptions {
+            tls,
+            endpoints,
+            credentials: match &global.auth_jwt_token {
+                Some(_) => None,
+                None => credentials(global.user.as_deref(), global.password.as_deref(), "")?,
+            },
+            token: global.auth_jwt_token.clone(),
+            connect_timeout: global.dial_timeout,
+            keepalive_interval: global.keepalive_time,
+            keepalive_timeout: global.keepalive_timeout,
+            keepalive_while_idle: false,
+            max_request_bytes: limit_or(global.max_request_bytes, REQUEST_BYTES_MAX),
+            max_response_bytes: limit_or(global.max_recv_bytes, RESPONSE_BYTES_MAX),
+        };
+        Ok(Self { options, timeout: global.command_timeout.unwrap_or(COMMAND_TIMEOUT) })
+    }
+
+    /// A client for all endpoints.
+    pub(super) fn connect(&self) -> Result<Connection, Failure> {
+        let client = Client::new(self.options.clone()).map_err(Failure::bad_arguments)?;
+        Ok(Connection { client, timeout: self.timeout })
+    }
+
+    /// A client for one endpoint.
+    pub(super) fn connect_to(&self, endpoint: &str) -> Result<Connection, Failure> {
+        let options =
+            ClientOptions { endpoints: vec![endpoint.to_owned()], ..self.options.clone() };
+        Self { options, timeout: self.timeout }.connect()
+    }
+}
+
+async fn endpoints(global: &Global) -> Result<Vec<String>, Failure> {
+    let Some(domain) = global.discovery_srv.as_deref().filter(|domain| !domain.is_empty()) else {
+        return Ok(global.endpoints.iter().map(|endpoint| endpoint.trim().to_owned()).collect());
+    };
+    let name = global.discovery_srv_name.as_deref().unwrap_or_default();
+    let mut found =
+        srv::client_endpoints(domain, name).await.map_err(|error| Failure::new(1, error))?;
+    if !global.insecure_discovery {
+        found.retain(|endpoint| {
+            let is_secure = endpoint.starts_with("https");
+            if !is_secure {
+                eprintln!("ignoring discovered insecure endpoint {endpoint:?}");
+            }
+            is_secure
+        });
+    }
+    Ok(found)
+}
+
+/// The credentials of `--user` and `--password`. Asks for a password that is missing.
+pub(super) fn credentials(
+    user: Option<&str>,
+    password: Option<&str>,
+    place: &str,
+) -> Result<Option<Credentials>, Failure> {
+    let Some(user) = user.filter(|user| !user.is_empty()) else { return Ok(None) };
+    Ok(Some(match (password, user.split_once(':')) {
+        (Some(password), _) => Credentials::new(user, password),
+        (None, Some((name, password))) => Credentials::new(name, password),
+        (None, None) => Credentials::new(user, ask_password(&format!("{place}Password: "))?),
+    }))
+}
+
+/// Reads a password from the terminal, or a line of standard input if that is none.
+pub(super) fn ask_password(prompt: &str) -> Result<String, Failure> {
+    if !std::io::stdin().is_terminal() {
+        println!("{prompt}");
+        let mut line = String::new();
+        std::io::stdin().read_line(&mut line)?;
+        return Ok(line.trim_end_matches(['\r', '\n']).to_owned());
+    }
+    let terminal = console::Term::stderr();
+    terminal.write_str(prompt)?;
+    Ok(terminal.read_secure_line()?)
+}
+
+/// A client with the timeout of `--command-timeout`.
+#[derive(Clone)]
+pub(super) struct Connection {
+    pub(super) client: Client,
+    pub(super) timeout: Duration,
+}
+
+impl Connection {
+    /// Logs in, if there is a user.
+    pub(super) async fn log_in(&self) -> Result<(), Failure> {
+        let login = self.retry(true, || self.client.authenticated(())).await;
+        login.map(|_| ()).map_err(|status| Failure::new(BAD_CONNECTION, describe(&status)))
+    }
+
+    /// Sends a request.
+    pub(super) async fn call<R: Rpc>(&self, request: R) -> Result<R::Response, Failure> {
+        self.request(request).await.map_err(|status| Failure::new(1, describe(&status)))
+    }
+
+    /// As [`call`](Self::call), with the status of an error. While no server can be reached, it tries
+    /// again, because a server may be restarting. A read may also have failed in a proxy.
+    pub(super) async fn request<R: Rpc>(&self, request: R) -> Result<R::Response, Status> {
+        self.retry(R::IS_READ, || self.client.call(request.clone())).await
+    }
+
+    pub(super) async fn retry<T, F: Future<Output = Result<T, Status>>>(
+        &self,
+        is_read: bool,
+        attempt: impl Fn() -> F,
+    ) -> Result<T, Status> {
+        let exceeded = "context deadline exceeded";
+        if self.timeout < TIMER_PRECISION {
+            return Err(Status::deadline_exceeded(exceeded));
+        }
+        let mut unreachable = None;
+        let calling = async {
+            loop {
+                match attempt().await {
+                    Err(status)
+                        if connect_error(&status).is_some()
+                            || is_read && status.code() == Code::Unavailable =>
+                    {
+                        unreachable = Some(status);
+                    }
+                    result => return result,
+                }
+                tokio::time::sleep(RETRY_PAUSE).await;
+            }
+        };
+        let result = tokio::time::timeout(self.timeout, calling).await;
+        result.unwrap_or_else(|_| {
+            Err(match unreachable {
+                None => Status::deadline_exceeded(exceeded),
+                Some(status) => match connect_error(&status) {
+                    Some(reason) => Status::deadline_exceeded(format!("{exceeded}: {reason}")),
+                    None => status,
+                },
+            })
+        })
+    }
+}
+
+/// The text of an error as in etcdctl, with what can be done about it.
+pub(super) fn describe(status: &Status) -> String {
+    let status = &with_go_text(status.clone());
+    let text = status.message();
+    let is_plain = text.starts_with("etcdserver: ") || text.starts_with("context deadline");
+    let text = match is_plain {
+        true => text.to_owned(),
+        false => format!("rpc error: code = {:?} desc = {text}", status.code()),
+    };
+    match hint(status) {
+        Some(hint) => format!("{text}\nHint: {hint}"),
+        None => text,
+    }
+}
+
+fn hint(status: &Status) -> Option<&'static str> {
+    let text = status.message();
+    Some(match text {
+        _ if text.contains("Connection refused") => {
+            "is the server running, and does --endpoints name its client URL?"
+        }
+        _ if text.starts_with("the connection was lost") => {
+            "does the server use TLS (https://, --cacert), and need a certificate (--cert, --key)?"
+        }
+        _ if text.contains("UnknownIssuer") => "--cacert names the CA of the server's certificate",
+        "etcdserver: user name is empty" => "log in with --user name:password",
+        "etcdserver: mvcc: database space exceeded" => {
+            "compact the history (compaction), free the space (defrag), then disarm the alarm \
+             (alarm disarm)"
+        }
+        "etcdserver: mvcc: required revision has been compacted" => {
+            "the history before the last compaction is gone; leave out --rev to use the latest"
+        }
+        "etcdserver: no leader" => "a majority of the members must run: endpoint health --cluster",
+        _ if status.code() == Code::DeadlineExceeded && text.ends_with("exceeded") => {
+            "check the members with: endpoint status --cluster"
+        }
+        _ => return None,
+    })
+}

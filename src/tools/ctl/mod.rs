@@ -1,0 +1,125 @@
+//! `castctl`, the counterpart of `etcdctl`: a client for the command line.
+//!
+//! Commands, flags, variables, output and exit codes are those of etcdctl 3.7. Errors add what can be
+//! done about them. `top` is castd's own.
+
+mod args;
+mod check;
+mod connect;
+mod endpoint;
+mod fields;
+mod json;
+mod keys;
+mod lease;
+mod locks;
+mod maintenance;
+mod member;
+mod metrics;
+mod mirror;
+mod print;
+mod snapshot;
+mod top;
+mod txn;
+mod users;
+mod watch;
+
+use std::ffi::OsString;
+use std::process::ExitCode;
+
+use args::{Cli, Command, Global};
+use clap::{Args, CommandFactory};
+use connect::{Connection, Servers};
+use print::Printer;
+
+use crate::cli::{self, Failure, Format};
+use crate::config::ETCD_VERSION;
+use crate::logging::{self, Level, LogConfig};
+
+/// What every command needs.
+struct Context {
+    servers: Servers,
+    connection: Connection,
+    printer: Printer,
+    /// Whether `--command-timeout` is given: some commands have no timeout otherwise.
+    has_timeout: bool,
+}
+
+impl Context {
+    async fn new(global: &Global) -> Result<Self, Failure> {
+        let printer = Printer { format: Format::parse(&global.write_out)?, hex: global.hex };
+        let servers = Servers::new(global).await?;
+        let connection = servers.connect()?;
+        if servers.options.credentials.is_some() {
+            connection.log_in().await?;
+        }
+        Ok(Self { servers, connection, printer, has_timeout: global.command_timeout.is_some() })
+    }
+}
+
+/// Runs the command line.
+pub fn run(args: impl IntoIterator<Item = OsString>) -> ExitCode {
+    let cli: Cli = match cli::parse("castctl", args) {
+        Ok(cli) => cli,
+        Err(exit) => return exit,
+    };
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+    cli::finish(runtime.map_err(Failure::from).and_then(|runtime| {
+        let result = runtime.block_on(execute(cli));
+        // Do not wait for a thread that reads standard input.
+        runtime.shutdown_background();
+        result
+    }))
+}
+
+async fn execute(cli: Cli) -> Result<(), Failure> {
+    let global = &cli.global;
+    if global.debug {
+        let log = LogConfig { level: Level::Debug, ..LogConfig::early() };
+        logging::init(&log).map_err(|error| Failure::new(1, error.to_string()))?;
+    }
+    let Some(command) = cli.command else {
+        println!("{}", Cli::command().render_help());
+        return Ok(());
+    };
+    match command {
+        Command::Get(options) => keys::get(global, &options).await,
+        Command::Put(options) => keys::put(global, &options).await,
+        Command::Del(options) => keys::delete(global, &options).await,
+        Command::Txn { interactive, args } => txn::run(global, interactive, &args).await,
+        Command::Watch(options) => watch::run(global, options).await,
+        Command::Compaction { physical, args } => keys::compact(global, physical, &args).await,
+        Command::Lease { command } => lease::run(global, command).await,
+        Command::Member { command } => member::member(global, command).await,
+        Command::Endpoint { cluster, command } => {
+            endpoint::endpoint(global, cluster, command).await
+        }
+        Command::Alarm { command } => maintenance::alarm(global, command).await,
+        Command::Defrag { cluster } => maintenance::defragment(global, cluster).await,
+        Command::MoveLeader { args } => maintenance::move_leader(global, &args).await,
+        Command::Snapshot { command } => snapshot::snapshot(global, &command).await,
+        Command::Downgrade { command } => maintenance::downgrade(global, command).await,
+        Command::MakeMirror(options) => mirror::run(global, options).await,
+        Command::Lock { ttl, args } => locks::lock(global, ttl, &args).await,
+        Command::Elect { listen, args } => locks::elect(global, listen, &args).await,
+        Command::Auth { command } => users::auth(global, command).await,
+        Command::User { command } => users::user(global, command).await,
+        Command::Role { command } => users::role(global, command).await,
+        Command::Check { command } => check::run(global, command).await,
+        Command::Top { count, interval } => top::run(global, count, interval).await,
+        Command::Version => {
+            println!("castctl version: {}", env!("CARGO_PKG_VERSION"));
+            println!("etcdctl version: {ETCD_VERSION}");
+            let api = ETCD_VERSION.rsplit_once('.').map_or(ETCD_VERSION, |(minor, _)| minor);
+            println!("API version: {api}");
+            Ok(())
+        }
+        Command::Completion { shell } => cli::print_completion(shell, Cli::command(), "castctl"),
+        Command::Options => {
+            let command =
+                Global::augment_args(clap::Command::new("castctl").disable_help_flag(true));
+            let command = command.mut_args(|flag| flag.hide(false).hide_env(true));
+            println!("{}", command.help_template("{options}").render_help());
+            Ok(())
+        }
+    }
+}

@@ -1,0 +1,290 @@
+//! Commands for snapshots: files of `etcdctl snapshot save`, from castd or from etcd.
+
+use std::collections::HashSet;
+use std::fs::{self, File};
+use std::io::{self, Read, Seek, SeekFrom};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use aws_lc_rs::digest::{Context, SHA256, SHA256_OUTPUT_LEN};
+use castd_actors::actor_system::create;
+use castd_actors::block_file::{BlockFiles, MayWait};
+use castd_actors::etcd::{EtcdError, ImportedMember, ImportedStore, read_store};
+use castd_actors::mvcc::Record;
+use castd_actors::wal_writer::WalOptions;
+use castd_actors::{ClusterState, Identity};
+use castd_bbolt::Database;
+use castd_proto::mvccpb::KeyValue;
+use prost::Message;
+use serde_json::{Value, json};
+
+use super::args::Restore;
+use crate::cli::{Column, Failure, Format, Progress, human_bytes};
+use crate::config::{self, Config, InitialCluster, Outcome};
+use crate::logging::plain_io_error as plain;
+use crate::node::{RESTORING, restored_cluster};
+use crate::os::sync_parent;
+
+/// A file has a SHA-256 at its end when it is this much longer than a multiple of
+/// [`SECTOR_BYTES`].
+const SECTOR_BYTES: u64 = 512;
+
+/// `snapshot status`.
+pub(super) fn status(filenames: &[PathBuf], format: Format) -> Result<(), Failure> {
+    let [path] = filenames else {
+        return Err(Failure::bad_arguments("snapshot status requires exactly one argument"));
+    };
+    if let Err(error) = fs::metadata(path) {
+        return Err(Failure::new(1, format!("stat {}: {}", path.display(), plain(&error))));
+    }
+    let database = Database::open(path)?;
+    let progress = Progress::new("reading", database.bytes());
+    let (mut hash, mut revision, mut version) = (0, 0, String::new());
+    let mut keys = HashSet::new();
+    for bucket in database.buckets()? {
+        hash = crc32c::crc32c_append(hash, &bucket);
+        let invalid = |reason: String| Failure::new(1, format!("{}: {reason}", path.display()));
+        database.visit(&bucket, |key, value| {
+            hash = crc32c::crc32c_append(crc32c::crc32c_append(hash, key), value);
+            progress.add((key.len() + value.len()) as u64);
+            match &bucket[..] {
+                b"meta" if key == b"storageVersion" => {
+                    version = String::from_utf8_lossy(value).into_owned();
+                }
+                b"key" => {
+                    let (written, is_tombstone) = Record::parse_database_key(key)
+                        .ok_or_else(|| invalid("invalid revision".into()))?;
+                    revision = written.main;
+                    let pair =
+                        KeyValue::decode(value).map_err(|error| invalid(error.to_string()))?;
+                    if is_tombstone {
+                        keys.remove(&pair.key);
+                    } else {
+                        keys.insert(pair.key);
+                    }
+                }
+                _ => {}
+            }
+            Ok::<_, Failure>(())
+        })?;
+    }
+    drop(progress);
+    let column = |title, field, json, value, text| Column { title, field, json, value, text };
+    let (count, bytes) = (keys.len(), database.bytes());
+    format.print(&[
+        column("HASH", "Hash", "hash", json!(hash), format!("{hash:x}")),
+        column("REVISION", "Revision", "revision", json!(revision), revision.to_string()),
+        column("TOTAL KEYS", "Keys", "totalKey", json!(count), count.to_string()),
+        column("TOTAL SIZE", "Size", "totalSize", json!(bytes), human_bytes(bytes)),
+        column("VERSION", "Version", "version", json!(version), version),
+    ])
+}
+
+/// `hashkv`.
+#[expect(clippy::disallowed_methods, reason = "a tool has no async tasks")]
+pub(super) fn hashkv(path: &Path, revision: i64, format: Format) -> Result<(), Failure> {
+    let imported = read_with_progress(path, None)?;
+    let view = imported.store.view(0, 0, Arc::default());
+    let found = view.hash_kv(revision, MayWait::on_this_thread()).map_err(|error| {
+        let text = error.to_string();
+        Failure::new(1, text.strip_prefix("etcdserver: ").unwrap_or(&text))
+    })?;
+    let column = |title, field, json, value: i64| Column {
+        title,
+        field,
+        json,
+        value: json!(value),
+        text: value.to_string(),
+    };
+    format.print(&[
+        column("HASH", "Hash", "hash", i64::from(found.hash)),
+        column("HASH REVISION", "Hash revision", "hashRevision", found.hash_revision),
+        column("COMPACT REVISION", "Compact revision", "compactRevision", found.compact_revision),
+    ])
+}
+
+fn read_with_progress(
+    path: &Path,
+    files: Option<Arc<BlockFiles>>,
+) -> Result<ImportedStore, EtcdError> {
+    let bytes = fs::metadata(path).map_or(0, |metadata| metadata.len());
+    let progress = Progress::new("reading", bytes);
+    read_store(path, files, &|bytes| progress.add(bytes))
+}
+
+/// `snapshot restore`.
+pub(super) fn restore(options: &Restore) -> Result<(), Failure> {
+    let [path] = &options.filenames[..] else {
+        return Err(Failure::bad_arguments("snapshot restore requires exactly one argument"));
+    };
+    if options.mark_compacted != (options.bump_revision > 0) {
+        return Err(Failure::bad_arguments("--mark-compacted required if --revision-bump > 0"));
+    }
+    let (identity, cluster) = cluster(options)?;
+    let default_dir = || format!("{}.etcd", options.name).into();
+    let data_dir = options.data_dir.clone().unwrap_or_else(default_dir);
+    let target = Target::prepare(&data_dir, options.wal_dir.as_deref())?;
+    let (from, to) = (path.display(), data_dir.display());
+    tracing::info!({ path = %from, "data-dir" = %to }, "restoring snapshot");
+    let files = BlockFiles::for_import(&target.restoring.join("snap"))?;
+    let mut imported = std::thread::scope(|scope| {
+        let checking = scope.spawn(|| check_hash(path, options.skip_hash_check));
+        let imported = read_with_progress(path, Some(files));
+        // A wrong hash explains why the file cannot be read.
+        checking.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))?;
+        Ok::<_, Failure>(imported?)
+    })
+    .inspect_err(|_| {
+        // The next restore would remove it, too. The directory above is removed if it is empty.
+        let _ = fs::remove_dir_all(&target.restoring);
+        let _ = fs::remove_dir(&data_dir);
+    })?;
+    if options.mark_compacted {
+        imported.bump_revision(i64::from(options.bump_revision));
+    }
+    target.create(imported.into_new_member(identity, cluster))?;
+    tracing::info!({ path = %from, "data-dir" = %to }, "restored snapshot");
+    Ok(())
+}
+
+/// The new cluster, which the options describe like the flags of the server.
+fn cluster(options: &Restore) -> Result<(Identity, ClusterState), Failure> {
+    let initial_cluster =
+        InitialCluster::parse(&options.initial_cluster).map_err(|error| Failure::new(1, error))?;
+    let flags = [
+        ("name", &options.name),
+        ("initial-cluster", &options.initial_cluster),
+        ("initial-cluster-token", &options.initial_cluster_token),
+        ("initial-advertise-peer-urls", &options.initial_advertise_peer_urls),
+    ];
+    let args = flags.iter().map(|(flag, value)| format!("--{flag}={value}").into());
+    let args = std::iter::once("castutl".into()).chain(args);
+    let mut config: Config = match config::load(args, std::iter::empty()) {
+        Outcome::Run(config) => *config,
+        Outcome::Exit(exit) => {
+            let error = exit.notices.iter().rev().flat_map(|notice| &notice.fields);
+            let error = error.clone().find(|(name, _)| *name == "error");
+            let text = error.map_or(exit.stderr.clone(), |(_, error)| text_of(error));
+            return Err(Failure::new(1, text.trim()));
+        }
+    };
+    // The server replaces the default cluster when it has another name.
+    config.initial_cluster = initial_cluster;
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    runtime.block_on(restored_cluster(&config)).map_err(|error| Failure::new(1, error))
+}
+
+fn text_of(value: &Value) -> String {
+    value.as_str().map_or_else(|| value.to_string(), str::to_owned)
+}
+
+/// Checks the SHA-256 at the end of the file.
+fn check_hash(path: &Path, skip: bool) -> Result<(), Failure> {
+    let failed =
+        |error: io::Error| Failure::new(1, format!("open {}: {}", path.display(), plain(&error)));
+    let mut file = File::open(path).map_err(failed)?;
+    let length = file.metadata()?.len();
+    if skip {
+        return Ok(());
+    }
+    if length % SECTOR_BYTES != SHA256_OUTPUT_LEN as u64 {
+        return Err(Failure::new(1, "snapshot missing hash but --skip-hash-check=false"));
+    }
+    let (mut digest, mut buffer) = (Context::new(&SHA256), vec![0; 1 << 20]);
+    let mut content = (&mut file).take(length - SHA256_OUTPUT_LEN as u64);
+    loop {
+        let bytes = content.read(&mut buffer)?;
+        if bytes == 0 {
+            break;
+        }
+        digest.update(&buffer[..bytes]);
+    }
+    let mut expected = [0; SHA256_OUTPUT_LEN];
+    file.seek(SeekFrom::End(-(SHA256_OUTPUT_LEN as i64)))?;
+    file.read_exact(&mut expected)?;
+    let found = digest.finish();
+    if found.as_ref() == expected {
+        return Ok(());
+    }
+    let list = |bytes: &[u8]| {
+        format!("[{}]", bytes.iter().map(u8::to_string).collect::<Vec<_>>().join(" "))
+    };
+    let (expected, found) = (list(&expected), list(found.as_ref()));
+    Err(Failure::new(1, format!("{}: expected sha256 {expected}, got {found}", path.display())))
+}
+
+/// A file in a new `--wal-dir`, as long as the restore is not complete.
+const INCOMPLETE: &str = "restoring";
+
+/// The new data directory. Until everything is durable, its content has another name.
+struct Target {
+    member: PathBuf,
+    restoring: PathBuf,
+    /// With `--wal-dir`.
+    wal: Option<PathBuf>,
+}
+
+impl Target {
+    fn prepare(data_dir: &Path, wal_dir: Option<&Path>) -> Result<Self, Failure> {
+        let restoring = data_dir.join(RESTORING);
+        // Left behind by an interrupted restore. Without it, the log may belong to a member.
+        if restoring.exists() {
+            if let Some(dir) = wal_dir.filter(|dir| dir.join(INCOMPLETE).exists()) {
+                fs::remove_dir_all(dir)?;
+            }
+            fs::remove_dir_all(&restoring)?;
+        }
+        if data_dir.exists()
+            && fs::read_dir(data_dir).map_or(true, |mut files| files.next().is_some())
+        {
+            let dir = data_dir.display().to_string();
+            return Err(Failure::new(
+                1,
+                format!("data-dir {dir:?} not empty or could not be read"),
+            ));
+        }
+        if let Some(dir) = wal_dir.filter(|dir| dir.exists()) {
+            return Err(Failure::new(1, format!("wal-dir {:?} exists", dir.display().to_string())));
+        }
+        Ok(Self { member: data_dir.join("member"), restoring, wal: wal_dir.map(Path::to_path_buf) })
+    }
+
+    fn create(&self, member: ImportedMember) -> Result<(), Failure> {
+        fs::create_dir_all(&self.restoring)?;
+        sync_parent(&self.restoring)?;
+        let incomplete = self.wal.as_ref().map(|dir| dir.join(INCOMPLETE));
+        if let Some((dir, file)) = self.wal.as_ref().zip(incomplete.as_ref()) {
+            fs::create_dir_all(dir)?;
+            File::create(file)?;
+            sync_parent(file)?;
+            sync_parent(dir)?;
+        }
+        let _progress = Progress::spinner("writing");
+        let wal = self.wal.clone().unwrap_or_else(|| self.restoring.join("wal"));
+        create(WalOptions::new(wal), &self.restoring.join("snap"), member)?;
+        fs::rename(&self.restoring, &self.member)?;
+        sync_parent(&self.member)?;
+        if let Some(file) = incomplete {
+            fs::remove_file(&file)?;
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_log_of_an_interrupted_restore_is_removed() {
+        let dir = tempfile::tempdir().unwrap();
+        let (data_dir, wal_dir) = (dir.path().join("data"), dir.path().join("wal"));
+        fs::create_dir(&wal_dir).unwrap();
+        File::create(wal_dir.join(INCOMPLETE)).unwrap();
+        assert!(Target::prepare(&data_dir, Some(&wal_dir)).is_err());
+        assert!(wal_dir.exists());
+        fs::create_dir_all(data_dir.join(RESTORING)).unwrap();
+        assert!(Target::prepare(&data_dir, Some(&wal_dir)).is_ok());
+        assert!(!wal_dir.exists());
+    }
+}
