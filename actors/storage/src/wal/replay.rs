@@ -37,7 +37,7 @@ impl Replay {
         if self.segment_max.is_empty() {
             (self.first_index, self.last_index) = (first_index, last);
         } else if last != self.last_index {
-            let expected = self.last_index + 1;
+            let expected = self.last_index.saturating_add(1);
             return Err(format!("the segment begins with index {first_index}, not {expected}"));
         }
         self.segment_max.push(0);
@@ -58,7 +58,7 @@ impl Replay {
     fn apply_entries(&mut self, payload: &[u8]) -> Result<(), String> {
         let batch = record::decode_entries(payload, self.version, self.after_index)?;
         let (first, last) = (batch.first, self.last_index);
-        if first > last + 1 {
+        if first > last.saturating_add(1) {
             return Err(format!("entry {first} follows entry {last}"));
         }
         if first <= self.hard_state.commit {
@@ -92,9 +92,10 @@ impl Replay {
         if marker.index < self.hard_state.commit {
             return Err("the snapshot is older than the commit index".into());
         }
+        let first_index = marker.index.checked_add(1).ok_or("no entry can follow the snapshot")?;
         self.truncate_after(marker.index);
         self.entries.clear();
-        self.first_index = marker.index + 1;
+        self.first_index = first_index;
         self.after_term = if marker.index == self.after_index { Some(marker.term) } else { None };
         self.set_last_index(marker.index);
         self.snapshot = Some(marker);
@@ -119,5 +120,15 @@ impl Replay {
         if let Some(max) = self.segment_max.last_mut() {
             *max = index;
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn snapshot_at_the_highest_index_is_an_error() {
+        let payload = b"\xfd\xff\xff\xff\xff\xff\xff\xff\xff\x14\x08\x00\xffxxxx\xf8\xff";
+        let error = super::Replay::new(0).apply_snapshot(payload).unwrap_err();
+        assert_eq!(error, "no entry can follow the snapshot");
     }
 }
