@@ -15,7 +15,7 @@ use crate::cli::{self, parse_go_duration};
 #[derive(Debug, Parser)]
 #[command(name = "castutl", disable_help_subcommand = false, subcommand_value_name = "command")]
 pub(super) struct Cli {
-    /// Set the output format (fields, json, protobuf, simple, table).
+    /// How results are printed: simple, table, json, fields or protobuf.
     #[arg(short, long, global = true, default_value = "simple", value_name = "string")]
     pub(super) write_out: String,
     /// Time to wait for a running member to exit, 0 to wait without a limit.
@@ -36,7 +36,7 @@ pub(super) enum Command {
     Hashkv {
         /// A snapshot, or the database of an etcd that does not run.
         filename: PathBuf,
-        /// Maximum revision to hash (default: latest revision).
+        /// The last revision that the hash covers; 0 for the newest.
         #[arg(long, default_value_t = 0, hide_default_value = true, value_name = "int")]
         rev: i64,
     },
@@ -54,7 +54,7 @@ pub(super) enum Command {
         /// The data directory of a member that does not run.
         #[arg(long, value_name = "string")]
         data_dir: PathBuf,
-        /// Target etcd version. Minimal value 3.5. Format "X.Y", for example 3.6.
+        /// The minor version of etcd to check for, from 3.5 on.
         #[arg(long, value_name = "string")]
         target_version: String,
         /// Has no effect: there is nothing to override.
@@ -102,31 +102,31 @@ pub(super) struct Restore {
     /// The snapshot.
     #[arg(value_name = "filename")]
     pub(super) filenames: Vec<PathBuf>,
-    /// Path to the output data directory.
+    /// The data directory to create.
     #[arg(long, value_name = "string")]
     pub(super) data_dir: Option<PathBuf>,
-    /// Path to the WAL directory (use --data-dir if none given).
+    /// Where the log is created, if not inside the data directory.
     #[arg(long, value_name = "string")]
     pub(super) wal_dir: Option<PathBuf>,
-    /// Human-readable name for this member.
+    /// Which member of --initial-cluster the directory is for.
     #[arg(long, default_value = "default", value_name = "string")]
     pub(super) name: String,
-    /// Initial cluster configuration for restore bootstrap.
+    /// All members of the new cluster, as NAME=PEER-URL separated by commas.
     #[arg(long, default_value = "default=http://localhost:2380", value_name = "string")]
     pub(super) initial_cluster: String,
-    /// Initial cluster token for the cluster during restore bootstrap.
+    /// A text from which the new ids are derived; the same for all members.
     #[arg(long, default_value = "etcd-cluster", value_name = "string")]
     pub(super) initial_cluster_token: String,
-    /// List of this member's peer URLs to advertise to the rest of the cluster.
+    /// The URLs at which the other members reach this one.
     #[arg(long, default_value = "http://localhost:2380", value_name = "string")]
     pub(super) initial_advertise_peer_urls: String,
-    /// Ignore the integrity hash (required if copied from a data directory).
+    /// Accept a file without a valid checksum at its end, such as etcd's member/snap/db.
     #[arg(long)]
     pub(super) skip_hash_check: bool,
-    /// How much to increase the latest revision after restore.
+    /// The number of revisions to skip, so that clients never see the revision go back.
     #[arg(long, default_value_t = 0, hide_default_value = true, value_name = "uint")]
     pub(super) bump_revision: u32,
-    /// Make all history unreadable (required if --bump-revision > 0, disallowed otherwise).
+    /// Make all history unreadable. Always used together with --bump-revision.
     #[arg(long)]
     pub(super) mark_compacted: bool,
     /// Has no effect: castd does not map its files into memory.
