@@ -49,6 +49,7 @@ pub(crate) fn assemble(
         max_wals: settings.uint("max-wals"),
         quota_backend_bytes: quota_bytes(settings),
         memory_budget: Some(settings.uint("memory-budget")).filter(|bytes| *bytes > 0),
+        cores: cores(settings)?,
         max_txn_ops: settings.uint("max-txn-ops"),
         max_request_bytes: max_request_bytes(settings, notices),
         max_concurrent_streams: max_concurrent_streams(settings),
@@ -117,6 +118,15 @@ fn keepalive(settings: &Settings) -> KeepAlive {
 
 fn max_concurrent_streams(settings: &Settings) -> u32 {
     u32::try_from(settings.uint("max-concurrent-streams")).unwrap_or(u32::MAX)
+}
+
+fn cores(settings: &Settings) -> Result<Option<usize>, String> {
+    const CORES_MAX: u64 = 1024;
+    match settings.uint("cores") {
+        0 => Ok(None),
+        cores @ 1..=CORES_MAX => Ok(Some(cores as usize)),
+        cores => Err(format!("--cores[{cores}] should be at most {CORES_MAX}")),
+    }
 }
 
 fn dedicated_wal_dir(settings: &Settings) -> Option<PathBuf> {

@@ -37,6 +37,8 @@ pub struct Config {
     pub quota_backend_bytes: Option<u64>,
     /// `--memory-budget`; `None` for the default.
     pub memory_budget: Option<u64>,
+    /// `--cores`; `None` for those of the process.
+    pub cores: Option<usize>,
     /// The maximum number of operations in a transaction.
     pub max_txn_ops: u64,
     /// The maximum size of a client request, in bytes.

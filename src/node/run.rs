@@ -160,7 +160,7 @@ pub async fn run(config: Config) -> Result<StopReason, RunError> {
         "started member"
     );
     // Peers are served immediately, as electing a leader needs them.
-    let handles = network_arbiters(&running);
+    let handles = network_arbiters(&running, cores(&config));
     let server = serve(listeners, &actors, &registry, &options, &handles)?;
     let stop_reason = tokio::select! {
         stop_reason = wait_for_stop(&actors, &mut signals) => stop_reason,
@@ -278,7 +278,7 @@ fn actor_system_config(
         compaction: auto_compaction(config.auto_compaction),
         scrub: ScrubPace { records, pause: config.compaction_sleep_interval },
         hash_compactions: true,
-        watch_threads: watch_threads(),
+        watch_threads: watch_threads(cores(config)),
         watch_progress: config.watch_progress_notify_interval,
         watch_response_bytes_max: PIECE_BYTES,
         watch_fragment_bytes: usize::try_from(fragment).unwrap_or(usize::MAX),
@@ -379,11 +379,14 @@ async fn wait_until_removed(actors: &ActorSystem) {
     tokio::time::sleep(REMOVAL_GRACE_PERIOD).await;
 }
 
+fn cores(config: &Config) -> usize {
+    config.cores.unwrap_or_else(|| std::thread::available_parallelism().map_or(1, NonZero::get))
+}
+
 /// Threads for the network: half of the cores; the actors use the other half. With one or two
 /// cores the network shares the consensus thread, as switching between threads costs more than
 /// parallelism gains.
-fn network_arbiters(running: &Running) -> Vec<ArbiterHandle> {
-    let cores = std::thread::available_parallelism().map_or(1, NonZero::get);
+fn network_arbiters(running: &Running, cores: usize) -> Vec<ArbiterHandle> {
     match cores {
         0..=2 => vec![running.consensus_arbiter()],
         cores => (0..cores / 2).map(|_| Arbiter::new().handle()).collect(),
@@ -393,8 +396,7 @@ fn network_arbiters(running: &Running) -> Vec<ArbiterHandle> {
 /// Threads for the watch hub: one for every four cores. With one or two cores it shares the
 /// consensus thread with the network, where waking a stream is much cheaper than from another
 /// thread.
-fn watch_threads() -> WatchThreads {
-    let cores = std::thread::available_parallelism().map_or(1, NonZero::get);
+fn watch_threads(cores: usize) -> WatchThreads {
     match cores {
         0..=2 => WatchThreads::Consensus,
         cores => WatchThreads::Own(NonZero::new(cores / 4).unwrap_or(NonZero::<usize>::MIN)),

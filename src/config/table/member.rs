@@ -87,6 +87,14 @@ pub(super) const FLAGS: &[Flag] = &[
         CASTD,
         "Bytes of memory for cached values, besides those that are not on disk yet (0: a share of the memory).",
     ),
+    Flag::new(
+        Section::Member,
+        "cores",
+        Kind::Uint,
+        "0",
+        CASTD,
+        "The number of cores for which network and watch threads are started (0: those of the process).",
+    ),
     flag35("backend-bbolt-freelist-type", Kind::Text, "map", "The type of bbolt's free list.")
         .support(Support::NoEffect(BBOLT)),
     flag("backend-batch-interval", Kind::Duration, "0s", "The maximum interval of bbolt commits.")
