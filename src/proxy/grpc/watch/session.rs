@@ -105,6 +105,8 @@ struct Group {
 struct Progress {
     /// The revisions that the groups have reached since they were asked.
     reached: HashMap<u64, i64>,
+    /// The length of `reached` when a retry was last due.
+    answers_at_retry: Option<usize>,
     /// The client has asked again: there has to be another answer.
     is_repeated: bool,
     /// Watch ids and responses with their revisions, in order.
@@ -138,7 +140,7 @@ impl Session {
                 Some((group, item)) = self.watches.next() => self.pass_on(group, item)?,
                 _ = retry.tick(), if self.progress.is_some() => {
                     self.flush_held_responses_over_limit();
-                    self.ask_for_progress();
+                    self.retry_progress();
                 }
                 () = sender.closed() => return Ok(()),
             }
@@ -196,6 +198,16 @@ impl Session {
 
     fn ask_for_progress(&self) {
         self.groups.values().for_each(|group| group.progress.notify_one());
+    }
+
+    /// Asks the groups again that have not answered, unless answers still arrive. With many groups,
+    /// requests would otherwise pile up faster than the member answers them.
+    fn retry_progress(&mut self) {
+        let Some(Progress { reached, answers_at_retry, .. }) = &mut self.progress else { return };
+        if answers_at_retry.replace(reached.len()) == Some(reached.len()) {
+            let waiting = self.groups.iter().filter(|(number, _)| !reached.contains_key(number));
+            waiting.for_each(|(_, group)| group.progress.notify_one());
+        }
     }
 
     /// Sends a response, unless events are held.
