@@ -20,11 +20,9 @@ use std::sync::Arc;
 
 use castd_client::{Client, ClientOptions, Namespace};
 use castd_tls::{Acceptor, Certificate};
-use futures::StreamExt;
 use hyper_util::rt::TokioExecutor;
 use hyper_util::server::conn::auto;
 use tokio::net::TcpListener;
-use tower::ServiceExt;
 
 use super::{accept, listen, termination};
 use crate::cli::{Failure, Security};

@@ -4,7 +4,6 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::Args;
-use futures::StreamExt;
 
 use crate::cli::parse_go_duration;
 use crate::proxy::Servers;

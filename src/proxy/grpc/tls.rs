@@ -3,7 +3,6 @@
 use std::sync::Arc;
 
 use castd_tls::{Acceptor, CipherSuites, KeyPairFiles, TlsOptions, Version, create_self_signed};
-use tower::ServiceExt;
 
 use super::options::Options;
 use crate::cli::Failure;

@@ -10,7 +10,6 @@ use castd_proto::etcdserverpb::ResponseHeader;
 use prost::Name;
 use prost_reflect::{DescriptorPool, DynamicMessage, FieldDescriptor, Value};
 
-use super::fields::Show;
 use crate::config::to_json;
 
 static POOL: LazyLock<DescriptorPool> =

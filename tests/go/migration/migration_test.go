@@ -232,10 +232,7 @@ func TestDirectoryOfFailedFirstStartIsUsed(t *testing.T) {
 
 // Members of the previous version and of this one work together while a cluster is upgraded.
 func TestRollingUpgradeKeepsServing(t *testing.T) {
-	previous := os.Getenv("CASTD_PREVIOUS_BIN")
-	if previous == "" {
-		t.Skip("CASTD_PREVIOUS_BIN is not set: see .ci/build-previous")
-	}
+	previous := tool(t, "CASTD_PREVIOUS_BIN")
 	cluster := harness.StartClusterOf(t, previous, 3)
 	fill(t, cluster.Members[0], 1000)
 	for i, s := range cluster.Members {
