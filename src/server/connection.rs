@@ -45,6 +45,9 @@ const PEER_STREAM_WINDOW_BYTES: u32 = 1 << 20;
 /// The most response data that h2 buffers for a stream whose client does not read, in bytes.
 const SEND_BUFFER_BYTES: usize = 64 << 10;
 
+/// The most that HTTP/1 buffers in each direction, in bytes. It also limits the headers of a request.
+const HTTP1_BUFFER_BYTES: usize = 112 << 10;
+
 /// The largest header list of a request, in bytes.
 const HEADER_LIST_BYTES_MAX: u32 = 64 << 10;
 
@@ -126,7 +129,11 @@ pub(super) fn metrics_builder() -> auto::Builder<TokioExecutor> {
 
 fn builder(role: Role) -> auto::Builder<TokioExecutor> {
     let mut builder = auto::Builder::new(TokioExecutor::new());
-    builder.http1().timer(TokioTimer::new()).header_read_timeout(header_timeout(role));
+    builder
+        .http1()
+        .timer(TokioTimer::new())
+        .header_read_timeout(header_timeout(role))
+        .max_buf_size(HTTP1_BUFFER_BYTES);
     builder
         .http2()
         .timer(TokioTimer::new())

@@ -367,6 +367,9 @@ impl Stream for TcpStream {
     fn detach(self) -> io::Result<Self::Detached> {
         // Responses are written whole, so waiting for more data only delays them.
         self.set_nodelay(true)?;
+        // Otherwise the kernel takes megabytes for a client that does not read, and they count as the
+        // member's memory. Data in flight is not limited. The connection also works without the option.
+        let _ = socket2::SockRef::from(&self).set_tcp_notsent_lowat(64 << 10);
         self.into_std()
     }
 

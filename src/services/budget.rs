@@ -16,29 +16,24 @@ const KIB: usize = 1 << 10;
 /// The budget. Clones share it.
 #[derive(Clone, Debug)]
 pub(super) struct ResponseBudget {
-    half_bytes: usize,
-    reading_kib: Arc<Semaphore>,
+    reading: MemoryPool,
     unsent_bytes: Arc<AtomicUsize>,
 }
 
 impl ResponseBudget {
     pub(super) fn new(bytes: u64) -> Self {
-        let half_bytes = (bytes / 2).clamp(KIB as u64, u64::from(u32::MAX)) as usize;
-        let reading_kib = Arc::new(Semaphore::new(half_bytes.div_ceil(KIB)));
-        Self { half_bytes, reading_kib, unsent_bytes: Arc::default() }
+        Self { reading: MemoryPool::new(bytes / 2), unsent_bytes: Arc::default() }
     }
 
     /// Waits for memory to read a piece of at most this size.
     pub(super) async fn reserve(&self, bytes: usize) -> Reservation {
-        let kib = bytes.min(self.half_bytes).div_ceil(KIB) as u32;
-        let permit = Arc::clone(&self.reading_kib).acquire_many_owned(kib).await;
-        Reservation(permit.expect("the semaphore is never closed"))
+        self.reading.reserve(bytes).await
     }
 
     /// Whether connections may be given more large buffers. Each thread that asks can exceed the
     /// budget by one buffer.
     pub(super) fn has_room_to_send(&self) -> bool {
-        self.unsent_bytes.load(Relaxed) < self.half_bytes
+        self.unsent_bytes.load(Relaxed) < self.reading.total_bytes
     }
 
     /// Counts a buffer until its last byte is sent or dropped.
@@ -48,9 +43,36 @@ impl ResponseBudget {
     }
 }
 
-/// Memory for one piece, released on drop.
+/// Memory for which requests wait in turn. Clones share it.
+#[derive(Clone, Debug)]
+pub(super) struct MemoryPool {
+    total_bytes: usize,
+    free_kib: Arc<Semaphore>,
+}
+
+impl MemoryPool {
+    pub(super) fn new(bytes: u64) -> Self {
+        let total_bytes = bytes.clamp(KIB as u64, u64::from(u32::MAX)) as usize;
+        Self { total_bytes, free_kib: Arc::new(Semaphore::new(total_bytes.div_ceil(KIB))) }
+    }
+
+    /// Takes this many bytes if they are free.
+    pub(super) fn try_reserve(&self, bytes: usize) -> Option<Reservation> {
+        let kib = u32::try_from(bytes.div_ceil(KIB)).ok()?;
+        Arc::clone(&self.free_kib).try_acquire_many_owned(kib).ok().map(Reservation)
+    }
+
+    /// Waits for this many bytes, or for the whole pool if that is smaller.
+    pub(super) async fn reserve(&self, bytes: usize) -> Reservation {
+        let kib = bytes.min(self.total_bytes).div_ceil(KIB) as u32;
+        let permit = Arc::clone(&self.free_kib).acquire_many_owned(kib).await;
+        Reservation(permit.expect("the semaphore is never closed"))
+    }
+}
+
+/// Memory of a [`MemoryPool`], released on drop.
 #[derive(Debug)]
-pub(super) struct Reservation(OwnedSemaphorePermit);
+pub(crate) struct Reservation(OwnedSemaphorePermit);
 
 impl Reservation {
     /// Releases all but this many bytes.

@@ -29,6 +29,7 @@ mod read_threads;
 mod reply;
 pub(crate) mod snapshot;
 mod state;
+pub(crate) mod uploads;
 mod validate;
 pub(crate) mod watch;
 

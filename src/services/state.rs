@@ -14,6 +14,7 @@ use super::budget::ResponseBudget;
 use super::lease_ids::LeaseIds;
 use super::read_threads::ReadThreads;
 use super::reply::SEND_BYTES_MAX;
+use super::uploads::Uploads;
 use crate::auth::{Passwords, Tokens};
 use crate::metrics::Metrics;
 
@@ -33,7 +34,7 @@ pub struct ServiceOptions {
     pub version: String,
     /// The largest proposal, in bytes. A message may be 512 KiB larger.
     pub max_request_bytes: usize,
-    /// The memory for all large responses together, in bytes.
+    /// The memory for all large responses together, in bytes. That of large requests follows from it.
     pub max_response_bytes: u64,
     /// The most operations in a transaction.
     pub max_txn_ops: usize,
@@ -109,6 +110,7 @@ pub struct Services {
     pub(super) lease_ids: Arc<LeaseIds>,
     pub(super) read_threads: Arc<ReadThreads>,
     pub(super) budget: ResponseBudget,
+    pub(crate) uploads: Uploads,
     /// Limits the responses that one connection sends in pieces.
     pub(super) large_responses: Arc<Semaphore>,
     /// The user in the certificate of this connection's client.
@@ -134,6 +136,7 @@ impl Services {
         Self {
             lease_ids: Arc::new(LeaseIds::new(member_id, SystemTime::now())),
             read_threads: Arc::new(ReadThreads::new()),
+            uploads: Uploads::new(options.max_response_bytes),
             budget: ResponseBudget::new(options.max_response_bytes),
             large_responses: Arc::new(Semaphore::new(LARGE_RESPONSES_MAX)),
             common_name: None,

@@ -172,7 +172,10 @@ pub fn assemble(
     let Opened { identity, mut store, cluster, applied, applied_term, log, .. } = opened;
     let mailbox_registry = MailboxRegistry::default();
     let (mailboxes, inboxes) = mailboxes(&mailbox_registry, config.watch_threads.shards());
-    let credits = Credits::new(PENDING_BYTES_MAX);
+    // A member with little memory has a small backlog, and admits fewer requests, too.
+    let pending_bytes =
+        usize::try_from(config.backlog_bytes_max.saturating_mul(8)).unwrap_or(usize::MAX);
+    let credits = Credits::new(pending_bytes.clamp(PENDING_BYTES_MAX / 4, PENDING_BYTES_MAX));
     let (member_id, first_id) =
         (identity.member_id, first_proposal_id(identity.member_id, life.started_ms));
     let proposer = Proposer::new(mailboxes.raft_requests.clone(), credits, member_id, first_id);

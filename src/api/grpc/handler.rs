@@ -21,6 +21,7 @@ use super::metadata::{admit, requires_leader};
 use super::recorder::CallRecorder;
 use super::response_stream::ResponseStream;
 use super::status::with_go_text;
+use super::upload::Upload;
 use crate::methods::{Method, Rule};
 use crate::services::{
     Call, Reply, Requests, Responses, SEND_BYTES_MAX, ServiceError, ServiceResult, Services,
@@ -36,7 +37,7 @@ pub(super) async fn unary<B, Req, Resp, F, Fut>(
     function: F,
 ) -> Response<Body>
 where
-    B: http_body::Body<Data = Bytes> + Send + 'static,
+    B: http_body::Body<Data = Bytes> + Unpin + Send + 'static,
     B::Error: Into<StdError> + Send,
     Req: Message + Default + 'static,
     Resp: Message + Default + 'static,
@@ -46,6 +47,7 @@ where
     let mut recorder = CallRecorder::start(&services, method);
     let metrics = Arc::clone(&services.metrics);
     let mut grpc = grpc(&services, method);
+    let request = request.map(|body| Upload::new(body, Arc::clone(&services)));
     let handler = Handler { services, method, function: Some(function), recorder: None };
     let mut response = with_go_status(grpc.unary(UnaryCall(handler), request).await);
     recorder.set_code(code_of(&response));

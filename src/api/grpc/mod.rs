@@ -15,6 +15,7 @@ mod metadata;
 mod recorder;
 mod response_stream;
 mod status;
+mod upload;
 
 pub use crate::methods::{Kind, Method};
 #[cfg(test)]
@@ -53,7 +54,7 @@ pub(crate) fn is_grpc<B>(request: &Request<B>) -> bool {
 /// Serves a gRPC request. Dropping the future cancels the call.
 pub(crate) async fn serve<B>(services: Arc<Services>, request: Request<B>) -> Response<Body>
 where
-    B: http_body::Body<Data = Bytes> + Send + 'static,
+    B: http_body::Body<Data = Bytes> + Unpin + Send + 'static,
     B::Error: Into<StdError> + Send,
 {
     let Some(method) = Method::find(request.uri().path()) else {

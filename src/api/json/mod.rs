@@ -33,7 +33,7 @@ use tonic::body::Body;
 use tonic::codegen::StdError;
 use tonic::{Code, Status};
 
-use crate::services::Services;
+use crate::services::{Services, uploads};
 use call::Responses;
 use json_values::JsonValues;
 use routes::Route;
@@ -60,6 +60,7 @@ where
         return websocket::accept(route, services, request);
     }
     let (head, body) = request.into_parts();
+    let body_bytes = body.size_hint().exact();
     let mut values = JsonValues::new(body, max_json_bytes(&services));
     let route = match route {
         Some(route) if head.method == Method::POST => route,
@@ -71,7 +72,12 @@ where
             });
         }
     };
-    let mut responses = match Responses::start(route, services, &head.headers, values).await {
+    let reservation = match route.method.is_client_streaming() {
+        true => None,
+        false => services.uploads.reserve(body_bytes, max_json_bytes(&services)).await,
+    };
+    let starting = Responses::start(route, services, &head.headers, values);
+    let mut responses = match uploads::release_after(reservation, starting).await {
         Ok(responses) => responses,
         Err(status) if route.is_stream() => return reject_stream(&status),
         Err(status) => return reject(&status),

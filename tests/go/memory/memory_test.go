@@ -12,6 +12,7 @@ import (
 	"io"
 	"math"
 	"math/rand"
+	"net"
 	"net/http"
 	"slices"
 	"strings"
@@ -22,6 +23,7 @@ import (
 	"castd.test/conformance/harness"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/mvccpb"
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"google.golang.org/grpc"
 )
@@ -227,6 +229,50 @@ func TestSmallEntriesThatCopyMoreThanTheMemoryAreApplied(t *testing.T) {
 	s.Kill(t)
 	s.Restart(t)
 	harness.Equal(t, "hash after a restart", s.hash(t), want)
+}
+
+func TestManyJSONClientsThatDoNotReadLeaveTheMemberServing(t *testing.T) {
+	s := fill(t, startLimited(t), 10_000)
+	const body = `{"key":"AA==","range_end":"AA==","limit":1000}`
+	for range 400 {
+		conn, err := net.Dial("tcp", s.Addr)
+		harness.Fatal(t, err)
+		defer conn.Close()
+		fmt.Fprintf(conn, "POST /v3/kv/range HTTP/1.1\r\nHost: castd\r\nContent-Length: %d\r\n\r\n%s", len(body), body)
+		_, err = conn.Read(make([]byte, 1))
+		harness.Fatal(t, err)
+	}
+	kvs, err := getStream(s)
+	harness.Fatal(t, err)
+	harness.Equal(t, "keys", len(kvs), s.keys)
+}
+
+func TestManyLargeJSONPutsWaitForTheirTurn(t *testing.T) {
+	s := store{Server: startLimited(t)}
+	body := fmt.Sprintf(`{"key":"YQ==","value":%q}`, strings.Repeat("AAAA", 333_333))
+	put := func(s store) ([]*mvccpb.KeyValue, error) {
+		reply, err := http.Post(s.URL()+"/v3/kv/put", "application/json", strings.NewReader(body))
+		if err != nil {
+			return nil, err
+		}
+		harness.Equal(t, "status", reply.StatusCode, http.StatusOK)
+		return nil, reply.Body.Close()
+	}
+	s.together(t, slices.Repeat([]request{put}, 300)...)
+}
+
+func TestPutsLargerThanTheMemoryAreAppliedOrRefused(t *testing.T) {
+	s, value := store{Server: startLimited(t)}, strings.Repeat("v", 1_000_000)
+	ctx, client := harness.Context(t, 5*time.Minute), s.Client(t)
+	put := func(store) ([]*mvccpb.KeyValue, error) {
+		if _, err := client.Put(ctx, "k", value); !errors.Is(err, rpctypes.ErrTooManyRequests) {
+			return nil, err
+		}
+		return nil, nil
+	}
+	s.together(t, slices.Repeat([]request{put}, 800)...)
+	_, err := client.Put(ctx, "k", value)
+	harness.Fatal(t, err)
 }
 
 func TestLockedMemoryIsTheMemoryInUse(t *testing.T) {
