@@ -223,6 +223,10 @@ func (g generator) authStep() step {
 
 func (g generator) step() step {
 	s := harness.Pick(g.Rand, g.keyStep, g.keyStep, g.keyStep, g.keyStep, g.keyStep, g.leaseStep, g.authStep, g.authStep)()
+	if putsDeletedKey(s, false) {
+		// etcd is no judge for such a revision once it is compacted.
+		return g.step()
+	}
 	s.user = mostly(g, 3, "root", "ann", "ann", "ann", "bob", "")
 	return s
 }

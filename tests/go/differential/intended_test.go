@@ -110,17 +110,21 @@ func depth(txn *pb.TxnRequest) (deepest int) {
 	return deepest
 }
 
-func keepsDeletedKey(s step) bool {
-	var deleted, kept []string
+func keepsDeletedKey(s step) bool { return putsDeletedKey(s, true) }
+
+// putsDeletedKey returns whether a transaction deletes a range without an end and puts one of its keys,
+// with or without keeping its value or lease.
+func putsDeletedKey(s step, keeps bool) bool {
+	var deleted, written []string
 	visit(s.request, func(message proto.Message) {
 		if deletion, ok := message.(*pb.DeleteRangeRequest); ok && string(deletion.RangeEnd) == "\x00" {
 			deleted = append(deleted, string(deletion.Key))
 		}
-		if put, ok := message.(*pb.PutRequest); ok && (put.IgnoreValue || put.IgnoreLease) {
-			kept = append(kept, string(put.Key))
+		if put, ok := message.(*pb.PutRequest); ok && (put.IgnoreValue || put.IgnoreLease) == keeps {
+			written = append(written, string(put.Key))
 		}
 	})
-	return deleted != nil && kept != nil && slices.Min(deleted) <= slices.Max(kept)
+	return deleted != nil && written != nil && slices.Min(deleted) <= slices.Max(written)
 }
 
 func isUnknownAlarm(s step) bool {
