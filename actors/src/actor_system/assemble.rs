@@ -281,6 +281,11 @@ impl Assembler<'_> {
             checkpointer,
         };
         let settings = MvccSettings {
+            unsaved_bytes_max: self
+                .config
+                .backlog_bytes_max
+                .saturating_mul(4)
+                .clamp(64 << 20, 128 << 20),
             checkpoint_policy: self.config.checkpoint_policy,
             slow_apply: self.config.slow_apply,
             quota: self.config.quota,

@@ -25,10 +25,8 @@ use crate::snapshot::Export;
 use crate::wal_writer::Identity;
 use crate::watch_hub::HubMessage;
 
-/// Values stay in memory until a checkpoint has saved them. Above the first size, writes slow down, so
-/// that a checkpoint usually catches up without a pause. Above the second, they wait for it.
-const UNSAVED_BYTES_SLOW: u64 = 96 << 20;
-const UNSAVED_BYTES_MAX: u64 = 128 << 20;
+/// The rate of writes above three quarters of [`MvccSettings::unsaved_bytes_max`]. At this rate a
+/// checkpoint usually catches up without a pause.
 const SLOW_BYTES_PER_SECOND: f64 = 32e6;
 
 /// Most bytes of pairs that are read for one reply, and for all replies of a batch. The services read
@@ -56,6 +54,8 @@ pub struct MvccEdges {
 pub struct MvccSettings {
     /// When a checkpoint is due.
     pub checkpoint_policy: CheckpointPolicy,
+    /// Values stay in memory until a checkpoint has saved them. Above this size, writes wait for it.
+    pub unsaved_bytes_max: u64,
     /// A batch that takes longer is logged.
     pub slow_apply: Duration,
     /// The space quota.
@@ -131,7 +131,7 @@ impl Mvcc {
                 self.report_slow_apply(started.elapsed());
             }
             inbox.stats().record_busy_time(started);
-            if is_batch && self.store.unsaved_bytes() > UNSAVED_BYTES_SLOW {
+            if is_batch && self.store.unsaved_bytes() > self.settings.unsaved_bytes_max / 4 * 3 {
                 let bytes = self.store.unsaved_bytes().saturating_sub(unsaved_before) as f64;
                 std::thread::sleep(Duration::from_secs_f64(bytes / SLOW_BYTES_PER_SECOND));
             }
@@ -145,7 +145,9 @@ impl Mvcc {
         inbox: &ThreadInbox<MvccMessage>,
         held: &mut VecDeque<MvccMessage>,
     ) -> Option<MvccMessage> {
-        while self.store.unsaved_bytes() > UNSAVED_BYTES_MAX && self.checkpoints.is_writing() {
+        while self.store.unsaved_bytes() > self.settings.unsaved_bytes_max
+            && self.checkpoints.is_writing()
+        {
             match inbox.take()? {
                 // The next start applies the held batches from the log.
                 message @ (MvccMessage::CheckpointWritten(_) | MvccMessage::Stop) => {

@@ -116,6 +116,7 @@ impl TestActor {
             checkpointer: checkpointer.link(),
         };
         let settings = MvccSettings {
+            unsaved_bytes_max: u64::MAX,
             checkpoint_policy: CheckpointPolicy { log_bytes: u64::MAX, entries: 3 },
             slow_apply: Duration::MAX,
             quota: Quota::default(),

@@ -47,7 +47,10 @@ where
     let mut recorder = CallRecorder::start(&services, method);
     let metrics = Arc::clone(&services.metrics);
     let mut grpc = grpc(&services, method);
-    let request = request.map(|body| Upload::new(body, Arc::clone(&services)));
+    // The request counts until it is answered, long after tonic has dropped its body.
+    let received = Arc::default();
+    let request =
+        request.map(|body| Upload::new(body, Arc::clone(&services), Arc::clone(&received)));
     let handler = Handler { services, method, function: Some(function), recorder: None };
     let mut response = with_go_status(grpc.unary(UnaryCall(handler), request).await);
     recorder.set_code(code_of(&response));

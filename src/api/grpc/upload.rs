@@ -9,6 +9,7 @@ use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
 use http_body::{Body, Frame};
+use parking_lot::Mutex;
 use tonic::Status;
 use tonic::codegen::StdError;
 
@@ -19,12 +20,12 @@ use crate::services::{ServiceError, Services};
 pub(super) struct Upload<B> {
     body: B,
     services: Arc<Services>,
-    received: Received,
+    received: Arc<Mutex<Received>>,
 }
 
 impl<B> Upload<B> {
-    pub(super) fn new(body: B, services: Arc<Services>) -> Self {
-        Self { body, services, received: Received::default() }
+    pub(super) fn new(body: B, services: Arc<Services>, received: Arc<Mutex<Received>>) -> Self {
+        Self { body, services, received }
     }
 }
 
@@ -39,7 +40,9 @@ impl<B: Body<Data = Bytes, Error: Into<StdError>> + Unpin> Body for Upload<B> {
         let Self { body, services, received } = self.get_mut();
         Poll::Ready(ready!(Pin::new(body).poll_frame(context)).map(|frame| {
             let frame = frame.map_err(Into::into)?;
-            let counted = services.uploads.count(received, frame.data_ref().map_or(0, Bytes::len));
+            let counted = services
+                .uploads
+                .count(&mut received.lock(), frame.data_ref().map_or(0, Bytes::len));
             counted.map_err(|error| Status::from(ServiceError::from(error)))?;
             Ok(frame)
         }))

@@ -234,7 +234,7 @@ func TestSmallEntriesThatCopyMoreThanTheMemoryAreApplied(t *testing.T) {
 func TestManyJSONClientsThatDoNotReadLeaveTheMemberServing(t *testing.T) {
 	s := fill(t, startLimited(t), 10_000)
 	const body = `{"key":"AA==","range_end":"AA==","limit":1000}`
-	for range 400 {
+	for range 600 {
 		conn, err := net.Dial("tcp", s.Addr)
 		harness.Fatal(t, err)
 		defer conn.Close()
