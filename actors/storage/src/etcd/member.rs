@@ -107,7 +107,8 @@ pub fn read_member(
     let ClusterState { members, removed, v2, .. } = v2_store.cluster;
     // Before etcd 3.6, the members in the database can be of another cluster, after a restore.
     let is_since_3_6 = meta.cluster.is_at_least(EtcdVersion::V3_6);
-    if is_since_3_6 && !members.keys().eq(meta.cluster.members.keys()) {
+    // So can those of a newer backup that etcdctl 3.4 has restored. Its snapshot is of term 1.
+    if is_since_3_6 && snapshot_term != 1 && !members.keys().eq(meta.cluster.members.keys()) {
         let (own, logged) = (meta.cluster.members.keys(), members.keys());
         return Err(EtcdError::invalid(
             &path,
