@@ -54,6 +54,9 @@ pub(crate) fn assemble(
         max_request_bytes: max_request_bytes(settings, notices),
         max_concurrent_streams: max_concurrent_streams(settings),
         keepalive: keepalive(settings),
+        raft_read_timeout: settings.duration("raft-read-timeout").to_std(),
+        raft_write_timeout: settings.duration("raft-write-timeout").to_std(),
+        set_member_local_addr: is_enabled(gates::SET_MEMBER_LOCAL_ADDR),
         enable_grpc_gateway: settings.bool("enable-grpc-gateway"),
         enable_v2: settings.bool("enable-v2"),
         cors_origins: settings.list("cors").to_vec(),
@@ -79,6 +82,8 @@ pub(crate) fn assemble(
         corrupt_check_time: non_negative_duration(settings, "corrupt-check-time")?,
         compact_hash_check_time: is_enabled(gates::COMPACT_HASH_CHECK)
             .then(|| settings.duration("compact-hash-check-time").to_std()),
+        downgrade_check_time: settings.duration("downgrade-check-time").to_std(),
+        lease_checkpoint: is_enabled(gates::LEASE_CHECKPOINT),
         features: gates::features(settings.text("feature-gates"))?,
         warning_apply_duration: non_negative_duration(settings, "warning-apply-duration")?,
         warning_unary_request_duration: duration_or_default(

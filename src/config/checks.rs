@@ -8,7 +8,7 @@ use super::go::{GoDuration, parse_duration, parse_int, quote};
 use super::model::AutoCompaction;
 use super::settings::{Setting, Settings, Source};
 use super::table::Support;
-use super::url::{self, Scheme, Url};
+use super::url;
 use crate::logging::{Format, Level, LogConfig, LogRotation, Notice, Output};
 use std::path::PathBuf;
 use std::time::Duration;
@@ -284,7 +284,6 @@ pub(crate) fn reject_unsupported(settings: &Settings) -> Result<(), String> {
         errors.push(format!("{name} 1 is not supported by castd: two checkpoints are kept"));
     }
     errors.extend(unsupported_gates(settings));
-    errors.extend(unsupported_listeners(settings));
     if errors.is_empty() { Ok(()) } else { Err(errors.join("; ")) }
 }
 
@@ -313,31 +312,4 @@ fn unsupported_gates(settings: &Settings) -> Vec<String> {
         Some(format!("feature gate {name}={value} is not supported by castd: {reason}"))
     };
     gates::GATES.iter().filter(is_changed).filter_map(message).collect()
-}
-
-fn unsupported_listeners(settings: &Settings) -> Vec<String> {
-    let listeners = [
-        "listen-peer-urls",
-        "listen-client-urls",
-        "listen-client-http-urls",
-        "listen-metrics-urls",
-    ];
-    let mut errors = Vec::new();
-    for name in listeners {
-        for url in settings.urls(name) {
-            if let Some(reason) = unsupported_url(name, url) {
-                errors.push(format!("--{name} {url} is not supported by castd: {reason}"));
-            }
-        }
-    }
-    errors
-}
-
-fn unsupported_url(name: &str, url: &Url) -> Option<&'static str> {
-    match url.scheme() {
-        Scheme::Unix | Scheme::Unixs if name == "listen-peer-urls" => {
-            Some("peers are reached over TCP only")
-        }
-        _ => None,
-    }
 }

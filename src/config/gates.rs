@@ -47,15 +47,21 @@ pub(crate) const INITIAL_CORRUPT_CHECK: &str = "InitialCorruptCheck";
 /// Hashes the history before each compaction, and compares it with that of the other members.
 pub(crate) const COMPACT_HASH_CHECK: &str = "CompactHashCheck";
 
+/// Writes the remaining TTLs of leases to the log.
+pub(crate) const LEASE_CHECKPOINT: &str = "LeaseCheckpoint";
+
+/// Connects to peers from an advertised address.
+pub(crate) const SET_MEMBER_LOCAL_ADDR: &str = "SetMemberLocalAddr";
+
 /// Every gate of etcd 3.6 and 3.7.
 pub(crate) const GATES: [Gate; 9] = [
     Gate { name: COMPACT_HASH_CHECK, stage: Stage::Alpha, default: false, reason: None },
     beta("FastLeaseKeepAlive", "lease renewals never wait for the applied index"),
     Gate { name: INITIAL_CORRUPT_CHECK, stage: Stage::Alpha, default: false, reason: None },
-    alpha("LeaseCheckpoint", "castd always writes lease checkpoints"),
+    Gate { name: LEASE_CHECKPOINT, stage: Stage::Alpha, default: false, reason: None },
     alpha("LeaseCheckpointPersist", "castd always writes lease checkpoints"),
     alpha("PriorityRequest", "proposals have no priorities yet"),
-    alpha("SetMemberLocalAddr", "the source address of peer connections cannot be set yet"),
+    Gate { name: SET_MEMBER_LOCAL_ADDR, stage: Stage::Alpha, default: false, reason: None },
     alpha("StopGRPCServiceOnDefrag", "defragmentation does not block requests"),
     beta("TxnModeWriteWithSharedBuffer", "there is no other transaction mode"),
 ];

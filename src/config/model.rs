@@ -47,6 +47,12 @@ pub struct Config {
     pub max_concurrent_streams: u32,
     /// Keepalive of client connections.
     pub keepalive: KeepAlive,
+    /// The read timeout of peer connections; at least five seconds.
+    pub raft_read_timeout: Duration,
+    /// The write timeout of peer connections; at least five seconds.
+    pub raft_write_timeout: Duration,
+    /// Whether connections to peers start from an advertised address (gate `SetMemberLocalAddr`).
+    pub set_member_local_addr: bool,
     /// Whether the JSON gateway is enabled (`--enable-grpc-gateway`).
     pub enable_grpc_gateway: bool,
     /// Whether the v2 API is enabled (`--enable-v2`).
@@ -101,6 +107,10 @@ pub struct Config {
     pub corrupt_check_time: Duration,
     /// The interval at which a leader compares the hashes of compactions; `None` disables it.
     pub compact_hash_check_time: Option<Duration>,
+    /// The interval at which a leader checks whether a downgrade has finished; 0 disables it.
+    pub downgrade_check_time: Duration,
+    /// Whether the gate `LeaseCheckpoint` is on.
+    pub lease_checkpoint: bool,
     /// Requests that take longer to apply are logged.
     pub warning_apply_duration: Duration,
     /// Unary requests that take longer are logged.
@@ -160,7 +170,7 @@ pub enum TokenKind {
 /// The listeners of a member.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Listen {
-    /// For peers; not `unix`.
+    /// For peers.
     pub peer_urls: Vec<Url>,
     /// For clients, gRPC and HTTP.
     pub client_urls: Vec<Url>,

@@ -57,8 +57,7 @@ pub(super) const FLAGS: &[Flag] = &[
         Kind::Duration,
         "5s",
         "Interval of checking the progress of a downgrade.",
-    )
-    .not_yet("downgrades are not implemented yet"),
+    ),
     Flag::new(
         Section::Unsafe,
         "force-new-cluster",

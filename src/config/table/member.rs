@@ -1,8 +1,6 @@
 //! Settings of the member itself.
 
-use super::{
-    BBOLT, CASTD, FileKey, Flag, PEER_TIMEOUTS, SINCE_3_4, SINCE_3_5, SINCE_3_6, Section, Support,
-};
+use super::{BBOLT, CASTD, FileKey, Flag, SINCE_3_4, SINCE_3_5, SINCE_3_6, Section, Support};
 use crate::config::value::Kind;
 
 const fn flag(name: &'static str, kind: Kind, default: &'static str, help: &'static str) -> Flag {
@@ -50,7 +48,7 @@ pub(super) const FLAGS: &[Flag] = &[
         "listen-peer-urls",
         Kind::Urls,
         "http://localhost:2380",
-        "Listeners for peers: http or https.",
+        "Listeners for peers: http, https, unix or unixs.",
     ),
     flag(
         "listen-client-urls",
@@ -114,8 +112,7 @@ pub(super) const FLAGS: &[Flag] = &[
         "4294967295",
         "The maximum number of open HTTP/2 streams on a client connection.",
     ),
-    flag("grpc-keepalive-min-time", Kind::Duration, "5s", "The minimum interval of client pings.")
-        .not_yet("the rate of client pings is not enforced yet"),
+    flag("grpc-keepalive-min-time", Kind::Duration, "5s", "The minimum interval of client pings."),
     flag(
         "grpc-keepalive-interval",
         Kind::Duration,
@@ -138,7 +135,6 @@ pub(super) const FLAGS: &[Flag] = &[
         "5s",
         "The read timeout of peer connections, at least 5s.",
     )
-    .not_yet(PEER_TIMEOUTS)
     .file(FileKey::None),
     flag35(
         "raft-write-timeout",
@@ -146,7 +142,6 @@ pub(super) const FLAGS: &[Flag] = &[
         "5s",
         "The write timeout of peer connections, at least 5s.",
     )
-    .not_yet(PEER_TIMEOUTS)
     .file(FileKey::None),
     flag("enable-grpc-gateway", Kind::Bool, "true", "Serve the JSON gateway under /v3/."),
     flag36("feature-gates", Kind::Gates, "", "Feature gates, as Name=true|false,..."),

@@ -165,7 +165,6 @@ pub fn find(name: &str) -> Option<&'static Flag> {
     all().find(|flag| flag.name == name)
 }
 
-const PEER_TIMEOUTS: &str = "peer connections use their own timeouts";
 const TRACING: &str = "distributed tracing is not implemented yet";
 const V2: &str = "the v2 API has keys of its own: use --enable-v2";
 const PROXY: &str = "use 'castd gateway start', which also forwards the v2 API";
