@@ -60,6 +60,7 @@ async fn member(member_id: u64) -> Member {
         raft: raft.clone(),
         transport: transport.clone(),
         status: Published::new(PeerStatus::default()),
+        view: Published::new(Store::default().view(1, 1, Arc::default())),
         snapshots: Arc::new(Refuse),
     };
     PeerTransport::new(settings.clone(), edges, messages, metrics.clone()).start();

@@ -8,18 +8,17 @@
 
 use std::collections::HashMap;
 use std::fmt;
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
-
-use parking_lot::RwLock;
 
 pub use castd_storage::auth::{Access, AuthState, Caller, Secret, User};
 
 use crate::shared::Clock;
 
-/// Pause between two searches for expired tokens.
-const PURGE_INTERVAL_MS: u64 = 10_000;
+/// A login copies one shard of the tokens, and the list of shards.
+const SHARDS: usize = 512;
 
 /// A change of the tokens, in log order.
 #[derive(Debug)]
@@ -40,25 +39,30 @@ pub enum TokenChange {
     Clear,
 }
 
-/// The valid simple tokens. Clones share them.
-///
-/// They are behind a lock and not in a published snapshot, because each login would copy all of
-/// them. Nobody holds the lock for longer than one change takes.
+/// The random part of a token, and the log index at its end.
+pub fn split_token(token: &str) -> Option<(&str, u64)> {
+    let (random, index) = token.rsplit_once('.')?;
+    // With JWTs, etcd logs a login without a random part.
+    Some((random, index.parse().ok()?)).filter(|_| !random.is_empty())
+}
+
+/// The valid simple tokens. ApplyLoop owns them, and publishes a copy after each change. Copies share
+/// the shards that have not changed.
 #[derive(Clone)]
 pub struct SimpleTokens {
-    table: Arc<RwLock<Table>>,
+    shards: Vec<Arc<Shard>>,
     ttl_ms: u64,
     clock: Clock,
 }
 
-#[derive(Default)]
-struct Table {
-    tokens: HashMap<Secret, Token>,
-    next_purge_ms: u64,
-}
+/// Tokens by their random part.
+type Shard = HashMap<Arc<str>, Arc<Token>>;
 
 struct Token {
     username: Arc<str>,
+    /// The index of the login's entry.
+    index: u64,
+    /// Moved by each request, which must not cost a message.
     expires_ms: AtomicU64,
 }
 
@@ -72,59 +76,55 @@ impl SimpleTokens {
     /// An empty table of tokens that expire when they are not used for `ttl`.
     pub fn new(ttl: Duration, clock: Clock) -> Self {
         let ttl_ms = u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX);
-        Self { table: Arc::default(), ttl_ms, clock }
+        Self { shards: std::iter::repeat_n(Arc::default(), SHARDS).collect(), ttl_ms, clock }
     }
 
     /// The user to whom the token belongs, if it is valid. Its TTL begins again.
     pub fn username(&self, token: &str) -> Option<Arc<str>> {
         let now_ms = self.clock.now_ms();
-        let table = self.table.read();
-        let token = table.tokens.get(token)?;
-        if token.expires_ms.load(Relaxed) <= now_ms {
+        let (random, index) = split_token(token)?;
+        let token = self.shards[shard_of(random)].get(random)?;
+        // A token of etcd ends with the index before the login's entry.
+        if token.index.checked_sub(index)? > 1 || token.expires_ms.load(Relaxed) <= now_ms {
             return None;
         }
         token.expires_ms.store(now_ms.saturating_add(self.ttl_ms), Relaxed);
         Some(Arc::clone(&token.username))
     }
 
-    /// Revokes all tokens on this member.
-    pub fn clear(&self) {
-        self.table.write().tokens.clear();
-    }
-
     /// Makes a change of the log.
-    pub(crate) fn apply(&self, change: TokenChange) {
-        let now_ms = self.clock.now_ms();
-        let mut table = self.table.write();
+    pub(crate) fn apply(&mut self, change: TokenChange) {
         match change {
             TokenChange::Assign { token, username } => {
-                table.purge(now_ms);
+                let Some((random, index)) = split_token(token.reveal()) else { return };
+                let now_ms = self.clock.now_ms();
+                let shard = Arc::make_mut(&mut self.shards[shard_of(random)]);
+                shard.retain(|_, token| token.expires_ms.load(Relaxed) > now_ms);
                 let expires_ms = now_ms.saturating_add(self.ttl_ms).into();
-                table.tokens.insert(token, Token { username: username.into(), expires_ms });
+                shard.insert(
+                    random.into(),
+                    Token { username: username.into(), index, expires_ms }.into(),
+                );
             }
             TokenChange::Revoke { username } => {
-                table.tokens.retain(|_, token| *token.username != *username);
+                for shard in &mut self.shards {
+                    Arc::make_mut(shard).retain(|_, token| *token.username != *username);
+                }
             }
-            TokenChange::Clear => table.tokens.clear(),
+            TokenChange::Clear => self.shards.fill(Arc::default()),
         }
     }
 }
 
-impl Table {
-    /// Removes expired tokens, unless that was done a moment ago.
-    fn purge(&mut self, now_ms: u64) {
-        if now_ms >= self.next_purge_ms {
-            self.next_purge_ms = now_ms + PURGE_INTERVAL_MS;
-            self.tokens.retain(|_, token| *token.expires_ms.get_mut() > now_ms);
-        }
-    }
+fn shard_of(random: &str) -> usize {
+    BuildHasherDefault::<DefaultHasher>::default().hash_one(random) as usize % SHARDS
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn assign(tokens: &SimpleTokens, token: &str, username: &str) {
+    fn assign(tokens: &mut SimpleTokens, token: &str, username: &str) {
         let (token, username) = (Secret::from(token.to_owned()), username.to_owned());
         tokens.apply(TokenChange::Assign { token, username });
     }
@@ -133,30 +133,41 @@ mod tests {
     fn token_is_valid_while_it_is_used() {
         let clock_ms = Arc::new(AtomicU64::new(0));
         let clock = Clock::manual(Arc::clone(&clock_ms));
-        let tokens = SimpleTokens::new(Duration::from_secs(300), clock);
-        assign(&tokens, "used", "alice");
-        assign(&tokens, "unused", "bob");
+        let mut tokens = SimpleTokens::new(Duration::from_secs(300), clock);
+        assign(&mut tokens, "used.7", "alice");
+        assign(&mut tokens, "unused.7", "bob");
         for now_ms in [200_000, 499_999] {
             clock_ms.store(now_ms, Relaxed);
-            assert_eq!(tokens.username("used").as_deref(), Some("alice"));
+            assert_eq!(tokens.username("used.7").as_deref(), Some("alice"));
         }
-        assert_eq!(tokens.username("unused"), None);
-        assign(&tokens, "new", "carol");
-        assert_eq!(tokens.table.read().tokens.len(), 2, "the expired one is removed");
+        assert_eq!(tokens.username("unused.7"), None);
+        (0..10_000).for_each(|number| assign(&mut tokens, &format!("{number}.9"), "carol"));
+        let count: usize = tokens.shards.iter().map(|shard| shard.len()).sum();
+        assert_eq!(count, 10_001, "the expired one is removed");
         clock_ms.store(799_999, Relaxed);
-        assert_eq!(tokens.username("used"), None);
+        assert_eq!(tokens.username("used.7"), None);
+    }
+
+    #[test]
+    fn token_is_valid_in_the_forms_of_castd_and_etcd_only() {
+        let mut tokens = SimpleTokens::new(Duration::from_secs(300), Clock::real());
+        assign(&mut tokens, "abc.9", "alice");
+        assign(&mut tokens, ".10", "alice");
+        let valid = |token| tokens.username(token).is_some();
+        assert_eq!(["abc.9", "abc.8"].map(valid), [true; 2]);
+        assert_eq!(["abc.7", "abc.10", "abc", "abc.", ".10", ".9"].map(valid), [false; 6]);
     }
 
     #[test]
     fn tokens_end_with_their_user_and_with_auth() {
-        let tokens = SimpleTokens::new(Duration::from_secs(300), Clock::real());
-        for (token, username) in [("1", "alice"), ("2", "alice"), ("3", "bob")] {
-            assign(&tokens, token, username);
+        let mut tokens = SimpleTokens::new(Duration::from_secs(300), Clock::real());
+        for (token, username) in [("1.7", "alice"), ("2.7", "alice"), ("3.7", "bob")] {
+            assign(&mut tokens, token, username);
         }
         tokens.apply(TokenChange::Revoke { username: "alice".to_owned() });
         let valid = |token| tokens.username(token).is_some();
-        assert_eq!(["1", "2", "3"].map(valid), [false, false, true]);
+        assert_eq!(["1.7", "2.7", "3.7"].map(valid), [false, false, true]);
         tokens.apply(TokenChange::Clear);
-        assert!(!valid("3"));
+        assert_eq!(tokens.username("3.7"), None);
     }
 }

@@ -41,7 +41,7 @@ pub mod watch_hub;
 pub use actor_system::{ActorSystem, LeaseInfo};
 pub use castd_storage::cluster::{self, ClusterState, MemberInfo};
 pub use castd_storage::disk;
-pub use castd_storage::{EtcdVersion, block_file, etcd, log_entry, v2};
+pub use castd_storage::{EtcdVersion, block_file, etcd, log_entry, mixed, v2};
 pub use mvcc::{Applied, HashKv, Outcome, View};
 pub use raft_node::RaftStatus;
 pub use shared::{Code, Error, MailboxStats};

@@ -33,6 +33,7 @@ fn main() -> ExitCode {
         Some(command) if castd::proxy::is_command(command) => {
             return castd::proxy::run(std::env::args_os());
         }
+        Some("check") => return check(),
         _ => {}
     }
     match config::load(std::env::args_os(), std::env::vars_os()) {
@@ -52,6 +53,17 @@ fn health(url: &str) -> ExitCode {
             ExitCode::FAILURE
         }
     }
+}
+
+fn check() -> ExitCode {
+    // The word `check` takes the place of the program's name.
+    let config = match config::load(std::env::args_os().skip(1), std::env::vars_os()) {
+        Outcome::Run(config) => config,
+        Outcome::Exit(exit) => return print_and_exit(&exit),
+    };
+    let report = actix::System::new().block_on(node::check(&config));
+    println!("{report}");
+    if report.is_ok() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
 fn print_and_exit(exit: &Exit) -> ExitCode {

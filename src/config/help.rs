@@ -24,6 +24,9 @@ Usage:
   castd [flags]
     Start a member.
 
+  castd check [flags]
+    Check whether castd can replace the etcd that runs with these flags. Changes nothing.
+
   castd --version
     Print the versions.
 

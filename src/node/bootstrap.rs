@@ -7,39 +7,36 @@ use std::time::Duration;
 use castd_actors::Identity;
 use castd_actors::actor_system::InitialState;
 use castd_actors::cluster::{ClusterState, MemberInfo, cluster_id, member_id};
-use castd_tls::Connector;
+use castd_actors::peer_transport::{Dialer, Refusal};
 
 use super::remote::{self, RemoteCluster, Requests};
 use super::resolve::Addresses;
 use super::version::{OLDEST, Version};
-use super::{discovery, discovery_v2, srv};
+use super::{discovery, discovery_v2, peers, srv};
 use crate::config::{self, Config, Discovery, ETCD_VERSION, InitialCluster, Url, check_same_urls};
 
-/// For requests to members of the cluster to join.
-const JOIN_REQUESTS: Requests<'static> =
-    Requests { connect: Duration::from_secs(10), response: Duration::from_secs(10), tls: None };
+/// For requests to other members. A member that accepts connections and does not respond is still
+/// reading its disk; one that bootstraps as well rejects requests.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// For requests to members that may not run yet. A member that accepts connections and does not
-/// respond is still reading its disk; one that bootstraps as well rejects requests.
-const BOOTSTRAP_REQUESTS: Requests<'static> =
-    Requests { connect: Duration::from_secs(1), response: Duration::from_secs(10), tls: None };
+/// For connections to members that may not run yet.
+const FOUNDER_CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Determines the identity of a new member and the members of its cluster. `tls` connects to
-/// members with an `https` URL.
+/// Determines the identity of a new member and the members of its cluster.
 ///
 /// # Errors
 /// With etcd's texts.
 pub(super) async fn bootstrap_or_join(
     config: &Config,
-    tls: Option<&Connector>,
+    dialer: &Dialer,
 ) -> Result<(Identity, InitialState), String> {
     let mut config = config.clone();
     if let Discovery::Srv { domain, suffix } = &config.discovery {
         config.initial_cluster = srv::cluster(&config, domain, suffix).await?;
     }
     match config.initial_cluster_state {
-        config::ClusterState::New => bootstrap(&config, tls).await,
-        config::ClusterState::Existing => join(&config, tls).await,
+        config::ClusterState::New => bootstrap(&config, dialer).await,
+        config::ClusterState::Existing => join(&config, dialer).await,
     }
 }
 
@@ -53,14 +50,9 @@ pub async fn restored_cluster(config: &Config) -> Result<(Identity, ClusterState
     new_cluster(config, &config.initial_cluster)
 }
 
-async fn bootstrap(
-    config: &Config,
-    tls: Option<&Connector>,
-) -> Result<(Identity, InitialState), String> {
+async fn bootstrap(config: &Config, dialer: &Dialer) -> Result<(Identity, InitialState), String> {
     let (mut identity, mut cluster) = restored_cluster(config).await?;
-    if is_bootstrapped(config, identity.member_id, tls).await {
-        return Err(format!("member {:x} has already been bootstrapped", identity.member_id));
-    }
+    check_founders(config, identity, dialer).await?;
     let (own, line) = (identity.member_id, &config.initial_cluster);
     let found = match &config.discovery {
         Discovery::V2 { url } => Some(discovery_v2::join(url, own, line).await?),
@@ -102,16 +94,30 @@ fn new_cluster(
     Ok((Identity { cluster_id, member_id: own }, state))
 }
 
-/// Whether other members list this member as started. Then its data is lost, and with it its
-/// votes and acknowledged entries.
-async fn is_bootstrapped(config: &Config, own: u64, tls: Option<&Connector>) -> bool {
-    let urls = other_peer_urls(config);
+/// Refuses to found a cluster with etcd, or one whose members list this member as started. Then its
+/// data is lost, and with it its votes and acknowledged entries.
+async fn check_founders(
+    config: &Config,
+    identity: Identity,
+    dialer: &Dialer,
+) -> Result<(), String> {
+    let (urls, own) = (other_peer_urls(config), identity.member_id);
     // Usually all requests fail, because the others bootstrap as well.
-    let options = Requests { tls, ..BOOTSTRAP_REQUESTS };
+    let options = Requests { connect: FOUNDER_CONNECT_TIMEOUT, response: REQUEST_TIMEOUT, dialer };
     let requests = urls.iter().map(|url| remote::cluster_at(url, options));
     let clusters = futures::future::join_all(requests).await;
     let mut members = clusters.iter().flatten().flat_map(|cluster| &cluster.members);
-    members.any(|member| member.id == own && !member.client_urls.is_empty())
+    if members.any(|member| member.id == own && !member.client_urls.is_empty()) {
+        return Err(format!("member {own:x} has already been bootstrapped"));
+    }
+    if clusters
+        .iter()
+        .flatten()
+        .any(|cluster| !cluster.is_castd && cluster.id == identity.cluster_id)
+    {
+        return Err(Refusal::MixedFounders.to_string());
+    }
+    Ok(())
 }
 
 /// The sorted peer URLs of all other members.
@@ -125,18 +131,11 @@ fn other_peer_urls(config: &Config) -> Vec<Url> {
     urls
 }
 
-async fn join(
-    config: &Config,
-    tls: Option<&Connector>,
-) -> Result<(Identity, InitialState), String> {
+async fn join(config: &Config, dialer: &Dialer) -> Result<(Identity, InitialState), String> {
     config.check_join()?;
-    let running = remote::cluster(&other_peer_urls(config), Requests { tls, ..JOIN_REQUESTS })
+    let running = remote::cluster(&other_peer_urls(config), Requests::new(dialer, REQUEST_TIMEOUT))
         .await
         .map_err(|error| format!("cannot fetch cluster info from peer urls: {error}"))?;
-    if !running.is_castd {
-        let text = "the running cluster consists of etcd members, which castd cannot join";
-        return Err(text.to_owned());
-    }
     let own = match_members(&running, &config.initial_cluster)
         .await
         .map_err(|error| {
@@ -145,8 +144,9 @@ async fn join(
         .get(&config.name)
         .copied()
         .unwrap_or_default();
-    let timeout = config.request_timeout();
-    check_versions(&running, own, Requests { connect: timeout, response: timeout, tls }).await?;
+    let others = running.members.iter().filter(|member| member.id != own);
+    peers::check_programs(running.id, others, dialer).await.map_err(|error| error.to_string())?;
+    check_versions(&running, own, Requests::new(dialer, config.request_timeout())).await?;
     let learners = running.members.iter().filter(|member| member.is_learner).count();
     if learners > usize::try_from(config.max_learners).unwrap_or(usize::MAX) {
         return Err("membership: too many learner members in cluster".to_owned());

@@ -45,6 +45,12 @@ pub(super) fn raise_limit() -> Option<u64> {
     }
 }
 
+/// The most concurrent requests to a peer that runs etcd. Each takes a descriptor, and a low limit
+/// leaves few in reserve.
+pub(super) fn etcd_requests_max(limit: Option<u64>) -> usize {
+    if limit.is_none_or(|limit| limit >= 65_000) { 128 } else { 16 }
+}
+
 /// Divides the limit between client, metrics and peer connections, for a cluster with this many
 /// members and this quota. Descriptors beyond the client maximum go to metrics and peer connections.
 ///

@@ -116,10 +116,7 @@ pub fn migrate(snap_dir: &Path, wal_dir: &Path) -> Result<(), MigrationError> {
         tracing::info!(path = %database.display(), "ignoring the empty database of etcd");
         return rename(&database, &snap_dir.join("db.etcd"));
     }
-    let kept = [&snap, &wal].map(|dir| [dir.kept.clone(), beside(&dir.path, ".etcd")]);
-    if let Some(earlier) = kept.into_iter().flatten().find(|path| path.exists()) {
-        return Err(MigrationError::Exists(earlier));
-    }
+    check_no_kept_files(snap_dir, wal_dir)?;
     let started = Instant::now();
     tracing::info!(dir = %snap_dir.display(), "taking over the data of etcd");
     if let Err(error) = prepare(&snap, &wal) {
@@ -131,6 +128,13 @@ pub fn migrate(snap_dir: &Path, wal_dir: &Path) -> Result<(), MigrationError> {
         "took over the data of etcd; its files are kept"
     );
     Ok(())
+}
+
+/// Checks that no earlier migration has left files where this one keeps those of etcd.
+pub(super) fn check_no_kept_files(snap_dir: &Path, wal_dir: &Path) -> Result<(), MigrationError> {
+    let dirs = [Directory::new(snap_dir, "snap"), Directory::new(wal_dir, "wal")];
+    let mut kept = dirs.into_iter().flat_map(|dir| [dir.kept, beside(&dir.path, ".etcd")]);
+    kept.find(|path| path.exists()).map_or(Ok(()), |earlier| Err(MigrationError::Exists(earlier)))
 }
 
 /// Whether the directory is still etcd's. An etcd that is started on castd's files fails, and leaves an

@@ -4,6 +4,7 @@
 //! Starts the actor system, then the network services. Never: decides anything about data.
 
 mod bootstrap;
+mod check;
 mod data_dir;
 mod descriptors;
 mod discovery;
@@ -11,6 +12,7 @@ mod discovery_v2;
 mod memory;
 mod migration;
 mod options;
+mod peers;
 mod probe;
 mod remote;
 mod resolve;
@@ -21,9 +23,11 @@ mod v2_expiry;
 mod version;
 
 pub use bootstrap::restored_cluster;
+pub use check::{CheckReport, check};
 pub(crate) use data_dir::RESTORING;
 pub use data_dir::{DataDir, DataDirError};
 pub(crate) use migration::has_etcd_data;
 pub use migration::{MigrationError, migrate};
+pub use peers::PeerError;
 pub use probe::probe;
 pub use run::{RunError, StopReason, run};

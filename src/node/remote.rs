@@ -1,23 +1,18 @@
 //! HTTP requests to the peer URLs of other members, before this member has joined them.
 
+use std::io;
 use std::time::Duration;
 
+use axum::body::Body;
 use bytes::Bytes;
 use castd_actors::MemberInfo;
-use castd_tls::{Connector, Socket};
-use http::header::HOST;
-use http::{HeaderMap, Request, StatusCode};
-use http_body_util::{BodyExt, Empty, Limited};
-use hyper::client::conn::http1;
-use hyper_util::rt::TokioIo;
+use castd_actors::peer_transport::Dialer;
+use http::{HeaderMap, Request, Response, StatusCode};
 use serde::Deserialize;
 use tokio::time::timeout;
 
 use crate::api::http::{CASTD_VERSION_HEADER, CLUSTER_ID_HEADER};
-use crate::config::{Scheme, Url};
-
-/// Far more than the largest member list.
-const BODY_BYTES_MAX: usize = 1 << 20;
+use crate::config::Url;
 
 /// How to make requests to other members.
 #[derive(Clone, Copy, Debug)]
@@ -26,8 +21,15 @@ pub(super) struct Requests<'a> {
     pub connect: Duration,
     /// Timeout for the whole response, once connected.
     pub response: Duration,
-    /// Connects to `https` URLs.
-    pub tls: Option<&'a Connector>,
+    /// Opens the connections.
+    pub dialer: &'a Dialer,
+}
+
+impl<'a> Requests<'a> {
+    /// With the same timeout for connecting and for the response.
+    pub fn new(dialer: &'a Dialer, timeout: Duration) -> Self {
+        Self { connect: timeout, response: timeout, dialer }
+    }
 }
 
 /// A running cluster, as reported by one of its members.
@@ -57,6 +59,9 @@ struct RemoteMember {
 /// The response to `/version`.
 #[derive(Debug, Deserialize)]
 pub(super) struct RemoteVersions {
+    /// The member's version.
+    #[serde(rename = "etcdserver", default)]
+    pub server: String,
     /// The cluster version, or `not_decided`.
     #[serde(rename = "etcdcluster", default)]
     pub cluster: String,
@@ -125,41 +130,28 @@ pub(super) async fn versions(urls: &[String], options: Requests<'_>) -> Option<R
 
 /// Sends one GET request.
 async fn get(url: &Url, path: &str, options: Requests<'_>) -> Result<(HeaderMap, Bytes), String> {
-    let Requests { connect, response, tls } = options;
-    let tls = match (url.scheme(), tls) {
-        (Scheme::Http, _) => None,
-        (Scheme::Https, Some(tls)) => Some(tls),
-        (scheme, _) => return Err(format!("{} is not supported between members", scheme.as_str())),
-    };
-    let connecting = timeout(connect, castd_tls::connect(url.authority(), "http/1.1", tls));
-    let socket = connecting.await.map_err(|_| format!("no connection within {connect:?}"))?;
-    let fetching = fetch(socket.map_err(|error| error.to_string())?, url, path);
-    timeout(response, fetching).await.map_err(|_| format!("no response within {response:?}"))?
+    let request = Request::get(path).body(Body::empty()).map_err(|error| error.to_string())?;
+    let (head, body) =
+        send(url, request, options).await.map_err(|error| error.to_string())?.into_parts();
+    if head.status != StatusCode::OK {
+        return Err(format!("HTTP {}", head.status));
+    }
+    Ok((head.headers, body))
 }
 
-async fn fetch(socket: Socket, url: &Url, path: &str) -> Result<(HeaderMap, Bytes), String> {
-    let handshake = http1::handshake(TokioIo::new(socket)).await;
-    let (mut sender, connection) = handshake.map_err(|error| error.to_string())?;
-    let request = Request::get(path)
-        .header(HOST, url.authority())
-        .body(Empty::<Bytes>::new())
-        .map_err(|error| error.to_string())?;
-    let exchange = async {
-        let response = sender.send_request(request).await.map_err(|error| error.to_string())?;
-        if response.status() != StatusCode::OK {
-            return Err(format!("HTTP {}", response.status()));
-        }
-        let (head, body) = response.into_parts();
-        let body = Limited::new(body, BODY_BYTES_MAX).collect().await;
-        Ok((head.headers, body.map_err(|error| error.to_string())?.to_bytes()))
+/// Sends one request on a connection of its own.
+pub(super) async fn send(
+    url: &Url,
+    request: Request<Body>,
+    options: Requests<'_>,
+) -> io::Result<Response<Bytes>> {
+    let Requests { connect, response, dialer } = options;
+    let late = |what, limit| {
+        io::Error::new(io::ErrorKind::TimedOut, format!("no {what} within {limit:?}"))
     };
-    tokio::pin!(connection);
-    tokio::pin!(exchange);
-    tokio::select! {
-        response = &mut exchange => response,
-        // The connection has closed, but its response may still be buffered.
-        _ = &mut connection => exchange.await,
-    }
+    let connecting = timeout(connect, dialer.connect_http(url.as_str())).await;
+    let mut connection = connecting.map_err(|_| late("connection", connect))??;
+    timeout(response, connection.fetch(request)).await.map_err(|_| late("response", response))?
 }
 
 #[cfg(test)]
@@ -169,8 +161,11 @@ mod tests {
 
     use super::*;
 
-    const REQUESTS: Requests<'static> =
-        Requests { connect: Duration::from_secs(5), response: Duration::from_secs(5), tls: None };
+    const REQUESTS: Requests<'static> = Requests {
+        connect: Duration::from_secs(5),
+        response: Duration::from_secs(5),
+        dialer: &Dialer { tls: None, local_address: None },
+    };
 
     /// A server with the same response to every request.
     async fn server(response: String) -> Url {

@@ -7,17 +7,17 @@ use std::time::Duration;
 
 use actix_rt::{Arbiter, ArbiterHandle};
 use castd_actors::actor_system::{
-    ActorSystemConfig, InitialState, MembershipRules, OpenError, Running, StartError, WatchThreads,
-    open, start,
+    ActorSystemConfig, DivergenceMonitor, InitialState, MembershipRules, OpenError, PeerConfig,
+    Running, StartError, WatchThreads, open, start,
 };
 use castd_actors::block_file::{CacheMetrics, ValueCache};
 use castd_actors::compactor::{AutoCompaction, ScrubPace};
 use castd_actors::mvcc::{CheckpointPolicy, PIECE_BYTES};
+use castd_actors::peer_transport::{Dialer, EtcdLimits};
 use castd_actors::quota::Quota;
 use castd_actors::shared::FatalReport;
 use castd_actors::wal_writer::{self, WalOptions};
 use castd_actors::{ActorSystem, ClusterState, Identity};
-use castd_tls::Connector;
 use prometheus::Registry;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
@@ -25,6 +25,7 @@ use super::bootstrap::bootstrap_or_join;
 use super::data_dir::{DataDir, DataDirError};
 use super::migration::{MigrationError, migrate};
 use super::options::server_options;
+use super::peers::{PeerError, check_before_migration};
 use super::{descriptors, memory, tls, v2_expiry, version};
 use crate::config::{self, Config, Discovery, ETCD_VERSION};
 use crate::logging::FATAL;
@@ -67,6 +68,9 @@ pub enum RunError {
     /// The data of etcd cannot be taken over.
     #[error(transparent)]
     Migration(#[from] MigrationError),
+    /// A peer runs a version of etcd that castd cannot work with.
+    #[error(transparent)]
+    Peer(#[from] PeerError),
     /// The data on disk cannot be used.
     #[error(transparent)]
     Open(#[from] OpenError),
@@ -128,7 +132,9 @@ pub async fn run(config: Config) -> Result<StopReason, RunError> {
     }
     let member_dir = config.member_dir();
     let mut options = server_options(&config).map_err(RunError::Listen)?;
-    let peer_tls = tls::configure(&config, &mut options).map_err(RunError::Tls)?;
+    let dialer = tls::configure(&config, &mut options).map_err(RunError::Tls)?;
+    // Before the ports are bound, so that members that start together do not wait for each other.
+    check_before_migration(&config, &dialer).await?;
     // Bind first: a port in use fails before anything is written, and requests of other members
     // wait in the backlog until this member has read its disk.
     let listeners = Listeners::bind(&options).map_err(|e| RunError::Listen(e.to_string()))?;
@@ -141,13 +147,15 @@ pub async fn run(config: Config) -> Result<StopReason, RunError> {
         signal = signals.next() => return Ok(StopReason::Signal(signal)),
     }
     let bootstrap = tokio::select! {
-        bootstrap = bootstrap_without_data(&config, peer_tls.as_deref(), &listeners) => bootstrap?,
+        bootstrap = bootstrap_without_data(&config, &dialer, &listeners) => bootstrap?,
         signal = signals.next() => return Ok(StopReason::Signal(signal)),
     };
     let check_hashes = config.initial_corrupt_check && bootstrap.is_none();
     let registry = Registry::new();
     register_features(&registry, config.features.iter().copied())?;
-    let (actors, running) = start_actors(&config, &registry, peer_tls, bootstrap)?;
+    let peers = peer_config(&config, dialer, limit);
+    let (actors, running) = start_actors(&config, &registry, peers, bootstrap)?;
+    let divergence = DivergenceMonitor::new(actors.clone(), &registry)?;
     let members = actors.view().cluster().members.len();
     options.max_connections =
         descriptors::max_connections(limit, members, config.quota_backend_bytes)
@@ -164,7 +172,7 @@ pub async fn run(config: Config) -> Result<StopReason, RunError> {
     let server = serve(listeners, &actors, &registry, &options, &handles)?;
     let stop_reason = tokio::select! {
         stop_reason = wait_for_stop(&actors, &mut signals) => stop_reason,
-        failed = serve_clients(&actors, &config, &server, check_hashes) => {
+        failed = serve_clients(&actors, &config, &server, divergence, check_hashes) => {
             let Err(error) = failed;
             running.stop();
             return Err(error);
@@ -193,7 +201,7 @@ async fn migrate_from_etcd(config: &Config) -> Result<(), RunError> {
 /// Bootstraps or joins a cluster; `None` for a member with data.
 async fn bootstrap_without_data(
     config: &Config,
-    peer_tls: Option<&Connector>,
+    dialer: &Dialer,
     listeners: &Listeners,
 ) -> Result<Option<(Identity, InitialState)>, RunError> {
     if wal_writer::exists(&config.wal_dir()).map_err(OpenError::Wal)? {
@@ -204,7 +212,7 @@ async fn bootstrap_without_data(
     }
     // Members that bootstrap at the same time must not wait for each other's responses.
     tokio::select! {
-        result = bootstrap_or_join(config, peer_tls) => result.map(Some).map_err(RunError::Bootstrap),
+        result = bootstrap_or_join(config, dialer) => result.map(Some).map_err(RunError::Bootstrap),
         never = listeners.reject_peer_connections() => match never {},
     }
 }
@@ -212,7 +220,7 @@ async fn bootstrap_without_data(
 fn start_actors(
     config: &Config,
     registry: &Registry,
-    peer_tls: Option<Arc<Connector>>,
+    peers: PeerConfig,
     bootstrap: Option<(Identity, InitialState)>,
 ) -> Result<(ActorSystem, Running), RunError> {
     let mut wal =
@@ -241,7 +249,7 @@ fn start_actors(
         force_new,
     )?;
     version::check_supported(&opened.cluster).map_err(RunError::Bootstrap)?;
-    Ok(start(opened, &actor_system_config(config, registry, peer_tls))?)
+    Ok(start(opened, &actor_system_config(config, registry, peers))?)
 }
 
 fn value_cache(config: &Config, registry: &Registry) -> Result<Arc<ValueCache>, RunError> {
@@ -256,7 +264,7 @@ fn value_cache(config: &Config, registry: &Registry) -> Result<Arc<ValueCache>, 
 fn actor_system_config(
     config: &Config,
     registry: &Registry,
-    peer_tls: Option<Arc<Connector>>,
+    peers: PeerConfig,
 ) -> ActorSystemConfig {
     let fragment = config.max_request_bytes.saturating_add(MESSAGE_OVERHEAD_BYTES);
     let records = usize::try_from(config.compaction_batch_limit).unwrap_or(usize::MAX);
@@ -282,12 +290,23 @@ fn actor_system_config(
         watch_progress: config.watch_progress_notify_interval,
         watch_response_bytes_max: PIECE_BYTES,
         watch_fragment_bytes: usize::try_from(fragment).unwrap_or(usize::MAX),
-        peer_tls,
+        peers,
+        lease_checkpoints: config.lease_checkpoint,
         token_ttl: config.auth.simple_token_ttl,
         version: ETCD_VERSION.to_owned(),
         registry: registry.clone(),
         fatal: fatal(),
     }
+}
+
+fn peer_config(config: &Config, dialer: Dialer, descriptor_limit: Option<u64>) -> PeerConfig {
+    let advertised_urls = config.advertise_peer_urls.iter().map(ToString::to_string).collect();
+    let etcd = EtcdLimits {
+        read_timeout: config.raft_read_timeout,
+        write_timeout: config.raft_write_timeout,
+        requests_max: descriptors::etcd_requests_max(descriptor_limit),
+    };
+    PeerConfig { dialer, advertised_urls, etcd }
 }
 
 fn auto_compaction(mode: config::AutoCompaction) -> AutoCompaction {
@@ -317,15 +336,18 @@ async fn serve_clients(
     actors: &ActorSystem,
     config: &Config,
     server: &ServerHandle,
+    mut divergence: DivergenceMonitor,
     check_hashes: bool,
 ) -> Result<Infallible, RunError> {
     // Afterwards this member has applied what was committed before its start.
     publish_attributes(actors, config).await;
+    actors.observe_cluster_version();
+    // Replaying the log has restored tokens that had expired before the restart.
+    actors.clear_tokens().await;
     if check_hashes {
         actors.check_hashes(HASH_CHECK_TIMEOUT).await.map_err(RunError::Corrupt)?;
     }
-    // Replaying the log has restored tokens that had expired before the restart.
-    actors.tokens().clear();
+    divergence.check().await;
     server.accept_clients();
     tracing::info!("ready to serve client requests");
     notify_ready();
@@ -341,7 +363,16 @@ async fn serve_clients(
     };
     let update_version = version::update_periodically(actors);
     let expire_v2 = v2_expiry::expire_periodically(actors);
-    Ok(tokio::join!(update_version, check_hashes, check_compactions, expire_v2).0)
+    let downgrades = version::finish_downgrades(actors, config.downgrade_check_time);
+    Ok(tokio::join!(
+        update_version,
+        downgrades,
+        divergence.run(),
+        check_hashes,
+        check_compactions,
+        expire_v2
+    )
+    .0)
 }
 
 /// Publishes name and client URLs to the cluster. Retries until it succeeds.

@@ -1,8 +1,10 @@
 //! The certificates of a member, from its configuration.
 
+use std::net::IpAddr;
 use std::path::Path;
 use std::sync::Arc;
 
+use castd_actors::peer_transport::Dialer;
 use castd_tls::{Acceptor, Connector, TlsOptions, create_self_signed};
 
 use crate::config::{Config, Discovery, Url};
@@ -18,10 +20,7 @@ const HTTP_1: [&str; 1] = ["http/1.1"];
 ///
 /// # Errors
 /// When a file is missing or invalid.
-pub(super) fn configure(
-    config: &Config,
-    options: &mut ServerOptions,
-) -> Result<Option<Arc<Connector>>, String> {
+pub(super) fn configure(config: &Config, options: &mut ServerOptions) -> Result<Dialer, String> {
     let dir = |kind| config.data_dir.join("fixtures").join(kind);
     let mut client = config.tls.client.clone();
     if config.tls.client_auto {
@@ -52,7 +51,23 @@ pub(super) fn configure(
     let uses_tls = peer.server.is_some()
         || peer.trusted_ca.is_some()
         || members.chain(&config.advertise_peer_urls).any(|url| url.scheme().is_tls());
-    uses_tls.then(|| Connector::new(&peer).map(Arc::new)).transpose()
+    let tls = uses_tls.then(|| Connector::new(&peer).map(Arc::new)).transpose()?;
+    Ok(Dialer { tls, local_address: local_address(config) })
+}
+
+/// As [`configure`], without generating certificates.
+pub(super) fn check(config: &Config) -> Result<Dialer, String> {
+    let mut config = config.clone();
+    config.tls.client_auto = false;
+    config.tls.peer.skip_server_verification |= std::mem::take(&mut config.tls.peer_auto);
+    configure(&config, &mut ServerOptions::default())
+}
+
+/// The source address of connections to peers, which they compare with this member's certificate.
+fn local_address(config: &Config) -> Option<IpAddr> {
+    let urls = config.advertise_peer_urls.iter().filter(|_| config.set_member_local_addr);
+    let mut addresses = urls.filter_map(|url| url.host().parse::<IpAddr>().ok());
+    addresses.find(|address| !address.is_loopback() && !address.is_unspecified())
 }
 
 fn generate<'a>(

@@ -1,23 +1,19 @@
-//! The cluster version: the highest version that all members support. The leader keeps it up to
-//! date.
+//! The cluster version: the highest version that all members report, or the target of a downgrade. The
+//! leader keeps it up to date.
 
 use std::convert::Infallible;
 use std::fmt;
 use std::time::Duration;
 
 use castd_actors::auth::Caller;
-use castd_actors::{ActorSystem, ClusterState};
-use castd_proto::castdpb::{answer, question};
-use castd_proto::etcdserverpb::ClusterVersionSetRequest;
+use castd_actors::{ActorSystem, ClusterState, EtcdVersion};
 use castd_proto::etcdserverpb::internal_raft_request::Op;
+use castd_proto::etcdserverpb::{ClusterVersionSetRequest, DowngradeInfoSetRequest};
 
 use crate::config::ETCD_VERSION;
 
 /// Interval at which the leader checks the versions of all members.
 const CHECK_INTERVAL: Duration = Duration::from_secs(4);
-
-/// Timeout for the version of one member.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The cluster version until all members have reported theirs.
 pub(super) const OLDEST: Version = Version { major: 3, minor: 0, patch: 0 };
@@ -41,6 +37,12 @@ impl Version {
     /// The version with patch 0, as in cluster versions.
     pub fn without_patch(self) -> Self {
         Self { patch: 0, ..self }
+    }
+}
+
+impl From<EtcdVersion> for Version {
+    fn from(version: EtcdVersion) -> Self {
+        Self { major: 3, minor: version.minor(), patch: 0 }
     }
 }
 
@@ -74,7 +76,7 @@ pub(super) async fn update_periodically(actors: &ActorSystem) -> Infallible {
     }
 }
 
-/// Raises the cluster version if all members support a newer one. Does nothing on a follower.
+/// Changes the cluster version if it has to change. Does nothing on a follower.
 pub(super) async fn update(actors: &ActorSystem) {
     if !actors.raft_status().is_leader {
         return;
@@ -92,6 +94,7 @@ async fn wait_for_next_check(actors: &ActorSystem) {
     let was_leader = actors.raft_status().is_leader;
     let due = tokio::time::Instant::now() + CHECK_INTERVAL;
     while tokio::time::Instant::now() < due {
+        actors.observe_cluster_version();
         tokio::time::sleep(STEP).await;
         if actors.raft_status().is_leader && !was_leader {
             return;
@@ -101,29 +104,42 @@ async fn wait_for_next_check(actors: &ActorSystem) {
 
 /// The new cluster version, if it has to change.
 async fn next_version(actors: &ActorSystem) -> Option<Version> {
-    let members: Vec<u64> = actors.view().cluster().members.keys().copied().collect();
-    let own = actors.identity().member_id;
-    let others = members.iter().filter(|member| **member != own);
-    let requests = others.map(|member| member_version(actors, *member));
-    let mut reported = futures::future::join_all(requests).await;
-    reported.push(Version::parse(ETCD_VERSION));
+    let reported = reported_versions(actors).await;
+    // A new leader may not have applied the last change yet.
+    actors.read_index().await.ok()?;
     let view = actors.view();
-    choose_version(view.cluster().version.as_deref().and_then(Version::parse), &reported)
+    let current = view.cluster().version.as_deref().and_then(Version::parse);
+    match view.cluster().downgrade.0.map(Version::from) {
+        Some(target) => (current > Some(target) && !reported.contains(&None)).then_some(target),
+        None => choose_version(current, &reported),
+    }
 }
 
-async fn member_version(actors: &ActorSystem, member: u64) -> Option<Version> {
-    let question = question::Question::Info(question::Info {});
-    let answer = tokio::time::timeout(REQUEST_TIMEOUT, actors.ask_peer(member, question)).await;
-    match answer {
-        Ok(Ok(answer)) => match answer.answer? {
-            answer::Answer::Info(info) => Version::parse(&info.version),
-            _ => None,
-        },
-        Ok(Err(error)) => {
-            tracing::debug!({ "remote-member-id" = format!("{member:x}"), %error }, "failed to get version");
-            None
+/// The versions of all members; `None` for a member that does not answer.
+async fn reported_versions(actors: &ActorSystem) -> Vec<Option<Version>> {
+    actors.observe_cluster_version();
+    let own = actors.held_version().map(Version::from).or_else(|| Version::parse(ETCD_VERSION));
+    let others = actors.peer_versions().await.into_iter();
+    others.map(|(_, info)| Version::parse(&info?.version)).chain([own]).collect()
+}
+
+/// While this member leads, ends a downgrade when all members report its target. An interval of 0
+/// disables that.
+pub(super) async fn finish_downgrades(actors: &ActorSystem, interval: Duration) {
+    while !interval.is_zero() {
+        tokio::time::sleep(interval).await;
+        let target = actors.view().cluster().downgrade.0.filter(|_| actors.raft_status().is_leader);
+        let Some(target) = target.map(Version::from) else { continue };
+        let is_target =
+            |version: &Option<Version>| version.map(Version::without_patch) == Some(target);
+        if !reported_versions(actors).await.iter().all(is_target) {
+            continue;
         }
-        Err(_) => None,
+        tracing::info!({ "cluster-version" = %target }, "the cluster has been downgraded");
+        let end = Op::DowngradeInfoSet(DowngradeInfoSetRequest::default());
+        if let Err(error) = actors.propose(&Caller::internal(), end).await {
+            tracing::warn!(%error, "failed to cancel downgrade");
+        }
     }
 }
 

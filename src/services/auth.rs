@@ -1,6 +1,6 @@
 //! The Auth service: users, roles and logins.
 
-use castd_actors::auth::{AuthState, Secret};
+use castd_actors::auth::{AuthState, Secret, split_token};
 use castd_actors::{Error, Outcome};
 use castd_proto::etcdserverpb::internal_raft_request::Op;
 use castd_proto::etcdserverpb::{
@@ -248,7 +248,13 @@ async fn create_token(
         InternalAuthenticateRequest { name: name.to_owned(), simple_token, ..Default::default() };
     let applied = call.propose(RequestKind::Authenticate, Op::Authenticate(login)).await?;
     let Outcome::Authenticate(token) = applied.outcome else { return Err(unexpected_outcome()) };
-    Ok((call.header(applied.revision), token.reveal().to_owned()))
+    // etcd accepts only its own form of a token, and so does castd 0.1, which never runs beside etcd.
+    let has_etcd = call.services.actors.peers().oldest_etcd().is_some();
+    let token = match split_token(token.reveal()) {
+        Some((random, index)) if has_etcd => format!("{random}.{}", index - 1),
+        _ => token.reveal().to_owned(),
+    };
+    Ok((call.header(applied.revision), token))
 }
 
 fn random_letters() -> String {

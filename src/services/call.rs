@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use castd_actors::auth::{Access, Caller, Secret};
+use castd_actors::auth::{Access, Caller, Secret, split_token};
 use castd_actors::{Applied, Error};
 use castd_proto::etcdserverpb::ResponseHeader;
 use castd_proto::etcdserverpb::internal_raft_request::Op;
@@ -32,7 +32,7 @@ pub(crate) struct Call {
 
 impl Call {
     /// A request of this member itself.
-    pub(super) fn internal(services: &Arc<Services>) -> Self {
+    pub(crate) fn internal(services: &Arc<Services>) -> Self {
         Self { services: Arc::clone(services), is_learner: false, timeout: None, token: None }
     }
 
@@ -60,13 +60,16 @@ impl Call {
             Tokens::Jwt(key) => key.verify(token.reveal()),
             Tokens::Disabled => None,
             Tokens::Simple => {
-                // A token ends with the index of the log entry that created it.
-                let index =
-                    token.reveal().rsplit_once('.').and_then(|(_, index)| index.parse().ok());
-                if index.is_some_and(|index: u64| index > view.applied_index()) {
+                let username = || self.services.actors.tokens().username(token.reveal());
+                // A token ends with the index of the log entry that created it, or with the index before.
+                let index = split_token(token.reveal()).map(|(_, index)| index);
+                let applied = Some(view.applied_index());
+                let mut found = username();
+                if index > applied || index == applied && found.is_none() {
                     Box::pin(self.read_index()).await?;
+                    found = username();
                 }
-                self.services.actors.tokens().username(token.reveal()).map(Caller::current)
+                found.map(Caller::current)
             }
         };
         caller.ok_or_else(|| {

@@ -63,7 +63,7 @@ pub(crate) async fn member_promote(
     request: MemberPromoteRequest,
 ) -> ServiceResult<MemberPromoteResponse> {
     let actors = &call.services.actors;
-    match call.with_timeout(actors.promote_member(request.id)).await {
+    match call.with_timeout(actors.promote_member(request.id, call.token.as_ref())).await {
         Err(Error::Timeout) if actors.raft_status().leader == 0 => {
             return Err(Error::NoLeader.into());
         }

@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, HashSet};
 use std::ops::Bound;
 
 use castd_actors::Error;
+use castd_actors::log_entry::puts_deleted_key;
 use castd_proto::etcdserverpb::request_op::Request;
 use castd_proto::etcdserverpb::{DeleteRangeRequest, RequestOp};
 
@@ -20,37 +21,12 @@ pub(super) fn check(ops: &[RequestOp]) -> Result<(), Error> {
     match ops {
         [] => Ok(()),
         [only] if !matches!(only.request, Some(Request::RequestTxn(_))) => Ok(()),
-        _ => writes(ops).and_then(|_| check_open_deletions(ops, None)).map(drop),
-    }
-}
-
-/// Refuses a put that keeps the value or lease of a key which an earlier deletion without an end has
-/// removed: there is nothing to keep. `deleted_from` is the first key of such deletions before `ops`.
-/// Returns the first key after `ops`.
-fn check_open_deletions<'a>(
-    ops: &'a [RequestOp],
-    mut deleted_from: Option<&'a [u8]>,
-) -> Result<Option<&'a [u8]>, Error> {
-    for op in ops {
-        match &op.request {
-            Some(Request::RequestDeleteRange(delete)) if delete.range_end[..] == [0] => {
-                deleted_from = deleted_from.into_iter().chain([&delete.key[..]]).min();
-            }
-            Some(Request::RequestPut(put))
-                if (put.ignore_value || put.ignore_lease)
-                    && deleted_from.is_some_and(|first| first <= &put.key[..]) =>
-            {
-                return Err(Error::DuplicateKey);
-            }
-            Some(Request::RequestTxn(nested)) => {
-                let success = check_open_deletions(&nested.success, deleted_from)?;
-                let failure = check_open_deletions(&nested.failure, deleted_from)?;
-                deleted_from = success.into_iter().chain(failure).min();
-            }
-            _ => {}
+        // There is no value or lease to keep.
+        _ if puts_deleted_key(ops, |put| put.ignore_value || put.ignore_lease) => {
+            Err(Error::DuplicateKey)
         }
+        _ => writes(ops).map(drop),
     }
-    Ok(deleted_from)
 }
 
 /// The keys that a list of operations can write.

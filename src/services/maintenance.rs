@@ -61,7 +61,10 @@ pub(crate) async fn status(call: Call, _request: StatusRequest) -> ServiceResult
         // The storage version is always that of the cluster.
         storage_version: view.cluster().version.clone().unwrap_or_default(),
         db_size_quota: actors.quota().signed_bytes(),
-        downgrade_info: Some(DowngradeInfo::default()),
+        downgrade_info: Some(view.cluster().downgrade.0.map_or_else(
+            DowngradeInfo::default,
+            |target| DowngradeInfo { enabled: true, target_version: target.to_string() },
+        )),
     };
     Ok(response.into())
 }

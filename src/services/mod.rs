@@ -31,6 +31,7 @@ pub(crate) mod snapshot;
 mod state;
 pub(crate) mod uploads;
 mod validate;
+pub(crate) mod version;
 pub(crate) mod watch;
 
 pub(crate) use crate::error::ServiceError;

@@ -57,8 +57,8 @@ async fn errors_have_code_and_text_of_etcd() {
     assert_eq!(parts(&error), (Code::InvalidArgument, "etcdserver: invalid client api version"));
     let mut maintenance = MaintenanceClient::new(node.channel.clone());
     let error = maintenance.downgrade(DowngradeRequest::default()).await.unwrap_err();
-    assert_eq!(error.code(), Code::Unimplemented);
-    assert_eq!(error.message(), "castd: etcdserverpb.Maintenance/Downgrade is not supported yet");
+    let text = "etcdserver: wrong downgrade target version format";
+    assert_eq!(parts(&error), (Code::InvalidArgument, text));
     let error = maintenance.move_leader(MoveLeaderRequest { target_id: 99 }).await.unwrap_err();
     assert_eq!(parts(&error), (Code::FailedPrecondition, "etcdserver: bad leader transferee"));
     maintenance.move_leader(MoveLeaderRequest { target_id: MEMBER_ID }).await.unwrap();

@@ -109,7 +109,8 @@ async fn start_configured(
         watch_fragment_bytes: 2 << 20,
         version: "3.7.1".to_owned(),
         registry: registry.clone(),
-        peer_tls: None,
+        peers: Default::default(),
+        lease_checkpoints: true,
         token_ttl: Duration::from_secs(300),
         fatal: Arc::new(|actor, what| panic!("{actor}: {what}")),
     };

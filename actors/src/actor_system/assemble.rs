@@ -3,7 +3,7 @@
 //! [`assemble`] does not run them: in a member they run on threads and arbiters (see
 //! [`super::start`]), in the simulator in a loop that one seed determines.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -11,7 +11,7 @@ use castd_storage::block_file::BlockFiles;
 use prometheus::Registry;
 use tokio::sync::Semaphore;
 
-use super::config::ActorSystemConfig;
+use super::config::{ActorSystemConfig, PeerConfig};
 use super::handle::ActorSystem;
 use super::mailboxes::{Mailboxes, PENDING_BYTES_MAX, mailboxes};
 use super::open::Opened;
@@ -187,7 +187,7 @@ pub fn assemble(
         v2: Published::new(V2Store::clone(&cluster.v2.0)),
     };
     let mvcc_permits = Arc::new(Semaphore::new(MVCC_REQUESTS_MAX));
-    let tokens = SimpleTokens::new(config.token_ttl, life.clock.clone());
+    let tokens = Published::new(SimpleTokens::new(config.token_ttl, life.clock.clone()));
     let assembler =
         Assembler { identity, config, life, mailboxes, published, proposer, mvcc_permits, tokens };
 
@@ -232,7 +232,7 @@ struct Assembler<'a> {
     proposer: Proposer,
     /// Limits the requests that Mvcc has from others.
     mvcc_permits: Arc<Semaphore>,
-    tokens: SimpleTokens,
+    tokens: Published<SimpleTokens>,
 }
 
 impl Assembler<'_> {
@@ -354,7 +354,7 @@ impl Assembler<'_> {
             own: self.mailboxes.lease_manager.clone(),
         };
         let clock = &self.life.clock;
-        let (lease_settings, keep_alive_settings) = lease_settings(self.config.election);
+        let (lease_settings, keep_alive_settings) = lease_settings(self.config);
         Ok(LeaseManager::new(
             LeaseCore::new(lease_settings, leases, clock.now_ms()),
             KeepAliveQueue::new(keep_alive_settings),
@@ -412,7 +412,12 @@ impl Assembler<'_> {
         let ActorSystemConfig { version, heartbeat, election, .. } = self.config;
         let mut settings = PeerSettings::new(self.identity, version, *heartbeat, *election);
         settings.block_files = block_files;
-        settings.tls.clone_from(&self.config.peer_tls);
+        let PeerConfig { dialer, advertised_urls, etcd } = self.config.peers.clone();
+        (settings.dialer, settings.advertised_urls, settings.etcd) =
+            (dialer, advertised_urls, etcd);
+        settings.max_learners = self.config.rules.max_learners;
+        settings.has_founding_log =
+            self.published.view.get().applied_index() == 1 && cluster.members.len() > 1;
         let exporter = Exporter::new(self.mailboxes.mvcc.clone(), Arc::clone(&self.mvcc_permits));
         let members = PeerMessage::Members(Arc::new(cluster.clone()));
         let sent = self.mailboxes.peer_transport.try_send(members);
@@ -423,6 +428,7 @@ impl Assembler<'_> {
                 raft: self.mailboxes.raft_inbound.clone(),
                 transport: self.mailboxes.peer_transport.clone(),
                 status: self.published.peer_status.clone(),
+                view: self.published.view.clone(),
                 snapshots: Arc::new(exporter),
             },
             messages,
@@ -461,6 +467,9 @@ impl Assembler<'_> {
             wal_client_urls: Arc::new(wal_client_urls),
             promotion_metrics,
             tokens: self.tokens,
+            apply_loop: self.mailboxes.apply_loop,
+            highest_version: Published::new(None),
+            differing_peers: Published::new(BTreeSet::new()),
             lease_ttl_min_s: lease_ttl_min_s(self.config.election),
             request_timeout: request_timeout(self.config.election),
         };
@@ -475,12 +484,14 @@ impl Assembler<'_> {
     }
 }
 
-fn lease_settings(election: Duration) -> (LeaseSettings, KeepAliveSettings) {
+fn lease_settings(config: &ActorSystemConfig) -> (LeaseSettings, KeepAliveSettings) {
+    let election = config.election;
     let ms = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
     let election_ms = ms(election);
     let leases = LeaseSettings {
         promotion_grace_ms: election_ms,
         ttl_min_s: lease_ttl_min_s(election),
+        uses_checkpoints: config.lease_checkpoints,
         ..LeaseSettings::default()
     };
     let keep_alives = KeepAliveSettings {

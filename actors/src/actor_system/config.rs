@@ -1,14 +1,13 @@
 //! Settings of the actors.
 
 use std::num::NonZeroUsize;
-use std::sync::Arc;
 use std::time::Duration;
 
-use castd_tls::Connector;
 use prometheus::Registry;
 
 use crate::compactor::{AutoCompaction, ScrubPace};
 use crate::mvcc::CheckpointPolicy;
+use crate::peer_transport::{Dialer, EtcdLimits};
 use crate::quota::Quota;
 use crate::shared::FatalReport;
 
@@ -43,6 +42,17 @@ impl Default for MembershipRules {
     fn default() -> Self {
         Self { strict: true, max_learners: 1 }
     }
+}
+
+/// Configured settings of the links to other members.
+#[derive(Clone, Debug, Default)]
+pub struct PeerConfig {
+    /// Connects to the members.
+    pub dialer: Dialer,
+    /// This member's advertised peer URLs.
+    pub advertised_urls: Vec<String>,
+    /// Limits of links to etcd.
+    pub etcd: EtcdLimits,
 }
 
 /// Settings of the actors.
@@ -85,8 +95,10 @@ pub struct ActorSystemConfig {
     pub watch_fragment_bytes: usize,
     /// Larger events of one revision are [deferred](crate::watch_hub::DeferredEvents).
     pub watch_response_bytes_max: usize,
-    /// Connects to members with an `https` URL.
-    pub peer_tls: Option<Arc<Connector>>,
+    /// How to reach other members.
+    pub peers: PeerConfig,
+    /// Whether the remaining time of long leases survives a change of the leader.
+    pub lease_checkpoints: bool,
     /// How long a simple token is valid that is not used.
     pub token_ttl: Duration,
     /// The version that other members see, such as `3.7.1`.

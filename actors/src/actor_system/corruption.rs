@@ -126,10 +126,12 @@ impl ActorSystem {
         let mut checked = 0;
         loop {
             sleep(interval).await;
-            if self.raft_status().is_leader
-                && let Err(error) = self.compare_compactions(interval, &mut checked).await
-            {
-                tracing::warn!(%error, "failed to check compaction hashes");
+            if !self.raft_status().is_leader {
+                continue;
+            }
+            match self.compare_compactions(interval, &mut checked).await {
+                Ok(()) => tracing::info!("finished compaction hash check"),
+                Err(error) => tracing::warn!(%error, "failed to check compaction hashes"),
             }
         }
     }
@@ -184,7 +186,7 @@ impl ActorSystem {
         join_all(asking).await
     }
 
-    async fn ask_hash(
+    pub(super) async fn ask_hash(
         &self,
         member: u64,
         revision: i64,
@@ -211,7 +213,11 @@ impl ActorSystem {
 
 /// Why the answer of another member shows that it is corrupt. `own` is the leader's hash at the
 /// same revision, and `newest` its revision and compact revision after the answer.
-fn difference(own: &HashKv, newest: (i64, i64), answer: &answer::HashKv) -> Option<&'static str> {
+pub(super) fn difference(
+    own: &HashKv,
+    newest: (i64, i64),
+    answer: &answer::HashKv,
+) -> Option<&'static str> {
     if answer.revision > newest.0 {
         return Some("revision from follower must be less than or equal to leader's");
     }

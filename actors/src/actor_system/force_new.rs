@@ -81,7 +81,7 @@ fn members_at(cluster: &ClusterState, entries: &[Entry]) -> Result<ClusterState,
             OpenError::Mismatch(format!("entry {} cannot be read: {error}", entry.index))
         })?;
         // A refused change has no effect, as when it was applied.
-        let _ = cluster.change(&change);
+        let _ = cluster.apply_change(entry.index, &change);
     }
     Ok(cluster)
 }

@@ -1,6 +1,6 @@
 //! The actor system's API for the network services.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -13,11 +13,14 @@ use tonic::service::Routes;
 use super::config::MembershipRules;
 use super::promotion_metrics::PromotionMetrics;
 use super::request_batcher::{ReadWaiter, RequestBatcher};
+use crate::EtcdVersion;
+use crate::apply_loop::ApplyMessage;
 use crate::auth::{Caller, SimpleTokens};
 use crate::compactor::CompactorMessage;
 use crate::lease_manager::LeaseMessage;
 use crate::log_entry::{introduced_in, is_shallow, prepare_txn};
-use crate::mvcc::{Applied, HashKv, MvccMessage, QueryReply, View};
+use crate::mixed::{add_range_guards, check_proposal};
+use crate::mvcc::{Applied, HashKv, MvccMessage, Outcome, QueryReply, View};
 use crate::peer_transport::{PeerMessage, PeerService, PeerStatus};
 use crate::proposer::Proposer;
 use crate::quota::Quota;
@@ -60,7 +63,12 @@ pub struct ActorSystem {
     /// See [`Opened`](super::Opened).
     pub(super) wal_client_urls: Arc<BTreeMap<u64, Vec<String>>>,
     pub(super) promotion_metrics: PromotionMetrics,
-    pub(super) tokens: SimpleTokens,
+    pub(super) tokens: Published<SimpleTokens>,
+    pub(super) apply_loop: Mailbox<ApplyMessage>,
+    /// The highest cluster version since this process has caught up.
+    pub(super) highest_version: Published<Option<EtcdVersion>>,
+    /// The peers whose store differed from this member's at the last comparison.
+    pub(super) differing_peers: Published<BTreeSet<u64>>,
     pub(super) lease_ttl_min_s: i64,
     pub(super) request_timeout: Duration,
 }
@@ -121,8 +129,16 @@ impl ActorSystem {
     }
 
     /// The simple tokens that are valid on this member.
-    pub fn tokens(&self) -> &SimpleTokens {
-        &self.tokens
+    pub fn tokens(&self) -> Arc<SimpleTokens> {
+        self.tokens.get()
+    }
+
+    /// Revokes all simple tokens on this member.
+    pub async fn clear_tokens(&self) {
+        let (done, cleared) = oneshot::channel();
+        // Both fail only when the member stops.
+        let _ = self.apply_loop.send(ApplyMessage::ClearTokens(done)).await;
+        let _ = cleared.await;
     }
 
     /// Replicates and applies a write, if the caller is permitted to make it.
@@ -141,6 +157,8 @@ impl ActorSystem {
         {
             return Err(Error::NotCapable);
         }
+        self.check_peers_can_apply(caller, &op)?;
+        let mut has_guard = false;
         let op = match op {
             Op::LeaseGrant(mut grant) => {
                 grant.ttl = grant.ttl.max(self.lease_ttl_min_s);
@@ -148,12 +166,30 @@ impl ActorSystem {
             }
             Op::Txn(txn) if !is_shallow(&txn) => return Err(Error::TxnTooDeep),
             Op::Txn(mut txn) => {
-                prepare_txn(&mut txn, self.view().compact_revision());
+                let view = self.view();
+                prepare_txn(&mut txn, view.compact_revision());
+                has_guard = add_range_guards(&mut txn, view.cluster());
                 Op::Txn(txn)
             }
             op => op,
         };
-        self.proposer.propose(caller, op).await
+        let mut applied = self.proposer.propose(caller, op).await?;
+        if has_guard && let Outcome::Txn(response) = &mut applied.outcome {
+            response.responses.pop();
+        }
+        Ok(applied)
+    }
+
+    fn check_peers_can_apply(&self, caller: &Caller, op: &Op) -> Result<(), Error> {
+        // The most frequent write is the same in every version.
+        if matches!(op, Op::Put(_)) {
+            return Ok(());
+        }
+        let (view, peers) = (self.view(), self.peer_status.get());
+        let mut others = view.cluster().members.keys().filter(|id| **id != self.identity.member_id);
+        others.try_for_each(|id| {
+            check_proposal(op, caller, view.cluster(), peers.programs.get(id).copied())
+        })
     }
 
     /// Waits until [`ActorSystem::view`] has everything that was committed at the time of
@@ -204,6 +240,11 @@ impl ActorSystem {
     pub fn peer_grpc_routes(&self) -> Routes {
         let service = self.peer_service.as_ref().map(PeerService::server);
         service.map_or_else(Routes::default, Routes::new)
+    }
+
+    /// The HTTP routes for members that run etcd.
+    pub fn peer_http_routes(&self) -> axum::Router {
+        self.peer_service.as_ref().map(PeerService::etcd_routes).unwrap_or_default()
     }
 
     /// Opens a watch stream.

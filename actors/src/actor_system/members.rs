@@ -13,8 +13,9 @@ use tokio::sync::oneshot;
 use tokio::time::timeout;
 
 use super::handle::ActorSystem;
-use crate::auth::Caller;
+use crate::auth::{Caller, Secret};
 use crate::cluster::{MemberChange, MemberInfo, quorum};
+use crate::mixed;
 use crate::peer_transport::{PeerMessage, PeerStatus};
 use crate::raft_node::RaftMessage;
 use crate::shared::Error;
@@ -46,9 +47,18 @@ impl ActorSystem {
     /// [`Error::TooManyRequests`] at once when too many questions wait; the other member's
     /// error, or the reason why it cannot be reached.
     pub async fn ask_peer(&self, to: u64, question: question::Question) -> Result<Answer, Error> {
+        self.ask_peer_as(to, question, None).await
+    }
+
+    async fn ask_peer_as(
+        &self,
+        to: u64,
+        question: question::Question,
+        token: Option<Secret>,
+    ) -> Result<Answer, Error> {
         let question = Question { question: Some(question) };
         let (reply, answer) = oneshot::channel();
-        self.peer_transport.try_send(PeerMessage::Ask { to, question, reply })?;
+        self.peer_transport.try_send(PeerMessage::Ask { to, question, token, reply })?;
         answer.await.unwrap_or(Err(Error::Stopped))
     }
 
@@ -97,7 +107,8 @@ impl ActorSystem {
             self.check_addition(is_learner)?;
         }
         let member = MemberInfo { id, peer_urls, is_learner, ..MemberInfo::default() };
-        let max_learners = self.rules.max_learners;
+        let (etcd, configured) = (self.peers().oldest_etcd(), self.rules.max_learners);
+        let max_learners = etcd.map_or(configured, |etcd| mixed::max_learners(etcd, configured));
         self.change_members(&MemberChange::Add { member, max_learners }).await
     }
 
@@ -124,6 +135,10 @@ impl ActorSystem {
     pub async fn remove_member(&self, id: u64) -> Result<(), Error> {
         if self.rules.strict {
             self.check_removal(id)?;
+        }
+        // castd would refuse the entry when it applies it, but a learner that runs etcd would not.
+        if self.view().cluster().voters().all(|voter| voter.id == id) {
+            return Err(refusal("remove", id, Error::MemberNotEnoughStarted));
         }
         self.transfer_before_removal(id).await;
         let change = MemberChange::Remove { id };
@@ -212,18 +227,19 @@ impl ActorSystem {
     }
 
     /// Promotes a learner to a voter, through the leader: only it knows the learner's progress.
-    /// Retries without a time limit while there is no leader; the caller sets one.
+    /// Retries without a time limit while there is no leader; the caller sets one. A leader that runs
+    /// etcd checks the client's `token`.
     ///
     /// # Errors
     /// [`Error::MemberNotFound`], [`Error::MemberNotLearner`],
     /// [`Error::LearnerNotReady`], [`Error::MemberNotEnoughStarted`], or those of the proposal.
-    pub async fn promote_member(&self, id: u64) -> Result<(), Error> {
+    pub async fn promote_member(&self, id: u64, token: Option<&Secret>) -> Result<(), Error> {
         loop {
             let leader = self.raft_status().leader;
             let outcome = match leader {
                 0 => Err(Error::NotLeader),
                 own if own == self.identity.member_id => self.promote_as_leader(id).await,
-                other => self.ask_to_promote(other, id).await,
+                other => self.ask_to_promote(other, id, token.cloned()).await,
             };
             match outcome {
                 // The leader may have changed.
@@ -234,9 +250,14 @@ impl ActorSystem {
         }
     }
 
-    async fn ask_to_promote(&self, leader: u64, id: u64) -> Result<(), Error> {
+    async fn ask_to_promote(
+        &self,
+        leader: u64,
+        id: u64,
+        token: Option<Secret>,
+    ) -> Result<(), Error> {
         let question = question::Question::Promote(question::Promote { member_id: id });
-        match self.ask_peer(leader, question).await.map(|answer| answer.answer) {
+        match self.ask_peer_as(leader, question, token).await.map(|answer| answer.answer) {
             // Waits until this member has applied the promotion, too.
             Ok(Some(answer::Answer::Promote(_))) => self.read_index().await,
             // The outcome is unknown. Retries, as etcd does.

@@ -47,7 +47,8 @@ fn member() -> Assembled {
         watch_progress: Duration::from_secs(600),
         watch_response_bytes_max: usize::MAX,
         watch_fragment_bytes: 2 << 20,
-        peer_tls: None,
+        peers: Default::default(),
+        lease_checkpoints: true,
         token_ttl: Duration::from_secs(300),
         version: "3.7.1".to_owned(),
         registry: prometheus::Registry::new(),
@@ -80,7 +81,7 @@ fn promotion_waits_until_committed_addition_is_applied() {
     assert_eq!(adding.as_mut().now_or_never(), None);
     commit(&mut member);
 
-    let mut promoting = pin!(actors.promote_member(LEARNER));
+    let mut promoting = pin!(actors.promote_member(LEARNER, None));
     for _ in 0..2 {
         assert_eq!(promoting.as_mut().now_or_never(), None, "the addition is not applied yet");
         commit(&mut member);

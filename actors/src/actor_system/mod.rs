@@ -18,6 +18,7 @@ mod config;
 mod corruption;
 mod create;
 mod data_dir;
+mod divergence;
 mod force_new;
 mod handle;
 mod leases;
@@ -33,13 +34,15 @@ mod peer_requests;
 mod promotion_metrics;
 mod request_batcher;
 mod start;
+mod versions;
 
 pub use assemble::{Assembled, HubParts, Incarnation, PeerParts, StartError, WalToRaft, assemble};
-pub use config::{ActorSystemConfig, MembershipRules, WatchThreads};
+pub use config::{ActorSystemConfig, MembershipRules, PeerConfig, WatchThreads};
 pub use create::create;
 #[cfg(any(test, feature = "sim"))]
 pub(crate) use data_dir::DataDir;
 pub use data_dir::OpenError;
+pub use divergence::DivergenceMonitor;
 pub use handle::ActorSystem;
 pub use leases::LeaseInfo;
 #[cfg(any(test, feature = "sim"))]

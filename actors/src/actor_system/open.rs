@@ -29,7 +29,8 @@ const BLOCKS_AHEAD: usize = 64;
 pub enum InitialState {
     /// As part of a new cluster. All its members start with the same list of members.
     Bootstrap(ClusterState),
-    /// In an existing cluster with these members. Its leader sends a snapshot.
+    /// In an existing cluster with these members. Its leader sends a snapshot, or the log of etcd from
+    /// the first entry.
     Join(ClusterState),
 }
 

@@ -5,6 +5,7 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 
 use super::handle::ActorSystem;
+use crate::EtcdVersion;
 use crate::peer_transport::QuestionHandler;
 use crate::shared::Error;
 
@@ -24,6 +25,10 @@ impl QuestionHandler for ActorSystem {
                     answer::Answer::Promote(answer::Promote {})
                 }
                 Some(question::Question::HashKv(request)) => {
+                    // Only a member that has diverged lacks a revision after a read index.
+                    if request.revision > self.view().revision() {
+                        self.read_index().await?;
+                    }
                     let found = self.hash_kv(request.revision).await?;
                     answer::Answer::HashKv(answer::HashKv {
                         hash: found.hash,
@@ -37,6 +42,10 @@ impl QuestionHandler for ActorSystem {
             Ok(Answer { answer: Some(answer) })
         }
         .boxed()
+    }
+
+    fn held_version(&self) -> Option<EtcdVersion> {
+        Self::held_version(self)
     }
 }
 

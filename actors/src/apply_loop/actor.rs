@@ -6,7 +6,7 @@ use actix::{Actor, AsyncContext, Context, StreamHandler};
 use futures::FutureExt;
 
 use super::{ApplyCore, ApplyMessage, Committed, Install, Plan};
-use crate::auth::SimpleTokens;
+use crate::auth::{SimpleTokens, TokenChange};
 use crate::compactor::CompactorMessage;
 use crate::mvcc::{ApplyBatch, MvccMessage, OperationKind};
 use crate::peer_transport::PeerMessage;
@@ -28,7 +28,7 @@ pub struct ApplyEdges {
     /// Connects to the members.
     pub peers: Mailbox<PeerMessage>,
     /// The tokens of users who have logged in.
-    pub tokens: SimpleTokens,
+    pub tokens: Published<SimpleTokens>,
     /// The keys of the v2 API. Their watches wait for this state, which no other change wakes.
     pub v2: Published<V2Store>,
 }
@@ -75,6 +75,11 @@ impl ApplyLoop {
                         self.apply(std::mem::take(&mut committed));
                         self.install(install);
                     }
+                    ApplyMessage::ClearTokens(done) => {
+                        self.change_tokens(vec![TokenChange::Clear]);
+                        // The member may be stopping.
+                        let _ = done.send(());
+                    }
                 }
             }
             self.apply(committed);
@@ -85,12 +90,20 @@ impl ApplyLoop {
         match self.core.plan(committed) {
             Ok(Some(plan)) => {
                 self.send_membership_changes(&plan);
-                plan.token_changes.into_iter().for_each(|change| self.edges.tokens.apply(change));
+                self.change_tokens(plan.token_changes);
                 self.publish_v2();
                 self.send_batch(plan.batch);
             }
             Ok(None) => {}
             Err(error) => (self.fatal)(NAME, error),
+        }
+    }
+
+    fn change_tokens(&self, changes: Vec<TokenChange>) {
+        if !changes.is_empty() {
+            let mut tokens = SimpleTokens::clone(&self.edges.tokens.get());
+            changes.into_iter().for_each(|change| tokens.apply(change));
+            self.edges.tokens.set(Arc::new(tokens));
         }
     }
 
@@ -137,7 +150,7 @@ impl ApplyLoop {
     /// Replaces the state with a snapshot's. Like a compaction, it may leave records to free.
     fn install(&mut self, install: Install) {
         // The log entries that the snapshot replaces may have revoked some.
-        self.edges.tokens.clear();
+        self.change_tokens(vec![TokenChange::Clear]);
         self.core = ApplyCore::new(install.state.meta().cluster.clone());
         self.publish_v2();
         self.send_members();

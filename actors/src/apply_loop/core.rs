@@ -14,6 +14,7 @@ use super::{Committed, CommittedEntry, auth, membership};
 use crate::auth::{Access, Caller, TokenChange};
 use crate::cluster::ClusterState;
 use crate::log_entry::{Rules, decode_request};
+use crate::mixed::remove_outer_ranges;
 use crate::mvcc::{ApplyBatch, Operation, OperationKind, OperationName, Outcome};
 use crate::shared::{Error, InjectedFault, is_injected};
 
@@ -111,6 +112,9 @@ impl ApplyCore {
         let rules = Rules::of(&header);
         if let Op::Txn(txn) = &mut op {
             rules.translate_txn(txn);
+            if rules == Rules::Etcd {
+                remove_outer_ranges(txn, &self.cluster);
+            }
         }
         let name = operation_name(&op);
         // The default does not allocate, and most entries have it.
@@ -167,13 +171,21 @@ impl ApplyCore {
                 );
                 let cluster = Arc::make_mut(&mut self.cluster);
                 cluster.version = Some(version.ver);
+                if let Some(target) = cluster.downgrade.0
+                    && cluster.minor_version() == Some(target)
+                {
+                    tracing::info!({ "target-version" = %target }, "The server is ready to downgrade");
+                }
                 cluster.record_in_v2(1);
                 OperationKind::Decided(Ok(Outcome::Done))
             }
-            // Reads have no effect, users and roles are handled before, and downgrades are not
-            // supported yet: only logs of etcd have them.
+            Op::DowngradeInfoSet(downgrade) => {
+                let target = downgrade.ver.parse().ok().filter(|_| downgrade.enabled);
+                Arc::make_mut(&mut self.cluster).downgrade.0 = target;
+                OperationKind::Decided(Ok(Outcome::Done))
+            }
+            // Reads have no effect, and users and roles are handled before.
             Op::Range(_)
-            | Op::DowngradeInfoSet(_)
             | Op::AuthEnable(_)
             | Op::AuthDisable(_)
             | Op::AuthStatus(_)
@@ -423,7 +435,7 @@ mod tests {
         let mut core = ApplyCore::new(ClusterState { members, ..ClusterState::default() });
         for (id, changed) in [(1, true), (2, false)] {
             let update = MemberChange::Update { id, peer_urls: vec![format!("http://{id}")] };
-            let committed = Committed { entries: vec![change(1, &update)] };
+            let committed = Committed { entries: vec![change(2, &update)] };
             let plan = core.plan(vec![committed]).unwrap().unwrap();
             assert_eq!((plan.members_changed, plan.conf_changes[0].node_id), (changed, 0));
         }

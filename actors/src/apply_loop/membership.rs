@@ -30,16 +30,13 @@ pub(super) fn apply_change(
         return Err("it is a joint membership change, which castd never proposes".to_owned());
     }
     let change = decode_member_change(&entry.data)?;
-    let outcome = cluster.change(&change);
+    let outcome = cluster.apply_change(entry.index, &change);
     let member_id = format!("{:x}", change.member_id());
     match outcome {
         Ok(()) => tracing::info!({ "member-id" = member_id, ?change }, "applied membership change"),
         Err(error) => {
             tracing::warn!({ "member-id" = member_id, ?change, %error }, "refused membership change");
         }
-    }
-    if outcome.is_ok() {
-        cluster.record_in_v2(change.v2_changes());
     }
     let name = match change {
         MemberChange::Add { .. } => OperationName::ClusterMemberAdd,

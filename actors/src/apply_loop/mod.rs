@@ -1,6 +1,7 @@
 //! ApplyLoop: turns committed entries into operations, in log order.
 //!
-//! Owns the cluster's state (members, alarms, version, users), which decides what an entry does.
+//! Owns the cluster's state (members, alarms, version, users), which decides what an entry does,
+//! and the simple tokens.
 //! Receives committed entries from RaftNode. Sends batches of operations to Mvcc, and tells
 //! Compactor of compactions. Before that, it sends membership changes to RaftNode and
 //! PeerTransport. Never answers a client: outcomes that it decides go through Mvcc like all
@@ -19,13 +20,15 @@ pub use core::{ApplyCore, Plan};
 use crate::mvcc::Reply;
 use crate::snapshot::ReceivedSnapshot;
 
-/// Messages from RaftNode, in log order.
+/// Messages to ApplyLoop. Those of RaftNode are in log order.
 #[derive(Debug)]
 pub enum ApplyMessage {
     /// Apply these entries.
     Committed(Committed),
     /// Replace the whole state with a snapshot's.
     Install(Install),
+    /// Revoke all tokens on this member, and then reply.
+    ClearTokens(tokio::sync::oneshot::Sender<()>),
 }
 
 /// A snapshot that raft has accepted.

@@ -310,7 +310,7 @@ impl LeaseManager {
         let question = question::Question::KeepAlive(question::KeepAlive { ids });
         let question = Question { question: Some(question) };
         let (reply, answer) = oneshot::channel();
-        let _ = self.edges.peers.try_send(PeerMessage::Ask { to, question, reply });
+        let _ = self.edges.peers.try_send(PeerMessage::Ask { to, question, token: None, reply });
         let request = async move {
             match answer.await.unwrap_or(Err(Error::Stopped))?.answer {
                 Some(answer::Answer::KeepAlive(answer)) => Ok(answer.ttl_s),

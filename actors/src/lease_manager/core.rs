@@ -33,6 +33,9 @@ pub struct LeaseSettings {
     pub promotion_grace_ms: u64,
     /// Leases that one [`LeaseCore::step`] handles.
     pub leases_per_step: usize,
+    /// Whether a leader writes checkpoints, and starts from them. Otherwise it only clears those that
+    /// it finds when it renews a lease: a leader that runs etcd would never clear them.
+    pub uses_checkpoints: bool,
     /// The interval of checkpoints, for leases that expire later than that.
     pub checkpoint_interval_ms: u64,
     /// Checkpoints of leases in one tick.
@@ -50,6 +53,7 @@ impl Default for LeaseSettings {
             first_batch: 16,
             promotion_grace_ms: 1000,
             leases_per_step: 2048,
+            uses_checkpoints: true,
             checkpoint_interval_ms: 300_000,
             checkpoints_per_tick: 1000,
             stall_ms: 1500,
@@ -252,17 +256,18 @@ impl LeaseCore {
 
     fn schedule_leases(&mut self) {
         let Some(mut start) = self.unscheduled.take() else { return };
-        let (epoch, is_leader) = (self.epoch, self.leader_term.is_some());
+        let epoch = self.epoch;
         let from_ms = self.epoch_start_ms + self.settings.promotion_grace_ms;
-        let checkpoint_ms = self.epoch_start_ms + self.settings.checkpoint_interval_ms;
+        let checkpoint_ms = self.next_checkpoint_ms(self.epoch_start_ms);
         let mut left = self.settings.leases_per_step.max(1);
         for (id, lease) in self.leases.range_mut::<i64, _>((start, Unbounded)).take(left) {
             start = Excluded(*id);
             left -= 1;
             if lease.epoch != epoch {
-                let expires_ms = from_ms.saturating_add(lease.initial_ttl_s().saturating_mul(1000));
+                let expires_ms =
+                    from_ms.saturating_add(lease.initial_ttl_ms(self.settings.uses_checkpoints));
                 self.schedule.set_expiry(*id, lease, epoch, expires_ms);
-                self.schedule.set_checkpoint(*id, lease, is_leader.then_some(checkpoint_ms));
+                self.schedule.set_checkpoint(*id, lease, checkpoint_ms);
             }
         }
         if left == 0 {
@@ -282,7 +287,7 @@ impl LeaseCore {
             return lease.expires_ms;
         }
         let from_ms = self.epoch_start_ms + self.settings.promotion_grace_ms;
-        from_ms.saturating_add(lease.initial_ttl_s().saturating_mul(1000))
+        from_ms.saturating_add(lease.initial_ttl_ms(self.settings.uses_checkpoints))
     }
 
     /// Schedules a lease before the values change from which its expiry is computed.
@@ -378,9 +383,14 @@ impl LeaseCore {
 
     /// Schedules a lease's next checkpoint, if this member leads and the lease expires later.
     fn schedule_checkpoint(&mut self, id: i64, now_ms: u64) {
+        let at_ms = self.next_checkpoint_ms(now_ms);
         let Some(lease) = self.leases.get_mut(&id) else { return };
-        let at_ms = now_ms + self.settings.checkpoint_interval_ms;
-        self.schedule.set_checkpoint(id, lease, self.leader_term.map(|_| at_ms));
+        self.schedule.set_checkpoint(id, lease, at_ms);
+    }
+
+    fn next_checkpoint_ms(&self, now_ms: u64) -> Option<u64> {
+        let writes_checkpoints = self.settings.uses_checkpoints && self.leader_term.is_some();
+        writes_checkpoints.then_some(now_ms + self.settings.checkpoint_interval_ms)
     }
 }
 

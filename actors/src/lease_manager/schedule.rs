@@ -21,10 +21,10 @@ pub(super) struct Lease {
 
 impl Lease {
     /// The TTL that a new leader starts with.
-    pub(super) fn initial_ttl_s(&self) -> u64 {
-        let has_checkpoint = self.checkpointed_ttl_s > 0;
+    pub(super) fn initial_ttl_ms(&self, uses_checkpoints: bool) -> u64 {
+        let has_checkpoint = uses_checkpoints && self.checkpointed_ttl_s > 0;
         let ttl_s = if has_checkpoint { self.checkpointed_ttl_s } else { self.granted_ttl_s };
-        u64::try_from(ttl_s).unwrap_or(0)
+        u64::try_from(ttl_s).unwrap_or(0).saturating_mul(1000)
     }
 }
 

@@ -12,7 +12,7 @@ use tokio::sync::mpsc::error::TrySendError;
 
 use super::link::{self, LinkHandle};
 use super::link_context::{LinkContext, LossReporter, PendingQuestion};
-use super::messages::{Notice, PeerMessage, PeerStatus};
+use super::messages::{EtcdStream, Notice, PeerMessage, PeerStatus};
 use super::metrics::PeerMetrics;
 use super::pacing::SharedRate;
 use super::queue::Lane;
@@ -21,6 +21,8 @@ use super::snapshot_lane::{OutgoingSnapshot, SnapshotSource};
 use super::unknown_peers::UnknownPeers;
 use super::wire::{CallMetadata, Refusal};
 use crate::cluster::ClusterState;
+use crate::mixed::Program;
+use crate::mvcc::View;
 use crate::raft_node::RaftInbound;
 use crate::shared::{Inbox, Mailbox, Published, Throttle};
 
@@ -43,6 +45,8 @@ pub struct PeerEdges {
     pub transport: Mailbox<PeerMessage>,
     /// The reachability of the members is published here.
     pub status: Published<PeerStatus>,
+    /// The latest view, for the members.
+    pub view: Published<View>,
     /// Provides the state for snapshots.
     pub snapshots: Arc<dyn SnapshotSource>,
 }
@@ -102,10 +106,17 @@ impl PeerTransport {
                 self.cluster = Some(cluster);
                 self.update_links();
             }
-            PeerMessage::Ask { to, question, reply } => {
-                self.ask(to, PendingQuestion::new(question, reply));
+            PeerMessage::Ask { to, question, token, reply } => {
+                self.ask(to, PendingQuestion::new(question, token, reply));
             }
             PeerMessage::Notice(notice) => self.handle_notice(notice),
+            PeerMessage::EtcdStream(EtcdStream { from, urls, kind, body }) => {
+                self.handle_call(from, urls, Instant::now());
+                if let Some(link) = self.links.get_mut(&from) {
+                    let timeout = self.settings.etcd.write_timeout;
+                    link.etcd_streams.attach(kind, body, link.metrics.clone(), timeout);
+                }
+            }
         }
     }
 
@@ -123,6 +134,7 @@ impl PeerTransport {
             Lane::Urgent => (&link.urgent, &link.metrics.dropped_urgent),
             Lane::Bulk | Lane::Snapshot => (&link.bulk, &link.metrics.dropped_bulk),
         };
+        let queue = link.etcd_streams.queue_for(message.msg_type()).unwrap_or(queue);
         if queue.try_send(message).is_err() {
             dropped.inc();
             link.metrics.send_failures.inc();
@@ -160,6 +172,10 @@ impl PeerTransport {
         let is_gone = |id: &u64| !members.contains_key(id) && !self.unknown_peers.contains(*id);
         for id in self.links.keys().copied().filter(is_gone).collect::<Vec<_>>() {
             let link = self.remove_link(id, "removed from the cluster");
+            // A member that joins applies etcd's log from the start, before its leader was added.
+            if let Some(link) = link.as_ref().filter(|_| !removed.contains(&id)) {
+                self.unknown_peers.keep_urls(id, link.urls.clone());
+            }
             self.removed_links.extend(link.map(|link| (Instant::now(), link)));
         }
         self.metrics.known(own_id, own_id).set(i64::from(members.contains_key(&own_id)));
@@ -184,12 +200,18 @@ impl PeerTransport {
         let metrics = self.metrics.link(self.settings.identity.member_id, peer);
         metrics.known.set(1);
         self.last_link_id += 1;
+        let own_urls = self.own_urls();
         let context = LinkContext {
             peer,
             link_id: self.last_link_id,
             dial_urls: Published::new(urls),
             settings: Arc::clone(&self.settings),
-            call_metadata: CallMetadata::new(&self.settings, peer, &self.own_urls()),
+            call_metadata: CallMetadata::new(&self.settings, peer, &own_urls),
+            own_urls,
+            all_metrics: self.metrics.clone(),
+            raft: self.edges.raft.clone(),
+            view: self.edges.view.clone(),
+            status: self.edges.status.clone(),
             loss_reporter: LossReporter::new(peer, self.edges.raft.clone(), self.settings.tick),
             metrics,
             snapshot_rate: self.snapshot_rate.clone(),
@@ -265,15 +287,18 @@ impl PeerTransport {
         self.metrics.remove_peer(self.settings.identity.member_id, id);
     }
 
-    /// This member's peer URLs in the cluster.
+    /// This member's peer URLs: those in the cluster, and those of its configuration.
     fn own_urls(&self) -> Vec<String> {
         let own_id = self.settings.identity.member_id;
         let member = self.cluster.as_ref().and_then(|cluster| cluster.members.get(&own_id));
-        member.map(|member| member.peer_urls.clone()).unwrap_or_default()
+        let known = member.map_or(&[][..], |member| &member.peer_urls);
+        let others = self.settings.advertised_urls.iter().filter(|url| !known.contains(url));
+        known.iter().chain(others).cloned().collect()
     }
 
     /// Removes a link. It stops when the returned handle is dropped.
     fn remove_link(&mut self, peer: u64, reason: &str) -> Option<LinkHandle> {
+        self.status.programs.remove(&peer);
         self.set_inactive(peer, reason);
         let link = self.links.remove(&peer)?;
         link.metrics.known.set(0);
@@ -288,8 +313,8 @@ impl PeerTransport {
 
     fn handle_notice(&mut self, notice: Notice) {
         match notice {
-            Notice::Connected { peer, link_id } if self.is_current(peer, link_id) => {
-                self.set_active(peer);
+            Notice::Connected { peer, link_id, program } if self.is_current(peer, link_id) => {
+                self.set_active(peer, program);
             }
             Notice::Disconnected { peer, link_id, error } if self.is_current(peer, link_id) => {
                 self.set_inactive(peer, &error);
@@ -306,10 +331,12 @@ impl PeerTransport {
 
     /// Handles a call of another member: it is reachable, so its link reconnects at once.
     fn handle_call(&mut self, from: u64, urls: Vec<String>, now: Instant) {
-        let Some(link) = self.links.get(&from) else {
+        let Some(link) = self.links.get_mut(&from) else {
             return self.link_unknown_peer(from, urls, now);
         };
-        link.reconnect.notify_waiters();
+        // Members that advertise the default URL would otherwise dial themselves.
+        let claimed = urls.iter().filter(|url| !self.settings.advertised_urls.contains(url));
+        link.set_claimed_urls(claimed.cloned().collect());
         if self.unknown_peers.contains(from) {
             self.refresh_unknown_peer(from, urls, now);
         }
@@ -320,12 +347,16 @@ impl PeerTransport {
         self.links.get(&peer).is_some_and(|link| link.link_id == link_id)
     }
 
-    fn set_active(&mut self, peer: u64) {
-        if let Some(link) = self.links.get(&peer) {
+    fn set_active(&mut self, peer: u64, program: Program) {
+        if let Some(link) = self.links.get_mut(&peer) {
             link.metrics.active.set(1);
+            if program == Program::Castd {
+                link.etcd_streams.close();
+            }
         }
         self.status.active_since.insert(peer, Instant::now());
-        tracing::info!({ "remote-peer-id" = format!("{peer:x}") }, "peer became active");
+        self.status.programs.insert(peer, program);
+        log_connection(self.settings.identity.member_id, peer, program);
         self.publish_status();
     }
 
@@ -406,6 +437,24 @@ impl PeerTransport {
             self.status.active_since.clear();
             self.update_links();
         }
+    }
+}
+
+fn log_connection(own_id: u64, peer: u64, program: Program) {
+    let peer = format!("{peer:x}");
+    tracing::info!({ "remote-peer-id" = peer, %program }, "peer became active");
+    // Scripts wait for this message.
+    tracing::info!(
+        { "local-member-id" = format!("{own_id:x}"), "remote-peer-id" = peer },
+        "established TCP streaming connection with remote peer"
+    );
+    if let Program::Etcd(release) = program
+        && let Some(update) = release.required_update()
+    {
+        tracing::warn!(
+            { "remote-peer-id" = peer, %program, "update-to" = %update },
+            "peer applies some requests differently; its data may diverge"
+        );
     }
 }
 

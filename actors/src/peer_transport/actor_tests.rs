@@ -6,6 +6,7 @@ use prometheus::Registry;
 
 use super::*;
 use crate::cluster::MemberInfo;
+use crate::mvcc::Store;
 use crate::shared::{Error, MailboxRegistry};
 use crate::snapshot::Export;
 use crate::wal_writer::Identity;
@@ -29,6 +30,7 @@ fn transport() -> (PeerTransport, Registry) {
         raft,
         transport: mailbox,
         status: Published::new(PeerStatus::default()),
+        view: Published::new(Store::default().view(1, 1, Arc::default())),
         snapshots: Arc::new(NoSnapshots),
     };
     let identity = Identity { cluster_id: 1, member_id: 1 };

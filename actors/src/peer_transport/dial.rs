@@ -1,6 +1,5 @@
-//! Opens connections to other members.
+//! Opens gRPC connections to other members.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use castd_proto::castdpb::peer_client::PeerClient;
@@ -8,6 +7,7 @@ use hyper_util::rt::TokioIo;
 use tonic::transport::{Channel, Endpoint, Uri};
 use tower::service_fn;
 
+use super::dialer::authority;
 use super::settings::{FRAME_BYTES_MAX, PeerSettings};
 use super::wire::Refusal;
 
@@ -31,9 +31,18 @@ pub(super) enum LinkError {
     /// The other member refused the call.
     #[error("refused: {0}")]
     Refused(Refusal),
+    /// This member cannot work with the other one, which runs etcd.
+    #[error("the peer runs etcd {version}: {refusal}")]
+    Unsupported { version: String, refusal: Refusal },
     /// The other member closed the stream, or the connection was lost.
     #[error("{0}")]
     Disconnected(String),
+}
+
+impl From<std::io::Error> for LinkError {
+    fn from(error: std::io::Error) -> Self {
+        Self::Disconnected(reason(&error))
+    }
 }
 
 impl From<tonic::Status> for LinkError {
@@ -53,41 +62,24 @@ pub(super) async fn dial(
     settings: &PeerSettings,
     keepalive_timeout: Duration,
 ) -> Result<PeerClient<Channel>, LinkError> {
-    let invalid = |reason: String| LinkError::Url { url: url.to_owned(), reason };
-    let tls = match (url.split_once("://"), &settings.tls) {
-        (Some(("http" | "unix", _)), _) => None,
-        (Some(("https", _)), Some(tls)) => Some(Arc::clone(tls)),
-        (Some(("https", _)), None) => {
-            return Err(invalid("this member has no TLS settings for peers".to_owned()));
-        }
-        _ => return Err(invalid("it is not an http, https or unix URL".to_owned())),
-    };
-    let endpoint = Endpoint::from_shared(url.to_owned()).map_err(|e| invalid(reason(&e)))?;
+    let scheme = if url.starts_with("https:") { "https" } else { "http" };
+    let endpoint = Endpoint::from_shared(format!("{scheme}://{}", authority(url)))
+        .map_err(|error| LinkError::Url { url: url.to_owned(), reason: reason(&error) })?;
     let interval = keepalive_timeout / 2;
     let endpoint = endpoint
         .connect_timeout(settings.connect_timeout)
-        .tcp_nodelay(true)
         .http2_keep_alive_interval(interval)
         .keep_alive_timeout(keepalive_timeout - interval)
         .keep_alive_while_idle(true)
         .initial_stream_window_size(WINDOW_BYTES)
         .initial_connection_window_size(WINDOW_BYTES);
-    let connecting = async {
-        match tls {
-            None => endpoint.connect().await,
-            Some(tls) => {
-                let connect = move |uri: Uri| {
-                    let tls = Arc::clone(&tls);
-                    async move {
-                        let address = uri.authority().map_or("", |authority| authority.as_str());
-                        castd_tls::connect(address, "h2", Some(&*tls)).await.map(TokioIo::new)
-                    }
-                };
-                endpoint.connect_with_connector(service_fn(connect)).await
-            }
-        }
+    let target = (settings.dialer.clone(), url.to_owned());
+    let connect = move |_: Uri| {
+        let (dialer, url) = target.clone();
+        async move { dialer.connect(&url, "h2").await.map(TokioIo::new) }
     };
-    let channel = connecting
+    let channel = endpoint
+        .connect_with_connector(service_fn(connect))
         .await
         .map_err(|e| LinkError::Connect { url: url.to_owned(), reason: reason(&e) })?;
     Ok(PeerClient::new(channel)

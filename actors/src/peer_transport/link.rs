@@ -9,14 +9,11 @@ use tokio::task::JoinSet;
 use super::link_context::{LinkContext, LossReporter, PendingQuestion};
 use super::message_lane::MessageLane;
 use super::metrics::LinkMetrics;
-use super::queue::{LaneReceiver, LaneSender, lane_queue};
+use super::queue::{BULK_QUEUE, LaneReceiver, LaneSender, URGENT_QUEUE, lane_queue};
+use super::rafthttp::OutgoingStreams;
 use super::snapshot_lane::{OutgoingSnapshot, SnapshotLane, SnapshotSource};
 use crate::shared::Published;
 
-/// Maximum number of messages and of bytes in the queue of the urgent lane.
-const URGENT_QUEUE: (usize, usize) = (4096, 16 << 20);
-/// The same for the bulk lane.
-const BULK_QUEUE: (usize, usize) = (4096, 64 << 20);
 /// Maximum number of queued questions.
 const QUESTION_QUEUE: usize = 256;
 
@@ -26,12 +23,17 @@ pub(super) struct LinkHandle {
     pub(super) link_id: u64,
     /// The member's peer URLs in the cluster.
     pub(super) urls: Vec<String>,
+    /// The member's previous URLs, and the URLs that it claims to have.
+    old_urls: Vec<String>,
+    claimed_urls: Vec<String>,
     dial_urls: Published<Vec<String>>,
+    /// The streams that the member has opened, if it runs etcd. They take precedence over the lanes.
+    pub(super) etcd_streams: OutgoingStreams,
     pub(super) urgent: LaneSender,
     pub(super) bulk: LaneSender,
     pub(super) snapshots: mpsc::Sender<OutgoingSnapshot>,
     pub(super) questions: mpsc::Sender<PendingQuestion>,
-    pub(super) reconnect: Arc<Notify>,
+    reconnect: Arc<Notify>,
     pub(super) metrics: LinkMetrics,
     pub(super) loss_reporter: LossReporter,
     _stop: oneshot::Sender<()>,
@@ -41,9 +43,21 @@ impl LinkHandle {
     /// Changes the member's URLs. Existing connections stay open, and the old URLs are still
     /// tried: the member listens on them until it is restarted.
     pub(super) fn set_urls(&mut self, urls: Vec<String>) {
-        let old = std::mem::replace(&mut self.urls, urls);
+        self.old_urls = std::mem::replace(&mut self.urls, urls);
+        self.update_dial_urls();
+    }
+
+    /// Also tries the URLs that the member claims to have: a member that has moved needs the cluster
+    /// to record its new URLs.
+    pub(super) fn set_claimed_urls(&mut self, urls: Vec<String>) {
+        self.claimed_urls = urls;
+        self.update_dial_urls();
+    }
+
+    fn update_dial_urls(&self) {
         let mut dial_urls = self.urls.clone();
-        dial_urls.extend(old.into_iter().filter(|url| !self.urls.contains(url)));
+        let others = self.claimed_urls.iter().chain(&self.old_urls);
+        dial_urls.extend(others.filter(|url| !self.urls.contains(url)).cloned());
         self.dial_urls.set(dial_urls.into());
         self.reconnect.notify_waiters();
     }
@@ -64,7 +78,10 @@ pub(super) fn start(context: LinkContext, source: Arc<dyn SnapshotSource>) -> Li
     let handle = LinkHandle {
         link_id: context.link_id,
         urls: context.dial_urls.get().to_vec(),
+        old_urls: Vec::new(),
+        claimed_urls: Vec::new(),
         dial_urls: context.dial_urls.clone(),
+        etcd_streams: OutgoingStreams::default(),
         urgent,
         bulk,
         snapshots,

@@ -7,13 +7,18 @@ use std::time::{Duration, Instant};
 use castd_proto::castdpb::{Answer, Question};
 use tokio::sync::{Notify, oneshot};
 
-use super::messages::PeerMessage;
-use super::metrics::LinkMetrics;
+use super::messages::{PeerMessage, PeerStatus};
+use super::metrics::{LinkMetrics, PeerMetrics};
 use super::pacing::SharedRate;
 use super::settings::PeerSettings;
 use super::wire::CallMetadata;
+use crate::auth::Secret;
+use crate::mvcc::View;
 use crate::raft_node::RaftInbound;
 use crate::shared::{Error, Mailbox, Published};
+
+/// Maximum number of questions in flight.
+pub(super) const CALLS_MAX: usize = 256;
 
 /// What the lanes of a link share.
 #[derive(Clone)]
@@ -25,7 +30,14 @@ pub(super) struct LinkContext {
     pub(super) dial_urls: Published<Vec<String>>,
     pub(super) settings: Arc<PeerSettings>,
     pub(super) call_metadata: CallMetadata,
+    /// This member's peer URLs, as it tells them to peers.
+    pub(super) own_urls: Vec<String>,
     pub(super) metrics: LinkMetrics,
+    /// For the messages of etcd, which arrive on connections that the link opens.
+    pub(super) all_metrics: PeerMetrics,
+    pub(super) raft: Mailbox<RaftInbound>,
+    pub(super) view: Published<View>,
+    pub(super) status: Published<PeerStatus>,
     pub(super) loss_reporter: LossReporter,
     /// Shared by the snapshots to all members.
     pub(super) snapshot_rate: SharedRate,
@@ -69,12 +81,17 @@ impl LossReporter {
 #[derive(Debug)]
 pub(super) struct PendingQuestion {
     pub(super) question: Question,
+    pub(super) token: Option<Secret>,
     reply: Option<oneshot::Sender<Result<Answer, Error>>>,
 }
 
 impl PendingQuestion {
-    pub(super) fn new(question: Question, reply: oneshot::Sender<Result<Answer, Error>>) -> Self {
-        Self { question, reply: Some(reply) }
+    pub(super) fn new(
+        question: Question,
+        token: Option<Secret>,
+        reply: oneshot::Sender<Result<Answer, Error>>,
+    ) -> Self {
+        Self { question, token, reply: Some(reply) }
     }
 
     pub(super) fn answer(mut self, result: Result<Answer, Error>) {

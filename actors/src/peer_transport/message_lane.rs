@@ -9,7 +9,6 @@ use castd_proto::castdpb::{Delivered, Parcel};
 use futures::StreamExt;
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
-use raft::eraftpb::{Message, MessageType};
 use tokio::sync::mpsc;
 use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
 use tokio_stream::wrappers::ReceiverStream;
@@ -17,18 +16,17 @@ use tonic::Streaming;
 use tonic::transport::Channel;
 
 use super::dial::{LinkError, dial};
-use super::link_context::{LinkContext, PendingQuestion};
+use super::link_context::{CALLS_MAX, LinkContext, PendingQuestion};
 use super::messages::{Notice, PeerMessage};
 use super::pacing::Backoff;
-use super::queue::{Batch, Lane, LaneReceiver};
+use super::queue::{Batch, Lane, LaneReceiver, count_appends};
+use super::rafthttp::EtcdConnection;
 use super::wire::{CallMetadata, from_answer, is_answer_to};
+use crate::mixed::Program;
 use crate::shared::{Error, Throttle};
 
 /// Minimum interval between log entries about failed connection attempts.
 const FAILURE_LOG_INTERVAL: Duration = Duration::from_secs(30);
-
-/// Maximum number of questions in flight.
-const CALLS_MAX: usize = 256;
 
 /// The task of a lane.
 pub(super) struct MessageLane {
@@ -41,6 +39,12 @@ pub(super) struct MessageLane {
     /// Index of the URL for the next connection attempt.
     next_url: usize,
     failure_log: Throttle,
+}
+
+/// A lane's connection, in the protocol of the other member.
+enum Connection {
+    Castd(Box<OpenStream>),
+    Etcd(Box<EtcdConnection>),
 }
 
 /// A stream that the other member has accepted.
@@ -78,11 +82,20 @@ impl MessageLane {
     pub(super) async fn run(mut self) {
         while !self.queue.is_closed() {
             match self.connect().await {
-                Ok(stream) => {
+                Ok(connection) => {
                     self.backoff.reset();
                     let (peer, link_id) = (self.context.peer, self.context.link_id);
-                    self.notify(Notice::Connected { peer, link_id }).await;
-                    let error = self.send_on(stream).await;
+                    let program = match &connection {
+                        Connection::Castd(_) => Program::Castd,
+                        Connection::Etcd(etcd) => Program::Etcd(etcd.release()),
+                    };
+                    self.notify(Notice::Connected { peer, link_id, program }).await;
+                    let error = match connection {
+                        Connection::Castd(stream) => self.send_on(*stream).await,
+                        Connection::Etcd(etcd) => {
+                            etcd.run(&mut self.queue, self.questions.as_mut()).await
+                        }
+                    };
                     self.disconnected(&error).await;
                 }
                 Err(error) => self.connect_failed(&error).await,
@@ -91,21 +104,33 @@ impl MessageLane {
         }
     }
 
-    /// Opens a stream to the next of the member's URLs.
-    async fn connect(&mut self) -> Result<OpenStream, LinkError> {
+    /// Connects to the next of the member's URLs. Any attempt may find another program there.
+    async fn connect(&mut self) -> Result<Connection, LinkError> {
         let urls = self.context.dial_urls.get();
         let url = urls.get(self.next_url % urls.len().max(1)).ok_or(LinkError::NoUrl)?.clone();
         self.next_url += 1;
+        match self.open_stream(&url).await {
+            Ok(stream) => Ok(Connection::Castd(stream.into())),
+            // etcd answers a gRPC call with an error at once.
+            Err(error @ (LinkError::Connect { .. } | LinkError::Disconnected(_))) => {
+                let etcd = EtcdConnection::open(&self.context, url, self.lane).await?;
+                etcd.map(|etcd| Connection::Etcd(etcd.into())).ok_or(error)
+            }
+            Err(error) => Err(error),
+        }
+    }
+
+    async fn open_stream(&mut self, url: &str) -> Result<OpenStream, LinkError> {
         let settings = &self.context.settings;
         let open = async {
-            let mut client = dial(&url, settings, settings.keepalive_timeout).await?;
+            let mut client = dial(url, settings, settings.keepalive_timeout).await?;
             let (parcels, body) = mpsc::channel(1);
             let request = self.context.call_metadata.request(ReceiverStream::new(body));
             let answers = client.deliver(request).await?.into_inner();
             Ok(OpenStream { client, parcels, answers })
         };
         let result = timeout(settings.connect_timeout, open).await;
-        result.unwrap_or_else(|_| Err(LinkError::Timeout { url: url.clone() }))
+        result.unwrap_or_else(|_| Err(LinkError::Timeout { url: url.to_owned() }))
     }
 
     /// Sends messages and questions until the stream breaks; returns the reason.
@@ -229,11 +254,6 @@ impl MessageLane {
 
 /// The stream is closed for sending.
 struct Closed;
-
-/// Number of messages with new log entries.
-pub(super) fn count_appends(messages: &[Message]) -> u64 {
-    messages.iter().filter(|message| message.msg_type() == MessageType::MsgAppend).count() as u64
-}
 
 /// Sends the queued messages as one parcel as soon as the stream accepts one. Cancel safe.
 async fn send_next(

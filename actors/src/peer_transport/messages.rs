@@ -4,12 +4,16 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Instant;
 
+use bytes::Bytes;
 use castd_proto::castdpb::{Answer, Question};
 use raft::eraftpb::Message;
-use tokio::sync::oneshot;
+use tokio::sync::{mpsc, oneshot};
 
 use super::wire::Refusal;
+use crate::auth::Secret;
 use crate::cluster::ClusterState;
+use crate::etcd::StreamKind;
+use crate::mixed::Program;
 use crate::shared::Error;
 
 /// Messages to PeerTransport.
@@ -28,11 +32,26 @@ pub enum PeerMessage {
         to: u64,
         /// The question.
         question: Question,
+        /// The token of the client that the question is for. etcd checks it for a promotion.
+        token: Option<Secret>,
         /// Receives the answer.
         reply: oneshot::Sender<Result<Answer, Error>>,
     },
     /// An event of a link or of [`PeerService`](super::PeerService).
     Notice(Notice),
+    /// A member that runs etcd has opened a stream for the messages to it.
+    EtcdStream(EtcdStream),
+}
+
+/// A stream that a member running etcd has opened.
+#[derive(Debug)]
+pub struct EtcdStream {
+    pub(super) from: u64,
+    /// The peer URLs that the caller claims to have.
+    pub(super) urls: Vec<String>,
+    pub(super) kind: StreamKind,
+    /// Takes the body of the response.
+    pub(super) body: mpsc::Sender<Bytes>,
 }
 
 /// An event that a link or [`PeerService`](super::PeerService) reports to PeerTransport.
@@ -44,6 +63,8 @@ pub enum Notice {
         peer: u64,
         /// Id of the link: links are replaced.
         link_id: u64,
+        /// The program that the member runs.
+        program: Program,
     },
     /// The urgent lane of a link lost its connection.
     Disconnected {
@@ -85,6 +106,16 @@ pub enum Notice {
 pub struct PeerStatus {
     /// The connected members, and when they were connected.
     pub active_since: BTreeMap<u64, Instant>,
+    /// The program of each peer when it was last connected. It may decide what is proposed, but never
+    /// how an entry is applied.
+    pub programs: BTreeMap<u64, Program>,
     /// Another member reported that this one was removed from the cluster.
     pub removed: bool,
+}
+
+impl PeerStatus {
+    /// The oldest version of etcd among the peers, if any of them runs etcd.
+    pub fn oldest_etcd(&self) -> Option<crate::EtcdVersion> {
+        self.programs.values().filter_map(|program| program.etcd_version()).min()
+    }
 }

@@ -13,6 +13,8 @@
 //! through [`PeerService`], the gRPC service that members call, and a slow RaftNode blocks their
 //! senders. Publishes in [`PeerStatus`] which members are reachable.
 //!
+//! A peer that runs etcd is reached over the same lanes with etcd's protocol; see `rafthttp`.
+//!
 //! A caller that this member does not know also gets a link for a while: it may have joined
 //! meanwhile, and lead.
 //!
@@ -21,6 +23,8 @@
 
 mod actor;
 mod dial;
+mod dialer;
+mod etcd_routes;
 mod link;
 mod link_context;
 mod message_lane;
@@ -28,6 +32,7 @@ mod messages;
 mod metrics;
 mod pacing;
 mod queue;
+mod rafthttp;
 mod service;
 mod settings;
 mod snapshot_lane;
@@ -38,10 +43,12 @@ mod unknown_peers;
 mod wire;
 
 pub use actor::{PeerEdges, PeerTransport};
-pub use messages::{Notice, PeerMessage, PeerStatus};
+pub use dialer::{Dialer, HttpConnection};
+pub use messages::{EtcdStream, Notice, PeerMessage, PeerStatus};
 pub use metrics::PeerMetrics;
 pub use queue::Lane;
+pub use rafthttp::{CASTD_VERSION_HEADER, hash_answer, hash_request, peer_error};
 pub use service::{PeerService, QuestionHandler, ServiceEdges};
-pub use settings::PeerSettings;
+pub use settings::{EtcdLimits, PeerSettings};
 pub use snapshot_lane::SnapshotSource;
 pub use wire::Refusal;

@@ -9,6 +9,10 @@ use tokio::sync::mpsc;
 
 use crate::shared::SendError;
 
+/// Maximum number of messages and of bytes in the queue of the urgent lane.
+pub(super) const URGENT_QUEUE: (usize, usize) = (4096, 16 << 20);
+/// The same for the bulk lane.
+pub(super) const BULK_QUEUE: (usize, usize) = (4096, 64 << 20);
 /// Size at which no further message is added to a parcel.
 pub(super) const PARCEL_BYTES_MAX: usize = 1 << 20;
 /// Maximum number of messages in a parcel.
@@ -50,6 +54,11 @@ impl Lane {
             | MessageType::MsgCheckQuorum => None,
         }
     }
+}
+
+/// Number of messages with new log entries.
+pub(super) fn count_appends(messages: &[Message]) -> u64 {
+    messages.iter().filter(|message| message.msg_type() == MessageType::MsgAppend).count() as u64
 }
 
 /// Creates a queue with a limit of messages and of bytes. An empty queue accepts a message of any

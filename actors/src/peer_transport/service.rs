@@ -16,16 +16,17 @@ use tokio::sync::Semaphore;
 use tonic::metadata::MetadataMap;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::message_lane::count_appends;
 use super::messages::{Notice, PeerMessage};
 use super::metrics::{CallerMetrics, PeerMetrics};
-use super::queue::Lane;
+use super::queue::{Lane, count_appends};
 use super::settings::{FRAME_BYTES_MAX, PeerSettings};
 use super::snapshot_receiver;
 use super::wire::{Refusal, check_call, claimed_ids, claimed_urls, to_answer};
+use crate::EtcdVersion;
 use crate::mvcc::View;
 use crate::raft_node::{RaftInbound, SnapshotHold};
 use crate::shared::{Error, Mailbox, Published};
+use crate::snapshot::ReceivedSnapshot;
 
 /// Answers the questions of other members.
 pub trait QuestionHandler: Send + Sync + 'static {
@@ -34,6 +35,11 @@ pub trait QuestionHandler: Send + Sync + 'static {
     /// # Errors
     /// Any error; the caller receives the same one.
     fn answer(&self, from: u64, question: Question) -> BoxFuture<'_, Result<Answer, Error>>;
+
+    /// The version to report to peers, if it is lower than this member's.
+    fn held_version(&self) -> Option<EtcdVersion> {
+        None
+    }
 }
 
 /// What [`PeerService`] sends to and reads of other actors.
@@ -52,13 +58,13 @@ pub struct ServiceEdges {
 /// The service `castdpb.Peer`. Clones share their state.
 #[derive(Clone)]
 pub struct PeerService {
-    inner: Arc<Inner>,
+    pub(super) inner: Arc<Inner>,
 }
 
-struct Inner {
-    settings: PeerSettings,
-    edges: ServiceEdges,
-    metrics: PeerMetrics,
+pub(super) struct Inner {
+    pub(super) settings: PeerSettings,
+    pub(super) edges: ServiceEdges,
+    pub(super) metrics: PeerMetrics,
     /// Limits the snapshots being received to one.
     snapshot: Arc<Semaphore>,
 }
@@ -109,7 +115,7 @@ impl Inner {
         self.notify(Notice::IncomingCall { from, urls: claimed_urls(metadata) });
     }
 
-    fn notify(&self, notice: Notice) {
+    pub(super) fn notify(&self, notice: Notice) {
         // Lost if PeerTransport is busy: the next call is reported too.
         let _ = self.edges.transport.try_send(PeerMessage::Notice(notice));
     }
@@ -198,7 +204,9 @@ impl Peer for PeerService {
         request: Request<Streaming<SnapshotPiece>>,
     ) -> Result<Response<SnapshotReceived>, Status> {
         let from = self.inner.check_call(request.metadata())?;
-        self.receive_snapshot(from, request.into_inner()).await?;
+        let receiving =
+            snapshot_receiver::receive(request.into_inner(), from, &self.inner.settings);
+        self.receive_snapshot(from, receiving).await?;
         Ok(Response::new(SnapshotReceived {}))
     }
 
@@ -221,15 +229,14 @@ fn stopped() -> Status {
 impl PeerService {
     /// Receives a snapshot, and waits until it is installed or raft has rejected it. Snapshots are
     /// received one at a time, since each is a complete state in memory.
-    async fn receive_snapshot(
+    pub(super) async fn receive_snapshot(
         &self,
         from: u64,
-        pieces: Streaming<SnapshotPiece>,
+        receiving: impl Future<Output = Result<(Message, ReceivedSnapshot), Status>>,
     ) -> Result<(), Status> {
         let _permit = self.inner.snapshot.acquire().await.map_err(|_| stopped())?;
         let guard = self.inner.metrics.caller(from).snapshots.begin();
-        let (message, state) =
-            snapshot_receiver::receive(pieces, from, &self.inner.settings).await?;
+        let (message, state) = receiving.await?;
         let (hold, released) = SnapshotHold::new();
         let inbound = RaftInbound::Snapshot { message, state, hold };
         self.inner.edges.raft.send(inbound).await.map_err(|_| stopped())?;
@@ -241,8 +248,9 @@ impl PeerService {
 
     fn info(&self) -> Answer {
         let settings = &self.inner.settings;
+        let held = self.inner.edges.questions.held_version();
         let info = answer::Info {
-            version: settings.version.clone(),
+            version: held.map_or_else(|| settings.version.clone(), |held| held.to_string()),
             cluster_version: settings.cluster_version.clone(),
             applied_index: self.inner.edges.view.get().applied_index(),
         };

@@ -4,14 +4,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use castd_storage::block_file::BlockFiles;
-use castd_tls::Connector;
 
+use super::dialer::Dialer;
 use crate::shared::request_timeout;
 use crate::wal_writer::Identity;
 
 /// Maximum size of a message, as in etcd. Must exceed the largest entry that any member accepts
 /// from its clients, together with what is sent with it.
-pub(super) const FRAME_BYTES_MAX: usize = 512 << 20;
+pub(super) const FRAME_BYTES_MAX: usize = crate::etcd::MESSAGE_BYTES_MAX as usize;
 
 /// Settings of the links to other members.
 #[derive(Clone, Debug)]
@@ -41,8 +41,34 @@ pub struct PeerSettings {
     pub snapshot_stall: Duration,
     /// Where received snapshots are written.
     pub block_files: Option<Arc<BlockFiles>>,
-    /// Connects to members with an `https` URL.
-    pub tls: Option<Arc<Connector>>,
+    /// Connects to the members.
+    pub dialer: Dialer,
+    /// This member's configured peer URLs. After a move they differ from its URLs in the cluster.
+    pub advertised_urls: Vec<String>,
+    /// This member's `--max-learners`.
+    pub max_learners: u32,
+    /// Whether this member's log begins with the founding of its cluster by castd.
+    pub has_founding_log: bool,
+    /// Limits of links to etcd.
+    pub etcd: EtcdLimits,
+}
+
+/// Limits of links to members that run etcd.
+#[derive(Clone, Copy, Debug)]
+pub struct EtcdLimits {
+    /// A stream from etcd is closed when nothing arrives for this long.
+    pub read_timeout: Duration,
+    /// A stream or a post to etcd is closed when it makes no progress for this long.
+    pub write_timeout: Duration,
+    /// Maximum number of concurrent requests to one member. Each request takes a connection.
+    pub requests_max: usize,
+}
+
+impl Default for EtcdLimits {
+    fn default() -> Self {
+        let timeout = Duration::from_secs(5);
+        Self { read_timeout: timeout, write_timeout: timeout, requests_max: 16 }
+    }
 }
 
 impl PeerSettings {
@@ -61,7 +87,11 @@ impl PeerSettings {
             snapshot_bytes_per_second: 40 << 20,
             snapshot_stall: Duration::from_secs(30),
             block_files: None,
-            tls: None,
+            dialer: Dialer::default(),
+            advertised_urls: Vec::new(),
+            max_learners: 1,
+            has_founding_log: false,
+            etcd: EtcdLimits::default(),
         }
     }
 

@@ -3,13 +3,11 @@
 //! A thread of low priority encodes the state piece by piece. Only a few pieces are buffered, so
 //! it is no faster than the network.
 
-use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
-use castd_proto::castdpb::peer_client::PeerClient;
+use bytes::{Bytes, BytesMut};
 use castd_proto::castdpb::{SnapshotPiece, snapshot_piece};
 use futures::future::BoxFuture;
 use futures::stream::{self, Stream, StreamExt};
@@ -17,11 +15,15 @@ use raft::eraftpb::Message;
 use tokio::sync::mpsc;
 use tokio::time::{interval_at, sleep, timeout};
 use tonic::Code;
-use tonic::transport::Channel;
 
 use super::dial::{LinkError, dial};
 use super::link_context::LinkContext;
 use super::pacing::SharedRate;
+use super::rafthttp::post_snapshot;
+use super::settings::PeerSettings;
+use crate::EtcdVersion;
+use crate::etcd::write_snapshot;
+use crate::mixed::{Program, check_snapshot};
 use crate::raft_node::RaftInbound;
 use crate::shared::{Error, Mailbox, SendError, lower_priority};
 use crate::snapshot::{Export, Exporter};
@@ -141,28 +143,87 @@ impl SnapshotLane {
               size = export.size_hint() },
             "sending snapshot"
         );
-        let mut client = self.connect().await?;
-        let (pieces, encoded) = mpsc::channel(PIECES_AHEAD);
-        encode_on_thread(export, pieces).map_err(|e| failed("cannot start a thread", &e))?;
-        let rate = self.context.snapshot_rate.clone();
         let progress = Arc::new(Progress::default());
-        let body = body(message, rate_limited(encoded, rate, Arc::clone(&progress)));
-        let call = client.send_snapshot(self.context.call_metadata.request(body));
-        self.wait_for_response(call, &progress).await?;
+        match self.context.status.get().programs.get(&self.context.peer) {
+            Some(Program::Etcd(etcd)) => {
+                let version = check_snapshot(&export.meta().cluster, etcd.version);
+                let version = version.map_err(|e| failed("etcd cannot install it", &e))?;
+                self.send_to_etcd(message, export, version, &progress).await?;
+            }
+            _ => self.send_to_castd(message, export, &progress).await?,
+        }
         let bytes = progress.bytes.load(Relaxed);
         Ok(SentSnapshot { index, bytes, took: start.elapsed() })
     }
 
+    async fn send_to_castd(
+        &mut self,
+        message: Message,
+        export: Export,
+        progress: &Arc<Progress>,
+    ) -> Result<(), SendFailure> {
+        let mut client = self
+            .connect(async |url, settings| dial(url, settings, settings.snapshot_stall).await)
+            .await?;
+        let encoded = encode_on_thread(|pieces| {
+            export.into_pieces(PIECE_BYTES).try_for_each(|piece| pieces.blocking_send(piece))
+        })?;
+        let rate = self.context.snapshot_rate.clone();
+        let body = body(message, rate_limited(encoded, rate, Arc::clone(progress)));
+        let call = client.send_snapshot(self.context.call_metadata.request(body));
+        // The peer may need long to install the state, and the connection's pings detect whether it
+        // is alive.
+        let is_installing = || progress.is_complete.load(Relaxed);
+        self.unless_stalled(call, progress, is_installing).await?.map(drop).map_err(|status| {
+            // The peer itself answers with other codes.
+            let is_broken = matches!(status.code(), Code::Unknown | Code::Unavailable);
+            SendFailure { error: status.into(), is_fully_sent: is_broken && is_installing() }
+        })
+    }
+
+    async fn send_to_etcd(
+        &mut self,
+        message: Message,
+        export: Export,
+        version: EtcdVersion,
+        progress: &Arc<Progress>,
+    ) -> Result<(), SendFailure> {
+        let encoded = encode_on_thread(move |pieces| {
+            let mut piece = BytesMut::new();
+            write_snapshot(message, export, version, |bytes| {
+                piece.extend_from_slice(bytes);
+                match piece.len() < PIECE_BYTES {
+                    true => Ok(()),
+                    false => pieces.blocking_send(piece.split().freeze()),
+                }
+            })?;
+            pieces.blocking_send(piece.freeze())
+        })?;
+        let rate = self.context.snapshot_rate.clone();
+        let mut body = Box::pin(rate_limited(encoded, rate, Arc::clone(progress)).peekable());
+        // The first piece takes long, and etcd closes a connection that is silent for 5 seconds.
+        body.as_mut().peek().await;
+        let connection = self
+            .connect(async |url, settings| Ok(settings.dialer.connect_http(url).await?))
+            .await?;
+        let call = post_snapshot(connection, &self.context, body);
+        // etcd answers before it installs the state, but after it has synced the whole file.
+        let answered = self.unless_stalled(call, progress, || false).await;
+        let is_fully_sent = progress.is_complete.load(Relaxed);
+        Ok(answered.map_err(|error| SendFailure { error, is_fully_sent })??)
+    }
+
     /// Connects to the first of the member's URLs that works.
-    async fn connect(&mut self) -> Result<PeerClient<Channel>, LinkError> {
+    async fn connect<C>(
+        &mut self,
+        open: impl AsyncFn(&str, &PeerSettings) -> Result<C, LinkError>,
+    ) -> Result<C, LinkError> {
         let mut error = LinkError::NoUrl;
         let urls = self.context.dial_urls.get();
         for _ in 0..urls.len() {
             let url = urls[self.next_url % urls.len()].clone();
             let settings = &self.context.settings;
-            match timeout(settings.connect_timeout, dial(&url, settings, settings.snapshot_stall))
-                .await
-            {
+            match timeout(settings.connect_timeout, open(&url, settings)).await {
                 Ok(Ok(client)) => return Ok(client),
                 Ok(Err(other)) => error = other,
                 Err(_) => error = LinkError::Timeout { url },
@@ -172,30 +233,24 @@ impl SnapshotLane {
         Err(error)
     }
 
-    /// Waits for the response. Fails if nothing is sent for `snapshot_stall`, but not after the
-    /// last piece: the peer may need long to install the state, and the connection's pings detect
-    /// whether it is alive.
-    async fn wait_for_response<R>(
+    /// Waits for `call`. Fails if nothing is sent for `snapshot_stall`, unless `may_wait`.
+    async fn unless_stalled<R>(
         &self,
-        call: impl Future<Output = Result<R, tonic::Status>>,
+        call: impl Future<Output = R>,
         progress: &Progress,
-    ) -> Result<(), SendFailure> {
+        may_wait: impl Fn() -> bool,
+    ) -> Result<R, LinkError> {
         let stall = self.context.settings.snapshot_stall;
         let mut checks = interval_at(tokio::time::Instant::now() + stall, stall);
         let mut bytes_before = 0;
         tokio::pin!(call);
         loop {
             tokio::select! {
-                result = &mut call => return result.map(|_| ()).map_err(|status| {
-                    // The peer itself answers with other codes.
-                    let is_broken = matches!(status.code(), Code::Unknown | Code::Unavailable);
-                    let is_fully_sent = is_broken && progress.is_complete.load(Relaxed);
-                    SendFailure { error: status.into(), is_fully_sent }
-                }),
+                result = &mut call => return Ok(result),
                 _ = checks.tick() => {
                     let bytes = progress.bytes.load(Relaxed);
-                    if bytes == bytes_before && !progress.is_complete.load(Relaxed) {
-                        return Err(LinkError::Disconnected("no progress".to_owned()).into());
+                    if bytes == bytes_before && !may_wait() {
+                        return Err(LinkError::Disconnected("no progress".to_owned()));
                     }
                     bytes_before = bytes;
                 }
@@ -232,18 +287,20 @@ struct SentSnapshot {
 }
 
 /// Starts a thread that encodes the pieces as they are received.
-fn encode_on_thread(export: Export, pieces: mpsc::Sender<Bytes>) -> io::Result<()> {
+fn encode_on_thread(
+    encode: impl FnOnce(mpsc::Sender<Bytes>) -> Result<(), mpsc::error::SendError<Bytes>>
+    + Send
+    + 'static,
+) -> Result<mpsc::Receiver<Bytes>, LinkError> {
+    let (pieces, encoded) = mpsc::channel(PIECES_AHEAD);
     let thread = std::thread::Builder::new().name("snapshot_export".to_owned());
-    thread.spawn(move || {
+    let spawned = thread.spawn(move || {
         lower_priority(NICE);
-        for piece in export.into_pieces(PIECE_BYTES) {
-            // Fails when the call has ended.
-            if pieces.blocking_send(piece).is_err() {
-                return;
-            }
-        }
-    })?;
-    Ok(())
+        // Fails when the call has ended.
+        let _ = encode(pieces);
+    });
+    spawned.map_err(|error| LinkError::Disconnected(format!("cannot start a thread: {error}")))?;
+    Ok(encoded)
 }
 
 /// Delays the pieces to keep the rate limit, and records the progress.

@@ -1,10 +1,8 @@
 //! Receives a snapshot of another member and builds the state from it.
 
-use std::sync::Arc;
-
 use bytes::Bytes;
 use castd_proto::castdpb::{SnapshotPiece, snapshot_piece};
-use castd_storage::block_file::BlockFiles;
+use futures::{Stream, StreamExt};
 use raft::eraftpb::{Message, MessageType};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
@@ -12,6 +10,7 @@ use tonic::{Status, Streaming};
 
 use super::settings::PeerSettings;
 use super::snapshot_lane::NICE;
+use crate::etcd::{DatabaseReceiver, EtcdError, FrameDecoder, StreamKind};
 use crate::shared::lower_priority;
 use crate::snapshot::{ReceivedSnapshot, SnapshotError, SnapshotReceiver};
 
@@ -29,23 +28,73 @@ pub(super) async fn receive(
         Some(snapshot_piece::Piece::Message(message)) => message,
         _ => return Err(Status::invalid_argument("the first piece is not a raft message")),
     };
+    let pieces = pieces.map(|piece| match piece?.piece {
+        Some(snapshot_piece::Piece::State(bytes)) => Ok(bytes),
+        _ => Err(Status::invalid_argument("a piece has no state")),
+    });
+    let mut state = SnapshotReceiver::with_files(settings.block_files.clone());
+    let build = move |mut pieces: Pieces| {
+        while let Some(piece) = pieces.next()? {
+            state.take(&piece)?;
+        }
+        Ok(state.finish()?)
+    };
+    receive_state(message, pieces, build, from, settings).await
+}
+
+/// As [`receive`], for the body of a request of etcd.
+pub(super) async fn receive_from_etcd(
+    mut body: impl Stream<Item = Result<Bytes, Status>> + Unpin,
+    from: u64,
+    settings: &PeerSettings,
+) -> Result<(Message, ReceivedSnapshot), Status> {
+    let mut decoder = FrameDecoder::new(StreamKind::Message);
+    let mut message = loop {
+        let next = timeout(settings.snapshot_stall, body.next()).await.map_err(|_| stalled())?;
+        decoder.push(
+            &next.ok_or_else(|| Status::invalid_argument("the raft message is incomplete"))??,
+        );
+        if let Some(message) = decoder.next_message().transpose() {
+            break message.map_err(|error| Status::invalid_argument(error.to_string()))?;
+        }
+    };
+    let (snapshot, cluster_id) = (message.get_snapshot().clone(), settings.identity.cluster_id);
+    message.mut_snapshot().clear_data();
+    let files =
+        settings.block_files.clone().ok_or_else(|| Status::internal("no data directory"))?;
+    let build = move |mut pieces: Pieces| {
+        let mut database = DatabaseReceiver::new(files)?;
+        database.take(&decoder.into_rest())?;
+        while let Some(piece) = pieces.next()? {
+            database.take(&piece)?;
+        }
+        Ok(database.finish(&snapshot, cluster_id)?)
+    };
+    receive_state(message, body, build, from, settings).await
+}
+
+async fn receive_state(
+    message: Message,
+    pieces: impl Stream<Item = Result<Bytes, Status>> + Unpin,
+    build: impl FnOnce(Pieces) -> Built + Send + 'static,
+    from: u64,
+    settings: &PeerSettings,
+) -> Result<(Message, ReceivedSnapshot), Status> {
     check_message(&message, from, settings.identity.member_id)?;
     let index = message.get_snapshot().get_metadata().index;
     let log = ReceiveLog::begin(format!("{from:x}"), index);
 
     let (received, queued) = mpsc::channel(PIECES_AHEAD);
-    let built = build_on_thread(queued, settings.block_files.clone())?;
+    let built = build_on_thread(move || build(Pieces(queued)))?;
     let forwarded = forward(pieces, received, settings).await;
     // An error of the builder takes precedence: it explains why forwarding ended.
     let result = match (forwarded, built.await) {
-        (Err(status), Ok(Err(None) | Ok(_))) => Err(status),
-        (_, Ok(Err(Some(error)))) => Err(Status::data_loss(error.to_string())),
+        (Err(status), Ok(Err(BuildError::EndedEarly) | Ok(_))) => Err(status),
+        (_, Ok(Err(error))) => Err(Status::data_loss(error.to_string())),
         (Ok(()), Ok(Ok(state))) => {
             check_state(&state, &message, settings.identity.cluster_id).map(|()| (message, state))
         }
-        (Ok(()), Ok(Err(None))) | (_, Err(_)) => {
-            Err(Status::internal("the snapshot builder ended early"))
-        }
+        (_, Err(_)) => Err(Status::internal("the snapshot builder ended early")),
     };
     log.end(result.as_ref().err().map(Status::message));
     result
@@ -121,17 +170,13 @@ type Piece = Option<Bytes>;
 
 /// Forwards the received pieces to the builder.
 async fn forward(
-    mut pieces: Streaming<SnapshotPiece>,
+    mut pieces: impl Stream<Item = Result<Bytes, Status>> + Unpin,
     builder: mpsc::Sender<Piece>,
     settings: &PeerSettings,
 ) -> Result<(), Status> {
     loop {
-        let next = timeout(settings.snapshot_stall, pieces.message()).await;
-        let piece = match next.map_err(|_| stalled())?? {
-            Some(SnapshotPiece { piece: Some(snapshot_piece::Piece::State(bytes)) }) => Some(bytes),
-            Some(_) => return Err(Status::invalid_argument("a piece has no state")),
-            None => None,
-        };
+        let next = timeout(settings.snapshot_stall, pieces.next()).await;
+        let piece = next.map_err(|_| stalled())?.transpose()?;
         let is_last = piece.is_none();
         // If the builder has ended, it returns the reason.
         if builder.send(piece).await.is_err() || is_last {
@@ -140,29 +185,38 @@ async fn forward(
     }
 }
 
-/// The state, or why it could not be built: `None` if the pieces ended early.
-type Built = Result<ReceivedSnapshot, Option<SnapshotError>>;
+/// The builder's side of the received pieces.
+struct Pieces(mpsc::Receiver<Piece>);
+
+impl Pieces {
+    fn next(&mut self) -> Result<Piece, BuildError> {
+        self.0.blocking_recv().ok_or(BuildError::EndedEarly)
+    }
+}
+
+#[derive(Debug, thiserror::Error)]
+enum BuildError {
+    #[error("the snapshot ended early")]
+    EndedEarly,
+    #[error(transparent)]
+    Castd(#[from] SnapshotError),
+    #[error(transparent)]
+    Etcd(#[from] EtcdError),
+}
+
+type Built = Result<ReceivedSnapshot, BuildError>;
 
 /// Builds the state on a thread of low priority: to decode and index a large one takes seconds.
 fn build_on_thread(
-    pieces: mpsc::Receiver<Piece>,
-    files: Option<Arc<BlockFiles>>,
+    build: impl FnOnce() -> Built + Send + 'static,
 ) -> Result<oneshot::Receiver<Built>, Status> {
     let (done, built) = oneshot::channel();
     let thread = std::thread::Builder::new().name("snapshot_import".to_owned());
     let spawned = thread.spawn(move || {
         lower_priority(NICE);
         // The receiver may be gone.
-        let _ = done.send(build(pieces, files));
+        let _ = done.send(build());
     });
     spawned.map_err(|e| Status::resource_exhausted(format!("cannot start a thread: {e}")))?;
     Ok(built)
-}
-
-fn build(mut pieces: mpsc::Receiver<Piece>, files: Option<Arc<BlockFiles>>) -> Built {
-    let mut arriving = SnapshotReceiver::with_files(files);
-    while let Some(piece) = pieces.blocking_recv().ok_or(None)? {
-        arriving.take(&piece)?;
-    }
-    Ok(arriving.finish()?)
 }

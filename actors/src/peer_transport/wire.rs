@@ -35,15 +35,21 @@ pub enum Refusal {
     /// The call has no member ID.
     #[error("missing member ID")]
     MissingMemberId,
+    /// The caller runs etcd, and has begun a log of its own for the cluster that castd has founded.
+    #[error(
+        "etcd and castd cannot found a cluster together: start all first members with one program"
+    )]
+    MixedFounders,
 }
 
 impl Refusal {
-    const ALL: [Self; 5] = [
+    const ALL: [Self; 6] = [
         Self::ClusterMismatch,
         Self::MemberMismatch,
         Self::Removed,
         Self::IncompatibleVersion,
         Self::MissingMemberId,
+        Self::MixedFounders,
     ];
 
     /// The status that the caller gets.
@@ -106,7 +112,11 @@ pub(super) fn claimed_ids(metadata: &MetadataMap) -> (u64, u64) {
 
 /// The peer URLs that a caller claims to have.
 pub(super) fn claimed_urls(metadata: &MetadataMap) -> Vec<String> {
-    let text = metadata.get(PEER_URLS).and_then(|value| value.to_str().ok()).unwrap_or_default();
+    split_urls(metadata.get(PEER_URLS).and_then(|value| value.to_str().ok()).unwrap_or_default())
+}
+
+/// The URLs in a header.
+pub(super) fn split_urls(text: &str) -> Vec<String> {
     text.split(',').filter(|url| !url.is_empty()).map(str::to_owned).collect()
 }
 

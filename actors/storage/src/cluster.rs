@@ -99,6 +99,8 @@ pub struct ClusterState {
     pub auth: AuthState,
     /// The keys of the v2 API.
     pub v2: SeparatelyEncoded<Arc<V2Store>>,
+    /// The target of the downgrade in progress.
+    pub downgrade: SeparatelyEncoded<Option<EtcdVersion>>,
 }
 
 /// A part of the state that is not encoded with the rest.
@@ -141,8 +143,12 @@ impl ClusterState {
 
     /// Whether all members have at least this version.
     pub fn is_at_least(&self, version: EtcdVersion) -> bool {
-        let current = self.version.as_deref().and_then(|current| current.parse().ok());
-        current.is_some_and(|current: EtcdVersion| current >= version)
+        self.minor_version() >= Some(version)
+    }
+
+    /// The cluster version; `None` until all founders have reported their versions.
+    pub fn minor_version(&self) -> Option<EtcdVersion> {
+        self.version.as_deref()?.parse().ok()
     }
 
     /// Whether the alarm is active for any member.
@@ -218,6 +224,20 @@ impl ClusterState {
                 Ok(())
             }
         }
+    }
+
+    /// Applies the membership change in the log entry at `index`.
+    ///
+    /// # Errors
+    /// As [`Self::change`].
+    pub fn apply_change(&mut self, index: u64, change: &MemberChange) -> Result<(), Error> {
+        if index == 1 {
+            // etcd's log begins with the founders. A member that joins had only a list of its peers.
+            self.members.clear();
+            self.v2.0 = Arc::new(V2Store::new(1, 0, false));
+            return self.change(change);
+        }
+        self.change(change).inspect(|()| self.record_in_v2(change.v2_changes()))
     }
 
     fn add(&mut self, member: &MemberInfo, max_learners: u32) -> Result<(), Error> {

@@ -119,6 +119,12 @@ errors! {
     TokenVerifyOnly, Unknown, "auth: token signing attempted with verify-only key";
     NotSupportedForLearner, FailedPrecondition, "etcdserver: rpc not supported for learner";
     BadLeaderTransferee, FailedPrecondition, "etcdserver: bad leader transferee";
+    WrongDowngradeVersionFormat, InvalidArgument, "etcdserver: wrong downgrade target version format";
+    InvalidDowngradeTarget, InvalidArgument, "etcdserver: invalid downgrade target version";
+    ClusterVersionUnavailable, FailedPrecondition, "etcdserver: cluster version not found during downgrade";
+    DowngradeInProgress, FailedPrecondition, "etcdserver: cluster has a downgrade job in progress";
+    // Not in etcd's `rpctypes`.
+    UnknownMethod, Unknown, "etcdserver: unknown method";
     Canceled, Canceled, "etcdserver: request canceled";
     // Go's text for an exceeded deadline: the answer to a proposal that found no leader. It
     // is certainly not applied, so etcd's client retries it.

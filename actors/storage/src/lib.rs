@@ -7,6 +7,7 @@
 //! | [`v2`] | the keys of the v2 API |
 //! | [`auth`] | users, roles and permissions |
 //! | [`log_entry`] | the data of raft log entries |
+//! | [`mixed`] | the rules of clusters with members of etcd that depend on its version |
 //! | [`wal`] | the write-ahead log of raft, and its recovery |
 //! | [`block_file`] | the records on disk, and the values that are in memory |
 //! | [`checkpoint`] | checkpoints of the state on disk |
@@ -30,6 +31,7 @@ pub mod etcd;
 mod format1;
 mod injected_faults;
 pub mod log_entry;
+pub mod mixed;
 pub mod mvcc;
 mod revision;
 mod rules;

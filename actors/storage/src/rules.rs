@@ -8,10 +8,12 @@
 //! |---|---|---|---|
 //! | negative revision in a transaction | refused below the compact revision | reads the newest | 0, or a revision that both refuse |
 //! | grant of a permission that is not the first with its key | adds a second one | replaces it | a revocation, then the grant |
+//! | range in a transaction that ends before its key | permitted for some sets of permissions | permitted if its key is | the empty range at that key |
 //! | transaction beyond 100 levels of messages | applied | ends the member | nothing: the request is refused |
 
+use bytes::Bytes;
 use castd_proto::etcdserverpb::request_op::Request;
-use castd_proto::etcdserverpb::{RequestHeader, RequestOp, TxnRequest};
+use castd_proto::etcdserverpb::{PutRequest, RequestHeader, RequestOp, TxnRequest};
 
 /// Stands for a negative revision that etcd refuses. For castd 0.1 it is a future revision.
 const REFUSED_REVISION: i64 = i64::MAX;
@@ -51,6 +53,55 @@ pub fn prepare_txn(txn: &mut TxnRequest, compact_revision: i64) {
         true => REFUSED_REVISION,
         false => revision.clamp(0, REFUSED_REVISION - 1),
     });
+    replace_inverted_ranges(txn);
+}
+
+fn replace_inverted_ranges(txn: &mut TxnRequest) {
+    let replace = |key: &Bytes, end: &mut Bytes| {
+        if !matches!(end[..], [] | [0]) && *end < *key {
+            end.clone_from(key);
+        }
+    };
+    txn.compare.iter_mut().for_each(|compare| replace(&compare.key, &mut compare.range_end));
+    for op in txn.success.iter_mut().chain(&mut txn.failure) {
+        match &mut op.request {
+            Some(Request::RequestRange(range)) => replace(&range.key, &mut range.range_end),
+            Some(Request::RequestDeleteRange(range)) => replace(&range.key, &mut range.range_end),
+            Some(Request::RequestTxn(nested)) => replace_inverted_ranges(nested),
+            _ => {}
+        }
+    }
+}
+
+/// Whether a branch has a put that `matches`, of a key that an earlier deletion without an end has
+/// removed. The check for duplicate keys does not cover such deletions.
+pub fn puts_deleted_key(ops: &[RequestOp], matches: fn(&PutRequest) -> bool) -> bool {
+    find_deleted_put(ops, matches, &mut None)
+}
+
+/// `deleted_from` is the first key of the deletions without an end so far.
+fn find_deleted_put<'a>(
+    ops: &'a [RequestOp],
+    matches: fn(&PutRequest) -> bool,
+    deleted_from: &mut Option<&'a Bytes>,
+) -> bool {
+    ops.iter().any(|op| match &op.request {
+        Some(Request::RequestDeleteRange(delete)) if delete.range_end[..] == [0] => {
+            *deleted_from = (*deleted_from).into_iter().chain([&delete.key]).min();
+            false
+        }
+        Some(Request::RequestPut(put)) => {
+            matches(put) && deleted_from.is_some_and(|first| *first <= put.key)
+        }
+        Some(Request::RequestTxn(nested)) => {
+            let mut in_failure = *deleted_from;
+            let is_found = find_deleted_put(&nested.success, matches, deleted_from)
+                || find_deleted_put(&nested.failure, matches, &mut in_failure);
+            *deleted_from = (*deleted_from).into_iter().chain(in_failure).min();
+            is_found
+        }
+        _ => false,
+    })
 }
 
 /// Whether every version of castd can decode an entry with this transaction.

@@ -17,6 +17,16 @@ impl EtcdVersion {
     /// The newest supported version.
     pub const V3_7: Self = Self(7);
 
+    /// The supported version with this minor number.
+    pub fn from_minor(minor: u32) -> Option<Self> {
+        Some(Self(minor)).filter(|version| (Self::V3_4..=Self::V3_7).contains(version))
+    }
+
+    /// The 5 of 3.5.
+    pub fn minor(self) -> u32 {
+        self.0
+    }
+
     /// The lower one of this version and a cluster version such as `3.7.0`.
     pub fn limit(self, cluster_version: &str) -> Self {
         cluster_version.parse().map_or(self, |version: Self| version.min(self))
@@ -36,8 +46,7 @@ impl FromStr for EtcdVersion {
     /// Parses `3.5`, with or without a patch version.
     fn from_str(text: &str) -> Result<Self, String> {
         let minor = text.strip_prefix("3.").map(|rest| rest.split('.').next().unwrap_or(rest));
-        let minor = minor.and_then(|minor| minor.parse().ok()).map(Self);
-        minor.filter(|version| (Self::V3_4..=Self::V3_7).contains(version)).ok_or_else(|| {
+        minor.and_then(|minor| Self::from_minor(minor.parse().ok()?)).ok_or_else(|| {
             format!("etcd version {text:?} is not supported; the supported ones are 3.4 to 3.7")
         })
     }

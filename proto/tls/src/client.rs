@@ -6,6 +6,7 @@ use std::sync::Arc;
 use rustls::client::Resumption;
 use rustls::pki_types::ServerName;
 use rustls::{CertificateError, ClientConfig, Error};
+use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
@@ -57,12 +58,16 @@ impl Connector {
         Ok(Self { config, server_name })
     }
 
-    async fn handshake(
+    /// Starts TLS on a connection to `host`, for a protocol such as `h2`.
+    ///
+    /// # Errors
+    /// When the handshake fails, or the server's certificate is not accepted.
+    pub async fn handshake<S: AsyncRead + AsyncWrite + Unpin>(
         &self,
         host: &str,
         protocol: &str,
-        socket: TcpStream,
-    ) -> io::Result<TlsStream<TcpStream>> {
+        socket: S,
+    ) -> io::Result<TlsStream<S>> {
         let host = self.server_name.as_deref().unwrap_or(host);
         // IPv6 addresses have brackets in URLs.
         let name = host.trim_start_matches('[').trim_end_matches(']').to_owned();

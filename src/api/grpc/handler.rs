@@ -109,13 +109,6 @@ where
     with_go_status(grpc.streaming(StreamCall(handler), request).await)
 }
 
-/// Rejects a call of a method that castd does not implement.
-pub(super) fn unimplemented(services: &Services, method: Method) -> Response<Body> {
-    CallRecorder::start(services, method).set_code(Code::Unimplemented);
-    let (service, name) = (method.service(), method.name());
-    Status::unimplemented(format!("castd: {service}/{name} is not supported yet")).into_http()
-}
-
 fn grpc<E, D>(services: &Services, method: Method) -> Grpc<CountingCodec<E, D>>
 where
     E: Message + 'static,

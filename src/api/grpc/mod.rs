@@ -39,10 +39,10 @@ use tonic::codegen::StdError;
 use crate::methods;
 use crate::services::{
     Call, Requests, Responses, ServiceError, Services, auth, cluster, election, kv, lease, lock,
-    maintenance, range_stream, snapshot, watch,
+    maintenance, range_stream, snapshot, version, watch,
 };
 use framed::framed_stream;
-use handler::{bidi_stream, server_stream, unary, unimplemented};
+use handler::{bidi_stream, server_stream, unary};
 
 /// Whether this is a gRPC request, of any method.
 pub(crate) fn is_grpc<B>(request: &Request<B>) -> bool {
@@ -133,7 +133,7 @@ async fn serve_other(
         Method::HealthCheck => unary(services, method, request, health::check).await,
         Method::HealthWatch => server_stream(services, method, request, health::watch).await,
         Method::Snapshot => server_stream(services, method, request, snapshot::snapshot).await,
-        Method::Downgrade => unimplemented(&services, method),
+        Method::Downgrade => unary(services, method, request, version::downgrade).await,
     }
 }
 

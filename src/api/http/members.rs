@@ -1,14 +1,19 @@
-//! `/members` on the peer listeners: the members of the cluster, for a member that joins it.
+//! `/members` on the peer listeners: the members of the cluster, for a member that joins it, and
+//! promotions that etcd forwards to its leader.
 
-use axum::extract::State;
+use axum::extract::{Path, State};
 use axum::response::{IntoResponse, Response};
 use castd_actors::MemberInfo;
-use http::Method;
-use http::header::CONTENT_TYPE;
+use castd_actors::auth::Secret;
+use castd_actors::peer_transport::peer_error;
+use http::header::{AUTHORIZATION, CONTENT_TYPE};
+use http::{HeaderMap, Method};
 use serde::Serialize;
 
 use super::{CASTD_VERSION_HEADER, CLUSTER_ID_HEADER, HttpServices, JSON, reject_other_than_get};
 use crate::config::CASTD_VERSION;
+use crate::methods::Rule;
+use crate::services::Call;
 
 #[derive(Serialize)]
 struct Member<'a> {
@@ -32,6 +37,24 @@ pub(super) async fn members(State(http): State<HttpServices>, method: Method) ->
     let body = json(actors.members_with_wal_urls().iter());
     let headers = [(CLUSTER_ID_HEADER, cluster.as_str()), (CASTD_VERSION_HEADER, CASTD_VERSION)];
     ([(CONTENT_TYPE, JSON)], headers, body).into_response()
+}
+
+/// etcd leaves the check of the client's token to the leader.
+pub(super) async fn promote(
+    State(http): State<HttpServices>,
+    Path(id): Path<u64>,
+    headers: HeaderMap,
+) -> Response {
+    let token = headers.get(AUTHORIZATION).and_then(|token| token.to_str().ok());
+    let token = token.map(|token| Secret::from(token.to_owned()));
+    let promoting = async {
+        Call { token, ..Call::internal(&http.services) }.authorize(Rule::Admin).await?;
+        http.services.actors.promote_as_leader(id).await
+    };
+    match promoting.await {
+        Ok(()) => members(State(http), Method::GET).await,
+        Err(error) => peer_error(error).into_response(),
+    }
 }
 
 fn json<'a>(members: impl Iterator<Item = &'a MemberInfo>) -> String {

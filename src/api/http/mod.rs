@@ -16,9 +16,9 @@ use std::sync::Arc;
 use axum::Router;
 use axum::extract::State;
 use axum::response::{IntoResponse, Response};
-use axum::routing::any;
+use axum::routing::{any, get, post};
 use http::header::{ALLOW, CONTENT_TYPE};
-use http::{HeaderName, HeaderValue, Method, StatusCode};
+use http::{HeaderValue, Method, StatusCode};
 use prometheus::{Registry, TextEncoder};
 
 use super::plain::{TEXT, go_error};
@@ -26,12 +26,9 @@ use crate::services::Services;
 
 pub use super::plain::CLUSTER_ID_HEADER;
 pub(crate) use super::plain::not_found;
+pub use castd_actors::peer_transport::CASTD_VERSION_HEADER;
 pub(crate) use client::ClientHttp;
 pub use client::HttpOptions;
-
-/// Header of castd's version. A response without it comes from etcd, whose members cannot join a
-/// cluster of castd.
-pub const CASTD_VERSION_HEADER: HeaderName = HeaderName::from_static("x-castd-version");
 
 const JSON: HeaderValue = HeaderValue::from_static("application/json");
 const METRICS: HeaderValue = HeaderValue::from_static("text/plain; version=0.0.4; charset=utf-8");
@@ -67,10 +64,13 @@ impl HttpServices {
     /// The endpoints for other members.
     pub fn peer_routes(&self) -> Router {
         Router::new()
-            .route("/version", any(version::version))
+            .route("/version", any(version::peer_version))
+            .route("/downgrade/enabled", get(version::downgrade_enabled))
             .route("/members", any(members::members))
-            .fallback(async || not_found())
+            .route("/members/promote/{id}", post(members::promote))
             .with_state(self.clone())
+            .merge(self.services.actors.peer_http_routes())
+            .fallback(async || not_found())
     }
 
     fn probes(&self) -> Router<Self> {

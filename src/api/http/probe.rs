@@ -42,6 +42,9 @@ impl Check {
                 if alarms.any(|(alarm, _)| *alarm == corrupt) {
                     return Err("alarm activated: CORRUPT".to_owned());
                 }
+                if services.actors.differs_from_majority() {
+                    return Err("data differs from that of a majority of the members".to_owned());
+                }
                 Ok(())
             }
             Self::SerializableRead => {

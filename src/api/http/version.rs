@@ -2,6 +2,7 @@
 
 use axum::extract::State;
 use axum::response::{IntoResponse, Response};
+use castd_actors::peer_transport::peer_error;
 use http::Method;
 use http::header::CONTENT_TYPE;
 use serde::Serialize;
@@ -16,11 +17,28 @@ struct Versions<'a> {
 }
 
 pub(super) async fn version(State(http): State<HttpServices>, method: Method) -> Response {
-    if let Some(response) = reject_other_than_get(&method) {
+    respond(&http, &method, &http.services.options.version)
+}
+
+/// For peers: the leader derives the cluster version from it.
+pub(super) async fn peer_version(State(http): State<HttpServices>, method: Method) -> Response {
+    let held = http.services.actors.held_version().map(|held| held.to_string());
+    respond(&http, &method, held.as_ref().unwrap_or(&http.services.options.version))
+}
+
+/// `/downgrade/enabled`, for an etcd that joins.
+pub(super) async fn downgrade_enabled(State(http): State<HttpServices>) -> Response {
+    let actors = &http.services.actors;
+    let target = actors.read_index().await.map(|()| actors.view().cluster().downgrade.0);
+    target.map(|target| target.is_some().to_string()).map_err(peer_error).into_response()
+}
+
+fn respond(http: &HttpServices, method: &Method, server: &str) -> Response {
+    if let Some(response) = reject_other_than_get(method) {
         return response;
     }
     let view = http.services.actors.view();
-    let json = json(&http.services.options.version, view.cluster().version.as_deref());
+    let json = json(server, view.cluster().version.as_deref());
     ([(CONTENT_TYPE, JSON)], json).into_response()
 }
 

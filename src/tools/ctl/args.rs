@@ -212,6 +212,11 @@ pub(super) enum Command {
         #[command(subcommand)]
         command: Downgrade,
     },
+    /// Raise the cluster version. An older etcd cannot be a member afterwards. Only for castd.
+    Upgrade {
+        /// The new cluster version, such as 3.7.
+        target_version: String,
+    },
     /// Copy keys and their changes to another cluster.
     MakeMirror(MakeMirror),
     /// Hold a lock, until stopped or while a command runs.

@@ -1,4 +1,4 @@
-//! `alarm`, `defrag`, `move-leader` and `downgrade`.
+//! `alarm`, `defrag`, `move-leader`, `downgrade` and `upgrade`.
 
 use std::time::Instant;
 
@@ -14,6 +14,7 @@ use super::endpoint::{endpoints, list_alarms};
 use super::member::parse_id;
 use crate::cli::{Failure, Progress};
 use crate::config::GoDuration;
+use crate::services::version::UPGRADE_ACTION;
 
 pub(super) async fn alarm(global: &Global, command: Alarm) -> Result<(), Failure> {
     let (name, args) = match &command {
@@ -116,4 +117,18 @@ pub(super) async fn downgrade(global: &Global, command: Downgrade) -> Result<(),
     context.printer.print(&response, || {
         format!("Downgrade {name} success, cluster version {}\n", response.version)
     })
+}
+
+pub(super) async fn upgrade(global: &Global, version: String) -> Result<(), Failure> {
+    let context = Context::new(global).await?;
+    let request = DowngradeRequest { action: UPGRADE_ACTION, version };
+    let response = context.connection.call(request).await.map_err(|failure| {
+        match failure.text.ends_with(&castd_actors::Error::UnknownMethod.to_string()) {
+            true => Failure::new(1, "this endpoint runs etcd: name a member that runs castd"),
+            false => failure,
+        }
+    })?;
+    context
+        .printer
+        .print(&response, || format!("Upgrade success, cluster version {}\n", response.version))
 }

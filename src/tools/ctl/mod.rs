@@ -97,6 +97,7 @@ async fn execute(cli: Cli) -> Result<(), Failure> {
         Command::Defrag { cluster } => maintenance::defragment(global, cluster).await,
         Command::MoveLeader { args } => maintenance::move_leader(global, &args).await,
         Command::Snapshot { command } => snapshot::snapshot(global, &command).await,
+        Command::Upgrade { target_version } => maintenance::upgrade(global, target_version).await,
         Command::Downgrade { command } => maintenance::downgrade(global, command).await,
         Command::MakeMirror(options) => mirror::run(global, options).await,
         Command::Lock { ttl, args } => locks::lock(global, ttl, &args).await,

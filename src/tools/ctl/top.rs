@@ -110,12 +110,24 @@ impl Sample {
             human_bytes(status.db_size.unsigned_abs()),
             human_bytes(memory as u64),
             status.errors.join(", "),
+            self.program(&status.version),
         ]);
         row
     }
+
+    /// The status has a version of etcd for both programs, so the metrics tell them apart.
+    fn program(&self, version: &str) -> String {
+        if self.metrics.family("castd_mailbox_depth").next().is_some() {
+            "castd".to_owned()
+        } else if self.metrics.get("etcd_server_has_leader").is_some() {
+            format!("etcd {version}")
+        } else {
+            "unknown: no metrics".to_owned()
+        }
+    }
 }
 
-const TITLES: [&str; 13] = [
+const TITLES: [&str; 14] = [
     "NAME",
     "ENDPOINT",
     "ROLE",
@@ -129,6 +141,7 @@ const TITLES: [&str; 13] = [
     "DB SIZE",
     "MEMORY",
     "ERRORS",
+    "PROGRAM",
 ];
 
 fn view(before: &[Sample], now: &[Sample]) -> String {

@@ -86,6 +86,8 @@ impl StoppedMember {
         let identity = opened.identity;
         let (export, hard_state, entries) =
             opened.into_export().map_err(|reason| Failure::new(1, reason))?;
+        let current = export.meta().cluster.minor_version().unwrap_or(version);
+        let version = version.min(current);
         let mut requests = entries.iter().map(|entry| decode_request(entry.data.clone()));
         let is_pending = requests.any(|request| matches!(request, Ok((_, Op::V2(_)))));
         let is_v2_used = is_pending || export.meta().cluster.v2.0.has_keys();
@@ -94,6 +96,13 @@ impl StoppedMember {
                         keys to the v3 API, and move to etcd with 'castctl snapshot save' and 'etcdutl \
                         snapshot restore'";
             return Err(Failure::new(1, text));
+        }
+        if version < current {
+            tracing::warn!(
+                { from = %current, to = %version },
+                "lowering the cluster version: stop and export all members before etcd starts, or run \
+                 'castctl downgrade enable' before the export"
+            );
         }
         // An incomplete directory must not look like a complete one.
         let mut partial = output.as_os_str().to_owned();

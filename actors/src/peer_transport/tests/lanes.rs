@@ -135,7 +135,8 @@ async fn link_follows_the_urls_and_removal_of_its_member() {
     relay.set(Mode::Cut);
     relay.connections(0).await;
     other.connections(2).await;
-    a.set_peer(77, a.address);
+    let without_b = ClusterState { removed: [B].into(), ..ClusterState::default() };
+    a.post(PeerMessage::Members(Arc::new(without_b)));
     other.connections(0).await;
     assert!(!a.status.get().active_since.contains_key(&B));
     a.send(vec![heartbeat(3)]);

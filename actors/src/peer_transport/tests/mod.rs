@@ -113,6 +113,7 @@ impl TestMember {
             raft: raft.clone(),
             transport: notice_sender.clone(),
             status: status.clone(),
+            view: Published::new(Store::default().view(1, 1, Arc::default())),
             snapshots: Arc::new(Source(source.clone())),
         };
         let actor = PeerTransport::new(settings.clone(), edges, messages, metrics.clone()).start();
@@ -232,7 +233,7 @@ impl TestMember {
 
     async fn ask(&self, to: u64, question: Question) -> Result<Answer, Error> {
         let (reply, answer) = oneshot::channel();
-        self.post(PeerMessage::Ask { to, question, reply });
+        self.post(PeerMessage::Ask { to, question, token: None, reply });
         with_timeout(answer).await.expect("every question is answered")
     }
 

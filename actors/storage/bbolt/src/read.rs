@@ -36,8 +36,17 @@ impl Database {
     /// # Errors
     /// When it cannot be read or is not a database.
     pub fn open(path: &Path) -> Result<Self, Error> {
+        let file =
+            File::open(path).map_err(|source| Error::Io { path: path.to_path_buf(), source })?;
+        Self::from_file(file, path)
+    }
+
+    /// As [`Self::open`], for a file that is open. `path` names it in errors.
+    ///
+    /// # Errors
+    /// As [`Self::open`].
+    pub fn from_file(file: File, path: &Path) -> Result<Self, Error> {
         let failed = |source| Error::Io { path: path.to_path_buf(), source };
-        let file = File::open(path).map_err(failed)?;
         let length = file.metadata().map_err(failed)?.len();
         let read = |offset: u64| {
             let mut bytes = [0; HEADER_BYTES + 64];

@@ -85,6 +85,10 @@ impl BlockFiles {
         Ok(files)
     }
 
+    pub(crate) fn dir(&self) -> &Path {
+        &self.dir
+    }
+
     pub(crate) fn path(&self, number: u64) -> PathBuf {
         self.dir.join(format!("{PREFIX}{number:016x}"))
     }

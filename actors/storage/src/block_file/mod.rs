@@ -14,6 +14,7 @@
 
 mod cache;
 mod file;
+mod received;
 mod writer;
 
 #[cfg(test)]
@@ -22,6 +23,7 @@ mod tests;
 pub use cache::{CacheMetrics, FailureReport, ValueCache};
 pub(crate) use file::{BlockFile, Place, PlaceInFile};
 pub use file::{BlockFiles, BlockFilesOptions};
+pub(crate) use received::ReceivedFiles;
 pub(crate) use writer::BlockFileWriter;
 
 /// Permission to wait for a disk. Code that may run on a thread with async tasks has none, and can

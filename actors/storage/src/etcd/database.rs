@@ -10,6 +10,7 @@ use serde_json::json;
 use super::v2_bucket;
 use crate::EtcdVersion;
 use crate::block_file::MayWait;
+use crate::cluster::SeparatelyEncoded;
 use crate::log_entry::MemberJson;
 use crate::mvcc::{Record, StoreMeta, View};
 use crate::snapshot::Export;
@@ -40,6 +41,14 @@ impl EtcdDatabase {
     /// Writes the state as etcd `version` does.
     pub fn writer(export: Export, version: EtcdVersion) -> Writer<Self> {
         let (meta, view) = export.into_parts();
+        Writer::new(Self { meta, view, version })
+    }
+
+    /// As [`Self::writer`], for a member instead of a backup. Only backups have the keys of the v2 API
+    /// here: etcd would never update them.
+    pub(super) fn member_writer(export: Export, version: EtcdVersion) -> Writer<Self> {
+        let (mut meta, view) = export.into_parts();
+        meta.cluster.v2 = SeparatelyEncoded::default();
         Writer::new(Self { meta, view, version })
     }
 
@@ -88,7 +97,13 @@ impl EtcdDatabase {
                 cluster.alarms.iter().map(|alarm| (member(alarm).encode_to_vec(), vec![])).collect()
             }
             "cluster" => {
-                vec![(b"clusterVersion".to_vec(), self.version.to_string().into_bytes())]
+                let mut pairs =
+                    vec![(b"clusterVersion".to_vec(), self.version.to_string().into_bytes())];
+                if let Some(target) = cluster.downgrade.0.filter(|target| *target <= self.version) {
+                    let json = json!({ "target-version": target.to_string(), "enabled": true });
+                    pairs.push((b"downgrade".to_vec(), json.to_string().into_bytes()));
+                }
+                pairs
             }
             "members" => {
                 let members = cluster.members.values();

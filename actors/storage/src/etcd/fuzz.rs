@@ -19,9 +19,8 @@ pub fn fuzz_log(data: &[u8]) {
     }
     let mut store = V2Store::initial();
     for mut entry in log.entries {
-        if legacy::upgrade(&mut entry, &BTreeMap::new()).is_ok() {
-            store.apply(&entry);
-        }
+        legacy::limit_learners(&mut entry, &BTreeMap::new());
+        store.apply(&entry);
     }
 }
 

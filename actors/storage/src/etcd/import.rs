@@ -101,8 +101,11 @@ pub(super) struct DatabaseFile {
 
 impl DatabaseFile {
     pub(super) fn open(path: &Path) -> Result<Self, EtcdError> {
-        let (database, path) = (Database::open(path)?, path.to_path_buf());
-        let mut file = Self { database, path, meta: BTreeMap::new() };
+        Self::new(Database::open(path)?, path)
+    }
+
+    pub(super) fn new(database: Database, path: &Path) -> Result<Self, EtcdError> {
+        let mut file = Self { database, path: path.to_path_buf(), meta: BTreeMap::new() };
         file.meta = file.bucket("meta")?;
         Ok(file)
     }
@@ -211,7 +214,7 @@ impl DatabaseFile {
         Ok(leases)
     }
 
-    fn cluster(&self) -> Result<ClusterState, EtcdError> {
+    pub(super) fn cluster(&self) -> Result<ClusterState, EtcdError> {
         let mut cluster = ClusterState::default();
         for (id, json) in self.bucket("members")? {
             let member = MemberJson::parse(&json).map_err(|error| {
@@ -229,7 +232,14 @@ impl DatabaseFile {
             let alarm = self.decode::<AlarmMember>("alarm", &alarm, &alarm)?;
             cluster.alarms.insert((alarm.alarm, alarm.member_id));
         }
-        let version = self.bucket("cluster")?.remove(&b"clusterVersion"[..]);
+        let mut versions = self.bucket("cluster")?;
+        if let Some(json) = versions.get(&b"downgrade"[..]) {
+            let json: serde_json::Value = serde_json::from_slice(json)
+                .map_err(|error| self.invalid(format!("downgrade: {error}")))?;
+            let target = json["target-version"].as_str().filter(|_| json["enabled"] == true);
+            cluster.downgrade.0 = target.and_then(|target| target.parse().ok());
+        }
+        let version = versions.remove(&b"clusterVersion"[..]);
         cluster.version = version.map(|text| String::from_utf8_lossy(&text).into_owned());
         cluster.auth = self.auth()?;
         let v2 = v2_bucket::read(self.bucket(v2_bucket::BUCKET)?, self.index()?);

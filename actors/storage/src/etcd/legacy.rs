@@ -12,48 +12,26 @@ use std::sync::Arc;
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
+use castd_proto::etcdserverpb::ClusterVersionSetRequest;
 use castd_proto::etcdserverpb::internal_raft_request::Op;
-use castd_proto::etcdserverpb::{
-    ClusterMemberAttrSetRequest, ClusterVersionSetRequest, MemberAttributes, RequestHeader,
-    V2Request,
-};
 use prost::Message;
 use raft::eraftpb::{ConfChange, ConfState, Entry, EntryType, Snapshot, SnapshotMetadata};
 use serde_json::{Value, json};
 
 use super::error::EtcdError;
 use crate::EtcdVersion;
-use crate::cluster::{ClusterState, MemberChange, MemberInfo, SeparatelyEncoded};
+use crate::cluster::{ClusterState, MemberInfo, SeparatelyEncoded};
+use crate::log_entry::v2_request::{ATTRIBUTES, MEMBERS_PATH, Request, VERSION_PATH};
 use crate::log_entry::{
-    MemberJson, conf_change, decode_member_change, decode_request, encode_request,
+    MemberJson, decode_member_change, decode_request, encode_request, record_max_learners,
 };
 use crate::v2::{self as keys, HISTORY_EVENTS, Node, format_time, parse_time};
-
-const VERSION_PATH: &str = "/0/version";
-const MEMBERS_PATH: &str = "/0/members/";
-const ATTRIBUTES: &str = "/attributes";
-
-/// The key of the first field of a v2 request. No v3 request begins with it.
-const ID_KEY: u8 = 0x08;
 
 /// etcd's default of `--max-learners`, and the rule before that flag existed.
 const MAX_LEARNERS: u32 = 1;
 
 /// etcd's default of `--bcrypt-cost`.
 const BCRYPT_COST: u32 = 10;
-
-/// A v2 request.
-#[derive(Clone, PartialEq, Message)]
-struct Request {
-    #[prost(uint64, optional, tag = "1")]
-    id: Option<u64>,
-    #[prost(string, optional, tag = "2")]
-    method: Option<String>,
-    #[prost(bytes = "vec", optional, tag = "3")]
-    path: Option<Vec<u8>>,
-    #[prost(bytes = "vec", optional, tag = "4")]
-    value: Option<Vec<u8>>,
-}
 
 /// The content of a `.snap` file.
 #[derive(Clone, PartialEq, Message)]
@@ -92,8 +70,20 @@ impl V2Store {
         if crc32c::crc32c(&data) != file.crc() {
             return Err("its checksum is wrong".to_owned());
         }
-        let snapshot = Snapshot::decode(data).map_err(|error| error.to_string())?;
-        let metadata = snapshot.metadata.ok_or("it is empty")?;
+        Self::from_snapshot(&Snapshot::decode(data).map_err(|error| error.to_string())?)
+    }
+
+    /// Replaces the members of a database by those of this store, and adds the keys of the v2 API.
+    pub(super) fn merge_into(self, cluster: &mut ClusterState) {
+        let ClusterState { members, removed, v2, .. } = self.cluster;
+        (cluster.members, cluster.removed) = (members, removed);
+        // From etcd 3.6 on, the index of the v2 API differs between members.
+        let is_unused = cluster.is_at_least(EtcdVersion::V3_6) && !v2.0.has_keys();
+        cluster.v2 = if is_unused { SeparatelyEncoded::default() } else { v2 };
+    }
+
+    pub(super) fn from_snapshot(snapshot: &Snapshot) -> Result<Self, String> {
+        let metadata = snapshot.metadata.as_ref().ok_or("it is empty")?;
         let mut store = Self { snapshot: (metadata.index, metadata.term), ..Self::default() };
         let json: Value =
             serde_json::from_slice(&snapshot.data).map_err(|error| error.to_string())?;
@@ -145,7 +135,7 @@ impl V2Store {
         (0..changes).for_each(|_| Arc::make_mut(&mut self.cluster.v2.0).record_cluster_change());
     }
 
-    /// Applies an entry that [`upgrade`] has replaced.
+    /// Applies an entry of the log.
     pub(super) fn apply(&mut self, entry: &Entry) {
         if entry.entry_type() != EntryType::EntryNormal {
             // A refused change has no effect, as when it was applied.
@@ -213,67 +203,13 @@ pub(super) fn snapshot_files(dir: &Path) -> Result<Vec<PathBuf>, EtcdError> {
     Ok(files)
 }
 
-/// Replaces a request of older versions by one that castd applies with the same effect. `members` are
-/// those in the database.
-///
-/// # Errors
-/// When the request is invalid.
-pub(super) fn upgrade(
-    entry: &mut Entry,
-    members: &BTreeMap<u64, MemberInfo>,
-) -> Result<(), String> {
-    if entry.entry_type() != EntryType::EntryNormal {
-        return limit_learners(entry, members);
-    }
-    if entry.data.first() != Some(&ID_KEY) {
-        return Ok(());
-    }
-    let request = Request::decode(entry.data.clone()).map_err(|error| error.to_string())?;
-    let (path, value) =
-        (String::from_utf8_lossy(request.path()), String::from_utf8_lossy(request.value()));
-    let member = path.strip_prefix(MEMBERS_PATH).and_then(|rest| rest.strip_suffix(ATTRIBUTES));
-    let op = match (request.method(), member) {
-        ("PUT", _) if path == VERSION_PATH => {
-            Op::ClusterVersionSet(ClusterVersionSetRequest { ver: value.into_owned() })
-        }
-        ("PUT", Some(id)) => {
-            let member_id = u64::from_str_radix(id, 16).map_err(|error| error.to_string())?;
-            let MemberInfo { name, client_urls, .. } = MemberJson::parse(value.as_bytes())?;
-            let member_attributes = Some(MemberAttributes { name, client_urls });
-            Op::ClusterMemberAttrSet(ClusterMemberAttrSetRequest { member_id, member_attributes })
-        }
-        ("PUT" | "POST" | "DELETE" | "SYNC", _) if !path.starts_with("/0/") => {
-            // It has the same fields.
-            let request =
-                V2Request::decode(entry.data.clone()).map_err(|error| error.to_string())?;
-            Op::V2(request)
-        }
-        // A read, for example.
-        _ => {
-            entry.data = Bytes::new();
-            return Ok(());
-        }
-    };
-    entry.data = encode_request(&header(request.id()), op);
-    Ok(())
-}
-
-fn header(id: u64) -> RequestHeader {
-    RequestHeader { id, ..RequestHeader::default() }
-}
-
 /// Adds the limit that etcd applied to the addition of a learner, unless `members` show that it had
 /// a higher one.
-fn limit_learners(entry: &mut Entry, members: &BTreeMap<u64, MemberInfo>) -> Result<(), String> {
-    if let Ok(MemberChange::Add { member, max_learners: 0 }) = decode_member_change(&entry.data)
-        && member.is_learner
-        && !members.contains_key(&member.id)
-    {
-        let id = ConfChange::decode(&entry.data[..]).map_err(|error| error.to_string())?.id;
-        let change = MemberChange::Add { member, max_learners: MAX_LEARNERS };
-        entry.data = conf_change(id, &change).encode_to_vec().into();
+pub(super) fn limit_learners(entry: &mut Entry, members: &BTreeMap<u64, MemberInfo>) {
+    let change = ConfChange::decode(entry.data.clone());
+    if change.is_ok_and(|change| !members.contains_key(&change.node_id)) {
+        record_max_learners(entry, MAX_LEARNERS);
     }
-    Ok(())
 }
 
 /// Hashes the password in an entry of etcd 3.4, which hashed it only when the entry was applied.
@@ -312,8 +248,10 @@ pub(super) fn downgrade(entry: &mut Entry, version: EtcdVersion) -> Result<(), S
         // etcd stops when the cluster version is above its own.
         Op::ClusterVersionSet(request) => {
             let ver = version.limit(&request.ver).to_string();
-            let op = Op::ClusterVersionSet(ClusterVersionSetRequest { ver: ver.clone() });
-            entry.data = encode_request(&header, op);
+            if ver != request.ver {
+                let op = Op::ClusterVersionSet(ClusterVersionSetRequest { ver: ver.clone() });
+                entry.data = encode_request(&header, op);
+            }
             (VERSION_PATH.to_owned(), ver)
         }
         Op::ClusterMemberAttrSet(request) => {
@@ -369,7 +307,7 @@ pub(super) fn encode_snapshot(data: Bytes, metadata: SnapshotMetadata) -> Vec<u8
 }
 
 /// The v2 store with the members, the cluster version, and the keys of clients.
-fn v2_store(cluster: &ClusterState, version: EtcdVersion) -> Value {
+pub(super) fn v2_store(cluster: &ClusterState, version: EtcdVersion) -> Value {
     let (mut members, mut removed) = (Node::default(), Node::default());
     for member in cluster.members.values() {
         let raft = json!({ "peerURLs": member.peer_urls, "isLearner": member.is_learner });

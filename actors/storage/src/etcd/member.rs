@@ -1,7 +1,7 @@
 //! A member's data directory: its database and its log together.
 
 use std::fs::{DirBuilder, File, OpenOptions};
-use std::io::{BufWriter, Write};
+use std::io::{BufWriter, Read, Write};
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::Path;
 use std::sync::Arc;
@@ -14,7 +14,7 @@ use super::import::{DatabaseFile, ImportedMember, ImportedStore};
 use super::{history, legacy, wal};
 use crate::EtcdVersion;
 use crate::block_file::BlockFiles;
-use crate::cluster::{ClusterState, SeparatelyEncoded};
+use crate::cluster::MemberInfo;
 use crate::log_entry::{decode_member_change, decode_request};
 use crate::snapshot::Export;
 use crate::wal::Identity;
@@ -49,6 +49,38 @@ pub fn has_never_started(snap_dir: &Path, wal_dir: &Path) -> Result<bool, EtcdEr
     let reason = "the log of this database is missing: if a restore was interrupted, repeat it; \
                   otherwise restore the database with 'castutl snapshot restore --skip-hash-check'";
     Err(EtcdError::invalid(&path, reason))
+}
+
+/// The ids in a member's log. etcd may be running.
+///
+/// # Errors
+/// When the log is missing or damaged.
+pub fn read_identity(wal_dir: &Path) -> Result<Identity, EtcdError> {
+    let (_, _, path) = wal::files(wal_dir)?
+        .pop()
+        .ok_or_else(|| EtcdError::invalid(wal_dir, "it has no log of etcd"))?;
+    let (mut head, mut log) = (Vec::new(), wal::EtcdLog::default());
+    File::open(&path)
+        .and_then(|file| file.take(4096).read_to_end(&mut head))
+        .map_err(EtcdError::io("read", &path))?;
+    // Every file begins with the ids. A later record is cut off here.
+    let _ = wal::read_file(&path, &head.into(), false, &mut None, &mut log);
+    match log.member_id {
+        0 => Err(EtcdError::invalid(&path, "it is empty or cut short")),
+        member_id => Ok(Identity { cluster_id: log.cluster_id, member_id }),
+    }
+}
+
+/// The ids of a stopped member, and the members in its database. Reads no keys.
+///
+/// # Errors
+/// When a file is damaged or missing.
+pub fn read_peers(
+    snap_dir: &Path,
+    wal_dir: &Path,
+) -> Result<(Identity, Vec<MemberInfo>), EtcdError> {
+    let members = DatabaseFile::open(&snap_dir.join("db"))?.cluster()?.members;
+    Ok((read_identity(wal_dir)?, members.into_values().collect()))
 }
 
 /// Reads a member's data directory. etcd must not run. As [`read_store`](super::read_store), writes
@@ -95,7 +127,7 @@ pub fn read_member(
     for entry in &mut log.entries {
         let at = entry.index;
         let invalid = |reason: String| EtcdError::invalid(wal_dir, format!("entry {at}: {reason}"));
-        legacy::upgrade(entry, &meta.cluster.members).map_err(invalid)?;
+        legacy::limit_learners(entry, &meta.cluster.members);
         match at <= index {
             true => v2_store.apply(entry),
             false => {
@@ -104,7 +136,7 @@ pub fn read_member(
         }
     }
     log.entries.retain(|entry| entry.index > index);
-    let ClusterState { members, removed, v2, .. } = v2_store.cluster;
+    let members = &v2_store.cluster.members;
     // Before etcd 3.6, the members in the database can be of another cluster, after a restore.
     let is_since_3_6 = meta.cluster.is_at_least(EtcdVersion::V3_6);
     // So can those of a newer backup that etcdctl 3.4 has restored. Its snapshot is of term 1.
@@ -115,10 +147,7 @@ pub fn read_member(
             format!("it has the members {own:x?}, but the log and the .snap file have {logged:x?}"),
         ));
     }
-    (meta.cluster.members, meta.cluster.removed) = (members, removed);
-    // From etcd 3.6 on, the index of the v2 API differs between members.
-    meta.cluster.v2 =
-        if is_since_3_6 && !v2.0.has_keys() { SeparatelyEncoded::default() } else { v2 };
+    v2_store.merge_into(&mut meta.cluster);
     let HardState { term: current, vote, commit } = log.hard_state;
     let hard_state = HardState { term: current.max(term), vote, commit: commit.max(index) };
     Ok(ImportedMember { store, meta, applied: (index, term), hard_state, entries: log.entries })
@@ -187,14 +216,10 @@ pub fn write_member(
 }
 
 fn write_database(path: &Path, export: Export, version: EtcdVersion) -> Result<(), EtcdError> {
-    // Only backups have the keys of the v2 API here: etcd would never update them.
-    let (mut meta, view) = export.into_parts();
-    meta.cluster.v2 = SeparatelyEncoded::default();
-    let export = Export::new(meta, view);
     let mut options = OpenOptions::new();
     let file = options.write(true).create_new(true).mode(0o600).open(path);
     let mut file = BufWriter::with_capacity(1 << 20, file.map_err(EtcdError::io("create", path))?);
-    EtcdDatabase::writer(export, version)
+    EtcdDatabase::member_writer(export, version)
         .write(|bytes| file.write_all(bytes))
         .and_then(|()| file.flush())
         .and_then(|()| file.get_ref().sync_all())

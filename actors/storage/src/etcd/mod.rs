@@ -9,16 +9,19 @@
 //! | `legacy` | what etcd 3.4 and 3.5 write differently: members in `member/snap/*.snap`, requests of the v2 API in the log |
 //! | `history` | checks `.snap` files and the log against each other |
 //! | `member` | a whole data directory |
+//! | `frames`, `transfer` | not files: raft messages and snapshots between members |
 //!
 //! Everything that is read is checked: a damaged file is an error that names it, never a panic.
 
 mod database;
 mod error;
+mod frames;
 mod fuzz;
 mod history;
 mod import;
 mod legacy;
 mod member;
+mod transfer;
 mod v2_bucket;
 mod wal;
 
@@ -27,6 +30,11 @@ mod tests;
 
 pub use database::EtcdDatabase;
 pub use error::EtcdError;
+pub use frames::{FrameDecoder, FrameError, MESSAGE_BYTES_MAX, StreamKind, fuzz_frames};
 pub use fuzz::{fuzz_log, fuzz_snapshot};
 pub use import::{ImportedMember, ImportedStore, read_store};
-pub use member::{has_member, has_never_started, has_unused_database, read_member, write_member};
+pub use member::{
+    has_member, has_never_started, has_unused_database, read_identity, read_member, read_peers,
+    write_member,
+};
+pub use transfer::{DatabaseReceiver, write_snapshot};

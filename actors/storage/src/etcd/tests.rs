@@ -248,16 +248,14 @@ fn requests_of_the_v2_api_are_applied() {
     };
     let mut store = legacy::V2Store::default();
     let mut apply = |method, path| {
-        let mut entry = request(method, path);
-        legacy::upgrade(&mut entry, &BTreeMap::new()).unwrap();
-        store.apply(&entry);
+        store.apply(&request(method, path));
         store.cluster.v2_store().get(b"/1/dir").map_or(0, |node| node.children().count())
     };
     let keys =
         [("PUT", "/1/dir/a"), ("POST", "/1/dir"), ("QGET", "/1/dir/c"), ("DELETE", "/1/dir")];
     assert_eq!(keys.map(|(method, path)| apply(method, path)), [1, 2, 2, 0]);
     let mut entry = entry(1, Some(Op::Put(PutRequest::default())));
-    legacy::upgrade(&mut entry, &BTreeMap::new()).unwrap();
+    legacy::limit_learners(&mut entry, &BTreeMap::new());
     assert!(decode_request(entry.data).is_ok(), "v3 requests stay as they are");
 }
 
@@ -269,7 +267,7 @@ fn learners_beyond_the_default_limit_are_accepted_if_the_database_has_them() {
         let data = change.encode_to_vec().into();
         let mut entry = Entry { data, ..Entry::default() };
         entry.set_entry_type(EntryType::EntryConfChange);
-        legacy::upgrade(&mut entry, &members).unwrap();
+        legacy::limit_learners(&mut entry, &members);
         match decode_member_change(&entry.data).unwrap() {
             MemberChange::Add { max_learners, .. } => max_learners,
             other => panic!("{other:?}"),

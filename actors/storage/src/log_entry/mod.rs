@@ -3,8 +3,9 @@
 
 mod lenient;
 mod packed;
+pub(crate) mod v2_request;
 
-pub use crate::rules::{Rules, is_shallow, prepare_txn};
+pub use crate::rules::{Rules, is_shallow, prepare_txn, puts_deleted_key};
 pub use packed::PackedTxn;
 
 use bytes::Bytes;
@@ -41,6 +42,9 @@ pub fn encode_request(header: &RequestHeader, op: Op) -> Bytes {
 /// # Errors
 /// When it is invalid, or has no operation that this version knows.
 pub fn decode_request(data: Bytes) -> Result<(RequestHeader, Op), String> {
+    if data.first() == Some(&v2_request::ID_KEY) {
+        return v2_request::decode(data);
+    }
     let request = match InternalRaftRequest::decode(data.clone()) {
         Ok(request) if request.op.is_some() => request,
         _ => lenient::decode(data).map_err(|error| error.to_string())?,
@@ -186,6 +190,19 @@ pub fn conf_change(id: u64, change: &MemberChange) -> ConfChange {
     };
     let context = context.map(|context| context.to_vec()).unwrap_or_default().into();
     ConfChange { id, change_type, node_id: change.member_id(), context }
+}
+
+/// Writes the limit of learners into an entry of etcd that adds a learner. etcd takes the limit from
+/// its flags, but a log must replay to the same state with any flags.
+pub fn record_max_learners(entry: &mut Entry, max_learners: u32) {
+    if entry.entry_type() == EntryType::EntryConfChange
+        && let Ok(MemberChange::Add { member, max_learners: 0 }) = decode_member_change(&entry.data)
+        && member.is_learner
+        && let Ok(ConfChange { id, .. }) = ConfChange::decode(&entry.data[..])
+    {
+        let change = conf_change(id, &MemberChange::Add { member, max_learners });
+        entry.data = change.encode_to_vec().into();
+    }
 }
 
 /// Decodes the data of a membership change's entry.

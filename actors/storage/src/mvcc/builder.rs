@@ -1,6 +1,6 @@
 //! Builds a store from records without links, such as those of etcd's database.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::Arc;
 
@@ -13,7 +13,7 @@ use super::log::LogBlock;
 use super::record::Record;
 use super::store::Store;
 use crate::Revision;
-use crate::block_file::BlockFiles;
+use crate::block_file::{BlockFiles, ReceivedFiles};
 
 impl Store {
     /// Increases the revision to `revision`, and compacts to it.
@@ -32,7 +32,7 @@ pub struct StoreBuilder {
     compact_revision: i64,
     revision: i64,
     /// Where records are written that take much memory.
-    files: Option<Arc<BlockFiles>>,
+    files: ReceivedFiles,
 }
 
 impl StoreBuilder {
@@ -41,6 +41,7 @@ impl StoreBuilder {
     pub fn new(compact_revision: i64, files: Option<Arc<BlockFiles>>) -> Self {
         let (store, block, in_block) = (Store::default(), BlockBuilder::default(), BTreeMap::new());
         let revision = store.revision();
+        let files = ReceivedFiles { dir: files, numbers: BTreeSet::new() };
         Self { store, block, in_block, compact_revision, revision, files }
     }
 
@@ -76,16 +77,17 @@ impl StoreBuilder {
             return Ok(());
         }
         self.end_block();
-        match &self.files {
-            Some(files) => self.store.save_loaded(files).map(|_| ()),
-            None => Ok(()),
+        if let Some(dir) = &self.files.dir {
+            self.files.numbers.extend(self.store.save_loaded(dir)?);
         }
+        Ok(())
     }
 
     /// The store, with the leases of `meta`.
     pub fn finish(mut self, meta: &StoreMeta) -> Store {
         self.end_block();
         self.store.finish_load(meta);
+        self.files.numbers.clear();
         self.store
     }
 

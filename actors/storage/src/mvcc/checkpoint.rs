@@ -12,12 +12,12 @@ use super::log::LogBlock;
 use super::record::Record;
 use super::store::Store;
 use super::view::View;
-use crate::Revision;
 use crate::block_file::{BlockFileWriter, BlockFiles, MayWait, Place};
 use crate::cluster::{ClusterState, SeparatelyEncoded};
 use crate::codec::{self, CodecError};
 use crate::format1;
 use crate::v2::V2Store;
+use crate::{EtcdVersion, Revision};
 
 /// The part of the state that is not in records.
 #[derive(Clone, Debug, Default, PartialEq, Eq, bincode::Encode, bincode::Decode)]
@@ -58,9 +58,20 @@ const META_VERSION: u8 = 3;
 /// The same, followed by the keys of the v2 API.
 const META_VERSION_WITH_V2: u8 = 4;
 
+/// A downgrade is encoded as a removed member whose id is this number plus the target's minor
+/// version. The format has no other room that castd 0.1 reads past.
+const DOWNGRADE_MARK: u64 = u64::from_be_bytes(*b"down\0\0\0\0");
+
 impl StoreMeta {
     /// Encodes the state.
     pub fn to_bytes(&self) -> Bytes {
+        let Some(target) = self.cluster.downgrade.0 else { return self.encode_fields() };
+        let mut marked = self.clone();
+        marked.cluster.removed.insert(DOWNGRADE_MARK + u64::from(target.minor()));
+        marked.encode_fields()
+    }
+
+    fn encode_fields(&self) -> Bytes {
         let v2 = &*self.cluster.v2.0;
         let mut out = Vec::new();
         if v2.is_used() {
@@ -78,6 +89,14 @@ impl StoreMeta {
     /// # Errors
     /// When the bytes are damaged or of another version.
     pub fn from_bytes(bytes: &[u8]) -> Result<Self, CodecError> {
+        let mut meta = Self::decode_fields(bytes)?;
+        let marks = DOWNGRADE_MARK..DOWNGRADE_MARK + 256;
+        let mark = meta.cluster.removed.extract_if(marks, |_| true).next();
+        meta.cluster.downgrade.0 = mark.and_then(|mark| EtcdVersion::from_minor(mark as u32));
+        Ok(meta)
+    }
+
+    fn decode_fields(bytes: &[u8]) -> Result<Self, CodecError> {
         match bytes.split_first() {
             Some((&format1::META_VERSION, rest)) => format1::convert_meta(rest),
             Some((&META_VERSION, rest)) => codec::read(rest),
@@ -165,6 +184,12 @@ impl Store {
         let saved = SavedBlocks::write(files, unsaved, true)?;
         self.blocks_saved(&saved);
         Ok(saved.0.iter().map(|(_, place)| place.file.number).collect())
+    }
+
+    /// The numbers of the files that have blocks of this store.
+    pub(crate) fn file_numbers(&self) -> BTreeSet<u64> {
+        let blocks = self.log.blocks_from(Revision::ZERO);
+        blocks.filter_map(|entry| Some(entry.block.place()?.file.number)).collect()
     }
 
     /// Seals all blocks, so that a checkpoint of the next view can save them.

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use bytes::BytesMut;
 
 use super::stream::{Decoder, Encoder, Header, Item, SnapshotError};
-use crate::block_file::BlockFiles;
+use crate::block_file::{BlockFiles, ReceivedFiles};
 use crate::mvcc::{LogBlock, Store, StoreMeta};
 
 /// Receives a snapshot and checks all of it. The state has no effect until it is installed.
@@ -17,24 +17,6 @@ pub struct SnapshotReceiver {
     store: Store,
     bytes: u64,
     files: ReceivedFiles,
-}
-
-/// The files with values of a snapshot. Dropping it removes them.
-#[derive(Debug, Default)]
-struct ReceivedFiles {
-    /// Where they are. Without it, the values stay in memory.
-    dir: Option<Arc<BlockFiles>>,
-    numbers: BTreeSet<u64>,
-}
-
-impl Drop for ReceivedFiles {
-    fn drop(&mut self) {
-        for number in &self.numbers {
-            if let Some(Err(error)) = self.dir.as_ref().map(|dir| dir.remove(*number)) {
-                tracing::warn!(%error, number, "failed to remove a file of an unfinished snapshot");
-            }
-        }
-    }
 }
 
 impl SnapshotReceiver {
@@ -87,6 +69,17 @@ pub struct ReceivedSnapshot {
 }
 
 impl ReceivedSnapshot {
+    /// The state at this index and term, with some of its values in `dir`.
+    pub(crate) fn new(
+        (index, term): (u64, u64),
+        store: Store,
+        meta: StoreMeta,
+        dir: Arc<BlockFiles>,
+    ) -> Self {
+        let files = ReceivedFiles { dir: Some(dir), numbers: store.file_numbers() };
+        Self { index, term, state: Box::new((store, meta)), files }
+    }
+
     /// Raft index of the last entry in the state.
     pub fn index(&self) -> u64 {
         self.index

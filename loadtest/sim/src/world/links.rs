@@ -172,7 +172,11 @@ impl World {
             .map(|(to, connected_at)| (to, process.instant(connected_at)))
             .collect();
         let removed = process.peers.edges.status.get().removed;
-        process.peers.edges.status.set(Arc::new(PeerStatus { active_since, removed }));
+        process.peers.edges.status.set(Arc::new(PeerStatus {
+            active_since,
+            removed,
+            ..PeerStatus::default()
+        }));
     }
 
     pub(super) fn disconnect(&mut self, from: u64, incarnation: u16, to: u64) {

@@ -157,8 +157,10 @@ impl World {
                     PeerMessage::Send(messages) => {
                         sort_by_lane(messages, &mut outgoing, &mut snapshots);
                     }
-                    PeerMessage::Members(_) | PeerMessage::Notice(_) => {}
-                    PeerMessage::Ask { to, question, reply } => {
+                    PeerMessage::Members(_)
+                    | PeerMessage::Notice(_)
+                    | PeerMessage::EtcdStream(_) => {}
+                    PeerMessage::Ask { to, question, reply, .. } => {
                         questions.push((PendingQuestion { from: id, to, reply }, question));
                     }
                 }

@@ -1,0 +1,136 @@
+//! Connections and HTTP/1.1 requests to peer URLs.
+
+use std::io;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+
+use axum::body::Body;
+use bytes::Bytes;
+use castd_tls::Connector;
+use http::header::HOST;
+use http::{HeaderValue, Request, Response};
+use http_body_util::{BodyExt, Limited};
+use hyper::body::Incoming;
+use hyper::client::conn::http1;
+use hyper_util::rt::TokioIo;
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::{TcpSocket, TcpStream, UnixStream, lookup_host};
+use tokio::task::JoinHandle;
+
+use super::settings::FRAME_BYTES_MAX;
+
+/// A connection over TCP or a Unix socket, with or without TLS.
+pub(super) trait Socket: AsyncRead + AsyncWrite + Send + Unpin {}
+
+impl<T: AsyncRead + AsyncWrite + Send + Unpin> Socket for T {}
+
+/// Connects to peer URLs.
+#[derive(Clone, Debug, Default)]
+pub struct Dialer {
+    /// For `https` and `unixs` URLs.
+    pub tls: Option<Arc<Connector>>,
+    /// The source address of TCP connections, if the system must not choose it.
+    pub local_address: Option<IpAddr>,
+}
+
+impl Dialer {
+    /// Connects for a protocol such as `h2`.
+    pub(super) async fn connect(&self, url: &str, protocol: &str) -> io::Result<Box<dyn Socket>> {
+        let (scheme, address) = url.split_once("://").unwrap_or_default();
+        let socket: Box<dyn Socket> = match scheme {
+            "http" | "https" => Box::new(self.connect_tcp(authority(url)).await?),
+            "unix" | "unixs" => Box::new(UnixStream::connect(address).await?),
+            _ => return Err(io::Error::other("it is not an http, https, unix or unixs URL")),
+        };
+        if !scheme.ends_with('s') {
+            return Ok(socket);
+        }
+        let missing = || io::Error::other("this member has no TLS settings for peers");
+        let tls = self.tls.as_ref().ok_or_else(missing)?;
+        let host = authority(url).rsplit_once(':').map_or(authority(url), |(host, _)| host);
+        Ok(Box::new(tls.handshake(host, protocol, socket).await?))
+    }
+
+    async fn connect_tcp(&self, address: &str) -> io::Result<TcpStream> {
+        let socket = match self.local_address {
+            None => TcpStream::connect(address).await?,
+            Some(local) => connect_from(local, address).await?,
+        };
+        socket.set_nodelay(true)?;
+        Ok(socket)
+    }
+
+    /// Opens an HTTP/1.1 connection.
+    ///
+    /// # Errors
+    /// When the URL is invalid, or the connection or its handshake fails.
+    pub async fn connect_http(&self, url: &str) -> io::Result<HttpConnection> {
+        let host = HeaderValue::try_from(authority(url)).map_err(io::Error::other)?;
+        let socket = TokioIo::new(self.connect(url, "http/1.1").await?);
+        let (sender, connection) = http1::handshake(socket).await.map_err(io::Error::other)?;
+        Ok(HttpConnection { host, sender, task: tokio::spawn(connection) })
+    }
+}
+
+async fn connect_from(local: IpAddr, address: &str) -> io::Result<TcpStream> {
+    let mut error = io::Error::other(format!("the host has no address of the family of {local}"));
+    for remote in lookup_host(address).await?.filter(|remote| remote.is_ipv4() == local.is_ipv4()) {
+        let socket = if local.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
+        socket.bind(SocketAddr::new(local, 0))?;
+        match socket.connect(remote).await {
+            Ok(stream) => return Ok(stream),
+            Err(failure) => error = failure,
+        }
+    }
+    Err(error)
+}
+
+/// The `host:port` of a URL. A socket with an absolute path is on `localhost`.
+pub(super) fn authority(url: &str) -> &str {
+    url.split('/').nth(2).filter(|authority| !authority.is_empty()).unwrap_or("localhost")
+}
+
+/// An HTTP/1.1 connection. Dropping it closes the socket, also in the middle of a body.
+#[derive(Debug)]
+pub struct HttpConnection {
+    host: HeaderValue,
+    sender: http1::SendRequest<Body>,
+    task: JoinHandle<hyper::Result<()>>,
+}
+
+impl HttpConnection {
+    pub(super) fn is_closed(&self) -> bool {
+        self.sender.is_closed()
+    }
+
+    /// Sends a request, and waits for the head of the response.
+    pub(super) async fn send(
+        &mut self,
+        mut request: Request<Body>,
+    ) -> io::Result<Response<Incoming>> {
+        request.headers_mut().insert(HOST, self.host.clone());
+        self.sender.ready().await.map_err(io::Error::other)?;
+        self.sender.send_request(request).await.map_err(io::Error::other)
+    }
+
+    /// Sends a request, and waits for the whole response.
+    ///
+    /// # Errors
+    /// When the connection breaks.
+    pub async fn fetch(&mut self, request: Request<Body>) -> io::Result<Response<Bytes>> {
+        collect(self.send(request).await?).await
+    }
+}
+
+impl Drop for HttpConnection {
+    fn drop(&mut self) {
+        self.task.abort();
+    }
+}
+
+/// Reads the whole body of a response.
+pub(super) async fn collect(response: Response<Incoming>) -> io::Result<Response<Bytes>> {
+    let (head, body) = response.into_parts();
+    let body = Limited::new(body, FRAME_BYTES_MAX).collect().await.map_err(io::Error::other)?;
+    Ok(Response::from_parts(head, body.to_bytes()))
+}

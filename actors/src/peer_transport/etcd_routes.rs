@@ -1,0 +1,207 @@
+//! The HTTP routes that members running etcd call; see `rafthttp`.
+
+use std::convert::Infallible;
+use std::time::{SystemTime, UNIX_EPOCH};
+
+use axum::Router;
+use axum::body::{Body, to_bytes};
+use axum::extract::State;
+use axum::response::{IntoResponse, Response};
+use axum::routing::{get, post};
+use bytes::Bytes;
+use castd_proto::castdpb::{Question, answer, question};
+use castd_proto::etcdserverpb::{
+    LeaseKeepAliveRequest, LeaseKeepAliveResponse, LeaseTimeToLiveRequest, LeaseTimeToLiveResponse,
+    ResponseHeader,
+};
+use futures::{StreamExt, TryStreamExt};
+use http::{HeaderMap, StatusCode};
+use prost::Message as _;
+use raft::eraftpb::Message;
+use serde_json::{Value, json};
+use tokio::sync::mpsc;
+use tokio::time::timeout;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::Status;
+
+use super::messages::{EtcdStream, Notice, PeerMessage};
+use super::rafthttp::intake::Intake;
+use super::rafthttp::protocol::{
+    self, CASTD_VERSION_HEADER, CLUSTER_ID, FROM, PEER_URLS, REMOVED_TEXT, TO, VERSION,
+    WRONG_MEMBER_TEXT,
+};
+use super::rafthttp::questions::{LeaseInternalRequest, LeaseInternalResponse, peer_error};
+use super::service::{Inner, PeerService};
+use super::settings::FRAME_BYTES_MAX;
+use super::snapshot_receiver::receive_from_etcd;
+use super::wire::{Refusal, split_urls};
+use crate::etcd::StreamKind;
+use crate::mixed::EtcdRelease;
+use crate::shared::Error;
+use crate::v2::format_time;
+
+/// Status and text of an error response.
+type Failure = (StatusCode, String);
+
+impl PeerService {
+    /// The routes of etcd's peer protocol that need no user.
+    pub fn etcd_routes(&self) -> Router {
+        let mut routes = Router::new()
+            .route("/raft", post(message))
+            .route("/raft/snapshot", post(snapshot))
+            .route("/raft/probing", get(probing))
+            .route("/leases", post(keep_alive))
+            .route("/leases/internal", post(time_to_live))
+            .route("/members/hashkv", get(hash_kv));
+        for kind in [StreamKind::Message, StreamKind::MsgApp] {
+            let handler = move |State(service), headers| stream(service, headers, kind);
+            routes = routes.route(&format!("/raft/stream/{}/{{from}}", kind.name()), get(handler));
+        }
+        routes.with_state(self.clone())
+    }
+
+    /// Checks the caller of a raft route. etcd shuts down when it gets `removed_status`.
+    fn check_etcd(
+        &self,
+        headers: &HeaderMap,
+        removed_status: StatusCode,
+    ) -> Result<(u64, EtcdRelease), Failure> {
+        let Inner { settings, edges, .. } = &*self.inner;
+        let (from, cluster_id) = (protocol::id(headers, FROM), protocol::id(headers, CLUSTER_ID));
+        let checked = protocol::check_peer(from, headers, settings, edges.view.get().cluster());
+        checked.map(|release| (from, release)).map_err(|refusal| {
+            self.inner.notify(Notice::CallRefused { from, cluster_id, refusal });
+            match refusal {
+                Refusal::Removed => (removed_status, format!("{REMOVED_TEXT}\n")),
+                _ => (StatusCode::PRECONDITION_FAILED, format!("{refusal}\n")),
+            }
+        })
+    }
+
+    /// Adds the headers that etcd reads in every response of a raft route.
+    fn respond(&self, result: Result<impl IntoResponse, Failure>) -> Response {
+        let settings = &self.inner.settings;
+        let cluster_id = format!("{:x}", settings.identity.cluster_id);
+        ([(CLUSTER_ID, cluster_id), (VERSION, settings.version.clone())], result).into_response()
+    }
+
+    async fn answer_etcd(
+        &self,
+        question: question::Question,
+    ) -> Result<Option<answer::Answer>, Failure> {
+        // These requests do not name their sender.
+        let answer = self.inner.edges.questions.answer(0, Question { question: Some(question) });
+        Ok(answer.await.map_err(peer_error)?.answer)
+    }
+}
+
+fn bad_request(error: impl std::fmt::Display) -> Failure {
+    (StatusCode::BAD_REQUEST, format!("{error}\n"))
+}
+
+async fn stream(service: PeerService, headers: HeaderMap, kind: StreamKind) -> Response {
+    if headers.contains_key(CASTD_VERSION_HEADER) {
+        // The caller's gRPC call has failed. Without etcd's headers it tries gRPC again.
+        return StatusCode::NOT_FOUND.into_response();
+    }
+    let opening = async {
+        let (from, _) = service.check_etcd(&headers, StatusCode::GONE)?;
+        if protocol::id(&headers, TO) != service.inner.settings.identity.member_id {
+            return Err((StatusCode::PRECONDITION_FAILED, format!("{WRONG_MEMBER_TEXT}\n")));
+        }
+        let urls = split_urls(protocol::text(&headers, PEER_URLS));
+        let (body, pieces) = mpsc::channel(1);
+        let opened = PeerMessage::EtcdStream(EtcdStream { from, urls, kind, body });
+        service.inner.edges.transport.send(opened).await.map_err(|_| peer_error(Error::Stopped))?;
+        Ok(Body::from_stream(ReceiverStream::new(pieces).map(Ok::<_, Infallible>)))
+    };
+    service.respond(opening.await)
+}
+
+async fn message(State(service): State<PeerService>, headers: HeaderMap, body: Body) -> Response {
+    let Inner { settings, edges, metrics, .. } = &*service.inner;
+    let receiving = async {
+        let (peer, release) = service.check_etcd(&headers, StatusCode::FORBIDDEN)?;
+        let urls = split_urls(protocol::text(&headers, PEER_URLS));
+        service.inner.notify(Notice::IncomingCall { from: peer, urls });
+        let body = timeout(settings.snapshot_stall, to_bytes(body, FRAME_BYTES_MAX)).await;
+        let body = body.map_err(bad_request)?.map_err(bad_request)?;
+        let message = Message::decode(body).map_err(bad_request)?;
+        let intake =
+            Intake { peer, release, settings, raft: &edges.raft, metrics: metrics.caller(peer) };
+        intake.pass_to_raft(vec![message]).await;
+        Ok(StatusCode::NO_CONTENT)
+    };
+    service.respond(receiving.await)
+}
+
+/// Answers after the installation: etcd keeps its log for this member until then.
+async fn snapshot(State(service): State<PeerService>, headers: HeaderMap, body: Body) -> Response {
+    let installing = async {
+        let (from, _) = service.check_etcd(&headers, StatusCode::FORBIDDEN)?;
+        let body = body.into_data_stream().map_err(|error| Status::unavailable(error.to_string()));
+        let receiving = receive_from_etcd(body, from, &service.inner.settings);
+        let installed = service.receive_snapshot(from, receiving).await;
+        installed.map(|()| StatusCode::NO_CONTENT).map_err(|status| bad_request(status.message()))
+    };
+    service.respond(installing.await)
+}
+
+async fn probing() -> String {
+    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_nanos();
+    json!({ "OK": true, "Now": format_time(i64::try_from(now).unwrap_or(i64::MAX)) }).to_string()
+}
+
+async fn keep_alive(State(service): State<PeerService>, body: Bytes) -> Result<Vec<u8>, Failure> {
+    let id = LeaseKeepAliveRequest::decode(body).map_err(bad_request)?.id;
+    let question = question::Question::KeepAlive(question::KeepAlive { ids: vec![id] });
+    let Some(answer::Answer::KeepAlive(renewed)) = service.answer_etcd(question).await? else {
+        return Err(peer_error(Error::NotCapable));
+    };
+    match renewed.ttl_s[..] {
+        [ttl] if ttl > 0 => Ok(LeaseKeepAliveResponse { header: None, id, ttl }.encode_to_vec()),
+        _ => Err(peer_error(Error::LeaseNotFound)),
+    }
+}
+
+async fn time_to_live(State(service): State<PeerService>, body: Bytes) -> Result<Vec<u8>, Failure> {
+    let request = LeaseInternalRequest::decode(body).map_err(bad_request)?;
+    let LeaseTimeToLiveRequest { id, keys } = request.time_to_live.unwrap_or_default();
+    let question = question::Question::TimeToLive(question::TimeToLive { id, keys });
+    let Some(answer::Answer::TimeToLive(lease)) = service.answer_etcd(question).await? else {
+        return Err(peer_error(Error::NotCapable));
+    };
+    let answer::TimeToLive { found: true, granted_ttl_s: granted_ttl, ttl_s: ttl, keys } = lease
+    else {
+        return Err(peer_error(Error::LeaseNotFound));
+    };
+    // etcd fills in the header, which must exist.
+    let header = Some(ResponseHeader::default());
+    let time_to_live = Some(LeaseTimeToLiveResponse { header, id, ttl, granted_ttl, keys });
+    Ok(LeaseInternalResponse { time_to_live }.encode_to_vec())
+}
+
+async fn hash_kv(
+    State(service): State<PeerService>,
+    headers: HeaderMap,
+    body: Bytes,
+) -> Result<String, Failure> {
+    if ![0, service.inner.settings.identity.cluster_id]
+        .contains(&protocol::id(&headers, CLUSTER_ID))
+    {
+        return Err(peer_error(Error::ClusterIdMismatch));
+    }
+    let request: Value = serde_json::from_slice(&body).map_err(bad_request)?;
+    let revision = request["revision"].as_i64().unwrap_or_default();
+    let question = question::Question::HashKv(question::HashKv { revision });
+    let Some(answer::Answer::HashKv(found)) = service.answer_etcd(question).await? else {
+        return Err(peer_error(Error::NotCapable));
+    };
+    let response = json!({
+        "header": { "revision": found.revision },
+        "hash": found.hash,
+        "compact_revision": found.compact_revision,
+        "hash_revision": if revision == 0 { found.revision } else { revision },
+    });
+    Ok(response.to_string())
+}

@@ -1,0 +1,97 @@
+//! The headers of etcd's peer protocol, and the reasons to refuse a peer.
+
+use axum::body::Body;
+use bytes::Bytes;
+use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Response, StatusCode};
+
+use crate::cluster::{ClusterState, MemberInfo};
+use crate::mixed::EtcdRelease;
+use crate::peer_transport::dial::LinkError;
+use crate::peer_transport::link_context::LinkContext;
+use crate::peer_transport::settings::PeerSettings;
+use crate::peer_transport::wire::Refusal;
+
+/// Header with castd's version. A peer that does not send it runs etcd.
+pub const CASTD_VERSION_HEADER: HeaderName = HeaderName::from_static("x-castd-version");
+
+pub const CLUSTER_ID: &str = "x-etcd-cluster-id";
+pub const FROM: &str = "x-server-from";
+pub const TO: &str = "x-raft-to";
+pub const VERSION: &str = "x-server-version";
+pub const PEER_URLS: &str = "x-peerurls";
+
+/// The text with which a post of a removed member is refused.
+pub const REMOVED_TEXT: &str = "cannot process message from removed member";
+/// The text with which a stream for another member is refused.
+pub const WRONG_MEMBER_TEXT: &str = "to field mismatch";
+
+/// The value of a header; empty if it is missing or not text.
+pub fn text<'a>(headers: &'a HeaderMap, name: &str) -> &'a str {
+    headers.get(name).and_then(|value| value.to_str().ok()).unwrap_or_default()
+}
+
+/// The id in a header; 0 if it is missing or invalid.
+pub fn id(headers: &HeaderMap, name: &str) -> u64 {
+    u64::from_str_radix(text(headers, name), 16).unwrap_or_default()
+}
+
+/// A request for one of the protocol's paths.
+pub(super) fn request(method: Method, path: &str, body: impl Into<Body>) -> Request<Body> {
+    let request = Request::builder().method(method).uri(path).body(body.into());
+    request.expect("the paths consist of constants and numbers")
+}
+
+/// Adds the headers that name this member and its peer.
+pub(super) fn add_headers(request: &mut Request<Body>, context: &LinkContext) {
+    let PeerSettings { identity, version, .. } = &*context.settings;
+    let headers = request.headers_mut();
+    headers.insert(CASTD_VERSION_HEADER, HeaderValue::from_static(env!("CARGO_PKG_VERSION")));
+    headers.insert("x-min-cluster-version", HeaderValue::from_static("3.0.0"));
+    for (name, value) in [
+        (CLUSTER_ID, format!("{:x}", identity.cluster_id)),
+        (FROM, format!("{:x}", identity.member_id)),
+        (TO, format!("{:x}", context.peer)),
+        (VERSION, version.clone()),
+        (PEER_URLS, context.own_urls.join(",")),
+    ] {
+        if let Ok(value) = HeaderValue::try_from(value) {
+            headers.insert(name, value);
+        }
+    }
+}
+
+/// Checks the headers of a request or response of the member `peer`.
+pub fn check_peer(
+    peer: u64,
+    headers: &HeaderMap,
+    settings: &PeerSettings,
+    cluster: &ClusterState,
+) -> Result<EtcdRelease, Refusal> {
+    // Only founders have a name before their first start.
+    let is_new_founder = |member: &MemberInfo| member.is_started() && member.client_urls.is_empty();
+    if id(headers, CLUSTER_ID) != settings.identity.cluster_id {
+        Err(Refusal::ClusterMismatch)
+    } else if peer == 0 || peer == settings.identity.member_id {
+        Err(Refusal::MissingMemberId)
+    } else if cluster.removed.contains(&peer) {
+        Err(Refusal::Removed)
+    } else if settings.has_founding_log && cluster.members.get(&peer).is_some_and(is_new_founder) {
+        Err(Refusal::MixedFounders)
+    } else {
+        EtcdRelease::parse(text(headers, VERSION)).ok_or(Refusal::IncompatibleVersion)
+    }
+}
+
+/// The error for a response of etcd that is no success.
+pub(super) fn failure(response: &Response<Bytes>) -> LinkError {
+    let text = String::from_utf8_lossy(response.body());
+    match (response.status(), text.trim_end()) {
+        (StatusCode::GONE, _) | (StatusCode::FORBIDDEN, REMOVED_TEXT) => {
+            LinkError::Refused(Refusal::Removed)
+        }
+        (StatusCode::PRECONDITION_FAILED, WRONG_MEMBER_TEXT) => {
+            LinkError::Refused(Refusal::MemberMismatch)
+        }
+        (status, text) => LinkError::Disconnected(format!("HTTP {status}: {text:.200}")),
+    }
+}

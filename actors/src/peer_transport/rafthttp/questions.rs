@@ -1,0 +1,203 @@
+//! The questions of castd as requests to etcd, and the errors of these requests.
+
+use std::time::Duration;
+
+use axum::body::Body;
+use bytes::Bytes;
+use castd_proto::castdpb::{Answer, answer, question};
+use castd_proto::etcdserverpb::{
+    LeaseKeepAliveRequest, LeaseKeepAliveResponse, LeaseTimeToLiveRequest, LeaseTimeToLiveResponse,
+};
+use futures::future::try_join_all;
+use http::header::AUTHORIZATION;
+use http::{Method, Request, Response, StatusCode};
+use prost::Message;
+use serde_json::{Value, json};
+use tokio::time::timeout;
+
+use super::client::Client;
+use super::protocol::request;
+use crate::auth::Secret;
+use crate::mixed::EtcdRelease;
+use crate::peer_transport::link_context::PendingQuestion;
+use crate::shared::Error;
+
+/// etcd reads its whole database for a hash.
+const HASH_TIMEOUT: Duration = Duration::from_secs(120);
+
+/// The errors that members recognise by status and text. The follower that gets `lease not found`
+/// tells its client that the lease has ended.
+const ERRORS: [(Error, StatusCode, &str); 9] = [
+    (Error::LeaseNotFound, StatusCode::NOT_FOUND, "lease not found"),
+    (Error::NotLeader, StatusCode::BAD_REQUEST, "not a primary lessor"),
+    (Error::Timeout, StatusCode::REQUEST_TIMEOUT, "etcdserver: request timed out"),
+    (Error::Compacted, StatusCode::BAD_REQUEST, "mvcc: required revision has been compacted"),
+    (
+        Error::FutureRevision,
+        StatusCode::BAD_REQUEST,
+        "mvcc: required revision is a future revision",
+    ),
+    (Error::MemberNotFound, StatusCode::NOT_FOUND, "membership: ID not found"),
+    (
+        Error::MemberNotLearner,
+        StatusCode::PRECONDITION_FAILED,
+        "membership: can only promote a learner member",
+    ),
+    (
+        Error::LearnerNotReady,
+        StatusCode::PRECONDITION_FAILED,
+        "etcdserver: can only promote a learner member which is in sync with leader",
+    ),
+    (Error::ClusterIdMismatch, StatusCode::PRECONDITION_FAILED, "cluster ID mismatch"),
+];
+
+/// The body of `POST /leases/internal`.
+#[derive(Clone, PartialEq, Message)]
+pub struct LeaseInternalRequest {
+    #[prost(message, optional, tag = "1")]
+    pub time_to_live: Option<LeaseTimeToLiveRequest>,
+}
+
+/// The response to it.
+#[derive(Clone, PartialEq, Message)]
+pub struct LeaseInternalResponse {
+    #[prost(message, optional, tag = "1")]
+    pub time_to_live: Option<LeaseTimeToLiveResponse>,
+}
+
+/// The status and body with which a member of etcd expects this error from a peer.
+pub fn peer_error(error: Error) -> (StatusCode, String) {
+    match ERRORS.iter().find(|(known, ..)| *known == error) {
+        Some((_, status, text)) => (*status, format!("{text}\n")),
+        None => (StatusCode::INTERNAL_SERVER_ERROR, format!("{error}\n")),
+    }
+}
+
+/// The body of a successful response. An unknown error becomes [`Error::Timeout`]: in both cases it is
+/// unknown what happened.
+fn body_of(response: Response<Bytes>) -> Result<Bytes, Error> {
+    if response.status() == StatusCode::OK {
+        return Ok(response.into_body());
+    }
+    let text = String::from_utf8_lossy(response.body());
+    let known =
+        ERRORS.iter().find(|(.., known)| *known == text.trim_end()).map(|(error, ..)| *error);
+    let other = if text.contains("auth: ") { Error::PermissionDenied } else { Error::Timeout };
+    Err(known.or_else(|| Error::from_text(text.trim_end())).unwrap_or(other))
+}
+
+/// The request for a peer's hash up to `revision`, 0 for its newest.
+pub fn hash_request(revision: i64) -> Request<Body> {
+    request(Method::GET, "/members/hashkv", json!({ "revision": revision }).to_string())
+}
+
+/// Reads the response to [`hash_request`].
+///
+/// # Errors
+/// [`Error::Compacted`], [`Error::FutureRevision`], [`Error::Timeout`] for any other failure.
+pub fn hash_answer(response: Response<Bytes>) -> Result<answer::HashKv, Error> {
+    let json: Value = serde_json::from_slice(&body_of(response)?).map_err(|_| Error::Timeout)?;
+    // etcd leaves out fields that are zero.
+    Ok(answer::HashKv {
+        hash: json["hash"].as_u64().unwrap_or_default() as u32,
+        compact_revision: json["compact_revision"].as_i64().unwrap_or_default(),
+        revision: json["header"]["revision"].as_i64().ok_or(Error::Timeout)?,
+    })
+}
+
+/// Sends a question, and answers it with etcd's response.
+pub(super) async fn ask(client: &Client, release: EtcdRelease, pending: PendingQuestion) {
+    use answer::Answer as A;
+    use question::Question as Q;
+    let question = &pending.question.question;
+    let asking = async {
+        Ok(match question.as_ref().ok_or(Error::NotCapable)? {
+            Q::KeepAlive(leases) => {
+                let ttl_s =
+                    try_join_all(leases.ids.iter().map(|id| keep_alive(client, *id))).await?;
+                A::KeepAlive(answer::KeepAlive { ttl_s })
+            }
+            Q::TimeToLive(lease) => {
+                A::TimeToLive(time_to_live(client, lease.id, lease.keys).await?)
+            }
+            Q::Promote(learner) => {
+                A::Promote(promote(client, learner.member_id, pending.token.as_ref()).await?)
+            }
+            Q::HashKv(hash) => A::HashKv(hash_kv(client, hash.revision).await?),
+            Q::Info(_) => A::Info(answer::Info {
+                version: release.to_string(),
+                cluster_version: release.version.to_string(),
+                ..answer::Info::default()
+            }),
+        })
+    };
+    let limit = match question {
+        Some(Q::HashKv(_)) => HASH_TIMEOUT,
+        _ => client.context.settings.ask_timeout,
+    };
+    let result = timeout(limit, asking).await.unwrap_or(Err(Error::Timeout));
+    pending.answer(result.map(|answer| Answer { answer: Some(answer) }));
+}
+
+async fn fetch(client: &Client, request: Request<Body>) -> Result<Response<Bytes>, Error> {
+    client.fetch(request).await.map_err(|_| Error::Timeout)
+}
+
+/// Posts a request about a lease; `None` if the lease does not exist.
+async fn post_lease<R: Message + Default>(
+    client: &Client,
+    path: &str,
+    body: impl Message,
+) -> Result<Option<R>, Error> {
+    match body_of(fetch(client, request(Method::POST, path, body.encode_to_vec())).await?) {
+        Err(Error::LeaseNotFound) => Ok(None),
+        body => R::decode(body?).map(Some).map_err(|_| Error::Timeout),
+    }
+}
+
+async fn keep_alive(client: &Client, id: i64) -> Result<i64, Error> {
+    let renewed = post_lease(client, "/leases", LeaseKeepAliveRequest { id }).await?;
+    Ok(renewed.map_or(0, |renewed: LeaseKeepAliveResponse| renewed.ttl))
+}
+
+async fn time_to_live(client: &Client, id: i64, keys: bool) -> Result<answer::TimeToLive, Error> {
+    let request = LeaseInternalRequest { time_to_live: Some(LeaseTimeToLiveRequest { id, keys }) };
+    let Some(LeaseInternalResponse { time_to_live }) =
+        post_lease(client, "/leases/internal", request).await?
+    else {
+        return Ok(answer::TimeToLive::default());
+    };
+    let LeaseTimeToLiveResponse { ttl, granted_ttl, mut keys, .. } =
+        time_to_live.ok_or(Error::Timeout)?;
+    keys.sort_unstable();
+    Ok(answer::TimeToLive {
+        found: true,
+        granted_ttl_s: granted_ttl,
+        ttl_s: ttl.min(granted_ttl),
+        keys,
+    })
+}
+
+async fn promote(
+    client: &Client,
+    id: u64,
+    token: Option<&Secret>,
+) -> Result<answer::Promote, Error> {
+    let mut request = request(Method::POST, &format!("/members/promote/{id}"), ());
+    if let Some(Ok(token)) = token.map(|token| token.reveal().parse()) {
+        request.headers_mut().insert(AUTHORIZATION, token);
+    }
+    body_of(fetch(client, request).await?).map(|_| answer::Promote {})
+}
+
+/// Fails with [`Error::FutureRevision`] only if the peer has applied all that was committed.
+async fn hash_kv(client: &Client, revision: i64) -> Result<answer::HashKv, Error> {
+    match hash_answer(fetch(client, hash_request(revision)).await?) {
+        Err(Error::FutureRevision) => {
+            // The only path that etcd answers after a read index.
+            body_of(fetch(client, request(Method::GET, "/downgrade/enabled", ())).await?)?;
+            hash_answer(fetch(client, hash_request(revision)).await?)
+        }
+        answer => answer,
+    }
+}

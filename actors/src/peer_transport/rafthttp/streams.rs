@@ -1,0 +1,80 @@
+//! Writes the streams that etcd has dialled.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use bytes::{Bytes, BytesMut};
+use raft::eraftpb::MessageType;
+use tokio::sync::mpsc;
+use tokio::time::sleep;
+
+use crate::etcd::StreamKind;
+use crate::peer_transport::metrics::LinkMetrics;
+use crate::peer_transport::queue::{
+    BULK_QUEUE, LaneReceiver, LaneSender, count_appends, lane_queue,
+};
+
+/// The longest silence on a stream. etcd gives up after 5 seconds.
+const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(1500);
+/// Frames are written in pieces, so that the write timeout does not depend on their size.
+const PIECE_BYTES: usize = 256 << 10;
+
+/// The queues of the streams to one peer. A stream ends when its queue is dropped.
+#[derive(Debug, Default)]
+pub(in crate::peer_transport) struct OutgoingStreams(BTreeMap<StreamKind, LaneSender>);
+
+impl OutgoingStreams {
+    /// Starts to write a stream. It replaces the previous stream of its kind.
+    pub fn attach(
+        &mut self,
+        kind: StreamKind,
+        body: mpsc::Sender<Bytes>,
+        metrics: LinkMetrics,
+        timeout: Duration,
+    ) {
+        let (sender, queue) = lane_queue(BULK_QUEUE.0, BULK_QUEUE.1);
+        self.0.insert(kind, sender);
+        tokio::spawn(write(kind, queue, body, metrics, timeout));
+    }
+
+    /// The queue of the open stream that carries this type of message.
+    pub fn queue_for(&self, message: MessageType) -> Option<&LaneSender> {
+        let open = |kind| self.0.get(&kind).filter(|queue| !queue.is_closed());
+        let appends = open(StreamKind::MsgApp).filter(|_| message == MessageType::MsgAppend);
+        appends.or_else(|| open(StreamKind::Message))
+    }
+
+    pub fn close(&mut self) {
+        self.0.clear();
+    }
+}
+
+async fn write(
+    kind: StreamKind,
+    mut queue: LaneReceiver,
+    body: mpsc::Sender<Bytes>,
+    metrics: LinkMetrics,
+    timeout: Duration,
+) {
+    loop {
+        let mut frames = BytesMut::new();
+        tokio::select! {
+            biased;
+            batch = queue.recv() => {
+                let Some(batch) = batch else { return };
+                frames.reserve(batch.bytes + 9 * batch.messages.len());
+                batch.messages.iter().for_each(|message| kind.encode(message, &mut frames));
+                metrics.sent_bytes.inc_by(batch.bytes as u64);
+                metrics.appends_sent.inc_by(count_appends(&batch.messages));
+            }
+            () = body.closed() => return,
+            () = sleep(HEARTBEAT_INTERVAL) => kind.encode_heartbeat(&mut frames),
+        }
+        while !frames.is_empty() {
+            let piece = frames.split_to(frames.len().min(PIECE_BYTES)).freeze();
+            if body.send_timeout(piece, timeout).await.is_err() {
+                return metrics.send_failures.inc();
+            }
+        }
+    }
+}

@@ -1,0 +1,101 @@
+//! Snapshots between castd and etcd: raft's message as a frame, then a database up to the end. The
+//! message has the members and the keys of the v2 API.
+
+use std::fs::{self, File};
+use std::io::Write;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use bytes::BytesMut;
+use castd_bbolt::Database;
+use raft::eraftpb::{Message, Snapshot};
+
+use super::database::EtcdDatabase;
+use super::error::EtcdError;
+use super::frames::StreamKind;
+use super::import::{DatabaseFile, ImportedStore};
+use super::legacy::{V2Store, v2_store};
+use crate::EtcdVersion;
+use crate::block_file::BlockFiles;
+use crate::snapshot::{Export, ReceivedSnapshot};
+
+/// Passes a snapshot to `write`. The whole store is read once before the first call.
+///
+/// # Errors
+/// The first error of `write`.
+pub fn write_snapshot<E>(
+    mut message: Message,
+    export: Export,
+    version: EtcdVersion,
+    mut write: impl FnMut(&[u8]) -> Result<(), E>,
+) -> Result<(), E> {
+    message.mut_snapshot().data = v2_store(&export.meta().cluster, version).to_string().into();
+    let database = EtcdDatabase::member_writer(export, version);
+    let mut frame = BytesMut::new();
+    StreamKind::Message.encode(&message, &mut frame);
+    write(&frame)?;
+    database.write(write)
+}
+
+/// Receives the database of a snapshot. It can be read only as a whole, so it goes to a file first.
+#[derive(Debug)]
+pub struct DatabaseReceiver {
+    file: File,
+    path: PathBuf,
+    block_files: Arc<BlockFiles>,
+}
+
+impl DatabaseReceiver {
+    /// Creates a file without a name beside the block files, so that a crash leaves nothing.
+    ///
+    /// # Errors
+    /// When the file cannot be created.
+    pub fn new(block_files: Arc<BlockFiles>) -> Result<Self, EtcdError> {
+        let path = block_files.dir().join("received-database");
+        let file = File::options().read(true).write(true).create(true).truncate(true).open(&path);
+        let file = file.map_err(EtcdError::io("create", &path))?;
+        fs::remove_file(&path).map_err(EtcdError::io("remove", &path))?;
+        Ok(Self { file, path, block_files })
+    }
+
+    /// Appends the next bytes of the database.
+    ///
+    /// # Errors
+    /// When they cannot be written.
+    pub fn take(&mut self, piece: &[u8]) -> Result<(), EtcdError> {
+        self.file.write_all(piece).map_err(EtcdError::io("write", &self.path))
+    }
+
+    /// Builds the state of `snapshot`.
+    ///
+    /// # Errors
+    /// When the database is damaged, or does not belong to `snapshot`.
+    pub fn finish(
+        self,
+        snapshot: &Snapshot,
+        cluster_id: u64,
+    ) -> Result<ReceivedSnapshot, EtcdError> {
+        let Self { file, path, block_files } = self;
+        let invalid = |reason: String| EtcdError::invalid(&path, reason);
+        let (database, metadata) = (Database::from_file(file, &path)?, snapshot.get_metadata());
+        let database = DatabaseFile::new(database, &path)?;
+        if database.index()? > metadata.index {
+            return Err(invalid(format!("it is newer than entry {}", metadata.index)));
+        }
+        let mut cluster = database.cluster()?;
+        if !snapshot.data.is_empty() {
+            V2Store::from_snapshot(snapshot).map_err(invalid)?.merge_into(&mut cluster);
+        }
+        let mut expected = metadata.get_conf_state().clone();
+        expected.voters.sort_unstable();
+        expected.learners.sort_unstable();
+        let found = cluster.conf_state();
+        if found != expected {
+            return Err(invalid(format!("it has the members {found:x?}, raft has {expected:x?}")));
+        }
+        let ImportedStore { store, mut meta, .. } =
+            database.read_store(Some(Arc::clone(&block_files)), &|_| {})?;
+        (meta.cluster_id, meta.cluster) = (cluster_id, cluster);
+        Ok(ReceivedSnapshot::new((metadata.index, metadata.term), store, meta, block_files))
+    }
+}

@@ -1,0 +1,61 @@
+//! Entries of etcd 3.4 and 3.5 that are a bare request of the v2 API. These versions publish members
+//! and the cluster version that way, too.
+//!
+//! The log keeps such an entry as it is: its proposer expects the result of a v2 request.
+
+use bytes::Bytes;
+use castd_proto::etcdserverpb::internal_raft_request::Op;
+use castd_proto::etcdserverpb::{
+    ClusterMemberAttrSetRequest, ClusterVersionSetRequest, MemberAttributes, RangeRequest,
+    RequestHeader, V2Request,
+};
+use prost::Message;
+
+use super::MemberJson;
+use crate::cluster::MemberInfo;
+
+pub(crate) const VERSION_PATH: &str = "/0/version";
+pub(crate) const MEMBERS_PATH: &str = "/0/members/";
+pub(crate) const ATTRIBUTES: &str = "/attributes";
+
+/// The key of the first field of a v2 request. No v3 request begins with it.
+pub(crate) const ID_KEY: u8 = 0x08;
+
+/// A v2 request.
+#[derive(Clone, PartialEq, Message)]
+pub(crate) struct Request {
+    #[prost(uint64, optional, tag = "1")]
+    pub(crate) id: Option<u64>,
+    #[prost(string, optional, tag = "2")]
+    pub(crate) method: Option<String>,
+    #[prost(bytes = "vec", optional, tag = "3")]
+    pub(crate) path: Option<Vec<u8>>,
+    #[prost(bytes = "vec", optional, tag = "4")]
+    pub(crate) value: Option<Vec<u8>>,
+}
+
+/// Translates the request into the operation with the same effect.
+pub(super) fn decode(data: Bytes) -> Result<(RequestHeader, Op), String> {
+    let request = Request::decode(data.clone()).map_err(|error| error.to_string())?;
+    let (path, value) =
+        (String::from_utf8_lossy(request.path()), String::from_utf8_lossy(request.value()));
+    let member = path.strip_prefix(MEMBERS_PATH).and_then(|rest| rest.strip_suffix(ATTRIBUTES));
+    let op = match (request.method(), member) {
+        ("PUT", _) if path == VERSION_PATH => {
+            Op::ClusterVersionSet(ClusterVersionSetRequest { ver: value.into_owned() })
+        }
+        ("PUT", Some(id)) => {
+            let member_id = u64::from_str_radix(id, 16).map_err(|error| error.to_string())?;
+            let MemberInfo { name, client_urls, .. } = MemberJson::parse(value.as_bytes())?;
+            let member_attributes = Some(MemberAttributes { name, client_urls });
+            Op::ClusterMemberAttrSet(ClusterMemberAttrSetRequest { member_id, member_attributes })
+        }
+        ("PUT" | "POST" | "DELETE" | "SYNC", _) if !path.starts_with("/0/") => {
+            // It has the same fields.
+            Op::V2(V2Request::decode(data).map_err(|error| error.to_string())?)
+        }
+        // A read, for example.
+        _ => Op::Range(RangeRequest::default()),
+    };
+    Ok((RequestHeader { id: request.id(), ..RequestHeader::default() }, op))
+}

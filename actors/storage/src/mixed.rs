@@ -1,0 +1,243 @@
+//! All rules of mixed clusters that depend on the version of etcd.
+//!
+//! How an entry is *applied* depends on the cluster version alone, which is in the log. What is
+//! *proposed* may also depend on the programs that the peers run.
+//!
+//! | etcd | its rule | castd |
+//! |---|---|---|
+//! | before 3.7 | only the proposer checks the outer ranges of a transaction | [`remove_outer_ranges`], [`add_range_guards`] |
+//! | from 3.6 | has no v2 API | [`check_proposal`], [`check_snapshot`] |
+//! | 3.5 | allows one learner | [`max_learners`] |
+//! | 3.5 | checks no permissions under an alarm, and cannot run through a downgrade | [`check_proposal`] |
+
+use std::fmt;
+
+use castd_proto::etcdserverpb::internal_raft_request::Op;
+use castd_proto::etcdserverpb::request_op::Request;
+use castd_proto::etcdserverpb::{AlarmType, RangeRequest, RequestOp, TxnRequest};
+
+use crate::auth::Caller;
+use crate::cluster::ClusterState;
+use crate::rules::puts_deleted_key;
+use crate::{Error, EtcdVersion};
+
+/// The first releases with all the rules that castd applies.
+const FIRST_SUPPORTED: [EtcdRelease; 3] = [
+    EtcdRelease { version: EtcdVersion::V3_5, patch: 33 },
+    EtcdRelease { version: EtcdVersion::V3_6, patch: 14 },
+    EtcdRelease { version: EtcdVersion::V3_7, patch: 1 },
+];
+
+/// A release of etcd that can be in one cluster with castd.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct EtcdRelease {
+    /// The minor version.
+    pub version: EtcdVersion,
+    patch: u32,
+}
+
+impl EtcdRelease {
+    /// Parses `3.6.14`. `None` for a minor version that castd cannot run beside.
+    pub fn parse(text: &str) -> Option<Self> {
+        let version = text.parse().ok().filter(|version| *version >= EtcdVersion::V3_5)?;
+        Some(Self { version, patch: text.split(['.', '-', '+']).nth(2)?.parse().ok()? })
+    }
+
+    /// The release to update to, if this release applies some entries differently from castd.
+    pub fn required_update(self) -> Option<Self> {
+        let is_newer = |first: &Self| first.version == self.version && first.patch > self.patch;
+        FIRST_SUPPORTED.into_iter().find(is_newer)
+    }
+}
+
+impl fmt::Display for EtcdRelease {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "3.{}.{}", self.version.minor(), self.patch)
+    }
+}
+
+/// The program that a member runs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Program {
+    /// Any version of castd.
+    Castd,
+    /// This release of etcd.
+    Etcd(EtcdRelease),
+}
+
+impl Program {
+    /// The minor version, if the program is etcd.
+    pub fn etcd_version(self) -> Option<EtcdVersion> {
+        match self {
+            Self::Castd => None,
+            Self::Etcd(release) => Some(release.version),
+        }
+    }
+}
+
+impl fmt::Display for Program {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Castd => f.write_str("castd"),
+            Self::Etcd(release) => write!(f, "etcd {release}"),
+        }
+    }
+}
+
+/// The number of learners that this version allows with `--max-learners` set to `configured`.
+pub fn max_learners(etcd: EtcdVersion, configured: u32) -> u32 {
+    if etcd < EtcdVersion::V3_6 { 1 } else { configured }
+}
+
+/// Checks that a peer can apply an operation with the same result as castd. `peer` is `None` for a
+/// peer that was never connected: it may be an etcd of the cluster's version.
+///
+/// # Errors
+/// The error for the client.
+pub fn check_proposal(
+    op: &Op,
+    caller: &Caller,
+    cluster: &ClusterState,
+    peer: Option<Program>,
+) -> Result<(), Error> {
+    let Some(etcd) = peer.map_or_else(|| cluster.minor_version(), Program::etcd_version) else {
+        return Ok(());
+    };
+    let is_3_4 = |version: &str| version.parse() == Ok(EtcdVersion::V3_4);
+    match op {
+        // A cluster that has keys of the v2 API has no etcd without that API.
+        Op::V2(_) if etcd >= EtcdVersion::V3_6 && (peer.is_some() || !cluster.v2.0.has_keys()) => {
+            Err(Error::NotCapable)
+        }
+        Op::DowngradeInfoSet(downgrade) if is_3_4(&downgrade.ver) => Err(Error::NotCapable),
+        Op::ClusterVersionSet(version) if is_3_4(&version.ver) => Err(Error::NotCapable),
+        Op::Txn(txn)
+            if [&txn.success, &txn.failure].iter().any(|ops| puts_deleted_key(ops, |_| true)) =>
+        {
+            Err(Error::DuplicateKey)
+        }
+        Op::Txn(_) | Op::DeleteRange(_) | Op::LeaseRevoke(_)
+            if etcd == EtcdVersion::V3_5 && cluster.has_alarm(AlarmType::Nospace) =>
+        {
+            cluster.auth.access(caller).check_admin().map_err(|_| Error::NoSpace)
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Why an etcd cannot take the state of a cluster.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Incompatible {
+    /// The cluster version is newer than the etcd.
+    #[error("the peer is older than the cluster version {0}: downgrade the cluster first")]
+    ClusterVersion(EtcdVersion),
+    /// The etcd has no v2 API.
+    #[error("the cluster has keys of the v2 API, which etcd has only before 3.6")]
+    V2Keys,
+}
+
+/// Checks that an etcd can install a snapshot. Returns the version in which to write it.
+///
+/// # Errors
+/// [`Incompatible`].
+pub fn check_snapshot(
+    cluster: &ClusterState,
+    etcd: EtcdVersion,
+) -> Result<EtcdVersion, Incompatible> {
+    match cluster.minor_version().unwrap_or(etcd) {
+        version if version > etcd => Err(Incompatible::ClusterVersion(version)),
+        _ if etcd >= EtcdVersion::V3_6 && cluster.v2.0.has_keys() => Err(Incompatible::V2Keys),
+        version => Ok(version),
+    }
+}
+
+fn skips_outer_ranges(cluster: &ClusterState) -> bool {
+    cluster.minor_version().is_some_and(|version| version < EtcdVersion::V3_7)
+}
+
+/// Reduces a transaction that etcd has proposed to what etcd's other members apply.
+pub fn remove_outer_ranges(txn: &mut TxnRequest, cluster: &ClusterState) {
+    if skips_outer_ranges(cluster) {
+        for ops in [&mut txn.success, &mut txn.failure] {
+            ops.retain(|op| !matches!(op.request, Some(Request::RequestRange(_))));
+        }
+    }
+}
+
+/// Makes all members refuse a transaction if one of its outer ranges is not permitted, compacted or
+/// in the future. Each branch gets a last operation that repeats its ranges in a nested transaction,
+/// where every version checks them. Returns whether it did: the client must not see that result.
+pub fn add_range_guards(txn: &mut TxnRequest, cluster: &ClusterState) -> bool {
+    if !skips_outer_ranges(cluster) {
+        return false;
+    }
+    let guards = [&txn.success, &txn.failure].map(|ops| guard(ops, cluster.auth.is_enabled()));
+    if guards.iter().all(|guard| *guard == TxnRequest::default()) {
+        return false;
+    }
+    for (ops, guard) in [&mut txn.success, &mut txn.failure].into_iter().zip(guards) {
+        ops.push(RequestOp { request: Some(Request::RequestTxn(guard)) });
+    }
+    true
+}
+
+/// A transaction that fails exactly when a range in `ops` does, and reads no values.
+fn guard(ops: &[RequestOp], has_auth: bool) -> TxnRequest {
+    let mut guard = TxnRequest::default();
+    for op in ops {
+        let Some(Request::RequestRange(range)) = &op.request else { continue };
+        if range.revision != 0 {
+            let (key, revision) = (range.key.clone(), range.revision);
+            let count = RangeRequest { key, revision, count_only: true, ..RangeRequest::default() };
+            guard.success.push(RequestOp { request: Some(Request::RequestRange(count)) });
+        }
+        if has_auth {
+            // This branch never runs, but its permissions are checked.
+            guard.failure.push(op.clone());
+        }
+    }
+    guard
+}
+
+#[cfg(test)]
+mod tests {
+    use castd_proto::etcdserverpb::V2Request;
+
+    use super::*;
+
+    fn cluster(version: &str) -> ClusterState {
+        ClusterState { version: Some(version.to_owned()), ..ClusterState::default() }
+    }
+
+    #[test]
+    fn release_before_the_first_supported_needs_an_update() {
+        let update = |text| EtcdRelease::parse(text).unwrap().required_update();
+        assert_eq!(update("3.5.32"), EtcdRelease::parse("3.5.33"));
+        assert_eq!(update("3.7.0-rc.1"), EtcdRelease::parse("3.7.1"));
+        assert_eq!(["3.5.33", "3.6.14", "3.7.20"].map(update), [None; 3]);
+        assert_eq!(["3.4.45", "3.8.0", "3.6", ""].map(EtcdRelease::parse), [None; 4]);
+    }
+
+    #[test]
+    fn v2_request_needs_peers_with_that_api() {
+        let etcd = |text| EtcdRelease::parse(text).map(Program::Etcd);
+        for (version, peer, is_allowed) in [
+            ("3.7.0", Some(Program::Castd), true),
+            ("3.7.0", None, false),
+            ("3.5.0", None, true),
+            ("3.5.0", etcd("3.5.33"), true),
+            ("3.5.0", etcd("3.6.14"), false),
+        ] {
+            let op = Op::V2(V2Request::default());
+            let checked = check_proposal(&op, &Caller::internal(), &cluster(version), peer);
+            assert_eq!(checked.is_ok(), is_allowed, "{version} {peer:?}");
+        }
+    }
+
+    #[test]
+    fn snapshot_has_the_cluster_version_unless_the_peer_is_older() {
+        let check = |etcd| check_snapshot(&cluster("3.6.0"), etcd);
+        assert_eq!(check(EtcdVersion::V3_7), Ok(EtcdVersion::V3_6));
+        assert_eq!(check(EtcdVersion::V3_5), Err(Incompatible::ClusterVersion(EtcdVersion::V3_6)));
+    }
+}

@@ -1,0 +1,255 @@
+//! `castd check`: whether castd can replace the etcd that runs with these flags. Changes nothing.
+
+use std::fmt;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use castd_actors::etcd::{EtcdError, read_identity, read_peers};
+use castd_actors::mixed::{EtcdRelease, Program};
+use castd_actors::peer_transport::{Dialer, hash_answer, hash_request};
+use castd_actors::wal_writer::{self, WalError};
+use castd_proto::castdpb::answer::HashKv;
+use futures::future::{join_all, try_join_all};
+use rustix::fs::{Access, access, statvfs};
+
+use super::migration::{MigrationError, check_no_kept_files, has_etcd_data};
+use super::options::server_options;
+use super::peers::{self, PeerError};
+use super::remote::{self, RemoteCluster, Requests};
+use super::tls;
+use crate::cli::human_bytes;
+use crate::config::{ClusterState, Config, Url};
+use crate::logging::Level;
+
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+/// A member reads its whole database for a hash.
+const HASH_TIMEOUT: Duration = Duration::from_secs(300);
+/// Members are asked again when they lag, or a compaction comes between their answers.
+const HASH_ATTEMPTS: usize = 4;
+const HASH_RETRY_INTERVAL: Duration = Duration::from_millis(500);
+/// Space for castd's log and its next checkpoints.
+const RESERVE_BYTES: u64 = 256 << 20;
+
+/// A reason not to go on.
+#[derive(Debug, thiserror::Error)]
+enum Problem {
+    #[error(transparent)]
+    Migration(#[from] MigrationError),
+    #[error(transparent)]
+    Etcd(#[from] EtcdError),
+    #[error(transparent)]
+    Wal(#[from] WalError),
+    #[error(transparent)]
+    Peer(#[from] PeerError),
+    #[error("{0}: {1}")]
+    File(PathBuf, io::Error),
+    #[error("{0} has no data of a member: castd would found a new cluster")]
+    NoData(PathBuf),
+    #[error("{dir} has {} free, and needs {}", human_bytes(*.free), human_bytes(*.needed))]
+    Space { dir: PathBuf, free: u64, needed: u64 },
+    #[error("no member of the cluster answers: {}", .0.join("; "))]
+    NoCluster(Vec<String>),
+    #[error(
+        "{name:?} runs etcd {release}, which applies some requests differently: update it to {update} or newer"
+    )]
+    Outdated { name: String, release: EtcdRelease, update: EtcdRelease },
+    #[error("{0} gives no hash: {1}")]
+    NoHash(String, io::Error),
+    #[error("the members differ at revision {0}: {hashes}", hashes = .1.join("; "))]
+    Hashes(i64, Vec<String>),
+}
+
+/// The results of all checks, as lines of text.
+#[derive(Debug, Default)]
+pub struct CheckReport {
+    lines: Vec<String>,
+    has_failed: bool,
+}
+
+impl CheckReport {
+    /// Whether all checks have passed.
+    pub fn is_ok(&self) -> bool {
+        !self.has_failed
+    }
+
+    fn add(&mut self, subject: &str, result: Result<impl fmt::Display, impl fmt::Display>) {
+        self.has_failed |= result.is_err();
+        match result {
+            Ok(text) => self.add_line("ok", subject, text),
+            Err(problem) => self.add_line("FAIL", subject, problem),
+        }
+    }
+
+    fn add_line(&mut self, verdict: &str, subject: &str, text: impl fmt::Display) {
+        self.lines.push(format!("{verdict:<5}{subject:<14}{text}"));
+    }
+}
+
+impl fmt::Display for CheckReport {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let advice =
+            if self.has_failed { "Do not start castd yet." } else { "castd can start here." };
+        write!(f, "{}\n\n{advice}", self.lines.join("\n"))
+    }
+}
+
+/// Checks settings, certificates, the data directory and the running cluster.
+pub async fn check(config: &Config) -> CheckReport {
+    let mut report = CheckReport::default();
+    let options = server_options(config);
+    report.add("settings", options.as_ref().map(|_| "castd accepts them"));
+    for notice in config.notices.iter().filter(|notice| notice.level == Level::Warn) {
+        let fields: String =
+            notice.fields.iter().map(|(name, value)| format!(" {name}={value}")).collect();
+        report.add_line("note", "settings", notice.message.clone() + &fields);
+    }
+    let dialer = tls::check(config);
+    report.add("certificates", dialer.as_ref().map(|_| "all that are configured can be used"));
+    report.add("directory", check_directory(config));
+    report.add("free space", check_space(config));
+    if let Ok(dialer) = dialer {
+        check_cluster(config, &dialer, &mut report).await;
+    }
+    report
+}
+
+fn check_directory(config: &Config) -> Result<String, Problem> {
+    let (snap_dir, wal_dir, dir) = (config.snap_dir(), config.wal_dir(), config.data_dir.display());
+    for dir in [&config.member_dir(), &snap_dir, &wal_dir] {
+        let rights = Access::READ_OK | Access::WRITE_OK | Access::EXEC_OK;
+        access(existing(dir), rights).map_err(|error| Problem::File(dir.clone(), error.into()))?;
+    }
+    if has_etcd_data(&snap_dir)? {
+        check_no_kept_files(&snap_dir, &wal_dir)?;
+        Ok(format!("{dir} has etcd's data of member {:x}", read_identity(&wal_dir)?.member_id))
+    } else if wal_writer::exists(&wal_dir)? {
+        Ok(format!("{dir} has data of castd"))
+    } else if config.initial_cluster_state == ClusterState::Existing {
+        Ok(format!("{dir} has no data: castd will join as a new member"))
+    } else {
+        Err(Problem::NoData(config.data_dir.clone()))
+    }
+}
+
+/// The directory, or the one in which it would be created.
+fn existing(dir: &Path) -> &Path {
+    dir.ancestors().find(|dir| dir.exists()).unwrap_or(Path::new("."))
+}
+
+/// etcd's files are kept, so the store needs its space again.
+fn check_space(config: &Config) -> Result<String, Problem> {
+    let check = |dir: PathBuf, needed: u64| {
+        let stats =
+            statvfs(existing(&dir)).map_err(|error| Problem::File(dir.clone(), error.into()))?;
+        let free = stats.f_bavail.saturating_mul(stats.f_frsize);
+        if free < needed { Err(Problem::Space { dir, free, needed }) } else { Ok(free) }
+    };
+    let needed = RESERVE_BYTES + config.snap_dir().join("db").metadata().map_or(0, |db| db.len());
+    check(config.wal_dir(), RESERVE_BYTES)?;
+    let free = check(config.snap_dir(), needed)?;
+    Ok(format!("{} free, {} needed", human_bytes(free), human_bytes(needed)))
+}
+
+async fn check_cluster(config: &Config, dialer: &Dialer, report: &mut CheckReport) {
+    let options = Requests::new(dialer, REQUEST_TIMEOUT);
+    let cluster = match find_cluster(config, options).await {
+        Ok(cluster) => cluster,
+        Err(problem) => return report.add("members", Err::<&str, _>(problem)),
+    };
+    let own_id = read_identity(&config.wal_dir()).ok().map(|identity| identity.member_id);
+    let asking = cluster.members.iter().map(|member| peers::identify(cluster.id, member, options));
+    let mut urls = Vec::new();
+    for (member, found) in cluster.members.iter().zip(join_all(asking).await) {
+        let is_advertised = |url: &Url| member.peer_urls.contains(&url.to_string());
+        let is_own =
+            own_id == Some(member.id) || config.advertise_peer_urls.iter().any(is_advertised);
+        let name = member.name.clone();
+        let result = match found {
+            // This member's etcd may have stopped already, and its version does not matter.
+            Err(_) if is_own => Ok(format!("member {:x} is this one", member.id)),
+            Err(error) => Err(error.into()),
+            Ok((program, url)) => {
+                urls.push(url);
+                check_program(name, program, is_own)
+            }
+        };
+        report.add("members", result);
+    }
+    if urls.len() > 1 {
+        report.add(
+            "hashes",
+            check_hashes(&urls, Requests { response: HASH_TIMEOUT, ..options }).await,
+        );
+    }
+}
+
+fn check_program(name: String, program: Program, is_own: bool) -> Result<String, Problem> {
+    if let Program::Etcd(release) = program
+        && let Some(update) = release.required_update().filter(|_| !is_own)
+    {
+        return Err(Problem::Outdated { name, release, update });
+    }
+    Ok(format!("{name:?} runs {program}"))
+}
+
+/// Asks this member's etcd for the members, or else its peers.
+async fn find_cluster(config: &Config, options: Requests<'_>) -> Result<RemoteCluster, Problem> {
+    let cluster_id = read_identity(&config.wal_dir()).ok().map(|identity| identity.cluster_id);
+    // Reading the database can fail while etcd writes it.
+    let stored =
+        read_peers(&config.snap_dir(), &config.wal_dir()).into_iter().flat_map(|(_, all)| all);
+    let mut urls: Vec<Url> =
+        stored.flat_map(|member| member.peer_urls).flat_map(|url| Url::parse(&url)).collect();
+    let configured = config.initial_cluster.members().values().flatten();
+    for url in config.advertise_peer_urls.iter().chain(configured) {
+        if !urls.contains(url) {
+            urls.push(url.clone());
+        }
+    }
+    let mut failures = Vec::new();
+    for url in urls {
+        failures.push(match remote::cluster_at(&url, options).await {
+            Ok(cluster) if cluster_id.is_none_or(|id| id == cluster.id) => return Ok(cluster),
+            Ok(_) => format!("{url} belongs to another cluster than the data directory"),
+            Err(error) => format!("{url}: {error}"),
+        });
+    }
+    Err(Problem::NoCluster(failures))
+}
+
+async fn check_hashes(urls: &[Url], options: Requests<'_>) -> Result<String, Problem> {
+    for _ in 1..HASH_ATTEMPTS {
+        if let Ok(text) = compare_hashes(urls, options).await {
+            return Ok(text);
+        }
+        tokio::time::sleep(HASH_RETRY_INTERVAL).await;
+    }
+    compare_hashes(urls, options).await
+}
+
+/// Compares the hashes at the newest revision of any member.
+async fn compare_hashes(urls: &[Url], options: Requests<'_>) -> Result<String, Problem> {
+    let at = |revision| try_join_all(urls.iter().map(move |url| hash_at(url, revision, options)));
+    let mut hashes = at(0).await?;
+    let revision = hashes.iter().map(|hash| hash.revision).max().unwrap_or_default();
+    if hashes.iter().any(|hash| hash.revision != revision) {
+        hashes = at(revision).await?;
+    }
+    let describe =
+        |found: &HashKv| format!("hash {}, compacted at {}", found.hash, found.compact_revision);
+    let hashes: Vec<String> = hashes.iter().map(describe).collect();
+    if hashes.iter().all(|hash| *hash == hashes[0]) {
+        return Ok(format!("{} members agree at revision {revision}", urls.len()));
+    }
+    Err(Problem::Hashes(
+        revision,
+        urls.iter().zip(hashes).map(|(url, hash)| format!("{url}: {hash}")).collect(),
+    ))
+}
+
+async fn hash_at(url: &Url, revision: i64, options: Requests<'_>) -> Result<HashKv, Problem> {
+    let response = remote::send(url, hash_request(revision), options).await;
+    let hash = response.and_then(|response| hash_answer(response).map_err(io::Error::other));
+    hash.map_err(|error| Problem::NoHash(url.to_string(), error))
+}

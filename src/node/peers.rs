@@ -1,0 +1,93 @@
+//! Which programs the peers run, before this member has started.
+
+use std::time::Duration;
+
+use castd_actors::MemberInfo;
+use castd_actors::etcd::read_peers;
+use castd_actors::mixed::{EtcdRelease, Program};
+use castd_actors::peer_transport::Dialer;
+use futures::future::join_all;
+
+use super::migration::has_etcd_data;
+use super::remote::{self, Requests};
+use crate::config::{Config, Url};
+
+/// A peer that does not answer in this time counts as stopped. A link checks it again later.
+const START_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Why a peer's program is not one that castd can work with.
+#[derive(Debug, thiserror::Error)]
+pub enum PeerError {
+    /// No member of the cluster answers at the peer's URLs.
+    #[error("member {id:x} does not answer: {reason}")]
+    Unreachable {
+        /// The member.
+        id: u64,
+        /// The failure at its last URL.
+        reason: String,
+    },
+    /// The peer runs another version than 3.5 to 3.7.
+    #[error(
+        "member {id:x} runs etcd {version:?}, and castd runs only beside 3.5 to 3.7: upgrade etcd \
+         first, or stop all members before castd starts"
+    )]
+    Unsupported {
+        /// The member.
+        id: u64,
+        /// Its version.
+        version: String,
+    },
+}
+
+/// The program of a member of this cluster, and the URL at which it answers.
+pub(super) async fn identify(
+    cluster_id: u64,
+    member: &MemberInfo,
+    options: Requests<'_>,
+) -> Result<(Program, Url), PeerError> {
+    let (id, mut reason) = (member.id, "it has no valid peer URL".to_owned());
+    for url in member.peer_urls.iter().flat_map(|url| Url::parse(url)) {
+        reason = match remote::cluster_at(&url, options).await {
+            Err(error) => format!("{url}: {error}"),
+            Ok(cluster) if cluster.id != cluster_id => format!("{url} belongs to another cluster"),
+            Ok(cluster) if cluster.is_castd => return Ok((Program::Castd, url)),
+            Ok(_) => match remote::versions(&[url.to_string()], options).await {
+                None => format!("{url} reports no version"),
+                Some(versions) => {
+                    let release = EtcdRelease::parse(&versions.server);
+                    let release =
+                        release.ok_or(PeerError::Unsupported { id, version: versions.server })?;
+                    return Ok((Program::Etcd(release), url));
+                }
+            },
+        };
+    }
+    Err(PeerError::Unreachable { id, reason })
+}
+
+/// Checks that none of these members runs an unsupported version.
+pub(super) async fn check_programs(
+    cluster_id: u64,
+    members: impl Iterator<Item = &MemberInfo>,
+    dialer: &Dialer,
+) -> Result<(), PeerError> {
+    let options = Requests::new(dialer, START_TIMEOUT);
+    let results = join_all(members.map(|member| identify(cluster_id, member, options))).await;
+    let mut errors = results.into_iter().filter_map(Result::err);
+    errors.find(|error| matches!(error, PeerError::Unsupported { .. })).map_or(Ok(()), Err)
+}
+
+/// Checks the peers of a data directory that is still etcd's.
+pub(super) async fn check_before_migration(
+    config: &Config,
+    dialer: &Dialer,
+) -> Result<(), PeerError> {
+    // The migration reports files that cannot be read, and changes nothing then.
+    if let Ok(true) = has_etcd_data(&config.snap_dir())
+        && let Ok((identity, members)) = read_peers(&config.snap_dir(), &config.wal_dir())
+    {
+        let others = members.iter().filter(|member| member.id != identity.member_id);
+        check_programs(identity.cluster_id, others, dialer).await?;
+    }
+    Ok(())
+}

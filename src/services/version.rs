@@ -1,0 +1,96 @@
+//! `Maintenance/Downgrade`: lowers the cluster version as in etcd, and raises it.
+
+use castd_actors::auth::Caller;
+use castd_actors::{Code, Error, EtcdVersion};
+use castd_proto::etcdserverpb::downgrade_request::DowngradeAction;
+use castd_proto::etcdserverpb::internal_raft_request::Op;
+use castd_proto::etcdserverpb::{
+    ClusterVersionSetRequest, DowngradeInfoSetRequest, DowngradeRequest, DowngradeResponse,
+};
+
+use super::{Call, ServiceError, ServiceResult};
+
+/// The action of `castctl upgrade`, which etcd does not know.
+pub(crate) const UPGRADE_ACTION: i32 = 100;
+
+pub(crate) async fn downgrade(
+    call: Call,
+    request: DowngradeRequest,
+) -> ServiceResult<DowngradeResponse> {
+    match DowngradeAction::try_from(request.action) {
+        Ok(DowngradeAction::Validate) => _ = validate(&call, &request.version).await?,
+        Ok(DowngradeAction::Enable) => {
+            let ver = validate(&call, &request.version).await?.to_string();
+            propose(&call, Op::DowngradeInfoSet(DowngradeInfoSetRequest { enabled: true, ver }))
+                .await?;
+        }
+        Ok(DowngradeAction::Cancel) => {
+            call.read_index().await?;
+            if check_no_downgrade(&call).is_err() {
+                propose(&call, Op::DowngradeInfoSet(DowngradeInfoSetRequest::default())).await?;
+            }
+        }
+        Err(_) if request.action == UPGRADE_ACTION => upgrade(&call, &request.version).await?,
+        Err(_) => return Err(Error::UnknownMethod.into()),
+    }
+    let version = format!("3.{}", current_version(&call)?.minor());
+    Ok(DowngradeResponse { header: call.current_header(), version }.into())
+}
+
+/// Returns the target, which must be the version before the cluster's.
+async fn validate(call: &Call, target: &str) -> Result<EtcdVersion, Error> {
+    let target = parse(target)?;
+    call.read_index().await?;
+    let allowed = EtcdVersion::from_minor(current_version(call)?.minor() - 1);
+    let target = target.filter(|_| target == allowed).ok_or(Error::InvalidDowngradeTarget)?;
+    check_no_downgrade(call).map(|()| target)
+}
+
+async fn upgrade(call: &Call, text: &str) -> Result<(), ServiceError> {
+    let refusal = |code, reason: String| ServiceError::new(code, format!("castd: {reason}"));
+    let unknown =
+        || refusal(Code::InvalidArgument, format!("{text:?} is not a version from 3.4 to 3.7"));
+    let target = parse(text).ok().flatten().ok_or_else(unknown)?;
+    call.read_index().await?;
+    check_no_downgrade(call)?;
+    let current = current_version(call)?;
+    if target < current {
+        let reason = format!("the cluster version is {current}: only a downgrade lowers it");
+        return Err(refusal(Code::FailedPrecondition, reason));
+    }
+    for (id, info) in call.services.actors.peer_versions().await {
+        let reason = match info.and_then(|info| info.cluster_version.parse::<EtcdVersion>().ok()) {
+            Some(newest) if newest >= target => continue,
+            Some(newest) => format!("member {id:x} supports versions up to {newest}"),
+            None => format!("member {id:x} does not answer"),
+        };
+        return Err(refusal(Code::FailedPrecondition, reason));
+    }
+    Ok(propose(call, Op::ClusterVersionSet(ClusterVersionSetRequest { ver: target.to_string() }))
+        .await?)
+}
+
+/// Parses `3.6`, `3.6.2` or `3.6.0-rc.1`. `None` for a version that castd does not know.
+fn parse(text: &str) -> Result<Option<EtcdVersion>, Error> {
+    let release = text.split(['-', '+']).next().unwrap_or_default();
+    let numbers: Result<Vec<u32>, _> = release.split('.').map(str::parse).collect();
+    let (major, minor) = match numbers.as_deref() {
+        Ok(&[major, minor]) if release == text => (major, minor),
+        Ok(&[major, minor, _]) => (major, minor),
+        _ => return Err(Error::WrongDowngradeVersionFormat),
+    };
+    Ok(EtcdVersion::from_minor(minor).filter(|_| major == 3))
+}
+
+fn current_version(call: &Call) -> Result<EtcdVersion, Error> {
+    call.services.actors.view().cluster().minor_version().ok_or(Error::ClusterVersionUnavailable)
+}
+
+fn check_no_downgrade(call: &Call) -> Result<(), Error> {
+    let target = call.services.actors.view().cluster().downgrade.0;
+    target.map_or(Ok(()), |_| Err(Error::DowngradeInProgress))
+}
+
+async fn propose(call: &Call, op: Op) -> Result<(), Error> {
+    call.with_timeout(call.services.actors.propose(&Caller::internal(), op)).await.map(drop)
+}
