@@ -336,7 +336,7 @@ async fn serve_clients(
     actors: &ActorSystem,
     config: &Config,
     server: &ServerHandle,
-    mut divergence: DivergenceMonitor,
+    divergence: DivergenceMonitor,
     check_hashes: bool,
 ) -> Result<Infallible, RunError> {
     // Afterwards this member has applied what was committed before its start.

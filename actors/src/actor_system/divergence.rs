@@ -17,9 +17,9 @@ use super::handle::ActorSystem;
 use crate::cluster::quorum;
 use crate::shared::Error;
 
-/// The pause between comparisons, as a multiple of the time of a hash. etcd delays writes while it
-/// hashes, so a large store is compared less often.
-const PAUSE_FACTOR: u32 = 1000;
+/// The pause between comparisons is a second for this many bytes of the store. etcd delays writes while
+/// it hashes, so a large store is compared less often.
+const BYTES_PER_PAUSE_SECOND: u64 = 500_000;
 const PAUSE_MIN: Duration = Duration::from_secs(5);
 const PAUSE_MAX: Duration = Duration::from_secs(3600);
 /// Time for a peer's hash, in addition to a multiple of the time of this member's.
@@ -39,7 +39,6 @@ struct Verdict {
 #[derive(Debug)]
 pub struct DivergenceMonitor {
     actors: ActorSystem,
-    hash_time: Duration,
     comparisons: IntCounter,
     differing: IntGauge,
 }
@@ -60,19 +59,20 @@ impl DivergenceMonitor {
         )?;
         registry.register(Box::new(comparisons.clone()))?;
         registry.register(Box::new(differing.clone()))?;
-        Ok(Self { actors, hash_time: Duration::ZERO, comparisons, differing })
+        Ok(Self { actors, comparisons, differing })
     }
 
     /// Repeats [`Self::check`].
-    pub async fn run(mut self) -> Infallible {
+    pub async fn run(self) -> Infallible {
         loop {
-            sleep((PAUSE_FACTOR * self.hash_time).clamp(PAUSE_MIN, PAUSE_MAX)).await;
+            let pause = Duration::from_secs(self.actors.view().db_size() / BYTES_PER_PAUSE_SECOND);
+            sleep(pause.clamp(PAUSE_MIN, PAUSE_MAX)).await;
             self.check().await;
         }
     }
 
     /// Compares this member's store with those of the connected peers.
-    pub async fn check(&mut self) {
+    pub async fn check(&self) {
         let peers = self.actors.peers();
         let mut differing = BTreeSet::clone(&self.actors.differing_peers.get());
         if peers.oldest_etcd().is_none() && differing.is_empty() {
@@ -101,11 +101,10 @@ impl DivergenceMonitor {
     }
 
     /// Leaves out peers that do not answer, or were compacted at another revision.
-    async fn compare(&mut self, peers: Vec<u64>) -> Vec<Verdict> {
+    async fn compare(&self, peers: Vec<u64>) -> Vec<Verdict> {
         let (actors, start) = (&self.actors, Instant::now());
         let Ok(own) = actors.hash_kv(0).await else { return Vec::new() };
-        self.hash_time = start.elapsed();
-        let deadline = Instant::now() + ANSWER_TIMEOUT + ANSWER_FACTOR * self.hash_time;
+        let deadline = Instant::now() + ANSWER_TIMEOUT + ANSWER_FACTOR * start.elapsed();
         let revision = own.hash_revision;
         // Asked for its compact revision, a member answers with the hash from before the compaction.
         let asked = if revision == own.compact_revision { 0 } else { revision };

@@ -86,10 +86,16 @@ impl StoppedMember {
         let identity = opened.identity;
         let (export, hard_state, entries) =
             opened.into_export().map_err(|reason| Failure::new(1, reason))?;
-        let current = export.meta().cluster.minor_version().unwrap_or(version);
+        let mut current = export.meta().cluster.minor_version().unwrap_or(version);
+        let mut is_pending = false;
+        // The commit index on disk lags, so the member may have applied these entries.
+        for (_, op) in entries.iter().flat_map(|entry| decode_request(entry.data.clone())) {
+            is_pending |= matches!(op, Op::V2(_));
+            if let Op::ClusterVersionSet(set) = op {
+                current = current.limit(&set.ver);
+            }
+        }
         let version = version.min(current);
-        let mut requests = entries.iter().map(|entry| decode_request(entry.data.clone()));
-        let is_pending = requests.any(|request| matches!(request, Ok((_, Op::V2(_)))));
         let is_v2_used = is_pending || export.meta().cluster.v2.0.has_keys();
         if is_v2_used && version >= EtcdVersion::V3_6 {
             let text = "the v2 API was used, which etcd has only before 3.6: add --etcd-version 3.5, or copy its \

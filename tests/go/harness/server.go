@@ -291,7 +291,10 @@ func (s *Server) launch() error {
 }
 
 // spawn starts the process without waiting until it is ready.
-func (s *Server) spawn() error {
+func (s *Server) spawn() error { return s.spawnWith(s.Flags()) }
+
+// Flags returns the command line of the next start.
+func (s *Server) Flags() []string {
 	args := []string{
 		"--name=" + s.Name,
 		"--data-dir=" + s.DataDir(),
@@ -303,7 +306,7 @@ func (s *Server) spawn() error {
 		"--logger=zap",
 		"--log-level=info",
 	}
-	return s.spawnWith(slices.Concat(args, security().flags, s.bootstrapFlags, s.extraFlags))
+	return slices.Concat(args, security().flags, s.bootstrapFlags, s.extraFlags)
 }
 
 func (s *Server) spawnWith(args []string) error {

@@ -1,0 +1,77 @@
+package differential
+
+import (
+	"fmt"
+	"math/rand"
+	"slices"
+	"testing"
+	"time"
+
+	"castd.test/conformance/harness"
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"google.golang.org/protobuf/proto"
+)
+
+// isSafeAtEtcd returns whether a cluster of this version stays whole and equal when etcd gets the step.
+func isSafeAtEtcd(version string, s step, hasAlarm bool) bool {
+	txn, _ := s.request.(*pb.TxnRequest)
+	mayFailAtProposer := slices.ContainsFunc(slices.Concat(txn.GetSuccess(), txn.GetFailure()), func(op *pb.RequestOp) bool {
+		return op.GetRequestRange() != nil && (s.user != "root" || op.GetRequestRange().Revision != 0)
+	})
+	hasUnknownSort := false
+	visit(s.request, func(message proto.Message) {
+		read, _ := message.(*pb.RangeRequest)
+		hasUnknownSort = hasUnknownSort || uint32(read.GetSortTarget()) > 4
+	})
+	return !hasUnknownSort && !keepsDeletedKey(s) && !isUnknownAlarm(s) && !addsLongName(s) &&
+		!(version < "3.7" && mayFailAtProposer) && !(version == "3.5" && hasAlarm && s.user != "root")
+}
+
+func TestGeneratedRequestsKeepAMixedClusterEqual(t *testing.T) {
+	for _, version := range harness.MixedVersions {
+		t.Run(version, func(t *testing.T) {
+			t.Parallel()
+			harness.EachSeed(t, 1, func(t *testing.T, random *rand.Rand) { runMixed(t, version, random) })
+		})
+	}
+}
+
+func runMixed(t *testing.T, version string, random *rand.Rand) {
+	c := harness.StartEtcds(t, version, 2, fmt.Sprint("--max-request-bytes=", requestBytes), "--bcrypt-cost=4")
+	c.Members[0].SwapToCastd(t)
+	c.MakeLeader(t, harness.Pick(random, c.Members...))
+	ours, etcd := &member{Server: c.Members[0], revision: 1}, &member{Server: c.Members[1], revision: 1}
+	ours.connect(t)
+	etcd.connect(t)
+	// Tokens of either program are used at both.
+	etcd.tokens = ours.tokens
+	agree := func(after any, read step) {
+		t.Helper()
+		harness.Eventually(t, 20*time.Second, fmt.Sprint("the members agree after ", after), func() error {
+			return compare(read, ours.send(read), etcd.send(read))
+		})
+	}
+	hasAlarm := false
+	for _, s := range (generator{random}).sequence(stepsPerSeed) {
+		if fillsRole(etcd, s) {
+			continue
+		}
+		target, user := harness.Pick(random, ours, etcd), s.user
+		if s = etcd.resolve(s); target == ours || !isSafeAtEtcd(version, s, hasAlarm) {
+			target, s.user = ours, user
+		}
+		got := target.send(s)
+		if response, ok := got.response.(*pb.TxnResponse); ok {
+			txn := s.request.(*pb.TxnRequest)
+			harness.Equal(t, "results", len(response.Responses), map[bool]int{true: len(txn.Success), false: len(txn.Failure)}[response.Succeeded])
+		}
+		if alarm, ok := s.request.(*pb.AlarmRequest); ok && got.response != nil && alarm.Action != pb.AlarmRequest_GET {
+			hasAlarm = alarm.Action == pb.AlarmRequest_ACTIVATE
+		}
+		// Both have applied the step after these reads, and the response has both revisions.
+		agree(fmt.Sprint(s, " at ", target.Name, ": ", got), call("Auth/AuthStatus", &pb.AuthStatusRequest{}))
+	}
+	for _, read := range stateSteps() {
+		agree("all steps", read)
+	}
+}

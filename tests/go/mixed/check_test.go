@@ -1,0 +1,74 @@
+package mixed
+
+import (
+	"os"
+	"slices"
+	"testing"
+
+	"castd.test/conformance/harness"
+	clientv3 "go.etcd.io/etcd/client/v3"
+	"google.golang.org/grpc/codes"
+)
+
+func check(t *testing.T, s *harness.Server, status int, flags ...string) string {
+	t.Helper()
+	return run(t, status, castd(), slices.Concat([]string{"check"}, s.Flags(), flags)...)
+}
+
+// files lists the data directory of a stopped member, with sizes and times.
+func files(t *testing.T, s *harness.Server) string {
+	return run(t, 0, "find", s.DataDir(), "-printf", "%p %s %T@\n")
+}
+
+func TestCheckNamesEachProblem(t *testing.T) {
+	t.Parallel()
+	c := harness.StartEtcds(t, "3.6", 3)
+	s, other := c.Members[0], c.Members[1]
+	put(t, s.Client(t), "key", "value")
+	wantText(t, check(t, s, 0), `"m2" runs etcd 3.6.`, "3 members agree", "castd can start here")
+	wantText(t, check(t, s, 1, "--peer-key-file=/dev/null"), "FAIL certificates")
+	wantText(t, check(t, s, 1, "--data-dir="+s.DataDir()+"-typo"), "has no data of a member")
+	wantText(t, check(t, s, 1, "--wal-dir="+t.TempDir()), "no log of etcd")
+	harness.Fatal(t, os.Mkdir(s.DataDir()+"/member/snap.etcd", 0o700))
+	wantText(t, check(t, s, 1), "from an earlier migration")
+	other.Stop(t)
+	before := files(t, other)
+	wantText(t, check(t, other, 0), "2 members agree")
+	harness.Equal(t, "files", files(t, other), before)
+	wantText(t, check(t, c.Members[2], 1), "does not answer")
+}
+
+func TestStartBesideEtcd34IsRefusedBeforeAnyChange(t *testing.T) {
+	t.Parallel()
+	s := harness.StartEtcds(t, "3.4", 2).Members[0]
+	wantText(t, check(t, s, 1), `runs etcd "3.4.`)
+	s.Stop(t)
+	before := files(t, s)
+	// As for the first member of kubeadm, the flags do not name the peer.
+	s.SetBootstrapFlags("--initial-cluster=" + s.Name + "=" + s.PeerURL())
+	wantText(t, run(t, 1, castd(), s.Flags()...), "castd runs only beside 3.5 to 3.7")
+	harness.Equal(t, "files", files(t, s), before)
+}
+
+func TestDivergenceIsReportedWithoutAnAlarm(t *testing.T) {
+	t.Parallel()
+	c := harness.StartEtcds(t, "3.6", 3)
+	ours := c.Members[0]
+	ours.SwapToCastd(t)
+	harness.Equal(t, "compared before serving", ours.Metric(t, "castd_peer_hash_comparisons_total") > 0, true)
+	for diverged, s := range c.Members {
+		// Before 3.7, the etcd that proposes this transaction is the only member that refuses it.
+		_, err := s.SingleClient(t).Txn(ctx(t)).Then(clientv3.OpPut(s.Name, ""), clientv3.OpGet("k", clientv3.WithRev(99))).Commit()
+		harness.WantError(t, err, codes.OutOfRange, "etcdserver: mvcc: required revision is a future revision")
+		if s == ours {
+			wantSameState(t, c)
+		}
+		waitUntil(t, "the difference is counted", func() bool { return ours.Metric(t, "castd_peers_diverged") == float64(diverged) })
+		ready, err := ours.Get("/readyz")
+		harness.Fatal(t, err)
+		harness.Equal(t, "ready: "+ready.Body, ready.Code == 200, diverged < 2)
+	}
+	wantText(t, ours.Log(t), "data differs from that of remote peer")
+	wantText(t, check(t, c.Members[1], 1), "FAIL hashes")
+	harness.Equal(t, "alarms", ctl(t, ours, 0, "alarm list"), "")
+}
