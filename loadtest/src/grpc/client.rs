@@ -39,6 +39,14 @@ impl Method {
         Self { uri, headers }
     }
 
+    /// Sends `token`, if there is one, instead of the connection's token.
+    pub(crate) fn with_token(mut self, token: Option<HeaderValue>) -> Self {
+        if let Some(token) = token {
+            self.headers.insert("token", token);
+        }
+        self
+    }
+
     fn request(&self) -> Request<()> {
         let mut request = Request::new(());
         *request.method_mut() = http::Method::POST;

@@ -70,6 +70,12 @@ impl Endpoint {
         Client::new(options).map_err(Status::invalid_argument)
     }
 
+    /// The same endpoint for connections that do not log in.
+    pub(crate) fn without_user(mut self) -> Self {
+        self.security.user = None;
+        self
+    }
+
     pub(crate) fn with_security(self, security: &Security) -> Self {
         Self { security: security.clone(), ..self }
     }
