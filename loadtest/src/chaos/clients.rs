@@ -98,6 +98,10 @@ impl Client {
             if self.random.random_ratio(1, SWITCH_ONE_IN) {
                 let member = self.random.random_range(0..usize::MAX / 2);
                 self.session.switch_to(member);
+                // The other half of the clients use one member's token at another.
+                if self.number.is_multiple_of(2) {
+                    self.session.log_out();
+                }
             }
             if self.session.connect().await.is_err() {
                 self.shared.recorder.with_records(|records| records.tally.unconnected += 1);

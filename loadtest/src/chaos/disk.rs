@@ -11,8 +11,11 @@ use rustix::io::Errno;
 use rustix::mount::MountPropagationFlags;
 use rustix::thread::UnshareFlags;
 
-/// The image is sparse, and filling it only reserves blocks: it takes little space.
-const DISK_BYTES: u64 = 1 << 30;
+use crate::program::run_command;
+
+/// The image is sparse, and filling it only reserves blocks: it takes little space. Nothing is
+/// compacted, and a swap of programs keeps up to three copies of the data.
+const DISK_BYTES: u64 = 4 << 30;
 /// The file that fills the disk.
 const FILLER: &str = "filler";
 /// The disk is filled in steps down to this size.
@@ -39,8 +42,8 @@ impl Disk {
         File::create(image)?.set_len(DISK_BYTES)?;
         // No power is cut here, so a journal would only cost writes.
         let flags = ["-q", "-F", "-m", "0", "-O", "^has_journal"];
-        run(Command::new("mkfs.ext4").args(flags).arg(image))?;
-        run(Command::new("mount").args(["-o", "loop"]).arg(image).arg(mount_point))?;
+        run_command(Command::new("mkfs.ext4").args(flags).arg(image))?;
+        run_command(Command::new("mount").args(["-o", "loop"]).arg(image).arg(mount_point))?;
         Ok(Self { mount_point: mount_point.to_owned(), stall: None })
     }
 
@@ -90,14 +93,4 @@ impl Drop for Disk {
         // Processes that wait for a stalled disk cannot be killed.
         let _ = self.wait_stall();
     }
-}
-
-fn run(command: &mut Command) -> io::Result<()> {
-    let output = command.stdin(Stdio::null()).output()?;
-    if output.status.success() {
-        return Ok(());
-    }
-    let program = command.get_program().to_string_lossy().into_owned();
-    let text = String::from_utf8_lossy(&output.stderr);
-    Err(io::Error::other(format!("{program}: {}", text.trim())))
 }

@@ -59,6 +59,8 @@ pub(crate) enum FaultKind {
     DiskStall,
     /// A member is removed, wiped, added as a learner and promoted.
     ReplaceMember,
+    /// Two members that run different programs trade them, one member after the other.
+    SwapProgram,
     /// All members get earlier copies of their data back. No cluster survives this: the run has
     /// to fail, or it could not detect lost data.
     Sabotage,
@@ -83,7 +85,7 @@ impl FaultKind {
     }
 
     fn is_slow(self) -> bool {
-        matches!(self, RollingRestart | DiskFull | DiskStall | ReplaceMember)
+        matches!(self, RollingRestart | DiskFull | DiskStall | ReplaceMember | SwapProgram)
     }
 
     fn group(self) -> &'static str {
@@ -109,7 +111,7 @@ impl FaultKind {
             PauseLong | PauseLeader | DiskStall => (2000, 6000),
             TermOne | TermLeader => (100, 2000),
             // They end with their last step.
-            MoveLeader | RollingRestart | ReplaceMember => (0, 1),
+            MoveLeader | RollingRestart | ReplaceMember | SwapProgram => (0, 1),
         }
     }
 }

@@ -12,12 +12,10 @@ use tokio::time::Instant;
 use super::cluster::Cluster;
 use super::fault::{FaultKind, PlannedFault};
 use super::network::Link;
-use super::session::Failure;
+use super::session::{Failure, STEP_TIMEOUT, retry};
+use super::swap;
 use crate::error::LoadError;
 
-/// For each step of a change of membership.
-const STEP_TIMEOUT: Duration = Duration::from_secs(40);
-const STEP_PAUSE: Duration = Duration::from_millis(200);
 /// Large puts while a disk is full. Members reserve up to 64 MiB for their log.
 const LARGE_PUTS: usize = 100;
 const LARGE_PUTS_TIMEOUT: Duration = Duration::from_secs(15);
@@ -90,6 +88,10 @@ pub(crate) async fn begin(
             (name, Undo::WaitForDisk(target))
         }
         FaultKind::ReplaceMember => (replace_member(cluster, target).await?, Undo::Nothing),
+        FaultKind::SwapProgram => {
+            let order = shuffled(cluster.len(), &mut random);
+            (swap::trade(cluster, &order).await?, Undo::Nothing)
+        }
         FaultKind::Sabotage => (save_data(cluster).await?, Undo::RestoreData),
         _ => kill(cluster, vec![target]).await?,
     };
@@ -154,6 +156,7 @@ async fn restart_if_exited(
     member: usize,
 ) -> Result<&'static str, LoadError> {
     if cluster.on(member, |host| host.is_running()).await? {
+        cluster.end_disk_fault(member);
         return Ok(", which continued");
     }
     cluster.start(member).await?;
@@ -253,7 +256,7 @@ fn change_network(
 
 async fn kill(cluster: &mut Cluster, members: Vec<usize>) -> Result<(String, Undo), LoadError> {
     for member in &members {
-        cluster.expect_down(*member);
+        cluster.expect_down(*member).await?;
         // The process may have exited by itself just before.
         if let Err(error @ LoadError::Thread) = cluster.on(*member, |host| host.kill()).await {
             return Err(error);
@@ -279,9 +282,7 @@ async fn save_data(cluster: &mut Cluster) -> Result<String, LoadError> {
 }
 
 async fn terminate(cluster: &mut Cluster, member: usize) -> Result<(String, Undo), LoadError> {
-    cluster.expect_down(member);
-    let time = cluster.on(member, |host| host.terminate()).await?;
-    let time = time.ok_or_else(|| cluster.error(member, "does not exit after SIGTERM"))?;
+    let time = cluster.terminate(member).await?;
     let text = format!("{}, exited after {} ms", cluster.name(member), time.as_millis());
     Ok((text, Undo::Start(vec![member])))
 }
@@ -341,6 +342,11 @@ async fn replace_member(cluster: &mut Cluster, member: usize) -> Result<String, 
     })
     .await;
     let id = added.map_err(|failure| error("cannot add a learner", failure, cluster))?;
+    // A new etcd exits if the member that it asks has not applied the addition yet.
+    for other in (0..cluster.len()).filter(|other| *other != member) {
+        let applied = retry(|| cluster.revision(other)).await;
+        applied.map_err(|failure| cluster.error(other, &format!("does not serve: {failure:?}")))?;
+    }
     cluster.join_existing(member);
     cluster.start(member).await?;
     let promoted = retry(|| async {
@@ -356,19 +362,4 @@ async fn replace_member(cluster: &mut Cluster, member: usize) -> Result<String, 
     promoted.map_err(|failure| error("cannot promote the learner", failure, cluster))?;
     let seconds = start.elapsed().as_secs_f64();
     Ok(format!("{}, wiped and promoted again in {seconds:.1} s", cluster.name(member)))
-}
-
-/// Repeats a step until it succeeds or its time is over.
-async fn retry<T, F>(step: impl Fn() -> F) -> Result<T, Failure>
-where
-    F: Future<Output = Result<T, Failure>>,
-{
-    let deadline = Instant::now() + STEP_TIMEOUT;
-    loop {
-        match step().await {
-            Ok(done) => return Ok(done),
-            Err(failure) if Instant::now() > deadline => return Err(failure),
-            Err(_) => tokio::time::sleep(STEP_PAUSE).await,
-        }
-    }
 }

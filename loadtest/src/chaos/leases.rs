@@ -27,6 +27,9 @@ const CLIENTS: u64 = 4;
 const TTL_SECONDS: std::ops::Range<i64> = 2..6;
 /// How long a lease is kept alive.
 const HOLD_MS: std::ops::Range<u64> = 3_000..15_000;
+/// The TTL of steady leases, which are kept alive until the end of the round. No other lease has
+/// it. It outlasts the 8 s for which a stopping etcd refuses clients and still expires leases.
+pub(super) const STEADY_TTL: Duration = Duration::from_secs(15);
 const CALL_TIMEOUT: Duration = Duration::from_secs(1);
 /// After a failed call, and between two leases.
 const PAUSE: Duration = Duration::from_millis(100);
@@ -40,11 +43,19 @@ pub(crate) struct LeaseClients {
 }
 
 impl LeaseClients {
-    pub(crate) fn start(endpoints: &Rc<[Endpoint]>, recorder: &Recorder, seed: u64) -> Self {
+    /// With `has_steady_leases`, one more client for each member holds a steady lease.
+    pub(crate) fn start(
+        endpoints: &Rc<[Endpoint]>,
+        recorder: &Recorder,
+        seed: u64,
+        has_steady_leases: bool,
+    ) -> Self {
         let mut clients =
             Self { records: Rc::default(), stop: Rc::default(), tasks: JoinSet::new() };
-        for number in 0..CLIENTS {
+        let steady_clients = if has_steady_leases { endpoints.len() as u64 } else { 0 };
+        for number in 0..CLIENTS + steady_clients {
             let client = LeaseClient {
+                is_steady: number >= CLIENTS,
                 session: Session::new(endpoints, number as usize, CALL_TIMEOUT),
                 recorder: recorder.clone(),
                 records: Rc::clone(&clients.records),
@@ -65,6 +76,7 @@ impl LeaseClients {
 }
 
 struct LeaseClient {
+    is_steady: bool,
     session: Session,
     recorder: Recorder,
     records: Rc<RefCell<Vec<LeaseRecord>>>,
@@ -86,7 +98,11 @@ impl LeaseClient {
     /// Gets a lease and attaches a key to it. Returns the index of its record.
     async fn grant(&mut self) -> Result<usize, Failure> {
         let sent = self.recorder.now();
-        let request = LeaseGrantRequest { ttl: self.random.random_range(TTL_SECONDS), id: 0 };
+        let ttl = match self.is_steady {
+            true => STEADY_TTL.as_secs() as i64,
+            false => self.random.random_range(TTL_SECONDS),
+        };
+        let request = LeaseGrantRequest { ttl, id: 0 };
         let grant: LeaseGrantResponse = self.session.call(methods::LEASE_GRANT, &request).await?;
         let value = self.recorder.next_value();
         let key = FIRST_LEASE_KEY + value as Key;
@@ -111,7 +127,7 @@ impl LeaseClient {
     async fn hold(&mut self, index: usize) {
         let end = self.recorder.now() + self.random.random_range(HOLD_MS) * 1_000_000;
         let (id, ttl) = (self.records.borrow()[index].id, self.records.borrow()[index].ttl);
-        while !self.stop.get() && self.recorder.now() < end {
+        while !self.stop.get() && (self.is_steady || self.recorder.now() < end) {
             let sent = self.recorder.now();
             let is_alive = self.keep_alive(id).await;
             let now = self.recorder.now();
@@ -150,6 +166,10 @@ impl LeaseClient {
         requests.send(&LeaseKeepAliveRequest { id }).map_err(|_| failed())?;
         match timeout(CALL_TIMEOUT, responses.next()).await {
             Ok(Ok(Some(response))) => Ok(response.ttl > 0),
+            Ok(Err(error)) => {
+                self.session.log_out_if_refused(&error.to_string());
+                Err(failed())
+            }
             _ => Err(failed()),
         }
     }

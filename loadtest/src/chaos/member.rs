@@ -138,7 +138,7 @@ impl MemberHost {
         Ok(Self { config, process: None, disk })
     }
 
-    fn data_dir(&self) -> PathBuf {
+    pub(crate) fn data_dir(&self) -> PathBuf {
         self.config.dir.join(&self.config.name).join("data")
     }
 

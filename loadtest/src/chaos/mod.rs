@@ -7,6 +7,7 @@
 //! |---|---|
 //! | [`round`] | the steps of a round |
 //! | [`fault`], [`inject`] | the kinds of faults and the plan drawn from a seed; how each begins and ends |
+//! | [`swap`] | changes of a member's program |
 //! | [`cluster`], [`member`], [`disk`], [`network`] | the members: processes, file systems, namespaces and the switch between them |
 //! | [`clients`], [`calls`], [`watchers`], [`leases`] | clients that read and write, watch, and hold leases |
 //! | [`session`], [`encoding`], [`history`] | their connections, keys and values, and records; [`castd_check`] judges these |
@@ -26,8 +27,10 @@ mod network;
 mod report;
 mod round;
 mod session;
+mod swap;
 mod watchers;
 
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -36,16 +39,16 @@ use tokio::signal::unix::{SignalKind, signal};
 
 use crate::error::LoadError;
 use crate::parse::{duration, rate};
+use crate::program::Program;
 use crate::report::json_line;
 use crate::runtime::block_on;
-use crate::server::version;
 use fault::FaultKind;
 use report::{ChaosReport, RoundReport};
 
 const SHORT_SEEDS: [u64; 2] = [1, 2];
 const SHORT_DURATION: Duration = Duration::from_secs(28);
-/// Members take many snapshots, and those that were down need one.
-const SNAPSHOT_ARGS: [&str; 2] = ["--snapshot-count=500", "--snapshot-catchup-entries=100"];
+const MEMBERS_DEFAULT: usize = 3;
+const MEMBERS_MAX: u8 = 7;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum NetworkKind {
@@ -57,12 +60,22 @@ enum NetworkKind {
 
 #[derive(Debug, Clone, Args)]
 pub(crate) struct ChaosArgs {
-    /// The castd or etcd binary.
-    #[arg(long, value_name = "PATH")]
-    server: PathBuf,
-    /// Members of the cluster.
-    #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u8).range(1..=7))]
-    members: u8,
+    /// The castd or etcd binary of all members; repeat it to name one for each member. etcd
+    /// founds a mixed cluster, and castd needs castutl beside it there.
+    #[arg(long, value_name = "PATH", required = true)]
+    server: Vec<PathBuf>,
+    /// Members of the cluster [default: 3, or one for each --server].
+    #[arg(long, value_parser = clap::value_parser!(u8).range(1..=i64::from(MEMBERS_MAX)))]
+    members: Option<u8>,
+    /// Instead of faults, swap one member after the other to this binary, and then back.
+    #[arg(long, value_name = "PATH", conflicts_with_all = ["faults", "duration", "short"])]
+    tour: Option<PathBuf>,
+    /// Use TLS with verified certificates for members and clients, instead of --peer-auto-tls.
+    #[arg(long)]
+    tls: bool,
+    /// Enable authentication. Clients log in, and use their tokens at all members.
+    #[arg(long)]
+    auth: bool,
     /// How long faults are injected in each round.
     #[arg(long, value_parser = duration, default_value = "60s")]
     duration: Duration,
@@ -96,10 +109,12 @@ pub(crate) struct ChaosArgs {
 /// What all rounds have in common.
 #[derive(Debug)]
 struct Settings {
-    binary: PathBuf,
-    /// Flags for every member.
-    args: Vec<String>,
-    members: usize,
+    /// The program of each member.
+    programs: Vec<Program>,
+    /// The program that a tour visits.
+    tour: Option<Program>,
+    has_tls: bool,
+    has_users: bool,
     duration: Duration,
     faults: Vec<FaultKind>,
     has_network: bool,
@@ -107,27 +122,64 @@ struct Settings {
     dir: PathBuf,
 }
 
+impl Settings {
+    fn new(args: &ChaosArgs) -> Result<Self, LoadError> {
+        let programs = member_programs(args)?;
+        let tour = args.tour.as_deref().map(Program::new).transpose()?;
+        let duration = if args.short { SHORT_DURATION } else { args.duration };
+        let has_network = args.network == NetworkKind::Namespaces;
+        let mut faults = fault::parse(&args.faults, duration)?;
+        faults.retain(|kind| has_network || !(kind.needs_network() || kind.needs_disk()));
+        if programs.iter().all(|program| *program == programs[0]) {
+            if args.faults.contains(&FaultKind::SwapProgram.name()) {
+                return Err(LoadError::Usage("swap-program needs different --server paths".into()));
+            }
+            faults.retain(|kind| *kind != FaultKind::SwapProgram);
+        }
+        let all = || programs.iter().chain(&tour);
+        if all().any(Program::is_etcd) {
+            all().filter(|program| !program.is_etcd()).try_for_each(Program::check_castutl)?;
+        }
+        Ok(Self {
+            programs,
+            tour,
+            has_tls: args.tls,
+            has_users: args.auth,
+            duration,
+            faults,
+            has_network,
+            rate: args.rate,
+            dir: args.dir.clone().unwrap_or_else(std::env::temp_dir),
+        })
+    }
+
+    /// The versions of all programs, each once.
+    fn versions(&self) -> String {
+        let programs = self.programs.iter().chain(&self.tour);
+        let versions: BTreeSet<&str> = programs.map(|program| program.version.as_str()).collect();
+        Vec::from_iter(versions).join(", ")
+    }
+}
+
+fn member_programs(args: &ChaosArgs) -> Result<Vec<Program>, LoadError> {
+    let members = args.members.map(usize::from);
+    if let [path] = args.server.as_slice() {
+        return Ok(vec![Program::new(path)?; members.unwrap_or(MEMBERS_DEFAULT)]);
+    }
+    let count = args.server.len();
+    if count > usize::from(MEMBERS_MAX) || members.is_some_and(|members| members != count) {
+        return Err(LoadError::Usage(format!(
+            "--server is given {count} times: give it once, or once for each of at most \
+             {MEMBERS_MAX} members"
+        )));
+    }
+    args.server.iter().map(|path| Program::new(path)).collect()
+}
+
 /// Runs all rounds. Returns whether every guarantee held.
 pub(crate) fn run(args: &ChaosArgs) -> Result<bool, LoadError> {
-    let version = version(&args.server)?;
-    let duration = if args.short { SHORT_DURATION } else { args.duration };
-    let has_network = args.network == NetworkKind::Namespaces;
-    let mut faults = fault::parse(&args.faults, duration)?;
-    faults.retain(|kind| has_network || !(kind.needs_network() || kind.needs_disk()));
-    // etcd 3.4 and 3.5 do not have the second flag.
-    let is_old =
-        ["3.4.", "3.5."].iter().any(|old| version.starts_with(&format!("etcd Version: {old}")));
-    let server_args = &SNAPSHOT_ARGS[..if is_old { 1 } else { 2 }];
-    let settings = Settings {
-        binary: args.server.clone(),
-        args: server_args.iter().map(ToString::to_string).collect(),
-        members: usize::from(args.members),
-        duration,
-        faults,
-        has_network,
-        rate: args.rate,
-        dir: args.dir.clone().unwrap_or_else(std::env::temp_dir),
-    };
+    let settings = Settings::new(args)?;
+    let version = settings.versions();
     let seeds = match (args.short, args.seed.is_empty()) {
         (true, _) => SHORT_SEEDS.to_vec(),
         (false, true) => vec![u64::from(rand::random::<u32>())],
@@ -135,7 +187,7 @@ pub(crate) fn run(args: &ChaosArgs) -> Result<bool, LoadError> {
     };
     let mut rounds = Vec::new();
     for seed in seeds {
-        eprintln!("seed {seed}: {} members, {version}", settings.members);
+        eprintln!("seed {seed}: {} members, {version}", settings.programs.len());
         // The round moves its thread into a network namespace.
         let round = std::thread::scope(|scope| {
             scope.spawn(|| run_round(&settings, seed)).join().map_err(|_| LoadError::Thread)?

@@ -123,7 +123,7 @@ struct KindReport {
 
 #[derive(Debug, Clone, PartialEq, Serialize)]
 pub(super) struct ChaosReport {
-    /// The server's version.
+    /// The versions of the programs.
     server: String,
     kinds: BTreeMap<String, KindReport>,
     rounds: Vec<RoundReport>,

@@ -9,20 +9,23 @@ use tokio::time::{Instant, sleep};
 use super::Settings;
 use super::clients::Clients;
 use super::cluster::{Cluster, ClusterConfig};
-use super::fault::{PlannedFault, plan};
+use super::fault::{FaultKind, PlannedFault, plan};
 use super::history::Recorder;
 use super::inject;
-use super::leases::LeaseClients;
-use super::member::MemberHost;
+use super::leases::{LeaseClients, STEADY_TTL};
 use super::report::{FinishedFault, RoundReport, fault_reports, write_gap_ms};
+use super::swap::{self, Swap};
 use super::watchers::{Watchers, read_all};
 use crate::error::LoadError;
+use crate::program::Program;
 use crate::report::{json_line, write_file};
 
 /// For all members to serve, at the start and after the last fault.
 const READY_TIMEOUT: Duration = Duration::from_secs(45);
 /// How often the members' processes are checked.
 const PROCESS_POLL: Duration = Duration::from_millis(200);
+/// Load before each planned swap. etcd's leader sets the version of a new cluster within 4 s.
+const SWAP_PAUSE: Duration = Duration::from_secs(5);
 /// Load after the last fault.
 const CALM: Duration = Duration::from_secs(2);
 /// An abandoned lease may live longer than its TTL: an election renews all leases, and the
@@ -33,12 +36,25 @@ const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(30);
 /// The same after the cluster failed to recover.
 const FAILED_CATCH_UP_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Runs a round in the calling thread and checks it.
+/// Runs a round in the calling thread and checks it. Keeps its directory if it fails.
 pub(super) async fn run(settings: &Settings, seed: u64) -> Result<RoundReport, LoadError> {
     let dir = tempfile::Builder::new().prefix("castd-chaos-").tempdir_in(&settings.dir);
     let dir =
         dir.map_err(|error| LoadError::file("cannot create a directory in", &settings.dir, error))?;
-    let mut round = Round::start(settings, seed, dir.path()).await?;
+    let mut result = run_in(settings, seed, dir.path()).await;
+    match &mut result {
+        Ok(report) if !report.problems.is_empty() => report.kept = Some(dir.keep()),
+        Err(LoadError::Server { .. }) => eprintln!("data and logs are in {}", dir.keep().display()),
+        _ => {}
+    }
+    result
+}
+
+async fn run_in(settings: &Settings, seed: u64, dir: &Path) -> Result<RoundReport, LoadError> {
+    let (founders, mut swaps) = swap::founding(&settings.programs);
+    swaps.extend(settings.tour.iter().flat_map(|visited| swap::tour(&settings.programs, visited)));
+    let is_tour = settings.tour.is_some();
+    let mut round = Round::start(settings, founders, seed, dir).await?;
     let clients = Clients::start(
         settings.rate,
         seed,
@@ -47,8 +63,13 @@ pub(super) async fn run(settings: &Settings, seed: u64) -> Result<RoundReport, L
         &round.recorder,
     );
     let watchers = Watchers::start(round.cluster.endpoints(), &round.recorder, seed);
-    let leases = LeaseClients::start(round.cluster.endpoints(), &round.recorder, seed);
-    round.inject_all(&plan(seed, &settings.faults, settings.duration), settings.duration).await?;
+    let leases = LeaseClients::start(round.cluster.endpoints(), &round.recorder, seed, is_tour);
+    round.swap_all(&swaps).await?;
+    if !is_tour && round.problems.is_empty() {
+        round
+            .inject_all(&plan(seed, &settings.faults, settings.duration), settings.duration)
+            .await?;
+    }
     round.recover().await?;
     clients.stop().await;
     let leases = leases.stop().await;
@@ -57,11 +78,10 @@ pub(super) async fn run(settings: &Settings, seed: u64) -> Result<RoundReport, L
     let mut check_report = check_recording(&recording);
     let Round { recorder, faults, mut problems, .. } = round;
     problems.append(&mut check_report.problems);
-    let mut kept = None;
+    problems.extend(expired_steady_leases(&recording));
     if !problems.is_empty() {
         let operations = recording.records.operations.iter().map(|one| json_line(one) + "\n");
-        write_file(&dir.path().join("history.jsonl"), &operations.collect::<String>())?;
-        kept = Some(dir.keep());
+        write_file(&dir.join("history.jsonl"), &operations.collect::<String>())?;
     }
     let mut successes = recording.records.successes;
     successes.sort_unstable();
@@ -73,8 +93,21 @@ pub(super) async fn run(settings: &Settings, seed: u64) -> Result<RoundReport, L
         write_gap_ms: write_gap_ms(&successes, 0, NEVER, NEVER),
         check_report,
         problems,
-        kept,
+        kept: None,
     })
+}
+
+/// The checker lets a lease expire whose renewals failed for a whole TTL. In a tour they must not.
+fn expired_steady_leases(recording: &Recording) -> impl Iterator<Item = Problem> {
+    let has_expired = move |lease: &&LeaseRecord| {
+        let mut ends =
+            lease.keys.iter().filter_map(|key| recording.watch_history.lease_ends.get(key));
+        lease.denied.is_some() || ends.any(|end| *end < lease.abandoned.unwrap_or(NEVER))
+    };
+    let steady = recording.leases.iter().filter(|lease| lease.ttl == STEADY_TTL);
+    steady
+        .filter(has_expired)
+        .map(|lease| Problem::new("no renewed lease expires", format!("lease {:x}", lease.id)))
 }
 
 struct Round {
@@ -87,33 +120,44 @@ struct Round {
 
 impl Round {
     /// Starts a cluster and waits until all members serve.
-    async fn start(settings: &Settings, seed: u64, dir: &Path) -> Result<Self, LoadError> {
+    async fn start(
+        settings: &Settings,
+        founders: Vec<Program>,
+        seed: u64,
+        dir: &Path,
+    ) -> Result<Self, LoadError> {
         let mut cluster = Cluster::create(ClusterConfig {
-            binary: settings.binary.clone(),
-            members: settings.members,
-            args: settings.args.clone(),
+            founders,
+            has_tls: settings.has_tls,
+            has_users: settings.has_users,
             has_network: settings.has_network,
             has_disks: settings.faults.iter().any(|kind| kind.needs_disk()),
             dir: dir.to_owned(),
             seed,
         })?;
         cluster.start_all().await?;
-        let deadline = Instant::now() + READY_TIMEOUT;
-        loop {
-            let waiting = cluster.wait_ready(PROCESS_POLL).await;
-            if let Some(problem) = cluster.check_processes().await?.pop() {
-                return Err(LoadError::server("the cluster", problem.text));
-            }
-            match waiting.first() {
-                None => break,
-                Some(member) if Instant::now() > deadline => {
-                    return Err(cluster.error(*member, "does not serve"));
-                }
-                Some(_) => {}
-            }
+        cluster.wait_serving(READY_TIMEOUT).await?;
+        if settings.has_users {
+            cluster.add_users().await?;
+            cluster.wait_serving(READY_TIMEOUT).await?;
         }
         let (recorder, faults, problems) = (Recorder::new(), Vec::new(), Vec::new());
         Ok(Self { cluster, recorder, faults, problems, catch_up_timeout: CATCH_UP_TIMEOUT })
+    }
+
+    /// Makes planned swaps, up to the first that fails.
+    async fn swap_all(&mut self, swaps: &[Swap]) -> Result<(), LoadError> {
+        for (member, program) in swaps {
+            self.observe(SWAP_PAUSE).await?;
+            let (kind, begin) = (FaultKind::SwapProgram.name(), self.recorder.now());
+            let text = match swap::swap(&mut self.cluster, *member, program).await {
+                Ok(text) => format!("{kind}: {text}"),
+                Err(error) => return self.add_failed_fault(&kind, error),
+            };
+            self.log(&text);
+            self.faults.push(FinishedFault { kind, text, begin, end: self.recorder.now() });
+        }
+        Ok(())
     }
 
     async fn inject_all(
@@ -127,6 +171,8 @@ impl Round {
             if Instant::now() > end {
                 break;
             }
+            // A fault expects all members to run, and one may have exited.
+            self.cluster.start_all().await?;
             self.inject(planned).await?;
         }
         self.observe(end.saturating_duration_since(Instant::now())).await
@@ -137,18 +183,26 @@ impl Round {
         let begin = self.recorder.now();
         let fault = match inject::begin(&mut self.cluster, planned).await {
             Ok(fault) => fault,
-            Err(error @ (LoadError::Thread | LoadError::Usage(_))) => return Err(error),
-            Err(error) => {
-                self.add_problem("faults are survived", format!("{kind}: {error}"));
-                return Ok(());
-            }
+            Err(error) => return self.add_failed_fault(&kind, error),
         };
         self.log(&format!("{} (for {:.1} s)", fault.text, planned.duration.as_secs_f64()));
         self.observe(planned.duration).await?;
-        let text = inject::end(&mut self.cluster, fault).await?;
+        let text = match inject::end(&mut self.cluster, fault).await {
+            Ok(text) => text,
+            Err(error) => return self.add_failed_fault(&kind, error),
+        };
         self.log(&format!("  {kind} has ended"));
         let end = self.recorder.now();
         self.faults.push(FinishedFault { kind, text, begin, end });
+        Ok(())
+    }
+
+    /// Records a failure of the cluster. A failure of loadtest itself is returned.
+    fn add_failed_fault(&mut self, kind: &str, error: LoadError) -> Result<(), LoadError> {
+        if matches!(error, LoadError::Thread | LoadError::Usage(_)) {
+            return Err(error);
+        }
+        self.add_problem("faults are survived", format!("{kind}: {error}"));
         Ok(())
     }
 
@@ -252,25 +306,22 @@ impl Round {
     /// SIGTERM has to end every member.
     async fn stop_members(&mut self) -> Result<(), LoadError> {
         for member in 0..self.cluster.len() {
-            if !self.cluster.on(member, MemberHost::is_running).await? {
+            if !self.cluster.is_up(member).await? {
                 continue;
             }
-            self.cluster.expect_down(member);
-            match self.cluster.on(member, MemberHost::terminate).await {
-                Ok(Some(_)) => {}
-                Ok(None) => {
-                    let text = format!("m{} had to be killed at the end", member + 1);
-                    self.add_problem("SIGTERM ends a member", text);
-                }
+            match self.cluster.terminate(member).await {
+                Ok(_) => {}
                 Err(error @ LoadError::Thread) => return Err(error),
-                Err(error) => self.add_problem("members stay up", error.to_string()),
+                Err(error) => self.add_problem("SIGTERM ends a member", error.to_string()),
             }
         }
-        Ok(())
+        self.observe(Duration::ZERO).await
     }
 
     fn add_problem(&mut self, guarantee: &'static str, text: String) {
-        self.problems.push(Problem::new(guarantee, text));
+        let problem = Problem::new(guarantee, text);
+        self.log(&problem.to_string());
+        self.problems.push(problem);
     }
 
     /// Prints what happens, with the time since the start of the history.

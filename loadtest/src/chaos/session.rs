@@ -1,17 +1,26 @@
 //! A client's connection: to one member at a time, to the next one when that fails.
+//!
+//! A session takes its token along to other members, and logs in again when one refuses it.
 
 use std::rc::Rc;
 use std::time::Duration;
 
+use castd_proto::etcdserverpb::{AuthenticateRequest, AuthenticateResponse};
+use http::HeaderValue;
 use prost::Message;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 use tonic::Code;
 
-use crate::grpc::{CallError, Connection, Endpoint, GrpcClient, RequestStream, ResponseStream};
+use crate::grpc::{
+    CallError, Connection, Endpoint, GrpcClient, RequestStream, ResponseStream, methods,
+};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// After a failed attempt to connect.
 const CONNECT_PAUSE: Duration = Duration::from_millis(50);
+/// For each step of a change of the cluster.
+pub(super) const STEP_TIMEOUT: Duration = Duration::from_secs(40);
+const STEP_PAUSE: Duration = Duration::from_millis(200);
 
 /// Why a call has no result, and what that says about its effect.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -31,6 +40,7 @@ pub(crate) struct Session {
     endpoints: Rc<[Endpoint]>,
     member: usize,
     grpc: Option<GrpcClient>,
+    token: Option<HeaderValue>,
     call_timeout: Duration,
 }
 
@@ -38,7 +48,7 @@ impl Session {
     /// Connects to `member` with the first call.
     pub(crate) fn new(endpoints: &Rc<[Endpoint]>, member: usize, call_timeout: Duration) -> Self {
         let (endpoints, member) = (Rc::clone(endpoints), member % endpoints.len());
-        Self { endpoints, member, grpc: None, call_timeout }
+        Self { endpoints, member, grpc: None, token: None, call_timeout }
     }
 
     pub(crate) fn member(&self) -> usize {
@@ -59,15 +69,45 @@ impl Session {
         self.grpc = None;
     }
 
-    pub(crate) async fn connect(&mut self) -> Result<&mut GrpcClient, Failure> {
-        if self.grpc.is_none() {
-            let connection = Connection::open(self.endpoints[self.member].clone());
-            match timeout(CONNECT_TIMEOUT, connection).await {
-                Ok(Ok(connection)) => self.grpc = Some(GrpcClient::new(&connection)),
-                Ok(Err(_)) | Err(_) => tokio::time::sleep(CONNECT_PAUSE).await,
-            }
+    /// Forgets the token; the next call logs in.
+    pub(crate) fn log_out(&mut self) {
+        self.token = None;
+    }
+
+    /// Logs out if the text of an error says that the member does not know the token, as after
+    /// its restart. Returns whether it does.
+    pub(crate) fn log_out_if_refused(&mut self, error: &str) -> bool {
+        error.contains("invalid auth token") && self.token.take().is_some()
+    }
+
+    /// Connects and logs in, unless that is done.
+    pub(crate) async fn connect(&mut self) -> Result<(), Failure> {
+        if self.try_connect().await.is_none() {
+            self.grpc = None;
+            tokio::time::sleep(CONNECT_PAUSE).await;
+            return Err(Failure::NotConnected);
         }
-        self.grpc.as_mut().ok_or(Failure::NotConnected)
+        Ok(())
+    }
+
+    async fn try_connect(&mut self) -> Option<()> {
+        let endpoint = &self.endpoints[self.member];
+        if self.grpc.is_none() {
+            let connection = Connection::open(endpoint.clone().without_user());
+            let connection = timeout(CONNECT_TIMEOUT, connection).await.ok()?.ok()?;
+            self.grpc = Some(GrpcClient::new(&connection));
+        }
+        if let Some(user) = endpoint.user()
+            && self.token.is_none()
+        {
+            let grpc = self.grpc.as_mut()?;
+            let method = grpc.method(methods::AUTHENTICATE);
+            let request = AuthenticateRequest::from(user);
+            let response = timeout(self.call_timeout, grpc.unary(&method, &request)).await;
+            let response: AuthenticateResponse = response.ok()?.ok()?;
+            self.token = Some(response.token.parse().ok()?);
+        }
+        Some(())
     }
 
     pub(crate) async fn call<Q: Message, A: Message + Default>(
@@ -75,10 +115,10 @@ impl Session {
         path: &'static str,
         request: &Q,
     ) -> Result<A, Failure> {
-        let call_timeout = self.call_timeout;
-        let grpc = self.connect().await?;
-        let method = grpc.method(path);
-        let result = timeout(call_timeout, grpc.unary(&method, request)).await;
+        self.connect().await?;
+        let grpc = self.grpc.as_mut().ok_or(Failure::NotConnected)?;
+        let method = grpc.method(path).with_token(self.token.clone());
+        let result = timeout(self.call_timeout, grpc.unary(&method, request)).await;
         self.check(result)
     }
 
@@ -86,10 +126,10 @@ impl Session {
         &mut self,
         path: &'static str,
     ) -> Result<(RequestStream, ResponseStream<A>), Failure> {
-        let call_timeout = self.call_timeout;
-        let grpc = self.connect().await?;
-        let method = grpc.method(path);
-        let result = timeout(call_timeout, grpc.open(&method)).await;
+        self.connect().await?;
+        let grpc = self.grpc.as_mut().ok_or(Failure::NotConnected)?;
+        let method = grpc.method(path).with_token(self.token.clone());
+        let result = timeout(self.call_timeout, grpc.open(&method)).await;
         self.check(result)
     }
 
@@ -101,12 +141,28 @@ impl Session {
                 if error.is_connection_lost() {
                     self.grpc = None;
                 }
+                self.log_out_if_refused(&error.to_string());
                 Err(classify(&error))
             }
             Err(_) => {
                 self.grpc = None;
                 Err(Failure::Unknown("no response in time".into()))
             }
+        }
+    }
+}
+
+/// Repeats a step until it succeeds or its time is over.
+pub(super) async fn retry<T, F>(step: impl Fn() -> F) -> Result<T, Failure>
+where
+    F: Future<Output = Result<T, Failure>>,
+{
+    let deadline = Instant::now() + STEP_TIMEOUT;
+    loop {
+        match step().await {
+            Ok(done) => return Ok(done),
+            Err(failure) if Instant::now() > deadline => return Err(failure),
+            Err(_) => tokio::time::sleep(STEP_PAUSE).await,
         }
     }
 }

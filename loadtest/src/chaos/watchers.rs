@@ -172,13 +172,20 @@ impl Watcher {
             }
             match timeout(PROGRESS_PERIOD, responses.next()).await {
                 Ok(Ok(Some(response))) => {
+                    if self.session.log_out_if_refused(&response.cancel_reason) {
+                        return;
+                    }
                     last_response = Instant::now();
                     self.record(index, &response);
                     if response.canceled {
                         return;
                     }
                 }
-                Ok(Ok(None) | Err(_)) => return,
+                Ok(Ok(None)) => return,
+                Ok(Err(error)) => {
+                    self.session.log_out_if_refused(&error.to_string());
+                    return;
+                }
                 Err(_) => {}
             }
         }
@@ -245,6 +252,7 @@ fn create_request(first: i64) -> WatchRequest {
 }
 
 /// Reads all events up to `last` from one member. The error says why they did not arrive.
+/// `time_max` applies to each response, because the history grows with the length of the round.
 pub(crate) async fn read_all(
     endpoints: &Rc<[Endpoint]>,
     member: usize,
@@ -255,19 +263,18 @@ pub(crate) async fn read_all(
     let stream = session.open::<WatchResponse>(methods::WATCH).await;
     let (mut requests, mut responses) = stream.map_err(|failure| format!("{failure:?}"))?;
     requests.send(&create_request(1)).map_err(|error| error.to_string())?;
-    let read = async {
-        let mut events: Vec<Event> = Vec::new();
-        while events.last().is_none_or(|event| event.revision < last) {
-            let response = responses.next().await.map_err(|error| error.to_string())?;
-            let response = response.ok_or("the stream ended")?;
-            if response.canceled {
-                return Err(format!("cancelled: {}", response.cancel_reason));
-            }
-            for event in &response.events {
-                events.push(decode_event(event)?);
-            }
+    let mut events: Vec<Event> = Vec::new();
+    while events.last().is_none_or(|event| event.revision < last) {
+        let response = timeout(time_max, responses.next()).await;
+        let response = response.map_err(|_| "not all events arrived in time")?;
+        let response = response.map_err(|error| error.to_string())?;
+        let response = response.ok_or("the stream ended")?;
+        if response.canceled {
+            return Err(format!("cancelled: {}", response.cancel_reason));
         }
-        Ok(events)
-    };
-    timeout(time_max, read).await.unwrap_or_else(|_| Err("not all events arrived in time".into()))
+        for event in &response.events {
+            events.push(decode_event(event)?);
+        }
+    }
+    Ok(events)
 }

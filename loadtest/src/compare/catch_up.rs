@@ -7,7 +7,8 @@ use std::time::{Duration, Instant};
 
 use rustix::process::Signal;
 
-use super::cluster::{Binary, Cluster, status};
+use super::binary::Binary;
+use super::cluster::{Cluster, status};
 use super::metrics::{CAUGHT_UP, Metrics, P50, P99, P99_BEFORE, P99_GROWTH, PEAK_RSS, Row};
 use super::settings::{FILL_CLIENTS, KEYS, RESTART_RATE, Settings, VALUE_BYTES, report};
 use crate::driver::Plan;

@@ -5,19 +5,23 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use castd_proto::etcdserverpb::{RangeRequest, RangeResponse, StatusRequest, StatusResponse};
+use castd_proto::etcdserverpb::{
+    MoveLeaderRequest, RangeRequest, RangeResponse, StatusRequest, StatusResponse,
+};
 use rustix::process::Signal;
 use tonic::{Code, Status};
 use tonic_health::pb::health_check_response::ServingStatus;
 use tonic_health::pb::{HealthCheckRequest, HealthCheckResponse};
 
-use super::security::{ServerSecurity, add_user};
+use super::binary::Binary;
 use crate::error::LoadError;
 use crate::free_port::FreePort;
 use crate::grpc::{CallError, Connection, Endpoint, GrpcClient, Security, methods};
 use crate::process::Memory;
+use crate::program::Program;
 use crate::runtime::block_on;
-use crate::server::{ServerProcess, free_port, is_leader, log_tail, version};
+use crate::server::{ServerProcess, free_port, is_leader, log_tail};
+use crate::server_security::{ServerSecurity, add_user};
 
 /// For a start: a million keys may have to be replayed.
 const READY_TIMEOUT: Duration = Duration::from_secs(300);
@@ -26,40 +30,11 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(60);
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(60);
 const ELECTION_POLL: Duration = Duration::from_millis(10);
 
-/// A castd or etcd program.
-#[derive(Debug, Clone)]
-pub(super) struct Binary {
-    /// Unique in a comparison.
-    pub(super) name: String,
-    pub(super) version: String,
-    path: PathBuf,
-}
-
-impl Binary {
-    /// All programs of a comparison, castd first.
-    pub(super) fn all(castd: Option<&Path>, etcds: &[PathBuf]) -> Result<Vec<Self>, LoadError> {
-        let mut all: Vec<Self> = Vec::new();
-        if let Some(path) = castd {
-            all.push(Self { name: "castd".into(), version: version(path)?, path: path.to_owned() });
-        }
-        for path in etcds {
-            let version = version(path)?;
-            let number = version.split_whitespace().last().unwrap_or_default();
-            let mut name = format!("etcd {number}");
-            // Two builds of one version.
-            while all.iter().any(|other| other.name == name) {
-                name.push_str(" (again)");
-            }
-            all.push(Self { name, version, path: path.clone() });
-        }
-        Ok(all)
-    }
-}
-
-/// Name, URLs and directory of a member: the same before and after a restart.
+/// Program, name, URLs and directory of a member: the same before and after a restart.
 #[derive(Debug)]
 struct MemberConfig {
     _ports: [FreePort; 2],
+    program: Program,
     name: String,
     client_url: String,
     peer_url: String,
@@ -165,13 +140,18 @@ pub(super) struct Cluster {
 }
 
 impl Cluster {
-    /// Starts `size` members on new directories in `dir` and waits until all are ready.
+    /// Starts `size` members on new directories in `dir` and waits until all are ready. With
+    /// `is_before_swap` all run the binary's predecessor.
     pub(super) fn start(
         binary: &Binary,
+        is_before_swap: bool,
         size: usize,
         dir: &Path,
         security: &ServerSecurity,
     ) -> Result<Self, LoadError> {
+        // castd and etcd cannot found a cluster together.
+        let has_swaps = is_before_swap || binary.swapped.is_some();
+        let founder = if has_swaps { &binary.predecessor } else { &binary.program };
         let mut configs = Vec::with_capacity(size);
         for index in 0..size {
             let ports = [free_port()?, free_port()?];
@@ -181,7 +161,14 @@ impl Cluster {
             std::fs::create_dir_all(&dir)
                 .map_err(|error| LoadError::file("cannot create", &dir, error))?;
             let [client_url, peer_url] = ports.each_ref().map(|port| security.url(&port.url()));
-            configs.push(MemberConfig { _ports: ports, name, client_url, peer_url, dir });
+            configs.push(MemberConfig {
+                _ports: ports,
+                program: founder.clone(),
+                name,
+                client_url,
+                peer_url,
+                dir,
+            });
         }
         let peers = configs.iter().map(|config| format!("{}={}", config.name, config.peer_url));
         let initial_cluster = peers.collect::<Vec<_>>().join(",");
@@ -195,10 +182,53 @@ impl Cluster {
             client_security: security.of_clients(),
         };
         cluster.start_all()?;
+        if has_swaps && let Some(release) = founder.etcd_release() {
+            cluster.wait_cluster_version(release)?;
+        }
+        if !is_before_swap && let Some(swapped) = binary.swapped {
+            (0..swapped).try_for_each(|index| cluster.restart(index))?;
+            // The member in the middle runs the program of the majority.
+            cluster.move_leader(size / 2)?;
+        }
         if security.has_users {
             cluster.add_user()?;
         }
         Ok(cluster)
+    }
+
+    /// Waits until a new cluster of etcd has left version 3.0. gRPC does not tell, but logs do.
+    fn wait_cluster_version(&self, release: &str) -> Result<(), LoadError> {
+        let (member, field) = (self.member(0)?, format!(r#""cluster-version":"{release}""#));
+        while !std::fs::read_to_string(&member.log).is_ok_and(|log| log.contains(&field)) {
+            if member.started.elapsed() > ELECTION_TIMEOUT {
+                return Err(member.error(&format!("does not log cluster version {release}")));
+            }
+            std::thread::sleep(ELECTION_POLL);
+        }
+        Ok(())
+    }
+
+    /// Stops a member when all have caught up, starts it with the program that the binary has
+    /// for it, and waits until it is ready.
+    pub(super) fn restart(&mut self, index: usize) -> Result<(), LoadError> {
+        self.sync()?;
+        self.member(index)?.signal(Signal::TERM)?;
+        self.wait_exit(index)?;
+        if self.binary.swapped.is_none_or(|swapped| index < swapped) {
+            self.configs[index].program = self.binary.program.clone();
+        }
+        self.start_member(index)?;
+        self.wait_ready(index)
+    }
+
+    fn move_leader(&self, to: usize) -> Result<(), LoadError> {
+        let (leader, target) = (self.member(self.leader()?)?, self.member(to)?);
+        let moved = async {
+            let target_id = status(&target.endpoint).await?.header.unwrap_or_default().member_id;
+            leader.endpoint.client()?.call(MoveLeaderRequest { target_id }).await
+        };
+        let failed = |status: Status| self.error(&format!("cannot move the leader: {status}"));
+        block_on(async { moved.await.map(|_| ()).map_err(failed) })
     }
 
     /// Enables authentication, and waits until the new user can log in everywhere.
@@ -222,7 +252,7 @@ impl Cluster {
     /// Starts a member that is down and does not wait for it.
     pub(super) fn start_member(&mut self, index: usize) -> Result<(), LoadError> {
         let config = &self.configs[index];
-        let mut command = Command::new(&self.binary.path);
+        let mut command = Command::new(&config.program.path);
         command.arg("--data-dir").arg(config.dir.join("data"));
         for (flag, value) in [
             ("--name", &config.name),
@@ -248,7 +278,7 @@ impl Cluster {
         let url = port.url();
         let urls: Vec<&str> =
             self.configs.iter().map(|config| config.client_url.as_str()).collect();
-        let mut command = Command::new(&self.binary.path);
+        let mut command = Command::new(&config.program.path);
         command.args(["grpc-proxy", "start", "--endpoints", &urls.join(",")]);
         command.args(["--listen-addr", url.trim_start_matches("http://")]);
         let (name, log) =

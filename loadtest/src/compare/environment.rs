@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use super::cluster::Binary;
+use super::binary::Binary;
 
 /// The machine, the servers and the command, one fact each.
 pub(super) fn describe(binaries: &[Binary], dir: &Path) -> Vec<String> {
@@ -17,7 +17,9 @@ pub(super) fn describe(binaries: &[Binary], dir: &Path) -> Vec<String> {
         kernel.trim(),
         file_system(&read("/proc/self/mounts"), dir)
     )];
-    facts.extend(binaries.iter().map(|binary| format!("{}: {}", binary.name, binary.version)));
+    facts.extend(
+        binaries.iter().map(|binary| format!("{}: {}", binary.name, binary.program.version)),
+    );
     // Where a program is installed does not matter.
     let file_name = |word: String| match word.rsplit_once('/') {
         Some((_, name)) if !name.is_empty() => name.to_owned(),

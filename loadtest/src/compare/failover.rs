@@ -1,4 +1,4 @@
-//! The leader ends while clients write: how long no write succeeds, and whether any is lost.
+//! Members end while clients write: how long no write succeeds, and whether any is lost.
 //!
 //! Writes are due at a constant rate, each to the next member in turn, or to the one after it if
 //! that has no connection. No write waits for another one, and none is repeated: a write that
@@ -7,6 +7,7 @@
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use castd_proto::etcdserverpb::{PutRequest, PutResponse};
@@ -15,7 +16,8 @@ use rand::rngs::SmallRng;
 use rustix::process::Signal;
 use tokio::task::JoinSet;
 
-use super::cluster::{Binary, Cluster};
+use super::binary::Binary;
+use super::cluster::Cluster;
 use super::metrics::{FAILED, LOST, Metrics, READY, Row, SLOWEST, WRITE_GAP};
 use super::settings::{RESTART_RATE, VALUE_BYTES};
 use crate::driver::{Pacer, Schedule};
@@ -29,6 +31,10 @@ use crate::work::kv::read_revisions;
 const BEFORE: Duration = Duration::from_secs(3);
 /// Writes after the signal: several election timeouts.
 const AFTER: Duration = Duration::from_secs(6);
+/// Writes after each restart of a rolling restart.
+const AFTER_RESTART: Duration = Duration::from_secs(1);
+/// Longer than all timeouts of a rolling restart together.
+const WRITING_TIME_MAX: Duration = Duration::from_secs(3600);
 /// Longer than a server's request timeout, which is 5 s and two election timeouts.
 const DRAIN: Duration = Duration::from_secs(12);
 const WRITES_MAX: u64 = 10_000_000;
@@ -45,20 +51,71 @@ pub(super) fn run(
     cluster: &mut Cluster,
 ) -> Result<Row, LoadError> {
     let leader = cluster.leader()?;
-    let keys = KeySpace::new("", WRITES_MAX)?;
-    let (log, signalled, end) = block_on(async {
-        let writers = Writers::connect(cluster.endpoints(), keys.clone()).await?;
-        let end = Instant::now() + BEFORE + AFTER;
-        let writing = tokio::task::spawn_local(writers.run(end));
-        tokio::time::sleep(BEFORE).await;
-        let signalled = Instant::now();
+    let writes = write_during(cluster, |cluster| {
         cluster.member(leader)?.signal(signal)?;
-        let log = writing.await.map_err(|_| LoadError::Thread)??;
-        Ok((log, signalled, end))
+        std::thread::sleep(AFTER);
+        Ok(())
     })?;
     cluster.wait_exit(leader)?;
     cluster.start_member(leader)?;
     cluster.wait_ready(leader)?;
+    check(name, binary, cluster, writes, cluster.member(leader)?.ready)
+}
+
+/// Restarts one member after the other, and checks every member for the acknowledged writes.
+pub(super) fn restart_all(
+    name: &str,
+    binary: &Binary,
+    cluster: &mut Cluster,
+) -> Result<Row, LoadError> {
+    let writes = write_during(cluster, |cluster| {
+        for index in 0..cluster.size() {
+            cluster.restart(index)?;
+            std::thread::sleep(AFTER_RESTART);
+        }
+        Ok(())
+    })?;
+    check(name, binary, cluster, writes, cluster.ready())
+}
+
+/// The writes around a disruption.
+struct Writes {
+    keys: KeySpace,
+    log: WriteLog,
+    /// When the first member got its signal.
+    signalled: Instant,
+    end: Instant,
+}
+
+/// Writes on another thread, from [`BEFORE`] the call of `disrupt` until it returns.
+fn write_during(
+    cluster: &mut Cluster,
+    disrupt: impl FnOnce(&mut Cluster) -> Result<(), LoadError>,
+) -> Result<Writes, LoadError> {
+    let (keys, endpoints) = (KeySpace::new("", WRITES_MAX)?, cluster.endpoints());
+    let (written_keys, stop) = (keys.clone(), AtomicBool::new(false));
+    std::thread::scope(|scope| {
+        let writing = scope.spawn(|| {
+            block_on(async { Writers::connect(endpoints, written_keys).await?.run(&stop).await })
+        });
+        std::thread::sleep(BEFORE);
+        let signalled = Instant::now();
+        let disrupted = disrupt(cluster);
+        let end = Instant::now();
+        stop.store(true, Ordering::Relaxed);
+        let log = writing.join().map_err(|_| LoadError::Thread)??;
+        disrupted.map(|()| Writes { keys, log, signalled, end })
+    })
+}
+
+fn check(
+    name: &str,
+    binary: &Binary,
+    cluster: &Cluster,
+    writes: Writes,
+    ready: Duration,
+) -> Result<Row, LoadError> {
+    let Writes { keys, log, signalled, end } = writes;
     let mut lost = 0_u64;
     for endpoint in cluster.endpoints() {
         let found = block_on(read_revisions(&keys, &endpoint))?;
@@ -71,7 +128,7 @@ pub(super) fn run(
         (SLOWEST, ms(log.slowest)),
         (FAILED, log.failed as f64),
         (LOST, lost as f64),
-        (READY, cluster.member(leader)?.ready.as_secs_f64()),
+        (READY, ready.as_secs_f64()),
     ]);
     // Failed writes are expected. Lost ones are not, and writes must succeed again.
     let has_recovered = log.acknowledged.last().is_some_and(|write| write.at > signalled);
@@ -151,8 +208,8 @@ impl Writers {
         Ok(Rc::new(Self { connections, keys, values, log: RefCell::default() }))
     }
 
-    /// Writes until `end` and then waits for the responses.
-    async fn run(self: Rc<Self>, end: Instant) -> Result<WriteLog, LoadError> {
+    /// Writes until `stop` is set and then waits for the responses.
+    async fn run(self: Rc<Self>, stop: &AtomicBool) -> Result<WriteLog, LoadError> {
         let mut reconnects = JoinSet::new();
         for connection in &self.connections {
             let grpc = GrpcClient::new(connection);
@@ -164,21 +221,26 @@ impl Writers {
             });
         }
         let pacer = Pacer::new(Schedule::new(Instant::now(), RESTART_RATE));
-        let timer = Rc::clone(&pacer);
+        let (timer, end) = (Rc::clone(&pacer), Instant::now() + WRITING_TIME_MAX);
         let timer = tokio::task::spawn_local(async move { timer.release_until(end).await });
         let mut in_flight = JoinSet::new();
         let mut sent = 0;
-        while let Some(due) = pacer.next().await {
+        while !stop.load(Ordering::Relaxed)
+            && let Some(due) = pacer.next().await
+        {
             while in_flight.try_join_next().is_some() {}
             if in_flight.len() < IN_FLIGHT_MAX && sent < self.keys.count() {
                 in_flight.spawn_local(Rc::clone(&self).write(sent, due));
                 sent += 1;
             }
         }
-        timer.await.map_err(|_| LoadError::Thread)?.map_err(LoadError::Runtime)?;
+        timer.abort();
+        if let Ok(Err(error)) = timer.await {
+            return Err(LoadError::Runtime(error));
+        }
         let all_ended = async { while in_flight.join_next().await.is_some() {} };
         // Those without a response are counted below.
-        let _ = tokio::time::timeout_at((end + DRAIN).into(), all_ended).await;
+        let _ = tokio::time::timeout(DRAIN, all_ended).await;
         let mut log = self.log.take();
         let unanswered = sent - log.acknowledged.len() as u64 - log.failed;
         if unanswered > 0 {

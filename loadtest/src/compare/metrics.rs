@@ -34,7 +34,7 @@ pub(super) const WRITTEN: Metric = metric(7, "written", "B/op");
 pub(super) const DISK: Metric = metric(8, "disk", "MiB");
 /// From starting the process to its first response.
 pub(super) const READY: Metric = metric(9, "ready", "s");
-/// The longest time without a successful write after the leader ended.
+/// The longest time without a successful write while members end or restart.
 pub(super) const WRITE_GAP: Metric = metric(10, "write gap", "ms");
 /// The longest time that a write waited for its response.
 pub(super) const SLOWEST: Metric = metric(11, "slowest", "ms");

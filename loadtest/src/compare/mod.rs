@@ -4,18 +4,19 @@
 //! In each round every server runs every workload, one server at a time. Another server begins
 //! in each round, so that the machine's other work affects all of them.
 
+mod binary;
 mod catch_up;
 mod cluster;
 mod environment;
 mod failover;
 mod metrics;
 mod picture;
-mod security;
 mod settings;
 mod summary;
 mod watch_work;
 mod works;
 
+use std::net::Ipv4Addr;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -25,9 +26,9 @@ use serde::Serialize;
 use crate::error::LoadError;
 use crate::parse::duration;
 use crate::report::{json_line, write_file};
-use cluster::Binary;
+use crate::server_security::ServerSecurity;
+use binary::Binary;
 use metrics::Row;
-use security::ServerSecurity;
 use settings::{Settings, new_dir};
 
 #[derive(Debug, Clone, Args)]
@@ -41,18 +42,25 @@ pub(crate) struct CompareArgs {
     /// Members of each server, all on this machine.
     #[arg(long, default_value = "1")]
     members: usize,
+    /// Instead of castd alone, measure clusters in which N members run castd and the others the
+    /// first etcd. The program of the majority leads.
+    #[arg(long, value_name = "N", value_delimiter = ',', requires_all = ["castd", "etcd"])]
+    mixed: Vec<usize>,
     /// Rounds. The results are medians.
     #[arg(long, default_value = "5")]
     rounds: usize,
     /// Length of the measured window of each workload.
     #[arg(long, value_parser = duration, default_value = "10")]
     seconds: Duration,
+    /// Load before each measured window.
+    #[arg(long, value_parser = duration, default_value = "1")]
+    warmup: Duration,
     /// Workloads: put-N, get-ser-N, get-lin-N, txn-N, mixed-N (N clients), pages, fill-N (keys),
     /// json-put-N, json-get-N (through the JSON gateway), connect-N (a new connection for each
     /// get), logins-N (put-64 beside N logins a second, needs --auth), count, restart, watch-N,
     /// watch-flat-N, watch-proxy-N, watch-paced-N, watch-own-N, watch-create-N, watch-memory-SxN,
-    /// watch-slow-N, watch-past-N; with --members 3 also failover-kill, failover-stop, catch-up-N.
-    /// docs/LOADTEST.md explains them.
+    /// watch-slow-N, watch-past-N; with --members 3 also failover-kill, failover-stop, catch-up-N,
+    /// rolling-restart, swap. docs/LOADTEST.md explains them.
     #[arg(
         long,
         value_delimiter = ',',
@@ -94,16 +102,31 @@ struct Comparison {
 
 /// Runs the comparison. Returns whether it found no failure.
 pub(crate) fn run(args: &CompareArgs) -> Result<bool, LoadError> {
-    let binaries = Binary::all(args.castd.as_deref(), &args.etcd)?;
+    let mut binaries = Binary::all(args.castd.as_deref(), &args.etcd)?;
+    if !args.mixed.is_empty() {
+        let castd = binaries.remove(0);
+        for castds in args.mixed.iter().rev() {
+            binaries.insert(0, castd.mixed(*castds, args.members)?);
+        }
+    }
     let works = works::parse(&args.work, args.members, args.tls || args.auth)?;
+    if args.etcd.is_empty() && works.iter().any(|(_, work)| *work == works::Work::Swap) {
+        return Err(LoadError::Usage("swap needs --etcd".into()));
+    }
     let dir = args.dir.clone().unwrap_or_else(std::env::temp_dir);
     let dir = std::fs::create_dir_all(&dir)
         .and_then(|()| dir.canonicalize())
         .map_err(|error| LoadError::file("cannot use the directory", &dir, error))?;
     let certificates = new_dir(&dir)?;
-    let security = ServerSecurity::new(args.tls, args.auth, certificates.path())?;
-    let settings =
-        Settings { members: args.members.max(1), seconds: args.seconds, dir: &dir, security };
+    let security =
+        ServerSecurity::new(args.tls, args.auth, &[Ipv4Addr::LOCALHOST], certificates.path())?;
+    let settings = Settings {
+        members: args.members.max(1),
+        seconds: args.seconds,
+        warmup: args.warmup,
+        dir: &dir,
+        security,
+    };
     let mut environment = environment::describe(&binaries, &dir);
     let load_before = environment::load_average();
     let mut rounds = Vec::new();

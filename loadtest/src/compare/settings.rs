@@ -6,12 +6,12 @@ use std::time::Duration;
 use tempfile::TempDir;
 
 use super::cluster::Cluster;
-use super::security::ServerSecurity;
 use crate::driver::{Plan, Workload, measure};
 use crate::error::LoadError;
 use crate::grpc::Endpoint;
 use crate::parse::{default_threads, size};
 use crate::report::Report;
+use crate::server_security::ServerSecurity;
 
 pub(super) const VALUE_BYTES: usize = 256;
 pub(super) const KEYS: u64 = 10_000;
@@ -19,7 +19,6 @@ pub(super) const FILL_CLIENTS: usize = 256;
 /// Calls a second while a member restarts.
 pub(super) const RESTART_RATE: f64 = 500.0;
 const CONNECTIONS: usize = 8;
-const WARMUP: Duration = Duration::from_secs(1);
 /// How long responses and events are waited for at the end of a workload.
 pub(super) const DRAIN: Duration = Duration::from_secs(30);
 
@@ -30,6 +29,8 @@ pub(super) struct Settings<'a> {
     pub(super) members: usize,
     /// Length of each measured window.
     pub(super) seconds: Duration,
+    /// Load before each measured window.
+    pub(super) warmup: Duration,
     /// Where the data directories are created.
     pub(super) dir: &'a Path,
     pub(super) security: ServerSecurity,
@@ -52,7 +53,7 @@ impl Settings<'_> {
             clients,
             threads: default_threads(),
             rate: None,
-            warmup: WARMUP,
+            warmup: self.warmup,
             duration: self.seconds,
             total: None,
             drain: DRAIN,

@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use super::cluster::{Binary, Cluster};
+use super::binary::Binary;
+use super::cluster::Cluster;
 use super::metrics::{
     ANON, CAUGHT_UP, GENERATOR_CPU, Metrics, P50, P99, P99_AFTER, P99_BEFORE, P99_GROWTH, PENDING,
     PUT_CPU, PUTS, PUTS_ALONE, PUTS_RATIO, RATE, RECOVERY, RSS, RSS_AFTER, RSS_BEFORE, RSS_STOPPED,

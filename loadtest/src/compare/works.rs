@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use rustix::process::Signal;
 
-use super::cluster::{Binary, Cluster, Server};
+use super::binary::Binary;
+use super::cluster::{Cluster, Server};
 use super::metrics::{ANON, DISK, Metrics, PEAK_RSS, READY, Row, WRITTEN};
 use super::settings::{
     DRAIN, FILL_CLIENTS, KEYS, Settings, VALUE_BYTES, new_dir, parse_count, report,
@@ -61,6 +62,10 @@ pub(super) enum Work {
     },
     /// The leader gets a signal while clients write.
     Failover(Signal),
+    /// One member after the other restarts while clients write.
+    RollingRestart,
+    /// The same in a cluster of etcd, whose members restart with the measured program.
+    Swap,
     /// A follower restarts after it missed this many entries.
     CatchUp {
         entries: u64,
@@ -90,7 +95,10 @@ pub(super) fn parse(
         works.push((String::new(), Work::ManyKeys { keys, fill, count, restart }));
     }
     for (name, work) in &works {
-        let needs_cluster = matches!(work, Work::Failover(_) | Work::CatchUp { .. });
+        let needs_cluster = matches!(
+            work,
+            Work::Failover(_) | Work::RollingRestart | Work::Swap | Work::CatchUp { .. }
+        );
         if needs_cluster && members < 3 {
             return Err(LoadError::Usage(format!("{name} needs --members 3 or more")));
         }
@@ -106,6 +114,8 @@ fn parse_one(name: &str) -> Result<Work, LoadError> {
         "pages" => return Ok(Work::Calls { operation: Operation::Pages, clients: SCAN_CLIENTS }),
         "failover-kill" => return Ok(Work::Failover(Signal::KILL)),
         "failover-stop" => return Ok(Work::Failover(Signal::TERM)),
+        "rolling-restart" => return Ok(Work::RollingRestart),
+        "swap" => return Ok(Work::Swap),
         _ => {}
     }
     if name.starts_with("catch-up-") {
@@ -152,7 +162,7 @@ impl Work {
 
     fn needs_plain_servers(&self) -> bool {
         match self {
-            Self::Json { .. } => true,
+            Self::Json { .. } | Self::RollingRestart | Self::Swap => true,
             Self::Watch(work) => work.is_proxied(),
             _ => false,
         }
@@ -166,7 +176,14 @@ impl Work {
         settings: &Settings<'_>,
     ) -> Result<Vec<Row>, LoadError> {
         let dir = new_dir(settings.dir)?;
-        let mut cluster = Cluster::start(binary, settings.members, dir.path(), &settings.security)?;
+        let is_before_swap = *self == Self::Swap;
+        let mut cluster = Cluster::start(
+            binary,
+            is_before_swap,
+            settings.members,
+            dir.path(),
+            &settings.security,
+        )?;
         let rows = match self {
             Self::Calls { operation, clients } => {
                 let plan = settings.cluster_plan(&cluster, *clients);
@@ -216,11 +233,15 @@ impl Work {
                 rows
             }
             Self::Failover(signal) => vec![failover::run(name, *signal, binary, &mut cluster)?],
+            Self::RollingRestart | Self::Swap => {
+                vec![failover::restart_all(name, binary, &mut cluster)?]
+            }
             Self::CatchUp { entries } => {
                 vec![catch_up::run(name, *entries, binary, settings, &mut cluster)?]
             }
         };
-        cluster.stop(Signal::TERM)?;
+        // After SIGTERM, etcd's leader waits seconds for a successor that has stopped too.
+        cluster.stop(Signal::KILL)?;
         Ok(rows)
     }
 }

@@ -1,6 +1,7 @@
 //! `chaos` with a real etcd, on the loopback interface: network namespaces need root.
 
-use std::path::Path;
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
 
 use serde_json::Value;
 
@@ -48,4 +49,41 @@ fn lost_data_is_found() {
     }
     let kept = Path::new(round["kept"].as_str().unwrap());
     assert!(kept.join("m1.log").exists() && kept.join("history.jsonl").exists(), "{round}");
+}
+
+/// Another program for a member: a shell script that reports the version of `etcd`.
+fn script(dir: &Path, etcd: &Path, body: &str) -> PathBuf {
+    let (path, etcd) = (dir.join("program"), etcd.display());
+    let text = format!("#!/bin/sh\n[ $1 = --version ] && exec {etcd} --version\n{body}\n");
+    std::fs::write(&path, text).unwrap();
+    std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o755)).unwrap();
+    path
+}
+
+#[test]
+fn tour_fails_and_keeps_the_log_when_a_member_exits() {
+    let Some(etcd) = reference_etcd() else { return };
+    let dir = tempfile::tempdir().unwrap();
+    // Only the first start fails, so that the round need not wait for the member in vain.
+    let body = format!(r#"mkdir $0.ran && echo last words && exit; exec {} "$@""#, etcd.display());
+    let program = script(dir.path(), &etcd, &body);
+    let options = format!("--members 1 --tls --auth --rate 50 --tour {}", program.display());
+    let (status, round) = run_round(&etcd, &options, dir.path());
+    assert_eq!(status, Some(1), "{round}");
+    let mut problems = round["problems"].as_array().unwrap().iter();
+    assert!(problems.any(|problem| problem["promise"] == "members stay up"), "{round}");
+    let log = Path::new(round["kept"].as_str().unwrap()).join("m1.log");
+    assert!(std::fs::read_to_string(log).unwrap().contains("last words"));
+}
+
+#[test]
+fn servers_that_do_not_fit_the_options_are_refused() {
+    for (options, cause) in [
+        ("--server true --members 3", "--server is given 2 times"),
+        ("--faults swap-program", "needs different --server paths"),
+    ] {
+        let output = loadtest(&format!("chaos --server true {options}"));
+        assert_eq!(output.status.code(), Some(2), "{options}");
+        assert!(String::from_utf8_lossy(&output.stderr).contains(cause), "{output:?}");
+    }
 }

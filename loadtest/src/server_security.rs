@@ -1,5 +1,6 @@
-//! TLS and users for every server of a comparison.
+//! TLS and users for the servers that loadtest starts.
 
+use std::net::Ipv4Addr;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -15,26 +16,31 @@ use tonic::Status;
 use crate::error::LoadError;
 use crate::grpc::{Endpoint, Security};
 
-const HOST: &str = "127.0.0.1";
+const ROOT: &str = "root";
 const PASSWORD: &str = "loadtest";
 
 /// How the servers are protected.
 #[derive(Debug, Clone, Default)]
-pub(super) struct ServerSecurity {
+pub(crate) struct ServerSecurity {
     /// One certificate for servers, members and clients, which is also its own CA.
     certificate: Option<KeyPairFiles>,
     tls: Option<Arc<Connector>>,
     /// Whether clients log in.
-    pub(super) has_users: bool,
+    pub(crate) has_users: bool,
 }
 
 impl ServerSecurity {
-    /// Generates a certificate in `dir` if `has_tls`.
-    pub(super) fn new(has_tls: bool, has_users: bool, dir: &Path) -> Result<Self, LoadError> {
+    /// Generates a certificate for `hosts` in `dir` if `has_tls`.
+    pub(crate) fn new(
+        has_tls: bool,
+        has_users: bool,
+        hosts: &[Ipv4Addr],
+        dir: &Path,
+    ) -> Result<Self, LoadError> {
         if !has_tls {
             return Ok(Self { has_users, ..Self::default() });
         }
-        let files = create_self_signed(dir, vec![HOST.to_owned()], 1)
+        let files = create_self_signed(dir, hosts.iter().map(ToString::to_string).collect(), 1)
             .map_err(|error| LoadError::file("cannot create a certificate in", dir, error))?;
         let options = TlsOptions {
             client: Some(files.clone()),
@@ -46,7 +52,7 @@ impl ServerSecurity {
     }
 
     /// `url` with the scheme that the servers use.
-    pub(super) fn url(&self, url: &str) -> String {
+    pub(crate) fn url(&self, url: &str) -> String {
         match self.tls {
             Some(_) => url.replace("http://", "https://"),
             None => url.to_owned(),
@@ -54,12 +60,12 @@ impl ServerSecurity {
     }
 
     /// What clients need before there are users.
-    pub(super) fn of_clients(&self) -> Security {
+    pub(crate) fn of_clients(&self) -> Security {
         Security { tls: self.tls.clone(), user: None }
     }
 
     /// The flags of a server.
-    pub(super) fn flags(&self) -> Vec<String> {
+    pub(crate) fn flags(&self) -> Vec<String> {
         let Some(KeyPairFiles { certificate, key }) = &self.certificate else { return Vec::new() };
         let flags = ["", "peer-"].map(|prefix| {
             let client = if prefix.is_empty() { "client-" } else { "peer-client-" };
@@ -74,10 +80,15 @@ impl ServerSecurity {
     }
 }
 
+/// The administrator that [`add_user`] creates.
+pub(crate) fn root_user() -> Credentials {
+    Credentials::new(ROOT, PASSWORD)
+}
+
 /// Enables authentication, and adds a user who may read and write all keys.
-pub(super) async fn add_user(endpoint: &Endpoint) -> Result<Credentials, Status> {
+pub(crate) async fn add_user(endpoint: &Endpoint) -> Result<Credentials, Status> {
     let client = endpoint.client()?;
-    let [root, user] = ["root", "loadtest"].map(str::to_owned);
+    let [root, user] = [ROOT, "loadtest"].map(str::to_owned);
     for name in [&root, &user] {
         let (name, password) = (name.clone(), PASSWORD.to_owned());
         client.call(AuthUserAddRequest { name, password, ..AuthUserAddRequest::default() }).await?;

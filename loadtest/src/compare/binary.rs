@@ -1,0 +1,51 @@
+//! What a comparison compares: castd, etcd, or a mix of both.
+
+use std::path::{Path, PathBuf};
+
+use crate::error::LoadError;
+use crate::program::Program;
+
+/// The programs behind one row of each workload.
+#[derive(Debug, Clone)]
+pub(super) struct Binary {
+    /// Unique in a comparison.
+    pub(super) name: String,
+    pub(super) program: Program,
+    /// What members run before they are swapped to `program`: for castd the first etcd.
+    pub(super) predecessor: Program,
+    /// In a mixed cluster, the number of members that run `program`.
+    pub(super) swapped: Option<usize>,
+}
+
+impl Binary {
+    /// All programs of a comparison, castd first.
+    pub(super) fn all(castd: Option<&Path>, etcds: &[PathBuf]) -> Result<Vec<Self>, LoadError> {
+        let mut all: Vec<Self> = Vec::new();
+        for path in etcds {
+            let program = Program::new(path)?;
+            let number = program.version.split_whitespace().last().unwrap_or_default();
+            let mut name = format!("etcd {number}");
+            // Two builds of one version.
+            while all.iter().any(|other| other.name == name) {
+                name.push_str(" (again)");
+            }
+            all.push(Self { name, predecessor: program.clone(), program, swapped: None });
+        }
+        if let Some(path) = castd {
+            let program = Program::new(path)?;
+            let predecessor = all.first().map_or(&program, |etcd| &etcd.program).clone();
+            all.insert(0, Self { name: "castd".into(), program, predecessor, swapped: None });
+        }
+        Ok(all)
+    }
+
+    /// A cluster in which only `swapped` of the members run this program.
+    pub(super) fn mixed(&self, swapped: usize, members: usize) -> Result<Self, LoadError> {
+        if !(1..members).contains(&swapped) {
+            let text = format!("--mixed {swapped} must be above 0 and below --members {members}");
+            return Err(LoadError::Usage(text));
+        }
+        let name = format!("{} on {swapped} of {members}", self.name);
+        Ok(Self { name, swapped: Some(swapped), ..self.clone() })
+    }
+}

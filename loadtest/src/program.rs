@@ -1,0 +1,71 @@
+//! The programs that a member can run, and what a change from one to another takes.
+
+use std::io;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+
+use crate::error::LoadError;
+use crate::server::version;
+
+/// A castd or etcd binary.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Program {
+    pub(crate) path: PathBuf,
+    /// One line of the output of `--version`.
+    pub(crate) version: String,
+}
+
+impl Program {
+    pub(crate) fn new(path: &Path) -> Result<Self, LoadError> {
+        Ok(Self { path: path.to_owned(), version: version(path)? })
+    }
+
+    /// Such as `etcd 3.7.1`.
+    pub(crate) fn name(&self) -> String {
+        self.version.replace(" Version:", "")
+    }
+
+    /// Such as `3.7`; `None` for castd.
+    pub(crate) fn etcd_release(&self) -> Option<&str> {
+        let number = self.version.strip_prefix("etcd Version: ")?;
+        number.match_indices('.').nth(1).map(|(end, _)| &number[..end])
+    }
+
+    pub(crate) fn is_etcd(&self) -> bool {
+        self.etcd_release().is_some()
+    }
+
+    /// Fails unless the `castutl` that [`Program::hand_over`] needs can be run.
+    pub(crate) fn check_castutl(&self) -> Result<(), LoadError> {
+        version(&self.castutl()).map(|_| ())
+    }
+
+    /// Makes the data directory of a stopped member readable for `next`. Only the way from castd
+    /// to etcd takes a conversion: castd reads etcd's directories.
+    pub(crate) fn hand_over(&self, data_dir: &Path, next: &Self) -> io::Result<()> {
+        let (None, Some(release)) = (self.etcd_release(), next.etcd_release()) else {
+            return Ok(());
+        };
+        let exported = data_dir.with_extension("exported");
+        let mut export = Command::new(self.castutl());
+        export.args(["export", "--etcd-version", release]);
+        run_command(export.arg("--data-dir").arg(data_dir).arg("--output").arg(&exported))?;
+        std::fs::remove_dir_all(data_dir)?;
+        std::fs::rename(exported, data_dir)
+    }
+
+    fn castutl(&self) -> PathBuf {
+        self.path.with_file_name("castutl")
+    }
+}
+
+/// Runs a command to its end. The error of a failed command contains its standard error.
+pub(crate) fn run_command(command: &mut Command) -> io::Result<()> {
+    let output = command.stdin(Stdio::null()).output()?;
+    if output.status.success() {
+        return Ok(());
+    }
+    let program = command.get_program().to_string_lossy().into_owned();
+    let text = String::from_utf8_lossy(&output.stderr);
+    Err(io::Error::other(format!("{program}: {}", text.trim())))
+}
