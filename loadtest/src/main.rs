@@ -11,7 +11,7 @@
 //! | [`driver`] | runs a workload: threads, pacing, the measured window |
 //! | [`grpc`] | a minimal gRPC client |
 //! | [`keys`], [`latency`], [`process`], [`report`] | keys and values; histograms; CPU and memory; results |
-//! | [`server`] | processes of castd and etcd |
+//! | [`program`], [`server`], [`server_security`] | castd and etcd: their binaries, processes, certificates and users |
 
 mod chaos;
 mod cli;
@@ -24,9 +24,11 @@ mod keys;
 mod latency;
 mod parse;
 mod process;
+mod program;
 mod report;
 mod runtime;
 mod server;
+mod server_security;
 mod sim;
 mod work;
 
