@@ -331,7 +331,8 @@ fn fatal() -> FatalReport {
 }
 
 /// Publishes the member, opens the client listeners, and then keeps the cluster version up to
-/// date.
+/// date. A published member has caught up. Before that it would delay its share of the requests
+/// of every client that has several endpoints.
 async fn serve_clients(
     actors: &ActorSystem,
     config: &Config,

@@ -246,6 +246,7 @@ fn open_wal(
     if !dir.has_wal()? {
         return match meta.origin {
             Origin::Initial => create_log(dir, &marker, identity),
+            // With a new log the member would forget its votes and its acknowledged entries.
             Origin::Log | Origin::Installed => Err(OpenError::Mismatch(format!(
                 "the checkpoint covers the log up to index {index}, but there is no log in {}",
                 dir.wal_dir().display()

@@ -325,6 +325,7 @@ impl<S> RaftCore<S> {
         let overwritten = self.node.mut_store().append(entries.clone());
         self.proposals.record_overwritten(&overwritten);
         self.proposals.record_logged(&entries);
+        // A new hard state replaces the postponed one, whose term could overwrite a newer term.
         let unwritten = self.unwritten_commit.take();
         let hard_state = ready.hs().copied().or(unwritten);
         let is_hard_state_only = entries.is_empty() && ready.snapshot().is_empty();

@@ -239,6 +239,7 @@ impl ChunkBuilder {
     }
 
     /// Adds a watcher's events, in fragments if the response is larger than `fragment_bytes`.
+    /// Fragments are adjacent: the Go client loses events if another response comes between them.
     /// Returns false, and adds nothing, if there is no space.
     pub(super) fn push_events(
         &mut self,

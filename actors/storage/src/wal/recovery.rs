@@ -68,6 +68,7 @@ pub fn exists_on(disk: &dyn Disk, dir: &Path) -> Result<bool, WalError> {
     match disk.list(dir) {
         Ok(names) => Ok(names.iter().any(|name| segment::parse_name(name).is_some())),
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(false),
+        // An unreadable log must not pass for a missing one, which the caller may create anew.
         Err(error) => Err(WalError::io("listing", dir, error)),
     }
 }
