@@ -1,4 +1,5 @@
-//! Conversions between raft's two versions of membership changes.
+//! What the raft crate asks about a membership change. Its calls dictate the public names and
+//! signatures.
 
 use std::borrow::Cow;
 
@@ -6,32 +7,73 @@ use crate::eraftpb::{
     ConfChange, ConfChangeSingle, ConfChangeTransition, ConfChangeType, ConfChangeV2,
 };
 
-/// Creates one step of a membership change.
-pub fn new_conf_change_single(node_id: u64, change_type: ConfChangeType) -> ConfChangeSingle {
-    ConfChangeSingle { change_type: change_type.into(), node_id }
+/// What a change does to the set of quorums.
+enum Effect {
+    /// Replaces the configuration at once.
+    Direct,
+    /// Requires a quorum of both the old and the new voters from now on.
+    BeginJoint { ends_by_itself: bool },
+    /// Drops the quorum of the old voters.
+    EndJoint,
 }
 
-/// A membership change of either version: one step ([`ConfChange`]) or several
-/// ([`ConfChangeV2`]).
-pub trait ConfChangeI {
-    /// Converts the change to version 2.
-    fn into_v2(self) -> ConfChangeV2;
+impl ConfChangeV2 {
+    fn effect(&self) -> Effect {
+        match (self.transition(), self.changes.as_slice()) {
+            (ConfChangeTransition::Auto, []) => Effect::EndJoint,
+            (ConfChangeTransition::Auto, [_]) => Effect::Direct,
+            (transition, _) => {
+                Effect::BeginJoint { ends_by_itself: transition != ConfChangeTransition::Explicit }
+            }
+        }
+    }
 
-    /// The change as version 2, borrowed if possible.
+    /// If this change begins a joint configuration: whether raft ends it without a proposal.
+    pub fn enter_joint(&self) -> Option<bool> {
+        match self.effect() {
+            Effect::BeginJoint { ends_by_itself } => Some(ends_by_itself),
+            Effect::Direct | Effect::EndJoint => None,
+        }
+    }
+
+    /// Whether this change ends a joint configuration.
+    pub fn leave_joint(&self) -> bool {
+        matches!(self.effect(), Effect::EndJoint)
+    }
+}
+
+/// A message that raft accepts as a membership change.
+pub trait ConfChangeI {
+    /// The steps that raft applies.
     fn as_v2(&self) -> Cow<'_, ConfChangeV2>;
 
-    /// The change as version 1, if it is one.
-    fn as_v1(&self) -> Option<&ConfChange>;
+    /// The data of an `EntryConfChange`. Without it raft logs an `EntryConfChangeV2`.
+    fn as_v1(&self) -> Option<&ConfChange> {
+        None
+    }
+
+    /// [`ConfChangeI::as_v2`] as an owned message.
+    fn into_v2(self) -> ConfChangeV2
+    where
+        Self: Sized,
+    {
+        self.as_v2().into_owned()
+    }
+}
+
+impl ConfChangeI for ConfChangeV2 {
+    fn as_v2(&self) -> Cow<'_, ConfChangeV2> {
+        Cow::Borrowed(self)
+    }
 }
 
 impl ConfChangeI for ConfChange {
-    fn into_v2(self) -> ConfChangeV2 {
-        let step = new_conf_change_single(self.node_id, self.change_type());
-        ConfChangeV2 { changes: vec![step], context: self.context, ..Default::default() }
-    }
-
     fn as_v2(&self) -> Cow<'_, ConfChangeV2> {
-        Cow::Owned(self.clone().into_v2())
+        Cow::Owned(ConfChangeV2 {
+            transition: ConfChangeTransition::Auto.into(),
+            changes: vec![new_conf_change_single(self.node_id, self.change_type())],
+            context: self.context.clone(),
+        })
     }
 
     fn as_v1(&self) -> Option<&ConfChange> {
@@ -39,35 +81,9 @@ impl ConfChangeI for ConfChange {
     }
 }
 
-impl ConfChangeI for ConfChangeV2 {
-    fn into_v2(self) -> ConfChangeV2 {
-        self
-    }
-
-    fn as_v2(&self) -> Cow<'_, ConfChangeV2> {
-        Cow::Borrowed(self)
-    }
-
-    fn as_v1(&self) -> Option<&ConfChange> {
-        None
-    }
-}
-
-impl ConfChangeV2 {
-    /// `None` for a simple change. For a change with a joint configuration, whether raft leaves
-    /// that configuration automatically.
-    pub fn enter_joint(&self) -> Option<bool> {
-        match self.transition() {
-            ConfChangeTransition::Explicit => Some(false),
-            ConfChangeTransition::Implicit => Some(true),
-            ConfChangeTransition::Auto => (self.changes.len() > 1).then_some(true),
-        }
-    }
-
-    /// Whether this change leaves a joint configuration: it has no steps, but may have a context.
-    pub fn leave_joint(&self) -> bool {
-        self.transition() == ConfChangeTransition::Auto && self.changes.is_empty()
-    }
+/// Creates one step of a membership change.
+pub fn new_conf_change_single(node_id: u64, change_type: ConfChangeType) -> ConfChangeSingle {
+    ConfChangeSingle { change_type: change_type.into(), node_id }
 }
 
 #[cfg(test)]

@@ -29,15 +29,14 @@ where
 /// Whether two configurations are equal, regardless of the order of members.
 #[must_use]
 pub fn conf_state_eq(left: &ConfState, right: &ConfState) -> bool {
-    left.auto_leave == right.auto_leave
-        && same_members(&left.voters, &right.voters)
-        && same_members(&left.learners, &right.learners)
-        && same_members(&left.voters_outgoing, &right.voters_outgoing)
-        && same_members(&left.learners_next, &right.learners_next)
+    normalized(left) == normalized(right)
 }
 
-fn same_members(left: &[u64], right: &[u64]) -> bool {
-    left == right || left.iter().collect::<BTreeSet<_>>() == right.iter().collect()
+/// The set of members in each role, and `auto_leave`.
+fn normalized(state: &ConfState) -> ([BTreeSet<u64>; 4], bool) {
+    let ConfState { voters, learners, voters_outgoing, learners_next, auto_leave } = state;
+    let roles = [voters, learners, voters_outgoing, learners_next];
+    (roles.map(|ids| ids.iter().copied().collect()), *auto_leave)
 }
 
 #[cfg(test)]
