@@ -14,11 +14,11 @@ use base64::Engine;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
 use castd_actors::Error;
 use castd_actors::auth::Caller;
+use castd_tls::pem::{self, Block};
 use rustls::pki_types::PrivateKeyDer;
-use rustls::pki_types::pem::PemObject;
 use serde::Deserialize;
 use serde_json::json;
-use x509_parser::pem::Pem;
+use x509_parser::parse_x509_certificate;
 
 /// The settings of `--auth-token=jwt`.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -78,12 +78,12 @@ enum Signer {
 
 impl Signer {
     /// Reads the private key of a method.
-    fn load(method: Method, path: &Path) -> Result<Self, String> {
-        let pem = read(path)?;
+    fn load(method: Method, KeyFile { path, text }: &KeyFile<'_>) -> Result<Self, String> {
         if let Method::Hmac(algorithm) = method {
-            return Ok(Self::Hmac(hmac::Key::new(algorithm, &pem)));
+            return Ok(Self::Hmac(hmac::Key::new(algorithm, text)));
         }
-        let key = PrivateKeyDer::from_pem_slice(&pem).map_err(|_| invalid_key(method, path))?;
+        let key = pem::blocks(text, path).iter().find_map(Block::private_key);
+        let key = key.ok_or_else(|| invalid_key(method, path))?;
         let signer = match (method, &key) {
             (Method::Rsa(encoding, _), PrivateKeyDer::Pkcs1(key)) => {
                 RsaKeyPair::from_der(key.secret_pkcs1_der())
@@ -143,12 +143,10 @@ impl Verifier {
     }
 
     /// Reads a public key or a certificate.
-    fn load(method: Method, path: &Path) -> Result<Self, String> {
-        let text = read(path)?;
-        // Not the PEM reader of rustls, which skips `RSA PUBLIC KEY`.
-        let blocks = Pem::iter_from_buffer(&text).map_while(Result::ok);
-        let mut verifiers = blocks.map(|block| match block.parse_x509() {
-            Ok(certificate) => Self::new(method, certificate.public_key().raw),
+    fn load(method: Method, KeyFile { path, text }: &KeyFile<'_>) -> Result<Self, String> {
+        let blocks = pem::blocks(text, path).into_iter();
+        let mut verifiers = blocks.map(|block| match parse_x509_certificate(&block.contents) {
+            Ok((_, certificate)) => Self::new(method, certificate.public_key().raw),
             Err(_) => Self::new(method, &block.contents),
         });
         let is_usable = |it: &Self| matches!(it, Self::PublicKey(key) if key.parse().is_ok());
@@ -207,12 +205,12 @@ impl JwtKey {
         let method = Method::find(&options.method).ok_or_else(|| {
             format!("auth: invalid auth signature method {:?} in --auth-token", options.method)
         })?;
-        let private_key = options.private_key.as_deref();
-        let signer = private_key.map(|path| Signer::load(method, path)).transpose()?;
+        let private_key = KeyFile::read(options.private_key.as_deref())?;
+        let signer = private_key.map(|file| Signer::load(method, &file)).transpose()?;
         let public_key =
             options.public_key.as_deref().filter(|_| !matches!(method, Method::Hmac(_)));
-        let verifier = match (public_key, &signer) {
-            (Some(path), _) => Verifier::load(method, path)?,
+        let verifier = match (KeyFile::read(public_key)?, &signer) {
+            (Some(file), _) => Verifier::load(method, &file)?,
             (None, Some(signer)) => signer.verifier(method),
             (None, None) => return Err("auth: missing key data in --auth-token".to_owned()),
         };
@@ -261,14 +259,25 @@ impl JwtKey {
     }
 }
 
-fn read(path: &Path) -> Result<Vec<u8>, String> {
-    fs::read(path).map_err(|error| format!("cannot read {}: {error}", path.display()))
+struct KeyFile<'a> {
+    path: &'a Path,
+    text: Vec<u8>,
+}
+
+impl<'a> KeyFile<'a> {
+    /// As in etcd, an empty file counts as no file. So the secret of HMAC is never empty.
+    fn read(path: Option<&'a Path>) -> Result<Option<Self>, String> {
+        let Some(path) = path else { return Ok(None) };
+        let text =
+            fs::read(path).map_err(|error| format!("cannot read {}: {error}", path.display()))?;
+        Ok((!text.is_empty()).then_some(Self { path, text }))
+    }
 }
 
 fn invalid_key(method: Method, path: &Path) -> String {
     let kind = match method {
         Method::Hmac(_) => "HMAC",
-        Method::Rsa(..) => "RSA",
+        Method::Rsa(..) => "two-prime RSA",
         Method::Ecdsa(..) => "ECDSA",
         Method::Ed25519 => "Ed25519",
     };

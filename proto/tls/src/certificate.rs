@@ -4,8 +4,8 @@ use std::net::IpAddr;
 use std::path::Path;
 
 use rustls::pki_types::CertificateDer;
-use rustls::pki_types::pem::PemObject;
 
+use crate::files;
 use crate::x509::{Name, Parsed};
 
 /// The names in a client's certificate.
@@ -25,10 +25,8 @@ impl Certificate {
     /// # Errors
     /// When there is none; with the path.
     pub fn read(path: &Path) -> Result<Self, String> {
-        let invalid = |reason: String| format!("{}: {reason}", path.display());
-        let der =
-            CertificateDer::from_pem_file(path).map_err(|error| invalid(error.to_string()))?;
-        Self::parse(&der).ok_or_else(|| invalid("the certificate is invalid".to_owned()))
+        let certificate = files::certificates(path)?.first().and_then(Self::parse);
+        certificate.ok_or_else(|| format!("{}: the certificate is invalid", path.display()))
     }
 
     /// The names in an encoded certificate; `None` if it is invalid.

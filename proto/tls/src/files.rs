@@ -7,11 +7,11 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 use rustls::crypto::CryptoProvider;
-use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use rustls::pki_types::CertificateDer;
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
 
 use crate::KeyPairFiles;
+use crate::pem::{self, Block};
 
 /// What differs when a file was replaced or written: device, inode, size and change time. Unlike
 /// the modification time, the change time cannot be preserved by a copy.
@@ -90,15 +90,12 @@ pub(crate) fn read(path: &Path) -> Result<Vec<u8>, String> {
 
 /// Reads all certificates of a file.
 pub(crate) fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, String> {
-    let pem = read(path)?;
-    let certificates = CertificateDer::pem_slice_iter(&pem).collect::<Result<Vec<_>, _>>();
-    match certificates {
-        Ok(certificates) if certificates.is_empty() => {
-            Err(format!("{} has no certificate in PEM format", path.display()))
-        }
-        Ok(certificates) => Ok(certificates),
-        Err(error) => Err(format!("{}: {error}", path.display())),
+    let mut blocks = pem::blocks(&read(path)?, path);
+    blocks.retain(|block| block.label == "CERTIFICATE");
+    if blocks.is_empty() {
+        return Err(format!("{} has no certificate in PEM format", path.display()));
     }
+    Ok(blocks.into_iter().map(|block| block.contents.into()).collect())
 }
 
 /// Reads a certificate with its chain, and its key.
@@ -108,14 +105,16 @@ pub(crate) fn key_pair(
 ) -> Result<Arc<SingleCertAndKey>, String> {
     let chain = certificates(&files.certificate)?;
     let path = files.key.display();
-    let pem = read(&files.key)?;
-    let key =
-        PrivateKeyDer::from_pem_slice(&pem).map_err(|error| {
-            match String::from_utf8_lossy(&pem).contains("ENCRYPTED") {
-                true => format!("{path} is encrypted: castd needs a key without a password"),
-                false => format!("{path} has no private key: {error}"),
-            }
-        })?;
+    let text = read(&files.key)?;
+    let blocks = pem::blocks(&text, &files.key);
+    let key = blocks
+        .iter()
+        .filter(|block| block.label.ends_with("PRIVATE KEY"))
+        .find_map(Block::private_key);
+    let key = key.ok_or_else(|| match String::from_utf8_lossy(&text).contains("ENCRYPTED") {
+        true => format!("{path} is encrypted: castd needs a key without a password"),
+        false => format!("{path} has no private key in PEM format"),
+    })?;
     let key = provider.key_provider.load_private_key(key);
     let key = key.map_err(|error| format!("{path} has no valid private key: {error}"))?;
     // Not rustls' own check, which rejects certificates of X.509 version 1.

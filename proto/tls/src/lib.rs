@@ -7,6 +7,7 @@
 mod certificate;
 mod client;
 mod files;
+pub mod pem;
 mod self_signed;
 mod server;
 mod suites;

@@ -8,8 +8,7 @@ use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, Server
 use rustls::crypto::{
     CryptoProvider, WebPkiSupportedAlgorithms, verify_tls13_signature_with_raw_key,
 };
-use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, ServerName, UnixTime};
+use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::{
     CertificateError, DigitallySignedStruct, DistinguishedName, Error, OtherError, SignatureScheme,
@@ -18,7 +17,7 @@ use rustls::{
 use crate::certificate::Certificate;
 use crate::files::{self, Reloading};
 use crate::x509::{Invalid, Parsed, Roots, Usage};
-use crate::{AllowedNames, TlsOptions};
+use crate::{AllowedNames, TlsOptions, pem};
 
 /// Why a certificate is rejected.
 #[derive(Debug, thiserror::Error)]
@@ -87,7 +86,11 @@ impl Trust {
 /// The certificates of the file, or else of the system.
 fn load_roots(trusted_ca: Option<&Path>) -> Result<Roots, String> {
     let certificates = match trusted_ca {
-        Some(path) => files::certificates(path)?,
+        // etcd ignores the labels in this file.
+        Some(path) => {
+            let blocks = pem::blocks(&files::read(path)?, path);
+            blocks.into_iter().map(|block| block.contents.into()).collect()
+        }
         None => rustls_native_certs::load_native_certs().certs,
     };
     let mut roots = Roots::default();
@@ -98,7 +101,7 @@ fn load_roots(trusted_ca: Option<&Path>) -> Result<Roots, String> {
     }
     if roots.subjects().next().is_none() {
         return Err(match trusted_ca {
-            Some(path) => format!("{} has no valid CA certificate", path.display()),
+            Some(path) => format!("{} has no valid CA certificate in PEM format", path.display()),
             None => "the system has no trusted CA certificates: set a trusted CA file".to_owned(),
         });
     }
@@ -162,8 +165,8 @@ impl RevocationList {
 /// The serial numbers in a revocation list, which may be in DER or PEM.
 fn revoked_serials(path: &Path) -> Result<BTreeSet<Vec<u8>>, String> {
     let bytes = files::read(path)?;
-    let der = CertificateRevocationListDer::from_pem_slice(&bytes)
-        .map_or_else(|_| bytes.clone(), |list| list.to_vec());
+    let block = pem::blocks(&bytes, path).into_iter().find(|block| block.label == "X509 CRL");
+    let der = block.map_or(bytes, |block| block.contents);
     let (_, list) = x509_parser::parse_x509_crl(&der)
         .map_err(|_| format!("{} is no revocation list in PEM or DER format", path.display()))?;
     Ok(list.iter_revoked_certificates().map(|entry| entry.user_certificate.to_bytes_be()).collect())

@@ -1,11 +1,11 @@
 //! Reads DER (X.690) strictly: a value has one encoding, and all other encodings give `None`.
 
 pub(super) const BOOLEAN: u8 = 0x01;
-pub(super) const INTEGER: u8 = 0x02;
+pub(crate) const INTEGER: u8 = 0x02;
 pub(super) const BIT_STRING: u8 = 0x03;
-pub(super) const OCTET_STRING: u8 = 0x04;
+pub(crate) const OCTET_STRING: u8 = 0x04;
 pub(super) const OID: u8 = 0x06;
-pub(super) const SEQUENCE: u8 = 0x30;
+pub(crate) const SEQUENCE: u8 = 0x30;
 pub(super) const SET: u8 = 0x31;
 
 /// The tag `[number]` of a primitive value.
@@ -19,9 +19,13 @@ pub(super) const fn constructed(number: u8) -> u8 {
 }
 
 /// The bytes that are not read yet.
-pub(super) struct Reader<'a>(&'a [u8]);
+pub(crate) struct Reader<'a>(&'a [u8]);
 
 impl<'a> Reader<'a> {
+    pub(crate) fn new(bytes: &'a [u8]) -> Self {
+        Self(bytes)
+    }
+
     /// Calls `read`, which must consume all bytes.
     pub(super) fn all<T>(bytes: &'a [u8], read: impl FnOnce(&mut Self) -> Option<T>) -> Option<T> {
         let mut reader = Self(bytes);
@@ -33,7 +37,7 @@ impl<'a> Reader<'a> {
     }
 
     /// The tag and the contents of the next value.
-    pub(super) fn any(&mut self) -> Option<(u8, &'a [u8])> {
+    pub(crate) fn any(&mut self) -> Option<(u8, &'a [u8])> {
         let (tag, length, rest) = match *self.0 {
             [tag, low @ 0..=0x7f, ref rest @ ..]
             | [tag, 0x81, low @ 0x80..=0xff, ref rest @ ..] => (tag, [0, 0, 0, low], rest),
@@ -50,12 +54,12 @@ impl<'a> Reader<'a> {
     }
 
     /// The contents of the next value, which must have this tag.
-    pub(super) fn contents(&mut self, tag: u8) -> Option<&'a [u8]> {
+    pub(crate) fn contents(&mut self, tag: u8) -> Option<&'a [u8]> {
         self.any().filter(|(found, _)| *found == tag).map(|(_, contents)| contents)
     }
 
     /// The next value with its tag and length.
-    pub(super) fn encoded(&mut self) -> Option<&'a [u8]> {
+    pub(crate) fn encoded(&mut self) -> Option<&'a [u8]> {
         let start = self.0;
         self.any()?;
         Some(&start[..start.len() - self.0.len()])
@@ -117,7 +121,7 @@ impl<'a> Reader<'a> {
     }
 
     /// An integer from 0 to `i32::MAX`.
-    pub(super) fn number(&mut self, tag: u8) -> Option<usize> {
+    pub(crate) fn number(&mut self, tag: u8) -> Option<usize> {
         let append = |number: i32, byte: &u8| Some(number.checked_mul(256)? + i32::from(*byte));
         self.unsigned(tag)?.iter().try_fold(0, append)?.try_into().ok()
     }

@@ -10,7 +10,7 @@
 //! replaced. After any change here, run `tests/go/trust`, which compares with Go.
 
 mod constraints;
-mod der;
+pub(crate) mod der;
 mod extensions;
 mod key;
 mod names;
