@@ -9,12 +9,12 @@ use std::vec;
 use bytes::Bytes;
 use castd_actors::Chunk;
 use futures::{Stream, StreamExt, TryStreamExt};
-use http::{HeaderMap, HeaderName, Request, Response, header};
+use http::{HeaderMap, Request, Response, header};
 use http_body::Frame;
 use prost::Message;
 use tonic::body::Body;
 use tonic::codegen::StdError;
-use tonic::metadata::{GRPC_CONTENT_TYPE, MetadataValue};
+use tonic::metadata::GRPC_CONTENT_TYPE;
 use tonic::{Status, Streaming};
 
 use super::codec::Counting;
@@ -24,9 +24,6 @@ use super::response_stream::ResponseStream;
 use crate::methods::Method;
 use crate::metrics::Metrics;
 use crate::services::{Call, Requests, ServiceError, Services};
-
-const ACCEPT_ENCODING: &str = "grpc-accept-encoding";
-static ENCODING: HeaderName = HeaderName::from_static("grpc-encoding");
 
 thread_local! {
     static IS_FANNING_OUT: Cell<bool> = const { Cell::new(false) };
@@ -96,26 +93,12 @@ where
     F: FnOnce(Call, Requests<Req>) -> Fut,
     Fut: Future<Output = Result<S, ServiceError>>,
 {
-    reject_compressed(request.headers())?;
     let decoder = Counting::<Req>::without_buffer(&services.metrics, method);
     let limit = services.options.max_message_bytes();
     let call = admit(services, method, request.headers()).map_err(ServiceError::from)?;
     let requests = Streaming::new_request(decoder, request.into_body(), None, Some(limit));
     let call = call.authorize(method.rule()).await.map_err(ServiceError::from)?;
     function(call, requests.map_err(ServiceError::from).boxed()).await.map_err(Status::from)
-}
-
-/// # Errors
-/// `Unimplemented` when the client compresses its requests.
-fn reject_compressed(headers: &HeaderMap) -> Result<(), Status> {
-    let Some(encoding) = headers.get(&ENCODING).filter(|encoding| *encoding != "identity") else {
-        return Ok(());
-    };
-    let name = String::from_utf8_lossy(encoding.as_bytes());
-    let text = format!("Content is compressed with `{name}` which isn't supported");
-    let mut status = Status::unimplemented(text);
-    status.metadata_mut().insert(ACCEPT_ENCODING, MetadataValue::from_static("identity"));
-    Err(status)
 }
 
 /// A response body: the parts of each chunk, then trailers.

@@ -134,18 +134,3 @@ async fn dropped_stream_counts_as_canceled() {
     drop(body);
     assert_eq!(ended_calls(&registry, "Canceled"), (1, 1));
 }
-
-#[test]
-fn compressed_requests_are_rejected() {
-    let check = |encoding: &'static str| {
-        let mut headers = HeaderMap::new();
-        headers.insert("grpc-encoding", encoding.parse().unwrap());
-        reject_compressed(&headers)
-    };
-    assert!(reject_compressed(&HeaderMap::new()).is_ok());
-    assert!(check("identity").is_ok());
-    let status = check("gzip").unwrap_err();
-    assert_eq!(status.code(), Code::Unimplemented);
-    assert_eq!(status.message(), "Content is compressed with `gzip` which isn't supported");
-    assert_eq!(status.metadata().get("grpc-accept-encoding").unwrap(), "identity");
-}

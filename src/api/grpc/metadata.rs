@@ -41,8 +41,12 @@ pub(super) fn admit(
     if requires_leader(headers) && raft.leader == 0 {
         return Err(Error::NoLeader);
     }
-    let timeout = headers.get(&GRPC_TIMEOUT).and_then(|value| parse_timeout(value.as_bytes()));
-    Ok(Call { services, is_learner, timeout, token: token(headers) })
+    Ok(Call { services, is_learner, timeout: timeout(headers), token: token(headers) })
+}
+
+/// The client's timeout for a call.
+pub(crate) fn timeout(headers: &HeaderMap) -> Option<Duration> {
+    parse_timeout(headers.get(&GRPC_TIMEOUT)?.as_bytes())
 }
 
 /// The auth token of a request.

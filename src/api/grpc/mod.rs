@@ -8,7 +8,9 @@
 //! generated servers would repeat that for each service, with another allocation for each call.
 
 mod codec;
+mod deadline;
 mod framed;
+mod gzip;
 mod handler;
 mod health;
 mod metadata;
@@ -18,11 +20,13 @@ mod status;
 mod upload;
 
 pub use crate::methods::{Kind, Method};
+pub(crate) use deadline::{deadline_exceeded, with_deadline};
 #[cfg(test)]
 pub(crate) use framed::begin_fan_out;
 pub(crate) use framed::{end_fan_out, is_fanning_out};
+pub(crate) use gzip::decompress;
 pub(crate) use handler::with_go_status;
-pub(crate) use metadata::{parse_timeout, requires_leader};
+pub(crate) use metadata::{parse_timeout, requires_leader, timeout};
 pub(crate) use status::with_go_text;
 
 use std::sync::Arc;
@@ -64,10 +68,36 @@ where
     // The other methods are boxed, so that their size does not add to the future of these, which
     // are called most.
     match method {
+        _ if needs_deadline(method) || gzip::is_compressed(request.headers()) => {
+            Box::pin(serve_wrapped(services, method, request.map(Body::new))).await
+        }
         Method::Put => unary(services, method, request, kv::put).await,
         Method::Range => unary(services, method, request, kv::range).await,
         Method::Txn => unary(services, method, request, kv::txn).await,
         _ => Box::pin(serve_other(services, method, request.map(Body::new))).await,
+    }
+}
+
+/// Whether a call can last long. The other calls only wait for raft, with a timer of their own.
+fn needs_deadline(method: Method) -> bool {
+    use Method::{Authenticate, Campaign, Compact, Defragment, Hash, HashKv, Lock};
+    method.kind() != Kind::Unary
+        || matches!(method, Lock | Campaign | Authenticate | Compact | Defragment | Hash | HashKv)
+}
+
+/// Serves a call that needs decompression or a deadline.
+async fn serve_wrapped(
+    services: Arc<Services>,
+    method: Method,
+    request: Request<Body>,
+) -> Response<Body> {
+    let timeout = timeout(request.headers()).filter(|_| needs_deadline(method));
+    let max_bytes = services.options.max_message_bytes();
+    match decompress(request, max_bytes, &services.uploads, Arc::default()) {
+        Ok(request) => {
+            with_deadline(timeout, Box::pin(serve_other(services, method, request))).await
+        }
+        Err(status) => status.into_http(),
     }
 }
 
@@ -77,9 +107,9 @@ async fn serve_other(
     request: Request<Body>,
 ) -> Response<Body> {
     match method {
-        Method::Put | Method::Range | Method::Txn => {
-            Status::internal("castd: a method was not dispatched").into_http()
-        }
+        Method::Put => unary(services, method, request, kv::put).await,
+        Method::Range => unary(services, method, request, kv::range).await,
+        Method::Txn => unary(services, method, request, kv::txn).await,
         Method::DeleteRange => unary(services, method, request, kv::delete_range).await,
         Method::Compact => unary(services, method, request, kv::compact).await,
         Method::RangeStream => framed_stream(services, method, request, range).await,

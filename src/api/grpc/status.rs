@@ -1,5 +1,7 @@
 //! Conversion between the services' errors and gRPC statuses.
 
+use std::fmt::Display;
+
 use tonic::{Code, Status};
 
 use crate::services::ServiceError;
@@ -31,7 +33,12 @@ fn go_text(tonic_text: &str) -> Option<String> {
     let rest = tonic_text.strip_prefix("Error, decoded message length too large: found ")?;
     let (found, rest) = rest.split_once(" bytes, the limit is: ")?;
     let limit = rest.strip_suffix(" bytes")?;
-    Some(format!("grpc: received message larger than max ({found} vs. {limit})"))
+    Some(too_large(found, limit))
+}
+
+/// The text of grpc-go for a message that is too long.
+pub(super) fn too_large(found: impl Display, limit: impl Display) -> String {
+    format!("grpc: received message larger than max ({found} vs. {limit})")
 }
 
 #[cfg(test)]

@@ -129,7 +129,7 @@ fn check_status(headers: &HeaderMap) -> Result<(), Status> {
 async fn until<T>(deadline: Option<Instant>, work: impl Future<Output = T>) -> Result<T, Status> {
     let Some(deadline) = deadline else { return Ok(work.await) };
     let result = tokio::time::timeout_at(deadline, work).await;
-    result.map_err(|_| Status::deadline_exceeded("context deadline exceeded"))
+    result.map_err(|_| grpc::deadline_exceeded())
 }
 
 /// The client's timeout for the call, if it has one.

@@ -1,0 +1,148 @@
+//! Decompresses requests before tonic reads them. Responses are never compressed.
+//!
+//! tonic's own gzip would run on the network thread and outside the budget of [`Uploads`], where a
+//! request of 2 KiB could take 2 MiB and several milliseconds.
+
+use std::io::Read;
+use std::sync::Arc;
+
+use bytes::{Buf, Bytes, BytesMut};
+use flate2::bufread::MultiGzDecoder;
+use futures::stream;
+use http::{HeaderMap, HeaderName, Request};
+use http_body::Frame;
+use http_body_util::{BodyExt, StreamBody};
+use parking_lot::Mutex;
+use tokio::sync::Semaphore;
+use tonic::Status;
+use tonic::body::Body;
+use tonic::metadata::MetadataValue;
+
+use super::status::too_large;
+use crate::services::uploads::{Received, Uploads};
+use crate::services::{PREFIX_BYTES, ServiceError, prefix};
+
+static ENCODING: HeaderName = HeaderName::from_static("grpc-encoding");
+
+/// The first byte of a compressed message. A client may leave some messages uncompressed.
+const COMPRESSED: u8 = 1;
+
+/// Limits the threads that decompress, and so the messages that are not counted yet.
+static THREADS: Semaphore = Semaphore::const_new(2);
+
+/// Whether the messages of a request may be compressed.
+pub(super) fn is_compressed(headers: &HeaderMap) -> bool {
+    headers.get(&ENCODING).is_some_and(|encoding| encoding != "identity")
+}
+
+/// The same request without compression. A message may have `max_bytes` before and after
+/// decompression. The longest message is counted in `received`.
+///
+/// # Errors
+/// `Unimplemented` for an encoding other than gzip.
+pub(crate) fn decompress(
+    mut request: Request<Body>,
+    max_bytes: usize,
+    uploads: &Uploads,
+    received: Arc<Mutex<Received>>,
+) -> Result<Request<Body>, Status> {
+    let Some(encoding) = request.headers_mut().remove(&ENCODING) else { return Ok(request) };
+    match encoding.as_bytes() {
+        b"" | b"identity" => return Ok(request),
+        b"gzip" => {}
+        _ => {
+            let text =
+                format!("grpc: Decompressor is not installed for grpc-encoding {encoding:?}");
+            let mut status = Status::unimplemented(text);
+            status
+                .metadata_mut()
+                .insert("grpc-accept-encoding", MetadataValue::from_static("gzip"));
+            return Err(status);
+        }
+    }
+    request.headers_mut().remove(http::header::CONTENT_LENGTH);
+    Ok(request.map(|body| {
+        let (buffer, uploads) = (BytesMut::new(), uploads.clone());
+        let messages = Messages { body, buffer, max_bytes, uploads, received, counted_bytes: 0 };
+        Body::new(StreamBody::new(stream::try_unfold(messages, |mut messages| async {
+            let message = messages.next().await?;
+            Ok::<_, Status>(message.map(|message| (Frame::data(message), messages)))
+        })))
+    }))
+}
+
+/// The messages of a request's body.
+struct Messages {
+    body: Body,
+    /// Received and not returned yet.
+    buffer: BytesMut,
+    max_bytes: usize,
+    uploads: Uploads,
+    received: Arc<Mutex<Received>>,
+    /// The size of the largest buffer so far. tonic keeps a buffer of this size for a stream.
+    counted_bytes: usize,
+}
+
+impl Messages {
+    /// The next message with its prefix, uncompressed.
+    async fn next(&mut self) -> Result<Option<Bytes>, Status> {
+        let Some(message) = self.receive().await? else { return Ok(None) };
+        if message[0] != COMPRESSED {
+            return Ok(Some(message));
+        }
+        let max_bytes = self.max_bytes;
+        // The permit moves to the thread, which goes on when the call is canceled.
+        let permit = THREADS.acquire().await.expect("the semaphore is never closed");
+        let inflating = tokio::task::spawn_blocking(move || (inflate(&message, max_bytes), permit));
+        let (message, _permit) =
+            inflating.await.map_err(|error| Status::internal(format!("castd: {error}")))?;
+        let message = message?;
+        self.count(message.len())?;
+        Ok(Some(message))
+    }
+
+    /// The next message with its prefix, as the client has sent it.
+    async fn receive(&mut self) -> Result<Option<Bytes>, Status> {
+        loop {
+            if let Some(mut length) = self.buffer.get(1..PREFIX_BYTES) {
+                let length = length.get_u32() as usize;
+                if length > self.max_bytes {
+                    return Err(Status::resource_exhausted(too_large(length, self.max_bytes)));
+                }
+                if self.buffer.len() >= PREFIX_BYTES + length {
+                    return Ok(Some(self.buffer.split_to(PREFIX_BYTES + length).freeze()));
+                }
+            }
+            match self.body.frame().await.transpose()? {
+                Some(frame) => self.buffer.extend(frame.into_data()),
+                None if self.buffer.is_empty() => return Ok(None),
+                None => return Err(Status::internal("unexpected EOF")),
+            }
+            self.count(self.buffer.len())?;
+        }
+    }
+
+    fn count(&mut self, bytes: usize) -> Result<(), ServiceError> {
+        let more_bytes = bytes.saturating_sub(self.counted_bytes);
+        self.counted_bytes += more_bytes;
+        Ok(self.uploads.count(&mut self.received.lock(), more_bytes)?)
+    }
+}
+
+/// Decompresses a message. Argument and result have a prefix.
+fn inflate(compressed: &[u8], max_bytes: usize) -> Result<Bytes, Status> {
+    let mut message = vec![0; PREFIX_BYTES];
+    let length = MultiGzDecoder::new(&compressed[PREFIX_BYTES..])
+        .take((max_bytes as u64).saturating_add(1))
+        .read_to_end(&mut message)
+        .map_err(|error| {
+            Status::internal(format!("grpc: failed to decompress the message: {error}"))
+        })?;
+    if length > max_bytes {
+        let text =
+            format!("grpc: received message after decompression larger than max {max_bytes}");
+        return Err(Status::resource_exhausted(text));
+    }
+    message[..PREFIX_BYTES].copy_from_slice(&prefix(length as u64)?);
+    Ok(message.into())
+}
