@@ -3,17 +3,17 @@
 
 use bytes::Bytes;
 use prost::Message;
-use prost_reflect::{DeserializeOptions, DynamicMessage, MessageDescriptor, SerializeOptions};
+use prost_reflect::{DynamicMessage, MessageDescriptor, SerializeOptions};
 use tonic::Status;
+
+use super::request;
 
 /// Encodes a request as protobuf. Unknown fields are ignored.
 ///
 /// # Errors
 /// `InvalidArgument` with the place of the error.
 pub(super) fn parse(json: &[u8], descriptor: MessageDescriptor) -> Result<Bytes, Status> {
-    let options = DeserializeOptions::new().deny_unknown_fields(false);
-    let mut deserializer = serde_json::Deserializer::from_slice(json);
-    let message = DynamicMessage::deserialize_with_options(descriptor, &mut deserializer, &options);
+    let message = request::read(json, descriptor);
     let message = message.map_err(|error| Status::invalid_argument(format!("json: {error}")))?;
     Ok(message.encode_to_vec().into())
 }

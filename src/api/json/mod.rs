@@ -13,7 +13,9 @@ mod call;
 mod codec;
 mod json_values;
 mod openapi;
+mod request;
 mod routes;
+mod scalars;
 mod transcode;
 mod websocket;
 

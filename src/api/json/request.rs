@@ -1,0 +1,123 @@
+//! Reads the messages of a request from JSON.
+//!
+//! Not prost-reflect's reader, because that rounds numbers to `f64` and refuses several forms of
+//! [`scalars`] that etcd reads.
+
+use std::fmt;
+
+use prost_reflect::{DynamicMessage, FieldDescriptor, Kind, MessageDescriptor, Value};
+use serde::de::{DeserializeSeed, Error, IgnoredAny, MapAccess, SeqAccess, Visitor};
+use serde::{Deserialize, Deserializer};
+use serde_json::value::RawValue;
+
+use super::scalars;
+
+/// serde_json reads 128 levels, too few for the deepest transaction. A message at this depth gets
+/// a parser of its own, with another 128 levels.
+const SECOND_PARSER_DEPTH: usize = 50;
+
+/// Reads a message. Unknown fields are ignored.
+pub(super) fn read(
+    json: &[u8],
+    descriptor: MessageDescriptor,
+) -> serde_json::Result<DynamicMessage> {
+    serde_json::Deserializer::from_slice(json)
+        .deserialize_map(MessageReader { descriptor, depth: 0 })
+}
+
+struct MessageReader {
+    descriptor: MessageDescriptor,
+    /// Number of messages around this message.
+    depth: usize,
+}
+
+impl<'de> Visitor<'de> for MessageReader {
+    type Value = DynamicMessage;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "an object for {}", self.descriptor.name())
+    }
+
+    fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<DynamicMessage, A::Error> {
+        let Self { descriptor, depth } = self;
+        let mut message = DynamicMessage::new(descriptor.clone());
+        while let Some(name) = map.next_key::<String>()? {
+            let field = descriptor.get_field_by_json_name(&name);
+            let Some(field) = field.or_else(|| descriptor.get_field_by_name(&name)) else {
+                map.next_value::<IgnoredAny>()?;
+                continue;
+            };
+            let reader = FieldReader(ValueReader { field: &field, depth: depth + 1 });
+            let Some(value) = map.next_value_seed(reader)? else { continue };
+            if let Some(oneof) = field.containing_oneof()
+                && oneof.fields().any(|other| message.has_field(&other))
+            {
+                return Err(Error::custom(format!("oneof {} has several fields", oneof.name())));
+            }
+            message.try_set_field(&field, value).map_err(Error::custom)?;
+        }
+        Ok(message)
+    }
+}
+
+/// Reads `null`, a value or a list of values. `None` leaves the field unset.
+struct FieldReader<'a>(ValueReader<'a>);
+
+impl<'de> DeserializeSeed<'de> for FieldReader<'_> {
+    type Value = Option<Value>;
+
+    fn deserialize<D: Deserializer<'de>>(self, json: D) -> Result<Option<Value>, D::Error> {
+        json.deserialize_option(self)
+    }
+}
+
+impl<'de> Visitor<'de> for FieldReader<'_> {
+    type Value = Option<Value>;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "an array for {}", self.0.field.name())
+    }
+
+    fn visit_none<E: Error>(self) -> Result<Option<Value>, E> {
+        Ok(None)
+    }
+
+    fn visit_some<D: Deserializer<'de>>(self, json: D) -> Result<Option<Value>, D::Error> {
+        if self.0.field.is_list() { json.deserialize_seq(self) } else { self.0.deserialize(json) }
+    }
+
+    fn visit_seq<A: SeqAccess<'de>>(self, mut items: A) -> Result<Option<Value>, A::Error> {
+        let mut list = Vec::new();
+        while let Some(value) = items.next_element_seed(self.0)? {
+            list.extend(value);
+        }
+        Ok(Some(Value::List(list)))
+    }
+}
+
+/// Reads one value of a field. `None` stands for an unknown name of an enum value.
+#[derive(Clone, Copy)]
+struct ValueReader<'a> {
+    field: &'a FieldDescriptor,
+    depth: usize,
+}
+
+impl<'de> DeserializeSeed<'de> for ValueReader<'_> {
+    type Value = Option<Value>;
+
+    fn deserialize<D: Deserializer<'de>>(self, json: D) -> Result<Option<Value>, D::Error> {
+        let (kind, name) = (self.field.kind(), self.field.name());
+        let Kind::Message(descriptor) = kind else {
+            return scalars::read(<&RawValue>::deserialize(json)?.get(), &kind)
+                .map_err(|expected| Error::custom(format!("{name} must be {expected}")));
+        };
+        let reader = MessageReader { descriptor, depth: self.depth };
+        let message = match self.depth {
+            SECOND_PARSER_DEPTH => {
+                <&RawValue>::deserialize(json)?.deserialize_map(reader).map_err(Error::custom)?
+            }
+            _ => json.deserialize_map(reader)?,
+        };
+        Ok(Some(Value::Message(message)))
+    }
+}
