@@ -22,19 +22,16 @@ use std::task::{Context, Poll, ready};
 use http::uri::Authority;
 use tokio::io::{AsyncRead, ReadBuf};
 
+use super::frames::{FRAME_HEAD_BYTES, HEADERS};
 use super::read_filter::ReadFilter;
 
 /// The first bytes that an HTTP/2 client sends.
 pub(super) const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
-/// The length, type, flags and stream of a frame.
-const FRAME_HEAD_BYTES: usize = 9;
 /// The largest payload that h2 accepts.
 const PAYLOAD_BYTES_MAX: usize = 16 << 10;
 const READ_BYTES: usize = 16 << 10;
 
-/// The type of the frames that begin a header block.
-const HEADERS: u8 = 1;
 /// Flags for fields between the head and the header block.
 const PADDED: u8 = 0x08;
 const PRIORITY: u8 = 0x20;

@@ -12,15 +12,14 @@
 
 use std::cell::Cell;
 use std::io::{self, IoSlice};
-use std::pin::{Pin, pin};
+use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
-use std::sync::atomic::Ordering::{Acquire, Release};
-use std::task::{Context, Poll, Wake, Waker, ready};
+use std::task::{Context, Poll, ready};
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use super::authority::PREFACE;
+use super::pause::Pause;
 use crate::api::grpc;
 
 /// Size of the write buffer.
@@ -46,7 +45,7 @@ pub(super) struct CoalescingSocket<S> {
     buffer: Vec<u8>,
     /// Number of bytes of `buffer` that were sent.
     sent: usize,
-    flush_delay: Option<Arc<FlushDelay>>,
+    flush_delay: Option<Arc<Pause>>,
     /// Number of bytes read without a pause.
     read: usize,
     /// Whether the first bytes are those of HTTP/2. Only HTTP/2 connections flush again after a
@@ -69,14 +68,14 @@ impl<S: AsyncWrite + Unpin> CoalescingSocket<S> {
             Some(delay) => {
                 // The connection has moved to another task, which has to be woken instead.
                 if !delay.connection.will_wake(context.waker()) {
-                    self.flush_delay = Some(FlushDelay::start(context));
+                    self.flush_delay = Some(Pause::start(context));
                 }
                 true
             }
             None => {
                 let is_http2 = self.is_http2 == Some(true);
                 let delays = is_http2 && !self.buffer.is_empty() && grpc::is_fanning_out();
-                self.flush_delay = delays.then(|| FlushDelay::start(context));
+                self.flush_delay = delays.then(|| Pause::start(context));
                 delays
             }
         }
@@ -124,40 +123,6 @@ impl<S: AsyncWrite + Unpin> CoalescingSocket<S> {
         if self.buffer.capacity() > 0 {
             SPARE_BUFFER.set(std::mem::take(&mut self.buffer));
         }
-    }
-}
-
-/// Lasts until the thread has run all tasks that were ready, or a batch of them.
-#[derive(Debug)]
-struct FlushDelay {
-    is_over: AtomicBool,
-    /// Wakes the connection at the end.
-    connection: Waker,
-}
-
-impl FlushDelay {
-    fn start(context: &Context<'_>) -> Arc<Self> {
-        let connection = context.waker().clone();
-        let delay = Arc::new(Self { is_over: AtomicBool::new(false), connection });
-        // tokio wakes tasks that have yielded before it polls for I/O.
-        let waker = Waker::from(Arc::clone(&delay));
-        let yielded = pin!(tokio::task::yield_now()).poll(&mut Context::from_waker(&waker));
-        if yielded.is_ready() {
-            waker.wake();
-        }
-        delay
-    }
-
-    fn is_over(&self) -> bool {
-        self.is_over.load(Acquire)
-    }
-}
-
-impl Wake for FlushDelay {
-    fn wake(self: Arc<Self>) {
-        self.is_over.store(true, Release);
-        grpc::end_fan_out();
-        self.connection.wake_by_ref();
     }
 }
 

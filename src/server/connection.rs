@@ -1,6 +1,7 @@
 //! One connection: its protocol, and the services that handle its requests.
 
 use std::convert::Infallible;
+use std::net::SocketAddr;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,8 +22,9 @@ use tower::ServiceExt;
 use super::authority::AuthorityFilter;
 use super::coalescing::CoalescingSocket;
 use super::connection_limits::ConnectionPermit;
-use super::listeners::Role;
+use super::listeners::{Role, Security};
 use super::options::ServerOptions;
+use super::pacing::PacedSocket;
 use super::preface_timeout::PrefaceTimeout;
 use super::read_filter::FilteredSocket;
 use super::socket::Socket;
@@ -48,11 +50,12 @@ const SEND_BUFFER_BYTES: usize = 64 << 10;
 /// The most that HTTP/1 buffers in each direction, in bytes. It also limits the headers of a request.
 const HTTP1_BUFFER_BYTES: usize = 112 << 10;
 
-/// The largest header list of a request, in bytes.
-const HEADER_LIST_BYTES_MAX: u32 = 64 << 10;
+/// The largest header list of a request, in bytes. Go's HTTP server has the same limit.
+const HEADER_LIST_BYTES_MAX: u32 = 1 << 20;
 
-/// The most streams that a client has reset before they were accepted. More close the connection.
-const PENDING_RESETS_MAX: usize = 1024;
+/// The most streams that a client has reset before they were accepted. More close the connection,
+/// but a [`PacedSocket`] pauses long before.
+const PENDING_RESETS_MAX: usize = 16_384;
 
 /// The most streams on a connection of another member. Members limit themselves to a few hundred.
 const PEER_STREAMS_MAX: u32 = 1024;
@@ -83,6 +86,7 @@ pub(super) struct ConnectionContext {
     pub(super) metrics_http: Router,
     pub(super) peer_http: Router,
     pub(super) peer_grpc: Routes,
+    pub(super) keepalive_min_time: Duration,
     pub(super) client_builder: auto::Builder<TokioExecutor>,
     pub(super) peer_builder: auto::Builder<TokioExecutor>,
     pub(super) metrics_builder: auto::Builder<TokioExecutor>,
@@ -96,15 +100,26 @@ impl ConnectionContext {
             Role::Metrics => &self.metrics_builder,
         }
     }
+
+    /// etcd does not count pings where gRPC and HTTP share a port with TLS, so its clients may ping
+    /// at any rate there.
+    fn keepalive_min_time(&self, role: Role, is_encrypted: bool) -> Duration {
+        match (role, is_encrypted) {
+            (Role::GrpcOnly, _) | (Role::Client, false) => self.keepalive_min_time,
+            _ => Duration::ZERO,
+        }
+    }
 }
 
-/// For connections of clients.
+/// For connections of clients, which must have a [`PacedSocket`].
 pub(crate) fn client_builder(options: &ServerOptions) -> auto::Builder<TokioExecutor> {
+    // As in etcd, a timeout of zero turns the pings off.
+    let interval = options.keepalive_interval.filter(|_| !options.keepalive_timeout.is_zero());
     let mut builder = builder(Role::Client);
     builder
         .http2()
         .max_concurrent_streams(options.max_concurrent_streams)
-        .keep_alive_interval(options.keepalive_interval)
+        .keep_alive_interval(interval)
         .keep_alive_timeout(options.keepalive_timeout);
     builder
 }
@@ -142,6 +157,8 @@ fn builder(role: Role) -> auto::Builder<TokioExecutor> {
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
         .max_send_buf_size(SEND_BUFFER_BYTES)
         .max_header_list_size(HEADER_LIST_BYTES_MAX)
+        // This limit counts refused streams over the whole life of a connection.
+        .max_local_error_reset_streams(None)
         .max_pending_accept_reset_streams(PENDING_RESETS_MAX);
     builder
 }
@@ -159,14 +176,41 @@ fn last_phase(role: Role) -> Phase {
     if role == Role::Peer { Phase::Draining } else { Phase::Serving }
 }
 
-/// Completes when the time for a TLS handshake has elapsed, or when the member shuts down.
-pub(super) fn handshake_timeout(
+/// Makes the TLS handshake, if the listener or the client wants one. Returns the connection and the
+/// client's certificate; `None` if the connection has failed.
+pub(super) async fn negotiate(
+    socket: Socket,
+    security: Security,
+    role: Role,
+    remote: Option<SocketAddr>,
+    context: &ConnectionContext,
+    permit: &ConnectionPermit,
+) -> Option<(Socket, Option<Certificate>)> {
+    let timeout = |limit| setup_timeout(limit, role, context, permit);
+    let tls = match security {
+        Security::Plain => None,
+        Security::Tls(tls) => Some(tls),
+        Security::Either(tls) => tokio::select! {
+            biased;
+            is_tls = socket.is_starting_tls() => is_tls.ok()?.then_some(tls),
+            () = timeout(header_timeout(role)) => return None,
+        },
+    };
+    match tls {
+        Some(tls) => tls.accept(role, socket, remote, timeout(HANDSHAKE_TIMEOUT)).await,
+        None => Some((socket, None)),
+    }
+}
+
+/// Completes as [`preface_timeout`], or when the member shuts down.
+fn setup_timeout(
+    limit: Duration,
     role: Role,
     context: &ConnectionContext,
     permit: &ConnectionPermit,
 ) -> impl Future<Output = ()> + Send + use<> {
     let mut phase = context.services.phase();
-    let timeout = preface_timeout(HANDSHAKE_TIMEOUT, permit.wanted());
+    let timeout = preface_timeout(limit, permit.wanted());
     async move {
         tokio::select! {
             () = timeout => {}
@@ -195,10 +239,11 @@ pub(super) async fn serve(
         services: Arc::new(shared.services.for_connection(common_name)),
         websocket: websocket.clone(),
     };
+    let keepalive_min_time = shared.keepalive_min_time(role, connection.is_encrypted);
     let service = service_fn(move |request| respond(&context, &connection, request));
     let timeout = PrefaceTimeout::new(preface_timeout(header_timeout(role), permit.wanted()));
     let io = FilteredSocket::new(FilteredSocket::new(socket, timeout), AuthorityFilter::new());
-    let io = TokioIo::new(CoalescingSocket::new(io));
+    let io = TokioIo::new(PacedSocket::new(CoalescingSocket::new(io), keepalive_min_time));
     let mut connection = pin!(shared.builder(role).serve_connection_with_upgrades(io, service));
     let is_evicted = tokio::select! {
         biased;

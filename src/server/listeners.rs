@@ -5,7 +5,7 @@
 
 use std::convert::Infallible;
 use std::io;
-use std::net::{SocketAddr, TcpListener};
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener};
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -68,7 +68,34 @@ impl Drop for SocketFile {
 pub(super) struct BoundListener {
     pub(super) role: Role,
     pub(super) socket: ListenerSocket,
-    pub(super) tls: Option<Tls>,
+    pub(super) security: Security,
+}
+
+/// Whether the connections of a listener use TLS.
+#[derive(Clone)]
+pub(super) enum Security {
+    Plain,
+    Tls(Tls),
+    /// The address is listed with both schemes, and each client chooses.
+    Either(Tls),
+}
+
+impl Security {
+    /// For a listener that serves all of these endpoints.
+    fn of(role: Role, endpoints: &[&Endpoint], tls: Option<&Tls>) -> Self {
+        let Some(tls) = tls.filter(|_| endpoints.iter().any(|endpoint| endpoint.is_tls())) else {
+            return Self::Plain;
+        };
+        match endpoints.iter().find(|endpoint| !endpoint.is_tls()) {
+            None => Self::Tls(tls.clone()),
+            // etcd serves no plain clients here, so an installation may rely on that.
+            Some(address) if role == Role::GrpcOnly => {
+                tracing::warn!(%address, "with --listen-client-http-urls, a gRPC address with both schemes serves TLS only");
+                Self::Tls(tls.clone())
+            }
+            Some(_) => Self::Either(tls.clone()),
+        }
+    }
 }
 
 /// The listeners of a member.
@@ -87,15 +114,17 @@ impl Listeners {
             (Role::Metrics, &options.metrics, &options.metrics_tls),
             (Role::Peer, &options.peer, &options.peer_tls),
         ];
+        let listed: Vec<_> = groups.iter().flat_map(|(_, endpoints, _)| *endpoints).collect();
         let mut all = Vec::new();
         for (role, endpoints, tls) in groups {
-            for endpoint in endpoints {
-                let socket = bind(endpoint, options.reuse_port).map_err(|error| {
+            for endpoints in group_by_socket(role, endpoints) {
+                let endpoint = endpoints[0];
+                let socket = bind(endpoint, &listed, options.reuse_port).map_err(|error| {
                     let reason = etcd_text(&error);
                     io::Error::new(error.kind(), format!("listen {endpoint}: bind: {reason}"))
                 })?;
-                let is_tls = matches!(endpoint, Endpoint::Tls(_));
-                all.push(BoundListener { role, socket, tls: tls.clone().filter(|_| is_tls) });
+                let security = Security::of(role, &endpoints, tls.as_ref());
+                all.push(BoundListener { role, socket, security });
             }
         }
         Ok(Self(all))
@@ -156,15 +185,48 @@ async fn reject_all<L: Listener>(listener: L) -> io::Result<Infallible> {
     }
 }
 
-fn bind(endpoint: &Endpoint, reuse_port: bool) -> io::Result<ListenerSocket> {
+/// Groups the endpoints that share a socket. As in etcd, only endpoints for clients can.
+fn group_by_socket(role: Role, endpoints: &[Endpoint]) -> Vec<Vec<&Endpoint>> {
+    let mut groups: Vec<Vec<&Endpoint>> = Vec::new();
+    for endpoint in endpoints {
+        match groups.iter_mut().find(|group| group[0].has_same_address(endpoint)) {
+            Some(group) if role.is_for_clients() => group.push(endpoint),
+            _ => groups.push(vec![endpoint]),
+        }
+    }
+    groups
+}
+
+/// Binds one of the `listed` endpoints. `0.0.0.0` leaves IPv6 to another endpoint with its port.
+fn bind(endpoint: &Endpoint, listed: &[&Endpoint], reuse_port: bool) -> io::Result<ListenerSocket> {
+    let has_ipv6 = |port| {
+        listed.iter().any(|other| matches!(other.address(), Endpoint::Tcp(SocketAddr::V6(it)) if it.port() == port))
+    };
     match endpoint {
-        Endpoint::Tcp(address) => Ok(ListenerSocket::Tcp(bind_tcp(*address, reuse_port)?)),
+        Endpoint::Tcp(address) if address.is_ipv4() && has_ipv6(address.port()) => {
+            bind_exactly(*address, reuse_port).map(ListenerSocket::Tcp)
+        }
+        Endpoint::Tcp(address) => bind_tcp(*address, reuse_port).map(ListenerSocket::Tcp),
         Endpoint::Unix(path) => bind_unix(path),
-        Endpoint::Tls(endpoint) => bind(endpoint, reuse_port),
+        Endpoint::Tls(endpoint) => bind(endpoint, listed, reuse_port),
     }
 }
 
-fn bind_tcp(address: SocketAddr, reuse_port: bool) -> io::Result<TcpListener> {
+/// Listens on an address. As in Go, both `0.0.0.0` and `[::]` stand for all addresses of IPv4 and,
+/// if the host has it, of IPv6.
+pub(crate) fn bind_tcp(address: SocketAddr, reuse_port: bool) -> io::Result<TcpListener> {
+    if !address.ip().is_unspecified() {
+        return bind_exactly(address, reuse_port);
+    }
+    match bind_exactly((Ipv6Addr::UNSPECIFIED, address.port()).into(), reuse_port) {
+        Err(error) if error.kind() != io::ErrorKind::AddrInUse => {
+            bind_exactly((Ipv4Addr::UNSPECIFIED, address.port()).into(), reuse_port)
+        }
+        result => result,
+    }
+}
+
+fn bind_exactly(address: SocketAddr, reuse_port: bool) -> io::Result<TcpListener> {
     let socket = Socket::new(Domain::for_address(address), Type::STREAM, Some(Protocol::TCP))?;
     // Otherwise a restarted member would have to wait until old connections time out.
     socket.set_reuse_address(true)?;
@@ -196,7 +258,7 @@ fn bind_unix(path: &Path) -> io::Result<ListenerSocket> {
 
 #[cfg(test)]
 mod tests {
-    use std::net::{Ipv4Addr, TcpStream};
+    use std::net::TcpStream;
     use std::pin::pin;
 
     use socket2::SockRef;

@@ -10,17 +10,23 @@ mod authority;
 mod coalescing;
 mod connection;
 mod connection_limits;
+mod frames;
 mod handshake;
 mod listeners;
 mod options;
+mod pacing;
+mod pause;
+mod pings;
 mod preface_timeout;
 mod read_filter;
 mod socket;
 
 pub(crate) use connection::client_builder;
 pub use handshake::Tls;
+pub(crate) use listeners::bind_tcp;
 pub use listeners::{Listeners, Role};
 pub use options::{ConnectionLimits, Endpoint, ServerOptions};
+pub(crate) use pacing::PacedSocket;
 
 use std::io;
 use std::net::SocketAddr;
@@ -41,7 +47,7 @@ use crate::metrics::{ActorSystemCollector, Metrics, ProcessCollector};
 use crate::services::{LeaderMonitor, Phase, Services};
 use connection::ConnectionContext;
 use connection_limits::{ConnectionLimiters, ConnectionPermit};
-use listeners::{BoundListener, ListenerSocket};
+use listeners::{BoundListener, ListenerSocket, Security};
 use socket::Socket;
 
 /// The shortest time between two equal warnings of a listener.
@@ -163,7 +169,8 @@ pub fn serve(
 fn warn_if_insecure(listener: &BoundListener) {
     let ListenerSocket::Tcp(socket) = &listener.socket else { return };
     let Ok(address) = socket.local_addr() else { return };
-    if listener.tls.is_none() && listener.role.is_for_clients() && !address.ip().is_loopback() {
+    let serves_plain = !matches!(listener.security, Security::Tls(_));
+    if serves_plain && listener.role.is_for_clients() && !address.ip().is_loopback() {
         tracing::warn!(%address, "serving client traffic insecurely; this is strongly discouraged!");
     }
 }
@@ -198,6 +205,7 @@ fn connection_context(
         metrics_http: http.metrics_routes(),
         peer_http: http.peer_routes(),
         peer_grpc,
+        keepalive_min_time: options.keepalive_min_time,
         client_builder: client_builder(options),
         peer_builder: connection::peer_builder(keepalive_interval),
         metrics_builder: connection::metrics_builder(),
@@ -223,7 +231,7 @@ struct Acceptor {
 
 impl Acceptor {
     async fn run(self, listener: BoundListener) {
-        let BoundListener { role, socket, tls } = listener;
+        let BoundListener { role, socket, security } = listener;
         let mut phase = self.phase.clone();
         let mut accepts_clients = self.accepts_clients.clone();
         let accept = async {
@@ -231,7 +239,7 @@ impl Acceptor {
                 // Fails when the server is dropped, which ends this task too.
                 let _ = accepts_clients.wait_for(|accepts| *accepts).await;
             }
-            self.accept(role, socket, tls).await
+            self.accept(role, socket, security).await
         };
         let result = tokio::select! {
             _ = phase.wait_for(|phase| *phase > Phase::Serving) => Ok(()),
@@ -242,13 +250,18 @@ impl Acceptor {
         }
     }
 
-    async fn accept(&self, role: Role, socket: ListenerSocket, tls: Option<Tls>) -> io::Result<()> {
+    async fn accept(
+        &self,
+        role: Role,
+        socket: ListenerSocket,
+        security: Security,
+    ) -> io::Result<()> {
         match socket {
             ListenerSocket::Tcp(listener) => {
-                self.accept_all(role, TcpListener::from_std(listener)?, tls).await
+                self.accept_all(role, TcpListener::from_std(listener)?, security).await
             }
             ListenerSocket::Unix(listener, _file) => {
-                self.accept_all(role, UnixListener::from_std(listener)?, tls).await
+                self.accept_all(role, UnixListener::from_std(listener)?, security).await
             }
         }
     }
@@ -257,7 +270,7 @@ impl Acceptor {
         &self,
         role: Role,
         listener: L,
-        tls: Option<Tls>,
+        security: Security,
     ) -> io::Result<()> {
         let mut workers = self.workers.iter().cycle();
         let mut limit_warnings = Throttle::new(WARN_INTERVAL);
@@ -277,7 +290,7 @@ impl Acceptor {
             // Only after accepting, because an idle listener must not hold a permit.
             let permit = self.acquire_permit(role, &mut limit_warnings).await;
             let Some(worker) = workers.next() else { return Ok(()) };
-            self.spawn(worker, role, stream, tls.clone(), permit);
+            self.spawn(worker, role, stream, security.clone(), permit);
         }
     }
 
@@ -299,7 +312,7 @@ impl Acceptor {
         worker: &Worker,
         role: Role,
         stream: S,
-        tls: Option<Tls>,
+        security: Security,
         permit: ConnectionPermit,
     ) {
         let remote = stream.remote_address();
@@ -311,13 +324,11 @@ impl Acceptor {
             let Ok(socket) = S::attach(socket) else { return };
             // On the runtime itself, not in the arbiter's `LocalSet`.
             tokio::spawn(async move {
-                let accepted = match tls {
-                    Some(tls) => {
-                        let timeout = connection::handshake_timeout(role, &context, &permit);
-                        Box::pin(tls.accept(role, socket, remote, timeout)).await
-                    }
-                    None => Some((socket, None)),
-                };
+                // Boxed, so that the task does not keep the memory of a handshake.
+                let accepted = Box::pin(connection::negotiate(
+                    socket, security, role, remote, &context, &permit,
+                ))
+                .await;
                 if let Some((socket, certificate)) = accepted {
                     connection::serve(socket, certificate, role, context, permit).await;
                 }
@@ -361,7 +372,8 @@ impl Stream for TcpStream {
     type Detached = std::net::TcpStream;
 
     fn remote_address(&self) -> Option<SocketAddr> {
-        self.peer_addr().ok()
+        // A listener for both families reports IPv4 clients as `::ffff:a.b.c.d`.
+        self.peer_addr().ok().map(|address| (address.ip().to_canonical(), address.port()).into())
     }
 
     fn detach(self) -> io::Result<Self::Detached> {

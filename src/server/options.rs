@@ -36,6 +36,23 @@ pub enum Endpoint {
     Tls(Box<Self>),
 }
 
+impl Endpoint {
+    /// The address, whether or not it has TLS.
+    pub(super) fn address(&self) -> &Self {
+        if let Self::Tls(endpoint) = self { endpoint.address() } else { self }
+    }
+
+    pub(super) fn is_tls(&self) -> bool {
+        matches!(self, Self::Tls(_))
+    }
+
+    /// Whether both endpoints need the same socket.
+    pub(super) fn has_same_address(&self, other: &Self) -> bool {
+        self.address() == other.address()
+            && !matches!(self.address(), Self::Tcp(address) if address.port() == 0)
+    }
+}
+
 impl fmt::Display for Endpoint {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
@@ -75,6 +92,8 @@ pub struct ServerOptions {
     pub keepalive_interval: Option<Duration>,
     /// Timeout for the response to a ping.
     pub keepalive_timeout: Duration,
+    /// The shortest interval at which a client may ping; zero for no limit.
+    pub keepalive_min_time: Duration,
     /// The most connections at a time.
     pub max_connections: ConnectionLimits,
     /// Time for requests in progress to complete during a shutdown.
@@ -97,6 +116,7 @@ impl Default for ServerOptions {
             max_concurrent_streams: u32::MAX,
             keepalive_interval: Some(Duration::from_secs(2 * 3600)),
             keepalive_timeout: Duration::from_secs(20),
+            keepalive_min_time: Duration::from_secs(5),
             max_connections: ConnectionLimits::MAX,
             drain: Duration::from_secs(5),
         }

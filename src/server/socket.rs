@@ -3,12 +3,17 @@
 //! One type for all of them, so that the compiler creates the HTTP server once.
 
 use std::io::{self, IoSlice};
+use std::mem::MaybeUninit;
 use std::pin::Pin;
 use std::task::{Context, Poll};
 
 use castd_tls::ServerStream;
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use socket2::SockRef;
+use tokio::io::{AsyncRead, AsyncWrite, Interest, ReadBuf};
 use tokio::net::{TcpStream, UnixStream};
+
+/// The type of the first record of TLS. No HTTP request starts with this byte.
+const TLS_HANDSHAKE: u8 = 22;
 
 /// An accepted connection.
 pub(super) enum Socket {
@@ -21,6 +26,23 @@ pub(super) enum Socket {
 impl Socket {
     pub(super) fn is_encrypted(&self) -> bool {
         matches!(self, Self::Tls(_))
+    }
+
+    /// Waits for the client's first byte, and leaves it unread.
+    pub(super) async fn is_starting_tls(&self) -> io::Result<bool> {
+        let mut first = [MaybeUninit::new(0)];
+        let mut peek = |socket: SockRef<'_>| socket.peek(&mut first);
+        match self {
+            Self::Tcp(socket) => {
+                socket.async_io(Interest::READABLE, || peek(socket.into())).await?
+            }
+            Self::Unix(socket) => {
+                socket.async_io(Interest::READABLE, || peek(socket.into())).await?
+            }
+            Self::Tls(_) => return Ok(false),
+        };
+        // SAFETY: the byte is initialized above, and `peek` writes only initialized bytes.
+        Ok(unsafe { first[0].assume_init() } == TLS_HANDSHAKE)
     }
 }
 

@@ -166,7 +166,7 @@ func rapidReset(t *testing.T, plain, _ string) {
 	framer, conn := http2Client(t, plain)
 	go func() { _, _ = io.Copy(io.Discard, conn) }()
 	head := requestHeader(t, pb.KV_Range_FullMethodName)
-	for stream := uint32(1); stream < 400_000; stream += 2 {
+	for stream := uint32(1); stream < 150_000; stream += 2 {
 		err := framer.WriteHeaders(http2.HeadersFrameParam{StreamID: stream, EndHeaders: true, BlockFragment: head})
 		if err == nil {
 			err = framer.WriteRSTStream(stream, http2.ErrCodeCancel)

@@ -1,0 +1,186 @@
+//! Limits the rate of the HTTP/2 frames that a client sends.
+//!
+//! h2 reads all available input before it hands out a request, and queues its replies without a
+//! limit. Its defence against floods is to close a connection after some number of resets, which
+//! also ends the watches of a client whose calls time out or are refused. [`PacedSocket`] stops
+//! reading instead: until other tasks have run, and until a client far behind has read its replies.
+//!
+//! h2 does not report pings, so the [`PingPolicy`] is applied here, too.
+
+use std::io::{self, IoSlice};
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+use std::time::{Duration, Instant};
+
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+
+use super::authority::PREFACE;
+use super::frames::{ACK, DATA, FrameScanner, HEADERS, PING};
+use super::pause::Pause;
+use super::pings::{PingPolicy, TOO_MANY_PINGS};
+
+/// Reading pauses after the read that reaches this number of frames.
+const BATCH_FRAMES: usize = 512;
+
+/// The most frames that are read while the client does not keep up with the output.
+const BACKLOG_FRAMES_MAX: usize = 32_768;
+
+/// A socket that paces HTTP/2 clients. HTTP/1 passes unchanged.
+pub(crate) struct PacedSocket<S> {
+    socket: S,
+    /// The part of the preface that is still expected; `None` for HTTP/1.
+    preface: Option<&'static [u8]>,
+    input: FrameScanner,
+    output: FrameScanner,
+    pings: PingPolicy,
+    pause: Option<Arc<Pause>>,
+    /// Number of frames read since the last pause.
+    batch_frames: usize,
+    /// Number of frames read since the last pause in which h2 could write all its output.
+    backlog_frames: usize,
+    is_output_blocked: bool,
+}
+
+impl<S: AsyncWrite + Unpin> PacedSocket<S> {
+    /// A `keepalive_min_time` of zero permits all pings.
+    pub(crate) fn new(socket: S, keepalive_min_time: Duration) -> Self {
+        Self {
+            socket,
+            preface: Some(PREFACE),
+            input: FrameScanner::default(),
+            output: FrameScanner::default(),
+            pings: PingPolicy::new(keepalive_min_time),
+            pause: None,
+            batch_frames: 0,
+            backlog_frames: 0,
+            is_output_blocked: false,
+        }
+    }
+
+    /// Ready when more input may be read. The pause or the blocked write wakes the connection.
+    fn poll_pace(&mut self, context: &Context<'_>) -> Poll<()> {
+        if self.batch_frames < BATCH_FRAMES {
+            return Poll::Ready(());
+        }
+        let backlog_frames =
+            if self.is_output_blocked { self.backlog_frames + self.batch_frames } else { 0 };
+        let pause = self.pause.get_or_insert_with(|| Pause::start(context));
+        if !pause.is_over() || backlog_frames > BACKLOG_FRAMES_MAX {
+            return Poll::Pending;
+        }
+        (self.pause, self.batch_frames, self.backlog_frames) = (None, 0, backlog_frames);
+        Poll::Ready(())
+    }
+
+    fn record_input(&mut self, mut bytes: &[u8]) {
+        if let Some(expected @ [_, ..]) = self.preface {
+            let (start, rest) = bytes.split_at(bytes.len().min(expected.len()));
+            (self.preface, bytes) = (expected.strip_prefix(start), rest);
+        }
+        if self.preface.is_some() {
+            self.input.scan(bytes, |kind, flags| {
+                self.batch_frames += 1;
+                if kind == PING && flags & ACK == 0 {
+                    self.pings.record_ping(Instant::now());
+                }
+            });
+        }
+    }
+
+    fn record_output(&mut self, bytes: &[u8]) {
+        if self.preface.is_some() {
+            self.output.scan(bytes, |kind, _| {
+                if matches!(kind, DATA | HEADERS) {
+                    self.pings.record_response();
+                }
+            });
+        }
+    }
+
+    /// Writes or flushes, and notes whether the socket has blocked.
+    fn poll_output<T>(
+        &mut self,
+        context: &mut Context<'_>,
+        operation: impl FnOnce(Pin<&mut S>, &mut Context<'_>) -> Poll<T>,
+    ) -> Poll<T> {
+        let result = operation(Pin::new(&mut self.socket), context);
+        if self.is_output_blocked && result.is_ready() && self.pause.is_some() {
+            // Only another pause shows whether the rest of h2's queue can be written, too.
+            self.pause = Some(Pause::start(context));
+        }
+        self.is_output_blocked = result.is_pending();
+        result
+    }
+
+    /// Tells the client why the connection ends, unless that would mean waiting for the client.
+    fn send_too_many_pings(&mut self, context: &mut Context<'_>) {
+        if self.output.is_between_frames() {
+            let _ = Pin::new(&mut self.socket).poll_write(context, TOO_MANY_PINGS);
+            let _ = Pin::new(&mut self.socket).poll_shutdown(context);
+        }
+    }
+}
+
+impl<S: AsyncRead + AsyncWrite + Unpin> AsyncRead for PacedSocket<S> {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        if self.pings.is_violated() {
+            tracing::warn!(
+                "closed a connection with more pings than --grpc-keepalive-min-time allows"
+            );
+            self.send_too_many_pings(context);
+            return Poll::Ready(Err(io::ErrorKind::ConnectionAborted.into()));
+        }
+        ready!(self.poll_pace(context));
+        let start = buffer.filled().len();
+        ready!(Pin::new(&mut self.socket).poll_read(context, buffer))?;
+        self.record_input(&buffer.filled()[start..]);
+        Poll::Ready(Ok(()))
+    }
+}
+
+impl<S: AsyncWrite + Unpin> AsyncWrite for PacedSocket<S> {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        let result = self.poll_output(context, |socket, context| socket.poll_write(context, bytes));
+        let written = ready!(result)?;
+        self.record_output(&bytes[..written]);
+        Poll::Ready(Ok(written))
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        buffers: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        let result = self
+            .poll_output(context, |socket, context| socket.poll_write_vectored(context, buffers));
+        let written = ready!(result)?;
+        let mut remaining = written;
+        for buffer in buffers {
+            let length = buffer.len().min(remaining);
+            self.record_output(&buffer[..length]);
+            remaining -= length;
+        }
+        Poll::Ready(Ok(written))
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        self.socket.is_write_vectored()
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.poll_output(context, AsyncWrite::poll_flush)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.socket).poll_shutdown(context)
+    }
+}
