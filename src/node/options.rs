@@ -44,6 +44,7 @@ pub(super) fn server_options(config: &Config) -> Result<ServerOptions, String> {
         max_concurrent_streams: config.max_concurrent_streams,
         keepalive_interval: (!interval.is_zero()).then_some(interval),
         keepalive_timeout: config.keepalive.timeout,
+        keepalive_min_time: config.keepalive.min_time,
         ..ServerOptions::default()
     })
 }
