@@ -12,7 +12,7 @@ use tokio::net::{TcpListener, TcpStream};
 
 use crate::cli::{self, Failure};
 use crate::logging::{self, Level, LogConfig};
-use crate::server::ACCEPT_BACKOFF;
+use crate::server::{ACCEPT_BACKOFF, bind_tcp};
 
 /// The name of the command line's first argument, if it starts a proxy.
 pub fn is_command(argument: &str) -> bool {
@@ -118,7 +118,11 @@ pub fn run(args: impl IntoIterator<Item = OsString>) -> ExitCode {
 
 async fn listen(address: &str) -> Result<TcpListener, Failure> {
     let default_host = if address.starts_with(':') { "0.0.0.0" } else { "" };
-    let listening = TcpListener::bind(format!("{default_host}{address}")).await;
+    let with_host = format!("{default_host}{address}");
+    let listening = match with_host.parse() {
+        Ok(address) => bind_tcp(address, false).and_then(TcpListener::from_std),
+        Err(_) => TcpListener::bind(with_host).await,
+    };
     listening.map_err(|error| Failure::new(1, format!("cannot listen on {address}: {error}")))
 }
 

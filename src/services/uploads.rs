@@ -36,7 +36,7 @@ pub(crate) struct Received {
 }
 
 impl Uploads {
-    pub(super) fn new(budget_bytes: u64) -> Self {
+    pub(crate) fn new(budget_bytes: u64) -> Self {
         Self {
             reserved: MemoryPool::new(budget_bytes),
             counted: MemoryPool::new(budget_bytes.saturating_mul(2)),

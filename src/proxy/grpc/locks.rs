@@ -10,7 +10,6 @@ use castd_proto::v3electionpb::{
 use castd_proto::v3lockpb::{LockRequest, UnlockRequest};
 use futures::TryStreamExt;
 use http::{Request, Response};
-use hyper::body::Incoming;
 use tonic::body::Body;
 use tonic::server::Grpc;
 use tonic_prost::ProstCodec;
@@ -28,7 +27,7 @@ impl Proxy {
         self: Arc<Self>,
         method: Method,
         caller: Caller,
-        request: Request<Incoming>,
+        request: Request<Body>,
     ) -> Response<Body> {
         match method {
             Method::Lock => {
@@ -63,7 +62,7 @@ impl Proxy {
     async fn translate<R: Rpc + Default>(
         self: Arc<Self>,
         caller: Caller,
-        request: Request<Incoming>,
+        request: Request<Body>,
         request_keys: KeyFields<R>,
         response_keys: KeyFields<R::Response>,
     ) -> Response<Body> {
@@ -76,11 +75,7 @@ impl Proxy {
         .await
     }
 
-    async fn observe(
-        self: Arc<Self>,
-        caller: Caller,
-        request: Request<Incoming>,
-    ) -> Response<Body> {
+    async fn observe(self: Arc<Self>, caller: Caller, request: Request<Body>) -> Response<Body> {
         let serve = service_fn(move |request: tonic::Request<LeaderRequest>| {
             let (client, namespace) = (caller.client(&self.client), self.namespace.clone());
             async move {

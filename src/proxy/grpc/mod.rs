@@ -27,6 +27,7 @@ use tokio::net::TcpListener;
 use super::{accept, listen, termination};
 use crate::cli::{Failure, Security};
 use crate::server::{ServerOptions, client_builder};
+use crate::services::uploads::Uploads;
 use cluster::{Advertised, sync_endpoints};
 use keys::Keys;
 use lease::Leases;
@@ -36,6 +37,13 @@ pub(super) use options::Options;
 use serve::{Proxy, serve};
 use tls::acceptor;
 use watch::WatchHub;
+
+/// Decompressed requests may take twice this much memory together.
+const UPLOAD_BUDGET_BYTES: u64 = 64 << 20;
+
+/// A quarter of a member's limit. Huffman coding can make forwarded headers almost four times as
+/// long, and the member would close the connection that all clients share.
+const HEADER_LIST_BYTES_MAX: u32 = 256 << 10;
 
 pub(super) async fn run(options: Options) -> Result<(), Failure> {
     if options.resolver_prefix.is_empty() != (options.resolver_ttl < 1) {
@@ -64,16 +72,19 @@ pub(super) async fn run(options: Options) -> Result<(), Failure> {
         namespace,
         advertised: advertised.clone(),
         max_request_bytes: options.max_send_bytes,
+        uploads: Uploads::new(UPLOAD_BUDGET_BYTES),
+        keepalive_min_time: options.grpc_keepalive_min_time,
     });
     let tls = acceptor(&options, &["h2", "http/1.1"])?;
     let listener = listen(&options.listen_addr).await?;
     tracing::info!(address = %listener.local_addr()?, "started the gRPC proxy");
-    let builder = client_builder(&ServerOptions {
+    let mut builder = client_builder(&ServerOptions {
         max_concurrent_streams: options.max_concurrent_streams,
         keepalive_interval: Some(options.grpc_keepalive_interval).filter(|it| !it.is_zero()),
         keepalive_timeout: options.grpc_keepalive_timeout,
         ..ServerOptions::default()
     });
+    builder.http2().max_header_list_size(HEADER_LIST_BYTES_MAX);
     let serve_with = |builder: auto::Builder<TokioExecutor>, tls: Option<Arc<Acceptor>>| {
         let proxy = Arc::clone(&proxy);
         move |socket| serve(Arc::clone(&proxy), builder.clone(), tls.clone(), socket)

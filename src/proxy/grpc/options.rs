@@ -54,6 +54,9 @@ pub(in crate::proxy) struct Options {
     /// Log connections and requests.
     #[arg(long)]
     pub(in crate::proxy) debug: bool,
+    /// The shortest interval at which a client may ping.
+    #[arg(long, default_value = "5s", value_parser = parse_go_duration)]
+    pub(super) grpc_keepalive_min_time: Duration,
     /// Interval of pings to idle clients.
     #[arg(long, default_value = "2h", value_parser = parse_go_duration)]
     pub(super) grpc_keepalive_interval: Duration,

@@ -1,7 +1,11 @@
 //! Serves connections, and passes each request to its handler or to a member.
 
 use std::convert::Infallible;
+use std::future::poll_fn;
+use std::pin::pin;
 use std::sync::Arc;
+use std::task::Poll;
+use std::time::Duration;
 
 use castd_client::{Client, ClientOptions, Namespace};
 use castd_proto::etcdserverpb::{
@@ -37,10 +41,16 @@ use super::metrics::Metrics;
 use super::options::CONNECT_TIMEOUT;
 use super::watch::WatchHub;
 use super::{pages, watch};
-use crate::api::grpc::{Method, is_grpc, with_go_status};
+use crate::api::grpc::{Method, decompress, is_grpc, timeout, with_deadline, with_go_status};
+use crate::server::PacedSocket;
+use crate::services::uploads::Uploads;
 
 /// Requests may be this much larger than the limit, as in etcd. The member returns the error.
 const MESSAGE_OVERHEAD_BYTES: usize = 512 << 10;
+
+/// A connection pauses while more of its requests wait for their task to start. The runtime has
+/// several queues, and could otherwise prefer a flooded connection to the tasks that it spawns.
+const UNSTARTED_REQUESTS_MAX: usize = 512;
 
 /// Serves requests. One for all connections.
 pub(super) struct Proxy {
@@ -54,6 +64,9 @@ pub(super) struct Proxy {
     pub(super) namespace: Namespace,
     pub(super) advertised: Advertised,
     pub(super) max_request_bytes: usize,
+    /// The memory for decompressed requests.
+    pub(super) uploads: Uploads,
+    pub(super) keepalive_min_time: Duration,
 }
 
 pub(super) async fn serve(
@@ -74,12 +87,27 @@ async fn serve_connection<S>(proxy: Arc<Proxy>, builder: auto::Builder<TokioExec
 where
     S: AsyncRead + AsyncWrite + Send + Unpin + 'static,
 {
-    let service = http_service(move |request| {
-        let proxy = Arc::clone(&proxy);
-        async move { Ok::<_, Infallible>(proxy.respond(request).await) }
+    let socket = PacedSocket::new(socket, proxy.keepalive_min_time);
+    // Each request holds a clone until its task starts.
+    let unstarted = Arc::new(());
+    let service = http_service(|request| {
+        let (proxy, unstarted) = (Arc::clone(&proxy), Arc::clone(&unstarted));
+        async move {
+            drop(unstarted);
+            Ok::<_, Infallible>(proxy.respond(request).await)
+        }
+    });
+    let mut connection = pin!(builder.serve_connection(TokioIo::new(socket), service));
+    let serving = poll_fn(|context| {
+        if Arc::strong_count(&unstarted) > UNSTARTED_REQUESTS_MAX
+            && pin!(tokio::task::yield_now()).poll(context).is_pending()
+        {
+            return Poll::Pending;
+        }
+        connection.as_mut().poll(context)
     });
     // Errors of a connection concern its client only.
-    let _ = builder.serve_connection(TokioIo::new(socket), service).await;
+    let _ = serving.await;
 }
 
 impl Proxy {
@@ -87,6 +115,18 @@ impl Proxy {
         if !is_grpc(&request) {
             return pages::respond(&self, request.uri().path()).await;
         }
+        // The request counts until it is answered.
+        let received = Arc::default();
+        let max_bytes = self.max_request_bytes + MESSAGE_OVERHEAD_BYTES;
+        match decompress(request.map(Body::new), max_bytes, &self.uploads, Arc::clone(&received)) {
+            Ok(request) => {
+                with_deadline(timeout(request.headers()), Box::pin(self.dispatch(request))).await
+            }
+            Err(status) => status.into_http(),
+        }
+    }
+
+    async fn dispatch(self: Arc<Self>, request: Request<Body>) -> Response<Body> {
         let caller = Caller::of(request.headers());
         match Method::find(request.uri().path()) {
             Some(Method::Range) => {
@@ -153,7 +193,7 @@ impl Proxy {
     /// Serves a call with one request and one response.
     pub(super) async fn unary<Q, A, F>(
         self: Arc<Self>,
-        request: Request<Incoming>,
+        request: Request<Body>,
         handler: impl FnOnce(Arc<Self>, Q) -> F + Send + 'static,
     ) -> Response<Body>
     where
@@ -176,7 +216,7 @@ impl Proxy {
         with_go_status(grpc.unary(serve, request).await)
     }
 
-    fn watch(&self, caller: Caller, request: Request<Incoming>) -> Response<Body> {
+    fn watch(&self, caller: Caller, request: Request<Body>) -> Response<Body> {
         let decoder =
             ProstCodec::<WatchRequest, WatchRequest>::raw_decoder(BufferSettings::default());
         let limit = Some(self.max_request_bytes + MESSAGE_OVERHEAD_BYTES);
@@ -207,10 +247,10 @@ impl Proxy {
     }
 
     /// Forwards a request and its response as they are.
-    pub(super) async fn forward(&self, request: Request<Incoming>) -> Response<Body> {
+    pub(super) async fn forward(&self, request: Request<Body>) -> Response<Body> {
         let forwarded = async {
             let mut channel = self.client.channel();
-            channel.ready().await?.call(request.map(Body::new)).await
+            channel.ready().await?.call(request).await
         };
         match forwarded.await {
             Ok(response) => response,
