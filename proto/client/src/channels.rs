@@ -70,6 +70,8 @@ fn channel(
     };
     let mut builder = Channel::from_shared(format!("{scheme}://{host}"))
         .map_err(|error| format!("endpoint {host}: {error}"))?
+        // A late response to a canceled call counts as an error, and 1,024 would end all streams.
+        .http2_max_local_error_reset_streams(None)
         .initial_connection_window_size(CONNECTION_WINDOW);
     if !options.keepalive_interval.is_zero() {
         builder = builder
