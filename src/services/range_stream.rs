@@ -6,7 +6,7 @@ use castd_actors::auth::Caller;
 use castd_actors::block_file::MayWait;
 use castd_actors::mvcc::{MessagePlan, RangeSummary, ReadError};
 use castd_actors::{Chunk, Error, View};
-use castd_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
+use castd_proto::etcdserverpb::range_request::SortTarget;
 use castd_proto::etcdserverpb::{RangeRequest, RangeResponse};
 use futures::stream::{self, StreamExt, TryStreamExt};
 
@@ -62,22 +62,22 @@ impl RangeReader {
         if request.revision <= 0 {
             request.revision = revision;
         }
-        // A page starts after the last key of the previous one, which requires the order of keys.
-        request.set_sort_order(SortOrder::None);
-        request.set_sort_target(SortTarget::Key);
-        request.limit = FIRST_KEYS.min(remaining_keys);
+        if is_paged(&request) {
+            request.limit = FIRST_KEYS.min(remaining_keys);
+        }
         Self { call, caller, request, remaining_keys, sent_keys: 0, revision }
     }
 
     /// The next response, and the reader unless it was the last one.
     async fn next(mut self) -> Result<(Responses<Chunk>, Option<Self>), ServiceError> {
         let services = Arc::clone(&self.call.services);
+        let cost = if is_paged(&self.request) { Cost::Page } else { Cost::Scan };
         let work = move |wait| {
             let view = self.call.services.actors.view();
             let (plan, is_last) = self.plan(&view, wait)?;
             Ok::<_, Error>((view, plan, (!is_last).then_some(self)))
         };
-        let (view, plan, reader) = services.read_threads.run(Cost::Page, work).await??;
+        let (view, plan, reader) = services.read_threads.run(cost, work).await??;
         Ok((pieces::send(&services, view, plan.into_field(RANGE_RESPONSE))?, reader))
     }
 
@@ -87,7 +87,8 @@ impl RangeReader {
         let access = view.cluster().auth.access(&self.caller);
         let (pairs, found) = loop {
             let (pairs, found) = view.plan_page(&self.request, &access, wait)?;
-            if self.request.limit <= 1 || pairs.size_bytes() <= PAGE_BYTES_MAX {
+            let can_shrink = is_paged(&self.request) && self.request.limit > 1;
+            if !can_shrink || pairs.size_bytes() <= PAGE_BYTES_MAX {
                 break (pairs, found);
             }
             self.request.limit /= 2;
@@ -123,6 +124,12 @@ impl RangeReader {
         let limit = next_limit(self.request.limit, page_bytes, target);
         self.request.limit = limit.min(self.remaining_keys);
     }
+}
+
+/// A page starts after the last key of the previous page, which requires the order of keys. Pairs in
+/// another order are sent as one response.
+fn is_paged(request: &RangeRequest) -> bool {
+    request.sort_target() == SortTarget::Key
 }
 
 /// The limit of the next page, after one with `limit` keys had `bytes`: doubled or halved if that

@@ -85,13 +85,37 @@ func TestRangeStreamEqualsRange(t *testing.T) {
 			harness.Equal(t, "revision", last.Header.GetRevision(), want.Header.Revision)
 		})
 	}
-	// A sort target without a sort order is accepted; the order of the pairs is unspecified.
-	_, err := f.receiveChunks(&pb.RangeRequest{Key: []byte("s/"), RangeEnd: []byte("s0"), SortTarget: pb.RangeRequest_VALUE})
-	harness.Fatal(t, err)
 	whole, err := f.receiveChunks(requests["all"])
 	harness.Fatal(t, err)
 	if len(whole) < 2 {
 		t.Errorf("%d pairs arrived in %d chunk", keys, len(whole))
+	}
+}
+
+func TestRangeStreamSortsByTargetWithoutOrder(t *testing.T) {
+	t.Parallel()
+	f := startServer(t)
+	f.server.RequireVersion(t, "3.7")
+	// etcd sorts each chunk by itself, and loses or repeats keys if there are several.
+	keys := 10
+	if f.server.IsCastd() {
+		keys = 40
+	}
+	for i := range keys + 3 {
+		f.put(fmt.Sprintf("s/%02d", i*7%keys), fmt.Sprint(100-i))
+	}
+	for target, name := range pb.RangeRequest_SortTarget_name {
+		for _, limit := range []int64{0, 3, 25} {
+			req := &pb.RangeRequest{Key: []byte("s/"), RangeEnd: []byte("s0"), Limit: limit, SortTarget: pb.RangeRequest_SortTarget(target)}
+			chunks, err := f.receiveChunks(req)
+			harness.Fatal(t, err)
+			got, want := &pb.RangeResponse{}, f.read(req)
+			for _, chunk := range chunks {
+				got.Kvs, got.More = append(got.Kvs, chunk.Kvs...), chunk.More
+			}
+			harness.Equal(t, "pairs by "+name, harness.FormatKVs(got.Kvs), harness.FormatKVs(want.Kvs))
+			harness.Equal(t, "more", got.More, want.More)
+		}
 	}
 }
 
