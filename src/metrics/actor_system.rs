@@ -180,8 +180,8 @@ fn store_metrics(view: &View) -> Vec<MetricFamily> {
     });
     vec![
         alarms.build(),
-        DB_SIZE.with_value(view.db_size() as f64),
-        DB_IN_USE.with_value(view.db_size_in_use() as f64),
+        DB_SIZE.with_value(view.reported_db_sizes().0 as f64),
+        DB_IN_USE.with_value(view.reported_db_sizes().1 as f64),
         KEYS.with_value(view.keys() as f64),
         REVISION.with_value(view.revision() as f64),
         COMPACTED.with_value(view.compact_revision() as f64),

@@ -45,18 +45,18 @@ pub(crate) async fn status(call: Call, _request: StatusRequest) -> ServiceResult
         format!("memberID:{member} alarm:{name} ")
     }));
     let options = &call.services.options;
+    let (db_size, db_size_in_use) = view.reported_db_sizes();
     let response = StatusResponse {
         header: call.header(view.revision()),
         version: options.version.clone(),
-        // Clients use it as a divisor.
-        db_size: signed(view.db_size()).max(1),
+        db_size: signed(db_size),
         leader: raft.leader,
         // The published raft status can be older than the view.
         raft_index: raft.committed.max(view.applied_index()),
         raft_term: raft.term,
         raft_applied_index: view.applied_index(),
         errors,
-        db_size_in_use: signed(view.db_size_in_use()),
+        db_size_in_use: signed(db_size_in_use),
         is_learner: actors.is_learner(),
         // The storage version is always that of the cluster.
         storage_version: view.cluster().version.clone().unwrap_or_default(),

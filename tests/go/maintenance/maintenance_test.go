@@ -14,6 +14,14 @@ import (
 	"google.golang.org/grpc/health/grpc_health_v1"
 )
 
+func TestEmptyStoreIsMostlyInUse(t *testing.T) {
+	t.Parallel()
+	s := startServer(t).status()
+	if s.DbSize < 4096 || s.DbSizeInUse < s.DbSize/2 || s.DbSizeInUse > s.DbSize {
+		t.Errorf("size %d, in use %d", s.DbSize, s.DbSizeInUse)
+	}
+}
+
 func TestStatusOfHealthyMember(t *testing.T) {
 	t.Parallel()
 	f := startServer(t)

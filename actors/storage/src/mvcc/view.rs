@@ -98,6 +98,13 @@ impl View {
         self.log.bytes() - self.log.dead_bytes()
     }
 
+    /// [`Self::db_size`] and [`Self::db_size_in_use`] for status and metrics. Each is at least one
+    /// page, as in etcd, because tools and alerts divide one by the other.
+    pub fn reported_db_sizes(&self) -> (u64, u64) {
+        const PAGE_BYTES: u64 = 4096;
+        (self.db_size().max(PAGE_BYTES), self.db_size_in_use().max(PAGE_BYTES))
+    }
+
     /// Size of the values in bytes that are in no checkpoint yet.
     pub fn unsaved_bytes(&self) -> u64 {
         self.log.unsaved_bytes()
