@@ -15,6 +15,7 @@ use hyper::body::Incoming;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
+use tokio::sync::Notify;
 use tonic::body::Body;
 use tonic::service::Routes;
 use tower::ServiceExt;
@@ -240,7 +241,16 @@ pub(super) async fn serve(
         websocket: websocket.clone(),
     };
     let keepalive_min_time = shared.keepalive_min_time(role, connection.is_encrypted);
-    let service = service_fn(move |request| respond(&context, &connection, request));
+    let lease_request = (role == Role::Peer).then(|| Arc::new(Notify::new()));
+    let eviction = eviction(role, &permit, lease_request.clone());
+    let service = service_fn(move |request: Request<Incoming>| {
+        if let Some(lease_request) = &lease_request
+            && request.uri().path().starts_with("/leases")
+        {
+            lease_request.notify_one();
+        }
+        respond(&context, &connection, request)
+    });
     let timeout = PrefaceTimeout::new(preface_timeout(header_timeout(role), permit.wanted()));
     let io = FilteredSocket::new(FilteredSocket::new(socket, timeout), AuthorityFilter::new());
     let io = TokioIo::new(PacedSocket::new(CoalescingSocket::new(io), keepalive_min_time));
@@ -250,7 +260,7 @@ pub(super) async fn serve(
         // Errors of a connection concern its client only.
         _ = connection.as_mut() => None,
         _ = phase.wait_for(|phase| *phase > last_phase(role)) => Some(false),
-        () = eviction(role, &permit) => Some(true),
+        () = eviction => Some(true),
     };
     let Some(is_evicted) = is_evicted else {
         if let Some(websocket) = websocket.take() {
@@ -279,14 +289,19 @@ async fn preface_timeout(timeout: Duration, wanted: impl Future<Output = ()>) {
 }
 
 /// Resolves when a connection must be closed because others wait for its permit. This applies to
-/// metrics listeners only: scrapers can reconnect at any time, and health checks must get through.
-async fn eviction(role: Role, permit: &ConnectionPermit) {
-    if role != Role::Metrics {
+/// metrics listeners: scrapers can reconnect at any time, and health checks must get through. It also
+/// applies to a peer's connection after a `lease_request`: etcd keeps up to 1,024 of them open, and raft
+/// must get through.
+async fn eviction(role: Role, permit: &ConnectionPermit, lease_request: Option<Arc<Notify>>) {
+    if role.is_for_clients() {
         return std::future::pending().await;
     }
     // Boxed, so that the futures of client connections do not reserve its size.
     Box::pin(async {
-        tokio::time::sleep(GRACE_PERIOD).await;
+        match lease_request {
+            Some(lease_request) => lease_request.notified().await,
+            None => tokio::time::sleep(GRACE_PERIOD).await,
+        }
         permit.wanted().await;
     })
     .await;

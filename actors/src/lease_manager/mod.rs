@@ -13,8 +13,8 @@
 //! another leader.
 //! - A new leader gives each lease its TTL, or what its last lease checkpoint says, and an election timeout: the previous leader
 //!   may have renewed the lease for that long after it was cut off.
-//! - For leases with more than five minutes left, the leader writes checkpoints of the
-//!   remaining time to the log, from which a new leader starts. A checkpoint must be cleared
+//! - With the gate `LeaseCheckpoint`, the leader writes the remaining time of leases with more than five
+//!   minutes left to the log, as checkpoints from which a new leader starts. A checkpoint must be cleared
 //!   before its lease is renewed.
 //! - Revocations and checkpoints are valid only in the term in which they were proposed. A
 //!   former leader that was paused cannot revoke leases that its successor has renewed.
