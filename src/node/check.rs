@@ -5,10 +5,11 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use castd_actors::etcd::{EtcdError, read_identity, read_peers};
+use castd_actors::etcd::{EtcdError, read_cluster, read_identity};
 use castd_actors::mixed::{EtcdRelease, Program};
 use castd_actors::peer_transport::{Dialer, hash_answer, hash_request};
 use castd_actors::wal_writer::{self, WalError};
+use castd_actors::{Error, MemberInfo};
 use castd_proto::castdpb::answer::HashKv;
 use futures::future::{join_all, try_join_all};
 use rustix::fs::{Access, access, statvfs};
@@ -20,7 +21,7 @@ use super::remote::{self, RemoteCluster, Requests};
 use super::tls;
 use crate::cli::human_bytes;
 use crate::config::{ClusterState, Config, Url};
-use crate::logging::Level;
+use crate::logging::{Level, Output};
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// A member reads its whole database for a hash.
@@ -54,6 +55,18 @@ enum Problem {
         "{name:?} runs etcd {release}, which applies some requests differently: update it to {update} or newer"
     )]
     Outdated { name: String, release: EtcdRelease, update: EtcdRelease },
+    #[error("--force-new-cluster would remove all other members")]
+    ForceNew,
+    #[error("{0}")]
+    Setting(String),
+    #[error("an alarm is active: remove its cause, and disarm it first")]
+    Alarm,
+    #[error(
+        "{0:?} has this member's peer URL and has run before, but the data directory is not that of {0:?}"
+    )]
+    OtherDirectory(String),
+    #[error("{0} lacks revision {1} of another member: it lags far behind, or the members differ")]
+    MissingRevision(String, i64),
     #[error("{0} gives no hash: {1}")]
     NoHash(String, io::Error),
     #[error("the members differ at revision {0}: {hashes}", hashes = .1.join("; "))]
@@ -97,14 +110,13 @@ impl fmt::Display for CheckReport {
 /// Checks settings, certificates, the data directory and the running cluster.
 pub async fn check(config: &Config) -> CheckReport {
     let mut report = CheckReport::default();
-    let options = server_options(config);
-    report.add("settings", options.as_ref().map(|_| "castd accepts them"));
+    report.add("settings", check_settings(config));
     for notice in config.notices.iter().filter(|notice| notice.level == Level::Warn) {
         let fields: String =
             notice.fields.iter().map(|(name, value)| format!(" {name}={value}")).collect();
         report.add_line("note", "settings", notice.message.clone() + &fields);
     }
-    let dialer = tls::check(config);
+    let dialer = tls::check(config).await;
     report.add("certificates", dialer.as_ref().map(|_| "all that are configured can be used"));
     report.add("directory", check_directory(config));
     report.add("free space", check_space(config));
@@ -112,6 +124,17 @@ pub async fn check(config: &Config) -> CheckReport {
         check_cluster(config, &dialer, &mut report).await;
     }
     report
+}
+
+fn check_settings(config: &Config) -> Result<&'static str, Problem> {
+    server_options(config).map_err(Problem::Setting)?;
+    for output in &config.log.outputs {
+        let Output::File(path) = output else { continue };
+        let target = if path.exists() { path.clone() } else { path.with_file_name(".") };
+        access(target, Access::WRITE_OK)
+            .map_err(|error| Problem::File(path.clone(), error.into()))?;
+    }
+    if config.force_new_cluster { Err(Problem::ForceNew) } else { Ok("castd accepts them") }
 }
 
 fn check_directory(config: &Config) -> Result<String, Problem> {
@@ -122,6 +145,9 @@ fn check_directory(config: &Config) -> Result<String, Problem> {
     }
     if has_etcd_data(&snap_dir)? {
         check_no_kept_files(&snap_dir, &wal_dir)?;
+        if read_cluster(&snap_dir, &wal_dir).is_ok_and(|(_, cluster)| !cluster.alarms.is_empty()) {
+            return Err(Problem::Alarm);
+        }
         Ok(format!("{dir} has etcd's data of member {:x}", read_identity(&wal_dir)?.member_id))
     } else if wal_writer::exists(&wal_dir)? {
         Ok(format!("{dir} has data of castd"))
@@ -166,6 +192,9 @@ async fn check_cluster(config: &Config, dialer: &Dialer, report: &mut CheckRepor
             own_id == Some(member.id) || config.advertise_peer_urls.iter().any(is_advertised);
         let name = member.name.clone();
         let result = match found {
+            _ if is_own && !may_have_data_of(member, own_id, config) => {
+                Err(Problem::OtherDirectory(name))
+            }
             // This member's etcd may have stopped already, and its version does not matter.
             Err(_) if is_own => Ok(format!("member {:x} is this one", member.id)),
             Err(error) => Err(error.into()),
@@ -184,6 +213,14 @@ async fn check_cluster(config: &Config, dialer: &Dialer, report: &mut CheckRepor
     }
 }
 
+/// `own_id` is the member in etcd's files, if the directory has such files.
+fn may_have_data_of(member: &MemberInfo, own_id: Option<u64>, config: &Config) -> bool {
+    match own_id {
+        Some(id) => id == member.id,
+        None => member.client_urls.is_empty() || config.snap_dir().exists(),
+    }
+}
+
 fn check_program(name: String, program: Program, is_own: bool) -> Result<String, Problem> {
     if let Program::Etcd(release) = program
         && let Some(update) = release.required_update().filter(|_| !is_own)
@@ -197,8 +234,9 @@ fn check_program(name: String, program: Program, is_own: bool) -> Result<String,
 async fn find_cluster(config: &Config, options: Requests<'_>) -> Result<RemoteCluster, Problem> {
     let cluster_id = read_identity(&config.wal_dir()).ok().map(|identity| identity.cluster_id);
     // Reading the database can fail while etcd writes it.
-    let stored =
-        read_peers(&config.snap_dir(), &config.wal_dir()).into_iter().flat_map(|(_, all)| all);
+    let stored = read_cluster(&config.snap_dir(), &config.wal_dir())
+        .into_iter()
+        .flat_map(|(_, cluster)| cluster.members.into_values());
     let mut urls: Vec<Url> =
         stored.flat_map(|member| member.peer_urls).flat_map(|url| Url::parse(&url)).collect();
     let configured = config.initial_cluster.members().values().flatten();
@@ -249,7 +287,10 @@ async fn compare_hashes(urls: &[Url], options: Requests<'_>) -> Result<String, P
 }
 
 async fn hash_at(url: &Url, revision: i64, options: Requests<'_>) -> Result<HashKv, Problem> {
-    let response = remote::send(url, hash_request(revision), options).await;
-    let hash = response.and_then(|response| hash_answer(response).map_err(io::Error::other));
-    hash.map_err(|error| Problem::NoHash(url.to_string(), error))
+    let no_hash = |error| Problem::NoHash(url.to_string(), error);
+    let response = remote::send(url, hash_request(revision), options).await.map_err(no_hash)?;
+    hash_answer(response).map_err(|error| match error {
+        Error::FutureRevision => Problem::MissingRevision(url.to_string(), revision),
+        error => no_hash(io::Error::other(error)),
+    })
 }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use castd_actors::MemberInfo;
-use castd_actors::etcd::read_peers;
+use castd_actors::etcd::read_cluster;
 use castd_actors::mixed::{EtcdRelease, Program};
 use castd_actors::peer_transport::Dialer;
 use futures::future::join_all;
@@ -84,9 +84,9 @@ pub(super) async fn check_before_migration(
 ) -> Result<(), PeerError> {
     // The migration reports files that cannot be read, and changes nothing then.
     if let Ok(true) = has_etcd_data(&config.snap_dir())
-        && let Ok((identity, members)) = read_peers(&config.snap_dir(), &config.wal_dir())
+        && let Ok((identity, cluster)) = read_cluster(&config.snap_dir(), &config.wal_dir())
     {
-        let others = members.iter().filter(|member| member.id != identity.member_id);
+        let others = cluster.members.values().filter(|member| member.id != identity.member_id);
         check_programs(identity.cluster_id, others, dialer).await?;
     }
     Ok(())

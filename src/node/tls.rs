@@ -55,8 +55,18 @@ pub(super) fn configure(config: &Config, options: &mut ServerOptions) -> Result<
     Ok(Dialer { tls, local_address: local_address(config) })
 }
 
-/// As [`configure`], without generating certificates.
-pub(super) fn check(config: &Config) -> Result<Dialer, String> {
+/// As [`configure`], without generating certificates. Also checks that peers will accept this member's.
+pub(super) async fn check(config: &Config) -> Result<Dialer, String> {
+    let TlsOptions { server, trusted_ca, .. } = config.tls.peer.clone();
+    let url = config.advertise_peer_urls.iter().find(|url| url.scheme().is_tls());
+    if let Some(url) = url.filter(|_| server.is_some() && trusted_ca.is_some()) {
+        let acceptor = Acceptor::new(&TlsOptions { server, ..TlsOptions::default() }, &HTTP)?;
+        let peer = Connector::new(&TlsOptions { trusted_ca, ..TlsOptions::default() })?;
+        let (near, far) = tokio::io::duplex(1 << 20);
+        let (_, connected) =
+            tokio::join!(acceptor.accept(near), peer.handshake(url.host(), HTTP[0], far));
+        connected.map_err(|error| format!("peers cannot connect to {url}: {error}"))?;
+    }
     let mut config = config.clone();
     config.tls.client_auto = false;
     config.tls.peer.skip_server_verification |= std::mem::take(&mut config.tls.peer_auto);

@@ -6,6 +6,7 @@ use futures::future::BoxFuture;
 
 use super::handle::ActorSystem;
 use crate::EtcdVersion;
+use crate::mvcc::HashKv;
 use crate::peer_transport::QuestionHandler;
 use crate::shared::Error;
 
@@ -29,7 +30,12 @@ impl QuestionHandler for ActorSystem {
                     if request.revision > self.view().revision() {
                         self.read_index().await?;
                     }
-                    let found = self.hash_kv(request.revision).await?;
+                    // After a compaction at 0, a leader that runs etcd asks for the hash of that compaction.
+                    let hashes = self.compaction_hashes.get();
+                    let found = match hashes.iter().find(|hash| hash.hash_revision == 0) {
+                        Some(found) if request.revision == 0 => HashKv { revision: 0, ..*found },
+                        _ => self.hash_kv(request.revision).await?,
+                    };
                     answer::Answer::HashKv(answer::HashKv {
                         hash: found.hash,
                         compact_revision: found.compact_revision,

@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"math/rand"
 	"slices"
+	"strings"
 	"testing"
 	"time"
 
@@ -25,6 +26,18 @@ func isSafeAtEtcd(version string, s step, hasAlarm bool) bool {
 	})
 	return !hasUnknownSort && !keepsDeletedKey(s) && !isUnknownAlarm(s) && !addsLongName(s) &&
 		!(version < "3.7" && mayFailAtProposer) && !(version == "3.5" && hasAlarm && s.user != "root")
+}
+
+// addUnknownFields gives some messages of a request a field that decoders treat differently. etcd logs it.
+func addUnknownFields(random *rand.Rand, request proto.Message) {
+	field := harness.Pick(random,
+		"\x78\x01", "\x0d1234", "\x151234", "\x251234", "\x7b\x74", "\xa0\x81\x80\x80\x10\x01",
+		"\x78"+strings.Repeat("\xff", 9)+"\x7f", strings.Repeat("\x7b", 150)+strings.Repeat("\x7c", 150))
+	var messages []proto.Message
+	visit(request, func(message proto.Message) { messages = append(messages, message) })
+	for range 3 {
+		harness.Pick(random, messages...).ProtoReflect().SetUnknown([]byte(field))
+	}
 }
 
 func TestGeneratedRequestsKeepAMixedClusterEqual(t *testing.T) {
@@ -59,6 +72,10 @@ func runMixed(t *testing.T, version string, random *rand.Rand) {
 		target, user := harness.Pick(random, ours, etcd), s.user
 		if s = etcd.resolve(s); target == ours || !isSafeAtEtcd(version, s, hasAlarm) {
 			target, s.user = ours, user
+		}
+		// An alarm must end, so its request must not be refused.
+		if target == etcd && s.method != "Maintenance/Alarm" && random.Intn(3) == 0 {
+			addUnknownFields(random, s.request)
 		}
 		got := target.send(s)
 		if response, ok := got.response.(*pb.TxnResponse); ok {

@@ -3,6 +3,7 @@ package mixed
 import (
 	"os"
 	"slices"
+	"strings"
 	"testing"
 
 	"castd.test/conformance/harness"
@@ -29,6 +30,11 @@ func TestCheckNamesEachProblem(t *testing.T) {
 	wantText(t, check(t, s, 1, "--peer-key-file=/dev/null"), "FAIL certificates")
 	wantText(t, check(t, s, 1, "--data-dir="+s.DataDir()+"-typo"), "has no data of a member")
 	wantText(t, check(t, s, 1, "--wal-dir="+t.TempDir()), "no log of etcd")
+	wantText(t, check(t, s, 1, "--data-dir="+s.DataDir()+"-typo", "--initial-cluster-state=existing"), `is not that of "m1"`)
+	wantText(t, check(t, s, 1, "--data-dir="+other.DataDir()), `is not that of "m1"`)
+	wantText(t, check(t, s, 1, "--force-new-cluster"), "FAIL settings")
+	wantText(t, check(t, s, 1, "--log-outputs="+t.TempDir()+"/missing/log"), "FAIL settings")
+	wantText(t, check(t, s, 1, "--initial-advertise-peer-urls=https://127.0.0.9:1"), "peers cannot connect")
 	harness.Fatal(t, os.Mkdir(s.DataDir()+"/member/snap.etcd", 0o700))
 	wantText(t, check(t, s, 1), "from an earlier migration")
 	other.Stop(t)
@@ -71,4 +77,24 @@ func TestDivergenceIsReportedWithoutAnAlarm(t *testing.T) {
 	wantText(t, ours.Log(t), "data differs from that of remote peer")
 	wantText(t, check(t, c.Members[1], 1), "FAIL hashes")
 	harness.Equal(t, "alarms", ctl(t, ours, 0, "alarm list"), "")
+}
+
+func TestCorruptionCheckOfEtcdAcceptsCastd(t *testing.T) {
+	t.Parallel()
+	c := harness.StartEtcds(t, "3.6", 2, "--corrupt-check-time=1s")
+	etcd := c.Members[1]
+	c.Members[0].SwapToCastd(t)
+	c.MakeLeader(t, etcd)
+	client := etcd.SingleClient(t)
+	checks := func() int { return strings.Count(etcd.Log(t), "finished peer corruption check") }
+	for _, revision := range []int64{0, 3} {
+		put(t, client, "key", "value")
+		// Right after a check, so that both members have hashed the compaction before the next.
+		before := checks()
+		waitUntil(t, "etcd has checked", func() bool { return checks() > before })
+		_, err := client.Compact(ctx(t), revision, clientv3.WithCompactPhysical())
+		harness.Fatal(t, err)
+		waitUntil(t, "etcd has checked again", func() bool { return checks() > before+2 })
+	}
+	harness.Equal(t, "alarms", ctl(t, etcd, 0, "alarm list"), "")
 }

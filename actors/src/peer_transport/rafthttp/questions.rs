@@ -101,7 +101,7 @@ pub fn hash_answer(response: Response<Bytes>) -> Result<answer::HashKv, Error> {
     Ok(answer::HashKv {
         hash: json["hash"].as_u64().unwrap_or_default() as u32,
         compact_revision: json["compact_revision"].as_i64().unwrap_or_default(),
-        revision: json["header"]["revision"].as_i64().ok_or(Error::Timeout)?,
+        revision: json["header"]["revision"].as_i64().unwrap_or_default(),
     })
 }
 

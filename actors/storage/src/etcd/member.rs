@@ -14,7 +14,7 @@ use super::import::{DatabaseFile, ImportedMember, ImportedStore};
 use super::{history, legacy, wal};
 use crate::EtcdVersion;
 use crate::block_file::BlockFiles;
-use crate::cluster::MemberInfo;
+use crate::cluster::ClusterState;
 use crate::log_entry::{decode_member_change, decode_request};
 use crate::snapshot::Export;
 use crate::wal::Identity;
@@ -71,16 +71,16 @@ pub fn read_identity(wal_dir: &Path) -> Result<Identity, EtcdError> {
     }
 }
 
-/// The ids of a stopped member, and the members in its database. Reads no keys.
+/// The ids of a stopped member, and the members and alarms in its database. Reads no keys.
 ///
 /// # Errors
 /// When a file is damaged or missing.
-pub fn read_peers(
+pub fn read_cluster(
     snap_dir: &Path,
     wal_dir: &Path,
-) -> Result<(Identity, Vec<MemberInfo>), EtcdError> {
-    let members = DatabaseFile::open(&snap_dir.join("db"))?.cluster()?.members;
-    Ok((read_identity(wal_dir)?, members.into_values().collect()))
+) -> Result<(Identity, ClusterState), EtcdError> {
+    let cluster = DatabaseFile::open(&snap_dir.join("db"))?.cluster()?;
+    Ok((read_identity(wal_dir)?, cluster))
 }
 
 /// Reads a member's data directory. etcd must not run. As [`read_store`](super::read_store), writes

@@ -2,19 +2,20 @@
 //!
 //! prost follows 100 levels of messages and requires UTF-8 in strings. etcd nests transactions as
 //! deeply as `--max-txn-ops` allows, and up to 3.6 it takes any bytes as the name of a user or role.
+//! etcd also logs the unknown fields of a request, after the known ones, and accepts unknown fields that
+//! prost cannot skip.
 
 use bytes::{Buf, Bytes};
 use castd_proto::etcdserverpb::internal_raft_request::Op;
 use castd_proto::etcdserverpb::request_op::Request;
-use castd_proto::etcdserverpb::{InternalRaftRequest, RangeRequest, RequestOp, TxnRequest};
+use castd_proto::etcdserverpb::{
+    Compare, InternalRaftRequest, RangeRequest, RequestOp, TxnRequest,
+};
 use prost::encoding::{self, DecodeContext, WireType};
 use prost::{DecodeError, Message};
 
+use super::flat_txn::{ELSE_OR_END, NESTING_MAX};
 use crate::auth::name_from_bytes;
-
-/// Most transactions that enclose another one. Applying a transaction is recursive, so the stack
-/// sets this limit.
-const TXN_DEPTH_MAX: usize = 1024;
 
 // Fields of `InternalRaftRequest`.
 const TXN: u32 = 6;
@@ -27,18 +28,10 @@ const MEMBER_ATTRIBUTES: u32 = 1301;
 const DOWNGRADE_TEST: u32 = 9900;
 
 // Fields of `TxnRequest` and `RequestOp`.
+const COMPARE: u32 = 1;
 const SUCCESS: u32 = 2;
 const FAILURE: u32 = 3;
 const NESTED_TXN: u32 = 4;
-
-/// Why an entry cannot be decoded.
-#[derive(Debug, thiserror::Error)]
-pub(super) enum EntryError {
-    #[error(transparent)]
-    Protobuf(#[from] DecodeError),
-    #[error("it has a transaction that is nested more than {TXN_DEPTH_MAX} deep")]
-    TooDeep,
-}
 
 /// One field of an encoded message.
 struct Field {
@@ -67,79 +60,136 @@ fn next_field(message: &mut Bytes) -> Result<Option<Field>, DecodeError> {
     Ok(Some(Field { number, content, encoded }))
 }
 
-pub(super) fn decode(mut data: Bytes) -> Result<InternalRaftRequest, EntryError> {
+/// The fields of a message, up to the first one that cannot be skipped.
+fn fields(mut message: Bytes) -> impl Iterator<Item = Field> {
+    std::iter::from_fn(move || next_field(&mut message).ok()?)
+}
+
+fn encode_field(number: u32, content: &[u8]) -> Vec<u8> {
+    let mut encoded = Vec::with_capacity(content.len() + 8);
+    encoding::encode_key(number, WireType::LengthDelimited, &mut encoded);
+    encoding::encode_varint(content.len() as u64, &mut encoded);
+    encoded.extend_from_slice(content);
+    encoded
+}
+
+pub(super) fn decode(mut data: Bytes) -> Result<InternalRaftRequest, DecodeError> {
     let mut request = InternalRaftRequest::default();
     while let Some(field) = next_field(&mut data)? {
-        match (field.number, field.content) {
-            (TXN, Some(txn)) => request.op = Some(Op::Txn(decode_txn(txn)?)),
+        match (field.number, &field.content) {
+            (TXN, Some(txn)) => request.op = Some(Op::Txn(decode_txn(txn.clone(), NESTING_MAX))),
             (DOWNGRADE_TEST, _) => request.op = Some(Op::Range(RangeRequest::default())),
-            _ => request.merge(&escape_names(field.encoded, &[])?[..])?,
+            _ => request.merge(&repair(field, &[])[..])?,
         }
     }
     Ok(request)
 }
 
-/// Decodes a transaction without recursion.
-pub(super) fn decode_txn(mut data: Bytes) -> Result<TxnRequest, EntryError> {
-    let mut txn = TxnRequest::default();
-    // The transactions around `txn`, each with its remaining bytes and the branch being decoded.
-    let mut enclosing: Vec<(TxnRequest, Bytes, u32)> = Vec::new();
-    loop {
-        let Some(field) = next_field(&mut data)? else {
-            let Some((mut outer, rest, branch)) = enclosing.pop() else { return Ok(txn) };
-            let ops = if branch == SUCCESS { &mut outer.success } else { &mut outer.failure };
-            ops.push(RequestOp { request: Some(Request::RequestTxn(txn)) });
-            (txn, data) = (outer, rest);
+/// Escapes the names in a field, and removes the unknown fields in it that prost refuses. `parent` has
+/// the field numbers that lead to it.
+fn repair(field: Field, parent: &[u32]) -> Vec<u8> {
+    let path = [parent, &[field.number]].concat();
+    let is_valid = |inner: &Vec<u8>| {
+        let entry = path.iter().rfold(inner.clone(), |inner, number| encode_field(*number, &inner));
+        InternalRaftRequest::decode(&entry[..]).is_ok()
+    };
+    let content: Vec<u8> = match (&path[..], field.content) {
+        (
+            [_]
+            | [USER_ADD, 3]
+            | [GRANT_PERMISSION | MEMBER_ATTRIBUTES, 2]
+            | [TXN, _]
+            | [TXN, SUCCESS | FAILURE, _],
+            Some(message),
+        ) => fields(message)
+            .map(|inner| repair(inner, &path))
+            .take_while(is_valid)
+            .flatten()
+            .collect(),
+        // Keys.
+        ([GRANT_PERMISSION, 2, _] | [REVOKE_PERMISSION, 2 | 3], _) => return field.encoded.into(),
+        ([HEADER | 1000..=MEMBER_ATTRIBUTES, ..], Some(name)) => {
+            name_from_bytes(&name).into_bytes()
+        }
+        _ => return field.encoded.into(),
+    };
+    encode_field(field.number, &content)
+}
+
+/// An operation of a transaction. A nested transaction is not decoded yet.
+enum Part {
+    Plain(RequestOp),
+    Nested(Bytes),
+}
+
+/// Decodes one level of a transaction: its comparisons and its two branches.
+fn decode_level(data: Bytes) -> (Vec<Compare>, [Vec<Part>; 2]) {
+    let (mut compare, mut branches) = (Vec::new(), [Vec::new(), Vec::new()]);
+    for field in fields(data).take_while(|field| (COMPARE..=FAILURE).contains(&field.number)) {
+        let branch = &mut branches[usize::from(field.number == FAILURE)];
+        let op = field.content.clone().filter(|_| field.number != COMPARE);
+        if let Some(Field { number: NESTED_TXN, content: Some(nested), .. }) =
+            op.and_then(|op| fields(op).next())
+        {
+            branch.push(Part::Nested(nested));
             continue;
+        }
+        let decoded = TxnRequest::decode(field.encoded.clone());
+        let Ok(part) = decoded.or_else(|_| TxnRequest::decode(&repair(field, &[TXN])[..])) else {
+            break;
         };
-        let op = field.content.filter(|_| matches!(field.number, SUCCESS | FAILURE));
-        match next_field(&mut op.unwrap_or_default())? {
-            Some(Field { number: NESTED_TXN, content: Some(nested), .. }) => {
-                if enclosing.len() == TXN_DEPTH_MAX {
-                    return Err(EntryError::TooDeep);
-                }
-                enclosing.push((txn, data, field.number));
-                (txn, data) = (TxnRequest::default(), nested);
+        compare.extend(part.compare);
+        branch.extend(part.success.into_iter().chain(part.failure).map(Part::Plain));
+    }
+    (compare, branches)
+}
+
+/// Decodes a transaction. Transactions that are nested more than `levels` deep become flat.
+pub(super) fn decode_txn(data: Bytes, levels: usize) -> TxnRequest {
+    let (compare, branches) = decode_level(data);
+    let mut txn = TxnRequest { compare, ..TxnRequest::default() };
+    for (ops, parts) in [&mut txn.success, &mut txn.failure].into_iter().zip(branches) {
+        for part in parts {
+            match part {
+                Part::Nested(data) if levels > 0 => ops.push(nested(decode_txn(data, levels - 1))),
+                part => flatten(part, ops),
             }
-            _ => txn.merge(field.encoded)?,
+        }
+    }
+    txn
+}
+
+/// Appends an operation in the form that `flat_txn` describes.
+fn flatten(part: Part, ops: &mut Vec<RequestOp>) {
+    let mut stack = vec![part];
+    while let Some(part) = stack.pop() {
+        match part {
+            Part::Plain(op) => ops.push(op),
+            Part::Nested(data) => {
+                let (compare, branches) = decode_level(data);
+                ops.push(nested(TxnRequest { compare, ..TxnRequest::default() }));
+                for parts in branches.into_iter().rev() {
+                    stack.push(Part::Plain(ELSE_OR_END));
+                    stack.extend(parts.into_iter().rev());
+                }
+            }
         }
     }
 }
 
-/// Makes the strings of a message valid UTF-8. `path` has the field numbers that lead to the message.
-fn escape_names(mut message: Bytes, path: &[u32]) -> Result<Vec<u8>, DecodeError> {
-    let mut escaped = Vec::with_capacity(message.len());
-    while let Some(Field { number, content, encoded }) = next_field(&mut message)? {
-        let path = [path, &[number]].concat();
-        let content = match (&path[..], content) {
-            // Options, a permission, and keys.
-            ([USER_ADD, 3] | [GRANT_PERMISSION, 2] | [REVOKE_PERMISSION, 2 | 3], _) => None,
-            ([HEADER | 1000..=MEMBER_ATTRIBUTES] | [MEMBER_ATTRIBUTES, 2], Some(inner)) => {
-                Some(escape_names(inner, &path)?)
-            }
-            ([_, _, ..], Some(name)) => Some(name_from_bytes(&name).into_bytes()),
-            _ => None,
-        };
-        match content {
-            Some(content) => encoding::bytes::encode(number, &content, &mut escaped),
-            None => escaped.extend_from_slice(&encoded),
-        }
-    }
-    Ok(escaped)
+fn nested(txn: TxnRequest) -> RequestOp {
+    RequestOp { request: Some(Request::RequestTxn(txn)) }
 }
 
 #[cfg(test)]
 mod tests {
     use castd_proto::etcdserverpb::{AuthRoleRevokePermissionRequest, PutRequest, RequestHeader};
 
+    use super::encode_field as field;
     use super::*;
+    use crate::auth::Access;
     use crate::log_entry::{decode_request, encode_request};
-
-    fn field(number: u32, content: &[u8]) -> Vec<u8> {
-        let mut encoded = Vec::new();
-        encoding::bytes::encode(number, &content.to_vec(), &mut encoded);
-        encoded
-    }
+    use crate::mvcc::{OperationKind, Store};
 
     #[test]
     fn transactions_beyond_the_limit_of_prost_are_decoded() {
@@ -158,10 +208,34 @@ mod tests {
     }
 
     #[test]
-    fn transaction_that_would_overflow_the_stack_is_an_error() {
-        let nest = |txn: Vec<u8>, _| field(SUCCESS, &field(NESTED_TXN, &txn));
-        let entry = field(TXN, &(0..=TXN_DEPTH_MAX).fold(Vec::new(), nest));
-        assert!(matches!(decode(entry.into()), Err(EntryError::TooDeep)));
+    fn transaction_of_any_depth_takes_its_branches() {
+        let put = |key: String| field(2, &field(1, key.as_bytes()));
+        // The version of a missing key is not greater than 0.
+        let never = field(COMPARE, &[&[0x08, 1][..], &field(3, b"missing")].concat());
+        let nest = |inner: Vec<u8>, level: usize| {
+            let is_even = level.is_multiple_of(2);
+            let (taken, other) = if is_even { (SUCCESS, FAILURE) } else { (FAILURE, SUCCESS) };
+            let skipped = field(NESTED_TXN, &field(SUCCESS, &put("skipped".to_owned())));
+            [
+                if is_even { Vec::new() } else { never.clone() },
+                field(taken, &field(NESTED_TXN, &inner)),
+                field(taken, &put(level.to_string())),
+                field(other, &skipped),
+            ]
+            .concat()
+        };
+        for depth in [NESTING_MAX - 1, NESTING_MAX, NESTING_MAX + 1, NESTING_MAX + 2, 10_000] {
+            let entry = field(TXN, &(0..depth).fold(Vec::new(), nest));
+            let Ok((_, Op::Txn(txn))) = decode_request(entry.into()) else {
+                panic!("depth {depth}")
+            };
+            let mut store = Store::default();
+            store
+                .apply(OperationKind::of_txn(txn), &Access::unrestricted(), None, &mut Vec::new())
+                .unwrap();
+            store.finish_batch();
+            assert_eq!(store.view(1, 1, Default::default()).keys(), depth as u64);
+        }
     }
 
     #[test]

@@ -1,11 +1,13 @@
 //! The data of raft log entries, in etcd's format: an [`InternalRaftRequest`], or a change of the
 //! members as `ConfChange` with a JSON context.
 
+mod flat_txn;
 mod lenient;
 mod packed;
 pub(crate) mod v2_request;
 
 pub use crate::rules::{Rules, is_shallow, prepare_txn, puts_deleted_key};
+pub(crate) use flat_txn::choose_flat_branches;
 pub use packed::PackedTxn;
 
 use bytes::Bytes;

@@ -6,10 +6,12 @@ use castd_proto::etcdserverpb::request_op::Request;
 use castd_proto::etcdserverpb::{RequestOp, TxnRequest};
 use prost::Message;
 
+use super::flat_txn::NESTING_MAX;
 use super::lenient::decode_txn;
 
-/// Transactions with more comparisons and operations than this are packed.
-const PARTS_MAX: usize = 256;
+/// Transactions with more comparisons and operations than this are packed, and so is each
+/// transaction with flat parts.
+const PARTS_MAX: usize = NESTING_MAX;
 
 /// An encoded transaction.
 #[derive(Debug)]
@@ -21,11 +23,9 @@ impl PackedTxn {
     }
 
     /// The transaction.
-    ///
-    /// # Panics
-    /// Never: the transaction was decoded before.
     pub fn unpack(&self) -> TxnRequest {
-        decode_txn(self.0.clone()).expect("the transaction was decoded from its entry")
+        // Its depth was limited when its entry was decoded.
+        decode_txn(self.0.clone(), usize::MAX)
     }
 }
 

@@ -190,7 +190,7 @@ impl Store {
                 self.apply_txn(request, access, allowance).map(Outcome::Txn)
             }
             OperationKind::PackedTxn(packed) => {
-                self.apply_txn(packed.unpack(), access, allowance).map(Outcome::Txn)
+                self.apply_packed_txn(&packed, access, allowance).map(Outcome::Txn)
             }
             OperationKind::Compaction(request) => self.compact(&request).map(Outcome::Compaction),
             OperationKind::LeaseGrant(request) => {

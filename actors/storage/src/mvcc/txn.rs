@@ -15,6 +15,7 @@ use super::store::{Store, Transaction, check_delete_access};
 use super::view::View;
 use crate::auth::Access;
 use crate::block_file::{MayWait, NotInMemory};
+use crate::log_entry::{PackedTxn, choose_flat_branches};
 use crate::{Error, KeyRange};
 
 /// The branch that a transaction takes, and those of the transactions nested in that branch, in
@@ -54,6 +55,21 @@ impl Store {
         let response = self.run(&mut transaction, request, &branch)?;
         self.commit(&transaction);
         Ok(response)
+    }
+
+    pub(super) fn apply_packed_txn(
+        &mut self,
+        packed: &PackedTxn,
+        access: &Access,
+        allowance: Option<&mut Allowance>,
+    ) -> Result<TxnResponse, Error> {
+        let mut request = packed.unpack();
+        // Before the branches that are not taken are removed.
+        check_access(&request, access, &|put| self.check_put_access(put, access))?;
+        let hold =
+            |compare: &[Compare]| self.reader(None).hold(compare).expect("the writer may wait");
+        choose_flat_branches(&mut request, &hold);
+        self.apply_txn(request, &Access::unrestricted(), allowance)
     }
 
     /// Evaluates the comparisons.
