@@ -30,6 +30,15 @@ pub(crate) enum LoadError {
          --network plain needs neither)"
     )]
     Permission { resource: &'static str, source: io::Error },
+    #[error("{file}, line {line}: {problem}")]
+    Profile { file: String, line: usize, problem: String },
+    #[error("{path} is not a report of loadtest: {source}")]
+    Report { path: PathBuf, source: serde_json::Error },
+    #[error(
+        "the prefix {0:?} is not empty: choose another --prefix, or remove what a killed run \
+         left with `loadtest clean`"
+    )]
+    PrefixInUse(String),
     #[error("interrupted")]
     Interrupted,
     /// Options that are wrong or contradict each other.

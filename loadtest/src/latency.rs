@@ -3,15 +3,19 @@
 use std::time::Duration;
 
 use hdrhistogram::Histogram;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
 /// Longer latencies are recorded as ten minutes.
 const LATENCY_NS_MAX: u64 = 600_000_000_000;
 
-#[derive(Debug, Clone)]
+/// In JSON, pairs of nanoseconds and count.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(from = "Buckets", into = "Buckets")]
 pub(crate) struct Latencies(Histogram<u64>);
 
-#[derive(Debug, Clone, Copy, Default, PartialEq, Serialize)]
+type Buckets = Vec<(u64, u64)>;
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct LatencySummary {
     pub(crate) count: u64,
     pub(crate) mean_ms: f64,
@@ -29,6 +33,21 @@ impl Default for Latencies {
     }
 }
 
+impl From<Buckets> for Latencies {
+    fn from(buckets: Buckets) -> Self {
+        let mut latencies = Self::default();
+        buckets.into_iter().for_each(|(latency_ns, count)| latencies.record_ns(latency_ns, count));
+        latencies
+    }
+}
+
+impl From<Latencies> for Buckets {
+    fn from(latencies: Latencies) -> Self {
+        let buckets = latencies.0.iter_recorded();
+        buckets.map(|bucket| (bucket.value_iterated_to(), bucket.count_at_value())).collect()
+    }
+}
+
 impl Latencies {
     pub(crate) fn record(&mut self, latency: Duration) {
         self.record_ns(u64::try_from(latency.as_nanos()).unwrap_or(u64::MAX), 1);
@@ -43,13 +62,22 @@ impl Latencies {
         self.0.add(&other.0).expect("all histograms have the same bounds");
     }
 
+    pub(crate) fn clear(&mut self) {
+        self.0.reset();
+    }
+
+    /// To the microsecond.
+    pub(crate) fn quantile_ms(&self, quantile: f64) -> f64 {
+        (self.0.value_at_quantile(quantile) as f64 / 1e3).round() / 1e3
+    }
+
     pub(crate) fn summary(&self) -> LatencySummary {
         if self.0.is_empty() {
             return LatencySummary::default();
         }
         // To the microsecond.
         let ms = |ns: f64| (ns / 1e3).round() / 1e3;
-        let at = |quantile| ms(self.0.value_at_quantile(quantile) as f64);
+        let at = |quantile| self.quantile_ms(quantile);
         LatencySummary {
             count: self.0.len(),
             mean_ms: ms(self.0.mean()),

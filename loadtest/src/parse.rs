@@ -1,6 +1,15 @@
 //! Parses the values of command-line options.
 
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
+
+use time::OffsetDateTime;
+use time::format_description::well_known::Rfc3339;
+
+/// Ten years. Sums of such durations cannot overflow.
+const SECONDS_MAX: f64 = 10.0 * 365.0 * 86_400.0;
+/// One call in each nanosecond, the resolution of schedules.
+pub(crate) const RATE_MAX: f64 = 1e9;
+const VALUE_BYTES_MAX: u64 = 1 << 30;
 
 /// Few threads, so that the server has the other cores.
 pub(crate) fn default_threads() -> usize {
@@ -20,7 +29,16 @@ pub(crate) fn duration(text: &str) -> Result<Duration, String> {
         "h" => number * 3600.0,
         _ => return Err(format!("unknown unit {unit:?}: use ms, s, m or h")),
     };
+    if seconds > SECONDS_MAX {
+        return Err(format!("too long: {text:?}"));
+    }
     Duration::try_from_secs_f64(seconds).map_err(|error| error.to_string())
+}
+
+/// Parses a duration of at least a millisecond.
+pub(crate) fn positive_duration(text: &str) -> Result<Duration, String> {
+    let duration = duration(text)?;
+    if duration.as_millis() > 0 { Ok(duration) } else { Err(format!("less than 1ms: {text:?}")) }
 }
 
 /// Parses a number with or without the suffix `k` (thousand) or `m` (million).
@@ -38,9 +56,54 @@ pub(crate) fn size(text: &str) -> Result<u64, String> {
 /// Parses a rate above 0.
 pub(crate) fn rate(text: &str) -> Result<f64, String> {
     match text.parse::<f64>() {
-        Ok(rate) if rate > 0.0 && rate.is_finite() => Ok(rate),
-        _ => Err(format!("not a rate above 0: {text:?}")),
+        Ok(rate) if rate > 0.0 && rate <= RATE_MAX => Ok(rate),
+        _ => Err(format!("not a rate above 0 and up to {RATE_MAX}: {text:?}")),
     }
+}
+
+/// Parses a number of bytes: `256`, `4k`, `4KB`, `4KiB`, `2GiB`.
+pub(crate) fn bytes(text: &str) -> Result<u64, String> {
+    let unit_start = text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len());
+    let (number, unit) = text.split_at(unit_start);
+    let invalid = || format!("not a size such as 256, 4k or 2MiB: {text:?}");
+    let factor = match unit.trim().to_ascii_lowercase().as_str() {
+        "" | "b" => 1,
+        "k" | "kb" => 1000,
+        "m" | "mb" => 1_000_000,
+        "g" | "gb" => 1_000_000_000,
+        "kib" => 1 << 10,
+        "mib" => 1 << 20,
+        "gib" => 1 << 30,
+        _ => return Err(invalid()),
+    };
+    number.parse().ok().and_then(|number: u64| number.checked_mul(factor)).ok_or_else(invalid)
+}
+
+/// Parses the size of one value or write.
+pub(crate) fn value_bytes(text: &str) -> Result<usize, String> {
+    match bytes(text)? {
+        size @ 0..=VALUE_BYTES_MAX => Ok(size as usize),
+        _ => Err(format!("more than 1 GiB: {text:?}")),
+    }
+}
+
+/// Parses a share: `0.05` or `5%`.
+pub(crate) fn share(text: &str) -> Result<f64, String> {
+    let (number, whole) = text.strip_suffix('%').map_or((text, 1.0), |number| (number, 100.0));
+    match number.trim().parse::<f64>() {
+        Ok(number) if (0.0..=whole).contains(&number) => Ok(number / whole),
+        _ => Err(format!("not between 0 and 1, or 0% and 100%: {text:?}")),
+    }
+}
+
+/// Parses a time in the format of RFC 3339, or seconds since 1970.
+pub(crate) fn timestamp(text: &str) -> Result<SystemTime, String> {
+    let time = match text.parse() {
+        Ok(seconds) => OffsetDateTime::from_unix_timestamp(seconds).ok(),
+        Err(_) => OffsetDateTime::parse(text, &Rfc3339).ok(),
+    };
+    time.map(SystemTime::from)
+        .ok_or_else(|| format!("not like 2030-01-31T12:00:00Z, nor seconds since 1970: {text:?}"))
 }
 
 #[cfg(test)]
@@ -68,5 +131,15 @@ mod tests {
         }
         assert_eq!(rate("0.5"), Ok(0.5));
         assert!(rate("0").is_err() && rate("-1").is_err() && rate("inf").is_err());
+    }
+
+    #[test]
+    fn bytes_shares_and_timestamps_are_parsed() {
+        assert_eq!(["256", "4k", "4 KiB"].map(bytes), [Ok(256), Ok(4000), Ok(4096)]);
+        assert!(["", "k", "-1", "1.5k", "2GiB"].iter().all(|text| value_bytes(text).is_err()));
+        assert_eq!(["0.5", "50%"].map(share), [Ok(0.5), Ok(0.5)]);
+        assert!(["1.1", "101%", "NaN", "-1"].iter().all(|text| share(text).is_err()));
+        assert_eq!(timestamp("1970-01-01T01:01:00+01:00").unwrap(), timestamp("60").unwrap());
+        assert!(timestamp("noon").is_err());
     }
 }

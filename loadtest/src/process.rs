@@ -5,6 +5,7 @@ use std::io;
 use std::path::Path;
 use std::time::Duration;
 
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use serde::Serialize;
 
 use crate::error::LoadError;
@@ -35,11 +36,13 @@ impl Memory {
 }
 
 /// Resources used by the generator and by the server.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone)]
 pub(crate) struct Usage {
     pub(crate) generator_cpu: Duration,
     /// Sum over the server's processes; `None` if none is known.
     pub(crate) server: Option<ServerUsage>,
+    /// CPU time of each of the server's processes.
+    pub(crate) process_cpu: Vec<Duration>,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -53,8 +56,10 @@ pub(crate) struct ServerUsage {
 impl Usage {
     /// Reads the counters of this process and of the server's processes.
     pub(crate) fn sample(pids: &[u32]) -> Result<Self, LoadError> {
-        let server = if pids.is_empty() { None } else { Some(ServerUsage::sample(pids)?) };
-        Ok(Self { generator_cpu: cpu_time(std::process::id())?, server })
+        let process_cpu: Vec<_> = pids.iter().copied().map(cpu_time).collect::<Result<_, _>>()?;
+        let cpu = process_cpu.iter().sum();
+        let server = if pids.is_empty() { None } else { Some(ServerUsage::sample(pids, cpu)?) };
+        Ok(Self { generator_cpu: cpu_time(std::process::id())?, server, process_cpu })
     }
 
     /// CPU time and writes since an earlier sample of the same processes; memory as it is now.
@@ -64,7 +69,12 @@ impl Usage {
             written_bytes: now.written_bytes.saturating_sub(before.written_bytes),
             memory: now.memory,
         });
-        Self { generator_cpu: self.generator_cpu.saturating_sub(before.generator_cpu), server }
+        let processes = self.process_cpu.iter().zip(&before.process_cpu);
+        Self {
+            generator_cpu: self.generator_cpu.saturating_sub(before.generator_cpu),
+            server,
+            process_cpu: processes.map(|(now, before)| now.saturating_sub(*before)).collect(),
+        }
     }
 
     /// Server CPU for each of `count` operations, in microseconds.
@@ -79,17 +89,23 @@ impl Usage {
 }
 
 impl ServerUsage {
-    fn sample(pids: &[u32]) -> Result<Self, LoadError> {
-        let (mut cpu, mut written_bytes) = (Duration::ZERO, 0);
+    fn sample(pids: &[u32], cpu: Duration) -> Result<Self, LoadError> {
+        let mut written_bytes = 0;
         for pid in pids {
-            cpu += cpu_time(*pid)?;
             written_bytes += number_after(&read(*pid, "io")?, "write_bytes:").unwrap_or(0);
         }
         Ok(Self { cpu, written_bytes, memory: Memory::of(pids)? })
     }
 }
 
-fn us_per(time: Duration, count: u64) -> f64 {
+/// Allows as many connections as the hard limit of open files does.
+pub(crate) fn raise_file_limit() {
+    let limit = getrlimit(Resource::Nofile);
+    // If this fails, the connection that exceeds the limit reports it.
+    let _ = setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit });
+}
+
+pub(crate) fn us_per(time: Duration, count: u64) -> f64 {
     time.as_secs_f64() * 1e6 / count.max(1) as f64
 }
 

@@ -13,11 +13,13 @@ pub(crate) struct Program {
     pub(crate) path: PathBuf,
     /// One line of the output of `--version`.
     pub(crate) version: String,
+    /// Further flags of its members in a comparison.
+    pub(crate) flags: Vec<String>,
 }
 
 impl Program {
     pub(crate) fn new(path: &Path) -> Result<Self, LoadError> {
-        Ok(Self { path: path.to_owned(), version: version(path)? })
+        Ok(Self { path: path.to_owned(), version: version(path)?, flags: Vec::new() })
     }
 
     /// Such as `etcd 3.7.1`.

@@ -65,28 +65,34 @@ async fn send_single(session: &mut Session, key: Key, input: Input) -> Result<Ou
     match input {
         // Join belongs to transactions of the simulator.
         Input::Put(value) | Input::Join(value) => {
-            let request = PutRequest { prev_kv: true, ..put_request(key, encode_value(value)) };
-            let response: PutResponse = session.call(methods::PUT, &request).await?;
+            let mut request = PutRequest { prev_kv: true, ..put_request(key, encode_value(value)) };
+            session.namespace.add(&mut request.key);
+            let mut response: PutResponse = session.call(methods::PUT, &request).await?;
+            response.prev_kv.iter_mut().for_each(|kv| session.namespace.strip(&mut kv.key));
             output(response.header.as_ref(), seen(key, response.prev_kv.as_slice())?, true)
         }
         Input::Get | Input::GetStale => {
             let serializable = input == Input::GetStale;
-            let request = RangeRequest { serializable, ..get_request(key) };
-            let response: RangeResponse = session.call(methods::RANGE, &request).await?;
+            let mut request = RangeRequest { serializable, ..get_request(key) };
+            session.namespace.add_to_get(&mut request);
+            let mut response: RangeResponse = session.call(methods::RANGE, &request).await?;
+            session.namespace.strip_range(&mut response);
             output(response.header.as_ref(), seen(key, &response.kvs)?, false)
         }
         Input::Delete => {
-            let (key_bytes, prev_kv) = (encode_key(key), true);
+            let (mut key_bytes, prev_kv) = (encode_key(key), true);
+            session.namespace.add(&mut key_bytes);
             let request =
                 DeleteRangeRequest { key: key_bytes, prev_kv, ..DeleteRangeRequest::default() };
-            let response: DeleteRangeResponse =
+            let mut response: DeleteRangeResponse =
                 session.call(methods::DELETE_RANGE, &request).await?;
+            response.prev_kvs.iter_mut().for_each(|kv| session.namespace.strip(&mut kv.key));
             let deleted = response.deleted > 0;
             output(response.header.as_ref(), seen(key, &response.prev_kvs)?, deleted)
         }
         Input::Swap(expected, value) => {
             let request = swap_request(key, expected, encode_value(value));
-            let response: TxnResponse = session.call(methods::TXN, &request).await?;
+            let response = call_txn(session, request).await?;
             let seen = match response.succeeded {
                 true => Seen::NotAsked,
                 false => seen(key, &ranges(&response, 1)?[0].kvs)?,
@@ -97,7 +103,14 @@ async fn send_single(session: &mut Session, key: Key, input: Input) -> Result<Ou
 }
 
 async fn send_txn(session: &mut Session, success: Vec<RequestOp>) -> Result<TxnResponse, Failure> {
-    session.call(methods::TXN, &TxnRequest { success, ..TxnRequest::default() }).await
+    call_txn(session, TxnRequest { success, ..TxnRequest::default() }).await
+}
+
+async fn call_txn(session: &mut Session, mut request: TxnRequest) -> Result<TxnResponse, Failure> {
+    session.namespace.add_to_txn(&mut request);
+    let mut response = session.call(methods::TXN, &request).await?;
+    session.namespace.strip_txn(&mut response);
+    Ok(response)
 }
 
 fn put_request(key: Key, value: Bytes) -> PutRequest {

@@ -10,6 +10,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use castd_check::{Input, Key, NEVER, Nanos, Operation, Output, Seen};
+use castd_client::Namespace;
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 use tokio::task::JoinSet;
@@ -18,10 +19,9 @@ use tokio::time::{Instant, MissedTickBehavior};
 use super::calls::Call;
 use super::history::{ProcessCounts, Recorder};
 use super::session::{Failure, Session};
+use crate::driver::Meter;
 use crate::grpc::Endpoint;
 
-const CLIENTS: usize = 10;
-const CALL_TIMEOUT: Duration = Duration::from_secs(3);
 /// Keys in use at a time. Even: transactions use an even key and the next one.
 const KEYS: u32 = 10;
 /// Then other keys are used. This bounds the history of each key.
@@ -29,8 +29,18 @@ const KEYS_DURATION: Duration = Duration::from_secs(10);
 /// One call in so many goes to another member.
 const SWITCH_ONE_IN: u32 = 40;
 
+#[derive(Debug, Clone)]
+pub(crate) struct ClientSettings {
+    pub(crate) count: usize,
+    /// The most calls a second of all clients.
+    pub(crate) rate: f64,
+    pub(crate) call_timeout: Duration,
+    pub(crate) namespace: Namespace,
+}
+
 #[derive(Debug)]
 struct Shared {
+    meter: Meter,
     recorder: Recorder,
     processes: ProcessCounts,
     stop: Cell<bool>,
@@ -46,9 +56,8 @@ pub(crate) struct Clients {
 }
 
 impl Clients {
-    /// Starts the clients, which make at most `rate` calls a second together.
     pub(crate) fn start(
-        rate: f64,
+        settings: &ClientSettings,
         seed: u64,
         endpoints: &Rc<[Endpoint]>,
         processes: &ProcessCounts,
@@ -56,20 +65,28 @@ impl Clients {
     ) -> Self {
         let (recorder, processes) = (recorder.clone(), processes.clone());
         let (stop, revisions) = (Cell::new(false), RefCell::default());
-        let shared = Rc::new(Shared { recorder, processes, stop, revisions });
+        let shared =
+            Rc::new(Shared { recorder, processes, meter: Meter::default(), stop, revisions });
         let mut tasks = JoinSet::new();
-        let period = Duration::from_secs_f64(CLIENTS as f64 / rate);
-        for number in 0..CLIENTS {
+        let period = Duration::from_secs_f64(settings.count as f64 / settings.rate);
+        for number in 0..settings.count {
+            let mut session = Session::new(endpoints, number, settings.call_timeout);
+            session.namespace = settings.namespace.clone();
             let client = Client {
                 number: number as u16,
                 shared: Rc::clone(&shared),
-                session: Session::new(endpoints, number, CALL_TIMEOUT),
+                session,
                 random: SmallRng::seed_from_u64(seed.wrapping_add(1 + number as u64)),
             };
-            let offset = period.mul_f64(number as f64 / CLIENTS as f64);
+            let offset = period.mul_f64(number as f64 / settings.count as f64);
             tasks.spawn_local(client.run(Instant::now() + offset, period));
         }
         Self { shared, tasks }
+    }
+
+    /// Receives the calls once it is started.
+    pub(crate) fn meter(&self) -> Meter {
+        self.shared.meter.clone()
     }
 
     /// Waits until all clients have finished their last call.
@@ -105,6 +122,7 @@ impl Client {
             }
             if self.session.connect().await.is_err() {
                 self.shared.recorder.with_records(|records| records.tally.unconnected += 1);
+                self.shared.meter.record_errors(1);
                 self.session.switch_to_next();
                 continue;
             }
@@ -142,9 +160,14 @@ impl Client {
         let called = self.shared.recorder.now();
         let target = self.target();
         let operations = call.operations();
+        let start = Instant::now().into_std();
         match call.send(&mut self.session).await {
-            Ok(outputs) => self.record_response(target, called, &operations, &outputs),
+            Ok(outputs) => {
+                self.shared.meter.record(start, Instant::now().into_std(), 1);
+                self.record_response(target, called, &operations, &outputs);
+            }
             Err(failure) => {
+                self.shared.meter.record_errors(1);
                 self.record_failure(target, called, &operations, failure);
                 self.session.switch_to_next();
             }

@@ -20,6 +20,7 @@ use super::history::ProcessCounts;
 use super::member::{MemberConfig, MemberHost, MemberThread, no_permission};
 use super::network::{self, Network};
 use super::session::{Failure, Session};
+use super::tuning::Tuning;
 use crate::error::LoadError;
 use crate::free_port::FreePort;
 use crate::grpc::{Endpoint, Security, methods};
@@ -50,6 +51,7 @@ pub(crate) struct ClusterConfig {
     /// The directory of the round.
     pub(crate) dir: PathBuf,
     pub(crate) seed: u64,
+    pub(crate) tuning: Tuning,
 }
 
 /// When a member's process may exit by itself.
@@ -471,12 +473,7 @@ impl Cluster {
             format!("--initial-cluster={initial_cluster}"),
             "--initial-cluster-token=chaos".to_owned(),
             format!("--initial-cluster-state={initial_state}"),
-            // Members take many snapshots, and those that were down need one.
-            "--snapshot-count=500".to_owned(),
         ];
-        if !matches!(self.program(member).etcd_release(), Some("3.4" | "3.5")) {
-            args.push("--snapshot-catchup-entries=100".to_owned());
-        }
         match self.config.has_tls {
             true => args.extend(self.security.flags()),
             false => args.push("--peer-auto-tls".to_owned()),
@@ -485,6 +482,7 @@ impl Cluster {
             // At the default cost, logins would take most of the CPU time.
             args.push("--bcrypt-cost=4".to_owned());
         }
+        args.extend(self.config.tuning.flags(self.program(member)));
         args
     }
 }

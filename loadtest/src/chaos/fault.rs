@@ -98,17 +98,17 @@ impl FaultKind {
         }
     }
 
-    /// The shortest and the longest duration, for an election timeout of 1 s.
-    fn duration_ms(self) -> (u64, u64) {
+    /// The shortest and the longest duration.
+    fn duration_ms(self, election_ms: u64) -> (u64, u64) {
         match self {
             PartitionOne | PartitionLeader | PartitionSplit | Isolate | CutIn | CutOut | Bridge => {
-                (2000, 7000)
+                (2 * election_ms, 7 * election_ms)
             }
             Loss | Delay | DiskFull => (3000, 8000),
             Sabotage => (2000, 4000),
             KillOne | KillLeader | KillMajority | KillAll => (200, 4000),
-            PauseShort => (100, 600),
-            PauseLong | PauseLeader | DiskStall => (2000, 6000),
+            PauseShort => (election_ms / 10, election_ms * 6 / 10),
+            PauseLong | PauseLeader | DiskStall => (2 * election_ms, 6 * election_ms),
             TermOne | TermLeader => (100, 2000),
             // They end with their last step.
             MoveLeader | RollingRestart | ReplaceMember | SwapProgram => (0, 1),
@@ -155,7 +155,12 @@ pub(crate) struct PlannedFault {
 
 /// Plans the faults of a round. All kinds occur in a random order, then all again in another.
 /// Some faults take longer than planned: then the round ends before the plan does.
-pub(crate) fn plan(seed: u64, kinds: &[FaultKind], round: Duration) -> Vec<PlannedFault> {
+pub(crate) fn plan(
+    seed: u64,
+    kinds: &[FaultKind],
+    round: Duration,
+    election_ms: u64,
+) -> Vec<PlannedFault> {
     let mut random = SmallRng::seed_from_u64(seed);
     let (mut plan, mut remaining) = (Vec::new(), Vec::new());
     let mut time = QUIET;
@@ -165,7 +170,7 @@ pub(crate) fn plan(seed: u64, kinds: &[FaultKind], round: Duration) -> Vec<Plann
             remaining.shuffle(&mut random);
         }
         let Some(kind) = remaining.pop() else { return plan };
-        let (shortest, mut longest) = kind.duration_ms();
+        let (shortest, mut longest) = kind.duration_ms(election_ms);
         if round < FULL_ROUND {
             longest = shortest + (longest - shortest) / 3;
         }
@@ -207,11 +212,11 @@ mod tests {
     #[test]
     fn plan_depends_on_the_seed_only_and_fits_the_round() {
         let (kinds, round) = (parsed(&["all"], 600).unwrap(), Duration::from_secs(600));
-        let faults = plan(7, &kinds, round);
-        assert_eq!(faults, plan(7, &kinds, round));
-        assert_ne!(faults, plan(8, &kinds, round));
+        let faults = plan(7, &kinds, round, 1000);
+        assert_eq!(faults, plan(7, &kinds, round, 1000));
+        assert_ne!(faults, plan(8, &kinds, round, 1000));
         assert!(faults.iter().map(|fault| fault.pause + fault.duration).sum::<Duration>() < round);
         assert!(kinds.iter().all(|kind| faults.iter().any(|fault| fault.kind == *kind)));
-        assert_eq!(plan(1, &[], round), []);
+        assert_eq!(plan(1, &[], round, 1000), []);
     }
 }

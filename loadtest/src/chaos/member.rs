@@ -22,6 +22,7 @@ use tokio::sync::oneshot;
 use super::disk::Disk;
 use super::network;
 use crate::error::LoadError;
+use crate::process::cpu_time;
 use crate::server::ServerProcess;
 
 /// For castd: so little that most values are read from disk. etcd ignores it.
@@ -159,6 +160,11 @@ impl MemberHost {
 
     fn process(&mut self) -> io::Result<&mut ServerProcess> {
         self.process.as_mut().ok_or_else(|| io::Error::other("the member is not running"))
+    }
+
+    /// CPU time of the process; zero if none is running.
+    pub(crate) fn cpu_time(&self) -> Duration {
+        self.process.as_ref().and_then(|process| cpu_time(process.pid()).ok()).unwrap_or_default()
     }
 
     pub(crate) fn signal(&mut self, signal: Signal) -> io::Result<()> {

@@ -11,7 +11,9 @@
 //! | [`cluster`], [`member`], [`disk`], [`network`] | the members: processes, file systems, namespaces and the switch between them |
 //! | [`clients`], [`calls`], [`watchers`], [`leases`] | clients that read and write, watch, and hold leases |
 //! | [`session`], [`encoding`], [`history`] | their connections, keys and values, and records; [`castd_check`] judges these |
-//! | [`report`] | the results |
+//! | [`tuning`] | flags of the members |
+//! | [`report`], [`page`] | the results |
+//! | [`probe`] | the clients alone, for `loadtest run --check` |
 
 mod calls;
 mod clients;
@@ -24,26 +26,34 @@ mod inject;
 mod leases;
 mod member;
 mod network;
+mod page;
+mod probe;
 mod report;
 mod round;
 mod session;
 mod swap;
+mod tuning;
 mod watchers;
+
+pub(crate) use probe::Probe;
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use castd_client::Namespace;
 use clap::{Args, ValueEnum};
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::error::LoadError;
 use crate::parse::{duration, rate};
 use crate::program::Program;
-use crate::report::json_line;
+use crate::report::write_json;
 use crate::runtime::block_on;
+use clients::ClientSettings;
 use fault::FaultKind;
 use report::{ChaosReport, RoundReport};
+use tuning::Tuning;
 
 const SHORT_SEEDS: [u64; 2] = [1, 2];
 const SHORT_DURATION: Duration = Duration::from_secs(28);
@@ -104,6 +114,23 @@ pub(crate) struct ChaosArgs {
     /// Print one line of JSON to standard output. The table goes to standard error.
     #[arg(long)]
     json: bool,
+    /// Write the line of JSON to this file.
+    #[arg(long, value_name = "FILE")]
+    json_file: Option<PathBuf>,
+    /// Write a report with charts to this file.
+    #[arg(long, value_name = "FILE")]
+    html: Option<PathBuf>,
+    /// Keep data and logs also if all guarantees held.
+    #[arg(long)]
+    keep: bool,
+    /// Clients that read and write, each with its own connection.
+    #[arg(long, default_value = "10", value_parser = clap::value_parser!(u16).range(1..))]
+    clients: u16,
+    /// How long they wait for a response.
+    #[arg(long, value_parser = duration, default_value = "3s")]
+    call_timeout: Duration,
+    #[command(flatten)]
+    tuning: Tuning,
 }
 
 /// What all rounds have in common.
@@ -118,8 +145,11 @@ struct Settings {
     duration: Duration,
     faults: Vec<FaultKind>,
     has_network: bool,
-    rate: f64,
+    clients: ClientSettings,
+    tuning: Tuning,
     dir: PathBuf,
+    /// Whether the directories of successful rounds are kept too.
+    keeps: bool,
 }
 
 impl Settings {
@@ -148,7 +178,14 @@ impl Settings {
             duration,
             faults,
             has_network,
-            rate: args.rate,
+            clients: ClientSettings {
+                count: args.clients.into(),
+                rate: args.rate,
+                call_timeout: args.call_timeout,
+                namespace: Namespace::default(),
+            },
+            tuning: args.tuning.clone(),
+            keeps: args.keep,
             dir: args.dir.clone().unwrap_or_else(std::env::temp_dir),
         })
     }
@@ -197,8 +234,13 @@ pub(crate) fn run(args: &ChaosArgs) -> Result<bool, LoadError> {
     }
     let report = ChaosReport::new(version, rounds);
     eprint!("{report}");
+    let json = report.to_json();
     if args.json {
-        println!("{}", json_line(&report));
+        println!("{json}");
+    }
+    write_json(args.json_file.as_deref(), &json)?;
+    if let Some(path) = &args.html {
+        page::page(&report).write(path)?;
     }
     Ok(report.has_succeeded())
 }

@@ -7,6 +7,11 @@ use std::time::Duration;
 
 use castd_check::{CheckReport, Nanos, Problem, Tally};
 use serde::Serialize;
+use serde_json::Value;
+
+use crate::process::cpu_time;
+use crate::report::with_aliases;
+use crate::results::WorkloadReport;
 
 /// A fault may affect writes for this long after its end.
 const AFTER_FAULT: Nanos = 3_000_000_000;
@@ -24,12 +29,12 @@ pub(super) struct FinishedFault {
 /// A fault and its effect on clients.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 pub(super) struct FaultReport {
-    kind: String,
-    text: String,
-    begin_seconds: f64,
-    end_seconds: f64,
+    pub(super) kind: String,
+    pub(super) text: String,
+    pub(super) begin_seconds: f64,
+    pub(super) end_seconds: f64,
     /// The longest time without a successful write during the fault or shortly after it.
-    write_gap_ms: f64,
+    pub(super) write_gap_ms: f64,
 }
 
 /// Adds the effect on clients to the faults of a round. `successes` are the times of successful
@@ -57,9 +62,10 @@ pub(super) fn write_gap_ms(successes: &[Nanos], from: Nanos, to: Nanos, limit: N
     Duration::from_nanos(longest).as_secs_f64() * 1e3
 }
 
-#[derive(Debug, Clone, PartialEq, Serialize)]
+#[derive(Debug, Clone, Serialize)]
 pub(super) struct RoundReport {
     pub(super) seed: u64,
+    pub(super) members: usize,
     pub(super) seconds: f64,
     /// Calls by outcome.
     pub(super) tally: Tally,
@@ -69,8 +75,18 @@ pub(super) struct RoundReport {
     pub(super) check_report: CheckReport,
     /// Violated guarantees; empty if the round succeeded.
     pub(super) problems: Vec<Problem>,
-    /// The directory with data and logs, if the round failed.
+    /// The directory with data and logs, if it was kept.
     pub(super) kept: Option<PathBuf>,
+    pub(super) reopened_watches: usize,
+    /// Packets delivered and lost, in a network of namespaces.
+    pub(super) packets: Option<(u64, u64)>,
+    /// CPU time of the processes that ran at the end.
+    pub(super) servers_cpu_seconds: f64,
+    /// The clients' calls in the first `load_seconds`, for the charts.
+    #[serde(skip)]
+    pub(super) calls: WorkloadReport,
+    #[serde(skip)]
+    pub(super) load_seconds: f64,
 }
 
 impl fmt::Display for RoundReport {
@@ -121,12 +137,13 @@ struct KindReport {
     longest_write_gap_ms: f64,
 }
 
-#[derive(Debug, Clone, PartialEq, Serialize)]
+#[derive(Debug, Clone, Serialize)]
 pub(super) struct ChaosReport {
     /// The versions of the programs.
-    server: String,
+    pub(super) server: String,
     kinds: BTreeMap<String, KindReport>,
-    rounds: Vec<RoundReport>,
+    pub(super) rounds: Vec<RoundReport>,
+    generator_cpu_seconds: f64,
 }
 
 impl ChaosReport {
@@ -141,7 +158,28 @@ impl ChaosReport {
             let count = gaps.len();
             (kind, KindReport { count, median_write_gap_ms, longest_write_gap_ms: longest })
         });
-        Self { server, kinds: kinds.collect(), rounds }
+        let generator_cpu_seconds = cpu_time(std::process::id()).unwrap_or_default().as_secs_f64();
+        Self { server, kinds: kinds.collect(), rounds, generator_cpu_seconds }
+    }
+
+    pub(super) fn to_json(&self) -> Value {
+        const GAP: (&str, &str) = ("/longest_gap_ms", "/write_gap_ms");
+        const FAULT: [(&str, &str); 3] =
+            [GAP, ("/begin", "/begin_seconds"), ("/end", "/end_seconds")];
+        const KIND: [(&str, &str); 2] = [
+            ("/median_gap_ms", "/median_write_gap_ms"),
+            ("/longest_gap_ms", "/longest_write_gap_ms"),
+        ];
+        let rounds = self.rounds.iter().map(|round| {
+            let mut json = with_aliases(round, &[GAP, ("/judgement", "/check_report")]);
+            json["faults"] = round.faults.iter().map(|fault| with_aliases(fault, &FAULT)).collect();
+            json
+        });
+        let mut json = serde_json::json!(self);
+        json["rounds"] = rounds.collect();
+        json["kinds"] =
+            self.kinds.iter().map(|(name, it)| (name, with_aliases(it, &KIND))).collect();
+        json
     }
 
     pub(super) fn has_succeeded(&self) -> bool {

@@ -1,5 +1,6 @@
 //! One round: a new cluster, its clients, the faults, and the check.
 
+use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::Duration;
 
@@ -16,9 +17,11 @@ use super::leases::{LeaseClients, STEADY_TTL};
 use super::report::{FinishedFault, RoundReport, fault_reports, write_gap_ms};
 use super::swap::{self, Swap};
 use super::watchers::{Watchers, read_all};
+use crate::driver::Window;
 use crate::error::LoadError;
 use crate::program::Program;
 use crate::report::{json_line, write_file};
+use crate::results::WorkloadReport;
 
 /// For all members to serve, at the start and after the last fault.
 const READY_TIMEOUT: Duration = Duration::from_secs(45);
@@ -43,7 +46,9 @@ pub(super) async fn run(settings: &Settings, seed: u64) -> Result<RoundReport, L
         dir.map_err(|error| LoadError::file("cannot create a directory in", &settings.dir, error))?;
     let mut result = run_in(settings, seed, dir.path()).await;
     match &mut result {
-        Ok(report) if !report.problems.is_empty() => report.kept = Some(dir.keep()),
+        Ok(report) if settings.keeps || !report.problems.is_empty() => {
+            report.kept = Some(dir.keep())
+        }
         Err(LoadError::Server { .. }) => eprintln!("data and logs are in {}", dir.keep().display()),
         _ => {}
     }
@@ -56,22 +61,43 @@ async fn run_in(settings: &Settings, seed: u64, dir: &Path) -> Result<RoundRepor
     let is_tour = settings.tour.is_some();
     let mut round = Round::start(settings, founders, seed, dir).await?;
     let clients = Clients::start(
-        settings.rate,
+        &settings.clients,
         seed,
         round.cluster.endpoints(),
         round.cluster.processes(),
         &round.recorder,
     );
+    let meter = clients.meter();
+    let window = Window::new(Instant::now().into_std(), Duration::ZERO, settings.duration, false);
+    meter.start(window);
     let watchers = Watchers::start(round.cluster.endpoints(), &round.recorder, seed);
+    let watcher_count = watchers.count();
     let leases = LeaseClients::start(round.cluster.endpoints(), &round.recorder, seed, is_tour);
     round.swap_all(&swaps).await?;
     if !is_tour && round.problems.is_empty() {
         round
-            .inject_all(&plan(seed, &settings.faults, settings.duration), settings.duration)
+            .inject_all(
+                &plan(
+                    seed,
+                    &settings.faults,
+                    settings.duration,
+                    settings.tuning.election_timeout.into(),
+                ),
+                settings.duration,
+            )
             .await?;
     }
     round.recover().await?;
     clients.stop().await;
+    let load_seconds = window.start.elapsed().as_secs_f64();
+    let calls = WorkloadReport::new(
+        "reads and writes".into(),
+        meter.finish(load_seconds),
+        BTreeMap::new(),
+        load_seconds,
+    );
+    let servers_cpu_seconds = round.servers_cpu().await?.as_secs_f64();
+    let packets = round.cluster.network().map(|network| network.links().packets());
     let leases = leases.stop().await;
     let recording = round.finish(leases, watchers).await?;
 
@@ -79,7 +105,7 @@ async fn run_in(settings: &Settings, seed: u64, dir: &Path) -> Result<RoundRepor
     let Round { recorder, faults, mut problems, .. } = round;
     problems.append(&mut check_report.problems);
     problems.extend(expired_steady_leases(&recording));
-    if !problems.is_empty() {
+    if settings.keeps || !problems.is_empty() {
         let operations = recording.records.operations.iter().map(|one| json_line(one) + "\n");
         write_file(&dir.join("history.jsonl"), &operations.collect::<String>())?;
     }
@@ -87,6 +113,16 @@ async fn run_in(settings: &Settings, seed: u64, dir: &Path) -> Result<RoundRepor
     successes.sort_unstable();
     Ok(RoundReport {
         seed,
+        members: settings.programs.len(),
+        reopened_watches: recording
+            .watch_history
+            .watch_sessions
+            .len()
+            .saturating_sub(watcher_count),
+        packets,
+        servers_cpu_seconds,
+        calls,
+        load_seconds,
         seconds: Duration::from_nanos(recorder.now()).as_secs_f64(),
         tally: recording.records.tally,
         faults: fault_reports(faults, &successes),
@@ -133,6 +169,7 @@ impl Round {
             has_network: settings.has_network,
             has_disks: settings.faults.iter().any(|kind| kind.needs_disk()),
             dir: dir.to_owned(),
+            tuning: settings.tuning.clone(),
             seed,
         })?;
         cluster.start_all().await?;
@@ -301,6 +338,14 @@ impl Round {
             self.add_problem("members agree", text);
         }
         stored
+    }
+
+    async fn servers_cpu(&self) -> Result<Duration, LoadError> {
+        let mut sum = Duration::ZERO;
+        for member in 0..self.cluster.len() {
+            sum += self.cluster.on(member, |host| Ok(host.cpu_time())).await?;
+        }
+        Ok(sum)
     }
 
     /// SIGTERM has to end every member.

@@ -5,6 +5,7 @@
 use std::rc::Rc;
 use std::time::Duration;
 
+use castd_client::Namespace;
 use castd_proto::etcdserverpb::{AuthenticateRequest, AuthenticateResponse};
 use http::HeaderValue;
 use prost::Message;
@@ -42,13 +43,22 @@ pub(crate) struct Session {
     grpc: Option<GrpcClient>,
     token: Option<HeaderValue>,
     call_timeout: Duration,
+    /// Precedes the keys of [`Call`](super::calls::Call)s.
+    pub(super) namespace: Namespace,
 }
 
 impl Session {
     /// Connects to `member` with the first call.
     pub(crate) fn new(endpoints: &Rc<[Endpoint]>, member: usize, call_timeout: Duration) -> Self {
         let (endpoints, member) = (Rc::clone(endpoints), member % endpoints.len());
-        Self { endpoints, member, grpc: None, token: None, call_timeout }
+        Self {
+            endpoints,
+            member,
+            grpc: None,
+            token: None,
+            call_timeout,
+            namespace: Namespace::default(),
+        }
     }
 
     pub(crate) fn member(&self) -> usize {

@@ -83,7 +83,7 @@ mod tests {
     use super::*;
 
     fn program(name: &str) -> Program {
-        Program { path: name.into(), version: format!("{name} Version: 3.7.1") }
+        Program { path: name.into(), version: format!("{name} Version: 3.7.1"), flags: Vec::new() }
     }
 
     #[test]

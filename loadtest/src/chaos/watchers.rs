@@ -80,6 +80,10 @@ impl Watchers {
         watchers
     }
 
+    pub(crate) fn count(&self) -> usize {
+        self.tasks.len()
+    }
+
     /// Waits until the watchers have reached a revision. Returns a text for each that has not.
     pub(crate) async fn wait_for(&self, revision: i64, time_max: Duration) -> Vec<String> {
         let deadline = Instant::now() + time_max;

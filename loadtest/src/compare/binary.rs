@@ -19,10 +19,15 @@ pub(super) struct Binary {
 
 impl Binary {
     /// All programs of a comparison, castd first.
-    pub(super) fn all(castd: Option<&Path>, etcds: &[PathBuf]) -> Result<Vec<Self>, LoadError> {
+    pub(super) fn all(
+        castd: Option<&Path>,
+        castd_flags: &[String],
+        etcds: &[PathBuf],
+        etcd_flags: &[String],
+    ) -> Result<Vec<Self>, LoadError> {
         let mut all: Vec<Self> = Vec::new();
         for path in etcds {
-            let program = Program::new(path)?;
+            let program = Program { flags: etcd_flags.to_vec(), ..Program::new(path)? };
             let number = program.version.split_whitespace().last().unwrap_or_default();
             let mut name = format!("etcd {number}");
             // Two builds of one version.
@@ -32,7 +37,7 @@ impl Binary {
             all.push(Self { name, predecessor: program.clone(), program, swapped: None });
         }
         if let Some(path) = castd {
-            let program = Program::new(path)?;
+            let program = Program { flags: castd_flags.to_vec(), ..Program::new(path)? };
             let predecessor = all.first().map_or(&program, |etcd| &etcd.program).clone();
             all.insert(0, Self { name: "castd".into(), program, predecessor, swapped: None });
         }

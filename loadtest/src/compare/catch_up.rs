@@ -10,7 +10,7 @@ use rustix::process::Signal;
 use super::binary::Binary;
 use super::cluster::{Cluster, status};
 use super::metrics::{CAUGHT_UP, Metrics, P50, P99, P99_BEFORE, P99_GROWTH, PEAK_RSS, Row};
-use super::settings::{FILL_CLIENTS, KEYS, RESTART_RATE, Settings, VALUE_BYTES, report};
+use super::settings::{FILL_CLIENTS, KEYS, Settings, VALUE_BYTES, report};
 use crate::driver::Plan;
 use crate::error::LoadError;
 use crate::grpc::Endpoint;
@@ -38,7 +38,7 @@ pub(super) fn run(
     let leader = cluster.member(leader)?.endpoint.clone();
     let keys = KeySpace::new("", KEYS)?;
     let plan = settings.plan(vec![leader.clone()], Vec::new(), CLIENTS);
-    let plan = Plan { rate: Some(RESTART_RATE), ..plan };
+    let plan = Plan { rate: Some(settings.restart_rate), ..plan };
     prefill(&keys, VALUE_BYTES, &plan)?;
     cluster.member(follower)?.signal(Signal::TERM)?;
     cluster.wait_exit(follower)?;

@@ -264,7 +264,7 @@ impl Cluster {
         ] {
             command.arg(flag).arg(value);
         }
-        command.args(self.security.flags());
+        command.args(self.security.flags()).args(&config.program.flags);
         let log = config.dir.join("log");
         let (name, url) = (&self.binary.name, &config.client_url);
         let server = Server::start(name, command, url, &self.client_security, log)?;

@@ -2,32 +2,59 @@
 
 use std::path::Path;
 
+use serde::Serialize;
+
 use super::binary::Binary;
 
-/// The machine, the servers and the command, one fact each.
-pub(super) fn describe(binaries: &[Binary], dir: &Path) -> Vec<String> {
-    let cpu = field(&read("/proc/cpuinfo"), "model name").unwrap_or_default();
-    let cores = std::thread::available_parallelism().map_or(1, usize::from);
-    let memory = field(&read("/proc/meminfo"), "MemTotal").unwrap_or_default();
-    let memory_kib: f64 = memory.trim_end_matches(" kB").parse().unwrap_or(0.0);
-    let kernel = read("/proc/sys/kernel/osrelease");
-    let mut facts = vec![format!(
-        "Machine: {cpu}, {cores} cores, {:.1} GiB, Linux {}, data on {}",
-        memory_kib / f64::from(1 << 20),
-        kernel.trim(),
-        file_system(&read("/proc/self/mounts"), dir)
-    )];
-    facts.extend(
-        binaries.iter().map(|binary| format!("{}: {}", binary.name, binary.program.version)),
-    );
-    // Where a program is installed does not matter.
-    let file_name = |word: String| match word.rsplit_once('/') {
-        Some((_, name)) if !name.is_empty() => name.to_owned(),
-        _ => word,
-    };
-    let command: Vec<String> = std::env::args().map(file_name).collect();
-    facts.push(format!("Command: `{}`", command.join(" ")));
-    facts
+#[derive(Debug, Serialize)]
+pub(super) struct Facts {
+    cpu: String,
+    cores: usize,
+    memory_kib: u64,
+    kernel: String,
+    file_system: String,
+    load_before: String,
+    load_after: String,
+    /// Names and versions.
+    servers: Vec<(String, String)>,
+    command: String,
+}
+
+impl Facts {
+    /// To be called at the end. `load_before` is the [`load_average`] of the start.
+    pub(super) fn new(binaries: &[Binary], dir: &Path, load_before: String) -> Self {
+        let memory = field(&read("/proc/meminfo"), "MemTotal").unwrap_or_default();
+        let server = |binary: &Binary| (binary.name.clone(), binary.program.version.clone());
+        // Where a program is installed does not matter.
+        let file_name = |word: String| match word.rsplit_once('/') {
+            Some((_, name)) if !name.is_empty() => name.to_owned(),
+            _ => word,
+        };
+        Self {
+            cpu: field(&read("/proc/cpuinfo"), "model name").unwrap_or_default(),
+            cores: std::thread::available_parallelism().map_or(1, usize::from),
+            memory_kib: memory.trim_end_matches(" kB").parse().unwrap_or(0),
+            kernel: read("/proc/sys/kernel/osrelease").trim().to_owned(),
+            file_system: file_system(&read("/proc/self/mounts"), dir),
+            load_before,
+            load_after: load_average(),
+            servers: binaries.iter().map(server).collect(),
+            command: std::env::args().map(file_name).collect::<Vec<_>>().join(" "),
+        }
+    }
+
+    /// The machine, the servers, the command and the load, one line each.
+    pub(super) fn lines(&self) -> Vec<String> {
+        let Self { cpu, cores, kernel, file_system, load_before, load_after, .. } = self;
+        let gib = self.memory_kib as f64 / f64::from(1 << 20);
+        let mut lines = vec![format!(
+            "Machine: {cpu}, {cores} cores, {gib:.1} GiB, Linux {kernel}, data on {file_system}"
+        )];
+        lines.extend(self.servers.iter().map(|(name, version)| format!("{name}: {version}")));
+        lines.push(format!("Command: `{}`", self.command));
+        lines.push(format!("Load average: {load_before} before, {load_after} after"));
+        lines
+    }
 }
 
 /// The load average of the last minute: what else the machine does.

@@ -18,8 +18,8 @@ use tokio::task::JoinSet;
 
 use super::binary::Binary;
 use super::cluster::Cluster;
-use super::metrics::{FAILED, LOST, Metrics, READY, Row, SLOWEST, WRITE_GAP};
-use super::settings::{RESTART_RATE, VALUE_BYTES};
+use super::metrics::{APPLIED, FAILED, GAP_BEFORE, LOST, Metrics, READY, Row, SLOWEST, WRITE_GAP};
+use super::settings::VALUE_BYTES;
 use crate::driver::{Pacer, Schedule};
 use crate::error::LoadError;
 use crate::grpc::{CallError, Connection, Endpoint, GrpcClient, methods};
@@ -47,11 +47,12 @@ const RECONNECT_POLL: Duration = Duration::from_millis(10);
 pub(super) fn run(
     name: &str,
     signal: Signal,
+    rate: f64,
     binary: &Binary,
     cluster: &mut Cluster,
 ) -> Result<Row, LoadError> {
     let leader = cluster.leader()?;
-    let writes = write_during(cluster, |cluster| {
+    let writes = write_during(cluster, rate, |cluster| {
         cluster.member(leader)?.signal(signal)?;
         std::thread::sleep(AFTER);
         Ok(())
@@ -65,10 +66,11 @@ pub(super) fn run(
 /// Restarts one member after the other, and checks every member for the acknowledged writes.
 pub(super) fn restart_all(
     name: &str,
+    rate: f64,
     binary: &Binary,
     cluster: &mut Cluster,
 ) -> Result<Row, LoadError> {
-    let writes = write_during(cluster, |cluster| {
+    let writes = write_during(cluster, rate, |cluster| {
         for index in 0..cluster.size() {
             cluster.restart(index)?;
             std::thread::sleep(AFTER_RESTART);
@@ -90,13 +92,16 @@ struct Writes {
 /// Writes on another thread, from [`BEFORE`] the call of `disrupt` until it returns.
 fn write_during(
     cluster: &mut Cluster,
+    rate: f64,
     disrupt: impl FnOnce(&mut Cluster) -> Result<(), LoadError>,
 ) -> Result<Writes, LoadError> {
     let (keys, endpoints) = (KeySpace::new("", WRITES_MAX)?, cluster.endpoints());
     let (written_keys, stop) = (keys.clone(), AtomicBool::new(false));
     std::thread::scope(|scope| {
         let writing = scope.spawn(|| {
-            block_on(async { Writers::connect(endpoints, written_keys).await?.run(&stop).await })
+            block_on(async {
+                Writers::connect(endpoints, written_keys).await?.run(rate, &stop).await
+            })
         });
         std::thread::sleep(BEFORE);
         let signalled = Instant::now();
@@ -116,14 +121,19 @@ fn check(
     ready: Duration,
 ) -> Result<Row, LoadError> {
     let Writes { keys, log, signalled, end } = writes;
-    let mut lost = 0_u64;
+    let (mut lost, mut applied) = (0_u64, 0);
     for endpoint in cluster.endpoints() {
         let found = block_on(read_revisions(&keys, &endpoint))?;
         let is_lost = |write: &&Acknowledged| found.get(&write.number) != Some(&write.revision);
-        lost = lost.max(log.acknowledged.iter().filter(is_lost).count() as u64);
+        let missing = log.acknowledged.iter().filter(is_lost).count();
+        lost = lost.max(missing as u64);
+        applied = applied.max(found.len() + missing - log.acknowledged.len());
     }
     let ms = |time: Duration| time.as_secs_f64() * 1e3;
+    let first = log.acknowledged.first().map_or(signalled, |write| write.at);
     let metrics = Metrics::from([
+        (GAP_BEFORE, ms(log.longest_gap(first, signalled))),
+        (APPLIED, applied as f64),
         (WRITE_GAP, ms(log.longest_gap(signalled, end))),
         (SLOWEST, ms(log.slowest)),
         (FAILED, log.failed as f64),
@@ -209,7 +219,7 @@ impl Writers {
     }
 
     /// Writes until `stop` is set and then waits for the responses.
-    async fn run(self: Rc<Self>, stop: &AtomicBool) -> Result<WriteLog, LoadError> {
+    async fn run(self: Rc<Self>, rate: f64, stop: &AtomicBool) -> Result<WriteLog, LoadError> {
         let mut reconnects = JoinSet::new();
         for connection in &self.connections {
             let grpc = GrpcClient::new(connection);
@@ -220,7 +230,7 @@ impl Writers {
                 }
             });
         }
-        let pacer = Pacer::new(Schedule::new(Instant::now(), RESTART_RATE));
+        let pacer = Pacer::new(Schedule::new(Instant::now(), rate));
         let (timer, end) = (Rc::clone(&pacer), Instant::now() + WRITING_TIME_MAX);
         let timer = tokio::task::spawn_local(async move { timer.release_until(end).await });
         let mut in_flight = JoinSet::new();

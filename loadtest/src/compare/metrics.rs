@@ -5,62 +5,77 @@ use std::fmt;
 
 use serde::{Serialize, Serializer};
 
+use crate::format::number;
 use crate::report::Report;
+use crate::results::WorkloadReport;
 
 /// A column of the result tables. Columns are ordered by their number.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Metric {
     column: u8,
+    /// The key in `figures` of the JSON report.
+    pub(super) id: &'static str,
     pub(super) name: &'static str,
     unit: &'static str,
 }
 
-const fn metric(column: u8, name: &'static str, unit: &'static str) -> Metric {
-    Metric { column, name, unit }
+const fn metric(column: u8, id: &'static str, name: &'static str, unit: &'static str) -> Metric {
+    Metric { column, id, name, unit }
 }
 
 /// Calls or events a second.
-pub(super) const RATE: Metric = metric(0, "rate", "/s");
-pub(super) const P50: Metric = metric(1, "p50", "ms");
-pub(super) const P99: Metric = metric(2, "p99", "ms");
-pub(super) const SERVER_CPU: Metric = metric(3, "server CPU", "us/op");
-pub(super) const GENERATOR_CPU: Metric = metric(4, "generator CPU", "us/op");
-pub(super) const PEAK_RSS: Metric = metric(5, "peak RSS", "MiB");
+pub(super) const RATE: Metric = metric(0, "rate", "rate", "/s");
+pub(super) const P50: Metric = metric(1, "p50_ms", "p50", "ms");
+pub(super) const P99: Metric = metric(2, "p99_ms", "p99", "ms");
+pub(super) const SERVER_CPU: Metric = metric(3, "server_cpu_us", "server CPU", "us/op");
+pub(super) const GENERATOR_CPU: Metric = metric(4, "generator_cpu_us", "generator CPU", "us/op");
+pub(super) const PEAK_RSS: Metric = metric(5, "peak_rss_bytes", "peak RSS", "MiB");
 /// Resident memory that is not backed by a file.
-pub(super) const ANON: Metric = metric(6, "anonymous", "MiB");
+pub(super) const ANON: Metric = metric(6, "anon_bytes", "anonymous", "MiB");
 /// Bytes written to storage.
-pub(super) const WRITTEN: Metric = metric(7, "written", "B/op");
+pub(super) const WRITTEN: Metric = metric(7, "written_bytes", "written", "B/op");
 /// Size of the data directories.
-pub(super) const DISK: Metric = metric(8, "disk", "MiB");
+pub(super) const DISK: Metric = metric(8, "disk_bytes", "disk", "MiB");
 /// From starting the process to its first response.
-pub(super) const READY: Metric = metric(9, "ready", "s");
+pub(super) const READY: Metric = metric(9, "ready_seconds", "ready", "s");
 /// The longest time without a successful write while members end or restart.
-pub(super) const WRITE_GAP: Metric = metric(10, "write gap", "ms");
+pub(super) const WRITE_GAP: Metric = metric(10, "gap_ms", "write gap", "ms");
 /// The longest time that a write waited for its response.
-pub(super) const SLOWEST: Metric = metric(11, "slowest", "ms");
-pub(super) const FAILED: Metric = metric(12, "failed", "writes");
+pub(super) const SLOWEST: Metric = metric(11, "slowest_ms", "slowest", "ms");
+pub(super) const FAILED: Metric = metric(12, "failed", "failed", "writes");
 /// Acknowledged writes that a member does not have.
-pub(super) const LOST: Metric = metric(13, "lost", "writes");
+pub(super) const LOST: Metric = metric(13, "lost", "lost", "writes");
 /// Until a member or a watcher had caught up.
-pub(super) const CAUGHT_UP: Metric = metric(14, "caught up", "s");
-pub(super) const P99_BEFORE: Metric = metric(15, "p99 before", "ms");
-pub(super) const P99_GROWTH: Metric = metric(16, "p99 growth", "times");
-pub(super) const P99_AFTER: Metric = metric(17, "p99 after", "ms");
-pub(super) const PUTS: Metric = metric(18, "puts", "/s");
+pub(super) const CAUGHT_UP: Metric = metric(14, "catch_up_seconds", "caught up", "s");
+pub(super) const P99_BEFORE: Metric = metric(15, "p99_before_ms", "p99 before", "ms");
+pub(super) const P99_GROWTH: Metric = metric(16, "p99_growth", "p99 growth", "times");
+pub(super) const P99_AFTER: Metric = metric(17, "p99_after_ms", "p99 after", "ms");
+pub(super) const PUTS: Metric = metric(18, "put_rate", "puts", "/s");
 /// Puts a second without watchers.
-pub(super) const PUTS_ALONE: Metric = metric(19, "puts alone", "/s");
-pub(super) const PUTS_RATIO: Metric = metric(20, "puts ratio", "times");
-pub(super) const PUT_CPU: Metric = metric(21, "put CPU", "us/put");
-pub(super) const RSS: Metric = metric(22, "RSS", "MiB");
-pub(super) const WATCHER_RSS: Metric = metric(23, "RSS per watcher", "B");
-pub(super) const WATCHER_ANON: Metric = metric(24, "anonymous per watcher", "B");
-pub(super) const RSS_BEFORE: Metric = metric(25, "RSS before", "MiB");
-pub(super) const RSS_STOPPED: Metric = metric(26, "RSS stopped", "MiB");
-pub(super) const RSS_AFTER: Metric = metric(27, "RSS after", "MiB");
+pub(super) const PUTS_ALONE: Metric = metric(19, "put_rate_alone", "puts alone", "/s");
+pub(super) const PUTS_RATIO: Metric = metric(20, "put_share", "puts ratio", "times");
+pub(super) const PUT_CPU: Metric = metric(21, "put_cpu_us", "put CPU", "us/put");
+pub(super) const RSS: Metric = metric(22, "rss_bytes", "RSS", "MiB");
+pub(super) const WATCHER_RSS: Metric = metric(23, "watcher_rss_bytes", "RSS per watcher", "B");
+pub(super) const WATCHER_ANON: Metric =
+    metric(24, "watcher_anon_bytes", "anonymous per watcher", "B");
+pub(super) const RSS_BEFORE: Metric = metric(25, "rss_before_bytes", "RSS before", "MiB");
+pub(super) const RSS_STOPPED: Metric = metric(26, "rss_stopped_bytes", "RSS stopped", "MiB");
+pub(super) const RSS_AFTER: Metric = metric(27, "rss_after_bytes", "RSS after", "MiB");
 /// Until all stopped watchers had received what they missed.
-pub(super) const RECOVERY: Metric = metric(28, "recovery", "s");
+pub(super) const RECOVERY: Metric = metric(28, "made_up_seconds", "recovery", "s");
 /// Events that had not arrived when the wait ended.
-pub(super) const PENDING: Metric = metric(29, "pending", "events");
+pub(super) const PENDING: Metric = metric(29, "pending", "pending", "events");
+/// The write gap before any member ends.
+pub(super) const GAP_BEFORE: Metric = metric(30, "gap_before_ms", "gap before", "ms");
+/// Failed writes that are stored nevertheless.
+pub(super) const APPLIED: Metric = metric(31, "applied", "applied", "writes");
+pub(super) const LEADER_CPU: Metric = metric(32, "leader_cpu_us", "leader CPU", "us/op");
+/// The mean of the followers.
+pub(super) const FOLLOWER_CPU: Metric = metric(33, "follower_cpu_us", "follower CPU", "us/op");
+/// The largest Kubernetes load that passed, and the smallest at which the server failed.
+pub(super) const CARRIES: Metric = metric(34, "carried_nodes", "carries", "nodes");
+pub(super) const FAILS_AT: Metric = metric(35, "failed_nodes", "fails at", "nodes");
 
 impl Metric {
     /// The heading of a column with values.
@@ -71,7 +86,7 @@ impl Metric {
     pub(super) fn format(self, value: f64) -> String {
         match self.unit {
             "MiB" => thousands(value / f64::from(1 << 20)),
-            "B" | "B/op" | "writes" | "events" => thousands(value),
+            "B" | "B/op" | "writes" | "events" | "nodes" => thousands(value),
             _ => match value.abs() {
                 v if v >= 1000.0 => thousands(value),
                 v if v >= 100.0 => format!("{value:.0}"),
@@ -89,17 +104,8 @@ impl Serialize for Metric {
     }
 }
 
-/// A whole number with commas between thousands.
 fn thousands(value: f64) -> String {
-    let digits = format!("{value:.0}");
-    let mut text = String::new();
-    for (position, digit) in digits.chars().enumerate() {
-        if position > 0 && (digits.len() - position).is_multiple_of(3) {
-            text.push(',');
-        }
-        text.push(digit);
-    }
-    text
+    number(value.round())
 }
 
 /// Values in the units of their metrics; MiB are bytes.
@@ -117,13 +123,16 @@ pub(super) struct Row {
     pub(super) failures: u64,
     /// Failed calls by error text.
     pub(super) errors: BTreeMap<String, u64>,
+    /// The operations by second, for the charts.
+    #[serde(skip)]
+    pub(super) timeline: Option<WorkloadReport>,
 }
 
 impl Row {
     pub(super) fn new(work: &str, server: &str, metrics: Metrics) -> Self {
         let (work, server) = (work.to_owned(), server.to_owned());
         let errors = BTreeMap::new();
-        Self { work, server, clients: None, metrics, failures: 0, errors }
+        Self { work, server, clients: None, metrics, failures: 0, errors, timeline: None }
     }
 
     /// The row of a report. With watchers its operations are events, else calls.
@@ -149,17 +158,25 @@ impl Row {
             metrics.extend(watch.server_cpu_us_per_event.map(|cpu| (SERVER_CPU, cpu)));
             metrics.remove(&WRITTEN);
             errors.extend(watch.errors.clone());
-            for (text, count) in [
-                ("events missing", watch.missing),
-                ("events duplicated", watch.duplicated),
-                ("events out of order", watch.out_of_order),
-                ("revisions split", watch.split),
-                ("events unexpected", watch.unexpected),
-            ] {
-                errors.extend((count > 0).then(|| (text.to_owned(), count)));
-            }
+            errors.extend(watch.violations());
         }
-        Self { failures: report.failures(), errors, ..Self::new(work, server, metrics) }
+        let reading = report.meter.as_ref().map(|meter| meter.finish(report.seconds));
+        let timeline = reading
+            .map(|it| WorkloadReport::new(server.to_owned(), it, errors.clone(), report.seconds));
+        Self { failures: report.failures(), errors, timeline, ..Self::new(work, server, metrics) }
+    }
+
+    /// Divides the server's CPU time between the process `leader` and the others, if there are any.
+    pub(super) fn add_cpu_by_role(&mut self, report: &Report, leader: u32) {
+        let Some(server) = report.server.as_ref().filter(|it| it.processes.len() > 1) else {
+            return;
+        };
+        let followers = (server.processes.len() - 1) as f64;
+        for process in &server.processes {
+            let (metric, count) =
+                if process.pid == leader { (LEADER_CPU, 1.0) } else { (FOLLOWER_CPU, followers) };
+            *self.metrics.entry(metric).or_default() += process.cpu_us_per_call / count;
+        }
     }
 }
 

@@ -9,26 +9,30 @@ mod catch_up;
 mod cluster;
 mod environment;
 mod failover;
+mod kubernetes;
 mod metrics;
 mod picture;
+mod report;
 mod settings;
 mod summary;
 mod watch_work;
 mod works;
 
 use std::net::Ipv4Addr;
+use std::num::NonZeroUsize;
 use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::Args;
-use serde::Serialize;
 
 use crate::error::LoadError;
-use crate::parse::duration;
-use crate::report::{json_line, write_file};
+use crate::parse::{default_threads, duration, rate};
+use crate::report::{write_file, write_json};
 use crate::server_security::ServerSecurity;
 use binary::Binary;
+use environment::Facts;
 use metrics::Row;
+use report::Comparison;
 use settings::{Settings, new_dir};
 
 #[derive(Debug, Clone, Args)]
@@ -60,7 +64,8 @@ pub(crate) struct CompareArgs {
     /// get), logins-N (put-64 beside N logins a second, needs --auth), count, restart, watch-N,
     /// watch-flat-N, watch-proxy-N, watch-paced-N, watch-own-N, watch-create-N, watch-memory-SxN,
     /// watch-slow-N, watch-past-N; with --members 3 also failover-kill, failover-stop, catch-up-N,
-    /// rolling-restart, swap. docs/LOADTEST.md explains them.
+    /// rolling-restart, swap; kubernetes-N (the limit, searched from N nodes).
+    /// docs/LOADTEST.md explains them.
     #[arg(
         long,
         value_delimiter = ',',
@@ -90,19 +95,33 @@ pub(crate) struct CompareArgs {
     /// Draw the results of watch-flat-N and watch-paced-N over N to this SVG file.
     #[arg(long, value_name = "FILE")]
     picture: Option<PathBuf>,
-}
-
-#[derive(Debug, Serialize)]
-struct Comparison {
-    environment: Vec<String>,
-    medians: Vec<Row>,
-    ratios: Vec<Row>,
-    rounds: Vec<Vec<Row>>,
+    /// Write a report with charts to this file.
+    #[arg(long, value_name = "FILE")]
+    html: Option<PathBuf>,
+    /// Connections of each workload.
+    #[arg(long, default_value = "8")]
+    connections: NonZeroUsize,
+    /// Threads of the generator [default: 1, or 2 on more than 2 cores].
+    #[arg(long)]
+    threads: Option<NonZeroUsize>,
+    /// Calls a second while members fail, restart or catch up.
+    #[arg(long, value_parser = rate, default_value = "500")]
+    rate: f64,
+    /// A further flag for castd; may be given several times.
+    #[arg(long, value_name = "FLAG", allow_hyphen_values = true)]
+    castd_arg: Vec<String>,
+    /// A further flag for every etcd; may be given several times.
+    #[arg(long, value_name = "FLAG", allow_hyphen_values = true)]
+    etcd_arg: Vec<String>,
+    /// More failures than this make the exit status 1.
+    #[arg(long, default_value = "0")]
+    max_errors: u64,
 }
 
 /// Runs the comparison. Returns whether it found no failure.
 pub(crate) fn run(args: &CompareArgs) -> Result<bool, LoadError> {
-    let mut binaries = Binary::all(args.castd.as_deref(), &args.etcd)?;
+    let mut binaries =
+        Binary::all(args.castd.as_deref(), &args.castd_arg, &args.etcd, &args.etcd_arg)?;
     if !args.mixed.is_empty() {
         let castd = binaries.remove(0);
         for castds in args.mixed.iter().rev() {
@@ -124,10 +143,12 @@ pub(crate) fn run(args: &CompareArgs) -> Result<bool, LoadError> {
         members: args.members.max(1),
         seconds: args.seconds,
         warmup: args.warmup,
+        connections: args.connections.get(),
+        threads: args.threads.map_or_else(default_threads, NonZeroUsize::get),
+        restart_rate: args.rate,
         dir: &dir,
         security,
     };
-    let mut environment = environment::describe(&binaries, &dir);
     let load_before = environment::load_average();
     let mut rounds = Vec::new();
     for round in 0..args.rounds {
@@ -149,13 +170,16 @@ pub(crate) fn run(args: &CompareArgs) -> Result<bool, LoadError> {
         }
         rounds.push(rows);
     }
-    let load_after = environment::load_average();
-    environment.push(format!("Load average: {load_before} before, {load_after} after"));
+    let facts = Facts::new(&binaries, &dir, load_before);
     let medians = summary::medians(&rounds);
     let ratios = summary::ratios(&medians, &binaries[0].name);
-    let comparison = Comparison { environment, medians, ratios, rounds };
+    let comparison = Comparison { facts, medians, ratios, rounds, first: binaries[0].name.clone() };
     publish(&comparison, args)?;
-    Ok(comparison.medians.iter().all(|row| row.failures == 0))
+    let has_passed = comparison.failures() <= args.max_errors;
+    if let Some(path) = &args.html {
+        comparison.page(has_passed, args.seconds.as_secs_f64()).write(path)?;
+    }
+    Ok(has_passed)
 }
 
 fn add_rows(rows: &mut Vec<Row>, round: usize, new: Vec<Row>) {
@@ -164,7 +188,7 @@ fn add_rows(rows: &mut Vec<Row>, round: usize, new: Vec<Row>) {
 }
 
 fn publish(comparison: &Comparison, args: &CompareArgs) -> Result<(), LoadError> {
-    let facts: String = comparison.environment.iter().map(|fact| format!("- {fact}\n")).collect();
+    let facts: String = comparison.facts.lines().iter().map(|fact| format!("- {fact}\n")).collect();
     let tables = summary::markdown(&comparison.medians, &comparison.ratios);
     let text = format!("{facts}\n{tables}");
     println!("{text}");
@@ -174,8 +198,5 @@ fn publish(comparison: &Comparison, args: &CompareArgs) -> Result<(), LoadError>
     if let Some(path) = &args.picture {
         write_file(path, &picture::draw(&comparison.medians))?;
     }
-    if let Some(path) = &args.json_file {
-        write_file(path, &format!("{}\n", json_line(comparison)))?;
-    }
-    Ok(())
+    write_json(args.json_file.as_deref(), &comparison.to_json())
 }

@@ -6,19 +6,16 @@ use std::time::Duration;
 use tempfile::TempDir;
 
 use super::cluster::Cluster;
-use crate::driver::{Plan, Workload, measure};
+use crate::driver::{Meter, Plan, Workload, measure};
 use crate::error::LoadError;
 use crate::grpc::Endpoint;
-use crate::parse::{default_threads, size};
+use crate::parse::size;
 use crate::report::Report;
 use crate::server_security::ServerSecurity;
 
 pub(super) const VALUE_BYTES: usize = 256;
 pub(super) const KEYS: u64 = 10_000;
 pub(super) const FILL_CLIENTS: usize = 256;
-/// Calls a second while a member restarts.
-pub(super) const RESTART_RATE: f64 = 500.0;
-const CONNECTIONS: usize = 8;
 /// How long responses and events are waited for at the end of a workload.
 pub(super) const DRAIN: Duration = Duration::from_secs(30);
 
@@ -31,6 +28,10 @@ pub(super) struct Settings<'a> {
     pub(super) seconds: Duration,
     /// Load before each measured window.
     pub(super) warmup: Duration,
+    pub(super) connections: usize,
+    pub(super) threads: usize,
+    /// Calls a second while a member restarts.
+    pub(super) restart_rate: f64,
     /// Where the data directories are created.
     pub(super) dir: &'a Path,
     pub(super) security: ServerSecurity,
@@ -48,17 +49,17 @@ impl Settings<'_> {
     /// A closed loop with the same number of connections to each endpoint.
     pub(super) fn plan(&self, endpoints: Vec<Endpoint>, pids: Vec<u32>, clients: usize) -> Plan {
         Plan {
-            connections: CONNECTIONS.next_multiple_of(endpoints.len().max(1)),
+            connections: self.connections.next_multiple_of(endpoints.len().max(1)),
             endpoints,
             clients,
-            threads: default_threads(),
+            threads: self.threads,
             rate: None,
             warmup: self.warmup,
             duration: self.seconds,
             total: None,
             drain: DRAIN,
             pids,
-            stop: None,
+            ..Plan::default()
         }
     }
 
@@ -77,5 +78,6 @@ pub(super) fn parse_count(name: &str, prefix: &str) -> Result<u64, LoadError> {
 }
 
 pub(super) fn report<W: Workload>(workload: &W, plan: &Plan) -> Result<Report, LoadError> {
-    Ok(Report::new(&measure(workload, plan)?))
+    let plan = Plan { meter: Some(Meter::default()), ..plan.clone() };
+    Ok(Report::new(&measure(workload, &plan)?))
 }

@@ -9,13 +9,15 @@ use super::metrics::{
     PUT_CPU, PUTS, PUTS_ALONE, PUTS_RATIO, RATE, RECOVERY, RSS, RSS_AFTER, RSS_BEFORE, RSS_STOPPED,
     Row, SERVER_CPU, WATCHER_ANON, WATCHER_RSS,
 };
-use super::settings::{Settings, VALUE_BYTES, parse_count};
-use crate::driver::Plan;
+use super::settings::{DRAIN, Settings, VALUE_BYTES, parse_count};
+use crate::driver::{Meter, Plan};
 use crate::error::LoadError;
 use crate::report::Report;
 use crate::work::watch::{self, Scenario, WatchOptions, WatchReport};
 
 const CLIENTS: usize = 64;
+/// How long a watcher may take to receive the history.
+const PAST_PATIENCE: Duration = Duration::from_secs(60);
 /// Puts a second with watchers of one key.
 const ONE_KEY_RATE: f64 = 50.0;
 /// Events a second of `watch-paced-N`.
@@ -102,10 +104,10 @@ impl WatchWork {
         let options = self.options();
         let mut alone = None;
         if self.kind == Kind::OwnKeys {
-            let no_watchers = WatchOptions { watchers: 0, ..options };
-            alone = Some(watch::run(&no_watchers, value_bytes, &plan)?);
+            let no_watchers = WatchOptions { watchers: 0, ..options.clone() };
+            alone = Some(watch::run(&no_watchers, value_bytes, &plan, None)?);
         }
-        let report = watch::run(&options, value_bytes, &plan)?;
+        let report = watch::run(&options, value_bytes, &plan, Some(&Meter::default()))?;
         let mut row = Row::from_report(name, &binary.name, &report);
         row.failures += alone.as_ref().map_or(0, Report::failures);
         if let Some(watch) = &report.watch {
@@ -143,6 +145,9 @@ impl WatchWork {
         let usual = WatchOptions {
             watchers: self.count,
             streams: self.streams as usize,
+            key_prefix: String::new(),
+            grace: DRAIN,
+            patience: PAST_PATIENCE,
             ..WatchOptions::default()
         };
         match self.kind {

@@ -13,7 +13,7 @@ use super::settings::{
 };
 use super::summary::EMPTY_CALL;
 use super::watch_work::WatchWork;
-use super::{catch_up, failover};
+use super::{catch_up, failover, kubernetes};
 use crate::driver::Plan;
 use crate::error::LoadError;
 use crate::keys::{KeySpace, Values};
@@ -53,6 +53,10 @@ pub(super) enum Work {
         rate: u64,
     },
     Watch(WatchWork),
+    /// The limit of the Kubernetes profile, searched from this number of nodes.
+    Kubernetes {
+        nodes: u64,
+    },
     /// `fill`, `count` and `restart`, which share the keys.
     ManyKeys {
         keys: u64,
@@ -121,6 +125,9 @@ fn parse_one(name: &str) -> Result<Work, LoadError> {
     if name.starts_with("catch-up-") {
         return Ok(Work::CatchUp { entries: parse_count(name, "catch-up-")? });
     }
+    if name.starts_with("kubernetes-") {
+        return Ok(Work::Kubernetes { nodes: parse_count(name, "kubernetes-")? });
+    }
     if name.starts_with("connect-") {
         return Ok(Work::Connect { clients: parse_count(name, "connect-")? as usize });
     }
@@ -187,8 +194,9 @@ impl Work {
         let rows = match self {
             Self::Calls { operation, clients } => {
                 let plan = settings.cluster_plan(&cluster, *clients);
-                let row =
-                    Row::from_report(name, &binary.name, &calls(*operation, &plan, &cluster)?);
+                let called = calls(*operation, &plan, &cluster)?;
+                let mut row = Row::from_report(name, &binary.name, &called);
+                row.add_cpu_by_role(&called, cluster.member(cluster.leader()?)?.pid());
                 vec![Row { clients: self.clients(), ..row }]
             }
             Self::Json { operation, clients } => {
@@ -232,9 +240,16 @@ impl Work {
                 }
                 rows
             }
-            Self::Failover(signal) => vec![failover::run(name, *signal, binary, &mut cluster)?],
+            Self::Failover(signal) => {
+                vec![failover::run(name, *signal, settings.restart_rate, binary, &mut cluster)?]
+            }
             Self::RollingRestart | Self::Swap => {
-                vec![failover::restart_all(name, binary, &mut cluster)?]
+                vec![failover::restart_all(name, settings.restart_rate, binary, &mut cluster)?]
+            }
+            Self::Kubernetes { nodes } => {
+                // Each run of the search has its own cluster.
+                cluster.stop(Signal::KILL)?;
+                return Ok(vec![kubernetes::run(name, *nodes, binary, settings)?]);
             }
             Self::CatchUp { entries } => {
                 vec![catch_up::run(name, *entries, binary, settings, &mut cluster)?]

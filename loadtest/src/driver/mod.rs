@@ -3,18 +3,26 @@
 //! Owns: a thread with its own runtime for each part of the connections.
 //! Receives: a [`Workload`] that defines the calls, and a [`Plan`] with their number and timing.
 //! Returns: [`Measured`]: latencies, errors, CPU time and memory.
-//! Never: does more between two calls of a client than read the clock twice.
+//! Never: allocates or does I/O between two successful calls of a client, except for the series.
 
+mod budget;
+mod gate;
+mod meter;
 mod pacing;
 mod plan;
 mod recorder;
 mod run;
+mod shape;
 mod window;
 
+pub(crate) use budget::WriteBudget;
+pub(crate) use gate::StartGate;
+pub(crate) use meter::{Meter, Reading, Second};
 pub(crate) use pacing::{Pacer, Schedule};
-pub(crate) use plan::Plan;
+pub(crate) use plan::{COUNTED_DURATION_MAX, Plan};
 pub(crate) use recorder::Recorder;
 pub(crate) use run::{Measured, measure};
+pub(crate) use shape::{Shape, Slope};
 pub(crate) use window::Window;
 
 use std::rc::Rc;
@@ -28,9 +36,31 @@ pub(crate) struct Partition {
     pub(crate) count: usize,
 }
 
+/// What a successful call did.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Done {
+    /// Index in [`Workload::kinds`].
+    pub(crate) kind: usize,
+    /// Keys read or written.
+    pub(crate) keys: u64,
+}
+
+impl Done {
+    pub(crate) const ONE: Self = Self::keys(1);
+
+    pub(crate) const fn keys(keys: u64) -> Self {
+        Self { kind: 0, keys }
+    }
+}
+
 /// Makes one call after the other.
 pub(crate) trait Client: 'static {
-    async fn call(&mut self) -> Result<(), CallError>;
+    async fn call(&mut self) -> Result<Done, CallError>;
+
+    /// Runs after each successful call, and is not part of its latency.
+    async fn after_call(&mut self) -> Result<(), CallError> {
+        Ok(())
+    }
 
     /// The gRPC client of the calls, which is reconnected after a lost connection.
     fn grpc(&self) -> &GrpcClient;
@@ -43,6 +73,16 @@ pub(crate) trait Workload: Send + Sync {
     type Client: Client;
     /// What a thread returns besides latencies.
     type Output: Send + 'static;
+
+    /// Names of the kinds of calls, if there are several.
+    fn kinds(&self) -> &'static [&'static str] {
+        &[]
+    }
+
+    /// The most bytes that one call adds to the store.
+    fn call_bytes(&self) -> u64 {
+        0
+    }
 
     /// Prepares the state of a thread before the run starts.
     fn state(&self, partition: Partition) -> Self::State;

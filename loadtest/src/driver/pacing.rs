@@ -17,32 +17,40 @@ use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 use tokio::sync::Semaphore;
 
+use super::Shape;
+
 /// Calls that become due at once, at most: a delayed generator catches up in steps.
 const BURST_MAX: u64 = 1 << 20;
 
-/// Calls at a constant rate.
-#[derive(Debug, Clone, Copy, PartialEq)]
+/// Calls at a given rate.
+#[derive(Debug, Clone, PartialEq)]
 pub(crate) struct Schedule {
     start: Instant,
-    interval_ns: f64,
+    rate: f64,
+    shape: Shape,
 }
 
 impl Schedule {
     /// `rate` calls a second, the first one at `start`.
     pub(crate) fn new(start: Instant, rate: f64) -> Self {
-        Self { start, interval_ns: 1e9 / rate }
+        Self { start, rate, shape: Shape::default() }
+    }
+
+    pub(super) fn with_shape(self, shape: Shape) -> Self {
+        Self { shape, ..self }
     }
 
     /// When call number `call` is due, counted from 0.
     fn due_at(&self, call: u64) -> Instant {
-        self.start + Duration::from_nanos((call as f64 * self.interval_ns) as u64)
+        let seconds = self.shape.seconds_until(call as f64 / self.rate);
+        self.start + Duration::from_nanos((seconds * 1e9).round() as u64)
     }
 
     /// Number of calls that are due at `now`.
     fn due_by(&self, now: Instant) -> u64 {
         let Some(elapsed) = now.checked_duration_since(self.start) else { return 0 };
-        let mut due = (elapsed.as_nanos() as f64 / self.interval_ns) as u64;
-        // The quotient may be too small by rounding.
+        let mut due = (self.shape.area(elapsed.as_secs_f64()) * self.rate) as u64;
+        // The product may be too small by rounding.
         while self.due_at(due) <= now {
             due += 1;
         }
@@ -78,11 +86,16 @@ impl Pacer {
         self.released.get() - self.taken.get()
     }
 
+    /// Ends the run early.
+    pub(super) fn close(&self) {
+        self.permits.close();
+    }
+
     /// Releases calls as they become due, until `end`.
     pub(crate) async fn release_until(&self, end: Instant) -> io::Result<()> {
         let timer = Timer::new()?;
         let last_moment = end - Duration::from_nanos(1);
-        loop {
+        while !self.permits.is_closed() {
             let now = Instant::now();
             let due = self.schedule.due_by(now.min(last_moment));
             let released = (due - self.released.get()).min(BURST_MAX);
@@ -96,6 +109,7 @@ impl Pacer {
             }
             timer.wait_until(self.schedule.due_at(self.released.get()).min(end)).await?;
         }
+        Ok(())
     }
 }
 

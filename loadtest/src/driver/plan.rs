@@ -1,12 +1,19 @@
 //! How many calls go where, when, and for how long.
 
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use super::{Meter, Shape, StartGate, WriteBudget};
 use crate::grpc::Endpoint;
+use crate::interrupt;
 
-#[derive(Debug, Clone)]
+/// The longest run that is limited by its number of calls only.
+pub(crate) const COUNTED_DURATION_MAX: Duration = Duration::from_secs(3600);
+/// The longest drain after Ctrl-C.
+const INTERRUPTED_DRAIN: Duration = Duration::from_secs(2);
+
+#[derive(Debug, Clone, Default)]
 pub(crate) struct Plan {
     /// Connections are distributed over the servers in turn.
     pub(crate) endpoints: Vec<Endpoint>,
@@ -20,6 +27,10 @@ pub(crate) struct Plan {
     /// from the moment the call was due. Without it the loop is closed: each client makes its
     /// next call when it has the response to the last one.
     pub(crate) rate: Option<f64>,
+    /// Changes of the rate, from the start of the warmup.
+    pub(crate) shape: Shape,
+    /// Delay of all calls of the open loop.
+    pub(crate) offset: Duration,
     /// Load before the measured window.
     pub(crate) warmup: Duration,
     /// Length of the measured window.
@@ -32,9 +43,42 @@ pub(crate) struct Plan {
     pub(crate) pids: Vec<u32>,
     /// Ends the run early once it is set.
     pub(crate) stop: Option<Arc<AtomicBool>>,
+    /// Ends the run early once it is exhausted.
+    pub(crate) budget: Option<Arc<WriteBudget>>,
+    /// Delays the first call until other workloads are ready.
+    pub(crate) gate: Option<Arc<StartGate>>,
+    /// Receives the calls as they end.
+    pub(crate) meter: Option<Meter>,
 }
 
 impl Plan {
+    /// The same clients make `total` calls, as fast as the server answers.
+    pub(crate) fn counted(&self, total: u64) -> Self {
+        Self {
+            rate: None,
+            warmup: Duration::ZERO,
+            duration: COUNTED_DURATION_MAX,
+            total: Some(total),
+            ..self.clone()
+        }
+    }
+
+    /// The plan of calls that prepare this run, and are not measured.
+    pub(crate) fn preparation(&self, clients: usize) -> Self {
+        Self { clients, pids: Vec::new(), gate: None, meter: None, ..self.clone() }
+    }
+
+    pub(crate) fn is_stopped(&self) -> bool {
+        interrupt::is_requested()
+            || self.stop.as_ref().is_some_and(|stop| stop.load(Ordering::Relaxed))
+            || self.budget.as_ref().is_some_and(|budget| budget.is_exhausted())
+    }
+
+    /// How long to wait from now on for what is in flight.
+    pub(crate) fn drain_time(&self) -> Duration {
+        if interrupt::is_requested() { self.drain.min(INTERRUPTED_DRAIN) } else { self.drain }
+    }
+
     /// The same plan without connections that have no client, and threads that have no
     /// connection.
     pub(super) fn trimmed(mut self) -> Self {
@@ -69,13 +113,7 @@ mod tests {
             connections,
             clients,
             threads,
-            rate: None,
-            warmup: Duration::ZERO,
-            duration: Duration::ZERO,
-            total: None,
-            drain: Duration::ZERO,
-            pids: Vec::new(),
-            stop: None,
+            ..Plan::default()
         }
     }
 

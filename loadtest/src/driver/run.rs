@@ -3,7 +3,7 @@
 use std::cell::RefCell;
 use std::rc::Rc;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{SyncSender, sync_channel};
 use std::time::{Duration, Instant};
 
@@ -12,9 +12,9 @@ use tokio::task::JoinSet;
 
 use super::{Client, Pacer, Partition, Plan, Recorder, Schedule, Window, Workload};
 use crate::error::LoadError;
-use crate::grpc::{Connection, GrpcClient};
+use crate::grpc::{CallError, Connection, GrpcClient};
 use crate::process::Usage;
-use crate::runtime::block_on;
+use crate::runtime::{BusyClock, POLL, block_on, until};
 
 /// Between the start signal and the first call, so that all threads have received it.
 const START_DELAY: Duration = Duration::from_millis(2);
@@ -31,6 +31,19 @@ pub(crate) struct Measured<T> {
     pub(crate) seconds: f64,
     /// Resources used in the window.
     pub(crate) usage: Usage,
+}
+
+impl<T> Measured<T> {
+    /// Fails unless all calls were made and succeeded. `action` is what was tried.
+    pub(crate) fn complete(self, action: &str) -> Result<Self, LoadError> {
+        match self.recorder.errors.first_key_value() {
+            _ if self.plan.is_stopped() => Err(LoadError::Interrupted),
+            Some((text, count)) => {
+                Err(LoadError::Usage(format!("{action}: {text} ({count} times)")))
+            }
+            None => Ok(self),
+        }
+    }
 }
 
 /// Runs `workload`. Failed calls are counted, not returned as errors.
@@ -61,19 +74,31 @@ pub(crate) fn measure<W: Workload>(
         for _ in 0..plan.threads {
             ready.recv().map_err(|_| LoadError::Thread)??;
         }
-        let start = Instant::now() + START_DELAY;
+        let start =
+            plan.gate.as_ref().map_or_else(|| Instant::now() + START_DELAY, |gate| gate.wait());
         let window = Window::new(start, plan.warmup, plan.duration, plan.total.is_some());
+        if let Some(meter) = &plan.meter {
+            meter.start(window);
+        }
+        // An unknown process is an error before the first call. One that dies later is not.
+        Usage::sample(&plan.pids)?;
+        let sample = || Usage::sample(&plan.pids).or_else(|_| Usage::sample(&[]));
         start_sender.send(Some(window)).map_err(|_| LoadError::Thread)?;
 
-        std::thread::sleep(window.begin.saturating_duration_since(Instant::now()));
-        let before = Usage::sample(&plan.pids)?;
+        while let Some(left) = window.begin.checked_duration_since(Instant::now())
+            && !plan.is_stopped()
+        {
+            std::thread::sleep(left.min(POLL));
+        }
+        let before = sample()?;
         let ended_early = (0..plan.threads).all(|_| {
             let left = window.end.saturating_duration_since(Instant::now());
             !left.is_zero() && finished.recv_timeout(left).is_ok()
         });
-        let usage = Usage::sample(&plan.pids)?.since(&before);
+        let usage = sample()?.since(&before);
+        let elapsed = window.begin.elapsed();
 
-        let mut recorder = Recorder::new(window);
+        let mut recorder = Recorder::new(window, workload.kinds(), None);
         let mut outputs = Vec::with_capacity(plan.threads);
         for thread in threads {
             let (part, output) = thread.join().map_err(|_| LoadError::Thread)??;
@@ -82,7 +107,7 @@ pub(crate) fn measure<W: Workload>(
         }
         let duration = match recorder.last_end {
             Some(last) if ended_early => last.saturating_duration_since(window.begin),
-            _ => plan.duration,
+            _ => plan.duration.min(elapsed),
         };
         let seconds = duration.as_secs_f64();
         Ok(Measured { plan, recorder, outputs, seconds, usage })
@@ -94,21 +119,16 @@ pub(crate) fn measure<W: Workload>(
 struct CallLimit {
     total: Option<u64>,
     started: AtomicU64,
-    stop: Option<Arc<AtomicBool>>,
 }
 
 impl CallLimit {
     fn new(plan: &Plan) -> Self {
-        Self { total: plan.total, started: AtomicU64::new(0), stop: plan.stop.clone() }
+        Self { total: plan.total, started: AtomicU64::new(0) }
     }
 
     /// Counts a call of the window; `false` if it exceeds the limit.
     fn take(&self) -> bool {
         self.total.is_none_or(|total| self.started.fetch_add(1, Ordering::Relaxed) < total)
-    }
-
-    fn is_stopped(&self) -> bool {
-        self.stop.as_ref().is_some_and(|stop| stop.load(Ordering::Relaxed))
     }
 }
 
@@ -143,12 +163,22 @@ impl LoadThread {
         tokio::time::sleep_until(window.start.into()).await;
 
         let thread_rate = self.plan.rate.map(|rate| rate / self.plan.threads as f64);
-        let pacer = thread_rate.map(|rate| Pacer::new(Schedule::new(window.start, rate)));
+        let first = window.start + self.plan.offset;
+        let schedule = |rate| Schedule::new(first, rate).with_shape(self.plan.shape.clone());
+        let pacer = thread_rate.map(schedule).map(Pacer::new);
         let timer = pacer.clone().map(|pacer| {
             tokio::task::spawn_local(async move { pacer.release_until(window.end).await })
         });
-        let recorder = RefCell::new(Recorder::new(window));
-        let shared = Rc::new(Shared { window, limit: Arc::clone(&self.limit), recorder, pacer });
+        let recorder = Recorder::new(window, workload.kinds(), self.plan.meter.clone());
+        let shared = Rc::new(Shared {
+            plan: self.plan.clone(),
+            window,
+            limit: Arc::clone(&self.limit),
+            call_bytes: workload.call_bytes(),
+            recorder: RefCell::new(recorder),
+            pacer,
+        });
+        let busy = BusyClock::start();
         let mut clients = JoinSet::new();
         for (connection, number) in &connections {
             for client in self.plan.clients_of(*number) {
@@ -157,8 +187,13 @@ impl LoadThread {
             }
         }
         let all_ended = async { while clients.join_next().await.is_some() {} };
-        let deadline = window.end + self.plan.drain;
-        let is_late = tokio::time::timeout_at(deadline.into(), all_ended).await.is_err();
+        let is_late = tokio::select! {
+            () = all_ended => false,
+            () = shared.drained() => true,
+        };
+        if let Some(meter) = &self.plan.meter {
+            meter.record_busy(busy.share());
+        }
         let unanswered = clients.len() as u64;
         clients.abort_all();
         // `measure` does not wait for this after an error.
@@ -167,7 +202,7 @@ impl LoadThread {
             timer.abort();
         }
         let mut recorder = shared.recorder.borrow().clone();
-        if is_late {
+        if is_late && unanswered > 0 {
             recorder.count_errors("no response before the end of the run".into(), unanswered);
         }
         recorder.unsent = shared.pacer.as_ref().map_or(0, |pacer| pacer.unsent());
@@ -188,6 +223,9 @@ impl LoadThread {
 
 /// What the clients of a thread share.
 struct Shared {
+    plan: Plan,
+    /// See [`Workload::call_bytes`].
+    call_bytes: u64,
     window: Window,
     limit: Arc<CallLimit>,
     recorder: RefCell<Recorder>,
@@ -202,22 +240,44 @@ impl Shared {
             None => Instant::now(),
             Some(pacer) => pacer.next().await?,
         };
-        let is_over = due >= self.window.end || self.limit.is_stopped();
+        let is_over = due >= self.window.end || self.plan.is_stopped();
         let is_exhausted = due >= self.window.begin && !self.limit.take();
-        (!is_over && !is_exhausted).then_some(due)
+        let fits = || self.plan.budget.as_ref().is_none_or(|budget| budget.take(self.call_bytes));
+        (!is_over && !is_exhausted && fits()).then_some(due)
+    }
+
+    /// Waits until the run has ended or was stopped, and then for the time of the drain.
+    async fn drained(&self) {
+        let stopped = until(|| self.plan.is_stopped());
+        if tokio::time::timeout_at(self.window.end.into(), stopped).await.is_ok()
+            && let Some(pacer) = &self.pacer
+        {
+            pacer.close();
+        }
+        tokio::time::sleep(self.plan.drain_time()).await;
     }
 }
 
 async fn run_client<C: Client>(mut client: C, shared: Rc<Shared>) {
     while let Some(due) = shared.next_call().await {
-        match client.call().await {
-            Ok(()) => shared.recorder.borrow_mut().record_success(due, Instant::now()),
-            Err(error) => {
-                shared.recorder.borrow_mut().record_error(&error);
-                if error.is_connection_lost() {
-                    client.grpc().reconnect().await;
-                }
+        let result = match client.call().await {
+            Ok(done) => {
+                shared.recorder.borrow_mut().record_success(due, Instant::now(), done);
+                client.after_call().await
             }
+            Err(error) => Err(error),
+        };
+        let is_lost = result.as_ref().is_err_and(CallError::is_connection_lost);
+        if let Some(budget) = &shared.plan.budget {
+            budget.settle(shared.call_bytes, !is_lost);
+        }
+        if let Err(error) = result {
+            shared.recorder.borrow_mut().record_error(&error);
+        }
+        if is_lost {
+            client.grpc().reconnect().await;
+            // A call can fail without ever waiting, and other tasks have to run.
+            tokio::task::yield_now().await;
         }
     }
 }
@@ -228,12 +288,7 @@ mod tests {
 
     #[test]
     fn limit_grants_exactly_its_total() {
-        let stop = Arc::new(AtomicBool::new(false));
-        let started = AtomicU64::new(0);
-        let limit = CallLimit { total: Some(3), started, stop: Some(Arc::clone(&stop)) };
+        let limit = CallLimit { total: Some(3), started: AtomicU64::new(0) };
         assert_eq!((0..10).filter(|_| limit.take()).count(), 3);
-        assert!(!limit.is_stopped());
-        stop.store(true, Ordering::Relaxed);
-        assert!(limit.is_stopped());
     }
 }

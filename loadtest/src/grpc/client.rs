@@ -5,6 +5,7 @@ use std::future::poll_fn;
 use std::rc::Rc;
 
 use bytes::{Bytes, BytesMut};
+use castd_client::Rpc;
 use h2::client::{ResponseFuture, SendRequest};
 use h2::{RecvStream, SendStream};
 use http::header::{CONTENT_TYPE, HeaderMap, HeaderValue, TE};
@@ -14,7 +15,7 @@ use prost::Message;
 use tonic::{Code, Status};
 
 use super::framing::{encode, framed_bytes, unary_message};
-use super::{CallError, Connection, MessageReader};
+use super::{CallError, Connection, MessageReader, methods};
 
 /// URI and headers of calls to one method of one server.
 #[derive(Debug, Clone)]
@@ -33,9 +34,6 @@ impl Method {
         let mut headers = HeaderMap::with_capacity(3);
         headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
         headers.insert(TE, HeaderValue::from_static("trailers"));
-        if let Some(token) = connection.token() {
-            headers.insert("token", token.clone());
-        }
         Self { uri, headers }
     }
 
@@ -47,12 +45,15 @@ impl Method {
         self
     }
 
-    fn request(&self) -> Request<()> {
+    fn request(&self, token: Option<HeaderValue>) -> Request<()> {
         let mut request = Request::new(());
         *request.method_mut() = http::Method::POST;
         *request.uri_mut() = self.uri.clone();
         *request.version_mut() = Version::HTTP_2;
         *request.headers_mut() = self.headers.clone();
+        if let Some(token) = token {
+            request.headers_mut().entry("token").or_insert(token);
+        }
         request
     }
 }
@@ -85,7 +86,28 @@ impl GrpcClient {
         self.ready_sender().await.map(|_| ())
     }
 
+    /// Calls a method that is too rare to be worth a prepared [`Method`].
+    pub(crate) async fn call<R: Rpc>(&mut self, request: &R) -> Result<R::Response, CallError> {
+        self.unary(&self.method(R::PATH), request).await
+    }
+
+    /// Logs in again and repeats the call if the token has expired.
     pub(crate) async fn unary<Q: Message, A: Message + Default>(
+        &mut self,
+        method: &Method,
+        request: &Q,
+    ) -> Result<A, CallError> {
+        let token = self.connection.token();
+        match self.unary_once(method, request).await {
+            Err(error) if token.is_some() && error.is_token_rejected() => {
+                Box::pin(self.connection.log_in(token)).await?;
+                self.unary_once(method, request).await
+            }
+            result => result,
+        }
+    }
+
+    pub(super) async fn unary_once<Q: Message, A: Message + Default>(
         &mut self,
         method: &Method,
         request: &Q,
@@ -137,8 +159,9 @@ impl GrpcClient {
         &mut self,
         method: &Method,
     ) -> Result<(ResponseFuture, SendStream<Bytes>), CallError> {
+        let token = self.connection.token().filter(|_| method.uri.path() != methods::AUTHENTICATE);
         let sender = self.ready_sender().await?;
-        Ok(sender.send_request(method.request(), false)?)
+        Ok(sender.send_request(method.request(token), false)?)
     }
 
     /// The connection's current sender, once it may open another stream.

@@ -1,6 +1,6 @@
 //! An HTTP/2 connection to a server that can be reconnected.
 
-use std::cell::{Cell, OnceCell, RefCell};
+use std::cell::{Cell, RefCell};
 use std::fmt;
 use std::rc::Rc;
 use std::str::FromStr;
@@ -10,19 +10,22 @@ use std::time::Duration;
 use bytes::Bytes;
 use castd_client::{Client, ClientOptions, Credentials};
 use castd_proto::etcdserverpb::{AuthenticateRequest, AuthenticateResponse};
-use castd_tls::Connector;
+use castd_tls::{Connector, Socket};
 use h2::client::SendRequest;
 use http::HeaderValue;
 use http::uri::{Authority, Scheme};
-use tokio::sync::Notify;
+use tokio::sync::{Mutex, Notify};
 use tokio::task::AbortHandle;
-use tonic::Status;
+use tonic::{Code, Status};
 
 use super::{CallError, GrpcClient, methods};
 
 /// Pause after a failed attempt to reconnect.
 const RECONNECT_PAUSE: Duration = Duration::from_millis(100);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The latest token. It is locked during a login, so that others wait for its result.
+type Login = Arc<Mutex<Option<HeaderValue>>>;
 
 /// How clients connect, and as whom.
 #[derive(Debug, Clone, Default)]
@@ -39,6 +42,8 @@ pub(crate) struct Endpoint {
     authority: Authority,
     has_tls: bool,
     security: Security,
+    /// Without it each connection logs in.
+    shared_login: Option<Login>,
 }
 
 impl Endpoint {
@@ -76,6 +81,26 @@ impl Endpoint {
         self
     }
 
+    /// All connections use one token: a server needs about 0.1 s to check a password.
+    pub(crate) fn with_shared_login(self) -> Self {
+        Self { shared_login: Some(Login::default()), ..self }
+    }
+
+    /// Opens a socket. `protocol` is offered in the TLS handshake.
+    pub(crate) async fn socket(&self, protocol: &str) -> Result<Socket, CallError> {
+        let failed = |error: &dyn fmt::Display| CallError::Connection(format!("{self}: {error}"));
+        let tls = match (self.has_tls, self.security.tls.as_deref()) {
+            (true, None) => return Err(failed(&"no TLS settings")),
+            (true, tls) => tls,
+            (false, _) => None,
+        };
+        let socket = castd_tls::connect(self.authority.as_str(), protocol, tls);
+        tokio::time::timeout(CONNECT_TIMEOUT, socket)
+            .await
+            .map_err(|_| failed(&"timeout"))?
+            .map_err(|error| failed(&error))
+    }
+
     pub(crate) fn with_security(self, security: &Security) -> Self {
         Self { security: security.clone(), ..self }
     }
@@ -99,7 +124,9 @@ impl FromStr for Endpoint {
         let authority: Authority =
             address.parse().map_err(|error| format!("not host:port: {address:?}: {error}"))?;
         match authority.port_u16() {
-            Some(_) => Ok(Self { authority, has_tls, security: Security::default() }),
+            Some(_) => {
+                Ok(Self { authority, has_tls, security: Security::default(), shared_login: None })
+            }
             None => Err(format!("no port in {address:?}")),
         }
     }
@@ -140,7 +167,8 @@ impl FlowControl {
 pub(crate) struct Connection {
     endpoint: Endpoint,
     /// The token of the endpoint's user, since the first login.
-    token: OnceCell<HeaderValue>,
+    token: RefCell<Option<HeaderValue>>,
+    login: Login,
     flow_control: FlowControl,
     /// The task that drives the HTTP/2 session.
     session: RefCell<Option<AbortHandle>>,
@@ -166,8 +194,9 @@ impl Connection {
     ) -> Result<Rc<Self>, CallError> {
         let (sender, session) = connect(&endpoint, flow_control).await?;
         let connection = Rc::new(Self {
+            login: endpoint.shared_login.clone().unwrap_or_default(),
             endpoint,
-            token: OnceCell::new(),
+            token: RefCell::default(),
             flow_control,
             session: RefCell::new(Some(session)),
             sender: RefCell::new(Some(sender)),
@@ -175,17 +204,31 @@ impl Connection {
             is_connecting: Cell::new(false),
             attempted: Notify::new(),
         });
-        if let Some(user) = &connection.endpoint.security.user {
-            let token = login(&connection, user).await?;
-            // Set only here.
-            let _ = connection.token.set(token);
-        }
+        connection.log_in(None).await?;
         Ok(connection)
     }
 
+    /// Gets a token other than `expired`, if the endpoint has a user.
+    pub(crate) async fn log_in(
+        self: &Rc<Self>,
+        expired: Option<HeaderValue>,
+    ) -> Result<(), CallError> {
+        let Some(user) = self.endpoint.user() else { return Ok(()) };
+        let mut latest = self.login.lock().await;
+        if latest.is_none() || *latest == expired {
+            *latest = match login(self, user).await {
+                // Authentication is not enabled.
+                Err(error) if error.has_code(Code::FailedPrecondition) => None,
+                token => Some(token?),
+            };
+        }
+        self.token.replace(latest.clone());
+        Ok(())
+    }
+
     /// The value of the `token` header.
-    pub(super) fn token(&self) -> Option<&HeaderValue> {
-        self.token.get()
+    pub(crate) fn token(&self) -> Option<HeaderValue> {
+        self.token.borrow().clone()
     }
 
     pub(crate) fn endpoint(&self) -> &Endpoint {
@@ -243,7 +286,7 @@ async fn login(connection: &Rc<Connection>, user: &Credentials) -> Result<Header
     let mut grpc = GrpcClient::new(connection);
     let method = grpc.method(methods::AUTHENTICATE);
     let response: AuthenticateResponse =
-        grpc.unary(&method, &AuthenticateRequest::from(user)).await?;
+        grpc.unary_once(&method, &AuthenticateRequest::from(user)).await?;
     let token = HeaderValue::from_str(&response.token);
     token.map_err(|error| CallError::InvalidResponse(format!("token: {error}")))
 }
@@ -254,16 +297,7 @@ async fn connect(
     flow_control: FlowControl,
 ) -> Result<(SendRequest<Bytes>, AbortHandle), CallError> {
     let failed = |error: &dyn fmt::Display| CallError::Connection(format!("{endpoint}: {error}"));
-    let tls = match (endpoint.has_tls, endpoint.security.tls.as_deref()) {
-        (true, None) => return Err(failed(&"no TLS settings")),
-        (true, tls) => tls,
-        (false, _) => None,
-    };
-    let socket = castd_tls::connect(endpoint.authority.as_str(), "h2", tls);
-    let socket = tokio::time::timeout(CONNECT_TIMEOUT, socket)
-        .await
-        .map_err(|_| failed(&"timeout"))?
-        .map_err(|error| failed(&error))?;
+    let socket = endpoint.socket("h2").await?;
     let (sender, session) = h2::client::Builder::new()
         .initial_window_size(flow_control.stream_bytes)
         .initial_connection_window_size(flow_control.connection_bytes)

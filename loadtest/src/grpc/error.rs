@@ -16,6 +16,15 @@ pub(crate) enum CallError {
 }
 
 impl CallError {
+    pub(crate) fn has_code(&self, wanted: Code) -> bool {
+        matches!(self, Self::Status { code, .. } if *code == wanted)
+    }
+
+    /// Whether the token has expired. etcd's Lock service says so with the code `Unknown`.
+    pub(crate) fn is_token_rejected(&self) -> bool {
+        matches!(self, Self::Status { message, .. } if message.ends_with("invalid auth token"))
+    }
+
     /// Whether a new connection is needed before the next call.
     pub(crate) fn is_connection_lost(&self) -> bool {
         matches!(self, Self::Connection(_))

@@ -3,9 +3,9 @@
 //! Owns: connections to the servers under load, and the framing of calls.
 //! Receives: prost messages from the workloads.
 //! Sends: HTTP/2 frames through `h2`.
-//! Never: retries, balances or sets deadlines. The generator shares its cores with
-//! the server it measures, so it avoids the layers of tonic's generated clients: boxed bodies,
-//! an 8 KiB buffer for each call, a worker task for each channel.
+//! Never: repeats a call that may have had an effect, balances or sets deadlines. The generator
+//! shares its cores with the server it measures, so it avoids the layers of tonic's generated
+//! clients: boxed bodies, an 8 KiB buffer for each call, a worker task for each channel.
 
 mod client;
 mod connection;

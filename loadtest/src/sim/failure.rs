@@ -4,13 +4,11 @@ use std::collections::HashSet;
 use std::fmt;
 
 use castd_check::Problem;
-use castd_sim::{Outcome, Settings, shrink};
+use castd_sim::{Outcome, Settings, Verdict, shrink_with};
 use serde::Serialize;
 
-use super::{replay_command, run_seed};
+use super::{replay_command, run_seed, seconds};
 
-/// Runs that may be spent on finding faults that the failure does not need.
-const SHRINK_RUNS: usize = 100;
 /// Printed lines before the problem.
 const LINES: usize = 40;
 /// Printed milestones before those lines: faults, starts and elections.
@@ -25,6 +23,7 @@ const PROBLEMS: usize = 3;
 #[derive(Debug, Clone, PartialEq, Serialize)]
 pub(super) struct Failure {
     seed: u64,
+    profile: String,
     problems: Vec<Problem>,
     /// The command that runs the seed again.
     replay: String,
@@ -32,6 +31,42 @@ pub(super) struct Failure {
     faults: Vec<(usize, String)>,
     /// What happened before the problem.
     trace: Vec<String>,
+    /// When the run ended, in virtual time.
+    ended_seconds: f64,
+    shrunk: Option<Shrinking>,
+}
+
+/// What shrinking has achieved.
+#[derive(Debug, Clone, Copy, PartialEq, Serialize)]
+struct Shrinking {
+    runs: usize,
+    faults_before: usize,
+    faults: usize,
+    span_seconds_before: f64,
+    span_seconds: f64,
+}
+
+/// The smallest settings found that break the same promise as `first`.
+fn shrink(settings: &Settings, first: &Outcome, runs_max: usize) -> (Settings, Shrinking) {
+    eprintln!("seed {} failed; looking for the faults that it needs", settings.seed);
+    let quiet = Settings { verbose: false, ..settings.clone() };
+    let promise = first.problems.first().map(|problem| problem.promise);
+    let (start, mut runs) = (Verdict { fails: true, ended: first.ended }, 0);
+    let least = shrink_with(&quiet, first.plan.len(), start, runs_max, |attempt| {
+        runs += 1;
+        let outcome = castd_sim::run(attempt.settings);
+        let fails = outcome.problems.iter().any(|problem| Some(problem.promise) == promise);
+        Verdict { fails, ended: outcome.ended }
+    });
+    let faults = |settings: &Settings| first.plan.len().saturating_sub(settings.without.len());
+    let shrinking = Shrinking {
+        runs,
+        faults_before: faults(settings),
+        faults: faults(&least),
+        span_seconds_before: seconds(settings.span),
+        span_seconds: seconds(least.span),
+    };
+    (least, shrinking)
 }
 
 impl Failure {
@@ -40,18 +75,14 @@ impl Failure {
     pub(super) fn examine(
         settings: &Settings,
         outcome: Result<Outcome, String>,
-        is_shrunk: bool,
+        shrink_runs: Option<usize>,
     ) -> Self {
         let first = match outcome {
             Ok(outcome) => outcome,
             Err(panic) => return Self::panicked(settings, panic),
         };
-        let shrunk = if is_shrunk {
-            eprintln!("seed {} failed; looking for the faults that it needs", settings.seed);
-            shrink(settings, SHRINK_RUNS)
-        } else {
-            settings.clone()
-        };
+        let (shrunk, shrinking) = shrink_runs.map(|runs| shrink(settings, &first, runs)).unzip();
+        let shrunk = shrunk.unwrap_or_else(|| settings.clone());
         let is_unchanged = shrunk.span == settings.span && shrunk.without == settings.without;
         let (shrunk, outcome) = run_seed(Settings { verbose: true, ..shrunk });
         let outcome = match outcome {
@@ -67,6 +98,9 @@ impl Failure {
         let faults = outcome.plan.into_iter().enumerate();
         Self {
             seed: settings.seed,
+            profile: settings.profile.to_string(),
+            ended_seconds: seconds(outcome.ended),
+            shrunk: shrinking,
             trace: relevant_story(&outcome.trace, &problems[0].text),
             problems,
             replay: replay_command(&shrunk),
@@ -81,6 +115,9 @@ impl Failure {
             replay: replay_command(settings),
             faults: Vec::new(),
             trace: Vec::new(),
+            profile: settings.profile.to_string(),
+            ended_seconds: 0.0,
+            shrunk: None,
         }
     }
 }
@@ -181,7 +218,7 @@ mod tests {
         let mut outcome = outcome.unwrap();
         let problem = Problem::new("guarantee", "first line\nsecond line");
         outcome.problems.push(problem.clone());
-        let failure = Failure::examine(&settings, Ok(outcome), false);
+        let failure = Failure::examine(&settings, Ok(outcome), None);
         assert_eq!(failure.problems[0].promise, "a seed determines everything");
         assert_eq!(failure.problems[1..], [problem]);
         assert_eq!(failure.replay, "loadtest sim --seed 1 --profile quiet --span 1 --verbose");
@@ -191,7 +228,7 @@ mod tests {
     #[test]
     fn panic_is_reported_with_the_replay_command() {
         let settings = Settings::new(5, Profile::Wild);
-        let failure = Failure::examine(&settings, Err("oh".to_owned()), true);
+        let failure = Failure::examine(&settings, Err("oh".to_owned()), Some(1));
         assert_eq!(failure.replay, "loadtest sim --seed 5 --verbose");
         assert!(failure.to_string().contains("oh"), "{failure}");
     }

@@ -15,6 +15,7 @@ use std::fmt;
 use std::io::{self, BufWriter, Write};
 use std::num::NonZeroUsize;
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::path::PathBuf;
 use std::str::FromStr;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::mpsc::sync_channel;
@@ -26,7 +27,7 @@ use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 
 use crate::error::LoadError;
 use crate::parse::{duration, size};
-use crate::report::{json_line, table};
+use crate::report::{json_line, table, write_json};
 use failure::Failure;
 use summary::Summary;
 
@@ -47,9 +48,9 @@ pub(crate) struct SimArgs {
     /// Run only this seed.
     #[arg(long, conflicts_with_all = ["seeds", "from"])]
     seed: Option<u64>,
-    /// Which faults occur: quiet, wild, disk, membership [default: seed n has number n mod 4].
-    #[arg(long)]
-    profile: Option<Profile>,
+    /// Which faults occur: quiet, wild, disk, membership; with all, seed n has number n mod 4.
+    #[arg(long, default_value = "all")]
+    profile: ProfileChoice,
     /// How long faults and clients are active, in virtual time [default: 20s].
     #[arg(long, value_parser = duration)]
     span: Option<Duration>,
@@ -65,15 +66,40 @@ pub(crate) struct SimArgs {
     /// Run all seeds, even after one has failed.
     #[arg(long)]
     keep_going: bool,
+    /// Look for the faults that each failure needs, not only the first, and also in replays.
+    #[arg(long, conflicts_with = "no_shrink")]
+    shrink: bool,
+    /// Report failures with all their faults.
+    #[arg(long)]
+    no_shrink: bool,
+    /// Runs that may be spent on shrinking a failure.
+    #[arg(long, value_name = "RUNS", default_value = "100")]
+    shrink_runs: NonZeroUsize,
     /// Print everything that happens with the seed to standard output: the same bytes every time.
     #[arg(long, requires = "seed", conflicts_with = "json")]
     verbose: bool,
     /// Print one line of JSON instead of a table.
     #[arg(long)]
     json: bool,
+    /// Write the line of JSON to this file.
+    #[arg(long, value_name = "FILE")]
+    json_file: Option<PathBuf>,
     /// Show no progress bar.
     #[arg(long)]
     no_progress: bool,
+}
+
+/// One profile, or `None` for all in turn.
+#[derive(Debug, Clone, Copy)]
+struct ProfileChoice(Option<Profile>);
+
+impl FromStr for ProfileChoice {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let profile = (text != "all").then(|| text.parse::<Profile>()).transpose();
+        profile.map(Self).map_err(|error| format!("{error}, all"))
+    }
 }
 
 /// Numbers of faults, as in `3,7-9`.
@@ -132,14 +158,17 @@ pub(crate) fn run(args: &SimArgs) -> Result<bool, LoadError> {
     let is_replay = args.verbose || args.without.is_some();
     let mut failures = Vec::new();
     for (number, (settings, outcome)) in failed.into_iter().enumerate() {
-        let failure = Failure::examine(&settings, outcome, number == 0 && !is_replay);
+        let is_shrunk = args.shrink || (number == 0 && !is_replay && !args.no_shrink);
+        let failure =
+            Failure::examine(&settings, outcome, is_shrunk.then_some(args.shrink_runs.get()));
         eprintln!("{failure}");
         failures.push(failure);
     }
     let has_succeeded = failures.is_empty();
+    let json = summary.to_json(&failures);
+    write_json(args.json_file.as_deref(), &json)?;
     if args.json {
-        summary.failures = failures;
-        println!("{}", json_line(&summary));
+        println!("{}", json_line(&json));
     } else if args.verbose {
         // Standard output must not depend on the real time.
         eprint!("{}", table(&summary));
@@ -152,7 +181,7 @@ pub(crate) fn run(args: &SimArgs) -> Result<bool, LoadError> {
 
 impl SimArgs {
     fn settings(&self, seed: u64) -> Settings {
-        let usual = Settings::new(seed, self.profile.unwrap_or_else(|| default_profile(seed)));
+        let usual = Settings::new(seed, self.profile.0.unwrap_or_else(|| default_profile(seed)));
         let span = self.span.map(|span| Nanos::try_from(span.as_nanos()).unwrap_or(Nanos::MAX));
         Settings {
             span: span.unwrap_or(usual.span),

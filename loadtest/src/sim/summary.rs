@@ -3,13 +3,24 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use castd_sim::{Counts, Coverage, Nanos};
+use castd_sim::{Counts, Coverage, Nanos, Profile};
 use serde::Serialize;
+use serde_json::{Value, json};
 
 use super::failure::Failure;
 use super::{SeedResult, seconds};
 use crate::error::LoadError;
 use crate::process::cpu_time;
+use crate::report::with_aliases;
+
+const ALIASES: [(&str, &str); 6] = [
+    ("/seeds_wanted", "/seeds_requested"),
+    ("/worlds", "/profiles"),
+    ("/ratio_of_one_core", "/speed_on_one_core"),
+    ("/operations", "/calls"),
+    ("/judged", "/checked"),
+    ("/judged/events_watched", "/checked/watched_events"),
+];
 
 #[derive(Debug, Default, Serialize)]
 pub(super) struct Summary {
@@ -24,6 +35,8 @@ pub(super) struct Summary {
     cpu_seconds: f64,
     /// Virtual time divided by CPU time.
     speed_on_one_core: f64,
+    /// Events of the simulator.
+    steps: u64,
     calls: BTreeMap<&'static str, u64>,
     /// What the checker compared.
     checked: BTreeMap<&'static str, u64>,
@@ -36,8 +49,6 @@ pub(super) struct Summary {
     never_seen: BTreeMap<&'static str, Vec<&'static str>>,
     /// Equal if all clusters behaved in the same way.
     digest: String,
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub(super) failures: Vec<Failure>,
     #[serde(skip)]
     virtual_time: Nanos,
     #[serde(skip)]
@@ -59,6 +70,7 @@ impl Summary {
         *self.profiles.entry(settings.profile.to_string()).or_default() += 1;
         let Ok(outcome) = outcome else { return };
         self.virtual_time += outcome.ended;
+        self.steps += outcome.steps;
         let (calls, check_report) = (&outcome.calls, &outcome.check_report);
         for (name, count) in
             [("ok", calls.ok), ("failed", calls.failed), ("unknown", calls.unknown)]
@@ -69,6 +81,7 @@ impl Summary {
             ("operations", check_report.operations),
             ("range_reads", check_report.range_reads),
             ("watched_events", check_report.watched),
+            ("events_stored", check_report.events),
             ("leases", check_report.leases),
             ("undecided_keys", check_report.undecided),
         ] {
@@ -78,6 +91,18 @@ impl Summary {
         // Seeds end in any order, which must not change the sum.
         let digest = (outcome.digest ^ outcome.seed).wrapping_mul(0x9e37_79b9_7f4a_7c15);
         self.digest_sum = self.digest_sum.wrapping_add(digest);
+    }
+
+    pub(super) fn to_json(&self, failures: &[Failure]) -> Value {
+        let mut json = with_aliases(self, &ALIASES);
+        for name in Profile::ALL.map(|profile| profile.to_string()) {
+            json["worlds"][&name] = json!(self.profiles.get(&name).unwrap_or(&0));
+        }
+        json["ratio"] = json!(seconds(self.virtual_time) / self.real_seconds.max(1e-3));
+        json["missing"] = json!(self.coverage.missing());
+        json["failures"] =
+            failures.iter().map(|it| with_aliases(it, &[("/transcript", "/trace")])).collect();
+        json
     }
 
     /// Called after the last seed.

@@ -17,7 +17,7 @@ use tonic::{Code, Request, Response, Status};
 use tonic_prost::ProstCodec;
 use tower::Service;
 
-use crate::driver::{Client, Partition, Workload};
+use crate::driver::{Client, Done, Partition, Workload};
 use crate::error::LoadError;
 use crate::grpc::{CallError, GrpcClient, Method, methods};
 
@@ -52,8 +52,8 @@ impl Workload for EmptyWorkload {
 }
 
 impl Client for EmptyClient {
-    async fn call(&mut self) -> Result<(), CallError> {
-        self.grpc.unary::<_, Empty>(&self.method, &Empty {}).await.map(|_| ())
+    async fn call(&mut self) -> Result<Done, CallError> {
+        self.grpc.unary::<_, Empty>(&self.method, &Empty {}).await.map(|_| Done::ONE)
     }
 
     fn grpc(&self) -> &GrpcClient {

@@ -12,7 +12,7 @@ use hyper::client::conn::http1::{self, SendRequest};
 use hyper_util::rt::TokioIo;
 use tokio::net::TcpStream;
 
-use crate::driver::{Client, Partition, Workload};
+use crate::driver::{Client, Done, Partition, Workload};
 use crate::grpc::{CallError, GrpcClient};
 use crate::keys::{KeyPicker, KeySpace, Values};
 
@@ -67,7 +67,7 @@ impl Workload for JsonWorkload {
 }
 
 impl Client for JsonClient {
-    async fn call(&mut self) -> Result<(), CallError> {
+    async fn call(&mut self) -> Result<Done, CallError> {
         let key = BASE64_STANDARD.encode(self.keys.key(self.picker.pick()));
         let (path, body, expected) = match self.operation {
             JsonOperation::Put => {
@@ -82,7 +82,7 @@ impl Client for JsonClient {
         let response = self.post(path, body).await?;
         let text = String::from_utf8_lossy(&response);
         match text.contains(expected) {
-            true => Ok(()),
+            true => Ok(Done::ONE),
             false => Err(CallError::InvalidResponse(text.into_owned())),
         }
     }

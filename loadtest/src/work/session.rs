@@ -7,7 +7,7 @@ use castd_proto::etcdserverpb::{
     AuthenticateRequest, AuthenticateResponse, RangeRequest, RangeResponse,
 };
 
-use crate::driver::{Client, Partition, Workload};
+use crate::driver::{Client, Done, Partition, Workload};
 use crate::grpc::{CallError, Connection, GrpcClient, methods};
 
 /// What each call does.
@@ -40,19 +40,19 @@ impl Workload for SessionWorkload {
 }
 
 impl Client for SessionClient {
-    async fn call(&mut self) -> Result<(), CallError> {
+    async fn call(&mut self) -> Result<Done, CallError> {
         let endpoint = self.grpc.connection().endpoint();
         match self.workload {
             SessionWorkload::Connect => {
                 let mut grpc = GrpcClient::new(&Connection::open(endpoint.clone()).await?);
                 let get = RangeRequest { key: Bytes::from_static(b"key"), ..Default::default() };
                 let method = grpc.method(methods::RANGE);
-                grpc.unary::<_, RangeResponse>(&method, &get).await.map(|_| ())
+                grpc.unary::<_, RangeResponse>(&method, &get).await.map(|_| Done::ONE)
             }
             SessionWorkload::Login => {
                 let login = endpoint.user().map(AuthenticateRequest::from).unwrap_or_default();
                 let method = self.grpc.method(methods::AUTHENTICATE);
-                self.grpc.unary::<_, AuthenticateResponse>(&method, &login).await.map(|_| ())
+                self.grpc.unary::<_, AuthenticateResponse>(&method, &login).await.map(|_| Done::ONE)
             }
         }
     }

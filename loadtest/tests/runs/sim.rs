@@ -29,7 +29,7 @@ fn results_of_all_seeds_are_summed_up() {
     assert!(report["checked"]["operations"].as_u64().unwrap() > 100, "{report}");
     assert!(report["states"]["leader elected"].as_u64().unwrap() >= 4, "{report}");
     assert!(report["virtual_hours"].as_f64().unwrap() > 8.0 / 3600.0, "{report}");
-    assert!(report["failures"].is_null(), "{report}");
+    assert_eq!(report["failures"], serde_json::json!([]), "{report}");
     assert!(text(&output.stderr).contains("all guarantees held"));
 }
 

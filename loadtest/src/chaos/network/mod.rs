@@ -40,11 +40,25 @@ pub(crate) struct Link {
 pub(crate) struct Links {
     nodes: usize,
     links: Vec<Link>,
+    /// Packets on all links.
+    sent: AtomicU64,
+    delivered: AtomicU64,
 }
 
 impl Links {
     fn new(nodes: usize) -> Self {
-        Self { nodes, links: (0..nodes * nodes).map(|_| Link::default()).collect() }
+        Self {
+            nodes,
+            links: (0..nodes * nodes).map(|_| Link::default()).collect(),
+            sent: AtomicU64::new(0),
+            delivered: AtomicU64::new(0),
+        }
+    }
+
+    /// Numbers of the packets that were delivered, and of the others.
+    pub(crate) fn packets(&self) -> (u64, u64) {
+        let delivered = self.delivered.load(Ordering::Relaxed);
+        (delivered, self.sent.load(Ordering::Relaxed).saturating_sub(delivered))
     }
 
     pub(crate) fn nodes(&self) -> usize {

@@ -100,6 +100,7 @@ impl Switch {
 
     fn forward(&mut self, from: usize, packet: &[u8]) {
         let Some(to) = destination(packet).filter(|to| *to < self.ports.len()) else { return };
+        self.links.sent.fetch_add(1, Ordering::Relaxed);
         let link = self.links.get(from, to);
         let loss = link.loss_permille.load(Ordering::Relaxed);
         let is_lost = loss > 0 && self.random.random_range(0..1000) < loss;
@@ -123,7 +124,9 @@ impl Switch {
 
     fn deliver(&self, to: usize, packet: &[u8]) {
         // A packet that does not fit into the device's queue is lost.
-        let _ = (&self.ports[to]).write(packet);
+        if (&self.ports[to]).write(packet).is_ok() {
+            self.links.delivered.fetch_add(1, Ordering::Relaxed);
+        }
     }
 }
 

@@ -25,6 +25,6 @@ mod stream;
 mod tracker;
 mod writer;
 
-pub(crate) use report::WatchReport;
+pub(crate) use report::{MISSING, WatchReport};
 pub(crate) use run::run;
 pub(crate) use scenario::{Scenario, WatchOptions};

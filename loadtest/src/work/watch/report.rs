@@ -4,22 +4,31 @@ use std::collections::BTreeMap;
 
 use serde::Serialize;
 
+use super::scenario::Scenario;
 use crate::latency::LatencySummary;
+use crate::process::Memory;
+
+/// One kind of [`WatchReport::violations`].
+pub(crate) const MISSING: &str = "events missing";
 
 #[derive(Debug, Serialize)]
 pub(crate) struct WatchReport {
+    pub(crate) scenario: Scenario,
+    /// Watchers that read all the time, and their streams.
+    pub(crate) watchers: u64,
+    pub(crate) streams: usize,
+    pub(crate) keys: u64,
     pub(crate) created: CreateReport,
     /// `None` if the server's process is unknown.
-    #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) memory: Option<WatchMemory>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) history: Option<HistoryReport>,
     /// Events in the measured window.
+    pub(crate) events: u64,
     pub(crate) events_per_second: f64,
     /// From sending a put to receiving its event.
     pub(crate) latency: LatencySummary,
     /// CPU time of events and puts together.
-    #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) server_cpu_us_per_event: Option<f64>,
     pub(crate) generator_cpu_us_per_event: f64,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -44,7 +53,6 @@ pub(crate) struct CreateReport {
     pub(crate) watchers: u64,
     pub(crate) seconds: f64,
     pub(crate) per_second: f64,
-    #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) server_cpu_us_per_watcher: Option<f64>,
     pub(crate) generator_cpu_us_per_watcher: f64,
 }
@@ -52,6 +60,9 @@ pub(crate) struct CreateReport {
 /// The server's memory with all watchers and before the first put.
 #[derive(Debug, Serialize)]
 pub(crate) struct WatchMemory {
+    /// Before the watchers' connections, and with all watchers.
+    pub(crate) before: Memory,
+    pub(crate) open: Memory,
     pub(crate) rss_bytes: u64,
     pub(crate) anon_bytes: u64,
     /// Growth since before the watchers' connections.
@@ -67,13 +78,16 @@ pub(crate) struct HistoryReport {
     pub(crate) pending: u64,
     pub(crate) seconds: f64,
     pub(crate) events_per_second: f64,
-    #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) server_cpu_us_per_event: Option<f64>,
 }
 
 /// The effect of watchers that stop reading.
 #[derive(Debug, Serialize)]
 pub(crate) struct SlowReport {
+    pub(crate) stopped: u64,
+    pub(crate) stop_seconds: f64,
+    /// Events that the stopped watchers received in the window.
+    pub(crate) events: u64,
     /// Latencies of the other watchers before the stop, during it and after it.
     pub(crate) before: LatencySummary,
     pub(crate) during: LatencySummary,
@@ -93,9 +107,23 @@ pub(crate) struct SlowMemory {
 }
 
 impl WatchReport {
+    /// Violations of the watch guarantees that occurred, by kind.
+    pub(crate) fn violations(&self) -> BTreeMap<String, u64> {
+        let all = [
+            (MISSING, self.missing),
+            ("events duplicated", self.duplicated),
+            ("events out of order", self.out_of_order),
+            ("revisions split", self.split),
+            ("events unexpected", self.unexpected),
+        ];
+        all.into_iter()
+            .filter(|(_, count)| *count > 0)
+            .map(|(kind, count)| (kind.to_owned(), count))
+            .collect()
+    }
+
     /// Errors and violations of the watch guarantees.
     pub(crate) fn failures(&self) -> u64 {
-        let violations = self.duplicated + self.out_of_order + self.split + self.unexpected;
-        self.missing + violations + self.errors.values().sum::<u64>()
+        self.violations().values().chain(self.errors.values()).sum()
     }
 }

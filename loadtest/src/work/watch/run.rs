@@ -17,7 +17,7 @@ use super::scenario::{Scenario, WatchOptions};
 use super::stream::{StreamThread, WatcherGroup};
 use super::tracker::{Progress, Results, WatcherKind};
 use super::writer::{Puts, WatchedPuts};
-use crate::driver::{Measured, Plan, measure};
+use crate::driver::{Measured, Meter, Plan, measure};
 use crate::error::LoadError;
 use crate::keys::KeySpace;
 use crate::latency::Latencies;
@@ -26,32 +26,33 @@ use crate::report::Report;
 use crate::runtime::block_on;
 
 const CREATE_TIMEOUT: Duration = Duration::from_secs(300);
-/// How long watchers may take to receive the history.
-const HISTORY_TIMEOUT: Duration = Duration::from_secs(60);
 const PROGRESS_POLL: Duration = Duration::from_millis(5);
 /// How often the server's memory is read while watchers have stopped.
 const MEMORY_POLL: Duration = Duration::from_millis(50);
 /// Before the server's memory is read with all watchers idle.
 const SETTLE_TIME: Duration = Duration::from_secs(1);
 
-/// Creates the watchers, puts as `plan` says, and waits for the events as long as for responses.
+/// Creates the watchers, puts as `plan` says, and waits for the events. `events` receives them
+/// as they arrive.
 pub(crate) fn run(
     options: &WatchOptions,
     value_bytes: usize,
     plan: &Plan,
+    events: Option<&Meter>,
 ) -> Result<Report, LoadError> {
     let mut run = Run::new(options, value_bytes, plan)?;
     if options.scenario == Scenario::Past {
-        run.history = run.puts().write_history(options.history, plan)?;
+        run.history =
+            WatchedPuts { lag_max: None, ..run.puts() }.write_history(options.history, plan)?;
     }
     let memory_before = Memory::of(&plan.pids)?;
     std::thread::scope(|scope| {
-        let threads = StreamThreads::start(scope, &run)?;
+        let threads = StreamThreads::start(scope, &run, events)?;
         let before = Usage::sample(&plan.pids)?;
         let created = run.create_watchers(threads.create, &before)?;
         let history = run.wait_for_history(&before)?;
         let memory = run.idle_memory(memory_before)?;
-        let (measured, rss) = run.measure(scope)?;
+        let (measured, rss) = run.measure(scope, events)?;
         let is_behind = history.as_ref().is_some_and(|history| history.pending > 0);
         let puts = measured.outputs.first().ok_or(LoadError::Thread)?;
         if !is_behind {
@@ -59,7 +60,7 @@ pub(crate) fn run(
         }
         let results = StreamThreads::stop(threads.running)?;
         // Pending events cannot be distinguished from missing ones.
-        let missing: u64 = match is_behind {
+        let missing: u64 = match is_behind || plan.is_stopped() {
             true => 0,
             false => results.logs.iter().map(|log| log.missing(&puts.logs)).sum(),
         };
@@ -67,8 +68,14 @@ pub(crate) fn run(
         results.logs.iter().for_each(|log| violations += log.violations);
         let mut latencies = Latencies::default();
         results.steady.latencies.iter().for_each(|phase| latencies.merge(phase));
+        let meter = events.cloned();
         let events = results.steady.events_in_window + results.stopping.events_in_window;
         let watch = WatchReport {
+            scenario: options.scenario,
+            watchers: options.watchers,
+            streams: run.groups[0].streams,
+            keys: run.keys.count(),
+            events,
             created,
             memory,
             history,
@@ -76,7 +83,7 @@ pub(crate) fn run(
             latency: latencies.summary(),
             server_cpu_us_per_event: measured.usage.server_us_per(events),
             generator_cpu_us_per_event: measured.usage.generator_us_per(events),
-            slow: run.slow_report(&results, rss)?,
+            slow: run.slow_report(&results, rss),
             cuts: results.cuts,
             missing,
             duplicated: violations.duplicated,
@@ -85,7 +92,7 @@ pub(crate) fn run(
             unexpected: violations.unexpected,
             errors: results.errors,
         };
-        Ok(Report { watch: Some(watch), ..Report::new(&measured) })
+        Ok(Report { watch: Some(watch), meter, ..Report::new(&measured) })
     })
 }
 
@@ -115,7 +122,7 @@ impl<'a> Run<'a> {
             phases = Some((plan.duration, options.stop_for));
             plan.duration = plan.duration * 2 + options.stop_for;
         }
-        let keys = KeySpace::new(options.key_prefix, options.key_count())?;
+        let keys = KeySpace::new(&options.key_prefix, options.key_count())?;
         let history = Puts::none(keys.count());
         let (phases, progress) = (Arc::new(Phases::new(phases)), Arc::default());
         Ok(Self { options, value_bytes, plan, groups, keys, phases, progress, history })
@@ -133,6 +140,7 @@ impl<'a> Run<'a> {
             lag_max: self.options.lag_max,
             watchers: self.watchers(),
             earlier: self.history.clone(),
+            events: None,
             phases: Arc::clone(&self.phases),
             progress: Arc::clone(&self.progress),
         }
@@ -150,7 +158,7 @@ impl<'a> Run<'a> {
         }
         let watchers = self.watchers();
         let created = || self.progress.created.load(Ordering::Acquire);
-        if !wait_until(CREATE_TIMEOUT, || created() >= watchers) {
+        if !self.wait_until(CREATE_TIMEOUT, || created() >= watchers) {
             let text = format!("the server confirmed {} of {watchers} watchers", created());
             return Err(LoadError::Usage(text));
         }
@@ -177,7 +185,7 @@ impl<'a> Run<'a> {
         }
         let expected = self.expected_events(&self.history);
         let received = || self.progress.received.load(Ordering::Acquire);
-        wait_until(HISTORY_TIMEOUT, || received() >= expected);
+        self.wait_until(self.options.patience, || received() >= expected);
         let usage = Usage::sample(&self.plan.pids)?.since(before);
         let events = received();
         let last = self.progress.last_received.load(Ordering::Relaxed);
@@ -200,6 +208,8 @@ impl<'a> Run<'a> {
         let watchers = self.watchers().max(1) as f64;
         let growth = |now: u64, before: u64| (now as f64 - before as f64) / watchers;
         Ok(Some(WatchMemory {
+            before,
+            open: now,
             rss_bytes: now.rss_bytes,
             anon_bytes: now.anon_bytes,
             rss_bytes_per_watcher: growth(now.rss_bytes, before.rss_bytes),
@@ -211,6 +221,7 @@ impl<'a> Run<'a> {
     fn measure<'scope>(
         &'scope self,
         scope: &'scope Scope<'scope, '_>,
+        events: Option<&Meter>,
     ) -> Result<(Measured<Puts>, Option<SlowMemory>), LoadError> {
         let is_over = Arc::new(AtomicBool::new(false));
         let is_observed = self.options.scenario == Scenario::Slow && !self.plan.pids.is_empty();
@@ -218,17 +229,19 @@ impl<'a> Run<'a> {
             let is_over = Arc::clone(&is_over);
             scope.spawn(move || self.observe_memory(&is_over))
         });
-        let measured = measure(&self.puts(), &Plan { threads: 1, ..self.plan.clone() });
+        let puts = WatchedPuts { events: events.cloned(), ..self.puts() };
+        let measured = measure(&puts, &Plan { threads: 1, ..self.plan.clone() });
         is_over.store(true, Ordering::Relaxed);
         let rss =
-            observer.map(|thread| thread.join().map_err(|_| LoadError::Thread)?).transpose()?;
+            observer.map(|thread| thread.join().map_err(|_| LoadError::Thread)).transpose()?;
         Ok((measured?, rss))
     }
 
-    fn observe_memory(&self, is_over: &AtomicBool) -> Result<SlowMemory, LoadError> {
+    fn observe_memory(&self, is_over: &AtomicBool) -> SlowMemory {
         let mut rss = SlowMemory::default();
         while !is_over.load(Ordering::Relaxed) {
-            let now = Memory::of(&self.plan.pids)?.rss_bytes;
+            // The server may have died.
+            let Ok(Memory { rss_bytes: now, .. }) = Memory::of(&self.plan.pids) else { break };
             if self.phases.now() < self.phases.begin(STOPPED) {
                 (rss.before_bytes, rss.peak_bytes) = (now, now);
             } else {
@@ -236,7 +249,7 @@ impl<'a> Run<'a> {
             }
             std::thread::sleep(MEMORY_POLL);
         }
-        Ok(rss)
+        rss
     }
 
     /// Number of events that all watchers together should receive of these puts.
@@ -261,26 +274,37 @@ impl<'a> Run<'a> {
     fn wait_for_events(&self, puts: &Puts) {
         let expected = self.expected_events(puts);
         let received = || self.progress.received.load(Ordering::Acquire);
-        wait_until(self.plan.drain, || received() >= expected);
+        self.wait_until(self.options.grace, || received() >= expected);
     }
 
-    fn slow_report(
-        &self,
-        results: &Results,
-        rss: Option<SlowMemory>,
-    ) -> Result<Option<SlowReport>, LoadError> {
+    fn slow_report(&self, results: &Results, rss: Option<SlowMemory>) -> Option<SlowReport> {
         if self.options.scenario != Scenario::Slow {
-            return Ok(None);
+            return None;
         }
-        let after_bytes = Memory::of(&self.plan.pids)?.rss_bytes;
+        let after_bytes = Memory::of(&self.plan.pids).unwrap_or_default().rss_bytes;
         let latencies = &results.steady.latencies;
-        Ok(Some(SlowReport {
+        Some(SlowReport {
+            stopped: self.options.stopped,
+            stop_seconds: self.options.stop_for.as_secs_f64(),
+            events: results.stopping.events_in_window,
             before: latencies[BEFORE].summary(),
             during: latencies[STOPPED].summary(),
             after: latencies[AFTER].summary(),
             recovery: results.stopping.recoveries.summary(),
             rss: rss.map(|rss| SlowMemory { after_bytes, ..rss }),
-        }))
+        })
+    }
+
+    /// Waits until `condition` holds. Returns whether it does before the timeout or a stop.
+    fn wait_until(&self, timeout: Duration, condition: impl Fn() -> bool) -> bool {
+        let deadline = Instant::now() + timeout;
+        while !condition() {
+            if Instant::now() > deadline || self.plan.is_stopped() {
+                return false;
+            }
+            std::thread::sleep(PROGRESS_POLL);
+        }
+        true
     }
 }
 
@@ -296,7 +320,11 @@ struct StreamThreads<'scope> {
 
 impl<'scope> StreamThreads<'scope> {
     /// Starts the threads and waits until all streams are open.
-    fn start(scope: &'scope Scope<'scope, '_>, run: &Run<'_>) -> Result<Self, LoadError> {
+    fn start(
+        scope: &'scope Scope<'scope, '_>,
+        run: &Run<'_>,
+        events: Option<&Meter>,
+    ) -> Result<Self, LoadError> {
         let connections = run.groups.iter().map(|group| group.connections).max().unwrap_or(1);
         let threads = run.plan.threads.clamp(1, connections);
         let (ready_sender, ready) = sync_channel(threads);
@@ -307,7 +335,8 @@ impl<'scope> StreamThreads<'scope> {
             let thread = StreamThread {
                 index,
                 threads,
-                plan: run.plan.clone(),
+                plan: Plan { meter: events.cloned(), ..run.plan.clone() },
+                is_confined: run.options.is_confined,
                 groups: run.groups.clone(),
                 scenario: run.options.scenario,
                 cut_every: (run.options.scenario == Scenario::Resume)
@@ -339,16 +368,4 @@ impl<'scope> StreamThreads<'scope> {
         }
         Ok(results)
     }
-}
-
-/// Waits until `condition` holds. Returns whether it does before the timeout.
-fn wait_until(timeout: Duration, condition: impl Fn() -> bool) -> bool {
-    let deadline = Instant::now() + timeout;
-    while !condition() {
-        if Instant::now() > deadline {
-            return false;
-        }
-        std::thread::sleep(PROGRESS_POLL);
-    }
-    true
 }

@@ -7,6 +7,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 use clap::{Args, ValueEnum};
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
+use serde::{Deserialize, Serialize};
 
 use crate::keys::KeySpace;
 use crate::parse::{duration, size};
@@ -14,7 +15,8 @@ use crate::parse::{duration, size};
 /// End of a range without an end.
 const OPEN_END: &[u8] = b"\0";
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
 pub(crate) enum Scenario {
     /// All watch one key.
     FanOut,
@@ -59,12 +61,21 @@ pub(crate) struct WatchOptions {
     /// past: number of puts before the watchers are created.
     #[arg(long, value_parser = size, default_value = "1m")]
     pub(crate) history: u64,
-    /// Puts that the slowest watcher may lag behind before the writers wait, if each watcher
-    /// sees every put.
-    #[arg(skip)]
+    /// past: how long the watchers may take to receive these puts.
+    #[arg(long, value_parser = duration, default_value = "5m")]
+    pub(crate) patience: Duration,
+    /// fan-out, past: puts that the watchers may lag behind before the writers wait.
+    #[arg(long = "ahead", value_name = "PUTS", value_parser = size)]
     pub(crate) lag_max: Option<u64>,
+    /// How long events are waited for after the last put.
+    #[arg(long, value_parser = duration, default_value = "10s")]
+    pub(crate) grace: Duration,
+    /// What every key starts with.
+    #[arg(long, default_value = "watch/")]
+    pub(crate) key_prefix: String,
+    /// No watched range extends beyond the keys, because other keys belong to other clients.
     #[arg(skip)]
-    pub(crate) key_prefix: &'static str,
+    pub(crate) is_confined: bool,
 }
 
 /// The defaults of the command line.
@@ -81,7 +92,10 @@ impl Default for WatchOptions {
             stop_for: Duration::from_secs(30),
             history: 1_000_000,
             lag_max: None,
-            key_prefix: "",
+            patience: Duration::from_secs(300),
+            grace: Duration::from_secs(10),
+            key_prefix: "watch/".into(),
+            is_confined: false,
         }
     }
 }
@@ -128,6 +142,13 @@ pub(super) struct WatchedRange {
 impl WatchedRange {
     pub(super) fn key(keys: &KeySpace, index: u64) -> Self {
         Self { key: keys.key(index), range_end: Bytes::new(), keys: indexes(index, index + 1) }
+    }
+
+    /// Replaces an open end by the end of `keys`.
+    pub(super) fn confine(&mut self, keys: &KeySpace) {
+        if self.range_end == OPEN_END {
+            self.range_end = keys.range().1;
+        }
     }
 
     fn all(keys: &KeySpace) -> Self {

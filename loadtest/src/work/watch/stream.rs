@@ -7,8 +7,8 @@ use std::sync::atomic::Ordering;
 use std::sync::mpsc::SyncSender;
 use std::time::Duration;
 
-use castd_proto::etcdserverpb::WatchRequest;
 use castd_proto::etcdserverpb::watch_request::RequestUnion;
+use castd_proto::etcdserverpb::{RangeRequest, WatchRequest};
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 use tokio::sync::oneshot;
@@ -23,6 +23,7 @@ use crate::grpc::{
     ResponseChunks, methods,
 };
 use crate::keys::KeySpace;
+use crate::runtime::BusyClock;
 
 /// One cut in so many closes the whole connection.
 const CONNECTION_CUTS: u32 = 4;
@@ -33,7 +34,7 @@ pub(super) struct WatcherGroup {
     pub(super) kind: WatcherKind,
     pub(super) watchers: usize,
     /// Streams that the watchers share.
-    streams: usize,
+    pub(super) streams: usize,
     /// Connections that the streams share.
     pub(super) connections: usize,
 }
@@ -74,12 +75,15 @@ impl WatcherGroup {
 pub(super) struct StreamThread {
     pub(super) index: usize,
     pub(super) threads: usize,
+    /// Its meter receives the events.
     pub(super) plan: Plan,
     pub(super) groups: Vec<WatcherGroup>,
     pub(super) scenario: Scenario,
     /// Mean time between two cuts of a stream; `None` to cut none.
     pub(super) cut_every: Option<Duration>,
     pub(super) keys: KeySpace,
+    /// See [`WatchedRange::confine`].
+    pub(super) is_confined: bool,
     /// Where the watchers start; 0 for the current revision.
     pub(super) start_revision: i64,
     pub(super) phases: Arc<Phases>,
@@ -96,6 +100,7 @@ impl StreamThread {
     pub(super) async fn run(self) -> Result<Results, LoadError> {
         let (phases, progress) = (Arc::clone(&self.phases), Arc::clone(&self.progress));
         let tracker = Tracker::new(phases, progress, self.keys.table());
+        tracker.set_meter(self.plan.meter.clone());
         let streams = match self.open_all(&tracker).await {
             Ok(streams) => streams,
             Err(error) => {
@@ -109,8 +114,12 @@ impl StreamThread {
         for (stream, io) in streams {
             tokio::task::spawn_local(stream.run(io));
         }
+        let busy = BusyClock::start();
         // Always an error: nothing is sent.
         let _ = self.stop.await;
+        if let Some(meter) = &self.plan.meter {
+            meter.record_busy(busy.share());
+        }
         Ok(tracker.take_results())
     }
 
@@ -120,6 +129,9 @@ impl StreamThread {
         let mut streams = Vec::new();
         for group in &self.groups {
             for number in (self.index..group.connections).step_by(self.threads) {
+                if self.plan.is_stopped() {
+                    return Err(LoadError::Interrupted);
+                }
                 let endpoint = self.plan.endpoint_of(number).clone();
                 let connection = Connection::open_with(endpoint, group.flow_control()).await;
                 let connection = connection.map_err(LoadError::Connect)?;
@@ -144,7 +156,10 @@ impl StreamThread {
     ) -> Stream {
         let mut watchers = 0..0;
         for watcher in (number..group.watchers).step_by(group.streams) {
-            let range = group.watched_range(self.scenario, &self.keys, watcher);
+            let mut range = group.watched_range(self.scenario, &self.keys, watcher);
+            if self.is_confined {
+                range.confine(&self.keys);
+            }
             let index = tracker.add(range, group.kind, self.start_revision);
             let first = if watchers.is_empty() { index } else { watchers.start };
             watchers = first..index + 1;
@@ -266,6 +281,12 @@ impl Stream {
     async fn reopen(&mut self) -> StreamIo {
         loop {
             self.grpc.reconnect().await;
+            if self.grpc.connection().token().is_some() && !self.watchers.is_empty() {
+                // A unary call replaces an expired token. Other errors show again in the stream.
+                let key = self.tracker.create_request(self.watchers.start).key;
+                let get = RangeRequest { key, serializable: true, ..RangeRequest::default() };
+                let _ = self.grpc.call(&get).await;
+            }
             if let Ok(io) = self.open().await {
                 return io;
             }

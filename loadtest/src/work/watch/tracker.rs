@@ -13,6 +13,7 @@ use super::decode::Response;
 use super::events::EventLog;
 use super::phases::{AFTER, PHASES, Phases};
 use super::scenario::WatchedRange;
+use crate::driver::Meter;
 use crate::grpc::{CallError, MessageReader};
 use crate::keys::KeyTable;
 use crate::latency::Latencies;
@@ -67,6 +68,7 @@ pub(super) struct WatcherStats {
     /// one put arrive together, and are recorded together.
     batch: u64,
     batch_sent: u64,
+    meter: Option<Meter>,
 }
 
 impl WatcherStats {
@@ -82,6 +84,9 @@ impl WatcherStats {
         let count = std::mem::take(&mut self.batch);
         if count == 0 {
             return;
+        }
+        if let Some(meter) = &self.meter {
+            meter.record(phases.instant(self.batch_sent), phases.instant(now), count);
         }
         if let Some(phase) = phases.phase(self.batch_sent) {
             self.latencies[phase].record_ns(now.saturating_sub(self.batch_sent), count);
@@ -158,6 +163,11 @@ impl Tracker {
     pub(super) fn new(phases: Arc<Phases>, progress: Arc<Progress>, table: KeyTable) -> Rc<Self> {
         let (watchers, results) = (RefCell::default(), RefCell::default());
         Rc::new(Self { phases, progress, table, watchers, results })
+    }
+
+    /// The meter receives the events of the steady watchers.
+    pub(super) fn set_meter(&self, meter: Option<Meter>) {
+        self.results.borrow_mut().steady.meter = meter;
     }
 
     /// Adds a watcher that starts at `start_revision`, or at the current one if that is 0.
@@ -272,7 +282,11 @@ impl Tracker {
     }
 
     pub(super) fn count_error(&self, text: String) {
-        *self.results.borrow_mut().errors.entry(text).or_default() += 1;
+        let mut results = self.results.borrow_mut();
+        if let Some(meter) = &results.steady.meter {
+            meter.record_errors(1);
+        }
+        *results.errors.entry(text).or_default() += 1;
     }
 
     pub(super) fn count_cut(&self) {

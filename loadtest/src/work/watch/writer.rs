@@ -16,7 +16,7 @@ use rand::rngs::SmallRng;
 use super::events::{PutLog, Stamp};
 use super::phases::Phases;
 use super::tracker::Progress;
-use crate::driver::{Client, Partition, Plan, Window, Workload, measure};
+use crate::driver::{Client, Done, Meter, Partition, Plan, Window, Workload, measure};
 use crate::error::LoadError;
 use crate::grpc::{CallError, GrpcClient, Method, methods};
 use crate::keys::{KeySpace, KeyTable};
@@ -24,7 +24,6 @@ use crate::keys::{KeySpace, KeyTable};
 /// How often a waiting writer checks the watchers' lag.
 const LAG_POLL: Duration = Duration::from_millis(1);
 const HISTORY_CLIENTS: usize = 256;
-const HISTORY_TIMEOUT: Duration = Duration::from_secs(3600);
 
 /// Puts stamped values. Runs on one thread, so that the puts of a key are numbered in one place.
 #[derive(Debug)]
@@ -40,6 +39,8 @@ pub(super) struct WatchedPuts {
     /// The puts of earlier runs on the same keys.
     pub(super) earlier: Puts,
     pub(super) phases: Arc<Phases>,
+    /// The meter of the events, which has the window of the puts.
+    pub(super) events: Option<Meter>,
     pub(super) progress: Arc<Progress>,
 }
 
@@ -61,22 +62,9 @@ impl Puts {
 impl WatchedPuts {
     /// Writes `count` puts, each with its own revision, before the watchers are created.
     pub(super) fn write_history(&self, count: u64, plan: &Plan) -> Result<Puts, LoadError> {
-        let plan = Plan {
-            clients: HISTORY_CLIENTS,
-            threads: 1,
-            rate: None,
-            warmup: Duration::ZERO,
-            duration: HISTORY_TIMEOUT,
-            total: Some(count),
-            pids: Vec::new(),
-            ..plan.clone()
-        };
-        let measured = measure(self, &plan)?;
+        let plan = Plan { threads: 1, ..plan.preparation(HISTORY_CLIENTS).counted(count) };
+        let measured = measure(self, &plan)?.complete("cannot write the history")?;
         self.phases.clear();
-        if let Some((text, count)) = measured.recorder.errors.first_key_value() {
-            let text = format!("cannot write the history: {text} ({count} times)");
-            return Err(LoadError::Usage(text));
-        }
         measured.outputs.into_iter().next().ok_or(LoadError::Thread)
     }
 }
@@ -108,12 +96,19 @@ impl Workload for WatchedPuts {
     type Client = Writer;
     type Output = Puts;
 
+    fn call_bytes(&self) -> u64 {
+        self.txn_keys.unwrap_or(1) as u64 * self.keys.put_bytes(self.value_bytes)
+    }
+
     fn state(&self, _: Partition) -> WriterState {
         WriterState::new(&self.keys, self.earlier.clone())
     }
 
     fn on_start(&self, window: Window) {
         self.phases.set(window);
+        if let Some(events) = &self.events {
+            events.start(window);
+        }
     }
 
     fn client(&self, state: &Rc<WriterState>, _: usize, grpc: GrpcClient) -> Writer {
@@ -193,7 +188,7 @@ impl Writer {
 }
 
 impl Client for Writer {
-    async fn call(&mut self) -> Result<(), CallError> {
+    async fn call(&mut self) -> Result<Done, CallError> {
         self.wait_for_watchers().await;
         let keys = self.state.next_keys(self.txn_keys);
         let now = self.phases.now();
@@ -210,7 +205,7 @@ impl Client for Writer {
         };
         self.state.record_acknowledged(&stamps, header.as_ref());
         self.progress.acknowledged.fetch_add(stamps.len() as u64, Ordering::Relaxed);
-        Ok(())
+        Ok(Done::keys(stamps.len() as u64))
     }
 
     fn grpc(&self) -> &GrpcClient {

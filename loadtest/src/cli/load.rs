@@ -1,0 +1,140 @@
+//! The flags and the output that all commands with one workload share.
+
+use std::io::IsTerminal;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use clap::Args;
+use serde_json::{Value, json};
+
+use super::connection::ConnectionArgs;
+use crate::driver::{COUNTED_DURATION_MAX, Meter, Plan};
+use crate::error::LoadError;
+use crate::interrupt;
+use crate::parse::{default_threads, duration, rate, size};
+use crate::progress::Progress;
+use crate::report::{self, Report};
+
+const DEFAULT_DURATION: Duration = Duration::from_secs(10);
+/// See [`report::with_aliases`].
+const ALIASES: &[(&str, &str)] = &[
+    ("/rate", "/calls_per_second"),
+    ("/watch/creation", "/watch/created"),
+    ("/watch/creation/server_cpu_us", "/watch/created/server_cpu_us_per_watcher"),
+    ("/watch/creation/generator_cpu_us", "/watch/created/generator_cpu_us_per_watcher"),
+    ("/watch/past", "/watch/history"),
+    ("/watch/doubled", "/watch/duplicated"),
+    ("/watch/disordered", "/watch/out_of_order"),
+    ("/watch/foreign", "/watch/unexpected"),
+    ("/watch/slow/rss_before_bytes", "/watch/slow/rss/before_bytes"),
+    ("/watch/slow/rss_peak_bytes", "/watch/slow/rss/peak_bytes"),
+    ("/watch/slow/rss_after_bytes", "/watch/slow/rss/after_bytes"),
+];
+
+/// Where the load goes, and how much it is.
+#[derive(Debug, Clone, Args)]
+#[command(next_help_heading = "Load and output")]
+pub(crate) struct LoadArgs {
+    /// Clients. Each makes one call at a time.
+    #[arg(long, default_value = "64")]
+    clients: usize,
+    /// Connections that the clients share.
+    #[arg(long, default_value = "8")]
+    connections: usize,
+    /// Threads of the generator [default: 1, or 2 on more than 2 cores].
+    #[arg(long)]
+    threads: Option<usize>,
+    /// Calls a second, due whatever the server does: latencies count from then. Without it each
+    /// client makes its next call when it has the response to the last one.
+    #[arg(long, value_parser = rate)]
+    rate: Option<f64>,
+    /// Length of the measured window: 500ms, 10s, 2m [default: 10s, without --total].
+    #[arg(long, value_parser = duration)]
+    duration: Option<Duration>,
+    /// End after this many calls (k and m allowed).
+    #[arg(long, value_parser = size)]
+    total: Option<u64>,
+    /// Load before the measured window.
+    #[arg(long, value_parser = duration, default_value = "0s")]
+    warmup: Duration,
+    /// Process ids of the server's members, to report their CPU time, memory and disk writes.
+    #[arg(long, value_delimiter = ',')]
+    pid: Vec<u32>,
+    /// How long calls in flight at the end are waited for.
+    #[arg(long, value_parser = duration, default_value = "10s")]
+    drain: Duration,
+    /// More failures than this make the exit status 1.
+    #[arg(long, default_value = "0")]
+    max_errors: u64,
+    /// Print one line of JSON instead of a table.
+    #[arg(long)]
+    json: bool,
+    /// Write the line of JSON to this file.
+    #[arg(long, value_name = "FILE")]
+    json_file: Option<PathBuf>,
+    /// Show no progress in the terminal.
+    #[arg(long)]
+    no_progress: bool,
+    #[command(flatten)]
+    connection: ConnectionArgs,
+}
+
+impl LoadArgs {
+    /// Runs a workload and prints its report. Returns whether it has few enough failures.
+    pub(super) fn run(
+        &self,
+        name: &str,
+        work: impl FnOnce(&Plan) -> Result<Report, LoadError>,
+    ) -> Result<bool, LoadError> {
+        let meter = Meter::default();
+        let plan = self.plan(&meter)?;
+        interrupt::catch()?;
+        let is_shown = !self.no_progress && std::io::stderr().is_terminal();
+        let progress = is_shown.then(|| Progress::show(vec![(name.to_owned(), meter.clone())]));
+        let report = work(&plan)?;
+        drop(progress);
+        let json = to_json(name, &report, &meter);
+        match self.json {
+            true => println!("{json}"),
+            false => print!("{}", report::table(&report)),
+        }
+        if report.unsent > 0 && self.total.is_none() {
+            eprintln!("loadtest: {} calls of --rate could not be sent", report.unsent);
+        }
+        report::write_json(self.json_file.as_deref(), &json)?;
+        Ok(report.failures() <= self.max_errors && !interrupt::is_requested())
+    }
+
+    fn plan(&self, meter: &Meter) -> Result<Plan, LoadError> {
+        let duration_max =
+            if self.total.is_some() { COUNTED_DURATION_MAX } else { DEFAULT_DURATION };
+        Ok(Plan {
+            endpoints: self.connection.endpoints()?,
+            connections: self.connections,
+            clients: self.clients,
+            threads: self.threads.unwrap_or_else(default_threads),
+            rate: self.rate,
+            warmup: self.warmup,
+            duration: self.duration.unwrap_or(duration_max),
+            total: self.total,
+            drain: self.drain,
+            pids: self.pid.clone(),
+            meter: Some(meter.clone()),
+            ..Plan::default()
+        })
+    }
+}
+
+fn to_json(name: &str, report: &Report, meter: &Meter) -> Value {
+    let reading = meter.finish(report.seconds);
+    let mut json = report::with_aliases(report, ALIASES);
+    json["work"] = json!(name);
+    json["loop"] = json!(if report.target_rate.is_some() { "open" } else { "closed" });
+    json["generator"] = json!({
+        "cpu_seconds": report.generator_cpu_seconds,
+        "cpu_us_per_call": report.generator_cpu_us_per_call,
+    });
+    json["histogram"] = json!(reading.latencies);
+    json["series"] = json!(reading.series);
+    json
+}

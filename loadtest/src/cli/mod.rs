@@ -1,0 +1,83 @@
+//! The command line.
+//!
+//! | module | content |
+//! |---|---|
+//! | [`profiles`] | `run`, `clean`, `profile`, `merge` and `diff` |
+//! | [`single`], [`load`] | the commands with one workload, and the flags that they share |
+//! | [`connection`] | endpoints, TLS and the user |
+
+mod connection;
+mod load;
+mod profiles;
+mod single;
+
+use std::net::SocketAddr;
+
+use clap::{Parser, Subcommand};
+
+use crate::chaos::{self, ChaosArgs};
+use crate::compare::{self, CompareArgs};
+use crate::disk::{self, DiskArgs};
+use crate::error::LoadError;
+use crate::sim::{self, SimArgs};
+use crate::work::empty;
+use profiles::{CleanArgs, DiffArgs, MergeArgs, RunArgs};
+use single::SingleCommand;
+
+/// Puts load on castd, etcd, or any other server that speaks etcd's v3 API.
+#[derive(Debug, Parser)]
+#[command(name = "loadtest", version, propagate_version = true)]
+pub(crate) struct Cli {
+    #[command(subcommand)]
+    pub(crate) command: Command,
+}
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum Command {
+    /// Run a profile against a cluster, and give a verdict. Safe beside other data.
+    Run(RunArgs),
+    /// Print a built-in profile as a starting point, or list them.
+    Profile {
+        /// kubernetes, service-discovery, config-push or leader-election.
+        name: Option<String>,
+    },
+    /// Remove the keys and leases that killed runs have left.
+    Clean(CleanArgs),
+    /// Say what changed between two reports, and whether their spread supports it.
+    Diff(DiffArgs),
+    /// Make one report from those of runs with the same --start-at.
+    Merge(MergeArgs),
+    /// Check whether fdatasync in a directory is fast enough for a WAL.
+    Disk(DiskArgs),
+    #[command(flatten)]
+    Single(SingleCommand),
+    /// Serve the method that does nothing.
+    EmptyServer {
+        /// Port 0 takes a free port, which is printed.
+        #[arg(long, default_value = "127.0.0.1:2379")]
+        listen: SocketAddr,
+    },
+    /// Start castd and etcd in turn, run the same workloads on both, and print ratios.
+    Compare(CompareArgs),
+    /// Start a cluster, inject faults, and check its guarantees.
+    Chaos(ChaosArgs),
+    /// Run simulated clusters under faults, one for each seed, and check their guarantees.
+    Sim(SimArgs),
+}
+
+/// Runs a command. Returns whether it found no failure.
+pub(crate) fn run(command: Command) -> Result<bool, LoadError> {
+    match command {
+        Command::Run(args) => args.run(),
+        Command::Profile { name } => profiles::print(name.as_deref()),
+        Command::Clean(args) => args.run(),
+        Command::Diff(args) => args.run(),
+        Command::Merge(args) => args.run(),
+        Command::Disk(args) => disk::run(&args),
+        Command::Single(command) => command.run(),
+        Command::EmptyServer { listen } => empty::serve(listen).map(|()| true),
+        Command::Compare(args) => compare::run(&args),
+        Command::Chaos(args) => chaos::run(&args),
+        Command::Sim(args) => sim::run(&args),
+    }
+}

@@ -1,0 +1,233 @@
+//! The commands around profiles and their reports.
+
+use std::io::Write;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, SystemTime};
+
+use clap::Args;
+use clap::builder::NonEmptyStringValueParser;
+
+use super::connection::{ConnectionArgs, with_variable};
+use crate::error::LoadError;
+use crate::format::Table;
+use crate::profile::{self, Profile, Time};
+use crate::report::{json_line, read_json, write_json};
+use crate::results::diff::{Diff, Run};
+use crate::results::{RunReport, merge};
+use crate::run::{self, DEFAULT_PREFIX, Settings};
+use crate::{interrupt, parse};
+
+#[derive(Debug, Clone, Args)]
+#[command(mut_args = with_variable)]
+pub(crate) struct RunArgs {
+    /// kubernetes, service-discovery, config-push, leader-election, or a TOML file.
+    profile: String,
+    /// Size of the load, in the unit of the profile: nodes, instances, watchers, elections.
+    #[arg(long, visible_alias = "nodes", value_parser = parse::size)]
+    scale: Option<u64>,
+    /// Length of the measured window: 10s, 5m [default: that of the profile].
+    #[arg(long, value_parser = parse::positive_duration)]
+    duration: Option<Duration>,
+    /// Load before the measured window [default: that of the profile].
+    #[arg(long, value_parser = parse::duration)]
+    warmup: Option<Duration>,
+    /// Replace all thresholds of the 99th percentile.
+    #[arg(long, value_name = "DURATION", value_parser = parse::duration)]
+    max_p99: Option<Duration>,
+    /// Raise the scale until a threshold fails. This overloads the cluster.
+    #[arg(long, conflicts_with = "start_at")]
+    find_limit: bool,
+    /// End the search for the limit within about this time.
+    #[arg(long, value_name = "DURATION", value_parser = parse::duration, requires = "find_limit")]
+    time_limit: Option<Duration>,
+    /// Record the history of further clients, and check that it is linearizable.
+    #[arg(long)]
+    check: bool,
+    /// What all keys start with. No such key may exist.
+    #[arg(long, default_value = DEFAULT_PREFIX, value_parser = NonEmptyStringValueParser::new())]
+    prefix: String,
+    /// Compact during and after the run. This discards the history of all keys of the cluster.
+    #[arg(long)]
+    compact: bool,
+    /// The quota to stay below, if the members state a larger one or none.
+    #[arg(long, value_name = "SIZE", value_parser = parse::bytes)]
+    quota: Option<u64>,
+    /// Use fewer keys where the values of a workload would exceed this size.
+    #[arg(long, value_name = "SIZE", value_parser = parse::bytes)]
+    max_data: Option<u64>,
+    /// Prepare, then start at this time: 2030-01-31T12:00:00Z, or seconds since 1970.
+    #[arg(long, value_name = "TIME", value_parser = parse::timestamp)]
+    start_at: Option<SystemTime>,
+    /// Where each endpoint serves /metrics [default: at the endpoint].
+    #[arg(long, value_name = "URLS", value_delimiter = ',')]
+    metrics_urls: Vec<String>,
+    /// Show no progress.
+    #[arg(long)]
+    no_progress: bool,
+    #[command(flatten)]
+    output: OutputArgs,
+    #[command(flatten)]
+    connection: ConnectionArgs,
+}
+
+impl RunArgs {
+    pub(super) fn run(&self) -> Result<bool, LoadError> {
+        let mut profile = Profile::load(&self.profile)?;
+        profile.duration = self.duration.map(Time).or(profile.duration);
+        profile.warmup = self.warmup.unwrap_or(profile.warmup);
+        let settings = Settings {
+            endpoints: self.connection.endpoints()?,
+            metrics_urls: self.connection.resolve(&self.metrics_urls)?,
+            prefix: self.prefix.clone(),
+            quota_bytes: self.quota,
+            data_bytes_max: self.max_data,
+            p99_max: self.max_p99,
+            start_at: self.start_at,
+            compacts: self.compact,
+            checks: self.check,
+            shows_progress: !self.no_progress,
+        };
+        self.validate(&profile, &settings)?;
+        interrupt::catch()?;
+        let scale = self.scale.unwrap_or(profile.scale());
+        let run = |scale| run::run(&profile, scale, &settings);
+        self.output.publish(&match self.find_limit {
+            true => run::find_limit(scale, self.time_limit, run)?,
+            false => run(scale)?,
+        })
+    }
+
+    fn validate(&self, profile: &Profile, settings: &Settings) -> Result<(), LoadError> {
+        let problem = if self.scale == Some(0) {
+            "the scale must be at least 1"
+        } else if (self.scale.is_some() || self.find_limit) && !profile.is_scaled() {
+            "nothing in this profile depends on the scale"
+        } else if self.start_at.is_some_and(|start| start < SystemTime::now()) {
+            "--start-at is in the past"
+        } else if ![0, settings.endpoints.len()].contains(&self.metrics_urls.len()) {
+            "--metrics-urls needs one URL for each endpoint"
+        } else {
+            return self.output.check_paths();
+        };
+        Err(LoadError::Usage(problem.into()))
+    }
+}
+
+#[derive(Debug, Clone, Args)]
+#[command(next_help_heading = "Report")]
+struct OutputArgs {
+    /// Write the report with charts to this file.
+    #[arg(long, value_name = "FILE")]
+    html: Option<PathBuf>,
+    /// Print one line of JSON instead of tables.
+    #[arg(long)]
+    json: bool,
+    /// Write the line of JSON to this file, for `diff` and `merge`.
+    #[arg(long, value_name = "FILE")]
+    json_file: Option<PathBuf>,
+}
+
+impl OutputArgs {
+    /// Fails before a long run if its report could not be written. Changes no file.
+    fn check_paths(&self) -> Result<(), LoadError> {
+        for path in self.html.iter().chain(&self.json_file) {
+            let file = match Path::new(".").join(path).parent() {
+                Some(dir) if !path.exists() => tempfile::tempfile_in(dir),
+                _ => std::fs::File::options().append(true).open(path),
+            };
+            file.map_err(|error| LoadError::file("cannot write", path, error))?;
+        }
+        Ok(())
+    }
+
+    /// Returns whether the run has passed.
+    fn publish(&self, report: &RunReport) -> Result<bool, LoadError> {
+        // Files first: Ctrl-C also ends the reader of a pipe.
+        let json = write_json(self.json_file.as_deref(), report);
+        let html = self.html.as_ref().map_or(Ok(()), |path| report.page().write(path));
+        let text = if self.json { json_line(report) + "\n" } else { report.to_string() };
+        let printed = std::io::stdout().write_all(text.as_bytes());
+        printed.map_err(|error| LoadError::file("cannot write", Path::new("the report"), error))?;
+        json.and(html).map(|()| report.verdict.passed)
+    }
+}
+
+#[derive(Debug, Clone, Args)]
+#[command(mut_args = with_variable)]
+pub(crate) struct CleanArgs {
+    /// The --prefix of the runs. Keys in it that belong to no run are kept.
+    #[arg(long, default_value = DEFAULT_PREFIX, value_parser = NonEmptyStringValueParser::new())]
+    prefix: String,
+    #[command(flatten)]
+    connection: ConnectionArgs,
+}
+
+impl CleanArgs {
+    pub(super) fn run(&self) -> Result<bool, LoadError> {
+        let removed = run::clean(&self.connection.endpoints()?, &self.prefix)?;
+        println!(
+            "removed {} runs in {:?}: {} leases with their keys, and {} other keys",
+            removed.runs, self.prefix, removed.leases, removed.keys
+        );
+        Ok(true)
+    }
+}
+
+#[derive(Debug, Clone, Args)]
+pub(crate) struct MergeArgs {
+    /// JSON reports. A single one is only converted.
+    #[arg(required = true)]
+    reports: Vec<PathBuf>,
+    #[command(flatten)]
+    output: OutputArgs,
+}
+
+impl MergeArgs {
+    pub(super) fn run(&self) -> Result<bool, LoadError> {
+        let mut sum = read_json(&self.reports[0])?;
+        for path in &self.reports[1..] {
+            sum = merge(sum, read_json(path)?, &path.to_string_lossy())?;
+        }
+        self.output.publish(&sum)
+    }
+}
+
+#[derive(Debug, Clone, Args)]
+pub(crate) struct DiffArgs {
+    /// The JSON report from before the change, or several with commas between them.
+    before: String,
+    /// The same from after the change.
+    after: String,
+    /// Exit with status 1 if something became worse.
+    #[arg(long)]
+    fail_if_worse: bool,
+    /// Print one line of JSON instead of a table.
+    #[arg(long)]
+    json: bool,
+}
+
+impl DiffArgs {
+    pub(super) fn run(&self) -> Result<bool, LoadError> {
+        let read = |paths: &str| -> Result<Vec<Run>, LoadError> {
+            let is_list = !Path::new(paths).exists();
+            paths.split(|it| is_list && it == ',').map(Path::new).map(Run::read).collect()
+        };
+        let diff = Diff::new(&read(&self.before)?, &read(&self.after)?)?;
+        match self.json {
+            true => println!("{}", json_line(&diff)),
+            false => print!("{diff}"),
+        }
+        Ok(!self.fail_if_worse || diff.worse == 0)
+    }
+}
+
+/// Prints a profile, or lists the built-in ones with their first lines.
+pub(super) fn print(name: Option<&str>) -> Result<bool, LoadError> {
+    let mut list = Table::new(2, &["profile", "load"]);
+    for (name, text) in profile::BUILT_IN {
+        let comment = text.lines().next().unwrap_or_default();
+        list.push([name, comment.trim_start_matches("# ")].map(str::to_owned));
+    }
+    print!("{}", name.map_or(Ok(list.to_string()), profile::text)?);
+    Ok(true)
+}

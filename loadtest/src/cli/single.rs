@@ -1,0 +1,240 @@
+//! Commands that run one workload on keys that the user names, and leave the keys.
+
+use std::num::NonZeroU32;
+
+use clap::{Args, Subcommand};
+
+use super::load::LoadArgs;
+use crate::driver::{Workload, measure};
+use crate::error::LoadError;
+use crate::keys::{Distribution, KeySpace};
+use crate::parse::{share, size, value_bytes};
+use crate::report::Report;
+use crate::runtime::block_on;
+use crate::work::empty::EmptyWorkload;
+use crate::work::kv::{KvOptions, KvWorkload, Operation, prefill};
+use crate::work::watch::{self, Scenario, WatchOptions};
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum SingleCommand {
+    /// Put keys. Overwrites keys and leaves them.
+    Put {
+        /// Put each key once, in order, and then end.
+        #[arg(long, conflicts_with_all = ["total", "duration", "warmup", "rate"])]
+        each: bool,
+        #[command(flatten)]
+        keys: KeyArgs,
+        #[command(flatten)]
+        load: LoadArgs,
+    },
+    /// Get keys that `fill` or `put --each` has put.
+    Get {
+        /// Allow stale results.
+        #[arg(long)]
+        serializable: bool,
+        #[command(flatten)]
+        keys: KeyArgs,
+        #[command(flatten)]
+        load: LoadArgs,
+    },
+    /// Put keys, then read single keys, pages or counts. Overwrites keys and leaves them.
+    Range {
+        /// Allow stale results.
+        #[arg(long)]
+        serializable: bool,
+        /// Read all keys in pages of this size, instead of single keys.
+        #[arg(long, conflicts_with = "count_only")]
+        limit: Option<NonZeroU32>,
+        /// Count all keys.
+        #[arg(long)]
+        count_only: bool,
+        /// Read no values.
+        #[arg(long)]
+        keys_only: bool,
+        /// Do not put the keys first: they exist.
+        #[arg(long)]
+        no_prefill: bool,
+        #[command(flatten)]
+        keys: KeyArgs,
+        #[command(flatten)]
+        load: LoadArgs,
+    },
+    /// Update keys in transactions, as Kubernetes does. Overwrites keys and leaves them.
+    Txn {
+        /// Do not put the keys first: they exist.
+        #[arg(long)]
+        no_prefill: bool,
+        #[command(flatten)]
+        keys: KeyArgs,
+        #[command(flatten)]
+        load: LoadArgs,
+    },
+    /// Get and put keys. Overwrites keys and leaves them.
+    Mixed {
+        /// Share of gets, from 0 to 1.
+        #[arg(long, value_parser = share, default_value = "0.9")]
+        reads: f64,
+        /// Allow stale results.
+        #[arg(long)]
+        serializable: bool,
+        /// Do not put the keys first: they exist.
+        #[arg(long)]
+        no_prefill: bool,
+        #[command(flatten)]
+        keys: KeyArgs,
+        #[command(flatten)]
+        load: LoadArgs,
+    },
+    /// Put each key once, as fast as possible. Overwrites keys and leaves them.
+    Fill {
+        /// Puts in each transaction; 1 for plain puts.
+        #[arg(long, default_value = "100")]
+        batch: NonZeroU32,
+        #[command(flatten)]
+        keys: KeyArgs,
+        #[command(flatten)]
+        load: LoadArgs,
+    },
+    /// Put and watch keys, and check every event. Overwrites keys and leaves them.
+    Watch {
+        #[command(flatten)]
+        options: WatchOptions,
+        /// Size of a value: 256, 4k, 1MiB.
+        #[arg(long, value_parser = value_bytes, default_value = "256")]
+        value_size: usize,
+        #[command(flatten)]
+        load: LoadArgs,
+    },
+    /// Call a method that does nothing (see empty-server): the cost of gRPC itself.
+    Empty(LoadArgs),
+}
+
+#[derive(Debug, Clone, Args)]
+#[command(next_help_heading = "Keys")]
+pub(crate) struct KeyArgs {
+    /// Number of keys (k and m allowed).
+    #[arg(long, value_parser = size, default_value = "10000")]
+    keys: u64,
+    /// What every key starts with. A number with leading zeros follows.
+    #[arg(long, default_value = "")]
+    key_prefix: String,
+    /// Size of a key with its prefix [default: 8, or as many bytes as are needed].
+    #[arg(long)]
+    key_size: Option<usize>,
+    /// Which keys the calls use.
+    #[arg(long, value_enum, default_value = "random")]
+    order: Distribution,
+    /// Size of a value: 256, 4k, 1MiB.
+    #[arg(long, value_parser = value_bytes, default_value = "256")]
+    value_size: usize,
+}
+
+impl SingleCommand {
+    pub(super) fn run(self) -> Result<bool, LoadError> {
+        let usual = KvOptions::default();
+        match self {
+            Self::Put { each, keys, load } => {
+                let operation = if each { Operation::Fill { batch: 1 } } else { Operation::Put };
+                keys.run("put", operation, usual, false, &load)
+            }
+            Self::Get { serializable, keys, load } => {
+                keys.run("get", Operation::Get { serializable }, usual, false, &load)
+            }
+            Self::Range { serializable, limit, count_only, keys_only, no_prefill, keys, load } => {
+                let operation = match limit {
+                    Some(_) => Operation::Pages,
+                    None if count_only => Operation::Count,
+                    None => Operation::Get { serializable },
+                };
+                let options =
+                    KvOptions { serializable, keys_only, page_keys: limit.map(u32::from), ..usual };
+                keys.run("range", operation, options, !no_prefill, &load)
+            }
+            Self::Txn { no_prefill, keys, load } => {
+                keys.run("txn", Operation::Update, usual, !no_prefill, &load)
+            }
+            Self::Mixed { reads, serializable, no_prefill, keys, load } => {
+                let options = KvOptions { serializable, ..usual };
+                keys.run("mixed", Operation::Mixed { reads }, options, !no_prefill, &load)
+            }
+            Self::Fill { batch, keys, load } => {
+                keys.run("fill", Operation::Fill { batch: batch.get().into() }, usual, false, &load)
+            }
+            Self::Watch { options, value_size, load } => {
+                let is_one_key = options.scenario == Scenario::FanOut && options.keys <= Some(1);
+                if options.lag_max.is_some() && !is_one_key && options.scenario != Scenario::Past {
+                    return Err(LoadError::Usage(
+                        "--ahead needs fan-out with one key, or past".into(),
+                    ));
+                }
+                warn_of_writes(&format!("keys that start with {:?}", options.key_prefix));
+                load.run("watch", |plan| watch::run(&options, value_size, plan, None))
+            }
+            Self::Empty(load) => {
+                load.run("empty", |plan| Ok(Report::new(&measure(&EmptyWorkload, plan)?)))
+            }
+        }
+    }
+}
+
+impl KeyArgs {
+    fn run(
+        &self,
+        name: &str,
+        operation: Operation,
+        options: KvOptions,
+        prefills: bool,
+        load: &LoadArgs,
+    ) -> Result<bool, LoadError> {
+        let keys = KeySpace::new(&self.key_prefix, self.keys)?.with_key_bytes(self.key_size)?;
+        let mut workload = KvWorkload::new(operation, keys.clone(), self.value_size)
+            .with_options(KvOptions { distribution: self.order, ..options });
+        let writes = prefills || workload.call_bytes() > 0;
+        if writes {
+            let (first, last) = (keys.key(0), keys.key(self.keys - 1));
+            warn_of_writes(&format!(
+                "the keys {} to {}",
+                first.escape_ascii(),
+                last.escape_ascii()
+            ));
+        }
+        let has_passed = load.run(name, |plan| {
+            if prefills {
+                prefill(&keys, self.value_size, plan)?;
+            }
+            if operation == Operation::Update {
+                block_on(workload.read_revisions(plan.endpoint_of(0)))?;
+            }
+            let plan = match operation {
+                Operation::Fill { batch } => &plan.counted(self.keys.div_ceil(batch)),
+                _ => plan,
+            };
+            Ok(Report::new(&measure(&workload, plan)?))
+        })?;
+        if !has_passed && !writes {
+            eprintln!("loadtest: this command needs the keys of `loadtest fill`");
+        }
+        Ok(has_passed)
+    }
+}
+
+fn warn_of_writes(keys: &str) {
+    eprintln!("loadtest: this overwrites {keys} and leaves them; `loadtest run` does neither");
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::Parser;
+
+    use super::super::{Cli, Command};
+    use super::*;
+
+    #[test]
+    fn watch_options_have_the_defaults_of_the_command_line() {
+        let command = Cli::parse_from(["loadtest", "watch"]).command;
+        let Command::Single(SingleCommand::Watch { options, .. }) = command else {
+            panic!("not the watch command");
+        };
+        assert_eq!(options, WatchOptions::default());
+    }
+}

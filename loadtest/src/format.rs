@@ -1,0 +1,104 @@
+//! Numbers, texts and tables for people.
+
+/// Three significant digits, or a whole number with commas: `0.125`, `12.5`, `12,500`.
+pub(crate) fn number(value: f64) -> String {
+    if value < 0.0 {
+        return format!("-{}", number(-value));
+    }
+    if value < 100.0 {
+        let decimals = 1 + usize::from(value < 10.0) + usize::from(value < 1.0);
+        let text = format!("{:.decimals$}", value.abs());
+        return text.trim_end_matches('0').trim_end_matches('.').to_owned();
+    }
+    let mut text = format!("{value:.0}");
+    for position in (1..text.len().saturating_sub(2)).rev().step_by(3) {
+        text.insert(position, ',');
+    }
+    text
+}
+
+pub(crate) fn count(value: u64) -> String {
+    number(value as f64)
+}
+
+pub(crate) fn milliseconds(value: f64) -> String {
+    if value < 1e3 { format!("{} ms", number(value)) } else { format!("{} s", number(value / 1e3)) }
+}
+
+pub(crate) fn percent(share: f64) -> String {
+    format!("{}%", number(share * 100.0))
+}
+
+pub(crate) fn megabytes(bytes: f64) -> String {
+    format!("{} MB", number(bytes / 1e6))
+}
+
+/// Escapes control characters, which a terminal would obey.
+pub(crate) fn printable(text: &str) -> String {
+    let mut escaped = String::with_capacity(text.len());
+    for character in text.chars() {
+        match character.is_control() {
+            true => escaped.extend(character.escape_default()),
+            false => escaped.push(character),
+        }
+    }
+    escaped
+}
+
+/// A table for the terminal or for HTML.
+#[derive(Debug)]
+pub(crate) struct Table {
+    /// The first row has the headings.
+    pub(crate) rows: Vec<Vec<String>>,
+    /// Number of columns with text at the left. The other columns are aligned as numbers.
+    pub(crate) text_columns: usize,
+}
+
+impl Table {
+    pub(crate) fn new(text_columns: usize, headings: &[&str]) -> Self {
+        Self { rows: vec![headings.iter().map(ToString::to_string).collect()], text_columns }
+    }
+
+    pub(crate) fn push(&mut self, cells: impl IntoIterator<Item = String>) {
+        self.rows.push(cells.into_iter().map(|cell| printable(&cell)).collect());
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.rows.len() == 1
+    }
+}
+
+impl std::fmt::Display for Table {
+    fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let width = |column: usize| {
+            let cells = self.rows.iter().filter_map(|row| row.get(column));
+            cells.map(|cell| cell.chars().count()).max().unwrap_or(0)
+        };
+        for row in &self.rows {
+            let cells = row.iter().enumerate().map(|(column, cell)| {
+                let padding = " ".repeat(width(column) - cell.chars().count());
+                if column < self.text_columns { format!("{cell}{padding}") } else { padding + cell }
+            });
+            writeln!(out, "{}", cells.collect::<Vec<_>>().join("  ").trim_end())?;
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn numbers_have_three_digits_or_commas() {
+        let texts = [0.0, 0.1254, 10.0, -12.54, 99.99, 999.0, 1000.0, 123_456_789.0].map(number);
+        assert_eq!(texts, ["0", "0.125", "10", "-12.5", "100", "999", "1,000", "123,456,789"]);
+    }
+
+    #[test]
+    fn table_aligns_cells_and_escapes_control_characters() {
+        let mut table = Table::new(1, &["name", "calls"]);
+        table.push(["\x1b[2J".into(), "7".into()]);
+        assert_eq!(table.to_string(), "name       calls\n\\u{1b}[2J      7\n");
+    }
+}

@@ -1,0 +1,33 @@
+//! SIGINT and SIGTERM end the load, so that the program can still report and clean up.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+use signal_hook::consts::{SIGINT, SIGTERM};
+use signal_hook::iterator::Signals;
+
+use crate::error::LoadError;
+
+/// Signals within this time count as one: `timeout` signals both the process and its group.
+const REPEAT_TIME: Duration = Duration::from_secs(1);
+
+static IS_REQUESTED: AtomicBool = AtomicBool::new(false);
+
+/// From now on the first signal sets [`is_requested`], and a later one ends the process.
+pub(crate) fn catch() -> Result<(), LoadError> {
+    let mut signals = Signals::new([SIGINT, SIGTERM]).map_err(LoadError::Runtime)?;
+    std::thread::spawn(move || {
+        let mut first = None;
+        for signal in signals.forever() {
+            IS_REQUESTED.store(true, Ordering::Relaxed);
+            if first.get_or_insert_with(Instant::now).elapsed() > REPEAT_TIME {
+                std::process::exit(128 + signal);
+            }
+        }
+    });
+    Ok(())
+}
+
+pub(crate) fn is_requested() -> bool {
+    IS_REQUESTED.load(Ordering::Relaxed)
+}

@@ -1,0 +1,46 @@
+//! Runs a profile against a cluster that may have other data and other clients.
+//!
+//! Owns: the keys below one new prefix, and the leases in one random range of ids.
+//! Returns: a [`RunReport`](crate::results::RunReport), also if the run was stopped.
+//! Never: reads or writes other keys, or compacts without being asked to.
+//!
+//! | module | content |
+//! |---|---|
+//! | [`trial`] | the steps of one run at one scale |
+//! | [`limit`] | runs at growing scales |
+//! | [`job`] | one workload of the profile, as the driver runs it |
+//! | [`sandbox`] | the run's keys and leases, and their removal |
+//! | [`monitor`], [`scrape`] | the members: the room below their quotas, and their metrics |
+//! | [`admin`] | calls that are not measured |
+
+mod admin;
+mod job;
+mod limit;
+mod monitor;
+mod sandbox;
+mod scrape;
+mod trial;
+
+pub(crate) use limit::find_limit;
+pub(crate) use sandbox::{DEFAULT_PREFIX, clean};
+pub(crate) use trial::run;
+
+use std::time::{Duration, SystemTime};
+
+use crate::grpc::Endpoint;
+
+/// Where and how a profile runs. The fields are the flags of `loadtest run`.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Settings {
+    pub(crate) endpoints: Vec<Endpoint>,
+    /// One for each endpoint; empty if the endpoints serve `/metrics`.
+    pub(crate) metrics_urls: Vec<Endpoint>,
+    pub(crate) prefix: String,
+    pub(crate) quota_bytes: Option<u64>,
+    pub(crate) data_bytes_max: Option<u64>,
+    pub(crate) p99_max: Option<Duration>,
+    pub(crate) start_at: Option<SystemTime>,
+    pub(crate) compacts: bool,
+    pub(crate) checks: bool,
+    pub(crate) shows_progress: bool,
+}

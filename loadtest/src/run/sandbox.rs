@@ -1,0 +1,152 @@
+//! The keys and leases of one run.
+//!
+//! A run has a random id. Its keys start with `PREFIX` + `run-ID/`, and its lease ids count from
+//! the id on. A marker with that key and the number of leases is put first and deleted last. So
+//! [`clean`] finds all that a killed run left, without permission to list leases, and never
+//! deletes keys that have no marker.
+
+use bytes::Bytes;
+use castd_client::prefix_end;
+use castd_proto::etcdserverpb::{DeleteRangeRequest, LeaseRevokeRequest, PutRequest, RangeRequest};
+use castd_proto::mvccpb::KeyValue;
+use futures::{StreamExt, TryStreamExt};
+use tonic::Code;
+
+use super::admin::Admin;
+use crate::error::LoadError;
+use crate::grpc::{CallError, Endpoint};
+use crate::runtime::block_on;
+
+pub(crate) const DEFAULT_PREFIX: &str = "/loadtest/";
+/// The value of a marker, before the number.
+const MARKER_TEXT: &str = "loadtest run; leases: ";
+/// Keys in each deletion. One large deletion would block the writes of other clients.
+const DELETE_KEYS: i64 = 2000;
+const CONCURRENT_REVOKES: usize = 64;
+
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct Sandbox {
+    /// What all keys start with.
+    pub(super) prefix: String,
+    id: i64,
+    leases: i64,
+}
+
+/// What was removed.
+#[derive(Debug, Default)]
+pub(crate) struct Removed {
+    pub(crate) runs: u64,
+    pub(crate) keys: u64,
+    pub(crate) leases: u64,
+}
+
+impl Sandbox {
+    pub(super) fn new(parent: &str) -> Self {
+        Self::with_id(parent, rand::random_range(1..1 << 62), 0)
+    }
+
+    fn with_id(parent: &str, id: i64, leases: i64) -> Self {
+        Self { prefix: format!("{parent}run-{id:016x}/"), id, leases }
+    }
+
+    fn from_marker(parent: &str, marker: &KeyValue) -> Option<Self> {
+        let name = str::from_utf8(&marker.key).ok()?.strip_prefix(parent)?;
+        let id = i64::from_str_radix(name.strip_prefix("run-")?.strip_suffix('/')?, 16).ok()?;
+        let leases = str::from_utf8(&marker.value).ok()?.strip_prefix(MARKER_TEXT)?.parse().ok()?;
+        Some(Self::with_id(parent, id, leases))
+    }
+
+    pub(super) fn marker_key(&self) -> Bytes {
+        self.prefix.clone().into()
+    }
+
+    /// Returns the first of `count` lease ids. To be called before [`Sandbox::create`].
+    pub(super) fn reserve_leases(&mut self, count: u64) -> i64 {
+        let first = self.id + self.leases;
+        self.leases += count as i64;
+        first
+    }
+
+    /// Puts the marker, unless a key starts with `empty_prefix`.
+    pub(super) async fn create(&self, admin: &Admin, empty_prefix: &str) -> Result<(), LoadError> {
+        let failed = |source| LoadError::Call { action: "cannot use the keys of --prefix", source };
+        let (key, end) = (empty_prefix.to_owned().into(), prefix_end(empty_prefix.as_bytes()));
+        if first_pair(admin, key, end).await.map_err(failed)?.is_some() {
+            return Err(LoadError::PrefixInUse(empty_prefix.to_owned()));
+        }
+        let value = format!("{MARKER_TEXT}{}", self.leases).into();
+        let put = PutRequest { key: self.marker_key(), value, ..PutRequest::default() };
+        admin.call(put).await.map(|_| ()).map_err(failed)
+    }
+
+    pub(super) async fn remove(
+        &self,
+        admin: &Admin,
+        removed: &mut Removed,
+    ) -> Result<(), CallError> {
+        let ids = futures::stream::iter(self.id..self.id.saturating_add(self.leases));
+        let mut revoked = ids.map(|id| revoke(admin, id)).buffer_unordered(CONCURRENT_REVOKES);
+        while let Some(existed) = revoked.try_next().await? {
+            removed.leases += u64::from(existed);
+        }
+        let (mut key, end) = (after(self.prefix.as_bytes()), prefix_end(self.prefix.as_bytes()));
+        loop {
+            let page = RangeRequest {
+                key: key.clone(),
+                range_end: end.clone(),
+                limit: DELETE_KEYS,
+                keys_only: true,
+                ..RangeRequest::default()
+            };
+            let Some(last) = admin.call(page).await?.kvs.pop() else { break };
+            removed.keys += delete(admin, key, after(&last.key)).await?;
+            key = after(&last.key);
+        }
+        // The marker, and puts that were still in flight.
+        removed.keys += delete(admin, self.marker_key(), end).await?;
+        removed.runs += 1;
+        Ok(())
+    }
+}
+
+/// Removes the keys and leases of all runs with this prefix.
+pub(crate) fn clean(endpoints: &[Endpoint], prefix: &str) -> Result<Removed, LoadError> {
+    block_on(async {
+        let failed = |source| LoadError::Call { action: "cannot clean up", source };
+        let (admin, mut removed) = (Admin::new(endpoints)?, Removed::default());
+        let mut key = Bytes::from(format!("{prefix}run-"));
+        let end = prefix_end(&key);
+        while let Some(pair) = first_pair(&admin, key, end.clone()).await.map_err(failed)? {
+            if let Some(sandbox) = Sandbox::from_marker(prefix, &pair) {
+                sandbox.remove(&admin, &mut removed).await.map_err(failed)?;
+            }
+            key = after(&pair.key);
+        }
+        Ok(removed)
+    })
+}
+
+/// The smallest key after `key`.
+fn after(key: &[u8]) -> Bytes {
+    [key, b"\0"].concat().into()
+}
+
+async fn first_pair(
+    admin: &Admin,
+    key: Bytes,
+    range_end: Bytes,
+) -> Result<Option<KeyValue>, CallError> {
+    Ok(admin.call(RangeRequest { key, range_end, limit: 1, ..Default::default() }).await?.kvs.pop())
+}
+
+async fn delete(admin: &Admin, key: Bytes, range_end: Bytes) -> Result<u64, CallError> {
+    Ok(admin.call(DeleteRangeRequest { key, range_end, prev_kv: false }).await?.deleted as u64)
+}
+
+/// Returns whether the lease existed.
+async fn revoke(admin: &Admin, id: i64) -> Result<bool, CallError> {
+    match admin.call(LeaseRevokeRequest { id }).await {
+        Err(error) if error.has_code(Code::NotFound) => Ok(false),
+        result => result.map(|_| true),
+    }
+}

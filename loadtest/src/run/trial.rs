@@ -1,0 +1,263 @@
+//! One run at one scale: create the sandbox, prepare, start all jobs together, clean up.
+//!
+//! Each job has its own threads. The calling thread supervises them and observes the members.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread::JoinHandle;
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+
+use castd_check::{Recording, check_recording};
+
+use super::Settings;
+use super::admin::Admin;
+use super::job::{Job, Outcome};
+use super::monitor::Monitor;
+use super::sandbox::{Removed, Sandbox};
+use crate::chaos::Probe;
+use crate::driver::{Plan, StartGate, Window};
+use crate::error::LoadError;
+use crate::format::{count, megabytes};
+use crate::grpc::Endpoint;
+use crate::html::Span;
+use crate::interrupt;
+use crate::process::cpu_time;
+use crate::profile::Profile;
+use crate::progress::Progress;
+use crate::results::{RunReport, Stop};
+use crate::runtime::{block_on, until};
+
+/// How long responses and events are waited for after the window.
+const DRAIN: Duration = Duration::from_secs(10);
+/// Between opening the gate and the first call, so that all threads are awake.
+const START_DELAY: Duration = Duration::from_millis(20);
+const CLEAN_UP_RETRIES: u32 = 4;
+const CLEAN_UP_PAUSE: Duration = Duration::from_secs(1);
+/// Kubernetes' interval.
+const DEFAULT_COMPACT_EVERY: Duration = Duration::from_secs(300);
+
+type JobThread = JoinHandle<Result<Outcome, LoadError>>;
+
+/// Runs a profile, and removes what it has written whether or not that succeeds.
+pub(crate) fn run(
+    profile: &Profile,
+    scale: u64,
+    settings: &Settings,
+) -> Result<RunReport, LoadError> {
+    block_on(async {
+        let trial = Trial::new(profile, scale, settings).await?;
+        // Generators that start together share the prefix.
+        let empty =
+            if settings.start_at.is_some() { &trial.sandbox.prefix } else { &settings.prefix };
+        trial.sandbox.create(&trial.admin, empty).await?;
+        let report = tokio::select! {
+            report = trial.load() => report,
+            () = trial.monitor.guard() => unreachable!("the guard never returns"),
+        };
+        let problem = trial.clean_up().await.err();
+        if let (Err(_), Some(problem)) = (&report, &problem) {
+            eprintln!("loadtest: {problem}");
+        }
+        let mut report = report?;
+        report.problems.extend(problem.map(|problem| problem.to_string()));
+        Ok(report.judged())
+    })
+}
+
+struct Trial<'a> {
+    profile: &'a Profile,
+    scale: u64,
+    settings: &'a Settings,
+    admin: Admin,
+    monitor: Monitor,
+    sandbox: Sandbox,
+    jobs: Vec<Job>,
+    /// What the plans of all jobs share, such as `gate` and `stop`.
+    plan: Plan,
+    gate: Arc<StartGate>,
+    stop: Arc<AtomicBool>,
+}
+
+impl<'a> Trial<'a> {
+    async fn new(
+        profile: &'a Profile,
+        scale: u64,
+        settings: &'a Settings,
+    ) -> Result<Self, LoadError> {
+        let admin = Admin::new(&settings.endpoints)?;
+        let monitor = Monitor::new(&admin, settings).await?;
+        let login = if admin.has_token().await {
+            Endpoint::with_shared_login
+        } else {
+            Endpoint::without_user
+        };
+        let (gate, stop) = (Arc::default(), Arc::default());
+        let plan = Plan {
+            endpoints: settings.endpoints.iter().cloned().map(login).collect(),
+            shape: profile.shape(),
+            warmup: profile.warmup,
+            duration: profile.duration(),
+            drain: DRAIN,
+            stop: Some(Arc::clone(&stop)),
+            budget: Some(Arc::clone(&monitor.budget)),
+            gate: Some(Arc::clone(&gate)),
+            ..Plan::default()
+        };
+        let mut sandbox = Sandbox::new(&settings.prefix);
+        let job = |index| Job::new(profile, index, scale, settings, &plan, &mut sandbox);
+        let jobs = (0..profile.workloads.len()).map(job).collect::<Result<_, _>>()?;
+        Ok(Self { profile, scale, settings, admin, monitor, sandbox, jobs, plan, gate, stop })
+    }
+
+    async fn load(&self) -> Result<RunReport, LoadError> {
+        let meters: Vec<_> = self.jobs.iter().flat_map(Job::meters).collect();
+        let progress = self.settings.shows_progress.then(|| Progress::show(meters.clone()));
+        let spawn = |job: Job| std::thread::spawn(move || job.run());
+        let threads: Vec<JobThread> = self.jobs.iter().cloned().map(spawn).collect();
+        let mut report = self.empty_report();
+
+        let is_ready = self.wait_for_start(&threads, &mut report).await;
+        report.stopped = self.stop_reason();
+        let Plan { warmup, duration, .. } = self.plan;
+        let window = Window::new(Instant::now() + START_DELAY, warmup, duration, false);
+        let since_1970 = UNIX_EPOCH.elapsed().unwrap_or_default() + START_DELAY + warmup;
+        report.started_unix_ms = since_1970.as_millis() as u64;
+        meters.iter().for_each(|(_, meter)| meter.start(window));
+        self.stop.store(!is_ready, Ordering::Relaxed);
+        self.gate.open(window.start);
+        let recording = if is_ready { self.supervise(window, &mut report).await } else { None };
+        drop(progress);
+
+        let mut outcomes = self.join(threads).await;
+        if report.stopped.is_none() && report.problems.is_empty() {
+            // A job that fails interrupts the others. Its error is the cause.
+            let is_cause = |it: &_| !matches!(it, Ok(_) | Err(LoadError::Interrupted));
+            if let Some(failed) = outcomes.iter().position(is_cause) {
+                outcomes.remove(failed)?;
+            }
+        }
+        // A stop during the drain shortens it, and missing events are not counted then.
+        report.stopped = report.stopped.or(self.stop_reason());
+        for (job, outcome) in self.jobs.iter().zip(outcomes) {
+            report.workloads.extend(job.reports(outcome.unwrap_or_default(), report.seconds));
+        }
+        report.members = self.monitor.take_reports();
+        if let Some(recording) = recording {
+            check(&recording, &mut report);
+        }
+        Ok(report)
+    }
+
+    /// Waits until all jobs are at the gate, and for `--start-at`. Returns whether to start.
+    async fn wait_for_start(&self, threads: &[JobThread], report: &mut RunReport) -> bool {
+        let has_failed =
+            || self.stop_reason().is_some() || threads.iter().any(JobThread::is_finished);
+        until(|| has_failed() || self.gate.waiting() == threads.len()).await;
+        if let Some(start) = self.settings.start_at {
+            if SystemTime::now() > start {
+                report.problems.push("the preparation was not finished at --start-at".into());
+                return false;
+            }
+            until(|| has_failed() || SystemTime::now() >= start).await;
+        }
+        !has_failed()
+    }
+
+    /// Waits until the window ends, or stops the jobs before. Returns the history of `--check`.
+    async fn supervise(&self, window: Window, report: &mut RunReport) -> Option<Recording> {
+        let probe =
+            self.settings.checks.then(|| Probe::start(&self.plan.endpoints, &self.sandbox.prefix));
+        let cpu = || cpu_time(std::process::id()).unwrap_or_default();
+        let cpu_before = cpu();
+        let interval = self.profile.compact_every.map_or(DEFAULT_COMPACT_EVERY, |time| time.0);
+        let compactions = self.admin.compact_every(interval, self.sandbox.marker_key());
+        tokio::select! {
+            () = tokio::time::sleep_until(window.end.into()) => {}
+            () = until(|| self.stop_reason().is_some()) => {}
+            () = self.monitor.sample(window.begin, window.end) => {}
+            Err(error) = compactions, if self.settings.compacts => {
+                report.problems.push(format!("cannot compact: {error}"));
+            }
+        }
+        report.stopped = self.stop_reason();
+        let end = Instant::now().min(window.end);
+        self.stop.store(end < window.end, Ordering::Relaxed);
+        report.seconds = end.saturating_duration_since(window.begin).as_secs_f64();
+        let cores = std::thread::available_parallelism().map_or(1, usize::from) as f64;
+        let available = window.start.elapsed().max(START_DELAY).mul_f64(cores);
+        report.generator_cpu_share = cpu().saturating_sub(cpu_before).div_duration_f64(available);
+        let recording = async { Some(probe?.stop().await) };
+        tokio::join!(recording, self.monitor.sample_once(window.begin)).0
+    }
+
+    /// A job may wait for ever for a frozen server. Its thread is left behind then.
+    async fn join(&self, threads: Vec<JobThread>) -> Vec<Result<Outcome, LoadError>> {
+        let start = Instant::now();
+        // One drain for the responses, one for the events, and one to spare.
+        let is_late = || start.elapsed() > 3 * self.plan.drain_time();
+        until(|| threads.iter().all(JobThread::is_finished) || is_late()).await;
+        let result = |thread: JobThread| thread.is_finished().then(|| thread.join().ok())?;
+        threads.into_iter().map(|thread| result(thread).unwrap_or(Err(LoadError::Thread))).collect()
+    }
+
+    fn stop_reason(&self) -> Option<Stop> {
+        if interrupt::is_requested() {
+            Some(Stop::Interrupted)
+        } else if self.monitor.budget.is_exhausted() {
+            Some(Stop::Quota)
+        } else {
+            self.monitor.is_cluster_silent().then_some(Stop::Unreachable)
+        }
+    }
+
+    fn empty_report(&self) -> RunReport {
+        let phases = self.profile.phases().scan(0.0, |end, (name, slope)| {
+            let start = std::mem::replace(end, *end + slope.seconds);
+            Some(Span { name: name.to_owned(), start, end: *end })
+        });
+        RunReport {
+            profile: self.profile.name.clone(),
+            scale: self.scale,
+            unit: self.profile.is_scaled().then(|| self.profile.unit().to_owned()),
+            prefixes: vec![self.sandbox.prefix.clone()],
+            phases: phases.collect(),
+            notes: Vec::from_iter(self.settings.data_bytes_max.map(|bytes| {
+                format!("Each workload had at most {} of values.", megabytes(bytes as f64))
+            })),
+            ..RunReport::default()
+        }
+    }
+
+    async fn clean_up(&self) -> Result<(), LoadError> {
+        let action = "cannot remove the keys and leases, use `loadtest clean`";
+        // The cluster may still be overloaded, or electing a leader.
+        let deadline = Instant::now() + 2 * self.plan.drain_time();
+        let mut retries = if self.monitor.is_cluster_silent() { 0 } else { CLEAN_UP_RETRIES };
+        while let Err(source) = self.sandbox.remove(&self.admin, &mut Removed::default()).await {
+            if retries == 0 || Instant::now() > deadline {
+                return Err(LoadError::Call { action, source });
+            }
+            retries -= 1;
+            tokio::time::sleep(CLEAN_UP_PAUSE).await;
+        }
+        if self.settings.compacts {
+            let failed = |source| LoadError::Call { action: "cannot compact", source };
+            let revision = self.admin.revision(self.sandbox.marker_key()).await.map_err(failed)?;
+            self.admin.compact(revision).await.map_err(failed)?;
+        }
+        Ok(())
+    }
+}
+
+fn check(recording: &Recording, report: &mut RunReport) {
+    let checked = check_recording(recording);
+    report.problems.extend(checked.problems.iter().map(|problem| format!("violated: {problem}")));
+    if recording.records.tally.ok == 0 {
+        report.problems.push("no call of --check succeeded".into());
+    }
+    let [operations, keys, undecided] =
+        [checked.operations, checked.keys, checked.undecided].map(count);
+    report.notes.push(format!(
+        "History checked: {operations} operations on {keys} keys, {undecided} keys undecided."
+    ));
+}
