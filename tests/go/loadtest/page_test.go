@@ -1,0 +1,68 @@
+package loadtest
+
+import (
+	"os"
+	"os/exec"
+	"path/filepath"
+	"regexp"
+	"strings"
+	"testing"
+
+	"castd.test/conformance/harness"
+)
+
+// Tags that run or load something, and the one that the tests put into names.
+var foreignMarkup = regexp.MustCompile(`<(script|img|link|iframe|mark)\b|(src|href)=|url\(`)
+
+// open returns the document that Chromium makes of a report, after checking what all reports share.
+func open(t *testing.T, path string) string {
+	t.Helper()
+	flags := strings.Fields(`--headless --disable-gpu --disable-quic --no-first-run --disable-sync
+		--disable-background-networking --disable-component-update --dump-dom`)
+	if os.Geteuid() == 0 {
+		flags = append(flags, "--no-sandbox")
+	}
+	flags = append(flags, "--host-resolver-rules=MAP * ~NOTFOUND", "--user-data-dir="+t.TempDir(), "file://"+path)
+	output, err := exec.CommandContext(harness.Context(t, patience), "chromium", flags...).Output()
+	harness.Fatal(t, err)
+	document := string(output)
+	harness.Equal(t, "foreign markup", foreignMarkup.FindString(document), "")
+	beforeCharts, _, _ := strings.Cut(document, "<svg")
+	contains(t, beforeCharts, "<h1><b>PASS</b>")
+	contains(t, document, "Rate per second", "Errors per second", "Latency by percentile", "<polyline")
+	return document
+}
+
+func TestPageOfRunShowsNamesAsText(t *testing.T) {
+	t.Parallel()
+	page := filepath.Join(t.TempDir(), "report.html")
+	puts := profile(t, `name = "<mark>\u001b[2J", kind = "put", rate = 20`)
+	output := start(t, variables(harness.StartAlone(t)), "run --duration 3s --html", page, puts).exit(0)
+	harness.Equal(t, "escape sequence in the output", strings.Contains(output, "\x1b"), false)
+	contains(t, open(t, page), "&lt;mark&gt;", "Resident memory", "Mean fsync time", "Elections")
+}
+
+func TestPageOfComparisonHasBothServers(t *testing.T) {
+	t.Parallel()
+	page, results := filepath.Join(t.TempDir(), "report.html"), filepath.Join(t.TempDir(), "results.json")
+	command := "compare --rounds 1 --warmup 0 --seconds 1 --work put-2 --no-empty --connections 1 --html"
+	start(t, nil, command, page, "--json-file", results,
+		"--castd", os.Getenv("CASTD_BIN"), "--etcd", os.Getenv(harness.ReferenceEnv)).exit(0)
+	contains(t, open(t, page), "</i>castd</li>", "</i>etcd 3.")
+	text, err := os.ReadFile(results)
+	harness.Fatal(t, err)
+	contains(t, string(text), `"facts":`, `"summary":`, `"server_cpu_us":`, `"server CPU":`)
+
+	refused := start(t, nil, command, page, "--castd", os.Getenv("CASTD_BIN"), "--castd-arg", "--no-such-flag")
+	contains(t, refused.exit(2), "exited at start")
+}
+
+func TestPageOfChaosHasFaultsOnTimeAxis(t *testing.T) {
+	t.Parallel()
+	page, dir := filepath.Join(t.TempDir(), "report.html"), t.TempDir()
+	command := "chaos --network plain --members 1 --faults pause-short --seed 1 --duration 8s --rate 50 " +
+		"--clients 2 --election-timeout 500 --heartbeat-interval 50 --keep --json --html"
+	output := start(t, nil, command, page, "--dir", dir, "--server", os.Getenv("CASTD_BIN")).exit(0)
+	contains(t, output, `"kept":"`+dir, `"judgement":`, `"longest_gap_ms":`)
+	contains(t, open(t, page), "pause-short\n</text>")
+}

@@ -1,0 +1,116 @@
+package loadtest
+
+import (
+	"strings"
+	"testing"
+
+	clientv3 "go.etcd.io/etcd/client/v3"
+
+	"castd.test/conformance/harness"
+)
+
+const endless = "run leader-election --scale 5 --warmup 0 --duration 1h --json"
+
+// restrict enables authentication for a user who may only use the default prefix. It returns a
+// function that disables it.
+func restrict(t *testing.T, s *harness.Server) func() {
+	admin, ctx := s.Client(t), harness.Context(t, 5*patience)
+	must := func(_ any, err error) { harness.Fatal(t, err) }
+	must(admin.UserAdd(ctx, "tester", "secret"))
+	must(admin.RoleAdd(ctx, "tester"))
+	must(admin.RoleGrantPermission(ctx, "tester", "/loadtest/", "/loadtest0", clientv3.PermissionType(clientv3.PermReadWrite)))
+	must(admin.UserGrantRole(ctx, "tester", "tester"))
+	// The name in the certificate of the harness.
+	must(admin.UserAdd(ctx, "client", "x"))
+	must(admin.UserGrantRole(ctx, "client", "root"))
+	s.EnableAuth(t)
+	return func() { must(admin.AuthDisable(ctx)) }
+}
+
+// With TLS this test also uses authentication.
+func TestProfilesPassAndLeaveNothing(t *testing.T) {
+	onBoth(t, func(t *testing.T, s *harness.Server) {
+		defer addData(t, s)()
+		// A server without authentication ignores the user.
+		env := append(variables(s), "ETCDCTL_USER=tester", "ETCDCTL_PASSWORD=secret")
+		if harness.CurrentSecurity().Scheme == "https" {
+			defer restrict(t, s)()
+			contains(t, start(t, env, "run kubernetes --prefix /other/").exit(2), "permission denied")
+		}
+		for _, name := range []string{
+			"kubernetes --nodes 10", "service-discovery --scale 50", "config-push --scale 50",
+			"leader-election --scale 5", "testdata/all.toml --check",
+		} {
+			result := decode[report](start(t, env, "run --duration 1s --warmup 0 --max-p99 1m --json "+name), 0)
+			for _, workload := range result.Workloads {
+				// Few instances restart within a second.
+				if workload.Latency.Count == 0 && workload.Name != "instances (watch)" {
+					t.Errorf("%s: %s did nothing", name, workload.Name)
+				}
+			}
+		}
+	}, "--bcrypt-cost=4")
+}
+
+func TestInterruptedRunReportsAndCleansUp(t *testing.T) {
+	t.Parallel()
+	s := harness.StartAlone(t)
+	defer addData(t, s)()
+	result := decode[report](start(t, variables(s), endless).measured(2).interrupt(), 1)
+	harness.Equal(t, "stopped", result.Stopped, "interrupted")
+	harness.Equal(t, "has calls", result.Workloads[0].Latency.Count > 0, true)
+}
+
+func TestCleanRemovesOnlyWhatKilledRunLeft(t *testing.T) {
+	t.Parallel()
+	s := harness.StartReference(t)
+	defer addData(t, s)()
+	killed := start(t, variables(s), "run testdata/all.toml --duration 1h").measured(1)
+	harness.Fatal(t, killed.Process.Kill())
+	killed.exit(-1)
+	contains(t, start(t, variables(s), endless).exit(2), "is not empty", "loadtest clean")
+
+	const similar = "/loadtest/run-0000000000000001/"
+	client, ctx := s.Client(t), harness.Context(t, patience)
+	_, err := client.Put(ctx, similar, "theirs")
+	harness.Fatal(t, err)
+	contains(t, start(t, variables(s), "clean --prefix watch/").exit(0), "removed 0 runs")
+	contains(t, start(t, variables(s), "clean").exit(0), "removed 1 runs")
+	deleted, err := client.Delete(ctx, similar)
+	harness.Fatal(t, err)
+	harness.Equal(t, "keys kept", deleted.Deleted, 1)
+}
+
+func TestRunStopsBelowQuota(t *testing.T) {
+	onBoth(t, func(t *testing.T, s *harness.Server) {
+		defer addData(t, s)()
+		flood := profile(t, `name = "flood", kind = "put", value_size = "10KB"`)
+		result := decode[report](start(t, variables(s), "run --duration 1h --json", flood), 1)
+		harness.Equal(t, "stopped", result.Stopped, "quota")
+		// Now while the keys are prepared.
+		contains(t, start(t, variables(s), "run kubernetes --nodes 1000").exit(1), "below the quota")
+		alarms, err := s.Client(t).AlarmList(harness.Context(t, patience))
+		harness.Fatal(t, err)
+		harness.Equal(t, "alarms", len(alarms.Alarms), 0)
+	}, "--quota-backend-bytes=16000000")
+}
+
+func TestRunCompactsOnRequest(t *testing.T) {
+	t.Parallel()
+	s := harness.StartAlone(t)
+	start(t, variables(s), "run --duration 100ms --compact", profile(t, `name = "a", kind = "put"`)).exit(0)
+	_, err := s.Client(t).Get(harness.Context(t, patience), "a", clientv3.WithRev(1))
+	harness.Equal(t, "compacted", err != nil && strings.Contains(err.Error(), "compacted"), true)
+}
+
+func TestDeadServerEndsRunWithReport(t *testing.T) {
+	t.Parallel()
+	s := harness.StartAlone(t)
+	run := start(t, variables(s), endless).measured(2)
+	s.Kill(t)
+	result := decode[report](run, 1)
+	harness.Equal(t, "stopped", result.Stopped, "unreachable")
+	harness.Equal(t, "has calls", result.Workloads[0].Latency.Count > 0, true)
+	harness.Equal(t, "has errors", result.Workloads[0].Errors > 0, true)
+	contains(t, strings.Join(result.Problems, ""), "loadtest clean")
+}

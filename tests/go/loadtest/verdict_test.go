@@ -1,0 +1,107 @@
+package loadtest
+
+import (
+	"fmt"
+	"os"
+	"path/filepath"
+	"strings"
+	"testing"
+	"time"
+
+	"castd.test/conformance/harness"
+)
+
+func TestUnsentLoadAndMissedThresholdsFail(t *testing.T) {
+	t.Parallel()
+	env := variables(harness.StartAlone(t))
+	for keys, reason := range map[string]string{
+		`rate = 1e6, clients = 1`:                   "could not be sent",
+		`rate = 10, thresholds = { min_rate = 99 }`: "below 99/s",
+	} {
+		run := start(t, env, "run --duration 300ms", profile(t, `name = "a", kind = "put", `+keys))
+		contains(t, run.exit(1), "FAIL", reason, "was the limit")
+	}
+	contains(t, start(t, env, "run", profile(t, `name = "a", knd = "put"`)).exit(2), "line 1", "knd")
+}
+
+func TestSearchEndsAtKnownLimit(t *testing.T) {
+	t.Parallel()
+	// From scale 2 on a second call is due while the only client still holds its lock.
+	held := profile(t, `name = "a", kind = "locks", rate = "2 * scale", clients = 1, hold = "1s"`)
+	run := start(t, variables(harness.StartAlone(t)), "run --find-limit --scale 1 --duration 500ms", held)
+	contains(t, run.exit(0), "this cluster carries", " 1 units\n", "With 2 units")
+}
+
+// One client sends one call during the pause. All calls that were due have to show it.
+func TestPausedServerShowsInLatencies(t *testing.T) {
+	onBoth(t, func(t *testing.T, s *harness.Server) {
+		reads := profile(t, `name = "a", kind = "get", keys = 1, rate = 100, clients = 1`)
+		run := start(t, variables(s), "run --duration 1h --json", reads).measured(1)
+		s.Pause(t)
+		paused := time.Now()
+		run.measured(2)
+		pauseMs := float64(time.Since(paused).Milliseconds())
+		s.Resume(t)
+		result := decode[report](run.measured(4).interrupt(), 1)
+		if latency := result.Workloads[0].Latency; latency.Max < pauseMs-100 || latency.P99 < pauseMs-300 {
+			t.Errorf("paused for %v ms: %+v", pauseMs, latency)
+		}
+		for _, metric := range []string{"cpu_cores", "memory_bytes", "size_bytes", "elections"} {
+			harness.Equal(t, "has "+metric, result.Members[0].Series[0][metric] != nil, true)
+		}
+	})
+}
+
+func TestMemoryDoesNotGrowWithTime(t *testing.T) {
+	t.Parallel()
+	reads := profile(t, `name = "a", kind = "get", keys = 10, rate = 3000`)
+	// Huge pages would round the size to 2 MiB.
+	env := append(variables(harness.StartAlone(t)), "MIMALLOC_ALLOW_THP=0")
+	run := start(t, env, "run --duration 1h", reads)
+	heapKiB := func(seconds int) (size int) {
+		status, err := os.ReadFile(fmt.Sprintf("/proc/%d/status", run.measured(seconds).Process.Pid))
+		harness.Fatal(t, err)
+		_, rest, _ := strings.Cut(string(status), "RssAnon:")
+		_, err = fmt.Sscan(rest, &size)
+		harness.Fatal(t, err)
+		return size
+	}
+	early, late := heapKiB(1), heapKiB(10)
+	t.Logf("%d KiB, and %d KiB after ten times as long", early, late)
+	harness.Equal(t, "grown by 3 MiB", late > early+3072, false)
+	run.interrupt().exit(1)
+}
+
+func TestCheckFindsSplitBrain(t *testing.T) {
+	t.Parallel()
+	unrelated := harness.StartAlone(t).URL() + "," + harness.StartAlone(t).URL()
+	puts := profile(t, `name = "a", kind = "put", rate = 10`)
+	run := start(t, nil, "run --check --duration 2s --json --endpoints", unrelated, puts)
+	contains(t, strings.Join(decode[report](run, 1).Problems, "\n"), "linearizable")
+}
+
+func TestRunsThatStartTogetherAreMergedAndCompared(t *testing.T) {
+	t.Parallel()
+	s := harness.StartAlone(t)
+	defer addData(t, s)()
+	a, b := filepath.Join(t.TempDir(), "a.json"), filepath.Join(t.TempDir(), "b.json")
+	puts := profile(t, `name = "a", kind = "put", rate = "scale"`)
+	command := fmt.Sprintf("run --duration 1s --start-at %d --scale", time.Now().Unix()+6)
+	first := start(t, variables(s), command, "10", "--json-file", a, puts)
+	start(t, variables(s), command, "20", "--json-file", b, puts).exit(0)
+	first.exit(0)
+	sum := decode[report](start(t, nil, "merge --json", a, b), 0)
+	harness.Equal(t, "scale", sum.Scale, 30)
+	harness.Equal(t, "calls", sum.Workloads[0].Latency.Count, 30)
+	contains(t, start(t, nil, "diff", a, b).exit(0), "too few samples")
+	contains(t, start(t, nil, "diff", a, puts).exit(2), "is not a report")
+}
+
+func TestDiskGivesVerdictAndLeavesNothing(t *testing.T) {
+	t.Parallel()
+	dir := t.TempDir()
+	contains(t, start(t, nil, "disk --size 23000 --max-p99 1m --json", dir).exit(0), `"count":10,`)
+	contains(t, start(t, nil, "disk --size 23000 --max-p99 0", dir).exit(1), "FAIL")
+	harness.Fatal(t, os.Remove(dir))
+	contains(t, start(t, nil, "disk", dir).exit(2), "cannot write in")
+}
