@@ -2,7 +2,8 @@
 
 use prometheus::core::{Collector, Desc};
 use prometheus::process_collector;
-use prometheus::proto::MetricFamily;
+use prometheus::proto::{Counter, MetricFamily};
+use rustix::time::{ClockId, clock_gettime};
 
 use super::families::MetricDesc;
 
@@ -35,6 +36,13 @@ impl Collector for ProcessCollector {
 
     fn collect(&self) -> Vec<MetricFamily> {
         let mut families = self.process.collect();
+        // The crate rounds the CPU time down to whole seconds, too coarse for short intervals.
+        let cpu = families.iter_mut().find(|family| family.name() == "process_cpu_seconds_total");
+        if let Some(metric) = cpu.and_then(|family| family.mut_metric().first_mut()) {
+            let (time, mut counter) = (clock_gettime(ClockId::ProcessCPUTime), Counter::default());
+            counter.set_value(time.tv_sec as f64 + time.tv_nsec as f64 / 1e9);
+            metric.set_counter(counter);
+        }
         // Counting descriptors lists a directory, so both names share one count.
         for (name, desc) in [("process_open_fds", USED), ("process_max_fds", LIMIT)] {
             let value = families
