@@ -30,7 +30,7 @@ mod yaml;
 
 pub(crate) use bootstrap::{check_same_urls, needs_lookup};
 pub use go::{GoDuration, parse_duration};
-pub(crate) use go::{parse_bool, parse_int, quote, to_json};
+pub(crate) use go::{parse_bool, parse_int, parse_uint, quote, to_json};
 pub use help::{CASTD_VERSION, ETCD_VERSION, GIT_SHA};
 pub use initial_cluster::InitialCluster;
 pub use model::{
