@@ -63,6 +63,20 @@ impl Opened {
         Ok((Export::new(meta, Arc::new(view)), hard_state, pending))
     }
 
+    /// The state after all entries of the log. As with `--force-new-cluster`, that includes entries
+    /// that may not be committed: the commit index on disk may be behind acknowledged writes.
+    ///
+    /// # Errors
+    /// When the log cannot be read, or the member has not received its first snapshot.
+    pub fn into_backup(mut self) -> Result<Export, String> {
+        if self.applied == 0 {
+            return Err("this member has not joined its cluster yet, so it has no data".to_owned());
+        }
+        let (_, pending) = self.apply_committed()?;
+        self.apply(&pending)?;
+        self.into_export().map(|(export, ..)| export)
+    }
+
     /// Returns raft's hard state, and the entries that may not be committed.
     fn apply_committed(&mut self) -> Result<(HardState, Vec<Entry>), String> {
         let state = self.log.initial_state().map_err(|error| error.to_string())?;
