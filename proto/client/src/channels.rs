@@ -28,7 +28,13 @@ pub(crate) struct Channels {
 }
 
 impl Channels {
-    pub(crate) fn new(options: ClientOptions) -> Result<Self, String> {
+    pub(crate) fn new(mut options: ClientOptions) -> Result<Self, String> {
+        if options.connect_timeout.is_zero() {
+            options.connect_timeout = ClientOptions::default().connect_timeout;
+        }
+        if options.keepalive_timeout.is_zero() {
+            options.keepalive_timeout = ClientOptions::default().keepalive_timeout;
+        }
         let parse = |text: &String| Endpoint::parse(text, options.tls.as_ref());
         let endpoints: Arc<[Endpoint]> =
             options.endpoints.iter().map(parse).collect::<Result<_, _>>()?;

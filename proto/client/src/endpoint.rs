@@ -53,10 +53,16 @@ pub(crate) trait Socket: AsyncRead + AsyncWrite + Send + Unpin {}
 impl<S: AsyncRead + AsyncWrite + Send + Unpin> Socket for S {}
 
 impl Endpoint {
-    /// Parses `host:port`, with or without a scheme.
+    /// Parses `host:port`, with or without a scheme, or the path of a socket with its scheme.
     pub(crate) fn parse(endpoint: &str, tls: Option<&Arc<Connector>>) -> Result<Self, String> {
-        let (scheme, address) = endpoint.split_once("://").unwrap_or(("", endpoint));
-        let tls = match (scheme, tls) {
+        let (scheme, address) = match endpoint.split_once(':') {
+            Some((scheme @ ("unix" | "unixs"), path)) => {
+                (scheme, path.strip_prefix("//").unwrap_or(path))
+            }
+            _ => endpoint.split_once("://").unwrap_or(("", endpoint)),
+        };
+        let scheme = scheme.to_ascii_lowercase();
+        let tls = match (scheme.as_str(), tls) {
             ("http" | "unix", _) => None,
             ("", tls) | ("https" | "unixs", tls @ Some(_)) => tls,
             ("https" | "unixs", None) => {
@@ -67,7 +73,8 @@ impl Endpoint {
         let address = match scheme.starts_with("unix") {
             true => Address::Unix(address.to_owned()),
             false => {
-                let address = address.split_once('/').map_or(address, |(address, _path)| address);
+                let address = address.split(['/', '?', '#']).next().unwrap_or(address);
+                let address = address.rsplit_once('@').map_or(address, |(_user, address)| address);
                 let default_host = if address.starts_with(':') { "localhost" } else { "" };
                 Address::Tcp(format!("{default_host}{address}"))
             }
@@ -87,10 +94,16 @@ impl Endpoint {
             Address::Tcp(address) => {
                 Ok(Box::new(castd_tls::connect(address, "h2", self.tls.as_deref()).await?))
             }
-            Address::Unix(path) if self.tls.is_none() => {
-                Ok(Box::new(UnixStream::connect(path).await?))
+            Address::Unix(path) => {
+                // Go writes the name of an abstract socket with `@`.
+                let name = path.strip_prefix('@').map(|name| format!("\0{name}"));
+                let socket = UnixStream::connect(name.as_ref().unwrap_or(path)).await?;
+                let Some(tls) = &self.tls else { return Ok(Box::new(socket)) };
+                // As in etcd, the certificate of `/run/localhost:2379` must be for `localhost`.
+                let file = path.rsplit_once('/').map_or(path.as_str(), |(_dir, file)| file);
+                let host = file.rsplit_once(':').map_or(file, |(host, _port)| host);
+                Ok(Box::new(tls.handshake(host, "h2", socket).await?))
             }
-            Address::Unix(_) => Err(io::Error::other("TLS is not supported on Unix sockets")),
         }
     }
 }

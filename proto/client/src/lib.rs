@@ -75,19 +75,20 @@ const IS_LEARNER: &str = "etcdserver: rpc not supported for learner";
 /// How to connect, and as whom.
 #[derive(Clone, Debug)]
 pub struct ClientOptions {
-    /// `host:port` with or without `http://` or `https://`, or `unix://` and a path.
+    /// `host:port` with or without `http://` or `https://`, or the path of a socket after
+    /// `unix:` or `unixs:`, with or without `//`.
     pub endpoints: Vec<String>,
-    /// Connects to `https` endpoints, and to those without a scheme.
+    /// Connects to `https` and `unixs` endpoints, and to those without a scheme.
     pub tls: Option<Arc<Connector>>,
     /// The user; without one, requests have no token.
     pub credentials: Option<Credentials>,
     /// A token for all requests, instead of `credentials`.
     pub token: Option<String>,
-    /// Timeout for connecting to one endpoint.
+    /// Timeout for connecting to one endpoint. Zero selects the default.
     pub connect_timeout: Duration,
     /// Interval of HTTP/2 pings, raised to 10 seconds if it is shorter. Zero disables them.
     pub keepalive_interval: Duration,
-    /// How long a ping may take.
+    /// How long a ping may take. Zero selects the default.
     pub keepalive_timeout: Duration,
     /// Also ping while no request is open. etcd closes such connections, castd does not.
     pub keepalive_while_idle: bool,
