@@ -5,11 +5,13 @@ mod output;
 mod parse;
 mod progress;
 mod security;
+mod syntax;
 
 pub(crate) use output::{Column, Format, human_bytes, print_completion, table, write};
-pub(crate) use parse::{parse, parse_go_duration};
+pub(crate) use parse::{parse, parse_go_duration, try_parse};
 pub(crate) use progress::Progress;
 pub(crate) use security::Security;
+pub(crate) use syntax::{ignored_arguments, non_empty};
 
 use std::process::ExitCode;
 

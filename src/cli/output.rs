@@ -45,6 +45,11 @@ impl Format {
 
     /// Prints a result.
     pub(crate) fn print(self, columns: &[Column]) -> Result<(), Failure> {
+        write(self.render(columns)?.as_bytes())
+    }
+
+    /// The lines that show a result.
+    pub(crate) fn render(self, columns: &[Column]) -> Result<String, Failure> {
         let text = match self {
             Self::Simple => {
                 columns.iter().map(|column| column.text.as_str()).collect::<Vec<_>>().join(", ")
@@ -69,8 +74,7 @@ impl Format {
                 return Err(Failure::new(UNSUPPORTED, text));
             }
         };
-        println!("{text}");
-        Ok(())
+        Ok(text + "\n")
     }
 }
 

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use castd_tls::{Connector, KeyPairFiles, TlsOptions};
 
-use super::Failure;
+use super::{Failure, non_empty};
 
 /// The files and switches for TLS.
 pub(crate) struct Security<'a> {
@@ -21,18 +21,14 @@ impl Security<'_> {
         &self,
         endpoints: &[String],
     ) -> Result<Option<Arc<Connector>>, Failure> {
-        for (file, flag) in [(self.cert, "cert"), (self.key, "key"), (self.cacert, "cacert")] {
-            if file.is_some_and(|file| file.as_os_str().is_empty()) {
-                let text = format!("empty string is passed to --{flag} option");
-                return Err(Failure::bad_arguments(text));
-            }
-        }
-        let is_for_tls = self.cert.is_some() || self.cacert.is_some() || self.skip_verification;
-        let needs_tls = endpoints.iter().any(|endpoint| endpoint.starts_with("https://"));
+        let [cert, key, cacert] = [self.cert, self.key, self.cacert].map(non_empty);
+        let is_for_tls = cert.is_some() || cacert.is_some() || self.skip_verification;
+        let mut schemes = endpoints.iter().filter_map(|endpoint| endpoint.split(':').next());
+        let needs_tls = schemes.any(|name| name.eq_ignore_ascii_case("https") || name == "unixs");
         if self.is_insecure && !is_for_tls && !needs_tls {
             return Ok(None);
         }
-        let client = match (self.cert, self.key) {
+        let client = match (cert, key) {
             (Some(certificate), Some(key)) => {
                 Some(KeyPairFiles { certificate: certificate.clone(), key: key.clone() })
             }
@@ -41,7 +37,7 @@ impl Security<'_> {
         };
         let options = TlsOptions {
             client,
-            trusted_ca: self.cacert.cloned(),
+            trusted_ca: cacert.cloned(),
             skip_server_verification: self.skip_verification,
             ..TlsOptions::default()
         };

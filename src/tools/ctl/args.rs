@@ -1,14 +1,14 @@
-//! The command line: commands and flags of etcdctl 3.7, and `top`.
+//! The command line: commands and flags of etcdctl 3.7, the offline commands of 3.5, and `top`.
 
 use std::ffi::OsString;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use clap::builder::BoolishValueParser;
 use clap::{Args, Parser, Subcommand};
 use clap_complete::Shell;
 
-use crate::cli::parse_go_duration;
+use crate::cli::{ignored_arguments, parse_go_duration};
+use crate::tools::utl::{Backup, Restore};
 
 /// A command line client for castd and etcd.
 #[derive(Debug, Parser)]
@@ -28,7 +28,7 @@ pub(super) struct Cli {
 /// Each flag can also be set by a variable: `--endpoints` by `ETCDCTL_ENDPOINTS`.
 #[derive(Args, Clone, Debug)]
 pub(super) struct Global {
-    /// Addresses of the servers: host:port, http://, https:// or unix://.
+    /// Addresses of the servers: host:port, http://, https://, unix:// or unixs://.
     #[arg(
         long,
         global = true,
@@ -49,12 +49,10 @@ pub(super) struct Global {
     )]
     pub(super) write_out: String,
     /// Print keys, values and ids in hexadecimal.
-    #[arg(long, global = true, env = "ETCDCTL_HEX", hide = true,
-          value_parser = BoolishValueParser::new())]
+    #[arg(long, global = true, env = "ETCDCTL_HEX", hide = true)]
     pub(super) hex: bool,
     /// Log connections and requests to standard error.
-    #[arg(long, global = true, env = "ETCDCTL_DEBUG", hide = true,
-          value_parser = BoolishValueParser::new())]
+    #[arg(long, global = true, env = "ETCDCTL_DEBUG", hide = true)]
     pub(super) debug: bool,
     /// The largest request in bytes; 0 means 2 MiB.
     #[arg(
@@ -64,10 +62,10 @@ pub(super) struct Global {
         hide = true,
         default_value_t = 0
     )]
-    pub(super) max_request_bytes: usize,
+    pub(super) max_request_bytes: i64,
     /// The largest response in bytes; 0 means 2 GiB.
     #[arg(long, global = true, env = "ETCDCTL_MAX_RECV_BYTES", hide = true, default_value_t = 0)]
-    pub(super) max_recv_bytes: usize,
+    pub(super) max_recv_bytes: i64,
     /// Timeout for connecting.
     #[arg(long, global = true, env = "ETCDCTL_DIAL_TIMEOUT", hide = true, default_value = "2s",
           value_parser = parse_go_duration)]
@@ -94,12 +92,10 @@ pub(super) struct Global {
     #[arg(long, global = true, env = "ETCDCTL_CACERT", hide = true)]
     pub(super) cacert: Option<PathBuf>,
     /// Do not verify the certificates of servers: for tests only.
-    #[arg(long, global = true, env = "ETCDCTL_INSECURE_SKIP_TLS_VERIFY", hide = true,
-          value_parser = BoolishValueParser::new())]
+    #[arg(long, global = true, env = "ETCDCTL_INSECURE_SKIP_TLS_VERIFY", hide = true)]
     pub(super) insecure_skip_tls_verify: bool,
     /// Connect without TLS to endpoints without a scheme, unless a certificate is given.
     #[arg(long, global = true, env = "ETCDCTL_INSECURE_TRANSPORT", hide = true,
-          value_parser = BoolishValueParser::new(),
           default_value = "true", num_args = 0..=1, require_equals = true,
           default_missing_value = "true", action = clap::ArgAction::Set)]
     pub(super) insecure_transport: bool,
@@ -126,7 +122,6 @@ pub(super) struct Global {
     pub(super) discovery_srv_name: Option<String>,
     /// Also use SRV records of endpoints without TLS.
     #[arg(long, global = true, env = "ETCDCTL_INSECURE_DISCOVERY", hide = true,
-          value_parser = BoolishValueParser::new(),
           default_value = "true", num_args = 0..=1, require_equals = true,
           default_missing_value = "true", action = clap::ArgAction::Set)]
     pub(super) insecure_discovery: bool,
@@ -181,7 +176,7 @@ pub(super) enum Command {
     /// Health, status and hashes of the endpoints.
     Endpoint {
         /// Use the endpoints of all members.
-        #[arg(long, global = true)]
+        #[arg(long, global = true, env = "ETCDCTL_CLUSTER", hide_env = true)]
         cluster: bool,
         #[command(subcommand)]
         command: Endpoint,
@@ -192,17 +187,23 @@ pub(super) enum Command {
         command: Alarm,
     },
     /// Free the disk space of compacted revisions.
+    #[command(arg = ignored_arguments())]
     Defrag {
         /// Use the endpoints of all members.
         #[arg(long)]
         cluster: bool,
+        /// Use the data directory of a member that does not run, instead of endpoints.
+        #[arg(long)]
+        data_dir: Option<PathBuf>,
     },
+    /// Copy the data directory of a member, which may run.
+    Backup(Backup),
     /// Transfer leadership to another member.
     MoveLeader {
         #[arg(value_name = "<member id>")]
         args: Vec<String>,
     },
-    /// Save backups.
+    /// Save, check and restore backups.
     Snapshot {
         #[command(subcommand)]
         command: Snapshot,
@@ -265,6 +266,7 @@ pub(super) enum Command {
         interval: Duration,
     },
     /// Print the version.
+    #[command(arg = ignored_arguments())]
     Version,
     /// Generate a completion script.
     Completion {
@@ -409,6 +411,7 @@ pub(super) enum Lease {
         args: Vec<String>,
     },
     /// List all leases.
+    #[command(arg = ignored_arguments())]
     List,
     /// Renew a lease until stopped.
     KeepAlive {
@@ -452,6 +455,7 @@ pub(super) enum Member {
         args: Vec<String>,
     },
     /// List all members.
+    #[command(arg = ignored_arguments())]
     List {
         /// l (linearizable) or s (serializable).
         #[arg(long, default_value = "l")]
@@ -462,10 +466,13 @@ pub(super) enum Member {
 #[derive(Debug, Subcommand)]
 pub(super) enum Endpoint {
     /// Check whether each endpoint can read with a quorum.
+    #[command(arg = ignored_arguments())]
     Health,
     /// Print the status of each endpoint.
+    #[command(arg = ignored_arguments())]
     Status,
     /// Print the hash of each endpoint's history.
+    #[command(arg = ignored_arguments())]
     Hashkv {
         /// The last revision to hash; 0 for the latest.
         #[arg(long, default_value_t = 0)]
@@ -490,7 +497,15 @@ pub(super) enum Alarm {
 #[derive(Debug, Subcommand)]
 pub(super) enum Snapshot {
     /// Save a backup of the whole store to a file.
+    #[command(alias = "s")]
     Save {
+        #[arg(value_name = "<filename>")]
+        args: Vec<PathBuf>,
+    },
+    /// Restore a backup to a new data directory.
+    Restore(Restore),
+    /// Print hash, revision, entries and size of a backup.
+    Status {
         #[arg(value_name = "<filename>")]
         args: Vec<PathBuf>,
     },
@@ -509,6 +524,7 @@ pub(super) enum Downgrade {
         args: Vec<String>,
     },
     /// Cancel a downgrade.
+    #[command(arg = ignored_arguments())]
     Cancel,
 }
 
@@ -520,7 +536,7 @@ pub(super) struct MakeMirror {
     /// Copy only the changes from this revision on.
     #[arg(long, default_value_t = 0, hide_default_value = true)]
     pub(super) rev: i64,
-    /// The most operations in a transaction.
+    /// The most operations in a transaction; 0 for no limit.
     #[arg(long, default_value_t = 128)]
     pub(super) max_txn_ops: usize,
     /// Replace the prefix by this one.
@@ -669,8 +685,10 @@ pub(super) struct PermissionRange {
 #[derive(Debug, Subcommand)]
 pub(super) enum Check {
     /// Write for a minute, and check throughput and latency.
+    #[command(arg = ignored_arguments())]
     Perf(CheckOptions),
     /// Write many keys, and print the memory that they need.
+    #[command(arg = ignored_arguments())]
     Datascale(CheckOptions),
 }
 

@@ -1,21 +1,27 @@
 //! Connections to servers, and the errors of requests.
 
 use std::io::IsTerminal;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use castd_client::{Client, ClientOptions, Credentials, Rpc, connect_error, srv};
-use tonic::{Code, Status};
+use castd_client::{Client, ClientOptions, Credentials, Rpc, StreamRpc, connect_error, srv};
+use tonic::{Code, Status, Streaming};
 
 use super::args::Global;
 use crate::api::grpc::with_go_text;
 use crate::cli::{Failure, Security};
 
-const COMMAND_TIMEOUT: Duration = Duration::from_secs(5);
+pub(super) const COMMAND_TIMEOUT: Duration = Duration::from_secs(5);
 const REQUEST_BYTES_MAX: usize = 2 << 20;
 const RESPONSE_BYTES_MAX: usize = i32::MAX as usize;
 pub(super) const RETRY_PAUSE: Duration = Duration::from_millis(100);
 /// A request may succeed before a shorter timeout is noticed.
 const TIMER_PRECISION: Duration = Duration::from_millis(1);
+/// Shorter timeouts are replaced by the default. They work in etcdctl, which goes on connecting
+/// until the command's timeout.
+const DIAL_TIMEOUT_MIN: Duration = Duration::from_millis(100);
+
+/// Users or roles changed while a request was on its way. The request had no effect.
+const OLD_AUTH_REVISION: &str = "etcdserver: revision of auth store is old";
 
 /// The exit code when there is no connection.
 pub(super) const BAD_CONNECTION: u8 = 2;
@@ -30,6 +36,13 @@ pub(super) struct Servers {
 impl Servers {
     pub(super) async fn new(global: &Global) -> Result<Self, Failure> {
         let endpoints = endpoints(global).await?;
+        let files = [(&global.cert, "cert"), (&global.key, "key"), (&global.cacert, "cacert")];
+        for (file, flag) in files {
+            if file.as_ref().is_some_and(|file| file.as_os_str().is_empty()) {
+                let text = format!("empty string is passed to --{flag} option");
+                return Err(Failure::bad_arguments(text));
+            }
+        }
         let security = Security {
             cert: global.cert.as_ref(),
             key: global.key.as_ref(),
@@ -38,16 +51,21 @@ impl Servers {
             is_insecure: global.insecure_transport,
         };
         let tls = security.connector(&endpoints)?;
-        let limit_or = |limit, default| if limit == 0 { default } else { limit };
+        let limit_or = |limit: i64, default| if limit > 0 { limit as usize } else { default };
+        let token = global.auth_jwt_token.clone().filter(|token| !token.is_empty());
         let options = ClientOptions {
             tls,
             endpoints,
-            credentials: match &global.auth_jwt_token {
+            credentials: match token {
                 Some(_) => None,
                 None => credentials(global.user.as_deref(), global.password.as_deref(), "")?,
             },
-            token: global.auth_jwt_token.clone(),
-            connect_timeout: global.dial_timeout,
+            token,
+            connect_timeout: if global.dial_timeout < DIAL_TIMEOUT_MIN {
+                Duration::ZERO
+            } else {
+                global.dial_timeout
+            },
             keepalive_interval: global.keepalive_time,
             keepalive_timeout: global.keepalive_timeout,
             keepalive_while_idle: false,
@@ -60,7 +78,11 @@ impl Servers {
     /// A client for all endpoints.
     pub(super) fn connect(&self) -> Result<Connection, Failure> {
         let client = Client::new(self.options.clone()).map_err(Failure::bad_arguments)?;
-        Ok(Connection { client, timeout: self.timeout })
+        Ok(Connection {
+            client,
+            timeout: self.timeout,
+            has_fixed_token: self.options.token.is_some(),
+        })
     }
 
     /// A client for one endpoint.
@@ -73,7 +95,9 @@ impl Servers {
 
 async fn endpoints(global: &Global) -> Result<Vec<String>, Failure> {
     let Some(domain) = global.discovery_srv.as_deref().filter(|domain| !domain.is_empty()) else {
-        return Ok(global.endpoints.iter().map(|endpoint| endpoint.trim().to_owned()).collect());
+        // etcdctl reads the list as a line of CSV.
+        let listed = global.endpoints.iter().map(|endpoint| endpoint.trim_matches('"').trim());
+        return Ok(listed.filter(|endpoint| !endpoint.is_empty()).map(str::to_owned).collect());
     };
     let name = global.discovery_srv_name.as_deref().unwrap_or_default();
     let mut found =
@@ -97,6 +121,8 @@ pub(super) fn credentials(
     place: &str,
 ) -> Result<Option<Credentials>, Failure> {
     let Some(user) = user.filter(|user| !user.is_empty()) else { return Ok(None) };
+    // Beside `name:password`, an empty `--password` counts as not set.
+    let password = password.filter(|password| !password.is_empty() || !user.contains(':'));
     Ok(Some(match (password, user.split_once(':')) {
         (Some(password), _) => Credentials::new(user, password),
         (None, Some((name, password))) => Credentials::new(name, password),
@@ -122,6 +148,8 @@ pub(super) fn ask_password(prompt: &str) -> Result<String, Failure> {
 pub(super) struct Connection {
     pub(super) client: Client,
     pub(super) timeout: Duration,
+    /// A token from the command line stays too old once it is.
+    has_fixed_token: bool,
 }
 
 impl Connection {
@@ -142,6 +170,28 @@ impl Connection {
         self.retry(R::IS_READ, || self.client.call(request.clone())).await
     }
 
+    /// Opens a stream. The timeout limits only the wait for a server that cannot be reached.
+    pub(super) async fn stream<R: StreamRpc>(
+        &self,
+        request: R,
+    ) -> Result<Streaming<R::Response>, Status> {
+        let started = Instant::now();
+        loop {
+            match self.client.stream(request.clone()).await {
+                Err(status) if self.may_repeat(&status) && started.elapsed() < self.timeout => {
+                    tokio::time::sleep(RETRY_PAUSE).await;
+                }
+                result => return result,
+            }
+        }
+    }
+
+    /// Whether a request has had no effect, and may succeed the next time.
+    fn may_repeat(&self, status: &Status) -> bool {
+        connect_error(status).is_some()
+            || status.message() == OLD_AUTH_REVISION && !self.has_fixed_token
+    }
+
     pub(super) async fn retry<T, F: Future<Output = Result<T, Status>>>(
         &self,
         is_read: bool,
@@ -156,7 +206,7 @@ impl Connection {
             loop {
                 match attempt().await {
                     Err(status)
-                        if connect_error(&status).is_some()
+                        if self.may_repeat(&status)
                             || is_read && status.code() == Code::Unavailable =>
                     {
                         unreachable = Some(status);

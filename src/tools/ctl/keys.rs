@@ -60,7 +60,7 @@ pub(super) fn print_range(
 /// Receives a range in several parts.
 async fn stream(context: &Context, request: RangeRequest) -> Result<RangeResponse, Failure> {
     let failed = |status: tonic::Status| Failure::new(1, describe(&status));
-    let mut parts = context.connection.client.stream(request).await.map_err(failed)?;
+    let mut parts = context.connection.stream(request).await.map_err(failed)?;
     let mut all = RangeResponse::default();
     while let Some(part) = parts.message().await.map_err(failed)? {
         let part = part.range_response.unwrap_or_default();

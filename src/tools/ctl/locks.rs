@@ -15,8 +15,8 @@ use super::connect::{RETRY_PAUSE, describe};
 use super::keys::print_range;
 use crate::cli::Failure;
 
-/// TTL of a candidate's lease, in seconds.
-const CANDIDATE_TTL: i64 = 60;
+/// TTL of a candidate's lease, and of a lock's without a positive `--ttl`, in seconds.
+const DEFAULT_TTL: i64 = 60;
 
 /// A lease that is renewed while a lock or an election needs it.
 struct Session {
@@ -108,6 +108,7 @@ pub(super) async fn lock(global: &Global, ttl: i64, args: &[String]) -> Result<(
         ));
     };
     let context = Context::new(global).await?;
+    let ttl = if ttl > 0 { ttl } else { DEFAULT_TTL };
     let mut session = Session::begin(&context, ttl).await?;
     let request = LockRequest { name: name.clone().into(), lease: session.id };
     let locked = session.guard(wait(&context, request)).await;
@@ -186,7 +187,7 @@ async fn observe(context: &Context, name: &str) -> Result<(), Failure> {
 }
 
 async fn campaign(context: &Context, name: &str, proposal: &str) -> Result<(), Failure> {
-    let mut session = Session::begin(context, CANDIDATE_TTL).await?;
+    let mut session = Session::begin(context, DEFAULT_TTL).await?;
     let request = CampaignRequest {
         name: name.to_owned().into(),
         lease: session.id,

@@ -77,7 +77,7 @@ pub(super) async fn run(global: &Global, options: MakeMirror) -> Result<(), Fail
         destination: servers.connect()?,
         prefix: options.prefix.into(),
         new_prefix: new_prefix.into(),
-        max_txn_ops: options.max_txn_ops.max(1),
+        max_txn_ops: if options.max_txn_ops == 0 { usize::MAX } else { options.max_txn_ops },
         copied: Arc::default(),
     };
     let copied = Arc::clone(&mirror.copied);

@@ -16,6 +16,7 @@ mod maintenance;
 mod member;
 mod metrics;
 mod mirror;
+mod offline;
 mod print;
 mod snapshot;
 mod top;
@@ -26,12 +27,13 @@ mod watch;
 use std::ffi::OsString;
 use std::process::ExitCode;
 
-use args::{Cli, Command, Global};
+use args::{Cli, Command, Global, Snapshot};
 use clap::{Args, CommandFactory};
 use connect::{Connection, Servers};
 use print::Printer;
 
-use crate::cli::{self, Failure, Format};
+use super::utl::{self, StoppedMember};
+use crate::cli::{self, Failure, Format, non_empty};
 use crate::config::ETCD_VERSION;
 use crate::logging::{self, Level, LogConfig};
 
@@ -58,7 +60,17 @@ impl Context {
 
 /// Runs the command line.
 pub fn run(args: impl IntoIterator<Item = OsString>) -> ExitCode {
-    let cli: Cli = match cli::parse("castctl", args) {
+    let parsed = cli::parse("castctl", args);
+    // Also after an error: most commands and flags of the v2 API are unknown here.
+    let is_backup = matches!(parsed, Ok(Cli { command: Some(Command::Backup(_)), .. }));
+    if !is_backup && std::env::var_os("ETCDCTL_API").is_some_and(|api| api == "2") {
+        eprintln!(
+            "Warning: ETCDCTL_API=2 is ignored: castctl uses the v3 API, which has other keys. For \
+             the v2 API, use etcdctl 3.4 or 3.5, or /v2/keys over HTTP, and start castd with \
+             --enable-v2."
+        );
+    }
+    let cli: Cli = match parsed {
         Ok(cli) => cli,
         Err(exit) => return exit,
     };
@@ -94,10 +106,22 @@ async fn execute(cli: Cli) -> Result<(), Failure> {
             endpoint::endpoint(global, cluster, command).await
         }
         Command::Alarm { command } => maintenance::alarm(global, command).await,
-        Command::Defrag { cluster } => maintenance::defragment(global, cluster).await,
+        Command::Defrag { cluster, data_dir } => match non_empty(data_dir.as_ref()) {
+            Some(dir) => {
+                let member = StoppedMember::new(dir, None);
+                let timeout = global.command_timeout.unwrap_or(connect::COMMAND_TIMEOUT);
+                offline::run(move || member.defragment(timeout)).await
+            }
+            None => maintenance::defragment(global, cluster).await,
+        },
+        Command::Backup(options) => offline::run(move || utl::backup(&options)).await,
         Command::MoveLeader { args } => maintenance::move_leader(global, &args).await,
-        Command::Snapshot { command } => snapshot::snapshot(global, &command).await,
         Command::Upgrade { target_version } => maintenance::upgrade(global, target_version).await,
+        Command::Snapshot { command } => match command {
+            Snapshot::Save { args } => snapshot::snapshot(global, &args).await,
+            Snapshot::Restore(options) => offline::run(move || utl::restore(&options)).await,
+            Snapshot::Status { args } => offline::status(global, &args),
+        },
         Command::Downgrade { command } => maintenance::downgrade(global, command).await,
         Command::MakeMirror(options) => mirror::run(global, options).await,
         Command::Lock { ttl, args } => locks::lock(global, ttl, &args).await,

@@ -7,16 +7,15 @@ use std::path::{Path, PathBuf};
 use castd_proto::etcdserverpb::SnapshotRequest;
 
 use super::Context;
-use super::args::{Global, Snapshot};
+use super::args::Global;
 use super::connect::describe;
 use crate::cli::{Failure, Progress};
 
 /// The exit code when a backup could not be completed.
 const INTERRUPTED: u8 = 5;
 
-pub(super) async fn snapshot(global: &Global, command: &Snapshot) -> Result<(), Failure> {
-    let Snapshot::Save { args } = command;
-    let [path] = &args[..] else {
+pub(super) async fn snapshot(global: &Global, args: &[PathBuf]) -> Result<(), Failure> {
+    let [path] = args else {
         return Err(Failure::bad_arguments("snapshot save expects one argument <filename>"));
     };
     let context = Context::new(global).await?;
@@ -61,7 +60,7 @@ async fn receive(context: &Context, path: &Path) -> Result<String, Failure> {
     use std::os::unix::fs::OpenOptionsExt;
 
     let failed = |status: tonic::Status| Failure::new(INTERRUPTED, describe(&status));
-    let mut pieces = context.connection.client.stream(SnapshotRequest {}).await.map_err(failed)?;
+    let mut pieces = context.connection.stream(SnapshotRequest {}).await.map_err(failed)?;
     let mut options = File::options();
     let opened = options.write(true).create(true).truncate(true).mode(0o600).open(path);
     let mut file = opened

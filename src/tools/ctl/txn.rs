@@ -149,7 +149,7 @@ fn parse_request(line: &str) -> Result<RequestOp, Failure> {
         return Err(Failure::new(INVALID_INPUT, text));
     }
     let invalid = |_| Failure::new(INVALID_INPUT, format!("invalid txn request: {line}"));
-    let request = match Line::try_parse_from(words).map_err(invalid)?.request {
+    let request = match cli::try_parse::<Line>(words).map_err(invalid)?.request {
         LineRequest::Get(options) => Request::RequestRange(range_request(&options)?),
         LineRequest::Put(options) => Request::RequestPut(put_request(&options)?),
         LineRequest::Del(options) => Request::RequestDeleteRange(delete_request(&options)?),

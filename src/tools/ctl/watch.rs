@@ -202,7 +202,8 @@ fn start(
     words: &[std::ffi::OsString],
     defaults: &[String],
 ) -> Result<(Watcher, Vec<String>), String> {
-    let options = Line::try_parse_from(words).map_err(|error| error.to_string())?.options;
+    let Line { options } =
+        cli::try_parse(words.iter().cloned()).map_err(|error| error.to_string())?;
     let request = create_request(&options, defaults)?;
     Ok((client.require_leader().watch(request), options.exec))
 }

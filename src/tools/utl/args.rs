@@ -9,11 +9,11 @@ use castd_actors::EtcdVersion;
 use clap::{Args, Parser, Subcommand};
 use clap_complete::Shell;
 
-use crate::cli::{self, parse_go_duration};
+use crate::cli::{self, ignored_arguments, parse_go_duration};
 
 /// Works on backups, and on data directories of members that do not run.
 #[derive(Debug, Parser)]
-#[command(name = "castutl", disable_help_subcommand = false, subcommand_value_name = "command")]
+#[command(name = "castutl", infer_subcommands = true, subcommand_value_name = "command")]
 pub(super) struct Cli {
     /// How results are printed: simple, table, json, fields or protobuf.
     #[arg(short, long, global = true, default_value = "simple", value_name = "string")]
@@ -41,6 +41,7 @@ pub(super) enum Command {
         rev: i64,
     },
     /// Frees the disk space of compacted revisions.
+    #[command(arg = ignored_arguments())]
     Defrag {
         /// Required. The data directory of a member that does not run.
         #[arg(long, value_name = "string")]
@@ -50,6 +51,7 @@ pub(super) enum Command {
         wal_dir: Option<PathBuf>,
     },
     /// Checks whether a data directory fits to a version. castd's files are the same for all.
+    #[command(arg = ignored_arguments())]
     Migrate {
         /// The data directory of a member that does not run.
         #[arg(long, value_name = "string")]
@@ -76,7 +78,10 @@ pub(super) enum Command {
         #[arg(long, default_value = "3.7", value_name = "string")]
         etcd_version: EtcdVersion,
     },
+    /// Copies the data directory of a member, which may run.
+    Backup(Backup),
     /// Prints the version.
+    #[command(arg = ignored_arguments())]
     Version,
     /// Generates a completion script.
     Completion {
@@ -87,9 +92,21 @@ pub(super) enum Command {
 
 #[derive(Debug, Subcommand)]
 pub(super) enum SnapshotCommand {
+    /// Saves a snapshot of a member that does not run.
+    Save {
+        /// The file to write.
+        filename: PathBuf,
+        /// Required. The member's data directory.
+        #[arg(long, value_name = "string")]
+        data_dir: PathBuf,
+        /// The member's WAL directory, if it has a dedicated one.
+        #[arg(long, value_name = "string")]
+        wal_dir: Option<PathBuf>,
+    },
     /// Restores a snapshot to a new data directory.
     Restore(Restore),
     /// Prints hash, revision, keys and size of a snapshot, and checks all of its pages.
+    #[command(alias = "s")]
     Status {
         /// The snapshot.
         #[arg(value_name = "filename")]
@@ -98,7 +115,27 @@ pub(super) enum SnapshotCommand {
 }
 
 #[derive(Args, Debug)]
-pub(super) struct Restore {
+pub(in crate::tools) struct Backup {
+    /// Required. The member's data directory.
+    #[arg(long, value_name = "string")]
+    pub(super) data_dir: PathBuf,
+    /// The member's WAL directory, if it has a dedicated one.
+    #[arg(long, value_name = "string")]
+    pub(super) wal_dir: Option<PathBuf>,
+    /// Required. The data directory to create. Start a member on it with --force-new-cluster only.
+    #[arg(long, value_name = "string")]
+    pub(super) backup_dir: PathBuf,
+    /// Where the log is copied to, if not into --backup-dir.
+    #[arg(long, value_name = "string")]
+    pub(super) backup_wal_dir: Option<PathBuf>,
+    /// Has no effect: the copy always has the keys of both APIs.
+    #[arg(long, hide = true)]
+    #[allow(dead_code, reason = "accepted for scripts that set it")]
+    with_v3: bool,
+}
+
+#[derive(Args, Debug)]
+pub(in crate::tools) struct Restore {
     /// The snapshot.
     #[arg(value_name = "filename")]
     pub(super) filenames: Vec<PathBuf>,
@@ -125,7 +162,7 @@ pub(super) struct Restore {
     pub(super) skip_hash_check: bool,
     /// The number of revisions to skip, so that clients never see the revision go back.
     #[arg(long, default_value_t = 0, hide_default_value = true, value_name = "uint")]
-    pub(super) bump_revision: u32,
+    pub(super) bump_revision: u64,
     /// Make all history unreadable. Always used together with --bump-revision.
     #[arg(long)]
     pub(super) mark_compacted: bool,

@@ -1,8 +1,10 @@
 //! `castutl`, the counterpart of `etcdutl`: backups and data directories of members that do not run.
 //!
-//! Commands, flags, output and exit codes are those of etcdutl 3.7. `export` is castd's own.
+//! Commands, flags, output and exit codes are those of etcdutl 3.7. `backup` is from 3.5; `export` and
+//! `snapshot save` are castd's own.
 
 mod args;
+mod backup;
 mod snapshot;
 mod stopped_member;
 
@@ -11,18 +13,26 @@ use std::process::ExitCode;
 
 use args::{Command, SnapshotCommand};
 use clap::CommandFactory;
-use stopped_member::StoppedMember;
 
-use crate::cli::{self, Format};
+pub(super) use args::{Backup, Restore};
+pub(super) use backup::backup;
+pub(super) use snapshot::{SnapshotStatus, restore};
+pub(super) use stopped_member::StoppedMember;
+
+use crate::cli::{self, Failure, Format};
 use crate::config::ETCD_VERSION;
 use crate::logging::{self, LogConfig, Output};
 
 /// Runs the command line.
 pub fn run(args: impl IntoIterator<Item = OsString>) -> ExitCode {
-    let cli = match args::parse(args) {
-        Ok(cli) => cli,
-        Err(exit) => return exit,
-    };
+    match args::parse(args) {
+        Ok(cli) => cli::finish(with_log(|| execute(cli))),
+        Err(exit) => exit,
+    }
+}
+
+/// Runs a command with a log on standard error.
+pub(super) fn with_log<T>(command: impl FnOnce() -> T) -> T {
     let log = LogConfig {
         format: logging::Format::Console,
         outputs: vec![Output::Stderr],
@@ -30,7 +40,13 @@ pub fn run(args: impl IntoIterator<Item = OsString>) -> ExitCode {
     };
     // Without a logger the command works, too.
     let _logger = logging::init(&log);
-    let result = Format::parse(&cli.write_out).and_then(|format| match cli.command {
+    command()
+}
+
+fn execute(cli: args::Cli) -> Result<(), Failure> {
+    // An error only for commands that print a result.
+    let format = Format::parse(&cli.write_out);
+    match cli.command {
         None => {
             println!("{}", args::Cli::command().render_help());
             Ok(())
@@ -42,21 +58,27 @@ pub fn run(args: impl IntoIterator<Item = OsString>) -> ExitCode {
             Ok(())
         }
         Some(Command::Snapshot { command: Some(SnapshotCommand::Status { filenames }) }) => {
-            snapshot::status(&filenames, format)
+            snapshot::status(&filenames, format?)
         }
         Some(Command::Snapshot { command: Some(SnapshotCommand::Restore(options)) }) => {
-            snapshot::restore(&options)
+            restore(&options)
         }
-        Some(Command::Hashkv { filename, rev }) => snapshot::hashkv(&filename, rev, format),
+        Some(Command::Snapshot {
+            command: Some(SnapshotCommand::Save { filename, data_dir, wal_dir }),
+        }) => StoppedMember::new(&data_dir, wal_dir.as_ref()).save(&filename, cli.timeout),
+        Some(Command::Backup(options)) => backup(&options),
+        Some(Command::Hashkv { filename, rev }) => snapshot::hashkv(&filename, rev, format?),
         Some(Command::Defrag { data_dir, wal_dir }) => {
-            StoppedMember::new(data_dir, wal_dir).defragment(cli.timeout)
+            StoppedMember::new(&data_dir, wal_dir.as_ref()).defragment(cli.timeout)
         }
         Some(Command::Migrate { data_dir, target_version, force: _ }) => {
-            StoppedMember::new(data_dir, None).migrate(&target_version)
+            StoppedMember::new(&data_dir, None).migrate(&target_version)
         }
-        Some(Command::Export { data_dir, wal_dir, output, etcd_version }) => {
-            StoppedMember::new(data_dir, wal_dir).export(&output, etcd_version, cli.timeout)
-        }
+        Some(Command::Export { data_dir, wal_dir, output, etcd_version }) => StoppedMember::new(
+            &data_dir,
+            wal_dir.as_ref(),
+        )
+        .export(&output, etcd_version, cli.timeout),
         Some(Command::Version) => {
             println!("castutl version: {}", env!("CARGO_PKG_VERSION"));
             println!("etcdutl version: {ETCD_VERSION}");
@@ -69,6 +91,5 @@ pub fn run(args: impl IntoIterator<Item = OsString>) -> ExitCode {
         Some(Command::Completion { shell }) => {
             cli::print_completion(shell, args::Cli::command(), "castutl")
         }
-    });
-    cli::finish(result)
+    }
 }

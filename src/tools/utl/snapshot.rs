@@ -2,26 +2,28 @@
 
 use std::collections::HashSet;
 use std::fs::{self, File};
-use std::io::{self, Read, Seek, SeekFrom};
+use std::io::{self, BufWriter, Read, Seek, SeekFrom, Write};
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use aws_lc_rs::digest::{Context, SHA256, SHA256_OUTPUT_LEN};
 use castd_actors::actor_system::create;
 use castd_actors::block_file::{BlockFiles, MayWait};
-use castd_actors::etcd::{EtcdError, ImportedMember, ImportedStore, read_store};
+use castd_actors::etcd::{EtcdDatabase, EtcdError, ImportedMember, ImportedStore, read_store};
 use castd_actors::mvcc::Record;
+use castd_actors::snapshot::Export;
 use castd_actors::wal_writer::WalOptions;
-use castd_actors::{ClusterState, Identity};
+use castd_actors::{ClusterState, EtcdVersion, Identity};
 use castd_bbolt::Database;
 use castd_proto::mvccpb::KeyValue;
 use prost::Message;
 use serde_json::{Value, json};
 
 use super::args::Restore;
-use crate::cli::{Column, Failure, Format, Progress, human_bytes};
+use crate::cli::{Column, Failure, Format, Progress, human_bytes, non_empty};
 use crate::config::{self, Config, InitialCluster, Outcome};
-use crate::logging::plain_io_error as plain;
+use crate::logging::{Json, plain_io_error as plain};
 use crate::node::{RESTORING, restored_cluster};
 use crate::os::sync_parent;
 
@@ -31,53 +33,96 @@ const SECTOR_BYTES: u64 = 512;
 
 /// `snapshot status`.
 pub(super) fn status(filenames: &[PathBuf], format: Format) -> Result<(), Failure> {
-    let [path] = filenames else {
-        return Err(Failure::bad_arguments("snapshot status requires exactly one argument"));
-    };
-    if let Err(error) = fs::metadata(path) {
-        return Err(Failure::new(1, format!("stat {}: {}", path.display(), plain(&error))));
-    }
-    let database = Database::open(path)?;
-    let progress = Progress::new("reading", database.bytes());
-    let (mut hash, mut revision, mut version) = (0, 0, String::new());
-    let mut keys = HashSet::new();
-    for bucket in database.buckets()? {
-        hash = crc32c::crc32c_append(hash, &bucket);
-        let invalid = |reason: String| Failure::new(1, format!("{}: {reason}", path.display()));
-        database.visit(&bucket, |key, value| {
-            hash = crc32c::crc32c_append(crc32c::crc32c_append(hash, key), value);
-            progress.add((key.len() + value.len()) as u64);
-            match &bucket[..] {
-                b"meta" if key == b"storageVersion" => {
-                    version = String::from_utf8_lossy(value).into_owned();
-                }
-                b"key" => {
-                    let (written, is_tombstone) = Record::parse_database_key(key)
-                        .ok_or_else(|| invalid("invalid revision".into()))?;
-                    revision = written.main;
-                    let pair =
-                        KeyValue::decode(value).map_err(|error| invalid(error.to_string()))?;
-                    if is_tombstone {
-                        keys.remove(&pair.key);
-                    } else {
-                        keys.insert(pair.key);
+    let status = SnapshotStatus::read(filenames)?;
+    let mut columns = status.columns(status.keys);
+    let (value, text) = (json!(status.version), status.version);
+    columns.push(Column { title: "VERSION", field: "Version", json: "version", value, text });
+    format.print(&columns)
+}
+
+/// The figures of `snapshot status`.
+pub(in crate::tools) struct SnapshotStatus {
+    hash: u32,
+    revision: i64,
+    /// Keys that exist at the last revision.
+    keys: usize,
+    /// Entries of all buckets: revisions, members, users and so on.
+    pub(in crate::tools) entries: usize,
+    bytes: u64,
+    version: String,
+}
+
+impl SnapshotStatus {
+    /// Reads and checks the whole file.
+    pub(in crate::tools) fn read(filenames: &[PathBuf]) -> Result<Self, Failure> {
+        let [path] = filenames else {
+            return Err(Failure::bad_arguments("snapshot status requires exactly one argument"));
+        };
+        if let Err(error) = fs::metadata(path) {
+            return Err(Failure::new(1, format!("stat {}: {}", path.display(), plain(&error))));
+        }
+        let database = Database::open(path)?;
+        let progress = Progress::new("reading", database.bytes());
+        let (mut hash, mut revision, mut version) = (0, 0, String::new());
+        let (mut keys, mut entries) = (HashSet::new(), 0);
+        for bucket in database.buckets()? {
+            hash = crc32c::crc32c_append(hash, &bucket);
+            let invalid = |reason: String| Failure::new(1, format!("{}: {reason}", path.display()));
+            database.visit(&bucket, |key, value| {
+                hash = crc32c::crc32c_append(crc32c::crc32c_append(hash, key), value);
+                progress.add((key.len() + value.len()) as u64);
+                entries += 1;
+                match &bucket[..] {
+                    b"meta" if key == b"storageVersion" => {
+                        version = String::from_utf8_lossy(value).into_owned();
                     }
+                    b"key" => {
+                        let (written, is_tombstone) = Record::parse_database_key(key)
+                            .ok_or_else(|| invalid("invalid revision".into()))?;
+                        revision = written.main;
+                        let pair =
+                            KeyValue::decode(value).map_err(|error| invalid(error.to_string()))?;
+                        if is_tombstone {
+                            keys.remove(&pair.key);
+                        } else {
+                            keys.insert(pair.key);
+                        }
+                    }
+                    _ => {}
                 }
-                _ => {}
-            }
-            Ok::<_, Failure>(())
-        })?;
+                Ok::<_, Failure>(())
+            })?;
+        }
+        Ok(Self { hash, revision, keys: keys.len(), entries, bytes: database.bytes(), version })
     }
-    drop(progress);
-    let column = |title, field, json, value, text| Column { title, field, json, value, text };
-    let (count, bytes) = (keys.len(), database.bytes());
-    format.print(&[
-        column("HASH", "Hash", "hash", json!(hash), format!("{hash:x}")),
-        column("REVISION", "Revision", "revision", json!(revision), revision.to_string()),
-        column("TOTAL KEYS", "Keys", "totalKey", json!(count), count.to_string()),
-        column("TOTAL SIZE", "Size", "totalSize", json!(bytes), human_bytes(bytes)),
-        column("VERSION", "Version", "version", json!(version), version),
-    ])
+
+    /// The columns that all versions print, with `count` as the number of keys.
+    pub(in crate::tools) fn columns(&self, count: usize) -> Vec<Column> {
+        let column = |title, field, json, value, text| Column { title, field, json, value, text };
+        let Self { hash, revision, bytes, .. } = *self;
+        vec![
+            column("HASH", "Hash", "hash", json!(hash), format!("{hash:x}")),
+            column("REVISION", "Revision", "revision", json!(revision), revision.to_string()),
+            column("TOTAL KEYS", "Keys", "totalKey", json!(count), count.to_string()),
+            column("TOTAL SIZE", "Size", "totalSize", json!(bytes), human_bytes(bytes)),
+        ]
+    }
+}
+
+/// Writes a snapshot, with its SHA-256 at the end, and syncs it.
+pub(super) fn write(path: &Path, export: Export) -> io::Result<()> {
+    let version = export.meta().cluster.version.clone().unwrap_or_default();
+    let database = EtcdDatabase::writer(export, EtcdVersion::V3_7.limit(&version));
+    let progress = Progress::new("saving", database.bytes());
+    let file = File::options().write(true).create(true).truncate(true).mode(0o600).open(path)?;
+    let (mut file, mut digest) = (BufWriter::with_capacity(1 << 20, file), Context::new(&SHA256));
+    database.write(|bytes| {
+        digest.update(bytes);
+        progress.add(bytes.len() as u64);
+        file.write_all(bytes)
+    })?;
+    file.write_all(digest.finish().as_ref())?;
+    file.into_inner()?.sync_all()
 }
 
 /// `hashkv`.
@@ -113,7 +158,7 @@ fn read_with_progress(
 }
 
 /// `snapshot restore`.
-pub(super) fn restore(options: &Restore) -> Result<(), Failure> {
+pub(in crate::tools) fn restore(options: &Restore) -> Result<(), Failure> {
     let [path] = &options.filenames[..] else {
         return Err(Failure::bad_arguments("snapshot restore requires exactly one argument"));
     };
@@ -122,29 +167,49 @@ pub(super) fn restore(options: &Restore) -> Result<(), Failure> {
     }
     let (identity, cluster) = cluster(options)?;
     let default_dir = || format!("{}.etcd", options.name).into();
-    let data_dir = options.data_dir.clone().unwrap_or_else(default_dir);
-    let target = Target::prepare(&data_dir, options.wal_dir.as_deref())?;
+    let data_dir = non_empty(options.data_dir.as_ref()).cloned().unwrap_or_else(default_dir);
+    let target =
+        Target::prepare(&data_dir, non_empty(options.wal_dir.as_ref()).map(PathBuf::as_path))?;
     let (from, to) = (path.display(), data_dir.display());
     tracing::info!({ path = %from, "data-dir" = %to }, "restoring snapshot");
     let files = BlockFiles::for_import(&target.restoring.join("snap"))?;
-    let mut imported = std::thread::scope(|scope| {
+    let imported = std::thread::scope(|scope| {
         let checking = scope.spawn(|| check_hash(path, options.skip_hash_check));
         let imported = read_with_progress(path, Some(files));
         // A wrong hash explains why the file cannot be read.
         checking.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))?;
-        Ok::<_, Failure>(imported?)
+        bump_revision(imported?, options.bump_revision)
     })
     .inspect_err(|_| {
         // The next restore would remove it, too. The directory above is removed if it is empty.
         let _ = fs::remove_dir_all(&target.restoring);
         let _ = fs::remove_dir(&data_dir);
     })?;
-    if options.mark_compacted {
-        imported.bump_revision(i64::from(options.bump_revision));
+    for member in cluster.members.values() {
+        tracing::info!(
+            {
+                "cluster-id" = format!("{:x}", identity.cluster_id),
+                "added-peer-id" = format!("{:x}", member.id),
+                "added-peer-peer-urls" = Json::of(&member.peer_urls).field(),
+            },
+            "added member"
+        );
     }
     target.create(imported.into_new_member(identity, cluster))?;
     tracing::info!({ path = %from, "data-dir" = %to }, "restored snapshot");
     Ok(())
+}
+
+fn bump_revision(mut imported: ImportedStore, amount: u64) -> Result<ImportedStore, Failure> {
+    // The next write needs a revision, too.
+    if imported.store.revision().saturating_add_unsigned(amount) == i64::MAX {
+        let text = format!("--bump-revision {amount} is too large: revisions end at {}", i64::MAX);
+        return Err(Failure::bad_arguments(text));
+    }
+    if amount > 0 {
+        imported.bump_revision(amount.cast_signed());
+    }
+    Ok(imported)
 }
 
 /// The new cluster, which the options describe like the flags of the server.
@@ -210,7 +275,7 @@ fn check_hash(path: &Path, skip: bool) -> Result<(), Failure> {
         format!("[{}]", bytes.iter().map(u8::to_string).collect::<Vec<_>>().join(" "))
     };
     let (expected, found) = (list(&expected), list(found.as_ref()));
-    Err(Failure::new(1, format!("{}: expected sha256 {expected}, got {found}", path.display())))
+    Err(Failure::new(1, format!("expected sha256 {expected}, got {found} in {}", path.display())))
 }
 
 /// A file in a new `--wal-dir`, as long as the restore is not complete.

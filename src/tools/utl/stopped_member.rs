@@ -13,7 +13,8 @@ use castd_actors::wal_writer::{WalOptions, exists};
 use castd_actors::{ClusterState, EtcdVersion, Identity};
 use castd_proto::etcdserverpb::internal_raft_request::Op;
 
-use crate::cli::{Failure, Progress};
+use super::snapshot;
+use crate::cli::{Failure, Progress, non_empty};
 use crate::node::{DataDir, DataDirError, has_etcd_data};
 use crate::os::sync_parent;
 
@@ -21,22 +22,23 @@ use crate::os::sync_parent;
 const LOCK_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The data of a member that does not run.
-pub(super) struct StoppedMember {
+pub(in crate::tools) struct StoppedMember {
     data_dir: PathBuf,
     member_dir: PathBuf,
-    snap_dir: PathBuf,
-    wal_dir: PathBuf,
+    pub(super) snap_dir: PathBuf,
+    pub(super) wal_dir: PathBuf,
 }
 
 impl StoppedMember {
-    pub(super) fn new(data_dir: PathBuf, wal_dir: Option<PathBuf>) -> Self {
+    pub(in crate::tools) fn new(data_dir: &Path, wal_dir: Option<&PathBuf>) -> Self {
+        let data_dir = data_dir.to_path_buf();
         let member_dir = data_dir.join("member");
-        let wal_dir = wal_dir.unwrap_or_else(|| member_dir.join("wal"));
+        let wal_dir = non_empty(wal_dir).cloned().unwrap_or_else(|| member_dir.join("wal"));
         Self { snap_dir: member_dir.join("snap"), wal_dir, member_dir, data_dir }
     }
 
     /// `defrag`.
-    pub(super) fn defragment(&self, timeout: Duration) -> Result<(), Failure> {
+    pub(in crate::tools) fn defragment(&self, timeout: Duration) -> Result<(), Failure> {
         let started = Instant::now();
         let (_lock, mut opened) = self.open(timeout).map_err(|error| {
             let dir = self.data_dir.display();
@@ -78,6 +80,9 @@ impl StoppedMember {
         version: EtcdVersion,
         timeout: Duration,
     ) -> Result<(), Failure> {
+        if output.as_os_str().is_empty() {
+            return Err(Failure::new(1, "--output is empty"));
+        }
         if output.exists() {
             return Err(Failure::new(1, format!("{} exists", output.display())));
         }
@@ -124,7 +129,23 @@ impl StoppedMember {
         Ok(())
     }
 
-    fn check(&self) -> Result<(), Failure> {
+    /// `snapshot save`. The file has its name only when it is complete.
+    pub(super) fn save(&self, path: &Path, timeout: Duration) -> Result<(), Failure> {
+        let (_lock, opened) = self.open(timeout)?;
+        let export = opened.into_backup().map_err(|reason| Failure::new(1, reason))?;
+        let part = path.with_added_extension("part");
+        if let Err(error) = snapshot::write(&part, export).and_then(|()| fs::rename(&part, path)) {
+            // Fails if the file was not created.
+            let _ = fs::remove_file(&part);
+            return Err(Failure::new(1, format!("{}: {error}", path.display())));
+        }
+        sync_parent(path)?;
+        println!("Snapshot saved at {}", path.display());
+        Ok(())
+    }
+
+    /// Checks that the directories have data of castd.
+    pub(super) fn check(&self) -> Result<(), Failure> {
         if has_etcd_data(&self.snap_dir)? {
             let text = format!("{} belongs to etcd: use etcdutl", self.data_dir.display());
             return Err(Failure::new(1, text));
@@ -140,7 +161,7 @@ impl StoppedMember {
     }
 
     /// Locks and opens the data. Waits while another process has locked it.
-    fn open(&self, timeout: Duration) -> Result<(DataDir, Opened), Failure> {
+    pub(super) fn open(&self, timeout: Duration) -> Result<(DataDir, Opened), Failure> {
         self.check()?;
         let started = Instant::now();
         let lock = loop {
