@@ -15,6 +15,8 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 /// memory was freed, but only in a thread that allocates, which is blocked meanwhile.
 const PURGE_INTERVAL: Duration = Duration::from_millis(500);
 
+const DEFAULT_URL: &str = "http://127.0.0.1:2379";
+
 unsafe extern "C" {
     /// Function of mimalloc that returns freed memory to the system.
     safe fn mi_collect(force: bool);
@@ -27,9 +29,7 @@ fn main() -> ExitCode {
     let _ = rustix::thread::disable_transparent_huge_pages(true);
     let mut args = std::env::args_os().skip(1).map(|arg| arg.to_string_lossy().into_owned());
     match args.next().as_deref() {
-        Some("health") => {
-            return health(&args.next().unwrap_or_else(|| "http://127.0.0.1:2379".to_owned()));
-        }
+        Some("health") => return health(args.next().as_deref().unwrap_or(DEFAULT_URL)),
         Some(command) if castd::proxy::is_command(command) => {
             return castd::proxy::run(std::env::args_os());
         }
@@ -42,14 +42,21 @@ fn main() -> ExitCode {
     }
 }
 
-fn health(url: &str) -> ExitCode {
-    match node::probe(url) {
+fn health(target: &str) -> ExitCode {
+    let (name, result) = match target {
+        // A container without a member may run a proxy.
+        "--container" => {
+            ("the container", node::probe_container().unwrap_or_else(|| node::probe(DEFAULT_URL)))
+        }
+        url => (url, node::probe(url)),
+    };
+    match result {
         Ok(response) => {
             println!("{response}");
             ExitCode::SUCCESS
         }
         Err(reason) => {
-            eprintln!("{url} is unhealthy: {reason}");
+            eprintln!("{name} is unhealthy: {reason}");
             ExitCode::FAILURE
         }
     }

@@ -29,5 +29,5 @@ pub use data_dir::{DataDir, DataDirError};
 pub(crate) use migration::has_etcd_data;
 pub use migration::{MigrationError, migrate};
 pub use peers::PeerError;
-pub use probe::probe;
+pub use probe::{probe, probe_container};
 pub use run::{RunError, StopReason, run};
