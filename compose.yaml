@@ -10,6 +10,7 @@ name: castd
 
 x-member: &member
   image: castd
+  user: castd
   restart: on-failure
   # Time to transfer leadership and to write the last checkpoint.
   stop_grace_period: 30s
