@@ -1,0 +1,103 @@
+package tools
+
+import (
+	"context"
+	"fmt"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"castd.test/conformance/harness"
+)
+
+const asSameMember = ` --data-dir $DATA --name $NAME --initial-cluster $NAME=$PEER --initial-advertise-peer-urls $PEER`
+
+func TestSnapshotStatusOfCastctlEqualsThatOfEtcdctl34(t *testing.T) {
+	t.Parallel()
+	_, shell := startFilled(t)
+	for _, args := range []string{"backup.db", "backup.db -w table", "backup.db -w json", "backup.db -w fields", "missing.db", ""} {
+		command := " snapshot status " + args
+		harness.Equal(t, args, shell.Try(t, "etcdctl"+command), shell.Try(t, reference(t, "ETCDCTL_34")+command))
+	}
+}
+
+func TestRestorePrintsTheLinesThatScriptsExpect(t *testing.T) {
+	t.Parallel()
+	_, shell := startFilled(t)
+	shell.Run(t, `{ head -c -32 backup.db; head -c 32 /dev/zero; } >damaged.db`)
+	for _, tool := range []string{reference(t, "ETCDUTL_37"), "etcdutl", "etcdctl"} {
+		restore := "rm -rf default.etcd; " + tool + " snapshot restore "
+		wantText(t, shell.Try(t, restore+"damaged.db").Stderr, "\nError: expected sha256")
+		wantText(t, shell.Run(t, restore+"backup.db").Stderr, "added member")
+		harness.Equal(t, tool+": mode", shell.Run(t, "stat -c %a default.etcd").Stdout, "700\n")
+	}
+}
+
+func TestRestoreBumpsTheRevisionBeyond32Bits(t *testing.T) {
+	t.Parallel()
+	s, shell := startFilled(t)
+	s.Kill(t)
+	restore := "rm -rf $DATA; etcdutl snapshot restore backup.db --mark-compacted" + asSameMember
+	wantText(t, shell.Try(t, restore+" --bump-revision 9223372036854775800").Stderr, "is too large")
+	shell.Run(t, restore+" --bump-revision 9000000000000000000")
+	s.Restart(t)
+	shell.Run(t, "etcdctl put k new")
+	s.Stop(t)
+	wantText(t, shell.Run(t, "etcdctl defrag --data-dir $DATA").Stderr, "finished defragmenting directory")
+	s.Restart(t)
+	wantText(t, shell.Run(t, "etcdctl get k -w json").Stdout, `"mod_revision":9000000000000000014`)
+}
+
+// After a kill, the commit index on disk is behind the last acknowledged write.
+func TestSnapshotOfKilledMemberHasAllAcknowledgedWrites(t *testing.T) {
+	t.Parallel()
+	s, shell := startFilled(t)
+	const save = "etcdutl snapshot save stopped.db --data-dir "
+	wantText(t, shell.Try(t, save+"$DATA --timeout 1ms").Stderr, "in use by another castd")
+	wantText(t, shell.Try(t, save+"missing").Stderr, "has no log of castd")
+	want := shell.Run(t, "etcdctl put k last >/dev/null; etcdctl get k --prefix").Stdout
+	s.Kill(t)
+	shell.Run(t, save+"$DATA; rm -r $DATA; "+reference(t, "ETCDUTL_37")+" snapshot restore stopped.db"+asSameMember)
+	s.UseBinary(harness.Etcd(t, "3.7"))
+	s.Restart(t)
+	harness.Equal(t, "keys in etcd", shell.Run(t, "etcdctl get k --prefix").Stdout, want)
+}
+
+func TestBackupDuringWritesHasAllEarlierWrites(t *testing.T) {
+	t.Parallel()
+	s, shell := startFilled(t, "--snapshot-count=50")
+	client, ctx := s.Client(t), harness.Context(t, 2*time.Minute)
+	writing, stopWriting := context.WithCancel(ctx)
+	var acknowledged atomic.Int64
+	var writer sync.WaitGroup
+	writer.Go(func() {
+		for i := 0; i < 10_000 && writing.Err() == nil; i++ {
+			if put, err := client.Put(writing, "load", strings.Repeat("x", 8<<10)); err == nil {
+				acknowledged.Store(put.Header.Revision)
+			}
+		}
+	})
+	const backup = "ETCDCTL_API=2 etcdctl backup --data-dir $DATA --backup-dir "
+	var revisions []int64
+	for i := range 4 {
+		revisions = append(revisions, acknowledged.Load())
+		shell.Run(t, fmt.Sprint(backup, i))
+	}
+	stopWriting()
+	writer.Wait()
+	wantText(t, shell.Try(t, backup+"0").Stderr, "0/member exists")
+	shell.Run(t, backup+"split --backup-wal-dir log --with-v3; etcdutl defrag --data-dir split --wal-dir log")
+
+	for i, revision := range revisions {
+		s.Kill(t)
+		shell.Run(t, fmt.Sprintf("rm -r $DATA; mv %d $DATA", i))
+		s.RestartWith(t, "--force-new-cluster")
+		found, err := s.Client(t).Get(ctx, "k")
+		harness.Fatal(t, err)
+		if found.Count != 1 || found.Header.Revision < revision {
+			t.Errorf("backup %d: got %v, want the key and revision %d or later", i, found, revision)
+		}
+	}
+}
