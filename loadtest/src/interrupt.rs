@@ -1,9 +1,9 @@
-//! SIGINT and SIGTERM end the load, so that the program can still report and clean up.
+//! SIGINT, SIGTERM and SIGHUP end the load, so that the program can still report and clean up.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use signal_hook::consts::{SIGINT, SIGTERM};
+use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 use signal_hook::iterator::Signals;
 
 use crate::error::LoadError;
@@ -16,16 +16,27 @@ static IS_REQUESTED: AtomicBool = AtomicBool::new(false);
 /// From now on the first signal sets [`is_requested`], and a later one ends the process.
 pub(crate) fn catch() -> Result<(), LoadError> {
     let mut signals = Signals::new([SIGINT, SIGTERM]).map_err(LoadError::Runtime)?;
+    // `nohup` asks for the run to outlast its terminal.
+    if !is_ignored(SIGHUP) {
+        signals.add_signal(SIGHUP).map_err(LoadError::Runtime)?;
+    }
     std::thread::spawn(move || {
         let mut first = None;
         for signal in signals.forever() {
             IS_REQUESTED.store(true, Ordering::Relaxed);
-            if first.get_or_insert_with(Instant::now).elapsed() > REPEAT_TIME {
+            if first.get_or_insert_with(Instant::now).elapsed() > REPEAT_TIME && signal != SIGHUP {
                 std::process::exit(128 + signal);
             }
         }
     });
     Ok(())
+}
+
+fn is_ignored(signal: i32) -> bool {
+    let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
+    let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
+    let mask = mask.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok());
+    mask.is_some_and(|mask| mask & (1 << (signal - 1)) != 0)
 }
 
 pub(crate) fn is_requested() -> bool {

@@ -43,6 +43,7 @@ mod server_security;
 mod sim;
 mod work;
 
+use std::io::Write;
 use std::process::ExitCode;
 
 use clap::Parser;
@@ -63,7 +64,8 @@ fn main() -> ExitCode {
         Err(error) => {
             // It may quote a server.
             let lines: Vec<_> = error.to_string().lines().map(format::printable).collect();
-            eprintln!("loadtest: {}", lines.join("\n"));
+            // `eprintln!` panics if the terminal or the pipe is closed.
+            let _ = writeln!(std::io::stderr(), "loadtest: {}", lines.join("\n"));
             match error {
                 error::LoadError::Permission { .. } => ExitCode::from(NO_PERMISSION),
                 _ => ExitCode::from(NOT_RUN),

@@ -1,5 +1,6 @@
 //! Finds the largest scale at which a profile passes: doubles it until a run fails, then bisects.
 
+use std::io::Write;
 use std::time::{Duration, Instant};
 
 use crate::error::LoadError;
@@ -21,7 +22,8 @@ pub(crate) fn find_limit(
     let (mut report, mut run_start) = (run(first)?, start);
     loop {
         longest = longest.max(run_start.elapsed());
-        eprintln!("{}", printable(&report.verdict.line()));
+        // A closed terminal must not prevent the report.
+        let _ = writeln!(std::io::stderr(), "{}", printable(&report.verdict.line()));
         limit.steps.push(LimitStep::of(&report));
         let is_aborted = matches!(report.stopped, Some(Stop::Interrupted | Stop::Unreachable));
         if is_aborted || report.has_problems() {

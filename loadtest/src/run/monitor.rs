@@ -37,6 +37,8 @@ const SILENCE_MAX: Duration = Duration::from_secs(15);
 pub(super) struct Monitor {
     members: Vec<Member>,
     pub(super) budget: Arc<WriteBudget>,
+    /// Number of runs that share the room below the quota.
+    generators: Cell<u64>,
     last_response: Cell<Instant>,
 }
 
@@ -46,8 +48,10 @@ struct Member {
     metrics: Endpoint,
     /// `u64::MAX` without a quota.
     quota_bytes: u64,
-    /// The write budget that fits into this member.
-    allowed_bytes: Cell<u64>,
+    /// Bytes of this run that the last known size includes.
+    included_bytes: Cell<u64>,
+    /// Bytes that all generators together may add to that size.
+    room_bytes: Cell<u64>,
     last_scrape: RefCell<Option<Scrape>>,
     report: RefCell<MemberReport>,
 }
@@ -59,8 +63,12 @@ impl Monitor {
         let members =
             try_join_all(clients.map(|(index, client)| Member::new(client, index, settings)))
                 .await?;
-        let monitor =
-            Self { members, budget: Arc::default(), last_response: Cell::new(Instant::now()) };
+        let monitor = Self {
+            members,
+            budget: Arc::default(),
+            generators: Cell::new(1),
+            last_response: Cell::new(Instant::now()),
+        };
         monitor.update_budget();
         Ok(monitor)
     }
@@ -78,14 +86,23 @@ impl Monitor {
             let included_bytes = written.pop_front().unwrap_or_default();
             if let Ok(status) = status(&member.client, &member.metrics).await {
                 self.last_response.set(Instant::now());
-                member.allowed_bytes.set(included_bytes + room(member.quota_bytes, &status));
+                member.included_bytes.set(included_bytes);
+                member.room_bytes.set(room(member.quota_bytes, &status));
                 self.update_budget();
             }
         }
     }
 
+    /// Leaves an equal part of the room below the quota to each generator.
+    pub(super) fn share_room(&self, generators: u64) {
+        self.generators.set(generators.max(1));
+        self.update_budget();
+    }
+
     fn update_budget(&self) {
-        let allowed = self.members.iter().map(|member| member.allowed_bytes.get());
+        let allowed = self.members.iter().map(|member| {
+            member.included_bytes.get() + member.room_bytes.get() / self.generators.get()
+        });
         self.budget.allow(allowed.min().unwrap_or_default());
     }
 
@@ -140,8 +157,8 @@ impl Member {
             eprintln!("loadtest: {endpoint} does not state its quota; assuming --quota 2GiB");
         }
         let quota_bytes = known.unwrap_or(DEFAULT_QUOTA_BYTES);
-        let allowed_bytes = Cell::new(room(quota_bytes, &status));
-        if allowed_bytes.get() == 0 {
+        let room_bytes = Cell::new(room(quota_bytes, &status));
+        if room_bytes.get() == 0 {
             let (share, quota) = (percent(QUOTA_SHARE), megabytes(quota_bytes as f64));
             let problem = format!("the store already fills {share} of the quota of {quota}");
             return Err(LoadError::server(&endpoint, problem));
@@ -151,7 +168,8 @@ impl Member {
             client: client.clone(),
             metrics,
             quota_bytes,
-            allowed_bytes,
+            included_bytes: Cell::new(0),
+            room_bytes,
             last_scrape: RefCell::default(),
             report,
         })

@@ -67,16 +67,11 @@ impl Sandbox {
         first
     }
 
-    /// Puts the marker, unless a key starts with `empty_prefix`.
-    pub(super) async fn create(&self, admin: &Admin, empty_prefix: &str) -> Result<(), LoadError> {
-        let failed = |source| LoadError::Call { action: "cannot use the keys of --prefix", source };
-        let (key, end) = (empty_prefix.to_owned().into(), prefix_end(empty_prefix.as_bytes()));
-        if first_pair(admin, key, end).await.map_err(failed)?.is_some() {
-            return Err(LoadError::PrefixInUse(empty_prefix.to_owned()));
-        }
+    /// Puts the marker.
+    pub(super) async fn create(&self, admin: &Admin) -> Result<(), LoadError> {
         let value = format!("{MARKER_TEXT}{}", self.leases).into();
         let put = PutRequest { key: self.marker_key(), value, ..PutRequest::default() };
-        admin.call(put).await.map(|_| ()).map_err(failed)
+        admin.call(put).await.map(|_| ()).map_err(prefix_error)
     }
 
     pub(super) async fn remove(
@@ -107,6 +102,24 @@ impl Sandbox {
         removed.runs += 1;
         Ok(())
     }
+}
+
+/// The number of runs with this prefix. Fails if it has a key that belongs to no run.
+pub(super) async fn count_runs(admin: &Admin, prefix: &str) -> Result<u64, LoadError> {
+    let (mut key, end) = (Bytes::from(prefix.to_owned()), prefix_end(prefix.as_bytes()));
+    let mut runs = 0;
+    while let Some(pair) = first_pair(admin, key, end.clone()).await.map_err(prefix_error)? {
+        if Sandbox::from_marker(prefix, &pair).is_none() {
+            return Err(LoadError::PrefixInUse(prefix.to_owned()));
+        }
+        runs += 1;
+        key = prefix_end(&pair.key);
+    }
+    Ok(runs)
+}
+
+fn prefix_error(source: CallError) -> LoadError {
+    LoadError::Call { action: "cannot use the keys of --prefix", source }
 }
 
 /// Removes the keys and leases of all runs with this prefix.

@@ -13,7 +13,7 @@ use super::Settings;
 use super::admin::Admin;
 use super::job::{Job, Outcome};
 use super::monitor::Monitor;
-use super::sandbox::{Removed, Sandbox};
+use super::sandbox::{Removed, Sandbox, count_runs};
 use crate::chaos::Probe;
 use crate::driver::{Plan, StartGate, Window};
 use crate::error::LoadError;
@@ -31,6 +31,8 @@ use crate::runtime::{block_on, until};
 const DRAIN: Duration = Duration::from_secs(10);
 /// Between opening the gate and the first call, so that all threads are awake.
 const START_DELAY: Duration = Duration::from_millis(20);
+/// How often the generators are counted before `--start-at`.
+const COUNT_INTERVAL: Duration = Duration::from_millis(200);
 const CLEAN_UP_RETRIES: u32 = 4;
 const CLEAN_UP_PAUSE: Duration = Duration::from_secs(1);
 /// Kubernetes' interval.
@@ -47,12 +49,14 @@ pub(crate) fn run(
     block_on(async {
         let trial = Trial::new(profile, scale, settings).await?;
         // Generators that start together share the prefix.
-        let empty =
-            if settings.start_at.is_some() { &trial.sandbox.prefix } else { &settings.prefix };
-        trial.sandbox.create(&trial.admin, empty).await?;
+        if count_runs(&trial.admin, &settings.prefix).await? > 0 && settings.start_at.is_none() {
+            return Err(LoadError::PrefixInUse(settings.prefix.clone()));
+        }
+        trial.sandbox.create(&trial.admin).await?;
+        trial.count_generators().await;
         let report = tokio::select! {
             report = trial.load() => report,
-            () = trial.monitor.guard() => unreachable!("the guard never returns"),
+            () = trial.guard() => unreachable!("the guard never returns"),
         };
         let problem = trial.clean_up().await.err();
         if let (Err(_), Some(problem)) = (&report, &problem) {
@@ -109,6 +113,24 @@ impl<'a> Trial<'a> {
         Ok(Self { profile, scale, settings, admin, monitor, sandbox, jobs, plan, gate, stop })
     }
 
+    /// Keeps the write budget up to date. Never returns.
+    async fn guard(&self) {
+        let count_until_start = async {
+            while self.settings.start_at.is_some_and(|start| SystemTime::now() < start) {
+                tokio::time::sleep(COUNT_INTERVAL).await;
+                self.count_generators().await;
+            }
+        };
+        tokio::join!(count_until_start, self.monitor.guard());
+    }
+
+    /// After an error the last count stays in force.
+    async fn count_generators(&self) {
+        if let Ok(runs) = count_runs(&self.admin, &self.settings.prefix).await {
+            self.monitor.share_room(runs);
+        }
+    }
+
     async fn load(&self) -> Result<RunReport, LoadError> {
         let meters: Vec<_> = self.jobs.iter().flat_map(Job::meters).collect();
         let progress = self.settings.shows_progress.then(|| Progress::show(meters.clone()));
@@ -129,6 +151,8 @@ impl<'a> Trial<'a> {
         drop(progress);
 
         let mut outcomes = self.join(threads).await;
+        // A stop during the drain shortens it, and missing events are not counted then.
+        report.stopped = report.stopped.or(self.stop_reason());
         if report.stopped.is_none() && report.problems.is_empty() {
             // A job that fails interrupts the others. Its error is the cause.
             let is_cause = |it: &_| !matches!(it, Ok(_) | Err(LoadError::Interrupted));
@@ -136,8 +160,6 @@ impl<'a> Trial<'a> {
                 outcomes.remove(failed)?;
             }
         }
-        // A stop during the drain shortens it, and missing events are not counted then.
-        report.stopped = report.stopped.or(self.stop_reason());
         for (job, outcome) in self.jobs.iter().zip(outcomes) {
             report.workloads.extend(job.reports(outcome.unwrap_or_default(), report.seconds));
         }

@@ -1,8 +1,13 @@
 package loadtest
 
 import (
+	"fmt"
+	"os"
+	"os/signal"
 	"strings"
+	"syscall"
 	"testing"
+	"time"
 
 	clientv3 "go.etcd.io/etcd/client/v3"
 
@@ -59,6 +64,48 @@ func TestInterruptedRunReportsAndCleansUp(t *testing.T) {
 	result := decode[report](start(t, variables(s), endless).measured(2).interrupt(), 1)
 	harness.Equal(t, "stopped", result.Stopped, "interrupted")
 	harness.Equal(t, "has calls", result.Workloads[0].Latency.Count > 0, true)
+}
+
+func TestHangupCleansUp(t *testing.T) {
+	t.Parallel()
+	// Under nohup, loadtest would inherit that the signal is ignored.
+	hangups := make(chan os.Signal, 1)
+	signal.Notify(hangups, syscall.SIGHUP)
+	defer signal.Stop(hangups)
+	s := harness.StartAlone(t)
+	defer addData(t, s)()
+	run := start(t, variables(s), endless).measured(1)
+	harness.Fatal(t, run.Process.Signal(syscall.SIGHUP))
+	harness.Equal(t, "stopped", decode[report](run, 1).Stopped, "interrupted")
+}
+
+func TestInterruptDuringDrainStillReports(t *testing.T) {
+	t.Parallel()
+	s := harness.StartAlone(t)
+	stuck := profile(t, `name = "a", kind = "locks", keys = 1, clients = 2, hold = "1h"`)
+	run := start(t, variables(s), "run --duration 2s --json", stuck).measured(1)
+	// Nothing shows the start of the drain, which takes 10 s. An earlier signal passes too.
+	defer time.AfterFunc(2*time.Second, func() { _ = run.Process.Signal(os.Interrupt) }).Stop()
+	harness.Equal(t, "stopped", decode[report](run, 1).Stopped, "interrupted")
+}
+
+func TestGeneratorsShareQuotaAndRefuseUsedPrefix(t *testing.T) {
+	t.Parallel()
+	s := harness.StartReference(t, "--quota-backend-bytes=16000000")
+	defer addData(t, s)()
+	flood := profile(t, `name = "flood", kind = "put", value_size = "100KB"`)
+	command := fmt.Sprintf("run --duration 1h --json --start-at %d", time.Now().Unix()+6)
+	var runs []*process
+	for range 4 {
+		runs = append(runs, start(t, variables(s), command, flood))
+	}
+	contains(t, start(t, variables(s), command, "--prefix=watch/", flood).exit(2), "is not empty")
+	for _, run := range runs {
+		harness.Equal(t, "stopped", decode[report](run, 1).Stopped, "quota")
+	}
+	status, err := s.Client(t).Status(harness.Context(t, patience), s.URL())
+	harness.Fatal(t, err)
+	harness.Equal(t, "below the quota", status.DbSize < status.DbSizeQuota, true)
 }
 
 func TestCleanRemovesOnlyWhatKilledRunLeft(t *testing.T) {
