@@ -29,7 +29,7 @@ pub(crate) struct DiskArgs {
     #[arg(long, value_parser = parse::positive_duration, default_value = "60s")]
     duration: Duration,
     /// The threshold of the 99th percentile of fdatasync.
-    #[arg(long, value_parser = parse::duration, default_value = "10ms")]
+    #[arg(long, value_parser = parse::latency, default_value = "10ms")]
     max_p99: Duration,
     /// Print one line of JSON instead of a table.
     #[arg(long)]

@@ -41,6 +41,14 @@ pub(crate) fn positive_duration(text: &str) -> Result<Duration, String> {
     if duration.as_millis() > 0 { Ok(duration) } else { Err(format!("less than 1ms: {text:?}")) }
 }
 
+/// Parses a limit of a latency. It needs a unit: with 50 s in place of 50 ms every run passes.
+pub(crate) fn latency(text: &str) -> Result<Duration, String> {
+    match text.parse::<f64>() {
+        Ok(number) if number > 0.0 => Err(format!("a latency needs a unit, as in \"{text}ms\"")),
+        _ => duration(text),
+    }
+}
+
 /// Parses a number with or without the suffix `k` (thousand) or `m` (million).
 pub(crate) fn size(text: &str) -> Result<u64, String> {
     let lower = text.to_ascii_lowercase();

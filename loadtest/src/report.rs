@@ -191,7 +191,8 @@ fn inline(value: &Value) -> String {
 
 pub(crate) fn read_json<T: DeserializeOwned>(path: &Path) -> Result<T, LoadError> {
     let text = std::fs::read(path).map_err(|error| LoadError::file("cannot read", path, error))?;
-    serde_json::from_slice(&text).map_err(|source| LoadError::Report { path: path.into(), source })
+    let json = text.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&text);
+    serde_json::from_slice(json).map_err(|source| LoadError::Report { path: path.into(), source })
 }
 
 /// Writes one line of JSON, if there is a path.

@@ -32,7 +32,7 @@ pub(crate) struct RunArgs {
     #[arg(long, value_parser = parse::duration)]
     warmup: Option<Duration>,
     /// Replace all thresholds of the 99th percentile.
-    #[arg(long, value_name = "DURATION", value_parser = parse::duration)]
+    #[arg(long, value_name = "DURATION", value_parser = parse::latency)]
     max_p99: Option<Duration>,
     /// Raise the scale until a threshold fails. This overloads the cluster.
     #[arg(long, conflicts_with = "start_at")]

@@ -68,6 +68,11 @@ pub(super) fn duration<'de, D: Deserializer<'de>>(input: D) -> Result<Duration, 
     parsed(input, parse::duration)
 }
 
+/// A threshold of a latency.
+pub(super) fn latency<'de, D: Deserializer<'de>>(input: D) -> Result<Option<Time>, D::Error> {
+    parsed(input, parse::latency).map(Time).map(Some)
+}
+
 impl<'de> Deserialize<'de> for Amount {
     fn deserialize<D: Deserializer<'de>>(input: D) -> Result<Self, D::Error> {
         parsed(input, amount)

@@ -68,9 +68,13 @@ pub(crate) struct WorkloadSpec {
 #[serde(deny_unknown_fields)]
 pub(crate) struct ThresholdSpec {
     pub(crate) min_rate: Option<Amount>,
+    #[serde(default, deserialize_with = "values::latency")]
     pub(crate) p50: Option<Time>,
+    #[serde(default, deserialize_with = "values::latency")]
     pub(crate) p99: Option<Time>,
+    #[serde(default, deserialize_with = "values::latency")]
     pub(crate) p999: Option<Time>,
+    #[serde(default, deserialize_with = "values::latency")]
     pub(crate) max: Option<Time>,
     pub(crate) errors: Option<Share>,
 }

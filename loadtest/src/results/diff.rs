@@ -13,6 +13,7 @@ use std::path::Path;
 
 use serde::{Deserialize, Serialize};
 
+use super::Stop;
 use crate::driver::Second;
 use crate::error::LoadError;
 use crate::format::{Table, milliseconds, number, printable};
@@ -23,8 +24,10 @@ const SAMPLES_MIN: usize = 3;
 const FALSE_CLAIM_PROBABILITY: f64 = 0.05;
 
 /// The part of a report that is compared.
-#[derive(Debug, Deserialize)]
+#[derive(Debug, Default, Deserialize)]
 pub(crate) struct Run {
+    scale: Option<u64>,
+    stopped: Option<Stop>,
     seconds: f64,
     workloads: Vec<Workload>,
 }
@@ -127,6 +130,13 @@ impl Diff {
         let names: BTreeSet<&str> = workloads.map(|workload| workload.name.as_str()).collect();
         let probability = FALSE_CLAIM_PROBABILITY / (names.len() * Metric::ALL.len()) as f64;
         let mut diff = Self::default();
+        let runs = || before.iter().chain(after);
+        if runs().map(|run| run.scale).collect::<BTreeSet<_>>().len() > 1 {
+            diff.notes.push("the runs had different scales, and so different loads".into());
+        }
+        if runs().any(|run| run.stopped.is_some()) {
+            diff.notes.push("a run was stopped before its end".into());
+        }
         for name in names {
             let series = [before, after]
                 .map(|runs| runs.iter().map(|run| run.series(name)).collect::<Option<Vec<_>>>());
@@ -284,7 +294,7 @@ mod tests {
             };
             Workload { name: number.to_string(), series: (0..seconds).map(second).collect() }
         };
-        Run { seconds: seconds as f64, workloads: (0..5).map(workload).collect() }
+        Run { seconds: seconds as f64, workloads: (0..5).map(workload).collect(), ..Run::default() }
     }
 
     /// In how many of 200 comparisons `is_claimed` holds.

@@ -68,7 +68,20 @@ impl Verdict {
 impl WorkloadReport {
     /// Whether all thresholds hold.
     pub(super) fn has_passed(&self) -> bool {
-        self.speed_failures().is_empty() && self.error_failures().is_empty()
+        self.failures().is_empty()
+    }
+
+    fn failures(&self) -> Vec<String> {
+        let failures = self.speed_failures().into_iter().chain(self.error_failures());
+        failures.chain(self.unreachable_rate()).collect()
+    }
+
+    /// A missed `min_rate` for which the profile is to blame, not the server or the generator.
+    fn unreachable_rate(&self) -> Option<String> {
+        let (min, due) = (self.thresholds.min_rate?, self.target_rate?);
+        (self.rate.max(due) < min).then(|| {
+            format!("only {}/s were due, below the `min_rate` of {}/s", number(due), number(min))
+        })
     }
 
     fn sent(&self) -> f64 {
@@ -82,7 +95,9 @@ impl WorkloadReport {
         if unsent_share > UNSENT_SHARE_MAX {
             failures.push(format!("{} of the calls could not be sent", percent(unsent_share)));
         }
-        if let Some(min) = thresholds.min_rate.filter(|min| self.rate < *min) {
+        if let Some(min) = thresholds.min_rate.filter(|min| self.rate < *min)
+            && self.unreachable_rate().is_none()
+        {
             failures.push(format!("the rate is {}/s, below {}/s", number(self.rate), number(min)));
         }
         for (name, value, max) in [
@@ -129,10 +144,13 @@ impl RunReport {
     fn run_verdict(&self) -> Verdict {
         let mut reasons = self.problems.clone();
         for workload in &self.workloads {
-            let failures = [workload.speed_failures(), workload.error_failures()].concat();
+            let failures = workload.failures();
             if !failures.is_empty() {
                 reasons.push(format!("{}: {}", workload.name, failures.join("; ")));
             }
+        }
+        if self.seconds > 0.0 && self.workloads.iter().all(|it| it.latency.count == 0) {
+            reasons.push("no call succeeded".into());
         }
         let passed = reasons.is_empty() && self.stopped.is_none();
         let (load, seconds) = (self.load(self.scale), number(self.seconds));
@@ -144,7 +162,7 @@ impl RunReport {
             (None, Some(Bottleneck::Generator)) => format!("the generator is too slow for {load}"),
             (None, Some(_)) => format!("this cluster does not carry {load}"),
             (None, None) if passed => format!("all thresholds hold with {load}"),
-            (None, None) => format!("errors with {load}"),
+            (None, None) => format!("the run fails with {load}"),
         };
         Verdict { passed, summary, reasons, limited_by }
     }

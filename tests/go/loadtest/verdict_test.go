@@ -15,13 +15,24 @@ func TestUnsentLoadAndMissedThresholdsFail(t *testing.T) {
 	t.Parallel()
 	env := variables(harness.StartAlone(t))
 	for keys, reason := range map[string]string{
-		`rate = 1e6, clients = 1`:                   "could not be sent",
-		`rate = 10, thresholds = { min_rate = 99 }`: "below 99/s",
+		`rate = 1e6, clients = 1`:                      "could not be sent",
+		`clients = 1, thresholds = { min_rate = 1e6 }`: "below 1,000,000/s",
 	} {
 		run := start(t, env, "run --duration 300ms", profile(t, `name = "a", kind = "put", `+keys))
 		contains(t, run.exit(1), "FAIL", reason, "was the limit")
 	}
 	contains(t, start(t, env, "run", profile(t, `name = "a", knd = "put"`)).exit(2), "line 1", "knd")
+}
+
+func TestMistakenThresholdsGiveNoWrongVerdict(t *testing.T) {
+	t.Parallel()
+	env := variables(harness.StartAlone(t))
+	run := func(keys string) *process {
+		return start(t, env, "run --duration 300ms", profile(t, `name = "a", kind = "put", rate = 1, `+keys))
+	}
+	contains(t, run(`thresholds = { min_rate = 99 }`).exit(1), "only 1/s were due")
+	contains(t, run(`thresholds = { p99 = 50 }`).exit(2), "line 1", "needs a unit")
+	contains(t, run(`value_size = "2MB", thresholds = { errors = 1 }`).exit(1), "no call succeeded")
 }
 
 func TestSearchEndsAtKnownLimit(t *testing.T) {
@@ -93,7 +104,10 @@ func TestRunsThatStartTogetherAreMergedAndCompared(t *testing.T) {
 	sum := decode[report](start(t, nil, "merge --json", a, b), 0)
 	harness.Equal(t, "scale", sum.Scale, 30)
 	harness.Equal(t, "calls", sum.Workloads[0].Latency.Count, 30)
-	contains(t, start(t, nil, "diff", a, b).exit(0), "too few samples")
+	text, err := os.ReadFile(b)
+	harness.Fatal(t, err)
+	harness.Fatal(t, os.WriteFile(b, append([]byte("\ufeff"), text...), 0o600))
+	contains(t, start(t, nil, "diff", a, b).exit(0), "too few samples", "different scales")
 	contains(t, start(t, nil, "diff", a, puts).exit(2), "is not a report")
 }
 
