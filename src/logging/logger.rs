@@ -1,6 +1,7 @@
 //! Writes log lines to the configured outputs.
 
 use super::encode::Record;
+use super::journal::{self, Journal};
 use super::layer::LogLayer;
 use super::rotation::RotatedFile;
 use super::sampler::Sampler;
@@ -8,7 +9,7 @@ use super::{Format, Level, LogConfig, LogRotation, Notice, Output};
 use parking_lot::Mutex;
 use std::fs::{File, OpenOptions};
 use std::io::{self, Write};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{SystemTime, UNIX_EPOCH};
 use thiserror::Error;
@@ -47,6 +48,7 @@ enum Sink {
     Stdout,
     File(File),
     RotatedFile(RotatedFile),
+    Journal(Journal),
 }
 
 impl Sink {
@@ -54,6 +56,10 @@ impl Sink {
         let path = match output {
             Output::Stderr => return Ok(Self::Stderr),
             Output::Stdout => return Ok(Self::Stdout),
+            Output::Journal => {
+                let failed = |source| LogError::Open { path: journal::SOCKET.into(), source };
+                return Journal::open().map(Self::Journal).map_err(failed);
+            }
             Output::File(path) => path,
         };
         let opened = match rotation {
@@ -63,7 +69,7 @@ impl Sink {
         opened.map_err(|source| LogError::Open { path: path.clone(), source })
     }
 
-    fn write(&mut self, line: &[u8]) {
+    fn write(&mut self, record: &Record<'_>, line: &[u8]) {
         let written = match self {
             Self::Stderr => io::stderr().lock().write_all(line),
             Self::Stdout => {
@@ -72,6 +78,9 @@ impl Sink {
             }
             Self::File(file) => file.write_all(line),
             Self::RotatedFile(file) => file.write_line(line),
+            Self::Journal(journal) => {
+                journal.send(record, line).or_else(|_| io::stderr().lock().write_all(line))
+            }
         };
         // There is no place to report a failed log write.
         drop(written);
@@ -122,7 +131,7 @@ impl Logger {
             Format::Console => record.console(),
         };
         for sink in shared.sinks.lock().iter_mut() {
-            sink.write(&line);
+            sink.write(record, &line);
         }
     }
 }
@@ -133,6 +142,9 @@ pub fn init(config: &LogConfig) -> Result<Logger, LogError> {
     let subscriber = tracing_subscriber::registry().with(LogLayer(logger.clone()));
     tracing::subscriber::set_global_default(subscriber)
         .map_err(|_| LogError::AlreadyInitialized)?;
+    if config.outputs.contains(&Output::Journal) && !Path::new(journal::SOCKET).exists() {
+        tracing::warn!(path = journal::SOCKET, "can't find journal; logging to standard error");
+    }
     Ok(logger)
 }
 

@@ -18,6 +18,7 @@
 //! - `target: FATAL` sets the level `fatal`; the caller must then exit the process.
 
 mod encode;
+mod journal;
 mod json;
 mod layer;
 mod level;

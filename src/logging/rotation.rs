@@ -40,13 +40,19 @@ pub struct LogRotation {
 impl LogRotation {
     /// Parses the flag. Errors start like those of etcd.
     pub fn parse(json: &str) -> Result<Self, String> {
-        let value: serde_json::Value = serde_json::from_str(json).map_err(|e| {
+        let mut value: serde_json::Value = serde_json::from_str(json).map_err(|e| {
             let reason = match e.classify() {
                 Category::Eof => "unexpected end of JSON input".to_owned(),
                 _ => e.to_string(),
             };
             format!("improperly formatted log rotation config: {reason}")
         })?;
+        if let Some(object) = value.as_object_mut() {
+            // Go ignores the case of keys, and null. A negative limit counts as 0.
+            object.retain(|_, value| !value.is_null() && value.as_i64().is_none_or(|n| n >= 0));
+            *object =
+                object.iter().map(|(key, value)| (key.to_lowercase(), value.clone())).collect();
+        }
         serde_json::from_value(value).map_err(|e| format!("invalid log rotation config: {e}"))
     }
 

@@ -43,4 +43,6 @@ pub enum Output {
     Stdout,
     /// A file, created if missing, and appended to.
     File(PathBuf),
+    /// The journal of systemd. Lines that it does not take go to standard error.
+    Journal,
 }
