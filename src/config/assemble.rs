@@ -1,16 +1,17 @@
 //! Builds the typed configuration from settings.
 //!
 //! Receives: settings that passed etcd's validation rules. Sends: a [`Config`]. Never: reads
-//! anything from the system except the default host address.
+//! anything from the system except the default host address and the names of WAL files.
 
 use super::System;
 use super::auth::auth;
+use super::go::GoDuration;
 use super::initial_cluster::InitialCluster;
 use super::model::{
     ClusterState, Config, Discovery, DiscoveryService, KeepAlive, Listen, MetricsDetail,
 };
 use super::settings::Settings;
-use super::table;
+use super::table::{self, Support};
 use super::tls;
 use super::url::Url;
 use super::value::Value;
@@ -27,13 +28,22 @@ const RECOMMENDED_REQUEST_BYTES: u64 = 10 << 20;
 
 pub(crate) fn assemble(
     settings: &mut Settings,
+    has_data: bool,
     log: LogConfig,
     system: &System<'_>,
     notices: &mut Vec<Notice>,
 ) -> Result<Config, String> {
     fill_cluster_from_name(settings, system, notices)?;
-    let data_dir = data_dir(settings, notices);
-    let discovery = discovery(settings)?;
+    replace_negative_values(settings, notices);
+    let data_dir = data_dir(settings);
+    if settings.text("data-dir").is_empty() {
+        let notice = Notice::warn("'data-dir' was empty; using default");
+        notices.push(notice.with("data-dir", data_dir.to_string_lossy()));
+    }
+    let (discovery, initial_cluster) = match bootstrap(settings) {
+        Err(_) if has_data => (Discovery::Static, InitialCluster::default()),
+        result => result?,
+    };
     let gates = gates::parse(settings.text("feature-gates"))?;
     let is_enabled = |name| gates.get(name).is_some_and(|is_enabled| *is_enabled);
     let config = Config {
@@ -65,7 +75,7 @@ pub(crate) fn assemble(
         unsafe_no_fsync: settings.bool("unsafe-no-fsync"),
         advertise_peer_urls: settings.urls("initial-advertise-peer-urls").to_vec(),
         advertise_client_urls: settings.urls("advertise-client-urls").to_vec(),
-        initial_cluster: initial_cluster(settings, &discovery)?,
+        initial_cluster,
         initial_cluster_state: cluster_state(settings),
         initial_cluster_token: cluster_token(settings, &discovery),
         discovery,
@@ -73,29 +83,29 @@ pub(crate) fn assemble(
         max_learners: max_learners(settings)?,
         force_new_cluster: settings.bool("force-new-cluster"),
         pre_vote: settings.bool("pre-vote"),
-        auto_compaction: checks::auto_compaction(settings)?,
+        auto_compaction: checks::auto_compaction(settings, notices)?,
         tls: tls::tls(settings, notices)?,
         auth: auth(settings, notices)?,
         log,
         metrics: metrics(settings, notices),
         initial_corrupt_check: is_enabled(gates::INITIAL_CORRUPT_CHECK),
-        corrupt_check_time: non_negative_duration(settings, "corrupt-check-time")?,
+        corrupt_check_time: settings.duration("corrupt-check-time").to_std(),
         compact_hash_check_time: is_enabled(gates::COMPACT_HASH_CHECK)
             .then(|| settings.duration("compact-hash-check-time").to_std()),
         downgrade_check_time: settings.duration("downgrade-check-time").to_std(),
         lease_checkpoint: is_enabled(gates::LEASE_CHECKPOINT),
         features: gates::features(settings.text("feature-gates"))?,
-        warning_apply_duration: non_negative_duration(settings, "warning-apply-duration")?,
+        warning_apply_duration: settings.duration("warning-apply-duration").to_std(),
         warning_unary_request_duration: duration_or_default(
             settings,
             "warning-unary-request-duration",
-        )?,
-        compaction_batch_limit: batch_limit(settings)?,
-        compaction_sleep_interval: duration_or_default(settings, "compaction-sleep-interval")?,
+        ),
+        compaction_batch_limit: batch_limit(settings),
+        compaction_sleep_interval: duration_or_default(settings, "compaction-sleep-interval"),
         watch_progress_notify_interval: duration_or_default(
             settings,
             "watch-progress-notify-interval",
-        )?,
+        ),
         notices: Vec::new(),
     };
     Ok(config)
@@ -161,10 +171,10 @@ fn discovery(settings: &Settings) -> Result<Discovery, String> {
         return Ok(Discovery::V3(Box::new(DiscoveryService {
             token: settings.text("discovery-token").to_owned(),
             endpoints: endpoints.iter().map(|endpoint| endpoint.trim().to_owned()).collect(),
-            dial_timeout: duration_or_default(settings, "discovery-dial-timeout")?,
-            request_timeout: duration_or_default(settings, "discovery-request-timeout")?,
-            keepalive_time: duration_or_default(settings, "discovery-keepalive-time")?,
-            keepalive_timeout: duration_or_default(settings, "discovery-keepalive-timeout")?,
+            dial_timeout: duration_or_default(settings, "discovery-dial-timeout"),
+            request_timeout: duration_or_default(settings, "discovery-request-timeout"),
+            keepalive_time: duration_or_default(settings, "discovery-keepalive-time"),
+            keepalive_timeout: duration_or_default(settings, "discovery-keepalive-timeout"),
             credentials: credentials(settings)?,
             tls: discovery_tls(settings)?,
         })));
@@ -214,24 +224,26 @@ fn discovery_tls(settings: &Settings) -> Result<Option<TlsOptions>, String> {
     Ok(is_used.then_some(options))
 }
 
-/// The members known from the configuration alone.
-fn initial_cluster(settings: &Settings, discovery: &Discovery) -> Result<InitialCluster, String> {
-    match discovery {
+/// How members are found, and the members known from the configuration alone.
+fn bootstrap(settings: &Settings) -> Result<(Discovery, InitialCluster), String> {
+    let discovery = discovery(settings)?;
+    let members = match discovery {
         Discovery::V2 { .. } | Discovery::V3(_) => {
             let urls = settings.urls("initial-advertise-peer-urls");
-            Ok(InitialCluster::single(settings.text("name"), urls))
+            InitialCluster::single(settings.text("name"), urls)
         }
-        Discovery::Srv { .. } => Ok(InitialCluster::default()),
-        Discovery::Static => InitialCluster::parse(settings.text("initial-cluster")),
-    }
+        Discovery::Srv { .. } => InitialCluster::default(),
+        Discovery::Static => InitialCluster::parse(settings.text("initial-cluster"))?,
+    };
+    Ok((discovery, members))
 }
 
 fn max_learners(settings: &Settings) -> Result<u32, String> {
     const NAME: &str = "max-learners";
-    let given = settings.int(NAME);
-    u32::try_from(given)
-        .ok()
-        .ok_or_else(|| format!("--{NAME} must not be negative (set to {given})"))
+    match settings.int(NAME) {
+        given @ ..0 => Err(format!("--{NAME} must not be negative (set to {given})")),
+        given => Ok(u32::try_from(given).unwrap_or(u32::MAX)),
+    }
 }
 
 /// Derives advertised URLs and the initial cluster that are not set from the default host and
@@ -282,16 +294,18 @@ fn wants_default_host(settings: &Settings, listen: &str, advertise: &str) -> boo
     all_addresses && advertised.len() == 1 && advertised[0].as_str() == default
 }
 
-fn data_dir(settings: &Settings, notices: &mut Vec<Notice>) -> PathBuf {
+fn data_dir(settings: &Settings) -> PathBuf {
     match settings.text("data-dir") {
-        "" => {
-            let dir = format!("{}.etcd", settings.text("name"));
-            let notice = Notice::warn("'data-dir' was empty; using default");
-            notices.push(notice.with("data-dir", dir.as_str()));
-            PathBuf::from(dir)
-        }
-        dir => PathBuf::from(dir),
+        "" => format!("{}.etcd", settings.text("name")).into(),
+        dir => dir.into(),
     }
+}
+
+/// Whether the member has a WAL, of castd or of etcd. An unreadable directory fails the start later.
+pub(super) fn has_data(settings: &Settings) -> bool {
+    let dir = dedicated_wal_dir(settings).unwrap_or_else(|| data_dir(settings).join("member/wal"));
+    let mut files = dir.read_dir().into_iter().flatten().flatten();
+    files.any(|file| file.path().extension().is_some_and(|extension| extension == "wal"))
 }
 
 fn quota_bytes(settings: &Settings) -> Option<u64> {
@@ -337,30 +351,32 @@ fn uint_or_default(settings: &Settings, name: &str) -> u64 {
     Some(settings.uint(name)).filter(|value| *value != 0).unwrap_or_else(default)
 }
 
-fn batch_limit(settings: &Settings) -> Result<u64, String> {
-    const NAME: &str = "compaction-batch-limit";
-    match settings.int(NAME) {
-        0 => Ok(1000),
-        limit => u64::try_from(limit)
-            .map_err(|_| format!("--{NAME} must not be negative (set to {limit})")),
+fn batch_limit(settings: &Settings) -> u64 {
+    match settings.int("compaction-batch-limit") {
+        ..=0 => 1000,
+        limit => limit.unsigned_abs(),
     }
 }
 
-/// A duration that must not be negative.
-fn non_negative_duration(settings: &Settings, name: &str) -> Result<Duration, String> {
-    let value = settings.duration(name);
-    if value.0 < 0 {
-        return Err(format!("--{name} must not be negative (set to {value})"));
+/// Replaces negative values that have no meaning by 0. etcd starts with them.
+fn replace_negative_values(settings: &mut Settings, notices: &mut Vec<Notice>) {
+    for flag in table::all().filter(|flag| flag.support == Support::Works) {
+        let zero = match settings.get(flag.name).value {
+            Value::Duration(GoDuration(..0)) => Value::Duration(GoDuration(0)),
+            Value::Int(..0) if flag.name == "compaction-batch-limit" => Value::Int(0),
+            _ => continue,
+        };
+        settings.replace(flag.name, zero);
+        notices.push(Notice::warn("negative value is read as 0").with("flag-name", flag.name));
     }
-    Ok(value.to_std())
 }
 
 /// A duration, or its default when it is 0.
-fn duration_or_default(settings: &Settings, name: &str) -> Result<Duration, String> {
-    let value = non_negative_duration(settings, name)?;
+fn duration_or_default(settings: &Settings, name: &str) -> Duration {
+    let value = settings.duration(name).to_std();
     let flag = settings.get(name).flag;
     match flag.kind.default_value(flag.default) {
-        Value::Duration(default) if value.is_zero() => Ok(default.to_std()),
-        _ => Ok(value),
+        Value::Duration(default) if value.is_zero() => default.to_std(),
+        _ => value,
     }
 }

@@ -1,13 +1,11 @@
-//! etcd's validation rules, in etcd's order and with its texts; then the rejection of settings
-//! that castd does not support yet.
+//! etcd's validation rules, in etcd's order and with its texts.
 //!
 //! Receives: settings. Sends: the first error. Never: changes a value.
 
 use super::gates;
 use super::go::{GoDuration, parse_duration, parse_int, quote};
 use super::model::AutoCompaction;
-use super::settings::{Setting, Settings, Source};
-use super::table::Support;
+use super::settings::Settings;
 use super::url;
 use crate::logging::{Format, Level, LogConfig, LogRotation, Notice, Output};
 use std::path::PathBuf;
@@ -20,20 +18,24 @@ pub(crate) const ADVERTISE_UNSET: &str =
     "--advertise-client-urls is required when --listen-client-urls is set explicitly";
 
 /// Checks every rule of etcd that needs neither disk nor network.
-pub(crate) fn check(settings: &Settings, notices: &mut Vec<Notice>) -> Result<(), String> {
-    check_fallback(settings)?;
-    check_v2_deprecation(settings)?;
+pub(crate) fn check(
+    settings: &Settings,
+    has_data: bool,
+    notices: &mut Vec<Notice>,
+) -> Result<(), String> {
     check_urls(settings, notices)?;
-    check_bootstrap_flags(settings)?;
+    if !has_data {
+        check_bootstrap_flags(settings)?;
+    }
     check_timing(settings)?;
     if settings.urls("advertise-client-urls").is_empty() {
         return Err(ADVERTISE_UNSET.to_owned());
     }
     match settings.text("auto-compaction-mode") {
-        "periodic" | "revision" => {}
-        "" => return Err("undefined auto-compaction-mode".to_owned()),
+        "periodic" | "revision" | "" => {}
         other => return Err(format!("unknown auto-compaction-mode {}", quote(other))),
     }
+    check_gates(settings)?;
     let hash_check = settings.duration("compact-hash-check-time");
     if hash_check <= GoDuration(0) {
         return Err(format!("--compact-hash-check-time must be >0 (set to {hash_check})"));
@@ -48,21 +50,13 @@ pub(crate) fn check(settings: &Settings, notices: &mut Vec<Notice>) -> Result<()
     check_tls_versions(settings)
 }
 
-fn check_fallback(settings: &Settings) -> Result<(), String> {
-    if settings.text("discovery-fallback") == "proxy" {
-        let text = "v2 proxy is deprecated, and --discovery-fallback can't be configured as";
-        return Err(format!("{text} {}", quote("proxy")));
-    }
-    Ok(())
-}
-
-/// The stage `not-yet` exists only in etcd 3.5. With `--enable-v2`, which 3.6 does not have
-/// either, it is accepted.
-fn check_v2_deprecation(settings: &Settings) -> Result<(), String> {
-    let stages = settings.list("v2-deprecation");
-    if stages.iter().any(|stage| stage == "not-yet") && !settings.is_set("enable-v2") {
-        let text = "invalid value \"not-yet\" for flag -v2-deprecation: invalid value \"not-yet\"";
-        return Err(text.to_owned());
+fn check_gates(settings: &Settings) -> Result<(), String> {
+    let values = gates::parse(settings.text("feature-gates"))?;
+    let (gate, needed) = (gates::LEASE_CHECKPOINT_PERSIST, gates::LEASE_CHECKPOINT);
+    if values[gate] && !values[needed] {
+        return Err(format!(
+            "enabling feature gate {gate} requires enabling feature gate {needed}"
+        ));
     }
     Ok(())
 }
@@ -166,8 +160,7 @@ fn check_tls_versions(settings: &Settings) -> Result<(), String> {
 /// Builds and validates the logger's configuration.
 pub(crate) fn logging(settings: &Settings) -> Result<LogConfig, String> {
     match settings.text("logger") {
-        "zap" => {}
-        "capnslog" => return Err("--logger=capnslog is removed in v3.5".to_owned()),
+        "zap" | "capnslog" => {}
         other => return Err(format!("unknown logger option {}", quote(other))),
     }
     let names = match settings.list("log-outputs") {
@@ -217,10 +210,7 @@ fn output(name: &str) -> Result<Output, String> {
     match name {
         "default" | "stderr" => Ok(Output::Stderr),
         "stdout" => Ok(Output::Stdout),
-        "systemd/journal" => Err(format!(
-            "--log-outputs {} is not supported by castd: there is no journald writer yet",
-            quote(name)
-        )),
+        "systemd/journal" => Ok(Output::Journal),
         _ => match name.split_once("://") {
             None => Ok(Output::File(PathBuf::from(name))),
             Some(("file", path)) => Ok(Output::File(PathBuf::from(path))),
@@ -233,12 +223,21 @@ fn output(name: &str) -> Result<Output, String> {
     }
 }
 
-pub(crate) fn auto_compaction(settings: &Settings) -> Result<AutoCompaction, String> {
+pub(crate) fn auto_compaction(
+    settings: &Settings,
+    notices: &mut Vec<Notice>,
+) -> Result<AutoCompaction, String> {
     let text = match settings.text("auto-compaction-retention") {
         "" => "0",
         text => text,
     };
-    let periodic = settings.text("auto-compaction-mode") == "periodic";
+    let mut warn = |message| notices.push(Notice::warn(message).with("retention", text));
+    let mode = settings.text("auto-compaction-mode");
+    if mode.is_empty() {
+        warn("auto compaction is off, because its mode is empty");
+        return Ok(AutoCompaction::Off);
+    }
+    let periodic = mode == "periodic";
     let plain = text.trim_start_matches('+').bytes().all(|b| b.is_ascii_digit());
     let count = if plain { parse_decimal(text) } else { None };
     let nanos = match (count, periodic) {
@@ -252,14 +251,16 @@ pub(crate) fn auto_compaction(settings: &Settings) -> Result<AutoCompaction, Str
         }
     };
     match (u64::try_from(nanos), periodic) {
-        (Err(_), _) => Err(format!("--auto-compaction-retention must not be negative ({text})")),
+        (Err(_), _) => {
+            warn("auto compaction is off, because its retention is negative");
+            Ok(AutoCompaction::Off)
+        }
         (Ok(0), _) => Ok(AutoCompaction::Off),
         (Ok(nanos), true) => Ok(AutoCompaction::Periodic(Duration::from_nanos(nanos))),
-        (Ok(_), false) => Err(format!(
-            "--auto-compaction-retention {} is a duration, but --auto-compaction-mode=revision \
-             counts revisions",
-            quote(text)
-        )),
+        (Ok(nanos), false) => {
+            warn("auto compaction keeps one revision for each nanosecond of its retention");
+            Ok(AutoCompaction::Revision(nanos))
+        }
     }
 }
 
@@ -270,46 +271,4 @@ fn parse_decimal(text: &str) -> Option<u64> {
         return text.ends_with('0').then_some(0);
     }
     parse_int(digits).ok().and_then(|number| u64::try_from(number).ok())
-}
-
-/// Rejects every setting that has a value castd does not support.
-pub(crate) fn reject_unsupported(settings: &Settings) -> Result<(), String> {
-    let mut errors: Vec<String> = settings
-        .iter()
-        .filter(|setting| setting.source != Source::Default && setting.is_changed())
-        .filter_map(unsupported_setting)
-        .collect();
-    if settings.uint("max-snapshots") == 1 {
-        let name = settings.get("max-snapshots").name_as_set();
-        errors.push(format!("{name} 1 is not supported by castd: two checkpoints are kept"));
-    }
-    errors.extend(unsupported_gates(settings));
-    if errors.is_empty() { Ok(()) } else { Err(errors.join("; ")) }
-}
-
-fn unsupported_setting(setting: &Setting) -> Option<String> {
-    match setting.flag.support {
-        Support::NotYet(reason) => {
-            Some(format!("{} is not supported by castd: {reason}", setting.name_as_set()))
-        }
-        Support::Works
-        | Support::AlwaysMet
-        | Support::NoEffect(_)
-        | Support::AliasOf(_)
-        | Support::GateAlias(_)
-        | Support::Ignored => None,
-    }
-}
-
-fn unsupported_gates(settings: &Settings) -> Vec<String> {
-    let text = settings.text("feature-gates");
-    // Cannot fail: the text was parsed when it was set.
-    let values = gates::parse(text).unwrap_or_default();
-    let is_changed =
-        |gate: &&gates::Gate| values.get(gate.name).is_some_and(|v| *v != gate.default);
-    let message = |gate: &gates::Gate| {
-        let (name, value, reason) = (gate.name, !gate.default, gate.reason?);
-        Some(format!("feature gate {name}={value} is not supported by castd: {reason}"))
-    };
-    gates::GATES.iter().filter(is_changed).filter_map(message).collect()
 }

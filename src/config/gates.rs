@@ -2,6 +2,7 @@
 //!
 //! Owns: the gates of etcd 3.6 and 3.7 and their defaults. Never: their effects.
 
+use self::Stage::{Alpha, Beta};
 use super::Feature;
 use super::go;
 use std::collections::BTreeMap;
@@ -23,22 +24,26 @@ impl Stage {
 
 /// A feature gate of etcd.
 #[derive(Debug)]
-pub(crate) struct Gate {
+pub struct Gate {
     /// The name in `--feature-gates`.
-    pub(crate) name: &'static str,
+    pub name: &'static str,
     stage: Stage,
     /// Whether it is on by default.
-    pub(crate) default: bool,
-    /// Why castd accepts only the default; `None` if it accepts both values.
-    pub(crate) reason: Option<&'static str>,
+    pub default: bool,
+    /// Whether its value changes anything in castd.
+    pub has_effect: bool,
+    /// What it does, or why it has no effect.
+    pub help: &'static str,
 }
 
-const fn alpha(name: &'static str, reason: &'static str) -> Gate {
-    Gate { name, stage: Stage::Alpha, default: false, reason: Some(reason) }
-}
+impl Gate {
+    const fn new(stage: Stage, name: &'static str, help: &'static str) -> Self {
+        Self { name, stage, default: matches!(stage, Beta), has_effect: true, help }
+    }
 
-const fn beta(name: &'static str, reason: &'static str) -> Gate {
-    Gate { name, stage: Stage::Beta, default: true, reason: Some(reason) }
+    const fn no_effect(stage: Stage, name: &'static str, reason: &'static str) -> Self {
+        Self { has_effect: false, ..Self::new(stage, name, reason) }
+    }
 }
 
 /// Compares the store with that of the other members before it serves clients.
@@ -50,20 +55,23 @@ pub(crate) const COMPACT_HASH_CHECK: &str = "CompactHashCheck";
 /// Writes the remaining TTLs of leases to the log.
 pub(crate) const LEASE_CHECKPOINT: &str = "LeaseCheckpoint";
 
+/// Stores the checkpoints of [`LEASE_CHECKPOINT`].
+pub(crate) const LEASE_CHECKPOINT_PERSIST: &str = "LeaseCheckpointPersist";
+
 /// Connects to peers from an advertised address.
 pub(crate) const SET_MEMBER_LOCAL_ADDR: &str = "SetMemberLocalAddr";
 
 /// Every gate of etcd 3.6 and 3.7.
-pub(crate) const GATES: [Gate; 9] = [
-    Gate { name: COMPACT_HASH_CHECK, stage: Stage::Alpha, default: false, reason: None },
-    beta("FastLeaseKeepAlive", "lease renewals never wait for the applied index"),
-    Gate { name: INITIAL_CORRUPT_CHECK, stage: Stage::Alpha, default: false, reason: None },
-    Gate { name: LEASE_CHECKPOINT, stage: Stage::Alpha, default: false, reason: None },
-    alpha("LeaseCheckpointPersist", "castd always writes lease checkpoints"),
-    alpha("PriorityRequest", "proposals have no priorities yet"),
-    Gate { name: SET_MEMBER_LOCAL_ADDR, stage: Stage::Alpha, default: false, reason: None },
-    alpha("StopGRPCServiceOnDefrag", "defragmentation does not block requests"),
-    beta("TxnModeWriteWithSharedBuffer", "there is no other transaction mode"),
+pub const GATES: [Gate; 9] = [
+    Gate::new(Alpha, COMPACT_HASH_CHECK, "The leader compares the compaction hashes of members"),
+    Gate::no_effect(Beta, "FastLeaseKeepAlive", "lease renewals never wait for the applied index"),
+    Gate::new(Alpha, INITIAL_CORRUPT_CHECK, "A member compares its store with its peers at boot"),
+    Gate::new(Alpha, LEASE_CHECKPOINT, "The leader writes the remaining TTLs of leases to the log"),
+    Gate::no_effect(Alpha, LEASE_CHECKPOINT_PERSIST, "lease checkpoints are always stored"),
+    Gate::no_effect(Alpha, "PriorityRequest", "it tunes etcd's queue of proposals"),
+    Gate::new(Alpha, SET_MEMBER_LOCAL_ADDR, "Peer connections start from an advertised address"),
+    Gate::no_effect(Alpha, "StopGRPCServiceOnDefrag", "defragmentation does not block requests"),
+    Gate::no_effect(Beta, "TxnModeWriteWithSharedBuffer", "it tunes etcd's read buffer"),
 ];
 
 /// Parses `--feature-gates`. Fails with etcd's texts.
@@ -99,8 +107,8 @@ fn resolve(given: &BTreeMap<String, bool>) -> Result<BTreeMap<&'static str, bool
         return Err(format!("unrecognized feature gate: {name}"));
     }
     let of_stage = |stage| match stage {
-        Stage::Alpha => given.get("AllAlpha"),
-        Stage::Beta => given.get("AllBeta"),
+        Alpha => given.get("AllAlpha"),
+        Beta => given.get("AllBeta"),
     };
     let value = |gate: &Gate| {
         *given.get(gate.name).or_else(|| of_stage(gate.stage)).unwrap_or(&gate.default)
@@ -112,7 +120,7 @@ fn resolve(given: &BTreeMap<String, bool>) -> Result<BTreeMap<&'static str, bool
 pub(crate) fn features(text: &str) -> Result<Vec<Feature>, String> {
     let given = read(text)?;
     let values = resolve(&given)?;
-    let all = [("AllAlpha", Stage::Alpha), ("AllBeta", Stage::Beta)].map(|(name, stage)| {
+    let all = [("AllAlpha", Alpha), ("AllBeta", Beta)].map(|(name, stage)| {
         let enabled = given.get(name).copied().unwrap_or(false);
         Feature { name, stage: stage.label(), enabled }
     });

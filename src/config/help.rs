@@ -50,7 +50,8 @@ Usage:
 Every flag can also be set by a variable: --initial-cluster by ETCD_INITIAL_CLUSTER.
 ";
 
-const SECTIONS: [(Section, &str); 10] = [
+/// The sections of the help text, with their titles.
+pub const SECTIONS: [(Section, &str); 10] = [
     (Section::Member, "Member"),
     (Section::Clustering, "Clustering"),
     (Section::Security, "Security"),
@@ -88,13 +89,24 @@ fn describe(out: &mut String, flag: &Flag) {
             let _ = writeln!(out, "    {}", gates::describe(gate));
         }
     }
-    let _ = match flag.support {
-        Support::NoEffect(reason) => writeln!(out, "    No effect in castd: {reason}."),
-        Support::NotYet(reason) => writeln!(out, "    Only the default is supported: {reason}."),
-        Support::AliasOf(current) => writeln!(out, "    Replaced by --{current}."),
-        Support::GateAlias(gate) => writeln!(out, "    Replaced by the feature gate {gate}."),
-        Support::Works | Support::AlwaysMet | Support::Ignored => Ok(()),
-    };
+    if let Some(remark) = flag.support.remark() {
+        let _ = writeln!(out, "    {remark}");
+    }
+}
+
+impl Support {
+    /// The sentence that follows the description of a flag.
+    pub fn remark(self) -> Option<String> {
+        Some(match self {
+            Self::AlwaysMet => "castd always does this.".to_owned(),
+            Self::NoEffect(reason) => format!("No effect in castd: {reason}."),
+            Self::NotYet(reason) => format!("Only the default is supported: {reason}."),
+            Self::RefusedWith { flag, reason } => format!("Refused with --{flag}: {reason}."),
+            Self::AliasOf(current) => format!("Replaced by --{current}."),
+            Self::GateAlias(gate) => format!("Replaced by the feature gate {gate}."),
+            Self::Works | Self::Ignored => return None,
+        })
+    }
 }
 
 /// The text of `--version`.

@@ -19,6 +19,8 @@ mod initial_cluster;
 mod model;
 mod redact;
 mod settings;
+mod start_log;
+mod support;
 mod syntax;
 mod table;
 #[cfg(test)]
@@ -29,9 +31,10 @@ mod value;
 mod yaml;
 
 pub(crate) use bootstrap::{check_same_urls, needs_lookup};
+pub use gates::{GATES, Gate};
 pub use go::{GoDuration, parse_duration};
 pub(crate) use go::{parse_bool, parse_int, parse_uint, quote, to_json};
-pub use help::{CASTD_VERSION, ETCD_VERSION, GIT_SHA};
+pub use help::{CASTD_VERSION, ETCD_VERSION, GIT_SHA, SECTIONS};
 pub use initial_cluster::InitialCluster;
 pub use model::{
     AuthConfig, AutoCompaction, ClusterState, Config, Discovery, DiscoveryService, Feature,
@@ -101,7 +104,7 @@ pub fn load_with(
     let mut loader = Loader { notices: Vec::new(), log: LogConfig::early(), system };
     match loader.load(args, env) {
         Ok(mut config) => {
-            config.notices = loader.notices;
+            config.notices.splice(..0, loader.notices);
             Outcome::Run(Box::new(config))
         }
         Err(EarlyExit::Output { code, stdout, stderr }) => {
@@ -207,14 +210,17 @@ impl Loader<'_> {
             },
         }
         self.notices.extend(settings.resolve_aliases()?);
-        self.warn_about_ignored(&settings);
+        let has_data = assemble::has_data(&settings);
         clear_unwanted_defaults(&mut settings);
         self.raise_raft_timeouts(&mut settings);
         self.log = checks::logging(&settings)?;
-        checks::check(&settings, &mut self.notices)?;
-        checks::reject_unsupported(&settings)?;
+        checks::check(&settings, has_data, &mut self.notices)?;
+        self.notices.extend(support::check(&settings, has_data)?);
         let log = self.log.clone();
-        assemble::assemble(&mut settings, log, self.system, &mut self.notices).map(Some)
+        let mut config =
+            assemble::assemble(&mut settings, has_data, log, self.system, &mut self.notices)?;
+        config.notices.push(start_log::notice(&config, &settings, has_data));
+        Ok(Some(config))
     }
 
     fn read_file(&mut self, path: &str) -> Result<Settings, String> {
@@ -227,28 +233,6 @@ impl Loader<'_> {
                     environment variables will be ignored if provided";
         self.notices.push(Notice::info(text).with("path", path));
         Ok(settings)
-    }
-
-    /// Logs a warning for each flag that is accepted without effect.
-    fn warn_about_ignored(&mut self, settings: &Settings) {
-        for setting in settings.iter().filter(|setting| settings.is_set(setting.flag.name)) {
-            let name = setting.flag.name;
-            let notice = match (name, setting.flag.support) {
-                ("max-snapshots", _) => Notice::warn(
-                    "--max-snapshots is deprecated in 3.6 and will be decommissioned in 3.8.",
-                ),
-                ("v2-deprecation", _) => Notice::warn(
-                    "--v2-deprecation is deprecated and scheduled for removal in v3.8. The \
-                     default value is enforced, ignoring user input.",
-                ),
-                (_, Support::Ignored) => Notice::warn("flag is no longer supported - ignoring"),
-                (_, Support::NoEffect(reason)) if setting.is_changed() => {
-                    Notice::warn("flag has no effect in castd").with("reason", reason)
-                }
-                _ => continue,
-            };
-            self.notices.push(notice.with("flag-name", name));
-        }
     }
 
     /// Raises raft timeouts to etcd's minimum.

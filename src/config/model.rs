@@ -71,7 +71,7 @@ pub struct Config {
     /// The advertised client URLs.
     pub advertise_client_urls: Vec<Url>,
     /// The initial members of a new cluster. With v3 discovery only this member, with SRV
-    /// discovery empty.
+    /// discovery empty. Also empty if the flags are invalid and the member has data.
     pub initial_cluster: InitialCluster,
     /// How the other members are found.
     pub discovery: Discovery,

@@ -5,7 +5,7 @@
 use super::go::GoDuration;
 use super::table::{self, FileKey, Flag, Support};
 use super::url::Url;
-use super::value::Value;
+use super::value::{Kind, Value};
 use crate::logging::Notice;
 use std::collections::BTreeMap;
 
@@ -66,8 +66,13 @@ impl Settings {
     pub(crate) fn set(&mut self, flag: &'static Flag, value: Option<Value>, source: Source) {
         let Some(setting) = self.entries.get_mut(flag.name) else { return };
         setting.source = source;
-        if let Some(value) = value {
-            setting.value = value;
+        match (&mut setting.value, value) {
+            // As in etcd, repeated lists of gates add up.
+            (Value::Text(gates), Some(Value::Text(more))) if flag.kind == Kind::Gates => {
+                *gates = format!("{gates},{more}");
+            }
+            (current, Some(value)) => *current = value,
+            (_, None) => {}
         }
     }
 
@@ -137,6 +142,9 @@ impl Settings {
     }
 
     /// Moves values that were set by a deprecated name to the current name.
+    ///
+    /// Variables and files may have both names, to suit several releases of etcd: each release
+    /// ignores the name that it does not know. The current name then takes precedence.
     pub(crate) fn resolve_aliases(&mut self) -> Result<Vec<Notice>, String> {
         let mut notices = Vec::new();
         let aliases: Vec<Setting> = self
@@ -147,7 +155,8 @@ impl Settings {
             .collect();
         for setting in aliases {
             let Support::AliasOf(current) = setting.flag.support else { continue };
-            if self.is_set(current) {
+            let is_shadowed = self.is_set(current);
+            if is_shadowed && self.are_both_flags(&setting, current) {
                 return Err(format!(
                     "both --{} and --{current} flags are set. Use only --{current}",
                     setting.flag.name
@@ -157,7 +166,7 @@ impl Settings {
                 "--{} is deprecated, use --{current} instead",
                 setting.flag.name
             )));
-            if let Some(target) = self.entries.get_mut(current) {
+            if !is_shadowed && let Some(target) = self.entries.get_mut(current) {
                 target.value = setting.value;
                 target.source = setting.source;
             }
@@ -170,13 +179,19 @@ impl Settings {
         Ok(notices)
     }
 
+    fn are_both_flags(&self, alias: &Setting, current: &str) -> bool {
+        [alias.source, self.get(current).source] == [Source::CommandLine; 2]
+    }
+
     /// Moves the flags that feature gates replaced to `--feature-gates`.
     fn resolve_gate_aliases(&mut self, notices: &mut Vec<Notice>) -> Result<(), String> {
         let mut gates = self.text("feature-gates").to_owned();
         for setting in self.iter().filter(|setting| setting.source != Source::Default) {
             let Support::GateAlias(gate) = setting.flag.support else { continue };
             let (flag, value) = (setting.flag.name, self.bool(setting.flag.name));
-            if self.text("feature-gates").contains(gate) {
+            if self.text("feature-gates").contains(gate)
+                && self.are_both_flags(setting, "feature-gates")
+            {
                 return Err(format!(
                     "cannot specify both flags: --{flag}={value} and --feature-gates={gate} at \
                      the same time, please just use --feature-gates={gate}"
@@ -185,7 +200,7 @@ impl Settings {
             notices.push(Notice::warn(format!(
                 "--{flag} is deprecated, use --feature-gates={gate}={value} instead"
             )));
-            gates = format!("{gates},{gate}={value}");
+            gates = format!("{gate}={value},{gates}");
         }
         self.replace("feature-gates", Value::Text(gates));
         Ok(())

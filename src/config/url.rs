@@ -217,11 +217,11 @@ fn split(input: &str) -> Result<Parts<'_>, String> {
     if authority.contains('@') {
         return fail("user information is not supported in a member's URL");
     }
-    check_port(authority).map_err(|reason| message(&reason))?;
+    check_port(scheme, authority).map_err(|reason| message(&reason))?;
     Ok(Parts { scheme, authority, path, has_authority: true })
 }
 
-fn check_port(authority: &str) -> Result<(), String> {
+fn check_port(scheme: &str, authority: &str) -> Result<(), String> {
     let after_host = match authority.rfind(']') {
         Some(end) => &authority[end + 1..],
         None => authority.rfind(':').map_or("", |colon| &authority[colon..]),
@@ -230,7 +230,9 @@ fn check_port(authority: &str) -> Result<(), String> {
         return Ok(());
     };
     let digits = port.bytes().all(|b| b.is_ascii_digit());
-    if !digits || (!port.is_empty() && port.parse::<u16>().is_err()) {
+    // For a Unix socket the digits are only a part of its name.
+    let is_tcp = !scheme.starts_with("unix");
+    if !digits || (is_tcp && !port.is_empty() && port.parse::<u16>().is_err()) {
         return Err(format!("invalid port {} after host", quote(after_host)));
     }
     Ok(())

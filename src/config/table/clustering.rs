@@ -1,6 +1,6 @@
 //! Settings of the cluster.
 
-use super::{FileKey, Flag, PROXY, SINCE_3_4, SINCE_3_6, Section, Support, Versions, versions};
+use super::{FileKey, Flag, SINCE_3_4, SINCE_3_6, Section, Support, Versions, versions};
 use crate::config::value::Kind;
 
 const CLIENT: &str = "discovery-config.client";
@@ -123,14 +123,17 @@ pub(super) const FLAGS: &[Flag] = &[
         TO_3_6,
         "v2 discovery: HTTP proxy to the service.",
     )
-    .not_yet("castd connects to the discovery service without a proxy"),
+    .support(Support::RefusedWith {
+        flag: "discovery",
+        reason: "requests to the discovery service would bypass the proxy",
+    }),
     flag(
         "discovery-fallback",
         Kind::OneOf(&["exit", "proxy"]),
         "exit",
-        "What to do when discovery fails. Only exit is supported.",
+        "What to do when discovery fails: exit or proxy.",
     )
-    .not_yet(PROXY)
+    .no_effect("the member always exits, as there is no v2 proxy")
     .file(FileKey::None),
     flag(
         "strict-reconfig-check",

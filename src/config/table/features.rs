@@ -50,7 +50,7 @@ pub(super) const FLAGS: &[Flag] = &[
         "0",
         "Defragment at boot if this frees at least so many megabytes.",
     )
-    .not_yet("castd does not defragment at boot"),
+    .no_effect("compacted revisions are freed while the member runs"),
     flag("max-learners", Kind::Int, "1", "The maximum number of learners in the cluster."),
     flag(
         "downgrade-check-time",

@@ -1,6 +1,6 @@
 //! Flags of older releases: those of the v2 API, and those that etcd itself ignores.
 
-use super::{FileKey, Flag, PROXY, SINCE_3_4, Section, Support, V2, Versions, versions};
+use super::{FileKey, Flag, PROXY, SINCE_3_4, Section, Support, Versions, versions};
 use crate::config::value::Kind;
 
 const ONLY_3_4: Versions = versions(4, 4);
@@ -18,7 +18,7 @@ const fn flag(
 
 const fn proxy(name: &'static str, default: &'static str) -> Flag {
     flag(name, Kind::Uint, default, TO_3_5, "A timeout of the v2 proxy, in milliseconds.")
-        .not_yet(PROXY)
+        .no_effect("there is no v2 proxy")
 }
 
 const fn ignored(name: &'static str) -> Flag {
@@ -30,7 +30,10 @@ const fn ignored(name: &'static str) -> Flag {
 pub(super) const FLAGS: &[Flag] = &[
     flag("enable-v2", Kind::Bool, "false", TO_3_5, "Serve the v2 API."),
     flag("experimental-enable-v2v3", Kind::Text, "", TO_3_5, "Serve the v2 API from v3 keys.")
-        .not_yet(V2),
+        .support(Support::RefusedWith {
+            flag: "enable-v2",
+            reason: "the v2 API has keys of its own",
+        }),
     flag("proxy", Kind::OneOf(&["off", "readonly", "on"]), "off", TO_3_5, "Run as a v2 proxy.")
         .not_yet(PROXY),
     proxy("proxy-failure-wait", "5000"),
@@ -41,7 +44,7 @@ pub(super) const FLAGS: &[Flag] = &[
     flag("log-output", Kind::UniqueList, "default", ONLY_3_4, "")
         .support(Support::AliasOf("log-outputs")),
     flag("log-package-levels", Kind::Text, "", ONLY_3_4, "Log levels by Go package.")
-        .not_yet("castd has no Go packages: use --log-level"),
+        .no_effect("there are no Go packages, use --log-level"),
     flag("debug", Kind::Bool, "false", ONLY_3_4, "The same as --log-level=debug."),
     flag(
         "next-cluster-version-compatible",
@@ -50,7 +53,7 @@ pub(super) const FLAGS: &[Flag] = &[
         ONLY_3_4,
         "Allow a 3.4 member to join a 3.5 cluster.",
     )
-    .not_yet("castd is a 3.7 member"),
+    .no_effect("the member has version 3.7"),
     ignored("cluster-active-size"),
     ignored("cluster-remove-delay"),
     ignored("cluster-sync-interval"),

@@ -62,13 +62,8 @@ pub(super) const FLAGS: &[Flag] = &[
         "",
         "Listeners for HTTP only; --listen-client-urls then serve only gRPC.",
     ),
-    flag(
-        "max-snapshots",
-        Kind::Uint,
-        "5",
-        "The maximum number of snapshot files (0: unlimited). castd keeps at most two checkpoints.",
-    )
-    .support(Support::AlwaysMet),
+    flag("max-snapshots", Kind::Uint, "5", "The maximum number of snapshot files (0: unlimited).")
+        .no_effect("at most two checkpoints are kept"),
     flag("max-wals", Kind::Uint, "5", "The maximum number of unneeded WAL files (0: unlimited)."),
     flag36("memory-mlock", Kind::Bool, "false", "Lock the memory of the process (mlock)."),
     flag(
@@ -94,16 +89,16 @@ pub(super) const FLAGS: &[Flag] = &[
         "The number of cores for which network and watch threads are started (0: those of the process).",
     ),
     flag35("backend-bbolt-freelist-type", Kind::Text, "map", "The type of bbolt's free list.")
-        .support(Support::NoEffect(BBOLT)),
+        .no_effect(BBOLT),
     flag("backend-batch-interval", Kind::Duration, "0s", "The maximum interval of bbolt commits.")
-        .support(Support::NoEffect(BBOLT)),
+        .no_effect(BBOLT),
     flag(
         "backend-batch-limit",
         Kind::Int,
         "0",
         "The maximum number of operations in a bbolt commit.",
     )
-    .support(Support::NoEffect(BBOLT)),
+    .no_effect(BBOLT),
     flag("max-txn-ops", Kind::Uint, "128", "The maximum number of operations in a transaction."),
     flag("max-request-bytes", Kind::Uint, "1572864", "The maximum size of a client request."),
     flag(
@@ -128,6 +123,7 @@ pub(super) const FLAGS: &[Flag] = &[
     flag35("socket-reuse-port", Kind::Bool, "false", "Set SO_REUSEPORT on listeners.")
         .file(FileKey::Inside("socket-options", "reuse-port")),
     flag35("socket-reuse-address", Kind::Bool, "false", "Set SO_REUSEADDR on listeners.")
+        .support(Support::AlwaysMet)
         .file(FileKey::Inside("socket-options", "reuse-address")),
     flag35(
         "raft-read-timeout",

@@ -45,6 +45,13 @@ pub enum Support {
     NoEffect(&'static str),
     /// Only the default is accepted, for this reason.
     NotYet(&'static str),
+    /// As [`Self::NotYet`] while the setting `flag` is changed too; otherwise it has no effect.
+    RefusedWith {
+        /// The setting that gives this one its effect in etcd.
+        flag: &'static str,
+        /// Why the combination is refused.
+        reason: &'static str,
+    },
     /// A deprecated name of this setting.
     AliasOf(&'static str),
     /// A deprecated name of this feature gate.
@@ -133,6 +140,10 @@ impl Flag {
         self.support(Support::NotYet(reason))
     }
 
+    const fn no_effect(self, reason: &'static str) -> Self {
+        self.support(Support::NoEffect(reason))
+    }
+
     const fn file(self, file: FileKey) -> Self {
         Self { file, ..self }
     }
@@ -165,7 +176,6 @@ pub fn find(name: &str) -> Option<&'static Flag> {
     all().find(|flag| flag.name == name)
 }
 
-const TRACING: &str = "distributed tracing is not implemented yet";
-const V2: &str = "the v2 API has keys of its own: use --enable-v2";
+const TRACING: &str = "no traces are sent";
 const PROXY: &str = "use 'castd gateway start', which also forwards the v2 API";
 const BBOLT: &str = "it tunes bbolt, which castd does not use";

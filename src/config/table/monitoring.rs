@@ -1,6 +1,6 @@
 //! Settings of metrics, profiling, logging and tracing.
 
-use super::{FileKey, Flag, SINCE_3_4, SINCE_3_5, SINCE_3_6, Section, Support, TRACING};
+use super::{FileKey, Flag, SINCE_3_4, SINCE_3_5, SINCE_3_6, Section, TRACING};
 use crate::config::value::Kind;
 
 const fn tracing(
@@ -9,7 +9,7 @@ const fn tracing(
     default: &'static str,
     help: &'static str,
 ) -> Flag {
-    Flag::new(Section::Tracing, name, kind, default, SINCE_3_6, help).not_yet(TRACING)
+    Flag::new(Section::Tracing, name, kind, default, SINCE_3_6, help).no_effect(TRACING)
 }
 
 const fn logging(
@@ -36,7 +36,7 @@ pub(super) const FLAGS: &[Flag] = &[
         SINCE_3_4,
         "Serve Go profiles under /debug/pprof/.",
     )
-    .support(Support::NoEffect("castd is not a Go program")),
+    .no_effect("castd is not a Go program"),
     Flag::new(
         Section::Monitoring,
         "metrics",
@@ -53,12 +53,13 @@ pub(super) const FLAGS: &[Flag] = &[
         SINCE_3_4,
         "Additional listeners for /metrics, /health, /livez and /readyz.",
     ),
-    logging("logger", Kind::Text, "zap", "The logger. Only zap, etcd's format, is supported."),
+    logging("logger", Kind::Text, "zap", "The logger: zap or capnslog.")
+        .no_effect("lines always have the format of zap, see --log-format"),
     logging(
         "log-outputs",
         Kind::UniqueList,
         "default",
-        "Log outputs, separated by commas: default or stderr, stdout, or files.",
+        "Log outputs, separated by commas: default or stderr, stdout, systemd/journal, or files.",
     ),
     logging(
         "log-level",

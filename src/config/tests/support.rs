@@ -1,6 +1,6 @@
-//! Settings that castd does not support are rejected; deprecated names work.
+//! Settings that castd does not support are logged or rejected; deprecated names work.
 
-use super::{config_from, expect_error, field, load, messages, notice};
+use super::{config_from, expect_config, expect_error, field, load, messages, notice};
 use crate::config::{Discovery, Kind, Support, all_flags};
 use crate::logging::Level;
 use castd_client::Credentials;
@@ -21,21 +21,17 @@ fn other_value(kind: Kind, default: &str) -> String {
 }
 
 #[test]
-fn unsupported_settings_are_rejected_when_changed() {
-    // These fail a rule of etcd first; see `rules`.
-    let exceptions = ["discovery-token", "discovery-endpoints", "discovery-fallback"];
-    let mut count = 0;
-    for flag in all_flags().filter(|flag| flag.is_on_command_line()) {
-        let Support::NotYet(reason) = flag.support else { continue };
-        if exceptions.contains(&flag.name) {
-            continue;
-        }
-        let arg = format!("--{}={}", flag.name, other_value(flag.kind, flag.default));
-        let expected = format!("--{} is not supported by castd: {reason}", flag.name);
-        assert_eq!(expect_error(load(&[&arg], &[], "")), expected);
-        count += 1;
+fn changed_settings_without_effect_are_logged_with_their_reason() {
+    for flag in all_flags() {
+        let Support::NoEffect(reason) = flag.support else { continue };
+        let value = match flag.name {
+            "logger" => "capnslog".to_owned(),
+            _ => other_value(flag.kind, flag.default),
+        };
+        let notices = config_from(&[&format!("--{}={value}", flag.name)]).notices;
+        let lines = notices.iter().filter(|line| line.fields.contains(&("reason", reason.into())));
+        assert_eq!(lines.map(|line| field(line, "flag-name")).collect::<Vec<_>>(), [flag.name]);
     }
-    assert!(count > 15, "{count}");
 }
 
 #[test]
@@ -48,29 +44,29 @@ fn setting_without_effect_is_accepted_with_one_warning() {
 }
 
 #[test]
-fn v2_deprecation_not_yet_needs_enable_v2() {
-    assert_eq!(
-        expect_error(load(&["--v2-deprecation=not-yet"], &[], "")),
-        "invalid value \"not-yet\" for flag -v2-deprecation: invalid value \"not-yet\""
-    );
-    config_from(&["--v2-deprecation=not-yet", "--enable-v2=false"]);
-    for stage in ["write-only", "write-only-skip-check", "write-only-drop-data", "gone"] {
+fn every_stage_of_v2_deprecation_is_accepted() {
+    for stage in ["not-yet", "write-only", "write-only-skip-check", "write-only-drop-data", "gone"]
+    {
         config_from(&["--v2-deprecation", stage]);
     }
 }
 
 #[test]
 fn all_unsupported_settings_are_reported_together() {
-    let error = expect_error(load(&["--proxy=on", "--downgrade-check-time=1m"], &[], ""));
+    let dependent = ["--discovery-proxy=http://p:1", "--experimental-enable-v2v3=/v2"];
+    config_from(&dependent);
+    let args = [&dependent[..], &["--proxy=on", "--discovery=http://d:1", "--enable-v2"]].concat();
     assert_eq!(
-        error,
-        "--downgrade-check-time is not supported by castd: downgrades are not implemented yet; \
+        expect_error(load(&args, &[], "")),
+        "--discovery-proxy is not supported by castd: \
+         requests to the discovery service would bypass the proxy; \
+         --experimental-enable-v2v3 is not supported by castd: the v2 API has keys of its own; \
          --proxy is not supported by castd: use 'castd gateway start', which also forwards the v2 API"
     );
 }
 
 #[test]
-fn feature_gates_without_effect_are_rejected() {
+fn feature_gates_are_rejected_only_when_contradictory() {
     config_from(&[
         "--feature-gates=LeaseCheckpoint=false,TxnModeWriteWithSharedBuffer=true,AllAlpha=0",
     ]);
@@ -83,19 +79,9 @@ fn feature_gates_without_effect_are_rejected() {
     assert_eq!((on, features.len()), (beta.map(|name| (name, "BETA")).to_vec(), 11));
     let cases: &[(&[&str], &str)] = &[
         (
-            &["--feature-gates=PriorityRequest=true"],
-            "feature gate PriorityRequest=true is not supported by castd: \
-             proposals have no priorities yet",
-        ),
-        (
-            &["--feature-gates=AllBeta=false,FastLeaseKeepAlive=true"],
-            "feature gate TxnModeWriteWithSharedBuffer=false is not supported by castd: \
-             there is no other transaction mode",
-        ),
-        (
-            &["--experimental-enable-lease-checkpoint"],
-            "feature gate LeaseCheckpoint=true is not supported by castd: \
-             castd always writes lease checkpoints",
+            &["--feature-gates=LeaseCheckpointPersist=true"],
+            "enabling feature gate LeaseCheckpointPersist requires enabling feature gate \
+             LeaseCheckpoint",
         ),
         (
             &["--experimental-initial-corrupt-check", "--feature-gates=InitialCorruptCheck=true"],
@@ -126,15 +112,26 @@ fn initial_corrupt_check_has_a_gate_and_a_deprecated_flag() {
 }
 
 #[test]
-fn unsupported_listener_urls_are_rejected() {
-    let cases: &[(&[&str], &str)] = &[(
-        &["--listen-peer-urls=unix:///a"],
-        "--listen-peer-urls unix:///a is not supported by castd: \
-             peers are reached over TCP only",
-    )];
-    for (args, error) in cases {
-        assert_eq!(expect_error(load(args, &[], "")), *error);
-    }
+fn repeated_gates_and_their_deprecated_flags_add_up() {
+    let config = config_from(&[
+        "--feature-gates=SetMemberLocalAddr=true",
+        "--feature-gates=InitialCorruptCheck=true",
+        "--experimental-enable-lease-checkpoint",
+    ]);
+    assert!(
+        config.set_member_local_addr && config.initial_corrupt_check && config.lease_checkpoint
+    );
+}
+
+#[test]
+fn current_names_take_precedence_over_deprecated_variables() {
+    let env = [
+        ("ETCD_EXPERIMENTAL_COMPACTION_BATCH_LIMIT", "1"),
+        ("ETCD_EXPERIMENTAL_ENABLE_LEASE_CHECKPOINT", "true"),
+    ];
+    let args = ["--compaction-batch-limit=2", "--feature-gates=LeaseCheckpoint=false"];
+    let config = expect_config(load(&args, &env, ""));
+    assert_eq!((config.compaction_batch_limit, config.lease_checkpoint), (2, false));
 }
 
 #[test]
@@ -179,11 +176,9 @@ fn discovery_flags_select_srv_or_v3_discovery() {
 
 #[test]
 fn snapshot_and_wal_limits_are_accepted() {
-    for value in ["0", "2", "100"] {
+    for value in ["0", "1", "100"] {
         config_from(&["--max-snapshots", value]);
     }
-    let error = expect_error(load(&["--max-snapshots=1"], &[], ""));
-    assert_eq!(error, "--max-snapshots 1 is not supported by castd: two checkpoints are kept");
     assert_eq!(config_from(&["--max-wals=3"]).max_wals, 3);
 }
 
@@ -206,11 +201,6 @@ fn deprecated_names_set_their_replacement() {
         expect_error(load(&both, &[], "")),
         "both --experimental-memory-mlock and --memory-mlock flags are set. \
          Use only --memory-mlock"
-    );
-    assert_eq!(
-        expect_error(load(&["--experimental-downgrade-check-time=1m"], &[], "")),
-        "--downgrade-check-time is not supported by castd: \
-         downgrades are not implemented yet"
     );
 }
 
