@@ -85,6 +85,10 @@ pub struct Compactor {
     is_scrubbing: bool,
     /// Another compaction came during the pending step.
     must_scrub_again: bool,
+    /// When the first of the current scrub steps began.
+    scrub_started_ms: Option<u64>,
+    /// The compact revision of the last finished scrub.
+    scrubbed_revision: i64,
     /// The views of compactions whose history is not hashed yet, and their previous compact revisions.
     to_hash: VecDeque<(Arc<View>, i64)>,
     is_hashing: bool,
@@ -102,6 +106,7 @@ impl Compactor {
         messages: Inbox<CompactorMessage>,
         fatal: FatalReport,
     ) -> Self {
+        let scrubbed_revision = edges.view.get().compact_revision();
         Self {
             schedule,
             settings,
@@ -110,6 +115,8 @@ impl Compactor {
             is_raising_alarm: false,
             is_scrubbing: false,
             must_scrub_again: false,
+            scrub_started_ms: None,
+            scrubbed_revision,
             to_hash: VecDeque::new(),
             is_hashing: false,
             messages: Some(messages),
@@ -273,14 +280,16 @@ impl Compactor {
         let (progress, answer) = QueryReply::new(None);
         let message = MvccMessage::Scrub { records: self.settings.pace.records, progress };
         self.is_scrubbing = true;
+        self.scrub_started_ms.get_or_insert(self.clock.now_ms());
         // If the mailbox is full, writes go first and the step is repeated after the pause.
         let sent = self.edges.mvcc.try_send(message).is_ok();
-        let step = async move { sent && answer.await.is_ok_and(|progress| progress.done) };
-        context.run_when_ready(step, |compactor, context, is_done| match is_done {
-            true => {
-                compactor.run(context, |compactor, context| compactor.finish_step(context, true))
-            }
-            false => {
+        let step = async move { if sent { answer.await.ok() } else { None } };
+        context.run_when_ready(step, |compactor, context, progress| match progress {
+            Some(progress) if progress.done => compactor.run(context, |compactor, context| {
+                compactor.log_finished_scrub(progress.marked);
+                compactor.finish_step(context, true);
+            }),
+            _ => {
                 let pause = compactor.settings.pace.pause;
                 context.run_after(pause, |compactor, context| {
                     compactor
@@ -288,6 +297,20 @@ impl Compactor {
                 });
             }
         });
+    }
+
+    /// Logs etcd's message, which scripts wait for, if the scrub has freed a new compaction.
+    fn log_finished_scrub(&mut self, revision: i64) {
+        let Some(started_ms) = self.scrub_started_ms.take() else { return };
+        if std::mem::replace(&mut self.scrubbed_revision, revision) < revision {
+            let took = Duration::from_millis(self.clock.now_ms().saturating_sub(started_ms));
+            let view = self.edges.view.get();
+            tracing::info!(
+                { "compact-revision" = revision, ?took, "current-db-size-bytes" = view.db_size(),
+                  "current-db-size-in-use-bytes" = view.db_size_in_use() },
+                "finished scheduled compaction"
+            );
+        }
     }
 
     fn finish_step<W: Scheduler<Self>>(&mut self, context: &mut W, is_done: bool) {

@@ -88,12 +88,11 @@ impl Schedule {
     fn restart(&mut self, now_ms: u64) {
         self.samples.clear();
         self.next_sample_ms = now_ms;
-        self.next_compaction_ms = now_ms
-            + match self.mode {
-                AutoCompaction::Off => 0,
-                AutoCompaction::Periodic { retention_ms } => retention_ms,
-                AutoCompaction::Revision { .. } => REVISION_INTERVAL_MS,
-            };
+        self.next_compaction_ms = now_ms.saturating_add(match self.mode {
+            AutoCompaction::Off => 0,
+            AutoCompaction::Periodic { retention_ms } => retention_ms,
+            AutoCompaction::Revision { .. } => REVISION_INTERVAL_MS,
+        });
     }
 
     fn by_revision(&mut self, now_ms: u64, revision: i64, retention: i64) -> Option<i64> {
