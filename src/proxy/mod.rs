@@ -70,9 +70,13 @@ struct Servers {
 }
 
 impl Servers {
+    fn domain(&self) -> Option<&str> {
+        self.discovery_srv.as_deref().filter(|domain| !domain.is_empty())
+    }
+
     /// The endpoints, or those of the SRV records.
     async fn discover(&self) -> Result<Vec<String>, Failure> {
-        let Some(domain) = &self.discovery_srv else { return Ok(self.endpoints.clone()) };
+        let Some(domain) = self.domain() else { return Ok(self.endpoints.clone()) };
         let found = srv::client_endpoints(domain, &self.discovery_srv_name).await;
         let mut found = found.map_err(|error| Failure::new(1, error))?;
         found.retain(|endpoint| self.insecure_discovery || endpoint.starts_with("https"));

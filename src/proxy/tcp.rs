@@ -13,7 +13,8 @@ use rand::Rng;
 use tokio::net::TcpStream;
 
 use super::{Servers, accept, listen, termination};
-use crate::cli::{Failure, parse_go_duration};
+use crate::cli::{Failure, non_empty, parse_go_duration};
+use crate::logging::Json;
 
 /// Timeout for connecting to a member.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -56,7 +57,8 @@ pub(super) async fn run(options: Options) -> Result<(), Failure> {
     });
     let listener = listen(&options.listen_addr).await?;
     let addresses: Vec<&str> = gateway.members.iter().map(|member| &member.address[..]).collect();
-    tracing::info!(address = %listener.local_addr()?, endpoints = ?addresses, "started the gateway");
+    let (address, endpoints) = (listener.local_addr()?, Json::of(&addresses));
+    tracing::info!(%address, endpoints = endpoints.field(), "ready to proxy client requests");
     crate::os::notify_ready();
     let forward = |client| {
         let gateway = Arc::clone(&gateway);
@@ -76,7 +78,7 @@ async fn members(options: &Options) -> Result<Vec<Member>, Failure> {
         weight,
         is_active: AtomicBool::new(true),
     };
-    let Some(domain) = &servers.discovery_srv else {
+    let Some(domain) = servers.domain() else {
         let address = |endpoint: &String| {
             let address = endpoint.split_once("://").map_or(&endpoint[..], |(_, address)| address);
             let address = address.trim_end_matches('/');
@@ -111,7 +113,8 @@ async fn members(options: &Options) -> Result<Vec<Member>, Failure> {
 
 /// Checks the certificate of a member with `--trusted-ca-file`.
 async fn check_certificate(options: &Options, scheme: &str, address: &str) -> Result<(), String> {
-    let Some(trusted_ca) = options.trusted_ca_file.clone().filter(|_| scheme == "https") else {
+    let trusted_ca = non_empty(options.trusted_ca_file.as_ref()).cloned();
+    let Some(trusted_ca) = trusted_ca.filter(|_| scheme == "https") else {
         return Ok(());
     };
     let tls = TlsOptions { trusted_ca: Some(trusted_ca), ..TlsOptions::default() };

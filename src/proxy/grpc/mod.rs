@@ -11,6 +11,7 @@ mod lease;
 mod locks;
 mod metrics;
 mod options;
+mod ordering;
 mod pages;
 mod serve;
 mod tls;
@@ -34,6 +35,7 @@ use lease::Leases;
 use metrics::Metrics;
 use options::CONNECT_TIMEOUT;
 pub(super) use options::Options;
+use ordering::ReadOrder;
 use serve::{Proxy, serve};
 use tls::acceptor;
 use watch::WatchHub;
@@ -45,7 +47,9 @@ const UPLOAD_BUDGET_BYTES: u64 = 64 << 20;
 /// long, and the member would close the connection that all clients share.
 const HEADER_LIST_BYTES_MAX: u32 = 256 << 10;
 
-pub(super) async fn run(options: Options) -> Result<(), Failure> {
+pub(super) async fn run(mut options: Options) -> Result<(), Failure> {
+    options.drop_empty_values();
+    options.warn_about_ignored();
     if options.resolver_prefix.is_empty() != (options.resolver_ttl < 1) {
         let text = "--resolver-prefix and --resolver-ttl need each other";
         return Err(Failure::new(1, text));
@@ -62,10 +66,13 @@ pub(super) async fn run(options: Options) -> Result<(), Failure> {
         ttl: options.resolver_ttl,
     };
     let metrics = Arc::new(Metrics::new()?);
+    let order = ReadOrder::new(options.experimental_serializable_ordering);
     let proxy = Arc::new(Proxy {
         keys: Keys::new(client.clone(), namespace.clone(), Arc::clone(&metrics)),
         watches: WatchHub::new(client.clone(), namespace.clone(), Arc::clone(&metrics)),
         metrics,
+        order,
+        logs_calls: options.experimental_enable_grpc_logging,
         leases: Leases::new(client.clone()),
         client: client.clone(),
         upstream,
@@ -77,7 +84,8 @@ pub(super) async fn run(options: Options) -> Result<(), Failure> {
     });
     let tls = acceptor(&options, &["h2", "http/1.1"])?;
     let listener = listen(&options.listen_addr).await?;
-    tracing::info!(address = %listener.local_addr()?, "started the gRPC proxy");
+    let address = listener.local_addr()?;
+    tracing::info!(%address, "listening for gRPC proxy client requests");
     let mut builder = client_builder(&ServerOptions {
         max_concurrent_streams: options.max_concurrent_streams,
         keepalive_interval: Some(options.grpc_keepalive_interval).filter(|it| !it.is_zero()),
@@ -95,6 +103,7 @@ pub(super) async fn run(options: Options) -> Result<(), Failure> {
         accept(listener, serve_with(auto::Builder::new(TokioExecutor::new()).http1_only(), tls))
             .await;
     };
+    tracing::info!(%address, "started gRPC proxy");
     crate::os::notify_ready();
     tokio::select! {
         () = accept(listener, serve_with(builder, tls.clone())) => Ok(()),

@@ -107,5 +107,40 @@ pub(in crate::proxy) struct Options {
     pub(super) auto_tls: bool,
     /// The validity of the generated certificate, in years.
     #[arg(long, default_value_t = 1)]
-    pub(super) self_signed_cert_validity: u32,
+    pub(super) self_signed_cert_validity: u64,
+    /// Never answer a serializable read at a lower revision than an earlier read.
+    #[arg(long)]
+    pub(super) experimental_serializable_ordering: bool,
+    /// Log the method of each call, without keys and values.
+    #[arg(long)]
+    pub(super) experimental_enable_grpc_logging: bool,
+    /// No effect: members answer all linearizable reads.
+    #[arg(long, default_value = "", hide_default_value = true)]
+    experimental_leasing_prefix: String,
+    /// No effect: castd is not a Go program.
+    #[arg(long)]
+    enable_pprof: bool,
+}
+
+impl Options {
+    /// As in etcd, an empty value counts as not set.
+    pub(super) fn drop_empty_values(&mut self) {
+        self.metrics_addr.take_if(|url| url.is_empty());
+        let Self { cert, cert_file, key_file, trusted_ca_file, client_crl_file, .. } = self;
+        for path in [cert, cert_file, key_file, trusted_ca_file, client_crl_file] {
+            path.take_if(|path| path.as_os_str().is_empty());
+        }
+    }
+
+    pub(super) fn warn_about_ignored(&self) {
+        let warn = |name: &str, reason: &str| {
+            tracing::warn!({ reason, "flag-name" = name }, "flag has no effect in castd");
+        };
+        if !self.experimental_leasing_prefix.is_empty() {
+            warn("experimental-leasing-prefix", "members answer all linearizable reads");
+        }
+        if self.enable_pprof {
+            warn("enable-pprof", "castd is not a Go program");
+        }
+    }
 }

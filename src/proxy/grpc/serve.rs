@@ -39,6 +39,7 @@ use super::keys::Keys;
 use super::lease::Leases;
 use super::metrics::Metrics;
 use super::options::CONNECT_TIMEOUT;
+use super::ordering::ReadOrder;
 use super::watch::WatchHub;
 use super::{pages, watch};
 use crate::api::grpc::{Method, decompress, is_grpc, timeout, with_deadline, with_go_status};
@@ -59,6 +60,8 @@ pub(super) struct Proxy {
     pub(super) upstream: ClientOptions,
     pub(super) metrics: Arc<Metrics>,
     pub(super) keys: Keys,
+    pub(super) order: ReadOrder,
+    pub(super) logs_calls: bool,
     pub(super) watches: Arc<WatchHub>,
     pub(super) leases: Arc<Leases>,
     pub(super) namespace: Namespace,
@@ -128,10 +131,13 @@ impl Proxy {
 
     async fn dispatch(self: Arc<Self>, request: Request<Body>) -> Response<Body> {
         let caller = Caller::of(request.headers());
+        if self.logs_calls {
+            tracing::info!(method = request.uri().path(), "started call");
+        }
         match Method::find(request.uri().path()) {
             Some(Method::Range) => {
                 self.unary(request, move |proxy, request| async move {
-                    proxy.keys.range(caller, request).await
+                    proxy.order.range(&proxy.keys, caller, request).await
                 })
                 .await
             }
@@ -149,7 +155,7 @@ impl Proxy {
             }
             Some(Method::Txn) => {
                 self.unary(request, move |proxy, request| async move {
-                    proxy.keys.txn(caller, request).await
+                    proxy.order.txn(&proxy.keys, caller, request).await
                 })
                 .await
             }
@@ -176,6 +182,10 @@ impl Proxy {
             }
             Some(Method::RangeStream) if !self.namespace.is_everything() => {
                 Status::unimplemented("castd: RangeStream does not work with --namespace")
+                    .into_http()
+            }
+            Some(Method::RangeStream) if self.order.is_enabled => {
+                Status::unimplemented("castd: RangeStream does not work with ordered reads")
                     .into_http()
             }
             Some(Method::LeaseRevoke) => {

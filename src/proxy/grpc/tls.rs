@@ -23,7 +23,7 @@ pub(super) fn acceptor(
             create_self_signed(
                 &directory,
                 vec![host.to_owned()],
-                options.self_signed_cert_validity,
+                options.self_signed_cert_validity.try_into().unwrap_or(u32::MAX),
             )?
         }
         (None, None) if options.trusted_ca_file.is_some() || options.client_crl_file.is_some() => {
