@@ -66,8 +66,10 @@ pub(super) fn max_connections(
     let for_others = RESERVED_PER_MEMBER.saturating_mul(u64::try_from(others).unwrap_or(u64::MAX));
     let block_files = quota_bytes
         .map_or(BLOCK_FILES, |bytes| bytes.saturating_sub(SMALL_STORE_BYTES) / BLOCK_FILE_BYTES);
-    let reserved = RESERVED.saturating_add(for_others).saturating_add(block_files);
     let limit = limit.unwrap_or(u64::MAX);
+    // A quota may be far above what the store ever reaches, to turn it off.
+    let block_files = block_files.min(limit / 2);
+    let reserved = RESERVED.saturating_add(for_others).saturating_add(block_files);
     let left = usize::try_from(limit.saturating_sub(reserved)).unwrap_or(usize::MAX);
     if left == 0 {
         return Err(format!(
