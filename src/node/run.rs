@@ -351,6 +351,10 @@ async fn serve_clients(
     divergence.check().await;
     server.accept_clients();
     tracing::info!("ready to serve client requests");
+    for url in &config.listen.client_urls {
+        let manner = if url.scheme().is_tls() { "securely" } else { "insecurely" };
+        tracing::info!(address = url.authority(), %url, "serving client traffic {manner}");
+    }
     notify_ready();
     let check_hashes = async {
         if !config.corrupt_check_time.is_zero() {
@@ -386,7 +390,7 @@ async fn publish_attributes(actors: &ActorSystem, config: &Config) {
     }
     tracing::info!(
         { "cluster-id" = format!("{:x}", actors.identity().cluster_id) },
-        "published local member to cluster"
+        "published local member to cluster through raft"
     );
     if actors.view().cluster().members.len() == 1 {
         // Decided before clients are served, as no other member has to be asked.
@@ -461,7 +465,7 @@ async fn stop(
             tracing::warn!("last checkpoint timed out; stopping without it");
         }
     }
-    tracing::info!("closed member");
+    tracing::info!("closed etcd server");
 }
 
 /// Transfers leadership while clients are still served, so that they do not wait for an

@@ -174,7 +174,7 @@ impl Call {
                 request_type = ?kind,
                 time_spent = ?latency,
                 succeeded,
-                "request took too long"
+                "request stats"
             );
         }
     }

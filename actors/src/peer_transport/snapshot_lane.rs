@@ -116,7 +116,7 @@ impl SnapshotLane {
                     tracing::info!(
                         { "remote-peer-id" = peer, index = sent.index, bytes = sent.bytes,
                           took = ?sent.took },
-                        "sent snapshot"
+                        "sent database snapshot"
                     );
                 }
                 Err(SendFailure { error, .. }) => {

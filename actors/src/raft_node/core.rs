@@ -439,7 +439,7 @@ impl<S> RaftCore<S> {
             effects.fatal = Some(format!("raft installs a snapshot at {index} without a state"));
             return;
         };
-        tracing::info!(index, term, "installing a snapshot");
+        tracing::info!(index, term, "applying snapshot");
         self.node.mut_store().reset((index, term), metadata.get_conf_state().clone());
         // The snapshot covers these.
         self.committed.clear();
@@ -454,7 +454,7 @@ impl<S> RaftCore<S> {
             tracing::warn!(index, "ignored an unexpected snapshot installation");
             return;
         };
-        tracing::info!(index, "installed a snapshot");
+        tracing::info!(index, "applied snapshot");
         self.applied = self.applied.max(index);
         self.applying.clear();
         effects.marker =

@@ -162,9 +162,9 @@ func countInstalls(t *testing.T, s *harness.Server) (begun, ended int) {
 	t.Helper()
 	for line := range strings.Lines(s.Log(t)) {
 		switch {
-		case strings.Contains(line, `"installing a snapshot"`), strings.Contains(line, `"applying snapshot"`):
+		case strings.Contains(line, `"applying snapshot"`):
 			begun++
-		case strings.Contains(line, `"installed a snapshot"`), strings.Contains(line, `"applied snapshot"`):
+		case strings.Contains(line, `"applied snapshot"`):
 			ended++
 		}
 	}
