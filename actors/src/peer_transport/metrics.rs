@@ -123,6 +123,8 @@ impl PeerMetrics {
         let (local, remote) = (format!("{local_id:x}"), format!("{remote_id:x}"));
         let pair = [local.as_str(), remote.as_str()];
         let one = [remote.as_str()];
+        // Starts at 0, so that a rate shows the first failure.
+        self.receive_failures.with_label_values(&one);
         let [urgent, bulk, snapshot] = LANES;
         let dropped = |lane| self.dropped.with_label_values(&[remote.as_str(), lane]);
         LinkMetrics {
