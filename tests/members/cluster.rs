@@ -104,7 +104,7 @@ impl TestCluster {
         let name_and_url =
             |n: &usize| format!("{}={}", self.members[*n].name, self.members[*n].peer_url);
         let initial_cluster: Vec<String> = members.iter().map(name_and_url).collect();
-        let mut child = program
+        program
             .args(["--name", name, "--data-dir"])
             .arg(data)
             .args(["--listen-client-urls", client_url, "--advertise-client-urls", client_url])
@@ -114,12 +114,18 @@ impl TestCluster {
                 &initial_cluster.join(","),
                 "--strict-reconfig-check=false",
             ])
-            .args(flags)
-            .stderr(Stdio::piped())
-            .spawn()
-            .expect("the program was built");
-        let log = BufReader::new(child.stderr.take().expect("it is piped"));
-        MemberProcess { child, log: Some(log) }
+            .args(flags);
+        MemberProcess::spawn(&mut program)
+    }
+
+    /// Starts a gRPC proxy for member `target`, at the client URL of the unused member `n`.
+    pub fn start_proxy(&self, n: usize, target: usize) -> MemberProcess {
+        let address = self.members[n].client_url.trim_start_matches("http://");
+        let endpoint = &self.members[target].client_url;
+        let args = ["grpc-proxy", "start", "--listen-addr", address, "--endpoints", endpoint];
+        let mut proxy = MemberProcess::spawn(Command::new(PROGRAM).args(args));
+        proxy.wait_for_log("started gRPC proxy");
+        proxy
     }
 
     pub async fn cluster_client(&self, n: usize) -> ClusterClient<Channel> {
@@ -153,6 +159,12 @@ pub struct MemberProcess {
 }
 
 impl MemberProcess {
+    fn spawn(program: &mut Command) -> Self {
+        let mut child = program.stderr(Stdio::piped()).spawn().expect("the program was built");
+        let log = BufReader::new(child.stderr.take().expect("it is piped"));
+        Self { child, log: Some(log) }
+    }
+
     /// Reads the log until the member is ready, and the rest on a thread, so that the member never
     /// blocks on a full pipe.
     pub fn wait_until_ready(&mut self) {

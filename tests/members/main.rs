@@ -2,6 +2,7 @@
 #![allow(clippy::unwrap_used, reason = "a test may fail where it likes")]
 
 mod cluster;
+mod docs;
 mod limits;
 mod stop;
 
