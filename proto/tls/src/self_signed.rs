@@ -32,7 +32,8 @@ pub fn create_self_signed(
     params.distinguished_name = DistinguishedName::new();
     params.distinguished_name.push(DnType::OrganizationName, "castd");
     params.not_before = now.into();
-    params.not_after = (now + validity).into();
+    // X.509 has no later date.
+    params.not_after = (now + validity).min(rcgen::date_time_ymd(9999, 12, 31).into()).into();
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature, KeyUsagePurpose::KeyEncipherment];
     params.extended_key_usages =
         vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
