@@ -61,7 +61,12 @@ fn check_expiry(
     let first_deleted = lease.keys.iter().filter_map(|key| ends.get(key).copied()).min();
     let ended = first_deleted.unwrap_or(NEVER).min(lease.denied.unwrap_or(NEVER));
     if let Some(text) = describe_early_end(lease, ended, recording.clock_tolerance) {
-        problems.add("a lease lives at least its TTL", text);
+        let mut faults = recording.faults_under_etcd.iter();
+        if faults.any(|fault| (fault.start..fault.end + lease.ttl()).contains(&ended)) {
+            problems.ended_by_etcd.push(text);
+        } else {
+            problems.add("a lease lives at least its TTL", text);
+        }
     }
     let Some(over) = recording.leases_over else { return };
     let has_key = lease.keys.iter().any(|key| stored.last(*key).is_some());

@@ -101,6 +101,9 @@ pub struct Recording {
     pub expiry_delay_max: Option<Nanos>,
     /// When the last fault ended. No lease expires late before its TTL has passed since then.
     pub faults_ended_at: Nanos,
+    /// Faults at whose begin an etcd led a mixed cluster. A deposed etcd renews and revokes leases
+    /// for a moment longer, so a lease that ends early within its TTL of one is no problem.
+    pub faults_under_etcd: Vec<std::ops::Range<Nanos>>,
 }
 
 /// The result of the checks.
@@ -122,6 +125,8 @@ pub struct CheckReport {
     pub watched: u64,
     /// Number of leases checked.
     pub leases: u64,
+    /// Leases that ended early because of [`Recording::faults_under_etcd`].
+    pub ended_by_etcd: Vec<String>,
 }
 
 /// Checks a recorded history.
@@ -143,6 +148,7 @@ pub fn check_recording(recording: &Recording) -> CheckReport {
         }
     };
     CheckReport {
+        ended_by_etcd: std::mem::take(&mut problems.ended_by_etcd),
         problems: problems.into_vec(),
         undecided: searched.undecided,
         operations: searched.operations,
@@ -182,6 +188,7 @@ fn check_with_events(
 #[derive(Debug, Default)]
 struct Problems {
     first: Vec<Problem>,
+    ended_by_etcd: Vec<String>,
     counts: Vec<(&'static str, usize)>,
 }
 

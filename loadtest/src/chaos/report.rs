@@ -118,6 +118,9 @@ impl fmt::Display for RoundReport {
         for FaultReport { begin_seconds, end_seconds, write_gap_ms, text, .. } in &self.faults {
             writeln!(out, "  {begin_seconds:8.1} {end_seconds:8.1} {write_gap_ms:6.0} ms  {text}")?;
         }
+        for lease in &check_report.ended_by_etcd {
+            writeln!(out, "  ended early after a fault under an etcd leader: {lease}")?;
+        }
         for problem in &self.problems {
             writeln!(out, "  VIOLATED: {problem}")?;
         }

@@ -1,10 +1,11 @@
 //! One round: a new cluster, its clients, the faults, and the check.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::path::Path;
 use std::time::Duration;
 
-use castd_check::{Event, Key, LeaseRecord, NEVER, Problem, Recording, check_recording};
+use castd_check::{Event, Key, LeaseRecord, NEVER, Nanos, Problem, Recording, check_recording};
 use tokio::time::{Instant, sleep};
 
 use super::Settings;
@@ -150,6 +151,7 @@ struct Round {
     cluster: Cluster,
     recorder: Recorder,
     faults: Vec<FinishedFault>,
+    faults_under_etcd: Vec<Range<Nanos>>,
     problems: Vec<Problem>,
     catch_up_timeout: Duration,
 }
@@ -178,8 +180,14 @@ impl Round {
             cluster.add_users().await?;
             cluster.wait_serving(READY_TIMEOUT).await?;
         }
-        let (recorder, faults, problems) = (Recorder::new(), Vec::new(), Vec::new());
-        Ok(Self { cluster, recorder, faults, problems, catch_up_timeout: CATCH_UP_TIMEOUT })
+        Ok(Self {
+            cluster,
+            recorder: Recorder::new(),
+            faults: Vec::new(),
+            faults_under_etcd: Vec::new(),
+            problems: Vec::new(),
+            catch_up_timeout: CATCH_UP_TIMEOUT,
+        })
     }
 
     /// Makes planned swaps, up to the first that fails.
@@ -217,6 +225,7 @@ impl Round {
 
     async fn inject(&mut self, planned: &PlannedFault) -> Result<(), LoadError> {
         let kind = planned.kind.name();
+        let is_under_etcd = swap::is_etcd_leading_castd(&self.cluster).await;
         let begin = self.recorder.now();
         let fault = match inject::begin(&mut self.cluster, planned).await {
             Ok(fault) => fault,
@@ -230,6 +239,7 @@ impl Round {
         };
         self.log(&format!("  {kind} has ended"));
         let end = self.recorder.now();
+        self.faults_under_etcd.extend(is_under_etcd.then_some(begin..end));
         self.faults.push(FinishedFault { kind, text, begin, end });
         Ok(())
     }
@@ -309,6 +319,7 @@ impl Round {
             leases,
             stored,
             leases_over,
+            faults_under_etcd: self.faults_under_etcd.clone(),
             ..Recording::default()
         })
     }

@@ -35,6 +35,13 @@ pub(super) fn tour(home: &[Program], visited: &Program) -> Vec<Swap> {
     there.chain(home.iter().cloned().enumerate()).collect()
 }
 
+/// Returns whether the cluster is mixed and its leader runs etcd.
+pub(super) async fn is_etcd_leading_castd(cluster: &Cluster) -> bool {
+    let etcds = (0..cluster.len()).filter(|member| cluster.program(*member).is_etcd()).count();
+    (1..cluster.len()).contains(&etcds)
+        && cluster.leader().await.is_some_and(|leader| cluster.program(leader).is_etcd())
+}
+
 /// Lets the first member of `order` trade programs with the next one that runs another program.
 /// Afterwards each program has as many members as before.
 pub(super) async fn trade(cluster: &mut Cluster, order: &[usize]) -> Result<String, LoadError> {

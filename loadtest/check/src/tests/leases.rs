@@ -33,6 +33,17 @@ fn ended_at(time: Nanos) -> Recording {
 }
 
 #[test]
+fn early_end_is_put_down_to_etcd_only_near_a_fault_under_it() {
+    for (begin, end, is_near) in [(8, 9, false), (8, 10, true), (13, 20, true), (15, 20, false)] {
+        let mut recording = ended_at(14 * SECOND);
+        recording.faults_under_etcd.push(begin * SECOND..end * SECOND);
+        let report = check_recording(&recording);
+        assert_eq!(report.ended_by_etcd.len(), usize::from(is_near), "{begin}..{end}");
+        assert_eq!(report.problems.len(), usize::from(!is_near), "{begin}..{end}");
+    }
+}
+
+#[test]
 fn lease_that_expires_early_is_reported() {
     assert_eq!(broken_promises(&ended_at(15 * SECOND)), NONE);
     let mut recording = ended_at(14 * SECOND);
