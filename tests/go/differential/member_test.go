@@ -142,6 +142,10 @@ func (m *member) send(s step) outcome {
 
 // normalise removes what differs between two etcds, too.
 func (m *member) normalise(message proto.Message) {
+	// etcd returns the unknown fields of a permission as they were sent.
+	if message := message.ProtoReflect(); message.Descriptor().Name() == "Permission" {
+		message.SetUnknown(nil)
+	}
 	switch message := message.(type) {
 	case *pb.ResponseHeader:
 		message.ClusterId, message.MemberId, message.RaftTerm = 0, 0, 0

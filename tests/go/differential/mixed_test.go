@@ -89,6 +89,9 @@ func runMixed(t *testing.T, version string, random *rand.Rand) {
 		agree(fmt.Sprint(s, " at ", target.Name, ": ", got), call("Auth/AuthStatus", &pb.AuthStatusRequest{}))
 	}
 	for _, read := range stateSteps() {
-		agree("all steps", read)
+		// etcd 3.5 shows the stored permissions of this role, later versions all permissions.
+		if role, ok := read.request.(*pb.AuthRoleGetRequest); !ok || role.Role != "root" || version != "3.5" {
+			agree("all steps", read)
+		}
 	}
 }

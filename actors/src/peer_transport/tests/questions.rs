@@ -77,7 +77,7 @@ async fn question_in_flight_when_the_link_breaks_is_answered() {
     a.wait_connected().await;
     relay.set(Mode::StallAfter(0));
     let (reply, answer) = oneshot::channel();
-    a.post(PeerMessage::Ask { to: B, question: keep_alive(), reply });
+    a.post(PeerMessage::Ask { to: B, question: keep_alive(), token: None, reply });
     a.flush().await;
     relay.set(Mode::Cut);
     let outcome = with_timeout(answer).await.expect("every question is answered");
