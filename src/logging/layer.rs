@@ -2,18 +2,31 @@
 
 use super::encode::Record;
 use super::json::Json;
-use super::logger::Logger;
-use super::{FATAL, Level, PANIC};
+use super::logger::{LogError, Logger};
+use super::{FATAL, Level, LogConfig, Output, PANIC, journal};
 use serde_json::Value;
 use std::error::Error;
 use std::fmt;
+use std::path::Path;
 use std::time::SystemTime;
 use tracing::field::{Field, Visit};
 use tracing::level_filters::LevelFilter;
 use tracing::subscriber::Interest;
 use tracing::{Event, Metadata, Subscriber};
 use tracing_subscriber::Layer;
-use tracing_subscriber::layer::Context;
+use tracing_subscriber::layer::{Context, SubscriberExt};
+
+/// Opens the outputs and installs the logger for the whole process. Succeeds only once.
+pub fn init(config: &LogConfig) -> Result<Logger, LogError> {
+    let logger = Logger::open(config)?;
+    let subscriber = tracing_subscriber::registry().with(LogLayer(logger.clone()));
+    tracing::subscriber::set_global_default(subscriber)
+        .map_err(|_| LogError::AlreadyInitialized)?;
+    if config.outputs.contains(&Output::Journal) && !Path::new(journal::SOCKET).exists() {
+        tracing::warn!(path = journal::SOCKET, "can't find journal; logging to standard error");
+    }
+    Ok(logger)
+}
 
 /// Passes events to the logger.
 pub(super) struct LogLayer(pub(super) Logger);

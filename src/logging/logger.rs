@@ -2,18 +2,16 @@
 
 use super::encode::Record;
 use super::journal::{self, Journal};
-use super::layer::LogLayer;
 use super::rotation::RotatedFile;
 use super::sampler::Sampler;
 use super::{Format, Level, LogConfig, LogRotation, Notice, Output};
 use parking_lot::Mutex;
 use std::fs::{File, OpenOptions};
 use std::io::{self, Write};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{SystemTime, UNIX_EPOCH};
 use thiserror::Error;
-use tracing_subscriber::layer::SubscriberExt;
 
 /// Why the logger cannot be opened.
 #[derive(Debug, Error)]
@@ -134,18 +132,6 @@ impl Logger {
             sink.write(record, &line);
         }
     }
-}
-
-/// Opens the outputs and installs the logger for the whole process. Succeeds only once.
-pub fn init(config: &LogConfig) -> Result<Logger, LogError> {
-    let logger = Logger::open(config)?;
-    let subscriber = tracing_subscriber::registry().with(LogLayer(logger.clone()));
-    tracing::subscriber::set_global_default(subscriber)
-        .map_err(|_| LogError::AlreadyInitialized)?;
-    if config.outputs.contains(&Output::Journal) && !Path::new(journal::SOCKET).exists() {
-        tracing::warn!(path = journal::SOCKET, "can't find journal; logging to standard error");
-    }
-    Ok(logger)
 }
 
 /// The text of an I/O error as in Go: lower case, without the error number.

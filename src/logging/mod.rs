@@ -32,9 +32,10 @@ mod tests;
 mod timestamp;
 
 pub use json::Json;
+pub use layer::init;
 pub use level::Level;
 pub(crate) use logger::plain_io_error;
-pub use logger::{LogError, Logger, init};
+pub use logger::{LogError, Logger};
 pub use notice::Notice;
 pub use rotation::LogRotation;
 pub use settings::{Format, LogConfig, Output};

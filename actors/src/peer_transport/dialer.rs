@@ -17,7 +17,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpSocket, TcpStream, UnixStream, lookup_host};
 use tokio::task::JoinHandle;
 
-use super::settings::FRAME_BYTES_MAX;
+use crate::etcd::MESSAGE_BYTES_MAX;
 
 /// A connection over TCP or a Unix socket, with or without TLS.
 pub(super) trait Socket: AsyncRead + AsyncWrite + Send + Unpin {}
@@ -131,6 +131,7 @@ impl Drop for HttpConnection {
 /// Reads the whole body of a response.
 pub(super) async fn collect(response: Response<Incoming>) -> io::Result<Response<Bytes>> {
     let (head, body) = response.into_parts();
-    let body = Limited::new(body, FRAME_BYTES_MAX).collect().await.map_err(io::Error::other)?;
+    let body = Limited::new(body, MESSAGE_BYTES_MAX as usize);
+    let body = body.collect().await.map_err(io::Error::other)?;
     Ok(Response::from_parts(head, body.to_bytes()))
 }

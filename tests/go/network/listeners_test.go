@@ -8,6 +8,7 @@ import (
 	"os/exec"
 	"path/filepath"
 	"testing"
+	"time"
 
 	"castd.test/conformance/harness"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
@@ -106,4 +107,29 @@ func TestSharedAddressForGRPCAloneServesOnlyTLS(t *testing.T) {
 		"--listen-client-urls=http://$ADDR,http://"+shared+",https://"+shared)...)
 	harness.Equal(t, "with a certificate", read(t, shared, root), codes.OK)
 	harness.Equal(t, "plain", read(t, shared, nil), codes.Unavailable)
+}
+
+func TestSetMemberLocalAddrChoosesTheSourceOfPeerConnections(t *testing.T) {
+	inOwnNetwork(t, func() {
+		socket, alias := must(unix.Socket(unix.AF_INET, unix.SOCK_DGRAM, 0)), must(unix.NewIfreq("lo:1"))
+		defer unix.Close(socket)
+		harness.Fatal(t, alias.SetInet4Addr([]byte{192, 0, 2, 1}))
+		harness.Fatal(t, unix.IoctlIfreq(socket, unix.SIOCSIFADDR, alias))
+		for gate, source := range map[string]string{"true": "192.0.2.1", "false": "127.0.0.1"} {
+			peer := must(net.ListenTCP("tcp", &net.TCPAddr{IP: net.IPv4(127, 0, 0, 1)}))
+			defer peer.Close()
+			const url = "http://192.0.2.1:2380"
+			member := exec.Command(os.Getenv(harness.BinaryEnv), "--name=a", "--data-dir="+t.TempDir(),
+				"--listen-peer-urls="+url, "--initial-advertise-peer-urls="+url,
+				"--initial-cluster=a="+url+",b=http://"+peer.Addr().String(), "--feature-gates=SetMemberLocalAddr="+gate)
+			harness.Fatal(t, member.Start())
+			_ = peer.SetDeadline(time.Now().Add(time.Minute))
+			conn, err := peer.Accept()
+			_ = member.Process.Kill()
+			_ = member.Wait()
+			harness.Fatal(t, err)
+			defer conn.Close()
+			harness.Equal(t, "source", conn.RemoteAddr().(*net.TCPAddr).IP.String(), source)
+		}
+	})
 }
