@@ -149,6 +149,8 @@ fn builder(role: Role) -> auto::Builder<TokioExecutor> {
         .http1()
         .timer(TokioTimer::new())
         .header_read_timeout(header_timeout(role))
+        // Scripts search responses for names as Go writes them.
+        .title_case_headers(true)
         .max_buf_size(HTTP1_BUFFER_BYTES);
     builder
         .http2()

@@ -22,6 +22,7 @@ use http::{HeaderValue, Method, StatusCode};
 use prometheus::{Registry, TextEncoder};
 
 use super::plain::{TEXT, go_error};
+use super::v2::unknown_path;
 use crate::services::Services;
 
 pub use super::plain::CLUSTER_ID_HEADER;
@@ -70,14 +71,14 @@ impl HttpServices {
             .route("/members/promote/{id}", post(members::promote))
             .with_state(self.clone())
             .merge(self.services.actors.peer_http_routes())
-            .fallback(async || not_found())
+            .fallback(unknown_path)
     }
 
     fn probes(&self) -> Router<Self> {
         let routes = Router::new()
             .route("/metrics", any(metrics))
             .route("/health", any(health::health))
-            .fallback(async || not_found());
+            .fallback(unknown_path);
         probe::routes(routes)
     }
 }

@@ -132,6 +132,13 @@ fn route(path: &[u8]) -> Route {
     }
 }
 
+/// The response for a path without a route: a redirect if it has empty elements or dots, as in Go.
+pub(super) async fn unknown_path(parts: Parts) -> Response {
+    let path = form::unescape(parts.uri.path().as_bytes(), false).ok();
+    let clean = path.and_then(|path| form::clean_path(&path));
+    clean.map_or_else(not_found, |clean| redirect(&parts, &clean))
+}
+
 /// Sends a client to the path without empty elements and dots.
 fn redirect(parts: &Parts, clean: &[u8]) -> Response {
     let query = parts.uri.query().map(|query| format!("?{query}")).unwrap_or_default();
