@@ -59,6 +59,10 @@ pub(crate) fn apply(
                 notices
                     .push(notice.with("variable-name", key.as_str()).with("variable-value", shown));
             }
+            Err(error) if flag.may_be_invalid() => {
+                let notice = Notice::warn("invalid value of a removed setting, ignored");
+                notices.push(notice.with("variable-name", key.as_str()).with("error", error));
+            }
             // As in etcd, the last error is the one that is reported.
             Err(e) => bad_value = Some(format!("invalid value {} for {key}: {e}", quote(value))),
         }

@@ -119,9 +119,13 @@ fn apply_object(
             (_, Some(other)) => return Err(refuse(ValueError::Ambiguous(other.clone()))),
             // A key without a value is like no key. etcd's sample file has many.
             _ if value.is_null() => {}
-            (KeyTarget::Setting(flag), None) => {
-                settings.set(flag, ValueReader(flag).read(value).map_err(refuse)?, Source::File);
-            }
+            (KeyTarget::Setting(flag), None) => match ValueReader(flag).read(value) {
+                Err(error) if flag.may_be_invalid() => {
+                    let notice = Notice::warn("invalid value of a removed setting, ignored");
+                    notices.push(notice.with("key", path).with("error", error.to_string()));
+                }
+                value => settings.set(flag, value.map_err(refuse)?, Source::File),
+            },
             (KeyTarget::Object(name), None) => apply_object(name, value, settings, notices)?,
         }
     }

@@ -153,6 +153,13 @@ impl Flag {
         format!("ETCD_{}", self.name.to_uppercase().replace('-', "_"))
     }
 
+    /// Whether an invalid variable or key is only warned about: later releases of etcd ignore it,
+    /// and it changes nothing here but the log.
+    pub(crate) fn may_be_invalid(&self) -> bool {
+        let has_no_effect = matches!(self.support, Support::NoEffect(_));
+        self.versions.until < 7 && has_no_effect || ["debug", "log-output"].contains(&self.name)
+    }
+
     /// Whether it is a flag and a variable, and not only a key in a file.
     pub fn is_on_command_line(&self) -> bool {
         !matches!(self.file, FileKey::OnlyInside(..))

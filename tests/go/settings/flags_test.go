@@ -3,6 +3,7 @@ package settings
 import (
 	"maps"
 	"math/rand"
+	"os"
 	"os/exec"
 	"regexp"
 	"slices"
@@ -179,5 +180,16 @@ func TestBootstrapFlagsAreCheckedOnlyWithoutData(t *testing.T) {
 			s.mustStart(writer, member(wal)...)
 			s.mustStart(castd, append(member(wal), flags...)...)
 		}
+	}
+}
+
+func TestInvalidValuesOfRemovedSettingsAreWarnedAbout(t *testing.T) {
+	t.Parallel()
+	for _, variable := range []string{"ETCD_DEBUG=no", "ETCD_PROXY_DIAL_TIMEOUT=1s", "ETCD_CONFIG_FILE=old.yml"} {
+		s := newSandbox(t, variable)
+		harness.Fatal(t, os.WriteFile(s.dir+"/old.yml", []byte("log-output: default\n"), 0o600))
+		s.mustStart(harness.Etcd(t, "3.7"), member()...)
+		log := s.mustStart(castd, member()...)
+		harness.Equal(t, variable, strings.Contains(log, "invalid value of a removed setting"), true)
 	}
 }
