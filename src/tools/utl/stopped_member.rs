@@ -97,7 +97,7 @@ impl StoppedMember {
         for (_, op) in entries.iter().flat_map(|entry| decode_request(entry.data.clone())) {
             is_pending |= matches!(op, Op::V2(_));
             if let Op::ClusterVersionSet(set) = op {
-                current = current.limit(&set.ver);
+                current = set.ver.parse().unwrap_or(current);
             }
         }
         let version = version.min(current);

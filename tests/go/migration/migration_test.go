@@ -155,6 +155,9 @@ func TestKeysOfTheV2API(t *testing.T) {
 		v2(t, back, "PUT", "keys/after", "value=1")
 		back.Kill(t)
 	}
+	s.Restart(t)
+	run(t, harness.ToolPath("castctl"), "--endpoints", s.Addr, "upgrade", "3.7")
+	s.Stop(t)
 	_, errors, code := try(t, castutl(), "export", "--data-dir", s.DataDir(), "--output", s.DataDir()+".new")
 	if code != 1 || !strings.Contains(errors, "add --etcd-version 3.5") {
 		t.Errorf("export to an etcd without v2: exit status %d, %s", code, errors)

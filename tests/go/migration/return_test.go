@@ -52,8 +52,11 @@ func TestIndexesOfTheV2APIAreThoseOfEtcd(t *testing.T) {
 				s.Restart(t)
 				states = append(states, v2State(t, s))
 				index := v2(t, s, "GET", "keys/none", "")
-				// The member, the version and four starts; castd raises the version instead of the last start.
+				// The member, the version and each start of etcd.
 				want := 6 + keys
+				if last == castd() {
+					want--
+				}
 				if !strings.Contains(index, fmt.Sprintf(`"index":%d}`, want)) {
 					t.Errorf("%s after etcd %s: want index %d: %s", last, version, want, index)
 				}

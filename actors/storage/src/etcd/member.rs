@@ -177,8 +177,8 @@ fn check_version(path: &Path, version: &str, newest: EtcdVersion) -> Result<(), 
     }
 }
 
-/// Writes a data directory from which etcd `version` continues as the same member. The log has the
-/// entries after the exported state. Everything is synced.
+/// Writes a data directory from which etcd `version` continues as the same member, with that cluster
+/// version. The log has the entries after the exported state. Everything is synced.
 ///
 /// # Errors
 /// When the directory exists or cannot be written.
@@ -201,7 +201,6 @@ pub fn write_member(
     }
     let applied = (export.index(), export.term());
     let cluster = export.meta().cluster.clone();
-    let version = version.limit(cluster.version.as_deref().unwrap_or_default());
     let path = snap_dir.join("db");
     write_database(&path, export, version)?;
     legacy::write_snapshot(&snap_dir, applied, cluster.conf_state(), &cluster, version)?;

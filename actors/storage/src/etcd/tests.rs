@@ -157,7 +157,11 @@ proptest! {
         let mut entries = entries();
         let lowered = ClusterVersionSetRequest { ver: version.to_string() };
         entries[3] = entry(81, Some(Op::ClusterVersionSet(lowered)));
-        prop_assert_eq!(member.entries, entries);
+        // Entries keep the form in which etcd has them.
+        let decoded = |entries: Vec<Entry>| -> Vec<_> {
+            entries.into_iter().map(|it| (it.index, it.term, decode_request(it.data).ok())).collect()
+        };
+        prop_assert_eq!(decoded(member.entries), decoded(entries));
     }
 
     /// Must return, with any result.
