@@ -7,7 +7,9 @@ mod progress;
 mod security;
 mod syntax;
 
-pub(crate) use output::{Column, Format, human_bytes, print_completion, table, write};
+pub(crate) use output::{
+    Column, Format, human_bytes, print_completion, print_version, table, write,
+};
 pub(crate) use parse::{parse, parse_go_duration, try_parse};
 pub(crate) use progress::Progress;
 pub(crate) use security::Security;

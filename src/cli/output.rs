@@ -7,6 +7,7 @@ use clap_complete::Shell;
 use serde_json::Value;
 
 use super::Failure;
+use crate::config::ETCD_VERSION;
 
 /// The exit code for formats that a command does not have.
 const UNSUPPORTED: u8 = 4;
@@ -136,6 +137,20 @@ pub(crate) fn print_completion(
     let mut script = Vec::new();
     clap_complete::generate(shell, &mut command, name, &mut script);
     write(&script)
+}
+
+/// Prints the versions of the tool `ctl` or `utl`. Under etcd's name, etcd's lines come first.
+pub(crate) fn print_version(tool: &str) -> Result<(), Failure> {
+    let api = ETCD_VERSION.rsplit_once('.').map_or(ETCD_VERSION, |(minor, _)| minor);
+    let mut parts = [
+        format!("cast{tool} version: {}\n", env!("CARGO_PKG_VERSION")),
+        format!("etcd{tool} version: {ETCD_VERSION}\nAPI version: {api}\n"),
+    ];
+    let program = std::env::args_os().next().unwrap_or_default();
+    if std::path::Path::new(&program).ends_with(format!("etcd{tool}")) {
+        parts.reverse();
+    }
+    write(parts.concat().as_bytes())
 }
 
 #[cfg(test)]

@@ -34,7 +34,6 @@ use print::Printer;
 
 use super::utl::{self, StoppedMember};
 use crate::cli::{self, Failure, Format, non_empty};
-use crate::config::ETCD_VERSION;
 use crate::logging::{self, Level, LogConfig};
 
 /// What every command needs.
@@ -131,13 +130,7 @@ async fn execute(cli: Cli) -> Result<(), Failure> {
         Command::Role { command } => users::role(global, command).await,
         Command::Check { command } => check::run(global, command).await,
         Command::Top { count, interval } => top::run(global, count, interval).await,
-        Command::Version => {
-            println!("castctl version: {}", env!("CARGO_PKG_VERSION"));
-            println!("etcdctl version: {ETCD_VERSION}");
-            let api = ETCD_VERSION.rsplit_once('.').map_or(ETCD_VERSION, |(minor, _)| minor);
-            println!("API version: {api}");
-            Ok(())
-        }
+        Command::Version => cli::print_version("ctl"),
         Command::Completion { shell } => cli::print_completion(shell, Cli::command(), "castctl"),
         Command::Options => {
             let command =

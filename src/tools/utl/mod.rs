@@ -20,7 +20,6 @@ pub(super) use snapshot::{SnapshotStatus, restore};
 pub(super) use stopped_member::StoppedMember;
 
 use crate::cli::{self, Failure, Format};
-use crate::config::ETCD_VERSION;
 use crate::logging::{self, LogConfig, Output};
 
 /// Runs the command line.
@@ -79,15 +78,7 @@ fn execute(cli: args::Cli) -> Result<(), Failure> {
             wal_dir.as_ref(),
         )
         .export(&output, etcd_version, cli.timeout),
-        Some(Command::Version) => {
-            println!("castutl version: {}", env!("CARGO_PKG_VERSION"));
-            println!("etcdutl version: {ETCD_VERSION}");
-            println!(
-                "API version: {}",
-                ETCD_VERSION.rsplit_once('.').map_or("", |(minor, _)| minor)
-            );
-            Ok(())
-        }
+        Some(Command::Version) => cli::print_version("utl"),
         Some(Command::Completion { shell }) => {
             cli::print_completion(shell, args::Cli::command(), "castutl")
         }

@@ -3,7 +3,7 @@
 use std::collections::HashSet;
 use std::fs::{self, File};
 use std::io::{self, BufWriter, Read, Seek, SeekFrom, Write};
-use std::os::unix::fs::OpenOptionsExt;
+use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -319,7 +319,7 @@ impl Target {
         sync_parent(&self.restoring)?;
         let incomplete = self.wal.as_ref().map(|dir| dir.join(INCOMPLETE));
         if let Some((dir, file)) = self.wal.as_ref().zip(incomplete.as_ref()) {
-            fs::create_dir_all(dir)?;
+            fs::DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
             File::create(file)?;
             sync_parent(file)?;
             sync_parent(dir)?;

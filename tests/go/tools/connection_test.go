@@ -93,3 +93,15 @@ func TestVersion2OfTheAPIGetsAWarning(t *testing.T) {
 	}
 	harness.Equal(t, "errors", shell.Run(t, "ETCDCTL_API=3 etcdctl version").Stderr, "")
 }
+
+func TestVersionBeginsWithTheLineOfEtcd(t *testing.T) {
+	t.Parallel()
+	startMock(t).Run(t, `for tool in etcdctl etcdutl; do $tool version | sed -n 1p | grep "^$tool version: 3"; done`)
+}
+
+func TestRestoredLogDirectoryIsPrivate(t *testing.T) {
+	t.Parallel()
+	shell := harness.NewShell(t, "ETCDCTL_ENDPOINTS="+harness.StartAlone(t).Addr)
+	shell.Run(t, "etcdctl snapshot save s.db && etcdutl snapshot restore s.db --data-dir d --wal-dir w")
+	harness.Equal(t, "mode", shell.Run(t, "stat -c%a w").Stdout, "700\n")
+}
