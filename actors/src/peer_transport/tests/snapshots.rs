@@ -116,7 +116,8 @@ async fn snapshot_without_progress_is_aborted() {
 
 #[actix::test]
 async fn sender_waits_for_a_slow_install_while_connected() {
-    let snapshot_stall = Duration::from_millis(50);
+    // Also the timeout of pings.
+    let snapshot_stall = Duration::from_secs(1);
     let settings_of_a = PeerSettings { snapshot_stall, ..settings(CLUSTER_ID, A) };
     let (mut a, mut b, relay) = pair_with(settings_of_a).await;
     a.wait_connected().await;
