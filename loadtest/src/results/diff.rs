@@ -5,7 +5,8 @@
 //! each run is one. A t-test on the logarithms gives an interval for the ratio. The intervals of
 //! all metrics hold together with 95% confidence (Bonferroni).
 //!
-//! One run cannot show how much whole runs differ. Small changes are therefore not claimed.
+//! One run cannot show how much whole runs differ. Small changes are therefore not claimed. The
+//! generator does the same work for a call in each run, so its CPU time shows a drifting machine.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -22,6 +23,8 @@ use crate::report::read_json;
 const BATCHES_MAX: usize = 10;
 const SAMPLES_MIN: usize = 3;
 const FALSE_CLAIM_PROBABILITY: f64 = 0.05;
+/// The drift that [`Metric::ratio_min`] allows for. Beyond it the minimum grows in proportion.
+const DRIFT_ALLOWED: f64 = 0.05;
 
 /// The part of a report that is compared.
 #[derive(Debug, Default, Deserialize)]
@@ -29,6 +32,8 @@ pub(crate) struct Run {
     scale: Option<u64>,
     stopped: Option<Stop>,
     seconds: f64,
+    /// Of all cores in the report of a profile, and of one in that of a single command.
+    generator_cpu_share: Option<f64>,
     workloads: Vec<Workload>,
 }
 
@@ -44,9 +49,21 @@ impl Run {
     pub(crate) fn read(path: &Path) -> Result<Self, LoadError> {
         let mut json: serde_json::Value = read_json(path)?;
         if json.get("work").is_some() {
-            json = serde_json::json!({ "seconds": json["seconds"], "workloads": [json] });
+            let seconds = json["seconds"].as_f64();
+            let share =
+                json["generator_cpu_seconds"].as_f64().zip(seconds).map(|(cpu, all)| cpu / all);
+            json = serde_json::json!({
+                "seconds": seconds, "generator_cpu_share": share, "workloads": [json]
+            });
         }
         Self::deserialize(json).map_err(|source| LoadError::Report { path: path.into(), source })
+    }
+
+    /// The logarithm of the generator's CPU time for a call.
+    fn generator_cost(&self) -> Option<f64> {
+        let seconds = self.workloads.iter().flat_map(|workload| &workload.series);
+        let calls: f64 = seconds.map(|second| second.calls as f64).sum();
+        Some((self.generator_cpu_share? * self.seconds / calls).ln()).filter(|it| it.is_finite())
     }
 
     /// The complete seconds of a workload.
@@ -100,6 +117,7 @@ enum Finding {
     Worse,
     WithinSpread,
     TooSmall,
+    MachineDrifted,
     TooFewSamples,
 }
 
@@ -137,6 +155,7 @@ impl Diff {
         if runs().any(|run| run.stopped.is_some()) {
             diff.notes.push("a run was stopped before its end".into());
         }
+        let drift = drift(before, after).unwrap_or(0.0);
         for name in names {
             let series = [before, after]
                 .map(|runs| runs.iter().map(|run| run.series(name)).collect::<Option<Vec<_>>>());
@@ -146,7 +165,7 @@ impl Diff {
             };
             diff.compare_errors(name, [&before, &after]);
             for metric in Metric::ALL {
-                diff.changes.extend(compare(name, metric, [&before, &after], probability));
+                diff.changes.extend(compare(name, metric, [&before, &after], probability, drift));
             }
         }
         if diff.changes.is_empty() {
@@ -157,6 +176,12 @@ impl Diff {
         let count = |finding| diff.changes.iter().filter(|it| it.finding == finding).count();
         diff.better += count(Finding::Better);
         diff.worse += count(Finding::Worse);
+        if count(Finding::MachineDrifted) > 0 {
+            diff.notes.push(format!(
+                "the generator's own CPU time for a call differs by {:.0}%: make three runs of each, in turns",
+                drift.exp_m1() * 100.0
+            ));
+        }
         Ok(diff)
     }
 
@@ -171,12 +196,19 @@ impl Diff {
     }
 }
 
+/// How much the speed of the generator's machine differs, as the logarithm of a ratio.
+fn drift(before: &[Run], after: &[Run]) -> Option<f64> {
+    let costs = |runs: &[Run]| runs.iter().map(Run::generator_cost).collect::<Option<Vec<f64>>>();
+    Some((mean(&costs(after)?) - mean(&costs(before)?)).abs())
+}
+
 /// Compares one metric. Each side has the seconds of each of its runs.
 fn compare(
     name: &str,
     metric: Metric,
     sides: [&[&[Second]]; 2],
     probability: f64,
+    drift: f64,
 ) -> Option<Change> {
     let has_repeats = sides.iter().all(|runs| runs.len() >= SAMPLES_MIN);
     let [before, after]: [Vec<f64>; 2] = sides.map(|runs| {
@@ -193,6 +225,7 @@ fn compare(
         None => Finding::TooFewSamples,
         Some(margin) if shift.abs() <= margin + 1e-9 => Finding::WithinSpread,
         Some(_) if shift.abs() < shift_min => Finding::TooSmall,
+        Some(_) if shift.abs() < shift_min * drift / DRIFT_ALLOWED => Finding::MachineDrifted,
         Some(_) if (shift > 0.0) == (metric == Metric::Rate) => Finding::Better,
         Some(_) => Finding::Worse,
     };
@@ -254,6 +287,7 @@ impl fmt::Display for Diff {
                 Finding::Worse => "WORSE",
                 Finding::WithinSpread => "within the spread",
                 Finding::TooSmall => "too small for one run",
+                Finding::MachineDrifted => "may be the machine",
                 Finding::TooFewSamples => "too few samples",
             };
             table.push([
@@ -318,6 +352,18 @@ mod tests {
         for (runs, seconds) in [(1, 10), (1, 30), (5, 10)] {
             let claims = claims(runs, seconds, 1.2, |it| it.changes[0].finding == Finding::Worse);
             assert!(claims >= 180, "{runs} runs of {seconds} s: {claims}");
+        }
+    }
+
+    #[test]
+    fn slowdown_that_the_generator_shares_is_not_claimed() {
+        let mut random = SmallRng::seed_from_u64(1);
+        let mut side = |slowdown, share| {
+            [Run { generator_cpu_share: Some(share), ..run(&mut random, 30, slowdown) }]
+        };
+        let before = side(1.0, 0.3);
+        for (share, finding) in [(0.2, Finding::Worse), (0.3, Finding::MachineDrifted)] {
+            assert_eq!(Diff::new(&before, &side(1.5, share)).unwrap().changes[0].finding, finding);
         }
     }
 
