@@ -18,6 +18,7 @@ use tokio::sync::{Mutex, Notify};
 use tokio::task::AbortHandle;
 use tonic::{Code, Status};
 
+use super::batching::BatchingSocket;
 use super::{CallError, GrpcClient, methods};
 
 /// Pause after a failed attempt to reconnect.
@@ -303,7 +304,7 @@ async fn connect(
         .initial_connection_window_size(flow_control.connection_bytes)
         .max_frame_size(flow_control.frame_bytes)
         .enable_push(false)
-        .handshake(socket)
+        .handshake(BatchingSocket::new(socket))
         .await
         .map_err(|error| failed(&error))?;
     // Calls on a broken session fail with its error, so it can be ignored here.

@@ -7,6 +7,7 @@
 //! shares its cores with the server it measures, so it avoids the layers of tonic's generated
 //! clients: boxed bodies, an 8 KiB buffer for each call, a worker task for each channel.
 
+mod batching;
 mod client;
 mod connection;
 mod error;
