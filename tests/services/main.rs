@@ -113,7 +113,7 @@ async fn unknown_paths_and_methods_are_rejected() {
     assert!(response.ends_with("\r\n\r\n404 page not found\n"), "{response}");
     let response = node.http("POST /livez").await;
     assert!(response.starts_with("HTTP/1.1 405 Method Not Allowed\r\n"), "{response}");
-    assert!(response.contains("\r\nallow: GET\r\n"), "{response}");
+    assert!(response.contains("\r\nAllow: GET\r\n"), "{response}");
     node.stop().await;
 }
 
