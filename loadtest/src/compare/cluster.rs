@@ -187,7 +187,7 @@ impl Cluster {
         }
         if !is_before_swap && let Some(swapped) = binary.swapped {
             (0..swapped).try_for_each(|index| cluster.restart(index))?;
-            // The member in the middle runs the program of the majority.
+            // The castds come first, so the middle member runs the majority's program.
             cluster.move_leader(size / 2)?;
         }
         if security.has_users {

@@ -124,7 +124,7 @@ pub(crate) struct LimitStep {
 }
 
 impl RunReport {
-    /// The workloads without the rows of their watchers, or only these rows.
+    /// The rows that count watch events if `is_watch`, otherwise those that count calls.
     fn rows(&self, is_watch: bool) -> impl Iterator<Item = &WorkloadReport> {
         self.workloads.iter().filter(move |workload| workload.is_watch == is_watch)
     }

@@ -48,7 +48,7 @@ struct Member {
     metrics: Endpoint,
     /// `u64::MAX` without a quota.
     quota_bytes: u64,
-    /// Bytes of this run that the last known size includes.
+    /// How many of the bytes that this run wrote count as part of the last reported database size.
     included_bytes: Cell<u64>,
     /// Bytes that all generators together may add to that size.
     room_bytes: Cell<u64>,
