@@ -136,7 +136,7 @@ impl Services {
         Self {
             lease_ids: Arc::new(LeaseIds::new(member_id, SystemTime::now())),
             read_threads: Arc::new(ReadThreads::new()),
-            uploads: Uploads::new(options.max_response_bytes),
+            uploads: Uploads::new(options.max_response_bytes, options.max_request_bytes),
             budget: ResponseBudget::new(options.max_response_bytes),
             large_responses: Arc::new(Semaphore::new(LARGE_RESPONSES_MAX)),
             common_name: None,

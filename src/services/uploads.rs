@@ -36,10 +36,13 @@ pub(crate) struct Received {
 }
 
 impl Uploads {
-    pub(crate) fn new(budget_bytes: u64) -> Self {
+    /// Requests of gRPC may have `budget_bytes` together, which take [`COPIES`] times as much memory.
+    /// One request of `request_bytes_max` always fits.
+    pub(crate) fn new(budget_bytes: u64, request_bytes_max: usize) -> Self {
+        let largest = (request_bytes_max as u64).saturating_mul(2);
         Self {
             reserved: MemoryPool::new(budget_bytes),
-            counted: MemoryPool::new(budget_bytes.saturating_mul(2)),
+            counted: MemoryPool::new(budget_bytes.max(largest)),
         }
     }
 

@@ -40,8 +40,8 @@ use serve::{Proxy, serve};
 use tls::acceptor;
 use watch::WatchHub;
 
-/// Decompressed requests may take twice this much memory together.
-const UPLOAD_BUDGET_BYTES: u64 = 64 << 20;
+/// Decompressed requests may have this many bytes together.
+const UPLOAD_BUDGET_BYTES: u64 = 128 << 20;
 
 /// A quarter of a member's limit. Huffman coding can make forwarded headers almost four times as
 /// long, and the member would close the connection that all clients share.
@@ -79,7 +79,7 @@ pub(super) async fn run(mut options: Options) -> Result<(), Failure> {
         namespace,
         advertised: advertised.clone(),
         max_request_bytes: options.max_send_bytes,
-        uploads: Uploads::new(UPLOAD_BUDGET_BYTES),
+        uploads: Uploads::new(UPLOAD_BUDGET_BYTES, 0),
         keepalive_min_time: options.grpc_keepalive_min_time,
     });
     let tls = acceptor(&options, &["h2", "http/1.1"])?;

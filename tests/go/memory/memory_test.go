@@ -271,6 +271,10 @@ func TestPutsLargerThanTheMemoryAreAppliedOrRefused(t *testing.T) {
 		return nil, nil
 	}
 	s.together(t, slices.Repeat([]request{put}, 800)...)
+	// Close to the limit, it is luck whether the kernel ends the member.
+	if peak := s.PeakMemory(t); peak > limitBytes*3/4 {
+		t.Errorf("the member took %d MiB of %d", peak>>20, limitBytes>>20)
+	}
 	_, err := client.Put(ctx, "k", value)
 	harness.Fatal(t, err)
 }
