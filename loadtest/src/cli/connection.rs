@@ -5,7 +5,6 @@ use std::sync::Arc;
 
 use castd_client::Credentials;
 use castd_tls::{Connector, KeyPairFiles, TlsOptions};
-use clap::builder::BoolishValueParser;
 use clap::{Arg, Args};
 
 use crate::error::LoadError;
@@ -27,7 +26,7 @@ pub(super) struct ConnectionArgs {
     #[arg(long, value_name = "FILE", requires = "cert")]
     key: Option<PathBuf>,
     /// Accept any certificate of the server.
-    #[arg(long, value_parser = BoolishValueParser::new())]
+    #[arg(long, value_parser = go_bool)]
     insecure_skip_tls_verify: bool,
     /// Log in as this user.
     #[arg(long, value_name = "USER[:PASSWORD]")]
@@ -35,6 +34,15 @@ pub(super) struct ConnectionArgs {
     /// The password, if --user has none.
     #[arg(long, requires = "user")]
     password: Option<String>,
+}
+
+/// Knows only the words that etcdctl knows, so that no other one turns a check off.
+fn go_bool(text: &str) -> Result<bool, &'static str> {
+    match text {
+        "1" | "t" | "T" | "true" | "TRUE" | "True" => Ok(true),
+        "0" | "f" | "F" | "false" | "FALSE" | "False" => Ok(false),
+        _ => Err("expected true or false"),
+    }
 }
 
 /// Lets etcdctl's variable set a flag of [`ConnectionArgs`]. Commands that overwrite keys do
@@ -69,6 +77,16 @@ impl ConnectionArgs {
             let scheme = if wants_tls && !address.contains("://") { "https://" } else { "" };
             format!("{scheme}{}", address.trim()).parse().map_err(LoadError::Usage)
         };
+        // A list that a script has built often ends with a comma.
+        let addresses = match addresses {
+            [rest @ .., last] if last.is_empty() && !rest.is_empty() => rest,
+            all => all,
+        };
+        if let Some(unix) =
+            addresses.iter().find(|it| it.starts_with("unix:") || it.starts_with("unixs:"))
+        {
+            return Err(LoadError::Usage(format!("{unix:?}: Unix sockets are not supported")));
+        }
         let endpoints: Vec<Endpoint> = addresses.iter().map(parse).collect::<Result<_, _>>()?;
         let client = self.cert.clone().zip(self.key.clone());
         let options = TlsOptions {

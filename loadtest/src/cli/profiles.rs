@@ -106,6 +106,8 @@ impl RunArgs {
             "--start-at is in the past"
         } else if ![0, settings.endpoints.len()].contains(&self.metrics_urls.len()) {
             "--metrics-urls needs one URL for each endpoint"
+        } else if self.output.paths().any(|path| is_same_file(path, Path::new(&self.profile))) {
+            "the report would overwrite the profile"
         } else {
             return self.output.check_paths();
         };
@@ -127,10 +129,18 @@ struct OutputArgs {
     json_file: Option<PathBuf>,
 }
 
+fn is_same_file(one: &Path, other: &Path) -> bool {
+    one.canonicalize().is_ok_and(|one| other.canonicalize().is_ok_and(|other| one == other))
+}
+
 impl OutputArgs {
+    fn paths(&self) -> impl Iterator<Item = &PathBuf> {
+        self.html.iter().chain(&self.json_file)
+    }
+
     /// Fails before a long run if its report could not be written. Changes no file.
     fn check_paths(&self) -> Result<(), LoadError> {
-        for path in self.html.iter().chain(&self.json_file) {
+        for path in self.paths() {
             let file = match Path::new(".").join(path).parent() {
                 Some(dir) if !path.exists() => tempfile::tempfile_in(dir),
                 _ => std::fs::File::options().append(true).open(path),
@@ -210,7 +220,11 @@ impl DiffArgs {
     pub(super) fn run(&self) -> Result<bool, LoadError> {
         let read = |paths: &str| -> Result<Vec<Run>, LoadError> {
             let is_list = !Path::new(paths).exists();
-            paths.split(|it| is_list && it == ',').map(Path::new).map(Run::read).collect()
+            let paths: Vec<&Path> = paths.split(|it| is_list && it == ',').map(Path::new).collect();
+            if (1..paths.len()).any(|at| paths[..at].iter().any(|it| is_same_file(it, paths[at]))) {
+                return Err(LoadError::Usage("the same run is given twice".into()));
+            }
+            paths.into_iter().map(Run::read).collect()
         };
         let diff = Diff::new(&read(&self.before)?, &read(&self.after)?)?;
         match self.json {

@@ -125,7 +125,7 @@ enum Finding {
 struct Change {
     workload: String,
     metric: Metric,
-    /// Geometric means of the samples.
+    /// The mean rate, or the geometric mean of the samples of a latency.
     before: f64,
     after: f64,
     /// The confidence interval of `after / before`.
@@ -230,7 +230,13 @@ fn compare(
         Some(_) => Finding::Worse,
     };
     let interval = margin.map(|margin| [shift - margin, shift + margin].map(f64::exp));
-    let (before, after) = (mean(&before).exp(), mean(&after).exp());
+    let mut shown = [&before, &after].map(|samples| mean(samples).exp());
+    if metric == Metric::Rate {
+        shown = sides.map(|runs| {
+            mean(&Vec::from_iter(runs.iter().copied().flatten().map(|second| second.calls as f64)))
+        });
+    }
+    let [before, after] = shown;
     (samples > 0).then(|| Change {
         workload: name.into(),
         metric,
@@ -296,7 +302,7 @@ impl fmt::Display for Diff {
                 finding.into(),
                 format(change.before),
                 format(change.after),
-                signed(change.after / change.before),
+                if change.before > 0.0 { signed(change.after / change.before) } else { "-".into() },
                 change.interval.map_or("-".into(), |ends| ends.map(signed).join(" to ")),
             ]);
         }
@@ -365,6 +371,18 @@ mod tests {
         for (share, finding) in [(0.2, Finding::Worse), (0.3, Finding::MachineDrifted)] {
             assert_eq!(Diff::new(&before, &side(1.5, share)).unwrap().changes[0].finding, finding);
         }
+    }
+
+    #[test]
+    fn run_without_calls_has_the_rate_zero() {
+        let side = |calls| {
+            let series = (0..4).map(|_| Second { calls, ..Second::default() }).collect();
+            let workloads = vec![Workload { name: "put".into(), series }];
+            [Run { seconds: 4.0, workloads, ..Run::default() }]
+        };
+        let diff = Diff::new(&side(2), &side(0)).unwrap();
+        assert_eq!((diff.changes[0].before, diff.changes[0].after), (2.0, 0.0));
+        assert!(diff.to_string().contains("-100%"));
     }
 
     #[test]

@@ -109,6 +109,10 @@ func TestRunsThatStartTogetherAreMergedAndCompared(t *testing.T) {
 	harness.Fatal(t, os.WriteFile(b, append([]byte("\ufeff"), text...), 0o600))
 	contains(t, start(t, nil, "diff", a, b).exit(0), "too few samples", "different scales")
 	contains(t, start(t, nil, "diff", a, puts).exit(2), "is not a report")
+	contains(t, start(t, nil, "diff", a+","+a, b).exit(2), "given twice")
+	contains(t, start(t, nil, "run --json-file", puts, puts).exit(2), "overwrite the profile")
+	contains(t, start(t, nil, "run --endpoints unix:x.sock,", puts).exit(2), "Unix sockets are not supported")
+	contains(t, start(t, []string{"ETCDCTL_INSECURE_SKIP_TLS_VERIFY=yes"}, "run", puts).exit(2), "true or false")
 }
 
 func TestDiskGivesVerdictAndLeavesNothing(t *testing.T) {
