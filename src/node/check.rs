@@ -49,8 +49,15 @@ enum Problem {
     NoData(PathBuf),
     #[error("{dir} has {} free, and needs {}", human_bytes(*.free), human_bytes(*.needed))]
     Space { dir: PathBuf, free: u64, needed: u64 },
-    #[error("no member of the cluster answers: {}", .0.join("; "))]
+    #[error(
+        "no member of the cluster answers; does one run, and accept this member's peer certificate? {}",
+        .0.join("; ")
+    )]
     NoCluster(Vec<String>),
+    #[error(
+        "the cluster has no member with this id or peer URL: it was removed, or is not added yet"
+    )]
+    NotAMember,
     #[error(
         "{name:?} runs etcd {release}, which applies some requests differently: update it to {update} or newer"
     )]
@@ -185,11 +192,15 @@ async fn check_cluster(config: &Config, dialer: &Dialer, report: &mut CheckRepor
     };
     let own_id = read_identity(&config.wal_dir()).ok().map(|identity| identity.member_id);
     let asking = cluster.members.iter().map(|member| peers::identify(cluster.id, member, options));
-    let mut urls = Vec::new();
+    let (mut urls, mut is_member) = (Vec::new(), false);
     for (member, found) in cluster.members.iter().zip(join_all(asking).await) {
         let is_advertised = |url: &Url| member.peer_urls.contains(&url.to_string());
         let is_own =
             own_id == Some(member.id) || config.advertise_peer_urls.iter().any(is_advertised);
+        if is_own {
+            is_member = true;
+            note_missing_listeners(member, config, report);
+        }
         let name = member.name.clone();
         let result = match found {
             _ if is_own && !may_have_data_of(member, own_id, config) => {
@@ -205,11 +216,36 @@ async fn check_cluster(config: &Config, dialer: &Dialer, report: &mut CheckRepor
         };
         report.add("members", result);
     }
+    if !is_member {
+        report.add("members", Err::<&str, _>(Problem::NotAMember));
+    }
+    if cluster.members.len() > 1 {
+        let (learners, checkpoints) = (config.max_learners, config.lease_checkpoint);
+        let text = format!(
+            "peers do not tell their settings: make sure that all have --max-learners={learners} and \
+             the gate LeaseCheckpoint={checkpoints}"
+        );
+        report.add_line("note", "members", text);
+    }
     if urls.len() > 1 {
         report.add(
             "hashes",
             check_hashes(&urls, Requests { response: HASH_TIMEOUT, ..options }).await,
         );
+    }
+}
+
+/// Only a note, because a proxy or an address translation may be in front of a listener.
+fn note_missing_listeners(member: &MemberInfo, config: &Config, report: &mut CheckReport) {
+    for url in member.peer_urls.iter().flat_map(|url| Url::parse(url)) {
+        let fits =
+            |listener: &Url| (listener.scheme(), listener.port()) == (url.scheme(), url.port());
+        if !config.listen.peer_urls.iter().any(fits) {
+            let text = format!(
+                "peers connect to {url}, but --listen-peer-urls has another scheme or port"
+            );
+            report.add_line("note", "settings", text);
+        }
     }
 }
 

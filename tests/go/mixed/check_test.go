@@ -26,7 +26,8 @@ func TestCheckNamesEachProblem(t *testing.T) {
 	c := harness.StartEtcds(t, "3.6", 3)
 	s, other := c.Members[0], c.Members[1]
 	put(t, s.Client(t), "key", "value")
-	wantText(t, check(t, s, 0), `"m2" runs etcd 3.6.`, "3 members agree", "castd can start here")
+	wantText(t, check(t, s, 0), `"m2" runs etcd 3.6.`, "3 members agree", "--max-learners=1", "castd can start here")
+	wantText(t, check(t, s, 0, "--listen-peer-urls="+harness.FreeURL()), "has another scheme or port")
 	wantText(t, check(t, s, 1, "--peer-key-file=/dev/null"), "FAIL certificates")
 	wantText(t, check(t, s, 1, "--data-dir="+s.DataDir()+"-typo"), "has no data of a member")
 	wantText(t, check(t, s, 1, "--wal-dir="+t.TempDir()), "no log of etcd")
@@ -42,6 +43,20 @@ func TestCheckNamesEachProblem(t *testing.T) {
 	wantText(t, check(t, other, 0), "2 members agree")
 	harness.Equal(t, "files", files(t, other), before)
 	wantText(t, check(t, c.Members[2], 1), "does not answer")
+}
+
+func TestCheckRefusesARemovedMember(t *testing.T) {
+	t.Parallel()
+	c := harness.StartEtcds(t, "3.7", 3, "--strict-reconfig-check=false")
+	removed := c.Followers(t)[0]
+	id := removed.ID(t)
+	removed.Stop(t)
+	_, err := c.Leader(t).SingleClient(t).MemberRemove(ctx(t), id)
+	harness.Fatal(t, err)
+	for _, s := range c.Running() {
+		s.WaitReady(t)
+	}
+	wantText(t, check(t, removed, 1), "it was removed")
 }
 
 func TestStartBesideEtcd34IsRefusedBeforeAnyChange(t *testing.T) {
