@@ -16,6 +16,7 @@ mod peers;
 mod probe;
 mod remote;
 mod resolve;
+mod restored_log;
 mod run;
 mod srv;
 mod tls;

@@ -191,9 +191,13 @@ pub async fn run(config: Config) -> Result<StopReason, RunError> {
 /// over at the next start.
 async fn migrate_from_etcd(config: &Config) -> Result<(), RunError> {
     let (snap_dir, wal_dir) = (config.snap_dir(), config.wal_dir());
-    let migrating = tokio::task::spawn_blocking(move || migrate(&snap_dir, &wal_dir));
+    let member_dir = config.member_dir();
+    let migrating = tokio::task::spawn_blocking(move || {
+        super::restored_log::move_restored_log(&member_dir, &wal_dir)?;
+        Ok(migrate(&snap_dir, &wal_dir)?)
+    });
     match migrating.await {
-        Ok(migrated) => Ok(migrated?),
+        Ok(migrated) => migrated,
         Err(panic) => std::panic::resume_unwind(panic.into_panic()),
     }
 }

@@ -195,6 +195,9 @@ pub(super) enum Command {
         /// Use the data directory of a member that does not run, instead of endpoints.
         #[arg(long)]
         data_dir: Option<PathBuf>,
+        /// That member's dedicated WAL directory, if it has one.
+        #[arg(long, requires = "data_dir")]
+        wal_dir: Option<PathBuf>,
     },
     /// Copy the data directory of a member, which may run.
     Backup(Backup),

@@ -105,9 +105,9 @@ async fn execute(cli: Cli) -> Result<(), Failure> {
             endpoint::endpoint(global, cluster, command).await
         }
         Command::Alarm { command } => maintenance::alarm(global, command).await,
-        Command::Defrag { cluster, data_dir } => match non_empty(data_dir.as_ref()) {
+        Command::Defrag { cluster, data_dir, wal_dir } => match non_empty(data_dir.as_ref()) {
             Some(dir) => {
-                let member = StoppedMember::new(dir, None);
+                let member = StoppedMember::new(dir, wal_dir.as_ref());
                 let timeout = global.command_timeout.unwrap_or(connect::COMMAND_TIMEOUT);
                 offline::run(move || member.defragment(timeout)).await
             }

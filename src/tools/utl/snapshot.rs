@@ -59,7 +59,14 @@ impl SnapshotStatus {
             return Err(Failure::bad_arguments("snapshot status requires exactly one argument"));
         };
         if let Err(error) = fs::metadata(path) {
-            return Err(Failure::new(1, format!("stat {}: {}", path.display(), plain(&error))));
+            let hint = match path.ends_with("snap/db") && path.with_file_name("manifest").exists() {
+                true => {
+                    "; castd has no such file: save one with 'castutl snapshot save --data-dir'"
+                }
+                false => "",
+            };
+            let text = format!("stat {}: {}{hint}", path.display(), plain(&error));
+            return Err(Failure::new(1, text));
         }
         let database = Database::open(path)?;
         let progress = Progress::new("reading", database.bytes());

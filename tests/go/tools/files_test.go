@@ -3,6 +3,7 @@ package tools
 import (
 	"context"
 	"fmt"
+	"os"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -100,4 +101,39 @@ func TestBackupDuringWritesHasAllEarlierWrites(t *testing.T) {
 			t.Errorf("backup %d: got %v, want the key and revision %d or later", i, found, revision)
 		}
 	}
+}
+
+func TestMemberWithWalDirStartsAfterRestoreWithoutIt(t *testing.T) {
+	t.Parallel()
+	s, shell := startFilled(t)
+	want := shell.Run(t, "etcdctl get k --prefix").Stdout
+	for _, tool := range []string{"etcdutl", reference(t, "ETCDUTL_37")} {
+		log := t.TempDir()
+		s.Kill(t)
+		shell.Run(t, "rm -r $DATA; "+tool+" snapshot restore backup.db"+asSameMember)
+		s.RestartWith(t, "--wal-dir="+log)
+		shell.Run(t, "etcdctl put later 1; test ! -e $DATA/member/wal")
+		s.Stop(t)
+		shell.Run(t, "etcdctl defrag --data-dir $DATA --wal-dir "+log)
+		s.Restart(t)
+		harness.Equal(t, tool, shell.Run(t, "etcdctl get k --prefix; etcdctl get later").Stdout, want+"later\n1\n")
+	}
+}
+
+// A used log in the data directory may be an outdated copy of one whose disk is missing.
+func TestUsedLogIsNotMovedToWalDir(t *testing.T) {
+	t.Parallel()
+	s, shell := startFilled(t)
+	s.Stop(t)
+	command := fmt.Sprint(os.Getenv("CASTD_BIN"), " '", strings.Join(s.Flags(), "' '"), "' --wal-dir empty")
+	wantText(t, shell.Try(t, "timeout 30 "+command).Stderr, "there is no log in")
+	wantText(t, shell.Try(t, "etcdutl snapshot status $DATA/member/snap/db").Stderr, "snapshot save --data-dir")
+	s.Restart(t)
+}
+
+func TestOnlyValuesOfGoTurnVerificationOff(t *testing.T) {
+	t.Parallel()
+	_, shell := startFilled(t)
+	wantText(t, shell.Try(t, "ETCDCTL_INSECURE_SKIP_TLS_VERIFY=yes etcdctl get k").Stderr, "invalid value 'yes'")
+	shell.Run(t, "ETCDCTL_INSECURE_SKIP_TLS_VERIFY=F etcdctl get k")
 }

@@ -83,6 +83,15 @@ pub fn read_cluster(
     Ok((read_identity(wal_dir)?, cluster))
 }
 
+/// The latest term in the log of a stopped member.
+///
+/// # Errors
+/// When a file is damaged or missing.
+pub fn read_term(snap_dir: &Path, wal_dir: &Path) -> Result<u64, EtcdError> {
+    let index = DatabaseFile::open(&snap_dir.join("db"))?.index()?;
+    Ok(history::read(snap_dir, wal_dir, index)?.1.hard_state.term)
+}
+
 /// Reads a member's data directory. etcd must not run. As [`read_store`](super::read_store), writes
 /// values to `files`.
 ///

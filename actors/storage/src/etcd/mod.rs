@@ -35,6 +35,6 @@ pub use fuzz::{fuzz_log, fuzz_snapshot};
 pub use import::{ImportedMember, ImportedStore, read_store};
 pub use member::{
     has_member, has_never_started, has_unused_database, read_cluster, read_identity, read_member,
-    write_member,
+    read_term, write_member,
 };
 pub use transfer::{DatabaseReceiver, write_snapshot};

@@ -1,0 +1,82 @@
+//! Moves the log of a restore to `--wal-dir`.
+//!
+//! A restore without `--wal-dir` writes its log into the data directory, and etcd starts after it with any
+//! empty WAL directory. Only a log that no member has used is moved: any other may be an outdated copy.
+
+use std::fs::{self, File};
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use castd_actors::actor_system::{InitialState, open};
+use castd_actors::block_file::ValueCache;
+use castd_actors::cluster::ClusterState;
+use castd_actors::etcd::read_term;
+use castd_actors::wal_writer::{self, Identity, WalOptions};
+
+use super::migration::{has_etcd_data, migrate};
+use super::run::RunError;
+use crate::os::sync_parent;
+
+/// The term of a restored log. An election raises it.
+const RESTORED_TERM: u64 = 1;
+
+/// Moves an unused log from `member_dir` to `wal_dir`, if that has none. Completes an interrupted move.
+pub(super) fn move_restored_log(member_dir: &Path, wal_dir: &Path) -> Result<(), RunError> {
+    let (snap_dir, restored) = (member_dir.join("snap"), member_dir.join("wal"));
+    let moving = member_dir.join("wal.moving");
+    let failed =
+        |source| RunError::System { action: "moving the restored log to --wal-dir", source };
+    if !moving.exists() {
+        if !restored.exists() || has_log(wal_dir) || !has_log(&restored) {
+            return Ok(());
+        }
+        if has_etcd_data(&snap_dir)? {
+            if !read_term(&snap_dir, &restored).is_ok_and(|term| term == RESTORED_TERM) {
+                return Ok(());
+            }
+            migrate(&snap_dir, &restored)?;
+        } else if term(&snap_dir, &restored) != Some(RESTORED_TERM) {
+            return Ok(());
+        }
+        fs::rename(&restored, &moving).and_then(|()| sync_parent(&moving)).map_err(failed)?;
+    }
+    copy_files(&moving, wal_dir).map_err(failed)?;
+    fs::remove_dir_all(&moving).and_then(|()| sync_parent(&moving)).map_err(failed)?;
+    tracing::info!({ "wal-dir" = %wal_dir.display() }, "moved the log of a restore");
+    Ok(())
+}
+
+/// Whether the directory has a log of castd or etcd, or cannot be read.
+fn has_log(dir: &Path) -> bool {
+    let is_of_etcd = |path: PathBuf| path.extension().is_some_and(|extension| extension == "wal");
+    wal_writer::exists(dir).unwrap_or(true)
+        || fs::read_dir(dir).is_ok_and(|files| files.flatten().any(|file| is_of_etcd(file.path())))
+}
+
+fn term(snap_dir: &Path, wal_dir: &Path) -> Option<u64> {
+    // Both are read from disk.
+    let identity = Identity { cluster_id: 0, member_id: 0 };
+    let initial = InitialState::Bootstrap(ClusterState::default());
+    let values = Arc::new(ValueCache::without_metrics(0));
+    let opened =
+        open(WalOptions::new(wal_dir), snap_dir, values, identity, &initial, false).ok()?;
+    opened.into_export().ok().map(|(_, hard_state, _)| hard_state.term)
+}
+
+/// Copies durably. A file has its name only when it is complete.
+fn copy_files(from: &Path, to: &Path) -> io::Result<()> {
+    fs::create_dir_all(to)?;
+    sync_parent(to)?;
+    for file in fs::read_dir(from)? {
+        let file = file?;
+        if file.file_type()?.is_file() {
+            let (part, target) = (to.join("moving.part"), to.join(file.file_name()));
+            fs::copy(file.path(), &part)?;
+            File::open(&part)?.sync_all()?;
+            fs::rename(&part, &target)?;
+            sync_parent(&target)?;
+        }
+    }
+    Ok(())
+}
