@@ -6,7 +6,8 @@ use std::path::Path;
 use prost::Message;
 use prost_types::DescriptorProto;
 
-const FILES: [&str; 10] = [
+const FILES: [&str; 11] = [
+    "castd/diagnostics.proto",
     "castd/peer.proto",
     "etcd/auth.proto",
     "etcd/cluster.proto",

@@ -12,6 +12,7 @@
 //! | [`server`] | listeners and connections |
 //! | [`api`] | the adapters for gRPC, JSON, the v2 API and plain HTTP |
 //! | [`services`] | the handlers of etcd's services |
+//! | [`diagnostics`] | slow requests, traffic by client and prefix, traces, CPU profiles |
 //! | `cli`, [`config`] | shared code of command lines; flags, environment variables, configuration file |
 //! | [`auth`], [`metrics`], [`logging`] | passwords and tokens; metrics and logs as in etcd |
 //! | `methods`, `error`, `fetch`, `threads`, `os` | the table of methods, errors of requests, an HTTP client, helpers |
@@ -20,6 +21,7 @@ pub mod api;
 pub mod auth;
 mod cli;
 pub mod config;
+pub mod diagnostics;
 mod error;
 mod fetch;
 pub mod logging;

@@ -66,6 +66,11 @@ macro_rules! methods {
                 match self { $(Self::$variant => $name,)* }
             }
 
+            /// The service and the name, as in a path.
+            pub fn full_name(self) -> &'static str {
+                match self { $(Self::$variant => concat!($service, "/", $name),)* }
+            }
+
             /// Who may call it.
             pub(crate) fn rule(self) -> Rule {
                 match self { $(Self::$variant => Rule::$rule,)* }
@@ -73,7 +78,7 @@ macro_rules! methods {
 
             /// Whether learners serve at least some of its requests.
             pub fn is_for_learners(self) -> bool {
-                matches!(self, Self::Range | Self::Status | Self::Snapshot)
+                matches!(self, Self::Range | Self::Status | Self::Snapshot | Self::Activity)
             }
 
             /// Whether it is a stream.
@@ -136,6 +141,7 @@ methods! {
     Resign: "v3electionpb.Election" / "Resign" Unary Keys;
     HealthCheck: "grpc.health.v1.Health" / "Check" Unary Anyone;
     HealthWatch: "grpc.health.v1.Health" / "Watch" ServerStream Anyone;
+    Activity: "castdpb.Diagnostics" / "Activity" Unary Admin;
 }
 
 /// The error text of grpc-go for an unknown path.
@@ -166,13 +172,13 @@ mod tests {
     }
 
     #[test]
-    fn learners_serve_three_methods() {
+    fn learners_serve_only_reads_of_their_own_state() {
         let names: Vec<&str> = Method::ALL
             .iter()
             .filter(|method| method.is_for_learners())
             .map(|m| m.name())
             .collect();
-        assert_eq!(names, ["Range", "Status", "Snapshot"]);
+        assert_eq!(names, ["Range", "Status", "Snapshot", "Activity"]);
     }
 
     #[test]

@@ -28,6 +28,7 @@ pub mod compactor;
 pub mod lease_manager;
 pub mod mvcc;
 pub mod peer_transport;
+pub mod prefix;
 pub mod proposer;
 pub mod quota;
 pub mod raft_node;
@@ -35,6 +36,7 @@ pub mod shared;
 #[cfg(any(test, feature = "sim"))]
 pub mod sim;
 pub mod snapshot;
+pub mod summary;
 pub mod wal_writer;
 pub mod watch_hub;
 

@@ -12,7 +12,7 @@ use tokio::sync::oneshot;
 use crate::auth::Caller;
 use crate::cluster::MemberChange;
 use crate::log_entry::{conf_change, encode_request};
-use crate::mvcc::{Applied, Reply, ReplySender};
+use crate::mvcc::{Applied, CommitNotice, Reply, ReplySender};
 use crate::raft_node::{Propose, ProposeMembers, RaftMessage, ReadReply};
 use crate::shared::{Credits, Error, Mailbox, Permit};
 
@@ -52,9 +52,20 @@ impl Proposer {
     /// [`Error::TooManyRequests`] at once when too many requests are pending; the error of the
     /// operation when it is applied; [`Error::Stopped`] when the member stops.
     pub async fn propose(&self, caller: &Caller, op: Op) -> Result<Applied, Error> {
+        self.propose_with_notice(caller, op, None).await
+    }
+
+    /// As [`Self::propose`], and reports the commit to `committed`.
+    pub(crate) async fn propose_with_notice(
+        &self,
+        caller: &Caller,
+        op: Op,
+        committed: Option<CommitNotice>,
+    ) -> Result<Applied, Error> {
         let (id, data) = self.encode(caller, op);
         let permit = self.acquire_permit(data.len())?;
         self.send(Some(permit), |reply| {
+            let reply = reply.with_commit_notice(committed);
             RaftMessage::Propose(Propose { id, data, only_in_term: None, reply })
         })
         .await

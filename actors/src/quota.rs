@@ -15,16 +15,28 @@ pub const LEASE_COST_BYTES: u64 = 64;
 pub struct Quota {
     /// The store must stay below this size. `None`: no limit.
     pub max_bytes: Option<u64>,
+    /// The member defragments by itself when this many bytes are unused. Unused bytes then do not
+    /// count against the quota. `None`: only clients start a defragmentation.
+    pub unused_bytes_max: Option<u64>,
 }
 
 impl Quota {
-    /// Whether a store of `size_bytes` has room for a request that costs `cost_bytes`. Requests
-    /// without cost are always admitted: deletions must work when the store is full.
-    pub fn admits(self, size_bytes: u64, cost_bytes: u64) -> bool {
+    /// Whether a store with this size and size in use has room for a request that costs `cost_bytes`.
+    /// Requests without cost are always admitted: deletions must work when the store is full.
+    pub fn admits(self, (size_bytes, in_use_bytes): (u64, u64), cost_bytes: u64) -> bool {
+        let size_bytes = if self.unused_bytes_max.is_some() { in_use_bytes } else { size_bytes };
         match self.max_bytes {
             Some(max) if cost_bytes > 0 => size_bytes.saturating_add(cost_bytes) < max,
             _ => true,
         }
+    }
+
+    /// Whether the member should defragment a store with this size and size in use: when enough is
+    /// unused, and when anything is unused in a store above nine tenths of the quota.
+    pub fn wants_defragmentation(self, (size_bytes, in_use_bytes): (u64, u64)) -> bool {
+        let Some(unused_bytes_max) = self.unused_bytes_max else { return false };
+        let is_almost_full = self.max_bytes.is_some_and(|max| size_bytes >= max / 10 * 9);
+        size_bytes - in_use_bytes >= if is_almost_full { 1 } else { unused_bytes_max }
     }
 
     /// The quota in etcd's form: -1 for no limit.
@@ -65,11 +77,23 @@ mod tests {
 
     #[test]
     fn quota_admits_requests_that_keep_store_below_it() {
-        let quota = Quota { max_bytes: Some(10) };
-        assert!(quota.admits(8, 1));
-        assert!(!quota.admits(9, 1), "the store must stay below the quota");
-        assert!(quota.admits(1000, 0), "no cost");
-        assert!(Quota::default().admits(u64::MAX, u64::MAX));
+        let quota = Quota { max_bytes: Some(10), unused_bytes_max: None };
+        assert!(quota.admits((8, 0), 1));
+        assert!(!quota.admits((9, 0), 1), "the store must stay below the quota");
+        assert!(quota.admits((1000, 0), 0), "no cost");
+        assert!(Quota::default().admits((u64::MAX, 0), u64::MAX));
+    }
+
+    #[test]
+    fn unused_bytes_are_freed_instead_of_counted() {
+        let quota = Quota { max_bytes: Some(1000), unused_bytes_max: Some(300) };
+        assert!(quota.admits((2000, 998), 1) && !quota.admits((2000, 999), 1));
+        for (sizes, wanted) in
+            [((500, 201), false), ((500, 200), true), ((900, 899), true), ((900, 900), false)]
+        {
+            assert_eq!(quota.wants_defragmentation(sizes), wanted, "{sizes:?}");
+        }
+        assert!(!Quota::default().wants_defragmentation((u64::MAX, 0)));
     }
 
     #[test]

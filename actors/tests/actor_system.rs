@@ -283,8 +283,10 @@ async fn disarm(actors: &ActorSystem) {
 #[actix::test]
 async fn applied_write_above_quota_raises_alarm_again_after_disarm_but_not_in_replay() {
     let dir = tempfile::tempdir().unwrap();
-    let config =
-        || ActorSystemConfig { quota: Quota { max_bytes: Some(2000) }, ..config(NO_CHECKPOINTS) };
+    let config = || ActorSystemConfig {
+        quota: Quota { max_bytes: Some(2000), ..Quota::default() },
+        ..config(NO_CHECKPOINTS)
+    };
     let (actors, running) = start_with(dir.path(), &config());
     actors.read_index().await.expect("the only member leads");
     for _ in 0..2 {

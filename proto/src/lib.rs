@@ -10,7 +10,7 @@
 //! | [`mvccpb`] | key-value pairs and their events |
 //! | [`authpb`] | users, roles, permissions |
 //! | [`v3lockpb`], [`v3electionpb`] | the services Lock and Election |
-//! | [`castdpb`] | the peer protocol |
+//! | [`castdpb`] | the peer protocol, and the service Diagnostics |
 //!
 //! For a service `X`, `x_server` contains the trait to implement and its server, `x_client` the
 //! client. A `oneof f` of message `M` is the enum `m::F`.
@@ -55,7 +55,7 @@ pub mod v3electionpb {
     tonic::include_proto!("v3electionpb");
 }
 
-/// The peer protocol.
+/// The peer protocol, and the service Diagnostics.
 #[allow(missing_docs, unreachable_pub, unused_qualifications, clippy::all)]
 #[allow(clippy::needless_pass_by_value, clippy::redundant_clone)]
 pub mod castdpb {

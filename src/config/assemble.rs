@@ -9,6 +9,7 @@ use super::go::GoDuration;
 use super::initial_cluster::InitialCluster;
 use super::model::{
     ClusterState, Config, Discovery, DiscoveryService, KeepAlive, Listen, MetricsDetail,
+    TraceOptions,
 };
 use super::settings::Settings;
 use super::table::{self, Support};
@@ -16,7 +17,7 @@ use super::tls;
 use super::url::Url;
 use super::value::Value;
 use super::{checks, gates};
-use crate::logging::{LogConfig, Notice};
+use crate::logging::{Level, LogConfig, Notice};
 use castd_client::Credentials;
 use castd_tls::TlsOptions;
 use std::path::PathBuf;
@@ -58,6 +59,9 @@ pub(crate) fn assemble(
         listen: listen(settings),
         max_wals: settings.uint("max-wals"),
         quota_backend_bytes: quota_bytes(settings),
+        auto_defrag_threshold_bytes: Some(settings.uint("auto-defrag-threshold-megabytes"))
+            .filter(|megabytes| *megabytes > 0)
+            .map(|megabytes| megabytes.saturating_mul(1 << 20)),
         memory_budget: Some(settings.uint("memory-budget")).filter(|bytes| *bytes > 0),
         cores: cores(settings)?,
         max_txn_ops: settings.uint("max-txn-ops"),
@@ -86,6 +90,8 @@ pub(crate) fn assemble(
         auto_compaction: checks::auto_compaction(settings, notices)?,
         tls: tls::tls(settings, notices)?,
         auth: auth(settings, notices)?,
+        enable_pprof: settings.bool("enable-pprof") || log.level == Level::Debug,
+        traces: traces(settings)?,
         log,
         metrics: metrics(settings, notices),
         initial_corrupt_check: is_enabled(gates::INITIAL_CORRUPT_CHECK),
@@ -109,6 +115,22 @@ pub(crate) fn assemble(
         notices: Vec::new(),
     };
     Ok(config)
+}
+
+fn traces(settings: &Settings) -> Result<Option<TraceOptions>, String> {
+    if !settings.bool("enable-distributed-tracing") {
+        return Ok(None);
+    }
+    let rate = settings.int("distributed-tracing-sampling-rate");
+    let samples_per_million = u32::try_from(rate).ok().filter(|rate| *rate <= 1_000_000);
+    let invalid =
+        || format!("--distributed-tracing-sampling-rate[{rate}] should be from 0 to 1000000");
+    Ok(Some(TraceOptions {
+        address: settings.text("distributed-tracing-address").to_owned(),
+        service_name: settings.text("distributed-tracing-service-name").to_owned(),
+        instance_id: settings.text("distributed-tracing-instance-id").to_owned(),
+        samples_per_million: samples_per_million.ok_or_else(invalid)?,
+    }))
 }
 
 fn listen(settings: &Settings) -> Listen {

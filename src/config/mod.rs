@@ -38,7 +38,7 @@ pub use help::{CASTD_VERSION, ETCD_VERSION, GIT_SHA, SECTIONS};
 pub use initial_cluster::InitialCluster;
 pub use model::{
     AuthConfig, AutoCompaction, ClusterState, Config, Discovery, DiscoveryService, Feature,
-    KeepAlive, Listen, MetricsDetail, TlsConfig, TokenKind,
+    KeepAlive, Listen, MetricsDetail, TlsConfig, TokenKind, TraceOptions,
 };
 pub use redact::redact_arguments;
 pub use table::{FileKey, Flag, Section, Support, Versions, all as all_flags, find as find_flag};

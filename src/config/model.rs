@@ -35,6 +35,8 @@ pub struct Config {
     pub max_wals: u64,
     /// The space quota in bytes; `None` is unlimited.
     pub quota_backend_bytes: Option<u64>,
+    /// The member defragments by itself when this many bytes are unused; `None` if it does not.
+    pub auto_defrag_threshold_bytes: Option<u64>,
     /// `--memory-budget`; `None` for the default.
     pub memory_budget: Option<u64>,
     /// `--cores`; `None` for those of the process.
@@ -99,6 +101,10 @@ pub struct Config {
     pub log: LogConfig,
     /// The detail of `/metrics`.
     pub metrics: MetricsDetail,
+    /// Whether CPU profiles are served: with `--enable-pprof`, and as in etcd at the level `debug`.
+    pub enable_pprof: bool,
+    /// The export of traces, if it is enabled.
+    pub traces: Option<TraceOptions>,
     /// The values of all feature gates, including `AllAlpha` and `AllBeta`.
     pub features: Vec<Feature>,
     /// Whether a restarted member compares its store with its peers' before it serves clients.
@@ -124,6 +130,19 @@ pub struct Config {
 
     /// Log lines about the configuration, to be written once the logger is open.
     pub notices: Vec<Notice>,
+}
+
+/// The settings of `--enable-distributed-tracing`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct TraceOptions {
+    /// `host:port` of a collector that receives OTLP over gRPC without TLS.
+    pub address: String,
+    /// The attribute `service.name`.
+    pub service_name: String,
+    /// The attribute `service.instance.id`; left out if it is empty.
+    pub instance_id: String,
+    /// How many of a million calls are traced, of those whose client has not decided it.
+    pub samples_per_million: u32,
 }
 
 /// The settings of TLS.

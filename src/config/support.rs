@@ -5,7 +5,7 @@
 
 use super::gates::{self, GATES, Gate};
 use super::settings::{Setting, Settings};
-use super::table::{Section, Support};
+use super::table::Support;
 use crate::logging::Notice;
 
 /// Refused settings that etcd ignores once the member has data.
@@ -14,16 +14,11 @@ const ONLY_AT_BOOTSTRAP: [&str; 2] = ["proxy", "discovery-proxy"];
 /// Returns the warnings about settings without effect. Fails with all refused settings.
 pub(super) fn check(settings: &Settings, has_data: bool) -> Result<Vec<Notice>, String> {
     let (mut warnings, mut errors) = (gate_warnings(settings)?, Vec::new());
-    let mut has_tracing_warning = false;
     for setting in settings.iter().filter(|setting| settings.is_set(setting.flag.name)) {
         let flag = setting.flag;
         match judge(setting, settings, has_data) {
             Verdict::Accept => {}
-            Verdict::Warn(_) if flag.section == Section::Tracing && has_tracing_warning => {}
-            Verdict::Warn(warning) => {
-                has_tracing_warning |= flag.section == Section::Tracing;
-                warnings.push(warning.with("flag-name", flag.name));
-            }
+            Verdict::Warn(warning) => warnings.push(warning.with("flag-name", flag.name)),
             Verdict::Refuse(reason) => {
                 let name = setting.name_as_set();
                 errors.push(format!("{name} is not supported by castd: {reason}"));

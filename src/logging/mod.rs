@@ -39,6 +39,7 @@ pub use logger::{LogError, Logger};
 pub use notice::Notice;
 pub use rotation::LogRotation;
 pub use settings::{Format, LogConfig, Output};
+pub(crate) use timestamp::format_time;
 
 /// The target of events with level `fatal`, after which the process exits.
 pub const FATAL: &str = "castd::fatal";

@@ -15,6 +15,13 @@ pub(super) fn write_local(time: SystemTime, out: &mut String) {
     write_at(micros, local_offset(micros.div_euclid(1_000_000)), out);
 }
 
+/// `time` as in the field `ts`.
+pub(crate) fn format_time(time: SystemTime) -> String {
+    let mut text = String::new();
+    write_local(time, &mut text);
+    text
+}
+
 /// `time` as lumberjack writes it into the name of a rotated file:
 /// `2026-11-22T08-18-48.123`, in UTC or in local time.
 pub(super) fn in_file_name(time: SystemTime, local: bool) -> String {

@@ -19,7 +19,11 @@ const LEADER_CHANGES: MetricDesc = MetricDesc::counter(
 );
 const SLOW_READ_INDEXES: MetricDesc = MetricDesc::counter(
     "etcd_server_slow_read_indexes_total",
-    "Read index requests that were retried because no response came.",
+    "Read index requests that timed out, and responses that came too late.",
+);
+const FAILED_READ_INDEXES: MetricDesc = MetricDesc::counter(
+    "etcd_server_read_indexes_failed_total",
+    "Read index requests that failed because the leader changed.",
 );
 const REFUSED_APPENDS: MetricDesc = MetricDesc::counter(
     "castd_raft_refused_appends_total",
@@ -77,12 +81,13 @@ const BUSY: MetricDesc = MetricDesc::counter(
     "Time spent processing the messages of a mailbox.",
 );
 
-const METRICS: [MetricDesc; 27] = [
+const METRICS: [MetricDesc; 28] = [
     HAS_LEADER,
     IS_LEADER,
     IS_LEARNER,
     LEADER_CHANGES,
     SLOW_READ_INDEXES,
+    FAILED_READ_INDEXES,
     REFUSED_APPENDS,
     COMMITTED,
     APPLIED,
@@ -168,6 +173,7 @@ fn raft_metrics(raft: &RaftStatus, is_learner: bool) -> Vec<MetricFamily> {
         IS_LEARNER.with_value(bool_value(is_learner)),
         LEADER_CHANGES.with_value(raft.leader_changes as f64),
         SLOW_READ_INDEXES.with_value(raft.slow_read_indexes as f64),
+        FAILED_READ_INDEXES.with_value(raft.failed_read_indexes as f64),
         REFUSED_APPENDS.with_value(raft.refused_appends as f64),
         COMMITTED.with_value(raft.committed as f64),
     ]

@@ -30,6 +30,11 @@ const CODES: [&str; 17] = [
     "Unauthenticated",
 ];
 
+/// The name of a status code, as Go writes it.
+pub(crate) fn code_name(code: usize) -> &'static str {
+    CODES.get(code).unwrap_or(&"Unknown")
+}
+
 /// Number of client versions with their own counters. Limited, as clients choose the text.
 const MAX_VERSIONS: usize = 64;
 

@@ -10,15 +10,18 @@ mod families;
 mod features;
 mod process;
 mod services;
+mod v2;
 
 use prometheus::core::Collector;
 use prometheus::{IntCounter, IntGauge, Registry};
 
 pub use actor_system::ActorSystemCollector;
 pub use calls::CallMetrics;
+pub(crate) use calls::code_name;
 pub use features::register_features;
 pub use process::{Memory, ProcessCollector, descriptor_limit};
 pub use services::{RequestKind, ServiceMetrics};
+pub(crate) use v2::{V2Collector, V2Reads};
 
 /// The metrics of the network services.
 pub struct Metrics {
@@ -26,6 +29,11 @@ pub struct Metrics {
     pub calls: CallMetrics,
     /// Proposals, reads, health checks.
     pub services: ServiceMetrics,
+}
+
+/// The text of `/metrics`. Reads files in `/proc`, so it needs a thread that may block.
+pub(crate) fn gather_text(registry: &Registry) -> prometheus::Result<String> {
+    prometheus::TextEncoder::new().encode_to_string(&registry.gather())
 }
 
 impl Metrics {

@@ -10,6 +10,18 @@ use super::families::MetricDesc;
 const USED: MetricDesc = MetricDesc::gauge("os_fd_used", "Open file descriptors.");
 const LIMIT: MetricDesc =
     MetricDesc::gauge("os_fd_limit", "File descriptors the process may open.");
+const MEMORY_MAX: MetricDesc = MetricDesc::gauge(
+    "process_virtual_memory_max_bytes",
+    "Virtual memory that the process may have, in bytes.",
+);
+const RECEIVED: MetricDesc = MetricDesc::counter(
+    "process_network_receive_bytes_total",
+    "Bytes of IP packets received in the network namespace of the process.",
+);
+const TRANSMITTED: MetricDesc = MetricDesc::counter(
+    "process_network_transmit_bytes_total",
+    "Bytes of IP packets sent in the network namespace of the process.",
+);
 
 /// Collects the metrics of this process on each scrape.
 pub struct ProcessCollector {
@@ -23,8 +35,8 @@ impl ProcessCollector {
     /// # Errors
     /// Never, as long as the metric names are valid.
     pub fn new() -> prometheus::Result<Self> {
-        let descs =
-            [USED, LIMIT].iter().map(MetricDesc::desc).collect::<prometheus::Result<_>>()?;
+        let all = [USED, LIMIT, MEMORY_MAX, RECEIVED, TRANSMITTED];
+        let descs = all.iter().map(MetricDesc::desc).collect::<prometheus::Result<_>>()?;
         Ok(Self { process: process_collector::ProcessCollector::for_self(), descs })
     }
 }
@@ -52,8 +64,21 @@ impl Collector for ProcessCollector {
                 .map(|metric| metric.get_gauge().get_value());
             families.extend(value.map(|value| desc.with_value(value)));
         }
+        let memory_max = rustix::process::getrlimit(rustix::process::Resource::As).current;
+        families.push(MEMORY_MAX.with_value(memory_max.unwrap_or(u64::MAX) as f64));
+        let netstat = std::fs::read_to_string("/proc/self/net/netstat").unwrap_or_default();
+        for (name, desc) in [("InOctets", RECEIVED), ("OutOctets", TRANSMITTED)] {
+            families.extend(ip_counter(&netstat, name).map(|value| desc.with_value(value)));
+        }
         families
     }
+}
+
+/// A counter of `/proc/net/netstat`, where a line of values follows each line of names.
+fn ip_counter(netstat: &str, name: &str) -> Option<f64> {
+    let mut lines = netstat.lines().filter_map(|line| line.strip_prefix("IpExt: "));
+    let mut counters = lines.next()?.split(' ').zip(lines.next()?.split(' '));
+    counters.find(|(found, _)| *found == name)?.1.parse().ok()
 }
 
 /// The file descriptor limit of the process; `None` is unlimited.

@@ -58,9 +58,10 @@ pub struct ServiceMetrics {
     pub proposals_pending: IntGauge,
     /// Number of failed proposals.
     pub proposals_failed: IntCounter,
-    read_indexes_failed: IntCounter,
-    /// Number of range requests served by this member.
-    pub ranges: IntCounter,
+    /// Number of slow requests, by the stage that took longest.
+    pub slow_requests: IntCounterVec,
+    /// Number of reads that run on the read threads.
+    pub long_reads: IntGauge,
     /// Number of successful `/health` requests.
     pub health_success: IntCounter,
     /// Number of failed `/health` requests.
@@ -85,6 +86,10 @@ impl ServiceMetrics {
             prometheus::opts!("etcd_server_healthchecks_total", "Health checks by result.");
         let streams =
             prometheus::opts!("etcd_network_server_stream_failures_total", "Failed streams.");
+        let slow = prometheus::opts!(
+            "castd_slow_requests_total",
+            "Requests that took longer than --warning-unary-request-duration, by their longest stage."
+        );
         Ok(Self {
             requests: requests(registry)?,
             range_seconds: range_seconds(registry)?,
@@ -96,14 +101,14 @@ impl ServiceMetrics {
             proposals_failed: counter(
                 registry,
                 "etcd_server_proposals_failed_total",
-                "Failed proposals.",
+                "Proposals that failed, or whose client stopped waiting.",
             )?,
-            read_indexes_failed: counter(
+            slow_requests: register(registry, IntCounterVec::new(slow, &["stage"])?)?,
+            long_reads: gauge(
                 registry,
-                "etcd_server_read_indexes_failed_total",
-                "Failed read index requests.",
+                "etcd_mvcc_db_open_read_transactions",
+                "Long reads, hashes and backups that are running.",
             )?,
-            ranges: counter(registry, "etcd_mvcc_range_total", "Ranges served by this member.")?,
             health_success: counter(
                 registry,
                 "etcd_server_health_success",
@@ -149,11 +154,6 @@ impl ServiceMetrics {
     /// Records the duration of reading a range, without the time before the read.
     pub fn record_range(&self, success: bool, took: Duration) {
         self.range_seconds[usize::from(success)].observe(took.as_secs_f64());
-    }
-
-    /// Counts a failed read index request.
-    pub fn record_read_index_failure(&self) {
-        self.read_indexes_failed.inc();
     }
 
     /// Records the result of the check `name` of `endpoint`.

@@ -28,6 +28,7 @@ use super::options::server_options;
 use super::peers::{PeerError, check_before_migration};
 use super::{descriptors, memory, tls, v2_expiry, version};
 use crate::config::{self, Config, Discovery, ETCD_VERSION};
+use crate::diagnostics::Traces;
 use crate::logging::FATAL;
 use crate::metrics::register_features;
 use crate::os::notify_ready;
@@ -169,6 +170,7 @@ pub async fn run(config: Config) -> Result<StopReason, RunError> {
     );
     // Peers are served immediately, as electing a leader needs them.
     let handles = network_arbiters(&running, cores(&config));
+    options.services.traces = start_traces(&config);
     let server = serve(listeners, &actors, &registry, &options, &handles)?;
     let stop_reason = tokio::select! {
         stop_reason = wait_for_stop(&actors, &mut signals) => stop_reason,
@@ -180,11 +182,24 @@ pub async fn run(config: Config) -> Result<StopReason, RunError> {
     };
     let was_serving = server.is_accepting_clients();
     stop(&actors, server, running, stop_reason, &config).await;
+    if let Some(traces) = options.services.traces {
+        traces.stop().await;
+    }
     match stop_reason {
         // It was removed before this start.
         StopReason::Removed if !was_serving => Err(RunError::Removed),
         stop_reason => Ok(stop_reason),
     }
+}
+
+/// As in etcd, a member also serves if it cannot send its traces.
+fn start_traces(config: &Config) -> Option<Traces> {
+    let options = config.traces.as_ref()?;
+    let traces = Traces::start(options)
+        .inspect_err(|error| tracing::warn!(%error, "distributed tracing is disabled"))
+        .ok()?;
+    tracing::info!(address = options.address, "distributed tracing setup enabled");
+    Some(traces)
 }
 
 /// Takes over the data of etcd, if there is any. An interrupted migration is continued or started
@@ -281,7 +296,10 @@ fn actor_system_config(
             strict: config.strict_reconfig_check,
             max_learners: config.max_learners,
         },
-        quota: Quota { max_bytes: config.quota_backend_bytes },
+        quota: Quota {
+            max_bytes: config.quota_backend_bytes,
+            unused_bytes_max: config.auto_defrag_threshold_bytes,
+        },
         slow_apply: config.warning_apply_duration,
         snapshot_count: config.snapshot_count,
         catchup_entries: config.snapshot_catchup_entries,

@@ -226,6 +226,7 @@ fn setup_timeout(
 /// needs its permit.
 pub(super) async fn serve(
     socket: Socket,
+    remote: Option<SocketAddr>,
     certificate: Option<Certificate>,
     role: Role,
     shared: Arc<ConnectionContext>,
@@ -239,7 +240,7 @@ pub(super) async fn serve(
     let connection = Connection {
         role,
         is_encrypted: socket.is_encrypted(),
-        services: Arc::new(shared.services.for_connection(common_name)),
+        services: Arc::new(shared.services.for_connection(remote, common_name)),
         websocket: websocket.clone(),
     };
     let keepalive_min_time = shared.keepalive_min_time(role, connection.is_encrypted);

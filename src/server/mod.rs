@@ -43,7 +43,7 @@ use tokio::sync::{mpsc, watch};
 use tonic::service::Routes;
 
 use crate::api::http::HttpServices;
-use crate::metrics::{ActorSystemCollector, Metrics, ProcessCollector};
+use crate::metrics::{ActorSystemCollector, Metrics, ProcessCollector, V2Collector};
 use crate::services::{LeaderMonitor, Phase, Services};
 use connection::ConnectionContext;
 use connection_limits::{ConnectionLimiters, ConnectionPermit};
@@ -125,9 +125,12 @@ pub fn serve(
         actors.clone(),
         options.services.clone(),
         register_metrics(actors, registry, options)?,
+        registry.clone(),
         phase_receiver,
         &leader_monitor,
     );
+    registry
+        .register(Box::new(V2Collector::new(actors.clone(), Arc::clone(&services.v2_reads))?))?;
     let workers: Vec<Worker> = arbiters
         .iter()
         .enumerate()
@@ -135,7 +138,7 @@ pub fn serve(
             let (actors, batcher) = actors.with_request_batcher(thread);
             arbiter.spawn(batcher.run());
             let peer_grpc = actors.peer_grpc_routes();
-            let services = services.with_actors(actors);
+            let services = services.for_thread(actors);
             let context = Arc::new(connection_context(services, peer_grpc, registry, options));
             Worker { arbiter: arbiter.clone(), context }
         })
@@ -330,7 +333,7 @@ impl Acceptor {
                 ))
                 .await;
                 if let Some((socket, certificate)) = accepted {
-                    connection::serve(socket, certificate, role, context, permit).await;
+                    connection::serve(socket, remote, certificate, role, context, permit).await;
                 }
                 drop(guard);
             });

@@ -8,12 +8,12 @@ use castd_actors::{Applied, Error};
 use castd_proto::etcdserverpb::ResponseHeader;
 use castd_proto::etcdserverpb::internal_raft_request::Op;
 use futures::FutureExt;
-use prometheus::IntGauge;
 
 use super::Services;
 use crate::auth::Tokens;
+use crate::diagnostics::{CallRecord, Stage};
 use crate::methods::Rule;
-use crate::metrics::RequestKind;
+use crate::metrics::{RequestKind, ServiceMetrics};
 
 /// Bytes that a proposal adds to the request in it: header, tag and length.
 const PROPOSAL_OVERHEAD_BYTES: usize = 15;
@@ -22,6 +22,8 @@ const PROPOSAL_OVERHEAD_BYTES: usize = 15;
 #[derive(Clone)]
 pub(crate) struct Call {
     pub(crate) services: Arc<Services>,
+    /// The stages of the call, and what it is about.
+    pub(crate) record: Arc<CallRecord>,
     /// Whether this member is a learner, which serves few requests.
     pub(crate) is_learner: bool,
     /// The client's timeout, if it has set one.
@@ -33,7 +35,14 @@ pub(crate) struct Call {
 impl Call {
     /// A request of this member itself.
     pub(crate) fn internal(services: &Arc<Services>) -> Self {
-        Self { services: Arc::clone(services), is_learner: false, timeout: None, token: None }
+        let record = CallRecord::unreported(&services.observer);
+        Self {
+            services: Arc::clone(services),
+            record,
+            is_learner: false,
+            timeout: None,
+            token: None,
+        }
     }
 
     /// # Errors
@@ -72,10 +81,12 @@ impl Call {
                 found.map(Caller::current)
             }
         };
-        caller.ok_or_else(|| {
+        let Some(caller) = caller else {
             tracing::warn!("invalid auth token");
-            Error::InvalidAuthToken
-        })
+            return Err(Error::InvalidAuthToken);
+        };
+        self.record.set_user(&caller.username);
+        Ok(caller)
     }
 
     /// What the client may do now.
@@ -146,50 +157,57 @@ impl Call {
         };
         // If users or roles change before the entry is applied, the client has to retry.
         let caller = caller.at(revision);
-        let started = Instant::now();
-        let metrics = &services.metrics.services;
-        metrics.proposals_pending.inc();
-        let _pending = PendingProposal(&metrics.proposals_pending);
+        let (started, committed) = self.record.enter_raft();
+        let mut pending = PendingProposal::new(&services.metrics.services);
         // Raft gives up a proposal that is not committed in time. A physical compaction is
         // answered when its work is done, however long that takes.
         let is_physical = matches!(&op, Op::Compaction(request) if request.physical);
-        let proposing = services.actors.propose(&caller, op);
+        let proposing = services.actors.propose_with_notice(&caller, op, Some(committed));
         let result = match is_physical {
             true => proposing.await,
             false => self.with_timeout(proposing).await,
         };
         let failed = matches!(&result, Err(error) if is_proposal_failure(*error));
-        if failed && !matches!(result, Err(Error::TooManyRequests)) {
-            metrics.proposals_failed.inc();
-        }
-        self.record_latency(kind, !failed, started.elapsed());
+        pending.has_failed = failed && !matches!(result, Err(Error::TooManyRequests));
+        self.record_latency(kind, !failed, started);
         result
     }
 
-    /// Records the latency of a request, and logs it when it is high.
-    pub(super) fn record_latency(&self, kind: RequestKind, succeeded: bool, latency: Duration) {
-        self.services.metrics.services.record_request(kind, succeeded, latency);
-        if latency > self.services.options.slow_request {
-            tracing::warn!(
-                request_type = ?kind,
-                time_spent = ?latency,
-                succeeded,
-                "request stats"
-            );
-        }
+    /// Records the latency of a request. One that has failed stays in the stage where it did.
+    pub(super) fn record_latency(&self, kind: RequestKind, succeeded: bool, started: Instant) {
+        let now = if succeeded { self.record.enter(Stage::Handler) } else { Instant::now() };
+        self.services.metrics.services.record_request(kind, succeeded, now - started);
     }
 
-    /// Waits until the newest view contains everything that is committed now. Returns the time
-    /// at which it did.
+    /// Waits until the newest view contains everything that is committed now.
     ///
     /// # Errors
     /// `Timeout`, or the error of the read index.
-    pub(super) async fn read_index(&self) -> Result<Instant, Error> {
-        let result = self.with_timeout(self.services.actors.read_index()).await;
-        if result.is_err() {
-            self.services.metrics.services.record_read_index_failure();
+    pub(super) async fn read_index(&self) -> Result<(), Error> {
+        self.record.enter(Stage::ReadIndex);
+        self.with_timeout(self.services.actors.read_index()).await?;
+        self.record.enter(Stage::Handler);
+        Ok(())
+    }
+
+    /// Prepares a read: a linearizable one waits as in [`Self::read_index`]. Returns when the
+    /// preparation began and when it ended.
+    ///
+    /// # Errors
+    /// As [`Self::read_index`], after recording them for a request of this kind.
+    pub(super) async fn begin_read(
+        &self,
+        kind: RequestKind,
+        is_serializable: bool,
+    ) -> Result<(Instant, Instant), Error> {
+        if is_serializable {
+            let now = self.record.enter(Stage::Read);
+            return Ok((now, now));
         }
-        result.map(|()| Instant::now())
+        let started = self.record.enter(Stage::ReadIndex);
+        let confirmed = self.with_timeout(self.services.actors.read_index()).await;
+        confirmed.inspect_err(|_| self.record_latency(kind, false, started))?;
+        Ok((started, self.record.enter(Stage::Read)))
     }
 
     /// The header of a response that was read or applied at `revision`.
@@ -241,10 +259,24 @@ fn is_proposal_failure(error: Error) -> bool {
 }
 
 /// Counts a proposal as pending until it is dropped.
-struct PendingProposal<'a>(&'a IntGauge);
+struct PendingProposal<'a> {
+    metrics: &'a ServiceMetrics,
+    /// Stays true if the client stops waiting, which is a failure in etcd, too.
+    has_failed: bool,
+}
+
+impl<'a> PendingProposal<'a> {
+    fn new(metrics: &'a ServiceMetrics) -> Self {
+        metrics.proposals_pending.inc();
+        Self { metrics, has_failed: true }
+    }
+}
 
 impl Drop for PendingProposal<'_> {
     fn drop(&mut self) {
-        self.0.dec();
+        self.metrics.proposals_pending.dec();
+        if self.has_failed {
+            self.metrics.proposals_failed.inc();
+        }
     }
 }

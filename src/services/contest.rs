@@ -352,7 +352,8 @@ impl Events {
     ) -> Result<Self, ServiceError> {
         let start_revision = revision_of(header) + 1;
         let access = call.access().await?;
-        let (stream, responses) = call.services.actors.watch().await?;
+        let (stream, responses) =
+            call.services.actors.watch_as(call.record.client_name().into()).await?;
         let create = |(key, range_end)| {
             let watch = WatchCreateRequest { key, range_end, start_revision, ..Default::default() };
             StreamRequest::Create(watch, access.clone())

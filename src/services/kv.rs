@@ -8,6 +8,7 @@ use castd_actors::auth::Access;
 use castd_actors::block_file::MayWait;
 use castd_actors::mvcc::{Allowance, ReadError};
 use castd_actors::quota::{put_cost_bytes, txn_cost_bytes};
+use castd_actors::summary::Detail;
 use castd_actors::{Code, Error, Outcome, View};
 use castd_proto::etcdserverpb::internal_raft_request::Op;
 use castd_proto::etcdserverpb::request_op::Request;
@@ -22,23 +23,24 @@ use super::{Call, ServiceError, ServiceResult, Services, validate};
 use crate::metrics::RequestKind;
 
 pub(crate) async fn range(call: Call, request: RangeRequest) -> ServiceResult<RangeResponse> {
+    call.record.describe((&request).into());
     if !request.serializable {
         call.reject_learner()?;
     }
     validate::range(&request)?;
-    let started = Instant::now();
-    let result = read_range(&call, request).await;
-    call.record_latency(RequestKind::Range, result.is_ok(), started.elapsed());
+    let (started, confirmed) = call.begin_read(RequestKind::Range, request.serializable).await?;
+    let result = read_range(&call, request, confirmed).await;
+    call.record_latency(RequestKind::Range, result.is_ok(), started);
     result
 }
 
-async fn read_range(call: &Call, request: RangeRequest) -> ServiceResult<RangeResponse> {
-    let started = match request.serializable {
-        true => Instant::now(),
-        false => call.read_index().await?,
-    };
+async fn read_range(
+    call: &Call,
+    request: RangeRequest,
+    started: Instant,
+) -> ServiceResult<RangeResponse> {
     let caller = call.caller().await?;
-    let view = call.services.actors.view();
+    let (view, record) = (call.services.actors.view(), Arc::clone(&call.record));
     call.read(
         Cost::of(&view, [&request]),
         view,
@@ -47,6 +49,7 @@ async fn read_range(call: &Call, request: RangeRequest) -> ServiceResult<RangeRe
             let access = view.cluster().auth.access(&caller);
             let mut response =
                 read_view(services, view, &request, &access, wait, allowance, started)?;
+            record.set_response_count(response.count);
             response.header = Some(services.actors.header(view.revision()));
             Ok(response)
         },
@@ -70,12 +73,13 @@ fn read_view(
         // The read is repeated.
         return result;
     }
-    metrics.ranges.inc();
+    services.actors.store_counters().ranges.inc();
     metrics.record_range(result.is_ok(), started.elapsed());
     result
 }
 
 pub(crate) async fn put(call: Call, request: PutRequest) -> ServiceResult<PutResponse> {
+    call.record.describe((&request).into());
     call.check_quota(put_cost_bytes(&request)).await?;
     validate::put(&request)?;
     let applied = call.propose(RequestKind::Put, Op::Put(request)).await?;
@@ -88,16 +92,19 @@ pub(crate) async fn delete_range(
     call: Call,
     request: DeleteRangeRequest,
 ) -> ServiceResult<DeleteRangeResponse> {
+    call.record.describe((&request).into());
     validate::delete_range(&request)?;
     let applied = call.propose(RequestKind::DeleteRange, Op::DeleteRange(request)).await?;
     let Outcome::DeleteRange(mut response) = applied.outcome else {
         return Err(unexpected_outcome());
     };
+    call.record.set_response_count(response.deleted);
     response.header = call.header(applied.revision);
     call.complete(response, Response::ResponseDeleteRange, applied.deferred).await
 }
 
 pub(crate) async fn txn(call: Call, request: TxnRequest) -> ServiceResult<TxnResponse> {
+    call.record.describe((&request).into());
     call.check_quota(txn_cost_bytes(&request)).await?;
     validate::txn(&request, call.services.options.max_txn_ops)?;
     if all_ops(&request, |op| matches!(op, Request::RequestRange(_))) {
@@ -110,10 +117,9 @@ pub(crate) async fn txn(call: Call, request: TxnRequest) -> ServiceResult<TxnRes
 }
 
 async fn read_only_txn(call: &Call, request: TxnRequest) -> ServiceResult<TxnResponse> {
-    let started = Instant::now();
-    if !all_ops(&request, |op| matches!(op, Request::RequestRange(range) if range.serializable)) {
-        call.read_index().await?;
-    }
+    let is_serializable =
+        all_ops(&request, |op| matches!(op, Request::RequestRange(range) if range.serializable));
+    let (started, _) = call.begin_read(RequestKind::ReadonlyTxn, is_serializable).await?;
     let caller = call.caller().await?;
     let view = call.services.actors.view();
     let result = call
@@ -123,14 +129,16 @@ async fn read_only_txn(call: &Call, request: TxnRequest) -> ServiceResult<TxnRes
             Response::ResponseTxn,
             move |services, view, wait, allowance| {
                 let access = view.cluster().auth.access(&caller);
-                let mut response = view.read_txn(&request, &access, wait, allowance)?;
-                services.metrics.services.ranges.inc_by(response.responses.len() as u64);
+                let (mut response, ranges) = view.read_txn(&request, &access, wait, allowance)?;
+                let counters = services.actors.store_counters();
+                counters.ranges.inc_by(ranges);
+                counters.txns.inc_by(u64::from(ranges > 1));
                 response.header = Some(services.actors.header(view.revision()));
                 Ok(response)
             },
         )
         .await;
-    call.record_latency(RequestKind::ReadonlyTxn, result.is_ok(), started.elapsed());
+    call.record_latency(RequestKind::ReadonlyTxn, result.is_ok(), started);
     result
 }
 
@@ -159,6 +167,7 @@ pub(crate) async fn compact(
     call: Call,
     request: CompactionRequest,
 ) -> ServiceResult<CompactionResponse> {
+    call.record.describe(Detail::Compaction { revision: request.revision }.into());
     let applied = call.propose(RequestKind::Compaction, Op::Compaction(request)).await?;
     let Outcome::Compaction(mut response) = applied.outcome else {
         return Err(unexpected_outcome());
@@ -186,10 +195,10 @@ pub(crate) async fn check_read(services: &Arc<Services>, serializable: bool) -> 
         serializable,
         ..RangeRequest::default()
     };
-    let started = match serializable {
-        true => Instant::now(),
-        false => Call::internal(services).read_index().await?,
-    };
+    if !serializable {
+        Call::internal(services).read_index().await?;
+    }
+    let started = Instant::now();
     // It needs no values.
     let (view, mut allowance) = (services.actors.view(), Allowance::new(usize::MAX));
     read_view(services, &view, &request, &Access::unrestricted(), None, &mut allowance, started)

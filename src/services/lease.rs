@@ -2,6 +2,7 @@
 
 use castd_actors::Outcome;
 use castd_actors::quota::LEASE_COST_BYTES;
+use castd_actors::summary::Detail;
 use castd_proto::etcdserverpb::internal_raft_request::Op;
 use castd_proto::etcdserverpb::{
     LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse,
@@ -23,6 +24,7 @@ pub(crate) async fn grant(
     if request.id == 0 {
         request.id = call.services.lease_ids.next();
     }
+    call.record.describe(Detail::Lease { id: request.id }.into());
     let applied = call.propose(RequestKind::LeaseGrant, Op::LeaseGrant(request)).await?;
     let Outcome::LeaseGrant(mut response) = applied.outcome else {
         return Err(unexpected_outcome());
@@ -35,6 +37,7 @@ pub(crate) async fn revoke(
     call: Call,
     request: LeaseRevokeRequest,
 ) -> ServiceResult<LeaseRevokeResponse> {
+    call.record.describe(Detail::Lease { id: request.id }.into());
     let applied = call.propose(RequestKind::LeaseRevoke, Op::LeaseRevoke(request)).await?;
     let Outcome::LeaseRevoke(mut response) = applied.outcome else {
         return Err(unexpected_outcome());

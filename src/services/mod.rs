@@ -10,6 +10,7 @@
 //! [`ActorSystem`](castd_actors::ActorSystem). Never does: decide anything that depends on the
 //! order of the log, or keep state that a client can change.
 
+pub(crate) mod activity;
 pub(crate) mod auth;
 mod budget;
 mod call;

@@ -141,7 +141,7 @@ impl Task {
     }
 
     fn chunk(&mut self, part: Bytes) -> Chunk {
-        Chunk { parts: vec![part], responses: std::mem::take(&mut self.responses), deferred: None }
+        Chunk::new(vec![part], std::mem::take(&mut self.responses))
     }
 
     /// Waits for `event`, and keeps the view new meanwhile.

@@ -27,6 +27,7 @@ pub(crate) async fn range_stream(
     call: Call,
     request: RangeRequest,
 ) -> Result<Responses<Chunk>, ServiceError> {
+    call.record.describe((&request).into());
     validate::range_stream(&request)?;
     if !request.serializable {
         call.read_index().await?;
@@ -83,7 +84,7 @@ impl RangeReader {
 
     /// Plans the next page. Returns its `RangeResponse`, and whether it is the last one.
     fn plan(&mut self, view: &View, wait: MayWait) -> Result<(MessagePlan, bool), Error> {
-        self.call.services.metrics.services.ranges.inc();
+        self.call.services.actors.store_counters().ranges.inc();
         let access = view.cluster().auth.access(&self.caller);
         let (pairs, found) = loop {
             let (pairs, found) = view.plan_page(&self.request, &access, wait)?;

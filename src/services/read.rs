@@ -11,6 +11,7 @@ use prost::Message;
 use super::read_threads::Cost;
 use super::reply::SMALL_RESPONSE_BYTES;
 use super::{Call, Reply, ServiceError, ServiceResult, Services, pieces};
+use crate::diagnostics::Stage;
 
 /// Most bytes of pairs that are read at once. Larger responses are sent in pieces.
 const WHOLE_RESPONSE_BYTES: usize = 1 << 20;
@@ -112,6 +113,7 @@ impl Call {
         read: impl FnOnce(MayWait) -> Result<Read<M>, ServiceError> + Send + 'static,
     ) -> impl Future<Output = ServiceResult<M>> {
         Box::pin(async move {
+            self.record.enter(Stage::Read);
             match self.services.read_threads.run(cost, read).await?? {
                 Read::Whole(reply) => Ok(reply),
                 Read::Planned(view, plan) => {

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use castd_actors::View;
 use castd_actors::block_file::MayWait;
 use castd_proto::etcdserverpb::RangeRequest;
+use prometheus::IntGauge;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::ServiceError;
@@ -39,6 +40,8 @@ pub(super) enum Cost {
     Scan,
     /// The whole store, as fast as the client receives it.
     Snapshot,
+    /// All keys, for the operator. One runs at a time, and does not wait for the scans of clients.
+    Report,
 }
 
 impl Cost {
@@ -79,20 +82,33 @@ fn examines_all_keys(request: &RangeRequest) -> bool {
     request.sort_order != 0 || request.sort_target != 0 || has_revision_filter(request)
 }
 
+/// Counts a read as running until it is dropped.
+struct Running(IntGauge);
+
+impl Drop for Running {
+    fn drop(&mut self) {
+        self.0.dec();
+    }
+}
+
 /// The threads.
 pub(super) struct ReadThreads {
     threads: Threads,
     pages: Arc<Semaphore>,
     scans: Arc<Semaphore>,
     snapshots: Arc<Semaphore>,
+    reports: Arc<Semaphore>,
+    running: IntGauge,
 }
 
 impl ReadThreads {
-    pub(super) fn new() -> Self {
+    pub(super) fn new(running: IntGauge) -> Self {
         Self {
-            threads: Threads::new("read", PAGES_MAX + SCANS_MAX + SNAPSHOTS_MAX),
+            running,
+            threads: Threads::new("read", PAGES_MAX + SCANS_MAX + SNAPSHOTS_MAX + 1),
             pages: Arc::new(Semaphore::new(PAGES_MAX)),
             scans: Arc::new(Semaphore::new(SCANS_MAX)),
+            reports: Arc::new(Semaphore::new(1)),
             snapshots: Arc::new(Semaphore::new(SNAPSHOTS_MAX)),
         }
     }
@@ -115,6 +131,7 @@ impl ReadThreads {
             Cost::Short | Cost::Page => &self.pages,
             Cost::Scan => &self.scans,
             Cost::Snapshot => &self.snapshots,
+            Cost::Report => &self.reports,
         })
         .await
     }
@@ -129,6 +146,12 @@ impl ReadThreads {
         permit: OwnedSemaphorePermit,
         work: impl FnOnce(MayWait) -> T + Send + 'static,
     ) -> Result<T, ServiceError> {
-        self.threads.run(permit, || work(MayWait::on_this_thread())).await
+        self.running.inc();
+        let running = Running(self.running.clone());
+        let work = || {
+            let _running = running;
+            work(MayWait::on_this_thread())
+        };
+        self.threads.run(permit, work).await
     }
 }

@@ -40,7 +40,7 @@ impl<M: Message + Default> Reply<M> {
         let mut frame = prefix(length as u64)?;
         frame.reserve_exact(length);
         message.encode_raw(&mut frame);
-        let chunk = Chunk { parts: vec![budget.hold(frame)], responses: 1, deferred: None };
+        let chunk = Chunk::new(vec![budget.hold(frame)], 1);
         Ok(Self::Encoded(stream::once(ready(Ok(chunk))).boxed()))
     }
 

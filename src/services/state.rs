@@ -1,13 +1,14 @@
 //! What all requests share: the actor system, options, metrics and limits.
 
+use std::net::SocketAddr;
 use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
 use std::time::{Duration, SystemTime};
 
 use castd_actors::shared::ticks;
 use castd_actors::{ActorSystem, Error};
 use futures::StreamExt;
 use futures::future::BoxFuture;
+use prometheus::Registry;
 use tokio::sync::{Semaphore, watch};
 
 use super::budget::ResponseBudget;
@@ -16,7 +17,8 @@ use super::read_threads::ReadThreads;
 use super::reply::SEND_BYTES_MAX;
 use super::uploads::Uploads;
 use crate::auth::{Passwords, Tokens};
-use crate::metrics::Metrics;
+use crate::diagnostics::{self, Diagnostics, Observer, Traces};
+use crate::metrics::{Metrics, V2Reads};
 
 /// Bytes that a message may have beyond the largest request, as in etcd.
 const MESSAGE_OVERHEAD_BYTES: usize = 512 * 1024;
@@ -42,6 +44,10 @@ pub struct ServiceOptions {
     pub election_timeout: Duration,
     /// A request that takes longer is logged.
     pub slow_request: Duration,
+    /// A read that takes longer is logged as a slow apply.
+    pub slow_apply: Duration,
+    /// Receives the spans of calls.
+    pub traces: Option<Traces>,
     /// Whether to keep histograms of handling times for each method.
     pub extensive_metrics: bool,
     /// Whether a client without a token is the user in its certificate's common name
@@ -74,20 +80,14 @@ impl Default for ServiceOptions {
             max_txn_ops: 128,
             election_timeout: Duration::from_secs(1),
             slow_request: Duration::from_millis(300),
+            slow_apply: Duration::from_millis(100),
+            traces: None,
             extensive_metrics: false,
             accepts_certificates: false,
             tokens: Arc::new(Tokens::Simple),
             passwords: Arc::new(Passwords::new(10)),
         }
     }
-}
-
-/// Reads and watches of the v2 API on this member. Replicated changes are counted by the store.
-#[derive(Debug, Default)]
-pub(crate) struct ReadCounters {
-    pub(crate) succeeded: AtomicU64,
-    pub(crate) failed: AtomicU64,
-    pub(crate) watches: AtomicU64,
 }
 
 /// The phases of a shutdown.
@@ -107,6 +107,10 @@ pub struct Services {
     pub(crate) actors: ActorSystem,
     pub(crate) options: ServiceOptions,
     pub(crate) metrics: Arc<Metrics>,
+    /// All metrics of the member.
+    pub(super) registry: Registry,
+    /// Records the calls of this connection.
+    pub(crate) observer: Arc<Observer>,
     pub(super) lease_ids: Arc<LeaseIds>,
     pub(super) read_threads: Arc<ReadThreads>,
     pub(super) budget: ResponseBudget,
@@ -116,7 +120,7 @@ pub struct Services {
     /// The user in the certificate of this connection's client.
     pub(crate) common_name: Option<Arc<str>>,
     /// Reads through the v2 API.
-    pub(crate) v2_reads: Arc<ReadCounters>,
+    pub(crate) v2_reads: Arc<V2Reads>,
     pub(crate) started: SystemTime,
     /// The leader, and since when it is known.
     pub(crate) leader: watch::Receiver<(u64, SystemTime)>,
@@ -129,13 +133,23 @@ impl Services {
         actors: ActorSystem,
         options: ServiceOptions,
         metrics: Arc<Metrics>,
+        registry: Registry,
         phase: watch::Receiver<Phase>,
         leader_monitor: &LeaderMonitor,
     ) -> Self {
         let member_id = actors.identity().member_id;
+        let settings = diagnostics::Settings {
+            slow_request: options.slow_request,
+            slow_apply: options.slow_apply,
+            traces: options.traces.clone(),
+        };
+        let diagnostics =
+            Diagnostics::new(settings, Arc::clone(&metrics), actors.store_counters().clone());
         Self {
+            registry,
+            observer: diagnostics.add_thread(),
             lease_ids: Arc::new(LeaseIds::new(member_id, SystemTime::now())),
-            read_threads: Arc::new(ReadThreads::new()),
+            read_threads: Arc::new(ReadThreads::new(metrics.services.long_reads.clone())),
             uploads: Uploads::new(options.max_response_bytes, options.max_request_bytes),
             budget: ResponseBudget::new(options.max_response_bytes),
             large_responses: Arc::new(Semaphore::new(LARGE_RESPONSES_MAX)),
@@ -151,18 +165,23 @@ impl Services {
         }
     }
 
-    /// The same services over another handle of the actor system.
-    pub(crate) fn with_actors(&self, actors: ActorSystem) -> Self {
-        Self { actors, ..self.clone() }
+    /// The same services for one network thread, with its handle of the actor system.
+    pub(crate) fn for_thread(&self, actors: ActorSystem) -> Self {
+        Self { actors, observer: self.observer.diagnostics.add_thread(), ..self.clone() }
     }
 
     /// The same services for one connection, with its own limit of large responses, and the common name of
     /// the client's certificate if it has one.
-    pub(crate) fn for_connection(&self, common_name: Option<String>) -> Self {
+    pub(crate) fn for_connection(
+        &self,
+        remote: Option<SocketAddr>,
+        common_name: Option<String>,
+    ) -> Self {
         let common_name = common_name.filter(|_| self.options.accepts_certificates);
         let common_name = common_name.map(Arc::from);
         let large_responses = Arc::new(Semaphore::new(LARGE_RESPONSES_MAX));
-        Self { large_responses, common_name, ..self.clone() }
+        let observer = self.observer.for_connection(remote, common_name.as_ref());
+        Self { observer, large_responses, common_name, ..self.clone() }
     }
 
     /// Whether a request without a token would be made as the user of the client's certificate.

@@ -26,7 +26,10 @@ pub(crate) async fn watch(
     call: Call,
     requests: Requests<WatchRequest>,
 ) -> Result<WatchStream, ServiceError> {
-    let (handle, responses) = call.services.actors.watch().await?;
+    // Only to name the user in reports: each request of the stream checks the caller itself.
+    let _ = call.caller().await;
+    let client = call.record.client_name().into();
+    let (handle, responses) = call.services.actors.watch_as(client).await?;
     let handle = Arc::new(handle);
     let (error_sender, request_error) = oneshot::channel();
     let services = Arc::clone(&call.services);

@@ -44,7 +44,7 @@ pub async fn start(dir: &Path, services: ServiceOptions) -> Node {
 
 /// Starts a cluster of one member with a space quota.
 pub async fn start_with_quota(dir: &Path, max_bytes: u64) -> Node {
-    let quota = Quota { max_bytes: Some(max_bytes) };
+    let quota = Quota { max_bytes: Some(max_bytes), ..Quota::default() };
     let node = start_configured(dir, ServiceOptions::default(), [own_member(false)], quota).await;
     node.actors.read_index().await.unwrap();
     node.server.accept_clients();

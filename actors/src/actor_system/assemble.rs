@@ -29,7 +29,9 @@ use crate::lease_manager::{
     LeaseMetrics, LeaseSettings,
 };
 use crate::log_entry::first_proposal_id;
-use crate::mvcc::{HashKv, Mvcc, MvccEdges, MvccMessage, MvccMetrics, MvccSettings, Store, View};
+use crate::mvcc::{
+    HashKv, Mvcc, MvccEdges, MvccMessage, MvccMetrics, MvccSettings, Store, StoreCounters, View,
+};
 use crate::peer_transport::{
     PeerEdges, PeerMessage, PeerMetrics, PeerService, PeerSettings, PeerStatus, ServiceEdges,
 };
@@ -196,7 +198,9 @@ pub fn assemble(
     store.set_block_files(block_files.clone());
     let (checkpointer, checkpoint_writer) =
         assembler.checkpoint_writer(opened.checkpoints, &mailbox_registry)?;
-    let mvcc = assembler.mvcc(store, log.last(), checkpointer.clone())?;
+    let mvcc_metrics = MvccMetrics::new(&config.registry)?;
+    let store_counters = mvcc_metrics.counters.clone();
+    let mvcc = assembler.mvcc(store, log.last(), checkpointer.clone(), mvcc_metrics);
     let raft_inboxes = (inboxes.raft_requests, inboxes.raft_inbound, inboxes.raft_completions);
     let raft_node = assembler.raft_node(log, applied, wal_handle.clone(), raft_inboxes)?;
     let lease_manager = assembler.lease_manager(opened.leases, inboxes.lease_manager)?;
@@ -204,7 +208,8 @@ pub fn assemble(
     let hub = assembler.hub(inboxes.hub)?;
     let peers = assembler.peers(&cluster, inboxes.peer_transport, block_files)?;
     let apply_loop = assembler.apply_loop(cluster, inboxes.apply_loop);
-    let actors = assembler.actors(mailbox_registry, &peers, opened.wal_client_urls)?;
+    let actors =
+        assembler.actors(mailbox_registry, &peers, opened.wal_client_urls, store_counters)?;
     Ok(Assembled {
         actors,
         raft_node,
@@ -272,7 +277,8 @@ impl Assembler<'_> {
         store: Store,
         replay_end: u64,
         checkpointer: CheckpointerHandle,
-    ) -> Result<Mvcc, StartError> {
+        metrics: MvccMetrics,
+    ) -> Mvcc {
         let edges = MvccEdges {
             raft: self.mailboxes.raft_completions.clone(),
             leases: self.mailboxes.lease_manager.clone(),
@@ -292,14 +298,7 @@ impl Assembler<'_> {
             hash_compactions: self.config.hash_compactions,
             replay_end,
         };
-        Ok(Mvcc::new(
-            self.identity,
-            store,
-            self.published.view.clone(),
-            edges,
-            settings,
-            MvccMetrics::new(self.metrics_registry())?,
-        ))
+        Mvcc::new(self.identity, store, self.published.view.clone(), edges, settings, metrics)
     }
 
     fn raft_node(
@@ -441,6 +440,7 @@ impl Assembler<'_> {
         mailbox_registry: MailboxRegistry,
         peers: &PeerParts,
         wal_client_urls: BTreeMap<u64, Vec<String>>,
+        store_counters: StoreCounters,
     ) -> Result<ActorSystem, StartError> {
         let promotion_metrics = PromotionMetrics::new(self.metrics_registry())?;
         let actors = ActorSystem {
@@ -466,6 +466,7 @@ impl Assembler<'_> {
             quota: self.config.quota,
             wal_client_urls: Arc::new(wal_client_urls),
             promotion_metrics,
+            store_counters,
             tokens: self.tokens,
             apply_loop: self.mailboxes.apply_loop,
             highest_version: Published::new(None),

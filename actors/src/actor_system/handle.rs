@@ -20,7 +20,9 @@ use crate::compactor::CompactorMessage;
 use crate::lease_manager::LeaseMessage;
 use crate::log_entry::{introduced_in, is_shallow, prepare_txn};
 use crate::mixed::{add_range_guards, check_proposal};
-use crate::mvcc::{Applied, HashKv, MvccMessage, Outcome, QueryReply, View};
+use crate::mvcc::{
+    Applied, CommitNotice, HashKv, MvccMessage, Outcome, QueryReply, StoreCounters, View,
+};
 use crate::peer_transport::{PeerMessage, PeerService, PeerStatus};
 use crate::proposer::Proposer;
 use crate::quota::Quota;
@@ -29,7 +31,7 @@ use crate::shared::{Error, Mailbox, MailboxRegistry, MailboxStats, Published, Th
 use crate::snapshot::Export;
 use crate::v2::V2Store;
 use crate::wal_writer::Identity;
-use crate::watch_hub::{Chunk, WatchHubHandle, WatchStreamHandle};
+use crate::watch_hub::{Chunk, LaggingWatchers, WatchHubHandle, WatchStreamHandle};
 
 /// Records in one step of a defragmentation: about a millisecond, in which writes wait.
 const DEFRAGMENT_RECORDS: usize = 2000;
@@ -63,6 +65,7 @@ pub struct ActorSystem {
     /// See [`Opened`](super::Opened).
     pub(super) wal_client_urls: Arc<BTreeMap<u64, Vec<String>>>,
     pub(super) promotion_metrics: PromotionMetrics,
+    pub(super) store_counters: StoreCounters,
     pub(super) tokens: Published<SimpleTokens>,
     pub(super) apply_loop: Mailbox<ApplyMessage>,
     /// The highest cluster version since this process has caught up.
@@ -118,6 +121,11 @@ impl ActorSystem {
         self.mailbox_registry.all()
     }
 
+    /// The counters to which reads of a view add.
+    pub fn store_counters(&self) -> &StoreCounters {
+        &self.store_counters
+    }
+
     /// A response header with this revision.
     pub fn header(&self, revision: i64) -> ResponseHeader {
         ResponseHeader {
@@ -148,6 +156,19 @@ impl ActorSystem {
     /// or too many requests are pending; [`Error::NotCapable`] when not all members know the
     /// operation; otherwise the error of the write.
     pub async fn propose(&self, caller: &Caller, op: Op) -> Result<Applied, Error> {
+        self.propose_with_notice(caller, op, None).await
+    }
+
+    /// As [`Self::propose`], and reports the commit to `committed`.
+    ///
+    /// # Errors
+    /// As [`Self::propose`].
+    pub async fn propose_with_notice(
+        &self,
+        caller: &Caller,
+        op: Op,
+        committed: Option<CommitNotice>,
+    ) -> Result<Applied, Error> {
         if self.raft_status.get().is_apply_overloaded() {
             return Err(Error::TooManyRequests);
         }
@@ -173,7 +194,7 @@ impl ActorSystem {
             }
             op => op,
         };
-        let mut applied = self.proposer.propose(caller, op).await?;
+        let mut applied = self.proposer.propose_with_notice(caller, op, committed).await?;
         if has_guard && let Outcome::Txn(response) = &mut applied.outcome {
             response.responses.pop();
         }
@@ -212,7 +233,7 @@ impl ActorSystem {
 
     /// Whether the store has room for a request that costs `cost_bytes`.
     pub fn has_room(&self, cost_bytes: u64) -> bool {
-        self.quota.admits(self.view().db_size(), cost_bytes)
+        self.quota.admits(self.view().db_sizes(), cost_bytes)
     }
 
     /// Returns after the NOSPACE alarm was raised for this member, because of a request that costs
@@ -252,7 +273,26 @@ impl ActorSystem {
     /// # Errors
     /// [`Error::Stopped`].
     pub async fn watch(&self) -> Result<(WatchStreamHandle, mpsc::Receiver<Box<Chunk>>), Error> {
-        self.watch_hub.open().await
+        self.watch_as(Arc::default()).await
+    }
+
+    /// As [`Self::watch`], for a client that [`Self::lagging_watchers`] calls by this name.
+    ///
+    /// # Errors
+    /// [`Error::Stopped`].
+    pub async fn watch_as(
+        &self,
+        client: Arc<str>,
+    ) -> Result<(WatchStreamHandle, mpsc::Receiver<Box<Chunk>>), Error> {
+        self.watch_hub.open(client).await
+    }
+
+    /// The watchers that are furthest behind, the slowest first.
+    ///
+    /// # Errors
+    /// [`Error::Stopped`].
+    pub async fn lagging_watchers(&self) -> Result<Vec<LaggingWatchers>, Error> {
+        self.watch_hub.lagging().await
     }
 
     /// The whole state at one applied index, for a backup. Keeps that state in memory until it is

@@ -1,6 +1,7 @@
 //! The actor around [`ApplyCore`].
 
 use std::sync::Arc;
+use std::time::Instant;
 
 use actix::{Actor, AsyncContext, Context, StreamHandler};
 use futures::FutureExt;
@@ -138,7 +139,11 @@ impl ApplyLoop {
         }
     }
 
-    fn send_batch(&self, batch: ApplyBatch) {
+    fn send_batch(&self, mut batch: ApplyBatch) {
+        let now = Instant::now();
+        for reply in batch.operations.iter_mut().filter_map(|operation| operation.reply.as_mut()) {
+            reply.notify_committed(now);
+        }
         let compacts =
             batch.operations.iter().any(|op| matches!(op.kind, OperationKind::Compaction(_)));
         self.send_to_mvcc(MvccMessage::Apply(batch));

@@ -23,7 +23,7 @@ impl CheckpointMetrics {
     pub fn register(registry: &Registry) -> prometheus::Result<Self> {
         let write_seconds = Histogram::with_opts(
             HistogramOpts::new(
-                "etcd_disk_backend_commit_duration_seconds",
+                "etcd_debugging_snap_save_total_duration_seconds",
                 "Seconds to write a checkpoint until it is durable.",
             )
             .buckets(exponential_buckets(0.001, 2.0, 14)?),

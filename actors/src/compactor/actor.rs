@@ -223,7 +223,7 @@ impl Compactor {
             let alarm = AlarmType::Nospace as i32;
             let view = view.get();
             let is_active = view.cluster().alarms.contains(&(alarm, member_id));
-            if is_active || quota.admits(view.db_size(), cost_bytes) {
+            if is_active || quota.admits(view.db_sizes(), cost_bytes) {
                 return Ok(());
             }
             drop(view);
@@ -270,6 +270,22 @@ impl Compactor {
             }
         };
         context.run_when_ready(compact, |_, _, ()| {});
+    }
+
+    /// Starts a defragmentation if the quota wants one. Mvcc then asks for its scrub steps.
+    fn defragment_if_due(&mut self) {
+        let sizes = self.edges.view.get().db_sizes();
+        if self.is_scrubbing || !self.settings.quota.wants_defragmentation(sizes) {
+            return;
+        }
+        let begun = QueryReply::new(None).0;
+        // If the mailbox is full, the next check tries again.
+        if self.edges.mvcc.try_send(MvccMessage::Defragment { begun }).is_ok() {
+            tracing::info!(
+                { "current-db-size-bytes" = sizes.0, "current-db-size-in-use-bytes" = sizes.1 },
+                "starting automatic defragmentation"
+            );
+        }
     }
 
     fn scrub<W: Scheduler<Self>>(&mut self, context: &mut W) {
@@ -328,6 +344,9 @@ impl Actor for Compactor {
         context.add_stream(self.messages.take().expect("an actor starts once"));
         if self.schedule.is_enabled() {
             context.run_interval(CHECK_INTERVAL, Self::compact_if_due);
+        }
+        if self.settings.quota.unused_bytes_max.is_some() {
+            context.run_interval(CHECK_INTERVAL, |compactor, _| compactor.defragment_if_due());
         }
         self.begin(context);
     }

@@ -4,14 +4,15 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use castd_proto::etcdserverpb::TxnRequest;
 use tokio::sync::oneshot;
 
 use super::checkpoint_schedule::CheckpointSchedule;
 use super::reply::ReplyBatch;
 use super::{
     Allowance, Applied, ApplyBatch, CheckpointPolicy, DeferredPairs, EventBatch, LeaseChange,
-    MvccMessage, MvccMetrics, Operation, OperationKind, Origin, Outcome, QueryReply, Record, Reply,
-    ScrubProgress, Store, View,
+    MvccMessage, MvccMetrics, Operation, OperationKind, OperationName, Origin, Outcome, QueryReply,
+    Record, Reply, ScrubProgress, Store, View,
 };
 use crate::apply_loop::Install;
 use crate::auth::Access;
@@ -22,6 +23,7 @@ use crate::quota::{LEASE_COST_BYTES, Quota, put_cost_bytes, txn_cost_bytes};
 use crate::raft_node::RaftCompletion;
 use crate::shared::{Error, InjectedFault, Mailbox, Published, ThreadInbox, is_injected};
 use crate::snapshot::Export;
+use crate::summary::{Detail, Summary};
 use crate::wal_writer::Identity;
 use crate::watch_hub::HubMessage;
 
@@ -56,7 +58,7 @@ pub struct MvccSettings {
     pub checkpoint_policy: CheckpointPolicy,
     /// Values stay in memory until a checkpoint has saved them. Above this size, writes wait for it.
     pub unsaved_bytes_max: u64,
-    /// A batch that takes longer is logged.
+    /// An operation that takes longer is logged.
     pub slow_apply: Duration,
     /// The space quota.
     pub quota: Quota,
@@ -82,6 +84,8 @@ pub struct Mvcc {
     physical: Vec<(i64, Reply, Applied)>,
     /// Start of each compaction whose work is not finished.
     compacting: Vec<Instant>,
+    /// Time for which checkpoints have held writes back since the last batch.
+    stalled: Duration,
 }
 
 impl Mvcc {
@@ -113,6 +117,7 @@ impl Mvcc {
             defragmenting: None,
             physical: Vec::new(),
             compacting: Vec::new(),
+            stalled: Duration::ZERO,
         }
     }
 
@@ -127,13 +132,12 @@ impl Mvcc {
             let is_batch = matches!(message, MvccMessage::Apply(_));
             let unsaved_before = self.store.unsaved_bytes();
             self.handle(message);
-            if is_batch {
-                self.report_slow_apply(started.elapsed());
-            }
             inbox.stats().record_busy_time(started);
             if is_batch && self.store.unsaved_bytes() > self.settings.unsaved_bytes_max / 4 * 3 {
                 let bytes = self.store.unsaved_bytes().saturating_sub(unsaved_before) as f64;
-                std::thread::sleep(Duration::from_secs_f64(bytes / SLOW_BYTES_PER_SECOND));
+                let pause = Duration::from_secs_f64(bytes / SLOW_BYTES_PER_SECOND);
+                std::thread::sleep(pause);
+                self.stalled += pause;
             }
         }
     }
@@ -141,14 +145,19 @@ impl Mvcc {
     /// The next message. While too many values are unsaved, it is the report of a checkpoint, and other
     /// messages wait in `held`. The windows of their senders limit their number.
     fn next_message(
-        &self,
+        &mut self,
         inbox: &ThreadInbox<MvccMessage>,
         held: &mut VecDeque<MvccMessage>,
     ) -> Option<MvccMessage> {
         while self.store.unsaved_bytes() > self.settings.unsaved_bytes_max
             && self.checkpoints.is_writing()
         {
-            match inbox.take()? {
+            let started = Instant::now();
+            let message = inbox.take()?;
+            if held.iter().any(|message| matches!(message, MvccMessage::Apply(_))) {
+                self.stalled += started.elapsed();
+            }
+            match message {
                 // The next start applies the held batches from the log.
                 message @ (MvccMessage::CheckpointWritten(_) | MvccMessage::Stop) => {
                     return Some(message);
@@ -173,15 +182,20 @@ impl Mvcc {
         hub && raft.room() >= MESSAGES && leases.room() >= MESSAGES
     }
 
-    fn report_slow_apply(&self, took: Duration) {
-        if took > self.settings.slow_apply {
-            self.metrics.slow_applies.inc();
-            tracing::warn!(
-                ?took,
-                expected_duration = ?self.settings.slow_apply,
-                "apply request took too long"
-            );
-        }
+    fn report_slow_apply(
+        &self,
+        name: OperationName,
+        summary: &Summary,
+        error: Option<&Error>,
+        took: Duration,
+    ) {
+        self.metrics.counters.slow_applies.inc();
+        let expected = self.settings.slow_apply;
+        tracing::warn!(
+            { ?took, "expected-duration" = ?expected, expected_duration = ?expected, prefix = "",
+              request = format!("{name:?}:<{summary}>"), error = error.map(Error::to_string) },
+            "apply request took too long"
+        );
     }
 
     fn handle(&mut self, message: MvccMessage) {
@@ -229,7 +243,7 @@ impl Mvcc {
         let mut started = Instant::now();
         for Operation { name, kind, access, reply } in batch.operations {
             let physical = matches!(&kind, OperationKind::Compaction(request) if request.physical);
-            let cost_bytes = operation_cost_bytes(&kind);
+            let (cost_bytes, summary) = cost_and_summary(&kind);
             let allowed_bytes = REPLY_BYTES_MAX.min(reply_bytes_left);
             let mut allowance = Allowance::new(allowed_bytes);
             let reply = reply.filter(Reply::is_awaited);
@@ -240,7 +254,7 @@ impl Mvcc {
             // As in etcd, the write is done, and the client gets an error nevertheless.
             if outcome.is_ok()
                 && !replays
-                && !self.settings.quota.admits(self.store.db_size(), cost_bytes)
+                && !self.settings.quota.admits(self.store.db_sizes(), cost_bytes)
             {
                 over_quota = Some(cost_bytes);
                 outcome = Err(Error::NoSpace);
@@ -249,6 +263,9 @@ impl Mvcc {
             // as everything else here.
             let ended = Instant::now();
             self.metrics.applies.observe(name, &outcome, ended - started);
+            if ended - started > self.settings.slow_apply {
+                self.report_slow_apply(name, &summary, outcome.as_ref().err(), ended - started);
+            }
             started = ended;
             let revision = self.store.revision();
             let result = outcome.map(|outcome| Applied { revision, outcome, deferred: None });
@@ -269,6 +286,8 @@ impl Mvcc {
         let records = self.store.finish_batch();
         let view = Arc::new(self.store.view(batch.index, batch.term, batch.cluster));
         self.view.set(Arc::clone(&view));
+        let committing = started.elapsed() + std::mem::take(&mut self.stalled);
+        self.metrics.commit_seconds.observe(committing.as_secs_f64());
         for (reply, applied, ranges) in incomplete {
             let deferred = Some(Box::new(DeferredPairs { ranges, view: Arc::clone(&view) }));
             replies.add(reply, Ok(Applied { deferred, ..applied }));
@@ -303,9 +322,6 @@ impl Mvcc {
         allowance: Option<&mut Allowance>,
         lease_changes: &mut Vec<LeaseChange>,
     ) -> Result<Outcome, Error> {
-        if matches!(kind, OperationKind::Txn(_) | OperationKind::PackedTxn(_)) {
-            self.metrics.txns.inc();
-        }
         let outcome = self.store.apply(kind, access, allowance, lease_changes);
         if matches!(outcome, Ok(Outcome::Compaction(_))) {
             self.compacting.push(Instant::now());
@@ -405,13 +421,21 @@ impl Mvcc {
     }
 }
 
-/// The cost of an operation for the quota.
-fn operation_cost_bytes(kind: &OperationKind) -> u64 {
+/// The cost of an operation for the quota, and its summary for the log.
+fn cost_and_summary(kind: &OperationKind) -> (u64, Summary) {
+    let of_txn = |request: &TxnRequest| (txn_cost_bytes(request), request.into());
     match kind {
-        OperationKind::Put(request) => put_cost_bytes(request),
-        OperationKind::Txn(request) => txn_cost_bytes(request),
-        OperationKind::PackedTxn(packed) => txn_cost_bytes(&packed.unpack()),
-        OperationKind::LeaseGrant(_) => LEASE_COST_BYTES,
-        _ => 0,
+        OperationKind::Put(request) => (put_cost_bytes(request), request.into()),
+        OperationKind::DeleteRange(request) => (0, request.into()),
+        OperationKind::Txn(request) => of_txn(request),
+        OperationKind::PackedTxn(packed) => of_txn(&packed.unpack()),
+        OperationKind::Compaction(request) => {
+            (0, Detail::Compaction { revision: request.revision }.into())
+        }
+        OperationKind::LeaseGrant(request) => {
+            (LEASE_COST_BYTES, Detail::Lease { id: request.id }.into())
+        }
+        OperationKind::LeaseRevoke(request) => (0, Detail::Lease { id: request.id }.into()),
+        OperationKind::LeaseCheckpoint(_) | OperationKind::Decided(_) => (0, Summary::default()),
     }
 }

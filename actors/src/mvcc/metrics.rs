@@ -16,14 +16,27 @@ use crate::shared::Error;
 pub struct MvccMetrics {
     puts: IntCounter,
     deletes: IntCounter,
-    pub(super) txns: IntCounter,
-    pub(super) slow_applies: IntCounter,
+    /// The counters that Mvcc shares with readers.
+    pub counters: StoreCounters,
+    /// Duration of committing a batch to the store.
+    pub(super) commit_seconds: Histogram,
     put_bytes: IntGauge,
     /// 1 while a snapshot from another member is installed.
     pub(super) installing: IntGauge,
     pub(super) applies: ApplyTimes,
     pub(super) compaction: CompactionMetrics,
     pub(super) defrag: DefragMetrics,
+}
+
+/// The counters to which both writes and reads add.
+#[derive(Clone, Debug)]
+pub struct StoreCounters {
+    /// Ranges that were read.
+    pub ranges: IntCounter,
+    /// See [`Writes::txns`].
+    pub txns: IntCounter,
+    /// Requests that took longer than `--warning-apply-duration`.
+    pub slow_applies: IntCounter,
 }
 
 impl MvccMetrics {
@@ -48,11 +61,28 @@ impl MvccMetrics {
                 "etcd_mvcc_delete_total",
                 "Deletions applied by this member.",
             )?,
-            txns: counter(registry, "etcd_mvcc_txn_total", "Transactions applied by this member.")?,
-            slow_applies: counter(
+            counters: StoreCounters {
+                ranges: counter(
+                    registry,
+                    "etcd_mvcc_range_total",
+                    "Ranges read by this member, also for comparisons and previous pairs.",
+                )?,
+                txns: counter(
+                    registry,
+                    "etcd_mvcc_txn_total",
+                    "Transactions of the store with more than one read or write.",
+                )?,
+                slow_applies: counter(
+                    registry,
+                    "etcd_server_slow_apply_total",
+                    "Reads and writes that took longer than --warning-apply-duration.",
+                )?,
+            },
+            commit_seconds: histogram(
                 registry,
-                "etcd_server_slow_apply_total",
-                "Batches that took longer to apply than they should.",
+                "etcd_disk_backend_commit_duration_seconds",
+                "Seconds to commit a batch of writes to the store, with any wait for a checkpoint.",
+                (0.001, 14),
             )?,
             put_bytes: register(registry, put_bytes)?,
             applies: ApplyTimes::new(registry)?,
@@ -65,6 +95,8 @@ impl MvccMetrics {
         self.put_bytes.add(i64::try_from(writes.bytes).unwrap_or(i64::MAX));
         self.puts.inc_by(writes.puts);
         self.deletes.inc_by(writes.deletes);
+        self.counters.ranges.inc_by(writes.ranges);
+        self.counters.txns.inc_by(writes.txns);
     }
 }
 

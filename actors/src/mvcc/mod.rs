@@ -21,13 +21,13 @@ pub use castd_storage::block_file::{MayWait, NotInMemory};
 pub use castd_storage::mvcc::{
     Allowance, Applied, DeferredPairs, DeferredRanges, EventFilter, HashKv, LEASE_TTL_MAX_S,
     LeaseChange, LeaseKeys, LogBlock, MessagePlan, OperationKind, OperationName, Origin, Outcome,
-    PIECE_BYTES, Piece, PieceLimits, Position, RangeSummary, ReadError, Record, ScrubProgress,
-    Store, StoreMeta, View, Writes,
+    PIECE_BYTES, Piece, PieceLimits, Position, RangeSummary, ReadError, Record, RecordSize,
+    ScrubProgress, Store, StoreMeta, View, Writes,
 };
 pub use castd_storage::{KeyRange, Revision};
 
 pub use actor::{Mvcc, MvccEdges, MvccSettings};
 pub use checkpoint_schedule::CheckpointPolicy;
 pub use messages::{ApplyBatch, EventBatch, MvccMessage, Operation, QueryReply};
-pub use metrics::MvccMetrics;
-pub use reply::{Delivery, Reply, ReplySender};
+pub use metrics::{MvccMetrics, StoreCounters};
+pub use reply::{CommitNotice, Delivery, Reply, ReplySender};

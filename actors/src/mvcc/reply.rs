@@ -1,6 +1,7 @@
 //! Replies to the callers that proposed an operation.
 
 use std::fmt;
+use std::time::Instant;
 
 use tokio::sync::oneshot;
 
@@ -11,8 +12,12 @@ use crate::shared::{Error, Mailbox, Permit};
 pub struct Reply {
     sender: oneshot::Sender<Result<Applied, Error>>,
     batcher: Option<ReplySender>,
+    committed: Option<CommitNotice>,
     _permit: Option<Permit>,
 }
+
+/// Tells a caller when its proposal was committed, so that it can tell raft's time from Mvcc's.
+pub type CommitNotice = oneshot::Sender<Instant>;
 
 impl Reply {
     /// The sending and the receiving end for one outcome. Outcomes of a whole batch go through
@@ -22,7 +27,21 @@ impl Reply {
         batcher: Option<ReplySender>,
     ) -> (Self, oneshot::Receiver<Result<Applied, Error>>) {
         let (sender, receiver) = oneshot::channel();
-        (Self { sender, batcher, _permit: permit }, receiver)
+        (Self { sender, batcher, committed: None, _permit: permit }, receiver)
+    }
+
+    /// The same reply, which also reports the commit.
+    #[must_use]
+    pub fn with_commit_notice(self, committed: Option<CommitNotice>) -> Self {
+        Self { committed, ..self }
+    }
+
+    /// Reports that the proposal is committed.
+    pub(crate) fn notify_committed(&mut self, now: Instant) {
+        if let Some(committed) = self.committed.take() {
+            // The client may be gone.
+            let _ = committed.send(now);
+        }
     }
 
     /// Whether the caller still waits for the outcome.

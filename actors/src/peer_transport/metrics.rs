@@ -32,6 +32,8 @@ pub struct PeerMetrics {
     round_trip: HistogramVec,
     snapshots_sent: SnapshotMetricVecs,
     snapshots_received: SnapshotMetricVecs,
+    /// Duration of receiving a snapshot until it is durable.
+    pub(super) snapshot_save_seconds: Histogram,
     dropped: IntCounterVec,
     appends_sent: IntCounter,
     appends_received: IntCounter,
@@ -59,7 +61,13 @@ impl PeerMetrics {
             "Round-trip time between members.",
         )
         .buckets(exponential_buckets(0.0001, 2.0, 16)?);
+        let snapshot_save = HistogramOpts::new(
+            "etcd_snap_db_save_total_duration_seconds",
+            "Seconds to receive a snapshot and write it to disk.",
+        )
+        .buckets(exponential_buckets(0.1, 2.0, 10)?);
         Ok(Self {
+            snapshot_save_seconds: registered(registry, Histogram::with_opts(snapshot_save)?)?,
             active: gauges("etcd_network_active_peers", "Connected members.")?,
             known: gauges(
                 "etcd_network_known_peers",

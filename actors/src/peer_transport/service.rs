@@ -236,6 +236,7 @@ impl PeerService {
     ) -> Result<(), Status> {
         let _permit = self.inner.snapshot.acquire().await.map_err(|_| stopped())?;
         let guard = self.inner.metrics.caller(from).snapshots.begin();
+        let started = std::time::Instant::now();
         let (message, state) = receiving.await?;
         let (hold, released) = SnapshotHold::new();
         let inbound = RaftInbound::Snapshot { message, state, hold };
@@ -243,6 +244,7 @@ impl PeerService {
         guard.arrived();
         // Always an error: the hold is dropped without a message.
         let _ = released.await;
+        self.inner.metrics.snapshot_save_seconds.observe(started.elapsed().as_secs_f64());
         Ok(())
     }
 

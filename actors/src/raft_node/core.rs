@@ -535,6 +535,7 @@ impl<S> RaftCore<S> {
     fn update_status(&mut self, effects: &mut Effects<S>) {
         let next = RaftStatus {
             slow_read_indexes: self.reads.slow,
+            failed_read_indexes: self.reads.failed,
             refused_appends: self.flow_control.refused_appends,
             ..self.status.next(&self.node.raft, self.applied)
         };

@@ -41,8 +41,10 @@ pub(super) struct ReadRequests {
     round: Option<Round>,
     /// Reads by the index that must be applied before they are answered.
     confirmed: BTreeMap<u64, Vec<Read>>,
-    /// Number of requests that were repeated because no answer came in time.
+    /// See [`RaftStatus::slow_read_indexes`](super::RaftStatus).
     pub(super) slow: u64,
+    /// Number of requests that a change of the leader has failed.
+    pub(super) failed: u64,
 }
 
 impl ReadRequests {
@@ -56,6 +58,7 @@ impl ReadRequests {
             round: None,
             confirmed: BTreeMap::new(),
             slow: 0,
+            failed: 0,
         }
     }
 
@@ -81,12 +84,7 @@ impl ReadRequests {
             return;
         }
         match &self.round {
-            Some(round) if round.term == term => {
-                if now < round.sent_at + self.retry_ticks {
-                    return;
-                }
-                self.slow += 1;
-            }
+            Some(round) if round.term == term && now < round.sent_at + self.retry_ticks => return,
             None if self.new.is_empty() => return,
             Some(_) | None => {}
         }
@@ -110,7 +108,9 @@ impl ReadRequests {
 
     fn fail_round_of_old_leader(&mut self, leader: u64) {
         let is_old = |round: &mut Round| leader != raft::INVALID_ID && leader != round.leader;
-        for read in self.round.take_if(is_old).into_iter().flat_map(|round| round.reads) {
+        let Some(round) = self.round.take_if(is_old) else { return };
+        self.failed += 1;
+        for read in round.reads {
             read.reply.send(Err(Error::LeaderChanged));
         }
     }
@@ -120,8 +120,9 @@ impl ReadRequests {
     pub(super) fn confirm(&mut self, context: &[u8], index: u64) {
         let Some(number) = self.decode_context(context) else { return };
         let is_answered = |round: &mut Round| round.contexts.contains(&number);
-        if let Some(round) = self.round.take_if(is_answered) {
-            self.confirmed.entry(index).or_default().extend(round.reads);
+        match self.round.take_if(is_answered) {
+            Some(round) => self.confirmed.entry(index).or_default().extend(round.reads),
+            None => self.slow += 1,
         }
     }
 
@@ -144,6 +145,7 @@ impl ReadRequests {
             expired.extend(round.reads.extract_if(.., is_old));
         }
         self.round.take_if(|round| round.reads.is_empty());
+        self.slow += u64::from(!expired.is_empty());
         for reads in self.confirmed.values_mut() {
             expired.extend(reads.extract_if(.., is_old));
         }

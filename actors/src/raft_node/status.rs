@@ -30,8 +30,10 @@ pub struct RaftStatus {
     pub voters: u64,
     /// Number of learners, as of the last applied membership change.
     pub learners: u64,
-    /// Number of read index requests that were repeated because no answer came in time.
+    /// Number of read index requests that timed out, and of answers that came too late.
     pub slow_read_indexes: u64,
+    /// Number of read index requests that a change of the leader has failed.
+    pub failed_read_indexes: u64,
     /// Number of append messages dropped because this member's disk or state machine was too
     /// far behind.
     pub refused_appends: u64,

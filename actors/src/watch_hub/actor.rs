@@ -111,6 +111,7 @@ impl BlockedStreams {
 #[derive(Debug)]
 struct StreamChannel {
     chunks: Sender<Box<Chunk>>,
+    client: Arc<str>,
     /// Permits of the requests that are not answered yet.
     permits: Vec<OwnedSemaphorePermit>,
 }
@@ -305,8 +306,8 @@ impl WatchHub {
         match message {
             HubMessage::Events(batch) => self.core.handle_events(&batch),
             HubMessage::Replaced(view) => self.core.install_snapshot(view),
-            HubMessage::Open { stream, chunks } => {
-                let channel = StreamChannel { chunks, permits: Vec::new() };
+            HubMessage::Open { stream, chunks, client } => {
+                let channel = StreamChannel { chunks, client, permits: Vec::new() };
                 self.streams.channels.insert(stream, channel);
                 self.core.open(stream);
             }
@@ -315,6 +316,15 @@ impl WatchHub {
                 channel.permits.push(permit);
                 let newest = self.edges.view.get().revision();
                 self.core.handle_requests(stream, &requests, newest, &mut self.streams);
+            }
+            HubMessage::Lagging(reply) => {
+                let now = Instant::now();
+                // The client may be gone.
+                let _ = reply.send(self.core.lagging(|stream, revision| {
+                    let client =
+                        self.streams.channels.get(&stream).map(|it| Arc::clone(&it.client));
+                    (client.unwrap_or_default(), self.revision_times.age(revision, now))
+                }));
             }
             HubMessage::Close { stream } => {
                 self.streams.channels.remove(&stream);

@@ -12,8 +12,9 @@ use castd_proto::mvccpb::{Event, event::EventType};
 use prost::Message;
 use prost::encoding::{encode_varint, encoded_len_varint};
 
-use super::{Chunk, DeferredEvents, PREFIX_BYTES};
+use super::{Chunk, DeferredEvents, EventCounts, PREFIX_BYTES};
 use crate::mvcc::{EventFilter, MayWait, NotInMemory, Record, Revision, View};
+use crate::prefix::KeyPrefix;
 
 /// Usual size of a chunk: about one HTTP/2 frame.
 pub(super) const CHUNK_BYTES: usize = 16 * 1024;
@@ -207,6 +208,7 @@ pub(super) struct ChunkBuilder {
     responses: u32,
     has_events: bool,
     deferred: Option<Box<DeferredEvents>>,
+    events: EventCounts,
 }
 
 impl ChunkBuilder {
@@ -280,6 +282,16 @@ impl ChunkBuilder {
         true
     }
 
+    /// Notes the number of events that were added for a watched range with this prefix.
+    pub(super) fn count_events(&mut self, prefix: KeyPrefix, events: usize) {
+        let events = u32::try_from(events).unwrap_or(u32::MAX);
+        match self.events.last_mut() {
+            Some((last, count)) if *last == prefix => *count = count.saturating_add(events),
+            _ if events > 0 => self.events.push((prefix, events)),
+            _ => {}
+        }
+    }
+
     /// Adds one response with events; `more` if another fragment follows.
     fn push_event_response(
         &mut self,
@@ -331,7 +343,8 @@ impl ChunkBuilder {
             self.parts.reserve_exact(1);
             self.parts.push(self.buffer.freeze());
         }
-        Chunk { parts: self.parts, responses: self.responses, deferred: self.deferred }
+        let Self { parts, responses, deferred, events, .. } = self;
+        Chunk { parts, responses, deferred, events }
     }
 }
 

@@ -1,11 +1,13 @@
 //! The handles with which the gRPC services use the hub.
 
+use std::cmp::Reverse;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
-use tokio::sync::Semaphore;
 use tokio::sync::mpsc::{Receiver, channel};
+use tokio::sync::{Semaphore, oneshot};
 
+use super::lag::{LAGGING_MAX, LaggingWatchers};
 use super::{
     Chunk, HubMessage, STREAM_CAPACITY_CHUNKS, StreamId, StreamRequest, UNANSWERED_REQUESTS_MAX,
 };
@@ -29,13 +31,32 @@ impl WatchHubHandle {
     ///
     /// # Errors
     /// [`Error::Stopped`] when the hub has stopped.
-    pub async fn open(&self) -> Result<(WatchStreamHandle, Receiver<Box<Chunk>>), Error> {
+    pub async fn open(
+        &self,
+        client: Arc<str>,
+    ) -> Result<(WatchStreamHandle, Receiver<Box<Chunk>>), Error> {
         let stream = self.next.fetch_add(1, Relaxed);
         let hub = self.shards[(stream % self.shards.len() as u64) as usize].clone();
         let (chunks, receiver) = channel(STREAM_CAPACITY_CHUNKS);
-        hub.send(HubMessage::Open { stream, chunks }).await.map_err(|_| Error::Stopped)?;
+        hub.send(HubMessage::Open { stream, chunks, client }).await.map_err(|_| Error::Stopped)?;
         let permits = Arc::new(Semaphore::new(UNANSWERED_REQUESTS_MAX));
         Ok((WatchStreamHandle { stream, hub, permits }, receiver))
+    }
+
+    /// The watchers of all shards that are furthest behind, the slowest first.
+    ///
+    /// # Errors
+    /// [`Error::Stopped`] when the hub has stopped.
+    pub async fn lagging(&self) -> Result<Vec<LaggingWatchers>, Error> {
+        let mut lagging = Vec::new();
+        for shard in self.shards.iter() {
+            let (reply, answer) = oneshot::channel();
+            shard.send(HubMessage::Lagging(reply)).await?;
+            lagging.extend(answer.await.map_err(|_| Error::Stopped)?);
+        }
+        lagging.sort_by_key(|watchers| Reverse(watchers.revisions));
+        lagging.truncate(LAGGING_MAX);
+        Ok(lagging)
     }
 }
 

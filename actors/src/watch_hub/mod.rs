@@ -32,6 +32,7 @@ mod actor;
 mod core;
 mod encode;
 mod handle;
+mod lag;
 mod metrics;
 mod options;
 mod paged_slab;
@@ -50,17 +51,20 @@ use std::sync::Arc;
 use bytes::{Buf, Bytes};
 use castd_proto::etcdserverpb::{ResponseHeader, WatchCreateRequest, WatchResponse};
 use prost::Message;
-use tokio::sync::OwnedSemaphorePermit;
+use smallvec::SmallVec;
 use tokio::sync::mpsc::Sender;
+use tokio::sync::{OwnedSemaphorePermit, oneshot};
 
 pub use actor::{HubEdges, WatchHub};
 pub use core::HubSettings;
 pub use encode::EventBlock;
 pub use handle::{WatchHubHandle, WatchStreamHandle};
+pub use lag::LaggingWatchers;
 pub use metrics::HubMetrics;
 
 use crate::auth::Access;
 use crate::mvcc::{EventBatch, EventFilter, View};
+use crate::prefix::KeyPrefix;
 
 /// Identifies a watch stream.
 pub type StreamId = u64;
@@ -86,7 +90,12 @@ pub struct Chunk {
     pub responses: u32,
     /// Events that follow the responses.
     pub deferred: Option<Box<DeferredEvents>>,
+    /// The number of events, including deferred ones, by the prefixes of their watched ranges.
+    pub events: EventCounts,
 }
+
+/// Numbers of events by prefix. Most chunks have one prefix.
+pub type EventCounts = SmallVec<[(KeyPrefix, u32); 1]>;
 
 /// A watcher's events that are too large for the hub to encode. The receiver of the stream reads them
 /// from the store while it sends them.
@@ -103,6 +112,11 @@ pub struct DeferredEvents {
 }
 
 impl Chunk {
+    /// A chunk without events.
+    pub fn new(parts: Vec<Bytes>, responses: u32) -> Self {
+        Self { parts, responses, ..Self::default() }
+    }
+
     /// Decodes the responses. `None` if the parts are malformed, which chunks of the hub never
     /// are.
     pub fn decode(&self) -> Option<Vec<WatchResponse>> {
@@ -139,7 +153,11 @@ pub enum HubMessage {
         /// Channel for its responses. Chunks are boxed because tokio allocates more slots for a
         /// channel than its capacity, and there are many channels.
         chunks: Sender<Box<Chunk>>,
+        /// The name of its client in reports.
+        client: Arc<str>,
     },
+    /// Asks for the watchers that are furthest behind.
+    Lagging(oneshot::Sender<Vec<LaggingWatchers>>),
     /// Requests of a stream.
     Requests {
         /// The stream.

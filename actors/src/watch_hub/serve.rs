@@ -220,8 +220,9 @@ impl HubCore {
                 watcher.had_events = true;
                 delivery.served += 1;
             }
-            let served = (delivery.served - before) as usize;
-            self.metrics.add_sent_events(served * delivery.events.count());
+            let sent_events = (delivery.served - before) as usize * delivery.events.count();
+            self.metrics.add_sent_events(sent_events);
+            chunk.count_events(self.ranges.get(group.range).prefix(), sent_events);
             if (delivery.served as usize) < group.watchers.len() {
                 return false;
             }

@@ -14,6 +14,7 @@ use super::options::WatchOptions;
 use super::paged_slab::PagedSlab;
 use super::range_index::RangeIndex;
 use crate::mvcc::{KeyRange, Revision, View};
+use crate::prefix::KeyPrefix;
 
 /// Memory of a logged event besides its encodings.
 const EVENT_OVERHEAD_BYTES: usize = 96;
@@ -161,6 +162,10 @@ pub(super) struct WatchedRange {
 impl WatchedRange {
     pub(super) fn key_range(&self) -> KeyRange {
         self.range.to_key_range()
+    }
+
+    pub(super) fn prefix(&self) -> KeyPrefix {
+        KeyPrefix::of(self.range.start())
     }
 
     /// Reads the events from `next_revision` on, as many as fit into a response, and the

@@ -1,5 +1,6 @@
 //! The methods with one request, by the types of their requests.
 
+use castd_proto::castdpb::{ActivityRequest, ActivityResponse};
 use castd_proto::etcdserverpb::*;
 use castd_proto::v3electionpb::*;
 use castd_proto::v3lockpb::*;
@@ -84,6 +85,9 @@ rpcs! {
         "RoleDelete" write AuthRoleDeleteRequest => AuthRoleDeleteResponse;
         "RoleGrantPermission" write AuthRoleGrantPermissionRequest => AuthRoleGrantPermissionResponse;
         "RoleRevokePermission" write AuthRoleRevokePermissionRequest => AuthRoleRevokePermissionResponse;
+    }
+    "castdpb.Diagnostics" {
+        "Activity" read ActivityRequest => ActivityResponse;
     }
     "v3lockpb.Lock" {
         "Lock" write LockRequest => LockResponse;

@@ -8,8 +8,7 @@ use prost::Message;
 use tonic::Status;
 use tonic::codec::{BufferSettings, Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
 
-use crate::methods::Method;
-use crate::metrics::Metrics;
+use crate::diagnostics::CallRecord;
 
 /// Initial size of the buffers for requests and responses. Small, because each call has two and
 /// most messages are.
@@ -18,16 +17,15 @@ const BUFFER_BYTES: usize = 1024;
 /// Ready messages of a stream are sent together up to about this size.
 const YIELD_BYTES: usize = 32 * 1024;
 
-/// Decodes `D` and encodes `E` for one method.
+/// Decodes `D` and encodes `E` for one call.
 pub(super) struct CountingCodec<E, D> {
-    metrics: Arc<Metrics>,
-    method: Method,
+    record: Arc<CallRecord>,
     messages: PhantomData<fn(D) -> E>,
 }
 
 impl<E, D> CountingCodec<E, D> {
-    pub(super) fn new(metrics: &Arc<Metrics>, method: Method) -> Self {
-        Self { metrics: Arc::clone(metrics), method, messages: PhantomData }
+    pub(super) fn new(record: &Arc<CallRecord>) -> Self {
+        Self { record: Arc::clone(record), messages: PhantomData }
     }
 }
 
@@ -42,36 +40,30 @@ where
     type Decoder = Counting<D>;
 
     fn encoder(&mut self) -> Counting<E> {
-        Counting::new(&self.metrics, self.method)
+        Counting::new(&self.record)
     }
 
     fn decoder(&mut self) -> Counting<D> {
-        Counting::new(&self.metrics, self.method)
+        Counting::new(&self.record)
     }
 }
 
 /// One direction of a [`CountingCodec`].
 pub(super) struct Counting<M> {
-    metrics: Arc<Metrics>,
-    method: Method,
+    record: Arc<CallRecord>,
     /// Initial size of the buffer.
     buffer_bytes: usize,
     message: PhantomData<fn() -> M>,
 }
 
 impl<M> Counting<M> {
-    fn new(metrics: &Arc<Metrics>, method: Method) -> Self {
-        Self {
-            metrics: Arc::clone(metrics),
-            method,
-            buffer_bytes: BUFFER_BYTES,
-            message: PhantomData,
-        }
+    fn new(record: &Arc<CallRecord>) -> Self {
+        Self { record: Arc::clone(record), buffer_bytes: BUFFER_BYTES, message: PhantomData }
     }
 
     /// For a stream that is idle most of the time. Allocates no buffer before the first message.
-    pub(super) fn without_buffer(metrics: &Arc<Metrics>, method: Method) -> Self {
-        Self { buffer_bytes: 0, ..Self::new(metrics, method) }
+    pub(super) fn without_buffer(record: &Arc<CallRecord>) -> Self {
+        Self { buffer_bytes: 0, ..Self::new(record) }
     }
 }
 
@@ -83,7 +75,7 @@ impl<M: Message + 'static> Encoder for Counting<M> {
         let bytes = message.encoded_len();
         buffer.reserve(bytes);
         message.encode(buffer).map_err(|error| Status::internal(error.to_string()))?;
-        self.metrics.calls.record_sent(self.method, bytes);
+        self.record.sent(bytes);
         Ok(())
     }
 
@@ -97,7 +89,7 @@ impl<M: Message + Default> Decoder for Counting<M> {
     type Error = Status;
 
     fn decode(&mut self, buffer: &mut DecodeBuf<'_>) -> Result<Option<M>, Status> {
-        self.metrics.calls.record_received(self.method, buffer.remaining());
+        self.record.received(buffer.remaining());
         M::decode(buffer).map(Some).map_err(|error| {
             Status::internal(format!("grpc: error unmarshalling request: {error}"))
         })

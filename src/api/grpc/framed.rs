@@ -7,7 +7,8 @@ use std::task::{Context, Poll, ready};
 use std::vec;
 
 use bytes::Bytes;
-use castd_actors::Chunk;
+use castd_actors::{Chunk, Error};
+use futures::future::BoxFuture;
 use futures::{Stream, StreamExt, TryStreamExt};
 use http::{HeaderMap, Request, Response, header};
 use http_body::Frame;
@@ -21,8 +22,8 @@ use super::codec::Counting;
 use super::metadata::{admit, requires_leader};
 use super::recorder::CallRecorder;
 use super::response_stream::ResponseStream;
+use crate::diagnostics::{CallRecord, Stage};
 use crate::methods::Method;
-use crate::metrics::Metrics;
 use crate::services::{Call, Requests, ServiceError, Services};
 
 thread_local! {
@@ -60,14 +61,13 @@ where
     F: FnOnce(Call, Requests<Req>) -> Fut,
     Fut: Future<Output = Result<S, ServiceError>>,
 {
-    let mut recorder = CallRecorder::start(&services, method);
-    let metrics = Arc::clone(&services.metrics);
+    let mut recorder = CallRecorder::start(&services.observer, method, request.headers());
     let interruption = services.stream_interruption(requires_leader(request.headers()));
-    match open(services, method, request, function).await {
+    match open(services, Arc::clone(&recorder.record), request, function).await {
         Ok(responses) => {
-            let responses = ResponseStream::new(responses, interruption, Some(recorder));
-            let mut response =
-                Response::new(Body::new(FramedBody::new(responses, metrics, method)));
+            recorder.record.enter(Stage::Send);
+            let body = FramedBody::new(responses, interruption, recorder);
+            let mut response = Response::new(Body::new(body));
             response.headers_mut().insert(header::CONTENT_TYPE, GRPC_CONTENT_TYPE);
             response
         }
@@ -82,7 +82,7 @@ where
 /// open.
 async fn open<B, Req, S, F, Fut>(
     services: Arc<Services>,
-    method: Method,
+    record: Arc<CallRecord>,
     request: Request<B>,
     function: F,
 ) -> Result<S, Status>
@@ -93,9 +93,9 @@ where
     F: FnOnce(Call, Requests<Req>) -> Fut,
     Fut: Future<Output = Result<S, ServiceError>>,
 {
-    let decoder = Counting::<Req>::without_buffer(&services.metrics, method);
+    let (method, decoder) = (record.method(), Counting::<Req>::without_buffer(&record));
     let limit = services.options.max_message_bytes();
-    let call = admit(services, method, request.headers()).map_err(ServiceError::from)?;
+    let call = admit(services, record, request.headers()).map_err(ServiceError::from)?;
     let requests = Streaming::new_request(decoder, request.into_body(), None, Some(limit));
     let call = call.authorize(method.rule()).await.map_err(ServiceError::from)?;
     function(call, requests.map_err(ServiceError::from).boxed()).await.map_err(Status::from)
@@ -106,22 +106,26 @@ pub(super) struct FramedBody<S> {
     responses: ResponseStream<S>,
     /// The parts of the last chunk that are still to be sent.
     parts: vec::IntoIter<Bytes>,
-    metrics: Arc<Metrics>,
-    method: Method,
+    record: Arc<CallRecord>,
     /// Whether the trailers were sent.
     has_ended: bool,
 }
 
 impl<S> FramedBody<S> {
-    pub(super) fn new(responses: ResponseStream<S>, metrics: Arc<Metrics>, method: Method) -> Self {
-        Self { responses, parts: Vec::new().into_iter(), metrics, method, has_ended: false }
+    pub(super) fn new(
+        chunks: S,
+        interruption: BoxFuture<'static, Error>,
+        recorder: CallRecorder,
+    ) -> Self {
+        let record = Arc::clone(&recorder.record);
+        let responses = ResponseStream::new(chunks, interruption, Some(recorder));
+        Self { responses, parts: Vec::new().into_iter(), record, has_ended: false }
     }
 
     fn begin_chunk(&mut self, chunk: Chunk) {
-        let messages = u64::from(chunk.responses);
-        self.metrics.calls.record_sent_batch(self.method, messages, chunk.message_bytes());
+        self.record.sent_chunk(&chunk);
         self.parts = chunk.parts.into_iter();
-        if self.method == Method::Watch {
+        if self.record.method() == Method::Watch {
             begin_fan_out();
         }
     }

@@ -1,4 +1,6 @@
-use castd_actors::Error;
+use std::time::Duration;
+
+use castd_actors::mvcc::MvccMetrics;
 use castd_proto::etcdserverpb::WatchResponse;
 use futures::channel::oneshot;
 use futures::{FutureExt, poll, stream};
@@ -7,6 +9,8 @@ use prometheus::Registry;
 use tonic::Code;
 
 use super::*;
+use crate::diagnostics::{Diagnostics, Settings};
+use crate::metrics::Metrics;
 use crate::services::Responses;
 
 /// Bytes that gRPC puts before each message: a compression flag and the length.
@@ -23,7 +27,11 @@ impl Fixture {
     fn new(chunks: impl Stream<Item = Result<Chunk, ServiceError>> + Send + 'static) -> Self {
         let registry = Registry::new();
         let metrics = Arc::new(Metrics::new(&registry, false).unwrap());
-        let recorder = CallRecorder::new(&metrics, Method::Watch, false);
+        let settings =
+            Settings { slow_request: Duration::MAX, slow_apply: Duration::MAX, traces: None };
+        let counters = MvccMetrics::new(&registry).unwrap().counters;
+        let observer = Diagnostics::new(settings, metrics, counters).add_thread();
+        let recorder = CallRecorder::start(&observer, Method::Watch, &HeaderMap::new());
         let (sender, interrupted) = oneshot::channel();
         let interruption = Box::pin(async {
             match interrupted.await {
@@ -31,8 +39,7 @@ impl Fixture {
                 Err(_) => std::future::pending().await,
             }
         });
-        let responses = ResponseStream::new(chunks.boxed(), interruption, Some(recorder));
-        let body = FramedBody::new(responses, metrics, Method::Watch);
+        let body = FramedBody::new(chunks.boxed(), interruption, recorder);
         Self { body, registry, interrupt: Some(sender) }
     }
 
@@ -66,13 +73,13 @@ fn ended_calls(registry: &Registry, code: &str) -> (u64, u64) {
 
 fn chunk(responses: u32, parts: &[&'static str]) -> Result<Chunk, ServiceError> {
     let parts = parts.iter().map(|part| Bytes::from_static(part.as_bytes())).collect();
-    Ok(Chunk { parts, responses, deferred: None })
+    Ok(Chunk::new(parts, responses))
 }
 
 #[tokio::test]
 async fn body_sends_parts_in_order_without_copying() {
     let first = Bytes::from(vec![7; 100]);
-    let shared = Chunk { parts: vec![first.clone()], responses: 1, deferred: None };
+    let shared = Chunk::new(vec![first.clone()], 1);
     let chunks = [Ok(shared), chunk(2, &["one", "two"]), chunk(0, &[]), chunk(1, &["three"])];
     let mut fixture = Fixture::new(stream::iter(chunks));
     assert_eq!(fixture.data().await.as_ptr(), first.as_ptr(), "copied");
@@ -91,8 +98,8 @@ async fn metrics_count_messages_and_bytes_without_prefixes() {
     let mut part = vec![0; PREFIX_BYTES];
     part[PREFIX_BYTES - 1] = u8::try_from(response.encoded_len()).unwrap();
     response.encode(&mut part).unwrap();
-    let one = Chunk { parts: vec![part.clone().into()], responses: 1, deferred: None };
-    let two = Chunk { parts: vec![part.clone().into(), part.into()], responses: 2, deferred: None };
+    let one = Chunk::new(vec![part.clone().into()], 1);
+    let two = Chunk::new(vec![part.clone().into(), part.into()], 2);
     assert_eq!(two.decode().unwrap(), [response.clone(), response.clone()]);
     let mut fixture = Fixture::new(stream::iter([Ok(one), Ok(two)]));
     for _ in 0..3 {

@@ -22,6 +22,7 @@ use super::recorder::CallRecorder;
 use super::response_stream::ResponseStream;
 use super::status::with_go_text;
 use super::upload::Upload;
+use crate::diagnostics::{CallRecord, Stage};
 use crate::methods::{Method, Rule};
 use crate::services::{
     Call, Reply, Requests, Responses, SEND_BYTES_MAX, ServiceError, ServiceResult, Services,
@@ -44,21 +45,26 @@ where
     F: FnOnce(Call, Req) -> Fut + Send + 'static,
     Fut: Future<Output = ServiceResult<Resp>> + Send + 'static,
 {
-    let mut recorder = CallRecorder::start(&services, method);
-    let metrics = Arc::clone(&services.metrics);
-    let mut grpc = grpc(&services, method);
+    let mut recorder = CallRecorder::start(&services.observer, method, request.headers());
+    let mut grpc = grpc(&services, &recorder.record);
     // The request counts until it is answered, long after tonic has dropped its body.
     let received = Arc::default();
     let request =
         request.map(|body| Upload::new(body, Arc::clone(&services), Arc::clone(&received)));
-    let handler = Handler { services, method, function: Some(function), recorder: None };
+    let start = Some((function, services, Arc::clone(&recorder.record)));
+    let handler = Handler { method, start, recorder: None };
     let mut response = with_go_status(grpc.unary(UnaryCall(handler), request).await);
-    recorder.set_code(code_of(&response));
+    let code = code_of(&response);
+    recorder.set_code(code);
+    if code == Code::Ok {
+        recorder.record.enter(Stage::Send);
+    }
     let encoded = response.extensions_mut().remove::<EncodedResponse>();
     if let Some(chunks) = encoded.and_then(|encoded| encoded.0.lock().take()) {
         // A shutdown completes the response, as that of any request in progress.
-        let chunks = ResponseStream::new(chunks, pending().boxed(), Some(recorder));
-        return response.map(|_| Body::new(FramedBody::new(chunks, metrics, method)));
+        // Until its last piece is sent, the client can still abandon it.
+        recorder.set_code(Code::Cancelled);
+        return response.map(|_| Body::new(FramedBody::new(chunks, pending().boxed(), recorder)));
     }
     response
 }
@@ -82,9 +88,10 @@ where
     F: FnOnce(Call, Req) -> Fut + Send + 'static,
     Fut: Future<Output = Result<Responses<Resp>, ServiceError>> + Send + 'static,
 {
-    let recorder = Some(CallRecorder::start(&services, method));
-    let mut grpc = grpc(&services, method);
-    let handler = Handler { services, method, function: Some(function), recorder };
+    let recorder = CallRecorder::start(&services.observer, method, request.headers());
+    let mut grpc = grpc(&services, &recorder.record);
+    let start = Some((function, services, Arc::clone(&recorder.record)));
+    let handler = Handler { method, start, recorder: Some(recorder) };
     with_go_status(grpc.server_streaming(StreamCall(handler), request).await)
 }
 
@@ -103,18 +110,19 @@ where
     F: FnOnce(Call, Requests<Req>) -> Fut + Send + 'static,
     Fut: Future<Output = Result<Responses<Resp>, ServiceError>> + Send + 'static,
 {
-    let recorder = Some(CallRecorder::start(&services, method));
-    let mut grpc = grpc(&services, method);
-    let handler = Handler { services, method, function: Some(function), recorder };
+    let recorder = CallRecorder::start(&services.observer, method, request.headers());
+    let mut grpc = grpc(&services, &recorder.record);
+    let start = Some((function, services, Arc::clone(&recorder.record)));
+    let handler = Handler { method, start, recorder: Some(recorder) };
     with_go_status(grpc.streaming(StreamCall(handler), request).await)
 }
 
-fn grpc<E, D>(services: &Services, method: Method) -> Grpc<CountingCodec<E, D>>
+fn grpc<E, D>(services: &Services, record: &Arc<CallRecord>) -> Grpc<CountingCodec<E, D>>
 where
     E: Message + 'static,
     D: Message + Default + 'static,
 {
-    Grpc::new(CountingCodec::new(&services.metrics, method))
+    Grpc::new(CountingCodec::new(record))
         .max_decoding_message_size(services.options.max_message_bytes())
         .max_encoding_message_size(SEND_BYTES_MAX)
 }
@@ -137,20 +145,18 @@ pub(crate) fn with_go_status(response: Response<Body>) -> Response<Body> {
 
 /// A handler function and its context.
 struct Handler<F> {
-    services: Arc<Services>,
     method: Method,
-    /// Called once.
-    function: Option<F>,
+    /// The function and the parts of its [`Call`]. It is called once.
+    start: Option<(F, Arc<Services>, Arc<CallRecord>)>,
     /// `None` for a unary call, whose end [`unary`] records.
     recorder: Option<CallRecorder>,
 }
 
 impl<F> Handler<F> {
     fn admit(&mut self, metadata: &MetadataMap) -> Result<(Call, F), Status> {
-        let call = admit(Arc::clone(&self.services), self.method, metadata.as_ref());
-        let call = call.map_err(ServiceError::from)?;
         let called = || Status::internal("castd: a handler was called twice");
-        Ok((call, self.function.take().ok_or_else(called)?))
+        let (function, services, record) = self.start.take().ok_or_else(called)?;
+        Ok((admit(services, record, metadata.as_ref()).map_err(ServiceError::from)?, function))
     }
 }
 
@@ -191,11 +197,15 @@ where
         };
         let request = request.into_inner();
         if matches!(rule, Rule::Keys | Rule::Anyone) {
+            if rule == Rule::Anyone {
+                call.record.enter(Stage::Handler);
+            }
             let into_tonic: IntoTonic<Resp> = into_tonic::<Resp>;
             return Either::Left(function(call, request).map(into_tonic));
         }
         Either::Right(Box::pin(async move {
             let call = call.authorize(rule).await.map_err(ServiceError::from)?;
+            call.record.enter(Stage::Handler);
             into_tonic(function(call, request).await)
         }))
     }
@@ -214,23 +224,23 @@ impl<F> StreamCall<F> {
         M: Send + 'static,
         Resp: 'static,
     {
-        let admitted = self.0.admit(request.metadata());
         let requires_leader = requires_leader(request.metadata().as_ref());
-        let interruption = self.0.services.stream_interruption(requires_leader);
+        let admitted = self.0.admit(request.metadata());
         let mut recorder = self.0.recorder.take();
         let rule = self.0.method.rule();
         Box::pin(async move {
-            let opened = match admitted {
-                Ok((call, function)) => match call.authorize(rule).await {
-                    Ok(call) => function(call, request.into_inner()).await.map_err(Status::from),
-                    Err(error) => Err(ServiceError::from(error).into()),
-                },
-                Err(status) => Err(status),
+            let opening = async {
+                let (call, function) = admitted?;
+                let interruption = call.services.stream_interruption(requires_leader);
+                let call = call.authorize(rule).await.map_err(ServiceError::from)?;
+                call.record.enter(Stage::Handler);
+                Ok::<_, Status>((function(call, request.into_inner()).await?, interruption))
             };
+            let opened = opening.await;
             if let (Err(status), Some(recorder)) = (&opened, &mut recorder) {
                 recorder.set_code(status.code());
             }
-            opened.map(|responses| {
+            opened.map(|(responses, interruption)| {
                 tonic::Response::new(ResponseStream::new(responses, interruption, recorder))
             })
         })

@@ -7,7 +7,7 @@ use castd_actors::Error;
 use castd_actors::auth::Secret;
 use http::{HeaderMap, HeaderName, header};
 
-use crate::methods::Method;
+use crate::diagnostics::CallRecord;
 use crate::services::{Call, Services};
 
 static CLIENT_API_VERSION: HeaderName = HeaderName::from_static("client-api-version");
@@ -21,9 +21,10 @@ static TOKEN: HeaderName = HeaderName::from_static("token");
 /// `NotSupportedForLearner`, `InvalidClientApiVersion`, `NoLeader`.
 pub(super) fn admit(
     services: Arc<Services>,
-    method: Method,
+    record: Arc<CallRecord>,
     headers: &HeaderMap,
 ) -> Result<Call, Error> {
+    let method = record.method();
     let raft = services.actors.raft_status();
     // raft's configuration can lag behind the list of members, which decides.
     let is_learner = raft.is_learner && services.actors.is_learner();
@@ -41,7 +42,7 @@ pub(super) fn admit(
     if requires_leader(headers) && raft.leader == 0 {
         return Err(Error::NoLeader);
     }
-    Ok(Call { services, is_learner, timeout: timeout(headers), token: token(headers) })
+    Ok(Call { services, record, is_learner, timeout: timeout(headers), token: token(headers) })
 }
 
 /// The client's timeout for a call.

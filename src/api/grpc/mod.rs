@@ -42,8 +42,8 @@ use tonic::codegen::StdError;
 
 use crate::methods;
 use crate::services::{
-    Call, Requests, Responses, ServiceError, Services, auth, cluster, election, kv, lease, lock,
-    maintenance, range_stream, snapshot, version, watch,
+    Call, Requests, Responses, ServiceError, Services, activity, auth, cluster, election, kv,
+    lease, lock, maintenance, range_stream, snapshot, version, watch,
 };
 use framed::framed_stream;
 use handler::{bidi_stream, server_stream, unary};
@@ -164,6 +164,7 @@ async fn serve_other(
         Method::HealthWatch => server_stream(services, method, request, health::watch).await,
         Method::Snapshot => server_stream(services, method, request, snapshot::snapshot).await,
         Method::Downgrade => unary(services, method, request, version::downgrade).await,
+        Method::Activity => unary(services, method, request, activity::activity).await,
     }
 }
 

@@ -1,34 +1,23 @@
-//! Metrics of one call.
+//! Reports the end of a call, however it ends.
 
 use std::sync::Arc;
-use std::time::Instant;
 
+use http::HeaderMap;
 use tonic::Code;
 
+use crate::diagnostics::{CallRecord, Observer};
 use crate::methods::Method;
-use crate::metrics::Metrics;
-use crate::services::Services;
 
-/// Counts a call when it starts, and its status code when this is dropped.
+/// Starts the record of a call, and ends it with the call's status code when this is dropped.
 pub(super) struct CallRecorder {
-    metrics: Arc<Metrics>,
-    method: Method,
-    /// Set only if handling times are recorded, because reading the clock has a cost.
-    started: Option<Instant>,
+    pub(super) record: Arc<CallRecord>,
     code: Code,
 }
 
 impl CallRecorder {
-    pub(super) fn start(services: &Services, method: Method) -> Self {
-        Self::new(&services.metrics, method, services.options.extensive_metrics)
-    }
-
-    /// `timed` also records the handling time.
-    pub(super) fn new(metrics: &Arc<Metrics>, method: Method, timed: bool) -> Self {
-        metrics.calls.record_started(method);
-        let started = timed.then(Instant::now);
+    pub(super) fn start(observer: &Arc<Observer>, method: Method, headers: &HeaderMap) -> Self {
         // Without another code, the client has canceled the call.
-        Self { metrics: Arc::clone(metrics), method, started, code: Code::Cancelled }
+        Self { record: CallRecord::start(observer, method, headers), code: Code::Cancelled }
     }
 
     pub(super) fn set_code(&mut self, code: Code) {
@@ -38,7 +27,6 @@ impl CallRecorder {
 
 impl Drop for CallRecorder {
     fn drop(&mut self) {
-        let seconds = || self.started.map_or(0.0, |started| started.elapsed().as_secs_f64());
-        self.metrics.calls.record_handled(self.method, self.code as usize, seconds);
+        self.record.end(self.code);
     }
 }

@@ -29,12 +29,20 @@ pub struct HttpOptions {
     pub enable_gateway: bool,
     /// Whether to serve the v2 API.
     pub enable_v2: bool,
+    /// Whether to serve CPU profiles.
+    pub enable_pprof: bool,
 }
 
 impl Default for HttpOptions {
     fn default() -> Self {
         let any = || vec!["*".to_owned()];
-        Self { cors_origins: any(), host_whitelist: any(), enable_gateway: true, enable_v2: false }
+        Self {
+            cors_origins: any(),
+            host_whitelist: any(),
+            enable_gateway: true,
+            enable_v2: false,
+            enable_pprof: false,
+        }
     }
 }
 

@@ -9,6 +9,7 @@ mod debug;
 mod health;
 mod members;
 mod probe;
+mod profile;
 mod version;
 
 use std::sync::Arc;
@@ -19,10 +20,11 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::{any, get, post};
 use http::header::{ALLOW, CONTENT_TYPE};
 use http::{HeaderValue, Method, StatusCode};
-use prometheus::{Registry, TextEncoder};
+use prometheus::Registry;
 
 use super::plain::{TEXT, go_error};
 use super::v2::unknown_path;
+use crate::metrics::gather_text;
 use crate::services::Services;
 
 pub use super::plain::CLUSTER_ID_HEADER;
@@ -49,8 +51,9 @@ impl HttpServices {
 
     /// The endpoints for clients.
     pub(crate) fn client(&self, options: HttpOptions) -> ClientHttp {
-        let routes = self
-            .probes()
+        let routes = if options.enable_pprof { profile::routes() } else { Router::new() };
+        let routes = routes
+            .merge(self.probes())
             .route("/version", any(version::version))
             .route("/debug/vars", any(debug::vars))
             .with_state(self.clone());
@@ -85,9 +88,7 @@ impl HttpServices {
 
 async fn metrics(State(http): State<HttpServices>) -> Response {
     // On a blocking thread, because gathering reads files in /proc.
-    let gathered = tokio::task::spawn_blocking(move || {
-        TextEncoder::new().encode_to_string(&http.registry.gather())
-    });
+    let gathered = tokio::task::spawn_blocking(move || gather_text(&http.registry));
     match gathered.await {
         Ok(Ok(text)) => ([(CONTENT_TYPE, METRICS)], text).into_response(),
         Ok(Err(error)) => go_error(StatusCode::INTERNAL_SERVER_ERROR, &error.to_string()),

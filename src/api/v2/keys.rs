@@ -125,6 +125,7 @@ async fn read(call: &Call, options: &Options) -> Result<Response, KeysError> {
     let counters = &call.services.v2_reads;
     let counter = if found.is_ok() { &counters.succeeded } else { &counters.failed };
     counter.fetch_add(1, Relaxed);
+    counters.recursive.fetch_add(u64::from(options.is_recursive), Relaxed);
     let levels = if options.is_recursive { LEVELS_MAX } else { 1 };
     found?;
     let (bytes, index, path) = (store.bytes(), store.index(), path.clone());
@@ -217,6 +218,7 @@ fn watch(call: &Call, options: &Options) -> Result<Response, KeysError> {
         next = event.index() + 1;
         events.push_back(Arc::clone(event));
     }
+    services.v2_reads.started_watches.fetch_add(1, Relaxed);
     services.v2_reads.watches.fetch_add(1, Relaxed);
     let watch = Watch {
         services: Arc::clone(services),

@@ -74,6 +74,14 @@ pub(super) const FLAGS: &[Flag] = &[
     ),
     Flag::new(
         Section::Member,
+        "auto-defrag-threshold-megabytes",
+        Kind::Uint,
+        "0",
+        CASTD,
+        "Defragment when so many megabytes are unused, and before the quota is reached (0: never).",
+    ),
+    Flag::new(
+        Section::Member,
         "memory-budget",
         Kind::Uint,
         "0",

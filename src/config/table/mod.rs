@@ -183,6 +183,5 @@ pub fn find(name: &str) -> Option<&'static Flag> {
     all().find(|flag| flag.name == name)
 }
 
-const TRACING: &str = "no traces are sent";
 const PROXY: &str = "use 'castd gateway start', which also forwards the v2 API";
 const BBOLT: &str = "it tunes bbolt, which castd does not use";

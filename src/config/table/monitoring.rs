@@ -1,6 +1,6 @@
 //! Settings of metrics, profiling, logging and tracing.
 
-use super::{FileKey, Flag, SINCE_3_4, SINCE_3_5, SINCE_3_6, Section, TRACING};
+use super::{FileKey, Flag, SINCE_3_4, SINCE_3_5, SINCE_3_6, Section};
 use crate::config::value::Kind;
 
 const fn tracing(
@@ -9,7 +9,7 @@ const fn tracing(
     default: &'static str,
     help: &'static str,
 ) -> Flag {
-    Flag::new(Section::Tracing, name, kind, default, SINCE_3_6, help).no_effect(TRACING)
+    Flag::new(Section::Tracing, name, kind, default, SINCE_3_6, help)
 }
 
 const fn logging(
@@ -34,9 +34,8 @@ pub(super) const FLAGS: &[Flag] = &[
         Kind::Bool,
         "false",
         SINCE_3_4,
-        "Serve Go profiles under /debug/pprof/.",
-    )
-    .no_effect("castd is not a Go program"),
+        "Serve a CPU profile at /debug/pprof/profile on the client URLs.",
+    ),
     Flag::new(
         Section::Monitoring,
         "metrics",
@@ -104,11 +103,16 @@ pub(super) const FLAGS: &[Flag] = &[
         "distributed-tracing-address",
         Kind::Text,
         "localhost:4317",
-        "The address of the OpenTelemetry collector.",
+        "The collector that receives OTLP over gRPC, without TLS.",
     ),
     tracing("distributed-tracing-service-name", Kind::Text, "etcd", "The service name in traces."),
     tracing("distributed-tracing-instance-id", Kind::Text, "", "The instance id in traces."),
-    tracing("distributed-tracing-sampling-rate", Kind::Int, "0", "Samples per million traces."),
+    tracing(
+        "distributed-tracing-sampling-rate",
+        Kind::Int,
+        "0",
+        "Traced calls per million, of those whose client has not decided it.",
+    ),
     Flag::new(
         Section::Hidden,
         "grpc-additional-server-options",

@@ -231,8 +231,7 @@ fn sample_files_of_etcd_are_accepted() {
          \x20 TLS_ECDHE_RSA_WITH_AES_256_GCM_SHA384\n]\n\
          tls-min-version: 'TLS1.2'\ntls-max-version: 'TLS1.3'\n",
     ));
-    let without_effect = notice(&config.notices, "flag has no effect in castd");
-    assert_eq!(field(without_effect, "flag-name"), "enable-pprof");
+    assert!(config.enable_pprof);
     assert_eq!(config.initial_cluster.to_string(), "default=http://localhost:2380");
 }
 

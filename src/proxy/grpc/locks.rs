@@ -55,6 +55,10 @@ impl Proxy {
                 self.translate(caller, request, keys, pair_keys).await
             }
             Method::Observe => self.observe(caller, request).await,
+            // The report names keys outside the namespace.
+            Method::Activity => {
+                tonic::Status::unimplemented("Activity is not served with --namespace").into_http()
+            }
             _ => self.forward(request).await,
         }
     }

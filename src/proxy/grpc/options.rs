@@ -140,7 +140,7 @@ impl Options {
             warn("experimental-leasing-prefix", "members answer all linearizable reads");
         }
         if self.enable_pprof {
-            warn("enable-pprof", "castd is not a Go program");
+            warn("enable-pprof", "only members serve profiles");
         }
     }
 }

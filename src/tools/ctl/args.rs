@@ -259,15 +259,8 @@ pub(super) enum Command {
         #[command(subcommand)]
         command: Check,
     },
-    /// Show members, rates and latencies, updated every second.
-    Top {
-        /// Print this many times and end, without clearing the screen.
-        #[arg(long)]
-        count: Option<u64>,
-        /// Time between two updates.
-        #[arg(long, default_value = "1s", value_parser = parse_go_duration)]
-        interval: Duration,
-    },
+    /// Show the members, who causes their load, and what needs attention.
+    Top(Top),
     /// Print the version.
     #[command(arg = ignored_arguments())]
     Version,
@@ -278,6 +271,29 @@ pub(super) enum Command {
     },
     /// Print the flags of all commands.
     Options,
+}
+
+#[derive(Debug, Args)]
+pub(super) struct Top {
+    /// Print this many times and end, without clearing the screen.
+    #[arg(long)]
+    pub(super) count: Option<u64>,
+    /// Time between two updates.
+    #[arg(long, default_value = "1s", value_parser = parse_go_duration)]
+    pub(super) interval: Duration,
+    /// The views to print, or the first one on the screen [default: members].
+    #[arg(long, value_delimiter = ',')]
+    pub(super) view: Vec<TopView>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+pub(super) enum TopView {
+    Members,
+    Clients,
+    Prefixes,
+    Watchers,
+    Slow,
+    Mailboxes,
 }
 
 #[derive(Args, Debug)]

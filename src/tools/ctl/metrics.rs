@@ -15,10 +15,13 @@ impl Metrics {
     /// Reads the metrics of an endpoint, which is `host:port` with or without a scheme.
     pub(super) async fn read(endpoint: &str, tls: Option<&Connector>) -> io::Result<Self> {
         let page = fetch(endpoint, "/metrics", tls).await?;
+        if !page.status().is_success() {
+            return Err(io::Error::other(page.status().to_string()));
+        }
         Ok(Self::parse(&String::from_utf8_lossy(page.body())))
     }
 
-    fn parse(text: &str) -> Self {
+    pub(super) fn parse(text: &str) -> Self {
         let samples = text.lines().filter(|line| !line.starts_with('#'));
         let samples = samples.filter_map(|line| line.rsplit_once(' '));
         Self(samples.filter_map(|(name, value)| Some((name.into(), value.parse().ok()?))).collect())
@@ -42,22 +45,24 @@ impl Metrics {
         })
     }
 
-    /// The quantile of what a histogram has received since `before`, in seconds: the upper limit of
-    /// its bucket. `None` if it has received nothing.
+    /// The quantile of what a histogram has received since `before`, with any labels: the upper limit
+    /// of its bucket, and twice the last limit beyond it. 0 if it has received nothing, and `None`
+    /// if there is no such histogram.
     pub(super) fn quantile(&self, before: &Self, name: &str, quantile: f64) -> Option<f64> {
         let bucket = format!("{name}_bucket");
-        let count = |metrics: &Self, labels: &str| metrics.get(&format!("{bucket}{labels}"));
-        let mut buckets: Vec<(f64, f64)> = self
-            .family(&bucket)
-            .filter_map(|(labels, value)| {
-                let limit = labels.split_once("le=\"")?.1.split('"').next()?.parse().ok()?;
-                Some((limit, value - count(before, labels).unwrap_or(0.0)))
-            })
-            .collect();
+        let mut buckets: Vec<(f64, f64)> = Vec::new();
+        for (labels, value) in self.family(&bucket) {
+            let limit: f64 = labels.split_once("le=\"")?.1.split('"').next()?.parse().ok()?;
+            let count = value - before.get(&format!("{bucket}{labels}")).unwrap_or(0.0);
+            match buckets.iter_mut().find(|(known, _)| *known == limit) {
+                Some((_, sum)) => *sum += count,
+                None => buckets.push((limit, count)),
+            }
+        }
         buckets.sort_by(|a, b| a.0.total_cmp(&b.0));
-        let total = buckets.last().map_or(0.0, |(_, count)| *count);
-        let reached = buckets.iter().find(|(_, count)| *count >= quantile * total);
-        reached.filter(|_| total > 0.0).map(|(limit, _)| *limit)
+        let [.., (last_limit, _), (_, total)] = buckets[..] else { return None };
+        let reached = buckets.iter().find(|(_, count)| *count >= quantile * total)?;
+        Some(if total > 0.0 { reached.0.min(2.0 * last_limit) } else { 0.0 })
     }
 }
 
@@ -77,7 +82,8 @@ mod tests {
         let (before, after) = (metrics([100, 100, 100]), metrics([150, 199, 200]));
         assert_eq!(after.quantile(&before, "t", 0.5), Some(0.001));
         assert_eq!(after.quantile(&before, "t", 0.99), Some(0.01));
-        assert_eq!(before.quantile(&before, "t", 0.5), None);
+        assert_eq!(before.quantile(&before, "t", 0.5), Some(0.0));
+        assert_eq!(before.quantile(&before, "other", 0.5), None);
         assert_eq!(after.get("t_count"), Some(200.0));
         assert_eq!(after.sum("t_bucket", &["0.0"]), 349.0);
     }

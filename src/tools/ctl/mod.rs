@@ -129,7 +129,7 @@ async fn execute(cli: Cli) -> Result<(), Failure> {
         Command::User { command } => users::user(global, command).await,
         Command::Role { command } => users::role(global, command).await,
         Command::Check { command } => check::run(global, command).await,
-        Command::Top { count, interval } => top::run(global, count, interval).await,
+        Command::Top(options) => top::run(global, &options).await,
         Command::Version => cli::print_version("ctl"),
         Command::Completion { shell } => cli::print_completion(shell, Cli::command(), "castctl"),
         Command::Options => {

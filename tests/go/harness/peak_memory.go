@@ -7,6 +7,9 @@ import (
 	"testing"
 )
 
+// Pid returns the id of the server's process.
+func (s *Server) Pid() int { return s.cmd.Process.Pid }
+
 // PeakMemory returns the most bytes that the process has had in memory.
 func (s *Server) PeakMemory(t testing.TB) int64 {
 	t.Helper()

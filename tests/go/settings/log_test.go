@@ -56,9 +56,9 @@ func TestStartLogHasSettingsOfEtcd(t *testing.T) {
 }
 
 func TestSettingsWithoutEffectAreLoggedOnce(t *testing.T) {
-	log := newSandbox(t).mustStart(castd, member("--enable-distributed-tracing", "--distributed-tracing-sampling-rate=7",
+	log := newSandbox(t).mustStart(castd, member("--backend-batch-limit=7",
 		"--experimental-stop-grpc-service-on-defrag", "--bootstrap-defrag-threshold-megabytes=7")...)
-	harness.Equal(t, "reason", findLine(t, log, "flag has no effect in castd")["reason"], "no traces are sent")
+	harness.Equal(t, "reason", findLine(t, log, "flag has no effect in castd")["reason"], "it tunes bbolt, which castd does not use")
 	harness.Equal(t, "gate", findLine(t, log, "feature gate has no effect in castd")["feature-gate"], "StopGRPCServiceOnDefrag")
 	findLine(t, log, "Skipping defragmentation")
 }

@@ -224,6 +224,7 @@ fn pending_read_fails_with_leader_changed_when_new_leader_is_elected() {
     sim.run_until("another leader", |sim| sim.leader().is_some_and(|id| id != leader));
     sim.run_ticks(1);
     assert_eq!(sim.clients.read_failures, [Error::LeaderChanged]);
+    assert_eq!(sim.status(follower).failed_read_indexes, 1);
 }
 
 #[test]
@@ -237,7 +238,7 @@ fn lost_read_index_request_is_repeated() {
     sim.heal();
     sim.run_ticks(5);
     assert_eq!(sim.clients.reads_done, 1);
-    assert_eq!(sim.status(follower).slow_read_indexes, 1);
+    assert_eq!(sim.status(follower).slow_read_indexes, 0, "it was answered in time");
 }
 
 #[test]

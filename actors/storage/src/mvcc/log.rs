@@ -117,6 +117,11 @@ impl RevisionLog {
         self.dead_bytes
     }
 
+    /// Size of all records in bytes: with the dead ones, and without them.
+    pub fn sizes(&self) -> (u64, u64) {
+        (self.bytes, self.bytes - self.dead_bytes)
+    }
+
     /// Size of the values that are not on disk yet.
     pub fn unsaved_bytes(&self) -> u64 {
         self.unsaved_bytes

@@ -46,4 +46,4 @@ pub use pieces::{EventFilter, MessagePlan, PIECE_BYTES, Piece, Position, RangeSu
 pub use reader::ReadError;
 pub use record::Record;
 pub use store::{Store, Writes};
-pub use view::View;
+pub use view::{RecordSize, View};

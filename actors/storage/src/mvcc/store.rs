@@ -46,7 +46,7 @@ pub struct Store {
     pub(super) compaction: Compaction,
     pub(super) batch: Batch,
     /// Writes of the current batch.
-    writes: Writes,
+    pub(super) writes: Writes,
 }
 
 /// The batch that is being applied; see `batch.rs`.
@@ -70,6 +70,17 @@ pub struct Writes {
     pub deletes: u64,
     /// Size of the written keys and values.
     pub bytes: u64,
+    /// Reads that the writes needed: comparisons, ranges and previous pairs.
+    pub ranges: u64,
+    /// What etcd counts as transactions: several comparisons, or several reads and writes that
+    /// share a revision.
+    pub txns: u64,
+}
+
+impl Writes {
+    fn operations(&self) -> u64 {
+        self.puts + self.deletes + self.ranges
+    }
 }
 
 impl Default for Store {
@@ -93,6 +104,8 @@ impl Default for Store {
 pub(super) struct Transaction<'a> {
     main: i64,
     changes: u32,
+    /// [`Writes::operations`] at the beginning.
+    operations_before: u64,
     /// Limits the response. `None` if no client waits: then no pairs are read.
     pub(super) allowance: Option<&'a mut Allowance>,
 }
@@ -126,11 +139,18 @@ impl Store {
         self.log.bytes()
     }
 
+    /// As [`View::db_sizes`].
+    pub fn db_sizes(&self) -> (u64, u64) {
+        self.log.sizes()
+    }
+
     pub(super) fn begin<'a>(&self, allowance: Option<&'a mut Allowance>) -> Transaction<'a> {
-        Transaction { main: self.revision + 1, changes: 0, allowance }
+        let operations_before = self.writes.operations();
+        Transaction { main: self.revision + 1, changes: 0, operations_before, allowance }
     }
 
     pub(super) fn commit(&mut self, transaction: &Transaction) {
+        self.writes.txns += u64::from(self.writes.operations() > transaction.operations_before + 1);
         if transaction.changes > 0 {
             self.revision = transaction.main;
         }
@@ -235,6 +255,8 @@ impl Store {
         request: PutRequest,
     ) -> PutResponse {
         self.writes.puts += 1;
+        self.writes.ranges +=
+            u64::from(request.prev_kv || request.ignore_value || request.ignore_lease);
         let prev_kv =
             self.previous_pairs(transaction, request.prev_kv, &request.key, &Bytes::new()).pop();
         let revision = transaction.next();
@@ -280,6 +302,7 @@ impl Store {
         request: &DeleteRangeRequest,
     ) -> DeleteRangeResponse {
         self.writes.deletes += 1;
+        self.writes.ranges += u64::from(request.prev_kv);
         let mut range = KeyRange::new(&request.key, &request.range_end);
         let prev_kvs =
             self.previous_pairs(transaction, request.prev_kv, &request.key, &request.range_end);

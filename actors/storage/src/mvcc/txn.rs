@@ -23,6 +23,8 @@ use crate::{Error, KeyRange};
 #[derive(Debug)]
 struct Branch {
     succeeded: bool,
+    /// Number of comparisons that were evaluated, including nested ones.
+    compared: u64,
     nested: Vec<Branch>,
 }
 
@@ -50,6 +52,8 @@ impl Store {
     ) -> Result<TxnResponse, Error> {
         check_access(&request, access, &|put| self.check_put_access(put, access))?;
         let branch = self.choose(&request).map_err(ReadError::after_waiting)?;
+        self.writes.ranges += branch.compared;
+        self.writes.txns += u64::from(branch.compared > 1);
         self.check(&request, &branch)?;
         let mut transaction = self.begin(allowance);
         let response = self.run(&mut transaction, request, &branch)?;
@@ -67,22 +71,23 @@ impl Store {
         // Before the branches that are not taken are removed.
         check_access(&request, access, &|put| self.check_put_access(put, access))?;
         let hold =
-            |compare: &[Compare]| self.reader(None).hold(compare).expect("the writer may wait");
+            |compare: &[Compare]| self.reader(None).hold(compare).expect("the writer may wait").0;
         choose_flat_branches(&mut request, &hold);
         self.apply_txn(request, &Access::unrestricted(), allowance)
     }
 
     /// Evaluates the comparisons.
     fn choose(&self, request: &TxnRequest) -> Result<Branch, ReadError> {
-        let succeeded = self.reader(None).hold(&request.compare)?;
-        let nested = operations(request, succeeded)
+        let (succeeded, compared) = self.reader(None).hold(&request.compare)?;
+        let nested: Vec<Branch> = operations(request, succeeded)
             .iter()
             .filter_map(|op| match &op.request {
                 Some(Request::RequestTxn(inner)) => Some(self.choose(inner)),
                 _ => None,
             })
             .collect::<Result<_, _>>()?;
-        Ok(Branch { succeeded, nested })
+        let compared = compared + nested.iter().map(|branch| branch.compared).sum::<u64>();
+        Ok(Branch { succeeded, compared, nested })
     }
 
     /// Returns the first error that the operations would cause.
@@ -116,6 +121,7 @@ impl Store {
         for op in ops {
             let response = match op.request {
                 Some(Request::RequestRange(range)) => {
+                    self.writes.ranges += u64::from(transaction.allowance.is_some());
                     let reader = self.reader(Some(transaction));
                     let Some(allowance) = &mut transaction.allowance else { continue };
                     let mut response =
@@ -154,7 +160,8 @@ impl Store {
 }
 
 impl View {
-    /// Serves a transaction of range operations only.
+    /// Serves a transaction of range operations only. Also returns the number of ranges that were
+    /// read, including those of comparisons.
     ///
     /// # Errors
     /// Those of `access`, [`Error::Compacted`], [`Error::FutureRevision`], and
@@ -165,10 +172,10 @@ impl View {
         access: &Access,
         wait: Option<MayWait>,
         allowance: &mut Allowance,
-    ) -> Result<TxnResponse, ReadError> {
+    ) -> Result<(TxnResponse, u64), ReadError> {
         check_access(request, access, &|_| Err(Error::KeyNotFound))?;
         let reader = self.reader(wait);
-        let succeeded = reader.hold(&request.compare)?;
+        let (succeeded, compared) = reader.hold(&request.compare)?;
         let read = |op: &RequestOp| {
             let Some(Request::RequestRange(range)) = &op.request else {
                 return Err(Error::KeyNotFound.into());
@@ -179,20 +186,21 @@ impl View {
             Ok(ResponseOp { response: Some(Response::ResponseRange(response)) })
         };
         let responses = operations(request, succeeded).iter().map(read);
-        let responses = responses.collect::<Result<_, ReadError>>()?;
-        Ok(TxnResponse { header: None, succeeded, responses })
+        let responses = responses.collect::<Result<Vec<_>, ReadError>>()?;
+        let ranges = compared + responses.len() as u64;
+        Ok((TxnResponse { header: None, succeeded, responses }, ranges))
     }
 }
 
 impl Reader<'_> {
-    /// Whether all comparisons hold.
-    fn hold(&self, comparisons: &[Compare]) -> Result<bool, NotInMemory> {
-        for compare in comparisons {
+    /// Whether all comparisons hold, and how many were evaluated.
+    fn hold(&self, comparisons: &[Compare]) -> Result<(bool, u64), NotInMemory> {
+        for (compare, number) in comparisons.iter().zip(1..) {
             if !self.holds(compare)? {
-                return Ok(false);
+                return Ok((false, number));
             }
         }
-        Ok(true)
+        Ok((true, comparisons.len() as u64))
     }
 
     /// Whether the comparison holds for every key of its range.

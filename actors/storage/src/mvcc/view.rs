@@ -6,7 +6,7 @@ use bytes::Bytes;
 use castd_proto::etcdserverpb::{RangeRequest, RangeResponse};
 
 use super::allowance::Allowance;
-use super::index::Index;
+use super::index::{Entry, Index};
 use super::log::RevisionLog;
 use super::reader::{ReadError, Reader};
 use super::record::Record;
@@ -26,6 +26,17 @@ pub struct View {
     pub(super) applied_index: u64,
     pub(super) applied_term: u64,
     pub(super) cluster: Arc<ClusterState>,
+}
+
+/// The space that one record takes in the store.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct RecordSize<'a> {
+    /// The record's key.
+    pub key: &'a [u8],
+    /// The size of the whole record.
+    pub bytes: u64,
+    /// Whether it has the current value of its key. Otherwise a compaction frees it.
+    pub is_current: bool,
 }
 
 impl View {
@@ -98,6 +109,11 @@ impl View {
         self.log.bytes() - self.log.dead_bytes()
     }
 
+    /// [`Self::db_size`] and [`Self::db_size_in_use`].
+    pub fn db_sizes(&self) -> (u64, u64) {
+        self.log.sizes()
+    }
+
     /// [`Self::db_size`] and [`Self::db_size_in_use`] for status and metrics. Each is at least one
     /// page, as in etcd, because tools and alerts divide one by the other.
     pub fn reported_db_sizes(&self) -> (u64, u64) {
@@ -140,6 +156,18 @@ impl View {
     /// All records from revision `from` on without their values, in order.
     pub fn keys_from(&self, from: Revision) -> impl Iterator<Item = Record> {
         self.log.keys_from(from)
+    }
+
+    /// All records that count in [`Self::db_size_in_use`]. Reads nothing from the disk.
+    pub fn record_sizes(&self) -> impl Iterator<Item = RecordSize<'_>> {
+        self.log.blocks_from(Revision::ZERO).flat_map(move |entry| {
+            entry.live_slots().map(move |slot| {
+                let (key, revision) = (entry.block.key(slot), entry.block.revision(slot));
+                let newest = self.index.get(key).filter(Entry::is_live);
+                let is_current = newest.is_some_and(|newest| newest.revision == revision);
+                RecordSize { key, bytes: entry.block.record_bytes(slot) as u64, is_current }
+            })
+        })
     }
 
     pub(super) fn reader(&self, wait: Option<MayWait>) -> Reader<'_> {

@@ -1,0 +1,100 @@
+//! The prefixes by which requests, events and stored bytes are counted.
+
+use std::fmt;
+
+/// Bytes of a key that decide its prefix.
+const BYTES_MAX: usize = 62;
+
+/// Separators in a prefix, without one at the start of the key.
+const SEPARATORS_MAX: usize = 3;
+
+/// The beginning of a key.
+///
+/// | key | prefix |
+/// |---|---|
+/// | `/registry/pods/default/web/x` | `/registry/pods/default/`: up to the third `/` or `:` |
+/// | `user:17` | `user:` |
+/// | `key00017` | `key`: without a separator, the text before the first digit |
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct KeyPrefix {
+    /// Filled up with zeros.
+    bytes: [u8; BYTES_MAX],
+    length: u8,
+}
+
+impl KeyPrefix {
+    /// The prefix of a key.
+    pub fn of(key: &[u8]) -> Self {
+        let key = &key[..key.len().min(BYTES_MAX)];
+        let is_text = |byte: &&u8| byte.is_ascii_graphic() && !byte.is_ascii_digit();
+        let end = separator_ends(key).take(SEPARATORS_MAX).last();
+        Self::new(&key[..end.unwrap_or_else(|| key.iter().take_while(is_text).count())])
+    }
+
+    fn new(prefix: &[u8]) -> Self {
+        let mut bytes = [0; BYTES_MAX];
+        bytes[..prefix.len()].copy_from_slice(prefix);
+        Self { bytes, length: prefix.len() as u8 }
+    }
+
+    /// The next shorter prefix; `None` for the empty prefix.
+    pub fn parent(&self) -> Option<Self> {
+        let (_, shorter) = self.as_bytes().split_last()?;
+        Some(Self::new(&shorter[..separator_ends(shorter).last().unwrap_or(0)]))
+    }
+
+    /// Number of its ancestors; 3 at most.
+    pub fn depth(&self) -> usize {
+        separator_ends(self.as_bytes()).count().max(usize::from(self.length > 0))
+    }
+
+    /// The bytes of the prefix.
+    pub fn as_bytes(&self) -> &[u8] {
+        &self.bytes[..usize::from(self.length)]
+    }
+}
+
+/// The positions after the separators of a key, except after one at its start.
+fn separator_ends(key: &[u8]) -> impl Iterator<Item = usize> {
+    key.iter().zip(1..).skip(1).filter(|(byte, _)| matches!(byte, b'/' | b':')).map(|(_, end)| end)
+}
+
+impl std::hash::Hash for KeyPrefix {
+    fn hash<H: std::hash::Hasher>(&self, state: &mut H) {
+        state.write(self.as_bytes());
+    }
+}
+
+/// Escapes all bytes that are not printable ASCII.
+impl fmt::Display for KeyPrefix {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.as_bytes().escape_ascii().fmt(f)
+    }
+}
+
+impl fmt::Debug for KeyPrefix {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "\"{self}\"")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn ancestors(key: &[u8]) -> String {
+        let all = std::iter::successors(Some(KeyPrefix::of(key)), KeyPrefix::parent);
+        assert_eq!(all.clone().count(), KeyPrefix::of(key).depth() + 1);
+        all.map(|prefix| format!("{prefix:?}")).collect()
+    }
+
+    #[test]
+    fn prefix_ends_at_a_separator_or_a_digit() {
+        assert_eq!(ancestors(b"/a/b/c/d/e"), r#""/a/b/c/""/a/b/""/a/""""#);
+        assert_eq!(ancestors(b"user:17"), r#""user:""""#);
+        assert_eq!(ancestors(b"key00017"), r#""key""""#);
+        assert_eq!(ancestors(b"/top"), r#""/top""""#);
+        assert_eq!(ancestors(b"\xff\x00"), r#""""#);
+        assert_eq!(KeyPrefix::of(&[b'k'; 1000]).as_bytes().len(), BYTES_MAX);
+    }
+}

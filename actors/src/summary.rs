@@ -1,0 +1,174 @@
+//! What a request is about, for logs and traces. A summary never contains a value, a password or
+//! a token.
+
+use std::fmt;
+
+use bytes::Bytes;
+use castd_proto::etcdserverpb::request_op::Request;
+use castd_proto::etcdserverpb::{DeleteRangeRequest, PutRequest, RangeRequest, TxnRequest};
+
+/// Keys are shown up to this length.
+const KEY_BYTES_MAX: usize = 256;
+
+/// The keys and the sizes of a request. It is shown with the field names of etcd's log.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Summary {
+    /// The key, or the first key of a transaction. Empty if the request has none.
+    pub key: Bytes,
+    /// The end of the range that begins at `key`.
+    pub range_end: Bytes,
+    /// The other fields.
+    pub detail: Detail,
+}
+
+/// The fields of a request besides its keys. Numbers that are 0 are not shown.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[allow(missing_docs, reason = "the names are those of the requests")]
+pub enum Detail {
+    #[default]
+    None,
+    Range {
+        limit: i64,
+        revision: i64,
+        count_only: bool,
+        keys_only: bool,
+    },
+    Put {
+        value_size: usize,
+        lease: i64,
+    },
+    Delete,
+    /// The numbers of comparisons and operations.
+    Txn {
+        compare: usize,
+        success: usize,
+        failure: usize,
+    },
+    Compaction {
+        revision: i64,
+    },
+    Lease {
+        id: i64,
+    },
+}
+
+impl Summary {
+    /// The summary of a request for one key.
+    pub fn of_key(key: &Bytes) -> Self {
+        Self { key: key.clone(), ..Self::default() }
+    }
+
+    /// Copies the keys, so that the summary does not keep the buffer of its request in memory.
+    #[must_use]
+    pub fn detached(&self) -> Self {
+        let copy = |key: &Bytes| Bytes::copy_from_slice(&key[..key.len().min(KEY_BYTES_MAX + 1)]);
+        Self { key: copy(&self.key), range_end: copy(&self.range_end), detail: self.detail }
+    }
+
+    fn new(key: &Bytes, range_end: &Bytes, detail: Detail) -> Self {
+        Self { key: key.clone(), range_end: range_end.clone(), detail }
+    }
+}
+
+impl From<Detail> for Summary {
+    fn from(detail: Detail) -> Self {
+        Self { detail, ..Self::default() }
+    }
+}
+
+impl From<&RangeRequest> for Summary {
+    fn from(request: &RangeRequest) -> Self {
+        let RangeRequest { limit, revision, count_only, keys_only, .. } = *request;
+        let detail = Detail::Range { limit, revision, count_only, keys_only };
+        Self::new(&request.key, &request.range_end, detail)
+    }
+}
+
+impl From<&PutRequest> for Summary {
+    fn from(request: &PutRequest) -> Self {
+        let detail = Detail::Put { value_size: request.value.len(), lease: request.lease };
+        Self { detail, ..Self::of_key(&request.key) }
+    }
+}
+
+impl From<&DeleteRangeRequest> for Summary {
+    fn from(request: &DeleteRangeRequest) -> Self {
+        Self::new(&request.key, &request.range_end, Detail::Delete)
+    }
+}
+
+impl From<&TxnRequest> for Summary {
+    fn from(request: &TxnRequest) -> Self {
+        let TxnRequest { compare, success, failure } = request;
+        let detail =
+            Detail::Txn { compare: compare.len(), success: success.len(), failure: failure.len() };
+        let first = success.iter().chain(failure).find_map(|op| match op.request.as_ref()? {
+            Request::RequestRange(range) => Some(range.into()),
+            Request::RequestPut(put) => Some(put.into()),
+            Request::RequestDeleteRange(delete) => Some(delete.into()),
+            Request::RequestTxn(_) => None,
+        });
+        let compared = || compare.first().map(|it| Self::new(&it.key, &it.range_end, detail));
+        Self { detail, ..first.or_else(compared).unwrap_or_default() }
+    }
+}
+
+impl fmt::Display for Summary {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let mut fields: Vec<String> = Vec::new();
+        for (name, key) in [("key", &self.key), ("range_end", &self.range_end)] {
+            let cut = if key.len() > KEY_BYTES_MAX { "..." } else { "" };
+            let text = key[..key.len().min(KEY_BYTES_MAX)].escape_ascii();
+            fields.extend((!key.is_empty()).then(|| format!("{name}:\"{text}\"{cut}")));
+        }
+        let mut add = |name: &str, value: &dyn fmt::Display| {
+            let value = value.to_string();
+            fields.extend((value != "0" && value != "false").then(|| format!("{name}:{value}")));
+        };
+        match self.detail {
+            Detail::None | Detail::Delete => {}
+            Detail::Range { limit, revision, count_only, keys_only } => {
+                add("limit", &limit);
+                add("revision", &revision);
+                add("keys_only", &keys_only);
+                add("count_only", &count_only);
+            }
+            Detail::Put { value_size, lease } => {
+                add("value_size", &value_size);
+                add("lease", &lease);
+            }
+            Detail::Txn { compare, success, failure } => {
+                add("compare", &compare);
+                add("success", &success);
+                add("failure", &failure);
+            }
+            Detail::Compaction { revision } => add("revision", &revision),
+            Detail::Lease { id } => add("id", &format_args!("{id:x}")),
+        }
+        f.write_str(&fields.join(" "))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use castd_proto::etcdserverpb::RequestOp;
+
+    use super::*;
+
+    #[test]
+    fn summary_has_escaped_keys_and_no_value() {
+        let put =
+            PutRequest { key: "a\x1b\"".into(), value: "secret".into(), ..Default::default() };
+        assert_eq!(Summary::from(&put).to_string(), r#"key:"a\x1b\"" value_size:6"#);
+        let success = vec![RequestOp { request: Some(Request::RequestPut(put)) }];
+        let txn = TxnRequest { success, ..Default::default() };
+        assert_eq!(Summary::from(&txn).to_string(), r#"key:"a\x1b\"" success:1"#);
+    }
+
+    #[test]
+    fn long_key_is_cut() {
+        let summary = Summary::of_key(&vec![b'k'; 100_000].into());
+        assert_eq!(summary.to_string(), format!("key:\"{}\"...", "k".repeat(KEY_BYTES_MAX)));
+        assert_eq!(summary.detached().to_string(), summary.to_string());
+    }
+}

@@ -1,0 +1,58 @@
+//! `/debug/pprof/`: the CPU profile, at the path of Go's profiler.
+
+use std::time::Duration;
+
+use axum::Router;
+use axum::extract::Query;
+use axum::response::{IntoResponse, Response};
+use axum::routing::any;
+use http::StatusCode;
+use http::header::{CONTENT_DISPOSITION, CONTENT_TYPE};
+
+use super::{HttpServices, Params, TEXT, go_error, values};
+use crate::diagnostics::profile::cpu_profile;
+
+/// The duration of a profile without `seconds`, as in Go.
+const SECONDS_DEFAULT: u64 = 30;
+
+/// The profiler keeps its samples in a temporary file, which grows with the duration.
+const SECONDS_MAX: u64 = 600;
+
+const ONLY_CPU: &str = "castd serves only the CPU profile: /debug/pprof/profile?seconds=30";
+
+pub(super) fn routes() -> Router<HttpServices> {
+    let index = || async { ([(CONTENT_TYPE, TEXT)], format!("{ONLY_CPU}\n")) };
+    Router::new()
+        .route("/debug/pprof/", any(index))
+        .route("/debug/pprof/profile", any(profile))
+        .route("/debug/pprof/{other}", any(|| async { error(StatusCode::NOT_FOUND, ONLY_CPU) }))
+}
+
+async fn profile(Query(params): Query<Params>) -> Response {
+    let seconds = match values(&params, "seconds").first().map(|text| text.parse::<u64>()) {
+        None | Some(Ok(0)) => SECONDS_DEFAULT,
+        Some(Ok(seconds @ ..=SECONDS_MAX)) => seconds,
+        Some(_) => {
+            let text = format!("seconds must be a whole number from 1 to {SECONDS_MAX}");
+            return error(StatusCode::BAD_REQUEST, &text);
+        }
+    };
+    match cpu_profile(Duration::from_secs(seconds)).await {
+        Ok(profile) => {
+            let headers = [
+                (CONTENT_TYPE, "application/octet-stream"),
+                (CONTENT_DISPOSITION, "attachment; filename=\"profile\""),
+            ];
+            (headers, profile).into_response()
+        }
+        Err(cause) => {
+            let text = format!("Could not enable CPU profiling: {cause}");
+            error(StatusCode::INTERNAL_SERVER_ERROR, &text)
+        }
+    }
+}
+
+/// The header makes `go tool pprof` show the text.
+fn error(status: StatusCode, text: &str) -> Response {
+    ([("x-go-pprof", "1")], go_error(status, text)).into_response()
+}

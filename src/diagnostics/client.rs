@@ -1,0 +1,77 @@
+//! How clients are told apart.
+
+use std::fmt;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+
+use super::tally::Group;
+
+/// User names are shown up to this number of characters.
+const NAME_CHARS_MAX: usize = 100;
+
+/// A client, or a group of clients.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub(super) enum Client {
+    /// One user on one TCP connection.
+    Connection(SocketAddr, Option<Arc<str>>),
+    /// One user on all connections of a host, or without a host on Unix sockets.
+    Host(Option<IpAddr>, Option<Arc<str>>),
+    /// One user on all hosts.
+    User(Arc<str>),
+    All,
+}
+
+impl Client {
+    pub(super) fn new(remote: Option<SocketAddr>, user: Option<Arc<str>>) -> Self {
+        match remote {
+            Some(remote) => Self::Connection(remote, user),
+            None => Self::Host(None, user),
+        }
+    }
+}
+
+impl Group for Client {
+    fn parent(&self) -> Option<Self> {
+        match self {
+            Self::Connection(remote, user) => Some(Self::Host(Some(remote.ip()), user.clone())),
+            Self::Host(_, Some(user)) => Some(Self::User(Arc::clone(user))),
+            Self::Host(_, None) | Self::User(_) => Some(Self::All),
+            Self::All => None,
+        }
+    }
+
+    fn depth(&self) -> usize {
+        match self {
+            Self::Connection(..) => 3,
+            Self::Host(..) => 2,
+            Self::User(_) => 1,
+            Self::All => 0,
+        }
+    }
+}
+
+/// `user@host:port`, without the parts that are unknown or differ within the group.
+impl fmt::Display for Client {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if let Self::Connection(_, Some(user)) | Self::Host(_, Some(user)) | Self::User(user) = self
+        {
+            write!(f, "{}@", user.escape_debug())?;
+        }
+        match self {
+            Self::Connection(remote, _) => remote.fmt(f),
+            Self::Host(Some(host), _) => host.fmt(f),
+            Self::Host(None, _) => f.write_str("unix"),
+            Self::User(_) => f.write_str("*"),
+            Self::All => Ok(()),
+        }
+    }
+}
+
+/// The name of a user as it is shown; `None` for no user.
+pub(super) fn user_name(name: &Arc<str>) -> Option<Arc<str>> {
+    match name.len() {
+        0 => None,
+        1..=NAME_CHARS_MAX => Some(Arc::clone(name)),
+        _ => Some(name.chars().take(NAME_CHARS_MAX).collect::<String>().into()),
+    }
+}

@@ -1,0 +1,109 @@
+//! Tells the operator who causes the load, and where the time of a request goes.
+//!
+//! Owns: the record of each call, the log of slow requests, the traffic by client and by key
+//! prefix, and the export of traces. Receives: the progress of calls from the adapters and the
+//! handlers. Never does: keep a value, a password or a token; let a call wait; use more memory for
+//! more clients or keys.
+
+mod client;
+pub(crate) mod profile;
+mod record;
+mod slow;
+mod stored;
+mod tally;
+mod timeline;
+mod traces;
+mod traffic;
+
+pub(crate) use record::CallRecord;
+pub(crate) use stored::stored_by_prefix;
+pub(crate) use timeline::Stage;
+pub use traces::{TraceError, Traces};
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use castd_actors::mvcc::StoreCounters;
+use castd_proto::castdpb::ActivityResponse;
+use parking_lot::Mutex;
+
+use crate::metrics::Metrics;
+use slow::SlowLog;
+use traffic::{Traffic, TrafficReport};
+
+/// The settings of the diagnostics.
+#[derive(Clone, Debug)]
+pub(crate) struct Settings {
+    /// A request that takes longer is logged.
+    pub(crate) slow_request: Duration,
+    /// A read that takes longer is logged as a slow apply, as in etcd.
+    pub(crate) slow_apply: Duration,
+    pub(crate) traces: Option<Traces>,
+}
+
+/// The diagnostics of a member.
+pub(crate) struct Diagnostics {
+    settings: Settings,
+    metrics: Arc<Metrics>,
+    store_counters: StoreCounters,
+    started: Instant,
+    slow: SlowLog,
+    /// The traffic of each network thread, so that the threads do not wait for each other.
+    threads: Mutex<Vec<Arc<Mutex<Traffic>>>>,
+}
+
+impl Diagnostics {
+    pub(crate) fn new(
+        settings: Settings,
+        metrics: Arc<Metrics>,
+        store_counters: StoreCounters,
+    ) -> Arc<Self> {
+        for stage in Stage::ALL {
+            // A counter that begins at 0 shows its first increase.
+            metrics.services.slow_requests.with_label_values(&[stage.name()]);
+        }
+        let started = Instant::now();
+        let (slow, threads) = (SlowLog::new(started), Mutex::default());
+        Arc::new(Self { settings, metrics, store_counters, started, slow, threads })
+    }
+
+    /// The observer for the calls of another network thread.
+    pub(crate) fn add_thread(self: &Arc<Self>) -> Arc<Observer> {
+        let traffic = Arc::new(Mutex::new(Traffic::new(self.started)));
+        self.threads.lock().push(Arc::clone(&traffic));
+        Arc::new(Observer { diagnostics: Arc::clone(self), traffic, remote: None, name: None })
+    }
+
+    /// The traffic and the slow requests.
+    pub(crate) fn report(&self) -> ActivityResponse {
+        let now = Instant::now();
+        let mut report = TrafficReport::new(self.started, now);
+        for thread in self.threads.lock().iter() {
+            report.add(&mut thread.lock());
+        }
+        ActivityResponse { slow: self.slow.recent(now), ..report.finish() }
+    }
+}
+
+/// What the calls of one connection share.
+pub(crate) struct Observer {
+    pub(crate) diagnostics: Arc<Diagnostics>,
+    traffic: Arc<Mutex<Traffic>>,
+    /// `None` for a Unix socket.
+    remote: Option<SocketAddr>,
+    /// The common name of the client's certificate.
+    name: Option<Arc<str>>,
+}
+
+impl Observer {
+    /// The observer for a connection of the same thread.
+    pub(crate) fn for_connection(
+        &self,
+        remote: Option<SocketAddr>,
+        name: Option<&Arc<str>>,
+    ) -> Arc<Self> {
+        let (diagnostics, traffic) = (Arc::clone(&self.diagnostics), Arc::clone(&self.traffic));
+        Arc::new(Self { diagnostics, traffic, remote, name: name.and_then(client::user_name) })
+    }
+}

@@ -1,0 +1,199 @@
+//! CPU profiles of the process, in the format that `go tool pprof` reads.
+
+use std::collections::HashMap;
+use std::io::Write;
+use std::time::{Duration, UNIX_EPOCH};
+
+use flate2::Compression;
+use flate2::write::GzEncoder;
+use pprof::{ProfilerGuard, Report};
+use prost::Message;
+use tokio::sync::Semaphore;
+
+/// Samples in a second of CPU time, as in Go.
+const FREQUENCY_HZ: i32 = 100;
+
+/// The process has one timer for profiles.
+static PROFILER: Semaphore = Semaphore::const_new(1);
+
+/// Why there is no profile.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum ProfileError {
+    #[error("cpu profiling already in use")]
+    InUse,
+    #[error("{0}; the profiler needs a writable directory for temporary files (TMPDIR)")]
+    Profiler(#[from] pprof::Error),
+    #[error(transparent)]
+    Io(#[from] std::io::Error),
+    #[error(transparent)]
+    Thread(#[from] tokio::task::JoinError),
+}
+
+/// Samples all threads for `duration`, and returns the compressed profile. Dropping the future ends
+/// the sampling.
+pub(crate) async fn cpu_profile(duration: Duration) -> Result<Vec<u8>, ProfileError> {
+    let permit = PROFILER.try_acquire().map_err(|_| ProfileError::InUse)?;
+    // The tuple is dropped in order, so the profiler stops before the next one can start.
+    let running = tokio::task::spawn_blocking(|| start().map(|guard| (guard, permit))).await??;
+    tokio::time::sleep(duration).await;
+    tokio::task::spawn_blocking(move || {
+        let report = running.0.report().build()?;
+        drop(running);
+        let mut compressed = GzEncoder::new(Vec::new(), Compression::fast());
+        compressed.write_all(&Builder::default().build(&report).encode_to_vec())?;
+        Ok(compressed.finish()?)
+    })
+    .await?
+}
+
+fn start() -> Result<ProfilerGuard<'static>, ProfileError> {
+    // The first sample loads the unwind tables, and allocates. It must not interrupt the allocator,
+    // so this thread takes it while the timer is a second away.
+    let warm_up = ProfilerGuard::new(1)?;
+    signal_hook::low_level::raise(signal_hook::consts::SIGPROF)?;
+    drop(warm_up);
+    Ok(ProfilerGuard::new(FREQUENCY_HZ)?)
+}
+
+/// Numbers the strings and functions of a profile.
+#[derive(Default)]
+struct Builder {
+    profile: Profile,
+    strings: HashMap<String, u64>,
+    /// By the number of the name. Each function has one location with the same id.
+    functions: HashMap<u64, u64>,
+}
+
+impl Builder {
+    fn build(mut self, report: &Report) -> Profile {
+        // The format requires the empty string first.
+        self.string("");
+        let period_ns = 1_000_000_000 / i64::from(FREQUENCY_HZ);
+        let count = ValueType { name: self.string("samples"), unit: self.string("count") };
+        let cpu = ValueType { name: self.string("cpu"), unit: self.string("nanoseconds") };
+        for (stack, samples) in &report.data {
+            let symbols = stack.frames.iter().flatten();
+            let locations = symbols.map(|symbol| self.location(&symbol.name())).collect();
+            let thread =
+                Label { key: self.string("thread"), text: self.string(&stack.thread_name) };
+            let values = vec![*samples as i64, *samples as i64 * period_ns];
+            self.profile.samples.push(Sample { locations, values, labels: vec![thread] });
+        }
+        let started = report.timing.start_time.duration_since(UNIX_EPOCH).unwrap_or_default();
+        let mapping = Mapping { id: 1, file: self.string("castd"), has_functions: true };
+        Profile {
+            sample_types: vec![count, cpu],
+            mappings: vec![mapping],
+            started_ns: started.as_nanos() as i64,
+            duration_ns: report.timing.duration.as_nanos() as i64,
+            period_type: Some(cpu),
+            period_ns,
+            ..self.profile
+        }
+    }
+
+    fn string(&mut self, text: &str) -> u64 {
+        *self.strings.entry(text.to_owned()).or_insert_with(|| {
+            self.profile.strings.push(text.to_owned());
+            self.profile.strings.len() as u64 - 1
+        })
+    }
+
+    fn location(&mut self, function: &str) -> u64 {
+        let name = self.string(function);
+        *self.functions.entry(name).or_insert_with(|| {
+            let id = self.profile.functions.len() as u64 + 1;
+            self.profile.functions.push(Function { id, name });
+            let lines = vec![Line { function: id }];
+            self.profile.locations.push(Location { id, mapping: 1, lines });
+            id
+        })
+    }
+}
+
+// The fields of pprof's `profile.proto` that are written. Names and units are numbers of `strings`.
+
+#[derive(Message)]
+struct Profile {
+    #[prost(message, repeated, tag = "1")]
+    sample_types: Vec<ValueType>,
+    #[prost(message, repeated, tag = "2")]
+    samples: Vec<Sample>,
+    #[prost(message, repeated, tag = "3")]
+    mappings: Vec<Mapping>,
+    #[prost(message, repeated, tag = "4")]
+    locations: Vec<Location>,
+    #[prost(message, repeated, tag = "5")]
+    functions: Vec<Function>,
+    #[prost(string, repeated, tag = "6")]
+    strings: Vec<String>,
+    #[prost(int64, tag = "9")]
+    started_ns: i64,
+    #[prost(int64, tag = "10")]
+    duration_ns: i64,
+    #[prost(message, optional, tag = "11")]
+    period_type: Option<ValueType>,
+    #[prost(int64, tag = "12")]
+    period_ns: i64,
+}
+
+#[derive(Clone, Copy, Message)]
+struct ValueType {
+    #[prost(uint64, tag = "1")]
+    name: u64,
+    #[prost(uint64, tag = "2")]
+    unit: u64,
+}
+
+#[derive(Message)]
+struct Sample {
+    /// The innermost frame first.
+    #[prost(uint64, repeated, tag = "1")]
+    locations: Vec<u64>,
+    #[prost(int64, repeated, tag = "2")]
+    values: Vec<i64>,
+    #[prost(message, repeated, tag = "3")]
+    labels: Vec<Label>,
+}
+
+#[derive(Message)]
+struct Label {
+    #[prost(uint64, tag = "1")]
+    key: u64,
+    #[prost(uint64, tag = "2")]
+    text: u64,
+}
+
+#[derive(Message)]
+struct Mapping {
+    #[prost(uint64, tag = "1")]
+    id: u64,
+    #[prost(uint64, tag = "5")]
+    file: u64,
+    #[prost(bool, tag = "7")]
+    has_functions: bool,
+}
+
+#[derive(Message)]
+struct Location {
+    #[prost(uint64, tag = "1")]
+    id: u64,
+    #[prost(uint64, tag = "2")]
+    mapping: u64,
+    #[prost(message, repeated, tag = "4")]
+    lines: Vec<Line>,
+}
+
+#[derive(Message)]
+struct Line {
+    #[prost(uint64, tag = "1")]
+    function: u64,
+}
+
+#[derive(Message)]
+struct Function {
+    #[prost(uint64, tag = "1")]
+    id: u64,
+    #[prost(uint64, tag = "2")]
+    name: u64,
+}

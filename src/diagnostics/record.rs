@@ -1,0 +1,263 @@
+//! The record of one call, which its adapter and its handler fill in.
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use castd_actors::Chunk;
+use castd_actors::mvcc::CommitNotice;
+use castd_actors::prefix::KeyPrefix;
+use castd_actors::summary::Summary;
+use http::HeaderMap;
+use parking_lot::Mutex;
+use tokio::sync::oneshot;
+use tonic::Code;
+
+use super::Observer;
+use super::client::{Client, user_name};
+use super::slow::EndedCall;
+use super::timeline::{Stage, Timeline};
+use super::traces::CallSpan;
+use super::traffic::{Amount, Cause};
+use crate::methods::{Kind, Method};
+use crate::metrics::Metrics;
+
+/// The summary of a larger request copies its keys, so that the request can be freed.
+const SHARED_REQUEST_BYTES_MAX: u64 = 1024;
+
+/// A call in progress. It is reported when it [fails](Self::end) or is dropped, so a successful
+/// call includes the encoding of its response.
+pub(crate) struct CallRecord {
+    observer: Arc<Observer>,
+    method: Method,
+    started: Instant,
+    /// `None` once the call is reported.
+    progress: Mutex<Option<Progress>>,
+}
+
+struct Progress {
+    timeline: Timeline,
+    /// Tells when the pending proposal was committed.
+    committed: Option<oneshot::Receiver<Instant>>,
+    span: Option<Box<CallSpan>>,
+    user: Option<Arc<str>>,
+    summary: Option<Summary>,
+    request_bytes: u64,
+    response_bytes: u64,
+    response_count: i64,
+}
+
+impl CallRecord {
+    /// Starts a call of a client.
+    pub(crate) fn start(
+        observer: &Arc<Observer>,
+        method: Method,
+        headers: &HeaderMap,
+    ) -> Arc<Self> {
+        let (diagnostics, started) = (&observer.diagnostics, Instant::now());
+        diagnostics.metrics.calls.record_started(method);
+        let traces = diagnostics.settings.traces.as_ref();
+        let progress = Progress {
+            timeline: Timeline::new(started),
+            committed: None,
+            span: traces.and_then(|traces| traces.start_call(method, headers, started)),
+            user: observer.name.clone(),
+            summary: None,
+            request_bytes: 0,
+            response_bytes: 0,
+            response_count: 0,
+        };
+        let progress = Mutex::new(Some(progress));
+        Arc::new(Self { observer: Arc::clone(observer), method, started, progress })
+    }
+
+    /// A record for a request of the member itself, which is not reported.
+    pub(crate) fn unreported(observer: &Arc<Observer>) -> Arc<Self> {
+        let (observer, progress) = (Arc::clone(observer), Mutex::new(None));
+        Arc::new(Self { observer, method: Method::HealthCheck, started: Instant::now(), progress })
+    }
+
+    pub(crate) fn method(&self) -> Method {
+        self.method
+    }
+
+    fn metrics(&self) -> &Metrics {
+        &self.observer.diagnostics.metrics
+    }
+
+    fn update(&self, change: impl FnOnce(&mut Progress)) {
+        if let Some(progress) = &mut *self.progress.lock() {
+            change(progress);
+        }
+    }
+
+    /// Begins a stage, and returns the time.
+    pub(crate) fn enter(&self, stage: Stage) -> Instant {
+        let now = Instant::now();
+        self.update(|progress| progress.enter(stage, now));
+        now
+    }
+
+    /// Begins the stage of raft. The notice begins the next one.
+    pub(crate) fn enter_raft(&self) -> (Instant, CommitNotice) {
+        let (now, (notice, committed)) = (Instant::now(), oneshot::channel());
+        self.update(|progress| {
+            progress.enter(Stage::Raft, now);
+            progress.committed = Some(committed);
+        });
+        (now, notice)
+    }
+
+    /// Notes what the request is about. The requests that a handler makes for it are ignored.
+    pub(crate) fn describe(&self, summary: Summary) {
+        self.update(|progress| {
+            let is_large = progress.request_bytes > SHARED_REQUEST_BYTES_MAX;
+            progress
+                .summary
+                .get_or_insert_with(|| if is_large { summary.detached() } else { summary });
+        });
+    }
+
+    /// Notes the user that the client has proved to be.
+    pub(crate) fn set_user(&self, name: &Arc<str>) {
+        self.update(|progress| progress.user = user_name(name));
+    }
+
+    /// Notes the number of keys that were found or deleted.
+    pub(crate) fn set_response_count(&self, count: i64) {
+        self.update(|progress| progress.response_count = count);
+    }
+
+    /// The name of the client in reports.
+    pub(crate) fn client_name(&self) -> String {
+        let user = self.progress.lock().as_ref().and_then(|progress| progress.user.clone());
+        Client::new(self.observer.remote, user).to_string()
+    }
+
+    /// Counts a message of the client.
+    pub(crate) fn received(&self, bytes: usize) {
+        self.metrics().calls.record_received(self.method, bytes);
+        self.update(|progress| {
+            progress.request_bytes += bytes as u64;
+            if self.method.kind() != Kind::Unary {
+                let amount = Amount { requests: 1, bytes: bytes as u64, events: 0 };
+                self.count(progress, None, amount, Instant::now());
+            }
+        });
+    }
+
+    /// Counts a message to the client.
+    pub(crate) fn sent(&self, bytes: usize) {
+        self.sent_messages(1, bytes, &[]);
+    }
+
+    /// Counts encoded messages to the client.
+    pub(crate) fn sent_chunk(&self, chunk: &Chunk) {
+        self.sent_messages(u64::from(chunk.responses), chunk.message_bytes(), &chunk.events);
+    }
+
+    fn sent_messages(&self, messages: u64, bytes: usize, events: &[(KeyPrefix, u32)]) {
+        self.metrics().calls.record_sent_batch(self.method, messages, bytes);
+        let bytes = bytes as u64;
+        self.update(|progress| {
+            progress.response_bytes += bytes;
+            if self.method.kind() == Kind::Unary {
+                return;
+            }
+            // A stream may never end, so its traffic is counted at once.
+            let now = Instant::now();
+            if events.is_empty() {
+                self.count(progress, None, Amount { bytes, ..Amount::default() }, now);
+            }
+            let all_events: u64 = events.iter().map(|(_, count)| u64::from(*count)).sum();
+            for (prefix, count) in events {
+                let events = u64::from(*count);
+                let amount = Amount { requests: 0, bytes: bytes * events / all_events, events };
+                self.count(progress, Some(*prefix), amount, now);
+            }
+        });
+    }
+
+    /// Adds to the traffic. Without `prefix`, that of the request's key applies.
+    fn count(&self, progress: &Progress, prefix: Option<KeyPrefix>, amount: Amount, now: Instant) {
+        // On an idle member the reports would be the largest traffic in themselves.
+        if self.method == Method::Activity {
+            return;
+        }
+        let key = progress.summary.as_ref().map(|it| &it.key).filter(|key| !key.is_empty());
+        let cause = Cause {
+            client: Client::new(self.observer.remote, progress.user.clone()),
+            method: self.method,
+            prefix: prefix.or_else(|| key.map(|key| KeyPrefix::of(key))),
+        };
+        self.observer.traffic.lock().count(&cause, amount, now);
+    }
+
+    /// Counts the call's status code. Reports a call that has failed, because tasks of its handler
+    /// may keep the record much longer.
+    pub(crate) fn end(&self, code: Code) {
+        let seconds = || self.started.elapsed().as_secs_f64();
+        self.metrics().calls.record_handled(self.method, code as usize, seconds);
+        if code != Code::Ok {
+            let progress = self.progress.lock().take();
+            progress.into_iter().for_each(|mut progress| self.report(&mut progress, code));
+        }
+    }
+
+    fn report(&self, progress: &mut Progress, code: Code) {
+        let now = Instant::now();
+        progress.notice_commit();
+        progress.enter(progress.timeline.current, now);
+        let no_summary = Summary::default();
+        let call = EndedCall {
+            method: self.method,
+            code,
+            took: now - self.started,
+            timeline: &progress.timeline,
+            remote: self.observer.remote,
+            user: progress.user.as_ref(),
+            summary: progress.summary.as_ref().unwrap_or(&no_summary),
+            request_bytes: progress.request_bytes,
+            response_bytes: progress.response_bytes,
+            response_count: progress.response_count,
+        };
+        if self.method.kind() == Kind::Unary {
+            let bytes = call.request_bytes + call.response_bytes;
+            self.count(progress, None, Amount { requests: 1, bytes, events: 0 }, now);
+            self.observer.diagnostics.report_if_slow(&call, now);
+        }
+        if let Some(span) = progress.span.take() {
+            span.end(&call);
+        }
+    }
+}
+
+impl Drop for CallRecord {
+    fn drop(&mut self) {
+        if let Some(mut progress) = self.progress.get_mut().take() {
+            self.report(&mut progress, Code::Ok);
+        }
+    }
+}
+
+impl Progress {
+    fn enter(&mut self, stage: Stage, now: Instant) {
+        self.notice_commit();
+        self.switch(stage, now);
+    }
+
+    /// Begins the stage of the apply if the proposal is committed.
+    fn notice_commit(&mut self) {
+        if let Some(at) = self.committed.take().and_then(|mut committed| committed.try_recv().ok())
+        {
+            self.switch(Stage::Apply, at);
+        }
+    }
+
+    fn switch(&mut self, stage: Stage, now: Instant) {
+        let ended = self.timeline.current;
+        let entered = self.timeline.enter(stage, now);
+        if let Some(span) = &mut self.span {
+            span.add_stage(ended, entered, now);
+        }
+    }
+}

@@ -1,0 +1,210 @@
+//! The log of slow requests, with the messages and fields of etcd.
+
+use std::collections::VecDeque;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::{Duration, Instant, SystemTime};
+
+use castd_actors::summary::{Detail, Summary};
+use castd_proto::castdpb::SlowRequest;
+use parking_lot::Mutex;
+use serde_json::{Map, Value};
+use tonic::Code;
+
+use super::Diagnostics;
+use super::client::Client;
+use super::timeline::{Stage, Timeline};
+use crate::logging::{Json, format_time};
+use crate::methods::Method;
+use crate::metrics::code_name;
+
+/// The most requests that are logged in a second.
+const LOGGED_PER_SECOND: u32 = 20;
+
+/// The logged requests that are kept for reports.
+const RECENT_MAX: usize = 20;
+
+/// A call that has ended.
+pub(super) struct EndedCall<'a> {
+    pub(super) method: Method,
+    pub(super) code: Code,
+    pub(super) took: Duration,
+    pub(super) timeline: &'a Timeline,
+    pub(super) remote: Option<SocketAddr>,
+    pub(super) user: Option<&'a Arc<str>>,
+    pub(super) summary: &'a Summary,
+    pub(super) request_bytes: u64,
+    pub(super) response_bytes: u64,
+    pub(super) response_count: i64,
+}
+
+impl EndedCall<'_> {
+    fn is_abandoned(&self) -> bool {
+        matches!(self.code, Code::Cancelled | Code::DeadlineExceeded)
+    }
+
+    fn outcome(&self) -> &'static str {
+        if self.is_abandoned() { "abandoned" } else { code_name(self.code as usize) }
+    }
+
+    /// The time that counts as slow. Waiting for a lock or an election does not.
+    fn working_time(&self) -> Duration {
+        match self.method {
+            Method::Lock | Method::Campaign => {
+                self.took.saturating_sub(self.timeline.spent(Stage::Handler))
+            }
+            _ => self.took,
+        }
+    }
+
+    /// The time that etcd compares with the limit of applies: that of a read with its read index.
+    fn reading_time(&self) -> Duration {
+        let spent = |stage| self.timeline.spent(stage);
+        let is_read = matches!(self.method, Method::Range | Method::Txn);
+        match is_read && spent(Stage::Raft).is_zero() {
+            true => spent(Stage::ReadIndex) + spent(Stage::Read),
+            false => Duration::ZERO,
+        }
+    }
+
+    fn remote_text(&self) -> String {
+        self.remote.map_or_else(|| "unix".to_owned(), |remote| remote.to_string())
+    }
+
+    fn stages(&self) -> Json {
+        let spent = Stage::ALL.into_iter().map(|stage| (stage.name(), self.timeline.spent(stage)));
+        let entered = spent.filter(|(_, spent)| !spent.is_zero());
+        let field =
+            |(name, spent): (&str, Duration)| (name.to_owned(), format!("{spent:?}").into());
+        Json::of(&entered.map(field).collect::<Map<String, Value>>())
+    }
+
+    fn log_stats(&self, suppressed: u64) {
+        let request_count = match self.summary.detail {
+            Detail::Put { .. } => 1,
+            Detail::Txn { success, failure, .. } => success + failure,
+            _ => 0,
+        };
+        let start_time = format_time(SystemTime::now() - self.took);
+        let path = format!("/{}", self.method.full_name());
+        let has_failed = self.code != Code::Ok;
+        tracing::warn!(
+            { "start time" = start_time, "time spent" = ?self.took, remote = self.remote_text(),
+              "response type" = path, "request count" = request_count,
+              "request size" = self.request_bytes, "response count" = self.response_count,
+              "response size" = self.response_bytes, "request content" = %self.summary,
+              user = self.user.map(|user| &**user), outcome = self.outcome(),
+              "ended in" = has_failed.then(|| self.timeline.current.name()),
+              stages = self.stages().field(), suppressed = (suppressed > 0).then_some(suppressed),
+              // The fields of version 0.1.
+              request_type = self.method.name(), time_spent = ?self.took, succeeded = !has_failed },
+            "request stats"
+        );
+    }
+
+    fn log_slow_read(&self, expected: Duration) {
+        let kind = if self.method == Method::Txn { "read-only txn " } else { "read-only range " };
+        let (count, size) = (self.response_count, self.response_bytes);
+        tracing::warn!(
+            { took = ?self.reading_time(), "expected-duration" = ?expected, prefix = kind,
+              request = %self.summary, response = format!("range_response_count:{count} size:{size}"),
+              error = (self.code != Code::Ok).then(|| self.outcome()), remote = self.remote_text(),
+              user = self.user.map(|user| &**user), stages = self.stages().field() },
+            "apply request took too long"
+        );
+    }
+
+    fn to_report(&self) -> SlowRequest {
+        SlowRequest {
+            seconds_ago: 0.0,
+            client: Client::new(self.remote, self.user.cloned()).to_string(),
+            method: self.method.name().to_owned(),
+            request: self.summary.to_string(),
+            seconds: self.took.as_secs_f64(),
+            stage: self.timeline.longest().name().to_owned(),
+            outcome: self.outcome().to_owned(),
+        }
+    }
+}
+
+impl Diagnostics {
+    /// Counts and logs a call if it was slow.
+    pub(super) fn report_if_slow(&self, call: &EndedCall<'_>, now: Instant) {
+        let (slow_request, slow_apply) = (self.settings.slow_request, self.settings.slow_apply);
+        if call.took <= slow_request.min(slow_apply) {
+            return;
+        }
+        if call.reading_time() > slow_apply {
+            self.store_counters.slow_applies.inc();
+            let admitted = self.slow.reads.lock().admit(now);
+            admitted.into_iter().for_each(|_| call.log_slow_read(slow_apply));
+        }
+        if call.working_time() > slow_request {
+            let stage = call.timeline.longest().name();
+            self.metrics.services.slow_requests.with_label_values(&[stage]).inc();
+            let Some(suppressed) = self.slow.requests.lock().admit(now) else { return };
+            call.log_stats(suppressed);
+            let mut recent = self.slow.recent.lock();
+            recent.truncate(RECENT_MAX - 1);
+            recent.push_front((now, call.to_report()));
+        }
+    }
+}
+
+/// The state of the log.
+pub(super) struct SlowLog {
+    requests: Mutex<RateLimit>,
+    reads: Mutex<RateLimit>,
+    /// The newest first, each with the time of its end.
+    recent: Mutex<VecDeque<(Instant, SlowRequest)>>,
+}
+
+impl SlowLog {
+    pub(super) fn new(now: Instant) -> Self {
+        let limit = || Mutex::new(RateLimit { since: now, logged: 0, suppressed: 0 });
+        Self { requests: limit(), reads: limit(), recent: Mutex::default() }
+    }
+
+    pub(super) fn recent(&self, now: Instant) -> Vec<SlowRequest> {
+        let aged = |(ended, request): &(Instant, SlowRequest)| SlowRequest {
+            seconds_ago: now.saturating_duration_since(*ended).as_secs_f64(),
+            ..request.clone()
+        };
+        self.recent.lock().iter().map(aged).collect()
+    }
+}
+
+struct RateLimit {
+    /// The start of the current second.
+    since: Instant,
+    logged: u32,
+    suppressed: u64,
+}
+
+impl RateLimit {
+    /// If a line may be written now, the number of lines that were left out before it.
+    fn admit(&mut self, now: Instant) -> Option<u64> {
+        if now.saturating_duration_since(self.since) >= Duration::from_secs(1) {
+            (self.since, self.logged) = (now, 0);
+        }
+        if self.logged == LOGGED_PER_SECOND {
+            self.suppressed += 1;
+            return None;
+        }
+        self.logged += 1;
+        Some(std::mem::take(&mut self.suppressed))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn lines_beyond_the_limit_are_counted_in_the_next_one() {
+        let since = Instant::now();
+        let mut limit = RateLimit { since, logged: 0, suppressed: 0 };
+        assert_eq!((0..100).filter_map(|_| limit.admit(since)).count(), 20);
+        assert_eq!(limit.admit(since + Duration::from_secs(1)), Some(80));
+    }
+}

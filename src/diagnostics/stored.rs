@@ -1,0 +1,37 @@
+//! The stored bytes by key prefix.
+
+use castd_actors::View;
+use castd_actors::prefix::KeyPrefix;
+use castd_proto::castdpb::Stored;
+
+use super::tally::{Counts, Tally};
+
+/// Rows of the table while the store is counted.
+const ROWS_MAX: usize = 14_000;
+
+impl Counts for Stored {
+    fn add(&mut self, other: &Self) {
+        self.keys += other.keys;
+        self.bytes += other.bytes;
+        self.history_bytes += other.history_bytes;
+    }
+
+    fn measures(&self) -> [u64; 3] {
+        [self.bytes, self.keys, 0]
+    }
+}
+
+/// The prefixes with the most bytes or keys, the largest first. Visits every revision in memory.
+pub(crate) fn stored_by_prefix(view: &View) -> Vec<Stored> {
+    let mut tally: Tally<KeyPrefix, Stored> = Tally::new(ROWS_MAX);
+    for record in view.record_sizes() {
+        let row = tally.row(KeyPrefix::of(record.key));
+        row.bytes += record.bytes;
+        match record.is_current {
+            true => row.keys += 1,
+            false => row.history_bytes += record.bytes,
+        }
+    }
+    let named = |(prefix, row): (KeyPrefix, Stored)| Stored { prefix: prefix.to_string(), ..row };
+    tally.into_report().into_iter().map(named).collect()
+}

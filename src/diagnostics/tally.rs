@@ -1,0 +1,131 @@
+//! Finds the largest of any number of clients or prefixes in fixed memory.
+//!
+//! When a table is full, each small row is added to its parent: a connection to its host, a prefix
+//! to the next shorter one. Sums stay exact, and many small rows with the same parent still show as
+//! one large row.
+
+use std::collections::HashMap;
+use std::hash::Hash;
+
+use castd_actors::prefix::KeyPrefix;
+
+/// The highest [`Group::depth`].
+const DEPTH_MAX: usize = 3;
+
+/// A row is reported if it has this fraction of a measure, or more: one in so many.
+const REPORTED_ONE_IN: u64 = 25;
+
+/// The key of a row.
+pub(super) trait Group: Clone + Eq + Hash {
+    /// The next larger group, which has a lower depth; `None` for the group of everything.
+    fn parent(&self) -> Option<Self>;
+    fn depth(&self) -> usize;
+}
+
+impl Group for KeyPrefix {
+    fn parent(&self) -> Option<Self> {
+        Self::parent(self)
+    }
+
+    fn depth(&self) -> usize {
+        Self::depth(self)
+    }
+}
+
+/// The value of a row.
+pub(super) trait Counts: Default {
+    fn add(&mut self, other: &Self);
+    /// The numbers by which a row can be large. The first one orders a report.
+    fn measures(&self) -> [u64; 3];
+}
+
+/// A table with a limited number of rows.
+#[derive(Debug)]
+pub(super) struct Tally<G, C> {
+    rows: HashMap<G, C>,
+    rows_max: usize,
+}
+
+impl<G: Group, C: Counts> Tally<G, C> {
+    pub(super) fn new(rows_max: usize) -> Self {
+        Self { rows: HashMap::new(), rows_max }
+    }
+
+    /// The counts of a group, to be added to.
+    pub(super) fn row(&mut self, group: G) -> &mut C {
+        if self.rows.len() >= self.rows_max {
+            // Each of the three measures keeps a quarter of the rows at most.
+            self.merge_small_rows(self.rows_max as u64 / 4);
+        }
+        self.rows.entry(group).or_default()
+    }
+
+    pub(super) fn add_all(&mut self, other: &Self) {
+        for (group, counts) in &other.rows {
+            self.row(group.clone()).add(counts);
+        }
+    }
+
+    /// The large rows, the largest first.
+    pub(super) fn into_report(mut self) -> Vec<(G, C)> {
+        self.merge_small_rows(REPORTED_ONE_IN);
+        let mut rows: Vec<(G, C)> = self.rows.into_iter().collect();
+        rows.sort_by_key(|(_, counts)| std::cmp::Reverse(counts.measures()));
+        rows
+    }
+
+    /// Adds each row that has less than one in `one_in` of every measure to its parent.
+    fn merge_small_rows(&mut self, one_in: u64) {
+        let mut all = C::default();
+        self.rows.values().for_each(|counts| all.add(counts));
+        let least = all.measures().map(|total| total.div_ceil(one_in).max(1));
+        let is_small = |counts: &C| counts.measures().iter().zip(least).all(|(it, min)| *it < min);
+        for depth in (1..=DEPTH_MAX).rev() {
+            let small = self.rows.extract_if(|group, it| is_small(it) && group.depth() == depth);
+            for (group, counts) in small.collect::<Vec<_>>() {
+                let parent = group.parent().expect("its depth is above 0");
+                self.rows.entry(parent).or_default().add(&counts);
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use rand::rngs::SmallRng;
+    use rand::{Rng, SeedableRng};
+
+    use super::*;
+
+    impl Counts for [u64; 3] {
+        fn add(&mut self, other: &Self) {
+            self.iter_mut().zip(other).for_each(|(sum, more)| *sum += more);
+        }
+
+        fn measures(&self) -> [u64; 3] {
+            *self
+        }
+    }
+
+    #[test]
+    fn large_groups_are_found_among_many_small_ones() {
+        let (mut tally, mut random) = (Tally::new(128), SmallRng::seed_from_u64(1));
+        for number in 0..50_000 {
+            let id: u64 = random.random();
+            let (key, counts) = match number % 10 {
+                0 => ("/hot/a/key".to_owned(), [1, 0, 0]),
+                1 => ("/watched/key".to_owned(), [0, 0, 1]),
+                2..5 => (format!("/sessions/{id}/state"), [1, 1, 0]),
+                _ => (format!("/{id}/key"), [1, 1, 0]),
+            };
+            let row: &mut [u64; 3] = tally.row(KeyPrefix::of(key.as_bytes()));
+            row.add(&counts);
+            assert!(tally.rows.len() <= 128);
+        }
+        let report = tally.into_report();
+        let names: Vec<String> = report.iter().map(|(prefix, _)| prefix.to_string()).collect();
+        assert_eq!(names, ["", "/sessions/", "/hot/a/", "/watched/"]);
+        let counts: Vec<u64> = report.iter().map(|(_, counts)| counts[0]).collect();
+        assert_eq!(counts, [25_000, 15_000, 5000, 0]);
+    }
+}

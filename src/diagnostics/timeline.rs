@@ -1,0 +1,79 @@
+//! The stages of a call, and the time that it spends in each.
+
+use std::time::{Duration, Instant};
+
+/// What a call does or waits for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Stage {
+    /// The request is received and checked, and its caller identified.
+    Admission,
+    /// The proposal waits for a leader, and for the disks of a majority.
+    Raft,
+    /// The committed entry waits for Mvcc, and is applied.
+    Apply,
+    /// The leader confirms the commit index, and this member applies up to it.
+    ReadIndex,
+    /// The store is read, perhaps after a wait for a read thread.
+    Read,
+    /// Other work of the handler, such as verifying a password or waiting for a lock.
+    Handler,
+    /// The response is passed to the connection. A large one is read meanwhile, and waits for its
+    /// client.
+    Send,
+}
+
+impl Stage {
+    pub(super) const ALL: [Self; 7] = [
+        Self::Admission,
+        Self::Raft,
+        Self::Apply,
+        Self::ReadIndex,
+        Self::Read,
+        Self::Handler,
+        Self::Send,
+    ];
+
+    /// The name in logs, metrics and traces.
+    pub(super) fn name(self) -> &'static str {
+        match self {
+            Self::Admission => "admission",
+            Self::Raft => "raft and fsync",
+            Self::Apply => "apply",
+            Self::ReadIndex => "read index",
+            Self::Read => "read",
+            Self::Handler => "handler",
+            Self::Send => "send",
+        }
+    }
+}
+
+/// The time of a call by stage. A stage may be entered several times.
+#[derive(Clone, Debug)]
+pub(super) struct Timeline {
+    pub(super) current: Stage,
+    entered: Instant,
+    spent_ns: [u64; Stage::ALL.len()],
+}
+
+impl Timeline {
+    pub(super) fn new(started: Instant) -> Self {
+        Self { current: Stage::Admission, entered: started, spent_ns: [0; Stage::ALL.len()] }
+    }
+
+    /// Ends the current stage, and returns when it was entered.
+    pub(super) fn enter(&mut self, stage: Stage, now: Instant) -> Instant {
+        let spent = now.saturating_duration_since(self.entered);
+        self.spent_ns[self.current as usize] += spent.as_nanos() as u64;
+        self.current = stage;
+        std::mem::replace(&mut self.entered, now)
+    }
+
+    /// The time in a stage, up to the last call of [`Self::enter`].
+    pub(super) fn spent(&self, stage: Stage) -> Duration {
+        Duration::from_nanos(self.spent_ns[stage as usize])
+    }
+
+    pub(super) fn longest(&self) -> Stage {
+        Stage::ALL.into_iter().max_by_key(|stage| self.spent(*stage)).unwrap_or(self.current)
+    }
+}

@@ -1,0 +1,179 @@
+//! Sends a span for each sampled call, and one for each of its stages, to an OpenTelemetry collector.
+//!
+//! A thread of the SDK exports the spans. Its queue has 2,048 places, and drops what does not fit.
+
+use std::time::{Duration, Instant, SystemTime};
+
+use castd_actors::shared::Throttle;
+use http::HeaderMap;
+use opentelemetry::propagation::{Extractor, TextMapPropagator};
+use opentelemetry::trace::{Span as _, SpanKind, Status, TraceContextExt, Tracer, TracerProvider};
+use opentelemetry::{Context, KeyValue};
+use opentelemetry_otlp::{ExporterBuildError, WithExportConfig};
+use opentelemetry_sdk::Resource;
+use opentelemetry_sdk::error::OTelSdkResult;
+use opentelemetry_sdk::propagation::TraceContextPropagator;
+use opentelemetry_sdk::trace::{
+    Sampler, SdkTracer, SdkTracerProvider, Span, SpanData, SpanExporter,
+};
+use parking_lot::Mutex;
+use tonic::Code;
+
+use super::slow::EndedCall;
+use super::timeline::Stage;
+use crate::config::TraceOptions;
+use crate::methods::Method;
+use crate::metrics::code_name;
+
+/// The most stages of one call that get a span. A lock passes its stages many times.
+const STAGES_MAX: usize = 32;
+
+/// How long a stopping member waits for its collector.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The shortest time between two warnings about the collector.
+const WARN_INTERVAL: Duration = Duration::from_secs(60);
+
+/// Why no traces can be sent.
+#[derive(Debug, thiserror::Error)]
+#[error("cannot send traces to {address:?}: {source}")]
+pub struct TraceError {
+    address: String,
+    source: ExporterBuildError,
+}
+
+/// The export of traces. Clones share it.
+#[derive(Clone, Debug)]
+pub struct Traces {
+    provider: SdkTracerProvider,
+    tracer: SdkTracer,
+}
+
+impl Traces {
+    /// Starts the export. The connection to the collector runs on the current runtime.
+    ///
+    /// # Errors
+    /// When the address is invalid.
+    pub fn start(options: &TraceOptions) -> Result<Self, TraceError> {
+        let address = options.address.trim_start_matches("http://");
+        let exporter = opentelemetry_otlp::SpanExporter::builder()
+            .with_tonic()
+            .with_endpoint(format!("http://{address}"))
+            .build()
+            .map_err(|source| TraceError { address: options.address.clone(), source })?;
+        let instance = Some(options.instance_id.clone()).filter(|id| !id.is_empty());
+        let resource = Resource::builder()
+            .with_service_name(options.service_name.clone())
+            .with_attributes(instance.map(|id| KeyValue::new("service.instance.id", id)));
+        let share = Sampler::TraceIdRatioBased(f64::from(options.samples_per_million) / 1e6);
+        let warnings = Mutex::new(Throttle::new(WARN_INTERVAL));
+        let provider = SdkTracerProvider::builder()
+            .with_batch_exporter(LoggingExporter { exporter, warnings })
+            .with_sampler(Sampler::ParentBased(Box::new(share)))
+            .with_resource(resource.build())
+            .build();
+        Ok(Self { tracer: provider.tracer("castd"), provider })
+    }
+
+    /// Sends the spans that are queued, if the collector responds soon.
+    pub async fn stop(self) {
+        let stopping = move || self.provider.shutdown_with_timeout(SHUTDOWN_TIMEOUT);
+        // The exporter logs its own failures.
+        let _ = tokio::task::spawn_blocking(stopping).await;
+    }
+
+    /// Starts the span of a call, in the client's trace if it has one. `None` if it is not sampled.
+    pub(super) fn start_call(
+        &self,
+        method: Method,
+        headers: &HeaderMap,
+        started: Instant,
+    ) -> Option<Box<CallSpan>> {
+        let propagator = TraceContextPropagator::new();
+        let parent = propagator.extract_with_context(&Context::new(), &Headers(headers));
+        let started = (started, SystemTime::now());
+        let builder = self.tracer.span_builder(method.full_name()).with_kind(SpanKind::Server);
+        let span = builder.with_start_time(started.1).start_with_context(&self.tracer, &parent);
+        span.is_recording().then(|| {
+            Box::new(CallSpan { tracer: self.tracer.clone(), span, started, stages: Vec::new() })
+        })
+    }
+}
+
+/// The span of a call in progress.
+pub(super) struct CallSpan {
+    tracer: SdkTracer,
+    span: Span,
+    /// The start of the call by both clocks.
+    started: (Instant, SystemTime),
+    stages: Vec<(Stage, Instant, Instant)>,
+}
+
+impl CallSpan {
+    pub(super) fn add_stage(&mut self, stage: Stage, start: Instant, end: Instant) {
+        let has_room = self.stages.len() < STAGES_MAX;
+        match self.stages.last_mut() {
+            Some((last, _, last_end)) if *last == stage && *last_end == start => *last_end = end,
+            _ if has_room => self.stages.push((stage, start, end)),
+            _ => {}
+        }
+    }
+
+    pub(super) fn end(self, call: &EndedCall<'_>) {
+        let Self { tracer, mut span, started, stages } = self;
+        let time = |at: Instant| started.1 + at.saturating_duration_since(started.0);
+        let parent = Context::new().with_remote_span_context(span.span_context().clone());
+        for (stage, start, end) in stages {
+            let builder = tracer.span_builder(stage.name()).with_start_time(time(start));
+            builder.start_with_context(&tracer, &parent).end_with_timestamp(time(end));
+        }
+        span.set_attributes([
+            KeyValue::new("rpc.system", "grpc"),
+            KeyValue::new("rpc.service", call.method.service()),
+            KeyValue::new("rpc.method", call.method.name()),
+            KeyValue::new("rpc.grpc.status_code", call.code as i64),
+            KeyValue::new("castd.request", call.summary.to_string()),
+        ]);
+        span.set_attributes(
+            call.remote.map(|it| KeyValue::new("client.address", it.ip().to_string())),
+        );
+        span.set_attributes(call.user.map(|user| KeyValue::new("user.name", user.to_string())));
+        if call.code != Code::Ok {
+            span.set_status(Status::error(code_name(call.code as usize)));
+        }
+        span.end_with_timestamp(started.1 + call.took);
+    }
+}
+
+struct Headers<'a>(&'a HeaderMap);
+
+impl Extractor for Headers<'_> {
+    fn get(&self, name: &str) -> Option<&str> {
+        self.0.get(name)?.to_str().ok()
+    }
+
+    fn keys(&self) -> Vec<&str> {
+        self.0.keys().map(http::HeaderName::as_str).collect()
+    }
+}
+
+/// Logs that spans are lost.
+#[derive(Debug)]
+struct LoggingExporter {
+    exporter: opentelemetry_otlp::SpanExporter,
+    warnings: Mutex<Throttle>,
+}
+
+impl SpanExporter for LoggingExporter {
+    async fn export(&self, batch: Vec<SpanData>) -> OTelSdkResult {
+        self.exporter.export(batch).await.inspect_err(|error| {
+            if self.warnings.lock().pass(Instant::now()) {
+                tracing::warn!(%error, "failed to send traces; dropping them");
+            }
+        })
+    }
+
+    fn set_resource(&mut self, resource: &Resource) {
+        self.exporter.set_resource(resource);
+    }
+}

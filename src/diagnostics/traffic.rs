@@ -1,0 +1,204 @@
+//! Requests, bytes and watch events of the last seconds, by client and by key prefix.
+
+use std::fmt::Display;
+use std::time::{Duration, Instant};
+
+use castd_actors::prefix::KeyPrefix;
+use castd_proto::castdpb::{self, ActivityResponse};
+
+use super::client::Client;
+use super::tally::{Counts, Group, Tally};
+use crate::methods::Method;
+
+/// A report covers the current period and the one before.
+const PERIOD: Duration = Duration::from_secs(5);
+
+/// Rows of a table. A thread has four tables, and a row takes about 250 bytes.
+const ROWS_MAX: usize = 448;
+
+/// The traffic of a request or of a part of a stream.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Amount {
+    pub(super) requests: u64,
+    pub(super) bytes: u64,
+    pub(super) events: u64,
+}
+
+/// Who has caused an [`Amount`], and how.
+#[derive(Clone, Debug)]
+pub(super) struct Cause {
+    pub(super) client: Client,
+    pub(super) method: Method,
+    /// `None` for a request without keys.
+    pub(super) prefix: Option<KeyPrefix>,
+}
+
+#[derive(Debug, Default)]
+struct Usage {
+    sum: Amount,
+    /// The amount with the most bytes.
+    largest: Option<(u64, Cause)>,
+}
+
+impl Usage {
+    fn count(&mut self, amount: Amount, largest_bytes: u64, cause: &Cause) {
+        self.sum.requests += amount.requests;
+        self.sum.bytes += amount.bytes;
+        self.sum.events += amount.events;
+        if self.largest.as_ref().is_none_or(|(bytes, _)| *bytes < largest_bytes) {
+            self.largest = Some((largest_bytes, cause.clone()));
+        }
+    }
+}
+
+impl Counts for Usage {
+    fn add(&mut self, other: &Self) {
+        if let Some((bytes, cause)) = &other.largest {
+            self.count(other.sum, *bytes, cause);
+        }
+    }
+
+    fn measures(&self) -> [u64; 3] {
+        [self.sum.bytes, self.sum.requests, self.sum.events]
+    }
+}
+
+#[derive(Debug)]
+struct Tables {
+    clients: Tally<Client, Usage>,
+    prefixes: Tally<KeyPrefix, Usage>,
+}
+
+impl Default for Tables {
+    fn default() -> Self {
+        Self { clients: Tally::new(ROWS_MAX), prefixes: Tally::new(ROWS_MAX) }
+    }
+}
+
+/// The traffic of one thread.
+#[derive(Debug)]
+pub(super) struct Traffic {
+    current: Tables,
+    previous: Tables,
+    /// The end of the current period. All threads have the same periods.
+    period_end: Instant,
+}
+
+impl Traffic {
+    pub(super) fn new(started: Instant) -> Self {
+        let (current, previous) = (Tables::default(), Tables::default());
+        Self { current, previous, period_end: started + PERIOD }
+    }
+
+    pub(super) fn count(&mut self, cause: &Cause, amount: Amount, now: Instant) {
+        self.advance(now);
+        self.current.clients.row(cause.client.clone()).count(amount, amount.bytes, cause);
+        if let Some(prefix) = cause.prefix {
+            self.current.prefixes.row(prefix).count(amount, amount.bytes, cause);
+        }
+    }
+
+    fn advance(&mut self, now: Instant) {
+        if now < self.period_end {
+            return;
+        }
+        let skipped = whole_periods(now - self.period_end);
+        let ended = std::mem::take(&mut self.current);
+        self.previous = if skipped.is_zero() { ended } else { Tables::default() };
+        self.period_end += skipped + PERIOD;
+    }
+}
+
+/// A duration rounded down to whole periods.
+fn whole_periods(duration: Duration) -> Duration {
+    Duration::from_secs(duration.as_secs() / PERIOD.as_secs() * PERIOD.as_secs())
+}
+
+/// The sum of the traffic of all threads.
+pub(super) struct TrafficReport {
+    tables: Tables,
+    now: Instant,
+    window: Duration,
+}
+
+impl TrafficReport {
+    pub(super) fn new(started: Instant, now: Instant) -> Self {
+        let uptime = now - started;
+        let window = uptime - whole_periods(uptime).saturating_sub(PERIOD);
+        Self { tables: Tables::default(), now, window }
+    }
+
+    pub(super) fn add(&mut self, traffic: &mut Traffic) {
+        traffic.advance(self.now);
+        for tables in [&traffic.previous, &traffic.current] {
+            self.tables.clients.add_all(&tables.clients);
+            self.tables.prefixes.add_all(&tables.prefixes);
+        }
+    }
+
+    pub(super) fn finish(self) -> ActivityResponse {
+        ActivityResponse {
+            window_seconds: self.window.as_secs_f64(),
+            clients: rows(self.tables.clients),
+            prefixes: rows(self.tables.prefixes),
+            ..ActivityResponse::default()
+        }
+    }
+}
+
+fn rows<G: Group + Display>(tally: Tally<G, Usage>) -> Vec<castdpb::Traffic> {
+    let row = |(group, usage): (G, Usage)| {
+        let (Amount { requests, bytes, events }, (largest_bytes, cause)) =
+            (usage.sum, usage.largest?);
+        Some(castdpb::Traffic {
+            name: group.to_string(),
+            requests,
+            bytes,
+            events,
+            largest_method: cause.method.name().to_owned(),
+            largest_prefix: cause.prefix.map(|prefix| prefix.to_string()).unwrap_or_default(),
+            largest_client: cause.client.to_string(),
+            largest_bytes,
+        })
+    };
+    tally.into_report().into_iter().filter_map(row).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn put_from(port: u16) -> Cause {
+        let client = Client::new(Some(([10, 0, 0, 1], port).into()), Some("app".into()));
+        Cause { client, method: Method::Put, prefix: Some(KeyPrefix::of(b"/a/b")) }
+    }
+
+    const ONE: Amount = Amount { requests: 1, bytes: 10, events: 0 };
+
+    #[test]
+    fn traffic_is_forgotten_after_two_periods() {
+        let started = Instant::now();
+        let at = |seconds| started + Duration::from_secs(seconds);
+        let mut traffic = Traffic::new(started);
+        traffic.count(&put_from(1), ONE, at(1));
+        traffic.count(&put_from(1), ONE, at(6));
+        for (seconds, window, requests) in [(9, 9.0, 2), (11, 6.0, 1), (15, 5.0, 0), (999, 9.0, 0)]
+        {
+            let mut report = TrafficReport::new(started, at(seconds));
+            report.add(&mut traffic);
+            let report = report.finish();
+            assert_eq!(report.window_seconds, window);
+            assert_eq!(report.clients.iter().map(|row| row.requests).sum::<u64>(), requests);
+        }
+    }
+
+    #[test]
+    fn short_connections_are_reported_as_their_host() {
+        let now = Instant::now();
+        let (mut traffic, mut report) = (Traffic::new(now), TrafficReport::new(now, now));
+        (1..=5000).for_each(|port| traffic.count(&put_from(port), ONE, now));
+        report.add(&mut traffic);
+        let [host] = &report.finish().clients[..] else { panic!("one row") };
+        assert_eq!((host.name.as_str(), host.requests), ("app@10.0.0.1", 5000));
+    }
+}

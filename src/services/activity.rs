@@ -1,0 +1,59 @@
+//! The Diagnostics service, which `castctl top` calls.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use castd_actors::Code;
+use castd_actors::mvcc::KeyRange;
+use castd_actors::summary::Summary;
+use castd_actors::watch_hub::LaggingWatchers;
+use castd_proto::castdpb::{ActivityRequest, ActivityResponse, LaggingStream};
+
+use super::read_threads::Cost;
+use super::{Call, ServiceError, ServiceResult};
+use crate::diagnostics::stored_by_prefix;
+use crate::metrics::gather_text;
+
+pub(crate) async fn activity(
+    call: Call,
+    request: ActivityRequest,
+) -> ServiceResult<ActivityResponse> {
+    let services = Arc::clone(&call.services);
+    let lagging = services.actors.lagging_watchers().await?;
+    let report = move || {
+        let mut response = services.observer.diagnostics.report();
+        response.lagging = lagging.into_iter().map(lagging_stream).collect();
+        if request.metrics {
+            response.metrics = gather_text(&services.registry).map_err(internal)?;
+        }
+        Ok::<_, ServiceError>(response)
+    };
+    // Not on a read thread, for which it would wait behind the requests that it is to name.
+    let mut response = tokio::task::spawn_blocking(report).await.map_err(internal)??;
+    if request.stored {
+        let actors = call.services.actors.clone();
+        let count = move |_| stored_by_prefix(&actors.view());
+        response.stored = call.services.read_threads.run(Cost::Report, count).await?;
+    }
+    Ok(response.into())
+}
+
+fn internal(error: impl std::error::Error) -> ServiceError {
+    ServiceError::new(Code::Internal, format!("castd: {error}"))
+}
+
+fn lagging_stream(lagging: LaggingWatchers) -> LaggingStream {
+    let (key, range_end) = match lagging.range {
+        KeyRange::Single(key) => (key, Bytes::new()),
+        KeyRange::Between(key, end) => (key, end),
+        KeyRange::From(key) => (key, Bytes::from_static(b"\0")),
+    };
+    LaggingStream {
+        client: lagging.client.to_string(),
+        range: Summary { key, range_end, ..Summary::default() }.to_string(),
+        watchers: lagging.watchers as u64,
+        revisions: lagging.revisions,
+        seconds: lagging.age.as_secs_f64(),
+        blocked: lagging.is_blocked,
+    }
+}

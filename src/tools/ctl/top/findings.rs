@@ -1,0 +1,113 @@
+//! Names what needs attention, and its cause.
+
+use super::report::{Member, Report};
+use super::tables::{bytes, duration, percent, prefix};
+
+/// A disk whose fsyncs take this long delays every write. It is the limit of a bucket, so the
+/// fsyncs took more than half of it.
+const SLOW_FSYNC_SECONDS: f64 = 0.064;
+
+/// A store of this share of its quota is almost full.
+const FULL_SHARE: f64 = 0.8;
+
+const LAGGING_SECONDS: f64 = 1.0;
+
+/// A client with half of a member's traffic is named from one of these rates on.
+const HEAVY_BYTES_PER_SECOND: f64 = 2e6;
+const HEAVY_REQUESTS_PER_SECOND: f64 = 2000.0;
+
+/// Slow requests are named for this long.
+const RECENT_SECONDS: f64 = 10.0;
+
+/// One sentence for each finding. Causes come before their symptoms.
+pub(super) fn findings(report: &Report) -> Vec<String> {
+    let mut found: Vec<String> = full_store(report).into_iter().collect();
+    let checks: [fn(&Member) -> Option<String>; 6] =
+        [unreachable, errors, slow_disk, heavy_client, lagging_watcher, slow_requests];
+    for check in checks {
+        let named = |member: &Member| Some(format!("{}: {}", member.name, check(member)?));
+        found.extend(report.members.iter().filter_map(named));
+    }
+    found
+}
+
+fn full_store(report: &Report) -> Option<String> {
+    let shares = report.members.iter().filter_map(|member| Some((member.quota_share()?, member)));
+    let (share, member) = shares.max_by(|a, b| a.0.total_cmp(&b.0))?;
+    let has_alarm = member.errors.iter().any(|error| error.contains("NOSPACE"));
+    if share < FULL_SHARE && !has_alarm {
+        return None;
+    }
+    let mut text = format!("{}: the store has {} of its quota", member.name, percent(share));
+    let (size, in_use) = member.db_size_bytes.zip(member.db_size_in_use_bytes)?;
+    if in_use < size / 10 * 9 {
+        text += &format!("; defrag would free {}", bytes(size - in_use));
+    }
+    if let Some(largest) = report.stored.iter().flatten().next() {
+        let (name, keys) = (prefix(&largest.prefix), largest.keys);
+        let (all, history) = (bytes(largest.bytes), bytes(largest.history_bytes));
+        text += &format!("; {name} takes {all} with {keys} keys, of which {history} are history");
+    }
+    Some(text)
+}
+
+fn unreachable(member: &Member) -> Option<String> {
+    Some(format!("does not respond: {}", member.unknown.get("status")?))
+}
+
+fn errors(member: &Member) -> Option<String> {
+    (!member.errors.is_empty()).then(|| member.errors.join(", "))
+}
+
+fn slow_disk(member: &Member) -> Option<String> {
+    if member.disk_stalled {
+        return Some("slow disk: writes wait, and no fsync has ended".to_owned());
+    }
+    let p99 = member.fsync_p99_seconds.filter(|p99| *p99 >= SLOW_FSYNC_SECONDS)?;
+    Some(format!("slow disk: an fsync of the log takes up to {}", duration(p99)))
+}
+
+fn heavy_client(member: &Member) -> Option<String> {
+    let all_bytes: f64 = member.clients.iter().map(|client| client.bytes_per_second).sum();
+    let all_requests: f64 = member.clients.iter().map(|client| client.requests_per_second).sum();
+    let client = member.clients.iter().filter(|client| !client.name.is_empty()).find(|client| {
+        client.bytes_per_second >= HEAVY_BYTES_PER_SECOND.max(all_bytes / 2.0)
+            || client.requests_per_second >= HEAVY_REQUESTS_PER_SECOND.max(all_requests / 2.0)
+    })?;
+    Some(format!(
+        "client {} causes {}/s ({} of all) with {:.0} requests/s; the largest: {} {} ({})",
+        client.name,
+        bytes(client.bytes_per_second as u64),
+        percent(client.bytes_per_second / all_bytes.max(1.0)),
+        client.requests_per_second,
+        client.largest_method,
+        client.largest_prefix,
+        bytes(client.largest_bytes),
+    ))
+}
+
+fn lagging_watcher(member: &Member) -> Option<String> {
+    let stream = member.lagging_watchers.first().filter(|it| it.seconds >= LAGGING_SECONDS)?;
+    let state = if stream.blocked { "does not read its watch" } else { "waits for events" };
+    Some(format!(
+        "client {} {state} of {}: {} revisions and {} behind",
+        stream.client,
+        stream.range,
+        stream.revisions,
+        duration(stream.seconds),
+    ))
+}
+
+fn slow_requests(member: &Member) -> Option<String> {
+    let recent = member.slow_requests.iter().filter(|slow| slow.seconds_ago < RECENT_SECONDS);
+    let slowest = recent.max_by(|a, b| a.seconds.total_cmp(&b.seconds))?;
+    Some(format!(
+        "slow requests: {} {} of {} took {}, mostly in '{}' ({})",
+        slowest.method,
+        slowest.request,
+        slowest.client,
+        duration(slowest.seconds),
+        slowest.stage,
+        slowest.outcome,
+    ))
+}

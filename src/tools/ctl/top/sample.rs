@@ -1,0 +1,181 @@
+//! Asks the members for their status, metrics and activity.
+
+use std::collections::HashMap;
+use std::time::{Duration, Instant};
+
+use castd_client::Rpc;
+use castd_proto::castdpb::{ActivityRequest, ActivityResponse, Stored};
+use castd_proto::etcdserverpb::{Member, MemberListRequest, StatusRequest, StatusResponse};
+use futures::future::join_all;
+use tonic::Code;
+
+use super::super::Context;
+use super::super::connect::{Connection, describe};
+use super::super::metrics::Metrics;
+use crate::cli::Failure;
+
+/// How long an update waits for a member, unless `--command-timeout` is given.
+const MEMBER_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The time between two counts of the stored bytes, and the limit of one. A count visits every
+/// revision.
+const STORED_INTERVAL: Duration = Duration::from_secs(30);
+
+/// Why something could not be read.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub(super) enum Unknown {
+    #[error("the member has not started")]
+    NotStarted,
+    #[error("only castd reports this")]
+    NotOffered,
+    #[error("needs the role root")]
+    NotRoot,
+    #[error("no response in time")]
+    Timeout,
+    #[error("{0}")]
+    Failed(String),
+}
+
+/// A member at one moment.
+pub(super) struct Sample {
+    pub(super) id: u64,
+    pub(super) name: String,
+    pub(super) endpoint: String,
+    pub(super) taken: Instant,
+    pub(super) status: Result<StatusResponse, Unknown>,
+    pub(super) metrics: Result<Metrics, Unknown>,
+    pub(super) activity: Result<ActivityResponse, Unknown>,
+}
+
+/// What one report is made of.
+pub(super) struct Samples<'a> {
+    pub(super) before: Vec<Sample>,
+    pub(super) now: &'a [Sample],
+    /// All members store the same keys, so one is asked.
+    pub(super) stored: &'a Result<Vec<Stored>, Unknown>,
+}
+
+/// Takes samples at an interval.
+pub(super) struct Sampler {
+    context: Context,
+    interval: Duration,
+    members: Vec<Member>,
+    /// By endpoint. Kept, because a new one logs in again.
+    connections: HashMap<String, Connection>,
+    last: Vec<Sample>,
+    stored: Result<Vec<Stored>, Unknown>,
+    stored_at: Option<Instant>,
+}
+
+impl Sampler {
+    /// Finds the members, and takes the first samples.
+    pub(super) async fn start(mut context: Context, interval: Duration) -> Result<Self, Failure> {
+        let members = match context.connection.request(MemberListRequest::default()).await {
+            Ok(list) => list.members,
+            // A learner does not list the members.
+            Err(status) if status.code() == Code::FailedPrecondition => {
+                context.servers.options.endpoints.iter().map(unnamed_member).collect()
+            }
+            Err(status) => return Err(Failure::new(1, describe(&status))),
+        };
+        if !context.has_timeout {
+            context.connection.timeout = MEMBER_TIMEOUT;
+        }
+        let (connections, last, stored) = (HashMap::new(), Vec::new(), Err(Unknown::NotOffered));
+        let mut sampler =
+            Self { context, interval, members, connections, last, stored, stored_at: None };
+        sampler.last = sampler.sample_all().await;
+        Ok(sampler)
+    }
+
+    /// Waits for the interval, and takes samples.
+    pub(super) async fn next(&mut self) -> Samples<'_> {
+        let listing = self.context.connection.request(MemberListRequest::default());
+        // Without a new list, the members stay the same.
+        if let (Ok(list), ()) = tokio::join!(listing, tokio::time::sleep(self.interval)) {
+            self.members = list.members;
+        }
+        let now = self.sample_all().await;
+        let before = std::mem::replace(&mut self.last, now);
+        if self.stored_at.is_none_or(|at| at.elapsed() >= STORED_INTERVAL) {
+            self.count_stored().await;
+        }
+        Samples { before, now: &self.last, stored: &self.stored }
+    }
+
+    async fn sample_all(&mut self) -> Vec<Sample> {
+        for endpoint in self.members.iter().filter_map(|member| member.client_urls.first()) {
+            if !self.connections.contains_key(endpoint)
+                && let Ok(mut connection) = self.context.servers.connect_to(endpoint)
+            {
+                connection.timeout = self.context.connection.timeout;
+                self.connections.insert(endpoint.clone(), connection);
+            }
+        }
+        join_all(self.members.iter().map(|member| self.sample(member))).await
+    }
+
+    async fn sample(&self, member: &Member) -> Sample {
+        let endpoint = member.client_urls.first().cloned().unwrap_or_default();
+        let (status, mut activity) = tokio::join!(
+            self.ask(&endpoint, StatusRequest {}),
+            self.ask(&endpoint, ActivityRequest { metrics: true, stored: false })
+        );
+        // castd also sends its metrics over gRPC, as HTTP may have a port of its own.
+        let metrics = match (&mut activity, &status) {
+            (Ok(activity), _) => Ok(Metrics::parse(&std::mem::take(&mut activity.metrics))),
+            (Err(_), Ok(_)) => self.read_metrics(&endpoint).await,
+            (Err(_), Err(unknown)) => Err(unknown.clone()),
+        };
+        let (id, name) = (member.id, member.name.clone());
+        Sample { id, name, endpoint, taken: Instant::now(), status, metrics, activity }
+    }
+
+    async fn read_metrics(&self, endpoint: &str) -> Result<Metrics, Unknown> {
+        let reading = Metrics::read(endpoint, self.context.servers.options.tls.as_deref());
+        let read = tokio::time::timeout(self.context.connection.timeout, reading).await;
+        read.map_err(|_| Unknown::Timeout)?.map_err(|error| {
+            Unknown::Failed(format!(
+                "no /metrics at the client URL (--listen-client-http-urls?): {error}"
+            ))
+        })
+    }
+
+    async fn count_stored(&mut self) {
+        let sample = self.last.iter().find(|sample| sample.activity.is_ok());
+        let Some(connection) = sample.and_then(|sample| self.connections.get(&sample.endpoint))
+        else {
+            let reason = self.last.iter().find_map(|sample| sample.activity.clone().err());
+            self.stored = Err(reason.unwrap_or(Unknown::NotStarted));
+            return;
+        };
+        let mut connection = connection.clone();
+        connection.timeout = connection.timeout.max(STORED_INTERVAL);
+        let counted = ask(&connection, ActivityRequest { metrics: false, stored: true }).await;
+        (self.stored, self.stored_at) = (counted.map(|it| it.stored), Some(Instant::now()));
+    }
+
+    async fn ask<R: Rpc>(&self, endpoint: &str, request: R) -> Result<R::Response, Unknown> {
+        match self.connections.get(endpoint) {
+            Some(connection) => ask(connection, request).await,
+            None if endpoint.is_empty() => Err(Unknown::NotStarted),
+            None => Err(Unknown::Failed(format!("invalid client URL {endpoint}"))),
+        }
+    }
+}
+
+async fn ask<R: Rpc>(connection: &Connection, request: R) -> Result<R::Response, Unknown> {
+    let asking = tokio::time::timeout(connection.timeout, connection.client.call(request));
+    asking.await.map_err(|_| Unknown::Timeout)?.map_err(|status| match status.code() {
+        Code::Unimplemented => Unknown::NotOffered,
+        Code::PermissionDenied => Unknown::NotRoot,
+        _ => match castd_client::connect_error(&status) {
+            Some(error) => Unknown::Failed(error.to_string()),
+            None => Unknown::Failed(status.message().to_owned()),
+        },
+    })
+}
+
+fn unnamed_member(endpoint: &String) -> Member {
+    Member { name: endpoint.clone(), client_urls: vec![endpoint.clone()], ..Member::default() }
+}
