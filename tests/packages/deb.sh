@@ -15,6 +15,7 @@ inside loadtest --version
 inside castutl version
 inside bash -c '. /usr/share/bash-completion/completions/castctl && complete -p castctl'
 ls "$ROOT"/usr/share/{zsh/vendor-completions/_castutl,fish/vendor_completions.d/castutl.fish}
+ls "$ROOT"/usr/share/castd/castd-{alerts.yml,dashboard.json}
 
 # The unit continues as the same member.
 stop

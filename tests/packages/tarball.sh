@@ -18,7 +18,7 @@ inside etcdutl snapshot save --data-dir /run/data /run/backup.db
 
 # With castd's names and the unit.
 extract /usr/local/bin castd castctl castutl loadtest
-extract /run castd.service completions/bash/castctl
+extract /run castd.service completions/bash/castctl monitoring/castd-{alerts.yml,dashboard.json}
 inside loadtest --version
 inside castutl snapshot restore /run/backup.db --data-dir /run/restored
 inside chown -R etcd /run/restored

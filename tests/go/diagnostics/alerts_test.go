@@ -1,0 +1,159 @@
+package diagnostics
+
+import (
+	"context"
+	"encoding/json"
+	"fmt"
+	"net/http"
+	"net/url"
+	"os"
+	"path/filepath"
+	"regexp"
+	"strings"
+	"testing"
+	"time"
+
+	"castd.test/conformance/harness"
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	clientv3 "go.etcd.io/etcd/client/v3"
+	"golang.org/x/sys/unix"
+)
+
+func packaged(t *testing.T, name string) string {
+	text, err := os.ReadFile(filepath.Join("../../../packaging/monitoring", name))
+	harness.Fatal(t, err)
+	return string(text)
+}
+
+// prometheus is the address of a Prometheus that scrapes members.
+type prometheus string
+
+// startPrometheus loads the packaged rules, but lets them fire at once.
+func startPrometheus(t *testing.T, members ...*harness.Server) prometheus {
+	if os.Getenv("CASTD_PROMETHEUS") == "" {
+		t.Fatal("CASTD_PROMETHEUS is not set: see .ci/run")
+	}
+	shell, address := harness.NewShell(t), harness.FreeAddr()
+	var targets []string
+	for _, s := range members {
+		targets = append(targets, s.MetricsAddr)
+	}
+	for name, text := range map[string]string{
+		"rules.yml": regexp.MustCompile(`for: \d+m`).ReplaceAllString(packaged(t, "castd-alerts.yml"), "for: 0s"),
+		"prometheus.yml": fmt.Sprintf(`{global: {scrape_interval: 1s, evaluation_interval: 1s}, rule_files: [rules.yml],
+  scrape_configs: [{job_name: castd, static_configs: [{targets: ["%s"]}]}]}`, strings.Join(targets, `", "`)),
+	} {
+		harness.Fatal(t, os.WriteFile(filepath.Join(shell.Dir, name), []byte(text), 0o600))
+	}
+	shell.Start(t, "exec "+os.Getenv("CASTD_PROMETHEUS")+" --config.file=prometheus.yml --storage.tsdb.path=data --web.listen-address="+address)
+	p := prometheus(address)
+	p.waitFor(t, fmt.Sprintf("count(count_over_time(etcd_server_has_leader[1m]) > 1) == %d", len(members)))
+	return p
+}
+
+// query returns the labels and values of the result.
+func (p prometheus) query(expression string) (string, error) {
+	reply, err := http.Get("http://" + string(p) + "/api/v1/query?query=" + url.QueryEscape(expression))
+	if err != nil {
+		return "", err
+	}
+	defer reply.Body.Close()
+	var response struct {
+		Error string
+		Data  struct{ Result json.RawMessage }
+	}
+	if err := json.NewDecoder(reply.Body).Decode(&response); err != nil || response.Error != "" {
+		return "", fmt.Errorf("%s %v", response.Error, err)
+	}
+	return string(response.Data.Result), nil
+}
+
+// waitFor waits until the expression has a value that is a number.
+func (p prometheus) waitFor(t *testing.T, expression string) {
+	t.Helper()
+	harness.Eventually(t, limit, expression, func() error {
+		result, err := p.query(expression)
+		if err != nil {
+			return err
+		}
+		return matches(result, `"value":\[[\d.]+,"\d`)
+	})
+}
+
+func (p prometheus) waitForAlert(t *testing.T, name string, s *harness.Server) {
+	t.Helper()
+	p.waitFor(t, fmt.Sprintf(`ALERTS{alertname=%q, alertstate="firing", instance=%q}`, name, s.MetricsAddr))
+}
+
+func TestDashboardHasDataAndEachAlertFiresForItsFault(t *testing.T) {
+	t.Parallel()
+	c := harness.StartCluster(t, 3, "--quota-backend-bytes=8000000")
+	p, s := startPrometheus(t, c.Members...), c.Members[0]
+	client := s.SingleClient(t)
+	stopLoad := repeat(t, 50*time.Millisecond, func(ctx context.Context) { _, _ = client.Put(ctx, "/app/state", "fine") })
+
+	var dashboard struct {
+		Panels []struct{ Targets []struct{ Expr string } }
+	}
+	harness.Fatal(t, json.Unmarshal([]byte(packaged(t, "castd-dashboard.json")), &dashboard))
+	harness.Equal(t, "panels", len(dashboard.Panels) > 10, true)
+	for _, panel := range dashboard.Panels {
+		for _, target := range panel.Targets {
+			p.waitFor(t, strings.NewReplacer("$job", "castd", "$__rate_interval", "1m").Replace(target.Expr))
+		}
+	}
+	// A busy machine may cause the others.
+	firing, err := p.query(`ALERTS{alertname!~"CastdSlow.*|CastdMemberDown|CastdNoLeader"}`)
+	harness.Fatal(t, err)
+	harness.Equal(t, "alerts of a healthy cluster", firing, "[]")
+
+	tested := []string{"CastdDataDiverged"}
+	fires := func(names ...string) {
+		t.Helper()
+		for _, name := range names {
+			p.waitForAlert(t, name, s)
+		}
+		tested = append(tested, names...)
+	}
+	stallWatcher(t, s)
+	stops := []func(){slowDownDisk(t, s), slowDownDisk(t, c.Members[1])}
+	fires("CastdSlowDisk", "CastdSlowRequests", "CastdWatcherLags")
+	for _, stop := range append(stops, stopLoad) {
+		stop()
+	}
+
+	for range 4 {
+		_, err = c.Leader(t).SingleClient(t).MoveLeader(ctx(t), c.Followers(t)[0].ID(t))
+		harness.Fatal(t, err)
+	}
+	fillQuota(t, client)
+	var files unix.Rlimit
+	harness.Fatal(t, unix.Prlimit(s.Pid(), unix.RLIMIT_NOFILE, nil, &files))
+	for range 100 {
+		connect(t, s)
+	}
+	p.waitFor(t, "process_open_fds > 100")
+	few := unix.Rlimit{Cur: uint64(s.Metric(t, "process_open_fds") * 1.15), Max: files.Max}
+	harness.Fatal(t, unix.Prlimit(s.Pid(), unix.RLIMIT_NOFILE, &few, nil))
+	fires("CastdFrequentLeaderChanges", "CastdStoreAlmostFull", "CastdAlarm", "CastdFewFileDescriptors")
+	harness.Fatal(t, unix.Prlimit(s.Pid(), unix.RLIMIT_NOFILE, &files, nil))
+
+	c.Members[1].Kill(t)
+	c.Members[2].Kill(t)
+	abandon(t, 10, putCall(pb.NewKVClient(s.Conn(t))))
+	fires("CastdNoLeader", "CastdProposalsFailing")
+	s.Kill(t)
+	fires("CastdMemberDown")
+	harness.Equal(t, "alerts", len(tested), strings.Count(packaged(t, "castd-alerts.yml"), "- alert:"))
+}
+
+func TestAlertFiresForDivergedData(t *testing.T) {
+	t.Parallel()
+	c := harness.StartEtcds(t, "3.6", 2)
+	ours := c.Members[0]
+	ours.SwapToCastd(t)
+	// Before 3.7, the etcd that proposes this transaction is the only member that refuses it.
+	_, err := c.Members[1].SingleClient(t).Txn(ctx(t)).Then(clientv3.OpPut("k", ""), clientv3.OpGet("k", clientv3.WithRev(99))).Commit()
+	harness.Fatal(t, matches(fmt.Sprint(err), "future revision"))
+	startPrometheus(t, ours).waitForAlert(t, "CastdDataDiverged", ours)
+}
