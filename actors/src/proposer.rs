@@ -14,13 +14,15 @@ use crate::cluster::MemberChange;
 use crate::log_entry::{conf_change, encode_request};
 use crate::mvcc::{Applied, CommitNotice, Reply, ReplySender};
 use crate::raft_node::{Propose, ProposeMembers, RaftMessage, ReadReply};
-use crate::shared::{Credits, Error, Mailbox, Permit};
+use crate::shared::{Credits, Error, Mailbox, Permit, Share};
 
 /// Proposes writes of clients and of other actors. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct Proposer {
     raft: Mailbox<RaftMessage>,
     credits: Credits,
+    /// Set if the calls come from one connection.
+    share: Option<Arc<Share>>,
     member_id: u64,
     next_id: Arc<AtomicU64>,
     /// Batches the replies, if the calls come from a network thread.
@@ -37,12 +39,17 @@ impl Proposer {
         first_id: u64,
     ) -> Self {
         let next_id = Arc::new(AtomicU64::new(first_id));
-        Self { raft, credits, member_id, next_id, reply_sender: None }
+        Self { raft, credits, share: None, member_id, next_id, reply_sender: None }
     }
 
     /// The same proposer, with replies through `reply_sender`.
     pub fn with_reply_sender(self, reply_sender: ReplySender) -> Self {
         Self { reply_sender: Some(reply_sender), ..self }
+    }
+
+    /// The same proposer with a [`Share`] of its own.
+    pub fn for_connection(&self) -> Self {
+        Self { share: Some(self.credits.new_share()), ..self.clone() }
     }
 
     /// Proposes `op` and waits until it is applied here, with the caller's permissions at that
@@ -63,7 +70,10 @@ impl Proposer {
         committed: Option<CommitNotice>,
     ) -> Result<Applied, Error> {
         let (id, data) = self.encode(caller, op);
-        let permit = self.acquire_permit(data.len())?;
+        let mut permit = self.acquire_permit(data.len())?;
+        if let Some(share) = &self.share {
+            permit = permit.within(share, data.len()).await.ok_or(Error::TooManyRequests)?;
+        }
         self.send(Some(permit), |reply| {
             let reply = reply.with_commit_notice(committed);
             RaftMessage::Propose(Propose { id, data, only_in_term: None, reply })
@@ -144,6 +154,22 @@ mod tests {
 
     use super::*;
     use crate::shared::MailboxRegistry;
+
+    #[test]
+    fn write_passes_the_flood_of_another_connection() {
+        let (raft, mut proposals) = MailboxRegistry::default().mailbox("raft_requests", 10_000);
+        let proposer = Proposer::new(raft, Credits::new(16 << 20), 7, 1);
+        let (flooding, other) = (proposer.for_connection(), proposer.for_connection());
+        let (caller, op) = (Caller::default(), || Op::LeaseRevoke(LeaseRevokeRequest { id: 7 }));
+        let mut flood =
+            Vec::from_iter((0..4000).map(|_| Box::pin(flooding.propose(&caller, op()))));
+        let refused = flood.iter_mut().filter_map(FutureExt::now_or_never).count();
+        assert!(refused > 2000, "{refused}");
+        let ahead = proposals.try_take().unwrap();
+        assert!(ahead.len() < 500 && proposals.try_take().is_none());
+        assert_eq!(other.propose(&caller, op()).now_or_never(), None, "it is pending");
+        assert_eq!(proposals.try_take().map(|proposals| proposals.len()), Some(1));
+    }
 
     #[test]
     fn leader_proposal_needs_no_credits() {

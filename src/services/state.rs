@@ -170,7 +170,7 @@ impl Services {
         Self { actors, observer: self.observer.diagnostics.add_thread(), ..self.clone() }
     }
 
-    /// The same services for one connection, with its own limit of large responses, and the common name of
+    /// The same services for one connection, with its own limits of large responses and of writes, and the common name of
     /// the client's certificate if it has one.
     pub(crate) fn for_connection(
         &self,
@@ -181,7 +181,8 @@ impl Services {
         let common_name = common_name.map(Arc::from);
         let large_responses = Arc::new(Semaphore::new(LARGE_RESPONSES_MAX));
         let observer = self.observer.for_connection(remote, common_name.as_ref());
-        Self { observer, large_responses, common_name, ..self.clone() }
+        let actors = self.actors.for_connection();
+        Self { actors, observer, large_responses, common_name, ..self.clone() }
     }
 
     /// Whether a request without a token would be made as the user of the client's certificate.

@@ -257,6 +257,13 @@ impl ActorSystem {
         (Self { proposer, batched_reads: Some(reads), ..self.clone() }, batcher)
     }
 
+    /// A handle for the requests of one connection, which has its own share of the pending writes.
+    pub fn for_connection(&self) -> Self {
+        let (proposer, watch_hub) =
+            (self.proposer.for_connection(), self.watch_hub.for_connection());
+        Self { proposer, watch_hub, ..self.clone() }
+    }
+
     /// The gRPC routes for other members: `/castdpb.Peer/*`.
     pub fn peer_grpc_routes(&self) -> Routes {
         let service = self.peer_service.as_ref().map(PeerService::server);

@@ -18,6 +18,7 @@ use parking_lot::RwLock;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 
 use super::Error;
+use super::share::{Share, SharePermit};
 
 /// Messages in one batch at most.
 const BATCH_MAX: usize = 512;
@@ -364,25 +365,39 @@ pub const REQUEST_OVERHEAD_BYTES: usize = 8192;
 #[derive(Clone, Debug)]
 pub struct Credits {
     kib: Arc<Semaphore>,
+    total_bytes: usize,
 }
 
 /// The share of one request in the [`Credits`], released on drop.
 #[derive(Debug)]
 pub struct Permit {
     _kib: OwnedSemaphorePermit,
+    _share: Option<SharePermit>,
+}
+
+impl Permit {
+    /// Waits until a request with `bytes` of data also has its place in `share`. `None` if that is full.
+    pub async fn within(self, share: &Arc<Share>, bytes: usize) -> Option<Self> {
+        Some(Self { _share: Some(share.acquire(bytes + REQUEST_OVERHEAD_BYTES).await?), ..self })
+    }
 }
 
 impl Credits {
     /// Allows `bytes` for all requests together, their overhead included.
     pub fn new(bytes: usize) -> Self {
-        Self { kib: Arc::new(Semaphore::new(bytes / 1024)) }
+        Self { kib: Arc::new(Semaphore::new(bytes / 1024)), total_bytes: bytes }
+    }
+
+    /// The share of a new connection. It leaves a quarter of the credits to the others.
+    pub fn new_share(&self) -> Arc<Share> {
+        Share::new(self.total_bytes / 4 * 3)
     }
 
     /// A permit for a request with `bytes` of data; `None` when the limit is reached.
     pub fn try_acquire(&self, bytes: usize) -> Option<Permit> {
         let kib = u32::try_from((bytes + REQUEST_OVERHEAD_BYTES).div_ceil(1024)).ok()?;
         let kib = Arc::clone(&self.kib).try_acquire_many_owned(kib).ok()?;
-        Some(Permit { _kib: kib })
+        Some(Permit { _kib: kib, _share: None })
     }
 }
 

@@ -7,6 +7,7 @@ mod mailbox;
 mod priority;
 mod published;
 mod scheduler;
+mod share;
 mod supervise;
 mod throttle;
 mod ticks;
@@ -24,6 +25,7 @@ pub use mailbox::{
 pub use priority::lower_priority;
 pub use published::Published;
 pub use scheduler::Scheduler;
+pub use share::Share;
 pub use supervise::{FatalReport, fail_stop, panic_text, spawn_thread};
 pub use throttle::Throttle;
 pub use ticks::{Tick, ticks};

@@ -19,6 +19,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::core::{HubCore, HubSettings, Outbox};
 use super::metrics::{HubMetrics, RevisionTimes};
+use super::pace::Pace;
 use super::store_read::{StoreEvents, StoreRead};
 use super::stream::RequiredRoom;
 use super::{Chunk, HubMessage, STREAM_CAPACITY_CHUNKS, StreamId};
@@ -26,7 +27,7 @@ use crate::mvcc::View;
 use crate::raft_node::RaftStatus;
 use crate::shared::{Inbox, Published, Scheduler, panic_text, run_blocking};
 
-/// Cost of the turns taken before the mailboxes are read again.
+/// Cost of the turns in one round; see [`Pace`].
 const TURN_BUDGET: usize = 64;
 /// How often the lag metrics are updated.
 const LAG_INTERVAL: Duration = Duration::from_secs(1);
@@ -112,6 +113,8 @@ impl BlockedStreams {
 struct StreamChannel {
     chunks: Sender<Box<Chunk>>,
     client: Arc<str>,
+    /// The number of its thread in [`Pace`].
+    reader: Option<usize>,
     /// Permits of the requests that are not answered yet.
     permits: Vec<OwnedSemaphorePermit>,
 }
@@ -120,6 +123,7 @@ struct StreamChannel {
 struct StreamChannels {
     channels: HashMap<StreamId, StreamChannel>,
     blocked: Rc<RefCell<BlockedStreams>>,
+    pace: Pace,
 }
 
 impl Outbox for StreamChannels {
@@ -131,6 +135,7 @@ impl Outbox for StreamChannels {
 
     fn send(&mut self, stream: StreamId, chunk: Chunk) {
         if let Some(channel) = self.channels.get(&stream) {
+            channel.reader.into_iter().for_each(|thread| self.pace.record_chunk(thread));
             let sent = channel.chunks.try_send(Box::new(chunk));
             // Fails only if the stream has ended.
             assert!(!matches!(sent, Err(TrySendError::Full(_))), "the caller checks for room");
@@ -274,6 +279,9 @@ impl WatchHub {
     fn take_turns(&mut self) -> bool {
         let mut budget = TURN_BUDGET;
         let has_more = loop {
+            if self.has_scheduled_turns {
+                break true;
+            }
             match self.core.serve_next(&mut self.streams) {
                 0 => break false,
                 cost if cost >= budget => break true,
@@ -284,16 +292,18 @@ impl WatchHub {
         has_more
     }
 
-    /// Continues with turns after the mailboxes have been read.
+    /// Continues with turns when the readers have caught up, and the mailboxes have been read.
     fn schedule_turns<W: Scheduler<Self>>(&mut self, context: &mut W) {
         if std::mem::replace(&mut self.has_scheduled_turns, true) {
             return;
         }
-        let yielded = tokio::task::yield_now();
-        context.run_when_ready(yielded, |hub: &mut Self, context: &mut W, ()| {
-            hub.has_scheduled_turns = false;
-            hub.step(context, |_| {});
-        });
+        context.run_when_ready(
+            self.streams.pace.end_round(),
+            |hub: &mut Self, context: &mut W, ()| {
+                hub.has_scheduled_turns = false;
+                hub.step(context, |_| {});
+            },
+        );
     }
 
     /// Reads what other actors have published.
@@ -306,10 +316,11 @@ impl WatchHub {
         match message {
             HubMessage::Events(batch) => self.core.handle_events(&batch),
             HubMessage::Replaced(view) => self.core.install_snapshot(view),
-            HubMessage::Open { stream, chunks, client } => {
-                let channel = StreamChannel { chunks, client, permits: Vec::new() };
+            HubMessage::Open { stream, chunks, client, connection, reader } => {
+                let reader = reader.map(|thread| self.streams.pace.number(thread));
+                let channel = StreamChannel { chunks, client, reader, permits: Vec::new() };
                 self.streams.channels.insert(stream, channel);
-                self.core.open(stream);
+                self.core.open(connection, stream);
             }
             HubMessage::Requests { stream, requests, permit } => {
                 let Some(channel) = self.streams.channels.get_mut(&stream) else { return };

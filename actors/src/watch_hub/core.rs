@@ -152,8 +152,8 @@ impl HubCore {
     }
 
     /// Adds a stream.
-    pub fn open(&mut self, stream: StreamId) {
-        let slot = self.streams.insert_with(|_| Stream::new(stream));
+    pub fn open(&mut self, connection: u64, stream: StreamId) {
+        let slot = self.streams.insert_with(|_| Stream::new(stream, connection));
         self.stream_slots.insert(stream, slot);
         self.metrics.add_streams(1);
     }
@@ -267,7 +267,7 @@ impl HubCore {
         for kind in QueueKind::ALL {
             if !stream.is_scheduled[kind as usize] && stream.has_work(kind, revision) {
                 stream.is_scheduled[kind as usize] = true;
-                self.run_queues.push(kind, (slot, stream.id));
+                self.run_queues.push(kind, stream.connection, (slot, stream.id));
             }
         }
     }

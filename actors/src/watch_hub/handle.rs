@@ -9,7 +9,8 @@ use tokio::sync::{Semaphore, oneshot};
 
 use super::lag::{LAGGING_MAX, LaggingWatchers};
 use super::{
-    Chunk, HubMessage, STREAM_CAPACITY_CHUNKS, StreamId, StreamRequest, UNANSWERED_REQUESTS_MAX,
+    Chunk, HubMessage, ReaderThread, STREAM_CAPACITY_CHUNKS, StreamId, StreamRequest,
+    UNANSWERED_REQUESTS_MAX,
 };
 use crate::shared::{Error, Mailbox, SendError};
 
@@ -18,13 +19,21 @@ use crate::shared::{Error, Mailbox, SendError};
 pub struct WatchHubHandle {
     shards: Arc<[Mailbox<HubMessage>]>,
     next: Arc<AtomicU64>,
+    connection: u64,
 }
 
 impl WatchHubHandle {
     /// A handle to the hub with these shards, at least one.
     pub fn new(shards: Vec<Mailbox<HubMessage>>) -> Self {
         assert!(!shards.is_empty(), "a hub has a shard");
-        Self { shards: shards.into(), next: Arc::new(AtomicU64::new(1)) }
+        Self { shards: shards.into(), next: Arc::new(AtomicU64::new(1)), connection: 0 }
+    }
+
+    /// A handle for the streams of one connection. They take their turns one after the other, so that
+    /// their chunks share a write.
+    pub fn for_connection(&self) -> Self {
+        static CONNECTIONS: AtomicU64 = AtomicU64::new(1);
+        Self { connection: CONNECTIONS.fetch_add(1, Relaxed), ..self.clone() }
     }
 
     /// Opens a stream. The receiver yields its responses, in order.
@@ -38,7 +47,9 @@ impl WatchHubHandle {
         let stream = self.next.fetch_add(1, Relaxed);
         let hub = self.shards[(stream % self.shards.len() as u64) as usize].clone();
         let (chunks, receiver) = channel(STREAM_CAPACITY_CHUNKS);
-        hub.send(HubMessage::Open { stream, chunks, client }).await.map_err(|_| Error::Stopped)?;
+        let (connection, reader) = (self.connection, ReaderThread::current());
+        let open = HubMessage::Open { stream, chunks, client, connection, reader };
+        hub.send(open).await.map_err(|_| Error::Stopped)?;
         let permits = Arc::new(Semaphore::new(UNANSWERED_REQUESTS_MAX));
         Ok((WatchStreamHandle { stream, hub, permits }, receiver))
     }

@@ -35,6 +35,7 @@ mod handle;
 mod lag;
 mod metrics;
 mod options;
+mod pace;
 mod paged_slab;
 mod range_index;
 mod requests;
@@ -61,6 +62,7 @@ pub use encode::EventBlock;
 pub use handle::{WatchHubHandle, WatchStreamHandle};
 pub use lag::LaggingWatchers;
 pub use metrics::HubMetrics;
+pub use pace::ReaderThread;
 
 use crate::auth::Access;
 use crate::mvcc::{EventBatch, EventFilter, View};
@@ -155,6 +157,10 @@ pub enum HubMessage {
         chunks: Sender<Box<Chunk>>,
         /// The name of its client in reports.
         client: Arc<str>,
+        /// The same for the streams of one connection.
+        connection: u64,
+        /// The thread that reads the channel.
+        reader: Option<ReaderThread>,
     },
     /// Asks for the watchers that are furthest behind.
     Lagging(oneshot::Sender<Vec<LaggingWatchers>>),

@@ -36,18 +36,43 @@ impl QueueKind {
 /// Slot and id of a stream. The id detects that the slot was reused meanwhile.
 pub(super) type ScheduledStream = (u32, StreamId);
 
+/// Streams in passes. In each pass, those of one connection follow each other.
+#[derive(Debug, Default)]
+struct RunQueue {
+    /// Each stream with its connection.
+    streams: VecDeque<(u64, ScheduledStream)>,
+    /// The number of streams at the front that belong to the current pass.
+    in_pass: usize,
+}
+
+impl RunQueue {
+    fn is_empty(&self) -> bool {
+        self.streams.is_empty()
+    }
+
+    fn pop(&mut self) -> Option<ScheduledStream> {
+        if self.in_pass == 0 {
+            self.streams.make_contiguous().sort_by_key(|(connection, _)| *connection);
+            self.in_pass = self.streams.len();
+        }
+        let (_, stream) = self.streams.pop_front()?;
+        self.in_pass -= 1;
+        Some(stream)
+    }
+}
+
 #[derive(Debug, Default)]
 pub(super) struct RunQueues {
     /// By [`QueueKind`].
-    queues: [VecDeque<ScheduledStream>; 2],
+    queues: [RunQueue; 2],
     /// Cost of the synced turns taken while unsynced streams waited, less the share that
     /// unsynced turns have had for it.
     credit: usize,
 }
 
 impl RunQueues {
-    pub(super) fn push(&mut self, kind: QueueKind, stream: ScheduledStream) {
-        self.queues[kind as usize].push_back(stream);
+    pub(super) fn push(&mut self, kind: QueueKind, connection: u64, stream: ScheduledStream) {
+        self.queues[kind as usize].streams.push_back((connection, stream));
     }
 
     /// Removes the stream that takes the next turn.
@@ -62,7 +87,7 @@ impl RunQueues {
             (false, false) if self.credit >= CREDIT_MAX => QueueKind::Unsynced,
             (false, false) => QueueKind::Synced,
         };
-        self.queues[kind as usize].pop_front().map(|stream| (kind, stream))
+        self.queues[kind as usize].pop().map(|stream| (kind, stream))
     }
 
     /// Accounts for the cost of a turn.
@@ -78,7 +103,7 @@ impl RunQueues {
 
     #[cfg(test)]
     pub(super) fn iter(&self, kind: QueueKind) -> impl Iterator<Item = &ScheduledStream> {
-        self.queues[kind as usize].iter()
+        self.queues[kind as usize].streams.iter().map(|(_, stream)| stream)
     }
 }
 
@@ -93,7 +118,7 @@ mod tests {
             let Some((kind, stream)) = queues.pop() else { break };
             let cost = if kind == QueueKind::Synced { 1 } else { unsynced_cost };
             costs[kind as usize] += cost;
-            queues.push(kind, stream);
+            queues.push(kind, 0, stream);
             queues.charge(kind, cost);
         }
         costs
@@ -103,9 +128,9 @@ mod tests {
     fn unsynced_streams_get_an_eighth_while_synced_streams_wait() {
         for unsynced_cost in [1, UNSYNCED_TURN_COST] {
             let mut queues = RunQueues::default();
-            (0..3).for_each(|n| queues.push(QueueKind::Unsynced, (n, n.into())));
+            (0..3).for_each(|n| queues.push(QueueKind::Unsynced, 0, (n, n.into())));
             assert_eq!(costs(&mut queues, 100, unsynced_cost), [0, 100 * unsynced_cost]);
-            (3..5).for_each(|n| queues.push(QueueKind::Synced, (n, n.into())));
+            (3..5).for_each(|n| queues.push(QueueKind::Synced, 0, (n, n.into())));
             assert_eq!(costs(&mut queues, 100, unsynced_cost), [100, 0], "synced turns go first");
             let [synced, unsynced] = costs(&mut queues, 10_000, unsynced_cost);
             let share = unsynced as f64 / (synced + unsynced) as f64;
@@ -114,17 +139,32 @@ mod tests {
     }
 
     #[test]
+    fn streams_of_a_connection_follow_each_other_once_in_each_pass() {
+        let mut queues = RunQueues::default();
+        let push = |queues: &mut RunQueues, n: u32| {
+            queues.push(QueueKind::Synced, u64::from(n % 2), (n, n.into()));
+        };
+        (0..4).for_each(|n| push(&mut queues, n));
+        let turns = (0..8).map(|_| {
+            let (_, (n, _)) = queues.pop().unwrap();
+            push(&mut queues, n);
+            n
+        });
+        assert_eq!(Vec::from_iter(turns), [0, 2, 1, 3, 0, 2, 1, 3]);
+    }
+
+    #[test]
     fn streams_of_one_queue_take_equal_turns() {
         let mut queues = RunQueues::default();
-        (0..3).for_each(|n| queues.push(QueueKind::Unsynced, (n, n.into())));
-        queues.push(QueueKind::Synced, (9, 9));
+        (0..3).for_each(|n| queues.push(QueueKind::Unsynced, 0, (n, n.into())));
+        queues.push(QueueKind::Synced, 0, (9, 9));
         let mut turns = [0; 3];
         for _ in 0..3000 {
             let Some((kind, stream)) = queues.pop() else { break };
             if kind == QueueKind::Unsynced {
                 turns[stream.0 as usize] += 1;
             }
-            queues.push(kind, stream);
+            queues.push(kind, 0, stream);
             queues.charge(kind, if kind == QueueKind::Synced { 1 } else { UNSYNCED_TURN_COST });
         }
         assert!(turns[2] > 5 && turns[0] - turns[2] <= 1, "{turns:?}");

@@ -80,6 +80,7 @@ pub(super) type WatcherPosition = (u32, u32);
 #[derive(Debug)]
 pub(super) struct Stream {
     pub(super) id: StreamId,
+    pub(super) connection: u64,
     pub(super) watchers: HashMap<i64, WatcherPosition>,
     /// By range and options: the group that synced watchers are merged into.
     pub(super) main_groups: HashMap<(u32, WatchOptions), u32>,
@@ -110,9 +111,10 @@ pub(super) struct Stream {
 }
 
 impl Stream {
-    pub(super) fn new(id: StreamId) -> Self {
+    pub(super) fn new(id: StreamId, connection: u64) -> Self {
         Self {
             id,
+            connection,
             watchers: HashMap::new(),
             main_groups: HashMap::new(),
             queues: Default::default(),

@@ -426,7 +426,7 @@ impl World {
                 let before = self.streams[stream];
                 let new = before + self.streams.len() as StreamId;
                 self.hub.close(before);
-                self.hub.open(new);
+                self.hub.open(new % 2, new);
                 watches.retain(|(of, _), _| *of != before);
                 self.streams[stream] = new;
             }
@@ -495,7 +495,7 @@ proptest! {
         let mut world = World::new();
         let mut watches: BTreeMap<(StreamId, i64), ActiveWatch> = BTreeMap::new();
         world.streams = (1..4).collect();
-        (1..4).for_each(|stream| world.hub.open(stream));
+        (1..4).for_each(|stream| world.hub.open(0, stream));
         for step in steps {
             world.step(step, &mut watches);
             world.hub.check();
@@ -529,7 +529,7 @@ proptest! {
 #[test]
 fn blocked_stream_lags_and_catches_up() {
     let mut world = World::new();
-    world.hub.open(1);
+    world.hub.open(0, 1);
     let id = world.watch(1, &request("k", "", 0)).watch_id;
     for _ in 0..5 {
         world.put("k");
@@ -547,7 +547,7 @@ fn blocked_stream_lags_and_catches_up() {
 #[test]
 fn created_response_has_the_revision_before_the_start() {
     let mut world = World::new();
-    world.hub.open(1);
+    world.hub.open(0, 1);
     (0..5).for_each(|_| world.put("k"));
     world.publish();
     for (start, named) in [(0, 6), (1, 0), (4, 3), (6, 5), (7, 6), (20, 6)] {
@@ -559,7 +559,7 @@ fn created_response_has_the_revision_before_the_start() {
 #[test]
 fn header_has_the_last_event_revision_until_the_watcher_is_synced() {
     let mut world = World::new();
-    world.hub.open(1);
+    world.hub.open(0, 1);
     (0..20).for_each(|_| world.put("k"));
     world.put("other");
     world.publish();
@@ -581,7 +581,7 @@ fn header_has_the_last_event_revision_until_the_watcher_is_synced() {
 fn large_event_is_shared_between_streams() {
     let mut world = World::with(HubSettings::new(1, 2, FRAGMENT_BYTES));
     for stream in 1..=3 {
-        world.hub.open(stream);
+        world.hub.open(0, stream);
         world.watch(stream, &request("k", "", 0));
         world.watch(stream, &request("a", "z", 0));
         world.room(stream, 10);
@@ -597,11 +597,11 @@ fn large_event_is_shared_between_streams() {
 #[test]
 fn stream_with_many_watchers_does_not_delay_others() {
     let mut world = World::new();
-    world.hub.open(1);
+    world.hub.open(0, 1);
     for _ in 0..2000 {
         world.watch(1, &request("k", "", 0));
     }
-    world.hub.open(2);
+    world.hub.open(0, 2);
     let other = world.watch(2, &request("k", "", 0)).watch_id;
     world.room(1, 1000);
     world.room(2, 1000);
@@ -626,7 +626,7 @@ fn unsynced_watchers_do_not_delay_synced_ones() {
     world.put_all((0..9).map(|n| format!("k{n}")), 1);
     (0..100).for_each(|_| world.put("k0"));
     world.publish();
-    (1..=50).for_each(|stream| world.hub.open(stream));
+    (1..=50).for_each(|stream| world.hub.open(0, stream));
     for stream in 1..50 {
         for n in 0..9 {
             world.watch(stream, &request(&format!("k{n}"), "l", 1));
@@ -659,12 +659,12 @@ fn stream_in_a_reused_slot_ignores_old_run_queue_entries() {
     world.publish();
     let create = StreamRequest::Create(request("k", "", 1), Access::unrestricted());
     for stream in 1..=3 {
-        world.hub.open(stream);
+        world.hub.open(0, stream);
         // The stream is in both run queues when it is closed.
         world.ask(stream, create.clone());
         world.hub.close(stream);
     }
-    world.hub.open(4);
+    world.hub.open(0, 4);
     world.ask(4, create);
     world.room(4, 2);
     world.hub.check();
@@ -678,7 +678,7 @@ fn stream_in_a_reused_slot_ignores_old_run_queue_entries() {
 #[test]
 fn watchers_with_the_same_start_read_the_store_once() {
     let mut world = World::new();
-    world.hub.open(1);
+    world.hub.open(0, 1);
     world.room(1, 10_000);
     (0..100).for_each(|_| world.put("k"));
     world.publish();
@@ -705,7 +705,7 @@ fn watchers_with_the_same_start_read_the_store_once() {
 #[test]
 fn watcher_behind_compaction_is_canceled_with_the_compact_revision() {
     let mut world = World::new();
-    world.hub.open(1);
+    world.hub.open(0, 1);
     (0..5).for_each(|_| world.put("k"));
     world.publish();
     world.store.compact(&CompactionRequest { revision: 4, physical: false }).unwrap();
@@ -722,7 +722,7 @@ fn watcher_behind_compaction_is_canceled_with_the_compact_revision() {
 #[test]
 fn watchers_continue_after_a_snapshot_unless_compacted() {
     let mut world = World::new();
-    world.hub.open(1);
+    world.hub.open(0, 1);
     world.put("k");
     world.publish();
     assert_eq!(world.store.revision(), 2);
@@ -752,7 +752,7 @@ fn watchers_continue_after_a_snapshot_unless_compacted() {
 #[test]
 fn invalid_watch_requests_are_refused() {
     let mut world = World::new();
-    world.hub.open(1);
+    world.hub.open(0, 1);
     assert_eq!(world.watch(1, &request("k", "", 0)).watch_id, 0);
     let own = WatchCreateRequest { watch_id: 7, ..request("k", "", 0) };
     assert_eq!(world.watch(1, &own).watch_id, 7);
@@ -771,7 +771,7 @@ fn invalid_watch_requests_are_refused() {
 #[test]
 fn requests_are_answered_when_their_responses_are_sent() {
     let mut world = World::new();
-    world.hub.open(1);
+    world.hub.open(0, 1);
     let create = StreamRequest::Create(request("k", "", 0), Access::unrestricted());
     world.hub.handle_requests(1, &[create.clone(), create], 1, &mut world.channels);
     world.serve();
@@ -787,7 +787,7 @@ fn requests_are_answered_when_their_responses_are_sent() {
 #[test]
 fn idle_watchers_get_progress_notifications() {
     let mut world = World::new();
-    world.hub.open(1);
+    world.hub.open(0, 1);
     world.room(1, 10);
     let notified = WatchCreateRequest { progress_notify: true, ..request("k", "", 0) };
     let id = world.watch(1, &notified).watch_id;
@@ -813,7 +813,7 @@ fn idle_watchers_get_progress_notifications() {
 #[test]
 fn fragments_are_sent_together() {
     let mut world = World::new();
-    world.hub.open(1);
+    world.hub.open(0, 1);
     let request = WatchCreateRequest { fragment: true, ..request("k", "l", 0) };
     let id = world.watch(1, &request).watch_id;
     world.put_all((0..40).map(|n| format!("k{n:02}")), 400);
@@ -832,7 +832,7 @@ fn fragments_are_sent_together() {
 #[test]
 fn watcher_cancelled_between_two_chunks_is_removed() {
     let mut world = World::new();
-    world.hub.open(1);
+    world.hub.open(0, 1);
     let ids: Vec<i64> = (1..=4).collect();
     let own = |id: i64| WatchCreateRequest { watch_id: id, ..request("k", "", 0) };
     for id in &ids {
@@ -859,7 +859,7 @@ fn watcher_cancelled_between_two_chunks_is_removed() {
 #[test]
 fn cancelled_watchers_cost_no_reads() {
     let mut world = World::new();
-    world.hub.open(1);
+    world.hub.open(0, 1);
     (0..100).for_each(|_| world.put("k"));
     world.publish();
     let create = StreamRequest::Create(request("k", "", 1), Access::unrestricted());
@@ -881,7 +881,7 @@ fn cancelled_watchers_cost_no_reads() {
 #[test]
 fn events_read_for_a_cancelled_watcher_are_not_sent_to_the_next_one() {
     let mut world = World::new();
-    world.hub.open(1);
+    world.hub.open(0, 1);
     world.put_value("a", 20_000);
     world.put_value("b", 20_000);
     world.save();
@@ -903,7 +903,7 @@ fn events_read_for_a_cancelled_watcher_are_not_sent_to_the_next_one() {
 #[test]
 fn response_size_includes_previous_values() {
     let mut world = World::with(HubSettings::new(1, 2, FRAGMENT_BYTES));
-    world.hub.open(1);
+    world.hub.open(0, 1);
     let keys = || (0..30).map(|n| format!("k{n:02}"));
     keys().for_each(|key| world.put_value(&key, 20_000));
     for key in keys() {
@@ -922,7 +922,7 @@ fn response_size_includes_previous_values() {
 #[test]
 fn progress_is_sent_while_requests_keep_coming() {
     let mut world = World::new();
-    world.hub.open(1);
+    world.hub.open(0, 1);
     world.watch(1, &request("k", "", 0));
     world.room(1, 100);
     // Each request is due at a revision that the hub has not reached yet.
