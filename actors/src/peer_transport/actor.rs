@@ -14,10 +14,10 @@ use super::link::{self, LinkHandle};
 use super::link_context::{LinkContext, LossReporter, PendingQuestion};
 use super::messages::{EtcdStream, Notice, PeerMessage, PeerStatus};
 use super::metrics::PeerMetrics;
-use super::pacing::SharedRate;
 use super::queue::Lane;
 use super::settings::PeerSettings;
 use super::snapshot_lane::{OutgoingSnapshot, SnapshotSource};
+use super::snapshot_pace::SnapshotPace;
 use super::unknown_peers::UnknownPeers;
 use super::wire::{CallMetadata, Refusal};
 use crate::cluster::ClusterState;
@@ -62,7 +62,7 @@ pub struct PeerTransport {
     last_link_id: u64,
     /// Links to removed members, and when these were removed.
     removed_links: Vec<(Instant, LinkHandle)>,
-    snapshot_rate: SharedRate,
+    snapshot_rate: SnapshotPace,
     unknown_peers: UnknownPeers,
     status: PeerStatus,
     refusal_logs: HashMap<(u64, Refusal), Throttle>,
@@ -77,7 +77,11 @@ impl PeerTransport {
         metrics: PeerMetrics,
     ) -> Self {
         Self {
-            snapshot_rate: SharedRate::new(settings.snapshot_bytes_per_second),
+            snapshot_rate: SnapshotPace::new(
+                settings.snapshot_bytes_per_second,
+                settings.snapshot_speedup_max,
+                Instant::now(),
+            ),
             // Several election timeouts: a leader sends heartbeats more often.
             unknown_peers: UnknownPeers::new(3 * settings.keepalive_timeout),
             settings: Arc::new(settings),
@@ -97,6 +101,7 @@ impl PeerTransport {
         match message {
             PeerMessage::Send(messages) => {
                 let now = Instant::now();
+                self.snapshot_rate.observe(&messages, now);
                 messages.into_iter().for_each(|message| {
                     self.keep_unknown_peer(message.to, now);
                     self.send(message);

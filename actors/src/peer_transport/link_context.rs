@@ -9,8 +9,8 @@ use tokio::sync::{Notify, oneshot};
 
 use super::messages::{PeerMessage, PeerStatus};
 use super::metrics::{LinkMetrics, PeerMetrics};
-use super::pacing::SharedRate;
 use super::settings::PeerSettings;
+use super::snapshot_pace::SnapshotPace;
 use super::wire::CallMetadata;
 use crate::auth::Secret;
 use crate::mvcc::View;
@@ -40,7 +40,7 @@ pub(super) struct LinkContext {
     pub(super) status: Published<PeerStatus>,
     pub(super) loss_reporter: LossReporter,
     /// Shared by the snapshots to all members.
-    pub(super) snapshot_rate: SharedRate,
+    pub(super) snapshot_rate: SnapshotPace,
     pub(super) transport: Mailbox<PeerMessage>,
     /// Ends the delay before the next connection attempt.
     pub(super) reconnect: Arc<Notify>,

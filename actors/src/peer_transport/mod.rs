@@ -36,6 +36,7 @@ mod rafthttp;
 mod service;
 mod settings;
 mod snapshot_lane;
+mod snapshot_pace;
 mod snapshot_receiver;
 #[cfg(test)]
 mod tests;

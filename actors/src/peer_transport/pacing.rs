@@ -1,9 +1,7 @@
 //! The delays between connection attempts, and the rate limit of snapshots.
 
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use parking_lot::Mutex;
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 
@@ -50,27 +48,16 @@ impl TokenBucket {
         Self { per_second, tokens: per_second / 5.0, updated_at: now }
     }
 
+    pub(super) fn set_rate(&mut self, per_second: u64) {
+        self.per_second = per_second.max(1) as f64;
+    }
+
     /// Takes `tokens`, which may leave a debt; returns the time until it is paid.
     pub(super) fn take(&mut self, tokens: usize, now: Instant) -> Duration {
         let earned = now.saturating_duration_since(self.updated_at).as_secs_f64() * self.per_second;
         self.updated_at = now;
         self.tokens = (self.tokens + earned).min(self.per_second / 5.0) - tokens as f64;
         Duration::from_secs_f64((-self.tokens / self.per_second).max(0.0))
-    }
-}
-
-/// A rate limit shared by its clones.
-#[derive(Clone, Debug)]
-pub(super) struct SharedRate(Arc<Mutex<TokenBucket>>);
-
-impl SharedRate {
-    pub(super) fn new(per_second: u64) -> Self {
-        Self(Arc::new(Mutex::new(TokenBucket::new(per_second, Instant::now()))))
-    }
-
-    /// Takes `tokens`; returns how long to wait before they may be used.
-    pub(super) fn take(&self, tokens: usize) -> Duration {
-        self.0.lock().take(tokens, Instant::now())
     }
 }
 

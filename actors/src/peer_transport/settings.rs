@@ -35,8 +35,10 @@ pub struct PeerSettings {
     pub ask_timeout: Duration,
     /// Interval at which the round-trip time is measured.
     pub probe_interval: Duration,
-    /// Rate limit for all outgoing snapshots together.
+    /// Rate limit for all outgoing snapshots together, while they delay commits.
     pub snapshot_bytes_per_second: u64,
+    /// Otherwise the limit is up to this many times as high.
+    pub snapshot_speedup_max: u64,
     /// A snapshot is aborted when it made no progress for this long.
     pub snapshot_stall: Duration,
     /// Where received snapshots are written.
@@ -85,6 +87,7 @@ impl PeerSettings {
             ask_timeout: request_timeout(election),
             probe_interval: Duration::from_secs(4),
             snapshot_bytes_per_second: 40 << 20,
+            snapshot_speedup_max: 16,
             snapshot_stall: Duration::from_secs(30),
             block_files: None,
             dialer: Dialer::default(),

@@ -18,9 +18,9 @@ use tonic::Code;
 
 use super::dial::{LinkError, dial};
 use super::link_context::LinkContext;
-use super::pacing::SharedRate;
 use super::rafthttp::post_snapshot;
 use super::settings::PeerSettings;
+use super::snapshot_pace::SnapshotPace;
 use crate::EtcdVersion;
 use crate::etcd::write_snapshot;
 use crate::mixed::{Program, check_snapshot};
@@ -306,7 +306,7 @@ fn encode_on_thread(
 /// Delays the pieces to keep the rate limit, and records the progress.
 fn rate_limited(
     encoded: mpsc::Receiver<Bytes>,
-    rate: SharedRate,
+    rate: SnapshotPace,
     progress: Arc<Progress>,
 ) -> impl Stream<Item = Bytes> + Send {
     stream::unfold((encoded, rate, progress), |(mut encoded, rate, progress)| async move {
@@ -314,7 +314,7 @@ fn rate_limited(
             progress.is_complete.store(true, Relaxed);
             return None;
         };
-        let wait = rate.take(piece.len());
+        let wait = rate.take(piece.len(), Instant::now());
         if !wait.is_zero() {
             sleep(wait).await;
         }

@@ -59,7 +59,11 @@ async fn snapshot_result(a: &mut TestMember) -> bool {
 #[actix::test]
 async fn snapshot_arrives_complete_within_the_rate_limit() {
     let rate = 2 << 20;
-    let settings_of_a = PeerSettings { snapshot_bytes_per_second: rate, ..settings(CLUSTER_ID, A) };
+    let settings_of_a = PeerSettings {
+        snapshot_bytes_per_second: rate,
+        snapshot_speedup_max: 1,
+        ..settings(CLUSTER_ID, A)
+    };
     let (mut a, mut b, _relay) = pair_with(settings_of_a).await;
     a.source.set(Arc::new(ExportAction::Return(state(2048))));
     let start = Instant::now();
