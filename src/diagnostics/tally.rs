@@ -42,13 +42,13 @@ pub(super) trait Counts: Default {
 /// A table with a limited number of rows.
 #[derive(Debug)]
 pub(super) struct Tally<G, C> {
-    rows: HashMap<G, C>,
+    rows: HashMap<G, C, foldhash::fast::RandomState>,
     rows_max: usize,
 }
 
 impl<G: Group, C: Counts> Tally<G, C> {
     pub(super) fn new(rows_max: usize) -> Self {
-        Self { rows: HashMap::new(), rows_max }
+        Self { rows: HashMap::default(), rows_max }
     }
 
     /// The counts of a group, to be added to.

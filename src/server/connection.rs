@@ -1,6 +1,5 @@
 //! One connection: its protocol, and the services that handle its requests.
 
-use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::pin::pin;
 use std::sync::Arc;
@@ -8,7 +7,6 @@ use std::time::Duration;
 
 use axum::Router;
 use castd_tls::Certificate;
-use futures::future::BoxFuture;
 use futures::{FutureExt, TryFutureExt};
 use http::{Request, Response};
 use hyper::body::Incoming;
@@ -29,7 +27,7 @@ use super::pacing::PacedSocket;
 use super::preface_timeout::PrefaceTimeout;
 use super::read_filter::FilteredSocket;
 use super::socket::Socket;
-use crate::api::grpc;
+use crate::api::grpc::{self, ResponseFuture};
 use crate::api::http::ClientHttp;
 use crate::api::json::WebSocketTask;
 use crate::services::{Phase, Services};
@@ -310,10 +308,6 @@ async fn eviction(role: Role, permit: &ConnectionPermit, lease_request: Option<A
     .await;
 }
 
-/// Boxed, because hyper moves a request's future several times, and its task keeps the memory
-/// while a stream is open.
-type ResponseFuture = BoxFuture<'static, Result<Response<Body>, Infallible>>;
-
 /// What the requests of a connection share.
 #[derive(Clone)]
 struct Connection {
@@ -330,7 +324,7 @@ fn respond(
 ) -> ResponseFuture {
     let role = connection.role;
     if role.serves_grpc() && grpc::is_grpc(&request) {
-        return Box::pin(grpc::serve(Arc::clone(&connection.services), request).map(Ok));
+        return grpc::serve(Arc::clone(&connection.services), request);
     }
     if role == Role::Peer && grpc::is_grpc(&request) {
         let response = context.peer_grpc.clone().oneshot(request);
@@ -360,6 +354,7 @@ async fn respond_http(
 
 #[cfg(test)]
 mod tests {
+    use std::convert::Infallible;
     use std::time::Instant;
 
     use http_body_util::Empty;

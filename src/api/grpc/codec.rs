@@ -3,7 +3,7 @@
 use std::marker::PhantomData;
 use std::sync::Arc;
 
-use bytes::Buf;
+use bytes::{Buf, BufMut};
 use prost::Message;
 use tonic::Status;
 use tonic::codec::{BufferSettings, Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
@@ -72,10 +72,10 @@ impl<M: Message + 'static> Encoder for Counting<M> {
     type Error = Status;
 
     fn encode(&mut self, message: M, buffer: &mut EncodeBuf<'_>) -> Result<(), Status> {
-        let bytes = message.encoded_len();
-        buffer.reserve(bytes);
-        message.encode(buffer).map_err(|error| Status::internal(error.to_string()))?;
-        self.record.sent(bytes);
+        // prost writes numbers byte by byte, and each write to tonic's buffer is a function call.
+        let bytes = message.encode_to_vec();
+        buffer.put_slice(&bytes);
+        self.record.sent(bytes.len());
         Ok(())
     }
 

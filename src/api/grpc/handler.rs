@@ -53,12 +53,14 @@ where
         request.map(|body| Upload::new(body, Arc::clone(&services), Arc::clone(&received)));
     let start = Some((function, services, Arc::clone(&recorder.record)));
     let handler = Handler { method, start, recorder: None };
-    let mut response = with_go_status(grpc.unary(UnaryCall(handler), request).await);
-    let code = code_of(&response);
-    recorder.set_code(code);
-    if code == Code::Ok {
-        recorder.record.enter(Stage::Send);
+    let mut response = grpc.unary(UnaryCall(handler), request).await;
+    if code_of(&response) != Code::Ok {
+        let response = with_go_status(response);
+        recorder.set_code(code_of(&response));
+        return response;
     }
+    recorder.set_code(Code::Ok);
+    recorder.record.enter(Stage::Send);
     let encoded = response.extensions_mut().remove::<EncodedResponse>();
     if let Some(chunks) = encoded.and_then(|encoded| encoded.0.lock().take()) {
         // A shutdown completes the response, as that of any request in progress.

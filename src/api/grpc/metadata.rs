@@ -5,15 +5,46 @@ use std::time::Duration;
 
 use castd_actors::Error;
 use castd_actors::auth::Secret;
-use http::{HeaderMap, HeaderName, header};
+use http::{HeaderMap, HeaderName, HeaderValue};
 
 use crate::diagnostics::CallRecord;
 use crate::services::{Call, Services};
 
-static CLIENT_API_VERSION: HeaderName = HeaderName::from_static("client-api-version");
 static GRPC_TIMEOUT: HeaderName = HeaderName::from_static("grpc-timeout");
 static HAS_LEADER: HeaderName = HeaderName::from_static("hasleader");
-static TOKEN: HeaderName = HeaderName::from_static("token");
+
+/// The first value of each header that [`admit`] reads.
+#[derive(Default)]
+struct Known<'a> {
+    version: Option<&'a HeaderValue>,
+    timeout: Option<&'a HeaderValue>,
+    token: Option<&'a HeaderValue>,
+    authorization: Option<&'a HeaderValue>,
+}
+
+impl<'a> Known<'a> {
+    /// A request has few headers, so one pass costs less than hashing each name.
+    fn of(headers: &'a HeaderMap) -> Self {
+        let mut known = Self::default();
+        for (name, value) in headers {
+            let first = match name.as_str() {
+                "client-api-version" => &mut known.version,
+                "grpc-timeout" => &mut known.timeout,
+                "token" => &mut known.token,
+                "authorization" => &mut known.authorization,
+                _ => continue,
+            };
+            first.get_or_insert(value);
+        }
+        known
+    }
+
+    /// The auth token.
+    fn token(&self) -> Option<Secret> {
+        let text = String::from_utf8_lossy(self.token.or(self.authorization)?.as_bytes());
+        Some(text.strip_prefix("Bearer ").unwrap_or(&text).to_owned().into())
+    }
+}
 
 /// Checks whether this member may serve a request.
 ///
@@ -31,7 +62,8 @@ pub(super) fn admit(
     if is_learner && !method.is_for_learners() {
         return Err(Error::NotSupportedForLearner);
     }
-    let version = match headers.get(&CLIENT_API_VERSION) {
+    let known = Known::of(headers);
+    let version = match known.version {
         Some(value) => {
             let text = std::str::from_utf8(value.as_bytes());
             Some(text.map_err(|_| Error::InvalidClientApiVersion)?)
@@ -39,22 +71,16 @@ pub(super) fn admit(
         None => None,
     };
     services.metrics.calls.record_client_version(method.kind(), version);
-    if requires_leader(headers) && raft.leader == 0 {
+    if raft.leader == 0 && requires_leader(headers) {
         return Err(Error::NoLeader);
     }
-    Ok(Call { services, record, is_learner, timeout: timeout(headers), token: token(headers) })
+    let timeout = known.timeout.and_then(|value| parse_timeout(value.as_bytes()));
+    Ok(Call { services, record, is_learner, timeout, token: known.token() })
 }
 
 /// The client's timeout for a call.
 pub(crate) fn timeout(headers: &HeaderMap) -> Option<Duration> {
     parse_timeout(headers.get(&GRPC_TIMEOUT)?.as_bytes())
-}
-
-/// The auth token of a request.
-fn token(headers: &HeaderMap) -> Option<Secret> {
-    let value = headers.get(&TOKEN).or_else(|| headers.get(header::AUTHORIZATION))?;
-    let text = String::from_utf8_lossy(value.as_bytes());
-    Some(text.strip_prefix("Bearer ").unwrap_or(&text).to_owned().into())
 }
 
 /// Whether the client wants an error when there is no leader.

@@ -29,12 +29,14 @@ pub(crate) use handler::with_go_status;
 pub(crate) use metadata::{parse_timeout, requires_leader, timeout};
 pub(crate) use status::with_go_text;
 
+use std::convert::Infallible;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use castd_actors::{Chunk, Code};
 use castd_proto::etcdserverpb::RangeRequest;
-use futures::StreamExt;
+use futures::future::BoxFuture;
+use futures::{FutureExt, StreamExt};
 use http::{Request, Response, Version, header};
 use tonic::Status;
 use tonic::body::Body;
@@ -48,6 +50,10 @@ use crate::services::{
 use framed::framed_stream;
 use handler::{bidi_stream, server_stream, unary};
 
+/// Boxed, because hyper moves a request's future several times, and its task keeps the memory
+/// while a stream is open.
+pub(crate) type ResponseFuture = BoxFuture<'static, Result<Response<Body>, Infallible>>;
+
 /// Whether this is a gRPC request, of any method.
 pub(crate) fn is_grpc<B>(request: &Request<B>) -> bool {
     let content_type = request.headers().get(header::CONTENT_TYPE);
@@ -56,26 +62,29 @@ pub(crate) fn is_grpc<B>(request: &Request<B>) -> bool {
 }
 
 /// Serves a gRPC request. Dropping the future cancels the call.
-pub(crate) async fn serve<B>(services: Arc<Services>, request: Request<B>) -> Response<Body>
+pub(crate) fn serve<B>(services: Arc<Services>, request: Request<B>) -> ResponseFuture
 where
     B: http_body::Body<Data = Bytes> + Unpin + Send + 'static,
     B::Error: Into<StdError> + Send,
 {
     let Some(method) = Method::find(request.uri().path()) else {
         let text = methods::unknown(request.uri().path());
-        return Status::unimplemented(text).into_http();
+        return boxed(std::future::ready(Status::unimplemented(text).into_http()));
     };
-    // The other methods are boxed, so that their size does not add to the future of these, which
-    // are called most.
+    // The methods that are called most have futures of their own, which are smaller.
     match method {
         _ if needs_deadline(method) || gzip::is_compressed(request.headers()) => {
-            Box::pin(serve_wrapped(services, method, request.map(Body::new))).await
+            boxed(serve_wrapped(services, method, request.map(Body::new)))
         }
-        Method::Put => unary(services, method, request, kv::put).await,
-        Method::Range => unary(services, method, request, kv::range).await,
-        Method::Txn => unary(services, method, request, kv::txn).await,
-        _ => Box::pin(serve_other(services, method, request.map(Body::new))).await,
+        Method::Put => boxed(unary(services, method, request, kv::put)),
+        Method::Range => boxed(unary(services, method, request, kv::range)),
+        Method::Txn => boxed(unary(services, method, request, kv::txn)),
+        _ => boxed(serve_other(services, method, request.map(Body::new))),
     }
+}
+
+fn boxed(call: impl Future<Output = Response<Body>> + Send + 'static) -> ResponseFuture {
+    Box::pin(call.map(Ok))
 }
 
 /// Whether a call can last long. The other calls only wait for raft, with a timer of their own.

@@ -74,7 +74,8 @@ impl Responses {
         *request.uri_mut() = route.grpc_path.clone().into();
         *request.headers_mut() = metadata(headers);
         let deadline = timeout(headers)?.map(|timeout| Instant::now() + timeout);
-        let (head, body) = until(deadline, grpc::serve(services, request)).await?.into_parts();
+        let Ok(response) = until(deadline, grpc::serve(services, request)).await?;
+        let (head, body) = response.into_parts();
         check_status(&head.headers)?;
         let transcoder = Transcoder::new(route.method.output());
         Ok(Self { body, transcoder, bad_request: received.fuse(), deadline })
