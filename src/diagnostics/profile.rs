@@ -10,8 +10,13 @@ use pprof::{ProfilerGuard, Report};
 use prost::Message;
 use tokio::sync::Semaphore;
 
+use crate::metrics::Memory;
+
 /// Samples in a second of CPU time, as in Go.
 const FREQUENCY_HZ: i32 = 100;
+
+/// The profiler takes about 100 MB. The rest is for the requests meanwhile.
+const FREE_BYTES_MIN: u64 = 256 << 20;
 
 /// The process has one timer for profiles.
 static PROFILER: Semaphore = Semaphore::const_new(1);
@@ -21,6 +26,8 @@ static PROFILER: Semaphore = Semaphore::const_new(1);
 pub(crate) enum ProfileError {
     #[error("cpu profiling already in use")]
     InUse,
+    #[error("less than {} MiB of the memory limit are free", FREE_BYTES_MIN >> 20)]
+    NoMemory,
     #[error("{0}; the profiler needs a writable directory for temporary files (TMPDIR)")]
     Profiler(#[from] pprof::Error),
     #[error(transparent)]
@@ -31,8 +38,15 @@ pub(crate) enum ProfileError {
 
 /// Samples all threads for `duration`, and returns the compressed profile. Dropping the future ends
 /// the sampling.
-pub(crate) async fn cpu_profile(duration: Duration) -> Result<Vec<u8>, ProfileError> {
+pub(crate) async fn cpu_profile(
+    duration: Duration,
+    memory_limit_bytes: Option<u64>,
+) -> Result<Vec<u8>, ProfileError> {
     let permit = PROFILER.try_acquire().map_err(|_| ProfileError::InUse)?;
+    let used = Memory::now().map_or(0, |memory| memory.anonymous);
+    if memory_limit_bytes.is_some_and(|limit| limit < used + FREE_BYTES_MIN) {
+        return Err(ProfileError::NoMemory);
+    }
     // The tuple is dropped in order, so the profiler stops before the next one can start.
     let running = tokio::task::spawn_blocking(|| start().map(|guard| (guard, permit))).await??;
     tokio::time::sleep(duration).await;

@@ -85,13 +85,19 @@ impl EndedCall<'_> {
             Detail::Txn { success, failure, .. } => success + failure,
             _ => 0,
         };
+        // The size would tell the length of the password.
+        let has_password = matches!(
+            self.method,
+            Method::Authenticate | Method::UserAdd | Method::UserChangePassword
+        );
+        let request_size = if has_password { -1 } else { self.request_bytes.cast_signed() };
         let start_time = format_time(SystemTime::now() - self.took);
         let path = format!("/{}", self.method.full_name());
         let has_failed = self.code != Code::Ok;
         tracing::warn!(
             { "start time" = start_time, "time spent" = ?self.took, remote = self.remote_text(),
               "response type" = path, "request count" = request_count,
-              "request size" = self.request_bytes, "response count" = self.response_count,
+              "request size" = request_size, "response count" = self.response_count,
               "response size" = self.response_bytes, "request content" = %self.summary,
               user = self.user.map(|user| &**user), outcome = self.outcome(),
               "ended in" = has_failed.then(|| self.timeline.current.name()),

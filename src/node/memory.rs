@@ -34,7 +34,7 @@ pub(super) fn max_response_bytes() -> u64 {
 }
 
 /// The memory that the process may use.
-fn limit_bytes() -> Option<u64> {
+pub(super) fn limit_bytes() -> Option<u64> {
     let limits = [machine_bytes(), cgroup_bytes(Path::new("/sys/fs/cgroup"))];
     limits.into_iter().flatten().min()
 }

@@ -38,6 +38,7 @@ pub(super) fn server_options(config: &Config) -> Result<ServerOptions, String> {
             enable_gateway: config.enable_grpc_gateway,
             enable_v2: config.enable_v2,
             enable_pprof: config.enable_pprof,
+            memory_limit_bytes: memory::limit_bytes(),
         },
         client: endpoints(&config.listen.client_urls)?,
         client_http: endpoints(&config.listen.client_http_urls)?,

@@ -31,6 +31,8 @@ pub struct HttpOptions {
     pub enable_v2: bool,
     /// Whether to serve CPU profiles.
     pub enable_pprof: bool,
+    /// The memory that the process may use. A profile needs a part of it.
+    pub memory_limit_bytes: Option<u64>,
 }
 
 impl Default for HttpOptions {
@@ -42,6 +44,7 @@ impl Default for HttpOptions {
             enable_gateway: true,
             enable_v2: false,
             enable_pprof: false,
+            memory_limit_bytes: None,
         }
     }
 }

@@ -51,7 +51,11 @@ impl HttpServices {
 
     /// The endpoints for clients.
     pub(crate) fn client(&self, options: HttpOptions) -> ClientHttp {
-        let routes = if options.enable_pprof { profile::routes() } else { Router::new() };
+        let routes = if options.enable_pprof {
+            profile::routes(options.memory_limit_bytes)
+        } else {
+            Router::new()
+        };
         let routes = routes
             .merge(self.probes())
             .route("/version", any(version::version))

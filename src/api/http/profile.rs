@@ -20,15 +20,15 @@ const SECONDS_MAX: u64 = 600;
 
 const ONLY_CPU: &str = "castd serves only the CPU profile: /debug/pprof/profile?seconds=30";
 
-pub(super) fn routes() -> Router<HttpServices> {
+pub(super) fn routes(memory_limit_bytes: Option<u64>) -> Router<HttpServices> {
     let index = || async { ([(CONTENT_TYPE, TEXT)], format!("{ONLY_CPU}\n")) };
     Router::new()
         .route("/debug/pprof/", any(index))
-        .route("/debug/pprof/profile", any(profile))
+        .route("/debug/pprof/profile", any(move |query| profile(query, memory_limit_bytes)))
         .route("/debug/pprof/{other}", any(|| async { error(StatusCode::NOT_FOUND, ONLY_CPU) }))
 }
 
-async fn profile(Query(params): Query<Params>) -> Response {
+async fn profile(Query(params): Query<Params>, memory_limit_bytes: Option<u64>) -> Response {
     let seconds = match values(&params, "seconds").first().map(|text| text.parse::<u64>()) {
         None | Some(Ok(0)) => SECONDS_DEFAULT,
         Some(Ok(seconds @ ..=SECONDS_MAX)) => seconds,
@@ -37,7 +37,7 @@ async fn profile(Query(params): Query<Params>) -> Response {
             return error(StatusCode::BAD_REQUEST, &text);
         }
     };
-    match cpu_profile(Duration::from_secs(seconds)).await {
+    match cpu_profile(Duration::from_secs(seconds), memory_limit_bytes).await {
         Ok(profile) => {
             let headers = [
                 (CONTENT_TYPE, "application/octet-stream"),

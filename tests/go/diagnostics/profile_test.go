@@ -38,3 +38,13 @@ func TestNoProfileWithoutTheFlag(t *testing.T) {
 	harness.Fatal(t, err)
 	harness.Equal(t, "code", reply.Code, 404)
 }
+
+func TestNoProfileNearTheMemoryLimit(t *testing.T) {
+	t.Parallel()
+	c := harness.PrepareCluster(t, 1, "--enable-pprof")
+	c.Members[0].LimitMemory(t, 100<<20)
+	c.StartAll(t)
+	reply, err := c.Members[0].Get("/debug/pprof/profile?seconds=1")
+	harness.Fatal(t, err)
+	harness.Fatal(t, matches(reply.Body, "of the memory limit are free"))
+}

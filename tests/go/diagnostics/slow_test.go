@@ -53,6 +53,9 @@ func TestSlowRequestsNameTheUserButNoSecret(t *testing.T) {
 	_, err = root.Txn(ctx(t)).If(clientv3.Compare(clientv3.Value("marker"), "=", "hidden-old")).Else(clientv3.OpPut("marker", "hidden-new")).Commit()
 	harness.Fatal(t, err)
 	harness.Equal(t, "user", logLines(t, s, "request stats", "marker")[0]["user"], "root")
+	for _, method := range []string{"Auth/UserAdd", "Auth/Authenticate"} {
+		harness.Equal(t, "size of "+method, logLines(t, s, "request stats", method)[0]["request size"], any(-1.0))
+	}
 	harness.Equal(t, "secrets", strings.Contains(s.Log(t), "hidden") || strings.Contains(s.Log(t), login.Token), false)
 }
 

@@ -60,7 +60,7 @@ fn errors(member: &Member) -> Option<String> {
 }
 
 fn slow_disk(member: &Member) -> Option<String> {
-    if member.disk_stalled {
+    if member.disk_stalled == Some(true) {
         return Some("slow disk: writes wait, and no fsync has ended".to_owned());
     }
     let p99 = member.fsync_p99_seconds.filter(|p99| *p99 >= SLOW_FSYNC_SECONDS)?;
@@ -102,9 +102,8 @@ fn slow_requests(member: &Member) -> Option<String> {
     let recent = member.slow_requests.iter().filter(|slow| slow.seconds_ago < RECENT_SECONDS);
     let slowest = recent.max_by(|a, b| a.seconds.total_cmp(&b.seconds))?;
     Some(format!(
-        "slow requests: {} {} of {} took {}, mostly in '{}' ({})",
-        slowest.method,
-        slowest.request,
+        "slow requests: {} of {} took {}, mostly in '{}' ({})",
+        format!("{} {}", slowest.method, slowest.request).trim_end(),
         slowest.client,
         duration(slowest.seconds),
         slowest.stage,

@@ -55,7 +55,7 @@ pub(super) struct Member {
     pub(super) request_p99_seconds: Option<f64>,
     pub(super) fsync_p99_seconds: Option<f64>,
     /// The log waited for the disk in the whole interval.
-    pub(super) disk_stalled: bool,
+    pub(super) disk_stalled: Option<bool>,
     pub(super) mailboxes: Vec<Mailbox>,
     pub(super) clients: Vec<Traffic>,
     pub(super) prefixes: Vec<Traffic>,
@@ -205,7 +205,7 @@ impl Member {
         });
         self.request_p99_seconds = change.p99(REQUEST_SECONDS);
         self.fsync_p99_seconds = change.p99("etcd_disk_wal_fsync_duration_seconds");
-        self.disk_stalled = change.is_disk_stalled();
+        self.disk_stalled = change.before.is_some().then(|| change.is_disk_stalled());
         if change.before.is_none() {
             self.unknown.insert("rates", "the member has just started or responded".to_owned());
         } else if self.request_p99_seconds.is_none() {

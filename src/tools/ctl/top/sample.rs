@@ -68,13 +68,13 @@ pub(super) struct Sampler {
 }
 
 impl Sampler {
-    /// Finds the members, and takes the first samples.
+    /// Finds the members.
     pub(super) async fn start(mut context: Context, interval: Duration) -> Result<Self, Failure> {
         let members = match context.connection.request(MemberListRequest::default()).await {
             Ok(list) => list.members,
             // A learner does not list the members.
             Err(status) if status.code() == Code::FailedPrecondition => {
-                context.servers.options.endpoints.iter().map(unnamed_member).collect()
+                context.servers.options.endpoints.iter().cloned().map(unnamed_member).collect()
             }
             Err(status) => return Err(Failure::new(1, describe(&status))),
         };
@@ -82,14 +82,14 @@ impl Sampler {
             context.connection.timeout = MEMBER_TIMEOUT;
         }
         let (connections, last, stored) = (HashMap::new(), Vec::new(), Err(Unknown::NotOffered));
-        let mut sampler =
-            Self { context, interval, members, connections, last, stored, stored_at: None };
-        sampler.last = sampler.sample_all().await;
-        Ok(sampler)
+        Ok(Self { context, interval, members, connections, last, stored, stored_at: None })
     }
 
     /// Waits for the interval, and takes samples.
     pub(super) async fn next(&mut self) -> Samples<'_> {
+        if self.last.is_empty() {
+            self.last = self.sample_all().await;
+        }
         let listing = self.context.connection.request(MemberListRequest::default());
         // Without a new list, the members stay the same.
         if let (Ok(list), ()) = tokio::join!(listing, tokio::time::sleep(self.interval)) {
@@ -176,6 +176,6 @@ async fn ask<R: Rpc>(connection: &Connection, request: R) -> Result<R::Response,
     })
 }
 
-fn unnamed_member(endpoint: &String) -> Member {
-    Member { name: endpoint.clone(), client_urls: vec![endpoint.clone()], ..Member::default() }
+fn unnamed_member(endpoint: String) -> Member {
+    Member { name: endpoint.clone(), client_urls: vec![endpoint], ..Member::default() }
 }

@@ -4,6 +4,7 @@ use std::fmt::Display;
 
 use super::super::args::TopView;
 use super::report::{Mailbox, Member, Report, Traffic};
+use super::sample::Unknown;
 use crate::cli;
 pub(super) use crate::cli::human_bytes as bytes;
 
@@ -57,8 +58,14 @@ pub(super) fn reasons(report: &Report, view: TopView) -> Vec<String> {
         TopView::Mailboxes => &["metrics", "rates"],
         _ => &["activity"],
     };
+    if report.members.is_empty() {
+        return vec!["Waiting for the members. One that does not respond delays this.".to_owned()];
+    }
     let mut reasons = Vec::new();
     for member in &report.members {
+        if view == TopView::Mailboxes && member.program.is_some() && member.mailboxes.is_empty() {
+            reasons.push(format!("{}: mailboxes unknown: {}", member.name, Unknown::NotOffered));
+        }
         let unknown = member.unknown.iter().filter(|(part, _)| parts.contains(part));
         reasons
             .extend(unknown.map(|(part, why)| format!("{}: {part} unknown: {why}", member.name)));
