@@ -15,6 +15,8 @@ pub(super) struct Binary {
     pub(super) predecessor: Program,
     /// In a mixed cluster, the number of members that run `program`.
     pub(super) swapped: Option<usize>,
+    /// Whether HTTP has a port of its own, so that the client port has only gRPC.
+    pub(super) has_http_port: bool,
 }
 
 impl Binary {
@@ -34,14 +36,38 @@ impl Binary {
             while all.iter().any(|other| other.name == name) {
                 name.push_str(" (again)");
             }
-            all.push(Self { name, predecessor: program.clone(), program, swapped: None });
+            all.push(Self {
+                name,
+                predecessor: program.clone(),
+                program,
+                swapped: None,
+                has_http_port: false,
+            });
         }
         if let Some(path) = castd {
             let program = Program { flags: castd_flags.to_vec(), ..Program::new(path)? };
             let predecessor = all.first().map_or(&program, |etcd| &etcd.program).clone();
-            all.insert(0, Self { name: "castd".into(), program, predecessor, swapped: None });
+            all.insert(
+                0,
+                Self {
+                    name: "castd".into(),
+                    program,
+                    predecessor,
+                    swapped: None,
+                    has_http_port: false,
+                },
+            );
         }
         Ok(all)
+    }
+
+    /// The same with `--listen-client-http-urls`.
+    pub(super) fn with_http_port(&self) -> Self {
+        Self {
+            name: format!("{} with an HTTP port", self.name),
+            has_http_port: true,
+            ..self.clone()
+        }
     }
 
     /// A cluster in which only `swapped` of the members run this program.

@@ -33,11 +33,12 @@ const ELECTION_POLL: Duration = Duration::from_millis(10);
 /// Program, name, URLs and directory of a member: the same before and after a restart.
 #[derive(Debug)]
 struct MemberConfig {
-    _ports: [FreePort; 2],
+    _ports: [FreePort; 3],
     program: Program,
     name: String,
     client_url: String,
     peer_url: String,
+    http_url: String,
     dir: PathBuf,
 }
 
@@ -154,19 +155,21 @@ impl Cluster {
         let founder = if has_swaps { &binary.predecessor } else { &binary.program };
         let mut configs = Vec::with_capacity(size);
         for index in 0..size {
-            let ports = [free_port()?, free_port()?];
+            let ports = [free_port()?, free_port()?, free_port()?];
             // A single member has the name that servers use by default.
             let name = if size == 1 { "default".into() } else { format!("m{}", index + 1) };
             let dir = dir.join(&name);
             std::fs::create_dir_all(&dir)
                 .map_err(|error| LoadError::file("cannot create", &dir, error))?;
-            let [client_url, peer_url] = ports.each_ref().map(|port| security.url(&port.url()));
+            let [client_url, peer_url, http_url] =
+                ports.each_ref().map(|port| security.url(&port.url()));
             configs.push(MemberConfig {
                 _ports: ports,
                 program: founder.clone(),
                 name,
                 client_url,
                 peer_url,
+                http_url,
                 dir,
             });
         }
@@ -263,6 +266,9 @@ impl Cluster {
             ("--initial-cluster", &self.initial_cluster),
         ] {
             command.arg(flag).arg(value);
+        }
+        if self.binary.has_http_port {
+            command.arg("--listen-client-http-urls").arg(&config.http_url);
         }
         command.args(self.security.flags()).args(&config.program.flags);
         let log = config.dir.join("log");

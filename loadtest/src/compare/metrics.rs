@@ -76,6 +76,10 @@ pub(super) const FOLLOWER_CPU: Metric = metric(33, "follower_cpu_us", "follower 
 /// The largest Kubernetes load that passed, and the smallest at which the server failed.
 pub(super) const CARRIES: Metric = metric(34, "carried_nodes", "carries", "nodes");
 pub(super) const FAILS_AT: Metric = metric(35, "failed_nodes", "fails at", "nodes");
+/// The latency of another client, and its ratio to that of the load.
+pub(super) const BYSTANDER_P99: Metric = metric(36, "bystander_p99_ms", "bystander p99", "ms");
+pub(super) const BYSTANDER_SHARE: Metric =
+    metric(37, "bystander_share", "bystander ratio", "times");
 
 impl Metric {
     /// The heading of a column with values.

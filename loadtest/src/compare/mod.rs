@@ -9,6 +9,7 @@ mod catch_up;
 mod cluster;
 mod environment;
 mod failover;
+mod fairness;
 mod kubernetes;
 mod metrics;
 mod picture;
@@ -63,7 +64,8 @@ pub(crate) struct CompareArgs {
     /// json-put-N, json-get-N (through the JSON gateway), connect-N (a new connection for each
     /// get), logins-N (put-64 beside N logins a second, needs --auth), count, restart, watch-N,
     /// watch-flat-N, watch-proxy-N, watch-paced-N, watch-own-N, watch-create-N, watch-memory-SxN,
-    /// watch-slow-N, watch-past-N; with --members 3 also failover-kill, failover-stop, catch-up-N,
+    /// watch-slow-N, watch-past-N, watch-crowd-N, watch-sparse-N, flood-N;
+    /// with --members 3 also failover-kill, failover-stop, catch-up-N,
     /// rolling-restart, swap; kubernetes-N (the limit, searched from N nodes).
     /// docs/LOADTEST.md explains them.
     #[arg(
@@ -76,6 +78,9 @@ pub(crate) struct CompareArgs {
     /// Use TLS with client certificates, between members too.
     #[arg(long)]
     tls: bool,
+    /// Also measure each etcd with --listen-client-http-urls. With TLS it is faster so.
+    #[arg(long, requires = "etcd")]
+    etcd_http_port: bool,
     /// Enable authentication, and log in with a password.
     #[arg(long)]
     auth: bool,
@@ -122,6 +127,10 @@ pub(crate) struct CompareArgs {
 pub(crate) fn run(args: &CompareArgs) -> Result<bool, LoadError> {
     let mut binaries =
         Binary::all(args.castd.as_deref(), &args.castd_arg, &args.etcd, &args.etcd_arg)?;
+    if args.etcd_http_port {
+        let etcds = &binaries[usize::from(args.castd.is_some())..];
+        binaries.extend(Vec::from_iter(etcds.iter().map(Binary::with_http_port)));
+    }
     if !args.mixed.is_empty() {
         let castd = binaries.remove(0);
         for castds in args.mixed.iter().rev() {

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use super::binary::Binary;
 use super::cluster::Cluster;
+use super::fairness::with_bystander;
 use super::metrics::{
     ANON, CAUGHT_UP, GENERATOR_CPU, Metrics, P50, P99, P99_AFTER, P99_BEFORE, P99_GROWTH, PENDING,
     PUT_CPU, PUTS, PUTS_ALONE, PUTS_RATIO, RATE, RECOVERY, RSS, RSS_AFTER, RSS_BEFORE, RSS_STOPPED,
@@ -25,6 +26,10 @@ const PACED_EVENTS: f64 = 50_000.0;
 /// Events that the writers of `watch-flat-N` may be ahead of the watchers.
 const FLAT_LAG_EVENTS: u64 = 256_000;
 const OWN_KEYS_CLIENTS: usize = 16;
+/// Puts a second for watchers with a connection each, and the writers of `watch-crowd-N`.
+const CROWD_RATE: f64 = 100.0;
+const SPARSE_RATE: f64 = 2.0;
+const CROWD_CLIENTS: usize = 8;
 /// Puts a second while watchers stop, and the size of their values.
 const SLOW_RATE: f64 = 2000.0;
 const SLOW_VALUE_BYTES: usize = 1024;
@@ -49,6 +54,10 @@ enum Kind {
     Slow,
     /// One watcher from a number of puts ago.
     Past,
+    /// Watchers of one key with a connection each, 100 puts a second, and a bystander.
+    Crowd,
+    /// The same watchers, 2 puts a second.
+    Sparse,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -77,11 +86,15 @@ impl WatchWork {
             ("watch-create-", Kind::Idle),
             ("watch-slow-", Kind::Slow),
             ("watch-past-", Kind::Past),
+            ("watch-crowd-", Kind::Crowd),
+            ("watch-sparse-", Kind::Sparse),
         ]
         .into_iter()
         .find(|(prefix, _)| name.starts_with(prefix))
         .unwrap_or(("watch-", Kind::OneKey));
-        Ok(Self { kind, count: parse_count(name, prefix)?, streams: 100 })
+        let count = parse_count(name, prefix)?;
+        let streams = if matches!(kind, Kind::Crowd | Kind::Sparse) { count } else { 100 };
+        Ok(Self { kind, count, streams })
     }
 
     pub(super) fn is_proxied(self) -> bool {
@@ -100,14 +113,21 @@ impl WatchWork {
             Some(proxy) => settings.plan(vec![proxy.endpoint.clone()], vec![proxy.pid()], CLIENTS),
             None => settings.cluster_plan(cluster, CLIENTS),
         });
+        match self.kind {
+            Kind::Crowd => with_bystander(&plan, |plan| self.measure(name, binary, plan)),
+            _ => self.measure(name, binary, &plan),
+        }
+    }
+
+    fn measure(self, name: &str, binary: &Binary, plan: &Plan) -> Result<Row, LoadError> {
         let value_bytes = if self.kind == Kind::Slow { SLOW_VALUE_BYTES } else { VALUE_BYTES };
         let options = self.options();
         let mut alone = None;
         if self.kind == Kind::OwnKeys {
             let no_watchers = WatchOptions { watchers: 0, ..options.clone() };
-            alone = Some(watch::run(&no_watchers, value_bytes, &plan, None)?);
+            alone = Some(watch::run(&no_watchers, value_bytes, plan, None)?);
         }
-        let report = watch::run(&options, value_bytes, &plan, Some(&Meter::default()))?;
+        let report = watch::run(&options, value_bytes, plan, Some(&Meter::default()))?;
         let mut row = Row::from_report(name, &binary.name, &report);
         row.failures += alone.as_ref().map_or(0, Report::failures);
         if let Some(watch) = &report.watch {
@@ -120,6 +140,11 @@ impl WatchWork {
                     row.metrics.insert(PUTS_RATIO, report.calls_per_second / alone.max(1e-9));
                     let cpu = report.server.as_ref().map(|server| server.cpu_us_per_call);
                     row.metrics.extend(cpu.map(|cpu| (PUT_CPU, cpu)));
+                }
+                Kind::Crowd | Kind::Sparse => {
+                    row.metrics.insert(PUTS, report.calls_per_second);
+                    let memory = watch.memory.as_ref();
+                    row.metrics.extend(memory.map(|it| (WATCHER_RSS, it.rss_bytes_per_watcher)));
                 }
                 Kind::Idle => row.metrics = idle_metrics(watch),
                 Kind::Slow => row.metrics.extend(slow_metrics(watch)),
@@ -138,6 +163,12 @@ impl WatchWork {
             // One put shows that the watchers work.
             Kind::Idle => Plan { clients: 1, total: Some(1), warmup: Duration::ZERO, ..plan },
             Kind::Slow => Plan { rate: Some(SLOW_RATE), ..plan },
+            Kind::Crowd | Kind::Sparse => Plan {
+                rate: Some(if self.kind == Kind::Crowd { CROWD_RATE } else { SPARSE_RATE }),
+                clients: CROWD_CLIENTS,
+                connections: self.streams as usize,
+                ..plan
+            },
         }
     }
 
@@ -151,7 +182,7 @@ impl WatchWork {
             ..WatchOptions::default()
         };
         match self.kind {
-            Kind::OneKey | Kind::Paced => usual,
+            Kind::OneKey | Kind::Paced | Kind::Crowd | Kind::Sparse => usual,
             Kind::Flat | Kind::Proxy => {
                 // Everything that is put has to be delivered in the end.
                 let lag_max = (FLAT_LAG_EVENTS / self.count).clamp(self.flat_clients(), 256);
@@ -234,6 +265,7 @@ mod tests {
         let parse = |name| WatchWork::parse(name).map(|work| (work.kind, work.count, work.streams));
         assert_eq!(parse("watch-9").unwrap(), (Kind::OneKey, 9, 100));
         assert_eq!(parse("watch-past-1m").unwrap(), (Kind::Past, 1_000_000, 100));
+        assert_eq!(parse("watch-crowd-5k").unwrap(), (Kind::Crowd, 5000, 5000));
         assert_eq!(parse("watch-memory-100x1k").unwrap(), (Kind::Idle, 100_000, 100));
         for name in ["watch-", "watch-0", "watch-x", "watch-flat", "watch-flat-0", "watch-some-3"] {
             assert!(parse(name).is_err(), "{name}");

@@ -13,7 +13,7 @@ use super::settings::{
 };
 use super::summary::EMPTY_CALL;
 use super::watch_work::WatchWork;
-use super::{catch_up, failover, kubernetes};
+use super::{catch_up, failover, fairness, kubernetes};
 use crate::driver::Plan;
 use crate::error::LoadError;
 use crate::keys::{KeySpace, Values};
@@ -51,6 +51,10 @@ pub(super) enum Work {
     /// Puts, while others log in this many times a second.
     Logins {
         rate: u64,
+    },
+    /// One connection keeps this many puts in flight, beside a bystander.
+    Flood {
+        puts: usize,
     },
     Watch(WatchWork),
     /// The limit of the Kubernetes profile, searched from this number of nodes.
@@ -134,6 +138,9 @@ fn parse_one(name: &str) -> Result<Work, LoadError> {
     if name.starts_with("logins-") {
         return Ok(Work::Logins { rate: parse_count(name, "logins-")? });
     }
+    if name.starts_with("flood-") {
+        return Ok(Work::Flood { puts: parse_count(name, "flood-")? as usize });
+    }
     if name.starts_with("watch-") {
         return WatchWork::parse(name).map(Work::Watch);
     }
@@ -215,6 +222,9 @@ impl Work {
             Self::Logins { rate } => {
                 let puts = beside_logins(*rate, settings, &cluster)?;
                 vec![Row::from_report(name, &binary.name, &puts)]
+            }
+            Self::Flood { puts } => {
+                vec![fairness::flood(name, &binary.name, settings.cluster_plan(&cluster, *puts))?]
             }
             Self::Watch(work) => vec![work.run(name, binary, settings, &cluster)?],
             Self::ManyKeys { keys, fill, count, restart } => {
