@@ -2,7 +2,12 @@
 //!
 //! The streams of a connection share its flow control window, so a stream that waited for memory could
 //! block the streams that have it. Without memory the request is refused instead.
+//!
+//! tonic allocates a message's whole length when its first bytes arrive. The allocator reuses such large
+//! buffers late, so hundreds of requests that are refused halfway would exhaust the memory. Therefore
+//! a message waits in small blocks until it is complete.
 
+use std::collections::VecDeque;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
@@ -16,16 +21,64 @@ use tonic::codegen::StdError;
 use crate::services::uploads::Received;
 use crate::services::{ServiceError, Services};
 
+/// gRPC's prefix of a message: the compression flag and the length.
+const PREFIX_BYTES: usize = 5;
+
+const BLOCK_BYTES: usize = 32 << 10;
+
+/// The first message of a body, while it arrives.
+#[derive(Default)]
+struct Blocks {
+    blocks: VecDeque<Vec<u8>>,
+    bytes: usize,
+}
+
+impl Blocks {
+    fn push(&mut self, mut data: &[u8]) {
+        self.bytes += data.len();
+        while !data.is_empty() {
+            match self.blocks.back_mut() {
+                Some(last) if last.len() < BLOCK_BYTES => {
+                    let (part, rest) = data.split_at(data.len().min(BLOCK_BYTES - last.len()));
+                    last.extend_from_slice(part);
+                    data = rest;
+                }
+                Some(_) => self.blocks.push_back(Vec::with_capacity(BLOCK_BYTES)),
+                None => self.blocks.push_back(Vec::new()),
+            }
+        }
+    }
+}
+
+/// Whether tonic can decode or refuse a message that begins with `start`, of which `bytes` have arrived.
+fn is_ready(start: &[u8], bytes: usize, length_max: usize) -> bool {
+    start.first_chunk().is_some_and(|&[_, a, b, c, d]: &[u8; PREFIX_BYTES]| {
+        let length = u32::from_be_bytes([a, b, c, d]) as usize;
+        length > length_max || bytes - PREFIX_BYTES >= length
+    })
+}
+
 /// The body of a call with one request.
 pub(super) struct Upload<B> {
     body: B,
     services: Arc<Services>,
     received: Arc<Mutex<Received>>,
+    held: Blocks,
+    /// Whether the first message is incomplete.
+    is_holding: bool,
+    is_cut_short: bool,
 }
 
 impl<B> Upload<B> {
     pub(super) fn new(body: B, services: Arc<Services>, received: Arc<Mutex<Received>>) -> Self {
-        Self { body, services, received }
+        Self {
+            body,
+            services,
+            received,
+            held: Blocks::default(),
+            is_holding: true,
+            is_cut_short: false,
+        }
     }
 }
 
@@ -37,18 +90,66 @@ impl<B: Body<Data = Bytes, Error: Into<StdError>> + Unpin> Body for Upload<B> {
         self: Pin<&mut Self>,
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, StdError>>> {
-        let Self { body, services, received } = self.get_mut();
-        Poll::Ready(ready!(Pin::new(body).poll_frame(context)).map(|frame| {
-            let frame = frame.map_err(Into::into)?;
-            let counted = services
-                .uploads
-                .count(&mut received.lock(), frame.data_ref().map_or(0, Bytes::len));
+        let Self { body, services, received, held, is_holding, is_cut_short } = self.get_mut();
+        loop {
+            if !*is_holding && let Some(block) = held.blocks.pop_front() {
+                return Poll::Ready(Some(Ok(Frame::data(block.into()))));
+            }
+            if *is_cut_short {
+                return Poll::Ready(None);
+            }
+            let frame = ready!(Pin::new(&mut *body).poll_frame(context));
+            let frame = frame.transpose().map_err(Into::into)?;
+            let data = frame.as_ref().and_then(Frame::data_ref);
+            let counted = services.uploads.count(&mut received.lock(), data.map_or(0, Bytes::len));
             counted.map_err(|error| Status::from(ServiceError::from(error)))?;
-            Ok(frame)
-        }))
+            let max = services.options.max_message_bytes();
+            match data {
+                _ if !*is_holding => {}
+                Some(data) if held.bytes == 0 && is_ready(data, data.len(), max) => {
+                    *is_holding = false
+                }
+                Some(data) => {
+                    held.push(data);
+                    *is_holding =
+                        !held.blocks.front().is_some_and(|first| is_ready(first, held.bytes, max));
+                    continue;
+                }
+                // tonic reports this after the blocks.
+                None if held.bytes > 0 => {
+                    (*is_holding, *is_cut_short) = (false, true);
+                    continue;
+                }
+                None => {}
+            }
+            return Poll::Ready(frame.map(Ok));
+        }
     }
 
     fn is_end_stream(&self) -> bool {
-        self.body.is_end_stream()
+        self.held.blocks.is_empty() && self.body.is_end_stream()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn message_is_ready_with_its_last_byte_in_frames_of_any_size() {
+        let length = 2 * BLOCK_BYTES + 7;
+        let mut message = vec![0];
+        message.extend((length as u32).to_be_bytes());
+        message.extend((0..length).map(|n| n as u8));
+        for frame_bytes in [1, 4, 5, 16_384, BLOCK_BYTES + 1, length] {
+            let mut held = Blocks::default();
+            for frame in message.chunks(frame_bytes) {
+                held.push(frame);
+                let is_complete = held.bytes == message.len();
+                assert_eq!(is_ready(&held.blocks[0], held.bytes, length), is_complete);
+            }
+            assert!(held.blocks.into_iter().flatten().eq(message.iter().copied()));
+        }
+        assert!(is_ready(&message[..PREFIX_BYTES], PREFIX_BYTES, length - 1), "it is too large");
     }
 }
