@@ -47,7 +47,7 @@ pub(crate) async fn cpu_profile(
     if memory_limit_bytes.is_some_and(|limit| limit < used + FREE_BYTES_MIN) {
         return Err(ProfileError::NoMemory);
     }
-    // The tuple is dropped in order, so the profiler stops before the next one can start.
+    // The guard is dropped before the permit, so this profiler stops before the next one can start.
     let running = tokio::task::spawn_blocking(|| start().map(|guard| (guard, permit))).await??;
     tokio::time::sleep(duration).await;
     tokio::task::spawn_blocking(move || {

@@ -1,4 +1,4 @@
-//! The record of one call, which its adapter and its handler fill in.
+//! The client, keys, sizes and stage times of one call. The gRPC layer and the handler fill them in.
 
 use std::sync::Arc;
 use std::time::Instant;

@@ -170,8 +170,8 @@ impl Services {
         Self { actors, observer: self.observer.diagnostics.add_thread(), ..self.clone() }
     }
 
-    /// The same services for one connection, with its own limits of large responses and of writes, and the common name of
-    /// the client's certificate if it has one.
+    /// The same services for one connection, with its own limits of large responses and of writes, and
+    /// the common name of the client's certificate if it has one.
     pub(crate) fn for_connection(
         &self,
         remote: Option<SocketAddr>,

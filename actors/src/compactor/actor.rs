@@ -272,7 +272,8 @@ impl Compactor {
         context.run_when_ready(compact, |_, _, ()| {});
     }
 
-    /// Starts a defragmentation if the quota wants one. Mvcc then asks for its scrub steps.
+    /// Starts a defragmentation if enough space is unused. As after a compaction, Mvcc then asks this
+    /// actor to drive the steps that rewrite the blocks.
     fn defragment_if_due(&mut self) {
         let sizes = self.edges.view.get().db_sizes();
         if self.is_scrubbing || !self.settings.quota.wants_defragmentation(sizes) {

@@ -37,7 +37,7 @@ pub struct PeerSettings {
     pub probe_interval: Duration,
     /// Rate limit for all outgoing snapshots together, while they delay commits.
     pub snapshot_bytes_per_second: u64,
-    /// Otherwise the limit is up to this many times as high.
+    /// While commits are not delayed, the limit rises up to this multiple.
     pub snapshot_speedup_max: u64,
     /// A snapshot is aborted when it made no progress for this long.
     pub snapshot_stall: Duration,

@@ -1,7 +1,7 @@
 //! The rate of snapshots: as fast as possible, unless commits suffer.
 //!
-//! A snapshot competes with raft for the network, the disks and the CPUs. Whichever is short, commits
-//! take longer. So the rate grows while they take their usual time, and falls when they do not.
+//! A snapshot competes with raft for the network, the disks and the CPUs. A shortage of any of them
+//! delays commits. So the rate grows while commits take their usual time, and falls when they are slow.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -14,7 +14,7 @@ use super::pacing::TokenBucket;
 /// The time between two changes of the rate.
 const STEP: Duration = Duration::from_millis(50);
 
-/// After this long without a piece, no snapshot is being sent.
+/// If no snapshot data was sent for this long, the transfer counts as ended.
 const IDLE: Duration = Duration::from_secs(1);
 
 /// A commit is slow if it takes this much longer than twice the usual time.

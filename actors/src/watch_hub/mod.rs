@@ -157,7 +157,7 @@ pub enum HubMessage {
         chunks: Sender<Box<Chunk>>,
         /// The name of its client in reports.
         client: Arc<str>,
-        /// The same for the streams of one connection.
+        /// Identifies the client's connection.
         connection: u64,
         /// The thread that reads the channel.
         reader: Option<ReaderThread>,

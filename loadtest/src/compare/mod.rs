@@ -78,7 +78,7 @@ pub(crate) struct CompareArgs {
     /// Use TLS with client certificates, between members too.
     #[arg(long)]
     tls: bool,
-    /// Also measure each etcd with --listen-client-http-urls. With TLS it is faster so.
+    /// Also measure each etcd with --listen-client-http-urls, which makes its gRPC over TLS faster.
     #[arg(long, requires = "etcd")]
     etcd_http_port: bool,
     /// Enable authentication, and log in with a password.

@@ -3,8 +3,8 @@
 use super::report::{Member, Report};
 use super::tables::{bytes, duration, percent, prefix};
 
-/// A disk whose fsyncs take this long delays every write. It is the limit of a bucket, so the
-/// fsyncs took more than half of it.
+/// A disk is slow from this p99 of its fsyncs on. The p99 is the upper bound of a histogram bucket,
+/// so the real value is above 32 ms.
 const SLOW_FSYNC_SECONDS: f64 = 0.064;
 
 /// A store of this share of its quota is almost full.
