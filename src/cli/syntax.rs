@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use clap::builder::{BoolishValueParser, OsStringValueParser, TypedValueParser};
 use clap::{Arg, ArgAction, Command};
 
-use crate::config::{parse_bool, parse_int, parse_uint};
+use crate::config::{parse_int, parse_uint};
 
 /// Applies Go's rules to all flags of a command and of its subcommands.
 pub(super) fn with_go_rules(command: Command) -> Command {
@@ -21,12 +21,9 @@ fn with_go_values(arg: Arg) -> Arg {
     let arg = if is_empty { arg.env(None) } else { arg };
     if has_type::<bool>(&arg) {
         let is_off_by_default = matches!(arg.get_action(), ArgAction::SetTrue);
-        // A word that etcd's tools do not know, such as `yes`, must not turn a check off.
-        let arg = match arg.get_id().as_str().starts_with("insecure") {
-            true => arg.value_parser(|text: &str| parse_bool(text).map_err(|e| e.to_string())),
-            false => arg.value_parser(BoolishValueParser::new()),
-        };
+        // Also accepts `yes`, `no`, `on` and `off`, which Go does not.
         return arg
+            .value_parser(BoolishValueParser::new())
             .num_args(0..=1)
             .require_equals(true)
             .value_name("bool")

@@ -131,9 +131,15 @@ func TestUsedLogIsNotMovedToWalDir(t *testing.T) {
 	s.Restart(t)
 }
 
-func TestOnlyValuesOfGoTurnVerificationOff(t *testing.T) {
+// castctl 0.1 took these words besides Go's.
+func TestBooleanFlagsTakeYesNoOnAndOff(t *testing.T) {
 	t.Parallel()
 	_, shell := startFilled(t)
-	wantText(t, shell.Try(t, "ETCDCTL_INSECURE_SKIP_TLS_VERIFY=yes etcdctl get k").Stderr, "invalid value 'yes'")
-	shell.Run(t, "ETCDCTL_INSECURE_SKIP_TLS_VERIFY=F etcdctl get k")
+	for _, word := range []string{"yes", "no", "on", "off", "Y", "n", "F", "1"} {
+		for _, flag := range []string{"insecure-skip-tls-verify", "insecure-transport", "insecure-discovery", "hex"} {
+			variable := "ETCDCTL_" + strings.ToUpper(strings.ReplaceAll(flag, "-", "_"))
+			shell.Run(t, fmt.Sprintf("etcdctl --%s=%s version && %s=%[2]s etcdctl version", flag, word, variable))
+		}
+	}
+	wantText(t, shell.Try(t, "ETCDCTL_INSECURE_SKIP_TLS_VERIFY=maybe etcdctl get k").Stderr, "invalid value 'maybe'")
 }
