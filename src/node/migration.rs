@@ -100,13 +100,8 @@ impl Directory {
 /// # Errors
 /// When etcd runs, or its files are damaged, incomplete or of a newer version.
 pub fn migrate(snap_dir: &Path, wal_dir: &Path) -> Result<(), MigrationError> {
-    finish_renaming_directories(snap_dir, wal_dir)?;
+    let _lock = recover(snap_dir, wal_dir)?;
     let (snap, wal) = (Directory::new(snap_dir, "snap"), Directory::new(wal_dir, "wal"));
-    let _lock = has_member(snap_dir).then(|| lock_database(snap_dir)).transpose()?;
-    if snap.path.join(READY).exists() {
-        finish(&snap, &wal)?;
-    }
-    undo(&snap, &wal)?;
     let database = snap_dir.join("db");
     if !has_member(snap_dir) {
         let has_others = !has_checkpoint(snap_dir) && !list(snap_dir, is_etcd_snapshot)?.is_empty();
@@ -128,6 +123,18 @@ pub fn migrate(snap_dir: &Path, wal_dir: &Path) -> Result<(), MigrationError> {
         "took over the data of etcd; its files are kept"
     );
     Ok(())
+}
+
+/// Completes or undoes an interrupted migration. Returns the lock of etcd's database, if there is one.
+pub(super) fn recover(snap_dir: &Path, wal_dir: &Path) -> Result<Option<File>, MigrationError> {
+    finish_renaming_directories(snap_dir, wal_dir)?;
+    let (snap, wal) = (Directory::new(snap_dir, "snap"), Directory::new(wal_dir, "wal"));
+    let lock = has_member(snap_dir).then(|| lock_database(snap_dir)).transpose()?;
+    if snap.path.join(READY).exists() {
+        finish(&snap, &wal)?;
+    }
+    undo(&snap, &wal)?;
+    Ok(lock)
 }
 
 /// Checks that no earlier migration has left files where this one keeps those of etcd.

@@ -6,15 +6,12 @@
 use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 
-use castd_actors::actor_system::{InitialState, open};
-use castd_actors::block_file::ValueCache;
-use castd_actors::cluster::ClusterState;
+use castd_actors::actor_system::open_stopped;
 use castd_actors::etcd::read_term;
-use castd_actors::wal_writer::{self, Identity, WalOptions};
+use castd_actors::wal_writer;
 
-use super::migration::{has_etcd_data, migrate};
+use super::migration::{has_etcd_data, migrate, recover};
 use super::run::RunError;
 use crate::os::sync_parent;
 
@@ -31,6 +28,7 @@ pub(super) fn move_restored_log(member_dir: &Path, wal_dir: &Path) -> Result<(),
         if !restored.exists() || has_log(wal_dir) || !has_log(&restored) {
             return Ok(());
         }
+        recover(&snap_dir, &restored)?;
         if has_etcd_data(&snap_dir)? {
             if !read_term(&snap_dir, &restored).is_ok_and(|term| term == RESTORED_TERM) {
                 return Ok(());
@@ -55,12 +53,7 @@ fn has_log(dir: &Path) -> bool {
 }
 
 fn term(snap_dir: &Path, wal_dir: &Path) -> Option<u64> {
-    // Both are read from disk.
-    let identity = Identity { cluster_id: 0, member_id: 0 };
-    let initial = InitialState::Bootstrap(ClusterState::default());
-    let values = Arc::new(ValueCache::without_metrics(0));
-    let opened =
-        open(WalOptions::new(wal_dir), snap_dir, values, identity, &initial, false).ok()?;
+    let opened = open_stopped(snap_dir, wal_dir).ok()?;
     opened.into_export().ok().map(|(_, hard_state, _)| hard_state.term)
 }
 

@@ -45,6 +45,7 @@ pub use data_dir::OpenError;
 pub use divergence::DivergenceMonitor;
 pub use handle::ActorSystem;
 pub use leases::LeaseInfo;
+pub use offline::open_stopped;
 #[cfg(any(test, feature = "sim"))]
 pub(crate) use open::open_in;
 pub use open::{InitialState, Opened, open};

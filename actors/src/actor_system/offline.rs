@@ -1,16 +1,21 @@
 //! Defragments and exports the data of a stopped member.
 
+use std::path::Path;
 use std::sync::Arc;
 
+use castd_storage::block_file::ValueCache;
 use raft::eraftpb::{Entry, HardState};
 use raft::{GetEntriesContext, Storage};
 
 use super::create::write_checkpoint;
-use super::open::Opened;
+use super::data_dir::OpenError;
+use super::open::{InitialState, Opened, open};
 use crate::apply_loop::{ApplyCore, Committed, CommittedEntry};
 use crate::checkpointer::{Reclaim, StoreError};
+use crate::cluster::ClusterState;
 use crate::mvcc::{Origin, StoreMeta};
 use crate::snapshot::Export;
+use crate::wal_writer::{Identity, WalOptions};
 
 /// Entries that are applied together.
 const BATCH_ENTRIES: usize = 1000;
@@ -20,6 +25,19 @@ const UNSAVED_BYTES_MAX: u64 = 32 << 20;
 
 /// Records in one step of scrubbing.
 const SCRUBBED_RECORDS: usize = 100_000;
+
+/// Opens the data of a stopped member. `wal_dir` must have a log.
+///
+/// # Errors
+/// As [`open`].
+pub fn open_stopped(snap_dir: &Path, wal_dir: &Path) -> Result<Opened, OpenError> {
+    // Both are read from disk.
+    let identity = Identity { cluster_id: 0, member_id: 0 };
+    let initial_state = InitialState::Bootstrap(ClusterState::default());
+    // Each value is needed only once.
+    let values = Arc::new(ValueCache::without_metrics(0));
+    open(WalOptions::new(wal_dir), snap_dir, values, identity, &initial_state, false)
+}
 
 impl Opened {
     /// Writes a checkpoint of all committed entries, without compacted revisions.

@@ -2,15 +2,13 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use castd_actors::actor_system::{InitialState, Opened, open};
-use castd_actors::block_file::ValueCache;
+use castd_actors::EtcdVersion;
+use castd_actors::actor_system::{Opened, open_stopped};
 use castd_actors::etcd::write_member;
 use castd_actors::log_entry::decode_request;
-use castd_actors::wal_writer::{WalOptions, exists};
-use castd_actors::{ClusterState, EtcdVersion, Identity};
+use castd_actors::wal_writer::exists;
 use castd_proto::etcdserverpb::internal_raft_request::Op;
 
 use super::snapshot;
@@ -172,12 +170,6 @@ impl StoppedMember {
                 outcome => break outcome?,
             }
         };
-        // Both are read from disk.
-        let identity = Identity { cluster_id: 0, member_id: 0 };
-        let initial_state = InitialState::Bootstrap(ClusterState::default());
-        let wal = WalOptions::new(&self.wal_dir);
-        // Each value is needed only once.
-        let values = Arc::new(ValueCache::without_metrics(0));
-        Ok((lock, open(wal, &self.snap_dir, values, identity, &initial_state, false)?))
+        Ok((lock, open_stopped(&self.snap_dir, &self.wal_dir)?))
     }
 }

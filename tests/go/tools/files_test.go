@@ -120,6 +120,19 @@ func TestMemberWithWalDirStartsAfterRestoreWithoutIt(t *testing.T) {
 	}
 }
 
+func TestMemberWithWalDirStartsAfterInterruptedMigrationOfRestore(t *testing.T) {
+	t.Parallel()
+	s, shell := startFilled(t)
+	want := shell.Run(t, "etcdctl get k --prefix").Stdout
+	s.Kill(t)
+	shell.Run(t, "rm -r $DATA; "+reference(t, "ETCDUTL_37")+" snapshot restore backup.db"+asSameMember)
+	// The files after step 2 of a migration.
+	shell.Run(t, `cd $DATA/member; mkdir snap/snap.import wal/wal.import wal/wal.etcd
+		mv wal/*.wal wal/wal.etcd; touch wal/castd-migration.wal`)
+	s.RestartWith(t, "--wal-dir="+t.TempDir())
+	harness.Equal(t, "keys", shell.Run(t, "etcdctl get k --prefix").Stdout, want)
+}
+
 // A used log in the data directory may be an outdated copy of one whose disk is missing.
 func TestUsedLogIsNotMovedToWalDir(t *testing.T) {
 	t.Parallel()
