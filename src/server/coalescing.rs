@@ -4,7 +4,7 @@
 //! system call of its own. If not, h2 copies frames below a kilobyte into one buffer, and sends
 //! all that are ready in one call. Most responses are that small, and the system call is most of
 //! their cost. So [`CoalescingSocket`] reports no support. h2 then writes larger frames in two
-//! parts, which this socket passes to the system together, without copying the second one.
+//! parts, which this socket passes to the system together, without copying a large second one.
 //!
 //! A change is often sent to many streams, one after the other. While that goes on, flushes are
 //! delayed until all tasks that were ready have run, so that the small responses of a connection
@@ -25,8 +25,9 @@ use crate::api::grpc;
 /// Size of the write buffer.
 const BUFFER_BYTES: usize = 64 * 1024;
 
-/// Writes of at least this size are not buffered. They are sent together with the buffer.
-const DIRECT_BYTES: usize = 4 * 1024;
+/// Writes of at least this size are not buffered. They are sent together with the buffer. For smaller
+/// ones, such as the responses to watchers that are behind, a copy costs less than a system call.
+const DIRECT_BYTES: usize = 12 * 1024;
 
 /// After reading this much without a pause, a connection yields to the tasks that its input has
 /// woken. Otherwise they would hold all of the input in memory.
@@ -157,11 +158,8 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for CoalescingSocket<S> {
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
         let this = &mut *self;
-        if bytes.len() >= DIRECT_BYTES {
+        if bytes.len() >= DIRECT_BYTES || this.buffer.len() + bytes.len() > BUFFER_BYTES {
             return this.poll_send_with(context, bytes);
-        }
-        if this.buffer.len() + bytes.len() > BUFFER_BYTES {
-            ready!(this.poll_send(context))?;
         }
         if this.buffer.capacity() == 0 {
             this.buffer = SPARE_BUFFER.take();
@@ -215,7 +213,8 @@ mod tests {
     async fn writes_of_any_size_arrive_in_order() {
         let (server, mut client) = tokio::io::duplex(1000);
         let mut socket = CoalescingSocket::new(server);
-        let sizes = [1, 999, DIRECT_BYTES - 1, DIRECT_BYTES, 5, 50_000, DIRECT_BYTES, 3000];
+        let mut sizes = vec![1, 999, DIRECT_BYTES - 1, DIRECT_BYTES, 5, 50_000, DIRECT_BYTES, 3000];
+        sizes.extend([BUFFER_BYTES / 8 + 1; 20]);
         let writes: Vec<Vec<u8>> =
             (0..).zip(sizes).map(|(number, size)| vec![number; size]).collect();
         let expected = writes.concat();
