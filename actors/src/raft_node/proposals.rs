@@ -1,8 +1,9 @@
 //! Proposals without an outcome: those that are queued until there is a leader, and those of
 //! this member that are on their way through the log.
 
-use std::collections::{BTreeMap, HashMap, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 
+use foldhash::HashMap;
 use raft::eraftpb::{Entry, EntryType, Message, MessageType};
 use raft::{Raft, RawNode, StateRole};
 
@@ -84,7 +85,7 @@ impl Proposals {
     pub(super) fn new(member_id: u64) -> Self {
         Self {
             member_id,
-            pending: HashMap::new(),
+            pending: HashMap::default(),
             queue: VecDeque::new(),
             queued_changes: VecDeque::new(),
             forwarded_bytes: 0,

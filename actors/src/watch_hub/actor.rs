@@ -1,7 +1,6 @@
 //! The actor of a WatchHub shard: mailboxes, channels and timers around [`HubCore`].
 
 use std::cell::RefCell;
-use std::collections::HashMap;
 use std::future::poll_fn;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::rc::Rc;
@@ -10,6 +9,7 @@ use std::task::{self, Poll, Waker};
 use std::time::{Duration, Instant};
 
 use actix::{Actor, AsyncContext, Context, StreamHandler};
+use foldhash::HashMap;
 use futures::StreamExt;
 use futures::future::LocalBoxFuture;
 use futures::stream::FuturesUnordered;
