@@ -5,7 +5,7 @@ use std::num::NonZero;
 use std::sync::Arc;
 use std::time::Duration;
 
-use actix_rt::{Arbiter, ArbiterHandle};
+use actix_rt::ArbiterHandle;
 use castd_actors::actor_system::{
     ActorSystemConfig, DivergenceMonitor, InitialState, MembershipRules, OpenError, PeerConfig,
     Running, StartError, WatchThreads, open, start,
@@ -16,6 +16,7 @@ use castd_actors::mvcc::{CheckpointPolicy, PIECE_BYTES};
 use castd_actors::peer_transport::{Dialer, EtcdLimits};
 use castd_actors::quota::Quota;
 use castd_actors::shared::FatalReport;
+use castd_actors::shared::named_arbiter;
 use castd_actors::wal_writer::{self, WalOptions};
 use castd_actors::{ActorSystem, ClusterState, Identity};
 use prometheus::Registry;
@@ -447,7 +448,7 @@ fn cores(config: &Config) -> usize {
 fn network_arbiters(running: &Running, cores: usize) -> Vec<ArbiterHandle> {
     match cores {
         0..=2 => vec![running.consensus_arbiter()],
-        cores => (0..cores / 2).map(|_| Arbiter::new().handle()).collect(),
+        cores => (0..cores / 2).map(|_| named_arbiter(c"network").handle()).collect(),
     }
 }
 

@@ -15,7 +15,7 @@ use crate::lease_manager::LeaseManager;
 use crate::mvcc::MvccMessage;
 use crate::peer_transport::PeerTransport;
 use crate::raft_node::RaftNode;
-use crate::shared::{FatalReport, ThreadMailbox, spawn_thread};
+use crate::shared::{FatalReport, ThreadMailbox, named_arbiter, spawn_thread};
 use crate::wal_writer::{WalHandle, WalMessage};
 use crate::watch_hub::WatchHub;
 
@@ -82,7 +82,7 @@ pub fn start(
     let checkpointer = Checkpointer::run(checkpointer, checkpoint_writer, &options, fatal())?;
     let mvcc_thread = spawn_thread("mvcc", fatal(), move || mvcc.run(&mvcc_messages))?;
 
-    let consensus = Arbiter::new();
+    let consensus = named_arbiter(c"consensus");
     let consensus_handle = consensus.handle();
     let transport = PeerTransport::new(peers.settings, peers.edges, peers.messages, peers.metrics);
     PeerTransport::start_in_arbiter(&consensus_handle, move |_| transport);
@@ -112,7 +112,7 @@ fn start_hub(
         let arbiter = match config.watch_threads {
             WatchThreads::Consensus => consensus.clone(),
             WatchThreads::Own(_) => {
-                own.push(Arbiter::new());
+                own.push(named_arbiter(c"watch-hub"));
                 own[shard].handle()
             }
         };

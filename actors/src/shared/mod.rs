@@ -1,6 +1,7 @@
 //! What all actors use: mailboxes, supervision, published snapshots, and the error table of
 //! [`castd_storage`]. Nothing here decides anything about data.
 
+mod arbiter;
 mod blocking;
 mod clock;
 mod mailbox;
@@ -16,6 +17,7 @@ mod ticks;
 pub use castd_storage::inject_fault;
 pub use castd_storage::{Code, Error, InjectedFault, is_injected};
 
+pub use arbiter::named_arbiter;
 pub use blocking::run_blocking;
 pub use clock::Clock;
 pub use mailbox::{
