@@ -48,6 +48,10 @@ impl TokenBucket {
         Self { per_second, tokens: per_second / 5.0, updated_at: now }
     }
 
+    pub(super) fn rate(&self) -> u64 {
+        self.per_second as u64
+    }
+
     pub(super) fn set_rate(&mut self, per_second: u64) {
         self.per_second = per_second.max(1) as f64;
     }

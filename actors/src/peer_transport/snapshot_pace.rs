@@ -14,6 +14,10 @@ use super::pacing::TokenBucket;
 /// The time between two changes of the rate.
 const STEP: Duration = Duration::from_millis(50);
 
+/// A transfer begins at this multiple of the lowest rate. From the lowest rate, short ones
+/// would spend most of their time below the highest.
+const FIRST_SPEEDUP: u64 = 4;
+
 /// If no snapshot data was sent for this long, the transfer counts as ended.
 const IDLE: Duration = Duration::from_secs(1);
 
@@ -29,7 +33,6 @@ struct State {
     bucket: TokenBucket,
     /// The lowest and the highest rate, in bytes a second.
     limits: (u64, u64),
-    rate: u64,
     changed_at: Instant,
     last_piece_at: Option<Instant>,
     /// An entry that is not committed yet, and when it was first sent.
@@ -44,7 +47,6 @@ impl SnapshotPace {
         Self(Arc::new(Mutex::new(State {
             bucket: TokenBucket::new(rate_min, now),
             limits: (rate_min, rate_min.saturating_mul(speedup_max.max(1))),
-            rate: rate_min,
             changed_at: now,
             last_piece_at: None,
             timed_entry: None,
@@ -70,16 +72,15 @@ impl SnapshotPace {
         let mut state = self.0.lock();
         let (rate_min, rate_max) = state.limits;
         if state.is_idle(now) {
-            (state.rate, state.has_slow_commit) = (rate_min, false);
+            state.bucket.set_rate(rate_min.saturating_mul(FIRST_SPEEDUP).min(rate_max));
+            (state.changed_at, state.has_slow_commit) = (now, false);
         } else if now.saturating_duration_since(state.changed_at) >= STEP {
-            let is_slow = std::mem::take(&mut state.has_slow_commit);
-            let rate =
-                if is_slow { state.rate / 2 } else { state.rate.saturating_add(state.rate / 2) };
-            (state.rate, state.changed_at) = (rate.clamp(rate_min, rate_max), now);
+            let (rate, is_slow) = (state.bucket.rate(), std::mem::take(&mut state.has_slow_commit));
+            let rate = if is_slow { rate / 2 } else { rate.saturating_add(rate / 2) };
+            state.bucket.set_rate(rate.clamp(rate_min, rate_max));
+            state.changed_at = now;
         }
         state.last_piece_at = Some(now);
-        let rate = state.rate;
-        state.bucket.set_rate(rate);
         state.bucket.take(bytes, now)
     }
 }
