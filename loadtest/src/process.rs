@@ -1,6 +1,7 @@
 //! CPU time, memory and disk writes of processes. Linux only: from `/proc` and from the kernel's
 //! CPU clock of each process, which has nanoseconds and includes exited threads.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::path::Path;
 use std::time::Duration;
@@ -43,6 +44,8 @@ pub(crate) struct Usage {
     pub(crate) server: Option<ServerUsage>,
     /// CPU time of each of the server's processes.
     pub(crate) process_cpu: Vec<Duration>,
+    /// CPU time of their threads, by process id and name.
+    pub(crate) thread_cpu: BTreeMap<(u32, String), Duration>,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -59,7 +62,8 @@ impl Usage {
         let process_cpu: Vec<_> = pids.iter().copied().map(cpu_time).collect::<Result<_, _>>()?;
         let cpu = process_cpu.iter().sum();
         let server = if pids.is_empty() { None } else { Some(ServerUsage::sample(pids, cpu)?) };
-        Ok(Self { generator_cpu: cpu_time(std::process::id())?, server, process_cpu })
+        let (generator_cpu, thread_cpu) = (cpu_time(std::process::id())?, thread_cpu(pids));
+        Ok(Self { generator_cpu, server, process_cpu, thread_cpu })
     }
 
     /// CPU time and writes since an earlier sample of the same processes; memory as it is now.
@@ -70,7 +74,11 @@ impl Usage {
             memory: now.memory,
         });
         let processes = self.process_cpu.iter().zip(&before.process_cpu);
+        let threads = self.thread_cpu.iter().filter_map(|(thread, now)| {
+            Some((thread.clone(), now.saturating_sub(*before.thread_cpu.get(thread)?)))
+        });
         Self {
+            thread_cpu: threads.collect(),
             generator_cpu: self.generator_cpu.saturating_sub(before.generator_cpu),
             server,
             process_cpu: processes.map(|(now, before)| now.saturating_sub(*before)).collect(),
@@ -129,6 +137,23 @@ pub(crate) fn cpu_time(pid: u32) -> Result<Duration, LoadError> {
     }
     let seconds = Duration::from_secs(u64::try_from(time.tv_sec).unwrap_or(0));
     Ok(seconds + Duration::from_nanos(u64::try_from(time.tv_nsec).unwrap_or(0)))
+}
+
+/// CPU time of the running threads. Threads of a process with the same name are added up.
+fn thread_cpu(pids: &[u32]) -> BTreeMap<(u32, String), Duration> {
+    let mut times = BTreeMap::new();
+    for pid in pids {
+        for task in std::fs::read_dir(format!("/proc/{pid}/task")).into_iter().flatten().flatten() {
+            let read = |file: &str| std::fs::read_to_string(task.path().join(file)).ok();
+            let ns = read("schedstat").and_then(|text| number_after(&text, ""));
+            // The thread may have ended.
+            if let Some((name, ns)) = read("comm").zip(ns) {
+                *times.entry((*pid, name.trim_end().to_owned())).or_default() +=
+                    Duration::from_nanos(ns);
+            }
+        }
+    }
+    times
 }
 
 fn read(pid: u32, file: &str) -> Result<String, LoadError> {

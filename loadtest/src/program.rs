@@ -37,9 +37,11 @@ impl Program {
         self.etcd_release().is_some()
     }
 
-    /// Fails unless the `castutl` that [`Program::hand_over`] needs can be run.
-    pub(crate) fn check_castutl(&self) -> Result<(), LoadError> {
-        version(&self.castutl()).map(|_| ())
+    /// Fails unless [`Program::utl`] can be run.
+    pub(crate) fn check_utl(&self) -> Result<(), LoadError> {
+        let utl = self.utl();
+        run_command(Command::new(&utl).arg("version"))
+            .map_err(|error| LoadError::file("cannot run", &utl, error))
     }
 
     /// Makes the data directory of a stopped member readable for `next`. Only the way from castd
@@ -49,15 +51,20 @@ impl Program {
             return Ok(());
         };
         let exported = data_dir.with_extension("exported");
-        let mut export = Command::new(self.castutl());
+        let mut export = Command::new(self.utl());
         export.args(["export", "--etcd-version", release]);
         run_command(export.arg("--data-dir").arg(data_dir).arg("--output").arg(&exported))?;
         std::fs::remove_dir_all(data_dir)?;
         std::fs::rename(exported, data_dir)
     }
 
-    fn castutl(&self) -> PathBuf {
-        self.path.with_file_name("castutl")
+    /// The `castutl` or `etcdutl` beside the program. That of `etcd-3.7` is `etcdutl-3.7`.
+    pub(crate) fn utl(&self) -> PathBuf {
+        let name = self.path.file_name().unwrap_or_default().to_string_lossy();
+        self.path.with_file_name(match self.is_etcd() {
+            true => format!("etcdutl{}", name.strip_prefix("etcd").unwrap_or_default()),
+            false => "castutl".to_owned(),
+        })
     }
 }
 

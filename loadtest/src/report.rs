@@ -59,6 +59,9 @@ pub(crate) struct KindReport {
 pub(crate) struct ProcessReport {
     pub(crate) pid: u32,
     pub(crate) cpu_us_per_call: f64,
+    /// The same by the names of the threads.
+    #[serde(skip)]
+    pub(crate) threads: BTreeMap<String, f64>,
 }
 
 /// Resources used by all processes of the server.
@@ -80,11 +83,15 @@ impl Report {
         let kinds = recorder.kinds.iter().map(|kind| {
             (kind.name, KindReport { calls: kind.calls, latency: kind.latencies.summary() })
         });
-        let processes = plan
-            .pids
-            .iter()
-            .zip(&usage.process_cpu)
-            .map(|(pid, cpu)| ProcessReport { pid: *pid, cpu_us_per_call: us_per(*cpu, calls) });
+        let processes = plan.pids.iter().zip(&usage.process_cpu).map(|(pid, cpu)| {
+            let threads = usage.thread_cpu.iter().filter(|((process, _), _)| process == pid);
+            let threads = threads.map(|((_, name), cpu)| (name.clone(), us_per(*cpu, calls)));
+            ProcessReport {
+                pid: *pid,
+                cpu_us_per_call: us_per(*cpu, calls),
+                threads: threads.collect(),
+            }
+        });
         Self {
             endpoints: plan.endpoints.iter().map(ToString::to_string).collect(),
             target_rate: plan.rate,

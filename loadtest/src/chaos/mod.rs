@@ -168,7 +168,7 @@ impl Settings {
         }
         let all = || programs.iter().chain(&tour);
         if all().any(Program::is_etcd) {
-            all().filter(|program| !program.is_etcd()).try_for_each(Program::check_castutl)?;
+            all().filter(|program| !program.is_etcd()).try_for_each(Program::check_utl)?;
         }
         Ok(Self {
             programs,

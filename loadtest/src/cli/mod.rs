@@ -57,6 +57,9 @@ pub(crate) enum Command {
         #[arg(long, default_value = "127.0.0.1:2379")]
         listen: SocketAddr,
     },
+    /// Write to connections in a loop, for `compare`.
+    #[command(hide = true)]
+    BareWrites { address: SocketAddr, connections: u64 },
     /// Start castd and etcd in turn, run the same workloads on both, and print ratios.
     Compare(CompareArgs),
     /// Start a cluster, inject faults, and check its guarantees.
@@ -76,6 +79,7 @@ pub(crate) fn run(command: Command) -> Result<bool, LoadError> {
         Command::Disk(args) => disk::run(&args),
         Command::Single(command) => command.run(),
         Command::EmptyServer { listen } => empty::serve(listen).map(|()| true),
+        Command::BareWrites { address, connections } => compare::write_bare(address, connections),
         Command::Compare(args) => compare::run(&args),
         Command::Chaos(args) => chaos::run(&args),
         Command::Sim(args) => sim::run(&args),

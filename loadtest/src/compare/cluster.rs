@@ -18,7 +18,7 @@ use crate::error::LoadError;
 use crate::free_port::FreePort;
 use crate::grpc::{CallError, Connection, Endpoint, GrpcClient, Security, methods};
 use crate::process::Memory;
-use crate::program::Program;
+use crate::program::{Program, run_command};
 use crate::runtime::block_on;
 use crate::server::{ServerProcess, free_port, is_leader, log_tail};
 use crate::server_security::{ServerSecurity, add_user};
@@ -40,6 +40,12 @@ struct MemberConfig {
     peer_url: String,
     http_url: String,
     dir: PathBuf,
+}
+
+impl MemberConfig {
+    fn data_dir(&self) -> PathBuf {
+        self.dir.join("data")
+    }
 }
 
 /// A running server process of a comparison.
@@ -256,17 +262,10 @@ impl Cluster {
     pub(super) fn start_member(&mut self, index: usize) -> Result<(), LoadError> {
         let config = &self.configs[index];
         let mut command = Command::new(&config.program.path);
-        command.arg("--data-dir").arg(config.dir.join("data"));
-        for (flag, value) in [
-            ("--name", &config.name),
-            ("--listen-client-urls", &config.client_url),
-            ("--advertise-client-urls", &config.client_url),
-            ("--listen-peer-urls", &config.peer_url),
-            ("--initial-advertise-peer-urls", &config.peer_url),
-            ("--initial-cluster", &self.initial_cluster),
-        ] {
-            command.arg(flag).arg(value);
-        }
+        self.add_identity(&mut command, config);
+        command.args(["--listen-client-urls", &config.client_url]);
+        command.args(["--advertise-client-urls", &config.client_url]);
+        command.args(["--listen-peer-urls", &config.peer_url]);
         if self.binary.has_http_port {
             command.arg("--listen-client-http-urls").arg(&config.http_url);
         }
@@ -276,6 +275,35 @@ impl Cluster {
         let server = Server::start(name, command, url, &self.client_security, log)?;
         self.members[index] = Some(server);
         Ok(())
+    }
+
+    /// Adds the flags that a start and a restore have in common.
+    fn add_identity(&self, command: &mut Command, config: &MemberConfig) {
+        command.arg("--data-dir").arg(config.data_dir());
+        command.args(["--name", &config.name, "--initial-cluster", &self.initial_cluster]);
+        command.args(["--initial-advertise-peer-urls", &config.peer_url]);
+    }
+
+    /// Fails unless the tools for [`Self::restore`] can be run.
+    pub(super) fn check_utl(&self) -> Result<(), LoadError> {
+        self.configs.iter().try_for_each(|config| config.program.check_utl())
+    }
+
+    /// Removes the data of all members, which must be down.
+    pub(super) fn remove_data(&self) -> Result<(), LoadError> {
+        self.configs.iter().map(MemberConfig::data_dir).try_for_each(|dir| {
+            std::fs::remove_dir_all(&dir)
+                .map_err(|error| LoadError::file("cannot remove", &dir, error))
+        })
+    }
+
+    /// Creates the data of all members from a snapshot, one after the other.
+    pub(super) fn restore(&self, snapshot: &Path) -> Result<(), LoadError> {
+        self.configs.iter().try_for_each(|config| {
+            let mut command = Command::new(config.program.utl());
+            self.add_identity(command.args(["snapshot", "restore"]).arg(snapshot), config);
+            run_command(&mut command).map_err(|error| LoadError::server(&self.binary.name, error))
+        })
     }
 
     /// Starts the program as a gRPC proxy of all members.

@@ -80,6 +80,17 @@ pub(super) const FAILS_AT: Metric = metric(35, "failed_nodes", "fails at", "node
 pub(super) const BYSTANDER_P99: Metric = metric(36, "bystander_p99_ms", "bystander p99", "ms");
 pub(super) const BYSTANDER_SHARE: Metric =
     metric(37, "bystander_share", "bystander ratio", "times");
+/// Until the last watcher of a killed member had received an event from another member.
+pub(super) const RESUMED: Metric = metric(38, "resumed_seconds", "resumed", "s");
+pub(super) const ELECTIONS: Metric = metric(39, "elections", "elections", "terms");
+/// The part of [`READY`] that a restore takes.
+pub(super) const RESTORE: Metric = metric(40, "restore_seconds", "restore", "s");
+/// The threads of which a castd has only one, however many cores it has.
+const SINGLE_THREADS: [(&str, Metric); 3] = [
+    ("consensus", metric(41, "consensus_cpu_us", "consensus CPU", "us/op")),
+    ("wal-writer", metric(42, "wal_cpu_us", "WAL CPU", "us/op")),
+    ("mvcc", metric(43, "mvcc_cpu_us", "Mvcc CPU", "us/op")),
+];
 
 impl Metric {
     /// The heading of a column with values.
@@ -90,7 +101,7 @@ impl Metric {
     pub(super) fn format(self, value: f64) -> String {
         match self.unit {
             "MiB" => thousands(value / f64::from(1 << 20)),
-            "B" | "B/op" | "writes" | "events" | "nodes" => thousands(value),
+            "B" | "B/op" | "writes" | "events" | "nodes" | "terms" => thousands(value),
             _ => match value.abs() {
                 v if v >= 1000.0 => thousands(value),
                 v if v >= 100.0 => format!("{value:.0}"),
@@ -168,6 +179,15 @@ impl Row {
         let timeline = reading
             .map(|it| WorkloadReport::new(server.to_owned(), it, errors.clone(), report.seconds));
         Self { failures: report.failures(), errors, timeline, ..Self::new(work, server, metrics) }
+    }
+
+    /// Adds the CPU time of the single threads of the process `leader`, if it is a castd.
+    pub(super) fn add_cpu_by_thread(&mut self, report: &Report, leader: u32) {
+        let mut processes = report.server.iter().flat_map(|server| &server.processes);
+        let Some(leader) = processes.find(|process| process.pid == leader) else { return };
+        for (thread, metric) in SINGLE_THREADS {
+            self.metrics.extend(leader.threads.get(thread).map(|cpu| (metric, *cpu)));
+        }
     }
 
     /// Divides the server's CPU time between the process `leader` and the others, if there are any.

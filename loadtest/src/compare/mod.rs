@@ -4,6 +4,7 @@
 //! In each round every server runs every workload, one server at a time. Another server begins
 //! in each round, so that the machine's other work affects all of them.
 
+mod bare_writes;
 mod binary;
 mod catch_up;
 mod cluster;
@@ -14,8 +15,10 @@ mod kubernetes;
 mod metrics;
 mod picture;
 mod report;
+mod restore;
 mod settings;
 mod summary;
+mod watch_failover;
 mod watch_work;
 mod works;
 
@@ -25,11 +28,13 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::Args;
+use rustix::process::Signal;
 
 use crate::error::LoadError;
 use crate::parse::{default_threads, duration, rate};
 use crate::report::{write_file, write_json};
 use crate::server_security::ServerSecurity;
+pub(crate) use bare_writes::write_bare;
 use binary::Binary;
 use environment::Facts;
 use metrics::Row;
@@ -62,10 +67,10 @@ pub(crate) struct CompareArgs {
     warmup: Duration,
     /// Workloads: put-N, get-ser-N, get-lin-N, txn-N, mixed-N (N clients), pages, fill-N (keys),
     /// json-put-N, json-get-N (through the JSON gateway), connect-N (a new connection for each
-    /// get), logins-N (put-64 beside N logins a second, needs --auth), count, restart, watch-N,
+    /// get), logins-N (put-64 beside N logins a second, needs --auth), count, restart, restore-N, watch-N,
     /// watch-flat-N, watch-proxy-N, watch-paced-N, watch-own-N, watch-create-N, watch-memory-SxN,
     /// watch-slow-N, watch-past-N, watch-crowd-N, watch-sparse-N, flood-N;
-    /// with --members 3 also failover-kill, failover-stop, catch-up-N,
+    /// with --members 3 also failover-kill, failover-stop, catch-up-N, watch-failover-N,
     /// rolling-restart, swap; kubernetes-N (the limit, searched from N nodes).
     /// docs/LOADTEST.md explains them.
     #[arg(
@@ -88,7 +93,7 @@ pub(crate) struct CompareArgs {
     /// [default: the system's temporary directory].
     #[arg(long)]
     dir: Option<PathBuf>,
-    /// Do not measure empty calls.
+    /// Do not measure empty calls and bare writes.
     #[arg(long)]
     no_empty: bool,
     /// Write all results of all rounds to this file.
@@ -118,6 +123,9 @@ pub(crate) struct CompareArgs {
     /// A further flag for every etcd; may be given several times.
     #[arg(long, value_name = "FLAG", allow_hyphen_values = true)]
     etcd_arg: Vec<String>,
+    /// End the servers with SIGTERM instead of SIGKILL, so that instrumented ones write their profiles.
+    #[arg(long)]
+    sigterm: bool,
     /// More failures than this make the exit status 1.
     #[arg(long, default_value = "0")]
     max_errors: u64,
@@ -155,6 +163,7 @@ pub(crate) fn run(args: &CompareArgs) -> Result<bool, LoadError> {
         connections: args.connections.get(),
         threads: args.threads.map_or_else(default_threads, NonZeroUsize::get),
         restart_rate: args.rate,
+        stop_signal: if args.sigterm { Signal::TERM } else { Signal::KILL },
         dir: &dir,
         security,
     };
@@ -175,6 +184,17 @@ pub(crate) fn run(args: &CompareArgs) -> Result<bool, LoadError> {
             clients.dedup();
             for clients in clients {
                 add_rows(&mut rows, round, vec![works::run_empty(clients, &settings)?]);
+            }
+            for (name, work) in &works {
+                if let works::Work::Watch(work) = work
+                    && let Some(connections) = work.sparse_connections()
+                {
+                    add_rows(
+                        &mut rows,
+                        round,
+                        vec![bare_writes::run(name, connections, &settings)?],
+                    );
+                }
             }
         }
         rounds.push(rows);

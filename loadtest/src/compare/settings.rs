@@ -3,15 +3,18 @@
 use std::path::Path;
 use std::time::Duration;
 
+use rustix::process::Signal;
 use tempfile::TempDir;
 
 use super::cluster::Cluster;
 use crate::driver::{Meter, Plan, Workload, measure};
 use crate::error::LoadError;
 use crate::grpc::Endpoint;
+use crate::keys::KeySpace;
 use crate::parse::size;
 use crate::report::Report;
 use crate::server_security::ServerSecurity;
+use crate::work::kv::{KvWorkload, Operation};
 
 pub(super) const VALUE_BYTES: usize = 256;
 pub(super) const KEYS: u64 = 10_000;
@@ -32,6 +35,8 @@ pub(super) struct Settings<'a> {
     pub(super) threads: usize,
     /// Calls a second while a member restarts.
     pub(super) restart_rate: f64,
+    /// Ends the servers. After SIGTERM, etcd's leader waits seconds for a successor that has stopped too.
+    pub(super) stop_signal: Signal,
     /// Where the data directories are created.
     pub(super) dir: &'a Path,
     pub(super) security: ServerSecurity,
@@ -80,4 +85,15 @@ pub(super) fn parse_count(name: &str, prefix: &str) -> Result<u64, LoadError> {
 pub(super) fn report<W: Workload>(workload: &W, plan: &Plan) -> Result<Report, LoadError> {
     let plan = Plan { meter: Some(Meter::default()), ..plan.clone() };
     Ok(Report::new(&measure(workload, &plan)?))
+}
+
+/// Counts the keys in one call, which fails unless all exist.
+pub(super) fn count_once(
+    keys: &KeySpace,
+    settings: &Settings<'_>,
+    cluster: &Cluster,
+) -> Result<Report, LoadError> {
+    let plan = settings.plan(cluster.endpoints(), Vec::new(), 1);
+    let plan = Plan { total: Some(1), warmup: Duration::ZERO, duration: DRAIN, ..plan };
+    report(&KvWorkload::new(Operation::Count, keys.clone(), 0), &plan)
 }

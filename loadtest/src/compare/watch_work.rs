@@ -28,7 +28,7 @@ const FLAT_LAG_EVENTS: u64 = 256_000;
 const OWN_KEYS_CLIENTS: usize = 16;
 /// Puts a second for watchers with a connection each, and the writers of `watch-crowd-N`.
 const CROWD_RATE: f64 = 100.0;
-const SPARSE_RATE: f64 = 2.0;
+pub(super) const SPARSE_RATE: f64 = 2.0;
 const CROWD_CLIENTS: usize = 8;
 /// Puts a second while watchers stop, and the size of their values.
 const SLOW_RATE: f64 = 2000.0;
@@ -95,6 +95,11 @@ impl WatchWork {
         let count = parse_count(name, prefix)?;
         let streams = if matches!(kind, Kind::Crowd | Kind::Sparse) { count } else { 100 };
         Ok(Self { kind, count, streams })
+    }
+
+    /// The number of connections, if the work is compared with bare writes.
+    pub(super) fn sparse_connections(self) -> Option<u64> {
+        (self.kind == Kind::Sparse).then_some(self.count)
     }
 
     pub(super) fn is_proxied(self) -> bool {

@@ -1,7 +1,6 @@
 //! The workloads of a comparison, by their names on the command line.
 
 use std::path::Path;
-use std::time::Duration;
 
 use rustix::process::Signal;
 
@@ -9,11 +8,11 @@ use super::binary::Binary;
 use super::cluster::{Cluster, Server};
 use super::metrics::{ANON, DISK, Metrics, PEAK_RSS, READY, Row, WRITTEN};
 use super::settings::{
-    DRAIN, FILL_CLIENTS, KEYS, Settings, VALUE_BYTES, new_dir, parse_count, report,
+    FILL_CLIENTS, KEYS, Settings, VALUE_BYTES, count_once, new_dir, parse_count, report,
 };
 use super::summary::EMPTY_CALL;
 use super::watch_work::WatchWork;
-use super::{catch_up, failover, fairness, kubernetes};
+use super::{catch_up, failover, fairness, kubernetes, restore, watch_failover};
 use crate::driver::Plan;
 use crate::error::LoadError;
 use crate::keys::{KeySpace, Values};
@@ -78,6 +77,14 @@ pub(super) enum Work {
     CatchUp {
         entries: u64,
     },
+    /// A follower with this many watchers is killed.
+    WatchFailover {
+        watchers: u64,
+    },
+    /// A snapshot with this many keys is restored.
+    Restore {
+        keys: u64,
+    },
 }
 
 /// Parses the names of works. Those with many keys become one work, because filling takes long.
@@ -105,7 +112,11 @@ pub(super) fn parse(
     for (name, work) in &works {
         let needs_cluster = matches!(
             work,
-            Work::Failover(_) | Work::RollingRestart | Work::Swap | Work::CatchUp { .. }
+            Work::Failover(_)
+                | Work::RollingRestart
+                | Work::Swap
+                | Work::CatchUp { .. }
+                | Work::WatchFailover { .. }
         );
         if needs_cluster && members < 3 {
             return Err(LoadError::Usage(format!("{name} needs --members 3 or more")));
@@ -128,6 +139,12 @@ fn parse_one(name: &str) -> Result<Work, LoadError> {
     }
     if name.starts_with("catch-up-") {
         return Ok(Work::CatchUp { entries: parse_count(name, "catch-up-")? });
+    }
+    if name.starts_with("watch-failover-") {
+        return Ok(Work::WatchFailover { watchers: parse_count(name, "watch-failover-")? });
+    }
+    if name.starts_with("restore-") {
+        return Ok(Work::Restore { keys: parse_count(name, "restore-")? });
     }
     if name.starts_with("kubernetes-") {
         return Ok(Work::Kubernetes { nodes: parse_count(name, "kubernetes-")? });
@@ -203,7 +220,9 @@ impl Work {
                 let plan = settings.cluster_plan(&cluster, *clients);
                 let called = calls(*operation, &plan, &cluster)?;
                 let mut row = Row::from_report(name, &binary.name, &called);
-                row.add_cpu_by_role(&called, cluster.member(cluster.leader()?)?.pid());
+                let leader = cluster.member(cluster.leader()?)?.pid();
+                row.add_cpu_by_role(&called, leader);
+                row.add_cpu_by_thread(&called, leader);
                 vec![Row { clients: self.clients(), ..row }]
             }
             Self::Json { operation, clients } => {
@@ -264,9 +283,14 @@ impl Work {
             Self::CatchUp { entries } => {
                 vec![catch_up::run(name, *entries, binary, settings, &mut cluster)?]
             }
+            Self::WatchFailover { watchers } => {
+                vec![watch_failover::run(name, &binary.name, *watchers, &cluster)?]
+            }
+            Self::Restore { keys } => {
+                vec![restore::run(name, &binary.name, *keys, settings, &mut cluster)?]
+            }
         };
-        // After SIGTERM, etcd's leader waits seconds for a successor that has stopped too.
-        cluster.stop(Signal::KILL)?;
+        cluster.stop(settings.stop_signal)?;
         Ok(rows)
     }
 }
@@ -344,9 +368,7 @@ fn restart_row(
     cluster.stop(signal)?;
     cluster.start_all()?;
     let memory = cluster.memory()?;
-    let plan = settings.plan(cluster.endpoints(), Vec::new(), 1);
-    let plan = Plan { total: Some(1), warmup: Duration::ZERO, duration: DRAIN, ..plan };
-    let counted = report(&KvWorkload::new(Operation::Count, keys.clone(), 0), &plan)?;
+    let counted = count_once(keys, settings, cluster)?;
     let metrics = Metrics::from([
         (READY, cluster.ready().as_secs_f64()),
         (PEAK_RSS, memory.rss_peak_bytes as f64),

@@ -1,0 +1,56 @@
+package loadtest
+
+import (
+	"encoding/json"
+	"os"
+	"path/filepath"
+	"testing"
+
+	"castd.test/conformance/harness"
+)
+
+// compare runs one round, and returns the metrics by work and server, such as "put-2 castd".
+func compare(t *testing.T, options string) map[string]map[string]float64 {
+	results := filepath.Join(t.TempDir(), "results.json")
+	start(t, nil, "compare --rounds 1 --warmup 0 --seconds 1 "+options+" --json-file", results,
+		"--castd", os.Getenv("CASTD_BIN"), "--etcd", os.Getenv(harness.ReferenceEnv)).exit(0)
+	text, err := os.ReadFile(results)
+	harness.Fatal(t, err)
+	var comparison struct {
+		Medians []struct {
+			Work, Server string
+			Metrics      map[string]float64
+		}
+	}
+	harness.Fatal(t, json.Unmarshal(text, &comparison))
+	rows := map[string]map[string]float64{}
+	for _, row := range comparison.Medians {
+		rows[row.Work+" "+row.Server] = row.Metrics
+	}
+	return rows
+}
+
+func wantMeasured(t *testing.T, rows map[string]map[string]float64, row string, metrics ...string) {
+	t.Helper()
+	for _, metric := range metrics {
+		if rows[row][metric] <= 0 {
+			t.Errorf("%s has no %s: %v", row, metric, rows)
+		}
+	}
+}
+
+func TestComparisonHasThreadsAndBareWrites(t *testing.T) {
+	t.Parallel()
+	rows := compare(t, "--sigterm --work put-2,watch-sparse-20")
+	wantMeasured(t, rows, "put-2 castd", "consensus CPU", "WAL CPU", "Mvcc CPU")
+	wantMeasured(t, rows, "watch-sparse-20 bare writes", "server CPU")
+}
+
+func TestComparisonResumesWatchersAndRestoresClusters(t *testing.T) {
+	t.Parallel()
+	rows := compare(t, "--members 3 --tls --work watch-failover-20,restore-500")
+	for _, server := range []string{"castd", "etcd 3.7.1"} {
+		wantMeasured(t, rows, "watch-failover-20 "+server, "resumed", "server CPU")
+		wantMeasured(t, rows, "restore-500 "+server, "ready", "restore")
+	}
+}
