@@ -61,6 +61,11 @@ impl Binary {
         Ok(all)
     }
 
+    /// The programs that its members run during a workload.
+    pub(super) fn programs(&self) -> impl Iterator<Item = &Program> {
+        std::iter::once(&self.program).chain(self.swapped.map(|_| &self.predecessor))
+    }
+
     /// The same with `--listen-client-http-urls`.
     pub(super) fn with_http_port(&self) -> Self {
         Self {

@@ -284,11 +284,6 @@ impl Cluster {
         command.args(["--initial-advertise-peer-urls", &config.peer_url]);
     }
 
-    /// Fails unless the tools for [`Self::restore`] can be run.
-    pub(super) fn check_utl(&self) -> Result<(), LoadError> {
-        self.configs.iter().try_for_each(|config| config.program.check_utl())
-    }
-
     /// Removes the data of all members, which must be down.
     pub(super) fn remove_data(&self) -> Result<(), LoadError> {
         self.configs.iter().map(MemberConfig::data_dir).try_for_each(|dir| {

@@ -149,6 +149,9 @@ pub(crate) fn run(args: &CompareArgs) -> Result<bool, LoadError> {
     if args.etcd.is_empty() && works.iter().any(|(_, work)| *work == works::Work::Swap) {
         return Err(LoadError::Usage("swap needs --etcd".into()));
     }
+    for (name, work) in &works {
+        binaries.iter().try_for_each(|binary| work.check(name, binary))?;
+    }
     let dir = args.dir.clone().unwrap_or_else(std::env::temp_dir);
     let dir = std::fs::create_dir_all(&dir)
         .and_then(|()| dir.canonicalize())

@@ -12,9 +12,10 @@ use super::cluster::Cluster;
 use super::metrics::{Metrics, PEAK_RSS, READY, RESTORE, Row};
 use super::settings::{FILL_CLIENTS, Settings, VALUE_BYTES, count_once, new_dir};
 use crate::error::LoadError;
-use crate::grpc::Endpoint;
+use crate::grpc::{Endpoint, Security};
 use crate::keys::KeySpace;
 use crate::runtime::block_on;
+use crate::server_security::root_user;
 use crate::work::kv::fill;
 
 pub(super) fn run(
@@ -24,13 +25,14 @@ pub(super) fn run(
     settings: &Settings<'_>,
     cluster: &mut Cluster,
 ) -> Result<Row, LoadError> {
-    cluster.check_utl()?;
     let keys = KeySpace::new("", keys)?;
     fill(&keys, VALUE_BYTES, 1, &settings.cluster_plan(cluster, FILL_CLIENTS))?;
     cluster.sync()?;
     let dir = new_dir(settings.dir)?;
     let snapshot = dir.path().join("snapshot.db");
-    block_on(save(&cluster.member(0)?.endpoint, &snapshot))?;
+    let user = settings.security.has_users.then(root_user);
+    let as_root = Security { user, ..settings.security.of_clients() };
+    block_on(save(&cluster.member(0)?.endpoint.clone().with_security(&as_root), &snapshot))?;
     cluster.stop(Signal::KILL)?;
     cluster.remove_data()?;
 

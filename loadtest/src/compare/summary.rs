@@ -106,8 +106,13 @@ fn write_tables(
     heading: impl Fn(Metric) -> String,
     format: impl Fn(Metric, f64) -> String,
 ) {
-    let table_of =
-        |row: &Row| TABLE_METRICS.iter().position(|metric| row.metrics.contains_key(metric));
+    // All rows of a workload share a table.
+    let table_of = |row: &Row| {
+        let has = |metric: &Metric, other: &Row| {
+            other.work == row.work && other.metrics.contains_key(metric)
+        };
+        TABLE_METRICS.iter().position(|metric| rows.iter().any(|other| has(metric, other)))
+    };
     let tables: BTreeSet<Option<usize>> = rows.iter().map(table_of).collect();
     for table in tables {
         let rows: Vec<&Row> = rows.iter().filter(|row| table_of(row) == table).collect();

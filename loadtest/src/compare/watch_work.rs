@@ -102,6 +102,11 @@ impl WatchWork {
         (self.kind == Kind::Sparse).then_some(self.count)
     }
 
+    /// The number of connections, if each watcher has its own.
+    pub(super) fn own_connections(self) -> Option<u64> {
+        matches!(self.kind, Kind::Crowd | Kind::Sparse).then_some(self.count)
+    }
+
     pub(super) fn is_proxied(self) -> bool {
         self.kind == Kind::Proxy
     }
@@ -148,7 +153,8 @@ impl WatchWork {
                 }
                 Kind::Crowd | Kind::Sparse => {
                     row.metrics.insert(PUTS, report.calls_per_second);
-                    let memory = watch.memory.as_ref();
+                    // With few watchers, other memory that was freed meanwhile can outweigh theirs.
+                    let memory = watch.memory.as_ref().filter(|it| it.rss_bytes_per_watcher > 0.0);
                     row.metrics.extend(memory.map(|it| (WATCHER_RSS, it.rss_bytes_per_watcher)));
                 }
                 Kind::Idle => row.metrics = idle_metrics(watch),

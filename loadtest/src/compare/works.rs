@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use rustix::process::Signal;
+use rustix::process::{Resource, Signal, getrlimit};
 
 use super::binary::Binary;
 use super::cluster::{Cluster, Server};
@@ -16,6 +16,7 @@ use super::{catch_up, failover, fairness, kubernetes, restore, watch_failover};
 use crate::driver::Plan;
 use crate::error::LoadError;
 use crate::keys::{KeySpace, Values};
+use crate::program::Program;
 use crate::report::Report;
 use crate::runtime::block_on;
 use crate::work::empty::EmptyWorkload;
@@ -29,6 +30,8 @@ const MANY_KEYS: u64 = 1_000_000;
 /// Clients that read pages or count.
 const SCAN_CLIENTS: usize = 8;
 const LOGIN_CLIENTS: usize = 64;
+/// File descriptors of a server besides those for watchers.
+const OTHER_DESCRIPTORS: u64 = 256;
 
 /// What runs between the start and the end of a server.
 #[derive(Debug, Clone, PartialEq)]
@@ -188,6 +191,23 @@ impl Work {
         match self {
             Self::Calls { operation, clients } if *operation != Operation::Pages => Some(*clients),
             _ => None,
+        }
+    }
+
+    /// Fails if a tool or file descriptors are missing, which would only show after other works.
+    pub(super) fn check(&self, name: &str, binary: &Binary) -> Result<(), LoadError> {
+        let connections = match self {
+            Self::Restore { .. } => return binary.programs().try_for_each(Program::check_utl),
+            Self::Watch(work) => work.own_connections(),
+            Self::WatchFailover { watchers } => Some(*watchers),
+            _ => None,
+        };
+        let needed = connections.map_or(0, |count| count.saturating_add(OTHER_DESCRIPTORS));
+        match getrlimit(Resource::Nofile).maximum {
+            Some(limit) if limit < needed => Err(LoadError::Usage(format!(
+                "{name} needs {needed} file descriptors, but `ulimit -Hn` is {limit}"
+            ))),
+            _ => Ok(()),
         }
     }
 

@@ -4,6 +4,7 @@ import (
 	"encoding/json"
 	"os"
 	"path/filepath"
+	"strings"
 	"testing"
 
 	"castd.test/conformance/harness"
@@ -48,9 +49,22 @@ func TestComparisonHasThreadsAndBareWrites(t *testing.T) {
 
 func TestComparisonResumesWatchersAndRestoresClusters(t *testing.T) {
 	t.Parallel()
-	rows := compare(t, "--members 3 --tls --work watch-failover-20,restore-500")
+	rows := compare(t, "--members 3 --tls --auth --work watch-failover-20,restore-500")
 	for _, server := range []string{"castd", "etcd 3.7.1"} {
 		wantMeasured(t, rows, "watch-failover-20 "+server, "resumed", "server CPU")
 		wantMeasured(t, rows, "restore-500 "+server, "ready", "restore")
+	}
+}
+
+func TestComparisonThatCannotEndIsRefusedAtOnce(t *testing.T) {
+	t.Parallel()
+	shell := harness.NewShell(t, "CASTD="+os.Getenv("CASTD_BIN"), "LOADTEST="+harness.ToolPath("loadtest"))
+	for script, cause := range map[string]string{
+		`ulimit -n 300; $LOADTEST compare --castd $CASTD --work put-1,watch-crowd-200`:  "needs 456 file descriptors",
+		`ln -s $CASTD alone; $LOADTEST compare --castd ./alone --work put-1,restore-10`: "cannot run ./castutl",
+	} {
+		output := shell.Try(t, script).Stderr
+		contains(t, output, cause)
+		harness.Equal(t, "a round has run", strings.Contains(output, "round 1"), false)
 	}
 }
