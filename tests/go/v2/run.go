@@ -266,7 +266,9 @@ func (r *runner) command(args []string) (string, error) {
 }
 
 func (r *runner) prepare(ctx context.Context, args []string) *exec.Cmd {
-	cmd := exec.CommandContext(ctx, r.etcdctl, args...)
+	// On a busy machine, hashing a password takes longer than the default of 2 s.
+	timeouts := []string{"--timeout=" + stepTimeout.String(), "--total-timeout=" + stepTimeout.String()}
+	cmd := exec.CommandContext(ctx, r.etcdctl, append(timeouts, args...)...)
 	s := harness.CurrentSecurity()
 	cmd.Env = []string{
 		"ETCDCTL_API=2", "ETCDCTL_ENDPOINTS=" + r.server.URL(), "PATH=" + os.Getenv("PATH"),
