@@ -59,7 +59,7 @@ pub(crate) struct KindReport {
 pub(crate) struct ProcessReport {
     pub(crate) pid: u32,
     pub(crate) cpu_us_per_call: f64,
-    /// The same by the names of the threads.
+    /// CPU time for each call in microseconds, by thread name.
     #[serde(skip)]
     pub(crate) threads: BTreeMap<String, f64>,
 }

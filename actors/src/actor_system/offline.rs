@@ -31,10 +31,10 @@ const SCRUBBED_RECORDS: usize = 100_000;
 /// # Errors
 /// As [`open`].
 pub fn open_stopped(snap_dir: &Path, wal_dir: &Path) -> Result<Opened, OpenError> {
-    // Both are read from disk.
+    // Placeholders: `open` ignores both when the data exists.
     let identity = Identity { cluster_id: 0, member_id: 0 };
     let initial_state = InitialState::Bootstrap(ClusterState::default());
-    // Each value is needed only once.
+    // No cache: each stored value is read only once.
     let values = Arc::new(ValueCache::without_metrics(0));
     open(WalOptions::new(wal_dir), snap_dir, values, identity, &initial_state, false)
 }

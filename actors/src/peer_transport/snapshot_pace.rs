@@ -14,8 +14,8 @@ use super::pacing::TokenBucket;
 /// The time between two changes of the rate.
 const STEP: Duration = Duration::from_millis(50);
 
-/// A transfer begins at this multiple of the lowest rate. From the lowest rate, short ones
-/// would spend most of their time below the highest.
+/// A transfer begins at this multiple of the lowest rate. A small snapshot would otherwise spend much
+/// of its time on raising the rate.
 const FIRST_SPEEDUP: u64 = 4;
 
 /// If no snapshot data was sent for this long, the transfer counts as ended.

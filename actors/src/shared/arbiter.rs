@@ -1,4 +1,4 @@
-//! Arbiters with names.
+//! Names for the threads of actix's arbiters.
 
 use std::ffi::CStr;
 
@@ -7,7 +7,7 @@ use actix::Arbiter;
 /// Starts an arbiter whose thread has this name in `top -H` and in profiles.
 pub fn named_arbiter(name: &'static CStr) -> Arbiter {
     let arbiter = Arbiter::new();
-    // The thread also works with actix's name.
+    // The name is only for diagnostics, so a failure is ignored.
     arbiter.spawn_fn(move || rustix::thread::set_name(name).unwrap_or_default());
     arbiter
 }

@@ -85,7 +85,7 @@ pub(super) const RESUMED: Metric = metric(38, "resumed_seconds", "resumed", "s")
 pub(super) const ELECTIONS: Metric = metric(39, "elections", "elections", "terms");
 /// The part of [`READY`] that a restore takes.
 pub(super) const RESTORE: Metric = metric(40, "restore_seconds", "restore", "s");
-/// The threads of which a castd has only one, however many cores it has.
+/// castd's threads that do not multiply with the number of cores, and their metrics.
 const SINGLE_THREADS: [(&str, Metric); 3] = [
     ("consensus", metric(41, "consensus_cpu_us", "consensus CPU", "us/op")),
     ("wal-writer", metric(42, "wal_cpu_us", "WAL CPU", "us/op")),
@@ -181,7 +181,7 @@ impl Row {
         Self { failures: report.failures(), errors, timeline, ..Self::new(work, server, metrics) }
     }
 
-    /// Adds the CPU time of the single threads of the process `leader`, if it is a castd.
+    /// Adds the CPU time of the [`SINGLE_THREADS`] of the process `leader`, if it is a castd.
     pub(super) fn add_cpu_by_thread(&mut self, report: &Report, leader: u32) {
         let mut processes = report.server.iter().flat_map(|server| &server.processes);
         let Some(leader) = processes.find(|process| process.pid == leader) else { return };

@@ -35,7 +35,8 @@ pub(super) struct Settings<'a> {
     pub(super) threads: usize,
     /// Calls a second while a member restarts.
     pub(super) restart_rate: f64,
-    /// Ends the servers. After SIGTERM, etcd's leader waits seconds for a successor that has stopped too.
+    /// The signal that ends the servers after a workload. SIGTERM is slow with several etcds: the leader
+    /// tries to hand over to a member that is stopping too.
     pub(super) stop_signal: Signal,
     /// Where the data directories are created.
     pub(super) dir: &'a Path,

@@ -25,15 +25,16 @@ use crate::runtime::{block_on, until};
 
 const KEY: Bytes = Bytes::from_static(b"watched");
 const PUT_INTERVAL: Duration = Duration::from_millis(500);
-/// Watchers that connect at a time. All at once would exceed their timeout in the generator's own queue.
+/// The most watchers that connect at a time. With more, handshakes could time out while they wait for
+/// the generator's only thread.
 const CONNECTING_MAX: usize = 512;
 const TIMEOUT: Duration = Duration::from_secs(120);
 
-/// What the watchers and the writer share.
+/// The progress of all watchers.
 struct State {
     watchers: u64,
     connecting: Semaphore,
-    /// Watchers that have been confirmed, counted again on each member.
+    /// Number of confirmed watch requests. A watcher that resumes counts twice.
     created: Cell<u64>,
     /// Watchers that have received an event from their second member, and when the last one did.
     resumed: Cell<(u64, Instant)>,
@@ -42,7 +43,7 @@ struct State {
 }
 
 impl State {
-    /// Waits for `condition`, or until a watcher has failed.
+    /// Waits until `condition` holds or a watcher has failed. A timeout counts as the error `failure`.
     async fn wait(&self, failure: &str, condition: impl Fn() -> bool) {
         let waiting = until(|| condition() || self.has_failed());
         if tokio::time::timeout(TIMEOUT, waiting).await.is_err() {
@@ -70,10 +71,11 @@ pub(super) fn run(
     cluster: &Cluster,
 ) -> Result<Row, LoadError> {
     let leader = cluster.leader()?;
-    let killed = cluster.member((leader + 1) % cluster.size())?;
+    let follower = (leader + 1) % cluster.size();
+    let killed = cluster.member(follower)?;
     let mut others: Vec<Endpoint> =
         cluster.endpoints().into_iter().map(Endpoint::with_shared_login).collect();
-    let first = others.remove((leader + 1) % cluster.size());
+    let first = others.remove(follower);
     let pids: Vec<u32> = cluster.pids().into_iter().filter(|pid| *pid != killed.pid()).collect();
     let leader = &cluster.member(leader)?.endpoint;
     let failed = |status: tonic::Status| cluster.error(&CallError::from(status).to_string());

@@ -153,7 +153,7 @@ impl WatchWork {
                 }
                 Kind::Crowd | Kind::Sparse => {
                     row.metrics.insert(PUTS, report.calls_per_second);
-                    // With few watchers, other memory that was freed meanwhile can outweigh theirs.
+                    // With few watchers the growth can be negative, as the server also frees memory.
                     let memory = watch.memory.as_ref().filter(|it| it.rss_bytes_per_watcher > 0.0);
                     row.metrics.extend(memory.map(|it| (WATCHER_RSS, it.rss_bytes_per_watcher)));
                 }

@@ -30,7 +30,7 @@ const MANY_KEYS: u64 = 1_000_000;
 /// Clients that read pages or count.
 const SCAN_CLIENTS: usize = 8;
 const LOGIN_CLIENTS: usize = 64;
-/// File descriptors of a server besides those for watchers.
+/// File descriptors that a server needs besides the watchers' connections.
 const OTHER_DESCRIPTORS: u64 = 256;
 
 /// What runs between the start and the end of a server.
@@ -194,7 +194,7 @@ impl Work {
         }
     }
 
-    /// Fails if a tool or file descriptors are missing, which would only show after other works.
+    /// Checks that the workload has its tools and enough file descriptors, before any workload runs.
     pub(super) fn check(&self, name: &str, binary: &Binary) -> Result<(), LoadError> {
         let connections = match self {
             Self::Restore { .. } => return binary.programs().try_for_each(Program::check_utl),
