@@ -121,9 +121,9 @@ async fn purge_memory() {
 /// Ends the process by the signal, as its parent expects.
 fn exit_by_signal(signal: i32) -> ExitCode {
     // Signals have no default action for process 1 of a container, where etcd exits with 0. Not
-    // `return`, as that would wait for DNS lookups that are still running. An instrumented build
-    // writes its profile only in `exit`.
-    if std::process::id() == 1 || std::env::var_os("LLVM_PROFILE_FILE").is_some() {
+    // `return`, as that would wait for DNS lookups that are still running. The instrumented build
+    // of `packaging/optimize` writes its profile only in `exit`.
+    if std::process::id() == 1 || cfg!(instrumented) {
         std::process::exit(0);
     }
     // Returns only if the signal has no default action.

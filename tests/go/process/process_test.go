@@ -227,7 +227,8 @@ func TestSignalEndsProcess(t *testing.T) {
 	for _, signal := range []syscall.Signal{syscall.SIGTERM, syscall.SIGINT} {
 		t.Run(signal.String(), func(t *testing.T) {
 			addr, flags, _, _ := settings(t)
-			l := launch(t, addr, nil, flags...)
+			// Only an instrumented build exits in another way, to write its profile.
+			l := launch(t, addr, []string{"LLVM_PROFILE_FILE=/dev/null"}, flags...)
 			harness.Fatal(t, l.cmd.Process.Signal(signal))
 			_ = l.cmd.Wait()
 			harness.Equal(t, "process state", l.cmd.ProcessState.String(), fmt.Sprintf("signal: %s", signal))
