@@ -67,6 +67,7 @@ pub(super) fn write_checkpoint(
         applied_term,
         meta: meta.to_bytes(),
         reclaim,
+        is_urgent: false,
         view: Arc::new(view),
     };
     let written = checkpoints.write(&job)?;

@@ -94,6 +94,7 @@ impl Dir {
             applied_term: 5,
             meta: meta.to_bytes(),
             reclaim: Reclaim::Paced,
+            is_urgent: false,
             view: Arc::new(store.view(index, 5, Arc::new(cluster.clone()))),
         };
         self.checkpoints().write(&job).unwrap();

@@ -215,6 +215,7 @@ mod tests {
             applied_term: 1,
             meta: Bytes::new(),
             reclaim: Reclaim::Paced,
+            is_urgent: false,
             view: Arc::new(Store::default().view(applied_index, 1, Arc::default())),
         }
     }

@@ -262,6 +262,7 @@ fn snapshot_checkpoint_waits_for_the_current_checkpoint() {
     assert_eq!(next(&mut world.mvcc.raft, raft), RaftCompletion::CheckpointWritten { index: 4 });
     let installed = world.next_checkpoint();
     assert_eq!((installed.applied_index, installed.applied_term), (50, 4));
+    assert!(installed.is_urgent);
     let meta = meta_of(&installed);
     assert_eq!((meta.origin, meta.member_id, meta.revision), (Origin::Installed, 2, 30));
     assert_eq!(meta.leases, leases);

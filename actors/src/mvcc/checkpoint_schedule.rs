@@ -146,6 +146,7 @@ impl CheckpointSchedule {
             applied_term: view.applied_term(),
             meta: self.meta(store, view, origin).to_bytes(),
             reclaim: self.reclaim,
+            is_urgent: origin == Origin::Installed,
             view: Arc::new(store.view_after_scrub(view)),
         }
     }

@@ -247,6 +247,7 @@ impl World {
             applied_term: if index == 1 { 1 } else { TERM },
             meta: meta.to_bytes(),
             reclaim,
+            is_urgent: false,
             view: Arc::new(store.view(index, TERM, Arc::new(cluster()))),
         };
         let written = member.checkpoints.write(&job);

@@ -171,6 +171,7 @@ impl World {
             applied_term: 1,
             meta: Bytes::new(),
             reclaim: Reclaim::Paced,
+            is_urgent: false,
             view: view(&self.store),
         };
         let written = open_checkpoints(&self.disk, Path::new("/snap")).unwrap().write(&job);

@@ -107,6 +107,7 @@ fn write(
         applied_term: 1,
         meta: StoreMeta { revision, compact_revision, ..StoreMeta::default() }.to_bytes(),
         reclaim,
+        is_urgent: false,
         view: Arc::new(store.view(applied_index, 1, Arc::default())),
     })?;
     store.blocks_saved(&written.saved);

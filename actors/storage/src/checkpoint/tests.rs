@@ -66,6 +66,7 @@ fn job(applied_index: u64, store: &mut Store) -> CheckpointJob {
         applied_term: 3,
         meta: meta(store).to_bytes(),
         reclaim: Reclaim::Paced,
+        is_urgent: false,
         view: Arc::new(store.view(applied_index, 3, Arc::new(ClusterState::default()))),
     }
 }
@@ -471,4 +472,15 @@ proptest! {
     fn decoding_random_pieces_never_panics(data: Vec<u8>) {
         fuzz_block(&data);
     }
+}
+
+/// At this rate the write would not end.
+#[test]
+fn urgent_checkpoint_has_no_rate_limit() {
+    let dir = tempfile::tempdir().unwrap();
+    let options = SledStoreOptions { bytes_per_second_max: 1, ..SledStoreOptions::default() };
+    let cache = Arc::new(ValueCache::without_metrics(0));
+    let mut checkpoints = SledStore::open(dir.path(), options, cache).unwrap();
+    let job = CheckpointJob { is_urgent: true, ..job(5, &mut filled(20, 100_000)) };
+    assert!(checkpoints.write(&job).unwrap().bytes_written > 2_000_000);
 }

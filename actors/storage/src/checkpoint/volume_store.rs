@@ -195,7 +195,7 @@ impl VolumeStore {
         job: &CheckpointJob,
         rewrite: &BTreeSet<u64>,
     ) -> Result<SavedBlocks, StoreError> {
-        let is_urgent = job.view.unsaved_bytes() > UNSAVED_BYTES_MAX;
+        let is_urgent = job.is_urgent || job.view.unsaved_bytes() > UNSAVED_BYTES_MAX;
         let to_write = job.view.blocks().filter(|entry| {
             let place = entry.block.place();
             entry.live_bytes() > 0 && place.is_none_or(|place| rewrite.contains(&place.file.number))

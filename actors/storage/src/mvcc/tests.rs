@@ -195,6 +195,7 @@ pub(super) fn save(store: &mut Store, disk: &SimDisk) {
         applied_term: 1,
         meta: meta(store).to_bytes(),
         reclaim: Reclaim::Paced,
+        is_urgent: false,
         view: Arc::new(view(store)),
     });
     store.blocks_saved(&written.unwrap().saved);
