@@ -120,10 +120,12 @@ async fn purge_memory() {
 
 /// Ends the process by the signal, as its parent expects.
 fn exit_by_signal(signal: i32) -> ExitCode {
+    // The instrumented build of `packaging/optimize` writes its profile only in `exit`. The profile
+    // fits the final build only if both have the same branches, hence `black_box`.
+    let is_instrumented = std::hint::black_box(cfg!(instrumented));
     // Signals have no default action for process 1 of a container, where etcd exits with 0. Not
-    // `return`, as that would wait for DNS lookups that are still running. The instrumented build
-    // of `packaging/optimize` writes its profile only in `exit`.
-    if std::process::id() == 1 || cfg!(instrumented) {
+    // `return`, as that would wait for DNS lookups that are still running.
+    if std::process::id() == 1 || is_instrumented {
         std::process::exit(0);
     }
     // Returns only if the signal has no default action.
