@@ -19,9 +19,9 @@ pub struct Config {
     pub data_dir: PathBuf,
     /// A separate directory for the WAL (`--wal-dir`).
     pub dedicated_wal_dir: Option<PathBuf>,
-    /// Number of applied entries between two checkpoints that truncate the raft log.
+    /// Number of applied entries between two truncations of the raft log in memory.
     pub snapshot_count: u64,
-    /// Number of raft entries kept after a checkpoint for slow followers.
+    /// Number of raft entries that a truncation keeps for slow followers.
     pub snapshot_catchup_entries: u64,
     /// The raft tick, in milliseconds; above 0.
     pub heartbeat_ms: u64,

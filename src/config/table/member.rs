@@ -23,13 +23,13 @@ pub(super) const FLAGS: &[Flag] = &[
         "snapshot-count",
         Kind::Uint,
         "10000",
-        "Number of applied entries after which a checkpoint truncates the raft log.",
+        "Number of applied entries after which the raft log in memory is truncated.",
     ),
     flag36(
         "snapshot-catchup-entries",
         Kind::Uint,
         "5000",
-        "Number of raft entries kept after a checkpoint for slow followers.",
+        "Number of raft entries that a truncation keeps in memory for slow followers.",
     ),
     flag("heartbeat-interval", Kind::Uint, "100", "The raft tick, in milliseconds."),
     flag(
