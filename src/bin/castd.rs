@@ -120,8 +120,9 @@ async fn purge_memory() {
 
 /// Ends the process by the signal, as its parent expects.
 fn exit_by_signal(signal: i32) -> ExitCode {
-    // The instrumented build of `packaging/optimize` writes its profile only in `exit`. The profile
-    // fits the final build only if both have the same branches, hence `black_box`.
+    // A build instrumented for profile-guided optimization (`packaging/optimize`) writes its profile
+    // in `exit`, which a signal skips. `black_box` keeps the branch in the optimized build too: the
+    // compiler discards the profile of code whose control flow differs.
     let is_instrumented = std::hint::black_box(cfg!(instrumented));
     // Signals have no default action for process 1 of a container, where etcd exits with 0. Not
     // `return`, as that would wait for DNS lookups that are still running.

@@ -21,7 +21,7 @@ pub struct Config {
     pub dedicated_wal_dir: Option<PathBuf>,
     /// Number of applied entries between two truncations of the raft log in memory.
     pub snapshot_count: u64,
-    /// Number of raft entries that a truncation keeps for slow followers.
+    /// Number of applied entries that stay in the raft log in memory, for slow followers.
     pub snapshot_catchup_entries: u64,
     /// The raft tick, in milliseconds; above 0.
     pub heartbeat_ms: u64,

@@ -85,7 +85,7 @@ pub(super) const RESUMED: Metric = metric(38, "resumed_seconds", "resumed", "s")
 pub(super) const ELECTIONS: Metric = metric(39, "elections", "elections", "terms");
 /// The part of [`READY`] that a restore takes.
 pub(super) const RESTORE: Metric = metric(40, "restore_seconds", "restore", "s");
-/// castd's threads that do not multiply with the number of cores, and their metrics.
+/// Name and CPU metric of each thread that castd starts exactly once, regardless of the core count.
 const SINGLE_THREADS: [(&str, Metric); 3] = [
     ("consensus", metric(41, "consensus_cpu_us", "consensus CPU", "us/op")),
     ("wal-writer", metric(42, "wal_cpu_us", "WAL CPU", "us/op")),

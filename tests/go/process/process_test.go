@@ -227,7 +227,7 @@ func TestSignalEndsProcess(t *testing.T) {
 	for _, signal := range []syscall.Signal{syscall.SIGTERM, syscall.SIGINT} {
 		t.Run(signal.String(), func(t *testing.T) {
 			addr, flags, _, _ := settings(t)
-			// Only an instrumented build exits in another way, to write its profile.
+			// LLVM_PROFILE_FILE must have no effect on a build that is not instrumented for profiling.
 			l := launch(t, addr, []string{"LLVM_PROFILE_FILE=/dev/null"}, flags...)
 			harness.Fatal(t, l.cmd.Process.Signal(signal))
 			_ = l.cmd.Wait()

@@ -35,7 +35,8 @@ pub struct CheckpointJob {
     pub meta: Bytes,
     /// How much to rewrite to free disk space.
     pub reclaim: Reclaim,
-    /// The member waits for this checkpoint, so it is written without a rate limit.
+    /// Whether to write without the rate limit. Set for a snapshot from the leader, which is not
+    /// acknowledged until its checkpoint is durable.
     pub is_urgent: bool,
     /// The records, after [`Store::seal_blocks`](crate::mvcc::Store::seal_blocks).
     pub view: Arc<View>,

@@ -474,7 +474,7 @@ proptest! {
     }
 }
 
-/// At this rate the write would not end.
+/// The rate limit is one byte a second, so this test hangs if the limit applies.
 #[test]
 fn urgent_checkpoint_has_no_rate_limit() {
     let dir = tempfile::tempdir().unwrap();
