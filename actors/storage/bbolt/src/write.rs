@@ -16,6 +16,13 @@ const FREE_LIST_PAGE: u64 = 2;
 /// The first page after the two meta pages and the free list.
 const FIRST_PAGE: u64 = 3;
 
+/// bbolt ends its process when it changes a branch with fewer children.
+const CHILDREN_MIN: usize = 2;
+
+/// A leaf grows by further pages until its unused bytes are at most its size divided by this number.
+/// etcd's defragmentation leaves a tenth unused.
+const UNUSED_DIVISOR: usize = 16;
+
 /// The content of a file.
 pub trait Buckets {
     /// The names of the buckets, in order.
@@ -113,7 +120,7 @@ impl<E, W: FnMut(&[u8]) -> Result<(), E>> Pages<W> {
     }
 }
 
-/// A page that is being filled.
+/// A leaf or branch that is being filled.
 #[derive(Default)]
 struct Node {
     /// For each element its four numbers. In leaves: flags, place, length of the key, length of the
@@ -126,9 +133,14 @@ struct Node {
 }
 
 impl Node {
-    fn has_room(&self, bytes: usize) -> bool {
-        let elements = (self.elements.len() + 1) * ELEMENT_BYTES;
-        HEADER_BYTES + elements + self.data.len() + bytes <= PAGE_BYTES
+    /// Whether a leaf should end before an element with this many bytes of key and value.
+    fn is_full(&self, bytes: usize) -> bool {
+        let used = HEADER_BYTES + self.elements.len() * ELEMENT_BYTES + self.data.len();
+        let size = used.next_multiple_of(PAGE_BYTES);
+        // As in bbolt, two large values share their pages.
+        self.elements.len() >= 2
+            && used + ELEMENT_BYTES + bytes > size
+            && size - used <= size / UNUSED_DIVISOR
     }
 
     fn push(&mut self, element: [u32; 4], key: &[u8], value: &[u8]) {
@@ -140,12 +152,12 @@ impl Node {
         self.data.extend_from_slice(value);
     }
 
-    /// Writes the page and empties the node. `place` is the index of the place in elements.
+    /// Writes the page and empties the node.
     fn write<E>(
         &mut self,
         kind: u16,
         pages: &mut Pages<impl FnMut(&[u8]) -> Result<(), E>>,
-    ) -> Result<u64, E> {
+    ) -> Result<Child, E> {
         let place = usize::from(kind == LEAF);
         let count = self.elements.len();
         let mut elements = Vec::with_capacity(count * ELEMENT_BYTES);
@@ -154,10 +166,42 @@ impl Node {
             element[place] += ((count - index) * ELEMENT_BYTES) as u32;
             elements.extend(element.iter().flat_map(|number| number.to_le_bytes()));
         }
-        let number = pages.write(kind, count as u16, &[&elements, &self.data])?;
+        let page = pages.write(kind, count as u16, &[&elements, &self.data])?;
         self.elements.clear();
         self.data.clear();
-        Ok(number)
+        Ok(Child { first_key: std::mem::take(&mut self.first_key), page })
+    }
+}
+
+/// A written page.
+struct Child {
+    first_key: Vec<u8>,
+    page: u64,
+}
+
+/// The pages of one level whose parent is not written yet.
+#[derive(Default)]
+struct Level {
+    children: Vec<Child>,
+    /// The bytes that they need in a branch.
+    bytes: usize,
+}
+
+impl Level {
+    /// Writes a branch with the first `count` children.
+    fn write_parent<E>(
+        &mut self,
+        count: usize,
+        pages: &mut Pages<impl FnMut(&[u8]) -> Result<(), E>>,
+    ) -> Result<Child, E> {
+        assert!(count >= CHILDREN_MIN, "bbolt cannot change a branch with one child");
+        let mut branch = Node::default();
+        for Child { first_key, page } in self.children.drain(..count) {
+            self.bytes -= ELEMENT_BYTES + first_key.len();
+            let (place, length) = (branch.data.len() as u32, first_key.len() as u32);
+            branch.push([place, length, page as u32, (page >> 32) as u32], &first_key, &[]);
+        }
+        branch.write(BRANCH, pages)
     }
 }
 
@@ -165,8 +209,8 @@ impl Node {
 #[derive(Default)]
 struct Tree {
     leaf: Node,
-    /// The levels above, from the bottom up.
-    branches: Vec<Node>,
+    /// From the leaves up.
+    levels: Vec<Level>,
 }
 
 impl Tree {
@@ -177,50 +221,35 @@ impl Tree {
         value: &[u8],
         pages: &mut Pages<impl FnMut(&[u8]) -> Result<(), E>>,
     ) -> Result<(), E> {
-        if !self.leaf.elements.is_empty() && !self.leaf.has_room(key.len() + value.len()) {
-            self.write_leaf(pages)?;
+        if self.leaf.is_full(key.len() + value.len()) {
+            let leaf = self.leaf.write(LEAF, pages)?;
+            self.add_child(0, leaf, pages)?;
         }
         let place = self.leaf.data.len() as u32;
         self.leaf.push([flags, place, key.len() as u32, value.len() as u32], key, value);
         Ok(())
     }
 
-    fn write_leaf<E>(
-        &mut self,
-        pages: &mut Pages<impl FnMut(&[u8]) -> Result<(), E>>,
-    ) -> Result<(), E> {
-        let page = self.leaf.write(LEAF, pages)?;
-        let first_key = std::mem::take(&mut self.leaf.first_key);
-        self.add_child(0, &first_key, page, pages)
-    }
-
     fn add_child<E>(
         &mut self,
-        level: usize,
-        key: &[u8],
-        page: u64,
+        height: usize,
+        child: Child,
         pages: &mut Pages<impl FnMut(&[u8]) -> Result<(), E>>,
     ) -> Result<(), E> {
-        if level == self.branches.len() {
-            self.branches.push(Node::default());
+        if height == self.levels.len() {
+            self.levels.push(Level::default());
         }
-        if self.branches[level].elements.len() >= 2 && !self.branches[level].has_room(key.len()) {
-            self.write_branch(level, pages)?;
+        let level = &mut self.levels[height];
+        let has_overflowed = HEADER_BYTES + level.bytes > PAGE_BYTES;
+        level.bytes += ELEMENT_BYTES + child.first_key.len();
+        level.children.push(child);
+        // Some children stay, because the next branch may be the last one of its level.
+        let count = level.children.len().saturating_sub(CHILDREN_MIN);
+        if !has_overflowed || count < CHILDREN_MIN {
+            return Ok(());
         }
-        let branch = &mut self.branches[level];
-        let place = branch.data.len() as u32;
-        branch.push([place, key.len() as u32, page as u32, (page >> 32) as u32], key, &[]);
-        Ok(())
-    }
-
-    fn write_branch<E>(
-        &mut self,
-        level: usize,
-        pages: &mut Pages<impl FnMut(&[u8]) -> Result<(), E>>,
-    ) -> Result<(), E> {
-        let page = self.branches[level].write(BRANCH, pages)?;
-        let first_key = std::mem::take(&mut self.branches[level].first_key);
-        self.add_child(level + 1, &first_key, page, pages)
+        let parent = level.write_parent(count, pages)?;
+        self.add_child(height + 1, parent, pages)
     }
 
     /// Writes what is left and returns the root.
@@ -228,15 +257,13 @@ impl Tree {
         mut self,
         pages: &mut Pages<impl FnMut(&[u8]) -> Result<(), E>>,
     ) -> Result<u64, E> {
-        self.write_leaf(pages)?;
-        for level in 0.. {
-            if let [[_, _, low, high]] = self.branches[level].elements[..]
-                && level + 1 == self.branches.len()
-            {
-                return Ok(u64::from(high) << 32 | u64::from(low));
-            }
-            self.write_branch(level, pages)?;
+        let (mut last, mut height) = (self.leaf.write(LEAF, pages)?, 0);
+        while height < self.levels.len() {
+            self.add_child(height, last, pages)?;
+            let level = &mut self.levels[height];
+            last = level.write_parent(level.children.len(), pages)?;
+            height += 1;
         }
-        unreachable!("each level has fewer pages than the one below")
+        Ok(last.page)
     }
 }
