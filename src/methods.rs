@@ -81,6 +81,16 @@ macro_rules! methods {
                 matches!(self, Self::Range | Self::Status | Self::Snapshot | Self::Activity)
             }
 
+            /// Whether it reads or changes keys, which a quarantined member must not do.
+            pub(crate) fn uses_keys(self) -> bool {
+                match self {
+                    // The leader renews leases.
+                    Self::LeaseKeepAlive => false,
+                    Self::Compact | Self::LeaseGrant | Self::LeaseRevoke | Self::LeaseLeases => true,
+                    method => method.rule() == Rule::Keys,
+                }
+            }
+
             /// Whether it is a stream.
             pub fn kind(self) -> Kind {
                 match self { $(Self::$variant => Kind::$kind,)* }

@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
-pub use castd_storage::auth::{Access, AuthState, Caller, Secret, User};
+pub use castd_storage::auth::{Access, AuthState, Caller, ORDERED_PERMISSIONS_MAX, Secret, User};
 
 use crate::shared::Clock;
 

@@ -61,7 +61,7 @@ groups:
         for: 0m
         labels: {severity: critical}
         annotations:
-          summary: 'The data of {{ $labels.instance }} differs from that of {{ $value }} other members.'
+          summary: 'The data of {{ $labels.instance }} differs from that of {{ $value }} other members. If they are a majority, it serves no keys.'
       - alert: CastdFewFileDescriptors
         expr: process_open_fds / process_max_fds > 0.8 and etcd_server_has_leader
         for: 5m

@@ -13,6 +13,8 @@ pub(crate) use output::{
 pub(crate) use parse::{parse, parse_go_duration, try_parse};
 pub(crate) use progress::Progress;
 pub(crate) use security::Security;
+#[cfg(test)]
+pub(crate) use syntax::find_subcommand;
 pub(crate) use syntax::{ignored_arguments, non_empty};
 
 use std::process::ExitCode;

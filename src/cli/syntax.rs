@@ -101,7 +101,7 @@ fn takes_next_word(path: &[&Command], flag: &OsStr) -> bool {
 }
 
 /// The subcommand with this name, or else the only one whose name begins with the word.
-fn find_subcommand<'a>(command: &'a Command, word: &OsStr) -> Option<&'a Command> {
+pub(crate) fn find_subcommand<'a>(command: &'a Command, word: &OsStr) -> Option<&'a Command> {
     command.find_subcommand(word).or_else(|| {
         let prefix = word.to_str()?;
         let mut found = command.get_subcommands().filter(|sub| sub.get_name().starts_with(prefix));

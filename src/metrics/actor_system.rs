@@ -1,5 +1,6 @@
 //! Metrics that are read from the actor system on each scrape.
 
+use castd_actors::mixed::checks_outer_ranges;
 use castd_actors::{ActorSystem, MailboxStats, RaftStatus, View};
 use castd_proto::etcdserverpb::AlarmType;
 use prometheus::core::{Collector, Desc};
@@ -28,6 +29,10 @@ const FAILED_READ_INDEXES: MetricDesc = MetricDesc::counter(
 const REFUSED_APPENDS: MetricDesc = MetricDesc::counter(
     "castd_raft_refused_appends_total",
     "Append messages rejected because too many entries wait for the disk and the store.",
+);
+const CHECKS_OUTER_RANGES: MetricDesc = MetricDesc::gauge(
+    "castd_checks_outer_ranges",
+    "1 if a transaction of etcd is refused when one of its ranges fails, as etcd 3.7 does.",
 );
 const COMMITTED: MetricDesc =
     MetricDesc::gauge("etcd_server_proposals_committed_total", "The last committed log index.");
@@ -186,6 +191,7 @@ fn store_metrics(view: &View) -> Vec<MetricFamily> {
     });
     vec![
         alarms.build(),
+        CHECKS_OUTER_RANGES.with_value(bool_value(checks_outer_ranges(view.cluster()))),
         DB_SIZE.with_value(view.reported_db_sizes().0 as f64),
         DB_IN_USE.with_value(view.reported_db_sizes().1 as f64),
         KEYS.with_value(view.keys() as f64),

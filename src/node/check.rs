@@ -5,15 +5,17 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use castd_actors::auth::AuthState;
 use castd_actors::etcd::{EtcdError, read_cluster, read_identity};
-use castd_actors::mixed::{EtcdRelease, Program};
+use castd_actors::mixed::{Difference, EtcdRelease, Program};
 use castd_actors::peer_transport::{Dialer, hash_answer, hash_request};
 use castd_actors::wal_writer::{self, WalError};
-use castd_actors::{Error, MemberInfo};
+use castd_actors::{Error, EtcdVersion, MemberInfo};
 use castd_proto::castdpb::answer::HashKv;
 use futures::future::{join_all, try_join_all};
 use rustix::fs::{Access, access, statvfs};
 
+use super::check_advice::{commands_to_split, operations_to_avoid};
 use super::migration::{MigrationError, check_no_kept_files, has_etcd_data};
 use super::options::server_options;
 use super::peers::{self, PeerError};
@@ -29,6 +31,8 @@ const HASH_TIMEOUT: Duration = Duration::from_secs(300);
 /// Members are asked again when they lag, or a compaction comes between their answers.
 const HASH_ATTEMPTS: usize = 4;
 const HASH_RETRY_INTERVAL: Duration = Duration::from_millis(500);
+/// Reading etcd's database can fail while etcd writes it.
+const READ_ATTEMPTS: usize = 10;
 /// Space for castd's log and its next checkpoints.
 const RESERVE_BYTES: u64 = 256 << 20;
 
@@ -62,6 +66,10 @@ enum Problem {
         "{name:?} runs etcd {release}, which applies some requests differently: update it to {update} or newer"
     )]
     Outdated { name: String, release: EtcdRelease, update: EtcdRelease },
+    #[error(
+        "authentication is enabled, and {name:?} runs etcd {release}, which checks fewer permissions in transactions: update it to {update} or newer"
+    )]
+    OutdatedForAuth { name: String, release: EtcdRelease, update: EtcdRelease },
     #[error("--force-new-cluster would remove all other members")]
     ForceNew,
     #[error("{0}")]
@@ -152,7 +160,7 @@ fn check_directory(config: &Config) -> Result<String, Problem> {
     }
     if has_etcd_data(&snap_dir)? {
         check_no_kept_files(&snap_dir, &wal_dir)?;
-        if read_cluster(&snap_dir, &wal_dir).is_ok_and(|(_, cluster)| !cluster.alarms.is_empty()) {
+        if stored_cluster(config).is_some_and(|cluster| !cluster.alarms.is_empty()) {
             return Err(Problem::Alarm);
         }
         Ok(format!("{dir} has etcd's data of member {:x}", read_identity(&wal_dir)?.member_id))
@@ -192,7 +200,9 @@ async fn check_cluster(config: &Config, dialer: &Dialer, report: &mut CheckRepor
     };
     let own_id = read_identity(&config.wal_dir()).ok().map(|identity| identity.member_id);
     let asking = cluster.members.iter().map(|member| peers::identify(cluster.id, member, options));
-    let (mut urls, mut is_member) = (Vec::new(), false);
+    let (mut urls, mut is_member, mut releases) = (Vec::new(), false, Vec::new());
+    let stored = stored_cluster(config);
+    let has_auth = stored.as_ref().is_some_and(|stored| stored.auth.is_enabled());
     for (member, found) in cluster.members.iter().zip(join_all(asking).await) {
         let is_advertised = |url: &Url| member.peer_urls.contains(&url.to_string());
         let is_own =
@@ -211,13 +221,34 @@ async fn check_cluster(config: &Config, dialer: &Dialer, report: &mut CheckRepor
             Err(error) => Err(error.into()),
             Ok((program, url)) => {
                 urls.push(url);
-                check_program(name, program, is_own)
+                if let Program::Etcd(release) = program
+                    && !is_own
+                    && !releases.contains(&release)
+                {
+                    releases.push(release);
+                }
+                check_program(name, program, is_own, has_auth)
             }
         };
         report.add("members", result);
     }
     if !is_member {
         report.add("members", Err::<&str, _>(Problem::NotAMember));
+    }
+    for advice in releases.iter().copied().flat_map(operations_to_avoid) {
+        report.add_line("note", "members", advice);
+    }
+    match &stored {
+        _ if releases.is_empty() => {}
+        Some(stored) => {
+            check_roles(&stored.auth, report);
+            note_upgrade_order(stored, &releases, report);
+        }
+        None => report.add_line(
+            "note",
+            "roles",
+            "not checked without etcd's database: run this check also at a member that runs etcd",
+        ),
     }
     if cluster.members.len() > 1 {
         let (learners, checkpoints) = (config.max_learners, config.lease_checkpoint);
@@ -233,6 +264,50 @@ async fn check_cluster(config: &Config, dialer: &Dialer, report: &mut CheckRepor
             check_hashes(&urls, Requests { response: HASH_TIMEOUT, ..options }).await,
         );
     }
+}
+
+/// The members, alarms and users in etcd's database, if the data directory has one.
+fn stored_cluster(config: &Config) -> Option<castd_actors::ClusterState> {
+    let mut attempts =
+        (0..READ_ATTEMPTS).map(|_| read_cluster(&config.snap_dir(), &config.wal_dir()));
+    attempts.find_map(Result::ok).map(|(_, cluster)| cluster)
+}
+
+/// Permissions decide nothing while authentication is disabled, so that is only a note.
+fn check_roles(auth: &AuthState, report: &mut CheckReport) {
+    for role in auth.ambiguous_roles() {
+        let commands = commands_to_split(auth, role).join("\n    ");
+        let text = format!(
+            "role {role:?} has over twelve permissions, and several for one key, so castd may apply a \
+             repeated grant differently from etcd. These commands make it safe:\n    {commands}"
+        );
+        match auth.is_enabled() {
+            true => report.add("roles", Err::<&str, _>(text)),
+            false => report.add_line("note", "roles", text),
+        }
+    }
+}
+
+/// The files of etcd do not have the peer rules, so castd applies the first entries by the cluster version.
+fn note_upgrade_order(
+    stored: &castd_actors::ClusterState,
+    releases: &[EtcdRelease],
+    report: &mut CheckReport,
+) {
+    if stored.is_at_least(EtcdVersion::V3_7) {
+        return;
+    }
+    let text = match releases.iter().any(|release| release.version == EtcdVersion::V3_7) {
+        true => {
+            "etcd 3.7 runs at a lower cluster version: finish that upgrade or downgrade before the swap \
+             (beside a castd, with 'castctl upgrade 3.7'). Otherwise, during the swap, send no transaction \
+             that writes and also reads a compacted, future or forbidden range"
+        }
+        false => {
+            "upgrade an etcd to 3.7 only while every castd runs, and then run 'castctl upgrade 3.7'"
+        }
+    };
+    report.add_line("note", "members", text);
 }
 
 /// Only a note, because a proxy or an address translation may be in front of a listener.
@@ -257,11 +332,21 @@ fn may_have_data_of(member: &MemberInfo, own_id: Option<u64>, config: &Config) -
     }
 }
 
-fn check_program(name: String, program: Program, is_own: bool) -> Result<String, Problem> {
+fn check_program(
+    name: String,
+    program: Program,
+    is_own: bool,
+    has_auth: bool,
+) -> Result<String, Problem> {
     if let Program::Etcd(release) = program
-        && let Some(update) = release.required_update().filter(|_| !is_own)
+        && !is_own
     {
-        return Err(Problem::Outdated { name, release, update });
+        if let Some(update) = release.fix_for(Difference::TxnPermissions).filter(|_| has_auth) {
+            return Err(Problem::OutdatedForAuth { name, release, update });
+        }
+        if let Some(update) = release.required_update() {
+            return Err(Problem::Outdated { name, release, update });
+        }
     }
     Ok(format!("{name:?} runs {program}"))
 }
@@ -269,10 +354,8 @@ fn check_program(name: String, program: Program, is_own: bool) -> Result<String,
 /// Asks this member's etcd for the members, or else its peers.
 async fn find_cluster(config: &Config, options: Requests<'_>) -> Result<RemoteCluster, Problem> {
     let cluster_id = read_identity(&config.wal_dir()).ok().map(|identity| identity.cluster_id);
-    // Reading the database can fail while etcd writes it.
-    let stored = read_cluster(&config.snap_dir(), &config.wal_dir())
-        .into_iter()
-        .flat_map(|(_, cluster)| cluster.members.into_values());
+    let stored =
+        stored_cluster(config).into_iter().flat_map(|cluster| cluster.members.into_values());
     let mut urls: Vec<Url> =
         stored.flat_map(|member| member.peer_urls).flat_map(|url| Url::parse(&url)).collect();
     let configured = config.initial_cluster.members().values().flatten();

@@ -18,13 +18,16 @@ use std::time::Instant;
 use castd_actors::EtcdVersion;
 use castd_actors::actor_system::{OpenError, create};
 use castd_actors::block_file::BlockFiles;
-use castd_actors::disk::{Disk, RealDisk};
 use castd_actors::etcd::{
     EtcdError, has_member, has_never_started, has_unused_database, read_member,
 };
 use castd_actors::wal_writer::WalOptions;
 use rustix::fs::{FlockOperation, flock};
 
+use super::exchange::{
+    FileError, beside, create_file, failed, list, move_files, remove, rename, resolve,
+};
+use super::in_place_export::{ExportError, InPlaceExport};
 use crate::os::sync_parent;
 
 /// Why the files of etcd cannot be replaced. Nothing has changed then.
@@ -57,6 +60,9 @@ pub enum MigrationError {
     /// A migration was interrupted, and cannot be completed with these settings.
     #[error("the migration in {0} was interrupted: start castd with the same flags as before")]
     Interrupted(PathBuf),
+    /// An export in place was interrupted, and is not completed.
+    #[error(transparent)]
+    Export(#[from] ExportError),
     /// A file operation failed.
     #[error("cannot take over the data of etcd: cannot {action} {path}: {source}")]
     Io {
@@ -69,7 +75,11 @@ pub enum MigrationError {
     },
 }
 
-const DISK: RealDisk = RealDisk { unsafe_no_fsync: false };
+impl From<FileError> for MigrationError {
+    fn from(FileError { action, path, source }: FileError) -> Self {
+        Self::Io { action, path, source }
+    }
+}
 
 /// While this file exists, etcd does not take a directory without its log for that of a new member.
 const GUARD: &str = "castd-migration.wal";
@@ -86,7 +96,7 @@ struct Directory {
 
 impl Directory {
     fn new(path: &Path, name: &str) -> Self {
-        let path = path.canonicalize().unwrap_or_else(|_| path.to_path_buf());
+        let path = resolve(path);
         Self {
             import: path.join(format!("{name}.import")),
             kept: path.join(format!("{name}.etcd")),
@@ -109,7 +119,7 @@ pub fn migrate(snap_dir: &Path, wal_dir: &Path) -> Result<(), MigrationError> {
     }
     if !has_etcd_data(snap_dir)? || has_never_started(snap_dir, wal_dir)? {
         tracing::info!(path = %database.display(), "ignoring the empty database of etcd");
-        return rename(&database, &snap_dir.join("db.etcd"));
+        return Ok(rename(&database, &snap_dir.join("db.etcd"))?);
     }
     check_no_kept_files(snap_dir, wal_dir)?;
     let started = Instant::now();
@@ -125,8 +135,9 @@ pub fn migrate(snap_dir: &Path, wal_dir: &Path) -> Result<(), MigrationError> {
     Ok(())
 }
 
-/// Completes or undoes an interrupted migration. Returns the lock of etcd's database, if there is one.
+/// Completes or undoes an interrupted migration or export. Returns the lock of etcd's database, if there is one.
 pub(super) fn recover(snap_dir: &Path, wal_dir: &Path) -> Result<Option<File>, MigrationError> {
+    InPlaceExport::new(snap_dir, wal_dir).recover()?;
     finish_renaming_directories(snap_dir, wal_dir)?;
     let (snap, wal) = (Directory::new(snap_dir, "snap"), Directory::new(wal_dir, "wal"));
     let lock = has_member(snap_dir).then(|| lock_database(snap_dir)).transpose()?;
@@ -148,8 +159,9 @@ pub(super) fn check_no_kept_files(snap_dir: &Path, wal_dir: &Path) -> Result<(),
 /// unused database, which does not count.
 ///
 /// # Errors
-/// When the directory has data of both, or a migration was interrupted.
+/// When the directory has data of both, or a migration or export was interrupted.
 pub(crate) fn has_etcd_data(snap_dir: &Path) -> Result<bool, MigrationError> {
+    InPlaceExport::check_complete(snap_dir)?;
     if snap_dir.join(READY).exists() {
         return Err(MigrationError::Interrupted(snap_dir.to_path_buf()));
     }
@@ -175,10 +187,9 @@ fn prepare(snap: &Directory, wal: &Directory) -> Result<(), MigrationError> {
     sync_parent(&snap.import).map_err(failed("sync", &snap.import))?;
     let member = read_member(&snap.path, &wal.path, EtcdVersion::V3_7, files)?;
     create(WalOptions::new(&wal.import), &snap.import, member)?;
-    let guard = wal.path.join(GUARD);
-    File::create(&guard).and_then(|_| sync_parent(&guard)).map_err(failed("create", &guard))?;
+    create_file(&wal.path.join(GUARD))?;
     move_files(&wal.path, &wal.kept, |name| name.ends_with(".wal") && name != GUARD)?;
-    rename(&snap.import, &snap.path.join(READY))
+    Ok(rename(&snap.import, &snap.path.join(READY))?)
 }
 
 /// Undoes steps 1 and 2, if they have begun.
@@ -190,7 +201,7 @@ fn undo(snap: &Directory, wal: &Directory) -> Result<(), MigrationError> {
     remove(&wal.kept, |path| fs::remove_dir(path))?;
     remove(&wal.path.join(GUARD), |path| fs::remove_file(path))?;
     remove(&wal.import, |path| fs::remove_dir_all(path))?;
-    remove(&snap.import, |path| fs::remove_dir_all(path))
+    Ok(remove(&snap.import, |path| fs::remove_dir_all(path))?)
 }
 
 /// Steps 4 and 5. Returns the directory that has etcd's database.
@@ -232,46 +243,6 @@ fn finish_renaming_directories(snap_dir: &Path, wal_dir: &Path) -> Result<(), Mi
     Ok(())
 }
 
-fn beside(dir: &Path, extension: &str) -> PathBuf {
-    let mut name = dir.components().as_path().as_os_str().to_owned();
-    name.push(extension);
-    name.into()
-}
-
-/// The wanted names in a directory, in order; none if it does not exist.
-fn list(dir: &Path, is_wanted: fn(&str) -> bool) -> Result<Vec<String>, MigrationError> {
-    let mut names = match DISK.list(dir) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
-        names => names.map_err(failed("read", dir))?,
-    };
-    names.retain(|name| is_wanted(name));
-    names.sort_unstable();
-    Ok(names)
-}
-
-/// Moves files durably, and replaces none. The outer directory always has the newest files of a log, so
-/// that etcd never finds a log without its end.
-fn move_files(from: &Path, to: &Path, is_wanted: fn(&str) -> bool) -> Result<(), MigrationError> {
-    let mut names = list(from, is_wanted)?;
-    if from.starts_with(to) {
-        names.reverse();
-    }
-    for name in names.iter().filter(|name| !to.join(name).exists()) {
-        DISK.create_dir(to).map_err(failed("create", to))?;
-        rename(&from.join(name), &to.join(name))?;
-        DISK.sync_dir(from).map_err(failed("sync", from))?;
-    }
-    Ok(())
-}
-
-/// Removes a file or directory durably, if it exists.
-fn remove(path: &Path, remove: fn(&Path) -> io::Result<()>) -> Result<(), MigrationError> {
-    match path.exists() {
-        true => remove(path).and_then(|()| sync_parent(path)).map_err(failed("remove", path)),
-        false => Ok(()),
-    }
-}
-
 /// Locks the database as etcd does while it runs.
 fn lock_database(snap_dir: &Path) -> Result<File, MigrationError> {
     let path = snap_dir.join("db");
@@ -279,16 +250,6 @@ fn lock_database(snap_dir: &Path) -> Result<File, MigrationError> {
     match flock(&file, FlockOperation::NonBlockingLockExclusive) {
         Ok(()) => Ok(file),
         Err(rustix::io::Errno::WOULDBLOCK) => Err(MigrationError::InUse(path)),
-        Err(error) => Err(failed("lock", &path)(error.into())),
+        Err(error) => Err(failed("lock", &path)(error.into()).into()),
     }
-}
-
-fn rename(from: &Path, to: &Path) -> Result<(), MigrationError> {
-    fs::rename(from, to).map_err(failed("rename", from))?;
-    sync_parent(to).map_err(failed("sync", to))
-}
-
-fn failed(action: &'static str, path: &Path) -> impl Fn(io::Error) -> MigrationError {
-    let path = path.to_path_buf();
-    move |source| MigrationError::Io { action, path: path.clone(), source }
 }

@@ -5,10 +5,13 @@
 
 mod bootstrap;
 mod check;
+mod check_advice;
 mod data_dir;
 mod descriptors;
 mod discovery;
 mod discovery_v2;
+mod exchange;
+mod in_place_export;
 mod memory;
 mod migration;
 mod options;
@@ -27,6 +30,9 @@ pub use bootstrap::restored_cluster;
 pub use check::{CheckReport, check};
 pub(crate) use data_dir::RESTORING;
 pub use data_dir::{DataDir, DataDirError};
+pub use exchange::FileError;
+pub use in_place_export::ExportError;
+pub(crate) use in_place_export::InPlaceExport;
 pub(crate) use migration::has_etcd_data;
 pub use migration::{MigrationError, migrate};
 pub use peers::PeerError;

@@ -156,7 +156,9 @@ pub async fn run(config: Config) -> Result<StopReason, RunError> {
     register_features(&registry, config.features.iter().copied())?;
     let peers = peer_config(&config, dialer, limit);
     let (actors, running) = start_actors(&config, &registry, peers, bootstrap)?;
-    let divergence = DivergenceMonitor::new(actors.clone(), &registry)?;
+    let divergence = DivergenceMonitor::new(actors.clone(), config.snap_dir(), &registry).await?;
+    // Exiting because of a known difference would cost the cluster a vote.
+    let check_hashes = check_hashes && !divergence.has_differed();
     let members = actors.view().cluster().members.len();
     options.max_connections =
         descriptors::max_connections(limit, members, config.quota_backend_bytes)
@@ -359,12 +361,13 @@ async fn serve_clients(
     actors: &ActorSystem,
     config: &Config,
     server: &ServerHandle,
-    divergence: DivergenceMonitor,
+    mut divergence: DivergenceMonitor,
     check_hashes: bool,
 ) -> Result<Infallible, RunError> {
     // Afterwards this member has applied what was committed before its start.
     publish_attributes(actors, config).await;
     actors.observe_cluster_version();
+    actors.update_peer_rules().await;
     // Replaying the log has restored tokens that had expired before the restart.
     actors.clear_tokens().await;
     if check_hashes {
@@ -395,6 +398,7 @@ async fn serve_clients(
         update_version,
         downgrades,
         divergence.run(),
+        actors.follow_etcd_peers(),
         check_hashes,
         check_compactions,
         expire_v2

@@ -1,6 +1,6 @@
 //! The Auth service: users, roles and logins.
 
-use castd_actors::auth::{AuthState, Secret, split_token};
+use castd_actors::auth::{AuthState, ORDERED_PERMISSIONS_MAX, Secret, split_token};
 use castd_actors::{Error, Outcome};
 use castd_proto::etcdserverpb::internal_raft_request::Op;
 use castd_proto::etcdserverpb::{
@@ -69,9 +69,17 @@ pub(crate) async fn role_grant_permission(
 ) -> ServiceResult<AuthRoleGrantPermissionResponse> {
     let (header, mut held) =
         read(&call, |auth| Ok(auth.role(&request.name).unwrap_or_default())).await?;
+    let has_etcd = call.services.actors.peers().oldest_etcd().is_some();
+    let is_order_known = !has_etcd || held.len() <= ORDERED_PERMISSIONS_MAX;
     let granted = request.perm.clone().unwrap_or_default();
     held.retain(|permission| permission.key == granted.key);
-    if held.iter().skip(1).any(|permission| permission.range_end == granted.range_end) {
+    // etcd changes only the first permission with the key in place.
+    let changed_in_place = usize::from(is_order_known || held.len() == 1);
+    if held
+        .iter()
+        .skip(changed_in_place)
+        .any(|permission| permission.range_end == granted.range_end)
+    {
         held.retain(|permission| permission.range_end == granted.range_end);
         if held.iter().all(|permission| *permission == granted) {
             // A revocation would deny the role's requests until the grant is applied.

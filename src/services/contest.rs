@@ -94,7 +94,7 @@ impl Entrant {
         let entering = tokio::spawn(Entry::make(task_call, range.clone(), lease, value));
         let mut entry = entering.await.map_err(|_| Error::Stopped)??;
         if !entry.leads {
-            let interruption = call.services.stream_interruption(false);
+            let interruption = call.services.stream_interruption(false, true);
             entry.header = tokio::select! {
                 header = entry.entrant.wait(call, &range, revision_of(entry.header)) => header?,
                 error = interruption => return Err(error.into()),

@@ -196,11 +196,16 @@ impl Services {
     }
 
     /// Resolves when a stream that starts now must end: with `Stopped` when the member shuts
-    /// down, and with `NoLeader` when the stream requires a leader and there has been none for
-    /// too long.
-    pub(crate) fn stream_interruption(&self, requires_leader: bool) -> BoxFuture<'static, Error> {
+    /// down, with `NoLeader` when the stream requires a leader and there has been none for
+    /// too long, and with `Quarantined` when it uses keys.
+    pub(crate) fn stream_interruption(
+        &self,
+        requires_leader: bool,
+        uses_keys: bool,
+    ) -> BoxFuture<'static, Error> {
         let mut phase = self.phase();
         let mut leader_losses = future_changes(&self.leader_losses);
+        let quarantine = self.actors.wait_for_quarantine();
         Box::pin(async move {
             let shutdown = phase.wait_for(|phase| *phase > Phase::Serving);
             let leader_loss = async {
@@ -212,6 +217,7 @@ impl Services {
             tokio::select! {
                 _ = shutdown => Error::Stopped,
                 () = leader_loss => Error::NoLeader,
+                () = quarantine, if uses_keys => Error::Quarantined,
             }
         })
     }

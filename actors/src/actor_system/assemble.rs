@@ -3,7 +3,7 @@
 //! [`assemble`] does not run them: in a member they run on threads and arbiters (see
 //! [`super::start`]), in the simulator in a loop that one seed determines.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -470,7 +470,7 @@ impl Assembler<'_> {
             tokens: self.tokens,
             apply_loop: self.mailboxes.apply_loop,
             highest_version: Published::new(None),
-            differing_peers: Published::new(BTreeSet::new()),
+            is_quarantined: Published::new(false),
             lease_ttl_min_s: lease_ttl_min_s(self.config.election),
             request_timeout: request_timeout(self.config.election),
         };

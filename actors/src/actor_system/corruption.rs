@@ -66,7 +66,7 @@ impl ActorSystem {
                       "remote-peer-compact-revision" = answer.compact_revision },
                     "found different compact revision values from remote peer"
                 ),
-                Ok(answer) if answer.hash != own.hash => {
+                Ok(answer) if own.contradicts(answer.hash, answer.compact_revision) => {
                     is_equal = false;
                     tracing::warn!(
                         { "remote-peer-id" = remote, "local-member-revision" = own.hash_revision,
@@ -93,12 +93,16 @@ impl ActorSystem {
         tracing::info!(?interval, "enabled corruption checking");
         loop {
             sleep(interval).await;
-            if self.raft_status().is_leader
+            if self.may_accuse_peers()
                 && let Err(error) = self.compare_newest_hashes(interval).await
             {
                 tracing::warn!(%error, "failed to check hash KV");
             }
         }
+    }
+
+    fn may_accuse_peers(&self) -> bool {
+        self.raft_status().is_leader && !self.is_quarantined()
     }
 
     async fn compare_newest_hashes(&self, timeout: Duration) -> Result<(), Error> {
@@ -126,7 +130,7 @@ impl ActorSystem {
         let mut checked = 0;
         loop {
             sleep(interval).await;
-            if !self.raft_status().is_leader {
+            if !self.may_accuse_peers() {
                 continue;
             }
             match self.compare_compactions(interval, &mut checked).await {
@@ -224,7 +228,7 @@ pub(super) fn difference(
     if answer.compact_revision > newest.1 {
         return Some("compact revision from follower must be less than or equal to leader's");
     }
-    let differs = answer.compact_revision == own.compact_revision && answer.hash != own.hash;
+    let differs = own.contradicts(answer.hash, answer.compact_revision);
     differs.then_some("same compact revision then hashes must match")
 }
 
@@ -276,6 +280,7 @@ mod tests {
         hash_revision: 20,
         revision: 25,
         is_comparable: true,
+        has_keys: true,
     };
 
     fn answer(hash: u32, compact_revision: i64, revision: i64) -> answer::HashKv {
@@ -295,6 +300,14 @@ mod tests {
         for (answer, is_corrupt) in cases {
             assert_eq!(difference(&OWN, (30, 12), &answer).is_some(), is_corrupt, "{answer:?}");
         }
+    }
+
+    #[test]
+    fn other_hash_of_an_emptied_store_is_no_difference() {
+        let emptied = HashKv { has_keys: false, ..OWN };
+        assert_eq!(difference(&emptied, (30, 12), &answer(8, 10, 25)), None);
+        let never_compacted = HashKv { compact_revision: -1, ..emptied };
+        assert!(difference(&never_compacted, (30, 12), &answer(8, -1, 25)).is_some());
     }
 
     #[test]

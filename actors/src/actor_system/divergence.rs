@@ -1,11 +1,11 @@
 //! Notices when this member's store differs from those of its peers, while one of them runs etcd.
 //!
 //! Unlike the checks in `corruption`, it is always on, runs on every member, and raises no alarm: a
-//! member on trial must not stop the others.
+//! member on trial must not stop the others. A member that differs from a majority quarantines itself.
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;
-use std::sync::Arc;
+use std::path::PathBuf;
 use std::time::Duration;
 
 use futures::future::join_all;
@@ -14,8 +14,9 @@ use tokio::time::{Instant, sleep};
 
 use super::corruption::difference;
 use super::handle::ActorSystem;
+use super::quarantine::Quarantine;
 use crate::cluster::quorum;
-use crate::shared::Error;
+use crate::shared::{Error, run_blocking};
 
 /// The pause between comparisons is a second for this many bytes of the store. etcd delays writes while
 /// it hashes, so a large store is compared less often.
@@ -25,7 +26,7 @@ const PAUSE_MAX: Duration = Duration::from_secs(3600);
 /// Time for a peer's hash, in addition to a multiple of the time of this member's.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 const ANSWER_FACTOR: u32 = 10;
-/// Pause before a difference is checked again: etcd's hash can differ in the middle of a compaction.
+/// Pause before a difference is checked again. Only a difference in both comparisons counts.
 const CONFIRMATION_DELAY: Duration = Duration::from_millis(500);
 
 /// The comparison with one peer.
@@ -39,31 +40,62 @@ struct Verdict {
 #[derive(Debug)]
 pub struct DivergenceMonitor {
     actors: ActorSystem,
+    snap_dir: PathBuf,
+    quarantine: Quarantine,
+    /// The peers whose store differed from this member's at their last comparison.
+    differing: BTreeSet<u64>,
     comparisons: IntCounter,
-    differing: IntGauge,
+    differing_gauge: IntGauge,
+    quarantined_gauge: IntGauge,
 }
 
 impl DivergenceMonitor {
-    /// Registers the metrics.
+    /// Registers the metrics, and continues the quarantine that `snap_dir` has.
     ///
     /// # Errors
     /// When a name is already registered.
-    pub fn new(actors: ActorSystem, registry: &Registry) -> Result<Self, prometheus::Error> {
+    pub async fn new(
+        actors: ActorSystem,
+        snap_dir: PathBuf,
+        registry: &Registry,
+    ) -> Result<Self, prometheus::Error> {
         let comparisons = IntCounter::new(
             "castd_peer_hash_comparisons_total",
             "Hashes that were compared with a peer while a member ran etcd.",
         )?;
-        let differing = IntGauge::new(
+        let differing_gauge = IntGauge::new(
             "castd_peers_diverged",
             "Peers whose store differed from this member's at the last comparison.",
         )?;
+        let quarantined_gauge = IntGauge::new(
+            "castd_quarantined",
+            "1 if this member serves no keys, because its store differs from that of a majority.",
+        )?;
         registry.register(Box::new(comparisons.clone()))?;
-        registry.register(Box::new(differing.clone()))?;
-        Ok(Self { actors, comparisons, differing })
+        registry.register(Box::new(differing_gauge.clone()))?;
+        registry.register(Box::new(quarantined_gauge.clone()))?;
+        let (stored, differing) = (Quarantine::read(&snap_dir), BTreeSet::new());
+        let quarantine = Quarantine::None;
+        let mut monitor = Self {
+            actors,
+            snap_dir,
+            quarantine,
+            differing,
+            comparisons,
+            differing_gauge,
+            quarantined_gauge,
+        };
+        monitor.enter(stored).await;
+        Ok(monitor)
+    }
+
+    /// Whether this member's store is known to have differed from that of a majority.
+    pub fn has_differed(&self) -> bool {
+        self.quarantine != Quarantine::None
     }
 
     /// Repeats [`Self::check`].
-    pub async fn run(self) -> Infallible {
+    pub async fn run(mut self) -> Infallible {
         loop {
             let pause = Duration::from_secs(self.actors.view().db_size() / BYTES_PER_PAUSE_SECOND);
             sleep(pause.clamp(PAUSE_MIN, PAUSE_MAX)).await;
@@ -72,10 +104,9 @@ impl DivergenceMonitor {
     }
 
     /// Compares this member's store with those of the connected peers.
-    pub async fn check(&self) {
+    pub async fn check(&mut self) {
         let peers = self.actors.peers();
-        let mut differing = BTreeSet::clone(&self.actors.differing_peers.get());
-        if peers.oldest_etcd().is_none() && differing.is_empty() {
+        if peers.oldest_etcd().is_none() && self.differing.is_empty() && !self.has_differed() {
             return;
         }
         let mut verdicts = self.compare(peers.active_since.keys().copied().collect()).await;
@@ -88,16 +119,62 @@ impl DivergenceMonitor {
         for &Verdict { peer, revision, differs } in &verdicts {
             let id = format!("{peer:x}");
             if differs {
-                differing.insert(peer);
+                self.differing.insert(peer);
                 tracing::error!({ "remote-peer-id" = id, revision }, "data differs from that of remote peer");
-            } else if differing.remove(&peer) || self.comparisons.get() == 0 {
+            } else if self.differing.remove(&peer) || self.comparisons.get() == 0 {
                 tracing::info!({ "remote-peer-id" = id, revision }, "data equals that of remote peer");
             }
         }
-        differing.retain(|peer| peers.programs.contains_key(peer));
-        self.differing.set(differing.len() as i64);
-        self.actors.differing_peers.set(Arc::new(differing));
+        self.enter(self.next_quarantine(&verdicts)).await;
+        self.store_quarantine().await;
+        self.differing.retain(|peer| peers.programs.contains_key(peer));
+        self.differing_gauge.set(self.differing.len() as i64);
         self.comparisons.inc_by(verdicts.len() as u64);
+    }
+
+    fn next_quarantine(&self, verdicts: &[Verdict]) -> Quarantine {
+        let voters = BTreeSet::from_iter(self.actors.view().cluster().conf_state().voters);
+        let of_voters = verdicts.iter().filter(|verdict| voters.contains(&verdict.peer));
+        let (differing, equal): (Vec<&Verdict>, _) = of_voters.partition(|verdict| verdict.differs);
+        let own_vote = usize::from(voters.contains(&self.actors.identity.member_id));
+        let majority = quorum(voters.len());
+        match self.quarantine {
+            Quarantine::None if differing.len() >= majority => Quarantine::Active,
+            _ if !equal.is_empty() && equal.len() + own_vote >= majority => Quarantine::None,
+            unchanged => unchanged,
+        }
+    }
+
+    async fn enter(&mut self, next: Quarantine) {
+        let previous = std::mem::replace(&mut self.quarantine, next);
+        let is_active = next == Quarantine::Active;
+        if is_active == (previous == Quarantine::Active) {
+            return;
+        }
+        if is_active {
+            let id = self.actors.identity.member_id;
+            tracing::error!(
+                "quarantined: the data of this member differs from that of a majority, so it serves no keys. \
+                 To replace it: stop it, run 'castctl member remove {id:x}' and 'castctl member add' at \
+                 another member, move its data and WAL directories away, and start it with \
+                 --initial-cluster-state=existing. To keep its data instead: stop it, and run \
+                 'castutl lift-quarantine'"
+            );
+        } else {
+            tracing::info!("the quarantine has ended: the data equals that of a majority");
+        }
+        self.actors.set_quarantined(is_active).await;
+        self.quarantined_gauge.set(i64::from(is_active));
+    }
+
+    /// After a failure, the next check tries again.
+    async fn store_quarantine(&self) {
+        let (state, dir) = (self.quarantine, self.snap_dir.clone());
+        let storing =
+            move |_| if Quarantine::read(&dir) == state { Ok(()) } else { state.write(&dir) };
+        if let Ok(Err(error)) = run_blocking(storing).await {
+            tracing::error!(%error, dir = %self.snap_dir.display(), "failed to store the quarantine");
+        }
     }
 
     /// Leaves out peers that do not answer, or were compacted at another revision.
@@ -117,21 +194,17 @@ impl DivergenceMonitor {
                 Ok(answer) if answer.revision > newest.0 => true,
                 Ok(answer) if asked == 0 && answer.revision != revision => return None,
                 Ok(answer) if difference(&own, newest, &answer).is_some() => true,
-                Ok(answer) if answer.compact_revision == own.compact_revision => false,
+                Ok(answer)
+                    if (answer.hash, answer.compact_revision)
+                        == (own.hash, own.compact_revision) =>
+                {
+                    false
+                }
                 Err(Error::FutureRevision) => true,
                 _ => return None,
             };
             Some(Verdict { peer, revision, differs })
         });
         verdicts.collect()
-    }
-}
-
-impl ActorSystem {
-    /// Whether this member's store differs from those of a majority of the voters.
-    pub fn differs_from_majority(&self) -> bool {
-        let (view, differing) = (self.view(), self.differing_peers.get());
-        let voters = || view.cluster().voters();
-        voters().filter(|voter| differing.contains(&voter.id)).count() >= quorum(voters().count())
     }
 }

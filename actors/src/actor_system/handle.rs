@@ -1,6 +1,6 @@
 //! The actor system's API for the network services.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -19,7 +19,7 @@ use crate::auth::{Caller, SimpleTokens};
 use crate::compactor::CompactorMessage;
 use crate::lease_manager::LeaseMessage;
 use crate::log_entry::{introduced_in, is_shallow, prepare_txn};
-use crate::mixed::{add_range_guards, check_proposal};
+use crate::mixed::add_range_guards;
 use crate::mvcc::{
     Applied, CommitNotice, HashKv, MvccMessage, Outcome, QueryReply, StoreCounters, View,
 };
@@ -70,8 +70,8 @@ pub struct ActorSystem {
     pub(super) apply_loop: Mailbox<ApplyMessage>,
     /// The highest cluster version since this process has caught up.
     pub(super) highest_version: Published<Option<EtcdVersion>>,
-    /// The peers whose store differed from this member's at the last comparison.
-    pub(super) differing_peers: Published<BTreeSet<u64>>,
+    /// Set by [`DivergenceMonitor`](super::DivergenceMonitor).
+    pub(super) is_quarantined: Published<bool>,
     pub(super) lease_ttl_min_s: i64,
     pub(super) request_timeout: Duration,
 }
@@ -178,7 +178,10 @@ impl ActorSystem {
         {
             return Err(Error::NotCapable);
         }
-        self.check_peers_can_apply(caller, &op)?;
+        // The most frequent write is the same in every version.
+        if !matches!(op, Op::Put(_)) {
+            self.check_peers_can_apply(caller, &op).await?;
+        }
         let mut has_guard = false;
         let op = match op {
             Op::LeaseGrant(mut grant) => {
@@ -199,18 +202,6 @@ impl ActorSystem {
             response.responses.pop();
         }
         Ok(applied)
-    }
-
-    fn check_peers_can_apply(&self, caller: &Caller, op: &Op) -> Result<(), Error> {
-        // The most frequent write is the same in every version.
-        if matches!(op, Op::Put(_)) {
-            return Ok(());
-        }
-        let (view, peers) = (self.view(), self.peer_status.get());
-        let mut others = view.cluster().members.keys().filter(|id| **id != self.identity.member_id);
-        others.try_for_each(|id| {
-            check_proposal(op, caller, view.cluster(), peers.programs.get(id).copied())
-        })
     }
 
     /// Waits until [`ActorSystem::view`] has everything that was committed at the time of

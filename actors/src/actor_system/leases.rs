@@ -188,7 +188,7 @@ impl ActorSystem {
         self.ask_mvcc(|reply| MvccMessage::CheckLeases { renewed, access, reply }).await?
     }
 
-    async fn lease_keys(&self, id: i64) -> Result<Option<LeaseKeys>, Error> {
+    pub(super) async fn lease_keys(&self, id: i64) -> Result<Option<LeaseKeys>, Error> {
         self.ask_mvcc(|reply| MvccMessage::LeaseKeys { id, reply }).await
     }
 

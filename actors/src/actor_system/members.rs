@@ -221,8 +221,20 @@ impl ActorSystem {
     /// Changes a member's peer URLs.
     ///
     /// # Errors
-    /// [`Error::MemberNotFound`], [`Error::PeerUrlExists`], or those of the proposal.
+    /// [`Error::MemberNotFound`], [`Error::PeerUrlExists`], [`Error::LearnerUpdateUnsafe`], or those of
+    /// the proposal.
     pub async fn update_member(&self, id: u64, peer_urls: Vec<String>) -> Result<(), Error> {
+        self.read_index().await?;
+        let view = self.view();
+        // Also for the id 0, whose entry would end a member that runs an earlier castd.
+        if !view.cluster().members.contains_key(&id) {
+            return Err(Error::MemberNotFound);
+        }
+        self.peers()
+            .programs
+            .values()
+            .try_for_each(|peer| mixed::check_update(id, view.cluster(), *peer))?;
+        drop(view);
         self.change_members(&MemberChange::Update { id, peer_urls }).await
     }
 

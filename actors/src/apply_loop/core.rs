@@ -4,17 +4,14 @@ use std::sync::Arc;
 
 use castd_proto::etcdserverpb::alarm_request::AlarmAction;
 use castd_proto::etcdserverpb::internal_raft_request::Op;
-use castd_proto::etcdserverpb::request_op::Request as TxnOp;
-use castd_proto::etcdserverpb::{
-    AlarmMember, AlarmRequest, AlarmResponse, AlarmType, RequestOp, TxnRequest,
-};
+use castd_proto::etcdserverpb::{AlarmMember, AlarmRequest, AlarmResponse, AlarmType};
 use raft::eraftpb::{ConfChange, Entry, EntryType};
 
 use super::{Committed, CommittedEntry, auth, membership};
 use crate::auth::{Access, Caller, TokenChange};
 use crate::cluster::ClusterState;
-use crate::log_entry::{Rules, decode_request};
-use crate::mixed::remove_outer_ranges;
+use crate::log_entry::{Rules, decode_request, has_put};
+use crate::mixed::{PeerRules, remove_outer_ranges};
 use crate::mvcc::{ApplyBatch, Operation, OperationKind, OperationName, Outcome};
 use crate::shared::{Error, InjectedFault, is_injected};
 
@@ -116,6 +113,10 @@ impl ApplyCore {
                 remove_outer_ranges(txn, &self.cluster);
             }
         }
+        if let Some(peer_rules) = PeerRules::from_op(&op).filter(|_| rules == Rules::Castd) {
+            tracing::info!(index, ?peer_rules, "set the rules for members that run etcd");
+            Arc::make_mut(&mut self.cluster).set_peer_rules(peer_rules);
+        }
         let name = operation_name(&op);
         // The default does not allocate, and most entries have it.
         let username = match header.username.is_empty() {
@@ -208,7 +209,7 @@ impl ApplyCore {
 
     /// The error of an active alarm that forbids the operation.
     fn check_alarms(&self, op: &Op) -> Option<Error> {
-        if self.cluster.has_alarm(AlarmType::Corrupt) && touches_keys(op) {
+        if self.cluster.enforces_alarm(AlarmType::Corrupt) && touches_keys(op) {
             return Some(Error::Corrupt);
         }
         let grows_store = match op {
@@ -216,7 +217,7 @@ impl ApplyCore {
             Op::Txn(txn) => has_put(txn),
             _ => false,
         };
-        (grows_store && self.cluster.has_alarm(AlarmType::Nospace)).then_some(Error::NoSpace)
+        (grows_store && self.cluster.enforces_alarm(AlarmType::Nospace)).then_some(Error::NoSpace)
     }
 
     fn alarm(&mut self, request: &AlarmRequest) -> AlarmResponse {
@@ -238,11 +239,11 @@ impl ApplyCore {
             }
             AlarmAction::Activate if kind == AlarmType::None as i32 => response(Vec::new()),
             AlarmAction::Activate => {
-                Arc::make_mut(&mut self.cluster).alarms.insert(alarm);
+                Arc::make_mut(&mut self.cluster).set_alarm(alarm, true);
                 response(vec![alarm])
             }
             AlarmAction::Deactivate => {
-                let gone = Arc::make_mut(&mut self.cluster).alarms.remove(&alarm);
+                let gone = Arc::make_mut(&mut self.cluster).set_alarm(alarm, false);
                 response(gone.then_some(alarm).into_iter().collect())
             }
         }
@@ -297,22 +298,13 @@ fn touches_keys(op: &Op) -> bool {
     )
 }
 
-/// Whether any branch of a transaction has a put.
-fn has_put(txn: &TxnRequest) -> bool {
-    let is_put = |op: &RequestOp| match &op.request {
-        Some(TxnOp::RequestPut(_)) => true,
-        Some(TxnOp::RequestTxn(inner)) => has_put(inner),
-        _ => false,
-    };
-    txn.success.iter().chain(&txn.failure).any(is_put)
-}
-
 #[cfg(test)]
 mod tests {
+    use castd_proto::etcdserverpb::request_op::Request as TxnOp;
     use castd_proto::etcdserverpb::{
         AuthEnableRequest, AuthRoleAddRequest, AuthUserAddRequest, AuthUserGrantRoleRequest,
         ClusterMemberAttrSetRequest, DeleteRangeRequest, InternalAuthenticateRequest,
-        MemberAttributes, PutRequest, RequestHeader,
+        MemberAttributes, PutRequest, RequestHeader, RequestOp, TxnRequest,
     };
     use prost::Message;
     use raft::eraftpb::ConfChangeType;
@@ -373,6 +365,31 @@ mod tests {
         assert!(matches!(kinds[2], OperationKind::DeleteRange(_)));
         assert!(matches!(kinds[3], OperationKind::Decided(Err(Error::NoSpace))));
         assert!(matches!(kinds[5], OperationKind::Put(_)));
+    }
+
+    #[test]
+    fn outer_range_of_etcd_is_checked_only_after_the_entry_with_that_rule() {
+        let version = Some("3.6.0".to_owned());
+        let mut core = ApplyCore::new(ClusterState { version, ..ClusterState::default() });
+        let range = RequestOp { request: Some(TxnOp::RequestRange(Default::default())) };
+        let txn = || Op::Txn(TxnRequest { success: vec![range.clone()], ..Default::default() });
+        let rules = PeerRules { checks_outer_ranges: true, is_beside_3_5: false };
+        let mut of_castd = entry(4, rules.to_op());
+        let header = RequestHeader { proposer: 7, ..RequestHeader::default() };
+        of_castd.entry.data = encode_request(&header, rules.to_op());
+        let entries = vec![
+            entry(1, txn()),
+            entry(2, rules.to_op()),
+            entry(3, txn()),
+            of_castd,
+            entry(5, txn()),
+        ];
+        let plan = core.plan(vec![Committed { entries }]).unwrap().unwrap();
+        let ranges = plan.batch.operations.iter().filter_map(|operation| match &operation.kind {
+            OperationKind::Txn(txn) => Some(txn.success.len()),
+            _ => None,
+        });
+        assert_eq!(Vec::from_iter(ranges), [0, 0, 1]);
     }
 
     #[test]

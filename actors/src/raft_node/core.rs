@@ -22,6 +22,7 @@ use super::messages::{
     Propose, ProposeMembers, RaftCompletion, RaftInbound, RaftMessage, SnapshotHold,
 };
 use super::proposals::{Expired, Proposals};
+use super::quarantine::Quarantine;
 use super::read_index::ReadRequests;
 use super::settings::RaftSettings;
 use super::snapshots::Snapshots;
@@ -46,6 +47,7 @@ pub struct RaftCore<S = ReceivedSnapshot> {
     connected_since: BTreeMap<u64, u64>,
     elections: Elections,
     disk_watchdog: DiskWatchdog,
+    quarantine: Option<Quarantine>,
     proposals: Proposals,
     reads: ReadRequests,
     snapshots: Snapshots<S>,
@@ -109,6 +111,7 @@ impl<S> RaftCore<S> {
             connected_since: BTreeMap::new(),
             elections: Elections::new(&settings),
             disk_watchdog: DiskWatchdog::default(),
+            quarantine: None,
             proposals: Proposals::new(settings.member_id),
             reads: ReadRequests::new(settings.member_id, settings.run, settings.read_retry_ticks),
             snapshots: Snapshots::default(),
@@ -142,6 +145,9 @@ impl<S> RaftCore<S> {
                 RaftMessage::TransferLeader { to, reply } => {
                     let (node, connected_since) = (&mut self.node, &self.connected_since);
                     self.elections.transfer(node, connected_since, to, reply, self.now);
+                }
+                RaftMessage::SetQuarantined(is_quarantined) => {
+                    self.quarantine = is_quarantined.then(|| Quarantine::new(self.now));
                 }
                 RaftMessage::Progress { reply } => {
                     // The client may be gone; ignore the error.
@@ -255,6 +261,9 @@ impl<S> RaftCore<S> {
         self.now += 1;
         self.flow_control.tick();
         self.watch_disk();
+        if let Some(quarantine) = &mut self.quarantine {
+            quarantine.tick(&mut self.node, &self.connected_since, self.now);
+        }
         self.snapshots.report_failures(&mut self.node, self.now);
         self.elections.advance_first(&mut self.node.raft, &self.connected_since);
         let can_campaign = self.can_campaign();
@@ -296,8 +305,19 @@ impl<S> RaftCore<S> {
         self.update_status(effects);
         self.elections.answer_transfers(&self.node.raft, self.now);
         coalesce(&mut self.outgoing);
+        if self.quarantine.is_some() {
+            self.withhold_snapshots();
+        }
         self.snapshots.record_sent(&self.outgoing);
         effects.messages.append(&mut self.outgoing);
+    }
+
+    fn withhold_snapshots(&mut self) {
+        let is_snapshot = |message: &mut Message| message.msg_type() == MessageType::MsgSnapshot;
+        for Message { to, .. } in self.outgoing.extract_if(.., is_snapshot) {
+            tracing::warn!(to = format!("{to:x}"), "quarantined: not sending a snapshot");
+            self.snapshots.finish_send(&mut self.node, to, false, self.now);
+        }
     }
 
     /// Takes raft's readies as far as the append window allows; false if there was none.
@@ -479,14 +499,19 @@ impl<S> RaftCore<S> {
         self.elections.must_campaign |= is_only_voter(&self.node.raft);
     }
 
-    /// Whether this member may campaign: not while its disk stalls, and not while raft would
-    /// panic. It does when a snapshot is being installed, and when the only voter, which wins at
-    /// once, has not stored its whole log.
+    /// Whether this member may campaign: not while its disk stalls, only late if it is quarantined,
+    /// and not while raft would panic. Raft panics when a snapshot is being installed, and when the
+    /// only voter, which wins at once, has not stored its whole log.
     fn can_campaign(&self) -> bool {
         let log = &self.node.raft.raft_log;
         let is_unsaved = is_only_voter(&self.node.raft) && log.persisted < log.last_index();
         let is_stalled = self.disk_lag() >= self.settings.election_ticks as u64;
-        !is_unsaved && !self.snapshots.is_busy() && !is_stalled
+        let may_campaign =
+            |quarantine: &Quarantine| quarantine.may_campaign(&self.node.raft, self.now);
+        !is_unsaved
+            && !self.snapshots.is_busy()
+            && !is_stalled
+            && self.quarantine.as_ref().is_none_or(may_campaign)
     }
 
     /// Ticks since the oldest append that is not durable was sent.

@@ -1,7 +1,7 @@
 //! Elections and leadership transfers.
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use raft::eraftpb::Message;
 use raft::{Raft, RawNode, StateRole};
@@ -246,13 +246,18 @@ pub(super) fn best_successor(
     raft: &Raft<LogStore>,
     connected_since: &BTreeMap<u64, u64>,
 ) -> Option<u64> {
+    successors(raft, connected_since).first().copied()
+}
+
+/// The other voters that are reachable, the most up-to-date first.
+pub(super) fn successors(raft: &Raft<LogStore>, connected_since: &BTreeMap<u64, u64>) -> Vec<u64> {
     let others = voters(raft).into_iter().filter(|id| *id != raft.id);
     let reachable = others.filter_map(|id| {
         let progress = raft.prs().get(id)?;
         let is_reachable = progress.recent_active || connected_since.contains_key(&id);
-        is_reachable.then_some((progress.recent_active, progress.matched, Reverse(id)))
+        is_reachable.then_some((Reverse((progress.recent_active, progress.matched)), id))
     });
-    reachable.max().map(|(_, _, id)| id.0)
+    BTreeSet::from_iter(reachable).into_iter().map(|(_, id)| id).collect()
 }
 
 /// Steps down if this leader was removed or has no vote any more: raft leaves that to its

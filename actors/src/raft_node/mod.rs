@@ -8,8 +8,8 @@
 //! until there is room again.
 //!
 //! [`RaftCore`] connects raft-rs with smaller state machines, each in a file of its own:
-//! `elections`, `disk_watchdog`, `proposals`, `read_index`, `snapshots`, `membership` and
-//! `flow_control`.
+//! `elections`, `disk_watchdog`, `quarantine`, `proposals`, `read_index`, `snapshots`,
+//! `membership` and `flow_control`.
 
 mod actor;
 mod coalesce;
@@ -24,6 +24,7 @@ mod membership;
 mod messages;
 mod metrics;
 mod proposals;
+mod quarantine;
 mod read_index;
 mod settings;
 #[cfg(test)]

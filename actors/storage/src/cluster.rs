@@ -7,9 +7,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use castd_proto::etcdserverpb::{AlarmType, V2Request};
+use raft::eraftpb::ConfState;
 use sha1::{Digest, Sha1};
 
 use crate::auth::AuthState;
+use crate::mixed::PeerRules;
 use crate::v2::{Event, V2Error, V2Store};
 use crate::{Error, EtcdVersion};
 
@@ -24,7 +26,7 @@ pub struct MemberInfo {
     pub peer_urls: Vec<String>,
     /// Its URLs for clients; empty until it has started once.
     pub client_urls: Vec<String>,
-    /// Whether it is a learner, which has no vote.
+    /// Whether it is listed as a learner, which has no vote. See also [`ClusterState::unlisted_learners`].
     pub is_learner: bool,
 }
 
@@ -101,6 +103,13 @@ pub struct ClusterState {
     pub v2: SeparatelyEncoded<Arc<V2Store>>,
     /// The target of the downgrade in progress.
     pub downgrade: SeparatelyEncoded<Option<EtcdVersion>>,
+    /// Learners whose flag a `member update` of an older etcd has cleared. As in etcd, they have no vote,
+    /// cannot be promoted, and do not count against the limit of learners.
+    pub unlisted_learners: SeparatelyEncoded<BTreeSet<u64>>,
+    /// The rules that follow the programs of the members.
+    pub peer_rules: SeparatelyEncoded<PeerRules>,
+    /// Types of alarms that are listed, but forbid nothing; see [`PeerRules::is_beside_3_5`].
+    pub lifted_alarms: SeparatelyEncoded<BTreeSet<i32>>,
 }
 
 /// A part of the state that is not encoded with the rest.
@@ -134,11 +143,36 @@ impl<'de, C, T: Default> bincode::BorrowDecode<'de, C> for SeparatelyEncoded<T> 
 
 impl ClusterState {
     /// The members as a raft configuration.
-    pub fn conf_state(&self) -> raft::eraftpb::ConfState {
+    pub fn conf_state(&self) -> ConfState {
         let (learners, voters): (Vec<_>, Vec<_>) =
-            self.members.values().partition(|member| member.is_learner);
+            self.members.values().partition(|member| !self.has_vote(member));
         let ids = |members: Vec<&MemberInfo>| members.iter().map(|m| m.id).collect::<Vec<u64>>();
         (ids(voters), ids(learners)).into()
+    }
+
+    fn has_vote(&self, member: &MemberInfo) -> bool {
+        !member.is_learner && !self.unlisted_learners.0.contains(&member.id)
+    }
+
+    /// Whether raft's configuration has exactly these members.
+    pub(crate) fn has_members_of(&self, raft: &ConfState) -> bool {
+        BTreeSet::from_iter(raft.voters.iter().chain(&raft.learners))
+            .into_iter()
+            .eq(self.members.keys())
+    }
+
+    /// Takes the vote from the members that are learners in raft's configuration, but not in the list.
+    pub(crate) fn follow_raft(&mut self, raft: &ConfState) {
+        let is_unlisted = |id: &u64| self.members.get(id).is_some_and(|member| !member.is_learner);
+        self.unlisted_learners.0 = raft.learners.iter().copied().filter(is_unlisted).collect();
+    }
+
+    /// Clears the flag of a learner, which still has no vote. Does nothing for other ids.
+    pub(crate) fn unlist_learner(&mut self, id: u64) {
+        if let Some(member) = self.members.get_mut(&id).filter(|member| member.is_learner) {
+            member.is_learner = false;
+            self.unlisted_learners.0.insert(id);
+        }
     }
 
     /// Whether all members have at least this version.
@@ -156,9 +190,35 @@ impl ClusterState {
         self.alarms.iter().any(|(kind, _)| *kind == alarm as i32)
     }
 
+    /// Whether the alarm is active, and forbids writes.
+    pub fn enforces_alarm(&self, alarm: AlarmType) -> bool {
+        self.has_alarm(alarm) && !self.lifted_alarms.0.contains(&(alarm as i32))
+    }
+
+    /// Raises or disarms an alarm. Returns whether that was a change.
+    pub fn set_alarm(&mut self, alarm: Alarm, is_active: bool) -> bool {
+        let is_changed =
+            if is_active { self.alarms.insert(alarm) } else { self.alarms.remove(&alarm) };
+        let of_type = self.alarms.iter().filter(|(kind, _)| *kind == alarm.0).count();
+        let is_first_or_last = is_changed && of_type == usize::from(is_active);
+        if is_first_or_last && self.peer_rules.0.is_beside_3_5 {
+            let kinds = self.alarms.iter().map(|(kind, _)| *kind);
+            self.lifted_alarms.0 = kinds.filter(|kind| *kind != alarm.0).collect();
+        }
+        is_changed
+    }
+
+    /// Applies later entries by these rules.
+    pub fn set_peer_rules(&mut self, rules: PeerRules) {
+        self.peer_rules.0 = rules;
+        if !rules.is_beside_3_5 {
+            self.lifted_alarms.0.clear();
+        }
+    }
+
     /// The members with a vote.
     pub fn voters(&self) -> impl Iterator<Item = &MemberInfo> {
-        self.members.values().filter(|member| !member.is_learner)
+        self.members.values().filter(|member| self.has_vote(member))
     }
 
     /// The keys of the v2 API. Before the first request they are an empty store, whose index has counted
@@ -180,6 +240,9 @@ impl ClusterState {
     pub fn apply_v2(&mut self, request: &V2Request) -> Result<Option<Arc<Event>>, V2Error> {
         if !self.v2.0.is_used() {
             self.v2.0 = self.v2_store();
+        }
+        if self.peer_rules.0.is_beside_3_5 {
+            self.v2.0.check_as_3_5(request)?;
         }
         Arc::make_mut(&mut self.v2.0).apply(request)
     }
@@ -263,6 +326,7 @@ impl ClusterState {
             return Err(Error::MemberNotEnoughStarted);
         }
         self.members.remove(&id);
+        self.unlisted_learners.0.remove(&id);
         self.removed.insert(id);
         Ok(())
     }

@@ -96,6 +96,10 @@ errors! {
     TimeoutLeaderTransfer, Unknown, "etcdserver: request timed out, leader transfer took too long";
     Unhealthy, Unavailable, "etcdserver: unhealthy cluster";
     Corrupt, DataLoss, "etcdserver: corrupt cluster";
+    // Not in etcd.
+    Quarantined, Unavailable, "castd: this member is quarantined: its data differs from that of a majority";
+    // Not in etcd.
+    LearnerUpdateUnsafe, FailedPrecondition, "castd: a member runs an etcd before 3.5.31 or 3.6.12, which would clear the learner's flag: promote the learner first, or remove it and add it again";
     RootUserNotExist, FailedPrecondition, "etcdserver: root user does not exist";
     RootRoleNotExist, FailedPrecondition, "etcdserver: root user does not have root role";
     UserExists, FailedPrecondition, "etcdserver: user name already exists";

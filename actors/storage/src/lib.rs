@@ -31,6 +31,7 @@ pub mod etcd;
 mod format1;
 mod injected_faults;
 pub mod log_entry;
+mod marks;
 pub mod mixed;
 pub mod mvcc;
 mod revision;

@@ -73,6 +73,16 @@ fn replace_inverted_ranges(txn: &mut TxnRequest) {
     }
 }
 
+/// Whether any branch of a transaction has a put.
+pub fn has_put(txn: &TxnRequest) -> bool {
+    let is_put = |op: &RequestOp| match &op.request {
+        Some(Request::RequestPut(_)) => true,
+        Some(Request::RequestTxn(inner)) => has_put(inner),
+        _ => false,
+    };
+    txn.success.iter().chain(&txn.failure).any(is_put)
+}
+
 /// Whether a branch has a put that `matches`, of a key that an earlier deletion without an end has
 /// removed. The check for duplicate keys does not cover such deletions.
 pub fn puts_deleted_key(ops: &[RequestOp], matches: fn(&PutRequest) -> bool) -> bool {

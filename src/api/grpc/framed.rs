@@ -62,7 +62,8 @@ where
     Fut: Future<Output = Result<S, ServiceError>>,
 {
     let mut recorder = CallRecorder::start(&services.observer, method, request.headers());
-    let interruption = services.stream_interruption(requires_leader(request.headers()));
+    let interruption =
+        services.stream_interruption(requires_leader(request.headers()), method.uses_keys());
     match open(services, Arc::clone(&recorder.record), request, function).await {
         Ok(responses) => {
             recorder.record.enter(Stage::Send);

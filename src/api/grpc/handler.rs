@@ -229,11 +229,11 @@ impl<F> StreamCall<F> {
         let requires_leader = requires_leader(request.metadata().as_ref());
         let admitted = self.0.admit(request.metadata());
         let mut recorder = self.0.recorder.take();
-        let rule = self.0.method.rule();
+        let (rule, uses_keys) = (self.0.method.rule(), self.0.method.uses_keys());
         Box::pin(async move {
             let opening = async {
                 let (call, function) = admitted?;
-                let interruption = call.services.stream_interruption(requires_leader);
+                let interruption = call.services.stream_interruption(requires_leader, uses_keys);
                 let call = call.authorize(rule).await.map_err(ServiceError::from)?;
                 call.record.enter(Stage::Handler);
                 Ok::<_, Status>((function(call, request.into_inner()).await?, interruption))

@@ -49,7 +49,7 @@ impl<'a> Known<'a> {
 /// Checks whether this member may serve a request.
 ///
 /// # Errors
-/// `NotSupportedForLearner`, `InvalidClientApiVersion`, `NoLeader`.
+/// `NotSupportedForLearner`, `Quarantined`, `InvalidClientApiVersion`, `NoLeader`.
 pub(super) fn admit(
     services: Arc<Services>,
     record: Arc<CallRecord>,
@@ -61,6 +61,9 @@ pub(super) fn admit(
     let is_learner = raft.is_learner && services.actors.is_learner();
     if is_learner && !method.is_for_learners() {
         return Err(Error::NotSupportedForLearner);
+    }
+    if method.uses_keys() && services.actors.is_quarantined() {
+        return Err(Error::Quarantined);
     }
     let known = Known::of(headers);
     let version = match known.version {

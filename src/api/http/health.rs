@@ -58,6 +58,10 @@ async fn check(
             return Err(format!("ALARM {name}"));
         }
     }
+    // kubeadm's liveness probe is serializable, and a restart would not help.
+    if !serializable && actors.is_quarantined() {
+        return Err("QUARANTINED".to_owned());
+    }
     if !serializable && actors.raft_status().leader == 0 {
         return Err("RAFT NO LEADER".to_owned());
     }

@@ -42,7 +42,7 @@ impl Check {
                 if alarms.any(|(alarm, _)| *alarm == corrupt) {
                     return Err("alarm activated: CORRUPT".to_owned());
                 }
-                if services.actors.differs_from_majority() {
+                if services.actors.is_quarantined() {
                     return Err("data differs from that of a majority of the members".to_owned());
                 }
                 Ok(())

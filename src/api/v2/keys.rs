@@ -50,7 +50,9 @@ impl KeysError {
 impl From<V2Error> for KeysError {
     fn from(error: V2Error) -> Self {
         let cause = match error.code {
-            ErrorCode::CompareFailed | ErrorCode::EventCleared => error.cause,
+            ErrorCode::CompareFailed | ErrorCode::EventCleared | ErrorCode::RaftInternal => {
+                error.cause
+            }
             _ => json::client_path(&error.cause).to_owned(),
         };
         Self { code: error.code as u16, cause, index: error.index }
@@ -102,6 +104,9 @@ pub(super) async fn serve(call: &Call) -> Response {
 }
 
 async fn respond(call: &Call) -> Result<Response, KeysError> {
+    if call.services.actors.is_quarantined() {
+        return Err(Error::Quarantined.into());
+    }
     let options = Options::read(call)?;
     let is_read = matches!(call.parts.method, Method::GET | Method::HEAD);
     if !auth::may_use_key(call, &options.requested, options.is_recursive, is_read).await {
@@ -223,7 +228,7 @@ fn watch(call: &Call, options: &Options) -> Result<Response, KeysError> {
     let watch = Watch {
         services: Arc::clone(services),
         store: receiver,
-        stopped: services.stream_interruption(false),
+        stopped: services.stream_interruption(false, true),
         path,
         is_recursive: options.is_recursive,
         is_stream: options.is_stream,

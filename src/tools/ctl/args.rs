@@ -245,6 +245,7 @@ pub(super) enum Command {
         command: Auth,
     },
     /// Manage users.
+    #[command(alias = "u")]
     User {
         #[command(subcommand)]
         command: User,
@@ -731,4 +732,12 @@ pub(super) struct CheckOptions {
 #[test]
 fn definition_is_valid() {
     <Cli as clap::CommandFactory>::command().debug_assert();
+}
+
+#[cfg(test)]
+#[test]
+fn released_abbreviations_keep_their_meaning() {
+    crate::tools::abbreviations_tests::check_castctl(&<Cli as clap::CommandFactory>::command());
+    let parsed = crate::cli::try_parse::<Cli>(["castctl", "u", "l"].map(Into::into)).unwrap();
+    assert!(format!("{parsed:?}").contains("User { command: List }"), "{parsed:?}");
 }

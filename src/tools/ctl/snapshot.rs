@@ -4,7 +4,8 @@ use std::fs::{self, File};
 use std::io::Write;
 use std::path::{Path, PathBuf};
 
-use castd_proto::etcdserverpb::SnapshotRequest;
+use castd_actors::Error;
+use castd_proto::etcdserverpb::{SnapshotRequest, StatusRequest};
 
 use super::Context;
 use super::args::Global;
@@ -34,11 +35,20 @@ pub(super) async fn snapshot(global: &Global, args: &[PathBuf]) -> Result<(), Fa
         false => saving.await,
     };
     let version = saved?;
+    warn_if_quarantined(&context).await;
     println!("Snapshot saved at {}", path.display());
     if !version.is_empty() {
         println!("Server version {version}");
     }
     Ok(())
+}
+
+async fn warn_if_quarantined(context: &Context) {
+    let warning = Error::Quarantined.to_string();
+    let status = context.connection.request(StatusRequest {}).await;
+    if status.is_ok_and(|status| status.errors.contains(&warning)) {
+        eprintln!("Warning: {warning}");
+    }
 }
 
 /// Saves a backup. The file has its name only when it is complete.

@@ -50,7 +50,7 @@ pub(super) enum Command {
         #[arg(long, value_name = "string")]
         wal_dir: Option<PathBuf>,
     },
-    /// Checks whether a data directory fits to a version. castd's files are the same for all.
+    /// Checks a data directory, which castd never has to migrate. For an older etcd, use export.
     #[command(arg = ignored_arguments())]
     Migrate {
         /// The data directory of a member that does not run.
@@ -64,19 +64,12 @@ pub(super) enum Command {
         force: bool,
     },
     /// Writes a data directory with which etcd continues as the same member.
-    Export {
-        /// The data directory of a castd that does not run.
+    Export(Export),
+    /// Lets a quarantined member serve its data again.
+    LiftQuarantine {
+        /// Required. The data directory of a member that does not run.
         #[arg(long, value_name = "string")]
         data_dir: PathBuf,
-        /// The member's WAL directory, if it has a dedicated one.
-        #[arg(long, value_name = "string")]
-        wal_dir: Option<PathBuf>,
-        /// The new data directory for etcd.
-        #[arg(long, value_name = "string")]
-        output: PathBuf,
-        /// The etcd that will use it: 3.4 to 3.7.
-        #[arg(long, default_value = "3.7", value_name = "string")]
-        etcd_version: EtcdVersion,
     },
     /// Copies the data directory of a member, which may run.
     Backup(Backup),
@@ -112,6 +105,25 @@ pub(super) enum SnapshotCommand {
         #[arg(value_name = "filename")]
         filenames: Vec<PathBuf>,
     },
+}
+
+#[derive(Args, Debug)]
+pub(super) struct Export {
+    /// The data directory of a castd that does not run.
+    #[arg(long, value_name = "string")]
+    pub(super) data_dir: PathBuf,
+    /// The member's WAL directory, if it has a dedicated one.
+    #[arg(long, value_name = "string")]
+    pub(super) wal_dir: Option<PathBuf>,
+    /// The new data directory for etcd.
+    #[arg(long, value_name = "string", required_unless_present = "in_place")]
+    pub(super) output: Option<PathBuf>,
+    /// Put etcd's files into --data-dir and --wal-dir instead. castd's files are kept.
+    #[arg(long)]
+    pub(super) in_place: bool,
+    /// The etcd that will use it: 3.4 to 3.7.
+    #[arg(long, default_value = "3.7", value_name = "string")]
+    pub(super) etcd_version: EtcdVersion,
 }
 
 #[derive(Args, Debug)]
@@ -181,4 +193,10 @@ pub(super) fn parse(args: impl IntoIterator<Item = OsString>) -> Result<Cli, Exi
 #[test]
 fn definition_is_valid() {
     <Cli as clap::CommandFactory>::command().debug_assert();
+}
+
+#[cfg(test)]
+#[test]
+fn released_abbreviations_keep_their_meaning() {
+    crate::tools::abbreviations_tests::check_castutl(&<Cli as clap::CommandFactory>::command());
 }

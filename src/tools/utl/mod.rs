@@ -1,10 +1,11 @@
 //! `castutl`, the counterpart of `etcdutl`: backups and data directories of members that do not run.
 //!
-//! Commands, flags, output and exit codes are those of etcdutl 3.7. `backup` is from 3.5; `export` and
-//! `snapshot save` are castd's own.
+//! Commands, flags, output and exit codes are those of etcdutl 3.7. `backup` is from 3.5; `export`,
+//! `lift-quarantine` and `snapshot save` are castd's own.
 
 mod args;
 mod backup;
+mod export;
 mod snapshot;
 mod stopped_member;
 
@@ -73,11 +74,10 @@ fn execute(cli: args::Cli) -> Result<(), Failure> {
         Some(Command::Migrate { data_dir, target_version, force: _ }) => {
             StoppedMember::new(&data_dir, None).migrate(&target_version)
         }
-        Some(Command::Export { data_dir, wal_dir, output, etcd_version }) => StoppedMember::new(
-            &data_dir,
-            wal_dir.as_ref(),
-        )
-        .export(&output, etcd_version, cli.timeout),
+        Some(Command::Export(options)) => export::export(&options, cli.timeout),
+        Some(Command::LiftQuarantine { data_dir }) => {
+            StoppedMember::new(&data_dir, None).lift_quarantine(cli.timeout)
+        }
         Some(Command::Version) => cli::print_version("utl"),
         Some(Command::Completion { shell }) => {
             cli::print_completion(shell, args::Cli::command(), "castutl")

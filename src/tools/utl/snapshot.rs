@@ -292,8 +292,8 @@ const INCOMPLETE: &str = "restoring";
 struct Target {
     member: PathBuf,
     restoring: PathBuf,
-    /// With `--wal-dir`.
-    wal: Option<PathBuf>,
+    /// Where the log is written.
+    wal: PathBuf,
 }
 
 impl Target {
@@ -318,22 +318,29 @@ impl Target {
         if let Some(dir) = wal_dir.filter(|dir| dir.exists()) {
             return Err(Failure::new(1, format!("wal-dir {:?} exists", dir.display().to_string())));
         }
-        Ok(Self { member: data_dir.join("member"), restoring, wal: wal_dir.map(Path::to_path_buf) })
+        let member = data_dir.join("member");
+        let wal = wal_dir.map_or_else(|| member.join("wal"), Path::to_path_buf);
+        // A log below `member` gets its place with that directory.
+        let wal = match resolve_existing(&wal)?.strip_prefix(resolve_existing(&member)?) {
+            Ok(below) => restoring.join(below),
+            Err(_) => wal,
+        };
+        Ok(Self { member, restoring, wal })
     }
 
     fn create(&self, member: ImportedMember) -> Result<(), Failure> {
         fs::create_dir_all(&self.restoring)?;
         sync_parent(&self.restoring)?;
-        let incomplete = self.wal.as_ref().map(|dir| dir.join(INCOMPLETE));
-        if let Some((dir, file)) = self.wal.as_ref().zip(incomplete.as_ref()) {
-            fs::DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
+        let incomplete =
+            (!self.wal.starts_with(&self.restoring)).then(|| self.wal.join(INCOMPLETE));
+        if let Some(file) = &incomplete {
+            fs::DirBuilder::new().recursive(true).mode(0o700).create(&self.wal)?;
             File::create(file)?;
             sync_parent(file)?;
-            sync_parent(dir)?;
+            sync_parent(&self.wal)?;
         }
         let _progress = Progress::spinner("writing");
-        let wal = self.wal.clone().unwrap_or_else(|| self.restoring.join("wal"));
-        create(WalOptions::new(wal), &self.restoring.join("snap"), member)?;
+        create(WalOptions::new(&self.wal), &self.restoring.join("snap"), member)?;
         fs::rename(&self.restoring, &self.member)?;
         sync_parent(&self.member)?;
         if let Some(file) = incomplete {
@@ -341,6 +348,13 @@ impl Target {
         }
         Ok(())
     }
+}
+
+/// The absolute path, without links in the part that exists.
+fn resolve_existing(path: &Path) -> io::Result<PathBuf> {
+    let path = std::path::absolute(path)?;
+    let resolve = |dir: &Path| Some(dir.canonicalize().ok()?.join(path.strip_prefix(dir).ok()?));
+    Ok(path.ancestors().find_map(resolve).unwrap_or_else(|| path.clone()))
 }
 
 #[cfg(test)]

@@ -5,11 +5,8 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use castd_actors::EtcdVersion;
-use castd_actors::actor_system::{Opened, open_stopped};
-use castd_actors::etcd::write_member;
-use castd_actors::log_entry::decode_request;
+use castd_actors::actor_system::{Opened, Quarantine, open_stopped};
 use castd_actors::wal_writer::exists;
-use castd_proto::etcdserverpb::internal_raft_request::Op;
 
 use super::snapshot;
 use crate::cli::{Failure, Progress, non_empty};
@@ -21,7 +18,7 @@ const LOCK_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The data of a member that does not run.
 pub(in crate::tools) struct StoppedMember {
-    data_dir: PathBuf,
+    pub(super) data_dir: PathBuf,
     member_dir: PathBuf,
     pub(super) snap_dir: PathBuf,
     pub(super) wal_dir: PathBuf,
@@ -65,65 +62,31 @@ impl StoppedMember {
             let text = format!("target version {target:?} not supported. Minimal \"3.5\"");
             return Err(Failure::bad_arguments(text));
         }
-        target.parse::<EtcdVersion>().map_err(|error| Failure::new(1, error))?;
+        let version = target.parse::<EtcdVersion>().map_err(|error| Failure::new(1, error))?;
+        // An older version is asked for in order to start an older etcd.
+        if version < EtcdVersion::V3_7 && !has_etcd_data(&self.snap_dir)? && self.snap_dir.exists()
+        {
+            let dir = self.data_dir.display();
+            let text = format!(
+                "etcd {target} cannot read the files of castd: run 'castutl export --in-place --data-dir \
+                 {dir} --etcd-version {target}' instead. castd itself needs no migration"
+            );
+            return Err(Failure::new(1, text));
+        }
         self.check()?;
         tracing::info!({ "storage-version" = target }, "storage version up-to-date");
         Ok(())
     }
 
-    /// `export`.
-    pub(super) fn export(
-        &self,
-        output: &Path,
-        version: EtcdVersion,
-        timeout: Duration,
-    ) -> Result<(), Failure> {
-        if output.as_os_str().is_empty() {
-            return Err(Failure::new(1, "--output is empty"));
-        }
-        if output.exists() {
-            return Err(Failure::new(1, format!("{} exists", output.display())));
-        }
-        let _progress = Progress::spinner("exporting");
-        let (_lock, opened) = self.open(timeout)?;
-        let identity = opened.identity;
-        let (export, hard_state, entries) =
-            opened.into_export().map_err(|reason| Failure::new(1, reason))?;
-        let mut current = export.meta().cluster.minor_version().unwrap_or(version);
-        let mut is_pending = false;
-        // The commit index on disk lags, so the member may have applied these entries.
-        for (_, op) in entries.iter().flat_map(|entry| decode_request(entry.data.clone())) {
-            is_pending |= matches!(op, Op::V2(_));
-            if let Op::ClusterVersionSet(set) = op {
-                current = set.ver.parse().unwrap_or(current);
-            }
-        }
-        let version = version.min(current);
-        let is_v2_used = is_pending || export.meta().cluster.v2.0.has_keys();
-        if is_v2_used && version >= EtcdVersion::V3_6 {
-            let text = "the v2 API was used, which etcd has only before 3.6: add --etcd-version 3.5, or copy its \
-                        keys to the v3 API, and move to etcd with 'castctl snapshot save' and 'etcdutl \
-                        snapshot restore'";
+    /// `lift-quarantine`.
+    pub(super) fn lift_quarantine(&self, timeout: Duration) -> Result<(), Failure> {
+        if Quarantine::read(&self.snap_dir) != Quarantine::Active {
+            let text = format!("{} has no quarantined member", self.data_dir.display());
             return Err(Failure::new(1, text));
         }
-        if version < current {
-            tracing::warn!(
-                { from = %current, to = %version },
-                "lowering the cluster version: stop and export all members before etcd starts, or run \
-                 'castctl downgrade enable' before the export"
-            );
-        }
-        // An incomplete directory must not look like a complete one.
-        let mut partial = output.as_os_str().to_owned();
-        partial.push(".partial");
-        let partial = PathBuf::from(partial);
-        if partial.exists() {
-            fs::remove_dir_all(&partial)?;
-        }
-        write_member(&partial, identity, export, &hard_state, entries, version)?;
-        fs::rename(&partial, output)?;
-        sync_parent(output)?;
-        tracing::info!({ "data-dir" = %output.display(), %version }, "wrote data directory for etcd");
+        let _lock = self.lock(timeout)?;
+        Quarantine::Lifted.write(&self.snap_dir)?;
+        println!("The member will serve its data, also if that differs from a majority");
         Ok(())
     }
 
@@ -161,15 +124,23 @@ impl StoppedMember {
     /// Locks and opens the data. Waits while another process has locked it.
     pub(super) fn open(&self, timeout: Duration) -> Result<(DataDir, Opened), Failure> {
         self.check()?;
+        let lock = self.lock(timeout)?;
+        if Quarantine::read(&self.snap_dir) == Quarantine::Active {
+            tracing::warn!("this member is quarantined: its data differs from that of a majority");
+        }
+        Ok((lock, open_stopped(&self.snap_dir, &self.wal_dir)?))
+    }
+
+    /// Waits while another process has locked the data directory.
+    pub(super) fn lock(&self, timeout: Duration) -> Result<DataDir, Failure> {
         let started = Instant::now();
-        let lock = loop {
+        loop {
             match DataDir::open(&self.data_dir, &self.member_dir) {
                 Err(DataDirError::InUse(_)) if timeout.is_zero() || started.elapsed() < timeout => {
                     std::thread::sleep(LOCK_RETRY_INTERVAL);
                 }
-                outcome => break outcome?,
+                outcome => return Ok(outcome?),
             }
-        };
-        Ok((lock, open_stopped(&self.snap_dir, &self.wal_dir)?))
+        }
     }
 }

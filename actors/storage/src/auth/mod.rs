@@ -4,6 +4,7 @@
 //! caller it returns an [`Access`], without which the store reads and writes no keys.
 
 mod access;
+mod ambiguous;
 mod caller;
 mod database;
 mod key_set;
@@ -24,6 +25,7 @@ use castd_proto::etcdserverpb::{
 };
 
 pub use access::Access;
+pub use ambiguous::ORDERED_PERMISSIONS_MAX;
 pub use caller::Caller;
 pub(crate) use database::DatabaseUser;
 use key_set::KeySet;

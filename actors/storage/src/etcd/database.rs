@@ -26,6 +26,15 @@ pub(super) struct Lease {
     pub(super) remaining_ttl: i64,
 }
 
+/// The remaining TTL to write for a lease: the whole TTL if the lease has a checkpoint, otherwise 0.
+///
+/// That is right with and without etcd's gate `LeaseCheckpoint`. With the gate, a leader clears the
+/// checkpoint of all members before a renewal, but only if it has a checkpoint itself. Without the gate, it
+/// never clears a checkpoint, and each renewal grants only the remaining TTL.
+pub(super) fn checkpoint_for_etcd(ttl_s: i64, remaining_s: i64) -> i64 {
+    if remaining_s > 0 { ttl_s } else { 0 }
+}
+
 /// A member's state in the buckets of etcd's database.
 #[derive(Debug)]
 pub struct EtcdDatabase {
@@ -79,9 +88,9 @@ impl EtcdDatabase {
     }
 
     fn leases(&self) -> Pairs {
-        // By default etcd never clears a lease checkpoint, so each renewal would grant only the remainder.
-        let pair = |&(id, ttl, _): &(i64, i64, i64)| {
-            (id.to_be_bytes().to_vec(), Lease { id, ttl, remaining_ttl: 0 }.encode_to_vec())
+        let pair = |&(id, ttl, remaining): &(i64, i64, i64)| {
+            let remaining_ttl = checkpoint_for_etcd(ttl, remaining);
+            (id.to_be_bytes().to_vec(), Lease { id, ttl, remaining_ttl }.encode_to_vec())
         };
         self.meta.leases.iter().map(pair).collect()
     }

@@ -9,7 +9,7 @@ use castd_proto::authpb;
 use castd_proto::etcdserverpb::AlarmMember;
 use castd_proto::mvccpb::KeyValue;
 use prost::Message;
-use raft::eraftpb::{Entry, HardState};
+use raft::eraftpb::{ConfState, Entry, HardState};
 
 use super::database::Lease;
 use super::error::EtcdError;
@@ -69,8 +69,8 @@ impl ImportedStore {
     /// Clients that knew later ones than those of the backup then learn that they have to read everything
     /// again.
     pub fn bump_revision(&mut self, by: i64) {
-        let revision = self.store.revision().saturating_add(by);
-        self.store.compact_at(revision);
+        self.store.bump_revision(by);
+        let revision = self.store.revision();
         (self.meta.revision, self.meta.compact_revision) = (revision, revision);
         if self.meta.cluster.v2.0.is_used() {
             Arc::make_mut(&mut self.meta.cluster.v2.0).skip(by.unsigned_abs());
@@ -125,6 +125,16 @@ impl DatabaseFile {
         self.number(&self.meta, "consistent_index").map(Option::unwrap_or_default)
     }
 
+    /// Raft's configuration after the last entry in the database. etcd 3.4 does not store it.
+    pub(super) fn conf_state(&self) -> Option<ConfState> {
+        let json: serde_json::Value =
+            serde_json::from_slice(self.meta.get(&b"confState"[..])?).ok()?;
+        let ids = |name: &str| -> Vec<u64> {
+            json[name].as_array().into_iter().flatten().filter_map(|id| id.as_u64()).collect()
+        };
+        Some((ids("voters"), ids("learners")).into())
+    }
+
     pub(super) fn read_store(
         &self,
         files: Option<Arc<BlockFiles>>,
@@ -173,20 +183,17 @@ impl DatabaseFile {
         let (revision, is_tombstone) = Record::parse_database_key(key)
             .ok_or_else(|| invalid("its revision is invalid".to_owned()))?;
         let pair = KeyValue::decode(value).map_err(|error| invalid(error.to_string()))?;
-        // `etcdutl snapshot restore --bump-revision` leaves an empty record.
-        if pair.key.is_empty() {
-            builder.skip_to(revision.main);
-            return Ok(());
-        }
         let is_live = pair.mod_revision == revision.main
             && pair.version > 0
             && (1..=pair.mod_revision).contains(&pair.create_revision);
-        if !is_live && !is_tombstone {
+        let pair = if pair.key.is_empty() {
+            Record::bump_pair(revision.main)
+        } else if is_tombstone {
+            KeyValue { key: pair.key, ..KeyValue::default() }
+        } else if is_live {
+            pair
+        } else {
             return Err(invalid("revisions and version do not fit together".to_owned()));
-        }
-        let pair = match is_tombstone {
-            true => KeyValue { key: pair.key, ..KeyValue::default() },
-            false => pair,
         };
         builder.push(revision, pair).map_err(EtcdError::io("write the values of", &self.path))
     }

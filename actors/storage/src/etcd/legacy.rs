@@ -18,13 +18,15 @@ use prost::Message;
 use raft::eraftpb::{ConfChange, ConfState, Entry, EntryType, Snapshot, SnapshotMetadata};
 use serde_json::{Value, json};
 
+use super::database::checkpoint_for_etcd;
 use super::error::EtcdError;
 use crate::EtcdVersion;
-use crate::cluster::{ClusterState, MemberInfo, SeparatelyEncoded};
+use crate::cluster::{ClusterState, MemberChange, MemberInfo, SeparatelyEncoded};
 use crate::log_entry::v2_request::{ATTRIBUTES, MEMBERS_PATH, Request, VERSION_PATH};
 use crate::log_entry::{
     MemberJson, decode_member_change, decode_request, encode_request, record_max_learners,
 };
+use crate::mixed::PeerRules;
 use crate::v2::{self as keys, HISTORY_EVENTS, Node, format_time, parse_time};
 
 /// etcd's default of `--max-learners`, and the rule before that flag existed.
@@ -75,11 +77,16 @@ impl V2Store {
 
     /// Replaces the members of a database by those of this store, and adds the keys of the v2 API.
     pub(super) fn merge_into(self, cluster: &mut ClusterState) {
-        let ClusterState { members, removed, v2, .. } = self.cluster;
+        let ClusterState { members, removed, unlisted_learners, v2, .. } = self.cluster;
         (cluster.members, cluster.removed) = (members, removed);
-        // From etcd 3.6 on, the index of the v2 API differs between members.
-        let is_unused = cluster.is_at_least(EtcdVersion::V3_6) && !v2.0.has_keys();
-        cluster.v2 = if is_unused { SeparatelyEncoded::default() } else { v2 };
+        cluster.unlisted_learners = unlisted_learners;
+        cluster.set_peer_rules(PeerRules::of_etcd(cluster.minor_version()));
+        // From etcd 3.6 on, each member drops the store with its next snapshot, so the members differ.
+        let is_dropped = cluster.is_at_least(EtcdVersion::V3_6);
+        if is_dropped && v2.0.has_keys() {
+            tracing::warn!("ignoring keys of the v2 API, as etcd does from 3.6 on");
+        }
+        cluster.v2 = if is_dropped { SeparatelyEncoded::default() } else { v2 };
     }
 
     pub(super) fn from_snapshot(snapshot: &Snapshot) -> Result<Self, String> {
@@ -89,6 +96,9 @@ impl V2Store {
             serde_json::from_slice(&snapshot.data).map_err(|error| error.to_string())?;
         store.take_members(&json["Root"]["Children"]["0"]["Children"])?;
         store.take_keys(&json)?;
+        store.cluster.follow_raft(metadata.get_conf_state());
+        let version = json["Root"]["Children"]["0"]["Children"]["version"]["Value"].as_str();
+        store.set_version(version.unwrap_or_default());
         Ok(store)
     }
 
@@ -130,6 +140,12 @@ impl V2Store {
         Ok(())
     }
 
+    /// Later entries were applied by an etcd of this cluster version.
+    fn set_version(&mut self, version: &str) {
+        self.cluster.version = Some(version.to_owned());
+        self.cluster.set_peer_rules(PeerRules::of_etcd(self.cluster.minor_version()));
+    }
+
     /// Counts changes of the members or the version in the index.
     fn count(&mut self, changes: u32) {
         (0..changes).for_each(|_| Arc::make_mut(&mut self.cluster.v2.0).record_cluster_change());
@@ -143,6 +159,12 @@ impl V2Store {
                 && self.cluster.change(&change).is_ok()
             {
                 self.count(change.v2_changes());
+                // Later versions have the flag and raft's configuration in their database.
+                if let MemberChange::Update { id, .. } = change
+                    && !self.cluster.is_at_least(EtcdVersion::V3_5)
+                {
+                    self.cluster.unlist_learner(id);
+                }
             }
             return;
         }
@@ -154,7 +176,10 @@ impl V2Store {
                 }
                 self.count(1);
             }
-            Ok((_, Op::ClusterVersionSet(_))) => self.count(1),
+            Ok((_, Op::ClusterVersionSet(set))) => {
+                self.set_version(&set.ver);
+                self.count(1);
+            }
             Ok((_, Op::V2(request))) => drop(self.cluster.apply_v2(&request)),
             _ => {}
         }
@@ -234,11 +259,15 @@ pub(super) fn hash_password(entry: &mut Entry) -> Result<(), String> {
     Ok(())
 }
 
-/// Makes an entry readable for etcd `version`.
+/// Makes an entry readable for etcd `version`. `leases` are those of the state before the entry.
 ///
 /// # Errors
 /// When that version cannot apply it.
-pub(super) fn downgrade(entry: &mut Entry, version: EtcdVersion) -> Result<(), String> {
+pub(super) fn downgrade(
+    entry: &mut Entry,
+    version: EtcdVersion,
+    leases: &[(i64, i64, i64)],
+) -> Result<(), String> {
     if entry.entry_type() != EntryType::EntryNormal {
         return Ok(());
     }
@@ -259,9 +288,13 @@ pub(super) fn downgrade(entry: &mut Entry, version: EtcdVersion) -> Result<(), S
             let json = attributes_json(&attributes.name, &attributes.client_urls);
             (format!("{MEMBERS_PATH}{:x}{ATTRIBUTES}", request.member_id), json)
         }
-        // etcd must not see a lease checkpoint, as in its database.
-        Op::LeaseCheckpoint(_) => {
-            entry.data = Bytes::new();
+        Op::LeaseCheckpoint(mut request) => {
+            for checkpoint in &mut request.checkpoints {
+                let found = leases.binary_search_by_key(&checkpoint.id, |(id, ..)| *id);
+                let ttl_s = found.map_or(0, |at| leases[at].1);
+                checkpoint.remaining_ttl = checkpoint_for_etcd(ttl_s, checkpoint.remaining_ttl);
+            }
+            entry.data = encode_request(&header, Op::LeaseCheckpoint(request));
             return Ok(());
         }
         Op::AuthUserAdd(_) | Op::AuthUserChangePassword(_) if is_old => {

@@ -156,7 +156,17 @@ pub fn read_member(
             format!("it has the members {own:x?}, but the log and the .snap file have {logged:x?}"),
         ));
     }
+    let listed = meta.cluster.members.clone();
     v2_store.merge_into(&mut meta.cluster);
+    // The log does not show whether an update has cleared the flag of a learner.
+    if let Some(raft) = database.conf_state().filter(|raft| meta.cluster.has_members_of(raft))
+        && meta.cluster.is_at_least(EtcdVersion::V3_5)
+    {
+        meta.cluster.follow_raft(&raft);
+        for member in listed.values().filter(|member| !member.is_learner) {
+            meta.cluster.unlist_learner(member.id);
+        }
+    }
     let HardState { term: current, vote, commit } = log.hard_state;
     let hard_state = HardState { term: current.max(term), vote, commit: commit.max(index) };
     Ok(ImportedMember { store, meta, applied: (index, term), hard_state, entries: log.entries })
@@ -186,22 +196,20 @@ fn check_version(path: &Path, version: &str, newest: EtcdVersion) -> Result<(), 
     }
 }
 
-/// Writes a data directory from which etcd `version` continues as the same member, with that cluster
-/// version. The log has the entries after the exported state. Everything is synced.
+/// Writes the files from which etcd `version` continues as the same member, with that cluster version.
+/// The log has the entries after the exported state. Everything is synced.
 ///
 /// # Errors
-/// When the directory exists or cannot be written.
+/// When a file exists or cannot be written.
 pub fn write_member(
-    data_dir: &Path,
+    (snap_dir, wal_dir): (&Path, &Path),
     identity: Identity,
     export: Export,
     hard_state: &HardState,
     mut entries: Vec<Entry>,
     version: EtcdVersion,
 ) -> Result<(), EtcdError> {
-    let member_dir = data_dir.join("member");
-    let (snap_dir, wal_dir) = (member_dir.join("snap"), member_dir.join("wal"));
-    for dir in [&snap_dir, &wal_dir] {
+    for dir in [snap_dir, wal_dir] {
         DirBuilder::new()
             .recursive(true)
             .mode(0o700)
@@ -210,14 +218,14 @@ pub fn write_member(
     }
     let applied = (export.index(), export.term());
     let cluster = export.meta().cluster.clone();
-    let path = snap_dir.join("db");
-    write_database(&path, export, version)?;
-    legacy::write_snapshot(&snap_dir, applied, cluster.conf_state(), &cluster, version)?;
     for entry in &mut entries {
-        legacy::downgrade(entry, version).map_err(|reason| EtcdError::invalid(data_dir, reason))?;
+        legacy::downgrade(entry, version, &export.meta().leases)
+            .map_err(|reason| EtcdError::invalid(wal_dir, reason))?;
     }
-    wal::write_log(&wal_dir, identity, applied, cluster.conf_state(), hard_state, &entries)?;
-    for dir in [&snap_dir, &wal_dir, &member_dir, data_dir] {
+    write_database(&snap_dir.join("db"), export, version)?;
+    legacy::write_snapshot(snap_dir, applied, cluster.conf_state(), &cluster, version)?;
+    wal::write_log(wal_dir, identity, applied, cluster.conf_state(), hard_state, &entries)?;
+    for dir in [snap_dir, wal_dir].into_iter().flat_map(|dir| dir.ancestors().take(2)) {
         File::open(dir).and_then(|dir| dir.sync_all()).map_err(EtcdError::io("sync", dir))?;
     }
     Ok(())

@@ -105,7 +105,12 @@ fn entries() -> Vec<Entry> {
 const HARD_STATE: HardState = HardState { term: 6, vote: 3, commit: 80 };
 
 fn write(dir: &Path, store: &Store, version: EtcdVersion) {
-    write_member(dir, IDENTITY, export(store), &HARD_STATE, entries(), version).unwrap();
+    write_with_log(dir, store, entries(), version);
+}
+
+fn write_with_log(dir: &Path, store: &Store, entries: Vec<Entry>, version: EtcdVersion) {
+    let (snap, wal) = (dir.join("member/snap"), dir.join("member/wal"));
+    write_member((&snap, &wal), IDENTITY, export(store), &HARD_STATE, entries, version).unwrap();
 }
 
 fn back_up(store: &Store, path: &Path) {
@@ -229,8 +234,7 @@ fn log_without_committed_entries_is_an_error() {
     let dir = tempfile::tempdir().unwrap();
     let entries = entries()[..2].to_vec();
     let store = Store::default();
-    write_member(dir.path(), IDENTITY, export(&store), &HARD_STATE, entries, EtcdVersion::V3_7)
-        .unwrap();
+    write_with_log(dir.path(), &store, entries, EtcdVersion::V3_7);
     let error = read(dir.path()).unwrap_err().to_string();
     assert!(error.contains("entries from 78 to 80, but has 78 to 79"), "{error}");
 }
@@ -299,20 +303,27 @@ fn plain_passwords_of_etcd_3_4_are_hashed() {
 }
 
 #[test]
-fn lease_checkpoints_reach_neither_exports_nor_backups() {
-    use castd_proto::etcdserverpb::LeaseGrantRequest;
+fn lease_checkpoint_is_exported_with_the_whole_ttl() {
+    use castd_proto::etcdserverpb::{LeaseCheckpoint, LeaseCheckpointRequest, LeaseGrantRequest};
     let (dir, mut store) = (tempfile::tempdir().unwrap(), Store::default());
     store.lease_grant(&LeaseGrantRequest { id: 5, ttl: 330 }).unwrap();
+    store.lease_grant(&LeaseGrantRequest { id: 6, ttl: 60 }).unwrap();
     store.lease_checkpoint(5, 30);
     write(dir.path(), &store, EtcdVersion::V3_7);
     back_up(&store, &dir.path().join("backup"));
     for file in ["member/snap/db", "backup"] {
         assert_eq!(
             read_store(&dir.path().join(file), None, &|_| {}).unwrap().meta.leases,
-            [(5, 330, 0)]
+            [(5, 330, 330), (6, 60, 0)]
         );
     }
-    let mut pending = entry(78, Some(Op::LeaseCheckpoint(Default::default())));
-    legacy::downgrade(&mut pending, EtcdVersion::V3_7).unwrap();
-    assert!(pending.data.is_empty());
+    let checkpoint = |remaining_ttl| {
+        let checkpoints = vec![LeaseCheckpoint { id: 5, remaining_ttl }];
+        entry(78, Some(Op::LeaseCheckpoint(LeaseCheckpointRequest { checkpoints })))
+    };
+    for (logged, exported) in [(20, 330), (0, 0)] {
+        let mut pending = checkpoint(logged);
+        legacy::downgrade(&mut pending, EtcdVersion::V3_7, &store.lease_meta()).unwrap();
+        assert_eq!(pending, checkpoint(exported));
+    }
 }

@@ -89,6 +89,7 @@ impl DatabaseReceiver {
         let mut expected = metadata.get_conf_state().clone();
         expected.voters.sort_unstable();
         expected.learners.sort_unstable();
+        cluster.follow_raft(&expected);
         let found = cluster.conf_state();
         if found != expected {
             return Err(invalid(format!("it has the members {found:x?}, raft has {expected:x?}")));

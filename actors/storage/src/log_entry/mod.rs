@@ -6,7 +6,7 @@ mod lenient;
 mod packed;
 pub(crate) mod v2_request;
 
-pub use crate::rules::{Rules, is_shallow, prepare_txn, puts_deleted_key};
+pub use crate::rules::{Rules, has_put, is_shallow, prepare_txn, puts_deleted_key};
 pub(crate) use flat_txn::choose_flat_branches;
 pub use packed::PackedTxn;
 
@@ -218,7 +218,8 @@ pub fn decode_member_change(data: &[u8]) -> Result<MemberChange, String> {
         // Clients may ask for the removal of any id, also of 0, which no member has.
         return Ok(MemberChange::Remove { id });
     }
-    if id == raft::INVALID_ID {
+    // etcd also logs the update of any id.
+    if id == raft::INVALID_ID && change.change_type != UPDATE_NODE {
         return Err("it is a membership change without a member".to_owned());
     }
     let context: MemberJson = serde_json::from_slice(&change.context)
@@ -310,6 +311,7 @@ mod tests {
             (MemberChange::Promote { id: 9 }, 0, r#"{"id":9,"peerURLs":null,"isPromote":true}"#),
             (MemberChange::Remove { id: 9 }, 1, ""),
             (MemberChange::Remove { id: 0 }, 1, ""),
+            (MemberChange::Update { id: 0, peer_urls: Vec::new() }, 2, r#"{"id":0,"peerURLs":[]}"#),
             (
                 MemberChange::Update { id: 9, peer_urls: urls },
                 2,

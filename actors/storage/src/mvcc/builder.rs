@@ -16,10 +16,28 @@ use crate::Revision;
 use crate::block_file::{BlockFiles, ReceivedFiles};
 
 impl Store {
-    /// Increases the revision to `revision`, and compacts to it.
-    pub(crate) fn compact_at(&mut self, revision: i64) {
-        (self.revision, self.compact_revision) = (revision, revision);
+    /// Skips `amount` revisions with a [`Record::bump_pair`], and compacts to it.
+    pub(crate) fn bump_revision(&mut self, amount: i64) {
+        // etcdutl counts from the last record, which can be older than the revision.
+        let last = self.log.blocks_from(Revision::ZERO).last().map(|entry| entry.block.last().main);
+        let revision = Some(last.unwrap_or(0).saturating_add(amount))
+            .filter(|revision| *revision > self.revision)
+            .unwrap_or(self.revision.saturating_add(amount));
+        let mut block = BlockBuilder::default();
+        let previous = self.index.get(b"").map(|entry| entry.revision);
+        block.push(&linked(Revision::new(revision, 0), previous, Record::bump_pair(revision)));
+        if let Some(block) = block.finish() {
+            self.load(&LogBlock::new(block), self.compact_revision);
+        }
+        self.compact_revision = revision;
     }
+}
+
+/// The record of a change, linked to the previous change of its key.
+fn linked(revision: Revision, previous: Option<Revision>, pair: KeyValue) -> Record {
+    let KeyValue { key, create_revision, version, value, lease, .. } = pair;
+    let previous = previous.unwrap_or(Revision::ZERO);
+    Record { revision, previous, create_revision, version, lease, key, value }
 }
 
 /// Builds a store. Records must come in the order of their revisions.
@@ -50,11 +68,6 @@ impl StoreBuilder {
         self.revision
     }
 
-    /// Uses up all revisions to `revision`.
-    pub fn skip_to(&mut self, revision: i64) {
-        self.revision = self.revision.max(revision);
-    }
-
     /// Adds a change. The pair of a deletion has a key only.
     ///
     /// # Errors
@@ -62,17 +75,9 @@ impl StoreBuilder {
     pub fn push(&mut self, revision: Revision, pair: KeyValue) -> io::Result<()> {
         let in_index = || self.store.index.get(&pair.key).map(|entry| entry.revision);
         let previous = self.in_block.get(&pair.key).copied().or_else(in_index);
-        self.skip_to(revision.main);
+        self.revision = self.revision.max(revision.main);
         self.in_block.insert(pair.key.clone(), revision);
-        self.block.push(&Record {
-            revision,
-            previous: previous.unwrap_or(Revision::ZERO),
-            create_revision: pair.create_revision,
-            version: pair.version,
-            lease: pair.lease,
-            key: pair.key,
-            value: pair.value,
-        });
+        self.block.push(&linked(revision, previous, pair));
         if self.block.bytes() < BLOCK_BYTES {
             return Ok(());
         }

@@ -17,7 +17,7 @@ use crate::cluster::{ClusterState, SeparatelyEncoded};
 use crate::codec::{self, CodecError};
 use crate::format1;
 use crate::v2::V2Store;
-use crate::{EtcdVersion, Revision};
+use crate::{Revision, marks};
 
 /// The part of the state that is not in records.
 #[derive(Clone, Debug, Default, PartialEq, Eq, bincode::Encode, bincode::Decode)]
@@ -58,17 +58,11 @@ const META_VERSION: u8 = 3;
 /// The same, followed by the keys of the v2 API.
 const META_VERSION_WITH_V2: u8 = 4;
 
-/// A downgrade is encoded as a removed member whose id is this number plus the target's minor
-/// version. The format has no other room that castd 0.1 reads past.
-const DOWNGRADE_MARK: u64 = u64::from_be_bytes(*b"down\0\0\0\0");
-
 impl StoreMeta {
     /// Encodes the state.
     pub fn to_bytes(&self) -> Bytes {
-        let Some(target) = self.cluster.downgrade.0 else { return self.encode_fields() };
-        let mut marked = self.clone();
-        marked.cluster.removed.insert(DOWNGRADE_MARK + u64::from(target.minor()));
-        marked.encode_fields()
+        let Some(cluster) = marks::encode(&self.cluster) else { return self.encode_fields() };
+        Self { cluster, leases: self.leases.clone(), ..*self }.encode_fields()
     }
 
     fn encode_fields(&self) -> Bytes {
@@ -90,9 +84,7 @@ impl StoreMeta {
     /// When the bytes are damaged or of another version.
     pub fn from_bytes(bytes: &[u8]) -> Result<Self, CodecError> {
         let mut meta = Self::decode_fields(bytes)?;
-        let marks = DOWNGRADE_MARK..DOWNGRADE_MARK + 256;
-        let mark = meta.cluster.removed.extract_if(marks, |_| true).next();
-        meta.cluster.downgrade.0 = mark.and_then(|mark| EtcdVersion::from_minor(mark as u32));
+        marks::decode(&mut meta.cluster);
         Ok(meta)
     }
 

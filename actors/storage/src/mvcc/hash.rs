@@ -27,6 +27,17 @@ pub struct HashKv {
     pub revision: i64,
     /// Whether castd 0.1 computes the same hash. If not, members must not compare it.
     pub is_comparable: bool,
+    /// Whether a key exists at `hash_revision`.
+    pub has_keys: bool,
+}
+
+impl HashKv {
+    /// Whether another member's hash at the same revision proves that the stores differ.
+    pub fn contradicts(&self, hash: u32, compact_revision: i64) -> bool {
+        // When no key exists, etcd also hashes compacted records that it has not deleted yet.
+        let is_stable = self.has_keys || self.compact_revision <= 0;
+        is_stable && compact_revision == self.compact_revision && hash != self.hash
+    }
 }
 
 impl View {
@@ -76,6 +87,7 @@ impl View {
             hash_revision: upto,
             revision: self.revision,
             is_comparable,
+            has_keys,
         }
     }
 

@@ -46,4 +46,5 @@ pub use pieces::{EventFilter, MessagePlan, PIECE_BYTES, Piece, Position, RangeSu
 pub use reader::ReadError;
 pub use record::Record;
 pub use store::{Store, Writes};
+pub(crate) use txn::check_access as check_txn_access;
 pub use view::{RecordSize, View};

@@ -34,6 +34,17 @@ impl Record {
         self.version == 0
     }
 
+    /// The record that a restore with `--bump-revision` leaves: in etcd's database it is empty. etcd
+    /// indexes it under the empty key, which no client can name, so it is hashed and outlasts compactions
+    /// until the next such restore.
+    pub(crate) fn bump_pair(revision: i64) -> castd_proto::mvccpb::KeyValue {
+        castd_proto::mvccpb::KeyValue {
+            create_revision: revision,
+            version: 1,
+            ..Default::default()
+        }
+    }
+
     /// The record as clients see it. A deletion has a key and a mod revision only.
     pub fn into_key_value(self) -> castd_proto::mvccpb::KeyValue {
         castd_proto::mvccpb::KeyValue {
@@ -82,7 +93,7 @@ impl Record {
 
     /// The value of the record in etcd's database.
     pub(crate) fn database_value(&self) -> castd_proto::mvccpb::KeyValue {
-        match self.is_tombstone() {
+        match self.is_tombstone() || self.key.is_empty() {
             true => castd_proto::mvccpb::KeyValue { key: self.key.clone(), ..Default::default() },
             false => self.to_key_value(),
         }

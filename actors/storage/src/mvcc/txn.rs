@@ -274,7 +274,7 @@ impl Reader<'_> {
 }
 
 /// Checks the access to all comparisons and to both branches, whichever is taken.
-fn check_access(
+pub(crate) fn check_access(
     request: &TxnRequest,
     access: &Access,
     check_put: &dyn Fn(&PutRequest) -> Result<(), Error>,

@@ -24,6 +24,9 @@ pub(crate) use time::parse_time;
 /// The directory of clients' keys.
 pub const KEYS: &str = "/1";
 
+/// The directory with the directories of users and of roles.
+const AUTH: &str = "/2";
+
 /// The directory of the members, whose changes have an index, too.
 const CLUSTER: &str = "/0";
 
@@ -56,6 +59,7 @@ pub enum ErrorCode {
     KeyExists = 105,
     RootReadOnly = 107,
     DirectoryNotEmpty = 108,
+    RaftInternal = 300,
     EventCleared = 401,
 }
 
@@ -140,9 +144,22 @@ impl V2Store {
         Self { index, root, expirations, bytes, forgotten: index, ..Self::default() }
     }
 
-    /// Whether there are keys or users.
+    /// Whether there are keys, users or roles. Directories of deleted users and roles do not count.
     pub fn has_keys(&self) -> bool {
-        self.root.children().any(|(_, directory)| directory.children().next().is_some())
+        self.first_names().next().is_some()
+    }
+
+    /// As [`Self::has_keys`], without hidden keys. etcd 3.6 refuses such a store.
+    pub fn has_visible_keys(&self) -> bool {
+        self.first_names().any(|name| !name.starts_with(b"_"))
+    }
+
+    /// The names of users and roles, and those at the top of the clients' keys.
+    fn first_names(&self) -> impl Iterator<Item = &[u8]> {
+        let keys = self.get(KEYS.as_bytes()).ok();
+        let auth = self.get(AUTH.as_bytes()).into_iter().flat_map(Node::children);
+        let directories = keys.into_iter().chain(auth.map(|(_, directory)| directory));
+        directories.flat_map(Node::children).map(|(name, _)| name)
     }
 
     /// Whether there has been a request, or the index comes from etcd.
@@ -272,6 +289,21 @@ impl V2Store {
             }
         };
         Ok(Some(self.record(event)))
+    }
+
+    /// Refuses the update of a directory, which only etcd 3.5 does.
+    pub(crate) fn check_as_3_5(&self, request: &V2Request) -> Result<(), V2Error> {
+        let is_plain_update = request.method == "PUT"
+            && request.prev_exist == Some(true)
+            && request.prev_index == 0
+            && request.prev_value.is_empty()
+            && request.value.is_empty()
+            && request.path != KEYS;
+        if !is_plain_update || !self.get(&request.path).is_ok_and(Node::is_directory) {
+            return Ok(());
+        }
+        let cause = [b"nodePath ", &request.path[..], b" : Not a file ()"].concat();
+        Err(V2Error { code: ErrorCode::RaftInternal, cause, index: 0 })
     }
 
     /// Gives a change of the members or of the cluster version its index.

@@ -1,7 +1,7 @@
 //! All rules of mixed clusters that depend on the version of etcd.
 //!
-//! How an entry is *applied* depends on the cluster version alone, which is in the log. What is
-//! *proposed* may also depend on the programs that the peers run.
+//! How an entry is *applied* depends on the cluster version and on the [`PeerRules`], which are both in the
+//! log. What is *proposed* may also depend on the programs that the peers run.
 //!
 //! | etcd | its rule | castd |
 //! |---|---|---|
@@ -9,80 +9,26 @@
 //! | from 3.6 | has no v2 API | [`check_proposal`], [`check_snapshot`] |
 //! | 3.5 | allows one learner | [`max_learners`] |
 //! | 3.5 | checks no permissions under an alarm, and cannot run through a downgrade | [`check_proposal`] |
+//! | 3.5 | updates no v2 directory; one type of alarm lifts the other | [`PeerRules::is_beside_3_5`] |
+//! | older patch releases | each [`Difference`] | [`check_proposal`], [`check_update`], [`check_permissions`] |
 
-use std::fmt;
+mod peer_rules;
+mod release;
+
+use std::cell::RefCell;
 
 use castd_proto::etcdserverpb::internal_raft_request::Op;
 use castd_proto::etcdserverpb::request_op::Request;
-use castd_proto::etcdserverpb::{AlarmType, RangeRequest, RequestOp, TxnRequest};
+use castd_proto::etcdserverpb::{AlarmType, PutRequest, RangeRequest, RequestOp, TxnRequest};
 
-use crate::auth::Caller;
+pub use peer_rules::PeerRules;
+pub use release::{Difference, EtcdRelease, Program};
+
+use crate::auth::{Access, Caller};
 use crate::cluster::ClusterState;
-use crate::rules::puts_deleted_key;
+use crate::mvcc::check_txn_access;
+use crate::rules::{has_put, puts_deleted_key};
 use crate::{Error, EtcdVersion};
-
-/// The first releases with all the rules that castd applies.
-const FIRST_SUPPORTED: [EtcdRelease; 3] = [
-    EtcdRelease { version: EtcdVersion::V3_5, patch: 33 },
-    EtcdRelease { version: EtcdVersion::V3_6, patch: 14 },
-    EtcdRelease { version: EtcdVersion::V3_7, patch: 1 },
-];
-
-/// A release of etcd that can be in one cluster with castd.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct EtcdRelease {
-    /// The minor version.
-    pub version: EtcdVersion,
-    patch: u32,
-}
-
-impl EtcdRelease {
-    /// Parses `3.6.14`. `None` for a minor version that castd cannot run beside.
-    pub fn parse(text: &str) -> Option<Self> {
-        let version = text.parse().ok().filter(|version| *version >= EtcdVersion::V3_5)?;
-        Some(Self { version, patch: text.split(['.', '-', '+']).nth(2)?.parse().ok()? })
-    }
-
-    /// The release to update to, if this release applies some entries differently from castd.
-    pub fn required_update(self) -> Option<Self> {
-        let is_newer = |first: &Self| first.version == self.version && first.patch > self.patch;
-        FIRST_SUPPORTED.into_iter().find(is_newer)
-    }
-}
-
-impl fmt::Display for EtcdRelease {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "3.{}.{}", self.version.minor(), self.patch)
-    }
-}
-
-/// The program that a member runs.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Program {
-    /// Any version of castd.
-    Castd,
-    /// This release of etcd.
-    Etcd(EtcdRelease),
-}
-
-impl Program {
-    /// The minor version, if the program is etcd.
-    pub fn etcd_version(self) -> Option<EtcdVersion> {
-        match self {
-            Self::Castd => None,
-            Self::Etcd(release) => Some(release.version),
-        }
-    }
-}
-
-impl fmt::Display for Program {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Castd => f.write_str("castd"),
-            Self::Etcd(release) => write!(f, "etcd {release}"),
-        }
-    }
-}
 
 /// The number of learners that this version allows with `--max-learners` set to `configured`.
 pub fn max_learners(etcd: EtcdVersion, configured: u32) -> u32 {
@@ -116,6 +62,13 @@ pub fn check_proposal(
         {
             Err(Error::DuplicateKey)
         }
+        Op::Txn(txn)
+            if cluster.enforces_alarm(AlarmType::Nospace)
+                && peer.is_none_or(|peer| peer.has(Difference::NestedPutWithoutSpace))
+                && has_only_nested_puts(txn) =>
+        {
+            Err(Error::NoSpace)
+        }
         Op::Txn(_) | Op::DeleteRange(_) | Op::LeaseRevoke(_)
             if etcd == EtcdVersion::V3_5 && cluster.has_alarm(AlarmType::Nospace) =>
         {
@@ -123,6 +76,47 @@ pub fn check_proposal(
         }
         _ => Ok(()),
     }
+}
+
+/// Whether a transaction contains another one.
+pub fn has_nested_txn(txn: &TxnRequest) -> bool {
+    outer_requests(txn).any(|request| matches!(request, Request::RequestTxn(_)))
+}
+
+fn has_only_nested_puts(txn: &TxnRequest) -> bool {
+    has_put(txn) && !outer_requests(txn).any(|request| matches!(request, Request::RequestPut(_)))
+}
+
+fn outer_requests(txn: &TxnRequest) -> impl Iterator<Item = &Request> {
+    txn.success.iter().chain(&txn.failure).filter_map(|op| op.request.as_ref())
+}
+
+/// Checks that a peer applies the update of a member as castd does.
+///
+/// # Errors
+/// [`Error::LearnerUpdateUnsafe`].
+pub fn check_update(id: u64, cluster: &ClusterState, peer: Program) -> Result<(), Error> {
+    let is_learner = cluster.members.get(&id).is_some_and(|member| member.is_learner);
+    match is_learner && peer.has(Difference::LearnerUpdate) {
+        true => Err(Error::LearnerUpdateUnsafe),
+        false => Ok(()),
+    }
+}
+
+/// Checks the permissions for a transaction before it is proposed, for peers with
+/// [`Difference::TxnPermissions`]. Returns the leases of its puts: the caller must also be allowed to write
+/// their keys.
+///
+/// # Errors
+/// Those of `access`.
+pub fn check_permissions(txn: &TxnRequest, access: &Access) -> Result<Vec<i64>, Error> {
+    let leases = RefCell::new(Vec::new());
+    check_txn_access(txn, access, &|put: &PutRequest| {
+        leases.borrow_mut().extend((put.lease != 0).then_some(put.lease));
+        access.check_write(&put.key, b"")?;
+        if put.prev_kv { access.check_read(&put.key, b"") } else { Ok(()) }
+    })?;
+    Ok(leases.into_inner())
 }
 
 /// Why an etcd cannot take the state of a cluster.
@@ -146,7 +140,9 @@ pub fn check_snapshot(
 ) -> Result<EtcdVersion, Incompatible> {
     match cluster.minor_version().unwrap_or(etcd) {
         version if version > etcd => Err(Incompatible::ClusterVersion(version)),
-        _ if etcd >= EtcdVersion::V3_6 && cluster.v2.0.has_keys() => Err(Incompatible::V2Keys),
+        _ if etcd >= EtcdVersion::V3_6 && cluster.v2.0.has_visible_keys() => {
+            Err(Incompatible::V2Keys)
+        }
         version => Ok(version),
     }
 }
@@ -155,9 +151,14 @@ fn skips_outer_ranges(cluster: &ClusterState) -> bool {
     cluster.minor_version().is_some_and(|version| version < EtcdVersion::V3_7)
 }
 
+/// Whether a transaction that etcd has proposed is applied with its outer ranges.
+pub fn checks_outer_ranges(cluster: &ClusterState) -> bool {
+    !skips_outer_ranges(cluster) || cluster.peer_rules.0.checks_outer_ranges
+}
+
 /// Reduces a transaction that etcd has proposed to what etcd's other members apply.
 pub fn remove_outer_ranges(txn: &mut TxnRequest, cluster: &ClusterState) {
-    if skips_outer_ranges(cluster) {
+    if !checks_outer_ranges(cluster) {
         for ops in [&mut txn.success, &mut txn.failure] {
             ops.retain(|op| !matches!(op.request, Some(Request::RequestRange(_))));
         }
@@ -207,15 +208,6 @@ mod tests {
 
     fn cluster(version: &str) -> ClusterState {
         ClusterState { version: Some(version.to_owned()), ..ClusterState::default() }
-    }
-
-    #[test]
-    fn release_before_the_first_supported_needs_an_update() {
-        let update = |text| EtcdRelease::parse(text).unwrap().required_update();
-        assert_eq!(update("3.5.32"), EtcdRelease::parse("3.5.33"));
-        assert_eq!(update("3.7.0-rc.1"), EtcdRelease::parse("3.7.1"));
-        assert_eq!(["3.5.33", "3.6.14", "3.7.20"].map(update), [None; 3]);
-        assert_eq!(["3.4.45", "3.8.0", "3.6", ""].map(EtcdRelease::parse), [None; 4]);
     }
 
     #[test]

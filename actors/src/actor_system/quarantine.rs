@@ -1,0 +1,76 @@
+//! The quarantine of a member whose data differs from that of a majority, and its file.
+//!
+//! A quarantined member serves no keys, sends no snapshot and avoids leading, but still counts in the
+//! quorum. `divergence` begins and ends the quarantine.
+
+use std::fs::{self, File};
+use std::io;
+use std::path::Path;
+use std::sync::Arc;
+
+use super::handle::ActorSystem;
+use crate::raft_node::RaftMessage;
+
+/// Whether a member is quarantined. An empty file beside its checkpoints keeps that across restarts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Quarantine {
+    /// The member serves.
+    None,
+    /// The member is quarantined.
+    Active,
+    /// The operator has ended the quarantine. No new one begins until the hashes have agreed once.
+    Lifted,
+}
+
+impl Quarantine {
+    /// The states that have a file, with its name.
+    const FILES: [(Self, &str); 2] =
+        [(Self::Active, "quarantine"), (Self::Lifted, "quarantine.lifted")];
+
+    /// The state in a member's directory of checkpoints.
+    pub fn read(snap_dir: &Path) -> Self {
+        let found = Self::FILES.into_iter().find(|(_, name)| snap_dir.join(name).exists());
+        found.map_or(Self::None, |(state, _)| state)
+    }
+
+    /// Replaces the state in that directory, durably.
+    ///
+    /// # Errors
+    /// When a file cannot be created or removed.
+    pub fn write(self, snap_dir: &Path) -> io::Result<()> {
+        let (wanted, others): (Vec<_>, Vec<_>) =
+            Self::FILES.into_iter().partition(|(state, _)| *state == self);
+        for (_, name) in wanted {
+            File::create(snap_dir.join(name))?;
+        }
+        for path in others.iter().map(|(_, name)| snap_dir.join(name)).filter(|path| path.exists())
+        {
+            fs::remove_file(path)?;
+        }
+        File::open(snap_dir)?.sync_all()
+    }
+}
+
+impl ActorSystem {
+    /// Whether this member must serve no keys.
+    pub fn is_quarantined(&self) -> bool {
+        *self.is_quarantined.get()
+    }
+
+    /// Resolves when this member is quarantined.
+    pub fn wait_for_quarantine(&self) -> impl Future<Output = ()> + use<> {
+        let mut state = self.is_quarantined.subscribe();
+        async move {
+            if state.wait_for(|is_quarantined| **is_quarantined).await.is_err() {
+                // The member has stopped.
+                std::future::pending::<()>().await;
+            }
+        }
+    }
+
+    pub(super) async fn set_quarantined(&self, is_quarantined: bool) {
+        self.is_quarantined.set(Arc::new(is_quarantined));
+        // Fails only when the member stops.
+        let _ = self.raft_requests.send(RaftMessage::SetQuarantined(is_quarantined)).await;
+    }
+}

@@ -1,0 +1,95 @@
+//! The parts of [`ClusterState`] for which format 3 has no field.
+//!
+//! Each is encoded as a *mark*: a removed member whose id is [`FIRST`] plus a number. The format has no
+//! other room that castd 0.1 reads past, and such a member must install the snapshots of newer members.
+//!
+//! | number | meaning |
+//! |---|---|
+//! | 4 to 7 | a downgrade to this minor version |
+//! | 64 | [`PeerRules::checks_outer_ranges`] |
+//! | 65 | [`PeerRules::is_beside_3_5`] |
+//! | 96 + n | the alarms of type n are lifted |
+//! | 128 + n | the nth member is an unlisted learner. It is encoded as a learner |
+
+use std::collections::BTreeSet;
+
+use crate::EtcdVersion;
+use crate::cluster::ClusterState;
+use crate::mixed::PeerRules;
+
+const FIRST: u64 = u64::from_be_bytes(*b"down\0\0\0\0");
+const CHECKS_OUTER_RANGES: u64 = 64;
+const BESIDE_3_5: u64 = 65;
+const LIFTED_ALARMS: u64 = 96;
+const UNLISTED_LEARNERS: u64 = 128;
+const END: u64 = 256;
+
+/// The state with its marks; `None` if it needs none.
+pub(crate) fn encode(cluster: &ClusterState) -> Option<ClusterState> {
+    let PeerRules { checks_outer_ranges, is_beside_3_5 } = cluster.peer_rules.0;
+    let mut numbers: Vec<u64> = Vec::new();
+    numbers.extend(cluster.downgrade.0.map(|target| u64::from(target.minor())));
+    numbers.extend(checks_outer_ranges.then_some(CHECKS_OUTER_RANGES));
+    numbers.extend(is_beside_3_5.then_some(BESIDE_3_5));
+    let is_lifted = |number: &u64| cluster.lifted_alarms.0.contains(&alarm_type(*number));
+    numbers.extend((LIFTED_ALARMS..UNLISTED_LEARNERS).filter(is_lifted));
+    let unlisted = &cluster.unlisted_learners.0;
+    let members = (UNLISTED_LEARNERS..END).zip(cluster.members.keys());
+    numbers.extend(members.filter(|(_, id)| unlisted.contains(id)).map(|(number, _)| number));
+    if numbers.is_empty() {
+        return None;
+    }
+    let mut marked = cluster.clone();
+    marked.removed.extend(numbers.into_iter().map(|number| FIRST + number));
+    for member in marked.members.values_mut() {
+        member.is_learner |= unlisted.contains(&member.id);
+    }
+    Some(marked)
+}
+
+/// Replaces the marks by the state that they stand for.
+pub(crate) fn decode(cluster: &mut ClusterState) {
+    let marks = cluster.removed.extract_if(FIRST..FIRST + END, |_| true);
+    let numbers: BTreeSet<u64> = marks.map(|mark| mark - FIRST).collect();
+    cluster.downgrade.0 = numbers.first().and_then(|first| EtcdVersion::from_minor(*first as u32));
+    cluster.peer_rules.0 = PeerRules {
+        checks_outer_ranges: numbers.contains(&CHECKS_OUTER_RANGES),
+        is_beside_3_5: numbers.contains(&BESIDE_3_5),
+    };
+    let lifted = numbers.range(LIFTED_ALARMS..UNLISTED_LEARNERS);
+    cluster.lifted_alarms.0 = lifted.copied().map(alarm_type).collect();
+    let ids: Vec<u64> = cluster.members.keys().copied().collect();
+    for (number, id) in (UNLISTED_LEARNERS..END).zip(ids) {
+        if numbers.contains(&number) {
+            cluster.unlist_learner(id);
+        }
+    }
+}
+
+fn alarm_type(number: u64) -> i32 {
+    (number - LIFTED_ALARMS) as i32
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::cluster::MemberInfo;
+    use crate::mvcc::StoreMeta;
+
+    #[test]
+    fn marked_state_survives_encoding() {
+        let member = |id| (id, MemberInfo { id, is_learner: id > 1, ..MemberInfo::default() });
+        let mut cluster =
+            ClusterState { members: (1..=3).map(member).collect(), ..Default::default() };
+        cluster.removed.insert(9);
+        cluster.unlist_learner(3);
+        cluster.downgrade.0 = Some(EtcdVersion::V3_6);
+        cluster.set_peer_rules(PeerRules { checks_outer_ranges: true, is_beside_3_5: true });
+        cluster.set_alarm((1, 7), true);
+        cluster.set_alarm((2, 7), true);
+        assert_eq!(cluster.lifted_alarms.0, [1].into());
+        assert_eq!(cluster.conf_state().learners, [2, 3]);
+        let meta = StoreMeta { cluster, ..StoreMeta::default() };
+        assert_eq!(StoreMeta::from_bytes(&meta.to_bytes()), Ok(meta));
+    }
+}

@@ -1,0 +1,125 @@
+//! The releases of etcd, and how the older ones differ from castd.
+
+use std::fmt;
+
+use crate::EtcdVersion;
+
+/// A patch release of 3.5, of 3.6 and of 3.7.
+type Patches = [u32; 3];
+
+/// The oldest releases whose changes to the newest ones are all known.
+const FIRST_SUPPORTED: Patches = [15, 4, 0];
+
+/// A kind of entry that older releases apply differently from castd and the newest releases.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Difference {
+    /// In a transaction they do not check the permissions for a put's `prev_kv` and the keys of its lease.
+    /// Before 3.5.28 and 3.6.9 they check no permissions in nested transactions either.
+    TxnPermissions,
+    /// An update of a learner clears its flag.
+    LearnerUpdate,
+    /// Under NOSPACE they apply a transaction whose puts are all in nested transactions.
+    NestedPutWithoutSpace,
+}
+
+impl Difference {
+    fn fixed_in(self) -> Patches {
+        match self {
+            Self::TxnPermissions => [30, 11, 0],
+            Self::LearnerUpdate => [31, 12, 0],
+            Self::NestedPutWithoutSpace => [33, 14, 1],
+        }
+    }
+}
+
+/// A release of etcd that can be in one cluster with castd.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct EtcdRelease {
+    /// The minor version.
+    pub version: EtcdVersion,
+    patch: u32,
+}
+
+impl EtcdRelease {
+    /// Parses `3.6.14`. `None` for a minor version that castd cannot run beside.
+    pub fn parse(text: &str) -> Option<Self> {
+        let version = text.parse().ok().filter(|version| *version >= EtcdVersion::V3_5)?;
+        Some(Self { version, patch: text.split(['.', '-', '+']).nth(2)?.parse().ok()? })
+    }
+
+    /// The release to update to, if castd does not support this release.
+    pub fn required_update(self) -> Option<Self> {
+        self.older_than(FIRST_SUPPORTED)
+    }
+
+    /// The release to update to, if this release has the difference.
+    pub fn fix_for(self, difference: Difference) -> Option<Self> {
+        self.older_than(difference.fixed_in())
+    }
+
+    /// The release with this minor version among `patches`, if it is newer than this release.
+    fn older_than(self, patches: Patches) -> Option<Self> {
+        let patch = patches[(self.version.minor() - EtcdVersion::V3_5.minor()) as usize];
+        (self.patch < patch).then_some(Self { patch, ..self })
+    }
+}
+
+impl fmt::Display for EtcdRelease {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "3.{}.{}", self.version.minor(), self.patch)
+    }
+}
+
+/// The program that a member runs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Program {
+    /// Any version of castd.
+    Castd,
+    /// This release of etcd.
+    Etcd(EtcdRelease),
+}
+
+impl Program {
+    /// The minor version, if the program is etcd.
+    pub fn etcd_version(self) -> Option<EtcdVersion> {
+        match self {
+            Self::Castd => None,
+            Self::Etcd(release) => Some(release.version),
+        }
+    }
+
+    /// Whether the program is an etcd with this difference.
+    pub fn has(self, difference: Difference) -> bool {
+        matches!(self, Self::Etcd(release) if release.fix_for(difference).is_some())
+    }
+}
+
+impl fmt::Display for Program {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Castd => f.write_str("castd"),
+            Self::Etcd(release) => write!(f, "etcd {release}"),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn release_before_the_first_supported_needs_an_update() {
+        let update = |text| EtcdRelease::parse(text).unwrap().required_update();
+        assert_eq!(update("3.5.14"), EtcdRelease::parse("3.5.15"));
+        assert_eq!(update("3.6.0-rc.1"), EtcdRelease::parse("3.6.4"));
+        assert_eq!(["3.5.15", "3.6.4", "3.7.0"].map(update), [None; 3]);
+        assert_eq!(["3.4.45", "3.8.0", "3.6", ""].map(EtcdRelease::parse), [None; 4]);
+    }
+
+    #[test]
+    fn difference_ends_with_its_fix() {
+        let fix = |text| EtcdRelease::parse(text).unwrap().fix_for(Difference::LearnerUpdate);
+        assert_eq!(fix("3.5.30"), EtcdRelease::parse("3.5.31"));
+        assert_eq!(["3.5.31", "3.6.12", "3.7.0"].map(fix), [None; 3]);
+    }
+}

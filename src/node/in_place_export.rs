@@ -1,0 +1,182 @@
+//! Replaces castd's files in a data directory by files for etcd: the reverse of `migration`.
+//!
+//! The directories `wal` and `snap` stay where they are, and nothing outside them has to be writable:
+//!
+//! 1. etcd's files are written into `wal.export` and `snap.export`.
+//! 2. `snap.export` becomes `snap.exported`. The next export or start of castd undoes the steps before this
+//!    one, and completes the steps after it.
+//! 3. castd's files move into `wal.keeping` and `snap.keeping`, with those that a migration has kept.
+//! 4. etcd's files move to their places: the database first, the log last. Until then etcd cannot start.
+//! 5. The kept directories are named `wal.castd` and `snap.castd`. They move beside their directories,
+//!    where the file system allows it.
+
+use std::fs;
+use std::os::unix::fs::{MetadataExt, chown};
+use std::path::{Path, PathBuf};
+
+use super::exchange::{
+    FileError, beside, create_file, failed, list, move_files, remove, rename, resolve,
+};
+use crate::os::sync_parent;
+
+/// While this file exists, etcd does not take a directory without a log for the directory of a new member.
+const GUARD: &str = "castd-export.wal";
+
+/// In the directory `snap`: etcd's files, once they are complete.
+const READY: &str = "snap.exported";
+
+/// Why the files cannot be exchanged.
+#[derive(Debug, thiserror::Error)]
+pub enum ExportError {
+    /// The export was interrupted, and this command cannot complete it.
+    #[error(
+        "the export in {0} was interrupted: run 'castutl export --in-place' again, with the member's \
+         --data-dir and --wal-dir"
+    )]
+    Interrupted(PathBuf),
+    /// A file operation failed.
+    #[error(transparent)]
+    File(#[from] FileError),
+}
+
+/// The directory `wal` or `snap`, and the directories for the exchange of its files.
+struct Directory {
+    path: PathBuf,
+    name: &'static str,
+    /// Whether the directory above belongs to the member, too.
+    may_use_parent: bool,
+}
+
+impl Directory {
+    fn inside(&self, extension: &str) -> PathBuf {
+        self.path.join(format!("{}{extension}", self.name))
+    }
+
+    /// The places for a kept directory, the preferred one first.
+    fn places(&self, extension: &str) -> impl Iterator<Item = PathBuf> + use<> {
+        let outer = self.may_use_parent.then(|| beside(&self.path, extension));
+        outer.into_iter().chain([self.inside(extension)])
+    }
+
+    /// Step 3.
+    fn keep(&self, is_of_castd: fn(&str) -> bool) -> Result<(), FileError> {
+        let keeping = self.inside(".keeping");
+        move_files(&self.path, &keeping, is_of_castd)?;
+        // They would block the next migration.
+        for migrated in self.places(".etcd").filter(|path| path.exists()) {
+            if let Err(error) = rename(&migrated, &keeping.join(format!("{}.etcd", self.name))) {
+                tracing::warn!(%error, "move these files away before the next move to castd");
+            }
+        }
+        Ok(())
+    }
+
+    /// Step 5. Files of earlier exports are not replaced.
+    fn name_kept_files(&self) -> Result<(), FileError> {
+        let keeping = self.inside(".keeping");
+        if !keeping.exists() {
+            return Ok(());
+        }
+        let (mut extension, mut number) = (".castd".to_owned(), 1);
+        while self.places(&extension).any(|path| path.exists()) {
+            number += 1;
+            extension = format!(".castd.{number}");
+        }
+        let mut places = self.places(&extension);
+        let kept = places.find(|path| fs::rename(&keeping, path).is_ok()).unwrap_or(keeping);
+        tracing::info!(path = %kept.display(), "kept files of castd");
+        sync_parent(&kept).map_err(failed("sync", &kept))
+    }
+}
+
+/// The exchange in the directories of a stopped member. The caller holds the lock of the data directory.
+pub(crate) struct InPlaceExport {
+    snap: Directory,
+    wal: Directory,
+}
+
+impl InPlaceExport {
+    pub(crate) fn new(snap_dir: &Path, wal_dir: &Path) -> Self {
+        let (snap, wal) = (resolve(snap_dir), resolve(wal_dir));
+        // The log may be in the data directory itself.
+        let wal = Directory { may_use_parent: !snap.starts_with(&wal), path: wal, name: "wal" };
+        Self { snap: Directory { path: snap, name: "snap", may_use_parent: true }, wal }
+    }
+
+    /// Checks that no export has stopped after step 2.
+    pub(crate) fn check_complete(snap_dir: &Path) -> Result<(), ExportError> {
+        match snap_dir.join(READY).exists() {
+            true => Err(ExportError::Interrupted(snap_dir.to_path_buf())),
+            false => Ok(()),
+        }
+    }
+
+    /// Exchanges the files. `write` gets the directories for etcd's database and for its log.
+    pub(crate) fn run<E: From<ExportError>>(
+        &self,
+        write: impl FnOnce((&Path, &Path)) -> Result<(), E>,
+    ) -> Result<(), E> {
+        self.recover()?;
+        let (snap, wal) = (self.snap.inside(".export"), self.wal.inside(".export"));
+        let written = write((&snap, &wal)).and_then(|()| Ok(self.commit(&snap, &wal)?));
+        // Also after an error, so that a full disk gets its space back.
+        let recovered = self.recover();
+        written.and_then(|()| Ok(recovered?))
+    }
+
+    /// Step 2.
+    fn commit(&self, snap: &Path, wal: &Path) -> Result<(), ExportError> {
+        if rustix::process::geteuid().is_root() {
+            // etcd runs as the member's user.
+            let owner = self.snap.path.metadata().map_err(failed("read", &self.snap.path))?;
+            for dir in [snap, wal] {
+                let files = list(dir, |_| true)?.into_iter().map(|name| dir.join(name));
+                for path in files.chain([dir.to_path_buf()]) {
+                    chown(&path, Some(owner.uid()), Some(owner.gid()))
+                        .map_err(failed("change the owner of", &path))?;
+                }
+            }
+        }
+        Ok(rename(snap, &self.snap.path.join(READY))?)
+    }
+
+    /// Completes or undoes an export that has begun.
+    pub(crate) fn recover(&self) -> Result<(), ExportError> {
+        if self.snap.path.join(READY).exists() {
+            self.finish()?;
+        }
+        for dir in [&self.snap, &self.wal] {
+            remove(&dir.inside(".export"), |path| fs::remove_dir_all(path))?;
+        }
+        Ok(())
+    }
+
+    /// Steps 3 to 5.
+    fn finish(&self) -> Result<(), ExportError> {
+        let Self { snap, wal } = self;
+        let (ready, log) = (snap.path.join(READY), wal.inside(".export"));
+        if !log.exists() {
+            return Err(ExportError::Interrupted(snap.path.clone()));
+        }
+        if ready.join("db").exists() {
+            create_file(&wal.path.join(GUARD))?;
+            wal.keep(|name| {
+                name != GUARD && [".wal", ".spare", ".tmp"].iter().any(|end| name.ends_with(end))
+            })?;
+            snap.keep(is_checkpoint_file)?;
+            // Replaces the empty database of an etcd that was started too early.
+            rename(&ready.join("db"), &snap.path.join("db"))?;
+        }
+        move_files(&ready, &snap.path, |_| true)?;
+        move_files(&log, &wal.path, |_| true)?;
+        remove(&wal.path.join(GUARD), |path| fs::remove_file(path))?;
+        wal.name_kept_files()?;
+        snap.name_kept_files()?;
+        Ok(remove(&ready, |path| fs::remove_dir(path))?)
+    }
+}
+
+fn is_checkpoint_file(name: &str) -> bool {
+    let starts = ["manifest", "vol-", "blocks-", "stage", "quarantine", "db.etcd"];
+    starts.iter().any(|start| name.starts_with(start))
+}

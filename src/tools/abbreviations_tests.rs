@@ -1,0 +1,66 @@
+//! Every abbreviation of a command that a release has accepted still means that command.
+
+use clap::Command;
+
+use crate::cli::find_subcommand;
+
+/// The subcommands of a release: the path of their parent, and their names.
+type Release = &'static [(&'static str, &'static str)];
+
+const CASTCTL_0E5D8CA: Release = &[
+    (
+        "",
+        "get put del txn watch compaction lease member endpoint alarm defrag move-leader snapshot downgrade \
+         make-mirror lock elect auth user role check top version completion options",
+    ),
+    ("lease", "grant revoke timetolive list keep-alive"),
+    ("member", "add remove update promote list"),
+    ("endpoint", "health status hashkv"),
+    ("alarm", "list disarm"),
+    ("snapshot", "save"),
+    ("downgrade", "validate enable cancel"),
+    ("auth", "enable disable status"),
+    ("user", "add delete get list passwd grant-role revoke-role"),
+    ("role", "add delete get list grant-permission revoke-permission"),
+    ("check", "perf datascale"),
+];
+
+/// Only the lists that have changed.
+const CASTCTL_EA0ACC4: Release = &[
+    (
+        "",
+        "get put del txn watch compaction lease member endpoint alarm defrag backup move-leader snapshot \
+         downgrade upgrade make-mirror lock elect auth user role check top version completion options",
+    ),
+    ("snapshot", "save restore status"),
+];
+
+const CASTUTL_EA0ACC4: Release = &[
+    ("", "snapshot hashkv defrag migrate export backup version completion"),
+    ("snapshot", "save restore status"),
+];
+
+pub(super) fn check_castctl(root: &Command) {
+    check(root, CASTCTL_0E5D8CA);
+    check(root, CASTCTL_EA0ACC4);
+}
+
+pub(super) fn check_castutl(root: &Command) {
+    check(root, CASTUTL_EA0ACC4);
+}
+
+fn check(root: &Command, release: Release) {
+    for (parent, names) in release {
+        let parent = root.find_subcommand(parent).unwrap_or(root);
+        for name in names.split(' ') {
+            // clap adds this command.
+            let all = || names.split(' ').chain(["help"]);
+            let is_unique =
+                |prefix: &&str| all().filter(|other| other.starts_with(prefix)).count() == 1;
+            for prefix in (1..=name.len()).map(|length| &name[..length]).filter(is_unique) {
+                let found = find_subcommand(parent, prefix.as_ref()).map(Command::get_name);
+                assert_eq!(found, Some(name), "{} {prefix}", parent.get_name());
+            }
+        }
+    }
+}

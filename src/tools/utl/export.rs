@@ -1,0 +1,131 @@
+//! `export`: the files with which etcd continues as the same member.
+
+use std::fs;
+use std::path::Path;
+use std::time::Duration;
+
+use castd_actors::EtcdVersion;
+use castd_actors::actor_system::Opened;
+use castd_actors::etcd::write_member;
+use castd_actors::log_entry::decode_request;
+use castd_proto::etcdserverpb::internal_raft_request::Op;
+
+use super::args::Export;
+use super::stopped_member::StoppedMember;
+use crate::cli::{Failure, Progress, human_bytes};
+use crate::node::{InPlaceExport, has_etcd_data};
+use crate::os::sync_parent;
+
+/// The quota that is advised leaves this much room for writes, or a quarter of the database if that is more.
+const ROOM_BYTES_MIN: u64 = 16 << 20;
+
+/// etcd's default of `--quota-backend-bytes`.
+const DEFAULT_QUOTA_BYTES: u64 = 2 << 30;
+
+pub(super) fn export(options: &Export, timeout: Duration) -> Result<(), Failure> {
+    let member = StoppedMember::new(&options.data_dir, options.wal_dir.as_ref());
+    let progress = Progress::spinner("exporting");
+    let snap_dir = match (&options.output, options.in_place) {
+        (Some(output), false) => {
+            export_to(&member, output, options.etcd_version, timeout)?;
+            output.join("member/snap")
+        }
+        (None, true) => {
+            export_in_place(&member, options.etcd_version, timeout)?;
+            member.snap_dir
+        }
+        _ => return Err(Failure::bad_arguments("export needs either --output or --in-place")),
+    };
+    drop(progress);
+    print_quota(fs::metadata(snap_dir.join("db"))?.len());
+    Ok(())
+}
+
+fn export_to(
+    member: &StoppedMember,
+    output: &Path,
+    version: EtcdVersion,
+    timeout: Duration,
+) -> Result<(), Failure> {
+    if output.as_os_str().is_empty() {
+        return Err(Failure::new(1, "--output is empty"));
+    }
+    if output.exists() {
+        return Err(Failure::new(1, format!("{} exists", output.display())));
+    }
+    let (_lock, opened) = member.open(timeout)?;
+    // An incomplete directory must not look like a complete one.
+    let partial = output.with_added_extension("partial");
+    if partial.exists() {
+        fs::remove_dir_all(&partial)?;
+    }
+    let (snap_dir, wal_dir) = (partial.join("member/snap"), partial.join("member/wal"));
+    write(opened, (&snap_dir, &wal_dir), version)
+        .and_then(|()| Ok(sync_parent(&partial.join("member"))?))
+        // Fails if the directory was not created.
+        .inspect_err(|_| drop(fs::remove_dir_all(&partial)))?;
+    fs::rename(&partial, output)?;
+    Ok(sync_parent(output)?)
+}
+
+/// Can be repeated after an interruption at any step.
+fn export_in_place(
+    member: &StoppedMember,
+    version: EtcdVersion,
+    timeout: Duration,
+) -> Result<(), Failure> {
+    let exchange = InPlaceExport::new(&member.snap_dir, &member.wal_dir);
+    if InPlaceExport::check_complete(&member.snap_dir).is_err() || has_etcd_data(&member.snap_dir)?
+    {
+        tracing::info!({ "data-dir" = %member.data_dir.display() }, "the files for etcd exist already");
+        let _lock = member.lock(timeout)?;
+        return Ok(exchange.recover()?);
+    }
+    let (_lock, opened) = member.open(timeout)?;
+    exchange.run(|dirs| write(opened, dirs, version))
+}
+
+/// Writes the files for `version`, or for the cluster version if that is lower.
+fn write(opened: Opened, dirs: (&Path, &Path), version: EtcdVersion) -> Result<(), Failure> {
+    let identity = opened.identity;
+    let (export, hard_state, entries) =
+        opened.into_export().map_err(|reason| Failure::new(1, reason))?;
+    let mut current = export.meta().cluster.minor_version().unwrap_or(version);
+    let mut is_pending = false;
+    // The commit index on disk lags, so the member may have applied these entries.
+    for (_, op) in entries.iter().flat_map(|entry| decode_request(entry.data.clone())) {
+        is_pending |= matches!(op, Op::V2(_));
+        if let Op::ClusterVersionSet(set) = op {
+            current = set.ver.parse().unwrap_or(current);
+        }
+    }
+    let version = version.min(current);
+    let is_v2_used = is_pending || export.meta().cluster.v2.0.has_keys();
+    if is_v2_used && version >= EtcdVersion::V3_6 {
+        let text = "the v2 API was used, which etcd has only before 3.6: add --etcd-version 3.5, or copy its \
+                    keys to the v3 API, and move to etcd with 'castctl snapshot save' and 'etcdutl \
+                    snapshot restore'";
+        return Err(Failure::new(1, text));
+    }
+    if version < current {
+        tracing::warn!(
+            { from = %current, to = %version },
+            "lowering the cluster version: stop and export all members before etcd starts, or run \
+             'castctl downgrade enable' before the export"
+        );
+    }
+    write_member(dirs, identity, export, &hard_state, entries, version)?;
+    tracing::info!(%version, "wrote data directory for etcd");
+    Ok(())
+}
+
+/// castd's `dbSize` can be half of etcd's, so a quota that was enough may not be.
+fn print_quota(database_bytes: u64) {
+    let quota = database_bytes + (database_bytes / 4).max(ROOM_BYTES_MIN);
+    let default = if quota <= DEFAULT_QUOTA_BYTES { "is enough" } else { "is too small" };
+    println!(
+        "etcd's database has {database_bytes} bytes ({}). With room for writes, etcd needs \
+         --quota-backend-bytes={quota} or more; its default {default}.",
+        human_bytes(database_bytes)
+    );
+}
