@@ -162,6 +162,8 @@ func (m *member) normalise(message proto.Message) {
 	case *pb.LeaseLeasesResponse:
 		message.Leases = slices.DeleteFunc(message.Leases, func(l *pb.LeaseStatus) bool { return !slices.Contains(longLeases, l.ID) })
 		slices.SortFunc(message.Leases, byText[*pb.LeaseStatus])
+	case *pb.MemberListResponse:
+		slices.SortFunc(message.Members, byText[*pb.Member])
 	case *pb.AlarmResponse:
 		slices.SortFunc(message.Alarms, byText[*pb.AlarmMember])
 	}

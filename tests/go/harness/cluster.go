@@ -315,6 +315,9 @@ func (s *Server) WaitForExit(t testing.TB) *os.ProcessState {
 	return s.cmd.ProcessState
 }
 
+// SetFlags replaces the flags that the server was created with.
+func (s *Server) SetFlags(flags ...string) { s.extraFlags = flags }
+
 // SetBootstrapFlags replaces the flags that define the initial cluster.
 func (s *Server) SetBootstrapFlags(flags ...string) { s.bootstrapFlags = flags }
 
@@ -391,11 +394,19 @@ type Reply struct {
 
 // Get sends an HTTP request to the client listener.
 func (s *Server) Get(path string) (Reply, error) {
+	return s.Request(http.MethodGet, path, "")
+}
+
+// Request is like Get, with any method and a body.
+func (s *Server) Request(method, path, content string) (Reply, error) {
 	ctx, cancel := context.WithTimeout(context.Background(), 15*time.Second)
 	defer cancel()
-	req, err := http.NewRequestWithContext(ctx, http.MethodGet, s.URL()+path, nil)
+	req, err := http.NewRequestWithContext(ctx, method, s.URL()+path, strings.NewReader(content))
 	if err != nil {
 		return Reply{}, err
+	}
+	if content != "" {
+		req.Header.Set("Content-Type", "application/json")
 	}
 	resp, err := security().HTTPClient().Do(req)
 	if err != nil {

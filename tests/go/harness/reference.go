@@ -20,5 +20,15 @@ func Etcd(t testing.TB, version string) string {
 	return path
 }
 
+// Etcdutl returns the path of etcdutl 3.7.
+func Etcdutl(t testing.TB) string {
+	t.Helper()
+	path := os.Getenv("CASTD_REFERENCE_ETCDUTL_37")
+	if path == "" {
+		t.Fatal("CASTD_REFERENCE_ETCDUTL_37 is not set: see .ci/install-reference")
+	}
+	return path
+}
+
 // IsFull returns whether the long variants of tests are wanted.
 func IsFull() bool { return os.Getenv("CASTD_FULL") == "1" }

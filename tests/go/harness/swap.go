@@ -2,8 +2,11 @@ package harness
 
 import (
 	"fmt"
+	"io"
 	"os"
 	"os/exec"
+	"path/filepath"
+	"slices"
 	"strings"
 	"testing"
 )
@@ -11,11 +14,22 @@ import (
 // MixedVersions are the versions of etcd that castd runs beside.
 var MixedVersions = []string{"3.5", "3.6", "3.7"}
 
+// OlderReleases returns the older patch releases of etcd that castd is tested beside.
+func OlderReleases() []string {
+	if IsFull() {
+		return []string{"3.5.15", "3.5.21", "3.6.5"}
+	}
+	return []string{"3.5.21"}
+}
+
+// Minor returns the 3.5 of a release such as 3.5.21.
+func Minor(release string) string { return release[:len("3.5")] }
+
 // StartEtcds starts a cluster of this version of etcd, and waits until that is the cluster version.
 func StartEtcds(t testing.TB, version string, n int, flags ...string) *Cluster {
 	t.Helper()
 	c := StartClusterOf(t, Etcd(t, version), n, flags...)
-	c.WaitForVersion(t, version)
+	c.WaitForVersion(t, Minor(version))
 	return c
 }
 
@@ -66,4 +80,44 @@ func (c *Cluster) MakeLeader(t testing.TB, s *Server) {
 		_, err := leader.SingleClient(t).MoveLeader(Context(t, stopTimeout), s.ID(t))
 		return fmt.Errorf("%s leads: %v", leader.Name, err)
 	})
+}
+
+// Backup saves a backup of a member without auth, and returns its path.
+func (s *Server) Backup(t testing.TB) string {
+	t.Helper()
+	s.WaitReady(t)
+	stream, err := s.SingleClient(t).Snapshot(Context(t, readyTimeout))
+	Fatal(t, err)
+	defer stream.Close()
+	content, err := io.ReadAll(stream)
+	Fatal(t, err)
+	path := filepath.Join(t.TempDir(), "backup")
+	Fatal(t, os.WriteFile(path, content, 0o600))
+	return path
+}
+
+// BumpFlags are the flags of a restore for Kubernetes.
+var BumpFlags = []string{"--bump-revision=1000000000", "--mark-compacted"}
+
+// Restore kills all members, and replaces their data by a backup. The members take turns with the tools.
+func (c *Cluster) Restore(t testing.TB, backup string, tools []string, flags ...string) {
+	t.Helper()
+	c.KillAll(t)
+	for i, s := range c.Members {
+		s.setInitialCluster("new", c.Members...)
+		Fatal(t, os.RemoveAll(s.DataDir()))
+		own := []string{"snapshot", "restore", backup, "--name", s.Name, "--data-dir", s.DataDir(), "--initial-advertise-peer-urls", s.PeerURL()}
+		if out, err := exec.Command(tools[i%len(tools)], slices.Concat(own, s.bootstrapFlags[:1], flags)...).CombinedOutput(); err != nil {
+			t.Fatalf("restore: %v\n%s", err, out)
+		}
+	}
+}
+
+// CorruptionChecks returns the flags that turn on all corruption checks in castd and in this version of etcd.
+func CorruptionChecks(version string) []string {
+	if Minor(version) == "3.5" {
+		return []string{"--experimental-initial-corrupt-check", "--experimental-corrupt-check-time=1s",
+			"--experimental-compact-hash-check-enabled", "--experimental-compact-hash-check-time=1s"}
+	}
+	return []string{"--feature-gates=InitialCorruptCheck=true,CompactHashCheck=true", "--corrupt-check-time=1s", "--compact-hash-check-time=1s"}
 }

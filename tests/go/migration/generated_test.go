@@ -124,8 +124,15 @@ func damage(t *testing.T, random *rand.Rand, dataDir string) string {
 	return fmt.Sprintf("%s has %d of %d bytes", filepath.Base(path), size, used)
 }
 
-// layouts rearrange the data directory $D, with another directory $O, and then start the server "$@".
-var layouts = []struct{ name, arrange, start string }{
+// A layout rearranges the data directory $D, with another directory $O, and then starts the program "$@".
+type layout struct{ name, arrange, start string }
+
+// program returns a script that runs a program in the layout.
+func (l layout) program(t *testing.T, variables, path string) string {
+	return script(t, t.TempDir(), fmt.Sprintf("%sset -- %s \"$@\"\n%s", variables, path, l.start))
+}
+
+var layouts = []layout{
 	{"default", `:`, `exec "$@"`},
 	{"trailing slash", `mv $D/member/wal $O/wal`, `exec "$@" --wal-dir $O/wal/`},
 	{"relative", `mv $D/member/wal $O/wal`, `cd $O/wal; exec "$@" --wal-dir .`},
@@ -183,11 +190,9 @@ func (p past) migrate(saved string, isDamaged bool, etcd, want string) {
 	}
 	what := layout.name + ", " + reset()
 	run(t, "sh", "-ec", variables+layout.arrange)
-	script := filepath.Join(t.TempDir(), "start")
-	harness.Fatal(t, os.WriteFile(script, fmt.Appendf(nil, "#!/bin/sh\n%sset -- %s \"$@\"\n%s\n", variables, castd(), layout.start), 0o700))
 	before, logged := files(t, first.DataDir(), other), len(first.Log(t))
 	p.UseBinary(castd())
-	first.UseBinary(script)
+	first.UseBinary(layout.program(t, variables, castd()))
 	for _, s := range slices.Backward(p.Members) {
 		s.Launch(t)
 	}

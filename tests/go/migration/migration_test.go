@@ -235,8 +235,50 @@ func TestDirectoryOfFailedFirstStartIsUsed(t *testing.T) {
 
 // Members of the previous version and of this one work together while a cluster is upgraded.
 func TestRollingUpgradeKeepsServing(t *testing.T) {
-	previous := tool(t, "CASTD_PREVIOUS_BIN")
-	cluster := harness.StartClusterOf(t, previous, 3)
+	for _, variable := range []string{"CASTD_PREVIOUS_BIN", "CASTD_LAST_RELEASE_BIN"} {
+		t.Run(variable, func(t *testing.T) { upgrade(t, harness.StartClusterOf(t, tool(t, variable), 3)) })
+	}
+}
+
+// The last release has imported such data without the record of the bump, and so has a hash of its own.
+func TestRollingUpgradeAfterABumpPassesAllChecks(t *testing.T) {
+	cluster := harness.StartEtcds(t, "3.7", 3, harness.CorruptionChecks("3.7")...)
+	cluster.Restore(t, cluster.Members[0].Backup(t), []string{harness.Etcdutl(t)}, harness.BumpFlags...)
+	cluster.UseBinary(tool(t, "CASTD_LAST_RELEASE_BIN"))
+	cluster.StartAll(t)
+	upgrade(t, cluster)
+	checks := func() (count int) {
+		for _, s := range cluster.Members {
+			count += strings.Count(s.Log(t), "finished peer corruption check")
+		}
+		return count
+	}
+	before := checks()
+	harness.Eventually(t, testTimeout, "the leader has compared the members", func() error {
+		if checks() < before+2 {
+			return harness.ErrNotYet
+		}
+		return nil
+	})
+	write(t, cluster.Members[0], "no alarm")
+}
+
+func TestRestoreWithABumpHasTheHashOfEtcdutl(t *testing.T) {
+	cluster := harness.StartEtcds(t, "3.7", 2, harness.CorruptionChecks("3.7")...)
+	etcd, ours := cluster.Members[0], cluster.Members[1]
+	ours.UseBinary(castd())
+	// The first backup is empty, and later ones have the record of an earlier bump.
+	for _, source := range []*harness.Server{etcd, ours, etcd} {
+		cluster.Restore(t, source.Backup(t), []string{harness.Etcdutl(t), castutl()}, harness.BumpFlags...)
+		cluster.StartAll(t)
+		_, err := ours.SingleClient(t).Put(harness.Context(t, testTimeout), "key", "value")
+		harness.Fatal(t, err)
+		etcd.CatchUp(t)
+		harness.Equal(t, "state", describe(t, ours), describe(t, etcd))
+	}
+}
+
+func upgrade(t *testing.T, cluster *harness.Cluster) {
 	fill(t, cluster.Members[0], 1000)
 	for i, s := range cluster.Members {
 		s.Stop(t)

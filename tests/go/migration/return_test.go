@@ -82,3 +82,11 @@ func TestLogThatEndsThePreviousVersionIsApplied(t *testing.T) {
 	harness.Fatal(t, err)
 	harness.Equal(t, "keys", harness.FormatKeys(found.Kvs), "deep")
 }
+
+// The last release logs this update, and then cannot apply it.
+func TestLogWithAnUpdateOfMemberZeroIsApplied(t *testing.T) {
+	s := harness.StartBinary(t, tool(t, "CASTD_LAST_RELEASE_BIN"), harness.FastFlags...)
+	_, _ = s.Client(t).MemberUpdate(harness.Context(t, testTimeout), 0, []string{harness.FreeURL()})
+	s.WaitForExit(t)
+	restart(t, s, castd(), new(int64))
+}

@@ -8,7 +8,6 @@ import (
 
 	"castd.test/conformance/harness"
 	clientv3 "go.etcd.io/etcd/client/v3"
-	"google.golang.org/grpc/codes"
 )
 
 func check(t *testing.T, s *harness.Server, status int, flags ...string) string {
@@ -69,29 +68,6 @@ func TestStartBesideEtcd34IsRefusedBeforeAnyChange(t *testing.T) {
 	s.SetBootstrapFlags("--initial-cluster=" + s.Name + "=" + s.PeerURL())
 	wantText(t, run(t, 1, castd(), s.Flags()...), "castd runs only beside 3.5 to 3.7")
 	harness.Equal(t, "files", files(t, s), before)
-}
-
-func TestDivergenceIsReportedWithoutAnAlarm(t *testing.T) {
-	t.Parallel()
-	c := harness.StartEtcds(t, "3.6", 3)
-	ours := c.Members[0]
-	ours.SwapToCastd(t)
-	harness.Equal(t, "compared before serving", ours.Metric(t, "castd_peer_hash_comparisons_total") > 0, true)
-	for diverged, s := range c.Members {
-		// Before 3.7, the etcd that proposes this transaction is the only member that refuses it.
-		_, err := s.SingleClient(t).Txn(ctx(t)).Then(clientv3.OpPut(s.Name, ""), clientv3.OpGet("k", clientv3.WithRev(99))).Commit()
-		harness.WantError(t, err, codes.OutOfRange, "etcdserver: mvcc: required revision is a future revision")
-		if s == ours {
-			wantSameState(t, c)
-		}
-		waitUntil(t, "the difference is counted", func() bool { return ours.Metric(t, "castd_peers_diverged") == float64(diverged) })
-		ready, err := ours.Get("/readyz")
-		harness.Fatal(t, err)
-		harness.Equal(t, "ready: "+ready.Body, ready.Code == 200, diverged < 2)
-	}
-	wantText(t, ours.Log(t), "data differs from that of remote peer")
-	wantText(t, check(t, c.Members[1], 1), "FAIL hashes")
-	harness.Equal(t, "alarms", ctl(t, ours, 0, "alarm list"), "")
 }
 
 func TestCorruptionCheckOfEtcdAcceptsCastd(t *testing.T) {

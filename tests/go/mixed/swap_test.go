@@ -93,6 +93,18 @@ func TestV2APIIsSharedWithEtcd35(t *testing.T) {
 	}
 }
 
+func TestV2DirectoryIsRenewedOnlyWithoutEtcd35(t *testing.T) {
+	t.Parallel()
+	const renewal = "dir?dir=true&prevExist=true&ttl=900"
+	c := harness.StartEtcds(t, "3.5", 2, "--enable-v2")
+	ours, etcd := c.Members[0], c.Members[1]
+	ours.SwapToCastd(t)
+	wantText(t, v2(t, ours, "PUT", "dir?dir=true&ttl=800"), `"action":"set"`)
+	harness.Equal(t, "refusal", v2(t, ours, "PUT", renewal), v2(t, etcd, "PUT", renewal))
+	etcd.SwapToCastd(t)
+	waitUntil(t, "the directory is renewed", func() bool { return strings.Contains(v2(t, ours, "PUT", renewal), `"action":"update"`) })
+}
+
 func TestRequestsThatEtcdCannotApplyAreRefused(t *testing.T) {
 	t.Parallel()
 	c := harness.StartEtcds(t, "3.7", 2)

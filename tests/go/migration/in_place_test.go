@@ -1,0 +1,154 @@
+package migration
+
+import (
+	"fmt"
+	"os"
+	"path/filepath"
+	"regexp"
+	"strings"
+	"testing"
+
+	"castd.test/conformance/harness"
+)
+
+// script returns a program with this text.
+func script(t *testing.T, dir, text string) string {
+	file, err := os.CreateTemp(dir, "script")
+	harness.Fatal(t, err)
+	harness.Fatal(t, file.Close())
+	// Written by another process: a file that this one has open cannot be executed.
+	run(t, "sh", "-c", `printf '#!/bin/sh\n%s\n' "$1" >"$0.sh" && chmod 755 "$0.sh"`, file.Name(), text)
+	return file.Name() + ".sh"
+}
+
+// restart starts a member with another program, writes a key, and stops the member.
+func restart(t *testing.T, s *harness.Server, program string, keys *int64) {
+	t.Helper()
+	s.UseBinary(program)
+	s.Restart(t)
+	c := s.SingleClient(t)
+	written, err := c.Put(harness.Context(t, testTimeout), fmt.Sprint(*keys), "value")
+	harness.Fatal(t, err)
+	*keys++
+	harness.Equal(t, "revision", written.Header.Revision, *keys+1)
+	s.Stop(t)
+}
+
+func TestExportInPlaceWorksInEachLayout(t *testing.T) {
+	for _, layout := range layouts {
+		t.Run(layout.name, func(t *testing.T) {
+			t.Parallel()
+			etcd := harness.Etcd(t, "3.7")
+			s, other, keys := harness.StartBinary(t, etcd, harness.FastFlags...), t.TempDir(), int64(0)
+			s.Stop(t)
+			variables := fmt.Sprintf("D=%s O=%s\n", s.DataDir(), other)
+			run(t, "sh", "-ec", variables+layout.arrange)
+			inLayout := func(program string) string { return layout.program(t, variables, program) }
+			for range 2 {
+				restart(t, s, inLayout(castd()), &keys)
+				wantText(t, run(t, inLayout(castutl()), "export", "--in-place", "--data-dir", s.DataDir()), "--quota-backend-bytes=")
+				restart(t, s, inLayout(etcd), &keys)
+			}
+			kept := run(t, "find", s.DataDir(), other, "-name", "manifest")
+			wantText(t, kept, "snap.castd/manifest", "snap.castd.2/manifest")
+		})
+	}
+}
+
+func wantText(t *testing.T, text string, parts ...string) {
+	t.Helper()
+	for _, part := range parts {
+		if !strings.Contains(text, part) {
+			t.Fatalf("%q is missing in:\n%s", part, text)
+		}
+	}
+}
+
+// The data directory is in a directory of root, as /var/lib/etcd is.
+func TestDocumentedWayBackWorksAsTheUserOfTheMember(t *testing.T) {
+	if os.Geteuid() != 0 {
+		t.Skip("only root can change the user")
+	}
+	manual, err := os.ReadFile("../../../docs/OPERATIONS.md")
+	harness.Fatal(t, err)
+	commands := regexp.MustCompile("(?s)## Move back to etcd.*?```sh(.*?)```").FindStringSubmatch(string(manual))[1]
+	s, keys := harness.StartBinary(t, harness.Etcd(t, "3.7"), harness.FastFlags...), int64(0)
+	s.Stop(t)
+	dir := filepath.Dir(s.DataDir())
+	run(t, "install", "-t", dir, castd(), castutl(), harness.Etcd(t, "3.7"))
+	run(t, "sh", "-ec", `chmod 755 "$0"; chown -R 65534:65534 "$1"`, dir, s.DataDir())
+	asUser := func(program string) string {
+		return script(t, dir, fmt.Sprintf(`PATH=%s:$PATH exec setpriv --reuid 65534 --regid 65534 --clear-groups %s "$@"`, dir, program))
+	}
+	commands = strings.ReplaceAll(commands, "/var/lib/etcd", s.DataDir())
+	for _, shell := range []string{asUser("sh"), script(t, dir, "PATH="+dir+`:$PATH exec sh "$@"`)} {
+		restart(t, s, asUser("castd"), &keys)
+		run(t, shell, "-ec", commands)
+		restart(t, s, asUser(filepath.Base(harness.Etcd(t, "3.7"))), &keys)
+	}
+	restart(t, s, asUser("castd"), &keys)
+}
+
+// Each step of the export ends with an fsync.
+func TestExportInPlaceSurvivesAKillAtEachStep(t *testing.T) {
+	etcd := harness.Etcd(t, "3.7")
+	s, keys := harness.StartBinary(t, etcd, harness.FastFlags...), int64(0)
+	s.Stop(t)
+	export := []string{"export", "--in-place", "--data-dir", s.DataDir()}
+	for step := 1; ; step++ {
+		run(t, "sh", "-c", `rm -rf "$0"/member/*.castd*`, s.DataDir())
+		restart(t, s, castd(), &keys)
+		kill := []string{"-o", os.DevNull, fmt.Sprint("--inject=fsync:signal=KILL:when=", step), castutl()}
+		if _, _, code := try(t, "strace", append(kill, export...)...); code == 0 {
+			harness.Equal(t, "the export has many steps", step > 15, true)
+			return
+		}
+		// An etcd that is started too early exits, or has all keys.
+		s.UseBinary(etcd)
+		s.Launch(t)
+		if serves(t, s) == nil {
+			s.Stop(t)
+			restart(t, s, etcd, &keys)
+		}
+		// Otherwise the next start of castd finds the interrupted export.
+		if step%2 == 0 {
+			run(t, castutl(), export...)
+			restart(t, s, etcd, &keys)
+		}
+	}
+}
+
+func TestExportOnAFullDiskLeavesNoFiles(t *testing.T) {
+	s, keys := harness.StartAlone(t, harness.FastFlags...), int64(0)
+	s.Stop(t)
+	output := filepath.Join(t.TempDir(), "out")
+	for flag, dir := range map[string]string{"--in-place": s.DataDir() + "/member/snap/snap.export", "--output=" + output: output + ".partial/member/snap"} {
+		_, text, code := try(t, "strace", "-o", os.DevNull, "-P", dir+"/db", "--inject=write:error=ENOSPC", castutl(), "export", "--data-dir", s.DataDir(), flag)
+		harness.Equal(t, "exit code", code, 1)
+		wantText(t, text, "No space left")
+		harness.Equal(t, "files", run(t, "find", s.DataDir(), filepath.Dir(output), "-name", "*.export*", "-o", "-name", "out*"), "")
+		restart(t, s, castd(), &keys)
+	}
+}
+
+func TestMigrateForAnOlderEtcdNamesTheExport(t *testing.T) {
+	s := harness.StartAlone(t, harness.FastFlags...)
+	s.Stop(t)
+	run(t, castutl(), "migrate", "--data-dir", s.DataDir(), "--target-version", "3.7")
+	_, text, code := try(t, castutl(), "migrate", "--data-dir", s.DataDir(), "--target-version", "3.6")
+	harness.Equal(t, "exit code", code, 1)
+	run(t, castutl(), strings.Fields(regexp.MustCompile(`'castutl (export.*)'`).FindStringSubmatch(text)[1])...)
+	restart(t, s, harness.Etcd(t, "3.6"), new(int64))
+}
+
+func TestRestoreTakesAWALDirectoryInsideTheDataDirectory(t *testing.T) {
+	c := harness.StartCluster(t, 1, harness.FastFlags...)
+	s := c.Members[0]
+	backup := s.Backup(t)
+	for _, dir := range []string{"member/wal", "member/wal/", "./member/log", "wal"} {
+		flag := "--wal-dir=" + s.DataDir() + "/" + dir
+		c.Restore(t, backup, []string{castutl()}, flag)
+		s.SetFlags(append([]string{flag}, harness.FastFlags...)...)
+		restart(t, s, castd(), new(int64))
+	}
+}
