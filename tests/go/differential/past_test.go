@@ -62,6 +62,10 @@ func (h *history) use(s *harness.Server, release string) {
 
 // replace restarts each member that runs etcd with this release.
 func (h *history) replace(release string) {
+	if release == "3.7" {
+		// It cannot replay the entries of 3.5, so a snapshot must cover them.
+		h.write()
+	}
 	for _, s := range h.Members {
 		if h.releases[s] != ours {
 			s.Stop(h.t)
@@ -248,6 +252,9 @@ func newHistory(t *testing.T, g generator, release string) *history {
 	path := append(slices.Clone(minors[max(last-g.Intn(3), 0):last]), release)
 	if release == "3.5" && g.oneIn(2) {
 		path = slices.Insert(path, len(path)-1, "3.5.21")
+	}
+	if path[0] < "3.6" && release >= "3.6" {
+		h.snapshotCount = 10
 	}
 	h.Cluster = harness.PrepareCluster(t, 3)
 	for _, s := range h.Members {
