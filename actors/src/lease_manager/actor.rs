@@ -161,7 +161,9 @@ impl LeaseManager {
         if self.is_revoking {
             return;
         }
-        let expired = self.core.take_expired(self.now_ms());
+        let now_ms = self.now_ms();
+        self.keep_alives.postpone_expiry(&mut self.core, now_ms);
+        let expired = self.core.take_expired(now_ms);
         let follower_term = is_injected(InjectedFault::LeaseEndedByFollower).then_some(0);
         let Some(term) = self.core.leader_term().or(follower_term) else { return };
         if expired.is_empty() {
@@ -201,6 +203,7 @@ impl LeaseManager {
                 Err(Error::LeaseNotFound) => {}
                 Err(_) => {
                     self.core.revoke_failed(*id);
+                    self.keep_alives.revocation_failed();
                     has_failures = true;
                 }
             }
@@ -256,8 +259,8 @@ impl LeaseManager {
         send_answers(answers);
         for action in actions {
             match action {
-                Action::ConfirmLeadership { batch_id } => {
-                    self.confirm_leadership(context, batch_id);
+                Action::ConfirmLeadership { batch_id, waits_for_apply } => {
+                    self.confirm_leadership(context, batch_id, waits_for_apply);
                 }
                 Action::ClearCheckpoints { batch_id, term, ids } => {
                     self.clear_checkpoints(context, batch_id, term, &ids);
@@ -276,9 +279,17 @@ impl LeaseManager {
         }
     }
 
-    fn confirm_leadership(&self, context: &mut impl Scheduler<Self>, batch_id: u64) {
+    fn confirm_leadership(
+        &self,
+        context: &mut impl Scheduler<Self>,
+        batch_id: u64,
+        waits_for_apply: bool,
+    ) {
         let (reply, answer) = oneshot::channel();
-        let read_index = RaftMessage::ReadIndex(ReadReply(reply));
+        let read_index = match waits_for_apply {
+            true => RaftMessage::ReadIndex(ReadReply(reply)),
+            false => RaftMessage::ConfirmLeader(ReadReply(reply)),
+        };
         // If this fails, `reply` is dropped and `answer` returns an error.
         let _ = self.edges.raft_requests.try_send(read_index);
         let own = self.edges.own.clone();

@@ -180,6 +180,24 @@ impl LeaseCore {
         KeepAliveOutcome::Renewed(ttl_s)
     }
 
+    /// Whether a lease has expired whose revocation is not proposed yet.
+    pub fn has_expired(&mut self, now_ms: u64) -> bool {
+        let now_ms = self.clock.at(now_ms);
+        self.schedule.expiries.first().is_some_and(|(expires_ms, _)| *expires_ms <= now_ms)
+    }
+
+    /// Gives an expired lease its TTL again, for a keep-alive that cannot be answered yet. That
+    /// promises nothing, so it needs no confirmed leadership.
+    pub fn postpone(&mut self, id: i64, now_ms: u64) {
+        let now_ms = self.clock.at(now_ms);
+        if let Some(lease) = self.leases.get(&id)
+            && !lease.is_revoking
+            && self.expires_ms(lease) <= now_ms
+        {
+            self.set_expiry(id, now_ms.saturating_add(millis(lease.granted_ttl_s)), now_ms);
+        }
+    }
+
     /// The lease's checkpoint in the log was cleared.
     pub fn checkpoint_cleared(&mut self, id: i64) {
         self.ensure_scheduled(id);

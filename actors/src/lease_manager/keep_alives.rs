@@ -1,11 +1,18 @@
 //! The queue of keep-alives: which ones this member answers, and which ones it forwards to the
 //! leader.
 //!
-//! A leader answers at once if its leadership was confirmed a moment ago. Otherwise, and for
-//! unknown leases, it requests a read index first. That confirms its leadership, and after it
-//! everything committed is applied, including leases that another member has just granted. A
-//! follower forwards keep-alives in batches, a few at a time. Without a leader and after
-//! errors, keep-alives wait until they time out.
+//! A leader answers at once if its leadership was confirmed a moment ago. Otherwise it has a majority
+//! confirm that first, which does not wait for writes. It waits until the committed entries are applied
+//! only in these cases:
+//!
+//! | case | the entries may have |
+//! |---|---|
+//! | the lease is unknown | its grant |
+//! | the first keep-alives of a term | revocations and checkpoints of the previous leader |
+//! | the first keep-alives after a revocation has failed | that revocation |
+//!
+//! No lease expires while one of its keep-alives is in the leader's queue. A follower forwards keep-alives
+//! in batches, a few at a time. Without a leader and after errors, keep-alives wait until they time out.
 
 use std::collections::BTreeMap;
 
@@ -62,6 +69,8 @@ pub enum Action {
     ConfirmLeadership {
         /// The batch.
         batch_id: u64,
+        /// Whether to wait until that index is applied.
+        waits_for_apply: bool,
     },
     /// Clear the leases' checkpoints in the log, then call
     /// [`KeepAliveQueue::checkpoints_cleared`].
@@ -104,12 +113,14 @@ struct KeepAlive<R> {
     from_peer: bool,
     /// The term in which leadership was confirmed after this keep-alive arrived.
     confirmed_term: Option<u64>,
+    /// The term in which all entries that were committed before this keep-alive arrived were applied.
+    applied_term: Option<u64>,
 }
 
 /// What a batch waits for.
 #[derive(Debug)]
 enum Pending {
-    Confirmation { start_ms: u64, term: u64 },
+    Confirmation { start_ms: u64, term: u64, waits_for_apply: bool },
     ClearedCheckpoints { term: u64 },
     Answer { leader: u64 },
 }
@@ -138,6 +149,8 @@ pub struct KeepAliveQueue<R> {
     last_batch_id: u64,
     /// Time and term of the last confirmation of leadership.
     confirmed: Option<(u64, u64)>,
+    /// The term in which no revocation can be in the log that [`LeaseCore`] does not know of.
+    caught_up_term: Option<u64>,
     /// When the leader may be asked again after an error.
     retry_ms: u64,
 }
@@ -151,6 +164,7 @@ impl<R> KeepAliveQueue<R> {
             pending: BTreeMap::new(),
             last_batch_id: 0,
             confirmed: None,
+            caught_up_term: None,
             retry_ms: 0,
         }
     }
@@ -164,7 +178,15 @@ impl<R> KeepAliveQueue<R> {
             return Err(reply);
         }
         let deadline_ms = now_ms + self.settings.timeout_ms;
-        self.waiting.push(KeepAlive { id, reply, deadline_ms, from_peer, confirmed_term: None });
+        let (confirmed_term, applied_term) = (None, None);
+        self.waiting.push(KeepAlive {
+            id,
+            reply,
+            deadline_ms,
+            from_peer,
+            confirmed_term,
+            applied_term,
+        });
         Ok(())
     }
 
@@ -174,14 +196,35 @@ impl<R> KeepAliveQueue<R> {
         self.waiting.is_empty() && self.pending.is_empty()
     }
 
+    /// Postpones the expiry of each lease that has a keep-alive in the queue. Must be called before
+    /// expired leases are taken.
+    pub fn postpone_expiry(&self, core: &mut LeaseCore, now_ms: u64) {
+        if core.has_expired(now_ms) {
+            let pending = self.pending.values().flat_map(|(_, batch)| batch);
+            self.waiting
+                .iter()
+                .chain(pending)
+                .for_each(|keep_alive| core.postpone(keep_alive.id, now_ms));
+        }
+    }
+
+    /// A revocation has an unknown outcome, so it may still be applied.
+    pub fn revocation_failed(&mut self) {
+        self.caught_up_term = None;
+    }
+
     /// The requested read index arrived or failed.
     pub fn leadership_confirmed(&mut self, batch_id: u64, is_confirmed: bool, now_ms: u64) {
-        let Some((Pending::Confirmation { start_ms, term }, mut batch)) =
+        let Some((Pending::Confirmation { start_ms, term, waits_for_apply }, mut batch)) =
             self.pending.remove(&batch_id)
         else {
             return;
         };
-        // A late confirmation proves nothing: the member may have been paused meanwhile.
+        if is_confirmed && waits_for_apply {
+            self.caught_up_term = Some(term);
+            batch.iter_mut().for_each(|keep_alive| keep_alive.applied_term = Some(term));
+        }
+        // A late confirmation does not prove the leadership: the member may have been paused meanwhile.
         let elapsed_ms = now_ms.saturating_sub(start_ms);
         if is_confirmed && elapsed_ms <= 2 * self.settings.confirmation_valid_ms {
             self.confirmed = Some((start_ms, term));
@@ -265,10 +308,15 @@ impl<R> KeepAliveQueue<R> {
         let is_recent = self.confirmed.is_some_and(|(at_ms, in_term)| {
             in_term == term && now_ms.saturating_sub(at_ms) < self.settings.confirmation_valid_ms
         });
-        let (mut unconfirmed, mut with_checkpoint) = (Vec::new(), Vec::new());
+        let (mut unapplied, mut unconfirmed, mut with_checkpoint) =
+            (Vec::new(), Vec::new(), Vec::new());
         for mut keep_alive in std::mem::take(&mut self.waiting) {
             let skips_confirmation = is_injected(InjectedFault::LeaseRenewedUnconfirmed);
             let is_confirmed = keep_alive.confirmed_term == Some(term) || skips_confirmation;
+            if self.caught_up_term != Some(term) && !skips_confirmation {
+                unapplied.push(keep_alive);
+                continue;
+            }
             if !is_confirmed && !is_recent {
                 unconfirmed.push(keep_alive);
                 continue;
@@ -278,10 +326,12 @@ impl<R> KeepAliveQueue<R> {
                     effects.renewed += 1;
                     effects.answers.push((keep_alive.reply, Ok(ttl_s)));
                 }
-                KeepAliveOutcome::NotFound if is_confirmed => {
+                KeepAliveOutcome::NotFound
+                    if keep_alive.applied_term == Some(term) || skips_confirmation =>
+                {
                     effects.answers.push((keep_alive.reply, Ok(0)));
                 }
-                KeepAliveOutcome::NotFound => unconfirmed.push(keep_alive),
+                KeepAliveOutcome::NotFound => unapplied.push(keep_alive),
                 KeepAliveOutcome::HasCheckpoint => with_checkpoint.push(keep_alive),
                 KeepAliveOutcome::Revoking => {
                     keep_alive.confirmed_term = None;
@@ -289,7 +339,8 @@ impl<R> KeepAliveQueue<R> {
                 }
             }
         }
-        self.confirm_leadership(unconfirmed, term, now_ms, effects);
+        self.confirm_leadership(unapplied, true, term, now_ms, effects);
+        self.confirm_leadership(unconfirmed, false, term, now_ms, effects);
         if !with_checkpoint.is_empty() {
             let ids = with_checkpoint.iter().map(|keep_alive| keep_alive.id).collect();
             let batch_id = self.add_pending(Pending::ClearedCheckpoints { term }, with_checkpoint);
@@ -297,11 +348,12 @@ impl<R> KeepAliveQueue<R> {
         }
     }
 
-    /// Requests one read index for all `unconfirmed` keep-alives. If another one is pending,
+    /// Requests one read index for all `unconfirmed` keep-alives. If another one of its kind is pending,
     /// they wait for the next: it may have started before they arrived.
     fn confirm_leadership(
         &mut self,
         mut unconfirmed: Vec<KeepAlive<R>>,
+        waits_for_apply: bool,
         term: u64,
         now_ms: u64,
         effects: &mut Effects<R>,
@@ -309,13 +361,15 @@ impl<R> KeepAliveQueue<R> {
         let is_confirming = self
             .pending
             .values()
-            .any(|(pending, _)| matches!(pending, Pending::Confirmation { .. }));
+            .any(|(pending, _)| matches!(pending, Pending::Confirmation { waits_for_apply: other, .. } if *other == waits_for_apply));
         if is_confirming || unconfirmed.is_empty() {
             return self.waiting.append(&mut unconfirmed);
         }
-        let batch_id =
-            self.add_pending(Pending::Confirmation { start_ms: now_ms, term }, unconfirmed);
-        effects.actions.push(Action::ConfirmLeadership { batch_id });
+        let batch_id = self.add_pending(
+            Pending::Confirmation { start_ms: now_ms, term, waits_for_apply },
+            unconfirmed,
+        );
+        effects.actions.push(Action::ConfirmLeadership { batch_id, waits_for_apply });
     }
 
     fn forward(&mut self, leader: u64, now_ms: u64, effects: &mut Effects<R>) {

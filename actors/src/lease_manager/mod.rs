@@ -19,6 +19,8 @@
 //! - Revocations and checkpoints are valid only in the term in which they were proposed. A
 //!   former leader that was paused cannot revoke leases that its successor has renewed.
 //! - Time in which the member was paused does not count.
+//! - A keep-alive that reaches LeaseManager on the leader before the expiry saves the lease, however long
+//!   its answer takes.
 //!
 //! LeaseManager shares a thread with RaftNode. So work on all leases, such as that of a new
 //! leader, is done in steps.

@@ -141,7 +141,8 @@ impl<S> RaftCore<S> {
                     let entry = Entry { entry_type, data, ..Entry::default() };
                     self.propose(change.id, entry, None, reply);
                 }
-                RaftMessage::ReadIndex(reply) => self.reads.add(reply, self.now),
+                RaftMessage::ReadIndex(reply) => self.reads.add(reply, true, self.now),
+                RaftMessage::ConfirmLeader(reply) => self.reads.add(reply, false, self.now),
                 RaftMessage::TransferLeader { to, reply } => {
                     let (node, connected_since) = (&mut self.node, &self.connected_since);
                     self.elections.transfer(node, connected_since, to, reply, self.now);
@@ -299,6 +300,10 @@ impl<S> RaftCore<S> {
             }
         }
         self.take_urgent_messages();
+        // Read indexes do not wait for room in the append window either.
+        for state in std::mem::take(&mut self.node.raft.read_states) {
+            self.reads.confirm(&state.request_ctx, state.index);
+        }
         self.send_committed(effects);
         let waits = !is_injected(InjectedFault::ReadNotAwaited);
         self.reads.answer(if waits { self.applied } else { u64::MAX });

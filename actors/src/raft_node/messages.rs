@@ -15,6 +15,8 @@ pub enum RaftMessage {
     Propose(Propose),
     /// Reply when everything committed by now is applied.
     ReadIndex(ReadReply),
+    /// Reply when a majority has confirmed the leader, however many entries wait to be applied.
+    ConfirmLeader(ReadReply),
     /// Replicate and apply a membership change.
     ChangeMembers(ProposeMembers),
     /// Transfer the leadership from this member to another one.

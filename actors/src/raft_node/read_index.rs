@@ -13,6 +13,8 @@ struct Read {
     reply: ReadReply,
     /// Tick of the request.
     since: u64,
+    /// Otherwise it only needs the confirmation of the leader.
+    waits_for_apply: bool,
 }
 
 /// A read index request that the leader has not answered.
@@ -62,8 +64,8 @@ impl ReadRequests {
         }
     }
 
-    pub(super) fn add(&mut self, reply: ReadReply, now: u64) {
-        self.new.push(Read { reply, since: now });
+    pub(super) fn add(&mut self, reply: ReadReply, waits_for_apply: bool, now: u64) {
+        self.new.push(Read { reply, since: now, waits_for_apply });
     }
 
     /// Sends or repeats the read index request if it is time to.
@@ -121,7 +123,11 @@ impl ReadRequests {
         let Some(number) = self.decode_context(context) else { return };
         let is_answered = |round: &mut Round| round.contexts.contains(&number);
         match self.round.take_if(is_answered) {
-            Some(round) => self.confirmed.entry(index).or_default().extend(round.reads),
+            Some(Round { mut reads, .. }) => {
+                let confirmations = reads.extract_if(.., |read| !read.waits_for_apply);
+                confirmations.for_each(|read| read.reply.send(Ok(())));
+                self.confirmed.entry(index).or_default().extend(reads);
+            }
             None => self.slow += 1,
         }
     }

@@ -180,8 +180,8 @@ impl Cluster {
     fn execute(&mut self, at: usize, action: Action) {
         let (leads, now) = (self.leads(at), self.now);
         match action {
-            Action::ConfirmLeadership { batch_id } => {
-                if leads {
+            Action::ConfirmLeadership { batch_id, waits_for_apply } => {
+                if leads && waits_for_apply {
                     self.apply(at);
                 }
                 self.members[at].queue.leadership_confirmed(batch_id, leads, now);

@@ -34,7 +34,40 @@ fn process(
 }
 
 fn confirm(batch_id: u64) -> Action {
-    Action::ConfirmLeadership { batch_id }
+    Action::ConfirmLeadership { batch_id, waits_for_apply: true }
+}
+
+fn confirm_without_apply(batch_id: u64) -> Action {
+    Action::ConfirmLeadership { batch_id, waits_for_apply: false }
+}
+
+#[test]
+fn known_lease_is_renewed_while_an_unknown_one_waits_for_the_log() {
+    let (mut queue, mut core) = (queue(), core_with_lease());
+    queue.add(1, false, "first", 0).unwrap();
+    process(&mut queue, &mut core, LEADER, 0);
+    queue.leadership_confirmed(1, true, 1);
+    queue.add(2, false, "unknown", 1).unwrap();
+    assert_eq!(process(&mut queue, &mut core, LEADER, 1).1, [confirm(2)]);
+    queue.add(1, false, "known", 3000).unwrap();
+    assert_eq!(process(&mut queue, &mut core, LEADER, 3000).1, [confirm_without_apply(3)]);
+    queue.leadership_confirmed(3, true, 3001);
+    assert_eq!(process(&mut queue, &mut core, LEADER, 3001).0, [("known", Ok(10))]);
+    queue.revocation_failed();
+    queue.leadership_confirmed(2, false, 3002);
+    queue.add(1, false, "after a failed revocation", 3002).unwrap();
+    assert_eq!(process(&mut queue, &mut core, LEADER, 3002), (vec![], vec![confirm(4)]));
+}
+
+#[test]
+fn lease_does_not_expire_while_its_keep_alive_waits() {
+    let (mut queue, mut core) = (queue(), core_with_lease());
+    core.apply_change(granted(2, 10), 0);
+    queue.add(1, false, "a", 9999).unwrap();
+    assert_eq!(process(&mut queue, &mut core, LEADER, 9999), (vec![], vec![confirm(1)]));
+    queue.postpone_expiry(&mut core, 12_000);
+    assert_eq!(core.take_expired(12_000), [2]);
+    assert_eq!(core.take_expired(22_000), [1], "without further keep-alives");
 }
 
 #[test]
@@ -50,7 +83,7 @@ fn leader_answers_at_once_after_recent_confirmation() {
     queue.add(1, true, "c", 499).unwrap();
     assert_eq!(process(&mut queue, &mut core, LEADER, 499), (vec![("c", Ok(10))], vec![]));
     queue.add(1, true, "d", 500).unwrap();
-    assert_eq!(process(&mut queue, &mut core, LEADER, 500).1, [confirm(2)]);
+    assert_eq!(process(&mut queue, &mut core, LEADER, 500).1, [confirm_without_apply(2)]);
 }
 
 #[test]
@@ -75,10 +108,10 @@ fn leader_repeats_confirmation_that_is_late_or_fails() {
     queue.add(1, false, "a", 0).unwrap();
     process(&mut queue, &mut core, LEADER, 0);
     queue.leadership_confirmed(1, true, 1001);
-    let again = (vec![], vec![confirm(2)]);
+    let again = (vec![], vec![confirm_without_apply(2)]);
     assert_eq!(process(&mut queue, &mut core, LEADER, 1001), again, "the confirmation is too old");
     queue.leadership_confirmed(2, false, 1002);
-    assert_eq!(process(&mut queue, &mut core, LEADER, 1002).1, [confirm(3)]);
+    assert_eq!(process(&mut queue, &mut core, LEADER, 1002).1, [confirm_without_apply(3)]);
     // A confirmation is not valid in a later term.
     core.set_leader_term(None, 1003);
     let ask = Action::Forward { batch_id: 4, leader: 7, ids: vec![1] };
@@ -178,9 +211,7 @@ fn keep_alive_of_expired_lease_waits_for_its_revocation() {
     queue.leadership_confirmed(1, true, 10_001);
     assert_eq!(process(&mut queue, &mut core, LEADER, 10_001), (vec![], vec![]));
     core.apply_change(revoked(1), 10_002);
-    assert_eq!(process(&mut queue, &mut core, LEADER, 10_002).1, [confirm(2)]);
-    queue.leadership_confirmed(2, true, 10_003);
-    assert_eq!(process(&mut queue, &mut core, LEADER, 10_003).0, [("a", Ok(0))]);
+    assert_eq!(process(&mut queue, &mut core, LEADER, 10_002), (vec![("a", Ok(0))], vec![]));
 }
 
 #[test]

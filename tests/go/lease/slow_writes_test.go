@@ -1,0 +1,61 @@
+package lease
+
+import (
+	"context"
+	"fmt"
+	"sync"
+	"testing"
+	"time"
+
+	"castd.test/conformance/harness"
+	clientv3 "go.etcd.io/etcd/client/v3"
+)
+
+func TestRenewedLeaseOutlivesAQueueOfSlowWrites(t *testing.T) {
+	const ttl, writers, queue = 4, 40, 3 * time.Second
+	s := harness.StartAlone(t)
+	c, call := s.SingleClient(t), harness.Context(t, 5*time.Minute)
+	for first := 0; first < 30_000; first += 125 {
+		var puts []clientv3.Op
+		for i := range 125 {
+			puts = append(puts, clientv3.OpPut(fmt.Sprint("many/", first+i), ""))
+		}
+		_, err := c.Txn(call).Then(puts...).Commit()
+		harness.Fatal(t, err)
+	}
+	// Each comparison visits all keys. Their number is chosen for the speed of this machine.
+	var comparisons []clientv3.Cmp
+	write := func(ctx context.Context) {
+		_, _ = c.Txn(ctx).If(comparisons...).Then(clientv3.OpPut("slow", "")).Commit()
+	}
+	for took := time.Duration(0); took < queue/writers && len(comparisons) < 128; {
+		comparisons = append(comparisons, clientv3.Compare(clientv3.ModRevision("many/"), ">", 0).WithPrefix())
+		began := time.Now()
+		write(call)
+		took = time.Since(began)
+	}
+
+	holder := s.SingleClient(t)
+	lease, err := holder.Grant(call, ttl)
+	harness.Fatal(t, err)
+	renewals, err := holder.KeepAlive(call, lease.ID)
+	harness.Fatal(t, err)
+	<-renewals
+	var load sync.WaitGroup
+	running, stop := context.WithCancel(call)
+	defer load.Wait()
+	defer stop()
+	for range writers {
+		load.Go(func() {
+			for running.Err() == nil {
+				write(running)
+			}
+		})
+	}
+	// The client renews after a third of the TTL, and closes the channel when the lease has ended.
+	for count := range 6 {
+		if _, isRenewed := <-renewals; !isRenewed {
+			t.Fatalf("the lease has ended after %d renewals", count)
+		}
+	}
+}
