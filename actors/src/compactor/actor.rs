@@ -255,11 +255,10 @@ impl Compactor {
 
     fn compact_at_due_revision<W: Scheduler<Self>>(&mut self, context: &mut W) {
         let now_ms = self.clock.now_ms();
-        let revision = self.edges.view.get().revision();
-        let is_leader = self.edges.raft.get().is_leader;
-        let Some(revision) = self.schedule.due_revision(now_ms, revision, is_leader) else {
-            return;
-        };
+        let (view, is_leader) = (self.edges.view.get(), self.edges.raft.get().is_leader);
+        let due = self.schedule.due_revision(now_ms, view.revision(), is_leader);
+        // The previous leader may have made this compaction.
+        let Some(revision) = due.filter(|due| *due > view.compact_revision()) else { return };
         let proposer = self.edges.proposer.clone();
         let compact = async move {
             tracing::info!(revision, "starting auto compaction");

@@ -39,22 +39,26 @@ pub struct Schedule {
     next_sample_ms: u64,
     next_compaction_ms: u64,
     last_target: i64,
-    is_leader: bool,
+    /// The compaction that this member makes as soon as it leads.
+    due: Option<i64>,
 }
 
 impl Schedule {
     /// A schedule that starts at `now_ms`.
     pub fn new(mode: AutoCompaction, now_ms: u64) -> Self {
-        let mut schedule = Self {
+        let first_period_ms = match mode {
+            AutoCompaction::Off => 0,
+            AutoCompaction::Periodic { retention_ms } => retention_ms,
+            AutoCompaction::Revision { .. } => REVISION_INTERVAL_MS,
+        };
+        Self {
             mode,
             samples: VecDeque::new(),
             next_sample_ms: now_ms,
-            next_compaction_ms: now_ms,
+            next_compaction_ms: now_ms.saturating_add(first_period_ms),
             last_target: 0,
-            is_leader: false,
-        };
-        schedule.restart(now_ms);
-        schedule
+            due: None,
+        }
     }
 
     /// Whether automatic compaction is enabled.
@@ -63,36 +67,19 @@ impl Schedule {
     }
 
     /// The revision to compact to, if a compaction is due. `revision` is the newest one. Only
-    /// the leader compacts; the schedule restarts when this member becomes leader.
+    /// the leader compacts; followers keep the schedule too, so that elections do not delay it.
     pub fn due_revision(&mut self, now_ms: u64, revision: i64, is_leader: bool) -> Option<i64> {
-        if !is_leader || !self.is_leader {
-            self.is_leader = is_leader;
-            self.restart(now_ms);
-        }
-        if !is_leader {
-            return None;
-        }
         let target = match self.mode {
             AutoCompaction::Off => return None,
             AutoCompaction::Revision { retention } => self.by_revision(now_ms, revision, retention),
             AutoCompaction::Periodic { retention_ms } => {
                 self.by_time(now_ms, revision, retention_ms)
             }
-        }?;
-        (target > self.last_target && target > 0).then(|| {
-            self.last_target = target;
-            target
-        })
-    }
-
-    fn restart(&mut self, now_ms: u64) {
-        self.samples.clear();
-        self.next_sample_ms = now_ms;
-        self.next_compaction_ms = now_ms.saturating_add(match self.mode {
-            AutoCompaction::Off => 0,
-            AutoCompaction::Periodic { retention_ms } => retention_ms,
-            AutoCompaction::Revision { .. } => REVISION_INTERVAL_MS,
-        });
+        };
+        if let Some(target) = target.filter(|target| *target > self.last_target) {
+            (self.last_target, self.due) = (target, Some(target));
+        }
+        self.due.take_if(|_| is_leader)
     }
 
     fn by_revision(&mut self, now_ms: u64, revision: i64, retention: i64) -> Option<i64> {
@@ -161,13 +148,13 @@ mod tests {
     }
 
     #[test]
-    fn schedule_restarts_when_member_becomes_leader() {
+    fn new_leader_makes_the_compaction_that_is_due() {
         let mut schedule = Schedule::new(AutoCompaction::Periodic { retention_ms: 60_000 }, 0);
-        for second in 0..600 {
-            assert_eq!(schedule.due_revision(second * 1000, 5, false), None);
+        for second in 0..=600 {
+            assert_eq!(schedule.due_revision(second * 1000, second as i64, false), None);
         }
-        assert_eq!(schedule.due_revision(600_000, 7, true), None);
-        assert_eq!(schedule.due_revision(659_000, 8, true), None);
-        assert_eq!(schedule.due_revision(660_000, 9, true), Some(7));
+        assert_eq!(schedule.due_revision(601_000, 601, true), Some(540));
+        assert_eq!(schedule.due_revision(659_000, 659, true), None);
+        assert_eq!(schedule.due_revision(660_000, 660, true), Some(600));
     }
 }
