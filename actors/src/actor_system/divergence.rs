@@ -2,10 +2,13 @@
 //!
 //! Unlike the checks in `corruption`, it is always on, runs on every member, and raises no alarm: a
 //! member on trial must not stop the others. A member that differs from a majority quarantines itself.
+//! One that differs from an etcd, while no peer agrees, is in doubt: it serves, but leaves it to that etcd to
+//! lead and to send snapshots. Its own snapshot would make its data the majority's.
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
@@ -42,6 +45,8 @@ pub struct DivergenceMonitor {
     actors: ActorSystem,
     snap_dir: PathBuf,
     quarantine: Quarantine,
+    /// Whether, at the last comparison, a voter that runs etcd differed and no voter agreed.
+    is_in_doubt: bool,
     /// The peers whose store differed from this member's at their last comparison.
     differing: BTreeSet<u64>,
     comparisons: IntCounter,
@@ -80,12 +85,13 @@ impl DivergenceMonitor {
             actors,
             snap_dir,
             quarantine,
+            is_in_doubt: false,
             differing,
             comparisons,
             differing_gauge,
             quarantined_gauge,
         };
-        monitor.enter(stored).await;
+        monitor.enter(stored, false).await;
         Ok(monitor)
     }
 
@@ -106,7 +112,8 @@ impl DivergenceMonitor {
     /// Compares this member's store with those of the connected peers.
     pub async fn check(&mut self) {
         let peers = self.actors.peers();
-        if peers.oldest_etcd().is_none() && self.differing.is_empty() && !self.has_differed() {
+        let may_differ = !self.differing.is_empty() || self.is_in_doubt || self.has_differed();
+        if peers.oldest_etcd().is_none() && !may_differ {
             return;
         }
         let mut verdicts = self.compare(peers.active_since.keys().copied().collect()).await;
@@ -125,30 +132,40 @@ impl DivergenceMonitor {
                 tracing::info!({ "remote-peer-id" = id, revision }, "data equals that of remote peer");
             }
         }
-        self.enter(self.next_quarantine(&verdicts)).await;
+        let (quarantine, is_in_doubt) = self.judge(&verdicts);
+        self.enter(quarantine, is_in_doubt).await;
         self.store_quarantine().await;
         self.differing.retain(|peer| peers.programs.contains_key(peer));
         self.differing_gauge.set(self.differing.len() as i64);
         self.comparisons.inc_by(verdicts.len() as u64);
     }
 
-    fn next_quarantine(&self, verdicts: &[Verdict]) -> Quarantine {
+    /// The next values of `quarantine` and `is_in_doubt`.
+    fn judge(&self, verdicts: &[Verdict]) -> (Quarantine, bool) {
         let voters = BTreeSet::from_iter(self.actors.view().cluster().conf_state().voters);
         let of_voters = verdicts.iter().filter(|verdict| voters.contains(&verdict.peer));
         let (differing, equal): (Vec<&Verdict>, _) = of_voters.partition(|verdict| verdict.differs);
         let own_vote = usize::from(voters.contains(&self.actors.identity.member_id));
         let majority = quorum(voters.len());
-        match self.quarantine {
+        let quarantine = match self.quarantine {
             Quarantine::None if differing.len() >= majority => Quarantine::Active,
             _ if !equal.is_empty() && equal.len() + own_vote >= majority => Quarantine::None,
             unchanged => unchanged,
-        }
+        };
+        let programs = &self.actors.peers().programs;
+        let runs_etcd = |peer| programs.get(peer).is_some_and(|it| it.etcd_version().is_some());
+        let differs_from_etcd = differing.iter().any(|verdict| runs_etcd(&verdict.peer));
+        (quarantine, quarantine == Quarantine::None && differs_from_etcd && equal.is_empty())
     }
 
-    async fn enter(&mut self, next: Quarantine) {
-        let previous = std::mem::replace(&mut self.quarantine, next);
+    async fn enter(&mut self, next: Quarantine, is_in_doubt: bool) {
+        let was_active = std::mem::replace(&mut self.quarantine, next) == Quarantine::Active;
+        let was_in_doubt = std::mem::replace(&mut self.is_in_doubt, is_in_doubt);
         let is_active = next == Quarantine::Active;
-        if is_active == (previous == Quarantine::Active) {
+        if (is_active || is_in_doubt) != (was_active || was_in_doubt) {
+            self.actors.set_distrusted(is_active || is_in_doubt).await;
+        }
+        if is_active == was_active {
             return;
         }
         if is_active {
@@ -163,7 +180,7 @@ impl DivergenceMonitor {
         } else {
             tracing::info!("the quarantine has ended: the data equals that of a majority");
         }
-        self.actors.set_quarantined(is_active).await;
+        self.actors.is_quarantined.set(Arc::new(is_active));
         self.quarantined_gauge.set(i64::from(is_active));
     }
 

@@ -6,7 +6,6 @@
 use std::fs::{self, File};
 use std::io;
 use std::path::Path;
-use std::sync::Arc;
 
 use super::handle::ActorSystem;
 use crate::raft_node::RaftMessage;
@@ -68,9 +67,9 @@ impl ActorSystem {
         }
     }
 
-    pub(super) async fn set_quarantined(&self, is_quarantined: bool) {
-        self.is_quarantined.set(Arc::new(is_quarantined));
+    /// A distrusted member sends no snapshot and avoids leading.
+    pub(super) async fn set_distrusted(&self, is_distrusted: bool) {
         // Fails only when the member stops.
-        let _ = self.raft_requests.send(RaftMessage::SetQuarantined(is_quarantined)).await;
+        let _ = self.raft_requests.send(RaftMessage::SetDistrusted(is_distrusted)).await;
     }
 }

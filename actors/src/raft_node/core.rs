@@ -147,8 +147,8 @@ impl<S> RaftCore<S> {
                     let (node, connected_since) = (&mut self.node, &self.connected_since);
                     self.elections.transfer(node, connected_since, to, reply, self.now);
                 }
-                RaftMessage::SetQuarantined(is_quarantined) => {
-                    self.quarantine = is_quarantined.then(|| Quarantine::new(self.now));
+                RaftMessage::SetDistrusted(is_distrusted) => {
+                    self.quarantine = is_distrusted.then(|| Quarantine::new(self.now));
                 }
                 RaftMessage::Progress { reply } => {
                     // The client may be gone; ignore the error.
@@ -320,7 +320,11 @@ impl<S> RaftCore<S> {
     fn withhold_snapshots(&mut self) {
         let is_snapshot = |message: &mut Message| message.msg_type() == MessageType::MsgSnapshot;
         for Message { to, .. } in self.outgoing.extract_if(.., is_snapshot) {
-            tracing::warn!(to = format!("{to:x}"), "quarantined: not sending a snapshot");
+            tracing::warn!(
+                to = format!("{to:x}"),
+                "data differs from other members: not sending a snapshot. Start a member with the right data, \
+                 or see 'castutl lift-quarantine'"
+            );
             self.snapshots.finish_send(&mut self.node, to, false, self.now);
         }
     }

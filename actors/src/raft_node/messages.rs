@@ -26,8 +26,8 @@ pub enum RaftMessage {
         /// The outcome.
         reply: oneshot::Sender<Result<(), Error>>,
     },
-    /// Begin or end the quarantine of this member.
-    SetQuarantined(bool),
+    /// Whether this member's data may be wrong, so that it must send no snapshot and avoid leading.
+    SetDistrusted(bool),
     /// Tell how far the other members have replicated the log.
     Progress {
         /// The last index that each other member is known to have, by id;

@@ -1,4 +1,4 @@
-//! The part in raft of a member whose data differs from that of a majority.
+//! The part in raft of a member whose data differs from that of a majority, or may do so.
 //!
 //! Its log is still right, so it votes and acknowledges entries. It avoids leading, and sends no snapshot.
 //! But it may be the only member with all committed entries. So it campaigns when no other member is
@@ -59,7 +59,10 @@ impl Quarantine {
         // In turn, because the best successor may be quarantined too.
         let successors = successors(raft, connected_since);
         if let Some(to) = successors.get(self.handovers % successors.len().max(1)) {
-            tracing::warn!(to = format!("{to:x}"), "quarantined: transferring the leadership");
+            tracing::warn!(
+                to = format!("{to:x}"),
+                "data differs from other members: transferring the leadership"
+            );
             node.transfer_leader(*to);
             self.handovers += 1;
             self.next_handover_at = now + HANDOVER_TIMEOUTS * election_ticks as u64;

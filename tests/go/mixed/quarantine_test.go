@@ -106,11 +106,31 @@ func TestQuarantinedMemberWithTheOnlyWholeLogHandsItOver(t *testing.T) {
 	first.Kill(t)
 	second.Restart(t)
 	waitUntil(t, "etcd leads", func() bool { return c.Leader(t) == second })
-	wantText(t, ours.Log(t), "quarantined: transferring the leadership")
+	wantText(t, ours.Log(t), "data differs from other members: transferring the leadership")
 	found := retry(t, func(ctx context.Context) (*clientv3.GetResponse, error) {
 		return second.SingleClient(t).Get(ctx, "key")
 	})
 	harness.Equal(t, "keys", harness.FormatKeys(found.Kvs), "key")
+}
+
+// With castd's snapshot, the third member would make castd's data the majority's.
+func TestMemberThatNoPeerAgreesWithLeavesLeadingToEtcd(t *testing.T) {
+	t.Parallel()
+	c := harness.StartEtcds(t, "3.6", 3, shortLog("3.6")...)
+	ours, etcd, lagging := c.Members[0], c.Members[1], c.Members[2]
+	ours.SwapToCastd(t)
+	c.MakeLeader(t, ours)
+	lagging.Stop(t)
+	diverge(t, etcd)
+	waitForLog(t, ours, "data differs from other members: transferring the leadership")
+	waitUntil(t, "etcd leads", func() bool { return etcd.Metric(t, "etcd_server_is_leader") == 1 })
+	wantStatus(t, ours, "/readyz", 200)
+
+	// Without that etcd, castd's snapshot is needed for a quorum.
+	write(t, etcd, 130, 100)
+	etcd.Stop(t)
+	lagging.Restart(t)
+	put(t, ours.SingleClient(t), "castd", "leads again")
 }
 
 func TestQuarantinedMemberSendsNoSnapshotAndRecoversByOne(t *testing.T) {
@@ -120,7 +140,7 @@ func TestQuarantinedMemberSendsNoSnapshotAndRecoversByOne(t *testing.T) {
 	write(t, first, 130, 100)
 	first.Stop(t)
 	second.Launch(t)
-	waitForLog(t, ours, "quarantined: not sending a snapshot")
+	waitForLog(t, ours, "data differs from other members: not sending a snapshot")
 	ours.Stop(t)
 	first.Restart(t)
 	second.WaitReady(t)
