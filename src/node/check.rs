@@ -84,7 +84,7 @@ enum Problem {
     MissingRevision(String, i64),
     #[error("{0} gives no hash: {1}")]
     NoHash(String, io::Error),
-    #[error("the members differ at revision {0}: {hashes}", hashes = .1.join("; "))]
+    #[error("the members differ at revision {0}, unless an etcd is compacting: {hashes}", hashes = .1.join("; "))]
     Hashes(i64, Vec<String>),
 }
 

@@ -739,5 +739,5 @@ fn definition_is_valid() {
 fn released_abbreviations_keep_their_meaning() {
     crate::tools::abbreviations_tests::check_castctl(&<Cli as clap::CommandFactory>::command());
     let parsed = crate::cli::try_parse::<Cli>(["castctl", "u", "l"].map(Into::into)).unwrap();
-    assert!(format!("{parsed:?}").contains("User { command: List }"), "{parsed:?}");
+    assert!(format!("{parsed:?}").contains("User { command: List {"), "{parsed:?}");
 }

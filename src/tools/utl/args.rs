@@ -121,7 +121,7 @@ pub(super) struct Export {
     /// Put etcd's files into --data-dir and --wal-dir instead. castd's files are kept.
     #[arg(long)]
     pub(super) in_place: bool,
-    /// The etcd that will use it: 3.4 to 3.7.
+    /// The etcd that will use it: 3.4 to 3.7. A lower cluster version is kept.
     #[arg(long, default_value = "3.7", value_name = "string")]
     pub(super) etcd_version: EtcdVersion,
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use castd_actors::EtcdVersion;
 use castd_actors::actor_system::Opened;
-use castd_actors::etcd::write_member;
+use castd_actors::etcd::{read_cluster, write_member};
 use castd_actors::log_entry::decode_request;
 use castd_proto::etcdserverpb::internal_raft_request::Op;
 
@@ -79,10 +79,26 @@ fn export_in_place(
     {
         tracing::info!({ "data-dir" = %member.data_dir.display() }, "the files for etcd exist already");
         let _lock = member.lock(timeout)?;
-        return Ok(exchange.recover()?);
+        exchange.recover()?;
+        return check_version(member, version);
     }
     let (_lock, opened) = member.open(timeout)?;
     exchange.run(|dirs| write(opened, dirs, version))
+}
+
+/// Checks that etcd `version` can use the files of an earlier export.
+fn check_version(member: &StoppedMember, version: EtcdVersion) -> Result<(), Failure> {
+    match read_cluster(&member.snap_dir, &member.wal_dir)?.1.minor_version() {
+        Some(written) if written > version => {
+            let text = format!(
+                "{} has files for etcd {written} already: for etcd {version}, start castd on them, stop \
+                 it, and export again",
+                member.data_dir.display()
+            );
+            Err(Failure::new(1, text))
+        }
+        _ => Ok(()),
+    }
 }
 
 /// Writes the files for `version`, or for the cluster version if that is lower.
@@ -106,6 +122,9 @@ fn write(opened: Opened, dirs: (&Path, &Path), version: EtcdVersion) -> Result<(
                     keys to the v3 API, and move to etcd with 'castctl snapshot save' and 'etcdutl \
                     snapshot restore'";
         return Err(Failure::new(1, text));
+    }
+    if is_v2_used {
+        tracing::warn!("the v2 API was used: etcd 3.6 and later refuse files that have its keys");
     }
     if version < current {
         tracing::warn!(

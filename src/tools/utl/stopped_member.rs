@@ -111,6 +111,9 @@ impl StoppedMember {
             let text = format!("{} belongs to etcd: use etcdutl", self.data_dir.display());
             return Err(Failure::new(1, text));
         }
+        if !self.data_dir.try_exists()? {
+            return Err(Failure::new(1, format!("{} does not exist", self.data_dir.display())));
+        }
         if !exists(&self.wal_dir)? {
             let text = format!(
                 "{} has no log of castd; if the member has a dedicated WAL directory, add --wal-dir",

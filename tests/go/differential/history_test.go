@@ -100,7 +100,7 @@ func (m *mixed) agreeOnAll(after any) {
 	}
 	states := map[string]string{}
 	for _, s := range m.Members {
-		for _, path := range []string{"keys/?recursive=true&sorted=true&quorum=true", "keys/none", "auth/users"} {
+		for _, path := range []string{"keys/?recursive=true&sorted=true&quorum=true", "keys/none", "auth/users", "auth/roles"} {
 			reply, err := s.Get("/v2/" + path)
 			harness.Fatal(m.t, err)
 			states[s.Name] += v2TTL.ReplaceAllString(reply.Body, "")
@@ -201,6 +201,10 @@ func (m *mixed) changeV2() {
 		options := harness.Pick(m.Rand, "value=1", "dir=true", "dir=true&ttl=900", "dir=true&prevExist=true&ttl=800", "prevExist=true&refresh=true&ttl=700",
 			"prevExist=true", "prevExist=false", "prevValue=1&value=2", "recursive=true")
 		_, err := harness.Pick(m.Rand, m.Members...).Request(harness.Pick(m.Rand, "PUT", "PUT", "PUT", "POST", "DELETE"), "/v2/keys/"+path+"?"+options, "")
+		harness.Fatal(m.t, err)
+	}
+	if m.oneIn(2) {
+		_, err := harness.Pick(m.Rand, m.Members...).Request(harness.Pick(m.Rand, "PUT", "PUT", "DELETE"), "/v2/auth/roles/reader", `{"role":"reader"}`)
 		harness.Fatal(m.t, err)
 	}
 }

@@ -131,6 +131,41 @@ func TestExportOnAFullDiskLeavesNoFiles(t *testing.T) {
 	}
 }
 
+func TestSecondExportForAnOlderEtcdIsRefused(t *testing.T) {
+	s := harness.StartAlone(t, harness.FastFlags...)
+	s.Stop(t)
+	export := []string{"export", "--in-place", "--data-dir", s.DataDir()}
+	run(t, castutl(), export...)
+	_, text, code := try(t, castutl(), append(export, "--etcd-version", "3.5")...)
+	harness.Equal(t, "exit code", code, 1)
+	wantText(t, text, "has files for etcd 3.7 already")
+}
+
+// etcd creates the directories of users and roles by paths with a slash at the end.
+func TestV2RoleOfEtcdSurvivesTheWayBack(t *testing.T) {
+	for name, program := range map[string]string{"castd": castd(), "last release": tool(t, "CASTD_LAST_RELEASE_BIN")} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			etcd := harness.Etcd(t, "3.5")
+			s := harness.StartBinary(t, etcd, append([]string{"--enable-v2"}, harness.FastFlags...)...)
+			_, err := s.Request("PUT", "/v2/auth/roles/reader", `{"role":"reader"}`)
+			harness.Fatal(t, err)
+			s.Stop(t)
+			s.UseBinary(program)
+			s.Restart(t)
+			backup := save(t, s)
+			s.Stop(t)
+			run(t, castutl(), "snapshot", "restore", backup, "--data-dir", backup+".restored")
+			run(t, castutl(), "export", "--in-place", "--data-dir", s.DataDir())
+			s.UseBinary(etcd)
+			s.Restart(t)
+			roles, err := s.Get("/v2/auth/roles")
+			harness.Fatal(t, err)
+			wantText(t, roles.Body, `"role":"reader"`)
+		})
+	}
+}
+
 func TestMigrateForAnOlderEtcdNamesTheExport(t *testing.T) {
 	s := harness.StartAlone(t, harness.FastFlags...)
 	s.Stop(t)

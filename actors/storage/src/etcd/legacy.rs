@@ -194,7 +194,7 @@ fn import_node(json: &Value) -> Result<Node, String> {
         Some(children) => {
             let mut directory = Node::default();
             for (name, child) in children {
-                if name.is_empty() || name.contains('/') {
+                if name.contains('/') {
                     return Err(format!("a node has the invalid name {name:?}"));
                 }
                 directory.insert(name, import_node(child)?);

@@ -46,8 +46,9 @@ pub fn has_never_started(snap_dir: &Path, wal_dir: &Path) -> Result<bool, EtcdEr
     if has_unused_database(snap_dir)? && legacy::snapshot_files(snap_dir)?.is_empty() {
         return Ok(true);
     }
-    let reason = "the log of this database is missing: if a restore was interrupted, repeat it; \
-                  otherwise restore the database with 'castutl snapshot restore --skip-hash-check'";
+    let reason = "the log of this database is missing: if the member has a dedicated WAL directory, \
+                  add --wal-dir; if a restore was interrupted, repeat it; otherwise restore \
+                  the database with 'castutl snapshot restore --skip-hash-check'";
     Err(EtcdError::invalid(&path, reason))
 }
 

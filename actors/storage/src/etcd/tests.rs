@@ -153,8 +153,12 @@ proptest! {
         // The history of its v2 API is not taken over.
         let v2 = &expected.cluster.v2.0;
         let v2 = SeparatelyEncoded(Arc::new(V2Store::imported(v2.index(), v2.root().clone())));
-        let cluster = ClusterState { version: Some(version.to_string()), v2, ..expected.cluster };
-        let leases = expected.leases.iter().map(|&(id, ttl_s, _)| (id, ttl_s, 0)).collect();
+        let v2 = if version < EtcdVersion::V3_6 { v2 } else { SeparatelyEncoded::default() };
+        let mut cluster = ClusterState { version: Some(version.to_string()), v2, ..expected.cluster };
+        cluster.set_peer_rules(crate::mixed::PeerRules::of_etcd(Some(version)));
+        // A checkpoint is written as the whole TTL.
+        let whole = |&(id, ttl_s, left_s)| (id, ttl_s, if left_s > 0 { ttl_s } else { 0 });
+        let leases = expected.leases.iter().map(whole).collect();
         prop_assert_eq!(member.meta, StoreMeta { cluster, leases, ..expected });
         prop_assert_eq!(hashes(&member.store), hashes(&store));
         prop_assert_eq!(member.store.leases().keys_of(5), store.leases().keys_of(5));

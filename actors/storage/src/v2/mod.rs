@@ -248,6 +248,9 @@ impl V2Store {
     /// # Errors
     /// When the request was refused.
     pub fn apply(&mut self, request: &V2Request) -> Result<Option<Arc<Event>>, V2Error> {
+        // etcd names the directories of users and roles with a slash at the end.
+        let end = request.path.iter().rposition(|byte| *byte != b'/').map_or(0, |last| last + 1);
+        let request = &V2Request { path: request.path.slice(..end), ..request.clone() };
         let is_conditional = request.prev_index > 0 || !request.prev_value.is_empty();
         let event = match request.method.as_str() {
             "SYNC" => {

@@ -44,7 +44,7 @@ impl Node {
         self.children_mut().insert(name.as_bytes().into(), Arc::new(child));
     }
 
-    /// Adds a node at a path below this directory. False if a directory on the way is missing, or a name.
+    /// Adds a node at a path below this directory. False if a directory on the way is missing, or the node exists.
     pub(crate) fn insert_at(&mut self, path: &[u8], node: Self) -> bool {
         let Content::Directory(children) = &mut self.content else { return false };
         let Some(path) = path.strip_prefix(b"/") else { return false };
@@ -53,7 +53,7 @@ impl Node {
                 let child = children.get_mut(&path[..end]);
                 child.is_some_and(|child| Arc::make_mut(child).insert_at(&path[end..], node))
             }
-            None => !path.is_empty() && children.insert(path.into(), Arc::new(node)).is_none(),
+            None => children.insert(path.into(), Arc::new(node)).is_none(),
         }
     }
 
@@ -75,13 +75,15 @@ impl Node {
         }
     }
 
-    /// The children of a directory with their names.
+    /// The children of a directory with their names. Stored data can have an empty directory without a name
+    /// beside users and roles. It is left out: etcd panics on it.
     pub fn children(&self) -> impl Iterator<Item = (&[u8], &Self)> {
         let children = match &self.content {
             Content::File(_) => None,
             Content::Directory(children) => Some(children),
         };
-        children.into_iter().flatten().map(|(name, child)| (&name[..], &**child))
+        let named = children.into_iter().flatten().filter(|(name, _)| !name.is_empty());
+        named.map(|(name, child)| (&name[..], &**child))
     }
 
     pub(super) fn children_mut(&mut self) -> &mut Children {

@@ -29,6 +29,16 @@ fn copy_does_not_change_with_the_store() {
 }
 
 #[test]
+fn slash_at_the_end_of_a_path_is_ignored() {
+    let create = |path| {
+        let mut store = store();
+        store.apply(&V2Request { dir: true, ..request("PUT", path, "") }).unwrap();
+        store
+    };
+    assert_eq!(create("/2/users/"), create("/2/users"));
+}
+
+#[test]
 fn keys_expire_in_order_with_their_directories() {
     let mut store = store();
     let at = |path, expiration| V2Request { expiration, ..request("PUT", path, "") };
