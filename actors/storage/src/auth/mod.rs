@@ -438,7 +438,12 @@ impl AuthState {
             let (read, write) = (ranges(Type::Read).collect(), ranges(Type::Write).collect());
             Arc::new(KeyPermissions { read, write })
         };
-        self.permissions = users.iter().map(|(name, user)| (name.clone(), of_user(user))).collect();
+        // Users with the same roles share their permissions.
+        let mut by_roles: BTreeMap<&BTreeSet<String>, Arc<KeyPermissions>> = BTreeMap::new();
+        let shared = users.iter().map(|(name, user)| {
+            (name.clone(), Arc::clone(by_roles.entry(&user.roles).or_insert_with(|| of_user(user))))
+        });
+        self.permissions = shared.collect();
     }
 }
 
