@@ -305,12 +305,16 @@ impl ActorSystem {
     /// Rewrites all blocks that hold dead records. Reads and writes go on meanwhile.
     ///
     /// # Errors
-    /// [`Error::TooManyRequests`], [`Error::Stopped`].
+    /// [`Error::NoRoomToDefragment`], [`Error::TooManyRequests`], [`Error::Stopped`].
     pub async fn defragment(&self) -> Result<(), Error> {
         self.ask_mvcc(|begun| MvccMessage::Defragment { begun }).await?;
         let records = DEFRAGMENT_RECORDS;
-        while !self.ask_mvcc(|progress| MvccMessage::Scrub { records, progress }).await?.done {}
-        Ok(())
+        loop {
+            let step = self.ask_mvcc(|progress| MvccMessage::Scrub { records, progress }).await?;
+            if step.done {
+                return if step.has_lacked_room { Err(Error::NoRoomToDefragment) } else { Ok(()) };
+            }
+        }
     }
 
     pub(super) async fn ask_mvcc<T>(

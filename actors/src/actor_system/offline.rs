@@ -46,6 +46,8 @@ impl Opened {
     /// When it cannot be written.
     pub fn defragment(&mut self) -> Result<(), StoreError> {
         self.apply_committed().map_err(StoreError::Caller)?;
+        // The store then leaves no reserve on the disk: a full one only ends this command.
+        self.store.set_block_files(None);
         while self.store.is_marking() {
             self.store.scrub(SCRUBBED_RECORDS);
         }

@@ -32,6 +32,9 @@ const HASHES_WAITING_BYTES_MAX: u64 = 32 << 20;
 /// Added to the nice value of the thread that hashes.
 const HASH_NICE: i32 = 10;
 
+/// Pause of automatic defragmentation after the disk had no room.
+const NO_ROOM_PAUSE_MS: u64 = 60_000;
+
 /// The actor's name in reports.
 const NAME: &str = "compactor";
 
@@ -87,6 +90,8 @@ pub struct Compactor {
     must_scrub_again: bool,
     /// When the first of the current scrub steps began.
     scrub_started_ms: Option<u64>,
+    /// The earliest time of the next automatic defragmentation.
+    next_defragmentation_ms: u64,
     /// The compact revision of the last finished scrub.
     scrubbed_revision: i64,
     /// The views of compactions whose history is not hashed yet, and their previous compact revisions.
@@ -116,6 +121,7 @@ impl Compactor {
             is_scrubbing: false,
             must_scrub_again: false,
             scrub_started_ms: None,
+            next_defragmentation_ms: 0,
             scrubbed_revision,
             to_hash: VecDeque::new(),
             is_hashing: false,
@@ -275,7 +281,8 @@ impl Compactor {
     /// actor to drive the steps that rewrite the blocks.
     fn defragment_if_due(&mut self) {
         let sizes = self.edges.view.get().db_sizes();
-        if self.is_scrubbing || !self.settings.quota.wants_defragmentation(sizes) {
+        let is_paused = self.clock.now_ms() < self.next_defragmentation_ms;
+        if self.is_scrubbing || is_paused || !self.settings.quota.wants_defragmentation(sizes) {
             return;
         }
         let begun = QueryReply::new(None).0;
@@ -303,6 +310,9 @@ impl Compactor {
         context.run_when_ready(step, |compactor, context, progress| match progress {
             Some(progress) if progress.done => compactor.run(context, |compactor, context| {
                 compactor.log_finished_scrub(progress.marked);
+                if progress.has_lacked_room {
+                    compactor.pause_defragmentation();
+                }
                 compactor.finish_step(context, true);
             }),
             _ => {
@@ -313,6 +323,16 @@ impl Compactor {
                 });
             }
         });
+    }
+
+    fn pause_defragmentation(&mut self) {
+        let now_ms = self.clock.now_ms();
+        if now_ms >= self.next_defragmentation_ms {
+            self.next_defragmentation_ms = now_ms + NO_ROOM_PAUSE_MS;
+            tracing::warn!(
+                "the disk had no room to free compacted revisions: make room, and defragment"
+            );
+        }
     }
 
     /// Logs etcd's message, which scripts wait for, if the scrub has freed a new compaction.

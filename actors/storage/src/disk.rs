@@ -29,6 +29,10 @@ pub trait Disk: Send + Sync {
     fn list(&self, dir: &Path) -> io::Result<Vec<String>>;
     /// Makes all created, renamed and removed names in `dir` durable.
     fn sync_dir(&self, dir: &Path) -> io::Result<()>;
+    /// The bytes that can still be written in `dir`; `None` if that is not known.
+    fn free_bytes(&self, _dir: &Path) -> Option<u64> {
+        None
+    }
 }
 
 /// One open file.
@@ -119,6 +123,12 @@ impl Disk for RealDisk {
 
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {
         if self.unsafe_no_fsync { Ok(()) } else { File::open(dir)?.sync_all() }
+    }
+
+    fn free_bytes(&self, dir: &Path) -> Option<u64> {
+        // Some file systems report no size.
+        let stats = rustix::fs::statvfs(dir).ok().filter(|stats| stats.f_blocks > 0)?;
+        Some(stats.f_bavail.saturating_mul(stats.f_frsize))
     }
 }
 

@@ -98,6 +98,8 @@ errors! {
     Corrupt, DataLoss, "etcdserver: corrupt cluster";
     // Not in etcd.
     Quarantined, Unavailable, "castd: this member is quarantined: its data differs from that of a majority";
+    // etcd passes on the error of the file, with this code.
+    NoRoomToDefragment, Unknown, "castd: the defragmentation is incomplete: no space left on device";
     // Not in etcd.
     LearnerUpdateUnsafe, FailedPrecondition, "castd: a member runs an etcd before 3.5.31 or 3.6.12, which would clear the learner's flag: promote the learner first, or remove it and add it again";
     RootUserNotExist, FailedPrecondition, "etcdserver: root user does not exist";

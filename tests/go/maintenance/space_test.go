@@ -6,6 +6,7 @@ import (
 	"os/exec"
 	"path/filepath"
 	"strings"
+	"syscall"
 	"testing"
 	"time"
 
@@ -25,7 +26,7 @@ func TestDefragmentFreesDiskSpaceWithoutFurtherWrites(t *testing.T) {
 			_, err := c.Put(ctx, "k", strings.Repeat("v", 1<<20))
 			harness.Fatal(t, err)
 		}
-		waitForBlockFiles(t, s, 30<<20, 50<<20)
+		waitForBlockFiles(t, s.DataDir(), 30<<20, 50<<20)
 		_, err := c.Compact(ctx, puts+1, clientv3.WithCompactPhysical())
 		harness.Fatal(t, err)
 		if isOffline {
@@ -39,7 +40,7 @@ func TestDefragmentFreesDiskSpaceWithoutFurtherWrites(t *testing.T) {
 			_, err = c.Defragment(ctx, s.Addr)
 		}
 		harness.Fatal(t, err)
-		waitForBlockFiles(t, s, 1<<20, 2<<20)
+		waitForBlockFiles(t, s.DataDir(), 1<<20, 2<<20)
 		s.Kill(t)
 		s.Restart(t)
 		found, err := s.Client(t).Get(ctx, "k")
@@ -48,10 +49,49 @@ func TestDefragmentFreesDiskSpaceWithoutFurtherWrites(t *testing.T) {
 	}
 }
 
-func waitForBlockFiles(t *testing.T, s *harness.Server, minBytes, maxBytes int64) {
+func TestDefragmentOnATightDiskFailsAndTheMemberGoesOn(t *testing.T) {
+	s := harness.StartAlone(t)
+	if !s.IsCastd() {
+		t.Skip("the limits are castd's")
+	}
+	s.Stop(t)
+	wrapper := filepath.Join(t.TempDir(), "castd")
+	text := fmt.Sprintf(`#!/bin/sh
+exec unshare -rm sh -ec 'mount -t tmpfs -o size=400m,mode=700 none "$0"; exec "$@"' %q %q "$@"`, s.DataDir(), os.Getenv("CASTD_BIN"))
+	// Written by another process: a file that this one has open cannot be executed.
+	harness.Fatal(t, exec.Command("sh", "-c", `echo "$1" >"$0" && chmod 755 "$0"`, wrapper, text).Run())
+	s.UseBinary(wrapper)
+	s.Restart(t)
+	c, ctx := s.Client(t), harness.Context(t, 2*time.Minute)
+	// Each fourth value is overwritten.
+	const puts = 1500
+	for i := range puts {
+		_, err := c.Put(ctx, fmt.Sprint(i*min(i%4, 1)), strings.Repeat("v", 50_000))
+		harness.Fatal(t, err)
+	}
+	dir := fmt.Sprintf("/proc/%d/root%s", s.Pid(), s.DataDir())
+	waitForBlockFiles(t, dir, 60<<20, 100<<20)
+	_, err := c.Compact(ctx, puts+1, clientv3.WithCompactPhysical())
+	harness.Fatal(t, err)
+	var disk syscall.Statfs_t
+	harness.Fatal(t, syscall.Statfs(dir, &disk))
+	harness.Fatal(t, os.WriteFile(dir+"/other", make([]byte, int64(disk.Bavail)*disk.Bsize-40<<20), 0o600))
+
+	_, err = c.Defragment(ctx, s.Addr)
+	if err == nil || !strings.Contains(err.Error(), "no space left on device") {
+		t.Fatalf("the defragmentation ends with %v", err)
+	}
+	_, err = c.Put(ctx, "after", "")
+	harness.Fatal(t, err)
+	harness.Fatal(t, os.Remove(dir+"/other"))
+	_, err = c.Defragment(ctx, s.Addr)
+	harness.Fatal(t, err)
+}
+
+func waitForBlockFiles(t *testing.T, dir string, minBytes, maxBytes int64) {
 	t.Helper()
 	harness.Eventually(t, 30*time.Second, "the block files have the expected size", func() error {
-		paths, err := filepath.Glob(filepath.Join(s.DataDir(), "member/snap/blocks-*"))
+		paths, err := filepath.Glob(filepath.Join(dir, "member/snap/blocks-*"))
 		var size int64
 		for _, path := range paths {
 			if info, err := os.Stat(path); err == nil {

@@ -17,6 +17,9 @@ use crate::disk::{Disk, DiskFile, RealDisk};
 
 const PREFIX: &str = "blocks-";
 
+/// Disk space that rewriting leaves free: a segment of the WAL, and the writes up to the next checkpoint.
+const RESERVE_BYTES: u64 = 48 << 20;
+
 /// Options of [`BlockFiles`].
 #[derive(Clone, Copy, Debug)]
 pub struct BlockFilesOptions {
@@ -120,6 +123,12 @@ impl BlockFiles {
     /// Ends the process because a file cannot be written.
     pub(crate) fn fail_write(&self, error: &io::Error) -> ! {
         self.cache.fail(&format!("cannot write blocks in {}: {error}", self.dir.display()))
+    }
+
+    /// The bytes that may be rewritten to free space, while `unsaved_bytes` wait for a checkpoint.
+    pub(crate) fn room_to_rewrite(&self, unsaved_bytes: u64) -> u64 {
+        let free = self.disk.free_bytes(&self.dir).unwrap_or(u64::MAX);
+        free.saturating_sub(RESERVE_BYTES + unsaved_bytes)
     }
 
     /// Size of a full file.

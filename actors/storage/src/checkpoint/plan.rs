@@ -32,11 +32,12 @@ const MERGE_FAN_IN: usize = 8;
 /// about once for each class.
 const SMALL_FRACTIONS: [u64; 4] = [2048, 256, 32, 4];
 
-/// The numbers of the files to rewrite.
+/// The numbers of the files to rewrite. Their blocks fit into `room_bytes`.
 pub(super) fn files_to_rewrite(
     files: &[FileUse],
     reclaim: Reclaim,
     limits: Limits,
+    mut room_bytes: u64,
 ) -> BTreeSet<u64> {
     let mut rewrite = files_with_gaps(files, reclaim, limits);
     for fraction in SMALL_FRACTIONS {
@@ -45,7 +46,14 @@ pub(super) fn files_to_rewrite(
             rewrite.extend(small.map(|file| file.number));
         }
     }
-    rewrite
+    let mut chosen: Vec<&FileUse> =
+        files.iter().filter(|it| rewrite.contains(&it.number)).collect();
+    chosen.sort_by_key(|file| file.used_bytes);
+    let fitting = chosen.into_iter().map_while(|file| {
+        room_bytes = room_bytes.checked_sub(file.used_bytes)?;
+        Some(file.number)
+    });
+    fitting.collect()
 }
 
 fn files_with_gaps(files: &[FileUse], reclaim: Reclaim, limits: Limits) -> BTreeSet<u64> {
@@ -84,7 +92,18 @@ mod tests {
             used_bytes,
         };
         let files: Vec<FileUse> = sizes.iter().enumerate().map(file).collect();
-        files_to_rewrite(&files, reclaim, LIMITS).into_iter().collect()
+        files_to_rewrite(&files, reclaim, LIMITS, u64::MAX).into_iter().collect()
+    }
+
+    #[test]
+    fn only_files_that_fit_on_the_disk_are_rewritten() {
+        let files = [(0, 300), (1, 100), (2, 200)].map(|(number, used_bytes)| FileUse {
+            number,
+            bytes: 1000,
+            used_bytes,
+        });
+        let plan = |room| Vec::from_iter(files_to_rewrite(&files, Reclaim::Paced, LIMITS, room));
+        assert_eq!([99, 599, 600].map(plan), [vec![], vec![1, 2], vec![0, 1, 2]]);
     }
 
     #[test]

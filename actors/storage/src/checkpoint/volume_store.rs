@@ -6,6 +6,7 @@ use std::time::Instant;
 
 use bytes::Bytes;
 
+use super::Reclaim;
 use super::StoreError;
 use super::dir::CheckpointDir;
 use super::directory::{BlockEntry, Directory};
@@ -184,7 +185,12 @@ impl VolumeStore {
         let is_removed = |number: &&u64| numbers.binary_search(number).is_err();
         let removed: Vec<u64> = files.keys().filter(is_removed).copied().collect();
         let files: Vec<FileUse> = files.into_values().collect();
-        let mut rewrite = files_to_rewrite(&files, job.reclaim, self.limits);
+        let room_bytes = match job.reclaim {
+            // The member is stopped, so a full disk only ends the command.
+            Reclaim::All => u64::MAX,
+            _ => self.files.room_to_rewrite(job.view.unsaved_bytes()),
+        };
+        let mut rewrite = files_to_rewrite(&files, job.reclaim, self.limits, room_bytes);
         rewrite.extend(removed);
         Ok(rewrite)
     }

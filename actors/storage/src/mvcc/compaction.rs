@@ -6,7 +6,7 @@
 //!    from the index, and the deletion's own record is marked dead, too. Deletions at the compact
 //!    revision itself stay until the next compaction: a watch may start there and must see them.
 //! 2. *Rewrite*: blocks of which at least half is dead are rewritten, together with small
-//!    neighbours.
+//!    neighbours. Blocks for which the disk has no room stay as they are.
 //!
 //! The cost depends on the number of compacted revisions, not on the number of keys. Marking needs
 //! no values, so it reads nothing from the disk.
@@ -40,6 +40,8 @@ pub(super) struct Compaction {
     tombstones: VecDeque<Revision>,
     /// Blocks to rewrite, by first revision.
     rewrites: BTreeSet<Revision>,
+    /// Whether a rewrite was skipped since the last defragmentation began.
+    has_lacked_room: bool,
 }
 
 impl Default for Compaction {
@@ -50,6 +52,7 @@ impl Default for Compaction {
             dead_records_total: 0,
             tombstones: VecDeque::new(),
             rewrites: BTreeSet::new(),
+            has_lacked_room: false,
         }
     }
 }
@@ -61,6 +64,8 @@ pub struct ScrubProgress {
     pub marked: i64,
     /// Whether no work is left.
     pub done: bool,
+    /// Whether the disk had no room to rewrite some blocks, since the last defragmentation began.
+    pub has_lacked_room: bool,
 }
 
 impl Compaction {
@@ -77,6 +82,7 @@ impl Compaction {
     pub(super) fn rewrite_all(&mut self, log: &RevisionLog) {
         let blocks = log.blocks_from(Revision::ZERO).filter(|entry| entry.dead.is_some());
         self.rewrites.extend(blocks.map(|entry| entry.block.first()));
+        self.has_lacked_room = false;
     }
 
     /// Notes a block that was loaded with dead records.
@@ -92,21 +98,22 @@ impl Compaction {
         self.cursor = Revision::start_of(compact_revision + 1);
     }
 
-    /// Runs one step, which processes about `records` records.
+    /// Runs one step, which processes about `records` records, and rewrites about `room_bytes` at most.
     pub(super) fn scrub(
         &mut self,
         log: &mut RevisionLog,
         index: &mut Index,
         compact_revision: i64,
         records: usize,
+        room_bytes: u64,
     ) -> ScrubProgress {
         if self.must_mark(compact_revision) {
             self.mark(log, index, compact_revision, records);
         } else {
-            self.rewrite(log, records);
+            self.rewrite(log, records, room_bytes);
         }
         let pending = self.must_mark(compact_revision) || !self.rewrites.is_empty();
-        ScrubProgress { marked: self.marked, done: !pending }
+        ScrubProgress { marked: self.marked, done: !pending, has_lacked_room: self.has_lacked_room }
     }
 
     fn mark(
@@ -187,13 +194,24 @@ impl Compaction {
     }
 
     /// Rewrites blocks, at least one, until about `records` records were processed.
-    fn rewrite(&mut self, log: &mut RevisionLog, records: usize) {
+    fn rewrite(&mut self, log: &mut RevisionLog, records: usize, mut room_bytes: u64) {
         let mut processed = 0;
         while processed < records
             && log.unsaved_bytes() < UNSAVED_BYTES_MAX
             && let Some(first) = self.rewrites.pop_first()
         {
-            processed += self.rewrite_from(log, first, records.div_ceil(READS_PER_STEP)).max(1);
+            let run = self.blocks_to_merge(log, first);
+            let live_bytes =
+                |run: &[LogBlock]| -> u64 { run.iter().map(|it| it.live_bytes() as u64).sum() };
+            // A block without live records needs no room, unless it is merged.
+            let candidates = [&run[..], &run[..run.len().min(1)]];
+            let Some(run) = candidates.into_iter().find(|run| room_bytes >= live_bytes(run)) else {
+                self.has_lacked_room = true;
+                processed += 1;
+                continue;
+            };
+            room_bytes -= live_bytes(run);
+            processed += self.rewrite_run(log, first, run, records.div_ceil(READS_PER_STEP)).max(1);
         }
         // The next step needs these.
         for first in self.rewrites.iter().take(READS_PER_STEP) {
@@ -203,14 +221,19 @@ impl Compaction {
         }
     }
 
-    /// Rewrites the block that begins at `first`, merged with the blocks after it that fit.
+    /// Replaces the blocks of `run`, which begins at `first`, by one.
     /// Returns the number of records processed; a block that is read from disk counts as at least
     /// `read_cost` records.
-    fn rewrite_from(&mut self, log: &mut RevisionLog, first: Revision, read_cost: usize) -> usize {
-        let run = self.blocks_to_merge(log, first);
+    fn rewrite_run(
+        &mut self,
+        log: &mut RevisionLog,
+        first: Revision,
+        run: &[LogBlock],
+        read_cost: usize,
+    ) -> usize {
         let mut builder = BlockBuilder::default();
         let mut cost = 0;
-        for entry in &run {
+        for entry in run {
             let is_read = entry.live_bytes() > 0 && entry.block.place().is_some();
             cost += entry.block.len().max(if is_read { read_cost } else { 0 });
             self.rewrites.remove(&entry.block.first());
