@@ -250,19 +250,6 @@ func (m *mixed) loseVoter() {
 	lost.Restart(m.t)
 }
 
-// removeLearners removes the members that never start, because they prevent a change of the version.
-func (m *mixed) removeLearners() {
-	m.admin("the removal", func(ctx context.Context, c *clientv3.Client) error {
-		list, err := c.MemberList(ctx)
-		for i := 0; err == nil && i < len(list.Members); i++ {
-			if list.Members[i].Name == "" {
-				_, err = c.MemberRemove(ctx, list.Members[i].ID)
-			}
-		}
-		return err
-	})
-}
-
 // downgradeAndCancel makes steps while the cluster version is below that of the programs.
 func (m *mixed) downgradeAndCancel() {
 	from := m.version

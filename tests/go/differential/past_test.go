@@ -62,10 +62,12 @@ func (h *history) use(s *harness.Server, release string) {
 
 // replace restarts each member that runs etcd with this release.
 func (h *history) replace(release string) {
-	if release == "3.7" {
-		// It cannot replay the entries of 3.5, so a snapshot must cover them.
-		h.write()
+	// A snapshot must cover what newer releases replay differently: 3.7 panics at entries of 3.5, 3.6 refuses
+	// v2 keys that are deleted later, and the update of a learner keeps its flag.
+	if h.snapshotCount > 10 {
+		h.removeLearners()
 	}
+	h.write()
 	for _, s := range h.Members {
 		if h.releases[s] != ours {
 			s.Stop(h.t)
@@ -73,6 +75,19 @@ func (h *history) replace(release string) {
 			s.Restart(h.t)
 		}
 	}
+}
+
+// removeLearners removes the members that never start, because they prevent a change of the version.
+func (h *history) removeLearners() {
+	h.admin("the removal", func(ctx context.Context, c *clientv3.Client) error {
+		list, err := c.MemberList(ctx)
+		for i := 0; err == nil && i < len(list.Members); i++ {
+			if list.Members[i].Name == "" {
+				_, err = c.MemberRemove(ctx, list.Members[i].ID)
+			}
+		}
+		return err
+	})
 }
 
 func (h *history) waitForVersion(version string) {
@@ -219,6 +234,13 @@ func (h *history) updateLearner() {
 		_, err := c.MemberUpdate(ctx, h.learner, []string{harness.FreeURL()})
 		return err
 	})
+	// castd would keep the flag if it applied the update itself.
+	for _, s := range h.Members {
+		h.admin("a read", func(ctx context.Context, _ *clientv3.Client) error {
+			_, err := s.SingleClient(h.t).Get(ctx, "key")
+			return err
+		})
+	}
 	harness.Pick(h.Rand, h.write, func() {})()
 }
 
