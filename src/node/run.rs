@@ -23,7 +23,7 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use super::bootstrap::bootstrap_or_join;
 use super::data_dir::{DataDir, DataDirError};
-use super::migration::{MigrationError, migrate};
+use super::migration::{MigrationError, has_etcd_data, migrate};
 use super::options::server_options;
 use super::peers::{PeerError, check_before_migration};
 use super::{descriptors, memory, tls, v2_expiry, version};
@@ -136,6 +136,8 @@ pub async fn run(config: Config) -> Result<StopReason, RunError> {
     let dialer = tls::configure(&config, &mut options).map_err(RunError::Tls)?;
     // Before the ports are bound, so that members that start together do not wait for each other.
     check_before_migration(&config, &dialer).await?;
+    // The migration reports what is wrong with the files.
+    let is_taken_over = has_etcd_data(&config.snap_dir()).unwrap_or(false);
     // Bind first: a port in use fails before anything is written, and requests of other members
     // wait in the backlog until this member has read its disk.
     let listeners = Listeners::bind(&options).map_err(|e| RunError::Listen(e.to_string()))?;
@@ -156,7 +158,8 @@ pub async fn run(config: Config) -> Result<StopReason, RunError> {
     register_features(&registry, config.features.iter().copied())?;
     let peers = peer_config(&config, dialer, limit);
     let (actors, running) = start_actors(&config, &registry, peers, bootstrap)?;
-    let divergence = DivergenceMonitor::new(actors.clone(), config.snap_dir(), &registry).await?;
+    let divergence =
+        DivergenceMonitor::new(actors.clone(), config.snap_dir(), is_taken_over, &registry).await?;
     // Exiting because of a known difference would cost the cluster a vote.
     let check_hashes = check_hashes && !divergence.has_differed();
     let members = actors.view().cluster().members.len();
@@ -480,6 +483,7 @@ async fn stop(
         StopReason::Signal(_) => {
             transfer_leadership(actors, config).await;
             server.stop().await;
+            actors.write_commit().await;
         }
         // Pending requests can never complete on a removed member.
         StopReason::Removed => drop(server),

@@ -2,8 +2,8 @@
 //!
 //! Unlike the checks in `corruption`, it is always on, runs on every member, and raises no alarm: a
 //! member on trial must not stop the others. A member that differs from a majority quarantines itself.
-//! One that differs from an etcd, while no peer agrees, is in doubt: it serves, but leaves it to that etcd to
-//! lead and to send snapshots. Its own snapshot would make its data the majority's.
+//! One that differs from a voter, while no majority agrees with it, is in doubt: it serves, but sends no
+//! snapshot, which could make wrong data the majority's.
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;
@@ -19,6 +19,7 @@ use super::corruption::difference;
 use super::handle::ActorSystem;
 use super::quarantine::Quarantine;
 use crate::cluster::quorum;
+use crate::raft_node::{RaftMessage, Trust};
 use crate::shared::{Error, run_blocking};
 
 /// The pause between comparisons is a second for this many bytes of the store. etcd delays writes while
@@ -45,8 +46,11 @@ pub struct DivergenceMonitor {
     actors: ActorSystem,
     snap_dir: PathBuf,
     quarantine: Quarantine,
-    /// Whether, at the last comparison, a voter that runs etcd differed and no voter agreed.
-    is_in_doubt: bool,
+    trust: Trust,
+    /// Whether the data was just taken over from etcd, and has not equalled that of a majority yet.
+    is_unproven: bool,
+    /// The peers whose store has equalled this member's since the last new difference.
+    agreeing: BTreeSet<u64>,
     /// The peers whose store differed from this member's at their last comparison.
     differing: BTreeSet<u64>,
     comparisons: IntCounter,
@@ -55,13 +59,15 @@ pub struct DivergenceMonitor {
 }
 
 impl DivergenceMonitor {
-    /// Registers the metrics, and continues the quarantine that `snap_dir` has.
+    /// Registers the metrics, and continues the quarantine that `snap_dir` has. Data that `is_taken_over`
+    /// from etcd is compared even if no peer runs etcd.
     ///
     /// # Errors
     /// When a name is already registered.
     pub async fn new(
         actors: ActorSystem,
         snap_dir: PathBuf,
+        is_taken_over: bool,
         registry: &Registry,
     ) -> Result<Self, prometheus::Error> {
         let comparisons = IntCounter::new(
@@ -85,13 +91,15 @@ impl DivergenceMonitor {
             actors,
             snap_dir,
             quarantine,
-            is_in_doubt: false,
+            trust: Trust::Full,
+            is_unproven: is_taken_over,
+            agreeing: BTreeSet::new(),
             differing,
             comparisons,
             differing_gauge,
             quarantined_gauge,
         };
-        monitor.enter(stored, false).await;
+        monitor.enter(stored).await;
         Ok(monitor)
     }
 
@@ -112,7 +120,10 @@ impl DivergenceMonitor {
     /// Compares this member's store with those of the connected peers.
     pub async fn check(&mut self) {
         let peers = self.actors.peers();
-        let may_differ = !self.differing.is_empty() || self.is_in_doubt || self.has_differed();
+        let may_differ = !self.differing.is_empty()
+            || self.is_unproven
+            || self.trust != Trust::Full
+            || self.has_differed();
         if peers.oldest_etcd().is_none() && !may_differ {
             return;
         }
@@ -126,44 +137,70 @@ impl DivergenceMonitor {
         for &Verdict { peer, revision, differs } in &verdicts {
             let id = format!("{peer:x}");
             if differs {
-                self.differing.insert(peer);
+                if self.differing.insert(peer) {
+                    self.agreeing.clear();
+                }
                 tracing::error!({ "remote-peer-id" = id, revision }, "data differs from that of remote peer");
             } else if self.differing.remove(&peer) || self.comparisons.get() == 0 {
                 tracing::info!({ "remote-peer-id" = id, revision }, "data equals that of remote peer");
             }
         }
-        let (quarantine, is_in_doubt) = self.judge(&verdicts);
-        self.enter(quarantine, is_in_doubt).await;
-        self.store_quarantine().await;
+        self.agreeing.extend(verdicts.iter().filter(|it| !it.differs).map(|it| it.peer));
         self.differing.retain(|peer| peers.programs.contains_key(peer));
+        self.is_unproven &= !self.is_with_majority();
+        self.enter(self.next_quarantine(&verdicts)).await;
+        self.store_quarantine().await;
         self.differing_gauge.set(self.differing.len() as i64);
         self.comparisons.inc_by(verdicts.len() as u64);
     }
 
-    /// The next values of `quarantine` and `is_in_doubt`.
-    fn judge(&self, verdicts: &[Verdict]) -> (Quarantine, bool) {
-        let voters = BTreeSet::from_iter(self.actors.view().cluster().conf_state().voters);
+    fn voters(&self) -> BTreeSet<u64> {
+        BTreeSet::from_iter(self.actors.view().cluster().conf_state().voters)
+    }
+
+    /// Whether a majority of the voters is known to have this member's data.
+    fn is_with_majority(&self) -> bool {
+        let (voters, own) = (self.voters(), self.actors.identity.member_id);
+        let agreeing = voters.iter().filter(|id| **id == own || self.agreeing.contains(id));
+        agreeing.count() >= quorum(voters.len())
+    }
+
+    fn next_quarantine(&self, verdicts: &[Verdict]) -> Quarantine {
+        let voters = self.voters();
         let of_voters = verdicts.iter().filter(|verdict| voters.contains(&verdict.peer));
         let (differing, equal): (Vec<&Verdict>, _) = of_voters.partition(|verdict| verdict.differs);
         let own_vote = usize::from(voters.contains(&self.actors.identity.member_id));
         let majority = quorum(voters.len());
-        let quarantine = match self.quarantine {
+        match self.quarantine {
             Quarantine::None if differing.len() >= majority => Quarantine::Active,
             _ if !equal.is_empty() && equal.len() + own_vote >= majority => Quarantine::None,
             unchanged => unchanged,
-        };
-        let programs = &self.actors.peers().programs;
-        let runs_etcd = |peer| programs.get(peer).is_some_and(|it| it.etcd_version().is_some());
-        let differs_from_etcd = differing.iter().any(|verdict| runs_etcd(&verdict.peer));
-        (quarantine, quarantine == Quarantine::None && differs_from_etcd && equal.is_empty())
+        }
     }
 
-    async fn enter(&mut self, next: Quarantine, is_in_doubt: bool) {
+    /// A member in doubt leaves the leadership to a differing etcd, which can send snapshots.
+    fn next_trust(&self) -> Trust {
+        let (peers, voters) = (self.actors.peers(), self.voters());
+        let mut differing = self.differing.intersection(&voters).peekable();
+        let is_in_doubt = differing.peek().is_some() && !self.is_with_majority();
+        let is_active_etcd = |peer| {
+            peers.active_since.contains_key(peer)
+                && peers.programs.get(peer).is_some_and(|it| it.etcd_version().is_some())
+        };
+        match self.quarantine {
+            Quarantine::Active => Trust::None,
+            Quarantine::None if is_in_doubt && differing.any(is_active_etcd) => Trust::None,
+            Quarantine::None if is_in_doubt => Trust::NoSnapshots,
+            _ => Trust::Full,
+        }
+    }
+
+    async fn enter(&mut self, next: Quarantine) {
         let was_active = std::mem::replace(&mut self.quarantine, next) == Quarantine::Active;
-        let was_in_doubt = std::mem::replace(&mut self.is_in_doubt, is_in_doubt);
-        let is_active = next == Quarantine::Active;
-        if (is_active || is_in_doubt) != (was_active || was_in_doubt) {
-            self.actors.set_distrusted(is_active || is_in_doubt).await;
+        let (is_active, trust) = (next == Quarantine::Active, self.next_trust());
+        if std::mem::replace(&mut self.trust, trust) != trust {
+            // Fails only when the member stops.
+            let _ = self.actors.raft_requests.send(RaftMessage::SetTrust(trust)).await;
         }
         if is_active == was_active {
             return;
@@ -196,6 +233,9 @@ impl DivergenceMonitor {
 
     /// Leaves out peers that do not answer, or were compacted at another revision.
     async fn compare(&self, peers: Vec<u64>) -> Vec<Verdict> {
+        if peers.is_empty() {
+            return Vec::new();
+        }
         let (actors, start) = (&self.actors, Instant::now());
         let Ok(own) = actors.hash_kv(0).await else { return Vec::new() };
         let deadline = Instant::now() + ANSWER_TIMEOUT + ANSWER_FACTOR * start.elapsed();

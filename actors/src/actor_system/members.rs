@@ -72,6 +72,14 @@ impl ActorSystem {
         answer.await.unwrap_or(Err(Error::Stopped))
     }
 
+    /// Has the commit index written to the log. Call it before the actors stop.
+    pub async fn write_commit(&self) {
+        let (reply, answer) = oneshot::channel();
+        // After a failure, the log has the commit index of the last tick.
+        let _ = self.raft_requests.try_send(RaftMessage::WriteCommit(reply));
+        let _ = answer.await;
+    }
+
     /// Transfers leadership to the member `to`, or to the connected member with the longest
     /// log when `to` is 0. Returns when that member leads.
     ///

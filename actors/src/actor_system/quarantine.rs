@@ -8,7 +8,6 @@ use std::io;
 use std::path::Path;
 
 use super::handle::ActorSystem;
-use crate::raft_node::RaftMessage;
 
 /// Whether a member is quarantined. An empty file beside its checkpoints keeps that across restarts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -65,11 +64,5 @@ impl ActorSystem {
                 std::future::pending::<()>().await;
             }
         }
-    }
-
-    /// A distrusted member sends no snapshot and avoids leading.
-    pub(super) async fn set_distrusted(&self, is_distrusted: bool) {
-        // Fails only when the member stops.
-        let _ = self.raft_requests.send(RaftMessage::SetDistrusted(is_distrusted)).await;
     }
 }

@@ -22,7 +22,7 @@ use super::messages::{
     Propose, ProposeMembers, RaftCompletion, RaftInbound, RaftMessage, SnapshotHold,
 };
 use super::proposals::{Expired, Proposals};
-use super::quarantine::Quarantine;
+use super::quarantine::{Quarantine, Trust};
 use super::read_index::ReadRequests;
 use super::settings::RaftSettings;
 use super::snapshots::Snapshots;
@@ -48,6 +48,7 @@ pub struct RaftCore<S = ReceivedSnapshot> {
     elections: Elections,
     disk_watchdog: DiskWatchdog,
     quarantine: Option<Quarantine>,
+    sends_snapshots: bool,
     proposals: Proposals,
     reads: ReadRequests,
     snapshots: Snapshots<S>,
@@ -55,8 +56,10 @@ pub struct RaftCore<S = ReceivedSnapshot> {
     pub(super) flow_control: FlowControl,
     /// Appends that are with WalWriter or held by `snapshots`, in order.
     appending: VecDeque<Appending>,
-    /// A hard state of which only the commit index changed: it is written with the next append.
-    unwritten_commit: Option<HardState>,
+    /// A hard state of which only the commit index changed, and the number of the last ready. It is written
+    /// with the next append, or when `is_commit_due`.
+    unwritten_commit: Option<(HardState, u64)>,
+    is_commit_due: bool,
     /// Messages that may be sent only when the ready of this number is durable.
     held_messages: VecDeque<(u64, Vec<Message>)>,
     /// Committed entries that wait for room in the window of ApplyLoop.
@@ -112,6 +115,8 @@ impl<S> RaftCore<S> {
             elections: Elections::new(&settings),
             disk_watchdog: DiskWatchdog::default(),
             quarantine: None,
+            sends_snapshots: true,
+            is_commit_due: false,
             proposals: Proposals::new(settings.member_id),
             reads: ReadRequests::new(settings.member_id, settings.run, settings.read_retry_ticks),
             snapshots: Snapshots::default(),
@@ -147,8 +152,14 @@ impl<S> RaftCore<S> {
                     let (node, connected_since) = (&mut self.node, &self.connected_since);
                     self.elections.transfer(node, connected_since, to, reply, self.now);
                 }
-                RaftMessage::SetDistrusted(is_distrusted) => {
-                    self.quarantine = is_distrusted.then(|| Quarantine::new(self.now));
+                RaftMessage::WriteCommit(reply) => {
+                    self.is_commit_due = true;
+                    // The caller may have given up.
+                    let _ = reply.send(());
+                }
+                RaftMessage::SetTrust(trust) => {
+                    self.sends_snapshots = trust == Trust::Full;
+                    self.quarantine = (trust == Trust::None).then(|| Quarantine::new(self.now));
                 }
                 RaftMessage::Progress { reply } => {
                     // The client may be gone; ignore the error.
@@ -260,6 +271,7 @@ impl<S> RaftCore<S> {
     /// Advances time by a tick, which is a heartbeat interval.
     pub fn tick(&mut self) {
         self.now += 1;
+        self.is_commit_due = true;
         self.flow_control.tick();
         self.watch_disk();
         if let Some(quarantine) = &mut self.quarantine {
@@ -299,6 +311,9 @@ impl<S> RaftCore<S> {
                 break;
             }
         }
+        if std::mem::take(&mut self.is_commit_due) {
+            self.write_commit(effects);
+        }
         self.take_urgent_messages();
         // Read indexes do not wait for room in the append window either.
         for state in std::mem::take(&mut self.node.raft.read_states) {
@@ -310,11 +325,22 @@ impl<S> RaftCore<S> {
         self.update_status(effects);
         self.elections.answer_transfers(&self.node.raft, self.now);
         coalesce(&mut self.outgoing);
-        if self.quarantine.is_some() {
+        if !self.sends_snapshots {
             self.withhold_snapshots();
         }
         self.snapshots.record_sent(&self.outgoing);
         effects.messages.append(&mut self.outgoing);
+    }
+
+    /// Writes the commit index of an idle log, without a sync. After an export, etcd's
+    /// `--force-new-cluster` drops the entries beyond it.
+    fn write_commit(&mut self, effects: &mut Effects<S>) {
+        let is_idle = self.appending.is_empty() && !self.snapshots.is_busy();
+        if let Some((hard_state, ready_number)) = self.unwritten_commit.take_if(|_| is_idle) {
+            self.appending.push_back(Appending { ready_number, since: self.now });
+            let (entries, hard_state) = (Vec::new(), Some(hard_state));
+            effects.appends.push(Append { ready_number, entries, hard_state, must_sync: false });
+        }
     }
 
     fn withhold_snapshots(&mut self) {
@@ -322,8 +348,8 @@ impl<S> RaftCore<S> {
         for Message { to, .. } in self.outgoing.extract_if(.., is_snapshot) {
             tracing::warn!(
                 to = format!("{to:x}"),
-                "data differs from other members: not sending a snapshot. Start a member with the right data, \
-                 or see 'castutl lift-quarantine'"
+                "data differs from other members: not sending a snapshot. Let a member with the right data \
+                 lead, or see 'Quarantine' in OPERATIONS.md"
             );
             self.snapshots.finish_send(&mut self.node, to, false, self.now);
         }
@@ -355,7 +381,7 @@ impl<S> RaftCore<S> {
         self.proposals.record_overwritten(&overwritten);
         self.proposals.record_logged(&entries);
         // A new hard state replaces the postponed one, whose term could overwrite a newer term.
-        let unwritten = self.unwritten_commit.take();
+        let unwritten = self.unwritten_commit.take().map(|(hard_state, _)| hard_state);
         let hard_state = ready.hs().copied().or(unwritten);
         let is_hard_state_only = entries.is_empty() && ready.snapshot().is_empty();
         let is_skipped = is_hard_state_only && is_injected(InjectedFault::HardStateNotWritten);
@@ -365,7 +391,7 @@ impl<S> RaftCore<S> {
 
         if entries.is_empty() && !must_sync {
             // Only the commit index changed, which is found again after a crash.
-            self.unwritten_commit = hard_state;
+            self.unwritten_commit = hard_state.map(|hard_state| (hard_state, ready_number));
             if self.appending.is_empty() {
                 self.node.on_persist_ready(ready_number);
                 self.outgoing.extend(messages);

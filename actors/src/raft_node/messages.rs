@@ -26,8 +26,10 @@ pub enum RaftMessage {
         /// The outcome.
         reply: oneshot::Sender<Result<(), Error>>,
     },
-    /// Whether this member's data may be wrong, so that it must send no snapshot and avoid leading.
-    SetDistrusted(bool),
+    /// Write the commit index now, unless other appends are under way.
+    WriteCommit(oneshot::Sender<()>),
+    /// What this member may do, now that its data was compared with that of its peers.
+    SetTrust(super::Trust),
     /// Tell how far the other members have replicated the log.
     Progress {
         /// The last index that each other member is known to have, by id;

@@ -44,5 +44,6 @@ pub use messages::{
     Propose, ProposeMembers, RaftCompletion, RaftInbound, RaftMessage, ReadReply, SnapshotHold,
 };
 pub use metrics::RaftMetrics;
+pub use quarantine::Trust;
 pub use settings::RaftSettings;
 pub use status::RaftStatus;

@@ -131,6 +131,16 @@ func TestExportOnAFullDiskLeavesNoFiles(t *testing.T) {
 	}
 }
 
+// With this flag, etcd drops the entries beyond the commit index in the log.
+func TestForcedNewClusterOfEtcdHasTheLastWriteOfCastd(t *testing.T) {
+	s, keys := harness.StartAlone(t, harness.FastFlags...), int64(0)
+	s.Stop(t)
+	restart(t, s, castd(), &keys)
+	run(t, castutl(), "export", "--in-place", "--data-dir", s.DataDir())
+	s.SetFlags("--force-new-cluster")
+	restart(t, s, harness.Etcd(t, "3.7"), &keys)
+}
+
 func TestSecondExportForAnOlderEtcdIsRefused(t *testing.T) {
 	s := harness.StartAlone(t, harness.FastFlags...)
 	s.Stop(t)
@@ -138,7 +148,7 @@ func TestSecondExportForAnOlderEtcdIsRefused(t *testing.T) {
 	run(t, castutl(), export...)
 	_, text, code := try(t, castutl(), append(export, "--etcd-version", "3.5")...)
 	harness.Equal(t, "exit code", code, 1)
-	wantText(t, text, "has files for etcd 3.7 already")
+	wantText(t, text, "has files for etcd 3.7.0 already")
 }
 
 // etcd creates the directories of users and roles by paths with a slash at the end.

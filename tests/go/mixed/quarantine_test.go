@@ -126,11 +126,26 @@ func TestMemberThatNoPeerAgreesWithLeavesLeadingToEtcd(t *testing.T) {
 	waitUntil(t, "etcd leads", func() bool { return etcd.Metric(t, "etcd_server_is_leader") == 1 })
 	wantStatus(t, ours, "/readyz", 200)
 
-	// Without that etcd, castd's snapshot is needed for a quorum.
 	write(t, etcd, 130, 100)
 	etcd.Stop(t)
-	lagging.Restart(t)
+	lagging.Launch(t)
+	waitForLog(t, ours, "not sending a snapshot")
+	ours.Stop(t)
+	ours.Restart(t)
 	put(t, ours.SingleClient(t), "castd", "leads again")
+}
+
+func TestMemberThatIsSwappedLastIsCompared(t *testing.T) {
+	t.Parallel()
+	c := harness.StartEtcds(t, "3.6", 3)
+	last := c.Members[2]
+	diverge(t, last)
+	c.Members[0].SwapToCastd(t)
+	c.Members[1].SwapToCastd(t)
+	last.Stop(t)
+	last.UseBinary(castd())
+	launch(t, last)
+	waitUntil(t, "the member is quarantined", func() bool { return last.Metric(t, "castd_quarantined") == 1 })
 }
 
 func TestQuarantinedMemberSendsNoSnapshotAndRecoversByOne(t *testing.T) {
