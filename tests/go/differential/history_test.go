@@ -135,7 +135,9 @@ func (m *mixed) isSafeAtEtcd(s step) bool {
 // send makes a step through any member that may get it.
 func (m *mixed) send(s step) outcome {
 	target, user := harness.Pick(m.Rand, m.members...), s.user
-	if fillsRole(target, s) {
+	// etcd 3.7 panics when it searches its log for the oldest version, and finds an unknown type.
+	grant, _ := s.request.(*pb.AuthRoleGrantPermissionRequest)
+	if fillsRole(target, s) || uint32(grant.GetPerm().GetPermType()) > 2 {
 		return outcome{}
 	}
 	if s = target.resolve(s); m.releases[target.Server] == ours || !m.isSafeAtEtcd(s) {
