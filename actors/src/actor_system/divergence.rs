@@ -47,7 +47,7 @@ pub struct DivergenceMonitor {
     snap_dir: PathBuf,
     quarantine: Quarantine,
     trust: Trust,
-    /// Whether the data was just taken over from etcd, and has not equalled that of a majority yet.
+    /// Whether no majority has agreed since the data was taken over from etcd, or since the last new difference.
     is_unproven: bool,
     /// The peers whose store has equalled this member's since the last new difference.
     agreeing: BTreeSet<u64>,
@@ -139,6 +139,7 @@ impl DivergenceMonitor {
             if differs {
                 if self.differing.insert(peer) {
                     self.agreeing.clear();
+                    self.is_unproven = true;
                 }
                 tracing::error!({ "remote-peer-id" = id, revision }, "data differs from that of remote peer");
             } else if self.differing.remove(&peer) || self.comparisons.get() == 0 {
@@ -182,7 +183,7 @@ impl DivergenceMonitor {
     fn next_trust(&self) -> Trust {
         let (peers, voters) = (self.actors.peers(), self.voters());
         let mut differing = self.differing.intersection(&voters).peekable();
-        let is_in_doubt = differing.peek().is_some() && !self.is_with_majority();
+        let is_in_doubt = differing.peek().is_some() && self.is_unproven;
         let is_active_etcd = |peer| {
             peers.active_since.contains_key(peer)
                 && peers.programs.get(peer).is_some_and(|it| it.etcd_version().is_some())

@@ -4,7 +4,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use castd_storage::block_file::ValueCache;
-use raft::eraftpb::{Entry, HardState};
+use raft::eraftpb::{Entry, EntryType, HardState};
 use raft::{GetEntriesContext, Storage};
 
 use super::create::write_checkpoint;
@@ -77,7 +77,14 @@ impl Opened {
     /// # Errors
     /// When the log cannot be read.
     pub fn into_export(mut self) -> Result<(Export, HardState, Vec<Entry>), String> {
-        let (hard_state, pending) = self.apply_committed()?;
+        let (mut hard_state, mut pending) = self.apply_committed()?;
+        // What the only voter has written is committed, whatever the commit index on disk says.
+        if self.cluster.conf_state().voters == [self.identity.member_id]
+            && pending.iter().all(|entry| entry.entry_type() == EntryType::EntryNormal)
+        {
+            hard_state.commit = pending.last().map_or(hard_state.commit, |last| last.index);
+            self.apply(&std::mem::take(&mut pending))?;
+        }
         let meta = self.meta();
         let view = self.store.view(self.applied, self.applied_term, Arc::new(self.cluster));
         Ok((Export::new(meta, Arc::new(view)), hard_state, pending))

@@ -133,12 +133,20 @@ func TestExportOnAFullDiskLeavesNoFiles(t *testing.T) {
 
 // With this flag, etcd drops the entries beyond the commit index in the log.
 func TestForcedNewClusterOfEtcdHasTheLastWriteOfCastd(t *testing.T) {
-	s, keys := harness.StartAlone(t, harness.FastFlags...), int64(0)
-	s.Stop(t)
-	restart(t, s, castd(), &keys)
-	run(t, castutl(), "export", "--in-place", "--data-dir", s.DataDir())
-	s.SetFlags("--force-new-cluster")
-	restart(t, s, harness.Etcd(t, "3.7"), &keys)
+	for members, stop := range map[int]func(*harness.Server, testing.TB){1: (*harness.Server).Kill, 2: (*harness.Server).Stop} {
+		cluster := harness.StartClusterOf(t, castd(), members)
+		s, keys := cluster.Leader(t), int64(1)
+		_, err := s.SingleClient(t).Put(harness.Context(t, testTimeout), "last", "")
+		harness.Fatal(t, err)
+		// Otherwise a transfer of the leadership would write the commit index.
+		for _, follower := range cluster.Followers(t) {
+			follower.Kill(t)
+		}
+		stop(s, t)
+		run(t, castutl(), "export", "--in-place", "--data-dir", s.DataDir())
+		s.SetFlags("--force-new-cluster")
+		restart(t, s, harness.Etcd(t, "3.7"), &keys)
+	}
 }
 
 func TestSecondExportForAnOlderEtcdIsRefused(t *testing.T) {

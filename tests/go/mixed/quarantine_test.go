@@ -135,6 +135,25 @@ func TestMemberThatNoPeerAgreesWithLeavesLeadingToEtcd(t *testing.T) {
 	put(t, ours.SingleClient(t), "castd", "leads again")
 }
 
+func TestMemberThatAMajorityHasAgreedWithGoesOnLeading(t *testing.T) {
+	t.Parallel()
+	c := harness.StartEtcds(t, "3.6", 3, "--strict-reconfig-check=false")
+	ours, wrong, right := c.Members[0], c.Members[1], c.Members[2]
+	ours.SwapToCastd(t)
+	diverge(t, wrong)
+	waitForComparisons := func(more float64) {
+		goal := ours.Metric(t, "castd_peer_hash_comparisons_total") + more
+		waitUntil(t, "castd has compared", func() bool { return ours.Metric(t, "castd_peer_hash_comparisons_total") >= goal })
+	}
+	waitForComparisons(4)
+	c.MakeLeader(t, ours)
+	_, err := ours.SingleClient(t).MemberRemove(ctx(t), right.ID(t))
+	harness.Fatal(t, err)
+	right.WaitForExit(t)
+	waitForComparisons(2)
+	harness.Equal(t, "castd has handed over", strings.Contains(ours.Log(t), "data differs from other members"), false)
+}
+
 func TestMemberThatIsSwappedLastIsCompared(t *testing.T) {
 	t.Parallel()
 	c := harness.StartEtcds(t, "3.6", 3)
