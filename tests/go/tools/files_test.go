@@ -57,7 +57,8 @@ func TestSnapshotOfKilledMemberHasAllAcknowledgedWrites(t *testing.T) {
 	s, shell := startFilled(t)
 	const save = "etcdutl snapshot save stopped.db --data-dir "
 	wantText(t, shell.Try(t, save+"$DATA --timeout 1ms").Stderr, "in use by another castd")
-	wantText(t, shell.Try(t, save+"missing").Stderr, "has no log of castd")
+	wantText(t, shell.Try(t, save+"missing").Stderr, "missing does not exist")
+	wantText(t, shell.Try(t, "mkdir empty; "+save+"empty").Stderr, "has no log of castd")
 	want := shell.Run(t, "etcdctl put k last >/dev/null; etcdctl get k --prefix").Stdout
 	s.Kill(t)
 	shell.Run(t, save+"$DATA; rm -r $DATA; "+reference(t, "ETCDUTL_37")+" snapshot restore stopped.db"+asSameMember)
