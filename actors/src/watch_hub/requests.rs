@@ -90,10 +90,6 @@ impl HubCore {
         let start = if request.start_revision == 0 { newest + 1 } else { request.start_revision };
         self.add_watcher(slot, &range, WatchOptions::new(request), start, watcher);
         self.metrics.add_watchers(1);
-        // The response to a waiting progress request would reach this watcher, too.
-        if self.streams[slot].progress_request.take_if(|(first, _)| *first < start - 1).is_some() {
-            self.request_progress(slot, newest);
-        }
         // Some clients resume after this revision if the stream ends before the first event.
         let header = Some(self.header(newest.min(start - 1)));
         WatchResponse { header, watch_id: id, ..created }
@@ -211,16 +207,8 @@ impl HubCore {
         self.remove_group(group_slot);
     }
 
-    /// Drops the request while a watcher of the stream starts in the future, as etcd does: Go's client
-    /// resumes all watchers after the revision of a progress response.
     fn request_progress(&mut self, slot: u32, newest: i64) {
         let stream = &mut self.streams[slot];
-        let starts_later = |(group, _): &WatcherPosition| {
-            self.groups[*group].next_revision > newest.max(self.view.revision()) + 1
-        };
-        if stream.watchers.values().any(starts_later) {
-            return;
-        }
         let revision = self.view.revision();
         if let Some((_, last)) = &mut stream.progress_request {
             *last = newest.max(*last);

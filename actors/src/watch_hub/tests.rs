@@ -729,8 +729,7 @@ fn watchers_continue_after_a_snapshot_unless_compacted() {
     assert_eq!(world.store.revision(), 2);
     let behind = world.watch(1, &request("k", "", 1)).watch_id;
     let newest = world.watch(1, &request("k", "", 0)).watch_id;
-    world.hub.open(0, 2);
-    let future = world.watch(2, &request("k", "", 20)).watch_id;
+    let future = world.watch(1, &request("k", "", 20)).watch_id;
     let first = world.events(1, behind);
     (0..5).for_each(|_| world.put("k"));
     world.install(3);
@@ -742,16 +741,12 @@ fn watchers_continue_after_a_snapshot_unless_compacted() {
         assert_eq!(world.canceled_at(1, behind), Some(3), "revision 2 is compacted");
     }
     assert_eq!(world.events(1, newest), [3, 4, 5, 6, 7], "it continues after the old revision");
+    assert_eq!((world.events(1, future), world.canceled_at(1, future)), (vec![], None));
     assert_eq!(world.progress(1), Some(7));
-    world.ask(2, StreamRequest::Progress);
-    world.drain(2);
-    assert_eq!((world.events(2, future), world.canceled_at(2, future)), (vec![], None));
-    assert_eq!(world.progress(2), None, "its watcher starts in the future");
     (0..20).for_each(|_| world.put("k"));
     world.install(-1);
     world.drain(1);
-    world.drain(2);
-    assert_eq!(world.events(2, future).first(), Some(&20));
+    assert_eq!(world.events(1, future).first(), Some(&20));
     assert_eq!(world.metrics.lagging(), (0, 0));
 }
 

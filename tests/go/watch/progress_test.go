@@ -113,25 +113,6 @@ func TestProgressRequestWithoutWatchesIsIgnored(t *testing.T) {
 	harness.Equal(t, "with a new watch", describe(f.requestProgress()), `id=-1 created=false canceled=false compact=0 reason="" events=0 rev=2`)
 }
 
-// Go's client resumes all watches after the revision of a progress response, so a watch from the
-// future would receive older events.
-func TestProgressRequestIsIgnoredWhileAWatchStartsInTheFuture(t *testing.T) {
-	t.Parallel()
-	s := startWithReliableProgress(t)
-	s.RequireVersion(t, "3.7.0")
-	f := newFixture(t, s)
-	future := keyRequest("a")
-	future.StartRevision = 4
-	f.mustCreate(keyRequest("a"))
-	f.mustCreate(future)
-	f.progress()
-	f.wantNoReply()
-	for range 3 {
-		f.put("b", "1")
-	}
-	harness.Equal(t, "at its start", describe(f.requestProgress()), `id=-1 created=false canceled=false compact=0 reason="" events=0 rev=4`)
-}
-
 // Idle and busy watches receive correct progress notifications. Those of idle watches reach the
 // last revision.
 func TestProgressNotificationsAreCorrectUnderLoad(t *testing.T) {
