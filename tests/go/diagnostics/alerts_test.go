@@ -149,7 +149,7 @@ func TestDashboardHasDataAndEachAlertFiresForItsFault(t *testing.T) {
 
 func TestAlertFiresForDivergedData(t *testing.T) {
 	t.Parallel()
-	c := harness.StartEtcds(t, "3.6", 2)
+	c := harness.StartEtcds(t, "3.6", 3)
 	ours := c.Members[0]
 	ours.SwapToCastd(t)
 	// Before 3.7, the etcd that proposes this transaction is the only member that refuses it.
