@@ -411,7 +411,10 @@ impl Mvcc {
         }
         if progress.done {
             if let Some(started) = self.defragmenting.take() {
-                self.checkpoints.free_disk_space();
+                // An early checkpoint also writes all unsaved values.
+                if self.store.room_to_rewrite() > 0 {
+                    self.checkpoints.free_disk_space();
+                }
                 self.metrics.defrag.inflight.set(0);
                 self.metrics.defrag.seconds.observe(started.elapsed().as_secs_f64());
             }

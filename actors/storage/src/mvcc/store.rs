@@ -400,12 +400,15 @@ impl Store {
     /// Runs one step of scrubbing, which frees records that compactions superseded. Processes
     /// about `records` records.
     pub fn scrub(&mut self, records: usize) -> ScrubProgress {
-        let Self { log, index, compact_revision, compaction, batch, .. } = self;
-        let room_bytes = batch
-            .files
-            .as_ref()
-            .map_or(u64::MAX, |files| files.room_to_rewrite(log.unsaved_bytes()));
+        let room_bytes = self.room_to_rewrite();
+        let Self { log, index, compact_revision, compaction, .. } = self;
         compaction.scrub(log, index, *compact_revision, records, room_bytes)
+    }
+
+    /// The bytes that the disk has room for, beyond the next checkpoint and a reserve.
+    pub fn room_to_rewrite(&self) -> u64 {
+        let files = self.batch.files.as_ref();
+        files.map_or(u64::MAX, |files| files.room_to_rewrite(self.log.unsaved_bytes()))
     }
 
     /// Whether the next scrub step marks dead records. Only such a step changes the index.
