@@ -13,7 +13,7 @@ mod secret;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
@@ -92,13 +92,24 @@ struct KeyPermissions {
     write: KeySet,
 }
 
+/// Merged at their first use, so that a change of a role does not merge them for each of its users.
+type LazyPermissions = Arc<OnceLock<Arc<KeyPermissions>>>;
+
 /// Users, roles and permissions.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug)]
 pub struct AuthState {
     config: Config,
     /// Follows from `config`: the permissions of all roles of each user.
-    permissions: BTreeMap<String, Arc<KeyPermissions>>,
+    permissions: BTreeMap<String, LazyPermissions>,
 }
+
+impl PartialEq for AuthState {
+    fn eq(&self, other: &Self) -> bool {
+        self.config == other.config
+    }
+}
+
+impl Eq for AuthState {}
 
 impl Default for AuthState {
     fn default() -> Self {
@@ -110,7 +121,7 @@ impl Default for AuthState {
 impl From<Config> for AuthState {
     fn from(config: Config) -> Self {
         let mut state = Self { config, permissions: BTreeMap::new() };
-        state.update_permissions();
+        state.forget_permissions();
         state
     }
 }
@@ -190,12 +201,11 @@ impl AuthState {
             Some(_) if !is_root => Err(Error::PermissionDenied),
             Some(_) => Ok(()),
         };
-        let keys = match self.permissions.get(&**username) {
-            _ if *revision == 0 => Err(Error::UserEmpty),
-            _ if *revision < self.config.revision => Err(Error::AuthOldRevision),
+        let keys = match *revision {
+            0 => Err(Error::UserEmpty),
+            known if known < self.config.revision => Err(Error::AuthOldRevision),
             _ if is_root => Ok(None),
-            Some(permissions) => Ok(Some(Arc::clone(permissions))),
-            None => Err(Error::PermissionDenied),
+            _ => self.permissions_of(username).map(Some).ok_or(Error::PermissionDenied),
         };
         Access::new(admin, keys)
     }
@@ -422,14 +432,26 @@ impl AuthState {
     fn changed(&mut self) {
         self.config.revision += 1;
         if !is_injected(InjectedFault::PermissionsKept) {
-            self.update_permissions();
+            self.forget_permissions();
         }
     }
 
-    fn update_permissions(&mut self) {
+    fn forget_permissions(&mut self) {
+        // Users with the same roles share their permissions.
+        let mut by_roles: BTreeMap<&BTreeSet<String>, LazyPermissions> = BTreeMap::new();
+        let users = self.config.users.iter();
+        let shared = users.map(|(name, user)| {
+            (name.clone(), Arc::clone(by_roles.entry(&user.roles).or_default()))
+        });
+        self.permissions = shared.collect();
+    }
+
+    /// The permissions of all roles of a user.
+    fn permissions_of(&self, username: &str) -> Option<Arc<KeyPermissions>> {
         let Config { users, roles, .. } = &self.config;
-        let of_user = |user: &User| {
-            let granted = user.roles.iter().filter_map(|role| roles.get(role)).flatten();
+        let merge = || {
+            let names = users.get(username).into_iter().flat_map(|user| &user.roles);
+            let granted = names.filter_map(|role| roles.get(role)).flatten();
             let ranges = |kind: Type| {
                 let kinds = [kind as i32, Type::Readwrite as i32];
                 let included = granted.clone().filter(move |p| kinds.contains(&p.kind));
@@ -438,12 +460,7 @@ impl AuthState {
             let (read, write) = (ranges(Type::Read).collect(), ranges(Type::Write).collect());
             Arc::new(KeyPermissions { read, write })
         };
-        // Users with the same roles share their permissions.
-        let mut by_roles: BTreeMap<&BTreeSet<String>, Arc<KeyPermissions>> = BTreeMap::new();
-        let shared = users.iter().map(|(name, user)| {
-            (name.clone(), Arc::clone(by_roles.entry(&user.roles).or_insert_with(|| of_user(user))))
-        });
-        self.permissions = shared.collect();
+        Some(Arc::clone(self.permissions.get(username)?.get_or_init(merge)))
     }
 }
 

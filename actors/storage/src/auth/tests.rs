@@ -160,3 +160,17 @@ fn debug_output_has_no_password_hash() {
     let text = format!("{state:?}");
     assert!(text.contains("carol") && !text.contains("201"), "{text}");
 }
+
+#[test]
+fn change_of_a_role_merges_only_the_permissions_that_are_used() {
+    let mut state = AuthState::default();
+    for name in ["a", "b", "c"] {
+        state.add_user(&AuthUserAddRequest { name: name.into(), ..Default::default() }).unwrap();
+        state.add_role(name).unwrap();
+        state.grant_role(name, name).unwrap();
+    }
+    let merged = |state: &AuthState| state.permissions.values().filter_map(|it| it.get()).count();
+    assert_eq!(merged(&state), 0);
+    assert!(state.permissions_of("b").is_some());
+    assert_eq!(merged(&state), 1);
+}
