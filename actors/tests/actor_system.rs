@@ -168,7 +168,11 @@ async fn watcher_receives_past_and_new_events() {
     write(&actors, put("k", "1")).await;
     let (handle, mut responses) = actors.watch().await.unwrap();
     let request = WatchCreateRequest { key: "k".into(), start_revision: 2, ..Default::default() };
-    assert!(handle.ask(vec![StreamRequest::Create(request, Access::unrestricted())]).await);
+    assert!(
+        handle
+            .ask(vec![StreamRequest::Create(request, Access::unrestricted(), Default::default())])
+            .await
+    );
     write(&actors, put("k", "2")).await;
     write(&actors, put("other", "x")).await;
     write(&actors, put("k", "3")).await;
@@ -204,7 +208,9 @@ async fn expired_lease_deletes_its_keys() {
 
     let (handle, mut responses) = actors.watch().await.unwrap();
     let create = WatchCreateRequest { key: "k".into(), ..Default::default() };
-    handle.ask(vec![StreamRequest::Create(create, Access::unrestricted())]).await;
+    handle
+        .ask(vec![StreamRequest::Create(create, Access::unrestricted(), Default::default())])
+        .await;
     let deleted = loop {
         let mut events =
             next_responses(&mut responses).await.into_iter().flat_map(|response| response.events);

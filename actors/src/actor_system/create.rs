@@ -68,6 +68,7 @@ pub(super) fn write_checkpoint(
         meta: meta.to_bytes(),
         reclaim,
         is_urgent: false,
+        is_optional: false,
         view: Arc::new(view),
     };
     let written = checkpoints.write(&job)?;

@@ -36,7 +36,7 @@ impl ActorSystem {
     /// timeout [`Error::NoLeader`] without a leader, otherwise [`Error::Timeout`].
     /// [`Error::Stopped`].
     pub async fn lease_keep_alive(&self, id: i64, access: &Access) -> Result<i64, Error> {
-        self.check_leases(Some(id), access).await?;
+        self.view().leased_keys().check_write_access(id, access)?;
         self.keep_alive(id, false).await?.await.unwrap_or(Err(Error::Stopped))
     }
 
@@ -162,7 +162,7 @@ impl ActorSystem {
     /// # Errors
     /// Those of `access`, when the caller may not read one of their keys; [`Error::Stopped`].
     pub async fn leases(&self, access: &Access) -> Result<Vec<i64>, Error> {
-        self.check_leases(None, access).await?;
+        self.check_leases(access).await?;
         let mut leases: Vec<(u64, i64)> = Vec::new();
         loop {
             let after = leases.last().map(|(_, id)| *id);
@@ -179,13 +179,13 @@ impl ActorSystem {
         Ok(leases.into_iter().map(|(_, id)| id).collect())
     }
 
-    /// Checks that the caller may renew a lease, or list all leases.
-    async fn check_leases(&self, renewed: Option<i64>, access: &Access) -> Result<(), Error> {
+    /// Checks that the caller may list all leases.
+    async fn check_leases(&self, access: &Access) -> Result<(), Error> {
         if access.check_admin().is_ok() {
             return Ok(());
         }
         let access = access.clone();
-        self.ask_mvcc(|reply| MvccMessage::CheckLeases { renewed, access, reply }).await?
+        self.ask_mvcc(|reply| MvccMessage::CheckLeases { access, reply }).await?
     }
 
     pub(super) async fn lease_keys(&self, id: i64) -> Result<Option<LeaseKeys>, Error> {

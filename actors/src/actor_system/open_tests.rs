@@ -95,6 +95,7 @@ impl Dir {
             meta: meta.to_bytes(),
             reclaim: Reclaim::Paced,
             is_urgent: false,
+            is_optional: false,
             view: Arc::new(store.view(index, 5, Arc::new(cluster.clone()))),
         };
         self.checkpoints().write(&job).unwrap();

@@ -182,7 +182,10 @@ impl CheckpointWriter {
         self.inbox.stats().record_busy_time(started);
         match result {
             Ok(checkpoint) => {
-                self.metrics.observe(&checkpoint);
+                match checkpoint.is_abandoned {
+                    true => self.metrics.add_failure(),
+                    false => self.metrics.observe(&checkpoint),
+                }
                 self.events.written(checkpoint);
                 Ok(())
             }
@@ -216,6 +219,7 @@ mod tests {
             meta: Bytes::new(),
             reclaim: Reclaim::Paced,
             is_urgent: false,
+            is_optional: false,
             view: Arc::new(Store::default().view(applied_index, 1, Arc::default())),
         }
     }
@@ -247,6 +251,7 @@ mod tests {
                 took: Duration::from_millis(5),
                 files: 2,
                 files_written: 1,
+                is_abandoned: false,
                 disk_bytes: 200,
                 saved: Default::default(),
             })

@@ -203,12 +203,8 @@ impl Mvcc {
             MvccMessage::Apply(batch) => self.apply(batch),
             MvccMessage::Scrub { records, progress } => self.scrub(records, progress),
             MvccMessage::LeaseKeys { id, reply } => reply.send(self.store.leases().keys_of(id)),
-            MvccMessage::CheckLeases { renewed, access, reply } => {
-                let leases = self.store.leases();
-                reply.send(match renewed {
-                    Some(id) => leases.check_write_access(id, &access),
-                    None => leases.check_read_access(&access),
-                });
+            MvccMessage::CheckLeases { access, reply } => {
+                reply.send(self.store.leases().keys().check_read_access(&access));
             }
             MvccMessage::Defragment { begun } => {
                 self.defragmenting.get_or_insert_with(Instant::now);

@@ -56,6 +56,7 @@ impl CheckpointStore for GatedCheckpoints {
             took: Duration::ZERO,
             files: 1,
             files_written: 1,
+            is_abandoned: false,
             disk_bytes: 0,
             saved: Default::default(),
         })

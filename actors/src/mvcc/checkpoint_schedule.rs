@@ -54,6 +54,8 @@ pub(super) struct CheckpointSchedule {
     reclaim: Reclaim,
     /// The value of `reclaim` in the last checkpoint that was ordered.
     last_reclaim: Reclaim,
+    /// The disk had no room for the last checkpoint. Only the log or a defragmentation makes the next one due.
+    is_disk_full: bool,
 }
 
 impl CheckpointSchedule {
@@ -78,6 +80,7 @@ impl CheckpointSchedule {
             installed_index: None,
             reclaim: Reclaim::Paced,
             last_reclaim: Reclaim::Paced,
+            is_disk_full: false,
         }
     }
 
@@ -90,7 +93,8 @@ impl CheckpointSchedule {
     /// Orders a checkpoint if one is due and none is being written.
     pub(super) fn order_if_due(&mut self, store: &mut Store, view: &View) {
         // Rewritten blocks stay in memory until they are saved, too.
-        let is_due = self.is_due(view) || store.unsaved_bytes() >= self.policy.log_bytes;
+        let frees_memory = store.unsaved_bytes() >= self.policy.log_bytes && !self.is_disk_full;
+        let is_due = self.is_due(view) || frees_memory;
         if is_due && matches!(self.state, State::Idle) {
             self.order(store, view);
         }
@@ -115,10 +119,12 @@ impl CheckpointSchedule {
     }
 
     fn is_due(&self, view: &View) -> bool {
+        self.is_log_long(view) || self.reclaim == Reclaim::Stepwise
+    }
+
+    fn is_log_long(&self, view: &View) -> bool {
         let entries = view.applied_index().saturating_sub(self.last_index);
-        self.log_bytes >= self.policy.log_bytes
-            || entries >= self.policy.entries
-            || self.reclaim == Reclaim::Stepwise
+        self.log_bytes >= self.policy.log_bytes || entries >= self.policy.entries
     }
 
     fn order(&mut self, store: &mut Store, view: &View) {
@@ -147,6 +153,7 @@ impl CheckpointSchedule {
             meta: self.meta(store, view, origin).to_bytes(),
             reclaim: self.reclaim,
             is_urgent: origin == Origin::Installed,
+            is_optional: origin == Origin::Log && !self.is_log_long(view),
             view: Arc::new(store.view_after_scrub(view)),
         }
     }
@@ -164,11 +171,12 @@ impl CheckpointSchedule {
         }
     }
 
-    /// Handles a durable checkpoint.
+    /// Handles a checkpoint that is durable or abandoned.
     pub(super) fn written(&mut self, checkpoint: &CheckpointWritten) {
         if self.last_reclaim == Reclaim::Stepwise && checkpoint.saved.has_moved_blocks() {
             self.free_disk_space();
         }
+        self.is_disk_full = checkpoint.is_abandoned;
         let index = checkpoint.applied_index;
         match std::mem::take(&mut self.state) {
             State::Idle | State::Writing => {

@@ -32,10 +32,8 @@ pub enum MvccMessage {
         /// Receives the keys.
         reply: QueryReply<Option<LeaseKeys>>,
     },
-    /// Checks that a caller may write all keys of a lease, or read those of all leases.
+    /// Checks that a caller may read the keys of all leases.
     CheckLeases {
-        /// The lease that the caller wants to renew; `None` to list all leases.
-        renewed: Option<i64>,
         /// The permissions of the caller.
         access: Access,
         /// Receives the outcome.

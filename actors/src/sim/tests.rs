@@ -248,6 +248,7 @@ impl World {
             meta: meta.to_bytes(),
             reclaim,
             is_urgent: false,
+            is_optional: false,
             view: Arc::new(store.view(index, TERM, Arc::new(cluster()))),
         };
         let written = member.checkpoints.write(&job);

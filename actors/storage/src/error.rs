@@ -65,6 +65,8 @@ errors! {
     Compacted, OutOfRange, "etcdserver: mvcc: required revision has been compacted";
     FutureRevision, OutOfRange, "etcdserver: mvcc: required revision is a future revision";
     NoSpace, ResourceExhausted, "etcdserver: mvcc: database space exceeded";
+    // Not in etcd.
+    KeysExceedMemory, ResourceExhausted, "castd: the keys and their history fill this member's memory: delete keys and compact, or raise its memory limit";
     LeaseNotFound, NotFound, "etcdserver: requested lease not found";
     LeaseExists, FailedPrecondition, "etcdserver: lease already exists";
     LeaseTtlTooLarge, OutOfRange, "etcdserver: too large lease TTL";

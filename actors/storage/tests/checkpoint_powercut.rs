@@ -108,6 +108,7 @@ fn write(
         meta: StoreMeta { revision, compact_revision, ..StoreMeta::default() }.to_bytes(),
         reclaim,
         is_urgent: false,
+        is_optional: false,
         view: Arc::new(store.view(applied_index, 1, Arc::default())),
     })?;
     store.blocks_saved(&written.saved);

@@ -21,9 +21,9 @@ fn files(disk: &SimDisk, budget_bytes: u64) -> Arc<BlockFiles> {
 fn write(files: &Arc<BlockFiles>, blocks: &[(&'static str, &str)]) -> Vec<Place> {
     let mut writer = BlockFileWriter::create(files, false).unwrap();
     for (keys, values) in blocks {
-        writer.add(Bytes::from_static(keys.as_bytes()), values.as_bytes()).unwrap();
+        writer.add(keys.len(), values.as_bytes()).unwrap();
     }
-    writer.finish().unwrap()
+    writer.finish(blocks.iter().map(|(keys, _)| Bytes::from_static(keys.as_bytes()))).unwrap()
 }
 
 fn is_valid(_: &[u8]) -> bool {

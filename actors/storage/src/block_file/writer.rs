@@ -24,8 +24,10 @@ pub(crate) struct BlockFileWriter {
     /// Bytes written.
     written: u64,
     crc: u32,
-    /// The key part of each block, and the offset of its values.
-    blocks: Vec<(Bytes, u64)>,
+    /// The offset of each block's values.
+    blocks: Vec<u64>,
+    /// Size of the blocks' key parts.
+    keys_bytes: u64,
     bytes_per_second_max: u64,
     started: Instant,
 }
@@ -42,6 +44,7 @@ impl BlockFileWriter {
             written: 0,
             crc: 0,
             blocks: Vec::new(),
+            keys_bytes: 0,
             bytes_per_second_max: if is_urgent {
                 u64::MAX
             } else {
@@ -52,18 +55,22 @@ impl BlockFileWriter {
         })
     }
 
-    /// Adds a block. Returns whether the file is full.
-    pub(crate) fn add(&mut self, keys: Bytes, values: &[u8]) -> io::Result<bool> {
-        self.blocks.push((keys, self.offset()));
+    /// Adds the values of a block whose key part has `keys_bytes`. Returns whether the file is full.
+    pub(crate) fn add(&mut self, keys_bytes: usize, values: &[u8]) -> io::Result<bool> {
+        self.blocks.push(self.offset());
+        self.keys_bytes += keys_bytes as u64;
         self.write(values)?;
-        Ok(self.offset() >= self.files.options.file_bytes)
+        Ok(self.offset() + self.keys_bytes >= self.files.options.file_bytes)
     }
 
     /// Writes the key parts, syncs the file and reads it back. Returns the places of the blocks.
     /// The caller syncs the directory.
-    pub(crate) fn finish(mut self) -> io::Result<Vec<Place>> {
+    pub(crate) fn finish(
+        mut self,
+        key_parts: impl Iterator<Item = Bytes>,
+    ) -> io::Result<Vec<Place>> {
         let mut places = Vec::with_capacity(self.blocks.len());
-        for (keys, values_offset) in std::mem::take(&mut self.blocks) {
+        for (keys, values_offset) in key_parts.zip(std::mem::take(&mut self.blocks)) {
             places.push(PlaceInFile {
                 values_offset,
                 keys_offset: self.offset(),

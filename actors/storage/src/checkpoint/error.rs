@@ -89,6 +89,11 @@ impl StoreError {
         move |source| Self::Io { action, path: path.to_owned(), source }
     }
 
+    pub(crate) fn is_disk_full(&self) -> bool {
+        use io::ErrorKind::{QuotaExceeded, StorageFull};
+        matches!(self, Self::Io { source, .. } if matches!(source.kind(), StorageFull | QuotaExceeded))
+    }
+
     pub(crate) fn damaged(volume: &Path, block: Option<u32>, reason: impl Into<String>) -> Self {
         Self::VolumeDamaged { volume: volume.to_owned(), block, reason: reason.into() }
     }

@@ -126,6 +126,7 @@ impl Drop for Engine {
 fn catch_panic<T>(volume: &Path, f: impl FnOnce() -> sled::Result<T>) -> Result<T, StoreError> {
     let failed = |reason| StoreError::Engine { volume: volume.to_owned(), reason };
     match catch_unwind(AssertUnwindSafe(f)) {
+        Ok(Err(sled::Error::Io(error))) => Err(StoreError::io("run sled for", volume)(error)),
         Ok(result) => result.map_err(|e| failed(e.to_string())),
         Err(panic) => {
             let text = panic.downcast_ref::<String>().map(String::as_str);

@@ -38,6 +38,8 @@ pub struct CheckpointJob {
     /// Whether to write without the rate limit. Set for a snapshot from the leader, which is not
     /// acknowledged until its checkpoint is durable.
     pub is_urgent: bool,
+    /// Whether it only frees memory or disk space. If the disk is full, it is abandoned instead of failing.
+    pub is_optional: bool,
     /// The records, after [`Store::seal_blocks`](crate::mvcc::Store::seal_blocks).
     pub view: Arc<View>,
 }
@@ -68,6 +70,8 @@ pub struct CheckpointWritten {
     pub files: usize,
     /// Number of block files written for it.
     pub files_written: usize,
+    /// The disk had no room for an optional job. The other fields describe the previous checkpoint.
+    pub is_abandoned: bool,
     /// Bytes on disk after files that are no longer needed are removed.
     pub disk_bytes: u64,
     /// The blocks that it has written. Their values need no longer be in memory.

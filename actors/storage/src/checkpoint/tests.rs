@@ -67,6 +67,7 @@ fn job(applied_index: u64, store: &mut Store) -> CheckpointJob {
         meta: meta(store).to_bytes(),
         reclaim: Reclaim::Paced,
         is_urgent: false,
+        is_optional: false,
         view: Arc::new(store.view(applied_index, 3, Arc::new(ClusterState::default()))),
     }
 }
@@ -90,7 +91,7 @@ fn write(checkpoints: &mut SledStore, index: u64, store: &mut Store) -> Checkpoi
     written
 }
 
-fn load(checkpoints: &mut SledStore) -> Result<Option<(u64, Store)>, StoreError> {
+fn load(checkpoints: &mut dyn CheckpointStore) -> Result<Option<(u64, Store)>, StoreError> {
     let Some(info) = checkpoints.current() else { return Ok(None) };
     let meta = StoreMeta::from_bytes(&info.meta).unwrap();
     let mut store = Store::default();
@@ -483,4 +484,44 @@ fn urgent_checkpoint_has_no_rate_limit() {
     let mut checkpoints = SledStore::open(dir.path(), options, cache).unwrap();
     let job = CheckpointJob { is_urgent: true, ..job(5, &mut filled(20, 100_000)) };
     assert!(checkpoints.write(&job).unwrap().bytes_written > 2_000_000);
+}
+
+/// The simulated disk does not report its free space, like one that another process fills.
+#[test]
+fn checkpoint_gives_up_rewriting_when_the_disk_gets_full() {
+    let (mut abandoned, mut without_rewriting) = (0, 0);
+    for (free_bytes, is_optional) in (0..40).flat_map(|n| [(n * 1000, true), (n * 1000, false)]) {
+        let (disk, dir) = (crate::sim::SimDisk::new(), Path::new("/snap"));
+        let mut checkpoints = crate::sim::open_checkpoints(&disk, dir).unwrap();
+        let mut store = Store::default();
+        for key in 0..60 {
+            put(&mut store, key..key + 1, 500);
+            store.seal_blocks();
+        }
+        let first = checkpoints.write(&job(1, &mut store)).unwrap();
+        store.blocks_saved(&first.saved);
+        (0..20).for_each(|key| put(&mut store, 3 * key..3 * key + 1, 1));
+        store.compact(&CompactionRequest { revision: store.revision(), physical: true }).unwrap();
+        while store.is_marking() {
+            store.scrub(1000);
+        }
+        let second = checkpoints.write(&job(2, &mut store)).unwrap();
+        store.blocks_saved(&second.saved);
+
+        disk.limit_bytes(free_bytes);
+        let job = CheckpointJob { reclaim: Reclaim::Stepwise, is_optional, ..job(3, &mut store) };
+        let Ok(written) = checkpoints.write(&job) else {
+            assert!(!is_optional, "an optional checkpoint fails with {free_bytes} bytes");
+            continue;
+        };
+        abandoned += u32::from(written.is_abandoned);
+        without_rewriting += u32::from(!is_optional && !written.saved.has_moved_blocks());
+        drop(checkpoints);
+        disk.lift_limit();
+        disk.crash(free_bytes);
+        let mut reopened = crate::sim::open_checkpoints(&disk, dir).unwrap();
+        let (index, loaded) = load(&mut *reopened).unwrap().unwrap();
+        assert_eq!((index, hash(&loaded)), (written.applied_index, hash(&store)));
+    }
+    assert!(abandoned > 0 && without_rewriting > 0, "{abandoned}, {without_rewriting}");
 }

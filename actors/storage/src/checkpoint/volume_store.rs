@@ -52,6 +52,15 @@ pub(crate) struct VolumeStore {
     pub(super) crash_after: Option<u32>,
 }
 
+/// The files of a checkpoint that is not the current one yet.
+struct NewFiles {
+    saved: SavedBlocks,
+    /// All its block files, including those of earlier checkpoints.
+    files: BTreeMap<u64, Arc<BlockFile>>,
+    manifest: Manifest,
+    manifest_bytes: u64,
+}
+
 impl VolumeStore {
     /// Opens the checkpoint in `dir`, which is created if necessary, and removes the remains of a
     /// crash. Reads the manifest and the directory of blocks.
@@ -171,8 +180,17 @@ impl VolumeStore {
         }
     }
 
+    /// The bytes that a job may rewrite to free space.
+    fn room_bytes(&self, job: &CheckpointJob) -> u64 {
+        match job.reclaim {
+            // The member is stopped, so a full disk only ends the command.
+            Reclaim::All => u64::MAX,
+            _ => self.files.room_to_rewrite(job.view.unsaved_bytes()),
+        }
+    }
+
     /// The files to rewrite, among those that the blocks of `view` are in.
-    fn plan(&self, job: &CheckpointJob) -> Result<BTreeSet<u64>, StoreError> {
+    fn plan(&self, job: &CheckpointJob, room_bytes: u64) -> Result<BTreeSet<u64>, StoreError> {
         let mut files: BTreeMap<u64, FileUse> = BTreeMap::new();
         for (entry, place) in placed_blocks(&job.view) {
             let BlockFile { number, bytes, .. } = *place.file;
@@ -185,11 +203,6 @@ impl VolumeStore {
         let is_removed = |number: &&u64| numbers.binary_search(number).is_err();
         let removed: Vec<u64> = files.keys().filter(is_removed).copied().collect();
         let files: Vec<FileUse> = files.into_values().collect();
-        let room_bytes = match job.reclaim {
-            // The member is stopped, so a full disk only ends the command.
-            Reclaim::All => u64::MAX,
-            _ => self.files.room_to_rewrite(job.view.unsaved_bytes()),
-        };
         let mut rewrite = files_to_rewrite(&files, job.reclaim, self.limits, room_bytes);
         rewrite.extend(removed);
         Ok(rewrite)
@@ -235,11 +248,77 @@ impl VolumeStore {
         Ok(entry)
     }
 
+    /// As [`Self::write_files`]. If the disk is full, tries again without the rewriting. Returns `None` if
+    /// there is no room for an optional job.
+    fn write_what_fits(&mut self, job: &CheckpointJob) -> Result<Option<NewFiles>, StoreError> {
+        let error = match self.write_files(job, self.room_bytes(job)) {
+            Err(error) if error.is_disk_full() && job.reclaim != Reclaim::All => error,
+            written => return written.map(Some),
+        };
+        // Without a manifest, no file may be removed.
+        let has_rewritten = self.plan(job, u64::MAX)? != self.plan(job, 0)?;
+        if self.manifest.is_none() || !job.is_optional && !has_rewritten {
+            return Err(error);
+        }
+        tracing::warn!(%error, "the disk has no room to rewrite block files");
+        manifest::remove_temporary(&self.dir)?;
+        self.remove_unlisted(&BTreeMap::new())?;
+        // Some file systems free the space only now.
+        self.dir.sync()?;
+        if job.is_optional { Ok(None) } else { self.write_files(job, 0).map(Some) }
+    }
+
+    /// Writes all files of a checkpoint, with the manifest under its temporary name.
+    fn write_files(
+        &mut self,
+        job: &CheckpointJob,
+        room_bytes: u64,
+    ) -> Result<NewFiles, StoreError> {
+        let rewrite = self.plan(job, room_bytes)?;
+        let saved = self.write_blocks(job, &rewrite)?;
+        let mut written = saved.0.iter().peekable();
+        let (mut blocks, mut files) = (Vec::new(), BTreeMap::new());
+        for entry in job.view.blocks().filter(|entry| entry.live_bytes() > 0) {
+            let new = written.next_if(|(block, _)| Arc::ptr_eq(block, &entry.block));
+            let place = new.map(|(_, place)| place).or(entry.block.place());
+            let place = place.ok_or_else(|| {
+                StoreError::Caller(format!("block {} was not written", entry.block.first()))
+            })?;
+            blocks.push(BlockEntry::new(entry, place));
+            files.entry(place.file.number).or_insert_with(|| Arc::clone(&place.file));
+        }
+        let directory = Directory { meta: job.meta.clone(), blocks };
+        let manifest = Manifest {
+            applied_index: job.applied_index,
+            applied_term: job.applied_term,
+            last: Revision::end_of(job.view.revision()),
+            volumes: vec![self.write_directory(&directory, &job.view)?],
+            meta: Vec::new(),
+        };
+        let manifest_bytes = manifest::write_temporary(&self.dir, &manifest)?;
+        self.crash_point()?;
+        Ok(NewFiles { saved, files, manifest, manifest_bytes })
+    }
+
+    /// The report of a checkpoint that has written nothing.
+    fn unchanged(&self, started: Instant) -> CheckpointWritten {
+        let manifest = self.manifest.as_ref();
+        CheckpointWritten {
+            applied_index: manifest.map_or(0, |manifest| manifest.applied_index),
+            applied_term: manifest.map_or(0, |manifest| manifest.applied_term),
+            bytes_written: 0,
+            took: started.elapsed(),
+            files: self.listed.len(),
+            files_written: 0,
+            is_abandoned: false,
+            disk_bytes: self.disk_bytes(),
+            saved: SavedBlocks::default(),
+        }
+    }
+
     /// Replaces the manifest, and with it the current checkpoint.
     fn commit(&mut self, next: Manifest) -> Result<(), StoreError> {
         self.dir.sync()?;
-        self.crash_point()?;
-        self.manifest_bytes = manifest::write_temporary(&self.dir, &next)?;
         self.crash_point()?;
         manifest::install_temporary(&self.dir)?;
         self.manifest = Some(next);
@@ -308,33 +387,18 @@ impl CheckpointStore for VolumeStore {
     fn write(&mut self, job: &CheckpointJob) -> Result<CheckpointWritten, StoreError> {
         let started = Instant::now();
         self.check_job(job)?;
-        let rewrite = self.plan(job)?;
-        let saved = self.write_blocks(job, &rewrite)?;
-        let mut written = saved.0.iter().peekable();
-        let (mut blocks, mut files) = (Vec::new(), BTreeMap::new());
-        for entry in job.view.blocks().filter(|entry| entry.live_bytes() > 0) {
-            let new = written.next_if(|(block, _)| Arc::ptr_eq(block, &entry.block));
-            let place = new.map(|(_, place)| place).or(entry.block.place());
-            let place = place.ok_or_else(|| {
-                StoreError::Caller(format!("block {} was not written", entry.block.first()))
-            })?;
-            blocks.push(BlockEntry::new(entry, place));
-            files.entry(place.file.number).or_insert_with(|| Arc::clone(&place.file));
-        }
-        let directory = Directory { meta: job.meta.clone(), blocks };
-        let volume = self.write_directory(&directory, &job.view)?;
+        let Some(NewFiles { saved, files, manifest, manifest_bytes }) =
+            self.write_what_fits(job)?
+        else {
+            return Ok(CheckpointWritten { is_abandoned: true, ..self.unchanged(started) });
+        };
         let is_new = |file: &&Arc<BlockFile>| !self.listed.contains_key(&file.number);
         let new_files: Vec<&Arc<BlockFile>> = files.values().filter(is_new).collect();
         let (files_written, file_bytes) =
             (new_files.len(), new_files.iter().map(|file| file.bytes).sum::<u64>());
-        let volume_bytes = volume.disk_bytes();
-        self.commit(Manifest {
-            applied_index: job.applied_index,
-            applied_term: job.applied_term,
-            last: Revision::end_of(job.view.revision()),
-            volumes: vec![volume],
-            meta: Vec::new(),
-        })?;
+        let volume_bytes: u64 = manifest.volumes.iter().map(VolumeEntry::disk_bytes).sum();
+        self.commit(manifest)?;
+        self.manifest_bytes = manifest_bytes;
         let old = std::mem::replace(&mut self.listed, files);
         self.meta = job.meta.clone();
         let took = started.elapsed();
@@ -344,14 +408,11 @@ impl CheckpointStore for VolumeStore {
         self.close_removed_files();
         self.crash_point()?;
         Ok(CheckpointWritten {
-            applied_index: job.applied_index,
-            applied_term: job.applied_term,
-            bytes_written: file_bytes + volume_bytes + self.manifest_bytes,
+            bytes_written: file_bytes + volume_bytes + manifest_bytes,
             took,
-            files: self.listed.len(),
             files_written,
-            disk_bytes: self.disk_bytes(),
             saved,
+            ..self.unchanged(started)
         })
     }
 

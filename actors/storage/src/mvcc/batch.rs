@@ -36,7 +36,11 @@ impl Store {
     }
 
     /// Adds a record. `derived_bytes` is the part of its memory that is not in the log entry.
-    pub(super) fn push_record(&mut self, derived_bytes: usize, record: Record) {
+    pub(super) fn push_record(&mut self, derived_bytes: usize, mut record: Record) {
+        if let Some(shared) = self.index.shared_key(&record.key) {
+            record.key = shared;
+        }
+        self.shortcuts.add(&record);
         self.batch.pending.push(record);
         self.batch.derived_bytes += derived_bytes;
         if self.batch.derived_bytes > DERIVED_BYTES_MAX {

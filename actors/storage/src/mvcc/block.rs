@@ -4,24 +4,21 @@ use std::ops::Range;
 
 use bytes::Bytes;
 
+use super::key_part::{KeyPart, KeyPartBuilder, to_u32};
 use super::record::{self, CHECKSUM_LEN, Record};
-use crate::Revision;
 use crate::block_file::{MayWait, NotInMemory, Place};
 use crate::codec::CodecError;
+use crate::{KeyRange, Revision};
 
 /// An immutable sequence of records. The newest records are in small blocks, older ones in
 /// blocks of about [`BLOCK_BYTES`].
 ///
-/// ```text
-///   key part:    count u32 │ end of keys and end of value, 2 × u32 for each record │ keys …
-///   value part:  value │ checksum │ value │ checksum │ …
-/// ```
-/// Numbers are little-endian, ends are offsets in the keys and in the value part.
+/// It has a [`KeyPart`] and a value part: `value │ checksum │ value │ checksum │ …`
 #[derive(Debug)]
 pub struct Block {
     first: Revision,
     last: Revision,
-    keys: Bytes,
+    keys: KeyPart,
     values: Values,
 }
 
@@ -29,7 +26,7 @@ pub struct Block {
 pub(super) type Slot<'a> = (&'a Block, usize);
 
 /// The value part of a block.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 enum Values {
     /// Not on disk yet.
     Unsaved(Bytes),
@@ -42,9 +39,6 @@ pub const BLOCK_BYTES: usize = 60 * 1024;
 
 /// Version of the encoding of blocks for other members.
 const BLOCK_VERSION: u8 = 1;
-
-const COUNT_LEN: usize = 4;
-const ENDS_LEN: usize = 8;
 
 /// A value part is read as a whole if at least this share of it is wanted.
 const WHOLE_SHARE: usize = 8;
@@ -62,18 +56,17 @@ impl Block {
 
     /// Number of records.
     pub fn len(&self) -> usize {
-        u32_at(&self.keys, 0)
+        self.keys.len()
     }
 
     /// Size of all records in bytes.
     pub fn bytes(&self) -> usize {
-        let (keys, values) = self.ends(self.len());
-        keys + values
+        self.keys.records_bytes() + self.values_bytes()
     }
 
     /// Size of the record at `slot` in bytes.
     pub fn record_bytes(&self, slot: usize) -> usize {
-        self.keys_range(slot).len() + self.value_range(slot).len()
+        self.keys.record_bytes(slot) + self.value_range(slot).len()
     }
 
     /// Size of the value at `slot` in bytes.
@@ -83,20 +76,22 @@ impl Block {
 
     /// The record at `slot` without its value. `slot` must be below [`Block::len`].
     pub fn record_keys(&self, slot: usize) -> Record {
-        record::decode_keys(&self.keys, self.keys_range(slot))
-            .expect("a block's records were checked when it was built or decoded")
+        self.keys.record(slot)
     }
 
     /// The revision of the record at `slot`.
     pub fn revision(&self, slot: usize) -> Revision {
-        record::revision_of(&self.keys[self.keys_range(slot)])
-            .expect("a block's records were checked when it was built or decoded")
+        self.keys.revision(slot)
     }
 
     /// The key of the record at `slot`, without decoding the rest of the record.
     pub fn key(&self, slot: usize) -> &[u8] {
-        record::key_of(&self.keys[self.keys_range(slot)])
-            .expect("a block's records were checked when it was built or decoded")
+        self.keys.key(slot)
+    }
+
+    /// False if none of its keys is in `range`.
+    pub(super) fn may_have_keys_in(&self, range: &KeyRange) -> bool {
+        self.keys.may_have_keys_in(range)
     }
 
     /// The record at `slot`.
@@ -114,6 +109,7 @@ impl Block {
     pub(super) fn value(&self, slot: usize, wait: Option<MayWait>) -> Result<Bytes, NotInMemory> {
         let at = self.value_range(slot);
         match &self.values {
+            _ if at.len() == CHECKSUM_LEN => Ok(Bytes::new()),
             Values::Unsaved(all) => Ok(all.slice(without_checksum(at))),
             Values::Saved(place) => {
                 let is_valid =
@@ -201,14 +197,19 @@ impl Block {
         low
     }
 
-    /// The key part, as it is in a block file.
-    pub(crate) fn keys(&self) -> &Bytes {
+    pub(crate) fn keys(&self) -> &KeyPart {
         &self.keys
+    }
+
+    /// The same block with the long keys that `share` returns. `None` if no key is long.
+    pub(super) fn with_shared_keys(&self, share: impl FnMut(&[u8]) -> Bytes) -> Option<Self> {
+        let keys = self.keys.with_shared_keys(share)?;
+        Some(Self { keys, values: self.values.clone(), ..*self })
     }
 
     /// Size of the block in a block file.
     pub(crate) fn file_bytes(&self) -> usize {
-        self.keys.len() + self.values_bytes()
+        self.keys.file_bytes() + self.values_bytes()
     }
 
     /// Where the block is on disk; `None` if it is not saved yet.
@@ -246,7 +247,7 @@ impl Block {
     /// # Errors
     /// When the key part is damaged.
     pub(crate) fn at_place(keys: Bytes, place: Place) -> Result<Self, CodecError> {
-        Self::checked(keys, Values::Saved(place))
+        Ok(Self::new(KeyPart::from_bytes(keys)?, Values::Saved(place)))
     }
 
     /// Encodes the records at `slots` for another member.
@@ -255,12 +256,13 @@ impl Block {
         let table_len = 1 + 4 + slots.len() * 4;
         let mut out = Vec::with_capacity(table_len + self.bytes());
         out.push(BLOCK_VERSION);
-        out.extend_from_slice(&count_u32(slots.len()).to_le_bytes());
+        out.extend_from_slice(&to_u32(slots.len()).to_le_bytes());
         out.resize(table_len, 0);
         for (at, slot) in slots.iter().enumerate() {
             let value = &values[without_checksum(self.value_range(*slot))];
-            record::join(&self.keys[self.keys_range(*slot)], value, &mut out);
-            let end = count_u32(out.len() - table_len);
+            self.keys.append_record(*slot, &mut out);
+            record::join(value, &mut out);
+            let end = to_u32(out.len() - table_len);
             out[5 + at * 4..][..4].copy_from_slice(&end.to_le_bytes());
         }
         out
@@ -290,80 +292,32 @@ impl Block {
             return Err(CodecError::TrailingBytes(data.len() - start));
         }
         let block = builder.finish().ok_or(CodecError::Truncated)?;
-        Self::checked(block.keys, block.values)
+        Ok(Self::new(KeyPart::from_bytes(block.keys.to_bytes())?, block.values))
     }
 
-    /// Checks every record.
-    fn checked(keys: Bytes, values: Values) -> Result<Self, CodecError> {
-        let count = keys.first_chunk::<COUNT_LEN>().ok_or(CodecError::Truncated)?;
-        let count = u32::from_le_bytes(*count) as usize;
-        let table_len = count.saturating_mul(ENDS_LEN).saturating_add(COUNT_LEN);
-        if count == 0 || keys.len() < table_len {
-            return Err(CodecError::Truncated);
-        }
-        let block = Self { first: Revision::ZERO, last: Revision::ZERO, keys, values };
-        let (mut ends, mut last) = ((0, 0), Revision::ZERO);
-        for slot in 0..count {
-            let (keys_end, values_end) = block.ends(slot + 1);
-            if keys_end <= ends.0 || values_end < ends.1 + CHECKSUM_LEN {
-                return Err(CodecError::OutOfRange);
-            }
-            ends = (keys_end, values_end);
-            let revision = record::decode_keys(&block.keys, block.keys_range(slot))?.revision;
-            if revision <= last {
-                return Err(CodecError::Invalid("revisions are out of order".to_owned()));
-            }
-            last = revision;
-        }
-        let trailing = block.keys.len() - table_len - ends.0;
-        if trailing > 0 {
-            return Err(CodecError::TrailingBytes(trailing));
-        }
-        Ok(Self { first: block.revision(0), last, ..block })
+    fn new(keys: KeyPart, values: Values) -> Self {
+        Self { first: keys.revision(0), last: keys.revision(keys.len() - 1), keys, values }
     }
 
     fn values_bytes(&self) -> usize {
-        self.ends(self.len()).1
-    }
-
-    /// The ends of the first `records` records: of their keys, and of their values.
-    fn ends(&self, records: usize) -> (usize, usize) {
-        match records.checked_sub(1) {
-            None => (0, 0),
-            Some(slot) => {
-                let at = COUNT_LEN + slot * ENDS_LEN;
-                (u32_at(&self.keys, at), u32_at(&self.keys, at + 4))
-            }
-        }
-    }
-
-    /// Range of a record in the key part.
-    fn keys_range(&self, slot: usize) -> Range<usize> {
-        let start = COUNT_LEN + self.len() * ENDS_LEN;
-        start + self.ends(slot).0..start + self.ends(slot + 1).0
+        self.keys.values_bytes()
     }
 
     /// Range of a value and its checksum in the value part.
     fn value_range(&self, slot: usize) -> Range<usize> {
-        self.ends(slot).1..self.ends(slot + 1).1
+        self.keys.values_range(slot..slot + 1)
     }
 }
 
 /// Fuzz target: decodes any bytes as a block of another member, and as the key part of a block file.
 /// Must return for every input.
 pub fn fuzz_block(data: &[u8]) {
-    let keys_only = Block::checked(Bytes::copy_from_slice(data), Values::Unsaved(Bytes::new()));
-    if let Ok(block) = &keys_only {
-        (0..block.len()).for_each(|slot| drop(block.record_keys(slot)));
+    if let Ok(keys) = KeyPart::from_bytes(Bytes::copy_from_slice(data)) {
+        (0..keys.len()).for_each(|slot| drop(keys.record(slot)));
     }
     if let Ok(block) = Block::from_bytes(data) {
         (0..block.len()).for_each(|slot| drop(block.record(slot, None)));
     }
-}
-
-fn u32_at(bytes: &[u8], at: usize) -> usize {
-    let number = bytes[at..].first_chunk().expect("the table was checked");
-    u32::from_le_bytes(*number) as usize
 }
 
 fn without_checksum(range: Range<usize>) -> Range<usize> {
@@ -373,19 +327,16 @@ fn without_checksum(range: Range<usize>) -> Range<usize> {
 /// Builds a [`Block`].
 #[derive(Debug, Default)]
 pub struct BlockBuilder {
-    ends: Vec<(u32, u32)>,
-    keys: Vec<u8>,
+    keys: KeyPartBuilder,
     values: Vec<u8>,
 }
 
 impl BlockBuilder {
     /// A builder with exactly the capacity for all records of `blocks`.
     pub fn with_capacity_of<'a>(blocks: &(impl Iterator<Item = &'a Block> + Clone)) -> Self {
-        let sum = |of: fn(&Block) -> usize| blocks.clone().map(of).sum();
         Self {
-            ends: Vec::with_capacity(sum(Block::len)),
-            keys: Vec::with_capacity(sum(|block| block.ends(block.len()).0)),
-            values: Vec::with_capacity(sum(Block::values_bytes)),
+            keys: KeyPartBuilder::with_capacity_of(blocks.clone().map(Block::keys)),
+            values: Vec::with_capacity(blocks.clone().map(Block::values_bytes).sum()),
         }
     }
 
@@ -397,68 +348,43 @@ impl BlockBuilder {
 
     /// Bytes added so far.
     pub fn bytes(&self) -> usize {
-        self.keys.len() + self.values.len()
+        self.keys.records_bytes() + self.values.len()
     }
 
     /// Adds a record. Its revision must be above that of the record before.
     pub fn push(&mut self, record: &Record) {
-        record::encode_keys(record, &mut self.keys);
         record::encode_value(record.revision, &record.value, &mut self.values);
-        self.end_record();
+        self.keys.push(record, self.values.len());
     }
 
     fn push_encoded(&mut self, keys: &[u8], value: &[u8]) -> Result<(), CodecError> {
         let revision = record::revision_of(keys).ok_or(CodecError::Truncated)?;
-        self.keys.extend_from_slice(keys);
         record::encode_value(revision, value, &mut self.values);
-        self.end_record();
+        self.keys.push_encoded(keys, self.values.len());
         Ok(())
     }
 
     /// Adds records of `block`. `values` are those of the block.
     pub fn copy(&mut self, block: &Block, values: &[u8], slots: Range<usize>) {
-        let (first, last) = (block.ends(slots.start), block.ends(slots.end));
-        let start = COUNT_LEN + block.len() * ENDS_LEN;
-        let (keys, bytes) = (self.keys.len(), self.values.len());
-        self.keys.extend_from_slice(&block.keys[start + first.0..start + last.0]);
-        self.values.extend_from_slice(&values[first.1..last.1]);
-        self.ends.extend(slots.map(|slot| {
-            let end = block.ends(slot + 1);
-            (count_u32(keys + end.0 - first.0), count_u32(bytes + end.1 - first.1))
-        }));
-    }
-
-    fn end_record(&mut self) {
-        self.ends.push((count_u32(self.keys.len()), count_u32(self.values.len())));
+        self.keys.copy(&block.keys, slots.clone(), self.values.len());
+        self.values.extend_from_slice(&values[block.keys.values_range(slots)]);
     }
 
     /// The block, or `None` when it would be empty.
     pub fn finish(self) -> Option<Block> {
-        let Self { ends, keys, values } = self;
-        let first = record::revision_of(&keys)?;
-        let last_start = ends.len().checked_sub(2).map_or(0, |before| ends[before].0 as usize);
-        let last = record::revision_of(&keys[last_start..])?;
-        let mut part = Vec::with_capacity(COUNT_LEN + ends.len() * ENDS_LEN + keys.len());
-        part.extend_from_slice(&count_u32(ends.len()).to_le_bytes());
-        for (keys_end, values_end) in ends {
-            part.extend_from_slice(&keys_end.to_le_bytes());
-            part.extend_from_slice(&values_end.to_le_bytes());
+        let Self { keys, values } = self;
+        // Each record has a checksum.
+        if values.is_empty() {
+            return None;
         }
-        part.extend_from_slice(&keys);
         // Allocate exactly: the values may stay for long. Shrinking is not enough, because mimalloc
         // keeps a buffer in place until half of it is unused.
         let values = match values.len() == values.capacity() {
             true => Bytes::from(values),
             false => Bytes::copy_from_slice(&values),
         };
-        Some(Block { first, last, keys: part.into(), values: Values::Unsaved(values) })
+        Some(Block::new(keys.finish(), Values::Unsaved(values)))
     }
-}
-
-/// 32 bits are enough: a block is full at the first record beyond [`BLOCK_BYTES`], and the
-/// request limit keeps that record small.
-fn count_u32(count: usize) -> u32 {
-    u32::try_from(count).expect("a block stays below 4 GiB")
 }
 
 #[cfg(test)]
@@ -525,7 +451,7 @@ mod tests {
             if let Ok(block) = Block::from_bytes(&bytes) {
                 (0..block.len()).for_each(|slot| { block.record(slot, None).unwrap(); });
             }
-            let mut keys = read.keys().to_vec();
+            let mut keys = read.keys().to_bytes().to_vec();
             let at = flip.index(keys.len());
             keys[at] ^= 1 << bit;
             fuzz_block(&keys);
@@ -533,7 +459,7 @@ mod tests {
 
         #[test]
         fn copied_records_are_the_same(
-            values in prop::collection::vec("[a-z]{0,20}", 2..30),
+            values in prop::collection::vec("[a-z]{0,20}|[a-z]{120,260}", 2..30),
             cut in any::<prop::sample::Index>(),
         ) {
             let records: Vec<Record> =
@@ -545,8 +471,15 @@ mod tests {
             builder.copy(&whole, &values, 0..cut);
             builder.copy(&whole, &values, cut..whole.len());
             let copy = builder.finish().unwrap();
-            prop_assert_eq!(copy.keys(), whole.keys());
+            prop_assert_eq!(copy.keys().to_bytes(), whole.keys().to_bytes());
             prop_assert_eq!(copy.values(None).unwrap(), values);
+            let on_disk = KeyPart::from_bytes(copy.keys().to_bytes()).unwrap();
+            prop_assert_eq!(on_disk.file_bytes(), copy.keys().file_bytes());
+            for (slot, record) in records.iter().enumerate() {
+                prop_assert_eq!(&copy.record(slot, None).unwrap(), record);
+                prop_assert_eq!(on_disk.record(slot), copy.record_keys(slot));
+                prop_assert_eq!(on_disk.record_bytes(slot), copy.keys().record_bytes(slot));
+            }
         }
     }
 }

@@ -18,6 +18,12 @@ use crate::{KeyRange, Revision};
 /// Most keys, and most changes, that are read backward.
 const BACKWARD_MAX: usize = 1024;
 
+/// This many changes are always tried backward: a single revision may have any number of records.
+const BACKWARD_MIN: usize = 8;
+
+/// A block without keys of the range counts as one scanned record for each so many records.
+const SKIPPED_RECORDS_PER_SCAN: usize = 16;
+
 /// Reading one change backward costs about as much as scanning this many records forward.
 const BACKWARD_COST: usize = 8;
 
@@ -64,7 +70,7 @@ impl View {
         }
         let left = usize::try_from(left).unwrap_or(usize::MAX);
         // Low enough that an abandoned attempt costs little compared to the forward scan.
-        let max = BACKWARD_MAX.min(left / BACKWARD_COST).min(limits.records / 4);
+        let max = BACKWARD_MAX.min(left / BACKWARD_COST + BACKWARD_MIN).min(limits.records / 4);
         match self.backward(range, from, max) {
             Some(records) => self.first_piece(records, limits, wait),
             None => self.forward(range, from, limits, wait),
@@ -139,10 +145,15 @@ impl View {
         if from > self.compact_revision {
             return Vec::new();
         }
-        let records = self.log.keys_from(Revision::start_of(from));
-        records
-            .take_while(|record| record.revision.main <= self.compact_revision)
-            .filter(|record| range.contains(&record.key))
+        let blocks = self.log.blocks_from(Revision::start_of(from)).map(|entry| &entry.block);
+        blocks
+            .take_while(|block| block.first().main <= self.compact_revision)
+            .filter(|block| block.may_have_keys_in(range))
+            .flat_map(|block| {
+                let end = block.lower_bound(Revision::end_of(self.compact_revision));
+                let slots = block.lower_bound(Revision::start_of(from))..end;
+                slots.filter(|at| range.contains(block.key(*at))).map(|at| block.record_keys(at))
+            })
             .collect()
     }
 
@@ -180,6 +191,14 @@ impl View {
         let mut later_blocks = self.log.blocks_from(from).skip(BLOCKS_AHEAD);
         for LogBlock { block, .. } in self.log.blocks_from(from) {
             let later = later_blocks.next();
+            if !block.may_have_keys_in(range) {
+                let main = block.first().max(from).main;
+                if !piece.scan(main) {
+                    return Ok(piece.finish(main));
+                }
+                piece.scanned += block.len() / SKIPPED_RECORDS_PER_SCAN;
+                continue;
+            }
             let slots = block.lower_bound(from)..block.len();
             let wanted: Vec<usize> =
                 slots.clone().filter(|slot| range.contains(block.key(*slot))).collect();

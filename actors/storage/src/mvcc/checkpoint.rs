@@ -108,15 +108,31 @@ impl StoreMeta {
 impl Store {
     /// Loads the next block of a state that was compacted at `compact_revision`.
     pub fn load(&mut self, entry: &LogBlock, compact_revision: i64) {
-        self.log.push_sealed(entry.clone());
-        self.compaction.add_loaded(entry);
+        let mut superseded = Vec::new();
         for slot in entry.live_slots() {
-            self.load_record(&entry.block.record_keys(slot), compact_revision);
+            superseded.extend(self.load_record(&entry.block.record_keys(slot), compact_revision));
+        }
+        let shared = entry.block.with_shared_keys(|key| self.share_loaded_key(key));
+        let block = shared.map_or_else(|| Arc::clone(&entry.block), Arc::new);
+        self.log.push_sealed(LogBlock { block, dead: entry.dead.clone() });
+        self.compaction.add_loaded(entry);
+        for revision in superseded {
+            self.compaction.mark_superseded(&mut self.log, revision);
         }
     }
 
-    /// Records come in order; superseded ones may be among them.
-    fn load_record(&mut self, record: &Record, compact_revision: i64) {
+    fn share_loaded_key(&mut self, key: &[u8]) -> Bytes {
+        let known = self.index.shared_key(key).or_else(|| self.compacted_keys.get(key).cloned());
+        known.unwrap_or_else(|| {
+            let key = Bytes::copy_from_slice(key);
+            self.compacted_keys.insert(key.clone());
+            key
+        })
+    }
+
+    /// Records come in order; superseded ones may be among them. Returns the revision of the record
+    /// that this one has superseded before the compaction.
+    fn load_record(&mut self, record: &Record, compact_revision: i64) -> Option<Revision> {
         let (previous, _) = self.index.update(&record.key, |_| Entry {
             revision: record.revision,
             create_revision: record.create_revision,
@@ -125,19 +141,19 @@ impl Store {
         });
         self.revision = self.revision.max(record.revision.main);
         if record.revision.main > compact_revision {
-            return;
-        }
-        if let Some(previous) = previous {
-            self.compaction.mark_superseded(&mut self.log, previous.revision);
+            self.shortcuts.add(record);
+            return None;
         }
         if record.is_tombstone() {
             self.index.remove(&record.key);
             self.compaction.add_tombstone(record.revision);
         }
+        previous.map(|previous| previous.revision)
     }
 
     /// Finishes loading, after the last block.
     pub fn finish_load(&mut self, meta: &StoreMeta) {
+        self.compacted_keys.clear();
         self.revision = self.revision.max(meta.revision);
         self.compact_revision = meta.compact_revision;
         self.compaction.mark_tombstones(&mut self.log, meta.compact_revision);
@@ -229,16 +245,24 @@ impl SavedBlocks {
             };
             let values = block.values(Some(MayWait::writer())).expect("it may wait");
             written.push(Arc::clone(block));
-            match writer.add(block.keys().clone(), &values)? {
-                true => saved.extend(written.into_iter().zip(writer.finish()?)),
+            match writer.add(block.keys().file_bytes(), &values)? {
+                true => saved.extend(finish_file(writer, written)?),
                 false => open = Some((writer, written)),
             }
         }
         if let Some((writer, written)) = open {
-            saved.extend(written.into_iter().zip(writer.finish()?));
+            saved.extend(finish_file(writer, written)?);
         }
         Ok(Self(saved))
     }
+}
+
+fn finish_file(
+    writer: BlockFileWriter,
+    blocks: Vec<Arc<Block>>,
+) -> io::Result<impl Iterator<Item = (Arc<Block>, Place)>> {
+    let places = writer.finish(blocks.iter().map(|block| block.keys().to_bytes()))?;
+    Ok(blocks.into_iter().zip(places))
 }
 
 impl View {

@@ -17,6 +17,7 @@ use super::block::{BLOCK_BYTES, BlockBuilder};
 use super::index::Index;
 use super::log::{LogBlock, RevisionLog};
 use super::record::Record;
+use super::shortcuts::Shortcuts;
 use crate::block_file::MayWait;
 use crate::{InjectedFault, Revision, is_injected};
 
@@ -40,7 +41,7 @@ pub(super) struct Compaction {
     tombstones: VecDeque<Revision>,
     /// Blocks to rewrite, by first revision.
     rewrites: BTreeSet<Revision>,
-    /// Whether a rewrite was skipped since the last defragmentation began.
+    /// Whether a rewrite was skipped since the last defragmentation or compaction began.
     has_lacked_room: bool,
 }
 
@@ -64,7 +65,8 @@ pub struct ScrubProgress {
     pub marked: i64,
     /// Whether no work is left.
     pub done: bool,
-    /// Whether the disk had no room to rewrite some blocks, since the last defragmentation began.
+    /// Whether the disk had no room to rewrite some blocks, since the last defragmentation or
+    /// compaction began.
     pub has_lacked_room: bool,
 }
 
@@ -102,13 +104,13 @@ impl Compaction {
     pub(super) fn scrub(
         &mut self,
         log: &mut RevisionLog,
-        index: &mut Index,
+        indexes: (&mut Index, &mut Shortcuts),
         compact_revision: i64,
         records: usize,
         room_bytes: u64,
     ) -> ScrubProgress {
         if self.must_mark(compact_revision) {
-            self.mark(log, index, compact_revision, records);
+            self.mark(log, indexes, compact_revision, records);
         } else {
             self.rewrite(log, records, room_bytes);
         }
@@ -119,12 +121,13 @@ impl Compaction {
     fn mark(
         &mut self,
         log: &mut RevisionLog,
-        index: &mut Index,
+        (index, shortcuts): (&mut Index, &mut Shortcuts),
         compact_revision: i64,
         records: usize,
     ) {
         let too_far = i64::from(is_injected(InjectedFault::CompactionOffByOne));
         let limit = Revision::end_of(compact_revision + too_far);
+        self.has_lacked_room &= !self.rewrites.is_empty();
         // Only sealed blocks have dead records.
         log.seal_tail();
         self.mark_tombstones(log, compact_revision);
@@ -134,6 +137,7 @@ impl Compaction {
             .take(records)
             .collect();
         for record in &batch {
+            shortcuts.remove(record);
             if !record.is_tombstone() || !is_injected(InjectedFault::TombstoneFreedEarly) {
                 self.mark_superseded(log, record.previous);
             }
@@ -197,7 +201,8 @@ impl Compaction {
     fn rewrite(&mut self, log: &mut RevisionLog, records: usize, mut room_bytes: u64) {
         let mut processed = 0;
         while processed < records
-            && log.unsaved_bytes() < UNSAVED_BYTES_MAX
+            // Without room, no checkpoint may come, and rewriting adds nothing.
+            && (log.unsaved_bytes() < UNSAVED_BYTES_MAX || room_bytes == 0)
             && let Some(first) = self.rewrites.pop_first()
         {
             let run = self.blocks_to_merge(log, first);

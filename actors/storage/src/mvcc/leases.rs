@@ -1,10 +1,12 @@
 //! The leases and their keys. Part of the replicated state: it changes in log order only. The
 //! lease manager decides when a lease expires.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use smallvec::SmallVec;
 
+use super::index::{Entry, Index};
 use crate::auth::Access;
 use crate::{Error, InjectedFault, is_injected};
 
@@ -18,13 +20,13 @@ pub struct Lease {
     pub ttl_s: i64,
     /// Seconds left at the lease's last checkpoint, 0 when there was none.
     pub remaining_s: i64,
-    keys: BTreeSet<Box<[u8]>>,
 }
 
 /// All leases.
 #[derive(Clone, Debug, Default)]
 pub struct LeaseTable {
     leases: BTreeMap<i64, Lease>,
+    keys: LeasedKeys,
 }
 
 /// The keys of a lease, for a client that asks for them.
@@ -49,12 +51,21 @@ impl LeaseTable {
         Ok(())
     }
 
-    /// Removes a lease and returns its keys, in order.
+    /// Removes a lease and detaches its keys.
     ///
     /// # Errors
     /// [`Error::LeaseNotFound`].
-    pub fn revoke(&mut self, id: i64) -> Result<BTreeSet<Box<[u8]>>, Error> {
-        Ok(self.leases.remove(&id).ok_or(Error::LeaseNotFound)?.keys)
+    pub fn revoke(&mut self, id: i64) -> Result<(), Error> {
+        self.leases.remove(&id).ok_or(Error::LeaseNotFound)?;
+        for key in self.keys.clone().of(id) {
+            self.keys.0.remove(&entry_name(id, key));
+        }
+        Ok(())
+    }
+
+    /// The keys of all leases.
+    pub fn keys(&self) -> &LeasedKeys {
+        &self.keys
     }
 
     /// Whether there is a lease `id`.
@@ -71,32 +82,8 @@ impl LeaseTable {
     /// read them.
     pub fn keys_of(&self, id: i64) -> Option<LeaseKeys> {
         let lease = self.get(id)?;
-        let keys = lease.keys().map(Bytes::copy_from_slice).collect();
+        let keys = self.keys.of(id).map(Bytes::copy_from_slice).collect();
         Some(LeaseKeys { granted_ttl_s: lease.ttl_s, keys })
-    }
-
-    /// Checks that the caller may write all keys of lease `id`, if there is one.
-    ///
-    /// # Errors
-    /// Those of `access`.
-    pub fn check_write_access(&self, id: i64, access: &Access) -> Result<(), Error> {
-        if access.check_admin().is_ok() {
-            return Ok(());
-        }
-        let mut keys = self.get(id).into_iter().flat_map(Lease::keys);
-        keys.try_for_each(|key| access.check_write(key, b""))
-    }
-
-    /// Checks that the caller may read the keys of all leases.
-    ///
-    /// # Errors
-    /// Those of `access`.
-    pub fn check_read_access(&self, access: &Access) -> Result<(), Error> {
-        if access.check_admin().is_ok() {
-            return Ok(());
-        }
-        let mut keys = self.leases.values().flat_map(Lease::keys);
-        keys.try_for_each(|key| access.check_read(key, b""))
     }
 
     /// All leases by id.
@@ -116,21 +103,59 @@ impl LeaseTable {
         if from == to {
             return;
         }
-        if let Some(lease) = self.leases.get_mut(&from)
-            && !is_injected(InjectedFault::LeaseKeepsKeys)
-        {
-            lease.keys.remove(key);
+        if self.contains(from) && !is_injected(InjectedFault::LeaseKeepsKeys) {
+            self.keys.0.remove(&entry_name(from, key));
         }
-        if let Some(lease) = self.leases.get_mut(&to) {
-            lease.keys.insert(key.into());
+        if self.contains(to) {
+            self.keys.0.set(&entry_name(to, key), Entry::default());
         }
     }
 }
 
-impl Lease {
-    /// The lease's keys, in order.
-    pub fn keys(&self) -> impl Iterator<Item = &[u8]> {
-        self.keys.iter().map(AsRef::as_ref)
+/// The keys of all leases. Views have them, so that the check of a keep-alive's permissions does not
+/// wait for writes. Cloning copies one pointer.
+#[derive(Clone, Debug, Default)]
+pub struct LeasedKeys(Index);
+
+const ID_LEN: usize = size_of::<i64>();
+
+fn entry_name(id: i64, key: &[u8]) -> SmallVec<[u8; 128]> {
+    let mut name = SmallVec::from_slice(&id.to_be_bytes());
+    name.extend_from_slice(key);
+    name
+}
+
+impl LeasedKeys {
+    /// The keys of lease `id`, in order.
+    pub fn of(&self, id: i64) -> impl Iterator<Item = &[u8]> {
+        let prefix = id.to_be_bytes();
+        self.0.iter_from(&prefix).map_while(move |(name, _)| name.strip_prefix(&prefix))
+    }
+
+    /// Checks that the caller may write all keys of lease `id`, if there is one.
+    ///
+    /// # Errors
+    /// Those of `access`.
+    pub fn check_write_access(&self, id: i64, access: &Access) -> Result<(), Error> {
+        if access.check_admin().is_ok() {
+            return Ok(());
+        }
+        self.of(id).try_for_each(|key| access.check_write(key, b""))
+    }
+
+    /// Checks that the caller may read the keys of all leases.
+    ///
+    /// # Errors
+    /// Those of `access`.
+    pub fn check_read_access(&self, access: &Access) -> Result<(), Error> {
+        if access.check_admin().is_ok() {
+            return Ok(());
+        }
+        self.0.iter_from(b"").try_for_each(|(name, _)| access.check_read(&name[ID_LEN..], b""))
+    }
+
+    pub(super) fn memory_bytes(&self) -> u64 {
+        self.0.memory_bytes()
     }
 }
 
@@ -146,8 +171,9 @@ mod tests {
         assert_eq!(table.grant(2, 10), Err(Error::LeaseExists));
         table.attach(b"k", 0, 1);
         table.attach(b"k", 1, 2);
-        assert_eq!(table.get(1).unwrap().keys().count(), 0);
-        assert_eq!(table.revoke(2).unwrap().len(), 1);
+        assert_eq!([1, 2].map(|id| table.keys().of(id).count()), [0, 1]);
+        table.revoke(2).unwrap();
+        assert_eq!(table.keys().memory_bytes(), 0);
         assert_eq!(table.revoke(2), Err(Error::LeaseNotFound));
     }
 }

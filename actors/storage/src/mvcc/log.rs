@@ -104,6 +104,7 @@ pub struct RevisionLog {
     dead_bytes: u64,
     unsaved_bytes: u64,
     saved_bytes: u64,
+    key_parts_bytes: u64,
 }
 
 impl RevisionLog {
@@ -130,6 +131,11 @@ impl RevisionLog {
     /// Size of the values that are on disk.
     pub fn saved_bytes(&self) -> u64 {
         self.saved_bytes
+    }
+
+    /// Memory of the records without their values and their shared keys.
+    pub(super) fn key_parts_bytes(&self) -> u64 {
+        self.key_parts_bytes
     }
 
     /// The record at `revision`.
@@ -273,6 +279,7 @@ impl RevisionLog {
             self.dead_bytes -= old.dead_bytes();
             self.unsaved_bytes -= old.unsaved_bytes();
             self.saved_bytes -= old.block.saved_bytes() as u64;
+            self.key_parts_bytes -= old.block.keys().memory_bytes() as u64;
         }
         let new = replacement.map(LogBlock::new);
         if let Some(new) = &new {
@@ -313,6 +320,7 @@ impl RevisionLog {
         self.dead_bytes += entry.dead_bytes();
         self.unsaved_bytes += entry.unsaved_bytes();
         self.saved_bytes += entry.block.saved_bytes() as u64;
+        self.key_parts_bytes += entry.block.keys().memory_bytes() as u64;
     }
 
     /// Merges the last blocks of the tail while [`MERGED_BLOCKS`] of them are of similar size.

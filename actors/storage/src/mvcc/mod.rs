@@ -14,6 +14,7 @@ mod checkpoint;
 mod compaction;
 mod hash;
 mod index;
+mod key_part;
 mod leases;
 mod log;
 mod operation;
@@ -21,12 +22,16 @@ mod pieces;
 mod reader;
 mod record;
 mod selection;
+mod shortcuts;
 mod store;
 mod txn;
+mod value_order;
 mod view;
 
 #[cfg(test)]
 mod changes_tests;
+#[cfg(test)]
+mod cost_tests;
 #[cfg(test)]
 mod tests;
 

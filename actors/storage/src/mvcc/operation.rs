@@ -199,8 +199,7 @@ impl Store {
                 Ok(Outcome::LeaseGrant(response))
             }
             OperationKind::LeaseRevoke(request) => {
-                let lease = self.leases().get(request.id);
-                let keys = lease.map_or(0, |lease| lease.keys().count());
+                let keys = self.leases().keys().of(request.id).count();
                 let response = self.lease_revoke(&request, access)?;
                 lease_changes.push(LeaseChange::Revoked { id: request.id, keys });
                 Ok(Outcome::LeaseRevoke(response))

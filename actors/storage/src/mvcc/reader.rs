@@ -10,6 +10,7 @@ use super::block::{Block, Slot};
 use super::index::{Entry, Index};
 use super::log::{BLOCKS_AHEAD, RevisionLog};
 use super::record::Record;
+use super::shortcuts::Shortcuts;
 use crate::block_file::{MayWait, NotInMemory};
 use crate::{Error, KeyRange, Revision};
 
@@ -42,6 +43,12 @@ const COPIED_BYTES_MAX: usize = 1 << 20;
 /// Most pairs that a read with limited memory holds before it filters and sorts them.
 const CANDIDATES_MAX: usize = 1 << 14;
 
+/// The search for a key's old revision costs as much as reading this many changes in order.
+const CHANGES_PER_LOOKUP: usize = 8;
+
+/// For so few keys it does not pay to count the changes since a revision.
+const FEW_KEYS: usize = if cfg!(test) { 2 } else { 64 };
+
 impl ReadError {
     /// The client's error, after a read that may wait for the disk.
     pub fn after_waiting(self) -> Error {
@@ -58,6 +65,7 @@ impl ReadError {
 pub(super) struct Reader<'a> {
     pub(super) index: &'a Index,
     pub(super) log: &'a RevisionLog,
+    pub(super) shortcuts: &'a Shortcuts,
     /// Records of the current batch, in revision order, not yet in the log.
     pub(super) pending: &'a [Record],
     pub(super) revision: i64,
@@ -120,14 +128,27 @@ impl<'a> Reader<'a> {
         if newest.revision <= upto {
             return newest.is_live().then_some(newest.revision);
         }
-        let mut record = self.find(newest.revision)?.record;
-        while record.revision > upto {
-            if record.previous == Revision::ZERO {
+        let record = self.walk_back(newest.revision, upto).last()?;
+        (record.revision <= upto && !record.is_tombstone()).then_some(record.revision)
+    }
+
+    /// The changes of a key that lead from its `newest` change to the last one up to `upto`.
+    pub(super) fn walk_back(
+        &self,
+        newest: Revision,
+        upto: Revision,
+    ) -> impl Iterator<Item = Record> {
+        let record = |revision: Revision| self.find(revision).map(|found| found.record);
+        std::iter::successors(record(newest), move |later| {
+            if later.revision <= upto || later.previous == Revision::ZERO {
                 return None;
             }
-            record = self.find(record.previous)?.record;
-        }
-        (!record.is_tombstone()).then_some(record.revision)
+            let shortcut = (later.revision == newest && later.previous > upto).then(|| {
+                let listed = self.shortcuts.after(&later.key, upto).take_while(|it| *it < newest);
+                listed.filter_map(record).find(|found| found.key == later.key)
+            });
+            shortcut.flatten().or_else(|| record(later.previous))
+        })
     }
 
     /// Checks that `revision` can be read.
@@ -240,7 +261,12 @@ impl<'a> Reader<'a> {
         if self.is_newest(revision) {
             return newest;
         }
-        if self.revision - revision < newest {
+        let has_more_keys_than = |max: usize| self.index.iter_range(range).nth(max).is_some();
+        let changes = || {
+            let blocks = self.log.blocks_from(Revision::start_of(revision + 1));
+            self.pending.len() + blocks.map(|entry| entry.block.len()).sum::<usize>()
+        };
+        if has_more_keys_than(FEW_KEYS) && has_more_keys_than(changes() / CHANGES_PER_LOOKUP) {
             return newest - self.growth_since(range, revision);
         }
         let entries = self.index.iter_range(range);

@@ -103,7 +103,7 @@ impl Record {
 /// The key part of an encoded record after its revision: everything except the value. Revisions are
 /// stored as distances, because small numbers take one byte.
 #[derive(bincode::Encode, bincode::BorrowDecode)]
-struct KeyPart<'a> {
+struct RecordKeys<'a> {
     previous_distance: u64,
     previous_sub: u32,
     create_distance: u64,
@@ -119,20 +119,29 @@ const REVISION_LEN: usize = 12;
 /// Bytes of the checksum after each value.
 pub(super) const CHECKSUM_LEN: usize = 4;
 
-/// Appends everything except the value of `record` to `out`.
-pub(super) fn encode_keys(record: &Record, out: &mut Vec<u8>) {
+/// Appends everything except the value of `record` to `out`, with `key` as its key.
+pub(super) fn encode_keys(record: &Record, key: &[u8], out: &mut Vec<u8>) {
     out.extend_from_slice(&record.revision.main.to_be_bytes());
     out.extend_from_slice(&record.revision.sub.to_be_bytes());
     let main = record.revision.main;
-    let part = KeyPart {
+    let part = RecordKeys {
         previous_distance: distance(main, record.previous.main),
         previous_sub: record.previous.sub,
         create_distance: distance(main, record.create_revision),
         version: record.version.unsigned_abs(),
         lease: record.lease,
-        key: &record.key,
+        key,
     };
     codec::append(&part, out);
+}
+
+/// The bytes by which `key` makes an encoded record longer than the empty key does.
+pub(super) fn key_bytes(key: &[u8]) -> usize {
+    match key.len() {
+        len @ 0..=250 => len,
+        len @ 251..=0xffff => len + 2,
+        len => len + 4,
+    }
 }
 
 /// Appends the value of the record at `revision` to `out`, with its checksum. That covers the
@@ -177,7 +186,7 @@ pub(super) fn key_of(bytes: &[u8]) -> Option<&[u8]> {
     rest.get(..len)
 }
 
-/// Number of fields of [`KeyPart`] before the key.
+/// Number of fields of [`RecordKeys`] before the key.
 const NUMBERS_BEFORE_KEY: usize = 5;
 
 /// Encoded length of a number whose first byte is `first`: bincode writes small numbers as one
@@ -200,7 +209,7 @@ fn number_len(first: u8) -> usize {
 pub(super) fn decode_keys(data: &Bytes, at: Range<usize>) -> Result<Record, codec::CodecError> {
     let bytes = data.get(at).ok_or(codec::CodecError::Truncated)?;
     let revision = revision_of(bytes).ok_or(codec::CodecError::Truncated)?;
-    let part: KeyPart<'_> = codec::read_borrowed(&bytes[REVISION_LEN..])?;
+    let part: RecordKeys<'_> = codec::read_borrowed(&bytes[REVISION_LEN..])?;
     Ok(Record {
         revision,
         previous: Revision::new(back(revision.main, part.previous_distance), part.previous_sub),
@@ -212,14 +221,13 @@ pub(super) fn decode_keys(data: &Bytes, at: Range<usize>) -> Result<Record, code
     })
 }
 
-/// Appends a whole record to `out`, as it is sent to other members: the key part as it is, and the
-/// value with its length.
-pub(super) fn join(keys: &[u8], value: &[u8], out: &mut Vec<u8>) {
-    out.extend_from_slice(keys);
+/// Appends a value with its length to the key part of its record. Other members receive records in
+/// this form.
+pub(super) fn join(value: &[u8], out: &mut Vec<u8>) {
     codec::append(&value, out);
 }
 
-/// Splits what [`join`] has appended into key part and value.
+/// Splits a record after [`join`] into key part and value.
 pub(super) fn split(bytes: &[u8]) -> Result<(&[u8], &[u8]), codec::CodecError> {
     let key = key_of(bytes).ok_or(codec::CodecError::Truncated)?;
     let keys_len = key.as_ptr_range().end as usize - bytes.as_ptr() as usize;
@@ -276,9 +284,10 @@ mod tests {
         #[test]
         fn record_survives_encoding(record in record()) {
             let (mut keys, mut value, mut whole) = (Vec::new(), Vec::new(), Vec::new());
-            encode_keys(&record, &mut keys);
+            encode_keys(&record, &record.key, &mut keys);
             encode_value(record.revision, &record.value, &mut value);
-            join(&keys, &record.value, &mut whole);
+            whole.extend_from_slice(&keys);
+            join(&record.value, &mut whole);
             prop_assert_eq!(split(&whole).unwrap(), (&keys[..], record.value.as_ref()));
             prop_assert_eq!(checked_value(record.revision, &value), Some(record.value.as_ref()));
             prop_assert_eq!(checked_value(record.revision.successor(), &value), None);
@@ -314,7 +323,7 @@ mod tests {
             value: Bytes::from(vec![7; 256]),
         };
         let mut out = Vec::new();
-        encode_keys(&record, &mut out);
+        encode_keys(&record, &record.key, &mut out);
         encode_value(record.revision, &record.value, &mut out);
         assert!(out.len() <= 8 + 256 + 28, "{} bytes", out.len());
     }

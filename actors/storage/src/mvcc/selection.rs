@@ -6,6 +6,7 @@ use castd_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use super::allowance::Selection;
 use super::block::Slot;
 use super::reader::{candidates_max, passes_filters};
+use super::value_order::sort_by_value;
 use super::view::View;
 use crate::block_file::MayWait;
 use crate::{KeyRange, Revision};
@@ -75,8 +76,9 @@ impl Selection {
                 slots.sort_by_cached_key(|(block, at)| block.record_keys(*at).create_revision)
             }
             SortTarget::Mod => slots.sort_by_cached_key(|(block, at)| block.revision(*at).main),
-            // Each comparison reads its values again, as all of them may not fit into memory.
-            SortTarget::Value => slots.sort_by_key(|(block, at)| block.value(*at, Some(wait)).ok()),
+            SortTarget::Value => sort_by_value(&mut slots, |(block, at)| {
+                block.value(at, Some(wait)).expect("it may wait")
+            }),
         }
         if descends {
             slots.reverse();

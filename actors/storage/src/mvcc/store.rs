@@ -3,6 +3,7 @@
 //! Owns the index, the revision log, the leases, and the newest and the compact revision. It
 //! applies decoded operations in log order; its state is a pure function of these.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -20,6 +21,7 @@ use super::leases::{LEASE_TTL_MAX_S, LeaseTable};
 use super::log::RevisionLog;
 use super::reader::Reader;
 use super::record::Record;
+use super::shortcuts::Shortcuts;
 use super::view::View;
 use crate::auth::Access;
 use crate::block_file::{BlockFiles, MayWait};
@@ -40,6 +42,7 @@ const DELETED_KEYS_PER_STEP: usize = 1024;
 pub struct Store {
     pub(super) index: Index,
     pub(super) log: RevisionLog,
+    pub(super) shortcuts: Shortcuts,
     pub(super) leases: LeaseTable,
     pub(super) revision: i64,
     pub(super) compact_revision: i64,
@@ -47,6 +50,8 @@ pub struct Store {
     pub(super) batch: Batch,
     /// Writes of the current batch.
     pub(super) writes: Writes,
+    /// While the store is loaded: the long keys of records that are not in the index.
+    pub(super) compacted_keys: BTreeSet<Bytes>,
 }
 
 /// The batch that is being applied; see `batch.rs`.
@@ -88,12 +93,14 @@ impl Default for Store {
         Self {
             index: Index::default(),
             log: RevisionLog::default(),
+            shortcuts: Shortcuts::default(),
             leases: LeaseTable::default(),
             revision: FIRST_REVISION,
             compact_revision: NEVER_COMPACTED,
             compaction: Compaction::default(),
             batch: Batch::default(),
             writes: Writes::default(),
+            compacted_keys: BTreeSet::new(),
         }
     }
 }
@@ -167,6 +174,7 @@ impl Store {
         Reader {
             index: &self.index,
             log: &self.log,
+            shortcuts: &self.shortcuts,
             pending: &self.batch.pending,
             revision: last_change.main,
             last_change,
@@ -231,7 +239,7 @@ impl Store {
         access: &Access,
     ) -> Result<(), Error> {
         access.check_write(&request.key, b"")?;
-        self.leases.check_write_access(request.lease, access)?;
+        self.leases.keys().check_write_access(request.lease, access)?;
         if request.prev_kv { access.check_read(&request.key, b"") } else { Ok(()) }
     }
 
@@ -366,12 +374,13 @@ impl Store {
         request: &LeaseRevokeRequest,
         access: &Access,
     ) -> Result<LeaseRevokeResponse, Error> {
-        self.leases.check_write_access(request.id, access)?;
-        let keys = self.leases.revoke(request.id)?;
+        self.leases.keys().check_write_access(request.id, access)?;
+        let keys = self.leases.keys().clone();
+        self.leases.revoke(request.id)?;
         let mut transaction = self.begin(None);
-        for key in keys {
+        for key in keys.of(request.id) {
             self.writes.deletes += 1;
-            self.delete_key(&mut transaction, Bytes::from(key));
+            self.delete_key(&mut transaction, Bytes::copy_from_slice(key));
         }
         self.commit(&transaction);
         Ok(LeaseRevokeResponse::default())
@@ -400,9 +409,9 @@ impl Store {
     /// Runs one step of scrubbing, which frees records that compactions superseded. Processes
     /// about `records` records.
     pub fn scrub(&mut self, records: usize) -> ScrubProgress {
-        let room_bytes = self.room_to_rewrite();
-        let Self { log, index, compact_revision, compaction, .. } = self;
-        compaction.scrub(log, index, *compact_revision, records, room_bytes)
+        let room_bytes = if self.is_marking() { 0 } else { self.room_to_rewrite() };
+        let Self { log, index, shortcuts, compact_revision, compaction, .. } = self;
+        compaction.scrub(log, (index, shortcuts), *compact_revision, records, room_bytes)
     }
 
     /// The bytes that the disk has room for, beyond the next checkpoint and a reserve.
@@ -436,6 +445,8 @@ impl Store {
         View {
             index: self.index.clone(),
             log: self.log.clone(),
+            shortcuts: self.shortcuts.clone(),
+            leased_keys: self.leases.keys().clone(),
             revision: self.revision,
             compact_revision: self.compact_revision,
             applied_index,

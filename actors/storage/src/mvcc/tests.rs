@@ -196,6 +196,7 @@ pub(super) fn save(store: &mut Store, disk: &SimDisk) {
         meta: meta(store).to_bytes(),
         reclaim: Reclaim::Paced,
         is_urgent: false,
+        is_optional: false,
         view: Arc::new(view(store)),
     });
     store.blocks_saved(&written.unwrap().saved);
@@ -285,6 +286,7 @@ proptest! {
         prop_assert_eq!(view(&loaded).hash_kv(0, WAIT).unwrap(), hash);
         for (id, lease) in store.leases().iter() {
             prop_assert_eq!(Some(lease), loaded.leases().get(id));
+            prop_assert_eq!(store.leases().keys_of(id), loaded.leases().keys_of(id));
         }
     }
 }

@@ -7,9 +7,11 @@ use castd_proto::etcdserverpb::{RangeRequest, RangeResponse};
 
 use super::allowance::Allowance;
 use super::index::{Entry, Index};
+use super::leases::LeasedKeys;
 use super::log::RevisionLog;
 use super::reader::{ReadError, Reader};
 use super::record::Record;
+use super::shortcuts::Shortcuts;
 use crate::auth::Access;
 use crate::block_file::{MayWait, NotInMemory};
 use crate::cluster::ClusterState;
@@ -21,6 +23,8 @@ use crate::{KeyRange, Revision};
 pub struct View {
     pub(super) index: Index,
     pub(super) log: RevisionLog,
+    pub(super) shortcuts: Shortcuts,
+    pub(super) leased_keys: LeasedKeys,
     pub(super) revision: i64,
     pub(super) compact_revision: i64,
     pub(super) applied_index: u64,
@@ -131,6 +135,18 @@ impl View {
         self.log.saved_bytes()
     }
 
+    /// Memory of everything of the records except their values, and of the indexes. It cannot be
+    /// moved to the disk.
+    pub fn key_memory_bytes(&self) -> u64 {
+        let indexes = self.index.memory_bytes() + self.shortcuts.memory_bytes();
+        self.log.key_parts_bytes() + indexes + self.leased_keys.memory_bytes()
+    }
+
+    /// The keys that are attached to leases.
+    pub fn leased_keys(&self) -> &LeasedKeys {
+        &self.leased_keys
+    }
+
     /// Number of keys that exist.
     pub fn keys(&self) -> u64 {
         self.index.live()
@@ -174,6 +190,7 @@ impl View {
         Reader {
             index: &self.index,
             log: &self.log,
+            shortcuts: &self.shortcuts,
             pending: &[],
             revision: self.revision,
             last_change: Revision::end_of(self.revision),

@@ -138,6 +138,7 @@ proptest! {
         prop_assert_eq!(loaded.lease_meta(), source.lease_meta());
         for (id, lease) in source.leases().iter() {
             prop_assert_eq!(Some(lease), loaded.leases().get(id));
+            prop_assert_eq!(source.leases().keys_of(id), loaded.leases().keys_of(id));
         }
         let before = view(&source);
         for pass in 0..2 {

@@ -4,7 +4,8 @@
 //! with a clone is copied before it is changed, others are changed in place, so a batch copies
 //! each node at most once. *Counted*: each inner node has the number of live keys below every
 //! child, so ranks and counts cost O(log n). A leaf keeps all its keys in one buffer: copying a
-//! leaf takes three memory copies, and no key has an allocation of its own.
+//! leaf takes three memory copies. Only a *long* key has an allocation of its own, which all copies of the
+//! leaf and all records of the key share.
 
 mod iter;
 mod node;
@@ -14,13 +15,25 @@ mod tests;
 
 use std::sync::Arc;
 
+use bytes::Bytes;
+
 pub use iter::Iter;
 use node::{Node, Updated};
 
 use crate::{KeyRange, Revision};
 
+/// Whether a key is shared instead of copied. For a shorter key, a copy costs less time.
+pub(super) fn is_long_key(key: &[u8]) -> bool {
+    key.len() > 128
+}
+
+/// Memory of a key in a leaf.
+fn entry_bytes(key: &[u8]) -> u64 {
+    (key.len() + size_of::<u32>() + size_of::<Entry>()) as u64
+}
+
 /// The newest change of a key.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Entry {
     /// The change's revision; `main` is the key's mod revision.
     pub revision: Revision,
@@ -43,6 +56,7 @@ impl Entry {
 #[derive(Clone, Debug, Default)]
 pub struct Index {
     root: Arc<Node>,
+    memory_bytes: u64,
 }
 
 impl Index {
@@ -53,7 +67,18 @@ impl Index {
 
     /// The newest change of `key`, even if it is a deletion.
     pub fn get(&self, key: &[u8]) -> Option<Entry> {
-        self.root.get(key)
+        self.root.find(key).map(|(leaf, at)| leaf.entries[at])
+    }
+
+    /// The index's own copy of a long key.
+    pub(super) fn shared_key(&self, key: &[u8]) -> Option<Bytes> {
+        let (leaf, at) = is_long_key(key).then(|| self.root.find(key))??;
+        Some(leaf.keys.to_shared(at))
+    }
+
+    /// Memory of the keys and their entries.
+    pub(super) fn memory_bytes(&self) -> u64 {
+        self.memory_bytes
     }
 
     /// Sets the entry of `key` to the result of `make`, which gets the previous entry. Returns the
@@ -67,6 +92,9 @@ impl Index {
         if let Some((separator, right)) = split {
             let left = std::mem::take(&mut self.root);
             self.root = Arc::new(Node::parent_of(left, &separator, right));
+        }
+        if before.is_none() {
+            self.memory_bytes += entry_bytes(key);
         }
         (before, after)
     }
@@ -82,6 +110,7 @@ impl Index {
         if let Some(only) = self.root.only_child() {
             self.root = only;
         }
+        self.memory_bytes -= entry_bytes(key);
         Some(before)
     }
 

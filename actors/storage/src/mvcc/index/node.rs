@@ -2,6 +2,8 @@
 
 use std::sync::Arc;
 
+use bytes::Bytes;
+
 use super::Entry;
 use super::packed::{PackedKeys, make_room};
 
@@ -33,7 +35,7 @@ pub(super) struct Inner {
 }
 
 /// The new right half of a node that was split, with the key that separates it from the left.
-type Split = Option<(Box<[u8]>, Arc<Node>)>;
+type Split = Option<(Bytes, Arc<Node>)>;
 
 /// The result of an update.
 pub(super) struct Updated {
@@ -50,7 +52,7 @@ impl Default for Node {
 
 impl Node {
     /// The parent of two halves.
-    pub(super) fn parent_of(left: Arc<Node>, separator: &[u8], right: Arc<Node>) -> Self {
+    pub(super) fn parent_of(left: Arc<Node>, separator: &Bytes, right: Arc<Node>) -> Self {
         let mut separators = PackedKeys::default();
         separators.push(separator);
         let live = vec![left.live(), right.live()];
@@ -64,11 +66,12 @@ impl Node {
         }
     }
 
-    pub(super) fn get(&self, key: &[u8]) -> Option<Entry> {
+    /// The leaf of `key`, and its index there.
+    pub(super) fn find(&self, key: &[u8]) -> Option<(&Leaf, usize)> {
         let mut node = self;
         loop {
             match node {
-                Self::Leaf(leaf) => return leaf.find(key).ok().map(|at| leaf.entries[at]),
+                Self::Leaf(leaf) => return leaf.find(key).ok().map(|at| (leaf, at)),
                 Self::Inner(inner) => node = &inner.children[inner.child_of(key)],
             }
         }
@@ -156,7 +159,7 @@ impl Leaf {
         let right =
             Leaf { keys: self.keys.split_off(middle), entries: self.entries.split_off(middle) };
         self.entries.shrink_to_fit();
-        let separator = right.keys.get(0).into();
+        let separator = right.keys.to_shared(0);
         Some((separator, Arc::new(Node::Leaf(right))))
     }
 
@@ -194,7 +197,7 @@ impl Inner {
         // A single child would have no neighbour to merge with when it becomes small.
         let middle = split_point(inserted, self.children.len()).min(self.children.len() - 2);
         let right_separators = self.separators.split_off(middle);
-        let separator = self.separators.get(middle - 1).into();
+        let separator = self.separators.to_shared(middle - 1);
         self.separators.remove(middle - 1);
         let right = Inner {
             separators: right_separators,
@@ -227,7 +230,7 @@ impl Inner {
         let right = self.children.remove(left + 1);
         let right_live = self.live.remove(left + 1);
         self.live[left] += right_live;
-        let separator: Box<[u8]> = self.separators.get(left).into();
+        let separator = self.separators.to_shared(left);
         self.separators.remove(left);
         let split = match (Arc::make_mut(&mut self.children[left]), &*right) {
             (Node::Leaf(left), Node::Leaf(right)) => {
@@ -251,9 +254,9 @@ impl Inner {
     }
 
     /// Inserts the right half of the child at `at` after it.
-    fn add_split(&mut self, at: usize, separator: &[u8], right: Arc<Node>) {
+    fn add_split(&mut self, at: usize, separator: &Bytes, right: Arc<Node>) {
         self.live[at] = self.children[at].live();
-        self.separators.insert(at, separator);
+        self.separators.insert_shared(at, separator);
         self.live.insert(at + 1, right.live());
         self.children.insert(at + 1, right);
     }

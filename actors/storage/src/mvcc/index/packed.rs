@@ -1,10 +1,17 @@
 //! An ordered list of keys in one buffer.
 
+use bytes::Bytes;
+
+use super::is_long_key;
+
 /// The keys and their end offsets.
 #[derive(Clone, Debug, Default)]
 pub(super) struct PackedKeys {
     bytes: Vec<u8>,
     ends: Vec<u32>,
+    /// The long keys at their indexes, and empty keys between them. A long key takes no room in `bytes`.
+    /// It may end early, and is usually empty.
+    long: Vec<Bytes>,
 }
 
 impl PackedKeys {
@@ -13,7 +20,16 @@ impl PackedKeys {
     }
 
     pub(super) fn get(&self, at: usize) -> &[u8] {
-        &self.bytes[self.start(at)..self.ends[at] as usize]
+        match &self.bytes[self.start(at)..self.ends[at] as usize] {
+            [] => self.long.get(at).map_or(&[], |key| key),
+            key => key,
+        }
+    }
+
+    /// Copies a short key, and shares a long one.
+    pub(super) fn to_shared(&self, at: usize) -> Bytes {
+        let long = self.long.get(at).filter(|key| !key.is_empty());
+        long.cloned().unwrap_or_else(|| Bytes::copy_from_slice(self.get(at)))
     }
 
     /// Index of the first key that is not below `key`.
@@ -37,6 +53,26 @@ impl PackedKeys {
     }
 
     pub(super) fn insert(&mut self, at: usize, key: &[u8]) {
+        match is_long_key(key) {
+            true => self.insert_shared(at, &Bytes::copy_from_slice(key)),
+            false => self.insert_packed(at, key),
+        }
+    }
+
+    /// As [`Self::insert`], without a copy of a long key.
+    pub(super) fn insert_shared(&mut self, at: usize, key: &Bytes) {
+        if !is_long_key(key) {
+            return self.insert_packed(at, key);
+        }
+        self.insert_packed(at, b"");
+        self.long.resize(self.long.len().max(at + 1), Bytes::new());
+        self.long[at] = key.clone();
+    }
+
+    fn insert_packed(&mut self, at: usize, key: &[u8]) {
+        if at < self.long.len() {
+            self.long.insert(at, Bytes::new());
+        }
         let start = self.start(at);
         let old_len = self.bytes.len();
         make_room(&mut self.bytes, key.len(), 128);
@@ -50,15 +86,17 @@ impl PackedKeys {
         }
     }
 
-    pub(super) fn push(&mut self, key: &[u8]) {
-        self.bytes.extend_from_slice(key);
-        self.ends.push(offset(self.bytes.len()));
+    pub(super) fn push(&mut self, key: &Bytes) {
+        self.insert_shared(self.len(), key);
     }
 
     pub(super) fn remove(&mut self, at: usize) {
         let (start, end) = (self.start(at), self.ends[at] as usize);
         self.bytes.drain(start..end);
         self.ends.remove(at);
+        if at < self.long.len() {
+            self.long.remove(at);
+        }
         for later in &mut self.ends[at..] {
             *later -= offset(end - start);
         }
@@ -70,6 +108,7 @@ impl PackedKeys {
         let right = Self {
             bytes: self.bytes[start..].to_vec(),
             ends: self.ends[at..].iter().map(|end| end - offset(start)).collect(),
+            long: self.long.split_off(at.min(self.long.len())),
         };
         self.bytes.truncate(start);
         self.ends.truncate(at);
@@ -78,6 +117,10 @@ impl PackedKeys {
     }
 
     pub(super) fn append(&mut self, other: &Self) {
+        if !other.long.is_empty() {
+            self.long.resize(self.len(), Bytes::new());
+            self.long.extend_from_slice(&other.long);
+        }
         let base = offset(self.bytes.len());
         make_room(&mut self.bytes, other.bytes.len(), 0);
         self.bytes.extend_from_slice(&other.bytes);
@@ -100,7 +143,7 @@ pub(super) fn make_room<T>(vector: &mut Vec<T>, more: usize, spare: usize) {
     }
 }
 
-/// 32 bits are enough: a node has fewer than 100 keys, each below the request limit.
+/// 32 bits are enough: a node has fewer than 100 short keys.
 fn offset(bytes: usize) -> u32 {
     u32::try_from(bytes).expect("the keys of one node stay below 4 GiB")
 }

@@ -26,6 +26,7 @@ enum Step {
 fn key() -> impl Strategy<Value = Vec<u8>> {
     prop_oneof![
         (0u32..2000).prop_map(|n| format!("key/{n:06}").into_bytes()),
+        (0usize..2000).prop_map(|n| format!("key/{n:06}{}", "-".repeat(117 + n % 4)).into_bytes()),
         prop::collection::vec(any::<u8>(), 0..4),
     ]
 }
@@ -54,6 +55,7 @@ fn check(index: &Index, model: &BTreeMap<Vec<u8>, Entry>) {
         model.iter().map(|(key, entry)| (key.clone(), *entry)).collect();
     assert_eq!(all, expected);
     assert_eq!(index.live(), model.values().filter(|entry| entry.is_live()).count() as u64);
+    assert_eq!(index.memory_bytes(), model.keys().map(|key| entry_bytes(key)).sum::<u64>());
     let sizes = leaf_sizes(&index.root);
     assert!(sizes.len() == 1 || !sizes.contains(&0), "empty leaf: {sizes:?}");
 }

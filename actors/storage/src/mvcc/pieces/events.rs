@@ -90,6 +90,8 @@ impl EventFilter {
         };
         view.log
             .blocks_from(from)
+            .take_while(|entry| entry.block.first().main <= self.revision)
+            .filter(|entry| entry.block.may_have_keys_in(&self.range))
             .flat_map(slots)
             .take_while(|(block, slot)| block.revision(*slot).main == self.revision)
             .filter(|(block, slot)| self.range.contains(block.key(*slot)))

@@ -16,9 +16,9 @@ use crate::{Error, Revision};
 
 /// A sorted range is sorted this often at most while it is sent. In between, only that fraction of its
 /// order stays in memory.
-const SORTS_MAX: usize = 8;
+const SORTS_MAX: usize = 4;
 /// The order of this many pairs always stays in memory.
-const SORTED_PAIRS_MIN: usize = 1 << 14;
+const SORTED_PAIRS_MIN: usize = 1 << 16;
 
 /// Field `kvs` of `RangeResponse`.
 pub(super) const RANGE_PAIRS: u32 = 2;

@@ -1,0 +1,108 @@
+//! The work and the memory that unusual shapes of data take, counted in records and bytes.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use castd_proto::etcdserverpb::{CompactionRequest, DeleteRangeRequest, PutRequest};
+
+use super::block::Block;
+use super::log::LogBlock;
+use super::*;
+use crate::auth::Access;
+use crate::block_file::MayWait;
+use crate::{KeyRange, Revision};
+
+fn put(store: &mut Store, key: impl Into<Bytes>) {
+    let request = PutRequest { key: key.into(), ..PutRequest::default() };
+    store.put(request, &Access::unrestricted()).unwrap();
+    store.finish_batch();
+}
+
+fn delete(store: &mut Store, key: &'static str, range_end: &'static str) {
+    let (key, range_end) = (key.into(), range_end.into());
+    let request = DeleteRangeRequest { key, range_end, prev_kv: false };
+    store.delete_range(&request, &Access::unrestricted()).unwrap();
+    store.finish_batch();
+}
+
+fn view(store: &Store) -> View {
+    store.view(1, 1, Arc::default())
+}
+
+/// The store of a member that has received this one as a snapshot.
+fn reloaded(store: &Store) -> Store {
+    let mut loaded = Store::default();
+    for entry in view(store).blocks() {
+        let bytes = entry.block.to_bytes(&Vec::from_iter(entry.live_slots()), MayWait::writer());
+        loaded.load(&LogBlock::new(Block::from_bytes(&bytes).unwrap()), store.compact_revision());
+    }
+    let compact_revision = store.compact_revision();
+    loaded.finish_load(&StoreMeta { compact_revision, ..StoreMeta::default() });
+    loaded
+}
+
+#[test]
+fn long_key_is_held_once_for_all_its_revisions() {
+    let mut store = Store::default();
+    (0..1000).for_each(|_| put(&mut store, vec![b'k'; 10_000]));
+    for view in [view(&store), view(&reloaded(&store))] {
+        let shared = view.index.shared_key(&[b'k'; 10_000]).unwrap();
+        assert!(view.keys_from(Revision::ZERO).all(|it| it.key.as_ptr() == shared.as_ptr()));
+        assert!(view.key_memory_bytes() < 100_000, "{}", view.key_memory_bytes());
+        assert!(view.db_size() > 10_000_000, "the quota counts each revision's key");
+    }
+}
+
+#[test]
+fn write_beside_long_keys_copies_none_of_them() {
+    let mut store = Store::default();
+    (0..10).for_each(|n| put(&mut store, vec![n; 100_000]));
+    let before = view(&store);
+    put(&mut store, vec![5]);
+    let address = |view: &View| view.index.iter_from(b"").next().unwrap().0.as_ptr();
+    assert_eq!(address(&before), address(&view(&store)));
+}
+
+#[test]
+fn read_of_any_old_revision_visits_few_records() {
+    let mut store = Store::default();
+    for _ in 0..5000 {
+        put(&mut store, "hot");
+        put(&mut store, "other");
+        delete(&mut store, "hot", "");
+    }
+    for view in [view(&store), view(&reloaded(&store))] {
+        let (newest, reader) = (view.index.get(b"hot").unwrap(), view.reader(None));
+        let mut visited = 0;
+        for revision in 2..=view.revision() {
+            visited += reader.walk_back(newest.revision, Revision::end_of(revision)).count();
+            let put = [Some(revision - 1), None, Some(revision)][revision as usize % 3];
+            assert_eq!(reader.find_at(newest, revision), put.map(Revision::start_of));
+        }
+        assert!(visited < 50 * 15_000, "{visited} records for 15,000 reads");
+    }
+}
+
+#[test]
+fn compaction_frees_the_memory_of_deleted_keys() {
+    let mut store = Store::default();
+    (0..5000).for_each(|n| put(&mut store, format!("k{:0200}", n % 50)));
+    delete(&mut store, "k", "l");
+    put(&mut store, "last");
+    store.compact(&CompactionRequest { revision: store.revision(), physical: true }).unwrap();
+    while !store.scrub(1000).done {}
+    assert!(view(&store).key_memory_bytes() < 200, "{}", view(&store).key_memory_bytes());
+}
+
+#[test]
+fn watcher_of_few_keys_scans_few_blocks_of_a_large_deletion() {
+    let mut store = Store::default();
+    (0..30_000).for_each(|n| put(&mut store, format!("k{n:05}")));
+    delete(&mut store, "k", "l");
+    let (view, range) = (view(&store), KeyRange::Between("k20000".into(), "k20100".into()));
+    let blocks = view.log.blocks_from(Revision::start_of(view.revision()));
+    let scanned = blocks.filter(|entry| entry.block.may_have_keys_in(&range));
+    assert!(scanned.map(|entry| entry.block.len()).sum::<usize>() < 10_000);
+    let limits = PieceLimits { records: 4096, bytes: 1 << 20, revision_bytes: usize::MAX };
+    assert_eq!(view.changes(&range, view.revision(), limits, None).unwrap().records.len(), 100);
+}

@@ -1,0 +1,105 @@
+//! Sorts records by their values, which may not fit into memory together.
+//!
+//! One pass reads each value once and keeps its *rank*: how it compares with one of the values, the
+//! pivot, and its first bytes after the prefix that it shares with the pivot. Only records of equal
+//! rank need another pass. So equal values and long common prefixes cost no more than other values.
+
+use std::cmp::{Ordering, Reverse};
+use std::ops::Range;
+
+use bytes::Bytes;
+
+/// Bytes of a value in its rank.
+const HEAD_LEN: usize = 24;
+
+/// The length tells a short value from one that continues with zeros.
+type Head = ([u8; HEAD_LEN], u8);
+
+/// The numbers are lengths of the common prefix.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Rank {
+    Below(u32, Head),
+    Equal,
+    Above(Reverse<u32>, Head),
+}
+
+impl Rank {
+    fn new(value: &[u8], pivot: &[u8]) -> Self {
+        let shared = common_prefix_len(value, pivot);
+        let rest = &value[shared..value.len().min(shared + HEAD_LEN)];
+        let mut head = ([0; HEAD_LEN], rest.len() as u8);
+        head.0[..rest.len()].copy_from_slice(rest);
+        match value.get(shared).cmp(&pivot.get(shared)) {
+            Ordering::Less => Self::Below(shared as u32, head),
+            Ordering::Equal => Self::Equal,
+            Ordering::Greater => Self::Above(Reverse(shared as u32), head),
+        }
+    }
+
+    /// Whether all values of this rank are equal.
+    fn is_exact(self) -> bool {
+        match self {
+            Self::Below(_, (_, len)) | Self::Above(_, (_, len)) => usize::from(len) < HEAD_LEN,
+            Self::Equal => true,
+        }
+    }
+}
+
+fn common_prefix_len(a: &[u8], b: &[u8]) -> usize {
+    const STEP: usize = 64;
+    let steps = a.chunks_exact(STEP).zip(b.chunks_exact(STEP)).take_while(|(a, b)| a == b).count();
+    let rest = a[steps * STEP..].iter().zip(&b[steps * STEP..]);
+    steps * STEP + rest.take_while(|(a, b)| a == b).count()
+}
+
+/// A stable sort.
+pub(super) fn sort_by_value<T: Copy>(items: &mut [T], mut read: impl FnMut(T) -> Bytes) {
+    let mut unsorted: Vec<Range<usize>> =
+        Vec::from_iter((items.len() > 1).then_some(0..items.len()));
+    while let Some(range) = unsorted.pop() {
+        let (mut start, group) = (range.start, &mut items[range]);
+        let pivot = read(group[group.len() / 2]);
+        let mut ranked: Vec<(Rank, T)> =
+            group.iter().map(|item| (Rank::new(&read(*item), &pivot), *item)).collect();
+        ranked.sort_by(|a, b| a.0.cmp(&b.0));
+        group.iter_mut().zip(&ranked).for_each(|(place, (_, item))| *place = *item);
+        for ties in ranked.chunk_by(|a, b| a.0 == b.0) {
+            if ties.len() > 1 && !ties[0].0.is_exact() {
+                unsorted.push(start..start + ties.len());
+            }
+            start += ties.len();
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    proptest! {
+        #[test]
+        fn order_is_that_of_a_stable_sort(
+            runs in prop::collection::vec(prop::collection::vec((0u8..3, 0usize..70), 0..4), 0..80),
+        ) {
+            let value = |runs: &Vec<(u8, usize)>| runs.iter().flat_map(|(byte, len)| vec![*byte; *len]).collect();
+            let values: Vec<Bytes> = runs.iter().map(value).collect();
+            let mut sorted: Vec<usize> = (0..values.len()).collect();
+            let mut expected = sorted.clone();
+            sort_by_value(&mut sorted, |at| values[at].clone());
+            expected.sort_by_key(|at| &values[*at]);
+            prop_assert_eq!(sorted, expected);
+        }
+    }
+
+    #[test]
+    fn values_with_a_long_common_prefix_are_read_once() {
+        let (mut items, mut reads): (Vec<usize>, usize) = ((0..10_000).collect(), 0);
+        sort_by_value(&mut items, |n| {
+            reads += 1;
+            format!("{:01000}", n * 7919 % 5000).into()
+        });
+        assert_eq!(reads, 1 + items.len());
+    }
+}
