@@ -63,6 +63,10 @@ const VALUES_ON_DISK: MetricDesc = MetricDesc::gauge(
     "Size of the values that are in the page cache or on disk only.",
 );
 const KEYS: MetricDesc = MetricDesc::gauge("etcd_debugging_mvcc_keys_total", "Keys in the store.");
+const KEY_MEMORY: MetricDesc = MetricDesc::gauge(
+    "castd_key_memory_bytes",
+    "Memory of the keys and their history. Puts are refused above two fifths of the memory limit.",
+);
 const REVISION: MetricDesc =
     MetricDesc::gauge("etcd_debugging_mvcc_current_revision", "Current revision of the store.");
 const COMPACTED: MetricDesc =
@@ -86,7 +90,7 @@ const BUSY: MetricDesc = MetricDesc::counter(
     "Time spent processing the messages of a mailbox.",
 );
 
-const METRICS: [MetricDesc; 28] = [
+const METRICS: [MetricDesc; 29] = [
     HAS_LEADER,
     IS_LEADER,
     IS_LEARNER,
@@ -106,6 +110,7 @@ const METRICS: [MetricDesc; 28] = [
     VALUES_IN_MEMORY,
     VALUES_ON_DISK,
     KEYS,
+    KEY_MEMORY,
     REVISION,
     COMPACTED,
     AUTH_REVISION,
@@ -195,6 +200,7 @@ fn store_metrics(view: &View) -> Vec<MetricFamily> {
         DB_SIZE.with_value(view.reported_db_sizes().0 as f64),
         DB_IN_USE.with_value(view.reported_db_sizes().1 as f64),
         KEYS.with_value(view.keys() as f64),
+        KEY_MEMORY.with_value(view.key_memory_bytes() as f64),
         REVISION.with_value(view.revision() as f64),
         COMPACTED.with_value(view.compact_revision() as f64),
         AUTH_REVISION.with_value(view.cluster().auth.revision() as f64),

@@ -23,6 +23,12 @@ pub(super) fn backlog_bytes_max() -> u64 {
     limit_bytes().map_or(BACKLOG_MAX, |bytes| (bytes / BACKLOG_SHARE).min(BACKLOG_MAX))
 }
 
+/// The most memory for keys at which puts are admitted: two fifths of the limit. A deletion of all keys
+/// takes as much again, for its records and for a copy of the index.
+pub(super) fn max_key_memory_bytes() -> u64 {
+    limit_bytes().map_or(u64::MAX, |bytes| bytes / 5 * 2)
+}
+
 /// The default of `--memory-budget`.
 pub(super) fn default_budget_bytes() -> u64 {
     limit_bytes().map_or(BUDGET_MAX, |bytes| (bytes / BUDGET_SHARE).clamp(BUDGET_MIN, BUDGET_MAX))

@@ -10,6 +10,7 @@ mod data_dir;
 mod descriptors;
 mod discovery;
 mod discovery_v2;
+mod disk_space;
 mod exchange;
 mod in_place_export;
 mod memory;

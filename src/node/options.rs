@@ -22,6 +22,7 @@ pub(super) fn server_options(config: &Config) -> Result<ServerOptions, String> {
             version: ETCD_VERSION.to_owned(),
             max_request_bytes: bytes(config.max_request_bytes),
             max_response_bytes: memory::max_response_bytes(),
+            max_key_memory_bytes: memory::max_key_memory_bytes(),
             max_txn_ops: bytes(config.max_txn_ops),
             election_timeout: config.election_timeout(),
             slow_request: config.warning_unary_request_duration,

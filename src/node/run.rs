@@ -23,6 +23,7 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use super::bootstrap::bootstrap_or_join;
 use super::data_dir::{DataDir, DataDirError};
+use super::disk_space::DiskSpace;
 use super::migration::{MigrationError, has_etcd_data, migrate};
 use super::options::server_options;
 use super::peers::{PeerError, check_before_migration};
@@ -69,6 +70,14 @@ pub enum RunError {
     /// The data of etcd cannot be taken over.
     #[error(transparent)]
     Migration(#[from] MigrationError),
+    /// The disk is full.
+    #[error("{advice} ({source})")]
+    DiskFull {
+        /// How much space is needed.
+        advice: String,
+        /// The operation that has failed.
+        source: Box<RunError>,
+    },
     /// A peer runs a version of etcd that castd cannot work with.
     #[error(transparent)]
     Peer(#[from] PeerError),
@@ -126,6 +135,17 @@ pub enum StopReason {
 /// # Errors
 /// [`RunError`].
 pub async fn run(config: Config) -> Result<StopReason, RunError> {
+    let disk = DiskSpace::new(&config);
+    run_member(config).await.map_err(|error| match disk.advice(&error.to_string()) {
+        // A migration needs more room, and says so itself.
+        Some(advice) if !matches!(error, RunError::Migration(_)) => {
+            RunError::DiskFull { advice, source: Box::new(error) }
+        }
+        _ => error,
+    })
+}
+
+async fn run_member(config: Config) -> Result<StopReason, RunError> {
     let mut signals = Signals::listen()?;
     let limit = descriptors::raise_limit();
     if config.memory_mlock {
@@ -158,6 +178,7 @@ pub async fn run(config: Config) -> Result<StopReason, RunError> {
     register_features(&registry, config.features.iter().copied())?;
     let peers = peer_config(&config, dialer, limit);
     let (actors, running) = start_actors(&config, &registry, peers, bootstrap)?;
+    DiskSpace::new(&config).check_quota(config.quota_backend_bytes);
     let divergence =
         DivergenceMonitor::new(actors.clone(), config.snap_dir(), is_taken_over, &registry).await?;
     // Exiting because of a known difference would cost the cluster a vote.
@@ -280,7 +301,7 @@ fn value_cache(config: &Config, registry: &Registry) -> Result<Arc<ValueCache>, 
     let budget_bytes = config.memory_budget.unwrap_or_else(memory::default_budget_bytes);
     tracing::info!({ "memory-budget" = budget_bytes }, "caching values of the store");
     let metrics = CacheMetrics::register(registry).map_err(StartError::from)?;
-    let fatal = fatal();
+    let fatal = fatal(config);
     let fail = move |reason: &str| fatal("storage", reason.to_owned());
     Ok(Arc::new(ValueCache::new(budget_bytes, metrics, Arc::new(fail))))
 }
@@ -322,7 +343,7 @@ fn actor_system_config(
         token_ttl: config.auth.simple_token_ttl,
         version: ETCD_VERSION.to_owned(),
         registry: registry.clone(),
-        fatal: fatal(),
+        fatal: fatal(config),
     }
 }
 
@@ -350,9 +371,11 @@ fn auto_compaction(mode: config::AutoCompaction) -> AutoCompaction {
 
 /// Called when a stateful actor fails: exits the process. The next start rebuilds the state from
 /// disk.
-fn fatal() -> FatalReport {
-    Arc::new(|actor, reason| {
-        tracing::error!(target: FATAL, actor, error = reason, "actor failed; exiting");
+fn fatal(config: &Config) -> FatalReport {
+    let disk = DiskSpace::new(config);
+    Arc::new(move |actor, reason| {
+        let advice = disk.advice(&reason);
+        tracing::error!(target: FATAL, actor, error = reason, advice, "actor failed; exiting");
         std::process::exit(1);
     })
 }

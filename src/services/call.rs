@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use castd_actors::auth::{Access, Caller, Secret, split_token};
+use castd_actors::watch_hub::CreatedRevision;
 use castd_actors::{Applied, Error};
 use castd_proto::etcdserverpb::ResponseHeader;
 use castd_proto::etcdserverpb::internal_raft_request::Op;
@@ -30,6 +31,8 @@ pub(crate) struct Call {
     pub(crate) timeout: Option<Duration>,
     /// The token that the client has sent.
     pub(crate) token: Option<Secret>,
+    /// The revision that the client expects when a watcher was created.
+    pub(crate) created_revision: CreatedRevision,
 }
 
 impl Call {
@@ -42,6 +45,7 @@ impl Call {
             is_learner: false,
             timeout: None,
             token: None,
+            created_revision: CreatedRevision::default(),
         }
     }
 
@@ -134,6 +138,19 @@ impl Call {
         self.require_user().await?;
         actors.raise_no_space_alarm(cost_bytes).await;
         Err(Error::NoSpace)
+    }
+
+    /// As [`Self::check_quota`], for a request that may put keys. Also checks that their memory is not
+    /// used up. That raises no alarm, because other members may have more memory.
+    ///
+    /// # Errors
+    /// `KeysExceedMemory`, or as [`Self::check_quota`].
+    pub(super) async fn check_room_for_keys(&self, cost_bytes: u64) -> Result<(), Error> {
+        let Services { actors, options, .. } = &*self.services;
+        if cost_bytes > 0 && actors.view().key_memory_bytes() > options.max_key_memory_bytes {
+            return Err(Error::KeysExceedMemory);
+        }
+        self.check_quota(cost_bytes).await
     }
 
     /// Replicates and applies a write, with the permissions that the client has then.

@@ -356,7 +356,7 @@ impl Events {
             call.services.actors.watch_as(call.record.client_name().into()).await?;
         let create = |(key, range_end)| {
             let watch = WatchCreateRequest { key, range_end, start_revision, ..Default::default() };
-            StreamRequest::Create(watch, access.clone())
+            StreamRequest::Create(watch, access.clone(), Default::default())
         };
         if !stream.ask(ranges.into_iter().map(create).collect()).await {
             return Err(Error::Stopped.into());

@@ -80,7 +80,7 @@ fn read_view(
 
 pub(crate) async fn put(call: Call, request: PutRequest) -> ServiceResult<PutResponse> {
     call.record.describe((&request).into());
-    call.check_quota(put_cost_bytes(&request)).await?;
+    call.check_room_for_keys(put_cost_bytes(&request)).await?;
     validate::put(&request)?;
     let applied = call.propose(RequestKind::Put, Op::Put(request)).await?;
     let Outcome::Put(mut response) = applied.outcome else { return Err(unexpected_outcome()) };
@@ -105,7 +105,7 @@ pub(crate) async fn delete_range(
 
 pub(crate) async fn txn(call: Call, request: TxnRequest) -> ServiceResult<TxnResponse> {
     call.record.describe((&request).into());
-    call.check_quota(txn_cost_bytes(&request)).await?;
+    call.check_room_for_keys(txn_cost_bytes(&request)).await?;
     validate::txn(&request, call.services.options.max_txn_ops)?;
     if all_ops(&request, |op| matches!(op, Request::RequestRange(_))) {
         return read_only_txn(&call, request).await;

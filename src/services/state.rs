@@ -38,6 +38,8 @@ pub struct ServiceOptions {
     pub max_request_bytes: usize,
     /// The memory for all large responses together, in bytes. That of large requests follows from it.
     pub max_response_bytes: u64,
+    /// Puts are refused while the keys and their history take more memory than this, in bytes.
+    pub max_key_memory_bytes: u64,
     /// The most operations in a transaction.
     pub max_txn_ops: usize,
     /// How long a member waits for a heartbeat before it calls an election.
@@ -77,6 +79,7 @@ impl Default for ServiceOptions {
             version: "3.7.1".to_owned(),
             max_request_bytes: 1536 * 1024,
             max_response_bytes: SEND_BYTES_MAX as u64,
+            max_key_memory_bytes: u64::MAX,
             max_txn_ops: 128,
             election_timeout: Duration::from_secs(1),
             slow_request: Duration::from_millis(300),

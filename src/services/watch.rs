@@ -93,7 +93,9 @@ async fn forward(
 async fn ask(handle: &WatchStreamHandle, call: &Call, batch: Vec<RequestUnion>) -> bool {
     let access = call.access().await.unwrap_or_else(Access::denied);
     let request = |request| match request {
-        RequestUnion::CreateRequest(create) => StreamRequest::Create(create, access.clone()),
+        RequestUnion::CreateRequest(create) => {
+            StreamRequest::Create(create, access.clone(), call.created_revision)
+        }
         RequestUnion::CancelRequest(cancel) => StreamRequest::Cancel(cancel.watch_id),
         RequestUnion::ProgressRequest(_) => StreamRequest::Progress,
     };

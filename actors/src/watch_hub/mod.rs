@@ -181,13 +181,35 @@ pub enum HubMessage {
     },
 }
 
+/// The revision in the header of a watcher's `created` response.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum CreatedRevision {
+    /// At most the revision before the watcher's start. Some clients resume after it if the stream ends
+    /// before the first event.
+    #[default]
+    BeforeStart,
+    /// The store's newest revision, as in etcd.
+    Newest,
+}
+
+impl CreatedRevision {
+    /// The revision for a watcher that starts at `start`, in a store at `newest`.
+    pub fn of(self, start: i64, newest: i64) -> i64 {
+        match self {
+            Self::BeforeStart => newest.min(start - 1),
+            Self::Newest => newest,
+        }
+    }
+}
+
 /// A request of a watch stream.
 #[derive(Clone, Debug)]
 pub enum StreamRequest {
     /// Create a watcher for a client with these permissions.
-    Create(WatchCreateRequest, Access),
+    Create(WatchCreateRequest, Access, CreatedRevision),
     /// Cancel the watcher with this id.
     Cancel(i64),
-    /// Report the revision that all watchers of the stream have reached.
+    /// Report the revision that all watchers of the stream have reached. Dropped while one of them starts
+    /// in the future.
     Progress,
 }

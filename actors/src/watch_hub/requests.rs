@@ -7,7 +7,7 @@ use smallvec::smallvec;
 use super::core::{HubCore, Outbox, to_u32};
 use super::options::WatchOptions;
 use super::stream::{Watcher, WatcherGroup, WatcherPosition};
-use super::{StreamId, StreamRequest};
+use super::{CreatedRevision, StreamId, StreamRequest};
 use crate::auth::Access;
 use crate::mvcc::KeyRange;
 use crate::shared::Error;
@@ -28,8 +28,8 @@ impl HubCore {
         let Some(slot) = self.stream_slot(stream) else { return out.answered(stream) };
         for request in requests {
             let response = match request {
-                StreamRequest::Create(request, access) => {
-                    Some(self.create(slot, request, access, newest))
+                StreamRequest::Create(request, access, revision) => {
+                    Some(self.create(slot, request, access, *revision, newest))
                 }
                 StreamRequest::Cancel(id) => self.cancel(slot, *id),
                 StreamRequest::Progress => {
@@ -53,6 +53,7 @@ impl HubCore {
         slot: u32,
         request: &WatchCreateRequest,
         access: &Access,
+        created_revision: CreatedRevision,
         newest: i64,
     ) -> WatchResponse {
         let header = Some(self.header(newest));
@@ -88,10 +89,14 @@ impl HubCore {
         }
         let watcher = Watcher { id, had_events: false };
         let start = if request.start_revision == 0 { newest + 1 } else { request.start_revision };
+        stream.latest_start = stream.latest_start.max(start);
         self.add_watcher(slot, &range, WatchOptions::new(request), start, watcher);
         self.metrics.add_watchers(1);
-        // Some clients resume after this revision if the stream ends before the first event.
-        let header = Some(self.header(newest.min(start - 1)));
+        // The response to a waiting progress request would reach this watcher, too.
+        if self.streams[slot].progress_request.take_if(|(first, _)| *first < start - 1).is_some() {
+            self.request_progress(slot, newest);
+        }
+        let header = Some(self.header(created_revision.of(start, newest)));
         WatchResponse { header, watch_id: id, ..created }
     }
 
@@ -207,9 +212,19 @@ impl HubCore {
         self.remove_group(group_slot);
     }
 
+    /// Drops the request while a watcher of the stream starts in the future, as etcd does: Go's client
+    /// resumes all watchers after the revision of a progress response.
     fn request_progress(&mut self, slot: u32, newest: i64) {
         let stream = &mut self.streams[slot];
         let revision = self.view.revision();
+        if stream.latest_start > newest.max(revision) + 1 {
+            // That watcher may be gone. The next revision of a group is its start until that is reached.
+            let starts = stream.watchers.values().map(|(at, _)| self.groups[*at].next_revision);
+            stream.latest_start = starts.max().unwrap_or(0);
+            if stream.latest_start > newest.max(revision) + 1 {
+                return;
+            }
+        }
         if let Some((_, last)) = &mut stream.progress_request {
             *last = newest.max(*last);
             return;

@@ -97,6 +97,8 @@ pub(super) struct Stream {
     /// The store's revision at the first and at the last progress request that has no response
     /// yet. A response is due when the stream has reached the first.
     pub(super) progress_request: Option<(i64, i64)>,
+    /// No watcher starts at a later revision.
+    pub(super) latest_start: i64,
     /// Watchers created with `progress_notify`.
     pub(super) notified_watchers: BTreeSet<i64>,
     /// The next watcher of the current round of progress notifications.
@@ -123,6 +125,7 @@ impl Stream {
             from_disk: None,
             control_responses: ChunkBuilder::default(),
             progress_request: None,
+            latest_start: 0,
             notified_watchers: BTreeSet::new(),
             next_notified: None,
             is_scheduled: [false; 2],

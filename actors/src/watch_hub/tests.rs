@@ -172,6 +172,7 @@ impl World {
             meta: Bytes::new(),
             reclaim: Reclaim::Paced,
             is_urgent: false,
+            is_optional: false,
             view: view(&self.store),
         };
         let written = open_checkpoints(&self.disk, Path::new("/snap")).unwrap().write(&job);
@@ -233,7 +234,10 @@ impl World {
 
     /// Creates a watcher; returns the response.
     fn watch(&mut self, stream: StreamId, request: &WatchCreateRequest) -> WatchResponse {
-        self.ask(stream, StreamRequest::Create(request.clone(), Access::unrestricted()));
+        self.ask(
+            stream,
+            StreamRequest::Create(request.clone(), Access::unrestricted(), Default::default()),
+        );
         // Control responses are sent first, so one chunk suffices.
         let free = self.channels.free.get(&stream).copied().unwrap_or(0);
         let before = self.channels.received.len();
@@ -658,7 +662,8 @@ fn stream_in_a_reused_slot_ignores_old_run_queue_entries() {
     let mut world = World::new();
     (0..20).for_each(|_| world.put("k"));
     world.publish();
-    let create = StreamRequest::Create(request("k", "", 1), Access::unrestricted());
+    let create =
+        StreamRequest::Create(request("k", "", 1), Access::unrestricted(), Default::default());
     for stream in 1..=3 {
         world.hub.open(0, stream);
         // The stream is in both run queues when it is closed.
@@ -683,7 +688,8 @@ fn watchers_with_the_same_start_read_the_store_once() {
     world.room(1, 10_000);
     (0..100).for_each(|_| world.put("k"));
     world.publish();
-    let create = StreamRequest::Create(request("k", "", 1), Access::unrestricted());
+    let create =
+        StreamRequest::Create(request("k", "", 1), Access::unrestricted(), Default::default());
     (0..1000).for_each(|_| world.ask(1, create.clone()));
     world.ask(1, StreamRequest::Cancel(500));
     world.hub.check();
@@ -729,7 +735,8 @@ fn watchers_continue_after_a_snapshot_unless_compacted() {
     assert_eq!(world.store.revision(), 2);
     let behind = world.watch(1, &request("k", "", 1)).watch_id;
     let newest = world.watch(1, &request("k", "", 0)).watch_id;
-    let future = world.watch(1, &request("k", "", 20)).watch_id;
+    world.hub.open(0, 2);
+    let future = world.watch(2, &request("k", "", 20)).watch_id;
     let first = world.events(1, behind);
     (0..5).for_each(|_| world.put("k"));
     world.install(3);
@@ -741,12 +748,16 @@ fn watchers_continue_after_a_snapshot_unless_compacted() {
         assert_eq!(world.canceled_at(1, behind), Some(3), "revision 2 is compacted");
     }
     assert_eq!(world.events(1, newest), [3, 4, 5, 6, 7], "it continues after the old revision");
-    assert_eq!((world.events(1, future), world.canceled_at(1, future)), (vec![], None));
     assert_eq!(world.progress(1), Some(7));
+    world.ask(2, StreamRequest::Progress);
+    world.drain(2);
+    assert_eq!((world.events(2, future), world.canceled_at(2, future)), (vec![], None));
+    assert_eq!(world.progress(2), None, "its watcher starts in the future");
     (0..20).for_each(|_| world.put("k"));
     world.install(-1);
     world.drain(1);
-    assert_eq!(world.events(1, future).first(), Some(&20));
+    world.drain(2);
+    assert_eq!(world.events(2, future).first(), Some(&20));
     assert_eq!(world.metrics.lagging(), (0, 0));
 }
 
@@ -773,7 +784,8 @@ fn invalid_watch_requests_are_refused() {
 fn requests_are_answered_when_their_responses_are_sent() {
     let mut world = World::new();
     world.hub.open(0, 1);
-    let create = StreamRequest::Create(request("k", "", 0), Access::unrestricted());
+    let create =
+        StreamRequest::Create(request("k", "", 0), Access::unrestricted(), Default::default());
     world.hub.handle_requests(1, &[create.clone(), create], 1, &mut world.channels);
     world.serve();
     assert!(world.channels.answered.is_empty(), "the stream has no room");
@@ -863,7 +875,8 @@ fn cancelled_watchers_cost_no_reads() {
     world.hub.open(0, 1);
     (0..100).for_each(|_| world.put("k"));
     world.publish();
-    let create = StreamRequest::Create(request("k", "", 1), Access::unrestricted());
+    let create =
+        StreamRequest::Create(request("k", "", 1), Access::unrestricted(), Default::default());
     for id in 0..1000 {
         world.ask(1, create.clone());
         world.ask(1, StreamRequest::Cancel(id));
@@ -887,7 +900,9 @@ fn events_read_for_a_cancelled_watcher_are_not_sent_to_the_next_one() {
     world.put_value("b", 20_000);
     world.save();
     world.room(1, 100);
-    let create = |key| StreamRequest::Create(request(key, "", 1), Access::unrestricted());
+    let create = |key| {
+        StreamRequest::Create(request(key, "", 1), Access::unrestricted(), Default::default())
+    };
     world.ask(1, create("a"));
     while world.channels.reads.is_empty() {
         assert!(world.hub.serve_next(&mut world.channels) > 0, "the value is on disk only");
@@ -935,5 +950,22 @@ fn progress_is_sent_while_requests_keep_coming() {
         if put > 3 {
             assert!(world.progress(1).is_some_and(|revision| revision >= put - 1));
         }
+    }
+}
+
+#[test]
+fn large_batch_under_overlapping_ranges_is_not_logged_for_each() {
+    let mut world = World::new();
+    world.hub.open(0, 1);
+    let ids: Vec<i64> =
+        (0..50).map(|n| world.watch(1, &request("k", &format!("l{n}"), 0)).watch_id).collect();
+    world.put_all((0..100).map(|n| format!("k{n}")), 1);
+    world.publish();
+    assert!(world.hub.ranges.logged_events_total() < 5 * 50);
+    world.put("k");
+    world.publish();
+    world.drain(1);
+    for id in ids {
+        assert_eq!(world.events(1, id), [vec![2; 100], vec![3]].concat());
     }
 }

@@ -4,7 +4,7 @@
 //! Events are kept only while a watcher group has still to read them, and the logs of a shard
 //! share a size limit. Groups that are further behind read from the store.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::VecDeque;
 
 use bytes::Bytes;
 use smallvec::SmallVec;
@@ -270,9 +270,7 @@ impl WatchedRanges {
         range.groups.swap_remove(index as usize);
         let moved = range.groups.get(index as usize).copied();
         if range.groups.is_empty() {
-            self.drop_log(slot);
-            let key_of = |slot: u32| self.ranges[slot].range.start();
-            self.index.remove(&self.get(slot).key_range(), key_of);
+            self.suspend(slot);
             self.ranges.remove(slot);
         }
         moved
@@ -288,39 +286,67 @@ impl WatchedRanges {
     }
 
     /// Appends a batch's events to the logs of the ranges that contain their keys; returns
-    /// the slots of these ranges.
+    /// the slots of these ranges. A range whose log cannot keep the whole batch loses that log.
     pub(super) fn append(&mut self, block: &EventBlock, view: &View) -> Vec<u32> {
-        let mut changed = Vec::new();
+        let (mut changed, mut suspended) = (Vec::new(), Vec::new());
         let Some(first) = block.records.first().map(|record| record.revision.main) else {
             return changed;
         };
         let mut matching = std::mem::take(&mut self.matching);
         for (at, record) in block.records.iter().enumerate() {
-            let key_of = |slot: u32| self.ranges[slot].range.start();
-            self.index.for_each_containing(&record.key, key_of, |slot| matching.push(slot));
+            self.find_containing(&record.key, &mut matching);
             for slot in matching.drain(..) {
-                if self.append_event(slot, first, block, at, view) {
+                if self.get(slot).log.as_ref().is_some_and(|log| log.first_revision > first) {
+                    self.suspend(slot);
+                    suspended.push(slot);
+                } else if self.append_event(slot, first, block, at, view) {
                     changed.push(slot);
                 }
             }
+            self.trim_logs();
         }
         self.matching = matching;
-        self.trim_logs();
+        self.resume(&suspended);
         changed
     }
 
     /// Notes that the events from `first_revision` on are in the view only. Drops the logs of the ranges
     /// that contain their keys, and returns the slots of these ranges.
-    pub(super) fn skip_logging(&mut self, view: &View, first_revision: i64) -> BTreeSet<u32> {
-        let mut changed = BTreeSet::new();
+    pub(super) fn skip_logging(&mut self, view: &View, first_revision: i64) -> Vec<u32> {
+        let mut changed = Vec::new();
         for record in view.keys_from(Revision::start_of(first_revision)) {
-            let key_of = |slot: u32| self.ranges[slot].range.start();
-            self.index.for_each_containing(&record.key, key_of, |slot| {
-                changed.insert(slot);
-            });
+            let known = changed.len();
+            self.find_containing(&record.key, &mut changed);
+            changed[known..].iter().for_each(|slot| self.suspend(*slot));
         }
-        changed.iter().for_each(|slot| self.drop_log(*slot));
+        self.resume(&changed);
         changed
+    }
+
+    /// Appends the slots of the ranges that contain `key` to `found`.
+    fn find_containing(&self, key: &[u8], found: &mut Vec<u32>) {
+        let key_of = |slot: u32| self.ranges[slot].range.start();
+        self.index.for_each_containing(key, key_of, |slot| found.push(slot));
+    }
+
+    /// Drops the log of a range, and takes the range out of the index, so that the other keys of a large
+    /// batch do not find it again.
+    fn suspend(&mut self, slot: u32) {
+        self.drop_log(slot);
+        let key_of = |slot: u32| self.ranges[slot].range.start();
+        self.index.remove(&self.ranges[slot].key_range(), key_of);
+    }
+
+    fn resume(&mut self, suspended: &[u32]) {
+        for slot in suspended {
+            self.index.insert(&self.ranges[*slot].key_range(), *slot);
+        }
+    }
+
+    /// Number of events that were appended to logs since the start.
+    #[cfg(test)]
+    pub(super) fn logged_events_total(&self) -> u64 {
+        self.next_sequence
     }
 
     /// Drops the log of a range without queued groups.
@@ -392,6 +418,9 @@ impl WatchedRanges {
                         self.log_bytes -= event.size_bytes();
                         log.first_revision = event.revision + 1;
                         log.cached = None;
+                    }
+                    if log.events.len() < log.events.capacity() / 4 {
+                        log.events.shrink_to(2 * log.events.len());
                     }
                 }
                 // The log was dropped after all groups had read it.

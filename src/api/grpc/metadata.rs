@@ -5,9 +5,12 @@ use std::time::Duration;
 
 use castd_actors::Error;
 use castd_actors::auth::Secret;
+use castd_actors::watch_hub::CreatedRevision;
+use http::header::USER_AGENT;
 use http::{HeaderMap, HeaderName, HeaderValue};
 
 use crate::diagnostics::CallRecord;
+use crate::methods::Kind;
 use crate::services::{Call, Services};
 
 static GRPC_TIMEOUT: HeaderName = HeaderName::from_static("grpc-timeout");
@@ -78,7 +81,19 @@ pub(super) fn admit(
         return Err(Error::NoLeader);
     }
     let timeout = known.timeout.and_then(|value| parse_timeout(value.as_bytes()));
-    Ok(Call { services, record, is_learner, timeout, token: known.token() })
+    let created_revision = match method.kind() {
+        Kind::Unary => CreatedRevision::default(),
+        _ => created_revision(headers),
+    };
+    Ok(Call { services, record, is_learner, timeout, token: known.token(), created_revision })
+}
+
+/// etcd's C++ client ends a watch whose `created` response has a revision below its start.
+pub(crate) fn created_revision(headers: &HeaderMap) -> CreatedRevision {
+    match headers.get(USER_AGENT).is_some_and(|agent| agent.as_bytes().starts_with(b"grpc-c++/")) {
+        true => CreatedRevision::Newest,
+        false => CreatedRevision::BeforeStart,
+    }
 }
 
 /// The client's timeout for a call.

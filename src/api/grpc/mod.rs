@@ -26,7 +26,7 @@ pub(crate) use framed::begin_fan_out;
 pub(crate) use framed::{end_fan_out, is_fanning_out};
 pub(crate) use gzip::decompress;
 pub(crate) use handler::with_go_status;
-pub(crate) use metadata::{parse_timeout, requires_leader, timeout};
+pub(crate) use metadata::{created_revision, parse_timeout, requires_leader, timeout};
 pub(crate) use status::with_go_text;
 
 use std::convert::Infallible;

@@ -42,7 +42,9 @@ use super::options::CONNECT_TIMEOUT;
 use super::ordering::ReadOrder;
 use super::watch::WatchHub;
 use super::{pages, watch};
-use crate::api::grpc::{Method, decompress, is_grpc, timeout, with_deadline, with_go_status};
+use crate::api::grpc::{
+    Method, created_revision, decompress, is_grpc, timeout, with_deadline, with_go_status,
+};
 use crate::server::PacedSocket;
 use crate::services::uploads::Uploads;
 
@@ -230,8 +232,9 @@ impl Proxy {
         let decoder =
             ProstCodec::<WatchRequest, WatchRequest>::raw_decoder(BufferSettings::default());
         let limit = Some(self.max_request_bytes + MESSAGE_OVERHEAD_BYTES);
+        let created = created_revision(request.headers());
         let requests = Streaming::new_request(decoder, request.into_body(), None, limit);
-        let responses = watch::serve(Arc::clone(&self.watches), caller, requests);
+        let responses = watch::serve(Arc::clone(&self.watches), caller, created, requests);
         // The stream ends with an error, or because the client has gone.
         let frames = responses.map(|chunk| match chunk {
             Ok(chunk) => Ok(Frame::data(chunk)),

@@ -197,7 +197,7 @@ func (c *Cluster) Forget(gone *Server) {
 // Client opens an official client with the endpoints of all members.
 func (c *Cluster) Client(t testing.TB) *clientv3.Client {
 	t.Helper()
-	return openClient(t, c.Members...)
+	return openClient(t, "", c.Members...)
 }
 
 // Running returns the members whose process is running.

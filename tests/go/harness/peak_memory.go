@@ -1,11 +1,6 @@
 package harness
 
-import (
-	"fmt"
-	"os"
-	"strings"
-	"testing"
-)
+import "testing"
 
 // Pid returns the id of the server's process.
 func (s *Server) Pid() int { return s.cmd.Process.Pid }
@@ -13,11 +8,5 @@ func (s *Server) Pid() int { return s.cmd.Process.Pid }
 // PeakMemory returns the most bytes that the process has had in memory.
 func (s *Server) PeakMemory(t testing.TB) int64 {
 	t.Helper()
-	status, err := os.ReadFile(fmt.Sprintf("/proc/%d/status", s.cmd.Process.Pid))
-	Fatal(t, err)
-	_, rest, _ := strings.Cut(string(status), "VmHWM:")
-	var kib int64
-	_, err = fmt.Sscan(rest, &kib)
-	Fatal(t, err)
-	return kib << 10
+	return s.processStatus(t, "VmHWM") << 10
 }

@@ -53,7 +53,7 @@ func ClientThrough(t testing.TB, proxies ...*Proxy) *clientv3.Client {
 	for i, p := range proxies {
 		through[i] = &Server{Addr: p.Addr}
 	}
-	return openClient(t, through...)
+	return openClient(t, "", through...)
 }
 
 // CloseConnections resets all connections, and loses data in flight. New connections

@@ -466,16 +466,22 @@ func (s *Server) logTail() string {
 // cluster. It is closed when the test ends.
 func (s *Server) Client(t testing.TB) *clientv3.Client {
 	t.Helper()
-	return openClient(t, append([]*Server{s}, s.peers...)...)
+	return openClient(t, "", append([]*Server{s}, s.peers...)...)
 }
 
 // SingleClient opens an official client with only this member as endpoint.
 func (s *Server) SingleClient(t testing.TB) *clientv3.Client {
 	t.Helper()
-	return openClient(t, s)
+	return openClient(t, "", s)
 }
 
-func openClient(t testing.TB, servers ...*Server) *clientv3.Client {
+// ClientAs is like SingleClient, for a user with the password x.
+func (s *Server) ClientAs(t testing.TB, user string) *clientv3.Client {
+	t.Helper()
+	return openClient(t, user, s)
+}
+
+func openClient(t testing.TB, user string, servers ...*Server) *clientv3.Client {
 	t.Helper()
 	endpoints := make([]string, len(servers))
 	for i, s := range servers {
@@ -483,6 +489,8 @@ func openClient(t testing.TB, servers ...*Server) *clientv3.Client {
 	}
 	c, err := clientv3.New(clientv3.Config{
 		Endpoints:   endpoints,
+		Username:    user,
+		Password:    "x",
 		DialTimeout: 5 * time.Second,
 		TLS:         security().config,
 		Logger:      quietLogger,

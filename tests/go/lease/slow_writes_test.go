@@ -11,10 +11,19 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 )
 
+// The holder is no administrator, so each of its keep-alives needs a check of the lease's keys. It shares
+// its connection with more writes than a connection may have in progress.
 func TestRenewedLeaseOutlivesAQueueOfSlowWrites(t *testing.T) {
-	const ttl, writers, queue = 4, 40, 3 * time.Second
-	s := harness.StartAlone(t)
-	c, call := s.SingleClient(t), harness.Context(t, 5*time.Minute)
+	const ttl, writers, queue = 4, 400, 4 * time.Second
+	s := harness.StartAlone(t, "--bcrypt-cost=4")
+	root, call := s.SingleClient(t), harness.Context(t, 5*time.Minute)
+	must := func(_ any, err error) { t.Helper(); harness.Fatal(t, err) }
+	must(root.RoleAdd(call, "app"))
+	must(root.RoleGrantPermission(call, "app", "a", "z", clientv3.PermissionType(clientv3.PermReadWrite)))
+	must(root.UserAdd(call, "app", "x"))
+	must(root.UserGrantRole(call, "app", "app"))
+	s.EnableAuth(t)
+	c := s.ClientAs(t, "app")
 	for first := 0; first < 30_000; first += 125 {
 		var puts []clientv3.Op
 		for i := range 125 {
@@ -35,10 +44,9 @@ func TestRenewedLeaseOutlivesAQueueOfSlowWrites(t *testing.T) {
 		took = time.Since(began)
 	}
 
-	holder := s.SingleClient(t)
-	lease, err := holder.Grant(call, ttl)
+	lease, err := c.Grant(call, ttl)
 	harness.Fatal(t, err)
-	renewals, err := holder.KeepAlive(call, lease.ID)
+	renewals, err := c.KeepAlive(call, lease.ID)
 	harness.Fatal(t, err)
 	<-renewals
 	var load sync.WaitGroup

@@ -49,7 +49,9 @@ func TestDefragmentFreesDiskSpaceWithoutFurtherWrites(t *testing.T) {
 	}
 }
 
-func TestDefragmentOnATightDiskFailsAndTheMemberGoesOn(t *testing.T) {
+// startOnSmallDisk starts castd on a disk of its own, which has 400 MiB. The shell command `run` runs it as "$@".
+// Returns the path of the data directory for other processes.
+func startOnSmallDisk(t *testing.T, run string) (*harness.Server, string) {
 	s := harness.StartAlone(t)
 	if !s.IsCastd() {
 		t.Skip("the limits are castd's")
@@ -57,11 +59,44 @@ func TestDefragmentOnATightDiskFailsAndTheMemberGoesOn(t *testing.T) {
 	s.Stop(t)
 	wrapper := filepath.Join(t.TempDir(), "castd")
 	text := fmt.Sprintf(`#!/bin/sh
-exec unshare -rm sh -ec 'mount -t tmpfs -o size=400m,mode=700 none "$0"; exec "$@"' %q %q "$@"`, s.DataDir(), os.Getenv("CASTD_BIN"))
+exec unshare -rm sh -ec 'mount -t tmpfs -o size=400m,mode=700 none "$0"; %s' %q %q "$@"`, run, s.DataDir(), os.Getenv("CASTD_BIN"))
 	// Written by another process: a file that this one has open cannot be executed.
 	harness.Fatal(t, exec.Command("sh", "-c", `echo "$1" >"$0" && chmod 755 "$0"`, wrapper, text).Run())
 	s.UseBinary(wrapper)
 	s.Restart(t)
+	return s, fmt.Sprintf("/proc/%d/root%s", s.Pid(), s.DataDir())
+}
+
+func TestFullDiskIsNamedAndFreeingSpaceIsEnough(t *testing.T) {
+	s, dir := startOnSmallDisk(t, `setpriv --pdeathsig KILL "$@" || ! echo first exit || setpriv --pdeathsig KILL "$@" || echo second exit; rm "$0/other"; exec "$@"`)
+	if !strings.Contains(s.Log(t), "the disk may be full before the quota is reached") {
+		t.Error("no warning about the small disk")
+	}
+	c := s.Client(t)
+	_ = os.WriteFile(dir+"/other", make([]byte, 400<<20), 0o600)
+	acknowledged := 0
+	for ; !strings.Contains(s.Log(t), "first exit"); acknowledged++ {
+		if _, err := c.Put(harness.Context(t, 10*time.Second), fmt.Sprint(acknowledged), strings.Repeat("v", 1e6)); err != nil {
+			break
+		}
+	}
+	var log string
+	harness.Eventually(t, time.Minute, "the second start has failed", func() error {
+		if log = s.Log(t); !strings.Contains(log, "second exit") {
+			return fmt.Errorf("it has not")
+		}
+		return nil
+	})
+	harness.Equal(t, "advices", strings.Count(log, "is full, and no data is lost"), 2)
+	harness.Equal(t, "advice to restore", strings.Contains(log, "restore a"), false)
+	s.WaitReady(t)
+	found, err := s.Client(t).Get(harness.Context(t, time.Minute), fmt.Sprint(acknowledged-1))
+	harness.Fatal(t, err)
+	harness.Equal(t, "the last acknowledged key", found.Count, 1)
+}
+
+func TestDefragmentOnATightDiskFailsAndTheMemberGoesOn(t *testing.T) {
+	s, dir := startOnSmallDisk(t, `exec "$@"`)
 	c, ctx := s.Client(t), harness.Context(t, 2*time.Minute)
 	// Each fourth value is overwritten.
 	const puts = 1500
@@ -69,7 +104,6 @@ exec unshare -rm sh -ec 'mount -t tmpfs -o size=400m,mode=700 none "$0"; exec "$
 		_, err := c.Put(ctx, fmt.Sprint(i*min(i%4, 1)), strings.Repeat("v", 50_000))
 		harness.Fatal(t, err)
 	}
-	dir := fmt.Sprintf("/proc/%d/root%s", s.Pid(), s.DataDir())
 	waitForBlockFiles(t, dir, 60<<20, 100<<20)
 	_, err := c.Compact(ctx, puts+1, clientv3.WithCompactPhysical())
 	harness.Fatal(t, err)

@@ -171,9 +171,11 @@ pub(super) fn request(action: &Action) -> Request {
                 failure: vec![RequestOp { request: Some(TxnOp::RequestRange(get(key))) }],
             }))
         }
-        Action::Watch { keys, from } => {
-            Request::Watch(vec![StreamRequest::Create(watch(keys, *from), Access::unrestricted())])
-        }
+        Action::Watch { keys, from } => Request::Watch(vec![StreamRequest::Create(
+            watch(keys, *from),
+            Access::unrestricted(),
+            Default::default(),
+        )]),
         Action::Grant { lease, ttl_s } => {
             Request::Write(Op::LeaseGrant(LeaseGrantRequest { id: *lease, ttl: *ttl_s }))
         }

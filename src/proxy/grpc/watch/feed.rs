@@ -134,8 +134,10 @@ impl Feed {
             return Some(Item::End(encoded.clone()));
         }
         if response.events.is_empty() {
+            // A client would resume before its start after an earlier notification.
+            let has_started = *next >= self.next;
             self.next = self.next.max(*next);
-            return Some(match self.request.progress_notify {
+            return Some(match self.request.progress_notify && has_started {
                 true => Item::Notification(encoded.clone(), next - 1),
                 false => Item::Progress(next - 1),
             });

@@ -5,6 +5,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
+use castd_actors::watch_hub::CreatedRevision;
 use castd_client::{Client, Namespace, Watcher};
 use castd_proto::etcdserverpb::{RangeRequest, ResponseHeader, WatchCreateRequest, WatchResponse};
 use castd_proto::mvccpb::Event;
@@ -275,9 +276,10 @@ impl WatchHub {
     }
 
     /// The response about the creation of a watch that gets events from `next` on.
-    pub(super) fn created(&self, next: i64) -> Bytes {
+    pub(super) fn created(&self, next: i64, revision: CreatedRevision) -> Bytes {
         let latest = *self.latest.lock();
-        let header = Some(ResponseHeader { revision: latest.revision.min(next - 1), ..latest });
+        let header =
+            Some(ResponseHeader { revision: revision.of(next, latest.revision), ..latest });
         let created = WatchResponse { header, created: true, ..WatchResponse::default() };
         created.encode_to_vec().into()
     }

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use bytes::{BufMut, Bytes, BytesMut};
 use castd_actors::Error;
+use castd_actors::watch_hub::CreatedRevision;
 use castd_proto::etcdserverpb::watch_request::RequestUnion;
 use castd_proto::etcdserverpb::{
     ResponseHeader, WatchCancelRequest, WatchCreateRequest, WatchRequest, WatchResponse,
@@ -44,12 +45,14 @@ const WATCH_ID_TAG: u8 = 2 << 3;
 pub(in crate::proxy::grpc) fn serve(
     hub: Arc<WatchHub>,
     caller: Caller,
+    created_revision: CreatedRevision,
     requests: Streaming<WatchRequest>,
 ) -> ReceiverStream<Result<Bytes, Status>> {
     let (sender, responses) = mpsc::channel(CHUNKS_MAX);
     let mut session = Session {
         hub,
         caller,
+        created_revision,
         watches: SelectAll::new(),
         groups: HashMap::new(),
         group_of_id: HashMap::new(),
@@ -74,6 +77,7 @@ pub(in crate::proxy::grpc) fn serve(
 struct Session {
     hub: Arc<WatchHub>,
     caller: Caller,
+    created_revision: CreatedRevision,
     watches: SelectAll<BoxStream<'static, (u64, Item)>>,
     groups: HashMap<u64, Group>,
     group_of_id: HashMap<i64, u64>,
@@ -90,6 +94,8 @@ struct Session {
 struct Group {
     key: Key,
     ids: Vec<i64>,
+    /// The start revision that the client has named; 0 for none.
+    start: i64,
     /// The first revision whose events were not sent; 0 if it is behind the shared watch.
     next: Arc<AtomicI64>,
     /// The highest revision of the responses and the progress that its feed has delivered.
@@ -271,7 +277,7 @@ impl Session {
         if next == 0
             && let Some(first) = self.join_group(&key, id, start)
         {
-            return Ok((id, self.hub.created(first)));
+            return Ok((id, self.hub.created(first, self.created_revision)));
         }
         let mut feed = Feed::new(Arc::clone(&self.hub), key.clone(), request, next);
         let (progress, position) = (Arc::clone(&feed.progress), Arc::clone(&feed.position));
@@ -283,11 +289,19 @@ impl Session {
         let number = self.next_group;
         self.next_group += 1;
         let (items, watch) = abortable(items);
-        let group = Group { key, ids: vec![id], next: position, delivered: 0, watch, progress };
+        let group = Group {
+            key,
+            ids: vec![id],
+            start: next,
+            next: position,
+            delivered: 0,
+            watch,
+            progress,
+        };
         self.groups.insert(number, group);
         self.add_id(id, number);
         self.watches.push(items.map(move |item| (number, item)).boxed());
-        Ok((id, self.hub.created(first)))
+        Ok((id, self.hub.created(first, self.created_revision)))
     }
 
     /// Adds a watch that begins now to a group with all events so far. Returns its first revision.
@@ -390,9 +404,12 @@ impl Session {
             earlier.iter().for_each(|earlier| self.send(id, revision, earlier));
             after.push((id, last, later));
         }
-        let header = Some(ResponseHeader { revision, ..*self.hub.latest.lock() });
-        let answer = WatchResponse { header, ..WatchResponse::default() };
-        self.send(-1, revision, &answer.encode_to_vec().into());
+        // As a member does, drop the request while a watch starts in the future.
+        if self.groups.values().all(|group| group.start <= revision + 1) {
+            let header = Some(ResponseHeader { revision, ..*self.hub.latest.lock() });
+            let answer = WatchResponse { header, ..WatchResponse::default() };
+            self.send(-1, revision, &answer.encode_to_vec().into());
+        }
         after.iter().for_each(|(id, revision, response)| self.send(*id, *revision, response));
         if is_repeated {
             self.progress = Some(Progress::default());

@@ -41,6 +41,8 @@ struct Stream {
     to_create: VecDeque<usize>,
     /// When progress was requested, if there was no response since.
     progress_requested_at: Option<Nanos>,
+    /// A watch started in the future at that time, so the member need not answer.
+    may_drop_progress: bool,
     /// Nothing is read before.
     paused_until: Nanos,
 }
@@ -104,7 +106,11 @@ impl Watcher {
     fn create(&mut self, world: &mut World, at: usize) -> StreamRequest {
         self.next_id += 1;
         let id = if world.rng.random_bool(0.5) { self.next_id } else { 0 };
-        StreamRequest::Create(self.watches[at].request(id), Access::unrestricted())
+        StreamRequest::Create(
+            self.watches[at].request(id),
+            Access::unrestricted(),
+            Default::default(),
+        )
     }
 
     fn disconnect(&mut self) {
@@ -154,7 +160,12 @@ impl Watcher {
         let Some(stream) = &mut self.stream else { return };
         if response.watch_id == ALL_WATCHES && !response.created {
             let revision = response.header.as_ref().map_or(0, |header| header.revision);
-            return self.watches.iter_mut().for_each(|watch| watch.on_progress(revision));
+            for watch in &mut self.watches {
+                if !watch.on_progress(revision) {
+                    self.problems.push(format!("progress at {revision} for {}", watch.describe()));
+                }
+            }
+            return;
         }
         let at = match response.created {
             true => stream.to_create.pop_front(),
@@ -187,6 +198,7 @@ impl Watcher {
         let Some(stream) = &mut self.stream else { return };
         self.watches[at].start(member_number(stream.member));
         stream.to_create.push_back(at);
+        stream.may_drop_progress = true;
         world.send_to_stream(stream.member, stream.incarnation, &stream.handle, vec![request]);
     }
 
@@ -215,6 +227,8 @@ impl Watcher {
             return;
         };
         stream.progress_requested_at = Some(now.max(stream.paused_until));
+        let next = world.revision_of(stream.member) + 1;
+        stream.may_drop_progress = self.watches.iter().any(|watch| watch.start_revision() > next);
         if world.is_reachable(stream.member) {
             let requests = vec![StreamRequest::Progress];
             world.send_to_stream(stream.member, stream.incarnation, &stream.handle, requests);
@@ -241,7 +255,8 @@ impl Watcher {
         if world.now < requested_at + PROGRESS_TIMEOUT {
             return false;
         }
-        if world.faults_ended_at.is_some_and(|ended_at| requested_at > ended_at + RECOVERY_TIME) {
+        let has_recovered = |ended_at: Nanos| requested_at > ended_at + RECOVERY_TIME;
+        if world.faults_ended_at.is_some_and(has_recovered) && !stream.may_drop_progress {
             let member = stream.member;
             let text = format!("m{member} does not answer a progress request");
             self.problems.push(text);
@@ -300,6 +315,7 @@ impl Client for Watcher {
             chunks,
             to_create: (0..self.watches.len()).collect(),
             progress_requested_at: None,
+            may_drop_progress: false,
             paused_until: 0,
         });
     }

@@ -154,6 +154,11 @@ impl Watch {
         self.state == State::Live && self.next.is_some_and(|next| next > revision)
     }
 
+    /// The start revision of its request; 0 for none.
+    pub(super) fn start_revision(&self) -> i64 {
+        self.options.first
+    }
+
     /// Its state as text, for error messages.
     pub(super) fn describe(&self) -> String {
         let Self { number, state, next, options, .. } = self;
@@ -170,10 +175,13 @@ impl Watch {
     }
 
     /// Handles a progress response for all watches of the stream.
-    pub(super) fn on_progress(&mut self, revision: i64) {
-        if matches!(self.state, State::Live | State::Canceling) {
-            self.record(Response::Progress { revision }, Some(revision));
+    /// Returns false if Go's client would resume this watch before its start.
+    pub(super) fn on_progress(&mut self, revision: i64) -> bool {
+        if !matches!(self.state, State::Live | State::Canceling) {
+            return true;
         }
+        self.record(Response::Progress { revision }, Some(revision));
+        self.state == State::Canceling || revision + 1 >= self.options.first
     }
 
     /// Handles a response for this watch.

@@ -1,0 +1,67 @@
+//! The disk space that a member needs, and what it says when there is too little.
+
+use std::path::{Path, PathBuf};
+
+use rustix::io::Errno;
+
+use crate::config::Config;
+
+/// Beside the store: segments of the WAL, and the checkpoint that is being written.
+const WORK_BYTES: u64 = 128 << 20;
+
+/// The directories of a member.
+#[derive(Clone, Debug)]
+pub(super) struct DiskSpace {
+    snap_dir: PathBuf,
+    wal_dir: PathBuf,
+}
+
+impl DiskSpace {
+    pub(super) fn new(config: &Config) -> Self {
+        Self { snap_dir: config.snap_dir(), wal_dir: config.wal_dir() }
+    }
+
+    /// Warns if the disk would be full before the store reaches its quota. Block files are rewritten only
+    /// when half of them is unused, so they take up to twice the size of the store.
+    pub(super) fn check_quota(&self, quota_bytes: Option<u64>) {
+        let (Some(quota), Some(free)) = (quota_bytes, free_bytes(&self.snap_dir)) else { return };
+        let needed = quota.saturating_mul(2).saturating_add(WORK_BYTES);
+        let available = free.saturating_add(files_bytes(&self.snap_dir));
+        if available < needed {
+            tracing::warn!(
+                { "available-bytes" = available, "needed-bytes" = needed, "quota-size-bytes" = quota },
+                "the disk may be full before the quota is reached: enlarge it, or lower --quota-backend-bytes"
+            );
+        }
+    }
+
+    /// What to do about a failure with this text, if its cause is a full disk.
+    pub(super) fn advice(&self, failure: &str) -> Option<String> {
+        let has_cause = |errno: Errno| failure.contains(&std::io::Error::from(errno).to_string());
+        if !has_cause(Errno::NOSPC) && !has_cause(Errno::DQUOT) {
+            return None;
+        }
+        // A start saves what it replays from the WAL.
+        let needed_mib = (files_bytes(&self.wal_dir) + WORK_BYTES).div_ceil(1 << 20);
+        let dirs = [&self.snap_dir, &self.wal_dir].map(|dir| (free_bytes(dir).unwrap_or(0), dir));
+        let (free, dir) = dirs.into_iter().min()?;
+        Some(format!(
+            "the disk of {} is full, and no data is lost: it has {} MiB free, and the member starts \
+             again with {needed_mib} MiB",
+            dir.display(),
+            free >> 20
+        ))
+    }
+}
+
+/// `dir` need not exist yet. `None` if the file system reports no size.
+fn free_bytes(dir: &Path) -> Option<u64> {
+    let stats = dir.ancestors().find_map(|dir| rustix::fs::statvfs(dir).ok())?;
+    (stats.f_blocks > 0).then(|| stats.f_bavail.saturating_mul(stats.f_frsize))
+}
+
+/// Size of the files that are directly in `dir`.
+fn files_bytes(dir: &Path) -> u64 {
+    let entries = std::fs::read_dir(dir).into_iter().flatten().flatten();
+    entries.filter_map(|entry| entry.metadata().ok()).map(|metadata| metadata.len()).sum()
+}

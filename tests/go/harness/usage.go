@@ -1,0 +1,51 @@
+package harness
+
+import (
+	"fmt"
+	"os"
+	"strings"
+	"testing"
+	"time"
+
+	"golang.org/x/sys/unix"
+)
+
+// CPU returns the CPU time that the process has used, including that of threads that have ended.
+func (s *Server) CPU(t testing.TB) time.Duration {
+	t.Helper()
+	// The clock that clock_getcpuclockid(3) returns on Linux.
+	clock := int32(^s.Pid()<<3 | 2)
+	var used unix.Timespec
+	Fatal(t, unix.ClockGettime(clock, &used))
+	return time.Duration(used.Nano())
+}
+
+// Memory returns the bytes that the process has in memory, without those of mapped files.
+func (s *Server) Memory(t testing.TB) int64 {
+	t.Helper()
+	return s.processStatus(t, "RssAnon") << 10
+}
+
+// Threads returns the number of the process's threads.
+func (s *Server) Threads(t testing.TB) int64 {
+	t.Helper()
+	return s.processStatus(t, "Threads")
+}
+
+// OpenFiles returns the number of the process's file descriptors.
+func (s *Server) OpenFiles(t testing.TB) int64 {
+	t.Helper()
+	files, err := os.ReadDir(fmt.Sprintf("/proc/%d/fd", s.Pid()))
+	Fatal(t, err)
+	return int64(len(files))
+}
+
+func (s *Server) processStatus(t testing.TB, field string) (number int64) {
+	t.Helper()
+	status, err := os.ReadFile(fmt.Sprintf("/proc/%d/status", s.Pid()))
+	Fatal(t, err)
+	_, rest, _ := strings.Cut(string(status), field+":")
+	_, err = fmt.Sscan(rest, &number)
+	Fatal(t, err)
+	return number
+}

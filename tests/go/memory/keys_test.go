@@ -1,0 +1,50 @@
+package memory
+
+import (
+	"fmt"
+	"strings"
+	"testing"
+	"time"
+
+	"castd.test/conformance/harness"
+	clientv3 "go.etcd.io/etcd/client/v3"
+	"google.golang.org/grpc/codes"
+)
+
+func TestHistoryOfALongKeyMayBeLargerThanTheMemory(t *testing.T) {
+	s := startLimited(t)
+	c, ctx, long := s.Client(t), harness.Context(t, 5*time.Minute), strings.Repeat("k", 1_000_000)
+	const puts = limitBytes/1_000_000 + 50
+	for range puts {
+		_, err := c.Put(ctx, long, "")
+		harness.Fatal(t, err)
+	}
+	s.Kill(t)
+	s.Restart(t)
+	found, err := s.Client(t).Get(ctx, long, clientv3.WithRev(puts/2))
+	harness.Fatal(t, err)
+	harness.Equal(t, "version", found.Kvs[0].Version, puts/2-1)
+}
+
+func TestKeysBeyondTheMemoryAreRefusedUntilOthersAreCompacted(t *testing.T) {
+	s := startLimited(t)
+	c, ctx := s.Client(t), harness.Context(t, 5*time.Minute)
+	var err error
+	for n := 0; err == nil; n++ {
+		_, err = c.Put(ctx, fmt.Sprint("k", n, strings.Repeat("-", 500_000)), "")
+	}
+	harness.WantError(t, err, codes.ResourceExhausted,
+		"castd: the keys and their history fill this member's memory: delete keys and compact, or raise its memory limit")
+	s.Kill(t)
+	s.Restart(t)
+	c = s.Client(t)
+	alarms, err := c.AlarmList(ctx)
+	harness.Fatal(t, err)
+	harness.Equal(t, "alarms", len(alarms.Alarms), 0)
+	deleted, err := c.Delete(ctx, "k", clientv3.WithPrefix())
+	harness.Fatal(t, err)
+	_, err = c.Compact(ctx, deleted.Header.Revision, clientv3.WithCompactPhysical())
+	harness.Fatal(t, err)
+	_, err = c.Put(ctx, "k", "")
+	harness.Fatal(t, err)
+}
