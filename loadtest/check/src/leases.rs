@@ -9,6 +9,11 @@ use super::stored_events::StoredEvents;
 use super::{Problems, Recording};
 use crate::history::{Key, NEVER, Nanos, seconds};
 
+/// The time from the arrival of a keep-alive at the leader until it is in the leader's queue.
+const QUEUE_TIME: Nanos = 10_000_000;
+/// A leader that no majority confirms gives a keep-alive up after this time.
+const KEEP_ALIVE_TIMEOUT: Nanos = 7_000_000_000;
+
 /// A lease and its renewals.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct LeaseRecord {
@@ -68,6 +73,9 @@ fn check_expiry(
             problems.add("a lease lives at least its TTL", text);
         }
     }
+    if let Some(text) = describe_ignored_keep_alive(recording, lease, ended) {
+        problems.add("a keep-alive that reaches the leader in time saves its lease", text);
+    }
     let Some(over) = recording.leases_over else { return };
     let has_key = lease.keys.iter().any(|key| stored.last(*key).is_some());
     let expected = lease.expected_end(recording.faults_ended_at);
@@ -111,6 +119,30 @@ fn check_deletions(lease: &LeaseRecord, stored: &StoredEvents<'_>, problems: &mu
         );
         problems.add("the keys of a lease are deleted together", text);
     }
+}
+
+/// Describes a keep-alive that has reached the leader before the expiry, and has not kept the lease.
+fn describe_ignored_keep_alive(
+    recording: &Recording,
+    lease: &LeaseRecord,
+    ended: Nanos,
+) -> Option<String> {
+    let tolerance = recording.clock_tolerance;
+    let is_in_time = |arrived: &&Nanos| {
+        let mut renewals = lease.renewed.iter().filter(|(_, confirmed)| confirmed < *arrived);
+        renewals.any(|(sent, _)| **arrived + tolerance + QUEUE_TIME < sent + lease.ttl())
+    };
+    let arrivals = recording.keep_alives_at_leader.get(&lease.id)?.iter();
+    let arrived = arrivals.filter(|arrived| **arrived < ended).rfind(is_in_time)?;
+    let promised = arrived + lease.ttl().min(KEEP_ALIVE_TIMEOUT);
+    let is_revoked = lease.revoked.is_some_and(|revoked| revoked <= ended);
+    (!is_revoked && ended.saturating_add(tolerance) < promised).then(|| {
+        let (arrived, ended) = (seconds(*arrived), seconds(ended));
+        format!(
+            "{}: a keep-alive arrived at {arrived:.3} s, but it ended at {ended:.3}",
+            name(lease)
+        )
+    })
 }
 
 /// Describes why a lease that ended at a time has ended too early, if it has.

@@ -80,6 +80,8 @@ pub struct Recording {
     pub watch_history: WatchHistory,
     /// Leases and their renewals.
     pub leases: Vec<LeaseRecord>,
+    /// When keep-alives have reached the leader, answered or not, by lease.
+    pub keep_alives_at_leader: std::collections::BTreeMap<i64, Vec<Nanos>>,
     /// When clients held locks.
     pub lock_holds: Vec<LockHold>,
     /// All stored events in order, as each member returns them at the end. A single list suffices

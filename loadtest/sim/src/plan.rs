@@ -138,6 +138,7 @@ enum FaultKind {
     FailDisk,
     CorruptDisk,
     SlowActor,
+    SlowApply,
     CrashVoter,
     IsolateLeader,
 }
@@ -159,6 +160,7 @@ fn rates_max(profile: Profile) -> &'static [(FaultKind, u32)] {
             (FaultKind::FailDisk, 30),
             (FaultKind::CorruptDisk, 20),
             (FaultKind::SlowActor, 50),
+            (FaultKind::SlowApply, 100),
             (FaultKind::CrashVoter, 100),
             (FaultKind::IsolateLeader, 200),
         ],
@@ -234,9 +236,13 @@ fn draw_fault(
             (Fault::FailDisk { member, after_operations: rng.random_range(0..20) }, None)
         }
         FaultKind::CorruptDisk => (Fault::CorruptDisk { member, downtime: duration }, None),
-        FaultKind::SlowActor => {
-            let actor = ActorKind::ALL[rng.random_range(0..ActorKind::ALL.len())];
-            let factor = rng.random_range(10..10_000);
+        FaultKind::SlowActor | FaultKind::SlowApply => {
+            let (actors, factors) = match kind {
+                FaultKind::SlowApply => (&[ActorKind::Mvcc][..], 5_000..30_000),
+                _ => (&ActorKind::ALL[..], 10..10_000),
+            };
+            let actor = actors[rng.random_range(0..actors.len())];
+            let factor = rng.random_range(factors);
             let end = Fault::SlowActor { member, actor, factor: 1 };
             (Fault::SlowActor { member, actor, factor }, until(end))
         }

@@ -192,6 +192,7 @@ fn finish(settings: &Settings, mut world: World, faults: &[PlannedFault]) -> Out
         leases_over: recovered.then_some(world.now),
         ..Recording::default()
     };
+    recording.keep_alives_at_leader = std::mem::take(&mut world.monitor.keep_alives);
     recording.watch_history.lease_ends = std::mem::take(&mut world.monitor.lease_ends);
     clients.iter_mut().for_each(|client| client.record_into(&mut recording));
     let counts = [

@@ -440,14 +440,18 @@ impl Cluster {
         response.map(|_: MemberPromoteResponse| ())
     }
 
-    async fn call<Q: prost::Message, A: prost::Message + Default>(
+    pub(super) fn root_session(&self, member: usize, call_timeout: Duration) -> Session {
+        Session::new(&self.root_endpoints, member, call_timeout)
+    }
+
+    pub(super) async fn call<Q: prost::Message, A: prost::Message + Default>(
         &self,
         member: usize,
         call_timeout: Duration,
         path: &'static str,
         request: &Q,
     ) -> Result<A, Failure> {
-        Session::new(&self.root_endpoints, member, call_timeout).call(path, request).await
+        self.root_session(member, call_timeout).call(path, request).await
     }
 
     /// An error of a member with the end of its log.

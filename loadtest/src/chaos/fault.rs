@@ -61,6 +61,8 @@ pub(crate) enum FaultKind {
     ReplaceMember,
     /// Two members that run different programs trade them, one member after the other.
     SwapProgram,
+    /// Writes wait seconds to be applied. A lease that is renewed meanwhile must not end.
+    SlowWrites,
     /// All members get earlier copies of their data back. No cluster survives this: the run has
     /// to fail, or it could not detect lost data.
     Sabotage,
@@ -85,7 +87,8 @@ impl FaultKind {
     }
 
     fn is_slow(self) -> bool {
-        matches!(self, RollingRestart | DiskFull | DiskStall | ReplaceMember | SwapProgram)
+        self.needs_disk()
+            || matches!(self, RollingRestart | ReplaceMember | SwapProgram | SlowWrites)
     }
 
     fn group(self) -> &'static str {
@@ -111,7 +114,7 @@ impl FaultKind {
             PauseLong | PauseLeader | DiskStall => (2 * election_ms, 6 * election_ms),
             TermOne | TermLeader => (100, 2000),
             // They end with their last step.
-            MoveLeader | RollingRestart | ReplaceMember | SwapProgram => (0, 1),
+            MoveLeader | RollingRestart | ReplaceMember | SwapProgram | SlowWrites => (0, 1),
         }
     }
 }

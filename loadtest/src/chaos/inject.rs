@@ -13,7 +13,7 @@ use super::cluster::Cluster;
 use super::fault::{FaultKind, PlannedFault};
 use super::network::Link;
 use super::session::{Failure, STEP_TIMEOUT, retry};
-use super::swap;
+use super::{slow_writes, swap};
 use crate::error::LoadError;
 
 /// Large puts while a disk is full. Members reserve up to 64 MiB for their log.
@@ -92,6 +92,7 @@ pub(crate) async fn begin(
             let order = shuffled(cluster.len(), &mut random);
             (swap::trade(cluster, &order).await?, Undo::Nothing)
         }
+        FaultKind::SlowWrites => (slow_writes::run(cluster, target).await?, Undo::Nothing),
         FaultKind::Sabotage => (save_data(cluster).await?, Undo::RestoreData),
         _ => kill(cluster, vec![target]).await?,
     };

@@ -7,7 +7,7 @@
 //! |---|---|
 //! | [`round`] | the steps of a round |
 //! | [`fault`], [`inject`] | the kinds of faults and the plan drawn from a seed; how each begins and ends |
-//! | [`swap`] | changes of a member's program |
+//! | [`swap`], [`slow_writes`] | changes of a member's program; a lease behind a queue of writes |
 //! | [`cluster`], [`member`], [`disk`], [`network`] | the members: processes, file systems, namespaces and the switch between them |
 //! | [`clients`], [`calls`], [`watchers`], [`leases`] | clients that read and write, watch, and hold leases |
 //! | [`session`], [`encoding`], [`history`] | their connections, keys and values, and records; [`castd_check`] judges these |
@@ -31,6 +31,7 @@ mod probe;
 mod report;
 mod round;
 mod session;
+mod slow_writes;
 mod swap;
 mod tuning;
 mod watchers;

@@ -118,3 +118,12 @@ fn lease_keys_deleted_separately_are_reported() {
     assert_eq!(end(true, true), [whole]);
     assert_eq!(end(false, false), [whole]);
 }
+
+#[test]
+fn lease_that_ends_despite_a_keep_alive_at_the_leader_is_reported() {
+    for (arrived, end, is_broken) in [(12, 16, true), (12, 17, false), (15, 16, false)] {
+        let mut recording = ended_at(end * SECOND);
+        recording.keep_alives_at_leader = [(7, vec![arrived * SECOND])].into();
+        assert_eq!(broken_promises(&recording).len(), usize::from(is_broken), "{arrived} {end}");
+    }
+}

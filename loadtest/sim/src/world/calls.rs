@@ -51,6 +51,11 @@ impl World {
         self.process(member).map_or(0, |process| process.incarnation)
     }
 
+    /// The revision of a member's store; 0 if it is down.
+    pub(crate) fn revision_of(&self, member: u64) -> i64 {
+        self.process(member).map_or(0, |process| process.actors.view().revision())
+    }
+
     fn client_latency(&mut self) -> Nanos {
         self.rng.random_range(50 * US..MS)
     }
@@ -65,6 +70,9 @@ impl World {
         };
         let Some(pending) = self.calls.pending.get_mut(&call) else { return };
         pending.incarnation = Some(incarnation);
+        if let Request::KeepAlive(lease) = request {
+            self.record_keep_alive(id, lease);
+        }
         if let Some(process) = self.process_mut(id, incarnation) {
             let actors = process.actors.clone();
             let task = async move { TaskOutput::Response(call, serve(actors, request).await) };

@@ -9,7 +9,7 @@ use super::World;
 use super::events::Event;
 use super::processes::Termination;
 use crate::fault::Fault;
-use crate::member::Member;
+use crate::member::{ActorKind, Member};
 use crate::panics;
 use crate::time::Nanos;
 
@@ -66,6 +66,9 @@ impl World {
             }
             Fault::CorruptDisk { member, downtime } => self.corrupt_disk(member, downtime),
             Fault::SlowActor { member, actor, factor } => {
+                if matches!(actor, ActorKind::Tasks | ActorKind::LeaseManager) {
+                    self.monitor.delays_keep_alives.insert(member);
+                }
                 self.change(member, "actor slow", |member| member.slow_actor = (actor, factor));
             }
             Fault::CrashVoter { downtime } => self.start_voter_crash(downtime),

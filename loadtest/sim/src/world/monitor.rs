@@ -28,6 +28,10 @@ pub(crate) struct Monitor {
     current: BTreeMap<u32, Kv>,
     /// When the deletion of a key with a lease was first applied.
     pub(crate) lease_ends: BTreeMap<u32, Nanos>,
+    /// When keep-alives have reached the leader of the newest term, by lease.
+    pub(crate) keep_alives: BTreeMap<i64, Vec<Nanos>>,
+    /// Members at which keep-alives may have waited before they reached LeaseManager.
+    pub(super) delays_keep_alives: BTreeSet<u64>,
     /// The leader of each term.
     leaders: BTreeMap<u64, u64>,
     /// Processes that have refused appends, by member and incarnation.
@@ -162,6 +166,15 @@ impl World {
         };
         if self.monitor.fingerprints.last() != Some(&fingerprint) {
             self.monitor.fingerprints.push(fingerprint);
+        }
+    }
+
+    /// Notes a keep-alive that has arrived at a member, if that member has to save the lease.
+    pub(super) fn record_keep_alive(&mut self, id: u64, lease: i64) {
+        let Some(status) = self.process(id).map(|it| it.actors.raft_status()) else { return };
+        let is_newest = self.monitor.leaders.last_key_value() == Some((&status.term, &id));
+        if status.is_leader && is_newest && !self.monitor.delays_keep_alives.contains(&id) {
+            self.monitor.keep_alives.entry(lease).or_default().push(self.now);
         }
     }
 
