@@ -96,11 +96,17 @@ struct KeyPermissions {
 type LazyPermissions = Arc<OnceLock<Arc<KeyPermissions>>>;
 
 /// Users, roles and permissions.
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub struct AuthState {
     config: Config,
     /// Follows from `config`: the permissions of all roles of each user.
     permissions: BTreeMap<String, LazyPermissions>,
+}
+
+impl fmt::Debug for AuthState {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("AuthState").field("config", &self.config).finish_non_exhaustive()
+    }
 }
 
 impl PartialEq for AuthState {
