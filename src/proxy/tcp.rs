@@ -129,12 +129,10 @@ impl Gateway {
     /// Forwards a connection until both sides have ended it. Closes it if no member is reached.
     async fn forward(self: &Arc<Self>, mut client: TcpStream) {
         while let Some(member) = self.pick() {
-            let connecting = TcpStream::connect(&member.address);
+            let connecting = castd_tls::connect_tcp(&member.address);
             let connected = tokio::time::timeout(CONNECT_TIMEOUT, connecting).await;
             match connected.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())) {
                 Ok(mut server) => {
-                    // Fails on a closed connection, which the copy notices as well.
-                    let _ = server.set_nodelay(true);
                     // Errors of a connection concern its client only.
                     let _ = tokio::io::copy_bidirectional(&mut client, &mut server).await;
                     return;

@@ -9,6 +9,8 @@ use std::sync::Arc;
 
 use castd_actors::shared::lower_priority;
 use castd_tls::{Acceptor, Certificate};
+use futures::stream::FuturesUnordered;
+use futures::{FutureExt, StreamExt};
 use hickory_resolver::TokioResolver;
 use tokio::runtime::{Builder, Handle};
 
@@ -103,21 +105,37 @@ async fn check_address(certificate: &Certificate, remote: IpAddr) -> io::Result<
     if resolves_to(dns_names, remote).await {
         return Ok(());
     }
-    Err(io::Error::other(format!(
-        "tls: {:?} does not match any of DNSNames {dns_names:?}",
-        remote.to_string()
-    )))
+    let remote = remote.to_string();
+    let listed: Vec<String> = addresses.iter().map(IpAddr::to_string).collect();
+    Err(io::Error::other(match (&dns_names[..], &addresses[..]) {
+        ([], _) => format!("x509: certificate is valid for {}, not {remote}", listed.join(", ")),
+        (_, []) => format!("tls: {remote:?} does not match any of DNSNames {dns_names:?}"),
+        _ => format!(
+            "tls: {remote:?} does not match any of DNSNames {dns_names:?} or IP addresses {listed:?}"
+        ),
+    }))
 }
 
-/// Whether one of the names belongs to the address: by its reverse record, or by their own.
+/// Whether one of the names belongs to the address: by its reverse record, or by their own. All
+/// lookups run at the same time, because each may take seconds.
 async fn resolves_to(names: &[String], address: IpAddr) -> bool {
-    let address = address.to_canonical();
-    for name in names.iter().filter(|name| !name.starts_with("*.")) {
-        let found = tokio::net::lookup_host((name.as_str(), 0)).await;
-        if found.is_ok_and(|mut found| found.any(|found| found.ip().to_canonical() == address)) {
-            return true;
-        }
+    if names.is_empty() {
+        return false;
     }
+    let address = address.to_canonical();
+    let hosts = names.iter().filter(|name| !name.starts_with("*."));
+    let lookups: FuturesUnordered<_> =
+        hosts.map(|name| has_address(name, address).boxed()).collect();
+    lookups.push(has_reverse_record(names, address).boxed());
+    lookups.any(std::future::ready).await
+}
+
+async fn has_address(name: &str, address: IpAddr) -> bool {
+    let found = castd_tls::look_up(&format!("{name}:0")).await;
+    found.is_ok_and(|found| found.iter().any(|found| found.ip().to_canonical() == address))
+}
+
+async fn has_reverse_record(names: &[String], address: IpAddr) -> bool {
     let Ok(resolver) = TokioResolver::builder_tokio().and_then(|it| it.build()) else {
         return false;
     };
@@ -130,4 +148,20 @@ async fn resolves_to(names: &[String], address: IpAddr) -> bool {
             None => host == name,
         })
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn refusal_names_the_addresses_of_a_certificate_without_names() {
+        let addresses = vec![[10, 0, 0, 1].into(), [10, 0, 0, 2].into()];
+        let certificate = Certificate { addresses, ..Certificate::default() };
+        let error = check_address(&certificate, [10, 0, 0, 3].into()).await.unwrap_err();
+        assert_eq!(
+            error.to_string(),
+            "x509: certificate is valid for 10.0.0.1, 10.0.0.2, not 10.0.0.3"
+        );
+    }
 }

@@ -14,6 +14,7 @@ use tokio_util::either::Either;
 
 use crate::TlsOptions;
 use crate::files::{self, Reloading};
+use crate::tcp::connect_tcp;
 use crate::verify::ServerVerifier;
 
 /// A TCP connection with or without TLS.
@@ -24,8 +25,7 @@ pub type Socket = Either<TcpStream, TlsStream<TcpStream>>;
 /// # Errors
 /// When the connection or the handshake fails, or the server's certificate is not accepted.
 pub async fn connect(address: &str, protocol: &str, tls: Option<&Connector>) -> io::Result<Socket> {
-    let socket = TcpStream::connect(address).await?;
-    socket.set_nodelay(true)?;
+    let socket = connect_tcp(address).await?;
     let Some(tls) = tls else { return Ok(Either::Left(socket)) };
     let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
     tls.handshake(host, protocol, socket).await.map(Either::Right)

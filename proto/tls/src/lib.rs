@@ -1,16 +1,18 @@
 //! TLS by etcd's rules, for servers and clients.
 //!
 //! Owns: certificates, keys, trusted CAs and revocation lists. They are read from files, and a
-//! file that has changed applies to the next handshake. Never: opens a connection, or decides who
-//! may connect beyond what [`TlsOptions`] say.
+//! file that has changed applies to the next handshake. Also opens the TCP connections of all clients, so
+//! that they treat names alike. Never: decides who may connect beyond what [`TlsOptions`] say.
 
 mod certificate;
 mod client;
 mod files;
+mod lookup;
 pub mod pem;
 mod self_signed;
 mod server;
 mod suites;
+mod tcp;
 mod verify;
 mod x509;
 
@@ -18,9 +20,11 @@ use std::path::PathBuf;
 
 pub use certificate::Certificate;
 pub use client::{Connector, Socket, connect};
+pub use lookup::look_up;
 pub use self_signed::create_self_signed;
 pub use server::Acceptor;
 pub use suites::{CipherSuites, Version};
+pub use tcp::{connect_tcp, connect_to_any};
 pub use tokio_rustls::server::TlsStream as ServerStream;
 
 /// A certificate file and the file with its key, both in PEM.

@@ -1,0 +1,107 @@
+//! Lookups of host names that survive the timeouts of their callers.
+//!
+//! With one silent name server a lookup takes 5 seconds, which is longer than most callers wait. So a
+//! lookup goes on when its caller gives up, and the next caller joins it. Its addresses are then kept
+//! for as long as the lookup took, which makes no difference with a name server that works.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::net::{SocketAddr, ToSocketAddrs};
+use std::time::Instant;
+
+use parking_lot::Mutex;
+use tokio::sync::watch;
+
+/// The result of a lookup, once it has ended.
+type Lookup = watch::Receiver<Option<Answer>>;
+
+#[derive(Debug)]
+struct Answer {
+    addresses: io::Result<Vec<SocketAddr>>,
+    valid_until: Instant,
+}
+
+/// Running and valid lookups, by `host:port`.
+struct Lookups(Mutex<BTreeMap<String, Lookup>>);
+
+static LOOKUPS: Lookups = Lookups(Mutex::new(BTreeMap::new()));
+
+/// The addresses of `host:port`, in the order that the system prefers.
+///
+/// # Errors
+/// When the name is invalid or unknown, or no name server answers.
+pub async fn look_up(address: &str) -> io::Result<Vec<SocketAddr>> {
+    match address.parse() {
+        Ok(literal) => Ok(vec![literal]),
+        Err(_) => LOOKUPS.get(address, |name| Ok(name.to_socket_addrs()?.collect())).await,
+    }
+}
+
+impl Lookups {
+    async fn get(
+        &self,
+        address: &str,
+        resolve: impl FnOnce(&str) -> io::Result<Vec<SocketAddr>> + Send + 'static,
+    ) -> io::Result<Vec<SocketAddr>> {
+        let mut lookup = self.join_or_start(address, resolve)?;
+        let answer = lookup.wait_for(Option::is_some).await.map_err(io::Error::other)?;
+        match &answer.as_ref().expect("the lookup has ended").addresses {
+            Ok(addresses) => Ok(addresses.clone()),
+            Err(error) => Err(io::Error::new(error.kind(), error.to_string())),
+        }
+    }
+
+    fn join_or_start(
+        &self,
+        address: &str,
+        resolve: impl FnOnce(&str) -> io::Result<Vec<SocketAddr>> + Send + 'static,
+    ) -> io::Result<Lookup> {
+        let started = Instant::now();
+        let is_valid = |answer: &Answer| answer.addresses.is_ok() && started < answer.valid_until;
+        let mut lookups = self.0.lock();
+        lookups.retain(|_, lookup| lookup.borrow().as_ref().is_none_or(is_valid));
+        if let Some(lookup) = lookups.get(address) {
+            return Ok(lookup.clone());
+        }
+        let (answer, lookup) = watch::channel(None);
+        let name = address.to_owned();
+        // Not a blocking thread of tokio, which would delay the end of the process.
+        std::thread::Builder::new().name("lookup".to_owned()).spawn(move || {
+            let addresses = resolve(&name);
+            let valid_until = Instant::now() + started.elapsed();
+            answer.send_replace(Some(Answer { addresses, valid_until }));
+        })?;
+        lookups.insert(address.to_owned(), lookup.clone());
+        Ok(lookup)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::FutureExt;
+
+    use super::*;
+
+    const ADDRESS: SocketAddr =
+        SocketAddr::new(std::net::IpAddr::V4(std::net::Ipv4Addr::LOCALHOST), 1);
+
+    #[tokio::test]
+    async fn lookup_goes_on_when_its_caller_gives_up() {
+        let lookups = Lookups(Mutex::default());
+        let (answer, answered) = tokio::sync::oneshot::channel();
+        let slow = move |_: &str| Ok(answered.blocking_recv().unwrap());
+        assert!(lookups.get("a:1", slow).now_or_never().is_none());
+        let mut second = Box::pin(lookups.get("a:1", |_| panic!("a second lookup")));
+        assert!((&mut second).now_or_never().is_none());
+        answer.send(vec![ADDRESS]).unwrap();
+        assert_eq!(second.await.unwrap(), [ADDRESS]);
+    }
+
+    #[tokio::test]
+    async fn failed_lookup_is_repeated_at_once() {
+        let lookups = Lookups(Mutex::default());
+        let failed = lookups.get("a:1", |_| Err(io::Error::other("unknown"))).await;
+        assert_eq!(failed.unwrap_err().to_string(), "unknown");
+        assert_eq!(lookups.get("a:1", |_| Ok(vec![ADDRESS])).await.unwrap(), [ADDRESS]);
+    }
+}
