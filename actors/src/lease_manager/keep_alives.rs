@@ -24,8 +24,8 @@ use crate::shared::{Error, InjectedFault, is_injected};
 pub struct KeepAliveSettings {
     /// How long a keep-alive may wait.
     pub timeout_ms: u64,
-    /// How long a confirmed leadership is trusted. Well below the election timeout, before
-    /// which no other member can become leader.
+    /// How long a confirmed leadership is trusted. Another member may lead a moment after the
+    /// confirmation, so this must be well below the time that a new leader adds to each lease.
     pub confirmation_valid_ms: u64,
     /// The pause after a failed request to the leader.
     pub retry_pause_ms: u64,

@@ -12,7 +12,8 @@
 //! Guarantee: after an answered keep-alive, the lease lives for its whole TTL, also under
 //! another leader.
 //! - A new leader gives each lease its TTL, or what its last lease checkpoint says, and an election timeout: the previous leader
-//!   may have renewed the lease for that long after it was cut off.
+//!   renews leases for half that time after a majority has last confirmed it. So it does not matter how early
+//!   the new leader is elected.
 //! - With the gate `LeaseCheckpoint`, the leader writes the remaining time of leases with more than five
 //!   minutes left to the log, as checkpoints from which a new leader starts. A checkpoint must be cleared
 //!   before its lease is renewed.

@@ -27,7 +27,7 @@ pub struct RaftEdges {
     pub apply: Mailbox<ApplyMessage>,
     /// Receives messages to peers.
     pub peers: Mailbox<PeerMessage>,
-    /// The members that are connected; read with every tick and request.
+    /// The members that are connected; read with every tick and message.
     pub reachable: Published<PeerStatus>,
     /// The status that RaftNode publishes.
     pub status: Published<RaftStatus>,
@@ -151,6 +151,7 @@ impl RaftNode {
     }
 
     fn handle_inbound(&mut self, batch: Vec<RaftInbound>) {
+        self.update_connected();
         self.step(|core, effects| core.inbound(batch, effects));
     }
 

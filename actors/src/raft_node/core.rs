@@ -13,7 +13,7 @@ use super::effects::{AcceptedSnapshot, Effects};
 use super::elections::{Elections, best_successor, is_only_voter, step_down, step_down_if_removed};
 use super::flow_control::{
     APPEND_WINDOW, COMMIT_WINDOW, COMMITTED_BYTES_MAX, FlowControl, INFLIGHT_MAX,
-    MESSAGE_BYTES_MAX, UNCOMMITTED_BYTES_MAX, compact_log,
+    MESSAGE_BYTES_MAX, UNCOMMITTED_BYTES_MAX, compact_log, step_append_response,
 };
 use super::log_store::LogStore;
 use super::logger::logger;
@@ -185,6 +185,12 @@ impl<S> RaftCore<S> {
                     self.step_snapshot(message, (state, hold), effects);
                 }
                 RaftInbound::Unreachable(id) => self.node.report_unreachable(id),
+                RaftInbound::Gone(id) => {
+                    let failover = &mut self.elections.failover;
+                    if failover.forget(&mut self.node, id, &self.connected_since, self.now) {
+                        self.proposals.record_leader_gone(self.node.raft.term);
+                    }
+                }
                 RaftInbound::SnapshotSent { to, arrived } => {
                     self.snapshots.finish_send(&mut self.node, to, arrived, self.now);
                 }
@@ -224,6 +230,10 @@ impl<S> RaftCore<S> {
             MessageType::MsgHeartbeatResponse => {
                 self.flow_control.step_heartbeat_response(&mut self.node, message);
             }
+            MessageType::MsgRequestPreVote => {
+                self.elections.failover.step_pre_vote(&mut self.node, message, self.now);
+            }
+            MessageType::MsgAppendResponse => step_append_response(&mut self.node, message),
             MessageType::MsgAppend if !self.accepts_append(&message) => {}
             // Ignore step errors: raft retransmits.
             _ => drop(self.node.step(message)),
@@ -304,6 +314,8 @@ impl<S> RaftCore<S> {
     pub fn process(&mut self, effects: &mut Effects<S>) {
         let can_campaign = self.can_campaign();
         self.elections.campaign_if_only_voter(&mut self.node, can_campaign);
+        self.elections.failover.campaign_if_due(&mut self.node, can_campaign, self.now);
+        self.elections.redirect_transfer(&mut self.node, &self.connected_since);
         loop {
             self.proposals.propose(&mut self.node, &self.connected_since);
             self.reads.send_request(&mut self.node, self.snapshots.is_busy(), self.now);
@@ -320,6 +332,7 @@ impl<S> RaftCore<S> {
             self.reads.confirm(&state.request_ctx, state.index);
         }
         self.send_committed(effects);
+        self.proposals.fail_sent_to_gone_leader(&self.node.raft);
         let waits = !is_injected(InjectedFault::ReadNotAwaited);
         self.reads.answer(if waits { self.applied } else { u64::MAX });
         self.update_status(effects);

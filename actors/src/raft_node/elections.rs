@@ -9,6 +9,7 @@ use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use tokio::sync::oneshot;
 
+use super::failover::Failover;
 use super::log_store::LogStore;
 use super::settings::RaftSettings;
 use crate::shared::Error;
@@ -37,6 +38,7 @@ pub(super) struct Elections {
     /// A `MsgTimeoutNow` that raft could not follow yet, with the tick of its arrival.
     timeout_now: Option<(Message, u64)>,
     transfers: Vec<Transfer>,
+    pub(super) failover: Failover,
 }
 
 impl Elections {
@@ -49,6 +51,7 @@ impl Elections {
             must_campaign: false,
             timeout_now: None,
             transfers: Vec::new(),
+            failover: Failover::default(),
         }
     }
 
@@ -67,7 +70,10 @@ impl Elections {
         node.raft.set_randomized_election_timeout(timeout);
         node.tick();
         let is_timeout = node.raft.promotable() && node.raft.election_elapsed == 0;
-        self.timeouts += u64::from(is_timeout);
+        if is_timeout {
+            self.timeouts += 1;
+            self.failover.give_up();
+        }
     }
 
     /// The election timeout in ticks, from one to two of the configured ones. It replaces raft's
@@ -77,8 +83,9 @@ impl Elections {
     /// the vote. After an election without a winner the timeout is random.
     fn election_timeout(&self, raft: &Raft<LogStore>) -> usize {
         let ticks = raft.election_timeout();
-        if raft.leader_id != raft::INVALID_ID || self.timeouts == 0 {
-            return ticks + turn(raft);
+        let leader = self.failover.forgotten_leader(raft).unwrap_or(raft.leader_id);
+        if leader != raft::INVALID_ID || self.timeouts == 0 {
+            return ticks + turn(raft, leader);
         }
         let seed = [self.seed, raft.id, raft.term]
             .into_iter()
@@ -178,6 +185,22 @@ impl Elections {
         self.transfers.push(Transfer { to, deadline, reply });
     }
 
+    /// Chooses another successor if any will do, and the connection to the chosen one is lost.
+    pub(super) fn redirect_transfer(
+        &self,
+        node: &mut RawNode<LogStore>,
+        connected_since: &BTreeMap<u64, u64>,
+    ) {
+        let is_lost =
+            node.raft.lead_transferee.is_some_and(|to| !connected_since.contains_key(&to));
+        if is_lost && self.transfers.iter().any(|transfer| transfer.to == raft::INVALID_ID) {
+            match best_successor(&node.raft, connected_since) {
+                Some(successor) => node.transfer_leader(successor),
+                None => node.raft.abort_leader_transfer(),
+            }
+        }
+    }
+
     /// Answers the transfers that have an outcome.
     pub(super) fn answer_transfers(&mut self, raft: &Raft<LogStore>, now: u64) {
         let leader = raft.leader_id;
@@ -241,7 +264,7 @@ fn transfer_target(
     voters(raft).contains(&to).then_some(Some(to)).ok_or(Error::BadLeaderTransferee)
 }
 
-/// The most up-to-date of the other voters that are reachable.
+/// The most up-to-date of the other voters that are connected.
 pub(super) fn best_successor(
     raft: &Raft<LogStore>,
     connected_since: &BTreeMap<u64, u64>,
@@ -249,13 +272,14 @@ pub(super) fn best_successor(
     successors(raft, connected_since).first().copied()
 }
 
-/// The other voters that are reachable, the most up-to-date first.
+/// The other voters that are connected, the most up-to-date first.
 pub(super) fn successors(raft: &Raft<LogStore>, connected_since: &BTreeMap<u64, u64>) -> Vec<u64> {
     let others = voters(raft).into_iter().filter(|id| *id != raft.id);
     let reachable = others.filter_map(|id| {
         let progress = raft.prs().get(id)?;
-        let is_reachable = progress.recent_active || connected_since.contains_key(&id);
-        is_reachable.then_some((Reverse((progress.recent_active, progress.matched)), id))
+        connected_since
+            .contains_key(&id)
+            .then_some((Reverse((progress.recent_active, progress.matched)), id))
     });
     BTreeSet::from_iter(reachable).into_iter().map(|(_, id)| id).collect()
 }
@@ -291,17 +315,21 @@ pub(super) fn is_only_voter(raft: &Raft<LogStore>) -> bool {
 /// Ticks that this member lets pass for others to campaign first; the order changes with the
 /// term. It is at least one: peers that heard from the leader a little later still ignore vote
 /// requests.
-fn turn(raft: &Raft<LogStore>) -> usize {
-    let mut others = voters(raft);
-    others.retain(|id| *id != raft.leader_id);
-    others.sort_unstable();
-    let rank = others.iter().position(|id| *id == raft.id).unwrap_or(0) as u64;
-    let count = others.len().max(1);
-    let turn = ((rank + raft.term) % count as u64) as usize;
+fn turn(raft: &Raft<LogStore>, leader: u64) -> usize {
+    let count = voters(raft).into_iter().filter(|id| *id != leader).count().max(1);
     let last = raft.election_timeout() - 1;
-    (1 + turn * (last / count).max(1)).min(last)
+    (1 + rank(raft, raft.id, leader) * (last / count).max(1)).min(last)
 }
 
-fn voters(raft: &Raft<LogStore>) -> Vec<u64> {
+/// The place of a voter in the order in which the followers of `leader` campaign.
+pub(super) fn rank(raft: &Raft<LogStore>, id: u64, leader: u64) -> usize {
+    let mut others = voters(raft);
+    others.retain(|id| *id != leader);
+    others.sort_unstable();
+    let position = others.iter().position(|other| *other == id).unwrap_or(0) as u64;
+    ((position + raft.term) % others.len().max(1) as u64) as usize
+}
+
+pub(super) fn voters(raft: &Raft<LogStore>) -> Vec<u64> {
     raft.prs().conf().to_conf_state().voters
 }

@@ -3,8 +3,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use raft::eraftpb::Message;
-use raft::{ProgressState, Raft, RawNode, StateRole};
+use prost::Message as _;
+use raft::eraftpb::{Message, MessageType};
+use raft::{Progress, ProgressState, Raft, RawNode, StateRole};
 
 use super::log_store::LogStore;
 use super::settings::RaftSettings;
@@ -20,6 +21,8 @@ pub(super) const MESSAGE_BYTES_MAX: u64 = 1 << 20;
 /// Messages with entries that a follower has not acknowledged. Its first heartbeat response
 /// in a tick lets one more go, since acknowledgements may have been lost.
 pub(super) const INFLIGHT_MAX: usize = 128;
+/// A larger probe is repeated without its entries, as it may still be on its way through a narrow link.
+const REPEATED_PROBE_BYTES_MAX: usize = 16 << 10;
 /// Bytes of entries that a leader has proposed and not committed; further proposals wait.
 /// Credits bound the proposals of this member's clients, but not those of other members.
 pub(super) const UNCOMMITTED_BYTES_MAX: u64 = 512 << 20;
@@ -91,8 +94,17 @@ impl FlowControl {
             && raft.prs().get(from).is_some();
         let is_repeated = is_counted && !self.responded.insert(from);
         let progress = if is_repeated { pause_replication(&mut node.raft, from) } else { None };
+        let is_probing = |it: &Progress| it.state == ProgressState::Probe && it.paused;
+        let has_probe = node.raft.prs().get(from).is_some_and(is_probing);
+        let earlier = node.raft.msgs.len();
         // Ignore step errors: raft retransmits.
         let _ = node.step(response);
+        for message in node.raft.msgs.iter_mut().skip(earlier).filter(|_| has_probe) {
+            let is_append = message.msg_type() == MessageType::MsgAppend;
+            if is_append && message.encoded_len() > REPEATED_PROBE_BYTES_MAX {
+                message.entries.clear();
+            }
+        }
         if let Some((state, paused)) = progress
             && let Some(progress) = node.raft.mut_prs().get_mut(from)
             && progress.state == ProgressState::Snapshot
@@ -101,6 +113,21 @@ impl FlowControl {
             progress.paused = paused;
         }
     }
+}
+
+/// Passes a response to raft. If an empty probe was accepted and the probe before it was not, that one is lost,
+/// and the next probe has entries again.
+pub(super) fn step_append_response(node: &mut RawNode<LogStore>, response: Message) {
+    let is_current = node.raft.state == StateRole::Leader && node.raft.term == response.term;
+    if let Some(progress) = node.raft.mut_prs().get_mut(response.from)
+        && is_current
+        && progress.state == ProgressState::Probe
+        && (response.reject, response.index) == (false, progress.matched)
+    {
+        progress.resume();
+    }
+    // Ignore step errors: raft retransmits.
+    let _ = node.step(response);
 }
 
 /// Bytes of entries that wait for this member's disk or state machine. Entries that are durable

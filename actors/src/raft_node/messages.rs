@@ -56,6 +56,9 @@ pub enum RaftInbound<S = ReceivedSnapshot> {
     },
     /// Messages to this member are being lost.
     Unreachable(u64),
+    /// All connections to and from this member are closed, and it refuses new ones. Its process has
+    /// probably ended, but a firewall or a proxy looks the same.
+    Gone(u64),
     /// The outcome of sending a snapshot.
     SnapshotSent {
         /// The receiver's id.

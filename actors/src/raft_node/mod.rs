@@ -8,7 +8,7 @@
 //! until there is room again.
 //!
 //! [`RaftCore`] connects raft-rs with smaller state machines, each in a file of its own:
-//! `elections`, `disk_watchdog`, `quarantine`, `proposals`, `read_index`, `snapshots`,
+//! `elections`, `failover`, `disk_watchdog`, `quarantine`, `proposals`, `read_index`, `snapshots`,
 //! `membership` and `flow_control`.
 
 mod actor;
@@ -17,6 +17,7 @@ mod core;
 mod disk_watchdog;
 mod effects;
 mod elections;
+mod failover;
 mod flow_control;
 mod log_store;
 mod logger;

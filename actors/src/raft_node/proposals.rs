@@ -79,6 +79,8 @@ pub(super) struct Proposals {
     overwritten: BTreeMap<u64, Vec<u64>>,
     /// Tick of the last election after which lost proposals were failed.
     checked_election: u64,
+    /// The term of a leader that is gone, until the proposals that were sent to it are failed.
+    gone_term: Option<u64>,
 }
 
 impl Proposals {
@@ -91,6 +93,7 @@ impl Proposals {
             forwarded_bytes: 0,
             overwritten: BTreeMap::new(),
             checked_election: 0,
+            gone_term: None,
         }
     }
 
@@ -223,8 +226,25 @@ impl Proposals {
             return;
         }
         self.checked_election = elected_at;
+        self.fail_forwarded_before(raft.term);
+    }
+
+    pub(super) fn record_leader_gone(&mut self, term: u64) {
+        self.gone_term = Some(term);
+    }
+
+    /// As [`Self::fail_lost`], but without the wait: a leader that is gone passes nothing on. They are not
+    /// proposed again, because that leader may only be cut off, and their outcome is unknown.
+    pub(super) fn fail_sent_to_gone_leader(&mut self, raft: &Raft<LogStore>) {
+        let is_settled = || raft.leader_id != raft::INVALID_ID && raft.commit_to_current_term();
+        if let Some(term) = self.gone_term.take_if(|_| is_settled()).filter(|it| *it < raft.term) {
+            self.fail_forwarded_before(term + 1);
+        }
+    }
+
+    fn fail_forwarded_before(&mut self, end_term: u64) {
         let is_lost =
-            |pending: &Pending| matches!(pending.stage, Stage::Forwarded(term) if term < raft.term);
+            |pending: &Pending| matches!(pending.stage, Stage::Forwarded(term) if term < end_term);
         for lost in self.remove_pending(is_lost) {
             lost.reply.send(Err(Error::TimeoutLeaderFailed));
         }

@@ -131,3 +131,21 @@ fn heartbeat_responses_of_unknown_members_are_not_recorded() {
     let responded = &sim.members[&leader].core.as_ref().unwrap().flow_control.responded;
     assert!(responded.len() <= 2, "{responded:?}");
 }
+
+#[test]
+fn large_probe_is_repeated_only_when_it_is_known_to_be_lost() {
+    let mut sim = Sim::new(65, &[1, 2, 3]);
+    let leader = sim.wait_for_leader();
+    let far = sim.other_than(&[leader]);
+    sim.write_padded(leader, 8 * VALUE_BYTES);
+    let mut sent = 0;
+    for _ in 0..20 {
+        sim.run_tick_dropping(|message| {
+            sent += usize::from(has_entries_for(message, far));
+            message.to == far && message.msg_type() == MessageType::MsgAppend
+        });
+    }
+    assert!(sent <= 2, "the entry was sent {sent} times");
+    sim.run_ticks(2);
+    sim.check_acknowledged_writes(&[1, 2, 3]);
+}

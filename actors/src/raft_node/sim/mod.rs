@@ -3,6 +3,7 @@
 //! that there is one leader per term, and that reads see all earlier acknowledged writes.
 
 mod clients;
+mod failover;
 mod faults;
 mod flow_control;
 mod scenarios;

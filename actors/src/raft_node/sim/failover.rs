@@ -1,0 +1,142 @@
+//! Clusters whose members are told that their leader is gone, truly or falsely.
+
+use raft::eraftpb::MessageType;
+use rand::Rng;
+use rand::seq::SliceRandom;
+
+use super::{ELECTION_TICKS, RaftInbound, Sim};
+use crate::shared::Error;
+
+impl Sim {
+    fn report_gone(&mut self, id: u64, peer: u64) {
+        let connected = self.running().into_iter().filter(|other| ![id, peer].contains(other));
+        self.step(id, |core, effects| {
+            core.set_connected(connected);
+            core.inbound(vec![RaftInbound::Gone(peer)], effects);
+        });
+    }
+
+    fn kill_and_report(&mut self, leader: u64) {
+        self.crash(leader, 0);
+        self.running().into_iter().for_each(|id| self.report_gone(id, leader));
+    }
+}
+
+/// A cluster whose members know their connections, and its leader.
+fn settled(seed: u64, size: u64) -> (Sim, u64) {
+    let mut sim = Sim::new(seed, &Vec::from_iter(1..=size));
+    let leader = sim.wait_for_leader();
+    sim.run_tick();
+    (sim, leader)
+}
+
+#[test]
+fn gone_leader_is_replaced_without_a_tick_whatever_the_logs_and_the_order_of_signals() {
+    for seed in 0..200 {
+        let (mut sim, leader) = settled(seed, 3 + seed % 2 * 2);
+        let term = sim.status(leader).term;
+        let mut followers = sim.running();
+        followers.retain(|id| *id != leader);
+        for _ in 0..2 {
+            followers.shuffle(&mut sim.rng);
+            let behind = &followers[sim.rng.random_range(0..=followers.len())..];
+            sim.write(leader);
+            sim.run_until_idle_dropping(|message| behind.contains(&message.to));
+        }
+        sim.crash(leader, 0);
+        followers.shuffle(&mut sim.rng);
+        for id in followers {
+            sim.report_gone(id, leader);
+            if sim.rng.random_bool(0.5) {
+                sim.run_until_idle();
+            }
+        }
+        sim.run_until_idle();
+        let next = sim.leader().unwrap_or_else(|| panic!("seed {seed}: no leader"));
+        assert_eq!(sim.status(next).term, term + 1, "seed {seed}");
+    }
+}
+
+#[test]
+fn next_follower_campaigns_when_the_first_has_no_signal() {
+    for seed in 0..8 {
+        let (mut sim, leader) = settled(seed, 5);
+        sim.crash(leader, 0);
+        let mut told = sim.running();
+        told.remove(seed as usize % 4);
+        told.into_iter().for_each(|id| sim.report_gone(id, leader));
+        sim.run_ticks(2);
+        assert!(sim.leader().is_some(), "seed {seed}");
+    }
+}
+
+#[test]
+fn false_signals_of_a_minority_depose_no_leader() {
+    for (seed, size) in [(1, 3), (2, 5), (3, 5)] {
+        let (mut sim, leader) = settled(seed, size);
+        let term = sim.status(leader).term;
+        let mut followers = sim.running();
+        followers.retain(|id| *id != leader);
+        for _ in 0..100 {
+            followers.shuffle(&mut sim.rng);
+            followers[..size as usize / 2].iter().for_each(|id| sim.report_gone(*id, leader));
+            sim.run_until_idle();
+            sim.run_tick();
+        }
+        for id in sim.running() {
+            assert_eq!((sim.status(id).leader, sim.status(id).term), (leader, term));
+        }
+    }
+}
+
+#[test]
+fn followers_without_pre_vote_wait_for_the_election_timeout() {
+    let mut sim = Sim::new(4, &[1, 2, 3]);
+    sim.pre_vote = false;
+    (1..=3).for_each(|id| sim.start(id));
+    let leader = sim.wait_for_leader();
+    sim.kill_and_report(leader);
+    sim.run_ticks(ELECTION_TICKS - 1);
+    assert_eq!(sim.leader(), None);
+    sim.wait_for_leader();
+}
+
+#[test]
+fn failed_early_election_does_not_delay_the_ordinary_one() {
+    for seed in 0..20 {
+        let (mut sim, leader) = settled(seed, 3);
+        sim.kill_and_report(leader);
+        for _ in 0..ELECTION_TICKS - 1 {
+            sim.run_tick_dropping(|message| message.msg_type() == MessageType::MsgRequestPreVote);
+        }
+        sim.run_ticks(2);
+        assert!(sim.leader().is_some(), "seed {seed}");
+    }
+}
+
+#[test]
+fn sent_write_fails_and_kept_write_succeeds_as_soon_as_gone_leader_is_replaced() {
+    let (mut sim, leader) = settled(5, 3);
+    let follower = sim.other_than(&[leader]);
+    let sent = sim.write(follower);
+    sim.kill_and_report(leader);
+    let kept = sim.write(follower);
+    sim.run_until_idle();
+    assert_eq!(sim.clients.failure(sent), Some(Error::TimeoutLeaderFailed));
+    assert!(sim.clients.is_acknowledged(kept));
+}
+
+#[test]
+fn leader_hands_over_to_a_member_that_runs() {
+    for (stopped, is_noticed) in (0..4).flat_map(|at| [(at, true), (at, false)]) {
+        let (mut sim, leader) = settled(6, 5);
+        let stopped = sim.running().into_iter().filter(|id| *id != leader).nth(stopped).unwrap();
+        sim.crash(stopped, 0);
+        if is_noticed {
+            sim.run_tick();
+        }
+        let _outcome = sim.transfer_leader(leader, 0);
+        sim.run_tick();
+        assert!(sim.leader().is_some_and(|next| next != leader), "{stopped} has stopped");
+    }
+}
