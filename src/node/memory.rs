@@ -2,6 +2,8 @@
 
 use std::path::Path;
 
+use crate::server::ServerOptions;
+
 /// The default budget is this share of the memory limit, as a divisor, within these limits. More brings
 /// little: other values are in the page cache.
 const BUDGET_SHARE: u64 = 64;
@@ -17,6 +19,16 @@ const RESPONSES_MAX: u64 = 256 << 20;
 /// snapshot.
 const BACKLOG_SHARE: u64 = 32;
 const BACKLOG_MAX: u64 = 128 << 20;
+
+/// The window of a client's stream is the memory limit divided by this number, and at least this many bytes.
+const WINDOW_SHARE: u64 = 512;
+const WINDOW_MIN: u32 = 128 << 10;
+
+/// The flow control window of a client's stream.
+pub(super) fn stream_window_bytes() -> u32 {
+    let share = limit_bytes().and_then(|bytes| u32::try_from(bytes / WINDOW_SHARE).ok());
+    share.unwrap_or(u32::MAX).clamp(WINDOW_MIN, ServerOptions::STREAM_WINDOW_BYTES_MAX)
+}
 
 /// The most entries that wait for this member's disk and store.
 pub(super) fn backlog_bytes_max() -> u64 {

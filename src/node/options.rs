@@ -46,6 +46,7 @@ pub(super) fn server_options(config: &Config) -> Result<ServerOptions, String> {
         metrics: endpoints(&config.listen.metrics_urls)?,
         peer: endpoints(&config.listen.peer_urls)?,
         reuse_port: config.listen.reuse_port,
+        stream_window_bytes: memory::stream_window_bytes(),
         max_concurrent_streams: config.max_concurrent_streams,
         keepalive_interval: (!interval.is_zero()).then_some(interval),
         keepalive_timeout: config.keepalive.timeout,

@@ -146,12 +146,11 @@ pub(super) async fn send(
     options: Requests<'_>,
 ) -> io::Result<Response<Bytes>> {
     let Requests { connect, response, dialer } = options;
-    let late = |what, limit| {
-        io::Error::new(io::ErrorKind::TimedOut, format!("no {what} within {limit:?}"))
-    };
-    let connecting = timeout(connect, dialer.connect_http(url.as_str())).await;
-    let mut connection = connecting.map_err(|_| late("connection", connect))??;
-    timeout(response, connection.fetch(request)).await.map_err(|_| late("response", response))?
+    let late =
+        || io::Error::new(io::ErrorKind::TimedOut, format!("no response within {response:?}"));
+    // There is no second attempt, so a slow lookup gets more time than the connection.
+    let mut connection = dialer.connect_http(url.as_str(), response, connect).await?;
+    timeout(response, connection.fetch(request)).await.map_err(|_| late())?
 }
 
 #[cfg(test)]

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Router;
+use castd_actors::peer_transport::http2::{self, SilenceTimeout};
 use castd_tls::Certificate;
 use futures::{FutureExt, TryFutureExt};
 use http::{Request, Response};
@@ -32,16 +33,10 @@ use crate::api::http::ClientHttp;
 use crate::api::json::WebSocketTask;
 use crate::services::{Phase, Services};
 
-/// Flow control window of a client's stream, in bytes.
-const STREAM_WINDOW_BYTES: u32 = 128 << 10;
-
 /// Flow control window of a connection, in bytes. h2 derives from it how many small DATA frames
 /// may be unread before it closes the connection: each counts as up to 256 bytes of half of it.
-/// A client may fill the windows of a dozen streams with watch requests of 15 bytes.
+/// A client may fill the largest window of a stream with watch requests of 15 bytes.
 const CONNECTION_WINDOW_BYTES: u32 = 64 << 20;
-
-/// Flow control window of another member's stream, which carries snapshots and log entries.
-const PEER_STREAM_WINDOW_BYTES: u32 = 1 << 20;
 
 /// The most response data that h2 buffers for a stream whose client does not read, in bytes.
 const SEND_BUFFER_BYTES: usize = 64 << 10;
@@ -55,13 +50,6 @@ const HEADER_LIST_BYTES_MAX: u32 = 1 << 20;
 /// The most streams that a client has reset before they were accepted. More close the connection,
 /// but a [`PacedSocket`] pauses long before.
 const PENDING_RESETS_MAX: usize = 16_384;
-
-/// The most streams on a connection of another member. Members limit themselves to a few hundred.
-const PEER_STREAMS_MAX: u32 = 1024;
-
-/// Timeout for another member's response to a keepalive ping, in keepalive intervals. The response
-/// may be queued behind a megabyte of a snapshot on a slow network.
-const PEER_KEEPALIVE_TIMEOUT_INTERVALS: u32 = 3;
 
 /// Time for a TLS handshake, as in etcd.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -86,6 +74,8 @@ pub(super) struct ConnectionContext {
     pub(super) peer_http: Router,
     pub(super) peer_grpc: Routes,
     pub(super) keepalive_min_time: Duration,
+    /// How long an HTTP/2 connection of another member may be silent.
+    pub(super) peer_silence_max: Duration,
     pub(super) client_builder: auto::Builder<TokioExecutor>,
     pub(super) peer_builder: auto::Builder<TokioExecutor>,
     pub(super) metrics_builder: auto::Builder<TokioExecutor>,
@@ -117,6 +107,7 @@ pub(crate) fn client_builder(options: &ServerOptions) -> auto::Builder<TokioExec
     let mut builder = builder(Role::Client);
     builder
         .http2()
+        .initial_stream_window_size(options.stream_window_bytes)
         .max_concurrent_streams(options.max_concurrent_streams)
         .keep_alive_interval(interval)
         .keep_alive_timeout(options.keepalive_timeout);
@@ -128,10 +119,10 @@ pub(super) fn peer_builder(keepalive_interval: Duration) -> auto::Builder<TokioE
     let mut builder = builder(Role::Peer);
     builder
         .http2()
-        .initial_stream_window_size(PEER_STREAM_WINDOW_BYTES)
-        .max_concurrent_streams(PEER_STREAMS_MAX)
+        .initial_stream_window_size(http2::STREAM_WINDOW_BYTES)
+        .max_concurrent_streams(http2::STREAMS_MAX)
         .keep_alive_interval(Some(keepalive_interval))
-        .keep_alive_timeout(PEER_KEEPALIVE_TIMEOUT_INTERVALS * keepalive_interval);
+        .keep_alive_timeout(http2::PING_TIMEOUT);
     builder
 }
 
@@ -154,7 +145,6 @@ fn builder(role: Role) -> auto::Builder<TokioExecutor> {
         .http2()
         .timer(TokioTimer::new())
         .auto_date_header(false)
-        .initial_stream_window_size(STREAM_WINDOW_BYTES)
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
         .max_send_buf_size(SEND_BUFFER_BYTES)
         .max_header_list_size(HEADER_LIST_BYTES_MAX)
@@ -253,6 +243,8 @@ pub(super) async fn serve(
         respond(&context, &connection, request)
     });
     let timeout = PrefaceTimeout::new(preface_timeout(header_timeout(role), permit.wanted()));
+    let silence_max = (role == Role::Peer).then_some(shared.peer_silence_max);
+    let socket = SilenceTimeout::if_http2(socket, silence_max);
     let io = FilteredSocket::new(FilteredSocket::new(socket, timeout), AuthorityFilter::new());
     let io = TokioIo::new(PacedSocket::new(CoalescingSocket::new(io), keepalive_min_time));
     let mut connection = pin!(shared.builder(role).serve_connection_with_upgrades(io, service));
@@ -363,8 +355,9 @@ mod tests {
     use super::*;
 
     /// How long a connection lasts whose client sends nothing after the first frames.
-    async fn idle_lifetime(builder: auto::Builder<TokioExecutor>) -> Duration {
+    async fn idle_lifetime(builder: auto::Builder<TokioExecutor>, limit: Duration) -> Duration {
         let (server, mut client) = tokio::io::duplex(1 << 16);
+        let server = SilenceTimeout::if_http2(server, Some(limit));
         let handler =
             |_| async { Ok::<_, Infallible>(Response::new(Empty::<bytes::Bytes>::new())) };
         let serving = tokio::spawn(async move {
@@ -431,8 +424,8 @@ mod tests {
     #[tokio::test]
     async fn peer_connection_closes_after_keepalive_timeout() {
         let interval = Duration::from_millis(100);
-        let lifetime = idle_lifetime(peer_builder(interval));
+        let lifetime = idle_lifetime(peer_builder(interval), 4 * interval);
         let lifetime = tokio::time::timeout(Duration::from_secs(60), lifetime).await.unwrap();
-        assert!(lifetime >= (1 + PEER_KEEPALIVE_TIMEOUT_INTERVALS) * interval, "{lifetime:?}");
+        assert!(lifetime >= 3 * interval, "{lifetime:?}");
     }
 }

@@ -35,7 +35,7 @@ use std::time::{Duration, Instant};
 
 use actix_rt::ArbiterHandle;
 use castd_actors::ActorSystem;
-use castd_actors::peer_transport::PeerSettings;
+use castd_actors::peer_transport::{PeerSettings, http2};
 use castd_actors::shared::Throttle;
 use prometheus::Registry;
 use tokio::net::{TcpListener, TcpStream, UnixListener, UnixStream};
@@ -209,6 +209,7 @@ fn connection_context(
         peer_http: http.peer_routes(),
         peer_grpc,
         keepalive_min_time: options.keepalive_min_time,
+        peer_silence_max: http2::SILENT_INTERVALS_MAX * keepalive_interval,
         client_builder: client_builder(options),
         peer_builder: connection::peer_builder(keepalive_interval),
         metrics_builder: connection::metrics_builder(),

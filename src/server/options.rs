@@ -88,6 +88,8 @@ pub struct ServerOptions {
     pub reuse_port: bool,
     /// The most streams a client may have open on one connection.
     pub max_concurrent_streams: u32,
+    /// The bytes of a request that a client may send before the member has read them.
+    pub stream_window_bytes: u32,
     /// How long a client's HTTP/2 connection may be idle before it is pinged; `None` for no pings.
     pub keepalive_interval: Option<Duration>,
     /// Timeout for the response to a ping.
@@ -98,6 +100,12 @@ pub struct ServerOptions {
     pub max_connections: ConnectionLimits,
     /// Time for requests in progress to complete during a shutdown.
     pub drain: Duration,
+}
+
+impl ServerOptions {
+    /// A request of the default size limit then needs one round trip. hyper's adaptive windows are no
+    /// choice: they tie the window of a connection to that of a stream, so one unread stream stops all others.
+    pub const STREAM_WINDOW_BYTES_MAX: u32 = 1600 << 10;
 }
 
 impl Default for ServerOptions {
@@ -114,6 +122,7 @@ impl Default for ServerOptions {
             peer_tls: None,
             reuse_port: false,
             max_concurrent_streams: u32::MAX,
+            stream_window_bytes: Self::STREAM_WINDOW_BYTES_MAX,
             keepalive_interval: Some(Duration::from_secs(2 * 3600)),
             keepalive_timeout: Duration::from_secs(20),
             keepalive_min_time: Duration::from_secs(5),

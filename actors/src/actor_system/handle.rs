@@ -261,9 +261,9 @@ impl ActorSystem {
         service.map_or_else(Routes::default, Routes::new)
     }
 
-    /// The HTTP routes for members that run etcd.
+    /// The HTTP routes for other members: callbacks, and the protocol of etcd.
     pub fn peer_http_routes(&self) -> axum::Router {
-        self.peer_service.as_ref().map(PeerService::etcd_routes).unwrap_or_default()
+        self.peer_service.as_ref().map(PeerService::http_routes).unwrap_or_default()
     }
 
     /// Opens a watch stream.

@@ -84,7 +84,8 @@ pub fn start(
 
     let consensus = named_arbiter(c"consensus");
     let consensus_handle = consensus.handle();
-    let transport = PeerTransport::new(peers.settings, peers.edges, peers.messages, peers.metrics);
+    let transport = PeerTransport::new(peers.settings, peers.edges, peers.messages, peers.metrics)
+        .with_service(actors.peer_service.clone());
     PeerTransport::start_in_arbiter(&consensus_handle, move |_| transport);
     let hub = start_hub(hub, config, &consensus_handle);
     LeaseManager::start_in_arbiter(&consensus_handle, move |_| lease_manager);

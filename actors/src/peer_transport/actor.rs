@@ -10,11 +10,14 @@ use raft::eraftpb::Message;
 use tokio::sync::Notify;
 use tokio::sync::mpsc::error::TrySendError;
 
+use super::callers::Callers;
+use super::directions::{Blocked, Dialling};
 use super::link::{self, LinkHandle};
 use super::link_context::{LinkContext, LossReporter, PendingQuestion};
-use super::messages::{EtcdStream, Notice, PeerMessage, PeerStatus};
+use super::messages::{CallerMessage, EtcdStream, Notice, PeerMessage, PeerStatus};
 use super::metrics::PeerMetrics;
 use super::queue::Lane;
+use super::service::PeerService;
 use super::settings::PeerSettings;
 use super::snapshot_lane::{OutgoingSnapshot, SnapshotSource};
 use super::snapshot_pace::SnapshotPace;
@@ -64,6 +67,8 @@ pub struct PeerTransport {
     removed_links: Vec<(Instant, LinkHandle)>,
     snapshot_rate: SnapshotPace,
     unknown_peers: UnknownPeers,
+    callers: Callers,
+    service: Option<PeerService>,
     status: PeerStatus,
     refusal_logs: HashMap<(u64, Refusal), Throttle>,
 }
@@ -92,9 +97,17 @@ impl PeerTransport {
             links: BTreeMap::new(),
             last_link_id: 0,
             removed_links: Vec::new(),
+            callers: Callers::default(),
+            service: None,
             status: PeerStatus::default(),
             refusal_logs: HashMap::new(),
         }
+    }
+
+    /// Lets the links call back members that cannot connect to this one, and serve their calls.
+    #[must_use]
+    pub fn with_service(self, service: Option<PeerService>) -> Self {
+        Self { service, ..self }
     }
 
     fn handle(&mut self, message: PeerMessage) {
@@ -115,12 +128,18 @@ impl PeerTransport {
                 self.ask(to, PendingQuestion::new(question, token, reply));
             }
             PeerMessage::Notice(notice) => self.handle_notice(notice),
-            PeerMessage::EtcdStream(EtcdStream { from, urls, kind, body }) => {
+            PeerMessage::EtcdStream(EtcdStream { from, urls, release, kind, body }) => {
                 self.handle_call(from, urls, Instant::now());
                 if let Some(link) = self.links.get_mut(&from) {
                     let timeout = self.settings.etcd.write_timeout;
                     link.etcd_streams.attach(kind, body, link.metrics.clone(), timeout);
+                    link.etcd_release = Some(release);
                 }
+                self.update_reachability(from);
+            }
+            PeerMessage::Caller(CallerMessage { peer, event }) => {
+                self.callers.handle(peer, event);
+                self.update_reachability(peer);
             }
         }
     }
@@ -222,6 +241,7 @@ impl PeerTransport {
             snapshot_rate: self.snapshot_rate.clone(),
             transport: self.edges.transport.clone(),
             reconnect: Arc::new(Notify::new()),
+            service: self.service.clone(),
         };
         let link = link::start(context, Arc::clone(&self.edges.snapshots));
         tracing::info!(
@@ -307,6 +327,7 @@ impl PeerTransport {
         self.set_inactive(peer, reason);
         let link = self.links.remove(&peer)?;
         link.metrics.known.set(0);
+        link.metrics.set_blocked(None);
         tracing::info!({ "remote-peer-id" = format!("{peer:x}"), reason }, "stopped link to peer");
         Some(link)
     }
@@ -318,16 +339,32 @@ impl PeerTransport {
 
     fn handle_notice(&mut self, notice: Notice) {
         match notice {
-            Notice::Connected { peer, link_id, program } if self.is_current(peer, link_id) => {
+            Notice::Connected { peer, link_id, program, is_dialled } => {
+                let Some(link) = self.current_link(peer, link_id) else { return };
+                link.directions.relies_on_streams = false;
+                if is_dialled {
+                    link.directions.dialling = Dialling::Connected;
+                } else {
+                    link.directions.has_called = true;
+                }
                 self.set_active(peer, program);
             }
-            Notice::Disconnected { peer, link_id, error } if self.is_current(peer, link_id) => {
+            Notice::Disconnected { peer, link_id, error } => {
+                let Some(link) = self.current_link(peer, link_id) else { return };
+                (link.directions.dialling, link.directions.has_called) = (Dialling::Pending, false);
                 self.set_inactive(peer, &error);
             }
-            // From a link that was replaced.
-            Notice::Connected { .. } | Notice::Disconnected { .. } => {}
+            Notice::DialFailed { peer, link_id, is_turned_away } => {
+                let Some(link) = self.current_link(peer, link_id) else { return };
+                link.directions.dialling =
+                    if is_turned_away { Dialling::TurnedAway } else { Dialling::Unanswered };
+                self.update_reachability(peer);
+            }
             Notice::Refused { peer, refusal } => self.handle_refusal(peer, refusal),
-            Notice::IncomingCall { from, urls } => self.handle_call(from, urls, Instant::now()),
+            Notice::IncomingCall { from, urls } => {
+                self.handle_call(from, urls, Instant::now());
+                self.update_reachability(from);
+            }
             Notice::CallRefused { from, cluster_id, refusal } => {
                 self.log_refused_call(from, cluster_id, refusal);
             }
@@ -339,6 +376,11 @@ impl PeerTransport {
         let Some(link) = self.links.get_mut(&from) else {
             return self.link_unknown_peer(from, urls, now);
         };
+        link.directions.has_called = true;
+        // The member runs, so it does not count as gone before the next attempt has failed.
+        if link.directions.dialling == Dialling::TurnedAway {
+            link.directions.dialling = Dialling::Unanswered;
+        }
         // Members that advertise the default URL would otherwise dial themselves.
         let claimed = urls.iter().filter(|url| !self.settings.advertised_urls.contains(url));
         link.set_claimed_urls(claimed.cloned().collect());
@@ -347,12 +389,58 @@ impl PeerTransport {
         }
     }
 
-    /// Whether the peer's link has this id.
-    fn is_current(&self, peer: u64, link_id: u64) -> bool {
-        self.links.get(&peer).is_some_and(|link| link.link_id == link_id)
+    /// Draws the conclusions from the directions of a link; see [`super::directions`].
+    fn update_reachability(&mut self, peer: u64) {
+        let Some(link) = self.links.get_mut(&peer) else { return };
+        let directions = &mut link.directions;
+        let (dialling, has_etcd_stream) = (directions.dialling, link.etcd_streams.is_open());
+        let relies_on_streams = dialling.has_failed() && has_etcd_stream && directions.has_called;
+        let relied = std::mem::replace(&mut directions.relies_on_streams, relies_on_streams);
+        match link.etcd_release {
+            Some(release) if relies_on_streams => self.set_active(peer, Program::Etcd(release)),
+            _ if relied => self.set_inactive(peer, "the peer closed the stream"),
+            _ => {}
+        }
+        let is_connected = has_etcd_stream
+            || self.callers.has_stream(peer)
+            || self.status.active_since.contains_key(&peer);
+        if dialling == Dialling::TurnedAway && !is_connected {
+            // If raft's mailbox is full, the next failed attempt is reported.
+            let _ = self.edges.raft.try_send(RaftInbound::Gone(peer));
+        }
+    }
+
+    fn report_one_way_links(&mut self, now: Instant) {
+        self.callers.remove_closed();
+        for (peer, link) in &mut self.links {
+            let has_stream = self.callers.has_stream(*peer) || link.etcd_streams.is_open();
+            let Some(blocked) = link.directions.check(has_stream, now) else { continue };
+            link.metrics.set_blocked(blocked);
+            let peer = format!("{peer:x}");
+            match blocked {
+                Some(Blocked::ToPeer) => tracing::warn!(
+                    { "remote-peer-id" = peer, "remote-peer-urls" = format!("{:?}", link.urls) },
+                    "link works in one direction only: this member cannot connect to the peer"
+                ),
+                Some(Blocked::FromPeer) => tracing::warn!(
+                    { "remote-peer-id" = peer },
+                    "link works in one direction only: the peer does not connect to this member"
+                ),
+                None => tracing::info!({ "remote-peer-id" = peer }, "link is no longer one-way"),
+            }
+        }
+    }
+
+    /// The peer's link, unless the link with this id was replaced.
+    fn current_link(&mut self, peer: u64, link_id: u64) -> Option<&mut LinkHandle> {
+        self.links.get_mut(&peer).filter(|link| link.link_id == link_id)
     }
 
     fn set_active(&mut self, peer: u64, program: Program) {
+        let is_active = self.status.active_since.contains_key(&peer);
+        if is_active && self.status.programs.get(&peer) == Some(&program) {
+            return;
+        }
         if let Some(link) = self.links.get_mut(&peer) {
             link.metrics.active.set(1);
             if program == Program::Castd {
@@ -474,6 +562,7 @@ impl Actor for PeerTransport {
                 transport.expire_unknown_peers(now);
                 transport.stop_removed_links(now);
                 transport.restart_failed_links();
+                transport.report_one_way_links(now);
             });
         });
     }

@@ -1,5 +1,6 @@
 //! Opens gRPC connections to other members.
 
+use std::io;
 use std::time::Duration;
 
 use castd_proto::castdpb::peer_client::PeerClient;
@@ -7,7 +8,8 @@ use hyper_util::rt::TokioIo;
 use tonic::transport::{Channel, Endpoint, Uri};
 use tower::service_fn;
 
-use super::dialer::authority;
+use super::dialer::{Socket, authority};
+use super::http2::{PING_TIMEOUT, SilenceTimeout};
 use super::settings::{FRAME_BYTES_MAX, PeerSettings};
 use super::wire::Refusal;
 
@@ -26,6 +28,9 @@ pub(super) enum LinkError {
     /// There was no answer within the timeout.
     #[error("{url} does not answer")]
     Timeout { url: String },
+    /// A step before the first request took too long.
+    #[error("cannot connect to {url}: {reason}")]
+    Silent { url: String, reason: String },
     #[error("cannot connect to {url}: {reason}")]
     Connect { url: String, reason: String },
     /// The other member refused the call.
@@ -39,8 +44,8 @@ pub(super) enum LinkError {
     Disconnected(String),
 }
 
-impl From<std::io::Error> for LinkError {
-    fn from(error: std::io::Error) -> Self {
+impl From<io::Error> for LinkError {
+    fn from(error: io::Error) -> Self {
         Self::Disconnected(reason(&error))
     }
 }
@@ -54,30 +59,41 @@ impl From<tonic::Status> for LinkError {
     }
 }
 
-/// Opens a new connection, for which the host name is resolved again. The connection is closed
-/// when no ping is answered for `keepalive_timeout`; on a slow network, pings wait behind the
-/// data that is being sent.
-pub(super) async fn dial(
+impl LinkError {
+    /// The error of a failed attempt to connect.
+    pub(super) fn connecting(url: &str, error: &io::Error) -> Self {
+        let (url, reason) = (url.to_owned(), reason(error));
+        match error.kind() {
+            io::ErrorKind::TimedOut => Self::Silent { url, reason },
+            _ => Self::Connect { url, reason },
+        }
+    }
+
+    /// Whether an attempt to connect was turned away, as by a machine whose member has ended.
+    pub(super) fn is_turned_away(&self) -> bool {
+        matches!(self, Self::Connect { .. } | Self::Disconnected(_))
+    }
+}
+
+/// Starts gRPC on a connection to `url`. It is closed when nothing arrives for `silence_max`.
+pub(super) async fn start_client(
+    socket: Box<dyn Socket>,
     url: &str,
     settings: &PeerSettings,
-    keepalive_timeout: Duration,
+    silence_max: Duration,
 ) -> Result<PeerClient<Channel>, LinkError> {
     let scheme = if url.starts_with("https:") { "https" } else { "http" };
     let endpoint = Endpoint::from_shared(format!("{scheme}://{}", authority(url)))
         .map_err(|error| LinkError::Url { url: url.to_owned(), reason: reason(&error) })?;
-    let interval = keepalive_timeout / 2;
     let endpoint = endpoint
-        .connect_timeout(settings.connect_timeout)
-        .http2_keep_alive_interval(interval)
-        .keep_alive_timeout(keepalive_timeout - interval)
+        .http2_keep_alive_interval(settings.keepalive_timeout.min(silence_max) / 2)
+        .keep_alive_timeout(PING_TIMEOUT)
         .keep_alive_while_idle(true)
         .initial_stream_window_size(WINDOW_BYTES)
         .initial_connection_window_size(WINDOW_BYTES);
-    let target = (settings.dialer.clone(), url.to_owned());
-    let connect = move |_: Uri| {
-        let (dialer, url) = target.clone();
-        async move { dialer.connect(&url, "h2").await.map(TokioIo::new) }
-    };
+    // The lane reconnects, not the channel.
+    let mut socket = Some(TokioIo::new(SilenceTimeout::new(socket, silence_max)));
+    let connect = move |_: Uri| std::future::ready(socket.take().ok_or("the connection was lost"));
     let channel = endpoint
         .connect_with_connector(service_fn(connect))
         .await

@@ -1,21 +1,23 @@
 //! Connections and HTTP/1.1 requests to peer URLs.
 
 use std::io;
-use std::net::{IpAddr, SocketAddr};
+use std::net::IpAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
 use axum::body::Body;
 use bytes::Bytes;
-use castd_tls::Connector;
+use castd_tls::{Connector, connect_to_any, look_up};
 use http::header::HOST;
-use http::{HeaderValue, Request, Response};
+use http::{HeaderValue, Request, Response, StatusCode};
 use http_body_util::{BodyExt, Limited};
 use hyper::body::Incoming;
 use hyper::client::conn::http1;
 use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::{TcpSocket, TcpStream, UnixStream, lookup_host};
+use tokio::net::UnixStream;
 use tokio::task::JoinHandle;
+use tokio::time::timeout;
 
 use crate::etcd::MESSAGE_BYTES_MAX;
 
@@ -23,6 +25,12 @@ use crate::etcd::MESSAGE_BYTES_MAX;
 pub(super) trait Socket: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Socket for T {}
+
+impl std::fmt::Debug for dyn Socket {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("Socket")
+    }
+}
 
 /// Connects to peer URLs.
 #[derive(Clone, Debug, Default)]
@@ -34,12 +42,26 @@ pub struct Dialer {
 }
 
 impl Dialer {
-    /// Connects for a protocol such as `h2`.
-    pub(super) async fn connect(&self, url: &str, protocol: &str) -> io::Result<Box<dyn Socket>> {
+    /// Connects for a protocol such as `h2`. `limit` is the timeout of the connection, and again of the
+    /// TLS handshake. A lookup that exceeds `lookup_limit` goes on for the next attempt.
+    pub(super) async fn connect(
+        &self,
+        url: &str,
+        protocol: &str,
+        lookup_limit: Duration,
+        limit: Duration,
+    ) -> io::Result<Box<dyn Socket>> {
         let (scheme, address) = url.split_once("://").unwrap_or_default();
         let socket: Box<dyn Socket> = match scheme {
-            "http" | "https" => Box::new(self.connect_tcp(authority(url)).await?),
-            "unix" | "unixs" => Box::new(UnixStream::connect(address).await?),
+            "http" | "https" => {
+                let lookup = look_up(authority(url));
+                let addresses = within(lookup_limit, "answer of a name server", lookup).await?;
+                let connecting = connect_to_any(&addresses, self.local_address);
+                Box::new(within(limit, "connection", connecting).await?)
+            }
+            "unix" | "unixs" => {
+                Box::new(within(limit, "connection", UnixStream::connect(address)).await?)
+            }
             _ => return Err(io::Error::other("it is not an http, https, unix or unixs URL")),
         };
         if !scheme.ends_with('s') {
@@ -48,41 +70,35 @@ impl Dialer {
         let missing = || io::Error::other("this member has no TLS settings for peers");
         let tls = self.tls.as_ref().ok_or_else(missing)?;
         let host = authority(url).rsplit_once(':').map_or(authority(url), |(host, _)| host);
-        Ok(Box::new(tls.handshake(host, protocol, socket).await?))
+        Ok(Box::new(within(limit, "TLS handshake", tls.handshake(host, protocol, socket)).await?))
     }
 
-    async fn connect_tcp(&self, address: &str) -> io::Result<TcpStream> {
-        let socket = match self.local_address {
-            None => TcpStream::connect(address).await?,
-            Some(local) => connect_from(local, address).await?,
-        };
-        socket.set_nodelay(true)?;
-        Ok(socket)
-    }
-
-    /// Opens an HTTP/1.1 connection.
+    /// Opens an HTTP/1.1 connection. `lookup_limit` is the timeout of the lookup, and `limit` the timeout
+    /// of each further step.
     ///
     /// # Errors
     /// When the URL is invalid, or the connection or its handshake fails.
-    pub async fn connect_http(&self, url: &str) -> io::Result<HttpConnection> {
+    pub async fn connect_http(
+        &self,
+        url: &str,
+        lookup_limit: Duration,
+        limit: Duration,
+    ) -> io::Result<HttpConnection> {
         let host = HeaderValue::try_from(authority(url)).map_err(io::Error::other)?;
-        let socket = TokioIo::new(self.connect(url, "http/1.1").await?);
+        let socket = TokioIo::new(self.connect(url, "http/1.1", lookup_limit, limit).await?);
         let (sender, connection) = http1::handshake(socket).await.map_err(io::Error::other)?;
-        Ok(HttpConnection { host, sender, task: tokio::spawn(connection) })
+        Ok(HttpConnection { host, sender, task: tokio::spawn(connection.with_upgrades()) })
     }
 }
 
-async fn connect_from(local: IpAddr, address: &str) -> io::Result<TcpStream> {
-    let mut error = io::Error::other(format!("the host has no address of the family of {local}"));
-    for remote in lookup_host(address).await?.filter(|remote| remote.is_ipv4() == local.is_ipv4()) {
-        let socket = if local.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
-        socket.bind(SocketAddr::new(local, 0))?;
-        match socket.connect(remote).await {
-            Ok(stream) => return Ok(stream),
-            Err(failure) => error = failure,
-        }
-    }
-    Err(error)
+/// Fails with [`io::ErrorKind::TimedOut`] if `step` does not yield `what` in time.
+pub(super) async fn within<T>(
+    limit: Duration,
+    what: &str,
+    step: impl Future<Output = io::Result<T>>,
+) -> io::Result<T> {
+    let late = |_| io::Error::new(io::ErrorKind::TimedOut, format!("no {what} within {limit:?}"));
+    timeout(limit, step).await.map_err(late)?
 }
 
 /// The `host:port` of a URL. A socket with an absolute path is on `localhost`.
@@ -111,6 +127,15 @@ impl HttpConnection {
         request.headers_mut().insert(HOST, self.host.clone());
         self.sender.ready().await.map_err(io::Error::other)?;
         self.sender.send_request(request).await.map_err(io::Error::other)
+    }
+
+    /// Sends a request for another protocol, and returns the socket if the server agrees.
+    pub(super) async fn upgrade(mut self, request: Request<Body>) -> io::Result<impl Socket> {
+        let response = self.send(request).await?;
+        if response.status() != StatusCode::SWITCHING_PROTOCOLS {
+            return Err(io::Error::other(format!("HTTP {}", response.status())));
+        }
+        hyper::upgrade::on(response).await.map(TokioIo::new).map_err(io::Error::other)
     }
 
     /// Sends a request, and waits for the whole response.

@@ -105,13 +105,13 @@ async fn stream(service: PeerService, headers: HeaderMap, kind: StreamKind) -> R
         return StatusCode::NOT_FOUND.into_response();
     }
     let opening = async {
-        let (from, _) = service.check_etcd(&headers, StatusCode::GONE)?;
+        let (from, release) = service.check_etcd(&headers, StatusCode::GONE)?;
         if protocol::id(&headers, TO) != service.inner.settings.identity.member_id {
             return Err((StatusCode::PRECONDITION_FAILED, format!("{WRONG_MEMBER_TEXT}\n")));
         }
         let urls = split_urls(protocol::text(&headers, PEER_URLS));
         let (body, pieces) = mpsc::channel(1);
-        let opened = PeerMessage::EtcdStream(EtcdStream { from, urls, kind, body });
+        let opened = PeerMessage::EtcdStream(EtcdStream { from, urls, release, kind, body });
         service.inner.edges.transport.send(opened).await.map_err(|_| peer_error(Error::Stopped))?;
         Ok(Body::from_stream(ReceiverStream::new(pieces).map(Ok::<_, Infallible>)))
     };

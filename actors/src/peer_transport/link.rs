@@ -6,12 +6,14 @@ use actix::{Actor, ActorContext, ActorFutureExt, AsyncContext, Context, WrapFutu
 use tokio::sync::{Notify, mpsc, oneshot};
 use tokio::task::JoinSet;
 
+use super::directions::Directions;
 use super::link_context::{LinkContext, LossReporter, PendingQuestion};
 use super::message_lane::MessageLane;
 use super::metrics::LinkMetrics;
 use super::queue::{BULK_QUEUE, LaneReceiver, LaneSender, URGENT_QUEUE, lane_queue};
 use super::rafthttp::OutgoingStreams;
 use super::snapshot_lane::{OutgoingSnapshot, SnapshotLane, SnapshotSource};
+use crate::mixed::EtcdRelease;
 use crate::shared::Published;
 
 /// Maximum number of queued questions.
@@ -29,6 +31,9 @@ pub(super) struct LinkHandle {
     dial_urls: Published<Vec<String>>,
     /// The streams that the member has opened, if it runs etcd. They take precedence over the lanes.
     pub(super) etcd_streams: OutgoingStreams,
+    /// The release of etcd that has opened the last stream.
+    pub(super) etcd_release: Option<EtcdRelease>,
+    pub(super) directions: Directions,
     pub(super) urgent: LaneSender,
     pub(super) bulk: LaneSender,
     pub(super) snapshots: mpsc::Sender<OutgoingSnapshot>,
@@ -82,6 +87,8 @@ pub(super) fn start(context: LinkContext, source: Arc<dyn SnapshotSource>) -> Li
         claimed_urls: Vec::new(),
         dial_urls: context.dial_urls.clone(),
         etcd_streams: OutgoingStreams::default(),
+        etcd_release: None,
+        directions: Directions::default(),
         urgent,
         bulk,
         snapshots,

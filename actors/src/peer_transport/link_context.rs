@@ -7,8 +7,9 @@ use std::time::{Duration, Instant};
 use castd_proto::castdpb::{Answer, Question};
 use tokio::sync::{Notify, oneshot};
 
-use super::messages::{PeerMessage, PeerStatus};
+use super::messages::{Notice, PeerMessage, PeerStatus};
 use super::metrics::{LinkMetrics, PeerMetrics};
+use super::service::PeerService;
 use super::settings::PeerSettings;
 use super::snapshot_pace::SnapshotPace;
 use super::wire::CallMetadata;
@@ -44,6 +45,15 @@ pub(super) struct LinkContext {
     pub(super) transport: Mailbox<PeerMessage>,
     /// Ends the delay before the next connection attempt.
     pub(super) reconnect: Arc<Notify>,
+    /// Serves the peer's calls on callbacks.
+    pub(super) service: Option<PeerService>,
+}
+
+impl LinkContext {
+    pub(super) async fn notify(&self, notice: Notice) {
+        // Fails only if PeerTransport has stopped, and the link will stop too.
+        let _ = self.transport.send(PeerMessage::Notice(notice)).await;
+    }
 }
 
 /// Reports to raft that messages to a member are lost, at most once per tick.

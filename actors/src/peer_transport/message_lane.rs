@@ -1,32 +1,32 @@
 //! The urgent and the bulk lane: each sends raft messages on a stream of its own, and reconnects
-//! when that breaks.
+//! when that breaks. While a lane cannot dial, it uses a connection that the peer opens for it.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use castd_proto::castdpb::peer_client::PeerClient;
 use castd_proto::castdpb::{Delivered, Parcel};
-use futures::StreamExt;
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
+use futures::{StreamExt, TryFutureExt};
 use tokio::sync::mpsc;
+use tokio::task::JoinSet;
 use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
-use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
 use tonic::transport::Channel;
 
-use super::dial::{LinkError, dial};
+use super::callback;
+use super::connector::{Connection, Connector, OpenStream};
+use super::dial::LinkError;
 use super::link_context::{CALLS_MAX, LinkContext, PendingQuestion};
-use super::messages::{Notice, PeerMessage};
-use super::pacing::Backoff;
+use super::messages::Notice;
 use super::queue::{Batch, Lane, LaneReceiver, count_appends};
-use super::rafthttp::EtcdConnection;
 use super::wire::{CallMetadata, from_answer, is_answer_to};
 use crate::mixed::Program;
-use crate::shared::{Error, Throttle};
+use crate::shared::Error;
 
-/// Minimum interval between log entries about failed connection attempts.
-const FAILURE_LOG_INTERVAL: Duration = Duration::from_secs(30);
+/// The most connections that are open for the peer's three lanes. Some may be dead, and not closed yet.
+const CALLBACKS_MAX: usize = 12;
 
 /// The task of a lane.
 pub(super) struct MessageLane {
@@ -35,23 +35,8 @@ pub(super) struct MessageLane {
     queue: LaneReceiver,
     /// The urgent lane also sends the questions.
     questions: Option<mpsc::Receiver<PendingQuestion>>,
-    backoff: Backoff,
-    /// Index of the URL for the next connection attempt.
-    next_url: usize,
-    failure_log: Throttle,
-}
-
-/// A lane's connection, in the protocol of the other member.
-enum Connection {
-    Castd(Box<OpenStream>),
-    Etcd(Box<EtcdConnection>),
-}
-
-/// A stream that the other member has accepted.
-struct OpenStream {
-    client: PeerClient<Channel>,
-    parcels: mpsc::Sender<Parcel>,
-    answers: Streaming<Delivered>,
+    /// The connections that the peer has asked for, because it cannot dial.
+    callbacks: JoinSet<()>,
 }
 
 impl MessageLane {
@@ -60,82 +45,82 @@ impl MessageLane {
         queue: LaneReceiver,
         questions: mpsc::Receiver<PendingQuestion>,
     ) -> Self {
-        Self::new(context, Lane::Urgent, queue, Some(questions))
+        Self { lane: Lane::Urgent, questions: Some(questions), ..Self::bulk(context, queue) }
     }
 
     pub(super) fn bulk(context: LinkContext, queue: LaneReceiver) -> Self {
-        Self::new(context, Lane::Bulk, queue, None)
-    }
-
-    fn new(
-        context: LinkContext,
-        lane: Lane,
-        queue: LaneReceiver,
-        questions: Option<mpsc::Receiver<PendingQuestion>>,
-    ) -> Self {
-        let backoff = Backoff::new(context.settings.backoff, rand::random());
-        let failure_log = Throttle::new(FAILURE_LOG_INTERVAL);
-        Self { context, lane, queue, questions, backoff, next_url: 0, failure_log }
+        Self { context, lane: Lane::Bulk, queue, questions: None, callbacks: JoinSet::new() }
     }
 
     /// Connects and sends until the link is dropped.
     pub(super) async fn run(mut self) {
+        let mut connector = Connector::new(self.context.clone(), self.lane);
         while !self.queue.is_closed() {
-            match self.connect().await {
-                Ok(connection) => {
-                    self.backoff.reset();
-                    let (peer, link_id) = (self.context.peer, self.context.link_id);
-                    let program = match &connection {
-                        Connection::Castd(_) => Program::Castd,
-                        Connection::Etcd(etcd) => Program::Etcd(etcd.release()),
-                    };
-                    self.notify(Notice::Connected { peer, link_id, program }).await;
-                    let error = match connection {
-                        Connection::Castd(stream) => self.send_on(*stream).await,
-                        Connection::Etcd(etcd) => {
-                            etcd.run(&mut self.queue, self.questions.as_mut()).await
-                        }
-                    };
-                    self.disconnected(&error).await;
+            let connection = match connector.dial().await {
+                Ok(connection) => Ok(connection),
+                Err(LinkError::Refused(_)) => Err(None),
+                Err(_) => Err(connector.request_callback().await),
+            };
+            let connected_at = Instant::now();
+            let error = match connection {
+                Ok(connection) => self.use_dialled(connection).await,
+                Err(Some(stream)) => self.use_callback(stream, &mut connector).await,
+                Err(None) => {
+                    // The queued messages are outdated by now.
+                    self.drop_queued();
+                    self.wait_for_retry(connector.backoff.delay()).await;
+                    continue;
                 }
-                Err(error) => self.connect_failed(&error).await,
+            };
+            self.disconnected(&error).await;
+            connector.backoff.reset();
+            // The next attempt shows whether the peer has ended, which may be the leader.
+            let delay = connector.backoff.delay().saturating_sub(connected_at.elapsed());
+            if !delay.is_zero() {
+                self.wait_for_retry(delay).await;
             }
-            self.wait_for_retry().await;
         }
     }
 
-    /// Connects to the next of the member's URLs. Any attempt may find another program there.
-    async fn connect(&mut self) -> Result<Connection, LinkError> {
-        let urls = self.context.dial_urls.get();
-        let url = urls.get(self.next_url % urls.len().max(1)).ok_or(LinkError::NoUrl)?.clone();
-        self.next_url += 1;
-        match self.open_stream(&url).await {
-            Ok(stream) => Ok(Connection::Castd(stream.into())),
-            // etcd answers a gRPC call with an error at once.
-            Err(error @ (LinkError::Connect { .. } | LinkError::Disconnected(_))) => {
-                let etcd = EtcdConnection::open(&self.context, url, self.lane).await?;
-                etcd.map(|etcd| Connection::Etcd(etcd.into())).ok_or(error)
+    /// Sends until the connection breaks; returns the reason.
+    async fn use_dialled(&mut self, connection: Connection) -> LinkError {
+        match connection {
+            Connection::Castd(mut stream) => {
+                self.connected(Program::Castd, true).await;
+                self.send_on(&mut stream).await
             }
-            Err(error) => Err(error),
+            Connection::Etcd(etcd) => {
+                self.connected(Program::Etcd(etcd.release()), true).await;
+                etcd.run(&mut self.queue, self.questions.as_mut()).await
+            }
         }
     }
 
-    async fn open_stream(&mut self, url: &str) -> Result<OpenStream, LinkError> {
-        let settings = &self.context.settings;
-        let open = async {
-            let mut client = dial(url, settings, settings.keepalive_timeout).await?;
-            let (parcels, body) = mpsc::channel(1);
-            let request = self.context.call_metadata.request(ReceiverStream::new(body));
-            let answers = client.deliver(request).await?.into_inner();
-            Ok(OpenStream { client, parcels, answers })
+    /// As [`Self::use_dialled`]. Changes to a dialled connection as soon as there is one.
+    async fn use_callback(
+        &mut self,
+        mut stream: OpenStream,
+        connector: &mut Connector,
+    ) -> LinkError {
+        self.connected(Program::Castd, false).await;
+        let dialled = tokio::select! {
+            error = self.send_on(&mut stream) => return error,
+            dialled = connector.dial_until_connected() => dialled,
         };
-        let result = timeout(settings.connect_timeout, open).await;
-        result.unwrap_or_else(|_| Err(LinkError::Timeout { url: url.to_owned() }))
+        if !finish(stream, self.context.settings.keepalive_timeout / 4).await {
+            self.context.loss_reporter.report();
+        }
+        self.use_dialled(dialled).await
+    }
+
+    async fn connected(&self, program: Program, is_dialled: bool) {
+        let LinkContext { peer, link_id, .. } = self.context;
+        self.notify(Notice::Connected { peer, link_id, program, is_dialled }).await;
     }
 
     /// Sends messages and questions until the stream breaks; returns the reason.
-    async fn send_on(&mut self, stream: OpenStream) -> LinkError {
-        let OpenStream { client, parcels, mut answers } = stream;
+    async fn send_on(&mut self, stream: &mut OpenStream) -> LinkError {
+        let OpenStream { url, client, parcels, answers } = stream;
         let start = Instant::now();
         let mut calls: FuturesUnordered<BoxFuture<'static, ()>> = FuturesUnordered::new();
         let mut probes = interval(self.context.settings.probe_interval);
@@ -143,14 +128,16 @@ impl MessageLane {
         loop {
             tokio::select! {
                 answer = answers.message() => match answer {
+                    Ok(Some(Delivered { call_back: true, .. })) => self.call_back(url),
+                    Ok(Some(Delivered { probe: 0, .. })) => {}
                     Ok(Some(delivered)) => self.observe_round_trip(start, &delivered),
                     Ok(None) => {
                         return LinkError::Disconnected("the peer closed the stream".to_owned());
                     }
                     Err(status) => return status.into(),
                 },
-                sent = send_next(&parcels, &mut self.queue, &self.context) => {
-                    if sent.is_err() { return close_reason(&mut answers).await }
+                sent = send_next(parcels, &mut self.queue, &self.context) => {
+                    if sent.is_err() { return close_reason(answers).await }
                 }
                 question = next_question(&mut self.questions), if calls.len() < CALLS_MAX => {
                     let context = &self.context;
@@ -166,6 +153,17 @@ impl MessageLane {
                     let _ = parcels.try_send(parcel);
                 }
             }
+        }
+    }
+
+    fn call_back(&mut self, url: &str) {
+        while self.callbacks.try_join_next().is_some() {}
+        if self.callbacks.len() < CALLBACKS_MAX {
+            let peer = format!("{:x}", self.context.peer);
+            let calling = callback::call_and_serve(self.context.clone(), url.to_owned());
+            self.callbacks.spawn(calling.unwrap_or_else(move |error| {
+                tracing::warn!({ "remote-peer-id" = peer, %error }, "failed to call peer back");
+            }));
         }
     }
 
@@ -185,29 +183,15 @@ impl MessageLane {
             error: error.to_string(),
         };
         self.notify(notice).await;
-        self.notify_refusal(error).await;
-    }
-
-    /// Handles a failed connection attempt. The queued messages are outdated by now.
-    async fn connect_failed(&mut self, error: &LinkError) {
-        self.drop_queued();
-        self.notify_refusal(error).await;
-        if self.lane == Lane::Urgent && self.failure_log.pass(Instant::now()) {
-            let peer = format!("{:x}", self.context.peer);
-            tracing::warn!({ "remote-peer-id" = peer, %error }, "failed to connect to peer");
-        }
-    }
-
-    async fn notify_refusal(&self, error: &LinkError) {
         if let LinkError::Refused(refusal) = *error {
-            self.notify(Notice::Refused { peer: self.context.peer, refusal }).await;
+            self.context.notify(Notice::Refused { peer: self.context.peer, refusal }).await;
         }
     }
 
     /// Waits for the next connection attempt. Messages that arrive meanwhile are dropped.
-    async fn wait_for_retry(&mut self) {
+    async fn wait_for_retry(&mut self, delay: Duration) {
         let reconnect = Arc::clone(&self.context.reconnect);
-        let delay = sleep(self.backoff.delay());
+        let delay = sleep(delay);
         tokio::pin!(delay);
         loop {
             tokio::select! {
@@ -245,11 +229,17 @@ impl MessageLane {
 
     /// Notifies PeerTransport. The urgent lane alone determines whether a peer is active.
     async fn notify(&self, notice: Notice) {
-        if self.lane == Lane::Urgent || matches!(notice, Notice::Refused { .. }) {
-            // Fails only if PeerTransport has stopped, and the lane will stop too.
-            let _ = self.context.transport.send(PeerMessage::Notice(notice)).await;
+        if self.lane == Lane::Urgent {
+            self.context.notify(notice).await;
         }
     }
+}
+
+/// Ends a stream. Returns whether the peer has received all its parcels within `limit`.
+async fn finish(stream: OpenStream, limit: Duration) -> bool {
+    let OpenStream { parcels, mut answers, .. } = stream;
+    drop(parcels);
+    timeout(limit, answers.trailers()).await.is_ok_and(|trailers| trailers.is_ok())
 }
 
 /// The stream is closed for sending.

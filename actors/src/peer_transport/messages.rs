@@ -9,11 +9,12 @@ use castd_proto::castdpb::{Answer, Question};
 use raft::eraftpb::Message;
 use tokio::sync::{mpsc, oneshot};
 
+use super::callers::CallerEvent;
 use super::wire::Refusal;
 use crate::auth::Secret;
 use crate::cluster::ClusterState;
 use crate::etcd::StreamKind;
-use crate::mixed::Program;
+use crate::mixed::{EtcdRelease, Program};
 use crate::shared::Error;
 
 /// Messages to PeerTransport.
@@ -41,6 +42,15 @@ pub enum PeerMessage {
     Notice(Notice),
     /// A member that runs etcd has opened a stream for the messages to it.
     EtcdStream(EtcdStream),
+    /// An event of the connections that a member running castd opens.
+    Caller(CallerMessage),
+}
+
+/// An event of the connections that one member opens.
+#[derive(Debug)]
+pub struct CallerMessage {
+    pub(super) peer: u64,
+    pub(super) event: CallerEvent,
 }
 
 /// A stream that a member running etcd has opened.
@@ -49,6 +59,7 @@ pub struct EtcdStream {
     pub(super) from: u64,
     /// The peer URLs that the caller claims to have.
     pub(super) urls: Vec<String>,
+    pub(super) release: EtcdRelease,
     pub(super) kind: StreamKind,
     /// Takes the body of the response.
     pub(super) body: mpsc::Sender<Bytes>,
@@ -65,6 +76,17 @@ pub enum Notice {
         link_id: u64,
         /// The program that the member runs.
         program: Program,
+        /// Otherwise the member has called back.
+        is_dialled: bool,
+    },
+    /// The urgent lane of a link could not connect.
+    DialFailed {
+        /// The member that the link leads to.
+        peer: u64,
+        /// Id of the link: links are replaced.
+        link_id: u64,
+        /// The connection was refused or reset. Otherwise nothing has answered, or the member has.
+        is_turned_away: bool,
     },
     /// The urgent lane of a link lost its connection.
     Disconnected {

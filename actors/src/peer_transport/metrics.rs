@@ -12,6 +12,7 @@ use prometheus::{
     Registry, exponential_buckets,
 };
 
+use super::directions::Blocked;
 use crate::shared::Published;
 
 /// The label of callers without a link.
@@ -24,6 +25,7 @@ const LANES: [&str; 3] = ["urgent", "bulk", "snapshot"];
 pub struct PeerMetrics {
     active: IntGaugeVec,
     known: IntGaugeVec,
+    one_way: IntGaugeVec,
     disconnected: IntCounterVec,
     sent_bytes: IntCounterVec,
     received_bytes: IntCounterVec,
@@ -66,6 +68,10 @@ impl PeerMetrics {
             "Seconds to receive a snapshot and write it to disk.",
         )
         .buckets(exponential_buckets(0.1, 2.0, 10)?);
+        let one_way = Opts::new(
+            "castd_peer_direction_blocked",
+            "1 if From cannot connect to To, while connections in the other direction work.",
+        );
         Ok(Self {
             snapshot_save_seconds: registered(registry, Histogram::with_opts(snapshot_save)?)?,
             active: gauges("etcd_network_active_peers", "Connected members.")?,
@@ -73,6 +79,7 @@ impl PeerMetrics {
                 "etcd_network_known_peers",
                 "Members of the cluster, this one included.",
             )?,
+            one_way: registered(registry, IntGaugeVec::new(one_way, &["From", "To"])?)?,
             disconnected: counters(
                 "etcd_network_disconnected_peers_total",
                 "Lost connections to members.",
@@ -138,6 +145,8 @@ impl PeerMetrics {
         LinkMetrics {
             active: self.active.with_label_values(&pair),
             known: self.known(local_id, remote_id),
+            blocked_to_peer: self.one_way.with_label_values(&pair),
+            blocked_from_peer: self.one_way.with_label_values(&[&remote, &local]),
             disconnected: self.disconnected.with_label_values(&pair),
             sent_bytes: self.sent_bytes.with_label_values(&one),
             appends_sent: self.appends_sent.clone(),
@@ -168,6 +177,8 @@ impl PeerMetrics {
         // Fails for metrics that were never used.
         let _ = self.active.remove_label_values(&pair);
         let _ = self.known.remove_label_values(&pair);
+        let _ = self.one_way.remove_label_values(&pair);
+        let _ = self.one_way.remove_label_values(&[&remote, &local]);
         let _ = self.disconnected.remove_label_values(&pair);
         let _ = self.sent_bytes.remove_label_values(&one);
         let _ = self.received_bytes.remove_label_values(&one);
@@ -213,6 +224,8 @@ impl PeerMetrics {
 pub(super) struct LinkMetrics {
     pub(super) active: IntGauge,
     pub(super) known: IntGauge,
+    blocked_to_peer: IntGauge,
+    blocked_from_peer: IntGauge,
     pub(super) disconnected: IntCounter,
     pub(super) sent_bytes: IntCounter,
     pub(super) appends_sent: IntCounter,
@@ -222,6 +235,13 @@ pub(super) struct LinkMetrics {
     pub(super) dropped_urgent: IntCounter,
     pub(super) dropped_bulk: IntCounter,
     pub(super) dropped_snapshots: IntCounter,
+}
+
+impl LinkMetrics {
+    pub(super) fn set_blocked(&self, blocked: Option<Blocked>) {
+        self.blocked_to_peer.set(i64::from(blocked == Some(Blocked::ToPeer)));
+        self.blocked_from_peer.set(i64::from(blocked == Some(Blocked::FromPeer)));
+    }
 }
 
 /// The metrics of one caller.

@@ -13,6 +13,9 @@
 //! through [`PeerService`], the gRPC service that members call, and a slow RaftNode blocks their
 //! senders. Publishes in [`PeerStatus`] which members are reachable.
 //!
+//! One direction between two members is enough: a lane that cannot dial uses a connection that the peer
+//! opens (`callback`). `directions` tells one-way links and ended peers from the state of both directions.
+//!
 //! A peer that runs etcd is reached over the same lanes with etcd's protocol; see `rafthttp`.
 //!
 //! A caller that this member does not know also gets a link for a while: it may have joined
@@ -22,9 +25,14 @@
 //! and so are all links when the actor panics.
 
 mod actor;
+mod callback;
+mod callers;
+mod connector;
 mod dial;
 mod dialer;
+mod directions;
 mod etcd_routes;
+pub mod http2;
 mod link;
 mod link_context;
 mod message_lane;
@@ -45,7 +53,7 @@ mod wire;
 
 pub use actor::{PeerEdges, PeerTransport};
 pub use dialer::{Dialer, HttpConnection};
-pub use messages::{EtcdStream, Notice, PeerMessage, PeerStatus};
+pub use messages::{CallerMessage, EtcdStream, Notice, PeerMessage, PeerStatus};
 pub use metrics::PeerMetrics;
 pub use queue::Lane;
 pub use rafthttp::{CASTD_VERSION_HEADER, hash_answer, hash_request, peer_error};

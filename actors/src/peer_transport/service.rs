@@ -2,7 +2,11 @@
 
 use std::pin::Pin;
 use std::sync::Arc;
+use std::task::{Context, Poll};
+use std::time::Duration;
 
+use axum::Router;
+use axum::routing::get;
 use castd_proto::castdpb::peer_server::{Peer, PeerServer};
 use castd_proto::castdpb::{
     Answer, Delivered, Parcel, Question, SnapshotPiece, SnapshotReceived, answer, question,
@@ -12,21 +16,29 @@ use futures::future::BoxFuture;
 use futures::stream;
 use prost::Message as _;
 use raft::eraftpb::Message;
-use tokio::sync::Semaphore;
+use tokio::sync::{Semaphore, mpsc};
+use tokio::time::{Interval, MissedTickBehavior, interval};
 use tonic::metadata::MetadataMap;
 use tonic::{Request, Response, Status, Streaming};
 
+use super::callback;
+use super::callers::{CallerEvent, CallerStream};
 use super::messages::{Notice, PeerMessage};
 use super::metrics::{CallerMetrics, PeerMetrics};
 use super::queue::{Lane, count_appends};
 use super::settings::{FRAME_BYTES_MAX, PeerSettings};
 use super::snapshot_receiver;
-use super::wire::{Refusal, check_call, claimed_ids, claimed_urls, to_answer};
+use super::wire::{Refusal, StreamOption, check_call, claimed_ids, claimed_urls, to_answer};
 use crate::EtcdVersion;
 use crate::mvcc::View;
 use crate::raft_node::{RaftInbound, SnapshotHold};
 use crate::shared::{Error, Mailbox, Published};
 use crate::snapshot::ReceivedSnapshot;
+
+/// A quarter of the shortest silence after which a caller closes its connection.
+const SIGN_OF_LIFE_INTERVAL: Duration = Duration::from_millis(500);
+/// One for each lane.
+const CALLBACK_REQUESTS_MAX: usize = 3;
 
 /// Answers the questions of other members.
 pub trait QuestionHandler: Send + Sync + 'static {
@@ -92,11 +104,17 @@ impl PeerService {
             .max_decoding_message_size(FRAME_BYTES_MAX)
             .max_encoding_message_size(FRAME_BYTES_MAX)
     }
+
+    /// The routes for HTTP/1.1: callbacks, and [`Self::etcd_routes`].
+    pub fn http_routes(&self) -> Router {
+        let callbacks = Router::new().route(callback::PATH, get(callback::accept));
+        callbacks.with_state(self.clone()).merge(self.etcd_routes())
+    }
 }
 
 impl Inner {
     /// Checks whether a call is allowed; returns the caller's id.
-    fn check_call(&self, metadata: &MetadataMap) -> Result<u64, Status> {
+    pub(super) fn check_call(&self, metadata: &MetadataMap) -> Result<u64, Status> {
         let view = self.edges.view.get();
         let checked =
             check_call(metadata, self.settings.identity, &self.settings.version, view.cluster());
@@ -157,7 +175,7 @@ impl IncomingParcels {
             let probe = parcel.probe;
             self.pass_to_raft(parcel.messages).await?;
             if probe != 0 {
-                return Ok(Some((Delivered { probe }, self)));
+                return Ok(Some((Delivered { probe, call_back: false }, self)));
             }
         }
     }
@@ -180,6 +198,37 @@ impl IncomingParcels {
     }
 }
 
+/// The responses of an incoming stream. They end with its parcels.
+struct Responses {
+    from: u64,
+    transport: Mailbox<PeerMessage>,
+    /// The answers to probes. Polling them passes the messages to raft.
+    answers: DeliveredStream,
+    callbacks: mpsc::Receiver<()>,
+    signs_of_life: Option<Interval>,
+}
+
+impl Stream for Responses {
+    type Item = Result<Delivered, Status>;
+
+    fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        let call_back = self.callbacks.poll_recv(context) == Poll::Ready(Some(()));
+        let is_due = |ticks: &mut Interval| ticks.poll_tick(context).is_ready();
+        if call_back || self.signs_of_life.as_mut().is_some_and(is_due) {
+            return Poll::Ready(Some(Ok(Delivered { probe: 0, call_back })));
+        }
+        self.answers.as_mut().poll_next(context)
+    }
+}
+
+impl Drop for Responses {
+    fn drop(&mut self) {
+        self.callbacks.close();
+        // Lost if PeerTransport is busy, which then notices it with the next attempt to connect.
+        let _ = self.transport.try_send(CallerEvent::Closed.about(self.from));
+    }
+}
+
 #[tonic::async_trait]
 impl Peer for PeerService {
     type DeliverStream = DeliveredStream;
@@ -190,13 +239,25 @@ impl Peer for PeerService {
     ) -> Result<Response<DeliveredStream>, Status> {
         let from = self.inner.check_call(request.metadata())?;
         self.inner.notify_call(from, request.metadata());
+        let option = StreamOption::of(request.metadata());
         let incoming = IncomingParcels {
             service: Arc::clone(&self.inner),
             parcels: request.into_inner(),
             from,
             metrics: self.inner.metrics.caller(from),
         };
-        Ok(Response::new(Box::pin(stream::try_unfold(incoming, IncomingParcels::next))))
+        let (requests, callbacks) = mpsc::channel(CALLBACK_REQUESTS_MAX);
+        let transport = self.inner.edges.transport.clone();
+        let stream = CallerStream { requests, calls_back: option == Some(StreamOption::CallsBack) };
+        transport.send(CallerEvent::Opened(stream).about(from)).await.map_err(|_| stopped())?;
+        let signs_of_life = (option == Some(StreamOption::Bulk)).then(|| {
+            let mut ticks = interval(SIGN_OF_LIFE_INTERVAL);
+            ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+            ticks
+        });
+        let answers = Box::pin(stream::try_unfold(incoming, IncomingParcels::next));
+        let responses = Responses { from, transport, answers, callbacks, signs_of_life };
+        Ok(Response::new(Box::pin(responses)))
     }
 
     async fn send_snapshot(

@@ -1,11 +1,12 @@
 //! Settings of the links.
 
+use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
 use castd_storage::block_file::BlockFiles;
 
-use super::dialer::Dialer;
+use super::dialer::{Dialer, HttpConnection, Socket};
 use crate::shared::request_timeout;
 use crate::wal_writer::Identity;
 
@@ -24,7 +25,7 @@ pub struct PeerSettings {
     pub cluster_version: String,
     /// Raft's tick. An unreachable member is reported at most once per tick.
     pub tick: Duration,
-    /// Timeout of a connection attempt, until the other member has accepted the stream.
+    /// Timeout of each step of a connection attempt: lookup, connection, TLS, and the stream.
     pub connect_timeout: Duration,
     /// A connection is closed when nothing was received on it for this long. (Connections for
     /// snapshots use `snapshot_stall`.)
@@ -96,6 +97,16 @@ impl PeerSettings {
             has_founding_log: false,
             etcd: EtcdLimits::default(),
         }
+    }
+
+    /// Connects to a peer URL for gRPC.
+    pub(super) async fn connect_h2(&self, url: &str) -> io::Result<Box<dyn Socket>> {
+        self.dialer.connect(url, "h2", self.connect_timeout, self.connect_timeout).await
+    }
+
+    /// Connects to a peer URL for HTTP/1.1.
+    pub(super) async fn connect_http(&self, url: &str) -> io::Result<HttpConnection> {
+        self.dialer.connect_http(url, self.connect_timeout, self.connect_timeout).await
     }
 
     /// The default [`keepalive_timeout`](Self::keepalive_timeout) for this election timeout.

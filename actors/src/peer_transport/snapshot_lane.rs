@@ -13,10 +13,11 @@ use futures::future::BoxFuture;
 use futures::stream::{self, Stream, StreamExt};
 use raft::eraftpb::Message;
 use tokio::sync::mpsc;
-use tokio::time::{interval_at, sleep, timeout};
+use tokio::time::{interval_at, sleep};
 use tonic::Code;
 
-use super::dial::{LinkError, dial};
+use super::callback;
+use super::dial::{LinkError, start_client};
 use super::link_context::LinkContext;
 use super::rafthttp::post_snapshot;
 use super::settings::PeerSettings;
@@ -162,9 +163,14 @@ impl SnapshotLane {
         export: Export,
         progress: &Arc<Progress>,
     ) -> Result<(), SendFailure> {
-        let mut client = self
-            .connect(async |url, settings| dial(url, settings, settings.snapshot_stall).await)
-            .await?;
+        let (url, socket) = match self.connect(PeerSettings::connect_h2).await {
+            Ok(dialled) => dialled,
+            Err(error) => {
+                (callback::URL.to_owned(), callback::request(&self.context).await.ok_or(error)?)
+            }
+        };
+        let settings = &self.context.settings;
+        let mut client = start_client(socket, &url, settings, settings.snapshot_stall).await?;
         let encoded = encode_on_thread(|pieces| {
             export.into_pieces(PIECE_BYTES).try_for_each(|piece| pieces.blocking_send(piece))
         })?;
@@ -203,9 +209,7 @@ impl SnapshotLane {
         let mut body = Box::pin(rate_limited(encoded, rate, Arc::clone(progress)).peekable());
         // The first piece takes long, and etcd closes a connection that is silent for 5 seconds.
         body.as_mut().peek().await;
-        let connection = self
-            .connect(async |url, settings| Ok(settings.dialer.connect_http(url).await?))
-            .await?;
+        let (_, connection) = self.connect(PeerSettings::connect_http).await?;
         let call = post_snapshot(connection, &self.context, body);
         // etcd answers before it installs the state, but after it has synced the whole file.
         let answered = self.unless_stalled(call, progress, || false).await;
@@ -216,17 +220,15 @@ impl SnapshotLane {
     /// Connects to the first of the member's URLs that works.
     async fn connect<C>(
         &mut self,
-        open: impl AsyncFn(&str, &PeerSettings) -> Result<C, LinkError>,
-    ) -> Result<C, LinkError> {
+        open: impl AsyncFn(&PeerSettings, &str) -> std::io::Result<C>,
+    ) -> Result<(String, C), LinkError> {
         let mut error = LinkError::NoUrl;
         let urls = self.context.dial_urls.get();
         for _ in 0..urls.len() {
             let url = urls[self.next_url % urls.len()].clone();
-            let settings = &self.context.settings;
-            match timeout(settings.connect_timeout, open(&url, settings)).await {
-                Ok(Ok(client)) => return Ok(client),
-                Ok(Err(other)) => error = other,
-                Err(_) => error = LinkError::Timeout { url },
+            match open(&self.context.settings, &url).await {
+                Ok(connection) => return Ok((url, connection)),
+                Err(other) => error = LinkError::connecting(&url, &other),
             }
             self.next_url += 1;
         }

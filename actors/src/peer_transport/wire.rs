@@ -16,6 +16,35 @@ const FROM: &str = "castd-from";
 const TO: &str = "castd-to";
 const VERSION: &str = "castd-version";
 const PEER_URLS: &str = "castd-peer-urls";
+const STREAM: &str = "castd-stream";
+
+/// What the caller of a stream expects in its responses, beside the answers to probes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum StreamOption {
+    /// Regular signs of life, because the caller's pings wait behind its entries.
+    Bulk,
+    /// Requests for a callback.
+    CallsBack,
+}
+
+impl StreamOption {
+    fn name(self) -> &'static str {
+        match self {
+            Self::Bulk => "bulk",
+            Self::CallsBack => "calls-back",
+        }
+    }
+
+    /// The option of a call. Earlier releases set none.
+    pub(super) fn of(metadata: &MetadataMap) -> Option<Self> {
+        let name = metadata.get(STREAM)?;
+        [Self::Bulk, Self::CallsBack].into_iter().find(|option| name == option.name())
+    }
+
+    pub(super) fn set(self, metadata: &mut MetadataMap) {
+        metadata.insert(STREAM, AsciiMetadataValue::from_static(self.name()));
+    }
+}
 
 /// Why a member refuses a call of another one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, thiserror::Error)]

@@ -84,6 +84,12 @@ pub(crate) enum Fault {
     EndVoterCrash,
     /// The leader is cut off from the other members, but not from clients.
     IsolateLeader { duration: Nanos },
+    /// The connections between the leader and this many followers are reset, and new ones refused.
+    RefuseLeader { followers: usize, duration: Nanos },
+    /// Ends [`Fault::RefuseLeader`] in these directions.
+    EndRefusal(Vec<(u64, u64)>),
+    /// The member is told that the leader is gone, although their connections work.
+    FakeLeaderGone(u64),
     /// The member's clock jumps ahead.
     JumpClock { member: u64, by_ms: u64 },
 }

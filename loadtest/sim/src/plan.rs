@@ -141,6 +141,8 @@ enum FaultKind {
     SlowApply,
     CrashVoter,
     IsolateLeader,
+    RefuseLeader,
+    FakeLeaderGone,
 }
 
 /// The highest rate of each kind of fault, in faults per 1000 seconds.
@@ -163,6 +165,8 @@ fn rates_max(profile: Profile) -> &'static [(FaultKind, u32)] {
             (FaultKind::SlowApply, 100),
             (FaultKind::CrashVoter, 100),
             (FaultKind::IsolateLeader, 200),
+            (FaultKind::RefuseLeader, 200),
+            (FaultKind::FakeLeaderGone, 1000),
         ],
         Profile::Disk => &[
             (FaultKind::Kill, 100),
@@ -179,6 +183,7 @@ fn rates_max(profile: Profile) -> &'static [(FaultKind, u32)] {
             (FaultKind::PowerCut, 50),
             (FaultKind::Pause, 50),
             (FaultKind::SlowActor, 50),
+            (FaultKind::RefuseLeader, 100),
         ],
     }
 }
@@ -251,6 +256,11 @@ fn draw_fault(
             (Fault::CrashVoter { downtime }, until(Fault::EndVoterCrash))
         }
         FaultKind::IsolateLeader => (Fault::IsolateLeader { duration }, None),
+        FaultKind::RefuseLeader => {
+            let followers = rng.random_range(1..=members) as usize;
+            (Fault::RefuseLeader { followers, duration }, None)
+        }
+        FaultKind::FakeLeaderGone => (Fault::FakeLeaderGone(member), None),
     };
     PlannedFault { at, fault, end }
 }

@@ -47,7 +47,7 @@ impl Client {
         let idle = std::iter::from_fn(|| self.idle.lock().pop()).find(|idle| !idle.is_closed());
         let mut connection = match idle {
             Some(connection) => connection,
-            None => self.context.settings.dialer.connect_http(&self.url).await?,
+            None => self.context.settings.connect_http(&self.url).await?,
         };
         let response = connection.fetch(request).await?;
         self.idle.lock().push(connection);

@@ -1,6 +1,7 @@
 //! A lane's connection to etcd. The urgent lane reads the stream `message`, the bulk lane `msgapp`.
 
 use std::convert::Infallible;
+use std::io;
 use std::time::{Duration, Instant};
 
 use futures::{StreamExt, stream};
@@ -17,7 +18,7 @@ use super::questions;
 use crate::etcd::{FrameDecoder, StreamKind};
 use crate::mixed::EtcdRelease;
 use crate::peer_transport::dial::LinkError;
-use crate::peer_transport::dialer::{HttpConnection, collect};
+use crate::peer_transport::dialer::{HttpConnection, collect, within};
 use crate::peer_transport::link_context::{CALLS_MAX, LinkContext, PendingQuestion};
 use crate::peer_transport::queue::{Lane, LaneReceiver, count_appends};
 
@@ -84,7 +85,7 @@ impl EtcdConnection {
         loop {
             let next = timeout(settings.etcd.read_timeout, body.next()).await;
             let piece = next.map_err(|_| timed_out(&self.client))?.ok_or_else(closed)?;
-            decoder.push(&piece.map_err(std::io::Error::other)?);
+            decoder.push(&piece.map_err(io::Error::other)?);
             match std::iter::from_fn(|| decoder.next_message().transpose()).collect() {
                 Ok(messages) => intake.pass_to_raft(messages).await,
                 Err(error) => {
@@ -147,35 +148,34 @@ async fn dial(
     kind: StreamKind,
 ) -> Result<Option<(EtcdRelease, Option<OpenStream>)>, LinkError> {
     let LinkContext { peer, settings, view, .. } = &client.context;
-    let dialling = async {
-        let Ok((connection, response)) = request_stream(client, kind).await else {
-            return Ok(None);
-        };
-        let version = text(response.headers(), VERSION).to_owned();
-        if version.is_empty() {
-            return Ok(None);
-        }
-        let release = check_peer(*peer, response.headers(), settings, view.get().cluster())
-            .map_err(|refusal| LinkError::Unsupported { version, refusal })?;
-        match response.status() {
-            StatusCode::OK => Ok(Some((release, Some((connection, response.into_body()))))),
-            StatusCode::NOT_FOUND => Ok(Some((release, None))),
-            _ => Err(failure(&collect(response).await?)),
-        }
+    let (connection, response) = match request_stream(client, kind).await {
+        Ok(answered) => answered,
+        Err(error) if error.kind() == io::ErrorKind::TimedOut => return Err(timed_out(client)),
+        Err(_) => return Ok(None),
     };
-    timeout(settings.connect_timeout, dialling).await.map_err(|_| timed_out(client))?
+    let version = text(response.headers(), VERSION).to_owned();
+    if version.is_empty() {
+        return Ok(None);
+    }
+    let release = check_peer(*peer, response.headers(), settings, view.get().cluster())
+        .map_err(|refusal| LinkError::Unsupported { version, refusal })?;
+    match response.status() {
+        StatusCode::OK => Ok(Some((release, Some((connection, response.into_body()))))),
+        StatusCode::NOT_FOUND => Ok(Some((release, None))),
+        _ => Err(failure(&within(settings.connect_timeout, "response", collect(response)).await?)),
+    }
 }
 
 async fn request_stream(
     client: &Client,
     kind: StreamKind,
-) -> std::io::Result<(HttpConnection, Response<Incoming>)> {
+) -> io::Result<(HttpConnection, Response<Incoming>)> {
     let settings = &client.context.settings;
     let path = format!("/raft/stream/{}/{:x}", kind.name(), settings.identity.member_id);
     let mut request = request(Method::GET, &path, ());
     add_headers(&mut request, &client.context);
-    let mut connection = settings.dialer.connect_http(&client.url).await?;
-    let response = connection.send(request).await?;
+    let mut connection = settings.connect_http(&client.url).await?;
+    let response = within(settings.connect_timeout, "response", connection.send(request)).await?;
     Ok((connection, response))
 }
 

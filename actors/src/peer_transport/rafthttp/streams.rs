@@ -44,6 +44,11 @@ impl OutgoingStreams {
         appends.or_else(|| open(StreamKind::Message))
     }
 
+    /// Whether a stream for all types of messages is open.
+    pub fn is_open(&self) -> bool {
+        self.queue_for(MessageType::MsgHeartbeat).is_some()
+    }
+
     pub fn close(&mut self) {
         self.0.clear();
     }

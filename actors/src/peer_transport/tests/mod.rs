@@ -1,6 +1,7 @@
 //! Tests with several members in one process that are connected over loopback.
 
 mod admission;
+mod directions;
 mod lanes;
 mod questions;
 mod relay;
@@ -17,11 +18,13 @@ use bytes::Bytes;
 use castd_proto::castdpb::{Answer, Question};
 use futures::StreamExt;
 use futures::future::BoxFuture;
+use hyper_util::rt::{TokioExecutor, TokioIo};
+use hyper_util::server::conn::auto;
+use hyper_util::service::TowerToHyperService;
 use prometheus::Registry;
 use raft::eraftpb::{Entry, Message, MessageType};
 use tokio::net::TcpListener;
 use tokio::sync::{mpsc, oneshot};
-use tokio_stream::wrappers::TcpListenerStream;
 
 use self::relay::Relay;
 use super::*;
@@ -116,17 +119,20 @@ impl TestMember {
             view: Published::new(Store::default().view(1, 1, Arc::default())),
             snapshots: Arc::new(Source(source.clone())),
         };
-        let actor = PeerTransport::new(settings.clone(), edges, messages, metrics.clone()).start();
         // Forwards the notices of the links to the actor, and then to the test.
         let (to_test, notices) = mpsc::channel(1024);
         let to_actor = transport.clone();
         tokio::spawn(async move {
             while let Some(batch) = notice_inbox.next().await {
                 for message in batch {
-                    let PeerMessage::Notice(notice) = &message else { continue };
-                    let copy = notice.clone();
+                    let copy = match &message {
+                        PeerMessage::Notice(notice) => Some(notice.clone()),
+                        _ => None,
+                    };
                     to_actor.send(message).await.unwrap();
-                    to_test.send(copy).await.unwrap();
+                    if let Some(copy) = copy {
+                        to_test.send(copy).await.unwrap();
+                    }
                 }
             }
         });
@@ -140,12 +146,13 @@ impl TestMember {
                 view: view.clone(),
                 questions: Arc::new(FixedAnswer(answer.clone())),
             },
-            metrics,
+            metrics.clone(),
         );
+        let actor = PeerTransport::new(settings.clone(), edges, messages, metrics);
+        let actor = actor.with_service(Some(service.clone())).start();
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
-        let server = tonic::transport::Server::builder().add_service(service.server());
-        tokio::spawn(server.serve_with_incoming(TcpListenerStream::new(listener)));
+        tokio::spawn(serve(listener, service.clone()));
         Self {
             settings,
             inbound,
@@ -251,6 +258,18 @@ impl TestMember {
             metric.get_counter().get_value() + metric.get_gauge().get_value()
         };
         metrics.iter().map(value).sum::<f64>() as u64
+    }
+}
+
+async fn serve(listener: TcpListener, service: PeerService) {
+    let routes = TowerToHyperService::new(service.http_routes().fallback_service(service.server()));
+    while let Ok((socket, _)) = listener.accept().await {
+        socket.set_nodelay(true).unwrap();
+        let routes = routes.clone();
+        tokio::spawn(async move {
+            let builder = auto::Builder::new(TokioExecutor::new());
+            builder.serve_connection_with_upgrades(TokioIo::new(socket), routes).await.ok()
+        });
     }
 }
 

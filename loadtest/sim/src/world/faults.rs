@@ -74,6 +74,17 @@ impl World {
             Fault::CrashVoter { downtime } => self.start_voter_crash(downtime),
             Fault::EndVoterCrash => self.end_voter_crash(),
             Fault::IsolateLeader { duration } => self.isolate_leader(duration),
+            Fault::RefuseLeader { followers, duration } => self.refuse_leader(followers, duration),
+            Fault::EndRefusal(directions) => {
+                self.network.cut.remove(&directions);
+                self.network.refused.remove(&directions);
+            }
+            Fault::FakeLeaderGone(id) => {
+                if let Some(leader) = self.leader().filter(|leader| *leader != id) {
+                    self.monitor.count("leader falsely reported gone");
+                    self.report_gone(id, leader);
+                }
+            }
             Fault::JumpClock { member, by_ms } => {
                 self.change(member, "clock jumped", |member| member.clock.jump(by_ms));
             }
@@ -154,6 +165,18 @@ impl World {
         self.monitor.count("leader isolated");
         self.network.cut.add(&directions);
         self.schedule(duration, Event::Fault(Fault::Heal(directions)));
+    }
+
+    /// Resets and refuses the connections between the leader, which lives on, and some followers.
+    fn refuse_leader(&mut self, followers: usize, duration: Nanos) {
+        let Some(leader) = self.leader() else { return };
+        let mut directions = self.all_directions(leader);
+        directions.truncate(2 * followers);
+        self.monitor.count("leader refused");
+        self.network.cut.add(&directions);
+        self.network.refused.add(&directions);
+        directions.iter().for_each(|(from, to)| self.reset_link(*from, *to));
+        self.schedule(duration, Event::Fault(Fault::EndRefusal(directions)));
     }
 
     /// The directions of all links of a member.

@@ -3,10 +3,12 @@
 use std::sync::Arc;
 
 use castd_actors::peer_transport::PeerStatus;
+use castd_actors::raft_node::RaftInbound;
 use rand::Rng;
 
 use super::World;
 use super::events::Event;
+use super::network::Network;
 use crate::member::Process;
 use crate::time::{MS, Nanos, SECOND, US};
 
@@ -84,6 +86,9 @@ impl World {
         match self.reachable_incarnation(from, to) {
             Some(to_incarnation) => self.link_connected(from, incarnation, to, to_incarnation),
             None => {
+                if self.is_gone(from, to) {
+                    self.report_gone(from, to);
+                }
                 let pause = self.rng.random_range(50 * MS..SECOND);
                 if let Some(link) = self.network.links.get_mut(&(from, to)) {
                     link.connecting = true;
@@ -91,6 +96,33 @@ impl World {
                 self.schedule(pause, Event::Connect { from, incarnation, to });
             }
         }
+    }
+
+    /// Whether `to` refuses connections of `from`, and has none to it.
+    fn is_gone(&self, from: u64, to: u64) -> bool {
+        let Network { links, cut, refused, powered_off, .. } = &self.network;
+        let is_silent =
+            powered_off.contains(&to) || cut.contains(&(from, to)) || cut.contains(&(to, from));
+        let has_ended = self.process(to).is_none() && !is_silent;
+        let is_calling = links.get(&(to, from)).is_some_and(|link| link.to_incarnation.is_some());
+        (has_ended || refused.contains(&(from, to))) && !is_calling
+    }
+
+    /// Tells a member that `peer` is gone, whether that is true or not.
+    pub(super) fn report_gone(&mut self, id: u64, peer: u64) {
+        let Some(process) = self.process(id) else { return };
+        let _ = process.peers.edges.raft.try_send(RaftInbound::Gone(peer));
+        self.wake(id);
+    }
+
+    /// Resets the connection from one member to another.
+    pub(super) fn reset_link(&mut self, from: u64, to: u64) {
+        let link = self.network.links.get_mut(&(from, to));
+        let Some(link) = link.filter(|link| link.to_incarnation.is_some()) else { return };
+        link.breaking = true;
+        let broken = Event::LinkBroken { from, incarnation: link.incarnation, to };
+        let delay = self.rng.random_range(100 * US..5 * MS);
+        self.schedule(delay, broken);
     }
 
     /// The process of a member, if it runs and packets pass in both directions.
@@ -196,7 +228,7 @@ impl World {
         for question in lost {
             self.fail_question(from, question);
         }
-        let pause = self.rng.random_range(50 * MS..SECOND);
+        let pause = self.rng.random_range(100 * US..10 * MS);
         self.schedule(pause, Event::Connect { from, incarnation, to });
     }
 

@@ -89,6 +89,10 @@ impl CutLinks {
 pub(crate) struct Network {
     pub(super) links: BTreeMap<(u64, u64), Link>,
     pub(crate) cut: CutLinks,
+    /// Cut directions in which connections are refused, as by a firewall.
+    pub(crate) refused: CutLinks,
+    /// Members whose last process has ended with a power cut. Their machines refuse nothing.
+    pub(super) powered_off: BTreeSet<u64>,
     /// Members that clients cannot reach.
     pub(crate) clients_isolated: BTreeSet<u64>,
     /// Arrival time of the last packet of each lane, to keep packets in order.
@@ -159,7 +163,8 @@ impl World {
                     }
                     PeerMessage::Members(_)
                     | PeerMessage::Notice(_)
-                    | PeerMessage::EtcdStream(_) => {}
+                    | PeerMessage::EtcdStream(_)
+                    | PeerMessage::Caller(_) => {}
                     PeerMessage::Ask { to, question, reply, .. } => {
                         questions.push((PendingQuestion { from: id, to, reply }, question));
                     }

@@ -323,6 +323,10 @@ impl World {
         }
         member.paused = false;
         drop(process);
+        match termination {
+            Termination::Kill => self.network.powered_off.remove(&id),
+            Termination::PowerCut => self.network.powered_off.insert(id),
+        };
         self.deliver_paused(id);
         self.drop_links(id, incarnation);
         self.fail_calls(id, incarnation);

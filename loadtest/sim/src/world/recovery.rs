@@ -13,6 +13,7 @@ impl World {
         self.faults_ended_at = Some(self.now);
         self.end_voter_crash();
         self.network.cut.clear();
+        self.network.refused.clear();
         self.network.clients_isolated.clear();
         self.fault_profile = self.fault_profile.healed();
         let ids: Vec<u64> = self.members.keys().copied().collect();

@@ -1,6 +1,8 @@
 //! Names what needs attention, and its cause.
 
-use super::report::{Member, Report};
+use std::collections::BTreeSet;
+
+use super::report::{Direction, Member, Report};
 use super::tables::{bytes, duration, percent, prefix};
 
 /// A disk is slow from this p99 of its fsyncs on. The p99 is the upper bound of a histogram bucket,
@@ -22,6 +24,7 @@ const RECENT_SECONDS: f64 = 10.0;
 /// One sentence for each finding. Causes come before their symptoms.
 pub(super) fn findings(report: &Report) -> Vec<String> {
     let mut found: Vec<String> = full_store(report).into_iter().collect();
+    found.extend(one_way_links(report));
     let checks: [fn(&Member) -> Option<String>; 6] =
         [unreachable, errors, slow_disk, heavy_client, lagging_watcher, slow_requests];
     for check in checks {
@@ -49,6 +52,19 @@ fn full_store(report: &Report) -> Option<String> {
         text += &format!("; {name} takes {all} with {keys} keys, of which {history} are history");
     }
     Some(text)
+}
+
+fn one_way_links(report: &Report) -> BTreeSet<String> {
+    let name = |id: &String| {
+        let member = report.members.iter().find(|member| member.id == *id);
+        member.map_or(id, |member| &member.name).clone()
+    };
+    let blocked = report.members.iter().flat_map(|member| &member.blocked_directions);
+    let describe = |Direction { from, to }: &Direction| {
+        let (from, to) = (name(from), name(to));
+        format!("{from}: cannot connect to the peer URL of {to}; only the other direction works")
+    };
+    blocked.map(describe).collect()
 }
 
 fn unreachable(member: &Member) -> Option<String> {

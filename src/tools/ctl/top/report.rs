@@ -12,6 +12,7 @@ use super::findings::findings;
 use super::sample::{Sample, Samples};
 
 const REQUEST_SECONDS: &str = "etcd_server_request_duration_seconds";
+const BLOCKED_DIRECTION: &str = "castd_peer_direction_blocked";
 const HANDLED: &str = "grpc_server_handled_total";
 
 /// One update.
@@ -56,6 +57,8 @@ pub(super) struct Member {
     pub(super) fsync_p99_seconds: Option<f64>,
     /// The log waited for the disk in the whole interval.
     pub(super) disk_stalled: Option<bool>,
+    /// The blocked directions of the member's links that work in the other direction.
+    pub(super) blocked_directions: Vec<Direction>,
     pub(super) mailboxes: Vec<Mailbox>,
     pub(super) clients: Vec<Traffic>,
     pub(super) prefixes: Vec<Traffic>,
@@ -63,6 +66,13 @@ pub(super) struct Member {
     pub(super) slow_requests: Vec<SlowRequest>,
     /// The reasons for what is missing, by part.
     pub(super) unknown: BTreeMap<&'static str, String>,
+}
+
+/// Member ids in hexadecimal.
+#[derive(Serialize)]
+pub(super) struct Direction {
+    pub(super) from: String,
+    pub(super) to: String,
 }
 
 #[derive(Serialize)]
@@ -145,6 +155,13 @@ impl Report {
     }
 }
 
+impl Direction {
+    fn new(labels: &str) -> Option<Self> {
+        let label = |start: &str| Some(labels.split_once(start)?.1.split('"').next()?.to_owned());
+        Some(Self { from: label("From=\"")?, to: label("To=\"")? })
+    }
+}
+
 impl Member {
     fn new(now: &Sample, before: Option<&Sample>, last_index: u64) -> Self {
         let (name, endpoint) = (now.name.clone(), now.endpoint.clone());
@@ -192,6 +209,9 @@ impl Member {
             true => sample.status.as_ref().ok().map(|status| format!("etcd {}", status.version)),
             false => Some("castd".to_owned()),
         };
+        let blocked = change.now.family(BLOCKED_DIRECTION).filter(|(_, value)| *value > 0.0);
+        self.blocked_directions =
+            blocked.filter_map(|(labels, _)| Direction::new(labels)).collect();
         self.quota_bytes = gauge("etcd_server_quota_backend_bytes");
         self.memory_bytes = gauge("process_resident_memory_bytes");
         self.watchers = gauge("etcd_debugging_mvcc_watcher_total");

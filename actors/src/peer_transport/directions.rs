@@ -1,0 +1,87 @@
+//! Which directions of a link work.
+//!
+//! | this member dials | the peer dials | the peer is |
+//! |---|---|---|
+//! | connected | connected | active |
+//! | connected | no | active; the link is one-way |
+//! | fails | connected | active, if it runs etcd or calls back; the link is one-way |
+//! | is turned away | no | gone: its process has probably ended |
+//! | gets no answer | no | inactive |
+
+use std::time::{Duration, Instant};
+
+/// A link is reported as one-way after this time. While members connect, each link is one-way for a moment.
+const ONE_WAY_DELAY: Duration = Duration::from_secs(5);
+
+/// The last result of the urgent lane's attempts to connect.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) enum Dialling {
+    #[default]
+    Pending,
+    Connected,
+    TurnedAway,
+    Unanswered,
+}
+
+impl Dialling {
+    pub(super) fn has_failed(self) -> bool {
+        matches!(self, Self::TurnedAway | Self::Unanswered)
+    }
+}
+
+/// The direction in which no connection can be opened.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Blocked {
+    ToPeer,
+    FromPeer,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Directions {
+    pub(super) dialling: Dialling,
+    /// The peer has called since the urgent lane last lost a connection. A stream from before that
+    /// may be dead without being closed.
+    pub(super) has_called: bool,
+    /// The peer runs etcd, and is active only because of its streams.
+    pub(super) relies_on_streams: bool,
+    blocked_since: Option<(Blocked, Instant)>,
+    reported: Option<Blocked>,
+}
+
+impl Directions {
+    /// Notes whether the peer has a stream open. Returns the blocked direction if that is to be reported.
+    pub(super) fn check(&mut self, has_stream: bool, now: Instant) -> Option<Option<Blocked>> {
+        let blocked = match (self.dialling, has_stream) {
+            (Dialling::Connected, false) => Some(Blocked::FromPeer),
+            (Dialling::TurnedAway | Dialling::Unanswered, true) if self.has_called => {
+                Some(Blocked::ToPeer)
+            }
+            _ => None,
+        };
+        let unchanged = self.blocked_since.filter(|(known, _)| Some(*known) == blocked);
+        self.blocked_since = unchanged.or(blocked.map(|blocked| (blocked, now)));
+        let lasting = self.blocked_since.filter(|(_, since)| now - *since >= ONE_WAY_DELAY);
+        let lasting = lasting.map(|(blocked, _)| blocked);
+        (std::mem::replace(&mut self.reported, lasting) != lasting).then_some(lasting)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn blocked_direction_is_reported_once_when_it_lasts() {
+        let mut directions = Directions { dialling: Dialling::Connected, ..Directions::default() };
+        let start = Instant::now();
+        let at = |seconds| start + Duration::from_secs(seconds);
+        assert_eq!(directions.check(false, at(0)), None);
+        assert_eq!(directions.check(true, at(4)), None);
+        assert_eq!(directions.check(false, at(5)), None);
+        assert_eq!(directions.check(false, at(10)), Some(Some(Blocked::FromPeer)));
+        assert_eq!(directions.check(false, at(11)), None);
+        (directions.dialling, directions.has_called) = (Dialling::Unanswered, true);
+        assert_eq!(directions.check(true, at(12)), Some(None));
+        assert_eq!(directions.check(true, at(17)), Some(Some(Blocked::ToPeer)));
+    }
+}

@@ -1,0 +1,85 @@
+//! Links of which one direction is blocked, or both.
+
+use castd_proto::castdpb::question;
+use futures::FutureExt;
+
+use super::relay::Mode;
+use super::*;
+
+/// Two members that reach each other through relays. The first relay leads from A to B, and is cut.
+async fn one_way_pair() -> (TestMember, TestMember, Relay, Relay) {
+    let mut a = TestMember::start(settings(CLUSTER_ID, A)).await;
+    let mut b = TestMember::start(settings(CLUSTER_ID, B)).await;
+    let (to_a, to_b) = (Relay::start(a.address).await, Relay::start(b.address).await);
+    // Members also try the URLs that their callers claim to have.
+    (a.address, b.address) = (to_a.address, to_b.address);
+    to_b.set(Mode::Cut);
+    a.set_peer(B, b.address);
+    b.set_peer(A, a.address);
+    (a, b, to_b, to_a)
+}
+
+fn is_connected(notice: &Notice, dialled: bool) -> bool {
+    matches!(notice, Notice::Connected { is_dialled, .. } if *is_dialled == dialled)
+}
+
+/// Sends a message until it arrives: the bulk lane reports no connection.
+async fn deliver(from: &TestMember, to: &mut TestMember, message: Message) {
+    let mut repeats = tokio::time::interval(Duration::from_millis(20));
+    with_timeout(async {
+        loop {
+            tokio::select! {
+                _ = repeats.tick() => from.send(vec![message.clone()]),
+                received = to.receive_messages(1) => if received.contains(&message) { return },
+            }
+        }
+    })
+    .await;
+}
+
+#[actix::test]
+async fn member_that_cannot_dial_uses_callbacks_until_it_can() {
+    let (mut a, mut b, mut to_b, mut to_a) = one_way_pair().await;
+    a.wait_for_notice(|notice| is_connected(notice, false)).await;
+    deliver(&a, &mut b, heartbeat(1)).await;
+    deliver(&a, &mut b, append(2, 100_000)).await;
+    let info = Question { question: Some(question::Question::Info(question::Info {})) };
+    assert!(a.ask(B, info).await.is_ok());
+    let active_since = a.status.get().active_since[&B];
+
+    to_b.set(Mode::Open);
+    a.wait_for_notice(|notice| is_connected(notice, true)).await;
+    to_b.connections(2).await;
+    to_a.connections(2).await;
+    deliver(&a, &mut b, append(3, 10)).await;
+    assert_eq!(a.status.get().active_since[&B], active_since, "it was connected all the time");
+}
+
+#[actix::test]
+async fn peer_is_gone_only_when_both_directions_are_closed() {
+    let (mut a, _b, _to_b, to_a) = one_way_pair().await;
+    a.wait_for_notice(|notice| is_connected(notice, false)).await;
+    a.flush().await;
+    // B was gone before its first call.
+    while a.inbound.next().now_or_never().is_some() {}
+    for _ in 0..3 {
+        a.wait_for_notice(|notice| matches!(notice, Notice::DialFailed { .. })).await;
+    }
+    a.flush().await;
+    let reports = a.inbound.next().now_or_never().flatten().unwrap_or_default();
+    assert!(!reports.iter().any(|report| matches!(report, RaftInbound::Gone(_))), "{reports:?}");
+
+    to_a.set(Mode::Cut);
+    while !matches!(a.next_inbound().await, RaftInbound::Gone(B)) {}
+}
+
+#[actix::test]
+async fn callback_is_refused_without_the_ids_of_the_cluster() {
+    let a = TestMember::start(settings(CLUSTER_ID, A)).await;
+    let stranger = settings(CLUSTER_ID + 1, B);
+    let mut request = http::Request::get(callback::PATH).body(axum::body::Body::empty()).unwrap();
+    let metadata = wire::CallMetadata::new(&stranger, A, &[]).request(());
+    *request.headers_mut() = metadata.into_parts().0.into_headers();
+    let mut connection = stranger.connect_http(&format!("http://{}", a.address)).await.unwrap();
+    assert_eq!(connection.fetch(request).await.unwrap().body(), "cluster ID mismatch");
+}
