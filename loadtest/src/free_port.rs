@@ -23,6 +23,11 @@ impl FreePort {
         Ok(Self { address: socket.local_addr()?, _socket: socket })
     }
 
+    #[allow(dead_code, reason = "the tests that include this file need only the URL")]
+    pub(crate) fn address(&self) -> SocketAddr {
+        self.address
+    }
+
     pub(crate) fn url(&self) -> String {
         format!("http://{}", self.address)
     }

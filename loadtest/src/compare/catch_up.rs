@@ -39,13 +39,13 @@ pub(super) fn run(
     let keys = KeySpace::new("", KEYS)?;
     let plan = settings.plan(vec![leader.clone()], Vec::new(), CLIENTS);
     let plan = Plan { rate: Some(settings.restart_rate), ..plan };
-    prefill(&keys, VALUE_BYTES, &plan)?;
+    cluster.without_distance(|| prefill(&keys, VALUE_BYTES, &plan))?;
     cluster.member(follower)?.signal(Signal::TERM)?;
     cluster.wait_exit(follower)?;
     // One entry for each key.
     let missed = KeySpace::new("", entries)?;
     let fill_plan = settings.plan(cluster.endpoints(), Vec::new(), FILL_CLIENTS);
-    fill(&missed, VALUE_BYTES, 1, &fill_plan)?;
+    cluster.without_distance(|| fill(&missed, VALUE_BYTES, 1, &fill_plan))?;
 
     let workload = KvWorkload::new(Operation::Mixed { reads: 0.5 }, keys, VALUE_BYTES);
     let before = report(&workload, &plan)?;

@@ -14,6 +14,8 @@ use tonic_health::pb::health_check_response::ServingStatus;
 use tonic_health::pb::{HealthCheckRequest, HealthCheckResponse};
 
 use super::binary::Binary;
+use super::distance::Relay;
+use super::settings::Settings;
 use crate::error::LoadError;
 use crate::free_port::FreePort;
 use crate::grpc::{CallError, Connection, Endpoint, GrpcClient, Security, methods};
@@ -38,6 +40,10 @@ struct MemberConfig {
     name: String,
     client_url: String,
     peer_url: String,
+    /// The URL that the other members call: `peer_url`, or that of the relay.
+    advertised_peer_url: String,
+    peer_port: u16,
+    relay: Option<Relay>,
     http_url: String,
     dir: PathBuf,
 }
@@ -147,15 +153,15 @@ pub(super) struct Cluster {
 }
 
 impl Cluster {
-    /// Starts `size` members on new directories in `dir` and waits until all are ready. With
+    /// Starts the members on new directories in `dir` and waits until all are ready. With
     /// `is_before_swap` all run the binary's predecessor.
     pub(super) fn start(
         binary: &Binary,
         is_before_swap: bool,
-        size: usize,
         dir: &Path,
-        security: &ServerSecurity,
+        settings: &Settings<'_>,
     ) -> Result<Self, LoadError> {
+        let (size, security) = (settings.members, &settings.security);
         // castd and etcd cannot found a cluster together.
         let has_swaps = is_before_swap || binary.swapped.is_some();
         let founder = if has_swaps { &binary.predecessor } else { &binary.program };
@@ -169,7 +175,13 @@ impl Cluster {
                 .map_err(|error| LoadError::file("cannot create", &dir, error))?;
             let [client_url, peer_url, http_url] =
                 ports.each_ref().map(|port| security.url(&port.url()));
+            let relay = settings.round_trip.map(|time| Relay::start(ports[1].address(), time));
+            let relay = relay.transpose().map_err(LoadError::Runtime)?;
+            let relay_url = relay.as_ref().map(|relay| security.url(&relay.url()));
             configs.push(MemberConfig {
+                advertised_peer_url: relay_url.unwrap_or_else(|| peer_url.clone()),
+                peer_port: ports[1].address().port(),
+                relay,
                 _ports: ports,
                 program: founder.clone(),
                 name,
@@ -179,7 +191,8 @@ impl Cluster {
                 dir,
             });
         }
-        let peers = configs.iter().map(|config| format!("{}={}", config.name, config.peer_url));
+        let peers =
+            configs.iter().map(|config| format!("{}={}", config.name, config.advertised_peer_url));
         let initial_cluster = peers.collect::<Vec<_>>().join(",");
         let members = configs.iter().map(|_| None).collect();
         let mut cluster = Self {
@@ -281,7 +294,7 @@ impl Cluster {
     fn add_identity(&self, command: &mut Command, config: &MemberConfig) {
         command.arg("--data-dir").arg(config.data_dir());
         command.args(["--name", &config.name, "--initial-cluster", &self.initial_cluster]);
-        command.args(["--initial-advertise-peer-urls", &config.peer_url]);
+        command.args(["--initial-advertise-peer-urls", &config.advertised_peer_url]);
     }
 
     /// Removes the data of all members, which must be down.
@@ -327,6 +340,19 @@ impl Cluster {
 
     pub(super) fn size(&self) -> usize {
         self.configs.len()
+    }
+
+    pub(super) fn peer_ports(&self) -> Vec<u16> {
+        self.configs.iter().map(|config| config.peer_port).collect()
+    }
+
+    /// Runs `prepare` with the members next to each other, whatever `--round-trip` says.
+    pub(super) fn without_distance<T>(&self, prepare: impl FnOnce() -> T) -> T {
+        let relays = || self.configs.iter().flat_map(|config| &config.relay);
+        relays().for_each(|relay| relay.set_delaying(false));
+        let result = prepare();
+        relays().for_each(|relay| relay.set_delaying(true));
+        result
     }
 
     fn running(&self) -> impl Iterator<Item = &Server> {

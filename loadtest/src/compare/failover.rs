@@ -11,15 +11,18 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use castd_proto::etcdserverpb::{PutRequest, PutResponse};
-use rand::SeedableRng;
 use rand::rngs::SmallRng;
+use rand::{Rng, SeedableRng};
 use rustix::process::Signal;
 use tokio::task::JoinSet;
 
 use super::binary::Binary;
-use super::cluster::Cluster;
-use super::metrics::{APPLIED, FAILED, GAP_BEFORE, LOST, Metrics, READY, Row, SLOWEST, WRITE_GAP};
-use super::settings::VALUE_BYTES;
+use super::cluster::{Cluster, status};
+use super::metrics::{
+    APPLIED, ELECTIONS, FAILED, GAP_BEFORE, LOST, Metrics, READY, Row, SLOWEST, WRITE_GAP,
+};
+use super::resets::reset_connections;
+use super::settings::{Settings, VALUE_BYTES};
 use crate::driver::{Pacer, Schedule};
 use crate::error::LoadError;
 use crate::grpc::{CallError, Connection, Endpoint, GrpcClient, methods};
@@ -33,6 +36,8 @@ const BEFORE: Duration = Duration::from_secs(3);
 const AFTER: Duration = Duration::from_secs(6);
 /// Writes after each restart of a rolling restart.
 const AFTER_RESTART: Duration = Duration::from_secs(1);
+/// The longest pause between two resets.
+const RESET_PAUSE_MAX: Duration = Duration::from_millis(500);
 /// Longer than all timeouts of a rolling restart together.
 const WRITING_TIME_MAX: Duration = Duration::from_secs(3600);
 /// Longer than a server's request timeout, which is 5 s and two election timeouts.
@@ -78,6 +83,35 @@ pub(super) fn restart_all(
         Ok(())
     })?;
     check(name, binary, cluster, writes, cluster.ready())
+}
+
+/// Resets the connections of one follower at random times, and counts the elections.
+pub(super) fn reset_follower(
+    name: &str,
+    settings: &Settings<'_>,
+    binary: &Binary,
+    cluster: &mut Cluster,
+) -> Result<Row, LoadError> {
+    let leader = cluster.leader()?;
+    let follower = cluster.member((leader + 1) % cluster.size())?.pid();
+    let term = |cluster: &Cluster| {
+        let endpoint = &cluster.member(leader)?.endpoint;
+        let status = block_on(async { Ok(status(endpoint).await) })?;
+        status.map(|status| status.raft_term).map_err(|error| cluster.error(error.message()))
+    };
+    let first_term = term(cluster)?;
+    let writes = write_during(cluster, settings.restart_rate, |cluster| {
+        let (started, mut random, mut resets) = (Instant::now(), SmallRng::seed_from_u64(1), 0);
+        while started.elapsed() < settings.seconds {
+            resets += reset_connections(follower, &cluster.peer_ports())
+                .map_err(|error| cluster.error(&format!("cannot reset connections: {error}")))?;
+            std::thread::sleep(RESET_PAUSE_MAX.mul_f64(random.random()));
+        }
+        if resets == 0 { Err(cluster.error("a follower has no connections")) } else { Ok(()) }
+    })?;
+    let mut row = check(name, binary, cluster, writes, cluster.ready())?;
+    row.metrics.insert(ELECTIONS, term(cluster)?.saturating_sub(first_term) as f64);
+    Ok(row)
 }
 
 /// The writes around a disruption.

@@ -28,8 +28,7 @@ pub(super) fn run(
     let time_max = SETUP_TIME_MAX + settings.seconds * WINDOWS_MAX;
     let report = find_limit(first_nodes, Some(time_max), |nodes| {
         let dir = new_dir(settings.dir)?;
-        let cluster =
-            Cluster::start(binary, false, settings.members, dir.path(), &settings.security)?;
+        let cluster = Cluster::start(binary, false, dir.path(), settings)?;
         let target = run::Settings {
             endpoints: cluster.endpoints(),
             prefix: DEFAULT_PREFIX.into(),

@@ -8,6 +8,7 @@ mod bare_writes;
 mod binary;
 mod catch_up;
 mod cluster;
+mod distance;
 mod environment;
 mod failover;
 mod fairness;
@@ -15,6 +16,7 @@ mod kubernetes;
 mod metrics;
 mod picture;
 mod report;
+mod resets;
 mod restore;
 mod settings;
 mod summary;
@@ -52,6 +54,9 @@ pub(crate) struct CompareArgs {
     /// Members of each server, all on this machine.
     #[arg(long, default_value = "1")]
     members: usize,
+    /// Delay the connections between members by this round-trip time, such as 50ms.
+    #[arg(long, value_parser = duration, value_name = "TIME")]
+    round_trip: Option<Duration>,
     /// Instead of castd alone, measure clusters in which N members run castd and the others the
     /// first etcd. The program of the majority leads.
     #[arg(long, value_name = "N", value_delimiter = ',', requires_all = ["castd", "etcd"])]
@@ -71,7 +76,8 @@ pub(crate) struct CompareArgs {
     /// watch-flat-N, watch-proxy-N, watch-paced-N, watch-own-N, watch-create-N, watch-memory-SxN,
     /// watch-slow-N, watch-past-N, watch-crowd-N, watch-sparse-N, flood-N;
     /// with --members 3 also failover-kill, failover-stop, catch-up-N, watch-failover-N,
-    /// rolling-restart, swap; kubernetes-N (the limit, searched from N nodes).
+    /// rolling-restart, swap, resets; kubernetes-N (the limit, searched from N nodes).
+    /// With @leader or @follower after put-N to pages, all clients call that member.
     /// docs/LOADTEST.md explains them.
     #[arg(
         long,
@@ -149,6 +155,9 @@ pub(crate) fn run(args: &CompareArgs) -> Result<bool, LoadError> {
     if args.etcd.is_empty() && works.iter().any(|(_, work)| *work == works::Work::Swap) {
         return Err(LoadError::Usage("swap needs --etcd".into()));
     }
+    if args.round_trip.is_some() && works.iter().any(|(_, work)| *work == works::Work::Resets) {
+        return Err(LoadError::Usage("resets does not support --round-trip".into()));
+    }
     for (name, work) in &works {
         binaries.iter().try_for_each(|binary| work.check(name, binary))?;
     }
@@ -161,6 +170,7 @@ pub(crate) fn run(args: &CompareArgs) -> Result<bool, LoadError> {
         ServerSecurity::new(args.tls, args.auth, &[Ipv4Addr::LOCALHOST], certificates.path())?;
     let settings = Settings {
         members: args.members.max(1),
+        round_trip: args.round_trip,
         seconds: args.seconds,
         warmup: args.warmup,
         connections: args.connections.get(),

@@ -27,6 +27,8 @@ pub(super) const DRAIN: Duration = Duration::from_secs(30);
 pub(super) struct Settings<'a> {
     /// Members of each server.
     pub(super) members: usize,
+    /// The round-trip time between the members, if they are apart.
+    pub(super) round_trip: Option<Duration>,
     /// Length of each measured window.
     pub(super) seconds: Duration,
     /// Load before each measured window.

@@ -15,6 +15,7 @@ use super::watch_work::WatchWork;
 use super::{catch_up, failover, fairness, kubernetes, restore, watch_failover};
 use crate::driver::Plan;
 use crate::error::LoadError;
+use crate::grpc::Endpoint;
 use crate::keys::{KeySpace, Values};
 use crate::program::Program;
 use crate::report::Report;
@@ -33,6 +34,12 @@ const LOGIN_CLIENTS: usize = 64;
 /// File descriptors that a server needs besides the watchers' connections.
 const OTHER_DESCRIPTORS: u64 = 256;
 
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub(super) enum Role {
+    Leader,
+    Follower,
+}
+
 /// What runs between the start and the end of a server.
 #[derive(Debug, Clone, PartialEq)]
 pub(super) enum Work {
@@ -40,6 +47,8 @@ pub(super) enum Work {
     Calls {
         operation: Operation,
         clients: usize,
+        /// The member that all clients call; otherwise they share all members.
+        at: Option<Role>,
     },
     /// Calls through the JSON gateway.
     Json {
@@ -72,6 +81,8 @@ pub(super) enum Work {
     },
     /// The leader gets a signal while clients write.
     Failover(Signal),
+    /// The connections of a follower to its peers are reset again and again while clients write.
+    Resets,
     /// One member after the other restarts while clients write.
     RollingRestart,
     /// The same in a cluster of etcd, whose members restart with the measured program.
@@ -116,6 +127,8 @@ pub(super) fn parse(
         let needs_cluster = matches!(
             work,
             Work::Failover(_)
+                | Work::Calls { at: Some(Role::Follower), .. }
+                | Work::Resets
                 | Work::RollingRestart
                 | Work::Swap
                 | Work::CatchUp { .. }
@@ -132,8 +145,22 @@ pub(super) fn parse(
 }
 
 fn parse_one(name: &str) -> Result<Work, LoadError> {
+    for (suffix, role) in [("@leader", Role::Leader), ("@follower", Role::Follower)] {
+        if let Some(Work::Calls { operation, clients, at: None }) =
+            name.strip_suffix(suffix).map(parse_one).transpose()?
+        {
+            return Ok(Work::Calls { operation, clients, at: Some(role) });
+        }
+    }
     match name {
-        "pages" => return Ok(Work::Calls { operation: Operation::Pages, clients: SCAN_CLIENTS }),
+        "pages" => {
+            return Ok(Work::Calls {
+                operation: Operation::Pages,
+                clients: SCAN_CLIENTS,
+                at: None,
+            });
+        }
+        "resets" => return Ok(Work::Resets),
         "failover-kill" => return Ok(Work::Failover(Signal::KILL)),
         "failover-stop" => return Ok(Work::Failover(Signal::TERM)),
         "rolling-restart" => return Ok(Work::RollingRestart),
@@ -179,7 +206,8 @@ fn parse_one(name: &str) -> Result<Work, LoadError> {
         ("mixed-", Operation::Mixed { reads: 0.9 }),
     ] {
         if name.starts_with(prefix) {
-            return Ok(Work::Calls { operation, clients: parse_count(name, prefix)? as usize });
+            let clients = parse_count(name, prefix)? as usize;
+            return Ok(Work::Calls { operation, clients, at: None });
         }
     }
     Err(LoadError::Usage(format!("unknown work {name:?}; see --help")))
@@ -189,7 +217,9 @@ impl Work {
     /// Number of clients, if the work is compared with empty calls.
     pub(super) fn clients(&self) -> Option<usize> {
         match self {
-            Self::Calls { operation, clients } if *operation != Operation::Pages => Some(*clients),
+            Self::Calls { operation, clients, .. } if *operation != Operation::Pages => {
+                Some(*clients)
+            }
             _ => None,
         }
     }
@@ -228,16 +258,10 @@ impl Work {
     ) -> Result<Vec<Row>, LoadError> {
         let dir = new_dir(settings.dir)?;
         let is_before_swap = *self == Self::Swap;
-        let mut cluster = Cluster::start(
-            binary,
-            is_before_swap,
-            settings.members,
-            dir.path(),
-            &settings.security,
-        )?;
+        let mut cluster = Cluster::start(binary, is_before_swap, dir.path(), settings)?;
         let rows = match self {
-            Self::Calls { operation, clients } => {
-                let plan = settings.cluster_plan(&cluster, *clients);
+            Self::Calls { operation, clients, at } => {
+                let plan = settings.plan(endpoints(*at, &cluster)?, cluster.pids(), *clients);
                 let called = calls(*operation, &plan, &cluster)?;
                 let mut row = Row::from_report(name, &binary.name, &called);
                 let leader = cluster.member(cluster.leader()?)?.pid();
@@ -292,6 +316,7 @@ impl Work {
             Self::Failover(signal) => {
                 vec![failover::run(name, *signal, settings.restart_rate, binary, &mut cluster)?]
             }
+            Self::Resets => vec![failover::reset_follower(name, settings, binary, &mut cluster)?],
             Self::RollingRestart | Self::Swap => {
                 vec![failover::restart_all(name, settings.restart_rate, binary, &mut cluster)?]
             }
@@ -315,11 +340,17 @@ impl Work {
     }
 }
 
+fn endpoints(at: Option<Role>, cluster: &Cluster) -> Result<Vec<Endpoint>, LoadError> {
+    let Some(role) = at else { return Ok(cluster.endpoints()) };
+    let index = (cluster.leader()? + usize::from(role == Role::Follower)) % cluster.size();
+    Ok(vec![cluster.member(index)?.endpoint.clone()])
+}
+
 fn calls(operation: Operation, plan: &Plan, cluster: &Cluster) -> Result<Report, LoadError> {
     let keys = KeySpace::new("", if operation == Operation::Pages { PAGES_KEYS } else { KEYS })?;
     let mut workload = KvWorkload::new(operation, keys.clone(), VALUE_BYTES);
     if operation != Operation::Put {
-        prefill(&keys, VALUE_BYTES, plan)?;
+        cluster.without_distance(|| prefill(&keys, VALUE_BYTES, plan))?;
         // Serializable reads need the keys on every member.
         cluster.sync()?;
     }
@@ -440,11 +471,11 @@ mod tests {
 
     #[test]
     fn names_are_parsed_and_those_with_many_keys_are_one_work() {
-        let works = parse_works("put-64,restart,get-lin-1k,fill-100k,count", 1).unwrap();
+        let works = parse_works("put-64,restart,get-lin-1k@leader,fill-100k,count", 1).unwrap();
         let get = Operation::Get { serializable: false };
         let expected = [
-            Work::Calls { operation: Operation::Put, clients: 64 },
-            Work::Calls { operation: get, clients: 1000 },
+            Work::Calls { operation: Operation::Put, clients: 64, at: None },
+            Work::Calls { operation: get, clients: 1000, at: Some(Role::Leader) },
             Work::ManyKeys { keys: 100_000, fill: true, count: true, restart: true },
         ];
         assert_eq!(works, expected);
@@ -468,7 +499,9 @@ mod tests {
 
     #[test]
     fn unknown_names_are_refused() {
-        for names in ["put", "put-0", "get-64", "watch-x", "fill", "fill-x", ""] {
+        for names in
+            ["put", "put-0", "get-64", "watch-x", "fill", "fill-x", "", "put-1@x", "swap@leader"]
+        {
             assert!(parse_works(names, 3).is_err(), "{names:?}");
         }
     }

@@ -56,6 +56,16 @@ func TestComparisonResumesWatchersAndRestoresClusters(t *testing.T) {
 	}
 }
 
+func TestComparisonPutsMembersApartAndResetsConnections(t *testing.T) {
+	t.Parallel()
+	rows := compare(t, "--members 3 --no-empty --round-trip 40ms --work put-1@follower")
+	if median := rows["put-1@follower castd"]["p50"]; median < 40 {
+		t.Errorf("a put takes %v ms", median)
+	}
+	rows = compare(t, "--members 3 --no-empty --work resets")
+	wantMeasured(t, rows, "resets castd", "write gap")
+}
+
 func TestComparisonThatCannotEndIsRefusedAtOnce(t *testing.T) {
 	t.Parallel()
 	shell := harness.NewShell(t, "CASTD="+os.Getenv("CASTD_BIN"), "LOADTEST="+harness.ToolPath("loadtest"))
