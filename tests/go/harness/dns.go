@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"math/rand/v2"
 	"net"
+	"net/netip"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -22,8 +23,8 @@ const RequireDNSEnv = "CASTD_REQUIRE_DNS"
 
 const nameServerPort = 53
 
-// NameServer is a DNS server on loopback for servers with UseNameServer. Every
-// host has the address 127.0.0.1.
+// NameServer is a DNS server on loopback for servers with UseNameServer. A host has the
+// address 127.0.0.1, unless SetAddresses gives it others.
 type NameServer struct {
 	// Addr is the server's host:port.
 	Addr string
@@ -33,7 +34,7 @@ type NameServer struct {
 	conn    net.PacketConn
 	dir     string
 	mu      sync.Mutex
-	hosts   map[string]bool
+	hosts   map[string][]netip.Addr
 	records map[string][]dnsmessage.SRVResource
 }
 
@@ -49,11 +50,16 @@ func StartNameServer(t testing.TB, search ...string) *NameServer {
 		}
 		t.Skipf("a name server cannot be started: %v", err)
 	}
+	return serveNames(t, conn, search)
+}
+
+func serveNames(t testing.TB, conn net.PacketConn, search []string) *NameServer {
+	t.Helper()
 	n := &NameServer{
 		Addr:    conn.LocalAddr().String(),
 		conn:    conn,
 		dir:     t.TempDir(),
-		hosts:   map[string]bool{},
+		hosts:   map[string][]netip.Addr{},
 		records: map[string][]dnsmessage.SRVResource{},
 	}
 	t.Cleanup(func() { _ = conn.Close() })
@@ -82,11 +88,24 @@ func listenForNames() (net.PacketConn, error) {
 
 // AddHost adds host names.
 func (n *NameServer) AddHost(names ...string) {
+	for _, name := range names {
+		n.SetAddresses(name, netip.MustParseAddr("127.0.0.1"))
+	}
+}
+
+// SetAddresses sets the IPv4 addresses of a host.
+func (n *NameServer) SetAddresses(name string, addresses ...netip.Addr) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	for _, name := range names {
-		n.hosts[absolute(name)] = true
-	}
+	n.hosts[absolute(name)] = addresses
+}
+
+// PutBehind makes servers ask another name server first, and wait 3 seconds for its answer.
+func (n *NameServer) PutBehind(t testing.TB, first netip.Addr) {
+	t.Helper()
+	host, _, _ := net.SplitHostPort(n.Addr)
+	text := fmt.Sprintf("nameserver %s\nnameserver %s\noptions timeout:3\n", first, host)
+	Fatal(t, os.WriteFile(filepath.Join(n.dir, "resolv.conf"), []byte(text), 0o644))
 }
 
 // AddService adds an SRV record for a service such as _etcd-server._tcp.example.
@@ -134,8 +153,9 @@ func (n *NameServer) answer(question []byte) ([]byte, error) {
 	}
 	name := absolute(asked.Name.String())
 	n.mu.Lock()
-	known, records := n.hosts[name], n.records[name]
+	addresses, records := n.hosts[name], n.records[name]
 	n.mu.Unlock()
+	known := len(addresses) > 0
 
 	reply := dnsmessage.Message{
 		Header: dnsmessage.Header{
@@ -151,8 +171,10 @@ func (n *NameServer) answer(question []byte) ([]byte, error) {
 		about := dnsmessage.ResourceHeader{Name: asked.Name, Class: dnsmessage.ClassINET, TTL: 1}
 		reply.Answers = append(reply.Answers, dnsmessage.Resource{Header: about, Body: body})
 	}
-	if known && asked.Type == dnsmessage.TypeA {
-		add(&dnsmessage.AResource{A: [4]byte{127, 0, 0, 1}})
+	if asked.Type == dnsmessage.TypeA {
+		for _, address := range addresses {
+			add(&dnsmessage.AResource{A: address.As4()})
+		}
 	}
 	if known && n.DualStack && asked.Type == dnsmessage.TypeAAAA {
 		add(&dnsmessage.AAAAResource{AAAA: [16]byte(net.IPv6loopback)})

@@ -66,6 +66,8 @@ type Server struct {
 	peers []*Server
 	// nameServer replaces the name servers of the system, if set.
 	nameServer *NameServer
+	// namespace is the path of the server's network namespace, if it has its own.
+	namespace string
 	// memoryGroup is the control group that limits the server's memory, if set.
 	memoryGroup string
 	cmd         *exec.Cmd
@@ -319,6 +321,9 @@ func (s *Server) spawnWith(args []string) error {
 	}
 	defer log.Close()
 	s.cmd = s.command(args)
+	if s.namespace != "" {
+		s.cmd = exec.Command("nsenter", append([]string{"--net=" + s.namespace}, s.cmd.Args...)...)
+	}
 	s.cmd.Stdout, s.cmd.Stderr = log, log
 	s.cmd.SysProcAttr = &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL}
 	s.cmd.Env = withoutEtcdVariables(os.Environ())
