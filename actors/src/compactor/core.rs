@@ -98,13 +98,13 @@ impl Schedule {
         if now_ms < self.next_compaction_ms {
             return None;
         }
-        self.next_compaction_ms = now_ms + retention_ms.min(HOUR_MS);
         let mut target = None;
         while let Some((at_ms, revision)) = self.samples.front()
             && at_ms + retention_ms <= now_ms
         {
             target = Some(*revision);
             self.samples.pop_front();
+            self.next_compaction_ms = now_ms + retention_ms.min(HOUR_MS);
         }
         target
     }
@@ -132,6 +132,13 @@ mod tests {
         for (at, target) in done {
             assert!((300..=331).contains(&(at as i64 - target)), "at {at} to {target}");
         }
+    }
+
+    #[test]
+    fn first_compaction_comes_one_retention_after_the_first_check() {
+        let mut schedule = Schedule::new(AutoCompaction::Periodic { retention_ms: 20_000 }, 0);
+        let is_due = |second: &u64| schedule.due_revision(second * 1000, 7, true).is_some();
+        assert_eq!((1..100).find(is_due), Some(21));
     }
 
     #[test]
