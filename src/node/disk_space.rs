@@ -6,8 +6,10 @@ use rustix::io::Errno;
 
 use crate::config::Config;
 
-/// Beside the store: segments of the WAL, and the checkpoint that is being written.
-const WORK_BYTES: u64 = 128 << 20;
+/// Beside the store: the WAL of the fastest writers, and the checkpoint that is being written.
+const WORK_BYTES: u64 = 384 << 20;
+/// The same for a start: a new segment of the WAL, and a checkpoint.
+const START_BYTES: u64 = 128 << 20;
 
 /// The directories of a member.
 #[derive(Clone, Debug)]
@@ -42,7 +44,7 @@ impl DiskSpace {
             return None;
         }
         // A start saves what it replays from the WAL.
-        let needed_mib = (files_bytes(&self.wal_dir) + WORK_BYTES).div_ceil(1 << 20);
+        let needed_mib = (files_bytes(&self.wal_dir) + START_BYTES).div_ceil(1 << 20);
         let dirs = [&self.snap_dir, &self.wal_dir].map(|dir| (free_bytes(dir).unwrap_or(0), dir));
         let (free, dir) = dirs.into_iter().min()?;
         Some(format!(

@@ -408,7 +408,7 @@ impl Mvcc {
         if progress.done {
             if let Some(started) = self.defragmenting.take() {
                 // An early checkpoint also writes all unsaved values.
-                if self.store.room_to_rewrite() > 0 {
+                if self.store.has_room_for_checkpoint() {
                     self.checkpoints.free_disk_space();
                 }
                 self.metrics.defrag.inflight.set(0);

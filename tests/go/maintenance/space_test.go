@@ -122,6 +122,26 @@ func TestDefragmentOnATightDiskFailsAndTheMemberGoesOn(t *testing.T) {
 	harness.Fatal(t, err)
 }
 
+func TestDeletedDataLeavesATightDisk(t *testing.T) {
+	s, dir := startOnSmallDisk(t, `exec "$@"`)
+	c, ctx := s.Client(t), harness.Context(t, 2*time.Minute)
+	for i := range 1500 {
+		_, err := c.Put(ctx, fmt.Sprint("k", i), strings.Repeat("v", 50_000))
+		harness.Fatal(t, err)
+	}
+	waitForBlockFiles(t, dir, 60<<20, 100<<20)
+	var disk syscall.Statfs_t
+	harness.Fatal(t, syscall.Statfs(dir, &disk))
+	harness.Fatal(t, os.WriteFile(dir+"/other", make([]byte, int64(disk.Bavail)*disk.Bsize-17<<20), 0o600))
+	deleted, err := c.Delete(ctx, "k", clientv3.WithPrefix())
+	harness.Fatal(t, err)
+	_, err = c.Compact(ctx, deleted.Header.Revision, clientv3.WithCompactPhysical())
+	harness.Fatal(t, err)
+	_, err = c.Defragment(ctx, s.Addr)
+	harness.Fatal(t, err)
+	waitForBlockFiles(t, dir, 0, 10<<20)
+}
+
 func waitForBlockFiles(t *testing.T, dir string, minBytes, maxBytes int64) {
 	t.Helper()
 	harness.Eventually(t, 30*time.Second, "the block files have the expected size", func() error {

@@ -131,6 +131,12 @@ impl BlockFiles {
         free.saturating_sub(RESERVE_BYTES + unsaved_bytes)
     }
 
+    /// Whether saving `unsaved_bytes` leaves most of the free space to the log.
+    pub(crate) fn has_room_to_save(&self, unsaved_bytes: u64) -> bool {
+        let free = self.disk.free_bytes(&self.dir).unwrap_or(u64::MAX);
+        self.room_to_rewrite(unsaved_bytes) > 0 || unsaved_bytes < free / 8
+    }
+
     /// Size of a full file.
     pub(crate) fn file_bytes(&self) -> u64 {
         self.options.file_bytes

@@ -270,7 +270,18 @@ impl<'a> Reader<'a> {
             return newest - self.growth_since(range, revision);
         }
         let entries = self.index.iter_range(range);
-        clamp(entries.filter(|(_, entry)| self.find_at(*entry, revision).is_some()).count() as u64)
+        clamp(entries.filter(|(_, entry)| self.has_existed(*entry, revision)).count() as u64)
+    }
+
+    /// Whether a key existed at `revision`, given its newest entry.
+    fn has_existed(&self, newest: Entry, revision: i64) -> bool {
+        let upto = Revision::end_of(revision);
+        if newest.revision <= upto {
+            return newest.is_live();
+        }
+        // A put also says since when its key exists.
+        let is_proof = |it: Record| !it.is_tombstone() && it.create_revision <= revision;
+        self.walk_back(newest.revision, upto).any(is_proof)
     }
 
     /// Number of keys of `range` created after `revision` minus those deleted.

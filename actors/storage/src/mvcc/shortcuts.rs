@@ -9,7 +9,7 @@ use super::record::Record;
 use crate::Revision;
 
 /// The average number of changes of a key between two shortcuts.
-const SPACING: u64 = 32;
+const SPACING: u64 = 8;
 
 /// A hash of the key, and the revision.
 const NAME_LEN: usize = 4 + 8 + 4;

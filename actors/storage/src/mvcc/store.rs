@@ -420,6 +420,12 @@ impl Store {
         files.map_or(u64::MAX, |files| files.room_to_rewrite(self.log.unsaved_bytes()))
     }
 
+    /// Whether the disk has room for a checkpoint that is not due yet. It removes the files that are unused.
+    pub fn has_room_for_checkpoint(&self) -> bool {
+        let files = self.batch.files.as_ref();
+        files.is_none_or(|files| files.has_room_to_save(self.log.unsaved_bytes()))
+    }
+
     /// Whether the next scrub step marks dead records. Only such a step changes the index.
     pub fn is_marking(&self) -> bool {
         self.compaction.must_mark(self.compact_revision)

@@ -61,7 +61,7 @@ pub(super) fn sort_by_value<T: Copy>(items: &mut [T], mut read: impl FnMut(T) ->
         let pivot = read(group[group.len() / 2]);
         let mut ranked: Vec<(Rank, T)> =
             group.iter().map(|item| (Rank::new(&read(*item), &pivot), *item)).collect();
-        ranked.sort_by(|a, b| a.0.cmp(&b.0));
+        ranked.sort_by_key(|(rank, _)| *rank);
         group.iter_mut().zip(&ranked).for_each(|(place, (_, item))| *place = *item);
         for ties in ranked.chunk_by(|a, b| a.0 == b.0) {
             if ties.len() > 1 && !ties[0].0.is_exact() {
