@@ -12,8 +12,8 @@ use super::disk_watchdog::{DiskWatchdog, StallAction};
 use super::effects::{AcceptedSnapshot, Effects};
 use super::elections::{Elections, best_successor, is_only_voter, step_down, step_down_if_removed};
 use super::flow_control::{
-    APPEND_WINDOW, COMMIT_WINDOW, COMMITTED_BYTES_MAX, FlowControl, INFLIGHT_MAX,
-    MESSAGE_BYTES_MAX, UNCOMMITTED_BYTES_MAX, compact_log, step_append_response,
+    APPEND_WINDOW, COMMITTED_BYTES_MAX, FlowControl, INFLIGHT_MAX, MESSAGE_BYTES_MAX,
+    UNCOMMITTED_BYTES_MAX, compact_log, step_append_response,
 };
 use super::log_store::LogStore;
 use super::logger::logger;
@@ -63,9 +63,9 @@ pub struct RaftCore<S = ReceivedSnapshot> {
     /// Messages that may be sent only when the ready of this number is durable.
     held_messages: VecDeque<(u64, Vec<Message>)>,
     /// Committed entries that wait for room in the window of ApplyLoop.
-    committed: Vec<Entry>,
-    /// Last indexes of the batches that are being applied, in order.
-    applying: VecDeque<u64>,
+    committed: VecDeque<Entry>,
+    /// Last indexes and sizes of the batches that are being applied, in order.
+    applying: VecDeque<(u64, u64)>,
     /// Messages for the next effects.
     outgoing: Vec<Message>,
 }
@@ -125,7 +125,7 @@ impl<S> RaftCore<S> {
             appending: VecDeque::new(),
             unwritten_commit: None,
             held_messages: VecDeque::new(),
-            committed: Vec::new(),
+            committed: VecDeque::new(),
             applying: VecDeque::new(),
             outgoing: Vec::new(),
             settings,
@@ -170,7 +170,7 @@ impl<S> RaftCore<S> {
     }
 
     fn propose(&mut self, id: u64, entry: Entry, only_in_term: Option<u64>, reply: Reply) {
-        let has_leader = self.node.raft.leader_id != raft::INVALID_ID;
+        let has_leader = self.elections.presumed_leader(&self.node.raft) != raft::INVALID_ID;
         self.proposals.add(id, entry, only_in_term, reply, self.now, has_leader);
     }
 
@@ -459,25 +459,26 @@ impl<S> RaftCore<S> {
         self.advance_apply();
     }
 
-    /// Sends the committed entries to ApplyLoop if there is room in its window.
+    /// Sends the committed entries to ApplyLoop as far as there is room in its window.
     fn send_committed(&mut self, effects: &mut Effects<S>) {
-        if self.committed.is_empty() || self.applying.len() >= COMMIT_WINDOW {
-            return;
+        while let Some((count, bytes)) =
+            self.flow_control.next_batch(&self.committed, &self.applying)
+        {
+            let committed: Vec<Entry> = self.committed.drain(..count).collect();
+            let last = committed.last().map_or(0, |entry| entry.index);
+            self.membership.record_committed(&committed);
+            let entries = committed.into_iter().map(|entry| {
+                let reply = self.proposals.take_reply(&entry);
+                CommittedEntry { entry, reply }
+            });
+            effects.committed.push(Committed { entries: entries.collect() });
+            self.proposals.fail_overwritten(last);
+            self.applying.push_back((last, bytes));
         }
-        let committed = std::mem::take(&mut self.committed);
-        let last = committed.last().map_or(0, |entry| entry.index);
-        self.membership.record_committed(&committed);
-        let entries = committed.into_iter().map(|entry| {
-            let reply = self.proposals.take_reply(&entry);
-            CommittedEntry { entry, reply }
-        });
-        effects.committed.push(Committed { entries: entries.collect() });
-        self.proposals.fail_overwritten(last);
-        self.applying.push_back(last);
     }
 
     fn finish_apply(&mut self, index: u64) {
-        while self.applying.front().is_some_and(|last| *last <= index) {
+        while self.applying.front().is_some_and(|(last, _)| *last <= index) {
             self.applying.pop_front();
         }
         self.applied = self.applied.max(index);
@@ -573,8 +574,9 @@ impl<S> RaftCore<S> {
     fn watch_disk(&mut self) {
         let (lag, election_ticks) = (self.disk_lag(), self.settings.election_ticks as u64);
         let raft = &mut self.node.raft;
-        let is_leader = raft.state == StateRole::Leader && !is_only_voter(raft);
-        match self.disk_watchdog.check(lag, election_ticks, is_leader) {
+        let log = &raft.raft_log;
+        let is_outrun = raft.state == StateRole::Leader && log.committed > log.persisted;
+        match self.disk_watchdog.check(lag, election_ticks, is_outrun.then_some(log.persisted)) {
             Some(StallAction::TransferLeadership) => {
                 let successor = best_successor(raft, &self.connected_since);
                 let to = successor.map(|id| format!("{id:x}"));
@@ -606,11 +608,12 @@ impl<S> RaftCore<S> {
     }
 
     fn update_status(&mut self, effects: &mut Effects<S>) {
+        let leader = self.elections.presumed_leader(&self.node.raft);
         let next = RaftStatus {
             slow_read_indexes: self.reads.slow,
             failed_read_indexes: self.reads.failed,
             refused_appends: self.flow_control.refused_appends,
-            ..self.status.next(&self.node.raft, self.applied)
+            ..self.status.next(&self.node.raft, leader, self.applied)
         };
         if next.leader_changes > self.status.leader_changes {
             self.elections.elected_at = self.now;

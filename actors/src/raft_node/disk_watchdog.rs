@@ -1,10 +1,10 @@
 //! Detects that this member's disk stalls.
 //!
 //! In etcd, a leader whose disk does not answer stays leader, since its followers can commit
-//! without it; clients then wait for whatever needs the leader's own state. Here, when an
-//! append is not durable within an election timeout, the leader transfers its leadership to
-//! the most up-to-date voter, and steps down after another timeout if that fails. It does not
-//! campaign until the disk answers.
+//! without it; clients then wait for whatever needs the leader's own state. Here, when the disk
+//! stores nothing for an election timeout while the followers commit, the leader transfers its
+//! leadership to the most up-to-date voter. It steps down after another timeout if that fails, and
+//! does not campaign until the disk answers. If the disks of the followers are no faster, it stays.
 
 /// What a leader has to do because its disk stalls.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -13,53 +13,37 @@ pub(super) enum StallAction {
     StepDown,
 }
 
-/// Follows the age of the oldest append that is not durable.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) enum DiskWatchdog {
-    #[default]
-    Healthy,
-    /// The disk stalls, and this leader tries to transfer its leadership.
-    Transferring,
-    /// The disk stalls, and this member has stepped down or did not lead.
-    Stalled,
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct DiskWatchdog {
+    is_stalled: bool,
+    /// The last durable index of a leader whose followers have committed beyond it, and for how many ticks.
+    outrun: Option<(u64, u64)>,
 }
 
 impl DiskWatchdog {
-    /// Checks the disk once per tick. `lag` is the age in ticks of the oldest append that is
-    /// not durable; `is_leader` is false for the only voter, which no other member can replace.
+    /// Checks the disk once per tick. `lag` is the age in ticks of the oldest append that is not
+    /// durable. `outrun_at` is the last durable index, if this member leads and more is committed.
     pub(super) fn check(
         &mut self,
         lag: u64,
         election_ticks: u64,
-        is_leader: bool,
+        outrun_at: Option<u64>,
     ) -> Option<StallAction> {
-        if lag < election_ticks {
-            if *self != Self::Healthy {
-                tracing::info!("the disk answers again");
-            }
-            *self = Self::Healthy;
-            return None;
-        }
-        if *self == Self::Healthy {
-            tracing::warn!(
+        match (std::mem::replace(&mut self.is_stalled, lag >= election_ticks), self.is_stalled) {
+            (true, false) => tracing::info!("the disk answers again"),
+            (false, true) => tracing::warn!(
                 ticks = lag,
                 "the disk has not stored an append for a whole election timeout"
-            );
+            ),
+            _ => {}
         }
-        match *self {
-            Self::Healthy if is_leader => {
-                *self = Self::Transferring;
-                Some(StallAction::TransferLeadership)
-            }
-            Self::Healthy => {
-                *self = Self::Stalled;
-                None
-            }
-            Self::Transferring if is_leader && lag >= 2 * election_ticks => {
-                *self = Self::Stalled;
-                Some(StallAction::StepDown)
-            }
-            Self::Transferring | Self::Stalled => None,
+        let unchanged = self.outrun.filter(|(index, _)| Some(*index) == outrun_at);
+        let ticks = unchanged.map_or(0, |(_, ticks)| ticks) + 1;
+        self.outrun = outrun_at.map(|index| (index, ticks));
+        match self.outrun? {
+            (_, ticks) if ticks == election_ticks => Some(StallAction::TransferLeadership),
+            (_, ticks) if ticks == 2 * election_ticks => Some(StallAction::StepDown),
+            _ => None,
         }
     }
 }
@@ -68,22 +52,23 @@ impl DiskWatchdog {
 mod tests {
     use super::*;
 
-    #[test]
-    fn leader_transfers_then_steps_down_once_while_disk_stalls() {
+    /// The actions in 30 ticks of a stall, with their ticks.
+    fn actions(outrun_at: impl Fn(u64) -> Option<u64>) -> Vec<(u64, StallAction)> {
         let mut watchdog = DiskWatchdog::default();
-        assert_eq!(watchdog.check(9, 10, true), None);
-        assert_eq!(watchdog.check(10, 10, true), Some(StallAction::TransferLeadership));
-        assert_eq!(watchdog.check(19, 10, true), None);
-        assert_eq!(watchdog.check(20, 10, true), Some(StallAction::StepDown));
-        assert_eq!(watchdog.check(30, 10, true), None);
-        assert_eq!(watchdog.check(0, 10, true), None);
-        assert_eq!(watchdog.check(10, 10, true), Some(StallAction::TransferLeadership));
+        (1..=30)
+            .filter_map(|tick| Some((tick, watchdog.check(tick, 10, outrun_at(tick))?)))
+            .collect()
     }
 
     #[test]
-    fn follower_does_nothing_when_disk_stalls() {
-        let mut watchdog = DiskWatchdog::default();
-        assert_eq!(watchdog.check(10, 10, false), None);
-        assert_eq!(watchdog.check(20, 10, true), None, "it led only after the disk had stalled");
+    fn leader_transfers_then_steps_down_once_while_disk_stalls() {
+        let expected = [(10, StallAction::TransferLeadership), (20, StallAction::StepDown)];
+        assert_eq!(actions(|_| Some(7)), expected);
+    }
+
+    #[test]
+    fn leader_stays_when_no_disk_is_faster_or_its_own_makes_progress() {
+        assert_eq!(actions(|_| None), []);
+        assert_eq!(actions(|tick| Some(tick / 8)), []);
     }
 }

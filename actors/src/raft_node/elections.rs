@@ -76,6 +76,12 @@ impl Elections {
         }
     }
 
+    /// The leader that clients are told of. A forgotten one stays until it is replaced or has timed out, so that
+    /// a false signal fails no health check and ends no watch.
+    pub(super) fn presumed_leader(&self, raft: &Raft<LogStore>) -> u64 {
+        self.failover.forgotten_leader(raft).unwrap_or(raft.leader_id)
+    }
+
     /// The election timeout in ticks, from one to two of the configured ones. It replaces raft's
     /// own, which comes from the process's random numbers: a simulation must be reproducible.
     ///
@@ -83,7 +89,7 @@ impl Elections {
     /// the vote. After an election without a winner the timeout is random.
     fn election_timeout(&self, raft: &Raft<LogStore>) -> usize {
         let ticks = raft.election_timeout();
-        let leader = self.failover.forgotten_leader(raft).unwrap_or(raft.leader_id);
+        let leader = self.presumed_leader(raft);
         if leader != raft::INVALID_ID || self.timeouts == 0 {
             return ticks + turn(raft, leader);
         }

@@ -1,10 +1,10 @@
 //! All limits on entries: how many may wait for a disk, a state machine or a slow follower,
 //! and how long the log is kept in memory for followers.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use prost::Message as _;
-use raft::eraftpb::{Message, MessageType};
+use raft::eraftpb::{Entry, Message, MessageType};
 use raft::{Progress, ProgressState, Raft, RawNode, StateRole};
 
 use super::log_store::LogStore;
@@ -14,7 +14,10 @@ use super::settings::RaftSettings;
 pub const APPEND_WINDOW: usize = 64;
 /// Batches of committed entries sent to ApplyLoop that are not applied.
 pub const COMMIT_WINDOW: usize = 64;
-/// Bytes of committed entries in one batch.
+/// These batches together have [`RaftSettings::backlog_bytes_max`] divided by this number. Decoded, a
+/// transaction of small puts takes twenty times its size.
+const APPLYING_SHARE: u64 = 8;
+/// Bytes of committed entries that raft hands out at a time.
 pub(super) const COMMITTED_BYTES_MAX: u64 = 16 << 20;
 /// Bytes of entries in one message; a larger entry is sent alone.
 pub(super) const MESSAGE_BYTES_MAX: u64 = 1 << 20;
@@ -57,6 +60,28 @@ impl FlowControl {
 
     pub(super) fn tick(&mut self) {
         self.responded.clear();
+    }
+
+    /// The number and the bytes of the `committed` entries for ApplyLoop's next batch, if there is room beside the
+    /// batches in `applying`. There is always room for two, so that one is decoded while the other is applied.
+    pub(super) fn next_batch(
+        &self,
+        committed: &VecDeque<Entry>,
+        applying: &VecDeque<(u64, u64)>,
+    ) -> Option<(usize, u64)> {
+        let window_bytes = self.backlog_bytes_max / APPLYING_SHARE;
+        let is_full = || applying.iter().map(|(_, bytes)| bytes).sum::<u64>() >= window_bytes;
+        if committed.is_empty()
+            || applying.len() >= COMMIT_WINDOW
+            || applying.len() >= 2 && is_full()
+        {
+            return None;
+        }
+        let (mut count, mut bytes) = (0, 0);
+        while let Some(entry) = committed.get(count).filter(|_| bytes <= window_bytes / 4) {
+            (count, bytes) = (count + 1, bytes + entry.data.len() as u64);
+        }
+        Some((count, bytes))
     }
 
     /// Whether there is room for the entries of an append message. If it is dropped, the

@@ -47,8 +47,7 @@ impl RaftStatus {
     }
 
     /// The status that follows this one. Logs a change of the leader as etcd does.
-    pub(super) fn next(&self, raft: &Raft<LogStore>, applied: u64) -> Self {
-        let leader = raft.leader_id;
+    pub(super) fn next(&self, raft: &Raft<LogStore>, leader: u64, applied: u64) -> Self {
         let is_changed = leader != self.leader;
         if is_changed {
             log_leader(raft.id, self.leader, leader, raft.term);

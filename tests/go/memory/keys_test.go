@@ -48,3 +48,26 @@ func TestKeysBeyondTheMemoryAreRefusedUntilOthersAreCompacted(t *testing.T) {
 	_, err = c.Put(ctx, "k", "")
 	harness.Fatal(t, err)
 }
+
+func TestLogOfSmallTransactionsIsReplayedInLittleMemory(t *testing.T) {
+	s := startLimited(t)
+	c, ctx := s.Client(t), harness.Context(t, 10*time.Minute)
+	var puts []clientv3.Op
+	for n := range 128 {
+		puts = append(puts, clientv3.OpPut(fmt.Sprint(n), ""))
+	}
+	const transactions = 12_000
+	for n := range transactions {
+		done, err := c.Txn(ctx).Then(puts...).Commit()
+		harness.Fatal(t, err)
+		if n%100 == 0 {
+			_, err = c.Compact(ctx, done.Header.Revision)
+			harness.Fatal(t, err)
+		}
+	}
+	s.Kill(t)
+	s.Restart(t)
+	found, err := s.Client(t).Get(ctx, "0")
+	harness.Fatal(t, err)
+	harness.Equal(t, "version", found.Kvs[0].Version, transactions)
+}

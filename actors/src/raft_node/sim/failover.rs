@@ -81,6 +81,7 @@ fn false_signals_of_a_minority_depose_no_leader() {
             followers.shuffle(&mut sim.rng);
             followers[..size as usize / 2].iter().for_each(|id| sim.report_gone(*id, leader));
             sim.run_until_idle();
+            assert_eq!(sim.status(followers[0]).leader, leader, "clients notice nothing");
             sim.run_tick();
         }
         for id in sim.running() {
