@@ -10,7 +10,7 @@ use raft::eraftpb::Message;
 use tokio::sync::Notify;
 use tokio::sync::mpsc::error::TrySendError;
 
-use super::callers::Callers;
+use super::callers::{CallerEvent, Callers};
 use super::directions::{Blocked, Dialling};
 use super::link::{self, LinkHandle};
 use super::link_context::{LinkContext, LossReporter, PendingQuestion};
@@ -63,8 +63,8 @@ pub struct PeerTransport {
     cluster: Option<Arc<ClusterState>>,
     links: BTreeMap<u64, LinkHandle>,
     last_link_id: u64,
-    /// Links to removed members, and when these were removed.
-    removed_links: Vec<(Instant, LinkHandle)>,
+    /// Links to removed members, with the time of the removal and the id.
+    removed_links: Vec<(Instant, u64, LinkHandle)>,
     snapshot_rate: SnapshotPace,
     unknown_peers: UnknownPeers,
     callers: Callers,
@@ -138,7 +138,14 @@ impl PeerTransport {
                 self.update_reachability(from);
             }
             PeerMessage::Caller(CallerMessage { peer, event }) => {
+                let is_opened = matches!(event, CallerEvent::Opened(_));
                 self.callers.handle(peer, event);
+                // A lane can ask for a callback only now.
+                self.links
+                    .get(&peer)
+                    .filter(|_| is_opened)
+                    .into_iter()
+                    .for_each(LinkHandle::reconnect);
                 self.update_reachability(peer);
             }
         }
@@ -200,7 +207,7 @@ impl PeerTransport {
             if let Some(link) = link.as_ref().filter(|_| !removed.contains(&id)) {
                 self.unknown_peers.keep_urls(id, link.urls.clone());
             }
-            self.removed_links.extend(link.map(|link| (Instant::now(), link)));
+            self.removed_links.extend(link.map(|link| (Instant::now(), id, link)));
         }
         self.metrics.known(own_id, own_id).set(i64::from(members.contains_key(&own_id)));
         for member in cluster.members.values().filter(|member| member.id != own_id) {
@@ -332,16 +339,22 @@ impl PeerTransport {
         Some(link)
     }
 
-    /// Stops the links to members that were removed long enough ago.
+    /// Stops the links to members that were removed long enough ago, and removes their metrics.
     fn stop_removed_links(&mut self, now: Instant) {
-        self.removed_links.retain(|(since, _)| now.duration_since(*since) < REMOVED_LINK_DELAY);
+        let is_due = |(since, ..): &mut (Instant, u64, _)| now - *since >= REMOVED_LINK_DELAY;
+        for (_, peer, _) in self.removed_links.extract_if(.., is_due) {
+            if !self.links.contains_key(&peer) {
+                self.metrics.remove_peer(self.settings.identity.member_id, peer);
+            }
+        }
     }
 
     fn handle_notice(&mut self, notice: Notice) {
         match notice {
             Notice::Connected { peer, link_id, program, is_dialled } => {
                 let Some(link) = self.current_link(peer, link_id) else { return };
-                link.directions.relies_on_streams = false;
+                (link.directions.relies_on_streams, link.directions.is_one_way) =
+                    (false, !is_dialled);
                 if is_dialled {
                     link.directions.dialling = Dialling::Connected;
                 } else {
@@ -396,6 +409,8 @@ impl PeerTransport {
         let (dialling, has_etcd_stream) = (directions.dialling, link.etcd_streams.is_open());
         let relies_on_streams = dialling.has_failed() && has_etcd_stream && directions.has_called;
         let relied = std::mem::replace(&mut directions.relies_on_streams, relies_on_streams);
+        directions.is_one_way |= relies_on_streams;
+        let is_refusing = dialling == Dialling::TurnedAway && !directions.is_one_way;
         match link.etcd_release {
             Some(release) if relies_on_streams => self.set_active(peer, Program::Etcd(release)),
             _ if relied => self.set_inactive(peer, "the peer closed the stream"),
@@ -404,7 +419,7 @@ impl PeerTransport {
         let is_connected = has_etcd_stream
             || self.callers.has_stream(peer)
             || self.status.active_since.contains_key(&peer);
-        if dialling == Dialling::TurnedAway && !is_connected {
+        if is_refusing && !is_connected {
             // If raft's mailbox is full, the next failed attempt is reported.
             let _ = self.edges.raft.try_send(RaftInbound::Gone(peer));
         }
@@ -426,7 +441,10 @@ impl PeerTransport {
                     { "remote-peer-id" = peer },
                     "link works in one direction only: the peer does not connect to this member"
                 ),
-                None => tracing::info!({ "remote-peer-id" = peer }, "link is no longer one-way"),
+                None if has_stream && link.directions.dialling == Dialling::Connected => {
+                    tracing::info!({ "remote-peer-id" = peer }, "link works in both directions");
+                }
+                None => {}
             }
         }
     }

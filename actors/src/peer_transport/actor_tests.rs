@@ -149,3 +149,11 @@ async fn callers_without_a_link_share_one_label() {
     };
     assert_eq!((bytes("unknown"), bytes("3")), (Some(101.0), Some(5.0)));
 }
+
+#[actix::test]
+async fn removed_member_loses_its_metrics() {
+    let (mut transport, registry) = transport();
+    transport.handle(PeerMessage::Members(Arc::new(cluster([1]))));
+    transport.stop_removed_links(Instant::now() + REMOVED_LINK_DELAY);
+    assert_eq!(peer_labels(&registry), ["1"]);
+}

@@ -41,8 +41,8 @@ const UPGRADE_OPTION: HeaderValue = HeaderValue::from_static("upgrade");
 pub(super) async fn request(context: &LinkContext) -> Option<Box<dyn Socket>> {
     let (reply, socket) = oneshot::channel();
     context.transport.send(CallerEvent::CallbackWanted(reply).about(context.peer)).await.ok()?;
-    // Longer than one step, as the peer needs several.
-    timeout(2 * context.settings.connect_timeout, socket).await.ok()?.ok()
+    // A later connection serves the next request.
+    timeout(context.settings.connect_timeout, socket).await.ok()?.ok()
 }
 
 /// Calls the peer at `url` back, and serves its calls until it closes the connection.

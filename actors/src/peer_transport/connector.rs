@@ -28,6 +28,8 @@ const FAILURE_LOG_INTERVAL: Duration = Duration::from_secs(30);
 pub(super) enum Connection {
     Castd(Box<OpenStream>),
     Etcd(Box<EtcdConnection>),
+    /// To a castd that has called back.
+    Callback(Box<OpenStream>),
 }
 
 /// A stream that the other member has accepted.
@@ -83,13 +85,6 @@ impl Connector {
         }
     }
 
-    /// Opens the stream on a connection that the peer opens.
-    pub(super) async fn request_callback(&self) -> Option<OpenStream> {
-        let socket = callback::request(&self.context).await?;
-        let option = (self.lane == Lane::Bulk).then_some(StreamOption::Bulk);
-        self.open_stream(socket, callback::URL, option).await.ok()
-    }
-
     /// Any attempt may find another program at the URL.
     async fn dial_next_url(&mut self) -> Result<Connection, LinkError> {
         let urls = self.context.dial_urls.get();
@@ -100,7 +95,7 @@ impl Connector {
             Lane::Bulk | Lane::Snapshot => StreamOption::Bulk,
         };
         let opened = match self.context.settings.connect_h2(&url).await {
-            Ok(socket) => self.open_stream(socket, &url, Some(option)).await,
+            Ok(socket) => open_stream(&self.context, socket, &url, Some(option)).await,
             Err(error) => Err(LinkError::connecting(&url, &error)),
         };
         match opened {
@@ -113,24 +108,30 @@ impl Connector {
             Err(error) => Err(error),
         }
     }
+}
 
-    async fn open_stream(
-        &self,
-        socket: Box<dyn Socket>,
-        url: &str,
-        option: Option<StreamOption>,
-    ) -> Result<OpenStream, LinkError> {
-        let settings = &self.context.settings;
-        let open = async {
-            let mut client =
-                start_client(socket, url, settings, settings.keepalive_timeout).await?;
-            let (parcels, body) = mpsc::channel(1);
-            let mut request = self.context.call_metadata.request(ReceiverStream::new(body));
-            option.into_iter().for_each(|option| option.set(request.metadata_mut()));
-            let answers = client.deliver(request).await?.into_inner();
-            Ok(OpenStream { url: url.to_owned(), client, parcels, answers })
-        };
-        let result = timeout(settings.connect_timeout, open).await;
-        result.unwrap_or_else(|_| Err(LinkError::Timeout { url: url.to_owned() }))
-    }
+/// Opens a lane's stream on a connection that the peer opens.
+pub(super) async fn request_callback(context: &LinkContext, lane: Lane) -> Option<OpenStream> {
+    let socket = callback::request(context).await?;
+    let option = (lane == Lane::Bulk).then_some(StreamOption::Bulk);
+    open_stream(context, socket, callback::URL, option).await.ok()
+}
+
+async fn open_stream(
+    context: &LinkContext,
+    socket: Box<dyn Socket>,
+    url: &str,
+    option: Option<StreamOption>,
+) -> Result<OpenStream, LinkError> {
+    let settings = &context.settings;
+    let open = async {
+        let mut client = start_client(socket, url, settings, settings.keepalive_timeout).await?;
+        let (parcels, body) = mpsc::channel(1);
+        let mut request = context.call_metadata.request(ReceiverStream::new(body));
+        option.into_iter().for_each(|option| option.set(request.metadata_mut()));
+        let answers = client.deliver(request).await?.into_inner();
+        Ok(OpenStream { url: url.to_owned(), client, parcels, answers })
+    };
+    let result = timeout(settings.connect_timeout, open).await;
+    result.unwrap_or_else(|_| Err(LinkError::Timeout { url: url.to_owned() }))
 }

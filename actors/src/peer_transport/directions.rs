@@ -5,7 +5,7 @@
 //! | connected | connected | active |
 //! | connected | no | active; the link is one-way |
 //! | fails | connected | active, if it runs etcd or calls back; the link is one-way |
-//! | is turned away | no | gone: its process has probably ended |
+//! | is turned away | no | gone: its process has probably ended, unless the link was one-way |
 //! | gets no answer | no | inactive |
 
 use std::time::{Duration, Instant};
@@ -44,6 +44,8 @@ pub(super) struct Directions {
     pub(super) has_called: bool,
     /// The peer runs etcd, and is active only because of its streams.
     pub(super) relies_on_streams: bool,
+    /// The last working connection was one that the peer had opened. So a refusal says nothing about its process.
+    pub(super) is_one_way: bool,
     blocked_since: Option<(Blocked, Instant)>,
     reported: Option<Blocked>,
 }

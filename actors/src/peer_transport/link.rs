@@ -64,6 +64,11 @@ impl LinkHandle {
         let others = self.claimed_urls.iter().chain(&self.old_urls);
         dial_urls.extend(others.filter(|url| !self.urls.contains(url)).cloned());
         self.dial_urls.set(dial_urls.into());
+        self.reconnect();
+    }
+
+    /// Ends the delay before the next attempt to connect.
+    pub(super) fn reconnect(&self) {
         self.reconnect.notify_waiters();
     }
 

@@ -1,7 +1,6 @@
 //! The urgent and the bulk lane: each sends raft messages on a stream of its own, and reconnects
 //! when that breaks. While a lane cannot dial, it uses a connection that the peer opens for it.
 
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use castd_proto::castdpb::peer_client::PeerClient;
@@ -9,14 +8,14 @@ use castd_proto::castdpb::{Delivered, Parcel};
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use futures::{StreamExt, TryFutureExt};
-use tokio::sync::mpsc;
+use tokio::sync::{Notify, mpsc};
 use tokio::task::JoinSet;
 use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
 use tonic::Streaming;
 use tonic::transport::Channel;
 
 use super::callback;
-use super::connector::{Connection, Connector, OpenStream};
+use super::connector::{Connection, Connector, OpenStream, request_callback};
 use super::dial::LinkError;
 use super::link_context::{CALLS_MAX, LinkContext, PendingQuestion};
 use super::messages::Notice;
@@ -37,6 +36,8 @@ pub(super) struct MessageLane {
     questions: Option<mpsc::Receiver<PendingQuestion>>,
     /// The connections that the peer has asked for, because it cannot dial.
     callbacks: JoinSet<()>,
+    /// The last connection was a callback.
+    is_one_way: bool,
 }
 
 impl MessageLane {
@@ -49,29 +50,17 @@ impl MessageLane {
     }
 
     pub(super) fn bulk(context: LinkContext, queue: LaneReceiver) -> Self {
-        Self { context, lane: Lane::Bulk, queue, questions: None, callbacks: JoinSet::new() }
+        let callbacks = JoinSet::new();
+        Self { context, lane: Lane::Bulk, queue, questions: None, callbacks, is_one_way: false }
     }
 
     /// Connects and sends until the link is dropped.
     pub(super) async fn run(mut self) {
         let mut connector = Connector::new(self.context.clone(), self.lane);
         while !self.queue.is_closed() {
-            let connection = match connector.dial().await {
-                Ok(connection) => Ok(connection),
-                Err(LinkError::Refused(_)) => Err(None),
-                Err(_) => Err(connector.request_callback().await),
-            };
+            let Some(connection) = self.connect(&mut connector).await else { return };
             let connected_at = Instant::now();
-            let error = match connection {
-                Ok(connection) => self.use_dialled(connection).await,
-                Err(Some(stream)) => self.use_callback(stream, &mut connector).await,
-                Err(None) => {
-                    // The queued messages are outdated by now.
-                    self.drop_queued();
-                    self.wait_for_retry(connector.backoff.delay()).await;
-                    continue;
-                }
-            };
+            let error = self.use_connection(connection, &mut connector).await;
             self.disconnected(&error).await;
             connector.backoff.reset();
             // The next attempt shows whether the peer has ended, which may be the leader.
@@ -82,39 +71,81 @@ impl MessageLane {
         }
     }
 
-    /// Sends until the connection breaks; returns the reason.
-    async fn use_dialled(&mut self, connection: Connection) -> LinkError {
-        match connection {
-            Connection::Castd(mut stream) => {
-                self.connected(Program::Castd, true).await;
-                self.send_on(&mut stream).await
+    /// Dials, and after a failure also asks for a callback. Returns `None` when the link is dropped.
+    async fn connect(&mut self, connector: &mut Connector) -> Option<Connection> {
+        let (context, lane, dial_failed) = (self.context.clone(), self.lane, Notify::new());
+        let is_one_way = self.is_one_way;
+        if is_one_way {
+            dial_failed.notify_one();
+        }
+        let calling_back = async {
+            loop {
+                tokio::select! {
+                    () = dial_failed.notified() => {}
+                    () = context.reconnect.notified(), if is_one_way => {}
+                }
+                if let Some(stream) = request_callback(&context, lane).await {
+                    return Connection::Callback(stream.into());
+                }
             }
-            Connection::Etcd(etcd) => {
-                self.connected(Program::Etcd(etcd.release()), true).await;
-                etcd.run(&mut self.queue, self.questions.as_mut()).await
+        };
+        // Messages survive a fault that is too short for an election.
+        let outdated_at = Instant::now() + context.settings.keepalive_timeout / 2;
+        let dialling = async {
+            while !self.queue.is_closed() {
+                match connector.dial().await {
+                    Ok(connection) => return Some(connection),
+                    Err(LinkError::Refused(_)) => {}
+                    Err(_) => dial_failed.notify_one(),
+                }
+                if Instant::now() >= outdated_at {
+                    self.drop_queued();
+                }
+                self.wait_for_retry(connector.backoff.delay()).await;
             }
+            None
+        };
+        tokio::select! {
+            connection = dialling => connection,
+            connection = calling_back => Some(connection),
         }
     }
 
-    /// As [`Self::use_dialled`]. Changes to a dialled connection as soon as there is one.
-    async fn use_callback(
+    /// Sends until the connection breaks; returns the reason. Changes from a callback to a dialled
+    /// connection as soon as there is one.
+    async fn use_connection(
         &mut self,
-        mut stream: OpenStream,
+        mut connection: Connection,
         connector: &mut Connector,
     ) -> LinkError {
-        self.connected(Program::Castd, false).await;
-        let dialled = tokio::select! {
-            error = self.send_on(&mut stream) => return error,
-            dialled = connector.dial_until_connected() => dialled,
-        };
-        if !finish(stream, self.context.settings.keepalive_timeout / 4).await {
-            self.context.loss_reporter.report();
+        loop {
+            self.is_one_way = matches!(connection, Connection::Callback(_));
+            match connection {
+                Connection::Castd(mut stream) => {
+                    self.connected(Program::Castd).await;
+                    return self.send_on(&mut stream).await;
+                }
+                Connection::Etcd(etcd) => {
+                    self.connected(Program::Etcd(etcd.release())).await;
+                    return etcd.run(&mut self.queue, self.questions.as_mut()).await;
+                }
+                Connection::Callback(mut stream) => {
+                    self.connected(Program::Castd).await;
+                    connection = tokio::select! {
+                        error = self.send_on(&mut stream) => return error,
+                        dialled = connector.dial_until_connected() => dialled,
+                    };
+                    if !finish(*stream, self.context.settings.keepalive_timeout / 4).await {
+                        self.context.loss_reporter.report();
+                    }
+                }
+            }
         }
-        self.use_dialled(dialled).await
     }
 
-    async fn connected(&self, program: Program, is_dialled: bool) {
+    async fn connected(&self, program: Program) {
         let LinkContext { peer, link_id, .. } = self.context;
+        let is_dialled = !self.is_one_way;
         self.notify(Notice::Connected { peer, link_id, program, is_dialled }).await;
     }
 
@@ -188,42 +219,33 @@ impl MessageLane {
         }
     }
 
-    /// Waits for the next connection attempt. Messages that arrive meanwhile are dropped.
+    /// Waits for the next connection attempt, and refuses questions meanwhile.
     async fn wait_for_retry(&mut self, delay: Duration) {
-        let reconnect = Arc::clone(&self.context.reconnect);
         let delay = sleep(delay);
-        tokio::pin!(delay);
+        let reconnect = self.context.reconnect.notified();
+        tokio::pin!(delay, reconnect);
         loop {
             tokio::select! {
-                () = &mut delay => return,
-                () = reconnect.notified() => return,
-                batch = self.queue.recv() => match batch {
-                    Some(batch) => self.count_dropped(batch.messages.len()),
-                    None => return,
-                },
+                biased;
+                () = &mut reconnect => return,
                 question = next_question(&mut self.questions) => question.refuse(),
+                () = &mut delay => return,
             }
         }
     }
 
     fn drop_queued(&mut self) {
-        let dropped = self.queue.clear();
-        if dropped > 0 {
-            self.count_dropped(dropped);
+        let messages = self.queue.clear() as u64;
+        if messages == 0 {
+            return;
         }
-        while let Some(question) = self.questions.as_mut().and_then(|all| all.try_recv().ok()) {
-            question.refuse();
-        }
-    }
-
-    fn count_dropped(&self, messages: usize) {
         let metrics = &self.context.metrics;
         let dropped = match self.lane {
             Lane::Urgent => &metrics.dropped_urgent,
             Lane::Bulk | Lane::Snapshot => &metrics.dropped_bulk,
         };
-        dropped.inc_by(messages as u64);
-        metrics.send_failures.inc_by(messages as u64);
+        dropped.inc_by(messages);
+        metrics.send_failures.inc_by(messages);
         self.context.loss_reporter.report();
     }
 

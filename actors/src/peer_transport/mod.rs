@@ -5,7 +5,7 @@
 //! connection of its own, so that large messages never delay urgent ones: heartbeats, elections
 //! and read indexes; entries and their acknowledgements; snapshots. The messages that wait in a
 //! lane are sent as one parcel. A message is dropped and counted when its queue is full or its
-//! lane is down, and raft is told that the member is unreachable. Raft retransmits; the transport
+//! lane stays down, and raft is told that the member is unreachable. Raft retransmits; the transport
 //! never does.
 //!
 //! Receives raft messages from RaftNode, the list of members from ApplyLoop, and questions for

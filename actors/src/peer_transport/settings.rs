@@ -84,7 +84,7 @@ impl PeerSettings {
             tick,
             connect_timeout: Duration::from_secs(1) + election.min(Duration::from_secs(4)),
             keepalive_timeout: Self::default_keepalive_timeout(election),
-            backoff: (Duration::from_millis(50), Duration::from_secs(1)),
+            backoff: (Duration::from_millis(50), Duration::from_millis(200)),
             ask_timeout: request_timeout(election),
             probe_interval: Duration::from_secs(4),
             snapshot_bytes_per_second: 40 << 20,

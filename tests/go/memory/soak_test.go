@@ -80,7 +80,8 @@ func TestResourcesLevelOffUnderChurn(t *testing.T) {
 		t.Logf("%s in %d rounds: %v", name, round, values)
 		middle, last := values[samples/3:2*samples/3], values[2*samples/3:]
 		// Up to eight block files are open before they are merged, and each has one descriptor.
-		slack := map[string]int64{"files": 8, "threads": 4, "MB": 5}[name]
+		// A removed member keeps its 50 series for two seconds.
+		slack := map[string]int64{"files": 8, "threads": 4, "series": 150, "MB": 5}[name]
 		if slices.Min(last) > slices.Max(middle)+slack && (name != "MB" || harness.IsFull()) {
 			t.Errorf("%s grow: %v", name, values)
 		}

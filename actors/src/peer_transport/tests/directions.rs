@@ -55,22 +55,56 @@ async fn member_that_cannot_dial_uses_callbacks_until_it_can() {
     assert_eq!(a.status.get().active_since[&B], active_since, "it was connected all the time");
 }
 
-#[actix::test]
-async fn peer_is_gone_only_when_both_directions_are_closed() {
-    let (mut a, _b, _to_b, to_a) = one_way_pair().await;
-    a.wait_for_notice(|notice| is_connected(notice, false)).await;
-    a.flush().await;
-    // B was gone before its first call.
-    while a.inbound.next().now_or_never().is_some() {}
+/// Whether A has reported B as gone after several more of its attempts to connect.
+async fn is_reported_gone(a: &mut TestMember) -> bool {
+    while a.notices.try_recv().is_ok() {}
     for _ in 0..3 {
         a.wait_for_notice(|notice| matches!(notice, Notice::DialFailed { .. })).await;
     }
     a.flush().await;
-    let reports = a.inbound.next().now_or_never().flatten().unwrap_or_default();
-    assert!(!reports.iter().any(|report| matches!(report, RaftInbound::Gone(_))), "{reports:?}");
+    let reports = std::iter::from_fn(|| a.inbound.next().now_or_never().flatten()).flatten();
+    reports.filter(|report| matches!(report, RaftInbound::Gone(B))).count() > 0
+}
 
+#[actix::test]
+async fn peer_is_gone_when_both_directions_are_closed() {
+    let (mut a, _b, to_b, to_a) = one_way_pair().await;
+    to_b.set(Mode::Open);
+    a.wait_for_notice(|notice| is_connected(notice, true)).await;
+    while a.inbound.next().now_or_never().is_some() {}
     to_a.set(Mode::Cut);
+    to_b.set(Mode::Cut);
     while !matches!(a.next_inbound().await, RaftInbound::Gone(B)) {}
+}
+
+#[actix::test]
+async fn peer_that_has_always_refused_is_not_gone_after_a_reset() {
+    let (mut a, mut b, _to_b, to_a) = one_way_pair().await;
+    a.wait_for_notice(|notice| is_connected(notice, false)).await;
+    // B was gone before its first call.
+    is_reported_gone(&mut a).await;
+    to_a.set(Mode::Cut);
+    assert!(!is_reported_gone(&mut a).await);
+    to_a.set(Mode::Open);
+    deliver(&a, &mut b, append(1, 10)).await;
+}
+
+#[actix::test]
+async fn lane_dials_again_while_it_waits_for_a_callback() {
+    let hour = Duration::from_secs(3600);
+    let (mut a, mut b, to_b) =
+        pair_with(PeerSettings { connect_timeout: hour, ..settings(CLUSTER_ID, A) }).await;
+    let to_a = Relay::start(a.address).await;
+    b.address = to_b.address;
+    b.set_peer(A, to_a.address);
+    a.wait_connected().await;
+    b.wait_connected().await;
+    // The callback gets no further than the relay.
+    to_a.set(Mode::StallAfter(0));
+    to_b.set(Mode::Cut);
+    a.wait_for_notice(|notice| matches!(notice, Notice::DialFailed { .. })).await;
+    to_b.set(Mode::Open);
+    a.wait_for_notice(|notice| is_connected(notice, true)).await;
 }
 
 #[actix::test]
