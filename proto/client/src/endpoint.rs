@@ -6,6 +6,8 @@ use std::time::Duration;
 use std::{fmt, io};
 
 use castd_tls::Connector;
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
 use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::UnixStream;
@@ -32,7 +34,7 @@ impl fmt::Display for Address {
     }
 }
 
-/// Why no endpoint could be reached: the error of the last one that was tried.
+/// Why no endpoint could be reached: the error of the one that has failed last.
 #[derive(Debug)]
 pub struct ConnectError {
     endpoint: String,
@@ -111,37 +113,50 @@ impl Endpoint {
 /// The beginning of an HTTP/2 connection, with empty settings. A server answers with its own.
 const GREETING: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
 
-/// Connects to the endpoint that was used last, or else to the ones after it.
+/// Time after which the next endpoint is tried beside those that have not answered.
+const ATTEMPT_DELAY: Duration = Duration::from_millis(100);
+
+/// Connects to the endpoint that was used last, or else to the first one after it that answers.
 pub(crate) async fn connect(
     endpoints: &[Endpoint],
     newest: &AtomicUsize,
     timeout: Duration,
 ) -> Result<TokioIo<Box<dyn Socket>>, ConnectError> {
-    let start = newest.load(Ordering::Relaxed);
-    let mut failed =
-        ConnectError { endpoint: "nowhere".into(), source: io::Error::other("no endpoint") };
-    for number in (0..endpoints.len()).map(|offset| (start + offset) % endpoints.len()) {
-        let endpoint = &endpoints[number];
+    let attempt = |number: usize| async move {
         let connecting = async {
             if endpoints.len() > 1 {
-                endpoint.check().await?;
+                endpoints[number].check().await?;
             }
-            endpoint.connect().await
+            endpoints[number].connect().await
         };
         let connected = tokio::time::timeout(timeout, connecting).await;
-        match connected.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())) {
+        (number, connected.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())))
+    };
+    let start = newest.load(Ordering::Relaxed);
+    let mut waiting = start..start + endpoints.len();
+    let mut attempts = FuturesUnordered::new();
+    let mut failed =
+        ConnectError { endpoint: "nowhere".into(), source: io::Error::other("no endpoint") };
+    loop {
+        attempts.extend(waiting.next().map(|number| attempt(number % endpoints.len())));
+        let ended = tokio::select! {
+            ended = attempts.next() => ended,
+            () = tokio::time::sleep(ATTEMPT_DELAY), if !waiting.is_empty() => continue,
+        };
+        let Some((number, result)) = ended else { return Err(failed) };
+        let address = &endpoints[number].address;
+        match result {
             Ok(socket) => {
-                tracing::debug!(endpoint = %endpoint.address, "connected");
+                tracing::debug!(endpoint = %address, "connected");
                 newest.store(number, Ordering::Relaxed);
                 return Ok(TokioIo::new(socket));
             }
             Err(source) => {
-                tracing::debug!(endpoint = %endpoint.address, error = %source, "cannot connect");
-                failed = ConnectError { endpoint: endpoint.address.to_string(), source };
+                tracing::debug!(endpoint = %address, error = %source, "cannot connect");
+                failed = ConnectError { endpoint: address.to_string(), source };
             }
         }
     }
-    Err(failed)
 }
 
 #[cfg(test)]

@@ -4,6 +4,8 @@ use std::time::Duration;
 
 use castd_proto::etcdserverpb::lease_client::LeaseClient;
 use castd_proto::etcdserverpb::{LeaseKeepAliveRequest, LeaseKeepAliveResponse};
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;
@@ -12,6 +14,8 @@ use tonic::Status;
 use super::{Client, is_connection_lost};
 
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
+/// Number of endpoints that can be asked between the time of a renewal and the expiry.
+const ATTEMPTS: u32 = 4;
 
 /// Renews a lease three times in each TTL, as long as [`next`](Self::next) is called.
 #[derive(Debug)]
@@ -38,10 +42,12 @@ impl KeepAlive {
         }
         loop {
             let sent = Instant::now();
-            let renewal = self.client.keep_alive_once(self.id);
             let result = match self.due {
-                Some((_, expiry)) => tokio::time::timeout_at(expiry, renewal).await,
-                None => Ok(renewal.await),
+                Some((renewal, expiry)) => {
+                    let renewing = self.renew_at_any_endpoint((expiry - renewal) / ATTEMPTS);
+                    tokio::time::timeout_at(expiry, renewing).await
+                }
+                None => Ok(self.client.keep_alive_once(self.id).await),
             };
             let Ok(result) = result else { return Ok(None) };
             match result {
@@ -58,6 +64,26 @@ impl KeepAlive {
                 },
                 Err(status) => return Err(status),
             }
+        }
+    }
+
+    /// Also asks the next endpoint each time that `patience` passes without a response. Pings would find a
+    /// silent member only after most leases have expired.
+    async fn renew_at_any_endpoint(
+        &self,
+        patience: Duration,
+    ) -> Result<LeaseKeepAliveResponse, Status> {
+        let channels = &self.client.channels;
+        let endpoints = channels.lock().options.endpoints.len();
+        let mut attempts = FuturesUnordered::new();
+        loop {
+            let position = channels.lock().current;
+            attempts.push(self.client.keep_alive_once(self.id));
+            tokio::select! {
+                Some(result) = attempts.next() => return result,
+                () = tokio::time::sleep(patience), if attempts.len() < endpoints => {}
+            }
+            channels.lock().leave(position);
         }
     }
 }
