@@ -2,14 +2,15 @@
 
 use std::path::{Path, PathBuf};
 
-use rustix::io::Errno;
-
 use crate::config::Config;
 
 /// Beside the store: the WAL of the fastest writers, and the checkpoint that is being written.
 const WORK_BYTES: u64 = 384 << 20;
 /// The same for a start: a new segment of the WAL, and a checkpoint.
 const START_BYTES: u64 = 128 << 20;
+
+/// Of ENOSPC and EDQUOT.
+const FULL_DISK_TEXTS: [&str; 2] = ["no space left on device", "quota exceeded"];
 
 /// The directories of a member.
 #[derive(Clone, Debug)]
@@ -39,8 +40,8 @@ impl DiskSpace {
 
     /// What to do about a failure with this text, if its cause is a full disk.
     pub(super) fn advice(&self, failure: &str) -> Option<String> {
-        let has_cause = |errno: Errno| failure.contains(&std::io::Error::from(errno).to_string());
-        if !has_cause(Errno::NOSPC) && !has_cause(Errno::DQUOT) {
+        let failure = failure.to_lowercase();
+        if !FULL_DISK_TEXTS.iter().any(|text| failure.contains(text)) {
             return None;
         }
         // A start saves what it replays from the WAL.

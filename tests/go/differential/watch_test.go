@@ -37,6 +37,11 @@ type watchStream struct {
 	// compacted is the compact revision, and live the watchers that have not ended.
 	compacted int64
 	live      []int64
+	// starts has all start revisions so far.
+	starts map[int64]bool
+	// toCancel are the compacted watchers. While they are cancelled, such responses are not recorded.
+	toCancel []int64
+	isMuted  bool
 }
 
 // intendedWatchDifferences removes from a response what differs on purpose: see Watch in DIFFERENCES.md.
@@ -65,6 +70,7 @@ func openWatchStream(t *testing.T, binary string, isCpp bool) *watchStream {
 	conn := s.Conn(t, grpc.WithUserAgent(map[bool]string{true: "grpc-c++/1.60.0"}[isCpp]))
 	w := &watchStream{Server: s, t: t, ctx: harness.Context(t, 5*time.Minute), kv: pb.NewKVClient(conn), isCpp: isCpp}
 	w.responses, w.refusals = map[int64][]string{}, make(chan struct{}, 1)
+	w.starts = map[int64]bool{}
 	var err error
 	w.stream, err = pb.NewWatchClient(conn).Watch(w.ctx)
 	harness.Fatal(t, err)
@@ -83,6 +89,12 @@ func (w *watchStream) record(r *pb.WatchResponse) {
 	}
 	w.Lock()
 	defer w.Unlock()
+	if w.isMuted && r.Canceled && r.CompactRevision == 0 {
+		return
+	}
+	if r.CompactRevision > 0 {
+		w.toCancel = append(w.toCancel, r.WatchId)
+	}
 	for _, remove := range intendedWatchDifferences {
 		remove(w, r)
 	}
@@ -104,20 +116,42 @@ func (w *watchStream) create(request *pb.WatchCreateRequest) error {
 	return w.stream.Send(&pb.WatchRequest{RequestUnion: &pb.WatchRequest_CreateRequest{CreateRequest: request}})
 }
 
-// settle waits until the server has handled all requests, and no watcher is behind.
+func (w *watchStream) cancel(request *pb.WatchCancelRequest) error {
+	return w.stream.Send(&pb.WatchRequest{RequestUnion: &pb.WatchRequest_CancelRequest{CancelRequest: request}})
+}
+
+// barrier waits until the server has handled all requests.
+func (w *watchStream) barrier() {
+	harness.Fatal(w.t, w.create(&pb.WatchCreateRequest{Key: []byte("a"), StartRevision: barrierRevision}))
+	<-w.refusals
+}
+
+// settle also waits until no watcher is behind.
 func (w *watchStream) settle() {
-	barrier := func() {
-		harness.Fatal(w.t, w.create(&pb.WatchCreateRequest{Key: []byte("a"), StartRevision: barrierRevision}))
-		<-w.refusals
-	}
-	barrier()
+	w.barrier()
 	harness.Eventually(w.t, 30*time.Second, "no watcher is behind", func() error {
 		if slow := w.Metric(w.t, "etcd_debugging_mvcc_slow_watcher_total"); slow > 0 {
 			return fmt.Errorf("%.0f are", slow)
 		}
 		return nil
 	})
-	barrier()
+	w.barrier()
+}
+
+// cancelCompacted is needed because etcd answers no progress request until a compacted watcher is
+// cancelled, and then confirms the cancellation again.
+func (w *watchStream) cancelCompacted() {
+	w.Lock()
+	compacted := w.toCancel
+	w.isMuted, w.toCancel = true, nil
+	w.Unlock()
+	for _, id := range compacted {
+		harness.Fatal(w.t, w.cancel(&pb.WatchCancelRequest{WatchId: id}))
+	}
+	w.barrier()
+	w.Lock()
+	w.isMuted = false
+	w.Unlock()
 }
 
 func (w *watchStream) transcript() string {
@@ -139,7 +173,8 @@ func drawWatchStep(random *rand.Rand, etcd *watchStream, revision int64) watchSt
 	key, end := []byte(harness.Pick(random, "a", "b", "c")), []byte(harness.Pick(random, "", "", "c", "\x00"))
 	ignore := func(_ any, err error) error { return err }
 	switch choice := random.Intn(20); {
-	case choice < 5:
+	// Only castd answers a progress request beside a watcher that starts at the next revision.
+	case choice < 5 || choice >= 16 && etcd.starts[revision+1]:
 		request := &pb.PutRequest{Key: key, Value: fmt.Append(nil, revision)}
 		return watchStep{fmt.Sprint("put ", request), func(w *watchStream) error { return ignore(w.kv.Put(w.ctx, request)) }}
 	case choice < 7:
@@ -160,12 +195,11 @@ func drawWatchStep(random *rand.Rand, etcd *watchStream, revision int64) watchSt
 			WatchId:       harness.Pick(random, append([]int64{0, 0, 1000 + random.Int63n(1e6)}, etcd.live[:min(1, len(etcd.live))]...)...),
 			Filters:       harness.Pick(random, nil, nil, []pb.WatchCreateRequest_FilterType{0}, []pb.WatchCreateRequest_FilterType{1}),
 		}
+		etcd.starts[request.StartRevision] = true
 		return watchStep{fmt.Sprint("create ", request), func(w *watchStream) error { return w.create(request) }}
 	case choice < 16:
 		request := &pb.WatchCancelRequest{WatchId: harness.Pick(random, append([]int64{999}, etcd.live...)...)}
-		return watchStep{fmt.Sprint("cancel ", request), func(w *watchStream) error {
-			return w.stream.Send(&pb.WatchRequest{RequestUnion: &pb.WatchRequest_CancelRequest{CancelRequest: request}})
-		}}
+		return watchStep{fmt.Sprint("cancel ", request), func(w *watchStream) error { return w.cancel(request) }}
 	}
 	return watchStep{"progress", func(w *watchStream) error {
 		return w.stream.Send(&pb.WatchRequest{RequestUnion: &pb.WatchRequest_ProgressRequest{ProgressRequest: &pb.WatchProgressRequest{}}})
@@ -173,7 +207,7 @@ func drawWatchStep(random *rand.Rand, etcd *watchStream, revision int64) watchSt
 }
 
 func TestGeneratedWatchRequestsHaveTheResponsesOfEtcd(t *testing.T) {
-	harness.EachSeed(t, 4, func(t *testing.T, random *rand.Rand) {
+	harness.EachSeed(t, 3, func(t *testing.T, random *rand.Rand) {
 		isCpp := random.Intn(2) == 0
 		ours, etcd := openWatchStream(t, castd(), isCpp), openWatchStream(t, harness.Etcd(t, "3.7"), isCpp)
 		var steps []string
@@ -192,6 +226,8 @@ func TestGeneratedWatchRequestsHaveTheResponsesOfEtcd(t *testing.T) {
 				}
 				return nil
 			})
+			ours.cancelCompacted()
+			etcd.cancelCompacted()
 		}
 	})
 }

@@ -87,7 +87,9 @@ func TestFullDiskIsNamedAndFreeingSpaceIsEnough(t *testing.T) {
 		}
 		return nil
 	})
-	harness.Equal(t, "advices", strings.Count(log, "is full, and no data is lost"), 2)
+	if strings.Count(log, "is full, and no data is lost") != 2 {
+		t.Errorf("not both exits name the full disk:\n%s", log)
+	}
 	harness.Equal(t, "advice to restore", strings.Contains(log, "restore a"), false)
 	s.WaitReady(t)
 	found, err := s.Client(t).Get(harness.Context(t, time.Minute), fmt.Sprint(acknowledged-1))

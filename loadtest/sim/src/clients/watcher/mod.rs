@@ -293,6 +293,9 @@ impl Client for Watcher {
         self.act_randomly(world);
         if self.is_stalled(world) {
             self.disconnect();
+            // A watch from a revision that never comes keeps the others from their progress responses.
+            let next = world.monitor.revision() + 1;
+            self.watches.retain(|watch| !self.stopping || watch.start_revision() <= next);
         }
     }
 
