@@ -30,15 +30,18 @@ pub(super) fn stream_window_bytes() -> u32 {
     share.unwrap_or(u32::MAX).clamp(WINDOW_MIN, ServerOptions::STREAM_WINDOW_BYTES_MAX)
 }
 
+/// The memory for everything but keys, at the least.
+const KEYS_RESERVE: u64 = 64 << 20;
+
 /// The most entries that wait for this member's disk and store.
 pub(super) fn backlog_bytes_max() -> u64 {
     limit_bytes().map_or(BACKLOG_MAX, |bytes| (bytes / BACKLOG_SHARE).min(BACKLOG_MAX))
 }
 
-/// The most memory for keys at which puts are admitted: two fifths of the limit. A deletion of all keys
-/// takes as much again, for its records and for a copy of the index.
+/// The most memory for keys at which puts are admitted: a third of what the reserve leaves. A deletion
+/// of all keys takes up to three times their memory, and a follower builds a snapshot beside its old store.
 pub(super) fn max_key_memory_bytes() -> u64 {
-    limit_bytes().map_or(u64::MAX, |bytes| bytes / 5 * 2)
+    limit_bytes().map_or(u64::MAX, |bytes| (bytes.saturating_sub(KEYS_RESERVE) / 3).max(bytes / 8))
 }
 
 /// The default of `--memory-budget`.

@@ -11,11 +11,9 @@ use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
-use super::{Client, is_connection_lost};
+use super::{Client, PATIENCE, is_connection_lost};
 
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
-/// Number of endpoints that can be asked between the time of a renewal and the expiry.
-const ATTEMPTS: u32 = 4;
 
 /// Renews a lease three times in each TTL, as long as [`next`](Self::next) is called.
 #[derive(Debug)]
@@ -42,12 +40,10 @@ impl KeepAlive {
         }
         loop {
             let sent = Instant::now();
+            let renewal = self.client.keep_alive_once(self.id);
             let result = match self.due {
-                Some((renewal, expiry)) => {
-                    let renewing = self.renew_at_any_endpoint((expiry - renewal) / ATTEMPTS);
-                    tokio::time::timeout_at(expiry, renewing).await
-                }
-                None => Ok(self.client.keep_alive_once(self.id).await),
+                Some((_, expiry)) => tokio::time::timeout_at(expiry, renewal).await,
+                None => Ok(renewal.await),
             };
             let Ok(result) = result else { return Ok(None) };
             match result {
@@ -66,39 +62,34 @@ impl KeepAlive {
             }
         }
     }
-
-    /// Also asks the next endpoint each time that `patience` passes without a response. Pings would find a
-    /// silent member only after most leases have expired.
-    async fn renew_at_any_endpoint(
-        &self,
-        patience: Duration,
-    ) -> Result<LeaseKeepAliveResponse, Status> {
-        let channels = &self.client.channels;
-        let endpoints = channels.lock().options.endpoints.len();
-        let mut attempts = FuturesUnordered::new();
-        loop {
-            let position = channels.lock().current;
-            attempts.push(self.client.keep_alive_once(self.id));
-            tokio::select! {
-                Some(result) = attempts.next() => return result,
-                () = tokio::time::sleep(patience), if attempts.len() < endpoints => {}
-            }
-            channels.lock().leave(position);
-        }
-    }
 }
 
 impl Client {
-    /// Renews a lease once. The TTL of the response is 0 if the lease does not exist.
+    /// Renews a lease once. The TTL of the response is 0 if the lease does not exist. After each second without
+    /// a response the next endpoint is asked too: pings find a silent member only after most leases have expired.
     ///
     /// # Errors
     /// That of the server or the connection.
     pub async fn keep_alive_once(&self, id: i64) -> Result<LeaseKeepAliveResponse, Status> {
-        let attempt = || self.on_healthy_member(|client| client.renew_lease(id));
+        let attempt = || self.renew_at_any_endpoint(id);
         let result = attempt().await;
         match &result {
             Err(status) if self.forget_token(status).await => attempt().await,
             _ => result,
+        }
+    }
+
+    async fn renew_at_any_endpoint(&self, id: i64) -> Result<LeaseKeepAliveResponse, Status> {
+        let endpoints = self.channels.lock().options.endpoints.len();
+        let mut attempts = FuturesUnordered::new();
+        loop {
+            let position = self.channels.lock().current;
+            attempts.push(self.on_healthy_member(|client| client.renew_lease(id)));
+            tokio::select! {
+                Some(result) = attempts.next() => return result,
+                () = tokio::time::sleep(PATIENCE), if attempts.len() < endpoints => {}
+            }
+            self.channels.lock().leave(position);
         }
     }
 

@@ -26,7 +26,7 @@
 //! ```
 //!
 //! [`Client::call`] takes any request of etcd's API and returns its response. The client connects to
-//! the next endpoint when one fails or has no leader, logs in again when its token has expired, and
+//! the next endpoint when one fails, is slow or has no leader, logs in again when its token has expired, and
 //! repeats reads after a lost connection. It never repeats a write that may have been applied, except
 //! a `MemberPromote` that timed out without a leader. [`Watcher`] and [`KeepAlive`]
 //! continue on another endpoint.
@@ -71,6 +71,11 @@ use channels::Channels;
 /// After these errors a request is repeated at the next endpoint.
 const NO_LEADER: &str = "etcdserver: no leader";
 const IS_LEARNER: &str = "etcdserver: rpc not supported for learner";
+
+/// When a request has had no response for this long, further requests go to the next endpoint.
+const PATIENCE: Duration = Duration::from_secs(1);
+/// Pause between attempts to connect, for [`Client::wait_for_connection`].
+const CONNECT_PAUSE: Duration = Duration::from_millis(100);
 
 /// How to connect, and as whom.
 #[derive(Clone, Debug)]
@@ -122,6 +127,8 @@ pub struct Client {
     credentials: Option<Credentials>,
     token: Arc<Mutex<Token>>,
     needs_leader: bool,
+    /// How long a call waits while no endpoint can be reached.
+    connection_wait: Duration,
     max_request_bytes: usize,
     max_response_bytes: usize,
 }
@@ -153,6 +160,7 @@ impl Client {
             credentials: options.credentials,
             token,
             needs_leader: false,
+            connection_wait: Duration::ZERO,
             max_request_bytes: options.max_request_bytes,
             max_response_bytes: options.max_response_bytes,
         })
@@ -169,6 +177,12 @@ impl Client {
     #[must_use]
     pub fn require_leader(&self) -> Self {
         Self { needs_leader: true, ..self.clone() }
+    }
+
+    /// A client that shares the connection, but whose calls wait up to `limit` while no endpoint can be reached.
+    #[must_use]
+    pub fn wait_for_connection(&self, limit: Duration) -> Self {
+        Self { connection_wait: limit, ..self.clone() }
     }
 
     /// Replaces the endpoints by the client URLs of the voting members. Open streams keep their connection.
@@ -199,7 +213,14 @@ impl Client {
     /// out.
     pub async fn call<R: Rpc>(&self, message: R) -> Result<R::Response, Status> {
         let attempt = || self.on_healthy_member(|client| client.call_once(message.clone()));
-        let result = attempt().await;
+        let started = tokio::time::Instant::now();
+        let mut result = attempt().await;
+        while result.as_ref().is_err_and(|status| connect_error(status).is_some())
+            && started.elapsed() < self.connection_wait
+        {
+            tokio::time::sleep(CONNECT_PAUSE).await;
+            result = attempt().await;
+        }
         match &result {
             Err(status)
                 if self.forget_token(status).await
@@ -224,7 +245,7 @@ impl Client {
         let mut voter = None;
         for _ in 0..endpoints {
             let position = self.channels.lock().current;
-            match request(self.require_leader()).await {
+            match self.leave_if_slow(position, request(self.require_leader())).await {
                 Err(status) if status.message() == NO_LEADER => voter = voter.or(Some(position)),
                 Err(status) if status.message() == IS_LEARNER => {}
                 result => return result,
@@ -235,6 +256,16 @@ impl Client {
             self.channels.lock().select(position);
         }
         request(self.clone()).await
+    }
+
+    /// Waits for a request to the endpoint at `position`. Its member may have fallen silent.
+    async fn leave_if_slow<T>(&self, position: usize, request: impl Future<Output = T>) -> T {
+        let mut request = std::pin::pin!(request);
+        if let Ok(result) = tokio::time::timeout(PATIENCE, &mut request).await {
+            return result;
+        }
+        self.channels.lock().leave(position);
+        request.await
     }
 
     /// Forgets the token if the server has rejected it. Then the next request logs in again.

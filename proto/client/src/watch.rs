@@ -62,7 +62,11 @@ impl Watcher {
                     return Ok(response);
                 }
                 Err(status) if self.client.needs_leader && status.message() == NO_LEADER => {
-                    return Err(status);
+                    // Another member may have a leader. Opening a stream tries all of them.
+                    let is_only_endpoint = self.client.channels.lock().options.endpoints.len() == 1;
+                    if is_only_endpoint || self.stream.take().is_none() {
+                        return Err(status);
+                    }
                 }
                 Err(status) if is_connection_lost(&status) => {
                     self.stream = None;

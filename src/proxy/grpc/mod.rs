@@ -18,6 +18,7 @@ mod tls;
 mod watch;
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use castd_client::{Client, ClientOptions, Namespace};
 use castd_tls::{Acceptor, Certificate};
@@ -39,6 +40,9 @@ use ordering::ReadOrder;
 use serve::{Proxy, serve};
 use tls::acceptor;
 use watch::WatchHub;
+
+/// How long requests for keys, grants and revocations wait while no member can be reached.
+const CONNECTION_WAIT: Duration = Duration::from_secs(5);
 
 /// Decompressed requests may have this many bytes together.
 const UPLOAD_BUDGET_BYTES: u64 = 128 << 20;
@@ -68,7 +72,11 @@ pub(super) async fn run(mut options: Options) -> Result<(), Failure> {
     let metrics = Arc::new(Metrics::new()?);
     let order = ReadOrder::new(options.experimental_serializable_ordering);
     let proxy = Arc::new(Proxy {
-        keys: Keys::new(client.clone(), namespace.clone(), Arc::clone(&metrics)),
+        keys: Keys::new(
+            client.wait_for_connection(CONNECTION_WAIT),
+            namespace.clone(),
+            Arc::clone(&metrics),
+        ),
         watches: WatchHub::new(client.clone(), namespace.clone(), Arc::clone(&metrics)),
         metrics,
         order,

@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use castd_client::{Client, ClientOptions, Namespace};
 use castd_proto::etcdserverpb::{
-    LeaseKeepAliveRequest, LeaseTimeToLiveRequest, LeaseTimeToLiveResponse, MemberListRequest,
-    WatchRequest,
+    LeaseGrantRequest, LeaseKeepAliveRequest, LeaseRevokeRequest, LeaseTimeToLiveRequest,
+    LeaseTimeToLiveResponse, MemberListRequest, WatchRequest,
 };
 use castd_tls::Acceptor;
 use futures::StreamExt;
@@ -190,10 +190,25 @@ impl Proxy {
                 Status::unimplemented("castd: RangeStream does not work with ordered reads")
                     .into_http()
             }
+            Some(Method::LeaseGrant) => {
+                self.unary(request, move |proxy, request: LeaseGrantRequest| async move {
+                    caller
+                        .client(&proxy.client)
+                        .wait_for_connection(super::CONNECTION_WAIT)
+                        .call(request)
+                        .await
+                })
+                .await
+            }
             Some(Method::LeaseRevoke) => {
-                let response = self.forward(request).await;
-                self.leases.forget();
-                response
+                self.unary(request, move |proxy, request: LeaseRevokeRequest| async move {
+                    let client =
+                        caller.client(&proxy.client).wait_for_connection(super::CONNECTION_WAIT);
+                    let response = client.call(request).await;
+                    proxy.leases.forget();
+                    response
+                })
+                .await
             }
             Some(method) if !self.namespace.is_everything() => {
                 self.forward_in_namespace(method, caller, request).await

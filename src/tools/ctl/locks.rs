@@ -1,5 +1,7 @@
 //! `lock` and `elect`.
 
+use std::time::Duration;
+
 use castd_client::{KeepAlive, is_connection_lost};
 use castd_proto::etcdserverpb::{
     LeaseGrantRequest, LeaseRevokeRequest, RangeRequest, RangeResponse,
@@ -14,6 +16,9 @@ use super::args::Global;
 use super::connect::{RETRY_PAUSE, describe};
 use super::keys::print_range;
 use crate::cli::Failure;
+
+/// A revocation is repeated after this time, by which the client has turned to the next endpoint.
+const REVOKE_PATIENCE: Duration = Duration::from_millis(1500);
 
 /// TTL of a candidate's lease, and of a lock's without a positive `--ttl`, in seconds.
 const DEFAULT_TTL: i64 = 60;
@@ -85,8 +90,11 @@ impl Session {
         if self.is_expired {
             return;
         }
-        // Ignore an error: the lease expires.
-        let _ = context.connection.request(LeaseRevokeRequest { id: self.id }).await;
+        let revoke = || context.connection.request(LeaseRevokeRequest { id: self.id });
+        if tokio::time::timeout(REVOKE_PATIENCE, revoke()).await.is_err() {
+            // Ignore an error: the lease expires.
+            let _ = revoke().await;
+        }
     }
 }
 
