@@ -133,6 +133,10 @@ impl Mvcc {
             let unsaved_before = self.store.unsaved_bytes();
             self.handle(message);
             inbox.stats().record_busy_time(started);
+            if is_batch {
+                self.checkpoints.add_apply_time(started.elapsed());
+                self.checkpoints.order_if_due(&mut self.store, &self.view.get());
+            }
             if is_batch && self.store.unsaved_bytes() > self.settings.unsaved_bytes_max / 4 * 3 {
                 let bytes = self.store.unsaved_bytes().saturating_sub(unsaved_before) as f64;
                 let pause = Duration::from_secs_f64(bytes / SLOW_BYTES_PER_SECOND);

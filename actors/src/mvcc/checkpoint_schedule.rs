@@ -4,6 +4,7 @@
 //! it only when its checkpoint is durable.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use prometheus::IntGauge;
 
@@ -12,6 +13,10 @@ use crate::checkpointer::{CheckpointJob, CheckpointWritten, CheckpointerHandle, 
 use crate::raft_node::RaftCompletion;
 use crate::shared::{InjectedFault, Mailbox, SendError, is_injected};
 use crate::wal_writer::Identity;
+
+/// A checkpoint is also due when the entries since the last one took this long to apply, as a start would
+/// take that long again.
+const REPLAY_TIME_MAX: Duration = Duration::from_secs(2);
 
 /// A checkpoint is due when one of these was applied since the last one.
 #[derive(Clone, Copy, Debug)]
@@ -46,6 +51,8 @@ pub(super) struct CheckpointSchedule {
     state: State,
     /// Bytes of raft log applied since the last checkpoint was ordered.
     log_bytes: u64,
+    /// The time that applying them took.
+    apply_time: Duration,
     /// Raft index of the last checkpoint that was ordered.
     last_index: u64,
     /// Raft index of the last snapshot that was installed.
@@ -76,6 +83,7 @@ impl CheckpointSchedule {
             installing,
             state: State::Idle,
             log_bytes: 0,
+            apply_time: Duration::ZERO,
             last_index,
             installed_index: None,
             reclaim: Reclaim::Paced,
@@ -88,6 +96,11 @@ impl CheckpointSchedule {
     pub(super) fn applied(&mut self, log_bytes: u64, store: &mut Store, view: &View) {
         self.log_bytes += log_bytes;
         self.order_if_due(store, view);
+    }
+
+    /// Notes the time that a batch took. The simulator, whose time is virtual, does not call it.
+    pub(super) fn add_apply_time(&mut self, took: Duration) {
+        self.apply_time += took;
     }
 
     /// Orders a checkpoint if one is due and none is being written.
@@ -119,7 +132,8 @@ impl CheckpointSchedule {
     }
 
     fn is_due(&self, view: &View) -> bool {
-        self.is_log_long(view) || self.reclaim == Reclaim::Stepwise
+        let is_replay_slow = self.apply_time >= REPLAY_TIME_MAX;
+        self.is_log_long(view) || is_replay_slow || self.reclaim == Reclaim::Stepwise
     }
 
     fn is_log_long(&self, view: &View) -> bool {
@@ -139,7 +153,7 @@ impl CheckpointSchedule {
     }
 
     fn restart_counts(&mut self, index: u64) {
-        self.log_bytes = 0;
+        (self.log_bytes, self.apply_time) = (0, Duration::ZERO);
         self.last_index = index;
         self.last_reclaim = std::mem::replace(&mut self.reclaim, Reclaim::Paced);
     }

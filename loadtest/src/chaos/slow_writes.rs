@@ -34,6 +34,9 @@ pub(super) async fn run(cluster: &Cluster, member: usize) -> Result<String, Load
     let failed = |step: &'static str| {
         move |failure: Failure| cluster.error(member, &format!("{step}: {failure:?}"))
     };
+    if (0..cluster.len()).any(|other| cluster.program(other).is_etcd()) {
+        return Ok("left out, as etcd would need minutes for castd's queue".to_owned());
+    }
     let write = prepare(cluster, member).await.map_err(failed("cannot prepare slow writes"))?;
     let request = LeaseGrantRequest { ttl: TTL.as_secs() as i64, id: 0 };
     let granted = retry(|| cluster.call(member, STEP_TIMEOUT, methods::LEASE_GRANT, &request));
@@ -48,7 +51,11 @@ pub(super) async fn run(cluster: &Cluster, member: usize) -> Result<String, Load
     }));
     let mut session = cluster.root_session(member, STEP_TIMEOUT);
     session.connect().await.map_err(failed("cannot connect"))?;
-    match tokio::join!(renew(session, lease.id, end), writers).0 {
+    let (renewed, _) = tokio::join!(renew(session, lease.id, end), writers);
+    for other in 0..cluster.len() {
+        retry(|| cluster.revision(other)).await.map_err(failed("a member stays behind"))?;
+    }
+    match renewed {
         Ok(true) => Ok(cluster.name(member).to_owned()),
         Ok(false) => Err(cluster.error(member, "has lost a renewed lease behind slow writes")),
         Err(failure) => Ok(format!("{}, lease not checked: {failure:?}", cluster.name(member))),

@@ -67,3 +67,31 @@ func TestRenewedLeaseOutlivesAQueueOfSlowWrites(t *testing.T) {
 		}
 	}
 }
+
+// A start would otherwise apply them all again.
+func TestSlowWritesCauseACheckpoint(t *testing.T) {
+	s := harness.StartAlone(t)
+	if !s.IsCastd() {
+		t.Skip("checkpoints are castd's")
+	}
+	c, call := s.SingleClient(t), harness.Context(t, 5*time.Minute)
+	var comparisons []clientv3.Cmp
+	for n := range 128 {
+		var puts []clientv3.Op
+		for i := range 128 {
+			puts = append(puts, clientv3.OpPut(fmt.Sprint("many/", n, "/", i), ""))
+		}
+		_, err := c.Txn(call).Then(puts...).Commit()
+		harness.Fatal(t, err)
+		comparisons = append(comparisons, clientv3.Compare(clientv3.ModRevision("many/"), ">", 0).WithPrefix())
+	}
+	const written = "castd_checkpoint_bytes_written_total"
+	harness.Eventually(t, time.Minute, "a checkpoint has the keys", func() error {
+		// It may time out on a busy machine.
+		_, _ = c.Txn(call).If(comparisons...).Then(clientv3.OpPut("slow", "")).Commit()
+		if s.Metric(t, written) < 100_000 {
+			return harness.ErrNotYet
+		}
+		return nil
+	})
+}
