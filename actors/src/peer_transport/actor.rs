@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use actix::{Actor, AsyncContext, Context, StreamHandler};
-use raft::eraftpb::Message;
+use raft::eraftpb::{Message, MessageType};
 use tokio::sync::Notify;
 use tokio::sync::mpsc::error::TrySendError;
 
@@ -165,8 +165,13 @@ impl PeerTransport {
             Lane::Urgent => (&link.urgent, &link.metrics.dropped_urgent),
             Lane::Bulk | Lane::Snapshot => (&link.bulk, &link.metrics.dropped_bulk),
         };
-        let queue = link.etcd_streams.queue_for(message.msg_type()).unwrap_or(queue);
-        if queue.try_send(message).is_err() {
+        let stream = link.etcd_streams.queue_for(message.msg_type());
+        // Entries do not wait for a connection: raft must know that they are lost, and sends them again.
+        let is_lost = message.msg_type() == MessageType::MsgAppend
+            && stream.is_none()
+            && link.directions.dialling.has_failed()
+            && !self.status.active_since.contains_key(&message.to);
+        if is_lost || stream.unwrap_or(queue).try_send(message).is_err() {
             dropped.inc();
             link.metrics.send_failures.inc();
             link.loss_reporter.report();
