@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use castd_actors::auth::{Access, Caller, Secret, split_token};
+use castd_actors::mvcc::View;
 use castd_actors::watch_hub::CreatedRevision;
 use castd_actors::{Applied, Error};
 use castd_proto::etcdserverpb::ResponseHeader;
@@ -15,6 +16,9 @@ use crate::auth::Tokens;
 use crate::diagnostics::{CallRecord, Stage};
 use crate::methods::Rule;
 use crate::metrics::{RequestKind, ServiceMetrics};
+
+/// Each key counts this much more, as the memory for its deletion depends little on its length.
+const DELETION_BYTES: u64 = 64;
 
 /// Bytes that a proposal adds to the request in it: header, tag and length.
 const PROPOSAL_OVERHEAD_BYTES: usize = 15;
@@ -147,7 +151,8 @@ impl Call {
     /// `KeysExceedMemory`, or as [`Self::check_quota`].
     pub(super) async fn check_room_for_keys(&self, cost_bytes: u64) -> Result<(), Error> {
         let Services { actors, options, .. } = &*self.services;
-        if cost_bytes > 0 && actors.view().key_memory_bytes() > options.max_key_memory_bytes {
+        let needed_bytes = |view: &View| view.key_memory_bytes() + view.keys() * DELETION_BYTES;
+        if cost_bytes > 0 && needed_bytes(&actors.view()) > options.max_key_memory_bytes {
             return Err(Error::KeysExceedMemory);
         }
         self.check_quota(cost_bytes).await

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tonic::transport::Channel;
 use tower::service_fn;
 
@@ -60,6 +61,31 @@ impl Channels {
     pub(crate) fn leave(&mut self, position: usize) {
         if self.current == position {
             self.select(position + 1);
+        }
+    }
+}
+
+/// Leaves a channel when it is dropped.
+pub(crate) struct Departure<'a> {
+    channels: &'a Mutex<Channels>,
+    /// `None` once it is cancelled.
+    position: Option<usize>,
+}
+
+impl<'a> Departure<'a> {
+    pub(crate) fn new(channels: &'a Mutex<Channels>, position: usize) -> Self {
+        Self { channels, position: Some(position) }
+    }
+
+    pub(crate) fn cancel(mut self) {
+        self.position = None;
+    }
+}
+
+impl Drop for Departure<'_> {
+    fn drop(&mut self) {
+        if let Some(position) = self.position {
+            self.channels.lock().leave(position);
         }
     }
 }

@@ -49,6 +49,7 @@ use castd_proto::etcdserverpb::{AuthenticateRequest, MemberListRequest, WatchCre
 use castd_tls::Connector;
 use http::uri::PathAndQuery;
 use tokio::sync::Mutex;
+use tokio::time::timeout;
 use tonic::client::Grpc;
 use tonic::metadata::AsciiMetadataValue;
 use tonic::transport::Channel;
@@ -66,7 +67,7 @@ pub use namespace::Namespace;
 pub use rpc::{Rpc, StreamRpc};
 pub use watch::Watcher;
 
-use channels::Channels;
+use channels::{Channels, Departure};
 
 /// After these errors a request is repeated at the next endpoint.
 const NO_LEADER: &str = "etcdserver: no leader";
@@ -74,6 +75,8 @@ const IS_LEARNER: &str = "etcdserver: rpc not supported for learner";
 
 /// When a request has had no response for this long, further requests go to the next endpoint.
 const PATIENCE: Duration = Duration::from_secs(1);
+/// The same for a request whose caller gives up.
+const CANCEL_PATIENCE: Duration = Duration::from_millis(250);
 /// Pause between attempts to connect, for [`Client::wait_for_connection`].
 const CONNECT_PAUSE: Duration = Duration::from_millis(100);
 
@@ -261,10 +264,16 @@ impl Client {
     /// Waits for a request to the endpoint at `position`. Its member may have fallen silent.
     async fn leave_if_slow<T>(&self, position: usize, request: impl Future<Output = T>) -> T {
         let mut request = std::pin::pin!(request);
-        if let Ok(result) = tokio::time::timeout(PATIENCE, &mut request).await {
+        if let Ok(result) = timeout(CANCEL_PATIENCE, &mut request).await {
             return result;
         }
-        self.channels.lock().leave(position);
+        // It is also dropped when the caller gives up.
+        let departure = Departure::new(&self.channels, position);
+        if let Ok(result) = timeout(PATIENCE - CANCEL_PATIENCE, &mut request).await {
+            departure.cancel();
+            return result;
+        }
+        drop(departure);
         request.await
     }
 

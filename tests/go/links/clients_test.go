@@ -39,7 +39,7 @@ func TestProxyLeavesAnEndpointThatFallsSilent(t *testing.T) {
 	second.Resume()
 	first.Stall()
 	harness.Eventually(t, 30*time.Second, "a put succeeds", func() error {
-		_, err := c.Put(harness.Context(t, 3*time.Second), "k", "")
+		_, err := c.Put(harness.Context(t, 700*time.Millisecond), "k", "")
 		return err
 	})
 }
