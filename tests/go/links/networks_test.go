@@ -80,15 +80,25 @@ func put(t *testing.T, s *harness.Server, key string, valueBytes int) {
 	})
 }
 
-// exercise checks that the far member catches up, serves and counts. It returns the bytes between the members.
-func exercise(t *testing.T, n *harness.Network) int {
+// exercise checks that the far member catches up, serves and counts. It returns the bytes between
+// the members, or zero if the judge does not catch up.
+func exercise(t *testing.T, n *harness.Network, isJudge bool) int {
 	n.MakeLeader(t, n.Members[0])
-	n.WaitHealthy(t)
+	// A leader that runs etcd floods a narrow link while it still probes the follower.
+	for range 2 {
+		put(t, n.Members[far], "first", 1)
+		n.WaitHealthy(t)
+	}
 	before := n.PeerBytes()
 	for i, valueBytes := range []int{1_000_000, 4500, 64_000, 1_000_000, 500_000, 500_000, 256} {
 		put(t, n.Members[0], fmt.Sprint(i), valueBytes)
 	}
-	n.Members[far].WaitReady(t)
+	if err := harness.WaitReady(n.Members[far].Addr); err != nil && isJudge {
+		t.Logf("etcd does not catch up: %v", err)
+		return 0
+	} else if err != nil {
+		t.Fatalf("the far member does not catch up: %v", err)
+	}
 	put(t, n.Members[far], "far", 256)
 	sent := n.PeerBytes() - before
 	n.Members[1].Kill(t)
@@ -134,14 +144,14 @@ func TestGeneratedNetworksCarryCastdWhereTheyCarryEtcd(t *testing.T) {
 							t.Parallel()
 							n := start(t, seed, isCastd)
 							c.apply(t, n)
-							*result = exercise(t, n)
+							*result = exercise(t, n, cluster == "etcd")
 						})
 					}
 				})
 				for cluster, bytes := range sent {
 					t.Logf("%s: %d bytes", cluster, *bytes)
 					// The leader decides what is sent again.
-					if clusters[cluster][0] && *bytes > *sent["etcd"]*3/2 {
+					if clusters[cluster][0] && *sent["etcd"] > 0 && *bytes > *sent["etcd"]*3/2 {
 						t.Errorf("%s has sent %d bytes, etcd %d", cluster, *bytes, *sent["etcd"])
 					}
 				}
@@ -155,7 +165,16 @@ func TestMemberThatCannotBeCalledGetsSnapshotsAndIsReported(t *testing.T) {
 	n := start(t, 1, [3]bool{true, true, true}, "--snapshot-count=5", "--snapshot-catchup-entries=2")
 	condition{toFar: harness.Path{DropsNewConnections: true}}.apply(t, n)
 	n.MakeLeader(t, n.Members[0])
+	dropped := fmt.Sprintf(`castd_peer_messages_dropped_total{Lane="bulk",To="%x"}`, n.Members[far].ID(t))
 	n.Members[far].Kill(t)
+	before := n.Members[0].Metric(t, dropped)
+	// Until then the entries wait for the member's return.
+	harness.Eventually(t, time.Minute, "the leader drops entries", func() error {
+		if put(t, n.Members[0], "key", 1); n.Members[0].Metric(t, dropped) == before {
+			return harness.ErrNotYet
+		}
+		return nil
+	})
 	for i := range 30 {
 		put(t, n.Members[0], fmt.Sprint(i), 100_000)
 	}
