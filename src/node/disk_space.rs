@@ -9,7 +9,7 @@ const WORK_BYTES: u64 = 384 << 20;
 /// The same for a start: a new segment of the WAL, and a checkpoint.
 const START_BYTES: u64 = 128 << 20;
 
-/// Of ENOSPC and EDQUOT.
+/// The texts of ENOSPC and EDQUOT, in lower case.
 const FULL_DISK_TEXTS: [&str; 2] = ["no space left on device", "quota exceeded"];
 
 /// The directories of a member.

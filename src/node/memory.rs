@@ -30,7 +30,7 @@ pub(super) fn stream_window_bytes() -> u32 {
     share.unwrap_or(u32::MAX).clamp(WINDOW_MIN, ServerOptions::STREAM_WINDOW_BYTES_MAX)
 }
 
-/// The memory for everything but keys, at the least.
+/// Memory that is set aside before the share of the keys is computed.
 const KEYS_RESERVE: u64 = 64 << 20;
 
 /// The most entries that wait for this member's disk and store.

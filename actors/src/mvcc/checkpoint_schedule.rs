@@ -61,7 +61,7 @@ pub(super) struct CheckpointSchedule {
     reclaim: Reclaim,
     /// The value of `reclaim` in the last checkpoint that was ordered.
     last_reclaim: Reclaim,
-    /// The disk had no room for the last checkpoint. Only the log or a defragmentation makes the next one due.
+    /// The disk had no room for the last checkpoint, so unsaved values alone do not make the next one due.
     is_disk_full: bool,
 }
 

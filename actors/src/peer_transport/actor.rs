@@ -140,12 +140,10 @@ impl PeerTransport {
             PeerMessage::Caller(CallerMessage { peer, event }) => {
                 let is_opened = matches!(event, CallerEvent::Opened(_));
                 self.callers.handle(peer, event);
-                // A lane can ask for a callback only now.
-                self.links
-                    .get(&peer)
-                    .filter(|_| is_opened)
-                    .into_iter()
-                    .for_each(LinkHandle::reconnect);
+                // The lanes can now ask for a callback on the new stream.
+                if is_opened && let Some(link) = self.links.get(&peer) {
+                    link.reconnect();
+                }
                 self.update_reachability(peer);
             }
         }
@@ -407,7 +405,8 @@ impl PeerTransport {
         }
     }
 
-    /// Draws the conclusions from the directions of a link; see [`super::directions`].
+    /// Counts an etcd that only calls as active, and tells raft if the peer is gone. The cases are in
+    /// [`super::directions`].
     fn update_reachability(&mut self, peer: u64) {
         let Some(link) = self.links.get_mut(&peer) else { return };
         let directions = &mut link.directions;

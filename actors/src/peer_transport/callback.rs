@@ -41,7 +41,7 @@ const UPGRADE_OPTION: HeaderValue = HeaderValue::from_static("upgrade");
 pub(super) async fn request(context: &LinkContext) -> Option<Box<dyn Socket>> {
     let (reply, socket) = oneshot::channel();
     context.transport.send(CallerEvent::CallbackWanted(reply).about(context.peer)).await.ok()?;
-    // A later connection serves the next request.
+    // A connection that arrives too late goes to the next lane that waits for one.
     timeout(context.settings.connect_timeout, socket).await.ok()?.ok()
 }
 

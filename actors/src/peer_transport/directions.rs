@@ -51,7 +51,8 @@ pub(super) struct Directions {
 }
 
 impl Directions {
-    /// Notes whether the peer has a stream open. Returns the blocked direction if that is to be reported.
+    /// Returns `Some` when the report changes: with the direction that has been blocked for
+    /// [`ONE_WAY_DELAY`], or with `None` once it is not. `has_stream` is whether the peer has a stream open.
     pub(super) fn check(&mut self, has_stream: bool, now: Instant) -> Option<Option<Blocked>> {
         let blocked = match (self.dialling, has_stream) {
             (Dialling::Connected, false) => Some(Blocked::FromPeer),

@@ -24,7 +24,7 @@ use super::wire::{CallMetadata, from_answer, is_answer_to};
 use crate::mixed::Program;
 use crate::shared::Error;
 
-/// The most connections that are open for the peer's three lanes. Some may be dead, and not closed yet.
+/// The most open callbacks to one peer. Its lanes need three, but dead ones stay open until they time out.
 const CALLBACKS_MAX: usize = 12;
 
 /// The task of a lane.

@@ -1,6 +1,6 @@
 //! The early election after a leader's process has ended.
 //!
-//! A follower that PeerTransport tells that its leader is gone *forgets* that leader. It then answers
+//! When PeerTransport reports the leader as gone, a follower *forgets* that leader. It then answers
 //! vote requests, which it ignores while it has a leader. The followers campaign in turns, the first at
 //! once.
 //!

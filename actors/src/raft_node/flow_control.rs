@@ -140,8 +140,8 @@ impl FlowControl {
     }
 }
 
-/// Passes a response to raft. If an empty probe was accepted and the probe before it was not, that one is lost,
-/// and the next probe has entries again.
+/// Passes an append response to raft. A follower that acknowledges only an empty probe has lost the earlier
+/// probe with entries, so the next probe has entries again.
 pub(super) fn step_append_response(node: &mut RawNode<LogStore>, response: Message) {
     let is_current = node.raft.state == StateRole::Leader && node.raft.term == response.term;
     if let Some(progress) = node.raft.mut_prs().get_mut(response.from)

@@ -233,8 +233,8 @@ impl Proposals {
         self.gone_term = Some(term);
     }
 
-    /// As [`Self::fail_lost`], but without the wait: a leader that is gone passes nothing on. They are not
-    /// proposed again, because that leader may only be cut off, and their outcome is unknown.
+    /// As [`Self::fail_lost`], but without the wait: a leader that is gone passes nothing on. The
+    /// proposals are not repeated, because that leader may only be cut off, and their outcome is unknown.
     pub(super) fn fail_sent_to_gone_leader(&mut self, raft: &Raft<LogStore>) {
         let is_settled = || raft.leader_id != raft::INVALID_ID && raft.commit_to_current_term();
         if let Some(term) = self.gone_term.take_if(|_| is_settled()).filter(|it| *it < raft.term) {

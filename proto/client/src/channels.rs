@@ -65,7 +65,7 @@ impl Channels {
     }
 }
 
-/// Leaves a channel when it is dropped.
+/// A guard that moves new requests on to the next channel when it is dropped, unless it was cancelled.
 pub(crate) struct Departure<'a> {
     channels: &'a Mutex<Channels>,
     /// `None` once it is cancelled.

@@ -267,7 +267,7 @@ impl Client {
         if let Ok(result) = timeout(CANCEL_PATIENCE, &mut request).await {
             return result;
         }
-        // It is also dropped when the caller gives up.
+        // If the caller gives up from here on, the dropped guard leaves the endpoint.
         let departure = Departure::new(&self.channels, position);
         if let Ok(result) = timeout(PATIENCE - CANCEL_PATIENCE, &mut request).await {
             departure.cancel();

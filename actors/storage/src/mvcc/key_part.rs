@@ -241,7 +241,7 @@ impl KeyPartBuilder {
         self.end_record(values_end);
     }
 
-    /// Adds an encoded record, which has its key.
+    /// Adds a record that is already encoded with its whole key, however long the key is.
     pub(super) fn push_encoded(&mut self, record: &[u8], values_end: usize) {
         self.records.extend_from_slice(record);
         self.end_record(values_end);
