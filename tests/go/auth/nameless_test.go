@@ -22,7 +22,12 @@ func TestCertificateWithoutCommonNameIsTreatedAsByEtcd(t *testing.T) {
 		results := map[string]string{}
 		web := &http.Client{Transport: &http.Transport{TLSClientConfig: c.config(t, nameless)}, Timeout: testTimeout}
 		for _, path := range []string{"cluster/member/list", "maintenance/status", "lease/grant", "kv/range", "auth/user/list"} {
-			reply, err := web.Post("https://"+addr+"/v3/"+path, "application/json", strings.NewReader(`{"TTL":9,"key":"YQ=="}`))
+			request, err := http.NewRequest(http.MethodPost, "https://"+addr+"/v3/"+path, strings.NewReader(`{"TTL":9,"key":"YQ=="}`))
+			harness.Fatal(t, err)
+			// etcd's gateway calls one of the listeners at random. Without this header, the listener
+			// with TLS takes the server's own certificate as the login.
+			request.Header.Set("Accept", "application/json")
+			reply, err := web.Do(request)
 			harness.Fatal(t, err)
 			harness.Fatal(t, reply.Body.Close())
 			results[path] = reply.Status
