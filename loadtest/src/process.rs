@@ -117,6 +117,21 @@ pub(crate) fn us_per(time: Duration, count: u64) -> f64 {
     time.as_secs_f64() * 1e6 / count.max(1) as f64
 }
 
+/// User and system CPU time of all children of this process that have ended and were waited for.
+pub(crate) fn children_cpu_time() -> Duration {
+    // SAFETY: zeros are a valid rusage. The kernel writes one through a pointer to a local variable, and
+    // cannot fail with these arguments.
+    let usage = unsafe {
+        let mut usage: libc::rusage = std::mem::zeroed();
+        libc::getrusage(libc::RUSAGE_CHILDREN, &raw mut usage);
+        usage
+    };
+    let duration = |time: libc::timeval| {
+        Duration::from_secs(time.tv_sec as u64) + Duration::from_micros(time.tv_usec as u64)
+    };
+    duration(usage.ru_utime) + duration(usage.ru_stime)
+}
+
 /// User and system CPU time of a process, exited threads included.
 pub(crate) fn cpu_time(pid: u32) -> Result<Duration, LoadError> {
     let failed = |error| {

@@ -39,9 +39,12 @@ impl Program {
 
     /// Fails unless [`Program::utl`] can be run.
     pub(crate) fn check_utl(&self) -> Result<(), LoadError> {
-        let utl = self.utl();
-        run_command(Command::new(&utl).arg("version"))
-            .map_err(|error| LoadError::file("cannot run", &utl, error))
+        check_tool(&self.utl())
+    }
+
+    /// Fails unless [`Program::ctl`] can be run.
+    pub(crate) fn check_ctl(&self) -> Result<(), LoadError> {
+        check_tool(&self.ctl())
     }
 
     /// Makes the data directory of a stopped member readable for `next`. Only the way from castd
@@ -60,12 +63,26 @@ impl Program {
 
     /// The `castutl` or `etcdutl` beside the program. That of `etcd-3.7` is `etcdutl-3.7`.
     pub(crate) fn utl(&self) -> PathBuf {
+        self.tool("etcdutl", "castutl")
+    }
+
+    /// As [`Program::utl`], for `castctl` or `etcdctl`.
+    pub(crate) fn ctl(&self) -> PathBuf {
+        self.tool("etcdctl", "castctl")
+    }
+
+    fn tool(&self, etcd_tool: &str, castd_tool: &str) -> PathBuf {
         let name = self.path.file_name().unwrap_or_default().to_string_lossy();
         self.path.with_file_name(match self.is_etcd() {
-            true => format!("etcdutl{}", name.strip_prefix("etcd").unwrap_or_default()),
-            false => "castutl".to_owned(),
+            true => format!("{etcd_tool}{}", name.strip_prefix("etcd").unwrap_or_default()),
+            false => castd_tool.to_owned(),
         })
     }
+}
+
+fn check_tool(path: &Path) -> Result<(), LoadError> {
+    run_command(Command::new(path).arg("version"))
+        .map_err(|error| LoadError::file("cannot run", path, error))
 }
 
 /// Runs a command to its end. The error of a failed command contains its standard error.

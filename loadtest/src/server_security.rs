@@ -17,6 +17,7 @@ use crate::error::LoadError;
 use crate::grpc::{Endpoint, Security};
 
 const ROOT: &str = "root";
+const USER: &str = "loadtest";
 const PASSWORD: &str = "loadtest";
 
 /// How the servers are protected.
@@ -64,6 +65,17 @@ impl ServerSecurity {
         Security { tls: self.tls.clone(), user: None }
     }
 
+    /// The flags of `castctl` and `etcdctl`.
+    pub(crate) fn ctl_flags(&self) -> Vec<String> {
+        let mut flags = Vec::new();
+        if let Some(KeyPairFiles { certificate, key }) = &self.certificate {
+            let files = [("cacert", certificate), ("cert", certificate), ("key", key)];
+            flags.extend(files.map(|(flag, path)| format!("--{flag}={}", path.display())));
+        }
+        flags.extend(self.has_users.then(|| format!("--user={USER}:{PASSWORD}")));
+        flags
+    }
+
     /// The flags of a server.
     pub(crate) fn flags(&self) -> Vec<String> {
         let Some(KeyPairFiles { certificate, key }) = &self.certificate else { return Vec::new() };
@@ -88,7 +100,7 @@ pub(crate) fn root_user() -> Credentials {
 /// Enables authentication, and adds a user who may read and write all keys.
 pub(crate) async fn add_user(endpoint: &Endpoint) -> Result<Credentials, Status> {
     let client = endpoint.client()?;
-    let [root, user] = [ROOT, "loadtest"].map(str::to_owned);
+    let [root, user] = [ROOT, USER].map(str::to_owned);
     for name in [&root, &user] {
         let (name, password) = (name.clone(), PASSWORD.to_owned());
         client.call(AuthUserAddRequest { name, password, ..AuthUserAddRequest::default() }).await?;

@@ -1,14 +1,17 @@
-//! The largest number of Kubernetes nodes whose requests a server carries.
+//! The requests of Kubernetes: for a given number of nodes, or for as many as a server carries.
 
 use std::time::Duration;
 
 use super::binary::Binary;
 use super::cluster::Cluster;
-use super::metrics::{CARRIES, FAILS_AT, Metrics, P99, RATE, Row};
+use super::metrics::{
+    ANON, CARRIES, FAILS_AT, Metrics, P99, P999, PEAK_RSS, RATE, Row, SERVER_CPU,
+};
 use super::settings::{Settings, new_dir};
 use crate::error::LoadError;
+use crate::process::Usage;
 use crate::profile::{Profile, Time};
-use crate::results::Bottleneck;
+use crate::results::{Bottleneck, RunReport};
 use crate::run::{self, DEFAULT_PREFIX, find_limit};
 
 /// Of each resource. All pods of 20,000 nodes would exceed the default quota.
@@ -16,30 +19,51 @@ const DATA_BYTES_MAX: u64 = 32_000_000;
 /// The search may take this long, and [`WINDOWS_MAX`] measured windows.
 const SETUP_TIME_MAX: Duration = Duration::from_secs(50);
 const WINDOWS_MAX: u32 = 9;
+/// A run for a given number of nodes compacts this many times.
+const COMPACTIONS: u32 = 5;
 
+/// Measures the load of `nodes`. The server's CPU time and memory include putting and removing the objects.
+pub(super) fn run_at(
+    name: &str,
+    nodes: u64,
+    binary: &Binary,
+    settings: &Settings<'_>,
+    cluster: &Cluster,
+) -> Result<Row, LoadError> {
+    let mut profile = profile(settings)?;
+    profile.compact_every = Some(Time(settings.seconds / COMPACTIONS));
+    let before = Usage::sample(&cluster.pids())?;
+    let report = run::run(&profile, nodes, &run::Settings { compacts: true, ..target(cluster) })?;
+    let usage = Usage::sample(&cluster.pids())?.since(&before);
+    let (latency, memory) = (report.latency(), cluster.memory()?);
+    let mut metrics = Metrics::from([
+        (RATE, report.rate()),
+        (P99, latency.p99_ms),
+        (P999, latency.p999_ms),
+        (PEAK_RSS, memory.rss_peak_bytes as f64),
+        (ANON, memory.anon_bytes as f64),
+    ]);
+    metrics.extend(usage.server_us_per(latency.count).map(|cpu| (SERVER_CPU, cpu)));
+    Ok(judged_row(name, binary, &report, metrics))
+}
+
+/// Searches the largest number of nodes.
 pub(super) fn run(
     name: &str,
     first_nodes: u64,
     binary: &Binary,
     settings: &Settings<'_>,
 ) -> Result<Row, LoadError> {
-    let mut profile = Profile::load("kubernetes")?;
-    (profile.duration, profile.warmup) = (Some(Time(settings.seconds)), settings.warmup);
+    let profile = profile(settings)?;
     let time_max = SETUP_TIME_MAX + settings.seconds * WINDOWS_MAX;
     let report = find_limit(first_nodes, Some(time_max), |nodes| {
         let dir = new_dir(settings.dir)?;
         let cluster = Cluster::start(binary, false, dir.path(), settings)?;
-        let target = run::Settings {
-            endpoints: cluster.endpoints(),
-            prefix: DEFAULT_PREFIX.into(),
-            data_bytes_max: Some(DATA_BYTES_MAX),
-            ..run::Settings::default()
-        };
+        let target = run::Settings { data_bytes_max: Some(DATA_BYTES_MAX), ..target(&cluster) };
         run::run(&profile, nodes, &target)
     })?;
     if !report.verdict.passed {
-        let errors = [(report.verdict.line(), 1)].into();
-        return Ok(Row { failures: 1, errors, ..Row::new(name, &binary.name, Metrics::new()) });
+        return Ok(judged_row(name, binary, &report, Metrics::new()));
     }
     let mut metrics = Metrics::from([
         (CARRIES, report.scale as f64),
@@ -50,4 +74,24 @@ pub(super) fn run(
         metrics.extend(report.limit.and_then(|limit| Some((FAILS_AT, limit.failed? as f64))));
     }
     Ok(Row::new(name, &binary.name, metrics))
+}
+
+fn profile(settings: &Settings<'_>) -> Result<Profile, LoadError> {
+    let mut profile = Profile::load("kubernetes")?;
+    (profile.duration, profile.warmup) = (Some(Time(settings.seconds)), settings.warmup);
+    Ok(profile)
+}
+
+fn target(cluster: &Cluster) -> run::Settings {
+    let (endpoints, prefix) = (cluster.endpoints(), DEFAULT_PREFIX.into());
+    run::Settings { endpoints, prefix, ..run::Settings::default() }
+}
+
+/// A row in which a failed verdict counts as a failure.
+fn judged_row(name: &str, binary: &Binary, report: &RunReport, metrics: Metrics) -> Row {
+    let row = Row::new(name, &binary.name, metrics);
+    match report.verdict.passed {
+        true => row,
+        false => Row { failures: 1, errors: [(report.verdict.line(), 1)].into(), ..row },
+    }
 }

@@ -91,6 +91,9 @@ const SINGLE_THREADS: [(&str, Metric); 3] = [
     ("wal-writer", metric(42, "wal_cpu_us", "WAL CPU", "us/op")),
     ("mvcc", metric(43, "mvcc_cpu_us", "Mvcc CPU", "us/op")),
 ];
+pub(super) const P999: Metric = metric(44, "p999_ms", "p99.9", "ms");
+/// CPU time of a command-line client.
+pub(super) const COMMAND_CPU: Metric = metric(45, "command_cpu_ms", "command CPU", "ms");
 
 impl Metric {
     /// The heading of a column with values.
@@ -156,6 +159,7 @@ impl Row {
             (RATE, report.calls_per_second),
             (P50, report.latency.p50_ms),
             (P99, report.latency.p99_ms),
+            (P999, report.latency.p999_ms),
             (GENERATOR_CPU, report.generator_cpu_us_per_call),
         ]);
         if let Some(server) = &report.server {
@@ -169,6 +173,7 @@ impl Row {
             metrics.insert(RATE, watch.events_per_second);
             metrics.insert(P50, watch.latency.p50_ms);
             metrics.insert(P99, watch.latency.p99_ms);
+            metrics.insert(P999, watch.latency.p999_ms);
             metrics.insert(GENERATOR_CPU, watch.generator_cpu_us_per_event);
             metrics.extend(watch.server_cpu_us_per_event.map(|cpu| (SERVER_CPU, cpu)));
             metrics.remove(&WRITTEN);

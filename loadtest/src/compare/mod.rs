@@ -6,8 +6,11 @@
 
 mod bare_writes;
 mod binary;
+mod busy_core;
+mod calls;
 mod catch_up;
 mod cluster;
+mod ctl;
 mod distance;
 mod environment;
 mod failover;
@@ -76,8 +79,10 @@ pub(crate) struct CompareArgs {
     /// watch-flat-N, watch-proxy-N, watch-paced-N, watch-own-N, watch-create-N, watch-memory-SxN,
     /// watch-slow-N, watch-past-N, watch-crowd-N, watch-sparse-N, flood-N;
     /// with --members 3 also failover-kill, failover-stop, catch-up-N, watch-failover-N,
-    /// rolling-restart, swap, resets; kubernetes-N (the limit, searched from N nodes).
-    /// With @leader or @follower after put-N to pages, all clients call that member.
+    /// rolling-restart, swap, resets; kubernetes-N (the limit, searched from N nodes),
+    /// kubernetes-at-N (N nodes, with compactions), ctl-put-N (N commands of castctl or etcdctl).
+    /// put-N to pages take the options value, key, keys, page, rate, calls and busy, as in
+    /// put-4:value=1MB:calls=800. With @leader or @follower at the end, all clients call that member.
     /// docs/LOADTEST.md explains them.
     #[arg(
         long,

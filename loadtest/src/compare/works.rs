@@ -5,6 +5,8 @@ use std::path::Path;
 use rustix::process::{Resource, Signal, getrlimit};
 
 use super::binary::Binary;
+use super::busy_core::BusyCore;
+use super::calls::{Calls, Role, SCAN_CLIENTS};
 use super::cluster::{Cluster, Server};
 use super::metrics::{ANON, DISK, Metrics, PEAK_RSS, READY, Row, WRITTEN};
 use super::settings::{
@@ -12,43 +14,31 @@ use super::settings::{
 };
 use super::summary::EMPTY_CALL;
 use super::watch_work::WatchWork;
-use super::{catch_up, failover, fairness, kubernetes, restore, watch_failover};
+use super::{catch_up, ctl, failover, fairness, kubernetes, restore, watch_failover};
 use crate::driver::Plan;
 use crate::error::LoadError;
-use crate::grpc::Endpoint;
 use crate::keys::{KeySpace, Values};
 use crate::program::Program;
 use crate::report::Report;
-use crate::runtime::block_on;
 use crate::work::empty::EmptyWorkload;
 use crate::work::json::{JsonOperation, JsonWorkload};
 use crate::work::kv::{KvWorkload, Operation, fill, prefill};
 use crate::work::session::SessionWorkload;
 
-const PAGES_KEYS: u64 = 100_000;
 /// Keys of `count` and `restart` without `fill`.
 const MANY_KEYS: u64 = 1_000_000;
-/// Clients that read pages or count.
-const SCAN_CLIENTS: usize = 8;
 const LOGIN_CLIENTS: usize = 64;
 /// File descriptors that a server needs besides the watchers' connections.
 const OTHER_DESCRIPTORS: u64 = 256;
-
-#[derive(Debug, Clone, Copy, PartialEq)]
-pub(super) enum Role {
-    Leader,
-    Follower,
-}
 
 /// What runs between the start and the end of a server.
 #[derive(Debug, Clone, PartialEq)]
 pub(super) enum Work {
     /// One kind of call.
-    Calls {
-        operation: Operation,
-        clients: usize,
-        /// The member that all clients call; otherwise they share all members.
-        at: Option<Role>,
+    Calls(Calls),
+    /// This number of commands of the server's command-line client.
+    CtlPut {
+        commands: u64,
     },
     /// Calls through the JSON gateway.
     Json {
@@ -70,6 +60,10 @@ pub(super) enum Work {
     Watch(WatchWork),
     /// The limit of the Kubernetes profile, searched from this number of nodes.
     Kubernetes {
+        nodes: u64,
+    },
+    /// The Kubernetes profile for this number of nodes, with compactions.
+    KubernetesAt {
         nodes: u64,
     },
     /// `fill`, `count` and `restart`, which share the keys.
@@ -127,7 +121,7 @@ pub(super) fn parse(
         let needs_cluster = matches!(
             work,
             Work::Failover(_)
-                | Work::Calls { at: Some(Role::Follower), .. }
+                | Work::Calls(Calls { at: Some(Role::Follower), .. })
                 | Work::Resets
                 | Work::RollingRestart
                 | Work::Swap
@@ -145,21 +139,10 @@ pub(super) fn parse(
 }
 
 fn parse_one(name: &str) -> Result<Work, LoadError> {
-    for (suffix, role) in [("@leader", Role::Leader), ("@follower", Role::Follower)] {
-        if let Some(Work::Calls { operation, clients, at: None }) =
-            name.strip_suffix(suffix).map(parse_one).transpose()?
-        {
-            return Ok(Work::Calls { operation, clients, at: Some(role) });
-        }
+    if let Some(calls) = Calls::parse(name)? {
+        return Ok(Work::Calls(calls));
     }
     match name {
-        "pages" => {
-            return Ok(Work::Calls {
-                operation: Operation::Pages,
-                clients: SCAN_CLIENTS,
-                at: None,
-            });
-        }
         "resets" => return Ok(Work::Resets),
         "failover-kill" => return Ok(Work::Failover(Signal::KILL)),
         "failover-stop" => return Ok(Work::Failover(Signal::TERM)),
@@ -175,6 +158,12 @@ fn parse_one(name: &str) -> Result<Work, LoadError> {
     }
     if name.starts_with("restore-") {
         return Ok(Work::Restore { keys: parse_count(name, "restore-")? });
+    }
+    if name.starts_with("ctl-put-") {
+        return Ok(Work::CtlPut { commands: parse_count(name, "ctl-put-")? });
+    }
+    if name.starts_with("kubernetes-at-") {
+        return Ok(Work::KubernetesAt { nodes: parse_count(name, "kubernetes-at-")? });
     }
     if name.starts_with("kubernetes-") {
         return Ok(Work::Kubernetes { nodes: parse_count(name, "kubernetes-")? });
@@ -198,18 +187,6 @@ fn parse_one(name: &str) -> Result<Work, LoadError> {
             return Ok(Work::Json { operation, clients: parse_count(name, prefix)? as usize });
         }
     }
-    for (prefix, operation) in [
-        ("put-", Operation::Put),
-        ("get-ser-", Operation::Get { serializable: true }),
-        ("get-lin-", Operation::Get { serializable: false }),
-        ("txn-", Operation::Update),
-        ("mixed-", Operation::Mixed { reads: 0.9 }),
-    ] {
-        if name.starts_with(prefix) {
-            let clients = parse_count(name, prefix)? as usize;
-            return Ok(Work::Calls { operation, clients, at: None });
-        }
-    }
     Err(LoadError::Usage(format!("unknown work {name:?}; see --help")))
 }
 
@@ -217,9 +194,7 @@ impl Work {
     /// Number of clients, if the work is compared with empty calls.
     pub(super) fn clients(&self) -> Option<usize> {
         match self {
-            Self::Calls { operation, clients, .. } if *operation != Operation::Pages => {
-                Some(*clients)
-            }
+            Self::Calls(calls) => calls.clients_of_empty_calls(),
             _ => None,
         }
     }
@@ -228,6 +203,7 @@ impl Work {
     pub(super) fn check(&self, name: &str, binary: &Binary) -> Result<(), LoadError> {
         let connections = match self {
             Self::Restore { .. } => return binary.programs().try_for_each(Program::check_utl),
+            Self::CtlPut { .. } => return binary.program.check_ctl(),
             Self::Watch(work) => work.own_connections(),
             Self::WatchFailover { watchers } => Some(*watchers),
             _ => None,
@@ -258,16 +234,15 @@ impl Work {
     ) -> Result<Vec<Row>, LoadError> {
         let dir = new_dir(settings.dir)?;
         let is_before_swap = *self == Self::Swap;
-        let mut cluster = Cluster::start(binary, is_before_swap, dir.path(), settings)?;
+        let start = || Cluster::start(binary, is_before_swap, dir.path(), settings);
+        let (mut cluster, _busy_core) = match self {
+            Self::Calls(calls) if calls.busy_loops > 0 => BusyCore::share(calls.busy_loops, start)?,
+            _ => (start()?, BusyCore::default()),
+        };
         let rows = match self {
-            Self::Calls { operation, clients, at } => {
-                let plan = settings.plan(endpoints(*at, &cluster)?, cluster.pids(), *clients);
-                let called = calls(*operation, &plan, &cluster)?;
-                let mut row = Row::from_report(name, &binary.name, &called);
-                let leader = cluster.member(cluster.leader()?)?.pid();
-                row.add_cpu_by_role(&called, leader);
-                row.add_cpu_by_thread(&called, leader);
-                vec![Row { clients: self.clients(), ..row }]
+            Self::Calls(calls) => vec![calls.run(name, binary, settings, &cluster)?],
+            Self::CtlPut { commands } => {
+                vec![ctl::put(name, *commands, binary, settings, &cluster)?]
             }
             Self::Json { operation, clients } => {
                 let plan = settings.cluster_plan(&cluster, *clients);
@@ -325,6 +300,9 @@ impl Work {
                 cluster.stop(Signal::KILL)?;
                 return Ok(vec![kubernetes::run(name, *nodes, binary, settings)?]);
             }
+            Self::KubernetesAt { nodes } => {
+                vec![kubernetes::run_at(name, *nodes, binary, settings, &cluster)?]
+            }
             Self::CatchUp { entries } => {
                 vec![catch_up::run(name, *entries, binary, settings, &mut cluster)?]
             }
@@ -340,26 +318,6 @@ impl Work {
     }
 }
 
-fn endpoints(at: Option<Role>, cluster: &Cluster) -> Result<Vec<Endpoint>, LoadError> {
-    let Some(role) = at else { return Ok(cluster.endpoints()) };
-    let index = (cluster.leader()? + usize::from(role == Role::Follower)) % cluster.size();
-    Ok(vec![cluster.member(index)?.endpoint.clone()])
-}
-
-fn calls(operation: Operation, plan: &Plan, cluster: &Cluster) -> Result<Report, LoadError> {
-    let keys = KeySpace::new("", if operation == Operation::Pages { PAGES_KEYS } else { KEYS })?;
-    let mut workload = KvWorkload::new(operation, keys.clone(), VALUE_BYTES);
-    if operation != Operation::Put {
-        cluster.without_distance(|| prefill(&keys, VALUE_BYTES, plan))?;
-        // Serializable reads need the keys on every member.
-        cluster.sync()?;
-    }
-    if operation == Operation::Update {
-        block_on(workload.read_revisions(plan.endpoint_of(0)))?;
-    }
-    report(&workload, plan)
-}
-
 /// Measures puts while others log in `rate` times a second.
 fn beside_logins(
     rate: u64,
@@ -373,7 +331,7 @@ fn beside_logins(
     let logins = Plan { rate: Some(rate as f64), pids: Vec::new(), ..plan.clone() };
     std::thread::scope(|scope| {
         let logins = scope.spawn(|| report(&SessionWorkload::Login, &logins));
-        let puts = calls(Operation::Put, &plan, cluster)?;
+        let puts = Calls::new(Operation::Put, LOGIN_CLIENTS).measure(&plan, cluster)?;
         let logins = logins.join().map_err(|_| LoadError::Thread)??;
         match logins.failures() {
             0 => Ok(puts),
@@ -473,9 +431,11 @@ mod tests {
     fn names_are_parsed_and_those_with_many_keys_are_one_work() {
         let works = parse_works("put-64,restart,get-lin-1k@leader,fill-100k,count", 1).unwrap();
         let get = Operation::Get { serializable: false };
+        let mut gets = Calls::new(get, 1000);
+        gets.at = Some(Role::Leader);
         let expected = [
-            Work::Calls { operation: Operation::Put, clients: 64, at: None },
-            Work::Calls { operation: get, clients: 1000, at: Some(Role::Leader) },
+            Work::Calls(Calls::new(Operation::Put, 64)),
+            Work::Calls(gets),
             Work::ManyKeys { keys: 100_000, fill: true, count: true, restart: true },
         ];
         assert_eq!(works, expected);
