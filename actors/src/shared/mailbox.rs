@@ -12,7 +12,7 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
-use crossbeam_channel as crossbeam;
+use crossbeam_channel::{self as crossbeam, RecvTimeoutError};
 use futures::Stream;
 use parking_lot::RwLock;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
@@ -316,17 +316,40 @@ pub struct ThreadInbox<M> {
 impl<M> ThreadInbox<M> {
     /// Waits for a message; `None` when there are no senders left.
     pub fn take(&self) -> Option<M> {
-        let message = self.receiver.recv().ok()?;
+        self.receive(None).ok()
+    }
+
+    /// As [`Self::take`], until `deadline` at most.
+    ///
+    /// # Errors
+    /// At the deadline, or when there are no senders left.
+    pub fn take_before(&self, deadline: Instant) -> Result<M, RecvTimeoutError> {
+        self.receive(Some(deadline))
+    }
+
+    /// Waits with a `Select`, which sleeps at once. `Receiver::recv` yields several times first. On a busy
+    /// core each yield gives a whole time slice to another process, and a message does not end that slice.
+    fn receive(&self, deadline: Option<Instant>) -> Result<M, RecvTimeoutError> {
+        if let Some(message) = self.try_take() {
+            return Ok(message);
+        }
+        let mut select = crossbeam::Select::new();
+        select.recv(&self.receiver);
+        let ready = match deadline {
+            Some(time) => select.select_deadline(time).map_err(|_| RecvTimeoutError::Timeout)?,
+            None => select.select(),
+        };
+        let message = ready.recv(&self.receiver)?;
         self.stats.record_batch(1);
-        Some(message)
+        Ok(message)
     }
 
     /// As [`Self::take`]. Runs `task` after each `interval` without a message.
     pub fn take_with_idle_task(&self, interval: Duration, mut task: impl FnMut()) -> Option<M> {
         loop {
-            match self.receiver.recv_timeout(interval) {
-                Err(crossbeam::RecvTimeoutError::Timeout) => task(),
-                received => return received.ok().inspect(|_| self.stats.record_batch(1)),
+            match self.take_before(Instant::now() + interval) {
+                Err(RecvTimeoutError::Timeout) => task(),
+                received => return received.ok(),
             }
         }
     }
