@@ -27,7 +27,7 @@ pub fn create(wal: WalOptions, snap_dir: &Path, member: ImportedMember) -> Resul
     let dir = RealDataDir { wal, snap: snap_dir.to_path_buf(), values: Arc::clone(&values) };
     let ImportedMember { mut store, meta, applied, hard_state, entries } = member;
     // The member serves no clients yet, so the disk may be busy.
-    let options = SledStoreOptions { bytes_per_second_max: u64::MAX, ..Default::default() };
+    let options = SledStoreOptions { is_paced: false, ..Default::default() };
     let mut checkpoints = SledStore::open(snap_dir, options, values)?;
     write_checkpoint(&mut checkpoints, &mut store, &meta, applied, Reclaim::Paced)?;
     let (index, term) = applied;

@@ -5,8 +5,10 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use castd_proto::etcdserverpb::TxnRequest;
+use crossbeam_channel::RecvTimeoutError;
 use tokio::sync::oneshot;
 
+use super::backpressure::{Backpressure, Hold};
 use super::checkpoint_schedule::CheckpointSchedule;
 use super::reply::ReplyBatch;
 use super::{
@@ -26,10 +28,6 @@ use crate::snapshot::Export;
 use crate::summary::{Detail, Summary};
 use crate::wal_writer::Identity;
 use crate::watch_hub::HubMessage;
-
-/// The rate of writes above three quarters of [`MvccSettings::unsaved_bytes_max`]. At this rate a
-/// checkpoint usually catches up without a pause.
-const SLOW_BYTES_PER_SECOND: f64 = 32e6;
 
 /// Most bytes of pairs that are read for one reply, and for all replies of a batch. The services read
 /// other pairs from a view.
@@ -124,49 +122,53 @@ impl Mvcc {
     /// Runs until [`MvccMessage::Stop`] or until all senders are gone.
     pub fn run(mut self, inbox: &ThreadInbox<MvccMessage>) {
         let mut held = VecDeque::new();
-        while let Some(message) = self.next_message(inbox, &mut held) {
+        let mut backpressure = Backpressure::new(self.settings.unsaved_bytes_max);
+        let mut hold = Hold::None;
+        while let Some(message) = self.next_message(inbox, &mut held, hold) {
             let started = Instant::now();
             if matches!(message, MvccMessage::Stop) {
                 return self.checkpoints.stop(&mut self.store, &self.view.get());
             }
             let is_batch = matches!(message, MvccMessage::Apply(_));
-            let unsaved_before = self.store.unsaved_bytes();
+            if matches!(message, MvccMessage::CheckpointWritten(_)) {
+                backpressure.checkpoint_written();
+            }
             self.handle(message);
             inbox.stats().record_busy_time(started);
             if is_batch {
                 self.checkpoints.add_apply_time(started.elapsed());
                 self.checkpoints.order_if_due(&mut self.store, &self.view.get());
             }
-            if is_batch && self.store.unsaved_bytes() > self.settings.unsaved_bytes_max / 4 * 3 {
-                let bytes = self.store.unsaved_bytes().saturating_sub(unsaved_before) as f64;
-                let pause = Duration::from_secs_f64(bytes / SLOW_BYTES_PER_SECOND);
-                std::thread::sleep(pause);
-                self.stalled += pause;
-            }
+            let is_writing = self.checkpoints.is_writing();
+            hold = backpressure.hold(self.store.unsaved_bytes(), is_writing, Instant::now());
         }
     }
 
-    /// The next message. While too many values are unsaved, it is the report of a checkpoint, and other
-    /// messages wait in `held`. The windows of their senders limit their number.
+    /// The next message. During a hold, it is the report of a checkpoint, and other messages wait in
+    /// `held`. The windows of their senders limit their number.
     fn next_message(
         &mut self,
         inbox: &ThreadInbox<MvccMessage>,
         held: &mut VecDeque<MvccMessage>,
+        hold: Hold,
     ) -> Option<MvccMessage> {
-        while self.store.unsaved_bytes() > self.settings.unsaved_bytes_max
-            && self.checkpoints.is_writing()
-        {
+        while hold != Hold::None {
             let started = Instant::now();
-            let message = inbox.take()?;
+            let received = match hold {
+                Hold::Until(deadline) => inbox.take_before(deadline),
+                _ => inbox.take().ok_or(RecvTimeoutError::Disconnected),
+            };
             if held.iter().any(|message| matches!(message, MvccMessage::Apply(_))) {
                 self.stalled += started.elapsed();
             }
-            match message {
+            match received {
                 // The next start applies the held batches from the log.
-                message @ (MvccMessage::CheckpointWritten(_) | MvccMessage::Stop) => {
+                Ok(message @ (MvccMessage::CheckpointWritten(_) | MvccMessage::Stop)) => {
                     return Some(message);
                 }
-                message => held.push_back(message),
+                Ok(message) => held.push_back(message),
+                Err(RecvTimeoutError::Timeout) => break,
+                Err(RecvTimeoutError::Disconnected) => return None,
             }
         }
         held.pop_front().or_else(|| inbox.take())

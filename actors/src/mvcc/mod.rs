@@ -7,6 +7,7 @@
 //! immutable [`View`], which serves all reads. **Never** decides by a clock.
 
 mod actor;
+mod backpressure;
 mod checkpoint_schedule;
 mod messages;
 mod metrics;
@@ -19,10 +20,10 @@ mod actor_tests;
 
 pub use castd_storage::block_file::{MayWait, NotInMemory};
 pub use castd_storage::mvcc::{
-    Allowance, Applied, DeferredPairs, DeferredRanges, EventFilter, HashKv, LEASE_TTL_MAX_S,
-    LeaseChange, LeaseKeys, LogBlock, MessagePlan, OperationKind, OperationName, Origin, Outcome,
-    PIECE_BYTES, Piece, PieceLimits, Position, RangeSummary, ReadError, Record, RecordSize,
-    ScrubProgress, Store, StoreMeta, View, Writes,
+    Allowance, Applied, BLOCK_BYTES, DeferredPairs, DeferredRanges, EventFilter, HashKv,
+    LEASE_TTL_MAX_S, LeaseChange, LeaseKeys, LogBlock, MessagePlan, OperationKind, OperationName,
+    Origin, Outcome, PIECE_BYTES, Piece, PieceLimits, Position, RangeSummary, ReadError, Record,
+    RecordSize, ScrubProgress, Store, StoreMeta, View, Writes,
 };
 pub use castd_storage::{KeyRange, Revision};
 

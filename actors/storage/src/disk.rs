@@ -9,6 +9,8 @@ use std::fs::{self, File, OpenOptions};
 use std::io;
 use std::path::Path;
 
+use crate::direct_io::DirectWriter;
+
 /// Operations on file names.
 pub trait Disk: Send + Sync {
     /// Creates the directory and its parents.
@@ -42,9 +44,9 @@ pub trait DiskFile: Send + Sync {
     fn len(&self) -> io::Result<u64>;
     /// Fills `buffer` from `offset`; an error when the file ends before that.
     fn read_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<()>;
-    /// As [`Self::read_at`], but does not wait for the disk. Returns whether `buffer` was filled.
-    fn try_read_at(&self, _buffer: &mut [u8], _offset: u64) -> io::Result<bool> {
-        Ok(false)
+    /// Reads a range without waiting for the disk. Returns `None` unless all of it is in the page cache.
+    fn try_read(&self, _offset: u64, _length: usize) -> io::Result<Option<Vec<u8>>> {
+        Ok(None)
     }
     /// Advises the system that this range will be read soon.
     fn read_ahead(&self, _offset: u64, _length: u64) {}
@@ -54,10 +56,10 @@ pub trait DiskFile: Send + Sync {
     fn reserve(&mut self, bytes: u64) -> io::Result<()>;
     /// Advises the system to drop the file's synced pages from the page cache.
     fn forget_cache(&self);
-    /// Writes a range out of the page cache and waits for it. This limits the rate of writes; it does
-    /// not make anything durable.
-    fn write_out(&mut self, _offset: u64, _length: u64) -> io::Result<()> {
-        Ok(())
+    /// As [`Self::write_at`], and waits until the disk has the bytes. This does not make them durable.
+    /// Whole pages bypass the page cache.
+    fn write_through(&mut self, bytes: &[u8], offset: u64) -> io::Result<()> {
+        self.write_at(bytes, offset)
     }
     /// Makes all written data durable.
     fn sync_data(&mut self) -> io::Result<()>;
@@ -71,12 +73,17 @@ pub struct RealDisk {
 
 struct RealFile {
     file: File,
+    direct: DirectWriter,
     unsafe_no_fsync: bool,
 }
 
 impl RealDisk {
     fn wrap(&self, file: File) -> Box<dyn DiskFile> {
-        Box::new(RealFile { file, unsafe_no_fsync: self.unsafe_no_fsync })
+        Box::new(RealFile {
+            file,
+            direct: DirectWriter::default(),
+            unsafe_no_fsync: self.unsafe_no_fsync,
+        })
     }
 }
 
@@ -153,13 +160,22 @@ impl DiskFile for RealFile {
     }
 
     #[cfg(target_os = "linux")]
-    fn try_read_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<bool> {
-        use rustix::io::{ReadWriteFlags, preadv2};
-        let length = buffer.len();
-        let mut buffers = [io::IoSliceMut::new(buffer)];
-        match preadv2(&self.file, &mut buffers, offset, ReadWriteFlags::NOWAIT) {
-            Ok(read) => Ok(read == length),
-            Err(error) => ignore_unavailable(error.into()).map(|()| false),
+    fn try_read(&self, offset: u64, length: usize) -> io::Result<Option<Vec<u8>>> {
+        use std::os::fd::AsRawFd;
+        // Not filled with zeros, which would take almost as long as the read.
+        let mut bytes = Vec::<u8>::with_capacity(length);
+        let buffer = libc::iovec { iov_base: bytes.as_mut_ptr().cast(), iov_len: length };
+        let (file, offset) = (self.file.as_raw_fd(), offset.cast_signed());
+        // SAFETY: the kernel writes at most `length` bytes, which is the capacity of `bytes`.
+        let read = unsafe { libc::preadv2(file, &raw const buffer, 1, offset, libc::RWF_NOWAIT) };
+        match usize::try_from(read) {
+            Ok(read) if read == length => {
+                // SAFETY: the kernel has initialized these bytes.
+                unsafe { bytes.set_len(length) };
+                Ok(Some(bytes))
+            }
+            Ok(_) => Ok(None),
+            Err(_) => ignore_unavailable(io::Error::last_os_error()).map(|()| None),
         }
     }
 
@@ -194,18 +210,25 @@ impl DiskFile for RealFile {
     }
 
     #[cfg(target_os = "linux")]
-    fn write_out(&mut self, offset: u64, length: u64) -> io::Result<()> {
+    fn write_through(&mut self, bytes: &[u8], offset: u64) -> io::Result<()> {
         use std::os::fd::AsRawFd;
+        if self.unsafe_no_fsync {
+            return self.write_at(bytes, offset);
+        }
+        if self.direct.write(&self.file, bytes, offset)? {
+            return Ok(());
+        }
+        self.write_at(bytes, offset)?;
         let flags = libc::SYNC_FILE_RANGE_WAIT_BEFORE
             | libc::SYNC_FILE_RANGE_WRITE
             | libc::SYNC_FILE_RANGE_WAIT_AFTER;
-        let (offset, length) = (offset.cast_signed(), length.cast_signed());
+        let (offset, length) = (offset.cast_signed(), (bytes.len() as u64).cast_signed());
         // SAFETY: a plain system call on a descriptor that `file` keeps open; no memory passes.
         let result = unsafe { libc::sync_file_range(self.file.as_raw_fd(), offset, length, flags) };
         if result == 0 {
             return Ok(());
         }
-        // Without the call only the caller's own limit remains.
+        // Without the call, the next sync writes the range.
         ignore_unavailable(io::Error::last_os_error())
     }
 

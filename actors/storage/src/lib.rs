@@ -25,6 +25,7 @@ pub mod block_file;
 pub mod checkpoint;
 pub mod cluster;
 mod codec;
+mod direct_io;
 pub mod disk;
 mod error;
 pub mod etcd;

@@ -71,11 +71,7 @@ fn hash(store: &Store) -> HashKv {
 }
 
 fn open(dir: &Path) -> SledStore {
-    let options = SledStoreOptions {
-        file_bytes: 1 << 20,
-        rewrite_bytes: 2 << 20,
-        bytes_per_second_max: u64::MAX,
-    };
+    let options = SledStoreOptions { file_bytes: 1 << 20, rewrite_bytes: 2 << 20, is_paced: false };
     let values = Arc::new(ValueCache::without_metrics(100_000));
     SledStore::open(dir, options, values).expect("the store opens after every power failure")
 }

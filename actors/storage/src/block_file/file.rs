@@ -25,8 +25,8 @@ const RESERVE_BYTES: u64 = 48 << 20;
 pub struct BlockFilesOptions {
     /// A file is full when it has this many bytes.
     pub file_bytes: u64,
-    /// Most bytes per second that are written to a file.
-    pub bytes_per_second_max: u64,
+    /// Whether a writer that is not urgent pauses after each write, for as long as the write took.
+    pub is_paced: bool,
 }
 
 /// The block files in a directory. Only one process may use it.
@@ -60,7 +60,7 @@ impl BlockFiles {
     pub fn for_import(dir: &Path) -> io::Result<Arc<Self>> {
         let disk = RealDisk { unsafe_no_fsync: false };
         disk.create_dir(dir)?;
-        let options = BlockFilesOptions { file_bytes: u64::MAX, bytes_per_second_max: u64::MAX };
+        let options = BlockFilesOptions { file_bytes: u64::MAX, is_paced: false };
         let values = Arc::new(ValueCache::without_metrics(0));
         Self::new(Arc::new(disk), dir, values, options).map(Arc::new)
     }
@@ -280,21 +280,23 @@ impl Place {
         let BlockFile { file, cache, path, .. } = &*self.file;
         let offset = self.at.values_offset + at.start as u64;
         let timer = cache.metrics.read_seconds.start_timer();
-        let mut bytes = vec![0; at.len()];
-        let read = match wait {
-            Some(MayWait(())) => file.read_at(&mut bytes, offset).map(|()| true),
-            None => file.try_read_at(&mut bytes, offset),
+        let read = match file.try_read(offset, at.len()) {
+            Ok(None) if wait.is_some() => {
+                let mut bytes = vec![0; at.len()];
+                file.read_at(&mut bytes, offset).map(|()| Some(bytes))
+            }
+            read => read,
         };
         let reason = match read {
-            Ok(false) => {
+            Ok(None) => {
                 timer.stop_and_discard();
                 return Err(NotInMemory);
             }
-            Ok(true) if is_valid(&bytes) => {
+            Ok(Some(bytes)) if is_valid(&bytes) => {
                 cache.metrics.misses.inc();
                 return Ok(bytes.into());
             }
-            Ok(true) => "CRC mismatch".to_owned(),
+            Ok(Some(_)) => "CRC mismatch".to_owned(),
             Err(error) => error.to_string(),
         };
         cache.fail(&format!(

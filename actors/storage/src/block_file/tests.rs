@@ -13,7 +13,7 @@ const WAIT: Option<MayWait> = Some(MayWait::writer());
 
 fn files(disk: &SimDisk, budget_bytes: u64) -> Arc<BlockFiles> {
     disk.create_dir(Path::new(DIR)).unwrap();
-    let options = BlockFilesOptions { file_bytes: 1000, bytes_per_second_max: u64::MAX };
+    let options = BlockFilesOptions { file_bytes: 1000, is_paced: false };
     let cache = Arc::new(ValueCache::without_metrics(budget_bytes));
     Arc::new(BlockFiles::new(Arc::new(disk.clone()), Path::new(DIR), cache, options).unwrap())
 }
@@ -82,7 +82,7 @@ fn damage_is_reported_with_file_and_offset() {
         reported.store(true, Ordering::Relaxed);
     };
     let cache = ValueCache::new(0, CacheMetrics::default(), Arc::new(on_failure));
-    let options = BlockFilesOptions { file_bytes: 1000, bytes_per_second_max: u64::MAX };
+    let options = BlockFilesOptions { file_bytes: 1000, is_paced: false };
     let dir = Path::new(DIR);
     let reopened = BlockFiles::new(Arc::new(disk), dir, Arc::new(cache), options).unwrap();
     let place = Place { file: reopened.open(place.file.number).unwrap(), ..place };

@@ -2,15 +2,15 @@
 
 use std::io;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use bytes::Bytes;
 
 use super::file::{BlockFiles, FileUse, Place, PlaceInFile};
+use crate::direct_io::AlignedBuffer;
 use crate::disk::DiskFile;
 
-/// Bytes that are written at a time. After each, the page cache is written out: one large fsync at
-/// the end would delay the fsyncs of the raft log.
+/// Bytes that are written at a time. A commit of the raft log waits for one such write at most.
 const WINDOW_BYTES: usize = 1 << 20;
 
 /// A file that is being written.
@@ -20,7 +20,7 @@ pub(crate) struct BlockFileWriter {
     _in_use: Arc<FileUse>,
     file: Box<dyn DiskFile>,
     /// Bytes that are not written yet.
-    buffer: Vec<u8>,
+    buffer: AlignedBuffer,
     /// Bytes written.
     written: u64,
     crc: u32,
@@ -28,29 +28,25 @@ pub(crate) struct BlockFileWriter {
     blocks: Vec<u64>,
     /// Size of the blocks' key parts.
     keys_bytes: u64,
-    bytes_per_second_max: u64,
-    started: Instant,
+    is_paced: bool,
 }
 
 impl BlockFileWriter {
     /// Creates a file. With `is_urgent` it is written as fast as possible.
     pub(crate) fn create(files: &Arc<BlockFiles>, is_urgent: bool) -> io::Result<Self> {
         let (number, _in_use) = files.take_number();
+        let mut buffer = AlignedBuffer::default();
+        buffer.reset(WINDOW_BYTES);
         Ok(Self {
             number,
             _in_use,
             file: files.disk.create(&files.path(number))?,
-            buffer: Vec::with_capacity(WINDOW_BYTES),
+            buffer,
             written: 0,
             crc: 0,
             blocks: Vec::new(),
             keys_bytes: 0,
-            bytes_per_second_max: if is_urgent {
-                u64::MAX
-            } else {
-                files.options.bytes_per_second_max
-            },
-            started: Instant::now(),
+            is_paced: files.options.is_paced && !is_urgent,
             files: Arc::clone(files),
         })
     }
@@ -105,29 +101,24 @@ impl BlockFileWriter {
             self.buffer.extend_from_slice(now);
             bytes = later;
             if self.buffer.len() == WINDOW_BYTES {
+                let started = Instant::now();
                 self.flush()?;
-                self.limit_rate();
+                if self.is_paced {
+                    // The log gets half of the disk's time, and so cannot write more than checkpoints can.
+                    // Commits that delay a write also lengthen the pause.
+                    std::thread::sleep(started.elapsed());
+                }
             }
         }
         Ok(())
     }
 
     fn flush(&mut self) -> io::Result<()> {
-        self.file.write_at(&self.buffer, self.written)?;
-        self.file.write_out(self.written, self.buffer.len() as u64)?;
         self.crc = crc32c::crc32c_append(self.crc, &self.buffer);
+        self.file.write_through(&self.buffer, self.written)?;
         self.written += self.buffer.len() as u64;
-        self.buffer.clear();
+        self.buffer.reset(WINDOW_BYTES);
         Ok(())
-    }
-
-    /// Sleeps until the average rate is within the limit.
-    fn limit_rate(&self) {
-        let due = self.written as f64 / self.bytes_per_second_max.max(1) as f64;
-        let ahead = Duration::from_secs_f64(due).saturating_sub(self.started.elapsed());
-        if !ahead.is_zero() {
-            std::thread::sleep(ahead);
-        }
     }
 }
 

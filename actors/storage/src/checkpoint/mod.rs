@@ -20,7 +20,7 @@
 //! leaves the last manifest with all its files, and perhaps other files, which the next start
 //! removes.
 //!
-//! Writing a checkpoint blocks the calling thread, which also sleeps to limit the rate. sled starts
+//! Writing a checkpoint blocks the calling thread, which also pauses between writes. sled starts
 //! threads of its own.
 
 mod block;

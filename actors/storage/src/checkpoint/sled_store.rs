@@ -22,13 +22,13 @@ pub struct SledStoreOptions {
     /// Most bytes that one checkpoint rewrites to free unused ones, with
     /// [`Reclaim::Paced`](super::Reclaim::Paced).
     pub rewrite_bytes: u64,
-    /// Most bytes per second that a checkpoint writes to disk.
-    pub bytes_per_second_max: u64,
+    /// Whether a checkpoint that is not urgent leaves half of the disk's time to the raft log.
+    pub is_paced: bool,
 }
 
 impl Default for SledStoreOptions {
     fn default() -> Self {
-        Self { file_bytes: 64 << 20, rewrite_bytes: 64 << 20, bytes_per_second_max: 64 << 20 }
+        Self { file_bytes: 64 << 20, rewrite_bytes: 64 << 20, is_paced: true }
     }
 }
 
@@ -49,11 +49,11 @@ impl SledStore {
         options: SledStoreOptions,
         cache: Arc<ValueCache>,
     ) -> Result<Self, StoreError> {
-        let SledStoreOptions { file_bytes, rewrite_bytes, bytes_per_second_max } = options;
+        let SledStoreOptions { file_bytes, rewrite_bytes, is_paced } = options;
         let disk: Arc<dyn Disk> = Arc::new(RealDisk { unsafe_no_fsync: false });
         let checkpoints = CheckpointDir::new(Arc::clone(&disk), dir);
         checkpoints.create()?;
-        let files = BlockFilesOptions { file_bytes, bytes_per_second_max };
+        let files = BlockFilesOptions { file_bytes, is_paced };
         let files =
             BlockFiles::new(disk, dir, cache, files).map_err(StoreError::io("list", dir))?;
         let volumes = Box::new(SledVolumes { root: dir.to_owned() });

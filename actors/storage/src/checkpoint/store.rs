@@ -35,7 +35,7 @@ pub struct CheckpointJob {
     pub meta: Bytes,
     /// How much to rewrite to free disk space.
     pub reclaim: Reclaim,
-    /// Whether to write without the rate limit. Set for a snapshot from the leader, which is not
+    /// Whether to write without pauses. Set for a snapshot from the leader, which is not
     /// acknowledged until its checkpoint is durable.
     pub is_urgent: bool,
     /// Whether it only frees memory or disk space. If the disk is full, it is abandoned instead of failing.

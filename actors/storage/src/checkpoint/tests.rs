@@ -475,17 +475,6 @@ proptest! {
     }
 }
 
-/// The rate limit is one byte a second, so this test hangs if the limit applies.
-#[test]
-fn urgent_checkpoint_has_no_rate_limit() {
-    let dir = tempfile::tempdir().unwrap();
-    let options = SledStoreOptions { bytes_per_second_max: 1, ..SledStoreOptions::default() };
-    let cache = Arc::new(ValueCache::without_metrics(0));
-    let mut checkpoints = SledStore::open(dir.path(), options, cache).unwrap();
-    let job = CheckpointJob { is_urgent: true, ..job(5, &mut filled(20, 100_000)) };
-    assert!(checkpoints.write(&job).unwrap().bytes_written > 2_000_000);
-}
-
 /// The simulated disk does not report its free space, like one that another process fills.
 #[test]
 fn checkpoint_gives_up_rewriting_when_the_disk_gets_full() {

@@ -379,7 +379,7 @@ impl CheckpointStore for VolumeStore {
             let place = Place { file: Arc::clone(&file), at: entry.at };
             let keys = place.read_keys().map_err(|error| damaged(error.to_string()))?;
             let block = Block::at_place(keys, place).map_err(|error| damaged(error.to_string()))?;
-            visit(LogBlock { block: Arc::new(block), dead: entry.dead() })?;
+            visit(LogBlock::with_dead(Arc::new(block), entry.dead()))?;
         }
         Ok(())
     }

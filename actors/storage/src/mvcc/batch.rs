@@ -7,7 +7,7 @@
 
 use std::sync::Arc;
 
-use super::block::{BLOCK_BYTES, BlockBuilder};
+use super::block::BlockBuilder;
 use super::checkpoint::SavedBlocks;
 use super::record::Record;
 use super::store::Store;
@@ -62,20 +62,10 @@ impl Store {
     fn log_pending(&mut self) -> Vec<Record> {
         let records = std::mem::take(&mut self.batch.pending);
         self.batch.derived_bytes = 0;
-        let mut builder = BlockBuilder::for_records(&records);
-        for record in &records {
-            builder.push(record);
-            if builder.bytes() >= BLOCK_BYTES {
-                self.log_block(std::mem::take(&mut builder));
-            }
-        }
-        self.log_block(builder);
-        records
-    }
-
-    fn log_block(&mut self, builder: BlockBuilder) {
-        if let Some(block) = builder.finish() {
+        let mut rest = records.as_slice();
+        while let Some(block) = BlockBuilder::take_block(&mut rest) {
             self.log.push(block);
         }
+        records
     }
 }

@@ -340,10 +340,20 @@ impl BlockBuilder {
         }
     }
 
-    /// A builder with exactly the capacity for the values of `records`, if they fit into one block.
-    pub(super) fn for_records(records: &[Record]) -> Self {
-        let values_bytes: usize = records.iter().map(|it| it.value.len() + CHECKSUM_LEN).sum();
-        Self { values: Vec::with_capacity(values_bytes.min(BLOCK_BYTES)), ..Self::default() }
+    /// Builds a block of the first of `records`, and removes them from the slice. The block is full
+    /// unless it has all records. Each value is copied once.
+    pub(super) fn take_block(records: &mut &[Record]) -> Option<Block> {
+        let (mut count, mut bytes, mut values_bytes) = (0, 0, 0);
+        while bytes < BLOCK_BYTES
+            && let Some(Record { key, value, .. }) = records.get(count)
+        {
+            count += 1;
+            values_bytes += value.len() + CHECKSUM_LEN;
+            bytes += record::FIELDS_BYTES_MIN + key.len() + value.len() + CHECKSUM_LEN;
+        }
+        let mut builder = Self { values: Vec::with_capacity(values_bytes), ..Self::default() };
+        records.split_off(..count)?.iter().for_each(|record| builder.push(record));
+        builder.finish()
     }
 
     /// Bytes added so far.

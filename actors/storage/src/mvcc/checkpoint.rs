@@ -114,7 +114,7 @@ impl Store {
         }
         let shared = entry.block.with_shared_keys(|key| self.share_loaded_key(key));
         let block = shared.map_or_else(|| Arc::clone(&entry.block), Arc::new);
-        self.log.push_sealed(LogBlock { block, dead: entry.dead.clone() });
+        self.log.push_sealed(LogBlock::with_dead(block, entry.dead.clone()));
         self.compaction.add_loaded(entry);
         for revision in superseded {
             self.compaction.mark_superseded(&mut self.log, revision);

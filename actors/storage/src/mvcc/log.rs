@@ -31,6 +31,8 @@ pub(super) const BLOCKS_AHEAD: usize = 16;
 /// A block of the log, and which of its records are dead.
 #[derive(Clone, Debug)]
 pub struct LogBlock {
+    /// A copy of the block's first revision, so that a search follows no pointers.
+    first: Revision,
     pub(crate) block: Arc<Block>,
     pub(crate) dead: Option<Arc<DeadRecords>>,
 }
@@ -64,7 +66,11 @@ impl DeadRecords {
 
 impl LogBlock {
     pub(crate) fn new(block: Block) -> Self {
-        Self { block: Arc::new(block), dead: None }
+        Self::with_dead(Arc::new(block), None)
+    }
+
+    pub(crate) fn with_dead(block: Arc<Block>, dead: Option<Arc<DeadRecords>>) -> Self {
+        Self { first: block.first(), block, dead }
     }
 
     /// The slots of the records that are not dead.
@@ -164,7 +170,7 @@ impl RevisionLog {
 
     /// The block that contains `revision` if any does.
     fn block_of(&self, revision: Revision) -> Option<&LogBlock> {
-        let is_before = |entry: &LogBlock| entry.block.first() <= revision;
+        let is_before = |entry: &LogBlock| entry.first <= revision;
         if let Some(first) = self.tail.first()
             && is_before(first)
         {
@@ -178,7 +184,7 @@ impl RevisionLog {
     fn position_of(&self, revision: Revision) -> Option<(usize, usize)> {
         let next = self.sealed.partition_point(|chunk| chunk_first(chunk) <= revision);
         let chunk = next.checked_sub(1)?;
-        let next = self.sealed[chunk].partition_point(|entry| entry.block.first() <= revision);
+        let next = self.sealed[chunk].partition_point(|entry| entry.first <= revision);
         Some((chunk, next.checked_sub(1)?))
     }
 
@@ -223,6 +229,10 @@ impl RevisionLog {
     /// Appends a block. Its revisions must be above all others.
     pub fn push(&mut self, block: Block) {
         let entry = LogBlock::new(block);
+        // Merging a full block with the tail would copy its values again.
+        if entry.block.bytes() >= BLOCK_BYTES {
+            return self.push_sealed(entry);
+        }
         self.count(&entry);
         self.tail.push(entry);
         self.merge_tail();
@@ -371,7 +381,7 @@ fn merge(tail: &[LogBlock]) -> LogBlock {
 
 /// Chunks are never left empty.
 fn chunk_first(chunk: &Chunk) -> Revision {
-    chunk.first().map_or(Revision::MAX, |entry| entry.block.first())
+    chunk.first().map_or(Revision::MAX, |entry| entry.first)
 }
 
 fn chunk_last(chunk: &Chunk) -> Revision {
@@ -476,7 +486,7 @@ mod tests {
         assert!(log.replace(first.first(), 1, None));
         assert!(!log.replace(first.first(), 1, None), "the block was removed");
         let rest: Vec<Revision> =
-            log.blocks_from(Revision::ZERO).map(|entry| entry.block.first()).collect();
+            log.blocks_from(Revision::ZERO).map(|entry| entry.first).collect();
         for first in rest {
             assert!(log.replace(first, 1, None));
         }

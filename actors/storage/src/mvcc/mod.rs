@@ -37,7 +37,7 @@ mod tests;
 
 pub use allowance::{Allowance, DeferredRanges};
 pub(crate) use block::Block;
-pub use block::fuzz_block;
+pub use block::{BLOCK_BYTES, fuzz_block};
 pub use builder::StoreBuilder;
 pub use changes::{Changes, PieceLimits};
 pub use checkpoint::{Origin, SavedBlocks, StoreMeta};

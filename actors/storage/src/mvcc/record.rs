@@ -116,6 +116,9 @@ struct RecordKeys<'a> {
 /// big-endian. The fixed width allows binary search in a block without decoding records.
 const REVISION_LEN: usize = 12;
 
+/// The least size of an encoded record without its key and value: each of [`RecordKeys`]' six fields takes a byte.
+pub(super) const FIELDS_BYTES_MIN: usize = REVISION_LEN + 6;
+
 /// Bytes of the checksum after each value.
 pub(super) const CHECKSUM_LEN: usize = 4;
 

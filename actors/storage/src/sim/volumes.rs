@@ -36,8 +36,7 @@ pub fn open_checkpoints(
     dir: &Path,
 ) -> Result<Box<dyn CheckpointStore>, StoreError> {
     let disk = Arc::new(disk.clone());
-    let options =
-        BlockFilesOptions { file_bytes: LIMITS.file_bytes, bytes_per_second_max: u64::MAX };
+    let options = BlockFilesOptions { file_bytes: LIMITS.file_bytes, is_paced: false };
     let cache = Arc::new(ValueCache::without_metrics(VALUES_BYTES_MAX));
     let checkpoints = CheckpointDir::new(Arc::clone(&disk) as Arc<_>, dir);
     checkpoints.create()?;

@@ -138,15 +138,15 @@ impl SegmentPool {
         let mut offset = 0;
         while offset < bytes {
             let length = (bytes - offset).min(zeros.len() as u64);
-            file.write_at(&zeros[..length as usize], offset)
+            file.write_through(&zeros[..length as usize], offset)
                 .map_err(failed("filling with zeros"))?;
             offset += length;
             if offset % (FILL_BYTES as u64 * FILLS_PER_SYNC) == 0 || offset == bytes {
                 file.sync_data().map_err(failed("syncing"))?;
             }
         }
-        // The page cache would keep the zeros in folios of up to a megabyte, and each small write
-        // to one would make all of it dirty.
+        // Without direct writes, the page cache would keep the zeros in folios of up to a megabyte,
+        // and each small write to one would make all of it dirty.
         file.forget_cache();
         Ok(())
     }

@@ -145,7 +145,7 @@ impl SegmentWriter {
         assert!(self.position() <= self.capacity, "a record exceeds its segment");
         self.buffer.resize(end.next_multiple_of(PAGE_BYTES as usize), 0);
         self.file
-            .write_at(&self.buffer, self.buffer_offset)
+            .write_through(&self.buffer, self.buffer_offset)
             .map_err(|e| WalError::io("writing", &self.path, e))?;
         let page = end - end % PAGE_BYTES as usize;
         self.buffer.copy_within(page..end, 0);

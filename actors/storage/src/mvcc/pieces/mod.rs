@@ -28,7 +28,7 @@ use events::Events;
 use pairs::Pairs;
 
 /// A piece ends with the first pair or event that reaches this size.
-pub const PIECE_BYTES: usize = 256 << 10;
+pub const PIECE_BYTES: usize = 1 << 20;
 
 /// The content of encoded messages, without the pairs that are in the store.
 #[derive(Debug)]

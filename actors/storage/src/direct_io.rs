@@ -1,0 +1,131 @@
+//! Writes that bypass the page cache.
+//!
+//! The log and new block files must reach the disk at once. Through the page cache, the kernel would
+//! allocate, fill and free a page for each 4 KiB, which costs more than all other work on a large value.
+
+use std::fs::File;
+use std::io;
+use std::ops::Deref;
+use std::os::unix::fs::FileExt;
+
+use rustix::fs::{OFlags, fcntl_setfl};
+
+/// Addresses, offsets and lengths of direct writes are multiples of this.
+const ALIGN_BYTES: usize = 4096;
+
+/// Most bytes of one system call.
+const WRITE_BYTES_MAX: usize = 1 << 20;
+
+/// A buffer whose first byte is aligned for direct writes.
+#[derive(Default)]
+pub(crate) struct AlignedBuffer {
+    /// Padding, and then the content. It never grows beyond its capacity, which would move it.
+    bytes: Vec<u8>,
+    padding_bytes: usize,
+}
+
+impl AlignedBuffer {
+    /// Empties the buffer, and makes room for `capacity` bytes.
+    pub(crate) fn reset(&mut self, capacity: usize) {
+        self.bytes.clear();
+        self.bytes.reserve_exact(ALIGN_BYTES + capacity);
+        self.padding_bytes = self.bytes.as_ptr().addr().wrapping_neg() % ALIGN_BYTES;
+        self.bytes.resize(self.padding_bytes, 0);
+    }
+
+    pub(crate) fn extend_from_slice(&mut self, bytes: &[u8]) {
+        debug_assert!(self.bytes.len() + bytes.len() <= self.bytes.capacity(), "it would move");
+        self.bytes.extend_from_slice(bytes);
+    }
+}
+
+impl Deref for AlignedBuffer {
+    type Target = [u8];
+
+    fn deref(&self) -> &[u8] {
+        &self.bytes[self.padding_bytes..]
+    }
+}
+
+/// The state of direct writes to one file.
+#[derive(Default)]
+pub(crate) struct DirectWriter {
+    /// Room for an aligned copy of the data.
+    buffer: AlignedBuffer,
+    is_unsupported: bool,
+}
+
+impl DirectWriter {
+    /// Returns false if the range is not aligned, or the file system refuses direct writes. The caller
+    /// then writes all of `bytes` in the usual way.
+    pub(crate) fn write(&mut self, file: &File, bytes: &[u8], offset: u64) -> io::Result<bool> {
+        let is_aligned =
+            bytes.len().is_multiple_of(ALIGN_BYTES) && offset.is_multiple_of(ALIGN_BYTES as u64);
+        if !is_aligned || self.is_unsupported {
+            return Ok(false);
+        }
+        if fcntl_setfl(file, OFlags::DIRECT).is_err() {
+            self.is_unsupported = true;
+            return Ok(false);
+        }
+        let offsets = (offset..).step_by(WRITE_BYTES_MAX);
+        let mut parts = bytes.chunks(WRITE_BYTES_MAX).zip(offsets);
+        let written = parts.try_for_each(|(part, at)| file.write_all_at(self.aligned(part), at));
+        // Reads and other writes of the file need no alignment.
+        fcntl_setfl(file, OFlags::empty())?;
+        // The disk may have larger blocks.
+        self.is_unsupported =
+            written.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::InvalidInput);
+        if self.is_unsupported { Ok(false) } else { written.map(|()| true) }
+    }
+
+    fn aligned<'a>(&'a mut self, bytes: &'a [u8]) -> &'a [u8] {
+        if bytes.as_ptr().addr().is_multiple_of(ALIGN_BYTES) {
+            return bytes;
+        }
+        self.buffer.reset(bytes.len());
+        self.buffer.extend_from_slice(bytes);
+        &self.buffer
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::disk::{Disk, RealDisk};
+
+    #[test]
+    fn copy_is_aligned_and_equal() {
+        let (mut writer, bytes) = (DirectWriter::default(), Vec::from_iter(0..=255).repeat(64));
+        for start in 0..3 {
+            let aligned = writer.aligned(&bytes[start..]);
+            assert!(aligned.as_ptr().addr().is_multiple_of(ALIGN_BYTES));
+            assert_eq!(aligned, &bytes[start..]);
+        }
+    }
+
+    #[test]
+    fn file_without_direct_writes_is_left_to_the_caller() {
+        let file = File::options().write(true).open("/dev/null").unwrap();
+        assert!(!DirectWriter::default().write(&file, &[0; ALIGN_BYTES], 0).unwrap());
+    }
+
+    #[test]
+    fn file_has_the_last_bytes_written_at_any_alignment() {
+        let dir = tempfile::tempdir().unwrap();
+        let disk = RealDisk { unsafe_no_fsync: false };
+        let mut file = disk.create(&dir.path().join("file")).unwrap();
+        let mut expected = Vec::new();
+        let lengths = [1, ALIGN_BYTES - 1, ALIGN_BYTES, WRITE_BYTES_MAX + ALIGN_BYTES, ALIGN_BYTES];
+        let ranges = lengths.into_iter().flat_map(|length| [0, 1, 4096].map(|at| (at, length)));
+        for (number, (offset, length)) in ranges.enumerate() {
+            let bytes = Vec::from_iter((0..length).map(|at| (at % 251 + number) as u8));
+            file.write_through(&bytes, offset as u64).unwrap();
+            expected.resize(expected.len().max(offset + length), 0);
+            expected[offset..][..length].copy_from_slice(&bytes);
+            let mut found = vec![0; file.len().unwrap() as usize];
+            file.read_at(&mut found, 0).unwrap();
+            assert!(found == expected, "{length} bytes at {offset}");
+        }
+    }
+}
