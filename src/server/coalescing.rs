@@ -8,7 +8,8 @@
 //!
 //! A change is often sent to many streams, one after the other. While that goes on, flushes are
 //! delayed until all tasks that were ready have run, so that the small responses of a connection
-//! are sent together.
+//! are sent together. The same holds for the frames of a large response: Go's clients accept frames of
+//! 16 KiB at most, and h2 flushes after each.
 
 use std::cell::Cell;
 use std::io::{self, IoSlice};
@@ -26,8 +27,11 @@ use crate::api::grpc;
 const BUFFER_BYTES: usize = 64 * 1024;
 
 /// Writes of at least this size are not buffered. They are sent together with the buffer. For smaller
-/// ones, such as the responses to watchers that are behind, a copy costs less than a system call.
-const DIRECT_BYTES: usize = 12 * 1024;
+/// ones, a copy costs less than a system call.
+const DIRECT_BYTES: usize = 16 * 1024 + 1;
+
+/// A write of at least this size is the second part of a full frame, which another frame usually follows.
+const FULL_FRAME_BYTES: usize = 14 * 1024;
 
 /// After reading this much without a pause, a connection yields to the tasks that its input has
 /// woken. Otherwise they would hold all of the input in memory.
@@ -47,6 +51,8 @@ pub(super) struct CoalescingSocket<S> {
     /// Number of bytes of `buffer` that were sent.
     sent: usize,
     flush_delay: Option<Arc<Pause>>,
+    /// Whether the last write since the last flush ended a full frame.
+    expects_frame: bool,
     /// Number of bytes read without a pause.
     read: usize,
     /// Whether the first bytes are those of HTTP/2. Only HTTP/2 connections flush again after a
@@ -56,11 +62,20 @@ pub(super) struct CoalescingSocket<S> {
 
 impl<S: AsyncWrite + Unpin> CoalescingSocket<S> {
     pub(super) fn new(socket: S) -> Self {
-        Self { socket, buffer: Vec::new(), sent: 0, flush_delay: None, read: 0, is_http2: None }
+        Self {
+            socket,
+            buffer: Vec::new(),
+            sent: 0,
+            flush_delay: None,
+            expects_frame: false,
+            read: 0,
+            is_http2: None,
+        }
     }
 
     /// Whether to delay a flush, because more writes are expected soon.
     fn delays_flush(&mut self, context: &Context<'_>) -> bool {
+        let expects_frame = std::mem::take(&mut self.expects_frame);
         match &self.flush_delay {
             Some(delay) if delay.is_over() => {
                 self.flush_delay = None;
@@ -75,7 +90,8 @@ impl<S: AsyncWrite + Unpin> CoalescingSocket<S> {
             }
             None => {
                 let is_http2 = self.is_http2 == Some(true);
-                let delays = is_http2 && !self.buffer.is_empty() && grpc::is_fanning_out();
+                let expects_more = expects_frame || grpc::is_fanning_out();
+                let delays = is_http2 && !self.buffer.is_empty() && expects_more;
                 self.flush_delay = delays.then(|| Pause::start(context));
                 delays
             }
@@ -166,6 +182,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for CoalescingSocket<S> {
             this.buffer.reserve_exact(BUFFER_BYTES);
         }
         this.buffer.extend_from_slice(bytes);
+        this.expects_frame = bytes.len() >= FULL_FRAME_BYTES;
         Poll::Ready(Ok(bytes.len()))
     }
 
@@ -270,6 +287,20 @@ mod tests {
         socket.flush().await.unwrap();
         let read = futures::poll!(Box::pin(client.read(&mut buffer)));
         assert!(matches!(read, Poll::Ready(Ok(5))), "flush waited without a fan-out");
+    }
+
+    #[tokio::test]
+    async fn full_frames_are_sent_together_with_the_last_frame() {
+        let (server, mut client) = tokio::io::duplex(BUFFER_BYTES);
+        let (mut socket, mut buffer) = (http2(server), vec![0; BUFFER_BYTES]);
+        for length in [FULL_FRAME_BYTES, FULL_FRAME_BYTES, 10] {
+            socket.write_all(&vec![1; length]).await.unwrap();
+            socket.flush().await.unwrap();
+            assert!(futures::poll!(Box::pin(client.read(&mut buffer))).is_pending());
+        }
+        tokio::task::yield_now().await;
+        socket.flush().await.unwrap();
+        assert_eq!(client.read(&mut buffer).await.unwrap(), 2 * FULL_FRAME_BYTES + 10);
     }
 
     #[tokio::test]

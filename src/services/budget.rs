@@ -9,6 +9,7 @@ use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::Relaxed;
 
 use bytes::Bytes;
+use castd_actors::mvcc::BLOCK_BYTES;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 const KIB: usize = 1 << 10;
@@ -38,8 +39,17 @@ impl ResponseBudget {
 
     /// Counts a buffer until its last byte is sent or dropped.
     pub(super) fn hold(&self, buffer: Vec<u8>) -> Bytes {
-        self.unsent_bytes.fetch_add(buffer.capacity(), Relaxed);
-        Bytes::from_owner(Unsent { buffer, total_bytes: Arc::clone(&self.unsent_bytes) })
+        self.count_unsent(buffer.capacity(), buffer)
+    }
+
+    /// As [`Self::hold`], for a value of the store. It keeps the rest of its block in memory, too.
+    pub(super) fn hold_value(&self, value: Bytes) -> Bytes {
+        self.count_unsent(value.len() + BLOCK_BYTES, value)
+    }
+
+    fn count_unsent(&self, bytes: usize, buffer: impl AsRef<[u8]> + Send + 'static) -> Bytes {
+        self.unsent_bytes.fetch_add(bytes, Relaxed);
+        Bytes::from_owner(Unsent { buffer, bytes, total_bytes: Arc::clone(&self.unsent_bytes) })
     }
 }
 
@@ -81,20 +91,22 @@ impl Reservation {
     }
 }
 
-struct Unsent {
-    buffer: Vec<u8>,
+struct Unsent<B> {
+    buffer: B,
+    /// The memory that `buffer` keeps.
+    bytes: usize,
     total_bytes: Arc<AtomicUsize>,
 }
 
-impl AsRef<[u8]> for Unsent {
+impl<B: AsRef<[u8]>> AsRef<[u8]> for Unsent<B> {
     fn as_ref(&self) -> &[u8] {
-        &self.buffer
+        self.buffer.as_ref()
     }
 }
 
-impl Drop for Unsent {
+impl<B> Drop for Unsent<B> {
     fn drop(&mut self) {
-        self.total_bytes.fetch_sub(self.buffer.capacity(), Relaxed);
+        self.total_bytes.fetch_sub(self.bytes, Relaxed);
     }
 }
 

@@ -18,6 +18,7 @@ pub(crate) mod cluster;
 mod contest;
 mod duplicate_keys;
 pub(crate) mod election;
+mod encoder;
 pub(crate) mod kv;
 pub(crate) mod lease;
 mod lease_ids;

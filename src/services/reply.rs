@@ -7,6 +7,7 @@ use futures::{StreamExt, TryStreamExt, stream};
 use prost::Message;
 
 use super::budget::ResponseBudget;
+use super::encoder::Encoder;
 use super::{Responses, ServiceError};
 
 /// The longest message that is sent, in bytes: gRPC clients cannot receive longer ones.
@@ -39,8 +40,9 @@ impl<M: Message + Default> Reply<M> {
         }
         let mut frame = prefix(length as u64)?;
         frame.reserve_exact(length);
-        message.encode_raw(&mut frame);
-        let chunk = Chunk::new(vec![budget.hold(frame)], 1);
+        let mut encoder = Encoder::new(frame);
+        message.encode_raw(&mut encoder);
+        let chunk = Chunk::new(encoder.into_parts(budget), 1);
         Ok(Self::Encoded(stream::once(ready(Ok(chunk))).boxed()))
     }
 

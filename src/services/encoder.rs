@@ -1,0 +1,102 @@
+//! Encodes a response without copying its large values.
+
+use bytes::buf::UninitSlice;
+use bytes::{Buf, BufMut, Bytes};
+
+use super::budget::ResponseBudget;
+
+/// Values of at least this size are sent from the store's memory. Each ends an HTTP/2 frame.
+const SHARED_BYTES_MIN: usize = 128 << 10;
+
+/// A buffer for prost, which passes each field of type `Bytes` to [`BufMut::put`].
+pub(super) struct Encoder {
+    /// The message without its large values.
+    copied: Vec<u8>,
+    /// The large values, each with its position in `copied`.
+    shared: Vec<(usize, Bytes)>,
+}
+
+impl Encoder {
+    /// An encoder that appends to `start`.
+    pub(super) fn new(start: Vec<u8>) -> Self {
+        Self { copied: start, shared: Vec::new() }
+    }
+
+    /// The encoded bytes. They count in `budget` until they are sent.
+    pub(super) fn into_parts(self, budget: &ResponseBudget) -> Vec<Bytes> {
+        if self.shared.is_empty() {
+            return vec![budget.hold(self.copied)];
+        }
+        // A copy, without the capacity that was meant for the values.
+        let (copied, mut start) = (budget.hold(self.copied.as_slice().to_vec()), 0);
+        let mut parts = Vec::new();
+        for (position, value) in self.shared {
+            parts.extend([copied.slice(start..position), budget.hold_value(value)]);
+            start = position;
+        }
+        parts.push(copied.slice(start..));
+        parts.retain(|part| !part.is_empty());
+        parts
+    }
+}
+
+// SAFETY: the three required methods are those of `Vec<u8>`.
+unsafe impl BufMut for Encoder {
+    fn remaining_mut(&self) -> usize {
+        self.copied.remaining_mut()
+    }
+
+    unsafe fn advance_mut(&mut self, count: usize) {
+        // SAFETY: the caller has initialized these bytes of `chunk_mut`.
+        unsafe { self.copied.advance_mut(count) }
+    }
+
+    fn chunk_mut(&mut self) -> &mut UninitSlice {
+        self.copied.chunk_mut()
+    }
+
+    #[inline]
+    fn put_slice(&mut self, bytes: &[u8]) {
+        self.copied.extend_from_slice(bytes);
+    }
+
+    fn put<T: Buf>(&mut self, mut field: T) {
+        match field.remaining() {
+            ..SHARED_BYTES_MIN => self.copied.put(field),
+            // `Bytes` hands out its own memory here.
+            length => self.shared.push((self.copied.len(), field.copy_to_bytes(length))),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use castd_proto::etcdserverpb::RangeResponse;
+    use castd_proto::mvccpb::KeyValue;
+    use prost::Message;
+
+    use super::*;
+
+    #[test]
+    fn parts_are_the_message_and_share_large_values_within_the_budget() {
+        let lengths = [SHARED_BYTES_MIN, 0, SHARED_BYTES_MIN - 1, 3, 2 * SHARED_BYTES_MIN];
+        let pair = |length: usize| KeyValue {
+            key: Bytes::from_static(b"key"),
+            value: (0..length).map(|at| (at % 251) as u8).collect(),
+            ..KeyValue::default()
+        };
+        let message = RangeResponse { kvs: lengths.map(pair).into(), ..RangeResponse::default() };
+        let budget = ResponseBudget::new(4 * SHARED_BYTES_MIN as u64);
+        let mut encoder = Encoder::new(Vec::new());
+        message.encode_raw(&mut encoder);
+        let mut parts = encoder.into_parts(&budget);
+        assert!(parts.concat() == message.encode_to_vec());
+        assert_eq!(parts.len(), 4);
+        let last = parts.pop().unwrap();
+        assert_eq!(last.as_ptr(), message.kvs[4].value.as_ptr());
+        drop(parts);
+        assert!(!budget.has_room_to_send());
+        drop(last);
+        assert!(budget.has_room_to_send());
+    }
+}
