@@ -66,6 +66,24 @@ func TestComparisonPutsMembersApartAndResetsConnections(t *testing.T) {
 	wantMeasured(t, rows, "resets castd", "write gap")
 }
 
+func TestComparisonMeasuresLargeValuesBusyCoresAndCommands(t *testing.T) {
+	t.Parallel()
+	works := []string{"put-2:value=1MB:calls=5", "pages:value=4500:keys=600:page=500", "put-2:key=70:rate=20:busy=1"}
+	rows := compare(t, "--tls --auth --no-empty --work ctl-put-2,"+strings.Join(works, ","))
+	for _, server := range []string{" castd", " etcd 3.7.1"} {
+		wantMeasured(t, rows, "ctl-put-2"+server, "command CPU")
+		for _, work := range works {
+			wantMeasured(t, rows, work+server, "p99.9", "server CPU")
+		}
+		if written := rows[works[0]+server]["written"]; written < 1e6 {
+			t.Errorf("a put of 1 MB to%s writes %v bytes", server, written)
+		}
+		if rate := rows[works[2]+server]["rate"]; rate > 30 {
+			t.Errorf("%v puts a second reach%s, and 20 are due", rate, server)
+		}
+	}
+}
+
 func TestComparisonThatCannotEndIsRefusedAtOnce(t *testing.T) {
 	t.Parallel()
 	shell := harness.NewShell(t, "CASTD="+os.Getenv("CASTD_BIN"), "LOADTEST="+harness.ToolPath("loadtest"))
