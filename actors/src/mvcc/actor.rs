@@ -152,11 +152,12 @@ impl Mvcc {
         held: &mut VecDeque<MvccMessage>,
         hold: Hold,
     ) -> Option<MvccMessage> {
-        while hold != Hold::None {
+        loop {
             let started = Instant::now();
             let received = match hold {
+                Hold::None => break,
                 Hold::Until(deadline) => inbox.take_before(deadline),
-                _ => inbox.take().ok_or(RecvTimeoutError::Disconnected),
+                Hold::UntilCheckpoint => inbox.take().ok_or(RecvTimeoutError::Disconnected),
             };
             if held.iter().any(|message| matches!(message, MvccMessage::Apply(_))) {
                 self.stalled += started.elapsed();
