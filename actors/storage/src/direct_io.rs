@@ -7,6 +7,7 @@ use std::fs::File;
 use std::io;
 use std::ops::Deref;
 use std::os::unix::fs::FileExt;
+use std::time::{Duration, Instant};
 
 use rustix::fs::{OFlags, fcntl_setfl};
 
@@ -15,6 +16,12 @@ const ALIGN_BYTES: usize = 4096;
 
 /// Most bytes of one system call.
 const WRITE_BYTES_MAX: usize = 1 << 20;
+
+/// After a large write that took longer, a file is written through the page cache. On a slow disk the CPU
+/// time does not matter, but the number of requests does: a direct write needs one for every 128 pages or so,
+/// as its pages are scattered in memory.
+const SLOW_WRITE: Duration = Duration::from_millis(20);
+const LARGE_WRITE_BYTES: usize = 128 * ALIGN_BYTES;
 
 /// A buffer whose first byte is aligned for direct writes.
 #[derive(Default)]
@@ -52,31 +59,35 @@ impl Deref for AlignedBuffer {
 pub(crate) struct DirectWriter {
     /// Room for an aligned copy of the data.
     buffer: AlignedBuffer,
-    is_unsupported: bool,
+    /// Direct writes were refused, or slow.
+    is_off: bool,
 }
 
 impl DirectWriter {
-    /// Returns false if the range is not aligned, or the file system refuses direct writes. The caller
+    /// Returns false if the range is not aligned, or direct writes do not suit the file. The caller
     /// then writes all of `bytes` in the usual way.
     pub(crate) fn write(&mut self, file: &File, bytes: &[u8], offset: u64) -> io::Result<bool> {
         let is_aligned =
             bytes.len().is_multiple_of(ALIGN_BYTES) && offset.is_multiple_of(ALIGN_BYTES as u64);
-        if !is_aligned || self.is_unsupported {
+        if !is_aligned || self.is_off {
             return Ok(false);
         }
         if fcntl_setfl(file, OFlags::DIRECT).is_err() {
-            self.is_unsupported = true;
+            self.is_off = true;
             return Ok(false);
         }
+        let started = Instant::now();
         let offsets = (offset..).step_by(WRITE_BYTES_MAX);
         let mut parts = bytes.chunks(WRITE_BYTES_MAX).zip(offsets);
         let written = parts.try_for_each(|(part, at)| file.write_all_at(self.aligned(part), at));
         // Reads and other writes of the file need no alignment.
         fcntl_setfl(file, OFlags::empty())?;
         // The disk may have larger blocks.
-        self.is_unsupported =
+        let is_refused =
             written.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::InvalidInput);
-        if self.is_unsupported { Ok(false) } else { written.map(|()| true) }
+        let is_slow = bytes.len() > LARGE_WRITE_BYTES && started.elapsed() > SLOW_WRITE;
+        self.is_off = is_refused || is_slow;
+        if is_refused { Ok(false) } else { written.map(|()| true) }
     }
 
     fn aligned<'a>(&'a mut self, bytes: &'a [u8]) -> &'a [u8] {

@@ -8,6 +8,7 @@
 use std::fs::{self, File, OpenOptions};
 use std::io;
 use std::path::Path;
+use std::time::{Duration, Instant};
 
 use crate::direct_io::DirectWriter;
 
@@ -63,6 +64,19 @@ pub trait DiskFile: Send + Sync {
     }
     /// Makes all written data durable.
     fn sync_data(&mut self) -> io::Result<()>;
+}
+
+/// The longest pause after a write in the background. A longer write tells of a stall, not of the disk's speed.
+const PAUSE_MAX: Duration = Duration::from_millis(100);
+
+/// Pauses for as long as the write that began at `started` took. The log so gets half of the disk's time,
+/// and cannot write more than the background does. Commits that delay a write also lengthen its pause.
+pub(crate) fn leave_disk_to_log(started: Instant) {
+    std::thread::sleep(pause_after(started.elapsed()));
+}
+
+fn pause_after(write_time: Duration) -> Duration {
+    write_time.min(PAUSE_MAX)
 }
 
 /// The operating system's files.
@@ -234,5 +248,16 @@ impl DiskFile for RealFile {
 
     fn sync_data(&mut self) -> io::Result<()> {
         if self.unsafe_no_fsync { Ok(()) } else { self.file.sync_data() }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn pause_equals_a_write_but_not_a_stall() {
+        assert_eq!(pause_after(Duration::from_millis(8)), Duration::from_millis(8));
+        assert_eq!(pause_after(Duration::from_secs(30)), PAUSE_MAX);
     }
 }

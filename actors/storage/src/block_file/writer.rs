@@ -8,7 +8,7 @@ use bytes::Bytes;
 
 use super::file::{BlockFiles, FileUse, Place, PlaceInFile};
 use crate::direct_io::AlignedBuffer;
-use crate::disk::DiskFile;
+use crate::disk::{DiskFile, leave_disk_to_log};
 
 /// Bytes that are written at a time. A commit of the raft log waits for one such write at most.
 const WINDOW_BYTES: usize = 1 << 20;
@@ -104,9 +104,7 @@ impl BlockFileWriter {
                 let started = Instant::now();
                 self.flush()?;
                 if self.is_paced {
-                    // The log gets half of the disk's time, and so cannot write more than checkpoints can.
-                    // Commits that delay a write also lengthen the pause.
-                    std::thread::sleep(started.elapsed());
+                    leave_disk_to_log(started);
                 }
             }
         }

@@ -2,10 +2,11 @@
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::Instant;
 
 use super::WalError;
 use super::segment::{SPARE_SUFFIX, TEMPORARY_SUFFIX};
-use crate::disk::{Disk, DiskFile};
+use crate::disk::{Disk, DiskFile, leave_disk_to_log};
 
 /// Bytes of one write while a segment is filled with zeros.
 const FILL_BYTES: usize = 1 << 20;
@@ -116,10 +117,11 @@ impl SegmentPool {
         path
     }
 
-    /// Creates a spare. It gets its name after it was written completely and synced.
-    fn create(&mut self, bytes: u64) -> Result<PathBuf, WalError> {
+    /// Creates a spare. It gets its name after it was written completely and synced. With `is_paced`, it
+    /// leaves half of the disk's time to the log.
+    fn create(&mut self, bytes: u64, is_paced: bool) -> Result<PathBuf, WalError> {
         let temporary = self.next_path(TEMPORARY_SUFFIX);
-        if let Err(error) = self.fill(&temporary, bytes) {
+        if let Err(error) = self.fill(&temporary, bytes, is_paced) {
             // Ignore errors: the next start removes the file.
             let _ = self.disk.remove(&temporary);
             return Err(error);
@@ -130,19 +132,22 @@ impl SegmentPool {
         Ok(path)
     }
 
-    fn fill(&self, path: &Path, bytes: u64) -> Result<(), WalError> {
+    fn fill(&self, path: &Path, bytes: u64, is_paced: bool) -> Result<(), WalError> {
         let failed = |action| move |e| WalError::io(action, path, e);
         let mut file = self.disk.create(path).map_err(failed("creating"))?;
         file.reserve(bytes).map_err(failed("reserving space for"))?;
         let zeros = vec![0u8; FILL_BYTES.min(bytes as usize)];
         let mut offset = 0;
         while offset < bytes {
-            let length = (bytes - offset).min(zeros.len() as u64);
+            let (length, started) = ((bytes - offset).min(zeros.len() as u64), Instant::now());
             file.write_through(&zeros[..length as usize], offset)
                 .map_err(failed("filling with zeros"))?;
             offset += length;
             if offset % (FILL_BYTES as u64 * FILLS_PER_SYNC) == 0 || offset == bytes {
                 file.sync_data().map_err(failed("syncing"))?;
+            }
+            if is_paced && offset < bytes {
+                leave_disk_to_log(started);
             }
         }
         // Without direct writes, the page cache would keep the zeros in folios of up to a megabyte,
@@ -155,7 +160,7 @@ impl SegmentPool {
 impl SegmentAllocator for SegmentPool {
     fn prepare(&mut self) -> Result<(), WalError> {
         if self.ready.is_empty() {
-            let path = self.create(self.segment_bytes)?;
+            let path = self.create(self.segment_bytes, true)?;
             self.ready.push(path);
         }
         Ok(())
@@ -167,7 +172,7 @@ impl SegmentAllocator for SegmentPool {
         let ready = if has_usual_size { self.ready.pop() } else { None };
         let path = match ready {
             Some(path) => path,
-            None => self.create(bytes)?,
+            None => self.create(bytes, false)?,
         };
         let file = self.disk.open(&path).map_err(|e| WalError::io("opening", &path, e))?;
         Ok(SpareSegment { path, file, bytes })
