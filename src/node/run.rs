@@ -12,7 +12,7 @@ use castd_actors::actor_system::{
 };
 use castd_actors::block_file::{CacheMetrics, ValueCache};
 use castd_actors::compactor::{AutoCompaction, ScrubPace};
-use castd_actors::mvcc::CheckpointPolicy;
+use castd_actors::mvcc::{CheckpointPolicy, PIECE_BYTES};
 use castd_actors::peer_transport::{Dialer, EtcdLimits};
 use castd_actors::quota::Quota;
 use castd_actors::shared::{FatalReport, named_arbiter};
@@ -39,9 +39,6 @@ use crate::server::{Listeners, ServeError, ServerHandle, serve};
 /// much, as writes continue during a checkpoint.
 const CHECKPOINT_POLICY: CheckpointPolicy =
     CheckpointPolicy { log_bytes: 32 << 20, entries: 250_000 };
-
-/// The watch hub encodes at most this many bytes of one revision's events. More are read while they are sent.
-const WATCH_RESPONSE_BYTES_MAX: usize = 256 << 10;
 
 /// Timeout for the last checkpoint on shutdown. Without it the next start replays more of the
 /// log.
@@ -339,7 +336,7 @@ fn actor_system_config(
         hash_compactions: true,
         watch_threads: watch_threads(cores(config)),
         watch_progress: config.watch_progress_notify_interval,
-        watch_response_bytes_max: WATCH_RESPONSE_BYTES_MAX,
+        watch_response_bytes_max: PIECE_BYTES,
         watch_fragment_bytes: usize::try_from(fragment).unwrap_or(usize::MAX),
         peers,
         lease_checkpoints: config.lease_checkpoint,

@@ -27,8 +27,9 @@ use crate::block_file::MayWait;
 use events::Events;
 use pairs::Pairs;
 
-/// A piece ends with the first pair or event that reaches this size.
-pub const PIECE_BYTES: usize = 1 << 20;
+/// A piece ends with the first pair or event that reaches this size. Larger pieces would save little CPU time,
+/// and clients that read slowly would delay other responses for longer.
+pub const PIECE_BYTES: usize = 256 << 10;
 
 /// The content of encoded messages, without the pairs that are in the store.
 #[derive(Debug)]
