@@ -1,5 +1,7 @@
 //! Workloads of one kind of call, such as `put-64` or `get-lin-4:value=1MB:keys=200@leader`.
 
+use std::collections::BTreeSet;
+
 use super::binary::Binary;
 use super::cluster::Cluster;
 use super::metrics::{GENERATOR_CPU, Row};
@@ -60,16 +62,26 @@ impl Calls {
 
     /// Returns `None` for the name of another kind of work.
     pub(super) fn parse(name: &str) -> Result<Option<Self>, LoadError> {
+        let invalid = |reason: &str| LoadError::Usage(format!("{name:?}: {reason}"));
         let (rest, at) = match name.rsplit_once('@') {
             Some((rest, "leader")) => (rest, Some(Role::Leader)),
             Some((rest, "follower")) => (rest, Some(Role::Follower)),
-            _ => (name, None),
+            Some(_) => return Err(invalid("only @leader or @follower may end a workload")),
+            None => (name, None),
         };
         let mut parts = rest.split(':');
-        let Some(mut calls) = Self::parse_operation(parts.next().unwrap_or_default())? else {
-            return Ok(None);
+        let operation = parts.next().unwrap_or_default();
+        let Some(mut calls) = Self::parse_operation(operation)? else {
+            return match operation == name {
+                true => Ok(None),
+                false => Err(invalid("only put, get, txn, mixed and pages take options")),
+            };
         };
+        let mut given = BTreeSet::new();
         for option in parts {
+            if !given.insert(option.split('=').next()) {
+                return Err(invalid("an option is given twice"));
+            }
             calls.set(option)?;
         }
         calls.key_space()?;
@@ -206,6 +218,9 @@ mod tests {
             ("put-1:calls=0", "does nothing"),
             ("put-1:rate=-1", "not a rate"),
             ("put-1:busy=65", "at most 64"),
+            ("put-1:value=1:value=2", "twice"),
+            ("put-1@leader:calls=3", "may end a workload"),
+            ("watch-1:value=1kB", "take options"),
             ("put-1:key=3", "need a key size"),
         ] {
             let error = Calls::parse(name).unwrap_err().to_string();
