@@ -30,7 +30,8 @@ use crate::lease_manager::{
 };
 use crate::log_entry::first_proposal_id;
 use crate::mvcc::{
-    HashKv, Mvcc, MvccEdges, MvccMessage, MvccMetrics, MvccSettings, Store, StoreCounters, View,
+    CheckpointPolicy, HashKv, Mvcc, MvccEdges, MvccMessage, MvccMetrics, MvccSettings, Store,
+    StoreCounters, View,
 };
 use crate::peer_transport::{
     PeerEdges, PeerMessage, PeerMetrics, PeerService, PeerSettings, PeerStatus, ServiceEdges,
@@ -286,13 +287,14 @@ impl Assembler<'_> {
             compactor: self.mailboxes.compactor.clone(),
             checkpointer,
         };
+        let unsaved_bytes_max =
+            self.config.backlog_bytes_max.saturating_mul(4).clamp(32 << 20, 128 << 20);
+        // Writes go on while a checkpoint saves the first half.
+        let policy = self.config.checkpoint_policy;
+        let log_bytes = policy.log_bytes.min(unsaved_bytes_max / 2);
         let settings = MvccSettings {
-            unsaved_bytes_max: self
-                .config
-                .backlog_bytes_max
-                .saturating_mul(4)
-                .clamp(64 << 20, 128 << 20),
-            checkpoint_policy: self.config.checkpoint_policy,
+            unsaved_bytes_max,
+            checkpoint_policy: CheckpointPolicy { log_bytes, ..policy },
             slow_apply: self.config.slow_apply,
             quota: self.config.quota,
             hash_compactions: self.config.hash_compactions,

@@ -31,7 +31,9 @@ const REPEATED_PROBE_BYTES_MAX: usize = 16 << 10;
 pub(super) const UNCOMMITTED_BYTES_MAX: u64 = 512 << 20;
 /// Bytes of entries in memory above which applied ones are dropped early.
 const LOG_BYTES_MAX: u64 = 64 << 20;
-/// The same for entries that followers need after the snapshot that they are receiving, as a multiple of
+/// With little memory, entries that no connected follower needs are dropped from this size on.
+const LOG_BYTES_MIN: u64 = 16 << 20;
+/// The limit for entries that followers need after the snapshot that they are receiving, as a multiple of
 /// [`RaftSettings::backlog_bytes_max`].
 const CATCH_UP_BACKLOGS: u64 = 4;
 
@@ -179,6 +181,7 @@ fn pause_replication(raft: &mut Raft<LogStore>, id: u64) -> Option<(ProgressStat
 
 /// Applied entries that a member without followers holds, to drop many at a time.
 const ENTRIES_WITHOUT_FOLLOWERS: u64 = 256;
+const BYTES_WITHOUT_FOLLOWERS: u64 = 4 << 20;
 
 /// Drops applied entries from memory, many at a time. `sent_snapshots` holds the last index of
 /// the snapshot that was sent to each follower.
@@ -191,16 +194,17 @@ pub(super) fn compact_log(
     let store = node.store();
     let held = applied.saturating_sub(store.first());
     let is_alone = node.raft.prs().iter().all(|(id, _)| *id == node.raft.id);
-    let index = if is_alone && held > ENTRIES_WITHOUT_FOLLOWERS {
+    let has_many = held > ENTRIES_WITHOUT_FOLLOWERS || store.bytes() > BYTES_WITHOUT_FOLLOWERS;
+    let catch_up_bytes_max = CATCH_UP_BACKLOGS.saturating_mul(settings.backlog_bytes_max);
+    let index = if is_alone && has_many {
         applied
     } else if held > settings.snapshot_count + settings.catchup_entries {
         applied.saturating_sub(settings.catchup_entries)
-    } else if store.bytes() > LOG_BYTES_MAX {
+    } else if store.bytes() > catch_up_bytes_max.clamp(LOG_BYTES_MIN, LOG_BYTES_MAX) {
         store.first() + held / 2
     } else {
         return;
     };
-    let catch_up_bytes_max = CATCH_UP_BACKLOGS.saturating_mul(settings.backlog_bytes_max);
     let index = index.min(replicated_index(&node.raft, sent_snapshots, catch_up_bytes_max));
     node.mut_store().compact(index);
 }

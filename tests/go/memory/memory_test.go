@@ -164,9 +164,11 @@ func (s store) stall(t *testing.T) grpc.ClientStream {
 // The long election timeout also lengthens the timeout of requests.
 var flags = []string{"--max-txn-ops=100000", "--election-timeout=10000", "--heartbeat-interval=100"}
 
-func startLimited(t *testing.T) *harness.Server {
+func startLimited(t *testing.T) *harness.Server { return startWithin(t, limitBytes) }
+
+func startWithin(t *testing.T, bytes int64) *harness.Server {
 	cluster := harness.PrepareCluster(t, 1, flags...)
-	cluster.Members[0].LimitMemory(t, limitBytes)
+	cluster.Members[0].LimitMemory(t, bytes)
 	cluster.StartAll(t)
 	return cluster.Members[0]
 }
@@ -277,6 +279,24 @@ func TestPutsLargerThanTheMemoryAreAppliedOrRefused(t *testing.T) {
 	}
 	_, err := client.Put(ctx, "k", value)
 	harness.Fatal(t, err)
+}
+
+func TestLargePutsAtFullSpeedFitIntoLittleMemory(t *testing.T) {
+	const limit = 192 << 20
+	s, value := store{Server: startWithin(t, limit)}, strings.Repeat("v", 1_400_000)
+	ctx, client := harness.Context(t, 5*time.Minute), s.Client(t)
+	puts := func(store) ([]*mvccpb.KeyValue, error) {
+		for n := range 40 {
+			if _, err := client.Put(ctx, key(n), value); err != nil {
+				return nil, err
+			}
+		}
+		return nil, nil
+	}
+	s.together(t, slices.Repeat([]request{puts}, 8)...)
+	if peak := s.PeakMemory(t); peak > limit*7/8 {
+		t.Errorf("the member took %d MiB of %d", peak>>20, limit>>20)
+	}
 }
 
 func TestLockedMemoryIsTheMemoryInUse(t *testing.T) {
