@@ -288,7 +288,7 @@ impl Assembler<'_> {
             checkpointer,
         };
         let unsaved_bytes_max =
-            self.config.backlog_bytes_max.saturating_mul(4).clamp(32 << 20, 128 << 20);
+            self.config.backlog_bytes_max.saturating_mul(4).clamp(16 << 20, 128 << 20);
         // Writes go on while a checkpoint saves the first half.
         let policy = self.config.checkpoint_policy;
         let log_bytes = policy.log_bytes.min(unsaved_bytes_max / 2);

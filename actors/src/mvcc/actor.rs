@@ -131,7 +131,7 @@ impl Mvcc {
             }
             let is_batch = matches!(message, MvccMessage::Apply(_));
             if matches!(message, MvccMessage::CheckpointWritten(_)) {
-                backpressure.checkpoint_written();
+                backpressure.checkpoint_written(started);
             }
             self.handle(message);
             inbox.stats().record_busy_time(started);

@@ -1,10 +1,9 @@
 //! Slows writes down while a checkpoint is behind, so that unsaved values stay within their limit.
 //!
-//! In the last quarter below the limit, a write that takes a share of that quarter is followed by a pause
-//! of the same share of the checkpoint's time so far. So the pauses follow the speed of the disk, and
-//! grow gradually. At the limit, writes wait for the checkpoint.
+//! From half of the limit on, Mvcc applies values only as fast as checkpoints save them, and the slower the
+//! less room is left. So writes slow down gradually on any disk. At the limit, they wait for the checkpoint.
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 /// How long Mvcc applies nothing. The end of the checkpoint ends every hold.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -14,22 +13,37 @@ pub(super) enum Hold {
     UntilCheckpoint,
 }
 
+/// The checkpoint that is being written.
+#[derive(Clone, Copy, Debug)]
+struct Checkpoint {
+    ordered: Instant,
+    bytes: u64,
+}
+
+impl Checkpoint {
+    /// The time for each byte if it ends at `now`.
+    fn seconds_per_byte(self, now: Instant) -> f64 {
+        (now - self.ordered).as_secs_f64() / self.bytes as f64
+    }
+}
+
 #[derive(Debug)]
 pub(super) struct Backpressure {
     unsaved_bytes_max: u64,
     /// The unsaved bytes after the previous message.
     unsaved_bytes: u64,
-    /// When the current checkpoint was ordered.
-    writing_since: Option<Instant>,
+    current: Option<Checkpoint>,
+    /// The speed of the previous checkpoint.
+    seconds_per_byte: f64,
 }
 
 impl Backpressure {
     pub(super) fn new(unsaved_bytes_max: u64) -> Self {
-        Self { unsaved_bytes_max, unsaved_bytes: 0, writing_since: None }
+        Self { unsaved_bytes_max, unsaved_bytes: 0, current: None, seconds_per_byte: 0.0 }
     }
 
-    pub(super) fn checkpoint_written(&mut self) {
-        self.writing_since = None;
+    pub(super) fn checkpoint_written(&mut self, now: Instant) {
+        self.seconds_per_byte = self.current.take().map_or(0.0, |it| it.seconds_per_byte(now));
     }
 
     /// The hold after a message. `is_writing` tells whether a checkpoint is being written.
@@ -38,47 +52,70 @@ impl Backpressure {
         if !is_writing {
             return Hold::None;
         }
-        let writing_time = now - *self.writing_since.get_or_insert(now);
-        if unsaved_bytes > self.unsaved_bytes_max {
+        // The fixed costs of a small checkpoint must not count as a slow disk.
+        let bytes = unsaved_bytes.max(self.unsaved_bytes_max / 4).max(1);
+        let current = self.current.get_or_insert(Checkpoint { ordered: now, bytes });
+        if unsaved_bytes >= self.unsaved_bytes_max {
             return Hold::UntilCheckpoint;
         }
-        let quarter = self.unsaved_bytes_max / 4;
-        match unsaved_bytes.saturating_sub(before.max(self.unsaved_bytes_max - quarter)) {
+        let (half, room) = (self.unsaved_bytes_max / 2, self.unsaved_bytes_max - unsaved_bytes);
+        let saving = current.seconds_per_byte(now).max(self.seconds_per_byte);
+        let seconds_per_byte = saving * half as f64 / room as f64;
+        match unsaved_bytes.saturating_sub(before.max(half)) {
             0 => Hold::None,
-            added => Hold::Until(now + writing_time.mul_f64(added as f64 / quarter as f64)),
+            added => Hold::Until(now + Duration::from_secs_f64(added as f64 * seconds_per_byte)),
         }
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use super::*;
 
-    #[test]
-    fn pause_grows_with_the_time_of_the_checkpoint() {
-        let (mut backpressure, start) = (Backpressure::new(400), Instant::now());
-        let at = |seconds| start + Duration::from_secs(seconds);
-        assert_eq!(backpressure.hold(100, true, at(0)), Hold::None);
-        assert_eq!(backpressure.hold(300, true, at(2)), Hold::None);
-        assert_eq!(backpressure.hold(325, true, at(4)), Hold::Until(at(5)));
-        assert_eq!(backpressure.hold(325, true, at(5)), Hold::None, "nothing was written");
-        assert_eq!(backpressure.hold(350, true, at(8)), Hold::Until(at(10)));
-        assert_eq!(backpressure.hold(401, true, at(10)), Hold::UntilCheckpoint);
+    const MB: u64 = 1_000_000;
+
+    /// The longest wait of a client that writes 500 MB as fast as it may, beside a disk of this speed.
+    fn longest_wait(disk_bytes_per_second: u64) -> Duration {
+        let (mut backpressure, mut now) = (Backpressure::new(128 * MB), Instant::now());
+        let (mut unsaved, mut longest) = (0, Duration::ZERO);
+        let mut checkpoint: Option<(Instant, u64)> = None;
+        for _ in 0..500 {
+            now += Duration::from_millis(5);
+            unsaved += MB;
+            if let Some((_, bytes)) = checkpoint.take_if(|(end, _)| *end <= now) {
+                backpressure.checkpoint_written(now);
+                unsaved -= bytes;
+            }
+            if checkpoint.is_none() && unsaved >= 32 * MB {
+                let time = Duration::from_secs_f64(unsaved as f64 / disk_bytes_per_second as f64);
+                checkpoint = Some((now + time, unsaved));
+            }
+            let resumes = match (backpressure.hold(unsaved, checkpoint.is_some(), now), checkpoint)
+            {
+                (Hold::Until(time), Some((end, _))) => time.min(end),
+                (Hold::UntilCheckpoint, Some((end, _))) => end,
+                _ => now,
+            };
+            assert!(unsaved <= 129 * MB);
+            (longest, now) = (longest.max(resumes - now), resumes);
+        }
+        longest
     }
 
     #[test]
-    fn next_checkpoint_starts_without_pauses() {
-        let (mut backpressure, start) = (Backpressure::new(400), Instant::now());
-        backpressure.hold(100, true, start);
-        backpressure.checkpoint_written();
-        let later = start + Duration::from_secs(60);
-        assert_eq!(backpressure.hold(350, true, later), Hold::Until(later));
+    fn writes_slow_down_gradually_on_a_slow_disk_and_not_on_a_fast_one() {
+        // A whole checkpoint would take as long as writing 32 MB or more.
+        for megabytes in [10, 20, 100] {
+            let waited_megabytes = longest_wait(megabytes * MB).as_secs_f64() * megabytes as f64;
+            assert!(waited_megabytes < 8.0, "{waited_megabytes} at {megabytes} MB a second");
+        }
+        assert_eq!(longest_wait(1000 * MB), Duration::ZERO);
     }
 
     #[test]
-    fn nothing_is_held_without_a_checkpoint() {
-        assert_eq!(Backpressure::new(400).hold(500, false, Instant::now()), Hold::None);
+    fn limit_holds_writes_only_during_a_checkpoint() {
+        let (mut backpressure, now) = (Backpressure::new(400), Instant::now());
+        assert_eq!(backpressure.hold(401, false, now), Hold::None);
+        assert_eq!(backpressure.hold(401, true, now), Hold::UntilCheckpoint);
     }
 }

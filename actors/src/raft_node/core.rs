@@ -12,8 +12,8 @@ use super::disk_watchdog::{DiskWatchdog, StallAction};
 use super::effects::{AcceptedSnapshot, Effects};
 use super::elections::{Elections, best_successor, is_only_voter, step_down, step_down_if_removed};
 use super::flow_control::{
-    APPEND_WINDOW, COMMITTED_BYTES_MAX, FlowControl, INFLIGHT_MAX, MESSAGE_BYTES_MAX,
-    UNCOMMITTED_BYTES_MAX, compact_log, step_append_response,
+    APPEND_WINDOW, COMMITTED_BYTES_MAX, FlowControl, MESSAGE_BYTES_MAX, UNCOMMITTED_BYTES_MAX,
+    compact_log, inflight_max, step_append_response,
 };
 use super::log_store::LogStore;
 use super::logger::logger;
@@ -92,7 +92,7 @@ impl<S> RaftCore<S> {
             heartbeat_tick: 1,
             applied: settings.applied,
             max_size_per_msg: MESSAGE_BYTES_MAX,
-            max_inflight_msgs: INFLIGHT_MAX,
+            max_inflight_msgs: inflight_max(&settings),
             check_quorum: true,
             pre_vote: settings.pre_vote,
             max_committed_size_per_ready: COMMITTED_BYTES_MAX,

@@ -23,16 +23,19 @@ pub(super) const COMMITTED_BYTES_MAX: u64 = 16 << 20;
 pub(super) const MESSAGE_BYTES_MAX: u64 = 1 << 20;
 /// Messages with entries that a follower has not acknowledged. Its first heartbeat response
 /// in a tick lets one more go, since acknowledgements may have been lost.
-pub(super) const INFLIGHT_MAX: usize = 128;
+const INFLIGHT_MAX: u64 = 128;
+const INFLIGHT_MIN: u64 = 16;
 /// A larger probe is repeated without its entries, as it may still be on its way through a narrow link.
 const REPEATED_PROBE_BYTES_MAX: usize = 16 << 10;
 /// Bytes of entries that a leader has proposed and not committed; further proposals wait.
 /// Credits bound the proposals of this member's clients, but not those of other members.
 pub(super) const UNCOMMITTED_BYTES_MAX: u64 = 512 << 20;
-/// Bytes of entries in memory above which applied ones are dropped early.
-const LOG_BYTES_MAX: u64 = 64 << 20;
-/// With little memory, entries that no connected follower needs are dropped from this size on.
+/// Bytes of entries in memory above which applied ones are dropped early: this multiple of
+/// [`RaftSettings::backlog_bytes_max`], less a reserve for other uses of the memory, within these limits.
+const LOG_BACKLOGS: u64 = 16;
+const LOG_RESERVE_BYTES: u64 = 64 << 20;
 const LOG_BYTES_MIN: u64 = 16 << 20;
+const LOG_BYTES_MAX: u64 = 64 << 20;
 /// The limit for entries that followers need after the snapshot that they are receiving, as a multiple of
 /// [`RaftSettings::backlog_bytes_max`].
 const CATCH_UP_BACKLOGS: u64 = 4;
@@ -179,6 +182,18 @@ fn pause_replication(raft: &mut Raft<LogStore>, id: u64) -> Option<(ProgressStat
     Some(before)
 }
 
+/// The number of messages in flight to each follower. They stay in memory while the follower is paused, and a
+/// follower with the same memory drops what exceeds its backlog.
+pub(super) fn inflight_max(settings: &RaftSettings) -> usize {
+    let backlog_messages = settings.backlog_bytes_max / MESSAGE_BYTES_MAX;
+    (2 * backlog_messages).clamp(INFLIGHT_MIN, INFLIGHT_MAX) as usize
+}
+
+fn log_bytes_max(settings: &RaftSettings) -> u64 {
+    let bytes = LOG_BACKLOGS.saturating_mul(settings.backlog_bytes_max);
+    bytes.saturating_sub(LOG_RESERVE_BYTES).clamp(LOG_BYTES_MIN, LOG_BYTES_MAX)
+}
+
 /// Applied entries that a member without followers holds, to drop many at a time.
 const ENTRIES_WITHOUT_FOLLOWERS: u64 = 256;
 const BYTES_WITHOUT_FOLLOWERS: u64 = 4 << 20;
@@ -195,17 +210,16 @@ pub(super) fn compact_log(
     let held = applied.saturating_sub(store.first());
     let is_alone = node.raft.prs().iter().all(|(id, _)| *id == node.raft.id);
     let has_many = held > ENTRIES_WITHOUT_FOLLOWERS || store.bytes() > BYTES_WITHOUT_FOLLOWERS;
-    let catch_up_bytes_max = CATCH_UP_BACKLOGS.saturating_mul(settings.backlog_bytes_max);
     let index = if is_alone && has_many {
         applied
     } else if held > settings.snapshot_count + settings.catchup_entries {
         applied.saturating_sub(settings.catchup_entries)
-    } else if store.bytes() > catch_up_bytes_max.clamp(LOG_BYTES_MIN, LOG_BYTES_MAX) {
+    } else if store.bytes() > log_bytes_max(settings) {
         store.first() + held / 2
     } else {
         return;
     };
-    let index = index.min(replicated_index(&node.raft, sent_snapshots, catch_up_bytes_max));
+    let index = index.min(replicated_index(&node.raft, sent_snapshots, settings));
     node.mut_store().compact(index);
 }
 
@@ -213,7 +227,7 @@ pub(super) fn compact_log(
 fn replicated_index(
     raft: &Raft<LogStore>,
     sent_snapshots: &mut BTreeMap<u64, u64>,
-    catch_up_bytes_max: u64,
+    settings: &RaftSettings,
 ) -> u64 {
     if raft.state != StateRole::Leader {
         sent_snapshots.clear();
@@ -227,8 +241,9 @@ fn replicated_index(
     let replicating = prs
         .iter()
         .filter(|(id, _)| **id != raft.id)
-        .filter(|(_, pr)| pr.state == ProgressState::Replicate && bytes <= LOG_BYTES_MAX)
+        .filter(|(_, pr)| pr.state == ProgressState::Replicate && bytes <= log_bytes_max(settings))
         .map(|(_, pr)| pr.matched);
+    let catch_up_bytes_max = CATCH_UP_BACKLOGS.saturating_mul(settings.backlog_bytes_max);
     let catching_up = sent_snapshots.values().copied().filter(|_| bytes <= catch_up_bytes_max);
     replicating.chain(catching_up).min().unwrap_or(u64::MAX)
 }

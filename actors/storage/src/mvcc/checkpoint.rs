@@ -51,7 +51,7 @@ pub enum Origin {
 }
 
 /// Most bytes of values in memory while a store is loaded from elsewhere.
-const LOADED_BYTES_MAX: u64 = 64 << 20;
+const LOADED_BYTES_MAX: u64 = 32 << 20;
 
 /// Version of the encoding of [`StoreMeta`].
 const META_VERSION: u8 = 3;
