@@ -13,7 +13,7 @@ use super::effects::{AcceptedSnapshot, Effects};
 use super::elections::{Elections, best_successor, is_only_voter, step_down, step_down_if_removed};
 use super::flow_control::{
     APPEND_WINDOW, COMMITTED_BYTES_MAX, FlowControl, MESSAGE_BYTES_MAX, UNCOMMITTED_BYTES_MAX,
-    compact_log, inflight_max, step_append_response,
+    compact_log, forwarded_bytes_max, inflight_max, step_append_response,
 };
 use super::log_store::LogStore;
 use super::logger::logger;
@@ -117,7 +117,7 @@ impl<S> RaftCore<S> {
             quarantine: None,
             sends_snapshots: true,
             is_commit_due: false,
-            proposals: Proposals::new(settings.member_id),
+            proposals: Proposals::new(settings.member_id, forwarded_bytes_max(&settings)),
             reads: ReadRequests::new(settings.member_id, settings.run, settings.read_retry_ticks),
             snapshots: Snapshots::default(),
             membership: Membership::default(),
@@ -317,7 +317,8 @@ impl<S> RaftCore<S> {
         self.elections.failover.campaign_if_due(&mut self.node, can_campaign, self.now);
         self.elections.redirect_transfer(&mut self.node, &self.connected_since);
         loop {
-            self.proposals.propose(&mut self.node, &self.connected_since);
+            let room_bytes = self.flow_control.room_to_propose(&self.node.raft, self.applied);
+            self.proposals.propose(&mut self.node, &self.connected_since, room_bytes);
             self.reads.send_request(&mut self.node, self.snapshots.is_busy(), self.now);
             if !self.take_readies(effects) {
                 break;

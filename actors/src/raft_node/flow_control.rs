@@ -40,6 +40,13 @@ const LOG_BYTES_MAX: u64 = 64 << 20;
 /// [`RaftSettings::backlog_bytes_max`].
 const CATCH_UP_BACKLOGS: u64 = 4;
 
+/// A leader appends proposals while fewer bytes than this multiple of [`RaftSettings::backlog_bytes_max`] wait
+/// for its own disk and store. Its followers can commit without it, so nothing else would slow their clients.
+const LEADER_BACKLOGS: u64 = 4;
+const LEADER_BACKLOG_BYTES_MIN: u64 = 16 << 20;
+/// Bytes of other members' proposals that may be queued, at most.
+const FORWARDED_BYTES_MAX: u64 = 64 << 20;
+
 /// Flow control between this member and its peers.
 #[derive(Debug)]
 pub(super) struct FlowControl {
@@ -87,6 +94,16 @@ impl FlowControl {
             (count, bytes) = (count + 1, bytes + entry.data.len() as u64);
         }
         Some((count, bytes))
+    }
+
+    /// The bytes of entries that may be proposed now.
+    pub(super) fn room_to_propose(&self, raft: &Raft<LogStore>, applied: u64) -> usize {
+        if raft.state != StateRole::Leader {
+            return usize::MAX;
+        }
+        let bytes_max = leader_backlog_bytes_max(self.backlog_bytes_max);
+        usize::try_from(bytes_max.saturating_sub(backlog_bytes(raft, applied)))
+            .unwrap_or(usize::MAX)
     }
 
     /// Whether there is room for the entries of an append message. If it is dropped, the
@@ -187,6 +204,15 @@ fn pause_replication(raft: &mut Raft<LogStore>, id: u64) -> Option<(ProgressStat
 pub(super) fn inflight_max(settings: &RaftSettings) -> usize {
     let backlog_messages = settings.backlog_bytes_max / MESSAGE_BYTES_MAX;
     (2 * backlog_messages).clamp(INFLIGHT_MIN, INFLIGHT_MAX) as usize
+}
+
+/// The bytes of other members' proposals that may wait at the leader. Further ones are dropped.
+pub(super) fn forwarded_bytes_max(settings: &RaftSettings) -> usize {
+    leader_backlog_bytes_max(settings.backlog_bytes_max).min(FORWARDED_BYTES_MAX) as usize
+}
+
+fn leader_backlog_bytes_max(backlog_bytes_max: u64) -> u64 {
+    LEADER_BACKLOGS.saturating_mul(backlog_bytes_max).max(LEADER_BACKLOG_BYTES_MIN)
 }
 
 fn log_bytes_max(settings: &RaftSettings) -> u64 {

@@ -13,8 +13,6 @@ use crate::log_entry::proposal_id;
 use crate::mvcc::Reply;
 use crate::shared::{Error, InjectedFault, is_injected};
 
-/// Bytes of other members' proposals that may be queued.
-const FORWARDED_BYTES_MAX: usize = 64 << 20;
 /// Approximate bytes of an entry beside its data.
 const ENTRY_BYTES: usize = 48;
 
@@ -74,6 +72,7 @@ pub(super) struct Proposals {
     queued_changes: VecDeque<Queued>,
     /// Bytes of queued entries that other members forwarded.
     forwarded_bytes: usize,
+    forwarded_bytes_max: usize,
     /// Ids of this member's entries that a new leader has overwritten, by index. They may
     /// come back as long as the entries that replaced them are not committed.
     overwritten: BTreeMap<u64, Vec<u64>>,
@@ -84,13 +83,14 @@ pub(super) struct Proposals {
 }
 
 impl Proposals {
-    pub(super) fn new(member_id: u64) -> Self {
+    pub(super) fn new(member_id: u64, forwarded_bytes_max: usize) -> Self {
         Self {
             member_id,
             pending: HashMap::default(),
             queue: VecDeque::new(),
             queued_changes: VecDeque::new(),
             forwarded_bytes: 0,
+            forwarded_bytes_max,
             overwritten: BTreeMap::new(),
             checked_election: 0,
             gone_term: None,
@@ -116,7 +116,7 @@ impl Proposals {
     pub(super) fn add_forwarded(&mut self, entries: Vec<Entry>, now: u64) {
         for entry in entries {
             let bytes = entry_bytes(&entry);
-            if self.forwarded_bytes + bytes > FORWARDED_BYTES_MAX {
+            if self.forwarded_bytes + bytes > self.forwarded_bytes_max {
                 tracing::warn!("dropped a forwarded proposal: too many wait for a leader");
                 return;
             }
@@ -132,19 +132,23 @@ impl Proposals {
         }
     }
 
-    /// Proposes the queued entries as far as there is a leader that accepts them.
+    /// Proposes the queued entries as far as there is a leader that accepts them, and until they have
+    /// taken `room_bytes`.
     pub(super) fn propose(
         &mut self,
         node: &mut RawNode<LogStore>,
         connected_since: &BTreeMap<u64, u64>,
+        mut room_bytes: usize,
     ) {
         while !self.queue.is_empty()
+            && room_bytes > 0
             && let Some(bytes_max) = proposable_bytes(&node.raft, connected_since)
         {
             let entries = self.dequeue(bytes_max, &node.raft);
             if entries.is_empty() {
                 return;
             }
+            room_bytes = room_bytes.saturating_sub(entries.iter().map(entry_bytes).sum());
             step_proposal(node, entries);
         }
         while !self.queued_changes.is_empty()

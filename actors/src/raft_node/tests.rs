@@ -95,6 +95,23 @@ fn read(core: &mut RaftCore<()>) -> oneshot::Receiver<Result<(), Error>> {
 }
 
 #[test]
+fn leader_appends_no_more_than_its_backlog_until_its_disk_answers() {
+    let mut core = member(vec![ME]);
+    let effects = process(&mut core);
+    run_until_idle(&mut core, effects);
+    let put = PutRequest { value: vec![0; 1 << 20].into(), ..PutRequest::default() };
+    for id in 1..=40 {
+        let header = RequestHeader { id, proposer: ME, ..RequestHeader::default() };
+        let (data, reply) =
+            (encode_request(&header, Op::Put(put.clone())), Reply::new(None, None).0);
+        core.request(vec![RaftMessage::Propose(Propose { id, data, only_in_term: None, reply })]);
+    }
+    let effects = process(&mut core);
+    assert_eq!(effects.appends.iter().map(|append| append.entries.len()).sum::<usize>(), 16);
+    assert_eq!(run_until_idle(&mut core, effects).len(), 40);
+}
+
+#[test]
 fn only_voter_leads_and_commits_in_order_once_its_disk_answers() {
     let mut core = member(vec![ME]);
     let effects = process(&mut core);
