@@ -1,7 +1,7 @@
 //! Writes that bypass the page cache.
 //!
 //! The log and new block files must reach the disk at once. Through the page cache, the kernel would
-//! allocate, fill and free a page for each 4 KiB, which costs more than all other work on a large value.
+//! allocate, fill and free a page for each 4 KiB, and copy the data into that page.
 
 use std::fs::File;
 use std::io;
@@ -17,7 +17,7 @@ const ALIGN_BYTES: usize = 4096;
 /// Most bytes of one system call.
 const WRITE_BYTES_MAX: usize = 1 << 20;
 
-/// After a large write that took longer, a file is written through the page cache. On a slow disk the CPU
+/// After a large write has taken this long, the rest of the file goes through the page cache. On a slow disk the CPU
 /// time does not matter, but the number of requests does: a direct write needs one for every 128 pages or so,
 /// as its pages are scattered in memory.
 const SLOW_WRITE: Duration = Duration::from_millis(20);

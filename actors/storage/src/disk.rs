@@ -58,7 +58,7 @@ pub trait DiskFile: Send + Sync {
     /// Advises the system to drop the file's synced pages from the page cache.
     fn forget_cache(&self);
     /// As [`Self::write_at`], and waits until the disk has the bytes. This does not make them durable.
-    /// Whole pages bypass the page cache.
+    /// Whole pages bypass the page cache, unless the file system refuses that or the disk is slow.
     fn write_through(&mut self, bytes: &[u8], offset: u64) -> io::Result<()> {
         self.write_at(bytes, offset)
     }
@@ -66,10 +66,10 @@ pub trait DiskFile: Send + Sync {
     fn sync_data(&mut self) -> io::Result<()>;
 }
 
-/// The longest pause after a write in the background. A longer write tells of a stall, not of the disk's speed.
+/// The longest pause after a write in the background. A longer write means that the disk has stalled.
 const PAUSE_MAX: Duration = Duration::from_millis(100);
 
-/// Pauses for as long as the write that began at `started` took. The log so gets half of the disk's time,
+/// Pauses for as long as the write that began at `started` took. The log then gets half of the disk's time,
 /// and cannot write more than the background does. Commits that delay a write also lengthen its pause.
 pub(crate) fn leave_disk_to_log(started: Instant) {
     std::thread::sleep(pause_after(started.elapsed()));

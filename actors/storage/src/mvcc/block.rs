@@ -340,8 +340,8 @@ impl BlockBuilder {
         }
     }
 
-    /// Builds a block of the first of `records`, and removes them from the slice. The block is full
-    /// unless it has all records. Each value is copied once.
+    /// Moves records from the front of `records` into a new block, until the block is full or no
+    /// record is left. Each value is copied once.
     pub(super) fn take_block(records: &mut &[Record]) -> Option<Block> {
         let (mut count, mut bytes, mut values_bytes) = (0, 0, 0);
         while bytes < BLOCK_BYTES
