@@ -159,7 +159,8 @@ func runWithFailedLeader(t *testing.T) bool {
 func TestTimeoutAfterLostConnection(t *testing.T) {
 	t.Parallel()
 	const election = 3 * time.Second
-	c, proxies, ctx := startBehindProxies(t, fmt.Sprintf("--election-timeout=%d", election.Milliseconds()))
+	// With pre-vote, followers that are all turned away by the leader may elect another one at once.
+	c, proxies, ctx := startBehindProxies(t, "--pre-vote=false", fmt.Sprintf("--election-timeout=%d", election.Milliseconds()))
 	leader, follower := c.Leader(t), c.Followers(t)[0]
 	stub := connectedKV(ctx, t, follower)
 
