@@ -51,7 +51,7 @@ func TestPageOfComparisonHasBothServers(t *testing.T) {
 	contains(t, open(t, page), "</i>castd</li>", "</i>etcd 3.")
 	text, err := os.ReadFile(results)
 	harness.Fatal(t, err)
-	contains(t, string(text), `"facts":`, `"summary":`, `"server_cpu_us":`, `"server CPU":`)
+	keepsFields(t, "compare", text)
 
 	refused := start(t, nil, command, page, "--castd", os.Getenv("CASTD_BIN"), "--castd-arg", "--no-such-flag")
 	contains(t, refused.exit(2), "exited at start")
@@ -62,7 +62,8 @@ func TestPageOfChaosHasFaultsOnTimeAxis(t *testing.T) {
 	page, dir := filepath.Join(t.TempDir(), "report.html"), t.TempDir()
 	command := "chaos --network plain --members 1 --faults pause-short --seed 1 --duration 8s --rate 50 " +
 		"--clients 2 --election-timeout 500 --heartbeat-interval 50 --keep --json --html"
-	output := start(t, nil, command, page, "--dir", dir, "--server", os.Getenv("CASTD_BIN")).exit(0)
-	contains(t, output, `"kept":"`+dir, `"judgement":`, `"longest_gap_ms":`)
+	run := start(t, nil, command, page, "--dir", dir, "--server", os.Getenv("CASTD_BIN"))
+	contains(t, run.exit(0), `"kept":"`+dir, "all guarantees held")
+	keepsFields(t, "chaos", run.stdout.Bytes())
 	contains(t, open(t, page), "pause-short\n</text>")
 }
