@@ -1,19 +1,14 @@
 //! The castd server: reads the configuration and runs a member.
 
 use std::process::ExitCode;
-use std::time::Duration;
 
 use castd::config::{self, Config, Exit, Outcome};
 use castd::logging::{self, FATAL};
-use castd::node::{self, StopReason};
+use castd::node::{self, PurgeSchedule, StopReason};
 use rustix::fs::Mode;
 
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
-
-/// Interval of returning freed memory to the system. mimalloc does this by itself one second after
-/// memory was freed, but only in a thread that allocates, which is blocked meanwhile.
-const PURGE_INTERVAL: Duration = Duration::from_millis(500);
 
 const DEFAULT_URL: &str = "http://127.0.0.1:2379";
 
@@ -109,11 +104,13 @@ fn serve(config: Config) -> ExitCode {
     }
 }
 
-/// Returns freed memory to the system. It takes 0.2 seconds per gigabyte, so it runs on the main
-/// thread, which serves no clients.
+/// Returns freed memory to the system. mimalloc does this by itself one second after memory was freed, but
+/// only in a thread that allocates, which is blocked meanwhile. It takes 0.2 seconds per gigabyte, so it
+/// runs on the main thread, which serves no clients.
 async fn purge_memory() {
+    let schedule = PurgeSchedule::of_process();
     loop {
-        tokio::time::sleep(PURGE_INTERVAL).await;
+        tokio::time::sleep(schedule.next_pause()).await;
         mi_collect(true);
     }
 }

@@ -1,7 +1,9 @@
 //! The memory of the process, and the limits that follow from it.
 
 use std::path::Path;
+use std::time::Duration;
 
+use crate::metrics::Memory;
 use crate::server::ServerOptions;
 
 /// The default budget is this share of the memory limit, as a divisor, within these limits. More brings
@@ -54,6 +56,40 @@ pub(super) fn max_response_bytes() -> u64 {
     limit_bytes().map_or(RESPONSES_MAX, |bytes| (bytes / RESPONSE_SHARE).min(RESPONSES_MAX))
 }
 
+/// When freed memory is returned to the system. Until then it counts against the limit, and the limits of
+/// the queues know nothing of it. So the less memory is left, the more often it is returned.
+#[derive(Debug)]
+pub struct PurgeSchedule {
+    limit_bytes: Option<u64>,
+}
+
+impl PurgeSchedule {
+    const PAUSE_MIN: Duration = Duration::from_millis(5);
+    const PAUSE_MAX: Duration = Duration::from_millis(500);
+    /// More than a member allocates in a millisecond.
+    const GROWTH_BYTES_PER_MS: u64 = 4 << 20;
+
+    /// The schedule for the memory limit of this process.
+    pub fn of_process() -> Self {
+        Self { limit_bytes: limit_bytes() }
+    }
+
+    /// The time until the next purge.
+    pub fn next_pause(&self) -> Duration {
+        Memory::now().map_or(Self::PAUSE_MAX, |memory| self.pause_at(memory.anonymous))
+    }
+
+    fn pause_at(&self, used_bytes: u64) -> Duration {
+        let left_bytes = self.limit_bytes.unwrap_or(u64::MAX).saturating_sub(used_bytes);
+        // A member that has most of its memory left is not woken for this, however small the limit is.
+        if left_bytes / 3 > used_bytes {
+            return Self::PAUSE_MAX;
+        }
+        let until_full = Duration::from_millis(left_bytes / Self::GROWTH_BYTES_PER_MS);
+        until_full.clamp(Self::PAUSE_MIN, Self::PAUSE_MAX)
+    }
+}
+
 /// The memory that the process may use.
 pub(super) fn limit_bytes() -> Option<u64> {
     let limits = [machine_bytes(), cgroup_bytes(Path::new("/sys/fs/cgroup"))];
@@ -93,5 +129,15 @@ mod tests {
     fn default_budget_is_within_its_limits() {
         assert!((BUDGET_MIN..=BUDGET_MAX).contains(&default_budget_bytes()));
         assert!(machine_bytes().is_some());
+    }
+
+    #[test]
+    fn purges_come_sooner_as_memory_runs_out() {
+        let pause_ms = |limit_mib: Option<u64>, used_mib: u64| {
+            let schedule = PurgeSchedule { limit_bytes: limit_mib.map(|mib| mib << 20) };
+            schedule.pause_at(used_mib << 20).as_millis()
+        };
+        assert_eq!([20, 64, 152, 300].map(|used| pause_ms(Some(192), used)), [500, 32, 10, 5]);
+        assert_eq!([pause_ms(Some(8192), 4096), pause_ms(None, 4096)], [500, 500]);
     }
 }

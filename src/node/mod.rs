@@ -35,6 +35,7 @@ pub use exchange::FileError;
 pub use in_place_export::ExportError;
 pub(crate) use in_place_export::InPlaceExport;
 pub(crate) use migration::has_etcd_data;
+pub use memory::PurgeSchedule;
 pub use migration::{MigrationError, migrate};
 pub use peers::PeerError;
 pub use probe::{probe, probe_container};

@@ -39,7 +39,7 @@ use crate::peer_transport::{
 use crate::proposer::Proposer;
 use crate::raft_node::{
     LogStore, RaftCompletion, RaftCore, RaftEdges, RaftInbound, RaftMessage, RaftMetrics, RaftNode,
-    RaftSettings, RaftStatus,
+    RaftSettings, RaftStatus, queue_bytes_max,
 };
 use crate::shared::{
     Clock, Credits, FatalReport, Inbox, Mailbox, MailboxRegistry, Published, ThreadInbox,
@@ -287,8 +287,7 @@ impl Assembler<'_> {
             compactor: self.mailboxes.compactor.clone(),
             checkpointer,
         };
-        let unsaved_bytes_max =
-            self.config.backlog_bytes_max.saturating_mul(4).clamp(16 << 20, 128 << 20);
+        let unsaved_bytes_max = queue_bytes_max(self.config.backlog_bytes_max).min(128 << 20);
         // Writes go on while a checkpoint saves the first half.
         let policy = self.config.checkpoint_policy;
         let log_bytes = policy.log_bytes.min(unsaved_bytes_max / 2);

@@ -40,10 +40,11 @@ const LOG_BYTES_MAX: u64 = 64 << 20;
 /// [`RaftSettings::backlog_bytes_max`].
 const CATCH_UP_BACKLOGS: u64 = 4;
 
-/// A leader appends proposals while fewer bytes than this multiple of [`RaftSettings::backlog_bytes_max`] wait
-/// for its own disk and store. Its followers can commit without it, so nothing else would slow their clients.
-const LEADER_BACKLOGS: u64 = 4;
-const LEADER_BACKLOG_BYTES_MIN: u64 = 16 << 20;
+/// The limit of a large queue is this multiple of [`RaftSettings::backlog_bytes_max`], less a reserve. With
+/// little memory the reserve matters: a leader can have all of these queues full at the same time.
+const QUEUE_BACKLOGS: u64 = 4;
+const QUEUE_RESERVE_BYTES: u64 = 8 << 20;
+const QUEUE_BYTES_MIN: u64 = 16 << 20;
 /// Bytes of other members' proposals that may be queued, at most.
 const FORWARDED_BYTES_MAX: u64 = 64 << 20;
 
@@ -96,12 +97,13 @@ impl FlowControl {
         Some((count, bytes))
     }
 
-    /// The bytes of entries that may be proposed now.
+    /// The bytes of entries that may be proposed now. A leader's followers can commit without it, so nothing
+    /// else would slow their clients while its own disk and store are behind.
     pub(super) fn room_to_propose(&self, raft: &Raft<LogStore>, applied: u64) -> usize {
         if raft.state != StateRole::Leader {
             return usize::MAX;
         }
-        let bytes_max = leader_backlog_bytes_max(self.backlog_bytes_max);
+        let bytes_max = queue_bytes_max(self.backlog_bytes_max);
         usize::try_from(bytes_max.saturating_sub(backlog_bytes(raft, applied)))
             .unwrap_or(usize::MAX)
     }
@@ -206,13 +208,17 @@ pub(super) fn inflight_max(settings: &RaftSettings) -> usize {
     (2 * backlog_messages).clamp(INFLIGHT_MIN, INFLIGHT_MAX) as usize
 }
 
-/// The bytes of other members' proposals that may wait at the leader. Further ones are dropped.
+/// The bytes of other members' proposals that may wait at the leader. Further ones are dropped, and their
+/// clients time out, so this queue leaves no reserve.
 pub(super) fn forwarded_bytes_max(settings: &RaftSettings) -> usize {
-    leader_backlog_bytes_max(settings.backlog_bytes_max).min(FORWARDED_BYTES_MAX) as usize
+    let bytes = QUEUE_BACKLOGS.saturating_mul(settings.backlog_bytes_max);
+    bytes.clamp(QUEUE_BYTES_MIN, FORWARDED_BYTES_MAX) as usize
 }
 
-fn leader_backlog_bytes_max(backlog_bytes_max: u64) -> u64 {
-    LEADER_BACKLOGS.saturating_mul(backlog_bytes_max).max(LEADER_BACKLOG_BYTES_MIN)
+/// The limit of the leader's backlog, and that of unsaved values.
+pub(crate) fn queue_bytes_max(backlog_bytes_max: u64) -> u64 {
+    let bytes = QUEUE_BACKLOGS.saturating_mul(backlog_bytes_max);
+    bytes.saturating_sub(QUEUE_RESERVE_BYTES).max(QUEUE_BYTES_MIN)
 }
 
 fn log_bytes_max(settings: &RaftSettings) -> u64 {

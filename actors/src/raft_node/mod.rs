@@ -39,6 +39,7 @@ mod validation;
 pub use actor::{RaftEdges, RaftNode};
 pub use core::RaftCore;
 pub use effects::{AcceptedSnapshot, Effects};
+pub(crate) use flow_control::queue_bytes_max;
 pub use flow_control::{APPEND_WINDOW, COMMIT_WINDOW};
 pub use log_store::LogStore;
 pub use messages::{
