@@ -2,7 +2,7 @@
 FROM rust:1.95-slim-bookworm AS build
 WORKDIR /src
 COPY . .
-RUN cargo build --profile dist --locked --bin castd --bin castctl --bin castutl
+RUN cargo build --profile dist --locked --workspace --bin castd --bin castctl --bin castutl --bin loadtest
 
 FROM debian:bookworm-slim
 # The image runs as root, as etcd's does: kubeadm's data directory belongs to root. `--user castd`
@@ -10,7 +10,7 @@ FROM debian:bookworm-slim
 RUN useradd --system --uid 10001 --home-dir /var/lib/etcd --shell /usr/sbin/nologin castd \
  && install -d -o castd -g castd -m 1777 /var/lib/etcd
 COPY --from=build /etc/ssl/certs/ca-certificates.crt /etc/ssl/certs/
-COPY --from=build /src/target/dist/castd /src/target/dist/castctl /src/target/dist/castutl /usr/local/bin/
+COPY --from=build /src/target/dist/castd /src/target/dist/castctl /src/target/dist/castutl /src/target/dist/loadtest /usr/local/bin/
 COPY packaging/entrypoint /usr/local/bin/
 # The commands that Kubernetes' manifests run.
 RUN for tool in etcd:castd etcdctl:castctl etcdutl:castutl; do ln -s ${tool#*:} /usr/local/bin/${tool%:*}; done

@@ -4,7 +4,7 @@ use std::fmt::Display;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use crate::grpc::CallError;
+use crate::client::CallError;
 
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum LoadError {

@@ -33,11 +33,12 @@ pub(crate) fn megabytes(bytes: f64) -> String {
     format!("{} MB", number(bytes / 1e6))
 }
 
-/// Escapes control characters, which a terminal would obey.
+/// Escapes control characters, which a terminal would obey, and those that break lines or reverse text.
 pub(crate) fn printable(text: &str) -> String {
     let mut escaped = String::with_capacity(text.len());
     for character in text.chars() {
-        match character.is_control() {
+        let is_layout = matches!(character, '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
+        match character.is_control() || is_layout {
             true => escaped.extend(character.escape_default()),
             false => escaped.push(character),
         }
@@ -52,15 +53,22 @@ pub(crate) struct Table {
     pub(crate) rows: Vec<Vec<String>>,
     /// Number of columns with text at the left. The other columns are aligned as numbers.
     pub(crate) text_columns: usize,
+    /// Indexes of the rows that a page marks.
+    pub(crate) failed_rows: Vec<usize>,
 }
 
 impl Table {
     pub(crate) fn new(text_columns: usize, headings: &[&str]) -> Self {
-        Self { rows: vec![headings.iter().map(ToString::to_string).collect()], text_columns }
+        let rows = vec![headings.iter().map(ToString::to_string).collect()];
+        Self { rows, text_columns, failed_rows: Vec::new() }
     }
 
     pub(crate) fn push(&mut self, cells: impl IntoIterator<Item = String>) {
         self.rows.push(cells.into_iter().map(|cell| printable(&cell)).collect());
+    }
+
+    pub(crate) fn mark_last(&mut self, has_failed: bool) {
+        self.failed_rows.extend(has_failed.then(|| self.rows.len() - 1));
     }
 
     pub(crate) fn is_empty(&self) -> bool {

@@ -1,47 +1,30 @@
 //! Puts load on any server that speaks etcd's v3 API, compares servers, and tests whole
 //! clusters under faults.
 //!
-//! | module | content |
+//! Each layer uses only those below it:
+//!
+//! | layer | content |
 //! |---|---|
 //! | [`cli`] | the command line |
-//! | [`profile`], [`run`], [`results`] | `run`: its TOML files, its execution, its reports |
-//! | [`disk`] | `disk`: the fdatasync check |
-//! | [`compare`] | `compare`: benchmarks of castd beside etcd |
-//! | [`chaos`] | `chaos`: a real cluster under faults, checked for its guarantees |
-//! | [`sim`] | `sim`: simulated clusters, one for each seed |
-//! | [`work`] | the workloads: what each call does |
-//! | [`driver`] | runs a workload: threads, pacing, the measured window |
-//! | [`grpc`] | a minimal gRPC client |
-//! | [`program`], [`server`], [`server_security`] | castd and etcd: their binaries, processes, certificates and users |
-//! | [`keys`], [`latency`], [`process`], [`report`] | keys and values; histograms; CPU and memory; results of one workload |
-//! | [`mod@format`], [`html`], [`progress`] | output for people |
+//! | [`commands`] | `run`, `compare`, `chaos`, `sim`, `diff`, `merge`, `disk`: each plans and judges |
+//! | [`report`] | one model; text, JSON and HTML from it |
+//! | [`cluster`] | starts, stops and disturbs members |
+//! | [`load`] | profiles, workloads, pacing, recording |
+//! | [`client`] | connections, logins, failover, watchers that resume |
+//!
+//! All of them share [`error`], [`mod@format`], [`parse`], [`runtime`] and [`interrupt`].
 
-mod chaos;
 mod cli;
-mod compare;
-mod disk;
-mod driver;
+mod client;
+mod cluster;
+mod commands;
 mod error;
 mod format;
-mod free_port;
-mod grpc;
-mod html;
 mod interrupt;
-mod keys;
-mod latency;
+mod load;
 mod parse;
-mod process;
-mod profile;
-mod program;
-mod progress;
 mod report;
-mod results;
-mod run;
 mod runtime;
-mod server;
-mod server_security;
-mod sim;
-mod work;
 
 use std::io::Write;
 use std::process::ExitCode;
@@ -57,7 +40,7 @@ const NOT_RUN: u8 = 2;
 const NO_PERMISSION: u8 = 3;
 
 fn main() -> ExitCode {
-    process::raise_file_limit();
+    load::usage::raise_file_limit();
     match cli::run(cli::Cli::parse().command) {
         Ok(true) => ExitCode::SUCCESS,
         Ok(false) => ExitCode::from(FAILED),
@@ -69,6 +52,31 @@ fn main() -> ExitCode {
             match error {
                 error::LoadError::Permission { .. } => ExitCode::from(NO_PERMISSION),
                 _ => ExitCode::from(NOT_RUN),
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::path::{Path, PathBuf};
+
+    const LAYERS: [&str; 6] = ["cli", "commands", "report", "cluster", "load", "client"];
+
+    fn files(dir: &Path) -> Vec<PathBuf> {
+        let paths = std::fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path());
+        paths.flat_map(|path| if path.is_dir() { files(&path) } else { vec![path] }).collect()
+    }
+
+    #[test]
+    fn layer_uses_no_layer_above_it() {
+        for (depth, layer) in LAYERS.iter().enumerate() {
+            for file in files(&Path::new(env!("CARGO_MANIFEST_DIR")).join("src").join(layer)) {
+                let text = std::fs::read_to_string(&file).unwrap();
+                let text = text.split("#[cfg(test)]").next().unwrap();
+                let used =
+                    LAYERS[..depth].iter().find(|it| text.contains(&format!("crate::{it}::")));
+                assert_eq!(used, None, "{}", file.display());
             }
         }
     }

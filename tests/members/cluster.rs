@@ -11,7 +11,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 use tonic::transport::{Channel, Endpoint};
 
-#[path = "../../loadtest/src/free_port.rs"]
+#[path = "../../loadtest/src/cluster/free_port.rs"]
 mod free_port;
 
 use free_port::FreePort;

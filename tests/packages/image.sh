@@ -16,7 +16,7 @@ install -d -m 1777 "$dir/tmp"
 buildah commit --quiet --rm "$base" "docker.io/library/$(sed -n 's/^FROM //p' Dockerfile | tail -1)"
 
 # Stands in for the build stage.
-install --strip -D -t "$SCRATCH/build/src/target/dist" "$PROGRAMS"/{castd,castctl,castutl}
+install --strip -D -t "$SCRATCH/build/src/target/dist" "$PROGRAMS"/{castd,castctl,castutl,loadtest}
 cp --parents /etc/ssl/certs/ca-certificates.crt "$SCRATCH/build"
 
 buildah build --isolation chroot --format docker --pull-never --build-context "build=$SCRATCH/build" --tag castd .
@@ -51,6 +51,7 @@ url=http://127.0.0.1:4001
 run etcd -advertise-client-urls=$url -listen-client-urls http://0.0.0.0:4001 --data-dir /etcd &
 eventually health
 (run etcdctl --endpoints $url put greeting hello)
+(run loadtest run config-push --scale 5 --duration 1s --max-p99 1m --endpoints $url)
 stop
 
 # With TLS.

@@ -9,7 +9,7 @@ use std::time::Duration;
 use castd_proto::etcdserverpb::kv_client::KvClient;
 use tonic::transport::{Channel, Endpoint};
 
-#[path = "../../loadtest/src/free_port.rs"]
+#[path = "../../loadtest/src/cluster/free_port.rs"]
 mod free_port;
 
 use free_port::FreePort;

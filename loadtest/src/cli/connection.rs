@@ -7,13 +7,13 @@ use castd_client::Credentials;
 use castd_tls::{Connector, KeyPairFiles, TlsOptions};
 use clap::{Arg, Args};
 
+use crate::client::{Endpoint, Security};
 use crate::error::LoadError;
-use crate::grpc::{Endpoint, Security};
 
 #[derive(Debug, Clone, Args)]
 #[command(next_help_heading = "Connection")]
 pub(super) struct ConnectionArgs {
-    /// Servers; connections are distributed over them in turn.
+    /// Members of one cluster; calls go to them in turn.
     #[arg(long, value_delimiter = ',', default_value = "127.0.0.1:2379")]
     endpoints: Vec<String>,
     /// Trusted CA certificates for https endpoints [default: those of the system].

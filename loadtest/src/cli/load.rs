@@ -5,31 +5,15 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::Args;
-use serde_json::{Value, json};
 
 use super::connection::ConnectionArgs;
-use crate::driver::{COUNTED_DURATION_MAX, Meter, Plan};
 use crate::error::LoadError;
 use crate::interrupt;
+use crate::load::driver::{COUNTED_DURATION_MAX, Plan};
 use crate::parse::{default_threads, duration, rate, size};
-use crate::progress::Progress;
-use crate::report::{self, Report};
+use crate::report::{Output, Progress, SingleReport};
 
 const DEFAULT_DURATION: Duration = Duration::from_secs(10);
-/// See [`report::with_aliases`].
-const ALIASES: &[(&str, &str)] = &[
-    ("/rate", "/calls_per_second"),
-    ("/watch/creation", "/watch/created"),
-    ("/watch/creation/server_cpu_us", "/watch/created/server_cpu_us_per_watcher"),
-    ("/watch/creation/generator_cpu_us", "/watch/created/generator_cpu_us_per_watcher"),
-    ("/watch/past", "/watch/history"),
-    ("/watch/doubled", "/watch/duplicated"),
-    ("/watch/disordered", "/watch/out_of_order"),
-    ("/watch/foreign", "/watch/unexpected"),
-    ("/watch/slow/rss_before_bytes", "/watch/slow/rss/before_bytes"),
-    ("/watch/slow/rss_peak_bytes", "/watch/slow/rss/peak_bytes"),
-    ("/watch/slow/rss_after_bytes", "/watch/slow/rss/after_bytes"),
-];
 
 /// Where the load goes, and how much it is.
 #[derive(Debug, Clone, Args)]
@@ -38,7 +22,7 @@ pub(crate) struct LoadArgs {
     /// Clients. Each makes one call at a time.
     #[arg(long, default_value = "64")]
     clients: usize,
-    /// Connections that the clients share.
+    /// Connections that the clients share, rounded up to the same number for each endpoint.
     #[arg(long, default_value = "8")]
     connections: usize,
     /// Threads of the generator [default: 1, or 2 on more than 2 cores].
@@ -63,6 +47,9 @@ pub(crate) struct LoadArgs {
     /// How long calls in flight at the end are waited for.
     #[arg(long, value_parser = duration, default_value = "10s")]
     drain: Duration,
+    /// While a member is down, move its calls and watchers to the others. No write is repeated.
+    #[arg(long)]
+    failover: bool,
     /// More failures than this make the exit status 1.
     #[arg(long, default_value = "0")]
     max_errors: u64,
@@ -84,28 +71,30 @@ impl LoadArgs {
     pub(super) fn run(
         &self,
         name: &str,
-        work: impl FnOnce(&Plan) -> Result<Report, LoadError>,
+        work: impl FnOnce(&Plan) -> Result<SingleReport, LoadError>,
     ) -> Result<bool, LoadError> {
-        let meter = Meter::default();
-        let plan = self.plan(&meter)?;
+        let plan = self.plan()?;
         interrupt::catch()?;
-        let is_shown = !self.no_progress && std::io::stderr().is_terminal();
-        let progress = is_shown.then(|| Progress::show(vec![(name.to_owned(), meter.clone())]));
-        let report = work(&plan)?;
-        drop(progress);
-        let json = to_json(name, &report, &meter);
-        match self.json {
-            true => println!("{json}"),
-            false => print!("{}", report::table(&report)),
-        }
-        if report.unsent > 0 && self.total.is_none() {
-            eprintln!("loadtest: {} calls of --rate could not be sent", report.unsent);
-        }
-        report::write_json(self.json_file.as_deref(), &json)?;
-        Ok(report.failures() <= self.max_errors && !interrupt::is_requested())
+        let output = Output {
+            json_file: self.json_file.clone(),
+            prints_json: self.json,
+            ..Output::default()
+        };
+        output.publish(|| {
+            let is_shown = !self.no_progress && std::io::stderr().is_terminal();
+            let progress =
+                is_shown.then(|| Progress::show(vec![(name.to_owned(), plan.meter.clone())]));
+            let result = work(&plan)?;
+            drop(progress);
+            if result.unsent > 0 && self.total.is_none() {
+                eprintln!("loadtest: {} calls of --rate could not be sent", result.unsent);
+            }
+            Ok(result
+                .report(name, result.failures() <= self.max_errors && !interrupt::is_requested()))
+        })
     }
 
-    fn plan(&self, meter: &Meter) -> Result<Plan, LoadError> {
+    fn plan(&self) -> Result<Plan, LoadError> {
         let duration_max =
             if self.total.is_some() { COUNTED_DURATION_MAX } else { DEFAULT_DURATION };
         Ok(Plan {
@@ -119,22 +108,8 @@ impl LoadArgs {
             total: self.total,
             drain: self.drain,
             pids: self.pid.clone(),
-            meter: Some(meter.clone()),
+            fails_over: self.failover,
             ..Plan::default()
         })
     }
-}
-
-fn to_json(name: &str, report: &Report, meter: &Meter) -> Value {
-    let reading = meter.finish(report.seconds);
-    let mut json = report::with_aliases(report, ALIASES);
-    json["work"] = json!(name);
-    json["loop"] = json!(if report.target_rate.is_some() { "open" } else { "closed" });
-    json["generator"] = json!({
-        "cpu_seconds": report.generator_cpu_seconds,
-        "cpu_us_per_call": report.generator_cpu_us_per_call,
-    });
-    json["histogram"] = json!(reading.latencies);
-    json["series"] = json!(reading.series);
-    json
 }

@@ -5,6 +5,8 @@
 //! | [`profiles`] | `run`, `clean`, `profile`, `merge` and `diff` |
 //! | [`single`], [`load`] | the commands with one workload, and the flags that they share |
 //! | [`connection`] | endpoints, TLS and the user |
+//!
+//! `compare`, `chaos`, `sim` and `disk` share no options with other commands, and declare their own.
 
 mod connection;
 mod load;
@@ -15,12 +17,12 @@ use std::net::SocketAddr;
 
 use clap::{Parser, Subcommand};
 
-use crate::chaos::{self, ChaosArgs};
-use crate::compare::{self, CompareArgs};
-use crate::disk::{self, DiskArgs};
+use crate::commands::chaos::{self, ChaosArgs};
+use crate::commands::compare::{self, CompareArgs};
+use crate::commands::disk::{self, DiskArgs};
+use crate::commands::sim::{self, SimArgs};
 use crate::error::LoadError;
-use crate::sim::{self, SimArgs};
-use crate::work::empty;
+use crate::load::work::empty;
 use profiles::{CleanArgs, DiffArgs, MergeArgs, RunArgs};
 use single::SingleCommand;
 
@@ -76,12 +78,12 @@ pub(crate) fn run(command: Command) -> Result<bool, LoadError> {
         Command::Clean(args) => args.run(),
         Command::Diff(args) => args.run(),
         Command::Merge(args) => args.run(),
-        Command::Disk(args) => disk::run(&args),
+        Command::Disk(args) => args.output().publish(|| disk::run(&args)),
         Command::Single(command) => command.run(),
         Command::EmptyServer { listen } => empty::serve(listen).map(|()| true),
         Command::BareWrites { address, connections } => compare::write_bare(address, connections),
-        Command::Compare(args) => compare::run(&args),
-        Command::Chaos(args) => chaos::run(&args),
-        Command::Sim(args) => sim::run(&args),
+        Command::Compare(args) => args.output().publish(|| compare::run(&args)),
+        Command::Chaos(args) => args.output().publish(|| chaos::run(&args)),
+        Command::Sim(args) => args.output().publish(|| sim::run(&args)),
     }
 }

@@ -1,6 +1,5 @@
 //! The commands around profiles and their reports.
 
-use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
@@ -8,13 +7,13 @@ use clap::Args;
 use clap::builder::NonEmptyStringValueParser;
 
 use super::connection::{ConnectionArgs, with_variable};
+use crate::commands::diff::{Diff, Run};
+use crate::commands::merge::merge;
+use crate::commands::run::{self, DEFAULT_PREFIX, Settings};
 use crate::error::LoadError;
 use crate::format::Table;
-use crate::profile::{self, Profile, Time};
-use crate::report::{json_line, read_json, write_json};
-use crate::results::diff::{Diff, Run};
-use crate::results::{RunReport, merge};
-use crate::run::{self, DEFAULT_PREFIX, Settings};
+use crate::load::profile::{self, Profile, Time};
+use crate::report::Output;
 use crate::{interrupt, parse};
 
 #[derive(Debug, Clone, Args)]
@@ -43,13 +42,16 @@ pub(crate) struct RunArgs {
     /// Record the history of further clients, and check that it is linearizable.
     #[arg(long)]
     check: bool,
+    /// While a member is down, move its calls and watchers to the others. No write is repeated.
+    #[arg(long)]
+    failover: bool,
     /// What all keys start with. No such key may exist.
     #[arg(long, default_value = DEFAULT_PREFIX, value_parser = NonEmptyStringValueParser::new())]
     prefix: String,
     /// Compact during and after the run. This discards the history of all keys of the cluster.
     #[arg(long)]
     compact: bool,
-    /// The quota to stay below, if the members state a larger one or none.
+    /// The quota to stay below. Required if a member does not state its own.
     #[arg(long, value_name = "SIZE", value_parser = parse::bytes)]
     quota: Option<u64>,
     /// Use fewer keys where the values of a workload would exceed this size.
@@ -85,15 +87,16 @@ impl RunArgs {
             start_at: self.start_at,
             compacts: self.compact,
             checks: self.check,
+            fails_over: self.failover,
             shows_progress: !self.no_progress,
         };
         self.validate(&profile, &settings)?;
         interrupt::catch()?;
         let scale = self.scale.unwrap_or(profile.scale());
-        let run = |scale| run::run(&profile, scale, &settings);
-        self.output.publish(&match self.find_limit {
-            true => run::find_limit(scale, self.time_limit, run)?,
-            false => run(scale)?,
+        let run = |profile: &Profile, scale| run::run(profile, scale, &settings);
+        self.output.output().publish(|| match self.find_limit {
+            true => Ok(run::find_limit(&profile, scale, self.time_limit, run)?.report()),
+            false => Ok(run(&profile, scale)?.report()),
         })
     }
 
@@ -106,10 +109,15 @@ impl RunArgs {
             "--start-at is in the past"
         } else if ![0, settings.endpoints.len()].contains(&self.metrics_urls.len()) {
             "--metrics-urls needs one URL for each endpoint"
-        } else if self.output.paths().any(|path| is_same_file(path, Path::new(&self.profile))) {
+        } else if self
+            .output
+            .output()
+            .paths()
+            .any(|path| is_same_file(path, Path::new(&self.profile)))
+        {
             "the report would overwrite the profile"
         } else {
-            return self.output.check_paths();
+            return Ok(());
         };
         Err(LoadError::Usage(problem.into()))
     }
@@ -134,31 +142,9 @@ fn is_same_file(one: &Path, other: &Path) -> bool {
 }
 
 impl OutputArgs {
-    fn paths(&self) -> impl Iterator<Item = &PathBuf> {
-        self.html.iter().chain(&self.json_file)
-    }
-
-    /// Fails before a long run if its report could not be written. Changes no file.
-    fn check_paths(&self) -> Result<(), LoadError> {
-        for path in self.paths() {
-            let file = match Path::new(".").join(path).parent() {
-                Some(dir) if !path.exists() => tempfile::tempfile_in(dir),
-                _ => std::fs::File::options().append(true).open(path),
-            };
-            file.map_err(|error| LoadError::file("cannot write", path, error))?;
-        }
-        Ok(())
-    }
-
-    /// Returns whether the run has passed.
-    fn publish(&self, report: &RunReport) -> Result<bool, LoadError> {
-        // Files first: Ctrl-C also ends the reader of a pipe.
-        let json = write_json(self.json_file.as_deref(), report);
-        let html = self.html.as_ref().map_or(Ok(()), |path| report.page().write(path));
-        let text = if self.json { json_line(report) + "\n" } else { report.to_string() };
-        let printed = std::io::stdout().write_all(text.as_bytes());
-        printed.map_err(|error| LoadError::file("cannot write", Path::new("the report"), error))?;
-        json.and(html).map(|()| report.verdict.passed)
+    fn output(&self) -> Output {
+        let (html_file, json_file) = (self.html.clone(), self.json_file.clone());
+        Output { html_file, json_file, prints_json: self.json, is_text_on_stderr: false }
     }
 }
 
@@ -194,11 +180,7 @@ pub(crate) struct MergeArgs {
 
 impl MergeArgs {
     pub(super) fn run(&self) -> Result<bool, LoadError> {
-        let mut sum = read_json(&self.reports[0])?;
-        for path in &self.reports[1..] {
-            sum = merge(sum, read_json(path)?, &path.to_string_lossy())?;
-        }
-        self.output.publish(&sum)
+        self.output.output().publish(|| Ok(merge(&self.reports)?.report()))
     }
 }
 
@@ -227,11 +209,8 @@ impl DiffArgs {
             paths.into_iter().map(Run::read).collect()
         };
         let diff = Diff::new(&read(&self.before)?, &read(&self.after)?)?;
-        match self.json {
-            true => println!("{}", json_line(&diff)),
-            false => print!("{diff}"),
-        }
-        Ok(!self.fail_if_worse || diff.worse == 0)
+        let output = Output { prints_json: self.json, ..Output::default() };
+        Ok(output.publish(|| Ok(diff.report()))? || !self.fail_if_worse)
     }
 }
 

@@ -5,15 +5,15 @@ use std::num::NonZeroU32;
 use clap::{Args, Subcommand};
 
 use super::load::LoadArgs;
-use crate::driver::{Workload, measure};
 use crate::error::LoadError;
-use crate::keys::{Distribution, KeySpace};
+use crate::load::driver::{Meter, Workload, measure};
+use crate::load::keys::{Distribution, KeySpace};
+use crate::load::work::empty::EmptyWorkload;
+use crate::load::work::kv::{KvOptions, KvWorkload, Operation, prefill};
+use crate::load::work::watch::{self, Scenario, WatchOptions};
 use crate::parse::{share, size, value_bytes};
-use crate::report::Report;
+use crate::report::SingleReport;
 use crate::runtime::block_on;
-use crate::work::empty::EmptyWorkload;
-use crate::work::kv::{KvOptions, KvWorkload, Operation, prefill};
-use crate::work::watch::{self, Scenario, WatchOptions};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum SingleCommand {
@@ -168,10 +168,13 @@ impl SingleCommand {
                     ));
                 }
                 warn_of_writes(&format!("keys that start with {:?}", options.key_prefix));
-                load.run("watch", |plan| watch::run(&options, value_size, plan, None))
+                load.run("watch", |plan| {
+                    watch::run(&options, value_size, plan, &Meter::default())
+                        .map(SingleReport::of_watched)
+                })
             }
             Self::Empty(load) => {
-                load.run("empty", |plan| Ok(Report::new(&measure(&EmptyWorkload, plan)?)))
+                load.run("empty", |plan| Ok(SingleReport::new(&measure(&EmptyWorkload, plan)?)))
             }
         }
     }
@@ -203,13 +206,13 @@ impl KeyArgs {
                 prefill(&keys, self.value_size, plan)?;
             }
             if operation == Operation::Update {
-                block_on(workload.read_revisions(plan.endpoint_of(0)))?;
+                block_on(workload.read_revisions(&plan.endpoints[0]))?;
             }
             let plan = match operation {
                 Operation::Fill { batch } => &plan.counted(self.keys.div_ceil(batch)),
                 _ => plan,
             };
-            Ok(Report::new(&measure(&workload, plan)?))
+            Ok(SingleReport::new(&measure(&workload, plan)?))
         })?;
         if !has_passed && !writes {
             eprintln!("loadtest: this command needs the keys of `loadtest fill`");

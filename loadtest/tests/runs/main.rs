@@ -7,7 +7,7 @@ mod empty;
 #[cfg(test)]
 mod etcd;
 
-#[path = "../../src/free_port.rs"]
+#[path = "../../src/cluster/free_port.rs"]
 mod free_port;
 #[cfg(test)]
 mod sim;

@@ -23,17 +23,20 @@ func TestMain(m *testing.M) { harness.Main(m) }
 
 type report struct {
 	Verdict struct {
-		Summary   string
-		LimitedBy string `json:"limited_by"`
+		Summary           string
+		Reasons, Findings []string
+		LimitedBy         string `json:"limited_by"`
 	}
 	Scale           int
 	Stopped         string
 	Problems, Notes []string
+	Outages         []struct{ Kind, Member string }
 	Workloads       []struct {
-		Name    string
-		Unsent  int
-		Errors  int `json:"error_count"`
-		Latency struct {
+		Name, Result string
+		Violations   map[string]int
+		Unsent       int
+		Errors       int `json:"error_count"`
+		Latency      struct {
 			Count int
 			P99   float64 `json:"p99_ms"`
 			Max   float64 `json:"max_ms"`

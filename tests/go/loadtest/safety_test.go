@@ -5,11 +5,14 @@ import (
 	"os"
 	"os/signal"
 	"strings"
+	"sync/atomic"
 	"syscall"
 	"testing"
 	"time"
 
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	clientv3 "go.etcd.io/etcd/client/v3"
+	"google.golang.org/protobuf/proto"
 
 	"castd.test/conformance/harness"
 )
@@ -40,7 +43,8 @@ func TestProfilesPassAndLeaveNothing(t *testing.T) {
 		env := append(variables(s), "ETCDCTL_USER=tester", "ETCDCTL_PASSWORD=secret")
 		if harness.CurrentSecurity().Scheme == "https" {
 			defer restrict(t, s)()
-			contains(t, start(t, env, "run kubernetes --prefix /other/").exit(2), "permission denied")
+			contains(t, start(t, env, "run kubernetes --prefix /other/").exit(2), "permission denied", "--prefix")
+			contains(t, start(t, env, "run kubernetes --compact").exit(2), "permission denied", "--compact needs")
 		}
 		for _, name := range []string{
 			"kubernetes --nodes 10", "service-discovery --scale 50", "config-push --scale 50",
@@ -160,4 +164,44 @@ func TestDeadServerEndsRunWithReport(t *testing.T) {
 	harness.Equal(t, "has calls", result.Workloads[0].Latency.Count > 0, true)
 	harness.Equal(t, "has errors", result.Workloads[0].Errors > 0, true)
 	contains(t, strings.Join(result.Problems, ""), "loadtest clean")
+}
+
+func TestRunThatCouldNotCleanUpOrStayBelowQuotaWritesNothing(t *testing.T) {
+	t.Parallel()
+	s, other := harness.StartAlone(t), harness.StartAlone(t)
+	silent := startRelay(t, s, func(method string, response proto.Message) proto.Message {
+		if status := new(pb.StatusResponse); method == pb.Maintenance_Status_FullMethodName && convert(response, status) {
+			status.DbSizeQuota = 0
+			return status
+		}
+		return response
+	})
+	puts := profile(t, `name = "a", kind = "put", rate = 10`)
+	for endpoints, cause := range map[string]string{
+		silent:                            "give --quota",
+		s.URL() + "," + other.URL():       "different clusters",
+		s.URL() + "," + harness.FreeURL(): "every member in --endpoints",
+	} {
+		contains(t, start(t, nil, "run --endpoints", endpoints, puts).exit(2), cause)
+	}
+	status, err := s.Status()
+	harness.Fatal(t, err)
+	harness.Equal(t, "revision", status.Header.Revision, 1)
+	start(t, nil, "run --duration 300ms --quota 1GB --endpoints", silent, puts).exit(0)
+}
+
+func TestCheckLogsInBeforeTheWindow(t *testing.T) {
+	t.Parallel()
+	s := harness.StartAlone(t, "--bcrypt-cost=4")
+	restrict(t, s)
+	var logins atomic.Int64
+	counted := startRelay(t, s, func(method string, response proto.Message) proto.Message {
+		if method == pb.Auth_Authenticate_FullMethodName {
+			logins.Add(1)
+		}
+		return response
+	})
+	puts := profile(t, `name = "a", kind = "put", rate = 10, watchers = 2`)
+	start(t, nil, "run --check --duration 2s --user tester:secret --metrics-urls", s.URL(), "--endpoints", counted, puts).exit(0)
+	harness.Equal(t, "logins", logins.Load(), 1)
 }

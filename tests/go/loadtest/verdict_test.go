@@ -19,7 +19,7 @@ func TestUnsentLoadAndMissedThresholdsFail(t *testing.T) {
 		`clients = 1, thresholds = { min_rate = 1e6 }`: "below 1,000,000/s",
 	} {
 		run := start(t, env, "run --duration 300ms", profile(t, `name = "a", kind = "put", `+keys))
-		contains(t, run.exit(1), "FAIL", reason, "was the limit")
+		contains(t, run.exit(1), "FAIL", reason, " was the limit")
 	}
 	contains(t, start(t, env, "run", profile(t, `name = "a", knd = "put"`)).exit(2), "line 1", "knd")
 }
@@ -40,7 +40,7 @@ func TestSearchEndsAtKnownLimit(t *testing.T) {
 	// From scale 2 on a second call is due while the only client still holds its lock.
 	held := profile(t, `name = "a", kind = "locks", rate = "2 * scale", clients = 1, hold = "1s"`)
 	run := start(t, variables(harness.StartAlone(t)), "run --find-limit --scale 1 --duration 500ms", held)
-	contains(t, run.exit(0), "this cluster carries", " 1 units\n", "With 2 units")
+	contains(t, run.exit(0), "this cluster carries at least 1 units\n", "With 2 units", "`clients`")
 }
 
 // One client sends one call during the pause. All calls that were due have to show it.
@@ -85,9 +85,13 @@ func TestMemoryDoesNotGrowWithTime(t *testing.T) {
 
 func TestCheckFindsSplitBrain(t *testing.T) {
 	t.Parallel()
-	unrelated := harness.StartAlone(t).URL() + "," + harness.StartAlone(t).URL()
+	// Equal flags give both the same cluster id.
+	twin := func() string {
+		const peer = "http://127.0.0.1:1"
+		return harness.StartAlone(t, "--name=twin", "--initial-advertise-peer-urls="+peer, "--initial-cluster=twin="+peer).URL()
+	}
 	puts := profile(t, `name = "a", kind = "put", rate = 10`)
-	run := start(t, nil, "run --check --duration 2s --json --endpoints", unrelated, puts)
+	run := start(t, nil, "run --check --duration 2s --json --endpoints", twin()+","+twin(), puts)
 	contains(t, strings.Join(decode[report](run, 1).Problems, "\n"), "linearizable")
 }
 

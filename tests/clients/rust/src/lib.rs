@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 use etcd_client::{Client, ConnectOptions, Error};
 use tempfile::TempDir;
 
-#[path = "../../../../loadtest/src/free_port.rs"]
+#[path = "../../../../loadtest/src/cluster/free_port.rs"]
 mod free_port;
 
 use free_port::FreePort;

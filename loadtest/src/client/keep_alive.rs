@@ -1,0 +1,64 @@
+//! Renews leases, one at a time, on a stream that is opened again after an error.
+
+use std::rc::Rc;
+
+use castd_proto::etcdserverpb::{LeaseKeepAliveRequest, LeaseKeepAliveResponse};
+
+use super::{CallError, Channel, Connection, RequestStream, ResponseStream};
+
+pub(crate) const LEASE_KEEP_ALIVE: &str = "/etcdserverpb.Lease/LeaseKeepAlive";
+
+#[derive(Debug, Default)]
+pub(crate) struct KeepAlives {
+    stream: Option<(Rc<Connection>, RequestStream, ResponseStream<LeaseKeepAliveResponse>)>,
+}
+
+impl KeepAlives {
+    /// Returns whether the lease exists.
+    pub(crate) async fn renew(&mut self, channel: &Channel, id: i64) -> Result<bool, CallError> {
+        let mut deadline = None;
+        loop {
+            let current = self.stream.as_ref().map(|stream| &stream.0);
+            let connection = Rc::clone(current.unwrap_or_else(|| channel.pick()));
+            match self.renew_on(&connection, id).await {
+                Err(error) if channel.waits_to_repeat(&error, true, &mut deadline).await => {}
+                result => return result,
+            }
+        }
+    }
+
+    /// The same on one connection.
+    pub(crate) async fn renew_on(
+        &mut self,
+        connection: &Rc<Connection>,
+        id: i64,
+    ) -> Result<bool, CallError> {
+        let token = connection.token();
+        match self.renew_once(connection, id).await {
+            Err(error) if error.is_token_rejected() => {
+                connection.log_in(token).await?;
+                self.renew_once(connection, id).await
+            }
+            result => result,
+        }
+    }
+
+    async fn renew_once(
+        &mut self,
+        connection: &Rc<Connection>,
+        id: i64,
+    ) -> Result<bool, CallError> {
+        let (mut requests, mut responses) = match self.stream.take() {
+            Some((_, requests, responses)) => (requests, responses),
+            None => {
+                let (requests, responses) = connection.open_stream(LEASE_KEEP_ALIVE)?;
+                (requests, responses.decoded())
+            }
+        };
+        requests.send(&LeaseKeepAliveRequest { id })?;
+        let ended = || CallError::Connection("the server ended a keep-alive stream".into());
+        let response = responses.next().await?.ok_or_else(ended)?;
+        self.stream = Some((Rc::clone(connection), requests, responses));
+        Ok(response.ttl > 0)
+    }
+}

@@ -1,0 +1,79 @@
+//! Reads a member's `/metrics`.
+
+use std::collections::HashMap;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use http::Request;
+use http::header::HOST;
+use http_body_util::{BodyExt, Empty, Limited};
+use hyper_util::rt::TokioIo;
+
+use super::Endpoint;
+
+const TIMEOUT: Duration = Duration::from_secs(2);
+const BODY_BYTES_MAX: usize = 16 << 20;
+
+/// The metrics without labels, at one time.
+#[derive(Debug)]
+pub(crate) struct Scrape {
+    pub(crate) time: Instant,
+    values: HashMap<String, f64>,
+}
+
+impl Scrape {
+    /// `None` if the member has no metrics at this address, or does not answer.
+    pub(crate) async fn of(endpoint: &Endpoint) -> Option<Self> {
+        let body = tokio::time::timeout(TIMEOUT, get(endpoint)).await.ok()??;
+        Some(Self::parse(str::from_utf8(&body).ok()?, Instant::now()))
+    }
+
+    fn parse(text: &str, time: Instant) -> Self {
+        let values = text.lines().filter(|line| !line.contains(['#', '{'])).filter_map(|line| {
+            let mut words = line.split(' ');
+            Some((words.next()?.to_owned(), words.next()?.parse().ok()?))
+        });
+        Self { time, values: values.collect() }
+    }
+
+    pub(crate) fn get(&self, name: &str) -> Option<f64> {
+        self.values.get(name).copied().filter(|value| value.is_finite())
+    }
+
+    /// The growth of a counter since an earlier scrape; `None` after a restart of the member.
+    pub(crate) fn growth_since(&self, before: &Self, name: &str) -> Option<f64> {
+        Some(self.get(name)? - before.get(name)?).filter(|growth| *growth >= 0.0)
+    }
+
+    /// The same for each second.
+    pub(crate) fn rate_since(&self, before: &Self, name: &str) -> Option<f64> {
+        Some(self.growth_since(before, name)? / (self.time - before.time).as_secs_f64())
+    }
+}
+
+async fn get(endpoint: &Endpoint) -> Option<Bytes> {
+    let socket = TokioIo::new(endpoint.socket("http/1.1").await.ok()?);
+    let (mut sender, connection) = hyper::client::conn::http1::handshake(socket).await.ok()?;
+    tokio::task::spawn_local(connection);
+    let request = Request::get("/metrics").header(HOST, endpoint.authority().as_str());
+    let response = sender.send_request(request.body(Empty::<Bytes>::new()).ok()?).await.ok()?;
+    let body = response.status().is_success().then(|| response.into_body())?;
+    Some(Limited::new(body, BODY_BYTES_MAX).collect().await.ok()?.to_bytes())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn counters_become_rates_unless_the_member_restarted() {
+        let begin = Instant::now();
+        let scrape = |second, cpu: u32| {
+            let text = format!("# HELP x 1\ncpu {cpu}\nsize 2e+06\n");
+            Scrape::parse(&text, begin + Duration::from_secs(second))
+        };
+        assert_eq!(scrape(3, 11).rate_since(&scrape(1, 10), "cpu"), Some(0.5));
+        assert_eq!(scrape(3, 1).rate_since(&scrape(1, 10), "cpu"), None);
+        assert_eq!(scrape(3, 1).get("size"), Some(2e6));
+    }
+}

@@ -1,0 +1,144 @@
+//! The two halves of a call's HTTP/2 stream.
+
+use std::collections::VecDeque;
+
+use bytes::{Bytes, BytesMut};
+use h2::client::ResponseFuture;
+use h2::{RecvStream, SendStream};
+use http::Response;
+use prost::Message;
+use tonic::{Code, Status};
+
+use super::CallError;
+use super::framing::{MessageReader, encode, framed_bytes, unary_message};
+
+/// The sending half of a stream.
+#[derive(Debug)]
+pub(crate) struct RequestStream {
+    body: SendStream<Bytes>,
+}
+
+impl RequestStream {
+    pub(super) fn new(body: SendStream<Bytes>) -> Self {
+        Self { body }
+    }
+
+    /// Queues one message. Messages that exceed the server's window wait in memory, so this is
+    /// for few and small requests.
+    pub(crate) fn send<Q: Message>(&mut self, message: &Q) -> Result<(), CallError> {
+        Ok(self.body.send_data(encode(message), false)?)
+    }
+}
+
+/// The receiving half of a stream: DATA frames as they arrive.
+#[derive(Debug)]
+pub(crate) struct ResponseChunks {
+    /// Until the headers have arrived.
+    response: Option<ResponseFuture>,
+    /// From then until the stream has ended.
+    body: Option<RecvStream>,
+}
+
+impl ResponseChunks {
+    pub(super) fn new(response: ResponseFuture) -> Self {
+        Self { response: Some(response), body: None }
+    }
+
+    pub(crate) fn decoded<A>(self) -> ResponseStream<A> {
+        ResponseStream { chunks: self, reader: MessageReader::default(), messages: VecDeque::new() }
+    }
+
+    /// The next bytes, or `None` at the end of a successful stream. Each call returns window to
+    /// the server: a client that stops calling stops the server.
+    pub(crate) async fn next(&mut self) -> Result<Option<Bytes>, CallError> {
+        if let Some(response) = &mut self.response {
+            let response = response.await;
+            self.response = None;
+            let response = response?;
+            check_headers(&response)?;
+            self.body = Some(response.into_body());
+        }
+        let Some(body) = self.body.as_mut() else { return Ok(None) };
+        if let Some(chunk) = next_chunk(body).await? {
+            return Ok(Some(chunk));
+        }
+        check_trailers(body).await?;
+        self.body = None;
+        Ok(None)
+    }
+}
+
+/// The receiving half of a stream of messages of type `A`.
+#[derive(Debug)]
+pub(crate) struct ResponseStream<A> {
+    chunks: ResponseChunks,
+    reader: MessageReader,
+    /// Messages that have arrived and were not returned yet.
+    messages: VecDeque<A>,
+}
+
+impl<A: Message + Default> ResponseStream<A> {
+    /// The next message, or `None` at the end of a successful stream.
+    pub(crate) async fn next(&mut self) -> Result<Option<A>, CallError> {
+        while self.messages.is_empty() {
+            let Some(chunk) = self.chunks.next().await? else {
+                self.reader.finish()?;
+                return Ok(None);
+            };
+            let messages = &mut self.messages;
+            self.reader.read(&chunk, |message| {
+                messages.push_back(A::decode(message)?);
+                Ok(())
+            })?;
+        }
+        Ok(self.messages.pop_front())
+    }
+}
+
+pub(super) async fn read_unary<A: Message + Default>(
+    response: ResponseFuture,
+) -> Result<A, CallError> {
+    let response = response.await?;
+    check_headers(&response)?;
+    let mut stream = response.into_body();
+    let mut body = next_chunk(&mut stream).await?.unwrap_or_default();
+    if let Some(chunk) = next_chunk(&mut stream).await? {
+        // The message spans several frames.
+        let expected = framed_bytes(&body)?.unwrap_or(0);
+        let mut joined = BytesMut::with_capacity(expected.max(body.len() + chunk.len()));
+        joined.extend_from_slice(&body);
+        joined.extend_from_slice(&chunk);
+        while let Some(chunk) = next_chunk(&mut stream).await? {
+            joined.extend_from_slice(&chunk);
+        }
+        body = joined.freeze();
+    }
+    check_trailers(&mut stream).await?;
+    Ok(A::decode(unary_message(body)?)?)
+}
+
+/// The next DATA frame; its window is returned to the server.
+async fn next_chunk(body: &mut RecvStream) -> Result<Option<Bytes>, CallError> {
+    let Some(chunk) = body.data().await.transpose()? else { return Ok(None) };
+    body.flow_control().release_capacity(chunk.len())?;
+    Ok(Some(chunk))
+}
+
+/// A response without a body has its status in the headers.
+fn check_headers(response: &Response<RecvStream>) -> Result<(), CallError> {
+    match Status::from_header_map(response.headers()) {
+        Some(status) if status.code() != Code::Ok => Err(status.into()),
+        Some(_) => Ok(()),
+        None if response.status().is_success() => Ok(()),
+        None => Err(CallError::InvalidResponse(format!("HTTP status {}", response.status()))),
+    }
+}
+
+async fn check_trailers(body: &mut RecvStream) -> Result<(), CallError> {
+    let trailers = body.trailers().await?;
+    match trailers.as_ref().and_then(Status::from_header_map) {
+        Some(status) if status.code() != Code::Ok => Err(status.into()),
+        Some(_) => Ok(()),
+        None => Err(CallError::InvalidResponse("no grpc-status in the trailers".into())),
+    }
+}

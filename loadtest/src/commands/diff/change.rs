@@ -1,0 +1,162 @@
+//! The change of one metric of one workload.
+//!
+//! Calls are not independent samples, and neighbouring seconds hardly are. So a run is divided
+//! into a few batches of seconds, each of which is one sample; with several runs on both sides
+//! each run is one. A t-test on the logarithms gives an interval for the ratio.
+//!
+//! A stall makes the spread wide, so the test cannot find it. It is claimed for its size alone.
+
+use serde::Serialize;
+
+use super::input::Workload;
+use super::statistics::{margin, mean};
+use crate::commands::run::STALL_SECONDS_MIN;
+use crate::load::driver::Second;
+
+const BATCHES_MAX: usize = 10;
+const SAMPLES_MIN: usize = 3;
+/// The drift that [`Metric::ratio_min`] allows for. Beyond it the minimum grows in proportion.
+const DRIFT_ALLOWED: f64 = 0.05;
+/// A metric shows a stall if it is this many times that of the other side, and a latency also this much longer.
+const STALL_RATIO: f64 = 3.0;
+const STALL_MS_MIN: f64 = 250.0;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub(super) enum Metric {
+    Rate,
+    P50,
+    P99,
+    /// Only compared for stalls.
+    Max,
+}
+
+impl Metric {
+    pub(super) const TESTED: [Self; 3] = [Self::Rate, Self::P50, Self::P99];
+
+    /// As in the report. Of several runs it is the mean rate, the geometric mean of a percentile, or the maximum.
+    fn value(self, runs: &[&Workload]) -> Option<f64> {
+        let latencies = runs.iter().map(|run| run.latency).filter(|latency| latency.count > 0);
+        let values: Vec<f64> = match self {
+            Self::Rate => return Some(mean(&Vec::from_iter(runs.iter().map(|run| run.rate)))),
+            Self::Max => return latencies.map(|it| it.max_ms).reduce(f64::max),
+            Self::P50 => latencies.map(|it| it.p50_ms).collect(),
+            Self::P99 => latencies.map(|it| it.p99_ms).collect(),
+        };
+        let root = (values.len() as f64).recip();
+        values.into_iter().map(|value| value.powf(root)).reduce(|one, other| one * other)
+    }
+
+    fn shows_stall(self, before: f64, after: f64) -> bool {
+        let (low, high) = (before.min(after), before.max(after));
+        match self {
+            Self::Rate => low == 0.0 && high >= 1.0,
+            Self::P50 | Self::P99 => high >= (STALL_RATIO * low).max(low + STALL_MS_MIN),
+            Self::Max => high >= (STALL_RATIO * low).max(STALL_SECONDS_MIN * 1e3),
+        }
+    }
+
+    /// The logarithm of the mean of some seconds.
+    fn sample(self, seconds: &[Second]) -> Option<f64> {
+        let values: Vec<f64> = seconds
+            .iter()
+            .filter_map(|second| match self {
+                Self::Rate => Some(second.calls as f64),
+                Self::P50 => (second.calls > 0).then_some(second.p50_ms),
+                Self::P99 | Self::Max => (second.calls > 0).then_some(second.p99_ms),
+            })
+            .collect();
+        // Half a call keeps the logarithm of a stall finite.
+        let least = if self == Self::Rate { 0.5 / values.len() as f64 } else { 1e-3 };
+        (!values.is_empty()).then(|| mean(&values).max(least).ln())
+    }
+
+    /// The smallest ratio between single runs that is claimed. A short run can lie within one
+    /// slow or fast spell of the machine, which its spread does not show.
+    fn ratio_min(self, is_short: bool) -> f64 {
+        match self {
+            Self::P99 => 1.5,
+            _ if is_short => 1.16,
+            _ => 1.12,
+        }
+    }
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum Finding {
+    Better,
+    Worse,
+    WithinSpread,
+    TooSmall,
+    MachineDrifted,
+    GeneratorPaused,
+    TooFewSamples,
+}
+
+#[derive(Debug, Serialize)]
+pub(super) struct Change {
+    pub(super) workload: String,
+    pub(super) metric: Metric,
+    /// See [`Metric::value`].
+    pub(super) before: f64,
+    pub(super) after: f64,
+    /// The confidence interval of `after / before`.
+    pub(super) interval: Option<[f64; 2]>,
+    pub(super) finding: Finding,
+}
+
+impl Change {
+    /// Each side has the workload of each of its runs. `probability` is that of a false claim, and `drift` how
+    /// much the speed of the generator's machine differs, as the logarithm of a ratio.
+    pub(super) fn new(
+        metric: Metric,
+        sides: [&[&Workload]; 2],
+        probability: f64,
+        drift: f64,
+    ) -> Option<Self> {
+        let (before, after) = (metric.value(sides[0])?, metric.value(sides[1])?);
+        let logarithm = |value: f64| value.max(1e-3).ln();
+        let shift = logarithm(after) - logarithm(before);
+        let has_repeats = sides.iter().all(|runs| runs.len() >= SAMPLES_MIN);
+        let samples: [Vec<f64>; 2] = sides.map(|runs| match has_repeats {
+            true => runs.iter().filter_map(|run| metric.value(&[run])).map(logarithm).collect(),
+            false => {
+                let batches = runs
+                    .iter()
+                    .flat_map(|it| it.series.chunks(it.series.len().div_ceil(BATCHES_MAX).max(1)));
+                batches.filter_map(|batch| metric.sample(batch)).collect()
+            }
+        });
+        // A percentile of all calls can move further than those of the samples, which is then no more certain.
+        let sample_shift = mean(&samples[1]) - mean(&samples[0]);
+        let (bias, size) = ((sample_shift - shift).abs(), shift.abs().min(sample_shift.abs()));
+        let has_samples = metric != Metric::Max && samples.iter().all(|it| it.len() >= SAMPLES_MIN);
+        let margin = has_samples.then(|| margin(&samples[0], &samples[1], probability) + bias);
+        let is_short = sides.iter().copied().flatten().any(|run| run.series.len() < BATCHES_MAX);
+        let shift_min = if has_repeats { 0.0 } else { metric.ratio_min(is_short).ln() };
+        let is_better = (shift > 0.0) == (metric == Metric::Rate);
+        let claim = if is_better { Finding::Better } else { Finding::Worse };
+        let lag_ms = sides[usize::from(!is_better)]
+            .iter()
+            .map(|it| it.evidence.generator_lag.max_ms)
+            .fold(0.0, f64::max);
+        let finding = match margin {
+            _ if metric.shows_stall(before, after) => {
+                match metric != Metric::Rate && 2.0 * lag_ms >= before.max(after) {
+                    true => Finding::GeneratorPaused,
+                    false => claim,
+                }
+            }
+            _ if metric == Metric::Max => return None,
+            None => Finding::TooFewSamples,
+            Some(margin) if shift.abs() <= margin + 1e-9 => Finding::WithinSpread,
+            Some(_) if size < shift_min => Finding::TooSmall,
+            Some(_) if size < shift_min * drift / DRIFT_ALLOWED => Finding::MachineDrifted,
+            Some(_) => claim,
+        };
+        let interval = margin.filter(|_| !metric.shows_stall(before, after));
+        let interval = interval.map(|margin| [shift - margin, shift + margin].map(f64::exp));
+        Some(Self { workload: sides[0][0].name.clone(), metric, before, after, interval, finding })
+    }
+}

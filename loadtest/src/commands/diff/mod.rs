@@ -1,0 +1,328 @@
+//! What changed between runs, and whether their spread supports the claim.
+//!
+//! The intervals of all metrics hold together with 95% confidence (Bonferroni). One run cannot show how much
+//! whole runs differ, so small changes are not claimed. The generator does the same work for a call in each
+//! run, so its CPU time shows a drifting machine.
+
+mod change;
+mod input;
+mod statistics;
+
+pub(crate) use input::Run;
+
+use std::collections::BTreeSet;
+use std::fmt;
+
+use serde::Serialize;
+
+use super::run::UNSENT_SHARE_MAX;
+use crate::error::LoadError;
+use crate::format::{Table, count, milliseconds, number, printable};
+use crate::report::Report;
+use change::{Change, Finding, Metric};
+use input::Workload;
+use statistics::mean;
+
+const FALSE_CLAIM_PROBABILITY: f64 = 0.05;
+/// Shares of errors or unsent calls that differ by less than this factor count as equal.
+const FAILURES_RATIO_MIN: f64 = 1.5;
+/// The same for limits, each of which is known to 10%.
+const LIMIT_RATIO_MIN: f64 = 1.25;
+
+#[derive(Debug, Default, Serialize)]
+pub(crate) struct Diff {
+    changes: Vec<Change>,
+    /// Differences that need no statistics.
+    notes: Vec<String>,
+    better: usize,
+    worse: usize,
+}
+
+impl Diff {
+    pub(crate) fn new(before: &[Run], after: &[Run]) -> Result<Self, LoadError> {
+        let workloads = before.iter().chain(after).flat_map(|run| &run.workloads);
+        let names: BTreeSet<&str> = workloads.map(|workload| workload.name.as_str()).collect();
+        let probability = FALSE_CLAIM_PROBABILITY / (names.len() * Metric::TESTED.len()) as f64;
+        let mut diff = Self::default();
+        let runs = || before.iter().chain(after);
+        if runs().map(|run| run.scale).collect::<BTreeSet<_>>().len() > 1 {
+            diff.notes.push("the runs had different scales, and so different loads".into());
+        }
+        if runs().any(|run| run.stopped.is_some()) {
+            diff.notes.push("a run was stopped before its end".into());
+        }
+        diff.compare_verdicts([before, after]);
+        let drift = drift(before, after).unwrap_or(0.0);
+        for name in names {
+            let sides = [before, after]
+                .map(|runs| runs.iter().map(|run| run.workload(name)).collect::<Option<Vec<_>>>());
+            let [Some(before), Some(after)] = sides else {
+                diff.notes.push(format!("{name}: not in all reports"));
+                continue;
+            };
+            let sides = [&before[..], &after];
+            diff.compare_failures("errors", sides, 0.0, |it| {
+                it.error_count + it.violations.values().sum::<u64>()
+            });
+            diff.compare_failures("unsent calls", sides, UNSENT_SHARE_MAX, |it| it.unsent);
+            let metrics = Metric::TESTED.into_iter().chain([Metric::Max]);
+            diff.changes.extend(
+                metrics.filter_map(|metric| Change::new(metric, sides, probability, drift)),
+            );
+        }
+        if diff.changes.is_empty() {
+            return Err(LoadError::Usage("the reports share no workload".into()));
+        }
+        let count = |finding| diff.changes.iter().filter(|it| it.finding == finding).count();
+        diff.better += count(Finding::Better);
+        diff.worse += count(Finding::Worse);
+        if count(Finding::MachineDrifted) > 0 {
+            diff.notes.push(format!(
+                "the generator's own CPU time for a call differs by {:.0}%: make three runs of each, in turns",
+                drift.exp_m1() * 100.0
+            ));
+        }
+        Ok(diff)
+    }
+
+    /// It has passed if nothing became worse.
+    pub(crate) fn report(&self) -> Report {
+        Report { listing: Some(self.to_string()), ..Report::new(self.worse == 0, self) }
+    }
+
+    fn compare_verdicts(&mut self, sides: [&[Run]; 2]) {
+        let mean_of = |of: fn(&Run) -> Option<f64>| {
+            let means = sides
+                .map(|runs| runs.iter().map(of).collect::<Option<Vec<f64>>>().map(|it| mean(&it)));
+            means[0].zip(means[1])
+        };
+        if let Some((before, after)) =
+            mean_of(|run| Some(f64::from(u8::from(run.verdict.as_ref()?.passed))))
+            && before != after
+        {
+            let verdicts =
+                sides[usize::from(after < before)].iter().filter_map(|run| run.verdict.as_ref());
+            let failed: String =
+                verdicts.filter(|it| !it.passed).take(1).map(|it| it.line()).collect();
+            let when = if after < before { "after" } else { "before" };
+            self.add_note(
+                format!("the verdict {when} was {failed}"),
+                after < before,
+                after > before,
+            );
+        }
+        if let Some((before, after)) = mean_of(|run| Some(run.limit.as_ref()?.carried? as f64)) {
+            let note = format!("the limit was {} before, {} after", number(before), number(after));
+            self.add_note(note, after * LIMIT_RATIO_MIN < before, before * LIMIT_RATIO_MIN < after);
+        }
+    }
+
+    /// Failures of up to `share_max` of the calls do not count.
+    fn compare_failures(
+        &mut self,
+        kind: &str,
+        sides: [&[&Workload]; 2],
+        share_max: f64,
+        of: fn(&Workload) -> u64,
+    ) {
+        let [(before, share_before), (after, share_after)] = sides.map(|runs| {
+            let failures: u64 = runs.iter().map(|run| of(run)).sum();
+            let calls: u64 = runs.iter().map(|run| run.latency.count).sum();
+            (failures, failures as f64 / (calls + failures).max(1) as f64)
+        });
+        // The odds still differ when most calls fail on both sides.
+        let exceeds = |one: f64, other: f64| {
+            one > share_max && one * (1.0 - other) > FAILURES_RATIO_MIN * other * (1.0 - one)
+        };
+        if before != after && share_before.max(share_after) > share_max {
+            let note = format!(
+                "{}: {} {kind} before, {} after",
+                sides[0][0].name,
+                count(before),
+                count(after)
+            );
+            self.add_note(
+                note,
+                exceeds(share_after, share_before),
+                exceeds(share_before, share_after),
+            );
+        }
+    }
+
+    fn add_note(&mut self, note: String, is_worse: bool, is_better: bool) {
+        self.worse += usize::from(is_worse);
+        self.better += usize::from(is_better);
+        self.notes.push(
+            note + if is_worse {
+                ": WORSE"
+            } else if is_better {
+                ": BETTER"
+            } else {
+                ""
+            },
+        );
+    }
+}
+
+/// How much the speed of the generator's machine differs, as the logarithm of a ratio.
+fn drift(before: &[Run], after: &[Run]) -> Option<f64> {
+    let costs = |runs: &[Run]| runs.iter().map(Run::generator_cost).collect::<Option<Vec<f64>>>();
+    Some((mean(&costs(after)?) - mean(&costs(before)?)).abs())
+}
+
+impl fmt::Display for Diff {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let headings =
+            ["workload", "metric", "finding", "before", "after", "change", "95% interval"];
+        let mut table = Table::new(3, &headings);
+        let signed = |ratio: f64| format!("{:+.0}%", (ratio - 1.0) * 100.0);
+        for change in &self.changes {
+            let (metric, format): (_, fn(f64) -> String) = match change.metric {
+                Metric::Rate => ("rate/s", number),
+                Metric::P50 => ("p50", milliseconds),
+                Metric::P99 => ("p99", milliseconds),
+                Metric::Max => ("max", milliseconds),
+            };
+            let finding = match change.finding {
+                Finding::Better => "BETTER",
+                Finding::Worse => "WORSE",
+                Finding::WithinSpread => "within the spread",
+                Finding::TooSmall => "too small for one run",
+                Finding::MachineDrifted => "may be the machine",
+                Finding::GeneratorPaused => "the generator paused",
+                Finding::TooFewSamples => "too few samples",
+            };
+            table.push([
+                change.workload.clone(),
+                metric.into(),
+                finding.into(),
+                format(change.before),
+                format(change.after),
+                if change.before > 0.0 { signed(change.after / change.before) } else { "-".into() },
+                change.interval.map_or("-".into(), |ends| ends.map(signed).join(" to ")),
+            ]);
+        }
+        writeln!(out, "{table}")?;
+        self.notes.iter().try_for_each(|note| writeln!(out, "{}", printable(note)))?;
+        match (self.better, self.worse) {
+            (0, 0) => writeln!(out, "no change that the spread supports"),
+            (better, worse) => writeln!(out, "changed: {better} better, {worse} worse"),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use rand::rngs::SmallRng;
+    use rand::{Rng, SeedableRng};
+
+    use super::*;
+    use crate::load::driver::Second;
+    use crate::load::latency::LatencySummary;
+    use crate::report::Verdict;
+
+    fn workload_of(name: String, series: Vec<Second>) -> Workload {
+        let median = |of: fn(&Second) -> f64| {
+            let mut values = Vec::from_iter(series.iter().map(of));
+            values.sort_by(f64::total_cmp);
+            values.get(values.len() / 2).copied().unwrap_or(0.0)
+        };
+        let (p50_ms, p99_ms) = (median(|it| it.p50_ms), median(|it| it.p99_ms));
+        let count: u64 = series.iter().map(|second| second.calls).sum();
+        let latency =
+            LatencySummary { count, p50_ms, p99_ms, max_ms: p99_ms, ..Default::default() };
+        let rate = count as f64 / series.len().max(1) as f64;
+        Workload { name, rate, latency, series, ..Workload::default() }
+    }
+
+    /// Five workloads. Each has its own offset of up to 3%, and noise that lasts some seconds.
+    fn run(random: &mut SmallRng, seconds: usize, slowdown: f64) -> Run {
+        let workload = |number: u32| {
+            let (offset, mut noise) = (random.random_range(0.97..1.03), 0.0_f64);
+            let second = |_| {
+                noise = 0.5 * noise + random.random_range(-0.08..0.08);
+                let p50_ms = slowdown * offset * noise.exp();
+                let p99_ms = p50_ms * random.random_range(2.0..8.0);
+                Second { calls: (1e4 / p50_ms) as u64, p50_ms, p99_ms, ..Second::default() }
+            };
+            workload_of(number.to_string(), (0..seconds).map(second).collect())
+        };
+        Run { seconds: seconds as f64, workloads: (0..5).map(workload).collect(), ..Run::default() }
+    }
+
+    /// In how many of 200 comparisons `is_claimed` holds.
+    fn claims(runs: usize, seconds: usize, slowdown: f64, is_claimed: fn(&Diff) -> bool) -> usize {
+        let mut random = SmallRng::seed_from_u64(1);
+        let mut side =
+            |slowdown| Vec::from_iter((0..runs).map(|_| run(&mut random, seconds, slowdown)));
+        (0..200).filter(|_| is_claimed(&Diff::new(&side(1.0), &side(slowdown)).unwrap())).count()
+    }
+
+    #[test]
+    fn equal_runs_differ_in_at_most_one_of_ten_pairs() {
+        for (runs, seconds) in [(1, 2), (1, 5), (1, 10), (1, 60), (5, 10)] {
+            let claims = claims(runs, seconds, 1.0, |diff| diff.better + diff.worse > 0);
+            assert!(claims <= 20, "{runs} runs of {seconds} s: {claims}");
+        }
+    }
+
+    #[test]
+    fn slowdown_of_a_fifth_is_found_in_one_workload() {
+        for (runs, seconds) in [(1, 10), (1, 30), (5, 10)] {
+            let claims = claims(runs, seconds, 1.2, |it| it.changes[0].finding == Finding::Worse);
+            assert!(claims >= 180, "{runs} runs of {seconds} s: {claims}");
+        }
+    }
+
+    #[test]
+    fn slowdown_that_the_generator_shares_is_not_claimed() {
+        let mut random = SmallRng::seed_from_u64(1);
+        let mut side = |slowdown, share| {
+            [Run { generator_cpu_share: Some(share), ..run(&mut random, 30, slowdown) }]
+        };
+        let before = side(1.0, 0.3);
+        for (share, finding) in [(0.2, Finding::Worse), (0.3, Finding::MachineDrifted)] {
+            assert_eq!(Diff::new(&before, &side(1.5, share)).unwrap().changes[0].finding, finding);
+        }
+    }
+
+    #[test]
+    fn run_without_calls_has_the_rate_zero() {
+        let side = |calls| {
+            let series = (0..4).map(|_| Second { calls, ..Second::default() }).collect();
+            let workloads = vec![workload_of("put".into(), series)];
+            [Run { seconds: 4.0, workloads, ..Run::default() }]
+        };
+        let diff = Diff::new(&side(2), &side(0)).unwrap();
+        assert_eq!((diff.changes[0].before, diff.changes[0].after), (2.0, 0.0));
+        assert!(diff.to_string().contains("-100%") && diff.worse == 1);
+    }
+
+    #[test]
+    fn stalls_errors_unsent_calls_and_a_lost_verdict_are_worse() {
+        let changes: [fn(&mut Run); 7] = [
+            |it| it.workloads[0].latency.max_ms = 5900.0,
+            |it| it.workloads[0].latency.p99_ms = 600.0,
+            |it| it.workloads[0].error_count = 1,
+            |it| it.workloads[0].violations = [("lost".into(), 1)].into(),
+            |it| it.workloads[0].unsent = 5000,
+            |it| it.verdict = Some(Verdict::default()),
+            |it| {
+                it.workloads
+                    .iter_mut()
+                    .for_each(|it| *it = workload_of(it.name.clone(), Vec::new()))
+            },
+        ];
+        let side = |change: fn(&mut Run)| {
+            let verdict = Some(Verdict { passed: true, ..Verdict::default() });
+            let mut run = Run { verdict, ..run(&mut SmallRng::seed_from_u64(1), 12, 1.0) };
+            change(&mut run);
+            [run]
+        };
+        for (number, change) in changes.into_iter().enumerate() {
+            let diff = Diff::new(&side(|_| ()), &side(change)).unwrap();
+            assert!(diff.worse > 0 && diff.better == 0, "{number}: {diff}");
+            assert_eq!(Diff::new(&side(change), &side(|_| ())).unwrap().worse, 0, "{number}");
+        }
+    }
+}

@@ -1,0 +1,141 @@
+//! One report from those of generators that ran the same profile at the same time.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+
+use crate::error::LoadError;
+use crate::load::driver::Second;
+use crate::report::{Evidence, RunReport, WorkloadReport, read_json};
+
+/// Rates of runs that began further apart cannot be added.
+const START_SPREAD_MS_MAX: u64 = 1000;
+
+/// Reads the reports, of which there is at least one, and judges their sum.
+pub(crate) fn merge(paths: &[PathBuf]) -> Result<RunReport, LoadError> {
+    let mut sum: RunReport = read_json(&paths[0])?;
+    for path in &paths[1..] {
+        sum = add(sum, read_json(path)?, &path.to_string_lossy())?;
+    }
+    Ok(sum.judged())
+}
+
+/// Adds `other`, which was read from `file`, to `sum`.
+fn add(mut sum: RunReport, other: RunReport, file: &str) -> Result<RunReport, LoadError> {
+    if let Some(mismatch) = mismatch(&sum, &other) {
+        return Err(LoadError::Usage(format!("cannot merge {file:?}: {mismatch}")));
+    }
+    sum.scale += other.scale;
+    sum.seconds = sum.seconds.max(other.seconds);
+    sum.stopped = sum.stopped.or(other.stopped);
+    sum.generator_cpu_share = sum.generator_cpu_share.max(other.generator_cpu_share);
+    sum.fails_over &= other.fails_over;
+    for outage in other.outages {
+        // All generators see the outage of a member.
+        let mut known = sum.outages.iter().filter(|it| it.member == outage.member);
+        if !known.any(|it| it.start <= outage.end && outage.start <= it.end) {
+            sum.outages.push(outage);
+        }
+    }
+    sum.prefixes.extend(other.prefixes);
+    sum.problems.extend(other.problems);
+    sum.notes.extend(other.notes);
+    sum.notes.dedup();
+    for member in other.members {
+        if sum.members.iter().all(|known| known.endpoint != member.endpoint) {
+            sum.members.push(member);
+        }
+    }
+    for (workload, other) in sum.workloads.iter_mut().zip(other.workloads) {
+        add_workload(workload, other);
+    }
+    Ok(sum)
+}
+
+fn mismatch(one: &RunReport, other: &RunReport) -> Option<&'static str> {
+    let [names, other_names] = [one, other].map(|it| it.workloads.iter().map(|it| &it.name));
+    if !names.eq(other_names) {
+        Some("it has other workloads")
+    } else if one.prefixes.iter().any(|prefix| other.prefixes.contains(prefix)) {
+        Some("the same run is given twice")
+    } else if one.started_unix_ms.abs_diff(other.started_unix_ms) > START_SPREAD_MS_MAX {
+        Some("it began at another time; use the same --start-at")
+    } else if one.seconds != other.seconds && one.stopped.or(other.stopped).is_none() {
+        Some("it has another duration")
+    } else {
+        None
+    }
+}
+
+fn add_workload(sum: &mut WorkloadReport, other: WorkloadReport) {
+    let add = |one: Option<f64>, other: Option<f64>| Some(one? + other?);
+    sum.target_rate = add(sum.target_rate, other.target_rate);
+    sum.thresholds.min_rate = add(sum.thresholds.min_rate, other.thresholds.min_rate);
+    sum.rate += other.rate;
+    sum.calls += other.calls;
+    sum.unsent += other.unsent;
+    sum.error_count += other.error_count;
+    add_counts(&mut sum.errors, other.errors);
+    add_counts(&mut sum.violations, other.violations);
+    sum.generator_busy = sum.generator_busy.max(other.generator_busy);
+    add_evidence(&mut sum.evidence, &other.evidence);
+    sum.histogram.merge(&other.histogram);
+    sum.latency = sum.histogram.summary();
+    sum.series.resize(sum.series.len().max(other.series.len()), Second::default());
+    for (second, other) in sum.series.iter_mut().zip(other.series) {
+        second.calls += other.calls;
+        second.errors += other.errors;
+        // Seconds have no histograms. The larger percentile is an upper bound.
+        second.p50_ms = second.p50_ms.max(other.p50_ms);
+        second.p99_ms = second.p99_ms.max(other.p99_ms);
+        second.max_ms = second.max_ms.max(other.max_ms);
+    }
+}
+
+/// Keeps the evidence of the generator that was worst off.
+fn add_evidence(sum: &mut Evidence, other: &Evidence) {
+    let share = |it: &Evidence| it.clients_needed / it.clients.max(1) as f64;
+    let lagging = if other.generator_lag.max_ms > sum.generator_lag.max_ms { other } else { &*sum };
+    let Evidence { generator_lag, generator_paused_seconds, .. } = *lagging;
+    let needy = if share(other) > share(sum) { other } else { &*sum };
+    *sum = Evidence { generator_lag, generator_paused_seconds, ..needy.clone() };
+}
+
+fn add_counts(sum: &mut BTreeMap<String, u64>, other: BTreeMap<String, u64>) {
+    other.into_iter().for_each(|(text, count)| *sum.entry(text).or_default() += count);
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::report::json_line;
+
+    /// A report as it is read from its file.
+    fn report(prefix: &str, latency_ms: u64, calls: u64) -> RunReport {
+        let mut workload = WorkloadReport { calls, ..WorkloadReport::default() };
+        workload.histogram.record_ns(latency_ms * 1_000_000, calls);
+        workload.thresholds.p99_ms = Some(50.0);
+        let (prefixes, workloads) = (vec![prefix.into()], vec![workload]);
+        let report = RunReport { prefixes, workloads, ..RunReport::default() };
+        serde_json::from_str(&json_line(&report)).unwrap()
+    }
+
+    #[test]
+    fn percentiles_and_verdict_are_those_of_all_calls() {
+        for (slow_calls, p99_ms) in [(5, 1.0), (20, 100.0)] {
+            let sum =
+                add(report("a", 1, 1000), report("b", 100, slow_calls), "b").unwrap().judged();
+            assert_eq!(sum.workloads[0].calls, 1000 + slow_calls);
+            assert_eq!(sum.workloads[0].latency.p99_ms.round(), p99_ms);
+            assert_eq!(sum.verdict.passed, p99_ms < 50.0);
+        }
+    }
+
+    #[test]
+    fn runs_that_do_not_belong_together_are_refused() {
+        let later = RunReport { started_unix_ms: 5000, ..report("b", 1, 1) };
+        let longer = RunReport { seconds: 5.0, ..report("b", 1, 1) };
+        for other in [report("a", 1, 1), later, longer, RunReport::default()] {
+            assert!(add(report("a", 1, 1), other, "b").is_err());
+        }
+    }
+}

@@ -1,0 +1,136 @@
+//! Finds the largest scale at which a profile passes: doubles it until a run fails, then bisects.
+
+use std::io::Write;
+use std::time::{Duration, Instant};
+
+use crate::error::LoadError;
+use crate::format::printable;
+use crate::load::profile::Profile;
+use crate::report::{Limit, LimitStep, RunReport, Stop};
+
+/// The search ends when a scale fails that is at most this much above one that passed.
+const PRECISION: f64 = 1.1;
+/// A workload that lacks clients gets this many times as many, up to a maximum.
+const CLIENTS_FACTOR: u64 = 4;
+const CLIENTS_MAX: u64 = 16_384;
+
+/// Calls `run` with scales from `first` on. Starts no run that is unlikely to end in `time_max`.
+/// Returns the report of the largest scale that passed, or else of the last one.
+pub(crate) fn find_limit(
+    profile: &Profile,
+    first: u64,
+    time_max: Option<Duration>,
+    mut run: impl FnMut(&Profile, u64) -> Result<RunReport, LoadError>,
+) -> Result<RunReport, LoadError> {
+    let (start, mut longest) = (Instant::now(), Duration::ZERO);
+    let (mut limit, mut best) = (Limit::default(), None);
+    let (mut profile, mut with_fewer_clients) = (profile.clone(), None);
+    let (mut report, mut run_start) = (run(&profile, first)?, start);
+    loop {
+        longest = longest.max(run_start.elapsed());
+        // A closed terminal must not prevent the report.
+        let _ = writeln!(std::io::stderr(), "{}", printable(&report.verdict.line()));
+        // A run with more clients replaces the earlier one.
+        limit.steps.retain(|step| step.scale != report.scale);
+        limit.steps.push(LimitStep::of(&report));
+        let is_aborted = matches!(report.stopped, Some(Stop::Interrupted | Stop::Unreachable));
+        if is_aborted || report.has_problems() {
+            // A smaller run that passed must not hide this.
+            return Ok(RunReport { limit: Some(limit), ..report }.judged());
+        }
+        let is_repeated = raise_clients(&mut profile, &report, with_fewer_clients.take());
+        if report.verdict.passed {
+            (limit.carried, best) = (Some(report.scale), Some(report.clone()));
+        } else if is_repeated {
+            with_fewer_clients = Some(report.rate());
+        } else {
+            limit.failed = Some(report.scale);
+        }
+        let Some(scale) = is_repeated.then_some(report.scale).or(next_scale(&limit)) else { break };
+        limit.ended_early = if report.stopped == Some(Stop::Quota) {
+            Some("the quota leaves no room for further runs".into())
+        } else {
+            time_max.filter(|max| start.elapsed() + longest > *max).map(|_| "time limit".into())
+        };
+        if limit.ended_early.is_some() {
+            break;
+        }
+        run_start = Instant::now();
+        match run(&profile, scale) {
+            Ok(next) => report = next,
+            Err(error) => {
+                limit.ended_early = Some(format!("scale {scale}: {error}"));
+                break;
+            }
+        }
+    }
+    Ok(RunReport { limit: Some(limit), ..best.unwrap_or(report) }.judged())
+}
+
+/// Gives more clients to the workloads that lack them, unless the profile fixes their number or the last raise
+/// has not helped. `rate_before` is that of the same scale with fewer clients. Returns whether any workload got more.
+fn raise_clients(profile: &mut Profile, report: &RunReport, rate_before: Option<f64>) -> bool {
+    if report.stopped.is_some()
+        || rate_before.is_some_and(|before| report.rate() < before * PRECISION)
+    {
+        return false;
+    }
+    let mut is_raised = false;
+    for row in report.workloads.iter().filter(|row| row.lacks_clients()) {
+        let clients = row.evidence.clients * CLIENTS_FACTOR;
+        let spec =
+            profile.workloads.iter_mut().find(|it| it.name == row.name && it.clients.is_none());
+        if let Some(spec) =
+            spec.filter(|it| clients <= CLIENTS_MAX && it.raised_clients < Some(clients))
+        {
+            (spec.raised_clients, is_raised) = (Some(clients), true);
+        }
+    }
+    is_raised
+}
+
+fn next_scale(limit: &Limit) -> Option<u64> {
+    let carried = limit.carried.unwrap_or(0);
+    let Some(failed) = limit.failed else { return carried.checked_mul(2) };
+    let is_found = failed == carried + 1 || failed as f64 <= carried as f64 * PRECISION;
+    (!is_found).then(|| carried.midpoint(failed))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::report::WorkloadReport;
+
+    /// Above `capacity` the runs cannot send their load, and are stopped for `reason`.
+    fn search(capacity: u64, reason: Option<Stop>) -> RunReport {
+        let run = |_: &Profile, scale: u64| {
+            let unsent = scale.saturating_sub(capacity);
+            let workloads = vec![WorkloadReport {
+                unsent,
+                target_rate: Some(1.0),
+                ..WorkloadReport::default()
+            }];
+            let (stopped, unit) = (reason.filter(|_| unsent > 0), Some("nodes".into()));
+            Ok(RunReport { scale, unit, workloads, stopped, ..RunReport::default() }.judged())
+        };
+        find_limit(&Profile::load("kubernetes").unwrap(), 100, None, run).unwrap()
+    }
+
+    #[test]
+    fn limit_is_found_above_and_below_the_first_scale() {
+        for capacity in [1, 7, 99, 100, 101, 5000, 123_456] {
+            let report = search(capacity, None);
+            assert!(report.verdict.passed && report.scale <= capacity, "{capacity}");
+            assert!(report.scale as f64 * PRECISION >= capacity as f64, "{capacity}");
+        }
+        assert_eq!(search(400, None).verdict.summary, "this cluster carries 400 nodes");
+        assert!(!search(0, None).verdict.passed);
+    }
+
+    #[test]
+    fn stopped_search_claims_no_limit() {
+        let summary = search(400, Some(Stop::Quota)).verdict.summary;
+        assert_eq!(summary, "this cluster carries at least 400 nodes");
+        assert!(!search(400, Some(Stop::Interrupted)).verdict.passed);
+    }
+}

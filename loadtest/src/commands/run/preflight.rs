@@ -1,0 +1,51 @@
+//! Checks before the first write all that a run and its clean-up rely on, except the room below the quota.
+
+use castd_proto::etcdserverpb::RangeRequest;
+use futures::future::try_join_all;
+use tonic::Code;
+
+use super::{CALL_TIMEOUT, Settings, compaction};
+use crate::client::{CallError, Endpoint, Session};
+use crate::error::LoadError;
+
+/// Returns the endpoints for the run. All clients of an endpoint share one login, which is made here.
+pub(super) async fn check(settings: &Settings) -> Result<Vec<Endpoint>, LoadError> {
+    let checks = settings.endpoints.iter().map(|endpoint| check_member(endpoint, &settings.prefix));
+    let (endpoints, cluster_ids): (Vec<Endpoint>, Vec<u64>) =
+        try_join_all(checks).await?.into_iter().unzip();
+    if let Some(other) = cluster_ids.iter().position(|id| *id != cluster_ids[0]) {
+        let (first, other) = (&endpoints[0], &endpoints[other]);
+        return Err(LoadError::Usage(format!(
+            "{first} and {other} belong to different clusters: give --endpoints the members of one"
+        )));
+    }
+    if settings.compacts {
+        let action = "cannot compact: --compact needs a --user with the role root";
+        let checked =
+            compaction::check_permission(&Session::new(&endpoints, 0, CALL_TIMEOUT)).await;
+        checked.map_err(|source| LoadError::Call { action, source })?;
+    }
+    Ok(endpoints)
+}
+
+/// A member that answers a linearizable read has a quorum, and is no learner. Returns also its cluster's id.
+async fn check_member(endpoint: &Endpoint, prefix: &str) -> Result<(Endpoint, u64), LoadError> {
+    let endpoint = endpoint.clone().with_shared_login();
+    let session = Session::new(std::slice::from_ref(&endpoint), 0, CALL_TIMEOUT);
+    let read =
+        RangeRequest { key: prefix.to_owned().into(), count_only: true, ..Default::default() };
+    let checked = async { Ok((session.connect().await?.token(), session.call(&read).await?)) };
+    let (token, response) = checked.await.map_err(|error: CallError| {
+        let help = match error {
+            _ if error.has_code(Code::PermissionDenied) => {
+                "choose a --prefix that the user may read and write"
+            }
+            _ if error.has_code(Code::InvalidArgument) => "see --user and --password",
+            _ => "every member in --endpoints has to serve; see also --cacert and --cert",
+        };
+        LoadError::server(&endpoint.to_string(), format!("cannot read: {error}; {help}"))
+    })?;
+    // Without authentication, each new connection would try to log in again.
+    let endpoint = if token.is_some() { endpoint } else { endpoint.without_user() };
+    Ok((endpoint, response.header.unwrap_or_default().cluster_id))
+}

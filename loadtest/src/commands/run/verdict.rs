@@ -1,0 +1,337 @@
+//! Whether a run has passed.
+
+use crate::format::{count, milliseconds, number, percent, printable};
+use crate::report::{
+    Bottleneck, Limit, Outage, OutageKind, RowResult, RunReport, Stop, Verdict, WorkloadReport,
+};
+
+/// The share of the due calls that may be unsent: some are always waiting when the window ends.
+pub(crate) const UNSENT_SHARE_MAX: f64 = 0.01;
+/// A shorter time without an answer is a slow call, not a stall.
+pub(crate) const STALL_SECONDS_MIN: f64 = 1.0;
+/// The share of its time for which a closed loop may stall. Its percentiles hide stalls, as it makes no
+/// calls meanwhile.
+const STALL_SHARE_MAX: f64 = 0.2;
+/// A call has stalled if it took this many times the median.
+const STALL_FACTOR: f64 = 10.0;
+
+/// A latency above its threshold.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct MissedLatency {
+    name: &'static str,
+    pub(super) value_ms: f64,
+    pub(super) max_ms: f64,
+    /// How late the generator was in as rare cases.
+    pub(super) lag_ms: f64,
+}
+
+impl WorkloadReport {
+    fn failures(&self) -> Vec<String> {
+        let failures = self.speed_failures().into_iter().chain(self.error_failures());
+        failures.chain(self.unreachable_rate()).collect()
+    }
+
+    /// A missed `min_rate` for which the profile is to blame, not the server or the generator.
+    fn unreachable_rate(&self) -> Option<String> {
+        let (min, due) = (self.thresholds.min_rate?, self.target_rate?);
+        (self.rate.max(due) < min).then(|| {
+            format!("only {}/s were due, below the `min_rate` of {}/s", number(due), number(min))
+        })
+    }
+
+    fn sent(&self) -> f64 {
+        self.latency.count as f64 + self.error_count as f64
+    }
+
+    /// The share of the calls that is lacking: they were not sent, or would be needed for `min_rate`.
+    pub(super) fn shortfall(&self) -> Option<f64> {
+        let below_min = self.missed_rate().map(|min| 1.0 - self.rate / min);
+        [self.unsent_share(), below_min, self.stalled_share()]
+            .into_iter()
+            .flatten()
+            .reduce(f64::max)
+    }
+
+    fn unsent_share(&self) -> Option<f64> {
+        let share = self.unsent as f64 / (self.sent() + self.unsent as f64).max(1.0);
+        (share > UNSENT_SHARE_MAX).then_some(share)
+    }
+
+    pub(super) fn missed_rate(&self) -> Option<f64> {
+        self.thresholds.min_rate.filter(|min| self.rate < *min && self.unreachable_rate().is_none())
+    }
+
+    fn is_closed_loop(&self) -> bool {
+        self.target_rate.is_none() && !self.is_watch
+    }
+
+    fn stalled_share(&self) -> Option<f64> {
+        let stall_ms = (STALL_FACTOR * self.latency.p50_ms).max(STALL_SECONDS_MIN * 1e3);
+        let share = self.histogram.time_share_from(stall_ms);
+        (self.is_closed_loop() && share > STALL_SHARE_MAX).then_some(share)
+    }
+
+    pub(super) fn missed_latencies(&self) -> impl Iterator<Item = MissedLatency> + use<> {
+        let (latency, limits, lag) = (self.latency, self.thresholds, self.evidence.generator_lag);
+        [
+            ("p50", latency.p50_ms, limits.p50_ms, lag.p90_ms),
+            ("p99", latency.p99_ms, limits.p99_ms, lag.p999_ms),
+            ("p99.9", latency.p999_ms, limits.p999_ms, lag.max_ms),
+            ("the maximum", latency.max_ms, limits.max_ms, lag.max_ms),
+        ]
+        .into_iter()
+        .filter_map(|(name, value_ms, max_ms, lag_ms)| {
+            Some(MissedLatency {
+                name,
+                value_ms,
+                max_ms: max_ms.filter(|max| value_ms > *max)?,
+                lag_ms,
+            })
+        })
+    }
+
+    pub(super) fn speed_failures(&self) -> Vec<String> {
+        let unsent =
+            self.unsent_share().map(|it| format!("{} of the calls could not be sent", percent(it)));
+        let rate = self
+            .missed_rate()
+            .map(|min| format!("the rate is {}/s, below {}/s", number(self.rate), number(min)));
+        let stalled = self.stalled_share().map(|share| {
+            let longest = milliseconds(self.latency.max_ms);
+            format!("calls stalled for {} of the time, one for {longest}", percent(share))
+        });
+        let latencies =
+            self.missed_latencies().map(|MissedLatency { name, value_ms, max_ms, .. }| {
+                format!("{name} is {}, above {}", milliseconds(value_ms), milliseconds(max_ms))
+            });
+        unsent.into_iter().chain(rate).chain(stalled).chain(latencies).collect()
+    }
+
+    fn error_failures(&self) -> Vec<String> {
+        let (errors, allowed) = (self.error_count as f64, self.thresholds.error_share);
+        let errors = (errors > self.sent() * allowed)
+            .then(|| format!("{} errors, above {}", number(errors), percent(allowed)));
+        let violations = self.violations.iter().map(|(kind, it)| format!("{} {kind}", count(*it)));
+        let was_due = self.is_closed_loop() || !self.is_watch && self.error_count > 0;
+        let no_calls = (was_due && self.latency.count == 0).then(|| "no call succeeded".to_owned());
+        errors.into_iter().chain(violations).chain(no_calls).collect()
+    }
+}
+
+impl Outage {
+    pub(super) fn describe(&self) -> String {
+        let member = printable(self.member.as_deref().unwrap_or_default());
+        let event = match self.kind {
+            OutageKind::Restart => format!("{member} restarted, and was down"),
+            OutageKind::Down => format!("{member} was down"),
+            OutageKind::LinkCut => format!("the link to {member} was cut"),
+            OutageKind::Stall => format!("{member} stalled"),
+            OutageKind::LinkStall => format!("the link to {member} stalled"),
+            OutageKind::GeneratorPause => "the generator did not run".to_owned(),
+        };
+        format!("{event} for {:.1} s, from second {:.1}", self.seconds(), self.start)
+    }
+}
+
+impl RunReport {
+    /// Sets the verdict, and the result of each workload.
+    pub(crate) fn judged(mut self) -> Self {
+        for workload in &mut self.workloads {
+            workload.result = match workload.failures().is_empty() {
+                true if workload.latency.count == 0 => RowResult::Idle,
+                true => RowResult::Ok,
+                false => RowResult::Failed,
+            };
+        }
+        let verdict = match (self.run_verdict(), &self.limit) {
+            (verdict, Some(limit)) if verdict.passed => self.limit_verdict(limit),
+            (verdict, _) => verdict,
+        };
+        Self { verdict, ..self }
+    }
+
+    /// Whether an outage fails the run even if all thresholds hold.
+    fn is_failure(&self, outage: &Outage) -> bool {
+        let seconds = outage.end.min(self.seconds) - outage.start.max(0.0);
+        match outage.kind {
+            OutageKind::Restart | OutageKind::Down => !self.fails_over,
+            OutageKind::LinkCut => !self.fails_over && outage.seconds() >= STALL_SECONDS_MIN,
+            OutageKind::Stall | OutageKind::LinkStall | OutageKind::GeneratorPause => {
+                let is_long = seconds >= STALL_SECONDS_MIN.max(STALL_SHARE_MAX * self.seconds);
+                is_long && self.workloads.iter().any(WorkloadReport::is_closed_loop)
+            }
+        }
+    }
+
+    fn run_verdict(&self) -> Verdict {
+        let (failing, others): (Vec<&Outage>, Vec<&Outage>) =
+            self.outages.iter().partition(|it| self.is_failure(it));
+        let mut reasons = self.problems.clone();
+        reasons.extend(describe(&failing));
+        let mut findings = describe(&others);
+        for workload in
+            self.workloads.iter().filter(|_| self.seconds > 0.0 || self.stopped.is_none())
+        {
+            let name = printable(&workload.name);
+            match workload.result {
+                RowResult::Ok => {}
+                RowResult::Failed => {
+                    reasons.push(format!("{name}: {}", workload.failures().join("; ")))
+                }
+                RowResult::Idle => {
+                    findings.push(format!("{name}: nothing was measured in the window"))
+                }
+            }
+        }
+        if self.seconds > 0.0 && self.workloads.iter().all(|it| it.result == RowResult::Idle) {
+            reasons.push("no call succeeded".into());
+        }
+        let passed = reasons.is_empty() && self.stopped.is_none();
+        let cause = self.cause();
+        let limited_by = cause.as_ref().map(|cause| cause.bottleneck);
+        findings.extend(cause.as_ref().and_then(|cause| cause.advice.clone()));
+        // Errors need a cause too.
+        let has_errors =
+            self.workloads.iter().any(|it| it.result == RowResult::Failed && it.error_count > 0);
+        let of_errors =
+            others.iter().find(|it| has_errors && cause.is_none() && it.member.is_some());
+        let outage =
+            failing.first().or(of_errors).copied().or(cause.and_then(|cause| cause.outage));
+        Verdict {
+            passed,
+            summary: self.summary(passed, limited_by, outage),
+            reasons,
+            limited_by,
+            findings,
+        }
+    }
+
+    fn summary(
+        &self,
+        has_passed: bool,
+        limit: Option<Bottleneck>,
+        outage: Option<&Outage>,
+    ) -> String {
+        let (load, seconds) = (self.load(self.scale), number(self.seconds));
+        let has_violations = self.workloads.iter().any(|it| !it.violations.is_empty());
+        match (self.stopped, outage, limit) {
+            (Some(Stop::Interrupted), ..) => format!("interrupted after {seconds} s"),
+            (Some(Stop::Quota), ..) => format!("stopped after {seconds} s to stay below the quota"),
+            (Some(Stop::Unreachable), ..) => {
+                format!("stopped after {seconds} s: no member answers")
+            }
+            _ if has_passed => format!("all thresholds hold with {load}"),
+            _ if has_violations => format!("watch guarantees are violated with {load}"),
+            (_, Some(outage), _) => outage.describe(),
+            (.., Some(Bottleneck::Generator)) => format!("the generator is too slow for {load}"),
+            (.., Some(Bottleneck::Clients)) => {
+                format!("the profile has too few clients for {load}")
+            }
+            (.., Some(Bottleneck::Link)) => format!("the link is too slow for {load}"),
+            (.., Some(Bottleneck::Server)) => format!("this cluster does not carry {load}"),
+            _ => format!("the run fails with {load}"),
+        }
+    }
+
+    /// The verdict of a search in which this run is the largest that passed.
+    fn limit_verdict(&self, limit: &Limit) -> Verdict {
+        let failed = limit.steps.iter().find(|step| Some(step.scale) == limit.failed);
+        let limited_by = failed.and_then(|step| step.verdict.limited_by);
+        let is_exact =
+            limit.ended_early.is_none() && matches!(limited_by, None | Some(Bottleneck::Server));
+        let at_least = if is_exact { "" } else { "at least " };
+        let failure = failed.map(|step| {
+            let reason = step.verdict.reasons.first().unwrap_or(&step.verdict.summary);
+            format!("With {}: {reason}", self.load(step.scale))
+        });
+        let end = limit.ended_early.as_ref().map(|why| format!("The search ended early: {why}"));
+        let summary = format!("this cluster carries {at_least}{}", self.load(self.scale));
+        Verdict {
+            passed: true,
+            summary,
+            reasons: failure.into_iter().chain(end).collect(),
+            limited_by,
+            findings: failed.map(|step| step.verdict.findings.clone()).unwrap_or_default(),
+        }
+    }
+}
+
+/// A line for each of the first outages.
+fn describe(outages: &[&Outage]) -> Vec<String> {
+    const LINES_MAX: usize = 5;
+    let more = outages.len().saturating_sub(LINES_MAX);
+    let lines = outages.iter().take(LINES_MAX).map(|outage| outage.describe());
+    lines.chain((more > 0).then(|| format!("and {more} further outages"))).collect()
+}
+
+#[cfg(test)]
+pub(super) mod tests {
+    use super::*;
+
+    /// 1,000 calls that were due in one second, after a change.
+    pub(in super::super) fn run(change: impl FnOnce(&mut RunReport)) -> RunReport {
+        let mut workload =
+            WorkloadReport { rate: 1000.0, target_rate: Some(1001.0), ..WorkloadReport::default() };
+        (workload.latency.count, workload.latency.p99_ms) = (1000, 5.0);
+        let mut report =
+            RunReport { workloads: vec![workload], seconds: 10.0, ..RunReport::default() };
+        change(&mut report);
+        report.judged()
+    }
+
+    fn judge(change: fn(&mut WorkloadReport)) -> (bool, Option<Bottleneck>) {
+        let verdict = run(|report| change(&mut report.workloads[0])).verdict;
+        (verdict.passed, verdict.limited_by)
+    }
+
+    #[test]
+    fn each_threshold_fails_just_beyond_its_value() {
+        let (pass, slow) = ((true, None), (false, Some(Bottleneck::Server)));
+        assert_eq!(judge(|it| it.thresholds.p99_ms = Some(5.0)), pass);
+        assert_eq!(judge(|it| it.thresholds.p99_ms = Some(4.9)), slow);
+        assert_eq!(judge(|it| it.thresholds.min_rate = Some(1000.0)), pass);
+        assert_eq!(judge(|it| it.thresholds.min_rate = Some(1001.0)), slow);
+        assert_eq!(judge(|it| it.unsent = 10), pass);
+        assert_eq!(judge(|it| it.unsent = 11), slow);
+        assert_eq!(judge(|it| (it.error_count, it.thresholds.error_share) = (10, 0.01)), pass);
+        assert_eq!(judge(|it| it.error_count = 1), (false, None));
+        assert_eq!(judge(|it| it.violations = [("lost".into(), 1)].into()), (false, None));
+    }
+
+    #[test]
+    fn closed_loop_fails_when_it_stalls_for_over_a_fifth_of_its_time() {
+        for (stall_ms, has_passed) in [(1500, true), (2500, false)] {
+            let report = run(|report| {
+                let workload = &mut report.workloads[0];
+                workload.target_rate = None;
+                workload.histogram.record_ns(1_000_000, 10_000 - stall_ms);
+                workload.histogram.record_ns(stall_ms * 1_000_000, 1);
+            });
+            assert_eq!(report.verdict.passed, has_passed, "{stall_ms}");
+        }
+    }
+
+    #[test]
+    fn workload_without_calls_is_not_ok() {
+        for (target_rate, result) in [(Some(0.01), RowResult::Idle), (None, RowResult::Failed)] {
+            let report =
+                run(|it| it.workloads.push(WorkloadReport { target_rate, ..Default::default() }));
+            assert_eq!(report.workloads[1].result, result);
+            assert_eq!(report.verdict.passed, result == RowResult::Idle);
+        }
+    }
+
+    #[test]
+    fn names_cannot_add_lines_to_the_verdict() {
+        let report = run(|report| {
+            report.unit = Some("\nPASS".into());
+            (report.workloads[0].name, report.workloads[0].error_count) =
+                ("a\nPASS: \x1b".into(), 1);
+        });
+        let text = report.report().to_string();
+        assert!(
+            !text.contains('\x1b') && !text.lines().any(|it| it.trim().starts_with("PASS")),
+            "{text}"
+        );
+    }
+}

@@ -1,0 +1,252 @@
+//! Profiles: TOML files with workloads that run at the same time.
+
+mod values;
+mod workload;
+
+pub(crate) use values::{Amount, Time};
+pub(crate) use workload::{Kind, ThresholdSpec, WorkloadSpec};
+
+use std::collections::BTreeMap;
+use std::num::NonZeroU64;
+use std::path::Path;
+use std::time::Duration;
+
+use serde::Deserialize;
+use serde::de::IgnoredAny;
+use toml::Spanned;
+
+use crate::error::LoadError;
+use crate::format::printable;
+use crate::load::driver::{Shape, Slope};
+
+/// Names and texts.
+pub(crate) const BUILT_IN: [(&str, &str); 4] = [
+    ("kubernetes", include_str!("kubernetes.toml")),
+    ("service-discovery", include_str!("service-discovery.toml")),
+    ("config-push", include_str!("config-push.toml")),
+    ("leader-election", include_str!("leader-election.toml")),
+];
+const DEFAULT_DURATION: Duration = Duration::from_secs(30);
+const DEFAULT_SCALE: u64 = 100;
+const LOAD_MAX: f64 = 1000.0;
+
+#[derive(Debug, Clone, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct Profile {
+    #[serde(default)]
+    pub(crate) name: String,
+    scale: Option<NonZeroU64>,
+    /// What the scale counts, in the plural.
+    unit: Option<String>,
+    pub(crate) duration: Option<Time>,
+    #[serde(default, deserialize_with = "values::duration")]
+    pub(crate) warmup: Duration,
+    pub(crate) compact_every: Option<Time>,
+    #[serde(default)]
+    pub(crate) thresholds: ThresholdSpec,
+    #[serde(default, rename = "phase")]
+    phases: Vec<Phase>,
+    #[serde(rename = "workload")]
+    pub(crate) workloads: Vec<WorkloadSpec>,
+}
+
+#[derive(Debug, Clone, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Phase {
+    #[serde(default)]
+    name: String,
+    duration: Time,
+    /// The factor of all rates.
+    load: Option<Spanned<f64>>,
+    /// The load changes linearly from that of the phase before, or from 0.
+    #[serde(default)]
+    ramp: bool,
+}
+
+/// The keys that each workload has in the file, with their positions.
+#[derive(Deserialize)]
+struct WrittenKeys {
+    workload: Vec<BTreeMap<Spanned<String>, IgnoredAny>>,
+}
+
+/// What is wrong at a byte offset of the file.
+struct Mistake(usize, String);
+
+impl From<toml::de::Error> for Mistake {
+    fn from(error: toml::de::Error) -> Self {
+        Self(error.span().unwrap_or_default().start, error.message().to_owned())
+    }
+}
+
+/// The text of a built-in profile or of a file.
+pub(crate) fn text(source: &str) -> Result<String, LoadError> {
+    if let Some((_, text)) = BUILT_IN.iter().find(|(name, _)| *name == source) {
+        return Ok((*text).to_owned());
+    }
+    std::fs::read_to_string(source).map_err(|error| {
+        let names = BUILT_IN.map(|(name, _)| name).join(", ");
+        LoadError::Usage(format!("cannot read the profile {source:?}: {error}; built in: {names}"))
+    })
+}
+
+impl Profile {
+    /// `source` is the name of a built-in profile, or a path.
+    pub(crate) fn load(source: &str) -> Result<Self, LoadError> {
+        Self::parse(source, &text(source)?)
+    }
+
+    fn parse(file: &str, text: &str) -> Result<Self, LoadError> {
+        let mut profile = Self::validated(text).map_err(|Mistake(offset, problem)| {
+            let line = 1 + text.bytes().take(offset).filter(|byte| *byte == b'\n').count();
+            LoadError::Profile { file: printable(file), line, problem: printable(&problem) }
+        })?;
+        if profile.name.is_empty() {
+            profile.name = Path::new(file).file_stem().unwrap_or_default().display().to_string();
+        }
+        if profile.scale.is_none() && !profile.is_scaled() {
+            profile.unit = Some("percent of the rates".into());
+            for rate in profile.workloads.iter_mut().filter_map(|it| it.rate.as_mut()) {
+                *rate = Amount { factor: rate.factor / DEFAULT_SCALE as f64, is_scaled: true };
+            }
+        }
+        Ok(profile)
+    }
+
+    fn validated(text: &str) -> Result<Self, Mistake> {
+        let profile: Self = toml::from_str(text)?;
+        if profile.workloads.is_empty() {
+            return Err(Mistake(0, "a profile needs a [[workload]]".into()));
+        }
+        for load in profile.phases.iter().filter_map(|phase| phase.load.as_ref()) {
+            if !(0.0..=LOAD_MAX).contains(load.get_ref()) {
+                return Err(Mistake(
+                    load.span().start,
+                    format!("`load` is not between 0 and {LOAD_MAX}"),
+                ));
+            }
+        }
+        for (index, keys) in toml::from_str::<WrittenKeys>(text)?.workload.iter().enumerate() {
+            for key in keys.keys() {
+                if let Some(problem) = profile.problem(index, key.get_ref()) {
+                    return Err(Mistake(
+                        key.span().start,
+                        format!("`{}` {problem}", key.get_ref()),
+                    ));
+                }
+            }
+        }
+        Ok(profile)
+    }
+
+    /// What is wrong with a key of workload number `index`.
+    fn problem(&self, index: usize, key: &str) -> Option<&'static str> {
+        let workload = &self.workloads[index];
+        match key {
+            _ if !workload.uses(key) => Some("has no effect on this workload"),
+            "name" if self.workloads[..index].iter().any(|it| it.name == workload.name) => {
+                Some("is that of an earlier workload")
+            }
+            "keys_of" if !self.workloads[self.key_owner(index)].keeps_keys() => Some(
+                "must name a put, get, pages, count or txn workload without `ttl` or `keys_of`",
+            ),
+            _ => None,
+        }
+    }
+
+    /// Index of the workload whose keys workload number `index` uses.
+    pub(crate) fn key_owner(&self, index: usize) -> usize {
+        let name = self.workloads[index].keys_of.as_ref();
+        self.workloads.iter().position(|other| Some(&other.name) == name).unwrap_or(index)
+    }
+
+    /// Whether the load depends on the scale.
+    pub(crate) fn is_scaled(&self) -> bool {
+        self.workloads.iter().any(WorkloadSpec::is_scaled)
+    }
+
+    pub(crate) fn scale(&self) -> u64 {
+        self.scale.map_or(DEFAULT_SCALE, NonZeroU64::get)
+    }
+
+    pub(crate) fn unit(&self) -> &str {
+        self.unit.as_deref().unwrap_or("units")
+    }
+
+    /// Length of the measured window.
+    pub(crate) fn duration(&self) -> Duration {
+        let usual = if self.phases.is_empty() { DEFAULT_DURATION } else { self.phases_duration() };
+        self.duration.map_or(usual, |time| time.0)
+    }
+
+    fn phases_duration(&self) -> Duration {
+        self.phases.iter().map(|phase| phase.duration.0).sum()
+    }
+
+    /// The phases with their names, stretched to the length of the window.
+    pub(crate) fn phases(&self) -> impl Iterator<Item = (&str, Slope)> {
+        let stretch = self.duration().div_duration_f64(self.phases_duration());
+        self.phases.iter().scan(0.0, move |load, phase| {
+            let to = phase.load.as_ref().map_or(1.0, |load| *load.get_ref());
+            let before = std::mem::replace(load, to);
+            let from = if phase.ramp { before } else { to };
+            let seconds = phase.duration.0.as_secs_f64() * stretch;
+            Some((phase.name.as_str(), Slope { seconds, from, to }))
+        })
+    }
+
+    /// The warmup has the load with which the first phase begins.
+    pub(crate) fn shape(&self) -> Shape {
+        let mut slopes: Vec<Slope> = self.phases().map(|(_, slope)| slope).collect();
+        if let Some(&Slope { from, .. }) = slopes.first()
+            && !self.warmup.is_zero()
+        {
+            slopes.insert(0, Slope { seconds: self.warmup.as_secs_f64(), from, to: from });
+        }
+        Shape(slopes)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const GET: &str = "[[workload]]\nname = 'a'\nkind = 'get'\n";
+
+    #[test]
+    fn built_in_profiles_are_valid_also_as_windows_saves_them() {
+        for (name, text) in BUILT_IN {
+            let saved = format!("\u{feff}{}", text.replace('\n', "\r\n"));
+            assert!(Profile::parse(name, &saved).unwrap().is_scaled(), "{name}");
+        }
+    }
+
+    #[test]
+    fn mistake_is_reported_with_its_line() {
+        for (rest, expected) in [
+            ("rat = 5", "line 4: unknown field `rat`"),
+            ("\nrate = -1", "line 5: \"-1\" is not a number"),
+            ("rate = '2 * nodes'", "line 4: \"2 * nodes\" is not"),
+            ("value_size = '4 bit'", "line 4: not a size"),
+            ("distribution = 'zip'", "line 4: unknown variant `zip`"),
+            ("ttl = '5s'", "line 4: `ttl` has no effect"),
+            ("keys_of = 'b'", "line 4: `keys_of` must name"),
+            ("[thresholds]\np98 = '1s'", "line 5: unknown field `p98`"),
+            ("[[phase]]\nduration = 0", "line 5: less than 1ms"),
+            ("[[phase]]\nduration = 1\nload = nan", "line 6: `load` is not"),
+            (GET, "line 5: `name` is that of an earlier"),
+        ] {
+            let error = Profile::parse("p.toml", &format!("{GET}{rest}")).unwrap_err().to_string();
+            assert!(error.starts_with(&format!("p.toml, {expected}")), "{error}");
+        }
+    }
+
+    #[test]
+    fn phases_are_stretched_to_the_duration() {
+        let phases = "phase = [{ duration = 1, load = 2 }, { duration = 3, ramp = true }]";
+        let text = format!("duration = 8\nwarmup = 1\n{phases}\n{GET}rate = 50");
+        let profile = Profile::parse("p", &text).unwrap();
+        let slopes = [(1.0, 2.0), (2.0, 2.0), (6.0, 1.0)];
+        assert_eq!(profile.shape().0, slopes.map(|(seconds, to)| Slope { seconds, from: 2.0, to }));
+        assert_eq!(profile.workloads[0].rate.unwrap().at(200), 100.0, "the scale is in percent");
+    }
+}

@@ -1,0 +1,124 @@
+//! One `[[workload]]` of a profile. docs/LOADTEST.md describes the keys.
+
+use std::num::{NonZeroU8, NonZeroU32};
+use std::time::Duration;
+
+use serde::Deserialize;
+
+use super::values::{self, Amount, Share, Size, Time};
+use crate::load::keys::Distribution;
+use crate::load::work::watch::Scenario;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub(crate) enum Kind {
+    Put,
+    Get,
+    Pages,
+    Count,
+    #[serde(alias = "transaction")]
+    Txn,
+    Delete,
+    #[serde(alias = "lease")]
+    Leases,
+    #[serde(alias = "lock")]
+    Locks,
+    Watch,
+}
+
+/// The keys of all kinds are in one struct: with a tagged enum, errors would lose their line.
+#[derive(Debug, Clone, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct WorkloadSpec {
+    pub(crate) name: String,
+    pub(crate) kind: Kind,
+    pub(crate) rate: Option<Amount>,
+    pub(crate) clients: Option<Amount>,
+    /// Replaces the default of `clients` in a search for the limit.
+    #[serde(skip)]
+    pub(crate) raised_clients: Option<u64>,
+    pub(crate) connections: Option<Amount>,
+    pub(crate) threads: Option<NonZeroU8>,
+    pub(crate) keys: Option<Amount>,
+    pub(crate) keys_of: Option<String>,
+    pub(crate) value_size: Option<Size>,
+    #[serde(default)]
+    pub(crate) distribution: Distribution,
+    #[serde(default)]
+    pub(crate) serializable: bool,
+    #[serde(default)]
+    pub(crate) keys_only: bool,
+    pub(crate) page_size: Option<NonZeroU32>,
+    pub(crate) ttl: Option<Time>,
+    pub(crate) churn: Option<Share>,
+    #[serde(default, deserialize_with = "values::duration")]
+    pub(crate) hold: Duration,
+    pub(crate) watchers: Option<Amount>,
+    #[serde(default)]
+    pub(crate) prev_kv: bool,
+    pub(crate) scenario: Option<Scenario>,
+    pub(crate) streams: Option<Amount>,
+    pub(crate) txn_keys: Option<NonZeroU8>,
+    pub(crate) cut_every: Option<Time>,
+    pub(crate) stopped: Option<Amount>,
+    pub(crate) stop_for: Option<Time>,
+    pub(crate) history: Option<Amount>,
+    #[serde(default)]
+    pub(crate) thresholds: ThresholdSpec,
+}
+
+#[derive(Debug, Clone, Copy, Default, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct ThresholdSpec {
+    pub(crate) min_rate: Option<Amount>,
+    #[serde(default, deserialize_with = "values::latency")]
+    pub(crate) p50: Option<Time>,
+    #[serde(default, deserialize_with = "values::latency")]
+    pub(crate) p99: Option<Time>,
+    #[serde(default, deserialize_with = "values::latency")]
+    pub(crate) p999: Option<Time>,
+    #[serde(default, deserialize_with = "values::latency")]
+    pub(crate) max: Option<Time>,
+    pub(crate) errors: Option<Share>,
+}
+
+impl WorkloadSpec {
+    /// Whether a key has an effect on this workload.
+    pub(super) fn uses(&self, key: &str) -> bool {
+        use Kind::{Count, Delete, Get, Leases, Locks, Pages, Put, Txn, Watch};
+        let kind = self.kind;
+        match key {
+            "keys" => self.keys_of.is_none(),
+            "value_size" => self.keys_of.is_none() && kind != Locks,
+            "threads" => !matches!(kind, Leases | Locks),
+            "keys_of" | "serializable" => matches!(kind, Get | Pages | Count),
+            "distribution" => matches!(kind, Put | Get | Txn | Delete | Locks),
+            "keys_only" => matches!(kind, Get | Pages),
+            "page_size" => kind == Pages,
+            "ttl" => matches!(kind, Put | Leases),
+            "churn" => kind == Leases,
+            "hold" => kind == Locks,
+            "watchers" => matches!(kind, Put | Txn | Delete | Leases | Watch),
+            "prev_kv" => self.watchers.is_some() && kind != Watch,
+            "scenario" | "streams" => kind == Watch,
+            "txn_keys" => matches!(self.scenario, Some(Scenario::Mixed | Scenario::Resume)),
+            "cut_every" => self.scenario == Some(Scenario::Resume),
+            "stopped" | "stop_for" => self.scenario == Some(Scenario::Slow),
+            "history" => self.scenario == Some(Scenario::Past),
+            _ => true,
+        }
+    }
+
+    /// Whether all its keys exist throughout the run, so that other workloads can read them.
+    pub(super) fn keeps_keys(&self) -> bool {
+        let is_own = self.keys_of.is_none() && self.ttl.is_none();
+        is_own && matches!(self.kind, Kind::Put | Kind::Get | Kind::Pages | Kind::Count | Kind::Txn)
+    }
+
+    pub(super) fn is_scaled(&self) -> bool {
+        let Self { rate, clients, connections, keys, watchers, streams, stopped, history, .. } =
+            *self;
+        let amounts = [rate, clients, connections, keys, watchers, streams, stopped, history];
+        amounts.iter().flatten().any(|amount| amount.is_scaled)
+    }
+}

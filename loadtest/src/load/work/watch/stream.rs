@@ -1,0 +1,266 @@
+//! The watch streams of one thread.
+
+use std::cell::Cell;
+use std::ops::Range;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::sync::mpsc::SyncSender;
+use std::time::Duration;
+
+use castd_proto::etcdserverpb::WatchCreateRequest;
+use rand::rngs::SmallRng;
+use rand::{Rng, SeedableRng};
+use tokio::sync::oneshot;
+use tokio::sync::oneshot::error::TryRecvError;
+
+use super::phases::{AFTER, END, Phases, STOPPED};
+use super::scenario::{Scenario, WatchedRange};
+use super::tracker::{Chunk, Progress, Results, Tracker, WatcherKind};
+use crate::client::{CallError, Connection, FlowControl, WatchRequests, WatchStream};
+use crate::error::LoadError;
+use crate::load::driver::Plan;
+use crate::load::keys::KeySpace;
+
+/// One cut in so many closes the whole connection.
+const CONNECTION_CUTS: u32 = 4;
+
+/// Watchers of one kind.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct WatcherGroup {
+    pub(super) kind: WatcherKind,
+    pub(super) watchers: usize,
+    /// Streams that the watchers share.
+    pub(super) streams: usize,
+    /// Connections that the streams share.
+    pub(super) connections: usize,
+}
+
+impl WatcherGroup {
+    /// Each stream has a watcher, and each connection a stream.
+    pub(super) fn new(
+        kind: WatcherKind,
+        watchers: usize,
+        streams: usize,
+        connections: usize,
+    ) -> Self {
+        let streams = streams.clamp(1, watchers.max(1));
+        Self { kind, watchers, streams, connections: connections.clamp(1, streams) }
+    }
+
+    pub(super) fn watched_range(
+        &self,
+        scenario: Scenario,
+        keys: &KeySpace,
+        watcher: usize,
+    ) -> WatchedRange {
+        match self.kind {
+            WatcherKind::Steady => scenario.watched_range(keys, watcher),
+            WatcherKind::Stopping => WatchedRange::key(keys, watcher as u64 % keys.count()),
+        }
+    }
+
+    fn flow_control(&self) -> FlowControl {
+        match self.kind {
+            WatcherKind::Steady => FlowControl::STREAMING,
+            WatcherKind::Stopping => FlowControl::like_go(self.streams.div_ceil(self.connections)),
+        }
+    }
+}
+
+/// One thread with its share of each group's connections.
+pub(super) struct StreamThread {
+    pub(super) index: usize,
+    pub(super) threads: usize,
+    /// Its meter receives the events.
+    pub(super) plan: Plan,
+    pub(super) groups: Vec<WatcherGroup>,
+    pub(super) scenario: Scenario,
+    /// Mean time between two cuts of a stream; `None` to cut none.
+    pub(super) cut_every: Option<Duration>,
+    pub(super) keys: KeySpace,
+    /// See [`WatchedRange::confine`].
+    pub(super) is_confined: bool,
+    /// Where the watchers start; 0 for the current revision.
+    pub(super) start_revision: i64,
+    pub(super) phases: Arc<Phases>,
+    pub(super) progress: Arc<Progress>,
+    /// Receives one message when all streams are open or one failed.
+    pub(super) ready: SyncSender<Result<(), LoadError>>,
+    /// The signal to create the watchers.
+    pub(super) create: oneshot::Receiver<()>,
+    /// Ends the thread when its sender is dropped.
+    pub(super) stop: oneshot::Receiver<()>,
+}
+
+impl StreamThread {
+    pub(super) async fn run(mut self) -> Result<Results, LoadError> {
+        let (phases, progress) = (Arc::clone(&self.phases), Arc::clone(&self.progress));
+        let tracker = Tracker::new(phases, progress, self.keys.table(), self.plan.meter.clone());
+        let streams = match self.open_all(&tracker).await {
+            Ok(streams) => streams,
+            Err(error) => {
+                // The starter returns this error and ignores that of the thread.
+                let _ = self.ready.send(Err(error));
+                return Err(LoadError::Thread);
+            }
+        };
+        self.ready.send(Ok(())).map_err(|_| LoadError::Thread)?;
+        self.create.await.map_err(|_| LoadError::Thread)?;
+        self.progress.first_request.get_or_init(|| self.phases.now());
+        let mut unfinished: Vec<(WatchRequests, Rc<Cell<i64>>)> = Vec::new();
+        for stream in streams {
+            unfinished.push((stream.watch.requests(), Rc::clone(&stream.progress_revision)));
+            tokio::task::spawn_local(stream.run());
+        }
+        let is_over = || {
+            if let revision @ 1.. = self.progress.final_revision.load(Ordering::Relaxed) {
+                let finished = unfinished.extract_if(.., |(_, it)| it.get() >= revision).count();
+                self.progress.finished_streams.fetch_add(finished as u64, Ordering::Relaxed);
+                // etcd ignores the request while a watcher of the stream is behind.
+                unfinished.iter().for_each(|(requests, _)| requests.request_progress());
+            }
+            self.stop.try_recv() != Err(TryRecvError::Empty)
+        };
+        self.plan.meter.observe_thread(is_over).await;
+        Ok(tracker.take_results())
+    }
+
+    /// Opens this thread's streams, without watchers.
+    async fn open_all(&self, tracker: &Rc<Tracker>) -> Result<Vec<Stream>, LoadError> {
+        let failed = |source| LoadError::Call { action: "cannot watch", source };
+        let mut streams = Vec::new();
+        for group in &self.groups {
+            for number in (self.index..group.connections).step_by(self.threads) {
+                if self.plan.is_stopped() {
+                    return Err(LoadError::Interrupted);
+                }
+                let connection = self.plan.connect_watchers(number, group.flow_control()).await?;
+                let has_cut = Rc::default();
+                for stream in (number..group.streams).step_by(group.connections) {
+                    let stream = self.open(group, stream, &connection, &has_cut, tracker);
+                    streams.push(stream.map_err(failed)?);
+                }
+            }
+        }
+        Ok(streams)
+    }
+
+    /// Opens stream number `number` of a group, for its share of the watchers.
+    fn open(
+        &self,
+        group: &WatcherGroup,
+        number: usize,
+        connection: &Rc<Connection>,
+        has_cut_connection: &Rc<Cell<bool>>,
+        tracker: &Rc<Tracker>,
+    ) -> Result<Stream, CallError> {
+        let (mut requests, mut end) = (Vec::new(), 0);
+        for watcher in (number..group.watchers).step_by(group.streams) {
+            let mut range = group.watched_range(self.scenario, &self.keys, watcher);
+            if self.is_confined {
+                range.confine(&self.keys);
+            }
+            let (WatchedRange { keys, key, range_end }, start_revision) =
+                (range, self.start_revision);
+            end = tracker.add(keys, group.kind) + 1;
+            requests.push(WatchCreateRequest {
+                key,
+                range_end,
+                start_revision,
+                ..Default::default()
+            });
+        }
+        Ok(Stream {
+            tracker: Rc::clone(tracker),
+            watchers: end - requests.len()..end,
+            watch: WatchStream::open(connection, requests)?,
+            kind: group.kind,
+            fails_over: self.plan.fails_over,
+            cut_every: self.cut_every,
+            has_cut_connection: Rc::clone(has_cut_connection),
+            progress_revision: Rc::default(),
+            random: SmallRng::seed_from_u64(number as u64),
+        })
+    }
+}
+
+/// A watch stream that the scenario stops or cuts.
+struct Stream {
+    tracker: Rc<Tracker>,
+    /// Indexes of its watchers in the tracker.
+    watchers: Range<usize>,
+    watch: WatchStream,
+    kind: WatcherKind,
+    /// Then a lost connection is no error.
+    fails_over: bool,
+    cut_every: Option<Duration>,
+    /// Whether a stream of its connection has ever cut that connection.
+    has_cut_connection: Rc<Cell<bool>>,
+    /// Revision of the latest progress notification.
+    progress_revision: Rc<Cell<i64>>,
+    random: SmallRng,
+}
+
+impl Stream {
+    async fn run(mut self) {
+        loop {
+            let error = match self.time_to_cut() {
+                None => Some(self.read().await),
+                Some(time) => tokio::time::timeout(time, self.read()).await.ok(),
+            };
+            let is_expected = self.fails_over || self.has_cut_connection.get();
+            match error {
+                None => self.cut(),
+                Some(error) if is_expected && error.is_unavailable() => {}
+                Some(error) => {
+                    self.tracker.count_error(error.to_string());
+                    self.tracker.progress.error.get_or_init(|| error);
+                }
+            }
+        }
+    }
+
+    /// Reads until the stream breaks.
+    async fn read(&mut self) -> CallError {
+        loop {
+            if self.kind == WatcherKind::Stopping {
+                self.wait_while_stopped().await;
+            }
+            let (tracker, watchers, mut chunk) = (&self.tracker, &self.watchers, Chunk::default());
+            let result =
+                self.watch.read(|it| tracker.record(it, watchers.clone(), &mut chunk)).await;
+            tracker.end_chunk(&chunk);
+            if chunk.progress_revision > 0 {
+                self.progress_revision.set(chunk.progress_revision);
+            }
+            if let Err(error) = result {
+                return error;
+            }
+        }
+    }
+
+    fn cut(&mut self) {
+        self.tracker.count_cut();
+        self.watch.close();
+        if self.random.random_ratio(1, CONNECTION_CUTS) {
+            self.has_cut_connection.set(true);
+            self.watch.connection().abort();
+        }
+    }
+
+    async fn wait_while_stopped(&self) {
+        let phases = &self.tracker.phases;
+        if phases.phase(phases.now()) == Some(STOPPED) {
+            tokio::time::sleep_until(phases.instant(phases.begin(AFTER)).into()).await;
+        }
+    }
+
+    /// Time until the stream is to be cut; `None` for never.
+    fn time_to_cut(&mut self) -> Option<Duration> {
+        let phases = &self.tracker.phases;
+        let mean = self.cut_every?;
+        let is_over = phases.now() >= phases.begin(END);
+        (!is_over).then(|| mean.mul_f64(self.random.random_range(0.0..2.0)))
+    }
+}

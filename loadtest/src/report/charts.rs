@@ -1,0 +1,108 @@
+//! The charts of workloads, of members, and of the search for the limit.
+
+use super::{Axis, Chart, LimitStep, Line, MemberSample, RunReport, Span, WorkloadReport};
+use crate::format::{megabytes, milliseconds, number};
+use crate::load::driver::Second;
+
+/// Points of a percentile curve for each further 9 of the percentile.
+const POINTS_PER_NINE: f64 = 20.0;
+
+impl RunReport {
+    /// The phases and the outages.
+    pub(super) fn spans(&self) -> Vec<Span> {
+        let outages = self.outages.iter().map(|outage| Span {
+            name: outage.kind.name().to_owned(),
+            start: outage.start,
+            end: outage.end,
+            is_outage: true,
+        });
+        self.phases.iter().cloned().chain(outages).collect()
+    }
+
+    pub(super) fn member_charts(&self) -> [Chart; 5] {
+        let chart = |title, label, value: fn(&MemberSample) -> Option<f64>| {
+            let lines = self.members.iter().map(|member| {
+                let points = member.series.iter().filter_map(|it| Some((it.second, value(it)?)));
+                Line::new(&member.endpoint, points)
+            });
+            let (x, y) = (Axis::Seconds(self.seconds), Axis::Linear(label));
+            Chart { title, x, y, lines: lines.collect(), spans: self.spans() }
+        };
+        [
+            chart("CPU cores", number, |it| it.cpu_cores),
+            chart("Resident memory", megabytes, |it| it.memory_bytes),
+            chart("Mean fsync time of the WAL", milliseconds, |it| it.fsync_mean_ms),
+            chart("Size of the store", megabytes, |it| it.size_bytes),
+            chart("Elections", number, |it| it.elections),
+        ]
+    }
+
+    pub(super) fn limit_charts(&self) -> [Chart; 2] {
+        let mut steps: Vec<&LimitStep> = self.limit.iter().flat_map(|it| &it.steps).collect();
+        steps.sort_by_key(|step| step.scale);
+        let chart = |title, y, threshold, value: fn(&LimitStep) -> f64| {
+            let lines = [("passed", true), ("failed", false)].map(|(name, has_passed)| {
+                let steps = steps.iter().filter(|step| step.verdict.passed == has_passed);
+                Line { threshold, ..Line::new(name, steps.map(|it| (it.scale as f64, value(it)))) }
+            });
+            Chart { title, x: Axis::Linear(number), y, lines: lines.into(), spans: Vec::new() }
+        };
+        let p99_max = self.rows(false).filter_map(|row| row.thresholds.p99_ms).reduce(f64::min);
+        [
+            chart("Calls a second, by scale", Axis::Linear(number), None, |it| it.rate),
+            chart("99th percentile, by scale", Axis::Logarithmic(milliseconds), p99_max, |it| {
+                it.p99_ms
+            }),
+        ]
+    }
+}
+
+/// Rate, latency and errors over a window of `seconds`, and the percentile curves.
+pub(crate) fn load_charts(rows: &[&WorkloadReport], seconds: f64, spans: &[Span]) -> [Chart; 4] {
+    let over_time = |title, y, length: usize, value: fn(&Second) -> Option<f64>| {
+        let lines = rows.iter().map(|row| {
+            let series = row.series.iter().take(length).enumerate();
+            Line::new(&row.name, series.filter_map(|(at, it)| Some((at as f64 + 0.5, value(it)?))))
+        });
+        Chart { title, x: Axis::Seconds(seconds), y, lines: lines.collect(), spans: spans.to_vec() }
+    };
+    let (counts, times) = (Axis::Linear(number), Axis::Logarithmic(milliseconds));
+    // An incomplete second would look like a drop of the rate.
+    let mut rates =
+        over_time("Rate per second", counts, seconds as usize, |it| Some(it.calls as f64));
+    let mut latencies = over_time("Latency, 99th percentile", times, usize::MAX, |it| {
+        (it.calls > 0).then_some(it.p99_ms)
+    });
+    for (number, row) in rows.iter().enumerate() {
+        rates.lines[number].threshold = row.thresholds.min_rate;
+        latencies.lines[number].threshold = row.thresholds.p99_ms;
+    }
+    let curves = rows.iter().map(|row| Line {
+        threshold: row.thresholds.p99_ms,
+        ..Line::new(&row.name, percentile_curve(row))
+    });
+    [
+        rates,
+        latencies,
+        over_time("Errors per second", counts, usize::MAX, |it| Some(it.errors as f64)),
+        Chart {
+            title: "Latency by percentile",
+            x: Axis::Logarithmic(percentile),
+            y: times,
+            lines: curves.collect(),
+            spans: Vec::new(),
+        },
+    ]
+}
+
+/// The latency that one in x calls exceeds.
+fn percentile_curve(row: &WorkloadReport) -> Vec<(f64, f64)> {
+    let one_in = (0..).map(|point| 10_f64.powf(f64::from(point) / POINTS_PER_NINE));
+    let measured = one_in.take_while(|one_in| *one_in < 1.2 * row.latency.count as f64);
+    measured.map(|one_in| (one_in, row.histogram.quantile_ms(1.0 - one_in.recip()))).collect()
+}
+
+fn percentile(one_in: f64) -> String {
+    let decimals = (one_in.log10().round() as usize).saturating_sub(2);
+    format!("{:.decimals$}%", 100.0 - 100.0 / one_in)
+}

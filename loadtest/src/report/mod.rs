@@ -1,0 +1,105 @@
+//! What a command has found. Each command makes one [`Report`], and its text, its JSON and its HTML page
+//! are made from that.
+//!
+//! | module | content |
+//! |---|---|
+//! | [`run`], [`single`] | the results of a profile, and of a single workload |
+//! | [`run_tables`], [`charts`] | their tables and charts |
+//! | [`json`], [`html`], [`chart`] | JSON; the page; its SVG |
+//! | [`output`], [`progress`] | where a report goes; the last second, while a command runs |
+
+mod chart;
+mod charts;
+mod html;
+mod json;
+mod output;
+mod progress;
+mod run;
+mod run_tables;
+mod single;
+
+pub(crate) use chart::{Axis, Chart, Line, Span, picture};
+pub(crate) use charts::load_charts;
+pub(crate) use json::{field_list, json_line, read_json, with_aliases, write_file};
+pub(crate) use output::Output;
+pub(crate) use progress::Progress;
+pub(crate) use run::{
+    Bottleneck, Evidence, Limit, LimitStep, MemberReport, MemberSample, Outage, OutageKind,
+    RowResult, RunReport, Stop, Thresholds, Verdict, WorkloadReport,
+};
+pub(crate) use single::SingleReport;
+
+use std::fmt;
+
+use serde::Serialize;
+
+use crate::format::{Table, printable};
+
+/// All texts are plain: each output escapes them.
+#[derive(Debug, Default)]
+pub(crate) struct Report {
+    pub(crate) title: String,
+    pub(crate) has_passed: bool,
+    /// The verdict in one line, and the lines below it.
+    pub(crate) summary: String,
+    pub(crate) details: Vec<String>,
+    /// Headline figures with their names, for the page.
+    pub(crate) figures: Vec<(&'static str, String)>,
+    /// With their headings.
+    pub(crate) sections: Vec<(String, Section)>,
+    /// Replaces the text of the tables and the verdict, for commands whose text has a layout that scripts read.
+    pub(crate) listing: Option<String>,
+    /// One line.
+    pub(crate) json: String,
+}
+
+#[derive(Debug)]
+pub(crate) enum Section {
+    Table(Table),
+    /// Their lines have the same names. Only the page has them.
+    Charts(Vec<Chart>),
+}
+
+impl Report {
+    pub(crate) fn new(has_passed: bool, json: &impl Serialize) -> Self {
+        Self { has_passed, json: json_line(json), ..Self::default() }
+    }
+
+    /// An empty table is left out.
+    pub(crate) fn add_table(&mut self, heading: &str, table: Table) {
+        if !table.is_empty() {
+            self.sections.push((heading.to_owned(), Section::Table(table)));
+        }
+    }
+
+    /// Empty charts are left out.
+    pub(crate) fn add_charts(&mut self, heading: &str, charts: impl IntoIterator<Item = Chart>) {
+        let charts: Vec<Chart> = charts.into_iter().filter(|chart| !chart.is_empty()).collect();
+        if !charts.is_empty() {
+            self.sections.push((heading.to_owned(), Section::Charts(charts)));
+        }
+    }
+}
+
+fn verdict_word(has_passed: bool) -> &'static str {
+    if has_passed { "PASS" } else { "FAIL" }
+}
+
+impl fmt::Display for Report {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if let Some(listing) = &self.listing {
+            return out.write_str(listing);
+        }
+        if !self.title.is_empty() {
+            writeln!(out, "{}\n", printable(&self.title))?;
+        }
+        for (_, section) in &self.sections {
+            if let Section::Table(table) = section {
+                writeln!(out, "{table}")?;
+            }
+        }
+        writeln!(out, "{}: {}", verdict_word(self.has_passed), printable(&self.summary))?;
+        let mut lines = self.details.iter().flat_map(|text| text.lines());
+        lines.try_for_each(|line| writeln!(out, "  {}", printable(line)))
+    }
+}

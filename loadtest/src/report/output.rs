@@ -1,0 +1,63 @@
+//! Where a report goes.
+
+use std::io::{self, Write};
+use std::path::{Path, PathBuf};
+
+use super::{Report, html, write_file};
+use crate::error::LoadError;
+
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Output {
+    pub(crate) html_file: Option<PathBuf>,
+    pub(crate) json_file: Option<PathBuf>,
+    /// Standard output gets the JSON instead of the text.
+    pub(crate) prints_json: bool,
+    /// Standard error gets the text, also beside the JSON.
+    pub(crate) is_text_on_stderr: bool,
+}
+
+impl Output {
+    pub(crate) fn paths(&self) -> impl Iterator<Item = &PathBuf> {
+        self.html_file.iter().chain(&self.json_file)
+    }
+
+    /// Runs a command and writes its report. Returns whether it has passed.
+    pub(crate) fn publish(
+        &self,
+        command: impl FnOnce() -> Result<Report, LoadError>,
+    ) -> Result<bool, LoadError> {
+        self.check_paths()?;
+        let report = command()?;
+        let json = format!("{}\n", report.json);
+        // Files first: Ctrl-C also ends the reader of a pipe.
+        let json_file = self.json_file.as_ref().map_or(Ok(()), |path| write_file(path, &json));
+        let page =
+            self.html_file.as_ref().map_or(Ok(()), |it| write_file(it, &html::page(&report)));
+        let printed = self.print(&report, &json);
+        printed.map_err(|error| LoadError::file("cannot write", Path::new("the report"), error))?;
+        json_file.and(page).map(|()| report.has_passed)
+    }
+
+    fn print(&self, report: &Report, json: &str) -> io::Result<()> {
+        if self.is_text_on_stderr {
+            io::stderr().write_all(report.to_string().as_bytes())?;
+        } else if !self.prints_json {
+            io::stdout().write_all(report.to_string().as_bytes())?;
+        }
+        if self.prints_json { io::stdout().write_all(json.as_bytes()) } else { Ok(()) }
+    }
+
+    /// Fails before a long run if its report could not be written. Changes no file.
+    fn check_paths(&self) -> Result<(), LoadError> {
+        for path in self.paths() {
+            let file = match Path::new(".").join(path).parent() {
+                Some(dir) if !path.exists() => tempfile::tempfile_in(dir),
+                // Opening and closing a named pipe would end its reader.
+                _ if !path.is_file() && !path.is_dir() => continue,
+                _ => std::fs::File::options().append(true).open(path),
+            };
+            file.map_err(|error| LoadError::file("cannot write", path, error))?;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,70 @@
+//! Rates and percentiles of the last second, on standard error.
+
+use std::io::IsTerminal;
+use std::sync::mpsc::{RecvTimeoutError, SyncSender, sync_channel};
+use std::thread::JoinHandle;
+use std::time::Duration;
+
+use indicatif::{ProgressBar, ProgressStyle};
+
+use crate::format::{Table, count, milliseconds};
+use crate::load::driver::{Meter, Second};
+
+const REFRESH: Duration = Duration::from_millis(200);
+
+/// Shows meters until it is dropped: as a table in a terminal, else as a line each second.
+#[derive(Debug)]
+pub(crate) struct Progress(Option<(SyncSender<()>, JoinHandle<()>)>);
+
+impl Progress {
+    pub(crate) fn show(meters: Vec<(String, Meter)>) -> Self {
+        let (showing, ended) = sync_channel(0);
+        let thread = std::thread::spawn(move || {
+            let style = ProgressStyle::with_template("{spinner} {msg}").expect("a valid template");
+            let bar = ProgressBar::new_spinner().with_style(style).with_message("preparing");
+            let mut shown = 0;
+            while ended.recv_timeout(REFRESH) == Err(RecvTimeoutError::Timeout) {
+                bar.tick();
+                let latest = meters.iter().map(|(_, meter)| meter.latest().unwrap_or_default());
+                let (numbers, seconds): (Vec<usize>, Vec<Second>) = latest.unzip();
+                let Some(number) = numbers.into_iter().min().filter(|it| *it > shown) else {
+                    continue;
+                };
+                shown = number;
+                match std::io::stderr().is_terminal() {
+                    true => bar.set_message(format!("{number} s\n{}", table(&meters, &seconds))),
+                    false => eprintln!("{number:>4} s  {}", line(&seconds)),
+                }
+            }
+            bar.finish_and_clear();
+        });
+        Self(Some((showing, thread)))
+    }
+}
+
+impl Drop for Progress {
+    fn drop(&mut self) {
+        if let Some((showing, thread)) = self.0.take() {
+            drop(showing);
+            // The thread panics if standard error is closed, which must not prevent the report.
+            let _ = thread.join();
+        }
+    }
+}
+
+fn table(meters: &[(String, Meter)], seconds: &[Second]) -> Table {
+    let mut table = Table::new(1, &["workload", "  rate/s", "     p50", "     p99", "errors"]);
+    for ((name, _), second) in meters.iter().zip(seconds) {
+        let [p50, p99] = [second.p50_ms, second.p99_ms].map(milliseconds);
+        table.push([name.clone(), count(second.calls), p50, p99, count(second.errors)]);
+    }
+    table
+}
+
+fn line(seconds: &[Second]) -> String {
+    let sum = |of: fn(&Second) -> u64| count(seconds.iter().map(of).sum());
+    let worst = |of: fn(&Second) -> f64| milliseconds(seconds.iter().map(of).fold(0.0, f64::max));
+    let (calls, errors) = (sum(|it| it.calls), sum(|it| it.errors));
+    let (p50, p99) = (worst(|it| it.p50_ms), worst(|it| it.p99_ms));
+    format!("{calls} calls and events, worst p50 {p50}, worst p99 {p99}, {errors} errors")
+}
