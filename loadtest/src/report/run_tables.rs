@@ -8,10 +8,11 @@ use crate::format::{Table, count, megabytes, milliseconds, number, percent};
 impl RunReport {
     pub(crate) fn report(&self) -> Report {
         let (verdict, latency) = (&self.verdict, self.latency());
+        let details = verdict.reasons.iter().chain(&verdict.findings).chain(&self.notes);
         let mut report = Report {
             title: self.description(),
             summary: verdict.summary.clone(),
-            details: [&verdict.reasons[..], &verdict.findings, &self.notes].concat(),
+            details: details.filter(|line| **line != verdict.summary).cloned().collect(),
             figures: vec![
                 ("calls a second", number(self.rate())),
                 ("events a second", number(self.rows(true).map(|row| row.rate).sum())),

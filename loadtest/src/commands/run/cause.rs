@@ -29,6 +29,16 @@ impl Cause<'_> {
     }
 }
 
+impl Outage {
+    pub(super) fn bottleneck(&self) -> Bottleneck {
+        match self.kind {
+            OutageKind::Restart | OutageKind::Down | OutageKind::Stall => Bottleneck::Server,
+            OutageKind::LinkCut | OutageKind::LinkStall => Bottleneck::Link,
+            OutageKind::GeneratorPause => Bottleneck::Generator,
+        }
+    }
+}
+
 impl WorkloadReport {
     /// Whether it failed because calls waited for a client, and a typical call alone was quick enough.
     pub(super) fn lacks_clients(&self) -> bool {
@@ -102,10 +112,12 @@ impl RunReport {
     fn outage(&self, workload: &WorkloadReport) -> Option<Cause<'_>> {
         let of_members = self.outages.iter().filter(|outage| outage.member.is_some());
         let longest = of_members.max_by(|one, other| one.seconds().total_cmp(&other.seconds()))?;
-        let is_link = matches!(longest.kind, OutageKind::LinkCut | OutageKind::LinkStall);
-        let bottleneck = if is_link { Bottleneck::Link } else { Bottleneck::Server };
         let explains = longest.seconds() * 1e3 >= EXPLAINING_SHARE * workload.slow_ms();
-        explains.then_some(Cause { bottleneck, outage: Some(longest), advice: None })
+        explains.then_some(Cause {
+            bottleneck: longest.bottleneck(),
+            outage: Some(longest),
+            advice: None,
+        })
     }
 
     fn busy_generator(&self, workload: &WorkloadReport) -> Option<Cause<'_>> {

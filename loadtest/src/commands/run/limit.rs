@@ -28,17 +28,23 @@ pub(crate) fn find_limit(
     let (mut report, mut run_start) = (run(&profile, first)?, start);
     loop {
         longest = longest.max(run_start.elapsed());
-        // A closed terminal must not prevent the report.
-        let _ = writeln!(std::io::stderr(), "{}", printable(&report.verdict.line()));
         // A run with more clients replaces the earlier one.
         limit.steps.retain(|step| step.scale != report.scale);
         limit.steps.push(LimitStep::of(&report));
         let is_aborted = matches!(report.stopped, Some(Stop::Interrupted | Stop::Unreachable));
-        if is_aborted || report.has_problems() {
+        let is_last = is_aborted || report.has_problems();
+        let is_repeated =
+            !is_last && raise_clients(&mut profile, &report, with_fewer_clients.take());
+        let progress = match is_repeated {
+            true => format!("Trying {} again, with more clients", report.load(report.scale)),
+            false => report.verdict.line(),
+        };
+        // A closed terminal must not prevent the report.
+        let _ = writeln!(std::io::stderr(), "{}", printable(&progress));
+        if is_last {
             // A smaller run that passed must not hide this.
             return Ok(RunReport { limit: Some(limit), ..report }.judged());
         }
-        let is_repeated = raise_clients(&mut profile, &report, with_fewer_clients.take());
         if report.verdict.passed {
             (limit.carried, best) = (Some(report.scale), Some(report.clone()));
         } else if is_repeated {

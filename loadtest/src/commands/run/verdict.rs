@@ -119,6 +119,11 @@ impl WorkloadReport {
 }
 
 impl Outage {
+    /// Whether calls waited, as opposed to failing.
+    fn is_stall(&self) -> bool {
+        matches!(self.kind, OutageKind::Stall | OutageKind::LinkStall | OutageKind::GeneratorPause)
+    }
+
     pub(super) fn describe(&self) -> String {
         let member = printable(self.member.as_deref().unwrap_or_default());
         let event = match self.kind {
@@ -188,7 +193,8 @@ impl RunReport {
         }
         let passed = reasons.is_empty() && self.stopped.is_none();
         let cause = self.cause();
-        let limited_by = cause.as_ref().map(|cause| cause.bottleneck);
+        let stall = failing.iter().find(|outage| outage.is_stall());
+        let limited_by = cause.as_ref().map(|it| it.bottleneck).or(stall.map(|it| it.bottleneck()));
         findings.extend(cause.as_ref().and_then(|cause| cause.advice.clone()));
         // Errors need a cause too.
         let has_errors =
