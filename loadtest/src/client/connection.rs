@@ -27,6 +27,8 @@ const AUTHENTICATE: &str = "/etcdserverpb.Auth/Authenticate";
 /// The pause after a failed attempt to reconnect doubles within these limits.
 const RECONNECT_PAUSE_MIN: Duration = Duration::from_millis(25);
 const RECONNECT_PAUSE_MAX: Duration = Duration::from_millis(400);
+/// Logins for one call. The first may only take over a token from another connection, which has expired too.
+const LOGINS_MAX: u32 = 3;
 
 /// Receive windows and the largest frame, as told to the server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -141,13 +143,18 @@ impl Connection {
         self: &Rc<Self>,
         request: &R,
     ) -> Result<R::Response, CallError> {
-        let token = self.token();
-        match self.call_once(R::PATH, request).await {
-            Err(error) if token.is_some() && error.is_token_rejected() => {
-                Box::pin(self.log_in(token)).await?;
-                self.call_once(R::PATH, request).await
+        let mut logins = 0;
+        loop {
+            let token = self.token();
+            match self.call_once(R::PATH, request).await {
+                Err(error)
+                    if token.is_some() && error.is_token_rejected() && logins < LOGINS_MAX =>
+                {
+                    Box::pin(self.log_in(token)).await?;
+                    logins += 1;
+                }
+                result => return result,
             }
-            result => result,
         }
     }
 

@@ -43,6 +43,10 @@ impl CallError {
         self.is_connection_lost() || *self == Self::Timeout || self.has_code(Code::Unavailable)
     }
 
+    pub(crate) fn is_from_learner(&self) -> bool {
+        matches!(self, Self::Status { message, .. } if message.ends_with("not supported for learner"))
+    }
+
     /// Whether the call has no effect, and never will. Servers return these codes only for requests that they
     /// have not proposed, or have refused to apply.
     pub(crate) fn has_no_effect(&self) -> bool {

@@ -1,4 +1,4 @@
-//! Renews leases, one at a time, on a stream that is opened again after an error.
+//! Renews leases, one at a time, on a stream to each member, which is opened again after an error.
 
 use std::rc::Rc;
 
@@ -10,7 +10,7 @@ pub(crate) const LEASE_KEEP_ALIVE: &str = "/etcdserverpb.Lease/LeaseKeepAlive";
 
 #[derive(Debug, Default)]
 pub(crate) struct KeepAlives {
-    stream: Option<(Rc<Connection>, RequestStream, ResponseStream<LeaseKeepAliveResponse>)>,
+    streams: Vec<(Rc<Connection>, RequestStream, ResponseStream<LeaseKeepAliveResponse>)>,
 }
 
 impl KeepAlives {
@@ -18,9 +18,7 @@ impl KeepAlives {
     pub(crate) async fn renew(&mut self, channel: &Channel, id: i64) -> Result<bool, CallError> {
         let mut deadline = None;
         loop {
-            let current = self.stream.as_ref().map(|stream| &stream.0);
-            let connection = Rc::clone(current.unwrap_or_else(|| channel.pick()));
-            match self.renew_on(&connection, id).await {
+            match self.renew_on(channel.pick(), id).await {
                 Err(error) if channel.waits_to_repeat(&error, true, &mut deadline).await => {}
                 result => return result,
             }
@@ -48,7 +46,9 @@ impl KeepAlives {
         connection: &Rc<Connection>,
         id: i64,
     ) -> Result<bool, CallError> {
-        let (mut requests, mut responses) = match self.stream.take() {
+        self.streams.retain(|(of, ..)| of.is_connected());
+        let open = self.streams.iter().position(|(of, ..)| Rc::ptr_eq(of, connection));
+        let (mut requests, mut responses) = match open.map(|at| self.streams.swap_remove(at)) {
             Some((_, requests, responses)) => (requests, responses),
             None => {
                 let (requests, responses) = connection.open_stream(LEASE_KEEP_ALIVE)?;
@@ -58,7 +58,7 @@ impl KeepAlives {
         requests.send(&LeaseKeepAliveRequest { id })?;
         let ended = || CallError::Connection("the server ended a keep-alive stream".into());
         let response = responses.next().await?.ok_or_else(ended)?;
-        self.stream = Some((Rc::clone(connection), requests, responses));
+        self.streams.push((Rc::clone(connection), requests, responses));
         Ok(response.ttl > 0)
     }
 }

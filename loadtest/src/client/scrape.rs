@@ -13,12 +13,16 @@ use super::Endpoint;
 
 const TIMEOUT: Duration = Duration::from_secs(2);
 const BODY_BYTES_MAX: usize = 16 << 20;
+const ID_METRICS: [&str; 3] =
+    ["etcd_server_id{", "etcd_network_active_peers{", "etcd_network_known_peers{"];
 
 /// The metrics without labels, at one time.
 #[derive(Debug)]
 pub(crate) struct Scrape {
     pub(crate) time: Instant,
     values: HashMap<String, f64>,
+    /// The ids of the member and of its peers.
+    member_ids: Vec<u64>,
 }
 
 impl Scrape {
@@ -33,7 +37,15 @@ impl Scrape {
             let mut words = line.split(' ');
             Some((words.next()?.to_owned(), words.next()?.parse().ok()?))
         });
-        Self { time, values: values.collect() }
+        let has_ids = |line: &&str| ID_METRICS.iter().any(|name| line.starts_with(name));
+        let labels = text.lines().filter(has_ids).flat_map(|it| it.split('"').skip(1).step_by(2));
+        let member_ids = labels.filter_map(|id| u64::from_str_radix(id, 16).ok()).collect();
+        Self { time, values: values.collect(), member_ids }
+    }
+
+    /// Whether the metrics are of a cluster that lacks this member.
+    pub(crate) fn is_foreign_to(&self, member_id: u64) -> bool {
+        !self.member_ids.is_empty() && !self.member_ids.contains(&member_id)
     }
 
     pub(crate) fn get(&self, name: &str) -> Option<f64> {

@@ -100,7 +100,8 @@ impl Session {
         let first = self.member();
         let mut result = self.call(request).await;
         for offset in 1..self.endpoints.len() {
-            if result.as_ref().is_err_and(CallError::is_unavailable) {
+            if result.as_ref().is_err_and(|error| error.is_unavailable() || error.is_from_learner())
+            {
                 self.switch_to(first + offset);
                 result = self.call(request).await;
             }

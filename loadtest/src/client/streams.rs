@@ -139,6 +139,7 @@ async fn check_trailers(body: &mut RecvStream) -> Result<(), CallError> {
     match trailers.as_ref().and_then(Status::from_header_map) {
         Some(status) if status.code() != Code::Ok => Err(status.into()),
         Some(_) => Ok(()),
-        None => Err(CallError::InvalidResponse("no grpc-status in the trailers".into())),
+        // etcd with TLS ends its streams so when it stops.
+        None => Err(CallError::Connection("the stream ended without a status".into())),
     }
 }

@@ -11,6 +11,7 @@ mod field {
     pub(super) const WATCH_ID: u32 = 2;
     pub(super) const CREATED: u32 = 3;
     pub(super) const CANCELED: u32 = 4;
+    pub(super) const COMPACT_REVISION: u32 = 5;
     pub(super) const CANCEL_REASON: u32 = 6;
     pub(super) const FRAGMENT: u32 = 7;
     pub(super) const EVENTS: u32 = 11;
@@ -71,6 +72,8 @@ impl<'a> WatchResponse<'a> {
                 field::WATCH_ID => response.watch_id = value.int64()?,
                 field::CREATED => response.created = value.int64()? != 0,
                 field::CANCELED => response.canceled = value.int64()? != 0,
+                // Servers give no reason in this case.
+                field::COMPACT_REVISION => response.cancel_reason = b"its revision was compacted",
                 field::CANCEL_REASON => response.cancel_reason = value.bytes()?,
                 field::FRAGMENT => response.fragment = value.int64()? != 0,
                 _ => {}
@@ -317,6 +320,8 @@ mod tests {
         let decoded = WatchResponse::decode(&encoded).unwrap();
         assert!(decoded.created && decoded.canceled && !decoded.has_events());
         assert_eq!((decoded.watch_id, decoded.cancel_reason), (-1, &b"because"[..]));
+        let encoded = Encoded { cancel_reason: String::new(), ..response }.encode_to_vec();
+        assert!(WatchResponse::decode(&encoded).unwrap().cancel_reason().contains("compacted"));
         assert_eq!(WatchResponse::decode(&[]).unwrap(), WatchResponse::default());
     }
 

@@ -20,12 +20,17 @@ pub(crate) fn merge(paths: &[PathBuf]) -> Result<RunReport, LoadError> {
 }
 
 /// Adds `other`, which was read from `file`, to `sum`.
-fn add(mut sum: RunReport, other: RunReport, file: &str) -> Result<RunReport, LoadError> {
+fn add(mut sum: RunReport, mut other: RunReport, file: &str) -> Result<RunReport, LoadError> {
     if let Some(mismatch) = mismatch(&sum, &other) {
         return Err(LoadError::Usage(format!("cannot merge {file:?}: {mismatch}")));
     }
     sum.scale += other.scale;
-    sum.seconds = sum.seconds.max(other.seconds);
+    let seconds = sum.seconds.max(other.seconds);
+    // A generator that was stopped made no calls in the rest of the time.
+    for shorter in [&mut sum, &mut other].into_iter().filter(|it| it.seconds < seconds) {
+        let share = std::mem::replace(&mut shorter.seconds, seconds) / seconds;
+        shorter.workloads.iter_mut().for_each(|workload| workload.rate *= share);
+    }
     sum.stopped = sum.stopped.or(other.stopped);
     sum.generator_cpu_share = sum.generator_cpu_share.max(other.generator_cpu_share);
     sum.fails_over &= other.fails_over;

@@ -209,6 +209,11 @@ func TestCallsGoToAllMembersEvenly(t *testing.T) {
 			t.Errorf("%s got %v of 90 puts", s.Name, puts)
 		}
 	}
+	start(t, nil, "run --duration 3s --endpoints", endpoints(c), profile(t, `name = "a", kind = "leases", rate = 2, clients = 1, keys = 1`)).exit(0)
+	for _, s := range c.Members {
+		const renewals = `grpc_server_msg_received_total{grpc_method="LeaseKeepAlive",grpc_service="etcdserverpb.Lease",grpc_type="bidi_stream"}`
+		harness.Equal(t, "renewals at "+s.Name, s.Metric(t, renewals) > 0, true)
+	}
 }
 
 func TestMemberThatIsDownFailsTheRunUnlessClientsFailOver(t *testing.T) {

@@ -178,11 +178,12 @@ func TestRunThatCouldNotCleanUpOrStayBelowQuotaWritesNothing(t *testing.T) {
 	})
 	puts := profile(t, `name = "a", kind = "put", rate = 10`)
 	for endpoints, cause := range map[string]string{
-		silent:                            "give --quota",
-		s.URL() + "," + other.URL():       "different clusters",
-		s.URL() + "," + harness.FreeURL(): "every member in --endpoints",
+		silent:                      "give --quota",
+		s.URL() + "," + other.URL(): "different clusters",
+		s.URL() + " --metrics-urls " + other.URL(): "belongs to another cluster",
+		s.URL() + "," + harness.FreeURL():          "every member in --endpoints",
 	} {
-		contains(t, start(t, nil, "run --endpoints", endpoints, puts).exit(2), cause)
+		contains(t, start(t, nil, "run --endpoints "+endpoints, puts).exit(2), cause)
 	}
 	status, err := s.Status()
 	harness.Fatal(t, err)

@@ -9,7 +9,7 @@ use serde_json::json;
 use crate::error::LoadError;
 use crate::load::driver::Second;
 use crate::load::latency::LatencySummary;
-use crate::report::{Evidence, Limit, Stop, Verdict, read_json};
+use crate::report::{Evidence, Limit, Outage, Stop, Verdict, read_json};
 
 #[derive(Debug, Default, Deserialize)]
 pub(crate) struct Run {
@@ -18,6 +18,8 @@ pub(crate) struct Run {
     pub(super) limit: Option<Limit>,
     pub(super) scale: Option<u64>,
     pub(super) stopped: Option<Stop>,
+    /// A single command has none, nor has a report of an earlier release.
+    pub(super) outages: Option<Vec<Outage>>,
     pub(super) seconds: f64,
     /// Of all cores in the report of a profile, and of one in that of a single command.
     pub(super) generator_cpu_share: Option<f64>,
@@ -52,8 +54,11 @@ impl Run {
             let violations = ["missing", "duplicated", "out_of_order", "split", "unexpected"]
                 .map(|it| &watch[it]);
             let errors = watch["errors"].as_object().into_iter().flat_map(|errors| errors.values());
-            let failures: u64 = errors.chain(violations).filter_map(|count| count.as_u64()).sum();
-            json["violations"] = json!({ "of watchers": failures });
+            let errors = errors.chain([&json["error_count"]]);
+            let errors: u64 = errors.filter_map(|count| count.as_u64()).sum();
+            let violations: u64 = violations.iter().filter_map(|count| count.as_u64()).sum();
+            (json["error_count"], json["violations"]) =
+                (json!(errors), json!({ "of watchers": violations }));
             json = json!({ "seconds": seconds, "generator_cpu_share": share, "workloads": [json] });
         }
         let invalid = |source| LoadError::Report { path: path.into(), source };
@@ -68,6 +73,12 @@ impl Run {
     pub(super) fn generator_cost(&self) -> Option<f64> {
         let rate: f64 = self.workloads.iter().map(|workload| workload.rate).sum();
         Some((self.generator_cpu_share? / rate).ln()).filter(|it| it.is_finite())
+    }
+
+    /// The longest time in which a member did not answer.
+    pub(super) fn outage_seconds(&self) -> Option<f64> {
+        let of_members = self.outages.as_ref()?.iter().filter(|outage| outage.member.is_some());
+        Some(of_members.map(Outage::seconds).fold(0.0, f64::max))
     }
 
     pub(super) fn workload(&self, name: &str) -> Option<&Workload> {

@@ -15,7 +15,7 @@ use std::fmt;
 
 use serde::Serialize;
 
-use super::run::UNSENT_SHARE_MAX;
+use super::run::{STALL_SECONDS_MIN, UNSENT_SHARE_MAX};
 use crate::error::LoadError;
 use crate::format::{Table, count, milliseconds, number, printable};
 use crate::report::Report;
@@ -48,8 +48,11 @@ impl Diff {
         if runs().map(|run| run.scale).collect::<BTreeSet<_>>().len() > 1 {
             diff.notes.push("the runs had different scales, and so different loads".into());
         }
-        if runs().any(|run| run.stopped.is_some()) {
-            diff.notes.push("a run was stopped before its end".into());
+        let [was_stopped, is_stopped] =
+            [before, after].map(|runs| runs.iter().any(|run| run.stopped.is_some()));
+        if was_stopped || is_stopped {
+            let note = "a run was stopped before its end".into();
+            diff.add_note(note, is_stopped && !was_stopped, false);
         }
         diff.compare_verdicts([before, after]);
         let drift = drift(before, after).unwrap_or(0.0);
@@ -61,9 +64,8 @@ impl Diff {
                 continue;
             };
             let sides = [&before[..], &after];
-            diff.compare_failures("errors", sides, 0.0, |it| {
-                it.error_count + it.violations.values().sum::<u64>()
-            });
+            diff.compare_failures("errors", sides, 0.0, |it| it.error_count);
+            diff.compare_failures("violations", sides, 0.0, |it| it.violations.values().sum());
             diff.compare_failures("unsent calls", sides, UNSENT_SHARE_MAX, |it| it.unsent);
             let metrics = Metric::TESTED.into_iter().chain([Metric::Max]);
             diff.changes.extend(
@@ -72,6 +74,12 @@ impl Diff {
         }
         if diff.changes.is_empty() {
             return Err(LoadError::Usage("the reports share no workload".into()));
+        }
+        // The rest of a stopped run may have been slower.
+        for change in
+            diff.changes.iter_mut().filter(|it| is_stopped && it.finding == Finding::Better)
+        {
+            change.finding = Finding::TooFewSamples;
         }
         let count = |finding| diff.changes.iter().filter(|it| it.finding == finding).count();
         diff.better += count(Finding::Better);
@@ -110,6 +118,13 @@ impl Diff {
                 after < before,
                 after > before,
             );
+        }
+        if let Some((before, after)) = mean_of(Run::outage_seconds).filter(|(a, b)| a != b) {
+            let exceeds = |one: f64, other: f64| {
+                one >= (FAILURES_RATIO_MIN * other).max(other + STALL_SECONDS_MIN)
+            };
+            let note = format!("the longest outage took {before:.1} s before, {after:.1} s after");
+            self.add_note(note, exceeds(after, before), exceeds(before, after));
         }
         if let Some((before, after)) = mean_of(|run| Some(run.limit.as_ref()?.carried? as f64)) {
             let note = format!("the limit was {} before, {} after", number(before), number(after));
@@ -219,7 +234,7 @@ mod tests {
     use super::*;
     use crate::load::driver::Second;
     use crate::load::latency::LatencySummary;
-    use crate::report::Verdict;
+    use crate::report::{Outage, OutageKind, Stop, Verdict};
 
     fn workload_of(name: String, series: Vec<Second>) -> Workload {
         let median = |of: fn(&Second) -> f64| {
@@ -296,6 +311,38 @@ mod tests {
         let diff = Diff::new(&side(2), &side(0)).unwrap();
         assert_eq!((diff.changes[0].before, diff.changes[0].after), (2.0, 0.0));
         assert!(diff.to_string().contains("-100%") && diff.worse == 1);
+    }
+
+    #[test]
+    fn nothing_hides_a_violation_a_longer_outage_or_a_stop() {
+        fn stall(run: &mut Run, end: f64) {
+            let outage =
+                Outage { kind: OutageKind::Stall, member: Some("m".into()), start: 0.0, end };
+            run.outages = Some(vec![outage]);
+        }
+        let pairs: [[fn(&mut Run); 2]; 3] = [
+            [
+                |it| it.workloads[0].error_count = 4,
+                |it| it.workloads[0].violations = [("lost".into(), 1)].into(),
+            ],
+            [|it| stall(it, 1.5), |it| stall(it, 4.0)],
+            [
+                |it| it.workloads[0].latency.max_ms = 5900.0,
+                |it| it.stopped = Some(Stop::Interrupted),
+            ],
+        ];
+        for pair in pairs {
+            let [before, after] = pair.map(|change| {
+                let mut run = run(&mut SmallRng::seed_from_u64(1), 12, 1.0);
+                change(&mut run);
+                [run]
+            });
+            let diff = Diff::new(&before, &after).unwrap();
+            assert!(
+                diff.worse == 1 && diff.changes.iter().all(|it| it.finding != Finding::Better),
+                "{diff}"
+            );
+        }
     }
 
     #[test]

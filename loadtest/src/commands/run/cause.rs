@@ -12,6 +12,8 @@ const BUSY_SHARE_MAX: f64 = 0.85;
 const EXPLAINING_SHARE: f64 = 0.5;
 /// Pauses of the generator explain no shortfall unless they take this share of the window.
 const PAUSED_SHARE_MIN: f64 = 0.05;
+/// An outage of a member that is this many times as long as all pauses of the generator is not one of them.
+const OUTAGE_FACTOR: f64 = 1.25;
 /// Calls wait for a client if this share of the clients is needed on average.
 const CLIENTS_SHARE_MAX: f64 = 0.75;
 
@@ -67,6 +69,14 @@ impl WorkloadReport {
 }
 
 impl MemberReport {
+    fn distant(&self) -> Cause<'_> {
+        let (name, time) = (printable(&self.endpoint), milliseconds(self.round_trip_ms));
+        Cause::new(
+            Bottleneck::Link,
+            format!("The link was the limit: a round trip to {name} takes {time}."),
+        )
+    }
+
     fn is_busy(&self) -> bool {
         let cores: Vec<f64> = self.series.iter().filter_map(|sample| sample.cpu_cores).collect();
         cores.iter().sum::<f64>() > IDLE_CORES_MAX * cores.len() as f64
@@ -84,12 +94,26 @@ impl RunReport {
     }
 
     fn cause_of(&self, workload: &WorkloadReport) -> Cause<'_> {
-        let causes =
-            [Self::late_generator, Self::outage, Self::busy_generator, Self::clients, Self::link];
+        let causes = [
+            Self::distance,
+            Self::late_generator,
+            Self::outage,
+            Self::busy_generator,
+            Self::clients,
+            Self::link,
+        ];
         causes.iter().find_map(|cause| cause(self, workload)).unwrap_or_else(|| {
             let advice = "The server was the limit: the generator had time to spare, and waited for responses.";
             Cause::new(Bottleneck::Server, advice.into())
         })
+    }
+
+    /// A threshold below the quickest round trip is missed whatever else happens.
+    fn distance(&self, workload: &WorkloadReport) -> Option<Cause<'_>> {
+        let nearest =
+            self.members.iter().min_by(|a, b| a.round_trip_ms.total_cmp(&b.round_trip_ms))?;
+        let least_ms = nearest.round_trip_ms.min(workload.evidence.call_min_ms);
+        workload.missed_latencies().any(|it| it.max_ms < least_ms).then(|| nearest.distant())
     }
 
     fn late_generator(&self, workload: &WorkloadReport) -> Option<Cause<'_>> {
@@ -99,7 +123,12 @@ impl RunReport {
             .is_some_and(|it| paused >= PAUSED_SHARE_MIN.max(EXPLAINING_SHARE * it));
         let explains_latency =
             workload.missed_latencies().any(|it| it.lag_ms >= EXPLAINING_SHARE * it.value_ms);
-        (explains_rate || explains_latency).then(|| {
+        let paused_ms = (workload.evidence.generator_paused_seconds * 1e3)
+            .max(workload.evidence.generator_lag.max_ms);
+        let mut of_members = self.outages.iter().filter(|outage| outage.member.is_some());
+        let is_outdone =
+            of_members.any(|outage| outage.seconds() * 1e3 > OUTAGE_FACTOR * paused_ms);
+        (!is_outdone && (explains_rate || explains_latency)).then(|| {
             let (share, longest) = (percent(paused), milliseconds(workload.evidence.generator_lag.max_ms));
             let advice = format!(
                 "The generator was the limit: it got no CPU for {share} of the time, and was up to {longest} late. \
@@ -112,7 +141,13 @@ impl RunReport {
     fn outage(&self, workload: &WorkloadReport) -> Option<Cause<'_>> {
         let of_members = self.outages.iter().filter(|outage| outage.member.is_some());
         let longest = of_members.max_by(|one, other| one.seconds().total_cmp(&other.seconds()))?;
-        let explains = longest.seconds() * 1e3 >= EXPLAINING_SHARE * workload.slow_ms();
+        // Calls that are due pile up over several outages.
+        let alike = self
+            .outages
+            .iter()
+            .filter(|it| (it.kind, &it.member) == (longest.kind, &longest.member));
+        let seconds: f64 = alike.map(Outage::seconds).sum();
+        let explains = seconds * 1e3 >= EXPLAINING_SHARE * workload.slow_ms();
         explains.then_some(Cause {
             bottleneck: longest.bottleneck(),
             outage: Some(longest),
@@ -140,11 +175,15 @@ impl RunReport {
 
     /// Calls for a member's status do no work. They show what the link takes, unless the member gets no CPU.
     fn link(&self, workload: &WorkloadReport) -> Option<Cause<'_>> {
-        let explains = |ms: f64| ms > 0.0 && ms >= EXPLAINING_SHARE * workload.slow_ms();
+        // The time that a call waits for a client is no time on the link.
+        let slow_ms = if workload.lacks_clients() {
+            workload.evidence.call_p50_ms
+        } else {
+            workload.slow_ms()
+        };
+        let explains = |ms: f64| ms > 0.0 && ms >= EXPLAINING_SHARE * slow_ms;
         if let Some(member) = self.members.iter().find(|member| explains(member.round_trip_ms)) {
-            let (name, time) = (printable(&member.endpoint), milliseconds(member.round_trip_ms));
-            let advice = format!("The link was the limit: a round trip to {name} takes {time}.");
-            return Some(Cause::new(Bottleneck::Link, advice));
+            return Some(member.distant());
         }
         let status_ms = |member: &MemberReport| match workload.missed_latencies().next() {
             Some(_) => member.status_latency.p99_ms,
@@ -197,6 +236,37 @@ mod tests {
         assert_eq!(limit(|it| it.members[0].round_trip_ms = 200.0), Some(Link));
         assert_eq!(limit(|it| it.members[0].round_trip_ms = 199.0), Some(Server));
         assert_eq!(limit(|it| it.members[0].status_latency.p99_ms = 300.0), Some(Unknown));
+    }
+
+    fn add_outage(report: &mut RunReport, kind: OutageKind, seconds: f64) {
+        report.outages.push(Outage { kind, member: Some("m".into()), start: 0.0, end: seconds });
+    }
+
+    #[test]
+    fn of_two_causes_the_one_that_suffices_is_named() {
+        use Bottleneck::{Link, Server, Unknown};
+        let stall_and_pause = limit(|it| {
+            let lag = &mut it.workloads[0].evidence.generator_lag;
+            (lag.p999_ms, lag.max_ms) = (1700.0, 1700.0);
+            add_outage(it, OutageKind::Stall, 2.5);
+        });
+        assert_eq!(stall_and_pause, Some(Server));
+        let distance_and_stall = limit(|it| {
+            (it.members[0].round_trip_ms, it.workloads[0].evidence.call_min_ms) = (101.0, 102.0);
+            add_outage(it, OutageKind::Stall, 1.3);
+        });
+        assert_eq!(distance_and_stall, Some(Link));
+        let narrow_link = limit(|it| {
+            it.workloads[0].latency.p99_ms = 4000.0;
+            (0..3).for_each(|_| add_outage(it, OutageKind::LinkStall, 1.1));
+        });
+        assert_eq!(narrow_link, Some(Link));
+        let later_delay = limit(|it| {
+            let evidence = &mut it.workloads[0].evidence;
+            (evidence.clients_needed, evidence.call_min_ms) = (100.0, 1.0);
+            it.members[0].status_latency.p99_ms = 50.0;
+        });
+        assert_eq!(later_delay, Some(Unknown));
     }
 
     #[test]

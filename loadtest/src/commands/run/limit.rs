@@ -23,20 +23,27 @@ pub(crate) fn find_limit(
     mut run: impl FnMut(&Profile, u64) -> Result<RunReport, LoadError>,
 ) -> Result<RunReport, LoadError> {
     let (start, mut longest) = (Instant::now(), Duration::ZERO);
-    let (mut limit, mut best) = (Limit::default(), None);
+    let (mut limit, mut best, mut disturbed) = (Limit::default(), None, None);
     let (mut profile, mut with_fewer_clients) = (profile.clone(), None);
     let (mut report, mut run_start) = (run(&profile, first)?, start);
     loop {
         longest = longest.max(run_start.elapsed());
-        // A run with more clients replaces the earlier one.
+        // A repeated run replaces the earlier one.
         limit.steps.retain(|step| step.scale != report.scale);
         limit.steps.push(LimitStep::of(&report));
         let is_aborted = matches!(report.stopped, Some(Stop::Interrupted | Stop::Unreachable));
         let is_last = is_aborted || report.has_problems();
-        let is_repeated =
+        let has_more_clients =
             !is_last && raise_clients(&mut profile, &report, with_fewer_clients.take());
+        // One outage may have nothing to do with the load.
+        let is_disturbed =
+            !report.verdict.passed && report.stopped.is_none() && !report.outages.is_empty();
+        let is_repeated = has_more_clients
+            || !is_last && is_disturbed && disturbed.replace(report.scale) != Some(report.scale);
+        let load = report.load(report.scale);
         let progress = match is_repeated {
-            true => format!("Trying {} again, with more clients", report.load(report.scale)),
+            true if has_more_clients => format!("Trying {load} again, with more clients"),
+            true => format!("Trying {load} again, after an outage"),
             false => report.verdict.line(),
         };
         // A closed terminal must not prevent the report.
@@ -47,9 +54,9 @@ pub(crate) fn find_limit(
         }
         if report.verdict.passed {
             (limit.carried, best) = (Some(report.scale), Some(report.clone()));
-        } else if is_repeated {
+        } else if has_more_clients {
             with_fewer_clients = Some(report.rate());
-        } else {
+        } else if !is_repeated {
             limit.failed = Some(report.scale);
         }
         let Some(scale) = is_repeated.then_some(report.scale).or(next_scale(&limit)) else { break };
@@ -105,7 +112,7 @@ fn next_scale(limit: &Limit) -> Option<u64> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::report::WorkloadReport;
+    use crate::report::{Outage, OutageKind, WorkloadReport};
 
     /// Above `capacity` the runs cannot send their load, and are stopped for `reason`.
     fn search(capacity: u64, reason: Option<Stop>) -> RunReport {
@@ -131,6 +138,20 @@ mod tests {
         }
         assert_eq!(search(400, None).verdict.summary, "this cluster carries 400 nodes");
         assert!(!search(0, None).verdict.passed);
+    }
+
+    #[test]
+    fn one_outage_is_not_the_limit() {
+        let mut runs = 0;
+        let run = |_: &Profile, scale: u64| {
+            runs += 1;
+            let has_failed = runs == 2 || scale > 400;
+            let outage = Outage { kind: OutageKind::Down, member: None, start: 0.0, end: 1.0 };
+            let outages = Vec::from_iter(has_failed.then_some(outage));
+            Ok(RunReport { scale, outages, ..RunReport::default() }.judged())
+        };
+        let report = find_limit(&Profile::load("kubernetes").unwrap(), 100, None, run).unwrap();
+        assert_eq!(report.scale, 400);
     }
 
     #[test]

@@ -1,23 +1,30 @@
 //! Checks before the first write all that a run and its clean-up rely on, except the room below the quota.
 
-use castd_proto::etcdserverpb::RangeRequest;
+use castd_proto::etcdserverpb::{RangeRequest, ResponseHeader};
 use futures::future::try_join_all;
 use tonic::Code;
 
 use super::{CALL_TIMEOUT, Settings, compaction};
-use crate::client::{CallError, Endpoint, Session};
+use crate::client::{CallError, Endpoint, Scrape, Session};
 use crate::error::LoadError;
 
 /// Returns the endpoints for the run. All clients of an endpoint share one login, which is made here.
 pub(super) async fn check(settings: &Settings) -> Result<Vec<Endpoint>, LoadError> {
     let checks = settings.endpoints.iter().map(|endpoint| check_member(endpoint, &settings.prefix));
-    let (endpoints, cluster_ids): (Vec<Endpoint>, Vec<u64>) =
+    let (endpoints, headers): (Vec<Endpoint>, Vec<ResponseHeader>) =
         try_join_all(checks).await?.into_iter().unzip();
-    if let Some(other) = cluster_ids.iter().position(|id| *id != cluster_ids[0]) {
+    if let Some(other) = headers.iter().position(|it| it.cluster_id != headers[0].cluster_id) {
         let (first, other) = (&endpoints[0], &endpoints[other]);
         return Err(LoadError::Usage(format!(
             "{first} and {other} belong to different clusters: give --endpoints the members of one"
         )));
+    }
+    for ((metrics, header), endpoint) in settings.metrics_urls.iter().zip(headers).zip(&endpoints) {
+        if Scrape::of(metrics).await.is_some_and(|scrape| scrape.is_foreign_to(header.member_id)) {
+            return Err(LoadError::Usage(format!(
+                "{metrics} in --metrics-urls belongs to another cluster than {endpoint}"
+            )));
+        }
     }
     if settings.compacts {
         let action = "cannot compact: --compact needs a --user with the role root";
@@ -28,8 +35,11 @@ pub(super) async fn check(settings: &Settings) -> Result<Vec<Endpoint>, LoadErro
     Ok(endpoints)
 }
 
-/// A member that answers a linearizable read has a quorum, and is no learner. Returns also its cluster's id.
-async fn check_member(endpoint: &Endpoint, prefix: &str) -> Result<(Endpoint, u64), LoadError> {
+/// A member that answers a linearizable read has a quorum, and is no learner. Returns also the ids in its response.
+async fn check_member(
+    endpoint: &Endpoint,
+    prefix: &str,
+) -> Result<(Endpoint, ResponseHeader), LoadError> {
     let endpoint = endpoint.clone().with_shared_login();
     let session = Session::new(std::slice::from_ref(&endpoint), 0, CALL_TIMEOUT);
     let read =
@@ -41,11 +51,12 @@ async fn check_member(endpoint: &Endpoint, prefix: &str) -> Result<(Endpoint, u6
                 "choose a --prefix that the user may read and write"
             }
             _ if error.has_code(Code::InvalidArgument) => "see --user and --password",
+            _ if error.is_from_learner() => "leave learners out of --endpoints",
             _ => "every member in --endpoints has to serve; see also --cacert and --cert",
         };
         LoadError::server(&endpoint.to_string(), format!("cannot read: {error}; {help}"))
     })?;
     // Without authentication, each new connection would try to log in again.
     let endpoint = if token.is_some() { endpoint } else { endpoint.without_user() };
-    Ok((endpoint, response.header.unwrap_or_default().cluster_id))
+    Ok((endpoint, response.header.unwrap_or_default()))
 }

@@ -12,8 +12,10 @@ pub(crate) const STALL_SECONDS_MIN: f64 = 1.0;
 /// The share of its time for which a closed loop may stall. Its percentiles hide stalls, as it makes no
 /// calls meanwhile.
 const STALL_SHARE_MAX: f64 = 0.2;
-/// A call has stalled if it took this many times the median.
+/// A call has stalled if it took this many times the median, and at least this long. Such calls count if they
+/// add up to [`STALL_SECONDS_MIN`] for each client.
 const STALL_FACTOR: f64 = 10.0;
+const STALLED_CALL_MS_MIN: f64 = 250.0;
 
 /// A latency above its threshold.
 #[derive(Debug, Clone, Copy)]
@@ -66,9 +68,11 @@ impl WorkloadReport {
     }
 
     fn stalled_share(&self) -> Option<f64> {
-        let stall_ms = (STALL_FACTOR * self.latency.p50_ms).max(STALL_SECONDS_MIN * 1e3);
+        let stall_ms = (STALL_FACTOR * self.latency.p50_ms).max(STALLED_CALL_MS_MIN);
         let share = self.histogram.time_share_from(stall_ms);
-        (self.is_closed_loop() && share > STALL_SHARE_MAX).then_some(share)
+        let seconds = share * self.latency.count as f64 / self.rate;
+        let is_long = share > STALL_SHARE_MAX && seconds >= STALL_SECONDS_MIN;
+        (self.is_closed_loop() && is_long).then_some(share)
     }
 
     pub(super) fn missed_latencies(&self) -> impl Iterator<Item = MissedLatency> + use<> {
@@ -306,12 +310,12 @@ pub(super) mod tests {
 
     #[test]
     fn closed_loop_fails_when_it_stalls_for_over_a_fifth_of_its_time() {
-        for (stall_ms, has_passed) in [(1500, true), (2500, false)] {
+        for (stall_ms, stalls, has_passed) in [(1500, 1, true), (2500, 1, false), (800, 4, false)] {
             let report = run(|report| {
                 let workload = &mut report.workloads[0];
-                workload.target_rate = None;
-                workload.histogram.record_ns(1_000_000, 10_000 - stall_ms);
-                workload.histogram.record_ns(stall_ms * 1_000_000, 1);
+                (workload.target_rate, workload.rate) = (None, 100.0);
+                workload.histogram.record_ns(1_000_000, 10_000 - stall_ms * stalls);
+                workload.histogram.record_ns(stall_ms * 1_000_000, stalls);
             });
             assert_eq!(report.verdict.passed, has_passed, "{stall_ms}");
         }
