@@ -40,7 +40,7 @@ pub(crate) async fn send(
     // The response shows its errors.
     tokio::spawn(async move { connection.await.ok() });
     let host = HeaderValue::try_from(address).map_err(io::Error::other)?;
-    request.headers_mut().insert(HOST, host);
+    request.headers_mut().entry(HOST).or_insert(host);
     let response = sender.send_request(request).await;
     let (head, body) = response.map_err(io::Error::other)?.into_parts();
     let body = body.collect().await.map_err(io::Error::other)?.to_bytes();

@@ -62,6 +62,54 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: 'The data of {{ $labels.instance }} differs from that of {{ $value }} other members. If they are a majority, it serves no keys.'
+      - alert: CastdCertificateExpires
+        expr: castd_tls_certificate_expiry_timestamp_seconds < time() + 30 * 86400
+        for: 0m
+        labels: {severity: warning}
+        annotations:
+          summary: 'A certificate in {{ $labels.file }} of {{ $labels.instance }} ends at {{ $value | humanizeTimestamp }}.'
+      - alert: CastdSlowLink
+        expr: castd_peer_latency_seconds >= ignoring (To) group_left clamp_min(castd_heartbeat_interval_seconds, 0.05)
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: 'A round trip from {{ $labels.instance }} to member {{ $labels.To }} takes {{ $value | humanizeDuration }}.'
+      - alert: CastdClientHoldsManyWatchers
+        expr: castd_client_watchers_max >= 2000
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: 'One client of {{ $labels.instance }} holds {{ $value }} watchers. castctl top names it.'
+      - alert: CastdClientHoldsManyLeases
+        expr: castd_client_leases_max >= 1000
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: 'One client of {{ $labels.instance }} holds {{ $value }} leases. castctl top names it.'
+      - alert: CastdHistoryFillsQuota
+        expr: castd_history_fills_quota_seconds < 7 * 86400
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: 'History fills the quota of {{ $labels.instance }} in {{ $value | humanizeDuration }}. Set or lower --auto-compaction-retention.'
+      - alert: CastdDiskAlmostFull
+        expr: castd_disk_free_bytes < clamp(0.1 * castd_disk_size_bytes, 128 * 2^20, 2 * 2^30)
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: 'The disk of the {{ $labels.disk }} of {{ $labels.instance }} has {{ $value | humanize }}B left. A member with a full disk exits.'
+      - alert: CastdLittleMemory
+        expr: castd_memory_available_bytes < clamp_max(0.15 * castd_memory_limit_bytes, 2^30)
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: '{{ $labels.instance }} has {{ $value | humanize }}B of memory left.'
+      - alert: CastdKeysFillMemory
+        expr: castd_key_memory_bytes / castd_key_memory_max_bytes > 0.8
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: 'Keys take {{ $value | humanizePercentage }} of the memory that {{ $labels.instance }} has for them. Beyond it, puts are refused.'
       - alert: CastdFewFileDescriptors
         expr: process_open_fds / process_max_fds > 0.8 and etcd_server_has_leader
         for: 5m

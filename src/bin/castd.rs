@@ -39,9 +39,9 @@ fn main() -> ExitCode {
 
 fn health(target: &str) -> ExitCode {
     let (name, result) = match target {
-        // A container without a member may run a proxy.
         "--container" => {
-            ("the container", node::probe_container().unwrap_or_else(|| node::probe(DEFAULT_URL)))
+            let without_member = || node::probe_without_member(DEFAULT_URL);
+            ("the container", node::probe_container().unwrap_or_else(without_member))
         }
         url => (url, node::probe(url)),
     };

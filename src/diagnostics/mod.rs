@@ -6,15 +6,19 @@
 //! more clients or keys.
 
 mod client;
+pub(crate) mod expiry;
+mod holdings;
 pub(crate) mod profile;
 mod record;
 mod slow;
 mod stored;
 mod tally;
 mod timeline;
+mod trace_target;
 mod traces;
 mod traffic;
 
+pub(crate) use holdings::holdings;
 pub(crate) use record::CallRecord;
 pub(crate) use stored::stored_by_prefix;
 pub(crate) use timeline::Stage;

@@ -9,7 +9,7 @@ use http::HeaderMap;
 use opentelemetry::propagation::{Extractor, TextMapPropagator};
 use opentelemetry::trace::{Span as _, SpanKind, Status, TraceContextExt, Tracer, TracerProvider};
 use opentelemetry::{Context, KeyValue};
-use opentelemetry_otlp::{ExporterBuildError, WithExportConfig};
+use opentelemetry_otlp::WithTonicConfig;
 use opentelemetry_sdk::Resource;
 use opentelemetry_sdk::error::OTelSdkResult;
 use opentelemetry_sdk::propagation::TraceContextPropagator;
@@ -21,6 +21,7 @@ use tonic::Code;
 
 use super::slow::EndedCall;
 use super::timeline::Stage;
+use super::trace_target::Target;
 use crate::config::TraceOptions;
 use crate::methods::Method;
 use crate::metrics::code_name;
@@ -39,7 +40,7 @@ const WARN_INTERVAL: Duration = Duration::from_secs(60);
 #[error("cannot send traces to {address:?}: {source}")]
 pub struct TraceError {
     address: String,
-    source: ExporterBuildError,
+    source: Box<dyn std::error::Error + Send + Sync>,
 }
 
 /// The export of traces. Clones share it.
@@ -55,12 +56,13 @@ impl Traces {
     /// # Errors
     /// When the address is invalid.
     pub fn start(options: &TraceOptions) -> Result<Self, TraceError> {
-        let address = options.address.trim_start_matches("http://");
+        let failed = |source| TraceError { address: options.address.clone(), source };
+        let channel = Target::parse(&options.address).and_then(Target::channel);
         let exporter = opentelemetry_otlp::SpanExporter::builder()
             .with_tonic()
-            .with_endpoint(format!("http://{address}"))
+            .with_channel(channel.map_err(|error| failed(error.into()))?)
             .build()
-            .map_err(|source| TraceError { address: options.address.clone(), source })?;
+            .map_err(|error| failed(error.into()))?;
         let instance = Some(options.instance_id.clone()).filter(|id| !id.is_empty());
         let resource = Resource::builder()
             .with_service_name(options.service_name.clone())

@@ -7,43 +7,43 @@ use prometheus::proto::{Counter, Gauge, LabelPair, Metric, MetricFamily, MetricT
 
 /// Name, help text and type of a metric family.
 #[derive(Clone, Copy)]
-pub(super) struct MetricDesc {
+pub(crate) struct MetricDesc {
     name: &'static str,
     help: &'static str,
     is_counter: bool,
 }
 
 impl MetricDesc {
-    pub(super) const fn gauge(name: &'static str, help: &'static str) -> Self {
+    pub(crate) const fn gauge(name: &'static str, help: &'static str) -> Self {
         Self { name, help, is_counter: false }
     }
 
-    pub(super) const fn counter(name: &'static str, help: &'static str) -> Self {
+    pub(crate) const fn counter(name: &'static str, help: &'static str) -> Self {
         Self { name, help, is_counter: true }
     }
 
-    pub(super) fn desc(&self) -> prometheus::Result<Desc> {
+    pub(crate) fn desc(&self) -> prometheus::Result<Desc> {
         Desc::new(self.name.to_owned(), self.help.to_owned(), Vec::new(), HashMap::new())
     }
 
     /// A family with one value and no labels.
-    pub(super) fn with_value(self, value: f64) -> MetricFamily {
+    pub(crate) fn with_value(self, value: f64) -> MetricFamily {
         Family::new(self).with(&[], value).build()
     }
 }
 
 /// Builder of a metric family.
-pub(super) struct Family {
+pub(crate) struct Family {
     desc: MetricDesc,
     metrics: Vec<Metric>,
 }
 
 impl Family {
-    pub(super) fn new(desc: MetricDesc) -> Self {
+    pub(crate) fn new(desc: MetricDesc) -> Self {
         Self { desc, metrics: Vec::new() }
     }
 
-    pub(super) fn with(mut self, labels: &[(&str, &str)], value: f64) -> Self {
+    pub(crate) fn with(mut self, labels: &[(&str, &str)], value: f64) -> Self {
         let mut pairs: Vec<LabelPair> = labels.iter().map(|pair| label(*pair)).collect();
         // Sorted like in the other families and in etcd.
         pairs.sort_by(|a, b| a.name().cmp(b.name()));
@@ -61,7 +61,7 @@ impl Family {
         self
     }
 
-    pub(super) fn build(self) -> MetricFamily {
+    pub(crate) fn build(self) -> MetricFamily {
         let mut family = MetricFamily::default();
         family.set_name(self.desc.name.to_owned());
         family.set_help(self.desc.help.to_owned());

@@ -18,6 +18,7 @@ use prometheus::{IntCounter, IntGauge, Registry};
 pub use actor_system::ActorSystemCollector;
 pub use calls::CallMetrics;
 pub(crate) use calls::code_name;
+pub(crate) use families::{Family, MetricDesc};
 pub use features::register_features;
 pub use process::{Memory, ProcessCollector, descriptor_limit};
 pub use services::{RequestKind, ServiceMetrics};

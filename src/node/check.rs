@@ -23,6 +23,7 @@ use super::remote::{self, RemoteCluster, Requests};
 use super::tls;
 use crate::cli::human_bytes;
 use crate::config::{ClusterState, Config, Url};
+use crate::diagnostics::expiry::{expiry_notice, unix_now};
 use crate::logging::{Level, Output};
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
@@ -133,12 +134,22 @@ pub async fn check(config: &Config) -> CheckReport {
     }
     let dialer = tls::check(config).await;
     report.add("certificates", dialer.as_ref().map(|_| "all that are configured can be used"));
+    check_expiries(config, &mut report);
     report.add("directory", check_directory(config));
     report.add("free space", check_space(config));
     if let Ok(dialer) = dialer {
         check_cluster(config, &dialer, &mut report).await;
     }
     report
+}
+
+fn check_expiries(config: &Config, report: &mut CheckReport) {
+    let now = unix_now();
+    for (file, end) in tls::expiries(&[config.tls.client.clone(), config.tls.peer.clone()]) {
+        let Some(notice) = expiry_notice(&file.to_string_lossy(), end, now) else { continue };
+        report.has_failed |= end <= now;
+        report.add_line(if end <= now { "FAIL" } else { "note" }, "certificates", notice);
+    }
 }
 
 fn check_settings(config: &Config) -> Result<&'static str, Problem> {

@@ -19,9 +19,22 @@ pub(super) struct DiskSpace {
     wal_dir: PathBuf,
 }
 
+/// A file system.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Space {
+    pub(super) free_bytes: u64,
+    pub(super) size_bytes: u64,
+}
+
 impl DiskSpace {
     pub(super) fn new(config: &Config) -> Self {
         Self { snap_dir: config.snap_dir(), wal_dir: config.wal_dir() }
+    }
+
+    /// The file systems of the store and of the log, which may be the same.
+    pub(super) fn spaces(&self) -> impl Iterator<Item = (&'static str, Space)> {
+        let dirs = [("store", &self.snap_dir), ("log", &self.wal_dir)];
+        dirs.into_iter().filter_map(|(name, dir)| Some((name, space(dir)?)))
     }
 
     /// Warns if the disk would be full before the store reaches its quota. Block files are rewritten only
@@ -58,9 +71,15 @@ impl DiskSpace {
 }
 
 /// `dir` need not exist yet. `None` if the file system reports no size.
-fn free_bytes(dir: &Path) -> Option<u64> {
+fn space(dir: &Path) -> Option<Space> {
     let stats = dir.ancestors().find_map(|dir| rustix::fs::statvfs(dir).ok())?;
-    (stats.f_blocks > 0).then(|| stats.f_bavail.saturating_mul(stats.f_frsize))
+    let [free_bytes, size_bytes] =
+        [stats.f_bavail, stats.f_blocks].map(|blocks| blocks.saturating_mul(stats.f_frsize));
+    (size_bytes > 0).then_some(Space { free_bytes, size_bytes })
+}
+
+fn free_bytes(dir: &Path) -> Option<u64> {
+    space(dir).map(|space| space.free_bytes)
 }
 
 /// Size of the files that are directly in `dir`.

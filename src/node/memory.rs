@@ -1,6 +1,6 @@
 //! The memory of the process, and the limits that follow from it.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use crate::metrics::Memory;
@@ -92,33 +92,73 @@ impl PurgeSchedule {
 
 /// The memory that the process may use.
 pub(super) fn limit_bytes() -> Option<u64> {
-    let limits = [machine_bytes(), cgroup_bytes(Path::new("/sys/fs/cgroup"))];
-    limits.into_iter().flatten().min()
+    let of_groups = control_groups().into_iter().filter_map(|group| group.limit_bytes());
+    of_groups.chain(machine_bytes("MemTotal:")).min()
 }
 
-fn machine_bytes() -> Option<u64> {
+/// The memory that the process can still get, beside all other processes.
+pub(super) fn available_bytes() -> Option<u64> {
+    let of_groups = control_groups().into_iter().filter_map(|group| group.available_bytes());
+    of_groups.chain(machine_bytes("MemAvailable:")).min()
+}
+
+fn machine_bytes(field: &str) -> Option<u64> {
     let info = std::fs::read_to_string("/proc/meminfo").ok()?;
-    let total = info.lines().find_map(|line| line.strip_prefix("MemTotal:"))?;
-    total.trim().strip_suffix("kB")?.trim().parse::<u64>().ok().map(|kib| kib * 1024)
+    let value = info.lines().find_map(|line| line.strip_prefix(field))?;
+    value.trim().strip_suffix("kB")?.trim().parse::<u64>().ok().map(|kib| kib * 1024)
 }
 
-/// The lowest limit of the process's control group (version 1 or 2) and the groups around it.
-fn cgroup_bytes(root: &Path) -> Option<u64> {
-    let groups = std::fs::read_to_string("/proc/self/cgroup").ok()?;
-    let limits = groups.lines().flat_map(|line| {
-        let (controllers, group) =
-            line.split_once(':').and_then(|(_, rest)| rest.split_once(':'))?;
-        let (root, file) = match controllers.is_empty() {
-            true => (root.to_path_buf(), "memory.max"),
-            false => (root.join(controllers), "memory.limit_in_bytes"),
+/// The directory of a control group, and the names in its version of the hierarchy.
+struct ControlGroup {
+    dir: PathBuf,
+    limit: &'static str,
+    usage: &'static str,
+    /// The fields of `memory.stat` that count the page cache.
+    cached: [&'static str; 2],
+}
+
+impl ControlGroup {
+    fn new(dir: &Path, is_version_2: bool) -> Self {
+        let (limit, usage, cached) = match is_version_2 {
+            true => ("memory.max", "memory.current", ["active_file ", "inactive_file "]),
+            false => (
+                "memory.limit_in_bytes",
+                "memory.usage_in_bytes",
+                ["total_active_file ", "total_inactive_file "],
+            ),
         };
+        Self { dir: dir.to_owned(), limit, usage, cached }
+    }
+
+    /// The number behind `prefix` in a line of a file.
+    fn read(&self, file: &str, prefix: &str) -> Option<u64> {
+        let text = std::fs::read_to_string(self.dir.join(file)).ok()?;
+        text.lines().find_map(|line| line.strip_prefix(prefix))?.trim().parse().ok()
+    }
+
+    fn limit_bytes(&self) -> Option<u64> {
+        self.read(self.limit, "")
+    }
+
+    fn available_bytes(&self) -> Option<u64> {
+        let limit = self.limit_bytes()?;
+        let cached: Option<u64> = self.cached.iter().map(|it| self.read("memory.stat", it)).sum();
+        Some(limit.saturating_sub(self.read(self.usage, "")?.saturating_sub(cached?)))
+    }
+}
+
+/// The control groups of the process (version 1 or 2), and the groups around them.
+fn control_groups() -> Vec<ControlGroup> {
+    let mut found = Vec::new();
+    for line in std::fs::read_to_string("/proc/self/cgroup").unwrap_or_default().lines() {
+        let fields = line.split_once(':').and_then(|(_, rest)| rest.split_once(':'));
+        let Some((controllers, group)) = fields else { continue };
+        let root = Path::new("/sys/fs/cgroup").join(controllers);
         let group = root.join(group.trim_start_matches('/'));
-        let groups = group.ancestors().take_while(|group| group.starts_with(&root));
-        groups
-            .filter_map(|group| std::fs::read_to_string(group.join(file)).ok()?.trim().parse().ok())
-            .min()
-    });
-    limits.min()
+        let dirs = group.ancestors().take_while(|dir| dir.starts_with(&root));
+        found.extend(dirs.map(|dir| ControlGroup::new(dir, controllers.is_empty())));
+    }
+    found
 }
 
 #[cfg(test)]
@@ -128,7 +168,7 @@ mod tests {
     #[test]
     fn default_budget_is_within_its_limits() {
         assert!((BUDGET_MIN..=BUDGET_MAX).contains(&default_budget_bytes()));
-        assert!(machine_bytes().is_some());
+        assert!(available_bytes().unwrap() < limit_bytes().unwrap());
     }
 
     #[test]

@@ -4,16 +4,18 @@ use std::ffi::{OsStr, OsString};
 use std::net::{IpAddr, SocketAddr};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::net::UnixStream;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 use std::{fs, io};
 
 use bytes::Bytes;
 use castd_tls::{Connector, TlsOptions};
-use http::{Response, StatusCode};
+use http::header::HOST;
+use http::{Request, Response, StatusCode};
+use http_body_util::Full;
 
 use crate::config::{self, Config, Outcome, Scheme, Url};
-use crate::fetch::fetch;
+use crate::fetch::send;
 
 const TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -29,54 +31,91 @@ pub fn probe(url: &str) -> Result<String, String> {
             url.as_str()
         ));
     }
-    let response = get_health(url.authority(), None).map_err(|error| match error.kind() {
-        io::ErrorKind::Other => {
-            format!("{error}. If this port needs TLS, use the URL of --listen-metrics-urls")
-        }
-        _ => error.to_string(),
-    })?;
+    let response =
+        get_health(url.authority(), url.authority(), None).map_err(|error| match error.kind() {
+            io::ErrorKind::Other => {
+                format!("{error}. If this port needs TLS, use the URL of --listen-metrics-urls")
+            }
+            _ => error.to_string(),
+        })?;
     healthy_body(&response)
 }
 
-/// As [`probe`], for the member that runs in this container: its own settings say where it listens.
-/// If no listener answers HTTP requests of this process, it is enough that one accepts a connection.
+/// As [`probe`], for the member that runs in this container: its own settings say where it listens. Fails only
+/// if the member refuses connections, does not answer in time, or reports that it is unhealthy.
 /// Returns `None` if no member runs.
+///
+/// Changes the working directory to the member's, against which its paths are resolved.
 pub fn probe_container() -> Option<Result<String, String>> {
-    let mut processes = fs::read_dir("/proc").ok()?.flatten();
-    processes.find_map(|process| member_config(&process.path())).map(|config| probe_member(&config))
+    own_processes().find_map(|process| {
+        // Without the right to do so, absolute paths still work.
+        let _ = std::env::set_current_dir(process.join("cwd"));
+        member_config(&process).map(|config| probe_member(&config))
+    })
 }
 
-/// The settings of a process in `/proc`, if it runs this program as a member.
-fn member_config(process: &Path) -> Option<Box<Config>> {
-    if fs::read_link(process.join("exe")).ok()? != std::env::current_exe().ok()? {
-        return None;
-    }
-    let read_list = |name| -> Option<Vec<OsString>> {
-        let bytes = fs::read(process.join(name)).ok()?;
-        let items = bytes.strip_suffix(b"\0").unwrap_or(&bytes).split(|byte| *byte == 0);
-        Some(items.map(|item| OsStr::from_bytes(item).to_owned()).collect())
+/// The health of a container without a member. Only a proxy that answers at `url` can show that it is unhealthy.
+///
+/// # Errors
+/// The response of that proxy.
+pub fn probe_without_member(url: &str) -> Result<String, String> {
+    let is_proxy = |process: PathBuf| {
+        let arguments = read_list(&process, "cmdline").unwrap_or_default();
+        arguments.get(1).and_then(|it| it.to_str()).is_some_and(|it| it == "grpc-proxy")
     };
-    let variables = read_list("environ")?;
+    let url = Url::parse(url)?;
+    let ask = || get_health(url.authority(), url.authority(), None).ok();
+    let response = own_processes().any(is_proxy).then(ask).flatten();
+    response
+        .as_ref()
+        .and_then(verdict)
+        .unwrap_or_else(|| Ok("no member is seen to run here".into()))
+}
+
+/// The directories in `/proc` of the processes that run this program.
+fn own_processes() -> impl Iterator<Item = PathBuf> {
+    let program = std::env::current_exe().ok();
+    let processes = fs::read_dir("/proc").into_iter().flatten().flatten().map(|entry| entry.path());
+    processes.filter(move |it| program.is_some() && fs::read_link(it.join("exe")).ok() == program)
+}
+
+fn read_list(process: &Path, name: &str) -> Option<Vec<OsString>> {
+    let bytes = fs::read(process.join(name)).ok()?;
+    let items = bytes.strip_suffix(b"\0").unwrap_or(&bytes).split(|byte| *byte == 0);
+    Some(items.map(|item| OsStr::from_bytes(item).to_owned()).collect())
+}
+
+/// The settings of a process in `/proc`, if it runs as a member.
+fn member_config(process: &Path) -> Option<Box<Config>> {
+    let variables = read_list(process, "environ")?;
     let variables = variables.iter().filter_map(|variable| variable.to_str()?.split_once('='));
     let variables = variables.map(|(name, value)| (name.into(), value.into()));
-    match config::load(read_list("cmdline")?, variables) {
+    match config::load(read_list(process, "cmdline")?, variables) {
         Outcome::Run(config) => Some(config),
         Outcome::Exit(_) => None,
     }
 }
 
 fn probe_member(config: &Config) -> Result<String, String> {
-    const LISTENS: &str = "the member accepts connections; for a check of its health, add an http \
-                           URL to --listen-metrics-urls";
+    const ADVICE: &str = "for a check of its health, add an http URL to --listen-metrics-urls";
+    let listens = || Ok(format!("the member accepts connections; {ADVICE}"));
     let listen = &config.listen;
     let has_http_urls = !listen.client_http_urls.is_empty();
     let client_urls = if has_http_urls { &listen.client_http_urls } else { &listen.client_urls };
-    let url = (listen.metrics_urls.iter().chain(client_urls))
-        .min_by_key(|url| (url.scheme().is_unix(), url.scheme().is_tls()))
-        .ok_or("the member has no listener for clients")?;
-    let failed = |error: io::Error| format!("{}: {error}", url.as_str());
+    // The system chooses the port for 0.
+    let urls = listen.metrics_urls.iter().chain(client_urls).filter(|url| url.port() != Some(0));
+    let Some(url) = urls.min_by_key(|url| (url.scheme().is_unix(), url.scheme().is_tls())) else {
+        return Ok(format!("the member has no known port; {ADVICE}"));
+    };
+    let failed = |error: io::Error| match error.kind() {
+        io::ErrorKind::ConnectionRefused | io::ErrorKind::TimedOut => {
+            Err(format!("{}: {error}", url.as_str()))
+        }
+        // For example, the member's own certificate may be for servers only.
+        _ => Ok(format!("the member accepts connections, or cannot be asked ({error}); {ADVICE}")),
+    };
     if let Some(path) = url.socket_path() {
-        return UnixStream::connect(path).map(|_| LISTENS.to_owned()).map_err(failed);
+        return UnixStream::connect(path).map_or_else(failed, |_| listens());
     }
     let port = url.port().unwrap_or_default();
     let address = match url.host().parse::<IpAddr>() {
@@ -86,26 +125,27 @@ fn probe_member(config: &Config) -> Result<String, String> {
     };
     // The request has no secret, and the member's certificate need not be valid for this address.
     let options = TlsOptions { skip_server_verification: true, ..config.tls.client.clone() };
-    let tls = url.scheme().is_tls().then(|| Connector::new(&options)).transpose()?;
-    let needs_certificate =
-        tls.is_some() && (options.client_cert_auth || options.trusted_ca.is_some());
-    match get_health(&address, tls.as_ref()) {
-        Ok(response) => healthy_body(&response),
-        Err(error) => match error.kind() {
-            io::ErrorKind::ConnectionRefused | io::ErrorKind::TimedOut => Err(failed(error)),
-            // The member's own certificate may be for servers only.
-            _ if needs_certificate => Ok(LISTENS.to_owned()),
-            _ => Err(failed(error)),
-        },
-    }
+    let Ok(tls) = url.scheme().is_tls().then(|| Connector::new(&options)).transpose() else {
+        return Ok(format!("the member's certificates cannot be read; {ADVICE}"));
+    };
+    let host = config.host_whitelist.iter().find(|host| *host != "*").unwrap_or(&address);
+    get_health(&address, host, tls.as_ref())
+        .map_or_else(failed, |response| verdict(&response).unwrap_or_else(listens))
 }
 
-fn get_health(address: &str, tls: Option<&Connector>) -> io::Result<Response<Bytes>> {
+/// `None` if the response says nothing about health, such as one that rejects the request.
+fn verdict(response: &Response<Bytes>) -> Option<Result<String, String>> {
+    let tells = matches!(response.status(), StatusCode::OK | StatusCode::SERVICE_UNAVAILABLE);
+    tells.then(|| healthy_body(response))
+}
+
+fn get_health(address: &str, host: &str, tls: Option<&Connector>) -> io::Result<Response<Bytes>> {
     let request = || {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-        runtime.block_on(async {
-            tokio::time::timeout(TIMEOUT, fetch(address, "/health", tls)).await?
-        })
+        let request = Request::get("/health").header(HOST, host).body(Full::default());
+        let request = request.map_err(io::Error::other)?;
+        runtime
+            .block_on(async { tokio::time::timeout(TIMEOUT, send(address, request, tls)).await? })
     };
     // The caller's thread may have a runtime already.
     std::thread::scope(|scope| scope.spawn(request).join())

@@ -27,12 +27,13 @@ use super::disk_space::DiskSpace;
 use super::migration::{MigrationError, has_etcd_data, migrate};
 use super::options::server_options;
 use super::peers::{PeerError, check_before_migration};
+use super::vitals::Vitals;
 use super::{descriptors, memory, tls, v2_expiry, version};
 use crate::config::{self, Config, Discovery, ETCD_VERSION};
 use crate::diagnostics::Traces;
 use crate::logging::FATAL;
 use crate::metrics::register_features;
-use crate::os::notify_ready;
+use crate::os::{notify_ready, notify_stopping};
 use crate::server::{Listeners, ServeError, ServerHandle, serve};
 
 /// Log size and number of entries that trigger a checkpoint. A restart replays up to twice as
@@ -179,6 +180,7 @@ async fn run_member(config: Config) -> Result<StopReason, RunError> {
     let peers = peer_config(&config, dialer, limit);
     let (actors, running) = start_actors(&config, &registry, peers, bootstrap)?;
     DiskSpace::new(&config).check_quota(config.quota_backend_bytes);
+    let vitals = Vitals::register(&config, &actors, &registry)?;
     let divergence =
         DivergenceMonitor::new(actors.clone(), config.snap_dir(), is_taken_over, &registry).await?;
     // Exiting because of a known difference would cost the cluster a vote.
@@ -200,7 +202,7 @@ async fn run_member(config: Config) -> Result<StopReason, RunError> {
     let server = serve(listeners, &actors, &registry, &options, &handles)?;
     let stop_reason = tokio::select! {
         stop_reason = wait_for_stop(&actors, &mut signals) => stop_reason,
-        failed = serve_clients(&actors, &config, &server, divergence, check_hashes) => {
+        failed = serve_clients(&actors, &config, &server, &vitals, divergence, check_hashes) => {
             let Err(error) = failed;
             running.stop();
             return Err(error);
@@ -387,6 +389,7 @@ async fn serve_clients(
     actors: &ActorSystem,
     config: &Config,
     server: &ServerHandle,
+    vitals: &Vitals,
     mut divergence: DivergenceMonitor,
     check_hashes: bool,
 ) -> Result<Infallible, RunError> {
@@ -427,6 +430,7 @@ async fn serve_clients(
         actors.follow_etcd_peers(),
         check_hashes,
         check_compactions,
+        vitals.sample_periodically(),
         expire_v2
     )
     .0)
@@ -501,7 +505,7 @@ async fn stop(
     if let StopReason::Signal(signal) = stop_reason {
         tracing::info!(signal, "received signal; shutting down");
     }
-    let _ = sd_notify::notify(false, &[sd_notify::NotifyState::Stopping]);
+    notify_stopping();
     match stop_reason {
         StopReason::Signal(_) => {
             transfer_leadership(actors, config).await;

@@ -1,13 +1,15 @@
 //! The certificates of a member, from its configuration.
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use castd_actors::peer_transport::Dialer;
-use castd_tls::{Acceptor, Connector, TlsOptions, create_self_signed};
+use castd_tls::{Acceptor, Connector, TlsOptions, create_self_signed, self_signed_files};
 
 use crate::config::{Config, Discovery, Url};
+use crate::diagnostics::expiry::unix_now;
 use crate::server::{ServerOptions, Tls};
 
 /// Protocols that clients and members can choose.
@@ -21,7 +23,7 @@ const HTTP_1: [&str; 1] = ["http/1.1"];
 /// # Errors
 /// When a file is missing or invalid.
 pub(super) fn configure(config: &Config, options: &mut ServerOptions) -> Result<Dialer, String> {
-    let dir = |kind| config.data_dir.join("fixtures").join(kind);
+    let dir = |kind| generated_dir(config, kind);
     let mut client = config.tls.client.clone();
     if config.tls.client_auto {
         let listen = &config.listen;
@@ -71,6 +73,31 @@ pub(super) async fn check(config: &Config) -> Result<Dialer, String> {
     config.tls.client_auto = false;
     config.tls.peer.skip_server_verification |= std::mem::take(&mut config.tls.peer_auto);
     configure(&config, &mut ServerOptions::default())
+}
+
+fn generated_dir(config: &Config, kind: &str) -> PathBuf {
+    config.data_dir.join("fixtures").join(kind)
+}
+
+/// The settings for clients and for peers, with the files that [`configure`] has generated.
+pub(super) fn in_use(config: &Config) -> [TlsOptions; 2] {
+    let tls = &config.tls;
+    [(&tls.client, tls.client_auto, "client"), (&tls.peer, tls.peer_auto, "peer")].map(
+        |(options, is_generated, kind)| {
+            let generated = is_generated.then(|| self_signed_files(&generated_dir(config, kind)));
+            TlsOptions { server: generated.or(options.server.clone()), ..options.clone() }
+        },
+    )
+}
+
+/// When each file of these settings must have been replaced, in seconds since 1970.
+pub(super) fn expiries(options: &[TlsOptions]) -> BTreeMap<PathBuf, i64> {
+    let mut ends = BTreeMap::new();
+    for (file, end) in options.iter().flat_map(|options| options.expiries(unix_now())) {
+        let earliest = ends.entry(file).or_insert(end);
+        *earliest = end.min(*earliest);
+    }
+    ends
 }
 
 /// The source address of connections to peers, which they compare with this member's certificate.

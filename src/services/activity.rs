@@ -11,7 +11,7 @@ use castd_proto::castdpb::{ActivityRequest, ActivityResponse, LaggingStream};
 
 use super::read_threads::Cost;
 use super::{Call, ServiceError, ServiceResult};
-use crate::diagnostics::stored_by_prefix;
+use crate::diagnostics::{holdings, stored_by_prefix};
 use crate::metrics::gather_text;
 
 pub(crate) async fn activity(
@@ -20,8 +20,10 @@ pub(crate) async fn activity(
 ) -> ServiceResult<ActivityResponse> {
     let services = Arc::clone(&call.services);
     let lagging = services.actors.lagging_watchers().await?;
+    let holdings = holdings(&services.actors).await?;
     let report = move || {
         let mut response = services.observer.diagnostics.report();
+        response.holdings = holdings;
         response.lagging = lagging.into_iter().map(lagging_stream).collect();
         if request.metrics {
             response.metrics = gather_text(&services.registry).map_err(internal)?;

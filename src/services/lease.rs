@@ -29,6 +29,7 @@ pub(crate) async fn grant(
     let Outcome::LeaseGrant(mut response) = applied.outcome else {
         return Err(unexpected_outcome());
     };
+    call.services.actors.name_lease_holder(response.id, call.record.client_name().into()).await;
     response.header = call.header(applied.revision);
     Ok(response.into())
 }

@@ -11,6 +11,7 @@ eventually inside /usr/bin/etcdctl put written by-etcd
 inside dpkg --install /run/castd.deb
 eventually inside castctl endpoint status | grep -F ', 3.4.'
 [ "$(inside systemctl is-enabled castd)" = disabled ]
+inside systemd-analyze security --offline=true --threshold=30 --no-pager $unit
 inside loadtest --version
 inside castutl version
 inside bash -c '. /usr/share/bash-completion/completions/castctl && complete -p castctl'

@@ -29,12 +29,14 @@ read -ra check <<<"$(setting Healthcheck.Test)"
 run() { AS=${AS:-$user} enter env --chdir "$directory" "$entrypoint" "$@"; }
 health() { AS=${AS:-$user} inside env --chdir "$directory" "${check[@]:1}"; }
 
+says() { [[ $(health) = *"$1"* ]]; }
+
 # serves TEXT COMMAND...: the container becomes healthy, with this text, until it is stopped.
 serves() {
     run "${@:2}" &
-    eventually health | grep "$1"
+    eventually says "$1"
     stop
-    fails health
+    says 'no member'
 }
 healthy='"health":"true"'
 
@@ -44,12 +46,16 @@ AS=castd serves "$healthy" --name own-user
 AS=4711:4711 serves "$healthy" --name any-user
 [ "$(stat -c %u "$ROOT/$directory/any-user.etcd")" = 4711 ]
 (run grpc-proxy start --help) | grep -e --listen-addr
+[[ $(run check --data-dir /none || true) = *'has no data of a member'* ]]
+serves "$healthy" --host-whitelist etcd.example
+printf '%s\n' 'name: relative' 'listen-client-urls: http://127.0.0.1:4002' 'advertise-client-urls: http://127.0.0.1:4002' >"$ROOT/tmp/etcd.yml"
+serves "$healthy" sh -c 'cd /tmp && exec etcd --config-file etcd.yml'
 
 # With a program, on a directory that only root can open, and on another port.
 install -d -m 0700 "$ROOT/etcd"
 url=http://127.0.0.1:4001
 run etcd -advertise-client-urls=$url -listen-client-urls http://0.0.0.0:4001 --data-dir /etcd &
-eventually health
+eventually says "$healthy"
 (run etcdctl --endpoints $url put greeting hello)
 (run loadtest run config-push --scale 5 --duration 1s --max-p99 1m --endpoints $url)
 stop
@@ -73,6 +79,6 @@ serves "$healthy" "${tls[@]}" --listen-metrics-urls http://127.0.0.1:2381
 
 # A member that hangs is unhealthy, also when it refuses the check's certificate.
 run "${tls[@]}" &
-eventually health
+eventually says 'accepts connections'
 kill -STOP $!
 eventually fails health

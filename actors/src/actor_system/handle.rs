@@ -293,6 +293,14 @@ impl ActorSystem {
         self.watch_hub.lagging().await
     }
 
+    /// The client and the number of watchers of each stream that has any.
+    ///
+    /// # Errors
+    /// [`Error::Stopped`].
+    pub async fn watchers_by_stream(&self) -> Result<Vec<(Arc<str>, u64)>, Error> {
+        self.watch_hub.count().await
+    }
+
     /// The whole state at one applied index, for a backup. Keeps that state in memory until it is
     /// dropped.
     ///

@@ -1,5 +1,6 @@
 //! The API for leases. Requests that only the leader can answer are forwarded to it.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -177,6 +178,22 @@ impl ActorSystem {
         }
         leases.sort_unstable();
         Ok(leases.into_iter().map(|(_, id)| id).collect())
+    }
+
+    /// Names the client of a new lease, for [`Self::leases_by_client`].
+    pub async fn name_lease_holder(&self, id: i64, client: Arc<str>) {
+        // Fails when the member stops.
+        let _ = self.ask_leases(LeaseMessage::GrantedTo { id, client }).await;
+    }
+
+    /// The number of leases that each client has got from this member, and that still exist.
+    ///
+    /// # Errors
+    /// [`Error::Stopped`].
+    pub async fn leases_by_client(&self) -> Result<Vec<(Arc<str>, u64)>, Error> {
+        let (reply, answer) = oneshot::channel();
+        self.ask_leases(LeaseMessage::Count(reply)).await?;
+        answer.await.map_err(|_| Error::Stopped)
     }
 
     /// Checks that the caller may list all leases.

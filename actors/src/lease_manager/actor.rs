@@ -9,8 +9,10 @@ use castd_proto::etcdserverpb::{LeaseCheckpoint, LeaseCheckpointRequest, LeaseRe
 use futures::future::join_all;
 use tokio::sync::oneshot;
 
+use super::holders::Holders;
 use super::keep_alives::{Action, Effects, KeepAliveQueue, Role};
 use super::{LeaseCore, LeaseMessage, LeaseMetrics};
+use crate::mvcc::LeaseChange;
 use crate::peer_transport::PeerMessage;
 use crate::proposer::Proposer;
 use crate::raft_node::{RaftMessage, RaftStatus, ReadReply};
@@ -50,6 +52,7 @@ type KeepAliveReply = oneshot::Sender<Result<i64, Error>>;
 pub struct LeaseManager {
     core: LeaseCore,
     keep_alives: KeepAliveQueue<KeepAliveReply>,
+    holders: Holders,
     edges: LeaseEdges,
     clock: Clock,
     messages: Option<Inbox<LeaseMessage>>,
@@ -77,6 +80,7 @@ impl LeaseManager {
         Self {
             core,
             keep_alives,
+            holders: Holders::default(),
             edges,
             clock,
             messages: Some(messages),
@@ -343,10 +347,22 @@ impl LeaseManager {
             LeaseMessage::Changed(changes) => {
                 for change in changes {
                     self.metrics.count_change(&change);
+                    if let LeaseChange::Revoked { id, .. } = change {
+                        self.holders.remove(id);
+                    }
                     self.core.apply_change(change, now_ms);
                 }
             }
-            LeaseMessage::Reset(leases) => self.core.reset(leases, now_ms),
+            LeaseMessage::Reset(leases) => {
+                self.holders = Holders::default();
+                self.core.reset(leases, now_ms);
+            }
+            LeaseMessage::GrantedTo { id, client } => {
+                if self.core.contains(id) {
+                    self.holders.insert(id, client);
+                }
+            }
+            LeaseMessage::Count(reply) => drop(reply.send(self.holders.counts())),
             LeaseMessage::KeepAlive { id, from_peer, reply } => {
                 if let Err(reply) = self.keep_alives.add(id, from_peer, reply, now_ms) {
                     let _ = reply.send(Err(Error::TooManyRequests));

@@ -225,6 +225,10 @@ impl LeaseCore {
         leases.map(|(id, lease)| (self.expires_ms(lease), *id)).collect()
     }
 
+    pub(super) fn contains(&self, id: i64) -> bool {
+        self.leases.contains_key(&id)
+    }
+
     /// Number of leases.
     #[cfg(test)]
     pub(super) fn len(&self) -> usize {

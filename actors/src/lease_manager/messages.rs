@@ -1,5 +1,7 @@
 //! Messages to LeaseManager.
 
+use std::sync::Arc;
+
 use tokio::sync::oneshot;
 
 use crate::mvcc::LeaseChange;
@@ -39,6 +41,15 @@ pub enum LeaseMessage {
         /// precise only on the leader.
         reply: oneshot::Sender<Vec<(u64, i64)>>,
     },
+    /// Names the client that has asked this member for a lease.
+    GrantedTo {
+        /// The lease's id.
+        id: i64,
+        /// The name of the client in reports.
+        client: Arc<str>,
+    },
+    /// Asks for the number of leases of each client that [`Self::GrantedTo`] has named.
+    Count(oneshot::Sender<Vec<(Arc<str>, u64)>>),
     /// A requested read index has arrived or failed. LeaseManager sends this to itself, so that
     /// it handles lease changes up to that index first.
     LeadershipConfirmed {

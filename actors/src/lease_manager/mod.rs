@@ -29,6 +29,7 @@
 mod actor;
 mod clock;
 mod core;
+mod holders;
 mod keep_alives;
 mod messages;
 mod metrics;

@@ -481,6 +481,7 @@ impl PeerTransport {
         }
         if let Some(link) = self.links.get(&peer) {
             link.metrics.active.set(0);
+            link.metrics.latency.set(0.0);
             link.metrics.disconnected.inc();
         }
         tracing::warn!(

@@ -152,7 +152,7 @@ impl MessageLane {
     /// Sends messages and questions until the stream breaks; returns the reason.
     async fn send_on(&mut self, stream: &mut OpenStream) -> LinkError {
         let OpenStream { url, client, parcels, answers } = stream;
-        let start = Instant::now();
+        let (start, mut round_trip) = (Instant::now(), Duration::ZERO);
         let mut calls: FuturesUnordered<BoxFuture<'static, ()>> = FuturesUnordered::new();
         let mut probes = interval(self.context.settings.probe_interval);
         probes.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -161,7 +161,10 @@ impl MessageLane {
                 answer = answers.message() => match answer {
                     Ok(Some(Delivered { call_back: true, .. })) => self.call_back(url),
                     Ok(Some(Delivered { probe: 0, .. })) => {}
-                    Ok(Some(delivered)) => self.observe_round_trip(start, &delivered),
+                    Ok(Some(Delivered { probe, .. })) => {
+                        let took = start.elapsed().saturating_sub(Duration::from_nanos(probe));
+                        self.context.metrics.observe_round_trip(took, &mut round_trip);
+                    }
                     Ok(None) => {
                         return LinkError::Disconnected("the peer closed the stream".to_owned());
                     }
@@ -196,12 +199,6 @@ impl MessageLane {
                 tracing::warn!({ "remote-peer-id" = peer, %error }, "failed to call peer back");
             }));
         }
-    }
-
-    fn observe_round_trip(&self, start: Instant, delivered: &Delivered) {
-        let sent = Duration::from_nanos(delivered.probe);
-        let round_trip = start.elapsed().saturating_sub(sent);
-        self.context.metrics.round_trip.observe(round_trip.as_secs_f64());
     }
 
     /// Handles a broken stream. Messages in flight may be lost.

@@ -4,12 +4,12 @@
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, OnceLock};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use prometheus::core::Collector;
 use prometheus::{
-    Histogram, HistogramOpts, HistogramVec, IntCounter, IntCounterVec, IntGauge, IntGaugeVec, Opts,
-    Registry, exponential_buckets,
+    Gauge, GaugeVec, Histogram, HistogramOpts, HistogramVec, IntCounter, IntCounterVec, IntGauge,
+    IntGaugeVec, Opts, Registry, exponential_buckets,
 };
 
 use super::directions::Blocked;
@@ -32,6 +32,7 @@ pub struct PeerMetrics {
     send_failures: IntCounterVec,
     receive_failures: IntCounterVec,
     round_trip: HistogramVec,
+    latency: GaugeVec,
     snapshots_sent: SnapshotMetricVecs,
     snapshots_received: SnapshotMetricVecs,
     /// Duration of receiving a snapshot until it is durable.
@@ -72,7 +73,12 @@ impl PeerMetrics {
             "castd_peer_direction_blocked",
             "1 if From cannot connect to To, while connections in the other direction work.",
         );
+        let latency = Opts::new(
+            "castd_peer_latency_seconds",
+            "The shorter of the last two round trips to a member; 0 if it is not known.",
+        );
         Ok(Self {
+            latency: registered(registry, GaugeVec::new(latency, &["To"])?)?,
             snapshot_save_seconds: registered(registry, Histogram::with_opts(snapshot_save)?)?,
             active: gauges("etcd_network_active_peers", "Connected members.")?,
             known: gauges(
@@ -152,6 +158,7 @@ impl PeerMetrics {
             appends_sent: self.appends_sent.clone(),
             send_failures: self.send_failures.with_label_values(&one),
             round_trip: self.round_trip.with_label_values(&one),
+            latency: self.latency.with_label_values(&one),
             snapshots: self.snapshots_sent.with_label(&remote),
             dropped_urgent: dropped(urgent),
             dropped_bulk: dropped(bulk),
@@ -185,6 +192,7 @@ impl PeerMetrics {
         let _ = self.send_failures.remove_label_values(&one);
         let _ = self.receive_failures.remove_label_values(&one);
         let _ = self.round_trip.remove_label_values(&one);
+        let _ = self.latency.remove_label_values(&one);
         self.snapshots_sent.remove(&remote);
         self.snapshots_received.remove(&remote);
         for lane in LANES {
@@ -230,7 +238,8 @@ pub(super) struct LinkMetrics {
     pub(super) sent_bytes: IntCounter,
     pub(super) appends_sent: IntCounter,
     pub(super) send_failures: IntCounter,
-    pub(super) round_trip: Histogram,
+    round_trip: Histogram,
+    pub(super) latency: Gauge,
     pub(super) snapshots: SnapshotMetrics,
     pub(super) dropped_urgent: IntCounter,
     pub(super) dropped_bulk: IntCounter,
@@ -238,6 +247,12 @@ pub(super) struct LinkMetrics {
 }
 
 impl LinkMetrics {
+    /// Records a round trip, and keeps it in `previous`. One slow round trip alone may be a pause of a member.
+    pub(super) fn observe_round_trip(&self, took: Duration, previous: &mut Duration) {
+        self.round_trip.observe(took.as_secs_f64());
+        self.latency.set(took.min(std::mem::replace(previous, took)).as_secs_f64());
+    }
+
     pub(super) fn set_blocked(&self, blocked: Option<Blocked>) {
         self.blocked_to_peer.set(i64::from(blocked == Some(Blocked::ToPeer)));
         self.blocked_from_peer.set(i64::from(blocked == Some(Blocked::FromPeer)));

@@ -337,6 +337,13 @@ impl WatchHub {
                     (client.unwrap_or_default(), self.revision_times.age(revision, now))
                 }));
             }
+            HubMessage::Count(reply) => {
+                let counts = self.core.streams.iter().filter_map(|(_, stream)| {
+                    let count = u64::try_from(stream.watchers.len()).ok().filter(|it| *it > 0)?;
+                    Some((Arc::clone(&self.streams.channels.get(&stream.id)?.client), count))
+                });
+                let _ = reply.send(counts.collect());
+            }
             HubMessage::Close { stream } => {
                 self.streams.channels.remove(&stream);
                 self.core.close(stream);

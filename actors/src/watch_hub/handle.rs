@@ -69,6 +69,20 @@ impl WatchHubHandle {
         lagging.truncate(LAGGING_MAX);
         Ok(lagging)
     }
+
+    /// The client and the number of watchers of each stream that has any.
+    ///
+    /// # Errors
+    /// [`Error::Stopped`] when the hub has stopped.
+    pub async fn count(&self) -> Result<Vec<(Arc<str>, u64)>, Error> {
+        let mut counts = Vec::new();
+        for shard in self.shards.iter() {
+            let (reply, answer) = oneshot::channel();
+            shard.send(HubMessage::Count(reply)).await?;
+            counts.extend(answer.await.map_err(|_| Error::Stopped)?);
+        }
+        Ok(counts)
+    }
 }
 
 /// A watch stream. Dropping the handle closes the stream.

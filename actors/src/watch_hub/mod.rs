@@ -164,6 +164,8 @@ pub enum HubMessage {
     },
     /// Asks for the watchers that are furthest behind.
     Lagging(oneshot::Sender<Vec<LaggingWatchers>>),
+    /// Asks for the client and the number of watchers of each stream that has any.
+    Count(oneshot::Sender<Vec<(Arc<str>, u64)>>),
     /// Requests of a stream.
     Requests {
         /// The stream.

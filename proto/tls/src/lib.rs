@@ -6,6 +6,7 @@
 
 mod certificate;
 mod client;
+mod expiry;
 mod files;
 mod lookup;
 pub mod pem;
@@ -21,7 +22,7 @@ use std::path::PathBuf;
 pub use certificate::Certificate;
 pub use client::{Connector, Socket, connect};
 pub use lookup::look_up;
-pub use self_signed::create_self_signed;
+pub use self_signed::{create_self_signed, self_signed_files};
 pub use server::Acceptor;
 pub use suites::{CipherSuites, Version};
 pub use tcp::{connect_tcp, connect_to_any};

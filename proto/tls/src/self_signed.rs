@@ -22,7 +22,7 @@ pub fn create_self_signed(
     hosts: Vec<String>,
     validity_years: u32,
 ) -> io::Result<KeyPairFiles> {
-    let files = KeyPairFiles { certificate: dir.join("cert.pem"), key: dir.join("key.pem") };
+    let files = self_signed_files(dir);
     if files.certificate.exists() && files.key.exists() {
         return Ok(files);
     }
@@ -54,4 +54,9 @@ fn write(path: &Path, pem: &str) -> io::Result<()> {
     let mut file =
         fs::OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(path)?;
     file.write_all(pem.as_bytes())
+}
+
+/// The files that [`create_self_signed`] writes to `dir`.
+pub fn self_signed_files(dir: &Path) -> KeyPairFiles {
+    KeyPairFiles { certificate: dir.join("cert.pem"), key: dir.join("key.pem") }
 }

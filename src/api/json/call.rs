@@ -7,7 +7,6 @@ use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::{Fuse, ready};
 use futures::stream::{self, BoxStream, StreamExt};
-use http::header::AUTHORIZATION;
 use http::{HeaderMap, HeaderName};
 use http_body::Frame;
 use http_body_util::{BodyExt, StreamBody};
@@ -28,6 +27,9 @@ const TIMEOUT: HeaderName = HeaderName::from_static("grpc-timeout");
 
 /// Prefix of the headers that become metadata of the gRPC request.
 const METADATA_PREFIX: &str = "grpc-metadata-";
+
+/// The headers that become metadata without that prefix.
+const PASSED_ON: [&str; 3] = ["authorization", "traceparent", "tracestate"];
 
 /// The responses of a call, as JSON.
 pub(super) struct Responses {
@@ -166,13 +168,13 @@ where
     .boxed()
 }
 
-/// The metadata of a gRPC request: the token, and headers with a prefix.
+/// The metadata of a gRPC request: the token, the trace, and headers with a prefix.
 fn metadata(headers: &HeaderMap) -> HeaderMap {
     let mut metadata = HeaderMap::new();
     for (name, value) in headers {
         let name = match name.as_str().strip_prefix(METADATA_PREFIX) {
             Some(name) => HeaderName::from_bytes(name.as_bytes()).ok(),
-            None => Some(name.clone()).filter(|name| name == AUTHORIZATION),
+            None => Some(name.clone()).filter(|name| PASSED_ON.contains(&name.as_str())),
         };
         if let Some(name) = name {
             metadata.append(name, value.clone());

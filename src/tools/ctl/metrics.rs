@@ -45,6 +45,11 @@ impl Metrics {
         })
     }
 
+    /// The samples of a metric, by the value of one label.
+    pub(super) fn by_label(&self, name: &str, by: &str) -> BTreeMap<String, f64> {
+        self.family(name).filter_map(|(labels, value)| Some((label(labels, by)?, value))).collect()
+    }
+
     /// The quantile of what a histogram has received since `before`, with any labels: the upper limit
     /// of its bucket, and twice the last limit beyond it. 0 if it has received nothing, and `None`
     /// if there is no such histogram.
@@ -63,6 +68,19 @@ impl Metrics {
         let [.., (last_limit, _), (_, total)] = buckets[..] else { return None };
         let reached = buckets.iter().find(|(_, count)| *count >= quantile * total)?;
         Some(if total > 0.0 { reached.0.min(2.0 * last_limit) } else { 0.0 })
+    }
+}
+
+/// The value of a label in `{a="1",b="2"}`, without its escapes.
+pub(super) fn label(labels: &str, name: &str) -> Option<String> {
+    let mut chars = labels.split_once(&format!("{name}=\""))?.1.chars();
+    let mut value = String::new();
+    loop {
+        value.push(match chars.next()? {
+            '"' => return Some(value),
+            '\\' => chars.next().map(|escaped| if escaped == 'n' { '\n' } else { escaped })?,
+            plain => plain,
+        });
     }
 }
 

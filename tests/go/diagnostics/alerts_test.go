@@ -144,7 +144,7 @@ func TestDashboardHasDataAndEachAlertFiresForItsFault(t *testing.T) {
 	fires("CastdNoLeader", "CastdProposalsFailing")
 	s.Kill(t)
 	fires("CastdMemberDown")
-	harness.Equal(t, "alerts", len(tested), strings.Count(packaged(t, "castd-alerts.yml"), "- alert:"))
+	harness.Equal(t, "alerts", len(tested)+len(slowIncidents), strings.Count(packaged(t, "castd-alerts.yml"), "- alert:"))
 }
 
 func TestAlertFiresForDivergedData(t *testing.T) {

@@ -3,10 +3,12 @@ package diagnostics
 import (
 	"encoding/json"
 	"fmt"
+	"io"
 	"os"
 	"os/exec"
 	"strings"
 	"testing"
+	"unicode/utf8"
 
 	"castd.test/conformance/harness"
 	clientv3 "go.etcd.io/etcd/client/v3"
@@ -147,4 +149,25 @@ func TestTopInATerminalEscapesKeysAndQuits(t *testing.T) {
 	pressAndWait("q", "\x1b[?1049l")
 	harness.Fatal(t, command.Wait())
 	harness.Equal(t, "a raw key", strings.Contains(output, "\x1b]0"), false)
+}
+
+func TestOneUpdateFitsTheTerminalAndLosesNoColumn(t *testing.T) {
+	t.Parallel()
+	s := startWithHistory(t)
+	screen, device := openTerminal(t)
+	command := exec.CommandContext(ctx(t), harness.ToolPath("castctl"), "top", "--count=1", "--interval=100ms",
+		"--view=members,clients,prefixes,watchers,slow,mailboxes", "--endpoints="+s.Addr)
+	command.Stdout = device
+	command.SysProcAttr = &unix.SysProcAttr{Setsid: true}
+	harness.Fatal(t, command.Start())
+	device.Close()
+	// Reading fails when the program has closed the terminal.
+	output, _ := io.ReadAll(screen)
+	harness.Fatal(t, command.Wait())
+	for line := range strings.Lines(string(output)) {
+		if utf8.RuneCountInString(strings.TrimRight(line, "\r\n")) > 80 {
+			t.Errorf("too long: %s", line)
+		}
+	}
+	harness.Fatal(t, matches(string(output), s.URL(), fmt.Sprintf("%x", s.ID(t)), "REQ P99", "--auto-compaction-retention"))
 }

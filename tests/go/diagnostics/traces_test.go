@@ -4,6 +4,9 @@ import (
 	"context"
 	"fmt"
 	"net"
+	"net/http"
+	"os"
+	"path/filepath"
 	"slices"
 	"strings"
 	"sync"
@@ -46,8 +49,8 @@ func (r *receiver) children(id string) []*trace.Span {
 	return found
 }
 
-func startReceiver(t *testing.T, address string) *receiver {
-	listener, err := net.Listen("tcp", address)
+func startReceiver(t *testing.T, network, address string) *receiver {
+	listener, err := net.Listen(network, address)
 	harness.Fatal(t, err)
 	r, server := &receiver{}, grpc.NewServer()
 	collector.RegisterTraceServiceServer(server, r)
@@ -64,7 +67,7 @@ func TestSpansOfStagesContinueTheTraceOfTheClient(t *testing.T) {
 	t.Parallel()
 	const traceID = "0af7651916cd43dd8448eb211c80319c"
 	address := harness.FreeAddr()
-	r := startReceiver(t, address)
+	r := startReceiver(t, "tcp", address)
 	s := startTraced(t, address, "--distributed-tracing-service-name=store", "--distributed-tracing-instance-id=first")
 	client := s.Client(t)
 	below := func(span, sampled string) context.Context {
@@ -112,7 +115,7 @@ func TestMemberServesWhileItsCollectorIsDown(t *testing.T) {
 		}
 	})
 	logLines(t, s, "failed to send traces; dropping them", "")
-	r := startReceiver(t, address)
+	r := startReceiver(t, "tcp", address)
 	harness.Eventually(t, limit, "spans arrive", func() error { return matches(fmt.Sprint(len(r.children(""))), "^[1-9]") })
 }
 
@@ -124,5 +127,30 @@ func TestSamplingRateIsCheckedAsInEtcd(t *testing.T) {
 				"--distributed-tracing-address="+harness.FreeAddr())
 			harness.Fatal(t, matches(fmt.Sprint(err), `sampling.rate`))
 		}
+	}
+}
+
+func TestCollectorIsAGRPCTargetAndTheGatewayTakesATraceparent(t *testing.T) {
+	t.Parallel()
+	// t.TempDir is too long for the address of a socket.
+	dir, err := os.MkdirTemp("", "traces-")
+	harness.Fatal(t, err)
+	t.Cleanup(func() { _ = os.RemoveAll(dir) })
+	for scheme, address := range map[string]string{
+		"dns:///": harness.FreeAddr(), "passthrough:///": harness.FreeAddr(),
+		"unix://": filepath.Join(dir, "collector"), "unix-abstract:": "@" + dir,
+	} {
+		t.Run(strings.Trim(scheme, ":/"), func(t *testing.T) {
+			t.Parallel()
+			r := startReceiver(t, map[bool]string{true: "unix", false: "tcp"}[strings.HasPrefix(scheme, "unix")], address)
+			s := startTraced(t, scheme+strings.TrimPrefix(address, "@"))
+			request, err := http.NewRequestWithContext(ctx(t), "POST", s.URL()+"/v3/kv/put", strings.NewReader(`{"key":"YQ=="}`))
+			harness.Fatal(t, err)
+			request.Header.Set("traceparent", "00-0af7651916cd43dd8448eb211c80319c-00000000000000aa-01")
+			response, err := http.DefaultClient.Do(request)
+			harness.Fatal(t, err)
+			response.Body.Close()
+			harness.Eventually(t, limit, "the span", func() error { return matches(fmt.Sprint(r.children("00000000000000aa")), "KV/Put") })
+		})
 	}
 }

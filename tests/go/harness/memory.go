@@ -3,6 +3,7 @@ package harness
 import (
 	"fmt"
 	"os"
+	"os/exec"
 	"path/filepath"
 	"strconv"
 	"testing"
@@ -24,6 +25,20 @@ func (s *Server) LimitMemory(t testing.TB, bytes int64) {
 		t.Skip(err)
 	}
 	s.memoryGroup = group
+}
+
+// TakeMemory starts a process in the server's control group that holds this much memory until the test ends.
+func (s *Server) TakeMemory(t testing.TB, bytes int64) {
+	t.Helper()
+	const script = `echo $$ >"$0/cgroup.procs" && exec dd if=/dev/zero bs="$1" count=1 iflag=fullblock`
+	holder := exec.Command("sh", "-c", script, s.memoryGroup, strconv.FormatInt(bytes, 10))
+	output, err := holder.StdoutPipe()
+	Fatal(t, err)
+	Fatal(t, holder.Start())
+	t.Cleanup(func() { _ = holder.Process.Kill(); _ = holder.Wait() })
+	// It writes when its buffer is full, and then waits for a reader.
+	_, err = output.Read(make([]byte, 1))
+	Fatal(t, err)
 }
 
 // newMemoryGroup creates a control group, in version 1 or 2 of the hierarchy.

@@ -49,26 +49,8 @@ func TestDefragmentFreesDiskSpaceWithoutFurtherWrites(t *testing.T) {
 	}
 }
 
-// startOnSmallDisk starts castd on a disk of its own, which has 400 MiB. The shell command `run` runs it as "$@".
-// Returns the path of the data directory for other processes.
-func startOnSmallDisk(t *testing.T, run string) (*harness.Server, string) {
-	s := harness.StartAlone(t)
-	if !s.IsCastd() {
-		t.Skip("the limits are castd's")
-	}
-	s.Stop(t)
-	wrapper := filepath.Join(t.TempDir(), "castd")
-	text := fmt.Sprintf(`#!/bin/sh
-exec unshare -rm sh -ec 'mount -t tmpfs -o size=400m,mode=700 none "$0"; %s' %q %q "$@"`, run, s.DataDir(), os.Getenv("CASTD_BIN"))
-	// Written by another process: a file that this one has open cannot be executed.
-	harness.Fatal(t, exec.Command("sh", "-c", `echo "$1" >"$0" && chmod 755 "$0"`, wrapper, text).Run())
-	s.UseBinary(wrapper)
-	s.Restart(t)
-	return s, fmt.Sprintf("/proc/%d/root%s", s.Pid(), s.DataDir())
-}
-
 func TestFullDiskIsNamedAndFreeingSpaceIsEnough(t *testing.T) {
-	s, dir := startOnSmallDisk(t, `setpriv --pdeathsig KILL "$@" || ! echo first exit || setpriv --pdeathsig KILL "$@" || echo second exit; rm "$0/other"; exec "$@"`)
+	s, dir := harness.StartOnSmallDisk(t, `setpriv --pdeathsig KILL "$@" || ! echo first exit || setpriv --pdeathsig KILL "$@" || echo second exit; rm "$0/other"; exec "$@"`)
 	if !strings.Contains(s.Log(t), "the disk may be full before the quota is reached") {
 		t.Error("no warning about the small disk")
 	}
@@ -98,7 +80,7 @@ func TestFullDiskIsNamedAndFreeingSpaceIsEnough(t *testing.T) {
 }
 
 func TestDefragmentOnATightDiskFailsAndTheMemberGoesOn(t *testing.T) {
-	s, dir := startOnSmallDisk(t, `exec "$@"`)
+	s, dir := harness.StartOnSmallDisk(t, `exec "$@"`)
 	c, ctx := s.Client(t), harness.Context(t, 2*time.Minute)
 	// Each fourth value is overwritten.
 	const puts = 1500
@@ -125,7 +107,7 @@ func TestDefragmentOnATightDiskFailsAndTheMemberGoesOn(t *testing.T) {
 }
 
 func TestDeletedDataLeavesATightDisk(t *testing.T) {
-	s, dir := startOnSmallDisk(t, `exec "$@"`)
+	s, dir := harness.StartOnSmallDisk(t, `exec "$@"`)
 	c, ctx := s.Client(t), harness.Context(t, 2*time.Minute)
 	for i := range 1500 {
 		_, err := c.Put(ctx, fmt.Sprint("k", i), strings.Repeat("v", 50_000))

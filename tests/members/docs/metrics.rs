@@ -33,7 +33,8 @@ const SECTIONS: [(&str, &str); 7] = [
 async fn page_is_current() {
     let cluster = TestCluster::new(3);
     let urls: Vec<&str> = cluster.members.iter().map(|member| &member.client_url[..]).collect();
-    let mut members = [0, 1].map(|n| cluster.start(n, &[0, 1], &["--metrics=extensive"]));
+    let flags = ["--metrics=extensive", "--auto-tls"];
+    let mut members = [0, 1].map(|n| cluster.start(n, &[0, 1], &flags));
     members.iter_mut().for_each(MemberProcess::wait_until_ready);
     cause_events(&cluster).await;
     wait_for_family(urls[0], "etcd_cluster_version").await;

@@ -131,11 +131,12 @@ impl EtcdConnection {
     /// Measures the round-trip time.
     async fn probe(&self) -> Infallible {
         let LinkContext { settings, metrics, .. } = &self.client.context;
+        let mut round_trip = Duration::ZERO;
         loop {
             let start = Instant::now();
             let probing = self.client.fetch(request(Method::GET, "/raft/probing", ()));
             if let Ok(Ok(_)) = timeout(settings.etcd.read_timeout, probing).await {
-                metrics.round_trip.observe(start.elapsed().as_secs_f64());
+                metrics.observe_round_trip(start.elapsed(), &mut round_trip);
             }
             sleep(settings.probe_interval).await;
         }

@@ -24,12 +24,12 @@ pub(crate) struct Parsed<'a> {
     pub(super) is_version_3: bool,
     pub(crate) serial: &'a [u8],
     /// Encoded, as is `subject`: Go compares these names byte by byte.
-    pub(super) issuer: &'a [u8],
-    pub(super) subject: &'a [u8],
+    pub(crate) issuer: &'a [u8],
+    pub(crate) subject: &'a [u8],
     /// The last common name of the subject; may be empty.
     pub(crate) common_name: String,
     /// Seconds since 1970. For Go, a certificate expires when the second of notAfter begins.
-    pub(super) validity: Range<i64>,
+    pub(crate) validity: Range<i64>,
     pub(crate) key: PublicKey<'a>,
     pub(super) extensions: Extensions<'a>,
 }

@@ -1,6 +1,6 @@
 //! Names what needs attention, and its cause.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::report::{Direction, Member, Report};
 use super::tables::{bytes, duration, percent, prefix};
@@ -18,13 +18,26 @@ const LAGGING_SECONDS: f64 = 1.0;
 const HEAVY_BYTES_PER_SECOND: f64 = 2e6;
 const HEAVY_REQUESTS_PER_SECOND: f64 = 2000.0;
 
+/// A link is slow if a round trip takes a heartbeat interval, and at least this long.
+const SLOW_LINK_SECONDS_MIN: f64 = 0.05;
+
+/// A client is named if it holds this many.
+const HELD_WATCHERS: u64 = 2000;
+const HELD_LEASES: u64 = 1000;
+
 /// Slow requests are named for this long.
 const RECENT_SECONDS: f64 = 10.0;
 
 /// One sentence for each finding. Causes come before their symptoms.
 pub(super) fn findings(report: &Report) -> Vec<String> {
     let mut found: Vec<String> = full_store(report).into_iter().collect();
+    found.extend(growing_history(report));
     found.extend(one_way_links(report));
+    found.extend(slow_links(report));
+    for member in &report.members {
+        let lasting = member.reserves.findings().chain(large_holdings(member));
+        found.extend(lasting.map(|text| format!("{}: {text}", member.name)));
+    }
     let checks: [fn(&Member) -> Option<String>; 6] =
         [unreachable, errors, slow_disk, heavy_client, lagging_watcher, slow_requests];
     for check in checks {
@@ -54,14 +67,62 @@ fn full_store(report: &Report) -> Option<String> {
     Some(text)
 }
 
+/// All members store the same history, so only the one with the least time left is named.
+fn growing_history(report: &Report) -> Option<String> {
+    let left = |it: &Member| it.reserves.history_fills_quota_seconds.unwrap_or(f64::INFINITY);
+    let member = report.members.iter().min_by(|a, b| left(a).total_cmp(&left(b)))?;
+    Some(format!("{}: {}", member.name, member.reserves.growing_history()?))
+}
+
+fn name_of<'a>(report: &'a Report, id: &'a str) -> &'a str {
+    report.members.iter().find(|member| member.id == id).map_or(id, |member| &member.name)
+}
+
+/// Names the member at which the most slow links end, then does the same for the other links.
+fn slow_links(report: &Report) -> Vec<String> {
+    let mut links: BTreeMap<[&str; 2], f64> = BTreeMap::new();
+    for member in &report.members {
+        let least = member.heartbeat_seconds.unwrap_or_default().max(SLOW_LINK_SECONDS_MIN);
+        for (peer, seconds) in member.round_trip_seconds.iter().filter(|(_, it)| **it >= least) {
+            let mut ends = [member.id.as_str(), peer];
+            ends.sort_unstable();
+            let longest = links.entry(ends).or_default();
+            *longest = longest.max(*seconds);
+        }
+    }
+    let leads = |id: &str| report.members.iter().any(|it| it.id == id && it.role == Some("leader"));
+    let mut found = Vec::new();
+    loop {
+        let rank = |id: &&str| (links.keys().filter(|ends| ends.contains(id)).count(), !leads(id));
+        let Some(id) = links.keys().flatten().copied().max_by_key(rank) else { return found };
+        let trips = links.extract_if(.., |ends, _| ends.contains(&id)).map(|([a, b], seconds)| {
+            format!("{} to {}", duration(seconds), name_of(report, if a == id { b } else { a }))
+        });
+        let trips = trips.collect::<Vec<String>>().join(", ");
+        found.push(format!(
+            "{}: slow network link: a round trip takes {trips}",
+            name_of(report, id)
+        ));
+    }
+}
+
+fn large_holdings(member: &Member) -> impl Iterator<Item = String> {
+    member.holdings.iter().filter(|row| !row.client.is_empty()).flat_map(|row| {
+        let kinds =
+            [(row.watchers, HELD_WATCHERS, "watchers"), (row.leases, HELD_LEASES, "leases")];
+        kinds.into_iter().filter(|(held, least, _)| held >= least).map(|(held, _, kind)| {
+            format!(
+                "client {} holds {held} {kind}; if they keep growing, it leaks them",
+                row.client
+            )
+        })
+    })
+}
+
 fn one_way_links(report: &Report) -> BTreeSet<String> {
-    let name = |id: &String| {
-        let member = report.members.iter().find(|member| member.id == *id);
-        member.map_or(id, |member| &member.name).clone()
-    };
     let blocked = report.members.iter().flat_map(|member| &member.blocked_directions);
     let describe = |Direction { from, to }: &Direction| {
-        let (from, to) = (name(from), name(to));
+        let (from, to) = (name_of(report, from), name_of(report, to));
         format!("{from}: cannot connect to the peer URL of {to}; only the other direction works")
     };
     blocked.map(describe).collect()

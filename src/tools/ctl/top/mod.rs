@@ -4,7 +4,9 @@
 //! A report is printed as JSON, or its [`tables`] as text or on a [`screen`].
 
 mod findings;
+mod fit;
 mod report;
+mod reserves;
 mod sample;
 mod screen;
 mod tables;
@@ -32,7 +34,7 @@ pub(super) async fn run(global: &Global, options: &Top) -> Result<(), Failure> {
         let report = Report::new(&sampler.next().await);
         let text = match is_json {
             true => serde_json::to_string(&report)? + "\n",
-            false => tables::text(&report, &options.view),
+            false => tables::text(&report, &options.view, fit::line_width()),
         };
         cli::write(text.as_bytes())?;
     }

@@ -7,8 +7,9 @@ use castd_proto::castdpb::{self, ActivityResponse};
 use castd_proto::etcdserverpb::StatusResponse;
 use serde::Serialize;
 
-use super::super::metrics::Metrics;
+use super::super::metrics::{Metrics, label};
 use super::findings::findings;
+use super::reserves::Reserves;
 use super::sample::{Sample, Samples};
 
 const REQUEST_SECONDS: &str = "etcd_server_request_duration_seconds";
@@ -59,6 +60,12 @@ pub(super) struct Member {
     pub(super) disk_stalled: Option<bool>,
     /// The blocked directions of the member's links that work in the other direction.
     pub(super) blocked_directions: Vec<Direction>,
+    /// The shorter of the last two round trips to each other member, by its id.
+    pub(super) round_trip_seconds: BTreeMap<String, f64>,
+    pub(super) heartbeat_seconds: Option<f64>,
+    #[serde(flatten)]
+    pub(super) reserves: Reserves,
+    pub(super) holdings: Vec<Holding>,
     pub(super) mailboxes: Vec<Mailbox>,
     pub(super) clients: Vec<Traffic>,
     pub(super) prefixes: Vec<Traffic>,
@@ -96,6 +103,13 @@ pub(super) struct Traffic {
     pub(super) largest_prefix: String,
     pub(super) largest_client: String,
     pub(super) largest_bytes: u64,
+}
+
+#[derive(Serialize)]
+pub(super) struct Holding {
+    pub(super) client: String,
+    pub(super) watchers: u64,
+    pub(super) leases: u64,
 }
 
 #[derive(Serialize)]
@@ -157,8 +171,7 @@ impl Report {
 
 impl Direction {
     fn new(labels: &str) -> Option<Self> {
-        let label = |start: &str| Some(labels.split_once(start)?.1.split('"').next()?.to_owned());
-        Some(Self { from: label("From=\"")?, to: label("To=\"")? })
+        Some(Self { from: label(labels, "From")?, to: label(labels, "To")? })
     }
 }
 
@@ -212,6 +225,10 @@ impl Member {
         let blocked = change.now.family(BLOCKED_DIRECTION).filter(|(_, value)| *value > 0.0);
         self.blocked_directions =
             blocked.filter_map(|(labels, _)| Direction::new(labels)).collect();
+        self.round_trip_seconds = change.now.by_label("castd_peer_latency_seconds", "To");
+        self.round_trip_seconds.retain(|_, seconds| *seconds > 0.0);
+        self.heartbeat_seconds = change.now.get("castd_heartbeat_interval_seconds");
+        self.reserves = Reserves::new(change.now);
         self.quota_bytes = gauge("etcd_server_quota_backend_bytes");
         self.memory_bytes = gauge("process_resident_memory_bytes");
         self.watchers = gauge("etcd_debugging_mvcc_watcher_total");
@@ -247,6 +264,8 @@ impl Member {
         };
         self.clients = activity.clients.into_iter().map(traffic).collect();
         self.prefixes = activity.prefixes.into_iter().map(traffic).collect();
+        let holding = convert!(Holding { client, watchers, leases });
+        self.holdings = activity.holdings.into_iter().map(holding).collect();
         let lagging =
             convert!(LaggingStream { client, range, watchers, revisions, seconds, blocked });
         self.lagging_watchers = activity.lagging.into_iter().map(lagging).collect();
@@ -287,14 +306,18 @@ impl<'a> Change<'a> {
         self.now.quantile(self.before?.0, histogram, 0.99)
     }
 
-    /// Whether appends waited for WalWriter at both ends of the interval, and no fsync has ended.
+    /// Whether appends waited for WalWriter at both ends of the interval, and it has neither taken
+    /// any nor ended an fsync.
     fn is_disk_stalled(&self) -> bool {
         let Some((before, _)) = self.before else { return false };
         let is_waiting = |metrics: &Metrics| {
             metrics.get("castd_mailbox_depth{mailbox=\"wal_writer\"}") > Some(0.0)
         };
-        let syncs = |metrics: &Metrics| metrics.get("etcd_disk_wal_fsync_duration_seconds_count");
-        is_waiting(before) && is_waiting(self.now) && syncs(before) == syncs(self.now)
+        let progress = |metrics: &Metrics| {
+            let taken = metrics.get("castd_mailbox_messages_total{mailbox=\"wal_writer\"}");
+            (taken, metrics.get("etcd_disk_wal_fsync_duration_seconds_count"))
+        };
+        is_waiting(before) && is_waiting(self.now) && progress(before) == progress(self.now)
     }
 
     fn mailboxes(&self) -> Vec<Mailbox> {

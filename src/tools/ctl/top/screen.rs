@@ -13,14 +13,12 @@ use ratatui::{DefaultTerminal, Frame};
 use tokio::sync::watch;
 
 use super::super::args::TopView;
+use super::fit::{cut, widths};
 use super::report::Report;
 use super::tables::{Table, printable, reasons, tables};
 
 /// How long the screen waits for a key before it looks for a new report.
 const KEY_TIMEOUT: Duration = Duration::from_millis(100);
-
-/// A column is not cut below this width.
-const WIDTH_MIN: usize = 8;
 
 const HELP: &str = "q quit   1-6 or Tab view   Up/Down scroll";
 
@@ -118,30 +116,5 @@ impl Screen {
             let header = Row::new(table.titles.clone()).style(Style::new().bold());
             frame.render_widget(widgets::Table::new(rows, constraints).header(header), *area);
         }
-    }
-}
-
-/// The width of each column. The widest ones are cut until all fit.
-fn widths(table: &Table, available: usize) -> Vec<usize> {
-    let width = |(column, title): (usize, &&str)| {
-        let cells = table.rows.iter().map(|row| Line::raw(&row[column]).width());
-        cells.fold(title.len(), usize::max).min(available)
-    };
-    let mut widths: Vec<usize> = table.titles.iter().enumerate().map(width).collect();
-    let needed = widths.iter().sum::<usize>() + widths.len() - 1;
-    for _ in available..needed {
-        // Not the id, which is of use only as a whole.
-        let cuttable = widths.iter_mut().zip(&table.titles).filter(|(_, title)| **title != "ID");
-        if let Some(widest) = cuttable.map(|(width, _)| width).max().filter(|it| **it > WIDTH_MIN) {
-            *widest -= 1;
-        }
-    }
-    widths
-}
-
-fn cut(cell: &str, width: usize) -> String {
-    match cell.chars().count() > width {
-        true => cell.chars().take(width.saturating_sub(1)).chain(['…']).collect(),
-        false => cell.to_owned(),
     }
 }

@@ -3,9 +3,9 @@
 use std::fmt::Display;
 
 use super::super::args::TopView;
+use super::fit::wrap;
 use super::report::{Mailbox, Member, Report, Traffic};
 use super::sample::Unknown;
-use crate::cli;
 pub(super) use crate::cli::human_bytes as bytes;
 
 /// The most mailboxes that the text names.
@@ -43,7 +43,7 @@ pub(super) fn printable(text: &str) -> String {
 pub(super) fn tables(report: &Report, view: TopView) -> Vec<Table> {
     match view {
         TopView::Members => vec![members(report, STATE_COLUMNS), members(report, LOAD_COLUMNS)],
-        TopView::Clients => vec![clients(report)],
+        TopView::Clients => vec![clients(report), holdings(report)],
         TopView::Prefixes => vec![prefixes(report), stored(report)],
         TopView::Watchers => vec![watchers(report)],
         TopView::Slow => vec![slow(report)],
@@ -76,14 +76,14 @@ pub(super) fn reasons(report: &Report, view: TopView) -> Vec<String> {
 }
 
 /// The text of some views, or of the members, followed by the findings.
-pub(super) fn text(report: &Report, views: &[TopView]) -> String {
+pub(super) fn text(report: &Report, views: &[TopView], width: Option<usize>) -> String {
     let mut lines = Vec::new();
     for view in if views.is_empty() { &[TopView::Members] } else { views } {
         let is_members = *view == TopView::Members;
         let all =
             if is_members { vec![members(report, TEXT_COLUMNS)] } else { tables(report, *view) };
-        lines.extend(all.iter().map(|table| cli::table(&table.titles, &table.rows)));
-        lines.extend(reasons(report, *view).iter().map(|reason| printable(reason)));
+        lines.extend(all.iter().map(|table| table.text(width)));
+        lines.extend(reasons(report, *view).iter().map(|reason| wrap(&printable(reason), width)));
     }
     let mut waiting = by_share(report);
     waiting.retain(|(_, mailbox)| mailbox.depth > 0);
@@ -99,7 +99,7 @@ pub(super) fn text(report: &Report, views: &[TopView]) -> String {
         lists.into_iter().filter(|(_, items): &(_, Vec<String>)| !items.is_empty())
     {
         lines.push(format!("\n{title}:"));
-        lines.extend(items.iter().map(|item| format!("  {}", printable(item))));
+        lines.extend(items.iter().map(|item| wrap(&format!("  {}", printable(item)), width)));
     }
     lines.join("\n") + "\n"
 }
@@ -163,6 +163,15 @@ fn clients(report: &Report) -> Table {
         traffic_row(member, name.to_owned(), row, largest)
     });
     Table::new("MEMBER,CLIENT,REQ/S,BYTES/S,EVENTS/S,LARGEST REQUEST", rows)
+}
+
+fn holdings(report: &Report) -> Table {
+    let all = all_rows(report, |member| &member.holdings, |row| (row.watchers + row.leases) as f64);
+    let rows = all.into_iter().map(|(member, row)| {
+        let name = if row.client.is_empty() { "(others)" } else { &row.client };
+        vec![member.name.clone(), name.to_owned(), row.watchers.to_string(), row.leases.to_string()]
+    });
+    Table::new("MEMBER,CLIENT,WATCHERS,LEASES", rows)
 }
 
 fn prefixes(report: &Report) -> Table {

@@ -1,0 +1,143 @@
+//! Predicts when history that nothing compacts will fill the quota.
+
+use std::collections::VecDeque;
+use std::time::{Duration, Instant};
+
+use castd_actors::View;
+
+use crate::config::AutoCompaction;
+
+/// The growth is that of this time.
+const WINDOW: Duration = Duration::from_secs(3600);
+/// A store below this share of its quota, as a divisor, gets no prediction: a client that compacts, such as
+/// Kubernetes, may not have begun.
+const STORED_SHARE_MIN: u64 = 20;
+/// Twice the interval of `--auto-compaction-mode=revision`.
+const BY_REVISION_WITHIN: Duration = Duration::from_secs(600);
+/// After a compaction, at least this much time is left for the next one.
+const AGAIN_WITHIN: Duration = Duration::from_secs(60);
+
+/// The store at one moment.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Size {
+    at: Instant,
+    bytes: u64,
+    bytes_in_use: u64,
+    keys: u64,
+    revision: i64,
+    compact_revision: i64,
+}
+
+impl Size {
+    pub(super) fn of(view: &View) -> Self {
+        let (bytes, bytes_in_use) = view.db_sizes();
+        let (revision, compact_revision) = (view.revision(), view.compact_revision());
+        Self {
+            at: Instant::now(),
+            bytes,
+            bytes_in_use,
+            keys: view.keys(),
+            revision,
+            compact_revision,
+        }
+    }
+}
+
+/// The growth of a store since its last compaction.
+#[derive(Debug)]
+pub(super) struct History {
+    quota_bytes: Option<u64>,
+    /// The most time between two automatic compactions.
+    automatic_within: Duration,
+    /// When the last compaction was seen, or else the first size.
+    compacted: Option<Instant>,
+    /// The time after which the next compaction is overdue.
+    expected_within: Duration,
+    /// Since the last compaction, the oldest first.
+    sizes: VecDeque<Size>,
+}
+
+impl History {
+    pub(super) fn new(quota_bytes: Option<u64>, mode: AutoCompaction) -> Self {
+        let within = match mode {
+            AutoCompaction::Off => Duration::ZERO,
+            AutoCompaction::Periodic(retention) => retention.saturating_add(retention / 5),
+            AutoCompaction::Revision(_) => BY_REVISION_WITHIN,
+        };
+        let (compacted, sizes) = (None, VecDeque::new());
+        Self { quota_bytes, automatic_within: within, compacted, expected_within: within, sizes }
+    }
+
+    pub(super) fn record(&mut self, now: Size) {
+        let compacted = self.compacted.get_or_insert(now.at);
+        if self.sizes.back().is_some_and(|last| last.compact_revision != now.compact_revision) {
+            let interval = now.at - std::mem::replace(compacted, now.at);
+            self.expected_within = (2 * interval).max(AGAIN_WITHIN).max(self.automatic_within);
+            self.sizes.clear();
+        }
+        while self.sizes.front().is_some_and(|first| now.at - first.at > WINDOW) {
+            self.sizes.pop_front();
+        }
+        self.sizes.push_back(now);
+    }
+
+    /// The seconds until the quota is reached. `None` if history does not grow, or a compaction is expected sooner.
+    pub(super) fn seconds_to_quota(&self, now: Size) -> Option<f64> {
+        let (quota, first) = (self.quota_bytes?, self.sizes.front()?);
+        let growth = now.bytes_in_use.checked_sub(first.bytes_in_use).filter(|it| *it > 0)?;
+        let new_keys = now.keys.saturating_sub(first.keys);
+        let is_history = now.revision.abs_diff(first.revision) > 2 * new_keys;
+        let is_compacted = now.compact_revision != first.compact_revision;
+        if !is_history || is_compacted || now.bytes < quota / STORED_SHARE_MIN {
+            return None;
+        }
+        let left_bytes = quota.saturating_sub(now.bytes);
+        let seconds = (now.at - first.at).as_secs_f64() * left_bytes as f64 / growth as f64;
+        let until_compaction = self.expected_within.checked_sub(now.at - self.compacted?);
+        until_compaction.is_none_or(|until| seconds < until.as_secs_f64()).then_some(seconds)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The prediction after `seconds` in which one byte a second was written, with a quota of 10,000.
+    fn predict(mode: AutoCompaction, seconds: u64, change: fn(u64, &mut Size)) -> Option<f64> {
+        let (start, mut history) = (Instant::now(), History::new(Some(10_000), mode));
+        let size = |second| {
+            let (at, revision) = (start + Duration::from_secs(second), second as i64);
+            let mut size = Size {
+                at,
+                bytes: second,
+                bytes_in_use: second,
+                keys: 1,
+                revision,
+                compact_revision: 0,
+            };
+            change(second, &mut size);
+            size
+        };
+        (0..seconds).for_each(|second| history.record(size(second)));
+        history.seconds_to_quota(size(seconds))
+    }
+
+    #[test]
+    fn quota_is_predicted_for_history_and_not_for_new_keys_or_small_stores() {
+        assert_eq!(predict(AutoCompaction::Off, 5000, |_, _| ()), Some(5000.0));
+        assert_eq!(predict(AutoCompaction::Off, 500, |_, _| ()), Some(9500.0));
+        assert_eq!(predict(AutoCompaction::Off, 499, |_, _| ()), None);
+        assert_eq!(predict(AutoCompaction::Off, 5000, |second, it| it.keys = second), None);
+    }
+
+    #[test]
+    fn nothing_is_predicted_while_compactions_come_in_time() {
+        let periodic = |seconds| AutoCompaction::Periodic(Duration::from_secs(seconds));
+        assert_eq!(predict(periodic(3600), 1000, |_, _| ()), None);
+        assert_eq!(predict(periodic(36_000), 1000, |_, _| ()), Some(9000.0));
+        let until_1500 =
+            |second: u64, it: &mut Size| it.compact_revision = second.min(1500) as i64 / 300;
+        assert_eq!(predict(AutoCompaction::Off, 2000, until_1500), None);
+        assert_eq!(predict(AutoCompaction::Off, 2200, until_1500), Some(7800.0));
+    }
+}

@@ -1,0 +1,189 @@
+//! Watches what runs out slowly: certificates, disk, memory and quota, and what clients accumulate.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use castd_actors::ActorSystem;
+use castd_proto::castdpb::Holding;
+use castd_tls::TlsOptions;
+use parking_lot::Mutex;
+use prometheus::Registry;
+use prometheus::core::{Collector, Desc};
+use prometheus::proto::MetricFamily;
+use tokio::time::{MissedTickBehavior, interval};
+
+use super::disk_space::DiskSpace;
+use super::history::{History, Size};
+use super::{memory, tls};
+use crate::config::Config;
+use crate::diagnostics::expiry::{expiry_notice, unix_now};
+use crate::diagnostics::holdings;
+use crate::metrics::{Family, MetricDesc};
+
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
+const CERTIFICATE_WARNING_INTERVAL: Duration = Duration::from_secs(3600);
+const YEAR_SECONDS: f64 = 365.0 * 24.0 * 3600.0;
+
+const CERTIFICATE_EXPIRY: MetricDesc = MetricDesc::gauge(
+    "castd_tls_certificate_expiry_timestamp_seconds",
+    "When a certificate or CA in a file expires, in seconds since 1970.",
+);
+const DISK_FREE: MetricDesc = MetricDesc::gauge(
+    "castd_disk_free_bytes",
+    "Free space on the disk of the store or of the log.",
+);
+const DISK_SIZE: MetricDesc =
+    MetricDesc::gauge("castd_disk_size_bytes", "Size of the disk of the store or of the log.");
+const MEMORY_LIMIT: MetricDesc = MetricDesc::gauge(
+    "castd_memory_limit_bytes",
+    "Memory of the machine, or the lower limit of a control group.",
+);
+const MEMORY_AVAILABLE: MetricDesc = MetricDesc::gauge(
+    "castd_memory_available_bytes",
+    "Memory that is left in the machine and in the control groups. The page cache counts as left.",
+);
+const KEY_MEMORY_MAX: MetricDesc = MetricDesc::gauge(
+    "castd_key_memory_max_bytes",
+    "The value of castd_key_memory_bytes above which puts are refused.",
+);
+const HISTORY_FILLS_QUOTA: MetricDesc = MetricDesc::gauge(
+    "castd_history_fills_quota_seconds",
+    "Time until growing history fills the quota; a year if it takes longer, or is compacted in time.",
+);
+const CLIENT_WATCHERS: MetricDesc =
+    MetricDesc::gauge("castd_client_watchers_max", "The most watchers that one client holds.");
+const CLIENT_LEASES: MetricDesc =
+    MetricDesc::gauge("castd_client_leases_max", "The most leases that one client holds.");
+const HEARTBEAT: MetricDesc =
+    MetricDesc::gauge("castd_heartbeat_interval_seconds", "The value of --heartbeat-interval.");
+
+const METRICS: [MetricDesc; 10] = [
+    CERTIFICATE_EXPIRY,
+    DISK_FREE,
+    DISK_SIZE,
+    MEMORY_LIMIT,
+    MEMORY_AVAILABLE,
+    KEY_MEMORY_MAX,
+    HISTORY_FILLS_QUOTA,
+    CLIENT_WATCHERS,
+    CLIENT_LEASES,
+    HEARTBEAT,
+];
+
+/// Collects its metrics on each scrape, and from what [`Vitals::sample_periodically`] has seen.
+#[derive(Clone)]
+pub(super) struct Vitals {
+    actors: ActorSystem,
+    disk: DiskSpace,
+    heartbeat: Duration,
+    certificates: Arc<Certificates>,
+    history: Arc<Mutex<History>>,
+    holdings: Arc<Mutex<Vec<Holding>>>,
+    descs: Vec<Desc>,
+}
+
+impl Vitals {
+    /// Also starts to warn about certificates: a member whose certificate has ended may never become ready.
+    pub(super) fn register(
+        config: &Config,
+        actors: &ActorSystem,
+        registry: &Registry,
+    ) -> prometheus::Result<Self> {
+        let history = History::new(config.quota_backend_bytes, config.auto_compaction);
+        let certificates = Certificates { options: tls::in_use(config), ends: Mutex::default() };
+        let vitals = Self {
+            actors: actors.clone(),
+            disk: DiskSpace::new(config),
+            heartbeat: config.heartbeat(),
+            certificates: Arc::new(certificates),
+            history: Arc::new(Mutex::new(history)),
+            holdings: Arc::default(),
+            descs: METRICS.iter().map(MetricDesc::desc).collect::<prometheus::Result<_>>()?,
+        };
+        registry.register(Box::new(vitals.clone()))?;
+        actix::spawn(Arc::clone(&vitals.certificates).warn_periodically());
+        Ok(vitals)
+    }
+
+    /// For a member that has caught up: a replay of the log is no growth.
+    pub(super) async fn sample_periodically(&self) {
+        let mut ticks = interval(SAMPLE_INTERVAL);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        loop {
+            ticks.tick().await;
+            self.history.lock().record(Size::of(&self.actors.view()));
+            let Ok(found) = holdings(&self.actors).await else { return };
+            *self.holdings.lock() = found;
+        }
+    }
+
+    fn most_held(&self, count: impl Fn(&Holding) -> u64) -> f64 {
+        let holdings = self.holdings.lock();
+        holdings.iter().filter(|row| !row.client.is_empty()).map(count).max().unwrap_or(0) as f64
+    }
+}
+
+impl Collector for Vitals {
+    fn desc(&self) -> Vec<&Desc> {
+        self.descs.iter().collect()
+    }
+
+    fn collect(&self) -> Vec<MetricFamily> {
+        let mut expiries = Family::new(CERTIFICATE_EXPIRY);
+        for (file, end) in self.certificates.read() {
+            expiries = expiries.with(&[("file", &file.to_string_lossy())], end as f64);
+        }
+        let (mut free, mut size) = (Family::new(DISK_FREE), Family::new(DISK_SIZE));
+        for (name, space) in self.disk.spaces() {
+            free = free.with(&[("disk", name)], space.free_bytes as f64);
+            size = size.with(&[("disk", name)], space.size_bytes as f64);
+        }
+        let to_quota = self.history.lock().seconds_to_quota(Size::of(&self.actors.view()));
+        let mut families = vec![
+            expiries.build(),
+            free.build(),
+            size.build(),
+            KEY_MEMORY_MAX.with_value(memory::max_key_memory_bytes() as f64),
+            HISTORY_FILLS_QUOTA
+                .with_value(to_quota.map_or(YEAR_SECONDS, |it| it.min(YEAR_SECONDS))),
+            CLIENT_WATCHERS.with_value(self.most_held(|row| row.watchers)),
+            CLIENT_LEASES.with_value(self.most_held(|row| row.leases)),
+            HEARTBEAT.with_value(self.heartbeat.as_secs_f64()),
+        ];
+        let memory =
+            [(MEMORY_LIMIT, memory::limit_bytes()), (MEMORY_AVAILABLE, memory::available_bytes())];
+        families
+            .extend(memory.iter().filter_map(|(it, bytes)| Some(it.with_value((*bytes)? as f64))));
+        families.retain(|family| !family.get_metric().is_empty());
+        families
+    }
+}
+
+struct Certificates {
+    options: [TlsOptions; 2],
+    /// A file that cannot be read any more keeps its date, as its certificate stays in use.
+    ends: Mutex<BTreeMap<PathBuf, i64>>,
+}
+
+impl Certificates {
+    fn read(&self) -> BTreeMap<PathBuf, i64> {
+        let found = tls::expiries(&self.options);
+        let mut ends = self.ends.lock();
+        ends.extend(found);
+        ends.clone()
+    }
+
+    async fn warn_periodically(self: Arc<Self>) {
+        loop {
+            for (file, end) in self.read() {
+                let file = file.to_string_lossy();
+                if let Some(detail) = expiry_notice(&file, end, unix_now()) {
+                    tracing::warn!(%file, detail, "certificate expires soon or has expired");
+                }
+            }
+            tokio::time::sleep(CERTIFICATE_WARNING_INTERVAL).await;
+        }
+    }
+}
