@@ -93,11 +93,11 @@ groups:
         annotations:
           summary: 'History fills the quota of {{ $labels.instance }} in {{ $value | humanizeDuration }}. Set or lower --auto-compaction-retention.'
       - alert: CastdDiskAlmostFull
-        expr: castd_disk_free_bytes < clamp(0.1 * castd_disk_size_bytes, 128 * 2^20, 2 * 2^30)
+        expr: castd_disk_free_bytes < clamp(0.1 * castd_disk_size_bytes, 128 * 2^20, 2 * 2^30) < castd_disk_size_bytes / 2 or castd_disk_free_inodes < 1000
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: 'The disk of the {{ $labels.disk }} of {{ $labels.instance }} has {{ $value | humanize }}B left. A member with a full disk exits.'
+          summary: 'The disk of the {{ $labels.disk }} of {{ $labels.instance }} has {{ $value | humanize }} bytes or inodes left. A member with a full disk exits.'
       - alert: CastdLittleMemory
         expr: castd_memory_available_bytes < clamp_max(0.15 * castd_memory_limit_bytes, 2^30)
         for: 5m

@@ -40,8 +40,7 @@ fn main() -> ExitCode {
 fn health(target: &str) -> ExitCode {
     let (name, result) = match target {
         "--container" => {
-            let without_member = || node::probe_without_member(DEFAULT_URL);
-            ("the container", node::probe_container().unwrap_or_else(without_member))
+            ("the container", node::probe_container().unwrap_or_else(node::probe_without_member))
         }
         url => (url, node::probe(url)),
     };

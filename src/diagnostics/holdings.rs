@@ -47,6 +47,13 @@ impl Counts for Held {
     }
 }
 
+/// The watchers and the leases of a row that may be leaked. A host with few watchers on each of many
+/// connections is a fan-out, whereas leases outlast their connections.
+pub(crate) fn suspects(client: &str, watchers: u64, leases: u64) -> [u64; 2] {
+    let is_connection = Holder(client.into()).host().is_some() || client.ends_with("unix");
+    [if is_connection { watchers } else { 0 }, if client.is_empty() { 0 } else { leases }]
+}
+
 /// The largest holders, the largest first. The connections of a host that hold little share a row.
 pub(crate) async fn holdings(actors: &ActorSystem) -> Result<Vec<Holding>, Error> {
     let (watchers, leases) = (actors.watchers_by_stream().await?, actors.leases_by_client().await?);
@@ -78,5 +85,7 @@ mod tests {
             rows.iter().map(|it| (&*it.client, it.watchers, it.leases)).collect();
         rows.sort_unstable();
         assert_eq!(rows, [("10.0.0.1", 3000, 0), ("a@[::1]:7", 3000, 0), ("unix", 0, 5)]);
+        let suspects = ["h:1", "unix", "h", ""].map(|client| suspects(client, 1, 2));
+        assert_eq!(suspects, [[1, 2], [1, 2], [0, 2], [0, 0]]);
     }
 }

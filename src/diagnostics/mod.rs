@@ -18,7 +18,7 @@ mod trace_target;
 mod traces;
 mod traffic;
 
-pub(crate) use holdings::holdings;
+pub(crate) use holdings::{holdings, suspects};
 pub(crate) use record::CallRecord;
 pub(crate) use stored::stored_by_prefix;
 pub(crate) use timeline::Stage;

@@ -145,10 +145,13 @@ pub async fn check(config: &Config) -> CheckReport {
 
 fn check_expiries(config: &Config, report: &mut CheckReport) {
     let now = unix_now();
-    for (file, end) in tls::expiries(&[config.tls.client.clone(), config.tls.peer.clone()]) {
+    let options = [config.tls.client.clone(), config.tls.peer.clone()];
+    for (file, end) in tls::expiries(&options) {
         let Some(notice) = expiry_notice(&file.to_string_lossy(), end, now) else { continue };
-        report.has_failed |= end <= now;
-        report.add_line(if end <= now { "FAIL" } else { "note" }, "certificates", notice);
+        // A CA that has ended may be out of use.
+        let fails = end <= now && options.iter().all(|it| it.trusted_ca.as_ref() != Some(&file));
+        report.has_failed |= fails;
+        report.add_line(if fails { "FAIL" } else { "note" }, "certificates", notice);
     }
 }
 

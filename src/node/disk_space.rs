@@ -24,6 +24,7 @@ pub(super) struct DiskSpace {
 pub(super) struct Space {
     pub(super) free_bytes: u64,
     pub(super) size_bytes: u64,
+    pub(super) free_inodes: u64,
 }
 
 impl DiskSpace {
@@ -57,6 +58,11 @@ impl DiskSpace {
         if !FULL_DISK_TEXTS.iter().any(|text| failure.contains(text)) {
             return None;
         }
+        if let Some((name, _)) = self.spaces().find(|(_, space)| space.free_inodes == 0) {
+            return Some(format!(
+                "the disk of the {name} has no free inodes, and no data is lost: remove other files from it"
+            ));
+        }
         // A start saves what it replays from the WAL.
         let needed_mib = (files_bytes(&self.wal_dir) + START_BYTES).div_ceil(1 << 20);
         let dirs = [&self.snap_dir, &self.wal_dir].map(|dir| (free_bytes(dir).unwrap_or(0), dir));
@@ -75,7 +81,9 @@ fn space(dir: &Path) -> Option<Space> {
     let stats = dir.ancestors().find_map(|dir| rustix::fs::statvfs(dir).ok())?;
     let [free_bytes, size_bytes] =
         [stats.f_bavail, stats.f_blocks].map(|blocks| blocks.saturating_mul(stats.f_frsize));
-    (size_bytes > 0).then_some(Space { free_bytes, size_bytes })
+    // Some file systems have no limit, and report no number.
+    let free_inodes = if stats.f_files == 0 { u64::MAX } else { stats.f_favail };
+    (size_bytes > 0).then_some(Space { free_bytes, size_bytes, free_inodes })
 }
 
 fn free_bytes(dir: &Path) -> Option<u64> {

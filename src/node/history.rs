@@ -16,6 +16,8 @@ const STORED_SHARE_MIN: u64 = 20;
 const BY_REVISION_WITHIN: Duration = Duration::from_secs(600);
 /// After a compaction, at least this much time is left for the next one.
 const AGAIN_WITHIN: Duration = Duration::from_secs(60);
+/// Writes have ended if there was none for this long, and for half of the time that is known.
+const PAUSE_MAX: Duration = Duration::from_secs(60);
 
 /// The store at one moment.
 #[derive(Clone, Copy, Debug)]
@@ -40,6 +42,12 @@ impl Size {
             revision,
             compact_revision,
         }
+    }
+
+    /// A compaction that leaves over half of the new revisions does not stop the growth.
+    fn is_compacted_since(&self, first: &Self) -> bool {
+        let removed = self.compact_revision - first.compact_revision;
+        removed > 0 && 2 * removed >= self.revision - first.revision
     }
 }
 
@@ -70,7 +78,7 @@ impl History {
 
     pub(super) fn record(&mut self, now: Size) {
         let compacted = self.compacted.get_or_insert(now.at);
-        if self.sizes.back().is_some_and(|last| last.compact_revision != now.compact_revision) {
+        if self.sizes.front().is_some_and(|first| now.is_compacted_since(first)) {
             let interval = now.at - std::mem::replace(compacted, now.at);
             self.expected_within = (2 * interval).max(AGAIN_WITHIN).max(self.automatic_within);
             self.sizes.clear();
@@ -87,8 +95,10 @@ impl History {
         let growth = now.bytes_in_use.checked_sub(first.bytes_in_use).filter(|it| *it > 0)?;
         let new_keys = now.keys.saturating_sub(first.keys);
         let is_history = now.revision.abs_diff(first.revision) > 2 * new_keys;
-        let is_compacted = now.compact_revision != first.compact_revision;
-        if !is_history || is_compacted || now.bytes < quota / STORED_SHARE_MIN {
+        let middle = self.sizes.get(self.sizes.len() / 2)?;
+        let has_ended = middle.revision == now.revision && now.at - middle.at >= PAUSE_MAX;
+        let is_small = now.bytes < quota / STORED_SHARE_MIN;
+        if !is_history || has_ended || is_small || now.is_compacted_since(first) {
             return None;
         }
         let left_bytes = quota.saturating_sub(now.bytes);
@@ -126,6 +136,10 @@ mod tests {
     fn quota_is_predicted_for_history_and_not_for_new_keys_or_small_stores() {
         assert_eq!(predict(AutoCompaction::Off, 5000, |_, _| ()), Some(5000.0));
         assert_eq!(predict(AutoCompaction::Off, 500, |_, _| ()), Some(9500.0));
+        assert_eq!(
+            predict(AutoCompaction::Off, 900, |_, it| it.revision = it.revision.min(9)),
+            None
+        );
         assert_eq!(predict(AutoCompaction::Off, 499, |_, _| ()), None);
         assert_eq!(predict(AutoCompaction::Off, 5000, |second, it| it.keys = second), None);
     }
@@ -136,7 +150,9 @@ mod tests {
         assert_eq!(predict(periodic(3600), 1000, |_, _| ()), None);
         assert_eq!(predict(periodic(36_000), 1000, |_, _| ()), Some(9000.0));
         let until_1500 =
-            |second: u64, it: &mut Size| it.compact_revision = second.min(1500) as i64 / 300;
+            |second: u64, it: &mut Size| it.compact_revision = second.min(1500) as i64 / 300 * 300;
+        let too_little = |second: u64, it: &mut Size| it.compact_revision = second as i64 / 10;
+        assert_eq!(predict(AutoCompaction::Off, 2000, too_little), Some(8000.0));
         assert_eq!(predict(AutoCompaction::Off, 2000, until_1500), None);
         assert_eq!(predict(AutoCompaction::Off, 2200, until_1500), Some(7800.0));
     }

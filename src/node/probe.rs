@@ -1,7 +1,8 @@
 //! `castd health`: one request to `/health`, for container images without another client.
 
+use std::cell::Cell;
 use std::ffi::{OsStr, OsString};
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
@@ -14,8 +15,9 @@ use http::header::HOST;
 use http::{Request, Response, StatusCode};
 use http_body_util::Full;
 
-use crate::config::{self, Config, Outcome, Scheme, Url};
+use crate::config::{self, Config, Outcome, Scheme, System, Url};
 use crate::fetch::send;
+use crate::proxy;
 
 const TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -50,22 +52,17 @@ pub fn probe_container() -> Option<Result<String, String>> {
     own_processes().find_map(|process| {
         // Without the right to do so, absolute paths still work.
         let _ = std::env::set_current_dir(process.join("cwd"));
-        member_config(&process).map(|config| probe_member(&config))
+        member_config(&process).map(|(config, has_file)| probe_member(&config, has_file))
     })
 }
 
-/// The health of a container without a member. Only a proxy that answers at `url` can show that it is unhealthy.
+/// The health of a container without a member. Only a gRPC proxy without TLS can show that it is unhealthy.
 ///
 /// # Errors
 /// The response of that proxy.
-pub fn probe_without_member(url: &str) -> Result<String, String> {
-    let is_proxy = |process: PathBuf| {
-        let arguments = read_list(&process, "cmdline").unwrap_or_default();
-        arguments.get(1).and_then(|it| it.to_str()).is_some_and(|it| it == "grpc-proxy")
-    };
-    let url = Url::parse(url)?;
-    let ask = || get_health(url.authority(), url.authority(), None).ok();
-    let response = own_processes().any(is_proxy).then(ask).flatten();
+pub fn probe_without_member() -> Result<String, String> {
+    let address = own_processes().find_map(|it| proxy::grpc_address(read_list(&it, "cmdline")?));
+    let response = address.and_then(|address| get_health(&address, &address, None).ok());
     response
         .as_ref()
         .and_then(verdict)
@@ -85,18 +82,27 @@ fn read_list(process: &Path, name: &str) -> Option<Vec<OsString>> {
     Some(items.map(|item| OsStr::from_bytes(item).to_owned()).collect())
 }
 
-/// The settings of a process in `/proc`, if it runs as a member.
-fn member_config(process: &Path) -> Option<Box<Config>> {
+/// The settings of a process in `/proc`, if it runs as a member, and whether they come from a file.
+fn member_config(process: &Path) -> Option<(Box<Config>, bool)> {
+    let has_file = Cell::new(false);
+    let read_file = |path: &Path| {
+        has_file.set(true);
+        // A pipe or a descriptor does not give this process what it gave the member.
+        let is_plain = path.is_file() && !path.starts_with("/dev") && !path.starts_with("/proc");
+        if is_plain { fs::read(path) } else { Err(io::ErrorKind::Unsupported.into()) }
+    };
+    // The advertised host is not needed.
+    let system = System { read_file: &read_file, default_host: &|| Ok(Ipv4Addr::LOCALHOST.into()) };
     let variables = read_list(process, "environ")?;
     let variables = variables.iter().filter_map(|variable| variable.to_str()?.split_once('='));
     let variables = variables.map(|(name, value)| (name.into(), value.into()));
-    match config::load(read_list(process, "cmdline")?, variables) {
-        Outcome::Run(config) => Some(config),
+    match config::load_with(read_list(process, "cmdline")?, variables, &system) {
+        Outcome::Run(config) => Some((config, has_file.get())),
         Outcome::Exit(_) => None,
     }
 }
 
-fn probe_member(config: &Config) -> Result<String, String> {
+fn probe_member(config: &Config, has_file: bool) -> Result<String, String> {
     const ADVICE: &str = "for a check of its health, add an http URL to --listen-metrics-urls";
     let listens = || Ok(format!("the member accepts connections; {ADVICE}"));
     let listen = &config.listen;
@@ -108,6 +114,10 @@ fn probe_member(config: &Config) -> Result<String, String> {
         return Ok(format!("the member has no known port; {ADVICE}"));
     };
     let failed = |error: io::Error| match error.kind() {
+        io::ErrorKind::ConnectionRefused if has_file => Ok(format!(
+            "nothing listens at {}; the configuration file may have changed",
+            url.as_str()
+        )),
         io::ErrorKind::ConnectionRefused | io::ErrorKind::TimedOut => {
             Err(format!("{}: {error}", url.as_str()))
         }

@@ -548,8 +548,12 @@ async fn transfer_leadership(actors: &ActorSystem, config: &Config) {
 fn lock_memory() -> Result<(), RunError> {
     use rustix::mm::{MlockAllFlags, mlockall};
     // Only pages in use are locked: the allocator and the stacks reserve far more.
-    mlockall(MlockAllFlags::CURRENT | MlockAllFlags::FUTURE | MlockAllFlags::ONFAULT)
-        .map_err(|error| RunError::System { action: "lock memory", source: error.into() })
+    mlockall(MlockAllFlags::CURRENT | MlockAllFlags::FUTURE | MlockAllFlags::ONFAULT).map_err(
+        |error| RunError::System {
+            action: "lock memory (--memory-mlock needs an unlimited `ulimit -l`, or CAP_IPC_LOCK)",
+            source: error.into(),
+        },
+    )
 }
 
 struct Signals {

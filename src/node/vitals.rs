@@ -19,7 +19,7 @@ use super::history::{History, Size};
 use super::{memory, tls};
 use crate::config::Config;
 use crate::diagnostics::expiry::{expiry_notice, unix_now};
-use crate::diagnostics::holdings;
+use crate::diagnostics::{holdings, suspects};
 use crate::metrics::{Family, MetricDesc};
 
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
@@ -36,6 +36,10 @@ const DISK_FREE: MetricDesc = MetricDesc::gauge(
 );
 const DISK_SIZE: MetricDesc =
     MetricDesc::gauge("castd_disk_size_bytes", "Size of the disk of the store or of the log.");
+const DISK_INODES: MetricDesc = MetricDesc::gauge(
+    "castd_disk_free_inodes",
+    "Files that can still be created on the disk of the store or of the log.",
+);
 const MEMORY_LIMIT: MetricDesc = MetricDesc::gauge(
     "castd_memory_limit_bytes",
     "Memory of the machine, or the lower limit of a control group.",
@@ -59,10 +63,11 @@ const CLIENT_LEASES: MetricDesc =
 const HEARTBEAT: MetricDesc =
     MetricDesc::gauge("castd_heartbeat_interval_seconds", "The value of --heartbeat-interval.");
 
-const METRICS: [MetricDesc; 10] = [
+const METRICS: [MetricDesc; 11] = [
     CERTIFICATE_EXPIRY,
     DISK_FREE,
     DISK_SIZE,
+    DISK_INODES,
     MEMORY_LIMIT,
     MEMORY_AVAILABLE,
     KEY_MEMORY_MAX,
@@ -119,9 +124,11 @@ impl Vitals {
         }
     }
 
-    fn most_held(&self, count: impl Fn(&Holding) -> u64) -> f64 {
+    /// The most watchers, and the most leases.
+    fn most_held(&self) -> [u64; 2] {
         let holdings = self.holdings.lock();
-        holdings.iter().filter(|row| !row.client.is_empty()).map(count).max().unwrap_or(0) as f64
+        let rows = holdings.iter().map(|row| suspects(&row.client, row.watchers, row.leases));
+        rows.fold([0, 0], |most, row| [most[0].max(row[0]), most[1].max(row[1])])
     }
 }
 
@@ -136,20 +143,24 @@ impl Collector for Vitals {
             expiries = expiries.with(&[("file", &file.to_string_lossy())], end as f64);
         }
         let (mut free, mut size) = (Family::new(DISK_FREE), Family::new(DISK_SIZE));
+        let mut inodes = Family::new(DISK_INODES);
         for (name, space) in self.disk.spaces() {
             free = free.with(&[("disk", name)], space.free_bytes as f64);
             size = size.with(&[("disk", name)], space.size_bytes as f64);
+            inodes = inodes.with(&[("disk", name)], space.free_inodes as f64);
         }
         let to_quota = self.history.lock().seconds_to_quota(Size::of(&self.actors.view()));
+        let [watchers, leases] = self.most_held();
         let mut families = vec![
             expiries.build(),
             free.build(),
             size.build(),
+            inodes.build(),
             KEY_MEMORY_MAX.with_value(memory::max_key_memory_bytes() as f64),
             HISTORY_FILLS_QUOTA
                 .with_value(to_quota.map_or(YEAR_SECONDS, |it| it.min(YEAR_SECONDS))),
-            CLIENT_WATCHERS.with_value(self.most_held(|row| row.watchers)),
-            CLIENT_LEASES.with_value(self.most_held(|row| row.leases)),
+            CLIENT_WATCHERS.with_value(watchers as f64),
+            CLIENT_LEASES.with_value(leases as f64),
             HEARTBEAT.with_value(self.heartbeat.as_secs_f64()),
         ];
         let memory =
@@ -163,7 +174,7 @@ impl Collector for Vitals {
 
 struct Certificates {
     options: [TlsOptions; 2],
-    /// A file that cannot be read any more keeps its date, as its certificate stays in use.
+    /// A file that cannot be used any more keeps its date, as its certificate stays in use.
     ends: Mutex<BTreeMap<PathBuf, i64>>,
 }
 

@@ -19,6 +19,16 @@ pub fn is_command(argument: &str) -> bool {
     matches!(argument, "gateway" | "grpc-proxy")
 }
 
+/// The address on which a gRPC proxy with this command line listens.
+pub(crate) fn grpc_address(args: Vec<OsString>) -> Option<String> {
+    match Cli::try_parse_from(args).ok()?.command {
+        Command::GrpcProxy { command: GrpcProxy::Start(options) } => {
+            Some(with_host(&options.listen_addr))
+        }
+        Command::Gateway { .. } => None,
+    }
+}
+
 #[derive(Debug, Parser)]
 #[command(name = "castd")]
 struct Cli {
@@ -120,9 +130,13 @@ pub fn run(args: impl IntoIterator<Item = OsString>) -> ExitCode {
     }))
 }
 
-async fn listen(address: &str) -> Result<TcpListener, Failure> {
+fn with_host(address: &str) -> String {
     let default_host = if address.starts_with(':') { "0.0.0.0" } else { "" };
-    let with_host = format!("{default_host}{address}");
+    format!("{default_host}{address}")
+}
+
+async fn listen(address: &str) -> Result<TcpListener, Failure> {
+    let with_host = with_host(address);
     let listening = match with_host.parse() {
         Ok(address) => bind_tcp(address, false).and_then(TcpListener::from_std),
         Err(_) => TcpListener::bind(with_host).await,

@@ -50,6 +50,11 @@ AS=4711:4711 serves "$healthy" --name any-user
 serves "$healthy" --host-whitelist etcd.example
 printf '%s\n' 'name: relative' 'listen-client-urls: http://127.0.0.1:4002' 'advertise-client-urls: http://127.0.0.1:4002' >"$ROOT/tmp/etcd.yml"
 serves "$healthy" sh -c 'cd /tmp && exec etcd --config-file etcd.yml'
+run etcd --config-file /tmp/etcd.yml &
+eventually says "$healthy"
+sed -i s/4002/4003/ "$ROOT/tmp/etcd.yml"
+says 'may have changed'
+stop
 
 # With a program, on a directory that only root can open, and on another port.
 install -d -m 0700 "$ROOT/etcd"

@@ -15,7 +15,7 @@ pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 pub(in crate::proxy) struct Options {
     /// The address to listen on.
     #[arg(long, default_value = "127.0.0.1:23790")]
-    pub(super) listen_addr: String,
+    pub(crate) listen_addr: String,
     #[command(flatten)]
     pub(super) servers: Servers,
     /// Another address to serve metrics and health checks on, as a URL.

@@ -145,6 +145,9 @@ func TestFindingsEndWithTheirCauses(t *testing.T) {
 	s.Stop(t)
 	s.RestartWith(t, "--cert-file="+pair.CertFile, "--key-file="+pair.KeyFile)
 	harness.Fatal(t, matches(top(t, s), pair.CertFile+" has expired on"))
+	// A certificate without its key is not in use.
+	harness.Fatal(t, os.Rename(issue(t, authority(t), 31*day).CertFile, pair.CertFile))
+	harness.Fatal(t, matches(top(t, s), pair.CertFile+" has expired on"))
 	issue(t, ca, 31*day)
 	harness.Equal(t, "a renewed certificate", strings.Contains(top(t, s), "certificate"), false)
 }
@@ -160,7 +163,7 @@ func TestCheckNamesCertificatesThatEndAndNoRetiredCA(t *testing.T) {
 		lines := regexp.MustCompile(`(?m)^.* a certificate in .*$`)
 		return lines.FindString(harness.NewShell(t).Exec(t, harness.ToolPath("castd"), args...).Stdout)
 	}
-	for left, want := range map[time.Duration]string{-time.Minute: `^$`, 10 * day: `^note .*ca.pem expires on`, 31 * day: `^$`} {
+	for left, want := range map[time.Duration]string{-31 * day: `^$`, -time.Minute: `^note .*ca.pem has expired on`, 10 * day: `^note .*ca.pem expires on`, 31 * day: `^$`} {
 		other, err := os.ReadFile(issue(t, authority(t), left).CertFile)
 		harness.Fatal(t, err)
 		harness.Fatal(t, os.WriteFile(ca.CAFile, slices.Concat(other, current), 0o600))

@@ -24,7 +24,7 @@ pub(crate) struct Parsed<'a> {
     pub(super) is_version_3: bool,
     pub(crate) serial: &'a [u8],
     /// Encoded, as is `subject`: Go compares these names byte by byte.
-    pub(crate) issuer: &'a [u8],
+    pub(super) issuer: &'a [u8],
     pub(crate) subject: &'a [u8],
     /// The last common name of the subject; may be empty.
     pub(crate) common_name: String,

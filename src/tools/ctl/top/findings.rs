@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::report::{Direction, Member, Report};
 use super::tables::{bytes, duration, percent, prefix};
+use crate::diagnostics::suspects;
 
 /// A disk is slow from this p99 of its fsyncs on. The p99 is the upper bound of a histogram bucket,
 /// so the real value is above 32 ms.
@@ -107,9 +108,9 @@ fn slow_links(report: &Report) -> Vec<String> {
 }
 
 fn large_holdings(member: &Member) -> impl Iterator<Item = String> {
-    member.holdings.iter().filter(|row| !row.client.is_empty()).flat_map(|row| {
-        let kinds =
-            [(row.watchers, HELD_WATCHERS, "watchers"), (row.leases, HELD_LEASES, "leases")];
+    member.holdings.iter().flat_map(|row| {
+        let [watchers, leases] = suspects(&row.client, row.watchers, row.leases);
+        let kinds = [(watchers, HELD_WATCHERS, "watchers"), (leases, HELD_LEASES, "leases")];
         kinds.into_iter().filter(|(held, least, _)| held >= least).map(|(held, _, kind)| {
             format!(
                 "client {} holds {held} {kind}; if they keep growing, it leaks them",
@@ -122,10 +123,15 @@ fn large_holdings(member: &Member) -> impl Iterator<Item = String> {
 fn one_way_links(report: &Report) -> BTreeSet<String> {
     let blocked = report.members.iter().flat_map(|member| &member.blocked_directions);
     let describe = |Direction { from, to }: &Direction| {
+        let is_mutual = blocked.clone().any(|other| other.from == *to && other.to == *from);
         let (from, to) = (name_of(report, from), name_of(report, to));
+        if is_mutual {
+            let (one, other) = (from.min(to), from.max(to));
+            return format!("{one}: slow network link: connections to and from {other} time out");
+        }
         format!("{from}: cannot connect to the peer URL of {to}; only the other direction works")
     };
-    blocked.map(describe).collect()
+    blocked.clone().map(describe).collect()
 }
 
 fn unreachable(member: &Member) -> Option<String> {

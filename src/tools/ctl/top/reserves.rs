@@ -8,9 +8,11 @@ use super::super::metrics::Metrics;
 use super::tables::{bytes, percent};
 use crate::diagnostics::expiry::{expiry_notice, unix_now};
 
-/// A disk is almost full with less than this share free, but the bytes are kept within these limits.
+/// A disk is almost full with less than this share free, but the bytes are kept within these limits, and
+/// below half of the disk.
 const DISK_SHARE_MIN: f64 = 0.1;
 const DISK_BYTES_MIN: (f64, f64) = ((128 << 20) as f64, (2_u64 << 30) as f64);
+const INODES_MIN: f64 = 1000.0;
 /// Memory runs out below this share of the limit, if that is less than this many bytes.
 const MEMORY_SHARE_MIN: f64 = 0.15;
 const MEMORY_BYTES_ENOUGH: f64 = (1 << 30) as f64;
@@ -23,9 +25,10 @@ const HISTORY_SECONDS_MIN: f64 = 7.0 * 24.0 * 3600.0;
 pub(super) struct Reserves {
     /// By file, in seconds since 1970.
     certificate_expiries: BTreeMap<String, f64>,
-    /// Of the disks of the `store` and of the `log`, as is the next field.
+    /// Of the disks of the `store` and of the `log`, as are the next two fields.
     disk_free_bytes: BTreeMap<String, f64>,
     disk_size_bytes: BTreeMap<String, f64>,
+    disk_free_inodes: BTreeMap<String, f64>,
     memory_limit_bytes: Option<f64>,
     memory_available_bytes: Option<f64>,
     key_memory_bytes: Option<f64>,
@@ -42,6 +45,7 @@ impl Reserves {
                 .by_label("castd_tls_certificate_expiry_timestamp_seconds", "file"),
             disk_free_bytes: metrics.by_label("castd_disk_free_bytes", "disk"),
             disk_size_bytes: metrics.by_label("castd_disk_size_bytes", "disk"),
+            disk_free_inodes: metrics.by_label("castd_disk_free_inodes", "disk"),
             memory_limit_bytes: metrics.get("castd_memory_limit_bytes"),
             memory_available_bytes: metrics.get("castd_memory_available_bytes"),
             key_memory_bytes: metrics.get("castd_key_memory_bytes"),
@@ -53,22 +57,29 @@ impl Reserves {
     /// All findings but the one about history, which the members share.
     pub(super) fn findings(&self) -> impl Iterator<Item = String> {
         let certificates = self.certificate_expiries.iter();
-        certificates
-            .filter_map(|(file, end)| expiry_notice(file, *end as i64, unix_now()))
-            .chain([self.full_disk(), self.low_memory(), self.many_keys()].into_iter().flatten())
+        certificates.filter_map(|(file, end)| expiry_notice(file, *end as i64, unix_now())).chain(
+            [self.full_disk(), self.few_inodes(), self.low_memory(), self.many_keys()]
+                .into_iter()
+                .flatten(),
+        )
     }
 
     fn full_disk(&self) -> Option<String> {
         let disks = self.disk_free_bytes.iter().filter_map(|(name, free)| {
             let size = *self.disk_size_bytes.get(name)?;
             let least = (DISK_SHARE_MIN * size).clamp(DISK_BYTES_MIN.0, DISK_BYTES_MIN.1);
-            (*free < least).then_some((*free as u64, size as u64, name.as_str()))
+            (*free < least.min(size / 2.0)).then_some((*free as u64, size as u64, name.as_str()))
         });
         let disks: Vec<(u64, u64, &str)> = disks.collect();
         let (free, size, _) = disks.iter().min()?;
         let names: Vec<&str> = disks.iter().map(|(.., name)| *name).collect();
         let (names, free, size) = (names.join(" and the "), bytes(*free), bytes(*size));
         Some(format!("the disk of the {names} is almost full: {free} of {size} are left"))
+    }
+
+    fn few_inodes(&self) -> Option<String> {
+        let (name, left) = self.disk_free_inodes.iter().find(|(_, left)| **left < INODES_MIN)?;
+        Some(format!("the disk of the {name} is almost full: {left} inodes are left"))
     }
 
     fn low_memory(&self) -> Option<String> {
