@@ -25,16 +25,16 @@ var slowIncidents = map[string]func(*testing.T) (*harness.Server, string){
 		return s, `m1: a certificate in ` + pair.CertFile + ` expires on ` + pair.Cert.NotAfter.UTC().Format(time.DateOnly)
 	},
 	"CastdSlowLink": func(t *testing.T) (*harness.Server, string) {
-		c := harness.StartCluster(t, 3)
-		leader, far := c.Leader(t), c.Followers(t)[0]
+		c := harness.PrepareCluster(t, 3)
+		far := c.Members[2]
 		link := harness.StartPeerProxy(t, far)
+		far.SetFlags("--initial-advertise-peer-urls=http://" + link.Addr)
+		for _, s := range c.Members {
+			s.SetBootstrapFlags(fmt.Sprintf("--initial-cluster=m1=%s,m2=%s,m3=http://%s", c.Members[0].PeerURL(), c.Members[1].PeerURL(), link.Addr))
+		}
+		c.StartAll(t)
 		link.SetDelay(100 * time.Millisecond)
-		_, err := leader.SingleClient(t).MemberUpdate(ctx(t), far.ID(t), []string{"http://" + link.Addr})
-		harness.Fatal(t, err)
-		// Links that work stay at the old address.
-		far.Stop(t)
-		far.Restart(t)
-		return leader, far.Name + `: slow network link: a round trip takes [\d.]+ m?s to m\d, [\d.]+ m?s to m\d`
+		return c.Members[0], far.Name + `: slow network link: a round trip takes [\d.]+ m?s to m\d, [\d.]+ m?s to m\d`
 	},
 	"CastdClientHoldsManyWatchers": func(t *testing.T) (*harness.Server, string) {
 		s := harness.StartAlone(t)
