@@ -12,6 +12,8 @@ const WINDOW: Duration = Duration::from_secs(3600);
 /// A store below this share of its quota, as a divisor, gets no prediction: a client that compacts, such as
 /// Kubernetes, may not have begun.
 const STORED_SHARE_MIN: u64 = 20;
+/// Periodic compaction waits for the retention, and then runs at that interval, or at least at this one.
+const PERIOD_MAX: Duration = Duration::from_secs(3600);
 /// Twice the interval of `--auto-compaction-mode=revision`.
 const BY_REVISION_WITHIN: Duration = Duration::from_secs(600);
 /// After a compaction, at least this much time is left for the next one.
@@ -69,7 +71,9 @@ impl History {
     pub(super) fn new(quota_bytes: Option<u64>, mode: AutoCompaction) -> Self {
         let within = match mode {
             AutoCompaction::Off => Duration::ZERO,
-            AutoCompaction::Periodic(retention) => retention.saturating_add(retention / 5),
+            AutoCompaction::Periodic(retention) => {
+                retention.saturating_add(retention.min(PERIOD_MAX) + AGAIN_WITHIN)
+            }
             AutoCompaction::Revision(_) => BY_REVISION_WITHIN,
         };
         let (compacted, sizes) = (None, VecDeque::new());
@@ -147,6 +151,7 @@ mod tests {
     #[test]
     fn nothing_is_predicted_while_compactions_come_in_time() {
         let periodic = |seconds| AutoCompaction::Periodic(Duration::from_secs(seconds));
+        assert_eq!(predict(periodic(500), 1000, |_, _| ()), None);
         assert_eq!(predict(periodic(3600), 1000, |_, _| ()), None);
         assert_eq!(predict(periodic(36_000), 1000, |_, _| ()), Some(9000.0));
         let until_1500 =

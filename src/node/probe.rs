@@ -69,11 +69,13 @@ pub fn probe_without_member() -> Result<String, String> {
         .unwrap_or_else(|| Ok("no member is seen to run here".into()))
 }
 
-/// The directories in `/proc` of the processes that run this program.
+/// The directories in `/proc` of the processes that run this program in the same network.
 fn own_processes() -> impl Iterator<Item = PathBuf> {
-    let program = std::env::current_exe().ok();
+    let identity =
+        |process: &Path| ["exe", "ns/net"].map(|it| fs::read_link(process.join(it)).ok());
+    let own = identity(Path::new("/proc/self"));
     let processes = fs::read_dir("/proc").into_iter().flatten().flatten().map(|entry| entry.path());
-    processes.filter(move |it| program.is_some() && fs::read_link(it.join("exe")).ok() == program)
+    processes.filter(move |process| own[0].is_some() && identity(process) == own)
 }
 
 fn read_list(process: &Path, name: &str) -> Option<Vec<OsString>> {
