@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use crate::error::LoadError;
 use crate::load::driver::Second;
-use crate::report::{Evidence, RunReport, WorkloadReport, read_json};
+use crate::report::{Evidence, RunReport, Thresholds, WorkloadReport, read_json};
 
 /// Rates of runs that began further apart cannot be added.
 const START_SPREAD_MS_MAX: u64 = 1000;
@@ -58,8 +58,13 @@ fn add(mut sum: RunReport, mut other: RunReport, file: &str) -> Result<RunReport
 
 fn mismatch(one: &RunReport, other: &RunReport) -> Option<&'static str> {
     let [names, other_names] = [one, other].map(|it| it.workloads.iter().map(|it| &it.name));
+    // Rates are added.
+    let without_rate = |it: &WorkloadReport| Thresholds { min_rate: None, ..it.thresholds };
+    let [limits, other_limits] = [one, other].map(|it| it.workloads.iter().map(without_rate));
     if !names.eq(other_names) {
         Some("it has other workloads")
+    } else if !limits.eq(other_limits) {
+        Some("it has other thresholds")
     } else if one.prefixes.iter().any(|prefix| other.prefixes.contains(prefix)) {
         Some("the same run is given twice")
     } else if one.started_unix_ms.abs_diff(other.started_unix_ms) > START_SPREAD_MS_MAX {
@@ -139,7 +144,9 @@ mod tests {
     fn runs_that_do_not_belong_together_are_refused() {
         let later = RunReport { started_unix_ms: 5000, ..report("b", 1, 1) };
         let longer = RunReport { seconds: 5.0, ..report("b", 1, 1) };
-        for other in [report("a", 1, 1), later, longer, RunReport::default()] {
+        let mut stricter = report("b", 1, 1);
+        stricter.workloads[0].thresholds.p99_ms = Some(1.0);
+        for other in [report("a", 1, 1), stricter, later, longer, RunReport::default()] {
             assert!(add(report("a", 1, 1), other, "b").is_err());
         }
     }

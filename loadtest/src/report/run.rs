@@ -41,7 +41,7 @@ pub(crate) struct RunReport {
     pub(crate) members: Vec<MemberReport>,
 }
 
-#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Thresholds {
     pub(crate) min_rate: Option<f64>,
     pub(crate) p50_ms: Option<f64>,

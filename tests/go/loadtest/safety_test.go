@@ -206,3 +206,15 @@ func TestCheckLogsInBeforeTheWindow(t *testing.T) {
 	start(t, nil, "run --check --duration 2s --user tester:secret --metrics-urls", s.URL(), "--endpoints", counted, puts).exit(0)
 	harness.Equal(t, "logins", logins.Load(), 1)
 }
+
+func TestLateWritesOfAStalledMemberCanBeCleaned(t *testing.T) {
+	t.Parallel()
+	c := harness.StartCluster(t, 3)
+	stalled := c.Followers(t)[0]
+	members := " --endpoints " + c.Leader(t).URL() + "," + stalled.URL()
+	run := start(t, nil, "run --duration 5s"+members, profile(t, `name = "a", kind = "put", rate = 30`)).measured(1)
+	stalled.Pause(t)
+	contains(t, run.exit(1), "use `loadtest clean` when it answers")
+	stalled.Resume(t)
+	contains(t, start(t, nil, "clean"+members).exit(0), "removed 1 run")
+}

@@ -19,7 +19,7 @@ const SAMPLES_MIN: usize = 3;
 const DRIFT_ALLOWED: f64 = 0.05;
 /// A metric shows a stall if it is this many times that of the other side, and a latency also this much longer.
 const STALL_RATIO: f64 = 3.0;
-const STALL_MS_MIN: f64 = 250.0;
+const STALL_MS_MIN: f64 = 100.0;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]

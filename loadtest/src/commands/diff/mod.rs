@@ -349,7 +349,7 @@ mod tests {
     fn stalls_errors_unsent_calls_and_a_lost_verdict_are_worse() {
         let changes: [fn(&mut Run); 7] = [
             |it| it.workloads[0].latency.max_ms = 5900.0,
-            |it| it.workloads[0].latency.p99_ms = 600.0,
+            |it| it.workloads[0].latency.p99_ms = 200.0,
             |it| it.workloads[0].error_count = 1,
             |it| it.workloads[0].violations = [("lost".into(), 1)].into(),
             |it| it.workloads[0].unsent = 5000,

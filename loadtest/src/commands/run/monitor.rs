@@ -136,6 +136,10 @@ impl Monitor {
         self.members.iter().all(|member| member.outages.silence() > SILENCE_MAX)
     }
 
+    pub(super) fn stalled_member(&self) -> Option<&Endpoint> {
+        self.members.iter().find_map(|member| member.outages.stalled())
+    }
+
     pub(super) fn take_reports(&self) -> Vec<MemberReport> {
         let report = |member: &Member| {
             let latencies = member.status_latencies.borrow();

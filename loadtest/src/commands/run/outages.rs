@@ -91,6 +91,12 @@ impl OutageLog {
         self.silence.get().map_or(Duration::ZERO, |silence| silence.waited)
     }
 
+    /// The member, if it is stalled now.
+    pub(super) fn stalled(&self) -> Option<&Endpoint> {
+        let silence = self.silence.get().filter(Silence::is_outage)?;
+        matches!(silence.kind, OutageKind::Stall | OutageKind::LinkStall).then_some(&self.endpoint)
+    }
+
     /// All outages so far, with times that count from `begin`.
     pub(super) fn outages(&self, begin: Instant) -> Vec<Outage> {
         let second = |at: Instant| match at.checked_duration_since(begin) {

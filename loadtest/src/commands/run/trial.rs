@@ -263,6 +263,12 @@ impl<'a> Trial<'a> {
             retries -= 1;
             tokio::time::sleep(CLEAN_UP_PAUSE).await;
         }
+        if let Some(member) = self.monitor.stalled_member() {
+            // `clean` removes only keys that have a marker.
+            self.sandbox.create(&self.session).await?;
+            let problem = "is stalled, and may still make writes of this run: use `loadtest clean` when it answers";
+            return Err(LoadError::server(&member.to_string(), problem));
+        }
         if self.settings.compacts {
             let failed = |source| LoadError::Call { action: "cannot compact", source };
             compaction::compact_all(&self.session, self.sandbox.marker_key())
