@@ -40,7 +40,8 @@ fn main() -> ExitCode {
 fn health(target: &str) -> ExitCode {
     let (name, result) = match target {
         "--container" => {
-            ("the container", node::probe_container().unwrap_or_else(node::probe_without_member))
+            let without_member = || node::probe_without_member().map_err(|error| error.to_string());
+            ("the container", node::probe_container().unwrap_or_else(without_member))
         }
         url => (url, node::probe(url)),
     };

@@ -130,7 +130,7 @@ impl ControlGroup {
         Self { dir: dir.to_owned(), limit, usage, cached }
     }
 
-    /// The number behind `prefix` in a line of a file.
+    /// Reads one of the group's files, and parses the rest of the first line that begins with `prefix`.
     fn read(&self, file: &str, prefix: &str) -> Option<u64> {
         let text = std::fs::read_to_string(self.dir.join(file)).ok()?;
         text.lines().find_map(|line| line.strip_prefix(prefix))?.trim().parse().ok()

@@ -40,5 +40,5 @@ pub use memory::PurgeSchedule;
 pub(crate) use migration::has_etcd_data;
 pub use migration::{MigrationError, migrate};
 pub use peers::PeerError;
-pub use probe::{probe, probe_container, probe_without_member};
+pub use probe::{Unhealthy, probe, probe_container, probe_without_member};
 pub use run::{RunError, StopReason, run};

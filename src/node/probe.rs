@@ -21,6 +21,14 @@ use crate::proxy;
 
 const TIMEOUT: Duration = Duration::from_secs(2);
 
+/// A response to `/health` with a status other than 200.
+#[derive(Debug, thiserror::Error)]
+#[error("HTTP {}: {}", .status.as_u16(), .body.trim_end())]
+pub struct Unhealthy {
+    status: StatusCode,
+    body: String,
+}
+
 /// Requests the health of the member at `url` and returns the response body.
 ///
 /// # Errors
@@ -40,7 +48,7 @@ pub fn probe(url: &str) -> Result<String, String> {
             }
             _ => error.to_string(),
         })?;
-    healthy_body(&response)
+    healthy_body(&response).map_err(|error| error.to_string())
 }
 
 /// As [`probe`], for the member that runs in this container: its own settings say where it listens. Fails only
@@ -60,7 +68,7 @@ pub fn probe_container() -> Option<Result<String, String>> {
 ///
 /// # Errors
 /// The response of that proxy.
-pub fn probe_without_member() -> Result<String, String> {
+pub fn probe_without_member() -> Result<String, Unhealthy> {
     let address = own_processes().find_map(|it| proxy::grpc_address(read_list(&it, "cmdline")?));
     let response = address.and_then(|address| get_health(&address, &address, None).ok());
     response
@@ -141,12 +149,13 @@ fn probe_member(config: &Config, has_file: bool) -> Result<String, String> {
         return Ok(format!("the member's certificates cannot be read; {ADVICE}"));
     };
     let host = config.host_whitelist.iter().find(|host| *host != "*").unwrap_or(&address);
-    get_health(&address, host, tls.as_ref())
-        .map_or_else(failed, |response| verdict(&response).unwrap_or_else(listens))
+    get_health(&address, host, tls.as_ref()).map_or_else(failed, |response| {
+        verdict(&response).map_or_else(listens, |it| it.map_err(|error| error.to_string()))
+    })
 }
 
 /// `None` if the response says nothing about health, such as one that rejects the request.
-fn verdict(response: &Response<Bytes>) -> Option<Result<String, String>> {
+fn verdict(response: &Response<Bytes>) -> Option<Result<String, Unhealthy>> {
     let tells = matches!(response.status(), StatusCode::OK | StatusCode::SERVICE_UNAVAILABLE);
     tells.then(|| healthy_body(response))
 }
@@ -164,11 +173,11 @@ fn get_health(address: &str, host: &str, tls: Option<&Connector>) -> io::Result<
         .unwrap_or_else(|panic| std::panic::resume_unwind(panic))
 }
 
-fn healthy_body(response: &Response<Bytes>) -> Result<String, String> {
-    let body = String::from_utf8_lossy(response.body());
+fn healthy_body(response: &Response<Bytes>) -> Result<String, Unhealthy> {
+    let body = String::from_utf8_lossy(response.body()).into_owned();
     match response.status() {
-        StatusCode::OK => Ok(body.into_owned()),
-        status => Err(format!("HTTP {}: {}", status.as_u16(), body.trim_end())),
+        StatusCode::OK => Ok(body),
+        status => Err(Unhealthy { status, body }),
     }
 }
 

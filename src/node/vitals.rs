@@ -6,7 +6,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use castd_actors::ActorSystem;
-use castd_proto::castdpb::Holding;
 use castd_tls::TlsOptions;
 use parking_lot::Mutex;
 use prometheus::Registry;
@@ -85,7 +84,8 @@ pub(super) struct Vitals {
     heartbeat: Duration,
     certificates: Arc<Certificates>,
     history: Arc<Mutex<History>>,
-    holdings: Arc<Mutex<Vec<Holding>>>,
+    /// The most watchers and the most leases of one client, at the last sample.
+    most_held: Arc<Mutex<[u64; 2]>>,
     descs: Vec<Desc>,
 }
 
@@ -104,7 +104,7 @@ impl Vitals {
             heartbeat: config.heartbeat(),
             certificates: Arc::new(certificates),
             history: Arc::new(Mutex::new(history)),
-            holdings: Arc::default(),
+            most_held: Arc::default(),
             descs: METRICS.iter().map(MetricDesc::desc).collect::<prometheus::Result<_>>()?,
         };
         registry.register(Box::new(vitals.clone()))?;
@@ -120,15 +120,10 @@ impl Vitals {
             ticks.tick().await;
             self.history.lock().record(Size::of(&self.actors.view()));
             let Ok(found) = holdings(&self.actors).await else { return };
-            *self.holdings.lock() = found;
+            let rows = found.iter().map(|row| suspects(&row.client, row.watchers, row.leases));
+            *self.most_held.lock() =
+                rows.fold([0, 0], |most, row| [most[0].max(row[0]), most[1].max(row[1])]);
         }
-    }
-
-    /// The most watchers, and the most leases.
-    fn most_held(&self) -> [u64; 2] {
-        let holdings = self.holdings.lock();
-        let rows = holdings.iter().map(|row| suspects(&row.client, row.watchers, row.leases));
-        rows.fold([0, 0], |most, row| [most[0].max(row[0]), most[1].max(row[1])])
     }
 }
 
@@ -150,7 +145,7 @@ impl Collector for Vitals {
             inodes = inodes.with(&[("disk", name)], space.free_inodes as f64);
         }
         let to_quota = self.history.lock().seconds_to_quota(Size::of(&self.actors.view()));
-        let [watchers, leases] = self.most_held();
+        let [watchers, leases] = *self.most_held.lock();
         let mut families = vec![
             expiries.build(),
             free.build(),

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// Further clients are not told apart, so that a report is quick.
+/// The leases of further clients are not counted, so that a report is quick.
 const CLIENTS_MAX: usize = 10_000;
 
 /// Trees, because a hash table that grows would pause the thread of RaftNode.

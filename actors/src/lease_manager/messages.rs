@@ -48,7 +48,7 @@ pub enum LeaseMessage {
         /// The name of the client in reports.
         client: Arc<str>,
     },
-    /// Asks for the number of leases of each client that [`Self::GrantedTo`] has named.
+    /// Asks how many leases each client holds. Only leases announced by [`Self::GrantedTo`] count.
     Count(oneshot::Sender<Vec<(Arc<str>, u64)>>),
     /// A requested read index has arrived or failed. LeaseManager sends this to itself, so that
     /// it handles lease changes up to that index first.

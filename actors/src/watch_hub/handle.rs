@@ -59,12 +59,7 @@ impl WatchHubHandle {
     /// # Errors
     /// [`Error::Stopped`] when the hub has stopped.
     pub async fn lagging(&self) -> Result<Vec<LaggingWatchers>, Error> {
-        let mut lagging = Vec::new();
-        for shard in self.shards.iter() {
-            let (reply, answer) = oneshot::channel();
-            shard.send(HubMessage::Lagging(reply)).await?;
-            lagging.extend(answer.await.map_err(|_| Error::Stopped)?);
-        }
+        let mut lagging = self.ask_shards(HubMessage::Lagging).await?;
         lagging.sort_by_key(|watchers| Reverse(watchers.revisions));
         lagging.truncate(LAGGING_MAX);
         Ok(lagging)
@@ -75,13 +70,21 @@ impl WatchHubHandle {
     /// # Errors
     /// [`Error::Stopped`] when the hub has stopped.
     pub async fn count(&self) -> Result<Vec<(Arc<str>, u64)>, Error> {
-        let mut counts = Vec::new();
+        self.ask_shards(HubMessage::Count).await
+    }
+
+    /// Sends a question to each shard, and joins their answers.
+    async fn ask_shards<T>(
+        &self,
+        question: fn(oneshot::Sender<Vec<T>>) -> HubMessage,
+    ) -> Result<Vec<T>, Error> {
+        let mut all = Vec::new();
         for shard in self.shards.iter() {
             let (reply, answer) = oneshot::channel();
-            shard.send(HubMessage::Count(reply)).await?;
-            counts.extend(answer.await.map_err(|_| Error::Stopped)?);
+            shard.send(question(reply)).await?;
+            all.extend(answer.await.map_err(|_| Error::Stopped)?);
         }
-        Ok(counts)
+        Ok(all)
     }
 }
 

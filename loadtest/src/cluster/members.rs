@@ -41,7 +41,7 @@ pub(crate) struct ClusterConfig {
     pub(crate) variables: &'static [(&'static str, &'static str)],
     /// It gets a directory and a log for each member.
     pub(crate) dir: PathBuf,
-    /// For the losses of the network.
+    /// Seeds the random choice of the packets that the network loses.
     pub(crate) seed: u64,
 }
 
@@ -236,7 +236,7 @@ impl Cluster {
         self.members.iter().filter_map(|it| Some(it.ports.get(1)?.address().port())).collect()
     }
 
-    /// Runs `prepare` with the members next to each other, whatever their round trip is.
+    /// Runs `prepare` while the relays between the members add no delay.
     pub(crate) fn without_distance<T>(&self, prepare: impl FnOnce() -> T) -> T {
         let relays = || self.members.iter().flat_map(|member| &member.relay);
         relays().for_each(|relay| relay.set_delaying(false));

@@ -11,7 +11,7 @@ use super::Cluster;
 use crate::client::{CallError, Session};
 
 pub(super) const READ_TIMEOUT: Duration = Duration::from_secs(2);
-/// For changes of the cluster.
+/// How long a request that changes the cluster may take.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(8);
 /// No load writes it.
 pub(super) const READ_KEY: &str = "ready?";

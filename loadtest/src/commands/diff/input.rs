@@ -38,7 +38,7 @@ pub(super) struct Workload {
     #[serde(default)]
     pub(super) evidence: Evidence,
     pub(super) latency: LatencySummary,
-    /// Only complete seconds.
+    /// The figures of each second of the run, without a last incomplete one.
     pub(super) series: Vec<Second>,
 }
 

@@ -232,8 +232,8 @@ impl EventLog {
         Some(stamp)
     }
 
-    /// Numbers of the acknowledged puts that were not received: those that the server has skipped, and those that
-    /// may still be on their way.
+    /// Counts the acknowledged puts without an event. They are missing if the server has skipped them, and late if
+    /// they may still be on their way.
     pub(super) fn missing_and_late(&self, puts: &[PutLog]) -> (u64, u64) {
         let (reached, mut missing, mut late) =
             (self.last_revision.max(self.progress_revision), 0, 0);

@@ -175,7 +175,7 @@ impl Tracker {
         watchers.len() - 1
     }
 
-    /// Logs a response of the stream that has the watchers `of_stream`.
+    /// Records a response. `of_stream` has the indexes of the watchers on the response's stream.
     pub(super) fn record(
         &self,
         response: &mut WatchResponse<'_>,
