@@ -147,8 +147,8 @@ func fillsRole(etcd *member, s step) bool {
 func TestIntendedDifferencesAreTheDocumentedOnes(t *testing.T) {
 	text, err := os.ReadFile("../../../docs/DIFFERENCES.md")
 	harness.Fatal(t, err)
-	_, section, _ := strings.Cut(string(text), "**Requests**")
-	section, _, _ = strings.Cut(section, "\n**")
+	_, section, _ := strings.Cut(string(text), "\n### Requests\n")
+	section, _, _ = strings.Cut(section, "\n#")
 	rows := regexp.MustCompile(`(?m)^\| (.+?) \|`).FindAllStringSubmatch(section, -1)
 	harness.Equal(t, "rows, with the heading", len(rows), 1+len(intended))
 	for _, row := range rows[min(1, len(rows)):] {
