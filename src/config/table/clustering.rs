@@ -46,7 +46,8 @@ pub(super) const FLAGS: &[Flag] = &[
         "initial-cluster-token",
         Kind::Text,
         "etcd-cluster",
-        "Member and cluster ids depend on it: give each cluster its own.",
+        "A token from which the ids of a new cluster and its members are derived. Give each\n    \
+         cluster a different token.",
     ),
     flag(
         "advertise-client-urls",
@@ -54,15 +55,25 @@ pub(super) const FLAGS: &[Flag] = &[
         "http://localhost:2379",
         "The client URLs that this member advertises. Required with --listen-client-urls.",
     ),
-    flag("discovery-srv", Kind::Text, "", "The DNS domain with the SRV records of the cluster."),
-    flag("discovery-srv-name", Kind::Text, "", "The suffix of the SRV service name."),
+    flag(
+        "discovery-srv",
+        Kind::Text,
+        "",
+        "The DNS domain whose SRV records list the members of a new cluster.",
+    ),
+    flag(
+        "discovery-srv-name",
+        Kind::Text,
+        "",
+        "A suffix for the service name of the SRV records that --discovery-srv looks up.",
+    ),
     discovery("discovery-token", Kind::Text, "", "v3 discovery: the cluster's token.")
         .file(FileKey::Inside("discovery-config", "token")),
     discovery(
         "discovery-endpoints",
         Kind::UniqueList,
         "",
-        "v3 discovery: endpoints of the service.",
+        "v3 discovery: the endpoints of the discovery service.",
     )
     .file(FileKey::Inside(CLIENT, "endpoints")),
     discovery("discovery-dial-timeout", Kind::Duration, "2s", "v3 discovery: dial timeout.")
@@ -103,8 +114,13 @@ pub(super) const FLAGS: &[Flag] = &[
         .file(FileKey::Inside(SECURE, "key")),
     discovery("discovery-cacert", Kind::Text, "", "v3 discovery: trusted CA file.")
         .file(FileKey::Inside(SECURE, "cacert")),
-    discovery("discovery-user", Kind::Text, "", "v3 discovery: user or user:password.")
-        .file(FileKey::Inside(AUTH, "username")),
+    discovery(
+        "discovery-user",
+        Kind::Text,
+        "",
+        "v3 discovery: the user to log in as, written as user or user:password.",
+    )
+    .file(FileKey::Inside(AUTH, "username")),
     discovery("discovery-password", Kind::Text, "", "v3 discovery: password of the user.")
         .file(FileKey::Inside(AUTH, "password")),
     Flag::new(
@@ -113,7 +129,7 @@ pub(super) const FLAGS: &[Flag] = &[
         Kind::Text,
         "",
         TO_3_6,
-        "v2 discovery: the cluster's URL.",
+        "v2 discovery: the discovery URL of the cluster.",
     ),
     Flag::new(
         Section::Clustering,
@@ -121,7 +137,7 @@ pub(super) const FLAGS: &[Flag] = &[
         Kind::Text,
         "",
         TO_3_6,
-        "v2 discovery: HTTP proxy to the service.",
+        "v2 discovery: the HTTP proxy through which to reach the discovery service.",
     )
     .support(Support::RefusedWith {
         flag: "discovery",
@@ -139,7 +155,7 @@ pub(super) const FLAGS: &[Flag] = &[
         "strict-reconfig-check",
         Kind::Bool,
         "true",
-        "Reject membership changes that would lose quorum.",
+        "Reject membership changes that would leave the cluster without a quorum.",
     ),
     flag(
         "pre-vote",
@@ -151,13 +167,15 @@ pub(super) const FLAGS: &[Flag] = &[
         "auto-compaction-mode",
         Kind::Text,
         "periodic",
-        "The unit of --auto-compaction-retention: periodic (a duration) or revision (a count).",
+        "How to interpret --auto-compaction-retention: as a duration (periodic), or as a\n    \
+         number of revisions (revision).",
     ),
     flag(
         "auto-compaction-retention",
         Kind::Text,
         "0",
-        "History to keep when compacting automatically: a duration such as 5m, a number of hours,\n    or a number of revisions. 0 disables automatic compaction.",
+        "The history that automatic compaction keeps: a duration such as 5m, a number of\n    \
+         hours, or a number of revisions. 0 disables automatic compaction.",
     ),
     Flag::new(
         Section::Clustering,

@@ -12,13 +12,15 @@ pub(super) const FLAGS: &[Flag] = &[
         "corrupt-check-time",
         Kind::Duration,
         "0s",
-        "Interval of comparing the stores of all members; 0 disables it.",
+        "How often to compare the stores of all members to detect corruption. 0 disables the\n    \
+         check.",
     ),
     flag(
         "compact-hash-check-time",
         Kind::Duration,
         "1m",
-        "Interval of comparing the compaction hashes of members, with the gate CompactHashCheck.",
+        "How often the leader compares the hashes that the members computed during\n    \
+         compactions. Requires the feature gate CompactHashCheck.",
     ),
     flag(
         "compaction-batch-limit",
@@ -36,19 +38,19 @@ pub(super) const FLAGS: &[Flag] = &[
         "watch-progress-notify-interval",
         Kind::Duration,
         "10m",
-        "Interval of progress notifications on idle watches.",
+        "How often an idle watch gets a progress notification, if it asked for notifications.",
     ),
     flag(
         "warning-apply-duration",
         Kind::Duration,
         "100ms",
-        "Log requests that take longer to apply.",
+        "Log a warning for requests that take longer than this duration to apply.",
     ),
     flag(
         "bootstrap-defrag-threshold-megabytes",
         Kind::Uint,
         "0",
-        "Defragment at boot if this frees at least so many megabytes.",
+        "Defragment at startup if that would free at least this many megabytes.",
     )
     .no_effect("compacted revisions are freed while the member runs"),
     flag("max-learners", Kind::Int, "1", "The maximum number of learners in the cluster."),
@@ -56,7 +58,7 @@ pub(super) const FLAGS: &[Flag] = &[
         "downgrade-check-time",
         Kind::Duration,
         "5s",
-        "Interval of checking the progress of a downgrade.",
+        "How often to check the progress of a downgrade.",
     ),
     Flag::new(
         Section::Unsafe,
@@ -72,6 +74,6 @@ pub(super) const FLAGS: &[Flag] = &[
         Kind::Bool,
         "false",
         SINCE_3_4,
-        "Never fsync. A power cut loses data.",
+        "Never call fsync. A power failure can then lose acknowledged writes.",
     ),
 ];

@@ -44,7 +44,7 @@ pub(super) const FLAGS: &[Flag] = &[
     flag("log-output", Kind::UniqueList, "default", ONLY_3_4, "")
         .support(Support::AliasOf("log-outputs")),
     flag("log-package-levels", Kind::Text, "", ONLY_3_4, "Log levels by Go package.")
-        .no_effect("there are no Go packages, use --log-level"),
+        .no_effect("castd has no Go packages; use --log-level"),
     flag("debug", Kind::Bool, "false", ONLY_3_4, "The same as --log-level=debug."),
     flag(
         "next-cluster-version-compatible",
@@ -53,7 +53,7 @@ pub(super) const FLAGS: &[Flag] = &[
         ONLY_3_4,
         "Allow a 3.4 member to join a 3.5 cluster.",
     )
-    .no_effect("the member has version 3.7"),
+    .no_effect("a castd member reports etcd version 3.7"),
     ignored("cluster-active-size"),
     ignored("cluster-remove-delay"),
     ignored("cluster-sync-interval"),

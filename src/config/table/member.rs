@@ -17,60 +17,81 @@ const fn flag36(name: &'static str, kind: Kind, default: &'static str, help: &'s
 
 pub(super) const FLAGS: &[Flag] = &[
     flag("name", Kind::Text, "default", "The name of the member."),
-    flag("data-dir", Kind::Text, "", "The data directory; ${name}.etcd if empty."),
+    flag("data-dir", Kind::Text, "", "The data directory. If it is not set, ${name}.etcd is used."),
     flag("wal-dir", Kind::Text, "", "A separate directory for the write-ahead log."),
     flag(
         "snapshot-count",
         Kind::Uint,
         "10000",
-        "Number of applied entries after which the raft log in memory is truncated.",
+        "The number of applied entries after which the raft log in memory is truncated.",
     ),
     flag36(
         "snapshot-catchup-entries",
         Kind::Uint,
         "5000",
-        "Number of raft entries that a truncation keeps in memory for slow followers.",
+        "The number of entries that stay in memory when the raft log is truncated, so that\n    \
+         slow followers can catch up without a snapshot.",
     ),
-    flag("heartbeat-interval", Kind::Uint, "100", "The raft tick, in milliseconds."),
+    flag(
+        "heartbeat-interval",
+        Kind::Uint,
+        "100",
+        "The interval between the leader's heartbeats, in milliseconds.",
+    ),
     flag(
         "election-timeout",
         Kind::Uint,
         "1000",
-        "The election timeout, in milliseconds: at least 5 ticks, at most 50000.",
+        "The election timeout, in milliseconds. It must be at least 5 times\n    \
+         --heartbeat-interval, and at most 50000.",
     ),
     flag(
         "initial-election-tick-advance",
         Kind::Bool,
         "true",
-        "Start the first election after boot without waiting for the whole timeout.",
+        "Start the first election after startup without waiting for a full election timeout.",
     ),
     flag(
         "listen-peer-urls",
         Kind::Urls,
         "http://localhost:2380",
-        "Listeners for peers: http, https, unix or unixs.",
+        "The URLs to listen on for peers. The scheme is http, https, unix or unixs.",
     ),
     flag(
         "listen-client-urls",
         Kind::Urls,
         "http://localhost:2379",
-        "Listeners for clients, gRPC and HTTP: http, https, unix or unixs.",
+        "The URLs to listen on for gRPC and HTTP requests from clients. The scheme is http,\n    \
+         https, unix or unixs.",
     ),
     flag(
         "listen-client-http-urls",
         Kind::Urls,
         "",
-        "Listeners for HTTP only; --listen-client-urls then serve only gRPC.",
+        "The URLs to listen on for HTTP requests from clients. If this flag is set, the URLs\n    \
+         in --listen-client-urls serve only gRPC.",
     ),
     flag("max-snapshots", Kind::Uint, "5", "The maximum number of snapshot files (0: unlimited).")
-        .no_effect("at most two checkpoints are kept"),
-    flag("max-wals", Kind::Uint, "5", "The maximum number of unneeded WAL files (0: unlimited)."),
-    flag36("memory-mlock", Kind::Bool, "false", "Lock the memory of the process (mlock)."),
+        .no_effect("castd keeps at most two checkpoints of its store"),
+    flag(
+        "max-wals",
+        Kind::Uint,
+        "5",
+        "The maximum number of obsolete WAL files to keep for reuse. castd never keeps more\n    \
+         than 4, even if this flag is 0 or a larger number.",
+    ),
+    flag36(
+        "memory-mlock",
+        Kind::Bool,
+        "false",
+        "Lock the memory of the process (mlock), so that it is never swapped out.",
+    ),
     flag(
         "quota-backend-bytes",
         Kind::Int,
         "0",
-        "The space quota of the store (0: 2 GiB, negative: unlimited).",
+        "The space quota of the store, in bytes. 0 means 2 GiB, and a negative value disables\n    \
+         the quota.",
     ),
     Flag::new(
         Section::Member,
@@ -78,7 +99,8 @@ pub(super) const FLAGS: &[Flag] = &[
         Kind::Uint,
         "0",
         CASTD,
-        "Defragment when so many megabytes are unused, and before the quota is reached (0: never).",
+        "Defragment automatically when this many MiB of the store are unused, or when the\n    \
+         store is close to its quota and has any unused space. 0 disables this.",
     ),
     Flag::new(
         Section::Member,
@@ -86,7 +108,8 @@ pub(super) const FLAGS: &[Flag] = &[
         Kind::Uint,
         "0",
         CASTD,
-        "Bytes of memory for cached values, besides those that are not on disk yet (0: a share of the memory).",
+        "The size of the value cache, in bytes. Values that are not in a checkpoint yet use\n    \
+         additional memory. With 0, castd derives the size from the memory limit.",
     ),
     Flag::new(
         Section::Member,
@@ -94,12 +117,18 @@ pub(super) const FLAGS: &[Flag] = &[
         Kind::Uint,
         "0",
         CASTD,
-        "The number of cores for which network and watch threads are started (0: those of the process).",
+        "The number of CPU cores to assume when starting network and watch threads. 0 means\n    \
+         the number of cores that the process may use.",
     ),
     flag35("backend-bbolt-freelist-type", Kind::Text, "map", "The type of bbolt's free list.")
         .no_effect(BBOLT),
-    flag("backend-batch-interval", Kind::Duration, "0s", "The maximum interval of bbolt commits.")
-        .no_effect(BBOLT),
+    flag(
+        "backend-batch-interval",
+        Kind::Duration,
+        "0s",
+        "The maximum time between two bbolt commits.",
+    )
+    .no_effect(BBOLT),
     flag(
         "backend-batch-limit",
         Kind::Int,
@@ -108,25 +137,36 @@ pub(super) const FLAGS: &[Flag] = &[
     )
     .no_effect(BBOLT),
     flag("max-txn-ops", Kind::Uint, "128", "The maximum number of operations in a transaction."),
-    flag("max-request-bytes", Kind::Uint, "1572864", "The maximum size of a client request."),
+    flag(
+        "max-request-bytes",
+        Kind::Uint,
+        "1572864",
+        "The maximum size of a client request, in bytes.",
+    ),
     flag(
         "max-concurrent-streams",
         Kind::Uint32,
         "4294967295",
         "The maximum number of open HTTP/2 streams on a client connection.",
     ),
-    flag("grpc-keepalive-min-time", Kind::Duration, "5s", "The minimum interval of client pings."),
+    flag(
+        "grpc-keepalive-min-time",
+        Kind::Duration,
+        "5s",
+        "The minimum time that a client must wait between two keepalive pings.",
+    ),
     flag(
         "grpc-keepalive-interval",
         Kind::Duration,
         "2h",
-        "The interval of server pings to a client (0: none).",
+        "The interval at which the member sends keepalive pings to a client. 0 disables pings.",
     ),
     flag(
         "grpc-keepalive-timeout",
         Kind::Duration,
         "20s",
-        "The timeout of a server ping, after which the connection is closed (0: none).",
+        "How long the member waits for the reply to a keepalive ping before it closes the\n    \
+         connection. 0 disables the timeout.",
     ),
     flag35("socket-reuse-port", Kind::Bool, "false", "Set SO_REUSEPORT on listeners.")
         .file(FileKey::Inside("socket-options", "reuse-port")),
@@ -148,13 +188,25 @@ pub(super) const FLAGS: &[Flag] = &[
     )
     .file(FileKey::None),
     flag("enable-grpc-gateway", Kind::Bool, "true", "Serve the JSON gateway under /v3/."),
-    flag36("feature-gates", Kind::Gates, "", "Feature gates, as Name=true|false,..."),
-    flag("version", Kind::Bool, "false", "Print the versions and exit.").file(FileKey::None),
+    flag36(
+        "feature-gates",
+        Kind::Gates,
+        "",
+        "A comma-separated list of feature gates, each written as Name=true or Name=false.",
+    ),
+    flag(
+        "version",
+        Kind::Bool,
+        "false",
+        "Print castd's version and the etcd version that it is compatible with, and exit.",
+    )
+    .file(FileKey::None),
     flag(
         "config-file",
         Kind::Text,
         "",
-        "A YAML or JSON configuration file. All other flags and variables are then ignored.",
+        "A YAML or JSON configuration file. If this flag is set, all other flags and\n    \
+         environment variables are ignored.",
     )
     .file(FileKey::None),
 ];

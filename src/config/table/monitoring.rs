@@ -42,7 +42,8 @@ pub(super) const FLAGS: &[Flag] = &[
         Kind::Text,
         "basic",
         SINCE_3_4,
-        "The detail of /metrics: basic, or extensive with histograms of every gRPC method.",
+        "The level of detail of /metrics: basic or extensive. The level extensive adds a\n    \
+         latency histogram for every gRPC method.",
     ),
     Flag::new(
         Section::Monitoring,
@@ -50,15 +51,16 @@ pub(super) const FLAGS: &[Flag] = &[
         Kind::Urls,
         "",
         SINCE_3_4,
-        "Additional listeners for /metrics, /health, /livez and /readyz.",
+        "Additional URLs on which to serve /metrics, /health, /livez and /readyz.",
     ),
     logging("logger", Kind::Text, "zap", "The logger: zap or capnslog.")
-        .no_effect("lines always have the format of zap, see --log-format"),
+        .no_effect("log lines always use zap's format; see --log-format"),
     logging(
         "log-outputs",
         Kind::UniqueList,
         "default",
-        "Log outputs, separated by commas: default or stderr, stdout, systemd/journal, or files.",
+        "Where to write the log: a comma-separated list of stderr, stdout, systemd/journal\n    \
+         and file paths. The value default means stderr.",
     ),
     logging(
         "log-level",
@@ -80,7 +82,7 @@ pub(super) const FLAGS: &[Flag] = &[
         Kind::Bool,
         "false",
         SINCE_3_5,
-        "Rotate the log file of --log-outputs.",
+        "Rotate the log file that is named in --log-outputs.",
     ),
     Flag::new(
         Section::Logging,
@@ -88,7 +90,8 @@ pub(super) const FLAGS: &[Flag] = &[
         Kind::Text,
         ROTATION_DEFAULT,
         SINCE_3_5,
-        "The limits of --enable-log-rotation: maxsize in MiB, maxage in days, maxbackups,\n    localtime, compress.",
+        "The settings for --enable-log-rotation, as a JSON object with the keys maxsize (in\n    \
+         MiB), maxage (in days), maxbackups, localtime and compress.",
     ),
     Flag::new(
         Section::Logging,
@@ -96,14 +99,14 @@ pub(super) const FLAGS: &[Flag] = &[
         Kind::Duration,
         "300ms",
         SINCE_3_6,
-        "Log unary requests that take longer.",
+        "Log a warning for unary requests that take longer than this duration.",
     ),
     tracing("enable-distributed-tracing", Kind::Bool, "false", "Send OpenTelemetry traces."),
     tracing(
         "distributed-tracing-address",
         Kind::Text,
         "localhost:4317",
-        "The collector that receives OTLP over gRPC, without TLS.",
+        "The address of the trace collector. Spans are sent with OTLP over gRPC, without TLS.",
     ),
     tracing("distributed-tracing-service-name", Kind::Text, "etcd", "The service name in traces."),
     tracing("distributed-tracing-instance-id", Kind::Text, "", "The instance id in traces."),
@@ -111,7 +114,8 @@ pub(super) const FLAGS: &[Flag] = &[
         "distributed-tracing-sampling-rate",
         Kind::Int,
         "0",
-        "Traced calls per million, of those whose client has not decided it.",
+        "The number of calls to trace out of every million. If a client sends its own\n    \
+         sampling decision, that decision applies instead.",
     ),
     Flag::new(
         Section::Hidden,
