@@ -16,7 +16,7 @@ use castd_actors::peer_transport::{
     QuestionHandler, ServiceEdges, SnapshotSource,
 };
 use castd_actors::raft_node::RaftInbound;
-use castd_actors::shared::{Inbox, Mailbox, MailboxRegistry, Published};
+use castd_actors::shared::{Inbox, Mailbox, MailboxRegistry, Published, Publisher};
 use castd_actors::snapshot::Export;
 use castd_actors::{Error, Identity};
 use castd_proto::castdpb::{Answer, Question};
@@ -55,11 +55,14 @@ async fn member(member_id: u64) -> Member {
     let identity = Identity { cluster_id: 1, member_id };
     let tick = Duration::from_millis(100);
     let settings = PeerSettings::new(identity, "3.7.0", tick, 10 * tick);
-    let metrics = PeerMetrics::new(&Registry::new()).expect("the names are free");
+    let known_callers = Publisher::new(Default::default());
+    let metrics =
+        PeerMetrics::new(&Registry::new(), known_callers.reader()).expect("the names are free");
     let edges = PeerEdges {
         raft: raft.clone(),
         transport: transport.clone(),
-        status: Published::new(PeerStatus::default()),
+        status: Publisher::new(PeerStatus::default()),
+        known_callers,
         view: Published::new(Store::default().view(1, 1, Arc::default())),
         snapshots: Arc::new(Refuse),
     };

@@ -83,6 +83,7 @@ fn config() -> ActorSystemConfig {
         compaction: AutoCompaction::Off,
         scrub: ScrubPace { records: 1000, pause: Duration::from_millis(10) },
         hash_compactions: false,
+        monitor: Default::default(),
         watch_threads: WatchThreads::Own(NonZeroUsize::MIN.saturating_add(1)),
         watch_progress: Duration::from_secs(600),
         watch_response_bytes_max: usize::MAX,

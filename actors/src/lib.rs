@@ -10,42 +10,51 @@
 //! | [`watch_hub`] | sends events to watchers |
 //! | [`compactor`] | compacts automatically, and frees compacted revisions in small steps |
 //! | [`checkpointer`] | writes checkpoints of the store to disk |
+//! | [`cluster_monitor`] | compares versions and hashes with the other members |
 //! | [`peer_transport`] | connections to the other members |
 //!
-//! [`actor_system`] starts the actors and is the API for the network services. [`snapshot`]
-//! transfers a store between members. [`shared`] has mailboxes and supervision. The store, the file
-//! formats and the other code that needs no actors are in [`castd_storage`]; each module here
+//! Three modules have no actor. [`data_dir`] opens a member's data, [`actor_system`] starts the actors
+//! and is the API for the network services, and [`shared`] has mailboxes and supervision. The store,
+//! the file formats and the other code that needs no actors are in [`castd_storage`]; each module here
 //! re-exports its part.
 //!
-//! Actors share no mutable memory: they send messages through bounded mailboxes, and publish
-//! immutable states.
+//! Actors send messages through bounded mailboxes, and publish immutable states. Only the holder of a
+//! [`shared::Publisher`] can replace such a state. ARCHITECTURE.md lists the little memory that is shared.
 
 pub mod actor_system;
 pub mod apply_loop;
-pub mod auth;
 pub mod checkpointer;
+pub mod cluster_monitor;
 pub mod compactor;
+pub mod data_dir;
 pub mod lease_manager;
 pub mod mvcc;
 pub mod peer_transport;
-pub mod prefix;
-pub mod proposer;
-pub mod quota;
 pub mod raft_node;
 pub mod shared;
-#[cfg(any(test, feature = "sim"))]
-pub mod sim;
-pub mod snapshot;
-pub mod summary;
 pub mod wal_writer;
 pub mod watch_hub;
+
+/// Users, their permissions, and their simple tokens.
+pub mod auth {
+    pub use castd_storage::auth::{
+        Access, AuthState, Caller, ORDERED_PERMISSIONS_MAX, Secret, User,
+    };
+
+    pub use crate::apply_loop::{SimpleTokens, TokenChange, split_token};
+}
 
 pub use actor_system::{ActorSystem, LeaseInfo};
 pub use castd_storage::cluster::{self, ClusterState, MemberInfo};
 pub use castd_storage::disk;
 pub use castd_storage::{EtcdVersion, block_file, etcd, log_entry, mixed, v2};
+#[cfg(any(test, feature = "sim"))]
+pub use data_dir::sim;
 pub use mvcc::{Applied, HashKv, Outcome, View};
+pub use mvcc::{quota, snapshot, summary};
 pub use raft_node::RaftStatus;
+pub use raft_node::proposer;
 pub use shared::{Code, Error, MailboxStats};
 pub use wal_writer::Identity;
+pub use watch_hub::prefix;
 pub use watch_hub::{Chunk, StreamRequest, WatchStreamHandle};

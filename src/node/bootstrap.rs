@@ -7,11 +7,11 @@ use std::time::Duration;
 use castd_actors::Identity;
 use castd_actors::actor_system::InitialState;
 use castd_actors::cluster::{ClusterState, MemberInfo, cluster_id, member_id};
+use castd_actors::cluster_monitor::Version;
 use castd_actors::peer_transport::{Dialer, Refusal};
 
 use super::remote::{self, RemoteCluster, Requests};
 use super::resolve::Addresses;
-use super::version::{OLDEST, Version};
 use super::{discovery, discovery_v2, peers, srv};
 use crate::config::{self, Config, Discovery, ETCD_VERSION, InitialCluster, Url, check_same_urls};
 
@@ -228,6 +228,22 @@ fn format_cluster(cluster: &RemoteCluster) -> String {
     format!("{{ClusterID:{id:x} Members:[{members}] RemovedMemberIDs:[]}}")
 }
 
+/// Whether this member supports the cluster version of its data.
+///
+/// # Errors
+/// With etcd's text, when the cluster version is newer.
+pub(super) fn check_supported(cluster: &ClusterState) -> Result<(), String> {
+    let own = Version::parse(ETCD_VERSION);
+    let current = cluster.version.as_deref().and_then(Version::parse);
+    match current {
+        Some(current) if own.is_some_and(|own| own.without_patch() < current) => Err(format!(
+            "invalid downgrade; server version is lower than determined cluster version: \
+             {ETCD_VERSION} < {current}"
+        )),
+        _ => Ok(()),
+    }
+}
+
 /// Requires that at least one other member reports its cluster version, and that this member
 /// supports all reported ones.
 async fn check_versions(
@@ -241,7 +257,7 @@ async fn check_versions(
     let mut is_supported = false;
     for versions in futures::future::join_all(requests).await.into_iter().flatten() {
         let Some(cluster) = Version::parse(&versions.cluster) else { continue };
-        if cluster < OLDEST || Some(cluster) > newest {
+        if cluster < Version::OLDEST || Some(cluster) > newest {
             tracing::warn!(
                 { "remote-member-cluster-version" = %cluster },
                 "cluster version of remote member is not compatible"
@@ -294,6 +310,18 @@ mod tests {
         let matched = match_members(&cluster, &configured);
         let ids = tokio::time::timeout(Duration::from_secs(5), matched).await.unwrap().unwrap();
         assert_eq!(ids, [("a".to_owned(), 7), ("b".to_owned(), 8)].into());
+    }
+
+    #[test]
+    fn newer_cluster_version_is_rejected() {
+        let cluster = |version: Option<&str>| ClusterState {
+            version: version.map(str::to_owned),
+            ..ClusterState::default()
+        };
+        assert_eq!(check_supported(&cluster(None)), Ok(()));
+        assert_eq!(check_supported(&cluster(Some("3.7.0"))), Ok(()));
+        let error = check_supported(&cluster(Some("3.8.0"))).unwrap_err();
+        assert!(error.starts_with("invalid downgrade; server version is lower"), "{error}");
     }
 
     #[test]

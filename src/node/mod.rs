@@ -26,7 +26,6 @@ mod run;
 mod srv;
 mod tls;
 mod v2_expiry;
-mod version;
 mod vitals;
 
 pub use bootstrap::restored_cluster;

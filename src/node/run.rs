@@ -7,11 +7,12 @@ use std::time::Duration;
 
 use actix_rt::ArbiterHandle;
 use castd_actors::actor_system::{
-    ActorSystemConfig, DivergenceMonitor, InitialState, MembershipRules, OpenError, PeerConfig,
-    Running, StartError, WatchThreads, open, start,
+    ActorSystemConfig, MembershipRules, PeerConfig, Running, StartError, WatchThreads, start,
 };
 use castd_actors::block_file::{CacheMetrics, ValueCache};
+use castd_actors::cluster_monitor::{InitialCheckError, MonitorSettings};
 use castd_actors::compactor::{AutoCompaction, ScrubPace};
+use castd_actors::data_dir::{InitialState, OpenError, open};
 use castd_actors::mvcc::{CheckpointPolicy, PIECE_BYTES};
 use castd_actors::peer_transport::{Dialer, EtcdLimits};
 use castd_actors::quota::Quota;
@@ -21,14 +22,14 @@ use castd_actors::{ActorSystem, ClusterState, Identity};
 use prometheus::Registry;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
-use super::bootstrap::bootstrap_or_join;
+use super::bootstrap::{bootstrap_or_join, check_supported};
 use super::data_dir::{DataDir, DataDirError};
 use super::disk_space::DiskSpace;
 use super::migration::{MigrationError, has_etcd_data, migrate};
 use super::options::server_options;
 use super::peers::{PeerError, check_before_migration};
 use super::vitals::Vitals;
-use super::{descriptors, memory, tls, v2_expiry, version};
+use super::{descriptors, memory, tls, v2_expiry};
 use crate::config::{self, Config, Discovery, ETCD_VERSION};
 use crate::diagnostics::Traces;
 use crate::logging::FATAL;
@@ -49,9 +50,6 @@ const LAST_CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(10);
 const MESSAGE_OVERHEAD_BYTES: u64 = 512 * 1024;
 
 const PUBLISH_RETRY_INTERVAL: Duration = Duration::from_millis(100);
-
-/// How long a starting member waits for the hashes of its peers. They may be starting too.
-const HASH_CHECK_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How long a removed member continues to run.
 const REMOVAL_GRACE_PERIOD: Duration = Duration::from_millis(200);
@@ -95,8 +93,8 @@ pub enum RunError {
     #[error("the member has been permanently removed from the cluster")]
     Removed,
     /// This member's store differs from that of its peers.
-    #[error("{0}")]
-    Corrupt(String),
+    #[error(transparent)]
+    Corrupt(#[from] InitialCheckError),
     /// A certificate or key cannot be used.
     #[error("{0}")]
     Tls(String),
@@ -178,13 +176,10 @@ async fn run_member(config: Config) -> Result<StopReason, RunError> {
     let registry = Registry::new();
     register_features(&registry, config.features.iter().copied())?;
     let peers = peer_config(&config, dialer, limit);
-    let (actors, running) = start_actors(&config, &registry, peers, bootstrap)?;
+    let actors_config = actor_system_config(&config, &registry, peers, is_taken_over);
+    let (actors, running) = start_actors(&config, &actors_config, bootstrap)?;
     DiskSpace::new(&config).check_quota(config.quota_backend_bytes);
     let vitals = Vitals::register(&config, &actors, &registry)?;
-    let divergence =
-        DivergenceMonitor::new(actors.clone(), config.snap_dir(), is_taken_over, &registry).await?;
-    // Exiting because of a known difference would cost the cluster a vote.
-    let check_hashes = check_hashes && !divergence.has_differed();
     let members = actors.view().cluster().members.len();
     options.max_connections =
         descriptors::max_connections(limit, members, config.quota_backend_bytes)
@@ -202,7 +197,7 @@ async fn run_member(config: Config) -> Result<StopReason, RunError> {
     let server = serve(listeners, &actors, &registry, &options, &handles)?;
     let stop_reason = tokio::select! {
         stop_reason = wait_for_stop(&actors, &mut signals) => stop_reason,
-        failed = serve_clients(&actors, &config, &server, &vitals, divergence, check_hashes) => {
+        failed = serve_clients(&actors, &config, &server, &vitals, check_hashes) => {
             let Err(error) = failed;
             running.stop();
             return Err(error);
@@ -266,8 +261,7 @@ async fn bootstrap_without_data(
 
 fn start_actors(
     config: &Config,
-    registry: &Registry,
-    peers: PeerConfig,
+    actors_config: &ActorSystemConfig,
     bootstrap: Option<(Identity, InitialState)>,
 ) -> Result<(ActorSystem, Running), RunError> {
     let mut wal =
@@ -290,13 +284,13 @@ fn start_actors(
     let opened = open(
         wal,
         &config.snap_dir(),
-        value_cache(config, registry)?,
+        value_cache(config, &actors_config.registry)?,
         identity,
         &initial_state,
         force_new,
     )?;
-    version::check_supported(&opened.cluster).map_err(RunError::Bootstrap)?;
-    Ok(start(opened, &actor_system_config(config, registry, peers))?)
+    check_supported(&opened.cluster).map_err(RunError::Bootstrap)?;
+    Ok(start(opened, actors_config)?)
 }
 
 fn value_cache(config: &Config, registry: &Registry) -> Result<Arc<ValueCache>, RunError> {
@@ -312,6 +306,7 @@ fn actor_system_config(
     config: &Config,
     registry: &Registry,
     peers: PeerConfig,
+    is_taken_over: bool,
 ) -> ActorSystemConfig {
     let fragment = config.max_request_bytes.saturating_add(MESSAGE_OVERHEAD_BYTES);
     let records = usize::try_from(config.compaction_batch_limit).unwrap_or(usize::MAX);
@@ -336,6 +331,7 @@ fn actor_system_config(
         compaction: auto_compaction(config.auto_compaction),
         scrub: ScrubPace { records, pause: config.compaction_sleep_interval },
         hash_compactions: true,
+        monitor: monitor_settings(config, is_taken_over),
         watch_threads: watch_threads(cores(config)),
         watch_progress: config.watch_progress_notify_interval,
         watch_response_bytes_max: PIECE_BYTES,
@@ -346,6 +342,17 @@ fn actor_system_config(
         version: ETCD_VERSION.to_owned(),
         registry: registry.clone(),
         fatal: fatal(config),
+    }
+}
+
+fn monitor_settings(config: &Config, is_taken_over: bool) -> MonitorSettings {
+    let unless_zero = |interval: Duration| Some(interval).filter(|it| !it.is_zero());
+    MonitorSettings {
+        newest_hashes_interval: unless_zero(config.corrupt_check_time),
+        compaction_hashes_interval: config.compact_hash_check_time,
+        downgrade_interval: unless_zero(config.downgrade_check_time),
+        is_taken_over,
+        quarantine_dir: Some(config.snap_dir()),
     }
 }
 
@@ -382,27 +389,21 @@ fn fatal(config: &Config) -> FatalReport {
     })
 }
 
-/// Publishes the member, opens the client listeners, and then keeps the cluster version up to
-/// date. A published member has caught up. Before that it would delay its share of the requests
+/// Publishes the member, opens the client listeners, and then runs the periodic tasks of the
+/// services. A published member has caught up. Before that it would delay its share of the requests
 /// of every client that has several endpoints.
 async fn serve_clients(
     actors: &ActorSystem,
     config: &Config,
     server: &ServerHandle,
     vitals: &Vitals,
-    mut divergence: DivergenceMonitor,
     check_hashes: bool,
 ) -> Result<Infallible, RunError> {
     // Afterwards this member has applied what was committed before its start.
     publish_attributes(actors, config).await;
-    actors.observe_cluster_version();
-    actors.update_peer_rules().await;
     // Replaying the log has restored tokens that had expired before the restart.
     actors.clear_tokens().await;
-    if check_hashes {
-        actors.check_hashes(HASH_CHECK_TIMEOUT).await.map_err(RunError::Corrupt)?;
-    }
-    divergence.check().await;
+    actors.begin_checks(check_hashes).await?;
     server.accept_clients();
     tracing::info!("ready to serve client requests");
     for url in &config.listen.client_urls {
@@ -410,30 +411,7 @@ async fn serve_clients(
         tracing::info!(address = url.authority(), %url, "serving client traffic {manner}");
     }
     notify_ready();
-    let check_hashes = async {
-        if !config.corrupt_check_time.is_zero() {
-            actors.check_hashes_periodically(config.corrupt_check_time).await;
-        }
-    };
-    let check_compactions = async {
-        if let Some(interval) = config.compact_hash_check_time {
-            actors.check_compactions_periodically(interval).await;
-        }
-    };
-    let update_version = version::update_periodically(actors);
-    let expire_v2 = v2_expiry::expire_periodically(actors);
-    let downgrades = version::finish_downgrades(actors, config.downgrade_check_time);
-    Ok(tokio::join!(
-        update_version,
-        downgrades,
-        divergence.run(),
-        actors.follow_etcd_peers(),
-        check_hashes,
-        check_compactions,
-        vitals.sample_periodically(),
-        expire_v2
-    )
-    .0)
+    Ok(tokio::join!(v2_expiry::expire_periodically(actors), vitals.sample_periodically()).0)
 }
 
 /// Publishes name and client URLs to the cluster. Retries until it succeeds.
@@ -448,10 +426,6 @@ async fn publish_attributes(actors: &ActorSystem, config: &Config) {
         { "cluster-id" = format!("{:x}", actors.identity().cluster_id) },
         "published local member to cluster through raft"
     );
-    if actors.view().cluster().members.len() == 1 {
-        // Decided before clients are served, as no other member has to be asked.
-        version::update(actors).await;
-    }
 }
 
 /// Waits for a signal or the removal of this member.

@@ -77,14 +77,14 @@ impl Call {
             Tokens::Jwt(key) => key.verify(token.reveal()),
             Tokens::Disabled => None,
             Tokens::Simple => {
-                let username = || self.services.actors.tokens().username(token.reveal());
+                let username = || self.services.actors.use_token(token.reveal());
                 // A token ends with the index of the log entry that created it, or with the index before.
                 let index = split_token(token.reveal()).map(|(_, index)| index);
                 let applied = Some(view.applied_index());
-                let mut found = username();
+                let mut found = username().await;
                 if index > applied || index == applied && found.is_none() {
                     Box::pin(self.read_index()).await?;
-                    found = username();
+                    found = username().await;
                 }
                 found.map(Caller::current)
             }

@@ -58,7 +58,7 @@ async fn upgrade(call: &Call, text: &str) -> Result<(), ServiceError> {
         let reason = format!("the cluster version is {current}: only a downgrade lowers it");
         return Err(refusal(Code::FailedPrecondition, reason));
     }
-    for (id, info) in call.services.actors.peer_versions().await {
+    for (id, info) in call.services.actors.peer_versions().await? {
         let reason = match info.and_then(|info| info.cluster_version.parse::<EtcdVersion>().ok()) {
             Some(newest) if newest >= target => continue,
             Some(newest) => format!("member {id:x} supports versions up to {newest}"),

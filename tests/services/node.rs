@@ -103,6 +103,7 @@ async fn start_configured(
         compaction: AutoCompaction::Off,
         scrub: ScrubPace { records: 1000, pause: Duration::from_millis(1) },
         hash_compactions: false,
+        monitor: Default::default(),
         watch_threads: WatchThreads::Own(std::num::NonZeroUsize::MIN.saturating_add(1)),
         watch_progress: Duration::from_secs(600),
         watch_response_bytes_max: usize::MAX,

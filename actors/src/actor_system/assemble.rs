@@ -3,7 +3,7 @@
 //! [`assemble`] does not run them: in a member they run on threads and arbiters (see
 //! [`super::start`]), in the simulator in a loop that one seed determines.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -14,16 +14,20 @@ use tokio::sync::Semaphore;
 use super::config::{ActorSystemConfig, PeerConfig};
 use super::handle::ActorSystem;
 use super::mailboxes::{Mailboxes, PENDING_BYTES_MAX, mailboxes};
-use super::open::Opened;
 use super::promotion_metrics::PromotionMetrics;
-use crate::apply_loop::{ApplyCore, ApplyEdges, ApplyLoop, ApplyMessage};
+use crate::apply_loop::{ApplyCore, ApplyEdges, ApplyLoop, ApplyMessage, TokenUse};
 use crate::auth::SimpleTokens;
 use crate::checkpointer::{
     CheckpointEvents, CheckpointMetrics, CheckpointStore, CheckpointWriter, CheckpointWritten,
     CheckpointerHandle, CheckpointerOptions, StoreError, checkpoint_writer,
 };
 use crate::cluster::ClusterState;
+use crate::cluster_monitor::{
+    ClusterMonitor, MonitorEdges, MonitorMessage, MonitorMetrics, MonitorStatus, StoreHashes,
+    Version,
+};
 use crate::compactor::{Compactor, CompactorEdges, CompactorMessage, CompactorSettings, Schedule};
+use crate::data_dir::Opened;
 use crate::lease_manager::{
     KeepAliveQueue, KeepAliveSettings, LeaseCore, LeaseEdges, LeaseManager, LeaseMessage,
     LeaseMetrics, LeaseSettings,
@@ -42,8 +46,8 @@ use crate::raft_node::{
     RaftSettings, RaftStatus, queue_bytes_max,
 };
 use crate::shared::{
-    Clock, Credits, FatalReport, Inbox, Mailbox, MailboxRegistry, Published, ThreadInbox,
-    ThreadMailbox, request_timeout,
+    Clock, Credits, FatalReport, Inbox, Mailbox, MailboxRegistry, Published, Publisher,
+    ThreadInbox, ThreadMailbox, request_timeout,
 };
 use crate::snapshot::Exporter;
 use crate::v2::V2Store;
@@ -104,6 +108,8 @@ pub struct Assembled {
     pub lease_manager: LeaseManager,
     /// Compacts automatically.
     pub compactor: Compactor,
+    /// Compares versions and hashes with the other members.
+    pub cluster_monitor: ClusterMonitor,
     /// Owns the key-value store.
     pub mvcc: Mvcc,
     /// Mvcc's inbox.
@@ -154,12 +160,14 @@ pub struct HubParts {
 /// RaftNode's inboxes: requests, messages of other members, completions.
 type RaftInboxes = (Inbox<RaftMessage>, Inbox<RaftInbound>, Inbox<RaftCompletion>);
 
-/// State that actors publish.
+/// The readers of all published state. The constructor of each owner gets its [`Publisher`].
 struct PublishedState {
     view: Published<View>,
-    compaction_hashes: Published<Vec<HashKv>>,
+    hashes: StoreHashes,
     raft_status: Published<RaftStatus>,
     peer_status: Published<PeerStatus>,
+    monitor_status: Published<MonitorStatus>,
+    tokens: Published<SimpleTokens>,
     v2: Published<V2Store>,
 }
 
@@ -182,17 +190,25 @@ pub fn assemble(
     let (member_id, first_id) =
         (identity.member_id, first_proposal_id(identity.member_id, life.started_ms));
     let proposer = Proposer::new(mailboxes.raft_requests.clone(), credits, member_id, first_id);
+    let view = Publisher::new(store.view(applied, applied_term, cluster.clone().into()));
+    let compaction_hashes = Publisher::new(Vec::new());
+    let raft_status = Publisher::new(RaftStatus::default());
+    let peer_status = Publisher::new(PeerStatus::default());
+    let monitor_status = Publisher::new(MonitorStatus::default());
+    let tokens = Publisher::new(SimpleTokens::new(config.token_ttl, life.clock.clone()));
+    let v2 = Publisher::new(V2Store::clone(&cluster.v2.0));
     let published = PublishedState {
-        compaction_hashes: Published::new(Vec::new()),
-        view: Published::new(store.view(applied, applied_term, cluster.clone().into())),
-        raft_status: Published::new(RaftStatus::default()),
-        peer_status: Published::new(PeerStatus::default()),
-        v2: Published::new(V2Store::clone(&cluster.v2.0)),
+        view: view.reader(),
+        hashes: StoreHashes { view: view.reader(), compactions: compaction_hashes.reader() },
+        raft_status: raft_status.reader(),
+        peer_status: peer_status.reader(),
+        monitor_status: monitor_status.reader(),
+        tokens: tokens.reader(),
+        v2: v2.reader(),
     };
     let mvcc_permits = Arc::new(Semaphore::new(MVCC_REQUESTS_MAX));
-    let tokens = Published::new(SimpleTokens::new(config.token_ttl, life.clock.clone()));
     let assembler =
-        Assembler { identity, config, life, mailboxes, published, proposer, mvcc_permits, tokens };
+        Assembler { identity, config, life, mailboxes, published, proposer, mvcc_permits };
 
     let (wal_handle, wal) = assembler.wal(opened.wal, &mailbox_registry)?;
     let block_files = opened.checkpoints.block_files();
@@ -201,14 +217,17 @@ pub fn assemble(
         assembler.checkpoint_writer(opened.checkpoints, &mailbox_registry)?;
     let mvcc_metrics = MvccMetrics::new(&config.registry)?;
     let store_counters = mvcc_metrics.counters.clone();
-    let mvcc = assembler.mvcc(store, log.last(), checkpointer.clone(), mvcc_metrics);
+    let mvcc = assembler.mvcc(store, view, log.last(), checkpointer.clone(), mvcc_metrics);
     let raft_inboxes = (inboxes.raft_requests, inboxes.raft_inbound, inboxes.raft_completions);
-    let raft_node = assembler.raft_node(log, applied, wal_handle.clone(), raft_inboxes)?;
+    let raft_node =
+        assembler.raft_node(log, applied, wal_handle.clone(), raft_inboxes, raft_status)?;
     let lease_manager = assembler.lease_manager(opened.leases, inboxes.lease_manager)?;
-    let compactor = assembler.compactor(inboxes.compactor);
+    let compactor = assembler.compactor(inboxes.compactor, compaction_hashes);
+    let cluster_monitor = assembler.cluster_monitor(inboxes.cluster_monitor, monitor_status)?;
     let hub = assembler.hub(inboxes.hub)?;
-    let peers = assembler.peers(&cluster, inboxes.peer_transport, block_files)?;
-    let apply_loop = assembler.apply_loop(cluster, inboxes.apply_loop);
+    let peers = assembler.peers(&cluster, inboxes.peer_transport, block_files, peer_status)?;
+    let apply_loop =
+        assembler.apply_loop(cluster, (inboxes.apply_loop, inboxes.token_uses), tokens, v2);
     let actors =
         assembler.actors(mailbox_registry, &peers, opened.wal_client_urls, store_counters)?;
     Ok(Assembled {
@@ -217,6 +236,7 @@ pub fn assemble(
         apply_loop,
         lease_manager,
         compactor,
+        cluster_monitor,
         mvcc,
         mvcc_messages: inboxes.mvcc,
         wal,
@@ -238,7 +258,6 @@ struct Assembler<'a> {
     proposer: Proposer,
     /// Limits the requests that Mvcc has from others.
     mvcc_permits: Arc<Semaphore>,
-    tokens: Published<SimpleTokens>,
 }
 
 impl Assembler<'_> {
@@ -276,6 +295,7 @@ impl Assembler<'_> {
     fn mvcc(
         &self,
         store: Store,
+        view: Publisher<View>,
         replay_end: u64,
         checkpointer: CheckpointerHandle,
         metrics: MvccMetrics,
@@ -299,7 +319,7 @@ impl Assembler<'_> {
             hash_compactions: self.config.hash_compactions,
             replay_end,
         };
-        Mvcc::new(self.identity, store, self.published.view.clone(), edges, settings, metrics)
+        Mvcc::new(self.identity, store, view, edges, settings, metrics)
     }
 
     fn raft_node(
@@ -308,6 +328,7 @@ impl Assembler<'_> {
         applied: u64,
         wal: WalHandle,
         (requests, inbound, completions): RaftInboxes,
+        status: Publisher<RaftStatus>,
     ) -> Result<RaftNode, StartError> {
         let settings = raft_settings(self.config, self.life, self.identity.member_id, applied);
         let edges = RaftEdges {
@@ -315,7 +336,7 @@ impl Assembler<'_> {
             apply: self.mailboxes.apply_loop.clone(),
             peers: self.mailboxes.peer_transport.clone(),
             reachable: self.published.peer_status.clone(),
-            status: self.published.raft_status.clone(),
+            status,
             metrics: RaftMetrics::new(self.metrics_registry())?,
         };
         Ok(RaftNode::new(
@@ -329,16 +350,22 @@ impl Assembler<'_> {
         ))
     }
 
-    fn apply_loop(&self, cluster: ClusterState, messages: Inbox<ApplyMessage>) -> ApplyLoop {
+    fn apply_loop(
+        &self,
+        cluster: ClusterState,
+        (messages, token_uses): (Inbox<ApplyMessage>, Inbox<TokenUse>),
+        tokens: Publisher<SimpleTokens>,
+        v2: Publisher<V2Store>,
+    ) -> ApplyLoop {
         let edges = ApplyEdges {
             mvcc: self.mailboxes.mvcc.clone(),
             compactor: self.mailboxes.compactor.clone(),
             raft: self.mailboxes.raft_completions.clone(),
             peers: self.mailboxes.peer_transport.clone(),
-            tokens: self.tokens.clone(),
-            v2: self.published.v2.clone(),
+            tokens,
+            v2,
         };
-        ApplyLoop::new(ApplyCore::new(cluster), edges, messages, self.fatal())
+        ApplyLoop::new(ApplyCore::new(cluster), edges, messages, token_uses, self.fatal())
     }
 
     fn lease_manager(
@@ -366,13 +393,17 @@ impl Assembler<'_> {
         ))
     }
 
-    fn compactor(&self, messages: Inbox<CompactorMessage>) -> Compactor {
+    fn compactor(
+        &self,
+        messages: Inbox<CompactorMessage>,
+        hashes: Publisher<Vec<HashKv>>,
+    ) -> Compactor {
         let edges = CompactorEdges {
             proposer: self.proposer.clone(),
             mvcc: self.mailboxes.mvcc.clone(),
             view: self.published.view.clone(),
             raft: self.published.raft_status.clone(),
-            hashes: self.published.compaction_hashes.clone(),
+            hashes,
         };
         let clock = &self.life.clock;
         let settings = CompactorSettings {
@@ -382,6 +413,27 @@ impl Assembler<'_> {
         };
         let schedule = Schedule::new(self.config.compaction, clock.now_ms());
         Compactor::new(schedule, settings, edges, clock.clone(), messages, self.fatal())
+    }
+
+    fn cluster_monitor(
+        &self,
+        messages: Inbox<MonitorMessage>,
+        status: Publisher<MonitorStatus>,
+    ) -> Result<ClusterMonitor, StartError> {
+        let edges = MonitorEdges {
+            member_id: self.identity.member_id,
+            own_version: Version::parse(&self.config.version),
+            proposer: self.proposer.clone(),
+            raft_requests: self.mailboxes.raft_requests.clone(),
+            transport: self.mailboxes.peer_transport.clone(),
+            hashes: self.published.hashes.clone(),
+            raft: self.published.raft_status.clone(),
+            peers: self.published.peer_status.clone(),
+            status,
+        };
+        let (settings, clock) = (self.config.monitor.clone(), self.life.clock.clone());
+        let metrics = MonitorMetrics::new(self.metrics_registry())?;
+        Ok(ClusterMonitor::new(settings, edges, clock, messages, metrics, self.fatal()))
     }
 
     fn hub(
@@ -408,6 +460,7 @@ impl Assembler<'_> {
         cluster: &ClusterState,
         messages: Inbox<PeerMessage>,
         block_files: Option<Arc<BlockFiles>>,
+        status: Publisher<PeerStatus>,
     ) -> Result<PeerParts, StartError> {
         let ActorSystemConfig { version, heartbeat, election, .. } = self.config;
         let mut settings = PeerSettings::new(self.identity, version, *heartbeat, *election);
@@ -422,17 +475,20 @@ impl Assembler<'_> {
         let members = PeerMessage::Members(Arc::new(cluster.clone()));
         let sent = self.mailboxes.peer_transport.try_send(members);
         assert!(sent.is_ok(), "a new mailbox has room");
+        let known_callers = Publisher::new(BTreeSet::new());
+        let metrics = PeerMetrics::new(self.metrics_registry(), known_callers.reader())?;
         Ok(PeerParts {
             settings,
             edges: PeerEdges {
                 raft: self.mailboxes.raft_inbound.clone(),
                 transport: self.mailboxes.peer_transport.clone(),
-                status: self.published.peer_status.clone(),
+                status,
+                known_callers,
                 view: self.published.view.clone(),
                 snapshots: Arc::new(exporter),
             },
             messages,
-            metrics: PeerMetrics::new(self.metrics_registry())?,
+            metrics,
         })
     }
 
@@ -457,7 +513,7 @@ impl Assembler<'_> {
             peer_transport: self.mailboxes.peer_transport,
             peer_service: None,
             view: self.published.view,
-            compaction_hashes: self.published.compaction_hashes,
+            hashes: self.published.hashes,
             raft_status: self.published.raft_status,
             peer_status: self.published.peer_status,
             v2: self.published.v2,
@@ -468,10 +524,11 @@ impl Assembler<'_> {
             wal_client_urls: Arc::new(wal_client_urls),
             promotion_metrics,
             store_counters,
-            tokens: self.tokens,
+            tokens: self.published.tokens,
             apply_loop: self.mailboxes.apply_loop,
-            highest_version: Published::new(None),
-            is_quarantined: Published::new(false),
+            token_uses: self.mailboxes.token_uses,
+            cluster_monitor: self.mailboxes.cluster_monitor,
+            monitor_status: self.published.monitor_status,
             lease_ttl_min_s: lease_ttl_min_s(self.config.election),
             request_timeout: request_timeout(self.config.election),
         };

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use prometheus::Registry;
 
+use crate::cluster_monitor::MonitorSettings;
 use crate::compactor::{AutoCompaction, ScrubPace};
 use crate::mvcc::CheckpointPolicy;
 use crate::peer_transport::{Dialer, EtcdLimits};
@@ -87,6 +88,8 @@ pub struct ActorSystemConfig {
     pub scrub: ScrubPace,
     /// Whether to hash the history before each compaction. The simulator has no threads for it.
     pub hash_compactions: bool,
+    /// Which versions and hashes are compared with the peers, and how often.
+    pub monitor: MonitorSettings,
     /// Where WatchHub runs.
     pub watch_threads: WatchThreads,
     /// The interval of progress notifications to idle watchers.

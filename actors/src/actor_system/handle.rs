@@ -13,21 +13,21 @@ use tonic::service::Routes;
 use super::config::MembershipRules;
 use super::promotion_metrics::PromotionMetrics;
 use super::request_batcher::{ReadWaiter, RequestBatcher};
-use crate::EtcdVersion;
-use crate::apply_loop::ApplyMessage;
+use crate::apply_loop::{ApplyMessage, TokenUse};
 use crate::auth::{Caller, SimpleTokens};
+use crate::cluster_monitor::{MonitorMessage, MonitorStatus, StoreHashes};
 use crate::compactor::CompactorMessage;
 use crate::lease_manager::LeaseMessage;
-use crate::log_entry::{introduced_in, is_shallow, prepare_txn};
+use crate::log_entry::{is_shallow, prepare_txn};
 use crate::mixed::add_range_guards;
-use crate::mvcc::{
-    Applied, CommitNotice, HashKv, MvccMessage, Outcome, QueryReply, StoreCounters, View,
-};
+use crate::mvcc::{Applied, CommitNotice, MvccMessage, Outcome, QueryReply, StoreCounters, View};
 use crate::peer_transport::{PeerMessage, PeerService, PeerStatus};
 use crate::proposer::Proposer;
 use crate::quota::Quota;
 use crate::raft_node::{RaftMessage, RaftStatus};
-use crate::shared::{Error, Mailbox, MailboxRegistry, MailboxStats, Published, ThreadMailbox};
+use crate::shared::{
+    Error, Mailbox, MailboxRegistry, MailboxStats, Published, SendError, ThreadMailbox,
+};
 use crate::snapshot::Export;
 use crate::v2::V2Store;
 use crate::wal_writer::Identity;
@@ -54,7 +54,7 @@ pub struct ActorSystem {
     /// The service for other members; `None` while it is being built.
     pub(super) peer_service: Option<PeerService>,
     pub(super) view: Published<View>,
-    pub(super) compaction_hashes: Published<Vec<HashKv>>,
+    pub(super) hashes: StoreHashes,
     pub(super) raft_status: Published<RaftStatus>,
     pub(super) peer_status: Published<PeerStatus>,
     pub(super) v2: Published<V2Store>,
@@ -68,10 +68,9 @@ pub struct ActorSystem {
     pub(super) store_counters: StoreCounters,
     pub(super) tokens: Published<SimpleTokens>,
     pub(super) apply_loop: Mailbox<ApplyMessage>,
-    /// The highest cluster version since this process has caught up.
-    pub(super) highest_version: Published<Option<EtcdVersion>>,
-    /// Set by [`DivergenceMonitor`](super::DivergenceMonitor).
-    pub(super) is_quarantined: Published<bool>,
+    pub(super) token_uses: Mailbox<TokenUse>,
+    pub(super) cluster_monitor: Mailbox<MonitorMessage>,
+    pub(super) monitor_status: Published<MonitorStatus>,
     pub(super) lease_ttl_min_s: i64,
     pub(super) request_timeout: Duration,
 }
@@ -141,6 +140,17 @@ impl ActorSystem {
         self.tokens.get()
     }
 
+    /// The user to whom a simple token belongs, if the token is valid. Its TTL begins again.
+    pub async fn use_token(&self, token: &str) -> Option<Arc<str>> {
+        let (username, report) = self.tokens.get().check(token)?;
+        // The request waits for room, because a lost report would let the token expire early.
+        if let Some(Err(SendError::Full(report))) = report.map(|it| self.token_uses.try_send(it)) {
+            // Fails only when the member stops.
+            let _ = Box::pin(self.token_uses.send(report)).await;
+        }
+        Some(username)
+    }
+
     /// Revokes all simple tokens on this member.
     pub async fn clear_tokens(&self) {
         let (done, cleared) = oneshot::channel();
@@ -171,12 +181,6 @@ impl ActorSystem {
     ) -> Result<Applied, Error> {
         if self.raft_status.get().is_apply_overloaded() {
             return Err(Error::TooManyRequests);
-        }
-        // A member that does not know an operation in the log ends.
-        if let Some(version) = introduced_in(&op)
-            && !self.view().cluster().is_at_least(version)
-        {
-            return Err(Error::NotCapable);
         }
         // The most frequent write is the same in every version.
         if !matches!(op, Op::Put(_)) {

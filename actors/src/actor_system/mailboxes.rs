@@ -1,7 +1,8 @@
 //! The mailboxes of all actors. A mailbox is either as large as the windows of its senders, so
 //! that it never fills, or its senders wait for room.
 
-use crate::apply_loop::ApplyMessage;
+use crate::apply_loop::{ApplyMessage, TokenUse};
+use crate::cluster_monitor::MonitorMessage;
 use crate::compactor::CompactorMessage;
 use crate::lease_manager::LeaseMessage;
 use crate::mvcc::MvccMessage;
@@ -32,6 +33,7 @@ pub(super) struct Mailboxes {
     pub(super) raft_inbound: Mailbox<RaftInbound>,
     pub(super) raft_completions: Mailbox<RaftCompletion>,
     pub(super) apply_loop: Mailbox<ApplyMessage>,
+    pub(super) token_uses: Mailbox<TokenUse>,
     pub(super) mvcc: ThreadMailbox<MvccMessage>,
     pub(super) lease_manager: Mailbox<LeaseMessage>,
     /// Events, for each shard.
@@ -39,6 +41,7 @@ pub(super) struct Mailboxes {
     /// Requests of clients, for each shard.
     pub(super) hub_requests: Vec<Mailbox<HubMessage>>,
     pub(super) compactor: Mailbox<CompactorMessage>,
+    pub(super) cluster_monitor: Mailbox<MonitorMessage>,
     pub(super) peer_transport: Mailbox<PeerMessage>,
 }
 
@@ -48,11 +51,13 @@ pub(super) struct Inboxes {
     pub(super) raft_inbound: Inbox<RaftInbound>,
     pub(super) raft_completions: Inbox<RaftCompletion>,
     pub(super) apply_loop: Inbox<ApplyMessage>,
+    pub(super) token_uses: Inbox<TokenUse>,
     pub(super) mvcc: ThreadInbox<MvccMessage>,
     pub(super) lease_manager: Inbox<LeaseMessage>,
     /// Events and requests, for each shard.
     pub(super) hub: Vec<(Inbox<HubMessage>, Inbox<HubMessage>)>,
     pub(super) compactor: Inbox<CompactorMessage>,
+    pub(super) cluster_monitor: Inbox<MonitorMessage>,
     pub(super) peer_transport: Inbox<PeerMessage>,
 }
 
@@ -64,6 +69,7 @@ pub(super) fn mailboxes(registry: &MailboxRegistry, shards: usize) -> (Mailboxes
         registry.mailbox("raft_completions", COMPLETIONS);
     let (apply_loop, apply_loop_inbox) =
         registry.mailbox("apply_loop", 2 * crate::raft_node::COMMIT_WINDOW);
+    let (token_uses, token_uses_inbox) = registry.mailbox("token_uses", 1024);
     let (mvcc, mvcc_inbox) = registry.thread_mailbox("mvcc", MVCC_MESSAGES);
     let (lease_manager, lease_manager_inbox) = registry.mailbox("lease_manager", 4096);
     let shard_mailboxes = |kind: &str| -> (Vec<_>, Vec<_>) {
@@ -73,17 +79,20 @@ pub(super) fn mailboxes(registry: &MailboxRegistry, shards: usize) -> (Mailboxes
     let (hub_events, hub_events_inboxes) = shard_mailboxes("events");
     let (hub_requests, hub_requests_inboxes) = shard_mailboxes("requests");
     let (compactor, compactor_inbox) = registry.mailbox("compactor", 4);
+    let (cluster_monitor, cluster_monitor_inbox) = registry.mailbox("cluster_monitor", 4);
     let (peer_transport, peer_transport_inbox) = registry.mailbox("peer_transport", 1024);
     let mailboxes = Mailboxes {
         raft_requests,
         raft_inbound,
         raft_completions,
         apply_loop,
+        token_uses,
         mvcc,
         lease_manager,
         hub_events,
         hub_requests,
         compactor,
+        cluster_monitor,
         peer_transport,
     };
     let inboxes = Inboxes {
@@ -91,10 +100,12 @@ pub(super) fn mailboxes(registry: &MailboxRegistry, shards: usize) -> (Mailboxes
         raft_inbound: raft_inbound_inbox,
         raft_completions: raft_completions_inbox,
         apply_loop: apply_loop_inbox,
+        token_uses: token_uses_inbox,
         mvcc: mvcc_inbox,
         lease_manager: lease_manager_inbox,
         hub: hub_events_inboxes.into_iter().zip(hub_requests_inboxes).collect(),
         compactor: compactor_inbox,
+        cluster_monitor: cluster_monitor_inbox,
         peer_transport: peer_transport_inbox,
     };
     (mailboxes, inboxes)

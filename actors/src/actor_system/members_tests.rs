@@ -43,6 +43,7 @@ fn member() -> Assembled {
         compaction: AutoCompaction::Off,
         scrub: ScrubPace { records: 1000, pause: Duration::from_millis(1) },
         hash_compactions: false,
+        monitor: Default::default(),
         watch_threads: WatchThreads::Consensus,
         watch_progress: Duration::from_secs(600),
         watch_response_bytes_max: usize::MAX,

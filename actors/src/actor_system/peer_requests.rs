@@ -31,10 +31,10 @@ impl QuestionHandler for ActorSystem {
                         self.read_index().await?;
                     }
                     // After a compaction at 0, a leader that runs etcd asks for the hash of that compaction.
-                    let hashes = self.compaction_hashes.get();
+                    let hashes = self.hashes.compactions.get();
                     let found = match hashes.iter().find(|hash| hash.hash_revision == 0) {
                         Some(found) if request.revision == 0 => HashKv { revision: 0, ..*found },
-                        _ => self.hash_kv(request.revision).await?,
+                        _ => self.hashes.up_to(request.revision).await?,
                     };
                     answer::Answer::HashKv(answer::HashKv {
                         hash: found.hash,

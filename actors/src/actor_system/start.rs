@@ -7,10 +7,11 @@ use actix::{Actor, Arbiter, ArbiterHandle};
 use super::assemble::{Assembled, HubParts, Incarnation, StartError, assemble};
 use super::config::{ActorSystemConfig, WatchThreads};
 use super::handle::ActorSystem;
-use super::open::Opened;
 use crate::apply_loop::ApplyLoop;
 use crate::checkpointer::{Checkpointer, CheckpointerOptions};
+use crate::cluster_monitor::ClusterMonitor;
 use crate::compactor::Compactor;
+use crate::data_dir::Opened;
 use crate::lease_manager::LeaseManager;
 use crate::mvcc::MvccMessage;
 use crate::peer_transport::PeerTransport;
@@ -74,7 +75,7 @@ pub fn start(
     let Assembled { actors, raft_node, apply_loop, lease_manager, compactor, .. } = assembled;
     let Assembled { mvcc, mvcc_messages, wal, wal_handle, checkpoint_writer, checkpointer, .. } =
         assembled;
-    let Assembled { peers, hub, .. } = assembled;
+    let Assembled { cluster_monitor, peers, hub, .. } = assembled;
 
     let wal_thread = wal.spawn()?;
     let fatal = || FatalReport::clone(&config.fatal);
@@ -90,6 +91,7 @@ pub fn start(
     let hub = start_hub(hub, config, &consensus_handle);
     LeaseManager::start_in_arbiter(&consensus_handle, move |_| lease_manager);
     Compactor::start_in_arbiter(&consensus_handle, move |_| compactor);
+    ClusterMonitor::start_in_arbiter(&consensus_handle, move |_| cluster_monitor);
     ApplyLoop::start_in_arbiter(&consensus_handle, move |_| apply_loop);
     RaftNode::start_in_arbiter(&consensus_handle, move |_| raft_node);
 

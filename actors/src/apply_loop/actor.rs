@@ -6,13 +6,13 @@ use std::time::Instant;
 use actix::{Actor, AsyncContext, Context, StreamHandler};
 use futures::FutureExt;
 
-use super::{ApplyCore, ApplyMessage, Committed, Install, Plan};
+use super::{ApplyCore, ApplyMessage, Committed, Install, Plan, TokenUse};
 use crate::auth::{SimpleTokens, TokenChange};
 use crate::compactor::CompactorMessage;
 use crate::mvcc::{ApplyBatch, MvccMessage, OperationKind};
 use crate::peer_transport::PeerMessage;
 use crate::raft_node::RaftCompletion;
-use crate::shared::{FatalReport, Inbox, Mailbox, Published, SendError, ThreadMailbox, fail_stop};
+use crate::shared::{FatalReport, Inbox, Mailbox, Publisher, SendError, ThreadMailbox, fail_stop};
 use crate::v2::V2Store;
 
 const NAME: &str = "apply_loop";
@@ -29,9 +29,9 @@ pub struct ApplyEdges {
     /// Connects to the members.
     pub peers: Mailbox<PeerMessage>,
     /// The tokens of users who have logged in.
-    pub tokens: Published<SimpleTokens>,
+    pub tokens: Publisher<SimpleTokens>,
     /// The keys of the v2 API. Their watches wait for this state, which no other change wakes.
-    pub v2: Published<V2Store>,
+    pub v2: Publisher<V2Store>,
 }
 
 /// The actor; see the module's documentation.
@@ -39,30 +39,36 @@ pub struct ApplyLoop {
     core: ApplyCore,
     edges: ApplyEdges,
     messages: Option<Inbox<ApplyMessage>>,
+    /// Separate from `messages`, which must always have room for RaftNode.
+    token_uses: Option<Inbox<TokenUse>>,
     fatal: FatalReport,
 }
 
 impl ApplyLoop {
-    /// Creates the actor with its inbox.
+    /// Creates the actor with its inboxes.
     pub fn new(
         core: ApplyCore,
         edges: ApplyEdges,
         messages: Inbox<ApplyMessage>,
+        token_uses: Inbox<TokenUse>,
         fatal: FatalReport,
     ) -> Self {
-        Self { core, edges, messages: Some(messages), fatal }
+        Self { core, edges, messages: Some(messages), token_uses: Some(token_uses), fatal }
     }
 
     /// Handles all queued messages; returns false when there are none. For the simulator,
     /// which runs the actor without actix.
     pub fn turn(&mut self) -> bool {
         let batch = self.messages.as_mut().and_then(Inbox::try_take);
-        batch.map(|batch| self.handle_batch(batch)).is_some()
+        let uses = self.token_uses.as_mut().and_then(Inbox::try_take);
+        let has_uses = uses.map(|uses| self.record_token_uses(uses)).is_some();
+        batch.map(|batch| self.handle_batch(batch)).is_some() || has_uses
     }
 
     /// Number of queued messages.
     pub fn waiting(&self) -> usize {
         self.messages.as_ref().map_or(0, Inbox::waiting)
+            + self.token_uses.as_ref().map_or(0, Inbox::waiting)
     }
 
     fn handle_batch(&mut self, batch: Vec<ApplyMessage>) {
@@ -98,6 +104,11 @@ impl ApplyLoop {
             Ok(None) => {}
             Err(error) => (self.fatal)(NAME, error),
         }
+    }
+
+    fn record_token_uses(&self, uses: Vec<TokenUse>) {
+        let changes = uses.into_iter().map(TokenChange::Use).collect();
+        fail_stop(NAME, &self.fatal, || self.change_tokens(changes));
     }
 
     fn change_tokens(&self, changes: Vec<TokenChange>) {
@@ -182,12 +193,21 @@ impl Actor for ApplyLoop {
 
     fn started(&mut self, context: &mut Self::Context) {
         context.add_stream(self.messages.take().expect("an actor starts once"));
+        context.add_stream(self.token_uses.take().expect("an actor starts once"));
     }
 }
 
 impl StreamHandler<Vec<ApplyMessage>> for ApplyLoop {
     fn handle(&mut self, batch: Vec<ApplyMessage>, _: &mut Self::Context) {
         self.handle_batch(batch);
+    }
+
+    fn finished(&mut self, _: &mut Self::Context) {}
+}
+
+impl StreamHandler<Vec<TokenUse>> for ApplyLoop {
+    fn handle(&mut self, uses: Vec<TokenUse>, _: &mut Self::Context) {
+        self.record_token_uses(uses);
     }
 
     fn finished(&mut self, _: &mut Self::Context) {}

@@ -2,7 +2,7 @@
 //!
 //! Owns the cluster's state (members, alarms, version, users), which decides what an entry does,
 //! and the simple tokens.
-//! Receives committed entries from RaftNode. Sends batches of operations to Mvcc, and tells
+//! Receives committed entries from RaftNode, and uses of tokens from the services. Sends batches of operations to Mvcc, and tells
 //! Compactor of compactions. Before that, it sends membership changes to RaftNode and
 //! PeerTransport. Never answers a client: outcomes that it decides go through Mvcc like all
 //! others, so that clients are answered in log order, after the view has the change.
@@ -11,11 +11,13 @@ mod actor;
 mod auth;
 mod core;
 mod membership;
+mod tokens;
 
 use raft::eraftpb::Entry;
 
 pub use actor::{ApplyEdges, ApplyLoop};
 pub use core::{ApplyCore, Plan};
+pub use tokens::{SimpleTokens, TokenChange, TokenUse, split_token};
 
 use crate::mvcc::Reply;
 use crate::snapshot::ReceivedSnapshot;

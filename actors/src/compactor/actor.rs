@@ -11,7 +11,7 @@ use crate::proposer::Proposer;
 use crate::quota::Quota;
 use crate::raft_node::RaftStatus;
 use crate::shared::{
-    Clock, Error, FatalReport, Inbox, Published, Scheduler, ThreadMailbox, fail_stop,
+    Clock, Error, FatalReport, Inbox, Published, Publisher, Scheduler, ThreadMailbox, fail_stop,
     lower_priority,
 };
 use actix::{Actor, AsyncContext, Context, StreamHandler};
@@ -73,7 +73,7 @@ pub struct CompactorEdges {
     /// Shows whether this member leads.
     pub raft: Published<RaftStatus>,
     /// The hashes of the last compactions, in order.
-    pub hashes: Published<Vec<HashKv>>,
+    pub hashes: Publisher<Vec<HashKv>>,
 }
 
 /// The actor; see the module's documentation.

@@ -66,7 +66,7 @@ fn new_leader_schedules_leases_in_steps() {
     manager.tick(&mut timers);
     assert_eq!(timers.0.len(), 0, "a follower has no work");
     let leader = RaftStatus { is_leader: true, leader: 1, term: 2, ..RaftStatus::default() };
-    manager.edges.raft.set(Arc::new(leader));
+    manager.edges.raft = Published::new(leader);
     manager.tick(&mut timers);
     manager.tick(&mut timers);
     let mut count = 0;

@@ -23,7 +23,7 @@ use crate::compactor::CompactorMessage;
 use crate::lease_manager::LeaseMessage;
 use crate::quota::{LEASE_COST_BYTES, Quota, put_cost_bytes, txn_cost_bytes};
 use crate::raft_node::RaftCompletion;
-use crate::shared::{Error, InjectedFault, Mailbox, Published, ThreadInbox, is_injected};
+use crate::shared::{Error, InjectedFault, Mailbox, Publisher, ThreadInbox, is_injected};
 use crate::snapshot::Export;
 use crate::summary::{Detail, Summary};
 use crate::wal_writer::Identity;
@@ -71,7 +71,7 @@ pub struct MvccSettings {
 pub struct Mvcc {
     identity: Identity,
     store: Store,
-    view: Published<View>,
+    view: Publisher<View>,
     edges: MvccEdges,
     settings: MvccSettings,
     metrics: MvccMetrics,
@@ -91,7 +91,7 @@ impl Mvcc {
     pub fn new(
         identity: Identity,
         store: Store,
-        view: Published<View>,
+        view: Publisher<View>,
         edges: MvccEdges,
         settings: MvccSettings,
         metrics: MvccMetrics,

@@ -22,7 +22,7 @@ use crate::cluster::ClusterState;
 use crate::lease_manager::LeaseMessage;
 use crate::quota::Quota;
 use crate::raft_node::RaftCompletion;
-use crate::shared::{Inbox, MailboxRegistry, Published, ThreadMailbox};
+use crate::shared::{Inbox, MailboxRegistry, Published, Publisher, ThreadMailbox};
 use crate::snapshot::{Export, Exporter, ReceivedSnapshot, SnapshotReceiver};
 use crate::wal_writer::Identity;
 use crate::watch_hub::HubMessage;
@@ -108,7 +108,8 @@ impl TestActor {
             Arc::new(|_, _| {}),
         )
         .unwrap();
-        let view = Published::new(store.view(index, 2, Arc::new(ClusterState::default())));
+        let publisher = Publisher::new(store.view(index, 2, Arc::new(ClusterState::default())));
+        let view = publisher.reader();
         let edges = MvccEdges {
             raft: raft_mailbox,
             leases: leases_mailbox,
@@ -125,7 +126,7 @@ impl TestActor {
             replay_end: 0,
         };
         let metrics = MvccMetrics::new(&registry).unwrap();
-        let actor = Mvcc::new(IDENTITY, store, view.clone(), edges, settings, metrics);
+        let actor = Mvcc::new(IDENTITY, store, publisher, edges, settings, metrics);
         let thread = std::thread::spawn(move || actor.run(&inbox));
         Self { mvcc, thread, checkpointer, view, raft, leases, hub }
     }

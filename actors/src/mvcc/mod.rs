@@ -11,7 +11,10 @@ mod backpressure;
 mod checkpoint_schedule;
 mod messages;
 mod metrics;
+pub mod quota;
 mod reply;
+pub mod snapshot;
+pub mod summary;
 
 #[cfg(test)]
 mod actor_model_tests;

@@ -1,6 +1,6 @@
 //! The actor: passes messages to the links, and starts and stops these.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -27,7 +27,7 @@ use crate::cluster::ClusterState;
 use crate::mixed::Program;
 use crate::mvcc::View;
 use crate::raft_node::RaftInbound;
-use crate::shared::{Inbox, Mailbox, Published, Throttle};
+use crate::shared::{Inbox, Mailbox, Published, Publisher, Throttle};
 
 /// How often links are restarted and removed.
 const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(1);
@@ -40,14 +40,15 @@ const REFUSAL_LOG_INTERVAL: Duration = Duration::from_secs(30);
 const REFUSAL_LOGS_MAX: usize = 64;
 
 /// What PeerTransport sends to and shares with other actors.
-#[derive(Clone)]
 pub struct PeerEdges {
     /// RaftNode's mailbox, for lost messages and the results of snapshots.
     pub raft: Mailbox<RaftInbound>,
     /// PeerTransport's own mailbox, for its links.
     pub transport: Mailbox<PeerMessage>,
     /// The reachability of the members is published here.
-    pub status: Published<PeerStatus>,
+    pub status: Publisher<PeerStatus>,
+    /// The ids of the callers that have metrics of their own.
+    pub known_callers: Publisher<BTreeSet<u64>>,
     /// The latest view, for the members.
     pub view: Published<View>,
     /// Provides the state for snapshots.
@@ -227,7 +228,7 @@ impl PeerTransport {
     /// Updates which callers have metrics of their own.
     fn update_known_callers(&self) {
         let members = self.cluster.iter().flat_map(|cluster| cluster.members.keys().copied());
-        self.metrics.set_known_callers(members.chain(self.unknown_peers.ids()).collect());
+        self.edges.known_callers.set(Arc::new(members.chain(self.unknown_peers.ids()).collect()));
     }
 
     fn start_link(&mut self, peer: u64, urls: Vec<String>) {
@@ -235,17 +236,18 @@ impl PeerTransport {
         metrics.known.set(1);
         self.last_link_id += 1;
         let own_urls = self.own_urls();
+        let dial_urls = Publisher::new(urls);
         let context = LinkContext {
             peer,
             link_id: self.last_link_id,
-            dial_urls: Published::new(urls),
+            dial_urls: dial_urls.reader(),
             settings: Arc::clone(&self.settings),
             call_metadata: CallMetadata::new(&self.settings, peer, &own_urls),
             own_urls,
             all_metrics: self.metrics.clone(),
             raft: self.edges.raft.clone(),
             view: self.edges.view.clone(),
-            status: self.edges.status.clone(),
+            status: self.edges.status.reader(),
             loss_reporter: LossReporter::new(peer, self.edges.raft.clone(), self.settings.tick),
             metrics,
             snapshot_rate: self.snapshot_rate.clone(),
@@ -253,7 +255,7 @@ impl PeerTransport {
             reconnect: Arc::new(Notify::new()),
             service: self.service.clone(),
         };
-        let link = link::start(context, Arc::clone(&self.edges.snapshots));
+        let link = link::start(context, dial_urls, Arc::clone(&self.edges.snapshots));
         tracing::info!(
             { "remote-peer-id" = format!("{peer:x}"),
               "remote-peer-urls" = format!("{:?}", link.urls) },

@@ -26,17 +26,19 @@ fn transport() -> (PeerTransport, Registry) {
     let mailboxes = MailboxRegistry::default();
     let (raft, _) = mailboxes.mailbox("raft_inbound", 64);
     let (mailbox, messages) = mailboxes.mailbox("peer_transport", 64);
+    let registry = Registry::new();
+    let known_callers = Publisher::new(Default::default());
+    let metrics = PeerMetrics::new(&registry, known_callers.reader()).unwrap();
     let edges = PeerEdges {
         raft,
         transport: mailbox,
-        status: Published::new(PeerStatus::default()),
+        status: Publisher::new(PeerStatus::default()),
+        known_callers,
         view: Published::new(Store::default().view(1, 1, Arc::default())),
         snapshots: Arc::new(NoSnapshots),
     };
     let identity = Identity { cluster_id: 1, member_id: 1 };
     let settings = PeerSettings::new(identity, "3.7.0", SECOND / 10, SECOND);
-    let registry = Registry::new();
-    let metrics = PeerMetrics::new(&registry).unwrap();
     let mut transport = PeerTransport::new(settings, edges, messages, metrics);
     transport.handle(PeerMessage::Members(Arc::new(cluster([1, 2]))));
     (transport, registry)
@@ -135,7 +137,7 @@ async fn callers_without_a_link_share_one_label() {
     early.received_bytes.inc_by(1);
     assert_eq!(peer_labels(&registry), ["1", "2", "unknown"]);
     // When the caller becomes known, its open stream switches to its own label.
-    transport.metrics.set_known_callers([2, 3].into());
+    transport.edges.known_callers.set(Arc::new([2, 3].into()));
     early.received_bytes.inc_by(5);
     early.receive_failures.inc();
     assert_eq!(peer_labels(&registry), ["1", "2", "3", "unknown"]);

@@ -14,7 +14,7 @@ use super::queue::{BULK_QUEUE, LaneReceiver, LaneSender, URGENT_QUEUE, lane_queu
 use super::rafthttp::OutgoingStreams;
 use super::snapshot_lane::{OutgoingSnapshot, SnapshotLane, SnapshotSource};
 use crate::mixed::EtcdRelease;
-use crate::shared::Published;
+use crate::shared::Publisher;
 
 /// Maximum number of queued questions.
 const QUESTION_QUEUE: usize = 256;
@@ -28,7 +28,7 @@ pub(super) struct LinkHandle {
     /// The member's previous URLs, and the URLs that it claims to have.
     old_urls: Vec<String>,
     claimed_urls: Vec<String>,
-    dial_urls: Published<Vec<String>>,
+    dial_urls: Publisher<Vec<String>>,
     /// The streams that the member has opened, if it runs etcd. They take precedence over the lanes.
     pub(super) etcd_streams: OutgoingStreams,
     /// The release of etcd that has opened the last stream.
@@ -79,7 +79,11 @@ impl LinkHandle {
 }
 
 /// Starts a link on the current arbiter.
-pub(super) fn start(context: LinkContext, source: Arc<dyn SnapshotSource>) -> LinkHandle {
+pub(super) fn start(
+    context: LinkContext,
+    dial_urls: Publisher<Vec<String>>,
+    source: Arc<dyn SnapshotSource>,
+) -> LinkHandle {
     let (urgent, urgent_queue) = lane_queue(URGENT_QUEUE.0, URGENT_QUEUE.1);
     let (bulk, bulk_queue) = lane_queue(BULK_QUEUE.0, BULK_QUEUE.1);
     let (snapshots, snapshot_queue) = mpsc::channel(1);
@@ -90,7 +94,7 @@ pub(super) fn start(context: LinkContext, source: Arc<dyn SnapshotSource>) -> Li
         urls: context.dial_urls.get().to_vec(),
         old_urls: Vec::new(),
         claimed_urls: Vec::new(),
-        dial_urls: context.dial_urls.clone(),
+        dial_urls,
         etcd_streams: OutgoingStreams::default(),
         etcd_release: None,
         directions: Directions::default(),

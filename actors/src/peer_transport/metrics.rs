@@ -3,7 +3,7 @@
 //! number of ids.
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, OnceLock};
+use std::sync::OnceLock;
 use std::time::{Duration, Instant};
 
 use prometheus::core::Collector;
@@ -47,11 +47,14 @@ pub struct PeerMetrics {
 }
 
 impl PeerMetrics {
-    /// Creates and registers the metrics.
+    /// Creates and registers the metrics. Only the `known_callers` are labelled with their ids.
     ///
     /// # Errors
     /// When a name is already registered.
-    pub fn new(registry: &Registry) -> Result<Self, prometheus::Error> {
+    pub fn new(
+        registry: &Registry,
+        known_callers: Published<BTreeSet<u64>>,
+    ) -> Result<Self, prometheus::Error> {
         let counters = |name: &str, help: &str, labels: &[&str]| {
             registered(registry, IntCounterVec::new(Opts::new(name, help), labels)?)
         };
@@ -135,7 +138,7 @@ impl PeerMetrics {
                 "castd_peer_messages_undeliverable_total",
                 "Raft messages for members without a link.",
             )?,
-            known_callers: Published::new(BTreeSet::new()),
+            known_callers,
         })
     }
 
@@ -169,11 +172,6 @@ impl PeerMetrics {
     /// Whether `remote` is in the list of members of `local`, which includes itself.
     pub(super) fn known(&self, local: u64, remote: u64) -> IntGauge {
         self.known.with_label_values(&[format!("{local:x}"), format!("{remote:x}")])
-    }
-
-    /// Sets which callers are labelled with their ids.
-    pub(super) fn set_known_callers(&self, callers: BTreeSet<u64>) {
-        self.known_callers.set(Arc::new(callers));
     }
 
     /// Removes the metrics of the link from `local` to `remote`, and of the peer's calls.

@@ -9,7 +9,7 @@ use axum::Router;
 use axum::routing::get;
 use castd_proto::castdpb::peer_server::{Peer, PeerServer};
 use castd_proto::castdpb::{
-    Answer, Delivered, Parcel, Question, SnapshotPiece, SnapshotReceived, answer, question,
+    Answer, Delivered, Parcel, Question, SnapshotPiece, SnapshotReceived, question,
 };
 use futures::Stream;
 use futures::future::BoxFuture;
@@ -310,13 +310,7 @@ impl PeerService {
     }
 
     fn info(&self) -> Answer {
-        let settings = &self.inner.settings;
-        let held = self.inner.edges.questions.held_version();
-        let info = answer::Info {
-            version: held.map_or_else(|| settings.version.clone(), |held| held.to_string()),
-            cluster_version: settings.cluster_version.clone(),
-            applied_index: self.inner.edges.view.get().applied_index(),
-        };
-        Answer { answer: Some(answer::Answer::Info(info)) }
+        let edges = &self.inner.edges;
+        self.inner.settings.info(edges.questions.held_version(), edges.view.get().applied_index())
     }
 }

@@ -4,9 +4,11 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use castd_proto::castdpb::{Answer, answer};
 use castd_storage::block_file::BlockFiles;
 
 use super::dialer::{Dialer, HttpConnection, Socket};
+use crate::EtcdVersion;
 use crate::shared::request_timeout;
 use crate::wal_writer::Identity;
 
@@ -75,6 +77,14 @@ impl Default for EtcdLimits {
 }
 
 impl PeerSettings {
+    /// This member's answer to the question for its versions. `held` replaces its own version.
+    pub fn info(&self, held: Option<EtcdVersion>, applied_index: u64) -> Answer {
+        let version = held.map_or_else(|| self.version.clone(), |held| held.to_string());
+        let cluster_version = self.cluster_version.clone();
+        let info = answer::Info { version, cluster_version, applied_index };
+        Answer { answer: Some(answer::Answer::Info(info)) }
+    }
+
     /// The defaults for this tick (the heartbeat interval) and election timeout.
     pub fn new(identity: Identity, version: &str, tick: Duration, election: Duration) -> Self {
         Self {

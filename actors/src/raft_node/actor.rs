@@ -12,7 +12,9 @@ use super::metrics::RaftMetrics;
 use super::status::RaftStatus;
 use crate::apply_loop::{ApplyMessage, Install};
 use crate::peer_transport::{PeerMessage, PeerStatus};
-use crate::shared::{FatalReport, Inbox, Mailbox, Published, SendError, Tick, fail_stop, ticks};
+use crate::shared::{
+    FatalReport, Inbox, Mailbox, Published, Publisher, SendError, Tick, fail_stop, ticks,
+};
 use crate::snapshot::ReceivedSnapshot;
 use crate::wal_writer::{WalHandle, WalMessage};
 
@@ -30,7 +32,7 @@ pub struct RaftEdges {
     /// The members that are connected; read with every tick and message.
     pub reachable: Published<PeerStatus>,
     /// The status that RaftNode publishes.
-    pub status: Published<RaftStatus>,
+    pub status: Publisher<RaftStatus>,
     /// The metrics.
     pub metrics: RaftMetrics,
 }

@@ -25,11 +25,10 @@ mod membership;
 mod messages;
 mod metrics;
 mod proposals;
+pub mod proposer;
 mod quarantine;
 mod read_index;
 mod settings;
-#[cfg(test)]
-mod sim;
 mod snapshots;
 mod status;
 #[cfg(test)]

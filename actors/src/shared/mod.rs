@@ -25,7 +25,7 @@ pub use mailbox::{
     SendError, ThreadInbox, ThreadMailbox,
 };
 pub use priority::lower_priority;
-pub use published::Published;
+pub use published::{Published, Publisher};
 pub use scheduler::Scheduler;
 pub use share::Share;
 pub use supervise::{FatalReport, fail_stop, panic_text, spawn_thread};

@@ -1,41 +1,77 @@
-//! State that an actor publishes, readable from any thread.
+//! State that one actor publishes and any thread reads.
 
 use std::sync::Arc;
 
 use tokio::sync::watch;
 
-/// The newest state of an actor, which never changes after it was published: a [`watch`] channel with one writer.
-/// A read takes one short lock and copies a pointer.
+/// The right to replace a [`Published`] state. It cannot be cloned, so the state has one writer.
+///
+/// ```compile_fail
+/// let publisher = castd_actors::shared::Publisher::new(1);
+/// let second_writer = publisher.clone();
+/// ```
 #[derive(Debug)]
-pub struct Published<T>(watch::Sender<Arc<T>>);
+pub struct Publisher<T>(Published<T>);
 
-impl<T> Clone for Published<T> {
-    fn clone(&self) -> Self {
-        Self(self.0.clone())
-    }
-}
-
-impl<T> Published<T> {
+impl<T> Publisher<T> {
     /// Publishes a first state.
     pub fn new(first: T) -> Self {
-        Self(watch::Sender::new(Arc::new(first)))
+        Self(Published::new(first))
+    }
+
+    /// A reader of this state and of all later states.
+    pub fn reader(&self) -> Published<T> {
+        self.0.clone()
     }
 
     /// The newest state.
     pub fn get(&self) -> Arc<T> {
-        Arc::clone(&self.0.borrow())
+        self.0.get()
     }
 
     /// Publishes `next` and wakes all subscribers.
     pub fn set(&self, next: Arc<T>) {
         // Returned, and so dropped outside of the lock: dropping a large tree takes time.
-        let _previous = self.0.send_replace(next);
+        let _previous = self.0.channel.send_replace(next);
+    }
+}
+
+/// Reads the newest state of a [`Publisher`]. A read takes one short lock and copies a pointer.
+///
+/// ```
+/// let publisher = castd_actors::shared::Publisher::new(1);
+/// let reader = publisher.reader();
+/// publisher.set(2.into());
+/// assert_eq!(*reader.get(), 2);
+/// ```
+#[derive(Debug)]
+pub struct Published<T> {
+    /// A sender rather than a receiver: it keeps the channel open after the publisher has stopped, so
+    /// that subscribers go on waiting instead of failing.
+    channel: watch::Sender<Arc<T>>,
+}
+
+impl<T> Clone for Published<T> {
+    fn clone(&self) -> Self {
+        Self { channel: self.channel.clone() }
+    }
+}
+
+impl<T> Published<T> {
+    /// A state without a publisher. It never changes.
+    pub fn new(state: T) -> Self {
+        Self { channel: watch::Sender::new(Arc::new(state)) }
     }
 
-    /// A receiver to wait for changes with. Every [`Self::set`] wakes the waiting task: a task
+    /// The newest state.
+    pub fn get(&self) -> Arc<T> {
+        Arc::clone(&self.channel.borrow())
+    }
+
+    /// A receiver to wait for changes with. Every [`Publisher::set`] wakes the waiting task: a task
     /// that waits for long should not subscribe to a state that every write replaces.
     pub fn subscribe(&self) -> watch::Receiver<Arc<T>> {
-        self.0.subscribe()
+        self.channel.subscribe()
     }
 }
 
@@ -49,14 +85,15 @@ mod tests {
 
     #[test]
     fn subscriber_wakes_when_value_meets_condition() {
-        let published = Published::new(1);
+        let publisher = Publisher::new(1);
+        let published = publisher.reader();
         let mut receiver = published.subscribe();
         let mut waiting = pin!(receiver.wait_for(|value| **value == 3));
         for value in [1, 2] {
-            published.set(Arc::new(value));
+            publisher.set(Arc::new(value));
             assert!(waiting.as_mut().now_or_never().is_none());
         }
-        published.set(Arc::new(3));
+        publisher.set(Arc::new(3));
         assert!(waiting.now_or_never().is_some());
         assert_eq!(*published.get(), 3);
     }

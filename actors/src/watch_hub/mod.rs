@@ -37,6 +37,7 @@ mod metrics;
 mod options;
 mod pace;
 mod paged_slab;
+pub mod prefix;
 mod range_index;
 mod requests;
 mod run_queue;

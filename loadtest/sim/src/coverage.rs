@@ -29,14 +29,17 @@ const FAULTS: [&str; 19] = [
 ];
 
 /// Names of states and events. Others may be counted, too.
-const STATES: [&str; 35] = [
+const STATES: [&str; 38] = [
     "alarm deactivated",
     "alarm activated",
+    "cluster version decided",
     "compaction",
     "corruption detected",
     "defragmentation",
     "appends refused",
+    "hashes agreed",
     "history compacted",
+    "initial check passed",
     "leader transferred",
     "leader elected",
     "learner promoted",

@@ -3,6 +3,7 @@
 use castd_actors::actor_system::ActorSystem;
 use castd_actors::auth::{Access, Caller};
 use castd_actors::cluster::MemberChange;
+use castd_actors::cluster_monitor::InitialCheckError;
 use castd_actors::mvcc::ReadError;
 use castd_actors::snapshot::Export;
 use castd_actors::watch_hub::StreamRequest;
@@ -92,6 +93,8 @@ pub(crate) enum TaskOutput {
     Export(Box<(Message, Result<Export, Error>)>),
     /// The answer to a question of another member.
     Answer { to: u64, question: u64, answer: Result<Answer, Error> },
+    /// The result of comparing a starting member with its peers.
+    InitialCheck(Result<(), InitialCheckError>),
     /// No result that is needed.
     None,
 }

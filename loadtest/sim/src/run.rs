@@ -254,6 +254,7 @@ fn draw_config(rng: &mut StdRng) -> MemberConfig {
         scrub_records: rng.random_range(10..200),
         compaction: draw_compaction(rng),
         fragment_bytes: rng.random_range(1..32) << 10,
+        has_monitor: true,
     }
 }
 

@@ -23,6 +23,8 @@ use crate::api::grpc::Method;
 type KeyFields<M> = fn(&mut M) -> Vec<&mut Bytes>;
 
 impl Proxy {
+    /// Serves the methods that the proxy would forward unchanged without `--namespace`. The match has no
+    /// catch-all arm, so that a new method does not compile until its keys are taken care of.
     pub(super) async fn forward_in_namespace(
         self: Arc<Self>,
         method: Method,
@@ -59,7 +61,55 @@ impl Proxy {
             Method::Activity => {
                 tonic::Status::unimplemented("Activity is not served with --namespace").into_http()
             }
-            _ => self.forward(request).await,
+            // The proxy has its own handlers for these methods. Forwarded, they would leave the namespace.
+            Method::Put
+            | Method::Range
+            | Method::RangeStream
+            | Method::Txn
+            | Method::DeleteRange
+            | Method::Watch
+            | Method::LeaseGrant
+            | Method::LeaseRevoke
+            | Method::LeaseKeepAlive
+            | Method::LeaseTimeToLive
+            | Method::MemberList => {
+                tonic::Status::internal(format!("castd: {} is not forwarded", method.name()))
+                    .into_http()
+            }
+            // As in etcd, these methods concern the whole cluster, also through a proxy with a namespace.
+            Method::Compact
+            | Method::LeaseLeases
+            | Method::MemberAdd
+            | Method::MemberRemove
+            | Method::MemberUpdate
+            | Method::MemberPromote
+            | Method::Alarm
+            | Method::Status
+            | Method::Defragment
+            | Method::Hash
+            | Method::HashKv
+            | Method::Snapshot
+            | Method::MoveLeader
+            | Method::Downgrade
+            | Method::AuthEnable
+            | Method::AuthDisable
+            | Method::AuthStatus
+            | Method::Authenticate
+            | Method::UserAdd
+            | Method::UserGet
+            | Method::UserList
+            | Method::UserDelete
+            | Method::UserChangePassword
+            | Method::UserGrantRole
+            | Method::UserRevokeRole
+            | Method::RoleAdd
+            | Method::RoleGet
+            | Method::RoleList
+            | Method::RoleDelete
+            | Method::RoleGrantPermission
+            | Method::RoleRevokePermission
+            | Method::HealthCheck
+            | Method::HealthWatch => self.forward(request).await,
         }
     }
 

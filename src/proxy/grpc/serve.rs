@@ -213,6 +213,10 @@ impl Proxy {
             Some(method) if !self.namespace.is_everything() => {
                 self.forward_in_namespace(method, caller, request).await
             }
+            // A newer server may know the method, and its keys would not get the prefix.
+            None if !self.namespace.is_everything() => {
+                Status::unimplemented(crate::methods::unknown(request.uri().path())).into_http()
+            }
             _ => self.forward(request).await,
         }
     }

@@ -31,7 +31,7 @@ use super::*;
 use crate::cluster::{ClusterState, MemberInfo};
 use crate::mvcc::{Store, View};
 use crate::raft_node::RaftInbound;
-use crate::shared::{Error, Inbox, Mailbox, MailboxRegistry, Published};
+use crate::shared::{Error, Inbox, Mailbox, MailboxRegistry, Published, Publisher};
 use crate::snapshot::Export;
 use crate::wal_writer::Identity;
 
@@ -93,9 +93,9 @@ struct TestMember {
     transport: Mailbox<PeerMessage>,
     notices: mpsc::Receiver<Notice>,
     status: Published<PeerStatus>,
-    view: Published<View>,
-    source: Published<ExportAction>,
-    answer: Published<Result<Answer, Error>>,
+    view: Publisher<View>,
+    source: Publisher<ExportAction>,
+    answer: Publisher<Result<Answer, Error>>,
     service: PeerService,
     registry: Registry,
     address: SocketAddr,
@@ -108,16 +108,19 @@ impl TestMember {
         let (raft, inbound) = mailboxes.mailbox("raft_inbound", 64);
         let (transport, messages) = mailboxes.mailbox("peer_transport", 1024);
         let (notice_sender, mut notice_inbox) = mailboxes.mailbox("notices", 1024);
+        let status = Publisher::new(PeerStatus::default());
+        let source = Publisher::new(ExportAction::Fail);
         let registry = Registry::new();
-        let metrics = PeerMetrics::new(&registry).unwrap();
-        let status = Published::new(PeerStatus::default());
-        let source = Published::new(ExportAction::Fail);
+        let known_callers = Publisher::new(Default::default());
+        let metrics = PeerMetrics::new(&registry, known_callers.reader()).unwrap();
+        let status_reader = status.reader();
         let edges = PeerEdges {
             raft: raft.clone(),
             transport: notice_sender.clone(),
-            status: status.clone(),
+            status,
+            known_callers,
             view: Published::new(Store::default().view(1, 1, Arc::default())),
-            snapshots: Arc::new(Source(source.clone())),
+            snapshots: Arc::new(Source(source.reader())),
         };
         // Forwards the notices of the links to the actor, and then to the test.
         let (to_test, notices) = mpsc::channel(1024);
@@ -136,15 +139,15 @@ impl TestMember {
                 }
             }
         });
-        let view = Published::new(Store::default().view(1, 1, Arc::default()));
-        let answer = Published::new(Err(Error::NotLeader));
+        let view = Publisher::new(Store::default().view(1, 1, Arc::default()));
+        let answer = Publisher::new(Err(Error::NotLeader));
         let service = PeerService::new(
             settings.clone(),
             ServiceEdges {
                 raft,
                 transport: notice_sender,
-                view: view.clone(),
-                questions: Arc::new(FixedAnswer(answer.clone())),
+                view: view.reader(),
+                questions: Arc::new(FixedAnswer(answer.reader())),
             },
             metrics.clone(),
         );
@@ -159,7 +162,7 @@ impl TestMember {
             queued: VecDeque::new(),
             transport,
             notices,
-            status,
+            status: status_reader,
             view,
             source,
             answer,

@@ -11,6 +11,7 @@ use castd_actors::actor_system::{
 };
 use castd_actors::apply_loop::ApplyLoop;
 use castd_actors::checkpointer::CheckpointWriter;
+use castd_actors::cluster_monitor::{ClusterMonitor, MonitorSettings};
 use castd_actors::compactor::{AutoCompaction, Compactor, ScrubPace};
 use castd_actors::lease_manager::LeaseManager;
 use castd_actors::mvcc::{CheckpointPolicy, Mvcc, MvccMessage};
@@ -37,6 +38,7 @@ pub(crate) enum ActorKind {
     Checkpointer,
     LeaseManager,
     Compactor,
+    ClusterMonitor,
     WatchHub,
     PeerTransport,
     /// No actor, but the tasks of client requests and links.
@@ -44,7 +46,7 @@ pub(crate) enum ActorKind {
 }
 
 impl ActorKind {
-    pub(crate) const ALL: [Self; 10] = [
+    pub(crate) const ALL: [Self; 11] = [
         Self::RaftNode,
         Self::WalWriter,
         Self::ApplyLoop,
@@ -52,6 +54,7 @@ impl ActorKind {
         Self::Checkpointer,
         Self::LeaseManager,
         Self::Compactor,
+        Self::ClusterMonitor,
         Self::WatchHub,
         Self::PeerTransport,
         Self::Tasks,
@@ -66,6 +69,7 @@ impl ActorKind {
             Self::Checkpointer => "Checkpointer",
             Self::LeaseManager => "LeaseManager",
             Self::Compactor => "Compactor",
+            Self::ClusterMonitor => "ClusterMonitor",
             Self::WatchHub => "WatchHub",
             Self::PeerTransport => "PeerTransport",
             Self::Tasks => "request tasks",
@@ -85,11 +89,15 @@ pub(crate) struct MemberConfig {
     pub(crate) compaction: AutoCompaction,
     /// Watch responses larger than this are fragmented, if the client allows it.
     pub(crate) fragment_bytes: usize,
+    /// Whether ClusterMonitor runs. Scripts go without it, so that only their commands add log entries.
+    pub(crate) has_monitor: bool,
 }
 
 /// Duration of a raft tick.
 pub(crate) const HEARTBEAT: Duration = Duration::from_millis(100);
 const ELECTION: Duration = Duration::from_secs(1);
+/// Interval at which the leader compares the stores of all members.
+const HASH_INTERVAL: Duration = Duration::from_secs(2);
 /// Interval of progress notifications to idle watchers.
 pub(crate) const WATCH_PROGRESS: Duration = Duration::from_secs(10);
 
@@ -108,6 +116,8 @@ pub(crate) struct Process {
     pub(crate) lease_context: SimContext<LeaseManager>,
     pub(crate) compactor: Compactor,
     pub(crate) compactor_context: SimContext<Compactor>,
+    pub(crate) monitor: ClusterMonitor,
+    pub(crate) monitor_context: SimContext<ClusterMonitor>,
     mvcc: Mvcc,
     mvcc_messages: ThreadInbox<MvccMessage>,
     wal: WalWriter<WalToRaft>,
@@ -152,8 +162,9 @@ impl Process {
             seed,
             clock: Clock::manual(Arc::clone(&clock_ms)),
         };
-        let config = actor_system_config(config, Arc::clone(&exit_reason));
-        let assembled = assemble(opened, &config, &run).map_err(|error| error.to_string())?;
+        let actors_config = actor_system_config(config, Arc::clone(&exit_reason));
+        let assembled =
+            assemble(opened, &actors_config, &run).map_err(|error| error.to_string())?;
         let Assembled { actors, raft_node, apply_loop, lease_manager, compactor, .. } = assembled;
         let Assembled { mvcc, mvcc_messages, wal, checkpoint_writer, peers, hub, .. } = assembled;
         let mut process = Self {
@@ -165,6 +176,8 @@ impl Process {
             lease_context: SimContext::default(),
             compactor,
             compactor_context: SimContext::default(),
+            monitor: assembled.cluster_monitor,
+            monitor_context: SimContext::default(),
             mvcc,
             mvcc_messages,
             wal,
@@ -181,6 +194,9 @@ impl Process {
         process.raft.begin();
         process.hub.watch_blocked_streams(&mut process.hub_context);
         process.compactor.begin(&mut process.compactor_context);
+        if config.has_monitor {
+            process.tasks.push(begin_checks(process.actors.clone()));
+        }
         Ok(process)
     }
 
@@ -204,6 +220,9 @@ impl Process {
             ActorKind::LeaseManager => self.leases.waiting() > 0 || self.lease_context.is_woken(),
             ActorKind::Compactor => {
                 self.compactor.waiting() > 0 || self.compactor_context.is_woken()
+            }
+            ActorKind::ClusterMonitor => {
+                self.monitor.waiting() > 0 || self.monitor_context.is_woken()
             }
             ActorKind::WatchHub => self.hub.waiting() > 0 || self.hub_context.is_woken(),
             ActorKind::PeerTransport => self.peers.messages.waiting() > 0,
@@ -237,6 +256,10 @@ impl Process {
                 self.compactor.turn(&mut self.compactor_context);
                 self.compactor_context.poll(&mut self.compactor);
             }
+            ActorKind::ClusterMonitor => {
+                self.monitor.turn(&mut self.monitor_context);
+                self.monitor_context.poll(&mut self.monitor);
+            }
             ActorKind::WatchHub => {
                 self.hub.turn(&mut self.hub_context);
                 self.hub_context.poll(&mut self.hub);
@@ -251,6 +274,12 @@ impl Process {
     pub(crate) fn instant(&self, now: Nanos) -> Instant {
         self.start_instant + Duration::from_nanos(now)
     }
+}
+
+/// Waits until the member has caught up, and then begins ClusterMonitor's checks.
+async fn begin_checks(actors: ActorSystem) -> TaskOutput {
+    while actors.read_index().await.is_err() {}
+    TaskOutput::InitialCheck(actors.begin_checks(true).await)
 }
 
 /// A hub with a single shard.
@@ -283,6 +312,13 @@ fn actor_system_config(
         compaction: config.compaction,
         scrub: ScrubPace { records: config.scrub_records, pause: Duration::from_millis(10) },
         hash_compactions: false,
+        monitor: MonitorSettings {
+            newest_hashes_interval: Some(HASH_INTERVAL),
+            downgrade_interval: Some(HASH_INTERVAL),
+            // No member runs etcd, but after each start the stores are compared as if one had.
+            is_taken_over: true,
+            ..MonitorSettings::default()
+        },
         watch_threads: WatchThreads::Consensus,
         watch_progress: WATCH_PROGRESS,
         watch_response_bytes_max: usize::MAX,

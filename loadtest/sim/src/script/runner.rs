@@ -108,6 +108,7 @@ impl Runner {
             scrub_records: 1000,
             fragment_bytes: 2 << 20,
             compaction: AutoCompaction::Off,
+            has_monitor: false,
         };
         // The middle of all delays is 1 ms.
         let delay_max = 2 * MS - 50 * US;

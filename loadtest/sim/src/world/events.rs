@@ -14,6 +14,7 @@ pub(crate) enum Tick {
     Raft,
     Leases,
     Compactor,
+    ClusterMonitor,
     /// Progress notifications of WatchHub.
     Progress,
 }

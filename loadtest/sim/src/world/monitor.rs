@@ -3,9 +3,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use castd_actors::ClusterState;
 use castd_actors::mvcc::{Record, Revision};
+use castd_actors::{ClusterState, EtcdVersion};
 use castd_check::{Event, FIRST_LEASE_KEY, Fingerprint, Kv, Problem};
+use castd_proto::etcdserverpb::AlarmType;
 use raft::eraftpb::Message;
 
 use super::World;
@@ -175,6 +176,23 @@ impl World {
         let is_newest = self.monitor.leaders.last_key_value() == Some((&status.term, &id));
         if status.is_leader && is_newest && !self.monitor.delays_keep_alives.contains(&id) {
             self.monitor.keep_alives.entry(lease).or_default().push(self.now);
+        }
+    }
+
+    /// Checks that ClusterMonitor accuses no member. If stores do differ, [`Self::check_state`] shows where.
+    pub(super) fn check_comparisons(&mut self, id: u64) {
+        let Some(process) = self.process(id) else { return };
+        let (agreeing, differing) = process.monitor.compared_peers();
+        let view = process.actors.view();
+        if differing > 0 || view.cluster().has_alarm(AlarmType::Corrupt) {
+            self.monitor
+                .report("members agree", format!("m{id} knows of a member whose hash differs"));
+        }
+        if agreeing > 0 {
+            self.monitor.count("hashes agreed");
+        }
+        if view.cluster().is_at_least(EtcdVersion::V3_7) {
+            self.monitor.count("cluster version decided");
         }
     }
 

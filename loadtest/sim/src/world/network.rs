@@ -10,7 +10,7 @@ use castd_actors::peer_transport::{Lane, PeerMessage, QuestionHandler};
 use castd_actors::raft_node::{RaftInbound, SnapshotHold};
 use castd_actors::shared::SendError;
 use castd_actors::snapshot::{Export, SnapshotError, SnapshotReceiver};
-use castd_proto::castdpb::{Answer, Question};
+use castd_proto::castdpb::{Answer, Question, question};
 use prost::Message as _;
 use raft::eraftpb::{Message, MessageType};
 use rand::Rng;
@@ -349,8 +349,19 @@ impl World {
                 let (number, question) = (*number, question.clone());
                 let Some(process) = self.process_mut(to, to_incarnation) else { return };
                 let actors = process.actors.clone();
+                // In a running member, the service of PeerTransport answers this question.
+                let info =
+                    matches!(question.question, Some(question::Question::Info(_))).then(|| {
+                        process
+                            .peers
+                            .settings
+                            .info(actors.held_version(), actors.view().applied_index())
+                    });
                 process.tasks.push(async move {
-                    let answer = QuestionHandler::answer(&actors, from, question).await;
+                    let answer = match info {
+                        Some(info) => Ok(info),
+                        None => QuestionHandler::answer(&actors, from, question).await,
+                    };
                     TaskOutput::Answer { to: from, question: number, answer }
                 });
             }

@@ -2,8 +2,7 @@
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
-use castd_actors::compactor;
-use castd_actors::lease_manager;
+use castd_actors::{cluster_monitor, compactor, lease_manager};
 use rand::Rng;
 
 use super::World;
@@ -87,7 +86,10 @@ impl World {
     }
 
     fn start_ticks(&mut self, id: u64, incarnation: u16) {
-        for tick in [Tick::Raft, Tick::Leases, Tick::Compactor, Tick::Progress] {
+        let monitor = self.config.has_monitor.then_some(Tick::ClusterMonitor);
+        for tick in
+            [Tick::Raft, Tick::Leases, Tick::Compactor, Tick::Progress].into_iter().chain(monitor)
+        {
             let first = self.rng.random_range(0..tick_interval(tick));
             self.schedule(first, Event::Tick { member: id, incarnation, tick });
         }
@@ -172,6 +174,7 @@ impl World {
         match actor {
             ActorKind::Mvcc => self.check_state(id),
             ActorKind::RaftNode => self.check_raft(id),
+            ActorKind::ClusterMonitor => self.check_comparisons(id),
             ActorKind::PeerTransport => self.send_peer_messages(id),
             _ => {}
         }
@@ -193,6 +196,10 @@ impl World {
             TaskOutput::Export(export) => self.send_snapshot(id, export.0, export.1),
             TaskOutput::Answer { to, question, answer } => {
                 self.send_answer(id, incarnation, to, question, answer);
+            }
+            TaskOutput::InitialCheck(Ok(())) => self.monitor.count("initial check passed"),
+            TaskOutput::InitialCheck(Err(error)) => {
+                self.monitor.report("members agree", format!("m{id} at its start: {error}"));
             }
             TaskOutput::None => {}
         }
@@ -276,6 +283,7 @@ impl World {
                 Tick::Raft => process.raft.tick(),
                 Tick::Leases => process.leases.tick(&mut process.lease_context),
                 Tick::Compactor => process.compactor.compact_if_due(&mut process.compactor_context),
+                Tick::ClusterMonitor => process.monitor.tick(&mut process.monitor_context),
                 Tick::Progress => process.hub.notify_progress(&mut process.hub_context),
             }
             Ok(())
@@ -359,6 +367,7 @@ fn tick_interval(tick: Tick) -> Nanos {
         Tick::Raft => HEARTBEAT,
         Tick::Leases => lease_manager::TICK,
         Tick::Compactor => compactor::CHECK_INTERVAL,
+        Tick::ClusterMonitor => cluster_monitor::TICK,
         Tick::Progress => WATCH_PROGRESS,
     };
     u64::try_from(interval.as_nanos()).unwrap_or(u64::MAX)

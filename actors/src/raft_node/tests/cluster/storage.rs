@@ -7,11 +7,11 @@ use castd_proto::etcdserverpb::internal_raft_request::Op;
 use prost::Message as _;
 use raft::eraftpb::{ConfChange, ConfChangeType, ConfState, Entry, EntryType, HardState};
 
-use super::super::{AcceptedSnapshot, LogStore, RaftCompletion};
 use super::{Sim, conf_change};
 use crate::apply_loop::{Committed, CommittedEntry};
 use crate::log_entry::decode_request;
 use crate::mvcc::{Applied, Outcome};
+use crate::raft_node::{AcceptedSnapshot, LogStore, RaftCompletion};
 use crate::wal_writer::{Append, SnapshotMarker};
 
 /// The state machine: the ids of all writes, and the membership.

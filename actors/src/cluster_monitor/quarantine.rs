@@ -7,8 +7,6 @@ use std::fs::{self, File};
 use std::io;
 use std::path::Path;
 
-use super::handle::ActorSystem;
-
 /// Whether a member is quarantined. An empty file beside its checkpoints keeps that across restarts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Quarantine {
@@ -47,22 +45,13 @@ impl Quarantine {
         }
         File::open(snap_dir)?.sync_all()
     }
-}
 
-impl ActorSystem {
-    /// Whether this member must serve no keys.
-    pub fn is_quarantined(&self) -> bool {
-        *self.is_quarantined.get()
-    }
-
-    /// Resolves when this member is quarantined.
-    pub fn wait_for_quarantine(&self) -> impl Future<Output = ()> + use<> {
-        let mut state = self.is_quarantined.subscribe();
-        async move {
-            if state.wait_for(|is_quarantined| **is_quarantined).await.is_err() {
-                // The member has stopped.
-                std::future::pending::<()>().await;
-            }
+    /// Writes the state unless the directory has it already. Logs a failure: the next check tries again.
+    pub(super) fn store(self, snap_dir: &Path) {
+        if Self::read(snap_dir) != self
+            && let Err(error) = self.write(snap_dir)
+        {
+            tracing::error!(%error, dir = %snap_dir.display(), "failed to store the quarantine");
         }
     }
 }

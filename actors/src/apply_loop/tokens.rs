@@ -3,26 +3,45 @@
 //!
 //! Each member assigns and revokes tokens when it applies the log entries of logins and of changed
 //! users, so a token is valid on all members. Their expiry is not replicated: a token that is used
-//! stays valid on the member that is asked. A member drops all tokens when it restarts or
+//! stays valid on the member that is asked. Requests only read the table, and report a [`TokenUse`]
+//! to ApplyLoop when the recorded use has become too old. A member drops all tokens when it restarts or
 //! installs a snapshot, because it may have missed their revocation. Clients then log in again.
 
 use std::collections::HashMap;
 use std::fmt;
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
-pub use castd_storage::auth::{Access, AuthState, Caller, ORDERED_PERMISSIONS_MAX, Secret, User};
+use castd_storage::auth::Secret;
 
 use crate::shared::Clock;
 
 /// A login copies one shard of the tokens, and the list of shards.
 const SHARDS: usize = 512;
 
-/// A change of the tokens, in log order.
+/// A use of a token is reported when the recorded use is this old, or a tenth of the TTL if that is less.
+/// A token stays valid this much longer than its TTL, so it never expires early. etcd has the same precision.
+const USE_PRECISION_MS: u64 = 1000;
+
+/// Reports that a request has used a token.
+pub struct TokenUse {
+    /// The token's random part.
+    random: Arc<str>,
+    used_ms: u64,
+}
+
+impl fmt::Debug for TokenUse {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("TokenUse").field("used_ms", &self.used_ms).finish_non_exhaustive()
+    }
+}
+
+/// A change of the tokens. All except `Use` come from the log, in its order.
 #[derive(Debug)]
 pub enum TokenChange {
+    /// The TTL of a token begins again, unless the token has ended meanwhile.
+    Use(TokenUse),
     /// A user has logged in.
     Assign {
         /// The new token.
@@ -51,24 +70,30 @@ pub fn split_token(token: &str) -> Option<(&str, u64)> {
 #[derive(Clone)]
 pub struct SimpleTokens {
     shards: Vec<Arc<Shard>>,
-    ttl_ms: u64,
+    /// How long a token is valid after its recorded use.
+    lifetime_ms: u64,
+    /// See [`USE_PRECISION_MS`].
+    precision_ms: u64,
     clock: Clock,
 }
 
 /// Tokens by their random part.
-type Shard = HashMap<Arc<str>, Arc<Token>>;
+type Shard = HashMap<Arc<str>, Token>;
 
+#[derive(Clone)]
 struct Token {
     username: Arc<str>,
     /// The index of the login's entry.
     index: u64,
-    /// Moved by each request, which must not cost a message.
-    expires_ms: AtomicU64,
+    /// The time of the login or of the last reported use.
+    used_ms: u64,
 }
 
 impl fmt::Debug for SimpleTokens {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("SimpleTokens").field("ttl_ms", &self.ttl_ms).finish_non_exhaustive()
+        f.debug_struct("SimpleTokens")
+            .field("lifetime_ms", &self.lifetime_ms)
+            .finish_non_exhaustive()
     }
 }
 
@@ -76,35 +101,45 @@ impl SimpleTokens {
     /// An empty table of tokens that expire when they are not used for `ttl`.
     pub fn new(ttl: Duration, clock: Clock) -> Self {
         let ttl_ms = u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX);
-        Self { shards: std::iter::repeat_n(Arc::default(), SHARDS).collect(), ttl_ms, clock }
+        let precision_ms = USE_PRECISION_MS.min(ttl_ms / 10);
+        let shards = std::iter::repeat_n(Arc::default(), SHARDS).collect();
+        Self { shards, lifetime_ms: ttl_ms.saturating_add(precision_ms), precision_ms, clock }
     }
 
-    /// The user to whom the token belongs, if it is valid. Its TTL begins again.
+    /// The user to whom the token belongs, if it is valid. Does not count as a use of the token.
     pub fn username(&self, token: &str) -> Option<Arc<str>> {
+        self.check(token).map(|(username, _)| username)
+    }
+
+    /// The user to whom the token belongs, if it is valid, and the report of this use if one is due.
+    pub(crate) fn check(&self, token: &str) -> Option<(Arc<str>, Option<TokenUse>)> {
         let now_ms = self.clock.now_ms();
         let (random, index) = split_token(token)?;
-        let token = self.shards[shard_of(random)].get(random)?;
+        let (random, token) = self.shards[shard_of(random)].get_key_value(random)?;
+        let unused_ms = now_ms.saturating_sub(token.used_ms);
         // A token of etcd ends with the index before the login's entry.
-        if token.index.checked_sub(index)? > 1 || token.expires_ms.load(Relaxed) <= now_ms {
+        if token.index.checked_sub(index)? > 1 || unused_ms >= self.lifetime_ms {
             return None;
         }
-        token.expires_ms.store(now_ms.saturating_add(self.ttl_ms), Relaxed);
-        Some(Arc::clone(&token.username))
+        let report = || TokenUse { random: Arc::clone(random), used_ms: now_ms };
+        Some((Arc::clone(&token.username), (unused_ms >= self.precision_ms).then(report)))
     }
 
-    /// Makes a change of the log.
+    /// Makes a change.
     pub(crate) fn apply(&mut self, change: TokenChange) {
         match change {
+            TokenChange::Use(TokenUse { random, used_ms }) => {
+                if let Some(token) = self.shard_mut(&random).get_mut(&random) {
+                    token.used_ms = token.used_ms.max(used_ms);
+                }
+            }
             TokenChange::Assign { token, username } => {
                 let Some((random, index)) = split_token(token.reveal()) else { return };
-                let now_ms = self.clock.now_ms();
-                let shard = Arc::make_mut(&mut self.shards[shard_of(random)]);
-                shard.retain(|_, token| token.expires_ms.load(Relaxed) > now_ms);
-                let expires_ms = now_ms.saturating_add(self.ttl_ms).into();
-                shard.insert(
-                    random.into(),
-                    Token { username: username.into(), index, expires_ms }.into(),
-                );
+                let (now_ms, lifetime_ms) = (self.clock.now_ms(), self.lifetime_ms);
+                let shard = self.shard_mut(random);
+                shard.retain(|_, token| now_ms.saturating_sub(token.used_ms) < lifetime_ms);
+                let token = Token { username: username.into(), index, used_ms: now_ms };
+                shard.insert(random.into(), token);
             }
             TokenChange::Revoke { username } => {
                 for shard in &mut self.shards {
@@ -114,6 +149,10 @@ impl SimpleTokens {
             TokenChange::Clear => self.shards.fill(Arc::default()),
         }
     }
+
+    fn shard_mut(&mut self, random: &str) -> &mut Shard {
+        Arc::make_mut(&mut self.shards[shard_of(random)])
+    }
 }
 
 fn shard_of(random: &str) -> usize {
@@ -122,7 +161,15 @@ fn shard_of(random: &str) -> usize {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+
     use super::*;
+
+    /// Uses a token as a request does. Returns whether that was reported, or `None` for an invalid token.
+    fn use_token(tokens: &mut SimpleTokens, token: &str) -> Option<bool> {
+        let (_, report) = tokens.check(token)?;
+        Some(report.map(|report| tokens.apply(TokenChange::Use(report))).is_some())
+    }
 
     fn assign(tokens: &mut SimpleTokens, token: &str, username: &str) {
         let (token, username) = (Secret::from(token.to_owned()), username.to_owned());
@@ -138,14 +185,40 @@ mod tests {
         assign(&mut tokens, "unused.7", "bob");
         for now_ms in [200_000, 499_999] {
             clock_ms.store(now_ms, Relaxed);
-            assert_eq!(tokens.username("used.7").as_deref(), Some("alice"));
+            assert_eq!(use_token(&mut tokens, "used.7"), Some(true));
         }
         assert_eq!(tokens.username("unused.7"), None);
         (0..10_000).for_each(|number| assign(&mut tokens, &format!("{number}.9"), "carol"));
         let count: usize = tokens.shards.iter().map(|shard| shard.len()).sum();
         assert_eq!(count, 10_001, "the expired one is removed");
-        clock_ms.store(799_999, Relaxed);
+        clock_ms.store(800_999, Relaxed);
         assert_eq!(tokens.username("used.7"), None);
+    }
+
+    #[test]
+    fn token_lasts_its_ttl_after_an_unreported_use() {
+        let clock_ms = Arc::new(AtomicU64::new(0));
+        let clock = Clock::manual(Arc::clone(&clock_ms));
+        let mut tokens = SimpleTokens::new(Duration::from_secs(300), clock);
+        assign(&mut tokens, "abc.7", "alice");
+        for (now_ms, is_reported) in [(999, false), (300_999, true), (301_000, false)] {
+            clock_ms.store(now_ms, Relaxed);
+            assert_eq!(use_token(&mut tokens, "abc.7"), Some(is_reported), "at {now_ms} ms");
+        }
+    }
+
+    #[test]
+    fn late_report_does_not_restore_a_revoked_token() {
+        let clock_ms = Arc::new(AtomicU64::new(0));
+        let clock = Clock::manual(Arc::clone(&clock_ms));
+        let mut tokens = SimpleTokens::new(Duration::from_secs(300), clock);
+        assign(&mut tokens, "abc.7", "alice");
+        clock_ms.store(5000, Relaxed);
+        let report = tokens.check("abc.7").unwrap().1.unwrap();
+        assert!(!format!("{report:?}").contains("abc"));
+        tokens.apply(TokenChange::Revoke { username: "alice".to_owned() });
+        tokens.apply(TokenChange::Use(report));
+        assert_eq!(tokens.username("abc.7"), None);
     }
 
     #[test]

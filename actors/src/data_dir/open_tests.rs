@@ -9,7 +9,7 @@ use prost::Message;
 use raft::eraftpb::{Entry, EntryType, HardState};
 use raft::{GetEntriesContext, Storage};
 
-use super::data_dir::OpenError;
+use super::directories::OpenError;
 use super::open::{InitialState, Opened, open};
 use crate::auth::Access;
 use crate::checkpointer::{CheckpointJob, CheckpointStore, Reclaim, SledStore, SledStoreOptions};

@@ -3,7 +3,7 @@
 use prost::Message;
 use raft::eraftpb::{Entry, EntryType, HardState};
 
-use super::data_dir::{Log, OpenError};
+use super::directories::{Log, OpenError};
 use crate::checkpointer::CheckpointInfo;
 use crate::cluster::{ClusterState, MemberChange, MemberInfo};
 use crate::log_entry::{conf_change, decode_member_change};

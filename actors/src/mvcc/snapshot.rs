@@ -1,10 +1,14 @@
-//! Gets the current state from Mvcc.
+//! Snapshots that members send to each other.
+//!
+//! An [`Exporter`] gets the current view from Mvcc, and an [`Export`] encodes it in pieces. A
+//! [`SnapshotReceiver`] decodes them. Never decides which member gets a snapshot or when one is
+//! installed.
 
 use std::sync::Arc;
 
+pub use castd_storage::snapshot::{Export, ReceivedSnapshot, SnapshotError, SnapshotReceiver};
 use tokio::sync::Semaphore;
 
-use super::Export;
 use crate::mvcc::{MvccMessage, QueryReply};
 use crate::shared::{Error, SendError, ThreadMailbox};
 

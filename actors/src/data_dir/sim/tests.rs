@@ -9,10 +9,10 @@ use proptest::prelude::*;
 use raft::eraftpb::{Entry, HardState};
 use raft::{GetEntriesContext, Storage};
 
-use crate::actor_system::{InitialState, Opened};
 use crate::auth::Access;
 use crate::checkpointer::{CheckpointJob, Reclaim};
 use crate::cluster::{ClusterState, MemberInfo};
+use crate::data_dir::{InitialState, Opened};
 use crate::mvcc::{MayWait, Origin, Store, StoreMeta};
 use crate::sim::{SimDisk, open};
 use crate::wal_writer::{Append, Identity, SnapshotMarker};
@@ -140,7 +140,7 @@ impl World {
         world
     }
 
-    fn try_open(&self) -> Result<Opened, crate::actor_system::OpenError> {
+    fn try_open(&self) -> Result<Opened, crate::data_dir::OpenError> {
         open(&self.disk, SEGMENT_BYTES, IDENTITY, &InitialState::Bootstrap(cluster()), false)
     }
 

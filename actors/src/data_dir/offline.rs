@@ -8,7 +8,7 @@ use raft::eraftpb::{Entry, EntryType, HardState};
 use raft::{GetEntriesContext, Storage};
 
 use super::create::write_checkpoint;
-use super::data_dir::OpenError;
+use super::directories::OpenError;
 use super::open::{InitialState, Opened, open};
 use crate::apply_loop::{ApplyCore, Committed, CommittedEntry};
 use crate::checkpointer::{Reclaim, StoreError};

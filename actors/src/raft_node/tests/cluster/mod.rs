@@ -19,9 +19,11 @@ use rand::rngs::StdRng;
 
 use self::clients::Clients;
 use self::storage::{ApplyTask, Disk, State, Write};
-use super::messages::SnapshotHold;
-use super::{Effects, LogStore, RaftCompletion, RaftCore, RaftInbound, RaftSettings, RaftStatus};
 use crate::cluster::{MemberChange, MemberInfo};
+use crate::raft_node::SnapshotHold;
+use crate::raft_node::{
+    Effects, LogStore, RaftCompletion, RaftCore, RaftInbound, RaftSettings, RaftStatus,
+};
 
 pub(super) const ELECTION_TICKS: usize = 10;
 const REQUEST_TIMEOUT_TICKS: u64 = 70;

@@ -12,7 +12,7 @@ use crossbeam_channel::Receiver;
 use raft::eraftpb::{Entry, EntryType};
 
 use super::create::{create_log, write_checkpoint};
-use super::data_dir::{DataDir, Log, OpenError, RealDataDir};
+use super::directories::{DataDir, Log, OpenError, RealDataDir};
 use super::force_new::force_new_cluster;
 use crate::checkpointer::{CheckpointInfo, CheckpointStore, Reclaim, StoreError};
 use crate::cluster::ClusterState;

@@ -7,10 +7,10 @@ use castd_proto::etcdserverpb::{PutRequest, RequestHeader};
 use raft::eraftpb::{ConfChange, ConfChangeType};
 use tokio::sync::oneshot::{self, error::TryRecvError};
 
-use super::super::{Propose, ProposeMembers, RaftMessage, ReadReply};
 use super::{Sim, conf_change};
 use crate::log_entry::encode_request;
 use crate::mvcc::{Applied, Reply};
+use crate::raft_node::{Propose, ProposeMembers, RaftMessage, ReadReply};
 use crate::shared::Error;
 
 type Response<T> = oneshot::Receiver<Result<T, Error>>;

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use castd_storage::block_file::ValueCache;
 use raft::eraftpb::HardState;
 
-use super::data_dir::{DataDir, Log, OpenError, RealDataDir};
+use super::directories::{DataDir, Log, OpenError, RealDataDir};
 use crate::checkpointer::{
     CheckpointJob, CheckpointStore, Reclaim, SledStore, SledStoreOptions, StoreError,
 };

@@ -1,4 +1,6 @@
-//! One RaftCore whose disk and state machine are simulated by the test.
+//! One RaftCore whose disk and state machine are simulated by the test. `cluster` tests several of them.
+
+mod cluster;
 
 use bytes::Bytes;
 use castd_proto::etcdserverpb::internal_raft_request::Op;

@@ -9,19 +9,19 @@ use castd_storage::wal::{
 };
 
 use super::SimDisk;
-use crate::actor_system::{DataDir, InitialState, OpenError, Opened, open_in};
 use crate::checkpointer::{CheckpointStore, StoreError};
+use crate::data_dir::{DataDir, InitialState, OpenError, Opened, open_in};
 use crate::wal_writer::{Identity, Recovered, SnapshotMarker, Wal, WalError, WalOptions};
 
 const WAL_DIR: &str = "/member/wal";
 const SNAP_DIR: &str = "/member/snap";
 
 /// Opens or creates a member's data on a simulated disk, as
-/// [`actor_system::open`](crate::actor_system::open) does in real directories. `segment_bytes` is
+/// [`actor_system::open`](crate::data_dir::open) does in real directories. `segment_bytes` is
 /// the size of the log's segments. They are prepared on the thread that writes the log.
 ///
 /// # Errors
-/// As for [`actor_system::open`](crate::actor_system::open).
+/// As for [`actor_system::open`](crate::data_dir::open).
 pub fn open(
     disk: &SimDisk,
     segment_bytes: u64,

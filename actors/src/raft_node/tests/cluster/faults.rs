@@ -4,9 +4,9 @@ use proptest::prelude::*;
 use raft::eraftpb::{ConfChangeType, Entry, Message, MessageType};
 use rand::Rng;
 
-use super::super::RaftInbound;
 use super::storage::State;
 use super::{ELECTION_TICKS, Sim};
+use crate::raft_node::RaftInbound;
 
 /// Probabilities of the faults, in thousandths per event.
 #[derive(Clone, Copy, Debug)]

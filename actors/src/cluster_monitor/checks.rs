@@ -1,0 +1,213 @@
+//! The steps of each check: ask the peers, let the core judge the answers, and propose the result.
+
+use std::time::Duration;
+
+use castd_proto::etcdserverpb::alarm_request::AlarmAction;
+use castd_proto::etcdserverpb::internal_raft_request::Op;
+use castd_proto::etcdserverpb::{
+    AlarmRequest, AlarmType, ClusterVersionSetRequest, DowngradeInfoSetRequest,
+};
+
+use super::corruption::{
+    Comparison, InitialCheckError, agrees_at_start, compare_compaction, difference,
+};
+use super::divergence::{Verdict, asked_revision, judge};
+use super::peer_rules::{check_members_can_apply, new_peer_rules};
+use super::peers::Peers;
+use super::versions::{Version, is_downgraded, next_version};
+use super::{MonitorStatus, StoreHashes};
+use crate::auth::Caller;
+use crate::peer_transport::PeerStatus;
+use crate::proposer::Proposer;
+use crate::shared::{Error, Published};
+
+/// How long a starting member waits for the hashes of its peers. They may be starting too.
+const INITIAL_CHECK_TIMEOUT: Duration = Duration::from_secs(1);
+/// A peer has this long for its hash, plus [`ANSWER_FACTOR`] times the duration of this member's hash.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
+const ANSWER_FACTOR: u32 = 10;
+/// Pause before a difference is checked again. Only a difference in both comparisons counts.
+const CONFIRMATION_DELAY: Duration = Duration::from_millis(500);
+
+/// Runs the checks. It has no state of its own, so each check runs on a clone while the actor goes on.
+#[derive(Clone, Debug)]
+pub(super) struct Checks {
+    pub(super) peers: Peers,
+    pub(super) hashes: StoreHashes,
+    pub(super) proposer: Proposer,
+    pub(super) peer_status: Published<PeerStatus>,
+    pub(super) status: Published<MonitorStatus>,
+    /// The version of etcd that this program stands for.
+    pub(super) own_version: Option<Version>,
+}
+
+impl Checks {
+    /// Changes the cluster version if it has to change. For the leader.
+    pub(super) async fn update_cluster_version(&self) {
+        let reported = self.reported_versions().await;
+        // A new leader may not have applied the last change yet.
+        let Ok(()) = self.proposer.read_index().await else { return };
+        let Some(version) = next_version(self.peers.view.get().cluster(), &reported) else {
+            return;
+        };
+        let request = ClusterVersionSetRequest { ver: version.to_string() };
+        if let Err(error) = self.propose(Op::ClusterVersionSet(request)).await {
+            tracing::warn!(%error, "failed to update cluster version");
+        }
+    }
+
+    /// Ends a downgrade when all members report its target. For the leader.
+    pub(super) async fn finish_downgrade(&self) {
+        let Some(target) = self.peers.view.get().cluster().downgrade.0 else { return };
+        if !is_downgraded(target, &self.reported_versions().await) {
+            return;
+        }
+        tracing::info!({ "cluster-version" = %target }, "the cluster has been downgraded");
+        let end = Op::DowngradeInfoSet(DowngradeInfoSetRequest::default());
+        if let Err(error) = self.propose(end).await {
+            tracing::warn!(%error, "failed to cancel downgrade");
+        }
+    }
+
+    /// The versions of all members; `None` for a member that does not answer.
+    async fn reported_versions(&self) -> Vec<Option<Version>> {
+        let held = self.status.get().held_version(self.peers.view.get().cluster());
+        let own = held.map(Version::from).or(self.own_version);
+        let others = self.peers.ask_versions().await.into_iter();
+        others.map(|(_, info)| Version::parse(&info?.version)).chain([own]).collect()
+    }
+
+    /// Proposes the rules for the connected peers, unless they hold already.
+    pub(super) async fn update_peer_rules(&self) {
+        let (own_id, peers) = (self.peers.own_id, self.peer_status.get());
+        let Some(rules) = new_peer_rules(own_id, self.peers.view.get().cluster(), &peers) else {
+            return;
+        };
+        if let Err(error) = self.propose(rules.to_op()).await {
+            tracing::warn!(%error, "failed to set the rules for members that run etcd");
+        }
+    }
+
+    /// Checks that this member's store equals the stores of its peers. Skips peers that do not answer in
+    /// time, or were compacted at another revision.
+    pub(super) async fn compare_at_start(&self) -> Result<(), InitialCheckError> {
+        let (peers, own_id) = (&self.peers, self.peers.own_id);
+        tracing::info!(
+            { "local-member-id" = format!("{own_id:x}") },
+            "starting initial corruption check"
+        );
+        let own = self.hashes.up_to(0).await?;
+        let answers =
+            peers.ask_hashes(&peers.ids(), own.hash_revision, INITIAL_CHECK_TIMEOUT).await;
+        if !agrees_at_start(&own, &answers) {
+            return Err(InitialCheckError::Inconsistent { member_id: own_id });
+        }
+        tracing::info!("initial corruption checking passed; no corruption");
+        Ok(())
+    }
+
+    /// Compares the newest state of all members, and raises the CORRUPT alarm for a member that differs.
+    /// For the leader.
+    pub(super) async fn compare_newest_hashes(&self, timeout: Duration) -> Result<(), Error> {
+        let own = self.hashes.up_to(0).await?;
+        let answers = self.peers.ask_hashes(&self.peers.ids(), own.hash_revision, timeout).await;
+        let newest = self.newest_revisions().await?;
+        let differing = answers
+            .iter()
+            .find_map(|(id, answer)| Some((*id, difference(&own, newest, answer.as_ref().ok()?)?)));
+        if let Some((id, reason)) = differing {
+            tracing::warn!({ "remote-peer-id" = format!("{id:x}") }, "{reason}");
+            self.raise_corrupt_alarm(id).await?;
+        }
+        tracing::info!({ "number-of-peers" = answers.len() }, "finished peer corruption check");
+        Ok(())
+    }
+
+    /// Compares the hash of the newest compaction after `checked` that all members know, and raises the
+    /// CORRUPT alarm for members that differ. Returns the newest compaction on which all members agree.
+    /// For the leader.
+    pub(super) async fn compare_compactions(
+        &self,
+        checked: i64,
+        timeout: Duration,
+    ) -> Result<i64, Error> {
+        let hashes = self.hashes.compactions.get();
+        let comparable = hashes.iter().filter(|hash| hash.is_comparable);
+        for own in comparable.rev().take_while(|hash| hash.hash_revision > checked) {
+            let revision = own.hash_revision;
+            let answers = self.peers.ask_hashes(&self.peers.ids(), revision, timeout).await;
+            match compare_compaction(self.peers.own_id, own, &answers) {
+                Comparison::Incomplete => tracing::warn!(
+                    revision,
+                    "skipped revision in compaction hash check; was not able to check all peers"
+                ),
+                Comparison::Equal => {
+                    tracing::info!(revision, "successfully checked hash on whole cluster");
+                    return Ok(revision);
+                }
+                Comparison::Corrupt(members) => {
+                    tracing::error!(
+                        { revision, members = format!("{members:x?}") },
+                        "Detected compaction hash mismatch"
+                    );
+                    for member in members {
+                        self.raise_corrupt_alarm(member).await?;
+                    }
+                    break;
+                }
+            }
+        }
+        Ok(checked)
+    }
+
+    /// Compares this member's store with the stores of these peers, and repeats each comparison that shows a
+    /// difference.
+    pub(super) async fn compare_with(&self, peers: &[u64]) -> Vec<Verdict> {
+        let mut verdicts = self.compare_once(peers).await.unwrap_or_default();
+        let suspects = verdicts.extract_if(.., |verdict| verdict.differs);
+        let suspects: Vec<u64> = suspects.map(|verdict| verdict.peer).collect();
+        if !suspects.is_empty() {
+            self.peers.timer.sleep(CONFIRMATION_DELAY).await;
+            verdicts.extend(self.compare_once(&suspects).await.unwrap_or_default());
+        }
+        verdicts
+    }
+
+    /// Leaves out peers that do not answer, or were compacted at another revision.
+    async fn compare_once(&self, peers: &[u64]) -> Result<Vec<Verdict>, Error> {
+        if peers.is_empty() {
+            return Ok(Vec::new());
+        }
+        let clock = &self.peers.timer.clock;
+        let started_ms = clock.now_ms();
+        let own = self.hashes.up_to(0).await?;
+        let took = Duration::from_millis(clock.now_ms() - started_ms);
+        let timeout = ANSWER_TIMEOUT + ANSWER_FACTOR * took;
+        let answers = self.peers.ask_hashes(peers, asked_revision(&own), timeout).await;
+        let newest = self.newest_revisions().await?;
+        let verdict = |(peer, answer)| {
+            let differs = judge(&own, newest, answer)?;
+            Some(Verdict { peer, revision: own.hash_revision, differs })
+        };
+        Ok(answers.into_iter().filter_map(verdict).collect())
+    }
+
+    /// This member's revision and compact revision, once it has applied all that its peers had applied.
+    async fn newest_revisions(&self) -> Result<(i64, i64), Error> {
+        self.proposer.read_index().await?;
+        let view = self.peers.view.get();
+        Ok((view.revision(), view.compact_revision()))
+    }
+
+    async fn raise_corrupt_alarm(&self, member_id: u64) -> Result<(), Error> {
+        let (action, alarm) = (AlarmAction::Activate as i32, AlarmType::Corrupt as i32);
+        self.propose(Op::Alarm(AlarmRequest { action, member_id, alarm })).await
+    }
+
+    async fn propose(&self, op: Op) -> Result<(), Error> {
+        let (caller, peers) = (Caller::internal(), self.peer_status.get());
+        let own_id = self.peers.own_id;
+        check_members_can_apply(own_id, self.peers.view.get().cluster(), &peers, &caller, &op)?;
+        self.proposer.propose(&caller, op).await.map(drop)
+    }
+}

@@ -1,0 +1,163 @@
+//! Judges the hashes of other members, with the rules of etcd's corruption checks.
+
+use std::collections::BTreeMap;
+
+use castd_proto::castdpb::answer;
+
+use super::peers::Answers;
+use crate::cluster::quorum;
+use crate::mvcc::HashKv;
+use crate::shared::Error;
+
+/// Why a member must not begin to serve clients.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum InitialCheckError {
+    /// Its store differs from a peer's. The text is etcd's.
+    #[error("{member_id:x} found data inconsistency with peers")]
+    Inconsistent {
+        /// This member's id.
+        member_id: u64,
+    },
+    /// The check could not run.
+    #[error(transparent)]
+    Failed(#[from] Error),
+}
+
+/// Whether no peer contradicts the hash of a starting member. Logs each peer that does not confirm it.
+pub(super) fn agrees_at_start(own: &HashKv, answers: &Answers) -> bool {
+    let mut agrees = true;
+    for (id, answer) in answers {
+        let remote = format!("{id:x}");
+        match answer {
+            Ok(answer) if answer.compact_revision != own.compact_revision => tracing::warn!(
+                { "remote-peer-id" = remote, "local-member-compact-revision" = own.compact_revision,
+                  "remote-peer-compact-revision" = answer.compact_revision },
+                "found different compact revision values from remote peer"
+            ),
+            Ok(answer) if own.contradicts(answer.hash, answer.compact_revision) => {
+                agrees = false;
+                tracing::warn!(
+                    { "remote-peer-id" = remote, "local-member-revision" = own.hash_revision,
+                      "local-member-hash" = own.hash, "remote-peer-hash" = answer.hash },
+                    "found different hash values from remote peer"
+                );
+            }
+            Ok(_) => {}
+            Err(error) => tracing::warn!(
+                { "remote-peer-id" = remote, %error }, "failed to get hash from remote peer"
+            ),
+        }
+    }
+    agrees
+}
+
+/// Why the answer of another member shows that it is corrupt. `own` is the leader's hash at the
+/// same revision, and `newest` its revision and compact revision after the answer.
+pub(super) fn difference(
+    own: &HashKv,
+    newest: (i64, i64),
+    answer: &answer::HashKv,
+) -> Option<&'static str> {
+    if answer.revision > newest.0 {
+        return Some("revision from follower must be less than or equal to leader's");
+    }
+    if answer.compact_revision > newest.1 {
+        return Some("compact revision from follower must be less than or equal to leader's");
+    }
+    let differs = own.contradicts(answer.hash, answer.compact_revision);
+    differs.then_some("same compact revision then hashes must match")
+}
+
+/// The result of comparing the hashes of a compaction.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Comparison {
+    /// All members have the same.
+    Equal,
+    /// Some members do not know the hash; those that do have the same.
+    Incomplete,
+    /// These members differ from a quorum. Without a quorum it is 0, for the whole cluster.
+    Corrupt(Vec<u64>),
+}
+
+pub(super) fn compare_compaction(own_id: u64, own: &HashKv, answers: &Answers) -> Comparison {
+    let mut members = BTreeMap::from([(own.hash, vec![own_id])]);
+    let mut is_complete = true;
+    for (id, answer) in answers {
+        match answer {
+            Ok(answer) if answer.compact_revision == own.compact_revision => {
+                members.entry(answer.hash).or_default().push(*id);
+            }
+            _ => is_complete = false,
+        }
+    }
+    match (members.len(), is_complete) {
+        (1, true) => return Comparison::Equal,
+        (1, false) => return Comparison::Incomplete,
+        _ => {}
+    }
+    let majority = quorum(answers.len() + 1);
+    let correct = members.iter().find(|(_, ids)| ids.len() >= majority).map(|(hash, _)| *hash);
+    match correct {
+        None => Comparison::Corrupt(vec![0]),
+        Some(correct) => {
+            members.remove(&correct);
+            Comparison::Corrupt(members.into_values().flatten().collect())
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const OWN: HashKv = HashKv {
+        hash: 7,
+        compact_revision: 10,
+        hash_revision: 20,
+        revision: 25,
+        is_comparable: true,
+        has_keys: true,
+    };
+
+    fn answer(hash: u32, compact_revision: i64, revision: i64) -> answer::HashKv {
+        answer::HashKv { hash, compact_revision, revision }
+    }
+
+    #[test]
+    fn follower_with_other_hash_or_ahead_of_leader_is_corrupt() {
+        let cases = [
+            (answer(7, 10, 25), false),
+            (answer(8, 10, 25), true),
+            // Hashes are comparable only after the same compaction.
+            (answer(8, 9, 25), false),
+            (answer(7, 10, 31), true),
+            (answer(7, 13, 25), true),
+        ];
+        for (answer, is_corrupt) in cases {
+            assert_eq!(difference(&OWN, (30, 12), &answer).is_some(), is_corrupt, "{answer:?}");
+        }
+    }
+
+    #[test]
+    fn other_hash_of_an_emptied_store_is_no_difference() {
+        let emptied = HashKv { has_keys: false, ..OWN };
+        assert_eq!(difference(&emptied, (30, 12), &answer(8, 10, 25)), None);
+        let never_compacted = HashKv { compact_revision: -1, ..emptied };
+        assert!(difference(&never_compacted, (30, 12), &answer(8, -1, 25)).is_some());
+    }
+
+    #[test]
+    fn members_that_differ_from_a_quorum_are_corrupt() {
+        let compare = |answers: &[(u64, Option<u32>)]| {
+            let answer = |hash: Option<u32>| hash.map(|hash| answer(hash, 10, 25));
+            let answers =
+                answers.iter().map(|(id, hash)| (*id, answer(*hash).ok_or(Error::Timeout)));
+            compare_compaction(1, &OWN, &answers.collect())
+        };
+        assert_eq!(compare(&[(2, Some(7)), (3, Some(7))]), Comparison::Equal);
+        assert_eq!(compare(&[(2, Some(7)), (3, None)]), Comparison::Incomplete);
+        assert_eq!(compare(&[(2, Some(7)), (3, Some(8))]), Comparison::Corrupt(vec![3]));
+        assert_eq!(compare(&[(2, Some(8)), (3, Some(8))]), Comparison::Corrupt(vec![1]));
+        assert_eq!(compare(&[(2, Some(8)), (3, None)]), Comparison::Corrupt(vec![0]));
+    }
+}

@@ -1,0 +1,98 @@
+//! ClusterMonitor: compares this member with its peers, by version and by the hash of the store.
+//!
+//! **Owns** the version that this member reports, the results of past comparisons, and the quarantine.
+//! **Receives** ticks, and the request to begin once the member has caught up. **Sends** questions to
+//! PeerTransport, and to RaftNode whether the store can be trusted. Proposes the cluster version, the
+//! end of a downgrade, the CORRUPT alarm and the rules for peers that run etcd. Publishes
+//! [`MonitorStatus`]. **Never** changes the store, and never delays a request.
+//!
+//! | file | contents |
+//! |---|---|
+//! | `schedule`, `divergence`, `corruption`, `versions`, `peer_rules` | the core, which decides |
+//! | `peers`, `checks` | ask the peers and wait for their answers; they keep no state |
+//! | `actor` | starts the checks that are due, and passes their results to the core |
+
+mod actor;
+mod checks;
+mod corruption;
+mod divergence;
+mod hashes;
+mod metrics;
+mod peer_rules;
+mod peers;
+mod quarantine;
+mod schedule;
+mod versions;
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use castd_proto::castdpb::answer;
+use tokio::sync::oneshot;
+
+pub use actor::{ClusterMonitor, MonitorEdges, TICK};
+pub use corruption::InitialCheckError;
+pub use hashes::StoreHashes;
+pub use metrics::MonitorMetrics;
+pub(crate) use peer_rules::check_members_can_apply;
+pub use quarantine::Quarantine;
+pub use versions::Version;
+
+use crate::EtcdVersion;
+use crate::cluster::ClusterState;
+
+/// Messages to ClusterMonitor.
+#[derive(Debug)]
+pub enum MonitorMessage {
+    /// This member has applied everything that was committed before its start. Run the checks that
+    /// must precede the first client, and then begin the periodic checks.
+    Begin {
+        /// Whether a store that differs from a peer's is an error, as with etcd's initial corruption check.
+        checks_hashes: bool,
+        /// Receives the result of the first checks.
+        done: oneshot::Sender<Result<(), InitialCheckError>>,
+    },
+    /// Ask the other members for their versions. `None` stands for a member that does not answer.
+    PeerVersions(oneshot::Sender<Vec<(u64, Option<answer::Info>)>>),
+}
+
+/// ClusterMonitor's settings. A check without an interval is disabled.
+#[derive(Clone, Debug, Default)]
+pub struct MonitorSettings {
+    /// How often the leader compares the newest state of all members.
+    pub newest_hashes_interval: Option<Duration>,
+    /// How often the leader compares the hashes of compactions.
+    pub compaction_hashes_interval: Option<Duration>,
+    /// How often the leader checks whether a downgrade is complete.
+    pub downgrade_interval: Option<Duration>,
+    /// Whether the data was taken over from etcd at this start. It is then compared with the peers even
+    /// if none of them runs etcd.
+    pub is_taken_over: bool,
+    /// The directory that keeps a [`Quarantine`] across restarts.
+    pub quarantine_dir: Option<PathBuf>,
+}
+
+/// The state that ClusterMonitor publishes.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct MonitorStatus {
+    /// The highest cluster version since this process has caught up. The log before that point may have
+    /// had a higher version.
+    pub highest_version: Option<EtcdVersion>,
+    /// Whether this member must serve no keys.
+    pub is_quarantined: bool,
+}
+
+impl MonitorStatus {
+    /// The version to report to peers, if it is lower than this member's own version.
+    ///
+    /// A leader raises the cluster version to the lowest version that the members report, and then no
+    /// older etcd can return. So castd reports the highest cluster version since its start, as if it were
+    /// an etcd of that version. A downgrade thus runs as in etcd: it can be cancelled until a member has
+    /// restarted, and ends when all members have.
+    pub fn held_version(&self, cluster: &ClusterState) -> Option<EtcdVersion> {
+        let current = cluster.minor_version()?;
+        // A leader that runs etcd 3.5 would follow a member that is still applying entries of 3.4.
+        let highest = self.highest_version.unwrap_or(EtcdVersion::V3_5);
+        Some(current.max(highest)).filter(|held| *held < EtcdVersion::V3_7)
+    }
+}

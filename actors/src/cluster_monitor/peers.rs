@@ -1,0 +1,122 @@
+//! Asks the other members for their versions and hashes.
+
+use std::time::Duration;
+
+use castd_proto::castdpb::{Question, answer, question};
+use futures::future::join_all;
+use tokio::sync::oneshot;
+
+use crate::mvcc::View;
+use crate::peer_transport::PeerMessage;
+use crate::shared::{Clock, Error, Mailbox, Published};
+
+/// Timeout for the versions of one member.
+const INFO_TIMEOUT: Duration = Duration::from_secs(3);
+/// Pause before a member that is not connected yet is asked again.
+const RETRY_INTERVAL: Duration = Duration::from_millis(50);
+
+/// The hashes that other members have answered with, by member id.
+pub(super) type Answers = Vec<(u64, Result<answer::HashKv, Error>)>;
+
+/// Timeouts that end with a tick of the actor. Unlike tokio's timers, they also work in the simulator.
+#[derive(Clone, Debug)]
+pub(super) struct Timer {
+    pub(super) clock: Clock,
+    /// The clock's time at the last tick.
+    pub(super) tick_ms: Published<u64>,
+}
+
+impl Timer {
+    /// The clock's time after `duration`.
+    pub(super) fn deadline_ms(&self, duration: Duration) -> u64 {
+        self.clock.now_ms().saturating_add(u64::try_from(duration.as_millis()).unwrap_or(u64::MAX))
+    }
+
+    pub(super) async fn sleep(&self, duration: Duration) {
+        self.sleep_until(self.deadline_ms(duration)).await;
+    }
+
+    async fn sleep_until(&self, deadline_ms: u64) {
+        // Cannot fail: `self` keeps the channel open.
+        let _ = self.tick_ms.subscribe().wait_for(|now_ms| **now_ms >= deadline_ms).await;
+    }
+}
+
+/// The other members of the cluster.
+#[derive(Clone, Debug)]
+pub(super) struct Peers {
+    pub(super) own_id: u64,
+    pub(super) view: Published<View>,
+    pub(super) transport: Mailbox<PeerMessage>,
+    pub(super) timer: Timer,
+}
+
+impl Peers {
+    pub(super) fn ids(&self) -> Vec<u64> {
+        let view = self.view.get();
+        view.cluster().members.keys().copied().filter(|id| *id != self.own_id).collect()
+    }
+
+    /// The versions of each other member; `None` for a member that does not answer.
+    pub(super) async fn ask_versions(&self) -> Vec<(u64, Option<answer::Info>)> {
+        let deadline_ms = self.timer.deadline_ms(INFO_TIMEOUT);
+        let ask = |id: u64| async move {
+            match self.ask(id, question::Question::Info(question::Info {}), deadline_ms).await {
+                Ok(answer::Answer::Info(info)) => (id, Some(info)),
+                _ => (id, None),
+            }
+        };
+        join_all(self.ids().into_iter().map(ask)).await
+    }
+
+    /// Asks these members for their hash at `revision`.
+    pub(super) async fn ask_hashes(
+        &self,
+        ids: &[u64],
+        revision: i64,
+        timeout: Duration,
+    ) -> Answers {
+        let deadline_ms = self.timer.deadline_ms(timeout);
+        let ask = |id: u64| async move { (id, self.ask_hash(id, revision, deadline_ms).await) };
+        join_all(ids.iter().copied().map(ask)).await
+    }
+
+    async fn ask_hash(
+        &self,
+        member: u64,
+        revision: i64,
+        deadline_ms: u64,
+    ) -> Result<answer::HashKv, Error> {
+        loop {
+            let question = question::Question::HashKv(question::HashKv { revision });
+            match self.ask(member, question, deadline_ms).await {
+                Ok(answer::Answer::HashKv(hash)) => return Ok(hash),
+                Ok(_) => return Err(Error::NotCapable),
+                Err(error @ (Error::Compacted | Error::FutureRevision | Error::NotCapable)) => {
+                    return Err(error);
+                }
+                Err(error) if self.timer.deadline_ms(RETRY_INTERVAL) >= deadline_ms => {
+                    return Err(error);
+                }
+                Err(_) => self.timer.sleep(RETRY_INTERVAL).await,
+            }
+        }
+    }
+
+    async fn ask(
+        &self,
+        to: u64,
+        question: question::Question,
+        deadline_ms: u64,
+    ) -> Result<answer::Answer, Error> {
+        let question = Question { question: Some(question) };
+        let (reply, answer) = oneshot::channel();
+        self.transport.try_send(PeerMessage::Ask { to, question, token: None, reply })?;
+        // Without `biased`, tokio would choose at random, and a simulated run could not be repeated.
+        tokio::select! {
+            biased;
+            answer = answer => answer.unwrap_or(Err(Error::Stopped))?.answer.ok_or(Error::NotCapable),
+            () = self.timer.sleep_until(deadline_ms) => Err(Error::Timeout),
+        }
+    }
+}

@@ -1,0 +1,127 @@
+//! Decides when each periodic check runs.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use super::MonitorSettings;
+
+/// How often the leader asks all members for their versions.
+const VERSION_INTERVAL: Duration = Duration::from_secs(4);
+/// The pause between two divergence checks is one second for this many bytes of the store. etcd delays
+/// writes while it hashes, so a large store is compared less often.
+const BYTES_PER_PAUSE_SECOND: u64 = 500_000;
+const DIVERGENCE_PAUSE_MIN: Duration = Duration::from_secs(5);
+const DIVERGENCE_PAUSE_MAX: Duration = Duration::from_secs(3600);
+
+/// A periodic check.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Check {
+    /// The leader updates the cluster version.
+    ClusterVersion,
+    /// The leader ends a downgrade that is complete.
+    Downgrade,
+    /// The leader compares the newest state of all members.
+    NewestHashes,
+    /// The leader compares the hashes of compactions.
+    CompactionHashes,
+    /// A member beside etcd compares its store with the stores of its peers.
+    Divergence,
+    /// A member proposes the rules for the programs that its peers run.
+    PeerRules,
+}
+
+/// The time at which each check is due. Pauses count from the end of a check, so a check never runs twice
+/// at the same time.
+#[derive(Debug)]
+pub(super) struct Schedule {
+    settings: MonitorSettings,
+    /// Has no entry for a check that is running or disabled.
+    due_ms: BTreeMap<Check, u64>,
+    was_leader: bool,
+}
+
+impl Schedule {
+    /// A schedule in which nothing is due until [`Self::begin`].
+    pub(super) fn new(settings: MonitorSettings) -> Self {
+        Self { settings, due_ms: BTreeMap::new(), was_leader: false }
+    }
+
+    /// Begins the periodic checks.
+    pub(super) fn begin(&mut self, now_ms: u64, store_bytes: u64) {
+        use Check::{CompactionHashes, Divergence, Downgrade, NewestHashes};
+        self.due_ms.extend([(Check::ClusterVersion, now_ms), (Check::PeerRules, now_ms)]);
+        for check in [Downgrade, NewestHashes, CompactionHashes, Divergence] {
+            self.finish(check, now_ms, store_bytes);
+        }
+    }
+
+    /// The checks to start now. The caller must [`Self::finish`] each of them.
+    pub(super) fn take_due(&mut self, now_ms: u64, is_leader: bool) -> Vec<Check> {
+        let is_new_leader = !std::mem::replace(&mut self.was_leader, is_leader) && is_leader;
+        let is_due = |check: &Check, due_ms: &mut u64| {
+            *due_ms <= now_ms || is_new_leader && *check == Check::ClusterVersion
+        };
+        self.due_ms.extract_if(.., is_due).map(|(check, _)| check).collect()
+    }
+
+    /// Schedules the next run of a check that has ended.
+    pub(super) fn finish(&mut self, check: Check, now_ms: u64, store_bytes: u64) {
+        let Some(pause) = self.pause(check, store_bytes) else { return };
+        let pause_ms = u64::try_from(pause.as_millis()).unwrap_or(u64::MAX);
+        let previous = self.due_ms.insert(check, now_ms.saturating_add(pause_ms));
+        debug_assert!(previous.is_none(), "{check:?} has ended, but was not running");
+    }
+
+    /// The pause after a check; `None` if the check is disabled.
+    pub(super) fn pause(&self, check: Check, store_bytes: u64) -> Option<Duration> {
+        match check {
+            Check::ClusterVersion => Some(VERSION_INTERVAL),
+            Check::Downgrade => self.settings.downgrade_interval,
+            Check::NewestHashes => self.settings.newest_hashes_interval,
+            Check::CompactionHashes => self.settings.compaction_hashes_interval,
+            Check::Divergence => {
+                let pause = Duration::from_secs(store_bytes / BYTES_PER_PAUSE_SECOND);
+                Some(pause.clamp(DIVERGENCE_PAUSE_MIN, DIVERGENCE_PAUSE_MAX))
+            }
+            Check::PeerRules => Some(Duration::ZERO),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn begun(store_bytes: u64) -> Schedule {
+        let downgrade_interval = Some(Duration::from_secs(1));
+        let mut schedule = Schedule::new(MonitorSettings { downgrade_interval, ..<_>::default() });
+        assert_eq!(schedule.take_due(u64::MAX, false), [], "nothing is due before the beginning");
+        schedule.begin(0, store_bytes);
+        assert_eq!(schedule.take_due(0, false), [Check::ClusterVersion, Check::PeerRules]);
+        schedule
+    }
+
+    #[test]
+    fn running_and_disabled_checks_are_not_due() {
+        let mut schedule = begun(0);
+        assert_eq!(schedule.take_due(u64::MAX, true), [Check::Downgrade, Check::Divergence]);
+        assert_eq!(schedule.take_due(u64::MAX, true), []);
+    }
+
+    #[test]
+    fn new_leader_checks_versions_at_once() {
+        let mut schedule = begun(0);
+        schedule.finish(Check::ClusterVersion, 0, 0);
+        assert_eq!(schedule.take_due(100, false), []);
+        assert_eq!(schedule.take_due(200, true), [Check::ClusterVersion]);
+        schedule.finish(Check::ClusterVersion, 200, 0);
+        assert_eq!(schedule.take_due(300, true), []);
+    }
+
+    #[test]
+    fn large_store_is_compared_less_often() {
+        let mut schedule = begun(50_000_000);
+        assert_eq!(schedule.take_due(99_999, false), [Check::Downgrade]);
+        assert_eq!(schedule.take_due(100_000, false), [Check::Divergence]);
+    }
+}

@@ -1,0 +1,113 @@
+//! Decides the cluster version: the highest version that all members report, or the target of a downgrade.
+
+use std::fmt;
+
+use crate::{ClusterState, EtcdVersion};
+
+/// An etcd version, `major.minor.patch`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Version {
+    major: u32,
+    minor: u32,
+    patch: u32,
+}
+
+impl Version {
+    /// The cluster version until all members have reported their versions.
+    pub const OLDEST: Self = Self { major: 3, minor: 0, patch: 0 };
+
+    /// Parses a version; `None` if it is invalid.
+    pub fn parse(text: &str) -> Option<Self> {
+        let mut parts = text.split('.').map(|part| part.parse().ok());
+        let version = Self { major: parts.next()??, minor: parts.next()??, patch: parts.next()?? };
+        parts.next().is_none().then_some(version)
+    }
+
+    /// The version with patch 0, as in cluster versions.
+    pub fn without_patch(self) -> Self {
+        Self { patch: 0, ..self }
+    }
+}
+
+impl From<EtcdVersion> for Version {
+    fn from(version: EtcdVersion) -> Self {
+        Self { major: 3, minor: version.minor(), patch: 0 }
+    }
+}
+
+impl fmt::Display for Version {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}.{}.{}", self.major, self.minor, self.patch)
+    }
+}
+
+/// The new cluster version, if it has to change. `reported` has the version of each member, or `None` for
+/// a member that does not answer.
+pub(super) fn next_version(
+    cluster: &ClusterState,
+    reported: &[Option<Version>],
+) -> Option<Version> {
+    let current = cluster.version.as_deref().and_then(Version::parse);
+    match cluster.downgrade.0.map(Version::from) {
+        Some(target) => (current > Some(target) && !reported.contains(&None)).then_some(target),
+        None => choose_version(current, reported),
+    }
+}
+
+/// Whether all members report the target of a downgrade.
+pub(super) fn is_downgraded(target: EtcdVersion, reported: &[Option<Version>]) -> bool {
+    reported.iter().all(|version| version.map(Version::without_patch) == Some(target.into()))
+}
+
+/// The new cluster version: that of the oldest member, once all have reported theirs. It is
+/// never lowered.
+fn choose_version(current: Option<Version>, reported: &[Option<Version>]) -> Option<Version> {
+    let all: Option<Vec<Version>> = reported.iter().copied().collect();
+    let oldest = all.and_then(|all| all.into_iter().min()).map(Version::without_patch);
+    match (current, oldest) {
+        (None, oldest) => Some(oldest.unwrap_or(Version::OLDEST)),
+        (Some(current), Some(oldest)) if current < oldest => Some(oldest),
+        _ => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn version(text: &str) -> Option<Version> {
+        Some(Version::parse(text).unwrap())
+    }
+
+    #[test]
+    fn cluster_version_is_that_of_oldest_member_once_all_have_reported() {
+        let (old, new) = (version("3.6.4"), version("3.7.1"));
+        assert_eq!(choose_version(None, &[new, None]), version("3.0.0"));
+        assert_eq!(choose_version(None, &[new, old]), version("3.6.0"));
+        assert_eq!(choose_version(version("3.0.0"), &[new, None]), None);
+        assert_eq!(choose_version(version("3.0.0"), &[new, old]), version("3.6.0"));
+        assert_eq!(choose_version(version("3.6.0"), &[new, new]), version("3.7.0"));
+        assert_eq!(choose_version(version("3.7.0"), &[new, old]), None);
+    }
+
+    #[test]
+    fn downgrade_lowers_cluster_version_once_all_members_answer() {
+        let mut cluster = ClusterState { version: Some("3.7.0".into()), ..<_>::default() };
+        cluster.downgrade.0 = Some(EtcdVersion::V3_6);
+        let (old, new) = (version("3.6.4"), version("3.7.1"));
+        assert_eq!(next_version(&cluster, &[new, None]), None);
+        assert_eq!(next_version(&cluster, &[new, new]), version("3.6.0"));
+        assert!(!is_downgraded(EtcdVersion::V3_6, &[old, new]));
+        assert!(!is_downgraded(EtcdVersion::V3_6, &[old, None]));
+        assert!(is_downgraded(EtcdVersion::V3_6, &[old, old]));
+    }
+
+    #[test]
+    fn version_requires_three_numbers() {
+        assert_eq!(version("3.10.2").unwrap().to_string(), "3.10.2");
+        assert!(version("3.10.2") > version("3.9.9"));
+        for text in ["3.7", "3.7.x", "not_decided", "3.7.0.1", ""] {
+            assert_eq!(Version::parse(text), None, "{text}");
+        }
+    }
+}
