@@ -3,7 +3,7 @@
 //! This crate is everything between the network and the actor system (`castd-actors`), which
 //! stores and replicates the data.
 //!
-//! Each line uses only the lines below it.
+//! A module uses only the modules of its own line and of the lines below it.
 //!
 //! | modules | contents |
 //! |---|---|
@@ -13,8 +13,9 @@
 //! | [`api`] | the adapters for gRPC, JSON, the v2 API and plain HTTP |
 //! | [`services`] | the handlers of etcd's services |
 //! | [`diagnostics`] | slow requests, traffic by client and prefix, traces, CPU profiles |
+//! | [`metrics`] | the metrics of the services and of the process, under etcd's names |
 //! | `cli`, [`config`] | shared code of command lines; flags, environment variables, configuration file |
-//! | [`auth`], [`metrics`], [`logging`] | passwords and tokens; metrics and logs as in etcd |
+//! | [`auth`], [`logging`] | passwords and tokens; logs as in etcd |
 //! | `methods`, `error`, `fetch`, `threads`, `os` | the table of methods, errors of requests, an HTTP client, helpers |
 
 pub mod api;
@@ -38,3 +39,35 @@ pub mod tools;
 // The paths of version 0.1.
 pub use api::{grpc, http, json as gateway};
 pub use tools::{ctl, utl};
+
+#[cfg(test)]
+mod tests {
+    use std::path::{Path, PathBuf};
+
+    fn files(path: PathBuf) -> Vec<PathBuf> {
+        match std::fs::read_dir(&path) {
+            Ok(entries) => entries.flat_map(|entry| files(entry.unwrap().path())).collect(),
+            Err(_) => vec![path.with_extension("rs")],
+        }
+    }
+
+    #[test]
+    fn module_uses_no_module_above_it_in_the_table() {
+        let rows = include_str!("lib.rs").lines().filter_map(|line| line.strip_prefix("//! | "));
+        let mut above = Vec::new();
+        for row in rows.skip(1) {
+            let modules: Vec<&str> =
+                row.split('|').next().unwrap().split('`').skip(1).step_by(2).collect();
+            let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("src");
+            for file in modules.iter().flat_map(|module| files(root.join(module))) {
+                let text = std::fs::read_to_string(&file).unwrap();
+                for line in text.lines().filter(|line| !line.trim_start().starts_with("//")) {
+                    let used = above.iter().find(|it| line.contains(&format!("crate::{it}::")));
+                    assert_eq!(used, None, "{}", file.display());
+                }
+            }
+            above.extend(modules);
+        }
+        assert!(above.contains(&"os"), "the whole table was read");
+    }
+}

@@ -5,7 +5,7 @@ use super::url::{self, Url};
 use std::net::SocketAddr;
 
 impl Config {
-    /// The URLs that [`Self::check_bootstrap`] resolves: none when the advertised URLs equal those
+    /// The URLs that `check_bootstrap` resolves: none when the advertised URLs equal those
     /// of the initial cluster.
     pub(crate) fn urls_to_resolve(&self) -> Vec<&Url> {
         match self.own_urls() {

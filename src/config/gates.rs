@@ -64,7 +64,7 @@ pub(crate) const SET_MEMBER_LOCAL_ADDR: &str = "SetMemberLocalAddr";
 /// Every gate of etcd 3.6 and 3.7.
 pub const GATES: [Gate; 9] = [
     Gate::new(Alpha, COMPACT_HASH_CHECK, "The leader compares the compaction hashes of members"),
-    Gate::no_effect(Beta, "FastLeaseKeepAlive", "lease renewals never wait for the applied index"),
+    Gate::no_effect(Beta, "FastLeaseKeepAlive", "castd always renews leases this way"),
     Gate::new(Alpha, INITIAL_CORRUPT_CHECK, "A member compares its store with its peers at boot"),
     Gate::new(Alpha, LEASE_CHECKPOINT, "The leader writes the remaining TTLs of leases to the log"),
     Gate::no_effect(Alpha, LEASE_CHECKPOINT_PERSIST, "lease checkpoints are always stored"),

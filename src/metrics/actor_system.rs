@@ -32,7 +32,7 @@ const REFUSED_APPENDS: MetricDesc = MetricDesc::counter(
 );
 const CHECKS_OUTER_RANGES: MetricDesc = MetricDesc::gauge(
     "castd_checks_outer_ranges",
-    "1 if a transaction of etcd is refused when one of its ranges fails, as etcd 3.7 does.",
+    "1 if transactions proposed by etcd members are refused when a top-level range fails.",
 );
 const COMMITTED: MetricDesc =
     MetricDesc::gauge("etcd_server_proposals_committed_total", "The last committed log index.");
@@ -56,7 +56,7 @@ const DB_IN_USE: MetricDesc = MetricDesc::gauge(
 );
 const VALUES_IN_MEMORY: MetricDesc = MetricDesc::gauge(
     "castd_values_memory_bytes",
-    "Memory of values: those that are in no checkpoint yet, and cached ones.",
+    "Memory used by cached values and by values that are not in a checkpoint yet.",
 );
 const VALUES_ON_DISK: MetricDesc = MetricDesc::gauge(
     "castd_values_disk_bytes",

@@ -41,11 +41,11 @@ const DISK_INODES: MetricDesc = MetricDesc::gauge(
 );
 const MEMORY_LIMIT: MetricDesc = MetricDesc::gauge(
     "castd_memory_limit_bytes",
-    "Memory of the machine, or the lower limit of a control group.",
+    "Memory of the machine, or the limit of a control group if that limit is lower.",
 );
 const MEMORY_AVAILABLE: MetricDesc = MetricDesc::gauge(
     "castd_memory_available_bytes",
-    "Memory that is left in the machine and in the control groups. The page cache counts as left.",
+    "Memory still available within the machine's and the cgroups' limits, including page cache.",
 );
 const KEY_MEMORY_MAX: MetricDesc = MetricDesc::gauge(
     "castd_key_memory_max_bytes",
@@ -53,7 +53,7 @@ const KEY_MEMORY_MAX: MetricDesc = MetricDesc::gauge(
 );
 const HISTORY_FILLS_QUOTA: MetricDesc = MetricDesc::gauge(
     "castd_history_fills_quota_seconds",
-    "Time until growing history fills the quota; a year if it takes longer, or is compacted in time.",
+    "Predicted seconds until history fills the quota. One year if that is not expected sooner.",
 );
 const CLIENT_WATCHERS: MetricDesc =
     MetricDesc::gauge("castd_client_watchers_max", "The most watchers that one client holds.");

@@ -92,7 +92,7 @@ impl ActorSystem {
         answer.await.unwrap_or(Err(Error::Stopped))
     }
 
-    /// Replicates and applies a membership change without the checks of [`MembershipRules`].
+    /// Replicates and applies a membership change without the checks of [`MembershipRules`](super::MembershipRules).
     ///
     /// # Errors
     /// Those of the proposal and of [`ClusterState::change`](crate::ClusterState::change).

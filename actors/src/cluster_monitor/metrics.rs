@@ -18,7 +18,7 @@ impl MonitorMetrics {
     pub fn new(registry: &Registry) -> Result<Self, prometheus::Error> {
         let comparisons = IntCounter::new(
             "castd_peer_hash_comparisons_total",
-            "Hashes that were compared with a peer while a member ran etcd.",
+            "Comparisons of the store's hash with a peer, made while any member runs etcd.",
         )?;
         let differing_peers = IntGauge::new(
             "castd_peers_diverged",
@@ -26,7 +26,7 @@ impl MonitorMetrics {
         )?;
         let quarantined = IntGauge::new(
             "castd_quarantined",
-            "1 if this member serves no keys, because its store differs from that of a majority.",
+            "1 if this member serves no keys because its data differs from the majority's data.",
         )?;
         registry.register(Box::new(comparisons.clone()))?;
         registry.register(Box::new(differing_peers.clone()))?;

@@ -166,6 +166,7 @@ impl LeaseCore {
     /// Renews a lease, if nothing has to happen before that. Only for a leader. An expired
     /// lease can be renewed until its revocation is proposed.
     pub fn keep_alive(&mut self, id: i64, now_ms: u64) -> KeepAliveOutcome {
+        debug_assert!(self.leader_term.is_some(), "only a leader renews leases");
         let now_ms = self.clock.at(now_ms);
         let Some(lease) = self.leases.get(&id) else { return KeepAliveOutcome::NotFound };
         if lease.is_revoking {
@@ -233,6 +234,11 @@ impl LeaseCore {
     #[cfg(test)]
     pub(super) fn len(&self) -> usize {
         self.leases.len()
+    }
+
+    /// See [`LeaseSettings::promotion_grace_ms`].
+    pub(super) fn promotion_grace_ms(&self) -> u64 {
+        self.settings.promotion_grace_ms
     }
 
     /// The term in which this member leads; `None` when it does not.
@@ -334,6 +340,13 @@ impl LeaseCore {
         {
             self.schedule.expiries.pop_first();
             if let Some(lease) = self.leases.get_mut(&id) {
+                debug_assert!(self.leader_term.is_some(), "only a leader lets leases expire");
+                debug_assert!(!lease.is_revoking, "lease {id:x} is revoked twice");
+                debug_assert_eq!(
+                    (lease.epoch, lease.expires_ms),
+                    (self.epoch, expires_ms),
+                    "lease {id:x} expires at a time that a renewal or an election has replaced"
+                );
                 lease.is_revoking = true;
                 expired.push(id);
             }

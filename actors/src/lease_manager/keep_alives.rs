@@ -305,6 +305,11 @@ impl<R> KeepAliveQueue<R> {
     }
 
     fn renew(&mut self, core: &mut LeaseCore, term: u64, now_ms: u64, effects: &mut Effects<R>) {
+        debug_assert_eq!(core.leader_term(), Some(term), "expiry times belong to another term");
+        debug_assert!(
+            2 * self.settings.confirmation_valid_ms <= core.promotion_grace_ms(),
+            "a deposed leader could renew a lease beyond the grace that its successor gives"
+        );
         let is_recent = self.confirmed.is_some_and(|(at_ms, in_term)| {
             in_term == term && now_ms.saturating_sub(at_ms) < self.settings.confirmation_valid_ms
         });

@@ -236,9 +236,11 @@ impl Mvcc {
     fn apply(&mut self, batch: ApplyBatch) {
         let mut replies = ReplyBatch::default();
         let mut lease_changes = Vec::new();
+        let applied_before = self.view.get().applied_index();
+        debug_assert!(batch.index > applied_before, "entry {} is applied again", batch.index);
         let (revision_before, previous) = (self.store.revision(), self.store.compact_revision());
         // The quota does not apply to entries of an earlier run: space may have been freed since.
-        let replays = self.view.get().applied_index() < self.settings.replay_end;
+        let replays = applied_before < self.settings.replay_end;
         let mut over_quota = None;
         let mut reply_bytes_left = BATCH_REPLY_BYTES_MAX;
         // Replies with deferred pairs, which need the view after the batch.
@@ -301,6 +303,7 @@ impl Mvcc {
         }
         // After the view is published, so that clients read their own writes at any isolation
         // level.
+        debug_assert_eq!(self.view.get().applied_index(), batch.index, "a reply precedes its view");
         replies.send();
         if let Some(cost_bytes) = over_quota {
             let raised = oneshot::channel().0;
@@ -359,6 +362,7 @@ impl Mvcc {
         assert_eq!(meta.cluster_id, self.identity.cluster_id, "a snapshot of another cluster");
         self.store.replace(store);
         let before = self.view.get().applied_index();
+        debug_assert!(index >= before, "a snapshot at {index} replaces the state at {before}");
         let applied = if is_injected(InjectedFault::SnapshotWithoutIndex) { before } else { index };
         let view = Arc::new(self.store.view(applied, term, Arc::new(meta.cluster)));
         self.view.set(Arc::clone(&view));
@@ -370,6 +374,11 @@ impl Mvcc {
     /// Handles a durable checkpoint: the values that it has saved leave the memory, as far as the
     /// memory budget requires it.
     fn checkpoint_written(&mut self, checkpoint: &CheckpointWritten) {
+        // RaftNode releases the log up to this index.
+        debug_assert!(
+            checkpoint.applied_index <= self.view.get().applied_index(),
+            "a checkpoint claims entries that are not applied"
+        );
         self.store.blocks_saved(&checkpoint.saved);
         self.publish_same_state();
         self.checkpoints.written(checkpoint);

@@ -65,7 +65,7 @@ impl MvccMetrics {
                 ranges: counter(
                     registry,
                     "etcd_mvcc_range_total",
-                    "Ranges read by this member, also for comparisons and previous pairs.",
+                    "Ranges read by this member, including reads for comparisons and prev_kv.",
                 )?,
                 txns: counter(
                     registry,

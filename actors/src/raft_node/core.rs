@@ -5,16 +5,17 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use prost::Message as _;
 use raft::eraftpb::{ConfChange, Entry, EntryType, HardState, Message, MessageType, Snapshot};
-use raft::{Config, RawNode, StateRole, Storage};
+use raft::{Config, RaftState, RawNode, StateRole, Storage};
 
 use super::coalesce::coalesce;
 use super::disk_watchdog::{DiskWatchdog, StallAction};
 use super::effects::{AcceptedSnapshot, Effects};
 use super::elections::{Elections, best_successor, is_only_voter, step_down, step_down_if_removed};
 use super::flow_control::{
-    APPEND_WINDOW, COMMITTED_BYTES_MAX, FlowControl, MESSAGE_BYTES_MAX, UNCOMMITTED_BYTES_MAX,
-    compact_log, forwarded_bytes_max, inflight_max, step_append_response,
+    APPEND_WINDOW, COMMIT_WINDOW, COMMITTED_BYTES_MAX, FlowControl, MESSAGE_BYTES_MAX,
+    UNCOMMITTED_BYTES_MAX, compact_log, forwarded_bytes_max, inflight_max, step_append_response,
 };
+use super::invariants::Durability;
 use super::log_store::LogStore;
 use super::logger::logger;
 use super::membership::Membership;
@@ -68,6 +69,7 @@ pub struct RaftCore<S = ReceivedSnapshot> {
     applying: VecDeque<(u64, u64)>,
     /// Messages for the next effects.
     outgoing: Vec<Message>,
+    durability: Durability,
 }
 
 /// An append that is not durable.
@@ -101,9 +103,10 @@ impl<S> RaftCore<S> {
             batch_append: false,
             ..Config::default()
         };
-        let voters = store.initial_state()?.conf_state.voters;
+        let RaftState { hard_state, conf_state } = store.initial_state()?;
+        let durability = Durability::new(&hard_state, store.last_index()?);
         let mut node = RawNode::new(&config, store, &logger())?;
-        if voters == [settings.member_id] && settings.campaign_at_once {
+        if conf_state.voters == [settings.member_id] && settings.campaign_at_once {
             node.campaign()?;
         }
         Ok(Self {
@@ -128,6 +131,7 @@ impl<S> RaftCore<S> {
             committed: VecDeque::new(),
             applying: VecDeque::new(),
             outgoing: Vec::new(),
+            durability,
             settings,
         })
     }
@@ -270,7 +274,13 @@ impl<S> RaftCore<S> {
         match completion {
             RaftCompletion::Persisted { ready } => self.finish_appends(ready),
             RaftCompletion::Applied { index } => self.finish_apply(index),
-            RaftCompletion::CheckpointWritten { index } => effects.release = Some(index),
+            RaftCompletion::CheckpointWritten { index } => {
+                debug_assert!(
+                    index <= self.applied,
+                    "a checkpoint at {index} has entries that are not applied"
+                );
+                effects.release = Some(index);
+            }
             RaftCompletion::Installed { index } => self.finish_install(index, effects),
             RaftCompletion::ConfChanges(changes) => self.apply_conf_changes(&changes, effects),
         }
@@ -343,7 +353,20 @@ impl<S> RaftCore<S> {
             self.withhold_snapshots();
         }
         self.snapshots.record_sent(&self.outgoing);
+        self.check_invariants();
         effects.messages.append(&mut self.outgoing);
+    }
+
+    fn check_invariants(&self) {
+        // The mailboxes of RaftNode and of its receivers have room for no more than these windows.
+        assert!(self.appending.len() <= APPEND_WINDOW, "too many appends are not confirmed");
+        assert!(self.applying.len() <= COMMIT_WINDOW, "too many batches are not applied");
+        debug_assert!(
+            self.applied <= self.node.raft.raft_log.committed,
+            "entry {} is applied but not committed",
+            self.applied
+        );
+        self.durability.check(&self.outgoing);
     }
 
     /// Writes the commit index of an idle log, without a sync. After an export, etcd's
@@ -416,6 +439,8 @@ impl<S> RaftCore<S> {
         }
         self.held_messages.push_back((ready_number, messages));
         self.appending.push_back(Appending { ready_number, since: self.now });
+        let raft = &self.node.raft;
+        self.durability.record_append(ready_number, &raft.hard_state(), raft.raft_log.last_index());
         let append = Append { ready_number, entries, hard_state, must_sync };
         effects.appends.extend(self.snapshots.hold_append(append));
     }
@@ -443,6 +468,7 @@ impl<S> RaftCore<S> {
 
     /// The appends up to the ready of this number are durable.
     fn finish_appends(&mut self, ready_number: u64) {
+        self.durability.record_synced(ready_number);
         while self.appending.front().is_some_and(|append| append.ready_number <= ready_number) {
             self.appending.pop_front();
         }
@@ -467,6 +493,11 @@ impl<S> RaftCore<S> {
         {
             let committed: Vec<Entry> = self.committed.drain(..count).collect();
             let last = committed.last().map_or(0, |entry| entry.index);
+            let previous = self.applying.back().map_or(self.applied, |(last, _)| *last);
+            debug_assert!(
+                self.snapshots.is_busy() || last == previous + count as u64,
+                "{count} entries up to {last} do not continue the entries up to {previous}"
+            );
             self.membership.record_committed(&committed);
             let entries = committed.into_iter().map(|entry| {
                 let reply = self.proposals.take_reply(&entry);

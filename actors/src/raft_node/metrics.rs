@@ -16,7 +16,7 @@ impl RaftMetrics {
     pub fn new(registry: &Registry) -> Result<Self, prometheus::Error> {
         let late_heartbeats = IntCounter::new(
             "etcd_server_heartbeat_send_failures_total",
-            "Heartbeats that this member, leading, sent too late.",
+            "Heartbeats that this member sent too late while it was the leader.",
         )?;
         registry.register(Box::new(late_heartbeats.clone()))?;
         Ok(Self { late_heartbeats })

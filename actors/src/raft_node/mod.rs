@@ -19,6 +19,7 @@ mod effects;
 mod elections;
 mod failover;
 mod flow_control;
+mod invariants;
 mod log_store;
 mod logger;
 mod membership;

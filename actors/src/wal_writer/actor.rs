@@ -119,6 +119,10 @@ impl<E: WalEvents> WalWriter<E> {
         }
         let group = self.collect(first)?;
         self.commit(&group)?;
+        debug_assert!(
+            !group.must_sync || !self.wal.is_dirty(),
+            "a group is confirmed before its sync"
+        );
         if let Some(ready_number) = group.ready_number {
             self.events.persisted(ready_number);
         }
@@ -152,6 +156,10 @@ impl<E: WalEvents> WalWriter<E> {
         match message {
             WalMessage::Append(request) => {
                 self.wal.append(&request)?;
+                debug_assert!(
+                    request.must_sync || request.entries.is_empty(),
+                    "entries would be acknowledged without a sync"
+                );
                 group.must_sync |= request.must_sync;
                 group.ready_number = group.ready_number.max(Some(request.ready_number));
             }

@@ -206,6 +206,7 @@ impl HubCore {
         }
         let changed_ranges = self.ranges.append(&batch.block, &self.view);
         let Some(first) = batch.block.records.first() else { return self.schedule_progress() };
+        debug_assert!(first.revision.main <= first_revision, "the shard has missed events");
         for range in changed_ranges {
             self.enqueue_range(range, first.revision.main, false);
             self.ranges.drop_log_if_unused(range);

@@ -47,7 +47,7 @@ impl HubMetrics {
             )?,
             pending_revisions: gauge(
                 "etcd_debugging_mvcc_pending_events_total",
-                "Number of revisions that slow watchers have not processed, summed over them.",
+                "Revisions that slow watchers have yet to process, summed over all slow watchers.",
             )?,
             events,
             lag_revisions: by_shard(

@@ -166,6 +166,13 @@ impl HubCore {
             let Some(read) = read else { return NextEvents::NotLogged };
             read
         };
+        debug_assert!(end_revision <= self.view.revision(), "events are complete beyond the store");
+        debug_assert!(
+            events.last_revision().is_none_or(|last| {
+                (self.groups[group_slot].next_revision..=end_revision).contains(&last)
+            }),
+            "a watcher would get an event twice"
+        );
         NextEvents::Found(events, end_revision)
     }
 
@@ -207,6 +214,10 @@ impl HubCore {
             // older events are still to be sent.
             let revision =
                 if delivery.end_revision < newest { last } else { delivery.end_revision };
+            debug_assert!(
+                (last..=delivery.end_revision).contains(&revision),
+                "a header's revision is ahead of the events that were sent"
+            );
             self.events_header.update(&self.settings.header(revision, self.term));
             let fragment_bytes = group.options.fragment.then_some(self.settings.fragment_bytes);
             let before = delivery.served;
@@ -238,7 +249,9 @@ impl HubCore {
     fn advance_front(&mut self, slot: u32, group_slot: u32, next_revision: i64) {
         let group = &mut self.groups[group_slot];
         let stream = &mut self.streams[slot];
-        stream.queue_mut(group.queue_kind()).pop_front();
+        let front = stream.queue_mut(group.queue_kind()).pop_front();
+        debug_assert_eq!(front, Some(group_slot), "another group would lose its turn");
+        debug_assert!(next_revision >= group.next_revision, "a watcher would get events twice");
         stream.mark_started(group, group_slot);
         self.metrics.advance_slow(group.watchers.len(), group.next_revision, next_revision);
         group.next_revision = next_revision;
@@ -326,6 +339,10 @@ impl HubCore {
             if stream.watchers.is_empty() {
                 self.streams[slot].progress_request = None;
             } else if reached >= first && chunk.has_space() {
+                debug_assert!(
+                    next.is_none_or(|next| reached < next),
+                    "progress is ahead of events"
+                );
                 let header = Some(self.header(reached));
                 let response =
                     WatchResponse { header, watch_id: NO_WATCHER, ..WatchResponse::default() };

@@ -27,6 +27,8 @@ pub use server::Acceptor;
 pub use suites::{CipherSuites, Version};
 pub use tcp::{connect_tcp, connect_to_any};
 pub use tokio_rustls::server::TlsStream as ServerStream;
+#[cfg(feature = "fuzzing")]
+pub use x509::fuzz::fuzz_chain;
 
 /// A certificate file and the file with its key, both in PEM.
 #[derive(Clone, Debug, PartialEq, Eq)]

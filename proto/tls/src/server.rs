@@ -39,6 +39,12 @@ impl Acceptor {
         let mut paths = vec![files.certificate.clone(), files.key.clone()];
         paths.extend(options.trusted_ca.clone());
         let revoked = options.revocation_list.as_deref().filter(|_| needs_certificate(options));
+        if let (Some(path), None) = (&options.revocation_list, revoked) {
+            tracing::warn!(
+                path = %path.display(),
+                "the revocation list has no effect: without a trusted CA file, clients send no certificate"
+            );
+        }
         let revoked = revoked.map(RevocationList::load).transpose()?;
         let options = options.clone();
         Reloading::new(paths, move || load(&options, &files, &protocols, revoked.clone())).map(Self)

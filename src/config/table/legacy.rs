@@ -17,8 +17,14 @@ const fn flag(
 }
 
 const fn proxy(name: &'static str, default: &'static str) -> Flag {
-    flag(name, Kind::Uint, default, TO_3_5, "A timeout of the v2 proxy, in milliseconds.")
-        .no_effect("there is no v2 proxy")
+    flag(
+        name,
+        Kind::Uint,
+        default,
+        TO_3_5,
+        "A timeout or interval of the v2 proxy, in milliseconds.",
+    )
+    .no_effect("there is no v2 proxy")
 }
 
 const fn ignored(name: &'static str) -> Flag {

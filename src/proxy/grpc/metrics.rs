@@ -25,14 +25,14 @@ impl Metrics {
         };
         let merged_events = IntCounter::new(
             "etcd_grpc_proxy_events_coalescing_total",
-            "Responses with events that the cluster did not have to send again for another watcher",
+            "Watch responses that the proxy copied to further watchers of the same range",
         )?;
         registry.register(Box::new(merged_events.clone()))?;
         Ok(Self {
             cache_hits: gauge("cache_hits_total", "Reads that the cache has answered")?,
-            cache_misses: gauge("cache_misses_total", "Serializable reads that it has not")?,
+            cache_misses: gauge("cache_misses_total", "Serializable reads that missed the cache")?,
             cache_keys: gauge("cache_keys_total", "Responses in the cache")?,
-            merged_watchers: gauge("watchers_coalescing_total", "Watchers of clients")?,
+            merged_watchers: gauge("watchers_coalescing_total", "Watchers open on the proxy")?,
             merged_events,
             registry,
         })

@@ -53,9 +53,12 @@ pub(super) enum Command {
     /// Checks a data directory, which castd never has to migrate. For an older etcd, use export.
     #[command(arg = ignored_arguments())]
     Migrate {
-        /// The data directory of a member that does not run.
+        /// The member's data directory.
         #[arg(long, value_name = "string")]
         data_dir: PathBuf,
+        /// The member's WAL directory, if it has a dedicated one.
+        #[arg(long, value_name = "string")]
+        wal_dir: Option<PathBuf>,
         /// The minor version of etcd to check for, from 3.5 on.
         #[arg(long, value_name = "string")]
         target_version: String,

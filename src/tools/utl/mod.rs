@@ -71,8 +71,8 @@ fn execute(cli: args::Cli) -> Result<(), Failure> {
         Some(Command::Defrag { data_dir, wal_dir }) => {
             StoppedMember::new(&data_dir, wal_dir.as_ref()).defragment(cli.timeout)
         }
-        Some(Command::Migrate { data_dir, target_version, force: _ }) => {
-            StoppedMember::new(&data_dir, None).migrate(&target_version)
+        Some(Command::Migrate { data_dir, wal_dir, target_version, force: _ }) => {
+            StoppedMember::new(&data_dir, wal_dir.as_ref()).migrate(&target_version)
         }
         Some(Command::Export(options)) => export::export(&options, cli.timeout),
         Some(Command::LiftQuarantine { data_dir }) => {

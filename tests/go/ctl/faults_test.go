@@ -10,7 +10,11 @@ import (
 	"time"
 
 	"castd.test/conformance/harness"
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	clientv3 "go.etcd.io/etcd/client/v3"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
 )
 
 // castctl returns a command of castctl, which comes with castd.
@@ -155,6 +159,23 @@ func TestCastctlLocksAndElectsInTheNamespaceOfAProxy(t *testing.T) {
 	found, err := s.Client(t).Get(harness.Context(t, waitTimeout), "app/", clientv3.WithPrefix())
 	harness.Fatal(t, err)
 	harness.Equal(t, "keys in the namespace", found.Count, 2)
+}
+
+func TestProxyWithANamespaceForwardsNoUnknownMethod(t *testing.T) {
+	listener, err := net.Listen("tcp", "127.0.0.1:0")
+	harness.Fatal(t, err)
+	// A newer server, which knows every method.
+	newer := grpc.NewServer(grpc.UnknownServiceHandler(func(any, grpc.ServerStream) error {
+		return status.Error(codes.DataLoss, "forwarded")
+	}))
+	go func() { _ = newer.Serve(listener) }()
+	t.Cleanup(newer.Stop)
+	for namespace, want := range map[string]codes.Code{"": codes.DataLoss, "app/": codes.Unimplemented} {
+		proxy := harness.StartServerProxy(t, "grpc-proxy", "--endpoints="+listener.Addr().String(), "--namespace="+namespace)
+		err := harness.Dial(t, proxy.Addr).Invoke(harness.Context(t, waitTimeout), "/etcdserverpb.KV/Scan",
+			&pb.RangeRequest{Key: []byte("k")}, &pb.RangeResponse{}, grpc.WaitForReady(true))
+		harness.Equal(t, "code with namespace "+namespace, status.Code(err), want)
+	}
 }
 
 func TestCastctlMirrorsLargeValues(t *testing.T) {

@@ -194,6 +194,13 @@ func TestMigrateForAnOlderEtcdNamesTheExport(t *testing.T) {
 	restart(t, s, harness.Etcd(t, "3.6"), new(int64))
 }
 
+func TestMigrateFindsADedicatedWALDirectory(t *testing.T) {
+	wal := "--wal-dir=" + filepath.Join(t.TempDir(), "wal")
+	s := harness.StartAlone(t, append([]string{wal}, harness.FastFlags...)...)
+	s.Stop(t)
+	run(t, castutl(), "migrate", "--data-dir", s.DataDir(), wal, "--target-version", "3.7")
+}
+
 func TestRestoreTakesAWALDirectoryInsideTheDataDirectory(t *testing.T) {
 	c := harness.StartCluster(t, 1, harness.FastFlags...)
 	s := c.Members[0]

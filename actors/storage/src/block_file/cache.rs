@@ -118,11 +118,11 @@ impl CacheMetrics {
         let metrics = Self {
             hits: IntCounter::new(
                 "castd_values_cache_hits_total",
-                "Reads of values on disk that were in memory, too.",
+                "Reads of checkpointed values that the value cache answered.",
             )?,
             misses: IntCounter::new(
                 "castd_values_cache_misses_total",
-                "Reads of values that were in the page cache or on disk only.",
+                "Reads of values that missed the value cache and went to the page cache or disk.",
             )?,
             read_seconds: Histogram::with_opts(
                 HistogramOpts::new(

@@ -37,6 +37,12 @@ impl Store {
 
     /// Adds a record. `derived_bytes` is the part of its memory that is not in the log entry.
     pub(super) fn push_record(&mut self, derived_bytes: usize, mut record: Record) {
+        debug_assert_eq!(record.revision.main, self.revision + 1, "revisions have no gaps");
+        debug_assert!(record.previous < record.revision, "the history of a key is in order");
+        debug_assert!(
+            self.batch.pending.last().is_none_or(|last| last.revision < record.revision),
+            "the revision log is in order"
+        );
         if let Some(shared) = self.index.shared_key(&record.key) {
             record.key = shared;
         }

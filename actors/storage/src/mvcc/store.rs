@@ -448,6 +448,8 @@ impl Store {
 
     /// An immutable view of the store. Must be called between two batches.
     pub fn view(&self, applied_index: u64, applied_term: u64, cluster: Arc<ClusterState>) -> View {
+        debug_assert!(self.batch.pending.is_empty(), "a view would show a part of a batch");
+        debug_assert!(self.compact_revision <= self.revision, "a future revision is compacted");
         View {
             index: self.index.clone(),
             log: self.log.clone(),

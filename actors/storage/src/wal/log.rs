@@ -242,6 +242,7 @@ impl Wal {
     /// Drop the log after any error.
     pub fn write(&mut self) -> Result<u64, WalError> {
         self.close_batch()?;
+        debug_assert!(self.commit <= self.state.last_index, "the commit index is beyond the log");
         if self.commit > self.state.hard_state.commit {
             let commit = self.commit;
             self.put_hard_state(HardState { commit, ..self.state.hard_state })?;
@@ -280,6 +281,10 @@ impl Wal {
                 self.sync()?;
             }
             if let Some(segment) = self.state.closed.pop_front() {
+                assert!(
+                    !self.is_dirty(),
+                    "a segment is released before the records that replace it are synced"
+                );
                 self.allocator.recycle(segment.path)?;
             }
         }
@@ -363,6 +368,7 @@ impl Wal {
         if self.writer.is_dirty() {
             self.writer.sync()?;
         }
+        assert!(!self.is_dirty(), "a new segment would hide a torn end of this one");
         let needed = (bytes + HEAD_BYTES_MAX).next_multiple_of(PAGE_BYTES);
         let spare = self.allocator.allocate(needed)?;
         let sequence = self.writer.sequence + 1;

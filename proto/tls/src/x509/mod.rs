@@ -12,6 +12,8 @@
 mod constraints;
 pub(crate) mod der;
 mod extensions;
+#[cfg(feature = "fuzzing")]
+pub(crate) mod fuzz;
 mod key;
 mod names;
 mod parsed;

@@ -6,7 +6,7 @@
 //!
 //! | module | content |
 //! |---|---|
-//! | [`run`] | the steps of a run |
+//! | [`mod@run`] | the steps of a run |
 //! | [`scenario`] | the keys of each watcher |
 //! | [`writer`] | the puts |
 //! | [`stream`] | the watch streams of a thread: opened, read, stopped, cut |

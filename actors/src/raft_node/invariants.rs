@@ -1,0 +1,96 @@
+//! Checks that a member promises its peers only what is on its disk.
+//!
+//! RaftCore holds back such messages by the number of their ready. This check compares the content of each
+//! message with what the WAL has confirmed, and so does not share that logic. A peer's messages decide what is
+//! sent, so the check runs only with debug assertions.
+
+use std::collections::VecDeque;
+
+use raft::eraftpb::{HardState, Message, MessageType};
+
+/// The part of raft's state that messages make promises about.
+#[derive(Clone, Copy, Debug)]
+struct Promises {
+    term: u64,
+    vote: u64,
+    /// The highest index that the log has reached.
+    index: u64,
+}
+
+/// What is synced to the disk, and what will be.
+#[derive(Debug)]
+pub(super) struct Durability {
+    synced: Promises,
+    /// The state after each append that is not confirmed yet, with the number of its ready.
+    pending: VecDeque<(u64, Promises)>,
+}
+
+impl Durability {
+    /// Starts with the recovered log.
+    pub(super) fn new(hard_state: &HardState, last_index: u64) -> Self {
+        let synced = Promises { term: hard_state.term, vote: hard_state.vote, index: last_index };
+        Self { synced, pending: VecDeque::new() }
+    }
+
+    /// Records an append after which the log has this hard state and ends at `last_index`.
+    pub(super) fn record_append(&mut self, ready: u64, hard_state: &HardState, last_index: u64) {
+        if cfg!(debug_assertions) {
+            let HardState { term, vote, .. } = *hard_state;
+            self.pending.push_back((ready, Promises { term, vote, index: last_index }));
+        }
+    }
+
+    /// Records that the appends up to this ready are synced.
+    pub(super) fn record_synced(&mut self, ready: u64) {
+        while let Some((_, next)) = self.pending.pop_front_if(|(number, _)| *number <= ready) {
+            self.synced = Promises { index: self.synced.index.max(next.index), ..next };
+        }
+    }
+
+    /// Panics if a message acknowledges an entry, or casts a vote, that is not synced.
+    pub(super) fn check(&self, messages: &[Message]) {
+        let synced = self.synced;
+        let has_voted =
+            |term: u64, vote: u64| synced.term > term || (synced.term, synced.vote) == (term, vote);
+        let is_backed = |message: &Message| match message.msg_type() {
+            _ if message.reject => true,
+            MessageType::MsgAppendResponse => {
+                message.index <= synced.index && message.term <= synced.term
+            }
+            MessageType::MsgRequestVoteResponse => has_voted(message.term, message.to),
+            MessageType::MsgRequestVote => has_voted(message.term, message.from),
+            _ => true,
+        };
+        debug_assert_eq!(
+            messages.iter().find(|message| !is_backed(message)),
+            None,
+            "a message promises more than the disk has: {synced:?}"
+        );
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::panic::catch_unwind;
+
+    use super::*;
+
+    #[test]
+    #[cfg(debug_assertions)]
+    fn acknowledgement_and_vote_pass_only_after_their_sync() {
+        let mut durability = Durability::new(&HardState { term: 1, vote: 0, commit: 5 }, 5);
+        durability.record_append(3, &HardState { term: 2, vote: 8, commit: 5 }, 6);
+        let messages =
+            [MessageType::MsgAppendResponse, MessageType::MsgRequestVoteResponse].map(|kind| {
+                Message { msg_type: kind.into(), to: 8, term: 2, index: 6, ..<_>::default() }
+            });
+        let passing = |durability: &Durability| {
+            let passes = |message| catch_unwind(|| durability.check(&[message])).is_ok();
+            messages.clone().map(|message| passes(message))
+        };
+        durability.record_synced(2);
+        assert_eq!(passing(&durability), [false, false]);
+        durability.record_synced(3);
+        assert_eq!(passing(&durability), [true, true]);
+    }
+}
