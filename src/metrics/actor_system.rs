@@ -65,7 +65,7 @@ const VALUES_ON_DISK: MetricDesc = MetricDesc::gauge(
 const KEYS: MetricDesc = MetricDesc::gauge("etcd_debugging_mvcc_keys_total", "Keys in the store.");
 const KEY_MEMORY: MetricDesc = MetricDesc::gauge(
     "castd_key_memory_bytes",
-    "Memory of the keys and their history. Puts are refused above about a third of the memory limit.",
+    "Memory of the keys and their history. Puts are refused above castd_key_memory_max_bytes.",
 );
 const REVISION: MetricDesc =
     MetricDesc::gauge("etcd_debugging_mvcc_current_revision", "Current revision of the store.");

@@ -20,6 +20,7 @@ use crate::config::Config;
 use crate::diagnostics::expiry::{expiry_notice, unix_now};
 use crate::diagnostics::{holdings, suspects};
 use crate::metrics::{Family, MetricDesc};
+use crate::services::room_for_keys_bytes;
 
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
 const CERTIFICATE_WARNING_INTERVAL: Duration = Duration::from_secs(3600);
@@ -144,14 +145,16 @@ impl Collector for Vitals {
             size = size.with(&[("disk", name)], space.size_bytes as f64);
             inodes = inodes.with(&[("disk", name)], space.free_inodes as f64);
         }
-        let to_quota = self.history.lock().seconds_to_quota(Size::of(&self.actors.view()));
+        let view = self.actors.view();
+        let to_quota = self.history.lock().seconds_to_quota(Size::of(&view));
+        let room_for_keys = room_for_keys_bytes(memory::max_key_memory_bytes(), &view);
         let [watchers, leases] = *self.most_held.lock();
         let mut families = vec![
             expiries.build(),
             free.build(),
             size.build(),
             inodes.build(),
-            KEY_MEMORY_MAX.with_value(memory::max_key_memory_bytes() as f64),
+            KEY_MEMORY_MAX.with_value(room_for_keys as f64),
             HISTORY_FILLS_QUOTA
                 .with_value(to_quota.map_or(YEAR_SECONDS, |it| it.min(YEAR_SECONDS))),
             CLIENT_WATCHERS.with_value(watchers as f64),

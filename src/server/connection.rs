@@ -28,6 +28,7 @@ use super::pacing::PacedSocket;
 use super::preface_timeout::PrefaceTimeout;
 use super::read_filter::FilteredSocket;
 use super::socket::Socket;
+use super::unread_body::DrainedBody;
 use crate::api::grpc::{self, ResponseFuture};
 use crate::api::http::ClientHttp;
 use crate::api::json::WebSocketTask;
@@ -328,8 +329,9 @@ fn respond(
 async fn respond_http(
     context: Arc<ConnectionContext>,
     connection: Connection,
-    mut request: Request<Incoming>,
+    request: Request<Incoming>,
 ) -> Response<Body> {
+    let mut request = DrainedBody::wrap(request);
     let router = match connection.role {
         Role::Client | Role::HttpOnly => {
             request.extensions_mut().insert(connection.websocket);

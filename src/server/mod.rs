@@ -20,6 +20,7 @@ mod pings;
 mod preface_timeout;
 mod read_filter;
 mod socket;
+mod unread_body;
 
 pub(crate) use connection::client_builder;
 pub use handshake::Tls;

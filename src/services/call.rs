@@ -20,6 +20,11 @@ use crate::metrics::{RequestKind, ServiceMetrics};
 /// Each key counts this much more, as the memory for its deletion depends little on its length.
 const DELETION_BYTES: u64 = 64;
 
+/// The part of `share_bytes` that the keys and their history may take. The rest is kept for deleting the keys.
+pub(crate) fn room_for_keys_bytes(share_bytes: u64, view: &View) -> u64 {
+    share_bytes.saturating_sub(view.keys() * DELETION_BYTES)
+}
+
 /// Bytes that a proposal adds to the request in it: header, tag and length.
 const PROPOSAL_OVERHEAD_BYTES: usize = 15;
 
@@ -151,8 +156,10 @@ impl Call {
     /// `KeysExceedMemory`, or as [`Self::check_quota`].
     pub(super) async fn check_room_for_keys(&self, cost_bytes: u64) -> Result<(), Error> {
         let Services { actors, options, .. } = &*self.services;
-        let needed_bytes = |view: &View| view.key_memory_bytes() + view.keys() * DELETION_BYTES;
-        if cost_bytes > 0 && needed_bytes(&actors.view()) > options.max_key_memory_bytes {
+        let is_full = |view: &View| {
+            view.key_memory_bytes() > room_for_keys_bytes(options.max_key_memory_bytes, view)
+        };
+        if cost_bytes > 0 && is_full(&actors.view()) {
             return Err(Error::KeysExceedMemory);
         }
         self.check_quota(cost_bytes).await

@@ -86,7 +86,7 @@ mod tests {
             });
         let passing = |durability: &Durability| {
             let passes = |message| catch_unwind(|| durability.check(&[message])).is_ok();
-            messages.clone().map(|message| passes(message))
+            messages.clone().map(passes)
         };
         durability.record_synced(2);
         assert_eq!(passing(&durability), [false, false]);

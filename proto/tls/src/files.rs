@@ -116,7 +116,11 @@ pub(crate) fn key_pair(
         false => format!("{path} has no private key in PEM format"),
     })?;
     let key = provider.key_provider.load_private_key(key);
-    let key = key.map_err(|error| format!("{path} has no valid private key: {error}"))?;
+    let key = key.map_err(|error| {
+        format!(
+            "{path} has no valid private key: {error}. An RSA key must have 2,048 to 8,192 bits"
+        )
+    })?;
     // Not rustls' own check, which rejects certificates of X.509 version 1.
     let certificate = chain.first().and_then(|der| x509_parser::parse_x509_certificate(der).ok());
     let public_key = certificate.as_ref().map(|(_, certificate)| certificate.public_key().raw);

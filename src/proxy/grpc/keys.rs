@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use castd_actors::Error;
 use castd_client::{Client, Namespace};
 use castd_proto::etcdserverpb::request_op::Request as Op;
 use castd_proto::etcdserverpb::{
@@ -18,6 +19,7 @@ use tonic::Status;
 
 use super::caller::Caller;
 use super::metrics::Metrics;
+use crate::error::ServiceError;
 
 /// Limits of the cache. Each write is compared with all responses in it.
 const CACHE_RESPONSES: u64 = 2048;
@@ -69,6 +71,7 @@ impl Keys {
         caller: Caller,
         mut request: RangeRequest,
     ) -> Result<RangeResponse, Status> {
+        require_key(&request.key)?;
         self.namespace.add_to_get(&mut request);
         if !request.serializable {
             return self.read(&caller, request).await;
@@ -111,6 +114,7 @@ impl Keys {
         caller: Caller,
         mut request: PutRequest,
     ) -> Result<PutResponse, Status> {
+        require_key(&request.key)?;
         self.namespace.add(&mut request.key);
         let key = request.key.clone();
         let response = caller.client(&self.client).call(request).await;
@@ -127,6 +131,7 @@ impl Keys {
         caller: Caller,
         mut request: DeleteRangeRequest,
     ) -> Result<DeleteRangeResponse, Status> {
+        require_key(&request.key)?;
         self.namespace.add_to_range(&mut request.key, &mut request.range_end);
         let range = (request.key.clone(), request.range_end.clone());
         let response = caller.client(&self.client).call(request).await;
@@ -185,6 +190,11 @@ fn overlap(a: (&Bytes, &Bytes), b: (&Bytes, &Bytes)) -> bool {
         end => end > &other[..],
     };
     ends_after(a, b.0) && ends_after(b, a.0)
+}
+
+/// Refuses an empty key, as a member does. With the prefix of a namespace, the member would accept it.
+fn require_key(key: &[u8]) -> Result<(), Status> {
+    if key.is_empty() { Err(ServiceError::from(Error::EmptyKey).into()) } else { Ok(()) }
 }
 
 #[cfg(test)]

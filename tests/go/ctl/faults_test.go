@@ -165,7 +165,10 @@ func TestProxyWithANamespaceForwardsNoUnknownMethod(t *testing.T) {
 	listener, err := net.Listen("tcp", "127.0.0.1:0")
 	harness.Fatal(t, err)
 	// A newer server, which knows every method.
-	newer := grpc.NewServer(grpc.UnknownServiceHandler(func(any, grpc.ServerStream) error {
+	newer := grpc.NewServer(grpc.UnknownServiceHandler(func(_ any, stream grpc.ServerStream) error {
+		if method, _ := grpc.MethodFromServerStream(stream); method == "/etcdserverpb.KV/Range" {
+			return stream.SendMsg(&pb.RangeResponse{Header: &pb.ResponseHeader{}})
+		}
 		return status.Error(codes.DataLoss, "forwarded")
 	}))
 	go func() { _ = newer.Serve(listener) }()

@@ -86,6 +86,26 @@ var slowIncidents = map[string]func(*testing.T) (*harness.Server, string){
 	},
 }
 
+func TestKeyMemoryReachesItsMaximumWhenPutsOfShortKeysAreRefused(t *testing.T) {
+	s := startWithMemory(t, 160<<20)
+	client, ctx := s.Client(t), harness.Context(t, 2*time.Minute)
+	var err error
+	for batch := 0; err == nil; batch++ {
+		var puts []clientv3.Op
+		for n := range 128 {
+			puts = append(puts, clientv3.OpPut(fmt.Sprint(batch, "/", n), ""))
+		}
+		_, err = client.Txn(ctx).Then(puts...).Commit()
+	}
+	if !strings.Contains(err.Error(), "the keys and their history fill") {
+		t.Fatal(err)
+	}
+	// A checkpoint may have packed the newest records since the refusal.
+	if used, most := s.Metric(t, "castd_key_memory_bytes"), s.Metric(t, "castd_key_memory_max_bytes"); used < 0.95*most {
+		t.Errorf("puts are refused at %.0f of %.0f bytes", used, most)
+	}
+}
+
 const day = 24 * time.Hour
 
 func authority(t *testing.T) *harness.Authority {

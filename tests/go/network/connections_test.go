@@ -9,6 +9,7 @@ import (
 	"castd.test/conformance/harness"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"golang.org/x/net/http2"
+	"golang.org/x/net/http2/hpack"
 	"google.golang.org/protobuf/types/known/wrapperspb"
 )
 
@@ -141,4 +142,35 @@ func TestKeepaliveTimeoutOfZeroTurnsPingsOff(t *testing.T) {
 	// The client answers no ping while the call lasts.
 	c.end(c.call(pb.Watch_Watch_FullMethodName, watchRequest, "grpc-timeout", "200m"))
 	harness.Equal(t, "reason to close", c.ping(), "")
+}
+
+// curl reports an error instead of the response if the stream is reset while it sends the body.
+func TestHTTP2ResponseBeforeTheRequestBodyResetsNoStream(t *testing.T) {
+	s := harness.StartAlone(t)
+	if !s.IsCastd() {
+		t.Skip("castd only: etcd takes all HTTP/2 without TLS for gRPC")
+	}
+	c := connect(t, s)
+	for _, field := range [][2]string{{":method", "GET"}, {":scheme", "http"}, {":path", "/version"}, {":authority", "x"}} {
+		harness.Fatal(t, c.encoder.WriteField(hpack.HeaderField{Name: field[0], Value: field[1]}))
+	}
+	harness.Fatal(t, c.WriteHeaders(http2.HeadersFrameParam{StreamID: 1, EndHeaders: true, BlockFragment: c.block.Bytes()}))
+	for {
+		c.flush()
+		frame, err := c.ReadFrame()
+		harness.Fatal(t, err)
+		switch frame := frame.(type) {
+		case *http2.DataFrame:
+			if frame.StreamEnded() {
+				harness.Fatal(t, c.WriteData(1, true, []byte("body")))
+				harness.Fatal(t, c.WritePing(false, [8]byte{}))
+			}
+		case *http2.RSTStreamFrame:
+			t.Fatalf("the stream was reset: %v", frame.ErrCode)
+		case *http2.PingFrame:
+			if frame.IsAck() {
+				return
+			}
+		}
+	}
 }

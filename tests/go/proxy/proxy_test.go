@@ -147,6 +147,16 @@ func TestNamespaceHidesOtherKeys(t *testing.T) {
 	harness.Equal(t, "keys of the lease", fmt.Sprintf("%s", attached.Keys), "[k]")
 }
 
+func TestNamespaceRefusesAnEmptyKey(t *testing.T) {
+	t.Parallel()
+	c, ctx := startProxy(t, harness.StartAlone(t), "--namespace=app/").Client(t), harness.Context(t, timeout)
+	for _, op := range []clientv3.Op{clientv3.OpPut("", "v"), clientv3.OpGet(""), clientv3.OpDelete("", clientv3.WithRange("z"))} {
+		if _, err := c.Do(ctx, op); err == nil || !strings.Contains(err.Error(), "key is not provided") {
+			t.Errorf("%+v: %v", op, err)
+		}
+	}
+}
+
 func TestCachedReadsContainOwnWrites(t *testing.T) {
 	t.Parallel()
 	c, ctx := startProxy(t, harness.StartAlone(t)).Client(t), harness.Context(t, 4*timeout)
