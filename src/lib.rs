@@ -44,9 +44,9 @@ pub use tools::{ctl, utl};
 mod tests {
     use std::path::{Path, PathBuf};
 
-    fn files(path: PathBuf) -> Vec<PathBuf> {
-        match std::fs::read_dir(&path) {
-            Ok(entries) => entries.flat_map(|entry| files(entry.unwrap().path())).collect(),
+    fn files(path: &Path) -> Vec<PathBuf> {
+        match std::fs::read_dir(path) {
+            Ok(entries) => entries.flat_map(|entry| files(&entry.unwrap().path())).collect(),
             Err(_) => vec![path.with_extension("rs")],
         }
     }
@@ -59,7 +59,7 @@ mod tests {
             let modules: Vec<&str> =
                 row.split('|').next().unwrap().split('`').skip(1).step_by(2).collect();
             let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("src");
-            for file in modules.iter().flat_map(|module| files(root.join(module))) {
+            for file in modules.iter().flat_map(|module| files(&root.join(module))) {
                 let text = std::fs::read_to_string(&file).unwrap();
                 for line in text.lines().filter(|line| !line.trim_start().starts_with("//")) {
                     let used = above.iter().find(|it| line.contains(&format!("crate::{it}::")));

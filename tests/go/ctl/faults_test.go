@@ -166,10 +166,11 @@ func TestProxyWithANamespaceForwardsNoUnknownMethod(t *testing.T) {
 	harness.Fatal(t, err)
 	// A newer server, which knows every method.
 	newer := grpc.NewServer(grpc.UnknownServiceHandler(func(_ any, stream grpc.ServerStream) error {
-		if method, _ := grpc.MethodFromServerStream(stream); method == "/etcdserverpb.KV/Range" {
-			return stream.SendMsg(&pb.RangeResponse{Header: &pb.ResponseHeader{}})
+		if method, _ := grpc.MethodFromServerStream(stream); method == "/etcdserverpb.KV/Scan" {
+			return status.Error(codes.DataLoss, "forwarded")
 		}
-		return status.Error(codes.DataLoss, "forwarded")
+		// Every response begins with a header, so this one serves for the readiness checks.
+		return stream.SendMsg(&pb.RangeResponse{Header: &pb.ResponseHeader{}})
 	}))
 	go func() { _ = newer.Serve(listener) }()
 	t.Cleanup(newer.Stop)
