@@ -5,7 +5,7 @@ use super::url::{self, Url};
 use std::net::SocketAddr;
 
 impl Config {
-    /// The URLs that `check_bootstrap` resolves: none when the advertised URLs equal those
+    /// The URLs that [`Self::check_bootstrap`] resolves: none when the advertised URLs equal those
     /// of the initial cluster.
     pub(crate) fn urls_to_resolve(&self) -> Vec<&Url> {
         match self.own_urls() {
@@ -26,7 +26,7 @@ impl Config {
         self.initial_cluster.check_unique_urls("initial cluster")
     }
 
-    /// Whether this member may join a cluster. Unlike in [`Self::check_bootstrap`], its URLs may
+    /// Whether this member may join a cluster. Unlike in `check_bootstrap`, its URLs may
     /// differ from those it advertises: the cluster has stored them when it was added.
     pub fn check_join(&self) -> Result<(), String> {
         self.own_urls()?;
