@@ -6,7 +6,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use castd_proto::castdpb::{Answer, Question, answer, question};
+use castd_proto::castdpb::{Answer, answer, question};
 use castd_proto::etcdserverpb::internal_raft_request::Op;
 use castd_proto::etcdserverpb::{ClusterMemberAttrSetRequest, MemberAttributes};
 use tokio::sync::oneshot;
@@ -16,7 +16,7 @@ use super::handle::ActorSystem;
 use crate::auth::{Caller, Secret};
 use crate::cluster::{MemberChange, MemberInfo, quorum};
 use crate::mixed;
-use crate::peer_transport::{PeerMessage, PeerStatus};
+use crate::peer_transport::{PeerStatus, ask_peer};
 use crate::raft_node::RaftMessage;
 use crate::shared::Error;
 
@@ -47,19 +47,7 @@ impl ActorSystem {
     /// [`Error::TooManyRequests`] at once when too many questions wait; the other member's
     /// error, or the reason why it cannot be reached.
     pub async fn ask_peer(&self, to: u64, question: question::Question) -> Result<Answer, Error> {
-        self.ask_peer_as(to, question, None).await
-    }
-
-    async fn ask_peer_as(
-        &self,
-        to: u64,
-        question: question::Question,
-        token: Option<Secret>,
-    ) -> Result<Answer, Error> {
-        let question = Question { question: Some(question) };
-        let (reply, answer) = oneshot::channel();
-        self.peer_transport.try_send(PeerMessage::Ask { to, question, token, reply })?;
-        answer.await.unwrap_or(Err(Error::Stopped))
+        ask_peer(&self.peer_transport, to, question, None).await
     }
 
     /// The other members and the last log index that each is known to have.
@@ -277,7 +265,10 @@ impl ActorSystem {
         token: Option<Secret>,
     ) -> Result<(), Error> {
         let question = question::Question::Promote(question::Promote { member_id: id });
-        match self.ask_peer_as(leader, question, token).await.map(|answer| answer.answer) {
+        match ask_peer(&self.peer_transport, leader, question, token)
+            .await
+            .map(|answer| answer.answer)
+        {
             // Waits until this member has applied the promotion, too.
             Ok(Some(answer::Answer::Promote(_))) => self.read_index().await,
             // The outcome is unknown. Retries, as etcd does.

@@ -186,6 +186,7 @@ mod tests {
         for now_ms in [200_000, 499_999] {
             clock_ms.store(now_ms, Relaxed);
             assert_eq!(use_token(&mut tokens, "used.7"), Some(true));
+            assert_eq!(tokens.username("used.7").as_deref(), Some("alice"));
         }
         assert_eq!(tokens.username("unused.7"), None);
         (0..10_000).for_each(|number| assign(&mut tokens, &format!("{number}.9"), "carol"));

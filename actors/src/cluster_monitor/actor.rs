@@ -1,5 +1,6 @@
 //! The actor around [`Schedule`] and [`Divergence`].
 
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -35,11 +36,11 @@ const NAME: &str = "cluster_monitor";
 pub struct MonitorEdges {
     /// This member's id.
     pub member_id: u64,
-    /// The version of etcd that this program stands for.
+    /// The etcd version that this castd implements.
     pub own_version: Option<Version>,
     /// Proposes versions, alarms and rules.
     pub proposer: Proposer,
-    /// Is told whether the store can be trusted.
+    /// RaftNode's mailbox. RaftNode must know whether this member may lead and send snapshots.
     pub raft_requests: Mailbox<RaftMessage>,
     /// Sends questions to the peers.
     pub transport: Mailbox<PeerMessage>,
@@ -62,12 +63,12 @@ pub struct ClusterMonitor {
     checked_compaction: i64,
     /// Whether this member has applied everything that was committed before its start.
     has_caught_up: bool,
-    /// The trust that RaftNode was last told of.
+    /// The last value that was sent to RaftNode with `SetTrust`.
     sent_trust: Trust,
-    settings: MonitorSettings,
+    quarantine_dir: Option<PathBuf>,
     edges: MonitorEdges,
     checks: Checks,
-    /// Ends the timeouts of running checks.
+    /// The time of the last tick. Running checks wait on it for their timeouts.
     tick_ms: Publisher<u64>,
     metrics: MonitorMetrics,
     messages: Option<Inbox<MonitorMessage>>,
@@ -101,13 +102,13 @@ impl ClusterMonitor {
         };
         let stored = settings.quarantine_dir.as_deref().map_or(Quarantine::None, Quarantine::read);
         let mut monitor = Self {
-            schedule: Schedule::new(settings.clone()),
             divergence: Divergence::new(edges.member_id, stored, settings.is_taken_over),
             warnings: Warnings::default(),
             checked_compaction: 0,
             has_caught_up: false,
             sent_trust: Trust::Full,
-            settings,
+            quarantine_dir: settings.quarantine_dir.clone(),
+            schedule: Schedule::new(settings),
             edges,
             checks,
             tick_ms,
@@ -216,7 +217,7 @@ impl ClusterMonitor {
     }
 
     fn log_enabled_checks(&self) {
-        if let Some(interval) = self.settings.newest_hashes_interval {
+        if let Some(interval) = self.schedule.pause(Check::NewestHashes, 0) {
             tracing::info!(?interval, "enabled corruption checking");
         }
     }
@@ -224,7 +225,7 @@ impl ClusterMonitor {
     fn start<W: Scheduler<Self>>(&mut self, check: Check, context: &mut W) {
         let is_leader = self.edges.raft.get().is_leader;
         let may_accuse_peers = is_leader && self.divergence.quarantine() != Quarantine::Active;
-        // The peers have until the next check to answer.
+        // The timeout for the peers' hashes is the check's interval.
         let timeout = self.schedule.pause(check, 0).unwrap_or_default();
         let finish = move |monitor: &mut Self, _: &mut W, ()| monitor.finish(check);
         match check {
@@ -317,7 +318,7 @@ impl ClusterMonitor {
     ) {
         self.divergence.record(verdicts, self.view().cluster(), &self.edges.peers.get());
         self.publish();
-        let (state, dir) = (self.divergence.quarantine(), self.settings.quarantine_dir.clone());
+        let (state, dir) = (self.divergence.quarantine(), self.quarantine_dir.clone());
         let store = async move |_| {
             let Some(dir) = dir else { return };
             // Fails only when the member stops.
@@ -332,7 +333,7 @@ impl ClusterMonitor {
         });
     }
 
-    /// Tells RaftNode and the services of changes.
+    /// Sends a changed trust to RaftNode, and publishes a changed [`MonitorStatus`].
     fn publish(&mut self) {
         let trust = self.divergence.trust();
         // If the mailbox is full, the next tick tries again.

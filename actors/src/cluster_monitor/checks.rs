@@ -37,7 +37,7 @@ pub(super) struct Checks {
     pub(super) proposer: Proposer,
     pub(super) peer_status: Published<PeerStatus>,
     pub(super) status: Published<MonitorStatus>,
-    /// The version of etcd that this program stands for.
+    /// The etcd version that this castd implements.
     pub(super) own_version: Option<Version>,
 }
 

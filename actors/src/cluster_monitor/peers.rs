@@ -2,12 +2,11 @@
 
 use std::time::Duration;
 
-use castd_proto::castdpb::{Question, answer, question};
+use castd_proto::castdpb::{answer, question};
 use futures::future::join_all;
-use tokio::sync::oneshot;
 
 use crate::mvcc::View;
-use crate::peer_transport::PeerMessage;
+use crate::peer_transport::{PeerMessage, ask_peer};
 use crate::shared::{Clock, Error, Mailbox, Published};
 
 /// Timeout for the versions of one member.
@@ -109,13 +108,11 @@ impl Peers {
         question: question::Question,
         deadline_ms: u64,
     ) -> Result<answer::Answer, Error> {
-        let question = Question { question: Some(question) };
-        let (reply, answer) = oneshot::channel();
-        self.transport.try_send(PeerMessage::Ask { to, question, token: None, reply })?;
+        let asking = ask_peer(&self.transport, to, question, None);
         // Without `biased`, tokio would choose at random, and a simulated run could not be repeated.
         tokio::select! {
             biased;
-            answer = answer => answer.unwrap_or(Err(Error::Stopped))?.answer.ok_or(Error::NotCapable),
+            answer = asking => answer?.answer.ok_or(Error::NotCapable),
             () = self.timer.sleep_until(deadline_ms) => Err(Error::Timeout),
         }
     }

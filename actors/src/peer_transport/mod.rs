@@ -25,6 +25,7 @@
 //! and so are all links when the actor panics.
 
 mod actor;
+mod ask;
 mod callback;
 mod callers;
 mod connector;
@@ -52,6 +53,7 @@ mod unknown_peers;
 mod wire;
 
 pub use actor::{PeerEdges, PeerTransport};
+pub(crate) use ask::ask_peer;
 pub use dialer::{Dialer, HttpConnection};
 pub use messages::{CallerMessage, EtcdStream, Notice, PeerMessage, PeerStatus};
 pub use metrics::PeerMetrics;

@@ -77,7 +77,8 @@ impl Default for EtcdLimits {
 }
 
 impl PeerSettings {
-    /// This member's answer to the question for its versions. `held` replaces its own version.
+    /// The answer to a peer that asks for this member's versions. `held` is a lower version to report
+    /// instead of the real one; see `MonitorStatus::held_version`.
     pub fn info(&self, held: Option<EtcdVersion>, applied_index: u64) -> Answer {
         let version = held.map_or_else(|| self.version.clone(), |held| held.to_string());
         let cluster_version = self.cluster_version.clone();

@@ -40,7 +40,7 @@ impl Durability {
         }
     }
 
-    /// Records that the appends up to this ready are synced.
+    /// Records that the WAL has synced the appends of all raft `Ready`s up to this number.
     pub(super) fn record_synced(&mut self, ready: u64) {
         while let Some((_, next)) = self.pending.pop_front_if(|(number, _)| *number <= ready) {
             self.synced = Promises { index: self.synced.index.max(next.index), ..next };
