@@ -62,7 +62,9 @@ impl StoppedMember {
             let text = format!("target version {target:?} not supported. Minimal \"3.5\"");
             return Err(Failure::bad_arguments(text));
         }
-        let version = target.parse::<EtcdVersion>().map_err(|error| Failure::new(1, error))?;
+        let version = target.parse::<EtcdVersion>().map_err(|_| {
+            Failure::new(1, format!("target version {target:?} not supported. Use 3.5 to 3.7"))
+        })?;
         // An older version is asked for in order to start an older etcd.
         if version < EtcdVersion::V3_7 && !has_etcd_data(&self.snap_dir)? && self.snap_dir.exists()
         {

@@ -194,6 +194,12 @@ func TestMigrateForAnOlderEtcdNamesTheExport(t *testing.T) {
 	restart(t, s, harness.Etcd(t, "3.6"), new(int64))
 }
 
+func TestMigrateToALaterVersionNamesTheVersionsThatItTakes(t *testing.T) {
+	_, text, code := try(t, castutl(), "migrate", "--data-dir", t.TempDir(), "--target-version", "3.8")
+	harness.Equal(t, "exit code", code, 1)
+	harness.Equal(t, "versions", regexp.MustCompile(`3\.\d to 3\.\d`).FindString(text), "3.5 to 3.7")
+}
+
 func TestMigrateFindsADedicatedWALDirectory(t *testing.T) {
 	wal := "--wal-dir=" + filepath.Join(t.TempDir(), "wal")
 	s := harness.StartAlone(t, append([]string{wal}, harness.FastFlags...)...)
