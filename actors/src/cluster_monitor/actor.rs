@@ -206,10 +206,11 @@ impl ClusterMonitor {
         };
         self.spawn(context, first_checks, |monitor, context, result| match result {
             Err(error) => _ = done.send(Err(error)),
-            Ok(()) => monitor.check_divergence(context, |monitor| {
-                monitor.publish();
+            Ok(()) => monitor.check_divergence(context, |monitor, context| {
                 monitor.log_enabled_checks();
                 monitor.schedule.begin(monitor.now_ms(), monitor.view().db_size());
+                // A new cluster must not wait for the next tick to get its version.
+                monitor.tick(context);
                 // The member may be stopping.
                 let _ = done.send(Ok(()));
             }),
@@ -244,7 +245,7 @@ impl ClusterMonitor {
                 self.spawn(context, compare, finish);
             }
             Check::CompactionHashes if may_accuse_peers => self.check_compactions(timeout, context),
-            Check::Divergence => self.check_divergence(context, move |it| it.finish(check)),
+            Check::Divergence => self.check_divergence(context, move |it, _| it.finish(check)),
             Check::PeerRules => self.check_peer_rules(context),
             Check::ClusterVersion
             | Check::Downgrade
@@ -297,11 +298,11 @@ impl ClusterMonitor {
     fn check_divergence<W: Scheduler<Self>>(
         &mut self,
         context: &mut W,
-        then: impl FnOnce(&mut Self) + 'static,
+        then: impl FnOnce(&mut Self, &mut W) + 'static,
     ) {
         let peers = self.edges.peers.get();
         if !self.divergence.needs_comparison(&peers) {
-            return then(self);
+            return then(self, context);
         }
         let connected: Vec<u64> = peers.active_since.keys().copied().collect();
         let compare = async move |checks: Checks| checks.compare_with(&connected).await;
@@ -314,7 +315,7 @@ impl ClusterMonitor {
         &mut self,
         verdicts: &[Verdict],
         context: &mut W,
-        then: impl FnOnce(&mut Self) + 'static,
+        then: impl FnOnce(&mut Self, &mut W) + 'static,
     ) {
         self.divergence.record(verdicts, self.view().cluster(), &self.edges.peers.get());
         self.publish();
@@ -326,10 +327,10 @@ impl ClusterMonitor {
         };
         // The metrics change last, so that a counted comparison has had all of its effects.
         let count = verdicts.len() as u64;
-        self.spawn(context, store, move |monitor, _, ()| {
+        self.spawn(context, store, move |monitor, context, ()| {
             monitor.metrics.differing_peers.set(monitor.divergence.differing_peers() as i64);
             monitor.metrics.comparisons.inc_by(count);
-            then(monitor);
+            then(monitor, context);
         });
     }
 

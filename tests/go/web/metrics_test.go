@@ -124,6 +124,7 @@ func TestMetricsHaveTypesOfEtcd(t *testing.T) {
 	_, err := c.Put(ctx, "a", "1")
 	harness.Fatal(t, err)
 	get(t, s.Addr, "/readyz")
+	waitForClusterVersion(t, s)
 	want := families
 	if !s.IsOlderThan("3.6") {
 		want += familiesOf36
