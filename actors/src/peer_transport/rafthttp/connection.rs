@@ -76,7 +76,12 @@ impl EtcdConnection {
                 break stream;
             }
             sleep(REDIAL_INTERVAL).await;
-            stream = dial(&self.client, self.kind).await?.ok_or_else(closed)?.1;
+            let (release, opened) = dial(&self.client, self.kind).await?.ok_or_else(closed)?;
+            // A stopping etcd knows no member, and its successor may already answer the next request.
+            if release != self.release {
+                return Err(LinkError::Disconnected("the peer runs another release".to_owned()));
+            }
+            stream = opened;
         };
         let LinkContext { peer, settings, raft, all_metrics, .. } = &self.client.context;
         let metrics = all_metrics.caller(*peer);

@@ -2,6 +2,7 @@
 
 mod admission;
 mod directions;
+mod etcd;
 mod lanes;
 mod questions;
 mod relay;

@@ -1,0 +1,39 @@
+//! Links to a peer that runs etcd.
+
+use axum::Router;
+use http::StatusCode;
+
+use super::*;
+use crate::mixed::{EtcdRelease, Program};
+
+/// An etcd that does not know its caller. etcd also answers like this while it stops.
+async fn serve_without_streams(listener: TcpListener, version: Published<&'static str>) {
+    let refuse = async move || {
+        let headers = [
+            ("x-etcd-cluster-id", format!("{CLUSTER_ID:x}")),
+            ("x-server-version", version.get().to_string()),
+        ];
+        (StatusCode::NOT_FOUND, headers)
+    };
+    let routes = TowerToHyperService::new(Router::new().fallback(refuse));
+    while let Ok((socket, _)) = listener.accept().await {
+        let builder = hyper::server::conn::http1::Builder::new();
+        tokio::spawn(builder.serve_connection(TokioIo::new(socket), routes.clone()));
+    }
+}
+
+#[actix::test]
+async fn upgrade_is_noticed_although_no_request_has_failed() {
+    let version = Publisher::new("3.6.5");
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let a = TestMember::start(settings(CLUSTER_ID, A)).await;
+    a.set_peer(B, listener.local_addr().unwrap());
+    tokio::spawn(serve_without_streams(listener, version.reader()));
+    let mut status = a.status.subscribe();
+    for release in ["3.6.5", "3.7.1"] {
+        version.set(Arc::new(release));
+        let program = Program::Etcd(EtcdRelease::parse(release).unwrap());
+        let has_program = status.wait_for(|status| status.programs.get(&B) == Some(&program));
+        with_timeout(has_program).await.unwrap();
+    }
+}
