@@ -275,6 +275,11 @@ func (m *mixed) downgradeAndCancel() {
 // upgradeEtcds leaves the cluster version as it is, because castd holds it.
 func (m *mixed) upgradeEtcds() {
 	if m.version == "3.6" {
+		// etcd 3.7 gives a vote to a learner whose flag an older release has cleared. This learner never
+		// starts, so the etcds would have no quorum as soon as another member stops.
+		if release := m.etcds()[0]; release != harness.Minor(release) {
+			m.removeLearners()
+		}
 		m.replace("3.7")
 	} else {
 		m.replace(m.version)
