@@ -1,6 +1,7 @@
 package harness
 
 import (
+	"encoding/json"
 	"fmt"
 	"io"
 	"os"
@@ -9,6 +10,7 @@ import (
 	"slices"
 	"strings"
 	"testing"
+	"time"
 )
 
 // MixedVersions are the versions of etcd that castd runs beside.
@@ -44,6 +46,26 @@ func (c *Cluster) WaitForVersion(t testing.TB, version string) {
 			return nil
 		})
 	}
+}
+
+// WaitForOwnVersion waits until the cluster version is the minor version of this server.
+// A new cluster serves requests before its leader has set that version.
+func (s *Server) WaitForOwnVersion(t testing.TB, timeout time.Duration) {
+	t.Helper()
+	Eventually(t, timeout, "the cluster has the server's version", func() error {
+		reply, err := s.Get("/version")
+		if err != nil {
+			return err
+		}
+		var version struct{ Etcdserver, Etcdcluster string }
+		if err := json.Unmarshal([]byte(reply.Body), &version); err != nil {
+			return err
+		}
+		if minor, found := strings.CutSuffix(version.Etcdcluster, ".0"); !found || !strings.HasPrefix(version.Etcdserver, minor+".") {
+			return fmt.Errorf("versions: %s", reply.Body)
+		}
+		return nil
+	})
 }
 
 // SwapToCastd replaces a member's etcd by the server under test.

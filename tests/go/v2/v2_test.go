@@ -2,7 +2,6 @@ package v2
 
 import (
 	"embed"
-	"encoding/json"
 	"flag"
 	"fmt"
 	"os"
@@ -65,29 +64,10 @@ func startPair(t *testing.T, flags ...string) pair {
 
 func newPair(t *testing.T, ours, theirs *harness.Server, etcdctl string) pair {
 	t.Helper()
-	waitForClusterVersion(t, ours)
-	waitForClusterVersion(t, theirs)
+	// The cluster version is etcd's last own write to the v2 store. A later write would change the indexes.
+	ours.WaitForOwnVersion(t, versionTimeout)
+	theirs.WaitForOwnVersion(t, versionTimeout)
 	return pair{newRunner(t, ours, etcdctl), newRunner(t, theirs, etcdctl)}
-}
-
-// waitForClusterVersion waits for etcd's last own write to the v2 store, which would change
-// the index later.
-func waitForClusterVersion(t *testing.T, s *harness.Server) {
-	t.Helper()
-	harness.Eventually(t, versionTimeout, "the cluster has the server's version", func() error {
-		reply, err := s.Get("/version")
-		if err != nil {
-			return err
-		}
-		var version struct{ Etcdserver, Etcdcluster string }
-		if err := json.Unmarshal([]byte(reply.Body), &version); err != nil {
-			return err
-		}
-		if minor, found := strings.CutSuffix(version.Etcdcluster, ".0"); !found || !strings.HasPrefix(version.Etcdserver, minor+".") {
-			return fmt.Errorf("versions: %s", reply.Body)
-		}
-		return nil
-	})
 }
 
 // align writes to the server with the lower index until both have the same. Thus a

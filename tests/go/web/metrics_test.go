@@ -124,7 +124,7 @@ func TestMetricsHaveTypesOfEtcd(t *testing.T) {
 	_, err := c.Put(ctx, "a", "1")
 	harness.Fatal(t, err)
 	get(t, s.Addr, "/readyz")
-	waitForClusterVersion(t, s)
+	s.WaitForOwnVersion(t, testTimeout)
 	want := families
 	if !s.IsOlderThan("3.6") {
 		want += familiesOf36

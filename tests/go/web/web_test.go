@@ -131,20 +131,9 @@ func TestLivezAndReadyzListTheirChecks(t *testing.T) {
 	})
 }
 
-// waitForClusterVersion is needed because a new cluster serves before its leader has set the version.
-func waitForClusterVersion(t *testing.T, s *harness.Server) {
-	t.Helper()
-	harness.Eventually(t, testTimeout, "the cluster version is set", func() error {
-		if body := get(t, s.Addr, "/version").body; !strings.Contains(body, `"etcdcluster":"3.`) {
-			return fmt.Errorf("/version returns %s", body)
-		}
-		return nil
-	})
-}
-
 func TestVersionIsServedToClients(t *testing.T) {
 	s := harness.Shared(t)
-	waitForClusterVersion(t, s)
+	s.WaitForOwnVersion(t, testTimeout)
 	got := get(t, s.Addr, "/version")
 	harness.Equal(t, "code", got.code, 200)
 	harness.Equal(t, "type", got.contentType, "application/json")
