@@ -209,7 +209,7 @@ impl ClusterMonitor {
             Ok(()) => monitor.check_divergence(context, |monitor, context| {
                 monitor.log_enabled_checks();
                 monitor.schedule.begin(monitor.now_ms(), monitor.view().db_size());
-                // A new cluster must not wait for the next tick to get its version.
+                // Starts the first checks now: a new cluster has no version until they have run.
                 monitor.tick(context);
                 // The member may be stopping.
                 let _ = done.send(Ok(()));

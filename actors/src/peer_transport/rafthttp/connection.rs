@@ -77,7 +77,8 @@ impl EtcdConnection {
             }
             sleep(REDIAL_INTERVAL).await;
             let (release, opened) = dial(&self.client, self.kind).await?.ok_or_else(closed)?;
-            // A stopping etcd knows no member, and its successor may already answer the next request.
+            // etcd also answers 404 while it shuts down. If it restarts between two requests, none
+            // of them fails, and only the release shows that it was upgraded.
             if release != self.release {
                 return Err(LinkError::Disconnected("the peer runs another release".to_owned()));
             }

@@ -6,8 +6,8 @@ use http::StatusCode;
 use super::*;
 use crate::mixed::{EtcdRelease, Program};
 
-/// An etcd that does not know its caller. etcd also answers like this while it stops.
-async fn serve_without_streams(listener: TcpListener, version: Published<&'static str>) {
+/// Answers each request with 404 and etcd's headers, as etcd does while it shuts down.
+async fn serve_as_stopping_etcd(listener: TcpListener, version: Published<&'static str>) {
     let refuse = async move || {
         let headers = [
             ("x-etcd-cluster-id", format!("{CLUSTER_ID:x}")),
@@ -23,12 +23,12 @@ async fn serve_without_streams(listener: TcpListener, version: Published<&'stati
 }
 
 #[actix::test]
-async fn upgrade_is_noticed_although_no_request_has_failed() {
+async fn new_release_is_noticed_when_etcd_restarts_between_two_requests() {
     let version = Publisher::new("3.6.5");
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let a = TestMember::start(settings(CLUSTER_ID, A)).await;
     a.set_peer(B, listener.local_addr().unwrap());
-    tokio::spawn(serve_without_streams(listener, version.reader()));
+    tokio::spawn(serve_as_stopping_etcd(listener, version.reader()));
     let mut status = a.status.subscribe();
     for release in ["3.6.5", "3.7.1"] {
         version.set(Arc::new(release));
