@@ -63,10 +63,10 @@ type Network struct {
 	*Cluster
 	Names *NameServer
 
-	subnet  byte
-	devices map[byte]*os.File
+	subnet byte
 
 	mu        sync.Mutex
+	devices   map[byte]*os.File
 	random    *rand.Rand
 	routes    map[[2]byte]*route
 	peerBytes int
@@ -96,11 +96,24 @@ func StartNetwork(t testing.TB, path string, size int, seed int64, flags ...stri
 	for _, s := range c.Members {
 		s.setInitialCluster("new", c.Members...)
 	}
-	for host, device := range n.devices {
-		go n.forward(t, host, device)
-	}
 	c.StartAll(t)
 	return n
+}
+
+// StartGRPCProxy starts a gRPC proxy of the cluster's binary in front of a member. The proxy has its own
+// host, whose packets take the given path to and from that member. A network has room for one proxy.
+func (n *Network) StartGRPCProxy(t testing.TB, member int, path Path) *Server {
+	t.Helper()
+	host := len(n.Members)
+	s, err := prepare(n.binary, "grpc-proxy", nil)
+	Fatal(t, err)
+	s.namespace = n.attach(t, byte(host+1))
+	s.removeOnCleanup(t)
+	Fatal(t, s.takeAddresses(n.Address(host).String()+":2379", "", ""))
+	n.SetPath(t, host, member, path)
+	n.SetPath(t, member, host, path)
+	s.launchAsProxy(t, "--endpoints="+n.Members[member].Addr)
+	return s
 }
 
 func (n *Network) address(host byte) netip.Addr {
@@ -130,8 +143,11 @@ func (n *Network) attach(t testing.TB, host byte) (namespace string) {
 		}
 		device, err := openTun(fmt.Sprint("tun", n.subnet), n.address(host))
 		if err == nil {
+			n.mu.Lock()
 			n.devices[host] = device
+			n.mu.Unlock()
 			t.Cleanup(func() { device.Close() })
+			go n.forward(t, host, device)
 		}
 		return err
 	}
@@ -179,6 +195,12 @@ func (n *Network) PeerBytes() int {
 	return n.peerBytes
 }
 
+func (n *Network) device(host byte) *os.File {
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	return n.devices[host]
+}
+
 func (n *Network) route(t testing.TB, from, to byte) *route {
 	r := n.routes[[2]byte{from, to}]
 	if r == nil {
@@ -189,7 +211,7 @@ func (n *Network) route(t testing.TB, from, to byte) *route {
 				select {
 				case p := <-r.packets:
 					time.Sleep(time.Until(p.due))
-					_, _ = n.devices[to].Write(p.data) // a packet may be lost
+					_, _ = n.device(to).Write(p.data) // a packet may be lost
 				case <-t.Context().Done():
 					return
 				}
@@ -207,7 +229,7 @@ func (n *Network) forward(t testing.TB, from byte, device *os.File) {
 		if err != nil {
 			return
 		}
-		if to := data[19]; data[0]>>4 == 4 && n.devices[to] != nil {
+		if to := data[19]; data[0]>>4 == 4 && n.device(to) != nil {
 			n.send(t, from, to, data[:size])
 		}
 	}

@@ -9,7 +9,13 @@ func StartServerProxy(t testing.TB, command string, flags ...string) *Server {
 	s, err := prepare(binary(), command, flags)
 	Fatal(t, err)
 	s.removeOnCleanup(t)
-	Fatal(t, s.spawnWith(append([]string{command, "start", "--listen-addr=$ADDR"}, flags...)))
-	Fatal(t, s.waitReady())
+	s.launchAsProxy(t, flags...)
 	return s
+}
+
+// launchAsProxy runs the command that the server is named after, and waits until a read passes through it.
+func (s *Server) launchAsProxy(t testing.TB, flags ...string) {
+	t.Helper()
+	Fatal(t, s.spawnWith(append([]string{s.Name, "start", "--listen-addr=$ADDR"}, flags...)))
+	Fatal(t, s.waitReady())
 }
