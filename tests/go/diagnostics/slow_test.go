@@ -82,3 +82,41 @@ func TestAbandonedRequestsAreLoggedWithTheirStageAtALimitedRate(t *testing.T) {
 		t.Errorf("%d lines", lines)
 	}
 }
+
+// Operators use this level to find the client that deletes a key.
+func TestFastRequestsAreLoggedAtLevelDebugWithoutValues(t *testing.T) {
+	t.Parallel()
+	// etcd logs at most 100 lines with the same message in a second.
+	const deletions = 50
+	s := harness.StartAlone(t, "--log-level=debug", "--warning-unary-request-duration=1h")
+	conn, address := connect(t, s)
+	kv := pb.NewKVClient(conn)
+	_, err := kv.Put(ctx(t), &pb.PutRequest{Key: []byte("fruit/0"), Value: []byte("hidden-value")})
+	harness.Fatal(t, err)
+	for n := range deletions {
+		_, err = kv.DeleteRange(ctx(t), &pb.DeleteRangeRequest{Key: fmt.Append(nil, "fruit/", n), PrevKv: true})
+		harness.Fatal(t, err)
+	}
+	var lines []map[string]any
+	harness.Eventually(t, limit, "each request is logged", func() error {
+		if lines = logLines(t, s, "request stats", "fruit/"); len(lines) != 1+deletions {
+			return fmt.Errorf("%d lines", len(lines))
+		}
+		return nil
+	})
+	var logged []string
+	for _, line := range lines {
+		logged = append(logged, fmt.Sprint(line["level"], " ", line["remote"], " ", line["response type"], " ", line["request content"]))
+	}
+	text := strings.Join(logged, "\n")
+	for n := range deletions {
+		if want := fmt.Sprintf(`debug %s /etcdserverpb.KV/DeleteRange key:"fruit/%d"`, address, n); !strings.Contains(text, want) {
+			t.Fatalf("no %s in:\n%s", want, text)
+		}
+	}
+	// Other messages of etcd contain whole requests.
+	if s.IsCastd() {
+		text = s.Log(t)
+	}
+	harness.Equal(t, "the value is logged", strings.Contains(text, "hidden"), false)
+}

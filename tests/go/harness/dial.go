@@ -2,6 +2,8 @@ package harness
 
 import (
 	"context"
+	"io"
+	"net"
 	"testing"
 	"time"
 
@@ -16,6 +18,21 @@ func Dial(t testing.TB, addr string, opts ...grpc.DialOption) *grpc.ClientConn {
 	Fatal(t, err)
 	t.Cleanup(func() { _ = conn.Close() })
 	return conn
+}
+
+// SendAndHalfClose sends text over a new TCP connection, and closes the sending half, as `nc -N` does. It
+// returns what the server sends until it closes the connection.
+func SendAndHalfClose(t testing.TB, addr, text string) (string, error) {
+	t.Helper()
+	conn, err := net.Dial("tcp", addr)
+	Fatal(t, err)
+	defer conn.Close()
+	Fatal(t, conn.SetDeadline(time.Now().Add(stopTimeout)))
+	_, err = io.WriteString(conn, text)
+	Fatal(t, err)
+	Fatal(t, conn.(*net.TCPConn).CloseWrite())
+	received, err := io.ReadAll(conn)
+	return string(received), err
 }
 
 // WaitReady waits until the server at an address serves a linearizable read.

@@ -2,7 +2,9 @@ package harness
 
 import (
 	"fmt"
+	"os"
 	"os/exec"
+	"path/filepath"
 	"strings"
 	"testing"
 )
@@ -24,8 +26,15 @@ func (s *Server) RequireVersion(t testing.TB, minimum string) {
 func (s *Server) IsOlderThan(minimum string) bool { return versionLess(s.version, minimum) }
 
 // IsCastd returns whether the binary is castd, by its --version.
-func (s *Server) IsCastd() bool {
-	out, err := exec.Command(s.binary, "--version").CombinedOutput()
+func (s *Server) IsCastd() bool { return isCastd(s.binary) }
+
+// IsProxiedCastd returns whether the binary is the script proxied, and runs castd.
+func (s *Server) IsProxiedCastd() bool {
+	return filepath.Base(s.binary) == "proxied" && isCastd(os.Getenv("PROXIED_BIN"))
+}
+
+func isCastd(path string) bool {
+	out, err := exec.Command(path, "--version").CombinedOutput()
 	return err == nil && strings.Contains(string(out), "castd Version:")
 }
 

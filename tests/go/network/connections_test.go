@@ -10,6 +10,7 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"golang.org/x/net/http2"
 	"golang.org/x/net/http2/hpack"
+	"google.golang.org/grpc"
 	"google.golang.org/protobuf/types/known/wrapperspb"
 )
 
@@ -173,4 +174,22 @@ func TestHTTP2ResponseBeforeTheRequestBodyResetsNoStream(t *testing.T) {
 			}
 		}
 	}
+}
+
+// Some versions of the Go client send their endpoints as :authority.
+func TestAuthorityThatIsNoHostNameIsServed(t *testing.T) {
+	onMemberAndProxy(t, func(t *testing.T, s *harness.Server) {
+		for _, authority := range []string{
+			"http://" + s.Addr, "https://" + s.Addr, "#initially=[" + s.Addr + "]",
+			"#initially=[" + s.Addr + ";" + s.Addr + "]", "unix:/some/socket",
+		} {
+			kv := pb.NewKVClient(s.Conn(t, grpc.WithAuthority(authority)))
+			// The second call refers to the value in HPACK's dynamic table.
+			for range 2 {
+				if _, err := kv.Range(harness.Context(t, testTimeout), rangeRequest); err != nil {
+					t.Errorf("%s: %v", authority, err)
+				}
+			}
+		}
+	})
 }

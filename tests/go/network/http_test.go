@@ -24,3 +24,19 @@ func TestPlainHTTPSuitsScripts(t *testing.T) {
 		harness.Equal(t, reply, strings.Contains(reply, "\r\nContent-Type: application/json\r\n"), true)
 	}
 }
+
+func TestHalfClosedHealthRequestIsAnswered(t *testing.T) {
+	onMemberAndProxy(t, func(t *testing.T, s *harness.Server) {
+		// etcd may cancel its check, and then answers that it is not healthy.
+		want := `"health":`
+		if s.IsCastd() {
+			want += `"true"`
+		}
+		for range 10 {
+			reply, err := harness.SendAndHalfClose(t, s.Addr, "GET /health HTTP/1.1\r\nHost: localhost\r\n\r\n")
+			if !strings.Contains(reply, want) {
+				t.Fatalf("received %q: %v", reply, err)
+			}
+		}
+	})
+}

@@ -251,6 +251,57 @@ func TestResumingAfterHeaderRevisionMissesNoEvents(t *testing.T) {
 	}
 }
 
+// Clients resume after the header of the created response. The header must therefore skip no event, and
+// must advance while the keys are quiet, or the watch resumes at a compacted revision. etcd names the
+// revision of the store.
+func TestCreatedHeaderNamesNewestRevisionWithoutEvent(t *testing.T) {
+	t.Parallel()
+	f := startServer(t)
+	isCastd := f.server.IsCastd() || f.server.IsProxiedCastd()
+	var current int64
+	for _, write := range strings.Fields("a z p/1 z z -a z -p/1 p/2 z a z z") {
+		if key, isDelete := strings.CutPrefix(write, "-"); isDelete {
+			f.delete(key, "")
+		} else {
+			current = f.put(key, "v")
+		}
+	}
+	h := readHistory(t, f.server, current)
+	noPut, noDelete := pb.WatchCreateRequest_NOPUT, pb.WatchCreateRequest_NODELETE
+	for _, keys := range [][2]string{{"a", ""}, {"quiet", ""}, {"p/", "p0"}, {"q/", "q0"}, {"\x00", "\x00"}} {
+		for _, filters := range [][]pb.WatchCreateRequest_FilterType{nil, {noPut}, {noDelete}, {noPut, noDelete}} {
+			o := observe(t, f.server)
+			var watches []*watched
+			for start := int64(1); start <= current+1; start++ {
+				req := rangeRequest(keys[0], keys[1])
+				req.StartRevision, req.Filters = start, filters
+				watches = append(watches, o.watch(req))
+			}
+			o.waitCreated()
+			for _, w := range watches {
+				want := current
+				if events := h.of(w.req); isCastd && len(events) > 0 {
+					want = events[0].Kv.ModRevision - 1
+				}
+				if w.from != want {
+					t.Fatalf("%v: the header names revision %d, want %d", w.req, w.from, want)
+				}
+				o.wait("the watch has its events", func() error { return o.compare(w, h) })
+			}
+			o.end()
+		}
+	}
+
+	// The events before a compaction are unknown, so the header stays before the start.
+	f.compact(current - 1)
+	want := map[bool]int64{true: 2, false: current}[isCastd]
+	for _, req := range []*pb.WatchCreateRequest{keyRequest("quiet"), rangeRequest("q/", "q0")} {
+		req.StartRevision = 3
+		harness.Equal(t, "header for a compacted start", f.create(req).Header.Revision, want)
+		harness.Equal(t, "compact revision", f.next().CompactRevision, current-1)
+	}
+}
+
 // A member is paused until the leader has truncated its log. It receives a snapshot, and its open
 // watches receive the events they have missed.
 func TestWatchesSurviveInstalledSnapshot(t *testing.T) {

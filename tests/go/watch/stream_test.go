@@ -1,8 +1,10 @@
 package watch
 
 import (
+	"context"
 	"fmt"
 	"strings"
+	"sync"
 	"testing"
 	"time"
 
@@ -234,6 +236,73 @@ func TestCompactedStartRevisionIsCanceled(t *testing.T) {
 	harness.Equal(t, "events from the compacted revision", f.events(id, 2), "PUT a=3 c2 m5 v4; PUT a=4 c2 m6 v5")
 	f.put("a", "5")
 	harness.Equal(t, "the stream continues", f.events(id, 1), "PUT a=5 c2 m7 v6")
+}
+
+// Some clients wait for the answer before they release a watcher.
+func TestCancelOfWatchThatCompactionEndedIsAnswered(t *testing.T) {
+	t.Parallel()
+	f := startServer(t)
+	for i := range 5 {
+		f.put("a", fmt.Sprint(i)) // 2 to 6
+	}
+	f.compact(5)
+	id := f.mustCreate(&pb.WatchCreateRequest{Key: []byte("a"), StartRevision: 3})
+	harness.Equal(t, "compact revision", f.next().CompactRevision, 5)
+	f.cancel(id)
+	// The answer to this request would come first if the cancel request had none.
+	reply := f.create(keyRequest("a"))
+	if reply.Created {
+		t.Fatalf("the cancel request has no answer before %s", describe(reply))
+	}
+	harness.Equal(t, "answer", fmt.Sprint(reply.WatchId, reply.Canceled, reply.CompactRevision), fmt.Sprint(id, true, 0))
+	other := f.next().WatchId
+	f.cancel(id)
+	f.put("a", "5")
+	harness.Equal(t, "a second cancel request has no answer", f.events(other, 1), "PUT a=5 c2 m7 v6")
+}
+
+// etcd's C++ client shows only the first event of a response in value() and action().
+func TestWatchThatKeepsUpReceivesOneResponseForEachRevision(t *testing.T) {
+	t.Parallel()
+	// etcd merges revisions when 128 responses wait for a stream.
+	const writers, writesEach, outstandingMax = 16, 60, 90
+	for _, prevKv := range []bool{false, true} {
+		t.Run(fmt.Sprint("prev_kv=", prevKv), func(t *testing.T) {
+			f := startServer(t)
+			f.mustCreate(&pb.WatchCreateRequest{Key: []byte("k/"), RangeEnd: []byte("k0"), PrevKv: prevKv})
+			outstanding := make(chan struct{}, outstandingMax)
+			ctx, stop := context.WithCancel(f.ctx)
+			var all sync.WaitGroup
+			defer all.Wait()
+			defer stop()
+			for writer := range writers {
+				txn := &pb.TxnRequest{Success: []*pb.RequestOp{opPut(fmt.Sprint("k/a", writer), "v"), opPut(fmt.Sprint("k/b", writer), "v")}}
+				all.Go(func() {
+					for range writesEach {
+						select {
+						case outstanding <- struct{}{}:
+						case <-ctx.Done():
+							return
+						}
+						if _, err := f.kv.Txn(ctx, txn); err != nil && ctx.Err() == nil {
+							t.Error(err)
+						}
+					}
+				})
+			}
+			for revision := int64(2); revision < 2+writers*writesEach; revision++ {
+				reply := f.next()
+				if len(reply.Events) != 2 || reply.Header.Revision != revision {
+					t.Fatalf("the response for revision %d is %s", revision, describe(reply))
+				}
+				for _, e := range reply.Events {
+					harness.Equal(t, "revision", e.Kv.ModRevision, revision)
+					harness.Equal(t, "has a previous pair", e.PrevKv != nil, prevKv && e.Kv.Version > 1)
+				}
+				<-outstanding
+			}
+		})
+	}
 }
 
 // The events of a transaction have the same revision, and are in one response in the order of its
