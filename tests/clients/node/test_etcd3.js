@@ -1,6 +1,7 @@
 // The npm package etcd3, over gRPC.
 const assert = require('node:assert/strict');
 const { once } = require('node:events');
+const net = require('node:net');
 const { Etcd3, EtcdLockFailedError } = require('etcd3');
 
 // All keys of this program are in its own namespace, as programs share the server.
@@ -67,6 +68,51 @@ async function watches() {
   await history.cancel();
 }
 
+// Forwards connections to the server. `cut` closes them, as a load balancer closes idle connections.
+async function startBalancer() {
+  const { hostname, port } = new URL(process.env.ENDPOINT);
+  const sockets = new Set();
+  const listener = net.createServer(near => {
+    const far = net.connect(port, hostname);
+    for (const socket of [near, far]) {
+      sockets.add(socket);
+      socket.on('error', () => {}).on('close', () => { near.destroy(); far.destroy(); sockets.delete(socket); });
+    }
+    near.pipe(far).pipe(near);
+  });
+  await once(listener.listen(0, '127.0.0.1'), 'listening');
+  return {
+    address: `127.0.0.1:${listener.address().port}`,
+    cut: () => sockets.forEach(socket => socket.destroy()),
+    close: () => listener.close(),
+  };
+}
+
+// Without events, the library resumes a watcher after the header of the last `created` response.
+async function quietWatchBehindBalancer() {
+  const balancer = await startBalancer();
+  const behind = new Etcd3({ hosts: balancer.address });
+  let previous = await store.put('busy').value('1');
+  const watcher = await behind.namespace('node/').watch().key('quiet').create();
+  // An error of the watcher rejects `once`, or ends the program.
+  const event = once(watcher, 'put');
+  for (let round = 0; round < 5; round += 1) {
+    await store.put('busy').value('1');
+    const latest = await store.put('busy').value('2');
+    balancer.cut();
+    await once(watcher, 'connected');
+    // The watcher has just resumed after this revision, and may still be catching up.
+    await client.kv.compact({ revision: previous.header.revision, physical: true });
+    previous = latest;
+  }
+  const { header } = await store.put('quiet').value('1');
+  const [pair] = await event;
+  assert.equal(pair.mod_revision, header.revision);
+  await watcher.cancel();
+  behind.close();
+  balancer.close();
+}
+
 async function leases() {
   const lease = store.lease(60);
   await once(lease, 'keepaliveSucceeded');
@@ -106,7 +152,7 @@ async function elections() {
 // Replaced at the end. Without this, Node.js exits with 0 when a promise never settles.
 process.exitCode = 1;
 (async () => {
-  for (const test of [keysAndValues, transactions, watches, leases, locks, elections]) {
+  for (const test of [keysAndValues, transactions, watches, quietWatchBehindBalancer, leases, locks, elections]) {
     console.log(test.name);
     await test();
   }

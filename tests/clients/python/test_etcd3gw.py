@@ -1,6 +1,7 @@
 """OpenStack's etcd3gw, over the JSON gateway."""
 import os
 from concurrent.futures import ThreadPoolExecutor, wait
+from itertools import takewhile
 from urllib.parse import urlsplit
 
 import etcd3gw
@@ -91,6 +92,31 @@ def watches():
         assert event.result()["kv"]["value"] == b"1"
 
 
+def large_watch_responses():
+    # The library reads each HTTP chunk as one response. If it cannot, its watch ends without an error.
+    def watched_keys(prefix, change, **options):
+        events, cancel = client.watch_prefix(prefix, **options)
+        with ThreadPoolExecutor() as pool:
+            try:
+                change()
+                client.put(prefix + "end", "")
+                keys = (event["kv"]["key"].decode().removeprefix(prefix) for event in events)
+                return pool.submit(list, takewhile("end".__ne__, keys)).result(timeout=30)
+            finally:
+                cancel()
+
+    for size in [20_000, 30_000, 1_000_000]:
+        prefix = f"gw/large/{size}/"
+        assert watched_keys(prefix, lambda: client.put(prefix + "a", "v" * size)) == ["a"]
+
+    names = [f"{n:060}" for n in range(400)]
+    for name in names:
+        client.put("gw/many/" + name, "v" * 100)
+    assert watched_keys("gw/many/", lambda: None, start_revision=1) == names
+    client.delete("gw/many/end")
+    assert watched_keys("gw/many/", lambda: client.delete_prefix("gw/many/"), prev_kv=True) == names
+
+
 def members():
     status = client.status()
     [member] = client.members()
@@ -98,6 +124,6 @@ def members():
     assert os.environ["ENDPOINT"] in member["clientURLs"]
 
 
-for test in [keys_and_values, transactions, errors, leases, locks, watches, members]:
+for test in [keys_and_values, transactions, errors, leases, locks, watches, large_watch_responses, members]:
     print(test.__name__, flush=True)
     test()
