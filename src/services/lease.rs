@@ -1,5 +1,8 @@
 //! The Lease service.
 
+use std::collections::VecDeque;
+use std::task::{Poll, ready};
+
 use castd_actors::Outcome;
 use castd_actors::quota::LEASE_COST_BYTES;
 use castd_actors::summary::Detail;
@@ -9,7 +12,9 @@ use castd_proto::etcdserverpb::{
     LeaseLeasesRequest, LeaseLeasesResponse, LeaseRevokeRequest, LeaseRevokeResponse, LeaseStatus,
     LeaseTimeToLiveRequest, LeaseTimeToLiveResponse,
 };
-use futures::stream::{self, StreamExt};
+use futures::future::ready;
+use futures::stream::{self, Stream, StreamExt};
+use futures::{FutureExt, TryFutureExt};
 
 use super::kv::unexpected_outcome;
 use super::{Call, Requests, Responses, ServiceError, ServiceResult, validate};
@@ -47,38 +52,68 @@ pub(crate) async fn revoke(
     Ok(response.into())
 }
 
-/// Answers each request in turn. The first error ends the stream.
+/// Passes each request on at once, and answers in the order of the requests. The first error ends the
+/// stream.
 pub(crate) async fn keep_alive(
     call: Call,
     requests: Requests<LeaseKeepAliveRequest>,
 ) -> Result<Responses<LeaseKeepAliveResponse>, ServiceError> {
-    let responses = stream::unfold(Some((call, requests)), |state| async {
+    let actors = call.services.actors.clone();
+    let renewals = stream::unfold(Some((call, requests)), |state| async {
         let (call, mut requests) = state?;
-        let result = match requests.next().await? {
-            Ok(request) => renew(&call, request).await,
+        let renewal = match requests.next().await? {
+            Ok(request) => send_keep_alive(&call, request).await,
             Err(error) => {
                 let failures = &call.services.metrics.services.stream_failures;
                 failures.with_label_values(&["receive", "lease-keepalive"]).inc();
                 Err(error)
             }
         };
-        let state = result.is_ok().then_some((call, requests));
-        Some((result, state))
+        let state = renewal.is_ok().then_some((call, requests));
+        Some((ready(renewal).try_flatten(), state))
     });
-    Ok(responses.boxed())
+    Ok(read_ahead(renewals.boxed(), move || actors.stream_keep_alives_max()).boxed())
 }
 
-async fn renew(
+/// Sends a keep-alive on its way, and returns the future of its response.
+async fn send_keep_alive(
     call: &Call,
     request: LeaseKeepAliveRequest,
-) -> Result<LeaseKeepAliveResponse, ServiceError> {
+) -> Result<
+    impl Future<Output = Result<LeaseKeepAliveResponse, ServiceError>> + Unpin + use<>,
+    ServiceError,
+> {
     // Taken before the renewal, so that the header never names a revision at which the lease was
     // already revoked.
     let header = call.current_header();
     call.require_user().await?;
     let access = call.access().await?;
-    let ttl = call.services.actors.lease_keep_alive(request.id, &access).await?;
-    Ok(LeaseKeepAliveResponse { header, id: request.id, ttl })
+    let answer = call.services.actors.send_keep_alive(request.id, &access).await?;
+    Ok(answer.map_ok(move |ttl| LeaseKeepAliveResponse { header, id: request.id, ttl }).err_into())
+}
+
+/// Yields the outputs of `futures` in order, and takes up to `limit()` of them ahead. Unlike
+/// [`StreamExt::buffered`], it polls only the first one, and its limit may change.
+fn read_ahead<F: Future + Unpin>(
+    futures: impl Stream<Item = F> + Unpin,
+    limit: impl Fn() -> usize,
+) -> impl Stream<Item = F::Output> {
+    let (mut futures, mut taken) = (futures.fuse(), VecDeque::new());
+    stream::poll_fn(move |context| {
+        while (taken.is_empty() || taken.len() < limit())
+            && let Poll::Ready(Some(future)) = futures.poll_next_unpin(context)
+        {
+            taken.push_back(future);
+        }
+        let Some(first) = taken.front_mut() else {
+            // An idle stream does not keep the memory of its largest burst.
+            taken.shrink_to(1);
+            return if futures.is_done() { Poll::Ready(None) } else { Poll::Pending };
+        };
+        let output = ready!(first.poll_unpin(context));
+        taken.pop_front();
+        Poll::Ready(Some(output))
+    })
 }
 
 pub(crate) async fn time_to_live(
@@ -114,4 +149,28 @@ pub(crate) async fn leases(
     let leases: Vec<LeaseStatus> = ids.into_iter().map(|id| LeaseStatus { id }).collect();
     let count = leases.len();
     call.reply(LeaseLeasesResponse { header: call.current_header(), leases }, count).await
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+
+    use tokio::sync::oneshot;
+
+    use super::*;
+
+    #[test]
+    fn read_ahead_is_bounded_and_keeps_the_order() {
+        let (mut senders, receivers): (Vec<_>, Vec<_>) = (0..5).map(|_| oneshot::channel()).unzip();
+        let taken = AtomicUsize::new(0);
+        let futures = stream::iter(receivers).inspect(|_| _ = taken.fetch_add(1, Relaxed));
+        let mut outputs = read_ahead(futures, || 3);
+        let first = senders.remove(0);
+        senders.into_iter().zip(1..).for_each(|(sender, number)| sender.send(number).unwrap());
+        assert!(outputs.next().now_or_never().is_none(), "the first output is missing");
+        assert_eq!(taken.load(Relaxed), 3);
+        first.send(0).unwrap();
+        let outputs: Vec<i32> = outputs.map(Result::unwrap).collect().now_or_never().unwrap();
+        assert_eq!(outputs, [0, 1, 2, 3, 4]);
+    }
 }

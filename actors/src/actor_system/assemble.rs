@@ -13,6 +13,7 @@ use tokio::sync::Semaphore;
 
 use super::config::{ActorSystemConfig, PeerConfig};
 use super::handle::ActorSystem;
+use super::leases::KEEP_ALIVES_MAX;
 use super::mailboxes::{Mailboxes, PENDING_BYTES_MAX, mailboxes};
 use super::promotion_metrics::PromotionMetrics;
 use crate::apply_loop::{ApplyCore, ApplyEdges, ApplyLoop, ApplyMessage, TokenUse};
@@ -378,6 +379,7 @@ impl Assembler<'_> {
             raft: self.published.raft_status.clone(),
             raft_requests: self.mailboxes.raft_requests.clone(),
             peers: self.mailboxes.peer_transport.clone(),
+            peer_status: self.published.peer_status.clone(),
             own: self.mailboxes.lease_manager.clone(),
         };
         let clock = &self.life.clock;
@@ -529,6 +531,7 @@ impl Assembler<'_> {
             token_uses: self.mailboxes.token_uses,
             cluster_monitor: self.mailboxes.cluster_monitor,
             monitor_status: self.published.monitor_status,
+            keep_alive_permits: Arc::new(Semaphore::new(KEEP_ALIVES_MAX)),
             lease_ttl_min_s: lease_ttl_min_s(self.config.election),
             request_timeout: request_timeout(self.config.election),
         };

@@ -48,6 +48,8 @@ pub struct ActorSystem {
     /// Limits the requests to Mvcc: its mailbox must always have room for RaftNode's window.
     pub(super) mvcc_permits: Arc<Semaphore>,
     pub(super) lease_manager: Mailbox<LeaseMessage>,
+    /// Limits the keep-alives that wait in LeaseManager.
+    pub(super) keep_alive_permits: Arc<Semaphore>,
     pub(super) compactor: Mailbox<CompactorMessage>,
     pub(super) watch_hub: WatchHubHandle,
     pub(super) peer_transport: Mailbox<PeerMessage>,

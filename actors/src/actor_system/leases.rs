@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use castd_proto::castdpb::{answer, question};
-use tokio::sync::oneshot;
+use futures::FutureExt;
+use tokio::sync::{OwnedSemaphorePermit, oneshot};
 use tokio::time::{Instant, sleep_until, timeout};
 
 use super::handle::ActorSystem;
@@ -16,6 +17,16 @@ use crate::shared::Error;
 
 /// Pause before a failed request to the same leader is retried.
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
+
+/// The most keep-alives that wait for their answers. Streams are not read beyond this number.
+pub(super) const KEEP_ALIVES_MAX: usize = 65_536;
+
+/// The most unanswered keep-alives of one stream.
+const STREAM_KEEP_ALIVES_MAX: usize = 8192;
+
+/// The same if etcd may have to answer them. Each takes one of the few connections to etcd, which
+/// other streams need too.
+const STREAM_KEEP_ALIVES_MAX_FOR_ETCD: usize = 16;
 
 /// A lease's remaining time and keys.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -33,39 +44,64 @@ impl ActorSystem {
     ///
     /// # Errors
     /// Those of `access`, when the caller may not write one of the lease's keys.
-    /// [`Error::TooManyRequests`] at once when too many requests wait. After the request
-    /// timeout [`Error::NoLeader`] without a leader, otherwise [`Error::Timeout`].
+    /// After the request timeout [`Error::NoLeader`] without a leader, otherwise [`Error::Timeout`].
     /// [`Error::Stopped`].
     pub async fn lease_keep_alive(&self, id: i64, access: &Access) -> Result<i64, Error> {
+        self.send_keep_alive(id, access).await?.await
+    }
+
+    /// As [`Self::lease_keep_alive`], but returns once the keep-alive is on its way, with the future of
+    /// its answer.
+    ///
+    /// # Errors
+    /// Those of `access`; [`Error::Stopped`].
+    pub async fn send_keep_alive(
+        &self,
+        id: i64,
+        access: &Access,
+    ) -> Result<impl Future<Output = Result<i64, Error>> + Unpin + use<>, Error> {
         self.view().leased_keys().check_write_access(id, access)?;
-        self.keep_alive(id, false).await?.await.unwrap_or(Err(Error::Stopped))
+        let (permit, (reply, answer)) = (self.keep_alive_permits(1).await?, oneshot::channel());
+        self.ask_leases(LeaseMessage::KeepAlive { id, permit, reply }).await?;
+        Ok(answer.map(|answer| answer.unwrap_or(Err(Error::Stopped))))
+    }
+
+    /// The number of unanswered keep-alives that one stream may have now.
+    pub fn stream_keep_alives_max(&self) -> usize {
+        let peers = self.peers();
+        let may_go_to_etcd = match self.raft_status().leader {
+            0 => peers.oldest_etcd().is_some(),
+            leader => peers.runs_etcd(leader),
+        };
+        if may_go_to_etcd { STREAM_KEEP_ALIVES_MAX_FOR_ETCD } else { STREAM_KEEP_ALIVES_MAX }
     }
 
     /// Renews leases for another member that takes this one for the leader. Returns their
     /// TTLs in seconds, in the same order, with 0 for leases that do not exist.
     ///
     /// # Errors
-    /// [`Error::NotLeader`], otherwise as [`Self::lease_keep_alive`].
-    pub async fn keep_alive_as_leader(&self, ids: &[i64]) -> Result<Vec<i64>, Error> {
-        let mut answers = Vec::with_capacity(ids.len());
-        for id in ids {
-            answers.push(self.keep_alive(*id, true).await?);
+    /// [`Error::NotLeader`], [`Error::TooManyRequests`] for a batch that can never be admitted,
+    /// otherwise as [`Self::lease_keep_alive`].
+    pub async fn keep_alive_as_leader(
+        &self,
+        request: question::KeepAlive,
+    ) -> Result<Vec<i64>, Error> {
+        let question::KeepAlive { ids, accepts_partial } = request;
+        if ids.is_empty() {
+            return Ok(Vec::new());
         }
-        let mut ttls_s = Vec::with_capacity(ids.len());
-        for answer in answers {
-            ttls_s.push(answer.await.unwrap_or(Err(Error::Stopped))?);
-        }
-        Ok(ttls_s)
+        let permits = self.keep_alive_permits(ids.len()).await?;
+        let (reply, answer) = oneshot::channel();
+        let message = LeaseMessage::ForwardedKeepAlives { ids, accepts_partial, permits, reply };
+        self.ask_leases(message).await?;
+        answer.await.unwrap_or(Err(Error::Stopped))
     }
 
-    async fn keep_alive(
-        &self,
-        id: i64,
-        from_peer: bool,
-    ) -> Result<oneshot::Receiver<Result<i64, Error>>, Error> {
-        let (reply, answer) = oneshot::channel();
-        self.ask_leases(LeaseMessage::KeepAlive { id, from_peer, reply }).await?;
-        Ok(answer)
+    async fn keep_alive_permits(&self, count: usize) -> Result<OwnedSemaphorePermit, Error> {
+        let count = u32::try_from(count).ok().filter(|_| count <= KEEP_ALIVES_MAX);
+        let count = count.ok_or(Error::TooManyRequests)?;
+        let permits = Arc::clone(&self.keep_alive_permits).acquire_many_owned(count).await;
+        permits.map_err(|_| Error::Stopped)
     }
 
     /// The lease's remaining time, and its keys if `keys` is set; `None` when the lease does

@@ -15,7 +15,7 @@ impl QuestionHandler for ActorSystem {
         async move {
             let answer = match question.question {
                 Some(question::Question::KeepAlive(request)) => {
-                    let ttl_s = self.keep_alive_as_leader(&request.ids).await?;
+                    let ttl_s = self.keep_alive_as_leader(request).await?;
                     answer::Answer::KeepAlive(answer::KeepAlive { ttl_s })
                 }
                 Some(question::Question::TimeToLive(request)) => {

@@ -11,9 +11,10 @@ use tokio::sync::oneshot;
 
 use super::holders::Holders;
 use super::keep_alives::{Action, Effects, KeepAliveQueue, Role};
+use super::replies::{FollowerBatches, KeepAliveReply, Receiver};
 use super::{LeaseCore, LeaseMessage, LeaseMetrics};
 use crate::mvcc::LeaseChange;
-use crate::peer_transport::PeerMessage;
+use crate::peer_transport::{PeerMessage, PeerStatus};
 use crate::proposer::Proposer;
 use crate::raft_node::{RaftMessage, RaftStatus, ReadReply};
 use crate::shared::{
@@ -42,16 +43,19 @@ pub struct LeaseEdges {
     pub raft_requests: Mailbox<RaftMessage>,
     /// Forwards keep-alives to the leader.
     pub peers: Mailbox<PeerMessage>,
+    /// Shows whether the leader runs etcd.
+    pub peer_status: Published<PeerStatus>,
     /// LeaseManager's own mailbox.
     pub own: Mailbox<LeaseMessage>,
 }
-
-type KeepAliveReply = oneshot::Sender<Result<i64, Error>>;
 
 /// The actor; see the module's documentation.
 pub struct LeaseManager {
     core: LeaseCore,
     keep_alives: KeepAliveQueue<KeepAliveReply>,
+    follower_batches: FollowerBatches,
+    /// The term of the last applied entry; 0 until one is reported.
+    applied_term: u64,
     holders: Holders,
     edges: LeaseEdges,
     clock: Clock,
@@ -80,6 +84,8 @@ impl LeaseManager {
         Self {
             core,
             keep_alives,
+            follower_batches: FollowerBatches::default(),
+            applied_term: 0,
             holders: Holders::default(),
             edges,
             clock,
@@ -125,11 +131,15 @@ impl LeaseManager {
 
     fn update_role(&mut self) -> Role {
         let status = self.edges.raft.get();
-        let term = status.is_leader.then_some(status.term);
+        let term = (status.is_leader && self.applied_term == status.term).then_some(status.term);
         self.core.set_leader_term(term, self.now_ms());
         match (term, status.leader) {
             (Some(term), _) => Role::Leader(term),
+            (None, _) if status.is_leader => Role::NewLeader,
             (None, 0) => Role::Leaderless,
+            (None, leader) if self.edges.peer_status.get().runs_etcd(leader) => {
+                Role::FollowerOfEtcd(leader)
+            }
             (None, leader) => Role::Follower(leader),
         }
     }
@@ -257,10 +267,21 @@ impl LeaseManager {
     fn process_keep_alives<W: Scheduler<Self>>(&mut self, context: &mut W) {
         let role = self.update_role();
         let now_ms = self.now_ms();
-        let Effects { answers, renewed, actions } =
-            self.keep_alives.process(&mut self.core, role, now_ms);
+        let effects = self.keep_alives.process(&mut self.core, role, now_ms);
+        self.carry_out(context, effects);
+    }
+
+    fn retry_keep_alives<W: Scheduler<Self>>(&mut self, context: &mut W) {
+        let role = self.update_role();
+        let now_ms = self.now_ms();
+        let effects = self.keep_alives.retry(&mut self.core, role, now_ms);
+        self.carry_out(context, effects);
+    }
+
+    fn carry_out<W: Scheduler<Self>>(&mut self, context: &mut W, effects: Effects<KeepAliveReply>) {
+        let Effects { answers, renewed, actions } = effects;
         self.metrics.renewed.inc_by(renewed);
-        send_answers(answers);
+        self.follower_batches.send(answers);
         for action in actions {
             match action {
                 Action::ConfirmLeadership { batch_id, waits_for_apply } => {
@@ -278,7 +299,7 @@ impl LeaseManager {
             self.is_retrying = true;
             context.run_after(RETRY_INTERVAL, |manager, context| {
                 manager.is_retrying = false;
-                manager.run(context, Self::process_keep_alives::<W>);
+                manager.run(context, Self::retry_keep_alives::<W>);
             });
         }
     }
@@ -322,8 +343,8 @@ impl LeaseManager {
     }
 
     fn forward(&self, context: &mut impl Scheduler<Self>, batch_id: u64, to: u64, ids: Vec<i64>) {
-        let question = question::Question::KeepAlive(question::KeepAlive { ids });
-        let question = Question { question: Some(question) };
+        let keep_alives = question::KeepAlive { ids, accepts_partial: true };
+        let question = Question { question: Some(question::Question::KeepAlive(keep_alives)) };
         let (reply, answer) = oneshot::channel();
         let _ = self.edges.peers.try_send(PeerMessage::Ask { to, question, token: None, reply });
         let request = async move {
@@ -334,9 +355,8 @@ impl LeaseManager {
         };
         context.run_when_ready(request, move |manager, context, answer| {
             manager.run(context, |manager, context| {
-                let now_ms = manager.now_ms();
-                send_answers(manager.keep_alives.leader_answered(batch_id, answer, now_ms));
-                manager.process_keep_alives(context);
+                let effects = manager.keep_alives.leader_answered(batch_id, answer);
+                manager.carry_out(context, effects);
             });
         });
     }
@@ -353,6 +373,10 @@ impl LeaseManager {
                     self.core.apply_change(change, now_ms);
                 }
             }
+            LeaseMessage::TermApplied(term) => {
+                self.applied_term = term;
+                self.update_role();
+            }
             LeaseMessage::Reset(leases) => {
                 self.holders = Holders::default();
                 self.core.reset(leases, now_ms);
@@ -363,9 +387,14 @@ impl LeaseManager {
                 }
             }
             LeaseMessage::Count(reply) => drop(reply.send(self.holders.counts())),
-            LeaseMessage::KeepAlive { id, from_peer, reply } => {
-                if let Err(reply) = self.keep_alives.add(id, from_peer, reply, now_ms) {
-                    let _ = reply.send(Err(Error::TooManyRequests));
+            LeaseMessage::KeepAlive { id, permit, reply } => {
+                self.keep_alives.add(id, false, (Receiver::Client(reply), Some(permit)), now_ms);
+            }
+            LeaseMessage::ForwardedKeepAlives { ids, accepts_partial, mut permits, reply } => {
+                let batch = self.follower_batches.add(ids.len(), accepts_partial, reply);
+                for (index, id) in ids.into_iter().enumerate() {
+                    let reply = (Receiver::Follower { batch, index }, permits.split(1));
+                    self.keep_alives.add(id, true, reply, now_ms);
                 }
             }
             LeaseMessage::TimeToLive { id, reply } => {
@@ -379,16 +408,9 @@ impl LeaseManager {
                 let _ = reply.send(self.core.list(after, LEASES_PER_PAGE));
             }
             LeaseMessage::LeadershipConfirmed { batch_id, is_confirmed } => {
-                self.keep_alives.leadership_confirmed(batch_id, is_confirmed, now_ms);
+                self.keep_alives.leadership_confirmed(batch_id, is_confirmed);
             }
         }
-    }
-}
-
-fn send_answers(answers: Vec<(KeepAliveReply, Result<i64, Error>)>) {
-    for (reply, answer) in answers {
-        // The client may be gone. Its lease is renewed anyway.
-        let _ = reply.send(answer);
     }
 }
 

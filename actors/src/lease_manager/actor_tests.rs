@@ -45,6 +45,7 @@ fn manager(leases: i64, leases_per_step: usize) -> (LeaseManager, Mailbox<LeaseM
         raft: Published::new(RaftStatus::default()),
         raft_requests,
         peers,
+        peer_status: Published::new(PeerStatus::default()),
         own: own.clone(),
     };
     let manager = LeaseManager::new(
@@ -60,14 +61,19 @@ fn manager(leases: i64, leases_per_step: usize) -> (LeaseManager, Mailbox<LeaseM
 }
 
 #[test]
-fn new_leader_schedules_leases_in_steps() {
-    let (mut manager, _) = manager(1000, 10);
+fn new_leader_schedules_leases_in_steps_after_applying_earlier_terms() {
+    let (mut manager, own) = manager(1000, 10);
     let mut timers = Timers::default();
     manager.tick(&mut timers);
     assert_eq!(timers.0.len(), 0, "a follower has no work");
     let leader = RaftStatus { is_leader: true, leader: 1, term: 2, ..RaftStatus::default() };
     manager.edges.raft = Published::new(leader);
+    own.try_send(LeaseMessage::TermApplied(1)).unwrap();
+    manager.turn(&mut timers);
     manager.tick(&mut timers);
+    assert_eq!((manager.core.leader_term(), timers.0.len()), (None, 0), "no TTL has started");
+    own.try_send(LeaseMessage::TermApplied(2)).unwrap();
+    manager.turn(&mut timers);
     manager.tick(&mut timers);
     let mut count = 0;
     while let Some((delay, then)) = timers.0.pop_front() {

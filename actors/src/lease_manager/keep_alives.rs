@@ -1,20 +1,22 @@
 //! The queue of keep-alives: which ones this member answers, and which ones it forwards to the
-//! leader.
+//! leader. No keep-alive waits for another keep-alive.
 //!
-//! A leader answers at once if its leadership was confirmed a moment ago. Otherwise it has a majority
-//! confirm that first, which does not wait for writes. It waits until the committed entries are applied
-//! only in these cases:
+//! A leader answers when a majority has confirmed its leadership, which does not wait for writes. A
+//! confirmation covers the keep-alives that arrived before it was requested, and those that arrive up to
+//! [`KeepAliveSettings::confirmation_valid_ms`] later. The leader waits until entries are applied only in
+//! these cases:
 //!
 //! | case | the entries may have |
 //! |---|---|
 //! | the lease is unknown | its grant |
-//! | the first keep-alives of a term | revocations and checkpoints of the previous leader |
+//! | the leader has not applied the entries of earlier terms | revocations and checkpoints of the previous leader |
 //! | the first keep-alives after a revocation has failed | that revocation |
 //!
-//! No lease expires while one of its keep-alives is in the leader's queue. A follower forwards keep-alives
-//! in batches, a few at a time. Without a leader and after errors, keep-alives wait until they time out.
+//! No lease expires while one of its keep-alives is in the leader's queue. Without a leader and after
+//! errors, keep-alives wait until they time out.
 
 use std::collections::BTreeMap;
+use std::mem;
 
 use super::core::{KeepAliveOutcome, LeaseCore};
 use crate::shared::{Error, InjectedFault, is_injected};
@@ -24,17 +26,16 @@ use crate::shared::{Error, InjectedFault, is_injected};
 pub struct KeepAliveSettings {
     /// How long a keep-alive may wait.
     pub timeout_ms: u64,
-    /// How long a confirmed leadership is trusted. Another member may lead a moment after the
-    /// confirmation, so this must be well below the time that a new leader adds to each lease.
+    /// How long after its request a confirmation covers new keep-alives. Another member may lead a moment
+    /// after the request, so this must be well below the time that a new leader adds to each lease.
     pub confirmation_valid_ms: u64,
-    /// The pause after a failed request to the leader.
-    pub retry_pause_ms: u64,
     /// Leases in one request to the leader.
     pub batch_max: usize,
-    /// Concurrent requests to the leader.
-    pub requests_max: usize,
-    /// Keep-alives that may wait.
-    pub capacity: usize,
+    /// With this many unanswered requests, new keep-alives share the request of the next
+    /// [`KeepAliveQueue::retry`].
+    pub immediate_requests_max: usize,
+    /// Concurrent requests to a leader that runs etcd.
+    pub etcd_requests_max: usize,
 }
 
 impl Default for KeepAliveSettings {
@@ -42,10 +43,9 @@ impl Default for KeepAliveSettings {
         Self {
             timeout_ms: 7000,
             confirmation_valid_ms: 500,
-            retry_pause_ms: 50,
             batch_max: 1024,
-            requests_max: 4,
-            capacity: 16_384,
+            immediate_requests_max: 64,
+            etcd_requests_max: 512,
         }
     }
 }
@@ -55,8 +55,12 @@ impl Default for KeepAliveSettings {
 pub enum Role {
     /// This member leads, in this term.
     Leader(u64),
+    /// This member leads, but has not applied the entries of earlier terms.
+    NewLeader,
     /// The member with this id leads.
     Follower(u64),
+    /// The member with this id leads, and runs etcd, which renews one lease for each request.
+    FollowerOfEtcd(u64),
     /// There is no leader.
     Leaderless,
 }
@@ -93,7 +97,7 @@ pub enum Action {
     },
 }
 
-/// The results of [`KeepAliveQueue::process`]. `R` receives an answer.
+/// What the caller of the queue has to do. `R` receives an answer.
 #[derive(Debug)]
 pub struct Effects<R> {
     /// The answers: a TTL in seconds, or 0 for a lease that does not exist.
@@ -104,15 +108,22 @@ pub struct Effects<R> {
     pub actions: Vec<Action>,
 }
 
+impl<R> Default for Effects<R> {
+    fn default() -> Self {
+        Self { answers: Vec::new(), renewed: 0, actions: Vec::new() }
+    }
+}
+
+/// In the leader's answer to a batch, the TTL of a keep-alive that still waits at the leader.
+pub const STILL_WAITING: i64 = -1;
+
 #[derive(Debug)]
 struct KeepAlive<R> {
     id: i64,
     reply: R,
-    deadline_ms: u64,
+    arrived_ms: u64,
     /// Another member forwarded it. That member retries with the next leader.
     from_peer: bool,
-    /// The term in which leadership was confirmed after this keep-alive arrived.
-    confirmed_term: Option<u64>,
     /// The term in which all entries that were committed before this keep-alive arrived were applied.
     applied_term: Option<u64>,
 }
@@ -120,39 +131,33 @@ struct KeepAlive<R> {
 /// What a batch waits for.
 #[derive(Debug)]
 enum Pending {
-    Confirmation { start_ms: u64, term: u64, waits_for_apply: bool },
-    ClearedCheckpoints { term: u64 },
-    Answer { leader: u64 },
-}
-
-impl Pending {
-    /// Whether it can still succeed in this role.
-    fn is_valid(&self, role: Role) -> bool {
-        match (self, role) {
-            (
-                Pending::Confirmation { term, .. } | Pending::ClearedCheckpoints { term },
-                Role::Leader(current),
-            ) => *term == current,
-            (Pending::Answer { leader }, Role::Follower(current)) => *leader == current,
-            _ => false,
-        }
-    }
+    Confirmation { requested_ms: u64 },
+    AppliedLog { requested_ms: u64, failed_revocations: u64 },
+    ClearedCheckpoints,
+    Answer { leader: u64, ids: Vec<i64> },
 }
 
 /// The queue; see the module's documentation.
 #[derive(Debug)]
 pub struct KeepAliveQueue<R> {
     settings: KeepAliveSettings,
-    waiting: Vec<KeepAlive<R>>,
+    /// The role to which the pending batches and the confirmations belong.
+    role: Role,
+    /// The keep-alives for the next [`Self::process`].
+    ready: Vec<KeepAlive<R>>,
+    /// The keep-alives for the next [`Self::retry`].
+    delayed: Vec<KeepAlive<R>>,
     /// Batches by their ids.
     pending: BTreeMap<u64, (Pending, Vec<KeepAlive<R>>)>,
     last_batch_id: u64,
-    /// Time and term of the last confirmation of leadership.
-    confirmed: Option<(u64, u64)>,
-    /// The term in which no revocation can be in the log that [`LeaseCore`] does not know of.
-    caught_up_term: Option<u64>,
-    /// When the leader may be asked again after an error.
-    retry_ms: u64,
+    /// Keep-alives that arrived before this time are covered by a confirmation.
+    confirmed_until_ms: u64,
+    /// The batch of the last [`Pending::Confirmation`].
+    last_confirmation: u64,
+    /// Number of revocations with an unknown outcome.
+    failed_revocations: u64,
+    /// Number of those revocations that can no longer be applied without [`LeaseCore`] knowing.
+    settled_revocations: u64,
 }
 
 impl<R> KeepAliveQueue<R> {
@@ -160,40 +165,26 @@ impl<R> KeepAliveQueue<R> {
     pub fn new(settings: KeepAliveSettings) -> Self {
         Self {
             settings,
-            waiting: Vec::new(),
+            role: Role::Leaderless,
+            ready: Vec::new(),
+            delayed: Vec::new(),
             pending: BTreeMap::new(),
             last_batch_id: 0,
-            confirmed: None,
-            caught_up_term: None,
-            retry_ms: 0,
+            confirmed_until_ms: 0,
+            last_confirmation: 0,
+            failed_revocations: 0,
+            settled_revocations: 0,
         }
     }
 
-    /// Adds a keep-alive.
-    ///
-    /// # Errors
-    /// Returns the reply when the queue is full.
-    pub fn add(&mut self, id: i64, from_peer: bool, reply: R, now_ms: u64) -> Result<(), R> {
-        if self.waiting.len() >= self.settings.capacity {
-            return Err(reply);
-        }
-        let deadline_ms = now_ms + self.settings.timeout_ms;
-        let (confirmed_term, applied_term) = (None, None);
-        self.waiting.push(KeepAlive {
-            id,
-            reply,
-            deadline_ms,
-            from_peer,
-            confirmed_term,
-            applied_term,
-        });
-        Ok(())
+    /// Adds a keep-alive. The caller limits their number.
+    pub fn add(&mut self, id: i64, from_peer: bool, reply: R, now_ms: u64) {
+        self.ready.push(KeepAlive { id, reply, arrived_ms: now_ms, from_peer, applied_term: None });
     }
 
-    /// Whether there are no keep-alives. Otherwise [`KeepAliveQueue::process`] must be called
-    /// again.
+    /// Whether there are no keep-alives. Otherwise [`Self::retry`] must be called regularly.
     pub fn is_empty(&self) -> bool {
-        self.waiting.is_empty() && self.pending.is_empty()
+        self.ready.is_empty() && self.delayed.is_empty() && self.pending.is_empty()
     }
 
     /// Postpones the expiry of each lease that has a keep-alive in the queue. Must be called before
@@ -201,129 +192,169 @@ impl<R> KeepAliveQueue<R> {
     pub fn postpone_expiry(&self, core: &mut LeaseCore, now_ms: u64) {
         if core.has_expired(now_ms) {
             let pending = self.pending.values().flat_map(|(_, batch)| batch);
-            self.waiting
-                .iter()
-                .chain(pending)
-                .for_each(|keep_alive| core.postpone(keep_alive.id, now_ms));
+            let all = self.ready.iter().chain(&self.delayed).chain(pending);
+            all.for_each(|keep_alive| core.postpone(keep_alive.id, now_ms));
         }
     }
 
     /// A revocation has an unknown outcome, so it may still be applied.
     pub fn revocation_failed(&mut self) {
-        self.caught_up_term = None;
+        self.failed_revocations += 1;
     }
 
     /// The requested read index arrived or failed.
-    pub fn leadership_confirmed(&mut self, batch_id: u64, is_confirmed: bool, now_ms: u64) {
-        let Some((Pending::Confirmation { start_ms, term, waits_for_apply }, mut batch)) =
-            self.pending.remove(&batch_id)
-        else {
-            return;
+    pub fn leadership_confirmed(&mut self, batch_id: u64, is_confirmed: bool) {
+        let Some((pending, mut batch)) = self.pending.remove(&batch_id) else { return };
+        let requested_ms = match (pending, self.role) {
+            (Pending::Confirmation { requested_ms }, _) if is_confirmed => requested_ms,
+            (Pending::AppliedLog { requested_ms, failed_revocations }, Role::Leader(term))
+                if is_confirmed =>
+            {
+                self.settled_revocations = self.settled_revocations.max(failed_revocations);
+                batch.iter_mut().for_each(|keep_alive| keep_alive.applied_term = Some(term));
+                requested_ms
+            }
+            _ => return self.delayed.append(&mut batch),
         };
-        if is_confirmed && waits_for_apply {
-            self.caught_up_term = Some(term);
-            batch.iter_mut().for_each(|keep_alive| keep_alive.applied_term = Some(term));
-        }
-        // A late confirmation does not prove the leadership: the member may have been paused meanwhile.
-        let elapsed_ms = now_ms.saturating_sub(start_ms);
-        if is_confirmed && elapsed_ms <= 2 * self.settings.confirmation_valid_ms {
-            self.confirmed = Some((start_ms, term));
-            batch.iter_mut().for_each(|keep_alive| keep_alive.confirmed_term = Some(term));
-        }
-        self.waiting.append(&mut batch);
+        self.confirmed_until_ms = self.confirmed_until_ms.max(self.covered_until_ms(requested_ms));
+        self.ready.append(&mut batch);
     }
 
     /// The leases' checkpoints in the log were cleared, or that failed.
     pub fn checkpoints_cleared(&mut self, batch_id: u64, is_cleared: bool, core: &mut LeaseCore) {
-        let Some((Pending::ClearedCheckpoints { term }, mut batch)) =
-            self.pending.remove(&batch_id)
-        else {
-            return;
-        };
-        if is_cleared && core.leader_term() == Some(term) {
-            for keep_alive in &mut batch {
-                core.checkpoint_cleared(keep_alive.id);
-                keep_alive.confirmed_term = Some(term);
-            }
+        let Some((_, mut batch)) = self.pending.remove(&batch_id) else { return };
+        if !is_cleared || core.leader_term().map(Role::Leader) != Some(self.role) {
+            return self.delayed.append(&mut batch);
         }
-        self.waiting.append(&mut batch);
+        batch.iter().for_each(|keep_alive| core.checkpoint_cleared(keep_alive.id));
+        self.ready.append(&mut batch);
     }
 
-    /// The leader answered forwarded keep-alives, or that failed. Returns the answers.
+    /// The leader answered forwarded keep-alives, or that failed.
     pub fn leader_answered(
         &mut self,
         batch_id: u64,
         answer: Result<Vec<i64>, Error>,
-        now_ms: u64,
-    ) -> Vec<(R, Result<i64, Error>)> {
-        let Some((Pending::Answer { .. }, mut batch)) = self.pending.remove(&batch_id) else {
-            return Vec::new();
+    ) -> Effects<R> {
+        let mut effects = Effects::default();
+        let Some((Pending::Answer { leader, ids }, mut batch)) = self.pending.remove(&batch_id)
+        else {
+            return effects;
         };
-        match answer {
-            Ok(ttls_s) if ttls_s.len() == batch.len() => batch
-                .into_iter()
-                .zip(ttls_s)
-                .map(|(keep_alive, ttl_s)| (keep_alive.reply, Ok(ttl_s)))
-                .collect(),
-            _ => {
-                self.retry_ms = now_ms + self.settings.retry_pause_ms;
-                self.waiting.append(&mut batch);
-                Vec::new()
+        let Some(ttls_s) = answer.ok().filter(|ttls_s| ttls_s.len() == ids.len()) else {
+            self.delayed.append(&mut batch);
+            return effects;
+        };
+        let mut unanswered = Vec::new();
+        for keep_alive in batch {
+            match ttls_s[ids.partition_point(|id| *id < keep_alive.id)] {
+                STILL_WAITING => unanswered.push(keep_alive),
+                ttl_s => effects.answers.push((keep_alive.reply, Ok(ttl_s))),
             }
         }
-    }
-
-    /// Answers, forwards or times out the waiting keep-alives.
-    pub fn process(&mut self, core: &mut LeaseCore, role: Role, now_ms: u64) -> Effects<R> {
-        let mut effects = Effects { answers: Vec::new(), renewed: 0, actions: Vec::new() };
-        self.cancel_outdated(role);
-        match role {
-            Role::Leader(term) => self.renew(core, term, now_ms, &mut effects),
-            Role::Follower(leader) => {
-                self.reject_peers(&mut effects);
-                self.forward(leader, now_ms, &mut effects);
-            }
-            Role::Leaderless => self.reject_peers(&mut effects),
-        }
-        let error = match role {
-            Role::Leaderless => Error::NoLeader,
-            _ => Error::Timeout,
-        };
-        for expired in self.waiting.extract_if(.., |keep_alive| keep_alive.deadline_ms <= now_ms) {
-            effects.answers.push((expired.reply, Err(error)));
-        }
+        // In a batch of their own. Beside new keep-alives, they would be left waiting again.
+        self.forward(unanswered, leader, &mut effects);
         effects
     }
 
-    /// Stops waiting for results of an earlier role or leader. Renewing a lease twice is
-    /// harmless.
-    fn cancel_outdated(&mut self, role: Role) {
-        let outdated = self.pending.extract_if(.., |_, (pending, _)| !pending.is_valid(role));
-        for (_, (_, mut batch)) in outdated {
-            self.waiting.append(&mut batch);
+    /// Answers or forwards the keep-alives that are new, or whose wait has ended.
+    pub fn process(&mut self, core: &mut LeaseCore, role: Role, now_ms: u64) -> Effects<R> {
+        let has_changed = self.set_role(role);
+        let may_request = has_changed || self.pending.len() < self.settings.immediate_requests_max;
+        let mut effects = Effects::default();
+        self.process_ready(core, may_request, now_ms, &mut effects);
+        effects
+    }
+
+    /// As [`Self::process`], but also times keep-alives out, and tries again what has failed or was delayed.
+    /// This visits all keep-alives.
+    pub fn retry(&mut self, core: &mut LeaseCore, role: Role, now_ms: u64) -> Effects<R> {
+        self.set_role(role);
+        self.delayed.append(&mut self.ready);
+        self.ready = mem::take(&mut self.delayed);
+        let mut effects = Effects::default();
+        self.time_out(now_ms, &mut effects);
+        self.process_ready(core, true, now_ms, &mut effects);
+        effects
+    }
+
+    /// Stops waiting for the results of an earlier role or leader: renewing a lease twice is harmless.
+    /// Returns whether the role has changed.
+    fn set_role(&mut self, role: Role) -> bool {
+        if mem::replace(&mut self.role, role) == role {
+            return false;
+        }
+        let pending = mem::take(&mut self.pending).into_values().flat_map(|(_, batch)| batch);
+        self.ready.extend(pending.chain(mem::take(&mut self.delayed)));
+        self.confirmed_until_ms = 0;
+        // A leader begins when it has applied the entries of earlier terms.
+        self.settled_revocations = self.failed_revocations;
+        true
+    }
+
+    fn time_out(&mut self, now_ms: u64, effects: &mut Effects<R>) {
+        let error = if self.role == Role::Leaderless { Error::NoLeader } else { Error::Timeout };
+        let timeout_ms = self.settings.timeout_ms;
+        let pending = self.pending.values_mut().map(|(_, batch)| batch);
+        for batch in pending.chain([&mut self.ready]) {
+            let late = batch.extract_if(.., |it| it.arrived_ms + timeout_ms <= now_ms);
+            effects.answers.extend(late.map(|keep_alive| (keep_alive.reply, Err(error))));
+        }
+        self.pending.retain(|_, (_, batch)| !batch.is_empty());
+    }
+
+    fn process_ready(
+        &mut self,
+        core: &mut LeaseCore,
+        may_request: bool,
+        now_ms: u64,
+        effects: &mut Effects<R>,
+    ) {
+        let mut ready = mem::take(&mut self.ready);
+        if !matches!(self.role, Role::Leader(_) | Role::NewLeader) {
+            let from_peers = ready.extract_if(.., |keep_alive| keep_alive.from_peer);
+            effects.answers.extend(from_peers.map(|it| (it.reply, Err(Error::NotLeader))));
+        }
+        match self.role {
+            Role::Leader(term) => {
+                let waiting = self.renew(ready, core, term, now_ms, effects);
+                self.request(waiting, term, may_request, now_ms, effects);
+            }
+            Role::Follower(leader) if may_request => self.forward(ready, leader, effects),
+            Role::FollowerOfEtcd(leader) => self.forward_each(ready, leader, effects),
+            Role::Follower(_) | Role::NewLeader | Role::Leaderless => {
+                self.delayed.append(&mut ready);
+            }
         }
     }
 
-    fn renew(&mut self, core: &mut LeaseCore, term: u64, now_ms: u64, effects: &mut Effects<R>) {
+    /// Answers the keep-alives that wait for nothing. Returns those that need a request.
+    fn renew(
+        &mut self,
+        ready: Vec<KeepAlive<R>>,
+        core: &mut LeaseCore,
+        term: u64,
+        now_ms: u64,
+        effects: &mut Effects<R>,
+    ) -> Waiting<R> {
         debug_assert_eq!(core.leader_term(), Some(term), "expiry times belong to another term");
         debug_assert!(
             2 * self.settings.confirmation_valid_ms <= core.promotion_grace_ms(),
             "a deposed leader could renew a lease beyond the grace that its successor gives"
         );
-        let is_recent = self.confirmed.is_some_and(|(at_ms, in_term)| {
-            in_term == term && now_ms.saturating_sub(at_ms) < self.settings.confirmation_valid_ms
-        });
-        let (mut unapplied, mut unconfirmed, mut with_checkpoint) =
-            (Vec::new(), Vec::new(), Vec::new());
-        for mut keep_alive in std::mem::take(&mut self.waiting) {
-            let skips_confirmation = is_injected(InjectedFault::LeaseRenewedUnconfirmed);
-            let is_confirmed = keep_alive.confirmed_term == Some(term) || skips_confirmation;
-            if self.caught_up_term != Some(term) && !skips_confirmation {
-                unapplied.push(keep_alive);
+        let skips_confirmation = is_injected(InjectedFault::LeaseRenewedUnconfirmed);
+        let mut waiting =
+            Waiting { confirmation: Vec::new(), log: Vec::new(), checkpoint: Vec::new() };
+        for keep_alive in ready {
+            let has_waited_for_log = keep_alive.applied_term == Some(term);
+            let needs_log = self.settled_revocations < self.failed_revocations
+                || !core.contains(keep_alive.id) && !has_waited_for_log;
+            if needs_log && !skips_confirmation {
+                waiting.log.push(keep_alive);
                 continue;
             }
-            if !is_confirmed && !is_recent {
-                unconfirmed.push(keep_alive);
+            if keep_alive.arrived_ms >= self.confirmed_until_ms && !skips_confirmation {
+                waiting.confirmation.push(keep_alive);
                 continue;
             }
             match core.keep_alive(keep_alive.id, now_ms) {
@@ -331,70 +362,89 @@ impl<R> KeepAliveQueue<R> {
                     effects.renewed += 1;
                     effects.answers.push((keep_alive.reply, Ok(ttl_s)));
                 }
-                KeepAliveOutcome::NotFound
-                    if keep_alive.applied_term == Some(term) || skips_confirmation =>
-                {
-                    effects.answers.push((keep_alive.reply, Ok(0)));
-                }
-                KeepAliveOutcome::NotFound => unapplied.push(keep_alive),
-                KeepAliveOutcome::HasCheckpoint => with_checkpoint.push(keep_alive),
-                KeepAliveOutcome::Revoking => {
-                    keep_alive.confirmed_term = None;
-                    self.waiting.push(keep_alive);
-                }
+                KeepAliveOutcome::NotFound => effects.answers.push((keep_alive.reply, Ok(0))),
+                KeepAliveOutcome::HasCheckpoint => waiting.checkpoint.push(keep_alive),
+                KeepAliveOutcome::Revoking => self.delayed.push(keep_alive),
             }
         }
-        self.confirm_leadership(unapplied, true, term, now_ms, effects);
-        self.confirm_leadership(unconfirmed, false, term, now_ms, effects);
-        if !with_checkpoint.is_empty() {
-            let ids = with_checkpoint.iter().map(|keep_alive| keep_alive.id).collect();
-            let batch_id = self.add_pending(Pending::ClearedCheckpoints { term }, with_checkpoint);
+        waiting
+    }
+
+    /// Requests what the leader's keep-alives wait for.
+    fn request(
+        &mut self,
+        waiting: Waiting<R>,
+        term: u64,
+        may_request: bool,
+        now_ms: u64,
+        effects: &mut Effects<R>,
+    ) {
+        let Waiting { confirmation, log, checkpoint } = waiting;
+        self.confirm_leadership(confirmation, now_ms, effects);
+        if !may_request {
+            return self.delayed.extend(log.into_iter().chain(checkpoint));
+        }
+        if !log.is_empty() {
+            let failed_revocations = self.failed_revocations;
+            let pending = Pending::AppliedLog { requested_ms: now_ms, failed_revocations };
+            let batch_id = self.add_pending(pending, log);
+            effects.actions.push(Action::ConfirmLeadership { batch_id, waits_for_apply: true });
+        }
+        if !checkpoint.is_empty() {
+            let ids = distinct_ids(&checkpoint);
+            let batch_id = self.add_pending(Pending::ClearedCheckpoints, checkpoint);
             effects.actions.push(Action::ClearCheckpoints { batch_id, term, ids });
         }
     }
 
-    /// Requests one read index for all `unconfirmed` keep-alives. If another one of its kind is pending,
-    /// they wait for the next: it may have started before they arrived.
+    /// Adds keep-alives to the last requested confirmation if that will cover them, and requests another
+    /// confirmation for the rest.
     fn confirm_leadership(
         &mut self,
         mut unconfirmed: Vec<KeepAlive<R>>,
-        waits_for_apply: bool,
-        term: u64,
         now_ms: u64,
         effects: &mut Effects<R>,
     ) {
-        let is_confirming = self
-            .pending
-            .values()
-            .any(|(pending, _)| matches!(pending, Pending::Confirmation { waits_for_apply: other, .. } if *other == waits_for_apply));
-        if is_confirming || unconfirmed.is_empty() {
-            return self.waiting.append(&mut unconfirmed);
+        let valid_ms = self.covered_until_ms(0);
+        if let Some((Pending::Confirmation { requested_ms }, batch)) =
+            self.pending.get_mut(&self.last_confirmation)
+        {
+            batch.extend(unconfirmed.extract_if(.., |it| it.arrived_ms < *requested_ms + valid_ms));
         }
-        let batch_id = self.add_pending(
-            Pending::Confirmation { start_ms: now_ms, term, waits_for_apply },
-            unconfirmed,
-        );
-        effects.actions.push(Action::ConfirmLeadership { batch_id, waits_for_apply });
-    }
-
-    fn forward(&mut self, leader: u64, now_ms: u64, effects: &mut Effects<R>) {
-        let is_request = |(pending, _): &&(Pending, _)| matches!(pending, Pending::Answer { .. });
-        let requests = self.pending.values().filter(is_request).count();
-        let mut requests_left = self.settings.requests_max.saturating_sub(requests);
-        while requests_left > 0 && now_ms >= self.retry_ms && !self.waiting.is_empty() {
-            let count = self.waiting.len().min(self.settings.batch_max);
-            let batch: Vec<KeepAlive<R>> = self.waiting.drain(..count).collect();
-            let ids = batch.iter().map(|keep_alive| keep_alive.id).collect();
-            let batch_id = self.add_pending(Pending::Answer { leader }, batch);
-            effects.actions.push(Action::Forward { batch_id, leader, ids });
-            requests_left -= 1;
+        if !unconfirmed.is_empty() {
+            let pending = Pending::Confirmation { requested_ms: now_ms };
+            let batch_id = self.add_pending(pending, unconfirmed);
+            self.last_confirmation = batch_id;
+            effects.actions.push(Action::ConfirmLeadership { batch_id, waits_for_apply: false });
         }
     }
 
-    fn reject_peers(&mut self, effects: &mut Effects<R>) {
-        for keep_alive in self.waiting.extract_if(.., |keep_alive| keep_alive.from_peer) {
-            effects.answers.push((keep_alive.reply, Err(Error::NotLeader)));
+    /// A confirmation that was requested at this time covers the keep-alives that arrive before the result.
+    fn covered_until_ms(&self, requested_ms: u64) -> u64 {
+        requested_ms + self.settings.confirmation_valid_ms.max(1)
+    }
+
+    fn forward(&mut self, mut all: Vec<KeepAlive<R>>, leader: u64, effects: &mut Effects<R>) {
+        while !all.is_empty() {
+            let batch = all.drain(..all.len().min(self.settings.batch_max)).collect();
+            self.forward_batch(batch, leader, effects);
         }
+    }
+
+    /// Forwards each keep-alive in a request of its own, so that its answer waits for no other answer.
+    fn forward_each(&mut self, all: Vec<KeepAlive<R>>, leader: u64, effects: &mut Effects<R>) {
+        for keep_alive in all {
+            match self.pending.len() < self.settings.etcd_requests_max {
+                true => self.forward_batch(vec![keep_alive], leader, effects),
+                false => self.delayed.push(keep_alive),
+            }
+        }
+    }
+
+    fn forward_batch(&mut self, batch: Vec<KeepAlive<R>>, leader: u64, effects: &mut Effects<R>) {
+        let ids = distinct_ids(&batch);
+        let batch_id = self.add_pending(Pending::Answer { leader, ids: ids.clone() }, batch);
+        effects.actions.push(Action::Forward { batch_id, leader, ids });
     }
 
     fn add_pending(&mut self, pending: Pending, batch: Vec<KeepAlive<R>>) -> u64 {
@@ -402,4 +452,19 @@ impl<R> KeepAliveQueue<R> {
         self.pending.insert(self.last_batch_id, (pending, batch));
         self.last_batch_id
     }
+}
+
+/// Keep-alives at the leader, by what they wait for.
+struct Waiting<R> {
+    confirmation: Vec<KeepAlive<R>>,
+    log: Vec<KeepAlive<R>>,
+    checkpoint: Vec<KeepAlive<R>>,
+}
+
+/// The leases of a batch, in ascending order.
+fn distinct_ids<R>(batch: &[KeepAlive<R>]) -> Vec<i64> {
+    let mut ids: Vec<i64> = batch.iter().map(|keep_alive| keep_alive.id).collect();
+    ids.sort_unstable();
+    ids.dedup();
+    ids
 }

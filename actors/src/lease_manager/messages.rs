@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use tokio::sync::oneshot;
+use tokio::sync::{OwnedSemaphorePermit, oneshot};
 
 use crate::mvcc::LeaseChange;
 use crate::shared::Error;
@@ -12,6 +12,8 @@ use crate::shared::Error;
 pub enum LeaseMessage {
     /// Changes of leases that Mvcc has applied.
     Changed(Vec<LeaseChange>),
+    /// Mvcc has applied the first entry of this term, and has reported all earlier changes.
+    TermApplied(u64),
     /// A snapshot has replaced the store. These are its leases: id, granted TTL in seconds, and
     /// remaining seconds at the last checkpoint (0 for none).
     Reset(Vec<(i64, i64, i64)>),
@@ -19,11 +21,21 @@ pub enum LeaseMessage {
     KeepAlive {
         /// The lease's id.
         id: i64,
-        /// Whether another member forwarded the request. A follower answers it with
-        /// [`Error::NotLeader`] at once, but forwards requests of clients to the leader.
-        from_peer: bool,
+        /// Released with the answer, which bounds the keep-alives that wait.
+        permit: OwnedSemaphorePermit,
         /// Receives the answer.
         reply: oneshot::Sender<Result<i64, Error>>,
+    },
+    /// Renew leases for another member. A follower answers [`Error::NotLeader`] at once.
+    ForwardedKeepAlives {
+        /// The ids of the leases, at least one.
+        ids: Vec<i64>,
+        /// Whether the answer may have [`STILL_WAITING`](super::STILL_WAITING) for some leases.
+        accepts_partial: bool,
+        /// One permit for each lease.
+        permits: OwnedSemaphorePermit,
+        /// Receives the TTLs, in the order of `ids`.
+        reply: oneshot::Sender<Result<Vec<i64>, Error>>,
     },
     /// A lease's remaining time; `None` when the lease does not exist. Only the leader knows
     /// it: other members answer [`Error::NotLeader`].

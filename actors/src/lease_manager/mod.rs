@@ -9,11 +9,11 @@
 //! proposed when the last one is applied. Batches are small beside other writes, and for
 //! leases with many keys.
 //!
-//! Guarantee: after an answered keep-alive, the lease lives for its whole TTL, also under
-//! another leader.
-//! - A new leader gives each lease its TTL, or what its last lease checkpoint says, and an election timeout: the previous leader
-//!   renews leases for half that time after a majority has last confirmed it. So it does not matter how early
-//!   the new leader is elected.
+//! Guarantee: if a keep-alive is answered, the lease lives for its whole TTL from the time at which the
+//! keep-alive was sent, also under another leader.
+//! - A new leader starts the TTLs when it has applied the entries of earlier terms. It gives each lease its TTL, or
+//!   what its last lease checkpoint says, and an election timeout: the previous leader renews leases for half
+//!   that time after a majority has last confirmed it. So it does not matter how early the new leader is elected.
 //! - With the gate `LeaseCheckpoint`, the leader writes the remaining time of leases with more than five
 //!   minutes left to the log, as checkpoints from which a new leader starts. A checkpoint must be cleared
 //!   before its lease is renewed.
@@ -33,12 +33,14 @@ mod holders;
 mod keep_alives;
 mod messages;
 mod metrics;
+mod replies;
 mod schedule;
 #[cfg(test)]
 mod tests;
 
 pub use actor::{LEASES_PER_PAGE, LeaseEdges, LeaseManager, TICK};
 pub use core::{KeepAliveOutcome, LeaseCore, LeaseSettings};
-pub use keep_alives::{Action, Effects, KeepAliveQueue, KeepAliveSettings, Role};
+pub use keep_alives::{Action, Effects, KeepAliveQueue, KeepAliveSettings, Role, STILL_WAITING};
 pub use messages::{LeaseMessage, Remaining};
 pub use metrics::LeaseMetrics;
+pub use replies::{KeepAliveReply, Receiver};

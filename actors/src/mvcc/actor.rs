@@ -237,6 +237,7 @@ impl Mvcc {
         let mut replies = ReplyBatch::default();
         let mut lease_changes = Vec::new();
         let applied_before = self.view.get().applied_index();
+        let begins_term = batch.term != self.view.get().applied_term();
         debug_assert!(batch.index > applied_before, "entry {} is applied again", batch.index);
         let (revision_before, previous) = (self.store.revision(), self.store.compact_revision());
         // The quota does not apply to entries of an earlier run: space may have been freed since.
@@ -300,6 +301,9 @@ impl Mvcc {
         // Before the replies, so that a client finds a lease that was granted to it.
         if !lease_changes.is_empty() {
             self.edges.leases.send_blocking(LeaseMessage::Changed(lease_changes));
+        }
+        if begins_term {
+            self.edges.leases.send_blocking(LeaseMessage::TermApplied(batch.term));
         }
         // After the view is published, so that clients read their own writes at any isolation
         // level.

@@ -154,7 +154,8 @@ async fn probing() -> String {
 
 async fn keep_alive(State(service): State<PeerService>, body: Bytes) -> Result<Vec<u8>, Failure> {
     let id = LeaseKeepAliveRequest::decode(body).map_err(bad_request)?.id;
-    let question = question::Question::KeepAlive(question::KeepAlive { ids: vec![id] });
+    let keep_alive = question::KeepAlive { ids: vec![id], accepts_partial: false };
+    let question = question::Question::KeepAlive(keep_alive);
     let Some(answer::Answer::KeepAlive(renewed)) = service.answer_etcd(question).await? else {
         return Err(peer_error(Error::NotCapable));
     };

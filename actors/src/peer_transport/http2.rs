@@ -14,7 +14,7 @@ use tokio::time::{Instant, Interval, MissedTickBehavior, interval_at};
 /// Flow control window of a stream of entries or of a snapshot. TCP's default buffers allow less.
 pub const STREAM_WINDOW_BYTES: u32 = 8 << 20;
 
-/// The most streams on a connection. Members limit themselves to a few hundred.
+/// The most streams on a connection. Members limit themselves to fewer.
 pub const STREAMS_MAX: u32 = 1024;
 
 /// Timeout of a ping. It only ends a connection that can neither write nor read.

@@ -7,7 +7,7 @@ use tokio::sync::{Notify, mpsc, oneshot};
 use tokio::task::JoinSet;
 
 use super::directions::Directions;
-use super::link_context::{LinkContext, LossReporter, PendingQuestion};
+use super::link_context::{CALLS_MAX, LinkContext, LossReporter, PendingQuestion};
 use super::message_lane::MessageLane;
 use super::metrics::LinkMetrics;
 use super::queue::{BULK_QUEUE, LaneReceiver, LaneSender, URGENT_QUEUE, lane_queue};
@@ -17,7 +17,7 @@ use crate::mixed::EtcdRelease;
 use crate::shared::Publisher;
 
 /// Maximum number of queued questions.
-const QUESTION_QUEUE: usize = 256;
+const QUESTION_QUEUE: usize = CALLS_MAX;
 
 /// PeerTransport's handle of a link. Dropping it stops the link.
 #[derive(Debug)]

@@ -18,8 +18,9 @@ use crate::mvcc::View;
 use crate::raft_node::RaftInbound;
 use crate::shared::{Error, Mailbox, Published};
 
-/// Maximum number of questions in flight.
-pub(super) const CALLS_MAX: usize = 256;
+/// Maximum number of questions in flight. It exceeds the batches of keep-alives that a follower
+/// forwards within one request timeout, so that slow batches delay no other question.
+pub(super) const CALLS_MAX: usize = 768;
 
 /// What the lanes of a link share.
 #[derive(Clone)]

@@ -136,6 +136,11 @@ pub struct PeerStatus {
 }
 
 impl PeerStatus {
+    /// Whether this peer ran etcd when it was last connected.
+    pub fn runs_etcd(&self, peer: u64) -> bool {
+        matches!(self.programs.get(&peer), Some(Program::Etcd(_)))
+    }
+
     /// The oldest version of etcd among the peers, if any of them runs etcd.
     pub fn oldest_etcd(&self) -> Option<crate::EtcdVersion> {
         self.programs.values().filter_map(|program| program.etcd_version()).min()

@@ -1,4 +1,7 @@
 //! Linearizable reads: one read index request to the leader for all reads that wait.
+//!
+//! Reads wait until the request before them is answered. A confirmation of the leadership does not: on a
+//! slow link, keep-alives would take two round trips.
 
 use std::collections::BTreeMap;
 
@@ -38,9 +41,9 @@ pub(super) struct ReadRequests {
     /// Number of the last context. A context is never used twice: raft finds requests by it
     /// and would answer with an old index.
     last_context: u64,
-    /// Reads that arrived after the current round was sent.
+    /// Reads that arrived after the last round was sent.
     new: Vec<Read>,
-    round: Option<Round>,
+    rounds: Vec<Round>,
     /// Reads by the index that must be applied before they are answered.
     confirmed: BTreeMap<u64, Vec<Read>>,
     /// See [`RaftStatus::slow_read_indexes`](super::RaftStatus).
@@ -57,7 +60,7 @@ impl ReadRequests {
             retry_ticks,
             last_context: 0,
             new: Vec::new(),
-            round: None,
+            rounds: Vec::new(),
             confirmed: BTreeMap::new(),
             slow: 0,
             failed: 0,
@@ -75,45 +78,47 @@ impl ReadRequests {
         is_installing: bool,
         now: u64,
     ) {
-        if self.new.is_empty() && self.round.is_none() {
+        if self.new.is_empty() && self.rounds.is_empty() {
             return;
         }
         let raft = &node.raft;
         let (leader, term) = (raft.leader_id, raft.term);
-        self.fail_round_of_old_leader(leader);
+        self.fail_rounds_of_old_leader(leader);
         // A leader does not answer before it has committed an entry of its term.
         if leader == raft::INVALID_ID || !raft.commit_to_current_term() || is_installing {
             return;
         }
-        match &self.round {
-            Some(round) if round.term == term && now < round.sent_at + self.retry_ticks => return,
-            None if self.new.is_empty() => return,
-            Some(_) | None => {}
+        for at in (0..self.rounds.len()).rev() {
+            let round = &self.rounds[at];
+            if round.term != term || now >= round.sent_at + self.retry_ticks {
+                self.send_round(at, node, now);
+            }
         }
+        if self.new.iter().any(|read| self.rounds.is_empty() || !read.waits_for_apply) {
+            let reads = std::mem::take(&mut self.new);
+            self.rounds.push(Round { contexts: Vec::new(), leader, term, sent_at: now, reads });
+            self.send_round(self.rounds.len() - 1, node, now);
+        }
+    }
+
+    fn send_round(&mut self, at: usize, node: &mut RawNode<LogStore>, now: u64) {
+        let (raft, round) = (&node.raft, &mut self.rounds[at]);
         self.last_context += u64::from(!is_injected(InjectedFault::ReadContextReused));
-        let round = self.round.get_or_insert_with(|| Round {
-            contexts: Vec::new(),
-            leader,
-            term,
-            sent_at: now,
-            reads: std::mem::take(&mut self.new),
-        });
         round.contexts.push(self.last_context);
-        (round.term, round.sent_at) = (term, now);
+        (round.term, round.sent_at) = (raft.term, now);
 
         let context = self.encode_context(self.last_context);
-        if is_injected(InjectedFault::ReadUnconfirmed) && leader == raft.id {
+        if is_injected(InjectedFault::ReadUnconfirmed) && raft.leader_id == raft.id {
             return self.confirm(&context, raft.raft_log.committed);
         }
         node.read_index(context);
     }
 
-    fn fail_round_of_old_leader(&mut self, leader: u64) {
+    fn fail_rounds_of_old_leader(&mut self, leader: u64) {
         let is_old = |round: &mut Round| leader != raft::INVALID_ID && leader != round.leader;
-        let Some(round) = self.round.take_if(is_old) else { return };
-        self.failed += 1;
-        for read in round.reads {
-            read.reply.send(Err(Error::LeaderChanged));
+        for round in self.rounds.extract_if(.., is_old) {
+            self.failed += 1;
+            round.reads.into_iter().for_each(|read| read.reply.send(Err(Error::LeaderChanged)));
         }
     }
 
@@ -122,7 +127,7 @@ impl ReadRequests {
     pub(super) fn confirm(&mut self, context: &[u8], index: u64) {
         let Some(number) = self.decode_context(context) else { return };
         let is_answered = |round: &mut Round| round.contexts.contains(&number);
-        match self.round.take_if(is_answered) {
+        match self.rounds.extract_if(.., is_answered).next() {
             Some(Round { mut reads, .. }) => {
                 let confirmations = reads.extract_if(.., |read| !read.waits_for_apply);
                 confirmations.for_each(|read| read.reply.send(Ok(())));
@@ -147,10 +152,10 @@ impl ReadRequests {
         let mut expired: Vec<Read> = Vec::new();
         let is_old = |read: &mut Read| read.since <= deadline;
         expired.extend(self.new.extract_if(.., is_old));
-        if let Some(round) = &mut self.round {
+        for round in &mut self.rounds {
             expired.extend(round.reads.extract_if(.., is_old));
         }
-        self.round.take_if(|round| round.reads.is_empty());
+        self.rounds.retain(|round| !round.reads.is_empty());
         self.slow += u64::from(!expired.is_empty());
         for reads in self.confirmed.values_mut() {
             expired.extend(reads.extract_if(.., is_old));

@@ -15,6 +15,9 @@ use super::{Client, PATIENCE, is_connection_lost};
 
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
 
+/// How long the server may take to end a stream of renewals, before the stream is reset.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
+
 /// Renews a lease three times in each TTL, as long as [`next`](Self::next) is called.
 #[derive(Debug)]
 pub struct KeepAlive {
@@ -71,7 +74,22 @@ impl Client {
     /// # Errors
     /// That of the server or the connection.
     pub async fn keep_alive_once(&self, id: i64) -> Result<LeaseKeepAliveResponse, Status> {
-        let attempt = || self.renew_at_any_endpoint(id);
+        self.keep_alive_many(&[id]).await?.pop().ok_or_else(no_response)
+    }
+
+    /// As [`Self::keep_alive_once`], for several leases on one stream. Returns the responses in the order
+    /// of their arrival. They are fewer than `ids` if the stream fails after its first response.
+    ///
+    /// # Errors
+    /// That of the server or the connection, if no lease was renewed.
+    pub async fn keep_alive_many(
+        &self,
+        ids: &[i64],
+    ) -> Result<Vec<LeaseKeepAliveResponse>, Status> {
+        if ids.is_empty() {
+            return Ok(Vec::new());
+        }
+        let attempt = || self.renew_at_any_endpoint(ids);
         let result = attempt().await;
         match &result {
             Err(status) if self.forget_token(status).await => attempt().await,
@@ -79,12 +97,15 @@ impl Client {
         }
     }
 
-    async fn renew_at_any_endpoint(&self, id: i64) -> Result<LeaseKeepAliveResponse, Status> {
+    async fn renew_at_any_endpoint(
+        &self,
+        ids: &[i64],
+    ) -> Result<Vec<LeaseKeepAliveResponse>, Status> {
         let endpoints = self.channels.lock().options.endpoints.len();
         let mut attempts = FuturesUnordered::new();
         loop {
             let position = self.channels.lock().current;
-            attempts.push(self.on_healthy_member(|client| client.renew_lease(id)));
+            attempts.push(self.on_healthy_member(|client| client.renew_leases(ids)));
             tokio::select! {
                 Some(result) = attempts.next() => return result,
                 () = tokio::time::sleep(PATIENCE), if attempts.len() < endpoints => {}
@@ -93,19 +114,30 @@ impl Client {
         }
     }
 
-    async fn renew_lease(self, id: i64) -> Result<LeaseKeepAliveResponse, Status> {
-        // Stays open until the response: etcd's proxy ends its part when the client does.
-        let (requests, receiver) = mpsc::channel(1);
-        // Cannot fail: the channel is empty.
-        let _ = requests.try_send(LeaseKeepAliveRequest { id });
+    async fn renew_leases(self, ids: &[i64]) -> Result<Vec<LeaseKeepAliveResponse>, Status> {
+        // Stays open until the responses: etcd's proxy ends its part when the client does.
+        let (requests, receiver) = mpsc::channel(ids.len());
+        for id in ids {
+            // Cannot fail: the channel has room for all.
+            let _ = requests.try_send(LeaseKeepAliveRequest { id: *id });
+        }
         let request = self.authenticated(ReceiverStream::new(receiver)).await?;
         let response = LeaseClient::new(self.channel()).lease_keep_alive(request).await?;
-        let none = || Status::unavailable("the server did not answer the renewal of the lease");
         let mut responses = response.into_inner();
-        let response = responses.message().await?.ok_or_else(none)?;
-        // Close the stream gracefully: servers limit how many streams a client may reset.
+        let mut renewed = vec![responses.message().await?.ok_or_else(no_response)?];
+        while renewed.len() < ids.len()
+            && let Ok(Some(response)) = responses.message().await
+        {
+            renewed.push(response);
+        }
+        // Close the stream gracefully: servers limit how many streams a client may reset. That takes
+        // another round trip, for which the caller does not wait.
         drop(requests);
-        let _ = responses.message().await;
-        Ok(response)
+        tokio::spawn(async move { tokio::time::timeout(CLOSE_TIMEOUT, responses.message()).await });
+        Ok(renewed)
     }
+}
+
+fn no_response() -> Status {
+    Status::unavailable("the server did not answer the renewal of the lease")
 }

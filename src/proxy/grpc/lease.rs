@@ -1,4 +1,5 @@
-//! Merges renewals: however many clients renew a lease, the cluster gets few renewals of it.
+//! Forwards renewals at once, and merges them: however many clients renew a lease, the cluster gets few
+//! renewals of it.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -6,9 +7,8 @@ use std::time::{Duration, Instant};
 
 use castd_client::Client;
 use castd_proto::etcdserverpb::{LeaseKeepAliveRequest, LeaseKeepAliveResponse};
+use futures::stream::{self, BoxStream, StreamExt};
 use parking_lot::Mutex;
-use tokio::sync::mpsc;
-use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
 
 use super::caller::Caller;
@@ -18,17 +18,15 @@ use super::caller::Caller;
 const SHARED_SHARE: u32 = 10;
 const SHARED_MAX: Duration = Duration::from_secs(1);
 
-/// Renewals are forgotten from time to time when there are more than this.
+/// All renewals are forgotten when there are more than this.
 const RENEWALS_MAX: usize = 10_000;
 
-/// The most responses that wait to be sent to a client.
-const SEND_MAX: usize = 16;
+/// The requests of a client that have arrived together form a batch, which has one stream to a member.
+/// These are the most requests in a batch, and the most unanswered batches of a client's stream.
+const BATCH_MAX: usize = 256;
+const BATCHES_MAX: usize = 128;
 
-type Key = (Caller, i64);
-
-/// The last renewal of each lease. Held while the lease is renewed, so that others wait for it.
-#[derive(Default)]
-struct Renewals(Mutex<HashMap<Key, Arc<tokio::sync::Mutex<Option<Renewal>>>>>);
+type Answer = Result<LeaseKeepAliveResponse, Status>;
 
 #[derive(Clone, Copy)]
 struct Renewal {
@@ -36,62 +34,93 @@ struct Renewal {
     response: LeaseKeepAliveResponse,
 }
 
+impl Renewal {
+    fn is_recent(&self) -> bool {
+        let ttl = Duration::from_secs(self.response.ttl.max(0).unsigned_abs());
+        self.sent.elapsed() < SHARED_MAX.min(ttl / SHARED_SHARE)
+    }
+}
+
 pub(super) struct Leases {
     client: Client,
-    renewals: Renewals,
+    /// The last answered renewal of each lease.
+    renewals: Mutex<HashMap<(Caller, i64), Renewal>>,
 }
 
 impl Leases {
     pub(super) fn new(client: Client) -> Arc<Self> {
-        Arc::new(Self { client, renewals: Renewals::default() })
+        Arc::new(Self { client, renewals: Mutex::default() })
     }
 
-    /// Serves a client's stream of renewals.
+    /// Serves a client's stream of renewals. It answers in the order of the requests.
     pub(super) fn keep_alive(
         self: Arc<Self>,
         caller: Caller,
-        mut requests: Streaming<LeaseKeepAliveRequest>,
-    ) -> ReceiverStream<Result<LeaseKeepAliveResponse, Status>> {
-        let (sender, responses) = mpsc::channel(SEND_MAX);
-        tokio::spawn(async move {
-            while let Some(request) = requests.message().await.transpose() {
-                let response = match request {
-                    Ok(request) => self.renew((caller.clone(), request.id)).await,
-                    Err(status) => Err(status),
-                };
-                let is_error = response.is_err();
-                if sender.send(response).await.is_err() || is_error {
-                    return;
-                }
-            }
-        });
-        ReceiverStream::new(responses)
+        requests: Streaming<LeaseKeepAliveRequest>,
+    ) -> BoxStream<'static, Answer> {
+        let renew = move |batch| Arc::clone(&self).answer(caller.clone(), batch);
+        requests
+            .ready_chunks(BATCH_MAX)
+            .map(renew)
+            .buffered(BATCHES_MAX)
+            .flat_map(stream::iter)
+            .boxed()
     }
 
     /// Forgets all renewals, after a lease was revoked.
     pub(super) fn forget(&self) {
-        self.renewals.0.lock().clear();
+        self.renewals.lock().clear();
     }
 
-    async fn renew(&self, key: Key) -> Result<LeaseKeepAliveResponse, Status> {
-        let (caller, id) = key.clone();
-        let lease = {
-            let mut renewals = self.renewals.0.lock();
-            if renewals.len() > RENEWALS_MAX {
-                renewals.retain(|_, lease| Arc::strong_count(lease) > 1);
+    /// The answers to a batch, in order. The first error among them ends the client's stream.
+    async fn answer(
+        self: Arc<Self>,
+        caller: Caller,
+        batch: Vec<Result<LeaseKeepAliveRequest, Status>>,
+    ) -> Vec<Answer> {
+        let (mut responses, mut missing) = (HashMap::new(), Vec::new());
+        for id in batch.iter().flatten().map(|request| request.id) {
+            responses.entry(id).or_insert_with(|| {
+                let response = self.recent_response(&caller, id);
+                missing.extend(response.is_none().then_some(id));
+                response
+            });
+        }
+        let mut failure = Status::internal("castd: a member has not answered a renewal");
+        while !missing.is_empty() {
+            let count = missing.len();
+            match self.renew(&caller, &missing).await {
+                Ok(renewed) => responses.extend(renewed.into_iter().map(|it| (it.id, Some(it)))),
+                Err(status) => failure = status,
             }
-            Arc::clone(renewals.entry(key).or_default())
-        };
-        let mut last = lease.lock().await;
-        if let Some(Renewal { sent, response }) = *last {
-            let ttl = Duration::from_secs(response.ttl.max(0).unsigned_abs());
-            if sent.elapsed() < SHARED_MAX.min(ttl / SHARED_SHARE) {
-                return Ok(response);
+            missing.retain(|id| responses[id].is_none());
+            if missing.len() == count {
+                break;
             }
         }
+        let response = |id: i64| responses[&id].ok_or_else(|| failure.clone());
+        batch.into_iter().map(|request| response(request?.id)).collect()
+    }
+
+    fn recent_response(&self, caller: &Caller, id: i64) -> Option<LeaseKeepAliveResponse> {
+        let renewal = self.renewals.lock().get(&(caller.clone(), id)).copied();
+        renewal.filter(Renewal::is_recent).map(|renewal| renewal.response)
+    }
+
+    async fn renew(
+        &self,
+        caller: &Caller,
+        ids: &[i64],
+    ) -> Result<Vec<LeaseKeepAliveResponse>, Status> {
         let sent = Instant::now();
-        let response = caller.client(&self.client).keep_alive_once(id).await?;
-        *last = Some(Renewal { sent, response });
-        Ok(response)
+        let responses = caller.client(&self.client).keep_alive_many(ids).await?;
+        let mut renewals = self.renewals.lock();
+        if renewals.len() > RENEWALS_MAX {
+            renewals.clear();
+        }
+        for response in responses.iter().copied() {
+            renewals.insert((caller.clone(), response.id), Renewal { sent, response });
+        }
+        Ok(responses)
     }
 }

@@ -1,5 +1,5 @@
 //! Random elections, pauses and delays in a cluster of three members: a renewed lease lives for
-//! its whole TTL under any leader.
+//! its whole TTL from the time at which the keep-alive was sent, under any leader.
 
 use std::collections::BTreeMap;
 
@@ -54,8 +54,10 @@ fn event() -> impl Strategy<Value = Event> {
 
 struct Member {
     core: LeaseCore,
-    queue: KeepAliveQueue<i64>,
+    /// A reply is the lease, and the time at which its keep-alive was sent.
+    queue: KeepAliveQueue<(i64, u64)>,
     applied: usize,
+    applied_term: u64,
     is_paused: bool,
     /// The last leader and term that this member has learned of.
     known_leader: (usize, u64),
@@ -81,6 +83,7 @@ impl Cluster {
             core: LeaseCore::new(settings, [], 0),
             queue: KeepAliveQueue::new(KeepAliveSettings::default()),
             applied: 0,
+            applied_term: 0,
             is_paused: false,
             known_leader: (0, 1),
         };
@@ -91,7 +94,10 @@ impl Cluster {
 
     fn role(&self, at: usize) -> Role {
         match self.members[at].known_leader {
-            (leader, term) if leader == at => Role::Leader(term),
+            (leader, term) if leader == at && self.members[at].applied_term == term => {
+                Role::Leader(term)
+            }
+            (leader, _) if leader == at => Role::NewLeader,
             (leader, _) => Role::Follower(leader as u64),
         }
     }
@@ -106,7 +112,8 @@ impl Cluster {
         for change in &self.log[member.applied..] {
             member.core.apply_change(*change, self.now);
         }
-        member.applied = self.log.len();
+        (member.applied, member.applied_term) = (self.log.len(), self.term);
+        self.update_role(at);
     }
 
     fn update_role(&mut self, at: usize) {
@@ -165,8 +172,7 @@ impl Cluster {
         for _ in 0..8 {
             let (role, now) = (self.role(at), self.now);
             let member = &mut self.members[at];
-            let Effects { answers, actions, .. } =
-                member.queue.process(&mut member.core, role, now);
+            let Effects { answers, actions, .. } = member.queue.retry(&mut member.core, role, now);
             for (id, answer) in answers {
                 self.answered(id, answer.ok());
             }
@@ -178,13 +184,13 @@ impl Cluster {
     }
 
     fn execute(&mut self, at: usize, action: Action) {
-        let (leads, now) = (self.leads(at), self.now);
+        let leads = self.leads(at);
         match action {
             Action::ConfirmLeadership { batch_id, waits_for_apply } => {
                 if leads && waits_for_apply {
                     self.apply(at);
                 }
-                self.members[at].queue.leadership_confirmed(batch_id, leads, now);
+                self.members[at].queue.leadership_confirmed(batch_id, leads);
             }
             Action::ClearCheckpoints { batch_id, ids, .. } => {
                 if leads {
@@ -197,7 +203,7 @@ impl Cluster {
             }
             Action::Forward { batch_id, leader, ids } => {
                 let answer = self.ask(leader as usize, &ids);
-                let answers = self.members[at].queue.leader_answered(batch_id, answer, now);
+                let answers = self.members[at].queue.leader_answered(batch_id, answer).answers;
                 answers.into_iter().for_each(|(id, answer)| self.answered(id, answer.ok()));
             }
         }
@@ -214,14 +220,14 @@ impl Cluster {
             KeepAliveQueue::new(KeepAliveSettings::default()),
         );
         for id in ids {
-            self.members[to].queue.add(*id, true, *id, self.now).expect("there is room");
+            self.members[to].queue.add(*id, true, (*id, self.now), self.now);
         }
         let mut ttls = BTreeMap::new();
         for _ in 0..8 {
             let (role, now) = (self.role(to), self.now);
             let member = &mut self.members[to];
             let effects = member.queue.process(&mut member.core, role, now);
-            ttls.extend(effects.answers.into_iter().map(|(id, answer)| (id, answer.ok())));
+            ttls.extend(effects.answers.into_iter().map(|((id, _), answer)| (id, answer.ok())));
             effects.actions.into_iter().for_each(|action| self.execute(to, action));
         }
         std::mem::swap(&mut queue, &mut self.members[to].queue);
@@ -230,7 +236,7 @@ impl Cluster {
     }
 
     /// A client receives the answer to a keep-alive.
-    fn answered(&mut self, id: i64, ttl_s: Option<i64>) {
+    fn answered(&mut self, (id, sent): (i64, u64), ttl_s: Option<i64>) {
         match (ttl_s, self.promised.get_mut(&id)) {
             (None, _) => {}
             (Some(0), known) => {
@@ -241,7 +247,7 @@ impl Cluster {
             }
             // A former leader does not know yet that the lease was revoked.
             (Some(_), None) => {}
-            (Some(ttl_s), Some(until)) => *until = (*until).max(self.now + 1000 * ttl_s as u64),
+            (Some(ttl_s), Some(until)) => *until = (*until).max(sent + 1000 * ttl_s as u64),
         }
     }
 
@@ -272,7 +278,7 @@ impl Cluster {
                 }
                 let id = 1 + (lease as i64).rem_euclid(self.next_lease - 1);
                 self.update_role(at);
-                self.members[at].queue.add(id, false, id, self.now).expect("there is room");
+                self.members[at].queue.add(id, false, (id, self.now), self.now);
                 self.process_keep_alives(at);
             }
             Event::Elect(at) => {

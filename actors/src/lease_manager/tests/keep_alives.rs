@@ -4,221 +4,236 @@ use super::*;
 use crate::shared::Error;
 
 const LEADER: Role = Role::Leader(1);
-
-fn queue() -> KeepAliveQueue<&'static str> {
-    KeepAliveQueue::new(KeepAliveSettings {
-        batch_max: 2,
-        requests_max: 2,
-        capacity: 8,
-        ..Default::default()
-    })
-}
-
-/// A leader's core with a lease of ten seconds.
-fn core_with_lease() -> LeaseCore {
-    let mut core = leader();
-    core.apply_change(granted(1, 10), 0);
-    core
-}
+const FOLLOWER: Role = Role::Follower(7);
 
 type Answers = Vec<(&'static str, Result<i64, Error>)>;
 
-fn process(
-    queue: &mut KeepAliveQueue<&'static str>,
-    core: &mut LeaseCore,
+/// A queue and its core. The leader's core has the lease 1, of ten seconds.
+struct Member {
+    queue: KeepAliveQueue<&'static str>,
+    core: LeaseCore,
     role: Role,
-    now_ms: u64,
-) -> (Answers, Vec<Action>) {
-    let Effects { answers, actions, .. } = queue.process(core, role, now_ms);
-    (answers, actions)
 }
 
-fn confirm(batch_id: u64) -> Action {
-    Action::ConfirmLeadership { batch_id, waits_for_apply: true }
+fn split(effects: Effects<&'static str>) -> (Answers, Vec<Action>) {
+    (effects.answers, effects.actions)
 }
 
-fn confirm_without_apply(batch_id: u64) -> Action {
-    Action::ConfirmLeadership { batch_id, waits_for_apply: false }
+impl Member {
+    fn new(role: Role) -> Self {
+        let queue = KeepAliveQueue::new(KeepAliveSettings {
+            batch_max: 3,
+            immediate_requests_max: 3,
+            etcd_requests_max: 2,
+            ..Default::default()
+        });
+        let mut member = Self { queue, core: leader(), role };
+        member.core.apply_change(granted(1, 10), 0);
+        member.set_role(role, 0);
+        member
+    }
+
+    fn set_role(&mut self, role: Role, now_ms: u64) -> (Answers, Vec<Action>) {
+        let term = if let Role::Leader(term) = role { Some(term) } else { None };
+        self.core.set_leader_term(term, now_ms);
+        self.role = role;
+        self.process(now_ms)
+    }
+
+    fn process(&mut self, now_ms: u64) -> (Answers, Vec<Action>) {
+        split(self.queue.process(&mut self.core, self.role, now_ms))
+    }
+
+    fn retry(&mut self, now_ms: u64) -> (Answers, Vec<Action>) {
+        split(self.queue.retry(&mut self.core, self.role, now_ms))
+    }
+
+    fn send(&mut self, id: i64, reply: &'static str, now_ms: u64) -> (Answers, Vec<Action>) {
+        self.queue.add(id, false, reply, now_ms);
+        self.process(now_ms)
+    }
+
+    fn confirm(&mut self, batch_id: u64, now_ms: u64) -> (Answers, Vec<Action>) {
+        self.queue.leadership_confirmed(batch_id, true);
+        self.process(now_ms)
+    }
+}
+
+const NOTHING: (Answers, Vec<Action>) = (Vec::new(), Vec::new());
+
+fn answers(ttls_s: &[(&'static str, i64)]) -> (Answers, Vec<Action>) {
+    (ttls_s.iter().map(|(reply, ttl_s)| (*reply, Ok(*ttl_s))).collect(), Vec::new())
+}
+
+fn waits_for_log(batch_id: u64) -> (Answers, Vec<Action>) {
+    (Vec::new(), vec![Action::ConfirmLeadership { batch_id, waits_for_apply: true }])
+}
+
+fn waits_for_majority(batch_id: u64) -> (Answers, Vec<Action>) {
+    (Vec::new(), vec![Action::ConfirmLeadership { batch_id, waits_for_apply: false }])
+}
+
+fn forward(batch_id: u64, leader: u64, ids: &[i64]) -> Action {
+    Action::Forward { batch_id, leader, ids: ids.to_vec() }
 }
 
 #[test]
-fn known_lease_is_renewed_while_an_unknown_one_waits_for_the_log() {
-    let (mut queue, mut core) = (queue(), core_with_lease());
-    queue.add(1, false, "first", 0).unwrap();
-    process(&mut queue, &mut core, LEADER, 0);
-    queue.leadership_confirmed(1, true, 1);
-    queue.add(2, false, "unknown", 1).unwrap();
-    assert_eq!(process(&mut queue, &mut core, LEADER, 1).1, [confirm(2)]);
-    queue.add(1, false, "known", 3000).unwrap();
-    assert_eq!(process(&mut queue, &mut core, LEADER, 3000).1, [confirm_without_apply(3)]);
-    queue.leadership_confirmed(3, true, 3001);
-    assert_eq!(process(&mut queue, &mut core, LEADER, 3001).0, [("known", Ok(10))]);
-    queue.revocation_failed();
-    queue.leadership_confirmed(2, false, 3002);
-    queue.add(1, false, "after a failed revocation", 3002).unwrap();
-    assert_eq!(process(&mut queue, &mut core, LEADER, 3002), (vec![], vec![confirm(4)]));
+fn known_lease_is_renewed_while_unknown_ones_wait_for_the_log() {
+    let mut member = Member::new(LEADER);
+    assert_eq!(member.send(2, "granted a moment ago", 0), waits_for_log(1));
+    assert_eq!(member.send(3, "never granted", 1), waits_for_log(2), "not behind the first one");
+    assert_eq!(member.send(1, "known", 3000), waits_for_majority(3));
+    assert_eq!(member.confirm(3, 3001), answers(&[("known", 10)]));
+    member.core.apply_change(granted(2, 5), 4000);
+    assert_eq!(member.confirm(1, 4000), answers(&[("granted a moment ago", 5)]));
+    assert_eq!(member.confirm(2, 4000), answers(&[("never granted", 0)]));
+}
+
+#[test]
+fn keep_alive_after_failed_revocation_waits_for_a_later_read_index() {
+    let mut member = Member::new(LEADER);
+    assert_eq!(member.send(2, "unknown", 0), waits_for_log(1));
+    member.queue.revocation_failed();
+    assert_eq!(member.confirm(1, 1), waits_for_log(2), "it was requested before the failure");
+    assert_eq!(member.send(1, "known", 2), waits_for_log(3));
+    assert_eq!(member.confirm(3, 3), answers(&[("known", 10)]));
+    assert_eq!(member.send(1, "later", 4), answers(&[("later", 10)]));
 }
 
 #[test]
 fn lease_does_not_expire_while_its_keep_alive_waits() {
-    let (mut queue, mut core) = (queue(), core_with_lease());
-    core.apply_change(granted(2, 10), 0);
-    queue.add(1, false, "a", 9999).unwrap();
-    assert_eq!(process(&mut queue, &mut core, LEADER, 9999), (vec![], vec![confirm(1)]));
-    queue.postpone_expiry(&mut core, 12_000);
-    assert_eq!(core.take_expired(12_000), [2]);
-    assert_eq!(core.take_expired(22_000), [1], "without further keep-alives");
+    let mut member = Member::new(LEADER);
+    member.core.apply_change(granted(2, 10), 0);
+    assert_eq!(member.send(1, "a", 9999), waits_for_majority(1));
+    member.queue.postpone_expiry(&mut member.core, 12_000);
+    assert_eq!(member.core.take_expired(12_000), [2]);
+    assert_eq!(member.confirm(1, 13_000), answers(&[("a", 10)]));
+    assert!(member.core.take_expired(22_999).is_empty(), "the TTL counts from the answer");
+    assert_eq!(member.core.take_expired(23_000), [1]);
 }
 
 #[test]
-fn leader_answers_at_once_after_recent_confirmation() {
-    let (mut queue, mut core) = (queue(), core_with_lease());
-    queue.add(1, false, "a", 0).unwrap();
-    assert_eq!(process(&mut queue, &mut core, LEADER, 0), (vec![], vec![confirm(1)]));
-    queue.add(1, false, "b", 5).unwrap();
-    assert_eq!(process(&mut queue, &mut core, LEADER, 5), (vec![], vec![]), "one at a time");
-    queue.leadership_confirmed(1, true, 10);
-    let both = vec![("b", Ok(10)), ("a", Ok(10))];
-    assert_eq!(process(&mut queue, &mut core, LEADER, 10), (both, vec![]));
-    queue.add(1, true, "c", 499).unwrap();
-    assert_eq!(process(&mut queue, &mut core, LEADER, 499), (vec![("c", Ok(10))], vec![]));
-    queue.add(1, true, "d", 500).unwrap();
-    assert_eq!(process(&mut queue, &mut core, LEADER, 500).1, [confirm_without_apply(2)]);
+fn confirmation_covers_keep_alives_until_half_an_election_timeout_after_its_request() {
+    let mut member = Member::new(LEADER);
+    assert_eq!(member.send(1, "a", 0), waits_for_majority(1));
+    assert_eq!(member.send(1, "b", 499), NOTHING);
+    assert_eq!(member.send(1, "c", 500), waits_for_majority(2));
+    assert_eq!(member.confirm(1, 600), answers(&[("a", 10), ("b", 10)]));
+    assert_eq!(member.confirm(2, 700), answers(&[("c", 10)]));
+    assert_eq!(member.send(1, "d", 999), answers(&[("d", 10)]));
+    assert_eq!(member.send(1, "e", 1000), waits_for_majority(3));
+    assert_eq!(member.confirm(3, 6000), answers(&[("e", 10)]), "however long it takes");
+    assert_eq!(member.send(1, "f", 6000), waits_for_majority(4));
 }
 
 #[test]
-fn unknown_lease_is_checked_again_after_read_index() {
-    let (mut queue, mut core) = (queue(), core_with_lease());
-    queue.add(1, false, "known", 0).unwrap();
-    process(&mut queue, &mut core, LEADER, 0);
-    queue.leadership_confirmed(1, true, 1);
-    process(&mut queue, &mut core, LEADER, 1);
-    queue.add(2, false, "granted a moment ago", 2).unwrap();
-    queue.add(3, false, "never granted", 2).unwrap();
-    assert_eq!(process(&mut queue, &mut core, LEADER, 2).1, [confirm(2)]);
-    core.apply_change(granted(2, 5), 3);
-    queue.leadership_confirmed(2, true, 3);
-    let answers = vec![("granted a moment ago", Ok(5)), ("never granted", Ok(0))];
-    assert_eq!(process(&mut queue, &mut core, LEADER, 3), (answers, vec![]));
+fn confirmation_that_fails_or_belongs_to_another_term_is_repeated() {
+    let mut member = Member::new(LEADER);
+    assert_eq!(member.send(1, "a", 0), waits_for_majority(1));
+    member.queue.leadership_confirmed(1, false);
+    assert_eq!(member.process(1), NOTHING, "a pause after the error");
+    assert_eq!(member.retry(50), waits_for_majority(2));
+    assert_eq!(member.confirm(2, 51), answers(&[("a", 10)]));
+    assert_eq!(member.set_role(Role::NewLeader, 52), NOTHING);
+    assert_eq!(member.send(1, "b", 52), NOTHING, "earlier terms are not applied");
+    assert_eq!(member.set_role(Role::Leader(5), 53), waits_for_majority(3));
+    assert_eq!(member.set_role(FOLLOWER, 54).1, [forward(4, 7, &[1])]);
+    assert_eq!(member.confirm(3, 55), NOTHING);
 }
 
 #[test]
-fn leader_repeats_confirmation_that_is_late_or_fails() {
-    let (mut queue, mut core) = (queue(), core_with_lease());
-    queue.add(1, false, "a", 0).unwrap();
-    process(&mut queue, &mut core, LEADER, 0);
-    queue.leadership_confirmed(1, true, 1001);
-    let again = (vec![], vec![confirm_without_apply(2)]);
-    assert_eq!(process(&mut queue, &mut core, LEADER, 1001), again, "the confirmation is too old");
-    queue.leadership_confirmed(2, false, 1002);
-    assert_eq!(process(&mut queue, &mut core, LEADER, 1002).1, [confirm_without_apply(3)]);
-    // A confirmation is not valid in a later term.
-    core.set_leader_term(None, 1003);
-    let ask = Action::Forward { batch_id: 4, leader: 7, ids: vec![1] };
-    assert_eq!(process(&mut queue, &mut core, Role::Follower(7), 1003), (vec![], vec![ask]));
-    queue.leader_answered(4, Err(Error::NotLeader), 1004);
-    core.set_leader_term(Some(5), 1004);
-    let again = (vec![], vec![confirm(5)]);
-    assert_eq!(process(&mut queue, &mut core, Role::Leader(5), 1004), again);
-}
-
-#[test]
-fn follower_forwards_in_batches_and_pauses_after_error() {
-    let (mut queue, mut core) = (queue(), LeaseCore::new(settings_without_pauses(), [], 0));
-    let follower = Role::Follower(7);
-    for reply in ["a", "b", "c", "d", "e"] {
-        queue.add(1, false, reply, 0).unwrap();
+fn follower_forwards_at_once_or_with_the_next_retry() {
+    let mut member = Member::new(FOLLOWER);
+    for (batch_id, reply) in (1..).zip(["a", "b", "c"]) {
+        assert_eq!(member.send(1, reply, 0).1, [forward(batch_id, 7, &[1])]);
     }
-    let ask = |batch_id| Action::Forward { batch_id, leader: 7, ids: vec![1, 1] };
-    assert_eq!(process(&mut queue, &mut core, follower, 0).1, [ask(1), ask(2)]);
-    assert!(!queue.is_empty());
-    let answers = queue.leader_answered(2, Ok(vec![10, 0]), 5);
-    assert_eq!(answers, [("c", Ok(10)), ("d", Ok(0))]);
-    assert_eq!(queue.leader_answered(1, Err(Error::Timeout), 10), []);
-    assert_eq!(
-        process(&mut queue, &mut core, follower, 59),
-        (vec![], vec![]),
-        "pause after an error"
-    );
-    assert_eq!(process(&mut queue, &mut core, follower, 60).1.len(), 2);
-    queue.leader_answered(3, Ok(vec![10, 10]), 70);
-    queue.leader_answered(4, Ok(vec![10]), 70);
-    assert!(queue.is_empty());
+    for (id, reply) in [(3, "d"), (2, "e"), (3, "f"), (4, "g")] {
+        assert_eq!(member.send(id, reply, 1), NOTHING);
+    }
+    let batches = [forward(4, 7, &[2, 3]), forward(5, 7, &[4])];
+    assert_eq!(member.retry(50).1, batches, "while the earlier requests have no answer");
+    let answered = split(member.queue.leader_answered(4, Ok(vec![0, 10])));
+    assert_eq!(answered, answers(&[("d", 10), ("e", 0), ("f", 10)]));
+    assert_eq!(split(member.queue.leader_answered(5, Err(Error::Timeout))), NOTHING);
+    assert_eq!(member.retry(100).1, [forward(6, 7, &[4])]);
+}
+
+#[test]
+fn follower_forwards_the_rest_of_a_partial_answer_alone() {
+    let mut member = Member::new(FOLLOWER);
+    member.queue.add(1, false, "live", 0);
+    assert_eq!(member.send(2, "slow", 0).1, [forward(1, 7, &[1, 2])]);
+    member.queue.add(1, false, "new", 1);
+    let answered = split(member.queue.leader_answered(1, Ok(vec![10, STILL_WAITING])));
+    assert_eq!(answered, (vec![("live", Ok(10))], vec![forward(2, 7, &[2])]));
+}
+
+#[test]
+fn follower_of_etcd_forwards_each_keep_alive_alone() {
+    let mut member = Member::new(Role::FollowerOfEtcd(7));
+    (1..).zip(["a", "b", "c"]).for_each(|(id, reply)| member.queue.add(id, false, reply, 0));
+    assert_eq!(member.process(0).1, [forward(1, 7, &[1]), forward(2, 7, &[2])]);
+    assert_eq!(split(member.queue.leader_answered(2, Ok(vec![10]))), answers(&[("b", 10)]));
+    assert_eq!(member.retry(50).1, [forward(3, 7, &[3])]);
 }
 
 #[test]
 fn follower_forwards_again_when_leader_changes() {
-    let (mut queue, mut core) = (queue(), LeaseCore::new(settings_without_pauses(), [], 0));
-    queue.add(1, false, "a", 0).unwrap();
-    let ask = |batch_id, leader| vec![Action::Forward { batch_id, leader, ids: vec![1] }];
-    assert_eq!(process(&mut queue, &mut core, Role::Follower(7), 0).1, ask(1, 7));
-    assert_eq!(process(&mut queue, &mut core, Role::Leaderless, 1000), (vec![], vec![]));
-    assert_eq!(process(&mut queue, &mut core, Role::Follower(8), 1500).1, ask(2, 8));
-    assert_eq!(
-        queue.leader_answered(1, Ok(vec![10]), 1600),
-        [],
-        "an answer of the previous leader"
-    );
-    assert_eq!(queue.leader_answered(2, Ok(vec![10]), 1600), [("a", Ok(10))]);
-    // The same for a leader that steps down before its confirmation.
-    queue.add(1, false, "b", 2000).unwrap();
-    core.set_leader_term(Some(9), 2000);
-    assert_eq!(process(&mut queue, &mut core, Role::Leader(9), 2000).1, [confirm(3)]);
-    core.set_leader_term(None, 2100);
-    assert_eq!(process(&mut queue, &mut core, Role::Follower(7), 2100).1, ask(4, 7));
+    let mut member = Member::new(FOLLOWER);
+    assert_eq!(member.send(1, "a", 0).1, [forward(1, 7, &[1])]);
+    assert_eq!(member.set_role(Role::Leaderless, 1000), NOTHING);
+    assert_eq!(member.set_role(Role::Follower(8), 1500).1, [forward(2, 8, &[1])]);
+    let of_previous_leader = member.queue.leader_answered(1, Ok(vec![10]));
+    assert_eq!(split(of_previous_leader), NOTHING);
+    assert_eq!(split(member.queue.leader_answered(2, Ok(vec![10]))), answers(&[("a", 10)]));
+    assert!(member.queue.is_empty());
 }
 
 #[test]
-fn keep_alive_times_out_without_leader() {
-    let (mut queue, mut core) = (queue(), LeaseCore::new(settings_without_pauses(), [], 0));
-    queue.add(1, false, "a", 0).unwrap();
-    queue.add(1, true, "peer", 0).unwrap();
-    let rejected = (vec![("peer", Err(Error::NotLeader))], vec![]);
-    assert_eq!(process(&mut queue, &mut core, Role::Leaderless, 0), rejected);
-    assert_eq!(process(&mut queue, &mut core, Role::Leaderless, 6999).0, []);
-    let timed_out = (vec![("a", Err(Error::NoLeader))], vec![]);
-    assert_eq!(process(&mut queue, &mut core, Role::Leaderless, 7000), timed_out);
-    queue.add(1, false, "b", 7000).unwrap();
-    process(&mut queue, &mut core, Role::Follower(7), 7000);
-    queue.leader_answered(1, Err(Error::NoLeader), 14_000);
-    let timed_out = (vec![("b", Err(Error::Timeout))], vec![]);
-    assert_eq!(process(&mut queue, &mut core, Role::Follower(7), 14_000), timed_out);
+fn keep_alive_times_out_wherever_it_waits() {
+    let roles = [LEADER, Role::NewLeader, FOLLOWER, Role::FollowerOfEtcd(7), Role::Leaderless];
+    for (role, id) in roles.into_iter().flat_map(|role| [(role, 1), (role, 2)]) {
+        let mut member = Member::new(role);
+        member.send(id, "a", 0);
+        assert_eq!(member.retry(6999), NOTHING, "{role:?}");
+        let error = if role == Role::Leaderless { Error::NoLeader } else { Error::Timeout };
+        assert_eq!(member.retry(7000), (vec![("a", Err(error))], vec![]), "{role:?}");
+        assert!(member.queue.is_empty());
+    }
+}
+
+#[test]
+fn keep_alive_of_a_peer_is_refused_unless_the_member_leads() {
+    for role in [FOLLOWER, Role::Leaderless] {
+        let mut member = Member::new(role);
+        member.queue.add(1, true, "peer", 0);
+        assert_eq!(member.process(0), (vec![("peer", Err(Error::NotLeader))], vec![]));
+    }
 }
 
 #[test]
 fn lease_with_checkpoint_is_renewed_after_checkpoint_is_cleared() {
-    let (mut queue, mut core) = (queue(), leader());
-    core.apply_change(granted(1, 3600), 0);
-    core.apply_change(LeaseChange::Remaining { id: 1, remaining_s: 60 }, 0);
-    queue.add(1, false, "a", 0).unwrap();
-    process(&mut queue, &mut core, LEADER, 0);
-    queue.leadership_confirmed(1, true, 1);
-    let clear = Action::ClearCheckpoints { batch_id: 2, term: 1, ids: vec![1] };
-    assert_eq!(process(&mut queue, &mut core, LEADER, 1), (vec![], vec![clear]));
-    queue.checkpoints_cleared(2, false, &mut core);
-    let again = Action::ClearCheckpoints { batch_id: 3, term: 1, ids: vec![1] };
-    assert_eq!(process(&mut queue, &mut core, LEADER, 2), (vec![], vec![again]));
-    queue.checkpoints_cleared(3, true, &mut core);
-    assert_eq!(process(&mut queue, &mut core, LEADER, 5000), (vec![("a", Ok(3600))], vec![]));
+    let mut member = Member::new(LEADER);
+    member.core.apply_change(granted(2, 3600), 0);
+    member.core.apply_change(LeaseChange::Remaining { id: 2, remaining_s: 60 }, 0);
+    let clear =
+        |batch_id| (vec![], vec![Action::ClearCheckpoints { batch_id, term: 1, ids: vec![2] }]);
+    member.send(2, "a", 0);
+    assert_eq!(member.confirm(1, 1), clear(2));
+    member.queue.checkpoints_cleared(2, false, &mut member.core);
+    assert_eq!(member.retry(50), clear(3));
+    member.queue.checkpoints_cleared(3, true, &mut member.core);
+    assert_eq!(member.process(5000), answers(&[("a", 3600)]));
 }
 
 #[test]
 fn keep_alive_of_expired_lease_waits_for_its_revocation() {
-    let (mut queue, mut core) = (queue(), core_with_lease());
-    assert_eq!(core.take_expired(10_000), [1]);
-    queue.add(1, false, "a", 10_000).unwrap();
-    process(&mut queue, &mut core, LEADER, 10_000);
-    queue.leadership_confirmed(1, true, 10_001);
-    assert_eq!(process(&mut queue, &mut core, LEADER, 10_001), (vec![], vec![]));
-    core.apply_change(revoked(1), 10_002);
-    assert_eq!(process(&mut queue, &mut core, LEADER, 10_002), (vec![("a", Ok(0))], vec![]));
-}
-
-#[test]
-fn full_queue_returns_reply() {
-    let mut queue = queue();
-    for _ in 0..8 {
-        queue.add(1, false, "a", 0).unwrap();
-    }
-    assert_eq!(queue.add(1, false, "one too many", 0), Err("one too many"));
+    let mut member = Member::new(LEADER);
+    assert_eq!(member.core.take_expired(10_000), [1]);
+    member.send(1, "a", 10_000);
+    assert_eq!(member.confirm(1, 10_001), NOTHING);
+    assert_eq!(member.retry(10_050), NOTHING);
+    member.core.apply_change(revoked(1), 10_060);
+    assert_eq!(member.retry(10_100), waits_for_log(2));
+    assert_eq!(member.confirm(2, 10_101), answers(&[("a", 0)]));
 }

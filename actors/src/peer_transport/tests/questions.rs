@@ -6,7 +6,7 @@ use super::relay::Mode;
 use super::*;
 
 fn keep_alive() -> Question {
-    let keep_alive = question::KeepAlive { ids: vec![5, 6] };
+    let keep_alive = question::KeepAlive { ids: vec![5, 6], accepts_partial: false };
     Question { question: Some(question::Question::KeepAlive(keep_alive)) }
 }
 

@@ -1,0 +1,119 @@
+//! Sends the answers to keep-alives: to a client one by one, and to a follower in batches.
+
+use std::collections::BTreeMap;
+
+use tokio::sync::{OwnedSemaphorePermit, oneshot};
+
+use super::keep_alives::STILL_WAITING;
+use crate::shared::Error;
+
+/// The receiver of the answer to one keep-alive.
+#[derive(Debug)]
+pub enum Receiver {
+    /// A client of this member.
+    Client(oneshot::Sender<Result<i64, Error>>),
+    /// A position in the batch of a follower.
+    Follower {
+        /// The number of the batch in `FollowerBatches`.
+        batch: u64,
+        /// The index of the keep-alive in the batch.
+        index: usize,
+    },
+}
+
+/// A keep-alive's receiver, and its place among the keep-alives that may wait.
+pub type KeepAliveReply = (Receiver, Option<OwnedSemaphorePermit>);
+
+#[derive(Debug)]
+struct Batch {
+    ttls_s: Vec<i64>,
+    /// Number of further answers after which the batch is sent.
+    missing: usize,
+    reply: oneshot::Sender<Result<Vec<i64>, Error>>,
+}
+
+/// The batches of followers that have no answer yet.
+#[derive(Debug, Default)]
+pub(super) struct FollowerBatches {
+    batches: BTreeMap<u64, Batch>,
+    last_number: u64,
+}
+
+impl FollowerBatches {
+    /// Adds a batch of at least one keep-alive, and returns its number. If the follower accepts a partial
+    /// answer, the batch is answered together with its first keep-alive.
+    pub(super) fn add(
+        &mut self,
+        count: usize,
+        accepts_partial: bool,
+        reply: oneshot::Sender<Result<Vec<i64>, Error>>,
+    ) -> u64 {
+        let missing = if accepts_partial { 1 } else { count };
+        self.last_number += 1;
+        let batch = Batch { ttls_s: vec![STILL_WAITING; count], missing, reply };
+        self.batches.insert(self.last_number, batch);
+        self.last_number
+    }
+
+    /// Sends answers. A receiver may be gone; its lease is renewed anyway.
+    pub(super) fn send(&mut self, answers: Vec<(KeepAliveReply, Result<i64, Error>)>) {
+        let mut ended = Vec::new();
+        for ((receiver, _permit), answer) in answers {
+            match receiver {
+                Receiver::Client(reply) => drop(reply.send(answer)),
+                Receiver::Follower { batch: number, index } => {
+                    let Some(batch) = self.batches.get_mut(&number) else { continue };
+                    batch.missing = batch.missing.saturating_sub(1);
+                    match answer {
+                        Ok(ttl_s) => batch.ttls_s[index] = ttl_s,
+                        Err(error) => ended.push((number, Err(error))),
+                    }
+                    ended.extend((batch.missing == 0).then_some((number, Ok(()))));
+                }
+            }
+        }
+        for (number, result) in ended {
+            if let Some(Batch { ttls_s, reply, .. }) = self.batches.remove(&number) {
+                let _ = reply.send(result.map(|()| ttls_s));
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn answer(
+        batch: u64,
+        index: usize,
+        answer: Result<i64, Error>,
+    ) -> (KeepAliveReply, Result<i64, Error>) {
+        ((Receiver::Follower { batch, index }, None), answer)
+    }
+
+    #[test]
+    fn partial_answer_does_not_wait_for_the_slowest_keep_alive() {
+        let (mut batches, (reply, mut answered)) = (FollowerBatches::default(), oneshot::channel());
+        let batch = batches.add(3, true, reply);
+        batches.send(vec![answer(batch, 0, Ok(10)), answer(batch, 2, Ok(0))]);
+        assert_eq!(answered.try_recv(), Ok(Ok(vec![10, STILL_WAITING, 0])));
+        batches.send(vec![answer(batch, 1, Ok(0))]);
+        assert!(batches.batches.is_empty());
+    }
+
+    #[test]
+    fn follower_of_an_earlier_release_gets_all_answers_or_an_error() {
+        for (last, expected) in
+            [(Ok(0), Ok(vec![10, 0])), (Err(Error::Timeout), Err(Error::Timeout))]
+        {
+            let (mut batches, (reply, mut answered)) =
+                (FollowerBatches::default(), oneshot::channel());
+            let batch = batches.add(2, false, reply);
+            batches.send(vec![answer(batch, 0, Ok(10))]);
+            assert!(answered.try_recv().is_err());
+            batches.send(vec![answer(batch, 1, last)]);
+            assert_eq!(answered.try_recv(), Ok(expected));
+        }
+    }
+}
