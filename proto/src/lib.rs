@@ -61,3 +61,7 @@ pub mod v3electionpb {
 pub mod castdpb {
     tonic::include_proto!("castdpb");
 }
+
+/// The key of castd's response metadata for a watch stream on which a watcher has no event up to the
+/// revision in its `created` response.
+pub const RESUMABLE_CREATED_KEY: &str = "castd-resumable-created";

@@ -325,8 +325,8 @@ impl WatchHub {
             HubMessage::Requests { stream, requests, permit } => {
                 let Some(channel) = self.streams.channels.get_mut(&stream) else { return };
                 channel.permits.push(permit);
-                let newest = self.edges.view.get().revision();
-                self.core.handle_requests(stream, &requests, newest, &mut self.streams);
+                let newest = self.edges.view.get();
+                self.core.handle_requests(stream, &requests, &newest, &mut self.streams);
             }
             HubMessage::Lagging(reply) => {
                 let now = Instant::now();

@@ -31,6 +31,10 @@ pub struct HubSettings {
     pub log_bytes: usize,
     /// Limits of one read from the store.
     pub read_limits: PieceLimits,
+    /// Most keys that are examined to find the first events of the watchers of one batch of requests.
+    pub look_ahead_records: usize,
+    /// A watcher group with more responses to be sent gets several revisions in one response.
+    pub unmerged_responses_max: usize,
 }
 
 impl HubSettings {
@@ -48,6 +52,9 @@ impl HubSettings {
             response_bytes_max: usize::MAX,
             log_bytes: 16 << 20,
             read_limits,
+            look_ahead_records: 32_768,
+            // etcd merges behind the 128 responses of a stream's channel, and those that gRPC buffers.
+            unmerged_responses_max: 1024,
         }
     }
 
@@ -93,7 +100,7 @@ pub(super) struct HubCore {
     /// The latest compact revision. May be ahead of the view's.
     pub(super) compact_revision: i64,
     pub(super) term: u64,
-    /// Header of the latest response with events; most responses have the same.
+    /// Header of the latest response with events; the watchers of a group get the same.
     pub(super) events_header: EncodedHeader,
     pub(super) metrics: ShardMetrics,
 }

@@ -3,6 +3,7 @@
 //! once and put behind the header and id of each watcher: an encoded protobuf message is the
 //! concatenation of its fields.
 
+use std::ops::Range;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 
@@ -19,7 +20,7 @@ use crate::prefix::KeyPrefix;
 /// Usual size of a chunk: about one HTTP/2 frame.
 pub(super) const CHUNK_BYTES: usize = 16 * 1024;
 
-/// Usual size of the events in a response. Only a single revision may exceed it.
+/// Usual size of the events that a watcher gets in one turn. Only a single revision may exceed it.
 pub(super) const RESPONSE_EVENTS_BYTES: usize = CHUNK_BYTES - 256;
 
 /// Events of this size are sent without a copy. Copying smaller ones behind each watcher's
@@ -109,12 +110,14 @@ pub(super) fn encode_event(record: &Record, previous: Option<&Record>) -> Bytes 
     bytes.freeze()
 }
 
-/// The encoded events of one response.
+/// The encoded events that a watcher gets in one turn.
 #[derive(Clone, Debug, Default)]
 pub(super) struct EncodedEvents {
     bytes: Bytes,
     /// The end of each event in `bytes`, and its revision.
     ends: Vec<(usize, i64)>,
+    /// Number of distinct revisions in `ends`.
+    revisions: usize,
     /// Instead of the bytes: events that are too large to be encoded at once, and their number.
     deferred: Option<Arc<(EventFilter, usize)>>,
 }
@@ -136,7 +139,8 @@ impl EncodedEvents {
                 bytes.freeze()
             }
         };
-        Self { bytes, ends, deferred: None }
+        let revisions = events.chunk_by(|a, b| a.0 == b.0).count();
+        Self { bytes, ends, revisions, deferred: None }
     }
 
     /// Stands for this number of events, which the receiver of the stream reads.
@@ -155,23 +159,27 @@ impl EncodedEvents {
         self.deferred.as_deref().map_or(self.ends.len(), |(_, count)| *count)
     }
 
-    /// Splits the events into fragments of at most `limit` bytes, or of a single event. Each
-    /// fragment but the last comes with the newest revision that is complete at its end.
-    fn fragments(&self, limit: usize) -> Vec<(Bytes, Option<i64>)> {
-        let mut fragments = Vec::new();
-        let (mut begin, mut end, mut last) = (0, 0, 0);
-        for (next, revision) in self.ends.iter().copied() {
-            if end > begin && next - begin > limit {
-                // The next fragment may continue the same revision.
-                let complete = last.min(revision - 1);
-                fragments.push((self.bytes.slice(begin..end), Some(complete)));
-                begin = end;
-            }
-            (end, last) = (next, revision);
-        }
-        fragments.push((self.bytes.slice(begin..end), None));
-        fragments
+    /// Number of distinct revisions of the encoded events.
+    pub(super) fn revisions(&self) -> usize {
+        self.revisions
     }
+
+    /// An upper bound for the size of one watcher's responses, without their fragments' headers.
+    fn size_bytes(&self, layout: &Layout) -> usize {
+        let responses = if layout.is_merged { 1 } else { self.revisions };
+        responses * RESPONSE_OVERHEAD_BYTES + self.bytes.len()
+    }
+}
+
+/// How the events of a watcher are divided into responses.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Layout {
+    /// The header of a merged response. Other responses name their own revision instead.
+    pub(super) header: ResponseHeader,
+    /// Whether all revisions share one response.
+    pub(super) is_merged: bool,
+    /// Larger responses are split into fragments of at most this size, or of a single event.
+    pub(super) fragment_bytes: Option<usize>,
 }
 
 /// The header of responses with events, with its encoding.
@@ -183,19 +191,26 @@ pub(super) struct EncodedHeader {
 
 impl EncodedHeader {
     pub(super) fn new(header: &ResponseHeader) -> Self {
-        let length = header.encoded_len();
-        let mut bytes = Vec::with_capacity(2 + length);
-        bytes.push(HEADER_TAG);
-        encode_varint(length as u64, &mut bytes);
-        header.encode_raw(&mut bytes);
-        Self { header: *header, bytes }
+        let mut encoded = Self { header: *header, bytes: Vec::new() };
+        encoded.encode();
+        encoded
     }
 
-    /// Encodes the header again if it has changed.
-    pub(super) fn update(&mut self, header: &ResponseHeader) {
-        if self.header != *header {
-            *self = Self::new(header);
+    /// The encoding of `header` with this revision. It is computed again only if the header has changed.
+    fn get(&mut self, header: &ResponseHeader, revision: i64) -> &[u8] {
+        let header = ResponseHeader { revision, ..*header };
+        if self.header != header {
+            self.header = header;
+            self.encode();
         }
+        &self.bytes
+    }
+
+    fn encode(&mut self) {
+        self.bytes.clear();
+        self.bytes.push(HEADER_TAG);
+        encode_varint(self.header.encoded_len() as u64, &mut self.bytes);
+        self.header.encode_raw(&mut self.bytes);
     }
 }
 
@@ -232,53 +247,59 @@ impl ChunkBuilder {
     }
 
     /// Allocates space for the responses to up to `watchers` watchers.
-    pub(super) fn reserve(&mut self, events: &EncodedEvents, watchers: usize) {
-        let response_bytes = RESPONSE_OVERHEAD_BYTES + events.bytes.len();
+    pub(super) fn reserve(&mut self, events: &EncodedEvents, layout: &Layout, watchers: usize) {
+        let watcher_bytes = events.size_bytes(layout);
         if events.bytes.len() < ZERO_COPY_BYTES_MIN {
-            let space = CHUNK_BYTES.saturating_sub(self.size_bytes).max(response_bytes);
-            self.buffer.reserve(space.min(response_bytes.saturating_mul(watchers)));
+            let space = CHUNK_BYTES.saturating_sub(self.size_bytes).max(watcher_bytes);
+            self.buffer.reserve(space.min(watcher_bytes.saturating_mul(watchers)));
         }
     }
 
-    /// Adds a watcher's events, in fragments if the response is larger than `fragment_bytes`.
-    /// Fragments are adjacent: the Go client loses events if another response comes between them.
-    /// Returns false, and adds nothing, if there is no space.
+    /// Adds a watcher's events. Fragments are adjacent: the Go client loses events if another response
+    /// comes between them. Returns false, and adds nothing, if there is no space.
     pub(super) fn push_events(
         &mut self,
-        header: &EncodedHeader,
+        encoded_header: &mut EncodedHeader,
         watch_id: i64,
         events: &EncodedEvents,
-        fragment_bytes: Option<usize>,
+        layout: &Layout,
     ) -> bool {
-        let length = header.bytes.len() + events.bytes.len();
-        let has_space = !self.has_events || self.size_bytes + PREFIX_BYTES + length <= CHUNK_BYTES;
-        if !has_space {
+        if self.has_events && self.size_bytes + events.size_bytes(layout) > CHUNK_BYTES {
             return false;
         }
         self.has_events = true;
+        let Layout { header, is_merged, fragment_bytes } = *layout;
         if let Some((filter, _)) = events.deferred.as_deref() {
-            let (header, filter) = (header.header, filter.clone());
+            let header = ResponseHeader { revision: filter.revision, ..header };
+            let filter = filter.clone();
             self.deferred =
                 Some(Box::new(DeferredEvents { header, watch_id, filter, fragment_bytes }));
             // Deferred events come last in their chunk, so it is full.
             self.size_bytes += CHUNK_BYTES;
             return true;
         }
-        match fragment_bytes.filter(|limit| length > *limit) {
-            None => self.push_event_response(header, watch_id, &events.bytes, false),
-            Some(limit) => {
-                for (fragment, complete) in events.fragments(limit) {
-                    match complete {
-                        Some(revision) => {
-                            let header = ResponseHeader { revision, ..header.header };
-                            let header = EncodedHeader::new(&header);
-                            self.push_event_response(&header, watch_id, &fragment, true);
-                        }
-                        None => self.push_event_response(header, watch_id, &fragment, false),
-                    }
-                }
-            }
+        let mut push = |revision: i64, range: Range<usize>, more: bool| {
+            let header = encoded_header.get(&header, revision);
+            self.push_event_response(header, watch_id, &events.bytes, range, more);
+        };
+        if is_merged && fragment_bytes.is_none() {
+            push(header.revision, 0..events.bytes.len(), false);
+            return true;
         }
+        // The bytes of the next response, and the revision of its last event.
+        let (mut begin, mut end, mut last) = (0, 0, 0);
+        for (next, revision) in events.ends.iter().copied() {
+            if end > begin && revision != last && !is_merged {
+                push(last, begin..end, false);
+                begin = end;
+            } else if end > begin && fragment_bytes.is_some_and(|limit| next - begin > limit) {
+                // A fragment names the newest revision that is complete at its end.
+                push(last.min(revision - 1), begin..end, true);
+                begin = end;
+            }
+            (end, last) = (next, revision);
+        }
+        push(if is_merged { header.revision } else { last }, begin..end, false);
         true
     }
 
@@ -292,19 +313,20 @@ impl ChunkBuilder {
         }
     }
 
-    /// Adds one response with events; `more` if another fragment follows.
+    /// Adds one response with the `range` of `events`; `more` if another fragment follows.
     fn push_event_response(
         &mut self,
-        header: &EncodedHeader,
+        header: &[u8],
         watch_id: i64,
         events: &Bytes,
+        range: Range<usize>,
         more: bool,
     ) {
         let id = watch_id.cast_unsigned();
         let id_bytes = if id == 0 { 0 } else { 1 + encoded_len_varint(id) };
-        let length = header.bytes.len() + id_bytes + if more { 2 } else { 0 } + events.len();
+        let length = header.len() + id_bytes + if more { 2 } else { 0 } + range.len();
         write_prefix(length, &mut self.buffer);
-        self.buffer.put_slice(&header.bytes);
+        self.buffer.put_slice(header);
         if id != 0 {
             self.buffer.put_u8(WATCH_ID_TAG);
             encode_varint(id, &mut self.buffer);
@@ -312,11 +334,11 @@ impl ChunkBuilder {
         if more {
             self.buffer.put_slice(&[FRAGMENT_TAG, 1]);
         }
-        if events.len() < ZERO_COPY_BYTES_MIN {
-            self.buffer.put_slice(events);
+        if range.len() < ZERO_COPY_BYTES_MIN {
+            self.buffer.put_slice(&events[range]);
         } else {
             self.parts.push(self.buffer.split().freeze());
-            self.parts.push(events.clone());
+            self.parts.push(events.slice(range));
         }
         self.size_bytes += PREFIX_BYTES + length;
         self.responses += 1;
@@ -374,6 +396,17 @@ mod tests {
         ResponseHeader { cluster_id: u64::MAX, member_id: 1, revision: 77, raft_term: 3 }
     }
 
+    /// Adds the events in one response.
+    fn push(
+        chunk: &mut ChunkBuilder,
+        watch_id: i64,
+        events: &EncodedEvents,
+        fragment_bytes: Option<usize>,
+    ) -> bool {
+        let layout = Layout { header: header(), is_merged: true, fragment_bytes };
+        chunk.push_events(&mut EncodedHeader::new(&header()), watch_id, events, &layout)
+    }
+
     fn events(value_sizes: &[usize]) -> (Vec<Record>, EncodedEvents) {
         let records: Vec<Record> =
             (2..).zip(value_sizes).map(|(revision, size)| record(revision, *size)).collect();
@@ -390,7 +423,7 @@ mod tests {
             let (records, events) = events(sizes);
             for watch_id in [0, 1, 300, i64::MAX, -2] {
                 let mut chunk = ChunkBuilder::default();
-                assert!(chunk.push_events(&EncodedHeader::new(&header()), watch_id, &events, None));
+                assert!(push(&mut chunk, watch_id, &events, None));
                 let event = |record: &Record| Event {
                     r#type: 0,
                     kv: Some(record.to_key_value()),
@@ -411,7 +444,7 @@ mod tests {
     fn fragments_end_between_events_and_name_the_last_complete_revision() {
         let (_, events) = events(&[400, 400, 5000, 1, 1, 1]);
         let mut chunk = ChunkBuilder::default();
-        assert!(chunk.push_events(&EncodedHeader::new(&header()), 1, &events, Some(1000)));
+        assert!(push(&mut chunk, 1, &events, Some(1000)));
         let responses = chunk.build().decode().unwrap();
         let shape = |response: &WatchResponse| {
             (response.events.len(), response.fragment, response.header.unwrap().revision)
@@ -424,11 +457,10 @@ mod tests {
     fn full_chunk_accepts_one_large_response_and_no_second() {
         let (_, large) = events(&[2 * CHUNK_BYTES]);
         let (_, small) = events(&[1]);
-        let header = EncodedHeader::new(&header());
         let mut chunk = ChunkBuilder::default();
-        assert!(chunk.push_events(&header, 1, &large, None));
+        assert!(push(&mut chunk, 1, &large, None));
         assert!(!chunk.has_space());
-        assert!(!chunk.push_events(&header, 2, &small, None));
+        assert!(!push(&mut chunk, 2, &small, None));
         assert_eq!(chunk.build().responses, 1);
     }
 }

@@ -22,9 +22,10 @@
 //!
 //! Guarantees for each watcher: `created` comes first; events are ordered by revision, none is
 //! lost or sent twice, and those of one revision are sent together. When a response is sent,
-//! all events up to the revision in its header have been sent.
+//! all events up to the revision in its header have been sent. As in etcd, a response has one
+//! revision, unless its watcher reads history or has fallen far behind.
 //!
-//! A stream buffers at most [`STREAM_CAPACITY_CHUNKS`] chunks, one response with events, and the
+//! A stream buffers at most [`STREAM_CAPACITY_CHUNKS`] chunks, one read of events, and the
 //! responses to a bounded number of requests, however slow its client is. A chunk is larger than usual only if a single response is; the next one then waits until
 //! the channel is empty.
 
@@ -187,19 +188,19 @@ pub enum HubMessage {
 /// The revision in the header of a watcher's `created` response.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum CreatedRevision {
-    /// At most the revision before the watcher's start. Some clients resume after it if the stream ends
-    /// before the first event.
+    /// The newest revision up to which the watcher is known to have no event. Some clients resume after it
+    /// if the stream ends before the first event.
     #[default]
-    BeforeStart,
+    BeforeFirstEvent,
     /// The store's newest revision, as in etcd.
     Newest,
 }
 
 impl CreatedRevision {
-    /// The revision for a watcher that starts at `start`, in a store at `newest`.
-    pub fn of(self, start: i64, newest: i64) -> i64 {
+    /// The revision for a watcher without events before `next`, in a store at `newest`.
+    pub fn of(self, next: i64, newest: i64) -> i64 {
         match self {
-            Self::BeforeStart => newest.min(start - 1),
+            Self::BeforeFirstEvent => newest.min(next - 1),
             Self::Newest => newest,
         }
     }

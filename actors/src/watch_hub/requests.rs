@@ -9,31 +9,53 @@ use super::options::WatchOptions;
 use super::stream::{Watcher, WatcherGroup, WatcherPosition};
 use super::{CreatedRevision, StreamId, StreamRequest};
 use crate::auth::Access;
-use crate::mvcc::KeyRange;
+use crate::mvcc::{KeyRange, Record, View};
 use crate::shared::Error;
 
 /// The watch id in responses that concern the whole stream, or a watcher that was not created.
 pub(super) const NO_WATCHER: i64 = -1;
 
+/// Finds the first event of a new watcher, with a bounded amount of work.
+#[derive(Clone, Copy)]
+struct LookAhead<'a> {
+    view: &'a View,
+    records_max: usize,
+}
+
+impl LookAhead<'_> {
+    /// The revision at which a watcher starts: the requested one, or a later one if the watcher has no event
+    /// before it. A client that resumes from the `created` response thus keeps ahead of compactions.
+    fn start(self, range: &KeyRange, options: WatchOptions, requested: i64) -> i64 {
+        let is_wanted = |record: &Record| options.accepts(record.is_tombstone());
+        match requested {
+            0 => self.view.revision() + 1,
+            compacted if compacted < self.view.compact_revision() => compacted,
+            start => self.view.next_change(range, start, self.records_max, is_wanted),
+        }
+    }
+}
+
 impl HubCore {
-    /// Handles requests of a stream. `newest` is the store's latest revision, which may be ahead
+    /// Handles requests of a stream. `newest` is the store's latest view, which may be ahead
     /// of the events that the hub has received.
     pub fn handle_requests(
         &mut self,
         stream: StreamId,
         requests: &[StreamRequest],
-        newest: i64,
+        newest: &View,
         out: &mut impl Outbox,
     ) {
         let Some(slot) = self.stream_slot(stream) else { return out.answered(stream) };
+        let records_max = self.settings.look_ahead_records / requests.len().max(1);
+        let look_ahead = LookAhead { view: newest, records_max };
         for request in requests {
             let response = match request {
                 StreamRequest::Create(request, access, revision) => {
-                    Some(self.create(slot, request, access, *revision, newest))
+                    Some(self.create(slot, request, access, *revision, look_ahead))
                 }
                 StreamRequest::Cancel(id) => self.cancel(slot, *id),
                 StreamRequest::Progress => {
-                    self.request_progress(slot, newest);
+                    self.request_progress(slot, newest.revision());
                     None
                 }
             };
@@ -47,15 +69,16 @@ impl HubCore {
         self.schedule(slot);
     }
 
-    /// Creates a watcher. Without a start revision, it starts after `newest`.
+    /// Creates a watcher. Without a start revision, it starts after the newest revision.
     fn create(
         &mut self,
         slot: u32,
         request: &WatchCreateRequest,
         access: &Access,
         created_revision: CreatedRevision,
-        newest: i64,
+        look_ahead: LookAhead<'_>,
     ) -> WatchResponse {
+        let newest = look_ahead.view.revision();
         let header = Some(self.header(newest));
         let created = WatchResponse { header, created: true, ..WatchResponse::default() };
         let refused = |reason: &str| WatchResponse {
@@ -84,13 +107,15 @@ impl HubCore {
             }
             id => id,
         };
+        stream.compacted_watchers.remove(&id);
         if request.progress_notify {
             stream.notified_watchers.insert(id);
         }
         let watcher = Watcher { id, had_events: false };
-        let start = if request.start_revision == 0 { newest + 1 } else { request.start_revision };
+        let options = WatchOptions::new(request);
+        let start = look_ahead.start(&range, options, request.start_revision);
         stream.latest_start = stream.latest_start.max(start);
-        self.add_watcher(slot, &range, WatchOptions::new(request), start, watcher);
+        self.add_watcher(slot, &range, options, start, watcher);
         self.metrics.add_watchers(1);
         // The response to a waiting progress request would reach this watcher, too.
         if self.streams[slot].progress_request.take_if(|(first, _)| *first < start - 1).is_some() {
@@ -137,6 +162,7 @@ impl HubCore {
             next_revision: start,
             is_queued: false,
             is_unsynced: false,
+            is_reading_history: start <= revision,
             watchers: smallvec![watcher],
         });
         stream.watchers.insert(watcher.id, (group_slot, 0));
@@ -153,12 +179,17 @@ impl HubCore {
     /// Cancels a watcher. An unknown id has no response.
     fn cancel(&mut self, slot: u32, id: i64) -> Option<WatchResponse> {
         let stream = &mut self.streams[slot];
+        let canceled = WatchResponse { watch_id: id, canceled: true, ..Default::default() };
+        if stream.compacted_watchers.remove(&id) {
+            // As the response that ended the watcher, it names no revision: events are missing.
+            return Some(WatchResponse { header: Some(self.header(0)), ..canceled });
+        }
         let position = stream.watchers.remove(&id)?;
         stream.notified_watchers.remove(&id);
         let header = Some(self.header(self.sent_revision(slot, position)));
         self.remove_watcher(slot, position);
         self.metrics.add_watchers(-1);
-        Some(WatchResponse { header, watch_id: id, canceled: true, ..Default::default() })
+        Some(WatchResponse { header, ..canceled })
     }
 
     /// The revision up to which a watcher has been sent all its events.

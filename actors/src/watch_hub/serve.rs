@@ -7,7 +7,7 @@ use castd_proto::etcdserverpb::WatchResponse;
 
 use super::StreamId;
 use super::core::{HubCore, Outbox, to_u32};
-use super::encode::{ChunkBuilder, EncodedEvents};
+use super::encode::{ChunkBuilder, EncodedEvents, Layout};
 use super::requests::NO_WATCHER;
 use super::run_queue::{QueueKind, UNSYNCED_TURN_COST};
 use super::store_read::StoreRead;
@@ -107,8 +107,9 @@ impl HubCore {
                 self.streams[slot].mark_started(&self.groups[group_slot], group_slot);
                 match self.next_events(slot, group_slot) {
                     NextEvents::Found(events, end_revision) => {
-                        let delivery =
-                            Delivery { group: group_slot, events, end_revision, served: 0 };
+                        let is_merged = events.revisions() > 1 && self.is_far_behind(group_slot);
+                        let (group, served) = (group_slot, 0);
+                        let delivery = Delivery { group, events, end_revision, is_merged, served };
                         self.streams[slot].delivery = Some(delivery);
                     }
                     NextEvents::NotLogged => {
@@ -134,6 +135,17 @@ impl HubCore {
         }
         self.send_progress(slot, chunk);
         has_read_store
+    }
+
+    /// Whether a group is so far behind that etcd would put several revisions into one response. Some
+    /// clients look only at the first event of a response.
+    fn is_far_behind(&self, group_slot: u32) -> bool {
+        let group = &self.groups[group_slot];
+        let all_revisions = usize::try_from(self.view.revision() + 1 - group.next_revision);
+        let events = self.ranges.get(group.range).logged_events(group.next_revision);
+        let revisions = all_revisions.unwrap_or(0).min(events.unwrap_or(usize::MAX));
+        group.is_reading_history
+            || revisions.saturating_mul(group.watchers.len()) > self.settings.unmerged_responses_max
     }
 
     /// Moves the front group of the synced queue to the unsynced one.
@@ -218,14 +230,21 @@ impl HubCore {
                 (last..=delivery.end_revision).contains(&revision),
                 "a header's revision is ahead of the events that were sent"
             );
-            self.events_header.update(&self.settings.header(revision, self.term));
-            let fragment_bytes = group.options.fragment.then_some(self.settings.fragment_bytes);
+            let layout = Layout {
+                header: self.settings.header(revision, self.term),
+                is_merged: delivery.is_merged,
+                fragment_bytes: group.options.fragment.then_some(self.settings.fragment_bytes),
+            };
             let before = delivery.served;
             let unserved = &mut group.watchers[before as usize..];
-            chunk.reserve(&delivery.events, unserved.len());
+            chunk.reserve(&delivery.events, &layout, unserved.len());
             for watcher in unserved {
-                let (header, events) = (&self.events_header, &delivery.events);
-                if !chunk.push_events(header, watcher.id, events, fragment_bytes) {
+                if !chunk.push_events(
+                    &mut self.events_header,
+                    watcher.id,
+                    &delivery.events,
+                    &layout,
+                ) {
                     break;
                 }
                 watcher.had_events = true;
@@ -258,11 +277,13 @@ impl HubCore {
         if next_revision <= self.view.revision() && !group.watchers.is_empty() {
             // The group is synced once the event log has the rest.
             group.is_unsynced &= !self.ranges.get(group.range).has_logged(next_revision);
+            group.is_reading_history &= group.is_unsynced;
             stream.queue_mut(group.queue_kind()).push_back(group_slot);
             return;
         }
         group.is_queued = false;
         group.is_unsynced = false;
+        group.is_reading_history = false;
         self.metrics.remove_slow(group.watchers.len(), next_revision);
         self.ranges.group_dequeued(group.range);
         self.merge_into_main(slot, group_slot);
@@ -322,6 +343,7 @@ impl HubCore {
                 ..WatchResponse::default()
             });
             stream.watchers.remove(&id);
+            stream.compacted_watchers.insert(id);
             stream.notified_watchers.remove(&id);
             self.metrics.remove_slow(1, group.next_revision);
             self.metrics.add_watchers(-1);

@@ -45,6 +45,8 @@ pub(super) struct WatcherGroup {
     /// The group is too far behind for the event log and reads from the store. Only set while
     /// it is queued.
     pub(super) is_unsynced: bool,
+    /// The group has started in the past, and has been unsynced since.
+    pub(super) is_reading_history: bool,
     /// Most groups have one watcher, which is stored inline.
     pub(super) watchers: SmallVec<[Watcher; 1]>,
 }
@@ -70,6 +72,8 @@ pub(super) struct Delivery {
     pub(super) events: EncodedEvents,
     /// The events are complete up to this revision.
     pub(super) end_revision: i64,
+    /// Whether all revisions share one response.
+    pub(super) is_merged: bool,
     /// Number of watchers that have the events; they are at the front of the group.
     pub(super) served: u32,
 }
@@ -82,6 +86,8 @@ pub(super) struct Stream {
     pub(super) id: StreamId,
     pub(super) connection: u64,
     pub(super) watchers: HashMap<i64, WatcherPosition>,
+    /// The watchers that a compaction has ended. A request to cancel one of them is answered.
+    pub(super) compacted_watchers: BTreeSet<i64>,
     /// By range and options: the group that synced watchers are merged into.
     pub(super) main_groups: HashMap<(u32, WatchOptions), u32>,
     /// The queued groups, by [`QueueKind`].
@@ -118,6 +124,7 @@ impl Stream {
             id,
             connection,
             watchers: HashMap::new(),
+            compacted_watchers: BTreeSet::new(),
             main_groups: HashMap::new(),
             queues: Default::default(),
             unstarted_groups: HashMap::new(),

@@ -78,6 +78,8 @@ struct World {
     metrics: HubMetrics,
     channels: TestChannels,
     history: Vec<Record>,
+    /// The changes that the store has applied, and the hub has not received.
+    unpublished: Vec<Record>,
     /// Maximum number of turns after each step.
     turns_max: usize,
     /// The streams that steps refer to by index.
@@ -115,6 +117,8 @@ impl World {
         Self::with(HubSettings {
             log_bytes: 2000,
             read_limits,
+            look_ahead_records: 8,
+            unmerged_responses_max: 6,
             ..HubSettings::new(1, 2, FRAGMENT_BYTES)
         })
     }
@@ -125,7 +129,17 @@ impl World {
         let hub = HubCore::new(settings, view(&store), metrics.clone());
         let (channels, history, streams) = (TestChannels::default(), Vec::new(), Vec::new());
         let (turns_max, disk) = (usize::MAX, SimDisk::new());
-        Self { store, hub, metrics, channels, history, turns_max, streams, disk }
+        Self {
+            store,
+            hub,
+            metrics,
+            channels,
+            history,
+            unpublished: Vec::new(),
+            turns_max,
+            streams,
+            disk,
+        }
     }
 
     fn put(&mut self, key: &str) {
@@ -152,8 +166,15 @@ impl World {
         self.store.txn(txn, &Access::unrestricted(), true).unwrap();
     }
 
+    /// The store's newest view, which may be ahead of the hub.
+    fn newest(&mut self) -> Arc<View> {
+        self.unpublished.extend(self.store.finish_batch());
+        view(&self.store)
+    }
+
     fn publish(&mut self) {
-        let records = self.store.finish_batch();
+        self.newest();
+        let records = std::mem::take(&mut self.unpublished);
         if records.is_empty() {
             return;
         }
@@ -210,13 +231,14 @@ impl World {
     }
 
     fn ask(&mut self, stream: StreamId, request: StreamRequest) {
-        let newest = self.store.revision();
-        self.hub.handle_requests(stream, &[request], newest, &mut self.channels);
+        let newest = self.newest();
+        self.hub.handle_requests(stream, &[request], &newest, &mut self.channels);
     }
 
     /// Installs a snapshot: the hub does not receive the events before it.
     fn install(&mut self, compact: i64) {
-        self.history.extend(self.store.finish_batch());
+        self.newest();
+        self.history.append(&mut self.unpublished);
         // Fails if the revision is compacted already.
         let request = CompactionRequest { revision: compact, physical: false };
         let _ = self.store.compact(&request);
@@ -550,15 +572,55 @@ fn blocked_stream_lags_and_catches_up() {
 }
 
 #[test]
-fn created_response_has_the_revision_before_the_start() {
+fn created_response_has_the_revision_before_the_first_event() {
     let mut world = World::new();
     world.hub.open(0, 1);
-    (0..5).for_each(|_| world.put("k"));
+    ["k", "other", "other", "k", "other"].into_iter().for_each(|key| world.put(key));
     world.publish();
-    for (start, named) in [(0, 6), (1, 0), (4, 3), (6, 5), (7, 6), (20, 6)] {
-        let header = world.watch(1, &request("k", "", start)).header.unwrap();
-        assert_eq!(header.revision, named, "start {start}");
+    let named = |world: &mut World, request| world.watch(1, &request).header.unwrap().revision;
+    for range_end in ["", "l"] {
+        for (start, revision) in [(0, 6), (1, 1), (2, 1), (3, 4), (5, 4), (6, 6), (7, 6), (20, 6)] {
+            assert_eq!(
+                named(&mut world, request("k", range_end, start)),
+                revision,
+                "start {start}"
+            );
+        }
     }
+    let deletions = |start| with_options(request("k", "", start), 1);
+    assert_eq!(named(&mut world, deletions(1)), 6);
+    (0..100).for_each(|_| world.put("k"));
+    assert_eq!(named(&mut world, request("quiet", "", 1)), 106, "ahead of the hub");
+    assert_eq!(named(&mut world, deletions(7)), 14, "the look ahead is bounded");
+    world.store.compact(&CompactionRequest { revision: 50, physical: false }).unwrap();
+    assert_eq!(named(&mut world, request("quiet", "", 10)), 9, "the start is compacted");
+}
+
+#[test]
+fn revisions_share_a_response_only_in_history_or_far_behind() {
+    let mut world = World::with(HubSettings::new(1, 2, FRAGMENT_BYTES));
+    world.hub.open(0, 1);
+    world.put_value("k", 20_000);
+    world.save();
+    // The previous value is on disk only, so the second watcher reads from the store.
+    for prev_kv in [false, true] {
+        world.watch(1, &WatchCreateRequest { prev_kv, ..request("k", "l", 0) });
+    }
+    let responses = |world: &mut World, id: i64| -> Vec<(i64, usize)> {
+        world.publish();
+        world.drain(1);
+        let own = world.responses(1).filter(|it| it.watch_id == id && !it.created);
+        own.map(|response| (response.header.unwrap().revision, response.events.len())).collect()
+    };
+    (0..1000).for_each(|_| world.put("k"));
+    world.put_all((0..3).map(|n| format!("k{n}")), 1);
+    world.put("other");
+    let each: Vec<_> = (3..1003).map(|revision| (revision, 1)).chain([(1003, 3)]).collect();
+    assert_eq!([responses(&mut world, 0), responses(&mut world, 1)], [each.clone(), each]);
+    let history = world.watch(1, &request("k", "l", 1000)).watch_id;
+    assert_eq!(responses(&mut world, history), [(1004, 6)]);
+    (0..5000).for_each(|_| world.put("k"));
+    assert!(responses(&mut world, 0).len() < 1001 + 1100);
 }
 
 #[test]
@@ -722,8 +784,10 @@ fn watcher_behind_compaction_is_canceled_with_the_compact_revision() {
     world.drain(1);
     assert_eq!(world.canceled_at(1, id), Some(4));
     world.cancel(1, id);
+    world.cancel(1, id);
     world.drain(1);
-    assert_eq!(world.responses(1).filter(|r| r.canceled).count(), 1, "the watcher was removed");
+    let canceled = world.responses(1).filter(|r| r.canceled).map(|r| r.compact_revision);
+    assert_eq!(canceled.collect::<Vec<_>>(), [4, 0], "the first request to cancel is answered");
 }
 
 #[test]
@@ -786,7 +850,12 @@ fn requests_are_answered_when_their_responses_are_sent() {
     world.hub.open(0, 1);
     let create =
         StreamRequest::Create(request("k", "", 0), Access::unrestricted(), Default::default());
-    world.hub.handle_requests(1, &[create.clone(), create], 1, &mut world.channels);
+    world.hub.handle_requests(
+        1,
+        &[create.clone(), create],
+        &view(&world.store),
+        &mut world.channels,
+    );
     world.serve();
     assert!(world.channels.answered.is_empty(), "the stream has no room");
     world.drain(1);
@@ -944,8 +1013,7 @@ fn progress_is_sent_while_requests_keep_coming() {
     // Each request is due at a revision that the hub has not reached yet.
     for put in 2..20 {
         world.put("k");
-        let newest = world.store.revision();
-        world.hub.handle_requests(1, &[StreamRequest::Progress], newest + 1, &mut world.channels);
+        world.ask(1, StreamRequest::Progress);
         world.publish();
         if put > 3 {
             assert!(world.progress(1).is_some_and(|revision| revision >= put - 1));

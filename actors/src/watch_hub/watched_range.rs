@@ -168,7 +168,7 @@ impl WatchedRange {
         KeyPrefix::of(self.range.start())
     }
 
-    /// Reads the events from `next_revision` on, as many as fit into a response, and the
+    /// Reads the events from `next_revision` on, as many as fit into a chunk, and the
     /// revision up to which they are complete: `revision` at the end of the log. `None` if the
     /// log does not reach back to `next_revision`.
     pub(super) fn read_log(
@@ -183,6 +183,12 @@ impl WatchedRange {
     /// Whether the event log is complete from `next_revision` on.
     pub(super) fn has_logged(&self, next_revision: i64) -> bool {
         self.log.as_ref().is_some_and(|log| log.first_revision <= next_revision)
+    }
+
+    /// Number of events from `next_revision` on; `None` if the log does not reach back that far.
+    pub(super) fn logged_events(&self, next_revision: i64) -> Option<usize> {
+        let events = &self.log.as_ref().filter(|_| self.has_logged(next_revision))?.events;
+        Some(events.len() - events.partition_point(|event| event.revision < next_revision))
     }
 
     /// Notes that a group was queued.

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use castd_proto::RESUMABLE_CREATED_KEY;
 use castd_proto::etcdserverpb::watch_client::WatchClient;
 use castd_proto::etcdserverpb::watch_request::RequestUnion;
 use castd_proto::etcdserverpb::{
@@ -32,6 +33,8 @@ pub struct Watcher {
 struct Stream {
     requests: mpsc::Sender<WatchRequest>,
     responses: Streaming<WatchResponse>,
+    /// The server has announced that the watch has no event up to the revision of `created`.
+    is_created_resumable: bool,
 }
 
 impl Watcher {
@@ -82,6 +85,12 @@ impl Watcher {
         self.stream.is_some()
     }
 
+    /// The first revision whose events [`Self::next`] may still return; 0 before a watch without a start
+    /// revision is created.
+    pub fn next_revision(&self) -> i64 {
+        self.request.start_revision
+    }
+
     /// Asks for a response with the current revision, once all earlier events were sent.
     pub fn request_progress(&self) {
         if let Some(stream) = &self.stream {
@@ -116,17 +125,20 @@ impl Watcher {
         let watches = WatchClient::new(client.channel());
         let response =
             watches.max_decoding_message_size(client.max_response_bytes).watch(request).await?;
-        Ok(Stream { requests, responses: response.into_inner() })
+        let is_created_resumable = response.metadata().contains_key(RESUMABLE_CREATED_KEY);
+        Ok(Stream { requests, responses: response.into_inner(), is_created_resumable })
     }
 
     /// Moves the start of the next attempt after this response.
     fn advance(&mut self, response: &WatchResponse) {
         let revision = response.header.as_ref().map_or(0, |header| header.revision);
+        let is_resumable =
+            !response.canceled && self.stream.as_ref().is_some_and(|it| it.is_created_resumable);
         let last = match response.events.last().and_then(|event| event.kv.as_ref()) {
             // The rest of the revision follows.
             Some(_) if response.fragment => return,
             Some(kv) => kv.mod_revision,
-            None if response.created && self.request.start_revision > 0 => return,
+            None if response.created && self.request.start_revision > 0 && !is_resumable => return,
             None => revision,
         };
         self.request.start_revision = self.request.start_revision.max(last + 1);

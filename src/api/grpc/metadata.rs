@@ -90,9 +90,19 @@ pub(super) fn admit(
 
 /// etcd's C++ client ends a watch whose `created` response has a revision below its start.
 pub(crate) fn created_revision(headers: &HeaderMap) -> CreatedRevision {
-    match headers.get(USER_AGENT).is_some_and(|agent| agent.as_bytes().starts_with(b"grpc-c++/")) {
+    // A program may put its own name first.
+    let agent = headers.get(USER_AGENT).map(|agent| String::from_utf8_lossy(agent.as_bytes()));
+    match agent.is_some_and(|agent| agent.contains("grpc-c++/")) {
         true => CreatedRevision::Newest,
-        false => CreatedRevision::BeforeStart,
+        false => CreatedRevision::BeforeFirstEvent,
+    }
+}
+
+/// Tells the client of a watch stream if it may resume after the revision of a `created` response. It
+/// may not with etcd, so `grpc-proxy` has to know.
+pub(crate) fn announce_created_revision(created: CreatedRevision, headers: &mut HeaderMap) {
+    if created == CreatedRevision::BeforeFirstEvent {
+        headers.insert(castd_proto::RESUMABLE_CREATED_KEY, HeaderValue::from_static("true"));
     }
 }
 

@@ -26,7 +26,9 @@ pub(crate) use framed::begin_fan_out;
 pub(crate) use framed::{end_fan_out, is_fanning_out};
 pub(crate) use gzip::decompress;
 pub(crate) use handler::with_go_status;
-pub(crate) use metadata::{created_revision, parse_timeout, requires_leader, timeout};
+pub(crate) use metadata::{
+    announce_created_revision, created_revision, parse_timeout, requires_leader, timeout,
+};
 pub(crate) use status::with_go_text;
 
 use std::convert::Infallible;
@@ -122,7 +124,12 @@ async fn serve_other(
         Method::DeleteRange => unary(services, method, request, kv::delete_range).await,
         Method::Compact => unary(services, method, request, kv::compact).await,
         Method::RangeStream => framed_stream(services, method, request, range).await,
-        Method::Watch => framed_stream(services, method, request, watch::watch).await,
+        Method::Watch => {
+            let created = created_revision(request.headers());
+            let mut response = framed_stream(services, method, request, watch::watch).await;
+            announce_created_revision(created, response.headers_mut());
+            response
+        }
         Method::LeaseGrant => unary(services, method, request, lease::grant).await,
         Method::LeaseRevoke => unary(services, method, request, lease::revoke).await,
         Method::LeaseKeepAlive => bidi_stream(services, method, request, lease::keep_alive).await,

@@ -39,9 +39,8 @@ type watchStream struct {
 	live      []int64
 	// starts has all start revisions so far.
 	starts map[int64]bool
-	// toCancel are the compacted watchers. While they are cancelled, such responses are not recorded.
+	// toCancel are the compacted watchers that are not cancelled yet.
 	toCancel []int64
-	isMuted  bool
 }
 
 // intendedWatchDifferences removes from a response what differs on purpose: see Watch in DIFFERENCES.md.
@@ -51,7 +50,7 @@ var intendedWatchDifferences = map[string]func(w *watchStream, r *pb.WatchRespon
 			r.Header.Revision = 0
 		}
 	},
-	"the header of a creation is below the start, except for the C++ client": func(w *watchStream, r *pb.WatchResponse) {
+	"the header of a creation is below the first event, except for the C++ client": func(w *watchStream, r *pb.WatchResponse) {
 		if r.Created && !r.Canceled && !w.isCpp {
 			r.Header.Revision = 0
 		}
@@ -89,9 +88,6 @@ func (w *watchStream) record(r *pb.WatchResponse) {
 	}
 	w.Lock()
 	defer w.Unlock()
-	if w.isMuted && r.Canceled && r.CompactRevision == 0 {
-		return
-	}
 	if r.CompactRevision > 0 {
 		w.toCancel = append(w.toCancel, r.WatchId)
 	}
@@ -139,19 +135,16 @@ func (w *watchStream) settle() {
 }
 
 // cancelCompacted is needed because etcd answers no progress request until a compacted watcher is
-// cancelled, and then confirms the cancellation again.
+// cancelled.
 func (w *watchStream) cancelCompacted() {
 	w.Lock()
 	compacted := w.toCancel
-	w.isMuted, w.toCancel = true, nil
+	w.toCancel = nil
 	w.Unlock()
 	for _, id := range compacted {
 		harness.Fatal(w.t, w.cancel(&pb.WatchCancelRequest{WatchId: id}))
 	}
 	w.barrier()
-	w.Lock()
-	w.isMuted = false
-	w.Unlock()
 }
 
 func (w *watchStream) transcript() string {

@@ -77,6 +77,45 @@ impl View {
         }
     }
 
+    /// A revision, `from` or later, before which `range` has no change that `is_wanted` accepts from `from`
+    /// on. It is the revision of the first such change, or the one after the newest revision, if a look at about
+    /// `records_max` keys finds that. Reads no values. `from` must not be below the compact revision.
+    pub fn next_change(
+        &self,
+        range: &KeyRange,
+        from: i64,
+        records_max: usize,
+        is_wanted: impl Fn(&Record) -> bool,
+    ) -> i64 {
+        let end = from.max(self.revision + 1);
+        let keys_max = records_max.min(usize::try_from(end - from).unwrap_or(usize::MAX));
+        // The index lacks the keys that were deleted at the compact revision.
+        if from > self.compact_revision
+            && self.newest_changes(range, from, keys_max).is_some_and(|heads| heads.is_empty())
+        {
+            return end;
+        }
+        let (from, mut scanned) = (Revision::start_of(from), 0);
+        for LogBlock { block, .. } in self.log.blocks_from(from) {
+            if scanned >= records_max {
+                return block.first().max(from).main;
+            }
+            if !block.may_have_keys_in(range) {
+                scanned += 1 + block.len() / SKIPPED_RECORDS_PER_SCAN;
+                continue;
+            }
+            for slot in block.lower_bound(from)..block.len() {
+                let is_found =
+                    range.contains(block.key(slot)) && is_wanted(&block.record_keys(slot));
+                if is_found || scanned >= records_max {
+                    return block.revision(slot).main;
+                }
+                scanned += 1;
+            }
+        }
+        end
+    }
+
     /// All changes of `range` from `from` on, without their values; `None` when there are more than
     /// `max` of them, by count or by estimate, or more than `max` keys.
     pub(super) fn backward(&self, range: &KeyRange, from: i64, max: usize) -> Option<Vec<Record>> {

@@ -8,11 +8,12 @@ use castd_client::Watcher;
 use castd_proto::etcdserverpb::{WatchCreateRequest, WatchResponse};
 use castd_proto::mvccpb::Event;
 use prost::Message;
-use tokio::sync::{Notify, broadcast};
+use tokio::sync::Notify;
 use tonic::Status;
 
 use super::hub::{Key, Shared, SharedWatch, WatchHub, event_revision, next_revision};
 use super::resume;
+use super::subscription::Subscription;
 
 /// The output of a [`Feed`].
 pub(super) enum Item {
@@ -48,9 +49,43 @@ enum Source {
     None,
     Shared {
         watch: Arc<SharedWatch>,
-        responses: broadcast::Receiver<Arc<Shared>>,
+        responses: Subscription,
     },
-    Dedicated(Box<Watcher>),
+    Dedicated(Box<DedicatedWatch>),
+}
+
+/// A watch of the cluster for one group of a client.
+pub(super) struct DedicatedWatch {
+    watcher: Watcher,
+    /// The first response, if it was received and not handled yet.
+    created: Option<WatchResponse>,
+}
+
+impl DedicatedWatch {
+    /// Opens a watch at `start`, and waits for its `created` response. `None` if that fails or refuses the
+    /// watch.
+    pub(super) async fn open(
+        hub: &WatchHub,
+        key: &Key,
+        request: &WatchCreateRequest,
+        start: i64,
+    ) -> Option<Box<Self>> {
+        let mut watch = Self::new(hub, key, request, start);
+        watch.created = Some(watch.watcher.next().await.ok().filter(|it| !it.canceled)?);
+        Some(watch)
+    }
+
+    fn new(hub: &WatchHub, key: &Key, request: &WatchCreateRequest, start: i64) -> Box<Self> {
+        let request = WatchCreateRequest { start_revision: start, ..request.clone() };
+        Box::new(Self { watcher: key.0.client(&hub.client).watch(request), created: None })
+    }
+
+    async fn next(&mut self) -> Result<WatchResponse, Status> {
+        match self.created.take() {
+            Some(created) => Ok(created),
+            None => self.watcher.next().await,
+        }
+    }
 }
 
 impl Feed {
@@ -86,31 +121,32 @@ impl Feed {
                 Source::None => self.open_dedicated_watch(),
                 Source::Shared { watch, responses } => {
                     let shared = tokio::select! {
-                        shared = responses.recv() => shared,
+                        shared = responses.next() => shared,
                         () = self.progress.notified() => {
                             watch.progress.notify_one();
                             continue;
                         }
                     };
                     match shared.map(|shared| self.handle_shared_response(&shared)) {
-                        Ok(Some(item)) => return Ok(item),
-                        Ok(None) => {}
+                        Some(Some(item)) => return Ok(item),
+                        Some(None) => {}
                         // This client was too slow, or the watch has ended.
-                        Err(_) => self.open_dedicated_watch(),
+                        None => self.open_dedicated_watch(),
                     }
                 }
-                Source::Dedicated(watcher) => {
+                Source::Dedicated(watch) => {
+                    let is_connected = watch.watcher.is_connected();
                     let response = tokio::select! {
-                        response = watcher.next() => response?,
-                        () = self.progress.notified(), if watcher.is_connected() => {
-                            watcher.request_progress();
+                        response = watch.next() => response?,
+                        () = self.progress.notified(), if is_connected => {
+                            watch.watcher.request_progress();
                             continue;
                         }
                     };
                     let is_live = !response.canceled;
                     if is_live && (response.created || !response.events.is_empty()) {
                         // The answer comes after all events that are known now.
-                        watcher.request_progress();
+                        watch.watcher.request_progress();
                     }
                     if !response.created {
                         return self.handle_dedicated_response(response).await;
@@ -187,18 +223,27 @@ impl Feed {
         Ok(self.next)
     }
 
+    /// Continues with a watch that was opened at the start revision, unless the shared watch is used. Returns
+    /// the first revision that may have events: castd tells in `created` how far it has found none.
+    pub(super) fn continue_with(&mut self, watch: Box<DedicatedWatch>) -> i64 {
+        if matches!(self.source, Source::None) {
+            self.hub.record_header(watch.created.as_ref().and_then(|created| created.header));
+            self.next = self.next.max(watch.watcher.next_revision());
+            self.source = Source::Dedicated(watch);
+        }
+        self.next
+    }
+
     /// Uses the shared watch if this client has all events before its position, or begins now.
     async fn try_join_shared_watch(&mut self) -> Result<(), Status> {
         let watch = self.hub.join(&self.key, &self.request).await?;
         let responses = {
-            let position = watch.position.lock();
-            let has_all = self.next == 0 || self.next >= position.next;
-            let responses = position.responses.as_ref().filter(|_| has_all);
-            let responses = responses.map(broadcast::Sender::subscribe);
-            if has_all {
-                self.next = self.next.max(position.next);
+            let mut position = watch.position.lock();
+            if self.next != 0 && self.next < position.next {
+                return Ok(());
             }
-            responses
+            self.next = self.next.max(position.next);
+            position.subscribe()
         };
         if let Some(responses) = responses {
             self.source = Source::Shared { watch, responses };
@@ -208,8 +253,7 @@ impl Feed {
 
     /// Begins a dedicated watch at the client's position.
     fn open_dedicated_watch(&mut self) {
-        let request = WatchCreateRequest { start_revision: self.next, ..self.request.clone() };
-        let client = self.key.0.client(&self.hub.client);
-        self.source = Source::Dedicated(Box::new(client.watch(request)));
+        let watch = DedicatedWatch::new(&self.hub, &self.key, &self.request, self.next);
+        self.source = Source::Dedicated(watch);
     }
 }

@@ -11,19 +11,13 @@ use castd_proto::etcdserverpb::{RangeRequest, ResponseHeader, WatchCreateRequest
 use castd_proto::mvccpb::Event;
 use parking_lot::Mutex;
 use prost::Message;
-use tokio::sync::{Notify, OnceCell, broadcast};
+use tokio::sync::{Notify, OnceCell};
 use tonic::Status;
 
 use super::resume;
+use super::subscription::{Subscriber, Subscription, subscribe};
 use crate::proxy::grpc::caller::Caller;
 use crate::proxy::grpc::metrics::Metrics;
-
-/// The most responses that a client may be behind the others that share a watch.
-const RESPONSES_MAX: usize = 256;
-
-/// How often it is checked whether clients have caught up, and how long one may be stuck.
-const ROOM_INTERVAL: Duration = Duration::from_millis(1);
-const STUCK_AFTER: Duration = Duration::from_millis(500);
 
 /// Interval of checking whether a shared watch still has clients.
 const UNUSED_INTERVAL: Duration = Duration::from_secs(1);
@@ -55,8 +49,22 @@ pub(super) struct SharedWatch {
 pub(super) struct Position {
     /// The first revision whose events were not sent.
     pub(super) next: i64,
-    /// `None` after the watch was canceled.
-    pub(super) responses: Option<broadcast::Sender<Arc<Shared>>>,
+    /// The clients; `None` after the watch was canceled.
+    subscribers: Option<Vec<Subscriber>>,
+}
+
+impl Position {
+    /// Adds a client, which gets the responses from `next` on. `None` after the watch was canceled.
+    pub(super) fn subscribe(&mut self) -> Option<Subscription> {
+        let (subscribers, (subscriber, subscription)) = (self.subscribers.as_mut()?, subscribe());
+        // A watch without events would never remove the clients that have gone.
+        if subscribers.len() == subscribers.capacity() {
+            subscribers.retain(|subscriber| !subscriber.is_closed());
+            subscribers.reserve(subscribers.len());
+        }
+        subscribers.push(subscriber);
+        Some(subscription)
+    }
 }
 
 /// A response for all clients of a shared watch.
@@ -126,8 +134,7 @@ impl WatchHub {
     ) -> Result<(), Status> {
         let (client, key) = (caller.client(&self.client), request.key.clone());
         let (watcher, revision) = self.open(&caller, request).await?;
-        let (responses, _) = broadcast::channel(RESPONSES_MAX);
-        *watch.position.lock() = Position { next: revision + 1, responses: Some(responses) };
+        *watch.position.lock() = Position { next: revision + 1, subscribers: Some(Vec::new()) };
         let progress = Arc::clone(&watch.progress);
         tokio::spawn(Arc::clone(self).follow(
             watcher,
@@ -205,7 +212,6 @@ impl WatchHub {
                 tokio::time::sleep(UNUSED_INTERVAL).await;
             }
         });
-        let mut has_stuck_client = false;
         loop {
             let response = tokio::select! {
                 response = watcher.next() => response,
@@ -226,15 +232,16 @@ impl WatchHub {
             };
             let Ok(response) = response else {
                 // Each client tries a dedicated watch, and gets the error from that.
-                watch.position.lock().responses = None;
+                watch.position.lock().subscribers = None;
                 return;
             };
             let Some(response) = response else { continue };
             self.record_header(response.header);
-            has_stuck_client = !watch.wait_for_room(has_stuck_client).await;
             if !self.pass_on(response, &watch) {
                 return;
             }
+            // In a burst, the clients' tasks get their turns before their queues fill.
+            tokio::task::coop::consume_budget().await;
         }
     }
 
@@ -246,17 +253,15 @@ impl WatchHub {
         let mut position = watch.position.lock();
         let next = position.next.max(next_revision(&response));
         position.next = next;
-        if let Some(responses) = &position.responses {
-            if !response.events.is_empty() {
-                self.metrics
-                    .merged_events
-                    .inc_by(responses.receiver_count().saturating_sub(1) as u64);
+        if let Some(subscribers) = &mut position.subscribers {
+            let shared = Arc::new(Shared { response, encoded, next });
+            subscribers.retain(|subscriber| subscriber.offer(&shared));
+            if !shared.response.events.is_empty() {
+                self.metrics.merged_events.inc_by(subscribers.len().saturating_sub(1) as u64);
             }
-            // Fails when all clients have gone.
-            let _ = responses.send(Arc::new(Shared { response, encoded, next }));
         }
         if is_last {
-            position.responses = None;
+            position.subscribers = None;
         }
         !is_last
     }
@@ -272,7 +277,7 @@ impl WatchHub {
     pub(super) fn position(&self, key: &Key) -> Option<i64> {
         let watch = self.shared.lock().get(key).and_then(Weak::upgrade)?;
         let position = watch.position.lock();
-        position.responses.is_some().then_some(position.next)
+        position.subscribers.is_some().then_some(position.next)
     }
 
     /// The response about the creation of a watch that gets events from `next` on.
@@ -299,25 +304,7 @@ impl WatchHub {
 
 impl SharedWatch {
     fn has_ended(&self) -> bool {
-        self.started.initialized() && self.position.lock().responses.is_none()
-    }
-
-    /// Waits while clients are as far behind as possible, so that the cluster waits and not each of
-    /// them needs a dedicated watch. Returns false if one is stuck, after which nobody waits for it
-    /// again.
-    async fn wait_for_room(&self, has_stuck_client: bool) -> bool {
-        let Some(responses) = self.position.lock().responses.clone() else { return true };
-        let mut lag = responses.len();
-        let mut waited = if has_stuck_client { STUCK_AFTER } else { Duration::ZERO };
-        while lag >= RESPONSES_MAX {
-            if waited >= STUCK_AFTER {
-                return false;
-            }
-            tokio::time::sleep(ROOM_INTERVAL).await;
-            waited = if responses.len() < lag { Duration::ZERO } else { waited + ROOM_INTERVAL };
-            lag = responses.len();
-        }
-        true
+        self.started.initialized() && self.position.lock().subscribers.is_none()
     }
 }
 

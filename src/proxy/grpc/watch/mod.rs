@@ -7,6 +7,7 @@ mod feed;
 mod hub;
 mod resume;
 mod session;
+mod subscription;
 
 pub(super) use hub::WatchHub;
 pub(super) use session::serve;

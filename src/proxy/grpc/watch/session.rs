@@ -1,6 +1,6 @@
 //! A client's watch stream: its watch ids, progress requests, and the encoding of its responses.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::{Duration, Instant};
@@ -13,6 +13,7 @@ use castd_proto::etcdserverpb::{
     ResponseHeader, WatchCancelRequest, WatchCreateRequest, WatchRequest, WatchResponse,
 };
 use futures::FutureExt;
+use futures::future::OptionFuture;
 use futures::stream::{self, AbortHandle, BoxStream, SelectAll, StreamExt, abortable};
 use prost::Message;
 use prost::encoding::{encode_varint, encoded_len_varint};
@@ -21,7 +22,7 @@ use tokio::time::MissedTickBehavior;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Status, Streaming};
 
-use super::feed::{Feed, Item};
+use super::feed::{DedicatedWatch, Feed, Item};
 use super::hub::{Key, WatchHub, event_revision};
 use crate::proxy::grpc::caller::Caller;
 
@@ -56,6 +57,7 @@ pub(in crate::proxy::grpc) fn serve(
         watches: SelectAll::new(),
         groups: HashMap::new(),
         group_of_id: HashMap::new(),
+        ended_ids: HashSet::new(),
         next_group: 0,
         next_id: 0,
         progress: None,
@@ -81,6 +83,8 @@ struct Session {
     watches: SelectAll<BoxStream<'static, (u64, Item)>>,
     groups: HashMap<u64, Group>,
     group_of_id: HashMap<i64, u64>,
+    /// The watches that the cluster has ended. A request to cancel one of them is answered.
+    ended_ids: HashSet<i64>,
     next_group: u64,
     next_id: i64,
     progress: Option<Progress>,
@@ -145,7 +149,7 @@ impl Session {
                 },
                 Some((group, item)) = self.watches.next() => self.pass_on(group, item)?,
                 _ = retry.tick(), if self.progress.is_some() => {
-                    self.flush_held_responses_over_limit();
+                    self.flush_held_responses_if(Progress::is_over_limit);
                     self.retry_progress();
                 }
                 () = sender.closed() => return Ok(()),
@@ -173,17 +177,13 @@ impl Session {
                     }
                     Err(status) => return Err(status),
                 };
+                // The `canceled` of an earlier watch with this id must come first.
+                self.flush_held_responses_if(|it| it.held.iter().any(|(held, ..)| *held == id));
                 self.write(id, &created);
             }
             Some(RequestUnion::CancelRequest(WatchCancelRequest { watch_id })) => {
-                let Some(number) = self.group_of_id.remove(&watch_id) else { return Ok(()) };
-                self.hub.metrics.merged_watchers.dec();
-                if let Some(group) = self.groups.get_mut(&number) {
-                    group.ids.retain(|id| *id != watch_id);
-                    if group.ids.is_empty() {
-                        group.watch.abort();
-                        self.groups.remove(&number);
-                    }
+                if !self.remove_id(watch_id) {
+                    return Ok(());
                 }
                 let canceled = self.hub.canceled(false, "");
                 self.send(watch_id, i64::MAX, &canceled);
@@ -271,17 +271,18 @@ impl Session {
         let request =
             WatchCreateRequest { start_revision: 0, watch_id: 0, fragment: false, ..request };
         let key = (self.caller.clone(), Bytes::from(request.encode_to_vec()));
-        let revision = self.hub.check_permission(&key, &request).await?;
-        // The position of an idle shared watch may be compacted by now.
-        let start = if next == 0 { revision + 1 } else { next };
-        if next == 0
-            && let Some(first) = self.join_group(&key, id, start)
-        {
-            return Ok((id, self.hub.created(first, self.created_revision)));
-        }
-        let mut feed = Feed::new(Arc::clone(&self.hub), key.clone(), request, next);
+        let mut feed = Feed::new(Arc::clone(&self.hub), key.clone(), request.clone(), next);
         let (progress, position) = (Arc::clone(&feed.progress), Arc::clone(&feed.position));
-        let first = feed.begin(start).await?;
+        let first = if next == 0 {
+            // The position of an idle shared watch may be compacted by now.
+            let start = self.hub.check_permission(&key, &request).await? + 1;
+            if let Some(first) = self.join_group(&key, id, start) {
+                return Ok((id, self.hub.created(first, self.created_revision)));
+            }
+            feed.begin(start).await?
+        } else {
+            self.resume(&mut feed, &key, &request, next).await?
+        };
         let items = stream::unfold(feed, Feed::next);
         if self.progress.is_some() {
             progress.notify_one();
@@ -304,6 +305,27 @@ impl Session {
         Ok((id, self.hub.created(first, self.created_revision)))
     }
 
+    /// Begins a watch at `start`. Returns the first revision that may have events. Unless the shared watch
+    /// has all events of the client, a dedicated watch is opened meanwhile, which tells that revision.
+    async fn resume(
+        &mut self,
+        feed: &mut Feed,
+        key: &Key,
+        request: &WatchCreateRequest,
+        start: i64,
+    ) -> Result<i64, Status> {
+        let hub = &*self.hub;
+        let may_be_behind = hub.position(key).is_none_or(|position| start < position);
+        let opening = may_be_behind.then(|| DedicatedWatch::open(hub, key, request, start));
+        let beginning = async {
+            hub.check_permission(key, request).await?;
+            feed.begin(start).await
+        };
+        let (first, dedicated) = tokio::join!(beginning, OptionFuture::from(opening));
+        let first = first?;
+        Ok(dedicated.flatten().map_or(first, |watch| feed.continue_with(watch)))
+    }
+
     /// Adds a watch that begins now to a group with all events so far. Returns its first revision.
     fn join_group(&mut self, key: &Key, id: i64, start: i64) -> Option<i64> {
         let current = self.hub.position(key)?.max(start);
@@ -317,7 +339,22 @@ impl Session {
         Some(current)
     }
 
+    /// Removes a watch. Returns whether the client had it.
+    fn remove_id(&mut self, id: i64) -> bool {
+        let Some(number) = self.group_of_id.remove(&id) else { return self.ended_ids.remove(&id) };
+        self.hub.metrics.merged_watchers.dec();
+        if let Some(group) = self.groups.get_mut(&number) {
+            group.ids.retain(|other| *other != id);
+            if group.ids.is_empty() {
+                group.watch.abort();
+                self.groups.remove(&number);
+            }
+        }
+        true
+    }
+
     fn add_id(&mut self, id: i64, group: u64) {
+        self.ended_ids.remove(&id);
         self.group_of_id.insert(id, group);
         self.hub.metrics.merged_watchers.inc();
     }
@@ -334,6 +371,7 @@ impl Session {
                 self.send_to_group(number, i64::MAX, &response);
                 for id in self.groups.remove(&number).into_iter().flat_map(|group| group.ids) {
                     self.group_of_id.remove(&id);
+                    self.ended_ids.insert(id);
                     self.hub.metrics.merged_watchers.dec();
                 }
             }
@@ -345,14 +383,14 @@ impl Session {
             }
         }
         self.answer_progress();
-        self.flush_held_responses_over_limit();
+        self.flush_held_responses_if(Progress::is_over_limit);
         Ok(())
     }
 
-    /// Sends the held responses if they take too much memory or time. The progress request then needs a
-    /// later revision for its answer.
-    fn flush_held_responses_over_limit(&mut self) {
-        if let Some(full) = self.progress.take_if(|progress| progress.is_over_limit()) {
+    /// Sends the held responses, for example if they take too much memory or time. The progress request then
+    /// needs a later revision for its answer.
+    fn flush_held_responses_if(&mut self, condition: impl FnOnce(&Progress) -> bool) {
+        if let Some(full) = self.progress.take_if(|progress| condition(progress)) {
             full.held.iter().for_each(|(id, last, response)| self.send(*id, *last, response));
             self.progress = Some(Progress { is_repeated: full.is_repeated, ..Progress::default() });
         }
