@@ -223,7 +223,7 @@ impl CallRecord {
         if self.method.kind() == Kind::Unary {
             let bytes = call.request_bytes + call.response_bytes;
             self.count(progress, None, Amount { requests: 1, bytes, events: 0 }, now);
-            self.observer.diagnostics.report_if_slow(&call, now);
+            self.observer.diagnostics.report_call(&call, now);
         }
         if let Some(span) = progress.span.take() {
             span.end(&call);

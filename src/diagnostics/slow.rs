@@ -1,4 +1,4 @@
-//! The log of slow requests, with the messages and fields of etcd.
+//! The log of slow requests, and at the level `debug` of all unary requests, with the messages and fields of etcd.
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
@@ -10,6 +10,7 @@ use castd_proto::castdpb::SlowRequest;
 use parking_lot::Mutex;
 use serde_json::{Map, Value};
 use tonic::Code;
+use tracing::Level;
 
 use super::Diagnostics;
 use super::client::Client;
@@ -79,7 +80,7 @@ impl EndedCall<'_> {
         Json::of(&entered.map(field).collect::<Map<String, Value>>())
     }
 
-    fn log_stats(&self, suppressed: u64) {
+    fn log_stats(&self, is_slow: bool, suppressed: u64) {
         let request_count = match self.summary.detail {
             Detail::Put { .. } => 1,
             Detail::Txn { success, failure, .. } => success + failure,
@@ -94,18 +95,25 @@ impl EndedCall<'_> {
         let start_time = format_time(SystemTime::now() - self.took);
         let path = format!("/{}", self.method.full_name());
         let has_failed = self.code != Code::Ok;
-        tracing::warn!(
-            { "start time" = start_time, "time spent" = ?self.took, remote = self.remote_text(),
-              "response type" = path, "request count" = request_count,
-              "request size" = request_size, "response count" = self.response_count,
-              "response size" = self.response_bytes, "request content" = %self.summary,
-              user = self.user.map(|user| &**user), outcome = self.outcome(),
-              "ended in" = has_failed.then(|| self.timeline.current.name()),
-              stages = self.stages().field(), suppressed = (suppressed > 0).then_some(suppressed),
-              // The fields of version 0.1.
-              request_type = self.method.name(), time_spent = ?self.took, succeeded = !has_failed },
-            "request stats"
-        );
+        // The level of an event must be a constant.
+        macro_rules! log {
+            ($level:expr) => {
+                tracing::event!(
+                    $level,
+                    { "start time" = start_time, "time spent" = ?self.took, remote = self.remote_text(),
+                      "response type" = path, "request count" = request_count,
+                      "request size" = request_size, "response count" = self.response_count,
+                      "response size" = self.response_bytes, "request content" = %self.summary,
+                      user = self.user.map(|user| &**user), outcome = self.outcome(),
+                      "ended in" = has_failed.then(|| self.timeline.current.name()),
+                      stages = self.stages().field(), suppressed = (suppressed > 0).then_some(suppressed),
+                      // The fields of version 0.1.
+                      request_type = self.method.name(), time_spent = ?self.took, succeeded = !has_failed },
+                    "request stats"
+                )
+            };
+        }
+        if is_slow { log!(Level::WARN) } else { log!(Level::DEBUG) }
     }
 
     fn log_slow_read(&self, expected: Duration) {
@@ -134,26 +142,35 @@ impl EndedCall<'_> {
 }
 
 impl Diagnostics {
-    /// Counts and logs a call if it was slow.
-    pub(super) fn report_if_slow(&self, call: &EndedCall<'_>, now: Instant) {
+    /// Logs a unary call, if it was slow or the level is `debug`.
+    pub(super) fn report_call(&self, call: &EndedCall<'_>, now: Instant) {
+        if !self.report_if_slow(call, now) && tracing::enabled!(Level::DEBUG) {
+            call.log_stats(false, 0);
+        }
+    }
+
+    /// Counts and logs a call if it was slow. Returns whether its `request stats` were logged.
+    fn report_if_slow(&self, call: &EndedCall<'_>, now: Instant) -> bool {
         let (slow_request, slow_apply) = (self.settings.slow_request, self.settings.slow_apply);
         if call.took <= slow_request.min(slow_apply) {
-            return;
+            return false;
         }
         if call.reading_time() > slow_apply {
             self.store_counters.slow_applies.inc();
             let admitted = self.slow.reads.lock().admit(now);
             admitted.into_iter().for_each(|_| call.log_slow_read(slow_apply));
         }
-        if call.working_time() > slow_request {
-            let stage = call.timeline.longest().name();
-            self.metrics.services.slow_requests.with_label_values(&[stage]).inc();
-            let Some(suppressed) = self.slow.requests.lock().admit(now) else { return };
-            call.log_stats(suppressed);
-            let mut recent = self.slow.recent.lock();
-            recent.truncate(RECENT_MAX - 1);
-            recent.push_front((now, call.to_report()));
+        if call.working_time() <= slow_request {
+            return false;
         }
+        let stage = call.timeline.longest().name();
+        self.metrics.services.slow_requests.with_label_values(&[stage]).inc();
+        let Some(suppressed) = self.slow.requests.lock().admit(now) else { return false };
+        call.log_stats(true, suppressed);
+        let mut recent = self.slow.recent.lock();
+        recent.truncate(RECENT_MAX - 1);
+        recent.push_front((now, call.to_report()));
+        true
     }
 }
 
