@@ -91,7 +91,7 @@ impl PurgeSchedule {
 }
 
 /// The memory that the process may use.
-pub(super) fn limit_bytes() -> Option<u64> {
+pub(crate) fn limit_bytes() -> Option<u64> {
     let of_groups = control_groups().into_iter().filter_map(|group| group.limit_bytes());
     of_groups.chain(machine_bytes("MemTotal:")).min()
 }

@@ -14,7 +14,7 @@ mod disk_space;
 mod exchange;
 mod history;
 mod in_place_export;
-mod memory;
+pub(crate) mod memory;
 mod migration;
 mod options;
 mod peers;

@@ -12,7 +12,7 @@ use tokio::net::{TcpListener, TcpStream};
 
 use crate::cli::{self, Failure};
 use crate::logging::{self, Level, LogConfig};
-use crate::server::{ACCEPT_BACKOFF, bind_tcp};
+use crate::server::{ACCEPT_BACKOFF, bind_tcp, set_tcp_options};
 
 /// The name of the command line's first argument, if it starts a proxy.
 pub fn is_command(argument: &str) -> bool {
@@ -153,7 +153,7 @@ where
         match listener.accept().await {
             Ok((socket, _)) => {
                 // Fails on a closed connection, which is noticed next.
-                let _ = socket.set_nodelay(true);
+                let _ = set_tcp_options(&socket);
                 tokio::spawn(serve(socket));
             }
             Err(error) => {

@@ -12,22 +12,19 @@ use futures::{FutureExt, TryFutureExt};
 use http::{Request, Response};
 use hyper::body::Incoming;
 use hyper::service::service_fn;
-use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use hyper_util::rt::{TokioExecutor, TokioTimer};
 use hyper_util::server::conn::auto;
 use tokio::sync::Notify;
 use tonic::body::Body;
 use tonic::service::Routes;
 use tower::ServiceExt;
 
-use super::authority::AuthorityFilter;
-use super::coalescing::CoalescingSocket;
 use super::connection_limits::ConnectionPermit;
+use super::half_close::RequestBody;
 use super::listeners::{Role, Security};
 use super::options::ServerOptions;
-use super::pacing::PacedSocket;
-use super::preface_timeout::PrefaceTimeout;
-use super::read_filter::FilteredSocket;
 use super::socket::Socket;
+use super::transport::Transport;
 use super::unread_body::DrainedBody;
 use crate::api::grpc::{self, ResponseFuture};
 use crate::api::http::ClientHttp;
@@ -49,7 +46,7 @@ const HTTP1_BUFFER_BYTES: usize = 112 << 10;
 const HEADER_LIST_BYTES_MAX: u32 = 1 << 20;
 
 /// The most streams that a client has reset before they were accepted. More close the connection,
-/// but a [`PacedSocket`] pauses long before.
+/// but a [`Transport`] pauses long before.
 const PENDING_RESETS_MAX: usize = 16_384;
 
 /// Time for a TLS handshake, as in etcd.
@@ -57,7 +54,7 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Timeout of clients for the first bytes of a connection, and for each HTTP/1 header. Includes
 /// the time between two requests.
-const HEADER_TIMEOUT: Duration = Duration::from_secs(300);
+pub(crate) const HEADER_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// The same for metrics scrapers, which return within a minute, and other members, which send one
 /// HTTP/1 request on a connection.
@@ -101,7 +98,7 @@ impl ConnectionContext {
     }
 }
 
-/// For connections of clients, which must have a [`PacedSocket`].
+/// For connections of clients, which must have a [`Transport`].
 pub(crate) fn client_builder(options: &ServerOptions) -> auto::Builder<TokioExecutor> {
     // As in etcd, a timeout of zero turns the pings off.
     let interval = options.keepalive_interval.filter(|_| !options.keepalive_timeout.is_zero());
@@ -225,12 +222,13 @@ pub(super) async fn serve(
     let mut end = shared.services.phase();
     let context = Arc::clone(&shared);
     let common_name = certificate.map(|certificate| certificate.common_name);
-    let websocket = WebSocketTask::default();
+    let (websocket, transport) = (WebSocketTask::default(), Transport::default());
     let connection = Connection {
         role,
         is_encrypted: socket.is_encrypted(),
         services: Arc::new(shared.services.for_connection(remote, common_name)),
         websocket: websocket.clone(),
+        transport: transport.clone(),
     };
     let keepalive_min_time = shared.keepalive_min_time(role, connection.is_encrypted);
     let lease_request = (role == Role::Peer).then(|| Arc::new(Notify::new()));
@@ -243,11 +241,10 @@ pub(super) async fn serve(
         }
         respond(&context, &connection, request)
     });
-    let timeout = PrefaceTimeout::new(preface_timeout(header_timeout(role), permit.wanted()));
+    let timeout = preface_timeout(header_timeout(role), permit.wanted());
     let silence_max = (role == Role::Peer).then_some(shared.peer_silence_max);
     let socket = SilenceTimeout::if_http2(socket, silence_max);
-    let io = FilteredSocket::new(FilteredSocket::new(socket, timeout), AuthorityFilter::new());
-    let io = TokioIo::new(PacedSocket::new(CoalescingSocket::new(io), keepalive_min_time));
+    let io = transport.wrap(socket, timeout, keepalive_min_time);
     let mut connection = pin!(shared.builder(role).serve_connection_with_upgrades(io, service));
     let is_evicted = tokio::select! {
         biased;
@@ -308,6 +305,7 @@ struct Connection {
     is_encrypted: bool,
     services: Arc<Services>,
     websocket: WebSocketTask,
+    transport: Transport,
 }
 
 fn respond(
@@ -323,15 +321,16 @@ fn respond(
         let response = context.peer_grpc.clone().oneshot(request);
         return Box::pin(response.map_ok(|response| response.map(Body::new)));
     }
-    Box::pin(respond_http(Arc::clone(context), connection.clone(), request).map(Ok))
+    let (context, own) = (Arc::clone(context), connection.clone());
+    let respond = move |request| respond_http(context, own, request);
+    Box::pin(connection.transport.serve_http(request, respond).map(Ok))
 }
 
 async fn respond_http(
     context: Arc<ConnectionContext>,
     connection: Connection,
-    request: Request<Incoming>,
+    mut request: Request<RequestBody<DrainedBody>>,
 ) -> Response<Body> {
-    let mut request = DrainedBody::wrap(request);
     let router = match connection.role {
         Role::Client | Role::HttpOnly => {
             request.extensions_mut().insert(connection.websocket);
@@ -352,6 +351,7 @@ mod tests {
     use std::time::Instant;
 
     use http_body_util::Empty;
+    use hyper_util::rt::TokioIo;
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
     use super::*;

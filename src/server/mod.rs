@@ -11,6 +11,7 @@ mod coalescing;
 mod connection;
 mod connection_limits;
 mod frames;
+mod half_close;
 mod handshake;
 mod listeners;
 mod options;
@@ -20,14 +21,15 @@ mod pings;
 mod preface_timeout;
 mod read_filter;
 mod socket;
+mod transport;
 mod unread_body;
 
-pub(crate) use connection::client_builder;
+pub(crate) use connection::{HEADER_TIMEOUT, client_builder};
 pub use handshake::Tls;
 pub(crate) use listeners::bind_tcp;
 pub use listeners::{Listeners, Role};
 pub use options::{ConnectionLimits, Endpoint, ServerOptions};
-pub(crate) use pacing::PacedSocket;
+pub(crate) use transport::{Transport, set_tcp_options};
 
 use std::io;
 use std::net::SocketAddr;
@@ -382,11 +384,7 @@ impl Stream for TcpStream {
     }
 
     fn detach(self) -> io::Result<Self::Detached> {
-        // Responses are written whole, so waiting for more data only delays them.
-        self.set_nodelay(true)?;
-        // Otherwise the kernel takes megabytes for a client that does not read, and they count as the
-        // member's memory. Data in flight is not limited. The connection also works without the option.
-        let _ = socket2::SockRef::from(&self).set_tcp_notsent_lowat(64 << 10);
+        set_tcp_options(&self)?;
         self.into_std()
     }
 

@@ -27,7 +27,7 @@ const BATCH_FRAMES: usize = 512;
 const BACKLOG_FRAMES_MAX: usize = 32_768;
 
 /// A socket that paces HTTP/2 clients. HTTP/1 passes unchanged.
-pub(crate) struct PacedSocket<S> {
+pub(super) struct PacedSocket<S> {
     socket: S,
     /// The part of the preface that is still expected; `None` for HTTP/1.
     preface: Option<&'static [u8]>,
@@ -44,7 +44,7 @@ pub(crate) struct PacedSocket<S> {
 
 impl<S: AsyncWrite + Unpin> PacedSocket<S> {
     /// A `keepalive_min_time` of zero permits all pings.
-    pub(crate) fn new(socket: S, keepalive_min_time: Duration) -> Self {
+    pub(super) fn new(socket: S, keepalive_min_time: Duration) -> Self {
         Self {
             socket,
             preface: Some(PREFACE),

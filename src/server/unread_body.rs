@@ -19,7 +19,7 @@ const REST_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A request body that is read to its end in the background when it is dropped early.
 #[derive(Debug)]
-pub(super) struct DrainedBody {
+pub(crate) struct DrainedBody {
     /// `None` only while the body is dropped.
     body: Option<Incoming>,
     is_http2: bool,

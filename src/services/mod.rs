@@ -38,6 +38,7 @@ pub(crate) mod watch;
 
 pub(crate) use crate::error::ServiceError;
 pub(crate) use call::{Call, room_for_keys_bytes};
+pub(crate) use pieces::PREVIEW_MARK;
 pub(crate) use reply::{PREFIX_BYTES, Reply, SEND_BYTES_MAX, prefix};
 pub(crate) use state::{LeaderMonitor, Phase};
 pub use state::{ServiceOptions, Services};

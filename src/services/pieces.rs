@@ -3,6 +3,9 @@
 //! Each response has a task, because a connection does not poll a response that its client does not
 //! read. The task then drops its piece, which it can read again, and moves on to newer views: an old
 //! view keeps values in memory and removed files on the disk.
+//!
+//! The JSON gateway has to know the length of a response's text before it sends the first byte. It gets a
+//! *preview*: all pieces once more in advance, between two [`PREVIEW_MARK`]s.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -18,9 +21,12 @@ use tokio_stream::wrappers::ReceiverStream;
 
 use super::budget::Reservation;
 use super::read_threads::Cost;
-use super::reply::{SMALL_RESPONSE_BYTES, prefix};
+use super::reply::{PREFIX_BYTES, SMALL_RESPONSE_BYTES, prefix};
 use super::{Responses, ServiceError, Services};
 use crate::threads::acquire;
+
+/// Begins and ends a preview. It is the prefix of an empty message, with a flag that gRPC does not use.
+pub(crate) const PREVIEW_MARK: [u8; PREFIX_BYTES] = [0x80, 0, 0, 0, 0];
 
 /// How long a piece waits for its client while other requests may wait for its memory.
 const PIECE_TIMEOUT: Duration = Duration::from_millis(100);
@@ -94,6 +100,22 @@ impl Task {
     async fn run(&mut self, sender: &Sender) -> Result<(), ServiceError> {
         let services = Arc::clone(&self.services);
         let _turn = self.wait(acquire(&services.large_responses)).await?;
+        if services.sends_previews {
+            self.send_mark(sender).await?;
+            self.send_pieces(sender).await?;
+            self.send_mark(sender).await?;
+        }
+        self.send_pieces(sender).await
+    }
+
+    async fn send_mark(&mut self, sender: &Sender) -> Result<(), ServiceError> {
+        let room = self.wait(sender.reserve()).await?.map_err(|_| Error::Canceled)?;
+        room.send(Ok(Chunk::new(vec![Bytes::from_static(&PREVIEW_MARK)], 0)));
+        Ok(())
+    }
+
+    async fn send_pieces(&mut self, sender: &Sender) -> Result<(), ServiceError> {
+        let services = Arc::clone(&self.services);
         // `sent_bytes` of the piece at `next` are with the connection.
         let (mut next, mut sent_bytes) = (Some(Position::default()), 0);
         while let Some(position) = next.clone() {

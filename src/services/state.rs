@@ -122,6 +122,8 @@ pub struct Services {
     pub(super) large_responses: Arc<Semaphore>,
     /// The user in the certificate of this connection's client.
     pub(crate) common_name: Option<Arc<str>>,
+    /// Whether a response that is read in [pieces](super::pieces) is preceded by a preview.
+    pub(crate) sends_previews: bool,
     /// Reads through the v2 API.
     pub(crate) v2_reads: Arc<V2Reads>,
     pub(crate) started: SystemTime,
@@ -157,6 +159,7 @@ impl Services {
             budget: ResponseBudget::new(options.max_response_bytes),
             large_responses: Arc::new(Semaphore::new(LARGE_RESPONSES_MAX)),
             common_name: None,
+            sends_previews: false,
             v2_reads: Arc::default(),
             started: SystemTime::now(),
             leader: leader_monitor.leader.subscribe(),

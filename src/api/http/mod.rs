@@ -19,7 +19,7 @@ use axum::extract::State;
 use axum::response::{IntoResponse, Response};
 use axum::routing::{any, get, post};
 use http::header::{ALLOW, CONTENT_TYPE};
-use http::{HeaderValue, Method, StatusCode};
+use http::{HeaderValue, Method, StatusCode, Uri};
 use prometheus::Registry;
 
 use super::plain::{TEXT, go_error};
@@ -32,9 +32,20 @@ pub(crate) use super::plain::not_found;
 pub use castd_actors::peer_transport::CASTD_VERSION_HEADER;
 pub(crate) use client::ClientHttp;
 pub use client::HttpOptions;
+pub(crate) use profile::routes as profile_routes;
 
 const JSON: HeaderValue = HeaderValue::from_static("application/json");
 const METRICS: HeaderValue = HeaderValue::from_static("text/plain; version=0.0.4; charset=utf-8");
+
+/// Whether a request may last for as long as its client is connected, such as a watch, a profile or a stream
+/// of raft messages.
+pub(crate) fn is_open_ended(uri: &Uri) -> bool {
+    let path = uri.path();
+    super::json::is_open_ended(path)
+        || super::v2::is_v2_path(path) && uri.query().is_some()
+        || path.starts_with("/raft")
+        || path.starts_with("/debug/pprof")
+}
 
 /// The state of the handlers.
 #[derive(Clone)]

@@ -9,7 +9,7 @@ use axum::routing::any;
 use http::StatusCode;
 use http::header::{CONTENT_DISPOSITION, CONTENT_TYPE};
 
-use super::{HttpServices, Params, TEXT, go_error, values};
+use super::{Params, TEXT, go_error, values};
 use crate::diagnostics::profile::cpu_profile;
 
 /// The duration of a profile without `seconds`, as in Go.
@@ -20,7 +20,9 @@ const SECONDS_MAX: u64 = 600;
 
 const ONLY_CPU: &str = "castd serves only the CPU profile: /debug/pprof/profile?seconds=30";
 
-pub(super) fn routes(memory_limit_bytes: Option<u64>) -> Router<HttpServices> {
+pub(crate) fn routes<S: Clone + Send + Sync + 'static>(
+    memory_limit_bytes: Option<u64>,
+) -> Router<S> {
     let index = || async { ([(CONTENT_TYPE, TEXT)], format!("{ONLY_CPU}\n")) };
     Router::new()
         .route("/debug/pprof/", any(index))

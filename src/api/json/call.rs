@@ -4,14 +4,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures::FutureExt;
-use futures::future::{Fuse, ready};
+use futures::future::ready;
 use futures::stream::{self, BoxStream, StreamExt};
 use http::{HeaderMap, HeaderName};
 use http_body::Frame;
 use http_body_util::{BodyExt, StreamBody};
 use prost_reflect::MessageDescriptor;
-use tokio::sync::oneshot;
 use tokio::time::Instant;
 use tonic::body::Body;
 use tonic::{Code, Status};
@@ -19,7 +17,7 @@ use tonic::{Code, Status};
 use super::codec;
 use super::json_values::JsonValues;
 use super::routes::Route;
-use super::transcode::{JsonPiece, Transcoder};
+use super::transcode::{JsonPiece, Output, Transcoder};
 use crate::api::grpc;
 use crate::services::{Services, prefix};
 
@@ -31,44 +29,60 @@ const METADATA_PREFIX: &str = "grpc-metadata-";
 /// The headers that become metadata without that prefix.
 const PASSED_ON: [&str; 3] = ["authorization", "traceparent", "tracestate"];
 
+/// How the responses of a call are delimited.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Framing {
+    /// By their text alone, in HTTP/1.0 and HTTP/2.
+    None,
+    /// By chunks of HTTP/1.1, or by the length of the body.
+    Chunks,
+    /// By frames of a WebSocket.
+    Frames,
+}
+
 /// The responses of a call, as JSON.
 pub(super) struct Responses {
     body: Body,
     transcoder: Transcoder,
-    /// Receives the error of a request that is not valid. It ends the call.
-    bad_request: Fuse<oneshot::Receiver<Status>>,
     deadline: Option<Instant>,
 }
 
 impl Responses {
     /// Starts a call. An empty body stands for a request without fields, except in a stream of
-    /// requests.
+    /// requests. With any `framing`, the first piece of each response has the length of its text.
     ///
     /// # Errors
     /// The error of the first request, or the call's status.
     pub(super) async fn start<B>(
         route: &Route,
-        services: Arc<Services>,
+        mut services: Arc<Services>,
         headers: &HeaderMap,
         mut values: JsonValues<B>,
+        framing: Framing,
     ) -> Result<Self, Status>
     where
         B: http_body::Body<Data = Bytes> + Send + 'static,
     {
         let descriptor = route.method.input();
-        let (bad_request, received) = oneshot::channel();
+        let needs_lengths = framing != Framing::None;
+        if needs_lengths && route.may_send_pieces {
+            Arc::make_mut(&mut services).sends_previews = true;
+        }
         let requests = if route.method.is_client_streaming() {
-            translate(values, descriptor, bad_request)
+            translate(values, descriptor, framing)
         } else {
             let request = match values.next().await {
                 Some(value) => codec::parse(&value?, descriptor),
                 None => Ok(Bytes::new()),
             };
-            values.discard_rest().await;
+            if framing != Framing::Frames {
+                values.discard_rest().await;
+            }
             let request = request?;
-            stream::once(ready(request)).boxed()
+            stream::once(ready(Ok(request))).boxed()
         };
         let frames = requests.map(|message| {
+            let message = message?;
             let frame = [&prefix(message.len() as u64)?[..], &message].concat();
             Ok::<_, Status>(Frame::data(Bytes::from(frame)))
         });
@@ -79,8 +93,8 @@ impl Responses {
         let Ok(response) = until(deadline, grpc::serve(services, request)).await?;
         let (head, body) = response.into_parts();
         check_status(&head.headers)?;
-        let transcoder = Transcoder::new(route.method.output());
-        Ok(Self { body, transcoder, bad_request: received.fuse(), deadline })
+        let transcoder = Transcoder::new(route.method.output(), needs_lengths);
+        Ok(Self { body, transcoder, deadline })
     }
 
     /// Whether a response has begun and not ended. An error cannot be written as JSON then.
@@ -93,9 +107,7 @@ impl Responses {
     /// # Errors
     /// The call's status, or the error of a request.
     pub(super) async fn next(&mut self) -> Option<Result<JsonPiece, Status>> {
-        let piece = until(self.deadline, self.receive()).await.and_then(|piece| piece).transpose();
-        // The call may have ended because of the error.
-        piece.or_else(|| (&mut self.bad_request).now_or_never()?.ok().map(Err))
+        until(self.deadline, self.receive()).await.and_then(|piece| piece).transpose()
     }
 
     async fn receive(&mut self) -> Result<Option<JsonPiece>, Status> {
@@ -104,15 +116,15 @@ impl Responses {
             tokio::task::yield_now().await;
         }
         loop {
-            if let Some(piece) = self.transcoder.next()? {
-                return Ok(Some(piece));
+            match self.transcoder.next()? {
+                Output::Piece(piece) => return Ok(Some(piece)),
+                Output::Measured => {
+                    tokio::task::yield_now().await;
+                    continue;
+                }
+                Output::Incomplete => {}
             }
-            let frame = tokio::select! {
-                biased;
-                Ok(error) = &mut self.bad_request => return Err(error),
-                frame = self.body.frame() => frame,
-            };
-            let Some(frame) = frame.transpose()? else { return Ok(None) };
+            let Some(frame) = self.body.frame().await.transpose()? else { return Ok(None) };
             match frame.into_data() {
                 Ok(bytes) => self.transcoder.push(bytes),
                 Err(frame) => frame.trailers_ref().map_or(Ok(()), check_status)?,
@@ -144,25 +156,27 @@ fn timeout(headers: &HeaderMap) -> Result<Option<Duration>, Status> {
     })
 }
 
-/// Translates a stream of requests. It ends at the first error, which is sent to `bad_request`.
+/// Translates a stream of requests. It ends with the first error, with which the service then ends the call.
+/// As in etcd, invalid text after a valid request of a body ends only the requests.
 fn translate<B>(
     values: JsonValues<B>,
     descriptor: MessageDescriptor,
-    bad_request: oneshot::Sender<Status>,
-) -> BoxStream<'static, Bytes>
+    framing: Framing,
+) -> BoxStream<'static, Result<Bytes, Status>>
 where
     B: http_body::Body<Data = Bytes> + Send + 'static,
 {
-    let state = (values, descriptor, bad_request);
-    stream::unfold(state, async |(mut values, descriptor, bad_request)| {
-        let value = values.next().await?;
-        match value.and_then(|value| codec::parse(&value, descriptor.clone())) {
-            Ok(request) => Some((request, (values, descriptor, bad_request))),
-            Err(error) => {
-                // Fails when the call has ended.
-                let _ = bad_request.send(error);
-                None
+    stream::unfold(Some((values, descriptor, false)), move |state| async move {
+        let (mut values, descriptor, ignores_invalid) = state?;
+        match values.next().await?.and_then(|value| codec::parse(&value, descriptor.clone())) {
+            Ok(request) => {
+                Some((Ok(request), Some((values, descriptor, framing != Framing::Frames))))
             }
+            Err(error) if ignores_invalid && error.code() == Code::InvalidArgument => {
+                tracing::warn!("ignored invalid JSON after the requests of a stream");
+                values.skip_to_end().await.err().map(|error| (Err(error), None))
+            }
+            Err(error) => Some((Err(error), None)),
         }
     })
     .boxed()

@@ -3,7 +3,8 @@
 
 use bytes::Bytes;
 use prost::Message;
-use prost_reflect::{DynamicMessage, MessageDescriptor, SerializeOptions};
+use prost::encoding::{WireType, decode_key, decode_varint};
+use prost_reflect::{DynamicMessage, Kind, MessageDescriptor, SerializeOptions};
 use tonic::Status;
 
 use super::request;
@@ -32,8 +33,63 @@ pub(super) fn write(message: Bytes, descriptor: MessageDescriptor) -> Result<Vec
     Ok(json)
 }
 
+/// The length of the text that [`write`] gives for pairs, events and similar messages, at a fraction of its
+/// cost. `None` for a message with any other kind of field.
+pub(super) fn text_bytes(mut message: &[u8], descriptor: &MessageDescriptor) -> Option<usize> {
+    let quoted = |length: usize| length + 2;
+    let digits = |number: u64| number.ilog10() as usize + 1;
+    // The opening brace. Each field ends with a comma or the closing brace.
+    let mut length = 1 + usize::from(message.is_empty());
+    while !message.is_empty() {
+        let FieldHead { number, head_bytes, varint, content_bytes } = field_head(message)?;
+        let (content, rest) = message[head_bytes..].split_at_checked(content_bytes)?;
+        let field = descriptor.get_field(number).filter(|field| !field.is_list())?;
+        let signed = varint.cast_signed();
+        let value_bytes = match field.kind() {
+            Kind::Message(inner) => text_bytes(content, &inner)?,
+            _ if varint == 0 => return None,
+            Kind::Bytes => quoted(base64_bytes(content_bytes)),
+            Kind::Int64 => quoted(usize::from(signed < 0) + digits(signed.unsigned_abs())),
+            Kind::Enum(names) => quoted(names.get_value(signed.try_into().ok()?)?.name().len()),
+            _ => return None,
+        };
+        length += quoted(field.name().len()) + 1 + value_bytes + 1;
+        message = rest;
+    }
+    Some(length)
+}
+
+/// The length of this many bytes in base64.
+pub(super) fn base64_bytes(bytes: usize) -> usize {
+    bytes.div_ceil(3) * 4
+}
+
+/// The beginning of an encoded field: its key, and its length or number.
+pub(super) struct FieldHead {
+    pub(super) number: u32,
+    pub(super) head_bytes: usize,
+    /// The length or the number.
+    varint: u64,
+    /// The size of the content after the head.
+    pub(super) content_bytes: usize,
+}
+
+/// Reads the head of the field that `bytes` begin with.
+pub(super) fn field_head(bytes: &[u8]) -> Option<FieldHead> {
+    let mut rest = bytes;
+    let (number, wire_type) = decode_key(&mut rest).ok()?;
+    let varint = decode_varint(&mut rest).ok()?;
+    let content_bytes = match wire_type {
+        WireType::Varint => 0,
+        WireType::LengthDelimited => usize::try_from(varint).ok()?,
+        _ => return None,
+    };
+    Some(FieldHead { number, head_bytes: bytes.len() - rest.len(), varint, content_bytes })
+}
+
 #[cfg(test)]
 mod tests {
+    use castd_proto::mvccpb::{Event, KeyValue};
     use proptest::prelude::*;
 
     use super::super::routes::ROUTES;
@@ -42,7 +98,26 @@ mod tests {
     /// Pieces of JSON, of requests, and of neither.
     const PIECES: &str = r#"(\{|\}|\[|\]|:|,|"|\\|null|true|-?[0-9]{1,20}|1e999|"[a-zA-Z+/=_-]{0,8}"|"(key|compare|success|request_txn|request_range|create_request|target|TTL|ID|peerURLs)":|.){0,40}"#;
 
+    fn pair() -> impl Strategy<Value = Option<KeyValue>> {
+        let number = || prop_oneof![-11..11i64, Just(i64::MIN), any::<i64>()];
+        let pair =
+            (0..5usize, 0..5usize, number(), number()).prop_map(|(key, value, version, lease)| {
+                let (key, value) = (vec![1; key].into(), vec![2; value].into());
+                KeyValue { key, value, version, lease, ..KeyValue::default() }
+            });
+        prop::option::of(prop_oneof![pair, Just(KeyValue::default())])
+    }
+
     proptest! {
+        #[test]
+        fn length_of_an_event_is_that_of_its_text(r#type in 0..2, kv in pair(), prev_kv in pair()) {
+            let watch = ROUTES.iter().find(|route| route.path == "/watch").unwrap();
+            let events = watch.method.output().get_field_by_name("events").unwrap().kind();
+            let (descriptor, event) = (events.as_message().unwrap(), Event { r#type, kv, prev_kv });
+            let text = write(event.encode_to_vec().into(), descriptor.clone()).unwrap();
+            prop_assert_eq!(text_bytes(&event.encode_to_vec(), descriptor), Some(text.len()));
+        }
+
         #[test]
         fn any_text_is_parsed_or_refused(text in PIECES, route in 0..ROUTES.len()) {
             let descriptor = ROUTES[route].method.input();

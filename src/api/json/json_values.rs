@@ -26,10 +26,11 @@ impl<B: http_body::Body<Data = Bytes>> JsonValues<B> {
         Self { body: Box::pin(body), buffer: BytesMut::new(), scan: Scan::default(), max_bytes }
     }
 
-    /// The next value; `None` at the end of the body, or if the client has gone.
+    /// The next value; `None` at the end of the body.
     ///
     /// # Errors
-    /// `ResourceExhausted` for a value that is too long, `InvalidArgument` for an incomplete one.
+    /// `ResourceExhausted` for a value that is too long, `InvalidArgument` for an incomplete one,
+    /// `Aborted` if the client has gone before the end of the body.
     pub(super) async fn next(&mut self) -> Option<Result<Bytes, Status>> {
         loop {
             if let Some(end) = self.scan.find_end(&self.buffer) {
@@ -42,7 +43,7 @@ impl<B: http_body::Body<Data = Bytes>> JsonValues<B> {
             }
             match self.body.frame().await {
                 Some(Ok(frame)) => self.buffer.extend(frame.into_data()),
-                Some(Err(_)) => return None,
+                Some(Err(_)) => return Some(Err(aborted())),
                 None => return self.last(),
             }
         }
@@ -64,6 +65,16 @@ impl<B: http_body::Body<Data = Bytes>> JsonValues<B> {
         let _ = tokio::time::timeout(REST_TIMEOUT, discarding).await;
     }
 
+    /// Ignores the rest of the body, however long it takes.
+    ///
+    /// # Errors
+    /// `Aborted` if the client has gone before the end of the body.
+    pub(super) async fn skip_to_end(mut self) -> Result<(), Status> {
+        self.buffer = BytesMut::new();
+        while self.body.frame().await.transpose().map_err(|_| aborted())?.is_some() {}
+        Ok(())
+    }
+
     /// What is left at the end of the body.
     fn last(&mut self) -> Option<Result<Bytes, Status>> {
         let start = self.buffer.iter().position(|byte| !byte.is_ascii_whitespace())?;
@@ -74,6 +85,10 @@ impl<B: http_body::Body<Data = Bytes>> JsonValues<B> {
             _ => Some(Ok(rest.freeze())),
         }
     }
+}
+
+fn aborted() -> Status {
+    Status::aborted("castd: the body of the request is incomplete")
 }
 
 /// The state of a search for the end of a value. Each byte is read once.

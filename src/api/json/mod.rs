@@ -2,14 +2,15 @@
 //! gRPC.
 //!
 //! `POST /v3/kv/range` with `{"key":"Zm9v"}` is the call `etcdserverpb.KV/Range`. A stream of
-//! responses is sent as lines of `{"result":…}`; with a WebSocket, each line is a message, and so
-//! is each request.
+//! responses is sent as lines of `{"result":…}`. As in etcd, each line is one chunk of HTTP/1.1, or one
+//! frame of a WebSocket.
 //!
 //! Owns: paths, the translation between JSON and protobuf, and HTTP status codes. Sends: gRPC
 //! requests to the member's own [`grpc`](crate::api::grpc) adapter, so that permissions, limits, errors
 //! and metrics are the same. Never does: interpret a message.
 
 mod call;
+mod chunk_writer;
 mod codec;
 mod json_values;
 mod openapi;
@@ -19,14 +20,15 @@ mod scalars;
 mod transcode;
 mod websocket;
 
-pub(crate) use routes::is_gateway_path;
+pub(crate) use chunk_writer::ChunkWriter;
+pub(crate) use routes::{is_gateway_path, is_open_ended};
 pub(crate) use websocket::WebSocketTask;
 
 use std::sync::Arc;
 
 use bytes::Bytes;
-use futures::stream::{self, StreamExt, TryStreamExt};
-use http::header::CONTENT_TYPE;
+use futures::stream::{self, Stream, StreamExt, TryStreamExt};
+use http::header::{CONTENT_LENGTH, CONTENT_TYPE};
 use http::{HeaderValue, Method, Request, Response, StatusCode};
 use http_body::Frame;
 use http_body_util::{Full, StreamBody};
@@ -36,7 +38,7 @@ use tonic::codegen::StdError;
 use tonic::{Code, Status};
 
 use crate::services::{Services, uploads};
-use call::Responses;
+use call::{Framing, Responses};
 use json_values::JsonValues;
 use routes::Route;
 use transcode::JsonPiece;
@@ -78,7 +80,9 @@ where
         true => None,
         false => services.uploads.reserve(body_bytes, max_json_bytes(&services)).await,
     };
-    let starting = Responses::start(route, services, &head.headers, values);
+    let chunks = head.extensions.get::<ChunkWriter>().cloned();
+    let framing = if chunks.is_some() { Framing::Chunks } else { Framing::None };
+    let starting = Responses::start(route, services, &head.headers, values, framing);
     let mut responses = match uploads::release_after(reservation, starting).await {
         Ok(responses) => responses,
         Err(status) if route.is_stream() => return reject_stream(&status),
@@ -88,13 +92,13 @@ where
     if !route.is_stream() {
         return match first {
             Some(Ok(json)) if json.is_last => respond(StatusCode::OK, Full::new(json.text.into())),
-            Some(Ok(first)) => respond(StatusCode::OK, pieces(route, Some(first), responses)),
+            Some(Ok(first)) => long_response(first, responses),
             Some(Err(status)) => reject(&status),
             None => reject(&Status::internal("castd: a call ended without a response")),
         };
     }
     match first.transpose() {
-        Ok(first) => respond(StatusCode::OK, pieces(route, first, responses)),
+        Ok(first) => respond(StatusCode::OK, lines(route, first, responses, chunks)),
         Err(status) => reject_stream(&status),
     }
 }
@@ -114,47 +118,71 @@ where
     response
 }
 
-/// A long response, or the responses of a stream with a line each. An error inside a response aborts
-/// the body, so that the client does not take it for complete.
-fn pieces(
+/// The response of a unary call, in pieces. An error aborts the body, so that the client does not take it
+/// for complete.
+fn long_response(first: JsonPiece, responses: Responses) -> Response<Body> {
+    let length = first.total_bytes.map(|length| (CONTENT_LENGTH, length.into()));
+    let rest =
+        stream::unfold(responses, async |mut responses| Some((responses.next().await?, responses)));
+    let frames = stream::iter([Ok(first)]).chain(rest).map_ok(|it| Frame::data(it.text.into()));
+    let mut response = respond(StatusCode::OK, StreamBody::new(frames));
+    response.headers_mut().extend(length);
+    response
+}
+
+/// The responses of a stream, with a line each. With `chunks`, each line is one chunk.
+fn lines(
     route: &'static Route,
     first: Option<JsonPiece>,
     responses: Responses,
+    chunks: Option<ChunkWriter>,
 ) -> impl http_body::Body<Data = Bytes, Error = Status> + Send {
-    let text =
-        |piece: JsonPiece| if route.is_stream() { line(Ok(piece)) } else { piece.text.into() };
-    let rest = stream::unfold(Some(responses), move |responses| async move {
-        let mut responses = responses?;
-        Some(match responses.next().await? {
-            Ok(piece) => (Ok(text(piece)), Some(responses)),
-            Err(status) if responses.is_inside_message() || !route.is_stream() => {
-                (Err(status), None)
-            }
-            Err(status) => (Ok(line(Err(status))), None),
-        })
-    });
-    StreamBody::new(stream::iter(first.map(text).map(Ok)).chain(rest).map_ok(Frame::data))
+    let first = first.map(|piece| Ok(stream_item(Ok(piece))));
+    let pieces = stream::iter(first).chain(items(route, responses));
+    StreamBody::new(pieces.map_ok(line).try_filter_map(move |piece| {
+        let chunks = chunks.as_ref().filter(|_| !(piece.is_first && piece.is_last)).cloned();
+        async move {
+            let Some(chunks) = chunks else { return Ok(Some(Frame::data(piece.text.into()))) };
+            chunks.write(piece).await;
+            Ok(None)
+        }
+    }))
 }
 
-fn line(response: Result<JsonPiece, Status>) -> Bytes {
-    let JsonPiece { mut text, is_last, .. } = stream_item(response);
-    text.extend(is_last.then_some(b'\n'));
-    text.into()
+/// The pieces of a call's responses, and of the error that ends the call. An error inside a response
+/// cannot be written, and must abort the connection.
+fn items(
+    route: &'static Route,
+    responses: Responses,
+) -> impl Stream<Item = Result<JsonPiece, Status>> + Send {
+    stream::unfold(Some(responses), move |responses| async move {
+        let mut responses = responses?;
+        Some(match responses.next().await? {
+            Ok(piece) => (Ok(item(route, Ok(piece))), Some(responses)),
+            Err(status) if responses.is_inside_message() => (Err(status), None),
+            Err(status) => (Ok(item(route, Err(status))), None),
+        })
+    })
+}
+
+/// A piece of a response, or the error that ends the call.
+fn item(route: &Route, response: Result<JsonPiece, Status>) -> JsonPiece {
+    match route.is_stream() {
+        true => stream_item(response),
+        false => response.unwrap_or_else(|status| JsonPiece::whole(error_json(&status))),
+    }
+}
+
+fn line(piece: JsonPiece) -> JsonPiece {
+    piece.enclosed("", "\n")
 }
 
 /// A piece of a stream's response, or the error that ends the stream.
 fn stream_item(response: Result<JsonPiece, Status>) -> JsonPiece {
-    let start = if response.is_ok() { r#"{"result":"# } else { r#"{"error":"# };
-    let mut piece = response.unwrap_or_else(|status| error_piece(&status));
-    if piece.is_first {
-        piece.text.splice(..0, start.bytes());
+    match response {
+        Ok(piece) => piece.enclosed(r#"{"result":"#, "}"),
+        Err(status) => JsonPiece::whole(error_json(&status)).enclosed(r#"{"error":"#, "}"),
     }
-    piece.text.extend(piece.is_last.then_some(b'}'));
-    piece
-}
-
-fn error_piece(status: &Status) -> JsonPiece {
-    JsonPiece { text: error_json(status), is_first: true, is_last: true }
 }
 
 /// The response of a call that has failed.
@@ -164,7 +192,10 @@ fn reject(status: &Status) -> Response<Body> {
 
 /// The response of a stream that has failed before its first message.
 fn reject_stream(status: &Status) -> Response<Body> {
-    respond(http_status(status.code()), Full::new(line(Err(status.clone()))))
+    respond(
+        http_status(status.code()),
+        Full::new(line(stream_item(Err(status.clone()))).text.into()),
+    )
 }
 
 fn error_json(status: &Status) -> Vec<u8> {

@@ -1,9 +1,11 @@
 //! The gateway's paths, and the gRPC methods behind them.
 
+use std::borrow::Cow;
 use std::sync::LazyLock;
 
 use castd_proto::FILE_DESCRIPTORS;
 use http::uri::PathAndQuery;
+use percent_encoding::percent_decode_str;
 use prost_reflect::{DescriptorPool, MethodDescriptor};
 
 use crate::api::grpc::Method;
@@ -73,6 +75,9 @@ pub(super) struct Route {
     /// The path of the gRPC request.
     pub(super) grpc_path: PathAndQuery,
     pub(super) method: MethodDescriptor,
+    /// Whether the service may read a response in pieces while it is sent.
+    pub(super) may_send_pieces: bool,
+    is_open_ended: bool,
 }
 
 /// All routes. Created for the first request, because many members never get one.
@@ -83,6 +88,7 @@ pub(super) static ROUTES: LazyLock<Vec<Route>> = LazyLock::new(|| {
 
 impl Route {
     fn new(pool: &DescriptorPool, path: &'static str, method: Method) -> Self {
+        use Method::{Campaign, DeleteRange, Lock, Observe, Put, Range, Txn, Watch};
         let service = pool.get_service_by_name(method.service());
         let found = service.and_then(|s| s.methods().find(|m| m.name() == method.name()));
         let grpc_path = format!("/{}/{}", method.service(), method.name());
@@ -90,12 +96,14 @@ impl Route {
             path,
             grpc_path: grpc_path.parse().expect("the names are identifiers"),
             method: found.expect("a test finds the method of every path"),
+            may_send_pieces: matches!(method, Range | Put | DeleteRange | Txn | Watch),
+            is_open_ended: matches!(method, Watch | Observe | Lock | Campaign),
         }
     }
 
     /// The route of a request.
     pub(super) fn find(path: &str) -> Option<&'static Self> {
-        let path = without_extra_slashes(path);
+        let path = normalized(path);
         let prefix = PREFIXES.iter().find(|prefix| path.starts_with(**prefix))?;
         let rest = &path[prefix.len() - 1..];
         ROUTES.iter().find(|route| route.path == rest)
@@ -109,13 +117,24 @@ impl Route {
 
 /// Whether the gateway serves this path, if only with an error.
 pub(crate) fn is_gateway_path(path: &str) -> bool {
-    PREFIXES.iter().any(|prefix| without_extra_slashes(path).starts_with(prefix))
+    let path = normalized(path);
+    PREFIXES.iter().any(|prefix| path.starts_with(prefix))
 }
 
-/// The path with one slash at its start. Some clients add theirs to a URL that ends in one.
-fn without_extra_slashes(path: &str) -> &str {
-    let extra = path.len() - path.trim_start_matches('/').len();
-    &path[extra.saturating_sub(1)..]
+/// Whether a call on this path may last for as long as its client is connected.
+pub(crate) fn is_open_ended(path: &str) -> bool {
+    is_gateway_path(path) && Route::find(path).is_some_and(|route| route.is_open_ended)
+}
+
+/// The path without escapes and repeated slashes. Some clients add their slash to a URL that ends in one.
+fn normalized(path: &str) -> Cow<'_, str> {
+    let path = percent_decode_str(path).decode_utf8_lossy();
+    if !path.contains("//") {
+        return path;
+    }
+    let mut characters: Vec<char> = path.chars().collect();
+    characters.dedup_by(|next, last| *next == '/' && *last == '/');
+    characters.into_iter().collect()
 }
 
 #[cfg(test)]
@@ -132,10 +151,13 @@ mod tests {
 
     #[test]
     fn route_is_found_under_every_prefix() {
-        for path in ["/v3/kv/range", "/v3beta/kv/range", "/v3alpha/kv/range", "//v3/kv/range"] {
+        let unusual = ["//v3/kv/range", "/v3//kv/range", "/v3/kv%2frange", "/%763/kv/%72ange"];
+        for path in
+            ["/v3/kv/range", "/v3beta/kv/range", "/v3alpha/kv/range"].into_iter().chain(unusual)
+        {
             assert_eq!(Route::find(path).unwrap().grpc_path.as_str(), "/etcdserverpb.KV/Range");
         }
-        for path in ["/v3/kv/steal", "/v3/kv/range/", "/v2/kv/range", "/v3"] {
+        for path in ["/v3/kv/steal", "/v3/kv/range/", "/v2/kv/range", "/v3", "/v3/kv/%2572ange"] {
             assert!(Route::find(path).is_none(), "{path}");
         }
     }

@@ -3,16 +3,20 @@
 //! A short message is translated at once. A long one is translated field by field, and so are its long
 //! fields, so that the memory does not depend on its size. This relies on how the member encodes: the
 //! elements of a repeated field follow each other, and no other field occurs twice.
+//!
+//! The length of a long message's text is found by a first pass that keeps no text. A message that the
+//! member reads in pieces arrives twice for this, first as a preview. Any other message is in memory anyway.
+
+use std::collections::VecDeque;
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use bytes::{Buf, Bytes};
-use prost::encoding::{WireType, decode_key, decode_varint};
 use prost_reflect::{FieldDescriptor, Kind, MessageDescriptor};
 use tonic::Status;
 
-use super::codec;
-use crate::services::PREFIX_BYTES;
+use super::codec::{self, field_head};
+use crate::services::{PREFIX_BYTES, PREVIEW_MARK};
 
 /// Messages and fields up to this size are translated at once. A multiple of 3, for base64.
 const SHORT_BYTES: usize = 24 << 10;
@@ -28,6 +32,50 @@ pub(super) struct JsonPiece {
     pub(super) is_first: bool,
     /// Whether the message ends with this piece.
     pub(super) is_last: bool,
+    /// In the first piece, the length of the whole text, if it is known.
+    pub(super) total_bytes: Option<usize>,
+}
+
+impl JsonPiece {
+    /// A message in one piece.
+    pub(super) fn whole(text: Vec<u8>) -> Self {
+        Self { total_bytes: Some(text.len()), text, is_first: true, is_last: true }
+    }
+
+    /// The same piece of the message with `start` before it and `end` after it.
+    pub(super) fn enclosed(mut self, start: &str, end: &str) -> Self {
+        if self.is_first {
+            self.text.splice(..0, start.bytes());
+        }
+        if self.is_last {
+            self.text.extend_from_slice(end.as_bytes());
+        }
+        self.total_bytes = self.total_bytes.map(|length| start.len() + length + end.len());
+        self
+    }
+}
+
+/// The result of [`Transcoder::next`].
+#[derive(Debug)]
+pub(super) enum Output {
+    Piece(JsonPiece),
+    /// A part of a preview was measured.
+    Measured,
+    /// More bytes are needed.
+    Incomplete,
+}
+
+/// Translated text. While a message is measured, most of its text is only counted.
+#[derive(Default)]
+struct Text {
+    bytes: Vec<u8>,
+    counted_bytes: usize,
+}
+
+impl Text {
+    fn len(&self) -> usize {
+        self.bytes.len() + self.counted_bytes
+    }
 }
 
 /// A long value whose beginning is translated.
@@ -54,7 +102,9 @@ impl OpenValue {
             }
             text.extend_from_slice(if last.is_list() { b"]," } else { b"," });
         }
-        text.extend_from_slice(format!("\"{}\":", field.name()).as_bytes());
+        text.push(b'"');
+        text.extend_from_slice(field.name().as_bytes());
+        text.extend_from_slice(b"\":");
         text.extend(field.is_list().then_some(b'['));
     }
 
@@ -65,21 +115,30 @@ impl OpenValue {
 }
 
 /// Received bytes that are not translated yet.
-#[derive(Default)]
+#[derive(Clone, Default)]
 struct Input {
     /// The next bytes. They are copied only where a value spans two buffers.
     front: Bytes,
-    rest: Bytes,
+    rest: VecDeque<Bytes>,
 }
 
 impl Input {
+    fn len(&self) -> usize {
+        self.front.len() + self.rest.iter().map(Bytes::len).sum::<usize>()
+    }
+
     fn peek(&mut self, length: usize) -> Option<&[u8]> {
-        if self.front.is_empty() {
-            self.front = std::mem::take(&mut self.rest);
-        }
-        let missing = length.saturating_sub(self.front.len()).min(self.rest.len());
-        if missing > 0 {
-            self.front = [&self.front[..], &self.rest.split_to(missing)].concat().into();
+        while self.front.len() < length {
+            let mut next = self.rest.pop_front()?;
+            if self.front.is_empty() {
+                self.front = next;
+                continue;
+            }
+            let missing = (length - self.front.len()).min(next.len());
+            self.front = [&self.front[..], &next.split_to(missing)].concat().into();
+            if !next.is_empty() {
+                self.rest.push_front(next);
+            }
         }
         self.front.get(..length)
     }
@@ -96,54 +155,111 @@ pub(super) struct Transcoder {
     input: Input,
     /// The long values around the current position, the message first.
     open: Vec<OpenValue>,
+    /// Whether the first piece of each message must have [`JsonPiece::total_bytes`].
+    needs_lengths: bool,
+    /// Whether the input is only measured.
+    is_measuring: bool,
+    /// Length of the current message's text so far.
+    text_bytes: usize,
+    /// The lengths of the texts of the next messages, as far as they are measured.
+    lengths: VecDeque<usize>,
 }
 
 impl Transcoder {
-    pub(super) fn new(descriptor: MessageDescriptor) -> Self {
-        Self { descriptor, input: Input::default(), open: Vec::new() }
+    pub(super) fn new(descriptor: MessageDescriptor, needs_lengths: bool) -> Self {
+        Self {
+            descriptor,
+            input: Input::default(),
+            open: Vec::new(),
+            needs_lengths,
+            is_measuring: false,
+            text_bytes: 0,
+            lengths: VecDeque::new(),
+        }
     }
 
-    /// Adds bytes of the response body, after [`Self::next`] has returned `None`.
+    /// Adds bytes of the response body.
     pub(super) fn push(&mut self, bytes: Bytes) {
-        assert!(self.input.rest.is_empty(), "the bytes before are translated first");
-        self.input.rest = bytes;
+        self.input.rest.push_back(bytes);
     }
 
-    /// Whether a message has begun and not ended.
+    /// Whether a piece of a message was returned, and its last piece was not.
     pub(super) fn is_inside_message(&self) -> bool {
-        !self.open.is_empty()
+        !self.open.is_empty() && !self.is_measuring
     }
 
-    /// The next piece; `None` if more bytes are needed.
+    /// Translates or measures the next piece.
     ///
     /// # Errors
-    /// `Internal` when a message does not match its descriptor.
-    pub(super) fn next(&mut self) -> Result<Option<JsonPiece>, Status> {
-        let (is_first, mut text) = (self.open.is_empty(), Vec::new());
-        if is_first {
-            let Some(prefix) = self.input.peek(PREFIX_BYTES) else { return Ok(None) };
-            let length = (&prefix[1..]).get_u32() as usize;
-            if length <= SHORT_BYTES {
-                let Some(frame) = self.input.take(PREFIX_BYTES + length) else { return Ok(None) };
-                text = codec::write(frame.slice(PREFIX_BYTES..), self.descriptor.clone())?;
-            } else {
-                self.input.take(PREFIX_BYTES);
-                self.open.push(OpenValue::open(Some(self.descriptor.clone()), length, &mut text));
-            }
+    /// `Internal` when a message does not match its descriptor or its measured length.
+    pub(super) fn next(&mut self) -> Result<Output, Status> {
+        let (is_first, mut text) = (self.open.is_empty(), Text::default());
+        if is_first && !self.begin_message(&mut text)? {
+            return Ok(Output::Incomplete);
         }
         while text.len() < SHORT_BYTES && self.step(&mut text)? {}
-        Ok((!text.is_empty()).then_some(JsonPiece {
-            text,
-            is_first,
-            is_last: self.open.is_empty(),
-        }))
+        if text.len() == 0 {
+            return Ok(Output::Incomplete);
+        }
+        let is_last = self.open.is_empty();
+        self.text_bytes = text.len() + if is_first { 0 } else { self.text_bytes };
+        if self.is_measuring {
+            self.lengths.extend(is_last.then_some(self.text_bytes));
+            return Ok(Output::Measured);
+        }
+        let measured =
+            if is_last { self.lengths.pop_front() } else { self.lengths.front().copied() };
+        if measured.is_some_and(|measured| (self.text_bytes >= measured) != is_last)
+            || is_last && measured.is_some_and(|measured| measured != self.text_bytes)
+        {
+            return Err(Status::internal("castd: a response does not have its measured length"));
+        }
+        let total_bytes = measured.or(is_last.then_some(self.text_bytes)).filter(|_| is_first);
+        Ok(Output::Piece(JsonPiece { text: text.bytes, is_first, is_last, total_bytes }))
+    }
+
+    /// Translates a short message, or opens a long one. Returns false if more bytes are needed.
+    fn begin_message(&mut self, text: &mut Text) -> Result<bool, Status> {
+        while self.input.peek(PREFIX_BYTES) == Some(&PREVIEW_MARK) {
+            self.input.take(PREFIX_BYTES);
+            self.is_measuring = !self.is_measuring;
+        }
+        let Some(prefix) = self.input.peek(PREFIX_BYTES) else { return Ok(false) };
+        let length = (&prefix[1..]).get_u32() as usize;
+        if length <= SHORT_BYTES {
+            let Some(frame) = self.input.take(PREFIX_BYTES + length) else { return Ok(false) };
+            text.bytes = codec::write(frame.slice(PREFIX_BYTES..), self.descriptor.clone())?;
+            return Ok(true);
+        }
+        if self.needs_lengths && !self.is_measuring && self.lengths.is_empty() {
+            if self.input.len() < PREFIX_BYTES + length {
+                return Ok(false);
+            }
+            self.lengths = self.measure_next_message()?;
+        }
+        self.input.take(PREFIX_BYTES);
+        self.open.push(OpenValue::open(Some(self.descriptor.clone()), length, &mut text.bytes));
+        Ok(true)
+    }
+
+    /// Measures a message that is completely in the input.
+    fn measure_next_message(&self) -> Result<VecDeque<usize>, Status> {
+        let input = self.input.clone();
+        let mut copy =
+            Self { input, is_measuring: true, ..Self::new(self.descriptor.clone(), false) };
+        while copy.lengths.is_empty() {
+            if let Output::Incomplete = copy.next()? {
+                return Err(invalid());
+            }
+        }
+        Ok(copy.lengths)
     }
 
     /// Translates the next part of the innermost open value. Returns whether there was one.
-    fn step(&mut self, text: &mut Vec<u8>) -> Result<bool, Status> {
+    fn step(&mut self, text: &mut Text) -> Result<bool, Status> {
         let Some(value) = self.open.last_mut() else { return Ok(false) };
         if value.left_bytes == 0 {
-            value.close(text);
+            value.close(&mut text.bytes);
             self.open.pop();
             return Ok(true);
         }
@@ -152,52 +268,47 @@ impl Transcoder {
                 return Ok(false);
             };
             value.left_bytes -= bytes.len();
-            text.extend_from_slice(BASE64_STANDARD.encode(bytes).as_bytes());
+            match self.is_measuring {
+                true => text.counted_bytes += codec::base64_bytes(bytes.len()),
+                false => text.bytes.extend_from_slice(BASE64_STANDARD.encode(bytes).as_bytes()),
+            }
             return Ok(true);
         };
         let Some(head) = self.input.peek(value.left_bytes.min(FIELD_HEAD_BYTES)) else {
             return Ok(false);
         };
-        let invalid = || Status::internal("castd: a response does not match its descriptor");
-        let (number, head_bytes, content_bytes) = field_head(head).ok_or_else(invalid)?;
+        let codec::FieldHead { number, head_bytes, content_bytes, .. } =
+            field_head(head).ok_or_else(invalid)?;
         let field = message.get_field(number).ok_or_else(invalid)?;
-        let is_long =
-            content_bytes > SHORT_BYTES && matches!(field.kind(), Kind::Message(_) | Kind::Bytes);
+        let kind = field.kind();
+        let is_long = content_bytes > SHORT_BYTES && matches!(kind, Kind::Message(_) | Kind::Bytes);
         let Some(encoded) = self.input.take(head_bytes + if is_long { 0 } else { content_bytes })
         else {
             return Ok(false);
         };
         value.left_bytes =
             value.left_bytes.checked_sub(head_bytes + content_bytes).ok_or_else(invalid)?;
-        value.begin_field(&field, text);
+        value.begin_field(&field, &mut text.bytes);
         if is_long {
-            self.open.push(OpenValue::open(
-                field.kind().as_message().cloned(),
-                content_bytes,
-                text,
-            ));
+            let message = kind.as_message().cloned();
+            self.open.push(OpenValue::open(message, content_bytes, &mut text.bytes));
+        } else if self.is_measuring
+            && let Some(inner) = kind.as_message()
+            && let Some(length) = codec::text_bytes(&encoded[head_bytes..], inner)
+        {
+            text.counted_bytes += length;
         } else {
             // As a message of its own, the field is `{"name":value}` or `{"name":[value]}`.
             let (object, bracket) = (codec::write(encoded, message)?, usize::from(field.is_list()));
             let inner = r#"{"":"#.len() + field.name().len() + bracket..object.len() - 1 - bracket;
-            text.extend_from_slice(object.get(inner).ok_or_else(invalid)?);
+            text.bytes.extend_from_slice(object.get(inner).ok_or_else(invalid)?);
         }
         Ok(true)
     }
 }
 
-/// The number of the field that `head` begins with, the size of its key and its length or number, and
-/// the size of the content after them.
-fn field_head(head: &[u8]) -> Option<(u32, usize, usize)> {
-    let mut rest = head;
-    let content_bytes = |wire_type: WireType, number: u64| match wire_type {
-        WireType::Varint => Some(0),
-        WireType::LengthDelimited => usize::try_from(number).ok(),
-        _ => None,
-    };
-    let (number, wire_type) = decode_key(&mut rest).ok()?;
-    let content_bytes = content_bytes(wire_type, decode_varint(&mut rest).ok()?)?;
-    Some((number, head.len() - rest.len(), content_bytes))
+fn invalid() -> Status {
+    Status::internal("castd: a response does not match its descriptor")
 }
 
 #[cfg(test)]
@@ -219,6 +330,7 @@ mod tests {
             ranges in prop::collection::vec(prop::collection::vec(
                 prop::sample::select(vec![0, 1, 9000, SHORT_BYTES, SHORT_BYTES + 1, 70_001]), 0..4), 0..4),
             buffer_bytes in prop::sample::select(vec![97, 16 << 10, usize::MAX]),
+            (needs_lengths, has_preview) in prop::sample::select(vec![(false, false), (true, false), (true, true)]),
         ) {
             let pair = |size| KeyValue { value: vec![7; size].into(), lease: -1, ..Default::default() };
             let result = |sizes: Vec<usize>| {
@@ -230,15 +342,27 @@ mod tests {
             let header = Some(Default::default());
             let message = TxnResponse { header, succeeded: true, responses }.encode_to_vec();
             let body = [prefix(message.len() as u64).unwrap(), message.clone()].concat().repeat(2);
+            let preview = [&PREVIEW_MARK[..], &body, &PREVIEW_MARK].concat();
+            let body = if has_preview { [preview, body].concat() } else { body };
             let descriptor = Route::find("/v3/kv/txn").unwrap().method.output();
-            let (mut transcoder, mut text) = (Transcoder::new(descriptor.clone()), Vec::new());
+            let whole = codec::write(message.into(), descriptor.clone()).unwrap();
+            let (mut transcoder, mut text) = (Transcoder::new(descriptor, needs_lengths), Vec::new());
             for buffer in body.chunks(buffer_bytes) {
                 transcoder.push(Bytes::copy_from_slice(buffer));
-                while let Some(piece) = transcoder.next().unwrap() {
-                    text.extend(piece.text);
+                loop {
+                    match transcoder.next().unwrap() {
+                        Output::Piece(piece) => {
+                            if piece.is_first && needs_lengths {
+                                prop_assert_eq!(piece.total_bytes, Some(whole.len()));
+                            }
+                            text.extend(piece.text);
+                        }
+                        Output::Measured => {}
+                        Output::Incomplete => break,
+                    }
                 }
             }
-            prop_assert!(text == codec::write(message.into(), descriptor).unwrap().repeat(2));
+            prop_assert!(text == whole.repeat(2));
         }
     }
 }

@@ -1,12 +1,16 @@
-//! WebSockets: each message of the client is a request, each message to it a response.
+//! WebSockets: each message of the client is a request, each frame to it a response.
+//!
+//! tungstenite reads the messages, and makes the control frames. It can write only a frame that is
+//! completely in memory, so this module writes all frames itself.
 
 use std::convert::Infallible;
+use std::io;
+use std::pin::pin;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use futures::stream::{SplitSink, SplitStream};
-use futures::{SinkExt, StreamExt};
+use futures::{FutureExt, SinkExt, Stream, StreamExt, stream};
 use http::header::{
     AUTHORIZATION, CONNECTION, COOKIE, SEC_WEBSOCKET_ACCEPT, SEC_WEBSOCKET_KEY,
     SEC_WEBSOCKET_PROTOCOL, UPGRADE,
@@ -14,29 +18,34 @@ use http::header::{
 use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode};
 use http_body::Frame;
 use http_body_util::StreamBody;
-use hyper::upgrade::{OnUpgrade, Upgraded};
+use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
-use tokio::io::AsyncWriteExt;
-use tokio::sync::mpsc;
+use tokio::io::{AsyncWrite, AsyncWriteExt};
+use tokio::sync::{mpsc, oneshot};
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_tungstenite::WebSocketStream;
 use tokio_tungstenite::tungstenite::Error;
 use tokio_tungstenite::tungstenite::handshake::derive_accept_key;
 use tokio_tungstenite::tungstenite::protocol::frame::coding::{CloseCode, Data, OpCode};
 use tokio_tungstenite::tungstenite::protocol::{CloseFrame, Message, Role, WebSocketConfig, frame};
+use tokio_util::io::{CopyToBytes, SinkWriter};
+use tokio_util::sync::PollSender;
 use tonic::Status;
 use tonic::body::Body;
 
-use super::call::Responses;
+use super::call::{Framing, Responses};
 use super::json_values::JsonValues;
 use super::routes::Route;
 use super::transcode::JsonPiece;
-use super::{error_piece, max_json_bytes, reject, stream_item};
+use super::{item, items, max_json_bytes, reject};
 use crate::services::Services;
 
 /// Small, because many WebSockets are idle.
 const READ_BUFFER_BYTES: usize = 4 << 10;
+
+/// The most bytes of control frames that wait for a client that does not read.
+const CONTROL_BYTES_MAX: usize = 4 << 10;
 
 /// The most requests that wait to be read by a call.
 const REQUESTS_MAX: usize = 16;
@@ -52,8 +61,6 @@ impl WebSocketTask {
         self.0.lock().take()
     }
 }
-
-type Socket = WebSocketStream<TokioIo<Upgraded>>;
 
 /// Whether the client wants a WebSocket.
 pub(super) fn is_upgrade<B>(request: &Request<B>) -> bool {
@@ -118,32 +125,47 @@ async fn serve(
     let max_bytes = max_json_bytes(&services);
     let config = WebSocketConfig::default()
         .read_buffer_size(READ_BUFFER_BYTES)
+        .write_buffer_size(0)
+        .max_write_buffer_size(CONTROL_BYTES_MAX)
         .max_message_size(Some(max_bytes))
         .max_frame_size(Some(max_bytes));
-    let socket = Socket::from_raw_socket(TokioIo::new(upgraded), Role::Server, Some(config)).await;
-    let (mut sink, mut source) = socket.split();
+    let (input, output) = tokio::io::split(TokioIo::new(upgraded));
+    let (control, control_frames) = mpsc::channel(1);
+    let control =
+        PollSender::new(control).sink_map_err(|_| io::Error::from(io::ErrorKind::BrokenPipe));
+    let socket = tokio::io::join(input, SinkWriter::new(CopyToBytes::new(control)));
+    let mut socket = WebSocketStream::from_raw_socket(socket, Role::Server, Some(config)).await;
     let (messages, body) = mpsc::channel(REQUESTS_MAX);
     let body = ReceiverStream::new(body).map(|message| Ok::<_, Infallible>(Frame::data(message)));
     let values = JsonValues::new(StreamBody::new(body), max_bytes);
-    let close = tokio::select! {
-        () = send_responses(route, services, &headers, values, &mut sink) => None,
-        close = receive(&mut source, messages) => close,
+    let (end_call, call_ended) = oneshot::channel();
+    let reading = async move {
+        let close = tokio::select! {
+            _ = call_ended => None,
+            close = receive(&mut socket, messages) => close,
+        };
+        // Fails when the client has gone.
+        let _ = match close {
+            Some(close) => socket.send(Message::Close(Some(close))).await,
+            None => SinkExt::close(&mut socket).await,
+        };
+        // The writer ends after the last control frame.
+        drop(socket);
+        std::future::pending().await
     };
+    let starting = Responses::start(route, services, &headers, values, Framing::Frames);
+    let pieces = starting.map(|started| pieces(route, started)).flatten_stream();
     // Fails when the client has gone.
-    let _ = match close {
-        Some(close) => sink.send(Message::Close(Some(close))).await,
-        None => sink.close().await,
+    let _ = tokio::select! {
+        written = write_frames(pieces, control_frames, end_call, output) => written,
+        never = reading => never,
     };
-    if let Ok(mut socket) = sink.reunite(source) {
-        // tungstenite does not flush the last frame.
-        let _ = socket.get_mut().shutdown().await;
-    }
 }
 
 /// Passes on the client's messages until it has closed the WebSocket, also when the call needs no more
 /// of them. Returns why the server closes it.
 async fn receive(
-    source: &mut SplitStream<Socket>,
+    source: &mut (impl Stream<Item = Result<Message, Error>> + Unpin),
     messages: mpsc::Sender<Bytes>,
 ) -> Option<CloseFrame> {
     loop {
@@ -165,40 +187,53 @@ async fn receive(
     }
 }
 
-async fn send_responses<B>(
-    route: &Route,
-    services: Arc<Services>,
-    headers: &HeaderMap,
-    values: JsonValues<B>,
-    sink: &mut SplitSink<Socket, Message>,
-) where
-    B: http_body::Body<Data = Bytes> + Send + 'static,
-{
-    let mut responses = match Responses::start(route, services, headers, values).await {
-        Ok(responses) => responses,
-        Err(status) => {
-            // Fails when the client has gone.
-            let _ = sink.send(message(route, Err(status))).await;
-            return;
-        }
-    };
-    while let Some(response) = responses.next().await {
-        let is_error = response.is_err();
-        if is_error && responses.is_inside_message() {
-            return;
-        }
-        if sink.send(message(route, response)).await.is_err() || is_error {
-            return;
-        }
+/// The pieces of a call's responses, and of its error. An error inside a response cannot be written.
+fn pieces(
+    route: &'static Route,
+    started: Result<Responses, Status>,
+) -> impl Stream<Item = Result<JsonPiece, Status>> + Send + use<> {
+    match started {
+        Ok(responses) => items(route, responses).left_stream(),
+        Err(status) => stream::iter([Ok(item(route, Err(status)))]).right_stream(),
     }
 }
 
-/// A long response is one message of several frames.
-fn message(route: &Route, response: Result<JsonPiece, Status>) -> Message {
-    let piece = match route.is_stream() {
-        true => stream_item(response),
-        false => response.unwrap_or_else(|status| error_piece(&status)),
-    };
-    let opcode = OpCode::Data(if piece.is_first { Data::Text } else { Data::Continue });
-    Message::Frame(frame::Frame::message(piece.text, opcode, piece.is_last))
+/// Writes each response as one frame, and control frames between responses, until there are no more control
+/// frames. Notifies `end_call` after the last response.
+async fn write_frames(
+    pieces: impl Stream<Item = Result<JsonPiece, Status>>,
+    mut control_frames: mpsc::Receiver<Bytes>,
+    end_call: oneshot::Sender<()>,
+    mut output: impl AsyncWrite + Unpin,
+) -> io::Result<()> {
+    let (mut pieces, mut end_call, mut is_inside_frame) = (pin!(pieces), Some(end_call), false);
+    loop {
+        tokio::select! {
+            biased;
+            control = control_frames.recv(), if !is_inside_frame => match control {
+                Some(control) => output.write_all(&control).await?,
+                None => return output.shutdown().await,
+            },
+            piece = pieces.next(), if end_call.is_some() => match piece {
+                Some(Ok(piece)) => {
+                    is_inside_frame = !piece.is_last;
+                    output.write_all(&frame_head(&piece)?).await?;
+                    output.write_all(&piece.text).await?;
+                }
+                None if !is_inside_frame => end_call = None,
+                None | Some(Err(_)) => return output.shutdown().await,
+            },
+        }
+        output.flush().await?;
+    }
+}
+
+/// The header of the frame that begins with this piece. Empty for later pieces.
+fn frame_head(piece: &JsonPiece) -> io::Result<Vec<u8>> {
+    let mut head = Vec::new();
+    if let Some(length) = piece.total_bytes {
+        let header = frame::FrameHeader { opcode: OpCode::Data(Data::Text), ..Default::default() };
+        header.format(length as u64, &mut head).map_err(io::Error::other)?;
+    }
+    Ok(head)
 }

@@ -149,7 +149,13 @@ impl Keys {
         self.namespace.add_to_txn(&mut request);
         let mut written = Vec::new();
         add_written(&request, &mut written);
+        let compared = request.compare.iter().map(|it| (it.key.clone(), it.range_end.clone()));
+        let compared: Vec<(Bytes, Bytes)> = compared.collect();
         let response = caller.client(&self.client).call(request).await;
+        if response.as_ref().is_ok_and(|response| !response.succeeded) {
+            // The client may have compared with a cached response, and reads again before its next attempt.
+            written.extend(compared);
+        }
         self.forget(&written);
         let mut response = response?;
         self.namespace.strip_txn(&mut response);

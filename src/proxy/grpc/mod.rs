@@ -27,7 +27,9 @@ use hyper_util::server::conn::auto;
 use tokio::net::TcpListener;
 
 use super::{accept, listen, termination};
+use crate::api::http::profile_routes;
 use crate::cli::{Failure, Security};
+use crate::node::memory;
 use crate::server::{ServerOptions, client_builder};
 use crate::services::uploads::Uploads;
 use cluster::{Advertised, sync_endpoints};
@@ -79,6 +81,7 @@ pub(super) async fn run(mut options: Options) -> Result<(), Failure> {
         ),
         watches: WatchHub::new(client.clone(), namespace.clone(), Arc::clone(&metrics)),
         metrics,
+        profiles: options.enable_pprof.then(|| profile_routes(memory::limit_bytes())),
         order,
         logs_calls: options.experimental_enable_grpc_logging,
         leases: Leases::new(client.clone()),

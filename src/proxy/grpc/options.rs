@@ -117,9 +117,9 @@ pub(in crate::proxy) struct Options {
     /// No effect: members answer all linearizable reads.
     #[arg(long, default_value = "", hide_default_value = true)]
     experimental_leasing_prefix: String,
-    /// No effect: castd is not a Go program.
+    /// Serve a CPU profile at /debug/pprof/profile.
     #[arg(long)]
-    enable_pprof: bool,
+    pub(super) enable_pprof: bool,
 }
 
 impl Options {
@@ -133,14 +133,10 @@ impl Options {
     }
 
     pub(super) fn warn_about_ignored(&self) {
-        let warn = |name: &str, reason: &str| {
-            tracing::warn!({ reason, "flag-name" = name }, "flag has no effect in castd");
-        };
         if !self.experimental_leasing_prefix.is_empty() {
-            warn("experimental-leasing-prefix", "members answer all linearizable reads");
-        }
-        if self.enable_pprof {
-            warn("enable-pprof", "only members serve profiles");
+            let (name, reason) =
+                ("experimental-leasing-prefix", "members answer all linearizable reads");
+            tracing::warn!({ reason, "flag-name" = name }, "flag has no effect in castd");
         }
     }
 }

@@ -1,11 +1,12 @@
-//! The proxy's HTTP pages: health checks and metrics, its own and those of the cluster.
+//! The proxy's HTTP pages: health checks and metrics, its own and those of the cluster, and CPU profiles.
 
 use castd_proto::etcdserverpb::RangeRequest;
 use http::header::CONTENT_TYPE;
-use http::{HeaderValue, Response, StatusCode};
+use http::{HeaderValue, Request, Response, StatusCode};
 use prometheus::TextEncoder;
 use tonic::Code;
 use tonic::body::Body;
+use tower::ServiceExt;
 
 use super::Proxy;
 use crate::api::http::not_found;
@@ -13,7 +14,12 @@ use crate::fetch::fetch;
 
 const TEXT: HeaderValue = HeaderValue::from_static("text/plain; version=0.0.4; charset=utf-8");
 
-pub(super) async fn respond(proxy: &Proxy, path: &str) -> Response<Body> {
+pub(super) async fn respond(proxy: &Proxy, request: Request<()>) -> Response<Body> {
+    let path = request.uri().path();
+    if let Some(profiles) = proxy.profiles.as_ref().filter(|_| path.starts_with("/debug/pprof/")) {
+        let Ok(response) = profiles.clone().oneshot(request.map(|()| Body::empty())).await;
+        return response.map(Body::new);
+    }
     match path {
         "/health" | "/proxy/health" => health(proxy).await,
         "/metrics" => cluster_metrics(proxy).await,

@@ -13,14 +13,14 @@ use castd_proto::etcdserverpb::{
     LeaseTimeToLiveResponse, MemberListRequest, WatchRequest,
 };
 use castd_tls::Acceptor;
-use futures::StreamExt;
 use futures::future::ready;
+use futures::{FutureExt, StreamExt};
 use http::header::CONTENT_TYPE;
 use http::{HeaderMap, Request, Response};
 use http_body_util::StreamBody;
 use hyper::body::{Frame, Incoming};
 use hyper::service::service_fn as http_service;
-use hyper_util::rt::{TokioExecutor, TokioIo};
+use hyper_util::rt::TokioExecutor;
 use hyper_util::server::conn::auto;
 use prost::Message;
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -43,9 +43,10 @@ use super::ordering::ReadOrder;
 use super::watch::WatchHub;
 use super::{pages, watch};
 use crate::api::grpc::{
-    Method, created_revision, decompress, is_grpc, timeout, with_deadline, with_go_status,
+    Method, announce_created_revision, created_revision, decompress, is_grpc, timeout,
+    with_deadline, with_go_status,
 };
-use crate::server::PacedSocket;
+use crate::server::{HEADER_TIMEOUT, Transport};
 use crate::services::uploads::Uploads;
 
 /// Requests may be this much larger than the limit, as in etcd. The member returns the error.
@@ -61,6 +62,8 @@ pub(super) struct Proxy {
     /// For pages that members serve.
     pub(super) upstream: ClientOptions,
     pub(super) metrics: Arc<Metrics>,
+    /// With `--enable-pprof`.
+    pub(super) profiles: Option<axum::Router>,
     pub(super) keys: Keys,
     pub(super) order: ReadOrder,
     pub(super) logs_calls: bool,
@@ -92,17 +95,26 @@ async fn serve_connection<S>(proxy: Arc<Proxy>, builder: auto::Builder<TokioExec
 where
     S: AsyncRead + AsyncWrite + Send + Unpin + 'static,
 {
-    let socket = PacedSocket::new(socket, proxy.keepalive_min_time);
+    let transport = Transport::default();
+    let io = transport.wrap(socket, tokio::time::sleep(HEADER_TIMEOUT), proxy.keepalive_min_time);
     // Each request holds a clone until its task starts.
     let unstarted = Arc::new(());
     let service = http_service(|request| {
         let (proxy, unstarted) = (Arc::clone(&proxy), Arc::clone(&unstarted));
+        let response = if is_grpc(&request) {
+            proxy.respond(request).left_future()
+        } else {
+            let page = move |request: Request<_>| async move {
+                pages::respond(&proxy, request.map(drop)).await
+            };
+            transport.serve_http(request, page).right_future()
+        };
         async move {
             drop(unstarted);
-            Ok::<_, Infallible>(proxy.respond(request).await)
+            Ok::<_, Infallible>(response.await)
         }
     });
-    let mut connection = pin!(builder.serve_connection(TokioIo::new(socket), service));
+    let mut connection = pin!(builder.serve_connection(io, service));
     let serving = poll_fn(|context| {
         if Arc::strong_count(&unstarted) > UNSTARTED_REQUESTS_MAX
             && pin!(tokio::task::yield_now()).poll(context).is_pending()
@@ -117,9 +129,6 @@ where
 
 impl Proxy {
     async fn respond(self: Arc<Self>, request: Request<Incoming>) -> Response<Body> {
-        if !is_grpc(&request) {
-            return pages::respond(&self, request.uri().path()).await;
-        }
         // The request counts until it is answered.
         let received = Arc::default();
         let max_bytes = self.max_request_bytes + MESSAGE_OVERHEAD_BYTES;
@@ -264,6 +273,7 @@ impl Proxy {
         });
         let mut response = Response::new(Body::new(StreamBody::new(frames)));
         response.headers_mut().insert(CONTENT_TYPE, GRPC_CONTENT_TYPE);
+        announce_created_revision(created, response.headers_mut());
         response
     }
 

@@ -175,6 +175,30 @@ func TestCachedReadsContainOwnWrites(t *testing.T) {
 	}
 }
 
+func TestFailedComparisonRemovesItsKeyFromTheCache(t *testing.T) {
+	t.Parallel()
+	member := harness.StartAlone(t)
+	c, direct, ctx := startProxy(t, member).Client(t), member.Client(t), harness.Context(t, timeout)
+	for n := range 10 {
+		put(t, direct, "k", fmt.Sprint(n))
+		_, err := c.Txn(ctx).If(clientv3.Compare(clientv3.Value("k"), "=", "outdated")).Commit()
+		harness.Fatal(t, err)
+		found, err := c.Get(ctx, "k", clientv3.WithSerializable())
+		harness.Fatal(t, err)
+		harness.Equal(t, "value", string(found.Kvs[0].Value), fmt.Sprint(n))
+	}
+}
+
+func TestProfilesAreServedOnlyWithTheFlag(t *testing.T) {
+	t.Parallel()
+	member := harness.StartAlone(t)
+	for flag, want := range map[string]int{"--enable-pprof": 200, "--namespace=": 404} {
+		reply, err := startProxy(t, member, flag).Get("/debug/pprof/profile?seconds=1")
+		harness.Fatal(t, err)
+		harness.Equal(t, flag, reply.Code, want)
+	}
+}
+
 func TestResponseAboveTheLimitIsRefused(t *testing.T) {
 	t.Parallel()
 	c := startProxy(t, harness.StartAlone(t), "--max-recv-bytes=1000").Client(t)

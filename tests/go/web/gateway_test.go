@@ -32,6 +32,9 @@ const gatewayCases = `
 /kv/range {"key":"Zm9v","sort_order":"ASCEND","sort_target":2}
 /kv/range {"key":"Zm9v","sort_order":7}
 /kv/range {"key":"Zm9v"} rest
+/kv%2frange {"key":"Zm9v"}
+/kv/%72ange {"key":"Zm9v"}
+/kv/%2572ange {"key":"Zm9v"}
 /kv/range {"key":""}
 /kv/range
 /kv/range {"key":"Zm9v
@@ -55,6 +58,7 @@ const gatewayCases = `
 /lease/keepalive {"ID":"77"}
 /lease/keepalive {"ID":"78"}
 /lease/keepalive {"ID":"77"} {"ID":"77"}
+/lease/keepalive {"ID":"77"}{bad
 /kv/lease/leases {}
 /lease/leases {}
 /lease/revoke {"ID":"77"}
@@ -62,6 +66,7 @@ const gatewayCases = `
 /kv/put {"key":"Zm9v","value":"YmFy"}
 /watch ~2 {"create_request":{"key":"Zm9v","start_revision":"5"}}
 /watch ~1 {"create_request":{"key":"Zm9v","start_revision":"5","watch_id":"5"}}{"create_request":{"key":"Zm9v","watch_id":"5"}}
+/watch ~2 {"create_request":{"key":"Zm9v","start_revision":"5"}} ,
 /election/leader {"name":"Zm9v"}
 /cluster/member/list {}
 /cluster/member/remove {"ID":"9"}

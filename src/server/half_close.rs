@@ -1,0 +1,111 @@
+//! Answers HTTP/1 clients that close their half of the connection after the request, as socat does.
+//!
+//! hyper either takes the end of the input for a client that has gone, or does not look for it during a
+//! request. The second way would keep the watches and lock requests of clients that have gone. So the end of
+//! the input is hidden from hyper only while it answers a request that ends by itself.
+
+use std::io;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::SeqCst;
+use std::task::{Context, Poll, ready};
+
+use futures::task::AtomicWaker;
+use http_body::{Body, Frame, SizeHint};
+use tokio::io::{AsyncRead, ReadBuf};
+
+use super::read_filter::ReadFilter;
+
+/// The state that a connection's socket shares with its requests.
+#[derive(Debug, Default)]
+pub(super) struct HalfClose {
+    hides_end: AtomicBool,
+    has_input_ended: AtomicBool,
+    /// Wakes the connection when it may see the end.
+    reader: AtomicWaker,
+}
+
+impl HalfClose {
+    /// Hides the end of the input until the result is dropped.
+    pub(super) fn hide_end(self: &Arc<Self>) -> Answering {
+        self.hides_end.store(true, SeqCst);
+        Answering(Arc::clone(self))
+    }
+
+    fn show_end(&self) {
+        self.hides_end.store(false, SeqCst);
+        self.reader.wake();
+    }
+}
+
+impl ReadFilter for Arc<HalfClose> {
+    fn poll_read<S: AsyncRead + Unpin>(
+        &mut self,
+        socket: &mut S,
+        context: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        let room = buffer.remaining();
+        ready!(Pin::new(socket).poll_read(context, buffer))?;
+        if room > 0 && buffer.remaining() == room {
+            self.has_input_ended.store(true, SeqCst);
+            self.reader.register(context.waker());
+            if self.hides_end.load(SeqCst) {
+                return Poll::Pending;
+            }
+        }
+        Poll::Ready(Ok(()))
+    }
+
+    fn is_done(&self) -> bool {
+        false
+    }
+}
+
+/// Exists while a request is answered.
+#[derive(Debug)]
+pub(super) struct Answering(Arc<HalfClose>);
+
+impl Drop for Answering {
+    fn drop(&mut self) {
+        self.0.show_end();
+    }
+}
+
+/// The body of a request. If the input ends before the body does, hyper must see that.
+#[derive(Debug)]
+pub(crate) struct RequestBody<B> {
+    body: B,
+    half_close: Arc<HalfClose>,
+}
+
+impl<B> RequestBody<B> {
+    pub(super) fn new(body: B, half_close: Arc<HalfClose>) -> Self {
+        Self { body, half_close }
+    }
+}
+
+impl<B: Body + Unpin> Body for RequestBody<B> {
+    type Data = B::Data;
+    type Error = B::Error;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<B::Data>, B::Error>>> {
+        let frame = Pin::new(&mut self.body).poll_frame(context);
+        if frame.is_pending() && self.half_close.has_input_ended.load(SeqCst) {
+            self.half_close.show_end();
+        }
+        frame
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.body.is_end_stream()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.body.size_hint()
+    }
+}
