@@ -264,7 +264,8 @@ impl ChunkBuilder {
         events: &EncodedEvents,
         layout: &Layout,
     ) -> bool {
-        if self.has_events && self.size_bytes + events.size_bytes(layout) > CHUNK_BYTES {
+        let is_full = self.has_events && self.size_bytes + events.size_bytes(layout) > CHUNK_BYTES;
+        if is_full || self.deferred.is_some() {
             return false;
         }
         self.has_events = true;
@@ -451,6 +452,18 @@ mod tests {
         };
         let shapes: Vec<(usize, bool, i64)> = responses.iter().map(shape).collect();
         assert_eq!(shapes, [(2, true, 3), (1, true, 4), (3, false, 77)]);
+    }
+
+    #[test]
+    fn chunk_accepts_deferred_events_of_one_watcher_only() {
+        let range = crate::mvcc::KeyRange::From(Bytes::new());
+        let filter =
+            EventFilter { revision: 2, range, no_put: false, no_delete: false, prev_kv: false };
+        let (events, mut chunk) = (EncodedEvents::deferred(filter, 1), ChunkBuilder::default());
+        let layout = Layout { header: header(), is_merged: false, fragment_bytes: None };
+        let mut encoded = EncodedHeader::new(&header());
+        let accepted = [1, 2].map(|id| chunk.push_events(&mut encoded, id, &events, &layout));
+        assert_eq!((accepted, chunk.build().deferred.unwrap().watch_id), ([true, false], 1));
     }
 
     #[test]
