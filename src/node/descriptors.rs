@@ -45,7 +45,7 @@ pub(super) fn raise_limit() -> Option<u64> {
     }
 }
 
-/// The most concurrent requests to a peer that runs etcd. Each takes a descriptor, and a low limit
+/// The concurrent requests to a peer that runs etcd, without borrowing from clients. Each takes a descriptor, and a low limit
 /// leaves few in reserve.
 pub(super) fn etcd_requests_max(limit: Option<u64>) -> usize {
     if limit.is_none_or(|limit| limit >= 65_000) { 128 } else { 16 }

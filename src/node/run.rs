@@ -35,7 +35,7 @@ use crate::diagnostics::Traces;
 use crate::logging::FATAL;
 use crate::metrics::register_features;
 use crate::os::{notify_ready, notify_stopping};
-use crate::server::{Listeners, ServeError, ServerHandle, serve};
+use crate::server::{Listeners, ServeError, ServerHandle, ServerOptions, serve};
 
 /// Log size and number of entries that trigger a checkpoint. A restart replays up to twice as
 /// much, as writes continue during a checkpoint.
@@ -175,7 +175,7 @@ async fn run_member(config: Config) -> Result<StopReason, RunError> {
     let check_hashes = config.initial_corrupt_check && bootstrap.is_none();
     let registry = Registry::new();
     register_features(&registry, config.features.iter().copied())?;
-    let peers = peer_config(&config, dialer, limit);
+    let peers = peer_config(&config, dialer, limit, &options);
     let actors_config = actor_system_config(&config, &registry, peers, is_taken_over);
     let (actors, running) = start_actors(&config, &actors_config, bootstrap)?;
     DiskSpace::new(&config).check_quota(config.quota_backend_bytes);
@@ -356,12 +356,18 @@ fn monitor_settings(config: &Config, is_taken_over: bool) -> MonitorSettings {
     }
 }
 
-fn peer_config(config: &Config, dialer: Dialer, descriptor_limit: Option<u64>) -> PeerConfig {
+fn peer_config(
+    config: &Config,
+    dialer: Dialer,
+    descriptor_limit: Option<u64>,
+    options: &ServerOptions,
+) -> PeerConfig {
     let advertised_urls = config.advertise_peer_urls.iter().map(ToString::to_string).collect();
     let etcd = EtcdLimits {
         read_timeout: config.raft_read_timeout,
         write_timeout: config.raft_write_timeout,
         requests_max: descriptors::etcd_requests_max(descriptor_limit),
+        client_descriptors: Some(Arc::clone(&options.client_permits)),
     };
     PeerConfig { dialer, advertised_urls, etcd }
 }

@@ -19,11 +19,13 @@ pub(super) struct ConnectionLimiters {
 }
 
 impl ConnectionLimiters {
-    pub(super) fn new(max: ConnectionLimits) -> Self {
+    /// Adds the permits of clients to `client_permits`, which must be empty.
+    pub(super) fn new(max: ConnectionLimits, client_permits: Arc<Semaphore>) -> Self {
+        let empty = || Arc::new(Semaphore::new(0));
         Self {
-            clients: ConnectionLimiter::new(max.clients),
-            metrics: ConnectionLimiter::new(max.metrics),
-            peers: ConnectionLimiter::new(max.peers),
+            clients: ConnectionLimiter::new(client_permits, max.clients),
+            metrics: ConnectionLimiter::new(empty(), max.metrics),
+            peers: ConnectionLimiter::new(empty(), max.peers),
         }
     }
 
@@ -45,8 +47,8 @@ pub(super) struct ConnectionLimiter {
 }
 
 impl ConnectionLimiter {
-    fn new(max: usize) -> Self {
-        let permits = Arc::new(Semaphore::new(max.min(Semaphore::MAX_PERMITS)));
+    fn new(permits: Arc<Semaphore>, max: usize) -> Self {
+        permits.add_permits(max.min(Semaphore::MAX_PERMITS));
         Self { permits, waiting: Arc::new(watch::Sender::new(0)) }
     }
 
@@ -110,7 +112,7 @@ mod tests {
 
     #[test]
     fn clients_share_a_limit_that_others_do_not_use() {
-        let limiters = ConnectionLimiters::new(MAX);
+        let limiters = ConnectionLimiters::new(MAX, Arc::new(Semaphore::new(0)));
         let first = limiters.of(Role::Client).try_acquire().unwrap();
         let _second = limiters.of(Role::HttpOnly).try_acquire().unwrap();
         assert!(limiters.of(Role::GrpcOnly).try_acquire().is_none());
@@ -123,7 +125,7 @@ mod tests {
 
     #[test]
     fn permit_is_wanted_while_a_connection_waits() {
-        let limiters = ConnectionLimiters::new(MAX);
+        let limiters = ConnectionLimiters::new(MAX, Arc::new(Semaphore::new(0)));
         let permit = limiters.of(Role::Peer).try_acquire().unwrap();
         let mut waiting = Box::pin(limiters.of(Role::Peer).acquire());
         assert!(permit.wanted().now_or_never().is_none(), "not polled yet");

@@ -151,7 +151,10 @@ pub fn serve(
         workers: workers.into(),
         phase: phase.subscribe(),
         accepts_clients: accepts_clients.subscribe(),
-        limiters: ConnectionLimiters::new(options.max_connections),
+        limiters: ConnectionLimiters::new(
+            options.max_connections,
+            Arc::clone(&options.client_permits),
+        ),
         connection_guard,
     };
     if let Some(first) = arbiters.first() {

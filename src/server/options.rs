@@ -3,7 +3,10 @@
 use std::fmt;
 use std::net::SocketAddr;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
+
+use tokio::sync::Semaphore;
 
 use super::Tls;
 use crate::api::http::HttpOptions;
@@ -98,6 +101,9 @@ pub struct ServerOptions {
     pub keepalive_min_time: Duration,
     /// The most connections at a time.
     pub max_connections: ConnectionLimits,
+    /// Empty until the server adds a permit for each client that it may accept. Links to etcd borrow
+    /// from these permits.
+    pub client_permits: Arc<Semaphore>,
     /// Time for requests in progress to complete during a shutdown.
     pub drain: Duration,
 }
@@ -127,6 +133,7 @@ impl Default for ServerOptions {
             keepalive_timeout: Duration::from_secs(20),
             keepalive_min_time: Duration::from_secs(5),
             max_connections: ConnectionLimits::MAX,
+            client_permits: Arc::new(Semaphore::new(0)),
             drain: Duration::from_secs(5),
         }
     }

@@ -24,7 +24,7 @@ pub(super) const KEEP_ALIVES_MAX: usize = 65_536;
 /// The most unanswered keep-alives of one stream.
 const STREAM_KEEP_ALIVES_MAX: usize = 8192;
 
-/// The same if etcd may have to answer them. Each takes one of the few connections to etcd, which
+/// The same if etcd may have to answer them. Each takes one of the connections to etcd, which
 /// other streams need too.
 const STREAM_KEEP_ALIVES_MAX_FOR_ETCD: usize = 16;
 

@@ -12,6 +12,9 @@
 //! | the leader has not applied the entries of earlier terms | revocations and checkpoints of the previous leader |
 //! | the first keep-alives after a revocation has failed | that revocation |
 //!
+//! On a slow link, a confirmation would lapse before it arrives. There the leader requests confirmations in
+//! advance for as long as keep-alives come in.
+//!
 //! No lease expires while one of its keep-alives is in the leader's queue. Without a leader and after
 //! errors, keep-alives wait until they time out.
 
@@ -131,10 +134,19 @@ struct KeepAlive<R> {
 /// What a batch waits for.
 #[derive(Debug)]
 enum Pending {
-    Confirmation { requested_ms: u64 },
-    AppliedLog { requested_ms: u64, failed_revocations: u64 },
+    /// Its batch is empty: any confirmation may cover the keep-alives in `unconfirmed`.
+    Confirmation {
+        requested_ms: u64,
+    },
+    AppliedLog {
+        requested_ms: u64,
+        failed_revocations: u64,
+    },
     ClearedCheckpoints,
-    Answer { leader: u64, ids: Vec<i64> },
+    Answer {
+        leader: u64,
+        ids: Vec<i64>,
+    },
 }
 
 /// The queue; see the module's documentation.
@@ -147,6 +159,8 @@ pub struct KeepAliveQueue<R> {
     ready: Vec<KeepAlive<R>>,
     /// The keep-alives for the next [`Self::retry`].
     delayed: Vec<KeepAlive<R>>,
+    /// The keep-alives that wait for a confirmation.
+    unconfirmed: Vec<KeepAlive<R>>,
     /// Batches by their ids.
     pending: BTreeMap<u64, (Pending, Vec<KeepAlive<R>>)>,
     last_batch_id: u64,
@@ -154,6 +168,8 @@ pub struct KeepAliveQueue<R> {
     confirmed_until_ms: u64,
     /// The batch of the last [`Pending::Confirmation`].
     last_confirmation: u64,
+    /// When the last keep-alive arrived.
+    last_arrived_ms: u64,
     /// Number of revocations with an unknown outcome.
     failed_revocations: u64,
     /// Number of those revocations that can no longer be applied without [`LeaseCore`] knowing.
@@ -168,10 +184,12 @@ impl<R> KeepAliveQueue<R> {
             role: Role::Leaderless,
             ready: Vec::new(),
             delayed: Vec::new(),
+            unconfirmed: Vec::new(),
             pending: BTreeMap::new(),
             last_batch_id: 0,
             confirmed_until_ms: 0,
             last_confirmation: 0,
+            last_arrived_ms: 0,
             failed_revocations: 0,
             settled_revocations: 0,
         }
@@ -179,12 +197,14 @@ impl<R> KeepAliveQueue<R> {
 
     /// Adds a keep-alive. The caller limits their number.
     pub fn add(&mut self, id: i64, from_peer: bool, reply: R, now_ms: u64) {
+        self.last_arrived_ms = now_ms;
         self.ready.push(KeepAlive { id, reply, arrived_ms: now_ms, from_peer, applied_term: None });
     }
 
-    /// Whether there are no keep-alives. Otherwise [`Self::retry`] must be called regularly.
+    /// Whether there are no keep-alives and no requests. Otherwise [`Self::retry`] must be called regularly.
     pub fn is_empty(&self) -> bool {
-        self.ready.is_empty() && self.delayed.is_empty() && self.pending.is_empty()
+        let lists = [&self.ready, &self.delayed, &self.unconfirmed];
+        lists.iter().all(|list| list.is_empty()) && self.pending.is_empty()
     }
 
     /// Postpones the expiry of each lease that has a keep-alive in the queue. Must be called before
@@ -192,7 +212,8 @@ impl<R> KeepAliveQueue<R> {
     pub fn postpone_expiry(&self, core: &mut LeaseCore, now_ms: u64) {
         if core.has_expired(now_ms) {
             let pending = self.pending.values().flat_map(|(_, batch)| batch);
-            let all = self.ready.iter().chain(&self.delayed).chain(pending);
+            let all =
+                self.ready.iter().chain(&self.delayed).chain(&self.unconfirmed).chain(pending);
             all.for_each(|keep_alive| core.postpone(keep_alive.id, now_ms));
         }
     }
@@ -214,9 +235,12 @@ impl<R> KeepAliveQueue<R> {
                 batch.iter_mut().for_each(|keep_alive| keep_alive.applied_term = Some(term));
                 requested_ms
             }
+            (Pending::Confirmation { .. }, _) => return self.delayed.append(&mut self.unconfirmed),
             _ => return self.delayed.append(&mut batch),
         };
-        self.confirmed_until_ms = self.confirmed_until_ms.max(self.covered_until_ms(requested_ms));
+        let until_ms = self.confirmed_until_ms.max(self.covered_until_ms(requested_ms));
+        self.confirmed_until_ms = until_ms;
+        self.ready.extend(self.unconfirmed.extract_if(.., |it| it.arrived_ms < until_ms));
         self.ready.append(&mut batch);
     }
 
@@ -285,7 +309,7 @@ impl<R> KeepAliveQueue<R> {
             return false;
         }
         let pending = mem::take(&mut self.pending).into_values().flat_map(|(_, batch)| batch);
-        self.ready.extend(pending.chain(mem::take(&mut self.delayed)));
+        self.ready.extend(pending.chain(self.delayed.drain(..)).chain(self.unconfirmed.drain(..)));
         self.confirmed_until_ms = 0;
         // A leader begins when it has applied the entries of earlier terms.
         self.settled_revocations = self.failed_revocations;
@@ -296,11 +320,14 @@ impl<R> KeepAliveQueue<R> {
         let error = if self.role == Role::Leaderless { Error::NoLeader } else { Error::Timeout };
         let timeout_ms = self.settings.timeout_ms;
         let pending = self.pending.values_mut().map(|(_, batch)| batch);
-        for batch in pending.chain([&mut self.ready]) {
+        for batch in pending.chain([&mut self.ready, &mut self.unconfirmed]) {
             let late = batch.extract_if(.., |it| it.arrived_ms + timeout_ms <= now_ms);
             effects.answers.extend(late.map(|keep_alive| (keep_alive.reply, Err(error))));
         }
-        self.pending.retain(|_, (_, batch)| !batch.is_empty());
+        self.pending.retain(|_, (pending, batch)| match pending {
+            Pending::Confirmation { requested_ms } => now_ms < *requested_ms + timeout_ms,
+            _ => !batch.is_empty(),
+        });
     }
 
     fn process_ready(
@@ -321,8 +348,10 @@ impl<R> KeepAliveQueue<R> {
                 self.request(waiting, term, may_request, now_ms, effects);
             }
             Role::Follower(leader) if may_request => self.forward(ready, leader, effects),
-            Role::FollowerOfEtcd(leader) => self.forward_each(ready, leader, effects),
-            Role::Follower(_) | Role::NewLeader | Role::Leaderless => {
+            Role::FollowerOfEtcd(leader) if may_request => {
+                self.forward_each(ready, leader, effects)
+            }
+            Role::Follower(_) | Role::FollowerOfEtcd(_) | Role::NewLeader | Role::Leaderless => {
                 self.delayed.append(&mut ready);
             }
         }
@@ -397,23 +426,28 @@ impl<R> KeepAliveQueue<R> {
         }
     }
 
-    /// Adds keep-alives to the last requested confirmation if that will cover them, and requests another
-    /// confirmation for the rest.
+    /// Lets keep-alives wait for a confirmation. Requests one unless the last request will cover them, and also
+    /// if the last request takes long while keep-alives come in.
     fn confirm_leadership(
         &mut self,
         mut unconfirmed: Vec<KeepAlive<R>>,
         now_ms: u64,
         effects: &mut Effects<R>,
     ) {
-        let valid_ms = self.covered_until_ms(0);
-        if let Some((Pending::Confirmation { requested_ms }, batch)) =
-            self.pending.get_mut(&self.last_confirmation)
-        {
-            batch.extend(unconfirmed.extract_if(.., |it| it.arrived_ms < *requested_ms + valid_ms));
-        }
-        if !unconfirmed.is_empty() {
-            let pending = Pending::Confirmation { requested_ms: now_ms };
-            let batch_id = self.add_pending(pending, unconfirmed);
+        let KeepAliveSettings { confirmation_valid_ms, timeout_ms, .. } = self.settings;
+        let needs_request = match self.pending.get(&self.last_confirmation) {
+            Some((Pending::Confirmation { requested_ms }, _)) => {
+                let is_slow = now_ms > *requested_ms + confirmation_valid_ms / 4;
+                let until_ms = self.covered_until_ms(*requested_ms);
+                is_slow && now_ms < self.last_arrived_ms + timeout_ms
+                    || unconfirmed.iter().any(|keep_alive| keep_alive.arrived_ms >= until_ms)
+            }
+            _ => !unconfirmed.is_empty() || !self.unconfirmed.is_empty(),
+        };
+        self.unconfirmed.append(&mut unconfirmed);
+        if needs_request {
+            let batch_id =
+                self.add_pending(Pending::Confirmation { requested_ms: now_ms }, Vec::new());
             self.last_confirmation = batch_id;
             effects.actions.push(Action::ConfirmLeadership { batch_id, waits_for_apply: false });
         }
@@ -431,12 +465,26 @@ impl<R> KeepAliveQueue<R> {
         }
     }
 
-    /// Forwards each keep-alive in a request of its own, so that its answer waits for no other answer.
+    /// Forwards each lease in a request of its own, so that its answer waits for no other lease. A lease has
+    /// one request at a time: clients repeat an unanswered keep-alive, which must not lengthen the queue for
+    /// the connections to etcd.
     fn forward_each(&mut self, all: Vec<KeepAlive<R>>, leader: u64, effects: &mut Effects<R>) {
+        let last_sent = self.last_batch_id;
+        let lease = |(batch_id, (_, batch)): (&u64, &(Pending, Vec<KeepAlive<R>>))| {
+            Some((batch.first()?.id, *batch_id))
+        };
+        let mut batch_ids: BTreeMap<i64, u64> = self.pending.iter().filter_map(lease).collect();
         for keep_alive in all {
-            match self.pending.len() < self.settings.etcd_requests_max {
-                true => self.forward_batch(vec![keep_alive], leader, effects),
-                false => self.delayed.push(keep_alive),
+            let has_room = self.pending.len() < self.settings.etcd_requests_max;
+            match batch_ids.get(&keep_alive.id).copied() {
+                Some(batch_id) if batch_id > last_sent => {
+                    self.pending.entry(batch_id).and_modify(|(_, batch)| batch.push(keep_alive));
+                }
+                None if has_room => {
+                    batch_ids.insert(keep_alive.id, self.last_batch_id + 1);
+                    self.forward_batch(vec![keep_alive], leader, effects);
+                }
+                _ => self.delayed.push(keep_alive),
             }
         }
     }

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use castd_proto::castdpb::{Answer, answer};
 use castd_storage::block_file::BlockFiles;
+use tokio::sync::Semaphore;
 
 use super::dialer::{Dialer, HttpConnection, Socket};
 use crate::EtcdVersion;
@@ -59,20 +60,28 @@ pub struct PeerSettings {
 }
 
 /// Limits of links to members that run etcd.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 pub struct EtcdLimits {
     /// A stream from etcd is closed when nothing arrives for this long.
     pub read_timeout: Duration,
     /// A stream or a post to etcd is closed when it makes no progress for this long.
     pub write_timeout: Duration,
-    /// Maximum number of concurrent requests to one member. Each request takes a connection.
+    /// Number of concurrent requests to one member for which file descriptors are reserved. Each request takes
+    /// a connection.
     pub requests_max: usize,
+    /// The file descriptors that clients may use. Further requests borrow from them.
+    pub client_descriptors: Option<Arc<Semaphore>>,
 }
 
 impl Default for EtcdLimits {
     fn default() -> Self {
         let timeout = Duration::from_secs(5);
-        Self { read_timeout: timeout, write_timeout: timeout, requests_max: 16 }
+        Self {
+            read_timeout: timeout,
+            write_timeout: timeout,
+            requests_max: 16,
+            client_descriptors: None,
+        }
     }
 }
 

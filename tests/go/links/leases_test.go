@@ -39,16 +39,21 @@ type leaseScenario struct {
 	// hasElection moves the leadership to the second member.
 	hasElection   bool
 	hasSlowWrites bool
+	// neighbours is the number of further clients with one lease each, beyond the first.
+	neighbours int
+	// isEtcdFirst makes the first member run etcd.
+	isEtcdFirst bool
 }
 
 // fixedLeaseScenarios cover each dimension. etcd keeps all leases in them.
 var fixedLeaseScenarios = map[string]leaseScenario{
-	"live leases behind revoked leases": {leases: 500, revokedPercent: 80, ttlSeconds: 10, roundTripMs: 40},
-	"far proxy":                         {leases: 400, ttlSeconds: 10, proxyRoundTripMs: 40},
-	"congested links":                   {leases: 1, ttlSeconds: 6, roundTripMs: 600},
-	"thousands of leases":               {leases: 5000, ttlSeconds: 12, roundTripMs: 100},
-	"election seen from a follower":     {leases: 20, revokedPercent: 25, ttlSeconds: 10, member: 2, roundTripMs: 40, hasElection: true},
-	"election behind slow writes":       {leases: 12, ttlSeconds: 5, hasElection: true, hasSlowWrites: true},
+	"live leases behind revoked leases":  {leases: 500, revokedPercent: 80, ttlSeconds: 10, roundTripMs: 40},
+	"far proxy":                          {leases: 400, ttlSeconds: 10, proxyRoundTripMs: 40},
+	"congested links":                    {leases: 1, ttlSeconds: 6, roundTripMs: 600},
+	"thousands of leases":                {leases: 5000, ttlSeconds: 12, roundTripMs: 100},
+	"many clients of a follower of etcd": {leases: 1, neighbours: 150, ttlSeconds: 6, member: 1, roundTripMs: 300, isEtcdFirst: true},
+	"election seen from a follower":      {leases: 20, revokedPercent: 25, ttlSeconds: 10, member: 2, roundTripMs: 40, hasElection: true},
+	"election behind slow writes":        {leases: 12, ttlSeconds: 5, hasElection: true, hasSlowWrites: true},
 }
 
 func drawLeaseScenario(random *rand.Rand) leaseScenario {
@@ -266,10 +271,10 @@ func (s leaseScenario) disturb(t *testing.T, n *harness.Network, operator *clien
 	}
 }
 
-// run counts the losses of each kind for the holder, and for a neighbour that renews one lease at the same
+// run counts the losses of each kind for the holder, and for neighbours that renew one lease each at the same
 // endpoint. Except for the judge, it also checks that abandoned leases end.
 func (s leaseScenario) run(t *testing.T, seed int64, isJudge bool) (losses map[string]int) {
-	n := start(t, seed, [3]bool{!isJudge, !isJudge, !isJudge})
+	n := start(t, seed, [3]bool{!isJudge && !s.isEtcdFirst, !isJudge, !isJudge})
 	n.MakeLeader(t, n.Members[0])
 	operator, endpoint := n.Members[0].SingleClient(t), n.Members[s.member]
 	if s.proxyRoundTripMs > 0 {
@@ -281,6 +286,11 @@ func (s leaseScenario) run(t *testing.T, seed int64, isJudge bool) (losses map[s
 	}
 	many := startHolder(t, operator, endpoint, s.leases, s.ttlSeconds)
 	neighbour := startHolder(t, operator, endpoint, 1, s.ttlSeconds)
+	others := []*holder{neighbour}
+	for range s.neighbours {
+		other := startHolder(t, operator, endpoint, 1, s.ttlSeconds)
+		others, neighbour.leases = append(others, other), append(neighbour.leases, other.leases...)
+	}
 	leaving := startHolder(t, operator, endpoint, 1, s.ttlSeconds)
 	awaitRenewals(t, slices.Concat(many.leases, neighbour.leases, leaving.leases), 1)
 	startReaders(t, n.Members[s.member].SingleClient(t))
@@ -306,7 +316,9 @@ func (s leaseScenario) run(t *testing.T, seed int64, isJudge bool) (losses map[s
 	if !isJudge {
 		awaitEnd(t, operator, leaving.leases)
 		many.stop()
-		neighbour.stop()
+		for _, other := range others {
+			other.stop()
+		}
 		awaitEnd(t, operator, slices.Concat(many.leases, neighbour.leases))
 	}
 	return losses

@@ -116,14 +116,26 @@ fn lease_does_not_expire_while_its_keep_alive_waits() {
 fn confirmation_covers_keep_alives_until_half_an_election_timeout_after_its_request() {
     let mut member = Member::new(LEADER);
     assert_eq!(member.send(1, "a", 0), waits_for_majority(1));
-    assert_eq!(member.send(1, "b", 499), NOTHING);
-    assert_eq!(member.send(1, "c", 500), waits_for_majority(2));
+    assert_eq!(member.send(1, "b", 5), NOTHING);
+    assert_eq!(member.confirm(1, 10), answers(&[("a", 10), ("b", 10)]));
+    assert_eq!(member.send(1, "c", 499), answers(&[("c", 10)]));
+    assert_eq!(member.send(1, "d", 500), waits_for_majority(2));
+    assert_eq!(member.confirm(2, 6000), answers(&[("d", 10)]), "however long it takes");
+    assert_eq!(member.send(1, "e", 6000), waits_for_majority(3));
+}
+
+#[test]
+fn slow_confirmations_are_requested_in_advance_while_keep_alives_come_in() {
+    let mut member = Member::new(LEADER);
+    assert_eq!(member.send(1, "a", 0), waits_for_majority(1));
+    assert_eq!(member.retry(100), NOTHING);
+    assert_eq!(member.retry(150), waits_for_majority(2));
+    assert_eq!(member.send(1, "b", 499), waits_for_majority(3));
+    assert_eq!(member.send(1, "c", 500), NOTHING);
     assert_eq!(member.confirm(1, 600), answers(&[("a", 10), ("b", 10)]));
-    assert_eq!(member.confirm(2, 700), answers(&[("c", 10)]));
-    assert_eq!(member.send(1, "d", 999), answers(&[("d", 10)]));
-    assert_eq!(member.send(1, "e", 1000), waits_for_majority(3));
-    assert_eq!(member.confirm(3, 6000), answers(&[("e", 10)]), "however long it takes");
-    assert_eq!(member.send(1, "f", 6000), waits_for_majority(4));
+    assert_eq!(member.confirm(2, 620), answers(&[("c", 10)]));
+    assert_eq!(member.retry(7400), waits_for_majority(4));
+    assert_eq!(member.retry(7600), NOTHING, "the last keep-alive is a request timeout ago");
 }
 
 #[test]
@@ -169,12 +181,17 @@ fn follower_forwards_the_rest_of_a_partial_answer_alone() {
 }
 
 #[test]
-fn follower_of_etcd_forwards_each_keep_alive_alone() {
+fn follower_of_etcd_has_one_request_for_each_lease() {
     let mut member = Member::new(Role::FollowerOfEtcd(7));
     (1..).zip(["a", "b", "c"]).for_each(|(id, reply)| member.queue.add(id, false, reply, 0));
     assert_eq!(member.process(0).1, [forward(1, 7, &[1]), forward(2, 7, &[2])]);
     assert_eq!(split(member.queue.leader_answered(2, Ok(vec![10]))), answers(&[("b", 10)]));
+    assert_eq!([member.send(1, "d", 1), member.send(1, "e", 2)], [NOTHING, NOTHING]);
     assert_eq!(member.retry(50).1, [forward(3, 7, &[3])]);
+    assert_eq!(split(member.queue.leader_answered(1, Ok(vec![10]))), answers(&[("a", 10)]));
+    assert_eq!(member.retry(100).1, [forward(4, 7, &[1])]);
+    let answered = split(member.queue.leader_answered(4, Ok(vec![10])));
+    assert_eq!(answered, answers(&[("d", 10), ("e", 10)]));
 }
 
 #[test]
@@ -195,9 +212,10 @@ fn keep_alive_times_out_wherever_it_waits() {
     for (role, id) in roles.into_iter().flat_map(|role| [(role, 1), (role, 2)]) {
         let mut member = Member::new(role);
         member.send(id, "a", 0);
-        assert_eq!(member.retry(6999), NOTHING, "{role:?}");
+        assert_eq!(member.retry(6999).0, [], "{role:?}");
         let error = if role == Role::Leaderless { Error::NoLeader } else { Error::Timeout };
         assert_eq!(member.retry(7000), (vec![("a", Err(error))], vec![]), "{role:?}");
+        member.retry(14_000);
         assert!(member.queue.is_empty());
     }
 }

@@ -2,6 +2,7 @@
 
 use std::convert::Infallible;
 use std::io;
+use std::time::Instant;
 
 use axum::body::Body;
 use bytes::Bytes;
@@ -10,9 +11,9 @@ use http::{Method, Request, Response, StatusCode};
 use parking_lot::Mutex;
 use prost::Message as _;
 use raft::eraftpb::Message;
-use tokio::sync::Semaphore;
 
 use super::protocol::{add_headers, failure, request};
+use super::slots::RequestSlots;
 use crate::peer_transport::dial::LinkError;
 use crate::peer_transport::dialer::HttpConnection;
 use crate::peer_transport::link_context::LinkContext;
@@ -22,18 +23,26 @@ pub(super) struct Client {
     pub(super) context: LinkContext,
     pub(super) url: String,
     idle: Mutex<Vec<HttpConnection>>,
-    permits: Semaphore,
+    slots: RequestSlots,
 }
 
 impl Client {
     pub(super) fn new(context: LinkContext, url: String) -> Self {
-        let permits = Semaphore::new(context.settings.etcd.requests_max);
-        Self { context, url, idle: Mutex::default(), permits }
+        let slots = RequestSlots::new(&context.settings.etcd);
+        Self { context, url, idle: Mutex::default(), slots }
     }
 
-    /// Sends a request when fewer than `requests_max` are in flight.
+    /// Closes the connections whose descriptors were borrowed, once they are no longer needed.
+    pub(super) fn close_unneeded(&self) {
+        let descriptors = self.slots.take_unneeded(Instant::now());
+        let mut idle = self.idle.lock();
+        let count = descriptors.len().min(idle.len());
+        idle.drain(..count);
+    }
+
+    /// Sends a request when there is a slot for it.
     pub(super) async fn fetch(&self, request: Request<Body>) -> io::Result<Response<Bytes>> {
-        let _permit = self.permits.acquire().await;
+        let _slot = self.slots.acquire().await;
         self.fetch_now(request).await
     }
 

@@ -134,7 +134,7 @@ impl EtcdConnection {
         std::future::pending().await
     }
 
-    /// Measures the round-trip time.
+    /// Measures the round-trip time, and closes connections that are no longer needed.
     async fn probe(&self) -> Infallible {
         let LinkContext { settings, metrics, .. } = &self.client.context;
         let mut round_trip = Duration::ZERO;
@@ -144,6 +144,7 @@ impl EtcdConnection {
             if let Ok(Ok(_)) = timeout(settings.etcd.read_timeout, probing).await {
                 metrics.observe_round_trip(start.elapsed(), &mut round_trip);
             }
+            self.client.close_unneeded();
             sleep(settings.probe_interval).await;
         }
     }

@@ -20,6 +20,7 @@ mod connection;
 pub(super) mod intake;
 pub(super) mod protocol;
 pub(super) mod questions;
+mod slots;
 mod streams;
 
 pub(super) use client::post_snapshot;

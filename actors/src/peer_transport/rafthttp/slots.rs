@@ -1,0 +1,94 @@
+//! Limits the concurrent requests to one member that runs etcd.
+//!
+//! etcd renews one lease for each request, and each request takes a connection. The few reserved file
+//! descriptors would renew too few leases in a round trip, so further requests borrow descriptors that
+//! clients do not use.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit};
+
+use crate::peer_transport::EtcdLimits;
+
+/// The most concurrent requests, with borrowed descriptors.
+const REQUESTS_MAX: usize = 512;
+
+/// Borrowed descriptors are returned when the reserved ones have sufficed for this long.
+const RETURN_AFTER: Duration = Duration::from_secs(60);
+
+pub(super) struct RequestSlots {
+    free: Semaphore,
+    reserved: usize,
+    lender: Option<Arc<Semaphore>>,
+    borrowed: Mutex<Borrowed>,
+}
+
+struct Borrowed {
+    descriptors: Vec<OwnedSemaphorePermit>,
+    last_needed: Instant,
+}
+
+impl RequestSlots {
+    pub(super) fn new(limits: &EtcdLimits) -> Self {
+        let (reserved, lender) = (limits.requests_max, limits.client_descriptors.clone());
+        let borrowed = Borrowed { descriptors: Vec::new(), last_needed: Instant::now() };
+        Self { free: Semaphore::new(reserved), reserved, lender, borrowed: Mutex::new(borrowed) }
+    }
+
+    /// Waits until another request may be sent.
+    pub(super) async fn acquire(&self) -> SemaphorePermit<'_> {
+        self.borrow_if_needed();
+        self.free.acquire().await.expect("the semaphore is never closed")
+    }
+
+    /// Leaves to clients at least as many descriptors as it has borrowed.
+    fn borrow_if_needed(&self) {
+        let (mut borrowed, free) = (self.borrowed.lock(), self.free.available_permits());
+        let count = borrowed.descriptors.len();
+        if free <= count {
+            borrowed.last_needed = Instant::now();
+        }
+        let lender = self.lender.as_ref().filter(|lender| lender.available_permits() > count + 1);
+        if free == 0
+            && self.reserved + count < REQUESTS_MAX
+            && let Some(Ok(descriptor)) = lender.map(|it| Arc::clone(it).try_acquire_owned())
+        {
+            borrowed.descriptors.push(descriptor);
+            self.free.add_permits(1);
+        }
+    }
+
+    /// Gives up the borrowed descriptors if they are no longer needed. The caller must close as many
+    /// connections before it drops them.
+    pub(super) fn take_unneeded(&self, now: Instant) -> Vec<OwnedSemaphorePermit> {
+        let mut borrowed = self.borrowed.lock();
+        if now < borrowed.last_needed + RETURN_AFTER {
+            return Vec::new();
+        }
+        let count = self.free.forget_permits(borrowed.descriptors.len());
+        borrowed.descriptors.drain(..count).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::FutureExt;
+
+    use super::*;
+
+    #[test]
+    fn requests_borrow_half_of_the_free_descriptors_at_most_and_return_them() {
+        for (free, expected) in [(0, 16), (100, 66), (10_000, REQUESTS_MAX)] {
+            let clients = Arc::new(Semaphore::new(free));
+            let client_descriptors = Some(Arc::clone(&clients));
+            let slots = RequestSlots::new(&EtcdLimits { client_descriptors, ..Default::default() });
+            let acquire_all = || std::iter::from_fn(|| slots.acquire().now_or_never());
+            assert_eq!(acquire_all().collect::<Vec<_>>().len(), expected);
+            assert!(slots.take_unneeded(Instant::now()).is_empty());
+            drop(slots.take_unneeded(Instant::now() + RETURN_AFTER));
+            assert_eq!((clients.available_permits(), slots.free.available_permits()), (free, 16));
+        }
+    }
+}
