@@ -233,6 +233,11 @@ impl WatchHub {
     fn handle_batch(&mut self, batch: Vec<HubMessage>, context: &mut impl Scheduler<Self>) {
         self.step(context, |hub| {
             hub.refresh();
+            let requests = batch.iter().map(|message| match message {
+                HubMessage::Requests { requests, .. } => requests.len(),
+                _ => 0,
+            });
+            hub.core.expect_requests(requests.sum());
             batch.into_iter().for_each(|message| hub.handle(message));
             hub.revision_times.record(hub.core.revision(), Instant::now());
         });

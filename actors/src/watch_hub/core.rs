@@ -16,6 +16,9 @@ use super::watched_range::WatchedRanges;
 use super::{Chunk, StreamId};
 use crate::mvcc::{EventBatch, PieceLimits, View};
 
+/// However many requests wait, each gets this share of the look-ahead, as a divisor.
+const LOOK_AHEAD_SHARES_MAX: usize = 128;
+
 /// Settings of the hub.
 #[derive(Clone, Copy, Debug)]
 pub struct HubSettings {
@@ -31,7 +34,8 @@ pub struct HubSettings {
     pub log_bytes: usize,
     /// Limits of one read from the store.
     pub read_limits: PieceLimits,
-    /// Most keys that are examined to find the first events of the watchers of one batch of requests.
+    /// Most keys that are examined to find the first events of new watchers, for all requests that the
+    /// shard takes from its mailbox together.
     pub look_ahead_records: usize,
     /// A watcher group with more responses to be sent gets several revisions in one response.
     pub unmerged_responses_max: usize,
@@ -100,6 +104,8 @@ pub(super) struct HubCore {
     /// The latest compact revision. May be ahead of the view's.
     pub(super) compact_revision: i64,
     pub(super) term: u64,
+    /// One request's share of [`HubSettings::look_ahead_records`].
+    pub(super) look_ahead_records: usize,
     /// Header of the latest response with events; the watchers of a group get the same.
     pub(super) events_header: EncodedHeader,
     pub(super) metrics: ShardMetrics,
@@ -120,6 +126,7 @@ impl HubCore {
             compact_revision: view.compact_revision(),
             view,
             term: 0,
+            look_ahead_records: settings.look_ahead_records,
             events_header: EncodedHeader::new(&settings.header(0, 0)),
             metrics,
         }
@@ -133,6 +140,12 @@ impl HubCore {
     /// Sets the raft term in response headers.
     pub fn set_term(&mut self, term: u64) {
         self.term = term;
+    }
+
+    /// Shares the look-ahead among this number of requests, which are handled before the next turn.
+    pub fn expect_requests(&mut self, count: usize) {
+        self.look_ahead_records =
+            self.settings.look_ahead_records / count.clamp(1, LOOK_AHEAD_SHARES_MAX);
     }
 
     /// The revision of the latest batch of events.

@@ -46,8 +46,7 @@ impl HubCore {
         out: &mut impl Outbox,
     ) {
         let Some(slot) = self.stream_slot(stream) else { return out.answered(stream) };
-        let records_max = self.settings.look_ahead_records / requests.len().max(1);
-        let look_ahead = LookAhead { view: newest, records_max };
+        let look_ahead = LookAhead { view: newest, records_max: self.look_ahead_records };
         for request in requests {
             let response = match request {
                 StreamRequest::Create(request, access, revision) => {

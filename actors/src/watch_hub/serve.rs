@@ -107,7 +107,8 @@ impl HubCore {
                 self.streams[slot].mark_started(&self.groups[group_slot], group_slot);
                 match self.next_events(slot, group_slot) {
                     NextEvents::Found(events, end_revision) => {
-                        let is_merged = events.revisions() > 1 && self.is_far_behind(group_slot);
+                        let is_merged = self.groups[group_slot].is_reading_history
+                            || events.revisions() > 1 && self.is_far_behind(group_slot);
                         let (group, served) = (group_slot, 0);
                         let delivery = Delivery { group, events, end_revision, is_merged, served };
                         self.streams[slot].delivery = Some(delivery);
@@ -144,8 +145,7 @@ impl HubCore {
         let all_revisions = usize::try_from(self.view.revision() + 1 - group.next_revision);
         let events = self.ranges.get(group.range).logged_events(group.next_revision);
         let revisions = all_revisions.unwrap_or(0).min(events.unwrap_or(usize::MAX));
-        group.is_reading_history
-            || revisions.saturating_mul(group.watchers.len()) > self.settings.unmerged_responses_max
+        revisions.saturating_mul(group.watchers.len()) > self.settings.unmerged_responses_max
     }
 
     /// Moves the front group of the synced queue to the unsynced one.

@@ -756,7 +756,7 @@ fn watchers_with_the_same_start_read_the_store_once() {
     world.ask(1, StreamRequest::Cancel(500));
     world.hub.check();
     world.hub.publish_metrics();
-    assert_eq!(world.metrics.lagging(), (999, 999 * 101));
+    assert_eq!(world.metrics.lagging(), (999, 999 * 100));
     let turns = |world: &mut World| -> usize {
         std::iter::from_fn(|| {
             Some(world.hub.serve_next(&mut world.channels)).filter(|cost| *cost > 0)

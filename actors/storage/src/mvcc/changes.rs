@@ -88,7 +88,9 @@ impl View {
         is_wanted: impl Fn(&Record) -> bool,
     ) -> i64 {
         let end = from.max(self.revision + 1);
-        let keys_max = records_max.min(usize::try_from(end - from).unwrap_or(usize::MAX));
+        // The log may be cheaper than the index, as whole blocks can be skipped.
+        let left = usize::try_from(end - from).unwrap_or(usize::MAX);
+        let keys_max = left.min(records_max / BACKWARD_COST);
         // The index lacks the keys that were deleted at the compact revision.
         if from > self.compact_revision
             && self.newest_changes(range, from, keys_max).is_some_and(|heads| heads.is_empty())
