@@ -85,6 +85,22 @@ func TestWatchersOfOneKeyShareOneWatch(t *testing.T) {
 	}
 }
 
+func TestCreatedHeaderAdvancesBesideAnIdleSharedWatch(t *testing.T) {
+	t.Parallel()
+	member := harness.StartAlone(t)
+	proxy, ctx := startProxy(t, member), harness.Context(t, timeout)
+	holding := watch(t, ctx, proxy.Client(t))
+	c := member.Client(t)
+	for range 5 {
+		put(t, c, "other", "v")
+	}
+	resumed := proxy.Client(t).Watch(ctx, "k", clientv3.WithRev(2), clientv3.WithCreatedNotify())
+	harness.Equal(t, "revision", (<-resumed).Header.Revision, 6)
+	put(t, c, "k", "new")
+	wantEvent(t, holding, "new")
+	wantEvent(t, resumed, "new")
+}
+
 func TestSharedWatchRefusesNewClientsWithoutPermission(t *testing.T) {
 	t.Parallel()
 	member := harness.StartAlone(t)

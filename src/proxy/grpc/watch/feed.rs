@@ -223,14 +223,15 @@ impl Feed {
         Ok(self.next)
     }
 
-    /// Continues with a watch that was opened at the start revision, unless the shared watch is used. Returns
-    /// the first revision that may have events: castd tells in `created` how far it has found none.
+    /// Takes a watch that was opened at the start revision, and continues with it unless the shared watch is
+    /// used. Returns the first revision that may have events: castd tells in `created` how far it has found none.
     pub(super) fn continue_with(&mut self, watch: Box<DedicatedWatch>) -> i64 {
+        self.hub.record_header(watch.created.as_ref().and_then(|created| created.header));
+        self.next = self.next.max(watch.watcher.next_revision());
         if matches!(self.source, Source::None) {
-            self.hub.record_header(watch.created.as_ref().and_then(|created| created.header));
-            self.next = self.next.max(watch.watcher.next_revision());
             self.source = Source::Dedicated(watch);
         }
+        self.publish_next_revision();
         self.next
     }
 

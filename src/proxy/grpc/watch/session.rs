@@ -305,8 +305,8 @@ impl Session {
         Ok((id, self.hub.created(first, self.created_revision)))
     }
 
-    /// Begins a watch at `start`. Returns the first revision that may have events. Unless the shared watch
-    /// has all events of the client, a dedicated watch is opened meanwhile, which tells that revision.
+    /// Begins a watch at `start`. Returns the first revision that may have events. For a start in the past, a
+    /// dedicated watch tells that revision. It is opened at once if the client may need it anyway.
     async fn resume(
         &mut self,
         feed: &mut Feed,
@@ -323,7 +323,12 @@ impl Session {
         };
         let (first, dedicated) = tokio::join!(beginning, OptionFuture::from(opening));
         let first = first?;
-        Ok(dedicated.flatten().map_or(first, |watch| feed.continue_with(watch)))
+        let is_past = start <= hub.latest.lock().revision;
+        let dedicated = match dedicated {
+            None if is_past => DedicatedWatch::open(hub, key, request, start).await,
+            opened => opened.flatten(),
+        };
+        Ok(dedicated.map_or(first, |watch| feed.continue_with(watch)))
     }
 
     /// Adds a watch that begins now to a group with all events so far. Returns its first revision.

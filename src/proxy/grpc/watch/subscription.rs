@@ -1,76 +1,139 @@
 //! The responses of a shared watch that one client has not taken yet.
 //!
-//! The shared watch never waits. A client that falls too far behind loses its subscription, and continues
-//! with a dedicated watch after the responses that are queued.
+//! The shared watch never waits. A client that falls too far behind loses its subscription with the queued
+//! responses, and continues with a dedicated watch. So all queues of a watch hold the same newest responses.
 
+use std::collections::VecDeque;
 use std::sync::Arc;
-use std::sync::atomic::AtomicUsize;
-use std::sync::atomic::Ordering::Relaxed;
 
-use tokio::sync::mpsc;
+use parking_lot::Mutex;
+use tokio::sync::Notify;
 
 use super::hub::Shared;
 
-/// The most responses that a client may be behind.
+/// How far a client may be behind.
 const RESPONSES_MAX: usize = 8192;
+const BYTES_MAX: usize = 16 << 20;
 
-/// Beyond this number of responses, their size is limited too.
-const LARGE_RESPONSES_MAX: usize = 256;
-const BYTES_MAX: usize = 4 << 20;
+/// The capacity that an empty queue keeps.
+const IDLE_CAPACITY: usize = 16;
 
-/// The end of the shared watch.
-pub(super) struct Subscriber {
-    responses: mpsc::Sender<Arc<Shared>>,
-    queued_bytes: Arc<AtomicUsize>,
+#[derive(Default)]
+struct Channel {
+    queue: Mutex<Queue>,
+    changed: Notify,
 }
 
-/// The end of the client.
-pub(super) struct Subscription {
-    responses: mpsc::Receiver<Arc<Shared>>,
-    queued_bytes: Arc<AtomicUsize>,
+#[derive(Default)]
+struct Queue {
+    responses: VecDeque<Arc<Shared>>,
+    size_bytes: usize,
+    /// No further response will be added.
+    is_closed: bool,
 }
+
+/// The side of the shared watch.
+pub(super) struct Subscriber(Arc<Channel>);
+
+/// The side of the client.
+pub(super) struct Subscription(Arc<Channel>);
 
 pub(super) fn subscribe() -> (Subscriber, Subscription) {
-    let ((sender, responses), queued_bytes) = (mpsc::channel(RESPONSES_MAX), Arc::default());
-    let subscriber = Subscriber { responses: sender, queued_bytes: Arc::clone(&queued_bytes) };
-    (subscriber, Subscription { responses, queued_bytes })
+    let channel = Arc::new(Channel::default());
+    (Subscriber(Arc::clone(&channel)), Subscription(channel))
 }
 
 impl Subscriber {
-    /// Queues a response. Returns false if the client has gone or is too far behind. It must then get no
-    /// further response.
+    /// Queues a response. Returns false if the client has gone or is too far behind.
     pub(super) fn offer(&self, shared: &Arc<Shared>) -> bool {
-        let queued = RESPONSES_MAX - self.responses.capacity();
-        let queued_bytes = self.queued_bytes.fetch_add(shared.encoded.len(), Relaxed);
-        (queued < LARGE_RESPONSES_MAX || queued_bytes < BYTES_MAX)
-            && self.responses.try_send(Arc::clone(shared)).is_ok()
+        let mut queue = self.0.queue.lock();
+        if queue.is_closed
+            || queue.responses.len() >= RESPONSES_MAX
+            || queue.size_bytes >= BYTES_MAX
+        {
+            queue.discard();
+            return false;
+        }
+        queue.size_bytes += shared.encoded.len();
+        queue.responses.push_back(Arc::clone(shared));
+        self.0.changed.notify_one();
+        true
     }
 
     pub(super) fn is_closed(&self) -> bool {
-        self.responses.is_closed()
+        self.0.queue.lock().is_closed
+    }
+}
+
+impl Drop for Subscriber {
+    fn drop(&mut self) {
+        self.0.queue.lock().is_closed = true;
+        self.0.changed.notify_one();
     }
 }
 
 impl Subscription {
     /// The next response; `None` if the shared watch sends no more. Cancel safe.
     pub(super) async fn next(&mut self) -> Option<Arc<Shared>> {
-        let shared = self.responses.recv().await?;
-        self.queued_bytes.fetch_sub(shared.encoded.len(), Relaxed);
-        Some(shared)
+        loop {
+            {
+                let mut queue = self.0.queue.lock();
+                if let Some(shared) = queue.responses.pop_front() {
+                    queue.size_bytes -= shared.encoded.len();
+                    return Some(shared);
+                }
+                if queue.is_closed {
+                    return None;
+                }
+                queue.responses.shrink_to(IDLE_CAPACITY);
+            }
+            self.0.changed.notified().await;
+        }
+    }
+}
+
+impl Drop for Subscription {
+    fn drop(&mut self) {
+        self.0.queue.lock().discard();
+    }
+}
+
+impl Queue {
+    fn discard(&mut self) {
+        *self = Self { is_closed: true, ..Self::default() };
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use futures::FutureExt;
+
     use super::*;
 
+    fn response(size: usize) -> Arc<Shared> {
+        Arc::new(Shared { response: Default::default(), encoded: vec![0; size].into(), next: 0 })
+    }
+
     #[test]
-    fn backlog_is_limited_by_count_and_size() {
-        for (size, expected) in [(1, RESPONSES_MAX), (4096, 1024), (1 << 20, LARGE_RESPONSES_MAX)] {
-            let (encoded, response) = (vec![0; size].into(), Default::default());
-            let shared = Arc::new(Shared { response, encoded, next: 0 });
-            let (subscriber, _subscription) = subscribe();
-            assert_eq!((0..).take_while(|_| subscriber.offer(&shared)).count(), expected);
+    fn backlog_beyond_the_limits_is_discarded() {
+        for (size, expected) in [(1, RESPONSES_MAX), (1 << 20, 16), (2 * BYTES_MAX, 1)] {
+            let (shared, (subscriber, mut subscription)) = (response(size), subscribe());
+            assert_eq!(
+                (0..2 * RESPONSES_MAX).filter(|_| subscriber.offer(&shared)).count(),
+                expected
+            );
+            assert_eq!(Arc::strong_count(&shared), 1);
+            assert!(subscription.next().now_or_never().unwrap().is_none());
         }
+    }
+
+    #[test]
+    fn responses_before_the_end_of_the_shared_watch_are_delivered() {
+        let (subscriber, mut subscription) = subscribe();
+        assert!(subscription.next().now_or_never().is_none());
+        assert!(subscriber.offer(&response(1)));
+        drop(subscriber);
+        let mut has_next = || subscription.next().now_or_never().unwrap().is_some();
+        assert_eq!([has_next(), has_next()], [true, false]);
     }
 }
