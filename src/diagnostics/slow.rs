@@ -144,7 +144,7 @@ impl EndedCall<'_> {
 impl Diagnostics {
     /// Logs a unary call, if it was slow or the level is `debug`.
     pub(super) fn report_call(&self, call: &EndedCall<'_>, now: Instant) {
-        if !self.report_if_slow(call, now) && tracing::enabled!(Level::DEBUG) {
+        if !self.report_if_slow(call, now) && tracing::event_enabled!(Level::DEBUG) {
             call.log_stats(false, 0);
         }
     }

@@ -20,21 +20,31 @@ use super::read_filter::ReadFilter;
 /// The state that a connection's socket shares with its requests.
 #[derive(Debug, Default)]
 pub(super) struct HalfClose {
-    hides_end: AtomicBool,
+    is_answering: AtomicBool,
+    /// The end of an answer is still in hyper's buffer, which hyper would discard.
+    is_flushing: AtomicBool,
     has_input_ended: AtomicBool,
     /// Wakes the connection when it may see the end.
     reader: AtomicWaker,
 }
 
 impl HalfClose {
-    /// Hides the end of the input until the result is dropped.
+    /// Hides the end of the input until the result is dropped, and the answer is flushed.
     pub(super) fn hide_end(self: &Arc<Self>) -> Answering {
-        self.hides_end.store(true, SeqCst);
+        self.is_answering.store(true, SeqCst);
         Answering(Arc::clone(self))
     }
 
+    /// Must be called after each flush of the socket.
+    pub(super) fn flushed(&self) {
+        if self.is_flushing.load(SeqCst) {
+            self.is_flushing.store(false, SeqCst);
+            self.reader.wake();
+        }
+    }
+
     fn show_end(&self) {
-        self.hides_end.store(false, SeqCst);
+        self.is_answering.store(false, SeqCst);
         self.reader.wake();
     }
 }
@@ -51,7 +61,7 @@ impl ReadFilter for Arc<HalfClose> {
         if room > 0 && buffer.remaining() == room {
             self.has_input_ended.store(true, SeqCst);
             self.reader.register(context.waker());
-            if self.hides_end.load(SeqCst) {
+            if self.is_answering.load(SeqCst) || self.is_flushing.load(SeqCst) {
                 return Poll::Pending;
             }
         }
@@ -69,6 +79,7 @@ pub(super) struct Answering(Arc<HalfClose>);
 
 impl Drop for Answering {
     fn drop(&mut self) {
+        self.0.is_flushing.store(true, SeqCst);
         self.0.show_end();
     }
 }

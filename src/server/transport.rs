@@ -62,7 +62,7 @@ impl Transport {
         let socket = CoalescingSocket::new(FilteredSocket::new(socket, AuthorityFilter::new()));
         let socket = PacedSocket::new(socket, keepalive_min_time);
         let socket = FilteredSocket::new(socket, Arc::clone(&self.half_close));
-        TokioIo::new(ChunkSocket { socket, chunks: self.chunks.clone() })
+        TokioIo::new(FlushingSocket { socket, transport: self.clone() })
     }
 
     /// Answers a request that is not gRPC with `respond`. Must be called as soon as hyper has the request.
@@ -93,13 +93,14 @@ impl Transport {
     }
 }
 
-/// A socket that also sends the pieces of a [`ChunkWriter`].
-struct ChunkSocket<S> {
+/// A socket that uses hyper's flushes, at which hyper has written all its output: it sends the pieces of the
+/// [`ChunkWriter`], and tells [`HalfClose`] that an answer is complete.
+struct FlushingSocket<S> {
     socket: S,
-    chunks: ChunkWriter,
+    transport: Transport,
 }
 
-impl<S: AsyncRead + Unpin> AsyncRead for ChunkSocket<S> {
+impl<S: AsyncRead + Unpin> AsyncRead for FlushingSocket<S> {
     fn poll_read(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -109,7 +110,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for ChunkSocket<S> {
     }
 }
 
-impl<S: AsyncWrite + Unpin> AsyncWrite for ChunkSocket<S> {
+impl<S: AsyncWrite + Unpin> AsyncWrite for FlushingSocket<S> {
     fn poll_write(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -119,9 +120,11 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for ChunkSocket<S> {
     }
 
     fn poll_flush(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        let Self { socket, chunks } = self.get_mut();
-        ready!(chunks.poll_send(socket, context))?;
-        Pin::new(socket).poll_flush(context)
+        let Self { socket, transport } = self.get_mut();
+        ready!(transport.chunks.poll_send(socket, context))?;
+        ready!(Pin::new(socket).poll_flush(context))?;
+        transport.half_close.flushed();
+        Poll::Ready(Ok(()))
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {

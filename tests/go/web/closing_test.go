@@ -44,6 +44,11 @@ func TestHalfClosedGatewayRequestIsAnswered(t *testing.T) {
 	post(t, s, "/lease/grant", `{"ID":7,"TTL":1000}`, 0, false)
 	wantAnswerAfterHalfClose(t, s.Addr, formatPost("/kv/put", `{"key":"aw=="}`), `"revision"`)
 	wantAnswerAfterHalfClose(t, s.Addr, formatPost("/lease/keepalive", `{"ID":7}`), `"TTL":"1000"`)
+	// The end of a long answer is still in the server's buffers when the call has ended.
+	for _, size := range []int{100_000, 300_000, 1_200_000} {
+		post(t, s, "/kv/put", `{"key":"aw==","value":"`+strings.Repeat("A", size)+`"}`, 0, false)
+		wantAnswerAfterHalfClose(t, s.Addr, formatPost("/kv/range", `{"key":"aw=="}`), `"count":"1"}`)
+	}
 }
 
 func TestConnectionWithTruncatedBodyIsClosed(t *testing.T) {
