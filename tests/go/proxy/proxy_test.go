@@ -101,6 +101,29 @@ func TestCreatedHeaderAdvancesBesideAnIdleSharedWatch(t *testing.T) {
 	wantEvent(t, resumed, "new")
 }
 
+func TestQuietWatchGetsHugeRevisionAfterACompaction(t *testing.T) {
+	t.Parallel()
+	const keys = 40
+	member := harness.StartAlone(t, harness.FastFlags...)
+	c, ctx := member.Client(t), harness.Context(t, 4*timeout)
+	for n := range keys {
+		put(t, c, fmt.Sprint("k", n), strings.Repeat("v", 500_000))
+	}
+	responses := watch(t, ctx, startProxy(t, member).Client(t), clientv3.WithPrefix(), clientv3.WithPrevKV())
+	for range 3 {
+		put(t, c, "other", "v")
+	}
+	_, err := c.Compact(ctx, keys+4)
+	harness.Fatal(t, err)
+	_, err = c.Delete(ctx, "k", clientv3.WithPrefix())
+	harness.Fatal(t, err)
+	put(t, c, "k", "next")
+	deleted := <-responses
+	harness.Fatal(t, deleted.Err())
+	harness.Equal(t, "events", len(deleted.Events), keys)
+	wantEvent(t, responses, "next")
+}
+
 func TestSharedWatchRefusesNewClientsWithoutPermission(t *testing.T) {
 	t.Parallel()
 	member := harness.StartAlone(t)

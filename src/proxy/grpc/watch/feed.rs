@@ -127,11 +127,14 @@ impl Feed {
                             continue;
                         }
                     };
-                    match shared.map(|shared| self.handle_shared_response(&shared)) {
-                        Some(Some(item)) => return Ok(item),
-                        Some(None) => {}
+                    let Some(shared) = shared else {
                         // This client was too slow, or the watch has ended.
-                        None => self.open_dedicated_watch(),
+                        self.next = self.next.max(responses.first_discarded());
+                        self.open_dedicated_watch();
+                        continue;
+                    };
+                    if let Some(item) = self.handle_shared_response(&shared) {
+                        return Ok(item);
                     }
                 }
                 Source::Dedicated(watch) => {

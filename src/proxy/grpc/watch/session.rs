@@ -306,7 +306,7 @@ impl Session {
     }
 
     /// Begins a watch at `start`. Returns the first revision that may have events. For a start in the past, a
-    /// dedicated watch tells that revision. It is opened at once if the client may need it anyway.
+    /// dedicated watch tells that revision. It is opened at once if that need is known.
     async fn resume(
         &mut self,
         feed: &mut Feed,
@@ -316,16 +316,17 @@ impl Session {
     ) -> Result<i64, Status> {
         let hub = &*self.hub;
         let may_be_behind = hub.position(key).is_none_or(|position| start < position);
-        let opening = may_be_behind.then(|| DedicatedWatch::open(hub, key, request, start));
+        let is_past = || start <= hub.latest.lock().revision;
+        let opening =
+            (may_be_behind || is_past()).then(|| DedicatedWatch::open(hub, key, request, start));
         let beginning = async {
             hub.check_permission(key, request).await?;
             feed.begin(start).await
         };
         let (first, dedicated) = tokio::join!(beginning, OptionFuture::from(opening));
         let first = first?;
-        let is_past = start <= hub.latest.lock().revision;
         let dedicated = match dedicated {
-            None if is_past => DedicatedWatch::open(hub, key, request, start).await,
+            None if is_past() => DedicatedWatch::open(hub, key, request, start).await,
             opened => opened.flatten(),
         };
         Ok(dedicated.map_or(first, |watch| feed.continue_with(watch)))

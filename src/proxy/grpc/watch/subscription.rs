@@ -9,9 +9,9 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use super::hub::Shared;
+use super::hub::{Shared, event_revision};
 
-/// How far a client may be behind.
+/// How far a client may be behind. The size does not include its next response, which may be of any size.
 const RESPONSES_MAX: usize = 8192;
 const BYTES_MAX: usize = 16 << 20;
 
@@ -30,6 +30,8 @@ struct Queue {
     size_bytes: usize,
     /// No further response will be added.
     is_closed: bool,
+    /// The revision of the first discarded event; 0 if there is none.
+    first_discarded: i64,
 }
 
 /// The side of the shared watch.
@@ -47,10 +49,11 @@ impl Subscriber {
     /// Queues a response. Returns false if the client has gone or is too far behind.
     pub(super) fn offer(&self, shared: &Arc<Shared>) -> bool {
         let mut queue = self.0.queue.lock();
-        if queue.is_closed
-            || queue.responses.len() >= RESPONSES_MAX
-            || queue.size_bytes >= BYTES_MAX
-        {
+        if queue.is_closed {
+            return false;
+        }
+        let next_bytes = queue.responses.front().map_or(0, |next| next.encoded.len());
+        if queue.responses.len() >= RESPONSES_MAX || queue.size_bytes - next_bytes >= BYTES_MAX {
             queue.discard();
             return false;
         }
@@ -90,6 +93,12 @@ impl Subscription {
             self.0.changed.notified().await;
         }
     }
+
+    /// After the last response, the revision of the first event that was discarded; 0 if there is none. The
+    /// client must continue there: the revisions before it may be compacted.
+    pub(super) fn first_discarded(&self) -> i64 {
+        self.0.queue.lock().first_discarded
+    }
 }
 
 impl Drop for Subscription {
@@ -100,23 +109,30 @@ impl Drop for Subscription {
 
 impl Queue {
     fn discard(&mut self) {
-        *self = Self { is_closed: true, ..Self::default() };
+        let first = self.responses.iter().find_map(|shared| shared.response.events.first());
+        let first_discarded = first.map_or(0, event_revision);
+        *self = Self { is_closed: true, first_discarded, ..Self::default() };
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use castd_proto::etcdserverpb::WatchResponse;
+    use castd_proto::mvccpb::{Event, KeyValue};
     use futures::FutureExt;
 
     use super::*;
 
     fn response(size: usize) -> Arc<Shared> {
-        Arc::new(Shared { response: Default::default(), encoded: vec![0; size].into(), next: 0 })
+        let kv = Some(KeyValue { mod_revision: 7, ..KeyValue::default() });
+        let events = vec![Event { kv, ..Event::default() }];
+        let response = WatchResponse { events, ..WatchResponse::default() };
+        Arc::new(Shared { response, encoded: vec![0; size].into(), next: 8 })
     }
 
     #[test]
     fn backlog_beyond_the_limits_is_discarded() {
-        for (size, expected) in [(1, RESPONSES_MAX), (1 << 20, 16), (2 * BYTES_MAX, 1)] {
+        for (size, expected) in [(1, RESPONSES_MAX), (1 << 20, 17), (2 * BYTES_MAX, 2)] {
             let (shared, (subscriber, mut subscription)) = (response(size), subscribe());
             assert_eq!(
                 (0..2 * RESPONSES_MAX).filter(|_| subscriber.offer(&shared)).count(),
@@ -124,6 +140,7 @@ mod tests {
             );
             assert_eq!(Arc::strong_count(&shared), 1);
             assert!(subscription.next().now_or_never().unwrap().is_none());
+            assert_eq!(subscription.first_discarded(), 7);
         }
     }
 
