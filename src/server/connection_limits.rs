@@ -1,7 +1,8 @@
 //! Limits on the number of connections.
 //!
 //! Clients, metrics scrapers and other members have separate limits, so that none can use up the
-//! file descriptors that the others and the WAL need.
+//! file descriptors that the others and the WAL need. A follower that runs etcd takes a connection for each
+//! keep-alive that it forwards, so peers may also borrow descriptors that clients do not use.
 
 use std::sync::Arc;
 
@@ -22,10 +23,14 @@ impl ConnectionLimiters {
     /// Adds the permits of clients to `client_permits`, which must be empty.
     pub(super) fn new(max: ConnectionLimits, client_permits: Arc<Semaphore>) -> Self {
         let empty = || Arc::new(Semaphore::new(0));
+        let clients = ConnectionLimiter::new(client_permits, max.clients);
+        let loans_max = ConnectionLimits::MAX.peers.saturating_sub(max.peers);
+        let loans = Arc::new(Semaphore::new(loans_max));
+        let lender = Some(Box::new(Lender { limiter: clients.clone(), loans, loans_max }));
         Self {
-            clients: ConnectionLimiter::new(client_permits, max.clients),
+            clients,
             metrics: ConnectionLimiter::new(empty(), max.metrics),
-            peers: ConnectionLimiter::new(empty(), max.peers),
+            peers: ConnectionLimiter { lender, ..ConnectionLimiter::new(empty(), max.peers) },
         }
     }
 
@@ -44,17 +49,44 @@ pub(super) struct ConnectionLimiter {
     permits: Arc<Semaphore>,
     /// Number of connections that wait for a permit.
     waiting: Arc<watch::Sender<usize>>,
+    lender: Option<Box<Lender>>,
+}
+
+/// The limiter from which another limiter borrows when its own permits are in use.
+#[derive(Clone, Debug)]
+struct Lender {
+    limiter: ConnectionLimiter,
+    /// Each borrowed permit also holds one of these.
+    loans: Arc<Semaphore>,
+    loans_max: usize,
+}
+
+impl Lender {
+    /// Keeps at least as many permits as it has lent. Returns the lent permit, and that of the loan.
+    fn try_lend(&self) -> Option<(ConnectionPermit, OwnedSemaphorePermit)> {
+        let lent = self.loans_max - self.loans.available_permits();
+        if self.limiter.permits.available_permits() <= lent + 1 {
+            return None;
+        }
+        Some((self.limiter.try_acquire()?, Arc::clone(&self.loans).try_acquire_owned().ok()?))
+    }
 }
 
 impl ConnectionLimiter {
     fn new(permits: Arc<Semaphore>, max: usize) -> Self {
         permits.add_permits(max.min(Semaphore::MAX_PERMITS));
-        Self { permits, waiting: Arc::new(watch::Sender::new(0)) }
+        Self { permits, waiting: Arc::new(watch::Sender::new(0)), lender: None }
     }
 
     pub(super) fn try_acquire(&self) -> Option<ConnectionPermit> {
-        let permit = Arc::clone(&self.permits).try_acquire_owned().ok()?;
-        Some(ConnectionPermit { _permit: permit, waiting: Arc::clone(&self.waiting) })
+        let (permit, borrowed) = match Arc::clone(&self.permits).try_acquire_owned() {
+            Ok(permit) => (permit, None),
+            Err(_) => {
+                let (borrowed, loan) = self.lender.as_ref()?.try_lend()?;
+                (loan, Some(Box::new(borrowed)))
+            }
+        };
+        Some(ConnectionPermit { _permit: permit, waiting: Arc::clone(&self.waiting), borrowed })
     }
 
     /// Waits for a permit.
@@ -62,7 +94,7 @@ impl ConnectionLimiter {
         let _waiting = Waiting::new(&self.waiting);
         let permit = Arc::clone(&self.permits).acquire_owned().await;
         let permit = permit.expect("the semaphore is never closed");
-        ConnectionPermit { _permit: permit, waiting: Arc::clone(&self.waiting) }
+        ConnectionPermit { _permit: permit, waiting: Arc::clone(&self.waiting), borrowed: None }
     }
 }
 
@@ -87,12 +119,14 @@ impl Drop for Waiting<'_> {
 pub(super) struct ConnectionPermit {
     _permit: OwnedSemaphorePermit,
     waiting: Arc<watch::Sender<usize>>,
+    /// The permit of the lender, if this one is borrowed.
+    borrowed: Option<Box<Self>>,
 }
 
 impl ConnectionPermit {
-    /// Resolves when another connection waits for a permit of the same limiter.
+    /// Resolves when another connection waits for a permit of the limiter to which this permit returns.
     pub(super) fn wanted(&self) -> impl Future<Output = ()> + Send + use<> {
-        let mut waiting = self.waiting.subscribe();
+        let mut waiting = self.borrowed.as_deref().unwrap_or(self).waiting.subscribe();
         async move {
             if waiting.wait_for(|waiting| *waiting > 0).await.is_err() {
                 // The limiter is gone, so nothing can wait for it.
@@ -134,5 +168,20 @@ mod tests {
         drop(permit);
         let permit = waiting.now_or_never().unwrap();
         assert!(permit.wanted().now_or_never().is_none(), "nothing waits any more");
+    }
+
+    #[tokio::test]
+    async fn peers_borrow_half_of_the_free_permits_of_clients_until_a_client_waits() {
+        let max = ConnectionLimits { clients: 10, metrics: 1, peers: 2 };
+        let limiters = ConnectionLimiters::new(max, Arc::new(Semaphore::new(0)));
+        let all = |role| Vec::from_iter(std::iter::from_fn(|| limiters.of(role).try_acquire()));
+        let (peers, clients) = (all(Role::Peer), all(Role::Client));
+        assert_eq!((peers.len(), clients.len()), (2 + 5, 5));
+        let mut client = Box::pin(limiters.of(Role::Client).acquire());
+        assert!(futures::poll!(&mut client).is_pending());
+        let is_wanted = |permit: &&ConnectionPermit| permit.wanted().now_or_never().is_some();
+        assert_eq!(peers.iter().filter(is_wanted).count(), 5);
+        drop(peers);
+        client.await;
     }
 }

@@ -60,14 +60,14 @@ impl RequestSlots {
         }
     }
 
-    /// Gives up the borrowed descriptors if they are no longer needed. The caller must close as many
+    /// Gives up idle borrowed descriptors: all that are no longer needed, or those that clients lack. The caller must close as many
     /// connections before it drops them.
     pub(super) fn take_unneeded(&self, now: Instant) -> Vec<OwnedSemaphorePermit> {
         let mut borrowed = self.borrowed.lock();
-        if now < borrowed.last_needed + RETURN_AFTER {
-            return Vec::new();
-        }
-        let count = self.free.forget_permits(borrowed.descriptors.len());
+        let is_needed = now < borrowed.last_needed + RETURN_AFTER;
+        let kept =
+            self.lender.as_ref().filter(|_| is_needed).map_or(0, |it| it.available_permits());
+        let count = self.free.forget_permits(borrowed.descriptors.len().saturating_sub(kept));
         borrowed.descriptors.drain(..count).collect()
     }
 }
@@ -87,6 +87,10 @@ mod tests {
             let acquire_all = || std::iter::from_fn(|| slots.acquire().now_or_never());
             assert_eq!(acquire_all().collect::<Vec<_>>().len(), expected);
             assert!(slots.take_unneeded(Instant::now()).is_empty());
+            let taken_by_clients = clients.try_acquire_many(clients.available_permits() as u32 / 2);
+            let lacking = (expected - 16).saturating_sub(clients.available_permits());
+            assert_eq!(slots.take_unneeded(Instant::now()).len(), lacking);
+            drop(taken_by_clients);
             drop(slots.take_unneeded(Instant::now() + RETURN_AFTER));
             assert_eq!((clients.available_permits(), slots.free.available_permits()), (free, 16));
         }
