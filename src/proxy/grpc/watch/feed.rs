@@ -130,7 +130,15 @@ impl Feed {
                     let Some(shared) = shared else {
                         // This client was too slow, or the watch has ended.
                         self.next = self.next.max(responses.first_discarded());
-                        self.open_dedicated_watch();
+                        // It has missed nothing if it starts in the future.
+                        let again = {
+                            let mut position = watch.position.lock();
+                            (self.next >= position.next).then(|| position.subscribe()).flatten()
+                        };
+                        match again {
+                            Some(again) => *responses = again,
+                            None => self.open_dedicated_watch(),
+                        }
                         continue;
                     };
                     if let Some(item) = self.handle_shared_response(&shared) {

@@ -30,7 +30,7 @@ struct Queue {
     size_bytes: usize,
     /// No further response will be added.
     is_closed: bool,
-    /// The revision of the first discarded event; 0 if there is none.
+    /// The discarded responses have no event before this revision; 0 if there are none.
     first_discarded: i64,
 }
 
@@ -94,7 +94,7 @@ impl Subscription {
         }
     }
 
-    /// After the last response, the revision of the first event that was discarded; 0 if there is none. The
+    /// After the last response, the first revision that may have a discarded event; 0 if there is none. The
     /// client must continue there: the revisions before it may be compacted.
     pub(super) fn first_discarded(&self) -> i64 {
         self.0.queue.lock().first_discarded
@@ -110,7 +110,8 @@ impl Drop for Subscription {
 impl Queue {
     fn discard(&mut self) {
         let first = self.responses.iter().find_map(|shared| shared.response.events.first());
-        let first_discarded = first.map_or(0, event_revision);
+        let first_discarded =
+            first.map(event_revision).or(self.responses.back().map(|last| last.next)).unwrap_or(0);
         *self = Self { is_closed: true, first_discarded, ..Self::default() };
     }
 }
@@ -142,6 +143,15 @@ mod tests {
             assert!(subscription.next().now_or_never().unwrap().is_none());
             assert_eq!(subscription.first_discarded(), 7);
         }
+    }
+
+    #[test]
+    fn client_continues_after_discarded_progress_responses() {
+        let (response, encoded) = Default::default();
+        let progress = Arc::new(Shared { response, encoded, next: 9 });
+        let (subscriber, subscription) = subscribe();
+        while subscriber.offer(&progress) {}
+        assert_eq!(subscription.first_discarded(), 9);
     }
 
     #[test]
