@@ -108,6 +108,14 @@ impl Url {
         split_host_port(&self.authority).map_or("", |(host, _)| host)
     }
 
+    /// The host if it is an IP address, without the zone of a link-local one.
+    pub fn ip(&self) -> Option<IpAddr> {
+        match self.host().split_once("%25") {
+            Some((address, zone)) if !zone.is_empty() => address.parse().ok().map(IpAddr::V6),
+            _ => self.host().parse().ok(),
+        }
+    }
+
     /// The port; `None` for a Unix socket. An empty port is 0: any free port.
     pub fn port(&self) -> Option<u16> {
         if self.scheme.is_unix() {
@@ -152,7 +160,7 @@ impl serde::Serialize for Url {
 pub(crate) fn check_bind(urls: &[Url]) -> Result<(), String> {
     for url in urls.iter().filter(|url| !url.scheme.is_unix()) {
         let (host, _) = split_host_port(&url.authority)?;
-        if host != "localhost" && host.parse::<IpAddr>().is_err() {
+        if host != "localhost" && url.ip().is_none() {
             return Err(format!("expected IP in URL for binding ({url})"));
         }
     }

@@ -83,8 +83,9 @@ fn endpoints(urls: &[Url]) -> Result<Vec<Endpoint>, String> {
 fn tcp(url: &Url) -> Result<Vec<Endpoint>, String> {
     let port = url.port().unwrap_or_default();
     let failed = |reason: &str| format!("cannot listen on {}: {reason}", url.as_str());
-    let addresses =
-        (url.host(), port).to_socket_addrs().map_err(|error| failed(&error.to_string()))?;
+    let addresses = (castd_tls::decode_zone(url.host()), port)
+        .to_socket_addrs()
+        .map_err(|error| failed(&error.to_string()))?;
     let mut addresses: Vec<_> = addresses.collect();
     addresses.dedup();
     if addresses.is_empty() {

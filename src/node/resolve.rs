@@ -99,7 +99,7 @@ where
 }
 
 async fn look_up(host: String) -> io::Result<IpAddr> {
-    let mut found = tokio::net::lookup_host((host, 0)).await?;
+    let mut found = tokio::net::lookup_host((castd_tls::decode_zone(&host), 0)).await?;
     let first = found.next().map(|address| address.ip());
     first.ok_or_else(|| io::Error::new(io::ErrorKind::NotFound, "the host has no address"))
 }

@@ -61,7 +61,8 @@ async fn own_addresses(
 ) -> Result<Vec<(SocketAddr, Url)>, String> {
     let mut addresses = Vec::new();
     for url in urls {
-        let address = resolver.first_address(url.host(), url.port().unwrap_or(0)).await?;
+        let host = castd_tls::decode_zone(url.host());
+        let address = resolver.first_address(&host, url.port().unwrap_or(0)).await?;
         addresses.push((address, url.clone()));
     }
     Ok(addresses)

@@ -113,7 +113,9 @@ fn generate<'a>(
     dir: &Path,
     urls: impl Iterator<Item = &'a Url>,
 ) -> Result<(), String> {
-    let hosts = urls.filter(|url| !url.scheme().is_unix()).map(|url| url.host().to_owned());
+    let hosts = urls
+        .filter(|url| !url.scheme().is_unix())
+        .map(|url| url.ip().map_or_else(|| url.host().to_owned(), |ip| ip.to_string()));
     let files = create_self_signed(dir, hosts.collect(), config.tls.self_signed_years);
     let files = files
         .map_err(|error| format!("cannot generate a certificate in {}: {error}", dir.display()))?;

@@ -138,8 +138,10 @@ fn with_host(address: &str) -> String {
 async fn listen(address: &str) -> Result<TcpListener, Failure> {
     let with_host = with_host(address);
     let listening = match with_host.parse() {
-        Ok(address) => bind_tcp(address, false).and_then(TcpListener::from_std),
-        Err(_) => TcpListener::bind(with_host).await,
+        Ok(address) if !with_host.contains('%') => {
+            bind_tcp(address, false).and_then(TcpListener::from_std)
+        }
+        _ => async { TcpListener::bind(&castd_tls::look_up(&with_host).await?[..]).await }.await,
     };
     listening.map_err(|error| Failure::new(1, format!("cannot listen on {address}: {error}")))
 }

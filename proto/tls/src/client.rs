@@ -69,8 +69,8 @@ impl Connector {
         socket: S,
     ) -> io::Result<TlsStream<S>> {
         let host = self.server_name.as_deref().unwrap_or(host);
-        // IPv6 addresses have brackets in URLs.
-        let name = host.trim_start_matches('[').trim_end_matches(']').to_owned();
+        // IPv6 addresses have brackets in URLs, and may have a zone, which no certificate names.
+        let name = host.trim_start_matches('[').split([']', '%']).next().unwrap_or(host).to_owned();
         let name = ServerName::try_from(name)
             .map_err(|error| io::Error::new(io::ErrorKind::InvalidInput, error))?;
         let mut config = ClientConfig::clone(&self.config.get());

@@ -21,7 +21,7 @@ use std::path::PathBuf;
 
 pub use certificate::Certificate;
 pub use client::{Connector, Socket, connect};
-pub use lookup::look_up;
+pub use lookup::{decode_zone, look_up};
 pub use self_signed::{create_self_signed, self_signed_files};
 pub use server::Acceptor;
 pub use suites::{CipherSuites, Version};

@@ -31,9 +31,24 @@ static LOOKUPS: Lookups = Lookups(Mutex::new(BTreeMap::new()));
 /// # Errors
 /// When the name is invalid or unknown, or no name server answers.
 pub async fn look_up(address: &str) -> io::Result<Vec<SocketAddr>> {
+    if let Some((host, port)) = address.strip_prefix('[').and_then(|rest| rest.split_once("]:"))
+        && host.contains('%')
+        && let Ok(port) = port.parse::<u16>()
+    {
+        // It asks no name server.
+        return Ok((decode_zone(host), port).to_socket_addrs()?.collect());
+    }
     match address.parse() {
         Ok(literal) => Ok(vec![literal]),
         Err(_) => LOOKUPS.get(address, |name| Ok(name.to_socket_addrs()?.collect())).await,
+    }
+}
+
+/// The host of a URL as the system takes it: a URL writes `fe80::1%eth0` as `fe80::1%25eth0`.
+pub fn decode_zone(host: &str) -> String {
+    match host.split_once("%25") {
+        Some((address, zone)) if !zone.is_empty() => format!("{address}%{zone}"),
+        _ => host.to_owned(),
     }
 }
 
@@ -95,6 +110,15 @@ mod tests {
         assert!((&mut second).now_or_never().is_none());
         answer.send(vec![ADDRESS]).unwrap();
         assert_eq!(second.await.unwrap(), [ADDRESS]);
+    }
+
+    #[tokio::test]
+    async fn zone_is_a_name_or_an_index_and_may_be_encoded() {
+        let expected = ["[fe80::1%1]:7".parse().unwrap()];
+        for zone in ["%25lo", "%lo", "%251", "%1"] {
+            assert_eq!(look_up(&format!("[fe80::1{zone}]:7")).await.unwrap(), expected, "{zone}");
+        }
+        assert!(look_up("[fe80::1%25missing]:7").await.is_err());
     }
 
     #[tokio::test]
