@@ -71,6 +71,7 @@ async fn member(member_id: u64) -> Member {
         raft,
         transport: transport.clone(),
         view: Published::new(Store::default().view(1, 1, Arc::default())),
+        status: Published::new(PeerStatus::default()),
         questions: Arc::new(Refuse),
     };
     let service = PeerService::new(settings, service_edges, metrics);

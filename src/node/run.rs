@@ -448,7 +448,7 @@ async fn wait_until_removed(actors: &ActorSystem) {
     actors.wait_until_removed().await;
     tracing::warn!(error = %RunError::Removed, "server error");
     tracing::warn!("data-dir used by this member must be removed");
-    tokio::time::sleep(REMOVAL_GRACE_PERIOD).await;
+    tokio::join!(tokio::time::sleep(REMOVAL_GRACE_PERIOD), actors.wait_until_removal_is_known());
 }
 
 fn cores(config: &Config) -> usize {

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Router;
+use castd_actors::peer_transport::ASK_PATH;
 use castd_actors::peer_transport::http2::{self, SilenceTimeout};
 use castd_tls::Certificate;
 use futures::{FutureExt, TryFutureExt};
@@ -235,7 +236,7 @@ pub(super) async fn serve(
     let eviction = eviction(role, &permit, lease_request.clone());
     let service = service_fn(move |request: Request<Incoming>| {
         if let Some(lease_request) = &lease_request
-            && request.uri().path().starts_with("/leases")
+            && (request.uri().path().starts_with("/leases") || request.uri().path() == ASK_PATH)
         {
             lease_request.notify_one();
         }

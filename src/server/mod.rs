@@ -204,8 +204,8 @@ fn connection_context(
     options: &ServerOptions,
 ) -> ConnectionContext {
     // The same as on the connections to other members.
-    let keepalive_interval =
-        PeerSettings::default_keepalive_timeout(options.services.election_timeout);
+    let default = PeerSettings::default_keepalive_timeout(options.services.election_timeout);
+    let keepalive_interval = services.actors.peer_keepalive_timeout().unwrap_or(default);
     let services = Arc::new(services);
     let http = HttpServices::new(Arc::clone(&services), registry.clone());
     ConnectionContext {

@@ -470,6 +470,7 @@ impl Assembler<'_> {
         let PeerConfig { dialer, advertised_urls, etcd } = self.config.peers.clone();
         (settings.dialer, settings.advertised_urls, settings.etcd) =
             (dialer, advertised_urls, etcd);
+        settings.keepalive_timeout = settings.keepalive_timeout.max(settings.etcd.read_timeout);
         settings.max_learners = self.config.rules.max_learners;
         settings.has_founding_log =
             self.published.view.get().applied_index() == 1 && cluster.members.len() > 1;
@@ -539,6 +540,7 @@ impl Assembler<'_> {
             raft: self.mailboxes.raft_inbound,
             transport: actors.peer_transport.clone(),
             view: actors.view.clone(),
+            status: actors.peer_status.clone(),
             questions: Arc::new(actors.clone()),
         };
         let service = PeerService::new(peers.settings.clone(), edges, peers.metrics.clone());

@@ -263,11 +263,15 @@ impl ActorSystem {
 
     /// The gRPC routes for other members: `/castdpb.Peer/*`.
     pub fn peer_grpc_routes(&self) -> Routes {
-        let service = self.peer_service.as_ref().map(PeerService::server);
-        service.map_or_else(Routes::default, Routes::new)
+        self.peer_service.as_ref().map(PeerService::grpc_routes).unwrap_or_default()
     }
 
-    /// The HTTP routes for other members: callbacks, and the protocol of etcd.
+    /// As [`PeerService::keepalive_timeout`].
+    pub fn peer_keepalive_timeout(&self) -> Option<Duration> {
+        self.peer_service.as_ref().map(PeerService::keepalive_timeout)
+    }
+
+    /// The HTTP routes for other members: those of castd, and the protocol of etcd.
     pub fn peer_http_routes(&self) -> axum::Router {
         self.peer_service.as_ref().map(PeerService::http_routes).unwrap_or_default()
     }

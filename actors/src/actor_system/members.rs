@@ -172,6 +172,23 @@ impl ActorSystem {
         }
     }
 
+    /// Whether this member, a removed leader, still has to tell the others that its removal is committed.
+    pub fn must_announce_removal(&self) -> bool {
+        let raft = self.raft_status();
+        // A member that refuses this one has applied the removal, and answers no heartbeat.
+        (raft.is_leader || raft.is_repeating_removal) && !self.peer_status.get().removed
+    }
+
+    /// Waits while [`Self::must_announce_removal`], but no longer than the request timeout.
+    pub async fn wait_until_removal_is_known(&self) {
+        let waiting = async {
+            while self.must_announce_removal() {
+                tokio::time::sleep(REMOVAL_POLL_INTERVAL).await;
+            }
+        };
+        let _ = timeout(self.request_timeout, waiting).await;
+    }
+
     /// Transfers leadership if this member leads and `id` is its own, which saves the others an
     /// election. The removal goes on if the transfer fails.
     async fn transfer_before_removal(&self, id: u64) {

@@ -3,13 +3,17 @@
 //! Waking a task on another thread costs a system call. So the batcher, a task of the network
 //! thread, receives the replies to hundreds of calls as one message and hands them on
 //! locally. It also makes linearizable reads cheap: all reads that arrive while a read index
-//! is pending share the next one.
+//! is pending share the next one. If the answer takes long, that next one is requested beside it.
 
-use futures::StreamExt;
+use std::pin::pin;
+
+use futures::stream::FuturesUnordered;
+use futures::{FutureExt, StreamExt};
 use tokio::sync::oneshot;
+use tokio::time::{Instant, sleep_until};
 
 use crate::mvcc::{Delivery, ReplySender};
-use crate::raft_node::{RaftMessage, ReadReply};
+use crate::raft_node::{RaftMessage, ReadReply, read_spacing};
 use crate::shared::{Error, Inbox, Mailbox, MailboxRegistry};
 
 /// Batches of replies that may wait for the thread.
@@ -28,8 +32,6 @@ pub struct RequestBatcher {
     raft: Mailbox<RaftMessage>,
     /// Reads for the next read index.
     waiting: Vec<ReadWaiter>,
-    /// Reads for the read index that is pending.
-    pending: Vec<ReadWaiter>,
 }
 
 impl RequestBatcher {
@@ -41,16 +43,24 @@ impl RequestBatcher {
         let (reply_mailbox, replies) =
             registry.mailbox(format!("network_{thread}_replies"), REPLY_BATCHES_MAX);
         let (read_mailbox, reads) = registry.mailbox(format!("network_{thread}_reads"), READS_MAX);
-        let batcher = Self { replies, reads, raft, waiting: Vec::new(), pending: Vec::new() };
+        let batcher = Self { replies, reads, raft, waiting: Vec::new() };
         (batcher, ReplySender::new(reply_mailbox), read_mailbox)
     }
 
     /// Runs as long as its thread.
     pub async fn run(mut self) {
-        let mut read_index = None;
+        let (mut pending, mut requested_at) = (FuturesUnordered::new(), Instant::now());
+        // It is only reset when it has expired, so that fast answers cost no work on timers.
+        let mut timer = pin!(sleep_until(requested_at));
         loop {
-            if read_index.is_none() && !self.waiting.is_empty() {
-                read_index = self.request_read_index();
+            if !self.waiting.is_empty() {
+                let (now, due) = (Instant::now(), requested_at + read_spacing(pending.len()));
+                if pending.is_empty() || now >= due {
+                    pending.push(self.request_read_index());
+                    requested_at = now;
+                } else if timer.is_elapsed() {
+                    timer.as_mut().reset(due);
+                }
             }
             tokio::select! {
                 Some(batches) = self.replies.next() => {
@@ -59,42 +69,25 @@ impl RequestBatcher {
                 Some(reads) = self.reads.next(), if self.waiting.len() < READS_MAX => {
                     self.waiting.extend(reads);
                 }
-                answer = received(&mut read_index) => {
-                    read_index = None;
-                    self.answer_reads(answer);
-                }
+                Some(()) = pending.next(), if !pending.is_empty() => {}
+                () = &mut timer, if !self.waiting.is_empty() => {}
                 else => return,
             }
         }
     }
 
-    /// Requests one read index for all waiting reads.
-    fn request_read_index(&mut self) -> Option<oneshot::Receiver<Result<(), Error>>> {
+    /// Requests one read index for all waiting reads. The result answers them.
+    fn request_read_index(&mut self) -> impl Future<Output = ()> + use<> {
         let (reply, answer) = oneshot::channel();
-        self.pending.append(&mut self.waiting);
-        match self.raft.try_send(RaftMessage::ReadIndex(ReadReply(reply))) {
-            Ok(()) => Some(answer),
-            Err(error) => {
-                self.answer_reads(Err(error.into()));
-                None
+        let reads: Vec<ReadWaiter> = self.waiting.drain(..).collect();
+        let sent =
+            self.raft.try_send(RaftMessage::ReadIndex(ReadReply(reply))).map_err(Error::from);
+        answer.map(move |answer| {
+            let answer = sent.and_then(|()| answer.unwrap_or(Err(Error::Stopped)));
+            for read in reads {
+                // The client may be gone.
+                let _ = read.send(answer);
             }
-        }
-    }
-
-    fn answer_reads(&mut self, answer: Result<(), Error>) {
-        for read in self.pending.drain(..) {
-            // The client may be gone.
-            let _ = read.send(answer);
-        }
-    }
-}
-
-/// The answer to the pending read index; never returns when none is pending.
-async fn received(
-    read_index: &mut Option<oneshot::Receiver<Result<(), Error>>>,
-) -> Result<(), Error> {
-    match read_index {
-        Some(answer) => answer.await.unwrap_or(Err(Error::Stopped)),
-        None => std::future::pending().await,
+        })
     }
 }

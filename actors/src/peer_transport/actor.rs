@@ -7,20 +7,20 @@ use std::time::{Duration, Instant};
 
 use actix::{Actor, AsyncContext, Context, StreamHandler};
 use raft::eraftpb::{Message, MessageType};
-use tokio::sync::Notify;
 use tokio::sync::mpsc::error::TrySendError;
+use tonic::service::Routes;
 
-use super::callers::{CallerEvent, Callers};
-use super::directions::{Blocked, Dialling};
-use super::link::{self, LinkHandle};
-use super::link_context::{LinkContext, LossReporter, PendingQuestion};
-use super::messages::{CallerMessage, EtcdStream, Notice, PeerMessage, PeerStatus};
+use super::link::actor::{self as link, LinkHandle};
+use super::link::context::{LinkContext, LossReporter, PendingQuestion};
+use super::link::directions::{Blocked, Dialling};
+use super::link::queue::Lane;
+use super::messages::{CallerEvent, CallerMessage, EtcdStream, Notice, PeerMessage, PeerStatus};
 use super::metrics::PeerMetrics;
-use super::queue::Lane;
-use super::service::PeerService;
+use super::serve::callers::Callers;
+use super::serve::service::PeerService;
 use super::settings::PeerSettings;
-use super::snapshot_lane::{OutgoingSnapshot, SnapshotSource};
-use super::snapshot_pace::SnapshotPace;
+use super::snapshot::lane::{OutgoingSnapshot, SnapshotSource};
+use super::snapshot::pace::SnapshotPace;
 use super::unknown_peers::UnknownPeers;
 use super::wire::{CallMetadata, Refusal};
 use crate::cluster::ClusterState;
@@ -38,6 +38,8 @@ const REMOVED_LINK_DELAY: Duration = Duration::from_secs(1);
 const REFUSAL_LOG_INTERVAL: Duration = Duration::from_secs(30);
 /// Maximum number of entries in `refusal_logs`: anyone can call.
 const REFUSAL_LOGS_MAX: usize = 64;
+/// The reason that is logged when a link is down although heartbeats would pass.
+const NO_ENTRIES: &str = "entries do not get through; check the MTU of the path to the peer";
 
 /// What PeerTransport sends to and shares with other actors.
 pub struct PeerEdges {
@@ -69,7 +71,9 @@ pub struct PeerTransport {
     snapshot_rate: SnapshotPace,
     unknown_peers: UnknownPeers,
     callers: Callers,
-    service: Option<PeerService>,
+    grpc_routes: Option<Routes>,
+    /// The term of the last leader that this member has followed or been.
+    term: Publisher<u64>,
     status: PeerStatus,
     refusal_logs: HashMap<(u64, Refusal), Throttle>,
 }
@@ -99,7 +103,8 @@ impl PeerTransport {
             last_link_id: 0,
             removed_links: Vec::new(),
             callers: Callers::default(),
-            service: None,
+            grpc_routes: None,
+            term: Publisher::new(0),
             status: PeerStatus::default(),
             refusal_logs: HashMap::new(),
         }
@@ -108,7 +113,7 @@ impl PeerTransport {
     /// Lets the links call back members that cannot connect to this one, and serve their calls.
     #[must_use]
     pub fn with_service(self, service: Option<PeerService>) -> Self {
-        Self { service, ..self }
+        Self { grpc_routes: service.map(|service| service.grpc_routes()), ..self }
     }
 
     fn handle(&mut self, message: PeerMessage) {
@@ -116,6 +121,7 @@ impl PeerTransport {
             PeerMessage::Send(messages) => {
                 let now = Instant::now();
                 self.snapshot_rate.observe(&messages, now);
+                self.observe_term(&messages, now);
                 messages.into_iter().for_each(|message| {
                     self.keep_unknown_peer(message.to, now);
                     self.send(message);
@@ -129,12 +135,12 @@ impl PeerTransport {
                 self.ask(to, PendingQuestion::new(question, token, reply));
             }
             PeerMessage::Notice(notice) => self.handle_notice(notice),
-            PeerMessage::EtcdStream(EtcdStream { from, urls, release, kind, body }) => {
+            PeerMessage::EtcdStream(EtcdStream { from, urls, program, kind, body }) => {
                 self.handle_call(from, urls, Instant::now());
                 if let Some(link) = self.links.get_mut(&from) {
                     let timeout = self.settings.etcd.write_timeout;
-                    link.etcd_streams.attach(kind, body, link.metrics.clone(), timeout);
-                    link.etcd_release = Some(release);
+                    link.etcd_streams.attach(program, kind, body, link.metrics.clone(), timeout);
+                    link.lanes.stuck_in_term.take_if(|_| program != Program::Castd);
                 }
                 self.update_reachability(from);
             }
@@ -164,16 +170,30 @@ impl PeerTransport {
             Lane::Urgent => (&link.urgent, &link.metrics.dropped_urgent),
             Lane::Bulk | Lane::Snapshot => (&link.bulk, &link.metrics.dropped_bulk),
         };
-        let stream = link.etcd_streams.queue_for(message.msg_type());
+        let stream = link.stream_for(lane, message.msg_type());
         // Entries do not wait for a connection: raft must know that they are lost, and sends them again.
         let is_lost = message.msg_type() == MessageType::MsgAppend
             && stream.is_none()
             && link.directions.dialling.has_failed()
             && !self.status.active_since.contains_key(&message.to);
+        let is_lost = is_lost || self.status.drops(message.to, &message);
         if is_lost || stream.unwrap_or(queue).try_send(message).is_err() {
             dropped.inc();
             link.metrics.send_failures.inc();
             link.loss_reporter.report();
+        }
+    }
+
+    /// Learns of a new leader from the messages that only a leader and its followers send.
+    fn observe_term(&mut self, messages: &[Message], now: Instant) {
+        use MessageType::{MsgAppend, MsgHeartbeat, MsgHeartbeatResponse};
+        let has_leader = |it: &&Message| {
+            matches!(it.msg_type(), MsgAppend | MsgHeartbeat | MsgHeartbeatResponse)
+        };
+        let term = messages.iter().filter(has_leader).map(|message| message.term).max();
+        if let Some(term) = term.filter(|term| *term > *self.term.get()) {
+            self.term.set(Arc::new(term));
+            self.update_down_links(now);
         }
     }
 
@@ -252,8 +272,8 @@ impl PeerTransport {
             metrics,
             snapshot_rate: self.snapshot_rate.clone(),
             transport: self.edges.transport.clone(),
-            reconnect: Arc::new(Notify::new()),
-            service: self.service.clone(),
+            term: self.term.reader(),
+            grpc_routes: self.grpc_routes.clone(),
         };
         let link = link::start(context, dial_urls, Arc::clone(&self.edges.snapshots));
         tracing::info!(
@@ -336,6 +356,7 @@ impl PeerTransport {
     /// Removes a link. It stops when the returned handle is dropped.
     fn remove_link(&mut self, peer: u64, reason: &str) -> Option<LinkHandle> {
         self.status.programs.remove(&peer);
+        self.status.down_until_term.remove(&peer);
         self.set_inactive(peer, reason);
         let link = self.links.remove(&peer)?;
         link.metrics.known.set(0);
@@ -378,6 +399,16 @@ impl PeerTransport {
                     if is_turned_away { Dialling::TurnedAway } else { Dialling::Unanswered };
                 self.update_reachability(peer);
             }
+            Notice::LaneChanged { peer, link_id, lane, protocol } => {
+                let Some(link) = self.current_link(peer, link_id) else { return };
+                link.lanes.set_protocol(lane, protocol, Instant::now());
+                self.update_down_links(Instant::now());
+            }
+            Notice::Stuck { peer, link_id, term } => {
+                let Some(link) = self.current_link(peer, link_id) else { return };
+                link.lanes.stuck_in_term = term;
+                self.update_down_links(Instant::now());
+            }
             Notice::Refused { peer, refusal } => self.handle_refusal(peer, refusal),
             Notice::IncomingCall { from, urls } => {
                 self.handle_call(from, urls, Instant::now());
@@ -407,8 +438,8 @@ impl PeerTransport {
         }
     }
 
-    /// Counts an etcd that only calls as active, and tells raft if the peer is gone. The cases are in
-    /// [`super::directions`].
+    /// Counts a peer that only calls with etcd's protocol as active, and tells raft if the peer is gone. The
+    /// cases are in [`super::link::directions`].
     fn update_reachability(&mut self, peer: u64) {
         let Some(link) = self.links.get_mut(&peer) else { return };
         let directions = &mut link.directions;
@@ -417,18 +448,35 @@ impl PeerTransport {
         let relied = std::mem::replace(&mut directions.relies_on_streams, relies_on_streams);
         directions.is_one_way |= relies_on_streams;
         let is_refusing = dialling == Dialling::TurnedAway && !directions.is_one_way;
-        match link.etcd_release {
-            Some(release) if relies_on_streams => self.set_active(peer, Program::Etcd(release)),
+        match link.etcd_streams.program() {
+            Some(program) if relies_on_streams => self.set_active(peer, program),
             _ if relied => self.set_inactive(peer, "the peer closed the stream"),
             _ => {}
         }
         let is_connected = has_etcd_stream
             || self.callers.has_stream(peer)
-            || self.status.active_since.contains_key(&peer);
+            || self.links.get(&peer).is_some_and(|link| link.connected_to.is_some());
         if is_refusing && !is_connected {
             // If raft's mailbox is full, the next failed attempt is reported.
             let _ = self.edges.raft.try_send(RaftInbound::Gone(peer));
         }
+    }
+
+    /// Takes the links down that carry no entries, and brings them up again. The rules are in
+    /// [`super::link::lane_states`].
+    fn update_down_links(&mut self, now: Instant) {
+        let (term, limit) = (*self.term.get(), self.settings.keepalive_timeout);
+        let down = self.links.iter().filter(|(_, link)| link.lanes.is_down(term, limit, now));
+        let down: BTreeMap<u64, u64> = down.map(|(peer, _)| (*peer, term)).collect();
+        if down == self.status.down_until_term {
+            return;
+        }
+        self.status.down_until_term = down;
+        let programs = self.links.iter().filter_map(|(id, link)| Some((*id, link.connected_to?)));
+        for (peer, program) in programs.collect::<Vec<_>>() {
+            self.set_active(peer, program);
+        }
+        self.publish_status();
     }
 
     fn report_one_way_links(&mut self, now: Instant) {
@@ -460,17 +508,19 @@ impl PeerTransport {
         self.links.get_mut(&peer).filter(|link| link.link_id == link_id)
     }
 
+    /// Records a connection. The peer is active unless its link is down.
     fn set_active(&mut self, peer: u64, program: Program) {
+        let Some(link) = self.links.get_mut(&peer) else { return };
+        link.connected_to = Some(program);
+        if self.status.down_until_term.contains_key(&peer) {
+            return self.publish_inactive(peer, NO_ENTRIES);
+        }
         let is_active = self.status.active_since.contains_key(&peer);
         if is_active && self.status.programs.get(&peer) == Some(&program) {
             return;
         }
-        if let Some(link) = self.links.get_mut(&peer) {
-            link.metrics.active.set(1);
-            if program == Program::Castd {
-                link.etcd_streams.close();
-            }
-        }
+        link.metrics.active.set(1);
+        link.etcd_streams.keep_only(program);
         self.status.active_since.insert(peer, Instant::now());
         self.status.programs.insert(peer, program);
         log_connection(self.settings.identity.member_id, peer, program);
@@ -478,6 +528,13 @@ impl PeerTransport {
     }
 
     fn set_inactive(&mut self, peer: u64, reason: &str) {
+        if let Some(link) = self.links.get_mut(&peer) {
+            link.connected_to = None;
+        }
+        self.publish_inactive(peer, reason);
+    }
+
+    fn publish_inactive(&mut self, peer: u64, reason: &str) {
         if self.status.active_since.remove(&peer).is_none() {
             return;
         }
@@ -587,6 +644,7 @@ impl Actor for PeerTransport {
                 transport.expire_unknown_peers(now);
                 transport.stop_removed_links(now);
                 transport.restart_failed_links();
+                transport.update_down_links(now);
                 transport.report_one_way_links(now);
             });
         });

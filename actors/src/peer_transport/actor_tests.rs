@@ -38,7 +38,8 @@ fn transport() -> (PeerTransport, Registry) {
         snapshots: Arc::new(NoSnapshots),
     };
     let identity = Identity { cluster_id: 1, member_id: 1 };
-    let settings = PeerSettings::new(identity, "3.7.0", SECOND / 10, SECOND);
+    let mut settings = PeerSettings::new(identity, "3.7.0", SECOND / 10, SECOND);
+    settings.keepalive_timeout = 2 * SECOND;
     let mut transport = PeerTransport::new(settings, edges, messages, metrics);
     transport.handle(PeerMessage::Members(Arc::new(cluster([1, 2]))));
     (transport, registry)

@@ -9,12 +9,13 @@ use castd_proto::castdpb::{Answer, Question};
 use raft::eraftpb::Message;
 use tokio::sync::{mpsc, oneshot};
 
-use super::callers::CallerEvent;
+use super::connect::dialer::Socket;
+use super::link::queue::Lane;
 use super::wire::Refusal;
 use crate::auth::Secret;
 use crate::cluster::ClusterState;
 use crate::etcd::StreamKind;
-use crate::mixed::{EtcdRelease, Program};
+use crate::mixed::Program;
 use crate::shared::Error;
 
 /// Messages to PeerTransport.
@@ -40,7 +41,7 @@ pub enum PeerMessage {
     },
     /// An event of a link or of [`PeerService`](super::PeerService).
     Notice(Notice),
-    /// A member that runs etcd has opened a stream for the messages to it.
+    /// A member has opened a stream of etcd's protocol for the messages to it.
     EtcdStream(EtcdStream),
     /// An event of the connections that a member running castd opens.
     Caller(CallerMessage),
@@ -53,16 +54,49 @@ pub struct CallerMessage {
     pub(super) event: CallerEvent,
 }
 
-/// A stream that a member running etcd has opened.
+/// What has happened to the connections from one member.
+#[derive(Debug)]
+pub(super) enum CallerEvent {
+    Opened(CallerStream),
+    Closed,
+    /// A lane wants a connection. The reply is dropped if the member cannot be asked for one.
+    CallbackWanted(oneshot::Sender<Box<dyn Socket>>),
+    CalledBack(Box<dyn Socket>),
+}
+
+impl CallerEvent {
+    pub(super) fn about(self, peer: u64) -> PeerMessage {
+        PeerMessage::Caller(CallerMessage { peer, event: self })
+    }
+}
+
+/// A stream of raft messages from another member.
+#[derive(Debug)]
+pub(super) struct CallerStream {
+    /// Takes requests for callbacks. Closed when the stream has ended.
+    pub(super) requests: mpsc::Sender<()>,
+    pub(super) calls_back: bool,
+}
+
+/// A stream of etcd's protocol that another member has opened.
 #[derive(Debug)]
 pub struct EtcdStream {
     pub(super) from: u64,
     /// The peer URLs that the caller claims to have.
     pub(super) urls: Vec<String>,
-    pub(super) release: EtcdRelease,
+    pub(super) program: Program,
     pub(super) kind: StreamKind,
     /// Takes the body of the response.
     pub(super) body: mpsc::Sender<Bytes>,
+}
+
+/// The protocol of a lane's connection.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Protocol {
+    /// castd's protocol, over HTTP/2.
+    Grpc,
+    /// etcd's protocol.
+    Http1,
 }
 
 /// An event that a link or [`PeerService`](super::PeerService) reports to PeerTransport.
@@ -96,6 +130,26 @@ pub enum Notice {
         link_id: u64,
         /// The reason.
         error: String,
+    },
+    /// The urgent or the bulk lane has got or lost a connection.
+    LaneChanged {
+        /// The member that the link leads to.
+        peer: u64,
+        /// Id of the link: links are replaced.
+        link_id: u64,
+        /// The lane.
+        lane: Lane,
+        /// `None` without a connection.
+        protocol: Option<Protocol>,
+    },
+    /// The bulk lane got stuck, or works again.
+    Stuck {
+        /// The member that the link leads to.
+        peer: u64,
+        /// Id of the link: links are replaced.
+        link_id: u64,
+        /// The term in which the lane got stuck; `None` if it works again.
+        term: Option<u64>,
     },
     /// Another member refused this member's call.
     Refused {
@@ -131,11 +185,19 @@ pub struct PeerStatus {
     /// The program of each peer when it was last connected. It may decide what is proposed, but never
     /// how an entry is applied.
     pub programs: BTreeMap<u64, Program>,
+    /// The members whose links carry no entries, and the last term in which these links are down.
+    pub down_until_term: BTreeMap<u64, u64>,
     /// Another member reported that this one was removed from the cluster.
     pub removed: bool,
 }
 
 impl PeerStatus {
+    /// Whether a message to or from `peer` is dropped, because the link is down. The messages of an
+    /// election have a higher term, and pass.
+    pub(super) fn drops(&self, peer: u64, message: &Message) -> bool {
+        self.down_until_term.get(&peer).is_some_and(|term| message.term <= *term)
+    }
+
     /// Whether this peer ran etcd when it was last connected.
     pub fn runs_etcd(&self, peer: u64) -> bool {
         matches!(self.programs.get(&peer), Some(Program::Etcd(_)))

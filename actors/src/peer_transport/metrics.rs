@@ -12,7 +12,7 @@ use prometheus::{
     IntGaugeVec, Opts, Registry, exponential_buckets,
 };
 
-use super::directions::Blocked;
+use super::link::directions::Blocked;
 use crate::shared::Published;
 
 /// The label of callers without a link.

@@ -13,10 +13,9 @@
 //! through [`PeerService`], the gRPC service that members call, and a slow RaftNode blocks their
 //! senders. Publishes in [`PeerStatus`] which members are reachable.
 //!
-//! One direction between two members is enough: a lane that cannot dial uses a connection that the peer
-//! opens (`callback`). `directions` tells one-way links and ended peers from the state of both directions.
-//!
-//! A peer that runs etcd is reached over the same lanes with etcd's protocol; see `rafthttp`.
+//! All lanes reach a peer by the same rules (`connect`): with gRPC, on a connection that the peer opens, or
+//! with etcd's protocol (`rafthttp`), which is the only way to a peer that runs etcd. So one direction
+//! between two members is enough. A link that carries no entries is down, heartbeats included (`link`).
 //!
 //! A caller that this member does not know also gets a link for a while: it may have joined
 //! meanwhile, and lead.
@@ -26,27 +25,14 @@
 
 mod actor;
 mod ask;
-mod callback;
-mod callers;
-mod connector;
-mod dial;
-mod dialer;
-mod directions;
-mod etcd_routes;
-pub mod http2;
+mod connect;
 mod link;
-mod link_context;
-mod message_lane;
 mod messages;
 mod metrics;
-mod pacing;
-mod queue;
 mod rafthttp;
-mod service;
+mod serve;
 mod settings;
-mod snapshot_lane;
-mod snapshot_pace;
-mod snapshot_receiver;
+mod snapshot;
 #[cfg(test)]
 mod tests;
 mod unknown_peers;
@@ -54,12 +40,13 @@ mod wire;
 
 pub use actor::{PeerEdges, PeerTransport};
 pub(crate) use ask::ask_peer;
-pub use dialer::{Dialer, HttpConnection};
-pub use messages::{CallerMessage, EtcdStream, Notice, PeerMessage, PeerStatus};
+pub use connect::dialer::{Dialer, HttpConnection};
+pub use connect::http2;
+pub use link::queue::Lane;
+pub use messages::{CallerMessage, EtcdStream, Notice, PeerMessage, PeerStatus, Protocol};
 pub use metrics::PeerMetrics;
-pub use queue::Lane;
 pub use rafthttp::{CASTD_VERSION_HEADER, hash_answer, hash_request, peer_error};
-pub use service::{PeerService, QuestionHandler, ServiceEdges};
+pub use serve::service::{PeerService, QuestionHandler, ServiceEdges};
 pub use settings::{EtcdLimits, PeerSettings};
-pub use snapshot_lane::SnapshotSource;
-pub use wire::Refusal;
+pub use snapshot::lane::SnapshotSource;
+pub use wire::{ASK_PATH, Refusal};

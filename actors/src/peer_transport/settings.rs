@@ -8,7 +8,7 @@ use castd_proto::castdpb::{Answer, answer};
 use castd_storage::block_file::BlockFiles;
 use tokio::sync::Semaphore;
 
-use super::dialer::{Dialer, HttpConnection, Socket};
+use super::connect::dialer::{Dialer, HttpConnection, Timeouts};
 use crate::EtcdVersion;
 use crate::shared::request_timeout;
 use crate::wal_writer::Identity;
@@ -16,6 +16,9 @@ use crate::wal_writer::Identity;
 /// Maximum size of a message, as in etcd. Must exceed the largest entry that any member accepts
 /// from its clients, together with what is sent with it.
 pub(super) const FRAME_BYTES_MAX: usize = crate::etcd::MESSAGE_BYTES_MAX as usize;
+
+/// etcd closes a connection to a peer after this time without progress.
+const SILENCE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Settings of the links to other members.
 #[derive(Clone, Debug)]
@@ -28,7 +31,8 @@ pub struct PeerSettings {
     pub cluster_version: String,
     /// Raft's tick. An unreachable member is reported at most once per tick.
     pub tick: Duration,
-    /// Timeout of each step of a connection attempt: lookup, connection, TLS, and the stream.
+    /// Timeout of a lookup, and of a TCP connection. The TLS handshake and the first response may take
+    /// `keepalive_timeout`. After a timeout, further attempts are more patient.
     pub connect_timeout: Duration,
     /// A connection is closed when nothing was received on it for this long. (Connections for
     /// snapshots use `snapshot_stall`.)
@@ -62,7 +66,7 @@ pub struct PeerSettings {
 /// Limits of links to members that run etcd.
 #[derive(Clone, Debug)]
 pub struct EtcdLimits {
-    /// A stream from etcd is closed when nothing arrives for this long.
+    /// A stream from etcd is closed when nothing arrives for this long. A lane for entries is then stuck.
     pub read_timeout: Duration,
     /// A stream or a post to etcd is closed when it makes no progress for this long.
     pub write_timeout: Duration,
@@ -75,10 +79,9 @@ pub struct EtcdLimits {
 
 impl Default for EtcdLimits {
     fn default() -> Self {
-        let timeout = Duration::from_secs(5);
         Self {
-            read_timeout: timeout,
-            write_timeout: timeout,
+            read_timeout: SILENCE_TIMEOUT,
+            write_timeout: SILENCE_TIMEOUT,
             requests_max: 16,
             client_descriptors: None,
         }
@@ -119,21 +122,20 @@ impl PeerSettings {
         }
     }
 
-    /// Connects to a peer URL for gRPC.
-    pub(super) async fn connect_h2(&self, url: &str) -> io::Result<Box<dyn Socket>> {
-        self.dialer.connect(url, "h2", self.connect_timeout, self.connect_timeout).await
+    /// The usual timeouts of an attempt to connect.
+    pub(super) fn timeouts(&self) -> Timeouts {
+        let answer = self.connect_timeout.max(self.keepalive_timeout);
+        Timeouts { answer, ..Timeouts::all(self.connect_timeout) }
     }
 
     /// Connects to a peer URL for HTTP/1.1.
     pub(super) async fn connect_http(&self, url: &str) -> io::Result<HttpConnection> {
-        self.dialer.connect_http(url, self.connect_timeout, self.connect_timeout).await
+        self.dialer.open_http(url, self.timeouts()).await
     }
 
     /// The default [`keepalive_timeout`](Self::keepalive_timeout) for this election timeout.
     pub fn default_keepalive_timeout(election: Duration) -> Duration {
-        // TCP's retransmissions back off exponentially: after a fault of a second or two, a new
-        // connection works sooner than the old one.
-        (2 * election).max(Duration::from_secs(2))
+        (2 * election).max(SILENCE_TIMEOUT)
     }
 }
 
@@ -142,10 +144,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn default_keepalive_timeout_is_two_elections_but_at_least_two_seconds() {
+    fn default_keepalive_timeout_is_two_elections_but_at_least_five_seconds() {
         let timeout = |seconds| {
             PeerSettings::default_keepalive_timeout(Duration::from_secs(seconds)).as_secs()
         };
-        assert_eq!([timeout(0), timeout(1), timeout(5)], [2, 2, 10]);
+        assert_eq!([timeout(0), timeout(1), timeout(5)], [5, 5, 10]);
     }
 }

@@ -3,9 +3,13 @@
 
 use castd_proto::castdpb::answer;
 use castd_proto::castdpb::{Answer, Question};
+use http::header::{CONNECTION, UPGRADE};
+use http::{HeaderMap, HeaderName, HeaderValue};
+use raft::eraftpb::Message;
 use tonic::metadata::{AsciiMetadataValue, MetadataMap};
 use tonic::{Code, Request, Status};
 
+use super::link::queue::Lane;
 use super::settings::PeerSettings;
 use crate::cluster::ClusterState;
 use crate::shared::Error;
@@ -17,6 +21,20 @@ const TO: &str = "castd-to";
 const VERSION: &str = "castd-version";
 const PEER_URLS: &str = "castd-peer-urls";
 const STREAM: &str = "castd-stream";
+
+pub(super) const CALLBACK_PATH: &str = "/castd/callback";
+/// The headers with which the connection of a callback is upgraded.
+pub(super) const CALLBACK_HEADERS: [(HeaderName, HeaderValue); 2] = [
+    (CONNECTION, HeaderValue::from_static("upgrade")),
+    (UPGRADE, HeaderValue::from_static("castd-callback")),
+];
+
+// The calls of the gRPC service over HTTP/1.1. They are below `/raft`, because a proxy may pass only
+// etcd's paths.
+pub(super) const PARCEL_PATH: &str = "/raft/castd/parcel";
+pub(super) const SNAPSHOT_PATH: &str = "/raft/castd/snapshot";
+/// The path of questions. As with etcd's `/leases`, a caller keeps many connections open for them.
+pub const ASK_PATH: &str = "/raft/castd/ask";
 
 /// What the caller of a stream expects in its responses, beside the answers to probes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -91,7 +109,11 @@ impl Refusal {
         if status.code() != Code::FailedPrecondition {
             return None;
         }
-        Self::ALL.into_iter().find(|refusal| refusal.to_string() == status.message())
+        Self::from_text(status.message())
+    }
+
+    pub(super) fn from_text(text: &str) -> Option<Self> {
+        Self::ALL.into_iter().find(|refusal| refusal.to_string() == text)
     }
 }
 
@@ -132,6 +154,24 @@ impl CallMetadata {
         metadata.insert(PEER_URLS, self.peer_urls.clone());
         request
     }
+
+    /// This metadata as the headers of an HTTP/1.1 request.
+    pub(super) fn headers(&self) -> HeaderMap {
+        self.request(()).into_parts().0.into_headers()
+    }
+}
+
+/// Whether a request has the metadata of a call. With it, a castd announces that it can use etcd's
+/// protocol with another castd.
+pub(super) fn has_call_metadata(headers: &HeaderMap) -> bool {
+    headers.contains_key(FROM)
+}
+
+/// Whether a message of a peer may be passed to raft: it has the right sender and receiver, and is
+/// neither a snapshot nor a local message.
+pub(super) fn is_valid(message: &Message, from: u64, to: u64) -> bool {
+    matches!(Lane::of(message.msg_type()), Some(Lane::Urgent | Lane::Bulk))
+        && (message.from, message.to) == (from, to)
 }
 
 /// The member id and cluster id that a caller claims to have; 0 if missing.
@@ -190,22 +230,21 @@ pub(super) fn to_answer(outcome: Result<Answer, Error>) -> Answer {
 
 /// Converts the answer of another member into a result. An unknown error becomes
 /// [`Error::Timeout`]: in both cases it is unknown what happened.
-pub(super) fn from_answer(answer: Answer) -> Result<Answer, Error> {
+pub(super) fn from_answer_to(question: &Question, answer: Answer) -> Result<Answer, Error> {
     match &answer.answer {
         Some(answer::Answer::Error(text)) => Err(Error::from_text(text).unwrap_or(Error::Timeout)),
-        Some(_) => Ok(answer),
-        None => Err(Error::Timeout),
+        _ if is_answer_to(question, &answer) => Ok(answer),
+        _ => Err(Error::Timeout),
     }
 }
 
 /// Whether the answer has the type that the question requires.
-pub(super) fn is_answer_to(question: &Question, answer: &Answer) -> bool {
+fn is_answer_to(question: &Question, answer: &Answer) -> bool {
     use answer::Answer as A;
     use castd_proto::castdpb::question::Question as Q;
     matches!(
         (&question.question, &answer.answer),
-        (_, Some(A::Error(_)))
-            | (Some(Q::KeepAlive(_)), Some(A::KeepAlive(_)))
+        (Some(Q::KeepAlive(_)), Some(A::KeepAlive(_)))
             | (Some(Q::TimeToLive(_)), Some(A::TimeToLive(_)))
             | (Some(Q::Promote(_)), Some(A::Promote(_)))
             | (Some(Q::Info(_)), Some(A::Info(_)))

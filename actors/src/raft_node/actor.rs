@@ -9,6 +9,7 @@ use super::core::RaftCore;
 use super::effects::{AcceptedSnapshot, Effects};
 use super::messages::{RaftCompletion, RaftInbound, RaftMessage};
 use super::metrics::RaftMetrics;
+use super::read_index::read_spacing;
 use super::status::RaftStatus;
 use crate::apply_loop::{ApplyMessage, Install};
 use crate::peer_transport::{PeerMessage, PeerStatus};
@@ -46,6 +47,9 @@ pub struct RaftNode {
     /// The connections as the core knows them.
     reachable: Arc<PeerStatus>,
     last_tick: Instant,
+    /// The last read index request, and when it was sent.
+    last_read: (u64, Instant),
+    has_read_timer: bool,
     requests: Option<Inbox<RaftMessage>>,
     inbound: Option<Inbox<RaftInbound>>,
     completions: Option<Inbox<RaftCompletion>>,
@@ -66,7 +70,19 @@ impl RaftNode {
         let (requests, inbound) = (Some(requests), Some(inbound));
         let (completions, last_tick) = (Some(completions), Instant::now());
         let reachable = Arc::default();
-        Self { core, edges, tick, reachable, last_tick, requests, inbound, completions, fatal }
+        Self {
+            core,
+            edges,
+            tick,
+            reachable,
+            last_tick,
+            last_read: (0, last_tick),
+            has_read_timer: false,
+            requests,
+            inbound,
+            completions,
+            fatal,
+        }
     }
 
     /// Runs `input` on the core and carries out the effects. A panic ends the process.
@@ -172,6 +188,28 @@ impl RaftNode {
         self.step(|core, _| core.tick());
     }
 
+    /// Sends a further read index request if reads wait, and the last request has been under way for a
+    /// while. The core's ticks are too coarse for that.
+    fn pace_reads(&mut self, context: &mut Context<Self>) {
+        let rounds = self.core.read_rounds();
+        if rounds.last != self.last_read.0 {
+            self.last_read = (rounds.last, Instant::now());
+        }
+        if !rounds.holds_reads || self.has_read_timer {
+            return;
+        }
+        let delay = read_spacing(rounds.under_way).saturating_sub(self.last_read.1.elapsed());
+        if delay.is_zero() {
+            self.step(|core, _| core.overlap_reads());
+            return self.pace_reads(context);
+        }
+        self.has_read_timer = true;
+        context.run_later(delay, |node, context| {
+            node.has_read_timer = false;
+            node.pace_reads(context);
+        });
+    }
+
     /// Passes the connected members to the core if they changed.
     fn update_connected(&mut self) {
         let reachable = self.edges.reachable.get();
@@ -232,8 +270,9 @@ impl Actor for RaftNode {
 }
 
 impl StreamHandler<Vec<RaftMessage>> for RaftNode {
-    fn handle(&mut self, batch: Vec<RaftMessage>, _: &mut Self::Context) {
+    fn handle(&mut self, batch: Vec<RaftMessage>, context: &mut Self::Context) {
         self.handle_requests(batch);
+        self.pace_reads(context);
     }
 
     /// All senders are gone, but the requests that were received must still be finished. The
@@ -242,8 +281,9 @@ impl StreamHandler<Vec<RaftMessage>> for RaftNode {
 }
 
 impl StreamHandler<Vec<RaftInbound>> for RaftNode {
-    fn handle(&mut self, batch: Vec<RaftInbound>, _: &mut Self::Context) {
+    fn handle(&mut self, batch: Vec<RaftInbound>, context: &mut Self::Context) {
         self.handle_inbound(batch);
+        self.pace_reads(context);
     }
 
     fn finished(&mut self, _: &mut Self::Context) {}

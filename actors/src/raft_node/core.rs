@@ -10,7 +10,9 @@ use raft::{Config, RaftState, RawNode, StateRole, Storage};
 use super::coalesce::coalesce;
 use super::disk_watchdog::{DiskWatchdog, StallAction};
 use super::effects::{AcceptedSnapshot, Effects};
-use super::elections::{Elections, best_successor, is_only_voter, step_down, step_down_if_removed};
+use super::elections::{
+    Elections, best_successor, is_only_voter, step_down, step_down_after_removal,
+};
 use super::flow_control::{
     APPEND_WINDOW, COMMIT_WINDOW, COMMITTED_BYTES_MAX, FlowControl, MESSAGE_BYTES_MAX,
     UNCOMMITTED_BYTES_MAX, compact_log, forwarded_bytes_max, inflight_max, step_append_response,
@@ -24,7 +26,8 @@ use super::messages::{
 };
 use super::proposals::{Expired, Proposals};
 use super::quarantine::{Quarantine, Trust};
-use super::read_index::ReadRequests;
+use super::read_index::{ReadRequests, ReadRounds};
+use super::removal::Removal;
 use super::settings::RaftSettings;
 use super::snapshots::Snapshots;
 use super::status::{RaftStatus, replication_progress};
@@ -54,6 +57,7 @@ pub struct RaftCore<S = ReceivedSnapshot> {
     reads: ReadRequests,
     snapshots: Snapshots<S>,
     membership: Membership,
+    removal: Removal,
     pub(super) flow_control: FlowControl,
     /// Appends that are with WalWriter or held by `snapshots`, in order.
     appending: VecDeque<Appending>,
@@ -124,6 +128,7 @@ impl<S> RaftCore<S> {
             reads: ReadRequests::new(settings.member_id, settings.run, settings.read_retry_ticks),
             snapshots: Snapshots::default(),
             membership: Membership::default(),
+            removal: Removal::default(),
             flow_control: FlowControl::new(settings.backlog_bytes_max),
             appending: VecDeque::new(),
             unwritten_commit: None,
@@ -231,6 +236,7 @@ impl<S> RaftCore<S> {
             MessageType::MsgTimeoutNow => {
                 self.elections.step_timeout_now(&mut self.node, message, self.now);
             }
+            MessageType::MsgHeartbeatResponse if self.removal.take_response(&message) => {}
             MessageType::MsgHeartbeatResponse => {
                 self.flow_control.step_heartbeat_response(&mut self.node, message);
             }
@@ -301,7 +307,19 @@ impl<S> RaftCore<S> {
         self.elections.advance_first(&mut self.node.raft, &self.connected_since);
         let can_campaign = self.can_campaign();
         self.elections.tick(&mut self.node, can_campaign);
+        self.outgoing.extend(self.removal.heartbeats(self.now, self.node.raft.term));
+        self.reads.allow_overlap();
         self.expire_requests();
+    }
+
+    /// The read index requests, for the caller of [`Self::overlap_reads`].
+    pub(super) fn read_rounds(&self) -> ReadRounds {
+        self.reads.rounds()
+    }
+
+    /// Lets the waiting reads have a read index request beside those that are under way.
+    pub(super) fn overlap_reads(&mut self) {
+        self.reads.allow_overlap();
     }
 
     /// Sets the members that are connected now.
@@ -575,8 +593,14 @@ impl<S> RaftCore<S> {
             effects.fatal = Some(reason);
             return;
         }
-        let messages = step_down_if_removed(&mut self.node.raft, &self.connected_since);
-        self.outgoing.extend(messages);
+        let raft = &mut self.node.raft;
+        if raft.state == StateRole::Leader && !raft.promotable() {
+            let index = self.membership.newest_index().unwrap_or(raft.raft_log.committed);
+            let deadline = self.now + self.settings.request_timeout_ticks;
+            self.removal = Removal::new(raft, index, deadline);
+            self.outgoing.extend(self.removal.heartbeats(self.now, raft.term));
+            self.outgoing.extend(step_down_after_removal(raft, &self.connected_since));
+        }
         self.elections.must_campaign |= is_only_voter(&self.node.raft);
     }
 
@@ -645,6 +669,7 @@ impl<S> RaftCore<S> {
             slow_read_indexes: self.reads.slow,
             failed_read_indexes: self.reads.failed,
             refused_appends: self.flow_control.refused_appends,
+            is_repeating_removal: self.removal.is_pending(),
             ..self.status.next(&self.node.raft, leader, self.applied)
         };
         if next.leader_changes > self.status.leader_changes {

@@ -290,17 +290,17 @@ pub(super) fn successors(raft: &Raft<LogStore>, connected_since: &BTreeMap<u64, 
     BTreeSet::from_iter(reachable).into_iter().map(|(_, id)| id).collect()
 }
 
-/// Steps down if this leader was removed or has no vote any more: raft leaves that to its
-/// user. Returns messages that have to be sent as a leader's, without waiting for the disk.
-pub(super) fn step_down_if_removed(
+/// Steps down after this leader was removed or has lost its vote: raft leaves that to its user. Returns
+/// messages that have to be sent as a leader's, without waiting for the disk.
+pub(super) fn step_down_after_removal(
     raft: &mut Raft<LogStore>,
     connected_since: &BTreeMap<u64, u64>,
 ) -> Vec<Message> {
-    if raft.state != StateRole::Leader || raft.promotable() {
-        return Vec::new();
-    }
     tracing::info!("stepping down: this member was removed or has no vote any more");
-    if let Some(successor) = best_successor(raft, connected_since) {
+    // The only voter campaigns by itself. On this order it might do so before it knows of the removal,
+    // and then ignore the heartbeats that tell it.
+    let has_rivals = voters(raft).len() > 1;
+    if let Some(successor) = best_successor(raft, connected_since).filter(|_| has_rivals) {
         raft.send_timeout_now(successor);
     }
     let messages = std::mem::take(&mut raft.msgs);

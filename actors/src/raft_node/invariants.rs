@@ -54,6 +54,8 @@ impl Durability {
             |term: u64, vote: u64| synced.term > term || (synced.term, synced.vote) == (term, vote);
         let is_backed = |message: &Message| match message.msg_type() {
             _ if message.reject => true,
+            // The response to a stale leader acknowledges no entry.
+            MessageType::MsgAppendResponse if message.index == 0 => true,
             MessageType::MsgAppendResponse => {
                 message.index <= synced.index && message.term <= synced.term
             }

@@ -29,6 +29,11 @@ impl Membership {
         self.unapplied.clear();
     }
 
+    /// The index of the newest change that raft has applied, while the state machine has not reported it.
+    pub(super) fn newest_index(&self) -> Option<u64> {
+        self.unapplied.back().map(|(index, _)| *index)
+    }
+
     /// The configuration at `applied`, if it changed since the last call.
     pub(super) fn conf_state_at(&mut self, applied: u64) -> Option<ConfState> {
         let mut newest = None;

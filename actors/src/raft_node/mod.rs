@@ -9,7 +9,7 @@
 //!
 //! [`RaftCore`] connects raft-rs with smaller state machines, each in a file of its own:
 //! `elections`, `failover`, `disk_watchdog`, `quarantine`, `proposals`, `read_index`, `snapshots`,
-//! `membership` and `flow_control`.
+//! `membership`, `removal` and `flow_control`.
 
 mod actor;
 mod coalesce;
@@ -29,6 +29,7 @@ mod proposals;
 pub mod proposer;
 mod quarantine;
 mod read_index;
+mod removal;
 mod settings;
 mod snapshots;
 mod status;
@@ -47,5 +48,6 @@ pub use messages::{
 };
 pub use metrics::RaftMetrics;
 pub use quarantine::Trust;
+pub(crate) use read_index::read_spacing;
 pub use settings::RaftSettings;
 pub use status::RaftStatus;

@@ -1,15 +1,33 @@
 //! Linearizable reads: one read index request to the leader for all reads that wait.
 //!
-//! Reads wait until the request before them is answered. A confirmation of the leadership does not: on a
-//! slow link, keep-alives would take two round trips.
+//! Reads wait until the request before them is answered, or for [`read_spacing`]. So members that are close
+//! have one request under way, and members that are far apart have several. A confirmation of the
+//! leadership never waits.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use raft::RawNode;
 
 use super::log_store::LogStore;
 use super::messages::ReadReply;
 use crate::shared::{Error, InjectedFault, is_injected};
+
+/// The time between the starts of two overlapping read index requests. It grows with the requests that are
+/// `under_way`, which limits their number to about 10 for a round trip of 50 ms, and 35 for 600 ms.
+pub(crate) fn read_spacing(under_way: usize) -> Duration {
+    Duration::from_micros(500 * under_way.max(8) as u64)
+}
+
+/// The state of the read index requests.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct ReadRounds {
+    /// Changes with each request that is sent.
+    pub(super) last: u64,
+    pub(super) under_way: usize,
+    /// Whether reads wait only because of the requests that are under way.
+    pub(super) holds_reads: bool,
+}
 
 #[derive(Debug)]
 struct Read {
@@ -43,6 +61,8 @@ pub(super) struct ReadRequests {
     last_context: u64,
     /// Reads that arrived after the last round was sent.
     new: Vec<Read>,
+    /// Whether `new` may be sent beside the `rounds`.
+    may_overlap: bool,
     rounds: Vec<Round>,
     /// Reads by the index that must be applied before they are answered.
     confirmed: BTreeMap<u64, Vec<Read>>,
@@ -60,6 +80,7 @@ impl ReadRequests {
             retry_ticks,
             last_context: 0,
             new: Vec::new(),
+            may_overlap: false,
             rounds: Vec::new(),
             confirmed: BTreeMap::new(),
             slow: 0,
@@ -69,6 +90,15 @@ impl ReadRequests {
 
     pub(super) fn add(&mut self, reply: ReadReply, waits_for_apply: bool, now: u64) {
         self.new.push(Read { reply, since: now, waits_for_apply });
+    }
+
+    pub(super) fn rounds(&self) -> ReadRounds {
+        let holds_reads = !self.new.is_empty() && !self.rounds.is_empty() && !self.may_overlap;
+        ReadRounds { last: self.last_context, under_way: self.rounds.len(), holds_reads }
+    }
+
+    pub(super) fn allow_overlap(&mut self) {
+        self.may_overlap = !self.new.is_empty();
     }
 
     /// Sends or repeats the read index request if it is time to.
@@ -94,7 +124,8 @@ impl ReadRequests {
                 self.send_round(at, node, now);
             }
         }
-        if self.new.iter().any(|read| self.rounds.is_empty() || !read.waits_for_apply) {
+        let is_free = std::mem::take(&mut self.may_overlap) || self.rounds.is_empty();
+        if self.new.iter().any(|read| is_free || !read.waits_for_apply) {
             let reads = std::mem::take(&mut self.new);
             self.rounds.push(Round { contexts: Vec::new(), leader, term, sent_at: now, reads });
             self.send_round(self.rounds.len() - 1, node, now);

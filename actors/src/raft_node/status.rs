@@ -37,6 +37,8 @@ pub struct RaftStatus {
     /// Number of append messages dropped because this member's disk or state machine was too
     /// far behind.
     pub refused_appends: u64,
+    /// Whether this member has committed its own removal, and a follower may not know of that yet.
+    pub is_repeating_removal: bool,
 }
 
 impl RaftStatus {

@@ -1,35 +1,45 @@
-//! Requests to one member that runs etcd.
+//! HTTP/1.1 requests to one member.
 
 use std::convert::Infallible;
 use std::io;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use axum::body::Body;
 use bytes::Bytes;
+use castd_proto::castdpb::Parcel;
 use futures::{Stream, StreamExt};
 use http::{Method, Request, Response, StatusCode};
 use parking_lot::Mutex;
 use prost::Message as _;
-use raft::eraftpb::Message;
+use tokio::time::timeout;
 
-use super::protocol::{add_headers, failure, request};
+use super::protocol::{PROBING_PATH, add_headers, failure, request};
 use super::slots::RequestSlots;
-use crate::peer_transport::dial::LinkError;
-use crate::peer_transport::dialer::HttpConnection;
-use crate::peer_transport::link_context::LinkContext;
+use crate::mixed::Program;
+use crate::peer_transport::connect::dialer::{HttpConnection, Timeouts, within};
+use crate::peer_transport::connect::error::LinkError;
+use crate::peer_transport::link::context::LinkContext;
+use crate::peer_transport::link::queue::Batch;
+use crate::peer_transport::wire::PARCEL_PATH;
+
+/// A post gets a further second for this many bytes.
+const SLOW_LINK_BYTES_PER_SECOND: u64 = 64 << 10;
+/// The messages of a larger batch are posted one by one. A proxy may limit a body to a size that suits etcd.
+const PARCEL_BYTES_MAX: usize = 512 << 10;
 
 /// Sends requests to one URL, and keeps their connections for further requests.
 pub(super) struct Client {
     pub(super) context: LinkContext,
     pub(super) url: String,
+    pub(super) program: Program,
     idle: Mutex<Vec<HttpConnection>>,
     slots: RequestSlots,
 }
 
 impl Client {
-    pub(super) fn new(context: LinkContext, url: String) -> Self {
+    pub(super) fn new(context: LinkContext, url: String, program: Program) -> Self {
         let slots = RequestSlots::new(&context.settings.etcd);
-        Self { context, url, idle: Mutex::default(), slots }
+        Self { context, url, program, idle: Mutex::default(), slots }
     }
 
     /// Closes the connections whose descriptors were borrowed, once they are no longer needed.
@@ -46,9 +56,30 @@ impl Client {
         self.fetch_now(request).await
     }
 
-    /// Posts a raft message. It does not wait behind other requests.
-    pub(super) async fn post(&self, message: &Message) -> Result<(), LinkError> {
-        accepted(&self.fetch_now(request(Method::POST, "/raft", message.encode_to_vec())).await?)
+    /// Posts raft messages in order. They do not wait behind other requests.
+    pub(super) async fn post(&self, Batch { messages, bytes }: Batch) -> Result<(), LinkError> {
+        let parcel = |messages| Parcel { messages, ..Parcel::default() };
+        if self.program == Program::Castd && bytes <= PARCEL_BYTES_MAX {
+            return self.post_parcel(parcel(messages)).await;
+        }
+        for message in messages {
+            match self.program {
+                Program::Castd => self.post_parcel(parcel(vec![message])).await?,
+                Program::Etcd(_) => self.post_body("/raft", message.encode_to_vec()).await?,
+            }
+        }
+        Ok(())
+    }
+
+    pub(super) async fn post_parcel(&self, parcel: Parcel) -> Result<(), LinkError> {
+        self.post_body(PARCEL_PATH, parcel.encode_to_vec()).await
+    }
+
+    async fn post_body(&self, path: &str, body: Vec<u8>) -> Result<(), LinkError> {
+        let transfer = Duration::from_secs(body.len() as u64 / SLOW_LINK_BYTES_PER_SECOND);
+        let limit = self.context.settings.etcd.write_timeout + transfer;
+        let response = timeout(limit, self.fetch_now(request(Method::POST, path, body))).await;
+        accepted(&response.map_err(|_| LinkError::Timeout { url: self.url.clone() })??)
     }
 
     async fn fetch_now(&self, mut request: Request<Body>) -> io::Result<Response<Bytes>> {
@@ -64,18 +95,39 @@ impl Client {
     }
 }
 
-/// Posts a snapshot, and waits until etcd has stored it.
+/// Opens a connection that has carried a request without effects. Returns the status of that request too.
+pub(in crate::peer_transport) async fn connect(
+    context: &LinkContext,
+    url: &str,
+    timeouts: Timeouts,
+) -> Result<(HttpConnection, StatusCode), LinkError> {
+    let open = || async {
+        let opened = context.settings.dialer.open_http(url, timeouts).await;
+        opened.map_err(|error| LinkError::connecting(url, &error))
+    };
+    let mut connection = open().await?;
+    let probing = async {
+        let response = connection.fetch(request(Method::GET, PROBING_PATH, ())).await?;
+        Ok((response.status(), connection.is_reusable().await))
+    };
+    let probed = within(timeouts.answer, "response", probing).await;
+    let (status, is_reusable) = probed.map_err(|error| LinkError::unanswered(url, &error))?;
+    Ok((if is_reusable { connection } else { open().await? }, status))
+}
+
+/// Posts a snapshot, and waits until the peer has stored it.
 pub(in crate::peer_transport) async fn post_snapshot(
     mut connection: HttpConnection,
     context: &LinkContext,
+    path: &str,
     pieces: impl Stream<Item = Bytes> + Send + 'static,
 ) -> Result<(), LinkError> {
     let body = Body::from_stream(pieces.map(Ok::<_, Infallible>));
-    let mut request = request(Method::POST, "/raft/snapshot", body);
+    let mut request = request(Method::POST, path, body);
     add_headers(&mut request, context);
     accepted(&connection.fetch(request).await?)
 }
 
 fn accepted(response: &Response<Bytes>) -> Result<(), LinkError> {
-    if response.status() == StatusCode::NO_CONTENT { Ok(()) } else { Err(failure(response)) }
+    if response.status().is_success() { Ok(()) } else { Err(failure(response)) }
 }

@@ -1,26 +1,32 @@
-//! A lane's connection to etcd. The urgent lane reads the stream `message`, the bulk lane `msgapp`.
+//! A lane's connection in etcd's protocol. The urgent lane reads the stream `message`, the bulk lane
+//! `msgapp`.
 
 use std::convert::Infallible;
 use std::io;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use futures::{StreamExt, stream};
-use http::{Method, Response, StatusCode};
+use castd_proto::castdpb::Parcel;
+use futures::{FutureExt, StreamExt, stream};
+use http::{Method, StatusCode};
 use http_body_util::BodyExt;
 use hyper::body::Incoming;
-use tokio::sync::mpsc;
+use tokio::sync::{Mutex, Notify, mpsc};
 use tokio::time::{sleep, timeout};
 
-use super::client::Client;
+use super::client::{Client, connect};
 use super::intake::Intake;
-use super::protocol::{VERSION, add_headers, check_peer, failure, request, text};
+use super::protocol::{
+    CASTD_VERSION_HEADER, PROBING_PATH, VERSION, add_headers, check_peer, failure, request, text,
+};
 use super::questions;
 use crate::etcd::{FrameDecoder, StreamKind};
-use crate::mixed::EtcdRelease;
-use crate::peer_transport::dial::LinkError;
-use crate::peer_transport::dialer::{HttpConnection, collect, within};
-use crate::peer_transport::link_context::{CALLS_MAX, LinkContext, PendingQuestion};
-use crate::peer_transport::queue::{Lane, LaneReceiver, count_appends};
+use crate::mixed::Program;
+use crate::peer_transport::connect::dialer::{HttpConnection, Timeouts, collect, within};
+use crate::peer_transport::connect::error::LinkError;
+use crate::peer_transport::link::context::{CALLS_MAX, LinkContext, PendingQuestion};
+use crate::peer_transport::link::queue::{Lane, LaneReceiver, count_appends};
+use crate::peer_transport::link::stall::PADDING;
 
 /// Pause before a stream is requested again from a member that does not know this one yet.
 const REDIAL_INTERVAL: Duration = Duration::from_millis(100);
@@ -28,107 +34,97 @@ const REDIAL_INTERVAL: Duration = Duration::from_millis(100);
 /// A stream, and the connection that must live as long.
 type OpenStream = (HttpConnection, Incoming);
 
-pub(in crate::peer_transport) struct EtcdConnection {
-    client: Client,
+pub(in crate::peer_transport) struct Http1Connection {
+    client: Arc<Client>,
     kind: StreamKind,
-    release: EtcdRelease,
     /// `None` while etcd does not know this member. It takes posts meanwhile, and answers by posts.
     stream: Option<OpenStream>,
 }
 
-impl EtcdConnection {
-    /// Requests the lane's stream. Returns `None` unless etcd answers at the URL.
+impl Http1Connection {
+    /// Requests the lane's stream. The peer ends a stream when it gets another request for it, so the
+    /// attempts of a lane take turns with `lock`, once their connections have carried a request.
     pub async fn open(
         context: &LinkContext,
-        url: String,
+        url: &str,
         lane: Lane,
-    ) -> Result<Option<Self>, LinkError> {
+        timeouts: Timeouts,
+        lock: &Mutex<()>,
+    ) -> Result<Self, LinkError> {
         let kind = if lane == Lane::Urgent { StreamKind::Message } else { StreamKind::MsgApp };
-        let client = Client::new(context.clone(), url);
-        let dialled = dial(&client, kind).await?;
-        Ok(dialled.map(|(release, stream)| Self { client, kind, release, stream }))
+        let (connection, _) = connect(context, url, timeouts).await?;
+        let _turn = lock.lock().await;
+        let (program, stream) = request_stream(connection, context, url, kind, timeouts).await?;
+        let client = Arc::new(Client::new(context.clone(), url.to_owned(), program));
+        Ok(Self { client, kind, stream })
     }
 
-    pub fn release(&self) -> EtcdRelease {
-        self.release
+    pub fn program(&self) -> Program {
+        self.client.program
     }
 
-    /// Exchanges messages until the stream breaks; returns the reason.
-    pub async fn run(
-        mut self,
+    /// Returns when [`PADDING`] has passed in both directions. etcd has no route for that.
+    pub async fn send_padding(&self) -> Result<(), LinkError> {
+        match self.program() {
+            Program::Castd => {
+                self.client.post_parcel(Parcel { padding: PADDING, ..Parcel::default() }).await
+            }
+            Program::Etcd(_) => Ok(()),
+        }
+    }
+
+    /// Passes the messages of the stream to raft until it breaks; returns the reason.
+    pub fn receive(&mut self) -> impl Future<Output = LinkError> + Send + use<> {
+        let receiving = receive(Arc::clone(&self.client), self.kind, self.stream.take());
+        receiving.map(|Err(error)| error)
+    }
+
+    /// Sends messages and questions until the peer refuses them; returns the reason. After `stop` it ends
+    /// when no message is under way.
+    pub async fn send(
+        &self,
         queue: &mut LaneReceiver,
         questions: Option<&mut mpsc::Receiver<PendingQuestion>>,
+        stop: &Notify,
     ) -> LinkError {
-        let stream = self.stream.take();
         let has_questions = questions.is_some();
         tokio::select! {
-            Err(error) = self.receive(stream) => error,
-            error = self.post_all(queue) => error,
+            error = self.post_all(queue, stop) => error,
             never = self.ask_all(questions) => match never {},
             never = self.probe(), if has_questions => match never {},
         }
     }
 
-    async fn receive(&self, mut stream: Option<OpenStream>) -> Result<Infallible, LinkError> {
-        let closed = || LinkError::Disconnected("the peer closed the stream".to_owned());
-        let (_connection, body) = loop {
-            if let Some(stream) = stream {
-                break stream;
-            }
-            sleep(REDIAL_INTERVAL).await;
-            let (release, opened) = dial(&self.client, self.kind).await?.ok_or_else(closed)?;
-            // etcd also answers 404 while it shuts down. If it restarts between two requests, none
-            // of them fails, and only the release shows that it was upgraded.
-            if release != self.release {
-                return Err(LinkError::Disconnected("the peer runs another release".to_owned()));
-            }
-            stream = opened;
-        };
-        let LinkContext { peer, settings, raft, all_metrics, .. } = &self.client.context;
-        let metrics = all_metrics.caller(*peer);
-        let intake = Intake { peer: *peer, release: self.release, settings, raft, metrics };
-        let (mut body, mut decoder) = (body.into_data_stream(), FrameDecoder::new(self.kind));
+    /// Posts the lane's messages in order. The lane gets messages only while the peer has no stream open.
+    async fn post_all(&self, queue: &mut LaneReceiver, stop: &Notify) -> LinkError {
+        let LinkContext { metrics, loss_reporter, .. } = &self.client.context;
         loop {
-            let next = timeout(settings.etcd.read_timeout, body.next()).await;
-            let piece = next.map_err(|_| timed_out(&self.client))?.ok_or_else(closed)?;
-            decoder.push(&piece.map_err(io::Error::other)?);
-            match std::iter::from_fn(|| decoder.next_message().transpose()).collect() {
-                Ok(messages) => intake.pass_to_raft(messages).await,
-                Err(error) => {
-                    intake.metrics.receive_failures.inc();
-                    return Err(LinkError::Disconnected(error.to_string()));
+            let batch = tokio::select! {
+                biased;
+                () = stop.notified() => None,
+                batch = queue.recv() => batch,
+            };
+            let Some(batch) = batch else { return LinkError::Closed };
+            let (bytes, appends) = (batch.bytes, count_appends(&batch.messages));
+            match self.client.post(batch).await {
+                Ok(()) => {
+                    metrics.sent_bytes.inc_by(bytes as u64);
+                    metrics.appends_sent.inc_by(appends);
+                }
+                Err(refused @ LinkError::Refused(_)) => return refused,
+                // Also when etcd has dropped a proposal, so the stream stays open.
+                Err(_) => {
+                    metrics.send_failures.inc();
+                    loss_reporter.report();
                 }
             }
         }
-    }
-
-    /// Posts the lane's messages in order. The lane gets messages only while etcd has no stream open.
-    async fn post_all(&self, queue: &mut LaneReceiver) -> LinkError {
-        let LinkContext { settings, metrics, loss_reporter, .. } = &self.client.context;
-        'batches: while let Some(batch) = queue.recv().await {
-            for message in &batch.messages {
-                match timeout(settings.etcd.write_timeout, self.client.post(message)).await {
-                    Ok(Ok(())) => {}
-                    Ok(Err(refused @ LinkError::Refused(_))) => return refused,
-                    // Also when etcd has dropped a proposal, so the stream stays open.
-                    _ => {
-                        metrics.send_failures.inc();
-                        loss_reporter.report();
-                        continue 'batches;
-                    }
-                }
-            }
-            metrics.sent_bytes.inc_by(batch.bytes as u64);
-            metrics.appends_sent.inc_by(count_appends(&batch.messages));
-        }
-        LinkError::Disconnected("the link was stopped".to_owned())
     }
 
     async fn ask_all(&self, queue: Option<&mut mpsc::Receiver<PendingQuestion>>) -> Infallible {
         if let Some(queue) = queue {
-            let ask = |pending| questions::ask(&self.client, self.release, pending);
             stream::poll_fn(|context| queue.poll_recv(context))
-                .for_each_concurrent(CALLS_MAX, ask)
+                .for_each_concurrent(CALLS_MAX, |pending| questions::ask(&self.client, pending))
                 .await;
         }
         std::future::pending().await
@@ -140,7 +136,7 @@ impl EtcdConnection {
         let mut round_trip = Duration::ZERO;
         loop {
             let start = Instant::now();
-            let probing = self.client.fetch(request(Method::GET, "/raft/probing", ()));
+            let probing = self.client.fetch(request(Method::GET, PROBING_PATH, ()));
             if let Ok(Ok(_)) = timeout(settings.etcd.read_timeout, probing).await {
                 metrics.observe_round_trip(start.elapsed(), &mut round_trip);
             }
@@ -150,43 +146,76 @@ impl EtcdConnection {
     }
 }
 
-/// Requests a stream. Returns `None` unless etcd answers.
-async fn dial(
-    client: &Client,
+async fn receive(
+    client: Arc<Client>,
     kind: StreamKind,
-) -> Result<Option<(EtcdRelease, Option<OpenStream>)>, LinkError> {
-    let LinkContext { peer, settings, view, .. } = &client.context;
-    let (connection, response) = match request_stream(client, kind).await {
-        Ok(answered) => answered,
-        Err(error) if error.kind() == io::ErrorKind::TimedOut => return Err(timed_out(client)),
-        Err(_) => return Ok(None),
+    mut stream: Option<OpenStream>,
+) -> Result<Infallible, LinkError> {
+    let Client { context, url, program, .. } = &*client;
+    let LinkContext { peer, settings, raft, all_metrics, status, .. } = context;
+    let (_connection, body) = loop {
+        if let Some(stream) = stream {
+            break stream;
+        }
+        sleep(REDIAL_INTERVAL).await;
+        let connecting = settings.connect_http(url).await;
+        let connection = connecting.map_err(|error| LinkError::connecting(url, &error))?;
+        let opened = request_stream(connection, context, url, kind, settings.timeouts()).await?;
+        // etcd also answers 404 while it shuts down. If it restarts between two requests, none
+        // of them fails, and only the release shows that it was upgraded.
+        if opened.0 != *program {
+            return Err(LinkError::Disconnected("the peer runs another release".to_owned()));
+        }
+        stream = opened.1;
     };
-    let version = text(response.headers(), VERSION).to_owned();
-    if version.is_empty() {
-        return Ok(None);
-    }
-    let release = check_peer(*peer, response.headers(), settings, view.get().cluster())
-        .map_err(|refusal| LinkError::Unsupported { version, refusal })?;
-    match response.status() {
-        StatusCode::OK => Ok(Some((release, Some((connection, response.into_body()))))),
-        StatusCode::NOT_FOUND => Ok(Some((release, None))),
-        _ => Err(failure(&within(settings.connect_timeout, "response", collect(response)).await?)),
+    let metrics = all_metrics.caller(*peer);
+    let intake = Intake { peer: *peer, program: *program, settings, raft, status, metrics };
+    // The peer writes to each stream every few seconds.
+    let silent = || match (program, kind) {
+        (Program::Castd, StreamKind::MsgApp) => LinkError::Stuck,
+        _ => LinkError::Timeout { url: url.clone() },
+    };
+    let (mut body, mut decoder) = (body.into_data_stream(), FrameDecoder::new(kind));
+    loop {
+        let next = timeout(settings.etcd.read_timeout, body.next()).await;
+        let piece = next.map_err(|_| silent())?.ok_or(LinkError::Closed)?;
+        decoder.push(&piece.map_err(io::Error::other)?);
+        match std::iter::from_fn(|| decoder.next_message().transpose()).collect() {
+            Ok(messages) => intake.pass_to_raft(messages).await,
+            Err(error) => {
+                intake.metrics.receive_failures.inc();
+                return Err(LinkError::Disconnected(error.to_string()));
+            }
+        }
     }
 }
 
 async fn request_stream(
-    client: &Client,
+    mut connection: HttpConnection,
+    context: &LinkContext,
+    url: &str,
     kind: StreamKind,
-) -> io::Result<(HttpConnection, Response<Incoming>)> {
-    let settings = &client.context.settings;
+    timeouts: Timeouts,
+) -> Result<(Program, Option<OpenStream>), LinkError> {
+    let LinkContext { peer, settings, view, .. } = context;
     let path = format!("/raft/stream/{}/{:x}", kind.name(), settings.identity.member_id);
     let mut request = request(Method::GET, &path, ());
-    add_headers(&mut request, &client.context);
-    let mut connection = settings.connect_http(&client.url).await?;
-    let response = within(settings.connect_timeout, "response", connection.send(request)).await?;
-    Ok((connection, response))
-}
-
-fn timed_out(client: &Client) -> LinkError {
-    LinkError::Timeout { url: client.url.clone() }
+    add_headers(&mut request, context);
+    let response = within(timeouts.answer, "response", connection.send(request)).await;
+    let response = response.map_err(|error| LinkError::unanswered(url, &error))?;
+    let version = text(response.headers(), VERSION).to_owned();
+    // Earlier releases of castd answer without these headers.
+    let program = if version.is_empty() {
+        return Err(LinkError::NoMember);
+    } else if response.headers().contains_key(CASTD_VERSION_HEADER) {
+        Program::Castd
+    } else {
+        let checked = check_peer(*peer, response.headers(), settings, view.get().cluster());
+        Program::Etcd(checked.map_err(|refusal| LinkError::Unsupported { version, refusal })?)
+    };
+    match response.status() {
+        StatusCode::OK => Ok((program, Some((connection, response.into_body())))),
+        StatusCode::NOT_FOUND if program != Program::Castd => Ok((program, None)),
+        _ => Err(failure(&within(timeouts.answer, "response", collect(response)).await?)),
+    }
 }

@@ -1,37 +1,50 @@
-//! Passes the messages of etcd to raft.
+//! Passes the messages of etcd's protocol to raft.
 
 use prost::Message as _;
 use raft::eraftpb::{Message, MessageType};
 use tokio::time::timeout;
 
 use crate::log_entry::record_max_learners;
-use crate::mixed::{EtcdRelease, max_learners};
+use crate::mixed::{EtcdRelease, Program, max_learners};
+use crate::peer_transport::link::queue::count_appends;
+use crate::peer_transport::messages::PeerStatus;
 use crate::peer_transport::metrics::CallerMetrics;
-use crate::peer_transport::queue::{Lane, count_appends};
 use crate::peer_transport::settings::PeerSettings;
+use crate::peer_transport::wire::is_valid;
 use crate::raft_node::RaftInbound;
-use crate::shared::Mailbox;
+use crate::shared::{Mailbox, Published};
 
 /// Takes the messages of one peer.
 pub(in crate::peer_transport) struct Intake<'a> {
     pub peer: u64,
-    pub release: EtcdRelease,
+    pub program: Program,
     pub settings: &'a PeerSettings,
     pub raft: &'a Mailbox<RaftInbound>,
+    pub status: &'a Published<PeerStatus>,
     pub metrics: CallerMetrics,
 }
 
 impl Intake<'_> {
-    /// Drops the messages if raft has no room for a whole tick: etcd closes a stream that is not read.
+    /// Drops the messages if raft has no room for too long: the peer closes a stream that is not read.
     pub async fn pass_to_raft(&self, mut messages: Vec<Message>) {
         let bytes: usize = messages.iter().map(Message::encoded_len).sum();
         self.metrics.received_bytes.inc_by(bytes as u64);
         self.metrics.appends_received.inc_by(count_appends(&messages));
         let mut dropped = messages.len();
-        messages.retain_mut(|message| self.translate(message));
+        let (status, own_id) = (self.status.get(), self.settings.identity.member_id);
+        messages.retain_mut(|message| match self.program {
+            Program::Etcd(release) => self.translate(release, message),
+            Program::Castd => {
+                is_valid(message, self.peer, own_id) && !status.drops(self.peer, message)
+            }
+        });
+        let limit = match self.program {
+            Program::Etcd(_) => self.settings.tick,
+            Program::Castd => self.settings.etcd.write_timeout,
+        };
         let valid = messages.len();
         let sending = self.raft.send(RaftInbound::Step(messages));
-        if valid > 0 && timeout(self.settings.tick, sending).await.is_ok() {
+        if valid > 0 && timeout(limit, sending).await.is_ok() {
             dropped -= valid;
         }
         if dropped > 0 {
@@ -40,24 +53,20 @@ impl Intake<'_> {
     }
 
     /// Translates a message for raft-rs. Returns false if raft must not see it.
-    fn translate(&self, message: &mut Message) -> bool {
+    fn translate(&self, release: EtcdRelease, message: &mut Message) -> bool {
         // These field numbers mean other things in etcd.
         (message.request_snapshot, message.deprecated_priority) = (0, 0);
-        let limit = max_learners(self.release.version, self.settings.max_learners);
+        let limit = max_learners(release.version, self.settings.max_learners);
         message.entries.iter_mut().for_each(|entry| record_max_learners(entry, limit));
         let own_id = self.settings.identity.member_id;
         // A follower passes proposals and read requests on under the id of their first sender.
-        let is_valid = match message.msg_type() {
+        match message.msg_type() {
             MessageType::MsgPropose => {
                 message.from = self.peer;
-                true
+                message.to == own_id
             }
-            MessageType::MsgReadIndex => message.from != own_id,
-            kind => {
-                message.from == self.peer
-                    && matches!(Lane::of(kind), Some(Lane::Urgent | Lane::Bulk))
-            }
-        };
-        is_valid && message.to == own_id
+            MessageType::MsgReadIndex => message.from != own_id && message.to == own_id,
+            _ => is_valid(message, self.peer, own_id),
+        }
     }
 }

@@ -1,19 +1,23 @@
-//! etcd's peer protocol, for members that run etcd. Members that run castd never use it between them.
+//! etcd's peer protocol, for members that run etcd, and between castds where HTTP/2 does not get through.
 //!
 //! It is HTTP/1.1 on the peer port. The *receiver* of raft messages dials: it requests two streams,
 //! and the endless bodies of the responses carry the messages. A member posts its messages while the
 //! receiver has no stream open.
 //!
+//! A castd announces itself with the metadata of a gRPC call in its request, and with its version in its
+//! response. Two castds then use only the streams. Their posts, questions and snapshots have castd's own
+//! routes and bodies.
+//!
 //! | module | job |
 //! |---|---|
 //! | `connection` | a lane's connection: dials a stream and reads it, posts messages |
-//! | `streams` | writes the streams that etcd has dialled |
-//! | `intake` | passes etcd's messages to raft |
-//! | `client` | requests to etcd, on a limited number of connections |
+//! | `streams` | writes the streams that the peer has dialled |
+//! | `intake` | passes the peer's messages to raft |
+//! | `client` | requests to the peer, on a limited number of connections |
 //! | `questions` | leases, promotions and hashes as requests and responses |
 //! | `protocol` | headers, and reasons to refuse a peer |
 //!
-//! The routes that etcd calls are in `etcd_routes`, beside the gRPC service.
+//! The routes that etcd calls are in `serve`.
 
 mod client;
 mod connection;
@@ -23,8 +27,8 @@ pub(super) mod questions;
 mod slots;
 mod streams;
 
-pub(super) use client::post_snapshot;
-pub(super) use connection::EtcdConnection;
+pub(super) use client::{connect, post_snapshot};
+pub(super) use connection::Http1Connection;
 pub use protocol::CASTD_VERSION_HEADER;
 pub use questions::{hash_answer, hash_request, peer_error};
 pub(super) use streams::OutgoingStreams;

@@ -6,8 +6,8 @@ use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Response, Status
 
 use crate::cluster::{ClusterState, MemberInfo};
 use crate::mixed::EtcdRelease;
-use crate::peer_transport::dial::LinkError;
-use crate::peer_transport::link_context::LinkContext;
+use crate::peer_transport::connect::error::LinkError;
+use crate::peer_transport::link::context::LinkContext;
 use crate::peer_transport::settings::PeerSettings;
 use crate::peer_transport::wire::Refusal;
 
@@ -19,6 +19,8 @@ pub const FROM: &str = "x-server-from";
 pub const TO: &str = "x-raft-to";
 pub const VERSION: &str = "x-server-version";
 pub const PEER_URLS: &str = "x-peerurls";
+
+pub const PROBING_PATH: &str = "/raft/probing";
 
 /// The text with which a post of a removed member is refused.
 pub const REMOVED_TEXT: &str = "cannot process message from removed member";
@@ -42,9 +44,10 @@ pub(super) fn request(method: Method, path: &str, body: impl Into<Body>) -> Requ
 }
 
 /// Adds the headers that name this member and its peer.
-pub(super) fn add_headers(request: &mut Request<Body>, context: &LinkContext) {
+pub fn add_headers(request: &mut Request<Body>, context: &LinkContext) {
     let PeerSettings { identity, version, .. } = &*context.settings;
     let headers = request.headers_mut();
+    headers.extend(context.call_metadata.headers());
     headers.insert(CASTD_VERSION_HEADER, HeaderValue::from_static(env!("CARGO_PKG_VERSION")));
     headers.insert("x-min-cluster-version", HeaderValue::from_static("3.0.0"));
     for (name, value) in [
@@ -82,7 +85,7 @@ pub fn check_peer(
     }
 }
 
-/// The error for a response of etcd that is no success.
+/// The error for a response that is no success.
 pub(super) fn failure(response: &Response<Bytes>) -> LinkError {
     let text = String::from_utf8_lossy(response.body());
     match (response.status(), text.trim_end()) {
@@ -92,6 +95,11 @@ pub(super) fn failure(response: &Response<Bytes>) -> LinkError {
         (StatusCode::PRECONDITION_FAILED, WRONG_MEMBER_TEXT) => {
             LinkError::Refused(Refusal::MemberMismatch)
         }
-        (status, text) => LinkError::Disconnected(format!("HTTP {status}: {text:.200}")),
+        (status, text) => match Refusal::from_text(text) {
+            Some(refusal) if status == StatusCode::PRECONDITION_FAILED => {
+                LinkError::Refused(refusal)
+            }
+            _ => LinkError::Disconnected(format!("HTTP {status}: {text:.200}")),
+        },
     }
 }

@@ -1,10 +1,10 @@
-//! The questions of castd as requests to etcd, and the errors of these requests.
+//! The questions of castd as HTTP/1.1 requests, and the errors of these requests.
 
 use std::time::Duration;
 
 use axum::body::Body;
 use bytes::Bytes;
-use castd_proto::castdpb::{Answer, answer, question};
+use castd_proto::castdpb::{Answer, Question, answer, question};
 use castd_proto::etcdserverpb::{
     LeaseKeepAliveRequest, LeaseKeepAliveResponse, LeaseTimeToLiveRequest, LeaseTimeToLiveResponse,
 };
@@ -18,8 +18,9 @@ use tokio::time::timeout;
 use super::client::Client;
 use super::protocol::request;
 use crate::auth::Secret;
-use crate::mixed::EtcdRelease;
-use crate::peer_transport::link_context::PendingQuestion;
+use crate::mixed::{EtcdRelease, Program};
+use crate::peer_transport::link::context::PendingQuestion;
+use crate::peer_transport::wire::{ASK_PATH, from_answer_to};
 use crate::shared::Error;
 
 /// etcd reads its whole database for a hash.
@@ -105,8 +106,36 @@ pub fn hash_answer(response: Response<Bytes>) -> Result<answer::HashKv, Error> {
     })
 }
 
-/// Sends a question, and answers it with etcd's response.
-pub(super) async fn ask(client: &Client, release: EtcdRelease, pending: PendingQuestion) {
+/// Sends a question, and answers it with the peer's response.
+pub(super) async fn ask(client: &Client, pending: PendingQuestion) {
+    let result = match client.program {
+        Program::Castd => {
+            let limit = client.context.settings.ask_timeout;
+            timeout(limit, ask_castd(client, &pending.question))
+                .await
+                .unwrap_or(Err(Error::Timeout))
+        }
+        Program::Etcd(release) => ask_etcd(client, release, &pending).await,
+    };
+    pending.answer(result);
+}
+
+/// The request for a question to a castd.
+pub(in crate::peer_transport) fn castd_request(question: &Question) -> Request<Body> {
+    request(Method::POST, ASK_PATH, question.encode_to_vec())
+}
+
+async fn ask_castd(client: &Client, question: &Question) -> Result<Answer, Error> {
+    let response = fetch(client, castd_request(question)).await?;
+    let body = (response.status() == StatusCode::OK).then(|| response.into_body());
+    from_answer_to(question, body.and_then(|body| Answer::decode(body).ok()).unwrap_or_default())
+}
+
+async fn ask_etcd(
+    client: &Client,
+    release: EtcdRelease,
+    pending: &PendingQuestion,
+) -> Result<Answer, Error> {
     use answer::Answer as A;
     use question::Question as Q;
     let question = &pending.question.question;
@@ -136,7 +165,7 @@ pub(super) async fn ask(client: &Client, release: EtcdRelease, pending: PendingQ
         _ => client.context.settings.ask_timeout,
     };
     let result = timeout(limit, asking).await.unwrap_or(Err(Error::Timeout));
-    pending.answer(result.map(|answer| Answer { answer: Some(answer) }));
+    result.map(|answer| Answer { answer: Some(answer) })
 }
 
 async fn fetch(client: &Client, request: Request<Body>) -> Result<Response<Bytes>, Error> {

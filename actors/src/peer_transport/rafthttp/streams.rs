@@ -1,4 +1,4 @@
-//! Writes the streams that etcd has dialled.
+//! Writes the streams that a peer has dialled.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -9,10 +9,11 @@ use tokio::sync::mpsc;
 use tokio::time::sleep;
 
 use crate::etcd::StreamKind;
-use crate::peer_transport::metrics::LinkMetrics;
-use crate::peer_transport::queue::{
-    BULK_QUEUE, LaneReceiver, LaneSender, count_appends, lane_queue,
+use crate::mixed::Program;
+use crate::peer_transport::link::queue::{
+    BULK_QUEUE, Lane, LaneReceiver, LaneSender, count_appends, lane_queue,
 };
+use crate::peer_transport::metrics::LinkMetrics;
 
 /// The longest silence on a stream. etcd gives up after 5 seconds.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(1500);
@@ -21,27 +22,36 @@ const PIECE_BYTES: usize = 256 << 10;
 
 /// The queues of the streams to one peer. A stream ends when its queue is dropped.
 #[derive(Debug, Default)]
-pub(in crate::peer_transport) struct OutgoingStreams(BTreeMap<StreamKind, LaneSender>);
+pub(in crate::peer_transport) struct OutgoingStreams {
+    queues: BTreeMap<StreamKind, LaneSender>,
+    program: Option<Program>,
+}
 
 impl OutgoingStreams {
     /// Starts to write a stream. It replaces the previous stream of its kind.
     pub fn attach(
         &mut self,
+        program: Program,
         kind: StreamKind,
         body: mpsc::Sender<Bytes>,
         metrics: LinkMetrics,
         timeout: Duration,
     ) {
+        self.keep_only(program);
+        self.program = Some(program);
         let (sender, queue) = lane_queue(BULK_QUEUE.0, BULK_QUEUE.1);
-        self.0.insert(kind, sender);
+        self.queues.insert(kind, sender);
         tokio::spawn(write(kind, queue, body, metrics, timeout));
     }
 
     /// The queue of the open stream that carries this type of message.
     pub fn queue_for(&self, message: MessageType) -> Option<&LaneSender> {
-        let open = |kind| self.0.get(&kind).filter(|queue| !queue.is_closed());
-        let appends = open(StreamKind::MsgApp).filter(|_| message == MessageType::MsgAppend);
-        appends.or_else(|| open(StreamKind::Message))
+        let open = |kind| self.queues.get(&kind).filter(|queue| !queue.is_closed());
+        let is_bulk = match self.program {
+            Some(Program::Castd) => Lane::of(message) == Some(Lane::Bulk),
+            _ => message == MessageType::MsgAppend,
+        };
+        open(StreamKind::MsgApp).filter(|_| is_bulk).or_else(|| open(StreamKind::Message))
     }
 
     /// Whether a stream for all types of messages is open.
@@ -49,8 +59,16 @@ impl OutgoingStreams {
         self.queue_for(MessageType::MsgHeartbeat).is_some()
     }
 
-    pub fn close(&mut self) {
-        self.0.clear();
+    /// The program that has opened the last stream.
+    pub fn program(&self) -> Option<Program> {
+        self.program
+    }
+
+    /// Closes the streams of etcd if the peer now runs castd, and the other way round.
+    pub fn keep_only(&mut self, program: Program) {
+        if (self.program == Some(Program::Castd)) != (program == Program::Castd) {
+            self.queues.clear();
+        }
     }
 }
 

@@ -145,6 +145,7 @@ async fn invalid_messages_of_a_caller_are_dropped() {
             heartbeat(7),
         ],
         probe: 5,
+        ..Parcel::default()
     };
     let metadata = CallMetadata::new(&settings(CLUSTER_ID, A), B, &[]);
     let request = metadata.request(futures::stream::iter([parcel]));

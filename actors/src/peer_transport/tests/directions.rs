@@ -8,33 +8,11 @@ use super::*;
 
 /// Two members that reach each other through relays. The first relay leads from A to B, and is cut.
 async fn one_way_pair() -> (TestMember, TestMember, Relay, Relay) {
-    let mut a = TestMember::start(settings(CLUSTER_ID, A)).await;
-    let mut b = TestMember::start(settings(CLUSTER_ID, B)).await;
-    let (to_a, to_b) = (Relay::start(a.address).await, Relay::start(b.address).await);
-    // Members also try the URLs that their callers claim to have.
-    (a.address, b.address) = (to_a.address, to_b.address);
-    to_b.set(Mode::Cut);
-    a.set_peer(B, b.address);
-    b.set_peer(A, a.address);
-    (a, b, to_b, to_a)
+    relayed_pair(Mode::Cut, Mode::Open, |_| {}).await
 }
 
 fn is_connected(notice: &Notice, dialled: bool) -> bool {
     matches!(notice, Notice::Connected { is_dialled, .. } if *is_dialled == dialled)
-}
-
-/// Sends a message until it arrives: the bulk lane reports no connection.
-async fn deliver(from: &TestMember, to: &mut TestMember, message: Message) {
-    let mut repeats = tokio::time::interval(Duration::from_millis(20));
-    with_timeout(async {
-        loop {
-            tokio::select! {
-                _ = repeats.tick() => from.send(vec![message.clone()]),
-                received = to.receive_messages(1) => if received.contains(&message) { return },
-            }
-        }
-    })
-    .await;
 }
 
 #[actix::test]
@@ -111,7 +89,8 @@ async fn lane_dials_again_while_it_waits_for_a_callback() {
 async fn callback_is_refused_without_the_ids_of_the_cluster() {
     let a = TestMember::start(settings(CLUSTER_ID, A)).await;
     let stranger = settings(CLUSTER_ID + 1, B);
-    let mut request = http::Request::get(callback::PATH).body(axum::body::Body::empty()).unwrap();
+    let mut request =
+        http::Request::get(wire::CALLBACK_PATH).body(axum::body::Body::empty()).unwrap();
     let metadata = wire::CallMetadata::new(&stranger, A, &[]).request(());
     *request.headers_mut() = metadata.into_parts().0.into_headers();
     let mut connection = stranger.connect_http(&format!("http://{}", a.address)).await.unwrap();

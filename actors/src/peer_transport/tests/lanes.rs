@@ -145,7 +145,7 @@ async fn link_follows_the_urls_and_removal_of_its_member() {
 }
 
 #[actix::test]
-async fn urls_of_a_member_are_tried_in_turn() {
+async fn urls_of_a_member_are_all_tried() {
     let b = TestMember::start(settings(CLUSTER_ID, B)).await;
     let mut a = TestMember::start(settings(CLUSTER_ID, A)).await;
     let gone = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap();

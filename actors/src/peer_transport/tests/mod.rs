@@ -7,6 +7,7 @@ mod lanes;
 mod questions;
 mod relay;
 mod snapshots;
+mod ways;
 
 use std::collections::VecDeque;
 use std::future::Future;
@@ -27,7 +28,7 @@ use raft::eraftpb::{Entry, Message, MessageType};
 use tokio::net::TcpListener;
 use tokio::sync::{mpsc, oneshot};
 
-use self::relay::Relay;
+use self::relay::{Mode, Relay};
 use super::*;
 use crate::cluster::{ClusterState, MemberInfo};
 use crate::mvcc::{Store, View};
@@ -148,6 +149,7 @@ impl TestMember {
                 raft,
                 transport: notice_sender,
                 view: view.reader(),
+                status: status_reader.clone(),
                 questions: Arc::new(FixedAnswer(answer.reader())),
             },
             metrics.clone(),
@@ -225,13 +227,15 @@ impl TestMember {
 
     /// Waits for a matching notice, and ignores others.
     async fn wait_for_notice(&mut self, wanted: impl Fn(&Notice) -> bool) -> Notice {
-        loop {
-            let notice =
-                with_timeout(self.notices.recv()).await.expect("the notices are forwarded");
-            if wanted(&notice) {
-                return notice;
+        with_timeout(async {
+            loop {
+                let notice = self.notices.recv().await.expect("the notices are forwarded");
+                if wanted(&notice) {
+                    return notice;
+                }
             }
-        }
+        })
+        .await
     }
 
     async fn wait_connected(&mut self) {
@@ -266,7 +270,8 @@ impl TestMember {
 }
 
 async fn serve(listener: TcpListener, service: PeerService) {
-    let routes = TowerToHyperService::new(service.http_routes().fallback_service(service.server()));
+    let routes =
+        TowerToHyperService::new(service.http_routes().fallback_service(service.grpc_routes()));
     while let Ok((socket, _)) = listener.accept().await {
         socket.set_nodelay(true).unwrap();
         let routes = routes.clone();
@@ -288,6 +293,40 @@ async fn pair_with(settings_of_a: PeerSettings) -> (TestMember, TestMember, Rela
     let relay = Relay::start(b.address).await;
     a.set_peer(B, relay.address);
     (a, b, relay)
+}
+
+/// Two members that reach each other through relays. The first relay leads from A to B.
+async fn relayed_pair(
+    to_b_mode: Mode,
+    to_a_mode: Mode,
+    configure: fn(&mut PeerSettings),
+) -> (TestMember, TestMember, Relay, Relay) {
+    let mut all = [A, B].map(|id| settings(CLUSTER_ID, id));
+    all.iter_mut().for_each(configure);
+    let [a, b] = all.map(TestMember::start);
+    let (mut a, mut b) = (a.await, b.await);
+    let (to_a, to_b) = (Relay::start(a.address).await, Relay::start(b.address).await);
+    // Members also try the URLs that their callers claim to have.
+    (a.address, b.address) = (to_a.address, to_b.address);
+    to_b.set(to_b_mode);
+    to_a.set(to_a_mode);
+    a.set_peer(B, b.address);
+    b.set_peer(A, a.address);
+    (a, b, to_b, to_a)
+}
+
+/// Sends a message until it arrives: the bulk lane reports no connection.
+async fn deliver(from: &TestMember, to: &mut TestMember, message: Message) {
+    let mut repeats = tokio::time::interval(Duration::from_millis(20));
+    with_timeout(async {
+        loop {
+            tokio::select! {
+                _ = repeats.tick() => from.send(vec![message.clone()]),
+                received = to.receive_messages(1) => if received.contains(&message) { return },
+            }
+        }
+    })
+    .await;
 }
 
 fn message(kind: MessageType, index: u64) -> Message {

@@ -14,6 +14,10 @@ pub(super) enum Mode {
     Open,
     /// Stall each connection after this many bytes.
     StallAfter(u64),
+    /// Stall each connection when a large piece arrives, as a wrong MTU does.
+    StallAtLargeRead,
+    /// Close the connections that begin with HTTP/2.
+    OnlyHttp1,
     /// Close each connection after this many bytes.
     CutAfter(u64),
     /// Close all connections at once, and new ones too.
@@ -77,10 +81,12 @@ async fn forward(mut from: OwnedReadHalf, mut to: OwnedWriteHalf, mut mode: watc
         let Ok(length @ 1..) = from.read(&mut buffer).await else { return };
         let may_pass = |mode: &Mode| match *mode {
             Mode::StallAfter(bytes) => passed < bytes,
-            Mode::Open | Mode::CutAfter(_) | Mode::Cut => true,
+            Mode::StallAtLargeRead => length < buffer.len(),
+            Mode::Open | Mode::OnlyHttp1 | Mode::CutAfter(_) | Mode::Cut => true,
         };
         let Ok(now) = mode.wait_for(may_pass).await.map(|mode| *mode) else { return };
-        if matches!(now, Mode::CutAfter(bytes) if passed >= bytes) {
+        let is_refused = now == Mode::OnlyHttp1 && passed == 0 && buffer.starts_with(b"PRI");
+        if is_refused || matches!(now, Mode::CutAfter(bytes) if passed >= bytes) {
             return;
         }
         if to.write_all(&buffer[..length]).await.is_err() {

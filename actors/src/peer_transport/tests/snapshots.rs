@@ -242,3 +242,39 @@ async fn invalid_snapshots_are_refused_and_valid_ones_received_one_at_a_time() {
         with_timeout(call).await.unwrap().unwrap();
     }
 }
+
+#[actix::test]
+async fn snapshot_takes_a_callback_or_http1_when_its_own_connection_is_closed() {
+    for (to_b, to_a) in [(Mode::Cut, Mode::Open), (Mode::OnlyHttp1, Mode::Cut)] {
+        let (mut a, mut b, _to_b, _to_a) = relayed_pair(to_b, to_a, |_| {}).await;
+        a.wait_connected().await;
+        a.source.set(Arc::new(ExportAction::Return(state(2048))));
+        a.send(vec![snapshot(40)]);
+        tokio::select! {
+            sent = snapshot_result(&mut a) => assert!(sent),
+            () = b.discard_inbound() => panic!("the service stopped"),
+        }
+        assert_eq!(b.metric("etcd_network_snapshot_receive_success"), 1);
+    }
+}
+
+#[actix::test]
+async fn snapshot_of_a_newer_term_replaces_one_whose_sender_is_silent() {
+    let snapshot_stall = Duration::from_secs(3600);
+    let mut b = TestMember::start(PeerSettings { snapshot_stall, ..settings(CLUSTER_ID, B) }).await;
+    let mut client = PeerClient::connect(format!("http://{}", b.address)).await.unwrap();
+    let old = Message { from: 0xc, term: 2, ..snapshot(40) };
+    let first = SnapshotPiece { piece: Some(snapshot_piece::Piece::Message(old)) };
+    let metadata = CallMetadata::new(&settings(CLUSTER_ID, 0xc), B, &[]);
+    let request = metadata.request(stream::iter([first]).chain(stream::pending()));
+    let old_call = tokio::spawn(async move { client.send_snapshot(request).await });
+    while b.metric("etcd_network_snapshot_receive_inflights_total") == 0 {
+        tokio::task::yield_now().await;
+    }
+    let a = TestMember::start(settings(CLUSTER_ID, A)).await;
+    a.set_peer(B, b.address);
+    a.source.set(Arc::new(ExportAction::Return(state(1))));
+    a.send(vec![snapshot(40)]);
+    assert!(matches!(b.next_inbound().await, RaftInbound::Snapshot { .. }));
+    assert_eq!(old_call.await.unwrap().unwrap_err().code(), Code::Aborted);
+}

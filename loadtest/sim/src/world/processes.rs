@@ -300,7 +300,8 @@ impl World {
 
     fn stop_if_removed(&mut self, id: u64) {
         let Some(member) = self.members.get_mut(&id) else { return };
-        if member.process.as_ref().is_some_and(|process| process.actors.is_removed()) {
+        let actors = member.process.as_ref().map(|process| &process.actors);
+        if actors.is_some_and(|actors| actors.is_removed() && !actors.must_announce_removal()) {
             member.removed = true;
             self.monitor.count("removed member stopped");
             self.trace.record(self.now, || format!("m{id} was removed and stops"));

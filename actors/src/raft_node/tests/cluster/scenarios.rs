@@ -1,6 +1,6 @@
 //! Clusters with at most one fault at a time.
 
-use raft::eraftpb::{ConfChangeType, MessageType};
+use raft::eraftpb::{ConfChangeType, Message, MessageType};
 
 use super::{ELECTION_TICKS, REQUEST_TIMEOUT_TICKS, Sim};
 use crate::shared::Error;
@@ -189,7 +189,7 @@ fn overwritten_write_is_acknowledged_when_another_leader_restores_it() {
     sim.run_until_idle();
     // One of the others becomes leader, and overwrites the write only on the old leader.
     sim.isolate(old);
-    let mut is_lost = |message: &raft::eraftpb::Message| {
+    let mut is_lost = |message: &Message| {
         message.msg_type() == MessageType::MsgAppend && others.contains(&message.to)
     };
     while !sim.leader().is_some_and(|id| others.contains(&id)) {
@@ -374,6 +374,38 @@ fn last_remaining_voter_becomes_leader() {
     let write = sim.write(other);
     sim.run_until_idle();
     assert!(sim.clients.is_acknowledged(write));
+    assert!(!sim.status(leader).is_repeating_removal);
+}
+
+#[test]
+fn removed_leader_repeats_the_commit_until_the_remaining_voter_has_it() {
+    let mut sim = Sim::new(15, &[1, 2]);
+    let leader = sim.wait_for_leader();
+    let other = sim.other_than(&[leader]);
+    let committed = sim.status(leader).committed;
+    let has_commit = |message: &Message| message.from == leader && message.commit > committed;
+    sim.change_members(other, ConfChangeType::RemoveNode, leader);
+    sim.run_until_idle_dropping(has_commit);
+    (0..3).for_each(|_| sim.run_tick_dropping(has_commit));
+    assert!(!sim.status(leader).is_leader && sim.status(leader).is_repeating_removal);
+    sim.read(leader);
+    sim.run_ticks(2);
+    assert_eq!(sim.leader(), Some(other));
+    assert!(!sim.status(leader).is_repeating_removal);
+    assert_eq!(sim.clients.reads_done, 0);
+}
+
+#[test]
+fn read_overlaps_an_unanswered_request_only_when_it_is_allowed() {
+    let mut sim = Sim::new(9, &[1, 2, 3]);
+    let leader = sim.wait_for_leader();
+    sim.read(leader);
+    sim.network.clear();
+    sim.read(leader);
+    assert!(sim.network.is_empty());
+    sim.step(leader, |core, _| core.overlap_reads());
+    sim.run_until_idle();
+    assert_eq!(sim.clients.reads_done, 2);
 }
 
 #[test]

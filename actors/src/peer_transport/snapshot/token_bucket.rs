@@ -1,37 +1,6 @@
-//! The delays between connection attempts, and the rate limit of snapshots.
+//! The rate limit of snapshots.
 
 use std::time::{Duration, Instant};
-
-use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
-
-/// Exponential backoff with jitter, so that members that were disconnected at the same time do
-/// not reconnect at the same time.
-#[derive(Debug)]
-pub(super) struct Backoff {
-    min: Duration,
-    max: Duration,
-    next: Duration,
-    rng: SmallRng,
-}
-
-impl Backoff {
-    pub(super) fn new((min, max): (Duration, Duration), seed: u64) -> Self {
-        Self { min, max, next: min, rng: SmallRng::seed_from_u64(seed) }
-    }
-
-    /// The delay before the next attempt: between half and all of the current step.
-    pub(super) fn delay(&mut self) -> Duration {
-        let step = self.next;
-        self.next = (step * 2).min(self.max);
-        step.mul_f64(self.rng.random_range(0.5..=1.0))
-    }
-
-    /// To be called after a successful attempt.
-    pub(super) fn reset(&mut self) {
-        self.next = self.min;
-    }
-}
 
 /// A token bucket that holds the tokens of 200 ms.
 #[derive(Debug)]
@@ -70,18 +39,6 @@ mod tests {
     use super::*;
 
     const MS: Duration = Duration::from_millis(1);
-
-    #[test]
-    fn backoff_grows_to_the_maximum_until_reset() {
-        let mut backoff = Backoff::new((50 * MS, 400 * MS), 1);
-        let steps = [50, 100, 200, 400, 400];
-        for step in steps {
-            let delay = backoff.delay();
-            assert!(delay >= step * MS / 2 && delay <= step * MS, "{delay:?} of {step} ms");
-        }
-        backoff.reset();
-        assert!(backoff.delay() <= 50 * MS);
-    }
 
     #[test]
     fn token_bucket_limits_the_rate() {

@@ -1,10 +1,10 @@
-//! The HTTP routes that members running etcd call; see `rafthttp`.
+//! The routes of etcd's protocol; see `rafthttp`.
 
 use std::convert::Infallible;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use axum::Router;
-use axum::body::{Body, to_bytes};
+use axum::body::Body;
 use axum::extract::State;
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
@@ -14,34 +14,34 @@ use castd_proto::etcdserverpb::{
     LeaseKeepAliveRequest, LeaseKeepAliveResponse, LeaseTimeToLiveRequest, LeaseTimeToLiveResponse,
     ResponseHeader,
 };
-use futures::{StreamExt, TryStreamExt};
+use futures::StreamExt;
 use http::{HeaderMap, StatusCode};
 use prost::Message as _;
 use raft::eraftpb::Message;
 use serde_json::{Value, json};
 use tokio::sync::mpsc;
-use tokio::time::timeout;
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::Status;
 
-use super::messages::{EtcdStream, Notice, PeerMessage};
-use super::rafthttp::intake::Intake;
-use super::rafthttp::protocol::{
-    self, CASTD_VERSION_HEADER, CLUSTER_ID, FROM, PEER_URLS, REMOVED_TEXT, TO, VERSION,
-    WRONG_MEMBER_TEXT,
-};
-use super::rafthttp::questions::{LeaseInternalRequest, LeaseInternalResponse, peer_error};
+use super::castd_routes::{Failure, bad_request};
 use super::service::{Inner, PeerService};
-use super::settings::FRAME_BYTES_MAX;
-use super::snapshot_receiver::receive_from_etcd;
-use super::wire::{Refusal, split_urls};
 use crate::etcd::StreamKind;
-use crate::mixed::EtcdRelease;
+use crate::mixed::{EtcdRelease, Program};
+use crate::peer_transport::messages::{EtcdStream, Notice, PeerMessage};
+use crate::peer_transport::rafthttp::intake::Intake;
+use crate::peer_transport::rafthttp::protocol::{
+    self, CASTD_VERSION_HEADER, CLUSTER_ID, FROM, PEER_URLS, PROBING_PATH, REMOVED_TEXT, TO,
+    VERSION, WRONG_MEMBER_TEXT,
+};
+use crate::peer_transport::rafthttp::questions::{
+    LeaseInternalRequest, LeaseInternalResponse, peer_error,
+};
+use crate::peer_transport::snapshot::receiver::{Format, IncomingSnapshot};
+use crate::peer_transport::wire::{Refusal, has_call_metadata, split_urls};
 use crate::shared::Error;
 use crate::v2::format_time;
 
-/// Status and text of an error response.
-type Failure = (StatusCode, String);
+/// Tells nginx to pass on each piece of a stream at once.
+const UNBUFFERED: (&str, &str) = ("x-accel-buffering", "no");
 
 impl PeerService {
     /// The routes of etcd's peer protocol that need no user.
@@ -49,7 +49,7 @@ impl PeerService {
         let mut routes = Router::new()
             .route("/raft", post(message))
             .route("/raft/snapshot", post(snapshot))
-            .route("/raft/probing", get(probing))
+            .route(PROBING_PATH, get(probing))
             .route("/leases", post(keep_alive))
             .route("/leases/internal", post(time_to_live))
             .route("/members/hashkv", get(hash_kv));
@@ -95,27 +95,30 @@ impl PeerService {
     }
 }
 
-fn bad_request(error: impl std::fmt::Display) -> Failure {
-    (StatusCode::BAD_REQUEST, format!("{error}\n"))
-}
-
 async fn stream(service: PeerService, headers: HeaderMap, kind: StreamKind) -> Response {
-    if headers.contains_key(CASTD_VERSION_HEADER) {
-        // The caller's gRPC call has failed. Without etcd's headers it tries gRPC again.
+    let is_castd = headers.contains_key(CASTD_VERSION_HEADER);
+    if is_castd && !has_call_metadata(&headers) {
+        // An earlier release, which would take this member for etcd if it got etcd's headers.
         return StatusCode::NOT_FOUND.into_response();
     }
     let opening = async {
-        let (from, release) = service.check_etcd(&headers, StatusCode::GONE)?;
+        let (from, program) = if is_castd {
+            (service.check_castd(&headers)?, Program::Castd)
+        } else {
+            let (from, release) = service.check_etcd(&headers, StatusCode::GONE)?;
+            (from, Program::Etcd(release))
+        };
         if protocol::id(&headers, TO) != service.inner.settings.identity.member_id {
             return Err((StatusCode::PRECONDITION_FAILED, format!("{WRONG_MEMBER_TEXT}\n")));
         }
         let urls = split_urls(protocol::text(&headers, PEER_URLS));
         let (body, pieces) = mpsc::channel(1);
-        let opened = PeerMessage::EtcdStream(EtcdStream { from, urls, release, kind, body });
+        let opened = PeerMessage::EtcdStream(EtcdStream { from, urls, program, kind, body });
         service.inner.edges.transport.send(opened).await.map_err(|_| peer_error(Error::Stopped))?;
-        Ok(Body::from_stream(ReceiverStream::new(pieces).map(Ok::<_, Infallible>)))
+        Ok(([UNBUFFERED], Body::from_stream(ReceiverStream::new(pieces).map(Ok::<_, Infallible>))))
     };
-    service.respond(opening.await)
+    let announcement = is_castd.then_some([(CASTD_VERSION_HEADER, env!("CARGO_PKG_VERSION"))]);
+    (announcement, service.respond(opening.await)).into_response()
 }
 
 async fn message(State(service): State<PeerService>, headers: HeaderMap, body: Body) -> Response {
@@ -124,11 +127,10 @@ async fn message(State(service): State<PeerService>, headers: HeaderMap, body: B
         let (peer, release) = service.check_etcd(&headers, StatusCode::FORBIDDEN)?;
         let urls = split_urls(protocol::text(&headers, PEER_URLS));
         service.inner.notify(Notice::IncomingCall { from: peer, urls });
-        let body = timeout(settings.snapshot_stall, to_bytes(body, FRAME_BYTES_MAX)).await;
-        let body = body.map_err(bad_request)?.map_err(bad_request)?;
-        let message = Message::decode(body).map_err(bad_request)?;
+        let message: Message = service.read_body(body).await?;
+        let (program, metrics) = (Program::Etcd(release), metrics.caller(peer));
         let intake =
-            Intake { peer, release, settings, raft: &edges.raft, metrics: metrics.caller(peer) };
+            Intake { peer, program, settings, raft: &edges.raft, status: &edges.status, metrics };
         intake.pass_to_raft(vec![message]).await;
         Ok(StatusCode::NO_CONTENT)
     };
@@ -139,9 +141,8 @@ async fn message(State(service): State<PeerService>, headers: HeaderMap, body: B
 async fn snapshot(State(service): State<PeerService>, headers: HeaderMap, body: Body) -> Response {
     let installing = async {
         let (from, _) = service.check_etcd(&headers, StatusCode::FORBIDDEN)?;
-        let body = body.into_data_stream().map_err(|error| Status::unavailable(error.to_string()));
-        let receiving = receive_from_etcd(body, from, &service.inner.settings);
-        let installed = service.receive_snapshot(from, receiving).await;
+        let incoming = IncomingSnapshot::from_body(body, Format::Etcd, &service.inner.settings);
+        let installed = async { service.receive_snapshot(from, incoming.await?).await }.await;
         installed.map(|()| StatusCode::NO_CONTENT).map_err(|status| bad_request(status.message()))
     };
     service.respond(installing.await)

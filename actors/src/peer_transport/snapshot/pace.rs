@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use raft::eraftpb::Message;
 
-use super::pacing::TokenBucket;
+use super::token_bucket::TokenBucket;
 
 /// The time between two changes of the rate.
 const STEP: Duration = Duration::from_millis(50);
@@ -26,7 +26,7 @@ const TOLERANCE: Duration = Duration::from_millis(10);
 
 /// The rate limit of all outgoing snapshots together. Clones share it.
 #[derive(Clone, Debug)]
-pub(super) struct SnapshotPace(Arc<Mutex<State>>);
+pub(crate) struct SnapshotPace(Arc<Mutex<State>>);
 
 #[derive(Debug)]
 struct State {
@@ -43,7 +43,7 @@ struct State {
 }
 
 impl SnapshotPace {
-    pub(super) fn new(rate_min: u64, speedup_max: u64, now: Instant) -> Self {
+    pub(crate) fn new(rate_min: u64, speedup_max: u64, now: Instant) -> Self {
         Self(Arc::new(Mutex::new(State {
             bucket: TokenBucket::new(rate_min, now),
             limits: (rate_min, rate_min.saturating_mul(speedup_max.max(1))),
@@ -56,7 +56,7 @@ impl SnapshotPace {
     }
 
     /// Times commits by the messages that raft sends.
-    pub(super) fn observe(&self, messages: &[Message], now: Instant) {
+    pub(crate) fn observe(&self, messages: &[Message], now: Instant) {
         let mut state = self.0.lock();
         for message in messages {
             if let Some((_, sent_at)) = state.timed_entry.take_if(|(at, _)| *at <= message.commit) {
@@ -68,7 +68,7 @@ impl SnapshotPace {
     }
 
     /// How long to wait before a piece of this size is sent.
-    pub(super) fn take(&self, bytes: usize, now: Instant) -> Duration {
+    pub(crate) fn take(&self, bytes: usize, now: Instant) -> Duration {
         let mut state = self.0.lock();
         let (rate_min, rate_max) = state.limits;
         if state.is_idle(now) {

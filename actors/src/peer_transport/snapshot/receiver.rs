@@ -1,88 +1,129 @@
 //! Receives a snapshot of another member and builds the state from it.
 
+use axum::body::Body;
 use bytes::Bytes;
 use castd_proto::castdpb::{SnapshotPiece, snapshot_piece};
-use futures::{Stream, StreamExt};
+use futures::stream::{self, BoxStream};
+use futures::{Stream, StreamExt, TryStreamExt};
 use raft::eraftpb::{Message, MessageType};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
 use tonic::{Status, Streaming};
 
-use super::settings::PeerSettings;
-use super::snapshot_lane::NICE;
+use super::lane::NICE;
 use crate::etcd::{DatabaseReceiver, EtcdError, FrameDecoder, StreamKind};
+use crate::peer_transport::settings::PeerSettings;
 use crate::shared::lower_priority;
 use crate::snapshot::{ReceivedSnapshot, SnapshotError, SnapshotReceiver};
 
 /// Maximum number of received pieces that wait for the builder.
 const PIECES_AHEAD: usize = 4;
 
-/// Receives a snapshot of the member `from`: the raft message and the state.
-pub(super) async fn receive(
-    mut pieces: Streaming<SnapshotPiece>,
-    from: u64,
-    settings: &PeerSettings,
-) -> Result<(Message, ReceivedSnapshot), Status> {
-    let next = timeout(settings.snapshot_stall, pieces.message()).await;
-    let message = match next.map_err(|_| stalled())??.and_then(|first| first.piece) {
-        Some(snapshot_piece::Piece::Message(message)) => message,
-        _ => return Err(Status::invalid_argument("the first piece is not a raft message")),
-    };
-    let pieces = pieces.map(|piece| match piece?.piece {
-        Some(snapshot_piece::Piece::State(bytes)) => Ok(bytes),
-        _ => Err(Status::invalid_argument("a piece has no state")),
-    });
-    let mut state = SnapshotReceiver::with_files(settings.block_files.clone());
-    let build = move |mut pieces: Pieces| {
-        while let Some(piece) = pieces.next()? {
-            state.take(&piece)?;
-        }
-        Ok(state.finish()?)
-    };
-    receive_state(message, pieces, build, from, settings).await
+/// The encoding of a snapshot's state.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Format {
+    Castd,
+    /// etcd's database file.
+    Etcd,
 }
 
-/// As [`receive`], for the body of a request of etcd.
-pub(super) async fn receive_from_etcd(
-    mut body: impl Stream<Item = Result<Bytes, Status>> + Unpin,
-    from: u64,
-    settings: &PeerSettings,
-) -> Result<(Message, ReceivedSnapshot), Status> {
-    let mut decoder = FrameDecoder::new(StreamKind::Message);
-    let mut message = loop {
-        let next = timeout(settings.snapshot_stall, body.next()).await.map_err(|_| stalled())?;
-        decoder.push(
-            &next.ok_or_else(|| Status::invalid_argument("the raft message is incomplete"))??,
-        );
-        if let Some(message) = decoder.next_message().transpose() {
-            break message.map_err(|error| Status::invalid_argument(error.to_string()))?;
+/// A snapshot whose raft message has arrived.
+pub(crate) struct IncomingSnapshot {
+    message: Message,
+    format: Format,
+    pieces: BoxStream<'static, Result<Bytes, Status>>,
+}
+
+impl IncomingSnapshot {
+    pub(crate) async fn from_grpc(
+        mut pieces: Streaming<SnapshotPiece>,
+        settings: &PeerSettings,
+    ) -> Result<Self, Status> {
+        let next = timeout(settings.snapshot_stall, pieces.message()).await;
+        let message = match next.map_err(|_| stalled())??.and_then(|first| first.piece) {
+            Some(snapshot_piece::Piece::Message(message)) => message,
+            _ => return Err(Status::invalid_argument("the first piece is not a raft message")),
+        };
+        let pieces = pieces.map(|piece| match piece?.piece {
+            Some(snapshot_piece::Piece::State(bytes)) => Ok(bytes),
+            _ => Err(Status::invalid_argument("a piece has no state")),
+        });
+        Ok(Self { message, format: Format::Castd, pieces: pieces.boxed() })
+    }
+
+    /// From the body of an HTTP/1.1 request: a frame with the raft message, and then the state.
+    pub(crate) async fn from_body(
+        body: Body,
+        format: Format,
+        settings: &PeerSettings,
+    ) -> Result<Self, Status> {
+        let mut body =
+            body.into_data_stream().map_err(|error| Status::unavailable(error.to_string()));
+        let mut decoder = FrameDecoder::new(StreamKind::Message);
+        let message = loop {
+            let next =
+                timeout(settings.snapshot_stall, body.next()).await.map_err(|_| stalled())?;
+            decoder.push(
+                &next
+                    .ok_or_else(|| Status::invalid_argument("the raft message is incomplete"))??,
+            );
+            if let Some(message) = decoder.next_message().transpose() {
+                break message.map_err(|error| Status::invalid_argument(error.to_string()))?;
+            }
+        };
+        let pieces = stream::iter([Ok(decoder.into_rest())]).chain(body);
+        Ok(Self { message, format, pieces: pieces.boxed() })
+    }
+
+    /// The sender's term, if the message is a snapshot of the member `from` for this one.
+    pub(crate) fn checked_term(&self, from: u64, settings: &PeerSettings) -> Result<u64, Status> {
+        check_message(&self.message, from, settings.identity.member_id).map(|()| self.message.term)
+    }
+
+    /// Receives the state.
+    pub(crate) async fn receive(
+        self,
+        settings: &PeerSettings,
+    ) -> Result<(Message, ReceivedSnapshot), Status> {
+        let Self { mut message, format, pieces } = self;
+        let files = settings.block_files.clone();
+        match format {
+            Format::Castd => {
+                let mut state = SnapshotReceiver::with_files(files);
+                let build = move |mut pieces: Pieces| {
+                    while let Some(piece) = pieces.next()? {
+                        state.take(&piece)?;
+                    }
+                    Ok(state.finish()?)
+                };
+                receive_state(message, pieces, build, settings).await
+            }
+            Format::Etcd => {
+                let files = files.ok_or_else(|| Status::internal("no data directory"))?;
+                let (snapshot, cluster_id) =
+                    (message.get_snapshot().clone(), settings.identity.cluster_id);
+                message.mut_snapshot().clear_data();
+                let build = move |mut pieces: Pieces| {
+                    let mut database = DatabaseReceiver::new(files)?;
+                    while let Some(piece) = pieces.next()? {
+                        database.take(&piece)?;
+                    }
+                    Ok(database.finish(&snapshot, cluster_id)?)
+                };
+                receive_state(message, pieces, build, settings).await
+            }
         }
-    };
-    let (snapshot, cluster_id) = (message.get_snapshot().clone(), settings.identity.cluster_id);
-    message.mut_snapshot().clear_data();
-    let files =
-        settings.block_files.clone().ok_or_else(|| Status::internal("no data directory"))?;
-    let build = move |mut pieces: Pieces| {
-        let mut database = DatabaseReceiver::new(files)?;
-        database.take(&decoder.into_rest())?;
-        while let Some(piece) = pieces.next()? {
-            database.take(&piece)?;
-        }
-        Ok(database.finish(&snapshot, cluster_id)?)
-    };
-    receive_state(message, body, build, from, settings).await
+    }
 }
 
 async fn receive_state(
     message: Message,
     pieces: impl Stream<Item = Result<Bytes, Status>> + Unpin,
     build: impl FnOnce(Pieces) -> Built + Send + 'static,
-    from: u64,
     settings: &PeerSettings,
 ) -> Result<(Message, ReceivedSnapshot), Status> {
-    check_message(&message, from, settings.identity.member_id)?;
     let index = message.get_snapshot().get_metadata().index;
-    let log = ReceiveLog::begin(format!("{from:x}"), index);
+    let log = ReceiveLog::begin(format!("{:x}", message.from), index);
 
     let (received, queued) = mpsc::channel(PIECES_AHEAD);
     let built = build_on_thread(move || build(Pieces(queued)))?;
@@ -101,7 +142,7 @@ async fn receive_state(
 }
 
 /// Logs the start and the result of a transfer; also if it is dropped because the sender has
-/// disconnected.
+/// disconnected or was replaced.
 struct ReceiveLog {
     peer: String,
     index: u64,
@@ -138,7 +179,7 @@ impl ReceiveLog {
 impl Drop for ReceiveLog {
     fn drop(&mut self) {
         if !self.has_ended {
-            self.log_failure("the sender disconnected");
+            self.log_failure("the sender disconnected, or another leader sends a snapshot");
         }
     }
 }

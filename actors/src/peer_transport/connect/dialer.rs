@@ -22,13 +22,29 @@ use tokio::time::timeout;
 use crate::etcd::MESSAGE_BYTES_MAX;
 
 /// A connection over TCP or a Unix socket, with or without TLS.
-pub(super) trait Socket: AsyncRead + AsyncWrite + Send + Unpin {}
+pub(crate) trait Socket: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Socket for T {}
 
 impl std::fmt::Debug for dyn Socket {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str("Socket")
+    }
+}
+
+/// The timeouts of the steps of one attempt to connect.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Timeouts {
+    /// A lookup that takes longer goes on for the next attempt.
+    pub(crate) lookup: Duration,
+    pub(crate) connect: Duration,
+    /// For the TLS handshake, and again for the first response.
+    pub(crate) answer: Duration,
+}
+
+impl Timeouts {
+    pub(crate) fn all(limit: Duration) -> Self {
+        Self { lookup: limit, connect: limit, answer: limit }
     }
 }
 
@@ -42,26 +58,24 @@ pub struct Dialer {
 }
 
 impl Dialer {
-    /// Connects for a protocol such as `h2`. `limit` is the timeout of the connection, and again of the
-    /// TLS handshake. A lookup that exceeds `lookup_limit` goes on for the next attempt.
-    pub(super) async fn connect(
+    /// Connects for a protocol such as `h2`.
+    pub(crate) async fn connect(
         &self,
         url: &str,
         protocol: &str,
-        lookup_limit: Duration,
-        limit: Duration,
+        timeouts: Timeouts,
     ) -> io::Result<Box<dyn Socket>> {
         let (scheme, address) = url.split_once("://").unwrap_or_default();
         let socket: Box<dyn Socket> = match scheme {
             "http" | "https" => {
                 let lookup = look_up(authority(url));
-                let addresses = within(lookup_limit, "answer of a name server", lookup).await?;
+                let addresses = within(timeouts.lookup, "answer of a name server", lookup).await?;
                 let connecting = connect_to_any(&addresses, self.local_address);
-                Box::new(within(limit, "connection", connecting).await?)
+                Box::new(within(timeouts.connect, "connection", connecting).await?)
             }
-            "unix" | "unixs" => {
-                Box::new(within(limit, "connection", UnixStream::connect(address)).await?)
-            }
+            "unix" | "unixs" => Box::new(
+                within(timeouts.connect, "connection", UnixStream::connect(address)).await?,
+            ),
             _ => return Err(io::Error::other("it is not an http, https, unix or unixs URL")),
         };
         if !scheme.ends_with('s') {
@@ -70,7 +84,8 @@ impl Dialer {
         let missing = || io::Error::other("this member has no TLS settings for peers");
         let tls = self.tls.as_ref().ok_or_else(missing)?;
         let host = authority(url).rsplit_once(':').map_or(authority(url), |(host, _)| host);
-        Ok(Box::new(within(limit, "TLS handshake", tls.handshake(host, protocol, socket)).await?))
+        let handshake = tls.handshake(host, protocol, socket);
+        Ok(Box::new(within(timeouts.answer, "TLS handshake", handshake).await?))
     }
 
     /// Opens an HTTP/1.1 connection. `lookup_limit` is the timeout of the lookup, and `limit` the timeout
@@ -84,15 +99,23 @@ impl Dialer {
         lookup_limit: Duration,
         limit: Duration,
     ) -> io::Result<HttpConnection> {
-        let host = HeaderValue::try_from(authority(url)).map_err(io::Error::other)?;
-        let socket = TokioIo::new(self.connect(url, "http/1.1", lookup_limit, limit).await?);
+        self.open_http(url, Timeouts { lookup: lookup_limit, ..Timeouts::all(limit) }).await
+    }
+
+    pub(crate) async fn open_http(
+        &self,
+        url: &str,
+        timeouts: Timeouts,
+    ) -> io::Result<HttpConnection> {
+        let host = HeaderValue::try_from(host_header(url)).map_err(io::Error::other)?;
+        let socket = TokioIo::new(self.connect(url, "http/1.1", timeouts).await?);
         let (sender, connection) = http1::handshake(socket).await.map_err(io::Error::other)?;
         Ok(HttpConnection { host, sender, task: tokio::spawn(connection.with_upgrades()) })
     }
 }
 
 /// Fails with [`io::ErrorKind::TimedOut`] if `step` does not yield `what` in time.
-pub(super) async fn within<T>(
+pub(crate) async fn within<T>(
     limit: Duration,
     what: &str,
     step: impl Future<Output = io::Result<T>>,
@@ -102,8 +125,17 @@ pub(super) async fn within<T>(
 }
 
 /// The `host:port` of a URL. A socket with an absolute path is on `localhost`.
-pub(super) fn authority(url: &str) -> &str {
+fn authority(url: &str) -> &str {
     url.split('/').nth(2).filter(|authority| !authority.is_empty()).unwrap_or("localhost")
+}
+
+/// The authority without the zone of an IPv6 address, which only has a meaning on this machine.
+pub(super) fn host_header(url: &str) -> String {
+    let authority = authority(url);
+    match authority.find('%').zip(authority.rfind(']')) {
+        Some((zone, end)) if zone < end => [&authority[..zone], &authority[end..]].concat(),
+        _ => authority.to_owned(),
+    }
 }
 
 /// An HTTP/1.1 connection. Dropping it closes the socket, also in the middle of a body.
@@ -115,12 +147,17 @@ pub struct HttpConnection {
 }
 
 impl HttpConnection {
-    pub(super) fn is_closed(&self) -> bool {
+    pub(crate) fn is_closed(&self) -> bool {
         self.sender.is_closed()
     }
 
+    /// Waits until the next request can be sent. Returns false if the server has closed the connection.
+    pub(crate) async fn is_reusable(&mut self) -> bool {
+        self.sender.ready().await.is_ok()
+    }
+
     /// Sends a request, and waits for the head of the response.
-    pub(super) async fn send(
+    pub(crate) async fn send(
         &mut self,
         mut request: Request<Body>,
     ) -> io::Result<Response<Incoming>> {
@@ -130,7 +167,7 @@ impl HttpConnection {
     }
 
     /// Sends a request for another protocol, and returns the socket if the server agrees.
-    pub(super) async fn upgrade(mut self, request: Request<Body>) -> io::Result<impl Socket> {
+    pub(crate) async fn upgrade(mut self, request: Request<Body>) -> io::Result<impl Socket> {
         let response = self.send(request).await?;
         if response.status() != StatusCode::SWITCHING_PROTOCOLS {
             return Err(io::Error::other(format!("HTTP {}", response.status())));
@@ -154,7 +191,7 @@ impl Drop for HttpConnection {
 }
 
 /// Reads the whole body of a response.
-pub(super) async fn collect(response: Response<Incoming>) -> io::Result<Response<Bytes>> {
+pub(crate) async fn collect(response: Response<Incoming>) -> io::Result<Response<Bytes>> {
     let (head, body) = response.into_parts();
     let body = Limited::new(body, MESSAGE_BYTES_MAX as usize);
     let body = body.collect().await.map_err(io::Error::other)?;

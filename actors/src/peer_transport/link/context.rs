@@ -5,53 +5,53 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
 use castd_proto::castdpb::{Answer, Question};
-use tokio::sync::{Notify, oneshot};
+use tokio::sync::{mpsc, oneshot};
+use tonic::service::Routes;
 
-use super::messages::{Notice, PeerMessage, PeerStatus};
-use super::metrics::{LinkMetrics, PeerMetrics};
-use super::service::PeerService;
-use super::settings::PeerSettings;
-use super::snapshot_pace::SnapshotPace;
-use super::wire::CallMetadata;
 use crate::auth::Secret;
 use crate::mvcc::View;
+use crate::peer_transport::messages::{Notice, PeerMessage, PeerStatus};
+use crate::peer_transport::metrics::{LinkMetrics, PeerMetrics};
+use crate::peer_transport::settings::PeerSettings;
+use crate::peer_transport::snapshot::pace::SnapshotPace;
+use crate::peer_transport::wire::CallMetadata;
 use crate::raft_node::RaftInbound;
 use crate::shared::{Error, Mailbox, Published};
 
 /// Maximum number of questions in flight. It exceeds the batches of keep-alives that a follower
 /// forwards within one request timeout, so that slow batches delay no other question.
-pub(super) const CALLS_MAX: usize = 768;
+pub(crate) const CALLS_MAX: usize = 768;
 
 /// What the lanes of a link share.
 #[derive(Clone)]
-pub(super) struct LinkContext {
-    pub(super) peer: u64,
+pub(crate) struct LinkContext {
+    pub(crate) peer: u64,
     /// Distinguishes this link from earlier ones to the same member.
-    pub(super) link_id: u64,
-    /// The URLs to connect to, tried in turn.
-    pub(super) dial_urls: Published<Vec<String>>,
-    pub(super) settings: Arc<PeerSettings>,
-    pub(super) call_metadata: CallMetadata,
+    pub(crate) link_id: u64,
+    /// The URLs to connect to. Publishing them ends the delay before the next attempt.
+    pub(crate) dial_urls: Published<Vec<String>>,
+    pub(crate) settings: Arc<PeerSettings>,
+    pub(crate) call_metadata: CallMetadata,
     /// This member's peer URLs, as it tells them to peers.
-    pub(super) own_urls: Vec<String>,
-    pub(super) metrics: LinkMetrics,
+    pub(crate) own_urls: Vec<String>,
+    pub(crate) metrics: LinkMetrics,
     /// For the messages of etcd, which arrive on connections that the link opens.
-    pub(super) all_metrics: PeerMetrics,
-    pub(super) raft: Mailbox<RaftInbound>,
-    pub(super) view: Published<View>,
-    pub(super) status: Published<PeerStatus>,
-    pub(super) loss_reporter: LossReporter,
+    pub(crate) all_metrics: PeerMetrics,
+    pub(crate) raft: Mailbox<RaftInbound>,
+    pub(crate) view: Published<View>,
+    pub(crate) status: Published<PeerStatus>,
+    pub(crate) loss_reporter: LossReporter,
     /// Shared by the snapshots to all members.
-    pub(super) snapshot_rate: SnapshotPace,
-    pub(super) transport: Mailbox<PeerMessage>,
-    /// Ends the delay before the next connection attempt.
-    pub(super) reconnect: Arc<Notify>,
+    pub(crate) snapshot_rate: SnapshotPace,
+    pub(crate) transport: Mailbox<PeerMessage>,
+    /// The term of the last leader that this member has followed or been.
+    pub(crate) term: Published<u64>,
     /// Serves the peer's calls on callbacks.
-    pub(super) service: Option<PeerService>,
+    pub(crate) grpc_routes: Option<Routes>,
 }
 
 impl LinkContext {
-    pub(super) async fn notify(&self, notice: Notice) {
+    pub(crate) async fn notify(&self, notice: Notice) {
         // Fails only if PeerTransport has stopped, and the link will stop too.
         let _ = self.transport.send(PeerMessage::Notice(notice)).await;
     }
@@ -59,7 +59,7 @@ impl LinkContext {
 
 /// Reports to raft that messages to a member are lost, at most once per tick.
 #[derive(Clone, Debug)]
-pub(super) struct LossReporter {
+pub(crate) struct LossReporter {
     peer: u64,
     raft: Mailbox<RaftInbound>,
     tick: Duration,
@@ -69,12 +69,12 @@ pub(super) struct LossReporter {
 }
 
 impl LossReporter {
-    pub(super) fn new(peer: u64, raft: Mailbox<RaftInbound>, tick: Duration) -> Self {
+    pub(crate) fn new(peer: u64, raft: Mailbox<RaftInbound>, tick: Duration) -> Self {
         Self { peer, raft, tick, start: Instant::now(), next_ns: Arc::new(AtomicU64::new(0)) }
     }
 
     /// To be called when a message was lost.
-    pub(super) fn report(&self) {
+    pub(crate) fn report(&self) {
         let ns = |time: Duration| u64::try_from(time.as_nanos()).unwrap_or(u64::MAX);
         let now = self.start.elapsed();
         if ns(now) < self.next_ns.load(Relaxed) {
@@ -90,14 +90,14 @@ impl LossReporter {
 /// A question that waits for its answer. It is always answered: with [`Error::Timeout`] when it
 /// is dropped.
 #[derive(Debug)]
-pub(super) struct PendingQuestion {
-    pub(super) question: Question,
-    pub(super) token: Option<Secret>,
+pub(crate) struct PendingQuestion {
+    pub(crate) question: Question,
+    pub(crate) token: Option<Secret>,
     reply: Option<oneshot::Sender<Result<Answer, Error>>>,
 }
 
 impl PendingQuestion {
-    pub(super) fn new(
+    pub(crate) fn new(
         question: Question,
         token: Option<Secret>,
         reply: oneshot::Sender<Result<Answer, Error>>,
@@ -105,7 +105,7 @@ impl PendingQuestion {
         Self { question, token, reply: Some(reply) }
     }
 
-    pub(super) fn answer(mut self, result: Result<Answer, Error>) {
+    pub(crate) fn answer(mut self, result: Result<Answer, Error>) {
         if let Some(reply) = self.reply.take() {
             // The receiver may be gone.
             let _ = reply.send(result);
@@ -113,7 +113,7 @@ impl PendingQuestion {
     }
 
     /// Answers a question that was not sent.
-    pub(super) fn refuse(self) {
+    pub(crate) fn refuse(self) {
         self.answer(Err(Error::NoLeader));
     }
 }
@@ -124,4 +124,16 @@ impl Drop for PendingQuestion {
             let _ = reply.send(Err(Error::Timeout));
         }
     }
+}
+
+/// Waits for the next question: forever on the bulk lane, and when the link is being dropped.
+pub(super) async fn next_question(
+    questions: Option<&mut mpsc::Receiver<PendingQuestion>>,
+) -> PendingQuestion {
+    if let Some(questions) = questions
+        && let Some(question) = questions.recv().await
+    {
+        return question;
+    }
+    std::future::pending().await
 }

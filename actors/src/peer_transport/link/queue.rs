@@ -10,11 +10,11 @@ use tokio::sync::mpsc;
 use crate::shared::SendError;
 
 /// Maximum number of messages and of bytes in the queue of the urgent lane.
-pub(super) const URGENT_QUEUE: (usize, usize) = (4096, 16 << 20);
+pub(crate) const URGENT_QUEUE: (usize, usize) = (4096, 16 << 20);
 /// The same for the bulk lane.
-pub(super) const BULK_QUEUE: (usize, usize) = (4096, 64 << 20);
+pub(crate) const BULK_QUEUE: (usize, usize) = (4096, 64 << 20);
 /// Size at which no further message is added to a parcel.
-pub(super) const PARCEL_BYTES_MAX: usize = 1 << 20;
+pub(crate) const PARCEL_BYTES_MAX: usize = 1 << 20;
 /// Maximum number of messages in a parcel.
 const PARCEL_MESSAGES_MAX: usize = 1024;
 
@@ -57,13 +57,13 @@ impl Lane {
 }
 
 /// Number of messages with new log entries.
-pub(super) fn count_appends(messages: &[Message]) -> u64 {
+pub(crate) fn count_appends(messages: &[Message]) -> u64 {
     messages.iter().filter(|message| message.msg_type() == MessageType::MsgAppend).count() as u64
 }
 
 /// Creates a queue with a limit of messages and of bytes. An empty queue accepts a message of any
 /// size.
-pub(super) fn lane_queue(messages_max: usize, bytes_max: usize) -> (LaneSender, LaneReceiver) {
+pub(crate) fn lane_queue(messages_max: usize, bytes_max: usize) -> (LaneSender, LaneReceiver) {
     let (sender, receiver) = mpsc::channel(messages_max);
     let queued_bytes = Arc::new(AtomicUsize::new(0));
     let sender = LaneSender { sender, queued_bytes: Arc::clone(&queued_bytes), bytes_max };
@@ -73,7 +73,7 @@ pub(super) fn lane_queue(messages_max: usize, bytes_max: usize) -> (LaneSender, 
 /// The sender of a queue. There is only one, so the free space can only grow between the check
 /// and the send.
 #[derive(Debug)]
-pub(super) struct LaneSender {
+pub(crate) struct LaneSender {
     sender: mpsc::Sender<(Message, usize)>,
     queued_bytes: Arc<AtomicUsize>,
     bytes_max: usize,
@@ -81,7 +81,7 @@ pub(super) struct LaneSender {
 
 impl LaneSender {
     /// Queues a message, if there is space.
-    pub(super) fn try_send(&self, message: Message) -> Result<(), SendError<()>> {
+    pub(crate) fn try_send(&self, message: Message) -> Result<(), SendError<()>> {
         let bytes = message.encoded_len();
         let queued_bytes = self.queued_bytes.load(Relaxed);
         if queued_bytes > 0 && queued_bytes + bytes > self.bytes_max {
@@ -98,24 +98,24 @@ impl LaneSender {
     }
 
     /// Whether the receiver was dropped.
-    pub(super) fn is_closed(&self) -> bool {
+    pub(crate) fn is_closed(&self) -> bool {
         self.sender.is_closed()
     }
 }
 
 /// The receiver of a queue.
 #[derive(Debug)]
-pub(super) struct LaneReceiver {
+pub(crate) struct LaneReceiver {
     receiver: mpsc::Receiver<(Message, usize)>,
     queued_bytes: Arc<AtomicUsize>,
 }
 
 /// Messages for one parcel.
 #[derive(Debug, Default)]
-pub(super) struct Batch {
-    pub(super) messages: Vec<Message>,
+pub(crate) struct Batch {
+    pub(crate) messages: Vec<Message>,
     /// Encoded size of the messages.
-    pub(super) bytes: usize,
+    pub(crate) bytes: usize,
 }
 
 impl Batch {
@@ -132,7 +132,7 @@ impl Batch {
 impl LaneReceiver {
     /// Waits for a message; returns it with the other queued ones that fit into a parcel. `None`
     /// when the sender was dropped and the queue is empty. Cancel safe.
-    pub(super) async fn recv(&mut self) -> Option<Batch> {
+    pub(crate) async fn recv(&mut self) -> Option<Batch> {
         let first = self.receiver.recv().await?;
         let mut batch = Batch::default();
         batch.push(first);
@@ -145,12 +145,12 @@ impl LaneReceiver {
     }
 
     /// Whether the sender was dropped.
-    pub(super) fn is_closed(&self) -> bool {
+    pub(crate) fn is_closed(&self) -> bool {
         self.receiver.is_closed()
     }
 
     /// Drops the queued messages; returns their number.
-    pub(super) fn clear(&mut self) -> usize {
+    pub(crate) fn clear(&mut self) -> usize {
         let mut dropped = 0;
         while let Ok((_, bytes)) = self.receiver.try_recv() {
             self.queued_bytes.fetch_sub(bytes, Relaxed);

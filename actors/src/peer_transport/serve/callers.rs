@@ -2,34 +2,10 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::oneshot;
 
-use super::dialer::Socket;
-use super::messages::{CallerMessage, PeerMessage};
-
-/// What has happened to the connections from one member.
-#[derive(Debug)]
-pub(super) enum CallerEvent {
-    Opened(CallerStream),
-    Closed,
-    /// A lane wants a connection. The reply is dropped if the member cannot be asked for one.
-    CallbackWanted(oneshot::Sender<Box<dyn Socket>>),
-    CalledBack(Box<dyn Socket>),
-}
-
-impl CallerEvent {
-    pub(super) fn about(self, peer: u64) -> PeerMessage {
-        PeerMessage::Caller(CallerMessage { peer, event: self })
-    }
-}
-
-/// A stream of raft messages from another member.
-#[derive(Debug)]
-pub(super) struct CallerStream {
-    /// Takes requests for callbacks. Closed when the stream has ended.
-    pub(super) requests: mpsc::Sender<()>,
-    pub(super) calls_back: bool,
-}
+use crate::peer_transport::connect::dialer::Socket;
+use crate::peer_transport::messages::{CallerEvent, CallerStream};
 
 #[derive(Debug, Default)]
 struct Caller {
@@ -41,10 +17,10 @@ struct Caller {
 
 /// The members with an open stream, by id.
 #[derive(Debug, Default)]
-pub(super) struct Callers(BTreeMap<u64, Caller>);
+pub(crate) struct Callers(BTreeMap<u64, Caller>);
 
 impl Callers {
-    pub(super) fn handle(&mut self, peer: u64, event: CallerEvent) {
+    pub(crate) fn handle(&mut self, peer: u64, event: CallerEvent) {
         let caller = self.0.entry(peer).or_default();
         caller.waiting.retain(|lane| !lane.is_closed());
         match event {
@@ -66,14 +42,14 @@ impl Callers {
     }
 
     /// Forgets the streams that have ended.
-    pub(super) fn remove_closed(&mut self) {
+    pub(crate) fn remove_closed(&mut self) {
         self.0.retain(|_, caller| {
             caller.streams.retain(|stream| !stream.requests.is_closed());
             !caller.streams.is_empty()
         });
     }
 
-    pub(super) fn has_stream(&self, peer: u64) -> bool {
+    pub(crate) fn has_stream(&self, peer: u64) -> bool {
         let mut streams = self.0.get(&peer).into_iter().flat_map(|caller| &caller.streams);
         streams.any(|stream| !stream.requests.is_closed())
     }

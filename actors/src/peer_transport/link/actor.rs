@@ -1,19 +1,23 @@
 //! The link to another member: an actor with three lanes.
 
 use std::sync::Arc;
+use std::time::Instant;
 
 use actix::{Actor, ActorContext, ActorFutureExt, AsyncContext, Context, WrapFuture};
-use tokio::sync::{Notify, mpsc, oneshot};
+use raft::eraftpb::MessageType;
+use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
 
+use super::context::{CALLS_MAX, LinkContext, LossReporter, PendingQuestion};
 use super::directions::Directions;
-use super::link_context::{CALLS_MAX, LinkContext, LossReporter, PendingQuestion};
+use super::lane_states::LaneStates;
 use super::message_lane::MessageLane;
-use super::metrics::LinkMetrics;
-use super::queue::{BULK_QUEUE, LaneReceiver, LaneSender, URGENT_QUEUE, lane_queue};
-use super::rafthttp::OutgoingStreams;
-use super::snapshot_lane::{OutgoingSnapshot, SnapshotLane, SnapshotSource};
-use crate::mixed::EtcdRelease;
+use super::queue::{BULK_QUEUE, Lane, LaneReceiver, LaneSender, URGENT_QUEUE, lane_queue};
+use crate::mixed::Program;
+use crate::peer_transport::messages::Protocol;
+use crate::peer_transport::metrics::LinkMetrics;
+use crate::peer_transport::rafthttp::OutgoingStreams;
+use crate::peer_transport::snapshot::lane::{OutgoingSnapshot, SnapshotLane, SnapshotSource};
 use crate::shared::Publisher;
 
 /// Maximum number of queued questions.
@@ -21,40 +25,40 @@ const QUESTION_QUEUE: usize = CALLS_MAX;
 
 /// PeerTransport's handle of a link. Dropping it stops the link.
 #[derive(Debug)]
-pub(super) struct LinkHandle {
-    pub(super) link_id: u64,
+pub(crate) struct LinkHandle {
+    pub(crate) link_id: u64,
     /// The member's peer URLs in the cluster.
-    pub(super) urls: Vec<String>,
+    pub(crate) urls: Vec<String>,
     /// The member's previous URLs, and the URLs that it claims to have.
     old_urls: Vec<String>,
     claimed_urls: Vec<String>,
     dial_urls: Publisher<Vec<String>>,
-    /// The streams that the member has opened, if it runs etcd. They take precedence over the lanes.
-    pub(super) etcd_streams: OutgoingStreams,
-    /// The release of etcd that has opened the last stream.
-    pub(super) etcd_release: Option<EtcdRelease>,
-    pub(super) directions: Directions,
-    pub(super) urgent: LaneSender,
-    pub(super) bulk: LaneSender,
-    pub(super) snapshots: mpsc::Sender<OutgoingSnapshot>,
-    pub(super) questions: mpsc::Sender<PendingQuestion>,
-    reconnect: Arc<Notify>,
-    pub(super) metrics: LinkMetrics,
-    pub(super) loss_reporter: LossReporter,
+    /// The streams of etcd's protocol that the member has opened.
+    pub(crate) etcd_streams: OutgoingStreams,
+    /// The member's program, while heartbeats could reach it.
+    pub(crate) connected_to: Option<Program>,
+    pub(crate) lanes: LaneStates,
+    pub(crate) directions: Directions,
+    pub(crate) urgent: LaneSender,
+    pub(crate) bulk: LaneSender,
+    pub(crate) snapshots: mpsc::Sender<OutgoingSnapshot>,
+    pub(crate) questions: mpsc::Sender<PendingQuestion>,
+    pub(crate) metrics: LinkMetrics,
+    pub(crate) loss_reporter: LossReporter,
     _stop: oneshot::Sender<()>,
 }
 
 impl LinkHandle {
     /// Changes the member's URLs. Existing connections stay open, and the old URLs are still
     /// tried: the member listens on them until it is restarted.
-    pub(super) fn set_urls(&mut self, urls: Vec<String>) {
+    pub(crate) fn set_urls(&mut self, urls: Vec<String>) {
         self.old_urls = std::mem::replace(&mut self.urls, urls);
         self.update_dial_urls();
     }
 
     /// Also tries the URLs that the member claims to have: a member that has moved needs the cluster
     /// to record its new URLs.
-    pub(super) fn set_claimed_urls(&mut self, urls: Vec<String>) {
+    pub(crate) fn set_claimed_urls(&mut self, urls: Vec<String>) {
         self.claimed_urls = urls;
         self.update_dial_urls();
     }
@@ -64,22 +68,32 @@ impl LinkHandle {
         let others = self.claimed_urls.iter().chain(&self.old_urls);
         dial_urls.extend(others.filter(|url| !self.urls.contains(url)).cloned());
         self.dial_urls.set(dial_urls.into());
-        self.reconnect();
     }
 
     /// Ends the delay before the next attempt to connect.
-    pub(super) fn reconnect(&self) {
-        self.reconnect.notify_waiters();
+    pub(crate) fn reconnect(&self) {
+        self.dial_urls.set(self.dial_urls.get());
+    }
+
+    /// The stream that carries a message of this lane, if the lane itself does not.
+    pub(crate) fn stream_for(&self, lane: Lane, message: MessageType) -> Option<&LaneSender> {
+        let is_preferred = match self.lanes.protocol(lane) {
+            _ if self.etcd_streams.program() != Some(Program::Castd) => true,
+            Some(protocol) => protocol == Protocol::Http1,
+            // A castd also opens streams in attempts that it then cancels.
+            None => self.directions.relies_on_streams,
+        };
+        self.etcd_streams.queue_for(message).filter(|_| is_preferred)
     }
 
     /// Whether the link has failed.
-    pub(super) fn has_failed(&self) -> bool {
+    pub(crate) fn has_failed(&self) -> bool {
         self.urgent.is_closed()
     }
 }
 
 /// Starts a link on the current arbiter.
-pub(super) fn start(
+pub(crate) fn start(
     context: LinkContext,
     dial_urls: Publisher<Vec<String>>,
     source: Arc<dyn SnapshotSource>,
@@ -96,13 +110,13 @@ pub(super) fn start(
         claimed_urls: Vec::new(),
         dial_urls,
         etcd_streams: OutgoingStreams::default(),
-        etcd_release: None,
+        connected_to: None,
+        lanes: LaneStates::new(Instant::now()),
         directions: Directions::default(),
         urgent,
         bulk,
         snapshots,
         questions,
-        reconnect: Arc::clone(&context.reconnect),
         metrics: context.metrics.clone(),
         loss_reporter: context.loss_reporter.clone(),
         _stop: stop,
@@ -144,8 +158,11 @@ impl Actor for Link {
         let LinkQueues { urgent, bulk, snapshots, questions, stopped, source } =
             self.queues.take().expect("an actor starts once");
         let mut lanes = JoinSet::new();
-        lanes.spawn_local(MessageLane::urgent(self.context.clone(), urgent, questions).run());
-        lanes.spawn_local(MessageLane::bulk(self.context.clone(), bulk).run());
+        let lane = |lane, queue, questions| {
+            MessageLane::new(self.context.clone(), lane, queue, questions).run()
+        };
+        lanes.spawn_local(lane(Lane::Urgent, urgent, Some(questions)));
+        lanes.spawn_local(lane(Lane::Bulk, bulk, None));
         lanes.spawn_local(SnapshotLane::new(self.context.clone(), snapshots, source).run());
         // The future owns the JoinSet, so the lanes are aborted when the actor stops.
         let ended = async move {

@@ -22,7 +22,7 @@ pub const PING_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// A server ends a connection after this many ping intervals of silence. It is more patient than the
 /// caller, as the connection may carry a snapshot.
-pub const SILENT_INTERVALS_MAX: u32 = 4;
+pub const SILENT_INTERVALS_MAX: u32 = 3;
 
 /// The limit of silence is divided into this many ticks.
 const SILENT_TICKS_MAX: u32 = 4;
@@ -38,6 +38,8 @@ pub struct SilenceTimeout<S> {
 enum State {
     /// The timeout begins if the first bytes are those of HTTP/2.
     Undecided(Duration),
+    /// The timeout begins with the first bytes.
+    Connecting(Duration),
     On(Box<Timer>),
     Off,
 }
@@ -70,8 +72,13 @@ impl Timer {
 }
 
 impl<S> SilenceTimeout<S> {
-    pub(super) fn new(socket: S, limit: Duration) -> Self {
+    pub(crate) fn new(socket: S, limit: Duration) -> Self {
         Self { socket, state: State::on(limit) }
+    }
+
+    /// For a dialled connection. Until the peer answers, the timeout of the attempt applies.
+    pub(crate) fn after_first_bytes(socket: S, limit: Duration) -> Self {
+        Self { socket, state: State::Connecting(limit) }
     }
 
     /// For an accepted connection. It has no timeout without a `limit`, or if it speaks HTTP/1, where
@@ -97,7 +104,8 @@ impl<S: AsyncRead + Unpin> AsyncRead for SilenceTimeout<S> {
                 let is_http2 = buffer.filled()[start..].starts_with(b"PRI");
                 *state = if is_http2 { State::on(*limit) } else { State::Off };
             }
-            (State::Undecided(_) | State::Off, _) => {}
+            (State::Connecting(limit), true) => *state = State::on(*limit),
+            (State::Undecided(_) | State::Connecting(_) | State::Off, _) => {}
         }
         result
     }

@@ -3,8 +3,8 @@
 //! A thread of low priority encodes the state piece by piece. Only a few pieces are buffered, so
 //! it is no faster than the network.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use bytes::{Bytes, BytesMut};
@@ -13,18 +13,20 @@ use futures::future::BoxFuture;
 use futures::stream::{self, Stream, StreamExt};
 use raft::eraftpb::Message;
 use tokio::sync::mpsc;
-use tokio::time::{interval_at, sleep};
+use tokio::time::{interval_at, sleep, timeout};
 use tonic::Code;
 
-use super::callback;
-use super::dial::{LinkError, start_client};
-use super::link_context::LinkContext;
-use super::rafthttp::post_snapshot;
-use super::settings::PeerSettings;
-use super::snapshot_pace::SnapshotPace;
+use super::connection::{CastdConnection, EtcdConnection};
+use super::pace::SnapshotPace;
 use crate::EtcdVersion;
-use crate::etcd::write_snapshot;
+use crate::etcd::{StreamKind, write_snapshot};
 use crate::mixed::{Program, check_snapshot};
+use crate::peer_transport::connect::connector::{Connection, Connector};
+use crate::peer_transport::connect::error::LinkError;
+use crate::peer_transport::connect::ways::Ending;
+use crate::peer_transport::link::context::LinkContext;
+use crate::peer_transport::rafthttp::post_snapshot;
+use crate::peer_transport::wire::SNAPSHOT_PATH;
 use crate::raft_node::RaftInbound;
 use crate::shared::{Error, Mailbox, SendError, lower_priority};
 use crate::snapshot::{Export, Exporter};
@@ -33,8 +35,13 @@ use crate::snapshot::{Export, Exporter};
 const PIECE_BYTES: usize = 128 << 10;
 /// Maximum number of encoded pieces that wait to be sent.
 const PIECES_AHEAD: usize = 4;
+/// A snapshot fails if it has no connection after this many timeouts of an attempt. The most patient
+/// attempt ends by then.
+const CONNECT_TIMEOUTS: u32 = 16;
+/// The longest wait for an installation over HTTP/1.1, where no pings show that the connection is alive.
+const INSTALL_TIMEOUT: Duration = Duration::from_secs(600);
 /// Added to the nice value of the threads that encode and decode snapshots.
-pub(super) const NICE: i32 = 10;
+pub(crate) const NICE: i32 = 10;
 
 /// Provides the state for snapshots.
 pub trait SnapshotSource: Send + Sync + 'static {
@@ -53,14 +60,14 @@ impl SnapshotSource for Exporter {
 
 /// A snapshot to send. Its result is reported to raft once: as failed if it is dropped.
 #[derive(Debug)]
-pub(super) struct OutgoingSnapshot {
+pub(crate) struct OutgoingSnapshot {
     message: Message,
     raft: Mailbox<RaftInbound>,
     is_reported: bool,
 }
 
 impl OutgoingSnapshot {
-    pub(super) fn new(message: Message, raft: Mailbox<RaftInbound>) -> Self {
+    pub(crate) fn new(message: Message, raft: Mailbox<RaftInbound>) -> Self {
         Self { message, raft, is_reported: false }
     }
 
@@ -88,28 +95,33 @@ impl Drop for OutgoingSnapshot {
 }
 
 /// The lane's task.
-pub(super) struct SnapshotLane {
+pub(crate) struct SnapshotLane {
     context: LinkContext,
     queue: mpsc::Receiver<OutgoingSnapshot>,
     source: Arc<dyn SnapshotSource>,
-    /// Index of the URL for the next connection attempt.
-    next_url: usize,
+    to_castd: Connector<CastdConnection>,
+    to_etcd: Connector<EtcdConnection>,
 }
 
 impl SnapshotLane {
-    pub(super) fn new(
+    pub(crate) fn new(
         context: LinkContext,
         queue: mpsc::Receiver<OutgoingSnapshot>,
         source: Arc<dyn SnapshotSource>,
     ) -> Self {
-        Self { context, queue, source, next_url: 0 }
+        let to_castd = Connector::new(context.clone(), ());
+        let to_etcd = Connector::new(context.clone(), ());
+        Self { context, queue, source, to_castd, to_etcd }
     }
 
     /// Sends one snapshot at a time until the link is dropped.
-    pub(super) async fn run(mut self) {
+    pub(crate) async fn run(mut self) {
         while let Some(snapshot) = self.queue.recv().await {
             let guard = self.context.metrics.snapshots.begin();
             let result = self.send(snapshot.message.clone()).await;
+            let ending = if result.is_ok() { Ending::Finished } else { Ending::Broken };
+            self.to_castd.disconnected(ending);
+            self.to_etcd.disconnected(ending);
             let peer = format!("{:x}", self.context.peer);
             match &result {
                 Ok(sent) => {
@@ -163,28 +175,47 @@ impl SnapshotLane {
         export: Export,
         progress: &Arc<Progress>,
     ) -> Result<(), SendFailure> {
-        let (url, socket) = match self.connect(PeerSettings::connect_h2).await {
-            Ok(dialled) => dialled,
-            Err(error) => {
-                (callback::URL.to_owned(), callback::request(&self.context).await.ok_or(error)?)
-            }
-        };
-        let settings = &self.context.settings;
-        let mut client = start_client(socket, &url, settings, settings.snapshot_stall).await?;
+        let connection = connect(&mut self.to_castd, &self.context).await?;
         let encoded = encode_on_thread(|pieces| {
             export.into_pieces(PIECE_BYTES).try_for_each(|piece| pieces.blocking_send(piece))
         })?;
         let rate = self.context.snapshot_rate.clone();
-        let body = body(message, rate_limited(encoded, rate, Arc::clone(progress)));
-        let call = client.send_snapshot(self.context.call_metadata.request(body));
-        // The peer may need long to install the state, and the connection's pings detect whether it
-        // is alive.
+        let pieces = rate_limited(encoded, rate, Arc::clone(progress));
         let is_installing = || progress.is_complete.load(Relaxed);
-        self.unless_stalled(call, progress, is_installing).await?.map(drop).map_err(|status| {
-            // The peer itself answers with other codes.
-            let is_broken = matches!(status.code(), Code::Unknown | Code::Unavailable);
-            SendFailure { error: status.into(), is_fully_sent: is_broken && is_installing() }
-        })
+        let context = &self.context;
+        match connection {
+            CastdConnection::Grpc(mut client) => {
+                let request = context.call_metadata.request(body(message, pieces));
+                // The peer may need long to install the state, and the connection's pings detect
+                // whether it is alive.
+                let call = client.send_snapshot(request);
+                let answered = unless_stalled(context, call, progress, is_installing).await?;
+                answered.map(drop).map_err(|status| {
+                    // The peer itself answers with other codes.
+                    let is_broken = matches!(status.code(), Code::Unknown | Code::Unavailable);
+                    SendFailure {
+                        error: status.into(),
+                        is_fully_sent: is_broken && is_installing(),
+                    }
+                })
+            }
+            CastdConnection::Http1(connection) => {
+                let mut frame = BytesMut::new();
+                StreamKind::Message.encode(&message, &mut frame);
+                let body = stream::iter([frame.freeze()]).chain(pieces);
+                let call = post_snapshot(connection, context, SNAPSHOT_PATH, body);
+                let deadline = OnceLock::new();
+                let may_wait = || {
+                    is_installing()
+                        && context.status.get().active_since.contains_key(&context.peer)
+                        && Instant::now()
+                            < *deadline.get_or_init(|| Instant::now() + INSTALL_TIMEOUT)
+                };
+                let answered = unless_stalled(context, call, progress, may_wait).await;
+                Ok(answered
+                    .map_err(|error| SendFailure { error, is_fully_sent: is_installing() })??)
+            }
+        }
     }
 
     async fn send_to_etcd(
@@ -209,53 +240,58 @@ impl SnapshotLane {
         let mut body = Box::pin(rate_limited(encoded, rate, Arc::clone(progress)).peekable());
         // The first piece takes long, and etcd closes a connection that is silent for 5 seconds.
         body.as_mut().peek().await;
-        let (_, connection) = self.connect(PeerSettings::connect_http).await?;
-        let call = post_snapshot(connection, &self.context, body);
+        let EtcdConnection(connection) = connect(&mut self.to_etcd, &self.context).await?;
+        let call = post_snapshot(connection, &self.context, "/raft/snapshot", body);
         // etcd answers before it installs the state, but after it has synced the whole file.
-        let answered = self.unless_stalled(call, progress, || false).await;
+        let answered = unless_stalled(&self.context, call, progress, || false).await;
         let is_fully_sent = progress.is_complete.load(Relaxed);
         Ok(answered.map_err(|error| SendFailure { error, is_fully_sent })??)
     }
+}
 
-    /// Connects to the first of the member's URLs that works.
-    async fn connect<C>(
-        &mut self,
-        open: impl AsyncFn(&PeerSettings, &str) -> std::io::Result<C>,
-    ) -> Result<(String, C), LinkError> {
-        let mut error = LinkError::NoUrl;
-        let urls = self.context.dial_urls.get();
-        for _ in 0..urls.len() {
-            let url = urls[self.next_url % urls.len()].clone();
-            match open(&self.context.settings, &url).await {
-                Ok(connection) => return Ok((url, connection)),
-                Err(other) => error = LinkError::connecting(&url, &other),
-            }
-            self.next_url += 1;
-        }
-        Err(error)
-    }
-
-    /// Waits for `call`. Fails if nothing is sent for `snapshot_stall`, unless `may_wait`.
-    async fn unless_stalled<R>(
-        &self,
-        call: impl Future<Output = R>,
-        progress: &Progress,
-        may_wait: impl Fn() -> bool,
-    ) -> Result<R, LinkError> {
-        let stall = self.context.settings.snapshot_stall;
-        let mut checks = interval_at(tokio::time::Instant::now() + stall, stall);
-        let mut bytes_before = 0;
-        tokio::pin!(call);
+/// Connects in the first way that works. While the link is up, a way exists, so it keeps trying.
+async fn connect<C: Connection>(
+    connector: &mut Connector<C>,
+    context: &LinkContext,
+) -> Result<C, LinkError> {
+    let mut error = LinkError::NoMember;
+    let connecting = async {
         loop {
-            tokio::select! {
-                result = &mut call => return Ok(result),
-                _ = checks.tick() => {
-                    let bytes = progress.bytes.load(Relaxed);
-                    if bytes == bytes_before && !may_wait() {
-                        return Err(LinkError::Disconnected("no progress".to_owned()));
-                    }
-                    bytes_before = bytes;
+            match connector.next().await {
+                Ok((_, connection)) => return Some(connection),
+                Err(failure) => error = failure.error,
+            }
+            context.status.get().active_since.get(&context.peer)?;
+        }
+    };
+    let connection =
+        timeout(CONNECT_TIMEOUTS * context.settings.timeouts().answer, connecting).await;
+    connection.ok().flatten().ok_or_else(|| {
+        connector.give_up();
+        error
+    })
+}
+
+/// Waits for `call`. Fails if nothing is sent for `snapshot_stall`, unless `may_wait`.
+async fn unless_stalled<R>(
+    context: &LinkContext,
+    call: impl Future<Output = R>,
+    progress: &Progress,
+    may_wait: impl Fn() -> bool,
+) -> Result<R, LinkError> {
+    let stall = context.settings.snapshot_stall;
+    let mut checks = interval_at(tokio::time::Instant::now() + stall, stall);
+    let mut bytes_before = 0;
+    tokio::pin!(call);
+    loop {
+        tokio::select! {
+            result = &mut call => return Ok(result),
+            _ = checks.tick() => {
+                let bytes = progress.bytes.load(Relaxed);
+                if bytes == bytes_before && !may_wait() {
+                    return Err(LinkError::Disconnected("no progress".to_owned()));
                 }
+                bytes_before = bytes;
             }
         }
     }

@@ -3,10 +3,9 @@
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use axum::Router;
-use axum::routing::get;
 use castd_proto::castdpb::peer_server::{Peer, PeerServer};
 use castd_proto::castdpb::{
     Answer, Delivered, Parcel, Question, SnapshotPiece, SnapshotReceived, question,
@@ -16,27 +15,28 @@ use futures::future::BoxFuture;
 use futures::stream;
 use prost::Message as _;
 use raft::eraftpb::Message;
-use tokio::sync::{Semaphore, mpsc};
+use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::time::{Interval, MissedTickBehavior, interval};
 use tonic::metadata::MetadataMap;
+use tonic::service::Routes;
 use tonic::{Request, Response, Status, Streaming};
+use tower::util::MapRequestLayer;
 
-use super::callback;
-use super::callers::{CallerEvent, CallerStream};
-use super::messages::{Notice, PeerMessage};
-use super::metrics::{CallerMetrics, PeerMetrics};
-use super::queue::{Lane, count_appends};
-use super::settings::{FRAME_BYTES_MAX, PeerSettings};
-use super::snapshot_receiver;
-use super::wire::{Refusal, StreamOption, check_call, claimed_ids, claimed_urls, to_answer};
+use super::arrivals::Arrivals;
 use crate::EtcdVersion;
 use crate::mvcc::View;
+use crate::peer_transport::link::queue::count_appends;
+use crate::peer_transport::link::stall::REPORT_INTERVAL;
+use crate::peer_transport::messages::{CallerEvent, CallerStream, Notice, PeerMessage, PeerStatus};
+use crate::peer_transport::metrics::{CallerMetrics, PeerMetrics};
+use crate::peer_transport::settings::{FRAME_BYTES_MAX, PeerSettings};
+use crate::peer_transport::snapshot::receiver::IncomingSnapshot;
+use crate::peer_transport::wire::{
+    Refusal, StreamOption, check_call, claimed_ids, claimed_urls, is_valid, to_answer,
+};
 use crate::raft_node::{RaftInbound, SnapshotHold};
 use crate::shared::{Error, Mailbox, Published};
-use crate::snapshot::ReceivedSnapshot;
 
-/// A quarter of the shortest silence after which a caller closes its connection.
-const SIGN_OF_LIFE_INTERVAL: Duration = Duration::from_millis(500);
 /// One for each lane.
 const CALLBACK_REQUESTS_MAX: usize = 3;
 
@@ -63,6 +63,8 @@ pub struct ServiceEdges {
     pub transport: Mailbox<PeerMessage>,
     /// The latest view, for the members and the applied index.
     pub view: Published<View>,
+    /// The links that are down. Their messages are dropped.
+    pub status: Published<PeerStatus>,
     /// Answers the questions.
     pub questions: Arc<dyn QuestionHandler>,
 }
@@ -70,15 +72,17 @@ pub struct ServiceEdges {
 /// The service `castdpb.Peer`. Clones share their state.
 #[derive(Clone)]
 pub struct PeerService {
-    pub(super) inner: Arc<Inner>,
+    pub(crate) inner: Arc<Inner>,
 }
 
-pub(super) struct Inner {
-    pub(super) settings: PeerSettings,
-    pub(super) edges: ServiceEdges,
-    pub(super) metrics: PeerMetrics,
+pub(crate) struct Inner {
+    pub(crate) settings: PeerSettings,
+    pub(crate) edges: ServiceEdges,
+    pub(crate) metrics: PeerMetrics,
     /// Limits the snapshots being received to one.
-    snapshot: Arc<Semaphore>,
+    snapshot: Semaphore,
+    /// The term of the snapshot that began last.
+    snapshot_term: watch::Sender<u64>,
 }
 
 impl std::fmt::Debug for PeerService {
@@ -93,8 +97,8 @@ type DeliveredStream = Pin<Box<dyn Stream<Item = Result<Delivered, Status>> + Se
 impl PeerService {
     /// The service of the member in `settings`.
     pub fn new(settings: PeerSettings, edges: ServiceEdges, metrics: PeerMetrics) -> Self {
-        let snapshot = Arc::new(Semaphore::new(1));
-        let inner = Inner { settings, edges, metrics, snapshot };
+        let (snapshot, snapshot_term) = (Semaphore::new(1), watch::Sender::new(0));
+        let inner = Inner { settings, edges, metrics, snapshot, snapshot_term };
         Self { inner: Arc::new(inner) }
     }
 
@@ -105,16 +109,26 @@ impl PeerService {
             .max_encoding_message_size(FRAME_BYTES_MAX)
     }
 
-    /// The routes for HTTP/1.1: callbacks, and [`Self::etcd_routes`].
+    /// The routes of [`Self::server`]. With them, callers also learn when their streams are stuck.
+    pub fn grpc_routes(&self) -> Routes {
+        let routes = Routes::new(self.server()).into_axum_router();
+        routes.layer(MapRequestLayer::new(Arrivals::watch)).with_state(()).into()
+    }
+
+    /// The routes for HTTP/1.1: those for castd, and [`Self::etcd_routes`].
     pub fn http_routes(&self) -> Router {
-        let callbacks = Router::new().route(callback::PATH, get(callback::accept));
-        callbacks.with_state(self.clone()).merge(self.etcd_routes())
+        self.castd_routes().merge(self.etcd_routes())
+    }
+
+    /// A connection to another member is closed when nothing has arrived for this long.
+    pub fn keepalive_timeout(&self) -> Duration {
+        self.inner.settings.keepalive_timeout
     }
 }
 
 impl Inner {
     /// Checks whether a call is allowed; returns the caller's id.
-    pub(super) fn check_call(&self, metadata: &MetadataMap) -> Result<u64, Status> {
+    pub(crate) fn check_call(&self, metadata: &MetadataMap) -> Result<u64, Status> {
         let view = self.edges.view.get();
         let checked =
             check_call(metadata, self.settings.identity, &self.settings.version, view.cluster());
@@ -129,11 +143,11 @@ impl Inner {
         refusal.status()
     }
 
-    fn notify_call(&self, from: u64, metadata: &MetadataMap) {
+    pub(super) fn notify_call(&self, from: u64, metadata: &MetadataMap) {
         self.notify(Notice::IncomingCall { from, urls: claimed_urls(metadata) });
     }
 
-    pub(super) fn notify(&self, notice: Notice) {
+    pub(crate) fn notify(&self, notice: Notice) {
         // Lost if PeerTransport is busy: the next call is reported too.
         let _ = self.edges.transport.try_send(PeerMessage::Notice(notice));
     }
@@ -146,13 +160,27 @@ impl Inner {
         Ok(())
     }
 
-    /// Whether a message may be passed to raft: it has the caller as its sender and this member as
-    /// its receiver, and is neither a snapshot nor a local message.
-    fn is_valid(&self, from: u64, message: &Message) -> bool {
-        let lane = Lane::of(message.msg_type());
-        matches!(lane, Some(Lane::Urgent | Lane::Bulk))
-            && message.from == from
-            && message.to == self.settings.identity.member_id
+    /// Waits until raft has taken the valid messages of a parcel.
+    pub(super) async fn pass_to_raft(
+        &self,
+        from: u64,
+        mut messages: Vec<Message>,
+        metrics: &CallerMetrics,
+    ) -> Result<(), Status> {
+        self.check_not_removed(from)?;
+        let bytes: usize = messages.iter().map(Message::encoded_len).sum();
+        metrics.received_bytes.inc_by(bytes as u64);
+        metrics.appends_received.inc_by(count_appends(&messages));
+        let (received, status) = (messages.len(), self.edges.status.get());
+        let own_id = self.settings.identity.member_id;
+        messages.retain(|message| is_valid(message, from, own_id) && !status.drops(from, message));
+        if messages.len() < received {
+            metrics.receive_failures.inc_by((received - messages.len()) as u64);
+        }
+        if messages.is_empty() {
+            return Ok(());
+        }
+        self.edges.raft.send(RaftInbound::Step(messages)).await.map_err(|_| stopped())
     }
 }
 
@@ -173,28 +201,11 @@ impl IncomingParcels {
                 return Ok(None);
             };
             let probe = parcel.probe;
-            self.pass_to_raft(parcel.messages).await?;
+            self.service.pass_to_raft(self.from, parcel.messages, &self.metrics).await?;
             if probe != 0 {
-                return Ok(Some((Delivered { probe, call_back: false }, self)));
+                return Ok(Some((Delivered { probe, ..Delivered::default() }, self)));
             }
         }
-    }
-
-    async fn pass_to_raft(&self, mut messages: Vec<Message>) -> Result<(), Status> {
-        self.service.check_not_removed(self.from)?;
-        let bytes: usize = messages.iter().map(Message::encoded_len).sum();
-        self.metrics.received_bytes.inc_by(bytes as u64);
-        self.metrics.appends_received.inc_by(count_appends(&messages));
-        let received = messages.len();
-        messages.retain(|message| self.service.is_valid(self.from, message));
-        if messages.len() < received {
-            self.metrics.receive_failures.inc_by((received - messages.len()) as u64);
-        }
-        if messages.is_empty() {
-            return Ok(());
-        }
-        let sent = self.service.edges.raft.send(RaftInbound::Step(messages)).await;
-        sent.map_err(|_| stopped())
     }
 }
 
@@ -206,6 +217,7 @@ struct Responses {
     answers: DeliveredStream,
     callbacks: mpsc::Receiver<()>,
     signs_of_life: Option<Interval>,
+    arrivals: Arrivals,
 }
 
 impl Stream for Responses {
@@ -215,7 +227,8 @@ impl Stream for Responses {
         let call_back = self.callbacks.poll_recv(context) == Poll::Ready(Some(()));
         let is_due = |ticks: &mut Interval| ticks.poll_tick(context).is_ready();
         if call_back || self.signs_of_life.as_mut().is_some_and(is_due) {
-            return Poll::Ready(Some(Ok(Delivered { probe: 0, call_back })));
+            let is_starved = !call_back && self.arrivals.check_starved();
+            return Poll::Ready(Some(Ok(Delivered { probe: 0, call_back, is_starved })));
         }
         self.answers.as_mut().poll_next(context)
     }
@@ -240,6 +253,7 @@ impl Peer for PeerService {
         let from = self.inner.check_call(request.metadata())?;
         self.inner.notify_call(from, request.metadata());
         let option = StreamOption::of(request.metadata());
+        let arrivals = request.extensions().get().cloned().unwrap_or_default();
         let incoming = IncomingParcels {
             service: Arc::clone(&self.inner),
             parcels: request.into_inner(),
@@ -251,12 +265,12 @@ impl Peer for PeerService {
         let stream = CallerStream { requests, calls_back: option == Some(StreamOption::CallsBack) };
         transport.send(CallerEvent::Opened(stream).about(from)).await.map_err(|_| stopped())?;
         let signs_of_life = (option == Some(StreamOption::Bulk)).then(|| {
-            let mut ticks = interval(SIGN_OF_LIFE_INTERVAL);
+            let mut ticks = interval(REPORT_INTERVAL);
             ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
             ticks
         });
         let answers = Box::pin(stream::try_unfold(incoming, IncomingParcels::next));
-        let responses = Responses { from, transport, answers, callbacks, signs_of_life };
+        let responses = Responses { from, transport, answers, callbacks, signs_of_life, arrivals };
         Ok(Response::new(Box::pin(responses)))
     }
 
@@ -265,21 +279,15 @@ impl Peer for PeerService {
         request: Request<Streaming<SnapshotPiece>>,
     ) -> Result<Response<SnapshotReceived>, Status> {
         let from = self.inner.check_call(request.metadata())?;
-        let receiving =
-            snapshot_receiver::receive(request.into_inner(), from, &self.inner.settings);
-        self.receive_snapshot(from, receiving).await?;
+        let incoming = IncomingSnapshot::from_grpc(request.into_inner(), &self.inner.settings);
+        self.receive_snapshot(from, incoming.await?).await?;
         Ok(Response::new(SnapshotReceived {}))
     }
 
     async fn ask(&self, request: Request<Question>) -> Result<Response<Answer>, Status> {
         let from = self.inner.check_call(request.metadata())?;
         self.inner.notify_call(from, request.metadata());
-        let question = request.into_inner();
-        if let Some(question::Question::Info(_)) = question.question {
-            return Ok(Response::new(self.info()));
-        }
-        let result = self.inner.edges.questions.answer(from, question).await;
-        Ok(Response::new(to_answer(result)))
+        Ok(Response::new(self.answer(from, request.into_inner()).await))
     }
 }
 
@@ -289,16 +297,28 @@ fn stopped() -> Status {
 
 impl PeerService {
     /// Receives a snapshot, and waits until it is installed or raft has rejected it. Snapshots are
-    /// received one at a time, since each is a complete state in memory.
+    /// received one at a time, since each is a complete state in memory. A snapshot of a newer term ends
+    /// the transfer, whose sender may be dead.
     pub(super) async fn receive_snapshot(
         &self,
         from: u64,
-        receiving: impl Future<Output = Result<(Message, ReceivedSnapshot), Status>>,
+        incoming: IncomingSnapshot,
     ) -> Result<(), Status> {
-        let _permit = self.inner.snapshot.acquire().await.map_err(|_| stopped())?;
-        let guard = self.inner.metrics.caller(from).snapshots.begin();
-        let started = std::time::Instant::now();
-        let (message, state) = receiving.await?;
+        let term = incoming.checked_term(from, &self.inner.settings)?;
+        self.inner.snapshot_term.send_replace(term);
+        let mut terms = self.inner.snapshot_term.subscribe();
+        let receiving = async {
+            let permit = self.inner.snapshot.acquire().await.map_err(|_| stopped())?;
+            let guard = self.inner.metrics.caller(from).snapshots.begin();
+            let started = Instant::now();
+            Ok::<_, Status>((permit, guard, started, incoming.receive(&self.inner.settings).await?))
+        };
+        let (_permit, guard, started, (message, state)) = tokio::select! {
+            received = receiving => received?,
+            _ = terms.wait_for(|newest| *newest > term) => {
+                return Err(Status::aborted("the snapshot of a newer leader replaces this one"));
+            }
+        };
         let (hold, released) = SnapshotHold::new();
         let inbound = RaftInbound::Snapshot { message, state, hold };
         self.inner.edges.raft.send(inbound).await.map_err(|_| stopped())?;
@@ -309,8 +329,13 @@ impl PeerService {
         Ok(())
     }
 
-    fn info(&self) -> Answer {
-        let edges = &self.inner.edges;
-        self.inner.settings.info(edges.questions.held_version(), edges.view.get().applied_index())
+    pub(super) async fn answer(&self, from: u64, question: Question) -> Answer {
+        let Inner { settings, edges, .. } = &*self.inner;
+        match question.question {
+            Some(question::Question::Info(_)) => {
+                settings.info(edges.questions.held_version(), edges.view.get().applied_index())
+            }
+            _ => to_answer(edges.questions.answer(from, question).await),
+        }
     }
 }

@@ -4,7 +4,7 @@
 //! |---|---|---|
 //! | connected | connected | active |
 //! | connected | no | active; the link is one-way |
-//! | fails | connected | active, if it runs etcd or calls back; the link is one-way |
+//! | fails | connected | active, if it calls back or uses etcd's protocol; the link is one-way |
 //! | is turned away | no | gone: its process has probably ended, unless the link was one-way |
 //! | gets no answer | no | inactive |
 
@@ -15,7 +15,7 @@ const ONE_WAY_DELAY: Duration = Duration::from_secs(5);
 
 /// The last result of the urgent lane's attempts to connect.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) enum Dialling {
+pub(crate) enum Dialling {
     #[default]
     Pending,
     Connected,
@@ -24,28 +24,28 @@ pub(super) enum Dialling {
 }
 
 impl Dialling {
-    pub(super) fn has_failed(self) -> bool {
+    pub(crate) fn has_failed(self) -> bool {
         matches!(self, Self::TurnedAway | Self::Unanswered)
     }
 }
 
 /// The direction in which no connection can be opened.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Blocked {
+pub(crate) enum Blocked {
     ToPeer,
     FromPeer,
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Directions {
-    pub(super) dialling: Dialling,
+pub(crate) struct Directions {
+    pub(crate) dialling: Dialling,
     /// The peer has called since the urgent lane last lost a connection. A stream from before that
     /// may be dead without being closed.
-    pub(super) has_called: bool,
-    /// The peer runs etcd, and is active only because of its streams.
-    pub(super) relies_on_streams: bool,
+    pub(crate) has_called: bool,
+    /// The peer is active only because of its streams of etcd's protocol.
+    pub(crate) relies_on_streams: bool,
     /// The last working connection was one that the peer had opened. So a refusal says nothing about its process.
-    pub(super) is_one_way: bool,
+    pub(crate) is_one_way: bool,
     blocked_since: Option<(Blocked, Instant)>,
     reported: Option<Blocked>,
 }
@@ -53,7 +53,7 @@ pub(super) struct Directions {
 impl Directions {
     /// Returns `Some` when the report changes: with the direction that has been blocked for
     /// [`ONE_WAY_DELAY`], or with `None` once it is not. `has_stream` is whether the peer has a stream open.
-    pub(super) fn check(&mut self, has_stream: bool, now: Instant) -> Option<Option<Blocked>> {
+    pub(crate) fn check(&mut self, has_stream: bool, now: Instant) -> Option<Option<Blocked>> {
         let blocked = match (self.dialling, has_stream) {
             (Dialling::Connected, false) => Some(Blocked::FromPeer),
             (Dialling::TurnedAway | Dialling::Unanswered, true) if self.has_called => {

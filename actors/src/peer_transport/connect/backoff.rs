@@ -1,0 +1,53 @@
+//! The delays between connection attempts.
+
+use std::time::Duration;
+
+use rand::rngs::SmallRng;
+use rand::{Rng, SeedableRng};
+
+/// Exponential backoff with jitter, so that members that were disconnected at the same time do
+/// not reconnect at the same time.
+#[derive(Debug)]
+pub(super) struct Backoff {
+    min: Duration,
+    max: Duration,
+    next: Duration,
+    rng: SmallRng,
+}
+
+impl Backoff {
+    pub(super) fn new((min, max): (Duration, Duration), seed: u64) -> Self {
+        Self { min, max, next: min, rng: SmallRng::seed_from_u64(seed) }
+    }
+
+    /// The delay before the next attempt: between half and all of the current step.
+    pub(super) fn delay(&mut self) -> Duration {
+        let step = self.next;
+        self.next = (step * 2).min(self.max);
+        step.mul_f64(self.rng.random_range(0.5..=1.0))
+    }
+
+    /// Begins again with the shortest delay, and with another longest one.
+    pub(super) fn restart(&mut self, max: Duration) {
+        (self.next, self.max) = (self.min, max);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MS: Duration = Duration::from_millis(1);
+
+    #[test]
+    fn backoff_grows_to_the_maximum_until_reset() {
+        let mut backoff = Backoff::new((50 * MS, 400 * MS), 1);
+        let steps = [50, 100, 200, 400, 400];
+        for step in steps {
+            let delay = backoff.delay();
+            assert!(delay >= step * MS / 2 && delay <= step * MS, "{delay:?} of {step} ms");
+        }
+        backoff.restart(400 * MS);
+        assert!(backoff.delay() <= 50 * MS);
+    }
+}

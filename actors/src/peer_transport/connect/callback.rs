@@ -1,0 +1,98 @@
+//! Callbacks: connections for a member that cannot dial its peer, while that peer can dial.
+//!
+//! ```text
+//! A ── urgent stream ──▶ B     B cannot connect to A, and asks in a response for a callback
+//! A ── GET + upgrade ──▶ B     an ordinary connection, with all checks of certificates and ids
+//! A ◀── gRPC ─────────── B     the roles are swapped: A serves, and a lane of B calls
+//! ```
+//!
+//! Each lane of B gets a connection of its own, and treats it like one that it has dialled.
+
+use std::io;
+
+use axum::body::Body;
+use futures::TryFutureExt;
+use http::{Request, Uri};
+use hyper::server::conn::http2;
+use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use hyper_util::service::TowerToHyperService;
+use tokio::sync::oneshot;
+use tokio::task::JoinSet;
+use tokio::time::timeout;
+
+use super::dialer::{Socket, Timeouts, within};
+use super::error::LinkError;
+use super::http2::{
+    PING_TIMEOUT, SILENT_INTERVALS_MAX, STREAM_WINDOW_BYTES, STREAMS_MAX, SilenceTimeout,
+};
+use super::ways::Way;
+use crate::peer_transport::link::context::LinkContext;
+use crate::peer_transport::messages::CallerEvent;
+use crate::peer_transport::wire::{CALLBACK_HEADERS, CALLBACK_PATH};
+
+/// Stands for the URL of a peer that has called back.
+pub(super) const URL: &str = "http://localhost";
+/// The most open callbacks to one peer. Its lanes need three, but dead ones stay open until they time out.
+const CALLBACKS_MAX: usize = 12;
+
+/// Asks the link's peer for a connection.
+pub(super) async fn request(
+    context: &LinkContext,
+    timeouts: Timeouts,
+) -> Result<Box<dyn Socket>, LinkError> {
+    let (reply, socket) = oneshot::channel();
+    let wanted = CallerEvent::CallbackWanted(reply).about(context.peer);
+    context.transport.send(wanted).await.map_err(|_| LinkError::Closed)?;
+    // A connection that arrives too late goes to the next lane that waits for one.
+    let socket = timeout(timeouts.answer, socket).await;
+    socket.map_err(|_| LinkError::Timeout { url: URL.to_owned() })?.map_err(|_| LinkError::NoMember)
+}
+
+/// The connections that a peer has asked for, because it cannot dial.
+#[derive(Debug, Default)]
+pub(crate) struct Callbacks(JoinSet<()>);
+
+impl Callbacks {
+    /// Calls the peer back at the URL of the stream on which it has asked.
+    pub(crate) fn open(&mut self, context: &LinkContext, way: &Way) {
+        while self.0.try_join_next().is_some() {}
+        if let Way::Grpc(url) = way
+            && self.0.len() < CALLBACKS_MAX
+        {
+            let peer = format!("{:x}", context.peer);
+            let calling = call_and_serve(context.clone(), url.clone());
+            self.0.spawn(calling.unwrap_or_else(move |error| {
+                tracing::warn!({ "remote-peer-id" = peer, %error }, "failed to call peer back");
+            }));
+        }
+    }
+}
+
+/// Calls the peer at `url` back, and serves its calls until it closes the connection.
+async fn call_and_serve(context: LinkContext, url: String) -> io::Result<()> {
+    let LinkContext { settings, call_metadata, grpc_routes: Some(routes), .. } = &context else {
+        return Ok(());
+    };
+    let mut request = Request::new(Body::empty());
+    *request.uri_mut() = Uri::from_static(CALLBACK_PATH);
+    *request.headers_mut() = call_metadata.headers();
+    request.headers_mut().extend(CALLBACK_HEADERS);
+    let silence_max = SILENT_INTERVALS_MAX * settings.keepalive_timeout;
+    // The peer repeats its request, so one patient attempt delays nothing.
+    let timeouts = Timeouts::all(silence_max);
+    let upgrading = settings.dialer.open_http(&url, timeouts).await?.upgrade(request);
+    let socket = within(timeouts.answer, "response", upgrading).await?;
+    let socket = TokioIo::new(SilenceTimeout::new(socket, silence_max));
+    let serving = http2::Builder::new(TokioExecutor::new())
+        .timer(TokioTimer::new())
+        .auto_date_header(false)
+        .initial_stream_window_size(STREAM_WINDOW_BYTES)
+        .initial_connection_window_size(2 * STREAM_WINDOW_BYTES)
+        .max_concurrent_streams(STREAMS_MAX)
+        .keep_alive_interval(settings.keepalive_timeout)
+        .keep_alive_timeout(PING_TIMEOUT)
+        .serve_connection(socket, TowerToHyperService::new(routes.clone()));
+    // The peer logs why its connection has ended.
+    let _ = serving.await;
+    Ok(())
+}

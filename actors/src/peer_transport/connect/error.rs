@@ -1,0 +1,102 @@
+//! The errors of links.
+
+use std::io;
+
+use super::ways::Failure;
+use crate::peer_transport::wire::Refusal;
+
+/// Why a link cannot connect, or was disconnected.
+#[derive(Clone, Debug, thiserror::Error)]
+pub(crate) enum LinkError {
+    /// The URL is invalid or not supported.
+    #[error("peer URL {url}: {reason}")]
+    Url { url: String, reason: String },
+    /// Another program has answered, or a castd that does not offer this way.
+    #[error("no member answers at the peer URL")]
+    NoMember,
+    /// There was no answer within the timeout.
+    #[error("{url} does not answer")]
+    Timeout { url: String },
+    /// A step before the first request took too long.
+    #[error("cannot connect to {url}: {reason}")]
+    Silent { url: String, reason: String },
+    #[error("cannot connect to {url}: {reason}")]
+    Connect { url: String, reason: String },
+    /// The other member refused the call.
+    #[error("refused: {0}")]
+    Refused(Refusal),
+    /// This member cannot work with the other one, which runs etcd.
+    #[error("the peer runs etcd {version}: {refusal}")]
+    Unsupported { version: String, refusal: Refusal },
+    #[error("the peer closed the stream")]
+    Closed,
+    /// The receiver of entries waits for bytes in vain.
+    #[error("entries do not arrive")]
+    Stuck,
+    /// The connection was lost, or the peer has answered with an error.
+    #[error("{0}")]
+    Disconnected(String),
+}
+
+impl From<io::Error> for LinkError {
+    fn from(error: io::Error) -> Self {
+        Self::Disconnected(reason(&error))
+    }
+}
+
+impl From<tonic::Status> for LinkError {
+    fn from(status: tonic::Status) -> Self {
+        match Refusal::of(&status) {
+            Some(refusal) => Self::Refused(refusal),
+            None => Self::Disconnected(with_causes(status.message().to_owned(), &status)),
+        }
+    }
+}
+
+impl LinkError {
+    /// The error of a failed attempt to connect.
+    pub(crate) fn connecting(url: &str, error: &io::Error) -> Self {
+        let (url, reason) = (url.to_owned(), reason(error));
+        match error.kind() {
+            io::ErrorKind::TimedOut => Self::Silent { url, reason },
+            _ => Self::Connect { url, reason },
+        }
+    }
+
+    /// The error of an HTTP/1.1 request that got no response.
+    pub(crate) fn unanswered(url: &str, error: &io::Error) -> Self {
+        match error.kind() {
+            io::ErrorKind::TimedOut => Self::Timeout { url: url.to_owned() },
+            _ => Self::NoMember,
+        }
+    }
+
+    /// The kind of failure, if this error has ended an attempt to connect.
+    pub(super) fn failure(&self) -> Failure {
+        match self {
+            Self::Timeout { .. } | Self::Silent { .. } | Self::Stuck => Failure::Silent,
+            Self::Connect { .. } | Self::NoMember | Self::Closed | Self::Disconnected(_) => {
+                Failure::TurnedAway
+            }
+            Self::Refused(Refusal::Removed) => Failure::Removed,
+            Self::Refused(_) | Self::Unsupported { .. } | Self::Url { .. } => Failure::Refused,
+        }
+    }
+}
+
+pub(super) fn reason(error: &dyn std::error::Error) -> String {
+    with_causes(error.to_string(), error)
+}
+
+/// Appends the causes of an error that its text does not contain.
+fn with_causes(mut text: String, error: &dyn std::error::Error) -> String {
+    let mut cause = error.source();
+    while let Some(error) = cause {
+        let more = error.to_string();
+        if !text.contains(&more) {
+            text = format!("{text}: {more}");
+        }
+        cause = error.source();
+    }
+    text
+}

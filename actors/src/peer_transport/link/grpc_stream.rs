@@ -1,0 +1,158 @@
+//! A lane's connection over HTTP/2: a stream of parcels, and the questions beside it.
+
+use std::time::{Duration, Instant};
+
+use castd_proto::castdpb::peer_client::PeerClient;
+use castd_proto::castdpb::{Delivered, Parcel};
+use futures::StreamExt;
+use futures::future::BoxFuture;
+use futures::stream::FuturesUnordered;
+use tokio::sync::mpsc;
+use tokio::time::{MissedTickBehavior, interval, timeout};
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::Streaming;
+use tonic::transport::Channel;
+
+use super::context::{CALLS_MAX, LinkContext, PendingQuestion, next_question};
+use super::queue::{Batch, Lane, LaneReceiver, count_appends};
+use super::stall::{PADDING, REPORT_INTERVAL, StallDetector};
+use crate::peer_transport::connect::callback::Callbacks;
+use crate::peer_transport::connect::error::LinkError;
+use crate::peer_transport::connect::grpc;
+use crate::peer_transport::connect::ways::{Attempt, Way};
+use crate::peer_transport::wire::{CallMetadata, StreamOption, from_answer_to};
+use crate::shared::Error;
+
+/// A stream that the other member has accepted.
+pub(super) struct GrpcStream {
+    context: LinkContext,
+    lane: Lane,
+    way: Way,
+    client: PeerClient<Channel>,
+    parcels: mpsc::Sender<Parcel>,
+    answers: Streaming<Delivered>,
+}
+
+impl GrpcStream {
+    pub(super) async fn open(
+        context: &LinkContext,
+        lane: Lane,
+        attempt: &Attempt,
+    ) -> Result<Self, LinkError> {
+        let option = match (lane, &attempt.way) {
+            (Lane::Urgent, Way::Callback) => None,
+            (Lane::Urgent, _) => Some(StreamOption::CallsBack),
+            (Lane::Bulk | Lane::Snapshot, _) => Some(StreamOption::Bulk),
+        };
+        let (parcels, body) = mpsc::channel(1);
+        let mut request = context.call_metadata.request(ReceiverStream::new(body));
+        option.into_iter().for_each(|option| option.set(request.metadata_mut()));
+        let call = |mut client: PeerClient<Channel>| async move { client.deliver(request).await };
+        let silence_max = context.settings.keepalive_timeout;
+        let (client, answers) = grpc::connect(context, attempt, silence_max, call).await?;
+        let (context, way) = (context.clone(), attempt.way.clone());
+        Ok(Self { context, lane, way, client, parcels, answers: answers.into_inner() })
+    }
+
+    /// Returns when the peer has received [`PADDING`].
+    pub(super) async fn send_padding(&mut self) -> Result<(), LinkError> {
+        let parcel = Parcel { probe: 1, padding: PADDING, ..Parcel::default() };
+        self.parcels.send(parcel).await.map_err(|_| LinkError::Closed)?;
+        while self.answers.message().await?.ok_or(LinkError::Closed)?.probe == 0 {}
+        Ok(())
+    }
+
+    /// Sends messages and questions until the stream breaks; returns the reason.
+    pub(super) async fn run(
+        &mut self,
+        queue: &mut LaneReceiver,
+        mut questions: Option<&mut mpsc::Receiver<PendingQuestion>>,
+        callbacks: &mut Callbacks,
+    ) -> LinkError {
+        let Self { context, lane, way, client, parcels, answers } = self;
+        let (start, mut round_trip) = (Instant::now(), Duration::ZERO);
+        let mut calls: FuturesUnordered<BoxFuture<'static, ()>> = FuturesUnordered::new();
+        let mut stalls = StallDetector::new(context.settings.etcd.read_timeout);
+        let is_urgent = *lane == Lane::Urgent;
+        let mut ticks =
+            interval(if is_urgent { context.settings.probe_interval } else { REPORT_INTERVAL });
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        loop {
+            tokio::select! {
+                answer = answers.message() => match answer {
+                    Ok(Some(Delivered { call_back: true, .. })) => callbacks.open(context, way),
+                    Ok(Some(Delivered { probe: 0, is_starved, .. })) => stalls.report(is_starved),
+                    Ok(Some(Delivered { probe, .. })) => {
+                        let took = start.elapsed().saturating_sub(Duration::from_nanos(probe));
+                        context.metrics.observe_round_trip(took, &mut round_trip);
+                    }
+                    Ok(None) => return LinkError::Closed,
+                    Err(status) => return status.into(),
+                },
+                sent = send_next(parcels, queue, context) => {
+                    if sent.is_err() { return close_reason(answers).await }
+                }
+                question = next_question(questions.as_deref_mut()), if calls.len() < CALLS_MAX => {
+                    let limit = context.settings.ask_timeout;
+                    let call = ask(client.clone(), context.call_metadata.clone(), question, limit);
+                    calls.push(Box::pin(call));
+                }
+                Some(()) = calls.next(), if !calls.is_empty() => {}
+                _ = ticks.tick() => {
+                    if stalls.tick() {
+                        return LinkError::Stuck;
+                    }
+                    let elapsed_ns = u64::try_from(start.elapsed().as_nanos()).unwrap_or(u64::MAX);
+                    let probe = if is_urgent { elapsed_ns.max(1) } else { 0 };
+                    // Skipped while the stream is busy.
+                    let _ = parcels.try_send(Parcel { probe, ..Parcel::default() });
+                }
+            }
+        }
+    }
+
+    /// Ends the stream. Returns whether the peer has received all its parcels.
+    pub(super) async fn finish(self) -> bool {
+        let Self { parcels, mut answers, .. } = self;
+        drop(parcels);
+        answers.trailers().await.is_ok()
+    }
+}
+
+/// Sends the queued messages as one parcel as soon as the stream accepts one. Cancel safe.
+async fn send_next(
+    parcels: &mpsc::Sender<Parcel>,
+    queue: &mut LaneReceiver,
+    context: &LinkContext,
+) -> Result<(), LinkError> {
+    let permit = parcels.reserve().await.map_err(|_| LinkError::Closed)?;
+    let Batch { messages, bytes } = queue.recv().await.ok_or(LinkError::Closed)?;
+    context.metrics.appends_sent.inc_by(count_appends(&messages));
+    permit.send(Parcel { messages, ..Parcel::default() });
+    context.metrics.sent_bytes.inc_by(bytes as u64);
+    Ok(())
+}
+
+/// Why the stream was closed for sending: the status arrives on the receiving side.
+async fn close_reason(answers: &mut Streaming<Delivered>) -> LinkError {
+    let status_timeout = Duration::from_millis(100);
+    match timeout(status_timeout, answers.message()).await {
+        Ok(Err(status)) => status.into(),
+        _ => LinkError::Closed,
+    }
+}
+
+async fn ask(
+    mut client: PeerClient<Channel>,
+    metadata: CallMetadata,
+    pending: PendingQuestion,
+    limit: Duration,
+) {
+    let request = metadata.request(pending.question.clone());
+    let result = match timeout(limit, client.ask(request)).await {
+        Ok(Ok(answer)) => from_answer_to(&pending.question, answer.into_inner()),
+        // The question may have been handled.
+        _ => Err(Error::Timeout),
+    };
+    pending.answer(result);
+}

@@ -1,0 +1,291 @@
+//! The urgent and the bulk lane: each sends raft messages on a connection of its own. It reconnects when
+//! that connection breaks, and changes to a better one when there is one.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use tokio::sync::{Mutex, mpsc};
+use tokio::task::JoinSet;
+use tokio::time::timeout;
+
+use super::context::{LinkContext, PendingQuestion, next_question};
+use super::grpc_stream::GrpcStream;
+use super::queue::{Lane, LaneReceiver};
+use crate::mixed::Program;
+use crate::peer_transport::connect::callback::Callbacks;
+use crate::peer_transport::connect::connector::{Connection, Connector, DialFailure};
+use crate::peer_transport::connect::error::LinkError;
+use crate::peer_transport::connect::ways::{Attempt, Ending, Outage, Way};
+use crate::peer_transport::messages::{Notice, Protocol};
+use crate::peer_transport::rafthttp::Http1Connection;
+use crate::shared::Throttle;
+
+/// Minimum interval between log entries about failed connection attempts.
+const FAILURE_LOG_INTERVAL: Duration = Duration::from_secs(30);
+/// The longest wait for the peer to receive what was sent on a replaced stream.
+const FINISH_TIMEOUT: Duration = Duration::from_millis(500);
+/// A replaced stream of etcd's protocol is read for this long. The peer writes to it until it has changed
+/// to a better way too.
+const DRAIN_PERIOD: Duration = Duration::from_secs(10);
+
+enum LaneConnection {
+    Grpc(Box<GrpcStream>),
+    Http1(Box<Http1Connection>),
+}
+
+impl Connection for LaneConnection {
+    /// With the lock of [`Http1Connection::open`].
+    type Shared = (Lane, Arc<Mutex<()>>);
+
+    async fn open(
+        context: &LinkContext,
+        (lane, lock): Self::Shared,
+        attempt: &Attempt,
+    ) -> Result<Self, LinkError> {
+        Ok(match &attempt.way {
+            Way::Grpc(_) | Way::Callback => {
+                Self::Grpc(GrpcStream::open(context, lane, attempt).await?.into())
+            }
+            Way::Http1(url) => {
+                let opening = Http1Connection::open(context, url, lane, attempt.timeouts, &lock);
+                Self::Http1(opening.await?.into())
+            }
+        })
+    }
+
+    fn may_upgrade(&self) -> bool {
+        self.program() == Program::Castd
+    }
+}
+
+impl LaneConnection {
+    fn program(&self) -> Program {
+        match self {
+            Self::Grpc(_) => Program::Castd,
+            Self::Http1(connection) => connection.program(),
+        }
+    }
+
+    fn protocol(&self) -> Protocol {
+        match self {
+            Self::Grpc(_) => Protocol::Grpc,
+            Self::Http1(_) => Protocol::Http1,
+        }
+    }
+
+    async fn send_padding(&mut self) -> Result<(), LinkError> {
+        match self {
+            Self::Grpc(stream) => stream.send_padding().await,
+            Self::Http1(connection) => connection.send_padding().await,
+        }
+    }
+}
+
+/// The task of a lane.
+pub(super) struct MessageLane {
+    context: LinkContext,
+    lane: Lane,
+    queue: LaneReceiver,
+    /// The urgent lane also sends the questions.
+    questions: Option<mpsc::Receiver<PendingQuestion>>,
+    dialler: LaneDialler,
+    callbacks: Callbacks,
+    /// Reads replaced connections.
+    draining: JoinSet<()>,
+    /// The term in which the bulk lane got stuck, until a large parcel has passed.
+    stuck_in_term: Option<u64>,
+}
+
+impl MessageLane {
+    pub(super) fn new(
+        context: LinkContext,
+        lane: Lane,
+        queue: LaneReceiver,
+        questions: Option<mpsc::Receiver<PendingQuestion>>,
+    ) -> Self {
+        let dialler = LaneDialler {
+            connector: Connector::new(context.clone(), (lane, Arc::default())),
+            context: context.clone(),
+            reports: (lane == Lane::Urgent).then(|| Throttle::new(FAILURE_LOG_INTERVAL)),
+        };
+        let (callbacks, draining) = (Callbacks::default(), JoinSet::new());
+        Self { context, lane, queue, questions, dialler, callbacks, draining, stuck_in_term: None }
+    }
+
+    /// Connects and sends until the link is dropped.
+    pub(super) async fn run(mut self) {
+        while !self.queue.is_closed() {
+            let (mut way, mut connection) = self.connect().await;
+            let error = loop {
+                match self.use_connection(&way, connection).await {
+                    Ok(better) => (way, connection) = better,
+                    Err(error) => break error,
+                }
+            };
+            self.disconnected(&error).await;
+        }
+    }
+
+    /// Waits for a connection. Once the peer cannot be dialled, it refuses questions and drops messages.
+    async fn connect(&mut self) -> (Way, LaneConnection) {
+        // Messages survive a short fault.
+        let outdated_at = Instant::now() + self.context.settings.keepalive_timeout / 2;
+        let mut has_failed = false;
+        loop {
+            tokio::select! {
+                connected = self.dialler.next() => match connected {
+                    Some(connected) => return connected,
+                    None => has_failed = true,
+                },
+                question = next_question(self.questions.as_mut()), if has_failed => question.refuse(),
+            }
+            if Instant::now() >= outdated_at {
+                self.drop_queued();
+            }
+        }
+    }
+
+    /// Sends until there is a better connection, or this one breaks.
+    async fn use_connection(
+        &mut self,
+        way: &Way,
+        mut connection: LaneConnection,
+    ) -> Result<(Way, LaneConnection), LinkError> {
+        self.connected(way, &connection).await;
+        self.check_repair(&mut connection).await?;
+        let Self { context, queue, questions, dialler, callbacks, draining, .. } = self;
+        let upgrading = async {
+            loop {
+                if let Some(better) = dialler.next().await {
+                    return better;
+                }
+            }
+        };
+        match connection {
+            LaneConnection::Grpc(mut stream) => {
+                let better = tokio::select! {
+                    error = stream.run(queue, questions.as_mut(), callbacks) => return Err(error),
+                    better = upgrading => better,
+                };
+                if timeout(FINISH_TIMEOUT, stream.finish()).await != Ok(true) {
+                    context.loss_reporter.report();
+                }
+                Ok(better)
+            }
+            LaneConnection::Http1(mut http1) => {
+                let (mut receiving, stop) = (Box::pin(http1.receive()), tokio::sync::Notify::new());
+                let sending = http1.send(queue, questions.as_mut(), &stop);
+                tokio::pin!(sending);
+                let better = tokio::select! {
+                    error = &mut receiving => return Err(error),
+                    error = &mut sending => return Err(error),
+                    better = upgrading => better,
+                };
+                while draining.try_join_next().is_some() {}
+                draining.spawn(async move { drop(timeout(DRAIN_PERIOD, receiving).await) });
+                stop.notify_one();
+                if timeout(FINISH_TIMEOUT, sending).await.is_err() {
+                    context.loss_reporter.report();
+                }
+                Ok(better)
+            }
+        }
+    }
+
+    /// Lets a stuck lane go on when a large parcel has passed, or a new term has begun.
+    async fn check_repair(&mut self, connection: &mut LaneConnection) -> Result<(), LinkError> {
+        let Some(stuck_in) = self.stuck_in_term else { return Ok(()) };
+        let mut term = self.context.term.subscribe();
+        let mut result = Ok(());
+        if **term.borrow() <= stuck_in {
+            let limit = self.context.settings.etcd.read_timeout;
+            tokio::select! {
+                sent = timeout(limit, connection.send_padding()) => {
+                    sent.unwrap_or(Err(LinkError::Stuck))?;
+                }
+                // The padding blocks this connection.
+                _ = term.wait_for(|term| **term > stuck_in) => result = Err(LinkError::Closed),
+            }
+        }
+        self.set_stuck(None).await;
+        result
+    }
+
+    async fn set_stuck(&mut self, term: Option<u64>) {
+        self.stuck_in_term = term;
+        let LinkContext { peer, link_id, .. } = self.context;
+        self.context.notify(Notice::Stuck { peer, link_id, term }).await;
+    }
+
+    async fn connected(&self, way: &Way, connection: &LaneConnection) {
+        let LinkContext { peer, link_id, .. } = self.context;
+        let (lane, protocol) = (self.lane, Some(connection.protocol()));
+        self.context.notify(Notice::LaneChanged { peer, link_id, lane, protocol }).await;
+        if lane == Lane::Urgent {
+            let (program, is_dialled) = (connection.program(), *way != Way::Callback);
+            self.context.notify(Notice::Connected { peer, link_id, program, is_dialled }).await;
+        }
+    }
+
+    /// Handles a broken connection. Messages in flight may be lost.
+    async fn disconnected(&mut self, error: &LinkError) {
+        let (LinkContext { peer, link_id, .. }, lane) = (&self.context, self.lane);
+        let (peer, link_id, is_stuck) = (*peer, *link_id, matches!(error, LinkError::Stuck));
+        self.dialler.connector.disconnected(if is_stuck { Ending::Stuck } else { Ending::Closed });
+        self.context.loss_reporter.report();
+        self.context.metrics.send_failures.inc();
+        self.context.notify(Notice::LaneChanged { peer, link_id, lane, protocol: None }).await;
+        if lane == Lane::Urgent {
+            let error = error.to_string();
+            self.context.notify(Notice::Disconnected { peer, link_id, error }).await;
+        }
+        if is_stuck && self.stuck_in_term.is_none() {
+            self.set_stuck(Some(*self.context.term.get())).await;
+            self.drop_queued();
+        }
+        if let LinkError::Refused(refusal) = *error {
+            self.context.notify(Notice::Refused { peer, refusal }).await;
+        }
+    }
+
+    fn drop_queued(&mut self) {
+        let messages = self.queue.clear() as u64;
+        if messages == 0 {
+            return;
+        }
+        let metrics = &self.context.metrics;
+        let dropped = match self.lane {
+            Lane::Urgent => &metrics.dropped_urgent,
+            Lane::Bulk | Lane::Snapshot => &metrics.dropped_bulk,
+        };
+        dropped.inc_by(messages);
+        metrics.send_failures.inc_by(messages);
+        self.context.loss_reporter.report();
+    }
+}
+
+/// A lane's connector, and the reports of its failures.
+struct LaneDialler {
+    connector: Connector<LaneConnection>,
+    context: LinkContext,
+    /// Only the urgent lane reports failures.
+    reports: Option<Throttle>,
+}
+
+impl LaneDialler {
+    /// As [`Connector::next`]; `None` after a failure.
+    async fn next(&mut self) -> Option<(Way, LaneConnection)> {
+        let DialFailure { outage, error } = match self.connector.next().await {
+            Ok(connected) => return Some(connected),
+            Err(failure) => failure,
+        };
+        let LinkContext { peer, link_id, .. } = self.context;
+        if self.reports.as_mut()?.pass(Instant::now()) {
+            let peer = format!("{peer:x}");
+            tracing::warn!({ "remote-peer-id" = peer, %error }, "failed to connect to peer");
+        }
+        let is_turned_away = outage == Outage::TurnedAway;
+        self.context.notify(Notice::DialFailed { peer, link_id, is_turned_away }).await;
+        None
+    }
+}

@@ -1,0 +1,20 @@
+//! The link to one other member.
+//!
+//! | module | job |
+//! |---|---|
+//! | `actor` | owns the three lanes; PeerTransport has its handle |
+//! | `queue` | the lanes, and the queues of their messages |
+//! | `message_lane` | the urgent and the bulk lane, on any connection |
+//! | `grpc_stream` | a lane's connection over HTTP/2 |
+//! | `stall` | notices that a stream of entries is stuck |
+//! | `lane_states` | whether the link carries entries |
+//! | `directions` | which of the two members can connect to the other |
+
+pub(super) mod actor;
+pub(super) mod context;
+pub(super) mod directions;
+mod grpc_stream;
+pub(super) mod lane_states;
+mod message_lane;
+pub(super) mod queue;
+pub(super) mod stall;

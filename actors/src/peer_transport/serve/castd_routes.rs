@@ -1,0 +1,116 @@
+//! The HTTP/1.1 routes that only castd calls: callbacks, and the calls of the gRPC service where HTTP/2
+//! does not get through.
+
+use axum::Router;
+use axum::body::{Body, to_bytes};
+use axum::extract::{Request, State};
+use axum::response::IntoResponse;
+use axum::routing::{get, post};
+use bytes::Bytes;
+use castd_proto::castdpb::Parcel;
+use http::{HeaderMap, StatusCode};
+use hyper_util::rt::TokioIo;
+use prost::Message;
+use tokio::time::timeout;
+use tonic::Status;
+use tonic::metadata::MetadataMap;
+
+use super::service::PeerService;
+use crate::peer_transport::messages::CallerEvent;
+use crate::peer_transport::settings::FRAME_BYTES_MAX;
+use crate::peer_transport::snapshot::receiver::{Format, IncomingSnapshot};
+use crate::peer_transport::wire::{
+    ASK_PATH, CALLBACK_HEADERS, CALLBACK_PATH, PARCEL_PATH, Refusal, SNAPSHOT_PATH,
+};
+
+/// Status and text of an error response.
+pub(super) type Failure = (StatusCode, String);
+
+impl PeerService {
+    pub(super) fn castd_routes(&self) -> Router {
+        Router::new()
+            .route(CALLBACK_PATH, get(accept_callback))
+            .route(PARCEL_PATH, post(parcel))
+            .route(ASK_PATH, post(ask))
+            .route(SNAPSHOT_PATH, post(snapshot))
+            .with_state(self.clone())
+    }
+
+    /// Checks a request that has the metadata of a call as its headers; returns the caller's id.
+    pub(super) fn check_castd(&self, headers: &HeaderMap) -> Result<u64, Failure> {
+        self.inner.check_call(&MetadataMap::from_headers(headers.clone())).map_err(failure)
+    }
+
+    /// Checks a request, reports the call, and reads its body.
+    async fn read_call<M: Message + Default>(
+        &self,
+        headers: HeaderMap,
+        body: Body,
+    ) -> Result<(u64, M), Failure> {
+        let from = self.check_castd(&headers)?;
+        self.inner.notify_call(from, &MetadataMap::from_headers(headers));
+        Ok((from, self.read_body(body).await?))
+    }
+
+    pub(super) async fn read_body<M: Message + Default>(&self, body: Body) -> Result<M, Failure> {
+        let reading = timeout(self.inner.settings.snapshot_stall, to_bytes(body, FRAME_BYTES_MAX));
+        M::decode(reading.await.map_err(bad_request)?.map_err(bad_request)?).map_err(bad_request)
+    }
+}
+
+pub(super) fn bad_request(error: impl std::fmt::Display) -> Failure {
+    (StatusCode::BAD_REQUEST, format!("{error}\n"))
+}
+
+#[expect(clippy::needless_pass_by_value, reason = "it is an argument of map_err")]
+fn failure(status: Status) -> Failure {
+    match Refusal::of(&status) {
+        Some(refusal) => (StatusCode::PRECONDITION_FAILED, refusal.to_string()),
+        None => bad_request(status.message()),
+    }
+}
+
+/// Passes the connection of a callback to PeerTransport.
+async fn accept_callback(
+    State(service): State<PeerService>,
+    request: Request,
+) -> Result<impl IntoResponse, Failure> {
+    let from = service.check_castd(request.headers())?;
+    tokio::spawn(async move {
+        let socket = Box::new(TokioIo::new(hyper::upgrade::on(request).await.ok()?));
+        service.inner.edges.transport.send(CallerEvent::CalledBack(socket).about(from)).await.ok()
+    });
+    Ok((StatusCode::SWITCHING_PROTOCOLS, CALLBACK_HEADERS))
+}
+
+/// Returns the parcel's padding, so that it tests both directions.
+async fn parcel(
+    State(service): State<PeerService>,
+    headers: HeaderMap,
+    body: Body,
+) -> Result<Bytes, Failure> {
+    let (from, Parcel { messages, padding, .. }) = service.read_call(headers, body).await?;
+    let metrics = service.inner.metrics.caller(from);
+    service.inner.pass_to_raft(from, messages, &metrics).await.map_err(failure)?;
+    Ok(padding)
+}
+
+async fn ask(
+    State(service): State<PeerService>,
+    headers: HeaderMap,
+    body: Body,
+) -> Result<Vec<u8>, Failure> {
+    let (from, question) = service.read_call(headers, body).await?;
+    Ok(service.answer(from, question).await.encode_to_vec())
+}
+
+async fn snapshot(
+    State(service): State<PeerService>,
+    headers: HeaderMap,
+    body: Body,
+) -> Result<StatusCode, Failure> {
+    let from = service.check_castd(&headers)?;
+    let incoming = IncomingSnapshot::from_body(body, Format::Castd, &service.inner.settings);
+    service.receive_snapshot(from, incoming.await.map_err(failure)?).await.map_err(failure)?;
+    Ok(StatusCode::NO_CONTENT)
+}

@@ -1,0 +1,15 @@
+//! Serves the calls of other members.
+//!
+//! | module | job |
+//! |---|---|
+//! | `service` | the gRPC service, and the checks of all calls of castd |
+//! | `castd_routes` | the same calls over HTTP/1.1, and callbacks |
+//! | `etcd_routes` | the routes of etcd's protocol |
+//! | `arrivals` | whether bytes arrive on a stream |
+//! | `callers` | the open streams of each member |
+
+mod arrivals;
+pub(super) mod callers;
+mod castd_routes;
+mod etcd_routes;
+pub(super) mod service;

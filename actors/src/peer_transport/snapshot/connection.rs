@@ -1,0 +1,63 @@
+//! The connections of the snapshot lane. Each has carried a request, so a snapshot is only sent on a way
+//! that leads to the peer.
+
+use castd_proto::castdpb::peer_client::PeerClient;
+use castd_proto::castdpb::{Answer, Question, question};
+use http::StatusCode;
+use prost::Message as _;
+use tonic::transport::Channel;
+
+use crate::peer_transport::connect::connector::Connection;
+use crate::peer_transport::connect::dialer::{HttpConnection, within};
+use crate::peer_transport::connect::error::LinkError;
+use crate::peer_transport::connect::grpc;
+use crate::peer_transport::connect::ways::{Attempt, Way};
+use crate::peer_transport::link::context::LinkContext;
+use crate::peer_transport::rafthttp;
+use crate::peer_transport::rafthttp::protocol::add_headers;
+use crate::peer_transport::rafthttp::questions::castd_request;
+use crate::peer_transport::wire::from_answer_to;
+
+pub(super) enum CastdConnection {
+    Grpc(PeerClient<Channel>),
+    Http1(HttpConnection),
+}
+
+impl Connection for CastdConnection {
+    type Shared = ();
+
+    async fn open(context: &LinkContext, (): (), attempt: &Attempt) -> Result<Self, LinkError> {
+        let info = Question { question: Some(question::Question::Info(question::Info {})) };
+        let Way::Http1(url) = &attempt.way else {
+            let request = context.call_metadata.request(info);
+            let call = |mut client: PeerClient<Channel>| async move { client.ask(request).await };
+            let connecting = grpc::connect(context, attempt, context.settings.snapshot_stall, call);
+            return Ok(Self::Grpc(connecting.await?.0));
+        };
+        let open = || async {
+            let opened = context.settings.dialer.open_http(url, attempt.timeouts).await;
+            opened.map_err(|error| LinkError::connecting(url, &error))
+        };
+        let (mut connection, mut request) = (open().await?, castd_request(&info));
+        add_headers(&mut request, context);
+        let response = within(attempt.timeouts.answer, "response", connection.fetch(request)).await;
+        let body = response.map_err(|error| LinkError::unanswered(url, &error))?.into_body();
+        let answer = Answer::decode(body).unwrap_or_default();
+        from_answer_to(&info, answer).map_err(|_| LinkError::NoMember)?;
+        Ok(Self::Http1(if connection.is_reusable().await { connection } else { open().await? }))
+    }
+}
+
+pub(super) struct EtcdConnection(pub(super) HttpConnection);
+
+impl Connection for EtcdConnection {
+    type Shared = ();
+
+    async fn open(context: &LinkContext, (): (), attempt: &Attempt) -> Result<Self, LinkError> {
+        let Way::Http1(url) = &attempt.way else { return Err(LinkError::NoMember) };
+        match rafthttp::connect(context, url, attempt.timeouts).await? {
+            (connection, StatusCode::OK) => Ok(Self(connection)),
+            _ => Err(LinkError::NoMember),
+        }
+    }
+}

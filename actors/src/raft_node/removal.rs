@@ -1,0 +1,59 @@
+//! The commit of a leader's own removal.
+//!
+//! The leader steps down as soon as it has applied its removal. A follower that has not learnt of the
+//! commit by then still counts the leader as a voter. With two members, it would never have a quorum again.
+//! So the former leader repeats the commit index in heartbeats, which do not wait behind entries.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use raft::Raft;
+use raft::eraftpb::{Message, MessageType};
+
+use super::log_store::LogStore;
+
+/// A response returns the context of its heartbeat. etcd's responses have no commit index.
+const CONTEXT: Bytes = Bytes::from_static(b"removal");
+
+/// The heartbeats that their receivers have not answered yet.
+#[derive(Debug, Default)]
+pub(super) struct Removal {
+    heartbeats: BTreeMap<u64, Message>,
+    /// The tick at which they are given up.
+    deadline: u64,
+}
+
+impl Removal {
+    /// Must be called before the leader steps down. `index` is that of the removal. A follower without
+    /// that entry needs no heartbeat: the others can elect a leader, which replicates the entry.
+    pub(super) fn new(raft: &Raft<LogStore>, index: u64, deadline: u64) -> Self {
+        let followers = raft.prs().iter().filter(|(id, it)| **id != raft.id && it.matched >= index);
+        let heartbeat = |to: u64| Message {
+            msg_type: MessageType::MsgHeartbeat.into(),
+            from: raft.id,
+            to,
+            term: raft.term,
+            commit: index,
+            context: CONTEXT,
+            ..Message::default()
+        };
+        Self { heartbeats: followers.map(|(id, _)| (*id, heartbeat(*id))).collect(), deadline }
+    }
+
+    /// The heartbeats for this tick. They end with their term, since followers would then ignore them.
+    pub(super) fn heartbeats(&mut self, now: u64, term: u64) -> impl Iterator<Item = Message> {
+        self.heartbeats.retain(|_, heartbeat| now < self.deadline && heartbeat.term == term);
+        self.heartbeats.values().cloned()
+    }
+
+    /// Returns whether `response` answers one of the heartbeats.
+    pub(super) fn take_response(&mut self, response: &Message) -> bool {
+        let is_own = *response.context == *CONTEXT;
+        self.heartbeats.retain(|id, _| !is_own || *id != response.from);
+        is_own
+    }
+
+    pub(super) fn is_pending(&self) -> bool {
+        !self.heartbeats.is_empty()
+    }
+}
