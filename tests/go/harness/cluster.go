@@ -32,6 +32,7 @@ type Cluster struct {
 	flags  []string
 	// joined is the number of members created by Join.
 	joined int
+	fronts *Fronts
 }
 
 // StartCluster starts n members of the server under test and waits until all of
@@ -184,6 +185,9 @@ func (c *Cluster) Join(t testing.TB, flags ...string) *Server {
 	s, err := prepare(c.binary, fmt.Sprintf("joined%d", c.joined), slices.Concat(c.flags, flags))
 	Fatal(t, err)
 	s.removeOnCleanup(t)
+	if c.fronts != nil {
+		c.fronts.start(t, s)
+	}
 	c.Members = append(c.Members, s)
 	s.setInitialCluster("existing", c.Members...)
 	return s

@@ -43,6 +43,8 @@ type Path struct {
 	Loss float64
 	// DropsNewConnections drops the packets that open a connection.
 	DropsNewConnections bool
+	// PacketBytesMax drops larger packets without notice, as a wrong MTU does. It is zero for no limit.
+	PacketBytesMax int
 }
 
 type packet struct {
@@ -240,6 +242,9 @@ func (n *Network) send(t testing.TB, from, to byte, data []byte) {
 	defer n.mu.Unlock()
 	r, now := n.route(t, from, to), time.Now()
 	if r.DropsNewConnections && opensConnection(data) || n.random.Float64() < r.Loss || r.freeAt.Sub(now) > queueMax {
+		return
+	}
+	if r.PacketBytesMax > 0 && len(data) > r.PacketBytesMax {
 		return
 	}
 	if r.freeAt.Before(now) {

@@ -22,6 +22,7 @@ type Proxy struct {
 	resumed   chan struct{}
 	isBlocked bool
 	delay     time.Duration
+	setupTime time.Duration
 	bytesSent int64
 }
 
@@ -31,9 +32,11 @@ func StartProxy(t testing.TB, s *Server) *Proxy { return startProxy(t, s.Addr) }
 // StartPeerProxy starts a proxy for the peer listener of a server.
 func StartPeerProxy(t testing.TB, s *Server) *Proxy { return startProxy(t, s.PeerAddr) }
 
-func startProxy(t testing.TB, target string) *Proxy {
+func startProxy(t testing.TB, target string) *Proxy { return startProxyAt(t, "127.0.0.1:0", target) }
+
+func startProxyAt(t testing.TB, address, target string) *Proxy {
 	t.Helper()
-	listener, err := net.Listen("tcp", "127.0.0.1:0")
+	listener, err := net.Listen("tcp", address)
 	Fatal(t, err)
 	p := &Proxy{Addr: listener.Addr().String(), target: target, listener: listener, conns: map[net.Conn]struct{}{}, resumed: make(chan struct{})}
 	close(p.resumed)
@@ -108,6 +111,13 @@ func (p *Proxy) SetDelay(each time.Duration) {
 	p.delay = each
 }
 
+// SetSetupTime delays the start of every new connection.
+func (p *Proxy) SetSetupTime(each time.Duration) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	p.setupTime = each
+}
+
 // BytesSent returns the number of bytes sent to the server.
 func (p *Proxy) BytesSent() int64 {
 	p.mu.Lock()
@@ -121,18 +131,26 @@ func (p *Proxy) accept() {
 		if err != nil {
 			return
 		}
-		server, err := net.Dial("tcp", p.target)
-		if err != nil {
-			_ = client.Close()
-			continue
-		}
-		if !p.track(client, server) {
-			_, _ = client.Close(), server.Close()
-			continue
-		}
-		go p.copy(client, server, &p.bytesSent)
-		go p.copy(server, client, new(int64))
+		go p.connect(client)
 	}
+}
+
+func (p *Proxy) connect(client net.Conn) {
+	p.mu.Lock()
+	setupTime := p.setupTime
+	p.mu.Unlock()
+	time.Sleep(setupTime)
+	server, err := net.Dial("tcp", p.target)
+	if err != nil {
+		_ = client.Close()
+		return
+	}
+	if !p.track(client, server) {
+		_, _ = client.Close(), server.Close()
+		return
+	}
+	go p.copy(client, server, &p.bytesSent)
+	p.copy(server, client, new(int64))
 }
 
 // track registers a connection. It returns false while connections are blocked.

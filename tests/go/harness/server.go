@@ -11,6 +11,7 @@
 package harness
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -62,6 +63,8 @@ type Server struct {
 	// bootstrapFlags define the initial cluster.
 	bootstrapFlags []string
 	extraFlags     []string
+	// frontURL is the peer URL of a member behind a Front, which passes connections to listenPeerURL.
+	frontURL, listenPeerURL string
 	// peers are the other members of the cluster.
 	peers []*Server
 	// nameServer replaces the name servers of the system, if set.
@@ -303,7 +306,7 @@ func (s *Server) Flags() []string {
 		"--listen-client-urls=" + s.URL(),
 		"--advertise-client-urls=" + s.URL(),
 		"--listen-metrics-urls=http://" + s.MetricsAddr,
-		"--listen-peer-urls=" + s.PeerURL(),
+		"--listen-peer-urls=" + cmp.Or(s.listenPeerURL, s.PeerURL()),
 		"--initial-advertise-peer-urls=" + s.PeerURL(),
 		"--logger=zap",
 		"--log-level=info",
@@ -393,7 +396,7 @@ func (s *Server) DataDir() string { return filepath.Join(s.dir, "data") }
 func (s *Server) logPath() string { return filepath.Join(s.dir, "server.log") }
 
 // PeerURL returns the advertised peer URL.
-func (s *Server) PeerURL() string { return security().Scheme + "://" + s.PeerAddr }
+func (s *Server) PeerURL() string { return cmp.Or(s.frontURL, security().Scheme+"://"+s.PeerAddr) }
 
 // URL returns the advertised client URL.
 func (s *Server) URL() string { return security().Scheme + "://" + s.Addr }

@@ -1,0 +1,163 @@
+package links
+
+import (
+	"context"
+	"fmt"
+	"math/rand"
+	"os"
+	"os/exec"
+	"sync"
+	"testing"
+	"time"
+
+	"castd.test/conformance/harness"
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+)
+
+const linkLocal = "[fe80::1%25lo]"
+
+var addLinkLocal = sync.OnceValue(func() error {
+	return exec.Command("ip", "address", "add", "fe80::1/64", "dev", "lo", "nodad").Run()
+})
+
+// keepWriting writes through a member until the test ends. The writes may fail.
+func keepWriting(t *testing.T, s *harness.Server, writers, valueBytes int, pause time.Duration) (stop func()) {
+	kv := pb.NewKVClient(s.Conn(t))
+	ctx, stop := context.WithCancel(t.Context())
+	for range writers {
+		go func() {
+			for turns := time.Tick(pause); ctx.Err() == nil; <-turns {
+				_, _ = kv.Put(ctx, &pb.PutRequest{Key: []byte("load"), Value: make([]byte, valueBytes)})
+			}
+		}()
+	}
+	return stop
+}
+
+// remove repeats the request until the member has ended: its outcome may be unknown.
+func remove(t *testing.T, c *harness.Cluster, gone, through *harness.Server) {
+	t.Helper()
+	id, members := gone.ID(t), pb.NewClusterClient(through.Conn(t))
+	harness.Eventually(t, time.Minute, gone.Name+" is removed", func() error {
+		if gone.Exited() {
+			return nil
+		}
+		_, err := members.MemberRemove(harness.Context(t, 10*time.Second), &pb.MemberRemoveRequest{ID: id})
+		return fmt.Errorf("it still runs: %v", err)
+	})
+	c.Forget(gone)
+}
+
+// changeMembers checks that each member serves, and under load replaces the leader by a member that needs a snapshot.
+func changeMembers(t *testing.T, c *harness.Cluster) {
+	leader, follower := c.Leader(t), c.Followers(t)[0]
+	for _, s := range c.Members {
+		put(t, s, s.Name, 1_200_000)
+	}
+	client, ctx := c.Members[far].SingleClient(t), harness.Context(t, 2*time.Minute)
+	harness.Eventually(t, time.Minute, "a keep-alive", func() error {
+		lease, err := client.Grant(ctx, 600)
+		if err == nil {
+			_, err = client.KeepAliveOnce(ctx, lease.ID)
+		}
+		return err
+	})
+	keepWriting(t, follower, 2, 256, 20*time.Millisecond)
+	joined := c.Join(t)
+	harness.Eventually(t, time.Minute, "a member is added", func() error {
+		_, err := client.MemberAdd(ctx, []string{joined.PeerURL()})
+		return err
+	})
+	joined.Restart(t)
+	put(t, joined, "joined", 256)
+	remove(t, c, leader, follower)
+	for _, s := range c.Members {
+		put(t, s, s.Name, 256)
+	}
+}
+
+func TestGeneratedFrontsCarryCastdWhereTheyCarryEtcd(t *testing.T) {
+	t.Parallel()
+	harness.Fatal(t, addLinkLocal())
+	const relay, nginx, tunnel = harness.Relay, harness.Nginx, harness.SlowTunnel
+	layouts := map[string][]harness.Front{
+		"nginx":        {nginx, nginx, nginx, nginx},
+		"slow tunnels": {tunnel, tunnel, tunnel, tunnel},
+		"mixed":        {relay, nginx, harness.Closing, nginx},
+	}
+	hosts := []string{"127.0.0.1", "[::1]", linkLocal}
+	harness.EachSeed(t, 1, func(t *testing.T, random *rand.Rand) {
+		seed := random.Int()
+		for i, name := range []string{"nginx", "slow tunnels", "mixed"} {
+			drawn := harness.Fronts{Host: hosts[(seed+i)%3], IsTLS: (seed/3+i)%2 == 0, Each: layouts[name]}
+			for program, path := range map[string]string{"etcd": harness.Etcd(t, "3.7"), "castd": os.Getenv(harness.BinaryEnv)} {
+				t.Run(name+"/"+program, func(t *testing.T) {
+					t.Parallel()
+					fronts := drawn
+					t.Logf("%+v", fronts)
+					c := harness.StartBehind(t, path, 3, &fronts, "--strict-reconfig-check=false")
+					c.MakeLeader(t, c.Members[0])
+					changeMembers(t, c)
+				})
+			}
+		}
+	})
+}
+
+// A new connection would lose the writes that a follower has forwarded on the old one.
+func TestConnectionsSurviveAShortOutage(t *testing.T) {
+	t.Parallel()
+	fronts := harness.Fronts{Host: "127.0.0.1", Each: []harness.Front{harness.Relay, harness.Relay, harness.Relay}}
+	c := harness.StartBehind(t, os.Getenv(harness.BinaryEnv), 3, &fronts)
+	follower := c.Followers(t)[0]
+	c.WaitHealthy(t)
+	disconnects := fmt.Sprintf(`etcd_network_disconnected_peers_total{Local="%x",Remote="%x"}`, follower.ID(t), c.Leader(t).ID(t))
+	before := follower.Metric(t, disconnects)
+	for _, relay := range fronts.Relays {
+		relay.Stall()
+		time.AfterFunc(3*time.Second, relay.Resume)
+	}
+	put(t, follower, "during the outage", 1)
+	harness.Equal(t, "lost connections", follower.Metric(t, disconnects), before)
+}
+
+func TestRemainingMemberGoesOnWhenTheLeaderOfTwoIsRemovedBehindWrites(t *testing.T) {
+	t.Parallel()
+	n := harness.StartNetwork(t, os.Getenv(harness.BinaryEnv), 2, 1, "--strict-reconfig-check=false")
+	leader, follower := n.Members[0], n.Members[1]
+	n.MakeLeader(t, leader)
+	n.SetPath(t, 0, 1, harness.Path{BitsPerSecond: 8_000_000})
+	stop := keepWriting(t, leader, 6, 200_000, time.Millisecond)
+	put(t, leader, "behind the load", 200_000)
+	remove(t, n.Cluster, leader, follower)
+	stop()
+	put(t, follower, "alone", 1)
+}
+
+func TestMemberBehindAWrongMTUHasNoLeaderUntilItsRepair(t *testing.T) {
+	t.Parallel()
+	for name, leader := range map[string]int{"leader": far, "follower": 0} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			n := start(t, 1, [3]bool{true, true, true})
+			n.MakeLeader(t, n.Members[leader])
+			setPaths := func(path harness.Path) {
+				for near := range far {
+					n.SetPath(t, near, far, path)
+					n.SetPath(t, far, near, path)
+				}
+			}
+			setPaths(harness.Path{PacketBytesMax: 1400})
+			keepWriting(t, n.Members[leader], 2, 4000, 100*time.Millisecond)
+			harness.Eventually(t, time.Minute, "the far member has no leader", func() error {
+				if n.Members[far].Metric(t, "etcd_server_has_leader") == 1 {
+					return harness.ErrNotYet
+				}
+				return nil
+			})
+			put(t, n.Members[0], "without the far member", 4000)
+			setPaths(harness.Path{})
+			put(t, n.Members[far], "repaired", 4000)
+		})
+	}
+}
