@@ -140,7 +140,11 @@ impl PeerTransport {
                 if let Some(link) = self.links.get_mut(&from) {
                     let timeout = self.settings.etcd.write_timeout;
                     link.etcd_streams.attach(program, kind, body, link.metrics.clone(), timeout);
-                    link.lanes.stuck_in_term.take_if(|_| program != Program::Castd);
+                    // etcd dials again after an outage, in which its own stream was silent too.
+                    if program != Program::Castd {
+                        (link.lanes.stuck_in_term, link.lanes.stalled) = (None, None);
+                        self.update_down_links(Instant::now());
+                    }
                 }
                 self.update_reachability(from);
             }
@@ -408,6 +412,12 @@ impl PeerTransport {
                 let Some(link) = self.current_link(peer, link_id) else { return };
                 link.lanes.stuck_in_term = term;
                 self.update_down_links(Instant::now());
+            }
+            Notice::Stalled { peer, link_id } => {
+                let (term, now) = (*self.term.get(), Instant::now());
+                let Some(link) = self.current_link(peer, link_id) else { return };
+                link.lanes.stalled = Some((term, now));
+                self.update_down_links(now);
             }
             Notice::Refused { peer, refusal } => self.handle_refusal(peer, refusal),
             Notice::IncomingCall { from, urls } => {

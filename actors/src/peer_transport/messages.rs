@@ -151,6 +151,13 @@ pub enum Notice {
         /// The term in which the lane got stuck; `None` if it works again.
         term: Option<u64>,
     },
+    /// The bulk lane got stuck, but its link is down only for a while.
+    Stalled {
+        /// The member that the link leads to.
+        peer: u64,
+        /// Id of the link: links are replaced.
+        link_id: u64,
+    },
     /// Another member refused this member's call.
     Refused {
         /// The member that refused.
@@ -192,8 +199,8 @@ pub struct PeerStatus {
 }
 
 impl PeerStatus {
-    /// Whether a message to or from `peer` is dropped, because the link is down. The messages of an
-    /// election have a higher term, and pass.
+    /// Whether a message to `peer` is dropped, because the link is down. The messages of an election have
+    /// a higher term, and pass. In etcd's protocol the receiver notices a stuck lane, and drops them too.
     pub(super) fn drops(&self, peer: u64, message: &Message) -> bool {
         self.down_until_term.get(&peer).is_some_and(|term| message.term <= *term)
     }

@@ -90,7 +90,6 @@ http {
   client_body_temp_path body; proxy_temp_path proxy; fastcgi_temp_path fastcgi; uwsgi_temp_path uwsgi; scgi_temp_path scgi;
   server {
     listen [::]:%s ipv6only=off %s;
-    client_max_body_size 0;
     location / { proxy_pass %s; proxy_http_version 1.1; proxy_buffering off; }
   }
 }`

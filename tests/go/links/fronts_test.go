@@ -63,6 +63,9 @@ func changeMembers(t *testing.T, c *harness.Cluster) {
 		return err
 	})
 	keepWriting(t, follower, 2, 256, 20*time.Millisecond)
+	for _, key := range []string{"more than", "a proxy takes", "in one body"} {
+		put(t, leader, key, 500_000)
+	}
 	joined := c.Join(t)
 	harness.Eventually(t, time.Minute, "a member is added", func() error {
 		_, err := client.MemberAdd(ctx, []string{joined.PeerURL()})

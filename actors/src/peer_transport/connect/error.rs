@@ -33,6 +33,9 @@ pub(crate) enum LinkError {
     /// The receiver of entries waits for bytes in vain.
     #[error("entries do not arrive")]
     Stuck,
+    /// The same for proposals, or for the entries of an etcd.
+    #[error("messages do not arrive")]
+    Stalled,
     /// The connection was lost, or the peer has answered with an error.
     #[error("{0}")]
     Disconnected(String),
@@ -74,7 +77,9 @@ impl LinkError {
     /// The kind of failure, if this error has ended an attempt to connect.
     pub(super) fn failure(&self) -> Failure {
         match self {
-            Self::Timeout { .. } | Self::Silent { .. } | Self::Stuck => Failure::Silent,
+            Self::Timeout { .. } | Self::Silent { .. } | Self::Stuck | Self::Stalled => {
+                Failure::Silent
+            }
             Self::Connect { .. } | Self::NoMember | Self::Closed | Self::Disconnected(_) => {
                 Failure::TurnedAway
             }

@@ -7,6 +7,7 @@ use castd_proto::castdpb::{Delivered, Parcel};
 use futures::StreamExt;
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
+use http::header::CONTENT_TYPE;
 use tokio::sync::mpsc;
 use tokio::time::{MissedTickBehavior, interval, timeout};
 use tokio_stream::wrappers::ReceiverStream;
@@ -50,6 +51,11 @@ impl GrpcStream {
         let call = |mut client: PeerClient<Channel>| async move { client.deliver(request).await };
         let silence_max = context.settings.keepalive_timeout;
         let (client, answers) = grpc::connect(context, attempt, silence_max, call).await?;
+        // A proxy may answer with an error page, which tonic takes for the start of a stream.
+        let content_type = answers.metadata().get(CONTENT_TYPE.as_str());
+        if !content_type.is_some_and(|it| it.as_bytes().starts_with(b"application/grpc")) {
+            return Err(LinkError::NoMember);
+        }
         let (context, way) = (context.clone(), attempt.way.clone());
         Ok(Self { context, lane, way, client, parcels, answers: answers.into_inner() })
     }
@@ -73,7 +79,7 @@ impl GrpcStream {
         let (start, mut round_trip) = (Instant::now(), Duration::ZERO);
         let mut calls: FuturesUnordered<BoxFuture<'static, ()>> = FuturesUnordered::new();
         let mut stalls = StallDetector::new(context.settings.etcd.read_timeout);
-        let is_urgent = *lane == Lane::Urgent;
+        let (is_urgent, mut carries_entries) = (*lane == Lane::Urgent, false);
         let mut ticks =
             interval(if is_urgent { context.settings.probe_interval } else { REPORT_INTERVAL });
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -89,9 +95,10 @@ impl GrpcStream {
                     Ok(None) => return LinkError::Closed,
                     Err(status) => return status.into(),
                 },
-                sent = send_next(parcels, queue, context) => {
-                    if sent.is_err() { return close_reason(answers).await }
-                }
+                sent = send_next(parcels, queue, context) => match sent {
+                    Ok(appends) => carries_entries = appends > 0,
+                    Err(_) => return close_reason(answers).await,
+                },
                 question = next_question(questions.as_deref_mut()), if calls.len() < CALLS_MAX => {
                     let limit = context.settings.ask_timeout;
                     let call = ask(client.clone(), context.call_metadata.clone(), question, limit);
@@ -100,7 +107,7 @@ impl GrpcStream {
                 Some(()) = calls.next(), if !calls.is_empty() => {}
                 _ = ticks.tick() => {
                     if stalls.tick() {
-                        return LinkError::Stuck;
+                        return if carries_entries { LinkError::Stuck } else { LinkError::Stalled };
                     }
                     let elapsed_ns = u64::try_from(start.elapsed().as_nanos()).unwrap_or(u64::MAX);
                     let probe = if is_urgent { elapsed_ns.max(1) } else { 0 };
@@ -119,18 +126,20 @@ impl GrpcStream {
     }
 }
 
-/// Sends the queued messages as one parcel as soon as the stream accepts one. Cancel safe.
+/// Sends the queued messages as one parcel as soon as the stream accepts one. Returns the number of appends.
+/// Cancel safe.
 async fn send_next(
     parcels: &mpsc::Sender<Parcel>,
     queue: &mut LaneReceiver,
     context: &LinkContext,
-) -> Result<(), LinkError> {
+) -> Result<u64, LinkError> {
     let permit = parcels.reserve().await.map_err(|_| LinkError::Closed)?;
     let Batch { messages, bytes } = queue.recv().await.ok_or(LinkError::Closed)?;
-    context.metrics.appends_sent.inc_by(count_appends(&messages));
+    let appends = count_appends(&messages);
+    context.metrics.appends_sent.inc_by(appends);
     permit.send(Parcel { messages, ..Parcel::default() });
     context.metrics.sent_bytes.inc_by(bytes as u64);
-    Ok(())
+    Ok(appends)
 }
 
 /// Why the stream was closed for sending: the status arrives on the receiving side.

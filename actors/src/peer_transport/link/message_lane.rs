@@ -230,7 +230,8 @@ impl MessageLane {
     /// Handles a broken connection. Messages in flight may be lost.
     async fn disconnected(&mut self, error: &LinkError) {
         let (LinkContext { peer, link_id, .. }, lane) = (&self.context, self.lane);
-        let (peer, link_id, is_stuck) = (*peer, *link_id, matches!(error, LinkError::Stuck));
+        let (peer, link_id) = (*peer, *link_id);
+        let is_stuck = matches!(error, LinkError::Stuck | LinkError::Stalled);
         self.dialler.connector.disconnected(if is_stuck { Ending::Stuck } else { Ending::Closed });
         self.context.loss_reporter.report();
         self.context.metrics.send_failures.inc();
@@ -239,12 +240,18 @@ impl MessageLane {
             let error = error.to_string();
             self.context.notify(Notice::Disconnected { peer, link_id, error }).await;
         }
-        if is_stuck && self.stuck_in_term.is_none() {
-            self.set_stuck(Some(*self.context.term.get())).await;
-            self.drop_queued();
+        match *error {
+            LinkError::Stuck if self.stuck_in_term.is_none() => {
+                self.set_stuck(Some(*self.context.term.get())).await;
+            }
+            LinkError::Stalled => self.context.notify(Notice::Stalled { peer, link_id }).await,
+            LinkError::Refused(refusal) => {
+                self.context.notify(Notice::Refused { peer, refusal }).await
+            }
+            _ => {}
         }
-        if let LinkError::Refused(refusal) = *error {
-            self.context.notify(Notice::Refused { peer, refusal }).await;
+        if is_stuck {
+            self.drop_queued();
         }
     }
 

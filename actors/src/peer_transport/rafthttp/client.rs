@@ -115,9 +115,9 @@ pub(in crate::peer_transport) async fn connect(
     Ok((if is_reusable { connection } else { open().await? }, status))
 }
 
-/// Posts a snapshot, and waits until the peer has stored it.
+/// Posts a snapshot or a part of it, and waits until the peer has stored it.
 pub(in crate::peer_transport) async fn post_snapshot(
-    mut connection: HttpConnection,
+    connection: &mut HttpConnection,
     context: &LinkContext,
     path: &str,
     pieces: impl Stream<Item = Bytes> + Send + 'static,

@@ -173,6 +173,7 @@ async fn receive(
     // The peer writes to each stream every few seconds.
     let silent = || match (program, kind) {
         (Program::Castd, StreamKind::MsgApp) => LinkError::Stuck,
+        (Program::Etcd(_), StreamKind::MsgApp) => LinkError::Stalled,
         _ => LinkError::Timeout { url: url.clone() },
     };
     let (mut body, mut decoder) = (body.into_data_stream(), FrameDecoder::new(kind));

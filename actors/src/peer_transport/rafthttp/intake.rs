@@ -32,11 +32,10 @@ impl Intake<'_> {
         self.metrics.appends_received.inc_by(count_appends(&messages));
         let mut dropped = messages.len();
         let (status, own_id) = (self.status.get(), self.settings.identity.member_id);
+        messages.retain(|message| !status.drops(self.peer, message));
         messages.retain_mut(|message| match self.program {
             Program::Etcd(release) => self.translate(release, message),
-            Program::Castd => {
-                is_valid(message, self.peer, own_id) && !status.drops(self.peer, message)
-            }
+            Program::Castd => is_valid(message, self.peer, own_id),
         });
         let limit = match self.program {
             Program::Etcd(_) => self.settings.tick,

@@ -3,7 +3,7 @@
 
 use axum::Router;
 use axum::body::{Body, to_bytes};
-use axum::extract::{Request, State};
+use axum::extract::{Path, Request, State};
 use axum::response::IntoResponse;
 use axum::routing::{get, post};
 use bytes::Bytes;
@@ -18,6 +18,7 @@ use tonic::metadata::MetadataMap;
 use super::service::PeerService;
 use crate::peer_transport::messages::CallerEvent;
 use crate::peer_transport::settings::FRAME_BYTES_MAX;
+use crate::peer_transport::snapshot::parts::PART_BYTES_MAX;
 use crate::peer_transport::snapshot::receiver::{Format, IncomingSnapshot};
 use crate::peer_transport::wire::{
     ASK_PATH, CALLBACK_HEADERS, CALLBACK_PATH, PARCEL_PATH, Refusal, SNAPSHOT_PATH,
@@ -32,7 +33,7 @@ impl PeerService {
             .route(CALLBACK_PATH, get(accept_callback))
             .route(PARCEL_PATH, post(parcel))
             .route(ASK_PATH, post(ask))
-            .route(SNAPSHOT_PATH, post(snapshot))
+            .route(&format!("{SNAPSHOT_PATH}/{{part}}"), post(snapshot_part))
             .with_state(self.clone())
     }
 
@@ -53,8 +54,12 @@ impl PeerService {
     }
 
     pub(super) async fn read_body<M: Message + Default>(&self, body: Body) -> Result<M, Failure> {
-        let reading = timeout(self.inner.settings.snapshot_stall, to_bytes(body, FRAME_BYTES_MAX));
-        M::decode(reading.await.map_err(bad_request)?.map_err(bad_request)?).map_err(bad_request)
+        M::decode(self.read_bytes(body, FRAME_BYTES_MAX).await?).map_err(bad_request)
+    }
+
+    async fn read_bytes(&self, body: Body, bytes_max: usize) -> Result<Bytes, Failure> {
+        let reading = timeout(self.inner.settings.snapshot_stall, to_bytes(body, bytes_max));
+        reading.await.map_err(bad_request)?.map_err(bad_request)
     }
 }
 
@@ -104,13 +109,19 @@ async fn ask(
     Ok(service.answer(from, question).await.encode_to_vec())
 }
 
-async fn snapshot(
+async fn snapshot_part(
     State(service): State<PeerService>,
+    Path(number): Path<u64>,
     headers: HeaderMap,
     body: Body,
 ) -> Result<StatusCode, Failure> {
     let from = service.check_castd(&headers)?;
-    let incoming = IncomingSnapshot::from_body(body, Format::Castd, &service.inner.settings);
-    service.receive_snapshot(from, incoming.await.map_err(failure)?).await.map_err(failure)?;
+    let part = service.read_bytes(body, PART_BYTES_MAX).await?;
+    let receiver = service.clone();
+    let receive = |body| async move {
+        let incoming = IncomingSnapshot::from_body(body, Format::Castd, &receiver.inner.settings);
+        receiver.receive_snapshot(from, incoming.await?).await
+    };
+    service.inner.snapshot_parts.take(from, number, part, receive).await.map_err(failure)?;
     Ok(StatusCode::NO_CONTENT)
 }

@@ -30,6 +30,7 @@ use crate::peer_transport::link::stall::REPORT_INTERVAL;
 use crate::peer_transport::messages::{CallerEvent, CallerStream, Notice, PeerMessage, PeerStatus};
 use crate::peer_transport::metrics::{CallerMetrics, PeerMetrics};
 use crate::peer_transport::settings::{FRAME_BYTES_MAX, PeerSettings};
+use crate::peer_transport::snapshot::parts::PartReceiver;
 use crate::peer_transport::snapshot::receiver::IncomingSnapshot;
 use crate::peer_transport::wire::{
     Refusal, StreamOption, check_call, claimed_ids, claimed_urls, is_valid, to_answer,
@@ -63,7 +64,7 @@ pub struct ServiceEdges {
     pub transport: Mailbox<PeerMessage>,
     /// The latest view, for the members and the applied index.
     pub view: Published<View>,
-    /// The links that are down. Their messages are dropped.
+    /// The links that are down. Their messages in etcd's protocol are dropped.
     pub status: Published<PeerStatus>,
     /// Answers the questions.
     pub questions: Arc<dyn QuestionHandler>,
@@ -83,6 +84,7 @@ pub(crate) struct Inner {
     snapshot: Semaphore,
     /// The term of the snapshot that began last.
     snapshot_term: watch::Sender<u64>,
+    pub(super) snapshot_parts: PartReceiver,
 }
 
 impl std::fmt::Debug for PeerService {
@@ -98,7 +100,8 @@ impl PeerService {
     /// The service of the member in `settings`.
     pub fn new(settings: PeerSettings, edges: ServiceEdges, metrics: PeerMetrics) -> Self {
         let (snapshot, snapshot_term) = (Semaphore::new(1), watch::Sender::new(0));
-        let inner = Inner { settings, edges, metrics, snapshot, snapshot_term };
+        let snapshot_parts = PartReceiver::default();
+        let inner = Inner { settings, edges, metrics, snapshot, snapshot_term, snapshot_parts };
         Self { inner: Arc::new(inner) }
     }
 
@@ -171,9 +174,8 @@ impl Inner {
         let bytes: usize = messages.iter().map(Message::encoded_len).sum();
         metrics.received_bytes.inc_by(bytes as u64);
         metrics.appends_received.inc_by(count_appends(&messages));
-        let (received, status) = (messages.len(), self.edges.status.get());
-        let own_id = self.settings.identity.member_id;
-        messages.retain(|message| is_valid(message, from, own_id) && !status.drops(from, message));
+        let (received, own_id) = (messages.len(), self.settings.identity.member_id);
+        messages.retain(|message| is_valid(message, from, own_id));
         if messages.len() < received {
             metrics.receive_failures.inc_by((received - messages.len()) as u64);
         }

@@ -7,6 +7,7 @@ use http::StatusCode;
 use prost::Message as _;
 use tonic::transport::Channel;
 
+use super::parts::PartSender;
 use crate::peer_transport::connect::connector::Connection;
 use crate::peer_transport::connect::dialer::{HttpConnection, within};
 use crate::peer_transport::connect::error::LinkError;
@@ -20,7 +21,7 @@ use crate::peer_transport::wire::from_answer_to;
 
 pub(super) enum CastdConnection {
     Grpc(PeerClient<Channel>),
-    Http1(HttpConnection),
+    Http1(PartSender),
 }
 
 impl Connection for CastdConnection {
@@ -34,17 +35,15 @@ impl Connection for CastdConnection {
             let connecting = grpc::connect(context, attempt, context.settings.snapshot_stall, call);
             return Ok(Self::Grpc(connecting.await?.0));
         };
-        let open = || async {
-            let opened = context.settings.dialer.open_http(url, attempt.timeouts).await;
-            opened.map_err(|error| LinkError::connecting(url, &error))
-        };
-        let (mut connection, mut request) = (open().await?, castd_request(&info));
+        let opened = context.settings.dialer.open_http(url, attempt.timeouts).await;
+        let mut connection = opened.map_err(|error| LinkError::connecting(url, &error))?;
+        let mut request = castd_request(&info);
         add_headers(&mut request, context);
         let response = within(attempt.timeouts.answer, "response", connection.fetch(request)).await;
         let body = response.map_err(|error| LinkError::unanswered(url, &error))?.into_body();
         let answer = Answer::decode(body).unwrap_or_default();
         from_answer_to(&info, answer).map_err(|_| LinkError::NoMember)?;
-        Ok(Self::Http1(if connection.is_reusable().await { connection } else { open().await? }))
+        Ok(Self::Http1(PartSender { connection, url: url.clone(), timeouts: attempt.timeouts }))
     }
 }
 

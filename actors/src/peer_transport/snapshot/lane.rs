@@ -26,7 +26,6 @@ use crate::peer_transport::connect::error::LinkError;
 use crate::peer_transport::connect::ways::Ending;
 use crate::peer_transport::link::context::LinkContext;
 use crate::peer_transport::rafthttp::post_snapshot;
-use crate::peer_transport::wire::SNAPSHOT_PATH;
 use crate::raft_node::RaftInbound;
 use crate::shared::{Error, Mailbox, SendError, lower_priority};
 use crate::snapshot::{Export, Exporter};
@@ -199,11 +198,11 @@ impl SnapshotLane {
                     }
                 })
             }
-            CastdConnection::Http1(connection) => {
+            CastdConnection::Http1(parts) => {
                 let mut frame = BytesMut::new();
                 StreamKind::Message.encode(&message, &mut frame);
                 let body = stream::iter([frame.freeze()]).chain(pieces);
-                let call = post_snapshot(connection, context, SNAPSHOT_PATH, body);
+                let call = parts.send(context, body);
                 let deadline = OnceLock::new();
                 let may_wait = || {
                     is_installing()
@@ -240,8 +239,8 @@ impl SnapshotLane {
         let mut body = Box::pin(rate_limited(encoded, rate, Arc::clone(progress)).peekable());
         // The first piece takes long, and etcd closes a connection that is silent for 5 seconds.
         body.as_mut().peek().await;
-        let EtcdConnection(connection) = connect(&mut self.to_etcd, &self.context).await?;
-        let call = post_snapshot(connection, &self.context, "/raft/snapshot", body);
+        let EtcdConnection(mut connection) = connect(&mut self.to_etcd, &self.context).await?;
+        let call = post_snapshot(&mut connection, &self.context, "/raft/snapshot", body);
         // etcd answers before it installs the state, but after it has synced the whole file.
         let answered = unless_stalled(&self.context, call, progress, || false).await;
         let is_fully_sent = progress.is_complete.load(Relaxed);

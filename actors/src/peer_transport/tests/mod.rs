@@ -270,8 +270,11 @@ impl TestMember {
 }
 
 async fn serve(listener: TcpListener, service: PeerService) {
-    let routes =
-        TowerToHyperService::new(service.http_routes().fallback_service(service.grpc_routes()));
+    serve_routes(listener, service.http_routes().fallback_service(service.grpc_routes())).await;
+}
+
+async fn serve_routes(listener: TcpListener, routes: axum::Router) {
+    let routes = TowerToHyperService::new(routes);
     while let Ok((socket, _)) = listener.accept().await {
         socket.set_nodelay(true).unwrap();
         let routes = routes.clone();

@@ -87,8 +87,8 @@ fn impatient(settings: &mut PeerSettings) {
 }
 
 #[actix::test]
-async fn link_is_down_in_both_directions_until_large_parcels_pass() {
-    let (mut a, mut b, to_b, _to_a) = relayed_pair(Mode::Open, Mode::Open, impatient).await;
+async fn link_is_down_until_large_parcels_pass() {
+    let (a, mut b, to_b, _to_a) = relayed_pair(Mode::Open, Mode::Open, impatient).await;
     deliver(&a, &mut b, heartbeat(1)).await;
     to_b.set(Mode::StallAtLargeRead);
     deliver(&a, &mut b, append(1, 10)).await;
@@ -103,8 +103,6 @@ async fn link_is_down_in_both_directions_until_large_parcels_pass() {
         received.extend(b.receive_messages(1).await);
     }
     assert!(!received.contains(&heartbeat(3)));
-    b.send([heartbeat(4), vote].map(|it| Message { from: B, to: A, ..it }).to_vec());
-    assert_eq!(indexes(&a.receive_messages(1).await), [9]);
 
     to_b.set(Mode::Open);
     wait_for_activity(&a, B, true).await;
@@ -120,4 +118,34 @@ async fn stuck_link_carries_the_small_entries_of_the_next_term() {
     wait_for_activity(&a, B, false).await;
     deliver(&a, &mut b, Message { term: 4, ..append(3, 10) }).await;
     wait_for_activity(&a, B, true).await;
+}
+
+#[actix::test]
+async fn follower_whose_proposals_are_stuck_hears_its_leader_and_recovers() {
+    let (mut a, mut b, to_b, _to_a) = relayed_pair(Mode::Open, Mode::Open, impatient).await;
+    let proposal = |index, bytes| Message {
+        msg_type: MessageType::MsgPropose.into(),
+        term: 0,
+        ..append(index, bytes)
+    };
+    to_b.set(Mode::StallAtLargeRead);
+    deliver(&a, &mut b, proposal(1, 10)).await;
+    a.send(vec![proposal(2, 100_000)]);
+    wait_for_activity(&a, B, false).await;
+    b.send(vec![Message { from: B, to: A, term: 0, ..heartbeat(3) }]);
+    assert_eq!(indexes(&a.receive_messages(1).await), [3]);
+    deliver(&a, &mut b, proposal(4, 10)).await;
+}
+
+#[actix::test]
+async fn error_page_over_http2_is_no_connection() {
+    let page = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let page_address = page.local_addr().unwrap();
+    let unavailable = || async { (http::StatusCode::SERVICE_UNAVAILABLE, "<html></html>") };
+    tokio::spawn(serve_routes(page, axum::Router::new().fallback(unavailable)));
+    let mut a = TestMember::start(settings(CLUSTER_ID, A)).await;
+    a.set_peer(B, page_address);
+    let is_result =
+        |it: &Notice| matches!(it, Notice::Connected { .. } | Notice::DialFailed { .. });
+    assert!(matches!(a.wait_for_notice(is_result).await, Notice::DialFailed { .. }));
 }
