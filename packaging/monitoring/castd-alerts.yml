@@ -61,7 +61,7 @@ groups:
         for: 0m
         labels: {severity: critical}
         annotations:
-          summary: 'The data of {{ $labels.instance }} differs from that of {{ $value }} other members. If they are a majority, it serves no keys.'
+          summary: 'The data of {{ $labels.instance }} differs from that of {{ $value }} other members. If a majority agrees on other data, it serves no keys.'
       - alert: CastdCertificateExpires
         expr: castd_tls_certificate_expiry_timestamp_seconds < time() + 30 * 86400
         for: 0m

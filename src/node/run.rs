@@ -19,6 +19,7 @@ use castd_actors::quota::Quota;
 use castd_actors::shared::{FatalReport, named_arbiter};
 use castd_actors::wal_writer::{self, WalOptions};
 use castd_actors::{ActorSystem, ClusterState, Identity};
+use futures::future::join;
 use prometheus::Registry;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
@@ -417,7 +418,11 @@ async fn serve_clients(
         tracing::info!(address = url.authority(), %url, "serving client traffic {manner}");
     }
     notify_ready();
-    Ok(tokio::join!(v2_expiry::expire_periodically(actors), vitals.sample_periodically()).0)
+    let tasks = join(v2_expiry::expire_periodically(actors), vitals.sample_periodically());
+    tokio::select! {
+        (never, _) = tasks => Ok(never),
+        error = actors.wait_for_failed_check() => Err(error.into()),
+    }
 }
 
 /// Publishes name and client URLs to the cluster. Retries until it succeeds.

@@ -40,9 +40,7 @@ pub(crate) async fn status(call: Call, _request: StatusRequest) -> ServiceResult
     if raft.leader == 0 {
         errors.push(Error::NoLeader.to_string());
     }
-    if actors.is_quarantined() {
-        errors.push(Error::Quarantined.to_string());
-    }
+    errors.extend(actors.quarantine().error().map(|error| error.to_string()));
     errors.extend(view.cluster().alarms.iter().map(|(alarm, member)| {
         let name = AlarmType::try_from(*alarm).map_or("UNKNOWN", |alarm| alarm.as_str_name());
         format!("memberID:{member} alarm:{name} ")

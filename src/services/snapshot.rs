@@ -40,10 +40,8 @@ pub(crate) async fn snapshot(
     // First, because an export keeps its state of the store in memory.
     let permit = services.read_threads.permit(Cost::Snapshot).await;
     let export = services.actors.export().await?;
-    if services.actors.is_quarantined() {
-        tracing::warn!(
-            "sending a backup of a quarantined member, whose data differs from that of a majority"
-        );
+    if services.actors.quarantine().withholds_data() {
+        tracing::warn!("sending a backup of a quarantined member, whose data may be wrong");
     }
     let (chunks, received) = mpsc::channel(CHUNKS_AHEAD);
     let sending = async move {

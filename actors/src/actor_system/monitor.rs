@@ -5,7 +5,9 @@ use tokio::sync::oneshot;
 
 use super::handle::ActorSystem;
 use crate::EtcdVersion;
-use crate::cluster_monitor::{InitialCheckError, MonitorMessage};
+use crate::cluster_monitor::{
+    Admission, InitialCheckError, MonitorMessage, MonitorStatus, Quarantine,
+};
 use crate::mvcc::HashKv;
 use crate::shared::Error;
 
@@ -14,9 +16,29 @@ impl ActorSystem {
     /// when this member has applied everything that was committed before its start.
     ///
     /// # Errors
-    /// With `checks_hashes`, when this member's store differs from a peer's; [`Error::Stopped`].
+    /// With `checks_hashes`, when a majority agrees on other data; [`Error::Stopped`].
     pub async fn begin_checks(&self, checks_hashes: bool) -> Result<(), InitialCheckError> {
-        self.ask_monitor(|done| MonitorMessage::Begin { checks_hashes, done }).await?
+        self.cluster_monitor
+            .send(MonitorMessage::Begin { checks_hashes })
+            .await
+            .map_err(Error::from)?;
+        tokio::select! {
+            biased;
+            error = self.wait_for_failed_check() => Err(error),
+            () = self.wait_for_monitor(|it| it.admission == Admission::Granted) => Ok(()),
+        }
+    }
+
+    /// Resolves when the initial corruption check fails. That can be after [`Self::begin_checks`], if the
+    /// check had to wait for a majority.
+    pub async fn wait_for_failed_check(&self) -> InitialCheckError {
+        self.wait_for_monitor(|it| it.admission == Admission::Refused).await;
+        InitialCheckError::Inconsistent { member_id: self.identity.member_id }
+    }
+
+    /// Whether the checks that precede the first client have passed.
+    pub fn admits_clients(&self) -> bool {
+        self.monitor_status.get().admission == Admission::Granted
     }
 
     /// The versions of each other member; `None` for a member that does not answer.
@@ -24,10 +46,12 @@ impl ActorSystem {
     /// # Errors
     /// [`Error::Stopped`].
     pub async fn peer_versions(&self) -> Result<Vec<(u64, Option<answer::Info>)>, Error> {
-        self.ask_monitor(MonitorMessage::PeerVersions).await
+        let (reply, versions) = oneshot::channel();
+        self.cluster_monitor.send(MonitorMessage::PeerVersions(reply)).await?;
+        versions.await.map_err(|_| Error::Stopped)
     }
 
-    /// See [`MonitorStatus::held_version`](crate::cluster_monitor::MonitorStatus::held_version).
+    /// See [`MonitorStatus::held_version`].
     pub fn held_version(&self) -> Option<EtcdVersion> {
         self.monitor_status.get().held_version(self.view().cluster())
     }
@@ -37,24 +61,22 @@ impl ActorSystem {
         self.hashes.of_compaction(revision)
     }
 
-    /// Whether this member must serve no keys.
-    pub fn is_quarantined(&self) -> bool {
-        self.monitor_status.get().is_quarantined
+    /// Whether this member is quarantined.
+    pub fn quarantine(&self) -> Quarantine {
+        self.monitor_status.get().quarantine
     }
 
     /// Resolves when this member is quarantined.
     pub fn wait_for_quarantine(&self) -> impl Future<Output = ()> + use<> {
-        let status = self.monitor_status.clone();
-        // Cannot fail: `status` keeps the channel open.
-        async move { drop(status.subscribe().wait_for(|status| status.is_quarantined).await) }
+        self.wait_for_monitor(|status| status.quarantine.withholds_data())
     }
 
-    async fn ask_monitor<T>(
+    fn wait_for_monitor(
         &self,
-        message: impl FnOnce(oneshot::Sender<T>) -> MonitorMessage,
-    ) -> Result<T, Error> {
-        let (reply, answer) = oneshot::channel();
-        self.cluster_monitor.send(message(reply)).await?;
-        answer.await.map_err(|_| Error::Stopped)
+        is_reached: fn(&MonitorStatus) -> bool,
+    ) -> impl Future<Output = ()> + use<> {
+        let status = self.monitor_status.clone();
+        // Cannot fail: `status` keeps the channel open.
+        async move { drop(status.subscribe().wait_for(|status| is_reached(status)).await) }
     }
 }

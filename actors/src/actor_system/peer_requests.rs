@@ -6,6 +6,7 @@ use futures::future::BoxFuture;
 
 use super::handle::ActorSystem;
 use crate::EtcdVersion;
+use crate::cluster_monitor::Quarantine;
 use crate::mvcc::HashKv;
 use crate::peer_transport::QuestionHandler;
 use crate::shared::Error;
@@ -24,6 +25,10 @@ impl QuestionHandler for ActorSystem {
                 Some(question::Question::Promote(request)) => {
                     self.promote_as_leader(request.member_id).await?;
                     answer::Answer::Promote(answer::Promote {})
+                }
+                // Its hash would end each etcd that starts with the initial corruption check.
+                Some(question::Question::HashKv(_)) if self.quarantine() == Quarantine::Active => {
+                    return Err(Error::Quarantined);
                 }
                 Some(question::Question::HashKv(request)) => {
                     // Only a member that has diverged lacks a revision after a read index.

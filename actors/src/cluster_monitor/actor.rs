@@ -1,25 +1,26 @@
 //! The actor around [`Schedule`] and [`Divergence`].
 
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 use actix::{Actor, AsyncContext, Context, StreamHandler};
-use tokio::sync::oneshot;
+use raft::eraftpb::ConfState;
 
 use super::checks::Checks;
-use super::divergence::{Divergence, Verdict};
+use super::divergence::{Divergence, Outcome};
 use super::peer_rules::{Warnings, new_peer_rules};
 use super::peers::{Peers, Timer};
 use super::schedule::{Check, Schedule};
 use super::{
-    InitialCheckError, MonitorMessage, MonitorMetrics, MonitorSettings, MonitorStatus, Quarantine,
+    Admission, Digests, MonitorMessage, MonitorMetrics, MonitorSettings, MonitorStatus, Quarantine,
     StoreHashes, Version,
 };
 use crate::mvcc::View;
 use crate::peer_transport::{PeerMessage, PeerStatus};
 use crate::proposer::Proposer;
-use crate::raft_node::{RaftMessage, RaftStatus, Trust};
+use crate::raft_node::{RaftMessage, RaftStatus};
 use crate::shared::{
     Clock, FatalReport, Inbox, Mailbox, Published, Publisher, Scheduler, Tick, fail_stop,
     run_blocking, ticks,
@@ -27,6 +28,9 @@ use crate::shared::{
 
 /// The interval of ticks, and so the precision of ClusterMonitor's pauses and timeouts.
 pub const TICK: Duration = Duration::from_millis(100);
+
+/// Pause before a comparison that has shown a new difference is repeated.
+const CONFIRMATION_DELAY: Duration = Duration::from_millis(500);
 
 /// The actor's name in reports.
 const NAME: &str = "cluster_monitor";
@@ -63,8 +67,11 @@ pub struct ClusterMonitor {
     checked_compaction: i64,
     /// Whether this member has applied everything that was committed before its start.
     has_caught_up: bool,
-    /// The last value that was sent to RaftNode with `SetTrust`.
-    sent_trust: Trust,
+    admission: Admission,
+    /// The members and the connected peers when the last divergence check began.
+    compared_among: (ConfState, BTreeSet<u64>),
+    /// The last value that was sent to RaftNode with `SetQuarantined`.
+    sent_quarantined: bool,
     quarantine_dir: Option<PathBuf>,
     edges: MonitorEdges,
     checks: Checks,
@@ -106,7 +113,9 @@ impl ClusterMonitor {
             warnings: Warnings::default(),
             checked_compaction: 0,
             has_caught_up: false,
-            sent_trust: Trust::Full,
+            admission: Admission::Pending,
+            compared_among: Default::default(),
+            sent_quarantined: false,
             quarantine_dir: settings.quarantine_dir.clone(),
             schedule: Schedule::new(settings),
             edges,
@@ -143,6 +152,9 @@ impl ClusterMonitor {
             let now_ms = monitor.now_ms();
             monitor.tick_ms.set(Arc::new(now_ms));
             monitor.publish();
+            if monitor.is_comparison_outdated() {
+                monitor.schedule.hurry_divergence();
+            }
             for check in monitor.schedule.take_due(now_ms, monitor.edges.raft.get().is_leader) {
                 monitor.start(check, context);
             }
@@ -173,8 +185,8 @@ impl ClusterMonitor {
         self.run(context, |monitor, context| {
             for message in batch {
                 match message {
-                    MonitorMessage::Begin { checks_hashes, done } => {
-                        monitor.begin(checks_hashes, done, context);
+                    MonitorMessage::Begin { checks_hashes } => {
+                        monitor.begin(checks_hashes, context)
                     }
                     MonitorMessage::PeerVersions(reply) => {
                         let ask = async |checks: Checks| checks.peers.ask_versions().await;
@@ -185,16 +197,14 @@ impl ClusterMonitor {
         });
     }
 
-    fn begin<W: Scheduler<Self>>(
-        &mut self,
-        checks_hashes: bool,
-        done: oneshot::Sender<Result<(), InitialCheckError>>,
-        context: &mut W,
-    ) {
+    fn begin<W: Scheduler<Self>>(&mut self, checks_hashes: bool, context: &mut W) {
         assert!(!std::mem::replace(&mut self.has_caught_up, true), "the checks begin once");
         self.publish();
-        // Exiting because of a known difference would cost the cluster a vote.
-        let checks_hashes = checks_hashes && self.divergence.quarantine() == Quarantine::None;
+        let checks_hashes = checks_hashes && self.divergence.begin_initial_check();
+        if checks_hashes {
+            let id = format!("{:x}", self.edges.member_id);
+            tracing::info!({ "local-member-id" = id }, "starting initial corruption check");
+        }
         let is_alone = self.edges.raft.get().is_leader && self.checks.peers.ids().is_empty();
         let first_checks = async move |checks: Checks| {
             if is_alone {
@@ -202,18 +212,18 @@ impl ClusterMonitor {
                 checks.update_cluster_version().await;
             }
             checks.update_peer_rules().await;
-            if checks_hashes { checks.compare_at_start().await } else { Ok(()) }
         };
-        self.spawn(context, first_checks, |monitor, context, result| match result {
-            Err(error) => _ = done.send(Err(error)),
-            Ok(()) => monitor.check_divergence(context, |monitor, context| {
+        self.spawn(context, first_checks, move |monitor, context, ()| {
+            monitor.check_divergence(context, move |monitor, context| {
+                if checks_hashes && monitor.divergence.quarantine() == Quarantine::None {
+                    tracing::info!("initial corruption checking passed; no corruption");
+                }
                 monitor.log_enabled_checks();
                 monitor.schedule.begin(monitor.now_ms(), monitor.view().db_size());
+                monitor.admission = Admission::Granted;
                 // Starts the first checks now: a new cluster has no version until they have run.
                 monitor.tick(context);
-                // The member may be stopping.
-                let _ = done.send(Ok(()));
-            }),
+            });
         });
     }
 
@@ -225,7 +235,7 @@ impl ClusterMonitor {
 
     fn start<W: Scheduler<Self>>(&mut self, check: Check, context: &mut W) {
         let is_leader = self.edges.raft.get().is_leader;
-        let may_accuse_peers = is_leader && self.divergence.quarantine() != Quarantine::Active;
+        let may_accuse_peers = is_leader && !self.divergence.quarantine().withholds_data();
         // The timeout for the peers' hashes is the check's interval.
         let timeout = self.schedule.pause(check, 0).unwrap_or_default();
         let finish = move |monitor: &mut Self, _: &mut W, ()| monitor.finish(check);
@@ -293,31 +303,75 @@ impl ClusterMonitor {
         });
     }
 
-    /// Compares this member's store with the stores of the connected peers if they may differ, and then
-    /// calls `then`.
+    fn participants(&self) -> (ConfState, BTreeSet<u64>) {
+        let connected = self.edges.peers.get().active_since.keys().copied().collect();
+        (self.view().cluster().conf_state(), connected)
+    }
+
+    /// Whether the members have changed since the last divergence check, or a peer has connected that may
+    /// complete a majority.
+    fn is_comparison_outdated(&self) -> bool {
+        let ((members, connected), before) = (self.participants(), &self.compared_among);
+        members != before.0 || self.schedule.is_retrying() && !connected.is_subset(&before.1)
+    }
+
+    /// Compares this member's store with the stores of its peers if they may differ. Then it calls `then`,
+    /// unless the member must exit.
     fn check_divergence<W: Scheduler<Self>>(
         &mut self,
         context: &mut W,
         then: impl FnOnce(&mut Self, &mut W) + 'static,
     ) {
-        let peers = self.edges.peers.get();
-        if !self.divergence.needs_comparison(&peers) {
+        self.compared_among = self.participants();
+        if !self.divergence.needs_comparison(&self.edges.peers.get()) {
+            self.schedule.set_decided(true);
             return then(self, context);
         }
-        let connected: Vec<u64> = peers.active_since.keys().copied().collect();
-        let compare = async move |checks: Checks| checks.compare_with(&connected).await;
-        self.spawn(context, compare, |monitor, context, verdicts| {
-            monitor.record_verdicts(&verdicts, context, then);
-        });
+        self.compare_after(Duration::ZERO, context, then);
     }
 
-    fn record_verdicts<W: Scheduler<Self>>(
+    fn compare_after<W: Scheduler<Self>>(
         &mut self,
-        verdicts: &[Verdict],
+        delay: Duration,
         context: &mut W,
         then: impl FnOnce(&mut Self, &mut W) + 'static,
     ) {
-        self.divergence.record(verdicts, self.view().cluster(), &self.edges.peers.get());
+        let compare = async move |checks: Checks| {
+            if !delay.is_zero() {
+                checks.peers.timer.sleep(delay).await;
+            }
+            checks.collect_digests().await
+        };
+        self.spawn(context, compare, |monitor, context, digests| {
+            // The steps fail only when the member stops.
+            if let Ok(digests) = digests {
+                monitor.record_digests(&digests, context, then);
+            }
+        });
+    }
+
+    fn record_digests<W: Scheduler<Self>>(
+        &mut self,
+        digests: &Digests,
+        context: &mut W,
+        then: impl FnOnce(&mut Self, &mut W) + 'static,
+    ) {
+        let view = self.view();
+        self.divergence.retain_peers(|id| view.cluster().members.contains_key(id));
+        let outcome = self.divergence.record(digests, &view.cluster().conf_state().voters);
+        match outcome {
+            Outcome::Repeat => return self.compare_after(CONFIRMATION_DELAY, context, then),
+            Outcome::Exit => {
+                self.admission = Admission::Refused;
+                return self.publish();
+            }
+            Outcome::Decided | Outcome::Open => {
+                self.schedule.set_decided(outcome == Outcome::Decided)
+            }
+        }
+        if self.admission == Admission::Pending && digests.len() == 1 {
+            tracing::warn!("failed to get hash from remote peer; serving without a comparison");
+        }
         self.publish();
         let (state, dir) = (self.divergence.quarantine(), self.quarantine_dir.clone());
         let store = async move |_| {
@@ -326,7 +380,7 @@ impl ClusterMonitor {
             let _ = run_blocking(move |_| state.store(&dir)).await;
         };
         // The metrics change last, so that a counted comparison has had all of its effects.
-        let count = verdicts.len() as u64;
+        let count = digests.len().saturating_sub(1) as u64;
         self.spawn(context, store, move |monitor, context, ()| {
             monitor.metrics.differing_peers.set(monitor.divergence.differing_peers() as i64);
             monitor.metrics.comparisons.inc_by(count);
@@ -334,27 +388,30 @@ impl ClusterMonitor {
         });
     }
 
-    /// Sends a changed trust to RaftNode, and publishes a changed [`MonitorStatus`].
+    /// Tells RaftNode of a changed quarantine, and publishes a changed [`MonitorStatus`].
     fn publish(&mut self) {
-        let trust = self.divergence.trust();
+        let quarantine = self.divergence.quarantine();
+        let is_quarantined = quarantine.withholds_data();
         // If the mailbox is full, the next tick tries again.
-        if trust != self.sent_trust
-            && self.edges.raft_requests.try_send(RaftMessage::SetTrust(trust)).is_ok()
+        if is_quarantined != self.sent_quarantined
+            && self
+                .edges
+                .raft_requests
+                .try_send(RaftMessage::SetQuarantined(is_quarantined))
+                .is_ok()
         {
-            self.sent_trust = trust;
+            self.sent_quarantined = is_quarantined;
         }
         let before = *self.edges.status.get();
         let version = self.view().cluster().minor_version().filter(|_| self.has_caught_up);
-        let status = MonitorStatus {
-            highest_version: before.highest_version.max(version),
-            is_quarantined: self.divergence.quarantine() == Quarantine::Active,
-        };
-        if status.is_quarantined != before.is_quarantined {
-            log_quarantine(self.edges.member_id, status.is_quarantined);
+        let highest_version = before.highest_version.max(version);
+        let status = MonitorStatus { highest_version, quarantine, admission: self.admission };
+        if quarantine.error() != before.quarantine.error() {
+            quarantine.log(self.edges.member_id);
         }
         if status != before {
             self.edges.status.set(Arc::new(status));
-            self.metrics.quarantined.set(i64::from(status.is_quarantined));
+            self.metrics.quarantined.set(i64::from(quarantine == Quarantine::Active));
         }
     }
 
@@ -364,20 +421,6 @@ impl ClusterMonitor {
 
     fn now_ms(&self) -> u64 {
         self.checks.peers.timer.clock.now_ms()
-    }
-}
-
-fn log_quarantine(id: u64, is_active: bool) {
-    if is_active {
-        tracing::error!(
-            "quarantined: the data of this member differs from that of a majority, so it serves no keys. \
-             To replace it: stop it, run 'castctl member remove {id:x}' and 'castctl member add' at \
-             another member, move its data and WAL directories away, and start it with \
-             --initial-cluster-state=existing. To keep its data instead: stop it, and run \
-             'castutl lift-quarantine'"
-        );
-    } else {
-        tracing::info!("the quarantine has ended: the data equals that of a majority");
     }
 }
 

@@ -8,10 +8,7 @@ use castd_proto::etcdserverpb::{
     AlarmRequest, AlarmType, ClusterVersionSetRequest, DowngradeInfoSetRequest,
 };
 
-use super::corruption::{
-    Comparison, InitialCheckError, agrees_at_start, compare_compaction, difference,
-};
-use super::divergence::{Verdict, asked_revision, judge};
+use super::corruption::{Comparison, compare_compaction, difference};
 use super::peer_rules::{check_members_can_apply, new_peer_rules};
 use super::peers::Peers;
 use super::versions::{Version, is_downgraded, next_version};
@@ -20,14 +17,6 @@ use crate::auth::Caller;
 use crate::peer_transport::PeerStatus;
 use crate::proposer::Proposer;
 use crate::shared::{Error, Published};
-
-/// How long a starting member waits for the hashes of its peers. They may be starting too.
-const INITIAL_CHECK_TIMEOUT: Duration = Duration::from_secs(1);
-/// A peer has this long for its hash, plus [`ANSWER_FACTOR`] times the duration of this member's hash.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
-const ANSWER_FACTOR: u32 = 10;
-/// Pause before a difference is checked again. Only a difference in both comparisons counts.
-const CONFIRMATION_DELAY: Duration = Duration::from_millis(500);
 
 /// Runs the checks. It has no state of its own, so each check runs on a clone while the actor goes on.
 #[derive(Clone, Debug)]
@@ -88,24 +77,6 @@ impl Checks {
         }
     }
 
-    /// Checks that this member's store equals the stores of its peers. Skips peers that do not answer in
-    /// time, or were compacted at another revision.
-    pub(super) async fn compare_at_start(&self) -> Result<(), InitialCheckError> {
-        let (peers, own_id) = (&self.peers, self.peers.own_id);
-        tracing::info!(
-            { "local-member-id" = format!("{own_id:x}") },
-            "starting initial corruption check"
-        );
-        let own = self.hashes.up_to(0).await?;
-        let answers =
-            peers.ask_hashes(&peers.ids(), own.hash_revision, INITIAL_CHECK_TIMEOUT).await;
-        if !agrees_at_start(&own, &answers) {
-            return Err(InitialCheckError::Inconsistent { member_id: own_id });
-        }
-        tracing::info!("initial corruption checking passed; no corruption");
-        Ok(())
-    }
-
     /// Compares the newest state of all members, and raises the CORRUPT alarm for a member that differs.
     /// For the leader.
     pub(super) async fn compare_newest_hashes(&self, timeout: Duration) -> Result<(), Error> {
@@ -160,40 +131,8 @@ impl Checks {
         Ok(checked)
     }
 
-    /// Compares this member's store with the stores of these peers, and repeats each comparison that shows a
-    /// difference.
-    pub(super) async fn compare_with(&self, peers: &[u64]) -> Vec<Verdict> {
-        let mut verdicts = self.compare_once(peers).await.unwrap_or_default();
-        let suspects = verdicts.extract_if(.., |verdict| verdict.differs);
-        let suspects: Vec<u64> = suspects.map(|verdict| verdict.peer).collect();
-        if !suspects.is_empty() {
-            self.peers.timer.sleep(CONFIRMATION_DELAY).await;
-            verdicts.extend(self.compare_once(&suspects).await.unwrap_or_default());
-        }
-        verdicts
-    }
-
-    /// Leaves out peers that do not answer, or were compacted at another revision.
-    async fn compare_once(&self, peers: &[u64]) -> Result<Vec<Verdict>, Error> {
-        if peers.is_empty() {
-            return Ok(Vec::new());
-        }
-        let clock = &self.peers.timer.clock;
-        let started_ms = clock.now_ms();
-        let own = self.hashes.up_to(0).await?;
-        let took = Duration::from_millis(clock.now_ms() - started_ms);
-        let timeout = ANSWER_TIMEOUT + ANSWER_FACTOR * took;
-        let answers = self.peers.ask_hashes(peers, asked_revision(&own), timeout).await;
-        let newest = self.newest_revisions().await?;
-        let verdict = |(peer, answer)| {
-            let differs = judge(&own, newest, answer)?;
-            Some(Verdict { peer, revision: own.hash_revision, differs })
-        };
-        Ok(answers.into_iter().filter_map(verdict).collect())
-    }
-
     /// This member's revision and compact revision, once it has applied all that its peers had applied.
-    async fn newest_revisions(&self) -> Result<(i64, i64), Error> {
+    pub(super) async fn newest_revisions(&self) -> Result<(i64, i64), Error> {
         self.proposer.read_index().await?;
         let view = self.peers.view.get();
         Ok((view.revision(), view.compact_revision()))

@@ -1,4 +1,4 @@
-//! Judges the hashes of other members, with the rules of etcd's corruption checks.
+//! Judges the hashes of other members, with the rules of etcd's periodic corruption checks.
 
 use std::collections::BTreeMap;
 
@@ -12,7 +12,7 @@ use crate::shared::Error;
 /// Why a member must not begin to serve clients.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum InitialCheckError {
-    /// Its store differs from a peer's. The text is etcd's.
+    /// A majority agrees on other data. The text is etcd's.
     #[error("{member_id:x} found data inconsistency with peers")]
     Inconsistent {
         /// This member's id.
@@ -21,34 +21,6 @@ pub enum InitialCheckError {
     /// The check could not run.
     #[error(transparent)]
     Failed(#[from] Error),
-}
-
-/// Whether no peer contradicts the hash of a starting member. Logs each peer that does not confirm it.
-pub(super) fn agrees_at_start(own: &HashKv, answers: &Answers) -> bool {
-    let mut agrees = true;
-    for (id, answer) in answers {
-        let remote = format!("{id:x}");
-        match answer {
-            Ok(answer) if answer.compact_revision != own.compact_revision => tracing::warn!(
-                { "remote-peer-id" = remote, "local-member-compact-revision" = own.compact_revision,
-                  "remote-peer-compact-revision" = answer.compact_revision },
-                "found different compact revision values from remote peer"
-            ),
-            Ok(answer) if own.contradicts(answer.hash, answer.compact_revision) => {
-                agrees = false;
-                tracing::warn!(
-                    { "remote-peer-id" = remote, "local-member-revision" = own.hash_revision,
-                      "local-member-hash" = own.hash, "remote-peer-hash" = answer.hash },
-                    "found different hash values from remote peer"
-                );
-            }
-            Ok(_) => {}
-            Err(error) => tracing::warn!(
-                { "remote-peer-id" = remote, %error }, "failed to get hash from remote peer"
-            ),
-        }
-    }
-    agrees
 }
 
 /// Why the answer of another member shows that it is corrupt. `own` is the leader's hash at the

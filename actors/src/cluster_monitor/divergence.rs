@@ -1,55 +1,34 @@
-//! Decides whether this member's store has diverged from the stores of its peers, while a peer runs etcd.
+//! Decides what this member does after it has compared its store with the stores of its peers.
 //!
-//! Unlike the checks in `corruption`, this comparison is always on, runs on every member, and raises no
-//! alarm: a member on trial must not stop the others. A member that differs from a majority quarantines
-//! itself. A member that differs from a voter, while no majority agrees with it, is in doubt: it serves, but
-//! sends no snapshot, which could make wrong data the majority's.
+//! The comparison is the initial corruption check, and it runs on every member while a peer runs etcd.
+//! Unlike the checks in `corruption`, it raises no alarm: one member must not stop the others.
+//!
+//! | [`Verdict`] | at a start with the initial check | otherwise |
+//! |---|---|---|
+//! | `Confirmed` | serves | serves |
+//! | `Unopposed` | serves | goes on as before |
+//! | `Undecided` | waits for a majority, like a quarantined member | goes on as before |
+//! | `Outvoted` | exits | is quarantined |
+//!
+//! A member whose quarantine is active or lifted stays so until it is confirmed.
 
 use std::collections::BTreeSet;
 
-use castd_proto::castdpb::answer;
-
 use super::Quarantine;
-use super::corruption::difference;
-use crate::cluster::{ClusterState, quorum};
-use crate::mvcc::HashKv;
+use super::majority::{Digests, Verdict};
 use crate::peer_transport::PeerStatus;
-use crate::raft_node::Trust;
-use crate::shared::Error;
 
-/// The result of a comparison with one peer.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct Verdict {
-    pub(super) peer: u64,
-    pub(super) revision: i64,
-    pub(super) differs: bool,
-}
-
-/// The revision to ask the peers for. Asked for its compact revision, a member would answer with the hash
-/// from before the compaction.
-pub(super) fn asked_revision(own: &HashKv) -> i64 {
-    if own.hash_revision == own.compact_revision { 0 } else { own.hash_revision }
-}
-
-/// Whether a peer's answer differs from this member's hash; `None` if the two cannot be compared. `newest` is
-/// this member's revision and compact revision after the answer.
-pub(super) fn judge(
-    own: &HashKv,
-    newest: (i64, i64),
-    answer: Result<answer::HashKv, Error>,
-) -> Option<bool> {
-    match answer {
-        Ok(answer) if answer.revision > newest.0 => Some(true),
-        Ok(answer) if asked_revision(own) == 0 && answer.revision != own.hash_revision => None,
-        Ok(answer) if difference(own, newest, &answer).is_some() => Some(true),
-        Ok(answer)
-            if (answer.hash, answer.compact_revision) == (own.hash, own.compact_revision) =>
-        {
-            Some(false)
-        }
-        Err(Error::FutureRevision) => Some(true),
-        _ => None,
-    }
+/// What follows from a comparison.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Outcome {
+    /// Nothing yet: a difference counts only if the next comparison shows it too.
+    Repeat,
+    /// A majority has decided.
+    Decided,
+    /// No majority has decided, so the next comparison should come soon.
+    Open,
+    /// The initial corruption check has failed.
+    Exit,
 }
 
 /// What the comparisons so far say about this member's store.
@@ -57,167 +36,120 @@ pub(super) fn judge(
 pub(super) struct Divergence {
     own_id: u64,
     quarantine: Quarantine,
-    trust: Trust,
-    /// Whether no majority has agreed since the data was taken over from etcd, or since the last new difference.
+    /// Whether the initial corruption check is running.
+    is_on_trial: bool,
+    /// Whether no majority has agreed since the data was taken over from etcd, or the initial check began.
     is_unproven: bool,
-    has_compared: bool,
-    /// The peers whose store has equalled this member's since the last new difference.
-    agreeing: BTreeSet<u64>,
+    /// The verdict and the differing peers of the last comparison.
+    last: Option<(Verdict, BTreeSet<u64>)>,
+    /// Number of peers whose store equalled this member's in the last comparison.
+    agreeing: usize,
     /// The peers whose store differed from this member's at their last comparison.
     differing: BTreeSet<u64>,
 }
 
 impl Divergence {
-    /// Continues the stored `quarantine`.
-    pub(super) fn new(own_id: u64, quarantine: Quarantine, is_taken_over: bool) -> Self {
+    /// Continues the `stored` quarantine. A wait for a majority does not outlast its process.
+    pub(super) fn new(own_id: u64, stored: Quarantine, is_taken_over: bool) -> Self {
+        let has_waited = stored == Quarantine::Undecided;
         Self {
             own_id,
-            quarantine,
-            trust: if quarantine == Quarantine::Active { Trust::None } else { Trust::Full },
-            is_unproven: is_taken_over,
-            has_compared: false,
-            agreeing: BTreeSet::new(),
+            quarantine: if has_waited { Quarantine::None } else { stored },
+            is_on_trial: false,
+            is_unproven: is_taken_over || has_waited,
+            last: None,
+            agreeing: 0,
             differing: BTreeSet::new(),
         }
+    }
+
+    /// Makes the next comparisons the initial corruption check. Returns false if a difference is known
+    /// already: an exit would only cost the cluster a vote.
+    pub(super) fn begin_initial_check(&mut self) -> bool {
+        self.is_on_trial = self.quarantine == Quarantine::None;
+        self.is_unproven = true;
+        self.is_on_trial
     }
 
     pub(super) fn quarantine(&self) -> Quarantine {
         self.quarantine
     }
 
-    pub(super) fn trust(&self) -> Trust {
-        self.trust
-    }
-
     pub(super) fn agreeing_peers(&self) -> usize {
-        self.agreeing.len()
+        self.agreeing
     }
 
     pub(super) fn differing_peers(&self) -> usize {
         self.differing.len()
     }
 
-    /// Whether a peer runs etcd, or an earlier doubt remains.
+    /// Whether a peer runs etcd, or an earlier question is open.
     pub(super) fn needs_comparison(&self, peers: &PeerStatus) -> bool {
         peers.oldest_etcd().is_some()
             || !self.differing.is_empty()
             || self.is_unproven
-            || self.trust != Trust::Full
             || self.quarantine != Quarantine::None
     }
 
-    /// Takes the results of one round of comparisons.
-    pub(super) fn record(
-        &mut self,
-        verdicts: &[Verdict],
-        cluster: &ClusterState,
-        peers: &PeerStatus,
-    ) {
-        for &Verdict { peer, revision, differs } in verdicts {
-            let id = format!("{peer:x}");
-            if differs {
-                if self.differing.insert(peer) {
-                    self.agreeing.clear();
-                    self.is_unproven = true;
-                }
-                tracing::error!({ "remote-peer-id" = id, revision }, "data differs from that of remote peer");
-            } else if self.differing.remove(&peer) || !self.has_compared {
-                tracing::info!({ "remote-peer-id" = id, revision }, "data equals that of remote peer");
-            }
+    /// Forgets the differences from members that were removed.
+    pub(super) fn retain_peers(&mut self, is_member: impl Fn(&u64) -> bool) {
+        self.differing.retain(is_member);
+    }
+
+    /// Takes the result of one comparison. `digests` includes this member's, unless it has no peers.
+    pub(super) fn record(&mut self, digests: &Digests, voters: &[u64]) -> Outcome {
+        let own = digests.get(&self.own_id);
+        let verdict = own.map_or(Verdict::Confirmed, |own| Verdict::of(*own, digests, voters));
+        let differing = digests.iter().filter(|(_, digest)| Some(*digest) != own);
+        let differing: BTreeSet<u64> = differing.map(|(id, _)| *id).collect();
+        let result = Some((verdict, differing.clone()));
+        let last = std::mem::replace(&mut self.last, result);
+        if !differing.is_empty() && last != self.last {
+            return Outcome::Repeat;
         }
-        self.has_compared |= !verdicts.is_empty();
-        self.agreeing.extend(verdicts.iter().filter(|it| !it.differs).map(|it| it.peer));
-        self.differing.retain(|peer| peers.programs.contains_key(peer));
-        let voters = BTreeSet::from_iter(cluster.conf_state().voters);
-        self.is_unproven &= !self.is_with_majority(&voters);
-        self.quarantine = self.next_quarantine(verdicts, &voters);
-        self.trust = self.next_trust(&voters, peers);
+        self.log(digests, &differing, last.is_none());
+        self.agreeing = digests.len().saturating_sub(differing.len() + 1);
+        self.differing.retain(|peer| !digests.contains_key(peer));
+        self.differing.extend(differing);
+        self.follow(verdict, voters == [self.own_id])
     }
 
-    /// Whether a majority of the voters is known to have this member's data.
-    fn is_with_majority(&self, voters: &BTreeSet<u64>) -> bool {
-        let agreeing = voters.iter().filter(|id| **id == self.own_id || self.agreeing.contains(id));
-        agreeing.count() >= quorum(voters.len())
-    }
-
-    fn next_quarantine(&self, verdicts: &[Verdict], voters: &BTreeSet<u64>) -> Quarantine {
-        let of_voters = verdicts.iter().filter(|verdict| voters.contains(&verdict.peer));
-        let (differing, equal): (Vec<&Verdict>, _) = of_voters.partition(|verdict| verdict.differs);
-        let own_vote = usize::from(voters.contains(&self.own_id));
-        let majority = quorum(voters.len());
-        match self.quarantine {
-            Quarantine::None if differing.len() >= majority => Quarantine::Active,
-            _ if !equal.is_empty() && equal.len() + own_vote >= majority => Quarantine::None,
-            unchanged => unchanged,
-        }
-    }
-
-    /// A member in doubt leaves the leadership to a differing etcd, which can send snapshots.
-    fn next_trust(&self, voters: &BTreeSet<u64>, peers: &PeerStatus) -> Trust {
-        let mut differing = self.differing.intersection(voters).peekable();
-        let is_in_doubt = differing.peek().is_some() && self.is_unproven;
-        let is_active_etcd = |peer| {
-            peers.active_since.contains_key(peer)
-                && peers.programs.get(peer).is_some_and(|it| it.etcd_version().is_some())
+    fn follow(&mut self, verdict: Verdict, is_only_voter: bool) -> Outcome {
+        use Quarantine::{Active, Lifted, None, Undecided};
+        self.quarantine = match (self.quarantine, verdict) {
+            // Its own vote does not show that known wrong data has become right.
+            (known @ (Active | Lifted), _) if is_only_voter => known,
+            (_, Verdict::Confirmed) => None,
+            (_, Verdict::Outvoted) if self.is_on_trial => return Outcome::Exit,
+            (None, Verdict::Outvoted) => Active,
+            (None, Verdict::Undecided) if self.is_on_trial => Undecided,
+            (unchanged, _) => unchanged,
         };
-        match self.quarantine {
-            Quarantine::Active => Trust::None,
-            Quarantine::None if is_in_doubt && differing.any(is_active_etcd) => Trust::None,
-            Quarantine::None if is_in_doubt => Trust::NoSnapshots,
-            _ => Trust::Full,
+        self.is_on_trial &= self.quarantine == Undecided;
+        self.is_unproven &= verdict != Verdict::Confirmed;
+        match verdict {
+            Verdict::Confirmed | Verdict::Outvoted => Outcome::Decided,
+            Verdict::Unopposed | Verdict::Undecided => Outcome::Open,
+        }
+    }
+
+    fn log(&self, digests: &Digests, differing: &BTreeSet<u64>, is_first: bool) {
+        let Some(own) = digests.get(&self.own_id) else { return };
+        for (peer, digest) in digests.iter().filter(|(peer, _)| **peer != self.own_id) {
+            let (id, revision) = (format_args!("{peer:x}"), own.revision);
+            if differing.contains(peer) {
+                tracing::error!(
+                    { "remote-peer-id" = %id, revision, "local-member-hash" = own.hash,
+                      "remote-peer-revision" = digest.revision, "remote-peer-hash" = digest.hash },
+                    "data differs from that of remote peer"
+                );
+            } else if is_first || self.differing.contains(peer) {
+                tracing::info!({ "remote-peer-id" = %id, revision }, "data equals that of remote peer");
+            }
         }
     }
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::cluster::MemberInfo;
-    use crate::mixed::Program;
-
-    /// Records a round on member 1 of three voters that run castd.
-    fn record(divergence: &mut Divergence, round: &[(u64, bool)]) -> (Quarantine, Trust) {
-        let members = [1, 2, 3].map(|id| (id, MemberInfo { id, ..MemberInfo::default() }));
-        let cluster = ClusterState { members: members.into(), ..ClusterState::default() };
-        let programs = [(2, Program::Castd), (3, Program::Castd)].into();
-        let peers = PeerStatus { programs, ..PeerStatus::default() };
-        let verdict = |&(peer, differs): &(u64, bool)| Verdict { peer, revision: 9, differs };
-        divergence.record(&Vec::from_iter(round.iter().map(verdict)), &cluster, &peers);
-        (divergence.quarantine(), divergence.trust())
-    }
-
-    #[test]
-    fn member_that_differs_from_majority_is_quarantined_until_majority_agrees() {
-        let mut divergence = Divergence::new(1, Quarantine::None, false);
-        let quarantined = (Quarantine::Active, Trust::None);
-        assert_eq!(record(&mut divergence, &[(2, true), (3, true)]), quarantined);
-        assert_eq!(record(&mut divergence, &[]), quarantined);
-        assert_eq!(record(&mut divergence, &[(2, false)]), (Quarantine::None, Trust::Full));
-    }
-
-    #[test]
-    fn member_in_doubt_serves_but_sends_no_snapshots() {
-        let mut divergence = Divergence::new(1, Quarantine::None, false);
-        assert_eq!(record(&mut divergence, &[(2, true)]), (Quarantine::None, Trust::NoSnapshots));
-        let round = [(2, true), (3, false)];
-        assert_eq!(record(&mut divergence, &round), (Quarantine::None, Trust::Full));
-    }
-
-    #[test]
-    fn lifted_quarantine_returns_only_after_an_agreement() {
-        let mut divergence = Divergence::new(1, Quarantine::Lifted, false);
-        let all_differ = [(2, true), (3, true)];
-        assert_eq!(record(&mut divergence, &all_differ), (Quarantine::Lifted, Trust::Full));
-        record(&mut divergence, &[(2, false), (3, false)]);
-        assert_eq!(record(&mut divergence, &all_differ).0, Quarantine::Active);
-    }
-
-    #[test]
-    fn data_of_etcd_is_compared_until_majority_agrees() {
-        let (mut divergence, peers) = (Divergence::new(1, Quarantine::None, true), <_>::default());
-        record(&mut divergence, &[]);
-        assert!(divergence.needs_comparison(&peers));
-        record(&mut divergence, &[(3, false)]);
-        assert!(!divergence.needs_comparison(&peers));
-    }
-}
+#[path = "divergence_tests.rs"]
+mod tests;

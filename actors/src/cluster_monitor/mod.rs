@@ -8,15 +8,17 @@
 //!
 //! | file | contents |
 //! |---|---|
-//! | `schedule`, `divergence`, `corruption`, `versions`, `peer_rules` | the core, which decides |
-//! | `peers`, `checks` | ask the peers and wait for their answers; they keep no state |
+//! | `schedule`, `majority`, `divergence`, `corruption`, `versions`, `peer_rules` | the core, which decides |
+//! | `peers`, `checks`, `comparison` | ask the peers and wait for their answers; they keep no state |
 //! | `actor` | starts the checks that are due, and passes their results to the core |
 
 mod actor;
 mod checks;
+mod comparison;
 mod corruption;
 mod divergence;
 mod hashes;
+mod majority;
 mod metrics;
 mod peer_rules;
 mod peers;
@@ -33,6 +35,7 @@ use tokio::sync::oneshot;
 pub use actor::{ClusterMonitor, MonitorEdges, TICK};
 pub use corruption::InitialCheckError;
 pub use hashes::StoreHashes;
+pub use majority::{Digest, Digests, Verdict};
 pub use metrics::MonitorMetrics;
 pub(crate) use peer_rules::check_members_can_apply;
 pub use quarantine::Quarantine;
@@ -45,12 +48,10 @@ use crate::cluster::ClusterState;
 #[derive(Debug)]
 pub enum MonitorMessage {
     /// This member has applied everything that was committed before its start. Run the checks that
-    /// must precede the first client, and then begin the periodic checks.
+    /// must precede the first client, publish their [`Admission`], and begin the periodic checks.
     Begin {
-        /// Whether a store that differs from a peer's is an error, as with etcd's initial corruption check.
+        /// Whether to run the initial corruption check.
         checks_hashes: bool,
-        /// Receives the result of the first checks.
-        done: oneshot::Sender<Result<(), InitialCheckError>>,
     },
     /// Ask the other members for their versions. `None` stands for a member that does not answer.
     PeerVersions(oneshot::Sender<Vec<(u64, Option<answer::Info>)>>),
@@ -78,8 +79,22 @@ pub struct MonitorStatus {
     /// The highest cluster version since this process has caught up. The log before that point may have
     /// had a higher version.
     pub highest_version: Option<EtcdVersion>,
-    /// Whether this member must serve no keys.
-    pub is_quarantined: bool,
+    /// Whether this member may serve keys.
+    pub quarantine: Quarantine,
+    /// Whether this member may accept clients.
+    pub admission: Admission,
+}
+
+/// The result of the checks that precede the first client.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Admission {
+    /// The checks have not ended.
+    #[default]
+    Pending,
+    /// Clients are accepted. The member may be quarantined.
+    Granted,
+    /// The initial corruption check has failed, and the member must exit.
+    Refused,
 }
 
 impl MonitorStatus {

@@ -80,7 +80,8 @@ impl Peers {
         join_all(ids.iter().copied().map(ask)).await
     }
 
-    async fn ask_hash(
+    /// Asks one member until it answers, or the deadline has passed.
+    pub(super) async fn ask_hash(
         &self,
         member: u64,
         revision: i64,
@@ -91,7 +92,12 @@ impl Peers {
             match self.ask(member, question, deadline_ms).await {
                 Ok(answer::Answer::HashKv(hash)) => return Ok(hash),
                 Ok(_) => return Err(Error::NotCapable),
-                Err(error @ (Error::Compacted | Error::FutureRevision | Error::NotCapable)) => {
+                Err(
+                    error @ (Error::Compacted
+                    | Error::FutureRevision
+                    | Error::NotCapable
+                    | Error::Quarantined),
+                ) => {
                     return Err(error);
                 }
                 Err(error) if self.timer.deadline_ms(RETRY_INTERVAL) >= deadline_ms => {

@@ -7,21 +7,44 @@ use std::fs::{self, File};
 use std::io;
 use std::path::Path;
 
+use crate::shared::Error;
+
 /// Whether a member is quarantined. An empty file beside its checkpoints keeps that across restarts.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Quarantine {
     /// The member serves.
+    #[default]
     None,
     /// The member is quarantined.
     Active,
+    /// The initial corruption check has found a difference, and waits for a majority. The member acts as if
+    /// it were quarantined, but gives its hash to peers. The file only lets the operator end the wait.
+    Undecided,
     /// The operator has ended the quarantine. No new one begins until the hashes have agreed once.
     Lifted,
 }
 
 impl Quarantine {
     /// The states that have a file, with its name.
-    const FILES: [(Self, &str); 2] =
-        [(Self::Active, "quarantine"), (Self::Lifted, "quarantine.lifted")];
+    const FILES: [(Self, &str); 3] = [
+        (Self::Active, "quarantine"),
+        (Self::Lifted, "quarantine.lifted"),
+        (Self::Undecided, "quarantine.undecided"),
+    ];
+
+    /// The error for requests that use keys, if the member must not serve them.
+    pub fn error(self) -> Option<Error> {
+        match self {
+            Self::Active => Some(Error::Quarantined),
+            Self::Undecided => Some(Error::AwaitsMajority),
+            Self::None | Self::Lifted => None,
+        }
+    }
+
+    /// Whether the member serves no keys, sends no snapshot and avoids leading.
+    pub fn withholds_data(self) -> bool {
+        self.error().is_some()
+    }
 
     /// The state in a member's directory of checkpoints.
     pub fn read(snap_dir: &Path) -> Self {
@@ -44,6 +67,29 @@ impl Quarantine {
             fs::remove_file(path)?;
         }
         File::open(snap_dir)?.sync_all()
+    }
+
+    /// Logs that the member `id` has entered this state, and what the operator can do.
+    pub(super) fn log(self, id: u64) {
+        match self {
+            Self::Active => tracing::error!(
+                "quarantined: the data of this member differs from that of a majority, so it serves no \
+                 keys. First save its data with 'castctl snapshot save': it may have the only copy of a key. \
+                 To replace it: stop it, run 'castctl member remove {id:x}' and 'castctl member add' at \
+                 another member, move its data and WAL directories away, and start it with \
+                 --initial-cluster-state=existing. To keep its data instead: stop it, and run \
+                 'castutl lift-quarantine'"
+            ),
+            Self::Undecided => tracing::error!(
+                "waiting for a majority: the data of this member differs from that of a peer, and it is \
+                 unknown which is right. It serves no keys until a majority of the voters agree. Start the \
+                 members that are down. To serve this data anyway: stop this member, and run \
+                 'castutl lift-quarantine'"
+            ),
+            Self::None | Self::Lifted => {
+                tracing::info!("the quarantine has ended: the data equals that of a majority");
+            }
+        }
     }
 
     /// Writes the state unless the directory has it already. Logs a failure: the next check tries again.

@@ -12,6 +12,8 @@ const VERSION_INTERVAL: Duration = Duration::from_secs(4);
 const BYTES_PER_PAUSE_SECOND: u64 = 500_000;
 const DIVERGENCE_PAUSE_MIN: Duration = Duration::from_secs(5);
 const DIVERGENCE_PAUSE_MAX: Duration = Duration::from_secs(3600);
+/// The first pause after a divergence check in which no majority has decided. It doubles each time.
+const DIVERGENCE_RETRY_PAUSE: Duration = Duration::from_secs(1);
 
 /// A periodic check.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -38,12 +40,14 @@ pub(super) struct Schedule {
     /// Has no entry for a check that is running or disabled.
     due_ms: BTreeMap<Check, u64>,
     was_leader: bool,
+    /// Shortens the pause between divergence checks while no majority decides.
+    retry_pause: Option<Duration>,
 }
 
 impl Schedule {
     /// A schedule in which nothing is due until [`Self::begin`].
     pub(super) fn new(settings: MonitorSettings) -> Self {
-        Self { settings, due_ms: BTreeMap::new(), was_leader: false }
+        Self { settings, due_ms: BTreeMap::new(), was_leader: false, retry_pause: None }
     }
 
     /// Begins the periodic checks.
@@ -72,6 +76,23 @@ impl Schedule {
         debug_assert!(previous.is_none(), "{check:?} has ended, but was not running");
     }
 
+    /// Sets whether a majority has decided the last divergence check. Call it before [`Self::finish`].
+    pub(super) fn set_decided(&mut self, is_decided: bool) {
+        let pause = self.retry_pause.map_or(DIVERGENCE_RETRY_PAUSE, |it| it.saturating_mul(2));
+        self.retry_pause = (!is_decided).then_some(pause);
+    }
+
+    /// Makes the divergence check due, unless it is running.
+    pub(super) fn hurry_divergence(&mut self) {
+        self.retry_pause = self.retry_pause.map(|_| DIVERGENCE_RETRY_PAUSE);
+        self.due_ms.entry(Check::Divergence).and_modify(|due_ms| *due_ms = 0);
+    }
+
+    /// Whether no majority has decided the last divergence check.
+    pub(super) fn is_retrying(&self) -> bool {
+        self.retry_pause.is_some()
+    }
+
     /// The pause after a check; `None` if the check is disabled.
     pub(super) fn pause(&self, check: Check, store_bytes: u64) -> Option<Duration> {
         match check {
@@ -81,7 +102,8 @@ impl Schedule {
             Check::CompactionHashes => self.settings.compaction_hashes_interval,
             Check::Divergence => {
                 let pause = Duration::from_secs(store_bytes / BYTES_PER_PAUSE_SECOND);
-                Some(pause.clamp(DIVERGENCE_PAUSE_MIN, DIVERGENCE_PAUSE_MAX))
+                let pause = pause.clamp(DIVERGENCE_PAUSE_MIN, DIVERGENCE_PAUSE_MAX);
+                Some(self.retry_pause.map_or(pause, |retry| retry.min(pause)))
             }
             Check::PeerRules => Some(Duration::ZERO),
         }
@@ -123,5 +145,19 @@ mod tests {
         let mut schedule = begun(50_000_000);
         assert_eq!(schedule.take_due(99_999, false), [Check::Downgrade]);
         assert_eq!(schedule.take_due(100_000, false), [Check::Divergence]);
+    }
+
+    #[test]
+    fn undecided_comparison_is_repeated_after_growing_pauses() {
+        let mut schedule = begun(2_500_000);
+        let pauses = [false, false, false, false, true, false].map(|is_decided| {
+            schedule.set_decided(is_decided);
+            schedule.pause(Check::Divergence, 2_500_000).unwrap().as_secs()
+        });
+        assert_eq!(pauses, [1, 2, 4, 5, 5, 1]);
+        schedule.hurry_divergence();
+        assert_eq!(schedule.take_due(1, false), [Check::Divergence]);
+        schedule.hurry_divergence();
+        assert_eq!(schedule.take_due(2, false), [], "it is running");
     }
 }

@@ -25,7 +25,7 @@ use super::messages::{
     Propose, ProposeMembers, RaftCompletion, RaftInbound, RaftMessage, SnapshotHold,
 };
 use super::proposals::{Expired, Proposals};
-use super::quarantine::{Quarantine, Trust};
+use super::quarantine::Quarantine;
 use super::read_index::{ReadRequests, ReadRounds};
 use super::removal::Removal;
 use super::settings::RaftSettings;
@@ -52,7 +52,6 @@ pub struct RaftCore<S = ReceivedSnapshot> {
     elections: Elections,
     disk_watchdog: DiskWatchdog,
     quarantine: Option<Quarantine>,
-    sends_snapshots: bool,
     proposals: Proposals,
     reads: ReadRequests,
     snapshots: Snapshots<S>,
@@ -122,7 +121,6 @@ impl<S> RaftCore<S> {
             elections: Elections::new(&settings),
             disk_watchdog: DiskWatchdog::default(),
             quarantine: None,
-            sends_snapshots: true,
             is_commit_due: false,
             proposals: Proposals::new(settings.member_id, forwarded_bytes_max(&settings)),
             reads: ReadRequests::new(settings.member_id, settings.run, settings.read_retry_ticks),
@@ -166,9 +164,8 @@ impl<S> RaftCore<S> {
                     // The caller may have given up.
                     let _ = reply.send(());
                 }
-                RaftMessage::SetTrust(trust) => {
-                    self.sends_snapshots = trust == Trust::Full;
-                    self.quarantine = (trust == Trust::None).then(|| Quarantine::new(self.now));
+                RaftMessage::SetQuarantined(is_quarantined) => {
+                    self.quarantine = is_quarantined.then(|| Quarantine::new(self.now));
                 }
                 RaftMessage::Progress { reply } => {
                     // The client may be gone; ignore the error.
@@ -367,7 +364,7 @@ impl<S> RaftCore<S> {
         self.update_status(effects);
         self.elections.answer_transfers(&self.node.raft, self.now);
         coalesce(&mut self.outgoing);
-        if !self.sends_snapshots {
+        if self.quarantine.is_some() {
             self.withhold_snapshots();
         }
         self.snapshots.record_sent(&self.outgoing);

@@ -28,8 +28,8 @@ pub enum RaftMessage {
     },
     /// Write the commit index now, unless other appends are under way.
     WriteCommit(oneshot::Sender<()>),
-    /// What this member may do, now that its data was compared with that of its peers.
-    SetTrust(super::Trust),
+    /// Whether this member must avoid leading and send no snapshot, because its data may be wrong.
+    SetQuarantined(bool),
     /// Tell how far the other members have replicated the log.
     Progress {
         /// The last index that each other member is known to have, by id;

@@ -47,7 +47,6 @@ pub use messages::{
     Propose, ProposeMembers, RaftCompletion, RaftInbound, RaftMessage, ReadReply, SnapshotHold,
 };
 pub use metrics::RaftMetrics;
-pub use quarantine::Trust;
 pub(crate) use read_index::read_spacing;
 pub use settings::RaftSettings;
 pub use status::RaftStatus;

@@ -17,17 +17,6 @@ const PATIENCE_TIMEOUTS: u64 = 3;
 /// Election timeouts between attempts to transfer the leadership. Raft drops proposals in the first one.
 const HANDOVER_TIMEOUTS: u64 = 2;
 
-/// What a member may do whose data may be wrong.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Trust {
-    /// Everything.
-    Full,
-    /// It may lead, but sends no snapshot.
-    NoSnapshots,
-    /// It sends no snapshot, and avoids leading.
-    None,
-}
-
 #[derive(Debug)]
 pub(super) struct Quarantine {
     /// The last tick at which there was a leader.

@@ -100,6 +100,8 @@ errors! {
     Corrupt, DataLoss, "etcdserver: corrupt cluster";
     // Not in etcd.
     Quarantined, Unavailable, "castd: this member is quarantined: its data differs from that of a majority";
+    // Not in etcd.
+    AwaitsMajority, Unavailable, "castd: this member is quarantined until a majority agrees with its data";
     // etcd passes on the error of the file, with this code.
     NoRoomToDefragment, Unknown, "castd: the defragmentation is incomplete: no space left on device";
     // Not in etcd.

@@ -93,8 +93,10 @@ pub(crate) enum TaskOutput {
     Export(Box<(Message, Result<Export, Error>)>),
     /// The answer to a question of another member.
     Answer { to: u64, question: u64, answer: Result<Answer, Error> },
-    /// The result of comparing a starting member with its peers.
-    InitialCheck(Result<(), InitialCheckError>),
+    /// The checks that precede the first client have ended.
+    Admitted,
+    /// The initial corruption check has failed.
+    FailedCheck(InitialCheckError),
     /// No result that is needed.
     None,
 }

@@ -14,7 +14,7 @@ use crate::clients::{
     MaintenanceClient, MembershipClient, Watcher,
 };
 use crate::coverage::Counts;
-use crate::member::MemberConfig;
+use crate::member::{HashChecks, MemberConfig};
 use crate::plan::{Plan, PlannedFault, Profile};
 use crate::random::RandomSource;
 use crate::time::{MS, Nanos, SECOND, seconds};
@@ -254,7 +254,7 @@ fn draw_config(rng: &mut StdRng) -> MemberConfig {
         scrub_records: rng.random_range(10..200),
         compaction: draw_compaction(rng),
         fragment_bytes: rng.random_range(1..32) << 10,
-        has_monitor: true,
+        checks: HashChecks::All,
     }
 }
 

@@ -52,7 +52,7 @@ impl<'a> Known<'a> {
 /// Checks whether this member may serve a request.
 ///
 /// # Errors
-/// `NotSupportedForLearner`, `Quarantined`, `InvalidClientApiVersion`, `NoLeader`.
+/// `NotSupportedForLearner`, `Quarantined`, `AwaitsMajority`, `InvalidClientApiVersion`, `NoLeader`.
 pub(super) fn admit(
     services: Arc<Services>,
     record: Arc<CallRecord>,
@@ -65,8 +65,8 @@ pub(super) fn admit(
     if is_learner && !method.is_for_learners() {
         return Err(Error::NotSupportedForLearner);
     }
-    if method.uses_keys() && services.actors.is_quarantined() {
-        return Err(Error::Quarantined);
+    if let Some(error) = services.actors.quarantine().error().filter(|_| method.uses_keys()) {
+        return Err(error);
     }
     let known = Known::of(headers);
     let version = match known.version {

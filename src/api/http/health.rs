@@ -52,6 +52,7 @@ async fn check(
     serializable: bool,
 ) -> Result<(), String> {
     let actors = &http.services.actors;
+    let is_starting = !serializable && !actors.admits_clients();
     for (alarm, _) in &actors.view().cluster().alarms {
         let name = AlarmType::try_from(*alarm).map_or("UNKNOWN", |alarm| alarm.as_str_name());
         if !excluded_alarms.contains(&name) {
@@ -59,14 +60,15 @@ async fn check(
         }
     }
     // kubeadm's liveness probe is serializable, and a restart would not help.
-    if !serializable && actors.is_quarantined() {
+    if !serializable && actors.quarantine().withholds_data() {
         return Err("QUARANTINED".to_owned());
     }
     if !serializable && actors.raft_status().leader == 0 {
         return Err("RAFT NO LEADER".to_owned());
     }
     let result = check_read(&http.services, serializable).await;
-    result.map_err(|error| format!("RANGE ERROR:{error}"))
+    result.map_err(|error| format!("RANGE ERROR:{error}"))?;
+    if is_starting { Err("STARTING".to_owned()) } else { Ok(()) }
 }
 
 fn json(health: &str, reason: &str) -> String {

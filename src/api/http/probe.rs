@@ -4,6 +4,7 @@ use axum::Router;
 use axum::extract::{Query, State};
 use axum::response::{IntoResponse, Response};
 use axum::routing::any;
+use castd_actors::cluster_monitor::Quarantine;
 use castd_proto::etcdserverpb::AlarmType;
 use http::header::{CONTENT_TYPE, X_CONTENT_TYPE_OPTIONS};
 use http::{HeaderValue, Method, StatusCode};
@@ -42,10 +43,16 @@ impl Check {
                 if alarms.any(|(alarm, _)| *alarm == corrupt) {
                     return Err("alarm activated: CORRUPT".to_owned());
                 }
-                if services.actors.is_quarantined() {
-                    return Err("data differs from that of a majority of the members".to_owned());
+                match services.actors.quarantine() {
+                    Quarantine::Active => {
+                        Err("data differs from that of a majority of the members".to_owned())
+                    }
+                    Quarantine::Undecided => {
+                        Err("data differs from that of a peer, and no majority has decided"
+                            .to_owned())
+                    }
+                    Quarantine::None | Quarantine::Lifted => Ok(()),
                 }
-                Ok(())
             }
             Self::SerializableRead => {
                 check_read(services, true).await.map_err(|error| error.to_string())
@@ -100,6 +107,9 @@ fn handler(endpoint: Endpoint, only: Option<Check>) -> axum::routing::MethodRout
             }
             let excluded = if only.is_none() { values(&params, "exclude") } else { Vec::new() };
             let verbose = params.iter().any(|(name, _)| name == "verbose");
+            // Before the checks, so that they see the result of the initial corruption check.
+            let is_starting =
+                endpoint.name == READYZ.name && !http.services.actors.admits_clients();
             let mut results = Vec::new();
             for check in endpoint.checks {
                 if only.is_none_or(|only| only == *check) && !excluded.contains(&check.name()) {
@@ -108,6 +118,9 @@ fn handler(endpoint: Endpoint, only: Option<Check>) -> axum::routing::MethodRout
                     metrics.record_health_check(endpoint.name, check.name(), result.is_ok());
                     results.push((check.name(), result));
                 }
+            }
+            if is_starting && results.iter().all(|(_, result)| result.is_ok()) {
+                results.push(("startup", Err("clients are not accepted yet".to_owned())));
             }
             report(endpoint.name, &results, verbose)
         },

@@ -104,8 +104,8 @@ pub(super) async fn serve(call: &Call) -> Response {
 }
 
 async fn respond(call: &Call) -> Result<Response, KeysError> {
-    if call.services.actors.is_quarantined() {
-        return Err(Error::Quarantined.into());
+    if let Some(error) = call.services.actors.quarantine().error() {
+        return Err(error.into());
     }
     let options = Options::read(call)?;
     let is_read = matches!(call.parts.method, Method::GET | Method::HEAD);

@@ -44,10 +44,11 @@ pub(super) async fn snapshot(global: &Global, args: &[PathBuf]) -> Result<(), Fa
 }
 
 async fn warn_if_quarantined(context: &Context) {
-    let warning = Error::Quarantined.to_string();
-    let status = context.connection.request(StatusRequest {}).await;
-    if status.is_ok_and(|status| status.errors.contains(&warning)) {
-        eprintln!("Warning: {warning}");
+    let Ok(status) = context.connection.request(StatusRequest {}).await else { return };
+    for warning in [Error::Quarantined, Error::AwaitsMajority].map(|error| error.to_string()) {
+        if status.errors.contains(&warning) {
+            eprintln!("Warning: {warning}");
+        }
     }
 }
 

@@ -82,7 +82,7 @@ impl StoppedMember {
 
     /// `lift-quarantine`.
     pub(super) fn lift_quarantine(&self, timeout: Duration) -> Result<(), Failure> {
-        if Quarantine::read(&self.snap_dir) != Quarantine::Active {
+        if !Quarantine::read(&self.snap_dir).withholds_data() {
             let text = format!("{} has no quarantined member", self.data_dir.display());
             return Err(Failure::new(1, text));
         }
@@ -130,8 +130,8 @@ impl StoppedMember {
     pub(super) fn open(&self, timeout: Duration) -> Result<(DataDir, Opened), Failure> {
         self.check()?;
         let lock = self.lock(timeout)?;
-        if Quarantine::read(&self.snap_dir) == Quarantine::Active {
-            tracing::warn!("this member is quarantined: its data differs from that of a majority");
+        if let Some(error) = Quarantine::read(&self.snap_dir).error() {
+            tracing::warn!("{error}");
         }
         Ok((lock, open_stopped(&self.snap_dir, &self.wal_dir)?))
     }

@@ -1,8 +1,11 @@
 package mixed
 
 import (
+	"bytes"
 	"context"
 	"fmt"
+	"os"
+	"path/filepath"
 	"strings"
 	"testing"
 
@@ -11,6 +14,8 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"google.golang.org/grpc/codes"
 )
+
+const initialCheck = "--feature-gates=InitialCorruptCheck=true"
 
 const quarantined = "castd: this member is quarantined: its data differs from that of a majority"
 
@@ -21,13 +26,31 @@ func diverge(t *testing.T, s *harness.Server) {
 	harness.WantError(t, err, codes.OutOfRange, "etcdserver: mvcc: required revision is a future revision")
 }
 
+// damage changes the value of the key "damaged" in the database of a stopped etcd.
+func damage(t *testing.T, s *harness.Server) {
+	t.Helper()
+	path := filepath.Join(s.DataDir(), "member/snap/db")
+	db, err := os.ReadFile(path)
+	harness.Fatal(t, err)
+	harness.Equal(t, "has the value", bytes.Contains(db, []byte("RIGHT-VALUE")), true)
+	harness.Fatal(t, os.WriteFile(path, bytes.ReplaceAll(db, []byte("RIGHT-VALUE"), []byte("WRONG-VALUE")), 0o600))
+}
+
+// startWithDamage returns a cluster of etcds whose first member is stopped, and has a wrong value.
+func startWithDamage(t *testing.T, flags ...string) (c *harness.Cluster, wrong, first, second *harness.Server) {
+	c = harness.StartEtcds(t, "3.6", 3, flags...)
+	wrong, first, second = c.Members[0], c.Members[1], c.Members[2]
+	put(t, wrong.SingleClient(t), "damaged", "RIGHT-VALUE")
+	wrong.Stop(t)
+	damage(t, wrong)
+	return c, wrong, first, second
+}
+
 // startQuarantined returns a cluster whose first member runs castd, and differs from both others.
 func startQuarantined(t *testing.T, flags ...string) (c *harness.Cluster, ours, first, second *harness.Server) {
-	c = harness.StartEtcds(t, "3.6", 3, flags...)
-	ours, first, second = c.Members[0], c.Members[1], c.Members[2]
-	ours.SwapToCastd(t)
-	diverge(t, first)
-	diverge(t, second)
+	c, ours, first, second = startWithDamage(t, flags...)
+	ours.UseBinary(castd())
+	launch(t, ours)
 	waitUntil(t, "castd is quarantined", func() bool { return ours.Metric(t, "castd_quarantined") == 1 })
 	return c, ours, first, second
 }
@@ -50,34 +73,32 @@ func launch(t *testing.T, s *harness.Server) {
 
 func TestMemberThatDiffersFromAMajorityServesNoKeys(t *testing.T) {
 	t.Parallel()
-	c := harness.StartEtcds(t, "3.6", 3)
-	ours, etcd := c.Members[0], c.Members[1]
-	ours.SwapToCastd(t)
-	harness.Equal(t, "compared before serving", ours.Metric(t, "castd_peer_hash_comparisons_total") > 0, true)
+	c, ours, etcd, second := startWithDamage(t)
+	second.Stop(t)
+	ours.UseBinary(castd())
+	ours.Restart(t)
+	harness.Equal(t, "differing peers before serving", ours.Metric(t, "castd_peers_diverged"), 1)
+	wantStatus(t, ours, "/readyz", 200)
 	c.MakeLeader(t, ours)
 	watch, err := pb.NewWatchClient(ours.Conn(t)).Watch(ctx(t))
 	harness.Fatal(t, err)
-	for diverged, s := range c.Members {
-		wantStatus(t, ours, "/readyz", 200)
-		diverge(t, s)
-		if s == ours {
-			wantSameState(t, c)
-		}
-		waitUntil(t, "the difference is counted", func() bool { return ours.Metric(t, "castd_peers_diverged") == float64(diverged) })
-	}
+	second.Restart(t)
 	_, err = watch.Recv()
 	harness.WantError(t, err, codes.Unavailable, quarantined)
 	waitUntil(t, "an etcd leads", func() bool { return c.Leader(t) != ours })
 	wantText(t, ours.Log(t), "data differs from that of remote peer", fmt.Sprintf("castctl member remove %x", ours.ID(t)))
-	wantText(t, check(t, etcd, 1), "FAIL hashes")
+	wantText(t, check(t, etcd, 1), "FAIL hashes", quarantined)
+	ctl(t, ours, 0, "endpoint hashkv")
+	wantText(t, ctl(t, ours, 0, "--endpoints "+etcd.URL()+" get damaged"), "RIGHT-VALUE")
+	ctl(t, ours, 0, "--endpoints "+etcd.URL()+" put elsewhere value")
 	harness.Equal(t, "alarms", ctl(t, ours, 0, "alarm list"), "")
 	wantText(t, ctl(t, ours, 0, "snapshot save "+t.TempDir()+"/backup"), "Warning: "+quarantined)
 
 	// The state is read from the disk: with one peer, no comparison could find a majority.
-	c.Members[2].Stop(t)
+	second.Stop(t)
 	ours.Kill(t)
 	wantText(t, run(t, 0, harness.ToolPath("castutl"), "export", "--data-dir", ours.DataDir(), "--output", t.TempDir()+"/out"), "is quarantined")
-	ours.SetFlags("--feature-gates=InitialCorruptCheck=true", "--enable-v2")
+	ours.SetFlags(initialCheck, "--enable-v2")
 	launch(t, ours)
 	kv := pb.NewKVClient(ours.Conn(t))
 	_, err = kv.Range(ctx(t), &pb.RangeRequest{Key: []byte("k"), Serializable: true})
@@ -90,12 +111,13 @@ func TestMemberThatDiffersFromAMajorityServesNoKeys(t *testing.T) {
 	}
 	put(t, etcd.SingleClient(t), "castd", "is part of the quorum")
 
-	c.Members[2].Restart(t)
+	second.RestartWith(t, initialCheck)
 	ours.Stop(t)
 	run(t, 0, harness.ToolPath("castutl"), "lift-quarantine", "--data-dir", ours.DataDir())
 	ours.Restart(t)
 	waitUntil(t, "castd has compared again", func() bool { return ours.Metric(t, "castd_peers_diverged") == 2 })
 	wantStatus(t, ours, "/readyz", 200)
+	wantText(t, check(t, etcd, 1), fmt.Sprintf("%q differs from a majority", ours.Name))
 }
 
 func TestQuarantinedMemberWithTheOnlyWholeLogHandsItOver(t *testing.T) {
@@ -113,45 +135,56 @@ func TestQuarantinedMemberWithTheOnlyWholeLogHandsItOver(t *testing.T) {
 	harness.Equal(t, "keys", harness.FormatKeys(found.Kvs), "key")
 }
 
-// With castd's snapshot, the third member would make castd's data the majority's.
-func TestMemberThatNoPeerAgreesWithLeavesLeadingToEtcd(t *testing.T) {
+func TestLeaderThatDiffersWithoutAMajorityGoesOnLeading(t *testing.T) {
 	t.Parallel()
-	c := harness.StartEtcds(t, "3.6", 3, shortLog("3.6")...)
-	ours, etcd, lagging := c.Members[0], c.Members[1], c.Members[2]
+	c, wrong, ours, lagging := startWithDamage(t, shortLog("3.6")...)
+	wrong.Restart(t)
+	lagging.Stop(t)
 	ours.SwapToCastd(t)
 	c.MakeLeader(t, ours)
-	lagging.Stop(t)
-	diverge(t, etcd)
-	waitForLog(t, ours, "data differs from other members: transferring the leadership")
-	waitUntil(t, "etcd leads", func() bool { return etcd.Metric(t, "etcd_server_is_leader") == 1 })
-	wantStatus(t, ours, "/readyz", 200)
-
-	write(t, etcd, 130, 100)
-	etcd.Stop(t)
-	lagging.Launch(t)
-	waitForLog(t, ours, "not sending a snapshot")
-	ours.Stop(t)
-	ours.Restart(t)
-	put(t, ours.SingleClient(t), "castd", "leads again")
+	waitUntil(t, "the difference is counted", func() bool { return ours.Metric(t, "castd_peers_diverged") == 1 })
+	write(t, ours, 130, 100)
+	lagging.Restart(t)
+	wantText(t, ours.Log(t), "sending snapshot")
+	wantText(t, ctl(t, lagging, 0, "get damaged"), "RIGHT-VALUE")
 }
 
-func TestMemberThatAMajorityHasAgreedWithGoesOnLeading(t *testing.T) {
+func TestMembersThatAllDifferGoOnServing(t *testing.T) {
 	t.Parallel()
-	c := harness.StartEtcds(t, "3.6", 3, "--strict-reconfig-check=false")
-	ours, wrong, right := c.Members[0], c.Members[1], c.Members[2]
+	c := harness.StartEtcds(t, "3.6", 3)
+	ours := c.Members[0]
 	ours.SwapToCastd(t)
-	diverge(t, wrong)
-	waitForComparisons := func(more float64) {
-		goal := ours.Metric(t, "castd_peer_hash_comparisons_total") + more
-		waitUntil(t, "castd has compared", func() bool { return ours.Metric(t, "castd_peer_hash_comparisons_total") >= goal })
+	for diverged, s := range c.Members {
+		diverge(t, s)
+		waitUntil(t, "the difference is counted", func() bool { return ours.Metric(t, "castd_peers_diverged") == float64(diverged) })
 	}
-	waitForComparisons(4)
-	c.MakeLeader(t, ours)
-	_, err := ours.SingleClient(t).MemberRemove(ctx(t), right.ID(t))
-	harness.Fatal(t, err)
-	right.WaitForExit(t)
-	waitForComparisons(2)
-	harness.Equal(t, "castd has handed over", strings.Contains(ours.Log(t), "data differs from other members"), false)
+	wantStatus(t, ours, "/readyz", 200)
+	wantText(t, check(t, c.Members[1], 1), fmt.Sprintf("%q has no majority", ours.Name))
+}
+
+func TestInitialCheckWaitsForAMajorityOrTheOperator(t *testing.T) {
+	t.Parallel()
+	_, wrong, first, second := startWithDamage(t)
+	for _, s := range []*harness.Server{first, second} {
+		s.Stop(t)
+	}
+	for _, s := range []*harness.Server{wrong, first, second} {
+		s.UseBinary(castd())
+		s.SetFlags(initialCheck)
+	}
+	wrong.Launch(t)
+	launch(t, first)
+	wantStatus(t, first, "/readyz", 503)
+	wantText(t, ctl(t, first, 1, "put key value"), "quarantined until a majority agrees")
+	first.Stop(t)
+	run(t, 0, harness.ToolPath("castutl"), "lift-quarantine", "--data-dir", first.DataDir())
+	first.Restart(t)
+	waitForLog(t, wrong, "waiting for a majority")
+
+	second.Restart(t)
+	harness.Equal(t, "exit code", wrong.WaitForExit(t).ExitCode(), 1)
+	wantText(t, wrong.Log(t), "found data inconsistency with peers")
+	wantText(t, ctl(t, second, 0, "get damaged"), "RIGHT-VALUE")
 }
 
 func TestMemberThatIsSwappedLastIsCompared(t *testing.T) {

@@ -7,8 +7,11 @@ use castd_actors::Identity;
 use castd_actors::actor_system::InitialState;
 use castd_actors::lease_manager::LeaseSettings;
 use castd_actors::sim::SimDisk;
+use castd_proto::etcdserverpb::PutRequest;
 
-pub(crate) use process::{ActorKind, ExitReason, HEARTBEAT, MemberConfig, Process, WATCH_PROGRESS};
+pub(crate) use process::{
+    ActorKind, ExitReason, HEARTBEAT, HashChecks, MemberConfig, Process, WATCH_PROGRESS,
+};
 
 use crate::time::{MS, Nanos};
 
@@ -30,6 +33,8 @@ pub(crate) struct Member {
     pub(crate) slow_actor: (ActorKind, u64),
     /// The file of its checkpoint with a flipped bit, and the disk before that.
     pub(crate) corrupted: Option<(String, SimDisk)>,
+    /// A write that is not in the log, but that each of its processes finds in the store.
+    pub(crate) damage: Option<PutRequest>,
     /// Whether free disk space is limited.
     pub(crate) full: bool,
     /// Whether it was removed from the cluster, or lost its disk, and never starts again.
@@ -52,6 +57,7 @@ impl Member {
             disk_slowdown: 1,
             slow_actor: (ActorKind::RaftNode, 1),
             corrupted: None,
+            damage: None,
             full: false,
             removed: false,
             checked_revision: 0,

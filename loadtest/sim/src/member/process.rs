@@ -4,12 +4,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
-use castd_actors::Identity;
 use castd_actors::actor_system::{
-    ActorSystem, ActorSystemConfig, Assembled, HubParts, Incarnation, InitialState,
-    MembershipRules, PeerParts, WalToRaft, WatchThreads, assemble,
+    ActorSystem, ActorSystemConfig, Assembled, HubParts, Incarnation, MembershipRules, PeerParts,
+    WalToRaft, WatchThreads, assemble,
 };
 use castd_actors::apply_loop::ApplyLoop;
+use castd_actors::auth::Access;
 use castd_actors::checkpointer::CheckpointWriter;
 use castd_actors::cluster_monitor::{ClusterMonitor, MonitorSettings};
 use castd_actors::compactor::{AutoCompaction, Compactor, ScrubPace};
@@ -18,12 +18,12 @@ use castd_actors::mvcc::{CheckpointPolicy, Mvcc, MvccMessage};
 use castd_actors::quota::Quota;
 use castd_actors::raft_node::RaftNode;
 use castd_actors::shared::{Clock, FatalReport, ThreadInbox};
-use castd_actors::sim::SimDisk;
 use castd_actors::wal_writer::WalWriter;
 use castd_actors::watch_hub::WatchHub;
 use parking_lot::Mutex;
 use prometheus::Registry;
 
+use super::Member;
 use super::context::{SimContext, TaskSet};
 use crate::request::TaskOutput;
 use crate::time::Nanos;
@@ -89,8 +89,20 @@ pub(crate) struct MemberConfig {
     pub(crate) compaction: AutoCompaction,
     /// Watch responses larger than this are fragmented, if the client allows it.
     pub(crate) fragment_bytes: usize,
-    /// Whether ClusterMonitor runs. Scripts go without it, so that only their commands add log entries.
-    pub(crate) has_monitor: bool,
+    pub(crate) checks: HashChecks,
+}
+
+/// What ClusterMonitor does.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum HashChecks {
+    /// It does not run, so that only the commands of a script add log entries.
+    Off,
+    /// It compares the stores as beside etcd, which can lead to a quarantine.
+    Comparison,
+    /// It also runs the initial corruption check.
+    Initial,
+    /// It also runs the periodic check, which raises an alarm.
+    All,
 }
 
 /// Duration of a raft tick.
@@ -142,20 +154,26 @@ pub(crate) struct TurnResult {
 }
 
 impl Process {
-    /// Starts a process on the data of a disk. `now_ms` is the time of the member's clock.
+    /// Starts a process on the data of a member's disk. `now_ms` is the time of the member's clock.
     pub(crate) fn start(
-        disk: &SimDisk,
-        identity: Identity,
-        initial_state: &InitialState,
+        member: &Member,
         config: &MemberConfig,
-        incarnation: u16,
         seed: u64,
         now_ms: u64,
     ) -> Result<Self, String> {
+        let Member { ref disk, identity, ref initial_state, incarnations: incarnation, .. } =
+            *member;
         let exit_reason: Arc<Mutex<Option<ExitReason>>> = Arc::default();
-        let opened =
+        let mut opened =
             castd_actors::sim::open(disk, config.segment_bytes, identity, initial_state, false)
                 .map_err(|error| error.to_string())?;
+        if let Some(request) = member.damage.clone() {
+            opened
+                .store
+                .put(request, &Access::unrestricted())
+                .map_err(|error| error.to_string())?;
+            opened.store.finish_batch();
+        }
         let clock_ms = Arc::new(AtomicU64::new(now_ms));
         let run = Incarnation {
             started_ms: u64::from(incarnation) << 24,
@@ -194,8 +212,13 @@ impl Process {
         process.raft.begin();
         process.hub.watch_blocked_streams(&mut process.hub_context);
         process.compactor.begin(&mut process.compactor_context);
-        if config.has_monitor {
-            process.tasks.push(begin_checks(process.actors.clone()));
+        if config.checks != HashChecks::Off {
+            let has_initial_check = config.checks != HashChecks::Comparison;
+            process.tasks.push(begin_checks(process.actors.clone(), has_initial_check));
+            let actors = process.actors.clone();
+            process
+                .tasks
+                .push(async move { TaskOutput::FailedCheck(actors.wait_for_failed_check().await) });
         }
         Ok(process)
     }
@@ -277,9 +300,9 @@ impl Process {
 }
 
 /// Waits until the member has caught up, and then begins ClusterMonitor's checks.
-async fn begin_checks(actors: ActorSystem) -> TaskOutput {
+async fn begin_checks(actors: ActorSystem, has_initial_check: bool) -> TaskOutput {
     while actors.read_index().await.is_err() {}
-    TaskOutput::InitialCheck(actors.begin_checks(true).await)
+    actors.begin_checks(has_initial_check).await.map_or(TaskOutput::None, |()| TaskOutput::Admitted)
 }
 
 /// A hub with a single shard.
@@ -313,7 +336,7 @@ fn actor_system_config(
         scrub: ScrubPace { records: config.scrub_records, pause: Duration::from_millis(10) },
         hash_compactions: false,
         monitor: MonitorSettings {
-            newest_hashes_interval: Some(HASH_INTERVAL),
+            newest_hashes_interval: (config.checks == HashChecks::All).then_some(HASH_INTERVAL),
             downgrade_interval: Some(HASH_INTERVAL),
             // No member runs etcd, but after each start the stores are compared as if one had.
             is_taken_over: true,

@@ -2,6 +2,7 @@
 
 use std::str::FromStr;
 
+use crate::member::HashChecks;
 use crate::time::{MS, Nanos, SECOND};
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -10,6 +11,7 @@ pub(super) enum Command {
         count: u64,
         pre_vote: bool,
         snapshot_every: Option<u64>,
+        checks: HashChecks,
     },
     Run(Nanos),
     /// Runs until an event has this text.
@@ -22,6 +24,8 @@ pub(super) enum Command {
     /// With `true`, during the next write to the log.
     PowerCut(u64, bool),
     Start(u64),
+    /// Gives a stopped member's store a key that the log does not have.
+    Damage(u64),
     Pause(u64),
     Resume(u64),
     StallDisk(u64, Nanos),
@@ -109,6 +113,7 @@ fn parse_command(words: &[&str]) -> Result<Command, String> {
         ["power-cut", id] => Command::PowerCut(member(id)?, false),
         ["power-cut", id, "during", "a", "write"] => Command::PowerCut(member(id)?, true),
         ["start", id] => Command::Start(member(id)?),
+        ["damage", id] => Command::Damage(member(id)?),
         ["pause", id] => Command::Pause(member(id)?),
         ["resume", id] => Command::Resume(member(id)?),
         ["stall-disk", id, time] => Command::StallDisk(member(id)?, duration(time)?),
@@ -122,7 +127,7 @@ fn parse_command(words: &[&str]) -> Result<Command, String> {
 }
 
 fn parse_members(count: u64, mut options: &[&str]) -> Result<Command, String> {
-    let (mut pre_vote, mut snapshot_every) = (true, None);
+    let (mut pre_vote, mut snapshot_every, mut checks) = (true, None, HashChecks::Off);
     while !options.is_empty() {
         options = match options {
             ["without", "pre-vote", rest @ ..] => {
@@ -133,10 +138,18 @@ fn parse_members(count: u64, mut options: &[&str]) -> Result<Command, String> {
                 snapshot_every = Some(number(entries)?);
                 rest
             }
+            ["with", "comparison", rest @ ..] => {
+                checks = HashChecks::Comparison;
+                rest
+            }
+            ["with", "initial", "check", rest @ ..] => {
+                checks = HashChecks::Initial;
+                rest
+            }
             _ => return Err(format!("unknown option of members: {:?}", options[0])),
         }
     }
-    Ok(Command::Members { count, pre_vote, snapshot_every })
+    Ok(Command::Members { count, pre_vote, snapshot_every, checks })
 }
 
 fn parse_call(words: &[&str]) -> Result<Call, String> {

@@ -8,11 +8,12 @@
 //!
 //! | command | effect |
 //! |---|---|
-//! | `members 3` | creates a cluster and starts its members; `without pre-vote` and `snapshot every 20` may follow |
+//! | `members 3` | creates a cluster and starts its members; `without pre-vote`, `snapshot every 20`, `with comparison` and `with initial check` may follow |
 //! | `run 500ms` | lets time pass |
 //! | `run until m2 leads` | lets time pass until an event has this text |
 //! | `cut m1 -> m2`, `isolate m1`, `heal` | drops messages between members, in one direction or both, or ends that; clients are not affected |
 //! | `kill m1`, `power-cut m1`, `power-cut m1 during a write`, `start m1` | ends and starts processes |
+//! | `damage m1` | gives the store of a stopped member a key that the log does not have |
 //! | `pause m1`, `resume m1`, `stall-disk m1 2s` | pauses a process or a disk |
 //! | `put k1 v1 at m1`, `put k1 v1 lease 7 at m1`, `put k1 2000 bytes at m1`, `delete k1 at m1` | writes through a member |
 //! | `get k1 at m2`, `get k1 at m2 serializable`, `get k1 at m2 revision 5` | reads, linearizably by default |

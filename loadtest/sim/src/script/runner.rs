@@ -7,16 +7,18 @@ use std::rc::Rc;
 
 use castd_actors::ClusterState;
 use castd_actors::actor_system::InitialState;
+use castd_actors::cluster_monitor::Quarantine;
 use castd_actors::compactor::AutoCompaction;
 use castd_actors::mvcc::CheckpointPolicy;
 use castd_actors::raft_node::RaftInbound;
+use castd_proto::etcdserverpb::PutRequest;
 use prost::Message as _;
 use raft::eraftpb::{ConfChangeSingle, ConfChangeV2, Entry, EntryType, Message, MessageType};
 
 use super::client::{ClientState, ScriptClient, request};
 use super::command::{Action, Call, Command};
 use crate::fault::{Fault, FaultProfile};
-use crate::member::{ActorKind, MemberConfig};
+use crate::member::{ActorKind, HashChecks, MemberConfig};
 use crate::random::RandomSource;
 use crate::time::{MS, Nanos, SECOND, US};
 use crate::trace::{Trace, TraceEvent};
@@ -36,6 +38,7 @@ struct MemberState {
     leader: u64,
     term: u64,
     members: String,
+    quarantine: Quarantine,
 }
 
 #[derive(Default)]
@@ -60,8 +63,8 @@ impl Runner {
     /// When it makes no sense in the current state.
     pub(super) fn execute(&mut self, command: &Command) -> Result<(), String> {
         match command {
-            Command::Members { count, pre_vote, snapshot_every } => {
-                return self.create_cluster(*count, *pre_vote, *snapshot_every);
+            Command::Members { count, pre_vote, snapshot_every, checks } => {
+                return self.create_cluster(*count, *pre_vote, *snapshot_every, *checks);
             }
             Command::ShowHeartbeats => self.shows_heartbeats = true,
             Command::Quietly(command) => {
@@ -94,6 +97,7 @@ impl Runner {
         count: u64,
         pre_vote: bool,
         snapshot_every: Option<u64>,
+        checks: HashChecks,
     ) -> Result<(), String> {
         if self.world.is_some() {
             return Err("there are members already".to_owned());
@@ -108,7 +112,7 @@ impl Runner {
             scrub_records: 1000,
             fragment_bytes: 2 << 20,
             compaction: AutoCompaction::Off,
-            has_monitor: false,
+            checks,
         };
         // The middle of all delays is 1 ms.
         let delay_max = 2 * MS - 50 * US;
@@ -157,7 +161,8 @@ impl Runner {
             };
             let (raft, view) = (process.actors.raft_status(), process.actors.view());
             let members = format_members(view.cluster());
-            let new = MemberState { leader: raft.leader, term: raft.term, members };
+            let quarantine = process.actors.quarantine();
+            let new = MemberState { leader: raft.leader, term: raft.term, members, quarantine };
             let old = self.members.entry(*id).or_insert_with(|| {
                 let members = new.members.clone();
                 MemberState { members, ..MemberState::default() }
@@ -166,7 +171,7 @@ impl Runner {
                 continue;
             }
             let mut record = |text: String| world.trace.record(world.now, || text);
-            let MemberState { leader, term, members } = &new;
+            let MemberState { leader, term, members, .. } = &new;
             match (old.leader, *leader) {
                 (before, now) if before == now && (now == 0 || old.term == *term) => {}
                 (before, 0) if before == *id => {
@@ -178,6 +183,12 @@ impl Runner {
             }
             if old.members != *members {
                 record(format!("m{id} applies the member list {members}"));
+            }
+            match quarantine {
+                _ if old.quarantine == quarantine => {}
+                Quarantine::Active => record(format!("m{id} is quarantined")),
+                Quarantine::Undecided => record(format!("m{id} waits for a majority")),
+                Quarantine::None | Quarantine::Lifted => record(format!("m{id} serves keys again")),
             }
             *old = new;
         }
@@ -236,6 +247,11 @@ impl Runner {
             Command::Kill(id) => world.terminate(*id, Termination::Kill),
             Command::PowerCut(id, during_write) => return self.power_cut(*id, *during_write),
             Command::Start(id) => world.schedule(0, Event::Start { member: *id }),
+            Command::Damage(id) => {
+                let member = world.members.get_mut(id).filter(|member| member.process.is_none());
+                let member = member.ok_or_else(|| format!("m{id} is not stopped"))?;
+                member.damage = Some(PutRequest { key: "damage".into(), ..PutRequest::default() });
+            }
             Command::Pause(id) => world.apply_fault(Fault::Pause(*id)),
             Command::Resume(id) => world.apply_fault(Fault::Resume(*id)),
             Command::StallDisk(id, duration) => {
@@ -349,8 +365,13 @@ fn show(world: &World, id: u64) -> String {
         (.., leader) => format!("follows m{leader}"),
     };
     let paused = if member.paused { ", paused" } else { "" };
+    let quarantine = match process.actors.quarantine() {
+        Quarantine::Active => ", quarantined",
+        Quarantine::Undecided => ", waits for a majority",
+        Quarantine::None | Quarantine::Lifted => "",
+    };
     format!(
-        "m{id} {role:<10} term {}, committed {}, applied {}, revision {}{paused}",
+        "m{id} {role:<10} term {}, committed {}, applied {}, revision {}{paused}{quarantine}",
         raft.term,
         raft.committed,
         view.applied_index(),

@@ -128,7 +128,9 @@ impl Monitor {
 impl World {
     /// Checks what a member has applied since the last call.
     pub(super) fn check_state(&mut self, id: u64) {
-        let Some(member) = self.members.get_mut(&id) else { return };
+        let Some(member) = self.members.get_mut(&id).filter(|it| it.damage.is_none()) else {
+            return;
+        };
         let Some(process) = member.process.as_ref() else { return };
         let view = process.actors.view();
         let from = member.checked_revision + 1;
@@ -184,7 +186,8 @@ impl World {
         let Some(process) = self.process(id) else { return };
         let (agreeing, differing) = process.monitor.compared_peers();
         let view = process.actors.view();
-        if differing > 0 || view.cluster().has_alarm(AlarmType::Corrupt) {
+        let is_any_damaged = self.members.values().any(|member| member.damage.is_some());
+        if differing > 0 && !is_any_damaged || view.cluster().has_alarm(AlarmType::Corrupt) {
             self.monitor
                 .report("members agree", format!("m{id} knows of a member whose hash differs"));
         }

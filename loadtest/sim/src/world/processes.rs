@@ -8,7 +8,7 @@ use rand::Rng;
 use super::World;
 use super::events::{Event, Tick};
 use crate::WAIT;
-use crate::member::{ActorKind, ExitReason, HEARTBEAT, Process, WATCH_PROGRESS};
+use crate::member::{ActorKind, ExitReason, HEARTBEAT, HashChecks, Process, WATCH_PROGRESS};
 use crate::panics;
 use crate::request::TaskOutput;
 use crate::time::{MS, Nanos, SECOND};
@@ -40,15 +40,7 @@ impl World {
         let (incarnation, clock_ms) = (member.incarnations, member.clock.now_ms(now));
         let is_corrupted = member.corrupted.is_some();
         let started = panics::catch(|| {
-            let process = Process::start(
-                &member.disk,
-                member.identity,
-                &member.initial_state,
-                &config,
-                incarnation,
-                seed,
-                clock_ms,
-            )?;
+            let process = Process::start(member, &config, seed, clock_ms)?;
             if is_corrupted {
                 // Values are checked when they are read.
                 process.actors.view().hash(WAIT);
@@ -86,7 +78,7 @@ impl World {
     }
 
     fn start_ticks(&mut self, id: u64, incarnation: u16) {
-        let monitor = self.config.has_monitor.then_some(Tick::ClusterMonitor);
+        let monitor = (self.config.checks != HashChecks::Off).then_some(Tick::ClusterMonitor);
         for tick in
             [Tick::Raft, Tick::Leases, Tick::Compactor, Tick::Progress].into_iter().chain(monitor)
         {
@@ -197,9 +189,13 @@ impl World {
             TaskOutput::Answer { to, question, answer } => {
                 self.send_answer(id, incarnation, to, question, answer);
             }
-            TaskOutput::InitialCheck(Ok(())) => self.monitor.count("initial check passed"),
-            TaskOutput::InitialCheck(Err(error)) => {
-                self.monitor.report("members agree", format!("m{id} at its start: {error}"));
+            TaskOutput::Admitted => self.monitor.count("initial check passed"),
+            TaskOutput::FailedCheck(error) => {
+                if self.members.get(&id).is_some_and(|member| member.damage.is_none()) {
+                    self.monitor.report("members agree", format!("m{id} at its start: {error}"));
+                }
+                self.trace.record(self.now, || format!("m{id} exits: {error}"));
+                self.terminate(id, Termination::Kill);
             }
             TaskOutput::None => {}
         }
