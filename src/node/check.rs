@@ -3,19 +3,22 @@
 use std::fmt;
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 
 use castd_actors::auth::AuthState;
 use castd_actors::etcd::{EtcdError, read_cluster, read_identity};
 use castd_actors::mixed::{Difference, EtcdRelease, Program};
-use castd_actors::peer_transport::{Dialer, hash_answer, hash_request};
+use castd_actors::peer_transport::Dialer;
 use castd_actors::wal_writer::{self, WalError};
-use castd_actors::{Error, EtcdVersion, MemberInfo};
-use castd_proto::castdpb::answer::HashKv;
-use futures::future::{join_all, try_join_all};
+use castd_actors::{EtcdVersion, MemberInfo};
+use castd_client::ClientOptions;
+use castd_tls::Connector;
+use futures::future::join_all;
 use rustix::fs::{Access, access, statvfs};
 
 use super::check_advice::{commands_to_split, operations_to_avoid};
+use super::check_hashes::HashCheck;
 use super::migration::{MigrationError, check_no_kept_files, has_etcd_data};
 use super::options::server_options;
 use super::peers::{self, PeerError};
@@ -27,11 +30,6 @@ use crate::diagnostics::expiry::{expiry_notice, unix_now};
 use crate::logging::{Level, Output};
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
-/// A member reads its whole database for a hash.
-const HASH_TIMEOUT: Duration = Duration::from_secs(300);
-/// Members are asked again when they lag, or a compaction comes between their answers.
-const HASH_ATTEMPTS: usize = 4;
-const HASH_RETRY_INTERVAL: Duration = Duration::from_millis(500);
 /// Reading etcd's database can fail while etcd writes it.
 const READ_ATTEMPTS: usize = 10;
 /// Space for castd's log and its next checkpoints.
@@ -81,12 +79,6 @@ enum Problem {
         "{0:?} has this member's peer URL and has run before, but the data directory is not that of {0:?}"
     )]
     OtherDirectory(String),
-    #[error("{0} lacks revision {1} of another member: it lags far behind, or the members differ")]
-    MissingRevision(String, i64),
-    #[error("{0} gives no hash: {1}")]
-    NoHash(String, io::Error),
-    #[error("the members differ at revision {0}, unless an etcd is compacting: {hashes}", hashes = .1.join("; "))]
-    Hashes(i64, Vec<String>),
 }
 
 /// The results of all checks, as lines of text.
@@ -214,7 +206,7 @@ async fn check_cluster(config: &Config, dialer: &Dialer, report: &mut CheckRepor
     };
     let own_id = read_identity(&config.wal_dir()).ok().map(|identity| identity.member_id);
     let asking = cluster.members.iter().map(|member| peers::identify(cluster.id, member, options));
-    let (mut urls, mut is_member, mut releases) = (Vec::new(), false, Vec::new());
+    let (mut members, mut is_member, mut releases) = (Vec::new(), false, Vec::new());
     let stored = stored_cluster(config);
     let has_auth = stored.as_ref().is_some_and(|stored| stored.auth.is_enabled());
     for (member, found) in cluster.members.iter().zip(join_all(asking).await) {
@@ -225,6 +217,9 @@ async fn check_cluster(config: &Config, dialer: &Dialer, report: &mut CheckRepor
             is_member = true;
             note_missing_listeners(member, config, report);
         }
+        if let Ok((_, url)) | Err(PeerError::Unsupported { url, .. }) = &found {
+            members.push((member, url.clone()));
+        }
         let name = member.name.clone();
         let result = match found {
             _ if is_own && !may_have_data_of(member, own_id, config) => {
@@ -233,8 +228,7 @@ async fn check_cluster(config: &Config, dialer: &Dialer, report: &mut CheckRepor
             // This member's etcd may have stopped already, and its version does not matter.
             Err(_) if is_own => Ok(format!("member {:x} is this one", member.id)),
             Err(error) => Err(error.into()),
-            Ok((program, url)) => {
-                urls.push(url);
+            Ok((program, _)) => {
                 if let Program::Etcd(release) = program
                     && !is_own
                     && !releases.contains(&release)
@@ -272,11 +266,11 @@ async fn check_cluster(config: &Config, dialer: &Dialer, report: &mut CheckRepor
         );
         report.add_line("note", "members", text);
     }
-    if urls.len() > 1 {
-        report.add(
-            "hashes",
-            check_hashes(&urls, Requests { response: HASH_TIMEOUT, ..options }).await,
-        );
+    if members.len() > 1 {
+        let voters = cluster.members.iter().filter(|it| !it.is_learner).map(|it| it.id).collect();
+        let hashes =
+            HashCheck { members, voters, requests: options, client: client_options(config) };
+        report.add("hashes", hashes.run().await);
     }
 }
 
@@ -389,41 +383,8 @@ async fn find_cluster(config: &Config, options: Requests<'_>) -> Result<RemoteCl
     Err(Problem::NoCluster(failures))
 }
 
-async fn check_hashes(urls: &[Url], options: Requests<'_>) -> Result<String, Problem> {
-    for _ in 1..HASH_ATTEMPTS {
-        if let Ok(text) = compare_hashes(urls, options).await {
-            return Ok(text);
-        }
-        tokio::time::sleep(HASH_RETRY_INTERVAL).await;
-    }
-    compare_hashes(urls, options).await
-}
-
-/// Compares the hashes at the newest revision of any member.
-async fn compare_hashes(urls: &[Url], options: Requests<'_>) -> Result<String, Problem> {
-    let at = |revision| try_join_all(urls.iter().map(move |url| hash_at(url, revision, options)));
-    let mut hashes = at(0).await?;
-    let revision = hashes.iter().map(|hash| hash.revision).max().unwrap_or_default();
-    if hashes.iter().any(|hash| hash.revision != revision) {
-        hashes = at(revision).await?;
-    }
-    let describe =
-        |found: &HashKv| format!("hash {}, compacted at {}", found.hash, found.compact_revision);
-    let hashes: Vec<String> = hashes.iter().map(describe).collect();
-    if hashes.iter().all(|hash| *hash == hashes[0]) {
-        return Ok(format!("{} members agree at revision {revision}", urls.len()));
-    }
-    Err(Problem::Hashes(
-        revision,
-        urls.iter().zip(hashes).map(|(url, hash)| format!("{url}: {hash}")).collect(),
-    ))
-}
-
-async fn hash_at(url: &Url, revision: i64, options: Requests<'_>) -> Result<HashKv, Problem> {
-    let no_hash = |error| Problem::NoHash(url.to_string(), error);
-    let response = remote::send(url, hash_request(revision), options).await.map_err(no_hash)?;
-    hash_answer(response).map_err(|error| match error {
-        Error::FutureRevision => Problem::MissingRevision(url.to_string(), revision),
-        error => no_hash(io::Error::other(error)),
-    })
+/// A client with the certificate and the CAs of this member's client listeners.
+fn client_options(config: &Config) -> ClientOptions {
+    let tls = Connector::new(&config.tls.client).ok().map(Arc::new);
+    ClientOptions { tls, ..ClientOptions::default() }
 }

@@ -6,6 +6,7 @@
 mod bootstrap;
 mod check;
 mod check_advice;
+mod check_hashes;
 mod data_dir;
 mod descriptors;
 mod discovery;

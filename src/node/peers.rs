@@ -36,6 +36,8 @@ pub enum PeerError {
         id: u64,
         /// Its version.
         version: String,
+        /// The URL at which it answers.
+        url: Url,
     },
 }
 
@@ -54,10 +56,10 @@ pub(super) async fn identify(
             Ok(_) => match remote::versions(&[url.to_string()], options).await {
                 None => format!("{url} reports no version"),
                 Some(versions) => {
-                    let release = EtcdRelease::parse(&versions.server);
-                    let release =
-                        release.ok_or(PeerError::Unsupported { id, version: versions.server })?;
-                    return Ok((Program::Etcd(release), url));
+                    return match EtcdRelease::parse(&versions.server) {
+                        Some(release) => Ok((Program::Etcd(release), url)),
+                        None => Err(PeerError::Unsupported { id, version: versions.server, url }),
+                    };
                 }
             },
         };

@@ -61,7 +61,7 @@ func TestCheckRefusesARemovedMember(t *testing.T) {
 func TestStartBesideEtcd34IsRefusedBeforeAnyChange(t *testing.T) {
 	t.Parallel()
 	s := harness.StartEtcds(t, "3.4", 2).Members[0]
-	wantText(t, check(t, s, 1), `runs etcd "3.4.`)
+	wantText(t, check(t, s, 1), `runs etcd "3.4.`, "2 members agree")
 	s.Stop(t)
 	before := files(t, s)
 	// As for the first member of kubeadm, the flags do not name the peer.
