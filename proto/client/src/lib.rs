@@ -26,7 +26,7 @@
 //! ```
 //!
 //! [`Client::call`] takes any request of etcd's API and returns its response. The client connects to
-//! the next endpoint when one fails, is slow or has no leader, logs in again when its token has expired, and
+//! the next endpoint when one fails, is slow, is quarantined or has no leader, logs in again when its token has expired, and
 //! repeats reads after a lost connection. It never repeats a write that may have been applied, except
 //! a `MemberPromote` that timed out without a leader. [`Watcher`] and [`KeepAlive`]
 //! continue on another endpoint.
@@ -72,6 +72,8 @@ use channels::{Channels, Departure};
 /// After these errors a request is repeated at the next endpoint.
 const NO_LEADER: &str = "etcdserver: no leader";
 const IS_LEARNER: &str = "etcdserver: rpc not supported for learner";
+/// The start of the errors of a member that serves no keys.
+const QUARANTINED: &str = "castd: this member is quarantined";
 
 /// When a request has had no response for this long, further requests go to the next endpoint.
 const PATIENCE: Duration = Duration::from_secs(1);
@@ -235,8 +237,8 @@ impl Client {
         }
     }
 
-    /// Tries the endpoints in turn, skipping learners and members without a leader. If all are
-    /// skipped, sends the request to a voting member, where it waits for an election.
+    /// Tries the endpoints in turn, skipping learners, quarantined members and members without a leader. If
+    /// all are skipped, sends the request to a voting member, where it waits for an election.
     async fn on_healthy_member<T, F: Future<Output = Result<T, Status>>>(
         &self,
         request: impl Fn(Self) -> F,
@@ -247,10 +249,10 @@ impl Client {
         }
         let mut voter = None;
         for _ in 0..endpoints {
-            let position = self.channels.lock().current;
+            let position = self.position();
             match self.leave_if_slow(position, request(self.require_leader())).await {
                 Err(status) if status.message() == NO_LEADER => voter = voter.or(Some(position)),
-                Err(status) if status.message() == IS_LEARNER => {}
+                Err(status) if status.message() == IS_LEARNER || is_quarantined(&status) => {}
                 result => return result,
             }
             self.channels.lock().leave(position);
@@ -306,7 +308,13 @@ impl Client {
     /// # Errors
     /// That of the server or the connection.
     pub async fn stream<R: StreamRpc>(&self, message: R) -> Result<Streaming<R::Response>, Status> {
-        let result = self.stream_once(message.clone()).await;
+        let mut result = self.stream_once(message.clone()).await;
+        let endpoints = self.channels.lock().options.endpoints.len();
+        for _ in 1..endpoints {
+            if result.as_ref().is_err_and(is_quarantined) {
+                result = self.stream_once(message.clone()).await;
+            }
+        }
         match &result {
             Err(status) if self.forget_token(status).await => self.stream_once(message).await,
             _ => result,
@@ -320,8 +328,21 @@ impl Client {
         let request = self.authenticated(message).await?;
         let codec = ProstCodec::<R, R::Response>::default();
         let path = PathAndQuery::from_static(R::PATH);
-        let response = self.grpc().await?.server_streaming(request, path, codec).await?;
-        Ok(response.into_inner())
+        let position = self.position();
+        let response = self.grpc().await?.server_streaming(request, path, codec).await;
+        Ok(response.inspect_err(|status| self.leave_if_quarantined(position, status))?.into_inner())
+    }
+
+    /// The position of the endpoint for new requests.
+    fn position(&self) -> usize {
+        self.channels.lock().current
+    }
+
+    /// `status` is an error from the endpoint at `position`.
+    fn leave_if_quarantined(&self, position: usize, status: &Status) {
+        if is_quarantined(status) {
+            self.channels.lock().leave(position);
+        }
     }
 
     async fn grpc(&self) -> Result<Grpc<Channel>, Status> {
@@ -407,6 +428,10 @@ pub fn connect_error(status: &Status) -> Option<&ConnectError> {
         source = error.source();
     }
     None
+}
+
+fn is_quarantined(status: &Status) -> bool {
+    status.message().starts_with(QUARANTINED)
 }
 
 /// Whether a new login may help.

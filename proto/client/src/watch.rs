@@ -25,6 +25,8 @@ pub struct Watcher {
     /// With the revision after the last response.
     request: WatchCreateRequest,
     stream: Option<Stream>,
+    /// The position of the endpoint at which the last stream was opened.
+    position: usize,
     /// The server has accepted the token since the last login.
     is_token_accepted: bool,
 }
@@ -39,7 +41,7 @@ struct Stream {
 
 impl Watcher {
     pub(crate) fn new(client: Client, request: WatchCreateRequest) -> Self {
-        Self { client, request, stream: None, is_token_accepted: true }
+        Self { client, request, stream: None, position: 0, is_token_accepted: true }
     }
 
     /// The next response: the creation of the watch, events, or the end if `canceled` is set. After
@@ -73,6 +75,7 @@ impl Watcher {
                 }
                 Err(status) if is_connection_lost(&status) => {
                     self.stream = None;
+                    self.client.leave_if_quarantined(self.position, &status);
                     tokio::time::sleep(RETRY_PAUSE).await;
                 }
                 Err(status) => return Err(status),
@@ -105,11 +108,12 @@ impl Watcher {
             Some(stream) => stream,
             None => {
                 let open = |client| Self::open(client, self.request.clone());
-                let stream = match self.client.needs_leader {
-                    true => self.client.on_healthy_member(open).await?,
-                    false => open(self.client.clone()).await?,
+                let opened = match self.client.needs_leader {
+                    true => self.client.on_healthy_member(open).await,
+                    false => open(self.client.clone()).await,
                 };
-                self.stream.insert(stream)
+                self.position = self.client.position();
+                self.stream.insert(opened?)
             }
         };
         let ended = || Status::unavailable("the watch stream has ended");
