@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use castd_actors::auth::AuthState;
+use castd_actors::cluster_monitor::Quarantine;
 use castd_actors::etcd::{EtcdError, read_cluster, read_identity};
 use castd_actors::mixed::{Difference, EtcdRelease, Program};
 use castd_actors::peer_transport::Dialer;
@@ -69,6 +70,8 @@ enum Problem {
         "authentication is enabled, and {name:?} runs etcd {release}, which checks fewer permissions in transactions: update it to {update} or newer"
     )]
     OutdatedForAuth { name: String, release: EtcdRelease, update: EtcdRelease },
+    #[error(transparent)]
+    Quarantine(castd_actors::Error),
     #[error("--force-new-cluster would remove all other members")]
     ForceNew,
     #[error("{0}")]
@@ -171,7 +174,10 @@ fn check_directory(config: &Config) -> Result<String, Problem> {
         }
         Ok(format!("{dir} has etcd's data of member {:x}", read_identity(&wal_dir)?.member_id))
     } else if wal_writer::exists(&wal_dir)? {
-        Ok(format!("{dir} has data of castd"))
+        match Quarantine::read(&snap_dir).error() {
+            Some(error) => Err(Problem::Quarantine(error)),
+            None => Ok(format!("{dir} has data of castd")),
+        }
     } else if config.initial_cluster_state == ClusterState::Existing {
         Ok(format!("{dir} has no data: castd will join as a new member"))
     } else {

@@ -130,6 +130,7 @@ pub fn serve(
         register_metrics(actors, registry, options)?,
         registry.clone(),
         phase_receiver,
+        accepts_clients.subscribe(),
         &leader_monitor,
     );
     registry

@@ -129,6 +129,8 @@ pub struct Services {
     pub(crate) started: SystemTime,
     /// The leader, and since when it is known.
     pub(crate) leader: watch::Receiver<(u64, SystemTime)>,
+    /// Whether the client listeners accept connections. The member is not ready before.
+    pub(crate) accepts_clients: watch::Receiver<bool>,
     phase: watch::Receiver<Phase>,
     leader_losses: watch::Receiver<u64>,
 }
@@ -140,6 +142,7 @@ impl Services {
         metrics: Arc<Metrics>,
         registry: Registry,
         phase: watch::Receiver<Phase>,
+        accepts_clients: watch::Receiver<bool>,
         leader_monitor: &LeaderMonitor,
     ) -> Self {
         let member_id = actors.identity().member_id;
@@ -167,6 +170,7 @@ impl Services {
             actors,
             options,
             metrics,
+            accepts_clients,
             phase,
         }
     }

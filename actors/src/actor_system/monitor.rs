@@ -36,11 +36,6 @@ impl ActorSystem {
         InitialCheckError::Inconsistent { member_id: self.identity.member_id }
     }
 
-    /// Whether the checks that precede the first client have passed.
-    pub fn admits_clients(&self) -> bool {
-        self.monitor_status.get().admission == Admission::Granted
-    }
-
     /// The versions of each other member; `None` for a member that does not answer.
     ///
     /// # Errors

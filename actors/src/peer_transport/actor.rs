@@ -416,7 +416,7 @@ impl PeerTransport {
             Notice::Stalled { peer, link_id } => {
                 let (term, now) = (*self.term.get(), Instant::now());
                 let Some(link) = self.current_link(peer, link_id) else { return };
-                link.lanes.stalled = Some((term, now));
+                link.lanes.set_stalled(term, now);
                 self.update_down_links(now);
             }
             Notice::Refused { peer, refusal } => self.handle_refusal(peer, refusal),

@@ -52,7 +52,7 @@ async fn check(
     serializable: bool,
 ) -> Result<(), String> {
     let actors = &http.services.actors;
-    let is_starting = !serializable && !actors.admits_clients();
+    let is_starting = !serializable && !*http.services.accepts_clients.borrow();
     for (alarm, _) in &actors.view().cluster().alarms {
         let name = AlarmType::try_from(*alarm).map_or("UNKNOWN", |alarm| alarm.as_str_name());
         if !excluded_alarms.contains(&name) {

@@ -109,7 +109,7 @@ fn handler(endpoint: Endpoint, only: Option<Check>) -> axum::routing::MethodRout
             let verbose = params.iter().any(|(name, _)| name == "verbose");
             // Before the checks, so that they see the result of the initial corruption check.
             let is_starting =
-                endpoint.name == READYZ.name && !http.services.actors.admits_clients();
+                endpoint.name == READYZ.name && !*http.services.accepts_clients.borrow();
             let mut results = Vec::new();
             for check in endpoint.checks {
                 if only.is_none_or(|only| only == *check) && !excluded.contains(&check.name()) {

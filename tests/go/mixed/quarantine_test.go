@@ -97,6 +97,7 @@ func TestMemberThatDiffersFromAMajorityServesNoKeys(t *testing.T) {
 	// The state is read from the disk: with one peer, no comparison could find a majority.
 	second.Stop(t)
 	ours.Kill(t)
+	wantText(t, check(t, ours, 1), "FAIL directory     "+quarantined)
 	wantText(t, run(t, 0, harness.ToolPath("castutl"), "export", "--data-dir", ours.DataDir(), "--output", t.TempDir()+"/out"), "is quarantined")
 	ours.SetFlags(initialCheck, "--enable-v2")
 	launch(t, ours)

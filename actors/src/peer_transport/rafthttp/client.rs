@@ -125,7 +125,12 @@ pub(in crate::peer_transport) async fn post_snapshot(
     let body = Body::from_stream(pieces.map(Ok::<_, Infallible>));
     let mut request = request(Method::POST, path, body);
     add_headers(&mut request, context);
-    accepted(&connection.fetch(request).await?)
+    match connection.fetch(request).await? {
+        response if response.status() == StatusCode::NO_CONTENT => Ok(()),
+        // A web server at a wrong URL may answer each request with a page.
+        response if response.status().is_success() => Err(LinkError::NoMember),
+        response => Err(failure(&response)),
+    }
 }
 
 fn accepted(response: &Response<Bytes>) -> Result<(), LinkError> {
