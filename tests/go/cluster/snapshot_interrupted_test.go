@@ -26,7 +26,9 @@ type snapshotCluster struct {
 	lagging *harness.Server
 	// proxy is the peer proxy of the lagging member.
 	proxy *harness.Proxy
-	load  *load
+	// A snapshot that takes a callback passes the proxy of its sender.
+	proxies []*harness.Proxy
+	load    *load
 }
 
 const (
@@ -38,12 +40,12 @@ func startWithLaggingMember(t *testing.T) (snapshotCluster, context.Context) {
 	t.Helper()
 	c, proxies, ctx := startBehindProxies(t, shortLogFlags(t)...)
 	lagging := c.Followers(t)[0]
-	f := snapshotCluster{Cluster: c, lagging: lagging, proxy: proxies[slices.Index(c.Members, lagging)]}
+	f := snapshotCluster{Cluster: c, lagging: lagging, proxy: proxies[slices.Index(c.Members, lagging)], proxies: proxies}
 	f.load = startLoad(t, c.Client(t), 2)
 	f.load.waitForPuts(t, 100)
 	lagging.Kill(t)
 	f.writeLargeValues(ctx, t)
-	f.proxy.SetDelay(slowLink)
+	f.setDelay(slowLink)
 	return f, ctx
 }
 
@@ -74,12 +76,27 @@ func (f snapshotCluster) writeLargeValues(ctx context.Context, t *testing.T) {
 	}
 }
 
+func (f snapshotCluster) setDelay(delay time.Duration) {
+	for _, p := range f.proxies {
+		p.SetDelay(delay)
+	}
+}
+
+// bytesToLagging includes the few bytes of the other members' responses to each other.
+func (f snapshotCluster) bytesToLagging() int64 {
+	total := f.proxy.BytesSent()
+	for _, p := range f.proxies {
+		total += p.BytesReceived()
+	}
+	return total
+}
+
 // waitForSnapshotBytes waits until this share of the state was sent to the member.
 func (f snapshotCluster) waitForSnapshotBytes(t *testing.T, share float64) {
 	t.Helper()
-	least := f.proxy.BytesSent() + int64(share*largeValues*largeValueBytes)
+	least := f.bytesToLagging() + int64(share*largeValues*largeValueBytes)
 	harness.Eventually(t, settle, "part of the snapshot is sent", func() error {
-		if carried := f.proxy.BytesSent(); carried < least {
+		if carried := f.bytesToLagging(); carried < least {
 			return fmt.Errorf("%d bytes are missing", least-carried)
 		}
 		return nil
@@ -104,7 +121,7 @@ func (f snapshotCluster) waitForInstall(t *testing.T) {
 // check waits until all members are healthy and have the same data.
 func (f snapshotCluster) check(ctx context.Context, t *testing.T) {
 	t.Helper()
-	f.proxy.SetDelay(0)
+	f.setDelay(0)
 	f.WaitHealthy(t)
 	f.load.waitForPuts(t, 20)
 	f.load.check(ctx, t, f.Members)

@@ -19,11 +19,12 @@ type Proxy struct {
 	mu    sync.Mutex
 	conns map[net.Conn]struct{}
 	// resumed is open while the proxy is stalled, and closed otherwise.
-	resumed   chan struct{}
-	isBlocked bool
-	delay     time.Duration
-	setupTime time.Duration
-	bytesSent int64
+	resumed       chan struct{}
+	isBlocked     bool
+	delay         time.Duration
+	setupTime     time.Duration
+	bytesSent     int64
+	bytesReceived int64
 }
 
 // StartProxy starts a proxy for the client listener of a server.
@@ -125,6 +126,13 @@ func (p *Proxy) BytesSent() int64 {
 	return p.bytesSent
 }
 
+// BytesReceived returns the number of bytes received from the server.
+func (p *Proxy) BytesReceived() int64 {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	return p.bytesReceived
+}
+
 func (p *Proxy) accept() {
 	for {
 		client, err := p.listener.Accept()
@@ -150,7 +158,7 @@ func (p *Proxy) connect(client net.Conn) {
 		return
 	}
 	go p.copy(client, server, &p.bytesSent)
-	p.copy(server, client, new(int64))
+	p.copy(server, client, &p.bytesReceived)
 }
 
 // track registers a connection. It returns false while connections are blocked.

@@ -166,9 +166,14 @@ func TestMembersThatAllDifferGoOnServing(t *testing.T) {
 func TestInitialCheckWaitsForAMajorityOrTheOperator(t *testing.T) {
 	t.Parallel()
 	_, wrong, first, second := startWithDamage(t)
-	for _, s := range []*harness.Server{first, second} {
-		s.Stop(t)
-	}
+	second.Stop(t)
+	// It catches up from etcd's log: a snapshot would repair it.
+	wrong.UseBinary(castd())
+	wrong.Restart(t)
+	first.SwapToCastd(t)
+	wrong.CatchUp(t)
+	first.Kill(t)
+	wrong.Kill(t)
 	for _, s := range []*harness.Server{wrong, first, second} {
 		s.UseBinary(castd())
 		s.SetFlags(initialCheck)
