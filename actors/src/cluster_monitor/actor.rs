@@ -369,7 +369,7 @@ impl ClusterMonitor {
                 self.schedule.set_decided(outcome == Outcome::Decided)
             }
         }
-        if self.admission == Admission::Pending && digests.len() == 1 {
+        if self.admission == Admission::Pending && outcome == Outcome::Open && digests.len() == 1 {
             tracing::warn!("failed to get hash from remote peer; serving without a comparison");
         }
         self.publish();

@@ -100,16 +100,16 @@ impl Checks {
         let ask = async |id: u64| (id, peers.ask_hash(id, revision, deadline_ms).await);
         let mut asking: FuturesUnordered<_> = missing.iter().copied().map(ask).collect();
         let mut answers = Answers::new();
-        while let Some((id, answer)) = asking.next().await {
-            missing.retain(|it| *it != id);
-            answers.push((id, answer));
+        let is_complete = |missing: &[u64]| {
             let answered = voters.iter().filter(|id| !missing.contains(id)).count();
             let connected = &self.peer_status.get().active_since;
-            if answered >= quorum(voters.len())
-                && !missing.iter().any(|id| connected.contains_key(id))
-            {
-                break;
-            }
+            answered >= quorum(voters.len()) && !missing.iter().any(|id| connected.contains_key(id))
+        };
+        while !is_complete(&missing)
+            && let Some((id, answer)) = asking.next().await
+        {
+            missing.retain(|it| *it != id);
+            answers.push((id, answer));
         }
         answers
     }
