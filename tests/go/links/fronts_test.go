@@ -151,7 +151,10 @@ func TestMemberBehindAWrongMTUHasNoLeaderUntilItsRepair(t *testing.T) {
 				}
 			}
 			setPaths(harness.Path{PacketBytesMax: 1400})
-			keepWriting(t, n.Members[leader], 2, 4000, 100*time.Millisecond)
+			// Each leader must have large entries, also the next one.
+			for _, s := range []*harness.Server{n.Members[leader], n.Members[1]} {
+				keepWriting(t, s, 2, 4000, 100*time.Millisecond)
+			}
 			harness.Eventually(t, time.Minute, "the far member has no leader", func() error {
 				if n.Members[far].Metric(t, "etcd_server_has_leader") == 1 {
 					return harness.ErrNotYet
