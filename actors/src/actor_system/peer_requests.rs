@@ -26,11 +26,13 @@ impl QuestionHandler for ActorSystem {
                     self.promote_as_leader(request.member_id).await?;
                     answer::Answer::Promote(answer::Promote {})
                 }
-                // Its hash would end each etcd that starts with the initial corruption check.
-                Some(question::Question::HashKv(_)) if self.quarantine() == Quarantine::Active => {
-                    return Err(Error::Quarantined);
-                }
                 Some(question::Question::HashKv(request)) => {
+                    // The hash would end each etcd that starts with the initial corruption check.
+                    let quarantine = self.quarantine();
+                    let has_vote = request.counts_votes && quarantine == Quarantine::Undecided;
+                    if quarantine.withholds_data() && !has_vote {
+                        return Err(Error::Quarantined);
+                    }
                     // Only a member that has diverged lacks a revision after a read index.
                     if request.revision > self.view().revision() {
                         self.read_index().await?;

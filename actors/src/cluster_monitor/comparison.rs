@@ -1,5 +1,6 @@
 //! The steps of one comparison: hash this member's store, and collect the digests of its peers.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use castd_proto::castdpb::answer;
@@ -7,8 +8,9 @@ use futures::StreamExt;
 use futures::future::join_all;
 use futures::stream::FuturesUnordered;
 
+use super::Quarantine;
 use super::checks::Checks;
-use super::majority::{Digest, Digests};
+use super::majority::{Digest, Digests, Verdict};
 use super::peers::Answers;
 use crate::cluster::quorum;
 use crate::mvcc::HashKv;
@@ -42,6 +44,8 @@ fn read(own: &HashKv, newest: (i64, i64), answer: &Result<answer::HashKv, Error>
     let answer = match answer {
         Ok(answer) => answer,
         Err(Error::FutureRevision) => return Reading::OtherRevision,
+        // This member would have applied the same compaction.
+        Err(Error::Compacted) if newest.1 < own.hash_revision => return Reading::OtherRevision,
         Err(_) => return Reading::NotComparable,
     };
     let digest = Digest::new(answer, asked_revision(own));
@@ -58,6 +62,18 @@ fn read(own: &HashKv, newest: (i64, i64), answer: &Result<answer::HashKv, Error>
     }
 }
 
+/// Whether the comparison at an `older` revision may stand in for the `newest` one: a majority decides it,
+/// and it shows each difference from the peers that have reached this member's revision.
+fn can_replace(older: &Digests, newest: &Digests, own_id: u64, voters: &[u64]) -> bool {
+    let (Some(own_older), Some(own)) = (older.get(&own_id), newest.get(&own_id)) else {
+        return false;
+    };
+    let differing = || newest.iter().filter(|(_, it)| *it != own && it.revision >= own.revision);
+    matches!(Verdict::of(*own_older, older, voters), Verdict::Confirmed | Verdict::Outvoted)
+        && differing().next().is_some()
+        && differing().all(|(id, _)| older.get(id).is_some_and(|it| it != own_older))
+}
+
 impl Checks {
     /// The digests of this member and of the peers that give a comparable hash in time. Empty if it has
     /// no peers.
@@ -68,12 +84,50 @@ impl Checks {
         if self.peers.ids().is_empty() {
             return Ok(Digests::new());
         }
+        let newest = self.digests_at(0).await?;
+        if self.status.get().quarantine != Quarantine::Undecided {
+            return Ok(newest);
+        }
+        Ok(self.compare_with_lagging_voters(&newest).await.unwrap_or(newest))
+    }
+
+    /// Compares at the revision of a voter that lags. Members that wait for a majority send no snapshot, so
+    /// that voter may never catch up.
+    async fn compare_with_lagging_voters(&self, newest: &Digests) -> Option<Digests> {
+        let (own_id, voters) = (self.peers.own_id, self.voters());
+        let own = *newest.get(&own_id)?;
+        if Verdict::of(own, newest, &voters) != Verdict::Undecided {
+            return None;
+        }
+        let answers = self.ask_all(0, ANSWER_TIMEOUT).await.into_iter();
+        let revisions = answers.filter_map(|(_, answer)| Some(answer.ok()?.revision));
+        let comparable = own.compact_revision.max(0) + 1..own.revision;
+        for revision in revisions.filter(|it| comparable.contains(it)).collect::<BTreeSet<i64>>() {
+            let older = self.digests_at(revision).await.ok()?;
+            if can_replace(&older, newest, own_id, &voters) {
+                return Some(older);
+            }
+        }
+        None
+    }
+
+    /// The digests at `revision`, where 0 stands for this member's newest.
+    async fn digests_at(&self, revision: i64) -> Result<Digests, Error> {
         let timer = &self.peers.timer;
         let started_ms = timer.clock.now_ms();
-        let own = self.hashes.up_to(0).await?;
+        let own = self.hashes.up_to(revision).await?;
         let took = Duration::from_millis(timer.clock.now_ms() - started_ms);
         let timeout = ANSWER_TIMEOUT.max(ANSWER_FACTOR * took);
-        let answers = self.ask_all(asked_revision(&own), timeout).await;
+        let mut answers = self.ask_all(asked_revision(&own), timeout).await;
+        for (peer, answer) in &mut answers {
+            // Asked for its newest hash, the peer has not waited for a read index. Only the error of the
+            // second answer is of use.
+            if answer.as_ref().is_ok_and(|it| (1..own.hash_revision).contains(&it.revision)) {
+                let again =
+                    self.peers.ask_hash(*peer, own.hash_revision, timer.deadline_ms(timeout));
+                *answer = again.await.and(Err(Error::Timeout));
+            }
+        }
         // Without a read index, a peer that is ahead proves nothing.
         let newest = self.newest_revisions().await.unwrap_or((i64::MAX, i64::MAX));
         let digest = async |(peer, answer): &(u64, Result<answer::HashKv, Error>)| {
@@ -92,10 +146,14 @@ impl Checks {
         Ok(digests.chain([(self.peers.own_id, own_digest(&own))]).collect())
     }
 
+    fn voters(&self) -> Vec<u64> {
+        self.peers.view.get().cluster().conf_state().voters
+    }
+
     /// Asks all peers. Once a majority of the voters has answered, it waits only for connected peers.
     async fn ask_all(&self, revision: i64, timeout: Duration) -> Answers {
         let (peers, deadline_ms) = (&self.peers, self.peers.timer.deadline_ms(timeout));
-        let voters = peers.view.get().cluster().conf_state().voters;
+        let voters = self.voters();
         let mut missing = peers.ids();
         let ask = async |id: u64| (id, peers.ask_hash(id, revision, deadline_ms).await);
         let mut asking: FuturesUnordered<_> = missing.iter().copied().map(ask).collect();
@@ -151,5 +209,22 @@ mod tests {
         }
         assert_eq!(read(&OWN, (30, 12), &Err(Error::FutureRevision)), Reading::OtherRevision);
         assert_eq!(read(&OWN, (30, 12), &Err(Error::Quarantined)), Reading::NotComparable);
+        assert_eq!(read(&OWN, (30, 12), &Err(Error::Compacted)), Reading::OtherRevision);
+        assert_eq!(read(&OWN, (30, 20), &Err(Error::Compacted)), Reading::NotComparable);
+    }
+
+    #[test]
+    fn older_comparison_counts_only_if_it_shows_the_difference_and_decides() {
+        let digests = |members: &[(i64, u32)]| -> Digests {
+            let digest = |&(revision, hash)| Digest { revision, compact_revision: -1, hash };
+            (1..).zip(members.iter().map(digest)).collect()
+        };
+        let replaces =
+            |older, newest| can_replace(&digests(older), &digests(newest), 1, &[1, 2, 3]);
+        assert!(replaces(&[(5, 1), (5, 2), (5, 1)], &[(9, 3), (9, 4)]));
+        assert!(replaces(&[(5, 1), (5, 2), (5, 2)], &[(9, 3), (9, 4), (5, 2)]));
+        assert!(!replaces(&[(5, 1), (5, 1), (5, 1)], &[(9, 3), (9, 4)]), "the damage is newer");
+        assert!(!replaces(&[(5, 1), (5, 2), (5, 3)], &[(9, 3), (9, 4)]), "all differ");
+        assert!(!replaces(&[(5, 1), (5, 1)], &[(9, 3), (5, 1)]), "the peer lacks a write");
     }
 }

@@ -88,7 +88,8 @@ impl Peers {
         deadline_ms: u64,
     ) -> Result<answer::HashKv, Error> {
         loop {
-            let question = question::Question::HashKv(question::HashKv { revision });
+            let question =
+                question::Question::HashKv(question::HashKv { revision, counts_votes: true });
             match self.ask(member, question, deadline_ms).await {
                 Ok(answer::Answer::HashKv(hash)) => return Ok(hash),
                 Ok(_) => return Err(Error::NotCapable),

@@ -193,6 +193,45 @@ func TestInitialCheckWaitsForAMajorityOrTheOperator(t *testing.T) {
 	wantText(t, ctl(t, second, 0, "get damaged"), "RIGHT-VALUE")
 }
 
+// startWaiting returns two castds that differ and wait for a majority, and a stopped etcd that needs a snapshot.
+func startWaiting(t *testing.T) (wrong, right, lagging *harness.Server) {
+	_, wrong, right, lagging = startWithDamage(t)
+	lagging.Stop(t)
+	wrong.Restart(t)
+	put(t, right.SingleClient(t), "missed", "by one member")
+	wrong.CatchUp(t)
+	for _, s := range []*harness.Server{wrong, right} {
+		s.Kill(t)
+	}
+	for _, s := range []*harness.Server{wrong, right} {
+		s.UseBinary(castd())
+		s.SetFlags(initialCheck)
+		s.Launch(t)
+	}
+	waitForLog(t, wrong, "waiting for a majority")
+	waitForLog(t, right, "waiting for a majority")
+	return wrong, right, lagging
+}
+
+func TestLaggingVoterEndsTheWaitForAMajority(t *testing.T) {
+	t.Parallel()
+	for _, program := range []string{"etcd", "castd"} {
+		t.Run(program, func(t *testing.T) {
+			t.Parallel()
+			wrong, right, lagging := startWaiting(t)
+			if program == "castd" {
+				lagging.UseBinary(castd())
+			}
+			lagging.SetFlags(initialCheck)
+			lagging.Launch(t)
+			waitForLog(t, right, "the quarantine has ended")
+			lagging.WaitReady(t)
+			harness.Equal(t, "exit code", wrong.WaitForExit(t).ExitCode(), 1)
+			wantText(t, ctl(t, lagging, 0, "get damaged"), "RIGHT-VALUE")
+		})
+	}
+}
+
 func TestMemberThatIsSwappedLastIsCompared(t *testing.T) {
 	t.Parallel()
 	c := harness.StartEtcds(t, "3.6", 3)

@@ -43,6 +43,9 @@ use crate::v2::format_time;
 /// Tells nginx to pass on each piece of a stream at once.
 const UNBUFFERED: (&str, &str) = ("x-accel-buffering", "no");
 
+/// The only mark that all releases of etcd put on a request for a hash.
+const ETCD_USER_AGENT: &str = "Go-http-client/";
+
 impl PeerService {
     /// The routes of etcd's peer protocol that need no user.
     pub fn etcd_routes(&self) -> Router {
@@ -195,7 +198,8 @@ async fn hash_kv(
     }
     let request: Value = serde_json::from_slice(&body).map_err(bad_request)?;
     let revision = request["revision"].as_i64().unwrap_or_default();
-    let question = question::Question::HashKv(question::HashKv { revision });
+    let counts_votes = !protocol::text(&headers, "user-agent").starts_with(ETCD_USER_AGENT);
+    let question = question::Question::HashKv(question::HashKv { revision, counts_votes });
     let Some(answer::Answer::HashKv(found)) = service.answer_etcd(question).await? else {
         return Err(peer_error(Error::NotCapable));
     };
