@@ -23,7 +23,7 @@ const PATIENCE: (u32, u32) = (2, 8);
 const UPGRADE_DELAY_MAX: Duration = Duration::from_secs(5);
 /// A way is broken when this many connections in a row have lasted for less than [`SHORT_CONNECTION`].
 const SHORT_CONNECTIONS_MAX: u32 = 3;
-const SHORT_CONNECTION: Duration = Duration::from_secs(1);
+const SHORT_CONNECTION: Duration = Duration::from_secs(10);
 /// A connected lane does not return to a broken way for this long.
 const BROKEN_PERIOD: Duration = Duration::from_secs(30);
 
