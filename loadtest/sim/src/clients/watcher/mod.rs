@@ -39,6 +39,8 @@ struct Stream {
     chunks: Receiver<Box<Chunk>>,
     /// Watches that were requested and not created yet, in order.
     to_create: VecDeque<usize>,
+    /// Watches that a compaction has ended while their cancellation was under way. That is still answered.
+    cancelled_late: Vec<i64>,
     /// When progress was requested, if there was no response since.
     progress_requested_at: Option<Nanos>,
     /// A watch started in the future at that time, so the member need not answer.
@@ -167,6 +169,11 @@ impl Watcher {
             }
             return;
         }
+        let late = stream.cancelled_late.iter().position(|id| *id == response.watch_id);
+        if let Some(at) = late.filter(|_| response.canceled && response.compact_revision == 0) {
+            stream.cancelled_late.swap_remove(at);
+            return;
+        }
         let at = match response.created {
             true => stream.to_create.pop_front(),
             false => self.watches.iter().position(|watch| {
@@ -178,6 +185,9 @@ impl Watcher {
         let Some(watch) = at.and_then(|at| self.watches.get_mut(at)) else {
             return self.problems.push(format!("m{member} responds to no watch: {response:?}"));
         };
+        if watch.state == State::Canceling && response.compact_revision > 0 {
+            stream.cancelled_late.push(response.watch_id);
+        }
         match watch.handle_response(response) {
             WatchResult::Continues => {}
             WatchResult::Ended => {
@@ -317,6 +327,7 @@ impl Client for Watcher {
             handle: Rc::new(handle),
             chunks,
             to_create: (0..self.watches.len()).collect(),
+            cancelled_late: Vec::new(),
             progress_requested_at: None,
             may_drop_progress: false,
             paused_until: 0,
