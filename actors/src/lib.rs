@@ -46,8 +46,8 @@ pub mod auth {
 
 pub use actor_system::{ActorSystem, LeaseInfo};
 pub use castd_storage::cluster::{self, ClusterState, MemberInfo};
-pub use castd_storage::disk;
 pub use castd_storage::{EtcdVersion, block_file, etcd, log_entry, mixed, v2};
+pub use castd_storage::{disk, space};
 #[cfg(any(test, feature = "sim"))]
 pub use data_dir::sim;
 pub use mvcc::{Applied, HashKv, Outcome, View};

@@ -43,7 +43,7 @@ fn config(checkpoint_policy: CheckpointPolicy) -> ActorSystemConfig {
         slow_apply: Duration::from_millis(100),
         snapshot_count: 10_000,
         catchup_entries: 5000,
-        backlog_bytes_max: 128 << 20,
+        budgets: Default::default(),
         checkpoint_policy,
         compaction: AutoCompaction::Off,
         scrub: ScrubPace { records: 1000, pause: Duration::from_millis(1) },

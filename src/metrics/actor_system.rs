@@ -200,7 +200,7 @@ fn store_metrics(view: &View) -> Vec<MetricFamily> {
         DB_SIZE.with_value(view.reported_db_sizes().0 as f64),
         DB_IN_USE.with_value(view.reported_db_sizes().1 as f64),
         KEYS.with_value(view.keys() as f64),
-        KEY_MEMORY.with_value(view.key_memory_bytes() as f64),
+        KEY_MEMORY.with_value(view.key_memory().used_bytes as f64),
         REVISION.with_value(view.revision() as f64),
         COMPACTED.with_value(view.compact_revision() as f64),
         AUTH_REVISION.with_value(view.cluster().auth.revision() as f64),

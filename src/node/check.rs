@@ -11,18 +11,21 @@ use castd_actors::cluster_monitor::Quarantine;
 use castd_actors::etcd::{EtcdError, read_cluster, read_identity};
 use castd_actors::mixed::{Difference, EtcdRelease, Program};
 use castd_actors::peer_transport::Dialer;
+use castd_actors::space::Space;
 use castd_actors::wal_writer::{self, WalError};
 use castd_actors::{EtcdVersion, MemberInfo};
 use castd_client::ClientOptions;
 use castd_tls::Connector;
 use futures::future::join_all;
-use rustix::fs::{Access, access, statvfs};
+use rustix::fs::{Access, access};
 
 use super::check_advice::{commands_to_split, operations_to_avoid};
 use super::check_hashes::HashCheck;
+use super::check_memory::{MemoryProblem, check_memory};
 use super::migration::{MigrationError, check_no_kept_files, has_etcd_data};
 use super::options::server_options;
 use super::peers::{self, PeerError};
+use super::plan::{OVERDRAWN, Plan, Resources};
 use super::remote::{self, RemoteCluster, Requests};
 use super::tls;
 use crate::cli::human_bytes;
@@ -121,7 +124,8 @@ impl fmt::Display for CheckReport {
 /// Checks settings, certificates, the data directory and the running cluster.
 pub async fn check(config: &Config) -> CheckReport {
     let mut report = CheckReport::default();
-    report.add("settings", check_settings(config));
+    let plan = Plan::new(Resources::of_process(config));
+    report.add("settings", check_settings(config, &plan));
     for notice in config.notices.iter().filter(|notice| notice.level == Level::Warn) {
         let fields: String =
             notice.fields.iter().map(|(name, value)| format!(" {name}={value}")).collect();
@@ -132,10 +136,24 @@ pub async fn check(config: &Config) -> CheckReport {
     check_expiries(config, &mut report);
     report.add("directory", check_directory(config));
     report.add("free space", check_space(config));
+    check_plan(config, &plan, &mut report);
     if let Ok(dialer) = dialer {
         check_cluster(config, &dialer, &mut report).await;
     }
     report
+}
+
+fn check_plan(config: &Config, plan: &Plan, report: &mut CheckReport) {
+    report.add_line("ok", "plan", plan);
+    if !plan.fits() {
+        report.add_line("note", "plan", OVERDRAWN);
+    }
+    if has_etcd_data(&config.snap_dir()).unwrap_or(false) {
+        match check_memory(config, plan) {
+            Err(problem @ MemoryProblem::Unknown(_)) => report.add_line("note", "memory", problem),
+            result => report.add("memory", result),
+        }
+    }
 }
 
 fn check_expiries(config: &Config, report: &mut CheckReport) {
@@ -150,8 +168,8 @@ fn check_expiries(config: &Config, report: &mut CheckReport) {
     }
 }
 
-fn check_settings(config: &Config) -> Result<&'static str, Problem> {
-    server_options(config).map_err(Problem::Setting)?;
+fn check_settings(config: &Config, plan: &Plan) -> Result<&'static str, Problem> {
+    server_options(config, plan).map_err(Problem::Setting)?;
     for output in &config.log.outputs {
         let Output::File(path) = output else { continue };
         let target = if path.exists() { path.clone() } else { path.with_file_name(".") };
@@ -193,9 +211,8 @@ fn existing(dir: &Path) -> &Path {
 /// etcd's files are kept, so the store needs its space again.
 fn check_space(config: &Config) -> Result<String, Problem> {
     let check = |dir: PathBuf, needed: u64| {
-        let stats =
-            statvfs(existing(&dir)).map_err(|error| Problem::File(dir.clone(), error.into()))?;
-        let free = stats.f_bavail.saturating_mul(stats.f_frsize);
+        let space = Space::of(existing(&dir)).map_err(|error| Problem::File(dir.clone(), error))?;
+        let free = space.map_or(0, |space| space.free_bytes);
         if free < needed { Err(Problem::Space { dir, free, needed }) } else { Ok(free) }
     };
     let needed = RESERVE_BYTES + config.snap_dir().join("db").metadata().map_or(0, |db| db.len());

@@ -29,6 +29,9 @@ const RESERVED_PER_MEMBER: u64 = 18;
 /// Incoming connections among them. The other six are outgoing: three, and three replacements.
 const PEERS_PER_MEMBER: usize = 12;
 
+/// The descriptors of the event loop of each network or watch thread.
+const RESERVED_PER_THREAD: u64 = 4;
+
 /// Raises the soft limit to the hard limit, as the Go runtime does for etcd. Returns the new
 /// limit; `None` is unlimited.
 pub(super) fn raise_limit() -> Option<u64> {
@@ -52,13 +55,14 @@ pub(super) fn etcd_requests_max(limit: Option<u64>) -> usize {
 }
 
 /// Divides the limit between client, metrics and peer connections, for a cluster with this many
-/// members and this quota. Descriptors beyond the client maximum go to metrics and peer connections.
+/// members, these threads and this quota. Descriptors beyond the client maximum go to metrics and peer connections.
 ///
 /// # Errors
 /// When the limit leaves no client connections.
 pub(super) fn max_connections(
     limit: Option<u64>,
     members: usize,
+    threads: usize,
     quota_bytes: Option<u64>,
 ) -> Result<ConnectionLimits, String> {
     let max = ConnectionLimits::MAX;
@@ -69,7 +73,8 @@ pub(super) fn max_connections(
     let limit = limit.unwrap_or(u64::MAX);
     // A quota may be far above what the store ever reaches, to turn it off.
     let block_files = block_files.min(limit / 2);
-    let reserved = RESERVED.saturating_add(for_others).saturating_add(block_files);
+    let own = RESERVED + RESERVED_PER_THREAD * threads as u64;
+    let reserved = own.saturating_add(for_others).saturating_add(block_files);
     let left = usize::try_from(limit.saturating_sub(reserved)).unwrap_or(usize::MAX);
     if left == 0 {
         return Err(format!(
@@ -92,7 +97,8 @@ mod tests {
 
     fn limits(limit: u64, members: usize) -> (usize, usize, usize) {
         let ConnectionLimits { clients, metrics, peers } =
-            max_connections(Some(limit), members, Some(2 << 30)).expect("the limit is high enough");
+            max_connections(Some(limit), members, 0, Some(2 << 30))
+                .expect("the limit is high enough");
         (clients, metrics, peers)
     }
 
@@ -100,10 +106,10 @@ mod tests {
     fn client_connections_get_all_unreserved_descriptors() {
         assert_eq!(limits(1024, 1), (874, 32, 54), "the same client limit as in etcd");
         assert_eq!(limits(1024, 3), (838, 32, 78));
-        let large = max_connections(Some(1024), 1, Some(8 << 30)).unwrap();
+        let large = max_connections(Some(1024), 1, 0, Some(8 << 30)).unwrap();
         assert_eq!(large.clients, 874 - 384, "a large store has many files");
         assert_eq!(limits(187, 3), (1, 32, 78));
-        let error = max_connections(Some(186), 3, Some(2 << 30)).unwrap_err();
+        let error = max_connections(Some(186), 3, 0, Some(2 << 30)).unwrap_err();
         assert!(error.contains("186") && error.contains("too low"), "{error}");
     }
 
@@ -112,8 +118,8 @@ mod tests {
         assert_eq!(limits(60_150, 1), (60_000, 32, 54));
         assert_eq!(limits(60_250, 1), (60_000, 82, 104));
         assert_eq!(limits(1 << 30, 3), (60_000, 1024, 1024));
-        assert_eq!(max_connections(None, 3, None), Ok(ConnectionLimits::MAX));
-        let ConnectionLimits { peers, .. } = max_connections(None, 1000, None).unwrap();
+        assert_eq!(max_connections(None, 3, 0, None), Ok(ConnectionLimits::MAX));
+        let ConnectionLimits { peers, .. } = max_connections(None, 1000, 0, None).unwrap();
         assert!(peers >= 3 * 999, "three connections from every other member");
     }
 

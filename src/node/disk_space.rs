@@ -2,6 +2,8 @@
 
 use std::path::{Path, PathBuf};
 
+use castd_actors::space::Space;
+
 use crate::config::Config;
 
 /// Beside the store: the WAL of the fastest writers, and the checkpoint that is being written.
@@ -17,14 +19,6 @@ const FULL_DISK_TEXTS: [&str; 2] = ["no space left on device", "quota exceeded"]
 pub(super) struct DiskSpace {
     snap_dir: PathBuf,
     wal_dir: PathBuf,
-}
-
-/// A file system.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct Space {
-    pub(super) free_bytes: u64,
-    pub(super) size_bytes: u64,
-    pub(super) free_inodes: u64,
 }
 
 impl DiskSpace {
@@ -78,12 +72,7 @@ impl DiskSpace {
 
 /// `dir` need not exist yet. `None` if the file system reports no size.
 fn space(dir: &Path) -> Option<Space> {
-    let stats = dir.ancestors().find_map(|dir| rustix::fs::statvfs(dir).ok())?;
-    let [free_bytes, size_bytes] =
-        [stats.f_bavail, stats.f_blocks].map(|blocks| blocks.saturating_mul(stats.f_frsize));
-    // Some file systems have no limit, and report no number.
-    let free_inodes = if stats.f_files == 0 { u64::MAX } else { stats.f_favail };
-    (size_bytes > 0).then_some(Space { free_bytes, size_bytes, free_inodes })
+    dir.ancestors().find_map(|dir| Space::of(dir).ok())?
 }
 
 fn free_bytes(dir: &Path) -> Option<u64> {

@@ -1,60 +1,9 @@
-//! The memory of the process, and the limits that follow from it.
+//! The memory that the process may use, and when freed memory is returned.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use crate::metrics::Memory;
-use crate::server::ServerOptions;
-
-/// The default budget is this share of the memory limit, as a divisor, within these limits. More brings
-/// little: other values are in the page cache.
-const BUDGET_SHARE: u64 = 64;
-const BUDGET_MIN: u64 = 8 << 20;
-const BUDGET_MAX: u64 = 32 << 20;
-
-/// Large responses together take the memory limit divided by this number, and at most this many bytes.
-const RESPONSE_SHARE: u64 = 8;
-const RESPONSES_MAX: u64 = 256 << 20;
-
-/// A follower with a slow disk or store holds at most this share of the memory limit, as a divisor, and
-/// at most this many bytes of entries. A leader holds several times that for a follower that receives a
-/// snapshot.
-const BACKLOG_SHARE: u64 = 32;
-const BACKLOG_MAX: u64 = 128 << 20;
-
-/// The window of a client's stream is the memory limit divided by this number, and at least this many bytes.
-const WINDOW_SHARE: u64 = 512;
-const WINDOW_MIN: u32 = 128 << 10;
-
-/// The flow control window of a client's stream.
-pub(super) fn stream_window_bytes() -> u32 {
-    let share = limit_bytes().and_then(|bytes| u32::try_from(bytes / WINDOW_SHARE).ok());
-    share.unwrap_or(u32::MAX).clamp(WINDOW_MIN, ServerOptions::STREAM_WINDOW_BYTES_MAX)
-}
-
-/// Memory that is set aside before the share of the keys is computed.
-const KEYS_RESERVE: u64 = 64 << 20;
-
-/// The most entries that wait for this member's disk and store.
-pub(super) fn backlog_bytes_max() -> u64 {
-    limit_bytes().map_or(BACKLOG_MAX, |bytes| (bytes / BACKLOG_SHARE).min(BACKLOG_MAX))
-}
-
-/// The most memory for keys at which puts are admitted: a third of what the reserve leaves. A deletion
-/// of all keys takes up to three times their memory, and a follower builds a snapshot beside its old store.
-pub(super) fn max_key_memory_bytes() -> u64 {
-    limit_bytes().map_or(u64::MAX, |bytes| (bytes.saturating_sub(KEYS_RESERVE) / 3).max(bytes / 8))
-}
-
-/// The default of `--memory-budget`.
-pub(super) fn default_budget_bytes() -> u64 {
-    limit_bytes().map_or(BUDGET_MAX, |bytes| (bytes / BUDGET_SHARE).clamp(BUDGET_MIN, BUDGET_MAX))
-}
-
-/// The memory for all large responses together.
-pub(super) fn max_response_bytes() -> u64 {
-    limit_bytes().map_or(RESPONSES_MAX, |bytes| (bytes / RESPONSE_SHARE).min(RESPONSES_MAX))
-}
 
 /// When freed memory is returned to the system. Until then it counts against the limit, and the limits of
 /// the queues know nothing of it. So the less memory is left, the more often it is returned.
@@ -166,8 +115,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn default_budget_is_within_its_limits() {
-        assert!((BUDGET_MIN..=BUDGET_MAX).contains(&default_budget_bytes()));
+    fn available_memory_is_below_the_limit() {
         assert!(available_bytes().unwrap() < limit_bytes().unwrap());
     }
 

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use rustix::io::Errno;
 
-use super::memory;
+use super::plan::Plan;
 use crate::api::http::HttpOptions;
 use crate::auth::{JwtKey, Passwords, Tokens};
 use crate::config::{Config, ETCD_VERSION, MetricsDetail, TokenKind, Url};
@@ -14,15 +14,14 @@ use crate::services::ServiceOptions;
 
 /// # Errors
 /// When the host of a URL cannot be resolved, or a file with keys cannot be read.
-pub(super) fn server_options(config: &Config) -> Result<ServerOptions, String> {
+pub(super) fn server_options(config: &Config, plan: &Plan) -> Result<ServerOptions, String> {
     let bytes = |limit: u64| usize::try_from(limit).unwrap_or(usize::MAX);
     let interval = config.keepalive.interval;
     Ok(ServerOptions {
         services: ServiceOptions {
             version: ETCD_VERSION.to_owned(),
             max_request_bytes: bytes(config.max_request_bytes),
-            max_response_bytes: memory::max_response_bytes(),
-            max_key_memory_bytes: memory::max_key_memory_bytes(),
+            budgets: plan.services,
             max_txn_ops: bytes(config.max_txn_ops),
             election_timeout: config.election_timeout(),
             slow_request: config.warning_unary_request_duration,
@@ -39,14 +38,14 @@ pub(super) fn server_options(config: &Config) -> Result<ServerOptions, String> {
             enable_gateway: config.enable_grpc_gateway,
             enable_v2: config.enable_v2,
             enable_pprof: config.enable_pprof,
-            memory_limit_bytes: memory::limit_bytes(),
+            memory_limit_bytes: plan.resources.memory_bytes,
         },
         client: endpoints(&config.listen.client_urls)?,
         client_http: endpoints(&config.listen.client_http_urls)?,
         metrics: endpoints(&config.listen.metrics_urls)?,
         peer: endpoints(&config.listen.peer_urls)?,
         reuse_port: config.listen.reuse_port,
-        stream_window_bytes: memory::stream_window_bytes(),
+        stream_window_bytes: plan.stream_window_bytes,
         max_concurrent_streams: config.max_concurrent_streams,
         keepalive_interval: (!interval.is_zero()).then_some(interval),
         keepalive_timeout: config.keepalive.timeout,

@@ -1,16 +1,15 @@
 //! Starts a member, serves, and stops it.
 
 use std::convert::Infallible;
-use std::num::NonZero;
 use std::sync::Arc;
 use std::time::Duration;
 
 use actix_rt::ArbiterHandle;
 use castd_actors::actor_system::{
-    ActorSystemConfig, MembershipRules, PeerConfig, Running, StartError, WatchThreads, start,
+    ActorSystemConfig, MembershipRules, PeerConfig, Running, StartError, start,
 };
 use castd_actors::block_file::{CacheMetrics, ValueCache};
-use castd_actors::cluster_monitor::{InitialCheckError, MonitorSettings};
+use castd_actors::cluster_monitor::{InitialCheckError, MonitorSettings, Quarantine};
 use castd_actors::compactor::{AutoCompaction, ScrubPace};
 use castd_actors::data_dir::{InitialState, OpenError, open};
 use castd_actors::mvcc::{CheckpointPolicy, PIECE_BYTES};
@@ -19,7 +18,8 @@ use castd_actors::quota::Quota;
 use castd_actors::shared::{FatalReport, named_arbiter};
 use castd_actors::wal_writer::{self, WalOptions};
 use castd_actors::{ActorSystem, ClusterState, Identity};
-use futures::future::join;
+use futures::FutureExt;
+use futures::future::{join, try_join};
 use prometheus::Registry;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
@@ -29,8 +29,9 @@ use super::disk_space::DiskSpace;
 use super::migration::{MigrationError, has_etcd_data, migrate};
 use super::options::server_options;
 use super::peers::{PeerError, check_before_migration};
+use super::plan::{Plan, Resources};
 use super::vitals::Vitals;
-use super::{descriptors, memory, tls, v2_expiry};
+use super::{descriptors, tls, v2_expiry};
 use crate::config::{self, Config, Discovery, ETCD_VERSION};
 use crate::diagnostics::Traces;
 use crate::logging::FATAL;
@@ -42,6 +43,9 @@ use crate::server::{Listeners, ServeError, ServerHandle, ServerOptions, serve};
 /// much, as writes continue during a checkpoint.
 const CHECKPOINT_POLICY: CheckpointPolicy =
     CheckpointPolicy { log_bytes: 32 << 20, entries: 250_000 };
+
+/// As in etcd since 3.6, the raft log in memory is truncated this often, whatever `--snapshot-count` says.
+const TRUNCATION_ENTRIES_MAX: u64 = 100;
 
 /// Timeout for the last checkpoint on shutdown. Without it the next start replays more of the
 /// log.
@@ -147,12 +151,13 @@ pub async fn run(config: Config) -> Result<StopReason, RunError> {
 
 async fn run_member(config: Config) -> Result<StopReason, RunError> {
     let mut signals = Signals::listen()?;
-    let limit = descriptors::raise_limit();
+    let plan = Plan::new(Resources::of_process(&config));
+    plan.log();
     if config.memory_mlock {
         lock_memory()?;
     }
     let member_dir = config.member_dir();
-    let mut options = server_options(&config).map_err(RunError::Listen)?;
+    let mut options = server_options(&config, &plan).map_err(RunError::Listen)?;
     let dialer = tls::configure(&config, &mut options).map_err(RunError::Tls)?;
     // Before the ports are bound, so that members that start together do not wait for each other.
     check_before_migration(&config, &dialer).await?;
@@ -176,15 +181,13 @@ async fn run_member(config: Config) -> Result<StopReason, RunError> {
     let check_hashes = config.initial_corrupt_check && bootstrap.is_none();
     let registry = Registry::new();
     register_features(&registry, config.features.iter().copied())?;
-    let peers = peer_config(&config, dialer, limit, &options);
-    let actors_config = actor_system_config(&config, &registry, peers, is_taken_over);
-    let (actors, running) = start_actors(&config, &actors_config, bootstrap)?;
+    let peers = peer_config(&config, dialer, plan.resources.open_files, &options);
+    let actors_config = actor_system_config(&config, &plan, &registry, peers, is_taken_over);
+    let (actors, running) = start_actors(&config, &plan, &actors_config, bootstrap)?;
     DiskSpace::new(&config).check_quota(config.quota_backend_bytes);
-    let vitals = Vitals::register(&config, &actors, &registry)?;
+    let vitals = Vitals::register(&config, plan.services.keys, &actors, &registry)?;
     let members = actors.view().cluster().members.len();
-    options.max_connections =
-        descriptors::max_connections(limit, members, config.quota_backend_bytes)
-            .map_err(RunError::Descriptors)?;
+    options.max_connections = plan.connections(members).map_err(RunError::Descriptors)?;
     let identity = actors.identity();
     tracing::info!(
         { "local-member-id" = format!("{:x}", identity.member_id),
@@ -193,7 +196,7 @@ async fn run_member(config: Config) -> Result<StopReason, RunError> {
         "started member"
     );
     // Peers are served immediately, as electing a leader needs them.
-    let handles = network_arbiters(&running, cores(&config));
+    let handles = network_arbiters(&running, plan.network_threads);
     options.services.traces = start_traces(&config);
     let server = serve(listeners, &actors, &registry, &options, &handles)?;
     let stop_reason = tokio::select! {
@@ -262,6 +265,7 @@ async fn bootstrap_without_data(
 
 fn start_actors(
     config: &Config,
+    plan: &Plan,
     actors_config: &ActorSystemConfig,
     bootstrap: Option<(Identity, InitialState)>,
 ) -> Result<(ActorSystem, Running), RunError> {
@@ -285,7 +289,7 @@ fn start_actors(
     let opened = open(
         wal,
         &config.snap_dir(),
-        value_cache(config, &actors_config.registry)?,
+        value_cache(config, plan, &actors_config.registry)?,
         identity,
         &initial_state,
         force_new,
@@ -294,17 +298,21 @@ fn start_actors(
     Ok(start(opened, actors_config)?)
 }
 
-fn value_cache(config: &Config, registry: &Registry) -> Result<Arc<ValueCache>, RunError> {
-    let budget_bytes = config.memory_budget.unwrap_or_else(memory::default_budget_bytes);
-    tracing::info!({ "memory-budget" = budget_bytes }, "caching values of the store");
+fn value_cache(
+    config: &Config,
+    plan: &Plan,
+    registry: &Registry,
+) -> Result<Arc<ValueCache>, RunError> {
     let metrics = CacheMetrics::register(registry).map_err(StartError::from)?;
     let fatal = fatal(config);
     let fail = move |reason: &str| fatal("storage", reason.to_owned());
-    Ok(Arc::new(ValueCache::new(budget_bytes, metrics, Arc::new(fail))))
+    let cache = ValueCache::new(plan.cache_bytes, metrics, Arc::new(fail));
+    Ok(Arc::new(cache.with_unsaved_bytes_max(plan.actors.unsaved_bytes)))
 }
 
 fn actor_system_config(
     config: &Config,
+    plan: &Plan,
     registry: &Registry,
     peers: PeerConfig,
     is_taken_over: bool,
@@ -325,15 +333,15 @@ fn actor_system_config(
             unused_bytes_max: config.auto_defrag_threshold_bytes,
         },
         slow_apply: config.warning_apply_duration,
-        snapshot_count: config.snapshot_count,
+        snapshot_count: config.snapshot_count.min(TRUNCATION_ENTRIES_MAX),
         catchup_entries: config.snapshot_catchup_entries,
-        backlog_bytes_max: memory::backlog_bytes_max(),
+        budgets: plan.actors,
         checkpoint_policy: CHECKPOINT_POLICY,
         compaction: auto_compaction(config.auto_compaction),
         scrub: ScrubPace { records, pause: config.compaction_sleep_interval },
         hash_compactions: true,
         monitor: monitor_settings(config, is_taken_over),
-        watch_threads: watch_threads(cores(config)),
+        watch_threads: plan.watch_threads,
         watch_progress: config.watch_progress_notify_interval,
         watch_response_bytes_max: PIECE_BYTES,
         watch_fragment_bytes: usize::try_from(fragment).unwrap_or(usize::MAX),
@@ -353,6 +361,7 @@ fn monitor_settings(config: &Config, is_taken_over: bool) -> MonitorSettings {
         compaction_hashes_interval: config.compact_hash_check_time,
         downgrade_interval: unless_zero(config.downgrade_check_time),
         is_taken_over,
+        has_initial_check: config.initial_corrupt_check,
         quarantine_dir: Some(config.snap_dir()),
     }
 }
@@ -406,11 +415,21 @@ async fn serve_clients(
     vitals: &Vitals,
     check_hashes: bool,
 ) -> Result<Infallible, RunError> {
-    // Afterwards this member has applied what was committed before its start.
-    publish_attributes(actors, config).await;
-    // Replaying the log has restored tokens that had expired before the restart.
-    actors.clear_tokens().await;
-    actors.begin_checks(check_hashes).await?;
+    let catching_up = async {
+        // Afterwards this member has applied what was committed before its start.
+        publish_attributes(actors, config).await;
+        // Replaying the log has restored tokens that had expired before the restart.
+        actors.clear_tokens().await;
+    }
+    .shared();
+    let checking = async {
+        // A member that waits for a majority sends no snapshot, so it may have no quorum before its check.
+        let is_waiting = actors.quarantine() == Quarantine::Undecided;
+        let patience = if is_waiting { config.request_timeout() } else { Duration::MAX };
+        let _ = tokio::time::timeout(patience, catching_up.clone()).await;
+        actors.begin_checks(check_hashes).await
+    };
+    try_join(catching_up.clone().map(Ok), checking).await?;
     server.accept_clients();
     tracing::info!("ready to serve client requests");
     for url in &config.listen.client_urls {
@@ -456,27 +475,10 @@ async fn wait_until_removed(actors: &ActorSystem) {
     tokio::join!(tokio::time::sleep(REMOVAL_GRACE_PERIOD), actors.wait_until_removal_is_known());
 }
 
-fn cores(config: &Config) -> usize {
-    config.cores.unwrap_or_else(|| std::thread::available_parallelism().map_or(1, NonZero::get))
-}
-
-/// Threads for the network: half of the cores; the actors use the other half. With one or two
-/// cores the network shares the consensus thread, as switching between threads costs more than
-/// parallelism gains.
-fn network_arbiters(running: &Running, cores: usize) -> Vec<ArbiterHandle> {
-    match cores {
-        0..=2 => vec![running.consensus_arbiter()],
-        cores => (0..cores / 2).map(|_| named_arbiter(c"network").handle()).collect(),
-    }
-}
-
-/// Threads for the watch hub: one for every four cores. With one or two cores it shares the
-/// consensus thread with the network, where waking a stream is much cheaper than from another
-/// thread.
-fn watch_threads(cores: usize) -> WatchThreads {
-    match cores {
-        0..=2 => WatchThreads::Consensus,
-        cores => WatchThreads::Own(NonZero::new(cores / 4).unwrap_or(NonZero::<usize>::MIN)),
+fn network_arbiters(running: &Running, threads: usize) -> Vec<ArbiterHandle> {
+    match threads {
+        0 => vec![running.consensus_arbiter()],
+        _ => (0..threads).map(|_| named_arbiter(c"network").handle()).collect(),
     }
 }
 

@@ -20,7 +20,7 @@ use crate::config::Config;
 use crate::diagnostics::expiry::{expiry_notice, unix_now};
 use crate::diagnostics::{holdings, suspects};
 use crate::metrics::{Family, MetricDesc};
-use crate::services::room_for_keys_bytes;
+use crate::services::KeyBudget;
 
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
 const CERTIFICATE_WARNING_INTERVAL: Duration = Duration::from_secs(3600);
@@ -83,6 +83,7 @@ pub(super) struct Vitals {
     actors: ActorSystem,
     disk: DiskSpace,
     heartbeat: Duration,
+    key_budget: KeyBudget,
     certificates: Arc<Certificates>,
     history: Arc<Mutex<History>>,
     /// The most watchers and the most leases of one client, at the last sample.
@@ -94,6 +95,7 @@ impl Vitals {
     /// Also starts to warn about certificates: a member whose certificate has ended may never become ready.
     pub(super) fn register(
         config: &Config,
+        key_budget: KeyBudget,
         actors: &ActorSystem,
         registry: &Registry,
     ) -> prometheus::Result<Self> {
@@ -103,6 +105,7 @@ impl Vitals {
             actors: actors.clone(),
             disk: DiskSpace::new(config),
             heartbeat: config.heartbeat(),
+            key_budget,
             certificates: Arc::new(certificates),
             history: Arc::new(Mutex::new(history)),
             most_held: Arc::default(),
@@ -147,7 +150,7 @@ impl Collector for Vitals {
         }
         let view = self.actors.view();
         let to_quota = self.history.lock().seconds_to_quota(Size::of(&view));
-        let room_for_keys = room_for_keys_bytes(memory::max_key_memory_bytes(), &view);
+        let room_for_keys = self.key_budget.room_bytes(view.key_memory());
         let [watchers, leases] = *self.most_held.lock();
         let mut families = vec![
             expiries.build(),

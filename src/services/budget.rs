@@ -1,6 +1,6 @@
-//! The memory of all large responses of a member.
+//! The memory that the services may use, and its accounting for large responses.
 //!
-//! Half of the budget is for pieces that are being read; requests wait for it. The other half is for
+//! Half of the responses' budget is for pieces that are being read; requests wait for it. The other half is for
 //! bytes that connections have not sent yet. A client that does not read keeps its part of that
 //! half, so nothing waits for it: without room, responses are sent in small frames instead.
 
@@ -9,12 +9,39 @@ use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::Relaxed;
 
 use bytes::Bytes;
-use castd_actors::mvcc::BLOCK_BYTES;
+use castd_actors::mvcc::{BLOCK_BYTES, KeyMemory};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 const KIB: usize = 1 << 10;
 
-/// The budget. Clones share it.
+/// The memory that the services may use, in bytes.
+#[derive(Clone, Copy, Debug)]
+pub struct ServiceBudgets {
+    /// All large responses together.
+    pub response_bytes: u64,
+    /// All large requests together.
+    pub request_bytes: u64,
+    /// Puts are refused beyond it.
+    pub keys: KeyBudget,
+}
+
+/// The memory for keys and their history, in bytes.
+#[derive(Clone, Copy, Debug)]
+pub struct KeyBudget {
+    /// The limit of the memory in use.
+    pub used_bytes: u64,
+    /// The limit while all keys are deleted.
+    pub deleting_bytes: u64,
+}
+
+impl KeyBudget {
+    /// The most memory that a store of this shape may use.
+    pub(crate) fn room_bytes(self, memory: KeyMemory) -> u64 {
+        self.used_bytes.min(self.deleting_bytes.saturating_sub(memory.deletion_bytes))
+    }
+}
+
+/// The budget of large responses. Clones share it.
 #[derive(Clone, Debug)]
 pub(super) struct ResponseBudget {
     reading: MemoryPool,

@@ -4,7 +4,6 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use castd_actors::auth::{Access, Caller, Secret, split_token};
-use castd_actors::mvcc::View;
 use castd_actors::watch_hub::CreatedRevision;
 use castd_actors::{Applied, Error};
 use castd_proto::etcdserverpb::ResponseHeader;
@@ -16,14 +15,6 @@ use crate::auth::Tokens;
 use crate::diagnostics::{CallRecord, Stage};
 use crate::methods::Rule;
 use crate::metrics::{RequestKind, ServiceMetrics};
-
-/// Each key counts this much more, as the memory for its deletion depends little on its length.
-const DELETION_BYTES: u64 = 64;
-
-/// The part of `share_bytes` that the keys and their history may take. The rest is kept for deleting the keys.
-pub(crate) fn room_for_keys_bytes(share_bytes: u64, view: &View) -> u64 {
-    share_bytes.saturating_sub(view.keys() * DELETION_BYTES)
-}
 
 /// Bytes that a proposal adds to the request in it: header, tag and length.
 const PROPOSAL_OVERHEAD_BYTES: usize = 15;
@@ -156,10 +147,8 @@ impl Call {
     /// `KeysExceedMemory`, or as [`Self::check_quota`].
     pub(super) async fn check_room_for_keys(&self, cost_bytes: u64) -> Result<(), Error> {
         let Services { actors, options, .. } = &*self.services;
-        let is_full = |view: &View| {
-            view.key_memory_bytes() > room_for_keys_bytes(options.max_key_memory_bytes, view)
-        };
-        if cost_bytes > 0 && is_full(&actors.view()) {
+        let memory = actors.view().key_memory();
+        if cost_bytes > 0 && memory.used_bytes > options.budgets.keys.room_bytes(memory) {
             return Err(Error::KeysExceedMemory);
         }
         self.check_quota(cost_bytes).await

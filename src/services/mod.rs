@@ -30,6 +30,7 @@ mod read;
 mod read_threads;
 mod reply;
 pub(crate) mod snapshot;
+pub(crate) mod stalls;
 mod state;
 pub(crate) mod uploads;
 mod validate;
@@ -37,7 +38,8 @@ pub(crate) mod version;
 pub(crate) mod watch;
 
 pub(crate) use crate::error::ServiceError;
-pub(crate) use call::{Call, room_for_keys_bytes};
+pub use budget::{KeyBudget, ServiceBudgets};
+pub(crate) use call::Call;
 pub(crate) use pieces::PREVIEW_MARK;
 pub(crate) use reply::{PREFIX_BYTES, Reply, SEND_BYTES_MAX, prefix};
 pub(crate) use state::{LeaderMonitor, Phase};

@@ -1,19 +1,22 @@
 //! `Maintenance/Snapshot`: the store as a database file of etcd, sent while the member serves.
 
+use std::future::ready;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use aws_lc_rs::digest::{Context, SHA256};
-use castd_actors::EtcdVersion;
 use castd_actors::etcd::EtcdDatabase;
 use castd_actors::snapshot::Export;
+use castd_actors::{Code, EtcdVersion};
 use castd_proto::etcdserverpb::{SnapshotRequest, SnapshotResponse};
 use futures::{StreamExt, stream};
-use tokio::sync::mpsc;
+use tokio::sync::{OwnedSemaphorePermit, mpsc};
 use tokio_stream::wrappers::ReceiverStream;
 
 use super::read_threads::Cost;
-use super::{Call, Responses, ServiceError};
+use super::stalls::Transfer;
+use super::{Call, Responses, ServiceError, Services};
 
 /// Bytes of the file in one response, as in etcd.
 const CHUNK_BYTES: usize = 32 * 1024;
@@ -29,6 +32,17 @@ const CHUNKS_WITHOUT_PAUSE: u32 = 8;
 /// The longest pause: a slow client already causes longer ones.
 const PAUSE_MAX: Duration = Duration::from_millis(2);
 
+const STALL_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Why a backup is incomplete.
+#[derive(Debug, thiserror::Error)]
+enum Interruption {
+    #[error("the client has cancelled its snapshot")]
+    Cancelled,
+    #[error("the client has stopped reading its snapshot, and another snapshot waits")]
+    Stalled,
+}
+
 type Chunks = mpsc::Sender<Result<SnapshotResponse, ServiceError>>;
 
 /// The last response has the SHA-256 of the file. As in etcd, none has a header.
@@ -38,7 +52,7 @@ pub(crate) async fn snapshot(
 ) -> Result<Responses<SnapshotResponse>, ServiceError> {
     let services = Arc::clone(&call.services);
     // First, because an export keeps its state of the store in memory.
-    let permit = services.read_threads.permit(Cost::Snapshot).await;
+    let permit = wait_for_thread(&services).await;
     let export = services.actors.export().await?;
     if services.actors.quarantine().withholds_data() {
         tracing::warn!("sending a backup of a quarantined member, whose data may be wrong");
@@ -46,7 +60,8 @@ pub(crate) async fn snapshot(
     let (chunks, received) = mpsc::channel(CHUNKS_AHEAD);
     let sending = async move {
         let started = Instant::now();
-        let work = move |_| send(export, &chunks);
+        let transfer = services.backups.begin();
+        let work = move |_| send(export, &chunks, &transfer);
         let result = services.read_threads.run_with(permit, work).await;
         services.metrics.services.snapshot_seconds.observe(started.elapsed().as_secs_f64());
         match result {
@@ -54,21 +69,41 @@ pub(crate) async fn snapshot(
                 { "total-bytes" = bytes, took = ?started.elapsed() },
                 "successfully sent database snapshot to client"
             ),
-            Ok(Err(_)) => tracing::warn!("the client has cancelled its snapshot"),
+            Ok(Err(Interruption::Cancelled)) => tracing::warn!("{}", Interruption::Cancelled),
+            Ok(Err(stalled @ Interruption::Stalled)) => {
+                tracing::warn!("{stalled}");
+                return Some(Err(ServiceError::new(
+                    Code::Unavailable,
+                    format!("castd: {stalled}"),
+                )));
+            }
             Err(error) => return Some(Err(error)),
         }
         None
     };
-    // The thread runs while the stream is polled. It adds a response only if it fails.
-    let failure = stream::once(sending).filter_map(std::future::ready);
-    Ok(stream::select(ReceiverStream::new(received), failure).boxed())
+    // A task of its own, because the stream is not polled while its client does not read. It adds a response
+    // only if it fails.
+    let failure = stream::once(tokio::spawn(sending)).filter_map(|it| ready(it.ok().flatten()));
+    Ok(ReceiverStream::new(received).chain(failure).boxed())
 }
 
-/// Sends all responses, and returns the size of the file. Fails when the client is gone.
-fn send(
-    export: Export,
-    chunks: &Chunks,
-) -> Result<u64, mpsc::error::SendError<Result<SnapshotResponse, ServiceError>>> {
+/// Waits until the backup may run, and meanwhile ends backups whose clients have stalled.
+async fn wait_for_thread(services: &Services) -> OwnedSemaphorePermit {
+    let mut permit = pin!(services.read_threads.permit(Cost::Snapshot));
+    loop {
+        match tokio::time::timeout(STALL_CHECK_INTERVAL, &mut permit).await {
+            Ok(permit) => return permit,
+            Err(_) => services.backups.end_longest(),
+        }
+    }
+}
+
+/// Sends all responses, and returns the size of the file.
+fn send(export: Export, chunks: &Chunks, transfer: &Transfer) -> Result<u64, Interruption> {
+    let send_response = |response: SnapshotResponse| {
+        let sent = futures::executor::block_on(transfer.wait_for(chunks.send(Ok(response))));
+        sent.ok_or(Interruption::Stalled)?.map_err(|_| Interruption::Cancelled)
+    };
     let version = export.meta().cluster.version.clone().unwrap_or_default();
     let database = EtcdDatabase::writer(export, EtcdVersion::V3_7.limit(&version));
     let bytes = database.bytes();
@@ -82,12 +117,7 @@ fn send(
         digest.update(chunk);
         let blob = std::mem::replace(chunk, Vec::with_capacity(CHUNK_BYTES)).into();
         let version = version.clone();
-        chunks.blocking_send(Ok(SnapshotResponse {
-            header: None,
-            remaining_bytes,
-            blob,
-            version,
-        }))?;
+        send_response(SnapshotResponse { header: None, remaining_bytes, blob, version })?;
         sent += 1;
         if sent.is_multiple_of(CHUNKS_WITHOUT_PAUSE) {
             std::thread::sleep((resumed.elapsed() / 3).min(PAUSE_MAX));
@@ -110,6 +140,6 @@ fn send(
         send_chunk(&mut chunk)?;
     }
     let blob = digest.finish().as_ref().to_vec().into();
-    chunks.blocking_send(Ok(SnapshotResponse { blob, version, ..SnapshotResponse::default() }))?;
+    send_response(SnapshotResponse { blob, version, ..SnapshotResponse::default() })?;
     Ok(bytes)
 }

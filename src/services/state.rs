@@ -11,10 +11,11 @@ use futures::future::BoxFuture;
 use prometheus::Registry;
 use tokio::sync::{Semaphore, watch};
 
-use super::budget::ResponseBudget;
+use super::budget::{KeyBudget, ResponseBudget, ServiceBudgets};
 use super::lease_ids::LeaseIds;
 use super::read_threads::ReadThreads;
 use super::reply::SEND_BYTES_MAX;
+use super::stalls::Stalls;
 use super::uploads::Uploads;
 use crate::auth::{Passwords, Tokens};
 use crate::diagnostics::{self, Diagnostics, Observer, Traces};
@@ -36,10 +37,8 @@ pub struct ServiceOptions {
     pub version: String,
     /// The largest proposal, in bytes. A message may be 512 KiB larger.
     pub max_request_bytes: usize,
-    /// The memory for all large responses together, in bytes. That of large requests follows from it.
-    pub max_response_bytes: u64,
-    /// Puts are refused while the keys and their history take more memory than this, in bytes.
-    pub max_key_memory_bytes: u64,
+    /// The memory for requests, responses and keys.
+    pub budgets: ServiceBudgets,
     /// The most operations in a transaction.
     pub max_txn_ops: usize,
     /// How long a member waits for a heartbeat before it calls an election.
@@ -78,8 +77,11 @@ impl Default for ServiceOptions {
         Self {
             version: "3.7.1".to_owned(),
             max_request_bytes: 1536 * 1024,
-            max_response_bytes: SEND_BYTES_MAX as u64,
-            max_key_memory_bytes: u64::MAX,
+            budgets: ServiceBudgets {
+                response_bytes: SEND_BYTES_MAX as u64,
+                request_bytes: SEND_BYTES_MAX as u64,
+                keys: KeyBudget { used_bytes: u64::MAX, deleting_bytes: u64::MAX },
+            },
             max_txn_ops: 128,
             election_timeout: Duration::from_secs(1),
             slow_request: Duration::from_millis(300),
@@ -118,6 +120,7 @@ pub struct Services {
     pub(super) read_threads: Arc<ReadThreads>,
     pub(super) budget: ResponseBudget,
     pub(crate) uploads: Uploads,
+    pub(super) backups: Stalls,
     /// Limits the responses that one connection sends in pieces.
     pub(super) large_responses: Arc<Semaphore>,
     /// The user in the certificate of this connection's client.
@@ -158,8 +161,9 @@ impl Services {
             observer: diagnostics.add_thread(),
             lease_ids: Arc::new(LeaseIds::new(member_id, SystemTime::now())),
             read_threads: Arc::new(ReadThreads::new(metrics.services.long_reads.clone())),
-            uploads: Uploads::new(options.max_response_bytes, options.max_request_bytes),
-            budget: ResponseBudget::new(options.max_response_bytes),
+            uploads: Uploads::new(options.budgets.request_bytes),
+            budget: ResponseBudget::new(options.budgets.response_bytes),
+            backups: Stalls::default(),
             large_responses: Arc::new(Semaphore::new(LARGE_RESPONSES_MAX)),
             common_name: None,
             sends_previews: false,

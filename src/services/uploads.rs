@@ -1,6 +1,9 @@
 //! Limits the large request bodies that are received at a time.
 
 use std::pin::pin;
+use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use castd_actors::Error;
@@ -26,6 +29,7 @@ pub(crate) struct Uploads {
     reserved: MemoryPool,
     /// For gRPC, which cannot wait.
     counted: MemoryPool,
+    refusals: Arc<AtomicU64>,
 }
 
 /// The bytes of one request that have arrived. Their memory is released on drop.
@@ -35,15 +39,23 @@ pub(crate) struct Received {
     reservations: Vec<Reservation>,
 }
 
+impl Received {
+    /// Whether the request holds memory that other requests may need.
+    pub(crate) fn is_counted(&self) -> bool {
+        !self.reservations.is_empty()
+    }
+}
+
 impl Uploads {
-    /// Requests of gRPC may have `budget_bytes` together, which take [`COPIES`] times as much memory.
-    /// One request of `request_bytes_max` always fits.
-    pub(crate) fn new(budget_bytes: u64, request_bytes_max: usize) -> Self {
-        let largest = (request_bytes_max as u64).saturating_mul(2);
-        Self {
-            reserved: MemoryPool::new(budget_bytes),
-            counted: MemoryPool::new(budget_bytes.max(largest)),
-        }
+    /// The requests of gRPC and those of JSON may each have `budget_bytes`.
+    pub(crate) fn new(budget_bytes: u64) -> Self {
+        let pool = || MemoryPool::new(budget_bytes);
+        Self { reserved: pool(), counted: pool(), refusals: Arc::default() }
+    }
+
+    /// The number of requests that were refused for lack of memory.
+    pub(crate) fn refusals(&self) -> u64 {
+        self.refusals.load(Relaxed)
     }
 
     /// Counts more bytes of a request.
@@ -55,6 +67,7 @@ impl Uploads {
         if received.uncounted_bytes as u64 > SMALL_BODY_BYTES {
             let reservation =
                 self.counted.try_reserve(std::mem::take(&mut received.uncounted_bytes));
+            self.refusals.fetch_add(reservation.is_none().into(), Relaxed);
             received.reservations.push(reservation.ok_or(Error::TooManyRequests)?);
         }
         Ok(())

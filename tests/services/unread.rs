@@ -29,7 +29,8 @@ fn full_read(client: &mut SendRequest<Bytes>) -> ResponseFuture {
 #[actix::test]
 async fn unread_responses_do_not_block_other_clients() {
     let dir = tempfile::tempdir().unwrap();
-    let options = ServiceOptions { max_response_bytes: 1 << 20, ..ServiceOptions::default() };
+    let mut options = ServiceOptions::default();
+    (options.budgets.response_bytes, options.budgets.request_bytes) = (1 << 20, 3 << 20);
     let node = start(dir.path(), options).await;
     let mut kv = node.kv();
     // 40 MB: far more than the budget.

@@ -14,7 +14,7 @@ use tokio::sync::Semaphore;
 use super::config::{ActorSystemConfig, PeerConfig};
 use super::handle::ActorSystem;
 use super::leases::KEEP_ALIVES_MAX;
-use super::mailboxes::{Mailboxes, PENDING_BYTES_MAX, mailboxes};
+use super::mailboxes::{Mailboxes, mailboxes};
 use super::promotion_metrics::PromotionMetrics;
 use crate::apply_loop::{ApplyCore, ApplyEdges, ApplyLoop, ApplyMessage, TokenUse};
 use crate::auth::SimpleTokens;
@@ -44,7 +44,7 @@ use crate::peer_transport::{
 use crate::proposer::Proposer;
 use crate::raft_node::{
     LogStore, RaftCompletion, RaftCore, RaftEdges, RaftInbound, RaftMessage, RaftMetrics, RaftNode,
-    RaftSettings, RaftStatus, queue_bytes_max,
+    RaftSettings, RaftStatus,
 };
 use crate::shared::{
     Clock, Credits, FatalReport, Inbox, Mailbox, MailboxRegistry, Published, Publisher,
@@ -184,10 +184,7 @@ pub fn assemble(
     let Opened { identity, mut store, cluster, applied, applied_term, log, .. } = opened;
     let mailbox_registry = MailboxRegistry::default();
     let (mailboxes, inboxes) = mailboxes(&mailbox_registry, config.watch_threads.shards());
-    // A member with little memory has a small backlog, and admits fewer requests, too.
-    let pending_bytes =
-        usize::try_from(config.backlog_bytes_max.saturating_mul(8)).unwrap_or(usize::MAX);
-    let credits = Credits::new(pending_bytes.clamp(PENDING_BYTES_MAX / 4, PENDING_BYTES_MAX));
+    let credits = Credits::new(config.budgets.pending_bytes as usize);
     let (member_id, first_id) =
         (identity.member_id, first_proposal_id(identity.member_id, life.started_ms));
     let proposer = Proposer::new(mailboxes.raft_requests.clone(), credits, member_id, first_id);
@@ -308,7 +305,7 @@ impl Assembler<'_> {
             compactor: self.mailboxes.compactor.clone(),
             checkpointer,
         };
-        let unsaved_bytes_max = queue_bytes_max(self.config.backlog_bytes_max).min(128 << 20);
+        let unsaved_bytes_max = self.config.budgets.unsaved_bytes;
         // Writes go on while a checkpoint saves the first half.
         let policy = self.config.checkpoint_policy;
         let log_bytes = policy.log_bytes.min(unsaved_bytes_max / 2);
@@ -446,6 +443,7 @@ impl Assembler<'_> {
         Ok(HubParts {
             settings: HubSettings {
                 response_bytes_max: self.config.watch_response_bytes_max,
+                log_bytes: self.config.budgets.watch_log_bytes as usize / shards.len(),
                 ..HubSettings::new(cluster_id, member_id, self.config.watch_fragment_bytes)
             },
             edges: HubEdges {
@@ -580,7 +578,7 @@ fn raft_settings(
         member_id,
         election_ticks: usize::try_from(ticks(config.election)).unwrap_or(usize::MAX),
         request_timeout_ticks: ticks(request_timeout(config.election)),
-        backlog_bytes_max: config.backlog_bytes_max,
+        budgets: config.budgets.raft,
         read_retry_ticks: ticks(READ_RETRY).max(1),
         seed: life.seed,
         pre_vote: config.pre_vote,

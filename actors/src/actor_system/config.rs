@@ -10,6 +10,7 @@ use crate::compactor::{AutoCompaction, ScrubPace};
 use crate::mvcc::CheckpointPolicy;
 use crate::peer_transport::{Dialer, EtcdLimits};
 use crate::quota::Quota;
+use crate::raft_node::RaftBudgets;
 use crate::shared::FatalReport;
 
 /// Where WatchHub's shards run.
@@ -22,10 +23,46 @@ pub enum WatchThreads {
 }
 
 impl WatchThreads {
-    pub(super) fn shards(self) -> usize {
+    /// The number of shards.
+    pub fn shards(self) -> usize {
+        self.own().max(1)
+    }
+
+    /// The number of threads that only run a shard.
+    pub fn own(self) -> usize {
         match self {
-            Self::Consensus => 1,
+            Self::Consensus => 0,
             Self::Own(shards) => shards.get(),
+        }
+    }
+}
+
+/// The memory of the actors' queues, in bytes.
+#[derive(Clone, Copy, Debug)]
+pub struct Budgets {
+    /// RaftNode's entries.
+    pub raft: RaftBudgets,
+    /// The writes of this member's clients that are not answered; at most [`Self::PENDING_BYTES_MAX`].
+    pub pending_bytes: u64,
+    /// The values that no checkpoint has saved.
+    pub unsaved_bytes: u64,
+    /// The event logs of all shards of WatchHub.
+    pub watch_log_bytes: u64,
+}
+
+impl Budgets {
+    /// RaftNode's mailbox has room for this many bytes of pending writes.
+    pub const PENDING_BYTES_MAX: u64 = 256 << 20;
+}
+
+impl Default for Budgets {
+    /// For tests and the simulator.
+    fn default() -> Self {
+        Self {
+            raft: RaftBudgets::with_backlog(128 << 20),
+            pending_bytes: Self::PENDING_BYTES_MAX,
+            unsaved_bytes: 128 << 20,
+            watch_log_bytes: 16 << 20,
         }
     }
 }
@@ -77,9 +114,8 @@ pub struct ActorSystemConfig {
     pub snapshot_count: u64,
     /// Entries that it keeps then, for slow followers.
     pub catchup_entries: u64,
-    /// Bytes of entries from the leader that may wait for this member's disk and store. It
-    /// drops further ones.
-    pub backlog_bytes_max: u64,
+    /// The memory of the queues.
+    pub budgets: Budgets,
     /// When to write a checkpoint.
     pub checkpoint_policy: CheckpointPolicy,
     /// Automatic compaction.

@@ -1,6 +1,7 @@
 //! The mailboxes of all actors. A mailbox is either as large as the windows of its senders, so
 //! that it never fills, or its senders wait for room.
 
+use super::config::Budgets;
 use crate::apply_loop::{ApplyMessage, TokenUse};
 use crate::cluster_monitor::MonitorMessage;
 use crate::compactor::CompactorMessage;
@@ -19,11 +20,9 @@ const COMPLETIONS: usize = 256;
 const HUB_MESSAGES: usize = 128;
 /// Messages for Mvcc: the commit window, and requests of others.
 const MVCC_MESSAGES: usize = 256;
-/// Memory of all pending requests.
-pub(super) const PENDING_BYTES_MAX: usize = 256 << 20;
-/// Messages for RaftNode: all proposals that fit into [`PENDING_BYTES_MAX`], and room for
+/// Messages for RaftNode: all proposals that fit into [`Budgets::PENDING_BYTES_MAX`], and room for
 /// reads and for proposals of the member itself.
-const RAFT_REQUESTS: usize = PENDING_BYTES_MAX / REQUEST_OVERHEAD_BYTES + 16_384;
+const RAFT_REQUESTS: usize = Budgets::PENDING_BYTES_MAX as usize / REQUEST_OVERHEAD_BYTES + 16_384;
 /// Batches of raft messages from other members. Their senders wait for room.
 const RAFT_INBOUND: usize = 256;
 

@@ -38,7 +38,7 @@ fn member() -> Assembled {
         slow_apply: Duration::MAX,
         snapshot_count: 10_000,
         catchup_entries: 5000,
-        backlog_bytes_max: 128 << 20,
+        budgets: Default::default(),
         checkpoint_policy: CheckpointPolicy { log_bytes: u64::MAX, entries: u64::MAX },
         compaction: AutoCompaction::Off,
         scrub: ScrubPace { records: 1000, pause: Duration::from_millis(1) },

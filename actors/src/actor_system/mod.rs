@@ -31,7 +31,7 @@ mod start;
 pub use crate::cluster_monitor::{ClusterMonitor as DivergenceMonitor, Quarantine};
 pub use crate::data_dir::{InitialState, OpenError, Opened, create, open, open_stopped};
 pub use assemble::{Assembled, HubParts, Incarnation, PeerParts, StartError, WalToRaft, assemble};
-pub use config::{ActorSystemConfig, MembershipRules, PeerConfig, WatchThreads};
+pub use config::{ActorSystemConfig, Budgets, MembershipRules, PeerConfig, WatchThreads};
 pub use handle::ActorSystem;
 pub use leases::LeaseInfo;
 pub use request_batcher::RequestBatcher;

@@ -103,13 +103,19 @@ impl ClusterMonitor {
             peers,
             hashes: edges.hashes.clone(),
             proposer: edges.proposer.clone(),
+            raft_requests: edges.raft_requests.clone(),
+            raft: edges.raft.clone(),
             peer_status: edges.peers.clone(),
             status: edges.status.reader(),
             own_version: edges.own_version,
         };
         let stored = settings.quarantine_dir.as_deref().map_or(Quarantine::None, Quarantine::read);
+        let mut divergence = Divergence::new(edges.member_id, stored, settings.is_taken_over);
+        if !settings.has_initial_check {
+            divergence.end_wait();
+        }
         let mut monitor = Self {
-            divergence: Divergence::new(edges.member_id, stored, settings.is_taken_over),
+            divergence,
             warnings: Warnings::default(),
             checked_compaction: 0,
             has_caught_up: false,

@@ -16,7 +16,8 @@ use super::{MonitorStatus, StoreHashes};
 use crate::auth::Caller;
 use crate::peer_transport::PeerStatus;
 use crate::proposer::Proposer;
-use crate::shared::{Error, Published};
+use crate::raft_node::{RaftMessage, RaftStatus};
+use crate::shared::{Error, Mailbox, Published};
 
 /// Runs the checks. It has no state of its own, so each check runs on a clone while the actor goes on.
 #[derive(Clone, Debug)]
@@ -24,6 +25,8 @@ pub(super) struct Checks {
     pub(super) peers: Peers,
     pub(super) hashes: StoreHashes,
     pub(super) proposer: Proposer,
+    pub(super) raft_requests: Mailbox<RaftMessage>,
+    pub(super) raft: Published<RaftStatus>,
     pub(super) peer_status: Published<PeerStatus>,
     pub(super) status: Published<MonitorStatus>,
     /// The etcd version that this castd implements.

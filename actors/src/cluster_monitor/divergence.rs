@@ -49,24 +49,30 @@ pub(super) struct Divergence {
 }
 
 impl Divergence {
-    /// Continues the `stored` quarantine. A wait for a majority does not outlast its process.
+    /// Continues the `stored` quarantine.
     pub(super) fn new(own_id: u64, stored: Quarantine, is_taken_over: bool) -> Self {
-        let has_waited = stored == Quarantine::Undecided;
         Self {
             own_id,
-            quarantine: if has_waited { Quarantine::None } else { stored },
+            quarantine: stored,
             is_on_trial: false,
-            is_unproven: is_taken_over || has_waited,
+            is_unproven: is_taken_over || stored == Quarantine::Undecided,
             last: None,
             agreeing: 0,
             differing: BTreeSet::new(),
         }
     }
 
+    /// Ends a stored wait for a majority, at a start without the initial corruption check.
+    pub(super) fn end_wait(&mut self) {
+        if self.quarantine == Quarantine::Undecided {
+            self.quarantine = Quarantine::None;
+        }
+    }
+
     /// Makes the next comparisons the initial corruption check. Returns false if a difference is known
     /// already: an exit would only cost the cluster a vote.
     pub(super) fn begin_initial_check(&mut self) -> bool {
-        self.is_on_trial = self.quarantine == Quarantine::None;
+        self.is_on_trial = matches!(self.quarantine, Quarantine::None | Quarantine::Undecided);
         self.is_unproven = true;
         self.is_on_trial
     }
@@ -127,10 +133,7 @@ impl Divergence {
         };
         self.is_on_trial &= self.quarantine == Undecided;
         self.is_unproven &= verdict != Verdict::Confirmed;
-        match verdict {
-            Verdict::Confirmed | Verdict::Outvoted => Outcome::Decided,
-            Verdict::Unopposed | Verdict::Undecided => Outcome::Open,
-        }
+        if verdict.is_decided() { Outcome::Decided } else { Outcome::Open }
     }
 
     fn log(&self, digests: &Digests, differing: &BTreeSet<u64>, is_first: bool) {

@@ -60,6 +60,12 @@ fn initial_check_waits_until_a_majority_decides() {
     };
     assert_eq!(after(&mut waiting(), [1, 2, 1]), Quarantine::None);
     assert_eq!(settle(&mut waiting(), &digests([1, 2, 2]), &THREE), Outcome::Exit);
+    let mut restarted = Divergence::new(1, Quarantine::Undecided, false);
+    assert!(restarted.quarantine().withholds_data(), "it could send a snapshot before its check");
+    restarted.end_wait();
+    assert!(
+        restarted.needs_comparison(&<_>::default()) && !restarted.quarantine().withholds_data()
+    );
     let mut alone = waiting();
     settle(&mut alone, &Digests::new(), &[1]);
     assert_eq!(alone.quarantine(), Quarantine::None);

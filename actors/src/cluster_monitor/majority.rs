@@ -42,6 +42,11 @@ pub enum Verdict {
 }
 
 impl Verdict {
+    /// Whether a majority agrees on any data.
+    pub fn is_decided(self) -> bool {
+        matches!(self, Self::Confirmed | Self::Outvoted)
+    }
+
     /// Judges the data with the digest `own`. `digests` includes the member that has this data.
     pub fn of(own: Digest, digests: &Digests, voters: &[u64]) -> Self {
         let votes = || voters.iter().filter_map(|id| digests.get(id));

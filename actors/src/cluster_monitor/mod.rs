@@ -69,6 +69,8 @@ pub struct MonitorSettings {
     /// Whether the data was taken over from etcd at this start. It is then compared with the peers even
     /// if none of them runs etcd.
     pub is_taken_over: bool,
+    /// Whether the initial corruption check is on. Only then does a wait for a majority outlast a restart.
+    pub has_initial_check: bool,
     /// The directory that keeps a [`Quarantine`] across restarts.
     pub quarantine_dir: Option<PathBuf>,
 }

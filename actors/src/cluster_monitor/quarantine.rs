@@ -18,8 +18,7 @@ pub enum Quarantine {
     /// The member is quarantined.
     Active,
     /// The initial corruption check has found a difference, and waits for a majority. The member acts as if
-    /// it were quarantined, but gives its hash to peers that count votes. The file only lets the operator end
-    /// the wait.
+    /// it were quarantined, but gives its hash to peers that count votes.
     Undecided,
     /// The operator has ended the quarantine. No new one begins until the hashes have agreed once.
     Lifted,

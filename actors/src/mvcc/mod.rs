@@ -23,7 +23,7 @@ mod actor_tests;
 
 pub use castd_storage::block_file::{MayWait, NotInMemory};
 pub use castd_storage::mvcc::{
-    Allowance, Applied, BLOCK_BYTES, DeferredPairs, DeferredRanges, EventFilter, HashKv,
+    Allowance, Applied, BLOCK_BYTES, DeferredPairs, DeferredRanges, EventFilter, HashKv, KeyMemory,
     LEASE_TTL_MAX_S, LeaseChange, LeaseKeys, LogBlock, MessagePlan, OperationKind, OperationName,
     Origin, Outcome, PIECE_BYTES, Piece, PieceLimits, Position, RangeSummary, ReadError, Record,
     RecordSize, ScrubProgress, Store, StoreMeta, View, Writes,

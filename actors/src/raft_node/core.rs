@@ -15,7 +15,7 @@ use super::elections::{
 };
 use super::flow_control::{
     APPEND_WINDOW, COMMIT_WINDOW, COMMITTED_BYTES_MAX, FlowControl, MESSAGE_BYTES_MAX,
-    UNCOMMITTED_BYTES_MAX, compact_log, forwarded_bytes_max, inflight_max, step_append_response,
+    UNCOMMITTED_BYTES_MAX, compact_log, inflight_max, step_append_response,
 };
 use super::invariants::Durability;
 use super::log_store::LogStore;
@@ -122,12 +122,15 @@ impl<S> RaftCore<S> {
             disk_watchdog: DiskWatchdog::default(),
             quarantine: None,
             is_commit_due: false,
-            proposals: Proposals::new(settings.member_id, forwarded_bytes_max(&settings)),
+            proposals: Proposals::new(
+                settings.member_id,
+                settings.budgets.forwarded_bytes as usize,
+            ),
             reads: ReadRequests::new(settings.member_id, settings.run, settings.read_retry_ticks),
             snapshots: Snapshots::default(),
             membership: Membership::default(),
             removal: Removal::default(),
-            flow_control: FlowControl::new(settings.backlog_bytes_max),
+            flow_control: FlowControl::new(settings.budgets),
             appending: VecDeque::new(),
             unwritten_commit: None,
             held_messages: VecDeque::new(),

@@ -8,15 +8,12 @@ use raft::eraftpb::{Entry, Message, MessageType};
 use raft::{Progress, ProgressState, Raft, RawNode, StateRole};
 
 use super::log_store::LogStore;
-use super::settings::RaftSettings;
+use super::settings::{RaftBudgets, RaftSettings};
 
 /// Appends sent to WalWriter that are not durable.
 pub const APPEND_WINDOW: usize = 64;
 /// Batches of committed entries sent to ApplyLoop that are not applied.
 pub const COMMIT_WINDOW: usize = 64;
-/// These batches together have [`RaftSettings::backlog_bytes_max`] divided by this number. Decoded, a
-/// transaction of small puts takes twenty times its size.
-const APPLYING_SHARE: u64 = 8;
 /// Bytes of committed entries that raft hands out at a time.
 pub(super) const COMMITTED_BYTES_MAX: u64 = 16 << 20;
 /// Bytes of entries in one message; a larger entry is sent alone.
@@ -30,29 +27,11 @@ const REPEATED_PROBE_BYTES_MAX: usize = 16 << 10;
 /// Bytes of entries that a leader has proposed and not committed; further proposals wait.
 /// Credits bound the proposals of this member's clients, but not those of other members.
 pub(super) const UNCOMMITTED_BYTES_MAX: u64 = 512 << 20;
-/// Bytes of entries in memory above which applied ones are dropped early: this multiple of
-/// [`RaftSettings::backlog_bytes_max`], less a reserve for other uses of the memory, within these limits.
-const LOG_BACKLOGS: u64 = 16;
-const LOG_RESERVE_BYTES: u64 = 64 << 20;
-const LOG_BYTES_MIN: u64 = 16 << 20;
-const LOG_BYTES_MAX: u64 = 64 << 20;
-/// The limit for entries that followers need after the snapshot that they are receiving, as a multiple of
-/// [`RaftSettings::backlog_bytes_max`].
-const CATCH_UP_BACKLOGS: u64 = 4;
-
-/// The limit of a large queue is this multiple of [`RaftSettings::backlog_bytes_max`], less a reserve. With
-/// little memory the reserve matters: a leader can have all of these queues full at the same time.
-const QUEUE_BACKLOGS: u64 = 4;
-const QUEUE_RESERVE_BYTES: u64 = 8 << 20;
-const QUEUE_BYTES_MIN: u64 = 16 << 20;
-/// Bytes of other members' proposals that may be queued, at most.
-const FORWARDED_BYTES_MAX: u64 = 64 << 20;
 
 /// Flow control between this member and its peers.
 #[derive(Debug)]
 pub(super) struct FlowControl {
-    /// As [`RaftSettings::backlog_bytes_max`].
-    backlog_bytes_max: u64,
+    budgets: RaftBudgets,
     /// Followers that have responded to a heartbeat in this tick.
     pub(super) responded: BTreeSet<u64>,
     /// Number of append messages dropped because the backlog was full.
@@ -62,13 +41,8 @@ pub(super) struct FlowControl {
 }
 
 impl FlowControl {
-    pub(super) fn new(backlog_bytes_max: u64) -> Self {
-        Self {
-            backlog_bytes_max,
-            responded: BTreeSet::new(),
-            refused_appends: 0,
-            last_refused: None,
-        }
+    pub(super) fn new(budgets: RaftBudgets) -> Self {
+        Self { budgets, responded: BTreeSet::new(), refused_appends: 0, last_refused: None }
     }
 
     pub(super) fn tick(&mut self) {
@@ -82,7 +56,7 @@ impl FlowControl {
         committed: &VecDeque<Entry>,
         applying: &VecDeque<(u64, u64)>,
     ) -> Option<(usize, u64)> {
-        let window_bytes = self.backlog_bytes_max / APPLYING_SHARE;
+        let window_bytes = self.budgets.applying_bytes;
         let is_full = || applying.iter().map(|(_, bytes)| bytes).sum::<u64>() >= window_bytes;
         if committed.is_empty()
             || applying.len() >= COMMIT_WINDOW
@@ -103,8 +77,7 @@ impl FlowControl {
         if raft.state != StateRole::Leader {
             return usize::MAX;
         }
-        let bytes_max = queue_bytes_max(self.backlog_bytes_max);
-        usize::try_from(bytes_max.saturating_sub(backlog_bytes(raft, applied)))
+        usize::try_from(self.budgets.log_bytes.saturating_sub(backlog_bytes(raft, applied)))
             .unwrap_or(usize::MAX)
     }
 
@@ -117,7 +90,7 @@ impl FlowControl {
         applied: u64,
         now: u64,
     ) -> bool {
-        if append.entries.is_empty() || backlog_bytes(raft, applied) <= self.backlog_bytes_max {
+        if append.entries.is_empty() || backlog_bytes(raft, applied) <= self.budgets.backlog_bytes {
             return true;
         }
         self.refused_appends += 1;
@@ -204,26 +177,8 @@ fn pause_replication(raft: &mut Raft<LogStore>, id: u64) -> Option<(ProgressStat
 /// The number of messages in flight to each follower. They stay in memory while the follower is paused, and a
 /// follower with the same memory drops what exceeds its backlog.
 pub(super) fn inflight_max(settings: &RaftSettings) -> usize {
-    let backlog_messages = settings.backlog_bytes_max / MESSAGE_BYTES_MAX;
+    let backlog_messages = settings.budgets.backlog_bytes / MESSAGE_BYTES_MAX;
     (2 * backlog_messages).clamp(INFLIGHT_MIN, INFLIGHT_MAX) as usize
-}
-
-/// The bytes of other members' proposals that may wait at the leader. Further ones are dropped, and their
-/// clients time out, so this queue leaves no reserve.
-pub(super) fn forwarded_bytes_max(settings: &RaftSettings) -> usize {
-    let bytes = QUEUE_BACKLOGS.saturating_mul(settings.backlog_bytes_max);
-    bytes.clamp(QUEUE_BYTES_MIN, FORWARDED_BYTES_MAX) as usize
-}
-
-/// The limit of the leader's backlog, and that of unsaved values.
-pub(crate) fn queue_bytes_max(backlog_bytes_max: u64) -> u64 {
-    let bytes = QUEUE_BACKLOGS.saturating_mul(backlog_bytes_max);
-    bytes.saturating_sub(QUEUE_RESERVE_BYTES).max(QUEUE_BYTES_MIN)
-}
-
-fn log_bytes_max(settings: &RaftSettings) -> u64 {
-    let bytes = LOG_BACKLOGS.saturating_mul(settings.backlog_bytes_max);
-    bytes.saturating_sub(LOG_RESERVE_BYTES).clamp(LOG_BYTES_MIN, LOG_BYTES_MAX)
 }
 
 /// Applied entries that a member without followers holds, to drop many at a time.
@@ -246,7 +201,7 @@ pub(super) fn compact_log(
         applied
     } else if held > settings.snapshot_count + settings.catchup_entries {
         applied.saturating_sub(settings.catchup_entries)
-    } else if store.bytes() > log_bytes_max(settings) {
+    } else if store.bytes() > settings.budgets.applied_log_bytes {
         store.first() + held / 2
     } else {
         return;
@@ -273,9 +228,11 @@ fn replicated_index(
     let replicating = prs
         .iter()
         .filter(|(id, _)| **id != raft.id)
-        .filter(|(_, pr)| pr.state == ProgressState::Replicate && bytes <= log_bytes_max(settings))
+        .filter(|(_, pr)| {
+            pr.state == ProgressState::Replicate && bytes <= settings.budgets.applied_log_bytes
+        })
         .map(|(_, pr)| pr.matched);
-    let catch_up_bytes_max = CATCH_UP_BACKLOGS.saturating_mul(settings.backlog_bytes_max);
-    let catching_up = sent_snapshots.values().copied().filter(|_| bytes <= catch_up_bytes_max);
+    let catching_up =
+        sent_snapshots.values().copied().filter(|_| bytes <= settings.budgets.log_bytes);
     replicating.chain(catching_up).min().unwrap_or(u64::MAX)
 }

@@ -40,7 +40,6 @@ mod validation;
 pub use actor::{RaftEdges, RaftNode};
 pub use core::RaftCore;
 pub use effects::{AcceptedSnapshot, Effects};
-pub(crate) use flow_control::queue_bytes_max;
 pub use flow_control::{APPEND_WINDOW, COMMIT_WINDOW};
 pub use log_store::LogStore;
 pub use messages::{
@@ -48,5 +47,5 @@ pub use messages::{
 };
 pub use metrics::RaftMetrics;
 pub(crate) use read_index::read_spacing;
-pub use settings::RaftSettings;
+pub use settings::{RaftBudgets, RaftSettings};
 pub use status::RaftStatus;

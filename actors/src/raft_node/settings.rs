@@ -22,11 +22,38 @@ pub struct RaftSettings {
     pub run: u64,
     /// Ticks after which a proposal or a read without an outcome fails.
     pub request_timeout_ticks: u64,
-    /// Bytes of entries that may wait for this member's disk and state machine. Beyond that,
-    /// it drops new entries from the leader.
-    pub backlog_bytes_max: u64,
+    /// The memory for entries.
+    pub budgets: RaftBudgets,
     /// Ticks after which a read index request without an answer is repeated.
     pub read_retry_ticks: u64,
     /// Seed of the election timeouts; should differ between members.
     pub seed: u64,
+}
+
+/// The memory for entries, in bytes.
+#[derive(Clone, Copy, Debug)]
+pub struct RaftBudgets {
+    /// A leader's entries that wait for its own disk and store, or for a follower that receives a snapshot.
+    pub log_bytes: u64,
+    /// Above this size of the log in memory, applied entries are dropped early.
+    pub applied_log_bytes: u64,
+    /// A follower's entries that wait for its disk and store. It drops further ones.
+    pub backlog_bytes: u64,
+    /// The entries that were sent to ApplyLoop and are not applied.
+    pub applying_bytes: u64,
+    /// Other members' proposals that wait at the leader. Further ones are dropped, and their clients time out.
+    pub forwarded_bytes: u64,
+}
+
+impl RaftBudgets {
+    /// For tests and the simulator, which reach a follower's limits with few small entries.
+    pub fn with_backlog(backlog_bytes: u64) -> Self {
+        Self {
+            log_bytes: (4 * backlog_bytes).max(16 << 20),
+            applied_log_bytes: 64 << 20,
+            backlog_bytes,
+            applying_bytes: backlog_bytes / 8,
+            forwarded_bytes: 64 << 20,
+        }
+    }
 }

@@ -18,9 +18,9 @@ use crate::prefix::KeyPrefix;
 
 /// Memory of a logged event besides its encodings.
 const EVENT_OVERHEAD_BYTES: usize = 96;
-/// Maximum number of events in the logs of a shard, dropped ones that were not yet removed
-/// from the common order included.
-const LOGGED_EVENTS_MAX: usize = 1 << 18;
+/// The logs of a shard have at most one event for this many bytes of their limit, dropped ones that were not
+/// yet removed from the common order included.
+const BYTES_PER_LOGGED_EVENT: usize = 64;
 
 /// Most events of one revision that are copied into a response, which a stream keeps until its client
 /// reads it. Larger revisions are read from the store, in pieces.
@@ -415,8 +415,8 @@ impl WatchedRanges {
         while let Some((slot, sequence)) = self.log_order.front().copied() {
             let log = self.ranges.get_mut(slot).and_then(|range| range.log.as_mut());
             let log = log.filter(|log| log.events.front().is_some_and(|e| e.sequence == sequence));
-            let is_full =
-                self.log_bytes > self.log_bytes_max || self.log_order.len() > LOGGED_EVENTS_MAX;
+            let is_full = self.log_bytes > self.log_bytes_max
+                || self.log_order.len() > self.log_bytes_max / BYTES_PER_LOGGED_EVENT;
             match log {
                 Some(_) if !is_full => return,
                 Some(log) => {

@@ -11,6 +11,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use crate::direct_io::DirectWriter;
+use crate::space::Space;
 
 /// Operations on file names.
 pub trait Disk: Send + Sync {
@@ -147,9 +148,7 @@ impl Disk for RealDisk {
     }
 
     fn free_bytes(&self, dir: &Path) -> Option<u64> {
-        // Some file systems report no size.
-        let stats = rustix::fs::statvfs(dir).ok().filter(|stats| stats.f_blocks > 0)?;
-        Some(stats.f_bavail.saturating_mul(stats.f_frsize))
+        Space::of(dir).ok().flatten().map(|space| space.free_bytes)
     }
 }
 
@@ -196,7 +195,12 @@ impl DiskFile for RealFile {
     #[cfg(target_os = "linux")]
     fn read_ahead(&self, offset: u64, length: u64) {
         use rustix::fs::{Advice, fadvise};
-        let _ = fadvise(&self.file, offset, std::num::NonZeroU64::new(length), Advice::WillNeed);
+        // One call reads no more than the disk takes in one request, which may be as little as a step.
+        const STEP_BYTES: usize = 128 << 10;
+        for skipped in (0..length).step_by(STEP_BYTES) {
+            let rest = std::num::NonZeroU64::new(length - skipped);
+            let _ = fadvise(&self.file, offset + skipped, rest, Advice::WillNeed);
+        }
     }
 
     fn write_at(&mut self, bytes: &[u8], offset: u64) -> io::Result<()> {

@@ -40,6 +40,7 @@ mod rules;
 #[cfg(any(test, feature = "sim"))]
 pub mod sim;
 pub mod snapshot;
+pub mod space;
 pub mod v2;
 mod version;
 pub mod wal;

@@ -11,20 +11,26 @@ use std::collections::VecDeque;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
+use std::time::Duration;
 
 use bytes::Bytes;
 use http_body::{Body, Frame};
 use parking_lot::Mutex;
+use tokio::time::{Sleep, sleep};
 use tonic::Status;
 use tonic::codegen::StdError;
 
-use crate::services::uploads::Received;
+use crate::services::stalls::STALL_TIMEOUT;
+use crate::services::uploads::{Received, Uploads};
 use crate::services::{ServiceError, Services};
 
 /// gRPC's prefix of a message: the compression flag and the length.
 const PREFIX_BYTES: usize = 5;
 
 const BLOCK_BYTES: usize = 32 << 10;
+
+const STALLED: &str =
+    "castd: the client has stopped sending its request, and others need its memory";
 
 /// The first message of a body, while it arrives.
 #[derive(Default)]
@@ -67,6 +73,33 @@ pub(super) struct Upload<B> {
     /// Whether the first message is incomplete.
     is_holding: bool,
     is_cut_short: bool,
+    stall: Option<Stall>,
+}
+
+/// The wait for the rest of a large request.
+struct Stall {
+    timer: Pin<Box<Sleep>>,
+    /// The refusals of other requests before the wait.
+    refusals: u64,
+}
+
+impl Stall {
+    const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+    fn begin(uploads: &Uploads) -> Self {
+        Self { timer: Box::pin(sleep(STALL_TIMEOUT)), refusals: uploads.refusals() }
+    }
+
+    /// Ready when the client has stalled, and another request was refused meanwhile.
+    fn poll_blocking_others(&mut self, uploads: &Uploads, context: &mut Context<'_>) -> Poll<()> {
+        loop {
+            ready!(self.timer.as_mut().poll(context));
+            if uploads.refusals() > self.refusals {
+                return Poll::Ready(());
+            }
+            self.timer.set(sleep(Self::CHECK_INTERVAL));
+        }
+    }
 }
 
 impl<B> Upload<B> {
@@ -78,6 +111,7 @@ impl<B> Upload<B> {
             held: Blocks::default(),
             is_holding: true,
             is_cut_short: false,
+            stall: None,
         }
     }
 }
@@ -90,7 +124,8 @@ impl<B: Body<Data = Bytes, Error: Into<StdError>> + Unpin> Body for Upload<B> {
         self: Pin<&mut Self>,
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, StdError>>> {
-        let Self { body, services, received, held, is_holding, is_cut_short } = self.get_mut();
+        let Self { body, services, received, held, is_holding, is_cut_short, stall } =
+            self.get_mut();
         loop {
             if !*is_holding && let Some(block) = held.blocks.pop_front() {
                 return Poll::Ready(Some(Ok(Frame::data(block.into()))));
@@ -98,7 +133,15 @@ impl<B: Body<Data = Bytes, Error: Into<StdError>> + Unpin> Body for Upload<B> {
             if *is_cut_short {
                 return Poll::Ready(None);
             }
-            let frame = ready!(Pin::new(&mut *body).poll_frame(context));
+            let Poll::Ready(frame) = Pin::new(&mut *body).poll_frame(context) else {
+                if !received.lock().is_counted() {
+                    return Poll::Pending;
+                }
+                let stall = stall.get_or_insert_with(|| Stall::begin(&services.uploads));
+                ready!(stall.poll_blocking_others(&services.uploads, context));
+                return Poll::Ready(Some(Err(Status::unavailable(STALLED).into())));
+            };
+            *stall = None;
             let frame = frame.transpose().map_err(Into::into)?;
             let data = frame.as_ref().and_then(Frame::data_ref);
             let counted = services.uploads.count(&mut received.lock(), data.map_or(0, Bytes::len));

@@ -90,7 +90,7 @@ pub(super) async fn run(mut options: Options) -> Result<(), Failure> {
         namespace,
         advertised: advertised.clone(),
         max_request_bytes: options.max_send_bytes,
-        uploads: Uploads::new(UPLOAD_BUDGET_BYTES, 0),
+        uploads: Uploads::new(UPLOAD_BUDGET_BYTES),
         keepalive_min_time: options.grpc_keepalive_min_time,
     });
     let tls = acceptor(&options, &["h2", "http/1.1"])?;

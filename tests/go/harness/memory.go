@@ -41,6 +41,17 @@ func (s *Server) TakeMemory(t testing.TB, bytes int64) {
 	Fatal(t, err)
 }
 
+// RunWithin runs a program with this much memory, and returns its output.
+func RunWithin(t testing.TB, bytes int64, path string, args ...string) (string, error) {
+	t.Helper()
+	var limited Server
+	limited.LimitMemory(t, bytes)
+	defer os.Remove(limited.memoryGroup)
+	limited.binary = path
+	output, err := limited.command(args).CombinedOutput()
+	return string(output), err
+}
+
 // newMemoryGroup creates a control group, in version 1 or 2 of the hierarchy.
 func newMemoryGroup(bytes int64) (string, error) {
 	root, file := "/sys/fs/cgroup/memory", "memory.limit_in_bytes"

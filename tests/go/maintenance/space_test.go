@@ -56,16 +56,15 @@ func TestFullDiskIsNamedAndFreeingSpaceIsEnough(t *testing.T) {
 	}
 	c := s.Client(t)
 	_ = os.WriteFile(dir+"/other", make([]byte, 400<<20), 0o600)
-	acknowledged := 0
-	for ; !strings.Contains(s.Log(t), "first exit"); acknowledged++ {
-		if _, err := c.Put(harness.Context(t, 10*time.Second), fmt.Sprint(acknowledged), strings.Repeat("v", 1e6)); err != nil {
-			break
-		}
-	}
-	var log string
-	harness.Eventually(t, time.Minute, "the second start has failed", func() error {
-		if log = s.Log(t); !strings.Contains(log, "second exit") {
-			return fmt.Errorf("it has not")
+	// The second process starts, as long as it only reads, and ends at a write.
+	acknowledged, log := 0, ""
+	harness.Eventually(t, time.Minute, "two processes have exited", func() error {
+		for !strings.Contains(log, "second exit") {
+			_, err := c.Put(harness.Context(t, 2*time.Second), fmt.Sprint(acknowledged), strings.Repeat("v", 1e6))
+			if log = s.Log(t); err != nil {
+				return err
+			}
+			acknowledged++
 		}
 		return nil
 	})
@@ -77,6 +76,36 @@ func TestFullDiskIsNamedAndFreeingSpaceIsEnough(t *testing.T) {
 	found, err := s.Client(t).Get(harness.Context(t, time.Minute), fmt.Sprint(acknowledged-1))
 	harness.Fatal(t, err)
 	harness.Equal(t, "the last acknowledged key", found.Count, 1)
+}
+
+func TestMemberStartsOnADiskWithoutFreeBlocksOrInodes(t *testing.T) {
+	const fill = `cat /dev/zero >"$0/other" || mount -o remount,nr_inodes=$(df --output=iused "$0" | tail -1 | tr -d " ") "$0"`
+	s, _ := harness.StartOnSmallDisk(t, `setpriv --pdeathsig KILL "$@" & echo $! >"$0/pid"; wait; `+fill+`; echo full; exec "$@"`)
+	_, err := s.Client(t).Put(harness.Context(t, time.Minute), "k", "v")
+	harness.Fatal(t, err)
+	harness.Fatal(t, exec.Command("sh", "-c", `kill $(cat "$0")`, fmt.Sprintf("/proc/%d/root%s/pid", s.Pid(), s.DataDir())).Run())
+	harness.Eventually(t, time.Minute, "the disk is full", func() error {
+		if !strings.Contains(s.Log(t), "\nfull\n") {
+			return fmt.Errorf("it is not")
+		}
+		return nil
+	})
+	s.WaitReady(t)
+	found, err := s.Client(t).Get(harness.Context(t, time.Minute), "k")
+	harness.Fatal(t, err)
+	harness.Equal(t, "keys", found.Count, 1)
+}
+
+func TestBlocksThatAreReservedForRootCountAsFree(t *testing.T) {
+	if os.Geteuid() != 0 {
+		t.Skip("needs root")
+	}
+	s := harness.StartAlone(t)
+	mount := `truncate -s 500M "$0.img"; mkfs.ext4 -q -m 50 "$0.img"; mount -o loop "$0.img" "$0"; exec "$@"`
+	s.RestartThrough(t, fmt.Sprintf(`exec unshare -m sh -ec '%s' %q "$@"`, mount, s.DataDir()))
+	if free := s.Metric(t, `castd_disk_free_bytes{disk="store"}`); free < 350e6 {
+		t.Errorf("%.0f bytes are free", free)
+	}
 }
 
 func TestDefragmentOnATightDiskFailsAndTheMemberGoesOn(t *testing.T) {

@@ -166,8 +166,8 @@ var flags = []string{"--max-txn-ops=100000", "--election-timeout=10000", "--hear
 
 func startLimited(t *testing.T) *harness.Server { return startWithin(t, limitBytes) }
 
-func startWithin(t *testing.T, bytes int64) *harness.Server {
-	cluster := harness.PrepareCluster(t, 1, flags...)
+func startWithin(t *testing.T, bytes int64, more ...string) *harness.Server {
+	cluster := harness.PrepareCluster(t, 1, slices.Concat(flags, more)...)
 	cluster.Members[0].LimitMemory(t, bytes)
 	cluster.StartAll(t)
 	return cluster.Members[0]

@@ -232,6 +232,38 @@ func TestLaggingVoterEndsTheWaitForAMajority(t *testing.T) {
 	}
 }
 
+func TestLaggingVoterEndsTheWaitAfterTheDamagedMemberHasStopped(t *testing.T) {
+	t.Parallel()
+	for _, program := range []string{"etcd", "castd"} {
+		t.Run(program, func(t *testing.T) {
+			t.Parallel()
+			wrong, right, lagging := startWaiting(t)
+			wrong.Kill(t)
+			if program == "castd" {
+				lagging.UseBinary(castd())
+			}
+			lagging.Launch(t)
+			waitForLog(t, right, "the quarantine has ended")
+			lagging.WaitReady(t)
+			wantText(t, ctl(t, lagging, 0, "get damaged"), "RIGHT-VALUE")
+		})
+	}
+}
+
+func TestWaitingMemberSendsNoSnapshotAfterARestart(t *testing.T) {
+	t.Parallel()
+	wrong, right, lagging := startWaiting(t)
+	right.Kill(t)
+	wrong.Kill(t)
+	wrong.Launch(t)
+	lagging.UseBinary(castd())
+	lagging.Launch(t)
+	waitForLog(t, wrong, "not sending a snapshot")
+	right.Launch(t)
+	lagging.WaitReady(t)
+	wantText(t, ctl(t, lagging, 0, "get damaged"), "RIGHT-VALUE")
+}
+
 func TestMemberThatIsSwappedLastIsCompared(t *testing.T) {
 	t.Parallel()
 	c := harness.StartEtcds(t, "3.6", 3)

@@ -9,6 +9,7 @@ import (
 	"slices"
 	"strings"
 	"testing"
+	"time"
 
 	"castd.test/conformance/harness"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
@@ -98,6 +99,26 @@ func TestDecompressedRequestsShareTheMemoryOfLargeRequests(t *testing.T) {
 	_, text := c.end(last)
 	harness.Equal(t, "the last call", must(url.PathUnescape(text)), "etcdserver: too many requests")
 	put(t, s)
+}
+
+func TestStalledRequestsEndWhenOthersNeedTheirMemory(t *testing.T) {
+	t.Parallel()
+	s := start(t)
+	s.Kill(t)
+	s.LimitMemory(t, 128<<20)
+	s.Restart(t)
+	c, request := connect(t, s), withPrefix(1, compress(must(proto.Marshal(&pb.RangeRequest{Key: make([]byte, 1_000_000)}))))
+	var last uint32
+	for range 20 {
+		last = c.open(pb.KV_Range_FullMethodName, "grpc-encoding", "gzip")
+		c.WriteData(last, false, request)
+	}
+	c.end(last)
+	kv := s.Client(t)
+	harness.Eventually(t, 30*time.Second, "a large put is accepted", func() error {
+		_, err := kv.Put(harness.Context(t, 10*time.Second), "k", strings.Repeat("v", 1_400_000))
+		return err
+	})
 }
 
 func TestWaitingCallsEndAtTheirTimeout(t *testing.T) {

@@ -29,7 +29,7 @@ pub(super) fn settings(applied: u64) -> RaftSettings {
         applied,
         run: 1,
         request_timeout_ticks: 50,
-        backlog_bytes_max: 1 << 20,
+        budgets: crate::raft_node::RaftBudgets::with_backlog(1 << 20),
         read_retry_ticks: 5,
         seed: 1,
     }

@@ -21,6 +21,7 @@
 mod error;
 mod page;
 mod read;
+mod window;
 mod write;
 
 pub use error::Error;

@@ -9,6 +9,7 @@ use super::error::Error;
 use super::page::{
     BRANCH, BUCKET, BUCKET_BYTES, ELEMENT_BYTES, HEADER_BYTES, Header, LEAF, Meta, u32_at, u64_at,
 };
+use super::window::Window;
 
 /// The smallest and the largest page size: bbolt uses that of the operating system.
 const PAGE_BYTES_MIN: u64 = 1 << 10;
@@ -158,7 +159,7 @@ impl Database {
         if walk.depth == DEPTH_MAX || walk.pages > self.pages {
             return Err(self.damaged(offset, "its pages form a loop").into());
         }
-        let (header, bytes) = self.read(page)?;
+        let (header, bytes) = self.read(page, &mut walk.window)?;
         walk.pages += u64::from(header.further_pages);
         match header.kind {
             LEAF => self.visit_leaf(&bytes, offset, walk, visit),
@@ -199,7 +200,7 @@ impl Database {
     }
 
     /// Reads a page with those that belong to it.
-    fn read(&self, number: u64) -> Result<(Header, Page), Error> {
+    fn read(&self, number: u64, window: &mut Window) -> Result<(Header, Page), Error> {
         let offset = number.saturating_mul(self.page_bytes);
         let outside = || self.damaged(offset, format!("there is no page {number}"));
         if number >= self.pages {
@@ -207,7 +208,7 @@ impl Database {
         }
         let mut page = vec![0; self.page_bytes as usize];
         let failed = |source| Error::Io { path: self.path.clone(), source };
-        self.file.read_exact_at(&mut page, offset).map_err(failed)?;
+        window.read(&self.file, self.bytes(), &mut page, offset).map_err(failed)?;
         let header = Header::decode(&page).ok_or_else(outside)?;
         if header.number != number {
             let reason = format!("page {number} says that it is page {}", header.number);
@@ -221,7 +222,7 @@ impl Database {
             let first = page.len();
             page.resize(first + (further * self.page_bytes) as usize, 0);
             let rest = offset + self.page_bytes;
-            self.file.read_exact_at(&mut page[first..], rest).map_err(failed)?;
+            window.read(&self.file, self.bytes(), &mut page[first..], rest).map_err(failed)?;
         }
         Ok((header, page))
     }
@@ -245,6 +246,7 @@ struct Walk {
     depth: usize,
     pages: u64,
     last_key: Vec<u8>,
+    window: Window,
 }
 
 /// Flags, key and value of an element; `None` when it ends outside of the page.

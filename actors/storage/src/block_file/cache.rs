@@ -17,6 +17,9 @@ const SHARD_BYTES_MIN: u64 = 8 << 20;
 
 const SHARDS_MAX: u64 = 16;
 
+/// The limit of unsaved values in tools.
+const UNSAVED_BYTES_MAX: u64 = 128 << 20;
+
 /// Receives the reason why the process must end.
 pub type FailureReport = Arc<dyn Fn(&str) + Send + Sync>;
 
@@ -41,6 +44,7 @@ impl Weighter<PartId, Bytes> for Size {
 /// those that are read often.
 pub struct ValueCache {
     parts: Cache<PartId, Bytes, Size, BuildHasherDefault<DefaultHasher>>,
+    pub(super) unsaved_bytes_max: u64,
     pub(super) metrics: CacheMetrics,
     on_failure: FailureReport,
 }
@@ -67,7 +71,13 @@ impl ValueCache {
         // A fixed hash function: the simulator repeats runs exactly.
         let hasher = BuildHasherDefault::default();
         let parts = Cache::with_options(options, Size, hasher, DefaultLifecycle::default());
-        Self { parts, metrics, on_failure }
+        Self { parts, unsaved_bytes_max: UNSAVED_BYTES_MAX, metrics, on_failure }
+    }
+
+    /// Sets the limit of the values that are in memory because no checkpoint has saved them.
+    #[must_use]
+    pub fn with_unsaved_bytes_max(self, unsaved_bytes_max: u64) -> Self {
+        Self { unsaved_bytes_max, ..self }
     }
 
     /// A cache for tests and tools, where a damaged file is a panic.

@@ -5,7 +5,7 @@ use std::fmt;
 use std::io;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
@@ -19,6 +19,12 @@ const PREFIX: &str = "blocks-";
 
 /// Disk space that rewriting leaves free: a segment of the WAL, and the writes up to the next checkpoint.
 const RESERVE_BYTES: u64 = 48 << 20;
+
+/// Size of a full file of an import.
+const IMPORT_FILE_BYTES: u64 = 64 << 20;
+
+/// A list reads a file into the page cache in windows of this size. Cloud volumes limit the number of reads.
+const WINDOW_BYTES: u64 = 1 << 20;
 
 /// Options of [`BlockFiles`].
 #[derive(Clone, Copy, Debug)]
@@ -60,7 +66,7 @@ impl BlockFiles {
     pub fn for_import(dir: &Path) -> io::Result<Arc<Self>> {
         let disk = RealDisk { unsafe_no_fsync: false };
         disk.create_dir(dir)?;
-        let options = BlockFilesOptions { file_bytes: u64::MAX, is_paced: false };
+        let options = BlockFilesOptions { file_bytes: IMPORT_FILE_BYTES, is_paced: false };
         let values = Arc::new(ValueCache::without_metrics(0));
         Self::new(Arc::new(disk), dir, values, options).map(Arc::new)
     }
@@ -120,6 +126,11 @@ impl BlockFiles {
         self.cache.bytes()
     }
 
+    /// The limit of the values that wait in memory for a checkpoint.
+    pub(crate) fn unsaved_bytes_max(&self) -> u64 {
+        self.cache.unsaved_bytes_max
+    }
+
     /// Ends the process because a file cannot be written.
     pub(crate) fn fail_write(&self, error: &io::Error) -> ! {
         self.cache.fail(&format!("cannot write blocks in {}: {error}", self.dir.display()))
@@ -160,7 +171,8 @@ impl BlockFiles {
         let bytes = file.len()?;
         let cache = Arc::clone(&self.cache);
         let _in_use = self.mark_in_use(number);
-        Ok(Arc::new(BlockFile { number, path, bytes, file, cache, _in_use }))
+        let windows = (0..bytes.div_ceil(WINDOW_BYTES)).map(|_| AtomicBool::new(false)).collect();
+        Ok(Arc::new(BlockFile { number, path, bytes, file, windows, cache, _in_use }))
     }
 
     /// Removes a file. Its blocks can be read as long as they are in use. This need not be durable:
@@ -181,6 +193,9 @@ pub(crate) struct BlockFile {
     /// Its length.
     pub(crate) bytes: u64,
     file: Box<dyn DiskFile>,
+    /// Whether each window was read ahead. That happens only once: if the store exceeds the page cache, a
+    /// window may be evicted before its other values are needed.
+    windows: Box<[AtomicBool]>,
     cache: Arc<ValueCache>,
     _in_use: Arc<FileUse>,
 }
@@ -263,7 +278,19 @@ impl Place {
 
     /// Starts to read all values into the page cache.
     pub(crate) fn read_ahead(&self, bytes: usize) {
+        self.read_surroundings(bytes);
         self.file.file.read_ahead(self.at.values_offset, bytes as u64);
+    }
+
+    /// Starts to read the windows that have the values, which take `bytes` bytes.
+    pub(crate) fn read_surroundings(&self, bytes: usize) {
+        let BlockFile { file, windows, .. } = &*self.file;
+        let start = self.at.values_offset;
+        for window in start / WINDOW_BYTES..(start + bytes as u64).div_ceil(WINDOW_BYTES) {
+            if windows.get(window as usize).is_some_and(|it| !it.swap(true, Ordering::Relaxed)) {
+                file.read_ahead(window * WINDOW_BYTES, WINDOW_BYTES);
+            }
+        }
     }
 
     fn part(&self, offset: usize, is_whole_block: bool) -> PartId {

@@ -51,6 +51,10 @@ impl BlockFileWriter {
         })
     }
 
+    pub(crate) fn number(&self) -> u64 {
+        self.number
+    }
+
     /// Adds the values of a block whose key part has `keys_bytes`. Returns whether the file is full.
     pub(crate) fn add(&mut self, keys_bytes: usize, values: &[u8]) -> io::Result<bool> {
         self.blocks.push(self.offset());

@@ -5,10 +5,13 @@
 //! the volume as a copy of the finished file, and sled reads a volume from a copy. This takes
 //! memory for one volume and causes no disk writes without rate limit. Without memfd, the file is
 //! an ordinary one.
+//!
+//! sled also creates a few small files. If the disk has no room for them, a volume is read in a
+//! directory outside of the data directory.
 
-use std::fs::File;
+use std::fs::{File, Permissions};
 use std::io::{self, Read};
-use std::os::unix::fs::FileExt;
+use std::os::unix::fs::{FileExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -37,6 +40,17 @@ impl ScratchDir {
         remove(dir)?;
         let parent = dir.join(NAME);
         std::fs::create_dir(&parent).map_err(StoreError::io("create", &parent))?;
+        Self::create_in(parent)
+    }
+
+    /// Creates a private scratch directory in `dir`, which other users and members may use too.
+    pub(super) fn create_private(dir: &Path) -> Result<Self, StoreError> {
+        let mut builder = tempfile::Builder::new();
+        builder.prefix("castd-").permissions(Permissions::from_mode(0o700));
+        Self::create_in(builder.tempdir_in(dir).map_err(StoreError::io("create", dir))?.keep())
+    }
+
+    fn create_in(parent: PathBuf) -> Result<Self, StoreError> {
         let dir = parent.join(NEXT_NUMBER.fetch_add(1, Ordering::Relaxed).to_string());
         std::fs::create_dir(&dir).map_err(StoreError::io("create", &dir))?;
         let path = dir.join(DB);

@@ -18,6 +18,9 @@ use super::volume::{
     VolumeFiles, VolumeLayout, VolumeVisitor, Volumes, check_file, name_of, read_pieces,
 };
 
+/// A file system in memory, which containers have too.
+const MEMORY_DIR: &str = "/dev/shm";
+
 /// Each volume is a directory with the files of one database.
 #[derive(Debug)]
 pub(super) struct SledVolumes {
@@ -42,10 +45,22 @@ impl Volumes for SledVolumes {
 
     fn read(&self, entry: &VolumeEntry, f: VolumeVisitor<'_>) -> Result<(), StoreError> {
         let dir = self.dir_of(entry.number);
-        let scratch = ScratchDir::create(&self.root)?;
         check_conf(entry, &dir)?;
-        copy_db(entry, &dir, &scratch)?;
-        let mut engine = Engine::open(&scratch, entry.segment_bytes, &dir)?;
+        let open = |scratch: Result<ScratchDir, StoreError>| {
+            let scratch = scratch?;
+            copy_db(entry, &dir, &scratch)?;
+            Ok::<_, StoreError>((Engine::open(&scratch, entry.segment_bytes, &dir)?, scratch))
+        };
+        let (engine, _scratch) = match open(ScratchDir::create(&self.root)) {
+            Err(error) if error.is_disk_full() => {
+                let elsewhere = [PathBuf::from(MEMORY_DIR), std::env::temp_dir()];
+                let open_in = |dir: &PathBuf| open(ScratchDir::create_private(dir)).ok();
+                elsewhere.iter().find_map(open_in).ok_or(error)?
+            }
+            opened => opened?,
+        };
+        // Dropped before the directory.
+        let mut engine = engine;
         let piece_at = |index: u32| {
             let piece = engine.run(|db| db.get(index.to_be_bytes()))?;
             Ok(piece.map(Bytes::from_owner))

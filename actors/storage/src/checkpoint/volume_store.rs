@@ -378,7 +378,8 @@ impl CheckpointStore for VolumeStore {
             let damaged = |reason: String| StoreError::damaged(&file.path, None, reason);
             let place = Place { file: Arc::clone(&file), at: entry.at };
             let keys = place.read_keys().map_err(|error| damaged(error.to_string()))?;
-            let block = Block::at_place(keys, place).map_err(|error| damaged(error.to_string()))?;
+            let block =
+                Block::at_place(&keys, place).map_err(|error| damaged(error.to_string()))?;
             visit(LogBlock::with_dead(Arc::new(block), entry.dead()))?;
         }
         Ok(())

@@ -18,7 +18,7 @@ use crate::auth::{AuthState, DatabaseUser};
 use crate::block_file::BlockFiles;
 use crate::cluster::{ClusterState, SeparatelyEncoded};
 use crate::log_entry::MemberJson;
-use crate::mvcc::{Origin, Record, Store, StoreBuilder, StoreMeta};
+use crate::mvcc::{KeyMemory, KeyMemoryEstimate, Origin, Record, Store, StoreBuilder, StoreMeta};
 use crate::wal::Identity;
 
 /// The state in a database.
@@ -78,8 +78,8 @@ impl ImportedStore {
     }
 }
 
-/// Reads a database: a member's `snap/db`, or a snapshot. With `files`, a bounded part of the values
-/// stays in memory, and the others are written there. Calls `progress` now and then with the number
+/// Reads a database: a member's `snap/db`, or a snapshot. With `files`, the values are written there
+/// instead of staying in memory. Calls `progress` now and then with the number
 /// of bytes read since the last time.
 ///
 /// # Errors
@@ -90,6 +90,20 @@ pub fn read_store(
     progress: &dyn Fn(u64),
 ) -> Result<ImportedStore, EtcdError> {
     DatabaseFile::open(path)?.read_store(files, progress)
+}
+
+/// Estimates the memory that the keys and the history of a database would take. Holds 16 bytes for each key.
+///
+/// # Errors
+/// When the file is damaged or not a database of etcd.
+pub fn estimate_key_memory(path: &Path) -> Result<KeyMemory, EtcdError> {
+    let file = DatabaseFile::open(path)?;
+    let mut estimate = KeyMemoryEstimate::default();
+    file.database.visit(b"key", |key, value| {
+        estimate.add(&file.decode::<KeyValue>("record", key, value)?);
+        Ok::<_, EtcdError>(())
+    })?;
+    Ok(estimate.finish())
 }
 
 /// An open database.
@@ -165,7 +179,9 @@ impl DatabaseFile {
         };
         let storage_version = self.meta.get(&b"storageVersion"[..]);
         Ok(ImportedStore {
-            store: builder.finish(&meta),
+            store: builder
+                .finish(&meta)
+                .map_err(EtcdError::io("write the values of", &self.path))?,
             meta,
             index: self.index()?,
             term: self.number(&self.meta, "term")?,

@@ -14,12 +14,17 @@ use super::store::Store;
 use crate::block_file::BlockFiles;
 
 /// Most derived bytes of a batch in memory.
-const DERIVED_BYTES_MAX: usize = 16 << 20;
+const DERIVED_BYTES_MAX: u64 = 16 << 20;
 
 impl Store {
     /// Sets the files into which large batches spill.
     pub fn set_block_files(&mut self, files: Option<Arc<BlockFiles>>) {
         self.batch.files = files;
+    }
+
+    /// The limit of the values that wait in memory for a checkpoint.
+    pub(super) fn unsaved_bytes_max(&self) -> u64 {
+        self.batch.files.as_ref().map_or(u64::MAX, |files| files.unsaved_bytes_max())
     }
 
     /// Takes over the state of another store, and keeps the block files.
@@ -44,12 +49,12 @@ impl Store {
             "the revision log is in order"
         );
         if let Some(shared) = self.index.shared_key(&record.key) {
-            record.key = shared;
+            record.key = shared.to_bytes();
         }
         self.shortcuts.add(&record);
         self.batch.pending.push(record);
         self.batch.derived_bytes += derived_bytes;
-        if self.batch.derived_bytes > DERIVED_BYTES_MAX {
+        if self.batch.derived_bytes as u64 > DERIVED_BYTES_MAX.min(self.unsaved_bytes_max()) {
             self.spill();
         }
     }
@@ -69,7 +74,9 @@ impl Store {
         let records = std::mem::take(&mut self.batch.pending);
         self.batch.derived_bytes = 0;
         let mut rest = records.as_slice();
-        while let Some(block) = BlockBuilder::take_block(&mut rest) {
+        while let Some(block) =
+            BlockBuilder::take_block(&mut rest, |key, previous| self.shared_key(key, previous))
+        {
             self.log.push(block);
         }
         records

@@ -1,11 +1,12 @@
-//! Blocks: records in revision order, packed into two allocations.
+//! Blocks: records in revision order.
 
 use std::ops::Range;
 
 use bytes::Bytes;
 
 use super::key_part::{KeyPart, KeyPartBuilder, to_u32};
-use super::record::{self, CHECKSUM_LEN, Record};
+use super::record::{self, CHECKSUM_LEN, Fields, Record};
+use super::shared_key::SharedKey;
 use crate::block_file::{MayWait, NotInMemory, Place};
 use crate::codec::CodecError;
 use crate::{KeyRange, Revision};
@@ -30,12 +31,17 @@ pub(super) type Slot<'a> = (&'a Block, usize);
 enum Values {
     /// Not on disk yet.
     Unsaved(Bytes),
+    /// In a file that a [`Loader`](super::Loader) has not finished. No read reaches such a block.
+    Loading,
     /// In a block file, and perhaps cached.
     Saved(Place),
 }
 
 /// A block of at least this size is full. Its value part then usually fits into 64 KiB.
 pub const BLOCK_BYTES: usize = 60 * 1024;
+
+/// Memory of a block besides its records: the block itself, its place in the log, and the allocator's rounding.
+pub(super) const BLOCK_OVERHEAD_BYTES: usize = 320;
 
 /// Version of the encoding of blocks for other members.
 const BLOCK_VERSION: u8 = 1;
@@ -111,6 +117,7 @@ impl Block {
         match &self.values {
             _ if at.len() == CHECKSUM_LEN => Ok(Bytes::new()),
             Values::Unsaved(all) => Ok(all.slice(without_checksum(at))),
+            Values::Loading => Err(NotInMemory),
             Values::Saved(place) => {
                 let is_valid =
                     |value: &[u8]| record::checked_value(self.revision(slot), value).is_some();
@@ -150,6 +157,7 @@ impl Block {
     pub fn values(&self, wait: Option<MayWait>) -> Result<Bytes, NotInMemory> {
         match &self.values {
             Values::Unsaved(all) => Ok(all.clone()),
+            Values::Loading => Err(NotInMemory),
             Values::Saved(place) => place.read_values(self.values_bytes(), wait, |all| {
                 (0..self.len()).all(|slot| {
                     let value = &all[self.value_range(slot)];
@@ -172,39 +180,43 @@ impl Block {
         }
     }
 
+    /// Starts to read the values and those around them into the page cache, unless that was done before.
+    pub(super) fn read_surroundings(&self) {
+        if let Values::Saved(place) = &self.values {
+            place.read_surroundings(self.values_bytes());
+        }
+    }
+
     /// The slot of the record at `revision`.
     pub fn find(&self, revision: Revision) -> Option<usize> {
-        // If every transaction made one change, the slot is the distance between revisions.
-        let distance = usize::try_from(revision.main.saturating_sub(self.first.main)).ok()?;
-        if distance < self.len() && self.revision(distance) == revision {
-            return Some(distance);
-        }
-        let slot = self.lower_bound(revision);
-        (slot < self.len() && self.revision(slot) == revision).then_some(slot)
+        self.keys.find(revision)
     }
 
     /// The first slot whose revision is not below `revision`.
     pub fn lower_bound(&self, revision: Revision) -> usize {
-        let (mut low, mut high) = (0, self.len());
-        while low < high {
-            let middle = low.midpoint(high);
-            if self.revision(middle) < revision {
-                low = middle + 1;
-            } else {
-                high = middle;
-            }
-        }
-        low
+        self.keys.lower_bound(revision)
     }
 
     pub(crate) fn keys(&self) -> &KeyPart {
         &self.keys
     }
 
-    /// The same block with the long keys that `share` returns. `None` if no key is long.
-    pub(super) fn with_shared_keys(&self, share: impl FnMut(&[u8]) -> Bytes) -> Option<Self> {
-        let keys = self.keys.with_shared_keys(share)?;
-        Some(Self { keys, values: self.values.clone(), ..*self })
+    /// The same block with the keys that `find` knows; see [`KeyPart::with_shared_keys`].
+    pub(super) fn with_shared_keys(
+        &self,
+        find: impl Fn(&[u8], Revision) -> Option<SharedKey>,
+    ) -> Self {
+        Self { keys: self.keys.with_shared_keys(find), values: self.values.clone(), ..*self }
+    }
+
+    /// The same block, after its values were passed to a file's writer.
+    pub(super) fn without_values(self) -> Self {
+        Self { values: Values::Loading, ..self }
+    }
+
+    /// Memory of the block without its values and its shared keys.
+    pub(super) fn memory_bytes(&self) -> usize {
+        BLOCK_OVERHEAD_BYTES + self.keys.memory_bytes()
     }
 
     /// Size of the block in a block file.
@@ -215,7 +227,7 @@ impl Block {
     /// Where the block is on disk; `None` if it is not saved yet.
     pub(crate) fn place(&self) -> Option<&Place> {
         match &self.values {
-            Values::Unsaved(_) => None,
+            Values::Unsaved(_) | Values::Loading => None,
             Values::Saved(place) => Some(place),
         }
     }
@@ -246,7 +258,7 @@ impl Block {
     ///
     /// # Errors
     /// When the key part is damaged.
-    pub(crate) fn at_place(keys: Bytes, place: Place) -> Result<Self, CodecError> {
+    pub(crate) fn at_place(keys: &[u8], place: Place) -> Result<Self, CodecError> {
         Ok(Self::new(KeyPart::from_bytes(keys)?, Values::Saved(place)))
     }
 
@@ -291,8 +303,7 @@ impl Block {
         if start != data.len() {
             return Err(CodecError::TrailingBytes(data.len() - start));
         }
-        let block = builder.finish().ok_or(CodecError::Truncated)?;
-        Ok(Self::new(KeyPart::from_bytes(block.keys.to_bytes())?, block.values))
+        builder.finish().ok_or(CodecError::Truncated)
     }
 
     fn new(keys: KeyPart, values: Values) -> Self {
@@ -312,7 +323,7 @@ impl Block {
 /// Fuzz target: decodes any bytes as a block of another member, and as the key part of a block file.
 /// Must return for every input.
 pub fn fuzz_block(data: &[u8]) {
-    if let Ok(keys) = KeyPart::from_bytes(Bytes::copy_from_slice(data)) {
+    if let Ok(keys) = KeyPart::from_bytes(data) {
         (0..keys.len()).for_each(|slot| drop(keys.record(slot)));
     }
     if let Ok(block) = Block::from_bytes(data) {
@@ -335,14 +346,17 @@ impl BlockBuilder {
     /// A builder with exactly the capacity for all records of `blocks`.
     pub fn with_capacity_of<'a>(blocks: &(impl Iterator<Item = &'a Block> + Clone)) -> Self {
         Self {
-            keys: KeyPartBuilder::with_capacity_of(blocks.clone().map(Block::keys)),
+            keys: KeyPartBuilder::with_capacity(blocks.clone().map(Block::len).sum()),
             values: Vec::with_capacity(blocks.clone().map(Block::values_bytes).sum()),
         }
     }
 
     /// Moves records from the front of `records` into a new block, until the block is full or no
-    /// record is left. Each value is copied once.
-    pub(super) fn take_block(records: &mut &[Record]) -> Option<Block> {
+    /// record is left. Each value is copied once. `find` is as for [`KeyPart::with_shared_keys`].
+    pub(super) fn take_block(
+        records: &mut &[Record],
+        find: impl Fn(&[u8], Revision) -> Option<SharedKey>,
+    ) -> Option<Block> {
         let (mut count, mut bytes, mut values_bytes) = (0, 0, 0);
         while bytes < BLOCK_BYTES
             && let Some(Record { key, value, .. }) = records.get(count)
@@ -351,8 +365,12 @@ impl BlockBuilder {
             values_bytes += value.len() + CHECKSUM_LEN;
             bytes += record::FIELDS_BYTES_MIN + key.len() + value.len() + CHECKSUM_LEN;
         }
-        let mut builder = Self { values: Vec::with_capacity(values_bytes), ..Self::default() };
-        records.split_off(..count)?.iter().for_each(|record| builder.push(record));
+        let (keys, values) =
+            (KeyPartBuilder::with_capacity(count), Vec::with_capacity(values_bytes));
+        let mut builder = Self { keys, values };
+        for record in records.split_off(..count)? {
+            builder.push_with_key(record, find(&record.key, record.previous));
+        }
         builder.finish()
     }
 
@@ -363,15 +381,18 @@ impl BlockBuilder {
 
     /// Adds a record. Its revision must be above that of the record before.
     pub fn push(&mut self, record: &Record) {
+        self.push_with_key(record, None);
+    }
+
+    fn push_with_key(&mut self, record: &Record, known: Option<SharedKey>) {
         record::encode_value(record.revision, &record.value, &mut self.values);
-        self.keys.push(record, self.values.len());
+        self.keys.push(record, known, self.values.len());
     }
 
     fn push_encoded(&mut self, keys: &[u8], value: &[u8]) -> Result<(), CodecError> {
-        let revision = record::revision_of(keys).ok_or(CodecError::Truncated)?;
-        record::encode_value(revision, value, &mut self.values);
-        self.keys.push_encoded(keys, self.values.len());
-        Ok(())
+        let (fields, key) = Fields::decode(keys)?;
+        record::encode_value(fields.revision, value, &mut self.values);
+        self.keys.push_decoded(&fields, key, self.values.len())
     }
 
     /// Adds records of `block`. `values` are those of the block.
@@ -483,7 +504,7 @@ mod tests {
             let copy = builder.finish().unwrap();
             prop_assert_eq!(copy.keys().to_bytes(), whole.keys().to_bytes());
             prop_assert_eq!(copy.values(None).unwrap(), values);
-            let on_disk = KeyPart::from_bytes(copy.keys().to_bytes()).unwrap();
+            let on_disk = KeyPart::from_bytes(&copy.keys().to_bytes()).unwrap();
             prop_assert_eq!(on_disk.file_bytes(), copy.keys().file_bytes());
             for (slot, record) in records.iter().enumerate() {
                 prop_assert_eq!(&copy.record(slot, None).unwrap(), record);

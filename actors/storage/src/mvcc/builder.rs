@@ -1,6 +1,6 @@
 //! Builds a store from records without links, such as those of etcd's database.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::HashMap;
 use std::io;
 use std::sync::Arc;
 
@@ -9,11 +9,12 @@ use castd_proto::mvccpb::KeyValue;
 
 use super::block::{BLOCK_BYTES, BlockBuilder};
 use super::checkpoint::StoreMeta;
+use super::loader::Loader;
 use super::log::LogBlock;
 use super::record::Record;
 use super::store::Store;
 use crate::Revision;
-use crate::block_file::{BlockFiles, ReceivedFiles};
+use crate::block_file::BlockFiles;
 
 impl Store {
     /// Skips `amount` revisions with a [`Record::bump_pair`], and compacts to it.
@@ -43,24 +44,22 @@ fn linked(revision: Revision, previous: Option<Revision>, pair: KeyValue) -> Rec
 /// Builds a store. Records must come in the order of their revisions.
 #[derive(Debug)]
 pub struct StoreBuilder {
-    store: Store,
+    loader: Loader,
     block: BlockBuilder,
     /// The newest change in `block` of each key. The index does not have them yet.
-    in_block: BTreeMap<Bytes, Revision>,
+    in_block: HashMap<Bytes, Revision>,
     compact_revision: i64,
     revision: i64,
-    /// Where records are written that take much memory.
-    files: ReceivedFiles,
 }
 
 impl StoreBuilder {
     /// Of the records up to `compact_revision`, only those that a read at it finds are kept. With
-    /// `files`, a bounded part of the values stays in memory, and the others are written there.
+    /// `files`, the values are written there.
     pub fn new(compact_revision: i64, files: Option<Arc<BlockFiles>>) -> Self {
-        let (store, block, in_block) = (Store::default(), BlockBuilder::default(), BTreeMap::new());
-        let revision = store.revision();
-        let files = ReceivedFiles { dir: files, numbers: BTreeSet::new() };
-        Self { store, block, in_block, compact_revision, revision, files }
+        let (loader, block, in_block) =
+            (Loader::new(files), BlockBuilder::default(), HashMap::new());
+        let revision = loader.store().revision();
+        Self { loader, block, in_block, compact_revision, revision }
     }
 
     /// The newest revision.
@@ -73,33 +72,27 @@ impl StoreBuilder {
     /// # Errors
     /// When records cannot be written.
     pub fn push(&mut self, revision: Revision, pair: KeyValue) -> io::Result<()> {
-        let in_index = || self.store.index.get(&pair.key).map(|entry| entry.revision);
-        let previous = self.in_block.get(&pair.key).copied().or_else(in_index);
+        let in_index = || self.loader.store().index.get(&pair.key).map(|entry| entry.revision);
+        let previous = self.in_block.insert(pair.key.clone(), revision).or_else(in_index);
         self.revision = self.revision.max(revision.main);
-        self.in_block.insert(pair.key.clone(), revision);
         self.block.push(&linked(revision, previous, pair));
-        if self.block.bytes() < BLOCK_BYTES {
-            return Ok(());
-        }
-        self.end_block();
-        if let Some(dir) = &self.files.dir {
-            self.files.numbers.extend(self.store.save_loaded(dir)?);
-        }
-        Ok(())
+        if self.block.bytes() < BLOCK_BYTES { Ok(()) } else { self.end_block() }
     }
 
     /// The store, with the leases of `meta`.
-    pub fn finish(mut self, meta: &StoreMeta) -> Store {
-        self.end_block();
-        self.store.finish_load(meta);
-        self.files.numbers.clear();
-        self.store
+    ///
+    /// # Errors
+    /// When records cannot be written.
+    pub fn finish(mut self, meta: &StoreMeta) -> io::Result<Store> {
+        self.end_block()?;
+        let (store, mut files) = self.loader.finish(meta)?;
+        files.numbers.clear();
+        Ok(store)
     }
 
-    fn end_block(&mut self) {
+    fn end_block(&mut self) -> io::Result<()> {
         self.in_block.clear();
-        if let Some(block) = std::mem::take(&mut self.block).finish() {
-            self.store.load(&LogBlock::new(block), self.compact_revision);
-        }
+        let block = std::mem::take(&mut self.block).finish();
+        block.map_or(Ok(()), |block| self.loader.add(block, self.compact_revision))
     }
 }

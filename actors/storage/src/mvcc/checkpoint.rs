@@ -50,9 +50,6 @@ pub enum Origin {
     Installed,
 }
 
-/// Most bytes of values in memory while a store is loaded from elsewhere.
-const LOADED_BYTES_MAX: u64 = 32 << 20;
-
 /// Version of the encoding of [`StoreMeta`].
 const META_VERSION: u8 = 3;
 /// The same, followed by the keys of the v2 API.
@@ -108,26 +105,23 @@ impl StoreMeta {
 impl Store {
     /// Loads the next block of a state that was compacted at `compact_revision`.
     pub fn load(&mut self, entry: &LogBlock, compact_revision: i64) {
+        self.load_block(entry, compact_revision);
+    }
+
+    /// As [`Self::load`]. Returns the block as the log has it.
+    pub(super) fn load_block(&mut self, entry: &LogBlock, compact_revision: i64) -> Arc<Block> {
         let mut superseded = Vec::new();
         for slot in entry.live_slots() {
             superseded.extend(self.load_record(&entry.block.record_keys(slot), compact_revision));
         }
-        let shared = entry.block.with_shared_keys(|key| self.share_loaded_key(key));
-        let block = shared.map_or_else(|| Arc::clone(&entry.block), Arc::new);
-        self.log.push_sealed(LogBlock::with_dead(block, entry.dead.clone()));
+        let block =
+            Arc::new(entry.block.with_shared_keys(|key, previous| self.shared_key(key, previous)));
+        self.log.push_sealed(LogBlock::with_dead(Arc::clone(&block), entry.dead.clone()));
         self.compaction.add_loaded(entry);
         for revision in superseded {
             self.compaction.mark_superseded(&mut self.log, revision);
         }
-    }
-
-    fn share_loaded_key(&mut self, key: &[u8]) -> Bytes {
-        let known = self.index.shared_key(key).or_else(|| self.compacted_keys.get(key).cloned());
-        known.unwrap_or_else(|| {
-            let key = Bytes::copy_from_slice(key);
-            self.compacted_keys.insert(key.clone());
-            key
-        })
+        block
     }
 
     /// Records come in order; superseded ones may be among them. Returns the revision of the record
@@ -153,7 +147,6 @@ impl Store {
 
     /// Finishes loading, after the last block.
     pub fn finish_load(&mut self, meta: &StoreMeta) {
-        self.compacted_keys.clear();
         self.revision = self.revision.max(meta.revision);
         self.compact_revision = meta.compact_revision;
         self.compaction.mark_tombstones(&mut self.log, meta.compact_revision);
@@ -176,22 +169,6 @@ impl Store {
     /// Size of the values in bytes that are in no checkpoint yet.
     pub fn unsaved_bytes(&self) -> u64 {
         self.log.unsaved_bytes()
-    }
-
-    /// Saves the blocks that were loaded from elsewhere, if they take much memory. Returns the numbers
-    /// of the files written.
-    ///
-    /// # Errors
-    /// When they cannot be written.
-    pub(crate) fn save_loaded(&mut self, files: &Arc<BlockFiles>) -> io::Result<BTreeSet<u64>> {
-        if self.unsaved_bytes() < LOADED_BYTES_MAX.min(files.file_bytes()) {
-            return Ok(BTreeSet::new());
-        }
-        let is_unsaved = |entry: &&LogBlock| entry.block.place().is_none();
-        let unsaved = self.log.blocks_from(Revision::ZERO).filter(is_unsaved);
-        let saved = SavedBlocks::write(files, unsaved, true)?;
-        self.blocks_saved(&saved);
-        Ok(saved.0.iter().map(|(_, place)| place.file.number).collect())
     }
 
     /// The numbers of the files that have blocks of this store.
@@ -257,7 +234,7 @@ impl SavedBlocks {
     }
 }
 
-fn finish_file(
+pub(super) fn finish_file(
     writer: BlockFileWriter,
     blocks: Vec<Arc<Block>>,
 ) -> io::Result<impl Iterator<Item = (Arc<Block>, Place)>> {

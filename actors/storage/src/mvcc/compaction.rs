@@ -24,9 +24,15 @@ use crate::{InjectedFault, Revision, is_injected};
 /// Blocks that one step reads from disk. Writes wait meanwhile.
 const READS_PER_STEP: usize = 16;
 
-/// Rewritten blocks stay in memory until a checkpoint has saved them. With more unsaved bytes than
-/// this, scrubbing waits for it.
-const UNSAVED_BYTES_MAX: u64 = 64 << 20;
+/// Limits the blocks that one step rewrites.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Room {
+    /// The bytes that the disk has room for.
+    pub(super) disk_bytes: u64,
+    /// Rewritten blocks stay in memory until a checkpoint has saved them. With this many unsaved bytes,
+    /// scrubbing waits for it.
+    pub(super) unsaved_bytes_max: u64,
+}
 
 /// The state of scrubbing.
 #[derive(Debug)]
@@ -100,19 +106,19 @@ impl Compaction {
         self.cursor = Revision::start_of(compact_revision + 1);
     }
 
-    /// Runs one step, which processes about `records` records, and rewrites about `room_bytes` at most.
+    /// Runs one step, which processes about `records` records, and rewrites about as much as `room` allows.
     pub(super) fn scrub(
         &mut self,
         log: &mut RevisionLog,
         indexes: (&mut Index, &mut Shortcuts),
         compact_revision: i64,
         records: usize,
-        room_bytes: u64,
+        room: Room,
     ) -> ScrubProgress {
         if self.must_mark(compact_revision) {
             self.mark(log, indexes, compact_revision, records);
         } else {
-            self.rewrite(log, records, room_bytes);
+            self.rewrite(log, records, room);
         }
         let pending = self.must_mark(compact_revision) || !self.rewrites.is_empty();
         ScrubProgress { marked: self.marked, done: !pending, has_lacked_room: self.has_lacked_room }
@@ -198,11 +204,12 @@ impl Compaction {
     }
 
     /// Rewrites blocks, at least one, until about `records` records were processed.
-    fn rewrite(&mut self, log: &mut RevisionLog, records: usize, mut room_bytes: u64) {
+    fn rewrite(&mut self, log: &mut RevisionLog, records: usize, room: Room) {
+        let Room { disk_bytes: mut room_bytes, unsaved_bytes_max } = room;
         let mut processed = 0;
         while processed < records
             // Without room, no checkpoint may come, and rewriting adds nothing.
-            && (log.unsaved_bytes() < UNSAVED_BYTES_MAX || room_bytes == 0)
+            && (log.unsaved_bytes() < unsaved_bytes_max || room_bytes == 0)
             && let Some(first) = self.rewrites.pop_first()
         {
             let run = self.blocks_to_merge(log, first);

@@ -1,9 +1,13 @@
 //! The work and the memory that unusual shapes of data take, counted in records and bytes.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use castd_proto::etcdserverpb::{CompactionRequest, DeleteRangeRequest, PutRequest};
+use castd_proto::etcdserverpb::{
+    CompactionRequest, DeleteRangeRequest, LeaseGrantRequest, PutRequest,
+};
+use castd_proto::mvccpb::KeyValue;
 
 use super::block::Block;
 use super::log::LogBlock;
@@ -48,8 +52,35 @@ fn long_key_is_held_once_for_all_its_revisions() {
     for view in [view(&store), view(&reloaded(&store))] {
         let shared = view.index.shared_key(&[b'k'; 10_000]).unwrap();
         assert!(view.keys_from(Revision::ZERO).all(|it| it.key.as_ptr() == shared.as_ptr()));
-        assert!(view.key_memory_bytes() < 100_000, "{}", view.key_memory_bytes());
+        assert!(view.key_memory().used_bytes < 100_000, "{:?}", view.key_memory());
         assert!(view.db_size() > 10_000_000, "the quota counts each revision's key");
+    }
+}
+
+#[test]
+fn revision_takes_at_most_48_bytes_and_shares_its_key() {
+    for key_len in [4, 100, 128, 129, 1000] {
+        let mut store = Store::default();
+        store.lease_grant(&LeaseGrantRequest { id: i64::MAX, ttl: 9 }).unwrap();
+        let mut estimate = KeyMemoryEstimate::default();
+        for n in 0..20_000 {
+            let key = Bytes::from(format!("{:0key_len$}", n % 20));
+            estimate.add(&KeyValue { key: key.clone(), lease: i64::MAX, ..KeyValue::default() });
+            let request = PutRequest { key, lease: i64::MAX, ..PutRequest::default() };
+            store.put(request, &Access::unrestricted()).unwrap();
+            if n % 30 == 0 {
+                store.finish_batch();
+            }
+        }
+        store.finish_batch();
+        let estimate = estimate.finish().used_bytes;
+        for view in [view(&store), view(&reloaded(&store))] {
+            let used = view.key_memory().used_bytes;
+            assert!(used < 48 * 20_000, "{used} bytes with keys of {key_len}");
+            assert!((used..used * 5 / 4).contains(&estimate), "{estimate} for {used}");
+            let copies: BTreeSet<_> = view.record_sizes().map(|it| it.key.as_ptr()).collect();
+            assert_eq!(copies.len(), 20);
+        }
     }
 }
 
@@ -91,7 +122,7 @@ fn compaction_frees_the_memory_of_deleted_keys() {
     put(&mut store, "last");
     store.compact(&CompactionRequest { revision: store.revision(), physical: true }).unwrap();
     while !store.scrub(1000).done {}
-    assert!(view(&store).key_memory_bytes() < 200, "{}", view(&store).key_memory_bytes());
+    assert!(view(&store).key_memory().used_bytes < 600, "{:?}", view(&store).key_memory());
 }
 
 #[test]

@@ -1,203 +1,228 @@
 //! The key part of a block: everything of its records except the values. It is always in memory.
 //!
+//! In a block file, each record has its key:
 //! ```text
 //!   count u32 │ end of record and end of value, 2 × u32 for each record │ records …
 //! ```
-//! Numbers are little-endian, ends are offsets in the records and in the value part. A block file has
-//! every key in its record. In memory, the record of a long key has an empty key instead, and the
-//! key is shared with the index and with the key's other records.
+//! Numbers are little-endian, ends are offsets in the records and in the value part. In memory, a record
+//! is a row of a [`NumberTable`] and a pointer to its key, which the key's other records share.
 
 use std::ops::Range;
-use std::sync::OnceLock;
+use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 
-use super::index::is_long_key;
-use super::record::{self, CHECKSUM_LEN, Record};
+use super::number_table::NumberTable;
+use super::record::{CHECKSUM_LEN, Fields, Record};
+use super::shared_key::SharedKey;
 use crate::codec::CodecError;
 use crate::{KeyRange, Revision};
 
 const COUNT_LEN: usize = 4;
 const ENDS_LEN: usize = 8;
 
-const CHECKED: &str = "a block's records were checked when it was built or decoded";
+/// The columns of a row that are read on their own.
+const MAIN: usize = 0;
+const SUB: usize = 1;
+const VALUES_END: usize = 7;
 
-/// A long key, and the slot of its record.
-type LongKey = (usize, Bytes);
+type Row = [u64; 8];
+
+/// The row of a record in a part whose first record has the main revision `base`.
+fn to_row(fields: &Fields, base: i64, values_end: usize) -> Row {
+    [
+        fields.revision.main.wrapping_sub(base).cast_unsigned(),
+        fields.revision.sub.into(),
+        fields.previous_distance,
+        fields.previous_sub.into(),
+        fields.create_distance,
+        fields.version,
+        fields.lease.cast_unsigned(),
+        values_end as u64,
+    ]
+}
+
+fn to_revision(base: i64, main: u64, sub: u64) -> Revision {
+    Revision::new(base.wrapping_add_unsigned(main), sub as u32)
+}
+
+fn to_fields(row: Row, base: i64) -> Fields {
+    let [main, sub, previous_distance, previous_sub, create_distance, version, lease, _] = row;
+    Fields {
+        revision: to_revision(base, main, sub),
+        previous_distance,
+        previous_sub: previous_sub as u32,
+        create_distance,
+        version,
+        lease: lease.cast_signed(),
+    }
+}
 
 #[derive(Clone, Debug)]
 pub(crate) struct KeyPart {
-    bytes: Bytes,
-    /// In the order of their slots.
-    long_keys: Box<[LongKey]>,
-    /// The bytes that `long_keys` add in a block file.
-    omitted_bytes: usize,
+    /// The main revision of the first record.
+    base: i64,
+    rows: NumberTable<8>,
+    keys: Arc<[SharedKey]>,
+    /// Size of the records in a block file.
+    records_bytes: usize,
+    values_bytes: usize,
     /// The slots of the lowest and the highest key. Only watchers that catch up need them.
     bounds: OnceLock<(u32, u32)>,
 }
 
 impl KeyPart {
     /// Decodes the key part of a block file, and checks every record.
-    pub(super) fn from_bytes(bytes: Bytes) -> Result<Self, CodecError> {
-        let count = bytes.first_chunk::<COUNT_LEN>().ok_or(CodecError::Truncated)?;
-        let count = u32::from_le_bytes(*count) as usize;
-        let table_len = count.saturating_mul(ENDS_LEN).saturating_add(COUNT_LEN);
-        if count == 0 || bytes.len() < table_len {
-            return Err(CodecError::Truncated);
+    pub(super) fn from_bytes(bytes: &[u8]) -> Result<Self, CodecError> {
+        let (count, rest) = bytes.split_first_chunk::<COUNT_LEN>().ok_or(CodecError::Truncated)?;
+        let table_len = (u32::from_le_bytes(*count) as usize).saturating_mul(ENDS_LEN);
+        let (table, records) = rest
+            .split_at_checked(table_len)
+            .filter(|_| table_len > 0)
+            .ok_or(CodecError::Truncated)?;
+        let mut builder = KeyPartBuilder::with_capacity(table_len / ENDS_LEN);
+        let (mut start, mut values_start) = (0, 0);
+        for ends in table.as_chunks::<4>().0.as_chunks::<2>().0 {
+            let [end, values_end] = ends.map(|end| u32::from_le_bytes(end) as usize);
+            let record =
+                records.get(start..end).filter(|_| values_end >= values_start + CHECKSUM_LEN);
+            let (fields, key) = Fields::decode(record.ok_or(CodecError::OutOfRange)?)?;
+            builder.push_decoded(&fields, key, values_end)?;
+            (start, values_start) = (end, values_end);
         }
-        let (long_keys, bounds) = Default::default();
-        let part = Self { bytes, long_keys, omitted_bytes: 0, bounds };
-        let (mut ends, mut last) = ((0, 0), Revision::ZERO);
-        for slot in 0..count {
-            let (keys_end, values_end) = part.ends(slot + 1);
-            if keys_end <= ends.0 || values_end < ends.1 + CHECKSUM_LEN {
-                return Err(CodecError::OutOfRange);
-            }
-            ends = (keys_end, values_end);
-            let revision = record::decode_keys(&part.bytes, part.record_range(slot))?.revision;
-            if revision <= last {
-                return Err(CodecError::Invalid("revisions are out of order".to_owned()));
-            }
-            last = revision;
-        }
-        match part.bytes.len() - table_len - ends.0 {
-            0 => Ok(part),
+        match records.len() - start {
+            0 => Ok(builder.finish()),
             trailing => Err(CodecError::TrailingBytes(trailing)),
         }
     }
 
     /// Encodes it for a block file.
     pub(crate) fn to_bytes(&self) -> Bytes {
-        if self.long_keys.is_empty() {
-            return self.bytes.clone();
-        }
-        let mut whole = KeyPartBuilder::default();
+        let table_end = COUNT_LEN + self.len() * ENDS_LEN;
+        let mut bytes = Vec::with_capacity(self.file_bytes());
+        bytes.extend_from_slice(&to_u32(self.len()).to_le_bytes());
+        bytes.resize(table_end, 0);
         for slot in 0..self.len() {
-            self.append_record(slot, &mut whole.records);
-            whole.end_record(self.ends(slot + 1).1);
+            self.append_record(slot, &mut bytes);
+            let ends = [bytes.len() - table_end, self.values_end(slot + 1)];
+            let ends = ends.map(|end| to_u32(end).to_le_bytes());
+            bytes[COUNT_LEN + slot * ENDS_LEN..][..ENDS_LEN].copy_from_slice(ends.as_flattened());
         }
-        whole.finish().bytes
+        bytes.into()
     }
 
     /// Appends the record at `slot` with its key to `out`.
     pub(super) fn append_record(&self, slot: usize, out: &mut Vec<u8>) {
-        match self.long_key(slot) {
-            Some(key) => record::encode_keys(&self.record(slot), key, out),
-            None => out.extend_from_slice(&self.bytes[self.record_range(slot)]),
-        }
+        self.fields(slot).encode(self.key(slot), out);
     }
 
-    /// The same records, with the long keys that `share` returns. `None` if no key is long.
-    pub(super) fn with_shared_keys(&self, mut share: impl FnMut(&[u8]) -> Bytes) -> Option<Self> {
-        if !(0..self.len()).any(|slot| is_long_key(self.key(slot))) {
-            return None;
+    /// The same records, with the keys that `find` knows. It gets a key and the key's previous revision.
+    pub(super) fn with_shared_keys(
+        &self,
+        find: impl Fn(&[u8], Revision) -> Option<SharedKey>,
+    ) -> Self {
+        let mut keys: Vec<SharedKey> = Vec::with_capacity(self.len());
+        for (slot, own) in self.keys.iter().enumerate() {
+            let previous = self.fields(slot).previous();
+            let in_part = self.find(previous).and_then(|earlier| keys.get(earlier));
+            let known = in_part.filter(|it| it[..] == own[..]).cloned();
+            keys.push(known.or_else(|| find(own, previous)).unwrap_or_else(|| own.clone()));
         }
-        let mut shared = KeyPartBuilder::default();
-        for slot in 0..self.len() {
-            let mut record = self.record(slot);
-            if is_long_key(&record.key) {
-                record.key = share(&record.key);
-            }
-            shared.push(&record, self.ends(slot + 1).1);
-        }
-        Some(shared.finish())
+        Self { keys: keys.into(), ..self.clone() }
     }
 
     /// Number of records.
     pub(super) fn len(&self) -> usize {
-        u32_at(&self.bytes, 0)
+        self.keys.len()
     }
 
     /// Size in a block file.
     pub(crate) fn file_bytes(&self) -> usize {
-        self.bytes.len() + self.omitted_bytes
+        COUNT_LEN + self.len() * ENDS_LEN + self.records_bytes
     }
 
     /// Size of the records in a block file.
     pub(super) fn records_bytes(&self) -> usize {
-        self.ends(self.len()).0 + self.omitted_bytes
+        self.records_bytes
     }
 
     /// Size of the record at `slot` in a block file.
     pub(super) fn record_bytes(&self, slot: usize) -> usize {
-        self.record_range(slot).len() + self.long_key(slot).map_or(0, |it| record::key_bytes(it))
+        self.fields(slot).encoded_bytes(self.key(slot))
     }
 
     /// Memory of the records, without the shared keys.
     pub(super) fn memory_bytes(&self) -> usize {
-        self.bytes.len() - COUNT_LEN + size_of_val(&*self.long_keys)
+        self.rows.memory_bytes() + size_of_val(&*self.keys)
     }
 
     /// The record at `slot`, without its value.
     pub(super) fn record(&self, slot: usize) -> Record {
-        let mut record = record::decode_keys(&self.bytes, self.record_range(slot)).expect(CHECKED);
-        if let Some(key) = self.long_key(slot) {
-            record.key = key.clone();
-        }
-        record
+        self.fields(slot).into_record(self.keys[slot].to_bytes())
     }
 
     pub(super) fn revision(&self, slot: usize) -> Revision {
-        record::revision_of(&self.bytes[self.record_range(slot)]).expect(CHECKED)
+        to_revision(self.base, self.rows.get(slot, MAIN), self.rows.get(slot, SUB))
     }
 
-    pub(super) fn key(&self, slot: usize) -> &[u8] {
-        match self.long_key(slot) {
-            Some(key) => key,
-            None => record::key_of(&self.bytes[self.record_range(slot)]).expect(CHECKED),
+    pub(super) fn key(&self, slot: usize) -> &SharedKey {
+        &self.keys[slot]
+    }
+
+    /// The slot of the record at `revision`.
+    pub(super) fn find(&self, revision: Revision) -> Option<usize> {
+        // If every transaction made one change, the slot is the distance between revisions.
+        let distance = usize::try_from(revision.main.saturating_sub(self.base)).ok()?;
+        if distance < self.len() && self.revision(distance) == revision {
+            return Some(distance);
         }
+        let slot = self.lower_bound(revision);
+        (slot < self.len() && self.revision(slot) == revision).then_some(slot)
+    }
+
+    /// The first slot whose revision is not below `revision`.
+    pub(super) fn lower_bound(&self, revision: Revision) -> usize {
+        let (mut low, mut high) = (0, self.len());
+        while low < high {
+            let middle = low.midpoint(high);
+            if self.revision(middle) < revision {
+                low = middle + 1;
+            } else {
+                high = middle;
+            }
+        }
+        low
     }
 
     /// Whether `range` overlaps the span from the lowest to the highest key. A deletion writes its keys
     /// in order, so each of its blocks has a narrow span.
     pub(super) fn may_have_keys_in(&self, range: &KeyRange) -> bool {
+        let key = |slot: &usize| &self.keys[*slot][..];
         let (lowest, highest) = *self.bounds.get_or_init(|| {
-            let key = |slot: &usize| self.key(*slot);
             let slot = |found: Option<usize>| to_u32(found.unwrap_or(0));
             (slot((0..self.len()).min_by_key(key)), slot((0..self.len()).max_by_key(key)))
         });
-        self.key(highest as usize) >= range.start() && !range.is_past(self.key(lowest as usize))
+        key(&(highest as usize)) >= range.start() && !range.is_past(key(&(lowest as usize)))
     }
 
     /// Size of the value part.
     pub(super) fn values_bytes(&self) -> usize {
-        self.ends(self.len()).1
+        self.values_bytes
     }
 
     /// Range of the values of `slots`, with their checksums, in the value part.
     pub(super) fn values_range(&self, slots: Range<usize>) -> Range<usize> {
-        self.ends(slots.start).1..self.ends(slots.end).1
+        self.values_end(slots.start)..self.values_end(slots.end)
     }
 
-    fn long_key(&self, slot: usize) -> Option<&Bytes> {
-        let at = self.long_keys.binary_search_by_key(&slot, |(slot, _)| *slot).ok()?;
-        Some(&self.long_keys[at].1)
+    /// The end of the values of the first `records` records.
+    fn values_end(&self, records: usize) -> usize {
+        records.checked_sub(1).map_or(0, |slot| self.rows.get(slot, VALUES_END) as usize)
     }
 
-    /// The ends of the first `records` records, and of their values.
-    fn ends(&self, records: usize) -> (usize, usize) {
-        match records.checked_sub(1) {
-            None => (0, 0),
-            Some(slot) => {
-                let at = COUNT_LEN + slot * ENDS_LEN;
-                (u32_at(&self.bytes, at), u32_at(&self.bytes, at + 4))
-            }
-        }
+    fn fields(&self, slot: usize) -> Fields {
+        to_fields(self.rows.row(slot), self.base)
     }
-
-    fn record_range(&self, slot: usize) -> Range<usize> {
-        self.records_range(slot..slot + 1)
-    }
-
-    fn records_range(&self, slots: Range<usize>) -> Range<usize> {
-        let start = COUNT_LEN + self.len() * ENDS_LEN;
-        start + self.ends(slots.start).0..start + self.ends(slots.end).0
-    }
-}
-
-fn u32_at(bytes: &[u8], at: usize) -> usize {
-    let number = bytes[at..].first_chunk().expect("the table was checked");
-    u32::from_le_bytes(*number) as usize
 }
 
 /// 32 bits are enough: a block is full at the first record beyond
@@ -209,77 +234,77 @@ pub(super) fn to_u32(count: usize) -> u32 {
 /// Builds a [`KeyPart`]. `values_end` is the size of the value part with the record's value.
 #[derive(Debug, Default)]
 pub(super) struct KeyPartBuilder {
-    ends: Vec<(u32, u32)>,
-    records: Vec<u8>,
-    long_keys: Vec<LongKey>,
-    omitted_bytes: usize,
+    base: i64,
+    rows: Vec<Row>,
+    keys: Vec<SharedKey>,
+    records_bytes: usize,
 }
 
 impl KeyPartBuilder {
-    /// A builder with exactly the capacity for all records of `parts`.
-    pub(super) fn with_capacity_of<'a>(parts: impl Iterator<Item = &'a KeyPart> + Clone) -> Self {
-        Self {
-            ends: Vec::with_capacity(parts.clone().map(KeyPart::len).sum()),
-            records: Vec::with_capacity(parts.map(|part| part.ends(part.len()).0).sum()),
-            ..Self::default()
-        }
+    pub(super) fn with_capacity(records: usize) -> Self {
+        let (rows, keys) = (Vec::with_capacity(records), Vec::with_capacity(records));
+        Self { rows, keys, ..Self::default() }
     }
 
     /// Size of the records so far, as in a block file.
     pub(super) fn records_bytes(&self) -> usize {
-        self.records.len() + self.omitted_bytes
+        self.records_bytes
     }
 
-    /// Adds a record, and shares its key if that is long.
-    pub(super) fn push(&mut self, record: &Record, values_end: usize) {
-        if is_long_key(&record.key) {
-            self.add_long_key(self.ends.len(), &record.key);
-            record::encode_keys(record, b"", &mut self.records);
-        } else {
-            record::encode_keys(record, &record.key, &mut self.records);
+    /// Adds a record. It shares the `known` key, or else that of its previous record in this part.
+    pub(super) fn push(&mut self, record: &Record, known: Option<SharedKey>, values_end: usize) {
+        let key = known.or_else(|| {
+            let at =
+                self.rows.binary_search_by_key(&record.previous, |row| self.revision(row)).ok()?;
+            Some(self.keys[at].clone()).filter(|key| key[..] == record.key[..])
+        });
+        let key = key.unwrap_or_else(|| SharedKey::new(&record.key));
+        self.push_row(&Fields::of(record), key, values_end);
+    }
+
+    /// Adds a record that comes from a file or from another member.
+    ///
+    /// # Errors
+    /// When its revision is not above that of the record before.
+    pub(super) fn push_decoded(
+        &mut self,
+        fields: &Fields,
+        key: &[u8],
+        values_end: usize,
+    ) -> Result<(), CodecError> {
+        if fields.revision <= self.rows.last().map_or(Revision::ZERO, |row| self.revision(row)) {
+            return Err(CodecError::Invalid("revisions are out of order".to_owned()));
         }
-        self.end_record(values_end);
-    }
-
-    /// Adds a record that is already encoded with its whole key, however long the key is.
-    pub(super) fn push_encoded(&mut self, record: &[u8], values_end: usize) {
-        self.records.extend_from_slice(record);
-        self.end_record(values_end);
+        self.push_row(fields, SharedKey::new(key), values_end);
+        Ok(())
     }
 
     /// Adds records of `part`. Their values begin at `values_start`.
     pub(super) fn copy(&mut self, part: &KeyPart, slots: Range<usize>, values_start: usize) {
-        let (first, records_start) = (part.ends(slots.start), self.records.len());
-        let skipped = part.long_keys.partition_point(|(slot, _)| *slot < slots.start);
-        for (slot, key) in part.long_keys[skipped..].iter().take_while(|it| it.0 < slots.end) {
-            self.add_long_key(self.ends.len() + slot - slots.start, key);
+        let first = part.values_end(slots.start);
+        for slot in slots {
+            let values_end = values_start + part.values_end(slot + 1) - first;
+            self.push_row(&part.fields(slot), part.keys[slot].clone(), values_end);
         }
-        self.records.extend_from_slice(&part.bytes[part.records_range(slots.clone())]);
-        self.ends.extend(slots.map(|slot| {
-            let end = part.ends(slot + 1);
-            (to_u32(records_start + end.0 - first.0), to_u32(values_start + end.1 - first.1))
-        }));
     }
 
-    fn add_long_key(&mut self, slot: usize, key: &Bytes) {
-        self.omitted_bytes += record::key_bytes(key);
-        self.long_keys.push((slot, key.clone()));
+    fn push_row(&mut self, fields: &Fields, key: SharedKey, values_end: usize) {
+        if self.rows.is_empty() {
+            self.base = fields.revision.main;
+        }
+        self.records_bytes += fields.encoded_bytes(&key);
+        self.rows.push(to_row(fields, self.base, values_end));
+        self.keys.push(key);
     }
 
-    fn end_record(&mut self, values_end: usize) {
-        self.ends.push((to_u32(self.records.len()), to_u32(values_end)));
+    fn revision(&self, row: &Row) -> Revision {
+        to_revision(self.base, row[MAIN], row[SUB])
     }
 
     pub(super) fn finish(self) -> KeyPart {
-        let Self { ends, records, long_keys, omitted_bytes } = self;
-        let mut bytes = Vec::with_capacity(COUNT_LEN + ends.len() * ENDS_LEN + records.len());
-        bytes.extend_from_slice(&to_u32(ends.len()).to_le_bytes());
-        for (record_end, values_end) in ends {
-            bytes.extend_from_slice(&record_end.to_le_bytes());
-            bytes.extend_from_slice(&values_end.to_le_bytes());
-        }
-        bytes.extend_from_slice(&records);
-        let (bytes, long_keys) = (bytes.into(), long_keys.into());
-        KeyPart { bytes, long_keys, omitted_bytes, bounds: OnceLock::new() }
+        let Self { base, rows, keys, records_bytes } = self;
+        let values_bytes = rows.last().map_or(0, |row| row[VALUES_END] as usize);
+        let (rows, keys) = (NumberTable::new(&rows), keys.into());
+        KeyPart { base, rows, keys, records_bytes, values_bytes, bounds: OnceLock::new() }
     }
 }

@@ -155,7 +155,7 @@ impl LeasedKeys {
     }
 
     pub(super) fn memory_bytes(&self) -> u64 {
-        self.0.memory_bytes()
+        self.0.memory().own_bytes()
     }
 }
 

@@ -244,9 +244,11 @@ impl RevisionLog {
 
     /// Seals the tail, so that none of the current blocks is merged any more.
     pub fn seal_tail(&mut self) {
-        let tail = std::mem::take(&mut self.tail);
-        if !tail.is_empty() {
-            self.seal(merge(&tail));
+        if !self.tail.is_empty() {
+            self.merge_tail_from(0);
+        }
+        if let Some(merged) = self.tail.pop() {
+            self.seal(merged);
         }
     }
 
@@ -289,7 +291,7 @@ impl RevisionLog {
             self.dead_bytes -= old.dead_bytes();
             self.unsaved_bytes -= old.unsaved_bytes();
             self.saved_bytes -= old.block.saved_bytes() as u64;
-            self.key_parts_bytes -= old.block.keys().memory_bytes() as u64;
+            self.key_parts_bytes -= old.block.memory_bytes() as u64;
         }
         let new = replacement.map(LogBlock::new);
         if let Some(new) = &new {
@@ -330,7 +332,7 @@ impl RevisionLog {
         self.dead_bytes += entry.dead_bytes();
         self.unsaved_bytes += entry.unsaved_bytes();
         self.saved_bytes += entry.block.saved_bytes() as u64;
-        self.key_parts_bytes += entry.block.keys().memory_bytes() as u64;
+        self.key_parts_bytes += entry.block.memory_bytes() as u64;
     }
 
     /// Merges the last blocks of the tail while [`MERGED_BLOCKS`] of them are of similar size.
@@ -340,16 +342,22 @@ impl RevisionLog {
             if self.tail[start].block.bytes() > newest {
                 return;
             }
-            let merged = merge(&self.tail[start..]);
-            self.tail.truncate(start);
-            self.tail.push(merged);
+            self.merge_tail_from(start);
         }
         // Large blocks are sealed before there are many.
         if self.tail.iter().map(|entry| entry.block.bytes()).sum::<usize>() >= BLOCK_BYTES {
-            let merged = merge(&self.tail);
-            self.tail.clear();
-            self.tail.push(merged);
+            self.merge_tail_from(0);
         }
+    }
+
+    /// Replaces the blocks of the tail from `start` on, at least one, by one block.
+    fn merge_tail_from(&mut self, start: usize) {
+        let merged = merge(&self.tail[start..]);
+        self.key_parts_bytes += merged.block.memory_bytes() as u64;
+        for old in self.tail.drain(start..) {
+            self.key_parts_bytes -= old.block.memory_bytes() as u64;
+        }
+        self.tail.push(merged);
     }
 
     fn seal(&mut self, entry: LogBlock) {

@@ -40,6 +40,9 @@ impl From<NotInMemory> for ReadError {
 /// Most bytes of values that a read copies without permission to wait.
 const COPIED_BYTES_MAX: usize = 1 << 20;
 
+/// A read of values in this many blocks is a list. Its next page usually needs the values around them.
+const LIST_BLOCKS_MIN: usize = 4;
+
 /// Most pairs that a read with limited memory holds before it filters and sorts them.
 const CANDIDATES_MAX: usize = 1 << 14;
 
@@ -344,6 +347,9 @@ impl<'a> Reader<'a> {
                 && later.len() > 1
             {
                 block.read_ahead();
+            }
+            if self.wait.is_some() && blocks.len() >= LIST_BLOCKS_MIN {
+                block.read_surroundings();
             }
             slots.clear();
             slots.extend(in_block.iter().filter_map(|n| found[*n].at.map(|(_, slot)| slot)));

@@ -1,15 +1,12 @@
 //! Records: one change of one key, and its encoding in the revision log.
 
-use std::ops::Range;
-
 use bytes::Bytes;
 use smallvec::SmallVec;
 
 use crate::Revision;
 use crate::codec;
 
-/// A put or a deletion of one key. The `Bytes` fields are slices of the record's block, so
-/// reading and cloning a record copies no data.
+/// A put or a deletion of one key. Cloning a record copies no data.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Record {
     /// The change's revision; `main` is the key's mod revision.
@@ -113,7 +110,7 @@ struct RecordKeys<'a> {
 }
 
 /// Bytes of the revision at the start of an encoded record: 8 for `main` and 4 for `sub`,
-/// big-endian. The fixed width allows binary search in a block without decoding records.
+/// big-endian.
 const REVISION_LEN: usize = 12;
 
 /// The least size of an encoded record without its key and value: each of [`RecordKeys`]' six fields takes a byte.
@@ -122,28 +119,92 @@ pub(super) const FIELDS_BYTES_MIN: usize = REVISION_LEN + 6;
 /// Bytes of the checksum after each value.
 pub(super) const CHECKSUM_LEN: usize = 4;
 
-/// Appends everything except the value of `record` to `out`, with `key` as its key.
-pub(super) fn encode_keys(record: &Record, key: &[u8], out: &mut Vec<u8>) {
-    out.extend_from_slice(&record.revision.main.to_be_bytes());
-    out.extend_from_slice(&record.revision.sub.to_be_bytes());
-    let main = record.revision.main;
-    let part = RecordKeys {
-        previous_distance: distance(main, record.previous.main),
-        previous_sub: record.previous.sub,
-        create_distance: distance(main, record.create_revision),
-        version: record.version.unsigned_abs(),
-        lease: record.lease,
-        key,
-    };
-    codec::append(&part, out);
+/// The numbers of a record, as they are stored.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Fields {
+    pub(super) revision: Revision,
+    pub(super) previous_distance: u64,
+    pub(super) previous_sub: u32,
+    pub(super) create_distance: u64,
+    pub(super) version: u64,
+    pub(super) lease: i64,
 }
 
-/// The bytes by which `key` makes an encoded record longer than the empty key does.
-pub(super) fn key_bytes(key: &[u8]) -> usize {
-    match key.len() {
-        len @ 0..=250 => len,
-        len @ 251..=0xffff => len + 2,
-        len => len + 4,
+impl Fields {
+    pub(super) fn of(record: &Record) -> Self {
+        Self {
+            revision: record.revision,
+            previous_distance: distance(record.revision.main, record.previous.main),
+            previous_sub: record.previous.sub,
+            create_distance: distance(record.revision.main, record.create_revision),
+            version: record.version.unsigned_abs(),
+            lease: record.lease,
+        }
+    }
+
+    pub(super) fn previous(&self) -> Revision {
+        Revision::new(back(self.revision.main, self.previous_distance), self.previous_sub)
+    }
+
+    /// The record without its value.
+    pub(super) fn into_record(self, key: Bytes) -> Record {
+        Record {
+            revision: self.revision,
+            previous: self.previous(),
+            create_revision: back(self.revision.main, self.create_distance),
+            version: self.version.cast_signed(),
+            lease: self.lease,
+            key,
+            value: Bytes::new(),
+        }
+    }
+
+    /// Appends everything of the record except its value to `out`.
+    pub(super) fn encode(&self, key: &[u8], out: &mut Vec<u8>) {
+        let Self { revision, previous_distance, previous_sub, create_distance, version, lease } =
+            *self;
+        out.extend_from_slice(&revision.main.to_be_bytes());
+        out.extend_from_slice(&revision.sub.to_be_bytes());
+        let part =
+            RecordKeys { previous_distance, previous_sub, create_distance, version, lease, key };
+        codec::append(&part, out);
+    }
+
+    /// The number of bytes that [`Self::encode`] appends.
+    pub(super) fn encoded_bytes(&self, key: &[u8]) -> usize {
+        let Self { previous_distance, previous_sub, create_distance, version, lease, .. } = *self;
+        // bincode moves the sign to the lowest bit.
+        let lease = (lease << 1 ^ lease >> 63).cast_unsigned();
+        let numbers = [
+            previous_distance,
+            previous_sub.into(),
+            create_distance,
+            version,
+            lease,
+            key.len() as u64,
+        ];
+        let number_bytes = |number: u64| match number {
+            0..=250 => 1,
+            251..=0xffff => 3,
+            0x1_0000..=0xffff_ffff => 5,
+            _ => 9,
+        };
+        REVISION_LEN + numbers.into_iter().map(number_bytes).sum::<usize>() + key.len()
+    }
+
+    /// Decodes what [`Self::encode`] appended. Also returns the key.
+    ///
+    /// # Errors
+    /// When the bytes are not exactly the key part of one record.
+    pub(super) fn decode(bytes: &[u8]) -> Result<(Self, &[u8]), codec::CodecError> {
+        let revision = revision_of(bytes).ok_or(codec::CodecError::Truncated)?;
+        let RecordKeys { previous_distance, previous_sub, create_distance, version, lease, key } =
+            codec::read_borrowed(&bytes[REVISION_LEN..])?;
+        i64::try_from(version).map_err(|_| codec::CodecError::OutOfRange)?;
+        Ok((
+            Self { revision, previous_distance, previous_sub, create_distance, version, lease },
+            key,
+        ))
     }
 }
 
@@ -166,15 +227,14 @@ fn checksum(revision: Revision, value: &[u8]) -> u32 {
 }
 
 /// The revision of an encoded record; `None` when the bytes are too short.
-pub(super) fn revision_of(bytes: &[u8]) -> Option<Revision> {
+fn revision_of(bytes: &[u8]) -> Option<Revision> {
     let main = bytes.get(..8)?.try_into().ok()?;
     let sub = bytes.get(8..REVISION_LEN)?.try_into().ok()?;
     Some(Revision::new(i64::from_be_bytes(main), u32::from_be_bytes(sub)))
 }
 
-/// The key of an encoded record; `None` when the bytes are too short. Skips all other fields,
-/// which is many times faster than decoding the record.
-pub(super) fn key_of(bytes: &[u8]) -> Option<&[u8]> {
+/// The key of an encoded record; `None` when the bytes are too short. Further bytes may follow it.
+fn key_of(bytes: &[u8]) -> Option<&[u8]> {
     let mut rest = bytes.get(REVISION_LEN..)?;
     for _ in 0..NUMBERS_BEFORE_KEY {
         rest = rest.get(number_len(*rest.first()?)..)?;
@@ -202,26 +262,6 @@ fn number_len(first: u8) -> usize {
         253 => 9,
         254.. => 17,
     }
-}
-
-/// Decodes what [`encode_keys`] appended, which is in the range `at` of `data`. The key is a slice
-/// of `data`, the value is empty.
-///
-/// # Errors
-/// When the bytes are not exactly the key part of one record.
-pub(super) fn decode_keys(data: &Bytes, at: Range<usize>) -> Result<Record, codec::CodecError> {
-    let bytes = data.get(at).ok_or(codec::CodecError::Truncated)?;
-    let revision = revision_of(bytes).ok_or(codec::CodecError::Truncated)?;
-    let part: RecordKeys<'_> = codec::read_borrowed(&bytes[REVISION_LEN..])?;
-    Ok(Record {
-        revision,
-        previous: Revision::new(back(revision.main, part.previous_distance), part.previous_sub),
-        create_revision: back(revision.main, part.create_distance),
-        version: i64::try_from(part.version).map_err(|_| codec::CodecError::OutOfRange)?,
-        lease: part.lease,
-        key: data.slice_ref(part.key),
-        value: Bytes::new(),
-    })
 }
 
 /// Appends a value with its length to the key part of its record. Other members receive records in
@@ -253,11 +293,15 @@ mod tests {
 
     use super::*;
 
+    fn any_width(range: std::ops::Range<i64>) -> impl Strategy<Value = i64> {
+        (range, 0..64).prop_map(|(number, shift)| number >> shift)
+    }
+
     fn record() -> impl Strategy<Value = Record> {
         (
             (2i64..1 << 60, any::<u32>()),
             (any::<bool>(), 0i64..1000, any::<u32>()),
-            (0i64..1000, 0i64..i64::MAX, any::<i64>()),
+            (0i64..1000, any_width(0..i64::MAX), any_width(i64::MIN..i64::MAX)),
             prop_oneof![
                 prop::collection::vec(any::<u8>(), 0..40),
                 prop::collection::vec(any::<u8>(), 240..700),
@@ -287,7 +331,8 @@ mod tests {
         #[test]
         fn record_survives_encoding(record in record()) {
             let (mut keys, mut value, mut whole) = (Vec::new(), Vec::new(), Vec::new());
-            encode_keys(&record, &record.key, &mut keys);
+            Fields::of(&record).encode(&record.key, &mut keys);
+            prop_assert_eq!(Fields::of(&record).encoded_bytes(&record.key), keys.len());
             encode_value(record.revision, &record.value, &mut value);
             whole.extend_from_slice(&keys);
             join(&record.value, &mut whole);
@@ -297,8 +342,9 @@ mod tests {
             let keys = Bytes::from(keys);
             prop_assert_eq!(revision_of(&keys), Some(record.revision));
             prop_assert_eq!(key_of(&keys), Some(record.key.as_ref()));
+            let (fields, key) = Fields::decode(&keys).unwrap();
             let expected = Record { value: Bytes::new(), ..record };
-            prop_assert_eq!(decode_keys(&keys, 0..keys.len()).unwrap(), expected);
+            prop_assert_eq!(fields.into_record(keys.slice_ref(key)), expected);
         }
 
         #[test]
@@ -308,8 +354,8 @@ mod tests {
             let bytes = Bytes::from(bytes);
             let key = key_of(&bytes);
             let _ = split(&bytes);
-            if let Ok(record) = decode_keys(&bytes, 0..bytes.len()) {
-                prop_assert_eq!(key, Some(record.key.as_ref()));
+            if let Ok((_, decoded)) = Fields::decode(&bytes) {
+                prop_assert_eq!(key, Some(decoded));
             }
         }
     }
@@ -326,7 +372,7 @@ mod tests {
             value: Bytes::from(vec![7; 256]),
         };
         let mut out = Vec::new();
-        encode_keys(&record, &record.key, &mut out);
+        Fields::of(&record).encode(&record.key, &mut out);
         encode_value(record.revision, &record.value, &mut out);
         assert!(out.len() <= 8 + 256 + 28, "{} bytes", out.len());
     }

@@ -20,7 +20,7 @@ pub(super) struct Shortcuts(Index);
 
 impl Shortcuts {
     pub(super) fn memory_bytes(&self) -> u64 {
-        self.0.memory_bytes()
+        self.0.memory().own_bytes()
     }
 
     pub(super) fn add(&mut self, record: &Record) {

@@ -3,7 +3,6 @@
 //! Owns the index, the revision log, the leases, and the newest and the compact revision. It
 //! applies decoded operations in log order; its state is a pure function of these.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -15,12 +14,13 @@ use castd_proto::etcdserverpb::{
 use castd_proto::mvccpb::KeyValue;
 
 use super::allowance::Allowance;
-use super::compaction::{Compaction, ScrubProgress};
+use super::compaction::{Compaction, Room, ScrubProgress};
 use super::index::{Entry, Index};
 use super::leases::{LEASE_TTL_MAX_S, LeaseTable};
 use super::log::RevisionLog;
 use super::reader::Reader;
 use super::record::Record;
+use super::shared_key::SharedKey;
 use super::shortcuts::Shortcuts;
 use super::view::View;
 use crate::auth::Access;
@@ -50,8 +50,6 @@ pub struct Store {
     pub(super) batch: Batch,
     /// Writes of the current batch.
     pub(super) writes: Writes,
-    /// While the store is loaded: the long keys of records that are not in the index.
-    pub(super) compacted_keys: BTreeSet<Bytes>,
 }
 
 /// The batch that is being applied; see `batch.rs`.
@@ -100,7 +98,6 @@ impl Default for Store {
             compaction: Compaction::default(),
             batch: Batch::default(),
             writes: Writes::default(),
-            compacted_keys: BTreeSet::new(),
         }
     }
 }
@@ -149,6 +146,14 @@ impl Store {
     /// As [`View::db_sizes`].
     pub fn db_sizes(&self) -> (u64, u64) {
         self.log.sizes()
+    }
+
+    /// The copy of `key` that the index or the key's `previous` record shares.
+    pub(super) fn shared_key(&self, key: &[u8], previous: Revision) -> Option<SharedKey> {
+        self.index.shared_key(key).or_else(|| {
+            let (found, slot) = self.log.find(previous)?;
+            Some(found.block.keys().key(slot)).filter(|known| known[..] == *key).cloned()
+        })
     }
 
     pub(super) fn begin<'a>(&self, allowance: Option<&'a mut Allowance>) -> Transaction<'a> {
@@ -409,9 +414,11 @@ impl Store {
     /// Runs one step of scrubbing, which frees records that compactions superseded. Processes
     /// about `records` records.
     pub fn scrub(&mut self, records: usize) -> ScrubProgress {
-        let room_bytes = if self.is_marking() { 0 } else { self.room_to_rewrite() };
+        let disk_bytes = if self.is_marking() { 0 } else { self.room_to_rewrite() };
+        // A checkpoint begins at half of the limit, at the latest.
+        let room = Room { disk_bytes, unsaved_bytes_max: self.unsaved_bytes_max() / 2 };
         let Self { log, index, shortcuts, compact_revision, compaction, .. } = self;
-        compaction.scrub(log, (index, shortcuts), *compact_revision, records, room_bytes)
+        compaction.scrub(log, (index, shortcuts), *compact_revision, records, room)
     }
 
     /// The bytes that the disk has room for, beyond the next checkpoint and a reserve.

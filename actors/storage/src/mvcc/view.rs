@@ -135,13 +135,6 @@ impl View {
         self.log.saved_bytes()
     }
 
-    /// Memory of everything of the records except their values, and of the indexes. It cannot be
-    /// moved to the disk.
-    pub fn key_memory_bytes(&self) -> u64 {
-        let indexes = self.index.memory_bytes() + self.shortcuts.memory_bytes();
-        self.log.key_parts_bytes() + indexes + self.leased_keys.memory_bytes()
-    }
-
     /// The keys that are attached to leases.
     pub fn leased_keys(&self) -> &LeasedKeys {
         &self.leased_keys

@@ -1,29 +1,26 @@
 //! The receiving side: decodes a stream to a state.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use bytes::BytesMut;
 
 use super::stream::{Decoder, Encoder, Header, Item, SnapshotError};
 use crate::block_file::{BlockFiles, ReceivedFiles};
-use crate::mvcc::{LogBlock, Store, StoreMeta};
+use crate::mvcc::{Loader, Store, StoreMeta};
 
 /// Receives a snapshot and checks all of it. The state has no effect until it is installed.
 #[derive(Debug, Default)]
 pub struct SnapshotReceiver {
     decoder: Decoder,
     header: Option<Box<Header>>,
-    store: Store,
+    loader: Loader,
     bytes: u64,
-    files: ReceivedFiles,
 }
 
 impl SnapshotReceiver {
-    /// Keeps a bounded part of the values in memory, and writes the others to `files`.
+    /// Writes the values to `dir` instead of keeping them in memory.
     pub fn with_files(dir: Option<Arc<BlockFiles>>) -> Self {
-        let files = ReceivedFiles { dir, numbers: BTreeSet::new() };
-        Self { files, ..Self::default() }
+        Self { loader: Loader::new(dir), ..Self::default() }
     }
 
     /// Decodes the next piece of the stream.
@@ -31,17 +28,15 @@ impl SnapshotReceiver {
     /// # Errors
     /// At the first damaged byte, or when records cannot be written. Drop the receiver then.
     pub fn take(&mut self, piece: &[u8]) -> Result<(), SnapshotError> {
-        let Self { decoder, header, store, bytes, files } = self;
-        *bytes += piece.len() as u64;
-        decoder.push(piece, &mut |item| match item {
-            Item::Header(new) => *header = Some(new),
-            Item::Block(block) => {
-                let compact_revision = header.as_ref().map_or(-1, |h| h.meta.compact_revision);
-                store.load(&LogBlock::new(block), compact_revision);
-            }
+        self.bytes += piece.len() as u64;
+        let mut blocks = Vec::new();
+        self.decoder.push(piece, &mut |item| match item {
+            Item::Header(new) => self.header = Some(new),
+            Item::Block(block) => blocks.push(block),
         })?;
-        if let Some(dir) = &files.dir {
-            files.numbers.extend(store.save_loaded(dir)?);
+        let compact_revision = self.header.as_ref().map_or(-1, |it| it.meta.compact_revision);
+        for block in blocks {
+            self.loader.add(block, compact_revision)?;
         }
         Ok(())
     }
@@ -49,12 +44,12 @@ impl SnapshotReceiver {
     /// Must be called after the last piece.
     ///
     /// # Errors
-    /// When the stream is incomplete.
+    /// When the stream is incomplete, or records cannot be written.
     pub fn finish(self) -> Result<ReceivedSnapshot, SnapshotError> {
-        let Self { decoder, header, mut store, bytes, files } = self;
+        let Self { decoder, header, loader, bytes } = self;
         decoder.finish()?;
         let Header { index, term, meta } = *header.ok_or(SnapshotError::CutShort { bytes })?;
-        store.finish_load(&meta);
+        let (store, files) = loader.finish(&meta)?;
         Ok(ReceivedSnapshot { index, term, state: Box::new((store, meta)), files })
     }
 }

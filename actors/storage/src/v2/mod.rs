@@ -6,11 +6,12 @@
 
 mod event;
 mod node;
+mod shared_map;
 #[cfg(test)]
 mod tests;
 mod time;
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::VecDeque;
 use std::sync::Arc;
 
 use castd_proto::etcdserverpb::V2Request;
@@ -18,6 +19,7 @@ use castd_proto::etcdserverpb::V2Request;
 pub use event::{Action, Event};
 use node::{Children, Content};
 pub use node::{Node, NodeInfo};
+use shared_map::SharedMap;
 pub use time::format_time;
 pub(crate) use time::parse_time;
 
@@ -102,7 +104,7 @@ pub struct V2Store {
     index: u64,
     root: Arc<Node>,
     /// Expirations with their paths.
-    expirations: Arc<BTreeSet<(i64, Arc<[u8]>)>>,
+    expirations: SharedMap<(i64, Arc<[u8]>), ()>,
     history: VecDeque<Arc<Event>>,
     history_bytes: usize,
     /// Events up to this index are not in the history.
@@ -133,14 +135,14 @@ impl V2Store {
 
     /// The keys of another store. Its history is not known.
     pub(crate) fn imported(index: u64, root: Node) -> Self {
-        let (mut expirations, mut bytes) = (BTreeSet::new(), 0);
+        let (mut expirations, mut bytes) = (SharedMap::default(), 0);
         root.visit(b"", &mut |path, node| {
             bytes += size(path, node);
             if node.expiration > 0 {
-                expirations.insert((node.expiration, path.into()));
+                expirations.insert_mut((node.expiration, path.into()), ());
             }
         });
-        let (root, expirations) = (Arc::new(root), Arc::new(expirations));
+        let root = Arc::new(root);
         Self { index, root, expirations, bytes, forgotten: index, ..Self::default() }
     }
 
@@ -189,7 +191,7 @@ impl V2Store {
 
     /// Whether keys expire until `time`, in Unix nanoseconds.
     pub fn has_expired(&self, time: i64) -> bool {
-        self.expirations.first().is_some_and(|(expiration, _)| *expiration <= time)
+        self.expirations.first().is_some_and(|((expiration, _), ())| *expiration <= time)
     }
 
     /// The directory with all keys.
@@ -394,14 +396,14 @@ impl V2Store {
         let index = self.index + 1;
         let expiration = expiration(request);
         let content = match request.dir {
-            true => Content::Directory(Children::new()),
+            true => Content::Directory(Children::default()),
             false => Content::File(value),
         };
         let node = Node { created: index, modified: index, expiration, content };
         let info = node.info(path, 0);
         self.bytes += size(path, &node);
         let (parent, name) = split(path);
-        self.children_mut(parent).insert(name.into(), Arc::new(node));
+        self.children_mut(parent).insert_mut(name.into(), Arc::new(node));
         self.set_expiration(path, 0, expiration);
         Ok(Event::new(action, info, None))
     }
@@ -492,7 +494,7 @@ impl V2Store {
     /// Removes all keys that expire until `time`.
     fn expire(&mut self, time: i64) {
         while self.has_expired(time)
-            && let Some((_, path)) = self.expirations.first().cloned()
+            && let Some(path) = self.expirations.first().map(|((_, path), ())| Arc::clone(path))
         {
             let event = self.remove(&path, Action::Expire);
             self.record(event);
@@ -503,7 +505,9 @@ impl V2Store {
     /// Removes an existing node and all below it.
     fn remove(&mut self, path: &[u8], action: Action) -> Event {
         let (parent, name) = split(path);
-        let node = self.children_mut(parent).remove(name).expect("it was found before");
+        let children = self.children_mut(parent);
+        let node = Arc::clone(children.get(name).expect("it was found before"));
+        children.remove_mut(name);
         let mut removed = Vec::new();
         node.visit(path, &mut |path, node| {
             self.set_expiration(path, node.expiration, 0);
@@ -527,10 +531,11 @@ impl V2Store {
         let mut length = 0;
         for name in names(path) {
             length += 1 + name.len();
-            let child = children.entry(name.into()).or_insert_with(|| {
+            if !children.contains_key(name) {
                 self.bytes += length;
-                Arc::new(Node::directory(index))
-            });
+                children.insert_mut(name.into(), Arc::new(Node::directory(index)));
+            }
+            let child = children.get_mut(name).expect("it exists now");
             children = Arc::make_mut(child).children_mut();
         }
         children
@@ -540,12 +545,11 @@ impl V2Store {
         if previous == next {
             return;
         }
-        let expirations = Arc::make_mut(&mut self.expirations);
         if previous > 0 {
-            expirations.remove(&(previous, path.into()));
+            self.expirations.remove_mut(&(previous, path.into()));
         }
         if next > 0 {
-            expirations.insert((next, path.into()));
+            self.expirations.insert_mut((next, path.into()), ());
         }
     }
 }

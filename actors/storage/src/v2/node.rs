@@ -1,9 +1,10 @@
 //! Files and directories.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
-pub(super) type Children = BTreeMap<Arc<[u8]>, Arc<Node>>;
+use super::shared_map::SharedMap;
+
+pub(super) type Children = SharedMap<Arc<[u8]>, Arc<Node>>;
 
 /// A file or a directory.
 #[derive(Clone, Debug, PartialEq, Eq, bincode::Encode, bincode::Decode)]
@@ -31,7 +32,7 @@ impl Default for Node {
 
 impl Node {
     pub(super) fn directory(index: u64) -> Self {
-        let content = Content::Directory(Children::new());
+        let content = Content::Directory(Children::default());
         Self { created: index, modified: index, expiration: 0, content }
     }
 
@@ -41,7 +42,7 @@ impl Node {
 
     /// Adds a child to a directory.
     pub(crate) fn insert(&mut self, name: &str, child: Self) {
-        self.children_mut().insert(name.as_bytes().into(), Arc::new(child));
+        self.children_mut().insert_mut(name.as_bytes().into(), Arc::new(child));
     }
 
     /// Adds a node at a path below this directory. False if a directory on the way is missing, or the node exists.
@@ -53,7 +54,11 @@ impl Node {
                 let child = children.get_mut(&path[..end]);
                 child.is_some_and(|child| Arc::make_mut(child).insert_at(&path[end..], node))
             }
-            None => children.insert(path.into(), Arc::new(node)).is_none(),
+            None => {
+                let is_new = !children.contains_key(path);
+                children.insert_mut(path.into(), Arc::new(node));
+                is_new
+            }
         }
     }
 
@@ -82,7 +87,8 @@ impl Node {
             Content::File(_) => None,
             Content::Directory(children) => Some(children),
         };
-        let named = children.into_iter().flatten().filter(|(name, _)| !name.is_empty());
+        let named =
+            children.into_iter().flat_map(|it| it.iter()).filter(|(name, _)| !name.is_empty());
         named.map(|(name, child)| (&name[..], &**child))
     }
 

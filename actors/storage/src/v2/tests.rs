@@ -19,6 +19,21 @@ fn store_begins_with_the_changes_of_the_cluster() {
 }
 
 #[test]
+fn write_after_a_copy_shares_the_other_keys_and_expirations() {
+    let mut store = store();
+    let put = |n: i64| V2Request {
+        expiration: EXPIRATION_MIN + n,
+        ..request("PUT", &format!("/1/d/{n}"), "")
+    };
+    (0..1000).for_each(|n| drop(store.apply(&put(n)).unwrap()));
+    let _copy = store.clone();
+    store.apply(&put(1000)).unwrap();
+    assert!(store.expirations.keys().take(1000).all(|(_, path)| Arc::strong_count(path) == 1));
+    let Content::Directory(children) = &store.get(b"/1/d").unwrap().content else { panic!() };
+    assert!(children.values().all(|child| Arc::strong_count(child) == 1));
+}
+
+#[test]
 fn copy_does_not_change_with_the_store() {
     let mut store = store();
     store.apply(&request("PUT", "/1/a/b", "1")).unwrap();

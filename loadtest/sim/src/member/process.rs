@@ -5,8 +5,8 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
 use castd_actors::actor_system::{
-    ActorSystem, ActorSystemConfig, Assembled, HubParts, Incarnation, MembershipRules, PeerParts,
-    WalToRaft, WatchThreads, assemble,
+    ActorSystem, ActorSystemConfig, Assembled, Budgets, HubParts, Incarnation, MembershipRules,
+    PeerParts, WalToRaft, WatchThreads, assemble,
 };
 use castd_actors::apply_loop::ApplyLoop;
 use castd_actors::auth::Access;
@@ -16,6 +16,7 @@ use castd_actors::compactor::{AutoCompaction, Compactor, ScrubPace};
 use castd_actors::lease_manager::LeaseManager;
 use castd_actors::mvcc::{CheckpointPolicy, Mvcc, MvccMessage};
 use castd_actors::quota::Quota;
+use castd_actors::raft_node::RaftBudgets;
 use castd_actors::raft_node::RaftNode;
 use castd_actors::shared::{Clock, FatalReport, ThreadInbox};
 use castd_actors::wal_writer::WalWriter;
@@ -330,7 +331,10 @@ fn actor_system_config(
         slow_apply: Duration::from_secs(3600),
         snapshot_count: config.snapshot_count,
         catchup_entries: config.snapshot_count / 2,
-        backlog_bytes_max: config.backlog_bytes_max,
+        budgets: Budgets {
+            raft: RaftBudgets::with_backlog(config.backlog_bytes_max),
+            ..Budgets::default()
+        },
         checkpoint_policy: config.checkpoint_policy,
         compaction: config.compaction,
         scrub: ScrubPace { records: config.scrub_records, pause: Duration::from_millis(10) },

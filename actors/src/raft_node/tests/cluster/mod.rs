@@ -130,7 +130,7 @@ impl Sim {
             applied: 0,
             run: 0,
             request_timeout_ticks: REQUEST_TIMEOUT_TICKS,
-            backlog_bytes_max: BACKLOG_BYTES_MAX,
+            budgets: crate::raft_node::RaftBudgets::with_backlog(BACKLOG_BYTES_MAX),
             read_retry_ticks: 5,
             seed: self.seed,
         }

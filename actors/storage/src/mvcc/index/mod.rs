@@ -4,8 +4,8 @@
 //! with a clone is copied before it is changed, others are changed in place, so a batch copies
 //! each node at most once. *Counted*: each inner node has the number of live keys below every
 //! child, so ranks and counts cost O(log n). A leaf keeps all its keys in one buffer: copying a
-//! leaf takes three memory copies. Only a *long* key has an allocation of its own, which all copies of the
-//! leaf and all records of the key share.
+//! leaf takes three memory copies. A *long* key is not in that buffer: the leaf shares it with the
+//! key's records.
 
 mod iter;
 mod node;
@@ -13,13 +13,13 @@ mod packed;
 #[cfg(test)]
 mod tests;
 
+use std::ops::{Add, Sub};
 use std::sync::Arc;
-
-use bytes::Bytes;
 
 pub use iter::Iter;
 use node::{Node, Updated};
 
+use super::shared_key::SharedKey;
 use crate::{KeyRange, Revision};
 
 /// Whether a key is shared instead of copied. For a shorter key, a copy costs less time.
@@ -27,9 +27,43 @@ pub(super) fn is_long_key(key: &[u8]) -> bool {
     key.len() > 128
 }
 
-/// Memory of a key in a leaf.
-fn entry_bytes(key: &[u8]) -> u64 {
-    (key.len() + size_of::<u32>() + size_of::<Entry>()) as u64
+/// Memory of keys in an index.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct IndexMemory {
+    /// The leaves, which a write copies if a view has them.
+    pub(super) leaves_bytes: u64,
+    /// The allocations of the long keys.
+    pub(super) long_keys_bytes: u64,
+    /// The allocations that the short keys have if records share them.
+    pub(super) short_keys_bytes: u64,
+}
+
+impl IndexMemory {
+    /// The memory of one key of this length.
+    pub(super) fn of_key(key: &[u8]) -> Self {
+        let shared_bytes = key.len() as u64 + SharedKey::OVERHEAD_BYTES;
+        let (in_leaf, long_keys_bytes, short_keys_bytes) = match is_long_key(key) {
+            true => (size_of::<SharedKey>(), shared_bytes, 0),
+            false => (key.len(), 0, shared_bytes),
+        };
+        // Spare capacity and the nodes themselves add a quarter.
+        let leaves_bytes = (in_leaf + size_of::<u32>() + size_of::<Entry>()) as u64 * 5 / 4;
+        Self { leaves_bytes, long_keys_bytes, short_keys_bytes }
+    }
+
+    /// The memory that the index holds.
+    pub(super) fn own_bytes(self) -> u64 {
+        self.leaves_bytes + self.long_keys_bytes
+    }
+
+    /// Applies `operation` to each pair of fields.
+    pub(super) fn combine(self, other: Self, operation: fn(u64, u64) -> u64) -> Self {
+        Self {
+            leaves_bytes: operation(self.leaves_bytes, other.leaves_bytes),
+            long_keys_bytes: operation(self.long_keys_bytes, other.long_keys_bytes),
+            short_keys_bytes: operation(self.short_keys_bytes, other.short_keys_bytes),
+        }
+    }
 }
 
 /// The newest change of a key.
@@ -56,7 +90,7 @@ impl Entry {
 #[derive(Clone, Debug, Default)]
 pub struct Index {
     root: Arc<Node>,
-    memory_bytes: u64,
+    memory: IndexMemory,
 }
 
 impl Index {
@@ -71,14 +105,14 @@ impl Index {
     }
 
     /// The index's own copy of a long key.
-    pub(super) fn shared_key(&self, key: &[u8]) -> Option<Bytes> {
+    pub(super) fn shared_key(&self, key: &[u8]) -> Option<SharedKey> {
         let (leaf, at) = is_long_key(key).then(|| self.root.find(key))??;
         Some(leaf.keys.to_shared(at))
     }
 
     /// Memory of the keys and their entries.
-    pub(super) fn memory_bytes(&self) -> u64 {
-        self.memory_bytes
+    pub(super) fn memory(&self) -> IndexMemory {
+        self.memory
     }
 
     /// Sets the entry of `key` to the result of `make`, which gets the previous entry. Returns the
@@ -94,7 +128,7 @@ impl Index {
             self.root = Arc::new(Node::parent_of(left, &separator, right));
         }
         if before.is_none() {
-            self.memory_bytes += entry_bytes(key);
+            self.memory = self.memory.combine(IndexMemory::of_key(key), u64::add);
         }
         (before, after)
     }
@@ -110,7 +144,7 @@ impl Index {
         if let Some(only) = self.root.only_child() {
             self.root = only;
         }
-        self.memory_bytes -= entry_bytes(key);
+        self.memory = self.memory.combine(IndexMemory::of_key(key), u64::sub);
         Some(before)
     }
 

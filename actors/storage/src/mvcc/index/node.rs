@@ -2,10 +2,9 @@
 
 use std::sync::Arc;
 
-use bytes::Bytes;
-
 use super::Entry;
 use super::packed::{PackedKeys, make_room};
+use crate::mvcc::shared_key::SharedKey;
 
 /// Most entries in a leaf.
 pub(super) const LEAF_MAX: usize = 64;
@@ -35,7 +34,7 @@ pub(super) struct Inner {
 }
 
 /// The new right half of a node that was split, with the key that separates it from the left.
-type Split = Option<(Bytes, Arc<Node>)>;
+type Split = Option<(SharedKey, Arc<Node>)>;
 
 /// The result of an update.
 pub(super) struct Updated {
@@ -52,7 +51,7 @@ impl Default for Node {
 
 impl Node {
     /// The parent of two halves.
-    pub(super) fn parent_of(left: Arc<Node>, separator: &Bytes, right: Arc<Node>) -> Self {
+    pub(super) fn parent_of(left: Arc<Node>, separator: &SharedKey, right: Arc<Node>) -> Self {
         let mut separators = PackedKeys::default();
         separators.push(separator);
         let live = vec![left.live(), right.live()];
@@ -254,7 +253,7 @@ impl Inner {
     }
 
     /// Inserts the right half of the child at `at` after it.
-    fn add_split(&mut self, at: usize, separator: &Bytes, right: Arc<Node>) {
+    fn add_split(&mut self, at: usize, separator: &SharedKey, right: Arc<Node>) {
         self.live[at] = self.children[at].live();
         self.separators.insert_shared(at, separator);
         self.live.insert(at + 1, right.live());

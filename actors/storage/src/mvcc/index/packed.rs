@@ -1,17 +1,16 @@
 //! An ordered list of keys in one buffer.
 
-use bytes::Bytes;
-
 use super::is_long_key;
+use crate::mvcc::shared_key::SharedKey;
 
 /// The keys and their end offsets.
 #[derive(Clone, Debug, Default)]
 pub(super) struct PackedKeys {
     bytes: Vec<u8>,
     ends: Vec<u32>,
-    /// The long keys at their indexes, and empty keys between them. A long key takes no room in `bytes`.
+    /// The long keys at their indexes, and `None` between them. A long key takes no room in `bytes`.
     /// It may end early, and is usually empty.
-    long: Vec<Bytes>,
+    long: Vec<Option<SharedKey>>,
 }
 
 impl PackedKeys {
@@ -21,15 +20,18 @@ impl PackedKeys {
 
     pub(super) fn get(&self, at: usize) -> &[u8] {
         match &self.bytes[self.start(at)..self.ends[at] as usize] {
-            [] => self.long.get(at).map_or(&[], |key| key),
+            [] => self.long_key(at).map_or(&[], |key| key),
             key => key,
         }
     }
 
     /// Copies a short key, and shares a long one.
-    pub(super) fn to_shared(&self, at: usize) -> Bytes {
-        let long = self.long.get(at).filter(|key| !key.is_empty());
-        long.cloned().unwrap_or_else(|| Bytes::copy_from_slice(self.get(at)))
+    pub(super) fn to_shared(&self, at: usize) -> SharedKey {
+        self.long_key(at).cloned().unwrap_or_else(|| SharedKey::new(self.get(at)))
+    }
+
+    fn long_key(&self, at: usize) -> Option<&SharedKey> {
+        self.long.get(at)?.as_ref()
     }
 
     /// Index of the first key that is not below `key`.
@@ -54,24 +56,24 @@ impl PackedKeys {
 
     pub(super) fn insert(&mut self, at: usize, key: &[u8]) {
         match is_long_key(key) {
-            true => self.insert_shared(at, &Bytes::copy_from_slice(key)),
+            true => self.insert_shared(at, &SharedKey::new(key)),
             false => self.insert_packed(at, key),
         }
     }
 
     /// As [`Self::insert`], without a copy of a long key.
-    pub(super) fn insert_shared(&mut self, at: usize, key: &Bytes) {
+    pub(super) fn insert_shared(&mut self, at: usize, key: &SharedKey) {
         if !is_long_key(key) {
             return self.insert_packed(at, key);
         }
         self.insert_packed(at, b"");
-        self.long.resize(self.long.len().max(at + 1), Bytes::new());
-        self.long[at] = key.clone();
+        self.long.resize(self.long.len().max(at + 1), None);
+        self.long[at] = Some(key.clone());
     }
 
     fn insert_packed(&mut self, at: usize, key: &[u8]) {
         if at < self.long.len() {
-            self.long.insert(at, Bytes::new());
+            self.long.insert(at, None);
         }
         let start = self.start(at);
         let old_len = self.bytes.len();
@@ -86,7 +88,7 @@ impl PackedKeys {
         }
     }
 
-    pub(super) fn push(&mut self, key: &Bytes) {
+    pub(super) fn push(&mut self, key: &SharedKey) {
         self.insert_shared(self.len(), key);
     }
 
@@ -118,7 +120,7 @@ impl PackedKeys {
 
     pub(super) fn append(&mut self, other: &Self) {
         if !other.long.is_empty() {
-            self.long.resize(self.len(), Bytes::new());
+            self.long.resize(self.len(), None);
             self.long.extend_from_slice(&other.long);
         }
         let base = offset(self.bytes.len());

@@ -55,7 +55,8 @@ fn check(index: &Index, model: &BTreeMap<Vec<u8>, Entry>) {
         model.iter().map(|(key, entry)| (key.clone(), *entry)).collect();
     assert_eq!(all, expected);
     assert_eq!(index.live(), model.values().filter(|entry| entry.is_live()).count() as u64);
-    assert_eq!(index.memory_bytes(), model.keys().map(|key| entry_bytes(key)).sum::<u64>());
+    let own_bytes = model.keys().map(|key| IndexMemory::of_key(key).own_bytes());
+    assert_eq!(index.memory().own_bytes(), own_bytes.sum::<u64>());
     let sizes = leaf_sizes(&index.root);
     assert!(sizes.len() == 1 || !sizes.contains(&0), "empty leaf: {sizes:?}");
 }

@@ -1,0 +1,82 @@
+//! The memory of keys and their history, which cannot be moved to the disk.
+
+use std::collections::HashMap;
+use std::hash::{BuildHasher, RandomState};
+use std::ops::Add;
+
+use castd_proto::mvccpb::KeyValue;
+
+use super::block::{BLOCK_BYTES, BLOCK_OVERHEAD_BYTES};
+use super::index::IndexMemory;
+use super::record::{CHECKSUM_LEN, FIELDS_BYTES_MIN};
+use super::view::View;
+
+/// The usual memory of a record with its share of the shortcuts. A key's first record has no links and no shortcut.
+const RECORD_BYTES: u64 = 32;
+const FIRST_RECORD_BYTES: u64 = 16;
+/// The further memory of each record in a block that has a lease.
+const LEASE_BYTES: u64 = 8;
+
+/// The memory of keys and their history.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct KeyMemory {
+    /// The indexes, and everything of the records except their values.
+    pub used_bytes: u64,
+    /// What a deletion of all keys adds: a record for each key, and a copy of the index.
+    pub deletion_bytes: u64,
+}
+
+impl KeyMemory {
+    fn new(index: IndexMemory, live_keys: u64, other_bytes: u64) -> Self {
+        Self {
+            used_bytes: index.own_bytes() + index.short_keys_bytes + other_bytes,
+            deletion_bytes: index.leaves_bytes + live_keys * RECORD_BYTES,
+        }
+    }
+}
+
+impl View {
+    /// The memory of the keys and their history.
+    pub fn key_memory(&self) -> KeyMemory {
+        let other_indexes = self.shortcuts.memory_bytes() + self.leased_keys.memory_bytes();
+        KeyMemory::new(self.index.memory(), self.keys(), self.log.key_parts_bytes() + other_indexes)
+    }
+}
+
+/// Estimates the [`KeyMemory`] of records without loading them.
+#[derive(Debug, Default)]
+pub struct KeyMemoryEstimate {
+    hasher: RandomState,
+    /// By the hash of each key: its memory among the keys of leases.
+    keys: HashMap<u64, u32>,
+    index: IndexMemory,
+    records: u64,
+    /// Size of the records in the store.
+    stored_bytes: u64,
+    has_leases: bool,
+}
+
+impl KeyMemoryEstimate {
+    /// Adds the next record.
+    pub fn add(&mut self, KeyValue { key, value, lease, .. }: &KeyValue) {
+        let memory = IndexMemory::of_key(key);
+        let leased_bytes = if *lease == 0 { 0 } else { (memory.own_bytes() + LEASE_BYTES) as u32 };
+        if self.keys.insert(self.hasher.hash_one(key), leased_bytes).is_none() {
+            self.index = self.index.combine(memory, u64::add);
+        }
+        self.records += 1;
+        let bytes = FIELDS_BYTES_MIN + key.len() + value.len() + CHECKSUM_LEN;
+        self.stored_bytes += bytes.min(BLOCK_BYTES) as u64;
+        self.has_leases |= *lease != 0;
+    }
+
+    /// The estimate. Deleted keys count like the others.
+    pub fn finish(self) -> KeyMemory {
+        let keys = self.keys.len() as u64;
+        let records_bytes = keys * FIRST_RECORD_BYTES + (self.records - keys) * RECORD_BYTES;
+        let blocks_bytes = self.stored_bytes / BLOCK_BYTES as u64 * BLOCK_OVERHEAD_BYTES as u64;
+        let leases_bytes = self.keys.into_values().map(u64::from).sum::<u64>()
+            + u64::from(self.has_leases) * self.records * LEASE_BYTES;
+        KeyMemory::new(self.index, keys, records_bytes + blocks_bytes + leases_bytes)
+    }
+}

@@ -1,0 +1,84 @@
+//! Loads a store that comes from elsewhere, and writes its values to block files as they arrive.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::{fmt, io};
+
+use super::block::Block;
+use super::checkpoint::{StoreMeta, finish_file};
+use super::log::LogBlock;
+use super::store::Store;
+use crate::block_file::{BlockFileWriter, BlockFiles, ReceivedFiles};
+
+/// The first values stay in memory until the next checkpoint, so that a small store needs no further file.
+const KEPT_BYTES: u64 = 1 << 20;
+
+/// Holds the keys of a store, and a few buffers. Dropping it removes the files that it has written.
+#[derive(Default)]
+pub(crate) struct Loader {
+    store: Store,
+    /// The file that is being written, and its blocks.
+    open: Option<(BlockFileWriter, Vec<Arc<Block>>)>,
+    files: ReceivedFiles,
+}
+
+impl fmt::Debug for Loader {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Loader").field("files", &self.files).finish_non_exhaustive()
+    }
+}
+
+impl Loader {
+    /// Without `dir`, all values stay in memory.
+    pub(crate) fn new(dir: Option<Arc<BlockFiles>>) -> Self {
+        Self { files: ReceivedFiles { dir, numbers: BTreeSet::new() }, ..Self::default() }
+    }
+
+    /// The blocks that were added so far. Their values cannot be read yet.
+    pub(super) fn store(&self) -> &Store {
+        &self.store
+    }
+
+    /// Adds the next block of a state that was compacted at `compact_revision`.
+    ///
+    /// # Errors
+    /// When its values cannot be written.
+    pub(crate) fn add(&mut self, block: Block, compact_revision: i64) -> io::Result<()> {
+        let unsaved_bytes = self.store.unsaved_bytes();
+        let is_due = |dir: &&Arc<BlockFiles>| unsaved_bytes >= KEPT_BYTES.min(dir.file_bytes());
+        let Some(dir) = self.files.dir.as_ref().filter(is_due) else {
+            self.store.load(&LogBlock::new(block), compact_revision);
+            return Ok(());
+        };
+        let (writer, blocks) = match &mut self.open {
+            Some(open) => open,
+            None => {
+                let writer = BlockFileWriter::create(dir, true)?;
+                self.files.numbers.insert(writer.number());
+                self.open.insert((writer, Vec::new()))
+            }
+        };
+        let values = block.values(None).expect("the values of a new block are in memory");
+        let is_full = writer.add(block.keys().file_bytes(), &values)?;
+        blocks
+            .push(self.store.load_block(&LogBlock::new(block.without_values()), compact_revision));
+        if is_full { self.finish_file() } else { Ok(()) }
+    }
+
+    /// The store with the leases of `meta`, and its files.
+    ///
+    /// # Errors
+    /// When the last file cannot be written.
+    pub(crate) fn finish(mut self, meta: &StoreMeta) -> io::Result<(Store, ReceivedFiles)> {
+        self.finish_file()?;
+        self.store.finish_load(meta);
+        Ok((self.store, self.files))
+    }
+
+    fn finish_file(&mut self) -> io::Result<()> {
+        let Some((writer, blocks)) = self.open.take() else { return Ok(()) };
+        finish_file(writer, blocks)?
+            .for_each(|(block, place)| self.store.log.saved(&block, &place));
+        Ok(())
+    }
+}

@@ -1,0 +1,75 @@
+//! An immutable table of numbers, in which each column is only as wide as its largest number.
+
+use std::sync::Arc;
+
+const NUMBER_LEN: usize = size_of::<u64>();
+
+/// Rows of `N` numbers. Cloning copies one pointer.
+#[derive(Clone, Debug)]
+pub(super) struct NumberTable<const N: usize> {
+    /// The rows, little-endian, followed by [`NUMBER_LEN`] zeros so that any number can be read as a whole `u64`.
+    bytes: Arc<[u8]>,
+    /// The offset of each column in a row, and its width in bytes.
+    columns: [(u8, u8); N],
+    row_len: u8,
+}
+
+impl<const N: usize> NumberTable<N> {
+    pub(super) fn new(rows: &[[u64; N]]) -> Self {
+        const { assert!(N * NUMBER_LEN <= u8::MAX as usize, "the offsets fit into a byte") };
+        let mut used_bits = [0; N];
+        for row in rows {
+            used_bits.iter_mut().zip(row).for_each(|(bits, number)| *bits |= number);
+        }
+        let mut row_len = 0;
+        let columns = used_bits.map(|bits: u64| {
+            let width = (u64::BITS - bits.leading_zeros()).div_ceil(8) as u8;
+            row_len += width;
+            (row_len - width, width)
+        });
+        let mut bytes = vec![0; rows.len() * usize::from(row_len) + NUMBER_LEN];
+        for (at, row) in rows.iter().enumerate() {
+            // The next number overwrites the leading zeros of this one.
+            for (number, (offset, _)) in row.iter().zip(columns) {
+                let start = at * usize::from(row_len) + usize::from(offset);
+                bytes[start..start + NUMBER_LEN].copy_from_slice(&number.to_le_bytes());
+            }
+        }
+        Self { bytes: bytes.into(), columns, row_len }
+    }
+
+    pub(super) fn get(&self, row: usize, column: usize) -> u64 {
+        let (offset, width) = self.columns[column];
+        let start = row * usize::from(self.row_len) + usize::from(offset);
+        let word = self.bytes[start..].first_chunk().expect("the row exists");
+        u64::from_le_bytes(*word) & !u64::MAX.unbounded_shl(8 * u32::from(width))
+    }
+
+    pub(super) fn row(&self, row: usize) -> [u64; N] {
+        std::array::from_fn(|column| self.get(row, column))
+    }
+
+    pub(super) fn memory_bytes(&self) -> usize {
+        self.bytes.len()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    proptest! {
+        #[test]
+        fn table_returns_its_numbers_for_any_widths(
+            shifts in prop::array::uniform3(0u32..=64),
+            rows in prop::collection::vec(any::<[u64; 3]>(), 1..20),
+        ) {
+            let narrow = |row: &[u64; 3]| [0, 1, 2].map(|at| row[at].unbounded_shr(shifts[at]));
+            let rows: Vec<[u64; 3]> = rows.iter().map(narrow).collect();
+            let table = NumberTable::new(&rows);
+            prop_assert_eq!(Vec::from_iter((0..rows.len()).map(|at| table.row(at))), rows);
+        }
+    }
+}
