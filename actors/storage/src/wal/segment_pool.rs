@@ -10,6 +10,9 @@ use crate::disk::{Disk, DiskFile, leave_disk_to_log};
 
 /// Bytes of one write while a segment is filled with zeros.
 const FILL_BYTES: usize = 1 << 20;
+/// Writes between two syncs while a segment is filled. Longer syncs would delay those of the log
+/// on the same device.
+const FILLS_PER_SYNC: u64 = 8;
 
 /// A file whose blocks are all written and synced.
 pub struct SpareSegment {
@@ -140,8 +143,7 @@ impl SegmentPool {
             file.write_through(&zeros[..length as usize], offset)
                 .map_err(failed("filling with zeros"))?;
             offset += length;
-            // A longer sync would delay those of the log on the same device.
-            if is_paced || offset == bytes {
+            if offset % (FILL_BYTES as u64 * FILLS_PER_SYNC) == 0 || offset == bytes {
                 file.sync_data().map_err(failed("syncing"))?;
             }
             if is_paced && offset < bytes {
