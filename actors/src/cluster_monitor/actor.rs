@@ -103,8 +103,6 @@ impl ClusterMonitor {
             peers,
             hashes: edges.hashes.clone(),
             proposer: edges.proposer.clone(),
-            raft_requests: edges.raft_requests.clone(),
-            raft: edges.raft.clone(),
             peer_status: edges.peers.clone(),
             status: edges.status.reader(),
             own_version: edges.own_version,

@@ -16,8 +16,7 @@ use super::{MonitorStatus, StoreHashes};
 use crate::auth::Caller;
 use crate::peer_transport::PeerStatus;
 use crate::proposer::Proposer;
-use crate::raft_node::{RaftMessage, RaftStatus};
-use crate::shared::{Error, Mailbox, Published};
+use crate::shared::{Error, Published};
 
 /// Runs the checks. It has no state of its own, so each check runs on a clone while the actor goes on.
 #[derive(Clone, Debug)]
@@ -25,8 +24,6 @@ pub(super) struct Checks {
     pub(super) peers: Peers,
     pub(super) hashes: StoreHashes,
     pub(super) proposer: Proposer,
-    pub(super) raft_requests: Mailbox<RaftMessage>,
-    pub(super) raft: Published<RaftStatus>,
     pub(super) peer_status: Published<PeerStatus>,
     pub(super) status: Published<MonitorStatus>,
     /// The etcd version that this castd implements.

@@ -7,7 +7,6 @@ use castd_proto::castdpb::answer;
 use futures::StreamExt;
 use futures::future::join_all;
 use futures::stream::FuturesUnordered;
-use tokio::sync::oneshot;
 
 use super::Quarantine;
 use super::checks::Checks;
@@ -15,7 +14,6 @@ use super::majority::{Digest, Digests, Verdict};
 use super::peers::Answers;
 use crate::cluster::quorum;
 use crate::mvcc::HashKv;
-use crate::raft_node::RaftMessage;
 use crate::shared::Error;
 
 /// A peer has this long for its hash, as in etcd, or [`ANSWER_FACTOR`] times as long as this member took.
@@ -64,17 +62,18 @@ fn read(own: &HashKv, newest: (i64, i64), answer: &Result<answer::HashKv, Error>
     }
 }
 
-/// Whether the comparison at an `older` revision may stand in for the `newest` one: a majority decides it,
-/// and it shows each difference from the peers that have reached this member's revision. A difference only in
-/// the revision is not explained by an older comparison.
+/// Whether the comparison at an `older` revision may stand in for the `newest` one: a majority confirms this
+/// member, and the difference is already there. An outvoted member goes on waiting, because the others need its
+/// hash for this conclusion.
 fn can_replace(older: &Digests, newest: &Digests, own_id: u64, voters: &[u64]) -> bool {
     let (Some(own_older), Some(own)) = (older.get(&own_id), newest.get(&own_id)) else {
         return false;
     };
-    let differing = || newest.iter().filter(|(_, it)| *it != own && it.revision >= own.revision);
-    Verdict::of(*own_older, older, voters).is_decided()
-        && (differing().next().is_some() || newest.values().all(|it| it == own))
-        && differing().all(|(id, _)| older.get(id).is_some_and(|it| it != own_older))
+    let differing = || newest.iter().filter(|(_, it)| *it != own);
+    let differs_in_older = |id: &u64| older.get(id).is_some_and(|it| it != own_older);
+    Verdict::of(*own_older, older, voters) == Verdict::Confirmed
+        && differing().any(|(id, _)| differs_in_older(id))
+        && differing().all(|(id, it)| differs_in_older(id) || it.revision < own.revision)
 }
 
 impl Checks {
@@ -91,19 +90,15 @@ impl Checks {
         if self.status.get().quarantine != Quarantine::Undecided {
             return Ok(newest);
         }
-        Ok(self.compare_with_lagging_voters(newest.clone()).await.unwrap_or(newest))
+        Ok(self.compare_with_lagging_voters(&newest).await.unwrap_or(newest))
     }
 
     /// Compares at the revision of a voter that lags. Members that wait for a majority send no snapshot, so
     /// that voter may never catch up.
-    async fn compare_with_lagging_voters(&self, mut newest: Digests) -> Option<Digests> {
+    async fn compare_with_lagging_voters(&self, newest: &Digests) -> Option<Digests> {
         let (own_id, voters) = (self.peers.own_id, self.voters());
-        // etcd answers without a read index, so its lag looks like other data.
-        let lagging = self.lagging_followers().await.unwrap_or_default();
         let own = *newest.get(&own_id)?;
-        newest.retain(|id, it| it.revision >= own.revision || !lagging.contains(id));
-        let newest = &newest;
-        if Verdict::of(own, newest, &voters).is_decided() {
+        if Verdict::of(own, newest, &voters) != Verdict::Undecided {
             return None;
         }
         let answers = self.ask_all(0, ANSWER_TIMEOUT).await.into_iter();
@@ -116,15 +111,6 @@ impl Checks {
             }
         }
         None
-    }
-
-    /// The followers that lack committed entries; `None` unless this member leads.
-    async fn lagging_followers(&self) -> Option<Vec<u64>> {
-        let (committed, (reply, answer)) = (self.raft.get().committed, oneshot::channel());
-        self.raft_requests.send(RaftMessage::Progress { reply }).await.ok()?;
-        let lagging =
-            answer.await.ok()?.ok()?.into_iter().filter(|(_, matched)| *matched < committed);
-        Some(lagging.map(|(id, _)| id).collect())
     }
 
     /// The digests at `revision`, where 0 stands for this member's newest.
@@ -238,9 +224,10 @@ mod tests {
         let replaces =
             |older, newest| can_replace(&digests(older), &digests(newest), 1, &[1, 2, 3]);
         assert!(replaces(&[(5, 1), (5, 2), (5, 1)], &[(9, 3), (9, 4)]));
-        assert!(replaces(&[(5, 1), (5, 2), (5, 2)], &[(9, 3), (9, 4), (5, 2)]));
+        assert!(replaces(&[(5, 1), (5, 2), (5, 1)], &[(9, 3), (8, 4), (5, 1)]));
+        assert!(!replaces(&[(5, 1), (5, 2), (5, 2)], &[(9, 3), (9, 4)]), "it is outvoted");
         assert!(!replaces(&[(5, 1), (5, 1), (5, 1)], &[(9, 3), (9, 4)]), "the damage is newer");
-        assert!(replaces(&[(5, 1), (5, 1)], &[(9, 3)]), "the peer that differed has stopped");
+        assert!(!replaces(&[(5, 1), (5, 1)], &[(9, 3)]), "the peer that differed has stopped");
         assert!(!replaces(&[(5, 1), (5, 2), (5, 3)], &[(9, 3), (9, 4)]), "all differ");
         assert!(!replaces(&[(5, 1), (5, 1)], &[(9, 3), (5, 1)]), "the peer lacks a write");
     }

@@ -232,24 +232,6 @@ func TestLaggingVoterEndsTheWaitForAMajority(t *testing.T) {
 	}
 }
 
-func TestLaggingVoterEndsTheWaitAfterTheDamagedMemberHasStopped(t *testing.T) {
-	t.Parallel()
-	for _, program := range []string{"etcd", "castd"} {
-		t.Run(program, func(t *testing.T) {
-			t.Parallel()
-			wrong, right, lagging := startWaiting(t)
-			wrong.Kill(t)
-			if program == "castd" {
-				lagging.UseBinary(castd())
-			}
-			lagging.Launch(t)
-			waitForLog(t, right, "the quarantine has ended")
-			lagging.WaitReady(t)
-			wantText(t, ctl(t, lagging, 0, "get damaged"), "RIGHT-VALUE")
-		})
-	}
-}
-
 func TestWaitingMemberSendsNoSnapshotAfterARestart(t *testing.T) {
 	t.Parallel()
 	wrong, right, lagging := startWaiting(t)
