@@ -200,8 +200,9 @@ func startWaiting(t *testing.T) (wrong, right, lagging *harness.Server) {
 	wrong.Restart(t)
 	put(t, right.SingleClient(t), "missed", "by one member")
 	wrong.CatchUp(t)
+	// After a clean stop, etcd's database has the missed entry, so castd's log begins behind it.
 	for _, s := range []*harness.Server{wrong, right} {
-		s.Kill(t)
+		s.Stop(t)
 	}
 	for _, s := range []*harness.Server{wrong, right} {
 		s.UseBinary(castd())
