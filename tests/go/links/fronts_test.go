@@ -98,7 +98,12 @@ func TestGeneratedFrontsCarryCastdWhereTheyCarryEtcd(t *testing.T) {
 					t.Parallel()
 					fronts := drawn
 					t.Logf("%+v", fronts)
-					c := harness.StartBehind(t, path, 3, &fronts, "--strict-reconfig-check=false")
+					flags := []string{"--strict-reconfig-check=false"}
+					if name == "mixed" {
+						// Only the first member can exchange large messages with all others, so it must go on leading.
+						flags = append(flags, "--election-timeout=3000")
+					}
+					c := harness.StartBehind(t, path, 3, &fronts, flags...)
 					c.MakeLeader(t, c.Members[0])
 					changeMembers(t, c)
 				})
