@@ -56,7 +56,7 @@ pub(super) struct Resources {
 }
 
 impl Resources {
-    /// Those of this process. Raises its limit of open files.
+    /// The resources of this process. Also raises its limit of open files.
     pub(super) fn of_process(config: &Config) -> Self {
         let own_cores = || std::thread::available_parallelism().map_or(1, NonZero::get);
         Self {
@@ -94,6 +94,8 @@ impl Plan {
         let request_bytes =
             (memory / 8).min(256 * MIB).max(resources.max_request_bytes.saturating_mul(2));
         let forwarded_bytes = (memory / 8).clamp(16 * MIB, 64 * MIB);
+        // Released builds allow keys a third of the memory beyond 64 MiB, or an eighth of all of it. With five
+        // thirds of that share, the same keys still fit while they are deleted.
         let keys_bytes = (memory.saturating_sub(64 * MIB) / 3).max(memory / 8) / 3 * 5;
         let set_cache_bytes = resources.cache_bytes.unwrap_or(0);
         let first = [program_bytes, request_bytes, forwarded_bytes, keys_bytes, set_cache_bytes];

@@ -122,8 +122,8 @@ impl Checks {
         let timeout = ANSWER_TIMEOUT.max(ANSWER_FACTOR * took);
         let mut answers = self.ask_all(asked_revision(&own), timeout).await;
         for (peer, answer) in &mut answers {
-            // Asked for its newest hash, the peer has not waited for a read index. Only the error of the
-            // second answer is of use.
+            // Asked for its newest hash, the peer has not waited for a read index. Asked for this member's
+            // revision, it returns `FutureRevision` if it has diverged. A hash would not be comparable.
             if answer.as_ref().is_ok_and(|it| (1..own.hash_revision).contains(&it.revision)) {
                 let again =
                     self.peers.ask_hash(*peer, own.hash_revision, timer.deadline_ms(timeout));
