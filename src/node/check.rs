@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use castd_actors::auth::AuthState;
 use castd_actors::cluster_monitor::Quarantine;
-use castd_actors::etcd::{EtcdError, read_cluster, read_identity};
+use castd_actors::etcd::{EtcdError, estimate_key_memory, read_cluster, read_identity};
 use castd_actors::mixed::{Difference, EtcdRelease, Program};
 use castd_actors::peer_transport::Dialer;
 use castd_actors::space::Space;
@@ -21,7 +21,7 @@ use rustix::fs::{Access, access};
 
 use super::check_advice::{commands_to_split, operations_to_avoid};
 use super::check_hashes::HashCheck;
-use super::check_memory::{MemoryProblem, check_memory};
+use super::check_memory::check_memory;
 use super::migration::{MigrationError, check_no_kept_files, has_etcd_data};
 use super::options::server_options;
 use super::peers::{self, PeerError};
@@ -149,9 +149,13 @@ fn check_plan(config: &Config, plan: &Plan, report: &mut CheckReport) {
         report.add_line("note", "plan", OVERDRAWN);
     }
     if has_etcd_data(&config.snap_dir()).unwrap_or(false) {
-        match check_memory(config, plan) {
-            Err(problem @ MemoryProblem::Unknown(_)) => report.add_line("note", "memory", problem),
-            result => report.add("memory", result),
+        match with_retries(|| estimate_key_memory(&config.snap_dir().join("db"))) {
+            Ok(memory) => report.add("memory", check_memory(memory, plan)),
+            Err(error) => {
+                let text =
+                    format!("not estimated; try again when etcd is idle or stopped: {error}");
+                report.add_line("note", "memory", text);
+            }
         }
     }
 }
@@ -299,9 +303,12 @@ async fn check_cluster(config: &Config, dialer: &Dialer, report: &mut CheckRepor
 
 /// The members, alarms and users in etcd's database, if the data directory has one.
 fn stored_cluster(config: &Config) -> Option<castd_actors::ClusterState> {
-    let mut attempts =
-        (0..READ_ATTEMPTS).map(|_| read_cluster(&config.snap_dir(), &config.wal_dir()));
-    attempts.find_map(Result::ok).map(|(_, cluster)| cluster)
+    let stored = with_retries(|| read_cluster(&config.snap_dir(), &config.wal_dir()));
+    stored.ok().map(|(_, cluster)| cluster)
+}
+
+fn with_retries<T>(read: impl Fn() -> Result<T, EtcdError>) -> Result<T, EtcdError> {
+    (1..READ_ATTEMPTS).fold(read(), |last, _| last.or_else(|_| read()))
 }
 
 /// Permissions decide nothing while authentication is disabled, so that is only a note.

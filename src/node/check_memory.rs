@@ -1,34 +1,44 @@
 //! The part of `castd check` that compares etcd's keys and history with the memory for them.
 
-use castd_actors::etcd::estimate_key_memory;
+use std::fmt;
+
+use castd_actors::mvcc::KeyMemory;
 
 use super::plan::Plan;
 use crate::cli::human_bytes;
-use crate::config::Config;
 
-/// Reading etcd's database can fail while etcd writes it.
-const READ_ATTEMPTS: usize = 3;
-
-/// Why the keys may not fit.
-#[derive(Debug, thiserror::Error)]
-pub(super) enum MemoryProblem {
-    #[error(
-        "{0}: castd would refuse puts, or be killed at its start. Compact, or raise the memory limit"
-    )]
-    TooMuch(String),
-    #[error("not estimated; try again when etcd is idle or stopped: {0}")]
-    Unknown(#[from] castd_actors::etcd::EtcdError),
+/// The memory that keys and history need, and the memory that they may take.
+#[derive(Debug)]
+pub(super) struct KeyRoom {
+    needed_bytes: u64,
+    room_bytes: u64,
+    limit_bytes: Option<u64>,
 }
 
-pub(super) fn check_memory(config: &Config, plan: &Plan) -> Result<String, MemoryProblem> {
-    let estimate = || estimate_key_memory(&config.snap_dir().join("db"));
-    let memory = (1..READ_ATTEMPTS).fold(estimate(), |last, _| last.or_else(|_| estimate()))?;
-    let room = plan.services.keys.room_bytes(memory);
-    let limit = plan.resources.memory_bytes.map_or("none".to_owned(), human_bytes);
-    let text = format!(
-        "keys and history need about {}, and may take {} if castd has the memory limit of this check ({limit})",
-        human_bytes(memory.used_bytes),
-        human_bytes(room)
-    );
-    if memory.used_bytes > room { Err(MemoryProblem::TooMuch(text)) } else { Ok(text) }
+impl fmt::Display for KeyRoom {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(
+            f,
+            "keys and history need about {}, and may take {} if castd has the memory limit of this check ({})",
+            human_bytes(self.needed_bytes),
+            human_bytes(self.room_bytes),
+            self.limit_bytes.map_or("none".to_owned(), human_bytes)
+        )
+    }
+}
+
+/// Keys and history do not fit.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "{0}: castd would refuse puts, or be killed at its start. Compact, or raise the memory limit"
+)]
+pub(super) struct TooManyKeys(KeyRoom);
+
+pub(super) fn check_memory(memory: KeyMemory, plan: &Plan) -> Result<KeyRoom, TooManyKeys> {
+    let room = KeyRoom {
+        needed_bytes: memory.used_bytes,
+        room_bytes: plan.services.keys.room_bytes(memory),
+        limit_bytes: plan.resources.memory_bytes,
+    };
+    if room.needed_bytes > room.room_bytes { Err(TooManyKeys(room)) } else { Ok(room) }
 }

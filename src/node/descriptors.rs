@@ -7,7 +7,8 @@ use crate::server::ConnectionLimits;
 /// Number of descriptors that client connections cannot use. The same as in etcd.
 const RESERVED: u64 = 150;
 
-/// The descriptors above suffice for the block files of a store of this size.
+/// This many of the descriptors above are for block files. They suffice for a store of this size.
+const SMALL_STORE_FILES: u64 = 40;
 const SMALL_STORE_BYTES: u64 = 2 << 30;
 
 /// Bytes of a larger store for each further descriptor. Most block files are larger.
@@ -32,6 +33,16 @@ const PEERS_PER_MEMBER: usize = 12;
 /// The descriptors of the event loop of each network or watch thread.
 const RESERVED_PER_THREAD: u64 = 4;
 
+/// The limit of open files leaves no client connections.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "the file descriptor limit of the process is too low: {limit}, of which {reserved} are reserved; please raise it"
+)]
+pub struct TooFewDescriptors {
+    limit: u64,
+    reserved: u64,
+}
+
 /// Raises the soft limit to the hard limit, as the Go runtime does for etcd. Returns the new
 /// limit; `None` is unlimited.
 pub(super) fn raise_limit() -> Option<u64> {
@@ -54,6 +65,23 @@ pub(super) fn etcd_requests_max(limit: Option<u64>) -> usize {
     if limit.is_none_or(|limit| limit >= 65_000) { 128 } else { 16 }
 }
 
+/// The descriptors that no connection can take from the block files.
+pub(super) fn block_files_max(limit: Option<u64>, quota_bytes: Option<u64>) -> usize {
+    let limit = limit.unwrap_or(u64::MAX);
+    let ConnectionLimits { clients, metrics, peers } = ConnectionLimits::MAX;
+    // The other half is for threads and outgoing connections.
+    let unused = limit.saturating_sub((clients + metrics + peers) as u64) / 2;
+    let files = SMALL_STORE_FILES + further_block_files(limit, quota_bytes).max(unused);
+    usize::try_from(files).unwrap_or(usize::MAX)
+}
+
+fn further_block_files(limit: u64, quota_bytes: Option<u64>) -> u64 {
+    let files = quota_bytes
+        .map_or(BLOCK_FILES, |bytes| bytes.saturating_sub(SMALL_STORE_BYTES) / BLOCK_FILE_BYTES);
+    // A quota may be far above what the store ever reaches, to turn it off.
+    files.min(limit / 2)
+}
+
 /// Divides the limit between client, metrics and peer connections, for a cluster with this many
 /// members, these threads and this quota. Descriptors beyond the client maximum go to metrics and peer connections.
 ///
@@ -64,23 +92,17 @@ pub(super) fn max_connections(
     members: usize,
     threads: usize,
     quota_bytes: Option<u64>,
-) -> Result<ConnectionLimits, String> {
+) -> Result<ConnectionLimits, TooFewDescriptors> {
     let max = ConnectionLimits::MAX;
     let others = members.saturating_sub(1);
     let for_others = RESERVED_PER_MEMBER.saturating_mul(u64::try_from(others).unwrap_or(u64::MAX));
-    let block_files = quota_bytes
-        .map_or(BLOCK_FILES, |bytes| bytes.saturating_sub(SMALL_STORE_BYTES) / BLOCK_FILE_BYTES);
     let limit = limit.unwrap_or(u64::MAX);
-    // A quota may be far above what the store ever reaches, to turn it off.
-    let block_files = block_files.min(limit / 2);
+    let block_files = further_block_files(limit, quota_bytes);
     let own = RESERVED + RESERVED_PER_THREAD * threads as u64;
     let reserved = own.saturating_add(for_others).saturating_add(block_files);
     let left = usize::try_from(limit.saturating_sub(reserved)).unwrap_or(usize::MAX);
     if left == 0 {
-        return Err(format!(
-            "the file descriptor limit of the process is too low: {limit}, of which {reserved} are \
-            reserved; please raise it"
-        ));
+        return Err(TooFewDescriptors { limit, reserved });
     }
     let half = left.saturating_sub(max.clients) / 2;
     let peers = PEERS.saturating_add(PEERS_PER_MEMBER.saturating_mul(others));
@@ -109,7 +131,7 @@ mod tests {
         let large = max_connections(Some(1024), 1, 0, Some(8 << 30)).unwrap();
         assert_eq!(large.clients, 874 - 384, "a large store has many files");
         assert_eq!(limits(187, 3), (1, 32, 78));
-        let error = max_connections(Some(186), 3, 0, Some(2 << 30)).unwrap_err();
+        let error = max_connections(Some(186), 3, 0, Some(2 << 30)).unwrap_err().to_string();
         assert!(error.contains("186") && error.contains("too low"), "{error}");
     }
 

@@ -35,6 +35,7 @@ pub use bootstrap::restored_cluster;
 pub use check::{CheckReport, check};
 pub(crate) use data_dir::RESTORING;
 pub use data_dir::{DataDir, DataDirError};
+pub use descriptors::TooFewDescriptors;
 pub use exchange::FileError;
 pub use in_place_export::ExportError;
 pub(crate) use in_place_export::InPlaceExport;

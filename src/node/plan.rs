@@ -10,7 +10,8 @@ use std::num::NonZero;
 use castd_actors::actor_system::{Budgets, WatchThreads};
 use castd_actors::raft_node::RaftBudgets;
 
-use super::{descriptors, memory};
+use super::descriptors::{self, TooFewDescriptors};
+use super::memory;
 use crate::config::Config;
 use crate::server::{ConnectionLimits, ServerOptions};
 use crate::services::{KeyBudget, ServiceBudgets};
@@ -82,6 +83,9 @@ pub(super) struct Plan {
     pub(super) services: ServiceBudgets,
     /// The flow control window of a client's stream.
     pub(super) stream_window_bytes: u32,
+    pub(super) block_files: usize,
+    /// The network and watch threads.
+    own_threads: usize,
     program_bytes: u64,
 }
 
@@ -89,8 +93,8 @@ impl Plan {
     pub(super) fn new(resources: Resources) -> Self {
         let memory = resources.memory_bytes.unwrap_or(1 << 50);
         let (network_threads, watch_threads) = threads(&resources, memory);
-        let own_threads = (network_threads + watch_threads.own()) as u64;
-        let program_bytes = PROGRAM_BYTES + own_threads * THREAD_BYTES;
+        let own_threads = network_threads + watch_threads.own();
+        let program_bytes = PROGRAM_BYTES + own_threads as u64 * THREAD_BYTES;
         let request_bytes =
             (memory / 8).min(256 * MIB).max(resources.max_request_bytes.saturating_mul(2));
         let forwarded_bytes = (memory / 8).clamp(16 * MIB, 64 * MIB);
@@ -143,6 +147,8 @@ impl Plan {
             actors,
             services: ServiceBudgets { response_bytes, request_bytes, keys },
             stream_window_bytes: window.clamp(128 << 10, ServerOptions::STREAM_WINDOW_BYTES_MAX),
+            block_files: descriptors::block_files_max(resources.open_files, resources.quota_bytes),
+            own_threads,
             program_bytes,
         }
     }
@@ -174,10 +180,12 @@ impl Plan {
     ///
     /// # Errors
     /// When the limit of open files leaves no client connections.
-    pub(super) fn connections(&self, members: usize) -> Result<ConnectionLimits, String> {
+    pub(super) fn connections(
+        &self,
+        members: usize,
+    ) -> Result<ConnectionLimits, TooFewDescriptors> {
         let Resources { open_files, quota_bytes, .. } = self.resources;
-        let threads = self.network_threads + self.watch_threads.own();
-        descriptors::max_connections(open_files, members, threads, quota_bytes)
+        descriptors::max_connections(open_files, members, self.own_threads, quota_bytes)
     }
 
     pub(super) fn log(&self) {
@@ -266,8 +274,11 @@ mod tests {
                 assert!(keys.used_bytes + 3 >= ((memory - 64 * MIB) / 3).max(memory / 8), "{plan}");
 
                 let ConnectionLimits { clients, metrics, peers } = plan.connections(3).unwrap();
-                let threads = plan.network_threads + plan.watch_threads.own();
-                assert!(clients + metrics + peers + 4 * threads + 64 <= files as usize, "{plan}");
+                let (threads, others) = (plan.own_threads, plan.block_files + 24);
+                assert!(
+                    clients + metrics + peers + 4 * threads + others <= files as usize,
+                    "{plan}"
+                );
                 assert!(clients >= 800 && threads <= cores, "{plan}");
             }
         }

@@ -107,8 +107,8 @@ pub enum RunError {
     #[error("{0}")]
     Listen(String),
     /// The file descriptor limit is too low.
-    #[error("{0}")]
-    Descriptors(String),
+    #[error(transparent)]
+    Descriptors(#[from] descriptors::TooFewDescriptors),
     /// A metric is registered twice.
     #[error("metrics: {0}")]
     Metrics(#[from] prometheus::Error),
@@ -187,7 +187,7 @@ async fn run_member(config: Config) -> Result<StopReason, RunError> {
     DiskSpace::new(&config).check_quota(config.quota_backend_bytes);
     let vitals = Vitals::register(&config, plan.services.keys, &actors, &registry)?;
     let members = actors.view().cluster().members.len();
-    options.max_connections = plan.connections(members).map_err(RunError::Descriptors)?;
+    options.max_connections = plan.connections(members)?;
     let identity = actors.identity();
     tracing::info!(
         { "local-member-id" = format!("{:x}", identity.member_id),
@@ -307,7 +307,9 @@ fn value_cache(
     let fatal = fatal(config);
     let fail = move |reason: &str| fatal("storage", reason.to_owned());
     let cache = ValueCache::new(plan.cache_bytes, metrics, Arc::new(fail));
-    Ok(Arc::new(cache.with_unsaved_bytes_max(plan.actors.unsaved_bytes)))
+    Ok(Arc::new(
+        cache.with_unsaved_bytes_max(plan.actors.unsaved_bytes).with_files_max(plan.block_files),
+    ))
 }
 
 fn actor_system_config(

@@ -45,6 +45,7 @@ impl Weighter<PartId, Bytes> for Size {
 pub struct ValueCache {
     parts: Cache<PartId, Bytes, Size, BuildHasherDefault<DefaultHasher>>,
     pub(super) unsaved_bytes_max: u64,
+    pub(crate) files_max: usize,
     pub(super) metrics: CacheMetrics,
     on_failure: FailureReport,
 }
@@ -71,13 +72,25 @@ impl ValueCache {
         // A fixed hash function: the simulator repeats runs exactly.
         let hasher = BuildHasherDefault::default();
         let parts = Cache::with_options(options, Size, hasher, DefaultLifecycle::default());
-        Self { parts, unsaved_bytes_max: UNSAVED_BYTES_MAX, metrics, on_failure }
+        Self {
+            parts,
+            unsaved_bytes_max: UNSAVED_BYTES_MAX,
+            files_max: usize::MAX,
+            metrics,
+            on_failure,
+        }
     }
 
     /// Sets the limit of the values that are in memory because no checkpoint has saved them.
     #[must_use]
     pub fn with_unsaved_bytes_max(self, unsaved_bytes_max: u64) -> Self {
         Self { unsaved_bytes_max, ..self }
+    }
+
+    /// Sets the number of descriptors for the files that have the values.
+    #[must_use]
+    pub fn with_files_max(self, files_max: usize) -> Self {
+        Self { files_max, ..self }
     }
 
     /// A cache for tests and tools, where a damaged file is a panic.

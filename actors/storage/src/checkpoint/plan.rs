@@ -24,6 +24,8 @@ pub(crate) struct Limits {
     /// Most bytes that one checkpoint rewrites with [`Reclaim::Paced`] because of gaps. One file is
     /// always allowed.
     pub(crate) rewrite_bytes: u64,
+    /// Each file takes a descriptor. Beyond this number, files that are not small are merged too.
+    pub(crate) files_max: usize,
 }
 
 /// Number of small files that are merged.
@@ -46,6 +48,9 @@ pub(super) fn files_to_rewrite(
             rewrite.extend(small.map(|file| file.number));
         }
     }
+    if files.len() > limits.files_max {
+        rewrite.extend(least_used_files(files, limits));
+    }
     let mut chosen: Vec<&FileUse> =
         files.iter().filter(|it| rewrite.contains(&it.number)).collect();
     chosen.sort_by_key(|file| file.used_bytes);
@@ -54,6 +59,14 @@ pub(super) fn files_to_rewrite(
         Some(file.number)
     });
     fitting.collect()
+}
+
+/// The four files that are used least, if their blocks fit into three files.
+fn least_used_files(files: &[FileUse], limits: Limits) -> Vec<u64> {
+    let mut files = files.to_vec();
+    files.sort_by_key(|file| file.used_bytes);
+    let fits = |four: &&[FileUse; 4]| four[3].used_bytes * 4 <= limits.file_bytes * 3;
+    files.first_chunk().filter(fits).into_iter().flatten().map(|file| file.number).collect()
 }
 
 fn files_with_gaps(files: &[FileUse], reclaim: Reclaim, limits: Limits) -> BTreeSet<u64> {
@@ -82,7 +95,7 @@ fn files_with_gaps(files: &[FileUse], reclaim: Reclaim, limits: Limits) -> BTree
 mod tests {
     use super::*;
 
-    const LIMITS: Limits = Limits { file_bytes: 1000, rewrite_bytes: 1000 };
+    const LIMITS: Limits = Limits { file_bytes: 1000, rewrite_bytes: 1000, files_max: 20 };
 
     /// Files of (bytes, used bytes), numbered from 0.
     fn plan(sizes: &[(u64, u64)], reclaim: Reclaim) -> Vec<u64> {
@@ -123,6 +136,13 @@ mod tests {
     #[test]
     fn stepwise_plan_rewrites_small_gaps_within_budget() {
         assert_eq!(plan(&[(1000, 1000), (1000, 800), (1000, 700)], Reclaim::Stepwise), [2]);
+    }
+
+    #[test]
+    fn files_beyond_their_descriptors_are_merged_until_they_are_full() {
+        assert_eq!(plan(&[(300, 300); 21], Reclaim::Paced), [0, 1, 2, 3]);
+        assert_eq!(plan(&[(1000, 750); 21], Reclaim::Paced), [0, 1, 2, 3]);
+        assert!(plan(&[(1000, 751); 21], Reclaim::Paced).is_empty());
     }
 
     #[test]

@@ -53,11 +53,11 @@ impl SledStore {
         let disk: Arc<dyn Disk> = Arc::new(RealDisk { unsafe_no_fsync: false });
         let checkpoints = CheckpointDir::new(Arc::clone(&disk), dir);
         checkpoints.create()?;
+        let limits = Limits { file_bytes, rewrite_bytes, files_max: cache.files_max };
         let files = BlockFilesOptions { file_bytes, is_paced };
         let files =
             BlockFiles::new(disk, dir, cache, files).map_err(StoreError::io("list", dir))?;
         let volumes = Box::new(SledVolumes { root: dir.to_owned() });
-        let limits = Limits { file_bytes, rewrite_bytes };
         VolumeStore::open(checkpoints, volumes, Arc::new(files), limits).map(Self)
     }
 }

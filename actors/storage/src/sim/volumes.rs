@@ -18,7 +18,7 @@ use crate::checkpoint::volume_store::VolumeStore;
 use crate::checkpoint::{CheckpointStore, StoreError};
 
 /// Small, so that a state of a few hundred keys has several files.
-const LIMITS: Limits = Limits { file_bytes: 16 << 10, rewrite_bytes: 64 << 10 };
+const LIMITS: Limits = Limits { file_bytes: 16 << 10, rewrite_bytes: 64 << 10, files_max: 16 };
 
 /// Memory for values: a few blocks, so that most reads need the disk.
 const VALUES_BYTES_MAX: u64 = 16 << 10;
