@@ -7,6 +7,7 @@ use prometheus::core::{Collector, Desc};
 use prometheus::proto::MetricFamily;
 
 use super::families::{Family, MetricDesc};
+use crate::config::CASTD_VERSION;
 
 const HAS_LEADER: MetricDesc =
     MetricDesc::gauge("etcd_server_has_leader", "1 if there is a leader.");
@@ -42,6 +43,8 @@ const QUOTA: MetricDesc =
     MetricDesc::gauge("etcd_server_quota_backend_bytes", "The space quota in bytes.");
 const SERVER_ID: MetricDesc =
     MetricDesc::gauge("etcd_server_id", "1, labelled with the id of this member in hexadecimal.");
+const BUILD_INFO: MetricDesc =
+    MetricDesc::gauge("castd_build_info", "1, labelled with the version of castd.");
 const SERVER_VERSION: MetricDesc =
     MetricDesc::gauge("etcd_server_version", "1, labelled with the etcd version of this member.");
 const CLUSTER_VERSION: MetricDesc =
@@ -102,6 +105,7 @@ const METRICS: [MetricDesc; 29] = [
     APPLIED,
     QUOTA,
     SERVER_ID,
+    BUILD_INFO,
     SERVER_VERSION,
     CLUSTER_VERSION,
     ALARMS,
@@ -149,6 +153,7 @@ impl ActorSystemCollector {
         }
         vec![
             Family::new(SERVER_ID).with(&[("server_id", &id)], 1.0).build(),
+            Family::new(BUILD_INFO).with(&[("version", CASTD_VERSION)], 1.0).build(),
             Family::new(SERVER_VERSION).with(&[("server_version", &self.version)], 1.0).build(),
             cluster.build(),
         ]

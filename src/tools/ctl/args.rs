@@ -21,6 +21,9 @@ use crate::tools::utl::{Backup, Restore};
 pub(super) struct Cli {
     #[command(flatten)]
     pub(super) global: Global,
+    /// Print the version.
+    #[arg(long)]
+    pub(super) version: bool,
     #[command(subcommand)]
     pub(super) command: Option<Command>,
 }

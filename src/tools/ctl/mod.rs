@@ -88,7 +88,7 @@ async fn execute(cli: Cli) -> Result<(), Failure> {
         let log = LogConfig { level: Level::Debug, ..LogConfig::early() };
         logging::init(&log).map_err(|error| Failure::new(1, error.to_string()))?;
     }
-    let Some(command) = cli.command else {
+    let Some(command) = cli.command.or(cli.version.then_some(Command::Version)) else {
         println!("{}", Cli::command().render_help());
         return Ok(());
     };

@@ -21,6 +21,9 @@ pub(super) struct Cli {
     /// Time to wait for a running member to exit, 0 to wait without a limit.
     #[arg(long, global = true, default_value = "10s", value_name = "duration", value_parser = parse_go_duration)]
     pub(super) timeout: Duration,
+    /// Print the version.
+    #[arg(long)]
+    pub(super) version: bool,
     #[command(subcommand)]
     pub(super) command: Option<Command>,
 }

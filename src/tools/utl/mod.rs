@@ -46,7 +46,7 @@ pub(super) fn with_log<T>(command: impl FnOnce() -> T) -> T {
 fn execute(cli: args::Cli) -> Result<(), Failure> {
     // An error only for commands that print a result.
     let format = Format::parse(&cli.write_out);
-    match cli.command {
+    match cli.command.or(cli.version.then_some(Command::Version)) {
         None => {
             println!("{}", args::Cli::command().render_help());
             Ok(())

@@ -36,6 +36,8 @@ pub(super) struct Member {
     pub(super) id: String,
     pub(super) endpoint: String,
     pub(super) program: Option<String>,
+    /// `None` for etcd, and for castd 0.1.
+    pub(super) castd_version: Option<String>,
     pub(super) role: Option<&'static str>,
     pub(super) term: Option<u64>,
     /// Entries that the member has not applied.
@@ -222,6 +224,7 @@ impl Member {
             true => sample.status.as_ref().ok().map(|status| format!("etcd {}", status.version)),
             false => Some("castd".to_owned()),
         };
+        self.castd_version = change.now.by_label("castd_build_info", "version").into_keys().next();
         let blocked = change.now.family(BLOCKED_DIRECTION).filter(|(_, value)| *value > 0.0);
         self.blocked_directions =
             blocked.filter_map(|(labels, _)| Direction::new(labels)).collect();

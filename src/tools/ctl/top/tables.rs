@@ -115,7 +115,10 @@ fn member_cell(member: &Member, title: &str) -> String {
         "NAME" => member.name.clone(),
         "ENDPOINT" => member.endpoint.clone(),
         "ID" => member.id.clone(),
-        "PROGRAM" => known(member.program.as_ref()),
+        "PROGRAM" => match &member.castd_version {
+            Some(version) => format!("castd {version}"),
+            None => known(member.program.as_ref()),
+        },
         "ROLE" => known(member.role),
         "TERM" => known(member.term),
         "LAG" => known(member.lag),
