@@ -16,7 +16,7 @@
 //! | [`metrics`] | the metrics of the services and of the process, under etcd's names |
 //! | `cli`, [`config`] | shared code of command lines; flags, environment variables, configuration file |
 //! | [`auth`], [`logging`] | passwords and tokens; logs as in etcd |
-//! | `methods`, `error`, `fetch`, `threads`, `os` | the table of methods, errors of requests, an HTTP client, helpers |
+//! | `methods`, `error`, `fetch`, `threads`, [`signals`], `os` | the table of methods, errors of requests, an HTTP client, helpers |
 
 pub mod api;
 pub mod auth;
@@ -33,6 +33,7 @@ mod os;
 pub mod proxy;
 pub mod server;
 pub mod services;
+pub mod signals;
 mod threads;
 pub mod tools;
 

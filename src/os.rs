@@ -27,6 +27,11 @@ pub(crate) fn notify_stopping() {
     notify("STOPPING=1\n");
 }
 
+/// Asks the service manager to wait at least this much longer for the start.
+pub(crate) fn extend_start_timeout(by: Duration) {
+    notify(&format!("EXTEND_TIMEOUT_USEC={}\n", by.as_micros()));
+}
+
 /// Not by the crate `sd-notify`, which takes the name of an abstract socket for a path.
 fn notify(state: &str) {
     let Some(name) = std::env::var_os("NOTIFY_SOCKET").filter(|it| !it.is_empty()) else { return };

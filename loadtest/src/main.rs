@@ -40,6 +40,7 @@ const NOT_RUN: u8 = 2;
 const NO_PERMISSION: u8 = 3;
 
 fn main() -> ExitCode {
+    interrupt::end_process_one();
     load::usage::raise_file_limit();
     match cli::run(cli::Cli::parse().command) {
         Ok(true) => ExitCode::SUCCESS,
@@ -65,7 +66,11 @@ mod tests {
 
     fn files(dir: &Path) -> Vec<PathBuf> {
         let paths = std::fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path());
-        paths.flat_map(|path| if path.is_dir() { files(&path) } else { vec![path] }).collect()
+        paths
+            .flat_map(
+                |path| if path.metadata().unwrap().is_dir() { files(&path) } else { vec![path] },
+            )
+            .collect()
     }
 
     #[test]

@@ -6,5 +6,6 @@ use std::process::ExitCode;
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> ExitCode {
+    castd::signals::end_process_one_on_signals();
     castd::ctl::run(std::env::args_os())
 }

@@ -5,7 +5,6 @@ use std::process::ExitCode;
 use castd::config::{self, Config, Exit, Outcome};
 use castd::logging::{self, FATAL};
 use castd::node::{self, PurgeSchedule, StopReason};
-use rustix::fs::Mode;
 
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
@@ -18,6 +17,7 @@ unsafe extern "C" {
 }
 
 fn main() -> ExitCode {
+    castd::signals::end_process_one_on_signals();
     // With huge pages, a partially received request occupies 2 MiB, and its event loop is blocked
     // while the kernel clears them. Fails on old kernels.
     #[cfg(target_os = "linux")]
@@ -88,8 +88,6 @@ fn serve(config: Config) -> ExitCode {
         }
     };
     config.notices.iter().for_each(|notice| logger.write(notice));
-    // Only the owner may read the data directory's files.
-    rustix::process::umask(Mode::RWXG | Mode::RWXO);
     let run = async {
         actix::spawn(purge_memory());
         node::run(config).await

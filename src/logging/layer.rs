@@ -22,7 +22,7 @@ pub fn init(config: &LogConfig) -> Result<Logger, LogError> {
     let subscriber = tracing_subscriber::registry().with(LogLayer(logger.clone()));
     tracing::subscriber::set_global_default(subscriber)
         .map_err(|_| LogError::AlreadyInitialized)?;
-    if config.outputs.contains(&Output::Journal) && !Path::new(journal::SOCKET).exists() {
+    if config.outputs.contains(&Output::Journal) && Path::new(journal::SOCKET).metadata().is_err() {
         tracing::warn!(path = journal::SOCKET, "can't find journal; logging to standard error");
     }
     Ok(logger)

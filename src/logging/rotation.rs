@@ -299,6 +299,9 @@ mod tests {
         fs::write(backups.path_at(young), "").unwrap();
         fs::write(backups.path_at(old), "").unwrap();
         backups.clean_up().unwrap();
-        assert!(backups.path_at(young).exists() && !backups.path_at(old).exists());
+        assert!(
+            backups.path_at(young).try_exists().unwrap()
+                && !backups.path_at(old).try_exists().unwrap()
+        );
     }
 }

@@ -93,7 +93,7 @@ const BUSY: MetricDesc = MetricDesc::counter(
     "Time spent processing the messages of a mailbox.",
 );
 
-const METRICS: [MetricDesc; 29] = [
+const METRICS: [MetricDesc; 30] = [
     HAS_LEADER,
     IS_LEADER,
     IS_LEARNER,

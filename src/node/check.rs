@@ -176,7 +176,7 @@ fn check_settings(config: &Config, plan: &Plan) -> Result<&'static str, Problem>
     server_options(config, plan).map_err(Problem::Setting)?;
     for output in &config.log.outputs {
         let Output::File(path) = output else { continue };
-        let target = if path.exists() { path.clone() } else { path.with_file_name(".") };
+        let target = if path.metadata().is_ok() { path.clone() } else { path.with_file_name(".") };
         access(target, Access::WRITE_OK)
             .map_err(|error| Problem::File(path.clone(), error.into()))?;
     }
@@ -196,7 +196,7 @@ fn check_directory(config: &Config) -> Result<String, Problem> {
         }
         Ok(format!("{dir} has etcd's data of member {:x}", read_identity(&wal_dir)?.member_id))
     } else if wal_writer::exists(&wal_dir)? {
-        match Quarantine::read(&snap_dir).error() {
+        match Quarantine::read(&snap_dir).map_err(|error| Problem::File(snap_dir, error))?.error() {
             Some(error) => Err(Problem::Quarantine(error)),
             None => Ok(format!("{dir} has data of castd")),
         }
@@ -209,7 +209,7 @@ fn check_directory(config: &Config) -> Result<String, Problem> {
 
 /// The directory, or the one in which it would be created.
 fn existing(dir: &Path) -> &Path {
-    dir.ancestors().find(|dir| dir.exists()).unwrap_or(Path::new("."))
+    dir.ancestors().find(|dir| dir.metadata().is_ok()).unwrap_or(Path::new("."))
 }
 
 /// etcd's files are kept, so the store needs its space again.
@@ -366,7 +366,7 @@ fn note_missing_listeners(member: &MemberInfo, config: &Config, report: &mut Che
 fn may_have_data_of(member: &MemberInfo, own_id: Option<u64>, config: &Config) -> bool {
     match own_id {
         Some(id) => id == member.id,
-        None => member.client_urls.is_empty() || config.snap_dir().exists(),
+        None => member.client_urls.is_empty() || config.snap_dir().metadata().is_ok(),
     }
 }
 

@@ -8,6 +8,9 @@ use std::time::Duration;
 
 use rustix::fs::{FlockOperation, flock};
 
+use super::exchange::{FileError, exists};
+use super::owner::AsOwner;
+
 /// Interval of attempts to lock a data directory that is in use.
 const LOCK_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -35,6 +38,12 @@ pub enum DataDirError {
         "data directory {0} has a snapshot that was not restored completely: run 'castutl snapshot restore' again"
     )]
     NotRestored(PathBuf),
+}
+
+impl From<FileError> for DataDirError {
+    fn from(FileError { action, path, source }: FileError) -> Self {
+        Self::Io { action, path, source }
+    }
 }
 
 /// A data directory, locked until this value is dropped.
@@ -74,9 +83,10 @@ impl DataDir {
             let path = path.to_path_buf();
             move |source| DataDirError::Io { action, path, source }
         };
-        if data_dir.join(RESTORING).exists() && !member_dir.exists() {
+        if exists(&data_dir.join(RESTORING))? && !exists(member_dir)? {
             return Err(DataDirError::NotRestored(data_dir.to_path_buf()));
         }
+        let _owner = AsOwner::of(member_dir)?;
         let mut builder = DirBuilder::new();
         builder.recursive(true).mode(0o700);
         builder.create(member_dir).map_err(failed("create", member_dir))?;
@@ -94,6 +104,15 @@ impl DataDir {
             Err(error) => Err(failed("lock", &path)(error.into())),
         }
     }
+}
+
+/// The data directories directly above and below `data_dir`. A directory that cannot be read is left out.
+pub(super) fn find_data_nearby(data_dir: &Path) -> impl Iterator<Item = PathBuf> {
+    let above = std::path::absolute(data_dir).ok().and_then(|dir| Some(dir.parent()?.to_owned()));
+    let below = data_dir.read_dir().into_iter().flatten().flatten().map(|entry| entry.path());
+    // The content of `member` is hidden if root has restored it.
+    let has_member = |dir: &PathBuf| dir.join("member").metadata().is_ok_and(|it| it.is_dir());
+    above.into_iter().chain(below).filter(has_member)
 }
 
 /// Logs etcd's warning when other users may access the directory.
@@ -132,6 +151,16 @@ mod tests {
         assert!(futures::poll!(&mut second).is_pending());
         drop(first);
         second.await.unwrap();
+    }
+
+    #[test]
+    fn data_is_found_directly_above_and_below() {
+        let dir = tempfile::tempdir().unwrap();
+        for path in ["member", "own/member", "own/a/member", "own/b/c/member", "other/member"] {
+            std::fs::create_dir_all(dir.path().join(path)).unwrap();
+        }
+        let found = Vec::from_iter(find_data_nearby(&dir.path().join("own")));
+        assert_eq!(found, [dir.path(), &dir.path().join("own/a")]);
     }
 
     #[test]

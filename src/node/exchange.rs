@@ -20,8 +20,30 @@ pub struct FileError {
 }
 
 /// The path of a directory without links, so that a path beside it is on its file system.
-pub(super) fn resolve(dir: &Path) -> PathBuf {
-    dir.canonicalize().unwrap_or_else(|_| dir.to_path_buf())
+pub(super) fn resolve(dir: &Path) -> Result<PathBuf, FileError> {
+    match dir.canonicalize() {
+        Err(error) if is_missing(&error) => Ok(dir.to_path_buf()),
+        resolved => resolved.map_err(failed("resolve", dir)),
+    }
+}
+
+pub(crate) fn exists(path: &Path) -> Result<bool, FileError> {
+    match path.metadata() {
+        Err(error) if is_missing(&error) => Ok(false),
+        found => found.map(|_| true).map_err(failed("look for", path)),
+    }
+}
+
+/// The paths that exist.
+pub(crate) fn existing<P: AsRef<Path>>(
+    paths: impl IntoIterator<Item = P>,
+) -> Result<Vec<P>, FileError> {
+    let look_for = |path: P| exists(path.as_ref()).map(|exists| exists.then_some(path)).transpose();
+    paths.into_iter().filter_map(look_for).collect()
+}
+
+pub(super) fn is_missing(error: &io::Error) -> bool {
+    matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory)
 }
 
 /// Creates an empty file durably.
@@ -57,17 +79,35 @@ pub(super) fn move_files(
     if from.starts_with(to) {
         names.reverse();
     }
-    for name in names.iter().filter(|name| !to.join(name).exists()) {
+    for name in names {
         DISK.create_dir(to).map_err(failed("create", to))?;
-        rename(&from.join(name), &to.join(name))?;
+        move_entry(&from.join(&name), &to.join(&name))?;
         DISK.sync_dir(from).map_err(failed("sync", from))?;
+    }
+    Ok(())
+}
+
+/// Moves a file or a directory, and replaces no file. overlayfs cannot rename a directory of a lower layer.
+/// Such a directory moves file by file, and a repeated call continues that move.
+pub(super) fn move_entry(from: &Path, to: &Path) -> Result<(), FileError> {
+    let is_dir = from.symlink_metadata().map_err(failed("look for", from))?.is_dir();
+    if !exists(to)? {
+        match rename(from, to) {
+            Err(error) if is_dir && error.source.kind() == io::ErrorKind::CrossesDevices => {}
+            renamed => return renamed,
+        }
+    }
+    if is_dir {
+        DISK.create_dir(to).and_then(|()| sync_parent(to)).map_err(failed("create", to))?;
+        move_files(from, to, |_| true)?;
+        remove(from, |path| fs::remove_dir(path))?;
     }
     Ok(())
 }
 
 /// Removes a file or directory durably, if it exists.
 pub(super) fn remove(path: &Path, remove: fn(&Path) -> io::Result<()>) -> Result<(), FileError> {
-    match path.exists() {
+    match exists(path)? {
         true => remove(path).and_then(|()| sync_parent(path)).map_err(failed("remove", path)),
         false => Ok(()),
     }

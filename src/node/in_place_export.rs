@@ -11,11 +11,11 @@
 //!    where the file system allows it.
 
 use std::fs;
-use std::os::unix::fs::{MetadataExt, chown};
 use std::path::{Path, PathBuf};
 
 use super::exchange::{
-    FileError, beside, create_file, failed, list, move_files, remove, rename, resolve,
+    FileError, beside, create_file, existing, exists, failed, move_entry, move_files, remove,
+    rename, resolve,
 };
 use crate::os::sync_parent;
 
@@ -63,8 +63,9 @@ impl Directory {
         let keeping = self.inside(".keeping");
         move_files(&self.path, &keeping, is_of_castd)?;
         // They would block the next migration.
-        for migrated in self.places(".etcd").filter(|path| path.exists()) {
-            if let Err(error) = rename(&migrated, &keeping.join(format!("{}.etcd", self.name))) {
+        for migrated in existing(self.places(".etcd"))? {
+            if let Err(error) = move_entry(&migrated, &keeping.join(format!("{}.etcd", self.name)))
+            {
                 tracing::warn!(%error, "move these files away before the next move to castd");
             }
         }
@@ -74,16 +75,19 @@ impl Directory {
     /// Step 5. Files of earlier exports are not replaced.
     fn name_kept_files(&self) -> Result<(), FileError> {
         let keeping = self.inside(".keeping");
-        if !keeping.exists() {
+        if !exists(&keeping)? {
             return Ok(());
         }
         let (mut extension, mut number) = (".castd".to_owned(), 1);
-        while self.places(&extension).any(|path| path.exists()) {
+        while !existing(self.places(&extension))?.is_empty() {
             number += 1;
             extension = format!(".castd.{number}");
         }
-        let mut places = self.places(&extension);
-        let kept = places.find(|path| fs::rename(&keeping, path).is_ok()).unwrap_or(keeping);
+        let mut kept = beside(&self.path, &extension);
+        if !self.may_use_parent || fs::rename(&keeping, &kept).is_err() {
+            kept = self.inside(&extension);
+            move_entry(&keeping, &kept)?;
+        }
         tracing::info!(path = %kept.display(), "kept files of castd");
         sync_parent(&kept).map_err(failed("sync", &kept))
     }
@@ -96,16 +100,16 @@ pub(crate) struct InPlaceExport {
 }
 
 impl InPlaceExport {
-    pub(crate) fn new(snap_dir: &Path, wal_dir: &Path) -> Self {
-        let (snap, wal) = (resolve(snap_dir), resolve(wal_dir));
+    pub(crate) fn new(snap_dir: &Path, wal_dir: &Path) -> Result<Self, FileError> {
+        let (snap, wal) = (resolve(snap_dir)?, resolve(wal_dir)?);
         // The log may be in the data directory itself.
         let wal = Directory { may_use_parent: !snap.starts_with(&wal), path: wal, name: "wal" };
-        Self { snap: Directory { path: snap, name: "snap", may_use_parent: true }, wal }
+        Ok(Self { snap: Directory { path: snap, name: "snap", may_use_parent: true }, wal })
     }
 
     /// Checks that no export has stopped after step 2.
     pub(crate) fn check_complete(snap_dir: &Path) -> Result<(), ExportError> {
-        match snap_dir.join(READY).exists() {
+        match exists(&snap_dir.join(READY))? {
             true => Err(ExportError::Interrupted(snap_dir.to_path_buf())),
             false => Ok(()),
         }
@@ -118,31 +122,16 @@ impl InPlaceExport {
     ) -> Result<(), E> {
         self.recover()?;
         let (snap, wal) = (self.snap.inside(".export"), self.wal.inside(".export"));
-        let written = write((&snap, &wal)).and_then(|()| Ok(self.commit(&snap, &wal)?));
+        let commit = || rename(&snap, &self.snap.path.join(READY)).map_err(ExportError::File);
+        let written = write((&snap, &wal)).and_then(|()| Ok(commit()?));
         // Also after an error, so that a full disk gets its space back.
         let recovered = self.recover();
         written.and_then(|()| Ok(recovered?))
     }
 
-    /// Step 2.
-    fn commit(&self, snap: &Path, wal: &Path) -> Result<(), ExportError> {
-        if rustix::process::geteuid().is_root() {
-            // etcd runs as the member's user.
-            let owner = self.snap.path.metadata().map_err(failed("read", &self.snap.path))?;
-            for dir in [snap, wal] {
-                let files = list(dir, |_| true)?.into_iter().map(|name| dir.join(name));
-                for path in files.chain([dir.to_path_buf()]) {
-                    chown(&path, Some(owner.uid()), Some(owner.gid()))
-                        .map_err(failed("change the owner of", &path))?;
-                }
-            }
-        }
-        Ok(rename(snap, &self.snap.path.join(READY))?)
-    }
-
     /// Completes or undoes an export that has begun.
     pub(crate) fn recover(&self) -> Result<(), ExportError> {
-        if self.snap.path.join(READY).exists() {
+        if exists(&self.snap.path.join(READY))? {
             self.finish()?;
         }
         for dir in [&self.snap, &self.wal] {
@@ -155,10 +144,10 @@ impl InPlaceExport {
     fn finish(&self) -> Result<(), ExportError> {
         let Self { snap, wal } = self;
         let (ready, log) = (snap.path.join(READY), wal.inside(".export"));
-        if !log.exists() {
+        if !exists(&log)? {
             return Err(ExportError::Interrupted(snap.path.clone()));
         }
-        if ready.join("db").exists() {
+        if exists(&ready.join("db"))? {
             create_file(&wal.path.join(GUARD))?;
             wal.keep(|name| {
                 name != GUARD && [".wal", ".spare", ".tmp"].iter().any(|end| name.ends_with(end))

@@ -18,14 +18,13 @@ use std::time::Instant;
 use castd_actors::EtcdVersion;
 use castd_actors::actor_system::{OpenError, create};
 use castd_actors::block_file::BlockFiles;
-use castd_actors::etcd::{
-    EtcdError, has_member, has_never_started, has_unused_database, read_member,
-};
+use castd_actors::etcd::{EtcdError, has_never_started, has_unused_database, read_member};
 use castd_actors::wal_writer::WalOptions;
 use rustix::fs::{FlockOperation, flock};
 
 use super::exchange::{
-    FileError, beside, create_file, failed, list, move_files, remove, rename, resolve,
+    FileError, beside, create_file, existing, exists, failed, list, move_files, remove, rename,
+    resolve,
 };
 use super::in_place_export::{ExportError, InPlaceExport};
 use crate::os::sync_parent;
@@ -95,13 +94,13 @@ struct Directory {
 }
 
 impl Directory {
-    fn new(path: &Path, name: &str) -> Self {
-        let path = resolve(path);
-        Self {
+    fn new(path: &Path, name: &str) -> Result<Self, FileError> {
+        let path = resolve(path)?;
+        Ok(Self {
             import: path.join(format!("{name}.import")),
             kept: path.join(format!("{name}.etcd")),
             path,
-        }
+        })
     }
 }
 
@@ -111,10 +110,11 @@ impl Directory {
 /// When etcd runs, or its files are damaged, incomplete or of a newer version.
 pub fn migrate(snap_dir: &Path, wal_dir: &Path) -> Result<(), MigrationError> {
     let _lock = recover(snap_dir, wal_dir)?;
-    let (snap, wal) = (Directory::new(snap_dir, "snap"), Directory::new(wal_dir, "wal"));
+    let (snap, wal) = (Directory::new(snap_dir, "snap")?, Directory::new(wal_dir, "wal")?);
     let database = snap_dir.join("db");
-    if !has_member(snap_dir) {
-        let has_others = !has_checkpoint(snap_dir) && !list(snap_dir, is_etcd_snapshot)?.is_empty();
+    if !has_member(snap_dir)? {
+        let has_others =
+            !has_checkpoint(snap_dir)? && !list(snap_dir, is_etcd_snapshot)?.is_empty();
         return if has_others { Err(MigrationError::Missing(database)) } else { Ok(()) };
     }
     if !has_etcd_data(snap_dir)? || has_never_started(snap_dir, wal_dir)? {
@@ -137,11 +137,11 @@ pub fn migrate(snap_dir: &Path, wal_dir: &Path) -> Result<(), MigrationError> {
 
 /// Completes or undoes an interrupted migration or export. Returns the lock of etcd's database, if there is one.
 pub(super) fn recover(snap_dir: &Path, wal_dir: &Path) -> Result<Option<File>, MigrationError> {
-    InPlaceExport::new(snap_dir, wal_dir).recover()?;
+    InPlaceExport::new(snap_dir, wal_dir)?.recover()?;
     finish_renaming_directories(snap_dir, wal_dir)?;
-    let (snap, wal) = (Directory::new(snap_dir, "snap"), Directory::new(wal_dir, "wal"));
-    let lock = has_member(snap_dir).then(|| lock_database(snap_dir)).transpose()?;
-    if snap.path.join(READY).exists() {
+    let (snap, wal) = (Directory::new(snap_dir, "snap")?, Directory::new(wal_dir, "wal")?);
+    let lock = has_member(snap_dir)?.then(|| lock_database(snap_dir)).transpose()?;
+    if exists(&snap.path.join(READY))? {
         finish(&snap, &wal)?;
     }
     undo(&snap, &wal)?;
@@ -150,9 +150,12 @@ pub(super) fn recover(snap_dir: &Path, wal_dir: &Path) -> Result<Option<File>, M
 
 /// Checks that no earlier migration has left files where this one keeps those of etcd.
 pub(super) fn check_no_kept_files(snap_dir: &Path, wal_dir: &Path) -> Result<(), MigrationError> {
-    let dirs = [Directory::new(snap_dir, "snap"), Directory::new(wal_dir, "wal")];
-    let mut kept = dirs.into_iter().flat_map(|dir| [dir.kept, beside(&dir.path, ".etcd")]);
-    kept.find(|path| path.exists()).map_or(Ok(()), |earlier| Err(MigrationError::Exists(earlier)))
+    let dirs = [Directory::new(snap_dir, "snap")?, Directory::new(wal_dir, "wal")?];
+    let kept = dirs.into_iter().flat_map(|dir| [dir.kept, beside(&dir.path, ".etcd")]);
+    existing(kept)?
+        .into_iter()
+        .next()
+        .map_or(Ok(()), |earlier| Err(MigrationError::Exists(earlier)))
 }
 
 /// Whether the directory is still etcd's. An etcd that is started on castd's files fails, and leaves an
@@ -162,10 +165,10 @@ pub(super) fn check_no_kept_files(snap_dir: &Path, wal_dir: &Path) -> Result<(),
 /// When the directory has data of both, or a migration or export was interrupted.
 pub(crate) fn has_etcd_data(snap_dir: &Path) -> Result<bool, MigrationError> {
     InPlaceExport::check_complete(snap_dir)?;
-    if snap_dir.join(READY).exists() {
+    if exists(&snap_dir.join(READY))? {
         return Err(MigrationError::Interrupted(snap_dir.to_path_buf()));
     }
-    match (has_member(snap_dir), has_checkpoint(snap_dir)) {
+    match (has_member(snap_dir)?, has_checkpoint(snap_dir)?) {
         (true, true) if !has_unused_database(snap_dir)? => {
             Err(MigrationError::Both(snap_dir.to_path_buf()))
         }
@@ -173,8 +176,35 @@ pub(crate) fn has_etcd_data(snap_dir: &Path) -> Result<bool, MigrationError> {
     }
 }
 
-fn has_checkpoint(snap_dir: &Path) -> bool {
-    snap_dir.join("manifest").exists()
+/// Logs which program can start after a failed migration or export.
+pub(crate) fn log_program_to_start(snap_dir: &Path) {
+    let advice = match (has_etcd_data(snap_dir), exists(&snap_dir.join("snap.import"))) {
+        (Ok(true), Ok(false)) => "the data directory has the files of etcd: etcd can start on it",
+        (Ok(false), _) if matches!(has_checkpoint(snap_dir), Ok(true)) => {
+            "the data directory has the files of castd: only castd can start on it"
+        }
+        (Ok(true), Ok(true))
+        | (
+            Err(
+                MigrationError::Interrupted(_)
+                | MigrationError::Export(ExportError::Interrupted(_)),
+            ),
+            _,
+        ) => {
+            "the data directory is partly converted, and nothing is lost: remove the cause of the error, and \
+             repeat this command. Until then only castd can start on it"
+        }
+        _ => return,
+    };
+    tracing::error!("{advice}");
+}
+
+fn has_member(snap_dir: &Path) -> Result<bool, FileError> {
+    exists(&snap_dir.join("db"))
+}
+
+fn has_checkpoint(snap_dir: &Path) -> Result<bool, FileError> {
+    exists(&snap_dir.join("manifest"))
 }
 
 fn is_etcd_snapshot(name: &str) -> bool {
@@ -194,7 +224,7 @@ fn prepare(snap: &Directory, wal: &Directory) -> Result<(), MigrationError> {
 
 /// Undoes steps 1 and 2, if they have begun.
 fn undo(snap: &Directory, wal: &Directory) -> Result<(), MigrationError> {
-    if !snap.import.exists() {
+    if !exists(&snap.import)? {
         return Ok(());
     }
     move_files(&wal.kept, &wal.path, |_| true)?;
@@ -207,7 +237,7 @@ fn undo(snap: &Directory, wal: &Directory) -> Result<(), MigrationError> {
 /// Steps 4 and 5. Returns the directory that has etcd's database.
 fn finish(snap: &Directory, wal: &Directory) -> Result<PathBuf, MigrationError> {
     let ready = snap.path.join(READY);
-    if !wal.kept.exists() {
+    if !exists(&wal.kept)? {
         return Err(MigrationError::Interrupted(snap.path.clone()));
     }
     move_files(&snap.path, &snap.kept, is_etcd_snapshot)?;
@@ -230,12 +260,15 @@ fn finish(snap: &Directory, wal: &Directory) -> Result<PathBuf, MigrationError> 
 /// Completes an interrupted migration of castd 0.1, which renames whole directories, `wal` first.
 fn finish_renaming_directories(snap_dir: &Path, wal_dir: &Path) -> Result<(), MigrationError> {
     let has_begun =
-        beside(wal_dir, ".etcd").exists() && has_checkpoint(&beside(snap_dir, ".import"));
-    if !has_begun || has_checkpoint(snap_dir) {
+        exists(&beside(wal_dir, ".etcd"))? && has_checkpoint(&beside(snap_dir, ".import"))?;
+    if !has_begun || has_checkpoint(snap_dir)? {
         return Ok(());
     }
-    for dir in [wal_dir, snap_dir].into_iter().filter(|dir| beside(dir, ".import").exists()) {
-        if !beside(dir, ".etcd").exists() {
+    for dir in [wal_dir, snap_dir] {
+        if !exists(&beside(dir, ".import"))? {
+            continue;
+        }
+        if !exists(&beside(dir, ".etcd"))? {
             rename(dir, &beside(dir, ".etcd"))?;
         }
         rename(&beside(dir, ".import"), dir)?;
@@ -243,11 +276,11 @@ fn finish_renaming_directories(snap_dir: &Path, wal_dir: &Path) -> Result<(), Mi
     Ok(())
 }
 
-/// Locks the database as etcd does while it runs.
+/// Keeps etcd from locking its database. The lock is shared, as NFS gives an exclusive lock only to a writer.
 fn lock_database(snap_dir: &Path) -> Result<File, MigrationError> {
     let path = snap_dir.join("db");
     let file = File::open(&path).map_err(failed("open", &path))?;
-    match flock(&file, FlockOperation::NonBlockingLockExclusive) {
+    match flock(&file, FlockOperation::NonBlockingLockShared) {
         Ok(()) => Ok(file),
         Err(rustix::io::Errno::WOULDBLOCK) => Err(MigrationError::InUse(path)),
         Err(error) => Err(failed("lock", &path)(error.into()).into()),

@@ -15,11 +15,17 @@ use http::header::HOST;
 use http::{Request, Response, StatusCode};
 use http_body_util::Full;
 
+use super::startup;
 use crate::config::{self, Config, Outcome, Scheme, System, Url};
 use crate::fetch::send;
 use crate::proxy;
 
 const TIMEOUT: Duration = Duration::from_secs(2);
+
+const HEALTH_PATH: &str = "/health";
+
+/// Leaves out what a restart of the container would not repair: a missing quorum, and alarms.
+const LIVENESS_PATH: &str = "/health?serializable=true&exclude=NOSPACE&exclude=CORRUPT";
 
 /// A response to `/health` with a status other than 200.
 #[derive(Debug, thiserror::Error)]
@@ -41,23 +47,29 @@ pub fn probe(url: &str) -> Result<String, String> {
             url.as_str()
         ));
     }
-    let response =
-        get_health(url.authority(), url.authority(), None).map_err(|error| match error.kind() {
+    let response = get_health(url.authority(), url.authority(), HEALTH_PATH, None).map_err(
+        |error| match error.kind() {
             io::ErrorKind::Other => {
                 format!("{error}. If this port needs TLS, use the URL of --listen-metrics-urls")
             }
             _ => error.to_string(),
-        })?;
+        },
+    )?;
     healthy_body(&response).map_err(|error| error.to_string())
 }
 
 /// As [`probe`], for the member that runs in this container: its own settings say where it listens. Fails only
-/// if the member refuses connections, does not answer in time, or reports that it is unhealthy.
+/// if a member that has started refuses connections, does not answer in time, or cannot read its own data.
 /// Returns `None` if no member runs.
 ///
 /// Changes the working directory to the member's, against which its paths are resolved.
 pub fn probe_container() -> Option<Result<String, String>> {
     own_processes().find_map(|process| {
+        if is_starting(&process) {
+            return Some(Ok(
+                "the member is starting: it reads its data, or waits for its peers".into()
+            ));
+        }
         // Without the right to do so, absolute paths still work.
         let _ = std::env::set_current_dir(process.join("cwd"));
         member_config(&process).map(|(config, has_file)| probe_member(&config, has_file))
@@ -70,7 +82,8 @@ pub fn probe_container() -> Option<Result<String, String>> {
 /// The response of that proxy.
 pub fn probe_without_member() -> Result<String, Unhealthy> {
     let address = own_processes().find_map(|it| proxy::grpc_address(read_list(&it, "cmdline")?));
-    let response = address.and_then(|address| get_health(&address, &address, None).ok());
+    let response =
+        address.and_then(|address| get_health(&address, &address, HEALTH_PATH, None).ok());
     response
         .as_ref()
         .and_then(verdict)
@@ -86,6 +99,14 @@ fn own_processes() -> impl Iterator<Item = PathBuf> {
     processes.filter(move |process| own[0].is_some() && identity(process) == own)
 }
 
+/// Whether the process has the thread of [`startup`], and is not stopped by a signal.
+fn is_starting(process: &Path) -> bool {
+    let name = format!("({}) ", startup::THREAD_NAME);
+    let threads = fs::read_dir(process.join("task")).into_iter().flatten().flatten();
+    let mut states = threads.flat_map(|thread| fs::read_to_string(thread.path().join("stat")));
+    states.any(|text| text.split_once(&name).is_some_and(|(_, state)| !state.starts_with('T')))
+}
+
 fn read_list(process: &Path, name: &str) -> Option<Vec<OsString>> {
     let bytes = fs::read(process.join(name)).ok()?;
     let items = bytes.strip_suffix(b"\0").unwrap_or(&bytes).split(|byte| *byte == 0);
@@ -98,7 +119,8 @@ fn member_config(process: &Path) -> Option<(Box<Config>, bool)> {
     let read_file = |path: &Path| {
         has_file.set(true);
         // A pipe or a descriptor does not give this process what it gave the member.
-        let is_plain = path.is_file() && !path.starts_with("/dev") && !path.starts_with("/proc");
+        let is_plain =
+            path.metadata()?.is_file() && !path.starts_with("/dev") && !path.starts_with("/proc");
         if is_plain { fs::read(path) } else { Err(io::ErrorKind::Unsupported.into()) }
     };
     // The advertised host is not needed.
@@ -149,7 +171,7 @@ fn probe_member(config: &Config, has_file: bool) -> Result<String, String> {
         return Ok(format!("the member's certificates cannot be read; {ADVICE}"));
     };
     let host = config.host_whitelist.iter().find(|host| *host != "*").unwrap_or(&address);
-    get_health(&address, host, tls.as_ref()).map_or_else(failed, |response| {
+    get_health(&address, host, LIVENESS_PATH, tls.as_ref()).map_or_else(failed, |response| {
         verdict(&response).map_or_else(listens, |it| it.map_err(|error| error.to_string()))
     })
 }
@@ -160,10 +182,15 @@ fn verdict(response: &Response<Bytes>) -> Option<Result<String, Unhealthy>> {
     tells.then(|| healthy_body(response))
 }
 
-fn get_health(address: &str, host: &str, tls: Option<&Connector>) -> io::Result<Response<Bytes>> {
+fn get_health(
+    address: &str,
+    host: &str,
+    path: &str,
+    tls: Option<&Connector>,
+) -> io::Result<Response<Bytes>> {
     let request = || {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-        let request = Request::get("/health").header(HOST, host).body(Full::default());
+        let request = Request::get(path).header(HOST, host).body(Full::default());
         let request = request.map_err(io::Error::other)?;
         runtime
             .block_on(async { tokio::time::timeout(TIMEOUT, send(address, request, tls)).await? })

@@ -5,12 +5,12 @@
 
 use std::fs::{self, File};
 use std::io;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use castd_actors::actor_system::open_stopped;
 use castd_actors::etcd::read_term;
-use castd_actors::wal_writer;
 
+use super::exchange::{FileError, exists, failed, list, move_entry, remove};
 use super::migration::{has_etcd_data, migrate, recover};
 use super::run::RunError;
 use crate::os::sync_parent;
@@ -22,10 +22,8 @@ const RESTORED_TERM: u64 = 1;
 pub(super) fn move_restored_log(member_dir: &Path, wal_dir: &Path) -> Result<(), RunError> {
     let (snap_dir, restored) = (member_dir.join("snap"), member_dir.join("wal"));
     let moving = member_dir.join("wal.moving");
-    let failed =
-        |source| RunError::System { action: "moving the restored log to --wal-dir", source };
-    if !moving.exists() {
-        if !restored.exists() || has_log(wal_dir) || !has_log(&restored) {
+    if !exists(&moving)? {
+        if !exists(&restored)? || has_log(wal_dir)? || !has_log(&restored)? {
             return Ok(());
         }
         recover(&snap_dir, &restored)?;
@@ -37,19 +35,19 @@ pub(super) fn move_restored_log(member_dir: &Path, wal_dir: &Path) -> Result<(),
         } else if term(&snap_dir, &restored) != Some(RESTORED_TERM) {
             return Ok(());
         }
-        fs::rename(&restored, &moving).and_then(|()| sync_parent(&moving)).map_err(failed)?;
     }
-    copy_files(&moving, wal_dir).map_err(failed)?;
-    fs::remove_dir_all(&moving).and_then(|()| sync_parent(&moving)).map_err(failed)?;
+    if exists(&restored)? && !has_log(wal_dir)? {
+        move_entry(&restored, &moving)?;
+    }
+    copy_files(&moving, wal_dir).map_err(failed("copy the restored log to", wal_dir))?;
+    remove(&moving, |path| fs::remove_dir_all(path))?;
     tracing::info!({ "wal-dir" = %wal_dir.display() }, "moved the log of a restore");
     Ok(())
 }
 
-/// Whether the directory has a log of castd or etcd, or cannot be read.
-fn has_log(dir: &Path) -> bool {
-    let is_of_etcd = |path: PathBuf| path.extension().is_some_and(|extension| extension == "wal");
-    wal_writer::exists(dir).unwrap_or(true)
-        || fs::read_dir(dir).is_ok_and(|files| files.flatten().any(|file| is_of_etcd(file.path())))
+/// Whether the directory has a log of castd or etcd.
+fn has_log(dir: &Path) -> Result<bool, FileError> {
+    Ok(!list(dir, |name| name.ends_with(".wal"))?.is_empty())
 }
 
 fn term(snap_dir: &Path, wal_dir: &Path) -> Option<u64> {

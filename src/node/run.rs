@@ -21,15 +21,19 @@ use castd_actors::{ActorSystem, ClusterState, Identity};
 use futures::FutureExt;
 use futures::future::{join, try_join};
 use prometheus::Registry;
-use tokio::signal::unix::{Signal, SignalKind, signal};
+use rustix::fs::Mode;
+use tokio::signal::unix::{Signal, SignalKind};
 
 use super::bootstrap::{bootstrap_or_join, check_supported};
-use super::data_dir::{DataDir, DataDirError};
+use super::data_dir::{DataDir, DataDirError, find_data_nearby};
 use super::disk_space::DiskSpace;
-use super::migration::{MigrationError, has_etcd_data, migrate};
+use super::exchange::{FileError, failed};
+use super::migration::{MigrationError, has_etcd_data, log_program_to_start, migrate};
 use super::options::server_options;
+use super::owner::AsOwner;
 use super::peers::{PeerError, check_before_migration};
 use super::plan::{Plan, Resources};
+use super::startup::Startup;
 use super::vitals::Vitals;
 use super::{descriptors, tls, v2_expiry};
 use crate::config::{self, Config, Discovery, ETCD_VERSION};
@@ -38,6 +42,7 @@ use crate::logging::FATAL;
 use crate::metrics::register_features;
 use crate::os::{notify_ready, notify_stopping};
 use crate::server::{Listeners, ServeError, ServerHandle, ServerOptions, serve};
+use crate::signals::signal;
 
 /// Log size and number of entries that trigger a checkpoint. A restart replays up to twice as
 /// much, as writes continue during a checkpoint.
@@ -74,6 +79,9 @@ pub enum RunError {
     /// The data of etcd cannot be taken over.
     #[error(transparent)]
     Migration(#[from] MigrationError),
+    /// A file operation failed.
+    #[error(transparent)]
+    File(#[from] FileError),
     /// The disk is full.
     #[error("{advice} ({source})")]
     DiskFull {
@@ -140,7 +148,14 @@ pub enum StopReason {
 /// [`RunError`].
 pub async fn run(config: Config) -> Result<StopReason, RunError> {
     let disk = DiskSpace::new(&config);
-    run_member(config).await.map_err(|error| match disk.advice(&error.to_string()) {
+    let snap_dir = config.snap_dir();
+    // The migration reports what is wrong with the files.
+    let is_taken_over = has_etcd_data(&snap_dir).unwrap_or(true);
+    let stopped = run_member(config, is_taken_over).await;
+    if is_taken_over && stopped.is_err() {
+        log_program_to_start(&snap_dir);
+    }
+    stopped.map_err(|error| match disk.advice(&error.to_string()) {
         // A migration needs more room, and says so itself.
         Some(advice) if !matches!(error, RunError::Migration(_)) => {
             RunError::DiskFull { advice, source: Box::new(error) }
@@ -149,8 +164,9 @@ pub async fn run(config: Config) -> Result<StopReason, RunError> {
     })
 }
 
-async fn run_member(config: Config) -> Result<StopReason, RunError> {
+async fn run_member(config: Config, is_taken_over: bool) -> Result<StopReason, RunError> {
     let mut signals = Signals::listen()?;
+    let startup = Startup::begin().map_err(StartError::Thread)?;
     let plan = Plan::new(Resources::of_process(&config));
     plan.log();
     if config.memory_mlock {
@@ -161,17 +177,17 @@ async fn run_member(config: Config) -> Result<StopReason, RunError> {
     let dialer = tls::configure(&config, &mut options).map_err(RunError::Tls)?;
     // Before the ports are bound, so that members that start together do not wait for each other.
     check_before_migration(&config, &dialer).await?;
-    // The migration reports what is wrong with the files.
-    let is_taken_over = has_etcd_data(&config.snap_dir()).unwrap_or(false);
     // Bind first: a port in use fails before anything is written, and requests of other members
     // wait in the backlog until this member has read its disk.
     let listeners = Listeners::bind(&options).map_err(|e| RunError::Listen(e.to_string()))?;
+    // Unix sockets have got their mode. Only the owner may read the data directory's files.
+    rustix::process::umask(Mode::RWXG | Mode::RWXO);
     let _data_dir = tokio::select! {
         opened = DataDir::open_when_unlocked(&config.data_dir, &member_dir) => opened?,
         signal = signals.next() => return Ok(StopReason::Signal(signal)),
     };
     tokio::select! {
-        migrated = migrate_from_etcd(&config) => migrated?,
+        migrated = migrate_from_etcd(&config, startup.clone()) => migrated?,
         signal = signals.next() => return Ok(StopReason::Signal(signal)),
     }
     let bootstrap = tokio::select! {
@@ -182,8 +198,11 @@ async fn run_member(config: Config) -> Result<StopReason, RunError> {
     let registry = Registry::new();
     register_features(&registry, config.features.iter().copied())?;
     let peers = peer_config(&config, dialer, plan.resources.open_files, &options);
-    let actors_config = actor_system_config(&config, &plan, &registry, peers, is_taken_over);
+    let monitor = monitor_settings(&config, is_taken_over)?;
+    let actors_config = actor_system_config(&config, &plan, &registry, peers, monitor);
+    startup.follow_this_thread();
     let (actors, running) = start_actors(&config, &plan, &actors_config, bootstrap)?;
+    startup.follow_raft(actors.clone());
     DiskSpace::new(&config).check_quota(config.quota_backend_bytes);
     let vitals = Vitals::register(&config, plan.services.keys, &actors, &registry)?;
     let members = actors.view().cluster().members.len();
@@ -201,7 +220,7 @@ async fn run_member(config: Config) -> Result<StopReason, RunError> {
     let server = serve(listeners, &actors, &registry, &options, &handles)?;
     let stop_reason = tokio::select! {
         stop_reason = wait_for_stop(&actors, &mut signals) => stop_reason,
-        failed = serve_clients(&actors, &config, &server, &vitals, check_hashes) => {
+        failed = serve_clients(&actors, &config, &server, &vitals, check_hashes, startup) => {
             let Err(error) = failed;
             running.stop();
             return Err(error);
@@ -231,10 +250,12 @@ fn start_traces(config: &Config) -> Option<Traces> {
 
 /// Takes over the data of etcd, if there is any. An interrupted migration is continued or started
 /// over at the next start.
-async fn migrate_from_etcd(config: &Config) -> Result<(), RunError> {
+async fn migrate_from_etcd(config: &Config, startup: Startup) -> Result<(), RunError> {
     let (snap_dir, wal_dir) = (config.snap_dir(), config.wal_dir());
     let member_dir = config.member_dir();
     let migrating = tokio::task::spawn_blocking(move || {
+        startup.follow_this_thread();
+        let _owner = AsOwner::of(&snap_dir)?;
         super::restored_log::move_restored_log(&member_dir, &wal_dir)?;
         Ok(migrate(&snap_dir, &wal_dir)?)
     });
@@ -255,6 +276,12 @@ async fn bootstrap_without_data(
             tracing::warn!("discovery is ignored since cluster already initialized");
         }
         return Ok(None);
+    }
+    for found in find_data_nearby(&config.data_dir) {
+        tracing::warn!(
+            { "data-dir" = %config.data_dir.display(), found = %found.display() },
+            "starting without data, although a directory nearby has a member's data: check --data-dir"
+        );
     }
     // Members that bootstrap at the same time must not wait for each other's responses.
     tokio::select! {
@@ -317,7 +344,7 @@ fn actor_system_config(
     plan: &Plan,
     registry: &Registry,
     peers: PeerConfig,
-    is_taken_over: bool,
+    monitor: MonitorSettings,
 ) -> ActorSystemConfig {
     let fragment = config.max_request_bytes.saturating_add(MESSAGE_OVERHEAD_BYTES);
     let records = usize::try_from(config.compaction_batch_limit).unwrap_or(usize::MAX);
@@ -342,7 +369,7 @@ fn actor_system_config(
         compaction: auto_compaction(config.auto_compaction),
         scrub: ScrubPace { records, pause: config.compaction_sleep_interval },
         hash_compactions: true,
-        monitor: monitor_settings(config, is_taken_over),
+        monitor,
         watch_threads: plan.watch_threads,
         watch_progress: config.watch_progress_notify_interval,
         watch_response_bytes_max: PIECE_BYTES,
@@ -356,16 +383,18 @@ fn actor_system_config(
     }
 }
 
-fn monitor_settings(config: &Config, is_taken_over: bool) -> MonitorSettings {
+fn monitor_settings(config: &Config, is_taken_over: bool) -> Result<MonitorSettings, FileError> {
+    let snap_dir = config.snap_dir();
     let unless_zero = |interval: Duration| Some(interval).filter(|it| !it.is_zero());
-    MonitorSettings {
+    Ok(MonitorSettings {
         newest_hashes_interval: unless_zero(config.corrupt_check_time),
         compaction_hashes_interval: config.compact_hash_check_time,
         downgrade_interval: unless_zero(config.downgrade_check_time),
         is_taken_over,
         has_initial_check: config.initial_corrupt_check,
-        quarantine_dir: Some(config.snap_dir()),
-    }
+        quarantine: Quarantine::read(&snap_dir).map_err(failed("read", &snap_dir))?,
+        quarantine_dir: Some(snap_dir),
+    })
 }
 
 fn peer_config(
@@ -416,6 +445,7 @@ async fn serve_clients(
     server: &ServerHandle,
     vitals: &Vitals,
     check_hashes: bool,
+    startup: Startup,
 ) -> Result<Infallible, RunError> {
     let catching_up = async {
         // Afterwards this member has applied what was committed before its start.
@@ -438,6 +468,7 @@ async fn serve_clients(
         let manner = if url.scheme().is_tls() { "securely" } else { "insecurely" };
         tracing::info!(address = url.authority(), %url, "serving client traffic {manner}");
     }
+    drop(startup);
     notify_ready();
     let tasks = join(v2_expiry::expire_periodically(actors), vitals.sample_periodically());
     tokio::select! {

@@ -168,7 +168,9 @@ where
 
 /// Completes when the process is asked to end.
 async fn termination() -> std::io::Result<()> {
-    use tokio::signal::unix::{SignalKind, signal};
+    use tokio::signal::unix::SignalKind;
+
+    use crate::signals::signal;
 
     let (mut interrupt, mut terminate) =
         (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?);

@@ -352,6 +352,6 @@ mod tests {
         let listeners = Listeners::bind(&options).unwrap();
         UnixStream::connect(&path).unwrap();
         drop(listeners);
-        assert!(!path.exists());
+        assert!(!path.try_exists().unwrap());
     }
 }

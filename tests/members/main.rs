@@ -181,5 +181,5 @@ fn port_in_use_is_reported_before_data_is_written() {
         assert!(log.contains(&text), "{log}");
         assert_eq!(status.code(), Some(1));
     }
-    assert!(!elsewhere.exists());
+    assert!(!elsewhere.try_exists().unwrap());
 }

@@ -6,49 +6,63 @@ ip link set lo up
 SCRATCH=$WORK/scratch ROOT=$WORK/scratch/root
 mkdir -p "$SCRATCH"
 mount -t tmpfs tmpfs "$SCRATCH"
+# Hides the machine's systemd, and takes the state of containers.
+mount -t tmpfs tmpfs /run
 
-# Mounts a copy of a root directory at $ROOT. Changes stay in memory.
-mount_copy() {
-    mkdir "$SCRATCH"/{upper,overlay} "$ROOT"
-    mount -t overlay overlay -o "lowerdir=$1,upperdir=$SCRATCH/upper,workdir=$SCRATCH/overlay" "$ROOT"
-    mkdir -p "$ROOT"/{dev,proc,run}
-    mount -t proc proc "$ROOT/proc"
-    # Hides the machine's systemd.
-    mount -t tmpfs tmpfs "$ROOT/run"
-    mount -t tmpfs tmpfs "$ROOT/dev"
-    cp -a /dev/{null,urandom} "$ROOT/dev"
-}
-
-# Replaces the shell by a command in $ROOT, as the user in $AS, without the test's variables.
-enter() {
-    exec env -i PATH=/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin \
-        chroot --userspec="${AS:-root}" "$ROOT" "$@"
-}
-
-inside() (enter "$@")
+# The test's own control groups, which tests/packages/run removes.
+GROUP=$(basename "$WORK")
 
 fails() { ! "$@"; }
 
-# Repeats a command until it succeeds, as long as the member that was started last runs.
+# Repeats a command until it succeeds.
 eventually() {
     local deadline=$((SECONDS + 120))
     until "$@"; do
-        ((SECONDS < deadline)) && kill -0 $! || return 1
-        sleep 0.1
+        ((SECONDS < deadline)) || return 1
+        sleep 0.2
     done
 }
 
-# Starts the command of a unit in $ROOT in the background, with its user and variables.
-start_unit() {
-    local script
-    inside systemd-analyze verify --man=no "$1"
-    script=$(sed -n -e "s/%H/host/; s/%p/$(basename "$1" .service)/" -e 's/^Environment=//p' \
-        -e 's/^EnvironmentFile=-\(.*\)/[ ! -e \1 ] || . \1/p' -e 's/^ExecStart=/exec /p' "$ROOT/$1")
-    AS=$(sed -n 's/^User=//p' "$ROOT/$1") enter sh -ac "$script" &
+# Mounts a copy of this machine at $ROOT, without its services and its etcd data. Changes stay in memory.
+copy_machine() {
+    mkdir "$SCRATCH"/{upper,overlay} "$ROOT"
+    mount -t overlay overlay -o "lowerdir=/,upperdir=$SCRATCH/upper,workdir=$SCRATCH/overlay" "$ROOT"
+    rm -rf "$ROOT"/{etc/{systemd/system/*,rc?.d/*,fstab,hosts,hostname},var/lib/etcd/*,usr/sbin/policy-rc.d}
+    systemd-id128 new >"$ROOT/etc/machine-id"
+    echo '127.0.0.1 localhost' >"$ROOT/etc/hosts"
 }
 
-# Stops the member that was started last.
-stop() {
-    kill $!
-    wait $! || (($? == 128 + 15))
+# Starts systemd in $ROOT, in the test's network.
+boot() {
+    (
+        for hierarchy in /sys/fs/cgroup{,/systemd,/unified}; do
+            [ -e "$hierarchy/cgroup.procs" ] || continue
+            mkdir -p "$hierarchy/$GROUP/$BASHPID"
+            echo 0 >"$hierarchy/$GROUP/$BASHPID/cgroup.procs"
+        done
+        exec systemd-nspawn --quiet --boot --directory "$ROOT" --machine host --register=no --keep-unit \
+            --link-journal=no --resolv-conf=off --timezone=off --console=passive
+    ) &
+    MACHINE=$!
+    eventually inside systemctl is-active --quiet multi-user.target
+}
+
+shut_down() {
+    kill "$MACHINE"
+    wait "$MACHINE"
+}
+
+# Runs a command on the machine that has booted, in /srv.
+inside() {
+    timeout 300 nsenter --target "$(pgrep -P "$MACHINE" -x systemd)" --mount --uts --ipc --pid --root --wd \
+        env -i --chdir /srv PATH=/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin "$@"
+}
+
+# manual PAGE HEADING: runs the first commands below a heading of the manual on that machine.
+manual() {
+    local commands
+    commands=$(awk -v heading="$2" '/^#+ / { found = $0 ~ "^#+ " heading "$" }
+        taking && /```/ { exit } taking; found && /```sh/ { taking = 1 }' "docs/$1.md")
+    [ -n "$commands" ]
+    inside bash -ec "sudo() { \"\$@\"; }; $commands"
 }

@@ -1,38 +1,130 @@
 # shellcheck shell=bash
+# The life of a member under systemd, with the commands of the manual.
 : "${SCRATCH:?start this test with tests/packages/run}"
-mount_copy /
-cp "$WORK"/packages/castd_*.deb "$ROOT/run/castd.deb"
-unit=/usr/lib/systemd/system/castd.service
+copy_machine
+install -D -t "$ROOT/srv/target/packages" "$WORK"/packages/castd_*.deb
+echo 'APT::Get::Assume-Yes "true";' >"$ROOT/etc/apt/apt.conf.d/yes"
+rm -rf "$ROOT"/{etc/apt/sources.list*,var/lib/man-db/auto-update}
+units=$ROOT/etc/systemd/system settings=$ROOT/etc/default/etcd data=$ROOT/var/lib/etcd/default
+version=$(sed -n 's/^version = "\(.*\)"/\1/p' Cargo.toml)
+trap 'inside journalctl --no-pager --lines 20 --unit castd --unit etcd' ERR
 
-# Beside a running etcd, which keeps its data and its settings.
-printf '%s\n' ETCD_NAME=configured ETCD_DATA_DIR=/var/lib/etcd/package-test >"$ROOT/etc/default/etcd"
-start_unit /lib/systemd/system/etcd.service
-eventually inside /usr/bin/etcdctl put written by-etcd
-inside dpkg --install /run/castd.deb
-eventually inside castctl endpoint status | grep -F ', 3.4.'
+# serves PROGRAM: that program runs, has all keys so far, and takes another one.
+keys=0
+serves() {
+    inside pgrep -x "$1"
+    [ "$(inside castctl --command-timeout 1m get step/ --prefix --print-value-only | wc -w)" = $keys ]
+    inside castctl --command-timeout 1m put "step/$((++keys))" value
+}
+
+# drop_in UNIT LINE...
+drop_in() {
+    printf '%s\n' '[Service]' "${@:2}" | install -D -m 644 /dev/stdin "$units/$1.service.d/test.conf"
+    inside systemctl daemon-reload
+}
+
+# The address of the manual's member, in the test's own network.
+ip address add 10.0.0.1/32 dev lo
+printf '%s\n' ETCD_LISTEN_CLIENT_URLS=http://0.0.0.0:2379 ETCD_ADVERTISE_CLIENT_URLS=http://10.0.0.1:2379 \
+    ETCD_{LISTEN,INITIAL_ADVERTISE}_PEER_URLS=http://10.0.0.1:2380 ETCD_NAME=m1 >"$settings"
+printf '%s\n' '[Unit]' {Requires,After}=etcd.service '[Service]' 'ExecStart=/bin/sleep infinity' \
+    '[Install]' WantedBy=multi-user.target >"$units/dependent.service"
+boot
+inside systemctl enable --now etcd dependent
+
+manual INSTALL 'Debian package'
+serves etcd
 [ "$(inside systemctl is-enabled castd)" = disabled ]
-inside systemd-analyze security --offline=true --threshold=30 --no-pager $unit
-inside loadtest --version
-inside castutl version
+[ "$(inside dpkg-query --show castd | cut -f2)" = "$version-1" ]
+for program in castd castctl castutl loadtest; do inside $program --version | grep -F " $version"; done
 inside bash -c '. /usr/share/bash-completion/completions/castctl && complete -p castctl'
 ls "$ROOT"/usr/share/{zsh/vendor-completions/_castutl,fish/vendor_completions.d/castutl.fish}
 ls "$ROOT"/usr/share/castd/castd-{alerts.yml,dashboard.json}
 
-# The unit continues as the same member.
-stop
-start_unit $unit
-[ "$(eventually inside castctl get written --print-value-only)" = by-etcd ]
-eventually inside castctl member list | grep configured
-stop
-inside dpkg --purge castd
-[ ! -e "$ROOT/usr/bin/castd" ]
-[ -d "$ROOT/var/lib/etcd/package-test/member" ]
+# The drop-in needs a capability, and root for its command.
+drop_in etcd AmbientCapabilities=CAP_NET_BIND_SERVICE Environment=ETCD_LISTEN_METRICS_URLS=http://127.0.0.1:81 \
+    'ExecStartPre=/bin/touch /srv/prepared'
+manual INSTALL 'Replace etcd'
+serves castd
+inside castd health http://127.0.0.1:81
+inside systemctl is-active dependent
+inside systemctl restart dependent
+manual INSTALL 'Return to etcd'
+serves etcd
+inside systemctl is-active dependent
 
-# On a system without etcd.
-inside dpkg --purge --force-depends etcd-server
-fails inside id etcd
-inside dpkg --install /run/castd.deb
+# Each rename takes a second, so the conversion outlasts the timeout.
+drop_in castd TimeoutStartSec=5s Restart=no ExecStart= \
+    'ExecStart=/usr/bin/strace -Df -o /dev/null --trace=/^rename --inject=/^rename:delay_enter=1s /usr/bin/castd'
+manual INSTALL 'Replace etcd'
+serves castd
+drop_in castd
+
+manual INSTALL 'Remove etcd'
+inside apt purge '~c'
+serves castd
+shut_down
+boot
+serves castd
+inside systemctl is-active dependent
+
+# The manual restores one of three members. It has no quorum, and the boot still ends.
+manual OPERATIONS 'Back up'
+inside systemctl stop castd
+rm -r "$data"
+manual OPERATIONS 'Restore a lost cluster'
+shut_down
+printf '%s\n' '[Manager]' DefaultTimeoutStartSec=10s >"$ROOT/etc/systemd/system.conf"
+boot
+fails inside systemctl is-active castd
+rm "$ROOT/etc/systemd/system.conf"
+drop_in castd Environment=ETCD_FORCE_NEW_CLUSTER=true
+inside systemctl restart castd
+serves castd
+
+# A full store, first with its newest revision compacted already.
+drop_in castd Environment=ETCD_QUOTA_BACKEND_BYTES=3000000
+inside systemctl restart castd
+for is_compacted in true false; do
+    while head -c 500000 /dev/zero | inside castctl put large; do :; done
+    eventually inside sh -c 'castctl alarm list | grep NOSPACE'
+    if $is_compacted; then inside castctl compact "$(inside castctl get none -w fields | sed -n 's/"Revision" : //p')"; fi
+    manual OPERATIONS 'Recover from a full store'
+    serves castd
+done
+
+drop_in castd User=root
+inside systemctl restart castd
+serves castd
+drop_in castd
+manual INSTALL 'Remove castd'
+inside apt purge '~c'
+fails inside pgrep -x castd
+ls "$data/member/snap/manifest" "$settings"
+
+# The server, unit and scripts of 60508b9 on a machine without etcd.
+inside userdel etcd
+rm -r "$ROOT/var/lib/etcd" "$settings"
+old=$SCRATCH/old
+dpkg-deb --raw-extract "$WORK"/packages/castd_*.deb "$old"
+install --strip target/previous/60508b9/castd "$old/usr/bin"
+git show 60508b9:packaging/castd.service >"$old/usr/lib/systemd/system/castd.service"
+for script in postinst prerm; do git show 60508b9:packaging/debian/$script >"$old/DEBIAN/$script"; done
+sed -i 's/^Version: .*/Version: 0.1.0-1/' "$old/DEBIAN/control"
+dpkg-deb -Znone --build "$old" "$ROOT/srv/old.deb"
+inside dpkg --install old.deb
+manual INSTALL 'Start a new member'
+keys=0
+serves castd
+manual INSTALL 'Upgrade the package'
+serves castd
+inside castctl --command-timeout 1m top --count 1 | grep -F "castd $version"
+
+# This package on a machine without etcd.
+manual INSTALL 'Remove castd'
+inside userdel etcd
+rm -r "$ROOT/var/lib/etcd"
+manual INSTALL 'Debian package'
 fails inside castd health
-start_unit $unit
-eventually inside castctl put greeting hello
+manual INSTALL 'Start a new member'
 [ "$(inside stat -c '%U %a' /var/lib/etcd/default)" = 'etcd 700' ]

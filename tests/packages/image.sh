@@ -1,10 +1,13 @@
 # shellcheck shell=bash
-# Builds the Dockerfile's last stage without a registry, and runs the image in a chroot.
+# Builds the Dockerfile's last stage without a registry, and runs the image with podman.
 : "${SCRATCH:?start this test with tests/packages/run}"
 
-buildah() {
-    TMPDIR=$SCRATCH command buildah --root "$SCRATCH/images" --runroot "$SCRATCH/run" --storage-driver vfs "$@"
-}
+export TMPDIR=$SCRATCH
+# Both tools keep locks and caches there.
+for dir in /dev/shm /var/lib; do mount -t tmpfs tmpfs $dir; done
+storage=(--root "$SCRATCH/images" --runroot /run/images --storage-driver overlay)
+buildah() { command buildah "${storage[@]}" "$@"; }
+podman() { command podman "${storage[@]}" --runtime runc --cgroup-manager cgroupfs --events-backend none "$@"; }
 
 # Stands in for the base image: a few programs of this machine, with their libraries.
 base=$(buildah from scratch)
@@ -20,70 +23,100 @@ install --strip -D -t "$SCRATCH/build/src/target/dist" "$PROGRAMS"/{castd,castct
 cp --parents /etc/ssl/certs/ca-certificates.crt "$SCRATCH/build"
 
 buildah build --isolation chroot --format docker --pull-never --build-context "build=$SCRATCH/build" --tag castd .
-mount_copy "$(buildah mount "$(buildah from --pull-never castd)")"
-echo '127.0.0.1 localhost' >"$ROOT/etc/hosts"
-setting() { buildah inspect --type image --format "{{.Docker.Config.$1}}" castd | tr -d '[]'; }
-user=$(setting User) directory=$(setting WorkingDir) entrypoint=$(setting Entrypoint)
-read -ra check <<<"$(setting Healthcheck.Test)"
 
-run() { AS=${AS:-$user} enter env --chdir "$directory" "$entrypoint" "$@"; }
-health() { AS=${AS:-$user} inside env --chdir "$directory" "${check[@]:1}"; }
+# Containers share the test's network, and this directory as /files.
+files=$SCRATCH/files
+mkdir "$files"
+run() {
+    podman run --network host --cgroup-parent "/$GROUP" --ulimit nofile=4096:4096 --ulimit nproc=4096:4096 \
+        --log-driver k8s-file --read-only --read-only-tmpfs=false --cap-drop all --memory 256m --volume "$files:/files" "$@"
+}
+start() { run --detach --name member "$@"; }
+trap 'podman logs --tail 20 member' ERR
 
-says() { [[ $(health) = *"$1"* ]]; }
+# stop STATUS: SIGTERM ends the container with this status.
+stop() {
+    podman stop --time 60 member
+    [ "$(podman wait member)" = "$1" ]
+    podman rm --volumes member
+}
 
-# serves TEXT COMMAND...: the container becomes healthy, with this text, until it is stopped.
+# The health check passes with this text.
+says() {
+    podman healthcheck run member &&
+        [[ $(podman inspect --format '{{range .State.Health.Log}}@{{.Output}}{{end}}' member | tr -d '\n' | sed 's/.*@//') = *"$1"* ]]
+}
+
+# serves TEXT ARGUMENT...
 serves() {
-    run "${@:2}" &
+    start "${@:2}"
     eventually says "$1"
-    stop
-    says 'no member'
+    stop 0
 }
 healthy='"health":"true"'
 
 # Without a command, with flags, and as other users.
-serves "$healthy"
-AS=castd serves "$healthy" --name own-user
-AS=4711:4711 serves "$healthy" --name any-user
-[ "$(stat -c %u "$ROOT/$directory/any-user.etcd")" = 4711 ]
-(run grpc-proxy start --help) | grep -e --listen-addr
-[[ $(run check --data-dir /none || true) = *'has no data of a member'* ]]
-serves "$healthy" --host-whitelist etcd.example
-printf '%s\n' 'name: relative' 'listen-client-urls: http://127.0.0.1:4002' 'advertise-client-urls: http://127.0.0.1:4002' >"$ROOT/tmp/etcd.yml"
-serves "$healthy" sh -c 'cd /tmp && exec etcd --config-file etcd.yml'
-run etcd --config-file /tmp/etcd.yml &
+serves "$healthy" castd
+serves "$healthy" --user castd castd --name own-user
+serves "$healthy" --user 4711:4711 castd --host-whitelist etcd.example
+run --rm castd grpc-proxy start --help | grep -e --listen-addr
+[[ $(run --rm castd check --data-dir default.etcd || true) = *'has no data of a member'*'for 256 MiB of memory'* ]]
+printf '%s\n' 'name: relative' {listen,advertise}'-client-urls: http://127.0.0.1:4002' >"$files/etcd.yml"
+start castd sh -c 'cd /files && exec etcd --config-file etcd.yml'
 eventually says "$healthy"
-sed -i s/4002/4003/ "$ROOT/tmp/etcd.yml"
+sed -i s/4002/4003/ "$files/etcd.yml"
 says 'may have changed'
-stop
+run --rm castd etcdctl --endpoints 127.0.0.1:4002 put greeting hello
+run --rm castd loadtest run config-push --scale 5 --duration 1s --max-p99 1m --endpoints 127.0.0.1:4002
+stop 0
 
-# With a program, on a directory that only root can open, and on another port.
-install -d -m 0700 "$ROOT/etcd"
-url=http://127.0.0.1:4001
-run etcd -advertise-client-urls=$url -listen-client-urls http://0.0.0.0:4001 --data-dir /etcd &
+# A tool as process 1.
+start castd etcdctl --dial-timeout 10m --command-timeout 10m get key
+says 'no member'
+stop 143
+
+# A member that waits for its peer, and one that has lost it.
+cluster=--initial-cluster=default=http://localhost:2380,peer=http://localhost:2390
+start castd $cluster
+eventually says 'is starting'
+"$PROGRAMS/castd" $cluster --name peer --data-dir "$SCRATCH/peer" --log-level error \
+    --{listen,initial-advertise}-peer-urls=http://localhost:2390 --{listen,advertise}-client-urls=http://localhost:2389 &
 eventually says "$healthy"
-(run etcdctl --endpoints $url put greeting hello)
-(run loadtest run config-push --scale 5 --duration 1s --max-p99 1m --endpoints $url)
-stop
+kill -KILL $!
+eventually fails "$PROGRAMS/castd" health
+says "$healthy"
+stop 0
 
 # With TLS.
-url=https://127.0.0.1:2379
-tls=(env "ETCD_LISTEN_CLIENT_URLS=$url" "ETCD_ADVERTISE_CLIENT_URLS=$url" /usr/local/bin/etcd)
-serves "$healthy" "${tls[@]}" --auto-tls
+urls=(--{listen,advertise}-client-urls=https://127.0.0.1:2379)
+serves "$healthy" castd "${urls[@]}" --auto-tls
 issue() {
     openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj "/CN=$1" \
-        -keyout "$ROOT/$1.key" -out "$ROOT/$1.crt" "${@:2}"
+        -keyout "$files/$1.key" -out "$files/$1.crt" "${@:2}"
 }
 issue ca
-leaf=(-CA "$ROOT/ca.crt" -CAkey "$ROOT/ca.key" -addext basicConstraints=CA:FALSE)
-tls+=(--client-cert-auth --trusted-ca-file /ca.crt --cert-file /member.crt --key-file /member.key)
+leaf=(-CA "$files/ca.crt" -CAkey "$files/ca.key" -addext basicConstraints=CA:FALSE -addext subjectAltName=IP:127.0.0.1)
+tls=("${urls[@]}" --{,peer-}{client-cert-auth=true,trusted-ca-file=/files/ca.crt,cert-file=/files/member.crt,key-file=/files/member.key})
 issue member "${leaf[@]}"
-serves "$healthy" "${tls[@]}"
-issue member "${leaf[@]}" -addext extendedKeyUsage=serverAuth
-serves 'accepts connections' "${tls[@]}"
-serves "$healthy" "${tls[@]}" --listen-metrics-urls http://127.0.0.1:2381
+serves "$healthy" castd "${tls[@]}"
+
+# As in kubeadm's pod: its own command, on a directory that only root can open. The second start finds the key.
+install -d -m 0700 "$SCRATCH/etcd"
+for request in 'put greeting OK' 'get greeting'; do
+    start --volume "$SCRATCH/etcd:/var/lib/etcd" --entrypoint etcd castd "${tls[@]}" --name=node --data-dir=/var/lib/etcd \
+        --{listen,initial-advertise}-peer-urls=https://127.0.0.1:2380 --initial-cluster=node=https://127.0.0.1:2380 \
+        --listen-metrics-urls=http://127.0.0.1:2381 --snapshot-count=10000 --feature-gates=InitialCorruptCheck=true \
+        --watch-progress-notify-interval=5s
+    for probe in readyz livez; do eventually curl --noproxy '*' -fsS -m 5 http://127.0.0.1:2381/$probe; done
+    eventually says "$healthy"
+    podman exec member sh -c "etcdctl --cacert /files/ca.crt --cert /files/member.crt --key /files/member.key $request" | grep OK
+    stop 0
+done
 
 # A member that hangs is unhealthy, also when it refuses the check's certificate.
-run "${tls[@]}" &
+issue member "${leaf[@]}" -addext extendedKeyUsage=serverAuth
+serves "$healthy" castd "${tls[@]}" --listen-metrics-urls http://127.0.0.1:2381
+start castd "${tls[@]}"
 eventually says 'accepts connections'
-kill -STOP $!
-eventually fails health
+kill -STOP "$(podman inspect --format '{{.State.Pid}}' member)"
+eventually fails podman healthcheck run member

@@ -1,6 +1,7 @@
 # shellcheck shell=bash
 : "${SCRATCH:?start this test with tests/packages/run}"
-mount_copy /
+copy_machine
+boot
 name=$(basename "$WORK"/packages/etcd-v3.*-linux-*.tar.gz .tar.gz)
 
 # extract DIR FILE...
@@ -11,17 +12,22 @@ extract() {
 
 # As installers do: only the files that they know from etcd's release.
 extract /usr/local/bin etcd etcdctl etcdutl
-enter /usr/local/bin/etcd --data-dir /run/data &
-eventually inside /usr/local/bin/etcdctl put greeting hello
-stop
+inside systemd-run --unit plain --service-type notify /usr/local/bin/etcd --data-dir /run/data
+inside /usr/local/bin/etcdctl put greeting hello
+inside systemctl stop plain
 inside etcdutl snapshot save --data-dir /run/data /run/backup.db
 
 # With castd's names and the unit.
-extract /usr/local/bin castd castctl castutl loadtest
-extract /run castd.service completions/bash/castctl monitoring/castd-{alerts.yml,dashboard.json}
+mkdir -p "$ROOT/srv/target"
+cp -r "$WORK/packages" "$ROOT/srv/target"
+manual INSTALL Tarball
+extract /usr/local/bin loadtest
+extract /etc/systemd/system castd.service
+extract /srv completions/bash/castctl monitoring/castd-{alerts.yml,dashboard.json}
 inside loadtest --version
 inside castutl snapshot restore /run/backup.db --data-dir /run/restored
 inside chown -R etcd /run/restored
 echo ETCD_DATA_DIR=/run/restored >"$ROOT/etc/default/etcd"
-start_unit /run/castd.service
+inside systemctl daemon-reload
+inside systemctl start castd
 [ "$(eventually inside castctl get greeting --print-value-only)" = hello ]

@@ -107,8 +107,8 @@ impl ClusterMonitor {
             status: edges.status.reader(),
             own_version: edges.own_version,
         };
-        let stored = settings.quarantine_dir.as_deref().map_or(Quarantine::None, Quarantine::read);
-        let mut divergence = Divergence::new(edges.member_id, stored, settings.is_taken_over);
+        let mut divergence =
+            Divergence::new(edges.member_id, settings.quarantine, settings.is_taken_over);
         if !settings.has_initial_check {
             divergence.end_wait();
         }

@@ -73,6 +73,8 @@ pub struct MonitorSettings {
     pub has_initial_check: bool,
     /// The directory that keeps a [`Quarantine`] across restarts.
     pub quarantine_dir: Option<PathBuf>,
+    /// The state in that directory at the start.
+    pub quarantine: Quarantine,
 }
 
 /// The state that ClusterMonitor publishes.

@@ -47,9 +47,16 @@ impl Quarantine {
     }
 
     /// The state in a member's directory of checkpoints.
-    pub fn read(snap_dir: &Path) -> Self {
-        let found = Self::FILES.into_iter().find(|(_, name)| snap_dir.join(name).exists());
-        found.map_or(Self::None, |(state, _)| state)
+    ///
+    /// # Errors
+    /// When the directory cannot be read.
+    pub fn read(snap_dir: &Path) -> io::Result<Self> {
+        for (state, name) in Self::FILES {
+            if snap_dir.join(name).try_exists()? {
+                return Ok(state);
+            }
+        }
+        Ok(Self::None)
     }
 
     /// Replaces the state in that directory, durably.
@@ -62,9 +69,10 @@ impl Quarantine {
         for (_, name) in wanted {
             File::create(snap_dir.join(name))?;
         }
-        for path in others.iter().map(|(_, name)| snap_dir.join(name)).filter(|path| path.exists())
-        {
-            fs::remove_file(path)?;
+        for path in others.iter().map(|(_, name)| snap_dir.join(name)) {
+            if path.try_exists()? {
+                fs::remove_file(path)?;
+            }
         }
         File::open(snap_dir)?.sync_all()
     }
@@ -94,7 +102,7 @@ impl Quarantine {
 
     /// Writes the state unless the directory has it already. Logs a failure: the next check tries again.
     pub(super) fn store(self, snap_dir: &Path) {
-        if Self::read(snap_dir) != self
+        if Self::read(snap_dir).ok() != Some(self)
             && let Err(error) = self.write(snap_dir)
         {
             tracing::error!(%error, dir = %snap_dir.display(), "failed to store the quarantine");

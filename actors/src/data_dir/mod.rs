@@ -17,7 +17,7 @@ pub use create::create;
 #[cfg(any(test, feature = "sim"))]
 use directories::DataDir;
 pub use directories::OpenError;
-pub use offline::open_stopped;
+pub use offline::{BlockFileFailure, catch_block_file_failure, open_stopped};
 #[cfg(any(test, feature = "sim"))]
 use open::open_in;
 pub use open::{InitialState, Opened, open};

@@ -1,9 +1,10 @@
 //! Defragments and exports the data of a stopped member.
 
+use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::path::Path;
 use std::sync::Arc;
 
-use castd_storage::block_file::ValueCache;
+use castd_storage::block_file::{CacheMetrics, ValueCache};
 use raft::eraftpb::{Entry, EntryType, HardState};
 use raft::{GetEntriesContext, Storage};
 
@@ -26,6 +27,27 @@ const UNSAVED_BYTES_MAX: u64 = 32 << 20;
 /// Records in one step of scrubbing.
 const SCRUBBED_RECORDS: usize = 100_000;
 
+/// A block file of a stopped member cannot be read or written.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub struct BlockFileFailure(String);
+
+/// Runs work on the data of [`open_stopped`]. The store has no error for a failed block file, since
+/// that ends a running member. In a tool the failure unwinds to this function.
+///
+/// # Errors
+/// That failure, or the error of the work.
+pub fn catch_block_file_failure<T, E: From<BlockFileFailure>>(
+    work: impl FnOnce() -> Result<T, E>,
+) -> Result<T, E> {
+    catch_unwind(AssertUnwindSafe(work)).unwrap_or_else(|cause| {
+        match cause.downcast::<BlockFileFailure>() {
+            Ok(failure) => Err(E::from(*failure)),
+            Err(panic) => resume_unwind(panic),
+        }
+    })
+}
+
 /// Opens the data of a stopped member. `wal_dir` must have a log.
 ///
 /// # Errors
@@ -34,8 +56,9 @@ pub fn open_stopped(snap_dir: &Path, wal_dir: &Path) -> Result<Opened, OpenError
     // Placeholders: `open` ignores both when the data exists.
     let identity = Identity { cluster_id: 0, member_id: 0 };
     let initial_state = InitialState::Bootstrap(ClusterState::default());
+    let fail = |reason: &str| resume_unwind(Box::new(BlockFileFailure(reason.to_owned())));
     // No cache: each stored value is read only once.
-    let values = Arc::new(ValueCache::without_metrics(0));
+    let values = Arc::new(ValueCache::new(0, CacheMetrics::default(), Arc::new(fail)));
     open(WalOptions::new(wal_dir), snap_dir, values, identity, &initial_state, false)
 }
 

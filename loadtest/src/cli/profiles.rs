@@ -201,7 +201,7 @@ pub(crate) struct DiffArgs {
 impl DiffArgs {
     pub(super) fn run(&self) -> Result<bool, LoadError> {
         let read = |paths: &str| -> Result<Vec<Run>, LoadError> {
-            let is_list = !Path::new(paths).exists();
+            let is_list = Path::new(paths).metadata().is_err();
             let paths: Vec<&Path> = paths.split(|it| is_list && it == ',').map(Path::new).collect();
             if (1..paths.len()).any(|at| paths[..at].iter().any(|it| is_same_file(it, paths[at]))) {
                 return Err(LoadError::Usage("the same run is given twice".into()));

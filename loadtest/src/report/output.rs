@@ -51,9 +51,9 @@ impl Output {
     fn check_paths(&self) -> Result<(), LoadError> {
         for path in self.paths() {
             let file = match Path::new(".").join(path).parent() {
-                Some(dir) if !path.exists() => tempfile::tempfile_in(dir),
+                Some(dir) if path.metadata().is_err() => tempfile::tempfile_in(dir),
                 // Opening and closing a named pipe would end its reader.
-                _ if !path.is_file() && !path.is_dir() => continue,
+                _ if path.metadata().is_ok_and(|it| !it.is_file() && !it.is_dir()) => continue,
                 _ => std::fs::File::options().append(true).open(path),
             };
             file.map_err(|error| LoadError::file("cannot write", path, error))?;

@@ -48,7 +48,11 @@ fn lost_data_is_found() {
         assert!(is_violated(promise), "{promise}: {round}");
     }
     let kept = Path::new(round["kept"].as_str().unwrap());
-    assert!(kept.join("m1.log").exists() && kept.join("history.jsonl").exists(), "{round}");
+    assert!(
+        kept.join("m1.log").try_exists().unwrap()
+            && kept.join("history.jsonl").try_exists().unwrap(),
+        "{round}"
+    );
 }
 
 /// Another program for a member: a shell script that reports the version of `etcd`.

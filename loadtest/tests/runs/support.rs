@@ -53,7 +53,7 @@ pub(crate) fn empty_server() -> Server {
 pub(crate) fn reference_etcd() -> Option<PathBuf> {
     let path =
         std::env::var_os("CASTD_REFERENCE_ETCD").map_or("/usr/bin/etcd".into(), PathBuf::from);
-    if !path.exists() {
+    if path.metadata().is_err() {
         assert!(std::env::var_os("CI").is_none(), "no etcd at {}", path.display());
         eprintln!("no etcd at {}: set CASTD_REFERENCE_ETCD", path.display());
         return None;

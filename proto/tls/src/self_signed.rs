@@ -2,7 +2,7 @@
 
 use std::fs;
 use std::io::{self, Write};
-use std::os::unix::fs::OpenOptionsExt;
+use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::Path;
 use std::time::{Duration, SystemTime};
 
@@ -23,7 +23,7 @@ pub fn create_self_signed(
     validity_years: u32,
 ) -> io::Result<KeyPairFiles> {
     let files = self_signed_files(dir);
-    if files.certificate.exists() && files.key.exists() {
+    if files.certificate.try_exists()? && files.key.try_exists()? {
         return Ok(files);
     }
     let now = SystemTime::now();
@@ -40,7 +40,7 @@ pub fn create_self_signed(
     // Far cheaper in each handshake than rcgen's default, P-384.
     let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(io::Error::other)?;
     let certificate = params.self_signed(&key).map_err(io::Error::other)?;
-    fs::create_dir_all(dir)?;
+    fs::DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
     write(&files.certificate, &certificate.pem())?;
     write(&files.key, &key.serialize_pem())?;
     tracing::warn!(

@@ -85,6 +85,6 @@ fn self_signed_certificate_takes_any_validity() {
     for years in [7_900, 8_000, u32::MAX] {
         let dir = tempfile::tempdir().unwrap();
         let files = create_self_signed(dir.path(), vec!["localhost".to_owned()], years).unwrap();
-        assert!(files.certificate.exists());
+        assert!(files.certificate.try_exists().unwrap());
     }
 }

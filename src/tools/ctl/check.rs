@@ -10,6 +10,7 @@ use castd_proto::etcdserverpb::{
     CompactionRequest, DefragmentRequest, DeleteRangeRequest, PutRequest, RangeRequest,
 };
 use indicatif::ProgressBar;
+use tokio::signal::unix::SignalKind;
 use tokio::task::JoinSet;
 
 use super::Context;
@@ -18,6 +19,7 @@ use super::connect::Connection;
 use super::metrics::Metrics;
 use super::txn::INVALID_INPUT;
 use crate::cli::Failure;
+use crate::signals::signal;
 
 /// The exit code for values that a flag does not have.
 const BAD_VALUE: u8 = 4;
@@ -225,10 +227,10 @@ async fn perf(
     };
     let began = Instant::now();
     let writing = write(context, prefix, writes);
-    let interrupted = tokio::signal::ctrl_c();
+    let mut interrupt = signal(SignalKind::interrupt())?;
     let results = tokio::select! {
         results = writing => results?,
-        _ = interrupted => {
+        _ = interrupt.recv() => {
             clean_up(context, prefix, options).await?;
             return Err(Failure::new(1, "interrupted"));
         }

@@ -9,13 +9,14 @@ use castd_proto::etcdserverpb::{
 use castd_proto::v3electionpb::{CampaignRequest, LeaderRequest};
 use castd_proto::v3lockpb::LockRequest;
 use tokio::process::Command;
-use tokio::signal::unix::{SignalKind, signal};
+use tokio::signal::unix::SignalKind;
 
 use super::Context;
 use super::args::Global;
 use super::connect::{RETRY_PAUSE, describe};
 use super::keys::print_range;
 use crate::cli::Failure;
+use crate::signals::signal;
 
 /// A revocation is repeated after this time, by which the client has turned to the next endpoint.
 const REVOKE_PATIENCE: Duration = Duration::from_millis(1500);

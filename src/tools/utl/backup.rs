@@ -15,6 +15,7 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use super::args::Backup;
 use super::stopped_member::StoppedMember;
 use crate::cli::{Failure, Progress, non_empty};
+use crate::node::existing;
 use crate::os::sync_parent;
 
 const ATTEMPTS_MAX: u32 = 10;
@@ -26,7 +27,7 @@ pub(in crate::tools) fn backup(options: &Backup) -> Result<(), Failure> {
     let member_dir = options.backup_dir.join("member");
     let wal_dir = non_empty(options.backup_wal_dir.as_ref());
     let partial = options.backup_dir.join("member.partial");
-    if let Some(dir) = [&member_dir, &partial].into_iter().chain(wal_dir).find(|dir| dir.exists()) {
+    if let Some(dir) = existing([&member_dir, &partial].into_iter().chain(wal_dir))?.first() {
         return Err(Failure::new(1, format!("{} exists", dir.display())));
     }
     // All files are open at once. If the limit stays too low, opening one of them fails.

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use castd_actors::EtcdVersion;
 use castd_actors::actor_system::Opened;
+use castd_actors::data_dir::catch_block_file_failure;
 use castd_actors::etcd::{read_cluster, write_member};
 use castd_actors::log_entry::decode_request;
 use castd_proto::etcdserverpb::internal_raft_request::Op;
@@ -13,7 +14,9 @@ use castd_proto::etcdserverpb::internal_raft_request::Op;
 use super::args::Export;
 use super::stopped_member::StoppedMember;
 use crate::cli::{Failure, Progress, human_bytes};
-use crate::node::{InPlaceExport, has_etcd_data};
+use crate::node::{
+    AsOwner, ExportError, InPlaceExport, exists, has_etcd_data, log_program_to_start,
+};
 use crate::os::sync_parent;
 
 /// The quota that is advised leaves this much room for writes, or a quarter of the database if that is more.
@@ -24,15 +27,27 @@ const DEFAULT_QUOTA_BYTES: u64 = 2 << 30;
 
 pub(super) fn export(options: &Export, timeout: Duration) -> Result<(), Failure> {
     let member = StoppedMember::new(&options.data_dir, options.wal_dir.as_ref());
+    export_member(&member, options, timeout).inspect_err(|_| {
+        if options.in_place {
+            log_program_to_start(&member.snap_dir);
+        }
+    })
+}
+
+fn export_member(
+    member: &StoppedMember,
+    options: &Export,
+    timeout: Duration,
+) -> Result<(), Failure> {
     let progress = Progress::spinner("exporting");
     let snap_dir = match (&options.output, options.in_place) {
         (Some(output), false) => {
-            export_to(&member, output, options.etcd_version, timeout)?;
+            export_to(member, output, options.etcd_version, timeout)?;
             output.join("member/snap")
         }
         (None, true) => {
-            export_in_place(&member, options.etcd_version, timeout)?;
-            member.snap_dir
+            export_in_place(member, options.etcd_version, timeout)?;
+            member.snap_dir.clone()
         }
         _ => return Err(Failure::bad_arguments("export needs either --output or --in-place")),
     };
@@ -50,13 +65,13 @@ fn export_to(
     if output.as_os_str().is_empty() {
         return Err(Failure::new(1, "--output is empty"));
     }
-    if output.exists() {
+    if exists(output)? {
         return Err(Failure::new(1, format!("{} exists", output.display())));
     }
     let (_lock, opened) = member.open(timeout)?;
     // An incomplete directory must not look like a complete one.
     let partial = output.with_added_extension("partial");
-    if partial.exists() {
+    if exists(&partial)? {
         fs::remove_dir_all(&partial)?;
     }
     let (snap_dir, wal_dir) = (partial.join("member/snap"), partial.join("member/wal"));
@@ -74,16 +89,21 @@ fn export_in_place(
     version: EtcdVersion,
     timeout: Duration,
 ) -> Result<(), Failure> {
-    let exchange = InPlaceExport::new(&member.snap_dir, &member.wal_dir);
-    if InPlaceExport::check_complete(&member.snap_dir).is_err() || has_etcd_data(&member.snap_dir)?
-    {
+    let exchange = InPlaceExport::new(&member.snap_dir, &member.wal_dir)?;
+    let is_interrupted = match InPlaceExport::check_complete(&member.snap_dir) {
+        Err(ExportError::Interrupted(_)) => true,
+        checked => checked.map(|()| false)?,
+    };
+    if is_interrupted || has_etcd_data(&member.snap_dir)? {
         tracing::info!({ "data-dir" = %member.data_dir.display() }, "the files for etcd exist already");
         let _lock = member.lock(timeout)?;
+        let _owner = AsOwner::of(&member.snap_dir)?;
         exchange.recover()?;
         return check_version(member, version);
     }
     let (_lock, opened) = member.open(timeout)?;
-    exchange.run(|dirs| write(opened, dirs, version))
+    let _owner = AsOwner::of(&member.snap_dir)?;
+    exchange.run(|dirs| catch_block_file_failure(|| write(opened, dirs, version)))
 }
 
 /// Checks that etcd `version` can use the files of an earlier export.

@@ -13,6 +13,7 @@ use std::ffi::OsString;
 use std::process::ExitCode;
 
 use args::{Command, SnapshotCommand};
+use castd_actors::data_dir::catch_block_file_failure;
 use clap::CommandFactory;
 
 pub(super) use args::{Backup, Restore};
@@ -32,7 +33,7 @@ pub fn run(args: impl IntoIterator<Item = OsString>) -> ExitCode {
 }
 
 /// Runs a command with a log on standard error.
-pub(super) fn with_log<T>(command: impl FnOnce() -> T) -> T {
+pub(super) fn with_log(command: impl FnOnce() -> Result<(), Failure>) -> Result<(), Failure> {
     let log = LogConfig {
         format: logging::Format::Console,
         outputs: vec![Output::Stderr],
@@ -40,7 +41,7 @@ pub(super) fn with_log<T>(command: impl FnOnce() -> T) -> T {
     };
     // Without a logger the command works, too.
     let _logger = logging::init(&log);
-    command()
+    catch_block_file_failure(command)
 }
 
 fn execute(cli: args::Cli) -> Result<(), Failure> {

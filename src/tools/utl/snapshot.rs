@@ -24,7 +24,7 @@ use super::args::Restore;
 use crate::cli::{Column, Failure, Format, Progress, human_bytes, non_empty};
 use crate::config::{self, Config, InitialCluster, Outcome};
 use crate::logging::{Json, plain_io_error as plain};
-use crate::node::{RESTORING, restored_cluster};
+use crate::node::{RESTORING, exists, restored_cluster};
 use crate::os::sync_parent;
 
 /// A file has a SHA-256 at its end when it is this much longer than a multiple of
@@ -59,7 +59,9 @@ impl SnapshotStatus {
             return Err(Failure::bad_arguments("snapshot status requires exactly one argument"));
         };
         if let Err(error) = fs::metadata(path) {
-            let hint = match path.ends_with("snap/db") && path.with_file_name("manifest").exists() {
+            let hint = match path.ends_with("snap/db")
+                && path.with_file_name("manifest").metadata().is_ok()
+            {
                 true => {
                     "; castd has no such file: save one with 'castutl snapshot save --data-dir'"
                 }
@@ -172,6 +174,12 @@ pub(in crate::tools) fn restore(options: &Restore) -> Result<(), Failure> {
     if options.mark_compacted != (options.bump_revision > 0) {
         return Err(Failure::bad_arguments("--mark-compacted required if --revision-bump > 0"));
     }
+    restore_file(path, options).inspect_err(|_| {
+        tracing::error!("nothing is restored: repeat the restore before castd starts");
+    })
+}
+
+fn restore_file(path: &Path, options: &Restore) -> Result<(), Failure> {
     let (identity, cluster) = cluster(options)?;
     let default_dir = || format!("{}.etcd", options.name).into();
     let data_dir = non_empty(options.data_dir.as_ref()).cloned().unwrap_or_else(default_dir);
@@ -300,13 +308,16 @@ impl Target {
     fn prepare(data_dir: &Path, wal_dir: Option<&Path>) -> Result<Self, Failure> {
         let restoring = data_dir.join(RESTORING);
         // Left behind by an interrupted restore. Without it, the log may belong to a member.
-        if restoring.exists() {
-            if let Some(dir) = wal_dir.filter(|dir| dir.join(INCOMPLETE).exists()) {
-                fs::remove_dir_all(dir)?;
+        if exists(&restoring)? {
+            match wal_dir {
+                Some(dir) if exists(&dir.join(INCOMPLETE))? => fs::remove_dir_all(dir)?,
+                // Removes only an empty directory.
+                Some(dir) => drop(fs::remove_dir(dir)),
+                None => {}
             }
             fs::remove_dir_all(&restoring)?;
         }
-        if data_dir.exists()
+        if exists(data_dir)?
             && fs::read_dir(data_dir).map_or(true, |mut files| files.next().is_some())
         {
             let dir = data_dir.display().to_string();
@@ -315,7 +326,9 @@ impl Target {
                 format!("data-dir {dir:?} not empty or could not be read"),
             ));
         }
-        if let Some(dir) = wal_dir.filter(|dir| dir.exists()) {
+        if let Some(dir) = wal_dir
+            && exists(dir)?
+        {
             return Err(Failure::new(1, format!("wal-dir {:?} exists", dir.display().to_string())));
         }
         let member = data_dir.join("member");
@@ -342,19 +355,26 @@ impl Target {
         let _progress = Progress::spinner("writing");
         create(WalOptions::new(&self.wal), &self.restoring.join("snap"), member)?;
         fs::rename(&self.restoring, &self.member)?;
-        sync_parent(&self.member)?;
-        if let Some(file) = incomplete {
-            fs::remove_file(&file)?;
+        let finished =
+            sync_parent(&self.member).and_then(|()| incomplete.map_or(Ok(()), fs::remove_file));
+        if finished.is_err() {
+            // A restore that has failed can be repeated.
+            fs::rename(&self.member, &self.restoring)?;
         }
-        Ok(())
+        Ok(finished?)
     }
 }
 
 /// The absolute path, without links in the part that exists.
 fn resolve_existing(path: &Path) -> io::Result<PathBuf> {
     let path = std::path::absolute(path)?;
-    let resolve = |dir: &Path| Some(dir.canonicalize().ok()?.join(path.strip_prefix(dir).ok()?));
-    Ok(path.ancestors().find_map(resolve).unwrap_or_else(|| path.clone()))
+    match (path.canonicalize(), path.parent().zip(path.file_name())) {
+        (Err(error), Some((parent, name))) if error.kind() == io::ErrorKind::NotFound => {
+            Ok(resolve_existing(parent)?.join(name))
+        }
+        (Err(error), None) if error.kind() == io::ErrorKind::NotFound => Ok(path),
+        (resolved, _) => resolved,
+    }
 }
 
 #[cfg(test)]
@@ -368,9 +388,9 @@ mod tests {
         fs::create_dir(&wal_dir).unwrap();
         File::create(wal_dir.join(INCOMPLETE)).unwrap();
         assert!(Target::prepare(&data_dir, Some(&wal_dir)).is_err());
-        assert!(wal_dir.exists());
+        assert!(wal_dir.try_exists().unwrap());
         fs::create_dir_all(data_dir.join(RESTORING)).unwrap();
         assert!(Target::prepare(&data_dir, Some(&wal_dir)).is_ok());
-        assert!(!wal_dir.exists());
+        assert!(!wal_dir.try_exists().unwrap());
     }
 }

@@ -10,7 +10,7 @@ use castd_actors::wal_writer::exists;
 
 use super::snapshot;
 use crate::cli::{Failure, Progress, non_empty};
-use crate::node::{DataDir, DataDirError, has_etcd_data};
+use crate::node::{AsOwner, DataDir, DataDirError, has_etcd_data};
 use crate::os::sync_parent;
 
 /// Interval of attempts to lock a data directory that is in use.
@@ -39,6 +39,7 @@ impl StoppedMember {
             let dir = self.data_dir.display();
             Failure::new(1, format!("Failed to defragment etcd data[{dir}] ({})", error.text))
         })?;
+        let _owner = AsOwner::of(&self.snap_dir)?;
         let _progress = Progress::spinner("defragmenting");
         let before = opened.checkpoints.disk_bytes();
         opened.defragment()?;
@@ -66,7 +67,9 @@ impl StoppedMember {
             Failure::new(1, format!("target version {target:?} not supported. Use 3.5 to 3.7"))
         })?;
         // An older version is asked for in order to start an older etcd.
-        if version < EtcdVersion::V3_7 && !has_etcd_data(&self.snap_dir)? && self.snap_dir.exists()
+        if version < EtcdVersion::V3_7
+            && !has_etcd_data(&self.snap_dir)?
+            && self.snap_dir.try_exists()?
         {
             let dir = self.data_dir.display();
             let text = format!(
@@ -82,11 +85,12 @@ impl StoppedMember {
 
     /// `lift-quarantine`.
     pub(super) fn lift_quarantine(&self, timeout: Duration) -> Result<(), Failure> {
-        if !Quarantine::read(&self.snap_dir).withholds_data() {
+        if !Quarantine::read(&self.snap_dir)?.withholds_data() {
             let text = format!("{} has no quarantined member", self.data_dir.display());
             return Err(Failure::new(1, text));
         }
         let _lock = self.lock(timeout)?;
+        let _owner = AsOwner::of(&self.snap_dir)?;
         Quarantine::Lifted.write(&self.snap_dir)?;
         println!("The member will serve its data, also if that differs from a majority");
         Ok(())
@@ -130,9 +134,10 @@ impl StoppedMember {
     pub(super) fn open(&self, timeout: Duration) -> Result<(DataDir, Opened), Failure> {
         self.check()?;
         let lock = self.lock(timeout)?;
-        if let Some(error) = Quarantine::read(&self.snap_dir).error() {
+        if let Some(error) = Quarantine::read(&self.snap_dir)?.error() {
             tracing::warn!("{error}");
         }
+        let _owner = AsOwner::of(&self.snap_dir)?;
         Ok((lock, open_stopped(&self.snap_dir, &self.wal_dir)?))
     }
 

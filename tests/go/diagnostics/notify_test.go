@@ -27,7 +27,10 @@ func TestReadinessReachesAnAbstractSocketOrIsLoggedAsLost(t *testing.T) {
 	harness.Fatal(t, manager.SetDeadline(time.Now().Add(limit)))
 	shell.Start(t, start)
 	message := make([]byte, 64)
-	size, _, err := manager.ReadFrom(message)
-	harness.Fatal(t, err)
+	size := 0
+	for size == 0 || strings.HasPrefix(string(message), "EXTEND_TIMEOUT_USEC=") {
+		size, _, err = manager.ReadFrom(message)
+		harness.Fatal(t, err)
+	}
 	harness.Equal(t, "message", string(message[:size]), "READY=1\n")
 }

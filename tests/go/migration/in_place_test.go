@@ -80,7 +80,7 @@ func TestDocumentedWayBackWorksAsTheUserOfTheMember(t *testing.T) {
 	asUser := func(program string) string {
 		return script(t, dir, fmt.Sprintf(`PATH=%s:$PATH exec setpriv --reuid 65534 --regid 65534 --clear-groups %s "$@"`, dir, program))
 	}
-	commands = strings.ReplaceAll(commands, "/var/lib/etcd", s.DataDir())
+	commands = strings.ReplaceAll(commands, "/var/lib/etcd/default", s.DataDir())
 	for _, shell := range []string{asUser("sh"), script(t, dir, "PATH="+dir+`:$PATH exec sh "$@"`)} {
 		restart(t, s, asUser("castd"), &keys)
 		run(t, shell, "-ec", commands)

@@ -257,14 +257,14 @@ fn files_without_manifest_are_kept_until_the_next_checkpoint() {
     assert!(load(&mut checkpoints).unwrap().is_none());
     assert_eq!(block_files_in(dir.path()), orphans);
     write(&mut checkpoints, 6, &mut filled(10, 100));
-    assert!(orphans.iter().all(|orphan| !orphan.exists()));
+    assert!(orphans.iter().all(|orphan| !orphan.try_exists().unwrap()));
 }
 
 fn files_in(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
     let mut files = BTreeMap::new();
     for entry in std::fs::read_dir(dir).unwrap() {
         let path = entry.unwrap().path();
-        if path.is_dir() {
+        if path.metadata().unwrap().is_dir() {
             files.extend(files_in(&path));
         } else {
             let content = std::fs::read(&path).unwrap();

@@ -19,11 +19,6 @@ use crate::log_entry::{decode_member_change, decode_request};
 use crate::snapshot::Export;
 use crate::wal::Identity;
 
-/// Whether a member's snapshot directory was written by etcd.
-pub fn has_member(snap_dir: &Path) -> bool {
-    snap_dir.join("db").is_file()
-}
-
 /// Whether etcd has never applied an entry to the database in this directory.
 ///
 /// # Errors
@@ -39,7 +34,9 @@ pub fn has_unused_database(snap_dir: &Path) -> Result<bool, EtcdError> {
 /// # Errors
 /// When a file cannot be read, or the database has data, which needs a log.
 pub fn has_never_started(snap_dir: &Path, wal_dir: &Path) -> Result<bool, EtcdError> {
-    if wal_dir.exists() && !wal::files(wal_dir)?.is_empty() {
+    if wal_dir.try_exists().map_err(EtcdError::io("read", wal_dir))?
+        && !wal::files(wal_dir)?.is_empty()
+    {
         return Ok(false);
     }
     let path = snap_dir.join("db");

@@ -235,6 +235,7 @@ fn run_round(settings: &Settings, seed: u64) -> Result<RoundReport, LoadError> {
     block_on(async {
         let mut interrupt = signal(SignalKind::interrupt()).map_err(LoadError::Runtime)?;
         let mut terminate = signal(SignalKind::terminate()).map_err(LoadError::Runtime)?;
+        crate::interrupt::mark_handled();
         tokio::select! {
             round = round::run(settings, seed) => round,
             _ = interrupt.recv() => Err(LoadError::Interrupted),

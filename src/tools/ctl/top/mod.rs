@@ -13,12 +13,13 @@ mod tables;
 
 use std::io::IsTerminal;
 
-use tokio::signal::unix::{SignalKind, signal};
+use tokio::signal::unix::SignalKind;
 use tokio::sync::watch;
 
 use super::Context;
 use super::args::{Global, Top, TopView};
 use crate::cli::{self, Failure, Format};
+use crate::signals::signal;
 use report::Report;
 use sample::Sampler;
 

@@ -1,0 +1,35 @@
+//go:build architectures
+
+package migration
+
+import (
+	"testing"
+
+	"castd.test/conformance/harness"
+)
+
+// CASTD_OTHER_BIN runs a build for another processor.
+func TestArchitecturesShareAClusterAndItsFiles(t *testing.T) {
+	other := tool(t, "CASTD_OTHER_BIN")
+	cluster := harness.StartClusterOf(t, other, 3, "--snapshot-count=10", "--snapshot-catchup-entries=10")
+	upgrade(t, cluster)
+
+	s, peer := cluster.Members[0], cluster.Members[1]
+	for _, program := range []string{other, castd()} {
+		// It reads a checkpoint and a log of the other build, and then needs a snapshot.
+		_, err := client(t, s).Defragment(harness.Context(t, testTimeout), s.Addr)
+		harness.Fatal(t, err)
+		write(t, s, "in the log")
+		s.Stop(t)
+		c := client(t, peer)
+		for range 300 {
+			_, err := c.Put(harness.Context(t, testTimeout), "missed", program)
+			harness.Fatal(t, err)
+		}
+		s.UseBinary(program)
+		s.Restart(t)
+		s.CatchUp(t)
+		harness.Equal(t, "state", state(t, s), state(t, peer))
+		harness.Equal(t, "it has received a snapshot", s.SnapshotsReceived(t) > 0, true)
+	}
+}
