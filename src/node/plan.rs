@@ -138,6 +138,7 @@ impl Plan {
             used_bytes: (left(rest, &[raft.applied_log_bytes]) / 2).max(keys_bytes / 5 * 3),
             deleting_bytes: left(rest, &leading).max(keys_bytes),
         };
+        let backups = (memory / (512 * MIB)).clamp(4, 32) as usize;
         let window = u32::try_from(memory / 512).unwrap_or(u32::MAX);
         Self {
             resources,
@@ -145,7 +146,7 @@ impl Plan {
             watch_threads,
             cache_bytes,
             actors,
-            services: ServiceBudgets { response_bytes, request_bytes, keys },
+            services: ServiceBudgets { response_bytes, request_bytes, backups, keys },
             stream_window_bytes: window.clamp(128 << 10, ServerOptions::STREAM_WINDOW_BYTES_MAX),
             block_files: descriptors::block_files_max(resources.open_files, resources.quota_bytes),
             own_threads,
@@ -263,7 +264,7 @@ mod tests {
             {
                 let (plan, memory) = (Plan::new(resources(mib, cores, files)), mib * MIB);
                 assert!(plan.fits(), "{plan}");
-                let (raft, ServiceBudgets { keys, request_bytes, response_bytes }) =
+                let (raft, ServiceBudgets { keys, request_bytes, response_bytes, .. }) =
                     (plan.actors.raft, plan.services);
                 let installing = [
                     2 * keys.used_bytes + plan.program_bytes + request_bytes + response_bytes,

@@ -21,6 +21,8 @@ pub struct ServiceBudgets {
     pub response_bytes: u64,
     /// All large requests together.
     pub request_bytes: u64,
+    /// The number of backups that run at a time. Each keeps one state of the store in memory.
+    pub backups: usize,
     /// Puts are refused beyond it.
     pub keys: KeyBudget,
 }

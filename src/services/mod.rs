@@ -15,6 +15,7 @@ pub(crate) mod auth;
 mod budget;
 mod call;
 pub(crate) mod cluster;
+mod compacted_views;
 mod contest;
 mod duplicate_keys;
 pub(crate) mod election;

@@ -20,6 +20,7 @@ use tokio::time::{Instant, timeout, timeout_at};
 use tokio_stream::wrappers::ReceiverStream;
 
 use super::budget::Reservation;
+use super::compacted_views::KeptView;
 use super::read_threads::Cost;
 use super::reply::{PREFIX_BYTES, SMALL_RESPONSE_BYTES, prefix};
 use super::{Responses, ServiceError, Services};
@@ -33,9 +34,6 @@ const PIECE_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// How often a waiting response moves on to the newest view.
 const VIEW_INTERVAL: Duration = Duration::from_millis(250);
-
-/// How long a response may keep a view after a compaction has removed its revision from the store.
-const COMPACTED_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Sends one message, which was planned in `view`. Only the first chunk counts as a response.
 ///
@@ -60,7 +58,7 @@ pub(super) fn send_all(
         plan = plan.chain(MessagePlan::from_encoded(prefix(message.size_bytes())?)).chain(message);
     }
     let (services, plan) = (Arc::clone(services), Arc::new(plan));
-    let mut task = Task { services, plan, view, compacted_at: None, responses };
+    let mut task = Task { services, plan, view, kept: None, responses };
     let (sender, receiver) = mpsc::channel(1);
     tokio::spawn(async move {
         let result = tokio::select! {
@@ -90,8 +88,8 @@ struct Task {
     plan: Arc<MessagePlan>,
     /// The newest known view in which the plan is readable.
     view: Arc<View>,
-    /// Since when the plan is not readable in the newest view.
-    compacted_at: Option<Instant>,
+    /// Set once the plan is not readable in the newest view.
+    kept: Option<KeptView>,
     /// Number of messages that no chunk has counted yet.
     responses: u32,
 }
@@ -181,9 +179,10 @@ impl Task {
         let newest = self.services.actors.view();
         if self.plan.is_readable_in(&newest) {
             self.view = newest;
-        } else if self.compacted_at.get_or_insert_with(Instant::now).elapsed() > COMPACTED_TIMEOUT {
-            return Err(compacted());
+            return Ok(());
         }
-        Ok(())
+        let (views, now) = (&self.services.compacted_views, Instant::now());
+        let kept = self.kept.get_or_insert_with(|| views.keep(self.view.compact_revision(), now));
+        if views.has_expired(kept, now) { Err(compacted()) } else { Ok(()) }
     }
 }

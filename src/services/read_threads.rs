@@ -26,9 +26,6 @@ const PAGES_MAX: usize = 8;
 /// Reads of cost [`Cost::Scan`] that run at a time. Each may sort all keys.
 const SCANS_MAX: usize = 2;
 
-/// Reads of cost [`Cost::Snapshot`] that run at a time. Each keeps one state of the store in memory.
-const SNAPSHOTS_MAX: usize = 4;
-
 /// The cost of a read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Cost {
@@ -102,14 +99,14 @@ pub(super) struct ReadThreads {
 }
 
 impl ReadThreads {
-    pub(super) fn new(running: IntGauge) -> Self {
+    pub(super) fn new(running: IntGauge, snapshots_max: usize) -> Self {
         Self {
             running,
-            threads: Threads::new("read", PAGES_MAX + SCANS_MAX + SNAPSHOTS_MAX + 1),
+            threads: Threads::new("read", PAGES_MAX + SCANS_MAX + snapshots_max + 1),
             pages: Arc::new(Semaphore::new(PAGES_MAX)),
             scans: Arc::new(Semaphore::new(SCANS_MAX)),
             reports: Arc::new(Semaphore::new(1)),
-            snapshots: Arc::new(Semaphore::new(SNAPSHOTS_MAX)),
+            snapshots: Arc::new(Semaphore::new(snapshots_max)),
         }
     }
 

@@ -90,6 +90,13 @@ pub(crate) async fn snapshot(
 /// Waits until the backup may run, and meanwhile ends backups whose clients have stalled.
 async fn wait_for_thread(services: &Services) -> OwnedSemaphorePermit {
     let mut permit = pin!(services.read_threads.permit(Cost::Snapshot));
+    if let Ok(permit) = tokio::time::timeout(STALL_CHECK_INTERVAL, &mut permit).await {
+        return permit;
+    }
+    tracing::warn!(
+        running = services.options.budgets.backups,
+        "a snapshot waits for other snapshots"
+    );
     loop {
         match tokio::time::timeout(STALL_CHECK_INTERVAL, &mut permit).await {
             Ok(permit) => return permit,

@@ -12,6 +12,7 @@ use prometheus::Registry;
 use tokio::sync::{Semaphore, watch};
 
 use super::budget::{KeyBudget, ResponseBudget, ServiceBudgets};
+use super::compacted_views::CompactedViews;
 use super::lease_ids::LeaseIds;
 use super::read_threads::ReadThreads;
 use super::reply::SEND_BYTES_MAX;
@@ -78,6 +79,7 @@ impl Default for ServiceOptions {
             version: "3.7.1".to_owned(),
             max_request_bytes: 1536 * 1024,
             budgets: ServiceBudgets {
+                backups: 4,
                 response_bytes: SEND_BYTES_MAX as u64,
                 request_bytes: SEND_BYTES_MAX as u64,
                 keys: KeyBudget { used_bytes: u64::MAX, deleting_bytes: u64::MAX },
@@ -121,6 +123,7 @@ pub struct Services {
     pub(super) budget: ResponseBudget,
     pub(crate) uploads: Uploads,
     pub(super) backups: Stalls,
+    pub(super) compacted_views: CompactedViews,
     /// Limits the responses that one connection sends in pieces.
     pub(super) large_responses: Arc<Semaphore>,
     /// The user in the certificate of this connection's client.
@@ -160,10 +163,14 @@ impl Services {
             registry,
             observer: diagnostics.add_thread(),
             lease_ids: Arc::new(LeaseIds::new(member_id, SystemTime::now())),
-            read_threads: Arc::new(ReadThreads::new(metrics.services.long_reads.clone())),
+            read_threads: Arc::new(ReadThreads::new(
+                metrics.services.long_reads.clone(),
+                options.budgets.backups,
+            )),
             uploads: Uploads::new(options.budgets.request_bytes),
             budget: ResponseBudget::new(options.budgets.response_bytes),
             backups: Stalls::default(),
+            compacted_views: CompactedViews::default(),
             large_responses: Arc::new(Semaphore::new(LARGE_RESPONSES_MAX)),
             common_name: None,
             sends_previews: false,

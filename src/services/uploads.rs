@@ -19,8 +19,11 @@ const UNKNOWN_BODY_BYTES: u64 = 256 << 10;
 /// A body is in memory about this many times while it is parsed and proposed.
 const COPIES: usize = 3;
 
-/// A slow client, or one that waits for a lock, keeps others waiting for this long at most.
+/// A slow client, or one that waits for a lock, keeps its reservation for this long at most.
 const RESERVATION_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// A body of which no byte arrives for this long loses its reservation.
+const SILENCE_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// The memory for large bodies. Clones share it.
 #[derive(Clone, Debug)]
@@ -87,17 +90,36 @@ impl Uploads {
     }
 }
 
-/// Runs `call`, and releases the reservation when the call ends or has taken too long.
+/// Runs `call`, and releases the reservation when the call ends, has taken too long, or its body has stalled.
 pub(crate) async fn release_after<T>(
     reservation: Option<Reservation>,
+    missing_bytes: impl Fn() -> u64,
     call: impl Future<Output = T>,
 ) -> T {
-    let mut call = pin!(call);
-    if reservation.is_some()
-        && let Ok(outcome) = tokio::time::timeout(RESERVATION_TIMEOUT, &mut call).await
-    {
-        return outcome;
+    let (mut call, mut waited) = (pin!(call), Duration::ZERO);
+    while reservation.is_some() && waited < RESERVATION_TIMEOUT {
+        let missing_before = missing_bytes();
+        match tokio::time::timeout(SILENCE_TIMEOUT, &mut call).await {
+            Ok(outcome) => return outcome,
+            Err(_) if missing_before > 0 && missing_bytes() == missing_before => break,
+            Err(_) => waited += SILENCE_TIMEOUT,
+        }
     }
     drop(reservation);
     call.await
+}
+
+#[cfg(test)]
+#[tokio::test]
+async fn stalled_body_loses_its_reservation_before_a_moving_one() {
+    let (uploads, missing) = (Uploads::new(600 << 10), AtomicU64::new(100));
+    let reserve = || uploads.reserve(Some(100 << 10), usize::MAX);
+    let moving =
+        release_after(reserve().await, || missing.fetch_sub(1, Relaxed), std::future::pending());
+    let stalled = release_after(reserve().await, || 1, std::future::pending());
+    tokio::select! {
+        () = moving => unreachable!(),
+        () = stalled => unreachable!(),
+        _ = reserve() => assert!(missing.load(Relaxed) > 90),
+    }
 }

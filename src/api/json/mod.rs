@@ -25,13 +25,15 @@ pub(crate) use routes::{is_gateway_path, is_open_ended};
 pub(crate) use websocket::WebSocketTask;
 
 use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
 
 use bytes::Bytes;
 use futures::stream::{self, Stream, StreamExt, TryStreamExt};
 use http::header::{CONTENT_LENGTH, CONTENT_TYPE};
 use http::{HeaderValue, Method, Request, Response, StatusCode};
 use http_body::Frame;
-use http_body_util::{Full, StreamBody};
+use http_body_util::{BodyExt, Full, StreamBody};
 use serde::Serialize;
 use tonic::body::Body;
 use tonic::codegen::StdError;
@@ -65,6 +67,13 @@ where
     }
     let (head, body) = request.into_parts();
     let body_bytes = body.size_hint().exact();
+    let received = Arc::new(AtomicU64::new(0));
+    let counter = Arc::clone(&received);
+    let body = body.map_frame(move |frame| {
+        counter.fetch_add(frame.data_ref().map_or(0, Bytes::len) as u64, Relaxed);
+        frame
+    });
+    let missing_bytes = || body_bytes.unwrap_or(0).saturating_sub(received.load(Relaxed));
     let mut values = JsonValues::new(body, max_json_bytes(&services));
     let route = match route {
         Some(route) if head.method == Method::POST => route,
@@ -83,7 +92,7 @@ where
     let chunks = head.extensions.get::<ChunkWriter>().cloned();
     let framing = if chunks.is_some() { Framing::Chunks } else { Framing::None };
     let starting = Responses::start(route, services, &head.headers, values, framing);
-    let mut responses = match uploads::release_after(reservation, starting).await {
+    let mut responses = match uploads::release_after(reservation, missing_bytes, starting).await {
         Ok(responses) => responses,
         Err(status) if route.is_stream() => return reject_stream(&status),
         Err(status) => return reject(&status),
