@@ -53,22 +53,24 @@ pub(crate) struct Table {
     pub(crate) rows: Vec<Vec<String>>,
     /// Number of columns with text at the left. The other columns are aligned as numbers.
     pub(crate) text_columns: usize,
-    /// Indexes of the rows that a page marks.
-    pub(crate) failed_rows: Vec<usize>,
+    /// The row and column of each cell that a page marks.
+    pub(crate) failed_cells: Vec<(usize, usize)>,
 }
 
 impl Table {
     pub(crate) fn new(text_columns: usize, headings: &[&str]) -> Self {
         let rows = vec![headings.iter().map(ToString::to_string).collect()];
-        Self { rows, text_columns, failed_rows: Vec::new() }
+        Self { rows, text_columns, failed_cells: Vec::new() }
     }
 
     pub(crate) fn push(&mut self, cells: impl IntoIterator<Item = String>) {
         self.rows.push(cells.into_iter().map(|cell| printable(&cell)).collect());
     }
 
-    pub(crate) fn mark_last(&mut self, has_failed: bool) {
-        self.failed_rows.extend(has_failed.then(|| self.rows.len() - 1));
+    /// Marks the cell of the last row below this heading.
+    pub(crate) fn mark_last(&mut self, heading: &str) {
+        let column = self.rows[0].iter().position(|it| it == heading);
+        self.failed_cells.extend(column.map(|column| (self.rows.len() - 1, column)));
     }
 
     pub(crate) fn is_empty(&self) -> bool {

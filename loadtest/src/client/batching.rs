@@ -5,17 +5,37 @@
 
 use std::io;
 use std::pin::Pin;
-use std::task::{Context, Poll};
+use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
+use std::task::{Context, Poll, ready};
 
 use castd_tls::Socket;
 use tokio::io::{AsyncRead, AsyncWrite, BufWriter, ReadBuf};
 
+/// The bytes of HTTP/2 on all connections to an endpoint.
+#[derive(Debug, Default)]
+pub(crate) struct Traffic {
+    sent: AtomicU64,
+    received: AtomicU64,
+}
+
+impl Traffic {
+    pub(crate) fn sent_bytes(&self) -> u64 {
+        self.sent.load(Relaxed)
+    }
+
+    pub(crate) fn received_bytes(&self) -> u64 {
+        self.received.load(Relaxed)
+    }
+}
+
 /// A buffered socket without vectored writes.
-pub(super) struct BatchingSocket(BufWriter<Socket>);
+pub(super) struct BatchingSocket(BufWriter<Socket>, Arc<Traffic>);
 
 impl BatchingSocket {
-    pub(super) fn new(socket: Socket) -> Self {
-        Self(BufWriter::new(socket))
+    pub(super) fn new(socket: Socket, traffic: Arc<Traffic>) -> Self {
+        Self(BufWriter::new(socket), traffic)
     }
 }
 
@@ -25,7 +45,10 @@ impl AsyncRead for BatchingSocket {
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.0).poll_read(context, buffer)
+        let before = buffer.filled().len();
+        ready!(Pin::new(&mut self.0).poll_read(context, buffer))?;
+        self.1.received.fetch_add((buffer.filled().len() - before) as u64, Relaxed);
+        Poll::Ready(Ok(()))
     }
 }
 
@@ -35,7 +58,9 @@ impl AsyncWrite for BatchingSocket {
         context: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.0).poll_write(context, bytes)
+        let written = ready!(Pin::new(&mut self.0).poll_write(context, bytes))?;
+        self.1.sent.fetch_add(written as u64, Relaxed);
+        Poll::Ready(Ok(written))
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {

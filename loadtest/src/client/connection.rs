@@ -261,7 +261,7 @@ impl Connection {
             .initial_connection_window_size(windows.connection_bytes)
             .max_frame_size(windows.frame_bytes)
             .enable_push(false)
-            .handshake(BatchingSocket::new(endpoint.socket("h2").await?))
+            .handshake(BatchingSocket::new(endpoint.socket("h2").await?, endpoint.traffic.clone()))
             .await
             .map_err(|error| endpoint.not_connected(&error))?;
         if is_verified && let Some(mut pings) = session.ping_pong() {

@@ -12,6 +12,7 @@ use http::uri::{Authority, Scheme};
 use tokio::sync::{Mutex, Semaphore};
 
 use super::CallError;
+use super::batching::Traffic;
 
 pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The most sockets that connect to one endpoint at a time. With more, handshakes could time out while they
@@ -39,6 +40,7 @@ pub(crate) struct Endpoint {
     /// Without it each connection logs in.
     pub(super) shared_login: Option<Login>,
     connecting: Arc<Semaphore>,
+    pub(crate) traffic: Arc<Traffic>,
 }
 
 impl Endpoint {
@@ -68,6 +70,15 @@ impl Endpoint {
     /// All connections use one token: a server needs about 0.1 s to check a password.
     pub(crate) fn with_shared_login(self) -> Self {
         Self { shared_login: Some(Login::default()), ..self }
+    }
+
+    /// Another member of the cluster, with the same login. A login that has had TLS is not sent without it.
+    pub(crate) fn other_member(&self, url: &str) -> Option<Self> {
+        let other = url.parse::<Self>().ok()?.with_security(&self.security);
+        Some(match self.has_tls && !other.has_tls {
+            true => other.without_user(),
+            false => Self { shared_login: self.shared_login.clone(), ..other },
+        })
     }
 
     /// Opens a socket. `protocol` is offered in the TLS handshake.
@@ -118,6 +129,7 @@ impl FromStr for Endpoint {
                 has_tls,
                 security: Security::default(),
                 shared_login: None,
+                traffic: Arc::default(),
                 connecting: Arc::new(Semaphore::new(CONNECTING_MAX)),
             }),
             None => Err(format!("no port in {address:?}")),

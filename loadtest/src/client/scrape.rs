@@ -16,7 +16,7 @@ const BODY_BYTES_MAX: usize = 16 << 20;
 const ID_METRICS: [&str; 3] =
     ["etcd_server_id{", "etcd_network_active_peers{", "etcd_network_known_peers{"];
 
-/// The metrics without labels, at one time.
+/// The metrics at one time, by their names with labels.
 #[derive(Debug)]
 pub(crate) struct Scrape {
     pub(crate) time: Instant,
@@ -32,11 +32,14 @@ impl Scrape {
         Some(Self::parse(str::from_utf8(&body).ok()?, Instant::now()))
     }
 
-    fn parse(text: &str, time: Instant) -> Self {
-        let values = text.lines().filter(|line| !line.contains(['#', '{'])).filter_map(|line| {
-            let mut words = line.split(' ');
-            Some((words.next()?.to_owned(), words.next()?.parse().ok()?))
-        });
+    pub(crate) fn parse(text: &str, time: Instant) -> Self {
+        let values = text
+            .lines()
+            .filter(|line| !line.starts_with('#') && !line.starts_with("grpc_"))
+            .filter_map(|line| {
+                let mut words = line.split(' ');
+                Some((words.next()?.to_owned(), words.next()?.parse().ok()?))
+            });
         let has_ids = |line: &&str| ID_METRICS.iter().any(|name| line.starts_with(name));
         let labels = text.lines().filter(has_ids).flat_map(|it| it.split('"').skip(1).step_by(2));
         let member_ids = labels.filter_map(|id| u64::from_str_radix(id, 16).ok()).collect();
@@ -50,6 +53,24 @@ impl Scrape {
 
     pub(crate) fn get(&self, name: &str) -> Option<f64> {
         self.values.get(name).copied().filter(|value| value.is_finite())
+    }
+
+    /// The names, with labels, that begin with `prefix`.
+    pub(crate) fn names(&self, prefix: &str) -> impl Iterator<Item = &str> {
+        self.values.keys().map(String::as_str).filter(move |name| name.starts_with(prefix))
+    }
+
+    pub(crate) fn member_id(&self) -> Option<u64> {
+        u64::from_str_radix(self.names("etcd_server_id{").next()?.split('"').nth(1)?, 16).ok()
+    }
+
+    /// `castd` with its version, or `etcd`. `None` for the metrics of a proxy.
+    pub(crate) fn program(&self) -> Option<String> {
+        let version = self.names("castd_build_info{").find_map(|name| name.split('"').nth(1));
+        match self.names("castd_mailbox_").next() {
+            Some(_) => Some(format!("castd {}", version.unwrap_or("0.1"))),
+            None => self.member_id().map(|_| "etcd".to_owned()),
+        }
     }
 
     /// The growth of a counter since an earlier scrape; `None` after a restart of the member.

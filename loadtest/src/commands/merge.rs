@@ -32,6 +32,10 @@ fn add(mut sum: RunReport, mut other: RunReport, file: &str) -> Result<RunReport
         shorter.workloads.iter_mut().for_each(|workload| workload.rate *= share);
     }
     sum.stopped = sum.stopped.or(other.stopped);
+    sum.exhausted = sum.exhausted.or(other.exhausted);
+    sum.harm = sum.harm.or(other.harm);
+    sum.sent_bytes += other.sent_bytes;
+    sum.received_bytes += other.received_bytes;
     sum.generator_cpu_share = sum.generator_cpu_share.max(other.generator_cpu_share);
     sum.fails_over &= other.fails_over;
     for outage in other.outages {
@@ -80,6 +84,7 @@ fn add_workload(sum: &mut WorkloadReport, other: WorkloadReport) {
     let add = |one: Option<f64>, other: Option<f64>| Some(one? + other?);
     sum.target_rate = add(sum.target_rate, other.target_rate);
     sum.thresholds.min_rate = add(sum.thresholds.min_rate, other.thresholds.min_rate);
+    sum.due_series.iter_mut().zip(other.due_series).for_each(|(sum, due)| *sum += due);
     sum.rate += other.rate;
     sum.calls += other.calls;
     sum.unsent += other.unsent;

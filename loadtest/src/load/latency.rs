@@ -71,6 +71,11 @@ impl Latencies {
         (self.0.value_at_quantile(quantile) as f64 / 1e3).round() / 1e3
     }
 
+    /// The share of the latencies that are longer than `ms`.
+    pub(crate) fn share_above(&self, ms: f64) -> f64 {
+        1.0 - self.0.quantile_below((ms * 1e6) as u64)
+    }
+
     /// The share of the sum of all latencies that those of at least `min_ms` have.
     pub(crate) fn time_share_from(&self, min_ms: f64) -> f64 {
         let (mut long, mut all) = (0.0, f64::MIN_POSITIVE);

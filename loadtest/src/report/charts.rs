@@ -19,6 +19,17 @@ impl RunReport {
         self.phases.iter().cloned().chain(outages).collect()
     }
 
+    pub(super) fn due_chart(&self, rows: &[&WorkloadReport]) -> Chart {
+        let lines = rows.iter().map(|row| {
+            Line::new(
+                &row.name,
+                row.due_series.iter().enumerate().map(|(at, due)| (at as f64 + 0.5, *due)),
+            )
+        });
+        let (x, y) = (Axis::Seconds(self.seconds), Axis::Linear(number));
+        Chart { title: "Due per second", x, y, lines: lines.collect(), spans: self.phases.clone() }
+    }
+
     pub(super) fn member_charts(&self) -> [Chart; 5] {
         let chart = |title, label, value: fn(&MemberSample) -> Option<f64>| {
             let lines = self.members.iter().map(|member| {

@@ -62,9 +62,16 @@ fn add_table(page: &mut String, table: &Table) {
     *page += "<div class=table><table>\n";
     for (number, row) in table.rows.iter().enumerate() {
         let tag = if number == 0 { "th" } else { "td" };
-        *page += &format!("<tr class={}>", class_of(table.failed_rows.contains(&number)));
+        *page += "<tr>";
         for (column, cell) in row.iter().enumerate() {
-            let class = if column < table.text_columns { " class=text" } else { "" };
+            let class =
+                match (column < table.text_columns, table.failed_cells.contains(&(number, column)))
+                {
+                    (true, true) => " class='text fail'",
+                    (true, false) => " class=text",
+                    (false, true) => " class=fail",
+                    (false, false) => "",
+                };
             *page += &format!("<{tag}{class}>{}</{tag}>", escape(cell));
         }
         *page += "</tr>\n";

@@ -6,7 +6,7 @@ use std::ops::Range;
 use serde::{Deserialize, Serialize};
 
 use super::{Span, verdict_word};
-use crate::format::{count, printable};
+use crate::format::{count, number, printable};
 use crate::load::driver::{Meter, Second};
 use crate::load::latency::{Latencies, LatencySummary};
 
@@ -25,6 +25,15 @@ pub(crate) struct RunReport {
     /// Length of the measured window.
     pub(crate) seconds: f64,
     pub(crate) stopped: Option<Stop>,
+    /// The resource and the member for which the run was stopped.
+    pub(crate) exhausted: Option<String>,
+    /// Why other clients cannot write after the clean-up, and what helps.
+    pub(crate) harm: Option<String>,
+    /// HTTP/2 in the window, without the overhead of TLS and TCP.
+    #[serde(default)]
+    pub(crate) sent_bytes: u64,
+    #[serde(default)]
+    pub(crate) received_bytes: u64,
     /// Failures outside the workloads: of the history check, or of the clean-up.
     pub(crate) problems: Vec<String>,
     pub(crate) notes: Vec<String>,
@@ -63,16 +72,17 @@ pub(crate) struct Verdict {
     pub(crate) findings: Vec<String>,
 }
 
-/// Of several limits the verdict names the first in this order: the server only if nothing else explains a failure.
+/// Of several limits the verdict names the first in this order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum Bottleneck {
     Quota,
+    Resource,
     Generator,
     Clients,
     Link,
     Server,
-    /// The server or the link.
+    /// No measurement shows a cause.
     Unknown,
 }
 
@@ -109,6 +119,8 @@ pub(crate) enum OutageKind {
 pub(crate) enum Stop {
     Interrupted,
     Quota,
+    /// A member's disk, memory or connections were about to run out.
+    Resource,
     Unreachable,
 }
 
@@ -118,6 +130,11 @@ pub(crate) struct WorkloadReport {
     pub(crate) name: String,
     /// Whether `calls` are events, and latencies are the times from a put to its event.
     pub(crate) is_watch: bool,
+    #[serde(default)]
+    pub(crate) is_read: bool,
+    /// The calls that were due in each whole second.
+    #[serde(default)]
+    pub(crate) due_series: Vec<f64>,
     /// Calls a second that were due; only in the open loop.
     pub(crate) target_rate: Option<f64>,
     pub(crate) rate: f64,
@@ -137,6 +154,8 @@ pub(crate) struct WorkloadReport {
     /// Part of the verdict.
     #[serde(default)]
     pub(crate) result: RowResult,
+    #[serde(skip)]
+    pub(crate) missed_columns: Vec<&'static str>,
     pub(crate) histogram: Latencies,
     pub(crate) series: Vec<Second>,
 }
@@ -172,6 +191,8 @@ pub(crate) struct Evidence {
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub(crate) struct MemberReport {
     pub(crate) endpoint: String,
+    /// `None` without metrics. Both programs report a `version` of etcd.
+    pub(crate) program: Option<String>,
     pub(crate) version: String,
     /// The quickest call for its status, which does no work, and all such calls.
     #[serde(default)]
@@ -188,6 +209,13 @@ pub(crate) struct MemberSample {
     pub(crate) cpu_cores: Option<f64>,
     pub(crate) memory_bytes: Option<f64>,
     pub(crate) fsync_mean_ms: Option<f64>,
+    /// Seconds in each second for which a CPU limit stopped the member.
+    pub(crate) cpu_throttled: Option<f64>,
+    /// The times of requests inside the member. Before etcd 3.7, those of writes are the times of fsyncs.
+    pub(crate) read_mean_ms: Option<f64>,
+    pub(crate) read_max_ms: Option<f64>,
+    pub(crate) write_mean_ms: Option<f64>,
+    pub(crate) write_max_ms: Option<f64>,
     pub(crate) size_bytes: Option<f64>,
     pub(crate) elections: Option<f64>,
 }
@@ -232,13 +260,33 @@ impl RunReport {
 
     /// Whether something went wrong that overload does not explain.
     pub(crate) fn has_problems(&self) -> bool {
-        !self.problems.is_empty() || self.workloads.iter().any(|it| !it.violations.is_empty())
+        self.harm.is_some()
+            || !self.problems.is_empty()
+            || self.workloads.iter().any(|it| !it.violations.is_empty())
+    }
+
+    /// Older reports were stopped only for the quota.
+    pub(crate) fn exhausted(&self) -> String {
+        printable(self.exhausted.as_deref().unwrap_or("the quota"))
+    }
+
+    /// Bytes of the window as a rate.
+    pub(crate) fn bit_rate(&self, bytes: u64) -> String {
+        format!("{} Mbit/s", number(8.0 * bytes as f64 / 1e6 / self.seconds.max(1e-3)))
     }
 
     /// A scale in words: `100 nodes`.
     pub(crate) fn load(&self, scale: u64) -> String {
         let in_unit = |unit: &String| format!("{} {}", count(scale), printable(unit));
         self.unit.as_ref().map_or("this load".into(), in_unit)
+    }
+}
+
+impl MemberReport {
+    /// The mean of the samples that have a value.
+    pub(crate) fn mean(&self, value: impl Fn(&MemberSample) -> Option<f64>) -> Option<f64> {
+        let values: Vec<f64> = self.series.iter().filter_map(value).collect();
+        (!values.is_empty()).then(|| values.iter().sum::<f64>() / values.len() as f64)
     }
 }
 

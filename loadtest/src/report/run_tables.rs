@@ -1,5 +1,7 @@
 //! The [`Report`] of a profile, and its tables.
 
+use std::collections::BTreeSet;
+
 use time::OffsetDateTime;
 
 use super::{MemberSample, Report, RowResult, RunReport, load_charts, verdict_word};
@@ -15,6 +17,7 @@ impl RunReport {
             details: details.filter(|line| **line != verdict.summary).cloned().collect(),
             figures: vec![
                 ("calls a second", number(self.rate())),
+                ("due a second", cell(self.rows(false).map(|row| row.target_rate).sum(), number)),
                 ("events a second", number(self.rows(true).map(|row| row.rate).sum())),
                 ("median latency", milliseconds(latency.p50_ms)),
                 ("99th percentile", milliseconds(latency.p99_ms)),
@@ -27,10 +30,13 @@ impl RunReport {
         report.add_table("Runs of the search", self.limit_table());
         for (title, is_watch) in [("Calls", false), ("Watch events, timed from their put", true)] {
             let rows: Vec<_> = self.rows(is_watch).collect();
-            report.add_charts(title, load_charts(&rows, self.seconds, &self.spans()));
+            let mut charts = Vec::from(load_charts(&rows, self.seconds, &self.spans()));
+            charts.insert(1, self.due_chart(&rows));
+            report.add_charts(title, charts);
         }
         report.add_table("Workloads", self.workload_table());
         report.add_table("Errors", self.error_table());
+        report.add_table("Traffic", self.traffic_table());
         report.add_charts("Members over time", self.member_charts());
         report.add_table("Members", self.member_table());
         report
@@ -44,6 +50,11 @@ impl RunReport {
         }
         if let Ok(at) = OffsetDateTime::from_unix_timestamp((self.started_unix_ms / 1000) as i64) {
             text += &format!(", {} {:02}:{:02} UTC", at.date(), at.hour(), at.minute());
+        }
+        let programs: BTreeSet<&str> =
+            self.members.iter().filter_map(|it| it.program.as_deref()).collect();
+        if !programs.is_empty() {
+            text += &format!(", on {}", Vec::from_iter(programs).join(" and "));
         }
         text
     }
@@ -79,7 +90,7 @@ impl RunReport {
                 unsent,
                 errors,
             ]);
-            table.mark_last(workload.result == RowResult::Failed);
+            workload.missed_columns.iter().for_each(|heading| table.mark_last(heading));
         }
         table
     }
@@ -94,22 +105,40 @@ impl RunReport {
         table
     }
 
+    fn traffic_table(&self) -> Table {
+        let mut table = Table::new(1, &["traffic", "bytes", "rate"]);
+        for (name, bytes) in [("sent", self.sent_bytes), ("received", self.received_bytes)] {
+            if bytes > 0 {
+                table.push([name.to_owned(), megabytes(bytes as f64), self.bit_rate(bytes)]);
+            }
+        }
+        table
+    }
+
     fn member_table(&self) -> Table {
-        let headings =
-            ["member", "version", "CPU cores", "peak memory", "fsync", "size", "elections"];
+        let headings = [
+            "member",
+            "version",
+            "CPU cores",
+            "peak memory",
+            "fsync",
+            "size",
+            "elections",
+            "program",
+        ];
         let mut table = Table::new(2, &headings);
         for member in &self.members {
             let values = |of: fn(&MemberSample) -> Option<f64>| member.series.iter().filter_map(of);
             let sum = |of| values(of).reduce(|sum, value| sum + value);
-            let mean = |of| Some(sum(of)? / values(of).count() as f64);
             table.push([
                 member.endpoint.clone(),
                 member.version.clone(),
-                cell(mean(|it| it.cpu_cores), number),
+                cell(member.mean(|it| it.cpu_cores), number),
                 cell(values(|it| it.memory_bytes).reduce(f64::max), megabytes),
-                cell(mean(|it| it.fsync_mean_ms), milliseconds),
+                cell(member.mean(|it| it.fsync_mean_ms), milliseconds),
                 cell(values(|it| it.size_bytes).next_back(), megabytes),
                 cell(sum(|it| it.elections), number),
+                member.program.clone().unwrap_or("unknown".into()),
             ]);
         }
         table
@@ -127,7 +156,9 @@ impl RunReport {
                 number(step.rate),
                 milliseconds(step.p99_ms),
             ]);
-            table.mark_last(!verdict.passed);
+            if !verdict.passed {
+                table.mark_last("result");
+            }
         }
         table
     }

@@ -2,9 +2,13 @@ package harness
 
 import (
 	"fmt"
+	"os"
 	"os/exec"
 	"path/filepath"
+	"sync"
+	"syscall"
 	"testing"
+	"time"
 )
 
 // StartOnSmallDisk starts castd on a disk of its own, which has 400 MiB. The shell command `run` runs it as "$@".
@@ -27,4 +31,22 @@ func (s *Server) RestartThrough(t testing.TB, script string) {
 	Fatal(t, exec.Command("sh", "-c", `echo "$1" >"$0" && chmod 755 "$0"`, wrapper, text).Run())
 	s.UseBinary(wrapper)
 	s.Restart(t)
+}
+
+// DelayFsyncs makes each fdatasync of castd's log take longer, until stop is called.
+func (s *Server) DelayFsyncs(t testing.TB, delay time.Duration) (stop func()) {
+	threads, err := filepath.Glob(fmt.Sprintf("/proc/%d/task/*/comm", s.Pid()))
+	Fatal(t, err)
+	for _, thread := range threads {
+		if name, _ := os.ReadFile(thread); string(name) == "wal-writer\n" {
+			tracer := exec.Command("strace", "-p", filepath.Base(filepath.Dir(thread)),
+				"-e", "trace=fdatasync", "-e", fmt.Sprintf("inject=fdatasync:delay_enter=%dms", delay.Milliseconds()))
+			Fatal(t, tracer.Start())
+			stop = sync.OnceFunc(func() { _ = tracer.Process.Signal(syscall.SIGTERM); _ = tracer.Wait() })
+			t.Cleanup(stop)
+			return stop
+		}
+	}
+	t.Fatal("no thread wal-writer")
+	return nil
 }

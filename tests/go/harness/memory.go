@@ -41,6 +41,20 @@ func (s *Server) TakeMemory(t testing.TB, bytes int64) {
 	Fatal(t, err)
 }
 
+// LimitCPU lets the running server use this share of a core.
+func (s *Server) LimitCPU(t testing.TB, share float64) {
+	t.Helper()
+	root, file := "/sys/fs/cgroup/cpu", "cpu.cfs_quota_us"
+	if _, err := os.Stat(root); err != nil {
+		root, file = "/sys/fs/cgroup", "cpu.max"
+	}
+	group, err := os.MkdirTemp(root, "castd-test-")
+	Fatal(t, err)
+	t.Cleanup(func() { s.Kill(t); _ = os.Remove(group) })
+	Fatal(t, os.WriteFile(filepath.Join(group, file), fmt.Append(nil, int(share*100_000)), 0o600))
+	Fatal(t, os.WriteFile(filepath.Join(group, "cgroup.procs"), fmt.Append(nil, s.Pid()), 0o600))
+}
+
 // RunWithin runs a program with this much memory, and returns its output.
 func RunWithin(t testing.TB, bytes int64, path string, args ...string) (string, error) {
 	t.Helper()

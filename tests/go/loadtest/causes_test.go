@@ -60,9 +60,17 @@ var scenarios = map[string]struct {
 		cause: func(s *scene) *process { return s.start(s.link.Addr, s.watched+paced) },
 		words: "all thresholds hold",
 	},
-	"delay at the server": {
+	"delay that no measurement locates": {
 		cause: func(s *scene) *process {
 			return s.start(s.delayed(pb.KV_Put_FullMethodName, 1200*time.Millisecond), `kind = "put"`+paced)
+		},
+		limit: "unknown", words: "cause unknown",
+	},
+	"slow disk": {
+		cause: func(s *scene) *process {
+			s.server = harness.StartAlone(s.t)
+			s.server.DelayFsyncs(s.t, 900*time.Millisecond)
+			return s.start(s.server.URL(), `kind = "put"`+paced)
 		},
 		limit: "server", words: "this cluster does not carry",
 	},

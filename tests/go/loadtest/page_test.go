@@ -67,3 +67,14 @@ func TestPageOfChaosHasFaultsOnTimeAxis(t *testing.T) {
 	keepsFields(t, "chaos", run.stdout.Bytes())
 	contains(t, open(t, page), "pause-short\n</text>")
 }
+
+func TestPageMarksOnlyTheMissedThreshold(t *testing.T) {
+	t.Parallel()
+	page := filepath.Join(t.TempDir(), "report.html")
+	puts := profile(t, `name = "a", kind = "put", rate = 5, thresholds = { p50 = "0.001ms", p99 = "1m" }`)
+	start(t, variables(harness.StartAlone(t)), "run --duration 2s --html", page, puts).exit(1)
+	text, err := os.ReadFile(page)
+	harness.Fatal(t, err)
+	harness.Equal(t, "red cells", strings.Count(string(text), "<td class=fail>"), 1)
+	contains(t, string(text), "on castd 0.", "Due per second", ">sent<", ">received<")
+}

@@ -70,7 +70,7 @@ pub(super) fn run(
         (RATE, report.rate()),
         (P99, report.latency().p99_ms),
     ]);
-    if report.verdict.limited_by == Some(Bottleneck::Server) {
+    if matches!(report.verdict.limited_by, Some(Bottleneck::Server | Bottleneck::Unknown)) {
         metrics.extend(report.limit.and_then(|limit| Some((FAILS_AT, limit.failed? as f64))));
     }
     Ok(Row::new(name, &binary.name, metrics))

@@ -1,9 +1,11 @@
 //! What limited a run that was too slow. Each limit is named only with evidence for it.
 
-use super::outages::IDLE_CORES_MAX;
-use crate::format::{count, milliseconds, percent, printable};
+use std::ops::Range;
+
+use super::slow_calls::{SlowCalls, overlap};
+use crate::format::{count, milliseconds, number, percent, printable};
 use crate::report::{
-    Bottleneck, MemberReport, Outage, OutageKind, RunReport, Stop, WorkloadReport,
+    Bottleneck, MemberReport, MemberSample, Outage, OutageKind, RunReport, Stop, WorkloadReport,
 };
 
 /// A thread or machine that is busier than this delays calls by itself.
@@ -77,17 +79,39 @@ impl MemberReport {
         )
     }
 
-    fn is_busy(&self) -> bool {
-        let cores: Vec<f64> = self.series.iter().filter_map(|sample| sample.cpu_cores).collect();
-        cores.iter().sum::<f64>() > IDLE_CORES_MAX * cores.len() as f64
+    /// The samples that overlap a time.
+    fn samples_in(&self, time: &Range<f64>) -> impl Iterator<Item = &MemberSample> {
+        let first = self.series.partition_point(|it| it.second <= time.start);
+        let last = self.series.partition_point(|it| it.second < time.end);
+        self.series.iter().take(last + 1).skip(first)
+    }
+}
+
+impl MemberSample {
+    /// The time that the member itself has measured for the kind of requests that a workload makes.
+    fn request_ms(&self, workload: &WorkloadReport, is_typical: bool) -> Option<f64> {
+        match (workload.is_read, is_typical) {
+            (true, true) => self.read_mean_ms,
+            (true, false) => self.read_max_ms,
+            (false, true) => self.write_mean_ms,
+            (false, false) => self.write_max_ms,
+        }
     }
 }
 
 impl RunReport {
     pub(super) fn cause(&self) -> Option<Cause<'_>> {
         if let Some(stop) = self.stopped {
-            let advice = "The quota was the limit: see --compact and --max-data.".into();
-            return (stop == Stop::Quota).then(|| Cause::new(Bottleneck::Quota, advice));
+            let bottleneck = match stop {
+                Stop::Quota => Bottleneck::Quota,
+                Stop::Resource => Bottleneck::Resource,
+                Stop::Interrupted | Stop::Unreachable => return None,
+            };
+            let advice = format!(
+                "The limit was {}: see --scale, --compact and --max-data.",
+                self.exhausted()
+            );
+            return Some(Cause::new(bottleneck, advice));
         }
         let slow = self.workloads.iter().filter(|workload| !workload.speed_failures().is_empty());
         slow.map(|workload| self.cause_of(workload)).min_by_key(|cause| cause.bottleneck)
@@ -101,11 +125,12 @@ impl RunReport {
             Self::busy_generator,
             Self::clients,
             Self::link,
+            Self::server,
         ];
-        causes.iter().find_map(|cause| cause(self, workload)).unwrap_or_else(|| {
-            let advice = "The server was the limit: the generator had time to spare, and waited for responses.";
-            Cause::new(Bottleneck::Server, advice.into())
-        })
+        causes
+            .iter()
+            .find_map(|cause| cause(self, workload))
+            .unwrap_or_else(|| self.unknown(workload))
     }
 
     /// A threshold below the quickest round trip is missed whatever else happens.
@@ -121,8 +146,14 @@ impl RunReport {
         let explains_rate = workload
             .shortfall()
             .is_some_and(|it| paused >= PAUSED_SHARE_MIN.max(EXPLAINING_SHARE * it));
-        let explains_latency =
-            workload.missed_latencies().any(|it| it.lag_ms >= EXPLAINING_SHARE * it.value_ms);
+        // A rare pause does not explain calls that were slow all the time.
+        let is_frequent_enough = workload.slow_from_ms().is_some_and(|ms| {
+            workload.evidence.generator_lag.p90_ms >= EXPLAINING_SHARE * ms
+                || paused.max(PAUSED_SHARE_MIN)
+                    >= EXPLAINING_SHARE * workload.histogram.share_above(ms)
+        });
+        let explains_latency = is_frequent_enough
+            && workload.missed_latencies().any(|it| it.lag_ms >= EXPLAINING_SHARE * it.value_ms);
         let paused_ms = (workload.evidence.generator_paused_seconds * 1e3)
             .max(workload.evidence.generator_lag.max_ms);
         let mut of_members = self.outages.iter().filter(|outage| outage.member.is_some());
@@ -146,8 +177,18 @@ impl RunReport {
             .outages
             .iter()
             .filter(|it| (it.kind, &it.member) == (longest.kind, &longest.member));
-        let seconds: f64 = alike.map(Outage::seconds).sum();
-        let explains = seconds * 1e3 >= EXPLAINING_SHARE * workload.slow_ms();
+        let seconds_in = |time: &Range<f64>| -> f64 {
+            alike.clone().map(|it| overlap(time, &(it.start..it.end))).sum()
+        };
+        let explains = match workload.slow_from_ms() {
+            Some(_) => workload.are_slow_calls(|it| {
+                seconds_in(&it.time) * 1e3 >= EXPLAINING_SHARE * it.latency_ms
+            }),
+            None => {
+                seconds_in(&(0.0..self.seconds))
+                    >= EXPLAINING_SHARE * workload.shortfall()? * self.seconds
+            }
+        };
         explains.then_some(Cause {
             bottleneck: longest.bottleneck(),
             outage: Some(longest),
@@ -173,7 +214,7 @@ impl RunReport {
         })
     }
 
-    /// Calls for a member's status do no work. They show what the link takes, unless the member gets no CPU.
+    /// Calls for a member's status do no work. The quickest one shows what the link takes.
     fn link(&self, workload: &WorkloadReport) -> Option<Cause<'_>> {
         // The time that a call waits for a client is no time on the link.
         let slow_ms = if workload.lacks_clients() {
@@ -182,20 +223,56 @@ impl RunReport {
             workload.slow_ms()
         };
         let explains = |ms: f64| ms > 0.0 && ms >= EXPLAINING_SHARE * slow_ms;
-        if let Some(member) = self.members.iter().find(|member| explains(member.round_trip_ms)) {
-            return Some(member.distant());
-        }
-        let status_ms = |member: &MemberReport| match workload.missed_latencies().next() {
-            Some(_) => member.status_latency.p99_ms,
-            None => member.status_latency.p50_ms,
-        };
-        let member = self.members.iter().find(|it| explains(status_ms(it)) && !it.is_busy())?;
-        let (name, time) = (printable(&member.endpoint), milliseconds(status_ms(member)));
-        let advice = format!(
-            "The limit is not known: calls without work took {time} at {name}, which did not seem busy. It got no \
-             CPU at times, or the link to it was slow."
+        self.members.iter().find(|member| explains(member.round_trip_ms)).map(MemberReport::distant)
+    }
+
+    fn server(&self, workload: &WorkloadReport) -> Option<Cause<'_>> {
+        self.members.iter().find_map(|member| {
+            let is_throttled = |calls: &SlowCalls| {
+                member.samples_in(&calls.time).any(|it| it.cpu_throttled >= Some(EXPLAINING_SHARE))
+            };
+            let is_slow = |calls: &SlowCalls| {
+                let least_ms = Some(EXPLAINING_SHARE * calls.call_ms);
+                member
+                    .samples_in(&calls.time)
+                    .any(|it| it.request_ms(workload, calls.are_typical) >= least_ms)
+            };
+            let evidence = if workload.are_slow_calls(is_throttled) {
+                "its CPU limit throttled it during the slow calls"
+            } else if workload.are_slow_calls(is_slow) {
+                "the slow calls spent at least half of their time in it"
+            } else {
+                return None;
+            };
+            let name = printable(&member.endpoint);
+            let advice =
+                format!("The server was the limit: the metrics of {name} show that {evidence}.");
+            Some(Cause::new(Bottleneck::Server, advice))
+        })
+    }
+
+    /// The facts from which the user may find a cause.
+    fn unknown(&self, workload: &WorkloadReport) -> Cause<'_> {
+        let [sent, received] = [self.sent_bytes, self.received_bytes].map(|it| self.bit_rate(it));
+        let mut facts = format!(
+            "No measurement shows the cause. The generator was busy for {} of the time, sent {sent}, and received {received}.",
+            percent(workload.generator_busy)
         );
-        Some(Cause::new(Bottleneck::Unknown, advice))
+        for member in &self.members {
+            let cores =
+                member.mean(|it| it.cpu_cores).map(|it| format!(", used {} cores", number(it)));
+            let request = member.mean(|it| it.request_ms(workload, true));
+            let request =
+                request.map(|it| format!(", measured {} for a request", milliseconds(it)));
+            facts += &format!(
+                " {} gave its status in {}{}{}.",
+                printable(&member.endpoint),
+                milliseconds(member.status_latency.p50_ms),
+                cores.unwrap_or_default(),
+                request.unwrap_or_default()
+            );
+        }
+        Cause::new(Bottleneck::Unknown, facts)
     }
 }
 
@@ -203,13 +280,17 @@ impl RunReport {
 mod tests {
     use super::super::verdict::tests::run;
     use super::*;
-    use crate::report::MemberSample;
+    use crate::load::driver::Second;
+
+    const SLOW: Second =
+        Second { calls: 10, errors: 0, p50_ms: 400.0, p99_ms: 400.0, max_ms: 400.0 };
 
     /// The limit of a run whose p99 is 400 ms instead of 100 ms.
     fn limit(change: fn(&mut RunReport)) -> Option<Bottleneck> {
         let slow = |report: &mut RunReport| {
             let workload = &mut report.workloads[0];
             (workload.latency.p99_ms, workload.thresholds.p99_ms) = (400.0, Some(100.0));
+            workload.series = vec![SLOW; 2];
             let evidence = &mut workload.evidence;
             (evidence.clients, evidence.call_min_ms, evidence.call_p50_ms) = (64, 50.0, 60.0);
             report.members.push(MemberReport::default());
@@ -220,8 +301,8 @@ mod tests {
 
     #[test]
     fn each_limit_is_named_with_its_evidence_and_not_with_less() {
-        use Bottleneck::{Clients, Generator, Link, Server, Unknown};
-        assert_eq!(limit(|_| ()), Some(Server));
+        use Bottleneck::{Clients, Generator, Link, Unknown};
+        assert_eq!(limit(|_| ()), Some(Unknown));
         assert_eq!(limit(|it| it.workloads[0].generator_busy = 0.99), Some(Generator));
         assert_eq!(
             limit(|it| it.workloads[0].evidence.generator_lag.p999_ms = 200.0),
@@ -229,12 +310,12 @@ mod tests {
         );
         assert_eq!(
             limit(|it| it.workloads[0].evidence.generator_lag.p999_ms = 199.0),
-            Some(Server)
+            Some(Unknown)
         );
         assert_eq!(limit(|it| it.workloads[0].evidence.clients_needed = 48.0), Some(Clients));
-        assert_eq!(limit(|it| it.workloads[0].evidence.clients_needed = 47.0), Some(Server));
+        assert_eq!(limit(|it| it.workloads[0].evidence.clients_needed = 47.0), Some(Unknown));
         assert_eq!(limit(|it| it.members[0].round_trip_ms = 200.0), Some(Link));
-        assert_eq!(limit(|it| it.members[0].round_trip_ms = 199.0), Some(Server));
+        assert_eq!(limit(|it| it.members[0].round_trip_ms = 199.0), Some(Unknown));
         assert_eq!(limit(|it| it.members[0].status_latency.p99_ms = 300.0), Some(Unknown));
     }
 
@@ -270,13 +351,29 @@ mod tests {
     }
 
     #[test]
-    fn server_is_the_limit_when_calls_queue_in_it() {
-        let queued = limit(|it| {
-            let evidence = &mut it.workloads[0].evidence;
-            (evidence.clients_needed, evidence.call_min_ms) = (100.0, 1.0);
-            it.members[0].status_latency.p99_ms = 300.0;
-            it.members[0].series.push(MemberSample { cpu_cores: Some(0.9), ..Default::default() });
+    fn stall_explains_only_the_calls_that_it_overlaps() {
+        assert_eq!(limit(|it| add_outage(it, OutageKind::Stall, 1.8)), Some(Bottleneck::Server));
+        let always_slow = limit(|it| {
+            it.workloads[0].series = vec![SLOW; 10];
+            add_outage(it, OutageKind::Stall, 1.8);
         });
-        assert_eq!(queued, Some(Bottleneck::Server));
+        assert_eq!(always_slow, Some(Bottleneck::Unknown));
+    }
+
+    #[test]
+    fn server_is_the_limit_only_if_it_was_slow_at_the_same_time() {
+        fn measure(report: &mut RunReport, write_ms: [f64; 4]) {
+            let sample = |(ms, second)| MemberSample {
+                second: f64::from(second),
+                write_mean_ms: Some(ms),
+                ..Default::default()
+            };
+            report.members[0].series = write_ms.into_iter().zip(1..).map(sample).collect();
+        }
+        assert_eq!(limit(|it| measure(it, [200.0, 200.0, 1.0, 1.0])), Some(Bottleneck::Server));
+        assert_eq!(
+            limit(|it| measure(it, [199.0, 199.0, 900.0, 900.0])),
+            Some(Bottleneck::Unknown)
+        );
     }
 }

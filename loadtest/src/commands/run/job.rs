@@ -109,6 +109,14 @@ impl Job {
         std::iter::once((self.spec.name.clone(), self.calls.clone())).chain(events)
     }
 
+    /// The connections to all endpoints together.
+    pub(super) fn connections(&self) -> usize {
+        let Plan { connections, clients, endpoints, .. } = &self.plan;
+        let of_watchers =
+            if self.spec.kind == Kind::Watch { *connections } else { endpoints.len() };
+        of_watchers + (*connections).min(clients * endpoints.len())
+    }
+
     fn events_name(&self) -> Option<String> {
         let is_watched = self.spec.kind == Kind::Watch || self.spec.watchers.is_some();
         is_watched.then(|| format!("{} (watch)", self.spec.name))
@@ -216,6 +224,11 @@ impl Job {
         let Evidence { clients, clients_needed, call_min_ms, call_p50_ms, .. } = outcome.evidence;
         let calls = WorkloadReport {
             target_rate: self.plan.rate.map(|rate| rate * mean_load),
+            due_series: self.plan.rate.map_or_else(Vec::new, |rate| {
+                let due_until = |second: u64| rate * shape.area(warmup + second as f64);
+                (0..seconds as u64).map(|it| due_until(it + 1) - due_until(it)).collect()
+            }),
+            is_read: matches!(self.spec.kind, Kind::Get | Kind::Pages | Kind::Count),
             unsent: outcome.unsent,
             thresholds: self.thresholds,
             evidence: Evidence {

@@ -60,8 +60,8 @@ pub(crate) fn find_limit(
             limit.failed = Some(report.scale);
         }
         let Some(scale) = is_repeated.then_some(report.scale).or(next_scale(&limit)) else { break };
-        limit.ended_early = if report.stopped == Some(Stop::Quota) {
-            Some("the quota leaves no room for further runs".into())
+        limit.ended_early = if matches!(report.stopped, Some(Stop::Quota | Stop::Resource)) {
+            Some(format!("no room for further runs in {}", report.exhausted()))
         } else {
             time_max.filter(|max| start.elapsed() + longest > *max).map(|_| "time limit".into())
         };
@@ -136,7 +136,7 @@ mod tests {
             assert!(report.verdict.passed && report.scale <= capacity, "{capacity}");
             assert!(report.scale as f64 * PRECISION >= capacity as f64, "{capacity}");
         }
-        assert_eq!(search(400, None).verdict.summary, "this cluster carries 400 nodes");
+        assert_eq!(search(400, None).verdict.summary, "this cluster carries at least 400 nodes");
         assert!(!search(0, None).verdict.passed);
     }
 

@@ -10,18 +10,24 @@
 //! | [`limit`] | runs at growing scales |
 //! | [`job`] | one workload of the profile, as the driver runs it |
 //! | [`sandbox`] | the run's keys and leases, and their removal |
-//! | [`preflight`], [`compaction`] | what is checked before the first write; `--compact` |
-//! | [`monitor`], [`outages`] | the members: the room below their quotas, their metrics, and when they do not answer |
-//! | [`verdict`], [`cause`] | whether a run has passed; what limited it |
+//! | [`preflight`], [`aftermath`], [`compaction`] | what is checked before the first write, and after the clean-up; `--compact` |
+//! | [`monitor`], [`member`], [`resources`] | the members, and the room that they have |
+//! | [`sample`], [`outages`] | their metrics, and when they do not answer |
+//! | [`verdict`], [`cause`], [`slow_calls`] | whether a run has passed; what limited it; when it was slow |
 
+mod aftermath;
 mod cause;
 mod compaction;
 mod job;
 mod limit;
+mod member;
 mod monitor;
 mod outages;
 mod preflight;
+mod resources;
+mod sample;
 mod sandbox;
+mod slow_calls;
 mod trial;
 mod verdict;
 

@@ -1,117 +1,183 @@
-//! Observes the members: sets the write budget from their sizes, samples their metrics, and logs their outages.
+//! Observes all members of the cluster, and sets the write budget from the room that they have.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use castd_proto::etcdserverpb::{StatusRequest, StatusResponse};
+use castd_proto::etcdserverpb::{self, MemberListRequest};
 use futures::future::{join_all, try_join_all};
-use tokio::time::MissedTickBehavior;
-use tonic::Code;
+use tokio::time::{MissedTickBehavior, sleep, timeout};
 
-use super::outages::{CPU_TIME, OutageLog};
+use super::member::Member;
+use super::resources::Resource;
 use super::{CALL_TIMEOUT, Settings};
-use crate::client::{CallError, Endpoint, Scrape, Session};
+use crate::client::{Endpoint, Session};
 use crate::error::LoadError;
-use crate::format::{megabytes, percent};
-use crate::load::driver::WriteBudget;
-use crate::load::latency::Latencies;
-use crate::report::{MemberReport, MemberSample, Outage};
+use crate::format::count;
+use crate::load::driver::{Account, WriteBudget};
+use crate::report::{MemberReport, Outage};
 
-/// The share of a quota that a run may fill. The rest is for other clients and the clean-up.
-const QUOTA_SHARE: f64 = 0.8;
-const SIZE: &str = "etcd_mvcc_db_total_size_in_bytes";
-const QUOTA: &str = "etcd_server_quota_backend_bytes";
-/// Growth of a store for each byte written: pages may be half empty.
-const AMPLIFICATION: u64 = 2;
-const SIZE_INTERVAL: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Polls until a write is certain to be part of the size: stores commit in batches.
 const SIZE_LAG_POLLS: usize = 3;
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 /// A run stops if no member has answered for this long.
 const SILENCE_MAX: Duration = Duration::from_secs(15);
+/// The time to reach a member at a URL from the member list.
+const SEARCH_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Debug)]
 pub(super) struct Monitor {
+    /// The members in `--endpoints`.
     members: Vec<Member>,
+    /// The other members. They get no calls, but store all writes.
+    others: Vec<Member>,
+    /// A sentence for each member that is not guarded, or only in part.
+    pub(super) unseen: Vec<String>,
     pub(super) budget: Arc<WriteBudget>,
-    /// Number of runs that share the room below the quota.
+    /// Number of runs that share the room.
     generators: Cell<u64>,
-}
-
-#[derive(Debug)]
-struct Member {
-    session: Session,
-    metrics: Endpoint,
-    outages: OutageLog,
-    status_latencies: RefCell<Latencies>,
-    /// `u64::MAX` without a quota.
-    quota_bytes: u64,
-    /// How many of the bytes that this run wrote count as part of the last reported database size.
-    included_bytes: Cell<u64>,
-    /// Bytes that all generators together may add to that size.
-    room_bytes: Cell<u64>,
-    last_scrape: RefCell<Option<Scrape>>,
-    report: RefCell<MemberReport>,
+    /// The resource that limits each account of the budget, and its member.
+    scarcest: RefCell<Vec<(Resource, String)>>,
 }
 
 impl Monitor {
-    /// Fails if the size or the quota of a member is unknown, or if it has no room for a run.
+    /// Fails if the size or the quota of an endpoint is unknown, or if any member has no room for a run.
     pub(super) async fn new(
         endpoints: &[Endpoint],
         settings: &Settings,
     ) -> Result<Self, LoadError> {
-        let members = endpoints.iter().enumerate().map(|(index, endpoint)| {
-            Member::new(
-                endpoint,
-                settings.metrics_urls.get(index).unwrap_or(endpoint),
-                settings.quota_bytes,
-            )
+        let mut unseen = Vec::new();
+        let list =
+            Session::new(endpoints, 0, CALL_TIMEOUT).call_any(&MemberListRequest::default()).await;
+        let mut listed = list.map(|list| list.members).unwrap_or_else(|error| {
+            unseen.push(format!(
+                "Not guarded: members outside --endpoints, which cannot be listed: {error}."
+            ));
+            Vec::new()
         });
-        let monitor = Self {
-            members: try_join_all(members).await?,
-            budget: Arc::default(),
-            generators: Cell::new(1),
-        };
+        let size = listed.len().max(endpoints.len());
+        let members = try_join_all(endpoints.iter().enumerate().map(|(index, endpoint)| {
+            let metrics = settings.metrics_urls.get(index).unwrap_or(endpoint);
+            Member::connect(endpoint, metrics, settings.quota_bytes, size)
+        }))
+        .await?;
+        listed.retain(|other| members.iter().all(|member| member.id != Some(other.id)));
+        let others =
+            join_all(listed.iter().map(|it| find(it, &endpoints[0], settings, size))).await;
+        for (listed, _) in listed.iter().zip(&others).filter(|(_, found)| found.is_none()) {
+            let etcdserverpb::Member { name, client_urls, .. } = listed;
+            unseen.push(format!(
+                "Not guarded: member {name:?}, which does not answer at {client_urls:?}."
+            ));
+        }
+        let others: Vec<Member> = others.into_iter().flatten().collect();
+        unseen.extend(members.iter().chain(&others).filter_map(describe_unseen));
+        let (budget, scarcest) = Default::default();
+        let monitor = Self { members, others, unseen, budget, generators: Cell::new(1), scarcest };
+        monitor.check_room()?;
         monitor.update_budget();
         Ok(monitor)
     }
 
-    /// Keeps the budget up to date. Never returns.
-    pub(super) async fn guard(&self) {
-        join_all(self.members.iter().map(|member| self.guard_member(member))).await;
+    pub(super) fn all(&self) -> impl Iterator<Item = &Member> {
+        self.members.iter().chain(&self.others)
     }
 
-    async fn guard_member(&self, member: &Member) {
+    fn check_room(&self) -> Result<(), LoadError> {
+        if let Some(member) = self.members.iter().find(|it| it.unseen().contains(&Resource::Quota))
+        {
+            let problem = "does not state its quota, and a run could fill it: give --quota the member's \
+                           --quota-backend-bytes (2GiB by default), or see --metrics-urls";
+            return Err(LoadError::server(&member.endpoint.to_string(), problem));
+        }
+        for member in self.all() {
+            if let Some((resource, _)) =
+                member.rooms.borrow().iter().find(|(_, room)| room.left == 0)
+            {
+                let problem = format!("too little of its {} is left for a run", resource.name());
+                return Err(LoadError::server(&member.endpoint.to_string(), problem));
+            }
+        }
+        Ok(())
+    }
+
+    /// Fails unless the endpoints together can take this many connections, and still accept other clients.
+    pub(super) fn check_connections(&self, connections: usize) -> Result<(), LoadError> {
+        let each = connections.div_ceil(self.members.len()) as u64;
+        for member in &self.members {
+            if let Some(free) = member.free_connections.filter(|free| *free <= each) {
+                let (each, free) = (count(each), count(free));
+                let problem = format!(
+                    "the run needs {each} connections, and the member's limits of open files and memory leave room for {free}"
+                );
+                return Err(LoadError::server(&member.endpoint.to_string(), problem));
+            }
+        }
+        Ok(())
+    }
+
+    /// Keeps the budget up to date. Never returns.
+    pub(super) async fn guard(&self) {
+        let sizes = join_all(self.all().map(|member| self.guard_size(member)));
+        tokio::join!(sizes, join_all(self.all().map(|member| self.guard_metrics(member))));
+    }
+
+    async fn guard_size(&self, member: &Member) {
         let mut written = VecDeque::from([0; SIZE_LAG_POLLS]);
         loop {
-            tokio::time::sleep(SIZE_INTERVAL).await;
-            written.push_back(self.budget.answered_bytes());
-            let included_bytes = written.pop_front().unwrap_or_default();
-            let Member { session, metrics, outages, .. } = member;
-            let (status, took) =
-                outages.ask(session.is_connected(), async || status(session, metrics).await).await;
-            took.inspect(|took| member.status_latencies.borrow_mut().record(*took));
-            if let Ok(status) = status {
-                member.included_bytes.set(included_bytes);
-                member.room_bytes.set(room(member.quota_bytes, &status));
-                self.update_budget();
-            }
+            sleep(POLL_INTERVAL).await;
+            written.push_back(self.budget.bytes.answered());
+            member.poll_size(written.pop_front().unwrap_or_default()).await;
+            self.update_budget();
         }
     }
 
-    /// Leaves an equal part of the room below the quota to each generator.
+    async fn guard_metrics(&self, member: &Member) {
+        loop {
+            sleep(POLL_INTERVAL / 2).await;
+            member.poll_metrics(&self.budget).await;
+            self.update_budget();
+        }
+    }
+
+    /// Leaves an equal part of the room to each generator.
     pub(super) fn share_room(&self, generators: u64) {
         self.generators.set(generators.max(1));
         self.update_budget();
     }
 
     fn update_budget(&self) {
-        let allowed = self.members.iter().map(|member| {
-            member.included_bytes.get() + member.room_bytes.get() / self.generators.get()
-        });
-        self.budget.allow(allowed.min().unwrap_or_default());
+        if !self.budget.is_exhausted() {
+            let accounts = [&self.budget.bytes, &self.budget.changes];
+            self.scarcest
+                .replace(accounts.into_iter().filter_map(|it| self.update_account(it)).collect());
+        }
+    }
+
+    /// Returns the resource that limits the account, and its member.
+    fn update_account(&self, account: &Account) -> Option<(Resource, String)> {
+        let (mut allowed, mut scarcest) = (u64::MAX, None);
+        for member in self.all() {
+            for (resource, room) in &*member.rooms.borrow() {
+                let total = room.included.saturating_add(room.left / self.generators.get());
+                if total < allowed && std::ptr::eq(resource.account(&self.budget), account) {
+                    (allowed, scarcest) = (total, Some((*resource, member.endpoint.to_string())));
+                }
+            }
+        }
+        account.allow(allowed);
+        scarcest
+    }
+
+    /// The resource that has ended the budget, and its member.
+    pub(super) fn exhausted(&self) -> Option<(Resource, String)> {
+        self.scarcest
+            .borrow()
+            .iter()
+            .find(|(it, _)| it.account(&self.budget).is_exhausted())
+            .cloned()
     }
 
     /// Samples the metrics each second, except shortly before `end`. Never returns.
@@ -121,7 +187,7 @@ impl Monitor {
             ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
             loop {
                 if ticks.tick().await.into_std() + SAMPLE_INTERVAL / 2 < end {
-                    member.sample(begin).await;
+                    member.sample(begin, &self.budget).await;
                 }
             }
         });
@@ -129,7 +195,7 @@ impl Monitor {
     }
 
     pub(super) async fn sample_once(&self, begin: Instant) {
-        join_all(self.members.iter().map(|member| member.sample(begin))).await;
+        join_all(self.members.iter().map(|member| member.sample(begin, &self.budget))).await;
     }
 
     pub(super) fn is_cluster_silent(&self) -> bool {
@@ -140,13 +206,8 @@ impl Monitor {
         self.members.iter().find_map(|member| member.outages.stalled())
     }
 
-    pub(super) fn take_reports(&self) -> Vec<MemberReport> {
-        let report = |member: &Member| {
-            let latencies = member.status_latencies.borrow();
-            let (round_trip_ms, status_latency) = (latencies.quantile_ms(0.0), latencies.summary());
-            MemberReport { round_trip_ms, status_latency, ..member.report.take() }
-        };
-        self.members.iter().map(report).collect()
+    pub(super) fn reports(&self) -> Vec<MemberReport> {
+        self.members.iter().map(Member::report).collect()
     }
 
     /// Their times count from `begin`.
@@ -155,100 +216,24 @@ impl Monitor {
     }
 }
 
-impl Member {
-    async fn new(
-        endpoint: &Endpoint,
-        metrics: &Endpoint,
-        quota_bytes: Option<u64>,
-    ) -> Result<Self, LoadError> {
-        let session = Session::new(std::slice::from_ref(endpoint), 0, CALL_TIMEOUT);
-        let refused = |problem: &str| LoadError::server(&endpoint.to_string(), problem);
-        let unknown = |error| {
-            refused(&format!("cannot get the size of the store: {error}; see --metrics-urls"))
-        };
-        session.connect().await.map_err(LoadError::Connect)?;
-        let (asked, mut latencies) = (Instant::now(), Latencies::default());
-        let status = status(&session, metrics).await.map_err(unknown)?;
-        latencies.record(asked.elapsed());
-        let scrape = Scrape::of(metrics).await;
-        // The status has a quota since etcd 3.6. A negative one is disabled.
-        let stated = [
-            Some(status.db_size_quota),
-            scrape.as_ref().and_then(|it| Some(it.get(QUOTA)? as i64)),
-        ];
-        let stated = stated.into_iter().flatten().find(|quota| *quota != 0);
-        let stated = stated.map(|quota| u64::try_from(quota).unwrap_or(u64::MAX));
-        let known = stated.into_iter().chain(quota_bytes).min();
-        if scrape.is_none() {
-            eprintln!("loadtest: {metrics} has no /metrics; see --metrics-urls");
-        }
-        let quota_bytes = known.ok_or_else(|| {
-            refused(
-                "does not state its quota, and a run could fill it: give --quota the member's \
-                 --quota-backend-bytes (2GiB by default), or see --metrics-urls",
-            )
-        })?;
-        let room_bytes = Cell::new(room(quota_bytes, &status));
-        if room_bytes.get() == 0 {
-            let (share, quota) = (percent(QUOTA_SHARE), megabytes(quota_bytes as f64));
-            let problem = format!("the store already fills {share} of the quota of {quota}");
-            return Err(refused(&problem));
-        }
-        let report = MemberReport {
-            endpoint: endpoint.to_string(),
-            version: status.version,
-            ..MemberReport::default()
-        }
-        .into();
-        Ok(Self {
-            session,
-            metrics: metrics.clone(),
-            outages: OutageLog::new(endpoint, metrics, scrape.as_ref()),
-            status_latencies: latencies.into(),
-            quota_bytes,
-            included_bytes: Cell::new(0),
-            room_bytes,
-            last_scrape: RefCell::default(),
-            report,
-        })
-    }
-
-    async fn sample(&self, begin: Instant) {
-        let Some(now) = Scrape::of(&self.metrics).await else { return };
-        let sample = self.last_scrape.take().map(|before| sample(&before, &now, begin));
-        self.report.borrow_mut().series.extend(sample);
-        self.last_scrape.replace(Some(now));
-    }
+/// Connects to a listed member. Its URL may lead elsewhere from here, as `localhost` does.
+async fn find(
+    listed: &etcdserverpb::Member,
+    known: &Endpoint,
+    settings: &Settings,
+    size: usize,
+) -> Option<Member> {
+    let attempts = listed.client_urls.iter().map(async |url| {
+        let endpoint = known.other_member(url)?;
+        let connecting = Member::connect(&endpoint, &endpoint, settings.quota_bytes, size);
+        timeout(SEARCH_TIMEOUT, connecting).await.ok()?.ok()
+    });
+    join_all(attempts).await.into_iter().flatten().find(|member| member.id == Some(listed.id))
 }
 
-/// What happened between two scrapes. Its time counts from `begin`.
-fn sample(before: &Scrape, now: &Scrape, begin: Instant) -> MemberSample {
-    let growth = |name| now.growth_since(before, name);
-    let fsyncs = growth("etcd_disk_wal_fsync_duration_seconds_count").filter(|it| *it > 0.0);
-    let fsync_seconds = growth("etcd_disk_wal_fsync_duration_seconds_sum");
-    MemberSample {
-        second: (now.time - begin).as_secs_f64(),
-        cpu_cores: now.rate_since(before, CPU_TIME),
-        memory_bytes: now.get("process_resident_memory_bytes"),
-        fsync_mean_ms: fsync_seconds.zip(fsyncs).map(|(sum, count)| sum / count * 1e3),
-        size_bytes: now.get(SIZE),
-        elections: growth("etcd_server_leader_changes_seen_total"),
-    }
-}
-
-/// Bytes that may still be written.
-fn room(quota_bytes: u64, status: &StatusResponse) -> u64 {
-    (quota_bytes as f64 * QUOTA_SHARE - status.db_size as f64).max(0.0) as u64 / AMPLIFICATION
-}
-
-/// The status of a member, or only its size if the user may not get the status.
-async fn status(session: &Session, metrics: &Endpoint) -> Result<StatusResponse, CallError> {
-    match session.call(&StatusRequest {}).await {
-        Err(error) if error.has_code(Code::PermissionDenied) => {
-            let size =
-                Scrape::of(metrics).await.and_then(|scrape| scrape.get(SIZE)).ok_or(error)?;
-            Ok(StatusResponse { db_size: size as i64, ..StatusResponse::default() })
-        }
-        result => result,
-    }
+fn describe_unseen(member: &Member) -> Option<String> {
+    let names: Vec<&str> = member.unseen().into_iter().map(Resource::name).collect();
+    (!names.is_empty()).then(|| {
+        format!("Not guarded, as {} does not report it: {}.", member.endpoint, names.join(", "))
+    })
 }

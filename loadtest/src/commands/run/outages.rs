@@ -12,6 +12,8 @@ use crate::report::{Outage, OutageKind};
 
 /// Waiting time is counted in these steps, so that a pause of the generator counts as one step only.
 const STEP: Duration = Duration::from_millis(100);
+/// More than the pings and probes of a step.
+const RESPONDING_BYTES: u64 = 1000;
 /// After this silence the link is probed, each time for this long.
 const PROBE_DELAY: Duration = Duration::from_millis(300);
 const PROBE_TIMEOUT: Duration = Duration::from_millis(600);
@@ -20,7 +22,7 @@ const HEALTH_CHECK: &str = "/grpc.health.v1.Health/Check";
 const START_TIME: &str = "process_start_time_seconds";
 pub(super) const CPU_TIME: &str = "process_cpu_seconds_total";
 /// A member that uses less of a core has time to answer.
-pub(super) const IDLE_CORES_MAX: f64 = 0.25;
+const IDLE_CORES_MAX: f64 = 0.25;
 
 /// The outages of one member.
 #[derive(Debug)]
@@ -37,7 +39,7 @@ pub(super) struct OutageLog {
 #[derive(Debug, Clone, Copy)]
 struct Silence {
     since: Instant,
-    /// Without the time in which the generator did not run.
+    /// Without the time in which the generator did not run, or received responses.
     waited: Duration,
     kind: OutageKind,
 }
@@ -151,8 +153,12 @@ impl OutageLog {
 
     async fn count_steps(&self) -> Infallible {
         loop {
+            let before = self.endpoint.traffic.received_bytes();
             sleep(STEP).await;
-            self.update(|silence| Silence { waited: silence.waited + STEP, ..silence });
+            // A member that sends responses has not stalled, and neither has its link.
+            if self.endpoint.traffic.received_bytes() - before < RESPONDING_BYTES {
+                self.update(|silence| Silence { waited: silence.waited + STEP, ..silence });
+            }
         }
     }
 

@@ -1,4 +1,4 @@
-//! Checks before the first write all that a run and its clean-up rely on, except the room below the quota.
+//! Checks before the first write all that a run and its clean-up rely on, except the room that the members have.
 
 use castd_proto::etcdserverpb::{RangeRequest, ResponseHeader};
 use futures::future::try_join_all;

@@ -67,11 +67,20 @@ impl Sandbox {
         first
     }
 
+    pub(super) fn marker(&self) -> PutRequest {
+        let value = format!("{MARKER_TEXT}{}", self.leases).into();
+        PutRequest { key: self.marker_key(), value, ..PutRequest::default() }
+    }
+
     /// Puts the marker.
     pub(super) async fn create(&self, session: &Session) -> Result<(), LoadError> {
-        let value = format!("{MARKER_TEXT}{}", self.leases).into();
-        let put = PutRequest { key: self.marker_key(), value, ..PutRequest::default() };
-        session.call_any(&put).await.map(|_| ()).map_err(prefix_error)
+        session.call_any(&self.marker()).await.map(|_| ()).map_err(prefix_error)
+    }
+
+    pub(super) async fn remove_marker(&self, session: &Session) -> Result<(), LoadError> {
+        let action = "cannot remove the last key, use `loadtest clean`";
+        let deleted = delete(session, self.marker_key(), Bytes::new()).await;
+        deleted.map(drop).map_err(|source| LoadError::Call { action, source })
     }
 
     pub(super) async fn remove(

@@ -2,6 +2,7 @@
 //!
 //! Each job has its own threads. The calling thread supervises them and observes the members.
 
+use std::io::Write;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
@@ -11,11 +12,12 @@ use castd_check::{Recording, check_recording};
 
 use super::job::{Job, Outcome};
 use super::monitor::Monitor;
+use super::resources::Resource;
 use super::sandbox::{Removed, Sandbox, count_runs};
-use super::{CALL_TIMEOUT, STALL_SECONDS_MIN, Settings, compaction, preflight};
+use super::{CALL_TIMEOUT, STALL_SECONDS_MIN, Settings, aftermath, compaction, preflight};
 use crate::client::Session;
 use crate::error::LoadError;
-use crate::format::{count, megabytes};
+use crate::format::{count, megabytes, printable};
 use crate::interrupt;
 use crate::load::driver::{Plan, StartGate, Window};
 use crate::load::profile::Profile;
@@ -49,20 +51,31 @@ pub(crate) fn run(
         if count_runs(&trial.session, &settings.prefix).await? > 0 && settings.start_at.is_none() {
             return Err(LoadError::PrefixInUse(settings.prefix.clone()));
         }
+        trial.monitor.unseen.iter().filter(|_| settings.shows_progress).for_each(|it| warn(it));
         trial.sandbox.create(&trial.session).await?;
         trial.count_generators().await;
         let report = tokio::select! {
             report = trial.load() => report,
             () = trial.guard() => unreachable!("the guard never returns"),
         };
-        let problem = trial.clean_up().await.err();
-        if let (Err(_), Some(problem)) = (&report, &problem) {
-            eprintln!("loadtest: {problem}");
+        let mut problem = trial.clean_up().await.err();
+        let harm = aftermath::check(&trial.session, &trial.monitor, &trial.sandbox).await.err();
+        let harm = harm.map(|harm| harm.to_string()).inspect(|harm| warn(harm));
+        if problem.is_none() {
+            problem = trial.sandbox.remove_marker(&trial.session).await.err();
         }
-        let mut report = report?;
+        if let (Err(_), Some(problem)) = (&report, &problem) {
+            warn(&problem.to_string());
+        }
+        let mut report = RunReport { harm, ..report? };
         report.problems.extend(problem.map(|problem| problem.to_string()));
         Ok(report.judged())
     })
+}
+
+/// A closed terminal must not prevent the clean-up or the report.
+fn warn(text: &str) {
+    let _ = writeln!(std::io::stderr(), "loadtest: {}", printable(text));
 }
 
 struct Trial<'a> {
@@ -103,7 +116,8 @@ impl<'a> Trial<'a> {
         };
         let mut sandbox = Sandbox::new(&settings.prefix);
         let job = |index| Job::new(profile, index, scale, settings, &plan, &mut sandbox);
-        let jobs = (0..profile.workloads.len()).map(job).collect::<Result<_, _>>()?;
+        let jobs = (0..profile.workloads.len()).map(job).collect::<Result<Vec<Job>, _>>()?;
+        monitor.check_connections(jobs.iter().map(Job::connections).sum())?;
         Ok(Self { profile, scale, settings, session, monitor, sandbox, jobs, plan, gate, stop })
     }
 
@@ -157,7 +171,10 @@ impl<'a> Trial<'a> {
         for (job, outcome) in self.jobs.iter().zip(outcomes) {
             report.workloads.extend(job.reports(outcome.unwrap_or_default(), report.seconds));
         }
-        report.members = self.monitor.take_reports();
+        report.members = self.monitor.reports();
+        report.exhausted =
+            self.monitor.exhausted().map(|(it, member)| format!("the {} of {member}", it.name()));
+        report.notes.extend(self.monitor.unseen.iter().cloned());
         let pauses =
             Outage::of_generator(&report.workloads).filter(|it| it.seconds() >= STALL_SECONDS_MIN);
         let is_in_run = |it: &Outage| it.end > -warmup.as_secs_f64() && it.start <= report.seconds;
@@ -193,8 +210,14 @@ impl<'a> Trial<'a> {
         let interval = self.profile.compact_every.map_or(DEFAULT_COMPACT_EVERY, |time| time.0);
         let compactions =
             compaction::compact_every(&self.session, interval, self.sandbox.marker_key());
+        let mut traffic_before = None;
+        let whole_window = async {
+            tokio::time::sleep_until(window.begin.into()).await;
+            traffic_before = Some(self.traffic());
+            tokio::time::sleep_until(window.end.into()).await;
+        };
         tokio::select! {
-            () = tokio::time::sleep_until(window.end.into()) => {}
+            () = whole_window => {}
             () = until(|| self.stop_reason().is_some()) => {}
             () = self.monitor.sample(window.begin, window.end) => {}
             Err(error) = compactions, if self.settings.compacts => {
@@ -202,6 +225,10 @@ impl<'a> Trial<'a> {
             }
         }
         report.stopped = self.stop_reason();
+        if let Some((sent, received)) = traffic_before {
+            let now = self.traffic();
+            (report.sent_bytes, report.received_bytes) = (now.0 - sent, now.1 - received);
+        }
         let end = Instant::now().min(window.end);
         self.stop.store(end < window.end, Ordering::Relaxed);
         report.seconds = end.saturating_duration_since(window.begin).as_secs_f64();
@@ -210,6 +237,12 @@ impl<'a> Trial<'a> {
         report.generator_cpu_share = cpu().saturating_sub(cpu_before).div_duration_f64(available);
         let recording = async { Some(probe?.stop().await) };
         tokio::join!(recording, self.monitor.sample_once(window.begin)).0
+    }
+
+    /// The bytes that were sent to all endpoints, and received from them.
+    fn traffic(&self) -> (u64, u64) {
+        let all = || self.plan.endpoints.iter().map(|endpoint| &endpoint.traffic);
+        (all().map(|it| it.sent_bytes()).sum(), all().map(|it| it.received_bytes()).sum())
     }
 
     /// A job may wait for ever for a frozen server. Its thread is left behind then.
@@ -225,8 +258,8 @@ impl<'a> Trial<'a> {
     fn stop_reason(&self) -> Option<Stop> {
         if interrupt::is_requested() {
             Some(Stop::Interrupted)
-        } else if self.monitor.budget.is_exhausted() {
-            Some(Stop::Quota)
+        } else if let Some((resource, _)) = self.monitor.exhausted() {
+            Some(if resource == Resource::Quota { Stop::Quota } else { Stop::Resource })
         } else {
             self.monitor.is_cluster_silent().then_some(Stop::Unreachable)
         }

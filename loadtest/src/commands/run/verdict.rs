@@ -16,6 +16,7 @@ const STALL_SHARE_MAX: f64 = 0.2;
 /// add up to [`STALL_SECONDS_MIN`] for each client.
 const STALL_FACTOR: f64 = 10.0;
 const STALLED_CALL_MS_MIN: f64 = 250.0;
+const MAXIMUM: &str = "the maximum";
 
 /// A latency above its threshold.
 #[derive(Debug, Clone, Copy)]
@@ -31,6 +32,28 @@ impl WorkloadReport {
     fn failures(&self) -> Vec<String> {
         let failures = self.speed_failures().into_iter().chain(self.error_failures());
         failures.chain(self.unreachable_rate()).collect()
+    }
+
+    /// The columns of the table whose thresholds were missed.
+    fn missed_columns(&self) -> Vec<&'static str> {
+        let others = [
+            ("rate/s", self.thresholds.min_rate.is_some_and(|min| self.rate < min)),
+            ("max", self.stalled_share().is_some()),
+            ("unsent", self.unsent_share().is_some()),
+            ("errors", !self.error_failures().is_empty()),
+        ];
+        let latencies =
+            self.missed_latencies().map(|it| if it.name == MAXIMUM { "max" } else { it.name });
+        latencies
+            .chain(others.into_iter().filter_map(|(name, is_missed)| is_missed.then_some(name)))
+            .collect()
+    }
+
+    /// Whether at least half of the errors fell into an outage, or into the second after it.
+    fn has_errors_in(&self, outage: &Outage) -> bool {
+        let seconds = self.series.iter().take(outage.end as usize + 2).skip(outage.start as usize);
+        let errors: u64 = seconds.map(|second| second.errors).sum();
+        errors > 0 && 2 * errors >= self.series.iter().map(|second| second.errors).sum()
     }
 
     /// A missed `min_rate` for which the profile is to blame, not the server or the generator.
@@ -81,7 +104,7 @@ impl WorkloadReport {
             ("p50", latency.p50_ms, limits.p50_ms, lag.p90_ms),
             ("p99", latency.p99_ms, limits.p99_ms, lag.p999_ms),
             ("p99.9", latency.p999_ms, limits.p999_ms, lag.max_ms),
-            ("the maximum", latency.max_ms, limits.max_ms, lag.max_ms),
+            (MAXIMUM, latency.max_ms, limits.max_ms, lag.max_ms),
         ]
         .into_iter()
         .filter_map(|(name, value_ms, max_ms, lag_ms)| {
@@ -113,8 +136,17 @@ impl WorkloadReport {
 
     fn error_failures(&self) -> Vec<String> {
         let (errors, allowed) = (self.error_count as f64, self.thresholds.error_share);
-        let errors = (errors > self.sent() * allowed)
-            .then(|| format!("{} errors, above {}", number(errors), percent(allowed)));
+        let errors = (errors > self.sent() * allowed).then(|| {
+            let commonest = self.errors.iter().max_by_key(|(_, times)| **times);
+            let text = commonest
+                .map(|(text, times)| format!(" ({} times: {})", count(*times), printable(text)));
+            format!(
+                "{} errors, above {}{}",
+                number(errors),
+                percent(allowed),
+                text.unwrap_or_default()
+            )
+        });
         let violations = self.violations.iter().map(|(kind, it)| format!("{} {kind}", count(*it)));
         let was_due = self.is_closed_loop() || !self.is_watch && self.error_count > 0;
         let no_calls = (was_due && self.latency.count == 0).then(|| "no call succeeded".to_owned());
@@ -146,6 +178,7 @@ impl RunReport {
     /// Sets the verdict, and the result of each workload.
     pub(crate) fn judged(mut self) -> Self {
         for workload in &mut self.workloads {
+            workload.missed_columns = workload.missed_columns();
             workload.result = match workload.failures().is_empty() {
                 true if workload.latency.count == 0 => RowResult::Idle,
                 true => RowResult::Ok,
@@ -195,25 +228,27 @@ impl RunReport {
         if self.seconds > 0.0 && self.workloads.iter().all(|it| it.result == RowResult::Idle) {
             reasons.push("no call succeeded".into());
         }
-        let passed = reasons.is_empty() && self.stopped.is_none();
+        let passed = reasons.is_empty() && self.stopped.is_none() && self.harm.is_none();
         let cause = self.cause();
         let stall = failing.iter().find(|outage| outage.is_stall());
         let limited_by = cause.as_ref().map(|it| it.bottleneck).or(stall.map(|it| it.bottleneck()));
         findings.extend(cause.as_ref().and_then(|cause| cause.advice.clone()));
         // Errors need a cause too.
-        let has_errors =
-            self.workloads.iter().any(|it| it.result == RowResult::Failed && it.error_count > 0);
+        let has_errors = |outage: &Outage| {
+            self.workloads
+                .iter()
+                .any(|it| it.result == RowResult::Failed && it.has_errors_in(outage))
+        };
         let of_errors =
-            others.iter().find(|it| has_errors && cause.is_none() && it.member.is_some());
+            others.iter().find(|it| has_errors(it) && cause.is_none() && it.member.is_some());
         let outage =
             failing.first().or(of_errors).copied().or(cause.and_then(|cause| cause.outage));
-        Verdict {
-            passed,
-            summary: self.summary(passed, limited_by, outage),
-            reasons,
-            limited_by,
-            findings,
+        let mut summary = self.summary(passed, limited_by, outage);
+        if let Some(harm) = &self.harm {
+            findings.push(std::mem::replace(&mut summary, "the cluster needs attention".into()));
+            reasons.insert(0, printable(harm));
         }
+        Verdict { passed, summary, reasons, limited_by, findings }
     }
 
     fn summary(
@@ -227,6 +262,9 @@ impl RunReport {
         match (self.stopped, outage, limit) {
             (Some(Stop::Interrupted), ..) => format!("interrupted after {seconds} s"),
             (Some(Stop::Quota), ..) => format!("stopped after {seconds} s to stay below the quota"),
+            (Some(Stop::Resource), ..) => {
+                format!("stopped after {seconds} s to spare {}", self.exhausted())
+            }
             (Some(Stop::Unreachable), ..) => {
                 format!("stopped after {seconds} s: no member answers")
             }
@@ -239,6 +277,9 @@ impl RunReport {
             }
             (.., Some(Bottleneck::Link)) => format!("the link is too slow for {load}"),
             (.., Some(Bottleneck::Server)) => format!("this cluster does not carry {load}"),
+            (.., Some(Bottleneck::Unknown)) => {
+                format!("the run is too slow with {load}: cause unknown")
+            }
             _ => format!("the run fails with {load}"),
         }
     }
@@ -247,8 +288,7 @@ impl RunReport {
     fn limit_verdict(&self, limit: &Limit) -> Verdict {
         let failed = limit.steps.iter().find(|step| Some(step.scale) == limit.failed);
         let limited_by = failed.and_then(|step| step.verdict.limited_by);
-        let is_exact =
-            limit.ended_early.is_none() && matches!(limited_by, None | Some(Bottleneck::Server));
+        let is_exact = limit.ended_early.is_none() && limited_by == Some(Bottleneck::Server);
         let at_least = if is_exact { "" } else { "at least " };
         let failure = failed.map(|step| {
             let reason = step.verdict.reasons.first().unwrap_or(&step.verdict.summary);
@@ -296,7 +336,7 @@ pub(super) mod tests {
 
     #[test]
     fn each_threshold_fails_just_beyond_its_value() {
-        let (pass, slow) = ((true, None), (false, Some(Bottleneck::Server)));
+        let (pass, slow) = ((true, None), (false, Some(Bottleneck::Unknown)));
         assert_eq!(judge(|it| it.thresholds.p99_ms = Some(5.0)), pass);
         assert_eq!(judge(|it| it.thresholds.p99_ms = Some(4.9)), slow);
         assert_eq!(judge(|it| it.thresholds.min_rate = Some(1000.0)), pass);

@@ -1,47 +1,74 @@
-//! Bytes that a run may write. Polling the size of the store is not enough to stay below its
-//! quota: large values fill it between two polls.
+//! What a run may write. Polling the members is not enough to stay within their resources: large values
+//! fill a quota between two polls.
 
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 
-/// All counts are bytes since the start of the run.
+/// Bytes fill the quota and the disk. Changes of keys fill the memory, whatever their values.
 #[derive(Debug, Default)]
 pub(crate) struct WriteBudget {
+    pub(crate) bytes: Account,
+    pub(crate) changes: Account,
+}
+
+/// The most that a call writes.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Cost {
+    pub(super) bytes: u64,
+    pub(super) changes: u64,
+}
+
+impl WriteBudget {
+    /// Stays true once the budget was exceeded.
+    pub(crate) fn is_exhausted(&self) -> bool {
+        self.bytes.is_exhausted() || self.changes.is_exhausted()
+    }
+
+    /// Returns whether a call may be sent.
+    pub(super) fn take(&self, cost: Cost) -> bool {
+        self.bytes.take(cost.bytes);
+        self.changes.take(cost.changes);
+        !self.is_exhausted()
+    }
+
+    /// Ends a call. Calls without a connection cost nothing, or a dead server would look full.
+    pub(super) fn settle(&self, cost: Cost, is_answered: bool) {
+        for (account, amount) in [(&self.bytes, cost.bytes), (&self.changes, cost.changes)] {
+            match is_answered {
+                true => account.answered.fetch_add(amount, Relaxed),
+                false => account.sent.fetch_sub(amount, Relaxed),
+            };
+        }
+    }
+}
+
+/// Amounts since the start of the run.
+#[derive(Debug, Default)]
+pub(crate) struct Account {
     allowed: AtomicU64,
     sent: AtomicU64,
     answered: AtomicU64,
     is_exhausted: AtomicBool,
 }
 
-impl WriteBudget {
-    pub(crate) fn allow(&self, total_bytes: u64) {
-        self.allowed.store(total_bytes, Relaxed);
+impl Account {
+    pub(crate) fn allow(&self, total: u64) {
+        self.allowed.store(total, Relaxed);
         self.take(0);
     }
 
-    /// Bytes of the calls that have a response.
-    pub(crate) fn answered_bytes(&self) -> u64 {
+    /// The amount of the calls that have a response.
+    pub(crate) fn answered(&self) -> u64 {
         self.answered.load(Relaxed)
     }
 
-    /// Stays true once the budget was exceeded.
     pub(crate) fn is_exhausted(&self) -> bool {
         self.is_exhausted.load(Relaxed)
     }
 
-    /// Returns whether a call that writes `bytes` may be sent.
-    pub(super) fn take(&self, bytes: u64) -> bool {
-        if self.sent.fetch_add(bytes, Relaxed) + bytes >= self.allowed.load(Relaxed) {
+    fn take(&self, amount: u64) {
+        if self.sent.fetch_add(amount, Relaxed) + amount >= self.allowed.load(Relaxed) {
             self.is_exhausted.store(true, Relaxed);
         }
-        !self.is_exhausted()
-    }
-
-    /// Ends a call. Calls without a connection cost nothing, or a dead server would look full.
-    pub(super) fn settle(&self, bytes: u64, is_answered: bool) {
-        match is_answered {
-            true => self.answered.fetch_add(bytes, Relaxed),
-            false => self.sent.fetch_sub(bytes, Relaxed),
-        };
     }
 }

@@ -15,7 +15,7 @@ mod run;
 mod shape;
 mod window;
 
-pub(crate) use budget::WriteBudget;
+pub(crate) use budget::{Account, WriteBudget};
 pub(crate) use gate::StartGate;
 pub(crate) use meter::{Meter, Second};
 use pacing::{Pacer, Schedule};
@@ -79,6 +79,11 @@ pub(crate) trait Workload: Send + Sync {
     /// The most bytes that one call adds to the store.
     fn call_bytes(&self) -> u64 {
         0
+    }
+
+    /// The most keys that a call puts.
+    fn call_changes(&self) -> u64 {
+        u64::from(self.call_bytes() > 0)
     }
 
     /// Prepares the state of a thread before the run starts.

@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
+use super::budget::Cost;
 use super::{Client, Pacer, Partition, Plan, Recorder, Schedule, Window, Workload};
 use crate::client::{CallError, Channel};
 use crate::error::LoadError;
@@ -175,7 +176,7 @@ impl LoadThread {
             plan: self.plan.clone(),
             window,
             limit: Arc::clone(&self.limit),
-            call_bytes: workload.call_bytes(),
+            call_cost: Cost { bytes: workload.call_bytes(), changes: workload.call_changes() },
             recorder: RefCell::new(recorder),
             pacer,
         });
@@ -222,8 +223,7 @@ impl LoadThread {
 /// What the clients of a thread share.
 struct Shared {
     plan: Plan,
-    /// See [`Workload::call_bytes`].
-    call_bytes: u64,
+    call_cost: Cost,
     window: Window,
     limit: Arc<CallLimit>,
     recorder: RefCell<Recorder>,
@@ -240,7 +240,7 @@ impl Shared {
         };
         let is_over = due >= self.window.end || self.plan.is_stopped();
         let is_exhausted = due >= self.window.begin && !self.limit.take();
-        let fits = || self.plan.budget.as_ref().is_none_or(|budget| budget.take(self.call_bytes));
+        let fits = || self.plan.budget.as_ref().is_none_or(|budget| budget.take(self.call_cost));
         (!is_over && !is_exhausted && fits()).then_some(due)
     }
 
@@ -269,7 +269,7 @@ async fn run_client<C: Client>(mut client: C, shared: Rc<Shared>) {
         };
         let is_lost = result.as_ref().is_err_and(CallError::is_connection_lost);
         if let Some(budget) = &shared.plan.budget {
-            budget.settle(shared.call_bytes, !is_lost);
+            budget.settle(shared.call_cost, !is_lost);
         }
         if let Err(error) = result {
             shared.recorder.borrow_mut().record_error(&error);

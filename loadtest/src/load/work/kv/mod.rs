@@ -174,6 +174,10 @@ impl Workload for KvWorkload {
         }
     }
 
+    fn call_changes(&self) -> u64 {
+        self.call_bytes() / self.keys.put_bytes(self.values.value_bytes)
+    }
+
     fn state(&self, partition: Partition) -> KvState {
         KvState {
             partition,

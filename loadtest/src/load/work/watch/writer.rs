@@ -96,6 +96,10 @@ impl Workload for WatchedPuts {
         self.txn_keys.unwrap_or(1) as u64 * self.keys.put_bytes(self.value_bytes)
     }
 
+    fn call_changes(&self) -> u64 {
+        self.txn_keys.unwrap_or(1) as u64
+    }
+
     fn state(&self, _: Partition) -> WriterState {
         WriterState::new(&self.keys, self.earlier.clone())
     }

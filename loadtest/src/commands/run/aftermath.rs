@@ -1,0 +1,58 @@
+//! Checks after the clean-up that the cluster has no alarm, and takes writes.
+
+use castd_proto::etcdserverpb::{AlarmRequest, AlarmType};
+use futures::future::join_all;
+
+use super::STALL_SECONDS_MIN;
+use super::monitor::Monitor;
+use super::sandbox::Sandbox;
+use crate::client::{CallError, Session};
+
+const FREE_SPACE: &str = "run `etcdctl compact REVISION` with the revision of `etcdctl endpoint status -w fields`, \
+    which discards all history; then `etcdctl defrag --cluster` and `etcdctl alarm disarm`";
+
+/// Why other clients cannot write, and what helps.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum Harm {
+    #[error(
+        "after the run, member {0:x} has the alarm NOSPACE, and the cluster refuses writes: {FREE_SPACE}"
+    )]
+    NoSpace(u64),
+    #[error(
+        "after the run, member {0:x} has the alarm CORRUPT: compare `etcdctl endpoint hashkv --cluster`, replace \
+         the member that differs, and run `etcdctl alarm disarm`"
+    )]
+    Corrupt(u64),
+    #[error("after the run, {0} refuses a put ({1}): {FREE_SPACE}")]
+    Full(String, CallError),
+    #[error(
+        "after the run, a put fails ({0}): see `etcdctl endpoint health --cluster`, and the members' logs"
+    )]
+    NoPut(CallError),
+}
+
+/// The puts write the marker of the sandbox.
+pub(super) async fn check(
+    session: &Session,
+    monitor: &Monitor,
+    sandbox: &Sandbox,
+) -> Result<(), Harm> {
+    // Each member refuses for itself. The verdict names members that do not answer.
+    let members = monitor.all().filter(|it| it.outages.silence().as_secs_f64() < STALL_SECONDS_MIN);
+    let put = sandbox.marker();
+    let puts = join_all(members.map(async |it| (it, it.session.call(&put).await))).await;
+    // Without the permission to list alarms, the puts still show them.
+    let alarms = session.call_any(&AlarmRequest::default()).await.unwrap_or_default().alarms;
+    match alarms.first().map(|it| (it.alarm(), it.member_id)) {
+        Some((AlarmType::Nospace, id)) => return Err(Harm::NoSpace(id)),
+        Some((AlarmType::Corrupt, id)) => return Err(Harm::Corrupt(id)),
+        _ => {}
+    }
+    let has_written = puts.iter().any(|(_, result)| result.is_ok());
+    for (member, result) in puts {
+        if let Some(error) = result.err().filter(|it| it.has_code(tonic::Code::ResourceExhausted)) {
+            return Err(Harm::Full(member.endpoint.to_string(), error));
+        }
+    }
+    if has_written { Ok(()) } else { session.call_any(&put).await.map(drop).map_err(Harm::NoPut) }
+}

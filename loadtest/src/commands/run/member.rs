@@ -1,0 +1,180 @@
+//! One member as a run sees it: the room in its resources, its samples, and its outages.
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use castd_proto::etcdserverpb::{StatusRequest, StatusResponse};
+use tonic::Code;
+
+use super::CALL_TIMEOUT;
+use super::outages::OutageLog;
+use super::resources::{Resource, free_connections, quota_room};
+use super::sample::{SIZE, sample};
+use crate::client::{CallError, Endpoint, Scrape, Session};
+use crate::error::LoadError;
+use crate::load::driver::WriteBudget;
+use crate::load::latency::Latencies;
+use crate::report::MemberReport;
+
+const QUOTA: &str = "etcd_server_quota_backend_bytes";
+/// A little more than the interval of samples, which also refresh the rooms.
+const SCRAPE_AGE_MAX: Duration = Duration::from_millis(1200);
+
+/// What is left of a resource, in the unit of its account.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Room {
+    /// The writes of this run that the member's figure includes.
+    pub(super) included: u64,
+    /// What all generators together may add.
+    pub(super) left: u64,
+}
+
+#[derive(Debug)]
+pub(super) struct Member {
+    pub(super) endpoint: Endpoint,
+    pub(super) session: Session,
+    pub(super) outages: OutageLog,
+    /// Without the resources that the member does not report.
+    pub(super) rooms: RefCell<BTreeMap<Resource, Room>>,
+    /// Before the run.
+    pub(super) free_connections: Option<u64>,
+    /// `None` if neither the status nor the metrics tell it.
+    pub(super) id: Option<u64>,
+    metrics: Endpoint,
+    cluster_size: usize,
+    status_latencies: RefCell<Latencies>,
+    /// `u64::MAX` if the quota is turned off.
+    quota_bytes: Option<u64>,
+    scraped: Cell<Instant>,
+    last_sample: RefCell<Option<Scrape>>,
+    report: RefCell<MemberReport>,
+}
+
+impl Member {
+    /// `quota_bytes` is that of `--quota`.
+    pub(super) async fn connect(
+        endpoint: &Endpoint,
+        metrics: &Endpoint,
+        quota_bytes: Option<u64>,
+        cluster_size: usize,
+    ) -> Result<Self, LoadError> {
+        let session = Session::new(std::slice::from_ref(endpoint), 0, CALL_TIMEOUT);
+        session.connect().await.map_err(LoadError::Connect)?;
+        let (asked, mut latencies) = (Instant::now(), Latencies::default());
+        let status = status(&session, metrics).await.map_err(|error| {
+            let problem = format!("cannot get the size of the store: {error}; see --metrics-urls");
+            LoadError::server(&endpoint.to_string(), problem)
+        })?;
+        latencies.record(asked.elapsed());
+        let scrape = Scrape::of(metrics).await;
+        let scrape = scrape.as_ref();
+        if scrape.is_none() {
+            eprintln!("loadtest: {metrics} has no /metrics; see --metrics-urls");
+        }
+        // The status has a quota since etcd 3.6. A negative one is disabled.
+        let stated =
+            [Some(status.db_size_quota), scrape.and_then(|it| Some(it.get(QUOTA)? as i64))];
+        let stated = stated.into_iter().flatten().find(|quota| *quota != 0);
+        let stated = stated.map(|quota| u64::try_from(quota).unwrap_or(u64::MAX));
+        let report = MemberReport {
+            endpoint: endpoint.to_string(),
+            program: scrape.and_then(Scrape::program),
+            version: status.version.clone(),
+            ..MemberReport::default()
+        };
+        let member = Self {
+            endpoint: endpoint.clone(),
+            session,
+            outages: OutageLog::new(endpoint, metrics, scrape),
+            rooms: RefCell::default(),
+            free_connections: scrape.and_then(free_connections),
+            id: status.header.map(|header| header.member_id).or_else(|| scrape?.member_id()),
+            metrics: metrics.clone(),
+            cluster_size,
+            status_latencies: latencies.into(),
+            quota_bytes: stated.into_iter().chain(quota_bytes).min(),
+            scraped: Cell::new(Instant::now()),
+            last_sample: RefCell::default(),
+            report: report.into(),
+        };
+        member.set_size(&status, 0);
+        scrape.inspect(|scrape| member.set_rooms(scrape, [0; 4]));
+        Ok(member)
+    }
+
+    /// The resources that the member does not report. Only castd has a limit for keys.
+    pub(super) fn unseen(&self) -> Vec<Resource> {
+        let is_etcd = self.report.borrow().program.as_deref() == Some("etcd");
+        let all = [Resource::Quota].into_iter().chain(Resource::IN_METRICS);
+        let all = all.filter(|it| !is_etcd || *it != Resource::KeyMemory);
+        all.filter(|it| !self.rooms.borrow().contains_key(it)).collect()
+    }
+
+    /// Waits until the member tells its size, which includes this many bytes of the run.
+    pub(super) async fn poll_size(&self, included_bytes: u64) {
+        let Self { session, metrics, outages, .. } = self;
+        let (status, took) =
+            outages.ask(session.is_connected(), async || status(session, metrics).await).await;
+        took.inspect(|took| self.status_latencies.borrow_mut().record(*took));
+        if let Ok(status) = status {
+            self.set_size(&status, included_bytes);
+        }
+    }
+
+    /// Reads the metrics if they are old, or if the run has since used an eighth of a room.
+    pub(super) async fn poll_metrics(&self, budget: &WriteBudget) {
+        let is_scarce = |resource: &Resource| {
+            let written = resource.account(budget).answered();
+            self.rooms.borrow().get(resource).is_some_and(|it| written - it.included > it.left / 8)
+        };
+        if self.scraped.get().elapsed() > SCRAPE_AGE_MAX
+            || Resource::IN_METRICS.iter().any(is_scarce)
+        {
+            self.scrape(budget).await;
+        }
+    }
+
+    pub(super) async fn sample(&self, begin: Instant, budget: &WriteBudget) {
+        let Some(now) = self.scrape(budget).await else { return };
+        let sample = self.last_sample.take().map(|before| sample(&before, &now, begin));
+        self.report.borrow_mut().series.extend(sample);
+        self.last_sample.replace(Some(now));
+    }
+
+    pub(super) fn report(&self) -> MemberReport {
+        let latencies = self.status_latencies.borrow();
+        let (round_trip_ms, status_latency) = (latencies.quantile_ms(0.0), latencies.summary());
+        MemberReport { round_trip_ms, status_latency, ..self.report.borrow().clone() }
+    }
+
+    async fn scrape(&self, budget: &WriteBudget) -> Option<Scrape> {
+        self.scraped.set(Instant::now());
+        let included = Resource::IN_METRICS.map(|resource| resource.account(budget).answered());
+        Scrape::of(&self.metrics).await.inspect(|scrape| self.set_rooms(scrape, included))
+    }
+
+    fn set_size(&self, status: &StatusResponse, included: u64) {
+        let left = self.quota_bytes.map(|quota| quota_room(quota, status.db_size));
+        self.rooms.borrow_mut().extend(left.map(|left| (Resource::Quota, Room { included, left })));
+    }
+
+    fn set_rooms(&self, scrape: &Scrape, included: [u64; 4]) {
+        for (resource, included) in Resource::IN_METRICS.into_iter().zip(included) {
+            let left = resource.room(scrape, self.cluster_size);
+            self.rooms.borrow_mut().extend(left.map(|left| (resource, Room { included, left })));
+        }
+    }
+}
+
+/// The status of a member, or only its size if the user may not get the status.
+async fn status(session: &Session, metrics: &Endpoint) -> Result<StatusResponse, CallError> {
+    match session.call(&StatusRequest {}).await {
+        Err(error) if error.has_code(Code::PermissionDenied) => {
+            let size =
+                Scrape::of(metrics).await.and_then(|scrape| scrape.get(SIZE)).ok_or(error)?;
+            Ok(StatusResponse { db_size: size as i64, ..StatusResponse::default() })
+        }
+        result => result,
+    }
+}

@@ -1,0 +1,98 @@
+//! The resources that a member reports, and how much of each a run may take.
+
+use crate::client::Scrape;
+use crate::load::driver::{Account, WriteBudget};
+
+const MIB: f64 = (1 << 20) as f64;
+/// The share of the quota, and of the memory for keys, that a run may fill. The rest is for other clients
+/// and the clean-up.
+const SHARE: f64 = 0.8;
+const CONNECTIONS_SHARE: f64 = 0.9;
+/// The descriptors that etcd keeps from its clients.
+const RESERVED_DESCRIPTORS: f64 = 150.0;
+/// Growth of a store for each byte written: pages may be half empty.
+const STORE_FACTOR: f64 = 2.0;
+/// The same for a disk, which also takes the log.
+const DISK_FACTOR: f64 = 3.0;
+const INODES_MIN: f64 = 100.0;
+/// The memory of a new key of a run, with its lease and its deletion.
+const KEY_BYTES: f64 = 500.0;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Resource {
+    Quota,
+    Disk,
+    KeyMemory,
+    Memory,
+    Connections,
+}
+
+impl Resource {
+    /// All resources but the quota, which the status reports.
+    pub(super) const IN_METRICS: [Self; 4] =
+        [Self::Disk, Self::KeyMemory, Self::Memory, Self::Connections];
+
+    pub(super) fn name(self) -> &'static str {
+        match self {
+            Self::Quota => "quota",
+            Self::Disk => "disk",
+            Self::KeyMemory => "memory for keys",
+            Self::Memory => "memory",
+            Self::Connections => "connections",
+        }
+    }
+
+    pub(super) fn account(self, budget: &WriteBudget) -> &Account {
+        if self == Self::KeyMemory { &budget.changes } else { &budget.bytes }
+    }
+
+    /// What may still be written, in the unit of its account. `None` if the metrics do not tell.
+    pub(super) fn room(self, scrape: &Scrape, members: usize) -> Option<u64> {
+        let all_if = |has_room: bool| if has_room { u64::MAX } else { 0 };
+        match self {
+            Self::Quota => None,
+            // The members may share a disk.
+            Self::Disk => {
+                Some(disk_room(scrape, "store")?.min(disk_room(scrape, "log")?) / members as u64)
+            }
+            Self::KeyMemory => {
+                let max = scrape.get("castd_key_memory_max_bytes")?;
+                Some(((SHARE * max - scrape.get("castd_key_memory_bytes")?) / KEY_BYTES) as u64)
+            }
+            Self::Memory => {
+                let reserve = (scrape.get("castd_memory_limit_bytes")? / 10.0).min(256.0 * MIB);
+                Some(all_if(scrape.get("castd_memory_available_bytes")? > reserve))
+            }
+            Self::Connections => Some(all_if(free_connections(scrape)? > 0)),
+        }
+    }
+}
+
+/// Bytes that may still be written below a quota.
+pub(super) fn quota_room(quota_bytes: u64, size_bytes: i64) -> u64 {
+    ((quota_bytes as f64 * SHARE - size_bytes as f64) / STORE_FACTOR) as u64
+}
+
+/// The further connections that a run may open.
+pub(super) fn free_connections(scrape: &Scrape) -> Option<u64> {
+    let (open, max) = match scrape.get("castd_client_connections_max") {
+        Some(max) => (scrape.get("castd_client_connections")?, max),
+        None => {
+            (scrape.get("process_open_fds")?, scrape.get("process_max_fds")? - RESERVED_DESCRIPTORS)
+        }
+    };
+    // A connection takes about 30 KiB.
+    let by_memory = scrape.get("castd_memory_available_bytes").map_or(f64::MAX, |it| it / 40_000.0);
+    Some((CONNECTIONS_SHARE * max - open).min(by_memory) as u64)
+}
+
+fn disk_room(scrape: &Scrape, disk: &str) -> Option<u64> {
+    let get = |name: &str| scrape.get(&format!("castd_disk_{name}{{disk=\"{disk}\"}}"));
+    if get("free_inodes").is_some_and(|inodes| inodes < INODES_MIN) {
+        return Some(0);
+    }
+    let reserve = 64.0 * MIB + (get("size_bytes")? / 20.0).min(1024.0 * MIB);
+    // The next checkpoint may write these values.
+    let unsaved = scrape.get("castd_values_memory_bytes").unwrap_or(0.0).min(128.0 * MIB);
+    Some(((get("free_bytes")? - reserve - unsaved) / DISK_FACTOR) as u64)
+}
