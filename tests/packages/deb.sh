@@ -7,7 +7,7 @@ echo 'APT::Get::Assume-Yes "true";' >"$ROOT/etc/apt/apt.conf.d/yes"
 rm -rf "$ROOT"/{etc/apt/sources.list*,var/lib/man-db/auto-update}
 units=$ROOT/etc/systemd/system settings=$ROOT/etc/default/etcd data=$ROOT/var/lib/etcd/default
 version=$(sed -n 's/^version = "\(.*\)"/\1/p' Cargo.toml)
-trap 'inside journalctl --no-pager --lines 20 --unit castd --unit etcd' ERR
+trap 'inside journalctl --no-pager --lines 12 --unit castd --unit etcd' EXIT
 
 # serves PROGRAM: that program runs, has all keys so far, and takes another one.
 keys=0

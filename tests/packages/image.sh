@@ -32,7 +32,7 @@ run() {
         --log-driver k8s-file --read-only --read-only-tmpfs=false --cap-drop all --memory 256m --volume "$files:/files" "$@"
 }
 start() { run --detach --name member "$@"; }
-trap 'podman logs --tail 20 member' ERR
+trap 'podman logs --tail 20 member' EXIT
 
 # stop STATUS: SIGTERM ends the container with this status.
 stop() {
