@@ -116,3 +116,21 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: '{{ $labels.instance }} has opened {{ $value | humanizePercentage }} of the files that it may open.'
+      - alert: CastdConnectionsAlmostFull
+        expr: castd_client_connections_of_top_host and ignoring (host) castd_client_connections / castd_client_connections_max > 0.8
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: '{{ $labels.instance }} will soon accept no more clients. {{ $labels.host }} holds {{ $value }} connections.'
+      - alert: CastdCPUThrottled
+        expr: rate(castd_cpu_throttled_seconds_total[5m]) > 0.1
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: '{{ $labels.instance }} is throttled by its CPU limit. Its disk and its links may seem slow for that reason.'
+      - alert: CastdMemberLags
+        expr: etcd_server_proposals_applied_total * on (job, instance) group_left (cluster_id) castd_cluster_info < on (job, cluster_id) group_left max by (job, cluster_id) (min_over_time(etcd_server_proposals_committed_total[2m]) * on (job, instance) group_left (cluster_id) castd_cluster_info)
+        for: 3m
+        labels: {severity: warning}
+        annotations:
+          summary: '{{ $labels.instance }} has not applied entries that its cluster committed minutes ago.'

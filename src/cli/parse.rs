@@ -7,8 +7,8 @@ use std::time::Duration;
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{Command, Parser};
 
-use super::syntax::{subcommands_first, with_go_rules};
-use crate::config::parse_duration;
+use super::syntax::{find_subcommand, subcommands_first, with_go_rules};
+use crate::config::{nearest, parse_duration};
 
 /// Parses the command line of the tool `name`. Otherwise prints help or an error in the words of
 /// etcd's tools, and returns the exit code.
@@ -16,7 +16,8 @@ pub(crate) fn parse<C: Parser>(
     name: &str,
     args: impl IntoIterator<Item = OsString>,
 ) -> Result<C, ExitCode> {
-    let error = match try_parse(args) {
+    let words: Vec<OsString> = args.into_iter().collect();
+    let error = match try_parse(words.clone()) {
         Ok(cli) => return Ok(cli),
         Err(error) => error,
     };
@@ -35,7 +36,33 @@ pub(crate) fn parse<C: Parser>(
         return Err(ExitCode::SUCCESS);
     }
     eprintln!("Error: {}", describe(name, &error));
+    if let Some(meant) = intended_name(C::command(), &words, &error) {
+        eprintln!("Hint: did you mean {meant}?");
+    }
     Err(ExitCode::FAILURE)
+}
+
+/// The flag or subcommand that is closest to the unknown one. Unlike clap's suggestion, it may be a hidden flag.
+fn intended_name(mut root: Command, words: &[OsString], error: &clap::Error) -> Option<String> {
+    root.build();
+    let command = words
+        .iter()
+        .skip(1)
+        .fold(&root, |found, word| find_subcommand(found, word).unwrap_or(found));
+    match error.kind() {
+        ErrorKind::UnknownArgument => {
+            let flag = error.get(ContextKind::InvalidArg)?.to_string();
+            let names = command.get_arguments().filter_map(|it| it.get_long());
+            nearest(flag.trim_start_matches('-'), names).map(|name| format!("--{name}"))
+        }
+        ErrorKind::InvalidSubcommand => {
+            let word = error.get(ContextKind::InvalidSubcommand)?.to_string();
+            let names = || command.get_subcommands().map(Command::get_name);
+            let shortened = || names().find(|name| word.starts_with(name));
+            shortened().or_else(|| nearest(&word, names())).map(str::to_owned)
+        }
+        _ => None,
+    }
 }
 
 /// As [`parse`], without printing.

@@ -41,6 +41,7 @@ pub use model::{
     KeepAlive, Listen, MetricsDetail, TlsConfig, TokenKind, TraceOptions,
 };
 pub use redact::redact_arguments;
+pub(crate) use syntax::nearest;
 pub use table::{FileKey, Flag, Section, Support, Versions, all as all_flags, find as find_flag};
 pub use url::{Scheme, Url};
 pub use value::{Kind, Value};
@@ -154,13 +155,22 @@ impl Loader<'_> {
             .map_err(|error| EarlyExit::usage(&error))?;
         let positional = match parsed {
             Parsed::Help => {
-                let (stdout, stderr) = (help::help(), format!("{}\n", help::USAGE));
+                let (stdout, stderr) =
+                    (format!("{}\n{}", help::USAGE, help::help()), String::new());
                 return Err(EarlyExit::Output { code: 0, stdout, stderr });
             }
             Parsed::Flags { positional } => positional,
         };
         let error = match positional {
-            Some(arg) => format!("{} is not a valid flag", quote(&arg)),
+            Some(arg) => {
+                let command = nearest(
+                    &arg,
+                    ["check", "health", "gateway", "grpc-proxy", "--version", "--help"],
+                );
+                let hint =
+                    command.map(|it| format!("; did you mean 'castd {it}'?")).unwrap_or_default();
+                format!("{} is not a valid flag{hint}", quote(&arg))
+            }
             None if settings.bool("version") => {
                 let (stdout, stderr) = (help::version(), String::new());
                 return Err(EarlyExit::Output { code: 0, stdout, stderr });

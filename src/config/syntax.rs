@@ -41,7 +41,13 @@ pub(crate) fn parse(args: &[String], settings: &mut Settings) -> Result<Parsed, 
             if name == "help" || name == "h" {
                 return Ok(Parsed::Help);
             }
-            return Err(format!("flag provided but not defined: -{name}"));
+            let names = table::all().filter(|it| it.is_on_command_line()).map(|it| it.name);
+            let hint = nearest(name, names.chain(["help"]))
+                .map(|it| format!("\nHint: did you mean --{it}?"));
+            return Err(format!(
+                "flag provided but not defined: -{name}{}",
+                hint.unwrap_or_default()
+            ));
         };
         if flag.kind.is_bool() {
             set_bool(flag, value, settings)?;
@@ -58,6 +64,12 @@ pub(crate) fn parse(args: &[String], settings: &mut Settings) -> Result<Parsed, 
         settings.set(flag, parsed, Source::CommandLine);
     }
     Ok(Parsed::Flags { positional: None })
+}
+
+/// The name that a mistyped word is closest to, if at most a third of its letters differ.
+pub(crate) fn nearest<'a>(word: &str, names: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
+    let distances = names.into_iter().map(|name| (strsim::osa_distance(word, name), name));
+    distances.filter(|(edits, name)| 3 * edits <= name.len()).min().map(|(_, name)| name)
 }
 
 fn set_bool(

@@ -48,12 +48,13 @@ impl EndedCall<'_> {
         if self.is_abandoned() { "abandoned" } else { code_name(self.code as usize) }
     }
 
-    /// The time that counts as slow. Waiting for a lock or an election does not.
+    /// The time that counts as slow. Waiting for a lock or an election does not, nor does a report for `top`.
     fn working_time(&self) -> Duration {
         match self.method {
             Method::Lock | Method::Campaign => {
                 self.took.saturating_sub(self.timeline.spent(Stage::Handler))
             }
+            Method::Activity => Duration::ZERO,
             _ => self.took,
         }
     }

@@ -45,6 +45,8 @@ const SERVER_ID: MetricDesc =
     MetricDesc::gauge("etcd_server_id", "1, labelled with the id of this member in hexadecimal.");
 const BUILD_INFO: MetricDesc =
     MetricDesc::gauge("castd_build_info", "1, labelled with the version of castd.");
+const CLUSTER_INFO: MetricDesc =
+    MetricDesc::gauge("castd_cluster_info", "1, labelled with the id of the cluster.");
 const SERVER_VERSION: MetricDesc =
     MetricDesc::gauge("etcd_server_version", "1, labelled with the etcd version of this member.");
 const CLUSTER_VERSION: MetricDesc =
@@ -93,7 +95,7 @@ const BUSY: MetricDesc = MetricDesc::counter(
     "Time spent processing the messages of a mailbox.",
 );
 
-const METRICS: [MetricDesc; 30] = [
+const METRICS: [MetricDesc; 31] = [
     HAS_LEADER,
     IS_LEADER,
     IS_LEARNER,
@@ -106,6 +108,7 @@ const METRICS: [MetricDesc; 30] = [
     QUOTA,
     SERVER_ID,
     BUILD_INFO,
+    CLUSTER_INFO,
     SERVER_VERSION,
     CLUSTER_VERSION,
     ALARMS,
@@ -154,6 +157,9 @@ impl ActorSystemCollector {
         vec![
             Family::new(SERVER_ID).with(&[("server_id", &id)], 1.0).build(),
             Family::new(BUILD_INFO).with(&[("version", CASTD_VERSION)], 1.0).build(),
+            Family::new(CLUSTER_INFO)
+                .with(&[("cluster_id", &format!("{:x}", self.actors.identity().cluster_id))], 1.0)
+                .build(),
             Family::new(SERVER_VERSION).with(&[("server_version", &self.version)], 1.0).build(),
             cluster.build(),
         ]

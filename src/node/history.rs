@@ -18,6 +18,9 @@ const PERIOD_MAX: Duration = Duration::from_secs(3600);
 const BY_REVISION_WITHIN: Duration = Duration::from_secs(600);
 /// After a compaction, at least this much time is left for the next one.
 const AGAIN_WITHIN: Duration = Duration::from_secs(60);
+/// A member that starts on compacted data does not know the interval of the compactions. It waits this long for
+/// each of the first two, and meanwhile predicts only a quota that is reached within [`BY_REVISION_WITHIN`].
+const UNKNOWN_INTERVAL_MAX: Duration = Duration::from_secs(2 * 3600);
 /// Writes have ended if there was none for this long, and for half of the time that is known.
 const PAUSE_MAX: Duration = Duration::from_secs(60);
 
@@ -63,6 +66,8 @@ pub(super) struct History {
     compacted: Option<Instant>,
     /// The time after which the next compaction is overdue.
     expected_within: Duration,
+    /// Number of compactions that must be seen before their interval is known.
+    compactions_to_learn: u8,
     /// Since the last compaction, the oldest first.
     sizes: VecDeque<Size>,
 }
@@ -77,14 +82,25 @@ impl History {
             AutoCompaction::Revision(_) => BY_REVISION_WITHIN,
         };
         let (compacted, sizes) = (None, VecDeque::new());
-        Self { quota_bytes, automatic_within: within, compacted, expected_within: within, sizes }
+        Self {
+            quota_bytes,
+            automatic_within: within,
+            compacted,
+            expected_within: within,
+            compactions_to_learn: 0,
+            sizes,
+        }
     }
 
     pub(super) fn record(&mut self, now: Size) {
+        if self.compacted.is_none() && now.compact_revision > 0 {
+            self.compactions_to_learn = 2;
+        }
         let compacted = self.compacted.get_or_insert(now.at);
         if self.sizes.front().is_some_and(|first| now.is_compacted_since(first)) {
             let interval = now.at - std::mem::replace(compacted, now.at);
             self.expected_within = (2 * interval).max(AGAIN_WITHIN).max(self.automatic_within);
+            self.compactions_to_learn = self.compactions_to_learn.saturating_sub(1);
             self.sizes.clear();
         }
         while self.sizes.front().is_some_and(|first| now.at - first.at > WINDOW) {
@@ -107,7 +123,12 @@ impl History {
         }
         let left_bytes = quota.saturating_sub(now.bytes);
         let seconds = (now.at - first.at).as_secs_f64() * left_bytes as f64 / growth as f64;
-        let until_compaction = self.expected_within.checked_sub(now.at - self.compacted?);
+        let waited = now.at - self.compacted?;
+        let until_compaction = match self.compactions_to_learn > 0 && waited < UNKNOWN_INTERVAL_MAX
+        {
+            true => Some(BY_REVISION_WITHIN),
+            false => self.expected_within.checked_sub(waited),
+        };
         until_compaction.is_none_or(|until| seconds < until.as_secs_f64()).then_some(seconds)
     }
 }
@@ -146,6 +167,18 @@ mod tests {
         );
         assert_eq!(predict(AutoCompaction::Off, 499, |_, _| ()), None);
         assert_eq!(predict(AutoCompaction::Off, 5000, |second, it| it.keys = second), None);
+    }
+
+    #[test]
+    fn restarted_member_waits_to_learn_the_interval_of_compactions() {
+        let earlier = |_, it: &mut Size| it.compact_revision = 1;
+        let soon = |second, it: &mut Size| it.compact_revision = if second < 10 { 1 } else { 10 };
+        assert_eq!(predict(AutoCompaction::Off, 4000, earlier), None);
+        assert_eq!(predict(AutoCompaction::Off, 4000, soon), None);
+        assert_eq!(predict(AutoCompaction::Off, 8000, earlier), Some(2000.0));
+        let almost_full =
+            |second, it: &mut Size| (it.compact_revision, it.bytes) = (1, 9800 + second);
+        assert_eq!(predict(AutoCompaction::Off, 100, almost_full), Some(100.0));
     }
 
     #[test]

@@ -8,6 +8,7 @@ mod check;
 mod check_advice;
 mod check_hashes;
 mod check_memory;
+mod control_groups;
 mod data_dir;
 mod descriptors;
 mod discovery;

@@ -13,6 +13,7 @@ use prometheus::core::{Collector, Desc};
 use prometheus::proto::MetricFamily;
 use tokio::time::{MissedTickBehavior, interval};
 
+use super::control_groups::throttled_time;
 use super::disk_space::DiskSpace;
 use super::history::{History, Size};
 use super::{memory, tls};
@@ -62,8 +63,13 @@ const CLIENT_LEASES: MetricDesc =
     MetricDesc::gauge("castd_client_leases_max", "The most leases that one client holds.");
 const HEARTBEAT: MetricDesc =
     MetricDesc::gauge("castd_heartbeat_interval_seconds", "The value of --heartbeat-interval.");
+const CPU_THROTTLED: MetricDesc = MetricDesc::counter(
+    "castd_cpu_throttled_seconds_total",
+    "Time for which the CPU limit of a control group has stopped the member, summed over the cores.",
+);
 
-const METRICS: [MetricDesc; 11] = [
+const METRICS: [MetricDesc; 12] = [
+    CPU_THROTTLED,
     CERTIFICATE_EXPIRY,
     DISK_FREE,
     DISK_SIZE,
@@ -162,6 +168,7 @@ impl Collector for Vitals {
                 .with_value(to_quota.map_or(YEAR_SECONDS, |it| it.min(YEAR_SECONDS))),
             CLIENT_WATCHERS.with_value(watchers as f64),
             CLIENT_LEASES.with_value(leases as f64),
+            CPU_THROTTLED.with_value(throttled_time().as_secs_f64()),
             HEARTBEAT.with_value(self.heartbeat.as_secs_f64()),
         ];
         let memory =

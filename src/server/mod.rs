@@ -7,6 +7,7 @@
 //! The first arbiter accepts all connections, and distributes them over all arbiters in turn.
 
 mod authority;
+mod client_hosts;
 mod coalescing;
 mod connection;
 mod connection_limits;
@@ -48,6 +49,7 @@ use tonic::service::Routes;
 use crate::api::http::HttpServices;
 use crate::metrics::{ActorSystemCollector, Metrics, ProcessCollector, V2Collector};
 use crate::services::{LeaderMonitor, Phase, Services};
+use client_hosts::ClientHosts;
 use connection::ConnectionContext;
 use connection_limits::{ConnectionLimiters, ConnectionPermit};
 use listeners::{BoundListener, ListenerSocket, Security};
@@ -148,7 +150,10 @@ pub fn serve(
         })
         .collect();
     let (connection_guard, connections) = mpsc::channel(1);
+    let hosts = ClientHosts::new(options.max_connections.clients)?;
+    registry.register(Box::new(hosts.clone()))?;
     let acceptor = Acceptor {
+        hosts,
         workers: workers.into(),
         phase: phase.subscribe(),
         accepts_clients: accepts_clients.subscribe(),
@@ -236,6 +241,7 @@ struct Acceptor {
     phase: watch::Receiver<Phase>,
     accepts_clients: watch::Receiver<bool>,
     limiters: ConnectionLimiters,
+    hosts: ClientHosts,
     /// Each client connection holds a clone.
     connection_guard: mpsc::Sender<()>,
 }
@@ -312,7 +318,8 @@ impl Acceptor {
             return permit;
         }
         if warnings.pass(Instant::now()) {
-            tracing::warn!(?role, "too many connections: new ones wait until another ends");
+            let (host, held) = self.hosts.top().filter(|_| role.is_for_clients()).unzip();
+            tracing::warn!({ ?role, "top-host" = host, "top-host-connections" = held }, "too many connections: new ones wait until another ends");
         }
         limiter.acquire().await
     }
@@ -331,6 +338,7 @@ impl Acceptor {
         let context = Arc::clone(&worker.context);
         // A shutdown does not wait for connections of other members.
         let guard = (role != Role::Peer).then(|| self.connection_guard.clone());
+        let counted = role.is_for_clients().then(|| self.hosts.count(remote.map(|it| it.ip())));
         worker.arbiter.spawn(async move {
             let Ok(socket) = S::attach(socket) else { return };
             // On the runtime itself, not in the arbiter's `LocalSet`.
@@ -343,7 +351,7 @@ impl Acceptor {
                 if let Some((socket, certificate)) = accepted {
                     connection::serve(socket, remote, certificate, role, context, permit).await;
                 }
-                drop(guard);
+                drop((guard, counted));
             });
         });
     }

@@ -251,7 +251,10 @@ fn hint(status: &Status) -> Option<&'static str> {
             "is the server running, and does --endpoints name its client URL?"
         }
         _ if text.starts_with("the connection was lost") => {
-            "does the server use TLS (https://, --cacert), and need a certificate (--cert, --key)?"
+            "does the server use TLS (https://, --cacert), and accept your certificate (--cert, --key)?"
+        }
+        _ if text.contains("InvalidContentType") || text.contains("tls handshake eof") => {
+            "the server does not answer with TLS: try http://, without --cacert and --cert"
         }
         _ if text.contains("UnknownIssuer") => "--cacert names the CA of the server's certificate",
         "etcdserver: user name is empty" => "log in with --user name:password",

@@ -6,6 +6,7 @@
 mod args;
 mod check;
 mod connect;
+mod diagnose;
 mod endpoint;
 mod fields;
 mod json;
@@ -75,7 +76,10 @@ pub fn run(args: impl IntoIterator<Item = OsString>) -> ExitCode {
     };
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     cli::finish(runtime.map_err(Failure::from).and_then(|runtime| {
+        let global = cli.global.clone();
         let result = runtime.block_on(execute(cli));
+        let result =
+            result.map_err(|failure| runtime.block_on(diagnose::with_cause(failure, global)));
         // Do not wait for a thread that reads standard input.
         runtime.shutdown_background();
         result

@@ -103,11 +103,11 @@ func TestDashboardHasDataAndEachAlertFiresForItsFault(t *testing.T) {
 		}
 	}
 	// A busy machine may cause the others.
-	firing, err := p.query(`ALERTS{alertname!~"CastdSlow.*|CastdMemberDown|CastdNoLeader"}`)
+	firing, err := p.query(`ALERTS{alertname!~"CastdSlow.*|CastdMemberDown|CastdNoLeader|CastdMemberLags|CastdCPUThrottled"}`)
 	harness.Fatal(t, err)
 	harness.Equal(t, "alerts of a healthy cluster", firing, "[]")
 
-	tested := []string{"CastdDataDiverged"}
+	tested := []string{"CastdDataDiverged", "CastdMemberLags"}
 	fires := func(names ...string) {
 		t.Helper()
 		for _, name := range names {
@@ -156,4 +156,16 @@ func TestAlertFiresForDivergedData(t *testing.T) {
 	_, err := c.Members[1].SingleClient(t).Txn(ctx(t)).Then(clientv3.OpPut("k", ""), clientv3.OpGet("k", clientv3.WithRev(99))).Commit()
 	harness.Fatal(t, matches(fmt.Sprint(err), "future revision"))
 	startPrometheus(t, ours).waitForAlert(t, "CastdDataDiverged", ours)
+}
+
+func TestMemberThatGetsNoEntriesHasAFindingAndAnAlert(t *testing.T) {
+	t.Parallel()
+	c := harness.StartCluster(t, 3)
+	leader, stuck := c.Leader(t), c.Followers(t)[0]
+	stuck.DelayFsyncs(t, 10*time.Minute)
+	for range 3 {
+		put(t, leader.SingleClient(t), "k", 1)
+	}
+	waitForTop(t, leader, "members", stuck.Name+`: lags by \d+ entries`, stuck.Name+`: is not ready`)
+	startPrometheus(t, c.Members...).waitForAlert(t, "CastdMemberLags", stuck)
 }

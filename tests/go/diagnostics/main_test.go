@@ -7,13 +7,9 @@ import (
 	"encoding/json"
 	"fmt"
 	"net"
-	"os"
-	"os/exec"
-	"path/filepath"
 	"regexp"
 	"strings"
 	"sync"
-	"syscall"
 	"testing"
 	"time"
 
@@ -119,20 +115,7 @@ func stallWatcher(t *testing.T, s *harness.Server) string {
 
 // slowDownDisk makes each fdatasync of the member's log take 400 ms longer, until stop is called.
 func slowDownDisk(t *testing.T, s *harness.Server) (stop func()) {
-	threads, err := filepath.Glob(fmt.Sprintf("/proc/%d/task/*/comm", s.Pid()))
-	harness.Fatal(t, err)
-	for _, thread := range threads {
-		if name, _ := os.ReadFile(thread); string(name) == "wal-writer\n" {
-			tracer := exec.Command("strace", "-p", filepath.Base(filepath.Dir(thread)),
-				"-e", "trace=fdatasync", "-e", "inject=fdatasync:delay_enter=400000")
-			harness.Fatal(t, tracer.Start())
-			stop = sync.OnceFunc(func() { _ = tracer.Process.Signal(syscall.SIGTERM); _ = tracer.Wait() })
-			t.Cleanup(stop)
-			return stop
-		}
-	}
-	t.Fatal("no thread wal-writer")
-	return nil
+	return s.DelayFsyncs(t, 400*time.Millisecond)
 }
 
 // fillQuota writes under /backups/ until the store is full.

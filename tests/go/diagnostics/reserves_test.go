@@ -1,6 +1,7 @@
 package diagnostics
 
 import (
+	"context"
 	"crypto/x509"
 	"fmt"
 	"os"
@@ -70,6 +71,24 @@ var slowIncidents = map[string]func(*testing.T) (*harness.Server, string){
 		free := int64(s.Metric(t, `castd_disk_free_bytes{disk="store"}`))
 		harness.Fatal(t, exec.Command("fallocate", "-l", fmt.Sprint(free-120<<20), dir+"/other").Run())
 		return s, `m1: the disk of the log and the store is almost full: \d+ MB of 419 MB are left`
+	},
+	"CastdConnectionsAlmostFull": func(t *testing.T) (*harness.Server, string) {
+		s := harness.StartAlone(t, "--cores=2")
+		s.RestartThrough(t, `ulimit -n 250; exec "$@"`)
+		for range 85 {
+			conn, _ := connect(t, s)
+			harness.Fatal(t, rangeCall(pb.NewKVClient(conn))(ctx(t)))
+		}
+		return s, `m1: \d+ of at most 100 client connections are open; 127.0.0.1 holds \d\d`
+	},
+	"CastdCPUThrottled": func(t *testing.T) (*harness.Server, string) {
+		s := harness.StartAlone(t)
+		s.LimitCPU(t, 0.05)
+		read := rangeCall(pb.NewKVClient(s.Conn(t)))
+		for range 4 {
+			repeat(t, time.Millisecond, func(ctx context.Context) { _ = read(ctx) })
+		}
+		return s, `m1: throttled by its CPU limit`
 	},
 	"CastdLittleMemory": func(t *testing.T) (*harness.Server, string) {
 		s := startWithMemory(t, 1000e6)

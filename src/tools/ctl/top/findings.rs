@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::report::{Direction, Member, Report};
+use super::sample::Unknown;
 use super::tables::{bytes, duration, percent, prefix};
 use crate::diagnostics::suspects;
 
@@ -12,6 +13,9 @@ const SLOW_FSYNC_SECONDS: f64 = 0.064;
 
 /// A store of this share of its quota is almost full.
 const FULL_SHARE: f64 = 0.8;
+
+/// A CPU limit that stops a member for this share of the time also lengthens its fsyncs and round trips.
+const THROTTLED_SHARE: f64 = 0.1;
 
 const LAGGING_SECONDS: f64 = 1.0;
 
@@ -30,15 +34,17 @@ const HELD_LEASES: u64 = 1000;
 const RECENT_SECONDS: f64 = 10.0;
 
 /// One sentence for each finding. Causes come before their symptoms.
-pub(super) fn findings(report: &Report) -> Vec<String> {
+pub(super) fn findings(report: &Report, disagreements: Vec<String>) -> Vec<String> {
     let mut found: Vec<String> = full_store(report).into_iter().collect();
     found.extend(growing_history(report));
+    found.extend(report.members.iter().filter_map(throttling));
     found.extend(one_way_links(report));
     found.extend(slow_links(report));
     for member in &report.members {
         let lasting = member.reserves.findings().chain(large_holdings(member));
         found.extend(lasting.map(|text| format!("{}: {text}", member.name)));
     }
+    found.extend(disagreements);
     let checks: [fn(&Member) -> Option<String>; 6] =
         [unreachable, errors, slow_disk, heavy_client, lagging_watcher, slow_requests];
     for check in checks {
@@ -91,6 +97,9 @@ fn slow_links(report: &Report) -> Vec<String> {
             *longest = longest.max(*seconds);
         }
     }
+    for member in report.members.iter().filter(|member| throttling(member).is_some()) {
+        links.retain(|ends, _| !ends.contains(&member.id.as_str()));
+    }
     let leads = |id: &str| report.members.iter().any(|it| it.id == id && it.role == Some("leader"));
     let mut found = Vec::new();
     loop {
@@ -135,14 +144,30 @@ fn one_way_links(report: &Report) -> BTreeSet<String> {
 }
 
 fn unreachable(member: &Member) -> Option<String> {
-    Some(format!("does not respond: {}", member.unknown.get("status")?))
+    let reason = member.unknown.get("status")?;
+    let advice = match *reason == Unknown::Timeout.to_string() {
+        true => {
+            "; its log tells if it is starting, or has too many connections and from which host"
+        }
+        false => "",
+    };
+    Some(format!("does not respond: {reason}{advice}"))
 }
 
 fn errors(member: &Member) -> Option<String> {
     (!member.errors.is_empty()).then(|| member.errors.join(", "))
 }
 
+fn throttling(member: &Member) -> Option<String> {
+    let share = member.cpu_throttled.filter(|share| *share > THROTTLED_SHARE)?;
+    let (name, share) = (&member.name, percent(share.min(1.0)));
+    Some(format!("{name}: throttled by its CPU limit for up to {share} of the time"))
+}
+
 fn slow_disk(member: &Member) -> Option<String> {
+    if throttling(member).is_some() {
+        return None;
+    }
     if member.disk_stalled == Some(true) {
         return Some("slow disk: writes wait, and no fsync has ended".to_owned());
     }

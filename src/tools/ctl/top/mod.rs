@@ -3,6 +3,7 @@
 //! [`sample`] asks the members, [`report`] compares two samples, and [`findings`] names causes.
 //! A report is printed as JSON, or its [`tables`] as text or on a [`screen`].
 
+mod agreement;
 mod findings;
 mod fit;
 mod report;

@@ -8,12 +8,14 @@ use castd_proto::etcdserverpb::StatusResponse;
 use serde::Serialize;
 
 use super::super::metrics::{Metrics, label};
+use super::agreement;
 use super::findings::findings;
 use super::reserves::Reserves;
-use super::sample::{Sample, Samples};
+use super::sample::{OWN_METHODS, Sample, Samples};
 
 const REQUEST_SECONDS: &str = "etcd_server_request_duration_seconds";
 const BLOCKED_DIRECTION: &str = "castd_peer_direction_blocked";
+const THROTTLED: &str = "castd_cpu_throttled_seconds_total";
 const HANDLED: &str = "grpc_server_handled_total";
 
 /// One update.
@@ -58,6 +60,8 @@ pub(super) struct Member {
     /// The upper limit of a bucket, as is the next field. `Some(0.0)` if there was none.
     pub(super) request_p99_seconds: Option<f64>,
     pub(super) fsync_p99_seconds: Option<f64>,
+    /// Seconds in each second for which a CPU limit stopped the member, summed over the cores.
+    pub(super) cpu_throttled: Option<f64>,
     /// The log waited for the disk in the whole interval.
     pub(super) disk_stalled: Option<bool>,
     /// The blocked directions of the member's links that work in the other direction.
@@ -167,7 +171,7 @@ impl Report {
             stored_unknown: stored.as_ref().err().map(ToString::to_string),
             stored: stored.ok(),
         };
-        Self { findings: findings(&report), ..report }
+        Self { findings: findings(&report, agreement::findings(samples)), ..report }
     }
 }
 
@@ -245,6 +249,8 @@ impl Member {
         });
         self.request_p99_seconds = change.p99(REQUEST_SECONDS);
         self.fsync_p99_seconds = change.p99("etcd_disk_wal_fsync_duration_seconds");
+        self.cpu_throttled =
+            change.now.get(THROTTLED).and_then(|_| change.rate(|it| it.sum(THROTTLED, &[])));
         self.disk_stalled = change.before.is_some().then(|| change.is_disk_stalled());
         if change.before.is_none() {
             self.unknown.insert("rates", "the member has just started or responded".to_owned());
@@ -275,6 +281,7 @@ impl Member {
         let slow =
             convert!(SlowRequest { seconds_ago, client, method, request, seconds, stage, outcome });
         self.slow_requests = activity.slow.into_iter().map(slow).collect();
+        self.slow_requests.retain(|request| !OWN_METHODS.contains(&request.method.as_str()));
     }
 
     /// The size of the store divided by the quota; `Some(0.0)` without a quota.

@@ -1,4 +1,4 @@
-//! What a member has left of its certificates, disk, memory and quota, and the findings about it.
+//! What a member has left of its certificates, disk, memory, connections and quota, and the findings about it.
 
 use std::collections::BTreeMap;
 
@@ -33,6 +33,10 @@ pub(super) struct Reserves {
     memory_available_bytes: Option<f64>,
     key_memory_bytes: Option<f64>,
     key_memory_max_bytes: Option<f64>,
+    client_connections: Option<f64>,
+    client_connections_max: Option<f64>,
+    /// Empty unless over 80 % of the connections are in use.
+    connections_of_top_host: BTreeMap<String, f64>,
     /// `None` unless that is within a week.
     pub(super) history_fills_quota_seconds: Option<f64>,
 }
@@ -40,7 +44,13 @@ pub(super) struct Reserves {
 impl Reserves {
     pub(super) fn new(metrics: &Metrics) -> Self {
         let to_quota = metrics.get("castd_history_fills_quota_seconds");
+        let mut connections_of_top_host =
+            metrics.by_label("castd_client_connections_of_top_host", "host");
+        connections_of_top_host.remove("");
         Self {
+            client_connections: metrics.get("castd_client_connections"),
+            client_connections_max: metrics.get("castd_client_connections_max"),
+            connections_of_top_host,
             certificate_expiries: metrics
                 .by_label("castd_tls_certificate_expiry_timestamp_seconds", "file"),
             disk_free_bytes: metrics.by_label("castd_disk_free_bytes", "disk"),
@@ -58,9 +68,15 @@ impl Reserves {
     pub(super) fn findings(&self) -> impl Iterator<Item = String> {
         let certificates = self.certificate_expiries.iter();
         certificates.filter_map(|(file, end)| expiry_notice(file, *end as i64, unix_now())).chain(
-            [self.full_disk(), self.few_inodes(), self.low_memory(), self.many_keys()]
-                .into_iter()
-                .flatten(),
+            [
+                self.full_disk(),
+                self.few_inodes(),
+                self.low_memory(),
+                self.many_keys(),
+                self.many_connections(),
+            ]
+            .into_iter()
+            .flatten(),
         )
     }
 
@@ -97,6 +113,12 @@ impl Reserves {
                 "keys and their history take {share} of the memory for keys: {left} are left until puts are refused"
             )
         })
+    }
+
+    fn many_connections(&self) -> Option<String> {
+        let (open, max) = self.client_connections.zip(self.client_connections_max)?;
+        let (host, held) = self.connections_of_top_host.first_key_value()?;
+        Some(format!("{open} of at most {max} client connections are open; {host} holds {held}"))
     }
 
     pub(super) fn growing_history(&self) -> Option<String> {

@@ -21,6 +21,9 @@ const MEMBER_TIMEOUT: Duration = Duration::from_secs(2);
 /// revision.
 const STORED_INTERVAL: Duration = Duration::from_secs(30);
 
+/// The methods that `top` calls.
+pub(super) const OWN_METHODS: [&str; 3] = ["Activity", "MemberList", "Status"];
+
 /// Why something could not be read.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum Unknown {
@@ -45,6 +48,8 @@ pub(super) struct Sample {
     pub(super) status: Result<StatusResponse, Unknown>,
     pub(super) metrics: Result<Metrics, Unknown>,
     pub(super) activity: Result<ActivityResponse, Unknown>,
+    /// From a linearizable request, in order. `None` for a learner, without a leader, and without permission.
+    pub(super) member_ids: Option<Result<Vec<u64>, Unknown>>,
 }
 
 /// What one report is made of.
@@ -128,7 +133,22 @@ impl Sampler {
             (Err(_), Err(unknown)) => Err(unknown.clone()),
         };
         let (id, name) = (member.id, member.name.clone());
-        Sample { id, name, endpoint, taken: Instant::now(), status, metrics, activity }
+        let taken = Instant::now();
+        let member_ids = match &status {
+            Ok(status) if status.leader != 0 && !status.is_learner => {
+                Some(self.member_ids(&endpoint).await)
+            }
+            _ => None,
+        };
+        let member_ids = member_ids.filter(|ids| *ids != Err(Unknown::NotRoot));
+        Sample { id, name, endpoint, taken, status, metrics, activity, member_ids }
+    }
+
+    async fn member_ids(&self, endpoint: &str) -> Result<Vec<u64>, Unknown> {
+        let list = self.ask(endpoint, MemberListRequest { linearizable: true }).await?;
+        let mut ids: Vec<u64> = list.members.iter().map(|member| member.id).collect();
+        ids.sort_unstable();
+        Ok(ids)
     }
 
     async fn read_metrics(&self, endpoint: &str) -> Result<Metrics, Unknown> {

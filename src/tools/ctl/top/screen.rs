@@ -80,11 +80,11 @@ impl Screen {
             findings.chain(reasons.iter().map(|text| styled(text, Style::new().dim()))).collect();
         // Wrapping at words leaves the ends of lines empty.
         let line_width = usize::from(area.width).saturating_sub(12).max(1);
-        let lines: usize = notes.iter().map(|note| note.width().div_ceil(line_width)).sum();
+        let (notes, lines) = fit_notes(notes, line_width, usize::from(area.height / 3));
         let [tabs_area, tables_area, notes_area, help_area] = area.layout(&Layout::vertical([
             Constraint::Length(2),
             Constraint::Fill(1),
-            Constraint::Length(lines.min(usize::from(area.height / 3)) as u16),
+            Constraint::Length(lines as u16),
             Constraint::Length(1),
         ]));
         let names = TopView::value_variants().iter().zip(1..);
@@ -117,4 +117,35 @@ impl Screen {
             frame.render_widget(widgets::Table::new(rows, constraints).header(header), *area);
         }
     }
+}
+
+/// The notes that fit into `lines_max`, with a line that counts the others, and their height.
+fn fit_notes(
+    mut notes: Vec<Line<'_>>,
+    line_width: usize,
+    lines_max: usize,
+) -> (Vec<Line<'_>>, usize) {
+    let height = |notes: &[Line<'_>]| -> usize {
+        notes.iter().map(|it| it.width().div_ceil(line_width)).sum()
+    };
+    if height(&notes) > lines_max {
+        let shown =
+            (1..notes.len()).take_while(|count| height(&notes[..*count]) < lines_max).count();
+        let text = format!("{} more: see top --count 1", notes.len() - shown);
+        notes.splice(shown.., [Line::styled(text, Style::new().yellow().bold())]);
+    }
+    let lines = height(&notes);
+    (notes, lines)
+}
+
+#[cfg(test)]
+#[test]
+fn notes_that_do_not_fit_are_counted() {
+    let last = |lines_max| {
+        fit_notes(vec![Line::from("x".repeat(50)); 4], 40, lines_max).0.pop().unwrap().to_string()
+    };
+    assert_eq!(
+        [8, 7, 6, 1].map(|lines| last(lines)[..6].to_owned()),
+        ["xxxxxx", "1 more", "2 more", "4 more"]
+    );
 }

@@ -1,0 +1,66 @@
+//! Reads the limits of memory and CPU that control groups put on the process.
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+/// The directory of a control group, and the names in its version of the hierarchy.
+pub(super) struct ControlGroup {
+    dir: PathBuf,
+    limit: &'static str,
+    usage: &'static str,
+    /// The fields of `memory.stat` that count the page cache.
+    cached: [&'static str; 2],
+}
+
+impl ControlGroup {
+    fn new(dir: &Path, is_version_2: bool) -> Self {
+        let (limit, usage, cached) = match is_version_2 {
+            true => ("memory.max", "memory.current", ["active_file ", "inactive_file "]),
+            false => (
+                "memory.limit_in_bytes",
+                "memory.usage_in_bytes",
+                ["total_active_file ", "total_inactive_file "],
+            ),
+        };
+        Self { dir: dir.to_owned(), limit, usage, cached }
+    }
+
+    /// Reads one of the group's files, and parses the rest of the first line that begins with `prefix`.
+    fn read(&self, file: &str, prefix: &str) -> Option<u64> {
+        let text = std::fs::read_to_string(self.dir.join(file)).ok()?;
+        text.lines().find_map(|line| line.strip_prefix(prefix))?.trim().parse().ok()
+    }
+
+    pub(super) fn limit_bytes(&self) -> Option<u64> {
+        self.read(self.limit, "")
+    }
+
+    pub(super) fn available_bytes(&self) -> Option<u64> {
+        let limit = self.limit_bytes()?;
+        let cached: Option<u64> = self.cached.iter().map(|it| self.read("memory.stat", it)).sum();
+        Some(limit.saturating_sub(self.read(self.usage, "")?.saturating_sub(cached?)))
+    }
+}
+
+/// The control groups of the process (version 1 or 2), and the groups around them.
+pub(super) fn control_groups() -> Vec<ControlGroup> {
+    let mut found = Vec::new();
+    for line in std::fs::read_to_string("/proc/self/cgroup").unwrap_or_default().lines() {
+        let fields = line.split_once(':').and_then(|(_, rest)| rest.split_once(':'));
+        let Some((controllers, group)) = fields else { continue };
+        let root = Path::new("/sys/fs/cgroup").join(controllers);
+        let group = root.join(group.trim_start_matches('/'));
+        let dirs = group.ancestors().take_while(|dir| dir.starts_with(&root));
+        found.extend(dirs.map(|dir| ControlGroup::new(dir, controllers.is_empty())));
+    }
+    found
+}
+
+/// How long the CPU limits of all these groups have stopped their threads, summed over the cores.
+pub(super) fn throttled_time() -> Duration {
+    let of_group = |group: &ControlGroup| {
+        let in_version_2 = group.read("cpu.stat", "throttled_usec ").map(Duration::from_micros);
+        in_version_2.or_else(|| group.read("cpu.stat", "throttled_time ").map(Duration::from_nanos))
+    };
+    control_groups().iter().filter_map(of_group).sum()
+}

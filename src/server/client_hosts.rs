@@ -1,0 +1,79 @@
+//! Counts the connections of clients by host, so that a member at its limit can name their holder.
+
+use std::collections::HashMap;
+use std::collections::hash_map::Entry;
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use prometheus::core::{Collector, Desc};
+use prometheus::proto::MetricFamily;
+
+use crate::metrics::{Family, MetricDesc};
+
+const OPEN: MetricDesc =
+    MetricDesc::gauge("castd_client_connections", "Open connections of clients.");
+const MAX: MetricDesc = MetricDesc::gauge(
+    "castd_client_connections_max",
+    "The most connections of clients that the member accepts.",
+);
+const OF_HOST: MetricDesc = MetricDesc::gauge(
+    "castd_client_connections_of_top_host",
+    "The most connections of one host. The label names it while over 80 % of all connections are in use.",
+);
+
+/// Clones count together.
+#[derive(Clone)]
+pub(super) struct ClientHosts {
+    /// `None` stands for Unix sockets.
+    counts: Arc<Mutex<HashMap<Option<IpAddr>, usize>>>,
+    max: usize,
+    descs: Arc<[Desc]>,
+}
+
+/// Counts a connection until it is dropped.
+pub(super) struct Counted(ClientHosts, Option<IpAddr>);
+
+impl ClientHosts {
+    pub(super) fn new(max: usize) -> prometheus::Result<Self> {
+        let descs = [OPEN, MAX, OF_HOST].iter().map(MetricDesc::desc).collect::<Result<_, _>>()?;
+        Ok(Self { counts: Arc::default(), max, descs })
+    }
+
+    pub(super) fn count(&self, host: Option<IpAddr>) -> Counted {
+        *self.counts.lock().entry(host).or_default() += 1;
+        Counted(self.clone(), host)
+    }
+
+    /// The host with the most connections, and their number.
+    pub(super) fn top(&self) -> Option<(String, usize)> {
+        let (count, host) = self.counts.lock().iter().map(|(host, count)| (*count, *host)).max()?;
+        Some((host.map_or("unix".to_owned(), |it| it.to_string()), count))
+    }
+}
+
+impl Drop for Counted {
+    fn drop(&mut self) {
+        if let Entry::Occupied(mut count) = self.0.counts.lock().entry(self.1) {
+            *count.get_mut() -= 1;
+            if *count.get() == 0 {
+                count.remove();
+            }
+        }
+    }
+}
+
+impl Collector for ClientHosts {
+    fn desc(&self) -> Vec<&Desc> {
+        self.descs.iter().collect()
+    }
+
+    fn collect(&self) -> Vec<MetricFamily> {
+        let open: usize = self.counts.lock().values().sum();
+        let (host, held) = self.top().unwrap_or_default();
+        // Otherwise each change of the host would begin a new series.
+        let host = if open as f64 > 0.8 * self.max as f64 { host.as_str() } else { "" };
+        let of_host = Family::new(OF_HOST).with(&[("host", host)], held as f64).build();
+        vec![OPEN.with_value(open as f64), MAX.with_value(self.max as f64), of_host]
+    }
+}

@@ -1,0 +1,66 @@
+//! Finds out why a server does not speak the client API. gRPC hides the reason, and HTTP/1.1 shows it.
+
+use std::time::Duration;
+
+use castd_tls::Connector;
+use futures::future::join_all;
+use tokio::time::timeout;
+
+use super::args::Global;
+use super::connect::Servers;
+use crate::cli::Failure;
+use crate::fetch::fetch;
+
+const TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Parts of the errors that a wrong port or a refused certificate causes.
+const SYMPTOMS: [&str; 5] = [
+    "the connection was lost",
+    "Unimplemented",
+    "fatal alert",
+    "h2 protocol error",
+    "unhealthy cluster",
+];
+
+/// Replaces the hint of a failed command if an endpoint shows the cause.
+pub(super) async fn with_cause(mut failure: Failure, global: Global) -> Failure {
+    if !SYMPTOMS.iter().any(|symptom| failure.text.contains(symptom)) {
+        return failure;
+    }
+    let Ok(Servers { options, .. }) = Servers::new(&Global { user: None, ..global }).await else {
+        return failure;
+    };
+    let probes =
+        options.endpoints.iter().map(|it| timeout(TIMEOUT, probe(it, options.tls.as_deref())));
+    if let Some(cause) = join_all(probes).await.into_iter().flatten().flatten().next() {
+        let error = failure.text.split("\nHint: ").next().unwrap_or_default();
+        failure.text = format!("{error}\nHint: {cause}");
+    }
+    failure
+}
+
+async fn probe(endpoint: &str, tls: Option<&Connector>) -> Option<String> {
+    match fetch(endpoint, "/members", tls).await {
+        Ok(response) => response.headers().contains_key("x-etcd-cluster-id").then(|| {
+            format!(
+                "{endpoint} is a peer URL; --endpoints needs a client URL, usually with port 2379"
+            )
+        }),
+        Err(error) => {
+            // The alert is the cause of hyper's error.
+            let causes = format!("{error:?}");
+            if causes.contains("CertificateRequired") {
+                Some(format!(
+                    "{endpoint} needs a client certificate of its CA: see --cert and --key"
+                ))
+            } else {
+                causes.contains("AlertReceived").then(|| {
+                    format!(
+                        "{endpoint} refuses the client certificate: is --cert signed by the server's \
+                         --trusted-ca-file, valid today, and meant for clients? The server's log has the reason"
+                    )
+                })
+            }
+        }
+    }
+}

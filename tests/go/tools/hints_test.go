@@ -1,0 +1,43 @@
+package tools
+
+import (
+	"testing"
+
+	"castd.test/conformance/harness"
+)
+
+func TestWrongPortOrCertificateGetsAHint(t *testing.T) {
+	t.Parallel()
+	for _, server := range []string{"etcd", harness.Etcd(t, "3.7")} {
+		foreign := certificates(t)
+		shell := harness.NewShell(t, append(certificates(t), "OTHER_"+foreign[1], "OTHER_"+foreign[2],
+			"PLAIN="+harness.FreeAddr(), "SECURE="+harness.FreeAddr(), "PEER="+harness.FreeAddr())...)
+		shell.Start(t, `exec `+server+` --listen-peer-urls http://$PEER --advertise-client-urls http://$PLAIN \
+			--cert-file $CERT --key-file $KEY --trusted-ca-file $CA --listen-client-urls http://$PLAIN,https://$SECURE`)
+		shell.WaitFor(t, `etcdctl --endpoints $PLAIN put k v`)
+		for flags, hint := range map[string]string{
+			`$PEER`:                "is a peer URL",
+			`https://$PLAIN`:       "does not answer with TLS",
+			`$SECURE --cacert $CA`: "needs a client certificate",
+			`$SECURE --cacert $CA --cert $OTHER_CERT --key $OTHER_KEY`: "refuses the client certificate",
+		} {
+			shell.WaitFor(t, `! etcdctl --command-timeout 500ms --endpoints `+flags+` put k v 2>errors; cat errors; grep 'Hint: .*`+hint+`' errors`)
+		}
+	}
+}
+
+func TestMistypedNameGetsTheNearestOne(t *testing.T) {
+	shell := harness.NewShell(t)
+	for command, meant := range map[string]string{
+		"etcdctl gte k":                "get",
+		"etcdctl member lsit":          "list",
+		"etcdctl get k --prefx":        "--prefix",
+		"etcdctl --endpoint=a:1 get k": "--endpoints",
+		"etcdutl snapshot restroe":     "restore",
+		"etcd --datadir x":             "--data-dir",
+		"etcd chekc":                   "'castd check'",
+	} {
+		wantText(t, shell.Try(t, command).Stderr, "did you mean "+meant+"?")
+	}
+	wantText(t, shell.Run(t, "etcd --help").Stdout, "castd check [flags]")
+}
