@@ -86,7 +86,7 @@ impl DataDir {
         if exists(&data_dir.join(RESTORING))? && !exists(member_dir)? {
             return Err(DataDirError::NotRestored(data_dir.to_path_buf()));
         }
-        let _owner = AsOwner::of(member_dir)?;
+        let _owner = AsOwner::of(&member_dir.join("snap"))?;
         let mut builder = DirBuilder::new();
         builder.recursive(true).mode(0o700);
         builder.create(member_dir).map_err(failed("create", member_dir))?;

@@ -177,22 +177,22 @@ pub(crate) fn has_etcd_data(snap_dir: &Path) -> Result<bool, MigrationError> {
 }
 
 /// Logs which program can start after a failed migration or export.
-pub(crate) fn log_program_to_start(snap_dir: &Path) {
-    let advice = match (has_etcd_data(snap_dir), exists(&snap_dir.join("snap.import"))) {
-        (Ok(true), Ok(false)) => "the data directory has the files of etcd: etcd can start on it",
-        (Ok(false), _) if matches!(has_checkpoint(snap_dir), Ok(true)) => {
+pub(crate) fn log_program_to_start(snap_dir: &Path, wal_dir: &Path) {
+    const MOVING: &str = "the move from etcd is incomplete, and nothing is lost: only castd can start on it, \
+                          with the same flags as before";
+    let Ok(log) = list(wal_dir, |name| name.ends_with(".wal")) else { return };
+    let advice = match has_etcd_data(snap_dir) {
+        Ok(true) if log.iter().any(|name| name == GUARD) => MOVING,
+        Ok(true) if !log.is_empty() => {
+            "the data directory has the files of etcd: etcd can start on it"
+        }
+        Ok(false) if !log.is_empty() => {
             "the data directory has the files of castd: only castd can start on it"
         }
-        (Ok(true), Ok(true))
-        | (
-            Err(
-                MigrationError::Interrupted(_)
-                | MigrationError::Export(ExportError::Interrupted(_)),
-            ),
-            _,
-        ) => {
-            "the data directory is partly converted, and nothing is lost: remove the cause of the error, and \
-             repeat this command. Until then only castd can start on it"
+        Err(MigrationError::Interrupted(_)) => MOVING,
+        Err(MigrationError::Export(ExportError::Interrupted(_))) => {
+            "the export is incomplete, and nothing is lost: remove the cause of the error, and repeat the \
+             export. Until then only castd can start on it"
         }
         _ => return,
     };
@@ -213,6 +213,7 @@ fn is_etcd_snapshot(name: &str) -> bool {
 
 /// Steps 1 to 3.
 fn prepare(snap: &Directory, wal: &Directory) -> Result<(), MigrationError> {
+    remove(&wal.import, |path| fs::remove_dir_all(path))?;
     let files = BlockFiles::for_import(&snap.import).map_err(failed("create", &snap.import))?;
     sync_parent(&snap.import).map_err(failed("sync", &snap.import))?;
     let member = read_member(&snap.path, &wal.path, EtcdVersion::V3_7, files)?;
@@ -224,7 +225,10 @@ fn prepare(snap: &Directory, wal: &Directory) -> Result<(), MigrationError> {
 
 /// Undoes steps 1 and 2, if they have begun.
 fn undo(snap: &Directory, wal: &Directory) -> Result<(), MigrationError> {
-    if !exists(&snap.import)? {
+    // A start with another WAL directory has undone only the steps in `snap`.
+    let is_log_moved =
+        exists(&wal.path.join(GUARD))? && has_member(&snap.path)? && !has_checkpoint(&snap.path)?;
+    if !exists(&snap.import)? && !is_log_moved {
         return Ok(());
     }
     move_files(&wal.kept, &wal.path, |_| true)?;

@@ -12,14 +12,14 @@ use rustix::thread::{CapabilitySet, capabilities, set_capabilities};
 
 use super::exchange::{FileError, failed, is_missing};
 
-/// Until this is dropped, new files of the calling thread get the owner and group of a directory.
+/// Until this is dropped, new files of the calling thread get the owner and group of a member's files.
 #[derive(Debug)]
 pub(crate) struct AsOwner {
     _same_thread: PhantomData<*const ()>,
 }
 
 impl AsOwner {
-    /// `None` if the directory is missing or belongs to the caller, or if the caller is not root.
+    /// `dir` is the member's directory `snap`. `None` if it is missing or all belongs to root, or if the caller is not root.
     pub(crate) fn of(dir: &Path) -> Result<Option<Self>, FileError> {
         Self::switch(dir).map_err(failed("act as the owner of", dir))
     }
@@ -28,15 +28,15 @@ impl AsOwner {
         if !geteuid().is_root() {
             return Ok(None);
         }
-        let owner = match fs::metadata(dir) {
-            Ok(owner) if owner.uid() != 0 => owner,
-            Err(error) if !is_missing(&error) => return Err(error),
-            _ => return Ok(None),
-        };
+        let Some(owner) = find_owner(dir)? else { return Ok(None) };
         let rights = capabilities(None)?;
         let needed = CapabilitySet::SETUID | CapabilitySet::SETGID | CapabilitySet::DAC_OVERRIDE;
         if !rights.effective.contains(needed) {
-            tracing::warn!(dir = %dir.display(), "new files will belong to root, not to the owner");
+            tracing::warn!(
+                "new files will belong to root: afterwards run 'chown -R {}:{}' on the data and WAL directories",
+                owner.uid(),
+                owner.gid()
+            );
             return Ok(None);
         }
         let switched = Self { _same_thread: PhantomData };
@@ -51,6 +51,18 @@ impl Drop for AsOwner {
     fn drop(&mut self) {
         set_file_system_ids(geteuid().as_raw(), getegid().as_raw());
     }
+}
+
+/// The directory itself may belong to root and to the member's group.
+fn find_owner(dir: &Path) -> io::Result<Option<fs::Metadata>> {
+    for path in [&dir.join("manifest"), &dir.join("db"), dir] {
+        match fs::metadata(path) {
+            Ok(owner) if owner.uid() != 0 => return Ok(Some(owner)),
+            Err(error) if !is_missing(&error) => return Err(error),
+            _ => {}
+        }
+    }
+    Ok(None)
 }
 
 fn set_file_system_ids(user: u32, group: u32) {

@@ -148,12 +148,12 @@ pub enum StopReason {
 /// [`RunError`].
 pub async fn run(config: Config) -> Result<StopReason, RunError> {
     let disk = DiskSpace::new(&config);
-    let snap_dir = config.snap_dir();
+    let (snap_dir, wal_dir) = (config.snap_dir(), config.wal_dir());
     // The migration reports what is wrong with the files.
     let is_taken_over = has_etcd_data(&snap_dir).unwrap_or(true);
     let stopped = run_member(config, is_taken_over).await;
     if is_taken_over && stopped.is_err() {
-        log_program_to_start(&snap_dir);
+        log_program_to_start(&snap_dir, &wal_dir);
     }
     stopped.map_err(|error| match disk.advice(&error.to_string()) {
         // A migration needs more room, and says so itself.

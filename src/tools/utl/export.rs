@@ -29,7 +29,7 @@ pub(super) fn export(options: &Export, timeout: Duration) -> Result<(), Failure>
     let member = StoppedMember::new(&options.data_dir, options.wal_dir.as_ref());
     export_member(&member, options, timeout).inspect_err(|_| {
         if options.in_place {
-            log_program_to_start(&member.snap_dir);
+            log_program_to_start(&member.snap_dir, &member.wal_dir);
         }
     })
 }

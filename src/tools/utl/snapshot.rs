@@ -187,6 +187,7 @@ fn restore_file(path: &Path, options: &Restore) -> Result<(), Failure> {
         Target::prepare(&data_dir, non_empty(options.wal_dir.as_ref()).map(PathBuf::as_path))?;
     let (from, to) = (path.display(), data_dir.display());
     tracing::info!({ path = %from, "data-dir" = %to }, "restoring snapshot");
+    let is_dir_new = !exists(&data_dir)?;
     let files = BlockFiles::for_import(&target.restoring.join("snap"))?;
     let imported = std::thread::scope(|scope| {
         let checking = scope.spawn(|| check_hash(path, options.skip_hash_check));
@@ -196,9 +197,11 @@ fn restore_file(path: &Path, options: &Restore) -> Result<(), Failure> {
         bump_revision(imported?, options.bump_revision)
     })
     .inspect_err(|_| {
-        // The next restore would remove it, too. The directory above is removed if it is empty.
+        // The next restore would remove it, too.
         let _ = fs::remove_dir_all(&target.restoring);
-        let _ = fs::remove_dir(&data_dir);
+        if is_dir_new {
+            let _ = fs::remove_dir(&data_dir);
+        }
     })?;
     for member in cluster.members.values() {
         tracing::info!(
@@ -315,7 +318,14 @@ impl Target {
                 Some(dir) => drop(fs::remove_dir(dir)),
                 None => {}
             }
-            fs::remove_dir_all(&restoring)?;
+            // Only the empty ones among the directories above the log.
+            let above = wal_dir.into_iter().flat_map(Path::ancestors);
+            above
+                .take_while(|dir| dir.starts_with(data_dir))
+                .for_each(|dir| drop(fs::remove_dir(dir)));
+            if exists(&restoring)? {
+                fs::remove_dir_all(&restoring)?;
+            }
         }
         if exists(data_dir)?
             && fs::read_dir(data_dir).map_or(true, |mut files| files.next().is_some())
@@ -380,6 +390,18 @@ fn resolve_existing(path: &Path) -> io::Result<PathBuf> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn interrupted_restore_with_its_log_in_the_data_directory_is_repeated() {
+        for wal in ["", "a/b"] {
+            let dir = tempfile::tempdir().unwrap();
+            let (data_dir, wal_dir) = (dir.path().join("data"), dir.path().join("data").join(wal));
+            fs::create_dir_all(data_dir.join(RESTORING)).unwrap();
+            fs::create_dir_all(&wal_dir).unwrap();
+            File::create(wal_dir.join(INCOMPLETE)).unwrap();
+            assert!(Target::prepare(&data_dir, Some(&wal_dir)).is_ok(), "{wal}");
+        }
+    }
 
     #[test]
     fn only_the_log_of_an_interrupted_restore_is_removed() {

@@ -160,3 +160,17 @@ func TestMoveTakesOnlyASharedLockOnTheDatabase(t *testing.T) {
 	conversions[0].convert(t, s, fmt.Sprintf("strace -Df -o %s/trace -P %[1]s/data/member/snap/db --trace=flock ", s.dir))
 	harness.Equal(t, "locks", s.shell(t, "grep -Eo 'LOCK_(SH|EX)' trace | uniq"), "LOCK_SH\n")
 }
+
+func TestInterruptedMoveSurvivesAStartWithoutItsLog(t *testing.T) {
+	s := newSite(t, "etcd")
+	flags := " " + strings.Join(s.Flags(), " ")
+	s.shell(t, "! strace -fo trace -P "+s.DataDir()+"/member/snap/snap.import --inject=/^rename:signal=KILL ./castd"+flags)
+	s.shell(t, "! ./castd"+flags+" --wal-dir unmounted")
+	s.wantKey(t, "castd")
+}
+
+func TestExportAsRootFindsTheUserInADirectoryOfRoot(t *testing.T) {
+	s := newSite(t, "castd")
+	s.shell(t, "chown root data/member/snap; chmod 770 data/member/snap; ./castutl export --in-place --data-dir data")
+	s.wantKey(t, "etcd")
+}
