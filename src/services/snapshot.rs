@@ -60,7 +60,8 @@ pub(crate) async fn snapshot(
     let (chunks, received) = mpsc::channel(CHUNKS_AHEAD);
     let sending = async move {
         let started = Instant::now();
-        let transfer = services.backups.begin();
+        let transfer =
+            services.backups.begin(export.meta().revision, export.meta().compact_revision);
         let work = move |_| send(export, &chunks, &transfer);
         let result = services.read_threads.run_with(permit, work).await;
         services.metrics.services.snapshot_seconds.observe(started.elapsed().as_secs_f64());

@@ -122,3 +122,20 @@ func TestBackupEndsAStalledOneAndIsRestoredInLittleMemory(t *testing.T) {
 		t.Errorf("%v: %s", err, output)
 	}
 }
+
+// A file of etcd's log has 64 MB.
+func TestLogOfEtcdIsConvertedInLittleMemory(t *testing.T) {
+	s := harness.StartReference(t)
+	c, ctx := s.Client(t), harness.Context(t, 5*time.Minute)
+	for range 80 {
+		_, err := c.Put(ctx, "k", strings.Repeat("v", 1_000_000))
+		harness.Fatal(t, err)
+	}
+	s.Stop(t)
+	s.UseBinary(harness.ToolPath("castd"))
+	s.LimitMemory(t, 96<<20)
+	s.Restart(t)
+	found, err := s.Client(t).Get(ctx, "k")
+	harness.Fatal(t, err)
+	harness.Equal(t, "version", found.Kvs[0].Version, 80)
+}

@@ -6,7 +6,7 @@
 //! later entry replaces the earlier ones from its index on.
 
 use std::fs::{self, File};
-use std::io::Write;
+use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
@@ -84,6 +84,8 @@ pub(super) struct EtcdLog {
     pub(super) member_id: u64,
     pub(super) cluster_id: u64,
     pub(super) hard_state: HardState,
+    /// Earlier entries are not kept.
+    first_needed: u64,
     /// Entries without a gap.
     pub(super) entries: Vec<Entry>,
     /// Index and term of each snapshot that the log mentions.
@@ -129,7 +131,7 @@ impl EtcdLog {
             ));
         }
         let next = self.entries.last().map_or(index, |entry| entry.index.saturating_add(1));
-        if index > next {
+        if index > next || index <= self.first_needed {
             // A snapshot has replaced the entries before.
             self.entries.clear();
         } else {
@@ -173,10 +175,10 @@ pub(super) fn read_log(dir: &Path, from: u64) -> Result<EtcdLog, EtcdError> {
     if let Some(pair) = files[first..].windows(2).find(|pair| pair[1].0 - pair[0].0 != 1) {
         return Err(EtcdError::invalid(&pair[1].2, "the file before it is missing"));
     }
-    let (mut log, mut crc) = (EtcdLog::default(), None);
+    let (mut log, mut crc) = (EtcdLog { first_needed: from, ..EtcdLog::default() }, None);
     for (number, (_, _, path)) in files.iter().enumerate().skip(first) {
         let is_last = number + 1 == files.len();
-        let file = Bytes::from(fs::read(path).map_err(EtcdError::io("read", path))?);
+        let file = map_file(path).map_err(EtcdError::io("read", path))?;
         // etcd gives a file its name only after it has written the ids into it.
         log.member_id = 0;
         read_file(path, &file, is_last, &mut crc, &mut log)?;
@@ -185,6 +187,12 @@ pub(super) fn read_log(dir: &Path, from: u64) -> Result<EtcdLog, EtcdError> {
         }
     }
     Ok(log)
+}
+
+/// A file has 64 MB or more, and the entries point into it. The kernel can evict its pages if it is mapped.
+fn map_file(path: &Path) -> io::Result<Bytes> {
+    // SAFETY: only etcd changes its log, and it does not run.
+    unsafe { memmap2::Mmap::map(&File::open(path)?) }.map(Bytes::from_owner)
 }
 
 pub(super) fn read_file(
