@@ -53,13 +53,18 @@ manual INSTALL 'Return to etcd'
 serves etcd
 inside systemctl is-active dependent
 
-# Each rename takes a second, so the conversion outlasts the timeout.
+# The same drop-in in castd's own unit. Each rename takes a second, so the conversion outlasts the timeout.
+inside systemctl stop etcd
+install -D -m 644 "$units/etcd.service.d/test.conf" "$units/castd.service.d/of-etcd.conf"
 drop_in castd TimeoutStartSec=5s Restart=no ExecStart= \
     'ExecStart=/usr/bin/strace -Df -o /dev/null --trace=/^rename --inject=/^rename:delay_enter=1s /usr/bin/castd'
-manual INSTALL 'Replace etcd'
+inside systemctl start castd
 serves castd
+manual INSTALL 'Return to etcd'
+serves etcd
 drop_in castd
 
+manual INSTALL 'Replace etcd'
 manual INSTALL 'Remove etcd'
 inside apt purge '~c'
 serves castd
@@ -70,7 +75,8 @@ inside systemctl is-active dependent
 
 # The manual restores one of three members. It has no quorum, and the boot still ends.
 manual OPERATIONS 'Back up'
-inside systemctl stop castd
+inside systemctl disable --now etcd dependent
+inside systemctl enable castd
 rm -r "$data"
 manual OPERATIONS 'Restore a lost cluster'
 shut_down
