@@ -139,6 +139,7 @@ impl Plan {
             deleting_bytes: left(rest, &leading).max(keys_bytes),
         };
         let backups = (memory / (512 * MIB)).clamp(4, 32) as usize;
+        let compacted_views = (memory / (512 * MIB)).clamp(3, 16) as usize;
         let window = u32::try_from(memory / 512).unwrap_or(u32::MAX);
         Self {
             resources,
@@ -146,7 +147,13 @@ impl Plan {
             watch_threads,
             cache_bytes,
             actors,
-            services: ServiceBudgets { response_bytes, request_bytes, backups, keys },
+            services: ServiceBudgets {
+                response_bytes,
+                request_bytes,
+                backups,
+                compacted_views,
+                keys,
+            },
             stream_window_bytes: window.clamp(128 << 10, ServerOptions::STREAM_WINDOW_BYTES_MAX),
             block_files: descriptors::block_files_max(resources.open_files, resources.quota_bytes),
             own_threads,

@@ -23,6 +23,8 @@ pub struct ServiceBudgets {
     pub request_bytes: u64,
     /// The number of backups that run at a time. Each keeps one state of the store in memory.
     pub backups: usize,
+    /// The number of compacted states of the store that unfinished responses may keep.
+    pub compacted_views: usize,
     /// Puts are refused beyond it.
     pub keys: KeyBudget,
 }

@@ -10,9 +10,8 @@ use tokio::time::Instant;
 /// How long a response may keep a view after a compaction has removed its revision from the store.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The same once other responses keep views from this many later compactions.
+/// The same once other responses keep views from too many later compactions.
 const CROWDED_TIMEOUT: Duration = Duration::from_secs(1);
-const LATER_VIEWS_MAX: usize = 3;
 
 /// The kept views by their compact revision. Views with the same one share almost all their memory.
 #[derive(Clone, Debug, Default)]
@@ -35,10 +34,10 @@ impl CompactedViews {
         KeptView { compact_revision: shared, since: now }
     }
 
-    pub(super) fn has_expired(&self, view: &KeptView, now: Instant) -> bool {
+    pub(super) fn has_expired(&self, view: &KeptView, views_max: usize, now: Instant) -> bool {
         let all = self.0.lock();
         let later = all.range(*view.compact_revision + 1..).filter(|(_, it)| it.strong_count() > 0);
-        now - view.since > if later.count() < LATER_VIEWS_MAX { TIMEOUT } else { CROWDED_TIMEOUT }
+        now - view.since > if later.count() < views_max { TIMEOUT } else { CROWDED_TIMEOUT }
     }
 }
 
@@ -48,7 +47,9 @@ fn view_expires_early_only_behind_three_later_compactions() {
     let (views, start) = (CompactedViews::default(), Instant::now());
     let mut kept = Vec::from([1, 2, 2, 3, 3, 4].map(|revision| views.keep(revision, start)));
     let expired = |kept: &[KeptView], seconds| {
-        kept.iter().filter(|it| views.has_expired(it, start + Duration::from_secs(seconds))).count()
+        kept.iter()
+            .filter(|it| views.has_expired(it, 3, start + Duration::from_secs(seconds)))
+            .count()
     };
     assert_eq!([1, 2, 61].map(|seconds| expired(&kept, seconds)), [0, 1, 6]);
     kept.pop();

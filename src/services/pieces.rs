@@ -183,6 +183,10 @@ impl Task {
         }
         let (views, now) = (&self.services.compacted_views, Instant::now());
         let kept = self.kept.get_or_insert_with(|| views.keep(self.view.compact_revision(), now));
-        if views.has_expired(kept, now) { Err(compacted()) } else { Ok(()) }
+        if views.has_expired(kept, self.services.options.budgets.compacted_views, now) {
+            Err(compacted())
+        } else {
+            Ok(())
+        }
     }
 }

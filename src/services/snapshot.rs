@@ -60,8 +60,9 @@ pub(crate) async fn snapshot(
     let (chunks, received) = mpsc::channel(CHUNKS_AHEAD);
     let sending = async move {
         let started = Instant::now();
-        let transfer =
-            services.backups.begin(export.meta().revision, export.meta().compact_revision);
+        let transfer = services
+            .backups
+            .begin(export.meta().revision, services.actors.view().key_memory().used_bytes);
         let work = move |_| send(export, &chunks, &transfer);
         let result = services.read_threads.run_with(permit, work).await;
         services.metrics.services.snapshot_seconds.observe(started.elapsed().as_secs_f64());
@@ -90,20 +91,31 @@ pub(crate) async fn snapshot(
 
 /// Waits until the backup may run, and meanwhile ends backups whose clients have stalled.
 async fn wait_for_thread(services: &Services) -> OwnedSemaphorePermit {
-    let mut permit = pin!(services.read_threads.permit(Cost::Snapshot));
+    let mut permit = pin!(async {
+        let permit = services.read_threads.permit(Cost::Snapshot).await;
+        while !has_memory(services) {
+            tokio::time::sleep(STALL_CHECK_INTERVAL / 10).await;
+        }
+        permit
+    });
     if let Ok(permit) = tokio::time::timeout(STALL_CHECK_INTERVAL, &mut permit).await {
         return permit;
     }
-    tracing::warn!(
-        running = services.options.budgets.backups,
-        "a snapshot waits for other snapshots"
-    );
+    tracing::warn!("a snapshot waits for other snapshots");
     loop {
         match tokio::time::timeout(STALL_CHECK_INTERVAL, &mut permit).await {
             Ok(permit) => return permit,
             Err(_) => services.backups.end_longest(),
         }
     }
+}
+
+/// The plan has room for a second copy of the keys, which all backups share.
+fn has_memory(services: &Services) -> bool {
+    let view = services.actors.view();
+    let kept_bytes = services.backups.compacted_bytes(view.compact_revision());
+    kept_bytes == 0
+        || kept_bytes + view.key_memory().used_bytes <= services.options.budgets.keys.used_bytes
 }
 
 /// Sends all responses, and returns the size of the file.

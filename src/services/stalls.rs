@@ -17,17 +17,23 @@ pub(super) struct Stalls(Arc<Mutex<Vec<Weak<Transfer>>>>);
 #[derive(Debug, Default)]
 pub(super) struct Transfer {
     revision: i64,
+    key_bytes: u64,
     waiting_since: Mutex<Option<Instant>>,
     ended: Notify,
 }
 
 impl Stalls {
-    /// Also ends the stalled backups of compacted revisions: each keeps keys that the store has freed.
-    pub(super) fn begin(&self, revision: i64, compact_revision: i64) -> Arc<Transfer> {
-        let outdated = self.stalled().filter(|(_, it)| it.revision < compact_revision);
-        outdated.for_each(|(_, transfer)| transfer.end());
-        let (transfer, mut all) =
-            (Arc::new(Transfer { revision, ..Transfer::default() }), self.0.lock());
+    /// The memory of keys that the store may have freed, and that running backups keep.
+    pub(super) fn compacted_bytes(&self, compact_revision: i64) -> u64 {
+        let all = self.0.lock();
+        let outdated =
+            all.iter().filter_map(Weak::upgrade).filter(|it| it.revision < compact_revision);
+        outdated.map(|transfer| transfer.key_bytes).sum()
+    }
+
+    pub(super) fn begin(&self, revision: i64, key_bytes: u64) -> Arc<Transfer> {
+        let transfer = Arc::new(Transfer { revision, key_bytes, ..Transfer::default() });
+        let mut all = self.0.lock();
         all.retain(|it| it.strong_count() > 0);
         all.push(Arc::downgrade(&transfer));
         transfer
@@ -69,15 +75,10 @@ impl Transfer {
 }
 
 #[cfg(test)]
-#[tokio::test]
-async fn new_backup_ends_only_those_that_are_stalled_and_compacted() {
+#[test]
+fn only_running_backups_of_compacted_revisions_keep_memory() {
     let stalls = Stalls::default();
-    for (revision, waited, is_ended) in
-        [(4, STALL_TIMEOUT, true), (5, STALL_TIMEOUT, false), (4, Duration::ZERO, false)]
-    {
-        let transfer = stalls.begin(revision, 0);
-        *transfer.waiting_since.lock() = Some(Instant::now() - waited);
-        stalls.begin(9, 5);
-        assert_eq!(transfer.wait_for(async {}).await.is_none(), is_ended);
-    }
+    let _running = [stalls.begin(4, 1), stalls.begin(5, 10)];
+    drop(stalls.begin(3, 100));
+    assert_eq!([4, 5, 6].map(|revision| stalls.compacted_bytes(revision)), [0, 1, 11]);
 }

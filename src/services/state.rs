@@ -80,6 +80,7 @@ impl Default for ServiceOptions {
             max_request_bytes: 1536 * 1024,
             budgets: ServiceBudgets {
                 backups: 4,
+                compacted_views: 3,
                 response_bytes: SEND_BYTES_MAX as u64,
                 request_bytes: SEND_BYTES_MAX as u64,
                 keys: KeyBudget { used_bytes: u64::MAX, deleting_bytes: u64::MAX },
