@@ -180,7 +180,11 @@ pub(crate) fn has_etcd_data(snap_dir: &Path) -> Result<bool, MigrationError> {
 pub(crate) fn log_program_to_start(snap_dir: &Path, wal_dir: &Path) {
     const MOVING: &str = "the move from etcd is incomplete, and nothing is lost: only castd can start on it, \
                           with the same flags as before";
-    let Ok(log) = list(wal_dir, |name| name.ends_with(".wal")) else { return };
+    const UNREADABLE: &str =
+        "the data directory cannot be read: once that is repaired, castd can start on it";
+    let Ok(log) = list(wal_dir, |name| name.ends_with(".wal")) else {
+        return tracing::error!("{UNREADABLE}");
+    };
     let advice = match has_etcd_data(snap_dir) {
         Ok(true) if log.iter().any(|name| name == GUARD) => MOVING,
         Ok(true) if !log.is_empty() => {
@@ -194,6 +198,7 @@ pub(crate) fn log_program_to_start(snap_dir: &Path, wal_dir: &Path) {
             "the export is incomplete, and nothing is lost: remove the cause of the error, and repeat the \
              export. Until then only castd can start on it"
         }
+        Err(MigrationError::Io { .. } | MigrationError::Export(_)) => UNREADABLE,
         _ => return,
     };
     tracing::error!("{advice}");
@@ -223,12 +228,12 @@ fn prepare(snap: &Directory, wal: &Directory) -> Result<(), MigrationError> {
     Ok(rename(&snap.import, &snap.path.join(READY))?)
 }
 
-/// Undoes steps 1 and 2, if they have begun.
+/// Undoes steps 1 and 2, if they have begun and step 3 has not.
 fn undo(snap: &Directory, wal: &Directory) -> Result<(), MigrationError> {
-    // A start with another WAL directory has undone only the steps in `snap`.
-    let is_log_moved =
-        exists(&wal.path.join(GUARD))? && has_member(&snap.path)? && !has_checkpoint(&snap.path)?;
-    if !exists(&snap.import)? && !is_log_moved {
+    // A start with another WAL directory has removed `snap.import`, and has left the guard.
+    let has_begun =
+        exists(&snap.import)? || exists(&wal.path.join(GUARD))? && has_member(&snap.path)?;
+    if !has_begun || exists(&snap.path.join(READY))? || has_checkpoint(&snap.path)? {
         return Ok(());
     }
     move_files(&wal.kept, &wal.path, |_| true)?;

@@ -313,6 +313,7 @@ fn start_actors(
     if config.force_new_cluster && !has_data {
         tracing::warn!("--force-new-cluster is ignored: this member has no data yet");
     }
+    let owner = AsOwner::of(&config.snap_dir())?;
     let opened = open(
         wal,
         &config.snap_dir(),
@@ -321,6 +322,7 @@ fn start_actors(
         &initial_state,
         force_new,
     )?;
+    drop(owner);
     check_supported(&opened.cluster).map_err(RunError::Bootstrap)?;
     Ok(start(opened, actors_config)?)
 }

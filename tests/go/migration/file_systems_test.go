@@ -174,3 +174,10 @@ func TestExportAsRootFindsTheUserInADirectoryOfRoot(t *testing.T) {
 	s.shell(t, "chown root data/member/snap; chmod 770 data/member/snap; ./castutl export --in-place --data-dir data")
 	s.wantKey(t, "etcd")
 }
+
+// The second sync of the directory follows the rename from which on a move is completed, not undone.
+func TestMoveWhoseCommitIsNotSyncedIsCompleted(t *testing.T) {
+	s := newSite(t, "etcd")
+	fault := "strace -Dfo /dev/null -P " + s.DataDir() + "/member/snap --inject=fsync:error=EIO:when=2 "
+	s.wantKey(t, conversions[0].convert(t, s, fault))
+}
