@@ -23,6 +23,9 @@ const DIAL_TIMEOUT_MIN: Duration = Duration::from_millis(100);
 /// Users or roles changed while a request was on its way. The request had no effect.
 const OLD_AUTH_REVISION: &str = "etcdserver: revision of auth store is old";
 
+pub(super) const NO_TLS_HINT: &str =
+    "the server does not answer with TLS: try http://, without --cacert and --cert";
+
 /// The exit code when there is no connection.
 pub(super) const BAD_CONNECTION: u8 = 2;
 
@@ -254,7 +257,7 @@ fn hint(status: &Status) -> Option<&'static str> {
             "does the server use TLS (https://, --cacert), and accept your certificate (--cert, --key)?"
         }
         _ if text.contains("InvalidContentType") || text.contains("tls handshake eof") => {
-            "the server does not answer with TLS: try http://, without --cacert and --cert"
+            NO_TLS_HINT
         }
         _ if text.contains("UnknownIssuer") => "--cacert names the CA of the server's certificate",
         "etcdserver: user name is empty" => "log in with --user name:password",

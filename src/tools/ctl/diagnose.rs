@@ -6,25 +6,38 @@ use castd_tls::Connector;
 use futures::future::join_all;
 use tokio::time::timeout;
 
-use super::args::Global;
-use super::connect::Servers;
+use super::args::{Cli, Command, Global, Snapshot};
+use super::connect::{NO_TLS_HINT, Servers};
 use crate::cli::Failure;
 use crate::fetch::fetch;
 
 const TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Parts of the errors that a wrong port or a refused certificate causes.
-const SYMPTOMS: [&str; 5] = [
+const SYMPTOMS: [&str; 6] = [
     "the connection was lost",
     "Unimplemented",
     "fatal alert",
     "h2 protocol error",
-    "unhealthy cluster",
+    "transport error",
+    "operation was canceled",
 ];
 
+/// Whether the final error of this command may have none of the symptoms.
+pub(super) fn hides_symptoms(cli: &Cli) -> bool {
+    matches!(
+        cli.command,
+        Some(
+            Command::Endpoint { .. }
+                | Command::Defrag { data_dir: None, .. }
+                | Command::Snapshot { command: Snapshot::Save { .. } }
+        )
+    )
+}
+
 /// Replaces the hint of a failed command if an endpoint shows the cause.
-pub(super) async fn with_cause(mut failure: Failure, global: Global) -> Failure {
-    if !SYMPTOMS.iter().any(|symptom| failure.text.contains(symptom)) {
+pub(super) async fn with_cause(mut failure: Failure, global: Global, is_silent: bool) -> Failure {
+    if !is_silent && !SYMPTOMS.iter().any(|symptom| failure.text.contains(symptom)) {
         return failure;
     }
     let Ok(Servers { options, .. }) = Servers::new(&Global { user: None, ..global }).await else {
@@ -34,7 +47,10 @@ pub(super) async fn with_cause(mut failure: Failure, global: Global) -> Failure 
         options.endpoints.iter().map(|it| timeout(TIMEOUT, probe(it, options.tls.as_deref())));
     if let Some(cause) = join_all(probes).await.into_iter().flatten().flatten().next() {
         let error = failure.text.split("\nHint: ").next().unwrap_or_default();
-        failure.text = format!("{error}\nHint: {cause}");
+        match error {
+            "" => eprintln!("Hint: {cause}"),
+            _ => failure.text = format!("{error}\nHint: {cause}"),
+        }
     }
     failure
 }
@@ -49,7 +65,9 @@ async fn probe(endpoint: &str, tls: Option<&Connector>) -> Option<String> {
         Err(error) => {
             // The alert is the cause of hyper's error.
             let causes = format!("{error:?}");
-            if causes.contains("CertificateRequired") {
+            if causes.contains("InvalidContentType") || causes.contains("tls handshake eof") {
+                Some(NO_TLS_HINT.to_owned())
+            } else if causes.contains("CertificateRequired") {
                 Some(format!(
                     "{endpoint} needs a client certificate of its CA: see --cert and --key"
                 ))

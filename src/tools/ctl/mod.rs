@@ -76,10 +76,10 @@ pub fn run(args: impl IntoIterator<Item = OsString>) -> ExitCode {
     };
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     cli::finish(runtime.map_err(Failure::from).and_then(|runtime| {
-        let global = cli.global.clone();
+        let (global, is_silent) = (cli.global.clone(), diagnose::hides_symptoms(&cli));
         let result = runtime.block_on(execute(cli));
-        let result =
-            result.map_err(|failure| runtime.block_on(diagnose::with_cause(failure, global)));
+        let result = result
+            .map_err(|failure| runtime.block_on(diagnose::with_cause(failure, global, is_silent)));
         // Do not wait for a thread that reads standard input.
         runtime.shutdown_background();
         result

@@ -171,3 +171,9 @@ func TestOneUpdateFitsTheTerminalAndLosesNoColumn(t *testing.T) {
 	}
 	harness.Fatal(t, matches(string(output), s.URL(), fmt.Sprintf("%x", s.ID(t)), "REQ P99", "--auto-compaction-retention"))
 }
+
+func TestTopFindsEndpointsOfDifferentClusters(t *testing.T) {
+	t.Parallel()
+	one, other := harness.StartAlone(t), harness.StartAlone(t)
+	harness.Fatal(t, matches(top(t, one, "--endpoints="+other.Addr, "--command-timeout=1m"), "disagrees about the cluster id"))
+}

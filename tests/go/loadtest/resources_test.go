@@ -29,6 +29,8 @@ func TestRunStopsBeforeKeysFillTheMemory(t *testing.T) {
 	s.Stop(t)
 	s.LimitMemory(t, 128<<20)
 	s.Restart(t)
+	streams := profile(t, `name = "a", kind = "watch", watchers = 40000, streams = 40000`)
+	contains(t, start(t, variables(s), "run", streams).exit(2), "memory for its streams")
 	stopsFor(t, "memory for keys", s, s, `kind = "get", keys = 1000000, value_size = 8`)
 }
 
@@ -59,4 +61,19 @@ func TestAlarmAfterTheRunComesFirstAndFailsIt(t *testing.T) {
 		contains(t, result.Verdict.Reasons[0], "NOSPACE", "alarm disarm")
 		harness.Equal(t, "the disk is unseen", strings.Contains(fmt.Sprint(result.Notes), "disk"), !s.IsCastd())
 	})
+}
+
+func TestCleanUpOfSmallKeysStaysBelowTheQuota(t *testing.T) {
+	onBoth(t, func(t *testing.T, s *harness.Server) {
+		stopsFor(t, "quota", s, s, `kind = "put", rate = 2000, keys = 1000000, value_size = 8`)
+	}, "--quota-backend-bytes=2000000")
+}
+
+func TestDeathOfAMemberOutsideTheEndpointsFailsTheRun(t *testing.T) {
+	t.Parallel()
+	c := harness.StartCluster(t, 3)
+	other := c.Followers(t)[0]
+	run := start(t, variables(c.Leader(t)), "run --duration 5s", profile(t, `name = "a", kind = "put", rate = 5`)).measured(1)
+	other.Kill(t)
+	contains(t, run.exit(1), other.URL()+" was down")
 }

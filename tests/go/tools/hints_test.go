@@ -21,7 +21,9 @@ func TestWrongPortOrCertificateGetsAHint(t *testing.T) {
 			`$SECURE --cacert $CA`: "needs a client certificate",
 			`$SECURE --cacert $CA --cert $OTHER_CERT --key $OTHER_KEY`: "refuses the client certificate",
 		} {
-			shell.WaitFor(t, `! etcdctl --command-timeout 500ms --endpoints `+flags+` put k v 2>errors; cat errors; grep 'Hint: .*`+hint+`' errors`)
+			for _, command := range []string{" put k v", " endpoint status", " --user a:b get k"} {
+				shell.WaitFor(t, `! etcdctl --command-timeout 300ms --endpoints `+flags+command+` 2>errors; cat errors; grep 'Hint: .*`+hint+`' errors`)
+			}
 		}
 	}
 }

@@ -208,7 +208,7 @@ impl RunReport {
             let (clients, call) = (count(evidence.clients), milliseconds(evidence.call_p50_ms));
             let advice = format!(
                 "The number of `clients` was the limit: {name} has {clients}, and a call occupies one for {call}. \
-                 A workload needs more than its rate times that time."
+                 A workload needs more than its rate times that time. With more, another limit may show."
             );
             Cause::new(Bottleneck::Clients, advice)
         })

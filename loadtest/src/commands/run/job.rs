@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::Settings;
+use super::resources::Demand;
 use super::sandbox::Sandbox;
 use crate::error::LoadError;
 use crate::load::driver::{Measured, Meter, Plan, measure};
@@ -109,12 +110,25 @@ impl Job {
         std::iter::once((self.spec.name.clone(), self.calls.clone())).chain(events)
     }
 
-    /// The connections to all endpoints together.
-    pub(super) fn connections(&self) -> usize {
+    pub(super) fn demand(&self) -> Demand {
         let Plan { connections, clients, endpoints, .. } = &self.plan;
-        let of_watchers =
-            if self.spec.kind == Kind::Watch { *connections } else { endpoints.len() };
-        of_watchers + (*connections).min(clients * endpoints.len())
+        let watchers = count(self.spec.watchers, self.scale, 0);
+        let (of_watchers, streams) = match self.spec.kind {
+            Kind::Watch => {
+                (*connections, count(self.spec.streams, self.scale, *connections as u64))
+            }
+            _ => (endpoints.len(), watchers),
+        };
+        Demand {
+            connections: (of_watchers + (*connections).min(clients * endpoints.len())) as u64,
+            streams: streams.min(CLIENTS_MAX)
+                + count(self.spec.stopped, self.scale, 0)
+                + *clients as u64,
+            watchers,
+            keys: if self.spec.keys_of.is_none() { self.keys.count().max(watchers) } else { 0 },
+            // Rooms assume half empty pages, and tombstones fill theirs.
+            tombstone_bytes: self.keys.put_bytes(0) / 2,
+        }
     }
 
     fn events_name(&self) -> Option<String> {

@@ -9,7 +9,7 @@ use tonic::Code;
 
 use super::CALL_TIMEOUT;
 use super::outages::OutageLog;
-use super::resources::{Resource, free_connections, quota_room};
+use super::resources::{Resource, free_connections, free_memory, quota_room};
 use super::sample::{SIZE, sample};
 use crate::client::{CallError, Endpoint, Scrape, Session};
 use crate::error::LoadError;
@@ -39,6 +39,7 @@ pub(super) struct Member {
     pub(super) rooms: RefCell<BTreeMap<Resource, Room>>,
     /// Before the run.
     pub(super) free_connections: Option<u64>,
+    pub(super) free_memory_bytes: Option<u64>,
     /// `None` if neither the status nor the metrics tell it.
     pub(super) id: Option<u64>,
     metrics: Endpoint,
@@ -89,6 +90,7 @@ impl Member {
             outages: OutageLog::new(endpoint, metrics, scrape),
             rooms: RefCell::default(),
             free_connections: scrape.and_then(free_connections),
+            free_memory_bytes: scrape.and_then(free_memory),
             id: status.header.map(|header| header.member_id).or_else(|| scrape?.member_id()),
             metrics: metrics.clone(),
             cluster_size,

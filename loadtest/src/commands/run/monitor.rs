@@ -10,13 +10,13 @@ use futures::future::{join_all, try_join_all};
 use tokio::time::{MissedTickBehavior, sleep, timeout};
 
 use super::member::Member;
-use super::resources::Resource;
+use super::resources::{Demand, Resource};
 use super::{CALL_TIMEOUT, Settings};
 use crate::client::{Endpoint, Session};
 use crate::error::LoadError;
 use crate::format::count;
 use crate::load::driver::{Account, WriteBudget};
-use crate::report::{MemberReport, Outage};
+use crate::report::{MemberReport, Outage, OutageKind};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Polls until a write is certain to be part of the size: stores commit in batches.
@@ -36,6 +36,7 @@ pub(super) struct Monitor {
     /// A sentence for each member that is not guarded, or only in part.
     pub(super) unseen: Vec<String>,
     pub(super) budget: Arc<WriteBudget>,
+    demands: Vec<Demand>,
     /// Number of runs that share the room.
     generators: Cell<u64>,
     /// The resource that limits each account of the budget, and its member.
@@ -63,6 +64,11 @@ impl Monitor {
             Member::connect(endpoint, metrics, settings.quota_bytes, size)
         }))
         .await?;
+        // A gRPC proxy lists itself, without an id.
+        if listed.iter().any(|it| it.id == 0) {
+            unseen.push("Not guarded: the members behind the proxy. Give --quota the lowest of their quotas.".into());
+            listed.clear();
+        }
         listed.retain(|other| members.iter().all(|member| member.id != Some(other.id)));
         let others =
             join_all(listed.iter().map(|it| find(it, &endpoints[0], settings, size))).await;
@@ -74,8 +80,9 @@ impl Monitor {
         }
         let others: Vec<Member> = others.into_iter().flatten().collect();
         unseen.extend(members.iter().chain(&others).filter_map(describe_unseen));
-        let (budget, scarcest) = Default::default();
-        let monitor = Self { members, others, unseen, budget, generators: Cell::new(1), scarcest };
+        let (budget, demands, scarcest) = Default::default();
+        let monitor =
+            Self { members, others, unseen, budget, demands, generators: Cell::new(1), scarcest };
         monitor.check_room()?;
         monitor.update_budget();
         Ok(monitor)
@@ -96,26 +103,50 @@ impl Monitor {
             if let Some((resource, _)) =
                 member.rooms.borrow().iter().find(|(_, room)| room.left == 0)
             {
-                let problem = format!("too little of its {} is left for a run", resource.name());
+                let problem = format!(
+                    "too little of its {} is left for a run; a compaction and `etcdctl defrag` may free some",
+                    resource.name()
+                );
                 return Err(LoadError::server(&member.endpoint.to_string(), problem));
             }
         }
         Ok(())
     }
 
-    /// Fails unless the endpoints together can take this many connections, and still accept other clients.
-    pub(super) fn check_connections(&self, connections: usize) -> Result<(), LoadError> {
-        let each = connections.div_ceil(self.members.len()) as u64;
+    /// Fails unless the endpoints can meet the demands of all jobs, and still serve other clients.
+    pub(super) fn admit(&mut self, demands: Vec<Demand>) -> Result<(), LoadError> {
+        let each = |of: fn(&Demand) -> u64| {
+            demands.iter().map(of).fold(0, u64::saturating_add).div_ceil(self.members.len() as u64)
+        };
         for member in &self.members {
-            if let Some(free) = member.free_connections.filter(|free| *free <= each) {
-                let (each, free) = (count(each), count(free));
-                let problem = format!(
-                    "the run needs {each} connections, and the member's limits of open files and memory leave room for {free}"
-                );
-                return Err(LoadError::server(&member.endpoint.to_string(), problem));
+            let needs = [
+                ("connections", each(|it| it.connections), member.free_connections),
+                (
+                    "bytes of memory for its streams",
+                    each(Demand::memory_bytes),
+                    member.free_memory_bytes,
+                ),
+            ];
+            for (name, needed, free) in needs {
+                if let Some(free) = free.filter(|free| *free <= needed) {
+                    let (needed, free) = (count(needed), count(free));
+                    let problem = format!(
+                        "the run needs {needed} {name}, and the member's limits leave room for {free}"
+                    );
+                    return Err(LoadError::server(&member.endpoint.to_string(), problem));
+                }
             }
         }
+        self.demands = demands;
         Ok(())
+    }
+
+    /// The part of a resource's room that deleting the keys of the run takes.
+    fn clean_up_cost(&self, resource: Resource) -> u64 {
+        let keys = self.demands.iter().map(|it| it.keys).fold(0, u64::saturating_add);
+        let each = self.demands.iter().map(|it| it.tombstone_bytes).max().unwrap_or(0);
+        let is_storage = matches!(resource, Resource::Quota | Resource::Disk);
+        if is_storage { keys.min(self.budget.changes.answered()) * each } else { 0 }
     }
 
     /// Keeps the budget up to date. Never returns.
@@ -162,6 +193,7 @@ impl Monitor {
         for member in self.all() {
             for (resource, room) in &*member.rooms.borrow() {
                 let total = room.included.saturating_add(room.left / self.generators.get());
+                let total = total.saturating_sub(self.clean_up_cost(*resource));
                 if total < allowed && std::ptr::eq(resource.account(&self.budget), account) {
                     (allowed, scarcest) = (total, Some((*resource, member.endpoint.to_string())));
                 }
@@ -212,7 +244,13 @@ impl Monitor {
 
     /// Their times count from `begin`.
     pub(super) fn outages(&self, begin: Instant) -> impl Iterator<Item = Outage> {
-        self.members.iter().flat_map(move |member| member.outages.outages(begin))
+        let outages = move |member: &Member| member.outages.outages(begin);
+        // No call waits for a link to another member.
+        let has_ended = |it: &Outage| matches!(it.kind, OutageKind::Down | OutageKind::Restart);
+        self.members
+            .iter()
+            .flat_map(outages)
+            .chain(self.others.iter().flat_map(outages).filter(has_ended))
     }
 }
 

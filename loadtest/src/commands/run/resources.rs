@@ -59,13 +59,36 @@ impl Resource {
                 let max = scrape.get("castd_key_memory_max_bytes")?;
                 Some(((SHARE * max - scrape.get("castd_key_memory_bytes")?) / KEY_BYTES) as u64)
             }
-            Self::Memory => {
-                let reserve = (scrape.get("castd_memory_limit_bytes")? / 10.0).min(256.0 * MIB);
-                Some(all_if(scrape.get("castd_memory_available_bytes")? > reserve))
-            }
+            Self::Memory => Some(all_if(free_memory(scrape)? > 0)),
             Self::Connections => Some(all_if(free_connections(scrape)? > 0)),
         }
     }
+}
+
+/// What a job needs at all endpoints together, besides its writes.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Demand {
+    pub(super) connections: u64,
+    pub(super) streams: u64,
+    pub(super) watchers: u64,
+    /// The most keys that the clean-up deletes, and the room that each deletion takes.
+    pub(super) keys: u64,
+    pub(super) tombstone_bytes: u64,
+}
+
+impl Demand {
+    pub(super) fn memory_bytes(&self) -> u64 {
+        let parts = [(self.connections, 35_000), (self.streams, 8000), (self.watchers, 200)];
+        parts
+            .into_iter()
+            .fold(0, |sum, (count, bytes)| sum.saturating_add(count.saturating_mul(bytes)))
+    }
+}
+
+/// The memory that a run may take.
+pub(super) fn free_memory(scrape: &Scrape) -> Option<u64> {
+    let reserve = (scrape.get("castd_memory_limit_bytes")? / 10.0).min(256.0 * MIB);
+    Some((scrape.get("castd_memory_available_bytes")? - reserve) as u64)
 }
 
 /// Bytes that may still be written below a quota.
@@ -81,9 +104,7 @@ pub(super) fn free_connections(scrape: &Scrape) -> Option<u64> {
             (scrape.get("process_open_fds")?, scrape.get("process_max_fds")? - RESERVED_DESCRIPTORS)
         }
     };
-    // A connection takes about 30 KiB.
-    let by_memory = scrape.get("castd_memory_available_bytes").map_or(f64::MAX, |it| it / 40_000.0);
-    Some((CONNECTIONS_SHARE * max - open).min(by_memory) as u64)
+    Some((CONNECTIONS_SHARE * max - open) as u64)
 }
 
 fn disk_room(scrape: &Scrape, disk: &str) -> Option<u64> {

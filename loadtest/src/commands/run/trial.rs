@@ -100,7 +100,7 @@ impl<'a> Trial<'a> {
     ) -> Result<Self, LoadError> {
         let endpoints = preflight::check(settings).await?;
         let session = Session::new(&endpoints, 0, CALL_TIMEOUT);
-        let monitor = Monitor::new(&endpoints, settings).await?;
+        let mut monitor = Monitor::new(&endpoints, settings).await?;
         let (gate, stop) = (Arc::default(), Arc::default());
         let plan = Plan {
             endpoints,
@@ -117,7 +117,7 @@ impl<'a> Trial<'a> {
         let mut sandbox = Sandbox::new(&settings.prefix);
         let job = |index| Job::new(profile, index, scale, settings, &plan, &mut sandbox);
         let jobs = (0..profile.workloads.len()).map(job).collect::<Result<Vec<Job>, _>>()?;
-        monitor.check_connections(jobs.iter().map(Job::connections).sum())?;
+        monitor.admit(jobs.iter().map(Job::demand).collect())?;
         Ok(Self { profile, scale, settings, session, monitor, sandbox, jobs, plan, gate, stop })
     }
 

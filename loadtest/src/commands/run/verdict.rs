@@ -53,6 +53,12 @@ impl WorkloadReport {
     fn has_errors_in(&self, outage: &Outage) -> bool {
         let seconds = self.series.iter().take(outage.end as usize + 2).skip(outage.start as usize);
         let errors: u64 = seconds.map(|second| second.errors).sum();
+        // An outage does not make a server refuse a request.
+        let refusals = ["InvalidArgument", "ResourceExhausted", "PermissionDenied", "OutOfRange"];
+        let refused =
+            self.errors.iter().filter(|(text, _)| refusals.iter().any(|it| text.starts_with(it)));
+        let errors =
+            errors.min(self.error_count.saturating_sub(refused.map(|(_, times)| times).sum()));
         errors > 0 && 2 * errors >= self.series.iter().map(|second| second.errors).sum()
     }
 

@@ -18,8 +18,14 @@ const QUESTIONS: [Question; 3] = [
 pub(super) fn findings(samples: &Samples<'_>) -> Vec<String> {
     let of_member = |sample: &Sample| {
         let disagreement = QUESTIONS.iter().find_map(|it| disagreement(sample, samples.now, it));
-        let found =
-            [other_member(sample), disagreement, not_ready(sample), lag(sample, &samples.before)];
+        let found = [
+            other_member(sample),
+            disagreement,
+            not_ready(sample),
+            lag(sample, &samples.before),
+            other_revision(sample, samples),
+            restart_or_election(sample, samples),
+        ];
         found.map(|text| Some(format!("{}: {}", sample.name, text?)))
     };
     samples.now.iter().flat_map(of_member).flatten().collect()
@@ -35,18 +41,51 @@ fn other_member(sample: &Sample) -> Option<String> {
         .then(|| format!("another member, {id:x}, answers at its client URL {}", sample.endpoint))
 }
 
-/// Names an answer that at least as many members give.
 fn disagreement(sample: &Sample, all: &[Sample], (subject, ask): &Question) -> Option<String> {
     let (own, answers): (String, Vec<String>) =
         (ask(sample)?, all.iter().filter_map(ask).collect());
-    let votes = |answer: &String| answers.iter().filter(|it| *it == answer).count();
-    let other = answers.iter().find(|it| **it != own && votes(it) >= votes(&own))?;
+    let other = rival(&own, &answers)?;
     Some(format!("disagrees about {subject}: it says {own}, and others say {other}"))
 }
 
 fn not_ready(sample: &Sample) -> Option<String> {
     let reason = sample.member_ids.as_ref()?.as_ref().err()?;
     Some(format!("is not ready: a linearizable request fails: {reason}"))
+}
+
+fn previous<'a>(sample: &Sample, samples: &'a Samples<'_>) -> Option<&'a Sample> {
+    samples.before.iter().find(|before| before.endpoint == sample.endpoint)
+}
+
+/// Compares only idle members: etcd does not read its index and its revision at the same moment.
+fn other_revision(sample: &Sample, samples: &Samples<'_>) -> Option<String> {
+    let state = |it: &Sample| Some((status(it)?.raft_applied_index, status(it)?.header?.revision));
+    let idle =
+        |it: &Sample| state(it).filter(|now| previous(it, samples).and_then(state) == Some(*now));
+    let (index, own) = idle(sample)?;
+    let all: Vec<i64> =
+        samples.now.iter().filter_map(idle).filter(|it| it.0 == index).map(|it| it.1).collect();
+    let other = rival(&own, &all)?;
+    Some(format!(
+        "disagrees about the revision at entry {index}: it says {own}, and others say {other}"
+    ))
+}
+
+fn restart_or_election(sample: &Sample, samples: &Samples<'_>) -> Option<String> {
+    let before = previous(sample, samples)?;
+    let started = |it: &Sample| it.metrics.as_ref().ok()?.get("process_start_time_seconds");
+    if started(before).zip(started(sample)).is_some_and(|(before, now)| before != now) {
+        return Some("has restarted since the previous update".to_owned());
+    }
+    let now = status(sample)?;
+    (now.leader == sample.id && now.raft_term > status(before)?.raft_term)
+        .then(|| "was elected since the previous update".to_owned())
+}
+
+/// Another answer that at least as many members give.
+fn rival<'a, T: PartialEq>(own: &T, answers: &'a [T]) -> Option<&'a T> {
+    let votes = |answer: &T| answers.iter().filter(|it| *it == answer).count();
+    answers.iter().find(|it| *it != own && votes(it) >= votes(own))
 }
 
 /// A healthy member is always a few entries behind, but not for a whole interval.
@@ -83,7 +122,7 @@ mod tests {
         Sample {
             id,
             name: format!("m{id}"),
-            endpoint: String::new(),
+            endpoint: id.to_string(),
             taken: Instant::now(),
             status: Ok(status),
             metrics: Err(Unknown::NotOffered),
@@ -101,6 +140,21 @@ mod tests {
             stored: &Ok(Vec::new()),
         });
         assert!(found.len() == 1 && found[0].starts_with(expected), "{found:?}");
+    }
+
+    #[test]
+    fn idle_member_with_another_revision_is_named() {
+        let [before, now] = [(); 2].map(|()| {
+            let mut all = [1, 2, 3].map(sample);
+            all[2].status.as_mut().unwrap().header.as_mut().unwrap().revision = 3;
+            all
+        });
+        let found =
+            findings(&Samples { before: before.into(), now: &now, stored: &Ok(Vec::new()) });
+        assert_eq!(
+            found,
+            ["m3: disagrees about the revision at entry 9: it says 3, and others say 0"]
+        );
     }
 
     #[test]

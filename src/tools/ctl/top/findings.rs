@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::report::{Direction, Member, Report};
-use super::sample::Unknown;
+use super::sample::{FOR_VOTERS_ONLY, Unknown};
 use super::tables::{bytes, duration, percent, prefix};
 use crate::diagnostics::suspects;
 
@@ -144,7 +144,7 @@ fn one_way_links(report: &Report) -> BTreeSet<String> {
 }
 
 fn unreachable(member: &Member) -> Option<String> {
-    let reason = member.unknown.get("status")?;
+    let reason = member.unknown.get("status").filter(|it| !it.ends_with(FOR_VOTERS_ONLY))?;
     let advice = match *reason == Unknown::Timeout.to_string() {
         true => {
             "; its log tells if it is starting, or has too many connections and from which host"

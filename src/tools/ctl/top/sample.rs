@@ -21,6 +21,9 @@ const MEMBER_TIMEOUT: Duration = Duration::from_secs(2);
 /// revision.
 const STORED_INTERVAL: Duration = Duration::from_secs(30);
 
+/// The end of the error with which a learner refuses a member list or a login.
+pub(super) const FOR_VOTERS_ONLY: &str = "not supported for learner";
+
 /// The methods that `top` calls.
 pub(super) const OWN_METHODS: [&str; 3] = ["Activity", "MemberList", "Status"];
 
@@ -65,6 +68,8 @@ pub(super) struct Sampler {
     context: Context,
     interval: Duration,
     members: Vec<Member>,
+    /// The endpoints of the command line that lead to none of these members.
+    strangers: Vec<Member>,
     /// By endpoint. Kept, because a new one logs in again.
     connections: HashMap<String, Connection>,
     last: Vec<Sample>,
@@ -78,7 +83,7 @@ impl Sampler {
         let members = match context.connection.request(MemberListRequest::default()).await {
             Ok(list) => list.members,
             // A learner does not list the members.
-            Err(status) if status.code() == Code::FailedPrecondition => {
+            Err(status) if status.message().ends_with(FOR_VOTERS_ONLY) => {
                 context.servers.options.endpoints.iter().cloned().map(unnamed_member).collect()
             }
             Err(status) => return Err(Failure::new(1, describe(&status))),
@@ -87,7 +92,17 @@ impl Sampler {
             context.connection.timeout = MEMBER_TIMEOUT;
         }
         let (connections, last, stored) = (HashMap::new(), Vec::new(), Err(Unknown::NotOffered));
-        Ok(Self { context, interval, members, connections, last, stored, stored_at: None })
+        let strangers = find_strangers(&context, &members).await;
+        Ok(Self {
+            context,
+            interval,
+            members,
+            strangers,
+            connections,
+            last,
+            stored,
+            stored_at: None,
+        })
     }
 
     /// Waits for the interval, and takes samples.
@@ -109,7 +124,8 @@ impl Sampler {
     }
 
     async fn sample_all(&mut self) -> Vec<Sample> {
-        for endpoint in self.members.iter().filter_map(|member| member.client_urls.first()) {
+        let all = || self.members.iter().chain(&self.strangers);
+        for endpoint in all().filter_map(|member| member.client_urls.first()) {
             if !self.connections.contains_key(endpoint)
                 && let Ok(mut connection) = self.context.servers.connect_to(endpoint)
             {
@@ -117,7 +133,7 @@ impl Sampler {
                 self.connections.insert(endpoint.clone(), connection);
             }
         }
-        join_all(self.members.iter().map(|member| self.sample(member))).await
+        join_all(all().map(|member| self.sample(member))).await
     }
 
     async fn sample(&self, member: &Member) -> Sample {
@@ -132,7 +148,8 @@ impl Sampler {
             (Err(_), Ok(_)) => self.read_metrics(&endpoint).await,
             (Err(_), Err(unknown)) => Err(unknown.clone()),
         };
-        let (id, name) = (member.id, member.name.clone());
+        let id = member.id;
+        let name = if member.name.is_empty() { format!("{id:x}") } else { member.name.clone() };
         let taken = Instant::now();
         let member_ids = match &status {
             Ok(status) if status.leader != 0 && !status.is_learner => {
@@ -194,6 +211,21 @@ async fn ask<R: Rpc>(connection: &Connection, request: R) -> Result<R::Response,
             None => Unknown::Failed(status.message().to_owned()),
         },
     })
+}
+
+/// Only one endpoint has listed the members. The others may belong to another cluster, or to none.
+async fn find_strangers(context: &Context, members: &[Member]) -> Vec<Member> {
+    let endpoints = &context.servers.options.endpoints;
+    let is_listed = |it: &String| {
+        members.iter().flat_map(|member| &member.client_urls).any(|url| url.ends_with(it))
+    };
+    let unlisted = endpoints.iter().filter(|it| endpoints.len() > 1 && !is_listed(it));
+    let strangers = unlisted.map(async |endpoint| {
+        let status = ask(&context.servers.connect_to(endpoint).ok()?, StatusRequest {}).await;
+        let id = status.ok().and_then(|status| Some(status.header?.member_id));
+        members.iter().all(|member| Some(member.id) != id).then(|| unnamed_member(endpoint.clone()))
+    });
+    join_all(strangers).await.into_iter().flatten().collect()
 }
 
 fn unnamed_member(endpoint: String) -> Member {
