@@ -236,11 +236,24 @@ fn undo(snap: &Directory, wal: &Directory) -> Result<(), MigrationError> {
     if !has_begun || exists(&snap.path.join(READY))? || has_checkpoint(&snap.path)? {
         return Ok(());
     }
+    if has_purged_gap(wal)? {
+        move_files(&wal.kept, &wal.path.join("wal.purged"), |_| true)?;
+    }
     move_files(&wal.kept, &wal.path, |_| true)?;
     remove(&wal.kept, |path| fs::remove_dir(path))?;
     remove(&wal.path.join(GUARD), |path| fs::remove_file(path))?;
     remove(&wal.import, |path| fs::remove_dir_all(path))?;
     Ok(remove(&snap.import, |path| fs::remove_dir_all(path))?)
+}
+
+/// Whether etcd has run on the files that step 2 has left, and has purged the successor of the moved files.
+fn has_purged_gap(wal: &Directory) -> Result<bool, FileError> {
+    let sequences = |dir: &Path| -> Result<Vec<u64>, FileError> {
+        let names = list(dir, |name| name.ends_with(".wal"))?;
+        Ok(names.iter().filter_map(|name| u64::from_str_radix(name.get(..16)?, 16).ok()).collect())
+    };
+    let (moved, left) = (sequences(&wal.kept)?, sequences(&wal.path)?);
+    Ok(moved.last().zip(left.first()).is_some_and(|(moved, left)| left.saturating_sub(*moved) > 1))
 }
 
 /// Steps 4 and 5. Returns the directory that has etcd's database.
@@ -293,5 +306,21 @@ fn lock_database(snap_dir: &Path) -> Result<File, MigrationError> {
         Ok(()) => Ok(file),
         Err(rustix::io::Errno::WOULDBLOCK) => Err(MigrationError::InUse(path)),
         Err(error) => Err(failed("lock", &path)(error.into()).into()),
+    }
+}
+
+#[cfg(test)]
+#[test]
+fn undo_puts_back_only_files_that_join_the_log() {
+    for (left, expected) in [(1, 2), (2, 1)] {
+        let dir = tempfile::tempdir().unwrap();
+        let [snap, wal] =
+            ["snap", "wal"].map(|it| Directory::new(&dir.path().join(it), it).unwrap());
+        [&snap.import, &wal.kept].into_iter().for_each(|dir| fs::create_dir_all(dir).unwrap());
+        for (dir, sequence) in [(&wal.kept, 0), (&wal.path, left)] {
+            File::create(dir.join(format!("{sequence:016x}-0.wal"))).unwrap();
+        }
+        undo(&snap, &wal).unwrap();
+        assert_eq!(list(&wal.path, |name| name.ends_with(".wal")).unwrap().len(), expected);
     }
 }

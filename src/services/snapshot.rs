@@ -62,7 +62,7 @@ pub(crate) async fn snapshot(
         let started = Instant::now();
         let transfer = services
             .backups
-            .begin(export.meta().revision, services.actors.view().key_memory().used_bytes);
+            .begin(export.meta().compact_revision, services.actors.view().key_memory().used_bytes);
         let work = move |_| send(export, &chunks, &transfer);
         let result = services.read_threads.run_with(permit, work).await;
         services.metrics.services.snapshot_seconds.observe(started.elapsed().as_secs_f64());

@@ -16,7 +16,8 @@ pub(super) struct Stalls(Arc<Mutex<Vec<Weak<Transfer>>>>);
 /// One running backup.
 #[derive(Debug, Default)]
 pub(super) struct Transfer {
-    revision: i64,
+    /// That of the store when the backup began.
+    compact_revision: i64,
     key_bytes: u64,
     waiting_since: Mutex<Option<Instant>>,
     ended: Notify,
@@ -26,13 +27,15 @@ impl Stalls {
     /// The memory of keys that the store may have freed, and that running backups keep.
     pub(super) fn compacted_bytes(&self, compact_revision: i64) -> u64 {
         let all = self.0.lock();
-        let outdated =
-            all.iter().filter_map(Weak::upgrade).filter(|it| it.revision < compact_revision);
+        let outdated = all
+            .iter()
+            .filter_map(Weak::upgrade)
+            .filter(|it| it.compact_revision < compact_revision);
         outdated.map(|transfer| transfer.key_bytes).sum()
     }
 
-    pub(super) fn begin(&self, revision: i64, key_bytes: u64) -> Arc<Transfer> {
-        let transfer = Arc::new(Transfer { revision, key_bytes, ..Transfer::default() });
+    pub(super) fn begin(&self, compact_revision: i64, key_bytes: u64) -> Arc<Transfer> {
+        let transfer = Arc::new(Transfer { compact_revision, key_bytes, ..Transfer::default() });
         let mut all = self.0.lock();
         all.retain(|it| it.strong_count() > 0);
         all.push(Arc::downgrade(&transfer));
@@ -76,7 +79,7 @@ impl Transfer {
 
 #[cfg(test)]
 #[test]
-fn only_running_backups_of_compacted_revisions_keep_memory() {
+fn only_running_backups_from_before_a_compaction_keep_memory() {
     let stalls = Stalls::default();
     let _running = [stalls.begin(4, 1), stalls.begin(5, 10)];
     drop(stalls.begin(3, 100));

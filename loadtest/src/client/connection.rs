@@ -260,6 +260,8 @@ impl Connection {
             .initial_window_size(windows.stream_bytes)
             .initial_connection_window_size(windows.connection_bytes)
             .max_frame_size(windows.frame_bytes)
+            // Each of thousands of streams may have a small frame waiting.
+            .data_frame_budget(1 << 30)
             .enable_push(false)
             .handshake(BatchingSocket::new(endpoint.socket("h2").await?, endpoint.traffic.clone()))
             .await

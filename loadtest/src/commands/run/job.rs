@@ -112,18 +112,22 @@ impl Job {
 
     pub(super) fn demand(&self) -> Demand {
         let Plan { connections, clients, endpoints, .. } = &self.plan;
-        let watchers = count(self.spec.watchers, self.scale, 0);
-        let (of_watchers, streams) = match self.spec.kind {
-            Kind::Watch => {
-                (*connections, count(self.spec.streams, self.scale, *connections as u64))
-            }
-            _ => (endpoints.len(), watchers),
+        let (spec, usual) = (&self.spec, WatchOptions::default());
+        let is_watch = spec.kind == Kind::Watch;
+        let watchers = count(spec.watchers, self.scale, if is_watch { usual.watchers } else { 0 });
+        let (of_watchers, streams) = match is_watch {
+            true => (
+                *connections,
+                count(spec.streams, self.scale, usual.streams.max(*connections) as u64),
+            ),
+            false => (endpoints.len(), watchers),
         };
+        let is_slow = spec.scenario == Some(Scenario::Slow);
+        let stopped = count(spec.stopped, self.scale, if is_slow { usual.stopped } else { 0 });
         Demand {
             connections: (of_watchers + (*connections).min(clients * endpoints.len())) as u64,
-            streams: streams.min(CLIENTS_MAX)
-                + count(self.spec.stopped, self.scale, 0)
-                + *clients as u64,
+            streams: streams.min(watchers) + stopped + *clients as u64,
+            value_bytes: self.value_bytes as u64,
             watchers,
             keys: if self.spec.keys_of.is_none() { self.keys.count().max(watchers) } else { 0 },
             // Rooms assume half empty pages, and tombstones fill theirs.

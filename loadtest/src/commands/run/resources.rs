@@ -70,6 +70,7 @@ impl Resource {
 pub(super) struct Demand {
     pub(super) connections: u64,
     pub(super) streams: u64,
+    pub(super) value_bytes: u64,
     pub(super) watchers: u64,
     /// The most keys that the clean-up deletes, and the room that each deletion takes.
     pub(super) keys: u64,
@@ -78,7 +79,10 @@ pub(super) struct Demand {
 
 impl Demand {
     pub(super) fn memory_bytes(&self) -> u64 {
-        let parts = [(self.connections, 35_000), (self.streams, 8000), (self.watchers, 200)];
+        // A stream queues a few responses.
+        let stream_bytes = 8000 + 4 * self.value_bytes.min(8000);
+        let parts =
+            [(self.connections, 35_000), (self.streams, stream_bytes), (self.watchers, 200)];
         parts
             .into_iter()
             .fold(0, |sum, (count, bytes)| sum.saturating_add(count.saturating_mul(bytes)))

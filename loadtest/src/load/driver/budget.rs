@@ -31,7 +31,7 @@ impl WriteBudget {
         !self.is_exhausted()
     }
 
-    /// Ends a call. Calls without a connection cost nothing, or a dead server would look full.
+    /// Ends a call. Refused calls and those without a connection cost nothing, or a dead server would look full.
     pub(super) fn settle(&self, cost: Cost, is_answered: bool) {
         for (account, amount) in [(&self.bytes, cost.bytes), (&self.changes, cost.changes)] {
             match is_answered {

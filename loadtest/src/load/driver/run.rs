@@ -269,7 +269,8 @@ async fn run_client<C: Client>(mut client: C, shared: Rc<Shared>) {
         };
         let is_lost = result.as_ref().is_err_and(CallError::is_connection_lost);
         if let Some(budget) = &shared.plan.budget {
-            budget.settle(shared.call_cost, !is_lost);
+            let is_refused = result.as_ref().is_err_and(CallError::has_no_effect);
+            budget.settle(shared.call_cost, !is_lost && !is_refused);
         }
         if let Err(error) = result {
             shared.recorder.borrow_mut().record_error(&error);

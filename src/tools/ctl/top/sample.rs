@@ -133,7 +133,13 @@ impl Sampler {
                 self.connections.insert(endpoint.clone(), connection);
             }
         }
-        join_all(all().map(|member| self.sample(member))).await
+        let mut samples = join_all(all().map(|member| self.sample(member))).await;
+        // An endpoint that was down at the start may turn out to be a member.
+        samples.retain(|sample| {
+            let id = sample.status.as_ref().ok().and_then(|status| Some(status.header?.member_id));
+            sample.id != 0 || self.members.iter().all(|member| Some(member.id) != id)
+        });
+        samples
     }
 
     async fn sample(&self, member: &Member) -> Sample {
