@@ -110,7 +110,7 @@ ls "$data/member/snap/manifest" "$settings"
 
 # The server, unit and scripts of 60508b9 on a machine without etcd.
 inside userdel etcd
-rm -r "$ROOT/var/lib/etcd" "$settings"
+rm -r "$ROOT/var/lib/etcd" "$settings" "$units/castd.service.d"
 old=$SCRATCH/old
 dpkg-deb --raw-extract "$WORK"/packages/castd_*.deb "$old"
 install --strip target/previous/60508b9/castd "$old/usr/bin"
