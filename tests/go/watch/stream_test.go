@@ -393,8 +393,8 @@ func (f *fixture) requestProgress() *pb.WatchResponse {
 func TestProgressIsSentPeriodically(t *testing.T) {
 	t.Parallel()
 	f := startServer(t, progressFlag(t, "200ms"))
-	idle := f.mustCreate(&pb.WatchCreateRequest{Key: []byte("a"), ProgressNotify: true})
 	f.mustCreate(keyRequest("a")) // without notifications
+	idle := f.mustCreate(&pb.WatchCreateRequest{Key: []byte("a"), ProgressNotify: true})
 	f.put("b", "1")
 	// The first notifications may be older than the put.
 	for last, replies := int64(0), 0; replies < 4 || last < 2; replies++ {
