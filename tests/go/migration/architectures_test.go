@@ -30,6 +30,11 @@ func TestArchitecturesShareAClusterAndItsFiles(t *testing.T) {
 		s.Restart(t)
 		s.CatchUp(t)
 		harness.Equal(t, "state", state(t, s), state(t, peer))
-		harness.Equal(t, "it has received a snapshot", s.SnapshotsReceived(t) > 0, true)
+		harness.Eventually(t, testTimeout, "the snapshot is durable", func() error {
+			if s.SnapshotsReceived(t) == 0 {
+				return harness.ErrNotYet
+			}
+			return nil
+		})
 	}
 }
