@@ -225,11 +225,10 @@ func TestCallsGoToAllMembersEvenly(t *testing.T) {
 }
 
 func TestMemberThatIsDownFailsTheRunUnlessClientsFailOver(t *testing.T) {
-	t.Parallel()
 	c := harness.StartCluster(t, 3)
 	down := c.Followers(t)[0]
 	path := profile(t, `name = "reads", kind = "get", rate = 50, keys = 5, thresholds = { errors = 0 } },
-		{ name = "leases", kind = "leases", rate = 50, keys = 5, thresholds = { errors = 0 } },
+		{ name = "leases", kind = "leases", rate = 50, keys = 100, thresholds = { errors = 0 } },
 		{ name = "writes", kind = "watch", rate = 50, watchers = 6, thresholds = { errors = "20%" }`)
 	command := "run --duration 5s --json --endpoints " + endpoints(c)
 	staying, moving := start(t, nil, command, "--prefix=a/", path), start(t, nil, command, "--prefix=b/", "--failover", path)

@@ -35,7 +35,6 @@ func TestRunStopsBeforeKeysFillTheMemory(t *testing.T) {
 }
 
 func TestRunGuardsMembersOutsideItsEndpointsAndNamesTheUnseen(t *testing.T) {
-	t.Parallel()
 	c := harness.PrepareCluster(t, 3)
 	c.Members[1].SetFlags("--quota-backend-bytes=8000000")
 	c.StartAll(t)
@@ -45,7 +44,6 @@ func TestRunGuardsMembersOutsideItsEndpointsAndNamesTheUnseen(t *testing.T) {
 }
 
 func TestRunThatWouldTakeAllConnectionsIsRefused(t *testing.T) {
-	t.Parallel()
 	s := harness.StartAlone(t)
 	s.RestartThrough(t, `ulimit -n 1024; exec "$@"`)
 	contains(t, start(t, variables(s), "run config-push").exit(2), "connections, and the member's limits")
@@ -70,7 +68,6 @@ func TestCleanUpOfSmallKeysStaysBelowTheQuota(t *testing.T) {
 }
 
 func TestDeathOfAMemberOutsideTheEndpointsFailsTheRun(t *testing.T) {
-	t.Parallel()
 	c := harness.StartCluster(t, 3)
 	other := c.Followers(t)[0]
 	run := start(t, variables(c.Leader(t)), "run --duration 5s", profile(t, `name = "a", kind = "put", rate = 5`)).measured(1)
