@@ -31,7 +31,8 @@ func TestArchitecturesShareAClusterAndItsFiles(t *testing.T) {
 		s.CatchUp(t)
 		harness.Equal(t, "state", state(t, s), state(t, peer))
 		harness.Eventually(t, testTimeout, "the snapshot is durable", func() error {
-			if s.SnapshotsReceived(t) == 0 {
+			// The second time the log may be sufficient: the leader keeps it after a snapshot.
+			if program == other && s.SnapshotsReceived(t) == 0 {
 				return harness.ErrNotYet
 			}
 			return nil
