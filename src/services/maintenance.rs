@@ -2,6 +2,7 @@
 
 use std::time::Instant;
 
+use castd_actors::cluster_monitor::storage_version;
 use castd_actors::{Code, Error, Outcome};
 use castd_proto::etcdserverpb::alarm_request::AlarmAction;
 use castd_proto::etcdserverpb::internal_raft_request::Op;
@@ -59,8 +60,9 @@ pub(crate) async fn status(call: Call, _request: StatusRequest) -> ServiceResult
         errors,
         db_size_in_use: signed(db_size_in_use),
         is_learner: actors.is_learner(),
-        // The storage version is always that of the cluster.
-        storage_version: view.cluster().version.clone().unwrap_or_default(),
+        storage_version: storage_version(view.cluster().version.as_deref())
+            .unwrap_or_default()
+            .to_owned(),
         db_size_quota: actors.quota().signed_bytes(),
         downgrade_info: Some(view.cluster().downgrade.0.map_or_else(
             DowngradeInfo::default,

@@ -39,7 +39,7 @@ pub use majority::{Digest, Digests, Verdict};
 pub use metrics::MonitorMetrics;
 pub(crate) use peer_rules::check_members_can_apply;
 pub use quarantine::Quarantine;
-pub use versions::Version;
+pub use versions::{Version, storage_version};
 
 use crate::EtcdVersion;
 use crate::cluster::ClusterState;

@@ -41,6 +41,11 @@ impl fmt::Display for Version {
     }
 }
 
+/// The storage has the cluster's version, once all members have reported their versions.
+pub fn storage_version(cluster: Option<&str>) -> Option<&str> {
+    cluster.filter(|text| Version::parse(text) != Some(Version::OLDEST))
+}
+
 /// The new cluster version, if it has to change. `reported` has the version of each member, or `None` for
 /// a member that does not answer.
 pub(super) fn next_version(

@@ -2,6 +2,7 @@
 
 use axum::extract::State;
 use axum::response::{IntoResponse, Response};
+use castd_actors::cluster_monitor::storage_version;
 use castd_actors::peer_transport::peer_error;
 use http::Method;
 use http::header::CONTENT_TYPE;
@@ -42,12 +43,11 @@ fn respond(http: &HttpServices, method: &Method, server: &str) -> Response {
     ([(CONTENT_TYPE, JSON)], json).into_response()
 }
 
-/// The storage has the version of the cluster.
 fn json(server: &str, cluster: Option<&str>) -> String {
     let versions = Versions {
         etcdserver: server,
         etcdcluster: cluster.unwrap_or("not_decided"),
-        storage: cluster.unwrap_or("unknown"),
+        storage: storage_version(cluster).unwrap_or("unknown"),
     };
     // Serializing strings cannot fail.
     serde_json::to_string(&versions).unwrap_or_default()
@@ -56,6 +56,11 @@ fn json(server: &str, cluster: Option<&str>) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn storage_has_no_version_while_a_member_has_not_reported() {
+        assert!(json("3.7.1", Some("3.0.0")).ends_with(r#""3.0.0","storage":"unknown"}"#));
+    }
 
     #[test]
     fn response_is_formatted_as_in_etcd() {
