@@ -230,7 +230,7 @@ fn prepare(snap: &Directory, wal: &Directory) -> Result<(), MigrationError> {
 
 /// Undoes steps 1 and 2, if they have begun and step 3 has not.
 fn undo(snap: &Directory, wal: &Directory) -> Result<(), MigrationError> {
-    // A start with another WAL directory has removed `snap.import`, and has left the guard.
+    // A start with another WAL directory has removed `snap.import`, and has left the file `GUARD`.
     let has_begun =
         exists(&snap.import)? || exists(&wal.path.join(GUARD))? && has_member(&snap.path)?;
     if !has_begun || exists(&snap.path.join(READY))? || has_checkpoint(&snap.path)? {
@@ -246,7 +246,8 @@ fn undo(snap: &Directory, wal: &Directory) -> Result<(), MigrationError> {
     Ok(remove(&snap.import, |path| fs::remove_dir_all(path))?)
 }
 
-/// Whether etcd has run on the files that step 2 has left, and has purged the successor of the moved files.
+/// Whether a WAL file is missing between the moved files and the remaining files. etcd can run after an
+/// interrupted move, and purge its oldest files. It would not start with the gap.
 fn has_purged_gap(wal: &Directory) -> Result<bool, FileError> {
     let sequences = |dir: &Path| -> Result<Vec<u64>, FileError> {
         let names = list(dir, |name| name.ends_with(".wal"))?;

@@ -41,7 +41,7 @@ impl AsOwner {
         }
         let switched = Self { _same_thread: PhantomData };
         set_file_system_ids(owner.uid(), owner.gid());
-        // The switch has dropped root's access to all files.
+        // Changing the file system user has dropped root's access to all files.
         set_capabilities(None, rights)?;
         Ok(Some(switched))
     }

@@ -22,7 +22,7 @@ const OF_HOST: MetricDesc = MetricDesc::gauge(
     "The most connections of one host. The label names it while over 80 % of all connections are in use.",
 );
 
-/// Clones count together.
+/// Clones share the counts.
 #[derive(Clone)]
 pub(super) struct ClientHosts {
     /// `None` stands for Unix sockets.

@@ -10,10 +10,10 @@ use tokio::time::Instant;
 /// How long a response may keep a view after a compaction has removed its revision from the store.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The same once other responses keep views from too many later compactions.
+/// The shorter limit, once other responses keep views from too many later compactions.
 const CROWDED_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The kept views by their compact revision. Views with the same one share almost all their memory.
+/// The kept views by their compact revision. Views of one compaction share almost all their memory.
 #[derive(Clone, Debug, Default)]
 pub(super) struct CompactedViews(Arc<Mutex<BTreeMap<i64, Weak<i64>>>>);
 

@@ -16,7 +16,7 @@ pub(super) struct Stalls(Arc<Mutex<Vec<Weak<Transfer>>>>);
 /// One running backup.
 #[derive(Debug, Default)]
 pub(super) struct Transfer {
-    /// That of the store when the backup began.
+    /// The store's value when the backup began.
     compact_revision: i64,
     key_bytes: u64,
     waiting_since: Mutex<Option<Instant>>,

@@ -72,7 +72,7 @@ impl Endpoint {
         Self { shared_login: Some(Login::default()), ..self }
     }
 
-    /// Another member of the cluster, with the same login. A login that has had TLS is not sent without it.
+    /// Another member of the cluster, with the same login. If this endpoint uses TLS, the login is never sent without TLS.
     pub(crate) fn other_member(&self, url: &str) -> Option<Self> {
         let other = url.parse::<Self>().ok()?.with_security(&self.security);
         Some(match self.has_tls && !other.has_tls {

@@ -318,7 +318,7 @@ impl Target {
                 Some(dir) => drop(fs::remove_dir(dir)),
                 None => {}
             }
-            // Only the empty ones among the directories above the log.
+            // Removes the log's parent directories if they are empty.
             let above = wal_dir.into_iter().flat_map(Path::ancestors);
             above
                 .take_while(|dir| dir.starts_with(data_dir))

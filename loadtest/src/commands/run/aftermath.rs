@@ -31,13 +31,13 @@ pub(super) enum Harm {
     NoPut(CallError),
 }
 
-/// The puts write the marker of the sandbox.
+/// Each test put writes the marker key of the sandbox.
 pub(super) async fn check(
     session: &Session,
     monitor: &Monitor,
     sandbox: &Sandbox,
 ) -> Result<(), Harm> {
-    // Each member refuses for itself. The verdict names members that do not answer.
+    // One member can refuse puts that the others accept. The verdict names members that do not answer.
     let members = monitor.all().filter(|it| it.outages.silence().as_secs_f64() < STALL_SECONDS_MIN);
     let put = sandbox.marker();
     let puts = join_all(members.map(async |it| (it, it.session.call(&put).await))).await;

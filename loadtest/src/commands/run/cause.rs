@@ -79,7 +79,7 @@ impl MemberReport {
         )
     }
 
-    /// The samples that overlap a time.
+    /// The samples that overlap an interval.
     fn samples_in(&self, time: &Range<f64>) -> impl Iterator<Item = &MemberSample> {
         let first = self.series.partition_point(|it| it.second <= time.start);
         let last = self.series.partition_point(|it| it.second < time.end);

@@ -130,7 +130,7 @@ impl Job {
             value_bytes: self.value_bytes as u64,
             watchers,
             keys: if self.spec.keys_of.is_none() { self.keys.count().max(watchers) } else { 0 },
-            // Rooms assume half empty pages, and tombstones fill theirs.
+            // The budget assumes half-empty pages, but tombstones fill their pages.
             tombstone_bytes: self.keys.put_bytes(0) / 2,
         }
     }

@@ -1,4 +1,4 @@
-//! One member as a run sees it: the room in its resources, its samples, and its outages.
+//! One member as a run sees it: the free part of each resource (its *room*), its samples, and its outages.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -37,7 +37,7 @@ pub(super) struct Member {
     pub(super) outages: OutageLog,
     /// Without the resources that the member does not report.
     pub(super) rooms: RefCell<BTreeMap<Resource, Room>>,
-    /// Before the run.
+    /// The value before the run.
     pub(super) free_connections: Option<u64>,
     pub(super) free_memory_bytes: Option<u64>,
     /// `None` if neither the status nor the metrics tell it.
@@ -53,7 +53,7 @@ pub(super) struct Member {
 }
 
 impl Member {
-    /// `quota_bytes` is that of `--quota`.
+    /// `quota_bytes` is the value of `--quota`.
     pub(super) async fn connect(
         endpoint: &Endpoint,
         metrics: &Endpoint,

@@ -12,7 +12,7 @@ use crate::report::{Outage, OutageKind};
 
 /// Waiting time is counted in these steps, so that a pause of the generator counts as one step only.
 const STEP: Duration = Duration::from_millis(100);
-/// More than the pings and probes of a step.
+/// Pings and probes alone receive fewer bytes than this in one step.
 const RESPONDING_BYTES: u64 = 1000;
 /// After this silence the link is probed, each time for this long.
 const PROBE_DELAY: Duration = Duration::from_millis(300);

@@ -1,4 +1,4 @@
-//! Checks before the first write all that a run and its clean-up rely on, except the room that the members have.
+//! Checks before the first write what a run and its clean-up rely on. The monitor checks the free resources.
 
 use castd_proto::etcdserverpb::{RangeRequest, ResponseHeader};
 use futures::future::try_join_all;

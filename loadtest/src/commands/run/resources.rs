@@ -12,7 +12,7 @@ const CONNECTIONS_SHARE: f64 = 0.9;
 const RESERVED_DESCRIPTORS: f64 = 150.0;
 /// Growth of a store for each byte written: pages may be half empty.
 const STORE_FACTOR: f64 = 2.0;
-/// The same for a disk, which also takes the log.
+/// Growth of the used disk space for each byte written, including the WAL.
 const DISK_FACTOR: f64 = 3.0;
 const INODES_MIN: f64 = 100.0;
 /// The memory of a new key of a run, with its lease and its deletion.

@@ -11,9 +11,9 @@ pub(super) struct SlowCalls {
     pub(super) time: Range<f64>,
     /// The latency that has to be explained.
     pub(super) latency_ms: f64,
-    /// The same without the wait for a free client.
+    /// The latency without the wait for a free client.
     pub(super) call_ms: f64,
-    /// Whether they are most of the second's calls.
+    /// Whether most calls of this second were slow.
     pub(super) are_typical: bool,
     /// An estimate: a second has no histogram.
     count: f64,
@@ -53,7 +53,7 @@ impl WorkloadReport {
     }
 }
 
-/// The seconds that two times share.
+/// The overlap of two intervals, in seconds.
 pub(super) fn overlap(one: &Range<f64>, other: &Range<f64>) -> f64 {
     (one.end.min(other.end) - one.start.max(other.start)).max(0.0)
 }
