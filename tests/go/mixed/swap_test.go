@@ -33,7 +33,7 @@ func TestLeasesAndTokensWorkThroughEachProgram(t *testing.T) {
 			}
 			wantSameState(t, c)
 		}
-		wantText(t, ctl(t, etcd, 0, "top --count 1 --interval 10ms"), " castd │", " etcd "+version)
+		wantText(t, ctl(t, etcd, 0, "top --count 1 --interval 10ms"), " castd 0.", " etcd "+version)
 	})
 }
 
