@@ -8,7 +8,7 @@ mod security;
 mod syntax;
 
 pub(crate) use output::{
-    Column, Format, human_bytes, print_completion, print_version, table, write,
+    BROKEN_PIPE, Column, Format, human_bytes, print_completion, print_version, table, write,
 };
 pub(crate) use parse::{parse, parse_go_duration, try_parse};
 pub(crate) use progress::Progress;

@@ -117,7 +117,7 @@ pub(crate) fn human_bytes(bytes: u64) -> String {
 }
 
 /// The exit code of a program that was ended because nobody reads its output.
-const BROKEN_PIPE: u8 = 141;
+pub(crate) const BROKEN_PIPE: u8 = 141;
 
 /// Writes to standard output. Ends the command without a message if the other side of a pipe has gone.
 pub(crate) fn write(text: &[u8]) -> Result<(), Failure> {

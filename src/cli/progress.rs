@@ -14,8 +14,16 @@ pub(crate) struct Progress(ProgressBar);
 impl Progress {
     /// For an operation that reads this number of bytes.
     pub(crate) fn new(action: &'static str, bytes: u64) -> Self {
-        let bar = ProgressBar::with_draw_target(Some(bytes), ProgressDrawTarget::hidden());
-        let style = "{msg} {wide_bar} {bytes}/{total_bytes} {eta}";
+        Self::with_style(action, bytes, "{msg} {wide_bar} {bytes}/{total_bytes} {eta}")
+    }
+
+    /// For an operation that reports to [`Self::set`].
+    pub(crate) fn percent(action: &'static str) -> Self {
+        Self::with_style(action, 0, "{msg} {wide_bar} {percent}% {eta}")
+    }
+
+    fn with_style(action: &'static str, total: u64, style: &str) -> Self {
+        let bar = ProgressBar::with_draw_target(Some(total), ProgressDrawTarget::hidden());
         bar.set_style(ProgressStyle::with_template(style).expect("the template is valid"));
         bar.set_message(action);
         Self(bar)
@@ -32,6 +40,16 @@ impl Progress {
     /// Counts bytes that were read.
     pub(crate) fn add(&self, bytes: u64) {
         self.0.inc(bytes);
+        self.show_if_slow();
+    }
+
+    pub(crate) fn set(&self, done: u64, total: u64) {
+        self.0.set_length(total);
+        self.0.set_position(done);
+        self.show_if_slow();
+    }
+
+    fn show_if_slow(&self) {
         if self.0.is_hidden() && self.0.elapsed() > SHOWN_AFTER {
             self.0.set_draw_target(ProgressDrawTarget::stderr());
         }

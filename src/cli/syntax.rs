@@ -76,6 +76,10 @@ pub(super) fn subcommands_first(root: &Command, mut words: Vec<OsString>) -> Vec
     while let Some(word) = words.get(position).filter(|word| *word != "--") {
         if word.as_encoded_bytes().starts_with(b"-") {
             position += usize::from(takes_next_word(&path, word));
+        } else if word == "h" && path.len() == 1 && root.find_subcommand("history").is_some() {
+            // As in etcdctl, which has no `history`. clap's own command cannot get an alias.
+            words[position] = "help".into();
+            break;
         } else if let Some(subcommand) = find_subcommand(path[path.len() - 1], word) {
             path.push(subcommand);
             words[front..=position].rotate_right(1);

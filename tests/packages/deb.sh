@@ -73,6 +73,10 @@ boot
 serves castd
 inside systemctl is-active dependent
 
+manual ARCHIVE 'Run it as a service'
+eventually inside castctl archive verify file:///var/lib/castd-archive/main
+inside systemctl disable --now castd-archive
+
 # The manual restores one of three members. It has no quorum, and the boot still ends.
 manual OPERATIONS 'Back up'
 inside systemctl disable --now etcd dependent

@@ -7,6 +7,7 @@ use std::time::Duration;
 use clap::{Args, Parser, Subcommand};
 use clap_complete::Shell;
 
+use super::undo::Undo;
 use crate::cli::{ignored_arguments, parse_go_duration};
 use crate::tools::utl::{Backup, Restore};
 
@@ -254,6 +255,7 @@ pub(super) enum Command {
         command: User,
     },
     /// Manage roles.
+    #[command(aliases = ["r", "ro", "rol"])]
     Role {
         #[command(subcommand)]
         command: Role,
@@ -265,6 +267,8 @@ pub(super) enum Command {
     },
     /// Show the members, who causes their load, and what needs attention.
     Top(Top),
+    #[command(flatten)]
+    Undo(Undo),
     /// Print the version.
     #[command(arg = ignored_arguments())]
     Version,

@@ -1,7 +1,7 @@
 //! `castctl`, the counterpart of `etcdctl`: a client for the command line.
 //!
 //! Commands, flags, variables, output and exit codes are those of etcdctl 3.7. Errors add what can be
-//! done about them. `top` is castd's own.
+//! done about them. `top` and the commands in `undo` are castd's own.
 
 mod args;
 mod check;
@@ -22,6 +22,7 @@ mod print;
 mod snapshot;
 mod top;
 mod txn;
+mod undo;
 mod users;
 mod watch;
 
@@ -134,6 +135,7 @@ async fn execute(cli: Cli) -> Result<(), Failure> {
         Command::Role { command } => users::role(global, command).await,
         Command::Check { command } => check::run(global, command).await,
         Command::Top(options) => top::run(global, &options).await,
+        Command::Undo(command) => undo::run(global, command).await,
         Command::Version => cli::print_version("ctl"),
         Command::Completion { shell } => cli::print_completion(shell, Cli::command(), "castctl"),
         Command::Options => {

@@ -30,16 +30,20 @@ type prometheus string
 
 // startPrometheus loads the packaged rules, but lets them fire at once.
 func startPrometheus(t *testing.T, members ...*harness.Server) prometheus {
-	if os.Getenv("CASTD_PROMETHEUS") == "" {
-		t.Fatal("CASTD_PROMETHEUS is not set: see .ci/run")
-	}
-	shell, address := harness.NewShell(t), harness.FreeAddr()
 	var targets []string
 	for _, s := range members {
 		targets = append(targets, s.MetricsAddr)
 	}
+	return startScraping(t, packaged(t, "castd-alerts.yml"), targets...)
+}
+
+func startScraping(t *testing.T, rules string, targets ...string) prometheus {
+	if os.Getenv("CASTD_PROMETHEUS") == "" {
+		t.Fatal("CASTD_PROMETHEUS is not set: see .ci/run")
+	}
+	shell, address := harness.NewShell(t), harness.FreeAddr()
 	for name, text := range map[string]string{
-		"rules.yml": regexp.MustCompile(`for: \d+m`).ReplaceAllString(packaged(t, "castd-alerts.yml"), "for: 0s"),
+		"rules.yml": regexp.MustCompile(`for: \d+m`).ReplaceAllString(rules, "for: 0s"),
 		"prometheus.yml": fmt.Sprintf(`{global: {scrape_interval: 1s, evaluation_interval: 1s}, rule_files: [rules.yml],
   scrape_configs: [{job_name: castd, static_configs: [{targets: ["%s"]}]}]}`, strings.Join(targets, `", "`)),
 	} {
@@ -47,7 +51,7 @@ func startPrometheus(t *testing.T, members ...*harness.Server) prometheus {
 	}
 	shell.Start(t, "exec "+os.Getenv("CASTD_PROMETHEUS")+" --config.file=prometheus.yml --storage.tsdb.path=data --web.listen-address="+address)
 	p := prometheus(address)
-	p.waitFor(t, fmt.Sprintf("count(count_over_time(etcd_server_has_leader[1m]) > 1) == %d", len(members)))
+	p.waitFor(t, fmt.Sprintf("count(sum_over_time(up[1m]) > 1) == %d", len(targets)))
 	return p
 }
 
@@ -168,4 +172,24 @@ func TestMemberThatGetsNoEntriesHasAFindingAndAnAlert(t *testing.T) {
 	}
 	waitForTop(t, leader, "members", stuck.Name+`: lags by \d+ entries`, stuck.Name+`: is not ready`)
 	startPrometheus(t, c.Members...).waitForAlert(t, "CastdMemberLags", stuck)
+}
+
+func TestEachAlertOfTheArchiveFiresForItsFault(t *testing.T) {
+	t.Parallel()
+	s, address := harness.StartAlone(t), harness.FreeAddr()
+	shell := harness.NewShell(t, "ETCDCTL_ENDPOINTS="+s.URL())
+	shell.Run(t, "castctl put key value")
+	stop := shell.Start(t, "exec castctl archive run file://$PWD/archive --listen-metrics-url http://"+address)
+	shell.WaitFor(t, "castctl archive status file://$PWD/archive")
+	p := startScraping(t, strings.Replace(packaged(t, "castd-archive-alerts.yml"), "> 60", "> 8", 1), address)
+	p.waitFor(t, `absent(ALERTS{alertname!="CastdArchiveFailing"})`)
+	archiver := &harness.Server{MetricsAddr: address}
+	s.Kill(t)
+	p.waitForAlert(t, "CastdArchiveLate", archiver)
+	p.waitForAlert(t, "CastdArchiveFailing", archiver)
+	harness.Fatal(t, os.RemoveAll(s.DataDir()))
+	s.Restart(t)
+	p.waitForAlert(t, "CastdArchiveGap", archiver)
+	stop()
+	p.waitForAlert(t, "CastdArchiverDown", archiver)
 }

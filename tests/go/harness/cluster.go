@@ -172,7 +172,7 @@ func (c *Cluster) UseBinary(path string) {
 // KillAll kills all members with SIGKILL.
 func (c *Cluster) KillAll(t testing.TB) {
 	t.Helper()
-	for _, s := range c.Members {
+	for _, s := range c.Running() {
 		s.Kill(t)
 	}
 }

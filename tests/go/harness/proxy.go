@@ -33,6 +33,9 @@ func StartProxy(t testing.TB, s *Server) *Proxy { return startProxy(t, s.Addr) }
 // StartPeerProxy starts a proxy for the peer listener of a server.
 func StartPeerProxy(t testing.TB, s *Server) *Proxy { return startProxy(t, s.PeerAddr) }
 
+// StartProxyTo starts a proxy for another server of the test.
+func StartProxyTo(t testing.TB, address string) *Proxy { return startProxy(t, address) }
+
 func startProxy(t testing.TB, target string) *Proxy { return startProxyAt(t, "127.0.0.1:0", target) }
 
 func startProxyAt(t testing.TB, address, target string) *Proxy {

@@ -14,11 +14,13 @@ import (
 )
 
 // Shell runs programs and bash scripts in a directory of its own. Scripts find the programs under
-// test as etcd, etcdctl and etcdutl.
+// test as etcd, etcdctl and etcdutl, and the tools also under their own names.
 type Shell struct {
 	Dir string
 	// Env has all variables: only PATH is inherited.
 	Env []string
+	// Started is the process of the last Start.
+	Started *os.Process
 }
 
 // Result is the output and the exit code of a program.
@@ -38,7 +40,8 @@ func (r Result) Err() error {
 // NewShell creates a shell with these variables, each NAME=value.
 func NewShell(t testing.TB, env ...string) *Shell {
 	bin := t.TempDir()
-	for name, path := range map[string]string{"etcd": binary(), "etcdctl": ToolPath("castctl"), "etcdutl": ToolPath("castutl")} {
+	for name, path := range map[string]string{"etcd": binary(), "etcdctl": ToolPath("castctl"), "etcdutl": ToolPath("castutl"),
+		"castctl": ToolPath("castctl"), "castutl": ToolPath("castutl")} {
 		Fatal(t, os.Symlink(path, filepath.Join(bin, name)))
 	}
 	return &Shell{Dir: t.TempDir(), Env: append(env, "PATH="+bin+":"+os.Getenv("PATH"))}
@@ -95,6 +98,7 @@ func (s *Shell) Start(t testing.TB, script string) (stop func()) {
 	cmd.Stdout, cmd.Stderr = log, log
 	cmd.SysProcAttr = &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL}
 	Fatal(t, startOnLockedThread(cmd))
+	s.Started = cmd.Process
 	stop = sync.OnceFunc(func() {
 		_ = cmd.Process.Signal(syscall.SIGTERM)
 		_ = cmd.Wait()

@@ -1,0 +1,276 @@
+//! Finds a revision or a time in an archive, and restores it.
+
+use std::fmt;
+use std::fs::File;
+use std::io::ErrorKind;
+use std::path::Path;
+use std::time::Duration;
+
+use crate::format::Mark;
+use crate::replay::Replay;
+use crate::snapshot::Snapshot;
+use crate::{Bucket, Chain, ChainId, Error, KeyRange, Observer, Point, State, Timestamp};
+
+/// More revisions than a cluster can have written without the archive.
+const BUMP: i64 = 1_000_000_000;
+/// A mark that is this much older than the wanted time gets a note.
+const MARK_AGE_NOTED: Duration = Duration::from_secs(5);
+
+/// The point to restore.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Target {
+    /// The last archived revision.
+    Latest,
+    /// This revision.
+    Revision(i64),
+    /// The last mark that is not later.
+    Time(Timestamp),
+}
+
+impl fmt::Display for Target {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Latest => write!(f, "the latest state"),
+            Self::Revision(revision) => write!(f, "revision {revision}"),
+            Self::Time(time) => write!(f, "the time {time}"),
+        }
+    }
+}
+
+/// The result of a restore.
+#[derive(Debug)]
+pub struct Restored {
+    /// The chain that was read.
+    pub chain: ChainId,
+    /// The point whose keys the snapshot has.
+    pub point: Point,
+    /// The revision at which the restored cluster starts.
+    pub snapshot_revision: i64,
+    /// The number of keys.
+    pub keys: usize,
+}
+
+/// An archive, as it was listed when it was opened.
+pub struct Archive<'a> {
+    pub(crate) bucket: Bucket,
+    pub(crate) observer: &'a dyn Observer,
+    chains: Vec<Chain>,
+    /// Also counts the chains that were not chosen: clients may have seen their revisions.
+    highest_revision: i64,
+}
+
+impl<'a> Archive<'a> {
+    /// Lists an archive. With `chain`, only that chain is used.
+    ///
+    /// # Errors
+    /// When the archive cannot be listed, is empty, or lacks the chain.
+    pub async fn open(
+        bucket: Bucket,
+        chain: Option<&str>,
+        observer: &'a dyn Observer,
+    ) -> Result<Self, Error> {
+        let mut chains = bucket.chains().await?;
+        let highest_revision = chains.iter().map(|it| it.end.revision).max().ok_or(Error::Empty)?;
+        if let Some(wanted) = chain {
+            chains.retain(|it| it.id.to_string() == wanted);
+            if chains.is_empty() {
+                return Err(Error::UnknownChain(wanted.to_owned()));
+            }
+        }
+        Ok(Self { bucket, observer, chains, highest_revision })
+    }
+
+    /// At least one chain, the most recently written one last.
+    pub fn chains(&self) -> &[Chain] {
+        &self.chains
+    }
+
+    /// The keys of a range at the target, and the point that was found.
+    ///
+    /// # Errors
+    /// When the target is missing, damaged or ambiguous.
+    pub async fn state(
+        &mut self,
+        range: &KeyRange,
+        target: Target,
+    ) -> Result<(State, Point), Error> {
+        let (replay, _, point) = self.rebuild(range, target, &std::env::temp_dir()).await?;
+        Ok((replay.state, point))
+    }
+
+    /// Writes a snapshot. The file appears when it is complete, and replaces an older file.
+    ///
+    /// # Errors
+    /// As [`Self::state`], or when the file cannot be written.
+    pub async fn restore(
+        &mut self,
+        target: Target,
+        output: &Path,
+        bumps: bool,
+    ) -> Result<Restored, Error> {
+        let failed = Error::io(output);
+        if output.metadata().is_ok_and(|it| !it.is_file()) {
+            return Err(failed(std::io::Error::new(
+                ErrorKind::InvalidInput,
+                "it is not a regular file",
+            )));
+        }
+        let absolute = std::path::absolute(output).map_err(failed)?;
+        let directory = absolute.parent().unwrap_or(&absolute);
+        let (replay, chain, point) = self.rebuild(&KeyRange::all(), target, directory).await?;
+        let snapshot_revision = match bumps {
+            true => self
+                .highest_revision
+                .checked_add(BUMP)
+                .ok_or(Error::BumpOverflow(self.highest_revision))?,
+            false => point.revision,
+        };
+        let snapshot =
+            Snapshot::new(&replay.state, replay.metadata, snapshot_revision, self.observer);
+        let file = tempfile::Builder::new()
+            .prefix("restore-")
+            .suffix(".part")
+            .tempfile_in(directory)
+            .map_err(failed)?;
+        snapshot.write(file.as_file(), output, self.observer)?;
+        file.persist(output).map_err(|error| failed(error.error))?;
+        File::open(directory).and_then(|directory| directory.sync_all()).map_err(failed)?;
+        Ok(Restored { chain, point, snapshot_revision, keys: snapshot.key_count() })
+    }
+
+    /// Starts again without each damaged object: an older base or a second archiver may replace it.
+    async fn rebuild(
+        &mut self,
+        range: &KeyRange,
+        target: Target,
+        directory: &Path,
+    ) -> Result<(Replay, ChainId, Point), Error> {
+        loop {
+            match self.try_rebuild(range, target, directory).await {
+                Err(Error::Damaged { object, damage }) => {
+                    self.observer.note(&format!("{object} {damage}; trying without it"));
+                    self.chains.iter_mut().for_each(|chain| chain.forget(&object));
+                }
+                result => return result,
+            }
+        }
+    }
+
+    async fn try_rebuild(
+        &self,
+        range: &KeyRange,
+        target: Target,
+        directory: &Path,
+    ) -> Result<(Replay, ChainId, Point), Error> {
+        let mut found: Vec<(&Chain, Point)> = Vec::new();
+        for chain in &self.chains {
+            found.extend(self.locate(chain, target).await?.map(|point| (chain, point)));
+        }
+        found.sort_by_key(|(chain, point)| {
+            (point.revision, chain.base_for(*point).is_some(), point.time)
+        });
+        let (&(chain, point), others) =
+            found.split_last().ok_or_else(|| self.not_covered(target))?;
+        for &(other, at) in others {
+            let is_predecessor = target == Target::Latest
+                && at.revision <= chain.start.revision
+                && at.time <= chain.start.time;
+            if !is_predecessor && !self.have_same_keys([chain, other], at, range, directory).await?
+            {
+                let chains = found.iter().map(|(chain, point)| (chain.id, *point)).collect();
+                return Err(Error::Ambiguous { target, chains });
+            }
+        }
+        let replay = self
+            .replay(chain, point, range, directory)
+            .await?
+            .ok_or_else(|| self.not_covered(target))?;
+        if matches!(target, Target::Time(time) if time.since(point.time) > MARK_AGE_NOTED) {
+            self.observer.note(&format!(
+                "the archiver did not see the cluster at {target}; its last mark before is {point}"
+            ));
+        }
+        Ok((replay, chain.id, point))
+    }
+
+    /// Two archivers that start together write the same history to two chains.
+    async fn have_same_keys(
+        &self,
+        chains: [&Chain; 2],
+        point: Point,
+        range: &KeyRange,
+        directory: &Path,
+    ) -> Result<bool, Error> {
+        if chains.iter().any(|chain| chain.base_for(point).is_none()) {
+            return Ok(false);
+        }
+        let hash = async |chain: &Chain| {
+            self.replay(chain, point, range, directory).await?.map(|it| it.state.hash()).transpose()
+        };
+        Ok(hash(chains[0]).await? == hash(chains[1]).await?)
+    }
+
+    /// `None` if an object is missing.
+    async fn replay(
+        &self,
+        chain: &Chain,
+        point: Point,
+        range: &KeyRange,
+        directory: &Path,
+    ) -> Result<Option<Replay>, Error> {
+        let Some(base) = chain.base_for(point) else { return Ok(None) };
+        let mut replay = Replay::new(range, point.revision, directory)?;
+        replay.load_base(self, base).await?;
+        replay.load_segments(self, chain, base).await?;
+        Ok(Some(replay))
+    }
+
+    /// The point of a chain that the target means.
+    async fn locate(&self, chain: &Chain, target: Target) -> Result<Option<Point>, Error> {
+        let bases = chain.bases.iter().map(|it| it.name.to);
+        match target {
+            Target::Latest => Ok(Some(chain.end)),
+            Target::Revision(revision) => {
+                let ends = chain.segments.iter().map(|it| it.name.to).chain(bases);
+                let time = ends.filter(|it| it.revision > revision).min().unwrap_or(chain.end).time;
+                Ok((chain.start.revision..=chain.end.revision)
+                    .contains(&revision)
+                    .then_some(Point { revision, time }))
+            }
+            Target::Time(time) => {
+                let mut marks: Vec<Point> = Vec::new();
+                for segment in chain
+                    .segments
+                    .iter()
+                    .filter(|it| (it.name.from.time..=it.name.to.time).contains(&time))
+                {
+                    marks.extend(self.bucket.check(*segment).await?.marks.iter().map(Mark::point));
+                }
+                let is_covered = !marks.is_empty();
+                marks.extend(bases.filter(|base| is_covered || base.time == time));
+                Ok(marks.into_iter().filter(|mark| mark.time <= time).max())
+            }
+        }
+    }
+
+    fn not_covered(&self, target: Target) -> Error {
+        let distance = |point: &Point| match target {
+            Target::Latest => point.time.0.saturating_sub(i64::MAX),
+            Target::Revision(revision) => point.revision.saturating_sub(revision),
+            Target::Time(time) => point.time.0.saturating_sub(time.0),
+        };
+        let mut points: Vec<Point> = Vec::new();
+        for chain in &self.chains {
+            for span in chain.spans() {
+                let ends = chain.segments.iter().flat_map(|it| [it.name.from, it.name.to]);
+                points.extend(ends.filter(|end| {
+                    (span.first..=span.last).contains(end) && end.time >= span.first.time
+                }));
+                points.extend([span.first, span.last]);
+            }
+        }
+        let before = points.iter().copied().filter(|it| distance(it) <= 0).max_by_key(distance);
+        let after = points.iter().copied().filter(|it| distance(it) > 0).min_by_key(distance);
+        Error::NotCovered { target, nearest: before.into_iter().chain(after).collect() }
+    }
+}

@@ -1,0 +1,328 @@
+//! Feeds the recorder with the events of a watch, with marks and with the TTLs of leases.
+
+use std::convert::Infallible;
+use std::time::Duration;
+
+use bytes::Bytes;
+use castd_proto::etcdserverpb::watch_client::WatchClient;
+use castd_proto::etcdserverpb::watch_request::RequestUnion;
+use castd_proto::etcdserverpb::{WatchCreateRequest, WatchRequest, WatchResponse};
+use castd_proto::mvccpb::KeyValue;
+use futures::{StreamExt, stream};
+use tokio::sync::{mpsc, watch};
+use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout, timeout_at};
+use tonic::{Code, Status, Streaming};
+
+use super::recorder::{Break, CLOCK_STEP_MAX, Recorder};
+use super::{Archiver, RETRY_PAUSE, is_permanent};
+use crate::cluster::{probe, watch_request};
+use crate::name::Name;
+use crate::{Chain, ChainId, Error, KeyRange, Point, Timestamp};
+
+const MARK_INTERVAL: Duration = Duration::from_secs(1);
+/// A member that does not answer a read in this time is left.
+const MARK_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a segment waits for the TTLs of its leases. Later answers go into the next segment.
+const LEASE_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long the watch stays open, unread, while the queue is full.
+const QUEUE_TIMEOUT: Duration = Duration::from_secs(2);
+/// A watch that is behind and silent for this many marks is replaced. The number doubles until events
+/// arrive, because a large response takes long on a narrow link.
+const SILENT_MARKS_MIN: u32 = 4;
+/// After a larger response, the next watch asks for fragments. They are not the default, because etcd needs
+/// quadratic time to split many small events.
+const RESPONSE_BYTES_MAX: usize = 32 << 20;
+
+/// Why a watch has ended.
+#[derive(Debug, thiserror::Error)]
+enum End {
+    #[error(transparent)]
+    Failed(#[from] Error),
+    #[error(transparent)]
+    Broken(#[from] Break),
+    #[error("the bucket is too slow; the watch pauses")]
+    QueueFull,
+}
+
+impl From<Status> for End {
+    fn from(status: Status) -> Self {
+        Self::Failed(status.into())
+    }
+}
+
+pub(super) struct Follower<'a> {
+    archiver: &'a Archiver,
+    recorder: Recorder,
+    /// Whether the chain has had no watch yet.
+    is_new: bool,
+    segments: mpsc::Sender<(Name, Bytes)>,
+    /// Gets the chain at each mark for which the cluster is known to have that chain's history.
+    confirmations: watch::Sender<ChainId>,
+    wants_fragments: bool,
+    silent_marks_max: u32,
+}
+
+impl<'a> Follower<'a> {
+    /// Waits for the cluster, and finds the chain to continue.
+    pub(super) async fn new(
+        archiver: &'a Archiver,
+        segments: mpsc::Sender<(Name, Bytes)>,
+        confirmations: watch::Sender<ChainId>,
+    ) -> Result<Self, Error> {
+        let chains = archiver.bucket.chains().await?;
+        if let Some(span) = chains.iter().flat_map(Chain::spans).last() {
+            archiver.metrics.set_restorable(span.last);
+        }
+        let (cluster, now) = archiver.wait_for_mark(chains.last().map(|it| it.id.cluster)).await?;
+        let resumed = archiver.resume(&chains, now).await?;
+        let is_new = resumed.is_none();
+        if is_new && !chains.is_empty() {
+            archiver.metrics.count_break();
+            tracing::warn!("no chain of the archive can be continued");
+        }
+        let recorder = resumed.unwrap_or_else(|| archiver.begin_chain(cluster, now));
+        Ok(Self {
+            archiver,
+            recorder,
+            is_new,
+            segments,
+            confirmations,
+            wants_fragments: false,
+            silent_marks_max: SILENT_MARKS_MIN,
+        })
+    }
+
+    /// Returns only a permanent error.
+    pub(super) async fn run(&mut self) -> Error {
+        loop {
+            let Err(end) = self.follow().await;
+            if let Err(error) = self.recover(end).await {
+                return error;
+            }
+        }
+    }
+
+    /// Queues the last segment, and closes the queue.
+    pub(super) async fn finish(mut self) {
+        self.flush().await;
+        let chain = self.recorder.chain();
+        if self.archiver.restorable.get() != Some(chain) {
+            tracing::warn!(%chain, "stopping before the chain is known to have a base");
+        }
+    }
+
+    async fn recover(&mut self, end: End) -> Result<(), Error> {
+        let (archiver, chain) = (self.archiver, self.recorder.chain());
+        match end {
+            End::Failed(error) if is_permanent(&error) => return Err(error),
+            End::Failed(error) => {
+                archiver.report("watch", &error);
+                tokio::join!(self.flush(), sleep(RETRY_PAUSE));
+            }
+            End::QueueFull => {
+                tracing::warn!("{end}");
+                self.flush().await;
+            }
+            End::Broken(reason) => {
+                archiver.metrics.count_break();
+                tracing::warn!(%chain, revision = self.recorder.revision(), %reason, "the chain ends");
+                tokio::join!(self.flush(), sleep(RETRY_PAUSE));
+                let (cluster, now) = archiver.wait_for_mark(Some(chain.cluster)).await?;
+                (self.recorder, self.is_new) = (archiver.begin_chain(cluster, now), true);
+            }
+        }
+        Ok(())
+    }
+
+    /// Runs one watch.
+    async fn follow(&mut self) -> Result<Infallible, End> {
+        let (archiver, cluster) = (self.archiver, Some(self.recorder.chain().cluster));
+        if !std::mem::take(&mut self.is_new) {
+            self.recorder.reconnect(archiver.mark(cluster).await?.1)?;
+        }
+        let mut responses = archiver.cluster.in_time(self.open_watch()).await?;
+        let marks = stream::unfold(Duration::ZERO, |pause| async move {
+            sleep(pause).await;
+            Some((archiver.mark(cluster).await, MARK_INTERVAL))
+        });
+        let mut marks = std::pin::pin!(marks);
+        let mut flushes = interval(archiver.schedule.flush_interval);
+        flushes.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let (mut incomplete, mut silent_marks) = (Vec::new(), 0);
+        loop {
+            tokio::select! {
+                response = responses.message() => {
+                    silent_marks = 0;
+                    self.receive(response, &mut incomplete).await?;
+                }
+                Some(mark) = marks.next() => {
+                    silent_marks = if self.recorder.is_behind() { silent_marks + 1 } else { 0 };
+                    if silent_marks >= self.silent_marks_max {
+                        return Err(self.explain_silence().await);
+                    }
+                    self.receive_mark(mark?.1).await?;
+                }
+                _ = flushes.tick() => {
+                    // While the bucket is behind, only full segments take a place in the queue.
+                    if self.segments.capacity() == self.segments.max_capacity() {
+                        self.flush().await;
+                    }
+                }
+            }
+        }
+    }
+
+    /// The client's own watcher would reconnect without comparing the histories.
+    async fn open_watch(&mut self) -> Result<Streaming<WatchResponse>, Status> {
+        let (client, fragment) =
+            (&self.archiver.cluster.client, std::mem::take(&mut self.wants_fragments));
+        let create = WatchCreateRequest {
+            fragment,
+            ..watch_request(&KeyRange::all(), self.recorder.revision())
+        };
+        let request = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
+        let requests =
+            client.authenticated(stream::iter([request]).chain(stream::pending())).await?;
+        let limit_bytes = if fragment { usize::MAX } else { RESPONSE_BYTES_MAX };
+        Ok(WatchClient::new(client.channel())
+            .max_decoding_message_size(limit_bytes)
+            .watch(requests)
+            .await?
+            .into_inner())
+    }
+
+    /// `incomplete` has the changes of a revision that the next fragment may continue.
+    async fn receive(
+        &mut self,
+        response: Result<Option<WatchResponse>, Status>,
+        incomplete: &mut Vec<KeyValue>,
+    ) -> Result<(), End> {
+        let is_too_large =
+            |status: &Status| matches!(status.code(), Code::OutOfRange | Code::ResourceExhausted);
+        self.wants_fragments = response.as_ref().is_err_and(is_too_large);
+        let response = response?.ok_or_else(|| Status::unavailable("the watch has ended"))?;
+        if response.compact_revision > 0 {
+            return Err(Break::Compacted.into());
+        }
+        if response.canceled {
+            return Err(Status::aborted(response.cancel_reason).into());
+        }
+        for change in response.events.into_iter().filter_map(|event| event.kv) {
+            if incomplete.last().is_some_and(|last| last.mod_revision != change.mod_revision) {
+                self.record(std::mem::take(incomplete)).await?;
+            }
+            incomplete.push(change);
+        }
+        if !response.fragment && !incomplete.is_empty() {
+            self.record(std::mem::take(incomplete)).await?;
+        }
+        Ok(())
+    }
+
+    async fn record(&mut self, changes: Vec<KeyValue>) -> Result<(), End> {
+        if changes[0].mod_revision > self.recorder.revision() {
+            self.silent_marks_max = SILENT_MARKS_MIN;
+        }
+        self.recorder.push_revision(&changes)?;
+        if self.recorder.is_full() {
+            timeout(LEASE_TIMEOUT + QUEUE_TIMEOUT, self.flush())
+                .await
+                .map_err(|_| End::QueueFull)?;
+        }
+        Ok(())
+    }
+
+    async fn receive_mark(&mut self, mark: Point) -> Result<(), Break> {
+        self.recorder.push_mark(mark)?;
+        if self.recorder.is_confirmed() {
+            self.confirmations.send_replace(self.recorder.chain());
+        }
+        self.ask_for_leases().await;
+        Ok(())
+    }
+
+    async fn explain_silence(&mut self) -> End {
+        let is_repeated = self.silent_marks_max > SILENT_MARKS_MIN;
+        self.silent_marks_max = self.silent_marks_max.saturating_mul(2);
+        // Older releases of etcd drop the deletions of the compacted revision without a word.
+        let awaited = self.recorder.revision() + i64::from(self.recorder.is_confirmed());
+        match self.archiver.cluster.oldest_revision(&KeyRange::all()).await {
+            Ok(oldest) if is_repeated && oldest >= awaited => Break::Compacted.into(),
+            _ => Status::unavailable("the watch is behind and gets no events").into(),
+        }
+    }
+
+    async fn ask_for_leases(&mut self) {
+        let deadline = Instant::now() + LEASE_TIMEOUT;
+        let mut ttls = self.archiver.cluster.lease_ttls(self.recorder.unknown_leases());
+        while let Ok(Some(Ok((id, ttl_s)))) = timeout_at(deadline, ttls.next()).await {
+            self.recorder.set_lease(id, ttl_s);
+        }
+    }
+
+    /// Loses nothing if it is cancelled.
+    async fn flush(&mut self) {
+        self.ask_for_leases().await;
+        let place = self.segments.reserve().await.expect("the uploads end after the follower");
+        if let Some(segment) = self.recorder.take_segment() {
+            place.send(segment);
+        }
+    }
+}
+
+impl Archiver {
+    /// Reads the cluster's id and revision. The time is taken last, so the revision has no later change.
+    pub(super) async fn mark(&self, cluster: Option<u64>) -> Result<(u64, Point), Error> {
+        let response =
+            timeout(MARK_TIMEOUT, self.cluster.client.call(probe(&KeyRange::all()))).await;
+        let header = response
+            .map_err(|_| Status::deadline_exceeded("the member does not answer"))??
+            .header
+            .unwrap_or_default();
+        match cluster.filter(|id| *id != header.cluster_id) {
+            Some(archived) => Err(Error::OtherCluster { archived, found: header.cluster_id }),
+            None => {
+                Ok((header.cluster_id, Point { revision: header.revision, time: Timestamp::now() }))
+            }
+        }
+    }
+
+    async fn wait_for_mark(&self, cluster: Option<u64>) -> Result<(u64, Point), Error> {
+        loop {
+            match self.mark(cluster).await {
+                Err(error) if !is_permanent(&error) => self.report("watch", &error),
+                result => return result,
+            }
+            sleep(RETRY_PAUSE).await;
+        }
+    }
+
+    /// The end of the newest chain that the cluster may continue. Also checks the key.
+    async fn resume(&self, chains: &[Chain], now: Point) -> Result<Option<Recorder>, Error> {
+        for chain in chains.iter().rev() {
+            let Some(head) = chain.head().or(chain.bases.last().copied()) else { continue };
+            let may_continue = chain.head().is_some()
+                && chain.end.revision <= now.revision
+                && chain.end.time.since(now.time) <= CLOCK_STEP_MAX;
+            match self.bucket.check(head).await {
+                Ok(trailer) if may_continue => {
+                    tracing::info!(chain = %chain.id, revision = head.name.to.revision, "continuing a chain");
+                    let name = Name { writer: self.writer, ..head.name };
+                    return Ok(Some(Recorder::after(name, &trailer, self.bucket.key.clone())));
+                }
+                Ok(_) => {}
+                Err(error @ Error::Damaged { .. }) => {
+                    tracing::warn!(%error, "cannot continue a chain")
+                }
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(None)
+    }
+
+    fn begin_chain(&self, cluster: u64, now: Point) -> Recorder {
+        let chain = ChainId { cluster, random: rand::random() };
+        tracing::info!(%chain, revision = now.revision, "beginning a chain");
+        Recorder::begin(chain, now, self.writer, self.bucket.key.clone())
+    }
+}

@@ -1,0 +1,258 @@
+//! Checks that events and marks continue a chain, and packs them into segments. No I/O and no clock.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::time::Duration;
+
+use bytes::Bytes;
+use castd_proto::mvccpb::KeyValue;
+use prost::Message;
+
+use crate::format::{Encoder, Lease, Mark, Trailer, digest};
+use crate::name::{Kind, Name};
+use crate::{ChainId, Key, Point};
+
+/// A segment ends early at this size before compression.
+const SEGMENT_BYTES: usize = 4 << 20;
+/// After a smaller step back of the clock, marks pause until the clock has caught up.
+pub(super) const CLOCK_STEP_MAX: Duration = Duration::from_secs(60);
+const IN_MEMORY: &str = "writing to memory does not fail";
+
+/// Why a chain cannot be continued.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub(super) enum Break {
+    #[error("the cluster has compacted revisions that the archiver needs")]
+    Compacted,
+    #[error("the cluster has another history than the archive")]
+    Diverged,
+    #[error("the chain has no revision that can be compared with the cluster")]
+    NotComparable,
+    #[error("the clock has gone back")]
+    Clock,
+}
+
+/// The end of a chain, and its open segment.
+pub(super) struct Recorder {
+    /// The name of the open segment. `to` has the last revision, and the time of the last mark.
+    name: Name,
+    trailer: Trailer,
+    encoder: Encoder<Vec<u8>>,
+    key: Option<Key>,
+    size_bytes: usize,
+    /// Whether the current watch is known to continue the chain.
+    is_confirmed: bool,
+    /// Marks whose revisions have not arrived yet.
+    waiting_marks: VecDeque<Point>,
+    /// The leases of this segment, with `None` if they have ended. Each segment asks anew: ids can be reused.
+    leases: BTreeMap<i64, Option<i64>>,
+    unknown_leases: BTreeSet<i64>,
+}
+
+impl Recorder {
+    /// Begins a chain at the cluster's current revision.
+    pub(super) fn begin(chain: ChainId, now: Point, writer: u32, key: Option<Key>) -> Self {
+        let name = Name { chain, from: now, to: now, writer, kind: Kind::Idle };
+        let marks = vec![Mark { revision: now.revision, time_ms: now.time.0 }];
+        Self {
+            is_confirmed: true,
+            ..Self::after(name, &Trailer { marks, ..Trailer::default() }, key)
+        }
+    }
+
+    /// Continues after a segment.
+    pub(super) fn after(name: Name, trailer: &Trailer, key: Option<Key>) -> Self {
+        let Trailer { chain_digest, revision_digest, .. } = *trailer;
+        let marks = trailer.marks.last().copied().into_iter().collect();
+        Self {
+            name: Name { from: name.to, kind: Kind::Idle, ..name },
+            trailer: Trailer { marks, chain_digest, revision_digest, ..Trailer::default() },
+            encoder: Encoder::new(Vec::new(), key.as_ref()).expect(IN_MEMORY),
+            key,
+            size_bytes: 0,
+            is_confirmed: false,
+            waiting_marks: VecDeque::new(),
+            leases: BTreeMap::new(),
+            unknown_leases: BTreeSet::new(),
+        }
+    }
+
+    pub(super) fn chain(&self) -> ChainId {
+        self.name.chain
+    }
+
+    /// The last recorded revision. Each watch starts at this revision, so that its events can be compared.
+    pub(super) fn revision(&self) -> i64 {
+        self.name.to.revision
+    }
+
+    pub(super) fn is_confirmed(&self) -> bool {
+        self.is_confirmed
+    }
+
+    /// Whether the cluster has events that the watch has not delivered.
+    pub(super) fn is_behind(&self) -> bool {
+        !self.is_confirmed || !self.waiting_marks.is_empty()
+    }
+
+    pub(super) fn is_full(&self) -> bool {
+        self.size_bytes >= SEGMENT_BYTES
+    }
+
+    /// Prepares for a new watch. The cluster may have been restored since the last watch.
+    pub(super) fn reconnect(&mut self, now: Point) -> Result<(), Break> {
+        // At revision 1, all histories are equal.
+        self.is_confirmed = self.revision() == 1;
+        if now.revision < self.revision() {
+            return Err(Break::Diverged);
+        }
+        if !self.is_confirmed && self.trailer.revision_digest.is_none() {
+            return Err(Break::NotComparable);
+        }
+        self.push_mark(now)
+    }
+
+    /// Takes all changes of one revision.
+    pub(super) fn push_revision(&mut self, changes: &[KeyValue]) -> Result<(), Break> {
+        let (revision, digest) = (changes[0].mod_revision, digest(changes));
+        if revision == self.revision()
+            && *self.trailer.revision_digest.get_or_insert(digest) == digest
+        {
+            self.is_confirmed = true;
+        } else if self.is_confirmed && revision - 1 == self.revision() {
+            changes.iter().for_each(|change| self.push_change(change));
+            (self.name.to.revision, self.name.kind) = (revision, Kind::Segment);
+            self.trailer.revision_digest = Some(digest);
+            self.trailer.chain_digest = self.trailer.chain_digest.wrapping_add(digest);
+        } else {
+            return Err(Break::Diverged);
+        }
+        self.record_marks();
+        Ok(())
+    }
+
+    fn push_change(&mut self, change: &KeyValue) {
+        if change.lease != 0 && !self.leases.contains_key(&change.lease) {
+            self.unknown_leases.insert(change.lease);
+        }
+        self.size_bytes += change.encoded_len();
+        self.encoder.push_change(change.clone()).expect(IN_MEMORY);
+    }
+
+    pub(super) fn push_mark(&mut self, mark: Point) -> Result<(), Break> {
+        let recorded = self.trailer.marks.last().map(Mark::point);
+        let last = self.waiting_marks.back().copied().or(recorded).unwrap_or_default();
+        if mark.revision < last.revision {
+            return Err(Break::Diverged);
+        }
+        if last.time.since(mark.time) > CLOCK_STEP_MAX {
+            return Err(Break::Clock);
+        }
+        if mark.time > last.time {
+            self.waiting_marks.push_back(mark);
+            self.record_marks();
+        }
+        Ok(())
+    }
+
+    fn record_marks(&mut self) {
+        while let Some(mark) = self
+            .waiting_marks
+            .pop_front_if(|it| self.is_confirmed && it.revision <= self.name.to.revision)
+        {
+            self.trailer.marks.push(Mark { revision: mark.revision, time_ms: mark.time.0 });
+            self.name.to.time = mark.time;
+        }
+    }
+
+    pub(super) fn unknown_leases(&self) -> Vec<i64> {
+        self.unknown_leases.iter().copied().collect()
+    }
+
+    pub(super) fn set_lease(&mut self, id: i64, ttl_s: Option<i64>) {
+        self.unknown_leases.remove(&id);
+        self.leases.insert(id, ttl_s);
+        self.name.kind = Kind::Segment;
+    }
+
+    /// Ends the open segment, unless it has no new revision or mark.
+    pub(super) fn take_segment(&mut self) -> Option<(Name, Bytes)> {
+        if self.name.from == self.name.to {
+            return None;
+        }
+        let next = Self::after(self.name, &self.trailer, self.key.clone());
+        let ended = std::mem::replace(self, next);
+        (self.is_confirmed, self.waiting_marks, self.unknown_leases) =
+            (ended.is_confirmed, ended.waiting_marks, ended.unknown_leases);
+        let leases = ended
+            .leases
+            .into_iter()
+            .filter_map(|(id, ttl_s)| Some(Lease { id, ttl_s: ttl_s? }))
+            .collect();
+        let trailer = Trailer { name: ended.name.to_string(), leases, ..ended.trailer };
+        Some((
+            ended.name,
+            ended.encoder.finish(trailer).expect(IN_MEMORY).into_boxed_slice().into(),
+        ))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::Timestamp;
+
+    fn at(revision: i64, time_s: i64) -> Point {
+        Point { revision, time: Timestamp(time_s * 1000) }
+    }
+
+    fn put(mod_revision: i64, value: &'static str) -> [KeyValue; 1] {
+        [KeyValue {
+            key: "k".into(),
+            value: value.into(),
+            mod_revision,
+            version: 1,
+            ..KeyValue::default()
+        }]
+    }
+
+    fn recorder_at_6() -> Recorder {
+        let mut recorder = Recorder::begin(ChainId::default(), at(5, 100), 0, None);
+        recorder.push_revision(&put(6, "a")).unwrap();
+        recorder.take_segment().unwrap();
+        recorder
+    }
+
+    #[test]
+    fn new_watch_must_repeat_the_last_revision() {
+        for (first, continues) in [(put(6, "a"), true), (put(6, "b"), false), (put(7, "a"), false)]
+        {
+            let mut recorder = recorder_at_6();
+            recorder.reconnect(at(6, 101)).unwrap();
+            assert_eq!(recorder.push_revision(&first).is_ok(), continues);
+            assert_eq!(recorder.take_segment().is_some(), continues);
+        }
+        assert_eq!(recorder_at_6().reconnect(at(5, 101)), Err(Break::Diverged));
+    }
+
+    #[test]
+    fn skipped_revision_breaks_the_chain() {
+        assert_eq!(recorder_at_6().push_revision(&put(8, "a")), Err(Break::Diverged));
+    }
+
+    #[test]
+    fn mark_waits_for_its_revision() {
+        let mut recorder = recorder_at_6();
+        recorder.push_mark(at(7, 101)).unwrap();
+        assert!(recorder.is_behind() && recorder.take_segment().is_none());
+        recorder.push_revision(&put(7, "a")).unwrap();
+        assert_eq!(recorder.take_segment().unwrap().0.to, at(7, 101));
+    }
+
+    #[test]
+    fn marks_never_go_back_with_the_clock() {
+        let mut recorder = recorder_at_6();
+        recorder.push_revision(&put(7, "a")).unwrap();
+        recorder.push_mark(at(7, 40)).unwrap();
+        assert_eq!(recorder.take_segment().unwrap().0.to, at(7, 100));
+        assert_eq!(recorder.push_mark(at(7, 39)), Err(Break::Clock));
+    }
+}

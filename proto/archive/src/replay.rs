@@ -1,0 +1,141 @@
+//! Rebuilds the keys of a revision from a base and segments.
+
+use std::path::Path;
+
+use castd_proto::mvccpb::KeyValue;
+use futures::{StreamExt, TryStreamExt, stream};
+
+use crate::format::{Trailer, digest};
+use crate::name::{Name, Object};
+use crate::snapshot::Metadata;
+use crate::{Archive, Bucket, Chain, Damage, Error, KeyRange, State};
+
+/// The number of segments that are downloaded at a time.
+pub(crate) const DOWNLOADS: usize = 4;
+
+struct Segment {
+    name: Name,
+    changes: Vec<KeyValue>,
+    trailer: Trailer,
+}
+
+impl Segment {
+    async fn read(bucket: &Bucket, object: Object) -> Result<Self, Error> {
+        let (name, mut changes) = (object.name, Vec::new());
+        let trailer = bucket.read(object, |chunk, _| {
+            changes.extend(chunk.changes);
+            Ok(())
+        });
+        let trailer = trailer.await?;
+        let revisions =
+            changes.chunk_by(|a, b| a.mod_revision == b.mod_revision).map(|it| it[0].mod_revision);
+        if !revisions.eq((name.from.revision..=name.to.revision).skip(1)) {
+            return Err(Damage::Content.of(&name));
+        }
+        Ok(Self { name, changes, trailer })
+    }
+
+    /// The number of changes up to a revision.
+    fn count_to(&self, revision: i64) -> usize {
+        self.changes.partition_point(|change| change.mod_revision <= revision)
+    }
+
+    fn chain_digest_at(&self, revision: i64) -> u64 {
+        self.trailer.chain_digest.wrapping_sub(digest(&self.changes[self.count_to(revision)..]))
+    }
+
+    /// Checks that two segments that touch or overlap have the same history, up to revision `last` at most.
+    fn compare(&self, next: &Self, last: i64) -> Result<(), Error> {
+        let revision = last.min(self.name.to.revision).min(next.name.to.revision);
+        if self.chain_digest_at(revision) == next.chain_digest_at(revision) {
+            return Ok(());
+        }
+        Err(Error::Fork { first: self.name.to_string(), second: next.name.to_string(), revision })
+    }
+}
+
+/// A state that is being rebuilt.
+pub(crate) struct Replay {
+    pub(crate) state: State,
+    pub(crate) metadata: Metadata,
+    range: KeyRange,
+}
+
+impl Replay {
+    pub(crate) fn new(range: &KeyRange, revision: i64, directory: &Path) -> Result<Self, Error> {
+        Ok(Self {
+            state: State::new(revision, directory)?,
+            metadata: Metadata::default(),
+            range: range.clone(),
+        })
+    }
+
+    pub(crate) async fn load_base(
+        &mut self,
+        archive: &Archive<'_>,
+        base: Object,
+    ) -> Result<(), Error> {
+        let reading = archive.bucket.read(base, |chunk, done_bytes| {
+            archive.observer.progress("reading a base", done_bytes, base.size_bytes);
+            chunk.entries.into_iter().for_each(|entry| self.metadata.insert(entry));
+            self.apply(&chunk.changes)
+        });
+        reading.await.map(drop)
+    }
+
+    /// Applies the changes between `base` and the revision of the state.
+    pub(crate) async fn load_segments(
+        &mut self,
+        archive: &Archive<'_>,
+        chain: &Chain,
+        base: Object,
+    ) -> Result<(), Error> {
+        let reading = archive.visit_changes(
+            chain,
+            base.name.to.revision,
+            self.state.revision,
+            |changes, trailer| {
+                trailer.leases.iter().for_each(|lease| self.metadata.grant(*lease));
+                self.apply(changes)
+            },
+        );
+        reading.await
+    }
+
+    fn apply(&mut self, changes: &[KeyValue]) -> Result<(), Error> {
+        self.state.apply(changes.iter().filter(|change| self.range.contains(&change.key)))
+    }
+}
+
+impl Archive<'_> {
+    /// Calls `visit` for each segment, so that it gets each change after `after` up to `last` once, in order.
+    pub(crate) async fn visit_changes(
+        &self,
+        chain: &Chain,
+        mut after: i64,
+        last: i64,
+        mut visit: impl FnMut(&[KeyValue], &Trailer) -> Result<(), Error>,
+    ) -> Result<(), Error> {
+        let (first, objects) = (after, chain.segments_between(after, last));
+        let mut segments =
+            stream::iter(objects).map(|it| Segment::read(&self.bucket, it)).buffered(DOWNLOADS);
+        let mut furthest: Option<Segment> = None;
+        while let Some(segment) =
+            segments.try_next().await?.filter(|it| it.name.from.revision <= after)
+        {
+            if let Some(previous) = &furthest {
+                previous.compare(&segment, last)?;
+            }
+            visit(
+                &segment.changes[segment.count_to(after)..segment.count_to(last)],
+                &segment.trailer,
+            )?;
+            if segment.name.to.revision >= after {
+                after = last.min(segment.name.to.revision);
+                furthest = Some(segment);
+            }
+            self.observer.progress("reading changes", after.abs_diff(first), last.abs_diff(first));
+        }
+        if after < last { Err(Error::Gap { chain: chain.id, after }) } else { Ok(()) }
+    }
+}

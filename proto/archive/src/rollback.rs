@@ -1,0 +1,215 @@
+//! Brings keys back to an earlier state, with guarded transactions.
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+use castd_proto::etcdserverpb::compare::{CompareTarget, TargetUnion};
+use castd_proto::etcdserverpb::request_op::Request;
+use castd_proto::etcdserverpb::{
+    Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
+};
+use castd_proto::mvccpb::KeyValue;
+use futures::{StreamExt, TryStreamExt, stream};
+use tonic::{Code, Status};
+
+use crate::cluster::LEASE_NOT_FOUND;
+use crate::state::has_same_content;
+use crate::{Cluster, Difference, Error, Observer, State};
+
+/// The default of `--max-txn-ops`.
+const BATCH_KEYS: usize = 128;
+/// A third of the default of `--max-request-bytes`.
+const BATCH_BYTES: usize = 512 << 10;
+const CONCURRENT_BATCHES: usize = 4;
+
+/// What a rollback may do besides recreating missing keys.
+#[derive(Clone, Copy, Debug)]
+pub struct Scope {
+    /// Change keys that exist.
+    pub overwrites: bool,
+    /// Delete keys that the target does not have.
+    pub deletes: bool,
+}
+
+/// What brings one key to the target.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Action {
+    /// The key is missing.
+    Recreate,
+    /// The key has another value or lease.
+    Overwrite,
+    /// The target does not have the key.
+    Delete,
+}
+
+/// What has become of an action.
+#[derive(Clone, Debug)]
+pub enum Outcome {
+    /// The action is planned, and not known to be applied.
+    Planned,
+    /// The [`Scope`] excludes the action.
+    LeftAlone,
+    /// The key's lease has ended, so the key is skipped.
+    LeaseEnded,
+    /// The key is as in the target.
+    Done,
+    /// Another client has changed the key since the plan was made.
+    Conflict,
+    /// The server refuses to write this key.
+    Refused(Status),
+}
+
+/// A key that differs from the target.
+#[derive(Debug)]
+pub struct Step<'a> {
+    /// The key.
+    pub key: &'a [u8],
+    /// What brings the key to the target.
+    pub action: Action,
+    /// What has become of the action.
+    pub outcome: Outcome,
+    /// The key's mod revision when the plan was made; 0 for a missing key.
+    guard: i64,
+}
+
+/// A rollback. It holds the target's values, so a later compaction does not disturb it.
+#[derive(Debug)]
+pub struct Plan<'a> {
+    /// In the order of their keys.
+    pub steps: Vec<Step<'a>>,
+    target: &'a State,
+    cluster: &'a Cluster,
+}
+
+impl<'a> Plan<'a> {
+    /// Compares the states, and asks which leases have ended. Writes nothing.
+    ///
+    /// # Errors
+    /// That of the server, or of a temporary file.
+    pub async fn new(
+        cluster: &'a Cluster,
+        current: &'a State,
+        target: &'a State,
+        scope: Scope,
+    ) -> Result<Self, Error> {
+        let (mut steps, mut leases) = (Vec::new(), BTreeSet::new());
+        for difference in current.diff(target) {
+            let Difference { key, old, new } = difference?;
+            let (action, is_allowed) = match (&old, &new) {
+                (None, _) => (Action::Recreate, true),
+                (_, None) => (Action::Delete, scope.deletes),
+                _ => (Action::Overwrite, scope.overwrites),
+            };
+            leases.extend(new.map(|it| it.lease).filter(|id| is_allowed && *id != 0));
+            let outcome = if is_allowed { Outcome::Planned } else { Outcome::LeftAlone };
+            steps.push(Step { key, action, outcome, guard: old.map_or(0, |it| it.mod_revision) });
+        }
+        let ttls: Vec<(i64, Option<i64>)> =
+            cluster.lease_ttls(leases.into_iter().collect()).try_collect().await?;
+        let ended: BTreeSet<i64> =
+            ttls.iter().filter(|(_, ttl)| ttl.is_none()).map(|(id, _)| *id).collect();
+        for step in steps.iter_mut().filter(|step| matches!(step.outcome, Outcome::Planned)) {
+            if target.slot(step.key).is_some_and(|slot| ended.contains(&slot.lease)) {
+                step.outcome = Outcome::LeaseEnded;
+            }
+        }
+        Ok(Self { steps, target, cluster })
+    }
+
+    /// Writes the planned steps, and sets their outcomes.
+    ///
+    /// # Errors
+    /// When the cluster accepts no more writes. The steps that are done by then stay done.
+    pub async fn apply(&mut self, observer: &dyn Observer) -> Result<(), Error> {
+        let mut batches: Vec<Vec<&mut Step<'a>>> = Vec::new();
+        let mut batch_bytes = 0;
+        for step in self.steps.iter_mut().filter(|step| matches!(step.outcome, Outcome::Planned)) {
+            let size_bytes = step.key.len()
+                + self.target.slot(step.key).map_or(step.key.len(), |it| it.size_bytes);
+            batch_bytes += size_bytes;
+            match batches
+                .last_mut()
+                .filter(|batch| batch.len() < BATCH_KEYS && batch_bytes <= BATCH_BYTES)
+            {
+                Some(batch) => batch.push(step),
+                None => {
+                    batches.push(vec![step]);
+                    batch_bytes = size_bytes;
+                }
+            }
+        }
+        let total = batches.len() as u64;
+        let writes =
+            stream::iter(&mut batches).map(|batch| write(self.cluster, self.target, batch));
+        let mut results = writes.buffer_unordered(CONCURRENT_BATCHES).enumerate();
+        while let Some((done, result)) = results.next().await {
+            result?;
+            observer.progress("writing", done as u64, total);
+        }
+        Ok(())
+    }
+}
+
+/// Halves a batch that fails, until the keys that cause the failure are alone.
+async fn write(
+    cluster: &Cluster,
+    target: &State,
+    batch: &mut [&mut Step<'_>],
+) -> Result<(), Error> {
+    let mut outcome = match cluster.call(transaction(target, batch)?).await {
+        Ok(response) if response.succeeded => Outcome::Done,
+        Ok(_) => Outcome::Conflict,
+        Err(status) if status.message() == LEASE_NOT_FOUND => Outcome::LeaseEnded,
+        Err(status) if depends_on_keys(&status) => Outcome::Refused(status),
+        Err(status) => return Err(status.into()),
+    };
+    if batch.len() > 1 && !matches!(outcome, Outcome::Done) {
+        let (first, second) = batch.split_at_mut(batch.len() / 2);
+        Box::pin(write(cluster, target, first)).await?;
+        return Box::pin(write(cluster, target, second)).await;
+    }
+    // A transaction that is repeated after a lost response conflicts with its own first attempt.
+    if let (Outcome::Conflict, [step]) = (&outcome, &*batch) {
+        let found = cluster
+            .call(RangeRequest { key: Bytes::copy_from_slice(step.key), ..RangeRequest::default() })
+            .await?;
+        if has_same_content(found.kvs.first(), target.get(step.key)?.as_ref()) {
+            outcome = Outcome::Done;
+        }
+    }
+    batch.iter_mut().for_each(|step| step.outcome = outcome.clone());
+    Ok(())
+}
+
+/// Whether a transaction with fewer or other keys may succeed.
+fn depends_on_keys(status: &Status) -> bool {
+    status.code() == Code::PermissionDenied
+        || ["too many operations", "request is too large", "larger than max"]
+            .iter()
+            .any(|text| status.message().contains(text))
+}
+
+fn transaction(target: &State, batch: &[&mut Step<'_>]) -> Result<TxnRequest, Error> {
+    let mut txn = TxnRequest::default();
+    for step in batch {
+        let key = Bytes::copy_from_slice(step.key);
+        let target_union = Some(TargetUnion::ModRevision(step.guard));
+        txn.compare.push(Compare {
+            key: key.clone(),
+            target: CompareTarget::Mod.into(),
+            target_union,
+            ..Compare::default()
+        });
+        let request = match target.get(step.key)? {
+            Some(KeyValue { value, lease, .. }) => {
+                Request::RequestPut(PutRequest { key, value, lease, ..PutRequest::default() })
+            }
+            None => Request::RequestDeleteRange(DeleteRangeRequest {
+                key,
+                ..DeleteRangeRequest::default()
+            }),
+        };
+        txn.success.push(RequestOp { request: Some(request) });
+    }
+    Ok(txn)
+}

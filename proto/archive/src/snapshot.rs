@@ -1,0 +1,235 @@
+//! etcd's snapshot file: a bbolt database with its SHA-256. A base is read from one, and a restore writes one.
+
+use std::cell::Cell;
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::io::Write;
+use std::path::Path;
+use std::sync::mpsc::sync_channel;
+
+use aws_lc_rs::digest::{Context, SHA256};
+use bytes::Bytes;
+use castd_bbolt::{Buckets, Database, Writer};
+use castd_proto::mvccpb::KeyValue;
+use prost::Message;
+
+use crate::format::{Encoder, Entry, Lease};
+use crate::state::Slot;
+use crate::{Error, Observer, State};
+
+const KEYS: &str = "key";
+const LEASES: &str = "lease";
+const META: &str = "meta";
+const COMPACTIONS: [&[u8]; 2] = [b"finishedCompactRev", b"scheduledCompactRev"];
+/// The key of a record is the revision, `_`, and a number within the revision. A deletion adds `t`.
+const RECORD_KEY_BYTES: usize = 17;
+/// For a lease that had ended before the archiver could ask for its TTL.
+const UNKNOWN_LEASE_TTL_S: i64 = 10;
+const WRITE_BYTES: usize = 1 << 20;
+
+fn record_key(revision: i64, number: i64) -> Vec<u8> {
+    [&revision.to_be_bytes()[..], b"_", &number.to_be_bytes()].concat()
+}
+
+fn revision_of(record_key: &[u8]) -> Result<i64, Error> {
+    let bytes =
+        record_key.first_chunk().ok_or(Error::InvalidSnapshot("has an invalid revision"))?;
+    Ok(i64::from_be_bytes(*bytes))
+}
+
+/// Copies the content of a snapshot to a base, and returns the snapshot's revision.
+pub(crate) fn read(file: File, base: &mut Encoder<File>) -> Result<i64, Error> {
+    let database = Database::from_file(file, Path::new("the member's snapshot"))?;
+    let mut revision = 1;
+    for name in database.buckets()? {
+        let bucket = String::from_utf8_lossy(&name).into_owned();
+        base.push_entry(Entry { bucket: bucket.clone(), ..Entry::default() })
+            .map_err(Error::temporary)?;
+        database.visit(&name, |key, value| {
+            if bucket != KEYS {
+                if bucket == META && COMPACTIONS.contains(&key) {
+                    revision = revision.max(revision_of(value)?);
+                }
+                let entry =
+                    Entry { bucket: bucket.clone(), key: key.to_vec(), value: value.to_vec() };
+                return base.push_entry(entry).map_err(Error::temporary);
+            }
+            let mut change = KeyValue::decode(value)
+                .map_err(|_| Error::InvalidSnapshot("has an invalid record"))?;
+            let mod_revision = revision_of(key)?;
+            revision = revision.max(mod_revision);
+            if key.len() > RECORD_KEY_BYTES {
+                change = KeyValue { key: change.key, mod_revision, ..KeyValue::default() };
+            }
+            // A bump of the revision leaves a record without a key.
+            if change.key.is_empty() {
+                Ok(())
+            } else {
+                base.push_change(change).map_err(Error::temporary)
+            }
+        })?;
+    }
+    Ok(revision)
+}
+
+/// The buckets of a snapshot, without the keys: leases, users, members and so on.
+#[derive(Default)]
+pub(crate) struct Metadata(BTreeMap<String, BTreeMap<Vec<u8>, Vec<u8>>>);
+
+impl Metadata {
+    fn bucket(&mut self, name: &str) -> &mut BTreeMap<Vec<u8>, Vec<u8>> {
+        self.0.entry(name.to_owned()).or_default()
+    }
+
+    pub(crate) fn insert(&mut self, entry: Entry) {
+        self.bucket(&entry.bucket)
+            .extend((!entry.key.is_empty()).then_some((entry.key, entry.value)));
+    }
+
+    pub(crate) fn grant(&mut self, lease: Lease) {
+        self.bucket(LEASES).insert(lease.id.to_be_bytes().to_vec(), lease.encode_to_vec());
+    }
+
+    /// Grants the missing leases of these keys, which would otherwise never expire. Returns their number.
+    fn grant_missing(&mut self, slots: &[Slot]) -> usize {
+        let before = self.bucket(LEASES).len();
+        for id in slots.iter().map(|slot| slot.lease).filter(|id| *id != 0) {
+            if !self.bucket(LEASES).contains_key(&id.to_be_bytes()[..]) {
+                self.grant(Lease { id, ttl_s: UNKNOWN_LEASE_TTL_S });
+            }
+        }
+        self.bucket(LEASES).len() - before
+    }
+}
+
+/// A state as a database that is compacted at `revision`.
+pub(crate) struct Snapshot<'a> {
+    state: &'a State,
+    slots: Vec<Slot>,
+    metadata: Metadata,
+    revision: i64,
+    /// False while the pages are laid out, which needs only the sizes of the values.
+    reads_values: Cell<bool>,
+    /// [`Buckets::visit`] can only return the errors of its caller.
+    read_error: Cell<Option<Error>>,
+}
+
+impl<'a> Snapshot<'a> {
+    pub(crate) fn new(
+        state: &'a State,
+        mut metadata: Metadata,
+        revision: i64,
+        observer: &dyn Observer,
+    ) -> Self {
+        let slots = state.slots();
+        let missing = metadata.grant_missing(&slots);
+        if missing > 0 {
+            observer.note(&format!(
+                "leases without an archived TTL get {UNKNOWN_LEASE_TTL_S} s: {missing}"
+            ));
+        }
+        metadata.bucket("alarm").clear();
+        metadata
+            .bucket(META)
+            .extend(COMPACTIONS.map(|name| (name.to_vec(), record_key(revision, 0))));
+        Self {
+            state,
+            slots,
+            metadata,
+            revision,
+            reads_values: Cell::new(false),
+            read_error: Cell::new(None),
+        }
+    }
+
+    pub(crate) fn key_count(&self) -> usize {
+        self.slots.len()
+    }
+
+    /// Writes and syncs the file. `path` names it in errors.
+    pub(crate) fn write(
+        &self,
+        mut file: &File,
+        path: &Path,
+        observer: &dyn Observer,
+    ) -> Result<(), Error> {
+        let writer = Writer::new(self);
+        self.reads_values.set(true);
+        let written = std::thread::scope(|scope| {
+            let (pieces, received) = sync_channel::<Bytes>(4);
+            let hashing = scope.spawn(move || {
+                let mut digest = Context::new(&SHA256);
+                received.iter().for_each(|piece| digest.update(&piece));
+                digest.finish()
+            });
+            let (mut buffer, mut done_bytes) = (Vec::new(), 0);
+            writer.write(|page| {
+                buffer.extend_from_slice(page);
+                done_bytes += page.len() as u64;
+                if buffer.len() < WRITE_BYTES && done_bytes < writer.bytes() {
+                    return Ok(());
+                }
+                observer.progress("writing", done_bytes, writer.bytes());
+                file.write_all(&buffer)?;
+                let piece = std::mem::replace(&mut buffer, Vec::with_capacity(2 * WRITE_BYTES));
+                pieces.send(piece.into()).map_err(std::io::Error::other)
+            })?;
+            drop(pieces);
+            file.write_all(
+                hashing.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)).as_ref(),
+            )?;
+            file.sync_all()
+        });
+        self.read_error.take().map_or(written.map_err(Error::io(path)), Err)
+    }
+
+    fn visit_keys<E>(&self, mut visit: impl FnMut(&[u8], &[u8]) -> Result<(), E>) -> Result<(), E> {
+        let mut last = (0, 0);
+        let mut next_key = |revision: i64| {
+            last = (revision, if revision == last.0 { last.1 + 1 } else { 0 });
+            record_key(last.0, last.1)
+        };
+        let (mut reader, mut zeros) = (self.state.reader(), Vec::new());
+        for slot in &self.slots {
+            zeros.resize(zeros.len().max(slot.size_bytes), 0);
+            let value = if self.reads_values.get() {
+                reader.read(*slot)
+            } else {
+                Ok(&zeros[..slot.size_bytes])
+            };
+            match value {
+                Ok(value) => visit(&next_key(slot.revision), value)?,
+                Err(error) => self.read_error.set(Some(error)),
+            }
+        }
+        // A watch may start at the compacted revision, and must get its deletions.
+        if self.revision == self.state.revision {
+            for key in self.state.deleted.iter().filter(|key| self.state.slot(key).is_none()) {
+                let tombstone = KeyValue { key: key.clone(), ..KeyValue::default() };
+                visit(&[&next_key(self.revision)[..], b"t"].concat(), &tombstone.encode_to_vec())?;
+            }
+        }
+        // etcdutl takes the revision from the last record, and marks its own bump with an empty record.
+        if self.revision > last.0.max(1) {
+            visit(&record_key(self.revision, 0), &[])?;
+        }
+        Ok(())
+    }
+}
+
+impl Buckets for &Snapshot<'_> {
+    fn names(&self) -> impl Iterator<Item = &str> {
+        self.metadata.0.keys().map(String::as_str)
+    }
+
+    fn visit<E>(
+        &self,
+        bucket: &str,
+        mut visit: impl FnMut(&[u8], &[u8]) -> Result<(), E>,
+    ) -> Result<(), E> {
+        match bucket {
+            KEYS => self.visit_keys(visit),
+            _ => self.metadata.0[bucket].iter().try_for_each(|(key, value)| visit(key, value)),
+        }
+    }
+}

@@ -1,0 +1,109 @@
+package archive
+
+import (
+	"fmt"
+	"math/rand/v2"
+	"strconv"
+	"strings"
+	"sync"
+	"testing"
+	"time"
+
+	"castd.test/conformance/harness"
+)
+
+// withEachBucket runs a benchmark once. Use -benchtime 1x.
+func withEachBucket(b *testing.B, run func(*testing.B, *fixture)) {
+	for _, bucket := range []string{"directory", "s3"} {
+		b.Run(bucket, func(b *testing.B) {
+			f := newFixture(b, harness.StartCluster(b, 1, "--quota-backend-bytes=8000000000"))
+			if bucket == "s3" {
+				f.useS3()
+			}
+			run(b, f)
+			b.ReportMetric(0, "ns/op")
+		})
+	}
+}
+
+func (f *fixture) seconds(script string) float64 {
+	began := time.Now()
+	f.run("%s", script)
+	return time.Since(began).Seconds()
+}
+
+// putSteadily offers 10,000 puts of 1 kB a second for 10 s. It returns the member's CPU time, and the duration.
+func (f *fixture) putSteadily() (cpu, took time.Duration) {
+	const clients, puts, interval = 250, 100_000, 100 * time.Microsecond
+	s, ctx := f.cluster.Members[0], harness.Context(f.t, limit)
+	before, began := s.CPU(f.t), time.Now()
+	var group sync.WaitGroup
+	for client := range clients {
+		group.Go(func() {
+			random, value := rand.NewChaCha8([32]byte{byte(client)}), make([]byte, 1000)
+			for i := client; i < puts; i += clients {
+				time.Sleep(time.Until(began.Add(time.Duration(i) * interval)))
+				_, _ = random.Read(value)
+				if _, err := f.client.Put(ctx, strconv.Itoa(i%10_000), string(value)); err != nil {
+					f.t.Error(err)
+					return
+				}
+			}
+		})
+	}
+	group.Wait()
+	return s.CPU(f.t) - before, time.Since(began)
+}
+
+func BenchmarkFollow(b *testing.B) {
+	withEachBucket(b, func(b *testing.B, f *fixture) {
+		const rounds = 3
+		var alone, followed, elapsed time.Duration
+		var lag, peak int64
+		for range rounds {
+			cpu, _ := f.putSteadily()
+			alone += cpu
+			f.run("castctl compaction --physical --command-timeout 1m %d", f.put("k", ""))
+			a := f.startArchiver("--flush-interval 5s")
+			cpu, took := f.putSteadily()
+			followed, elapsed, lag = followed+cpu, elapsed+took, max(lag, a.metric("lag_seconds"))
+			kB, err := strconv.ParseInt(strings.Fields(f.run("grep VmHWM /proc/%d/status", a.shell.Started.Pid))[1], 10, 64)
+			harness.Fatal(b, err)
+			peak = max(peak, kB<<10)
+			a.stop()
+		}
+		b.ReportMetric(rounds*100_000/elapsed.Seconds(), "puts/s")
+		b.ReportMetric(followed.Seconds()/alone.Seconds(), "member-CPU-ratio")
+		b.ReportMetric(float64(lag), "lag-s")
+		b.ReportMetric(float64(peak)/1e6, "archiver-MB")
+	})
+}
+
+func BenchmarkRestore(b *testing.B) {
+	withEachBucket(b, func(b *testing.B, f *fixture) {
+		f.fill("base/", 1_000_000, 1000, 128)
+		a := f.startArchiver("--flush-interval 5s")
+		for range 10 {
+			a.waitFor("revision", f.fill("changed/", 100_000, 900, 128)-100)
+		}
+		f.waitUntilArchived()
+		a.stop()
+		f.cluster.KillAll(b)
+		harness.Equal(b, "bases", f.chains()[0].Bases, 1)
+		f.run("sync")
+		b.ReportMetric(f.seconds(restore), "restore-s")
+		b.ReportMetric(f.seconds("castutl snapshot restore backup.db"), "castutl-s")
+		b.ReportMetric(f.seconds("castctl history none --archive $URL"), "read-s")
+	})
+}
+
+func BenchmarkRollback(b *testing.B) {
+	withEachBucket(b, func(b *testing.B, f *fixture) {
+		rollback := fmt.Sprint("castctl rollback k --prefix --apply --to-rev ", f.fill("k", 200_000, 1000, 128))
+		f.startArchiver("")
+		f.delete("k")
+		b.ReportMetric(f.seconds(rollback+" | grep 'recreated: 200000'"), "from-history-s")
+		f.delete("k")
+		b.ReportMetric(f.seconds(rollback+" --archive $URL | grep 'recreated: 200000'"), "from-archive-s")
+	})
+}
