@@ -60,9 +60,9 @@ pub(crate) async fn snapshot(
     let (chunks, received) = mpsc::channel(CHUNKS_AHEAD);
     let sending = async move {
         let started = Instant::now();
-        let transfer = services
-            .backups
-            .begin(export.meta().compact_revision, services.actors.view().key_memory().used_bytes);
+        let view = export.view();
+        let scrubbed_revision = view.is_scrubbed().then(|| view.compact_revision());
+        let transfer = services.backups.begin(scrubbed_revision, view.key_memory().used_bytes);
         let work = move |_| send(export, &chunks, &transfer);
         let result = services.read_threads.run_with(permit, work).await;
         services.metrics.services.snapshot_seconds.observe(started.elapsed().as_secs_f64());

@@ -16,8 +16,8 @@ pub(super) struct Stalls(Arc<Mutex<Vec<Weak<Transfer>>>>);
 /// One running backup.
 #[derive(Debug, Default)]
 pub(super) struct Transfer {
-    /// The store's value when the backup began.
-    compact_revision: i64,
+    /// The compact revision of the backup; `None` if that compaction had not freed its records yet.
+    scrubbed_revision: Option<i64>,
     key_bytes: u64,
     waiting_since: Mutex<Option<Instant>>,
     ended: Notify,
@@ -30,12 +30,12 @@ impl Stalls {
         let outdated = all
             .iter()
             .filter_map(Weak::upgrade)
-            .filter(|it| it.compact_revision < compact_revision);
+            .filter(|it| it.scrubbed_revision < Some(compact_revision));
         outdated.map(|transfer| transfer.key_bytes).sum()
     }
 
-    pub(super) fn begin(&self, compact_revision: i64, key_bytes: u64) -> Arc<Transfer> {
-        let transfer = Arc::new(Transfer { compact_revision, key_bytes, ..Transfer::default() });
+    pub(super) fn begin(&self, scrubbed_revision: Option<i64>, key_bytes: u64) -> Arc<Transfer> {
+        let transfer = Arc::new(Transfer { scrubbed_revision, key_bytes, ..Transfer::default() });
         let mut all = self.0.lock();
         all.retain(|it| it.strong_count() > 0);
         all.push(Arc::downgrade(&transfer));
@@ -79,9 +79,9 @@ impl Transfer {
 
 #[cfg(test)]
 #[test]
-fn only_running_backups_from_before_a_compaction_keep_memory() {
+fn only_running_backups_from_before_the_end_of_a_compaction_keep_memory() {
     let stalls = Stalls::default();
-    let _running = [stalls.begin(4, 1), stalls.begin(5, 10)];
-    drop(stalls.begin(3, 100));
-    assert_eq!([4, 5, 6].map(|revision| stalls.compacted_bytes(revision)), [0, 1, 11]);
+    let _running = [stalls.begin(Some(4), 1), stalls.begin(Some(5), 10), stalls.begin(None, 1000)];
+    drop(stalls.begin(Some(3), 100));
+    assert_eq!([4, 5, 6].map(|revision| stalls.compacted_bytes(revision)), [1000, 1001, 1011]);
 }

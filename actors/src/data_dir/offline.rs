@@ -36,7 +36,7 @@ pub struct BlockFileFailure(String);
 /// that ends a running member. In a tool the failure unwinds to this function.
 ///
 /// # Errors
-/// That failure, or the error of the work.
+/// The failure of a block file, or the error of the work.
 pub fn catch_block_file_failure<T, E: From<BlockFileFailure>>(
     work: impl FnOnce() -> Result<T, E>,
 ) -> Result<T, E> {

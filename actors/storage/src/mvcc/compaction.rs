@@ -86,6 +86,11 @@ impl Compaction {
         self.marked < compact_revision
     }
 
+    /// Whether records remain to be marked, or blocks to be rewritten.
+    pub(super) fn has_work(&self, compact_revision: i64) -> bool {
+        self.must_mark(compact_revision) || !self.rewrites.is_empty()
+    }
+
     /// Schedules every block with dead records for a rewrite.
     pub(super) fn rewrite_all(&mut self, log: &RevisionLog) {
         let blocks = log.blocks_from(Revision::ZERO).filter(|entry| entry.dead.is_some());
@@ -120,7 +125,7 @@ impl Compaction {
         } else {
             self.rewrite(log, records, room);
         }
-        let pending = self.must_mark(compact_revision) || !self.rewrites.is_empty();
+        let pending = self.has_work(compact_revision);
         ScrubProgress { marked: self.marked, done: !pending, has_lacked_room: self.has_lacked_room }
     }
 

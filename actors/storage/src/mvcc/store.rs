@@ -464,6 +464,7 @@ impl Store {
             leased_keys: self.leases.keys().clone(),
             revision: self.revision,
             compact_revision: self.compact_revision,
+            is_scrubbed: !self.compaction.has_work(self.compact_revision),
             applied_index,
             applied_term,
             cluster,

@@ -27,6 +27,7 @@ pub struct View {
     pub(super) leased_keys: LeasedKeys,
     pub(super) revision: i64,
     pub(super) compact_revision: i64,
+    pub(super) is_scrubbed: bool,
     pub(super) applied_index: u64,
     pub(super) applied_term: u64,
     pub(super) cluster: Arc<ClusterState>,
@@ -52,6 +53,11 @@ impl View {
     /// The revision of the last compaction; -1 when there was none.
     pub fn compact_revision(&self) -> i64 {
         self.compact_revision
+    }
+
+    /// False while the view has records that the last compaction is about to free.
+    pub fn is_scrubbed(&self) -> bool {
+        self.is_scrubbed
     }
 
     /// Raft index of the last applied entry.

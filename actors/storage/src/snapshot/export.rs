@@ -31,6 +31,11 @@ impl Export {
         &self.meta
     }
 
+    /// The keys and their history.
+    pub fn view(&self) -> &View {
+        &self.view
+    }
+
     pub(crate) fn into_parts(self) -> (StoreMeta, Arc<View>) {
         (self.meta, self.view)
     }
