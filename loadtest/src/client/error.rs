@@ -60,7 +60,9 @@ impl CallError {
             Code::PermissionDenied,
             Code::Unauthenticated,
         ];
-        matches!(self, Self::NotConnected(_)) || REFUSALS.iter().any(|code| self.has_code(*code))
+        matches!(self, Self::NotConnected(_))
+            || matches!(self, Self::Status { message, .. } if message == "etcdserver: too many requests")
+            || REFUSALS.iter().any(|code| self.has_code(*code))
     }
 }
 

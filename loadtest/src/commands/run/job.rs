@@ -126,7 +126,8 @@ impl Job {
         let stopped = count(spec.stopped, self.scale, if is_slow { usual.stopped } else { 0 });
         Demand {
             connections: (of_watchers + (*connections).min(clients * endpoints.len())) as u64,
-            streams: streams.min(watchers) + stopped + *clients as u64,
+            clients: *clients as u64,
+            watch_streams: streams.min(watchers) + stopped,
             value_bytes: self.value_bytes as u64,
             watchers,
             keys: if self.spec.keys_of.is_none() { self.keys.count().max(watchers) } else { 0 },

@@ -65,11 +65,15 @@ impl Resource {
     }
 }
 
+/// The buffers of a watch stream. They fill when the stream lags, whatever the size of its events.
+const WATCH_STREAM_BYTES: u64 = 100 << 10;
+
 /// What a job needs at all endpoints together, besides its writes.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Demand {
     pub(super) connections: u64,
-    pub(super) streams: u64,
+    pub(super) clients: u64,
+    pub(super) watch_streams: u64,
     pub(super) value_bytes: u64,
     pub(super) watchers: u64,
     /// The most keys that the clean-up deletes, and the room that each deletion takes.
@@ -79,10 +83,13 @@ pub(super) struct Demand {
 
 impl Demand {
     pub(super) fn memory_bytes(&self) -> u64 {
-        // A stream queues a few responses.
-        let stream_bytes = 8000 + 4 * self.value_bytes.min(8000);
-        let parts =
-            [(self.connections, 35_000), (self.streams, stream_bytes), (self.watchers, 200)];
+        let call_bytes = 8000 + 4 * self.value_bytes.min(8000);
+        let parts = [
+            (self.connections, 35_000),
+            (self.clients, call_bytes),
+            (self.watch_streams, WATCH_STREAM_BYTES),
+            (self.watchers, 200),
+        ];
         parts
             .into_iter()
             .fold(0, |sum, (count, bytes)| sum.saturating_add(count.saturating_mul(bytes)))
