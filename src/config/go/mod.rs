@@ -37,6 +37,8 @@ pub(crate) fn quote(text: &str) -> String {
                 // Writing to a String cannot fail.
                 let _ = write!(out, "\\x{:02x}", c as u32);
             }
+            '\u{80}'..='\u{ffff}' if !is_printable(c) => out += &format!("\\u{:04x}", c as u32),
+            '\u{10000}'.. if !is_printable(c) => out += &format!("\\U{:08x}", c as u32),
             c => out.push(c),
         }
     }
@@ -44,9 +46,20 @@ pub(crate) fn quote(text: &str) -> String {
     out
 }
 
+/// Rust and Go escape the same categories outside ASCII. Rust also escapes a combining mark that begins a text.
+fn is_printable(c: char) -> bool {
+    format!("a{c}").escape_debug().count() == 2
+}
+
 #[cfg(test)]
 mod tests {
     use super::quote;
+
+    #[test]
+    fn invisible_characters_are_escaped() {
+        assert_eq!(quote("\u{9b}\u{202e}\u{e0001}"), r#""\u009b\u202e\U000e0001""#);
+        assert_eq!(quote("üe\u{301}語"), "\"üe\u{301}語\"");
+    }
 
     #[test]
     fn text_is_quoted_like_in_go() {
