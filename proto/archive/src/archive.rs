@@ -16,6 +16,9 @@ const BUMP: i64 = 1_000_000_000;
 /// A mark that is this much older than the wanted time gets a note.
 const MARK_AGE_NOTED: Duration = Duration::from_secs(5);
 
+/// The tolerated difference between the clocks of two archivers.
+const CLOCK_SKEW: Duration = Duration::from_secs(1);
+
 /// The point to restore.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Target {
@@ -85,6 +88,25 @@ impl<'a> Archive<'a> {
         &self.chains
     }
 
+    /// The end of the previous chain and the start of the chain at `position`, if no chain covers the time between.
+    pub fn gap_before(&self, position: usize) -> Option<(Point, Point)> {
+        let (earlier, later) = self.chains.split_at_checked(position)?;
+        let (end, chain) = (earlier.last()?.end, later.first()?);
+        let start = chain.spans().first().map_or(chain.start, |span| span.first);
+        later.iter().all(|it| it.start.time > end.time).then_some((end, start))
+    }
+
+    /// An archiver that is stopped early leaves a chain without a base. That is a fault only in the newest chain.
+    pub(crate) fn check_has_base(&self, chain: &Chain) -> Result<(), Error> {
+        if chain.bases.is_empty() {
+            if self.chains.last().is_some_and(|newest| newest.id == chain.id) {
+                return Err(Error::NoBase(chain.id));
+            }
+            self.observer.note(&Error::NoBase(chain.id).to_string());
+        }
+        Ok(())
+    }
+
     /// The keys of a range at the target, and the point that was found.
     ///
     /// # Errors
@@ -117,7 +139,12 @@ impl<'a> Archive<'a> {
         }
         let absolute = std::path::absolute(output).map_err(failed)?;
         let directory = absolute.parent().unwrap_or(&absolute);
-        let (replay, chain, point) = self.rebuild(&KeyRange::all(), target, directory).await?;
+        let (mut replay, chain, point) = self.rebuild(&KeyRange::all(), target, directory).await?;
+        let auth = if replay.metadata.has_auth() { "on" } else { "off" };
+        self.observer.note(&format!(
+            "authentication is {auth}; users and roles are those of {}",
+            replay.base_time
+        ));
         let snapshot_revision = match bumps {
             true => self
                 .highest_revision
@@ -175,7 +202,9 @@ impl<'a> Archive<'a> {
             let is_predecessor = target == Target::Latest
                 && at.revision <= chain.start.revision
                 && at.time <= chain.start.time;
-            if !is_predecessor && !self.have_same_keys([chain, other], at, range, directory).await?
+            if !is_predecessor
+                && (at.revision < point.revision && self.was_ahead(chain, other, at).await?
+                    || !self.have_same_keys([chain, other], at, range, directory).await?)
             {
                 let chains = found.iter().map(|(chain, point)| (chain.id, *point)).collect();
                 return Err(Error::Ambiguous { target, chains });
@@ -191,6 +220,13 @@ impl<'a> Archive<'a> {
             ));
         }
         Ok((replay, chain.id, point))
+    }
+
+    /// Whether `chain` had a higher revision before `other` was at `point`. One cluster cannot do that.
+    async fn was_ahead(&self, chain: &Chain, other: &Chain, point: Point) -> Result<bool, Error> {
+        let before = Target::Time(point.time.minus(CLOCK_SKEW).min(chain.end.time));
+        Ok(other.start.time > chain.end.time
+            || self.locate(chain, before).await?.is_some_and(|mark| mark.revision > point.revision))
     }
 
     /// Two archivers that start together write the same history to two chains.
@@ -222,6 +258,7 @@ impl<'a> Archive<'a> {
         let mut replay = Replay::new(range, point.revision, directory)?;
         replay.load_base(self, base).await?;
         replay.load_segments(self, chain, base).await?;
+        replay.load_late_leases(&self.bucket, chain).await?;
         Ok(Some(replay))
     }
 

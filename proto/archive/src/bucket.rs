@@ -126,9 +126,8 @@ impl Bucket {
             Err(object_store::Error::NotFound { .. }) => Err(Damage::Missing.of(&name)),
             result => Ok(result?),
         };
-        let mut pieces = stream::iter((0..size_bytes).step_by(PIECE_BYTES as usize))
-            .map(&fetch)
-            .buffered(2);
+        let mut pieces =
+            stream::iter((0..size_bytes).step_by(PIECE_BYTES as usize)).map(&fetch).buffered(2);
         let first = pieces.try_next().await?.unwrap_or_default();
         let mut decoder = Decoder::new(name.to_string(), self.key.as_ref(), &first)?;
         let mut read_bytes = first.len() as u64;
@@ -140,6 +139,14 @@ impl Bucket {
             let Some(piece) = pieces.try_next().await? else { return decoder.finish() };
             read_bytes += piece.len() as u64;
             decoder.push(&piece);
+        }
+    }
+
+    /// Whether the object is still there, with its size.
+    pub(crate) async fn has(&self, object: Object) -> Result<bool, Error> {
+        match self.store.head(&self.path(&object.name)).await {
+            Err(object_store::Error::NotFound { .. }) => Ok(false),
+            found => Ok(found?.size == object.size_bytes),
         }
     }
 

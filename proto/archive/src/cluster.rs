@@ -18,7 +18,7 @@ pub(crate) const LEASE_NOT_FOUND: &str = "etcdserver: requested lease not found"
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
 /// How long a request is repeated. Longer than an election, and than etcd's own timeout of 7 s.
 const RETRY_TIME: Duration = Duration::from_secs(10);
-const LEASE_REQUESTS: usize = 32;
+const LEASE_REQUESTS: usize = 128;
 /// A page of keys doubles from the first size, until it reaches one of the other two.
 const PAGE_KEYS_FIRST: usize = 16;
 const PAGE_KEYS_MAX: usize = 2000;

@@ -69,6 +69,10 @@ pub enum Error {
         "revision {revision} has been compacted: the oldest revision left is {oldest}; older revisions need --archive"
     )]
     Compacted { revision: i64, oldest: i64 },
+    #[error(
+        "the history may be incomplete: a progress request got no answer; instead of etcd's gRPC proxy, use a member"
+    )]
+    NoProgress,
     #[error("stopped before the archive was up to date")]
     Unsaved,
 }

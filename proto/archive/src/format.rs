@@ -72,9 +72,9 @@ pub(crate) struct Trailer {
     /// The [`digest`] of all changes of the chain so far.
     #[prost(fixed64, tag = "4")]
     pub(crate) chain_digest: u64,
-    /// The [`digest`] of the last revision, if the cluster had its events.
-    #[prost(fixed64, optional, tag = "5")]
-    pub(crate) revision_digest: Option<u64>,
+    /// The [`digest`] of each of the chain's last revisions, in order.
+    #[prost(fixed64, repeated, tag = "5")]
+    pub(crate) revision_digests: Vec<u64>,
 }
 
 #[derive(Clone, Copy, PartialEq, Message)]
@@ -96,8 +96,16 @@ impl Mark {
 pub(crate) struct Lease {
     #[prost(int64, tag = "1")]
     pub(crate) id: i64,
+    /// The granted TTL, or one of the two constants.
     #[prost(int64, tag = "2")]
     pub(crate) ttl_s: i64,
+}
+
+impl Lease {
+    /// The cluster has not answered yet. The next segment has the lease again.
+    pub(crate) const UNANSWERED: i64 = 0;
+    /// The lease had ended when the archiver asked.
+    pub(crate) const ENDED: i64 = -1;
 }
 
 /// The wrapping sum of a checksum of each change.

@@ -4,7 +4,7 @@ use std::io;
 use std::time::Duration;
 
 use castd_client::Watcher;
-use castd_proto::etcdserverpb::WatchResponse;
+use castd_proto::etcdserverpb::{StatusRequest, WatchResponse};
 use castd_proto::mvccpb::KeyValue;
 use tokio::time::timeout;
 use tonic::Status;
@@ -12,8 +12,7 @@ use tonic::Status;
 use crate::cluster::watch_request;
 use crate::{Archive, Chain, Cluster, Error, KeyRange, Observer, Point, Span, Timestamp};
 
-/// A watch is asked for its progress after this silence. etcd sends old events every 100 ms, and its older
-/// releases answer even while the watch is behind.
+/// A watch is asked for its progress after this silence.
 const SILENCE: Duration = Duration::from_millis(300);
 
 /// A put or a deletion.
@@ -48,10 +47,18 @@ impl Cluster {
         for slot in state.slots().into_iter().filter(|slot| slot.revision < oldest) {
             visit(&state.read(slot)?)?;
         }
-        let mut watcher = self.client.watch(watch_request(range, oldest));
+        // Each revision has an event, so a watch of all keys needs no progress to find its end.
+        let needs_all_keys = oldest < last && self.reports_progress_early().await;
+        let watched = if needs_all_keys { &KeyRange::all() } else { range };
+        let mut watcher = self.client.watch(watch_request(watched, oldest));
         while watcher.next_revision() <= last {
             let revision = watcher.next_revision();
-            let response = self.in_time(next_response(&mut watcher)).await?;
+            let response = match needs_all_keys {
+                true => self.in_time(watcher.next()).await?,
+                false => timeout(self.timeout, next_response(&mut watcher))
+                    .await
+                    .map_err(|_| Error::NoProgress)??,
+            };
             match response.compact_revision {
                 0 if response.canceled => {
                     return Err(Status::aborted(response.cancel_reason).into());
@@ -60,11 +67,21 @@ impl Cluster {
                     .events
                     .iter()
                     .filter_map(|event| event.kv.as_ref())
+                    .filter(|pair| range.contains(&pair.key))
                     .try_for_each(&mut visit)?,
                 oldest => return Err(Error::Compacted { revision, oldest }),
             }
         }
         Ok(())
+    }
+
+    /// Older releases of etcd answer a progress request even while the watch is behind. They tell every user
+    /// their version.
+    async fn reports_progress_early(&self) -> bool {
+        let version = self.call(StatusRequest {}).await.unwrap_or_default().version;
+        let numbers: Vec<u32> =
+            version.split(['.', '-']).map_while(|part| part.parse().ok()).collect();
+        matches!(numbers[..], [3, ..4, _] | [3, 4, ..31] | [3, 5, ..13])
     }
 }
 
@@ -82,28 +99,40 @@ impl Archive<'_> {
     /// Calls `visit` with each archived change, chain by chain.
     ///
     /// # Errors
-    /// That of `visit`, or when an object is damaged. A gap in a chain is reported after all changes.
+    /// That of `visit`. A damaged object, or a gap in a chain, is reported after all other changes.
     pub async fn history(&self, range: &KeyRange, visit: Visitor<'_>) -> Result<(), Error> {
         let mut result = Ok(());
-        for chain in self.chains() {
+        for (position, mut chain) in self.chains().iter().cloned().enumerate() {
+            self.check_has_base(&chain)?;
+            if let Some((from, to)) = self.gap_before(position) {
+                self.observer.note(&format!("gap: the changes from {from} to {to} may be missing"));
+            }
             let mut listed = 0;
-            for span in chain.spans() {
+            while let Some(span) =
+                chain.spans().into_iter().find(|span| span.last.revision > listed)
+            {
                 self.observer.note(&format!(
-                    "chain {} has all changes from {} to {}",
+                    "reading chain {} from {} to {}",
                     chain.id, span.first, span.last
                 ));
-                self.visit_span(chain, span, |change| {
+                let skipped = listed;
+                let reading = self.visit_span(&chain, span, |change| {
+                    listed = listed.max(change.pair.mod_revision);
                     let is_wanted =
-                        change.pair.mod_revision > listed && range.contains(&change.pair.key);
+                        change.pair.mod_revision > skipped && range.contains(&change.pair.key);
                     if is_wanted { visit(change).map_err(Error::Output) } else { Ok(()) }
-                })
-                .await?;
-                listed = span.last.revision;
+                });
+                match reading.await {
+                    Ok(()) => listed = span.last.revision,
+                    Err(Error::Damaged { object, damage }) => {
+                        chain.forget(&object);
+                        result = Err(damage.of(&object));
+                    }
+                    Err(error) => return Err(error),
+                }
             }
-            if chain.bases.is_empty() {
-                result = Err(Error::NoBase(chain.id));
-            } else if let Some(&after) = chain.gaps().first() {
-                result = Err(Error::Gap { chain: chain.id, after });
+            if let Some(&after) = chain.gaps().first() {
+                result = result.and(Err(Error::Gap { chain: chain.id, after }));
             }
         }
         result

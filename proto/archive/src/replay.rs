@@ -5,10 +5,10 @@ use std::path::Path;
 use castd_proto::mvccpb::KeyValue;
 use futures::{StreamExt, TryStreamExt, stream};
 
-use crate::format::{Trailer, digest};
+use crate::format::{Lease, Trailer, digest};
 use crate::name::{Name, Object};
 use crate::snapshot::Metadata;
-use crate::{Archive, Bucket, Chain, Damage, Error, KeyRange, State};
+use crate::{Archive, Bucket, Chain, Damage, Error, KeyRange, State, Timestamp};
 
 /// The number of segments that are downloaded at a time.
 pub(crate) const DOWNLOADS: usize = 4;
@@ -58,6 +58,8 @@ impl Segment {
 pub(crate) struct Replay {
     pub(crate) state: State,
     pub(crate) metadata: Metadata,
+    /// The time of the base, and so of the users and roles.
+    pub(crate) base_time: Timestamp,
     range: KeyRange,
 }
 
@@ -66,6 +68,7 @@ impl Replay {
         Ok(Self {
             state: State::new(revision, directory)?,
             metadata: Metadata::default(),
+            base_time: Timestamp::default(),
             range: range.clone(),
         })
     }
@@ -75,6 +78,7 @@ impl Replay {
         archive: &Archive<'_>,
         base: Object,
     ) -> Result<(), Error> {
+        self.base_time = base.name.to.time;
         let reading = archive.bucket.read(base, |chunk, done_bytes| {
             archive.observer.progress("reading a base", done_bytes, base.size_bytes);
             chunk.entries.into_iter().for_each(|entry| self.metadata.insert(entry));
@@ -95,11 +99,29 @@ impl Replay {
             base.name.to.revision,
             self.state.revision,
             |changes, trailer| {
-                trailer.leases.iter().for_each(|lease| self.metadata.grant(*lease));
+                trailer.leases.iter().for_each(|lease| self.metadata.record_lease(*lease));
                 self.apply(changes)
             },
         );
         reading.await
+    }
+
+    /// Reads on while the archiver was still asking for the TTLs of this state's leases.
+    pub(crate) async fn load_late_leases(
+        &mut self,
+        bucket: &Bucket,
+        chain: &Chain,
+    ) -> Result<(), Error> {
+        let mut later =
+            chain.segments_between(self.state.revision.saturating_add(1), i64::MAX).into_iter();
+        let mut is_waiting = !self.metadata.unanswered_leases.is_empty();
+        while let Some(segment) = later.next().filter(|_| is_waiting) {
+            let mut leases = bucket.check(segment).await?.leases;
+            leases.retain(|lease| self.metadata.unanswered_leases.contains(&lease.id));
+            is_waiting = leases.iter().any(|lease| lease.ttl_s == Lease::UNANSWERED);
+            leases.into_iter().for_each(|lease| self.metadata.record_lease(lease));
+        }
+        Ok(())
     }
 
     fn apply(&mut self, changes: &[KeyValue]) -> Result<(), Error> {

@@ -1,7 +1,7 @@
 //! etcd's snapshot file: a bbolt database with its SHA-256. A base is read from one, and a restore writes one.
 
 use std::cell::Cell;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io::Write;
 use std::path::Path;
@@ -24,7 +24,9 @@ const COMPACTIONS: [&[u8]; 2] = [b"finishedCompactRev", b"scheduledCompactRev"];
 /// The key of a record is the revision, `_`, and a number within the revision. A deletion adds `t`.
 const RECORD_KEY_BYTES: usize = 17;
 /// For a lease that had ended before the archiver could ask for its TTL.
-const UNKNOWN_LEASE_TTL_S: i64 = 10;
+const ENDED_LEASE_TTL_S: i64 = 10;
+/// A lease that may be alive must not end early. It gets the longest known TTL, and at least this TTL.
+const UNANSWERED_LEASE_TTL_MIN_S: i64 = 60;
 const WRITE_BYTES: usize = 1 << 20;
 
 fn record_key(revision: i64, number: i64) -> Vec<u8> {
@@ -74,11 +76,15 @@ pub(crate) fn read(file: File, base: &mut Encoder<File>) -> Result<i64, Error> {
 
 /// The buckets of a snapshot, without the keys: leases, users, members and so on.
 #[derive(Default)]
-pub(crate) struct Metadata(BTreeMap<String, BTreeMap<Vec<u8>, Vec<u8>>>);
+pub(crate) struct Metadata {
+    buckets: BTreeMap<String, BTreeMap<Vec<u8>, Vec<u8>>>,
+    /// The leases for which the segments so far have no answer of the cluster.
+    pub(crate) unanswered_leases: BTreeSet<i64>,
+}
 
 impl Metadata {
     fn bucket(&mut self, name: &str) -> &mut BTreeMap<Vec<u8>, Vec<u8>> {
-        self.0.entry(name.to_owned()).or_default()
+        self.buckets.entry(name.to_owned()).or_default()
     }
 
     pub(crate) fn insert(&mut self, entry: Entry) {
@@ -86,19 +92,40 @@ impl Metadata {
             .extend((!entry.key.is_empty()).then_some((entry.key, entry.value)));
     }
 
-    pub(crate) fn grant(&mut self, lease: Lease) {
-        self.bucket(LEASES).insert(lease.id.to_be_bytes().to_vec(), lease.encode_to_vec());
+    pub(crate) fn has_auth(&mut self) -> bool {
+        self.bucket("auth").get(&b"authEnabled"[..]).is_some_and(|value| value[..] == [1])
     }
 
-    /// Grants the missing leases of these keys, which would otherwise never expire. Returns their number.
-    fn grant_missing(&mut self, slots: &[Slot]) -> usize {
-        let before = self.bucket(LEASES).len();
-        for id in slots.iter().map(|slot| slot.lease).filter(|id| *id != 0) {
-            if !self.bucket(LEASES).contains_key(&id.to_be_bytes()[..]) {
-                self.grant(Lease { id, ttl_s: UNKNOWN_LEASE_TTL_S });
-            }
+    pub(crate) fn record_lease(&mut self, lease: Lease) {
+        match lease.ttl_s {
+            Lease::UNANSWERED => self.unanswered_leases.insert(lease.id),
+            _ => self.unanswered_leases.remove(&lease.id),
+        };
+        if lease.ttl_s > 0 {
+            self.bucket(LEASES).insert(lease.id.to_be_bytes().to_vec(), lease.encode_to_vec());
         }
-        self.bucket(LEASES).len() - before
+    }
+
+    /// Grants the missing leases of these keys, which would otherwise never expire.
+    fn grant_missing(&mut self, slots: &[Slot], observer: &dyn Observer) {
+        let known = self.bucket(LEASES);
+        let ttls =
+            known.values().filter_map(|bytes| Lease::decode(&bytes[..]).ok()).map(|it| it.ttl_s);
+        let longest_s = ttls.fold(UNANSWERED_LEASE_TTL_MIN_S, i64::max);
+        let is_missing = |id: &i64| *id != 0 && !known.contains_key(&id.to_be_bytes()[..]);
+        let missing: BTreeSet<i64> =
+            slots.iter().map(|slot| slot.lease).filter(is_missing).collect();
+        let (unanswered, ended) =
+            (&missing & &self.unanswered_leases, &missing - &self.unanswered_leases);
+        for (ids, kind, ttl_s) in [
+            (unanswered, "without an archived TTL", longest_s),
+            (ended, "that have ended since", ENDED_LEASE_TTL_S),
+        ] {
+            if !ids.is_empty() {
+                observer.note(&format!("leases {kind} get a TTL of {ttl_s} s: {}", ids.len()));
+            }
+            ids.into_iter().for_each(|id| self.record_lease(Lease { id, ttl_s }));
+        }
     }
 }
 
@@ -122,12 +149,7 @@ impl<'a> Snapshot<'a> {
         observer: &dyn Observer,
     ) -> Self {
         let slots = state.slots();
-        let missing = metadata.grant_missing(&slots);
-        if missing > 0 {
-            observer.note(&format!(
-                "leases without an archived TTL get {UNKNOWN_LEASE_TTL_S} s: {missing}"
-            ));
-        }
+        metadata.grant_missing(&slots, observer);
         metadata.bucket("alarm").clear();
         metadata
             .bucket(META)
@@ -219,7 +241,7 @@ impl<'a> Snapshot<'a> {
 
 impl Buckets for &Snapshot<'_> {
     fn names(&self) -> impl Iterator<Item = &str> {
-        self.metadata.0.keys().map(String::as_str)
+        self.metadata.buckets.keys().map(String::as_str)
     }
 
     fn visit<E>(
@@ -229,7 +251,9 @@ impl Buckets for &Snapshot<'_> {
     ) -> Result<(), E> {
         match bucket {
             KEYS => self.visit_keys(visit),
-            _ => self.metadata.0[bucket].iter().try_for_each(|(key, value)| visit(key, value)),
+            _ => {
+                self.metadata.buckets[bucket].iter().try_for_each(|(key, value)| visit(key, value))
+            }
         }
     }
 }

@@ -52,9 +52,7 @@ impl Archive<'_> {
         chain: &Chain,
         verification: &mut Verification,
     ) -> Result<(), Error> {
-        if chain.bases.is_empty() {
-            verification.faults.push(Error::NoBase(chain.id));
-        }
+        verification.faults.extend(self.check_has_base(chain).err());
         let head = chain.head().map_or(0, |it| it.name.to.revision);
         let mut rebuilt: Option<Vec<u8>> = None;
         for (position, &base) in chain.bases.iter().enumerate() {

@@ -112,13 +112,17 @@ func TestRestoredClusterBeginsAChainAtTheSameURL(t *testing.T) {
 	a.stop()
 	f.restore("--rev 2 --no-bump")
 	f.replaceCluster()
-	f.put("k", "second")
 	f.startArchiver("")
+	f.fails(restore, "several histories")
+	f.put("k", "second")
+	f.waitUntilArchived()
 	chains := f.chains()
 	f.fails(restore+"--rev 3", "--chain.*"+chains[0].ID+".*"+chains[1].ID)
 	f.checkRestore("castd", "--rev 3 --chain "+chains[1].ID)
 	matches(t, f.run("castctl diff k --rev 2 --archive $URL --chain %s", chains[0].ID), `\+ "k" "first"`)
-	f.fails("castctl archive run $URL --endpoints "+harness.StartAlone(t).URL(), "belongs to cluster")
+	f.set("ETCDCTL_ENDPOINTS=" + harness.StartAlone(t).URL())
+	f.fails("castctl archive run $URL", "belongs to cluster")
+	f.fails("castctl rollback k --to-rev 2 --archive $URL", "another cluster")
 }
 
 // Moving the objects aside lets two clusters continue the same segment, as if they ran side by side.
@@ -243,15 +247,51 @@ func TestWatchersOfALostClusterReadEverythingAgain(t *testing.T) {
 }
 
 func TestChangedUsersCauseABase(t *testing.T) {
+	t.Parallel()
+	for _, server := range []string{"castd", "3.4"} {
+		t.Run(server, func(t *testing.T) {
+			f := single(t, server)
+			f.startArchiver("--user root:x")
+			f.run("castctl user add reader:x")
+			f.enableAuth()
+			f.fails("castctl archive run $URL --user reader:x", "permission denied")
+			f.shell.WaitFor(t, restore+"2>&1 | grep 'authentication is on'")
+			harness.Equal(t, "users", f.run("castctl user list --endpoints %s", f.serveBackup("castd").URL()), "reader\nroot\n")
+		})
+	}
+}
+
+func TestLostOrDamagedBaseIsReplaced(t *testing.T) {
 	f := single(t, "castd")
+	a := f.startArchiver("")
+	f.run("mv archive lost")
+	f.shell.WaitFor(t, restore)
+	a.stop()
+	f.run("truncate -s 100 archive/*/*.base")
 	f.startArchiver("")
-	f.run("castctl user add reader:x")
-	f.enableAuth()
-	f.fails("castctl archive run $URL --user reader:x", "permission denied")
-	f.startArchiver("")
-	f.waitForChain("a second base", func(c chain) bool { return c.Bases == 2 })
 	f.restore("")
-	harness.Equal(t, "users", f.run("castctl user list --endpoints %s", f.serveBackup("3.7").URL()), "reader\nroot\n")
+}
+
+func TestLeasesOfAnInterruptedCatchUpKeepTheirTTL(t *testing.T) {
+	f := single(t, "castd")
+	f.startArchiver("").stop()
+	var revision int64
+	for i := range 1000 {
+		revision = f.put(fmt.Sprint(i), "", clientv3.WithLease(f.grant(3600)))
+	}
+	f.put("later", "")
+	link := harness.StartProxy(t, f.cluster.Members[0])
+	link.SetDelay(300 * time.Millisecond)
+	a := f.launchArchiver("--endpoints " + link.Addr)
+	harness.Eventually(t, limit, "the first questions", func() error {
+		if min(link.BytesSent(), link.BytesReceived()) < 6000 {
+			return errors.New("too few bytes")
+		}
+		return nil
+	})
+	a.stop()
+	f.startArchiver("")
+	harness.Equal(t, "guessed TTLs", strings.Contains(f.run("%s --rev %d 2>&1", restore, revision), "leases"), false)
 }
 
 func TestBadArgumentsNameTheirCause(t *testing.T) {

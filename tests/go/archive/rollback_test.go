@@ -37,6 +37,15 @@ func TestHistoryAndDiffShowQuotedChanges(t *testing.T) {
 	})
 }
 
+func TestLongHistoryOfAnOldEtcdIsComplete(t *testing.T) {
+	f := single(t, "3.4", "--max-txn-ops=10000", "--election-timeout=1000")
+	f.put("a", "")
+	f.fill("k", 200_000, 1, 10_000)
+	f.delete("a")
+	f.put("b", "")
+	matches(t, f.run("castctl history a"), "^2 PUT.*23 DELETE \"a\"\n$")
+}
+
 func TestRollbackDoesOnlyWhatItsFlagsAllow(t *testing.T) {
 	onBothServers(t, func(t *testing.T, f *fixture) {
 		live, ended := f.grant(600), f.grant(600)
@@ -47,7 +56,7 @@ func TestRollbackDoesOnlyWhatItsFlagsAllow(t *testing.T) {
 		undo := f.commit(clientv3.OpPut("changed", "new"), clientv3.OpPut("newer", "new"), clientv3.OpDelete("missing"))
 		for _, step := range [][3]string{
 			{"", "to recreate: 1.*--overwrite: 1.*--delete: 1.*lease has ended: 1.*not atomic", "changed new newer new"},
-			{"--apply", fmt.Sprintf("undo .* --to-rev %d .*recreated: 1", undo), "changed new missing old newer new"},
+			{"--apply", fmt.Sprintf("undo .* without --archive, with --to-rev %d --delete;.*recreated: 1", undo), "changed new missing old newer new"},
 			{"--apply --overwrite -w json", `"action":"overwrite"[^}]*"done"`, "changed old missing old newer new"},
 			{"--apply --delete", "deleted: 1", "changed old missing old"},
 			{"--apply --overwrite --delete", "nothing to write", "changed old missing old"},

@@ -5,7 +5,9 @@ use std::io::Write;
 use std::time::Duration;
 
 use aws_lc_rs::digest::{Context, SHA256, SHA256_OUTPUT_LEN};
-use castd_proto::etcdserverpb::{AuthStatusRequest, SnapshotRequest};
+use castd_proto::etcdserverpb::{
+    AuthRoleListRequest, AuthStatusRequest, AuthUserListRequest, SnapshotRequest,
+};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 use tonic::Code;
@@ -14,14 +16,16 @@ use super::{Archiver, RETRY_PAUSE, is_permanent};
 use crate::bucket::Content;
 use crate::format::{Encoder, Trailer};
 use crate::name::{Kind, Name, Object};
-use crate::{ChainId, Error, Point, Timestamp, run_blocking, snapshot};
+use crate::{ChainId, Damage, Error, Point, Timestamp, run_blocking, snapshot};
 
-/// etcd passes `AuthStatus` through its log, so it is asked seldom.
-const AUTH_INTERVAL: Duration = Duration::from_secs(10);
-/// The least time between a base and an early base.
-const EARLY_INTERVAL: Duration = Duration::from_secs(60);
+/// How often the reasons for an early base are checked. etcd passes `AuthStatus` through its log.
+const CHECK_INTERVAL: Duration = Duration::from_secs(10);
+/// After a base, an early base waits this many times as long as the member took for the snapshot.
+const REST_FACTOR: u32 = 10;
 /// Smaller segments cause no early base, even if they have outgrown the last base.
 const EARLY_BYTES_MIN: u64 = 64 << 20;
+/// Nor do the segments after a younger base.
+const OUTGROWN_AGE_MIN: Duration = Duration::from_secs(60);
 const RETRY_PAUSE_MAX: Duration = Duration::from_secs(300);
 
 struct Bases<'a> {
@@ -29,12 +33,12 @@ struct Bases<'a> {
     chain: Option<ChainId>,
     /// The base that the new segments of `chain` build on.
     last: Option<Object>,
-    auth_asked: Instant,
+    next_check: Instant,
 }
 
 /// Returns only a permanent error.
 pub(super) async fn run(archiver: &Archiver, mut confirmed: watch::Receiver<ChainId>) -> Error {
-    let mut bases = Bases { archiver, chain: None, last: None, auth_asked: Instant::now() };
+    let mut bases = Bases { archiver, chain: None, last: None, next_check: Instant::now() };
     let mut pause = RETRY_PAUSE;
     loop {
         confirmed.changed().await.expect("the follower outlives this loop");
@@ -68,7 +72,9 @@ impl Bases<'_> {
         if !self.is_due().await? {
             return Ok(());
         }
+        let started = Instant::now();
         let (name, file) = archiver.take_base(chain).await?;
+        self.next_check = Instant::now() + CHECK_INTERVAL.max(REST_FACTOR * started.elapsed());
         // The cluster may have been restored since the last confirmation.
         confirmed.mark_unchanged();
         if confirmed.changed().await.is_err() || *confirmed.borrow() != chain {
@@ -88,8 +94,15 @@ impl Bases<'_> {
 
     async fn find_last(&mut self, id: ChainId) -> Result<(), Error> {
         let chain = self.archiver.bucket.chain(id).await?;
+        let mut last = chain.as_ref().and_then(|chain| chain.base_for(chain.end));
+        if let Some(base) = last
+            && let Err(error) = self.archiver.bucket.check(base).await
+        {
+            self.archiver.report("base", &error);
+            last = None;
+        }
         self.chain = Some(id);
-        self.set_last(chain.as_ref().and_then(|chain| chain.base_for(chain.end)));
+        self.set_last(last);
         if let Some((chain, base)) = chain.zip(self.last) {
             let segments = chain.segments_between(base.name.to.revision, i64::MAX);
             self.archiver.segment_bytes.set(segments.iter().map(|it| it.size_bytes).sum());
@@ -111,11 +124,16 @@ impl Bases<'_> {
         if age >= self.archiver.schedule.base_interval {
             return Ok(true);
         }
-        if age < EARLY_INTERVAL || self.auth_asked.elapsed() < AUTH_INTERVAL {
+        if Instant::now() < self.next_check {
             return Ok(false);
         }
-        self.auth_asked = Instant::now();
-        Ok(self.archiver.segment_bytes.get() > last.size_bytes.max(EARLY_BYTES_MIN)
+        self.next_check = Instant::now() + CHECK_INTERVAL;
+        if !self.archiver.bucket.has(last).await? {
+            self.set_last(None);
+            return Err(Damage::Missing.of(&last.name));
+        }
+        let is_outgrown = self.archiver.segment_bytes.get() > last.size_bytes.max(EARLY_BYTES_MIN);
+        Ok(is_outgrown && age >= OUTGROWN_AGE_MIN
             || self.archiver.base_kind().await? != last.name.kind)
     }
 }
@@ -125,11 +143,19 @@ impl Archiver {
     async fn base_kind(&self) -> Result<Kind, Error> {
         let auth = match self.cluster.call(AuthStatusRequest {}).await {
             Ok(status) => status.auth_revision << 1 | u64::from(status.enabled),
-            // etcd 3.4
-            Err(status) if status.code() == Code::Unimplemented => 0,
+            Err(status) if status.code() == Code::Unimplemented => self.hash_auth_names().await?,
             Err(status) => return Err(status.into()),
         };
         Ok(Kind::Base { auth })
+    }
+
+    /// etcd 3.4 has no auth revision. This covers the names of users and roles, and the need for a login.
+    async fn hash_auth_names(&self) -> Result<u64, Error> {
+        let users = self.cluster.call(AuthUserListRequest {}).await?.users;
+        let roles = self.cluster.call(AuthRoleListRequest {}).await?.roles;
+        let request = self.cluster.in_time(self.cluster.client.authenticated(())).await?;
+        let has_login = request.metadata().contains_key("token");
+        Ok(crc32c::crc32c(format!("{users:?}{roles:?}{has_login}").as_bytes()).into())
     }
 
     /// Writes a base to a temporary file, so that a slow bucket does not hold the member.

@@ -9,8 +9,8 @@ use castd_proto::etcdserverpb::watch_request::RequestUnion;
 use castd_proto::etcdserverpb::{WatchCreateRequest, WatchRequest, WatchResponse};
 use castd_proto::mvccpb::KeyValue;
 use futures::{StreamExt, stream};
-use tokio::sync::{mpsc, watch};
-use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout, timeout_at};
+use tokio::sync::{mpsc, oneshot, watch};
+use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
 use tonic::{Code, Status, Streaming};
 
 use super::recorder::{Break, CLOCK_STEP_MAX, Recorder};
@@ -22,14 +22,14 @@ use crate::{Chain, ChainId, Error, KeyRange, Point, Timestamp};
 const MARK_INTERVAL: Duration = Duration::from_secs(1);
 /// A member that does not answer a read in this time is left.
 const MARK_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long a segment waits for the TTLs of its leases. Later answers go into the next segment.
-const LEASE_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long a segment waits for the next TTL of its leases. Later answers go into the next segment.
+const LEASE_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long the watch stays open, unread, while the queue is full.
 const QUEUE_TIMEOUT: Duration = Duration::from_secs(2);
 /// A watch that is behind and silent for this many marks is replaced. The number doubles until events
 /// arrive, because a large response takes long on a narrow link.
 const SILENT_MARKS_MIN: u32 = 4;
-/// After a larger response, the next watch asks for fragments. They are not the default, because etcd needs
+/// After a larger response, all further watches ask for fragments. They are not the default, because etcd needs
 /// quadratic time to split many small events.
 const RESPONSE_BYTES_MAX: usize = 32 << 20;
 
@@ -42,6 +42,8 @@ enum End {
     Broken(#[from] Break),
     #[error("the bucket is too slow; the watch pauses")]
     QueueFull,
+    #[error("the watch needs other options")]
+    Unsuitable,
 }
 
 impl From<Status> for End {
@@ -59,6 +61,8 @@ pub(super) struct Follower<'a> {
     /// Gets the chain at each mark for which the cluster is known to have that chain's history.
     confirmations: watch::Sender<ChainId>,
     wants_fragments: bool,
+    /// The last compaction that has canceled a watch of this chain, or 0.
+    compact_revision: i64,
     silent_marks_max: u32,
 }
 
@@ -88,6 +92,7 @@ impl<'a> Follower<'a> {
             segments,
             confirmations,
             wants_fragments: false,
+            compact_revision: 0,
             silent_marks_max: SILENT_MARKS_MIN,
         })
     }
@@ -104,7 +109,9 @@ impl<'a> Follower<'a> {
 
     /// Queues the last segment, and closes the queue.
     pub(super) async fn finish(mut self) {
-        self.flush().await;
+        // The next archiver asks for the remaining leases.
+        let _ = timeout(LEASE_TIMEOUT, self.ask_for_leases()).await;
+        self.queue_segment().await;
         let chain = self.recorder.chain();
         if self.archiver.restorable.get() != Some(chain) {
             tracing::warn!(%chain, "stopping before the chain is known to have a base");
@@ -119,6 +126,7 @@ impl<'a> Follower<'a> {
                 archiver.report("watch", &error);
                 tokio::join!(self.flush(), sleep(RETRY_PAUSE));
             }
+            End::Unsuitable => {}
             End::QueueFull => {
                 tracing::warn!("{end}");
                 self.flush().await;
@@ -129,6 +137,7 @@ impl<'a> Follower<'a> {
                 tokio::join!(self.flush(), sleep(RETRY_PAUSE));
                 let (cluster, now) = archiver.wait_for_mark(Some(chain.cluster)).await?;
                 (self.recorder, self.is_new) = (archiver.begin_chain(cluster, now), true);
+                self.compact_revision = 0;
             }
         }
         Ok(())
@@ -140,7 +149,9 @@ impl<'a> Follower<'a> {
         if !std::mem::take(&mut self.is_new) {
             self.recorder.reconnect(archiver.mark(cluster).await?.1)?;
         }
-        let mut responses = archiver.cluster.in_time(self.open_watch()).await?;
+        // Dropping the responses ends the call only if its requests have ended too.
+        let (_open, closed) = oneshot::channel();
+        let mut responses = archiver.cluster.in_time(self.open_watch(closed)).await?;
         let marks = stream::unfold(Duration::ZERO, |pause| async move {
             sleep(pause).await;
             Some((archiver.mark(cluster).await, MARK_INTERVAL))
@@ -173,16 +184,19 @@ impl<'a> Follower<'a> {
     }
 
     /// The client's own watcher would reconnect without comparing the histories.
-    async fn open_watch(&mut self) -> Result<Streaming<WatchResponse>, Status> {
-        let (client, fragment) =
-            (&self.archiver.cluster.client, std::mem::take(&mut self.wants_fragments));
+    async fn open_watch(
+        &self,
+        closed: oneshot::Receiver<()>,
+    ) -> Result<Streaming<WatchResponse>, Status> {
+        let (client, fragment) = (&self.archiver.cluster.client, self.wants_fragments);
         let create = WatchCreateRequest {
             fragment,
-            ..watch_request(&KeyRange::all(), self.recorder.revision())
+            ..watch_request(&KeyRange::all(), self.recorder.watch_start(self.compact_revision))
         };
         let request = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
-        let requests =
-            client.authenticated(stream::iter([request]).chain(stream::pending())).await?;
+        let requests = client
+            .authenticated(stream::iter([request]).chain(stream::pending().take_until(closed)))
+            .await?;
         let limit_bytes = if fragment { usize::MAX } else { RESPONSE_BYTES_MAX };
         Ok(WatchClient::new(client.channel())
             .max_decoding_message_size(limit_bytes)
@@ -199,8 +213,17 @@ impl<'a> Follower<'a> {
     ) -> Result<(), End> {
         let is_too_large =
             |status: &Status| matches!(status.code(), Code::OutOfRange | Code::ResourceExhausted);
-        self.wants_fragments = response.as_ref().is_err_and(is_too_large);
+        if !self.wants_fragments && response.as_ref().is_err_and(is_too_large) {
+            self.wants_fragments = true;
+            return Err(End::Unsuitable);
+        }
         let response = response?.ok_or_else(|| Status::unavailable("the watch has ended"))?;
+        if (self.compact_revision + 1..=self.recorder.revision())
+            .contains(&response.compact_revision)
+        {
+            self.compact_revision = response.compact_revision;
+            return Err(End::Unsuitable);
+        }
         if response.compact_revision > 0 {
             return Err(Break::Compacted.into());
         }
@@ -225,9 +248,8 @@ impl<'a> Follower<'a> {
         }
         self.recorder.push_revision(&changes)?;
         if self.recorder.is_full() {
-            timeout(LEASE_TIMEOUT + QUEUE_TIMEOUT, self.flush())
-                .await
-                .map_err(|_| End::QueueFull)?;
+            self.ask_for_leases().await;
+            timeout(QUEUE_TIMEOUT, self.queue_segment()).await.map_err(|_| End::QueueFull)?;
         }
         Ok(())
     }
@@ -253,16 +275,19 @@ impl<'a> Follower<'a> {
     }
 
     async fn ask_for_leases(&mut self) {
-        let deadline = Instant::now() + LEASE_TIMEOUT;
-        let mut ttls = self.archiver.cluster.lease_ttls(self.recorder.unknown_leases());
-        while let Ok(Some(Ok((id, ttl_s)))) = timeout_at(deadline, ttls.next()).await {
+        let mut ttls = self.archiver.cluster.lease_ttls(self.recorder.unanswered_leases());
+        while let Ok(Some(Ok((id, ttl_s)))) = timeout(LEASE_TIMEOUT, ttls.next()).await {
             self.recorder.set_lease(id, ttl_s);
         }
     }
 
-    /// Loses nothing if it is cancelled.
     async fn flush(&mut self) {
         self.ask_for_leases().await;
+        self.queue_segment().await;
+    }
+
+    /// Loses nothing if it is cancelled.
+    async fn queue_segment(&mut self) {
         let place = self.segments.reserve().await.expect("the uploads end after the follower");
         if let Some(segment) = self.recorder.take_segment() {
             place.send(segment);

@@ -1,6 +1,6 @@
 //! Checks that events and marks continue a chain, and packs them into segments. No I/O and no clock.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -15,6 +15,8 @@ use crate::{ChainId, Key, Point};
 const SEGMENT_BYTES: usize = 4 << 20;
 /// After a smaller step back of the clock, marks pause until the clock has caught up.
 pub(super) const CLOCK_STEP_MAX: Duration = Duration::from_secs(60);
+/// A new watch must repeat this many revisions, unless they are compacted.
+const COMPARED_REVISIONS: usize = 16;
 const IN_MEMORY: &str = "writing to memory does not fail";
 
 /// Why a chain cannot be continued.
@@ -42,9 +44,8 @@ pub(super) struct Recorder {
     is_confirmed: bool,
     /// Marks whose revisions have not arrived yet.
     waiting_marks: VecDeque<Point>,
-    /// The leases of this segment, with `None` if they have ended. Each segment asks anew: ids can be reused.
-    leases: BTreeMap<i64, Option<i64>>,
-    unknown_leases: BTreeSet<i64>,
+    /// The [`Lease::ttl_s`] of each lease of this segment. Each segment asks anew, as ids can be reused.
+    leases: BTreeMap<i64, i64>,
 }
 
 impl Recorder {
@@ -60,18 +61,19 @@ impl Recorder {
 
     /// Continues after a segment.
     pub(super) fn after(name: Name, trailer: &Trailer, key: Option<Key>) -> Self {
-        let Trailer { chain_digest, revision_digest, .. } = *trailer;
+        let (chain_digest, revision_digests) =
+            (trailer.chain_digest, trailer.revision_digests.clone());
+        let unanswered = trailer.leases.iter().filter(|it| it.ttl_s == Lease::UNANSWERED);
         let marks = trailer.marks.last().copied().into_iter().collect();
         Self {
             name: Name { from: name.to, kind: Kind::Idle, ..name },
-            trailer: Trailer { marks, chain_digest, revision_digest, ..Trailer::default() },
+            trailer: Trailer { marks, chain_digest, revision_digests, ..Trailer::default() },
             encoder: Encoder::new(Vec::new(), key.as_ref()).expect(IN_MEMORY),
             key,
             size_bytes: 0,
             is_confirmed: false,
             waiting_marks: VecDeque::new(),
-            leases: BTreeMap::new(),
-            unknown_leases: BTreeSet::new(),
+            leases: unanswered.map(|it| (it.id, it.ttl_s)).collect(),
         }
     }
 
@@ -79,9 +81,15 @@ impl Recorder {
         self.name.chain
     }
 
-    /// The last recorded revision. Each watch starts at this revision, so that its events can be compared.
+    /// The last recorded revision.
     pub(super) fn revision(&self) -> i64 {
         self.name.to.revision
+    }
+
+    /// Where a watch starts, so that its first events can be compared with the chain.
+    pub(super) fn watch_start(&self, compact_revision: i64) -> i64 {
+        let uncompared = self.revision() - self.trailer.revision_digests.len() as i64;
+        self.revision().min(uncompared.max(compact_revision) + 1)
     }
 
     pub(super) fn is_confirmed(&self) -> bool {
@@ -104,7 +112,7 @@ impl Recorder {
         if now.revision < self.revision() {
             return Err(Break::Diverged);
         }
-        if !self.is_confirmed && self.trailer.revision_digest.is_none() {
+        if !self.is_confirmed && self.trailer.revision_digests.is_empty() {
             return Err(Break::NotComparable);
         }
         self.push_mark(now)
@@ -113,14 +121,18 @@ impl Recorder {
     /// Takes all changes of one revision.
     pub(super) fn push_revision(&mut self, changes: &[KeyValue]) -> Result<(), Break> {
         let (revision, digest) = (changes[0].mod_revision, digest(changes));
-        if revision == self.revision()
-            && *self.trailer.revision_digest.get_or_insert(digest) == digest
+        let (age, digests) = (self.revision() - revision, &mut self.trailer.revision_digests);
+        if age == 0 && digests.is_empty() {
+            digests.push(digest);
+        } else if usize::try_from(age)
+            .is_ok_and(|age| digests.iter().nth_back(age) == Some(&digest))
         {
-            self.is_confirmed = true;
-        } else if self.is_confirmed && revision - 1 == self.revision() {
+            self.is_confirmed = age == 0;
+        } else if self.is_confirmed && age == -1 {
+            digests.push(digest);
+            digests.drain(..digests.len().saturating_sub(COMPARED_REVISIONS));
             changes.iter().for_each(|change| self.push_change(change));
             (self.name.to.revision, self.name.kind) = (revision, Kind::Segment);
-            self.trailer.revision_digest = Some(digest);
             self.trailer.chain_digest = self.trailer.chain_digest.wrapping_add(digest);
         } else {
             return Err(Break::Diverged);
@@ -130,8 +142,8 @@ impl Recorder {
     }
 
     fn push_change(&mut self, change: &KeyValue) {
-        if change.lease != 0 && !self.leases.contains_key(&change.lease) {
-            self.unknown_leases.insert(change.lease);
+        if change.lease != 0 {
+            self.leases.entry(change.lease).or_insert(Lease::UNANSWERED);
         }
         self.size_bytes += change.encoded_len();
         self.encoder.push_change(change.clone()).expect(IN_MEMORY);
@@ -163,13 +175,16 @@ impl Recorder {
         }
     }
 
-    pub(super) fn unknown_leases(&self) -> Vec<i64> {
-        self.unknown_leases.iter().copied().collect()
+    pub(super) fn unanswered_leases(&self) -> Vec<i64> {
+        self.leases
+            .iter()
+            .filter(|(_, ttl_s)| **ttl_s == Lease::UNANSWERED)
+            .map(|(id, _)| *id)
+            .collect()
     }
 
     pub(super) fn set_lease(&mut self, id: i64, ttl_s: Option<i64>) {
-        self.unknown_leases.remove(&id);
-        self.leases.insert(id, ttl_s);
+        self.leases.insert(id, ttl_s.unwrap_or(Lease::ENDED));
         self.name.kind = Kind::Segment;
     }
 
@@ -178,16 +193,11 @@ impl Recorder {
         if self.name.from == self.name.to {
             return None;
         }
+        self.trailer.leases = self.leases.iter().map(|(&id, &ttl_s)| Lease { id, ttl_s }).collect();
         let next = Self::after(self.name, &self.trailer, self.key.clone());
         let ended = std::mem::replace(self, next);
-        (self.is_confirmed, self.waiting_marks, self.unknown_leases) =
-            (ended.is_confirmed, ended.waiting_marks, ended.unknown_leases);
-        let leases = ended
-            .leases
-            .into_iter()
-            .filter_map(|(id, ttl_s)| Some(Lease { id, ttl_s: ttl_s? }))
-            .collect();
-        let trailer = Trailer { name: ended.name.to_string(), leases, ..ended.trailer };
+        (self.is_confirmed, self.waiting_marks) = (ended.is_confirmed, ended.waiting_marks);
+        let trailer = Trailer { name: ended.name.to_string(), ..ended.trailer };
         Some((
             ended.name,
             ended.encoder.finish(trailer).expect(IN_MEMORY).into_boxed_slice().into(),
@@ -231,6 +241,24 @@ mod tests {
             assert_eq!(recorder.take_segment().is_some(), continues);
         }
         assert_eq!(recorder_at_6().reconnect(at(5, 101)), Err(Break::Diverged));
+    }
+
+    #[test]
+    fn equal_last_revision_does_not_hide_another_history() {
+        let mut recorder = recorder_at_6();
+        recorder.push_revision(&put(7, "a")).unwrap();
+        recorder.reconnect(at(7, 101)).unwrap();
+        assert_eq!([0, 6, 7].map(|compacted| recorder.watch_start(compacted)), [6, 7, 7]);
+        assert_eq!(recorder.push_revision(&put(6, "b")), Err(Break::Diverged));
+    }
+
+    #[test]
+    fn unanswered_lease_passes_to_the_next_segment() {
+        let (mut recorder, [change]) = (recorder_at_6(), put(7, "a"));
+        recorder.push_revision(&[1, 2].map(|lease| KeyValue { lease, ..change.clone() })).unwrap();
+        recorder.set_lease(1, None);
+        recorder.take_segment().unwrap();
+        assert_eq!(recorder.unanswered_leases(), [2]);
     }
 
     #[test]

@@ -81,7 +81,7 @@ fn status(console: &Console, archive: &Archive<'_>, max_lag: Duration) -> Result
         || json!({ "chains": chains.iter().map(chain_json).collect::<Value>(), "lag_seconds": lag.map(|it| it.as_secs_f64()) }),
         || {
             let lag = lag.map_or("unknown".to_owned(), |lag| format!("{:.1} s", lag.as_secs_f64()));
-            format!("{}lag: {lag}", chains_text(chains))
+            format!("{}lag: {lag}", chains_text(archive))
         },
     )?;
     let text = match lag {
@@ -107,14 +107,11 @@ fn chain_json(chain: &Chain) -> Value {
     })
 }
 
-fn chains_text(chains: &[Chain]) -> String {
+fn chains_text(archive: &Archive<'_>) -> String {
     let mut text = String::new();
-    for (position, chain) in chains.iter().enumerate() {
-        let start = chain.spans().first().map_or(chain.start, |span| span.first);
-        let is_bridged =
-            |end: Point| chains[position..].iter().any(|later| later.start.time <= end.time);
-        if let Some(previous) = chains[..position].last().filter(|it| !is_bridged(it.end)) {
-            text += &format!("gap from {} to {start}\n", previous.end);
+    for (position, chain) in archive.chains().iter().enumerate() {
+        if let Some((from, to)) = archive.gap_before(position) {
+            text += &format!("gap from {from} to {to}\n");
         }
         text += &chain_text(chain);
     }

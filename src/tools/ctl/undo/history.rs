@@ -22,7 +22,7 @@ pub(super) async fn history(
     let mut print = |change: Change<'_>| {
         is_empty = false;
         console.progress.take();
-        writeln!(io::stdout(), "{}", change_line(&change, console.is_json))
+        writeln!(io::stdout(), "{}", change_line(&change, console.is_json, keys.archive.is_some()))
     };
     let result = match keys.open_archive(console).await? {
         Some(archive) => archive.history(&range, &mut print).await,
@@ -30,19 +30,19 @@ pub(super) async fn history(
     };
     result.map_err(failure)?;
     if is_empty {
-        console.note("no changes were found");
+        console.note(&format!("no changes were found{}", keys.prefix_hint()));
     }
     Ok(())
 }
 
-fn change_line(&Change { pair, time }: &Change<'_>, is_json: bool) -> String {
+fn change_line(&Change { pair, time }: &Change<'_>, is_json: bool, has_times: bool) -> String {
     let (revision, kind) = (pair.mod_revision, if pair.version == 0 { "DELETE" } else { "PUT" });
     if is_json {
         let time = time.map(|time| time.to_string());
         return json!({ "revision": revision, "type": kind, "time": time, "kv": pair_json(pair) })
             .to_string();
     }
-    let time = time.map_or(String::new(), |time| format!(" {time}"));
+    let time = time.map_or(if has_times { " -" } else { "" }.to_owned(), |time| format!(" {time}"));
     format!("{revision}{time} {kind} {}", pair_text(pair))
 }
 
@@ -77,10 +77,12 @@ async fn read_states(
 ) -> Result<(State, State), Failure> {
     let (first, second) = (check_revision(options.rev)?, target(options.to_rev, None)?);
     if let Some(mut archive) = options.keys.open_archive(console).await? {
-        return Ok((
-            archive.state(range, Target::Revision(first)).await?.0,
-            archive.state(range, second).await?.0,
-        ));
+        let (from, _) = archive.state(range, Target::Revision(first)).await?;
+        let (to, point) = archive.state(range, second).await?;
+        if second == Target::Latest {
+            console.note(&format!("the archive ends at {point}"));
+        }
+        return Ok((from, to));
     }
     let cluster = connect(global).await?;
     let from = cluster.state(range, first, console).await.map_err(failure)?;

@@ -32,6 +32,9 @@ pub(super) async fn run(global: &Global, command: Undo) -> Result<(), Failure> {
     }
     let console =
         &Console { is_json: matches!(printer.format, Format::Json), progress: RefCell::new(None) };
+    if global.hex {
+        console.note("--hex is ignored: keys and values are quoted");
+    }
     match command {
         Undo::Archive { command } => archive::run(global, console, command).await,
         Undo::History(keys) => history::history(global, console, &keys).await,
@@ -125,6 +128,14 @@ impl Keys {
             return Err(Failure::bad_arguments("the key is empty: add --prefix for all keys"));
         }
         Ok(KeyRange { key: Bytes::copy_from_slice(self.name.as_bytes()), is_prefix: self.prefix })
+    }
+
+    fn prefix_hint(&self) -> &'static str {
+        if self.prefix {
+            ""
+        } else {
+            " for this one key; --prefix includes the keys that begin with it"
+        }
     }
 
     async fn open_archive<'a>(&self, console: &'a Console) -> Result<Option<Archive<'a>>, Failure> {

@@ -36,7 +36,7 @@ pub(super) async fn run(
         print(&format!("Plan to go back to revision {to}:"), &plan.steps)?;
     }
     if !has_work {
-        console.note("there is nothing to write");
+        console.note(&format!("there is nothing to write{}", options.keys.prefix_hint()));
         return Ok(());
     }
     console.note(&format!("a rollback is not atomic beyond one transaction; if it is interrupted, repeat it with --to-rev {to}"));
@@ -44,7 +44,11 @@ pub(super) async fn run(
         console.note("nothing was written: add --apply");
         return Ok(());
     }
-    console.note(&format!("to undo it, roll back with --to-rev {from} --overwrite --delete; a compaction can remove that revision"));
+    console.note(&format!(
+        "to undo it, roll back without --archive, with --to-rev {from}{}; that also undoes later \
+         writes, and a compaction can remove the revision",
+        undo_flags(&plan.steps)
+    ));
     let result = plan.apply(console).await;
     print("Result:", &plan.steps)?;
     result.map_err(failure)?;
@@ -70,10 +74,14 @@ async fn read_past(
         }
         (target, Some(mut archive)) => {
             let id = cluster.header(range).await.map_err(failure)?.cluster_id;
-            if let Some(other) = archive.chains().iter().find(|chain| chain.id.cluster != id) {
-                console.note(&format!(
-                    "the archive belongs to cluster {:x}, and the endpoints to cluster {id:x}",
-                    other.id.cluster
+            let other = archive.chains().iter().rfind(|chain| chain.id.cluster != id);
+            if let Some(other) = other.filter(|_| options.keys.source.chain.is_none()) {
+                return Err(Failure::new(
+                    1,
+                    format!(
+                        "the archive belongs to another cluster than {id:x}: check --endpoints, or confirm with --chain {}",
+                        other.id
+                    ),
                 ));
             }
             let (state, point) = archive.state(range, target).await?;
@@ -83,6 +91,14 @@ async fn read_past(
             Ok(state)
         }
     }
+}
+
+fn undo_flags(steps: &[Step<'_>]) -> String {
+    let is_planned = |action: Action| {
+        steps.iter().any(|step| step.action == action && matches!(step.outcome, Outcome::Planned))
+    };
+    let flags = [(Action::Overwrite, " --overwrite"), (Action::Recreate, " --delete")];
+    flags.into_iter().filter(|(action, _)| is_planned(*action)).map(|(_, flag)| flag).collect()
 }
 
 fn has_failed(step: &Step<'_>) -> bool {
