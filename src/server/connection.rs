@@ -38,7 +38,7 @@ use crate::services::{Phase, Services};
 const CONNECTION_WINDOW_BYTES: u32 = 64 << 20;
 
 /// The most response data that h2 buffers for a stream whose client does not read, in bytes.
-const SEND_BUFFER_BYTES: usize = 64 << 10;
+const SEND_BUFFER_BYTES: usize = 16 << 10;
 
 /// The most that HTTP/1 buffers in each direction, in bytes. It also limits the headers of a request.
 const HTTP1_BUFFER_BYTES: usize = 112 << 10;

@@ -92,7 +92,7 @@ pub(super) trait Outbox {
 pub(super) struct HubCore {
     pub(super) settings: HubSettings,
     pub(super) streams: PagedSlab<Stream>,
-    stream_slots: HashMap<StreamId, u32>,
+    pub(super) stream_slots: HashMap<StreamId, u32>,
     pub(super) ranges: WatchedRanges,
     pub(super) groups: PagedSlab<WatcherGroup>,
     pub(super) run_queues: RunQueues,

@@ -19,6 +19,10 @@ use crate::shared::{InjectedFault, is_injected};
 /// fill the chunk before.
 const STEPS_MAX: usize = 1024;
 
+/// In a shard with more streams, each channel holds only one chunk. That saves memory when the streams lag,
+/// and the other streams keep the network busy.
+const QUEUING_STREAMS_MAX: usize = 128;
+
 /// The next events of a watcher group.
 enum NextEvents {
     /// The matching events, and the revision up to which they are complete.
@@ -66,8 +70,9 @@ impl HubCore {
         }
         let read_store = self.fill_chunk(slot, kind, &mut chunk, out);
         let cost = if read_store { UNSYNCED_TURN_COST } else { 1 };
+        let must_drain = chunk.is_large() || self.stream_slots.len() > QUEUING_STREAMS_MAX;
         let stream = &mut self.streams[slot];
-        stream.required_room = if chunk.is_large() { RequiredRoom::All } else { RequiredRoom::Any };
+        stream.required_room = if must_drain { RequiredRoom::All } else { RequiredRoom::Any };
         if !chunk.is_empty() {
             out.send(id, chunk.build());
         }

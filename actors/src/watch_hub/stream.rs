@@ -16,7 +16,7 @@ use super::store_read::StoreEvents;
 pub(super) enum RequiredRoom {
     /// At least one chunk fits.
     Any,
-    /// The channel is empty. Required after a chunk that was larger than usual.
+    /// The channel is empty. Required after a chunk that was larger than usual, and among many streams.
     All,
 }
 
