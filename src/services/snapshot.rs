@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use aws_lc_rs::digest::{Context, SHA256};
 use castd_actors::etcd::EtcdDatabase;
+use castd_actors::mvcc::View;
 use castd_actors::snapshot::Export;
 use castd_actors::{Code, EtcdVersion};
 use castd_proto::etcdserverpb::{SnapshotRequest, SnapshotResponse};
@@ -62,7 +63,7 @@ pub(crate) async fn snapshot(
         let started = Instant::now();
         let view = export.view();
         let scrubbed_revision = view.is_scrubbed().then(|| view.compact_revision());
-        let transfer = services.backups.begin(scrubbed_revision, view.key_memory().used_bytes);
+        let transfer = services.backups.begin(scrubbed_revision, key_bytes(view));
         let work = move |_| send(export, &chunks, &transfer);
         let result = services.read_threads.run_with(permit, work).await;
         services.metrics.services.snapshot_seconds.observe(started.elapsed().as_secs_f64());
@@ -114,8 +115,13 @@ async fn wait_for_thread(services: &Services) -> OwnedSemaphorePermit {
 fn has_memory(services: &Services) -> bool {
     let view = services.actors.view();
     let kept_bytes = services.backups.compacted_bytes(view.compact_revision());
-    kept_bytes == 0
-        || kept_bytes + view.key_memory().used_bytes <= services.options.budgets.keys.used_bytes
+    kept_bytes == 0 || kept_bytes + key_bytes(&view) <= services.options.budgets.keys.used_bytes
+}
+
+/// The most memory that the keys of a view take. During a compaction, the blocks still hold long keys that
+/// the index no longer counts.
+fn key_bytes(view: &View) -> u64 {
+    view.key_memory().used_bytes + if view.is_scrubbed() { 0 } else { view.db_size() }
 }
 
 /// Sends all responses, and returns the size of the file.
