@@ -128,6 +128,7 @@ impl Job {
             connections: (of_watchers + (*connections).min(clients * endpoints.len())) as u64,
             clients: *clients as u64,
             watch_streams: streams.min(watchers) + stopped,
+            event_rate: self.plan.rate.filter(|_| stopped == 0),
             value_bytes: self.value_bytes as u64,
             watchers,
             keys: if self.spec.keys_of.is_none() { self.keys.count().max(watchers) } else { 0 },

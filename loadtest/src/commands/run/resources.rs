@@ -66,7 +66,9 @@ impl Resource {
 }
 
 /// The buffers of a watch stream. They fill when the stream lags, whatever the size of its events.
-const WATCH_STREAM_BYTES: u64 = 100 << 10;
+const WATCH_STREAM_BYTES: u64 = 112 << 10;
+/// A stream is assumed to lag by at most this many seconds before the guard stops the run.
+const LAG_S: f64 = 5.0;
 
 /// What a job needs at all endpoints together, besides its writes.
 #[derive(Debug, Clone, Copy)]
@@ -74,6 +76,8 @@ pub(super) struct Demand {
     pub(super) connections: u64,
     pub(super) clients: u64,
     pub(super) watch_streams: u64,
+    /// The puts in a second. `None` if they have no limit, or if streams stop reading.
+    pub(super) event_rate: Option<f64>,
     pub(super) value_bytes: u64,
     pub(super) watchers: u64,
     /// The most keys that the clean-up deletes, and the room that each deletion takes.
@@ -84,10 +88,15 @@ pub(super) struct Demand {
 impl Demand {
     pub(super) fn memory_bytes(&self) -> u64 {
         let call_bytes = 8000 + 4 * self.value_bytes.min(8000);
+        let event_bytes = (self.value_bytes + 100) as f64 * self.watchers as f64
+            / self.watch_streams.max(1) as f64;
+        let lag_bytes =
+            self.event_rate.map_or(u64::MAX, |rate| (rate * LAG_S * event_bytes) as u64);
+        let stream_bytes = call_bytes.saturating_add(lag_bytes).min(WATCH_STREAM_BYTES);
         let parts = [
             (self.connections, 35_000),
             (self.clients, call_bytes),
-            (self.watch_streams, WATCH_STREAM_BYTES),
+            (self.watch_streams, stream_bytes),
             (self.watchers, 200),
         ];
         parts
