@@ -281,7 +281,10 @@ impl Client {
 
     /// Forgets the token if the server has rejected it. Then the next request logs in again.
     async fn forget_token(&self, status: &Status) -> bool {
-        let is_rejected = self.credentials.is_some() && is_token_rejected(status);
+        // Once authentication is enabled, a request without a token counts as that of its certificate.
+        let lacks_login = status.code() == Code::PermissionDenied
+            && matches!(*self.token.lock().await, Token::NotNeeded);
+        let is_rejected = self.credentials.is_some() && (lacks_login || is_token_rejected(status));
         if is_rejected {
             *self.token.lock().await = Token::Missing;
         }
