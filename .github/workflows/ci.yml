@@ -19,6 +19,7 @@ jobs:
           # The upgrade tests build earlier commits.
           fetch-depth: 0
           persist-credentials: false
+      - uses: mamba-org/setup-micromamba@v2
       - run: rustup update stable
       # The tests need root for network namespaces, cgroups and mounts.
       - run: sudo --preserve-env env "PATH=$PATH" "HOME=$HOME" .ci/run

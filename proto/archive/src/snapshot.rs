@@ -27,6 +27,7 @@ const RECORD_KEY_BYTES: usize = 17;
 const ENDED_LEASE_TTL_S: i64 = 10;
 /// A lease that may be alive must not end early. It gets the longest known TTL, and at least this TTL.
 const UNANSWERED_LEASE_TTL_MIN_S: i64 = 60;
+const LEASES_NAMED: usize = 10;
 const WRITE_BYTES: usize = 1 << 20;
 
 fn record_key(revision: i64, number: i64) -> Vec<u8> {
@@ -122,7 +123,12 @@ impl Metadata {
             (ended, "that have ended since", ENDED_LEASE_TTL_S),
         ] {
             if !ids.is_empty() {
-                observer.note(&format!("leases {kind} get a TTL of {ttl_s} s: {}", ids.len()));
+                let examples: Vec<String> =
+                    ids.iter().take(LEASES_NAMED).map(|id| format!("{id:016x}")).collect();
+                let (count, examples) = (ids.len(), examples.join(" "));
+                observer.note(&format!(
+                    "leases {kind} get a TTL of {ttl_s} s: {count}, such as {examples}"
+                ));
             }
             ids.into_iter().for_each(|id| self.record_lease(Lease { id, ttl_s }));
         }

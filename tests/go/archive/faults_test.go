@@ -276,22 +276,20 @@ func TestLeasesOfAnInterruptedCatchUpKeepTheirTTL(t *testing.T) {
 	f := single(t, "castd")
 	f.startArchiver("").stop()
 	var revision int64
-	for i := range 1000 {
+	for i := range 2000 {
 		revision = f.put(fmt.Sprint(i), "", clientv3.WithLease(f.grant(3600)))
 	}
 	f.put("later", "")
 	link := harness.StartProxy(t, f.cluster.Members[0])
-	link.SetDelay(300 * time.Millisecond)
+	link.SetDelay(500 * time.Millisecond)
 	a := f.launchArchiver("--endpoints " + link.Addr)
-	harness.Eventually(t, limit, "the first questions", func() error {
-		if min(link.BytesSent(), link.BytesReceived()) < 6000 {
-			return errors.New("too few bytes")
-		}
-		return nil
-	})
-	a.stop()
+	a.waitFor("revision", revision)
+	a.kill()
+	script := fmt.Sprintf("%s --rev %d 2>notes; ", restore, revision)
+	// The events have not waited for the answers.
+	f.run("%s grep 'without an archived TTL' notes", script)
 	f.startArchiver("")
-	harness.Equal(t, "guessed TTLs", strings.Contains(f.run("%s --rev %d 2>&1", restore, revision), "leases"), false)
+	f.shell.WaitFor(t, script+"! grep leases notes")
 }
 
 func TestBadArgumentsNameTheirCause(t *testing.T) {

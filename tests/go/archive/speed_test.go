@@ -60,10 +60,12 @@ func BenchmarkFollow(b *testing.B) {
 		const rounds = 3
 		var alone, followed, elapsed time.Duration
 		var lag, peak int64
+		compact := func() { f.run("castctl compaction --physical --command-timeout 1m %d", f.put("k", "")) }
 		for range rounds {
+			compact()
 			cpu, _ := f.putSteadily()
 			alone += cpu
-			f.run("castctl compaction --physical --command-timeout 1m %d", f.put("k", ""))
+			compact()
 			a := f.startArchiver("--flush-interval 5s")
 			cpu, took := f.putSteadily()
 			followed, elapsed, lag = followed+cpu, elapsed+took, max(lag, a.metric("lag_seconds"))

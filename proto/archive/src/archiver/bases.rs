@@ -68,6 +68,8 @@ impl Bases<'_> {
         let archiver = self.archiver;
         if self.chain != Some(chain) {
             self.find_last(chain).await?;
+            // A restart with a shorter retention makes room in a full bucket.
+            archiver.apply_retention(chain).await;
         }
         if !self.is_due().await? {
             return Ok(());
@@ -86,9 +88,7 @@ impl Bases<'_> {
         drop(file);
         self.set_last(Some(Object { name, size_bytes }));
         tracing::info!(%chain, revision = name.to.revision, size_bytes, "saved a base");
-        if let Err(error) = archiver.delete_expired(chain).await {
-            archiver.report("retention", &error);
-        }
+        archiver.apply_retention(chain).await;
         Ok(())
     }
 
@@ -195,6 +195,12 @@ impl Archiver {
         }
         let time = time.filter(|_| digest.finish().as_ref() == tail);
         Ok((file, time.ok_or(Error::InvalidSnapshot("has a wrong hash"))?))
+    }
+
+    async fn apply_retention(&self, chain: ChainId) {
+        if let Err(error) = self.delete_expired(chain).await {
+            self.report("retention", &error);
+        }
     }
 
     /// Deletes only in this chain, and only behind a base that can be read.

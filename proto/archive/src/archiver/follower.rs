@@ -8,9 +8,10 @@ use castd_proto::etcdserverpb::watch_client::WatchClient;
 use castd_proto::etcdserverpb::watch_request::RequestUnion;
 use castd_proto::etcdserverpb::{WatchCreateRequest, WatchRequest, WatchResponse};
 use castd_proto::mvccpb::KeyValue;
+use futures::stream::LocalBoxStream;
 use futures::{StreamExt, stream};
 use tokio::sync::{mpsc, oneshot, watch};
-use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
+use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout, timeout_at};
 use tonic::{Code, Status, Streaming};
 
 use super::recorder::{Break, CLOCK_STEP_MAX, Recorder};
@@ -22,8 +23,8 @@ use crate::{Chain, ChainId, Error, KeyRange, Point, Timestamp};
 const MARK_INTERVAL: Duration = Duration::from_secs(1);
 /// A member that does not answer a read in this time is left.
 const MARK_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long a segment waits for the next TTL of its leases. Later answers go into the next segment.
-const LEASE_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a flush waits for the TTLs of its leases. Later answers go into the next segment.
+const LEASE_TIMEOUT: Duration = Duration::from_millis(200);
 /// How long the watch stays open, unread, while the queue is full.
 const QUEUE_TIMEOUT: Duration = Duration::from_secs(2);
 /// A watch that is behind and silent for this many marks is replaced. The number doubles until events
@@ -32,6 +33,8 @@ const SILENT_MARKS_MIN: u32 = 4;
 /// After a larger response, all further watches ask for fragments. They are not the default, because etcd needs
 /// quadratic time to split many small events.
 const RESPONSE_BYTES_MAX: usize = 32 << 20;
+
+type TtlAnswer = Result<(i64, Option<i64>), Status>;
 
 /// Why a watch has ended.
 #[derive(Debug, thiserror::Error)]
@@ -60,6 +63,8 @@ pub(super) struct Follower<'a> {
     segments: mpsc::Sender<(Name, Bytes)>,
     /// Gets the chain at each mark for which the cluster is known to have that chain's history.
     confirmations: watch::Sender<ChainId>,
+    /// The answers to the open questions for leases.
+    ttls: Option<LocalBoxStream<'a, TtlAnswer>>,
     wants_fragments: bool,
     /// The last compaction that has canceled a watch of this chain, or 0.
     compact_revision: i64,
@@ -91,6 +96,7 @@ impl<'a> Follower<'a> {
             is_new,
             segments,
             confirmations,
+            ttls: None,
             wants_fragments: false,
             compact_revision: 0,
             silent_marks_max: SILENT_MARKS_MIN,
@@ -101,6 +107,8 @@ impl<'a> Follower<'a> {
     pub(super) async fn run(&mut self) -> Error {
         loop {
             let Err(end) = self.follow().await;
+            // A question that is no longer polled could hold up the next login.
+            self.ttls = None;
             if let Err(error) = self.recover(end).await {
                 return error;
             }
@@ -109,9 +117,7 @@ impl<'a> Follower<'a> {
 
     /// Queues the last segment, and closes the queue.
     pub(super) async fn finish(mut self) {
-        // The next archiver asks for the remaining leases.
-        let _ = timeout(LEASE_TIMEOUT, self.ask_for_leases()).await;
-        self.queue_segment().await;
+        self.flush().await;
         let chain = self.recorder.chain();
         if self.archiver.restorable.get() != Some(chain) {
             tracing::warn!(%chain, "stopping before the chain is known to have a base");
@@ -124,17 +130,17 @@ impl<'a> Follower<'a> {
             End::Failed(error) if is_permanent(&error) => return Err(error),
             End::Failed(error) => {
                 archiver.report("watch", &error);
-                tokio::join!(self.flush(), sleep(RETRY_PAUSE));
+                tokio::join!(self.queue_segment(), sleep(RETRY_PAUSE));
             }
             End::Unsuitable => {}
             End::QueueFull => {
                 tracing::warn!("{end}");
-                self.flush().await;
+                self.queue_segment().await;
             }
             End::Broken(reason) => {
                 archiver.metrics.count_break();
                 tracing::warn!(%chain, revision = self.recorder.revision(), %reason, "the chain ends");
-                tokio::join!(self.flush(), sleep(RETRY_PAUSE));
+                tokio::join!(self.queue_segment(), sleep(RETRY_PAUSE));
                 let (cluster, now) = archiver.wait_for_mark(Some(chain.cluster)).await?;
                 (self.recorder, self.is_new) = (archiver.begin_chain(cluster, now), true);
                 self.compact_revision = 0;
@@ -161,7 +167,9 @@ impl<'a> Follower<'a> {
         flushes.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let (mut incomplete, mut silent_marks) = (Vec::new(), 0);
         loop {
+            let is_asking = self.ask_for_leases();
             tokio::select! {
+                answer = next_ttl(&mut self.ttls), if is_asking => self.receive_ttl(answer)?,
                 response = responses.message() => {
                     silent_marks = 0;
                     self.receive(response, &mut incomplete).await?;
@@ -171,7 +179,7 @@ impl<'a> Follower<'a> {
                     if silent_marks >= self.silent_marks_max {
                         return Err(self.explain_silence().await);
                     }
-                    self.receive_mark(mark?.1).await?;
+                    self.receive_mark(mark?.1)?;
                 }
                 _ = flushes.tick() => {
                     // While the bucket is behind, only full segments take a place in the queue.
@@ -248,18 +256,16 @@ impl<'a> Follower<'a> {
         }
         self.recorder.push_revision(&changes)?;
         if self.recorder.is_full() {
-            self.ask_for_leases().await;
             timeout(QUEUE_TIMEOUT, self.queue_segment()).await.map_err(|_| End::QueueFull)?;
         }
         Ok(())
     }
 
-    async fn receive_mark(&mut self, mark: Point) -> Result<(), Break> {
+    fn receive_mark(&mut self, mark: Point) -> Result<(), Break> {
         self.recorder.push_mark(mark)?;
         if self.recorder.is_confirmed() {
             self.confirmations.send_replace(self.recorder.chain());
         }
-        self.ask_for_leases().await;
         Ok(())
     }
 
@@ -274,15 +280,29 @@ impl<'a> Follower<'a> {
         }
     }
 
-    async fn ask_for_leases(&mut self) {
-        let mut ttls = self.archiver.cluster.lease_ttls(self.recorder.unanswered_leases());
-        while let Ok(Some(Ok((id, ttl_s)))) = timeout(LEASE_TIMEOUT, ttls.next()).await {
-            self.recorder.set_lease(id, ttl_s);
+    /// Asks for the unanswered leases, unless earlier questions are still open. Returns whether any are open.
+    fn ask_for_leases(&mut self) -> bool {
+        if self.ttls.is_none() {
+            let (archiver, ids) = (self.archiver, self.recorder.unanswered_leases());
+            self.ttls = (!ids.is_empty()).then(|| archiver.cluster.lease_ttls(ids).boxed_local());
         }
+        self.ttls.is_some()
+    }
+
+    fn receive_ttl(&mut self, answer: Option<TtlAnswer>) -> Result<(), Status> {
+        match answer.transpose()? {
+            Some((id, ttl_s)) => self.recorder.set_lease(id, ttl_s),
+            None => self.ttls = None,
+        }
+        Ok(())
     }
 
     async fn flush(&mut self) {
-        self.ask_for_leases().await;
+        let deadline = Instant::now() + LEASE_TIMEOUT;
+        while self.ask_for_leases()
+            && let Ok(answer) = timeout_at(deadline, next_ttl(&mut self.ttls)).await
+            && self.receive_ttl(answer).is_ok()
+        {}
         self.queue_segment().await;
     }
 
@@ -293,6 +313,10 @@ impl<'a> Follower<'a> {
             place.send(segment);
         }
     }
+}
+
+async fn next_ttl(ttls: &mut Option<LocalBoxStream<'_, TtlAnswer>>) -> Option<TtlAnswer> {
+    ttls.as_mut()?.next().await
 }
 
 impl Archiver {

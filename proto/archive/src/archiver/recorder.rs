@@ -1,6 +1,6 @@
 //! Checks that events and marks continue a chain, and packs them into segments. No I/O and no clock.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -46,6 +46,7 @@ pub(super) struct Recorder {
     waiting_marks: VecDeque<Point>,
     /// The [`Lease::ttl_s`] of each lease of this segment. Each segment asks anew, as ids can be reused.
     leases: BTreeMap<i64, i64>,
+    unanswered_leases: BTreeSet<i64>,
 }
 
 impl Recorder {
@@ -73,7 +74,8 @@ impl Recorder {
             size_bytes: 0,
             is_confirmed: false,
             waiting_marks: VecDeque::new(),
-            leases: unanswered.map(|it| (it.id, it.ttl_s)).collect(),
+            leases: unanswered.clone().map(|it| (it.id, it.ttl_s)).collect(),
+            unanswered_leases: unanswered.map(|it| it.id).collect(),
         }
     }
 
@@ -142,8 +144,10 @@ impl Recorder {
     }
 
     fn push_change(&mut self, change: &KeyValue) {
-        if change.lease != 0 {
-            self.leases.entry(change.lease).or_insert(Lease::UNANSWERED);
+        if change.lease != 0
+            && *self.leases.entry(change.lease).or_insert(Lease::UNANSWERED) == Lease::UNANSWERED
+        {
+            self.unanswered_leases.insert(change.lease);
         }
         self.size_bytes += change.encoded_len();
         self.encoder.push_change(change.clone()).expect(IN_MEMORY);
@@ -176,14 +180,11 @@ impl Recorder {
     }
 
     pub(super) fn unanswered_leases(&self) -> Vec<i64> {
-        self.leases
-            .iter()
-            .filter(|(_, ttl_s)| **ttl_s == Lease::UNANSWERED)
-            .map(|(id, _)| *id)
-            .collect()
+        self.unanswered_leases.iter().copied().collect()
     }
 
     pub(super) fn set_lease(&mut self, id: i64, ttl_s: Option<i64>) {
+        self.unanswered_leases.remove(&id);
         self.leases.insert(id, ttl_s.unwrap_or(Lease::ENDED));
         self.name.kind = Kind::Segment;
     }
