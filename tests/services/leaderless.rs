@@ -110,6 +110,12 @@ async fn learner_serves_few_requests() {
     let members = [own_member(true), absent_member(8)];
     let node = start_in_cluster(dir.path(), ServiceOptions::default(), members).await;
     node.server.accept_clients();
+    // The member learns its role when it applies its first entries.
+    let mut maintenance = MaintenanceClient::new(node.channel.clone());
+    let applied = async {
+        while !maintenance.status(StatusRequest {}).await.unwrap().into_inner().is_learner {}
+    };
+    tokio::time::timeout(Duration::from_secs(30), applied).await.unwrap();
     let mut kv = node.kv();
     assert_eq!(kv.range(serializable()).await.unwrap().into_inner().count, 0);
     assert_eq!(parts(&kv.range(all_keys()).await.unwrap_err()), LEARNER);
@@ -117,11 +123,8 @@ async fn learner_serves_few_requests() {
     assert_eq!(parts(&kv.range_stream(serializable()).await.unwrap_err()), LEARNER);
     let mut watch = WatchClient::new(node.channel.clone());
     assert_eq!(parts(&watch.watch(stream::iter([create_watcher()])).await.unwrap_err()), LEARNER);
-    let mut maintenance = MaintenanceClient::new(node.channel.clone());
     let error = maintenance.move_leader(MoveLeaderRequest { target_id: 8 }).await.unwrap_err();
     assert_eq!(parts(&error), LEARNER);
-    let status = maintenance.status(StatusRequest {}).await.unwrap().into_inner();
-    assert!(status.is_learner);
     let text = "\r\n[-]non_learner failed: not supported for learner\n\n";
     assert_page(&node, "/readyz/non_learner", text).await;
     assert_page(&node, "/livez", "\r\nok\n").await;
