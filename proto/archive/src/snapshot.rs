@@ -190,6 +190,9 @@ impl<'a> Snapshot<'a> {
                 received.iter().for_each(|piece| digest.update(&piece));
                 digest.finish()
             });
+            // The disk works while later pages are encoded.
+            let (syncs, due) = sync_channel::<()>(0);
+            let syncing = scope.spawn(move || due.iter().try_for_each(|()| file.sync_data()));
             let (mut buffer, mut done_bytes) = (Vec::new(), 0);
             writer.write(|page| {
                 buffer.extend_from_slice(page);
@@ -199,10 +202,13 @@ impl<'a> Snapshot<'a> {
                 }
                 observer.progress("writing", done_bytes, writer.bytes());
                 file.write_all(&buffer)?;
+                // Fails while a sync is running.
+                let _ = syncs.try_send(());
                 let piece = std::mem::replace(&mut buffer, Vec::with_capacity(2 * WRITE_BYTES));
                 pieces.send(piece.into()).map_err(std::io::Error::other)
             })?;
-            drop(pieces);
+            drop((pieces, syncs));
+            syncing.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))?;
             file.write_all(
                 hashing.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)).as_ref(),
             )?;
