@@ -292,6 +292,16 @@ func TestLeasesOfAnInterruptedCatchUpKeepTheirTTL(t *testing.T) {
 	f.shell.WaitFor(t, script+"! grep leases notes")
 }
 
+func TestStoppingArchiverWaitsForTTLs(t *testing.T) {
+	f := single(t, "castd")
+	link := harness.StartProxy(t, f.cluster.Members[0])
+	a := f.startArchiver("--endpoints " + link.Addr)
+	link.SetDelay(600 * time.Millisecond)
+	a.waitFor("revision", f.put("k", "", clientv3.WithLease(f.grant(3600))))
+	a.stop()
+	f.run("%s 2>notes; ! grep leases notes", restore)
+}
+
 func TestBadArgumentsNameTheirCause(t *testing.T) {
 	f := single(t, "castd")
 	for line := range strings.Lines(`archive status $URL | no archive

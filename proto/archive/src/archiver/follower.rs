@@ -25,6 +25,8 @@ const MARK_INTERVAL: Duration = Duration::from_secs(1);
 const MARK_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a flush waits for the TTLs of its leases. Later answers go into the next segment.
 const LEASE_TIMEOUT: Duration = Duration::from_millis(200);
+/// The last flush has no next segment, so it waits longer.
+const LAST_LEASE_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long the watch stays open, unread, while the queue is full.
 const QUEUE_TIMEOUT: Duration = Duration::from_secs(2);
 /// A watch that is behind and silent for this many marks is replaced. The number doubles until events
@@ -117,7 +119,11 @@ impl<'a> Follower<'a> {
 
     /// Queues the last segment, and closes the queue.
     pub(super) async fn finish(mut self) {
-        self.flush().await;
+        self.flush(LAST_LEASE_TIMEOUT).await;
+        let leases = self.recorder.unanswered_leases().len();
+        if leases > 0 {
+            tracing::warn!(leases, "stopping before the TTLs of some leases are archived");
+        }
         let chain = self.recorder.chain();
         if self.archiver.restorable.get() != Some(chain) {
             tracing::warn!(%chain, "stopping before the chain is known to have a base");
@@ -184,7 +190,7 @@ impl<'a> Follower<'a> {
                 _ = flushes.tick() => {
                     // While the bucket is behind, only full segments take a place in the queue.
                     if self.segments.capacity() == self.segments.max_capacity() {
-                        self.flush().await;
+                        self.flush(LEASE_TIMEOUT).await;
                     }
                 }
             }
@@ -297,8 +303,8 @@ impl<'a> Follower<'a> {
         Ok(())
     }
 
-    async fn flush(&mut self) {
-        let deadline = Instant::now() + LEASE_TIMEOUT;
+    async fn flush(&mut self, lease_timeout: Duration) {
+        let deadline = Instant::now() + lease_timeout;
         while self.ask_for_leases()
             && let Ok(answer) = timeout_at(deadline, next_ttl(&mut self.ttls)).await
             && self.receive_ttl(answer).is_ok()

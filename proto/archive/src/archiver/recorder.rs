@@ -175,7 +175,7 @@ impl Recorder {
             .pop_front_if(|it| self.is_confirmed && it.revision <= self.name.to.revision)
         {
             self.trailer.marks.push(Mark { revision: mark.revision, time_ms: mark.time.0 });
-            self.name.to.time = mark.time;
+            self.name.to.time = self.name.to.time.max(mark.time);
         }
     }
 
@@ -189,10 +189,14 @@ impl Recorder {
         self.name.kind = Kind::Segment;
     }
 
-    /// Ends the open segment, unless it has no new revision or mark.
+    /// Ends the open segment, unless it has no new revision, mark or TTL.
     pub(super) fn take_segment(&mut self) -> Option<(Name, Bytes)> {
         if self.name.from == self.name.to {
-            return None;
+            if self.name.kind == Kind::Idle {
+                return None;
+            }
+            // A segment with only TTLs needs a name of its own.
+            self.name.to.time.0 += 1;
         }
         self.trailer.leases = self.leases.iter().map(|(&id, &ttl_s)| Lease { id, ttl_s }).collect();
         let next = Self::after(self.name, &self.trailer, self.key.clone());
@@ -260,6 +264,9 @@ mod tests {
         recorder.set_lease(1, None);
         recorder.take_segment().unwrap();
         assert_eq!(recorder.unanswered_leases(), [2]);
+        assert!(recorder.take_segment().is_none());
+        recorder.set_lease(2, Some(60));
+        assert!(recorder.take_segment().is_some());
     }
 
     #[test]
