@@ -175,7 +175,7 @@ impl Bucket {
         let mut results = self.store.delete_stream(stream::iter(paths).map(Ok).boxed());
         while let Some(result) = results.next().await {
             match result {
-                // Another archiver may have been faster.
+                // Another archiver may have deleted the object already.
                 Ok(_) | Err(object_store::Error::NotFound { .. }) => {}
                 Err(error) => return Err(error.into()),
             }

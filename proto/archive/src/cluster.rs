@@ -154,7 +154,7 @@ impl Cluster {
     }
 }
 
-/// The cheapest read that a reader of `range` may send.
+/// A cheap read that needs no permission outside `range`.
 pub(crate) fn probe(range: &KeyRange) -> RangeRequest {
     RangeRequest { key: range.bounds().0, count_only: true, ..RangeRequest::default() }
 }

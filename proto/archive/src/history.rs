@@ -75,8 +75,8 @@ impl Cluster {
         Ok(())
     }
 
-    /// Older releases of etcd answer a progress request even while the watch is behind. They tell every user
-    /// their version.
+    /// Older releases of etcd answer a progress request even while the watch is behind. In these releases
+    /// `Status` needs no permission, so an error counts as a newer release.
     async fn reports_progress_early(&self) -> bool {
         let version = self.call(StatusRequest {}).await.unwrap_or_default().version;
         let numbers: Vec<u32> =

@@ -24,7 +24,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 const REST_FACTOR: u32 = 10;
 /// Smaller segments cause no early base, even if they have outgrown the last base.
 const EARLY_BYTES_MIN: u64 = 64 << 20;
-/// Nor do the segments after a younger base.
+/// The least age of a base before the size of its segments causes an early base.
 const OUTGROWN_AGE_MIN: Duration = Duration::from_secs(60);
 const RETRY_PAUSE_MAX: Duration = Duration::from_secs(300);
 
@@ -149,7 +149,7 @@ impl Archiver {
         Ok(Kind::Base { auth })
     }
 
-    /// etcd 3.4 has no auth revision. This covers the names of users and roles, and the need for a login.
+    /// etcd 3.4 has no auth revision. Hashes the names of users and roles, and whether a login is needed.
     async fn hash_auth_names(&self) -> Result<u64, Error> {
         let users = self.cluster.call(AuthUserListRequest {}).await?.users;
         let roles = self.cluster.call(AuthRoleListRequest {}).await?.roles;

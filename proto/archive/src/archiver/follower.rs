@@ -21,15 +21,15 @@ use crate::name::Name;
 use crate::{Chain, ChainId, Error, KeyRange, Point, Timestamp};
 
 const MARK_INTERVAL: Duration = Duration::from_secs(1);
-/// A member that does not answer a read in this time is left.
+/// The watch is reopened if the read for a mark takes longer.
 const MARK_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a flush waits for the TTLs of its leases. Later answers go into the next segment.
 const LEASE_TIMEOUT: Duration = Duration::from_millis(200);
-/// The last flush has no next segment, so it waits longer.
+/// How long a stopping archiver waits for TTLs. No later segment can hold them.
 const LAST_LEASE_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long the watch stays open, unread, while the queue is full.
 const QUEUE_TIMEOUT: Duration = Duration::from_secs(2);
-/// A watch that is behind and silent for this many marks is replaced. The number doubles until events
+/// A lagging watch is reopened after this many marks without a response. The number doubles until events
 /// arrive, because a large response takes long on a narrow link.
 const SILENT_MARKS_MIN: u32 = 4;
 /// After a larger response, all further watches ask for fragments. They are not the default, because etcd needs
@@ -65,7 +65,7 @@ pub(super) struct Follower<'a> {
     segments: mpsc::Sender<(Name, Bytes)>,
     /// Gets the chain at each mark for which the cluster is known to have that chain's history.
     confirmations: watch::Sender<ChainId>,
-    /// The answers to the open questions for leases.
+    /// The pending `LeaseTimeToLive` requests.
     ttls: Option<LocalBoxStream<'a, TtlAnswer>>,
     wants_fragments: bool,
     /// The last compaction that has canceled a watch of this chain, or 0.
@@ -109,7 +109,7 @@ impl<'a> Follower<'a> {
     pub(super) async fn run(&mut self) -> Error {
         loop {
             let Err(end) = self.follow().await;
-            // A question that is no longer polled could hold up the next login.
+            // A request that is no longer polled could hold up the next login.
             self.ttls = None;
             if let Err(error) = self.recover(end).await {
                 return error;
@@ -286,7 +286,7 @@ impl<'a> Follower<'a> {
         }
     }
 
-    /// Asks for the unanswered leases, unless earlier questions are still open. Returns whether any are open.
+    /// Requests the missing TTLs, unless earlier requests are pending. Returns whether any request is pending.
     fn ask_for_leases(&mut self) -> bool {
         if self.ttls.is_none() {
             let (archiver, ids) = (self.archiver, self.recorder.unanswered_leases());
