@@ -16,7 +16,9 @@ use castd_actors::peer_transport::{
     QuestionHandler, ServiceEdges, SnapshotSource,
 };
 use castd_actors::raft_node::RaftInbound;
-use castd_actors::shared::{Inbox, Mailbox, MailboxRegistry, Published, Publisher};
+use castd_actors::shared::{
+    Driver, Inbox, Mailbox, MailboxRegistry, Published, Publisher, Runtime,
+};
 use castd_actors::snapshot::Export;
 use castd_actors::{Error, Identity};
 use castd_proto::castdpb::{Answer, Question};
@@ -66,7 +68,8 @@ async fn member(member_id: u64) -> Member {
         view: Published::new(Store::default().view(1, 1, Arc::default())),
         snapshots: Arc::new(Refuse),
     };
-    PeerTransport::new(settings.clone(), edges, messages, metrics.clone()).start();
+    let actor = PeerTransport::new(settings.clone(), edges, messages, metrics.clone());
+    Driver::new(actor, &Runtime::default()).start();
     let service_edges = ServiceEdges {
         raft,
         transport: transport.clone(),

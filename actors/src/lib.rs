@@ -14,7 +14,7 @@
 //! | [`peer_transport`] | connections to the other members |
 //!
 //! Three modules have no actor. [`data_dir`] opens a member's data, [`actor_system`] starts the actors
-//! and is the API for the network services, and [`shared`] has mailboxes and supervision. The store,
+//! and is the API for the network services, and [`shared`] has mailboxes and the driver. The store,
 //! the file formats and the other code that needs no actors are in [`castd_storage`]; each module here
 //! re-exports its part.
 //!

@@ -204,7 +204,12 @@ async fn expired_lease_deletes_its_keys() {
     assert_eq!(twice.unwrap_err(), Error::LeaseExists);
     let attached = PutRequest { key: "k".into(), lease: 9, ..PutRequest::default() };
     write(&actors, Op::Put(attached)).await;
-    let info = actors.lease_time_to_live(9, true, &Access::unrestricted()).await.unwrap().unwrap();
+    let info = actors
+        .lease_manager()
+        .lease_time_to_live(9, true, &Access::unrestricted())
+        .await
+        .unwrap()
+        .unwrap();
     assert_eq!((info.granted_ttl_s, info.keys), (2, vec!["k".into()]), "raised to the minimum");
 
     let (handle, mut responses) = actors.watch().await.unwrap();
@@ -221,7 +226,7 @@ async fn expired_lease_deletes_its_keys() {
     };
     assert_eq!(deleted.kv.unwrap().mod_revision, 3);
     assert_eq!(
-        actors.lease_keep_alive(9, &Access::unrestricted()).await,
+        actors.lease_manager().lease_keep_alive(9, &Access::unrestricted()).await,
         Ok(0),
         "the lease is revoked"
     );

@@ -56,7 +56,8 @@ pub(crate) fn suspects(client: &str, watchers: u64, leases: u64) -> [u64; 2] {
 
 /// The largest holders, the largest first. The connections of a host that hold little share a row.
 pub(crate) async fn holdings(actors: &ActorSystem) -> Result<Vec<Holding>, Error> {
-    let (watchers, leases) = (actors.watchers_by_stream().await?, actors.leases_by_client().await?);
+    let (watchers, leases) =
+        (actors.watchers_by_stream().await?, actors.lease_manager().leases_by_client().await?);
     let summing = tokio::task::spawn_blocking(move || sum(watchers, leases));
     summing.await.map_err(|_| Error::Stopped)
 }

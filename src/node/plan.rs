@@ -121,6 +121,7 @@ impl Plan {
             pending_bytes: (memory / 4).clamp(64 * MIB, Budgets::PENDING_BYTES_MAX),
             unsaved_bytes: share(UNSAVED_WEIGHT, 128),
             watch_log_bytes: share(WATCH_WEIGHT, 16 * watch_threads.shards() as u64),
+            mailbox_capacity_max: usize::MAX,
         };
         let response_bytes = share(RESPONSES_WEIGHT, 256);
         let any_role = [

@@ -42,6 +42,7 @@ use crate::logging::FATAL;
 use crate::metrics::register_features;
 use crate::os::{notify_ready, notify_stopping};
 use crate::server::{Listeners, ServeError, ServerHandle, ServerOptions, serve};
+use crate::services::MESSAGE_OVERHEAD_BYTES;
 use crate::signals::signal;
 
 /// Log size and number of entries that trigger a checkpoint. A restart replays up to twice as
@@ -55,9 +56,6 @@ const TRUNCATION_ENTRIES_MAX: u64 = 100;
 /// Timeout for the last checkpoint on shutdown. Without it the next start replays more of the
 /// log.
 const LAST_CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// etcd's allowance for the overhead of a message. Larger watch responses are fragmented.
-const MESSAGE_OVERHEAD_BYTES: u64 = 512 * 1024;
 
 const PUBLISH_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -348,7 +346,7 @@ fn actor_system_config(
     peers: PeerConfig,
     monitor: MonitorSettings,
 ) -> ActorSystemConfig {
-    let fragment = config.max_request_bytes.saturating_add(MESSAGE_OVERHEAD_BYTES);
+    let fragment = config.max_request_bytes.saturating_add(MESSAGE_OVERHEAD_BYTES as u64);
     let records = usize::try_from(config.compaction_batch_limit).unwrap_or(usize::MAX);
     ActorSystemConfig {
         heartbeat: config.heartbeat(),
@@ -504,10 +502,11 @@ async fn wait_for_stop(actors: &ActorSystem, signals: &mut Signals) -> StopReaso
 /// Returns some time after this member was removed from its cluster, so that it can still
 /// replicate the removal and respond to the client that requested it.
 async fn wait_until_removed(actors: &ActorSystem) {
-    actors.wait_until_removed().await;
+    let raft = actors.raft();
+    raft.wait_until_removed().await;
     tracing::warn!(error = %RunError::Removed, "server error");
     tracing::warn!("data-dir used by this member must be removed");
-    tokio::join!(tokio::time::sleep(REMOVAL_GRACE_PERIOD), actors.wait_until_removal_is_known());
+    tokio::join!(tokio::time::sleep(REMOVAL_GRACE_PERIOD), raft.wait_until_removal_is_known());
 }
 
 fn network_arbiters(running: &Running, threads: usize) -> Vec<ArbiterHandle> {
@@ -532,7 +531,7 @@ async fn stop(
         StopReason::Signal(_) => {
             transfer_leadership(actors, config).await;
             server.stop().await;
-            actors.write_commit().await;
+            actors.raft().write_commit().await;
         }
         // Pending requests can never complete on a removed member.
         StopReason::Removed => drop(server),
@@ -555,7 +554,7 @@ async fn transfer_leadership(actors: &ActorSystem, config: &Config) {
     }
     tracing::info!("leadership transfer starting");
     let timeout = config.election_timeout() + LEADER_TRANSFER_SLACK;
-    match tokio::time::timeout(timeout, actors.transfer_leader(0)).await {
+    match tokio::time::timeout(timeout, actors.raft().transfer_leader(0)).await {
         Ok(Ok(())) => {
             tracing::info!("leadership transfer finished");
             // Followers learn of the new leader from its first heartbeat. Until then this member

@@ -34,7 +34,7 @@ pub(crate) async fn member_add(
     let is_learner = request.is_learner;
     let id = new_member_id(&peer_urls);
     let actors = &call.services.actors;
-    call.with_timeout(actors.add_member(id, peer_urls.clone(), is_learner)).await?;
+    call.with_timeout(actors.raft().add_member(id, peer_urls.clone(), is_learner)).await?;
     let member = Member { id, peer_urls, is_learner, ..Member::default() };
     let members = members(&call);
     Ok(MemberAddResponse { header: call.header(0), member: Some(member), members }.into())
@@ -44,7 +44,7 @@ pub(crate) async fn member_remove(
     call: Call,
     request: MemberRemoveRequest,
 ) -> ServiceResult<MemberRemoveResponse> {
-    call.with_timeout(call.services.actors.remove_member(request.id)).await?;
+    call.with_timeout(call.services.actors.raft().remove_member(request.id)).await?;
     Ok(MemberRemoveResponse { header: call.header(0), members: members(&call) }.into())
 }
 
@@ -54,7 +54,7 @@ pub(crate) async fn member_update(
 ) -> ServiceResult<MemberUpdateResponse> {
     // etcd leaves this check to its clients, and so can replicate an invalid URL.
     let peer_urls = parse_peer_urls(&request.peer_urls)?;
-    call.with_timeout(call.services.actors.update_member(request.id, peer_urls)).await?;
+    call.with_timeout(call.services.actors.raft().update_member(request.id, peer_urls)).await?;
     Ok(MemberUpdateResponse { header: call.header(0), members: members(&call) }.into())
 }
 
@@ -63,7 +63,7 @@ pub(crate) async fn member_promote(
     request: MemberPromoteRequest,
 ) -> ServiceResult<MemberPromoteResponse> {
     let actors = &call.services.actors;
-    match call.with_timeout(actors.promote_member(request.id, call.token.as_ref())).await {
+    match call.with_timeout(actors.raft().promote_member(request.id, call.token.as_ref())).await {
         Err(Error::Timeout) if actors.raft_status().leader == 0 => {
             return Err(Error::NoLeader.into());
         }
@@ -94,7 +94,7 @@ fn parse_peer_urls(texts: &[String]) -> Result<Vec<String>, Error> {
 fn members(call: &Call) -> Vec<Member> {
     let actors = &call.services.actors;
     let view = actors.view();
-    let removed = actors.is_removed().then_some(actors.identity().member_id);
+    let removed = actors.raft().is_removed().then_some(actors.identity().member_id);
     view.cluster().members.values().filter(|info| Some(info.id) != removed).map(member).collect()
 }
 

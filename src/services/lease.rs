@@ -34,7 +34,11 @@ pub(crate) async fn grant(
     let Outcome::LeaseGrant(mut response) = applied.outcome else {
         return Err(unexpected_outcome());
     };
-    call.services.actors.name_lease_holder(response.id, call.record.client_name().into()).await;
+    call.services
+        .actors
+        .lease_manager()
+        .name_lease_holder(response.id, call.record.client_name().into())
+        .await;
     response.header = call.header(applied.revision);
     Ok(response.into())
 }
@@ -72,7 +76,8 @@ pub(crate) async fn keep_alive(
         let state = renewal.is_ok().then_some((call, requests));
         Some((ready(renewal).try_flatten(), state))
     });
-    Ok(read_ahead(renewals.boxed(), move || actors.stream_keep_alives_max()).boxed())
+    Ok(read_ahead(renewals.boxed(), move || actors.lease_manager().stream_keep_alives_max())
+        .boxed())
 }
 
 /// Sends a keep-alive on its way, and returns the future of its response.
@@ -88,7 +93,7 @@ async fn send_keep_alive(
     let header = call.current_header();
     call.require_user().await?;
     let access = call.access().await?;
-    let answer = call.services.actors.send_keep_alive(request.id, &access).await?;
+    let answer = call.services.actors.lease_manager().send_keep_alive(request.id, &access).await?;
     Ok(answer.map_ok(move |ttl| LeaseKeepAliveResponse { header, id: request.id, ttl }).err_into())
 }
 
@@ -121,7 +126,12 @@ pub(crate) async fn time_to_live(
     request: LeaseTimeToLiveRequest,
 ) -> ServiceResult<LeaseTimeToLiveResponse> {
     let access = call.access().await?;
-    let lease = call.services.actors.lease_time_to_live(request.id, request.keys, &access).await?;
+    let lease = call
+        .services
+        .actors
+        .lease_manager()
+        .lease_time_to_live(request.id, request.keys, &access)
+        .await?;
     let header = call.current_header();
     let id = request.id;
     let response = match lease {
@@ -145,7 +155,7 @@ pub(crate) async fn leases(
     _request: LeaseLeasesRequest,
 ) -> ServiceResult<LeaseLeasesResponse> {
     let access = call.access().await?;
-    let ids = call.services.actors.leases(&access).await?;
+    let ids = call.services.actors.lease_manager().leases(&access).await?;
     let leases: Vec<LeaseStatus> = ids.into_iter().map(|id| LeaseStatus { id }).collect();
     let count = leases.len();
     call.reply(LeaseLeasesResponse { header: call.current_header(), leases }, count).await

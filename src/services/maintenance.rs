@@ -131,10 +131,12 @@ pub(crate) async fn move_leader(
         Some(member) if member.is_learner => Err(Error::BadLeaderTransferee.into()),
         // Already the leader. Without a header, as in etcd.
         Some(member) if member.id == member_id => Ok(MoveLeaderResponse::default().into()),
-        Some(_) => match call.with_timeout(actors.transfer_leader(request.target_id)).await {
-            Ok(()) => Ok(MoveLeaderResponse::default().into()),
-            Err(Error::Timeout) => Err(Error::TimeoutLeaderTransfer.into()),
-            Err(error) => Err(error.into()),
-        },
+        Some(_) => {
+            match call.with_timeout(actors.raft().transfer_leader(request.target_id)).await {
+                Ok(()) => Ok(MoveLeaderResponse::default().into()),
+                Err(Error::Timeout) => Err(Error::TimeoutLeaderTransfer.into()),
+                Err(error) => Err(error.into()),
+            }
+        }
     }
 }

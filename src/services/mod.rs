@@ -43,7 +43,7 @@ pub use budget::{KeyBudget, ServiceBudgets};
 pub(crate) use call::Call;
 pub(crate) use pieces::PREVIEW_MARK;
 pub(crate) use reply::{PREFIX_BYTES, Reply, SEND_BYTES_MAX, prefix};
-pub(crate) use state::{LeaderMonitor, Phase};
+pub(crate) use state::{LeaderMonitor, MESSAGE_OVERHEAD_BYTES, Phase};
 pub use state::{ServiceOptions, Services};
 
 use futures::stream::BoxStream;

@@ -23,7 +23,7 @@ use crate::diagnostics::{self, Diagnostics, Observer, Traces};
 use crate::metrics::{Metrics, V2Reads};
 
 /// Bytes that a message may have beyond the largest request, as in etcd.
-const MESSAGE_OVERHEAD_BYTES: usize = 512 * 1024;
+pub(crate) const MESSAGE_OVERHEAD_BYTES: usize = 512 * 1024;
 
 /// Election timeouts without a leader after which streams that require one end.
 const LEADERLESS_TIMEOUTS: u32 = 3;

@@ -13,14 +13,12 @@ use tokio::sync::Semaphore;
 
 use super::config::{ActorSystemConfig, PeerConfig};
 use super::handle::ActorSystem;
-use super::leases::KEEP_ALIVES_MAX;
 use super::mailboxes::{Mailboxes, mailboxes};
-use super::promotion_metrics::PromotionMetrics;
 use crate::apply_loop::{ApplyCore, ApplyEdges, ApplyLoop, ApplyMessage, TokenUse};
 use crate::auth::SimpleTokens;
 use crate::checkpointer::{
     CheckpointEvents, CheckpointMetrics, CheckpointStore, CheckpointWriter, CheckpointWritten,
-    CheckpointerHandle, CheckpointerOptions, StoreError, checkpoint_writer,
+    CheckpointerHandle, StoreError, checkpoint_writer,
 };
 use crate::cluster::ClusterState;
 use crate::cluster_monitor::{
@@ -30,27 +28,26 @@ use crate::cluster_monitor::{
 use crate::compactor::{Compactor, CompactorEdges, CompactorMessage, CompactorSettings, Schedule};
 use crate::data_dir::Opened;
 use crate::lease_manager::{
-    KeepAliveQueue, KeepAliveSettings, LeaseCore, LeaseEdges, LeaseManager, LeaseMessage,
-    LeaseMetrics, LeaseSettings,
+    KEEP_ALIVES_MAX, KeepAliveQueue, KeepAliveSettings, LeaseCore, LeaseEdges, LeaseManager,
+    LeaseMessage, LeaseMetrics, LeaseSettings,
 };
 use crate::log_entry::first_proposal_id;
 use crate::mvcc::{
-    CheckpointPolicy, HashKv, Mvcc, MvccEdges, MvccMessage, MvccMetrics, MvccSettings, Store,
-    StoreCounters, View,
+    CheckpointPolicy, HashKv, Mvcc, MvccEdges, MvccHandle, MvccMessage, MvccMetrics, MvccSettings,
+    Store, StoreCounters, View,
 };
 use crate::peer_transport::{
     PeerEdges, PeerMessage, PeerMetrics, PeerService, PeerSettings, PeerStatus, ServiceEdges,
 };
 use crate::proposer::Proposer;
 use crate::raft_node::{
-    LogStore, RaftCompletion, RaftCore, RaftEdges, RaftInbound, RaftMessage, RaftMetrics, RaftNode,
-    RaftSettings, RaftStatus,
+    LogStore, PromotionMetrics, RaftCompletion, RaftCore, RaftEdges, RaftInbound, RaftMessage,
+    RaftMetrics, RaftNode, RaftSettings, RaftStatus,
 };
 use crate::shared::{
     Clock, Credits, FatalReport, Inbox, Mailbox, MailboxRegistry, Published, Publisher,
     ThreadInbox, ThreadMailbox, request_timeout,
 };
-use crate::snapshot::Exporter;
 use crate::v2::V2Store;
 use crate::wal_writer::{
     self, Identity, Wal, WalError, WalEvents, WalHandle, WalMetrics, WalWriter,
@@ -84,7 +81,7 @@ pub struct Incarnation {
     pub started_ms: u64,
     /// Seed of the random election timeouts; different for each member.
     pub seed: u64,
-    /// The clock of leases and schedules.
+    /// The clock of the actors.
     pub clock: Clock,
 }
 
@@ -113,8 +110,6 @@ pub struct Assembled {
     pub cluster_monitor: ClusterMonitor,
     /// Owns the key-value store.
     pub mvcc: Mvcc,
-    /// Mvcc's inbox.
-    pub mvcc_messages: ThreadInbox<MvccMessage>,
     /// Writes the log.
     pub wal: WalWriter<WalToRaft>,
     /// Writes checkpoints.
@@ -183,7 +178,7 @@ pub fn assemble(
 ) -> Result<Assembled, StartError> {
     let Opened { identity, mut store, cluster, applied, applied_term, log, .. } = opened;
     let mailbox_registry = MailboxRegistry::default();
-    let (mailboxes, inboxes) = mailboxes(&mailbox_registry, config.watch_threads.shards());
+    let (mailboxes, inboxes) = mailboxes(&mailbox_registry, config);
     let credits = Credits::new(config.budgets.pending_bytes as usize);
     let (member_id, first_id) =
         (identity.member_id, first_proposal_id(identity.member_id, life.started_ms));
@@ -204,9 +199,8 @@ pub fn assemble(
         tokens: tokens.reader(),
         v2: v2.reader(),
     };
-    let mvcc_permits = Arc::new(Semaphore::new(MVCC_REQUESTS_MAX));
-    let assembler =
-        Assembler { identity, config, life, mailboxes, published, proposer, mvcc_permits };
+    let mvcc = MvccHandle::new(mailboxes.mvcc.clone(), Arc::new(Semaphore::new(MVCC_REQUESTS_MAX)));
+    let assembler = Assembler { identity, config, life, mailboxes, published, proposer, mvcc };
 
     let (wal_handle, wal) = assembler.wal(opened.wal, &mailbox_registry)?;
     let block_files = opened.checkpoints.block_files();
@@ -215,7 +209,8 @@ pub fn assemble(
         assembler.checkpoint_writer(opened.checkpoints, &mailbox_registry)?;
     let mvcc_metrics = MvccMetrics::new(&config.registry)?;
     let store_counters = mvcc_metrics.counters.clone();
-    let mvcc = assembler.mvcc(store, view, log.last(), checkpointer.clone(), mvcc_metrics);
+    let mvcc =
+        assembler.mvcc(store, view, log.last(), checkpointer.clone(), inboxes.mvcc, mvcc_metrics);
     let raft_inboxes = (inboxes.raft_requests, inboxes.raft_inbound, inboxes.raft_completions);
     let raft_node =
         assembler.raft_node(log, applied, wal_handle.clone(), raft_inboxes, raft_status)?;
@@ -236,7 +231,6 @@ pub fn assemble(
         compactor,
         cluster_monitor,
         mvcc,
-        mvcc_messages: inboxes.mvcc,
         wal,
         checkpoint_writer,
         peers,
@@ -254,8 +248,7 @@ struct Assembler<'a> {
     mailboxes: Mailboxes,
     published: PublishedState,
     proposer: Proposer,
-    /// Limits the requests that Mvcc has from others.
-    mvcc_permits: Arc<Semaphore>,
+    mvcc: MvccHandle,
 }
 
 impl Assembler<'_> {
@@ -286,8 +279,7 @@ impl Assembler<'_> {
     ) -> Result<(CheckpointerHandle, CheckpointWriter), StartError> {
         let events = CheckpointToMvcc { mvcc: self.mailboxes.mvcc.clone(), fatal: self.fatal() };
         let metrics = CheckpointMetrics::register(self.metrics_registry())?;
-        let options = CheckpointerOptions::default();
-        Ok(checkpoint_writer(checkpoints, Box::new(events), metrics, &options, mailbox_registry))
+        Ok(checkpoint_writer(checkpoints, Box::new(events), metrics, mailbox_registry))
     }
 
     fn mvcc(
@@ -296,6 +288,7 @@ impl Assembler<'_> {
         view: Publisher<View>,
         replay_end: u64,
         checkpointer: CheckpointerHandle,
+        inbox: ThreadInbox<MvccMessage>,
         metrics: MvccMetrics,
     ) -> Mvcc {
         let edges = MvccEdges {
@@ -317,7 +310,7 @@ impl Assembler<'_> {
             hash_compactions: self.config.hash_compactions,
             replay_end,
         };
-        Mvcc::new(self.identity, store, view, edges, settings, metrics)
+        Mvcc::new(self.identity, store, view, edges, settings, inbox, metrics)
     }
 
     fn raft_node(
@@ -385,10 +378,8 @@ impl Assembler<'_> {
             LeaseCore::new(lease_settings, leases, clock.now_ms()),
             KeepAliveQueue::new(keep_alive_settings),
             edges,
-            clock.clone(),
             messages,
             LeaseMetrics::new(self.metrics_registry())?,
-            self.fatal(),
         ))
     }
 
@@ -411,7 +402,7 @@ impl Assembler<'_> {
             member_id: self.identity.member_id,
         };
         let schedule = Schedule::new(self.config.compaction, clock.now_ms());
-        Compactor::new(schedule, settings, edges, clock.clone(), messages, self.fatal())
+        Compactor::new(schedule, settings, edges, messages)
     }
 
     fn cluster_monitor(
@@ -432,7 +423,7 @@ impl Assembler<'_> {
         };
         let (settings, clock) = (self.config.monitor.clone(), self.life.clock.clone());
         let metrics = MonitorMetrics::new(self.metrics_registry())?;
-        Ok(ClusterMonitor::new(settings, edges, clock, messages, metrics, self.fatal()))
+        Ok(ClusterMonitor::new(settings, edges, clock, messages, metrics))
     }
 
     fn hub(
@@ -472,7 +463,6 @@ impl Assembler<'_> {
         settings.max_learners = self.config.rules.max_learners;
         settings.has_founding_log =
             self.published.view.get().applied_index() == 1 && cluster.members.len() > 1;
-        let exporter = Exporter::new(self.mailboxes.mvcc.clone(), Arc::clone(&self.mvcc_permits));
         let members = PeerMessage::Members(Arc::new(cluster.clone()));
         let sent = self.mailboxes.peer_transport.try_send(members);
         assert!(sent.is_ok(), "a new mailbox has room");
@@ -486,7 +476,7 @@ impl Assembler<'_> {
                 status,
                 known_callers,
                 view: self.published.view.clone(),
-                snapshots: Arc::new(exporter),
+                snapshots: Arc::new(self.mvcc.clone()),
             },
             messages,
             metrics,
@@ -505,9 +495,7 @@ impl Assembler<'_> {
             identity: self.identity,
             proposer: self.proposer,
             raft_requests: self.mailboxes.raft_requests,
-            batched_reads: None,
-            mvcc: self.mailboxes.mvcc,
-            mvcc_permits: self.mvcc_permits,
+            mvcc: self.mvcc,
             lease_manager: self.mailboxes.lease_manager,
             compactor: self.mailboxes.compactor,
             watch_hub: WatchHubHandle::new(self.mailboxes.hub_requests),

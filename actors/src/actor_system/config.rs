@@ -10,7 +10,7 @@ use crate::compactor::{AutoCompaction, ScrubPace};
 use crate::mvcc::CheckpointPolicy;
 use crate::peer_transport::{Dialer, EtcdLimits};
 use crate::quota::Quota;
-use crate::raft_node::RaftBudgets;
+use crate::raft_node::{MembershipRules, RaftBudgets};
 use crate::shared::FatalReport;
 
 /// Where WatchHub's shards run.
@@ -48,6 +48,8 @@ pub struct Budgets {
     pub unsaved_bytes: u64,
     /// The event logs of all shards of WatchHub.
     pub watch_log_bytes: u64,
+    /// Limits the mailboxes that may become full, in messages; at least 2. Only the simulator lowers it.
+    pub mailbox_capacity_max: usize,
 }
 
 impl Budgets {
@@ -63,22 +65,8 @@ impl Default for Budgets {
             pending_bytes: Self::PENDING_BYTES_MAX,
             unsaved_bytes: 128 << 20,
             watch_log_bytes: 16 << 20,
+            mailbox_capacity_max: usize::MAX,
         }
-    }
-}
-
-/// Configured limits of membership changes.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct MembershipRules {
-    /// Whether to refuse changes that could cost the cluster its quorum.
-    pub strict: bool,
-    /// The number of learners allowed; above 0.
-    pub max_learners: u32,
-}
-
-impl Default for MembershipRules {
-    fn default() -> Self {
-        Self { strict: true, max_learners: 1 }
     }
 }
 

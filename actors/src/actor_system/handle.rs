@@ -5,29 +5,28 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use castd_proto::etcdserverpb::internal_raft_request::Op;
-use castd_proto::etcdserverpb::{AlarmType, ResponseHeader};
+use castd_proto::etcdserverpb::{
+    AlarmType, ClusterMemberAttrSetRequest, MemberAttributes, ResponseHeader,
+};
 use castd_storage::block_file::BlockFiles;
 use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 use tonic::service::Routes;
 
-use super::config::MembershipRules;
-use super::promotion_metrics::PromotionMetrics;
-use super::request_batcher::{ReadWaiter, RequestBatcher};
+use super::request_batcher::RequestBatcher;
 use crate::apply_loop::{ApplyMessage, TokenUse};
 use crate::auth::{Caller, SimpleTokens};
-use crate::cluster_monitor::{MonitorMessage, MonitorStatus, StoreHashes};
+use crate::cluster::MemberInfo;
+use crate::cluster_monitor::{MonitorMessage, MonitorStatus, ProposalCheck, StoreHashes};
 use crate::compactor::CompactorMessage;
-use crate::lease_manager::LeaseMessage;
+use crate::lease_manager::{LeaseHandle, LeaseMessage};
 use crate::log_entry::{is_shallow, prepare_txn};
 use crate::mixed::add_range_guards;
-use crate::mvcc::{Applied, CommitNotice, MvccMessage, Outcome, QueryReply, StoreCounters, View};
+use crate::mvcc::{Applied, CommitNotice, MvccHandle, MvccMessage, Outcome, StoreCounters, View};
 use crate::peer_transport::{PeerMessage, PeerService, PeerStatus};
 use crate::proposer::Proposer;
 use crate::quota::Quota;
-use crate::raft_node::{RaftMessage, RaftStatus};
-use crate::shared::{
-    Error, Mailbox, MailboxRegistry, MailboxStats, Published, SendError, ThreadMailbox,
-};
+use crate::raft_node::{MembershipRules, PromotionMetrics, RaftHandle, RaftMessage, RaftStatus};
+use crate::shared::{Error, Mailbox, MailboxRegistry, MailboxStats, Published, SendError};
 use crate::snapshot::Export;
 use crate::v2::V2Store;
 use crate::wal_writer::Identity;
@@ -42,11 +41,7 @@ pub struct ActorSystem {
     pub(super) identity: Identity,
     pub(super) proposer: Proposer,
     pub(super) raft_requests: Mailbox<RaftMessage>,
-    /// The thread's [`RequestBatcher`], if it has one: reads share its read indexes.
-    pub(super) batched_reads: Option<Mailbox<ReadWaiter>>,
-    pub(super) mvcc: ThreadMailbox<MvccMessage>,
-    /// Limits the requests to Mvcc: its mailbox must always have room for RaftNode's window.
-    pub(super) mvcc_permits: Arc<Semaphore>,
+    pub(super) mvcc: MvccHandle,
     pub(super) lease_manager: Mailbox<LeaseMessage>,
     /// Limits the keep-alives that wait in LeaseManager.
     pub(super) keep_alive_permits: Arc<Semaphore>,
@@ -98,11 +93,82 @@ impl ActorSystem {
         self.raft_status.get()
     }
 
-    /// Waits until this member sees another leader than `leader`, or none.
-    pub(super) async fn wait_for_leader_change(&self, leader: u64) {
-        let mut status = self.raft_status.subscribe();
-        // Cannot fail: `self` keeps the channel open.
-        let _ = status.wait_for(|status| status.leader != leader).await;
+    /// The requests that change the members or the leader.
+    pub fn raft(&self) -> RaftHandle<'_> {
+        RaftHandle {
+            member_id: self.identity.member_id,
+            request_timeout: self.request_timeout,
+            rules: self.rules,
+            proposer: &self.proposer,
+            view: &self.view,
+            raft_status: &self.raft_status,
+            peer_status: &self.peer_status,
+            peer_transport: &self.peer_transport,
+            raft_requests: &self.raft_requests,
+            promotion_metrics: &self.promotion_metrics,
+        }
+    }
+
+    /// The requests about leases that need no log entry.
+    pub fn lease_manager(&self) -> LeaseHandle<'_> {
+        LeaseHandle {
+            member_id: self.identity.member_id,
+            request_timeout: self.request_timeout,
+            proposer: &self.proposer,
+            mvcc: &self.mvcc,
+            view: &self.view,
+            raft_status: &self.raft_status,
+            peer_status: &self.peer_status,
+            peer_transport: &self.peer_transport,
+            lease_manager: &self.lease_manager,
+            keep_alive_permits: &self.keep_alive_permits,
+        }
+    }
+
+    fn proposal_check(&self) -> ProposalCheck<'_> {
+        ProposalCheck {
+            member_id: self.identity.member_id,
+            proposer: &self.proposer,
+            mvcc: &self.mvcc,
+            view: &self.view,
+            peer_status: &self.peer_status,
+        }
+    }
+
+    /// The connections to other members.
+    pub fn peers(&self) -> Arc<PeerStatus> {
+        self.peer_status.get()
+    }
+
+    /// The applied members. For members without client URLs, the URLs come from log entries
+    /// that may not be committed: a member that lost its disk must learn that it has started
+    /// before, also from a member that has just restarted.
+    pub fn members_with_wal_urls(&self) -> Vec<MemberInfo> {
+        let mut members: Vec<MemberInfo> =
+            self.view().cluster().members.values().cloned().collect();
+        for member in members.iter_mut().filter(|member| member.client_urls.is_empty()) {
+            member.client_urls = self.wal_client_urls.get(&member.id).cloned().unwrap_or_default();
+        }
+        members
+    }
+
+    /// Publishes this member's name and client URLs to the cluster, unless they are known.
+    /// Returns when they are applied here.
+    ///
+    /// # Errors
+    /// Those of [`Self::read_index`] and [`Self::propose`].
+    pub async fn publish(&self, name: &str, client_urls: &[String]) -> Result<(), Error> {
+        self.read_index().await?;
+        let member_id = self.identity.member_id;
+        let view = self.view();
+        let known = view.cluster().members.get(&member_id);
+        if known.is_some_and(|member| member.name == name && member.client_urls == client_urls) {
+            return Ok(());
+        }
+        let client_urls = client_urls.to_vec();
+        let member_attributes = Some(MemberAttributes { name: name.to_owned(), client_urls });
+        let published = ClusterMemberAttrSetRequest { member_id, member_attributes };
+        self.propose(&Caller::internal(), Op::ClusterMemberAttrSet(published)).await.map(|_| ())
     }
 
     /// Whether this member is a learner.
@@ -186,7 +252,7 @@ impl ActorSystem {
         }
         // The most frequent write is the same in every version.
         if !matches!(op, Op::Put(_)) {
-            self.check_peers_can_apply(caller, &op).await?;
+            self.proposal_check().run(caller, &op).await?;
         }
         let mut has_guard = false;
         let op = match op {
@@ -217,10 +283,7 @@ impl ActorSystem {
     /// [`Error::TooManyRequests`] at once when too many reads wait; [`Error::Stopped`] when
     /// the member stops.
     pub async fn read_index(&self) -> Result<(), Error> {
-        let Some(reads) = &self.batched_reads else { return self.proposer.read_index().await };
-        let (reply, answer) = oneshot::channel();
-        reads.try_send(reply)?;
-        answer.await.unwrap_or(Err(Error::Stopped))
+        self.proposer.read_index().await
     }
 
     /// This member's space quota.
@@ -250,8 +313,8 @@ impl ActorSystem {
     pub fn with_request_batcher(&self, thread: usize) -> (Self, RequestBatcher) {
         let (batcher, replies, reads) =
             RequestBatcher::new(thread, &self.mailbox_registry, self.raft_requests.clone());
-        let proposer = self.proposer.clone().with_reply_sender(replies);
-        (Self { proposer, batched_reads: Some(reads), ..self.clone() }, batcher)
+        let proposer = self.proposer.clone().with_reply_sender(replies).with_batched_reads(reads);
+        (Self { proposer, ..self.clone() }, batcher)
     }
 
     /// A handle for the requests of one connection, which has its own share of the pending writes.
@@ -317,7 +380,7 @@ impl ActorSystem {
     /// # Errors
     /// [`Error::TooManyRequests`], [`Error::Stopped`].
     pub async fn export(&self) -> Result<Export, Error> {
-        self.ask_mvcc(|reply| MvccMessage::Export { reply }).await
+        self.mvcc.export().await
     }
 
     /// Rewrites all blocks that hold dead records. Reads and writes go on meanwhile.
@@ -325,24 +388,13 @@ impl ActorSystem {
     /// # Errors
     /// [`Error::NoRoomToDefragment`], [`Error::TooManyRequests`], [`Error::Stopped`].
     pub async fn defragment(&self) -> Result<(), Error> {
-        self.ask_mvcc(|begun| MvccMessage::Defragment { begun }).await?;
+        self.mvcc.ask(|begun| MvccMessage::Defragment { begun }).await?;
         let records = DEFRAGMENT_RECORDS;
         loop {
-            let step = self.ask_mvcc(|progress| MvccMessage::Scrub { records, progress }).await?;
+            let step = self.mvcc.ask(|progress| MvccMessage::Scrub { records, progress }).await?;
             if step.done {
                 return if step.has_lacked_room { Err(Error::NoRoomToDefragment) } else { Ok(()) };
             }
         }
-    }
-
-    pub(super) async fn ask_mvcc<T>(
-        &self,
-        message: impl FnOnce(QueryReply<T>) -> MvccMessage,
-    ) -> Result<T, Error> {
-        let permits = Arc::clone(&self.mvcc_permits);
-        let permit = permits.acquire_owned().await.map_err(|_| Error::Stopped)?;
-        let (reply, answer) = QueryReply::new(Some(permit));
-        self.mvcc.try_send(message(reply))?;
-        answer.await.map_err(|_| Error::Stopped)
     }
 }

@@ -1,7 +1,7 @@
 //! The mailboxes of all actors. A mailbox is either as large as the windows of its senders, so
 //! that it never fills, or its senders wait for room.
 
-use super::config::Budgets;
+use super::config::{ActorSystemConfig, Budgets};
 use crate::apply_loop::{ApplyMessage, TokenUse};
 use crate::cluster_monitor::MonitorMessage;
 use crate::compactor::CompactorMessage;
@@ -60,26 +60,32 @@ pub(super) struct Inboxes {
     pub(super) peer_transport: Inbox<PeerMessage>,
 }
 
-/// Creates the mailboxes of all actors, with this number of WatchHub's shards.
-pub(super) fn mailboxes(registry: &MailboxRegistry, shards: usize) -> (Mailboxes, Inboxes) {
+/// Creates the mailboxes of all actors.
+pub(super) fn mailboxes(
+    registry: &MailboxRegistry,
+    config: &ActorSystemConfig,
+) -> (Mailboxes, Inboxes) {
+    let shards = config.watch_threads.shards();
+    let limited = |capacity: usize| capacity.min(config.budgets.mailbox_capacity_max);
     let (raft_requests, raft_requests_inbox) = registry.mailbox("raft_requests", RAFT_REQUESTS);
-    let (raft_inbound, raft_inbound_inbox) = registry.mailbox("raft_inbound", RAFT_INBOUND);
+    let (raft_inbound, raft_inbound_inbox) =
+        registry.mailbox("raft_inbound", limited(RAFT_INBOUND));
     let (raft_completions, raft_completions_inbox) =
         registry.mailbox("raft_completions", COMPLETIONS);
     let (apply_loop, apply_loop_inbox) =
         registry.mailbox("apply_loop", 2 * crate::raft_node::COMMIT_WINDOW);
-    let (token_uses, token_uses_inbox) = registry.mailbox("token_uses", 1024);
+    let (token_uses, token_uses_inbox) = registry.mailbox("token_uses", limited(1024));
     let (mvcc, mvcc_inbox) = registry.thread_mailbox("mvcc", MVCC_MESSAGES);
-    let (lease_manager, lease_manager_inbox) = registry.mailbox("lease_manager", 4096);
+    let (lease_manager, lease_manager_inbox) = registry.mailbox("lease_manager", limited(4096));
     let shard_mailboxes = |kind: &str| -> (Vec<_>, Vec<_>) {
         let name = |shard| format!("watch_hub_{shard}_{kind}");
-        (0..shards).map(|shard| registry.mailbox(name(shard), HUB_MESSAGES)).unzip()
+        (0..shards).map(|shard| registry.mailbox(name(shard), limited(HUB_MESSAGES))).unzip()
     };
     let (hub_events, hub_events_inboxes) = shard_mailboxes("events");
     let (hub_requests, hub_requests_inboxes) = shard_mailboxes("requests");
     let (compactor, compactor_inbox) = registry.mailbox("compactor", 4);
     let (cluster_monitor, cluster_monitor_inbox) = registry.mailbox("cluster_monitor", 4);
-    let (peer_transport, peer_transport_inbox) = registry.mailbox("peer_transport", 1024);
+    let (peer_transport, peer_transport_inbox) = registry.mailbox("peer_transport", limited(1024));
     let mailboxes = Mailboxes {
         raft_requests,
         raft_inbound,

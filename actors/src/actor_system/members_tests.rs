@@ -2,6 +2,7 @@
 
 use std::pin::pin;
 use std::sync::Arc;
+use std::task::Waker;
 use std::time::Duration;
 
 use futures::FutureExt;
@@ -14,7 +15,7 @@ use crate::cluster::{ClusterState, MemberInfo};
 use crate::compactor::{AutoCompaction, ScrubPace};
 use crate::mvcc::CheckpointPolicy;
 use crate::quota::Quota;
-use crate::shared::Error;
+use crate::shared::{Driver, Error, Runtime};
 use crate::sim::{SimDisk, open};
 use crate::wal_writer::Identity;
 
@@ -55,41 +56,41 @@ fn member() -> Assembled {
         registry: prometheus::Registry::new(),
         fatal: Arc::new(|actor, reason| panic!("{actor}: {reason}")),
     };
-    let mut member = assemble(opened, &config, &Incarnation::now()).unwrap();
-    member.raft_node.begin();
-    run(&mut member);
-    member
-}
-
-/// Commits all proposals without applying them.
-fn commit(member: &mut Assembled) {
-    while member.raft_node.turn() | member.wal.turn().unwrap() | member.apply_loop.turn() {}
-}
-
-/// Commits and applies all proposals.
-fn run(member: &mut Assembled) {
-    commit(member);
-    while member.mvcc.turn(&member.mvcc_messages) {
-        commit(member);
-    }
+    assemble(opened, &config, &Incarnation::now()).unwrap()
 }
 
 #[test]
 fn promotion_waits_until_committed_addition_is_applied() {
-    let mut member = member();
-    let actors = member.actors.clone();
-    let mut adding = pin!(actors.add_member(LEARNER, vec!["http://8".to_owned()], true));
+    let (member, runtime) = (member(), Runtime::default());
+    let mut raft_node = Driver::new(member.raft_node, &runtime);
+    let mut wal = Driver::new(member.wal, &runtime);
+    let mut apply_loop = Driver::new(member.apply_loop, &runtime);
+    let mut mvcc = Driver::new(member.mvcc, &runtime);
+    // Commits all proposals, and applies them if asked to.
+    let mut run = |applies| {
+        for _ in 0..20 {
+            raft_node.turn(Waker::noop());
+            wal.turn(Waker::noop());
+            apply_loop.turn(Waker::noop());
+            if applies {
+                mvcc.turn(Waker::noop());
+            }
+        }
+    };
+    run(true);
+    let raft = member.actors.raft();
+    let mut adding = pin!(raft.add_member(LEARNER, vec!["http://8".to_owned()], true));
     assert_eq!(adding.as_mut().now_or_never(), None);
-    commit(&mut member);
+    run(false);
 
-    let mut promoting = pin!(actors.promote_member(LEARNER, None));
+    let mut promoting = pin!(raft.promote_member(LEARNER, None));
     for _ in 0..2 {
         assert_eq!(promoting.as_mut().now_or_never(), None, "the addition is not applied yet");
-        commit(&mut member);
+        run(false);
     }
-    run(&mut member);
+    run(true);
     assert_eq!(adding.now_or_never(), Some(Ok(())));
     assert_eq!(promoting.as_mut().now_or_never(), None, "asks for the learner's progress");
-    run(&mut member);
+    run(true);
     assert_eq!(promoting.now_or_never(), Some(Err(Error::LearnerNotReady)));
 }

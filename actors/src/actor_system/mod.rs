@@ -15,24 +15,21 @@
 
 mod assemble;
 mod config;
-mod etcd_peers;
 mod handle;
-mod leases;
 mod mailboxes;
-mod members;
 #[cfg(test)]
 mod members_tests;
 mod monitor;
 mod peer_requests;
-mod promotion_metrics;
 mod request_batcher;
 mod start;
 
 pub use crate::cluster_monitor::{ClusterMonitor as DivergenceMonitor, Quarantine};
 pub use crate::data_dir::{InitialState, OpenError, Opened, create, open, open_stopped};
+pub use crate::lease_manager::LeaseInfo;
+pub use crate::raft_node::MembershipRules;
 pub use assemble::{Assembled, HubParts, Incarnation, PeerParts, StartError, WalToRaft, assemble};
-pub use config::{ActorSystemConfig, Budgets, MembershipRules, PeerConfig, WatchThreads};
+pub use config::{ActorSystemConfig, Budgets, PeerConfig, WatchThreads};
 pub use handle::ActorSystem;
-pub use leases::LeaseInfo;
 pub use request_batcher::RequestBatcher;
 pub use start::{Running, start};

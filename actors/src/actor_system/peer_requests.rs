@@ -16,14 +16,14 @@ impl QuestionHandler for ActorSystem {
         async move {
             let answer = match question.question {
                 Some(question::Question::KeepAlive(request)) => {
-                    let ttl_s = self.keep_alive_as_leader(request).await?;
+                    let ttl_s = self.lease_manager().keep_alive_as_leader(request).await?;
                     answer::Answer::KeepAlive(answer::KeepAlive { ttl_s })
                 }
                 Some(question::Question::TimeToLive(request)) => {
                     answer::Answer::TimeToLive(self.answer_time_to_live(&request).await?)
                 }
                 Some(question::Question::Promote(request)) => {
-                    self.promote_as_leader(request.member_id).await?;
+                    self.raft().promote_as_leader(request.member_id).await?;
                     answer::Answer::Promote(answer::Promote {})
                 }
                 Some(question::Question::HashKv(request)) => {
@@ -67,7 +67,9 @@ impl ActorSystem {
         &self,
         request: &question::TimeToLive,
     ) -> Result<answer::TimeToLive, Error> {
-        let Some(lease) = self.time_to_live_as_leader(request.id, request.keys).await? else {
+        let Some(lease) =
+            self.lease_manager().time_to_live_as_leader(request.id, request.keys).await?
+        else {
             return Ok(answer::TimeToLive::default());
         };
         Ok(answer::TimeToLive {

@@ -13,6 +13,7 @@ use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep_until};
 
 use crate::mvcc::{Delivery, ReplySender};
+use crate::proposer::ReadWaiter;
 use crate::raft_node::{RaftMessage, ReadReply, read_spacing};
 use crate::shared::{Error, Inbox, Mailbox, MailboxRegistry};
 
@@ -20,9 +21,6 @@ use crate::shared::{Error, Inbox, Mailbox, MailboxRegistry};
 const REPLY_BATCHES_MAX: usize = 256;
 /// Reads that may wait in the mailbox, and for the next read index.
 const READS_MAX: usize = 16_384;
-
-/// Answers a read when its index is applied.
-pub(super) type ReadWaiter = oneshot::Sender<Result<(), Error>>;
 
 /// The task; see the module's documentation.
 #[derive(Debug)]

@@ -2,21 +2,16 @@
 
 use std::thread::JoinHandle;
 
-use actix::{Actor, Arbiter, ArbiterHandle};
+use actix::{Arbiter, ArbiterHandle};
 
 use super::assemble::{Assembled, HubParts, Incarnation, StartError, assemble};
 use super::config::{ActorSystemConfig, WatchThreads};
 use super::handle::ActorSystem;
-use crate::apply_loop::ApplyLoop;
-use crate::checkpointer::{Checkpointer, CheckpointerOptions};
-use crate::cluster_monitor::ClusterMonitor;
-use crate::compactor::Compactor;
+use crate::checkpointer::Checkpointer;
 use crate::data_dir::Opened;
-use crate::lease_manager::LeaseManager;
-use crate::mvcc::MvccMessage;
+use crate::mvcc::MvccHandle;
 use crate::peer_transport::PeerTransport;
-use crate::raft_node::RaftNode;
-use crate::shared::{FatalReport, ThreadMailbox, named_arbiter, spawn_thread};
+use crate::shared::{FatalReport, Runtime, named_arbiter};
 use crate::wal_writer::{WalHandle, WalMessage};
 use crate::watch_hub::WatchHub;
 
@@ -27,7 +22,7 @@ pub struct Running {
     hub: Vec<Arbiter>,
     wal: WalHandle,
     wal_thread: JoinHandle<()>,
-    mvcc: ThreadMailbox<MvccMessage>,
+    mvcc: MvccHandle,
     mvcc_thread: JoinHandle<()>,
     checkpointer: Checkpointer,
 }
@@ -53,11 +48,9 @@ impl Running {
         for arbiter in self.hub {
             let _ = arbiter.join();
         }
-        // If the mailbox is closed, the thread has already ended.
-        let _ = self.mvcc.try_send(MvccMessage::Stop);
+        self.mvcc.stop();
         self.wal.send_blocking(WalMessage::Stop);
         let _ = self.wal_thread.join();
-        drop(self.mvcc);
         let _ = self.mvcc_thread.join();
         self.checkpointer
     }
@@ -71,29 +64,28 @@ pub fn start(
     opened: Opened,
     config: &ActorSystemConfig,
 ) -> Result<(ActorSystem, Running), StartError> {
-    let assembled = assemble(opened, config, &Incarnation::now())?;
+    let life = Incarnation::now();
+    let assembled = assemble(opened, config, &life)?;
     let Assembled { actors, raft_node, apply_loop, lease_manager, compactor, .. } = assembled;
-    let Assembled { mvcc, mvcc_messages, wal, wal_handle, checkpoint_writer, checkpointer, .. } =
-        assembled;
+    let Assembled { mvcc, wal, wal_handle, checkpoint_writer, checkpointer, .. } = assembled;
     let Assembled { cluster_monitor, peers, hub, .. } = assembled;
 
-    let wal_thread = wal.spawn()?;
-    let fatal = || FatalReport::clone(&config.fatal);
-    let options = CheckpointerOptions::default();
-    let checkpointer = Checkpointer::run(checkpointer, checkpoint_writer, &options, fatal())?;
-    let mvcc_thread = spawn_thread("mvcc", fatal(), move || mvcc.run(&mvcc_messages))?;
+    let runtime = Runtime { clock: life.clock, fatal: FatalReport::clone(&config.fatal) };
+    let wal_thread = runtime.spawn_on_thread("wal-writer", wal)?;
+    let checkpointer = Checkpointer::run(checkpointer, checkpoint_writer, &runtime)?;
+    let mvcc_thread = runtime.spawn_on_thread("mvcc", mvcc)?;
 
     let consensus = named_arbiter(c"consensus");
     let consensus_handle = consensus.handle();
     let transport = PeerTransport::new(peers.settings, peers.edges, peers.messages, peers.metrics)
         .with_service(actors.peer_service.clone());
-    PeerTransport::start_in_arbiter(&consensus_handle, move |_| transport);
-    let hub = start_hub(hub, config, &consensus_handle);
-    LeaseManager::start_in_arbiter(&consensus_handle, move |_| lease_manager);
-    Compactor::start_in_arbiter(&consensus_handle, move |_| compactor);
-    ClusterMonitor::start_in_arbiter(&consensus_handle, move |_| cluster_monitor);
-    ApplyLoop::start_in_arbiter(&consensus_handle, move |_| apply_loop);
-    RaftNode::start_in_arbiter(&consensus_handle, move |_| raft_node);
+    runtime.spawn_on_arbiter(&consensus_handle, move || transport);
+    let hub = start_hub(hub, config, &runtime, &consensus_handle);
+    runtime.spawn_on_arbiter(&consensus_handle, move || lease_manager);
+    runtime.spawn_on_arbiter(&consensus_handle, move || compactor);
+    runtime.spawn_on_arbiter(&consensus_handle, move || cluster_monitor);
+    runtime.spawn_on_arbiter(&consensus_handle, move || apply_loop);
+    runtime.spawn_on_arbiter(&consensus_handle, move || raft_node);
 
     let mvcc = actors.mvcc.clone();
     let running =
@@ -105,6 +97,7 @@ pub fn start(
 fn start_hub(
     parts: HubParts,
     config: &ActorSystemConfig,
+    runtime: &Runtime,
     consensus: &ArbiterHandle,
 ) -> Vec<Arbiter> {
     let HubParts { settings, edges, metrics, shards } = parts;
@@ -119,7 +112,7 @@ fn start_hub(
                 own[shard].handle()
             }
         };
-        WatchHub::start_in_arbiter(&arbiter, move |_| {
+        runtime.spawn_on_arbiter(&arbiter, move || {
             WatchHub::new(shard, settings, edges, progress, inboxes, metrics)
         });
     }

@@ -3,19 +3,16 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use actix::{Actor, AsyncContext, Context, StreamHandler};
-use futures::FutureExt;
-
 use super::{ApplyCore, ApplyMessage, Committed, Install, Plan, TokenUse};
 use crate::auth::{SimpleTokens, TokenChange};
 use crate::compactor::CompactorMessage;
 use crate::mvcc::{ApplyBatch, MvccMessage, OperationKind};
 use crate::peer_transport::PeerMessage;
 use crate::raft_node::RaftCompletion;
-use crate::shared::{FatalReport, Inbox, Mailbox, Publisher, SendError, ThreadMailbox, fail_stop};
+use crate::shared::{
+    Actor, Context, FatalReport, Inbox, Mailbox, Publisher, SendError, ThreadMailbox,
+};
 use crate::v2::V2Store;
-
-const NAME: &str = "apply_loop";
 
 /// ApplyLoop's connections to other actors.
 #[derive(Debug)]
@@ -38,9 +35,9 @@ pub struct ApplyEdges {
 pub struct ApplyLoop {
     core: ApplyCore,
     edges: ApplyEdges,
-    messages: Option<Inbox<ApplyMessage>>,
+    messages: Inbox<ApplyMessage>,
     /// Separate from `messages`, which must always have room for RaftNode.
-    token_uses: Option<Inbox<TokenUse>>,
+    token_uses: Inbox<TokenUse>,
     fatal: FatalReport,
 }
 
@@ -53,62 +50,20 @@ impl ApplyLoop {
         token_uses: Inbox<TokenUse>,
         fatal: FatalReport,
     ) -> Self {
-        Self { core, edges, messages: Some(messages), token_uses: Some(token_uses), fatal }
+        Self { core, edges, messages, token_uses, fatal }
     }
 
-    /// Handles all queued messages; returns false when there are none. For the simulator,
-    /// which runs the actor without actix.
-    pub fn turn(&mut self) -> bool {
-        let batch = self.messages.as_mut().and_then(Inbox::try_take);
-        let uses = self.token_uses.as_mut().and_then(Inbox::try_take);
-        let has_uses = uses.map(|uses| self.record_token_uses(uses)).is_some();
-        batch.map(|batch| self.handle_batch(batch)).is_some() || has_uses
-    }
-
-    /// Number of queued messages.
-    pub fn waiting(&self) -> usize {
-        self.messages.as_ref().map_or(0, Inbox::waiting)
-            + self.token_uses.as_ref().map_or(0, Inbox::waiting)
-    }
-
-    fn handle_batch(&mut self, batch: Vec<ApplyMessage>) {
-        let fatal = FatalReport::clone(&self.fatal);
-        fail_stop(NAME, &fatal, || {
-            let mut committed = Vec::new();
-            for message in batch {
-                match message {
-                    ApplyMessage::Committed(entries) => committed.push(entries),
-                    ApplyMessage::Install(install) => {
-                        self.apply(std::mem::take(&mut committed));
-                        self.install(install);
-                    }
-                    ApplyMessage::ClearTokens(done) => {
-                        self.change_tokens(vec![TokenChange::Clear]);
-                        // The member may be stopping.
-                        let _ = done.send(());
-                    }
-                }
-            }
-            self.apply(committed);
-        });
-    }
-
-    fn apply(&mut self, committed: Vec<Committed>) {
+    fn apply(&mut self, committed: Vec<Committed>, context: &mut Context<Self>) {
         match self.core.plan(committed) {
             Ok(Some(plan)) => {
-                self.send_membership_changes(&plan);
+                self.send_membership_changes(&plan, context);
                 self.change_tokens(plan.token_changes);
                 self.publish_v2();
                 self.send_batch(plan.batch);
             }
             Ok(None) => {}
-            Err(error) => (self.fatal)(NAME, error),
+            Err(error) => (self.fatal)(Self::NAME, error),
         }
-    }
-
-    fn record_token_uses(&self, uses: Vec<TokenUse>) {
-        let changes = uses.into_iter().map(TokenChange::Use).collect();
-        fail_stop(NAME, &self.fatal, || self.change_tokens(changes));
     }
 
     fn change_tokens(&self, changes: Vec<TokenChange>) {
@@ -126,9 +81,9 @@ impl ApplyLoop {
         }
     }
 
-    fn send_membership_changes(&self, plan: &Plan) {
+    fn send_membership_changes(&self, plan: &Plan, context: &mut Context<Self>) {
         if plan.members_changed {
-            self.send_members();
+            self.send_members(context);
         }
         if !plan.conf_changes.is_empty() {
             let sent =
@@ -138,15 +93,13 @@ impl ApplyLoop {
         }
     }
 
-    /// Sends the list of members to PeerTransport.
-    fn send_members(&self) {
-        let members = PeerMessage::Members(self.core.cluster());
-        let peers = self.edges.peers.clone();
-        // The message must not be lost when raft messages fill the mailbox, so a task waits for
-        // room. tokio's channel keeps the order of waiting senders.
-        let mut sending = Box::pin(async move { drop(peers.send(members).await) });
-        if sending.as_mut().now_or_never().is_none() {
-            actix::spawn(sending);
+    /// Sends the list of members to PeerTransport. If raft messages fill the mailbox, the list is read only
+    /// when there is room, so that an old list never follows a newer list.
+    fn send_members(&self, context: &mut Context<Self>) {
+        if self.edges.peers.try_send(PeerMessage::Members(self.core.cluster())).is_err() {
+            context.run_when_ready(self.edges.peers.clone().reserve(), |actor, _, send| {
+                send(PeerMessage::Members(actor.core.cluster()));
+            });
         }
     }
 
@@ -164,12 +117,12 @@ impl ApplyLoop {
     }
 
     /// Replaces the state with a snapshot's. Like a compaction, it may leave records to free.
-    fn install(&mut self, install: Install) {
+    fn install(&mut self, install: Install, context: &mut Context<Self>) {
         // The log entries that the snapshot replaces may have revoked some.
         self.change_tokens(vec![TokenChange::Clear]);
         self.core = ApplyCore::new(install.state.meta().cluster.clone());
         self.publish_v2();
-        self.send_members();
+        self.send_members(context);
         self.send_to_mvcc(MvccMessage::Install(install));
         self.wake_compactor();
     }
@@ -189,26 +142,29 @@ impl ApplyLoop {
 }
 
 impl Actor for ApplyLoop {
-    type Context = Context<Self>;
+    const NAME: &'static str = "apply_loop";
 
-    fn started(&mut self, context: &mut Self::Context) {
-        context.add_stream(self.messages.take().expect("an actor starts once"));
-        context.add_stream(self.token_uses.take().expect("an actor starts once"));
+    fn step(&mut self, context: &mut Context<Self>) {
+        if let Some(batch) = context.take_batch(&mut self.messages) {
+            let mut committed = Vec::new();
+            for message in batch {
+                match message {
+                    ApplyMessage::Committed(entries) => committed.push(entries),
+                    ApplyMessage::Install(install) => {
+                        self.apply(std::mem::take(&mut committed), context);
+                        self.install(install, context);
+                    }
+                    ApplyMessage::ClearTokens(done) => {
+                        self.change_tokens(vec![TokenChange::Clear]);
+                        // The member may be stopping.
+                        let _ = done.send(());
+                    }
+                }
+            }
+            self.apply(committed, context);
+        }
+        if let Some(uses) = context.take_batch(&mut self.token_uses) {
+            self.change_tokens(uses.into_iter().map(TokenChange::Use).collect());
+        }
     }
-}
-
-impl StreamHandler<Vec<ApplyMessage>> for ApplyLoop {
-    fn handle(&mut self, batch: Vec<ApplyMessage>, _: &mut Self::Context) {
-        self.handle_batch(batch);
-    }
-
-    fn finished(&mut self, _: &mut Self::Context) {}
-}
-
-impl StreamHandler<Vec<TokenUse>> for ApplyLoop {
-    fn handle(&mut self, uses: Vec<TokenUse>, _: &mut Self::Context) {
-        self.record_token_uses(uses);
-    }
-
-    fn finished(&mut self, _: &mut Self::Context) {}
 }

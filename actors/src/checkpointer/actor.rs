@@ -5,30 +5,13 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use super::metrics::CheckpointMetrics;
-use super::{CheckpointEvents, CheckpointJob, CheckpointMessage, CheckpointStore, StoreError};
+use super::{CheckpointEvents, CheckpointJob, CheckpointMessage, CheckpointStore};
 use crate::shared::{
-    FatalReport, MailboxRegistry, SendError, ThreadInbox, ThreadMailbox, lower_priority,
-    spawn_thread,
+    Actor, Context, MailboxRegistry, Runtime, SendError, ThreadInbox, ThreadMailbox,
 };
 
 /// Interval of closing removed files between checkpoints.
 const CLOSE_INTERVAL: Duration = Duration::from_secs(1);
-
-/// How the checkpointer's thread runs.
-#[derive(Clone, Debug)]
-pub struct CheckpointerOptions {
-    /// Capacity of the mailbox: requests that may wait while a checkpoint is written.
-    pub capacity: usize,
-    /// Added to the thread's nice value, 0 to 19. The default is 0: writes wait for checkpoints, so on a
-    /// busy machine a low priority would stall them.
-    pub nice: i32,
-}
-
-impl Default for CheckpointerOptions {
-    fn default() -> Self {
-        Self { capacity: 1, nice: 0 }
-    }
-}
 
 /// The running thread. The process may end without waiting for it: an unfinished checkpoint leaves
 /// only volumes that the next start removes.
@@ -45,47 +28,16 @@ pub struct CheckpointerHandle {
 }
 
 impl Checkpointer {
-    /// Starts the thread. It ends after `Stop`, when all senders are gone, or after the first
-    /// checkpoint that fails.
-    ///
-    /// # Errors
-    /// When the thread cannot be started.
-    pub fn start(
-        store: Box<dyn CheckpointStore>,
-        events: Box<dyn CheckpointEvents>,
-        metrics: CheckpointMetrics,
-        options: &CheckpointerOptions,
-        fatal: FatalReport,
-    ) -> io::Result<Self> {
-        let (link, checkpoint_writer) =
-            checkpoint_writer(store, events, metrics, options, &MailboxRegistry::default());
-        Self::run(link, checkpoint_writer, options, fatal)
-    }
-
-    /// Runs `checkpoint_writer` on a thread; see [`Checkpointer::start`]. A panic is reported through
-    /// `fatal`: without checkpoints the raft log would grow without limit.
+    /// Runs `writer` on a thread. The thread has normal priority, because writes wait for checkpoints.
     ///
     /// # Errors
     /// When the thread cannot be started.
     pub fn run(
         link: CheckpointerHandle,
-        checkpoint_writer: CheckpointWriter,
-        options: &CheckpointerOptions,
-        fatal: FatalReport,
+        writer: CheckpointWriter,
+        runtime: &Runtime,
     ) -> io::Result<Self> {
-        let nice = options.nice;
-        let thread = spawn_thread("checkpointer", fatal, move || {
-            // Threads that sled starts from this one inherit the priority.
-            lower_priority(nice);
-            checkpoint_writer.run();
-        })?;
-        Ok(Self { link, thread })
-    }
-
-    /// The sending end of the mailbox.
-    #[must_use]
-    pub fn link(&self) -> CheckpointerHandle {
-        self.link.clone()
+        Ok(Self { link, thread: runtime.spawn_on_thread("checkpointer", writer)? })
     }
 
     /// Sends `Stop` and waits until all checkpoints requested before are written.
@@ -115,68 +67,37 @@ impl CheckpointerHandle {
     }
 }
 
-/// Creates the actor and its mailbox in `mailboxes`. Uses only the capacity of `options`.
+/// Creates the actor and its mailbox in `mailboxes`. One request may wait while a checkpoint is written.
 #[must_use]
 pub fn checkpoint_writer(
     store: Box<dyn CheckpointStore>,
     events: Box<dyn CheckpointEvents>,
     metrics: CheckpointMetrics,
-    options: &CheckpointerOptions,
     mailboxes: &MailboxRegistry,
 ) -> (CheckpointerHandle, CheckpointWriter) {
-    let (messages, inbox) = mailboxes.thread_mailbox("checkpointer", options.capacity.max(1));
-    let checkpoint_writer = CheckpointWriter { store, events, metrics, inbox, stopped: false };
+    let (messages, inbox) = mailboxes.thread_mailbox("checkpointer", 1);
+    let checkpoint_writer = CheckpointWriter { store, events, metrics, inbox };
     (CheckpointerHandle { messages }, checkpoint_writer)
 }
 
-/// The actor. [`Checkpointer::run`] runs it on a thread; the simulator calls
-/// [`turn`](Self::turn).
+/// The actor. It stops after `Stop`, or after the first checkpoint that fails.
 pub struct CheckpointWriter {
     store: Box<dyn CheckpointStore>,
     events: Box<dyn CheckpointEvents>,
     metrics: CheckpointMetrics,
     inbox: ThreadInbox<CheckpointMessage>,
-    /// `Stop` was received; later messages are ignored.
-    stopped: bool,
 }
 
-impl CheckpointWriter {
-    /// Handles one message without blocking for more. Returns false when no message waits or the
-    /// actor was stopped.
-    ///
-    /// # Errors
-    /// The error that the thread would report before it ends. Drop the actor then: a failed fsync
-    /// must not be retried.
-    pub fn turn(&mut self) -> Result<bool, StoreError> {
-        if self.stopped {
-            return Ok(false);
-        }
-        let Some(message) = self.inbox.try_take() else { return Ok(false) };
-        self.serve(message).map(|()| true)
+impl Actor for CheckpointWriter {
+    const NAME: &'static str = "checkpointer";
+
+    fn start(&mut self, context: &mut Context<Self>) {
+        context.run_interval(CLOSE_INTERVAL, |writer, _| writer.store.close_removed_files());
     }
 
-    /// Number of messages in the mailbox.
-    #[must_use]
-    pub fn waiting(&self) -> usize {
-        self.inbox.waiting()
-    }
-
-    fn run(mut self) {
-        while !self.stopped
-            && let Some(message) =
-                self.inbox.take_with_idle_task(CLOSE_INTERVAL, || self.store.close_removed_files())
-        {
-            if let Err(error) = self.serve(message) {
-                return self.events.failed(error);
-            }
-        }
-    }
-
-    fn serve(&mut self, message: CheckpointMessage) -> Result<(), StoreError> {
-        let CheckpointMessage::Write(job) = message else {
-            self.stopped = true;
-            return Ok(());
-        };
+    fn step(&mut self, context: &mut Context<Self>) {
+        let Some(message) = context.take_one(&self.inbox) else { return };
+        let CheckpointMessage::Write(job) = message else { return context.stop() };
         let started = Instant::now();
         let result = self.store.write(&job);
         self.inbox.stats().record_busy_time(started);
@@ -187,13 +108,14 @@ impl CheckpointWriter {
                     false => self.metrics.observe(&checkpoint),
                 }
                 self.events.written(checkpoint);
-                Ok(())
             }
             Err(error) => {
                 self.metrics.add_failure();
                 let applied_index = job.applied_index;
                 tracing::error!(%error, applied_index, "failed to write checkpoint");
-                Err(error)
+                // A failed fsync must not be retried.
+                context.stop();
+                self.events.failed(error);
             }
         }
     }
@@ -209,7 +131,9 @@ mod tests {
     use prometheus::Registry;
 
     use super::*;
-    use crate::checkpointer::{CheckpointInfo, CheckpointWritten, LoadVisitor, Reclaim};
+    use crate::checkpointer::{
+        CheckpointInfo, CheckpointWritten, LoadVisitor, Reclaim, StoreError,
+    };
     use crate::mvcc::Store;
 
     fn job(applied_index: u64) -> CheckpointJob {
@@ -288,16 +212,13 @@ mod tests {
         let (report, events) = bounded(8);
         let registry = Registry::new();
         let mailboxes = MailboxRegistry::default();
-        let options = CheckpointerOptions::default();
         let (link, checkpoint_writer) = checkpoint_writer(
             Box::new(GatedStore { started: start, finish: finished }),
             Box::new(Events(report)),
             CheckpointMetrics::register(&registry).unwrap(),
-            &options,
             &mailboxes,
         );
-        let checkpointer =
-            Checkpointer::run(link, checkpoint_writer, &options, Arc::new(|_, _| {})).unwrap();
+        let checkpointer = Checkpointer::run(link, checkpoint_writer, &Runtime::default()).unwrap();
         World { checkpointer, started, finish, events, registry, mailboxes }
     }
 
@@ -310,7 +231,7 @@ mod tests {
     #[test]
     fn checkpointer_queues_one_request_and_rejects_the_next() {
         let world = world();
-        let link = world.checkpointer.link();
+        let link = world.checkpointer.link.clone();
         link.try_write(job(1)).unwrap();
         assert_eq!(world.started.recv(), Ok(1));
         link.try_write(job(2)).unwrap();
@@ -332,7 +253,7 @@ mod tests {
     #[test]
     fn checkpointer_reports_failure_and_stops() {
         let world = world();
-        let link = world.checkpointer.link();
+        let link = world.checkpointer.link.clone();
         link.try_write(job(13)).unwrap();
         world.finish.send(()).unwrap();
         assert_eq!(world.events.recv().unwrap(), Err("checkpoint: test".to_owned()));

@@ -16,8 +16,6 @@ pub use castd_storage::checkpoint::{
     SledStore, SledStoreOptions, StoreError,
 };
 
-pub use actor::{
-    CheckpointWriter, Checkpointer, CheckpointerHandle, CheckpointerOptions, checkpoint_writer,
-};
+pub use actor::{CheckpointWriter, Checkpointer, CheckpointerHandle, checkpoint_writer};
 pub use messages::{CheckpointEvents, CheckpointMessage};
 pub use metrics::CheckpointMetrics;

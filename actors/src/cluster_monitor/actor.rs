@@ -5,7 +5,6 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use actix::{Actor, AsyncContext, Context, StreamHandler};
 use raft::eraftpb::ConfState;
 
 use super::checks::Checks;
@@ -21,19 +20,13 @@ use crate::mvcc::View;
 use crate::peer_transport::{PeerMessage, PeerStatus};
 use crate::proposer::Proposer;
 use crate::raft_node::{RaftMessage, RaftStatus};
-use crate::shared::{
-    Clock, FatalReport, Inbox, Mailbox, Published, Publisher, Scheduler, Tick, fail_stop,
-    run_blocking, ticks,
-};
+use crate::shared::{Actor, Clock, Context, Inbox, Mailbox, Published, Publisher, run_blocking};
 
 /// The interval of ticks, and so the precision of ClusterMonitor's pauses and timeouts.
 pub const TICK: Duration = Duration::from_millis(100);
 
 /// Pause before a comparison that has shown a new difference is repeated.
 const CONFIRMATION_DELAY: Duration = Duration::from_millis(500);
-
-/// The actor's name in reports.
-const NAME: &str = "cluster_monitor";
 
 /// ClusterMonitor's connections to other actors.
 #[derive(Debug)]
@@ -78,8 +71,7 @@ pub struct ClusterMonitor {
     /// The time of the last tick. Running checks wait on it for their timeouts.
     tick_ms: Publisher<u64>,
     metrics: MonitorMetrics,
-    messages: Option<Inbox<MonitorMessage>>,
-    fatal: FatalReport,
+    messages: Inbox<MonitorMessage>,
 }
 
 impl ClusterMonitor {
@@ -90,7 +82,6 @@ impl ClusterMonitor {
         clock: Clock,
         messages: Inbox<MonitorMessage>,
         metrics: MonitorMetrics,
-        fatal: FatalReport,
     ) -> Self {
         let tick_ms = Publisher::new(clock.now_ms());
         let peers = Peers {
@@ -126,23 +117,10 @@ impl ClusterMonitor {
             checks,
             tick_ms,
             metrics,
-            messages: Some(messages),
-            fatal,
+            messages,
         };
         monitor.publish();
         monitor
-    }
-
-    /// Handles all queued messages; returns false when there are none. For the simulator,
-    /// which runs the actor without actix.
-    pub fn turn(&mut self, context: &mut impl Scheduler<Self>) -> bool {
-        let batch = self.messages.as_mut().and_then(Inbox::try_take);
-        batch.map(|batch| self.handle_batch(batch, context)).is_some()
-    }
-
-    /// Number of queued messages.
-    pub fn waiting(&self) -> usize {
-        self.messages.as_ref().map_or(0, Inbox::waiting)
     }
 
     /// Number of peers whose store has equalled this member's, and number of peers whose store differs.
@@ -150,58 +128,31 @@ impl ClusterMonitor {
         (self.divergence.agreeing_peers(), self.divergence.differing_peers())
     }
 
-    /// Starts the checks that are due. Must be called every [`TICK`].
-    pub fn tick(&mut self, context: &mut impl Scheduler<Self>) {
-        self.run(context, |monitor, context| {
-            let now_ms = monitor.now_ms();
-            monitor.tick_ms.set(Arc::new(now_ms));
-            monitor.publish();
-            if monitor.is_comparison_outdated() {
-                monitor.schedule.hurry_divergence();
-            }
-            for check in monitor.schedule.take_due(now_ms, monitor.edges.raft.get().is_leader) {
-                monitor.start(check, context);
-            }
-        });
-    }
-
-    /// Runs a callback; a panic in it ends the process. Without ClusterMonitor, a member whose store
-    /// differs would go on serving.
-    fn run<W: Scheduler<Self>>(&mut self, context: &mut W, body: impl FnOnce(&mut Self, &mut W)) {
-        let fatal = FatalReport::clone(&self.fatal);
-        fail_stop(NAME, &fatal, || body(self, context));
+    /// Starts the checks that are due.
+    fn tick(&mut self, context: &mut Context<Self>) {
+        let now_ms = self.now_ms();
+        self.tick_ms.set(Arc::new(now_ms));
+        self.publish();
+        if self.is_comparison_outdated() {
+            self.schedule.hurry_divergence();
+        }
+        for check in self.schedule.take_due(now_ms, self.edges.raft.get().is_leader) {
+            self.start_check(check, context);
+        }
     }
 
     /// Runs the steps of a check, and then passes their result to `then`.
-    fn spawn<W: Scheduler<Self>, T: 'static>(
+    fn spawn<T: 'static>(
         &self,
-        context: &mut W,
+        context: &mut Context<Self>,
         steps: impl AsyncFnOnce(Checks) -> T + 'static,
-        then: impl FnOnce(&mut Self, &mut W, T) + 'static,
+        then: impl FnOnce(&mut Self, &mut Context<Self>, T) + 'static,
     ) {
         let checks = self.checks.clone();
-        context.run_when_ready(async move { steps(checks).await }, |monitor, context, result| {
-            monitor.run(context, |monitor, context| then(monitor, context, result));
-        });
+        context.run_when_ready(async move { steps(checks).await }, then);
     }
 
-    fn handle_batch(&mut self, batch: Vec<MonitorMessage>, context: &mut impl Scheduler<Self>) {
-        self.run(context, |monitor, context| {
-            for message in batch {
-                match message {
-                    MonitorMessage::Begin { checks_hashes } => {
-                        monitor.begin(checks_hashes, context)
-                    }
-                    MonitorMessage::PeerVersions(reply) => {
-                        let ask = async |checks: Checks| checks.peers.ask_versions().await;
-                        monitor.spawn(context, ask, |_, _, versions| drop(reply.send(versions)));
-                    }
-                }
-            }
-        });
-    }
-
-    fn begin<W: Scheduler<Self>>(&mut self, checks_hashes: bool, context: &mut W) {
+    fn begin(&mut self, checks_hashes: bool, context: &mut Context<Self>) {
         assert!(!std::mem::replace(&mut self.has_caught_up, true), "the checks begin once");
         self.publish();
         let checks_hashes = checks_hashes && self.divergence.begin_initial_check();
@@ -237,12 +188,12 @@ impl ClusterMonitor {
         }
     }
 
-    fn start<W: Scheduler<Self>>(&mut self, check: Check, context: &mut W) {
+    fn start_check(&mut self, check: Check, context: &mut Context<Self>) {
         let is_leader = self.edges.raft.get().is_leader;
         let may_accuse_peers = is_leader && !self.divergence.quarantine().withholds_data();
         // The timeout for the peers' hashes is the check's interval.
         let timeout = self.schedule.pause(check, 0).unwrap_or_default();
-        let finish = move |monitor: &mut Self, _: &mut W, ()| monitor.finish(check);
+        let finish = move |monitor: &mut Self, _: &mut Context<Self>, ()| monitor.finish(check);
         match check {
             Check::ClusterVersion if is_leader => {
                 self.spawn(context, async |checks| checks.update_cluster_version().await, finish);
@@ -272,7 +223,7 @@ impl ClusterMonitor {
         self.schedule.finish(check, self.now_ms(), self.view().db_size());
     }
 
-    fn check_compactions(&mut self, timeout: Duration, context: &mut impl Scheduler<Self>) {
+    fn check_compactions(&mut self, timeout: Duration, context: &mut Context<Self>) {
         let checked = self.checked_compaction;
         let compare =
             async move |checks: Checks| checks.compare_compactions(checked, timeout).await;
@@ -288,7 +239,7 @@ impl ClusterMonitor {
         });
     }
 
-    fn check_peer_rules(&mut self, context: &mut impl Scheduler<Self>) {
+    fn check_peer_rules(&mut self, context: &mut Context<Self>) {
         let (view, peers) = (self.view(), self.edges.peers.get());
         self.warnings.update(view.cluster(), &peers);
         if new_peer_rules(self.edges.member_id, view.cluster(), &peers).is_none() {
@@ -321,10 +272,10 @@ impl ClusterMonitor {
 
     /// Compares this member's store with the stores of its peers if they may differ. Then it calls `then`,
     /// unless the member must exit.
-    fn check_divergence<W: Scheduler<Self>>(
+    fn check_divergence(
         &mut self,
-        context: &mut W,
-        then: impl FnOnce(&mut Self, &mut W) + 'static,
+        context: &mut Context<Self>,
+        then: impl FnOnce(&mut Self, &mut Context<Self>) + 'static,
     ) {
         self.compared_among = self.participants();
         if !self.divergence.needs_comparison(&self.edges.peers.get()) {
@@ -334,11 +285,11 @@ impl ClusterMonitor {
         self.compare_after(Duration::ZERO, context, then);
     }
 
-    fn compare_after<W: Scheduler<Self>>(
+    fn compare_after(
         &mut self,
         delay: Duration,
-        context: &mut W,
-        then: impl FnOnce(&mut Self, &mut W) + 'static,
+        context: &mut Context<Self>,
+        then: impl FnOnce(&mut Self, &mut Context<Self>) + 'static,
     ) {
         let compare = async move |checks: Checks| {
             if !delay.is_zero() {
@@ -354,11 +305,11 @@ impl ClusterMonitor {
         });
     }
 
-    fn record_digests<W: Scheduler<Self>>(
+    fn record_digests(
         &mut self,
         digests: &Digests,
-        context: &mut W,
-        then: impl FnOnce(&mut Self, &mut W) + 'static,
+        context: &mut Context<Self>,
+        then: impl FnOnce(&mut Self, &mut Context<Self>) + 'static,
     ) {
         let view = self.view();
         self.divergence.retain_peers(|id| view.cluster().members.contains_key(id));
@@ -429,25 +380,22 @@ impl ClusterMonitor {
 }
 
 impl Actor for ClusterMonitor {
-    type Context = Context<Self>;
+    const NAME: &'static str = "cluster_monitor";
 
-    fn started(&mut self, context: &mut Self::Context) {
-        context.add_stream(self.messages.take().expect("an actor starts once"));
-        context.add_stream(ticks(TICK));
+    fn start(&mut self, context: &mut Context<Self>) {
+        context.run_interval(TICK, Self::tick);
         self.follow_peers(context);
     }
-}
 
-impl StreamHandler<Vec<MonitorMessage>> for ClusterMonitor {
-    fn handle(&mut self, batch: Vec<MonitorMessage>, context: &mut Self::Context) {
-        self.handle_batch(batch, context);
-    }
-
-    fn finished(&mut self, _: &mut Self::Context) {}
-}
-
-impl StreamHandler<Tick> for ClusterMonitor {
-    fn handle(&mut self, _: Tick, context: &mut Self::Context) {
-        self.tick(context);
+    fn step(&mut self, context: &mut Context<Self>) {
+        for message in context.take_batch(&mut self.messages).unwrap_or_default() {
+            match message {
+                MonitorMessage::Begin { checks_hashes } => self.begin(checks_hashes, context),
+                MonitorMessage::PeerVersions(reply) => {
+                    let ask = async |checks: Checks| checks.peers.ask_versions().await;
+                    self.spawn(context, ask, |_, _, versions| drop(reply.send(versions)));
+                }
+            }
+        }
     }
 }

@@ -10,6 +10,7 @@
 //! |---|---|
 //! | `schedule`, `majority`, `divergence`, `corruption`, `versions`, `peer_rules` | the core, which decides |
 //! | `peers`, `checks`, `comparison` | ask the peers and wait for their answers; they keep no state |
+//! | `proposal_check` | applies the rules for peers to a client's write |
 //! | `actor` | starts the checks that are due, and passes their results to the core |
 
 mod actor;
@@ -22,6 +23,7 @@ mod majority;
 mod metrics;
 mod peer_rules;
 mod peers;
+mod proposal_check;
 mod quarantine;
 mod schedule;
 mod versions;
@@ -37,7 +39,7 @@ pub use corruption::InitialCheckError;
 pub use hashes::StoreHashes;
 pub use majority::{Digest, Digests, Verdict};
 pub use metrics::MonitorMetrics;
-pub(crate) use peer_rules::check_members_can_apply;
+pub(crate) use proposal_check::ProposalCheck;
 pub use quarantine::Quarantine;
 pub use versions::{Version, storage_version};
 

@@ -13,7 +13,7 @@ use crate::peer_transport::PeerStatus;
 use crate::shared::Error;
 
 /// Checks that all members know an operation, and apply it with the same result as this member.
-pub(crate) fn check_members_can_apply(
+pub(super) fn check_members_can_apply(
     own_id: u64,
     cluster: &ClusterState,
     peers: &PeerStatus,

@@ -11,10 +11,8 @@ use crate::proposer::Proposer;
 use crate::quota::Quota;
 use crate::raft_node::RaftStatus;
 use crate::shared::{
-    Clock, Error, FatalReport, Inbox, Published, Publisher, Scheduler, ThreadMailbox, fail_stop,
-    lower_priority,
+    Actor, Context, Error, Inbox, Published, Publisher, ThreadMailbox, lower_priority,
 };
-use actix::{Actor, AsyncContext, Context, StreamHandler};
 use castd_proto::etcdserverpb::alarm_request::AlarmAction;
 use castd_proto::etcdserverpb::internal_raft_request::Op;
 use castd_proto::etcdserverpb::{AlarmRequest, AlarmType, CompactionRequest};
@@ -34,9 +32,6 @@ const HASH_NICE: i32 = 10;
 
 /// Pause of automatic defragmentation after the disk had no room.
 const NO_ROOM_PAUSE_MS: u64 = 60_000;
-
-/// The actor's name in reports.
-const NAME: &str = "compactor";
 
 /// The interval at which the schedule is checked.
 pub const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -81,7 +76,6 @@ pub struct Compactor {
     schedule: Schedule,
     settings: CompactorSettings,
     edges: CompactorEdges,
-    clock: Clock,
     /// The NOSPACE alarm is being raised.
     is_raising_alarm: bool,
     /// A scrub step or the pause after it is pending.
@@ -97,26 +91,22 @@ pub struct Compactor {
     /// The views of compactions whose history is not hashed yet, and their previous compact revisions.
     to_hash: VecDeque<(Arc<View>, i64)>,
     is_hashing: bool,
-    messages: Option<Inbox<CompactorMessage>>,
-    fatal: FatalReport,
+    messages: Inbox<CompactorMessage>,
 }
 
 impl Compactor {
-    /// Creates the actor with its inbox. `clock` is the schedule's clock.
+    /// Creates the actor with its inbox.
     pub fn new(
         schedule: Schedule,
         settings: CompactorSettings,
         edges: CompactorEdges,
-        clock: Clock,
         messages: Inbox<CompactorMessage>,
-        fatal: FatalReport,
     ) -> Self {
         let scrubbed_revision = edges.view.get().compact_revision();
         Self {
             schedule,
             settings,
             edges,
-            clock,
             is_raising_alarm: false,
             is_scrubbing: false,
             must_scrub_again: false,
@@ -125,51 +115,13 @@ impl Compactor {
             scrubbed_revision,
             to_hash: VecDeque::new(),
             is_hashing: false,
-            messages: Some(messages),
-            fatal,
+            messages,
         }
-    }
-
-    /// Runs a callback; a panic in it ends the process. Without Compactor, the store would grow
-    /// without limit.
-    fn run<W: Scheduler<Self>>(&mut self, context: &mut W, body: impl FnOnce(&mut Self, &mut W)) {
-        let fatal = FatalReport::clone(&self.fatal);
-        fail_stop(NAME, &fatal, || body(self, context));
-    }
-
-    /// Continues the scrubbing that the last process did not finish.
-    pub fn begin(&mut self, context: &mut impl Scheduler<Self>) {
-        self.scrub(context);
-    }
-
-    /// Handles all queued messages; returns false when there are none. For the simulator,
-    /// which runs the actor without actix.
-    pub fn turn(&mut self, context: &mut impl Scheduler<Self>) -> bool {
-        let batch = self.messages.as_mut().and_then(Inbox::try_take);
-        batch.map(|batch| self.handle_batch(batch, context)).is_some()
-    }
-
-    fn handle_batch(&mut self, batch: Vec<CompactorMessage>, context: &mut impl Scheduler<Self>) {
-        self.run(context, |compactor, context| {
-            // For any message: a notice of a compaction may have been lost to a full mailbox.
-            compactor.scrub(context);
-            for message in batch {
-                match message {
-                    CompactorMessage::Compacted => {}
-                    CompactorMessage::Hash { view, previous } => {
-                        compactor.hash(view, previous, context);
-                    }
-                    CompactorMessage::QuotaExceeded { cost_bytes, raised } => {
-                        compactor.raise_alarm(cost_bytes, raised, context);
-                    }
-                }
-            }
-        });
     }
 
     /// Hashes the history before a compaction, after those that came before. Skips it if too many wait:
     /// each keeps its history.
-    fn hash(&mut self, view: Arc<View>, previous: i64, context: &mut impl Scheduler<Self>) {
+    fn hash(&mut self, view: Arc<View>, previous: i64, context: &mut Context<Self>) {
         let kept_bytes: u64 = self.to_hash.iter().map(|(view, _)| view.unsaved_bytes()).sum();
         if self.to_hash.len() < HASHES_WAITING_MAX && kept_bytes < HASHES_WAITING_BYTES_MAX {
             self.to_hash.push_back((view, previous));
@@ -180,7 +132,7 @@ impl Compactor {
     }
 
     /// Hashes on a thread of its own, and publishes the hash.
-    fn hash_next<W: Scheduler<Self>>(&mut self, context: &mut W) {
+    fn hash_next(&mut self, context: &mut Context<Self>) {
         let Some((view, previous)) = self.to_hash.pop_front() else { return };
         let (done, hash) = oneshot::channel();
         #[expect(clippy::disallowed_methods, reason = "the thread has no other task")]
@@ -193,7 +145,7 @@ impl Compactor {
             return tracing::warn!(%error, "cannot start a thread to hash a compaction");
         }
         self.is_hashing = true;
-        context.run_when_ready(hash, |compactor: &mut Self, context: &mut W, hash| {
+        context.run_when_ready(hash, |compactor: &mut Self, context: &mut Context<Self>, hash| {
             compactor.is_hashing = false;
             compactor.hash_next(context);
             let Ok(hash) = hash else { return };
@@ -215,7 +167,7 @@ impl Compactor {
         &mut self,
         cost_bytes: u64,
         raised: oneshot::Sender<()>,
-        context: &mut impl Scheduler<Self>,
+        context: &mut Context<Self>,
     ) {
         if std::mem::replace(&mut self.is_raising_alarm, true) {
             return;
@@ -249,18 +201,8 @@ impl Compactor {
         });
     }
 
-    /// Number of queued messages.
-    pub fn waiting(&self) -> usize {
-        self.messages.as_ref().map_or(0, Inbox::waiting)
-    }
-
-    /// Compacts if the schedule says so. Must be called every [`CHECK_INTERVAL`].
-    pub fn compact_if_due(&mut self, context: &mut impl Scheduler<Self>) {
-        self.run(context, Self::compact_at_due_revision);
-    }
-
-    fn compact_at_due_revision<W: Scheduler<Self>>(&mut self, context: &mut W) {
-        let now_ms = self.clock.now_ms();
+    fn compact_if_due(&mut self, context: &mut Context<Self>) {
+        let now_ms = context.now_ms();
         let (view, is_leader) = (self.edges.view.get(), self.edges.raft.get().is_leader);
         let due = self.schedule.due_revision(now_ms, view.revision(), is_leader);
         // The previous leader may have made this compaction.
@@ -279,9 +221,9 @@ impl Compactor {
 
     /// Starts a defragmentation if enough space is unused. As after a compaction, Mvcc then asks this
     /// actor to drive the steps that rewrite the blocks.
-    fn defragment_if_due(&mut self) {
+    fn defragment_if_due(&mut self, context: &mut Context<Self>) {
         let sizes = self.edges.view.get().db_sizes();
-        let is_paused = self.clock.now_ms() < self.next_defragmentation_ms;
+        let is_paused = context.now_ms() < self.next_defragmentation_ms;
         if self.is_scrubbing || is_paused || !self.settings.quota.wants_defragmentation(sizes) {
             return;
         }
@@ -295,7 +237,7 @@ impl Compactor {
         }
     }
 
-    fn scrub<W: Scheduler<Self>>(&mut self, context: &mut W) {
+    fn scrub(&mut self, context: &mut Context<Self>) {
         if self.is_scrubbing {
             self.must_scrub_again = true;
             return;
@@ -303,30 +245,28 @@ impl Compactor {
         let (progress, answer) = QueryReply::new(None);
         let message = MvccMessage::Scrub { records: self.settings.pace.records, progress };
         self.is_scrubbing = true;
-        self.scrub_started_ms.get_or_insert(self.clock.now_ms());
+        self.scrub_started_ms.get_or_insert(context.now_ms());
         // If the mailbox is full, writes go first and the step is repeated after the pause.
         let sent = self.edges.mvcc.try_send(message).is_ok();
         let step = async move { if sent { answer.await.ok() } else { None } };
         context.run_when_ready(step, |compactor, context, progress| match progress {
-            Some(progress) if progress.done => compactor.run(context, |compactor, context| {
-                compactor.log_finished_scrub(progress.marked);
+            Some(progress) if progress.done => {
+                compactor.log_finished_scrub(progress.marked, context.now_ms());
                 if progress.has_lacked_room {
-                    compactor.pause_defragmentation();
+                    compactor.pause_defragmentation(context.now_ms());
                 }
                 compactor.finish_step(context, true);
-            }),
+            }
             _ => {
                 let pause = compactor.settings.pace.pause;
                 context.run_after(pause, |compactor, context| {
-                    compactor
-                        .run(context, |compactor, context| compactor.finish_step(context, false));
+                    compactor.finish_step(context, false);
                 });
             }
         });
     }
 
-    fn pause_defragmentation(&mut self) {
-        let now_ms = self.clock.now_ms();
+    fn pause_defragmentation(&mut self, now_ms: u64) {
         if now_ms >= self.next_defragmentation_ms {
             self.next_defragmentation_ms = now_ms + NO_ROOM_PAUSE_MS;
             tracing::warn!(
@@ -336,10 +276,10 @@ impl Compactor {
     }
 
     /// Logs etcd's message, which scripts wait for, if the scrub has freed a new compaction.
-    fn log_finished_scrub(&mut self, revision: i64) {
+    fn log_finished_scrub(&mut self, revision: i64, now_ms: u64) {
         let Some(started_ms) = self.scrub_started_ms.take() else { return };
         if std::mem::replace(&mut self.scrubbed_revision, revision) < revision {
-            let took = Duration::from_millis(self.clock.now_ms().saturating_sub(started_ms));
+            let took = Duration::from_millis(now_ms.saturating_sub(started_ms));
             let view = self.edges.view.get();
             tracing::info!(
                 { "compact-revision" = revision, ?took, "current-db-size-bytes" = view.db_size(),
@@ -349,7 +289,7 @@ impl Compactor {
         }
     }
 
-    fn finish_step<W: Scheduler<Self>>(&mut self, context: &mut W, is_done: bool) {
+    fn finish_step(&mut self, context: &mut Context<Self>, is_done: bool) {
         self.is_scrubbing = false;
         if !is_done || std::mem::take(&mut self.must_scrub_again) {
             self.scrub(context);
@@ -358,24 +298,31 @@ impl Compactor {
 }
 
 impl Actor for Compactor {
-    type Context = Context<Self>;
+    const NAME: &'static str = "compactor";
 
-    fn started(&mut self, context: &mut Self::Context) {
-        context.add_stream(self.messages.take().expect("an actor starts once"));
+    fn start(&mut self, context: &mut Context<Self>) {
         if self.schedule.is_enabled() {
             context.run_interval(CHECK_INTERVAL, Self::compact_if_due);
         }
         if self.settings.quota.unused_bytes_max.is_some() {
-            context.run_interval(CHECK_INTERVAL, |compactor, _| compactor.defragment_if_due());
+            context.run_interval(CHECK_INTERVAL, Self::defragment_if_due);
         }
-        self.begin(context);
-    }
-}
-
-impl StreamHandler<Vec<CompactorMessage>> for Compactor {
-    fn handle(&mut self, batch: Vec<CompactorMessage>, context: &mut Self::Context) {
-        self.handle_batch(batch, context);
+        // Continues the scrubbing that the last process did not finish.
+        self.scrub(context);
     }
 
-    fn finished(&mut self, _: &mut Self::Context) {}
+    fn step(&mut self, context: &mut Context<Self>) {
+        let Some(batch) = context.take_batch(&mut self.messages) else { return };
+        // For any message: a notice of a compaction may have been lost to a full mailbox.
+        self.scrub(context);
+        for message in batch {
+            match message {
+                CompactorMessage::Compacted => {}
+                CompactorMessage::Hash { view, previous } => self.hash(view, previous, context),
+                CompactorMessage::QuotaExceeded { cost_bytes, raised } => {
+                    self.raise_alarm(cost_bytes, raised, context);
+                }
+            }
+        }
+    }
 }

@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use actix::{Actor, AsyncContext, Context, StreamHandler};
 use castd_proto::castdpb::{Question, answer, question};
 use castd_proto::etcdserverpb::internal_raft_request::Op;
 use castd_proto::etcdserverpb::{LeaseCheckpoint, LeaseCheckpointRequest, LeaseRevokeRequest};
@@ -17,13 +16,9 @@ use crate::mvcc::LeaseChange;
 use crate::peer_transport::{PeerMessage, PeerStatus};
 use crate::proposer::Proposer;
 use crate::raft_node::{RaftMessage, RaftStatus, ReadReply};
-use crate::shared::{
-    Clock, Error, FatalReport, Inbox, InjectedFault, Mailbox, Published, Scheduler, fail_stop,
-    is_injected,
-};
+use crate::shared::{Actor, Context, Error, Inbox, InjectedFault, Mailbox, Published, is_injected};
 
-const NAME: &str = "lease_manager";
-/// The interval of [`LeaseManager::tick`].
+/// The interval at which the leader looks for expired leases.
 pub const TICK: Duration = Duration::from_millis(100);
 /// How often waiting keep-alives are retried and timed out.
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
@@ -58,10 +53,8 @@ pub struct LeaseManager {
     applied_term: u64,
     holders: Holders,
     edges: LeaseEdges,
-    clock: Clock,
-    messages: Option<Inbox<LeaseMessage>>,
+    messages: Inbox<LeaseMessage>,
     metrics: LeaseMetrics,
-    fatal: FatalReport,
     /// A timer for the next retry of keep-alives is running.
     is_retrying: bool,
     /// A timer for the next step is running.
@@ -71,15 +64,13 @@ pub struct LeaseManager {
 }
 
 impl LeaseManager {
-    /// Creates the actor with its inbox. `clock` gives the time for `core` and `keep_alives`.
+    /// Creates the actor with its inbox.
     pub fn new(
         core: LeaseCore,
         keep_alives: KeepAliveQueue<KeepAliveReply>,
         edges: LeaseEdges,
-        clock: Clock,
         messages: Inbox<LeaseMessage>,
         metrics: LeaseMetrics,
-        fatal: FatalReport,
     ) -> Self {
         Self {
             core,
@@ -88,51 +79,18 @@ impl LeaseManager {
             applied_term: 0,
             holders: Holders::default(),
             edges,
-            clock,
-            messages: Some(messages),
+            messages,
             metrics,
-            fatal,
             is_retrying: false,
             is_stepping: false,
             is_revoking: false,
         }
     }
 
-    /// Handles all queued messages; returns false when there are none. For the simulator,
-    /// which runs the actor without actix.
-    pub fn turn(&mut self, context: &mut impl Scheduler<Self>) -> bool {
-        let batch = self.messages.as_mut().and_then(Inbox::try_take);
-        batch.map(|batch| self.handle_batch(batch, context)).is_some()
-    }
-
-    /// Number of queued messages.
-    pub fn waiting(&self) -> usize {
-        self.messages.as_ref().map_or(0, Inbox::waiting)
-    }
-
-    fn handle_batch(&mut self, batch: Vec<LeaseMessage>, context: &mut impl Scheduler<Self>) {
-        self.run(context, |manager, context| {
-            manager.update_role();
-            batch.into_iter().for_each(|message| manager.handle(message));
-            manager.step(context);
-            manager.process_keep_alives(context);
-        });
-    }
-
-    fn now_ms(&self) -> u64 {
-        self.clock.now_ms()
-    }
-
-    /// Runs a callback; a panic in it ends the process.
-    fn run<W: Scheduler<Self>>(&mut self, context: &mut W, body: impl FnOnce(&mut Self, &mut W)) {
-        let fatal = FatalReport::clone(&self.fatal);
-        fail_stop(NAME, &fatal, || body(self, context));
-    }
-
-    fn update_role(&mut self) -> Role {
+    fn update_role(&mut self, context: &Context<Self>) -> Role {
         let status = self.edges.raft.get();
         let term = (status.is_leader && self.applied_term == status.term).then_some(status.term);
-        self.core.set_leader_term(term, self.now_ms());
+        self.core.set_leader_term(term, context.now_ms());
         match (term, status.leader) {
             (Some(term), _) => Role::Leader(term),
             (None, _) if status.is_leader => Role::NewLeader,
@@ -144,38 +102,34 @@ impl LeaseManager {
         }
     }
 
-    /// Revokes expired leases and proposes due checkpoints. Must be called every [`TICK`].
-    pub fn tick(&mut self, context: &mut impl Scheduler<Self>) {
-        self.run(context, |manager, context| {
-            manager.update_role();
-            manager.step(context);
-            manager.revoke_expired(context);
-            manager.propose_checkpoints(context);
-            manager.process_keep_alives(context);
-        });
+    /// Revokes expired leases and proposes due checkpoints.
+    fn tick(&mut self, context: &mut Context<Self>) {
+        self.update_role(context);
+        self.continue_work(context);
+        self.revoke_expired(context);
+        self.propose_checkpoints(context);
+        self.process_keep_alives(context);
     }
 
     /// Lets the core do its work in steps, with pauses for consensus.
-    fn step<W: Scheduler<Self>>(&mut self, context: &mut W) {
+    fn continue_work(&mut self, context: &mut Context<Self>) {
         if self.is_stepping || !self.core.has_work() {
             return;
         }
         self.is_stepping = true;
         context.run_after(STEP_PAUSE, |manager, context| {
             manager.is_stepping = false;
-            manager.run(context, |manager, context| {
-                manager.core.step();
-                manager.step(context);
-            });
+            manager.core.step();
+            manager.continue_work(context);
         });
     }
 
     /// Proposes the next batch of revocations, unless one is pending.
-    fn revoke_expired<W: Scheduler<Self>>(&mut self, context: &mut W) {
+    fn revoke_expired(&mut self, context: &mut Context<Self>) {
         if self.is_revoking {
             return;
         }
-        let now_ms = self.now_ms();
+        let now_ms = context.now_ms();
         self.keep_alives.postpone_expiry(&mut self.core, now_ms);
         let expired = self.core.take_expired(now_ms);
         let follower_term = is_injected(InjectedFault::LeaseEndedByFollower).then_some(0);
@@ -196,15 +150,15 @@ impl LeaseManager {
             join_all(expired.into_iter().map(revoke)).await
         };
         context.run_when_ready(revocations, move |manager, context, outcomes| {
-            manager.run(context, |manager, context| manager.revoked(context, committed, &outcomes));
+            manager.revoked(context, committed, &outcomes);
         });
     }
 
     /// A batch of revocations is finished. `committed` is the commit index from before it was
     /// proposed.
-    fn revoked<W: Scheduler<Self>>(
+    fn revoked(
         &mut self,
-        context: &mut W,
+        context: &mut Context<Self>,
         committed: u64,
         outcomes: &[(i64, Result<(), Error>)],
     ) {
@@ -230,8 +184,8 @@ impl LeaseManager {
         }
     }
 
-    fn propose_checkpoints(&mut self, context: &mut impl Scheduler<Self>) {
-        let due = self.core.take_due_checkpoints(self.now_ms());
+    fn propose_checkpoints(&mut self, context: &mut Context<Self>) {
+        let due = self.core.take_due_checkpoints(context.now_ms());
         let Some(term) = self.core.leader_term() else { return };
         if due.is_empty() {
             return;
@@ -249,36 +203,34 @@ impl LeaseManager {
     }
 
     /// Proposes an operation that is valid in this term only.
-    fn propose<W: Scheduler<Self>>(
+    fn propose(
         &self,
-        context: &mut W,
+        context: &mut Context<Self>,
         term: u64,
         op: Op,
-        then: impl FnOnce(&mut Self, &mut W, Result<(), Error>) + 'static,
+        then: impl FnOnce(&mut Self, &mut Context<Self>, Result<(), Error>) + 'static,
     ) {
         let proposer = self.edges.proposer.clone();
         let proposal = async move { proposer.propose_in_term(term, op).await.map(|_| ()) };
-        context.run_when_ready(proposal, |manager, context, outcome| {
-            manager.run(context, |manager, context| then(manager, context, outcome));
-        });
+        context.run_when_ready(proposal, then);
     }
 
     /// Answers waiting keep-alives, and starts what the others need.
-    fn process_keep_alives<W: Scheduler<Self>>(&mut self, context: &mut W) {
-        let role = self.update_role();
-        let now_ms = self.now_ms();
+    fn process_keep_alives(&mut self, context: &mut Context<Self>) {
+        let role = self.update_role(context);
+        let now_ms = context.now_ms();
         let effects = self.keep_alives.process(&mut self.core, role, now_ms);
         self.carry_out(context, effects);
     }
 
-    fn retry_keep_alives<W: Scheduler<Self>>(&mut self, context: &mut W) {
-        let role = self.update_role();
-        let now_ms = self.now_ms();
+    fn retry_keep_alives(&mut self, context: &mut Context<Self>) {
+        let role = self.update_role(context);
+        let now_ms = context.now_ms();
         let effects = self.keep_alives.retry(&mut self.core, role, now_ms);
         self.carry_out(context, effects);
     }
 
-    fn carry_out<W: Scheduler<Self>>(&mut self, context: &mut W, effects: Effects<KeepAliveReply>) {
+    fn carry_out(&mut self, context: &mut Context<Self>, effects: Effects<KeepAliveReply>) {
         let Effects { answers, renewed, actions } = effects;
         self.metrics.renewed.inc_by(renewed);
         self.follower_batches.send(answers);
@@ -299,14 +251,14 @@ impl LeaseManager {
             self.is_retrying = true;
             context.run_after(RETRY_INTERVAL, |manager, context| {
                 manager.is_retrying = false;
-                manager.run(context, Self::retry_keep_alives::<W>);
+                manager.retry_keep_alives(context);
             });
         }
     }
 
     fn confirm_leadership(
         &self,
-        context: &mut impl Scheduler<Self>,
+        context: &mut Context<Self>,
         batch_id: u64,
         waits_for_apply: bool,
     ) {
@@ -328,7 +280,7 @@ impl LeaseManager {
 
     fn clear_checkpoints(
         &self,
-        context: &mut impl Scheduler<Self>,
+        context: &mut Context<Self>,
         batch_id: u64,
         term: u64,
         ids: &[i64],
@@ -342,7 +294,7 @@ impl LeaseManager {
         });
     }
 
-    fn forward(&self, context: &mut impl Scheduler<Self>, batch_id: u64, to: u64, ids: Vec<i64>) {
+    fn forward(&self, context: &mut Context<Self>, batch_id: u64, to: u64, ids: Vec<i64>) {
         let keep_alives = question::KeepAlive { ids, accepts_partial: true };
         let question = Question { question: Some(question::Question::KeepAlive(keep_alives)) };
         let (reply, answer) = oneshot::channel();
@@ -354,15 +306,13 @@ impl LeaseManager {
             }
         };
         context.run_when_ready(request, move |manager, context, answer| {
-            manager.run(context, |manager, context| {
-                let effects = manager.keep_alives.leader_answered(batch_id, answer);
-                manager.carry_out(context, effects);
-            });
+            let effects = manager.keep_alives.leader_answered(batch_id, answer);
+            manager.carry_out(context, effects);
         });
     }
 
-    fn handle(&mut self, message: LeaseMessage) {
-        let now_ms = self.now_ms();
+    fn handle(&mut self, message: LeaseMessage, context: &Context<Self>) {
+        let now_ms = context.now_ms();
         match message {
             LeaseMessage::Changed(changes) => {
                 for change in changes {
@@ -375,7 +325,7 @@ impl LeaseManager {
             }
             LeaseMessage::TermApplied(term) => {
                 self.applied_term = term;
-                self.update_role();
+                self.update_role(context);
             }
             LeaseMessage::Reset(leases) => {
                 self.holders = Holders::default();
@@ -415,20 +365,19 @@ impl LeaseManager {
 }
 
 impl Actor for LeaseManager {
-    type Context = Context<Self>;
+    const NAME: &'static str = "lease_manager";
 
-    fn started(&mut self, context: &mut Self::Context) {
-        context.add_stream(self.messages.take().expect("an actor starts once"));
+    fn start(&mut self, context: &mut Context<Self>) {
         context.run_interval(TICK, Self::tick);
     }
-}
 
-impl StreamHandler<Vec<LeaseMessage>> for LeaseManager {
-    fn handle(&mut self, batch: Vec<LeaseMessage>, context: &mut Self::Context) {
-        self.handle_batch(batch, context);
+    fn step(&mut self, context: &mut Context<Self>) {
+        let Some(batch) = context.take_batch(&mut self.messages) else { return };
+        self.update_role(context);
+        batch.into_iter().for_each(|message| self.handle(message, context));
+        self.continue_work(context);
+        self.process_keep_alives(context);
     }
-
-    fn finished(&mut self, _: &mut Self::Context) {}
 }
 
 #[cfg(test)]

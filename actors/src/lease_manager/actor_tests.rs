@@ -1,37 +1,14 @@
-//! Tests of the actor with timers that the test fires.
+//! Tests of the actor with a clock that the test sets.
 
-use std::collections::VecDeque;
 use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::task::Waker;
 
 use prometheus::Registry;
 
 use super::*;
 use crate::lease_manager::{KeepAliveSettings, LeaseSettings};
-use crate::shared::{Credits, MailboxRegistry};
-
-type Timer = (Duration, Box<dyn FnOnce(&mut LeaseManager, &mut Timers)>);
-
-/// The started timers, in order. Futures are ignored.
-#[derive(Default)]
-struct Timers(VecDeque<Timer>);
-
-impl Scheduler<LeaseManager> for Timers {
-    fn run_when_ready<T: 'static>(
-        &mut self,
-        _: impl Future<Output = T> + 'static,
-        _: impl FnOnce(&mut LeaseManager, &mut Self, T) + 'static,
-    ) {
-    }
-
-    fn run_after(
-        &mut self,
-        delay: Duration,
-        then: impl FnOnce(&mut LeaseManager, &mut Self) + 'static,
-    ) {
-        self.0.push_back((delay, Box::new(then)));
-    }
-}
+use crate::shared::{Clock, Credits, Driver, MailboxRegistry, Runtime};
 
 /// A follower's manager with this number of leases of ten seconds.
 fn manager(leases: i64, leases_per_step: usize) -> (LeaseManager, Mailbox<LeaseMessage>) {
@@ -52,10 +29,8 @@ fn manager(leases: i64, leases_per_step: usize) -> (LeaseManager, Mailbox<LeaseM
         LeaseCore::new(settings, (1..=leases).map(|id| (id, 10, 0)), 0),
         KeepAliveQueue::new(KeepAliveSettings::default()),
         edges,
-        Clock::manual(Arc::new(AtomicU64::new(0))),
         messages,
         LeaseMetrics::new(&Registry::new()).unwrap(),
-        Arc::new(|_, error| panic!("{error}")),
     );
     (manager, own)
 }
@@ -63,36 +38,33 @@ fn manager(leases: i64, leases_per_step: usize) -> (LeaseManager, Mailbox<LeaseM
 #[test]
 fn new_leader_schedules_leases_in_steps_after_applying_earlier_terms() {
     let (mut manager, own) = manager(1000, 10);
-    let mut timers = Timers::default();
-    manager.tick(&mut timers);
-    assert_eq!(timers.0.len(), 0, "a follower has no work");
     let leader = RaftStatus { is_leader: true, leader: 1, term: 2, ..RaftStatus::default() };
     manager.edges.raft = Published::new(leader);
+    let clock_ms = Arc::new(AtomicU64::new(0));
+    let runtime = Runtime { clock: Clock::manual(Arc::clone(&clock_ms)), ..Runtime::default() };
+    let mut driver = Driver::new(manager, &runtime);
     own.try_send(LeaseMessage::TermApplied(1)).unwrap();
-    manager.turn(&mut timers);
-    manager.tick(&mut timers);
-    assert_eq!((manager.core.leader_term(), timers.0.len()), (None, 0), "no TTL has started");
+    driver.turn(Waker::noop());
+    let core = &driver.actor().core;
+    assert_eq!((core.leader_term(), core.has_work()), (None, false), "no TTL has started");
     own.try_send(LeaseMessage::TermApplied(2)).unwrap();
-    manager.turn(&mut timers);
-    manager.tick(&mut timers);
-    let mut count = 0;
-    while let Some((delay, then)) = timers.0.pop_front() {
-        assert_eq!((delay, timers.0.len()), (STEP_PAUSE, 0), "one at a time");
-        then(&mut manager, &mut timers);
-        count += 1;
-    }
-    assert_eq!(count, 100);
-    assert!(!manager.core.has_work());
+    let finished_ms = (0..1000).find(|now_ms| {
+        clock_ms.store(*now_ms, Relaxed);
+        driver.turn(Waker::noop());
+        !driver.actor().core.has_work()
+    });
+    assert_eq!(finished_ms.map(Duration::from_millis), Some(100 * STEP_PAUSE));
 }
 
 #[test]
 fn full_page_means_that_more_leases_may_follow() {
     let all = LEASES_PER_PAGE as i64 + 2;
-    let (mut manager, own) = manager(all, 10);
+    let (manager, own) = manager(all, 10);
+    let mut driver = Driver::new(manager, &Runtime::default());
     let mut list = |after| {
         let (reply, mut answer) = oneshot::channel();
         own.try_send(LeaseMessage::List { after, reply }).unwrap();
-        assert!(manager.turn(&mut Timers::default()));
+        driver.turn(Waker::noop());
         answer.try_recv().unwrap()
     };
     let first = list(None);

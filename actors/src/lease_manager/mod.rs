@@ -29,6 +29,7 @@
 mod actor;
 mod clock;
 mod core;
+mod handle;
 mod holders;
 mod keep_alives;
 mod messages;
@@ -40,6 +41,8 @@ mod tests;
 
 pub use actor::{LEASES_PER_PAGE, LeaseEdges, LeaseManager, TICK};
 pub use core::{KeepAliveOutcome, LeaseCore, LeaseSettings};
+pub(crate) use handle::KEEP_ALIVES_MAX;
+pub use handle::{LeaseHandle, LeaseInfo};
 pub use keep_alives::{Action, Effects, KeepAliveQueue, KeepAliveSettings, Role, STILL_WAITING};
 pub use messages::{LeaseMessage, Remaining};
 pub use metrics::LeaseMetrics;

@@ -5,7 +5,6 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use castd_proto::etcdserverpb::TxnRequest;
-use crossbeam_channel::RecvTimeoutError;
 use tokio::sync::oneshot;
 
 use super::backpressure::{Backpressure, Hold};
@@ -23,7 +22,9 @@ use crate::compactor::CompactorMessage;
 use crate::lease_manager::LeaseMessage;
 use crate::quota::{LEASE_COST_BYTES, Quota, put_cost_bytes, txn_cost_bytes};
 use crate::raft_node::RaftCompletion;
-use crate::shared::{Error, InjectedFault, Mailbox, Publisher, ThreadInbox, is_injected};
+use crate::shared::{
+    Actor, Context, Error, InjectedFault, Mailbox, Publisher, ThreadInbox, is_injected,
+};
 use crate::snapshot::Export;
 use crate::summary::{Detail, Summary};
 use crate::wal_writer::Identity;
@@ -84,6 +85,13 @@ pub struct Mvcc {
     compacting: Vec<Instant>,
     /// Time for which checkpoints have held writes back since the last batch.
     stalled: Duration,
+    /// The time of the last step, if that step held writes back.
+    stalled_since: Option<Instant>,
+    backpressure: Backpressure,
+    hold: Hold,
+    /// Messages that have arrived during a hold. The windows of their senders limit their number.
+    held: VecDeque<MvccMessage>,
+    inbox: ThreadInbox<MvccMessage>,
 }
 
 impl Mvcc {
@@ -94,6 +102,7 @@ impl Mvcc {
         view: Publisher<View>,
         edges: MvccEdges,
         settings: MvccSettings,
+        inbox: ThreadInbox<MvccMessage>,
         metrics: MvccMetrics,
     ) -> Self {
         let checkpoints = CheckpointSchedule::new(
@@ -116,73 +125,52 @@ impl Mvcc {
             physical: Vec::new(),
             compacting: Vec::new(),
             stalled: Duration::ZERO,
+            stalled_since: None,
+            backpressure: Backpressure::new(settings.unsaved_bytes_max),
+            hold: Hold::None,
+            held: VecDeque::new(),
+            inbox,
         }
     }
 
-    /// Runs until [`MvccMessage::Stop`] or until all senders are gone.
-    pub fn run(mut self, inbox: &ThreadInbox<MvccMessage>) {
-        let mut held = VecDeque::new();
-        let mut backpressure = Backpressure::new(self.settings.unsaved_bytes_max);
-        let mut hold = Hold::None;
-        while let Some(message) = self.next_message(inbox, &mut held, hold) {
-            let started = Instant::now();
-            if matches!(message, MvccMessage::Stop) {
-                return self.checkpoints.stop(&mut self.store, &self.view.get());
-            }
-            let is_batch = matches!(message, MvccMessage::Apply(_));
-            if matches!(message, MvccMessage::CheckpointWritten(_)) {
-                backpressure.checkpoint_written(started);
-            }
-            self.handle(message);
-            inbox.stats().record_busy_time(started);
-            if is_batch {
-                self.checkpoints.add_apply_time(started.elapsed());
-                self.checkpoints.order_if_due(&mut self.store, &self.view.get());
-            }
-            let is_writing = self.checkpoints.is_writing();
-            hold = backpressure.hold(self.store.unsaved_bytes(), is_writing, Instant::now());
+    /// The next message to handle. During a hold, only the report of a checkpoint and `Stop` are handled.
+    fn next_message(&mut self, context: &mut Context<Self>) -> Option<MvccMessage> {
+        if let Some(since) = self.stalled_since.take() {
+            self.stalled += context.now() - since;
         }
-    }
-
-    /// The next message. During a hold, it is the report of a checkpoint, and other messages wait in
-    /// `held`. The windows of their senders limit their number.
-    fn next_message(
-        &mut self,
-        inbox: &ThreadInbox<MvccMessage>,
-        held: &mut VecDeque<MvccMessage>,
-        hold: Hold,
-    ) -> Option<MvccMessage> {
-        loop {
-            let started = Instant::now();
-            let received = match hold {
-                Hold::None => break,
-                Hold::Until(deadline) => inbox.take_before(deadline),
-                Hold::UntilCheckpoint => inbox.take().ok_or(RecvTimeoutError::Disconnected),
-            };
-            if held.iter().any(|message| matches!(message, MvccMessage::Apply(_))) {
-                self.stalled += started.elapsed();
+        while self.hold != Hold::None
+            && let Some(message) = context.take_one(&self.inbox)
+        {
+            // After `Stop`, the next start applies the held batches from the log.
+            if matches!(message, MvccMessage::CheckpointWritten(_) | MvccMessage::Stop) {
+                context.wake();
+                return Some(message);
             }
-            match received {
-                // The next start applies the held batches from the log.
-                Ok(message @ (MvccMessage::CheckpointWritten(_) | MvccMessage::Stop)) => {
-                    return Some(message);
-                }
-                Ok(message) => held.push_back(message),
-                Err(RecvTimeoutError::Timeout) => break,
-                Err(RecvTimeoutError::Disconnected) => return None,
+            self.held.push_back(message);
+        }
+        match self.hold {
+            Hold::Until(deadline) if context.now() < deadline => context.wake_at(deadline),
+            Hold::UntilCheckpoint => {}
+            Hold::None | Hold::Until(_) => {
+                let held = self.held.pop_front().inspect(|_| context.wake());
+                return held.or_else(|| context.take_one(&self.inbox));
             }
         }
-        held.pop_front().or_else(|| inbox.take())
+        let holds_writes = self.held.iter().any(|message| matches!(message, MvccMessage::Apply(_)));
+        self.stalled_since = holds_writes.then(|| context.now());
+        None
     }
 
-    /// Handles one message without blocking, for the simulator. Returns false when no message
-    /// waits or a receiver has no room.
-    pub fn turn(&mut self, inbox: &ThreadInbox<MvccMessage>) -> bool {
-        self.has_room() && inbox.try_take().map(|message| self.handle(message)).is_some()
+    /// Whether writes wait because a checkpoint is behind.
+    #[cfg(feature = "sim")]
+    pub fn is_throttling(&self) -> bool {
+        self.stalled_since.is_some()
     }
 
-    /// Whether all receivers have room for the most that one message causes.
-    fn has_room(&self) -> bool {
+    /// Whether all receivers have room for the messages of one step. Otherwise the step may block its
+    /// thread, so the simulator postpones it.
+    #[cfg(feature = "sim")]
+    pub fn has_room(&self) -> bool {
         const MESSAGES: usize = 2;
         let MvccEdges { raft, leases, hub, .. } = &self.edges;
         let hub = hub.iter().all(|shard| shard.room() >= MESSAGES);
@@ -205,9 +193,14 @@ impl Mvcc {
         );
     }
 
-    fn handle(&mut self, message: MvccMessage) {
+    fn handle(&mut self, message: MvccMessage, context: &mut Context<Self>) {
         match message {
-            MvccMessage::Apply(batch) => self.apply(batch),
+            MvccMessage::Apply(batch) => {
+                let started = context.now();
+                self.apply(batch);
+                self.checkpoints.add_apply_time(context.now() - started);
+                self.checkpoints.order_if_due(&mut self.store, &self.view.get());
+            }
             MvccMessage::Scrub { records, progress } => self.scrub(records, progress),
             MvccMessage::LeaseKeys { id, reply } => reply.send(self.store.leases().keys_of(id)),
             MvccMessage::CheckLeases { access, reply } => {
@@ -228,8 +221,14 @@ impl Mvcc {
                 let meta = self.checkpoints.meta(&self.store, &view, Origin::Log);
                 reply.send(Export::new(meta, view));
             }
-            MvccMessage::CheckpointWritten(checkpoint) => self.checkpoint_written(&checkpoint),
-            MvccMessage::Stop => {}
+            MvccMessage::CheckpointWritten(checkpoint) => {
+                self.backpressure.checkpoint_written(context.now());
+                self.checkpoint_written(&checkpoint);
+            }
+            MvccMessage::Stop => {
+                self.checkpoints.stop(&mut self.store, &self.view.get());
+                context.stop();
+            }
         }
     }
 
@@ -456,5 +455,17 @@ fn cost_and_summary(kind: &OperationKind) -> (u64, Summary) {
         }
         OperationKind::LeaseRevoke(request) => (0, Detail::Lease { id: request.id }.into()),
         OperationKind::LeaseCheckpoint(_) | OperationKind::Decided(_) => (0, Summary::default()),
+    }
+}
+impl Actor for Mvcc {
+    const NAME: &'static str = "mvcc";
+
+    fn step(&mut self, context: &mut Context<Self>) {
+        let Some(message) = self.next_message(context) else { return };
+        let started = Instant::now();
+        self.handle(message, context);
+        self.inbox.stats().record_busy_time(started);
+        let is_writing = self.checkpoints.is_writing();
+        self.hold = self.backpressure.hold(self.store.unsaved_bytes(), is_writing, context.now());
     }
 }

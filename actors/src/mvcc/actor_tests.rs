@@ -16,14 +16,14 @@ use crate::apply_loop::Install;
 use crate::auth::Access;
 use crate::checkpointer::{
     CheckpointEvents, CheckpointInfo, CheckpointJob, CheckpointMetrics, CheckpointStore,
-    CheckpointWritten, Checkpointer, CheckpointerOptions, LoadVisitor, StoreError,
+    CheckpointWritten, Checkpointer, LoadVisitor, StoreError, checkpoint_writer,
 };
 use crate::cluster::ClusterState;
 use crate::lease_manager::LeaseMessage;
 use crate::quota::Quota;
 use crate::raft_node::RaftCompletion;
-use crate::shared::{Inbox, MailboxRegistry, Published, Publisher, ThreadMailbox};
-use crate::snapshot::{Export, Exporter, ReceivedSnapshot, SnapshotReceiver};
+use crate::shared::{Inbox, MailboxRegistry, Published, Publisher, Runtime, ThreadMailbox};
+use crate::snapshot::{Export, ReceivedSnapshot, SnapshotReceiver};
 use crate::wal_writer::Identity;
 use crate::watch_hub::HubMessage;
 
@@ -100,14 +100,10 @@ impl TestActor {
         let (hub_mailbox, hub) = mailboxes.mailbox("hub", 1024);
         let (compactor_mailbox, _) = mailboxes.mailbox("compactor", 4);
         let registry = Registry::new();
-        let checkpointer = Checkpointer::start(
-            checkpoints,
-            Box::new(Events(mvcc.clone())),
-            CheckpointMetrics::register(&registry).unwrap(),
-            &CheckpointerOptions::default(),
-            Arc::new(|_, _| {}),
-        )
-        .unwrap();
+        let (events, metrics) =
+            (Box::new(Events(mvcc.clone())), CheckpointMetrics::register(&registry).unwrap());
+        let (link, writer) = checkpoint_writer(checkpoints, events, metrics, &mailboxes);
+        let checkpointer = Checkpointer::run(link.clone(), writer, &Runtime::default()).unwrap();
         let publisher = Publisher::new(store.view(index, 2, Arc::new(ClusterState::default())));
         let view = publisher.reader();
         let edges = MvccEdges {
@@ -115,7 +111,7 @@ impl TestActor {
             leases: leases_mailbox,
             hub: vec![hub_mailbox],
             compactor: compactor_mailbox,
-            checkpointer: checkpointer.link(),
+            checkpointer: link,
         };
         let settings = MvccSettings {
             unsaved_bytes_max: u64::MAX,
@@ -126,8 +122,8 @@ impl TestActor {
             replay_end: 0,
         };
         let metrics = MvccMetrics::new(&registry).unwrap();
-        let actor = Mvcc::new(IDENTITY, store, publisher, edges, settings, metrics);
-        let thread = std::thread::spawn(move || actor.run(&inbox));
+        let actor = Mvcc::new(IDENTITY, store, publisher, edges, settings, inbox, metrics);
+        let thread = Runtime::default().spawn_on_thread("mvcc", actor).unwrap();
         Self { mvcc, thread, checkpointer, view, raft, leases, hub }
     }
 
@@ -298,7 +294,7 @@ fn snapshot_checkpoint_is_written_at_once_when_checkpointer_is_idle() {
     assert_eq!(completion, RaftCompletion::Installed { index: 50 });
 
     // The installed state can be exported again.
-    let exporter = Exporter::new(world.mvcc.mvcc.clone(), Arc::new(Semaphore::new(1)));
+    let exporter = MvccHandle::new(world.mvcc.mvcc.clone(), Arc::new(Semaphore::new(1)));
     let export = futures::executor::block_on(exporter.export()).unwrap();
     assert_eq!((export.index(), export.term()), (50, 4));
     world.mvcc.stop();

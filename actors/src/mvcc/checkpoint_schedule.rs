@@ -98,7 +98,7 @@ impl CheckpointSchedule {
         self.order_if_due(store, view);
     }
 
-    /// Notes the time that a batch took. The simulator, whose time is virtual, does not call it.
+    /// Notes the time that a batch took.
     pub(super) fn add_apply_time(&mut self, took: Duration) {
         self.apply_time += took;
     }

@@ -4,11 +4,12 @@
 //! and snapshots from ApplyLoop in log order, scrub steps from Compactor, and reports of durable
 //! checkpoints from Checkpointer. **Sends** events to WatchHub, lease changes to LeaseManager,
 //! replies to proposers, and writes above the quota to Compactor. After each batch it publishes an
-//! immutable [`View`], which serves all reads. **Never** decides by a clock.
+//! immutable [`View`], which serves all reads. **Never** lets the time change the effect of an operation.
 
 mod actor;
 mod backpressure;
 mod checkpoint_schedule;
+mod handle;
 mod messages;
 mod metrics;
 pub mod quota;
@@ -32,6 +33,7 @@ pub use castd_storage::{KeyRange, Revision};
 
 pub use actor::{Mvcc, MvccEdges, MvccSettings};
 pub use checkpoint_schedule::CheckpointPolicy;
+pub use handle::MvccHandle;
 pub use messages::{ApplyBatch, EventBatch, MvccMessage, Operation, QueryReply};
 pub use metrics::{MvccMetrics, StoreCounters};
 pub use reply::{CommitNotice, Delivery, Reply, ReplySender};

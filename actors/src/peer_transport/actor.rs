@@ -5,7 +5,6 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use actix::{Actor, AsyncContext, Context, StreamHandler};
 use raft::eraftpb::{Message, MessageType};
 use tokio::sync::mpsc::error::TrySendError;
 use tonic::service::Routes;
@@ -27,7 +26,7 @@ use crate::cluster::ClusterState;
 use crate::mixed::Program;
 use crate::mvcc::View;
 use crate::raft_node::RaftInbound;
-use crate::shared::{Inbox, Mailbox, Published, Publisher, Throttle};
+use crate::shared::{Actor, Context, Inbox, Mailbox, Published, Publisher, Throttle};
 
 /// How often links are restarted and removed.
 const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(1);
@@ -61,7 +60,7 @@ pub struct PeerEdges {
 pub struct PeerTransport {
     settings: Arc<PeerSettings>,
     edges: PeerEdges,
-    inbox: Option<Inbox<PeerMessage>>,
+    inbox: Inbox<PeerMessage>,
     metrics: PeerMetrics,
     cluster: Option<Arc<ClusterState>>,
     links: BTreeMap<u64, LinkHandle>,
@@ -96,7 +95,7 @@ impl PeerTransport {
             unknown_peers: UnknownPeers::new(3 * settings.keepalive_timeout),
             settings: Arc::new(settings),
             edges,
-            inbox: Some(inbox),
+            inbox,
             metrics,
             cluster: None,
             links: BTreeMap::new(),
@@ -644,13 +643,12 @@ fn log_connection(own_id: u64, peer: u64, program: Program) {
 }
 
 impl Actor for PeerTransport {
-    type Context = Context<Self>;
+    const NAME: &'static str = "peer_transport";
 
-    fn started(&mut self, context: &mut Self::Context) {
-        context.add_stream(self.inbox.take().expect("an actor starts once"));
-        context.run_interval(MAINTENANCE_INTERVAL, |transport, _| {
+    fn start(&mut self, context: &mut Context<Self>) {
+        context.run_interval(MAINTENANCE_INTERVAL, |transport, context| {
+            let now = context.now();
             transport.supervise(|transport| {
-                let now = Instant::now();
                 transport.expire_unknown_peers(now);
                 transport.stop_removed_links(now);
                 transport.restart_failed_links();
@@ -659,16 +657,13 @@ impl Actor for PeerTransport {
             });
         });
     }
-}
 
-impl StreamHandler<Vec<PeerMessage>> for PeerTransport {
-    fn handle(&mut self, batch: Vec<PeerMessage>, _: &mut Self::Context) {
+    fn step(&mut self, context: &mut Context<Self>) {
+        let Some(batch) = context.take_batch(&mut self.inbox) else { return };
         self.supervise(|transport| {
             batch.into_iter().for_each(|message| transport.handle(message));
         });
     }
-
-    fn finished(&mut self, _: &mut Self::Context) {}
 }
 
 #[cfg(test)]

@@ -1,9 +1,7 @@
-//! The actix actor around [`RaftCore`]: passes messages to it and carries out its effects.
+//! The actor around [`RaftCore`]: passes messages to it and carries out its effects.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-
-use actix::{Actor, AsyncContext, Context, StreamHandler};
 
 use super::core::RaftCore;
 use super::effects::{AcceptedSnapshot, Effects};
@@ -13,13 +11,9 @@ use super::read_index::read_spacing;
 use super::status::RaftStatus;
 use crate::apply_loop::{ApplyMessage, Install};
 use crate::peer_transport::{PeerMessage, PeerStatus};
-use crate::shared::{
-    FatalReport, Inbox, Mailbox, Published, Publisher, SendError, Tick, fail_stop, ticks,
-};
+use crate::shared::{Actor, Context, FatalReport, Inbox, Mailbox, Published, Publisher, SendError};
 use crate::snapshot::ReceivedSnapshot;
 use crate::wal_writer::{WalHandle, WalMessage};
-
-const NAME: &str = "raft_node";
 
 /// The actors that RaftNode sends to, and the state it reads and publishes.
 #[derive(Debug)]
@@ -49,10 +43,9 @@ pub struct RaftNode {
     last_tick: Instant,
     /// The last read index request, and when it was sent.
     last_read: (u64, Instant),
-    has_read_timer: bool,
-    requests: Option<Inbox<RaftMessage>>,
-    inbound: Option<Inbox<RaftInbound>>,
-    completions: Option<Inbox<RaftCompletion>>,
+    requests: Inbox<RaftMessage>,
+    inbound: Inbox<RaftInbound>,
+    completions: Inbox<RaftCompletion>,
     fatal: FatalReport,
 }
 
@@ -67,8 +60,8 @@ impl RaftNode {
         completions: Inbox<RaftCompletion>,
         fatal: FatalReport,
     ) -> Self {
-        let (requests, inbound) = (Some(requests), Some(inbound));
-        let (completions, last_tick) = (Some(completions), Instant::now());
+        // `start` sets the times.
+        let last_tick = Instant::now();
         let reachable = Arc::default();
         Self {
             core,
@@ -77,7 +70,6 @@ impl RaftNode {
             reachable,
             last_tick,
             last_read: (0, last_tick),
-            has_read_timer: false,
             requests,
             inbound,
             completions,
@@ -85,15 +77,12 @@ impl RaftNode {
         }
     }
 
-    /// Runs `input` on the core and carries out the effects. A panic ends the process.
-    fn step(&mut self, input: impl FnOnce(&mut RaftCore, &mut Effects)) {
-        let fatal = FatalReport::clone(&self.fatal);
-        fail_stop(NAME, &fatal, || {
-            let mut effects = Effects::default();
-            input(&mut self.core, &mut effects);
-            self.core.process(&mut effects);
-            self.carry_out(effects);
-        });
+    /// Runs `input` on the core and carries out the effects.
+    fn process(&mut self, input: impl FnOnce(&mut RaftCore, &mut Effects)) {
+        let mut effects = Effects::default();
+        input(&mut self.core, &mut effects);
+        self.core.process(&mut effects);
+        self.carry_out(effects);
     }
 
     fn carry_out(&mut self, effects: Effects) {
@@ -101,7 +90,7 @@ impl RaftNode {
             self.edges.status.set(status.into());
         }
         if let Some(reason) = effects.fatal {
-            (self.fatal)(NAME, reason);
+            (self.fatal)(Self::NAME, reason);
         }
         if let Some(marker) = effects.marker {
             self.send_to_wal(WalMessage::Snapshot(marker));
@@ -130,24 +119,6 @@ impl RaftNode {
         }
     }
 
-    /// Starts raft, before any message is handled.
-    pub fn begin(&mut self) {
-        self.step(|_, _| {});
-    }
-
-    /// Handles the messages that wait in each mailbox; false if there are none. Called by the
-    /// simulator, which runs without actix.
-    pub fn turn(&mut self) -> bool {
-        let requests = self.requests.as_mut().and_then(Inbox::try_take);
-        let inbound = self.inbound.as_mut().and_then(Inbox::try_take);
-        let completions = self.completions.as_mut().and_then(Inbox::try_take);
-        let any = requests.is_some() || inbound.is_some() || completions.is_some();
-        requests.into_iter().for_each(|batch| self.handle_requests(batch));
-        inbound.into_iter().for_each(|batch| self.handle_inbound(batch));
-        completions.into_iter().for_each(|batch| self.handle_completions(batch));
-        any
-    }
-
     /// Index and term of every entry of the log that is not compacted.
     #[cfg(feature = "sim")]
     pub fn log_terms(&self) -> Vec<(u64, u64)> {
@@ -156,36 +127,10 @@ impl RaftNode {
         entries.filter_map(|index| Some((index, log.term(index).ok()?))).collect()
     }
 
-    /// Number of messages that wait in the mailboxes.
-    pub fn waiting(&self) -> usize {
-        let requests = self.requests.as_ref().map_or(0, Inbox::waiting);
-        let inbound = self.inbound.as_ref().map_or(0, Inbox::waiting);
-        requests + inbound + self.completions.as_ref().map_or(0, Inbox::waiting)
-    }
-
-    fn handle_requests(&mut self, batch: Vec<RaftMessage>) {
+    fn tick(&mut self, context: &mut Context<Self>) {
+        self.check_tick_delay(context.now());
         self.update_connected();
-        self.step(|core, _| core.request(batch));
-    }
-
-    fn handle_inbound(&mut self, batch: Vec<RaftInbound>) {
-        self.update_connected();
-        self.step(|core, effects| core.inbound(batch, effects));
-    }
-
-    fn handle_completions(&mut self, batch: Vec<RaftCompletion>) {
-        self.step(|core, effects| {
-            for completion in batch {
-                core.complete(completion, effects);
-            }
-        });
-    }
-
-    /// Called once per heartbeat interval.
-    pub fn tick(&mut self) {
-        self.check_tick_delay();
-        self.update_connected();
-        self.step(|core, _| core.tick());
+        self.process(|core, _| core.tick());
     }
 
     /// Sends a further read index request if reads wait, and the last request has been under way for a
@@ -193,21 +138,17 @@ impl RaftNode {
     fn pace_reads(&mut self, context: &mut Context<Self>) {
         let rounds = self.core.read_rounds();
         if rounds.last != self.last_read.0 {
-            self.last_read = (rounds.last, Instant::now());
+            self.last_read = (rounds.last, context.now());
         }
-        if !rounds.holds_reads || self.has_read_timer {
+        if !rounds.holds_reads {
             return;
         }
-        let delay = read_spacing(rounds.under_way).saturating_sub(self.last_read.1.elapsed());
-        if delay.is_zero() {
-            self.step(|core, _| core.overlap_reads());
-            return self.pace_reads(context);
+        let due = self.last_read.1 + read_spacing(rounds.under_way);
+        if context.now() < due {
+            return context.wake_at(due);
         }
-        self.has_read_timer = true;
-        context.run_later(delay, |node, context| {
-            node.has_read_timer = false;
-            node.pace_reads(context);
-        });
+        self.process(|core, _| core.overlap_reads());
+        self.pace_reads(context);
     }
 
     /// Passes the connected members to the core if they changed.
@@ -225,9 +166,8 @@ impl RaftNode {
     }
 
     /// Logs late heartbeats: a leader that sends them loses its followers.
-    fn check_tick_delay(&mut self) {
-        let took = self.last_tick.elapsed();
-        self.last_tick = Instant::now();
+    fn check_tick_delay(&mut self, now: Instant) {
+        let took = now - std::mem::replace(&mut self.last_tick, now);
         let status = self.edges.status.get();
         if took > 2 * self.tick && status.is_leader && status.voters > 1 {
             self.edges.metrics.late_heartbeats.inc();
@@ -254,53 +194,30 @@ fn install_message(snapshot: AcceptedSnapshot<ReceivedSnapshot>) -> ApplyMessage
 }
 
 impl Actor for RaftNode {
-    type Context = Context<Self>;
+    const NAME: &'static str = "raft_node";
 
-    fn started(&mut self, context: &mut Self::Context) {
-        let requests = self.requests.take().expect("an actor starts once");
-        let completions = self.completions.take().expect("an actor starts once");
-        let inbound = self.inbound.take().expect("an actor starts once");
-        context.add_stream(requests);
-        context.add_stream(inbound);
-        context.add_stream(completions);
-        // Last, so that waiting messages are handled before a tick.
-        context.add_stream(ticks(self.tick));
-        self.begin();
+    fn start(&mut self, context: &mut Context<Self>) {
+        (self.last_tick, self.last_read.1) = (context.now(), context.now());
+        context.run_interval(self.tick, Self::tick);
+        self.process(|_, _| {});
     }
-}
 
-impl StreamHandler<Vec<RaftMessage>> for RaftNode {
-    fn handle(&mut self, batch: Vec<RaftMessage>, context: &mut Self::Context) {
-        self.handle_requests(batch);
+    fn step(&mut self, context: &mut Context<Self>) {
+        if let Some(batch) = context.take_batch(&mut self.requests) {
+            self.update_connected();
+            self.process(|core, _| core.request(batch));
+        }
+        if let Some(batch) = context.take_batch(&mut self.inbound) {
+            self.update_connected();
+            self.process(|core, effects| core.inbound(batch, effects));
+        }
+        if let Some(batch) = context.take_batch(&mut self.completions) {
+            self.process(|core, effects| {
+                for completion in batch {
+                    core.complete(completion, effects);
+                }
+            });
+        }
         self.pace_reads(context);
     }
-
-    /// All senders are gone, but the requests that were received must still be finished. The
-    /// default would stop the actor.
-    fn finished(&mut self, _: &mut Self::Context) {}
-}
-
-impl StreamHandler<Vec<RaftInbound>> for RaftNode {
-    fn handle(&mut self, batch: Vec<RaftInbound>, context: &mut Self::Context) {
-        self.handle_inbound(batch);
-        self.pace_reads(context);
-    }
-
-    fn finished(&mut self, _: &mut Self::Context) {}
-}
-
-impl StreamHandler<Tick> for RaftNode {
-    fn handle(&mut self, _: Tick, _: &mut Self::Context) {
-        self.tick();
-    }
-
-    fn finished(&mut self, _: &mut Self::Context) {}
-}
-
-impl StreamHandler<Vec<RaftCompletion>> for RaftNode {
-    fn handle(&mut self, batch: Vec<RaftCompletion>, _: &mut Self::Context) {
-        self.handle_completions(batch);
-    }
-
-    fn finished(&mut self, _: &mut Self::Context) {}
 }

@@ -5,18 +5,18 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use prost::Message as _;
 use raft::eraftpb::{ConfChange, Entry, EntryType, HardState, Message, MessageType, Snapshot};
-use raft::{Config, RaftState, RawNode, StateRole, Storage};
+use raft::{Config, RawNode, StateRole, Storage};
 
+use super::campaign::{Health, Reason, may_campaign};
 use super::coalesce::coalesce;
 use super::disk_watchdog::{DiskWatchdog, StallAction};
 use super::effects::{AcceptedSnapshot, Effects};
-use super::elections::{
-    Elections, best_successor, is_only_voter, step_down, step_down_after_removal,
-};
+use super::elections::{Elections, best_successor, is_only_voter, step_down_after_removal};
 use super::flow_control::{
     APPEND_WINDOW, COMMIT_WINDOW, COMMITTED_BYTES_MAX, FlowControl, MESSAGE_BYTES_MAX,
     UNCOMMITTED_BYTES_MAX, compact_log, inflight_max, step_append_response,
 };
+use super::internals;
 use super::invariants::Durability;
 use super::log_store::LogStore;
 use super::logger::logger;
@@ -106,10 +106,10 @@ impl<S> RaftCore<S> {
             batch_append: false,
             ..Config::default()
         };
-        let RaftState { hard_state, conf_state } = store.initial_state()?;
+        let hard_state = store.initial_state()?.hard_state;
         let durability = Durability::new(&hard_state, store.last_index()?);
         let mut node = RawNode::new(&config, store, &logger())?;
-        if conf_state.voters == [settings.member_id] && settings.campaign_at_once {
+        if settings.campaign_at_once && may_campaign(&node.raft, Health::default(), Reason::Start) {
             node.campaign()?;
         }
         Ok(Self {
@@ -230,7 +230,9 @@ impl<S> RaftCore<S> {
             MessageType::MsgReadIndex if self.node.raft.state != StateRole::Leader => {
                 // raft would forward it under the sender's id; the sender repeats it.
             }
-            MessageType::MsgTimeoutNow if !self.can_campaign() => {
+            MessageType::MsgTimeoutNow
+                if !may_campaign(&self.node.raft, self.health(), Reason::Transfer) =>
+            {
                 tracing::info!("cannot take over the leadership now");
             }
             MessageType::MsgTimeoutNow => {
@@ -290,8 +292,8 @@ impl<S> RaftCore<S> {
             RaftCompletion::Installed { index } => self.finish_install(index, effects),
             RaftCompletion::ConfChanges(changes) => self.apply_conf_changes(&changes, effects),
         }
-        let can_campaign = self.can_campaign();
-        self.elections.retry_timeout_now(&mut self.node, can_campaign, self.now);
+        let health = self.health();
+        self.elections.retry_timeout_now(&mut self.node, health, self.now);
     }
 
     /// Advances time by a tick, which is a heartbeat interval.
@@ -304,9 +306,9 @@ impl<S> RaftCore<S> {
             quarantine.tick(&mut self.node, &self.connected_since, self.now);
         }
         self.snapshots.report_failures(&mut self.node, self.now);
-        self.elections.advance_first(&mut self.node.raft, &self.connected_since);
-        let can_campaign = self.can_campaign();
-        self.elections.tick(&mut self.node, can_campaign);
+        self.elections.advance_first(&mut self.node, &self.connected_since);
+        let health = self.health();
+        self.elections.tick(&mut self.node, health);
         self.outgoing.extend(self.removal.heartbeats(self.now, self.node.raft.term));
         self.reads.allow_overlap();
         self.expire_requests();
@@ -340,9 +342,9 @@ impl<S> RaftCore<S> {
 
     /// Advances raft as far as the windows allow, and collects the effects.
     pub fn process(&mut self, effects: &mut Effects<S>) {
-        let can_campaign = self.can_campaign();
-        self.elections.campaign_if_only_voter(&mut self.node, can_campaign);
-        self.elections.failover.campaign_if_due(&mut self.node, can_campaign, self.now);
+        let health = self.health();
+        self.elections.campaign_if_only_voter(&mut self.node, health);
+        self.elections.failover.campaign_if_due(&mut self.node, health, self.now);
         self.elections.redirect_transfer(&mut self.node, &self.connected_since);
         loop {
             let room_bytes = self.flow_control.room_to_propose(&self.node.raft, self.applied);
@@ -357,7 +359,7 @@ impl<S> RaftCore<S> {
         }
         self.take_urgent_messages();
         // Read indexes do not wait for room in the append window either.
-        for state in std::mem::take(&mut self.node.raft.read_states) {
+        for state in internals::take_read_states(&mut self.node) {
             self.reads.confirm(&state.request_ctx, state.index);
         }
         self.send_committed(effects);
@@ -476,11 +478,11 @@ impl<S> RaftCore<S> {
     /// Takes messages out of raft when the append window is full: those of a leader, and urgent
     /// ones of a follower, must not wait for the disk.
     fn take_urgent_messages(&mut self) {
-        let messages = std::mem::take(&mut self.node.raft.msgs);
+        let messages = std::mem::take(internals::unsent_messages(&mut self.node));
         if self.node.raft.state == StateRole::Leader {
             self.outgoing.extend(messages);
         } else {
-            self.node.raft.msgs = self.send_urgent(messages);
+            *internals::unsent_messages(&mut self.node) = self.send_urgent(messages);
         }
     }
 
@@ -593,30 +595,26 @@ impl<S> RaftCore<S> {
             effects.fatal = Some(reason);
             return;
         }
-        let raft = &mut self.node.raft;
+        let raft = &self.node.raft;
         if raft.state == StateRole::Leader && !raft.promotable() {
             let index = self.membership.newest_index().unwrap_or(raft.raft_log.committed);
             let deadline = self.now + self.settings.request_timeout_ticks;
             self.removal = Removal::new(raft, index, deadline);
             self.outgoing.extend(self.removal.heartbeats(self.now, raft.term));
-            self.outgoing.extend(step_down_after_removal(raft, &self.connected_since));
+            self.outgoing.extend(step_down_after_removal(&mut self.node, &self.connected_since));
         }
         self.elections.must_campaign |= is_only_voter(&self.node.raft);
     }
 
-    /// Whether this member may campaign: not while its disk stalls, only late if it is quarantined,
-    /// and not while raft would panic. Raft panics when a snapshot is being installed, and when the
-    /// only voter, which wins at once, has not stored its whole log.
-    fn can_campaign(&self) -> bool {
-        let log = &self.node.raft.raft_log;
-        let is_unsaved = is_only_voter(&self.node.raft) && log.persisted < log.last_index();
-        let is_stalled = self.disk_lag() >= self.settings.election_ticks as u64;
-        let may_campaign =
-            |quarantine: &Quarantine| quarantine.may_campaign(&self.node.raft, self.now);
-        !is_unsaved
-            && !self.snapshots.is_busy()
-            && !is_stalled
-            && self.quarantine.as_ref().is_none_or(may_campaign)
+    fn health(&self) -> Health {
+        Health {
+            is_installing_snapshot: self.snapshots.is_busy(),
+            disk_lag_ticks: self.disk_lag(),
+            quarantined_leaderless_ticks: self
+                .quarantine
+                .as_ref()
+                .map(|it| it.leaderless_ticks(self.now)),
+        }
     }
 
     /// Ticks since the oldest append that is not durable was sent.
@@ -629,7 +627,7 @@ impl<S> RaftCore<S> {
 
     fn watch_disk(&mut self) {
         let (lag, election_ticks) = (self.disk_lag(), self.settings.election_ticks as u64);
-        let raft = &mut self.node.raft;
+        let raft = &self.node.raft;
         let log = &raft.raft_log;
         let is_outrun = raft.state == StateRole::Leader && log.committed > log.persisted;
         match self.disk_watchdog.check(lag, election_ticks, is_outrun.then_some(log.persisted)) {
@@ -641,7 +639,7 @@ impl<S> RaftCore<S> {
             }
             Some(StallAction::StepDown) => {
                 tracing::warn!("the disk stalls and no member took over: stepping down");
-                step_down(raft);
+                internals::step_down(&mut self.node);
             }
             None => {}
         }

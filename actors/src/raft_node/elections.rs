@@ -9,7 +9,9 @@ use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use tokio::sync::oneshot;
 
+use super::campaign::{Health, Reason, may_campaign};
 use super::failover::Failover;
+use super::internals;
 use super::log_store::LogStore;
 use super::settings::RaftSettings;
 use crate::shared::Error;
@@ -56,21 +58,17 @@ impl Elections {
     }
 
     /// Advances raft's clock by one tick.
-    pub(super) fn tick(&mut self, node: &mut RawNode<LogStore>, can_campaign: bool) {
+    pub(super) fn tick(&mut self, node: &mut RawNode<LogStore>, health: Health) {
         if node.raft.state == StateRole::Leader {
             node.tick();
             return;
         }
-        if !can_campaign {
+        if !may_campaign(&node.raft, health, Reason::Timeout) {
             // Time goes on, so that this member may vote for others.
-            node.raft.election_elapsed += 1;
-            return;
+            return internals::advance_election_timer(node, node.raft.election_elapsed + 1);
         }
         let timeout = self.election_timeout(&node.raft);
-        node.raft.set_randomized_election_timeout(timeout);
-        node.tick();
-        let is_timeout = node.raft.promotable() && node.raft.election_elapsed == 0;
-        if is_timeout {
+        if internals::tick_with_timeout(node, timeout) {
             self.timeouts += 1;
             self.failover.give_up();
         }
@@ -103,9 +101,10 @@ impl Elections {
     /// a majority. Two ticks are left to hear from a leader.
     pub(super) fn advance_first(
         &mut self,
-        raft: &mut Raft<LogStore>,
+        node: &mut RawNode<LogStore>,
         connected_since: &BTreeMap<u64, u64>,
     ) {
+        let raft = &node.raft;
         self.is_first_advanced |= raft.leader_id != raft::INVALID_ID || self.timeouts > 0;
         if self.is_first_advanced {
             return;
@@ -115,24 +114,19 @@ impl Elections {
         if connected > 0 && 2 * (connected + 1) > voters.len() {
             self.is_first_advanced = true;
             let elapsed = raft.election_timeout().saturating_sub(2);
-            raft.election_elapsed = raft.election_elapsed.max(elapsed);
+            internals::advance_election_timer(node, elapsed);
         }
     }
 
     /// Campaigns if this member has become the only voter and has applied its log.
-    pub(super) fn campaign_if_only_voter(
-        &mut self,
-        node: &mut RawNode<LogStore>,
-        can_campaign: bool,
-    ) {
+    pub(super) fn campaign_if_only_voter(&mut self, node: &mut RawNode<LogStore>, health: Health) {
         if !self.must_campaign {
             return;
         }
         let raft = &node.raft;
-        let log = &raft.raft_log;
         if raft.state == StateRole::Leader || !is_only_voter(raft) {
             self.must_campaign = false;
-        } else if log.applied == log.committed && can_campaign {
+        } else if may_campaign(raft, health, Reason::OnlyVoter) {
             self.must_campaign = false;
             let _ = node.campaign();
         }
@@ -159,12 +153,15 @@ impl Elections {
     pub(super) fn retry_timeout_now(
         &mut self,
         node: &mut RawNode<LogStore>,
-        can_campaign: bool,
+        health: Health,
         now: u64,
     ) {
         let Some((order, since)) = self.timeout_now.take() else { return };
         let is_recent = now < since + node.raft.election_timeout() as u64;
-        if is_recent && order.term == node.raft.term && can_campaign {
+        if is_recent
+            && order.term == node.raft.term
+            && may_campaign(&node.raft, health, Reason::Transfer)
+        {
             self.step_timeout_now(node, order, since);
         }
     }
@@ -202,7 +199,7 @@ impl Elections {
         if is_lost && self.transfers.iter().any(|transfer| transfer.to == raft::INVALID_ID) {
             match best_successor(&node.raft, connected_since) {
                 Some(successor) => node.transfer_leader(successor),
-                None => node.raft.abort_leader_transfer(),
+                None => internals::abort_transfer(node),
             }
         }
     }
@@ -293,24 +290,19 @@ pub(super) fn successors(raft: &Raft<LogStore>, connected_since: &BTreeMap<u64, 
 /// Steps down after this leader was removed or has lost its vote: raft leaves that to its user. Returns
 /// messages that have to be sent as a leader's, without waiting for the disk.
 pub(super) fn step_down_after_removal(
-    raft: &mut Raft<LogStore>,
+    node: &mut RawNode<LogStore>,
     connected_since: &BTreeMap<u64, u64>,
 ) -> Vec<Message> {
     tracing::info!("stepping down: this member was removed or has no vote any more");
     // The only voter campaigns by itself. On this order it might do so before it knows of the removal,
     // and then ignore the heartbeats that tell it.
-    let has_rivals = voters(raft).len() > 1;
-    if let Some(successor) = best_successor(raft, connected_since).filter(|_| has_rivals) {
-        raft.send_timeout_now(successor);
+    let has_rivals = voters(&node.raft).len() > 1;
+    if let Some(successor) = best_successor(&node.raft, connected_since).filter(|_| has_rivals) {
+        internals::order_campaign(node, successor);
     }
-    let messages = std::mem::take(&mut raft.msgs);
-    step_down(raft);
+    let messages = std::mem::take(internals::unsent_messages(node));
+    internals::step_down(node);
     messages
-}
-
-pub(super) fn step_down(raft: &mut Raft<LogStore>) {
-    let term = raft.term;
-    raft.become_follower(term, raft::INVALID_ID);
 }
 
 /// Whether no other member has a vote.

@@ -14,7 +14,9 @@ use std::collections::BTreeMap;
 use raft::eraftpb::Message;
 use raft::{INVALID_ID, Raft, RawNode, StateRole};
 
-use super::elections::{rank, step_down, voters};
+use super::campaign::{Health, Reason, may_campaign};
+use super::elections::{rank, voters};
+use super::internals;
 use super::log_store::LogStore;
 
 /// Ticks between two turns. The first tick may come at once.
@@ -47,12 +49,11 @@ impl Failover {
         connected_since: &BTreeMap<u64, u64>,
         now: u64,
     ) -> bool {
-        let raft = &mut node.raft;
+        let raft = &node.raft;
         if !raft.pre_vote || raft.state != StateRole::Follower || raft.leader_id != peer {
             return false;
         }
         tracing::info!(leader = format!("{peer:x}"), "the leader refuses connections");
-        raft.leader_id = INVALID_ID;
         let own_rank = rank(raft, raft.id, peer);
         let is_before = |id: &u64| {
             *id != peer && connected_since.contains_key(id) && rank(raft, *id, peer) < own_rank
@@ -60,6 +61,7 @@ impl Failover {
         let turn = voters(raft).into_iter().filter(is_before).count() as u64;
         let campaign_at = raft.promotable().then_some(now + turn * TURN_TICKS);
         self.forgotten = Some(Forgotten { leader: peer, term: raft.term, campaign_at });
+        internals::forget_leader(node);
         for (request, since) in std::mem::take(&mut self.kept).into_values() {
             if now <= since + KEPT_TICKS {
                 self.step_pre_vote(node, request, now);
@@ -83,14 +85,16 @@ impl Failover {
     pub(super) fn campaign_if_due(
         &mut self,
         node: &mut RawNode<LogStore>,
-        can_campaign: bool,
+        health: Health,
         now: u64,
     ) {
         if self.forgotten_leader(&node.raft).is_none() {
             return self.give_up();
         }
         let Some(Forgotten { campaign_at, .. }) = &mut self.forgotten else { return };
-        if can_campaign && campaign_at.is_some_and(|at| at <= now) && node.raft.promotable() {
+        if campaign_at.is_some_and(|at| at <= now)
+            && may_campaign(&node.raft, health, Reason::LeaderGone)
+        {
             let _ = node.campaign();
             // raft refuses while a committed membership change is not applied.
             *campaign_at = (node.raft.state == StateRole::Follower).then_some(now + 1);
@@ -104,7 +108,7 @@ impl Failover {
         request: Message,
         now: u64,
     ) {
-        let raft = &mut node.raft;
+        let raft = &node.raft;
         if raft.leader_id != INVALID_ID && raft.prs().get(request.from).is_some() {
             self.kept.insert(request.from, (request.clone(), now));
         }
@@ -120,8 +124,8 @@ impl Failover {
                     forgotten.campaign_at.and((rival_log < own_log).then_some(now));
             } else if priority(rival_log, request.from) > priority(own_log, raft.id) {
                 let elapsed = raft.election_elapsed;
-                step_down(raft);
-                raft.election_elapsed = elapsed;
+                internals::step_down(node);
+                internals::advance_election_timer(node, elapsed);
             }
         }
         // Ignore step errors: the election times out.

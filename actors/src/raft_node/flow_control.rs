@@ -7,6 +7,7 @@ use prost::Message as _;
 use raft::eraftpb::{Entry, Message, MessageType};
 use raft::{Progress, ProgressState, Raft, RawNode, StateRole};
 
+use super::internals;
 use super::log_store::LogStore;
 use super::settings::{RaftBudgets, RaftSettings};
 
@@ -114,25 +115,21 @@ impl FlowControl {
         let is_counted = raft.state == StateRole::Leader
             && raft.term == response.term
             && raft.prs().get(from).is_some();
-        let is_repeated = is_counted && !self.responded.insert(from);
-        let progress = if is_repeated { pause_replication(&mut node.raft, from) } else { None };
+        if is_counted && !self.responded.insert(from) {
+            return internals::step_without_resending(node, response);
+        }
         let is_probing = |it: &Progress| it.state == ProgressState::Probe && it.paused;
         let has_probe = node.raft.prs().get(from).is_some_and(is_probing);
         let earlier = node.raft.msgs.len();
         // Ignore step errors: raft retransmits.
         let _ = node.step(response);
-        for message in node.raft.msgs.iter_mut().skip(earlier).filter(|_| has_probe) {
+        for message in
+            internals::unsent_messages(node).iter_mut().skip(earlier).filter(|_| has_probe)
+        {
             let is_append = message.msg_type() == MessageType::MsgAppend;
             if is_append && message.encoded_len() > REPEATED_PROBE_BYTES_MAX {
                 message.entries.clear();
             }
-        }
-        if let Some((state, paused)) = progress
-            && let Some(progress) = node.raft.mut_prs().get_mut(from)
-            && progress.state == ProgressState::Snapshot
-        {
-            progress.state = state;
-            progress.paused = paused;
         }
     }
 }
@@ -141,12 +138,12 @@ impl FlowControl {
 /// probe with entries, so the next probe has entries again.
 pub(super) fn step_append_response(node: &mut RawNode<LogStore>, response: Message) {
     let is_current = node.raft.state == StateRole::Leader && node.raft.term == response.term;
-    if let Some(progress) = node.raft.mut_prs().get_mut(response.from)
+    if let Some(progress) = node.raft.prs().get(response.from)
         && is_current
         && progress.state == ProgressState::Probe
         && (response.reject, response.index) == (false, progress.matched)
     {
-        progress.resume();
+        internals::resume_probing(node, response.from);
     }
     // Ignore step errors: raft retransmits.
     let _ = node.step(response);
@@ -160,18 +157,6 @@ fn backlog_bytes(raft: &Raft<LogStore>, applied: u64) -> u64 {
     let durable = log.persisted.max(log.committed).max(applied);
     let unsaved = log.store.bytes_between(durable, log.store.last());
     unapplied + unsaved + log.unstable.entries_size as u64
-}
-
-/// Keeps raft from sending entries to a follower, by pretending that a snapshot is on its way
-/// there. Returns the state to restore; `None` if a snapshot really is.
-fn pause_replication(raft: &mut Raft<LogStore>, id: u64) -> Option<(ProgressState, bool)> {
-    let progress = raft.mut_prs().get_mut(id)?;
-    if progress.state == ProgressState::Snapshot {
-        return None;
-    }
-    let before = (progress.state, progress.paused);
-    progress.state = ProgressState::Snapshot;
-    Some(before)
 }
 
 /// The number of messages in flight to each follower. They stay in memory while the follower is paused, and a

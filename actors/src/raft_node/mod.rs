@@ -9,9 +9,11 @@
 //!
 //! [`RaftCore`] connects raft-rs with smaller state machines, each in a file of its own:
 //! `elections`, `failover`, `disk_watchdog`, `quarantine`, `proposals`, `read_index`, `snapshots`,
-//! `membership`, `removal` and `flow_control`.
+//! `membership`, `removal` and `flow_control`. `campaign` decides whether this member may campaign.
+//! Only `internals` changes the fields of raft-rs.
 
 mod actor;
+mod campaign;
 mod coalesce;
 mod core;
 mod disk_watchdog;
@@ -19,12 +21,15 @@ mod effects;
 mod elections;
 mod failover;
 mod flow_control;
+mod handle;
+mod internals;
 mod invariants;
 mod log_store;
 mod logger;
 mod membership;
 mod messages;
 mod metrics;
+mod promotion_metrics;
 mod proposals;
 pub mod proposer;
 mod quarantine;
@@ -41,11 +46,13 @@ pub use actor::{RaftEdges, RaftNode};
 pub use core::RaftCore;
 pub use effects::{AcceptedSnapshot, Effects};
 pub use flow_control::{APPEND_WINDOW, COMMIT_WINDOW};
+pub use handle::{MembershipRules, RaftHandle};
 pub use log_store::LogStore;
 pub use messages::{
     Propose, ProposeMembers, RaftCompletion, RaftInbound, RaftMessage, ReadReply, SnapshotHold,
 };
 pub use metrics::RaftMetrics;
+pub(crate) use promotion_metrics::PromotionMetrics;
 pub(crate) use read_index::read_spacing;
 pub use settings::{RaftBudgets, RaftSettings};
 pub use status::RaftStatus;

@@ -16,6 +16,9 @@ use crate::mvcc::{Applied, CommitNotice, Reply, ReplySender};
 use crate::raft_node::{Propose, ProposeMembers, RaftMessage, ReadReply};
 use crate::shared::{Credits, Error, Mailbox, Permit, Share};
 
+/// Answers a read when its index is applied.
+pub(crate) type ReadWaiter = oneshot::Sender<Result<(), Error>>;
+
 /// Proposes writes of clients and of other actors. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct Proposer {
@@ -27,6 +30,8 @@ pub struct Proposer {
     next_id: Arc<AtomicU64>,
     /// Batches the replies, if the calls come from a network thread.
     reply_sender: Option<ReplySender>,
+    /// Lets the reads of a network thread share read indexes.
+    batched_reads: Option<Mailbox<ReadWaiter>>,
 }
 
 impl Proposer {
@@ -39,12 +44,25 @@ impl Proposer {
         first_id: u64,
     ) -> Self {
         let next_id = Arc::new(AtomicU64::new(first_id));
-        Self { raft, credits, share: None, member_id, next_id, reply_sender: None }
+        Self {
+            raft,
+            credits,
+            share: None,
+            member_id,
+            next_id,
+            reply_sender: None,
+            batched_reads: None,
+        }
     }
 
     /// The same proposer, with replies through `reply_sender`.
     pub fn with_reply_sender(self, reply_sender: ReplySender) -> Self {
         Self { reply_sender: Some(reply_sender), ..self }
+    }
+
+    /// The same proposer, with read indexes through `reads`.
+    pub(crate) fn with_batched_reads(self, reads: Mailbox<ReadWaiter>) -> Self {
+        Self { batched_reads: Some(reads), ..self }
     }
 
     /// The same proposer with a [`Share`] of its own.
@@ -116,7 +134,10 @@ impl Proposer {
     /// member stops.
     pub async fn read_index(&self) -> Result<(), Error> {
         let (reply, answer) = oneshot::channel();
-        self.raft.try_send(RaftMessage::ReadIndex(ReadReply(reply)))?;
+        match &self.batched_reads {
+            Some(reads) => reads.try_send(reply)?,
+            None => self.raft.try_send(RaftMessage::ReadIndex(ReadReply(reply)))?,
+        }
         answer.await.unwrap_or(Err(Error::Stopped))
     }
 

@@ -6,13 +6,10 @@
 
 use std::collections::BTreeMap;
 
-use raft::{Raft, RawNode, StateRole};
+use raft::{RawNode, StateRole};
 
-use super::elections::{is_only_voter, successors};
+use super::elections::successors;
 use super::log_store::LogStore;
-
-/// Election timeouts that the other members get, after the first one without a leader.
-const PATIENCE_TIMEOUTS: u64 = 3;
 
 /// Election timeouts between attempts to transfer the leadership. Raft drops proposals in the first one.
 const HANDOVER_TIMEOUTS: u64 = 2;
@@ -31,10 +28,8 @@ impl Quarantine {
         Self { led_at: now, handovers: 0, next_handover_at: 0 }
     }
 
-    /// Whether the other members have had their time to elect a leader.
-    pub(super) fn may_campaign(&self, raft: &Raft<LogStore>, now: u64) -> bool {
-        is_only_voter(raft)
-            || now >= self.led_at + PATIENCE_TIMEOUTS * raft.election_timeout() as u64
+    pub(super) fn leaderless_ticks(&self, now: u64) -> u64 {
+        now - self.led_at
     }
 
     /// Notes whether there is a leader, and transfers the leadership of this member.

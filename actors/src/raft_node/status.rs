@@ -3,7 +3,7 @@
 use raft::{Raft, StateRole};
 
 use super::log_store::LogStore;
-use crate::shared::Error;
+use crate::shared::{Error, Published};
 
 /// Committed entries that may wait to be applied before clients' requests are
 /// refused, as in etcd.
@@ -39,6 +39,14 @@ pub struct RaftStatus {
     pub refused_appends: u64,
     /// Whether this member has committed its own removal, and a follower may not know of that yet.
     pub is_repeating_removal: bool,
+}
+
+impl Published<RaftStatus> {
+    /// Waits until this member sees another leader than `leader`, or none.
+    pub(crate) async fn wait_for_leader_change(&self, leader: u64) {
+        // Cannot fail: `self` keeps the channel open.
+        let _ = self.subscribe().wait_for(|status| status.leader != leader).await;
+    }
 }
 
 impl RaftStatus {

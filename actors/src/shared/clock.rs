@@ -1,35 +1,38 @@
-//! The clock of leases and schedules.
+//! The clock of the actors.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
-/// A monotonic clock in milliseconds. Clones read the same clock.
+/// A monotonic clock. Clones read the same clock.
 #[derive(Clone, Debug)]
-pub struct Clock(Source);
-
-#[derive(Clone, Debug)]
-enum Source {
-    System(Instant),
-    Manual(Arc<AtomicU64>),
+pub struct Clock {
+    start: Instant,
+    /// The time since `start`, unless the system's clock gives it.
+    manual_ms: Option<Arc<AtomicU64>>,
 }
 
 impl Clock {
     /// The system's monotonic clock, starting at 0 now.
     pub fn real() -> Self {
-        Self(Source::System(Instant::now()))
+        Self { start: Instant::now(), manual_ms: None }
     }
 
     /// A clock that the caller sets through `ms`.
     pub fn manual(ms: Arc<AtomicU64>) -> Self {
-        Self(Source::Manual(ms))
+        Self { manual_ms: Some(ms), ..Self::real() }
+    }
+
+    /// The time.
+    pub fn now(&self) -> Instant {
+        match &self.manual_ms {
+            Some(ms) => self.start + Duration::from_millis(ms.load(Relaxed)),
+            None => Instant::now(),
+        }
     }
 
     /// The time in milliseconds.
     pub fn now_ms(&self) -> u64 {
-        match &self.0 {
-            Source::System(start) => u64::try_from(start.elapsed().as_millis()).unwrap_or(u64::MAX),
-            Source::Manual(ms) => ms.load(Relaxed),
-        }
+        u64::try_from((self.now() - self.start).as_millis()).unwrap_or(u64::MAX)
     }
 }

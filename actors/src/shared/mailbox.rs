@@ -1,7 +1,7 @@
 //! Mailboxes: the bounded queues between actors.
 //!
-//! Senders hold a [`Mailbox`], the actor holds its [`Inbox`]. An actix actor reads it as a
-//! stream of batches: all messages that arrived while it was busy come as one `Vec`. An
+//! Senders hold a [`Mailbox`], the actor holds its [`Inbox`]. An actor on an arbiter reads it in
+//! batches: all messages that arrived while it was busy come as one `Vec`. An
 //! actor with an OS thread of its own has a [`ThreadInbox`]. A full mailbox refuses messages
 //! or makes the sender wait; it never grows. [`Credits`] limit the requests that enter the
 //! actor system, so mailboxes inside can be large enough never to fill.
@@ -9,11 +9,12 @@
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant};
 
-use crossbeam_channel::{self as crossbeam, RecvTimeoutError};
+use crossbeam_channel as crossbeam;
 use futures::Stream;
+use futures::task::AtomicWaker;
 use parking_lot::RwLock;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 
@@ -21,7 +22,7 @@ use super::Error;
 use super::share::{Share, SharePermit};
 
 /// Messages in one batch at most.
-const BATCH_MAX: usize = 512;
+pub(super) const BATCH_MAX: usize = 512;
 
 /// Why a message was not sent. Returns the message.
 #[derive(Debug, PartialEq, Eq)]
@@ -89,8 +90,7 @@ impl MailboxStats {
         self.refused.load(Relaxed)
     }
 
-    /// Time that the actor has spent on its messages. It includes turns of other actors:
-    /// actix switches to them after 16 batches in a row.
+    /// Time that the actor has spent on its messages.
     pub fn busy(&self) -> Duration {
         Duration::from_nanos(self.busy_ns.load(Relaxed))
     }
@@ -128,7 +128,10 @@ impl MailboxRegistry {
     ) -> (ThreadMailbox<M>, ThreadInbox<M>) {
         let (sender, receiver) = crossbeam::bounded(capacity);
         let stats = self.register(name.into(), capacity);
-        (ThreadMailbox { sender, stats: Arc::clone(&stats) }, ThreadInbox { receiver, stats })
+        let waker = Arc::default();
+        let mailbox =
+            ThreadMailbox { sender, stats: Arc::clone(&stats), waker: Arc::clone(&waker) };
+        (mailbox, ThreadInbox { receiver, stats, waker })
     }
 
     /// All mailboxes.
@@ -193,6 +196,18 @@ impl<M> Mailbox<M> {
         }
     }
 
+    /// Waits for room, and returns a function that sends one message without waiting. The function drops
+    /// the message if the actor has ended.
+    pub async fn reserve(self) -> impl FnOnce(M) {
+        let permit = self.sender.reserve_owned().await;
+        move |message| {
+            if let Ok(permit) = permit {
+                permit.send(message);
+                self.stats.sent.fetch_add(1, Relaxed);
+            }
+        }
+    }
+
     /// Sends, waiting for room.
     ///
     /// # Errors
@@ -223,8 +238,7 @@ impl<M> Inbox<M> {
         self.receiver.len()
     }
 
-    /// All queued messages as one batch; `None` when there are none. For the simulator, which
-    /// does not poll the stream.
+    /// All queued messages as one batch; `None` when there are none.
     pub fn try_take(&mut self) -> Option<Vec<M>> {
         let mut batch = Vec::new();
         while batch.len() < BATCH_MAX
@@ -237,6 +251,16 @@ impl<M> Inbox<M> {
         }
         self.stats.record_batch(batch.len());
         Some(batch)
+    }
+
+    /// As [`Self::try_take`]. Unless the batch is full, the next message wakes `waker`.
+    pub(super) fn take_and_register(&mut self, waker: &Waker) -> Option<Vec<M>> {
+        let (mut context, mut batch) = (Context::from_waker(waker), Vec::new());
+        while let room @ 1.. = BATCH_MAX - batch.len()
+            && let Poll::Ready(1..) = self.receiver.poll_recv_many(&mut context, &mut batch, room)
+        {
+        }
+        (!batch.is_empty()).then_some(batch).inspect(|batch| self.stats.record_batch(batch.len()))
     }
 
     /// The mailbox's counters.
@@ -270,12 +294,17 @@ impl<M> Stream for Inbox<M> {
 #[derive(Debug)]
 pub struct ThreadMailbox<M> {
     sender: crossbeam::Sender<M>,
+    waker: Arc<AtomicWaker>,
     stats: Arc<MailboxStats>,
 }
 
 impl<M> Clone for ThreadMailbox<M> {
     fn clone(&self) -> Self {
-        Self { sender: self.sender.clone(), stats: Arc::clone(&self.stats) }
+        Self {
+            sender: self.sender.clone(),
+            stats: Arc::clone(&self.stats),
+            waker: Arc::clone(&self.waker),
+        }
     }
 }
 
@@ -288,6 +317,7 @@ impl<M> ThreadMailbox<M> {
         match self.sender.try_send(message) {
             Ok(()) => {
                 self.stats.sent.fetch_add(1, Relaxed);
+                self.waker.wake();
                 Ok(())
             }
             Err(crossbeam::TrySendError::Full(message)) => {
@@ -302,6 +332,7 @@ impl<M> ThreadMailbox<M> {
     pub fn send_blocking(&self, message: M) {
         if self.sender.send(message).is_ok() {
             self.stats.sent.fetch_add(1, Relaxed);
+            self.waker.wake();
         }
     }
 }
@@ -310,67 +341,27 @@ impl<M> ThreadMailbox<M> {
 #[derive(Debug)]
 pub struct ThreadInbox<M> {
     receiver: crossbeam::Receiver<M>,
+    waker: Arc<AtomicWaker>,
     stats: Arc<MailboxStats>,
 }
 
 impl<M> ThreadInbox<M> {
-    /// Waits for a message; `None` when there are no senders left.
-    pub fn take(&self) -> Option<M> {
-        self.receive(None).ok()
-    }
-
-    /// As [`Self::take`], until `deadline` at most.
-    ///
-    /// # Errors
-    /// At the deadline, or when there are no senders left.
-    pub fn take_before(&self, deadline: Instant) -> Result<M, RecvTimeoutError> {
-        self.receive(Some(deadline))
-    }
-
-    /// Waits with a `Select`, which sleeps at once. `Receiver::recv` yields several times first. On a busy
-    /// core each yield gives a whole time slice to another process, and a message does not end that slice.
-    fn receive(&self, deadline: Option<Instant>) -> Result<M, RecvTimeoutError> {
-        if let Some(message) = self.try_take() {
-            return Ok(message);
-        }
-        let mut select = crossbeam::Select::new();
-        select.recv(&self.receiver);
-        let ready = match deadline {
-            Some(time) => select.select_deadline(time).map_err(|_| RecvTimeoutError::Timeout)?,
-            None => select.select(),
-        };
-        let message = ready.recv(&self.receiver)?;
-        self.stats.record_batch(1);
-        Ok(message)
-    }
-
-    /// As [`Self::take`]. Runs `task` after each `interval` without a message.
-    pub fn take_with_idle_task(&self, interval: Duration, mut task: impl FnMut()) -> Option<M> {
-        loop {
-            match self.take_before(Instant::now() + interval) {
-                Err(RecvTimeoutError::Timeout) => task(),
-                received => return received.ok(),
-            }
-        }
-    }
-
-    /// The next queued message, if there is one.
-    pub fn try_take(&self) -> Option<M> {
+    /// The next queued message, if there is one. Wakes `waker` if or when there is a further message.
+    pub(super) fn take_and_register(&self, waker: &Waker) -> Option<M> {
+        self.waker.register(waker);
         let message = self.receiver.try_recv().ok()?;
         self.stats.record_batch(1);
+        if !self.receiver.is_empty() {
+            self.waker.wake();
+        }
         Some(message)
     }
 
-    /// As [`Self::try_take`], but counts the message to the same batch as the one before.
+    /// The next queued message, which counts to the same batch as the previous message.
     pub fn try_take_into_batch(&self) -> Option<M> {
         let message = self.receiver.try_recv().ok()?;
         self.stats.taken.fetch_add(1, Relaxed);
         Some(message)
-    }
-
-    /// Number of queued messages.
-    pub fn waiting(&self) -> usize {
-        self.receiver.len()
     }
 
     /// The mailbox's counters.

@@ -1,13 +1,15 @@
-//! What all actors use: mailboxes, supervision, published snapshots, and the error table of
+//! What all actors use: mailboxes, the driver, supervision, published snapshots, and the error table of
 //! [`castd_storage`]. Nothing here decides anything about data.
 
 mod arbiter;
 mod blocking;
 mod clock;
+mod context;
+mod driver;
 mod mailbox;
 mod priority;
 mod published;
-mod scheduler;
+mod runtime;
 mod share;
 mod supervise;
 mod throttle;
@@ -20,15 +22,17 @@ pub use castd_storage::{Code, Error, InjectedFault, is_injected};
 pub use arbiter::named_arbiter;
 pub use blocking::run_blocking;
 pub use clock::Clock;
+pub use context::Context;
+pub use driver::{Actor, Driver};
 pub use mailbox::{
     Credits, Inbox, Mailbox, MailboxRegistry, MailboxStats, Permit, REQUEST_OVERHEAD_BYTES,
     SendError, ThreadInbox, ThreadMailbox,
 };
 pub use priority::lower_priority;
 pub use published::{Published, Publisher};
-pub use scheduler::Scheduler;
+pub use runtime::Runtime;
 pub use share::Share;
-pub use supervise::{FatalReport, fail_stop, panic_text, spawn_thread};
+pub use supervise::{FatalReport, fail_stop, panic_text};
 pub use throttle::Throttle;
 pub use ticks::{Tick, ticks};
 

@@ -7,7 +7,6 @@
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
-use std::thread::JoinHandle;
 
 /// Called with the actor's name and the reason; must not return.
 pub type FatalReport = Arc<dyn Fn(&'static str, String) + Send + Sync>;
@@ -23,21 +22,6 @@ pub fn fail_stop<R>(actor: &'static str, fatal: &FatalReport, step: impl FnOnce(
             std::process::abort()
         }
     }
-}
-
-/// Starts a named OS thread for the stateful actor `actor`, under [`fail_stop`].
-///
-/// # Errors
-/// When the operating system refuses another thread.
-pub fn spawn_thread(
-    actor: &'static str,
-    fatal: FatalReport,
-    body: impl FnOnce() + Send + 'static,
-) -> std::io::Result<JoinHandle<()>> {
-    // Mvcc applies nested transactions by recursion. Only the pages in use take memory.
-    const STACK_BYTES: usize = 16 << 20;
-    let thread = std::thread::Builder::new().name(actor.to_owned()).stack_size(STACK_BYTES);
-    thread.spawn(move || fail_stop(actor, &fatal, body))
 }
 
 /// The message of a panic.

@@ -1,4 +1,4 @@
-//! A timer's ticks, as a stream that an actor handles.
+//! A timer's ticks, as a stream.
 
 use std::time::Duration;
 

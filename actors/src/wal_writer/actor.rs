@@ -1,12 +1,11 @@
 //! The actor: runs the log on its own OS thread, with group commit.
 
-use std::io;
-use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
 use super::{Wal, WalError, WalEvents, WalMessage, WalMetrics};
-use crate::shared::{InjectedFault, MailboxRegistry, ThreadInbox, ThreadMailbox, is_injected};
+use crate::shared::{
+    Actor, Context, InjectedFault, MailboxRegistry, ThreadInbox, ThreadMailbox, is_injected,
+};
 
 /// A group of this size is written even if more messages wait.
 const GROUP_BYTES_MAX: usize = 1 << 20;
@@ -25,22 +24,7 @@ pub fn writer<E: WalEvents>(
     metrics: WalMetrics,
 ) -> (WalHandle, WalWriter<E>) {
     let (handle, inbox) = mailboxes.thread_mailbox("wal_writer", capacity);
-    (handle, WalWriter { wal, inbox, events, metrics, stopped: false })
-}
-
-/// Starts the actor on a thread. `capacity` is that of its mailbox. The thread ends after
-/// [`WalMessage::Stop`], when all handles are gone, or when the log fails.
-///
-/// # Errors
-/// When the thread cannot be started.
-pub fn spawn(
-    wal: Wal,
-    capacity: usize,
-    events: impl WalEvents,
-    metrics: WalMetrics,
-) -> io::Result<(WalHandle, JoinHandle<()>)> {
-    let (handle, writer) = writer(wal, &MailboxRegistry::default(), capacity, events, metrics);
-    Ok((handle, writer.spawn()?))
+    (handle, WalWriter { wal, inbox, events, metrics })
 }
 
 /// The requests of one group besides its records.
@@ -54,65 +38,17 @@ struct Group {
     stop: bool,
 }
 
-/// The actor. [`spawn`] runs it on a thread; the simulator calls [`turn`](Self::turn).
+/// The actor. It stops after [`WalMessage::Stop`], or when the log fails.
 pub struct WalWriter<E> {
     wal: Wal,
     inbox: ThreadInbox<WalMessage>,
     events: E,
     metrics: WalMetrics,
-    /// `Stop` was received; later messages are ignored.
-    stopped: bool,
 }
 
 impl<E: WalEvents> WalWriter<E> {
-    /// Starts the thread; see [`spawn`].
-    ///
-    /// # Errors
-    /// When the thread cannot be started.
-    pub fn spawn(mut self) -> io::Result<JoinHandle<()>> {
-        thread::Builder::new().name("wal-writer".into()).spawn(move || {
-            // A panic must end the process too. Otherwise raft would wait forever.
-            let ended = catch_unwind(AssertUnwindSafe(|| self.run()));
-            if let Err(error) = ended.unwrap_or(Err(WalError::Panicked)) {
-                self.events.failed(error);
-            }
-        })
-    }
-
-    /// Handles one group of messages without blocking for more. Returns false when no message waits
-    /// or the actor was stopped.
-    ///
-    /// # Errors
-    /// The error that the thread would report before it ends. Drop the actor then.
-    pub fn turn(&mut self) -> Result<bool, WalError> {
-        if self.stopped {
-            return Ok(false);
-        }
-        let Some(first) = self.inbox.try_take() else { return Ok(false) };
-        self.serve(first)?;
-        if self.stopped {
-            self.sync_rest()?;
-        }
-        Ok(true)
-    }
-
-    /// Number of messages in the mailbox.
-    pub fn waiting(&self) -> usize {
-        self.inbox.waiting()
-    }
-
-    fn run(&mut self) -> Result<(), WalError> {
-        while let Some(first) = self.inbox.take() {
-            self.serve(first)?;
-            if self.stopped {
-                break;
-            }
-        }
-        self.sync_rest()
-    }
-
     /// Writes the group that begins with `first`, and reports it.
-    fn serve(&mut self, first: WalMessage) -> Result<(), WalError> {
+    fn serve(&mut self, first: WalMessage, context: &mut Context<Self>) -> Result<(), WalError> {
         let started = Instant::now();
         if is_injected(InjectedFault::AcknowledgedBeforeSync) {
             self.sync_rest()?;
@@ -129,7 +65,10 @@ impl<E: WalEvents> WalWriter<E> {
         if let Some(index) = group.release {
             self.wal.release(index)?;
         }
-        self.stopped = group.stop;
+        if group.stop {
+            context.stop();
+            self.sync_rest()?;
+        }
         self.inbox.stats().record_busy_time(started);
         Ok(())
     }
@@ -193,5 +132,16 @@ impl<E: WalEvents> WalWriter<E> {
             tracing::warn!(?took, "slow fdatasync");
         }
         Ok(())
+    }
+}
+impl<E: WalEvents> Actor for WalWriter<E> {
+    const NAME: &'static str = "wal_writer";
+
+    fn step(&mut self, context: &mut Context<Self>) {
+        let Some(first) = context.take_one(&self.inbox) else { return };
+        if let Err(error) = self.serve(first, context) {
+            context.stop();
+            self.events.failed(error);
+        }
     }
 }

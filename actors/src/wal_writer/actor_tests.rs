@@ -2,6 +2,7 @@
 
 use std::path::Path;
 use std::sync::Arc;
+use std::task::Waker;
 use std::thread::JoinHandle;
 
 use castd_storage::wal::{SegmentAllocator, SegmentPool, create_on, open_on};
@@ -10,7 +11,7 @@ use prometheus::Registry;
 use raft::eraftpb::{Entry, HardState};
 
 use super::*;
-use crate::shared::{MailboxRegistry, SendError};
+use crate::shared::{Driver, MailboxRegistry, Runtime, SendError};
 use crate::sim::SimDisk;
 
 const IDENTITY: Identity = Identity { cluster_id: 0xc1, member_id: 0x11 };
@@ -49,7 +50,8 @@ fn start(wal: Wal) -> Running {
     let (reports, persisted, failed) = reports();
     let registry = Registry::new();
     let metrics = WalMetrics::new(&registry).unwrap();
-    let (handle, thread) = spawn(wal, 64, reports, metrics).unwrap();
+    let (handle, actor) = writer(wal, &MailboxRegistry::default(), 64, reports, metrics);
+    let thread = Runtime::default().spawn_on_thread("wal-writer", actor).unwrap();
     Running { handle, thread, persisted, failed, registry }
 }
 
@@ -115,34 +117,27 @@ fn turn_handles_one_group_without_a_thread() {
     let (events, persisted, failed) = reports();
     let metrics = WalMetrics::new(&Registry::new()).unwrap();
     let mailboxes = MailboxRegistry::default();
-    let (handle, mut actor) = writer(create_simulated(&disk), &mailboxes, 64, events, metrics);
-    assert!(!actor.turn().unwrap(), "no message waits");
+    let (handle, actor) = writer(create_simulated(&disk), &mailboxes, 64, events, metrics);
+    let mut driver = Driver::new(actor, &Runtime::default());
     for index in 1..=3 {
         handle.send_blocking(request(index));
     }
-    assert_eq!(actor.waiting(), 3);
     let (syncs, _) = disk.syncs_and_writes();
-    assert!(actor.turn().unwrap());
-    assert_eq!((actor.waiting(), disk.syncs_and_writes().0), (0, syncs + 1));
+    driver.turn(Waker::noop());
+    assert_eq!(disk.syncs_and_writes().0, syncs + 1);
     let mailbox = &mailboxes.all()[0];
     assert_eq!((mailbox.name.as_str(), mailbox.capacity), ("wal_writer", 64));
     assert_eq!((mailbox.taken(), mailbox.batches()), (3, 1));
     assert_eq!(persisted.try_iter().collect::<Vec<_>>(), [3]);
     handle.send_blocking(WalMessage::Stop);
     handle.send_blocking(request(4));
-    assert!(actor.turn().unwrap());
-    assert!(!actor.turn().unwrap(), "the actor was stopped");
-    drop(actor);
+    driver.turn(Waker::noop());
+    assert!(driver.is_stopped() && failed.is_empty());
+    drop(driver);
     disk.crash(1);
     let options = options_in(Path::new("/member"));
-    let (wal, recovered) = open_on(Arc::new(disk.clone()), options, 0, allocate_directly).unwrap();
+    let (_, recovered) = open_on(Arc::new(disk), options, 0, allocate_directly).unwrap();
     assert_eq!(indexes(&recovered), [1, 2, 3]);
-    let metrics = WalMetrics::new(&Registry::new()).unwrap();
-    let (handle, mut actor) = writer(wal, &mailboxes, 64, reports().0, metrics);
-    disk.fail_after(0);
-    handle.send_blocking(request(4));
-    assert!(matches!(actor.turn(), Err(WalError::Io { .. })));
-    assert!(failed.is_empty(), "turn() returns the error instead");
 }
 
 #[test]
@@ -155,26 +150,6 @@ fn thread_reports_first_failure_and_ends() {
     assert!(matches!(running.failed.recv().unwrap(), WalError::Io { .. }));
     assert!(running.persisted.is_empty(), "nothing was written");
     assert!(matches!(running.handle.try_send(request(2)), Err(SendError::Closed(_))));
-}
-
-#[test]
-fn thread_reports_panic_as_failure() {
-    struct Panics(Sender<WalError>);
-    impl WalEvents for Panics {
-        fn persisted(&mut self, ready_number: u64) {
-            panic!("{ready_number}, on purpose");
-        }
-        fn failed(&mut self, error: WalError) {
-            self.0.send(error).unwrap();
-        }
-    }
-    let (failed, inbox) = bounded(1);
-    let wal = create_simulated(&SimDisk::default());
-    let metrics = WalMetrics::new(&Registry::new()).unwrap();
-    let (handle, thread) = spawn(wal, 4, Panics(failed), metrics).unwrap();
-    handle.send_blocking(request(1));
-    thread.join().unwrap();
-    assert!(matches!(inbox.recv().unwrap(), WalError::Panicked));
 }
 
 #[test]

@@ -20,7 +20,7 @@ pub enum WalMessage {
 }
 
 /// Receives the log's reports, on the log's thread. Must not block for long.
-pub trait WalEvents: Send + 'static {
+pub trait WalEvents: Send + Unpin + 'static {
     /// All requests up to this ready number, the highest of a group, are written, and synced if
     /// one of them requires it.
     fn persisted(&mut self, ready_number: u64);

@@ -18,7 +18,7 @@ pub use castd_storage::wal::{
     Append, Identity, Recovered, SnapshotMarker, Wal, WalError, WalOptions, exists,
 };
 
-pub use actor::{WalHandle, WalWriter, spawn, writer};
+pub use actor::{WalHandle, WalWriter, writer};
 pub use background_pool::{create, open, open_at_snapshot};
 pub use messages::{WalEvents, WalMessage};
 pub use metrics::WalMetrics;

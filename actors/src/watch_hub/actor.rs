@@ -8,7 +8,6 @@ use std::sync::Arc;
 use std::task::{self, Poll, Waker};
 use std::time::{Duration, Instant};
 
-use actix::{Actor, AsyncContext, Context, StreamHandler};
 use foldhash::HashMap;
 use futures::StreamExt;
 use futures::future::LocalBoxFuture;
@@ -25,7 +24,7 @@ use super::stream::RequiredRoom;
 use super::{Chunk, HubMessage, STREAM_CAPACITY_CHUNKS, StreamId};
 use crate::mvcc::View;
 use crate::raft_node::RaftStatus;
-use crate::shared::{Inbox, Published, Scheduler, panic_text, run_blocking};
+use crate::shared::{Actor, Context, Inbox, Published, panic_text, run_blocking};
 
 /// Cost of the turns in one round; see [`Pace`].
 const TURN_BUDGET: usize = 64;
@@ -174,7 +173,8 @@ pub struct WatchHub {
     edges: HubEdges,
     streams: StreamChannels,
     progress_interval: Duration,
-    inboxes: Option<(Inbox<HubMessage>, Inbox<HubMessage>)>,
+    events: Inbox<HubMessage>,
+    requests: Inbox<HubMessage>,
     /// The shard's number, as a metric label.
     shard: String,
     metrics: HubMetrics,
@@ -191,7 +191,7 @@ impl WatchHub {
         settings: HubSettings,
         edges: HubEdges,
         progress_interval: Duration,
-        inboxes: (Inbox<HubMessage>, Inbox<HubMessage>),
+        (events, requests): (Inbox<HubMessage>, Inbox<HubMessage>),
         metrics: HubMetrics,
     ) -> Self {
         Self {
@@ -200,7 +200,8 @@ impl WatchHub {
             edges,
             streams: StreamChannels::default(),
             progress_interval,
-            inboxes: Some(inboxes),
+            events,
+            requests,
             shard: shard.to_string(),
             metrics,
             revision_times: RevisionTimes::default(),
@@ -208,62 +209,49 @@ impl WatchHub {
         }
     }
 
-    /// Handles all queued messages. For the simulator, which runs the actor without actix.
-    pub fn turn(&mut self, context: &mut impl Scheduler<Self>) {
-        let Some((events, requests)) = &mut self.inboxes else { return };
-        let batches = [events.try_take(), requests.try_take()];
-        let batch: Vec<_> = batches.into_iter().flatten().flatten().collect();
-        if !batch.is_empty() {
-            self.handle_batch(batch, context);
-        }
+    /// Sends progress notifications to idle watchers that asked for them.
+    fn notify_progress(&mut self, context: &mut Context<Self>) {
+        self.update(context, |hub| hub.core.notify_progress());
     }
 
-    /// Number of queued messages.
-    pub fn waiting(&self) -> usize {
-        let inboxes = self.inboxes.as_ref();
-        inboxes.map_or(0, |(events, requests)| events.waiting() + requests.waiting())
-    }
-
-    /// Sends progress notifications to idle watchers that asked for them. Must be called
-    /// periodically.
-    pub fn notify_progress(&mut self, context: &mut impl Scheduler<Self>) {
-        self.step(context, |hub| hub.core.notify_progress());
-    }
-
-    fn handle_batch(&mut self, batch: Vec<HubMessage>, context: &mut impl Scheduler<Self>) {
-        self.step(context, |hub| {
+    fn handle_batch(&mut self, batch: Vec<HubMessage>, context: &mut Context<Self>) {
+        let now = context.now();
+        self.update(context, |hub| {
             hub.refresh();
             let requests = batch.iter().map(|message| match message {
                 HubMessage::Requests { requests, .. } => requests.len(),
                 _ => 0,
             });
             hub.core.expect_requests(requests.sum());
-            batch.into_iter().for_each(|message| hub.handle(message));
-            hub.revision_times.record(hub.core.revision(), Instant::now());
+            batch.into_iter().for_each(|message| hub.handle(message, now));
+            hub.revision_times.record(hub.core.revision(), now);
         });
     }
 
     /// Serves blocked streams as soon as they can continue. Called once, when the
     /// actor starts; it then repeats itself.
-    pub fn watch_blocked_streams<W: Scheduler<Self>>(&mut self, context: &mut W) {
+    fn watch_blocked_streams(&mut self, context: &mut Context<Self>) {
         let blocked = Rc::clone(&self.streams.blocked);
         let unblocked = poll_fn(move |context| blocked.borrow_mut().poll_unblocked(context));
-        context.run_when_ready(unblocked, |hub: &mut Self, context: &mut W, streams| {
-            hub.watch_blocked_streams(context);
-            hub.step(context, |hub| {
-                hub.refresh();
-                for (stream, events) in streams {
-                    hub.core.unblock(stream, events);
-                }
-            });
-        });
+        context.run_when_ready(
+            unblocked,
+            |hub: &mut Self, context: &mut Context<Self>, streams| {
+                hub.watch_blocked_streams(context);
+                hub.update(context, |hub| {
+                    hub.refresh();
+                    for (stream, events) in streams {
+                        hub.core.unblock(stream, events);
+                    }
+                });
+            },
+        );
     }
 
-    /// Runs `step` and serves streams. A panic only closes the streams of this shard: their
+    /// Runs `change` and serves streams. A panic only closes the streams of this shard: their
     /// clients reconnect and resume from the last revision they received.
-    fn step(&mut self, context: &mut impl Scheduler<Self>, step: impl FnOnce(&mut Self)) {
+    fn update(&mut self, context: &mut Context<Self>, change: impl FnOnce(&mut Self)) {
         let run = || {
-            step(self);
+            change(self);
             self.take_turns()
         };
         match catch_unwind(AssertUnwindSafe(run)) {
@@ -298,15 +286,15 @@ impl WatchHub {
     }
 
     /// Continues with turns when the readers have caught up, and the mailboxes have been read.
-    fn schedule_turns<W: Scheduler<Self>>(&mut self, context: &mut W) {
+    fn schedule_turns(&mut self, context: &mut Context<Self>) {
         if std::mem::replace(&mut self.has_scheduled_turns, true) {
             return;
         }
         context.run_when_ready(
             self.streams.pace.end_round(),
-            |hub: &mut Self, context: &mut W, ()| {
+            |hub: &mut Self, context: &mut Context<Self>, ()| {
                 hub.has_scheduled_turns = false;
-                hub.step(context, |_| {});
+                hub.update(context, |_| {});
             },
         );
     }
@@ -317,7 +305,7 @@ impl WatchHub {
         self.core.set_compact_revision(self.edges.view.get().compact_revision());
     }
 
-    fn handle(&mut self, message: HubMessage) {
+    fn handle(&mut self, message: HubMessage, now: Instant) {
         match message {
             HubMessage::Events(batch) => self.core.handle_events(&batch),
             HubMessage::Replaced(view) => self.core.install_snapshot(view),
@@ -334,7 +322,6 @@ impl WatchHub {
                 self.core.handle_requests(stream, &requests, &newest, &mut self.streams);
             }
             HubMessage::Lagging(reply) => {
-                let now = Instant::now();
                 // The client may be gone.
                 let _ = reply.send(self.core.lagging(|stream, revision| {
                     let client =
@@ -357,32 +344,30 @@ impl WatchHub {
     }
 
     /// Publishes how far the slowest watcher is behind.
-    fn publish_lag(&mut self) {
+    fn publish_lag(&mut self, context: &mut Context<Self>) {
         let next = self.core.revision() + 1;
         let oldest_unsent = self.core.oldest_unsent_revision().unwrap_or(next);
         self.revision_times.remove_before(oldest_unsent);
-        let age = self.revision_times.age(oldest_unsent, Instant::now());
+        let age = self.revision_times.age(oldest_unsent, context.now());
         self.metrics.set_lag(&self.shard, next - oldest_unsent, age);
     }
 }
 
 impl Actor for WatchHub {
-    type Context = Context<Self>;
+    const NAME: &'static str = "watch_hub";
 
-    fn started(&mut self, context: &mut Self::Context) {
-        let (events, requests) = self.inboxes.take().expect("an actor starts once");
-        context.add_stream(events);
-        context.add_stream(requests);
+    fn start(&mut self, context: &mut Context<Self>) {
         self.watch_blocked_streams(context);
         context.run_interval(self.progress_interval, Self::notify_progress);
-        context.run_interval(LAG_INTERVAL, |hub, _| hub.publish_lag());
-    }
-}
-
-impl StreamHandler<Vec<HubMessage>> for WatchHub {
-    fn handle(&mut self, batch: Vec<HubMessage>, context: &mut Self::Context) {
-        self.handle_batch(batch, context);
+        context.run_interval(LAG_INTERVAL, Self::publish_lag);
     }
 
-    fn finished(&mut self, _: &mut Self::Context) {}
+    fn step(&mut self, context: &mut Context<Self>) {
+        if let Some(batch) = context.take_batch(&mut self.events) {
+            self.handle_batch(batch, context);
+        }
+        if let Some(batch) = context.take_batch(&mut self.requests) {
+            self.handle_batch(batch, context);
+        }
+    }
 }

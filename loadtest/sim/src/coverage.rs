@@ -29,7 +29,7 @@ const FAULTS: [&str; 19] = [
 ];
 
 /// Names of states and events. Others may be counted, too.
-const STATES: [&str; 38] = [
+const STATES: [&str; 39] = [
     "alarm deactivated",
     "alarm activated",
     "cluster version decided",
@@ -60,6 +60,7 @@ const STATES: [&str; 38] = [
     "snapshot received",
     "start failed",
     "store blocked",
+    "store throttled",
     "watch cancelled",
     "watch compacted",
     "watch created",

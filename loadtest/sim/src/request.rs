@@ -116,14 +116,18 @@ pub(crate) async fn serve(actors: ActorSystem, request: Request) -> Result<Reply
         Request::WriteAs(username, op) => write(&actors, username, op).await,
         Request::Read(range) => read(&actors, ROOT, &range).await,
         Request::ReadAs(username, range) => read(&actors, username, &range).await,
-        Request::KeepAlive(id) => {
-            actors.lease_keep_alive(id, &Access::unrestricted()).await.map(Reply::KeptAlive)
+        Request::KeepAlive(id) => actors
+            .lease_manager()
+            .lease_keep_alive(id, &Access::unrestricted())
+            .await
+            .map(Reply::KeptAlive),
+        Request::TransferLeader(to) => {
+            actors.raft().transfer_leader(to).await.map(|()| Reply::Done)
         }
-        Request::TransferLeader(to) => actors.transfer_leader(to).await.map(|()| Reply::Done),
         Request::ChangeMembers(change) => {
-            actors.change_members(&change).await.map(|()| Reply::Done)
+            actors.raft().change_members(&change).await.map(|()| Reply::Done)
         }
-        Request::Promote(id) => actors.promote_as_leader(id).await.map(|()| Reply::Done),
+        Request::Promote(id) => actors.raft().promote_as_leader(id).await.map(|()| Reply::Done),
         Request::Publish(name, url) => actors.publish(&name, &[url]).await.map(|()| Reply::Done),
         Request::Defragment => actors.defragment().await.map(|()| Reply::Done),
         Request::Watch(requests) => {

@@ -3,8 +3,10 @@
 
 use std::collections::BTreeSet;
 
+use castd_actors::actor_system::Budgets;
 use castd_actors::compactor::AutoCompaction;
 use castd_actors::mvcc::CheckpointPolicy;
+use castd_actors::raft_node::RaftBudgets;
 use castd_check::{CheckReport, Problem, Recording, Tally, check_recording};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
@@ -245,7 +247,7 @@ fn draw_config(rng: &mut StdRng) -> MemberConfig {
     MemberConfig {
         pre_vote: rng.random_bool(0.9),
         snapshot_count: rng.random_range(20..400),
-        backlog_bytes_max: rng.random_range(1..32) << 10,
+        budgets: draw_budgets(rng),
         checkpoint_policy: CheckpointPolicy {
             log_bytes: rng.random_range(8..64) << 10,
             entries: rng.random_range(20..300),
@@ -256,6 +258,19 @@ fn draw_config(rng: &mut StdRng) -> MemberConfig {
         fragment_bytes: rng.random_range(1..32) << 10,
         checks: HashChecks::All,
     }
+}
+
+/// In some worlds, the few simulated clients fill mailboxes, or write faster than checkpoints save.
+fn draw_budgets(rng: &mut StdRng) -> Budgets {
+    let raft = RaftBudgets::with_backlog(rng.random_range(1..32) << 10);
+    let mut budgets = Budgets { raft, ..Budgets::default() };
+    if rng.random_ratio(1, 3) {
+        budgets.mailbox_capacity_max = rng.random_range(2..5);
+    }
+    if rng.random_ratio(1, 3) {
+        budgets.unsaved_bytes = rng.random_range(2..24) << 10;
+    }
+    budgets
 }
 
 fn draw_compaction(rng: &mut StdRng) -> AutoCompaction {

@@ -22,7 +22,7 @@ fn assert_all(counts: &Counts, expected: &[&str]) {
 }
 
 #[test]
-fn wild_worlds_have_watches_leases_locks_and_maintenance() {
+fn wild_worlds_have_watches_leases_locks_maintenance_and_backpressure() {
     assert_all(
         &counts(Profile::Wild, 0..16),
         &[
@@ -39,6 +39,9 @@ fn wild_worlds_have_watches_leases_locks_and_maintenance() {
             "compaction",
             "defragmentation",
             "leader transferred",
+            "mailbox full",
+            "store blocked",
+            "store throttled",
         ],
     );
 }

@@ -49,7 +49,7 @@ pub(super) async fn promote(
     let token = token.map(|token| Secret::from(token.to_owned()));
     let promoting = async {
         Call { token, ..Call::internal(&http.services) }.authorize(Rule::Admin).await?;
-        http.services.actors.promote_as_leader(id).await
+        http.services.actors.raft().promote_as_leader(id).await
     };
     match promoting.await {
         Ok(()) => members(State(http), Method::GET).await,

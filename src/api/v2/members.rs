@@ -84,7 +84,8 @@ async fn add(call: &Call) -> Response {
     };
     peer_urls.sort();
     let id = new_member_id(&peer_urls);
-    let adding = call.services.actors.add_member(id, peer_urls.clone(), false);
+    let raft = call.services.actors.raft();
+    let adding = raft.add_member(id, peer_urls.clone(), false);
     match call.with_timeout(adding).await {
         Ok(()) => {
             let member = MemberInfo { id, peer_urls, ..MemberInfo::default() };
@@ -106,7 +107,7 @@ async fn change(call: &Call, text: &str) -> Response {
             let text = format!("Member permanently removed: {name}");
             return message(StatusCode::GONE, &text);
         }
-        call.with_timeout(actors.remove_member(id)).await
+        call.with_timeout(actors.raft().remove_member(id)).await
     } else {
         let peer_urls = match read_urls(call) {
             Ok(urls) => urls,
@@ -114,7 +115,7 @@ async fn change(call: &Call, text: &str) -> Response {
         };
         match is_removed {
             true => Err(Error::MemberExists),
-            false => call.with_timeout(actors.update_member(id, peer_urls)).await,
+            false => call.with_timeout(actors.raft().update_member(id, peer_urls)).await,
         }
     };
     match result {

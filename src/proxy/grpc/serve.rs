@@ -47,10 +47,8 @@ use crate::api::grpc::{
     with_deadline, with_go_status,
 };
 use crate::server::{HEADER_TIMEOUT, Transport};
+use crate::services::MESSAGE_OVERHEAD_BYTES;
 use crate::services::uploads::Uploads;
-
-/// Requests may be this much larger than the limit, as in etcd. The member returns the error.
-const MESSAGE_OVERHEAD_BYTES: usize = 512 << 10;
 
 /// A connection pauses while more of its requests wait for their task to start. The runtime has
 /// several queues, and could otherwise prefer a flooded connection to the tasks that it spawns.

@@ -21,6 +21,7 @@ use super::pace::SnapshotPace;
 use crate::EtcdVersion;
 use crate::etcd::{StreamKind, write_snapshot};
 use crate::mixed::{Program, check_snapshot};
+use crate::mvcc::MvccHandle;
 use crate::peer_transport::connect::connector::{Connection, Connector};
 use crate::peer_transport::connect::error::LinkError;
 use crate::peer_transport::connect::ways::Ending;
@@ -28,7 +29,7 @@ use crate::peer_transport::link::context::LinkContext;
 use crate::peer_transport::rafthttp::post_snapshot;
 use crate::raft_node::RaftInbound;
 use crate::shared::{Error, Mailbox, SendError, lower_priority};
-use crate::snapshot::{Export, Exporter};
+use crate::snapshot::Export;
 
 /// Size of a piece. Small, so that the rate limit causes short delays only.
 const PIECE_BYTES: usize = 128 << 10;
@@ -51,7 +52,7 @@ pub trait SnapshotSource: Send + Sync + 'static {
     fn export(&self) -> BoxFuture<'_, Result<Export, Error>>;
 }
 
-impl SnapshotSource for Exporter {
+impl SnapshotSource for MvccHandle {
     fn export(&self) -> BoxFuture<'_, Result<Export, Error>> {
         Box::pin(Self::export(self))
     }

@@ -33,7 +33,9 @@ use super::*;
 use crate::cluster::{ClusterState, MemberInfo};
 use crate::mvcc::{Store, View};
 use crate::raft_node::RaftInbound;
-use crate::shared::{Error, Inbox, Mailbox, MailboxRegistry, Published, Publisher};
+use crate::shared::{
+    Driver, Error, Inbox, Mailbox, MailboxRegistry, Published, Publisher, Runtime,
+};
 use crate::snapshot::Export;
 use crate::wal_writer::Identity;
 
@@ -101,7 +103,7 @@ struct TestMember {
     service: PeerService,
     registry: Registry,
     address: SocketAddr,
-    _actor: Addr<PeerTransport>,
+    _actor: Addr<Driver<PeerTransport>>,
 }
 
 impl TestMember {
@@ -155,7 +157,8 @@ impl TestMember {
             metrics.clone(),
         );
         let actor = PeerTransport::new(settings.clone(), edges, messages, metrics);
-        let actor = actor.with_service(Some(service.clone())).start();
+        let actor =
+            Driver::new(actor.with_service(Some(service.clone())), &Runtime::default()).start();
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         tokio::spawn(serve(listener, service.clone()));

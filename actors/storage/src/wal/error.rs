@@ -100,9 +100,6 @@ pub enum WalError {
     /// A value could not be encoded.
     #[error("encoding a WAL record failed: {0}")]
     Encode(String),
-    /// The log's thread panicked; the panic hook has printed why.
-    #[error("the thread that writes the WAL panicked")]
-    Panicked,
     /// The thread that prepares segments has stopped.
     #[error("the thread that prepares WAL segments has stopped")]
     PoolStopped,

@@ -1,7 +1,7 @@
 //! A member of the simulated cluster: its process, and what outlives it, the disk and the clock.
 
-mod context;
 mod process;
+mod turns;
 
 use castd_actors::Identity;
 use castd_actors::actor_system::InitialState;
@@ -9,9 +9,7 @@ use castd_actors::lease_manager::LeaseSettings;
 use castd_actors::sim::SimDisk;
 use castd_proto::etcdserverpb::PutRequest;
 
-pub(crate) use process::{
-    ActorKind, ExitReason, HEARTBEAT, HashChecks, MemberConfig, Process, WATCH_PROGRESS,
-};
+pub(crate) use process::{ActorKind, ExitReason, HEARTBEAT, HashChecks, MemberConfig, Process};
 
 use crate::time::{MS, Nanos};
 

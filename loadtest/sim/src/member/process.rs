@@ -5,8 +5,8 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
 use castd_actors::actor_system::{
-    ActorSystem, ActorSystemConfig, Assembled, Budgets, HubParts, Incarnation, MembershipRules,
-    PeerParts, WalToRaft, WatchThreads, assemble,
+    ActorSystem, ActorSystemConfig, Budgets, HubParts, Incarnation, MembershipRules, PeerParts,
+    WalToRaft, WatchThreads, assemble,
 };
 use castd_actors::apply_loop::ApplyLoop;
 use castd_actors::auth::Access;
@@ -14,18 +14,17 @@ use castd_actors::checkpointer::CheckpointWriter;
 use castd_actors::cluster_monitor::{ClusterMonitor, MonitorSettings};
 use castd_actors::compactor::{AutoCompaction, Compactor, ScrubPace};
 use castd_actors::lease_manager::LeaseManager;
-use castd_actors::mvcc::{CheckpointPolicy, Mvcc, MvccMessage};
+use castd_actors::mvcc::{CheckpointPolicy, Mvcc};
 use castd_actors::quota::Quota;
-use castd_actors::raft_node::RaftBudgets;
 use castd_actors::raft_node::RaftNode;
-use castd_actors::shared::{Clock, FatalReport, ThreadInbox};
+use castd_actors::shared::{Clock, FatalReport, Runtime};
 use castd_actors::wal_writer::WalWriter;
 use castd_actors::watch_hub::WatchHub;
 use parking_lot::Mutex;
 use prometheus::Registry;
 
 use super::Member;
-use super::context::{SimContext, TaskSet};
+use super::turns::{AnyActor, SimActor, TaskSet};
 use crate::request::TaskOutput;
 use crate::time::Nanos;
 
@@ -83,7 +82,7 @@ impl ActorKind {
 pub(crate) struct MemberConfig {
     pub(crate) pre_vote: bool,
     pub(crate) snapshot_count: u64,
-    pub(crate) backlog_bytes_max: u64,
+    pub(crate) budgets: Budgets,
     pub(crate) checkpoint_policy: CheckpointPolicy,
     pub(crate) segment_bytes: u64,
     pub(crate) scrub_records: usize,
@@ -112,7 +111,7 @@ const ELECTION: Duration = Duration::from_secs(1);
 /// Interval at which the leader compares the stores of all members.
 const HASH_INTERVAL: Duration = Duration::from_secs(2);
 /// Interval of progress notifications to idle watchers.
-pub(crate) const WATCH_PROGRESS: Duration = Duration::from_secs(10);
+const WATCH_PROGRESS: Duration = Duration::from_secs(10);
 
 /// Why a process ended by itself: the name of the actor, and its error.
 pub(crate) type ExitReason = (String, String);
@@ -123,35 +122,27 @@ struct ProcessExit;
 pub(crate) struct Process {
     pub(crate) incarnation: u16,
     pub(crate) actors: ActorSystem,
-    pub(crate) raft: RaftNode,
-    apply: ApplyLoop,
-    pub(crate) leases: LeaseManager,
-    pub(crate) lease_context: SimContext<LeaseManager>,
-    pub(crate) compactor: Compactor,
-    pub(crate) compactor_context: SimContext<Compactor>,
-    pub(crate) monitor: ClusterMonitor,
-    pub(crate) monitor_context: SimContext<ClusterMonitor>,
-    mvcc: Mvcc,
-    mvcc_messages: ThreadInbox<MvccMessage>,
-    wal: WalWriter<WalToRaft>,
-    checkpoint_writer: CheckpointWriter,
+    pub(crate) raft: SimActor<RaftNode>,
+    apply: SimActor<ApplyLoop>,
+    leases: SimActor<LeaseManager>,
+    compactor: SimActor<Compactor>,
+    pub(crate) monitor: SimActor<ClusterMonitor>,
+    pub(crate) mvcc: SimActor<Mvcc>,
+    wal: SimActor<WalWriter<WalToRaft>>,
+    checkpoint_writer: SimActor<CheckpointWriter>,
+    hub: SimActor<WatchHub>,
     pub(crate) peers: PeerParts,
-    pub(crate) hub: WatchHub,
-    pub(crate) hub_context: SimContext<WatchHub>,
     /// Client requests, answers to other members, and exports of snapshots.
     pub(crate) tasks: TaskSet<TaskOutput>,
+    clock: Clock,
     clock_ms: Arc<AtomicU64>,
     exit_reason: Arc<Mutex<Option<ExitReason>>>,
     /// The [`Instant`] of virtual time 0.
     start_instant: Instant,
     /// Actors that have a turn scheduled.
     pub(crate) scheduled: Vec<ActorKind>,
-}
-
-pub(crate) struct TurnResult {
-    /// Whether the actor had something to do and could do it.
-    pub(crate) made_progress: bool,
-    pub(crate) outputs: Vec<TaskOutput>,
+    /// The time of the earliest timer event that is scheduled.
+    pub(crate) timer_at: Option<Nanos>,
 }
 
 impl Process {
@@ -184,35 +175,28 @@ impl Process {
         let actors_config = actor_system_config(config, Arc::clone(&exit_reason));
         let assembled =
             assemble(opened, &actors_config, &run).map_err(|error| error.to_string())?;
-        let Assembled { actors, raft_node, apply_loop, lease_manager, compactor, .. } = assembled;
-        let Assembled { mvcc, mvcc_messages, wal, checkpoint_writer, peers, hub, .. } = assembled;
+        let runtime = Runtime { clock: run.clock, fatal: actors_config.fatal };
         let mut process = Self {
             incarnation,
-            actors,
-            raft: raft_node,
-            apply: apply_loop,
-            leases: lease_manager,
-            lease_context: SimContext::default(),
-            compactor,
-            compactor_context: SimContext::default(),
-            monitor: assembled.cluster_monitor,
-            monitor_context: SimContext::default(),
-            mvcc,
-            mvcc_messages,
-            wal,
-            checkpoint_writer,
-            peers,
-            hub: watch_hub(hub),
-            hub_context: SimContext::default(),
+            actors: assembled.actors,
+            raft: SimActor::new(assembled.raft_node, &runtime),
+            apply: SimActor::new(assembled.apply_loop, &runtime),
+            leases: SimActor::new(assembled.lease_manager, &runtime),
+            compactor: SimActor::new(assembled.compactor, &runtime),
+            monitor: SimActor::new(assembled.cluster_monitor, &runtime),
+            mvcc: SimActor::new(assembled.mvcc, &runtime),
+            wal: SimActor::new(assembled.wal, &runtime),
+            checkpoint_writer: SimActor::new(assembled.checkpoint_writer, &runtime),
+            hub: SimActor::new(watch_hub(assembled.hub), &runtime),
+            peers: assembled.peers,
+            clock: runtime.clock,
             tasks: TaskSet::default(),
             clock_ms,
             exit_reason,
             start_instant: Instant::now(),
             scheduled: Vec::new(),
+            timer_at: None,
         };
-        process.raft.begin();
-        process.hub.watch_blocked_streams(&mut process.hub_context);
-        process.compactor.begin(&mut process.compactor_context);
         if config.checks != HashChecks::Off {
             let has_initial_check = config.checks != HashChecks::Comparison;
             process.tasks.push(begin_checks(process.actors.clone(), has_initial_check));
@@ -234,64 +218,46 @@ impl Process {
         self.exit_reason.lock().take()
     }
 
-    pub(crate) fn has_work(&self, actor: ActorKind) -> bool {
-        match actor {
-            ActorKind::RaftNode => self.raft.waiting() > 0,
-            ActorKind::WalWriter => self.wal.waiting() > 0,
-            ActorKind::ApplyLoop => self.apply.waiting() > 0,
-            ActorKind::Mvcc => self.mvcc_messages.waiting() > 0,
-            ActorKind::Checkpointer => self.checkpoint_writer.waiting() > 0,
-            ActorKind::LeaseManager => self.leases.waiting() > 0 || self.lease_context.is_woken(),
-            ActorKind::Compactor => {
-                self.compactor.waiting() > 0 || self.compactor_context.is_woken()
-            }
-            ActorKind::ClusterMonitor => {
-                self.monitor.waiting() > 0 || self.monitor_context.is_woken()
-            }
-            ActorKind::WatchHub => self.hub.waiting() > 0 || self.hub_context.is_woken(),
+    /// `None` for PeerTransport, which the simulated network replaces, and for the tasks.
+    fn actor(&mut self, kind: ActorKind) -> Option<&mut dyn AnyActor> {
+        Some(match kind {
+            ActorKind::RaftNode => &mut self.raft,
+            ActorKind::WalWriter => &mut self.wal,
+            ActorKind::ApplyLoop => &mut self.apply,
+            ActorKind::Mvcc => &mut self.mvcc,
+            ActorKind::Checkpointer => &mut self.checkpoint_writer,
+            ActorKind::LeaseManager => &mut self.leases,
+            ActorKind::Compactor => &mut self.compactor,
+            ActorKind::ClusterMonitor => &mut self.monitor,
+            ActorKind::WatchHub => &mut self.hub,
+            ActorKind::PeerTransport | ActorKind::Tasks => return None,
+        })
+    }
+
+    /// The time until an actor needs a turn; `None` if it waits only for other actors.
+    pub(crate) fn next_turn(&mut self, kind: ActorKind) -> Option<Duration> {
+        let has_work = match kind {
             ActorKind::PeerTransport => self.peers.messages.waiting() > 0,
             ActorKind::Tasks => self.tasks.is_woken(),
+            ActorKind::Mvcc if !self.mvcc.actor().has_room() => return None,
+            _ => self.actor(kind)?.is_woken(),
+        };
+        match has_work {
+            true => Some(Duration::ZERO),
+            false => {
+                Some(self.actor(kind)?.deadline()?.saturating_duration_since(self.clock.now()))
+            }
         }
     }
 
-    /// Runs one turn of an actor. The messages to PeerTransport are taken by the simulated
-    /// network.
-    pub(crate) fn turn(&mut self, actor: ActorKind) -> Result<TurnResult, ExitReason> {
-        let mut result = TurnResult { made_progress: true, outputs: Vec::new() };
-        match actor {
-            ActorKind::RaftNode => result.made_progress = self.raft.turn(),
-            ActorKind::WalWriter => {
-                result.made_progress =
-                    self.wal.turn().map_err(|error| ("wal_writer".into(), error.to_string()))?;
-            }
-            ActorKind::ApplyLoop => result.made_progress = self.apply.turn(),
-            ActorKind::Mvcc => result.made_progress = self.mvcc.turn(&self.mvcc_messages),
-            ActorKind::Checkpointer => {
-                result.made_progress = self
-                    .checkpoint_writer
-                    .turn()
-                    .map_err(|error| ("checkpointer".into(), error.to_string()))?;
-            }
-            ActorKind::LeaseManager => {
-                self.leases.turn(&mut self.lease_context);
-                self.lease_context.poll(&mut self.leases);
-            }
-            ActorKind::Compactor => {
-                self.compactor.turn(&mut self.compactor_context);
-                self.compactor_context.poll(&mut self.compactor);
-            }
-            ActorKind::ClusterMonitor => {
-                self.monitor.turn(&mut self.monitor_context);
-                self.monitor_context.poll(&mut self.monitor);
-            }
-            ActorKind::WatchHub => {
-                self.hub.turn(&mut self.hub_context);
-                self.hub_context.poll(&mut self.hub);
-            }
-            ActorKind::PeerTransport => {}
-            ActorKind::Tasks => result.outputs = self.tasks.poll(),
+    /// Runs one turn of an actor. Returns the outputs of the tasks that have ended.
+    pub(crate) fn turn(&mut self, kind: ActorKind) -> Vec<TaskOutput> {
+        match kind {
+            ActorKind::Tasks => return self.tasks.poll(),
+            ActorKind::Mvcc if !self.mvcc.actor().has_room() => {}
+            _ => self.actor(kind).into_iter().for_each(AnyActor::turn),
         }
-        Ok(result)
+        Vec::new()
     }
 
     /// Converts virtual time to an [`Instant`].
@@ -331,10 +297,7 @@ fn actor_system_config(
         slow_apply: Duration::from_secs(3600),
         snapshot_count: config.snapshot_count,
         catchup_entries: config.snapshot_count / 2,
-        budgets: Budgets {
-            raft: RaftBudgets::with_backlog(config.backlog_bytes_max),
-            ..Budgets::default()
-        },
+        budgets: config.budgets,
         checkpoint_policy: config.checkpoint_policy,
         compaction: config.compaction,
         scrub: ScrubPace { records: config.scrub_records, pause: Duration::from_millis(10) },

@@ -106,7 +106,7 @@ impl Runner {
         let config = MemberConfig {
             pre_vote,
             snapshot_count,
-            backlog_bytes_max: 128 << 20,
+            budgets: Default::default(),
             checkpoint_policy: CheckpointPolicy { log_bytes: 16 << 20, entries: snapshot_count },
             segment_bytes: 64 << 10,
             scrub_records: 1000,
@@ -319,7 +319,7 @@ impl Runner {
         let process = member.and_then(|member| member.process.as_ref());
         let process = process.ok_or_else(|| format!("m{id} does not run"))?;
         let mut runs: Vec<(u64, u64, u64)> = Vec::new();
-        for (index, term) in process.raft.log_terms() {
+        for (index, term) in process.raft.actor().log_terms() {
             match runs.last_mut() {
                 Some((_, last, last_term)) if *last_term == term => *last = index,
                 _ => runs.push((index, index, term)),

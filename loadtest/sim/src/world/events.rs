@@ -8,27 +8,16 @@ use crate::member::ActorKind;
 use crate::request::{CallId, Failure, Reply, Request};
 use crate::time::Nanos;
 
-/// Periodic calls of actors.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Tick {
-    Raft,
-    Leases,
-    Compactor,
-    ClusterMonitor,
-    /// Progress notifications of WatchHub.
-    Progress,
-}
-
 /// What can happen. An event for an incarnation of a member has no effect on later ones.
 pub(crate) enum Event {
     /// Starts the process of a member.
     Start { member: u64 },
     /// Runs a turn of an actor.
     Turn { member: u64, incarnation: u16, actor: ActorKind },
-    /// Calls an actor periodically.
-    Tick { member: u64, incarnation: u16, tick: Tick },
+    /// A member probes its links, and checks whether it was removed.
+    Tick { member: u64, incarnation: u16 },
     /// A timer that an actor has started elapses.
-    Timer { member: u64, incarnation: u16, actor: ActorKind, timer: u64 },
+    Timer { member: u64, incarnation: u16 },
     /// Tries to open a link.
     Connect { from: u64, incarnation: u16, to: u64 },
     /// The sender notices that a link is broken.

@@ -145,10 +145,8 @@ impl World {
         match event {
             Event::Start { member } => self.start(member),
             Event::Turn { member, incarnation, actor } => self.turn(member, incarnation, actor),
-            Event::Tick { member, incarnation, tick } => self.on_tick(member, incarnation, tick),
-            Event::Timer { member, incarnation, actor, timer } => {
-                self.on_timer(member, incarnation, actor, timer);
-            }
+            Event::Tick { member, incarnation } => self.on_tick(member, incarnation),
+            Event::Timer { member, incarnation } => self.on_timer(member, incarnation),
             Event::Connect { from, incarnation, to } => self.try_connect(from, incarnation, to),
             Event::LinkBroken { from, incarnation, to } => self.disconnect(from, incarnation, to),
             Event::Deliver(packet) => self.deliver(*packet),

@@ -184,7 +184,7 @@ impl World {
     /// Checks that ClusterMonitor accuses no member. If stores do differ, [`Self::check_state`] shows where.
     pub(super) fn check_comparisons(&mut self, id: u64) {
         let Some(process) = self.process(id) else { return };
-        let (agreeing, differing) = process.monitor.compared_peers();
+        let (agreeing, differing) = process.monitor.actor().compared_peers();
         let view = process.actors.view();
         let is_any_damaged = self.members.values().any(|member| member.damage.is_some());
         if differing > 0 && !is_any_damaged || view.cluster().has_alarm(AlarmType::Corrupt) {

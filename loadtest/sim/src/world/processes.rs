@@ -1,19 +1,21 @@
 //! Starts, runs and ends the processes of members.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::time::Duration;
 
-use castd_actors::{cluster_monitor, compactor, lease_manager};
 use rand::Rng;
 
 use super::World;
-use super::events::{Event, Tick};
+use super::events::Event;
 use crate::WAIT;
-use crate::member::{ActorKind, ExitReason, HEARTBEAT, HashChecks, Process, WATCH_PROGRESS};
+use crate::member::{ActorKind, ExitReason, HEARTBEAT, Process};
 use crate::panics;
 use crate::request::TaskOutput;
 use crate::time::{MS, Nanos, SECOND};
 
-/// A member probes its links in one of so many raft ticks.
+/// The interval of [`Event::Tick`].
+const TICK: Nanos = HEARTBEAT.as_nanos() as Nanos;
+/// A member probes its links in one of so many ticks.
 const PROBE_TICKS: u32 = 40;
 
 /// How a process is ended from outside.
@@ -71,20 +73,10 @@ impl World {
         member.process = Some(process);
         self.trace.record(now, || format!("m{id} starts, incarnation {incarnation}"));
         self.monitor.count("process started");
-        self.start_ticks(id, incarnation);
+        self.schedule(TICK, Event::Tick { member: id, incarnation });
         self.connect_to_members(id, incarnation);
         self.check_state(id);
         self.wake(id);
-    }
-
-    fn start_ticks(&mut self, id: u64, incarnation: u16) {
-        let monitor = (self.config.checks != HashChecks::Off).then_some(Tick::ClusterMonitor);
-        for tick in
-            [Tick::Raft, Tick::Leases, Tick::Compactor, Tick::Progress].into_iter().chain(monitor)
-        {
-            let first = self.rng.random_range(0..tick_interval(tick));
-            self.schedule(first, Event::Tick { member: id, incarnation, tick });
-        }
     }
 
     /// Retries a start that failed because of the disk. A corrupted disk is restored before.
@@ -110,7 +102,7 @@ impl World {
         &mut self,
         id: u64,
         incarnation: u16,
-        call: impl FnOnce(&mut Process) -> Result<T, ExitReason>,
+        call: impl FnOnce(&mut Process) -> T,
     ) -> Option<T> {
         let now = self.now;
         let member = self.members.get_mut(&id)?;
@@ -121,8 +113,8 @@ impl World {
         let (outcome, panic) = panics::capture(|| catch_unwind(AssertUnwindSafe(|| call(process))));
         let exit_reason = match (outcome, process.take_exit_reason()) {
             // WatchHub catches its panics and goes on.
-            (Ok(Ok(value)), None) if panic.is_none() => return Some(value),
-            (Ok(Err(exit_reason)), _) | (_, Some(exit_reason)) => exit_reason,
+            (Ok(value), None) if panic.is_none() => return Some(value),
+            (_, Some(exit_reason)) => exit_reason,
             (_, None) => ("an actor".to_owned(), panic.clone().unwrap_or_default()),
         };
         self.process_exited(id, &exit_reason, panic);
@@ -159,26 +151,33 @@ impl World {
             return;
         }
         self.trace.mix(&[id, u64::from(incarnation), actor as u64]);
-        let Some(result) = self.with_process(id, incarnation, |process| process.turn(actor)) else {
+        let Some(outputs) = self.with_process(id, incarnation, |process| process.turn(actor))
+        else {
             return;
         };
         self.monitor.count_turn(actor);
         match actor {
-            ActorKind::Mvcc => self.check_state(id),
+            ActorKind::Mvcc => {
+                self.count_backpressure(id);
+                self.check_state(id);
+            }
             ActorKind::RaftNode => self.check_raft(id),
             ActorKind::ClusterMonitor => self.check_comparisons(id),
             ActorKind::PeerTransport => self.send_peer_messages(id),
             _ => {}
         }
-        for output in result.outputs {
+        for output in outputs {
             self.handle_output(id, incarnation, output);
         }
         self.wake(id);
-        if !result.made_progress {
-            if actor == ActorKind::Mvcc {
-                self.monitor.count("store blocked");
-            }
-            self.retry_turn(id, incarnation, actor);
+    }
+
+    fn count_backpressure(&mut self, id: u64) {
+        let Some(mvcc) = self.process(id).map(|process| process.mvcc.actor()) else { return };
+        if mvcc.is_throttling() {
+            self.monitor.count("store throttled");
+        } else if !mvcc.has_room() {
+            self.monitor.count("store blocked");
         }
     }
 
@@ -201,103 +200,65 @@ impl World {
         }
     }
 
-    /// Schedules a turn for each actor that has something to do and none scheduled.
+    /// Schedules a turn for each actor that has something to do and none scheduled, and the next timer.
     pub(crate) fn wake(&mut self, id: u64) {
+        let Some(member) = self.members.get_mut(&id).filter(|member| member.is_up()) else {
+            return;
+        };
+        let process = member.process.as_mut().expect("a member that is up has a process");
+        process.set_clock(member.clock.now_ms(self.now));
+        let (incarnation, mut due, mut earliest) = (process.incarnation, Vec::new(), Duration::MAX);
         for actor in ActorKind::ALL {
-            let Some(member) = self.members.get_mut(&id).filter(|member| member.is_up()) else {
-                return;
-            };
-            let process = member.process.as_mut().expect("a member that is up has a process");
-            if process.scheduled.contains(&actor) || !process.has_work(actor) {
-                continue;
+            match process.next_turn(actor).filter(|_| !process.scheduled.contains(&actor)) {
+                Some(Duration::ZERO) => due.push(actor),
+                Some(delay) => earliest = earliest.min(delay),
+                None => {}
             }
-            process.scheduled.push(actor);
-            let incarnation = process.incarnation;
+        }
+        process.scheduled.extend(&due);
+        if let Ok(nanos) = Nanos::try_from(earliest.as_nanos()) {
+            // The member's clock shows whole milliseconds.
+            let delay = member.clock.virtual_duration(nanos.next_multiple_of(MS));
+            if process.timer_at.is_none_or(|at| self.now + delay + MS <= at) {
+                process.timer_at = Some(self.now + delay);
+                self.schedule(delay, Event::Timer { member: id, incarnation });
+            }
+        }
+        for actor in due {
             let latency = self.turn_latency(id, actor);
             self.schedule(latency, Event::Turn { member: id, incarnation, actor });
         }
-        self.schedule_timers(id);
     }
 
-    /// Schedules another turn for an actor whose last turn was blocked.
-    fn retry_turn(&mut self, id: u64, incarnation: u16, actor: ActorKind) {
+    pub(super) fn on_timer(&mut self, id: u64, incarnation: u16) {
+        let now = self.now;
         let Some(process) = self.process_mut(id, incarnation) else { return };
-        if process.has_work(actor) && !process.scheduled.contains(&actor) {
-            process.scheduled.push(actor);
-            self.schedule(MS, Event::Turn { member: id, incarnation, actor });
+        if process.timer_at.take_if(|at| *at == now).is_some() {
+            self.wake(id);
         }
     }
 
-    fn schedule_timers(&mut self, id: u64) {
-        let Some(member) = self.members.get_mut(&id) else { return };
-        let clock = member.clock;
-        let Some(process) = member.process.as_mut() else { return };
-        let incarnation = process.incarnation;
-        let leases = process.lease_context.take_new_timers().into_iter();
-        let leases = leases.map(|timer| (ActorKind::LeaseManager, timer));
-        let compactor = process.compactor_context.take_new_timers().into_iter();
-        let compactor = compactor.map(|timer| (ActorKind::Compactor, timer));
-        let timers: Vec<_> = leases.chain(compactor).collect();
-        for (actor, (timer, duration)) in timers {
-            let duration_nanos = u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX);
-            let delay = clock.virtual_duration(duration_nanos);
-            self.schedule(delay, Event::Timer { member: id, incarnation, actor, timer });
+    pub(super) fn on_tick(&mut self, id: u64, incarnation: u16) {
+        if self.process_mut(id, incarnation).is_none() {
+            return;
         }
-    }
-
-    pub(super) fn on_timer(&mut self, id: u64, incarnation: u16, actor: ActorKind, timer: u64) {
+        self.schedule(TICK, Event::Tick { member: id, incarnation });
         if self.is_paused(id) {
-            return self.schedule(10 * MS, Event::Timer { member: id, incarnation, actor, timer });
-        }
-        self.with_process(id, incarnation, |process| {
-            match actor {
-                ActorKind::LeaseManager => process.lease_context.fire(timer, &mut process.leases),
-                _ => process.compactor_context.fire(timer, &mut process.compactor),
-            }
-            Ok(())
-        });
-        self.wake(id);
-    }
-
-    pub(super) fn on_tick(&mut self, id: u64, incarnation: u16, tick: Tick) {
-        let Some(member) = self.members.get(&id) else { return };
-        if member.process.as_ref().is_none_or(|process| process.incarnation != incarnation) {
             return;
         }
-        let next = match member.paused {
-            true => 10 * MS,
-            false => member.clock.virtual_duration(tick_interval(tick)),
-        };
-        let paused = member.paused;
-        self.schedule(next, Event::Tick { member: id, incarnation, tick });
-        if paused {
-            return;
+        if self.rng.random_ratio(1, PROBE_TICKS) {
+            self.probe_links(id);
         }
-        self.trace.mix(&[id, tick as u64, 77]);
-        self.with_process(id, incarnation, |process| {
-            match tick {
-                Tick::Raft => process.raft.tick(),
-                Tick::Leases => process.leases.tick(&mut process.lease_context),
-                Tick::Compactor => process.compactor.compact_if_due(&mut process.compactor_context),
-                Tick::ClusterMonitor => process.monitor.tick(&mut process.monitor_context),
-                Tick::Progress => process.hub.notify_progress(&mut process.hub_context),
-            }
-            Ok(())
-        });
-        if tick == Tick::Raft {
-            self.check_raft(id);
-            if self.rng.random_ratio(1, PROBE_TICKS) {
-                self.probe_links(id);
-            }
-            self.stop_if_removed(id);
-        }
+        self.stop_if_removed(id);
         self.wake(id);
     }
 
     fn stop_if_removed(&mut self, id: u64) {
         let Some(member) = self.members.get_mut(&id) else { return };
         let actors = member.process.as_ref().map(|process| &process.actors);
-        if actors.is_some_and(|actors| actors.is_removed() && !actors.must_announce_removal()) {
+        if actors.is_some_and(|actors| {
+            actors.raft().is_removed() && !actors.raft().must_announce_removal()
+        }) {
             member.removed = true;
             self.monitor.count("removed member stopped");
             self.trace.record(self.now, || format!("m{id} was removed and stops"));
@@ -357,15 +318,4 @@ impl World {
 fn is_disk_error(error: &str) -> bool {
     let disk_errors = ["simulated failure", "no storage space", "no space left on device"];
     disk_errors.iter().any(|text| error.contains(text))
-}
-
-fn tick_interval(tick: Tick) -> Nanos {
-    let interval = match tick {
-        Tick::Raft => HEARTBEAT,
-        Tick::Leases => lease_manager::TICK,
-        Tick::Compactor => compactor::CHECK_INTERVAL,
-        Tick::ClusterMonitor => cluster_monitor::TICK,
-        Tick::Progress => WATCH_PROGRESS,
-    };
-    u64::try_from(interval.as_nanos()).unwrap_or(u64::MAX)
 }

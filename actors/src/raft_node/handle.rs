@@ -3,27 +3,25 @@
 //! The checks here are those that need the knowledge of one member, such as its connections.
 //! Checks on which all members must agree are made when a change is applied.
 
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use castd_proto::castdpb::{Answer, answer, question};
-use castd_proto::etcdserverpb::internal_raft_request::Op;
-use castd_proto::etcdserverpb::{ClusterMemberAttrSetRequest, MemberAttributes};
+use castd_proto::castdpb::{answer, question};
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
-use super::handle::ActorSystem;
-use crate::auth::{Caller, Secret};
+use super::{PromotionMetrics, RaftMessage, RaftStatus};
+use crate::auth::Secret;
 use crate::cluster::{MemberChange, MemberInfo, quorum};
 use crate::mixed;
-use crate::peer_transport::{PeerStatus, ask_peer};
-use crate::raft_node::RaftMessage;
-use crate::shared::Error;
+use crate::mvcc::View;
+use crate::peer_transport::{PeerMessage, PeerStatus, ask_peer};
+use crate::proposer::Proposer;
+use crate::shared::{Error, Mailbox, Published};
 
 /// A member counts as connected when its link has been active for this long, as in etcd.
 const HEALTHY_AFTER: Duration = Duration::from_secs(5);
 
-/// How often [`ActorSystem::wait_until_removed`] checks the state.
+/// How often [`RaftHandle::wait_until_removed`] checks the state.
 const REMOVAL_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// How long a leader tries to transfer its leadership before it is removed.
@@ -35,21 +33,37 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 /// A learner can be promoted when it has this share of the leader's log, as in etcd.
 const READY_PERCENT: u64 = 90;
 
-impl ActorSystem {
-    /// The connections to other members.
-    pub fn peers(&self) -> Arc<PeerStatus> {
-        self.peer_status.get()
-    }
+/// Configured limits of membership changes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct MembershipRules {
+    /// Whether to refuse changes that could cost the cluster its quorum.
+    pub strict: bool,
+    /// The number of learners allowed; above 0.
+    pub max_learners: u32,
+}
 
-    /// Sends a question to another member.
-    ///
-    /// # Errors
-    /// [`Error::TooManyRequests`] at once when too many questions wait; the other member's
-    /// error, or the reason why it cannot be reached.
-    pub async fn ask_peer(&self, to: u64, question: question::Question) -> Result<Answer, Error> {
-        ask_peer(&self.peer_transport, to, question, None).await
+impl Default for MembershipRules {
+    fn default() -> Self {
+        Self { strict: true, max_learners: 1 }
     }
+}
 
+/// Checks changes of the members or of the leader in the caller's task, and sends them to RaftNode.
+#[derive(Debug)]
+pub struct RaftHandle<'a> {
+    pub(crate) member_id: u64,
+    pub(crate) request_timeout: Duration,
+    pub(crate) rules: MembershipRules,
+    pub(crate) proposer: &'a Proposer,
+    pub(crate) view: &'a Published<View>,
+    pub(crate) raft_status: &'a Published<RaftStatus>,
+    pub(crate) peer_status: &'a Published<PeerStatus>,
+    pub(crate) peer_transport: &'a Mailbox<PeerMessage>,
+    pub(crate) raft_requests: &'a Mailbox<RaftMessage>,
+    pub(crate) promotion_metrics: &'a PromotionMetrics,
+}
+
+impl RaftHandle<'_> {
     /// The other members and the last log index that each is known to have.
     ///
     /// # Errors
@@ -80,7 +94,7 @@ impl ActorSystem {
         answer.await.unwrap_or(Err(Error::Stopped))
     }
 
-    /// Replicates and applies a membership change without the checks of [`MembershipRules`](super::MembershipRules).
+    /// Replicates and applies a membership change without the checks of [`MembershipRules`].
     ///
     /// # Errors
     /// Those of the proposal and of [`ClusterState::change`](crate::ClusterState::change).
@@ -103,13 +117,13 @@ impl ActorSystem {
             self.check_addition(is_learner)?;
         }
         let member = MemberInfo { id, peer_urls, is_learner, ..MemberInfo::default() };
-        let (etcd, configured) = (self.peers().oldest_etcd(), self.rules.max_learners);
+        let (etcd, configured) = (self.peer_status.get().oldest_etcd(), self.rules.max_learners);
         let max_learners = etcd.map_or(configured, |etcd| mixed::max_learners(etcd, configured));
         self.change_members(&MemberChange::Add { member, max_learners }).await
     }
 
     fn check_addition(&self, is_learner: bool) -> Result<(), Error> {
-        let view = self.view();
+        let view = self.view.get();
         let cluster = view.cluster();
         let refused = |error| refusal("add", 0, error);
         if !is_learner && !cluster.may_add_voter() {
@@ -133,7 +147,7 @@ impl ActorSystem {
             self.check_removal(id)?;
         }
         // castd would refuse the entry when it applies it, but a learner that runs etcd would not.
-        if self.view().cluster().voters().all(|voter| voter.id == id) {
+        if self.view.get().cluster().voters().all(|voter| voter.id == id) {
             return Err(refusal("remove", id, Error::MemberNotEnoughStarted));
         }
         self.transfer_before_removal(id).await;
@@ -141,26 +155,14 @@ impl ActorSystem {
         tokio::select! {
             outcome = self.change_members(&change) => outcome,
             // The other members disconnect this one as soon as they have applied its removal.
-            () = self.wait_until_removed(), if id == self.identity.member_id => Ok(()),
+            () = self.wait_until_removed(), if id == self.member_id => Ok(()),
         }
-    }
-
-    /// The applied members. For members without client URLs, the URLs come from log entries
-    /// that may not be committed: a member that lost its disk must learn that it has started
-    /// before, also from a member that has just restarted.
-    pub fn members_with_wal_urls(&self) -> Vec<MemberInfo> {
-        let mut members: Vec<MemberInfo> =
-            self.view().cluster().members.values().cloned().collect();
-        for member in members.iter_mut().filter(|member| member.client_urls.is_empty()) {
-            member.client_urls = self.wal_client_urls.get(&member.id).cloned().unwrap_or_default();
-        }
-        members
     }
 
     /// Whether this member was removed from the cluster, according to its log or to another
     /// member.
     pub fn is_removed(&self) -> bool {
-        self.view().cluster().removed.contains(&self.identity.member_id)
+        self.view.get().cluster().removed.contains(&self.member_id)
             || self.peer_status.get().removed
     }
 
@@ -174,7 +176,7 @@ impl ActorSystem {
 
     /// Whether this member, a removed leader, still has to tell the others that its removal is committed.
     pub fn must_announce_removal(&self) -> bool {
-        let raft = self.raft_status();
+        let raft = self.raft_status.get();
         // A member that refuses this one has applied the removal, and answers no heartbeat.
         (raft.is_leader || raft.is_repeating_removal) && !self.peer_status.get().removed
     }
@@ -192,15 +194,15 @@ impl ActorSystem {
     /// Transfers leadership if this member leads and `id` is its own, which saves the others an
     /// election. The removal goes on if the transfer fails.
     async fn transfer_before_removal(&self, id: u64) {
-        let leads = id == self.identity.member_id && self.raft_status().is_leader;
-        if leads && self.view().cluster().voters().count() > 1 {
+        let leads = id == self.member_id && self.raft_status.get().is_leader;
+        if leads && self.view.get().cluster().voters().count() > 1 {
             let outcome = timeout(TRANSFER_TIMEOUT, self.transfer_leader(0)).await;
             tracing::info!(?outcome, "leadership transfer before the leader's removal");
         }
     }
 
     fn check_removal(&self, id: u64) -> Result<(), Error> {
-        let view = self.view();
+        let view = self.view.get();
         let cluster = view.cluster();
         if cluster.members.get(&id).is_some_and(|member| member.is_learner) {
             return Ok(());
@@ -208,7 +210,7 @@ impl ActorSystem {
         if !cluster.may_remove_voter(id) {
             return Err(refusal("remove", id, Error::MemberNotEnoughStarted));
         }
-        let own = id == self.identity.member_id;
+        let own = id == self.member_id;
         if !own && !self.peer_status.get().active_since.contains_key(&id) {
             // Removing a disconnected member leaves the connected ones as they are.
             return Ok(());
@@ -222,12 +224,12 @@ impl ActorSystem {
 
     /// Number of voters connected for [`HEALTHY_AFTER`], including this member.
     fn connected_voters(&self) -> usize {
-        let (view, peers, now) = (self.view(), self.peer_status.get(), Instant::now());
+        let (view, peers, now) = (self.view.get(), self.peer_status.get(), Instant::now());
         let is_healthy = |id: &u64| {
             let since = peers.active_since.get(id);
             since.is_some_and(|since| now.saturating_duration_since(*since) > HEALTHY_AFTER)
         };
-        let own = self.identity.member_id;
+        let own = self.member_id;
         view.cluster().voters().filter(|member| member.id == own || is_healthy(&member.id)).count()
     }
 
@@ -237,13 +239,14 @@ impl ActorSystem {
     /// [`Error::MemberNotFound`], [`Error::PeerUrlExists`], [`Error::LearnerUpdateUnsafe`], or those of
     /// the proposal.
     pub async fn update_member(&self, id: u64, peer_urls: Vec<String>) -> Result<(), Error> {
-        self.read_index().await?;
-        let view = self.view();
+        self.proposer.read_index().await?;
+        let view = self.view.get();
         // Also for the id 0, whose entry would end a member that runs an earlier castd.
         if !view.cluster().members.contains_key(&id) {
             return Err(Error::MemberNotFound);
         }
-        self.peers()
+        self.peer_status
+            .get()
             .programs
             .values()
             .try_for_each(|peer| mixed::check_update(id, view.cluster(), *peer))?;
@@ -260,10 +263,10 @@ impl ActorSystem {
     /// [`Error::LearnerNotReady`], [`Error::MemberNotEnoughStarted`], or those of the proposal.
     pub async fn promote_member(&self, id: u64, token: Option<&Secret>) -> Result<(), Error> {
         loop {
-            let leader = self.raft_status().leader;
+            let leader = self.raft_status.get().leader;
             let outcome = match leader {
                 0 => Err(Error::NotLeader),
-                own if own == self.identity.member_id => self.promote_as_leader(id).await,
+                own if own == self.member_id => self.promote_as_leader(id).await,
                 other => self.ask_to_promote(other, id, token.cloned()).await,
             };
             match outcome {
@@ -271,7 +274,7 @@ impl ActorSystem {
                 Err(Error::NotLeader | Error::NoLeader | Error::LeaderChanged) => {}
                 outcome => return outcome,
             }
-            let _ = timeout(RETRY_INTERVAL, self.wait_for_leader_change(leader)).await;
+            let _ = timeout(RETRY_INTERVAL, self.raft_status.wait_for_leader_change(leader)).await;
         }
     }
 
@@ -282,12 +285,12 @@ impl ActorSystem {
         token: Option<Secret>,
     ) -> Result<(), Error> {
         let question = question::Question::Promote(question::Promote { member_id: id });
-        match ask_peer(&self.peer_transport, leader, question, token)
+        match ask_peer(self.peer_transport, leader, question, token)
             .await
             .map(|answer| answer.answer)
         {
             // Waits until this member has applied the promotion, too.
-            Ok(Some(answer::Answer::Promote(_))) => self.read_index().await,
+            Ok(Some(answer::Answer::Promote(_))) => self.proposer.read_index().await,
             // The outcome is unknown. Retries, as etcd does.
             Ok(_) | Err(Error::Timeout) => Err(Error::NotLeader),
             Err(error) => Err(error),
@@ -311,9 +314,9 @@ impl ActorSystem {
 
     async fn check_promotion(&self, id: u64) -> Result<(), Error> {
         // The learner's addition may be committed, but not applied here yet.
-        self.read_index().await?;
+        self.proposer.read_index().await?;
         let progress = self.progress().await?;
-        let view = self.view();
+        let view = self.view.get();
         let cluster = view.cluster();
         let member = cluster.members.get(&id).ok_or(Error::MemberNotFound)?;
         if !member.is_learner {
@@ -321,7 +324,7 @@ impl ActorSystem {
         }
         let learner_index =
             progress.iter().find(|(other, _)| *other == id).map_or(0, |(_, index)| *index);
-        let leader_index = self.raft_status().committed.max(view.applied_index());
+        let leader_index = self.raft_status.get().committed.max(view.applied_index());
         if learner_index.saturating_mul(100) < leader_index.saturating_mul(READY_PERCENT) {
             tracing::error!(
                 { "member-id" = format!("{id:x}"), learner_index, leader_index },
@@ -333,25 +336,6 @@ impl ActorSystem {
             return Err(refusal("promote", id, Error::MemberNotEnoughStarted));
         }
         Ok(())
-    }
-
-    /// Publishes this member's name and client URLs to the cluster, unless they are known.
-    /// Returns when they are applied here.
-    ///
-    /// # Errors
-    /// Those of [`Self::read_index`] and [`Self::propose`].
-    pub async fn publish(&self, name: &str, client_urls: &[String]) -> Result<(), Error> {
-        self.read_index().await?;
-        let member_id = self.identity.member_id;
-        let view = self.view();
-        let known = view.cluster().members.get(&member_id);
-        if known.is_some_and(|member| member.name == name && member.client_urls == client_urls) {
-            return Ok(());
-        }
-        let client_urls = client_urls.to_vec();
-        let member_attributes = Some(MemberAttributes { name: name.to_owned(), client_urls });
-        let published = ClusterMemberAttrSetRequest { member_id, member_attributes };
-        self.propose(&Caller::internal(), Op::ClusterMemberAttrSet(published)).await.map(|_| ())
     }
 }
 

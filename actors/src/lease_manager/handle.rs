@@ -6,20 +6,22 @@ use std::time::Duration;
 use bytes::Bytes;
 use castd_proto::castdpb::{answer, question};
 use futures::FutureExt;
-use tokio::sync::{OwnedSemaphorePermit, oneshot};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 use tokio::time::{Instant, sleep_until, timeout};
 
-use super::handle::ActorSystem;
+use super::{LEASES_PER_PAGE, LeaseMessage};
 use crate::auth::Access;
-use crate::lease_manager::{LEASES_PER_PAGE, LeaseMessage};
-use crate::mvcc::{LeaseKeys, MvccMessage};
-use crate::shared::Error;
+use crate::mvcc::{MvccHandle, MvccMessage, View};
+use crate::peer_transport::{PeerMessage, PeerStatus, ask_peer};
+use crate::proposer::Proposer;
+use crate::raft_node::RaftStatus;
+use crate::shared::{Error, Mailbox, Published};
 
 /// Pause before a failed request to the same leader is retried.
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The most keep-alives that wait for their answers. Streams are not read beyond this number.
-pub(super) const KEEP_ALIVES_MAX: usize = 65_536;
+pub(crate) const KEEP_ALIVES_MAX: usize = 65_536;
 
 /// The most unanswered keep-alives of one stream.
 const STREAM_KEEP_ALIVES_MAX: usize = 8192;
@@ -39,7 +41,22 @@ pub struct LeaseInfo {
     pub keys: Vec<Bytes>,
 }
 
-impl ActorSystem {
+/// Checks requests about leases in the caller's task, and sends them to LeaseManager.
+#[derive(Debug)]
+pub struct LeaseHandle<'a> {
+    pub(crate) member_id: u64,
+    pub(crate) request_timeout: Duration,
+    pub(crate) proposer: &'a Proposer,
+    pub(crate) mvcc: &'a MvccHandle,
+    pub(crate) view: &'a Published<View>,
+    pub(crate) raft_status: &'a Published<RaftStatus>,
+    pub(crate) peer_status: &'a Published<PeerStatus>,
+    pub(crate) peer_transport: &'a Mailbox<PeerMessage>,
+    pub(crate) lease_manager: &'a Mailbox<LeaseMessage>,
+    pub(crate) keep_alive_permits: &'a Arc<Semaphore>,
+}
+
+impl LeaseHandle<'_> {
     /// Renews a lease. Returns its TTL in seconds, or 0 when the lease does not exist.
     ///
     /// # Errors
@@ -60,7 +77,7 @@ impl ActorSystem {
         id: i64,
         access: &Access,
     ) -> Result<impl Future<Output = Result<i64, Error>> + Unpin + use<>, Error> {
-        self.view().leased_keys().check_write_access(id, access)?;
+        self.view.get().leased_keys().check_write_access(id, access)?;
         let (permit, (reply, answer)) = (self.keep_alive_permits(1).await?, oneshot::channel());
         self.ask_leases(LeaseMessage::KeepAlive { id, permit, reply }).await?;
         Ok(answer.map(|answer| answer.unwrap_or(Err(Error::Stopped))))
@@ -68,8 +85,8 @@ impl ActorSystem {
 
     /// The number of unanswered keep-alives that one stream may have now.
     pub fn stream_keep_alives_max(&self) -> usize {
-        let peers = self.peers();
-        let may_go_to_etcd = match self.raft_status().leader {
+        let peers = self.peer_status.get();
+        let may_go_to_etcd = match self.raft_status.get().leader {
             0 => peers.oldest_etcd().is_some(),
             leader => peers.runs_etcd(leader),
         };
@@ -100,7 +117,7 @@ impl ActorSystem {
     async fn keep_alive_permits(&self, count: usize) -> Result<OwnedSemaphorePermit, Error> {
         let count = u32::try_from(count).ok().filter(|_| count <= KEEP_ALIVES_MAX);
         let count = count.ok_or(Error::TooManyRequests)?;
-        let permits = Arc::clone(&self.keep_alive_permits).acquire_many_owned(count).await;
+        let permits = Arc::clone(self.keep_alive_permits).acquire_many_owned(count).await;
         permits.map_err(|_| Error::Stopped)
     }
 
@@ -127,15 +144,13 @@ impl ActorSystem {
     async fn ask_leader_for_lease(&self, id: i64, keys: bool) -> Result<Option<LeaseInfo>, Error> {
         let deadline = Instant::now() + self.request_timeout;
         loop {
-            let leader = self.raft_status().leader;
+            let leader = self.raft_status.get().leader;
             let answer = match leader {
                 0 => Err(Error::NoLeader),
-                own if own == self.identity.member_id => {
-                    self.time_to_live_as_leader(id, keys).await
-                }
+                own if own == self.member_id => self.time_to_live_as_leader(id, keys).await,
                 other => tokio::select! {
                     answer = self.ask_time_to_live(other, id, keys) => answer,
-                    () = self.wait_for_leader_change(other) => Err(Error::LeaderChanged),
+                    () = self.raft_status.wait_for_leader_change(other) => Err(Error::LeaderChanged),
                     () = sleep_until(deadline) => Err(Error::Timeout),
                 },
             };
@@ -143,7 +158,9 @@ impl ActorSystem {
                 Ok(lease) => return Ok(lease),
                 Err(error @ (Error::TooManyRequests | Error::Stopped)) => return Err(error),
                 Err(_) if Instant::now() + RETRY_INTERVAL < deadline => {
-                    let _ = timeout(RETRY_INTERVAL, self.wait_for_leader_change(leader)).await;
+                    let _ =
+                        timeout(RETRY_INTERVAL, self.raft_status.wait_for_leader_change(leader))
+                            .await;
                 }
                 Err(_) if leader == 0 => return Err(Error::NoLeader),
                 Err(_) => return Err(Error::Timeout),
@@ -158,7 +175,7 @@ impl ActorSystem {
         keys: bool,
     ) -> Result<Option<LeaseInfo>, Error> {
         let question = question::Question::TimeToLive(question::TimeToLive { id, keys });
-        match self.ask_peer(leader, question).await?.answer {
+        match ask_peer(self.peer_transport, leader, question, None).await?.answer {
             Some(answer::Answer::TimeToLive(lease)) => Ok(lease.found.then_some(LeaseInfo {
                 granted_ttl_s: lease.granted_ttl_s,
                 ttl_s: lease.ttl_s,
@@ -171,7 +188,7 @@ impl ActorSystem {
     /// As [`Self::lease_time_to_live`], for another member that takes this one for the leader.
     ///
     /// # Errors
-    /// [`Error::NotLeader`], or the errors of [`Self::read_index`].
+    /// [`Error::NotLeader`], or the errors of [`Proposer::read_index`].
     pub async fn time_to_live_as_leader(
         &self,
         id: i64,
@@ -179,13 +196,13 @@ impl ActorSystem {
     ) -> Result<Option<LeaseInfo>, Error> {
         // Confirms that this member still leads, and waits for leases that other members have
         // just granted.
-        self.read_index().await?;
+        self.proposer.read_index().await?;
         let (reply, answer) = oneshot::channel();
         self.ask_leases(LeaseMessage::TimeToLive { id, reply }).await?;
         let remaining = answer.await.unwrap_or(Err(Error::Stopped))?;
         let Some(remaining) = remaining else { return Ok(None) };
         let keys = match keys {
-            true => self.lease_keys(id).await?.map(|lease| lease.keys).unwrap_or_default(),
+            true => self.mvcc.lease_keys(id).await?.map(|lease| lease.keys).unwrap_or_default(),
             false => Vec::new(),
         };
         // After an election a lease may have more time left than its TTL.
@@ -238,11 +255,7 @@ impl ActorSystem {
             return Ok(());
         }
         let access = access.clone();
-        self.ask_mvcc(|reply| MvccMessage::CheckLeases { access, reply }).await?
-    }
-
-    pub(super) async fn lease_keys(&self, id: i64) -> Result<Option<LeaseKeys>, Error> {
-        self.ask_mvcc(|reply| MvccMessage::LeaseKeys { id, reply }).await
+        self.mvcc.ask(|reply| MvccMessage::CheckLeases { access, reply }).await?
     }
 
     async fn ask_leases(&self, message: LeaseMessage) -> Result<(), Error> {

@@ -6,13 +6,13 @@ use crate::shared::Error;
 
 /// Counts promotions of learners, under etcd's names.
 #[derive(Clone, Debug)]
-pub(super) struct PromotionMetrics {
+pub(crate) struct PromotionMetrics {
     done: IntCounter,
     failed: IntCounterVec,
 }
 
 impl PromotionMetrics {
-    pub(super) fn new(registry: &Registry) -> Result<Self, prometheus::Error> {
+    pub(crate) fn new(registry: &Registry) -> Result<Self, prometheus::Error> {
         let done = IntCounter::new(
             "etcd_server_learner_promote_successes",
             "Learners that this member promoted as the leader.",
@@ -27,7 +27,7 @@ impl PromotionMetrics {
         Ok(Self { done, failed })
     }
 
-    pub(super) fn count(&self, outcome: Result<(), Error>) {
+    pub(crate) fn count(&self, outcome: Result<(), Error>) {
         match outcome {
             Ok(()) => self.done.inc(),
             // The leader counts it.

@@ -1,0 +1,135 @@
+//! Gives the actors of a running member their turns: on an arbiter of actix, which actors share, or on
+//! a thread of their own, where they may block.
+
+use std::io;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::AcqRel};
+use std::task::{self, Poll, Wake, Waker};
+use std::thread::{self, JoinHandle, Thread};
+use std::time::{Duration, Instant};
+
+use actix::{ActorFuture, ArbiterHandle, AsyncContext};
+use tokio::time::{Sleep, sleep};
+
+use super::{Actor, Clock, Driver, FatalReport};
+
+/// Mvcc applies nested transactions by recursion. Only the pages in use take memory.
+const STACK_BYTES: usize = 16 << 20;
+
+/// The clock and the supervision that all actors of a process share.
+#[derive(Clone)]
+pub struct Runtime {
+    /// Gives the actors their time. Threads and arbiters need [`Clock::real`].
+    pub clock: Clock,
+    /// Called when an actor panics.
+    pub fatal: FatalReport,
+}
+
+impl Default for Runtime {
+    /// For tests and examples: real time, and an actor's panic ends only its thread or task.
+    fn default() -> Self {
+        Self { clock: Clock::real(), fatal: Arc::new(|actor, reason| panic!("{actor}: {reason}")) }
+    }
+}
+
+impl Runtime {
+    /// Creates an actor on the arbiter's thread, and runs it until the arbiter stops.
+    pub fn spawn_on_arbiter<A: Actor>(
+        &self,
+        arbiter: &ArbiterHandle,
+        create: impl FnOnce() -> A + Send + 'static,
+    ) {
+        let runtime = self.clone();
+        <Driver<A> as actix::Actor>::start_in_arbiter(arbiter, move |_| {
+            Driver::new(create(), &runtime)
+        });
+    }
+
+    /// Runs an actor on a new thread with this name, until the actor stops.
+    ///
+    /// # Errors
+    /// When the operating system refuses another thread.
+    pub fn spawn_on_thread(
+        &self,
+        name: &str,
+        actor: impl Actor + Send,
+    ) -> io::Result<JoinHandle<()>> {
+        let runtime = self.clone();
+        thread::Builder::new().name(name.to_owned()).stack_size(STACK_BYTES).spawn(move || {
+            let parker = Arc::new(Parker { thread: thread::current(), is_woken: true.into() });
+            let waker = Waker::from(Arc::clone(&parker));
+            let mut driver = Driver::new(actor, &runtime);
+            while !driver.is_stopped() {
+                parker.park(driver.deadline());
+                driver.turn(&waker);
+            }
+        })
+    }
+}
+
+/// Lets a thread sleep between turns. It never spins or yields: on a busy core, each yield would give a
+/// whole time slice to another process.
+struct Parker {
+    thread: Thread,
+    /// The thread's own token is not enough, because a blocking send can consume that token.
+    is_woken: AtomicBool,
+}
+
+impl Parker {
+    fn park(&self, deadline: Option<Instant>) {
+        while !self.is_woken.swap(false, AcqRel) {
+            match deadline.map(|deadline| deadline.saturating_duration_since(Instant::now())) {
+                Some(Duration::ZERO) => return,
+                Some(remaining) => thread::park_timeout(remaining),
+                None => thread::park(),
+            }
+        }
+    }
+}
+
+impl Wake for Parker {
+    fn wake(self: Arc<Self>) {
+        if !self.is_woken.swap(true, AcqRel) {
+            self.thread.unpark();
+        }
+    }
+}
+
+impl<A: Actor> actix::Actor for Driver<A> {
+    type Context = actix::Context<Self>;
+
+    fn started(&mut self, context: &mut Self::Context) {
+        context.spawn(Turns { timer: Box::pin(sleep(Duration::ZERO)) });
+    }
+}
+
+/// Runs a turn whenever actix polls the actor.
+struct Turns {
+    timer: Pin<Box<Sleep>>,
+}
+
+impl<A: Actor> ActorFuture<Driver<A>> for Turns {
+    type Output = ();
+
+    fn poll(
+        mut self: Pin<&mut Self>,
+        driver: &mut Driver<A>,
+        _: &mut actix::Context<Driver<A>>,
+        task: &mut task::Context<'_>,
+    ) -> Poll<()> {
+        driver.turn(task.waker());
+        if driver.is_stopped() {
+            return Poll::Ready(());
+        }
+        let Some(deadline) = driver.deadline() else { return Poll::Pending };
+        // A timer that is too early stays: one empty turn costs less than a reset in every turn.
+        if self.timer.is_elapsed() || deadline < self.timer.deadline().into_std() {
+            self.timer.as_mut().reset(deadline.into());
+        }
+        if self.timer.as_mut().poll(task).is_ready() {
+            task.waker().wake_by_ref();
+        }
+        Poll::Pending
+    }
+}
