@@ -57,6 +57,14 @@ func TestPageOfComparisonHasBothServers(t *testing.T) {
 	contains(t, refused.exit(2), "exited at start")
 }
 
+func TestComparisonRunsAProfileFromAFile(t *testing.T) {
+	t.Parallel()
+	work := profile(t, `name = "writes", kind = "put", rate = 10`) + "-at-50"
+	run := start(t, nil, "compare --rounds 1 --warmup 0 --seconds 2 --max-errors 2 --work", work,
+		"--castd", os.Getenv("CASTD_BIN"), "--etcd", os.Getenv(harness.ReferenceEnv))
+	contains(t, run.exit(0), work+": writes", "etcd 3.")
+}
+
 func TestPageOfChaosHasFaultsOnTimeAxis(t *testing.T) {
 	t.Parallel()
 	page, dir := filepath.Join(t.TempDir(), "report.html"), t.TempDir()

@@ -93,6 +93,9 @@ const SINGLE_THREADS: [(&str, Metric); 3] = [
 pub(super) const P999: Metric = metric(44, "p999_ms", "p99.9", "ms");
 /// CPU time of a command-line client.
 pub(super) const COMMAND_CPU: Metric = metric(45, "command_cpu_ms", "command CPU", "ms");
+/// [`CARRIES`] and [`FAILS_AT`] for a profile whose unit is not nodes.
+pub(super) const CARRIED_SCALE: Metric = metric(46, "carried_scale", "carried", "scale");
+pub(super) const FAILED_SCALE: Metric = metric(47, "failed_scale", "failed at", "scale");
 
 impl Metric {
     /// The heading of a column with values.
@@ -103,7 +106,7 @@ impl Metric {
     pub(super) fn format(self, value: f64) -> String {
         match self.unit {
             "MiB" => thousands(value / f64::from(1 << 20)),
-            "B" | "B/op" | "writes" | "events" | "nodes" | "terms" => thousands(value),
+            "B" | "B/op" | "writes" | "events" | "nodes" | "scale" | "terms" => thousands(value),
             _ => match value.abs() {
                 v if v >= 1000.0 => thousands(value),
                 v if v >= 100.0 => format!("{value:.0}"),

@@ -12,9 +12,9 @@ mod ctl;
 mod environment;
 mod failover;
 mod fairness;
-mod kubernetes;
 mod metrics;
 mod picture;
+mod profile_work;
 mod report;
 mod restore;
 mod servers;
@@ -76,11 +76,12 @@ pub(crate) struct CompareArgs {
     /// watch-flat-N, watch-proxy-N, watch-paced-N, watch-own-N, watch-create-N, watch-memory-SxN,
     /// watch-slow-N, watch-past-N, watch-crowd-N, watch-sparse-N, flood-N;
     /// with --members 3 also failover-kill, failover-stop, catch-up-N, watch-failover-N,
-    /// rolling-restart, swap, resets; kubernetes-N (the limit, searched from N nodes),
-    /// kubernetes-at-N (N nodes, with compactions), ctl-put-N (N commands of castctl or etcdctl).
+    /// rolling-restart, swap, resets; ctl-put-N (N commands of castctl or etcdctl).
+    /// Any profile of `loadtest run`, such as kubernetes or my.toml: PROFILE, PROFILE-at-N (at scale N),
+    /// PROFILE-N (the limit, searched from scale N).
     /// put-N to pages take the options value, key, keys, page, rate, calls and busy, as in
     /// put-4:value=1MB:calls=800. With @leader or @follower at the end, all clients call that member.
-    /// docs/LOADTEST.md explains them.
+    /// docs/TESTING.md explains them.
     #[arg(
         long,
         value_delimiter = ',',

@@ -8,13 +8,14 @@ use rustix::process::{Resource, Signal, getrlimit};
 use super::binary::Binary;
 use super::calls::{Calls, Role, SCAN_CLIENTS};
 use super::metrics::{ANON, DISK, Metrics, PEAK_RSS, READY, Row, WRITTEN};
+use super::profile_work::ProfileWork;
 use super::servers::Servers;
 use super::settings::{
     FILL_CLIENTS, KEYS, Settings, VALUE_BYTES, count_once, new_dir, parse_count, report,
 };
 use super::summary::EMPTY_CALL;
 use super::watch_work::WatchWork;
-use super::{catch_up, ctl, failover, fairness, kubernetes, restore, watch_failover};
+use super::{catch_up, ctl, failover, fairness, restore, watch_failover};
 use crate::cluster::busy_core::BusyCore;
 use crate::cluster::helper::Helper;
 use crate::cluster::program::Program;
@@ -61,14 +62,7 @@ pub(super) enum Work {
         puts: usize,
     },
     Watch(WatchWork),
-    /// The limit of the Kubernetes profile, searched from this number of nodes.
-    Kubernetes {
-        nodes: u64,
-    },
-    /// The Kubernetes profile for this number of nodes, with compactions.
-    KubernetesAt {
-        nodes: u64,
-    },
+    Profile(ProfileWork),
     /// `fill`, `count` and `restart`, which share the keys.
     ManyKeys {
         keys: u64,
@@ -107,6 +101,10 @@ pub(super) fn parse(
     let mut works = Vec::new();
     let (mut keys, mut fill, mut count, mut restart) = (MANY_KEYS, false, false, false);
     for name in names {
+        if let Some(work) = ProfileWork::parse(name)? {
+            works.push((name.clone(), Work::Profile(work)));
+            continue;
+        }
         match name.as_str() {
             "count" => count = true,
             "restart" => restart = true,
@@ -164,12 +162,6 @@ fn parse_one(name: &str) -> Result<Work, LoadError> {
     }
     if name.starts_with("ctl-put-") {
         return Ok(Work::CtlPut { commands: parse_count(name, "ctl-put-")? });
-    }
-    if name.starts_with("kubernetes-at-") {
-        return Ok(Work::KubernetesAt { nodes: parse_count(name, "kubernetes-at-")? });
-    }
-    if name.starts_with("kubernetes-") {
-        return Ok(Work::Kubernetes { nodes: parse_count(name, "kubernetes-")? });
     }
     if name.starts_with("connect-") {
         return Ok(Work::Connect { clients: parse_count(name, "connect-")? as usize });
@@ -235,6 +227,11 @@ impl Work {
         binary: &Binary,
         settings: &Settings<'_>,
     ) -> Result<Vec<Row>, LoadError> {
+        if let Self::Profile(work) = self
+            && work.finds_limit
+        {
+            return Ok(vec![work.find_limit(name, binary, settings)?]);
+        }
         let dir = new_dir(settings.dir)?;
         let is_before_swap = *self == Self::Swap;
         let start = || Servers::start(binary, is_before_swap, dir.path(), settings);
@@ -298,14 +295,7 @@ impl Work {
             Self::RollingRestart | Self::Swap => {
                 vec![failover::restart_all(name, settings.restart_rate, binary, &mut servers)?]
             }
-            Self::Kubernetes { nodes } => {
-                // Each run of the search has its own cluster.
-                servers.stop(Signal::KILL)?;
-                return Ok(vec![kubernetes::run(name, *nodes, binary, settings)?]);
-            }
-            Self::KubernetesAt { nodes } => {
-                vec![kubernetes::run_at(name, *nodes, binary, settings, &servers)?]
-            }
+            Self::Profile(work) => work.run(name, binary, settings, &servers)?,
             Self::CatchUp { entries } => {
                 vec![catch_up::run(name, *entries, binary, settings, &mut servers)?]
             }
