@@ -56,7 +56,7 @@ func (m *mixed) connect() {
 		connected.connect(m.t)
 		connected.tokens = tokens
 		m.members = append(m.members, connected)
-		// This is the safe order of OPERATIONS.md.
+		// This is the safe order of MIGRATION.md.
 		harness.Eventually(m.t, patience, s.Name+" follows the rules of its peers", func() error {
 			if reply, err := s.Get("/metrics"); err != nil || m.refusesAlike() && strings.Contains(reply.Body, "\ncastd_checks_outer_ranges 0") {
 				return harness.ErrNotYet
