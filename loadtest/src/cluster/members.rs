@@ -189,7 +189,7 @@ impl Cluster {
         &self.endpoints
     }
 
-    pub(super) fn root_endpoints(&self) -> &[Endpoint] {
+    pub(crate) fn root_endpoints(&self) -> &[Endpoint] {
         &self.root_endpoints
     }
 

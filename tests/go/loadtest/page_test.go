@@ -59,10 +59,10 @@ func TestPageOfComparisonHasBothServers(t *testing.T) {
 
 func TestComparisonRunsAProfileFromAFile(t *testing.T) {
 	t.Parallel()
-	work := profile(t, `name = "writes", kind = "put", rate = 10`) + "-at-50"
-	run := start(t, nil, "compare --rounds 1 --warmup 0 --seconds 2 --max-errors 2 --work", work,
+	work := profile(t, `name = "a|b", kind = "put", rate = 10`) + "-at-50"
+	run := start(t, nil, "compare --rounds 1 --warmup 0 --seconds 2 --auth --max-errors 2 --work", "put-1:rate=5,"+work,
 		"--castd", os.Getenv("CASTD_BIN"), "--etcd", os.Getenv(harness.ReferenceEnv))
-	contains(t, run.exit(0), work+": writes", "etcd 3.")
+	contains(t, run.exit(0), work+`: a\|b`, "etcd 3.", "--work put-1:rate=5,profile.toml-at-50")
 }
 
 func TestPageOfChaosHasFaultsOnTimeAxis(t *testing.T) {

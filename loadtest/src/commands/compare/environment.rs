@@ -20,16 +20,20 @@ pub(super) struct Facts {
     command: String,
 }
 
+/// Shortens each path in an argument, which may be a list. The place of a file does not affect the results.
+fn without_directories(argument: &str) -> String {
+    let items = argument.split_inclusive([',', '=']).map(|item| match item.rsplit_once('/') {
+        Some((_, name)) if !name.is_empty() => name,
+        _ => item,
+    });
+    items.collect()
+}
+
 impl Facts {
     /// To be called at the end. `load_before` is the [`load_average`] of the start.
     pub(super) fn new(binaries: &[Binary], dir: &Path, load_before: String) -> Self {
         let memory = field(&read("/proc/meminfo"), "MemTotal").unwrap_or_default();
         let server = |binary: &Binary| (binary.name.clone(), binary.program.version.clone());
-        // Where a program is installed does not matter.
-        let file_name = |word: String| match word.rsplit_once('/') {
-            Some((_, name)) if !name.is_empty() => name.to_owned(),
-            _ => word,
-        };
         Self {
             cpu: field(&read("/proc/cpuinfo"), "model name").unwrap_or_default(),
             cores: std::thread::available_parallelism().map_or(1, usize::from),
@@ -39,7 +43,10 @@ impl Facts {
             load_before,
             load_after: load_average(),
             servers: binaries.iter().map(server).collect(),
-            command: std::env::args().map(file_name).collect::<Vec<_>>().join(" "),
+            command: std::env::args()
+                .map(|word| without_directories(&word))
+                .collect::<Vec<_>>()
+                .join(" "),
         }
     }
 

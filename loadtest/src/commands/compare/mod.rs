@@ -117,7 +117,7 @@ pub(crate) struct CompareArgs {
     /// Write a report with charts to this file.
     #[arg(long, value_name = "FILE")]
     html: Option<PathBuf>,
-    /// Connections of each workload.
+    /// Connections of each workload. A profile sets its own connections and threads.
     #[arg(long, default_value = "8")]
     connections: NonZeroUsize,
     /// Threads of the generator [default: 1, or 2 on more than 2 cores].

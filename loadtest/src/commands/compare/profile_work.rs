@@ -23,7 +23,7 @@ const DATA_BYTES_MAX: u64 = 32_000_000;
 /// The search may take this long, and [`WINDOWS_MAX`] measured windows.
 const SETUP_TIME_MAX: Duration = Duration::from_secs(50);
 const WINDOWS_MAX: u32 = 9;
-/// A run at a given scale compacts this many times.
+/// A run at a given scale compacts this many times, unless its profile has an interval.
 const COMPACTIONS: u32 = 5;
 
 /// A profile in a comparison: `PROFILE`, `PROFILE-at-N`, or `PROFILE-N` for the search from scale N.
@@ -69,10 +69,12 @@ impl ProfileWork {
         servers: &Servers,
     ) -> Result<Vec<Row>, LoadError> {
         let mut profile = self.profile(settings)?;
-        profile.compact_every = Some(Time(settings.seconds / COMPACTIONS));
+        profile.compact_every.get_or_insert(Time(settings.seconds / COMPACTIONS));
+        // Only root may compact.
+        let endpoints = servers.cluster.root_endpoints().to_vec();
+        let target = run::Settings { endpoints, compacts: true, ..target(servers) };
         let before = Usage::sample(&servers.cluster.pids())?;
-        let report =
-            run::run(&profile, self.scale, &run::Settings { compacts: true, ..target(servers) })?;
+        let report = run::run(&profile, self.scale, &target)?;
         let usage = Usage::sample(&servers.cluster.pids())?.since(&before);
         let (latency, memory) = (report.latency(), servers.memory()?);
         let mut metrics = Metrics::from([

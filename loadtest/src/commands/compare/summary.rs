@@ -128,7 +128,8 @@ fn write_tables(
                 row.metrics.get(metric).map_or_else(String::new, |value| format(*metric, *value))
             };
             let cells: Vec<String> = columns.iter().map(cell).collect();
-            let _ = writeln!(text, "| {} | {} | {} |", row.work, row.server, cells.join(" | "));
+            let work = row.work.replace('|', "\\|");
+            let _ = writeln!(text, "| {work} | {} | {} |", row.server, cells.join(" | "));
         }
     }
 }
