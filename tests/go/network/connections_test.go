@@ -100,11 +100,11 @@ func TestFloodOfResetsNeedsLittleMemoryInProxyWithOneThread(t *testing.T) {
 	t.Setenv("TOKIO_WORKER_THREADS", "1")
 	proxy := harness.StartServerProxy(t, "grpc-proxy", "--endpoints="+start(t).Addr)
 	c, before := connect(t, proxy), proxy.PeakMemory(t)
-	for range 30_000 {
+	for range 120_000 {
 		cancelCall(c)
 	}
 	harness.Equal(t, "reason to close", c.ping(), "")
-	if more := proxy.PeakMemory(t) - before; more > 60<<20 {
+	if more := proxy.PeakMemory(t) - before; more > 100<<20 {
 		t.Errorf("%d bytes more memory", more)
 	}
 }
