@@ -26,6 +26,8 @@ use std::time::Duration;
 const DEFAULT_QUOTA_BYTES: u64 = 2 << 30;
 /// etcd warns about larger request limits.
 const RECOMMENDED_REQUEST_BYTES: u64 = 10 << 20;
+/// The shortest interval of progress notifications, as in etcd.
+const PROGRESS_INTERVAL_MIN: Duration = Duration::from_millis(100);
 
 pub(crate) fn assemble(
     settings: &mut Settings,
@@ -108,13 +110,21 @@ pub(crate) fn assemble(
         ),
         compaction_batch_limit: batch_limit(settings),
         compaction_sleep_interval: duration_or_default(settings, "compaction-sleep-interval"),
-        watch_progress_notify_interval: duration_or_default(
-            settings,
-            "watch-progress-notify-interval",
-        ),
+        watch_progress_notify_interval: progress_interval(settings, notices),
         notices: Vec::new(),
     };
     Ok(config)
+}
+
+fn progress_interval(settings: &Settings, notices: &mut Vec<Notice>) -> Duration {
+    let interval = duration_or_default(settings, "watch-progress-notify-interval");
+    if interval < PROGRESS_INTERVAL_MIN {
+        let notice = Notice::warn("adjusting watch progress notify interval to minimum period");
+        notices.push(
+            notice.with("min-watch-progress-notify-interval", format!("{PROGRESS_INTERVAL_MIN:?}")),
+        );
+    }
+    interval.max(PROGRESS_INTERVAL_MIN)
 }
 
 fn traces(settings: &Settings) -> Result<Option<TraceOptions>, String> {

@@ -115,6 +115,18 @@ fn missing_advertise_client_urls_are_logged() {
 }
 
 #[test]
+fn short_progress_interval_is_raised_with_a_warning() {
+    for (value, expected_ms, is_raised) in
+        [("1ns", 100, true), ("99ms", 100, true), ("100ms", 100, false), ("101ms", 101, false)]
+    {
+        let config = config_from(&["--watch-progress-notify-interval", value]);
+        assert_eq!(config.watch_progress_notify_interval, Duration::from_millis(expected_ms));
+        let warnings = messages(&config.notices, Level::Warn);
+        assert_eq!(warnings.iter().any(|it| it.contains("minimum period")), is_raised, "{value}");
+    }
+}
+
+#[test]
 fn compaction_retention_is_hours_duration_or_revisions() {
     let cases = [
         ("periodic", "0", AutoCompaction::Off),
