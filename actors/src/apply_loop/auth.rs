@@ -80,7 +80,7 @@ pub(super) fn apply(
         Op::AuthUserRevokeRole(request) => state.revoke_role(&request.name, &request.role)?,
         Op::AuthRoleAdd(request) => state.add_role(&request.name)?,
         Op::AuthRoleDelete(request) => state.delete_role(&request.role)?,
-        Op::AuthRoleGrantPermission(request) => state.grant_permission_by(rules, request)?,
+        Op::AuthRoleGrantPermission(request) => state.grant_permission(rules, request)?,
         Op::AuthRoleRevokePermission(request) => state.revoke_permission(request)?,
         _ => {}
     }

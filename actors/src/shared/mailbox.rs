@@ -112,7 +112,7 @@ impl MailboxStats {
 pub struct MailboxRegistry(Arc<RwLock<Vec<Arc<MailboxStats>>>>);
 
 impl MailboxRegistry {
-    /// Creates a mailbox for an actix actor.
+    /// Creates a mailbox for an actor on an arbiter.
     pub fn mailbox<M>(&self, name: impl Into<String>, capacity: usize) -> (Mailbox<M>, Inbox<M>) {
         let (sender, receiver) = mpsc::channel(capacity);
         let stats = self.register(name.into(), capacity);
@@ -146,7 +146,7 @@ impl MailboxRegistry {
     }
 }
 
-/// The sending end of an actix actor's mailbox.
+/// The sending end of the mailbox of an actor on an arbiter.
 #[derive(Debug)]
 pub struct Mailbox<M> {
     sender: mpsc::Sender<M>,
@@ -223,7 +223,7 @@ impl<M> Mailbox<M> {
     }
 }
 
-/// The receiving end of an actix actor's mailbox: a stream of batches.
+/// The receiving end of a [`Mailbox`], which gives the messages in batches.
 #[derive(Debug)]
 pub struct Inbox<M> {
     receiver: mpsc::Receiver<M>,

@@ -1,9 +1,8 @@
 //! What happens when an actor panics or meets an error that it must not survive.
 //!
-//! Actors that hold state (RaftNode, WalWriter, ApplyLoop, Mvcc, LeaseManager) are
-//! *fail-stop*: after a panic their memory may no longer agree with the log, so the process
-//! ends and the next start rebuilds it from disk. Actors without state are restarted by
-//! their owners.
+//! Actors are *fail-stop*: after a panic their memory may no longer agree with the log, so the
+//! process ends and the next start rebuilds it from disk. Only WatchHub and PeerTransport catch
+//! their own panics and restart, because their clients and peers reconnect.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;

@@ -372,24 +372,13 @@ impl AuthState {
         Ok(())
     }
 
-    /// Grants a permission to a role, or changes its type.
+    /// Grants a permission to a role, or changes its type. By etcd's rules, only the first permission
+    /// with the key can change its type.
     ///
     /// # Errors
     /// [`Error::PermissionNotGiven`], [`Error::InvalidAuthManagement`] for an empty range,
     /// [`Error::RoleNotFound`].
     pub fn grant_permission(
-        &mut self,
-        request: &AuthRoleGrantPermissionRequest,
-    ) -> Result<(), Error> {
-        self.grant_permission_by(Rules::Castd, request)
-    }
-
-    /// As [`Self::grant_permission`]. By etcd's rules, only the first permission with the key can
-    /// change its type.
-    ///
-    /// # Errors
-    /// As [`Self::grant_permission`].
-    pub fn grant_permission_by(
         &mut self,
         rules: Rules,
         request: &AuthRoleGrantPermissionRequest,

@@ -27,8 +27,8 @@ fn state() -> AuthState {
     state.grant_role("root", "root").unwrap();
     state.add_user(&user("alice")).unwrap();
     state.add_role("writer").unwrap();
-    state.grant_permission(&grant("writer", Type::Readwrite, "a", "c")).unwrap();
-    state.grant_permission(&grant("writer", Type::Read, "c", "d")).unwrap();
+    state.grant_permission(Rules::Castd, &grant("writer", Type::Readwrite, "a", "c")).unwrap();
+    state.grant_permission(Rules::Castd, &grant("writer", Type::Read, "c", "d")).unwrap();
     state.grant_role("alice", "writer").unwrap();
     state.enable().unwrap();
     state
@@ -126,16 +126,19 @@ fn refused_change_has_no_effect() {
         (state.add_role("writer"), Error::RoleExists),
         (state.delete_role("root"), Error::InvalidAuthManagement),
         (state.delete_role("x"), Error::RoleNotFound),
-        (state.grant_permission(&no_perm), Error::PermissionNotGiven),
+        (state.grant_permission(Rules::Castd, &no_perm), Error::PermissionNotGiven),
         (
-            state.grant_permission(&grant("writer", Type::Read, "b", "a")),
+            state.grant_permission(Rules::Castd, &grant("writer", Type::Read, "b", "a")),
             Error::InvalidAuthManagement,
         ),
         (
-            state.grant_permission(&grant("writer", Type::Read, "", "")),
+            state.grant_permission(Rules::Castd, &grant("writer", Type::Read, "", "")),
             Error::InvalidAuthManagement,
         ),
-        (state.grant_permission(&grant("x", Type::Read, "a", "")), Error::RoleNotFound),
+        (
+            state.grant_permission(Rules::Castd, &grant("x", Type::Read, "a", "")),
+            Error::RoleNotFound,
+        ),
         (state.revoke_permission(&revoke("writer", "a", "")), Error::PermissionNotGranted),
     ];
     for (number, (outcome, error)) in refused.into_iter().enumerate() {

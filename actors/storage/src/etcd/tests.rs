@@ -23,6 +23,7 @@ use crate::block_file::{BlockFiles, MayWait};
 use crate::cluster::{ClusterState, MemberChange, MemberInfo, SeparatelyEncoded};
 use crate::log_entry::{conf_change, decode_member_change, decode_request, encode_request};
 use crate::mvcc::{Origin, Store, StoreMeta};
+use crate::rules::Rules;
 use crate::snapshot::Export;
 use crate::snapshot::tests::{Step, filled, step};
 use crate::v2::V2Store;
@@ -58,7 +59,7 @@ fn cluster() -> ClusterState {
     auth.add_role(&name).unwrap();
     let perm = authpb::Permission { perm_type: 2, key: "a".into(), range_end: "b".into() };
     let grant = AuthRoleGrantPermissionRequest { name, perm: Some(perm) };
-    auth.grant_permission(&grant).unwrap();
+    auth.grant_permission(Rules::Castd, &grant).unwrap();
     auth.enable().unwrap();
     for (path, expiration) in [("/1/dir/key", 0), ("/1/ttl", 4_000_000_000_000_000_001)] {
         let (method, path) = ("PUT".into(), path.into());
