@@ -65,6 +65,9 @@ const SHORT_HEADER_TIMEOUT: Duration = Duration::from_secs(90);
 /// to be accepted.
 const GRACE_PERIOD: Duration = Duration::from_secs(1);
 
+/// The shortest interval of pings to a client, as in etcd.
+const KEEPALIVE_INTERVAL_MIN: Duration = Duration::from_secs(1);
+
 /// What all connections of a thread share.
 pub(super) struct ConnectionContext {
     pub(super) services: Arc<Services>,
@@ -108,7 +111,7 @@ pub(crate) fn client_builder(options: &ServerOptions) -> auto::Builder<TokioExec
         .http2()
         .initial_stream_window_size(options.stream_window_bytes)
         .max_concurrent_streams(options.max_concurrent_streams)
-        .keep_alive_interval(interval)
+        .keep_alive_interval(interval.map(|it| it.max(KEEPALIVE_INTERVAL_MIN)))
         .keep_alive_timeout(options.keepalive_timeout);
     builder
 }

@@ -38,7 +38,7 @@ pub(super) const FLAGS: &[Flag] = &[
         "watch-progress-notify-interval",
         Kind::Duration,
         "10m",
-        "How often an idle watch gets a progress notification, if it asked for notifications.",
+        "How often an idle watch gets a progress notification, if it asked for notifications. At least 100ms.",
     ),
     flag(
         "warning-apply-duration",

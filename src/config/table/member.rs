@@ -159,7 +159,7 @@ pub(super) const FLAGS: &[Flag] = &[
         "grpc-keepalive-interval",
         Kind::Duration,
         "2h",
-        "The interval at which the member sends keepalive pings to a client. 0 disables pings.",
+        "The interval at which the member sends keepalive pings to a client, at least 1s. 0 disables pings.",
     ),
     flag(
         "grpc-keepalive-timeout",

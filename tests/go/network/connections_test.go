@@ -139,10 +139,23 @@ func TestPermittedPingsKeepTheConnection(t *testing.T) {
 }
 
 func TestKeepaliveTimeoutOfZeroTurnsPingsOff(t *testing.T) {
-	c := connect(t, start(t, "--grpc-keepalive-interval=10ms", "--grpc-keepalive-timeout=0"))
+	c := connect(t, start(t, "--grpc-keepalive-interval=1s", "--grpc-keepalive-timeout=0"))
 	// The client answers no ping while the call lasts.
-	c.end(c.call(pb.Watch_Watch_FullMethodName, watchRequest, "grpc-timeout", "200m"))
+	c.end(c.call(pb.Watch_Watch_FullMethodName, watchRequest, "grpc-timeout", "1300m"))
 	harness.Equal(t, "reason to close", c.ping(), "")
+}
+
+func TestShortKeepaliveIntervalIsRaisedToASecond(t *testing.T) {
+	onMemberAndProxy(t, func(t *testing.T, s *harness.Server) {
+		began := time.Now()
+		c := connect(t, s)
+		c.flush()
+		for c.next(0).Header().Type != http2.FramePing {
+		}
+		if waited := time.Since(began); waited < time.Second {
+			t.Errorf("the first ping came after %v", waited)
+		}
+	}, "--grpc-keepalive-interval=7200ns")
 }
 
 // curl reports an error instead of the response if the stream is reset while it sends the body.
