@@ -65,6 +65,16 @@ func TestComparisonRunsAProfileFromAFile(t *testing.T) {
 	contains(t, run.exit(0), work+`: a\|b`, "etcd 3.", "--work put-1:rate=5,profile.toml-at-50")
 }
 
+func TestComparisonHasNoFiguresOfAStoppedRun(t *testing.T) {
+	t.Parallel()
+	work := profile(t, `name = "a", kind = "txn", rate = 100, keys = 200, value_size = "100KB"`)
+	run := start(t, nil, "compare --rounds 1 --warmup 0 --seconds 2 --no-empty --castd-arg=--quota-backend-bytes=20000000 --work", work,
+		"--castd", os.Getenv("CASTD_BIN"))
+	output := run.exit(1)
+	contains(t, output, "1 failures in "+work)
+	harness.Equal(t, "has figures", strings.Contains(output, "peak RSS"), false)
+}
+
 func TestPageOfChaosHasFaultsOnTimeAxis(t *testing.T) {
 	t.Parallel()
 	page, dir := filepath.Join(t.TempDir(), "report.html"), t.TempDir()

@@ -75,6 +75,10 @@ impl ProfileWork {
         let target = run::Settings { endpoints, compacts: true, ..target(servers) };
         let before = Usage::sample(&servers.cluster.pids())?;
         let report = run::run(&profile, self.scale, &target)?;
+        // Figures of a part of the run cannot be compared with those of a whole run.
+        if report.stopped.is_some() {
+            return Ok(vec![judged_row(name, binary, &report, Metrics::new())]);
+        }
         let usage = Usage::sample(&servers.cluster.pids())?.since(&before);
         let (latency, memory) = (report.latency(), servers.memory()?);
         let mut metrics = Metrics::from([
@@ -111,6 +115,8 @@ impl ProfileWork {
             let target = run::Settings { data_bytes_max: Some(DATA_BYTES_MAX), ..target(&servers) };
             run::run(profile, scale, &target)
         })?;
+        // Only the verdict says whether the result is a lower bound.
+        eprintln!("{}", printable(&report.verdict.line()));
         if !report.verdict.passed {
             return Ok(judged_row(name, binary, &report, Metrics::new()));
         }

@@ -182,7 +182,9 @@ fn parse_one(name: &str) -> Result<Work, LoadError> {
             return Ok(Work::Json { operation, clients: parse_count(name, prefix)? as usize });
         }
     }
-    Err(LoadError::Usage(format!("unknown work {name:?}; see --help")))
+    Err(LoadError::Usage(format!(
+        "unknown work {name:?}; see --help. A profile's path ends in .toml"
+    )))
 }
 
 impl Work {
