@@ -69,7 +69,7 @@ impl Comparison {
         let mut report = Report {
             title: "loadtest compare".into(),
             summary: format!(
-                "{} failed calls, wrong events or lost writes",
+                "{} failed calls, wrong events, lost writes or failed profiles",
                 count(self.failures())
             ),
             details: self.facts.lines(),

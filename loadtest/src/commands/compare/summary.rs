@@ -118,6 +118,9 @@ fn write_tables(
         let rows: Vec<&Row> = rows.iter().filter(|row| table_of(row) == table).collect();
         let columns: BTreeSet<Metric> =
             rows.iter().flat_map(|row| row.metrics.keys().copied()).collect();
+        if columns.is_empty() {
+            continue;
+        }
         let headings: Vec<String> = columns.iter().map(|metric| heading(*metric)).collect();
         let rule = "---|".repeat(columns.len());
         // Writing to a string cannot fail.
@@ -171,6 +174,13 @@ mod tests {
             ratios.iter().map(|row| (&row.work[..], &row.server[..], row.metrics[&RATE])).collect();
         assert_eq!(found, [("put-64", "etcd", 3.0), ("put-64", EMPTY_CALL, 0.75)]);
         assert!(!ratios[0].metrics.contains_key(&GENERATOR_CPU), "division by zero");
+    }
+
+    #[test]
+    fn rows_without_figures_have_no_table() {
+        let rows = [Row { failures: 1, ..Row::new("stopped.toml", "etcd", Metrics::new()) }];
+        let text = markdown(&rows, &rows);
+        assert!(text.contains("1 failures in stopped.toml") && !text.contains('|'), "{text}");
     }
 
     #[test]
