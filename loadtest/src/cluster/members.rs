@@ -274,7 +274,7 @@ impl Cluster {
     /// Starts a member that is down, and does not wait for it.
     pub(crate) async fn start(&mut self, member: usize) -> Result<(), LoadError> {
         let command = self.command(member);
-        self.processes.increment(member);
+        self.processes.increment(member, self.program(member).is_etcd());
         let started = Instant::now();
         let pid = self.on(member, move |host| host.start(command)).await?;
         self.members[member].process = Some(Process { pid, started, ready: None });

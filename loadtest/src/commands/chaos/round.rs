@@ -76,7 +76,12 @@ async fn run_in(settings: &Settings, seed: u64, dir: &Path) -> Result<RoundRepor
     let meter = clients.meter();
     let window = Window::new(Instant::now().into_std(), Duration::ZERO, settings.duration, false);
     meter.start(window);
-    let watchers = Watchers::start(round.cluster.endpoints(), &round.recorder, seed);
+    let watchers = Watchers::start(
+        round.cluster.endpoints(),
+        round.cluster.processes(),
+        &round.recorder,
+        seed,
+    );
     let watcher_count = watchers.count();
     let leases = LeaseClients::start(round.cluster.endpoints(), &round.recorder, seed, is_tour);
     round.swap_all(&swaps).await?;
@@ -318,8 +323,8 @@ impl Round {
     async fn read_stored(&mut self, revision: i64) -> Vec<Vec<Event>> {
         let (mut stored, mut hashes) = (Vec::new(), Vec::new());
         for member in 0..self.cluster.len() {
-            let endpoints = self.cluster.endpoints();
-            match read_all(endpoints, member, revision, self.catch_up_timeout).await {
+            let (endpoints, processes) = (self.cluster.endpoints(), self.cluster.processes());
+            match read_all(endpoints, processes, member, revision, self.catch_up_timeout).await {
                 Ok(events) => stored.push(events),
                 Err(error) => {
                     let text = format!("m{} does not send all events: {error}", member + 1);

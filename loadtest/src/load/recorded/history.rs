@@ -6,21 +6,25 @@ use std::time::Instant;
 
 use castd_check::{NEVER, Nanos, Records, Value};
 
-/// Number of processes that each member has had. Clones share it.
+/// Number of processes that each member has had, and whether the latest is an etcd. Clones share it.
 #[derive(Debug, Clone)]
-pub(crate) struct ProcessCounts(Rc<[Cell<u16>]>);
+pub(crate) struct ProcessCounts(Rc<[Cell<(u16, bool)>]>);
 
 impl ProcessCounts {
     pub(crate) fn new(members: usize) -> Self {
-        Self((0..members).map(|_| Cell::new(0)).collect())
+        Self((0..members).map(|_| Cell::default()).collect())
     }
 
-    pub(crate) fn increment(&self, member: usize) {
-        self.0[member].set(self.0[member].get() + 1);
+    pub(crate) fn increment(&self, member: usize, is_etcd: bool) {
+        self.0[member].set((self.get(member) + 1, is_etcd));
     }
 
     pub(crate) fn get(&self, member: usize) -> u16 {
-        self.0[member].get()
+        self.0[member].get().0
+    }
+
+    pub(crate) fn is_etcd(&self, member: usize) -> bool {
+        self.0[member].get().1
     }
 }
 

@@ -19,7 +19,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 
 use super::encoding::{all_keys, decode_event};
-use super::history::Recorder;
+use super::history::{ProcessCounts, Recorder};
 use crate::client::{CallError, Endpoint, Session, WatchStream};
 
 /// A stream without responses for this long is opened again.
@@ -51,7 +51,12 @@ pub(crate) struct Watchers {
 
 impl Watchers {
     /// Starts watchers of each kind on every member.
-    pub(crate) fn start(endpoints: &[Endpoint], recorder: &Recorder, seed: u64) -> Self {
+    pub(crate) fn start(
+        endpoints: &[Endpoint],
+        processes: &ProcessCounts,
+        recorder: &Recorder,
+        seed: u64,
+    ) -> Self {
         let mut watchers =
             Self { watch_history: Rc::default(), reached: Vec::new(), tasks: JoinSet::new() };
         for member in 0..endpoints.len() {
@@ -63,6 +68,7 @@ impl Watchers {
                     member,
                     kind,
                     session: Session::new(endpoints, member, OPEN_TIMEOUT),
+                    processes: processes.clone(),
                     recorder: recorder.clone(),
                     watch_history: Rc::clone(&watchers.watch_history),
                     reached: Rc::clone(&reached),
@@ -111,6 +117,7 @@ struct Watcher {
     member: usize,
     kind: WatcherKind,
     session: Session,
+    processes: ProcessCounts,
     recorder: Recorder,
     watch_history: Rc<RefCell<WatchHistory>>,
     reached: Rc<Cell<i64>>,
@@ -164,6 +171,12 @@ impl Watcher {
             let Ok(responses) = result else { return };
             last_response = Instant::now();
             responses.iter().for_each(|response| self.record(index, response));
+            let watch_session = &mut self.watch_history.borrow_mut().watch_sessions[index];
+            if self.processes.is_etcd(self.member) && begins_without_prev_kv(watch_session.events())
+            {
+                // The next watch starts at the same revision.
+                return watch_session.responses.clear();
+            }
             if responses.iter().any(|response| response.canceled) {
                 return;
             }
@@ -226,6 +239,15 @@ async fn open(session: &Session, first: i64) -> Result<WatchStream, CallError> {
     WatchStream::open(&session.connect().await?, vec![create])
 }
 
+/// Whether the first event that needs a previous value lacks it.
+///
+/// etcd starts a watcher before it stores the option `prev_kv`, so on a busy machine the first responses
+/// may ignore the option. Such a watch is repeated.
+fn begins_without_prev_kv<'a>(events: impl IntoIterator<Item = &'a Event>) -> bool {
+    let first = events.into_iter().find(|event| event.now.is_none_or(|kv| kv.version > 1));
+    first.is_some_and(|event| event.before.is_none())
+}
+
 async fn next_responses(stream: &mut WatchStream) -> Result<Vec<WatchResponse>, CallError> {
     let mut responses = Vec::new();
     let read = stream.read(|response| {
@@ -239,12 +261,21 @@ async fn next_responses(stream: &mut WatchStream) -> Result<Vec<WatchResponse>, 
 /// `time_max` applies to each response, because the history grows with the length of the round.
 pub(crate) async fn read_all(
     endpoints: &[Endpoint],
+    processes: &ProcessCounts,
     member: usize,
     last: i64,
     time_max: Duration,
 ) -> Result<Vec<Event>, CallError> {
     let session = Session::new(endpoints, member, time_max);
-    let (mut stream, mut events) = (open(&session, 1).await?, Vec::<Event>::new());
+    let events = read_up_to(&session, last).await?;
+    if processes.is_etcd(member) && begins_without_prev_kv(&events) {
+        return read_up_to(&session, last).await;
+    }
+    Ok(events)
+}
+
+async fn read_up_to(session: &Session, last: i64) -> Result<Vec<Event>, CallError> {
+    let (mut stream, mut events) = (open(session, 1).await?, Vec::<Event>::new());
     while events.last().is_none_or(|event| event.revision < last) {
         for response in session.in_time(next_responses(&mut stream)).await? {
             if response.canceled {
@@ -256,4 +287,23 @@ pub(crate) async fn read_all(
         }
     }
     Ok(events)
+}
+
+#[cfg(test)]
+mod tests {
+    use castd_check::Kv;
+
+    use super::*;
+
+    #[test]
+    fn only_the_first_change_of_an_existing_key_can_cause_a_repeat() {
+        let kv = |version| Some(Kv { value: 1, create: 2, modified: 2, version });
+        let event = |now, before| Event { revision: 2, key: 0, now, before };
+        let (created, complete) = (event(kv(1), None), event(kv(2), kv(1)));
+        assert!(!begins_without_prev_kv(&[created]));
+        for incomplete in [event(kv(2), None), event(None, None)] {
+            assert!(begins_without_prev_kv(&[created, incomplete, complete]));
+            assert!(!begins_without_prev_kv(&[created, complete, incomplete]));
+        }
+    }
 }
