@@ -1,10 +1,13 @@
 package harness
 
 import (
+	"bufio"
 	"fmt"
+	"io"
 	"os"
 	"os/exec"
 	"path/filepath"
+	"strings"
 	"sync"
 	"syscall"
 	"testing"
@@ -41,9 +44,16 @@ func (s *Server) DelayFsyncs(t testing.TB, delay time.Duration) (stop func()) {
 		if name, _ := os.ReadFile(thread); string(name) == "wal-writer\n" {
 			tracer := exec.Command("strace", "-p", filepath.Base(filepath.Dir(thread)),
 				"-e", "trace=fdatasync", "-e", fmt.Sprintf("inject=fdatasync:delay_enter=%dms", delay.Milliseconds()))
+			output, err := tracer.StderrPipe()
+			Fatal(t, err)
 			Fatal(t, tracer.Start())
 			stop = sync.OnceFunc(func() { _ = tracer.Process.Signal(syscall.SIGTERM); _ = tracer.Wait() })
 			t.Cleanup(stop)
+			// Fsyncs are not delayed until strace has attached.
+			if line, _ := bufio.NewReader(output).ReadString('\n'); !strings.Contains(line, "attached") {
+				t.Fatalf("strace has not attached: %q", line)
+			}
+			go func() { _, _ = io.Copy(io.Discard, output) }()
 			return stop
 		}
 	}
