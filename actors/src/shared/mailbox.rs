@@ -112,7 +112,7 @@ impl MailboxStats {
 pub struct MailboxRegistry(Arc<RwLock<Vec<Arc<MailboxStats>>>>);
 
 impl MailboxRegistry {
-    /// Creates a mailbox for an actor on an arbiter.
+    /// Creates a mailbox for an async actor, which runs on an actix arbiter.
     pub fn mailbox<M>(&self, name: impl Into<String>, capacity: usize) -> (Mailbox<M>, Inbox<M>) {
         let (sender, receiver) = mpsc::channel(capacity);
         let stats = self.register(name.into(), capacity);
@@ -146,7 +146,7 @@ impl MailboxRegistry {
     }
 }
 
-/// The sending end of the mailbox of an actor on an arbiter.
+/// The sending end of an async actor's mailbox.
 #[derive(Debug)]
 pub struct Mailbox<M> {
     sender: mpsc::Sender<M>,

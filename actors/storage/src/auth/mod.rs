@@ -372,8 +372,8 @@ impl AuthState {
         Ok(())
     }
 
-    /// Grants a permission to a role, or changes its type. By etcd's rules, only the first permission
-    /// with the key can change its type.
+    /// Grants a permission to a role, or changes its type. By etcd's rules, a grant can change
+    /// only the role's first permission that starts at the same key.
     ///
     /// # Errors
     /// [`Error::PermissionNotGiven`], [`Error::InvalidAuthManagement`] for an empty range,

@@ -72,8 +72,8 @@ pub(super) const APPLIED: Metric = metric(31, "applied", "applied", "writes");
 pub(super) const LEADER_CPU: Metric = metric(32, "leader_cpu_us", "leader CPU", "us/op");
 /// The mean of the followers.
 pub(super) const FOLLOWER_CPU: Metric = metric(33, "follower_cpu_us", "follower CPU", "us/op");
-/// The largest Kubernetes load that passed, and the smallest that failed without evidence against the
-/// generator, its clients, the link or the quota.
+/// The largest Kubernetes load that passed, and the smallest load that failed. A failure counts only
+/// if its cause is the server or is unknown.
 pub(super) const CARRIES: Metric = metric(34, "carried_nodes", "carries", "nodes");
 pub(super) const FAILS_AT: Metric = metric(35, "failed_nodes", "fails at", "nodes");
 /// The latency of another client, and its ratio to that of the load.

@@ -75,7 +75,7 @@ impl ProfileWork {
         let target = run::Settings { endpoints, compacts: true, ..target(servers) };
         let before = Usage::sample(&servers.cluster.pids())?;
         let report = run::run(&profile, self.scale, &target)?;
-        // Figures of a part of the run cannot be compared with those of a whole run.
+        // A run that stopped early cannot be compared with a complete run, so its row has no figures.
         if report.stopped.is_some() {
             return Ok(vec![judged_row(name, binary, &report, Metrics::new())]);
         }
@@ -115,7 +115,7 @@ impl ProfileWork {
             let target = run::Settings { data_bytes_max: Some(DATA_BYTES_MAX), ..target(&servers) };
             run::run(profile, scale, &target)
         })?;
-        // Only the verdict says whether the result is a lower bound.
+        // The table does not show whether the search found the limit or ended before it. The verdict does.
         eprintln!("{}", printable(&report.verdict.line()));
         if !report.verdict.passed {
             return Ok(judged_row(name, binary, &report, Metrics::new()));

@@ -6,7 +6,8 @@ use std::time::Instant;
 
 use castd_check::{NEVER, Nanos, Records, Value};
 
-/// Number of processes that each member has had, and whether the latest is an etcd. Clones share it.
+/// Number of processes that each member has had, and whether its latest process runs etcd.
+/// Clones share this state.
 #[derive(Debug, Clone)]
 pub(crate) struct ProcessCounts(Rc<[Cell<(u16, bool)>]>);
 

@@ -174,7 +174,7 @@ impl Watcher {
             let watch_session = &mut self.watch_history.borrow_mut().watch_sessions[index];
             if self.processes.is_etcd(self.member) && begins_without_prev_kv(watch_session.events())
             {
-                // The next watch starts at the same revision.
+                // Discard the responses, so that the next watch starts at the same revision.
                 return watch_session.responses.clear();
             }
             if responses.iter().any(|response| response.canceled) {
@@ -239,10 +239,10 @@ async fn open(session: &Session, first: i64) -> Result<WatchStream, CallError> {
     WatchStream::open(&session.connect().await?, vec![create])
 }
 
-/// Whether the first event that needs a previous value lacks it.
+/// Whether the first update or deletion among the events has no `prev_kv`.
 ///
 /// etcd starts a watcher before it stores the option `prev_kv`, so on a busy machine the first responses
-/// may ignore the option. Such a watch is repeated.
+/// may ignore the option. The callers then watch again from the same revision.
 fn begins_without_prev_kv<'a>(events: impl IntoIterator<Item = &'a Event>) -> bool {
     let first = events.into_iter().find(|event| event.now.is_none_or(|kv| kv.version > 1));
     first.is_some_and(|event| event.before.is_none())
@@ -296,7 +296,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_first_change_of_an_existing_key_can_cause_a_repeat() {
+    fn missing_prev_kv_counts_only_in_first_update_or_deletion() {
         let kv = |version| Some(Kv { value: 1, create: 2, modified: 2, version });
         let event = |now, before| Event { revision: 2, key: 0, now, before };
         let (created, complete) = (event(kv(1), None), event(kv(2), kv(1)));
