@@ -16,7 +16,7 @@ use super::relay::Relay;
 use super::security::{ServerSecurity, add_user, root_user};
 use crate::client::{Endpoint, Security};
 use crate::error::LoadError;
-use crate::load::recorded::ProcessCounts;
+use crate::load::recorded::MemberProcesses;
 
 const READY_POLL: Duration = Duration::from_millis(3);
 /// The reason for an exit is among the last lines of the log, before the stack traces.
@@ -93,7 +93,7 @@ pub(crate) struct Cluster {
     endpoints: Vec<Endpoint>,
     /// For the requests of the cluster itself.
     root_endpoints: Vec<Endpoint>,
-    processes: ProcessCounts,
+    processes: MemberProcesses,
     /// Exits without a reason that were not reported yet.
     exits: Vec<Problem>,
 }
@@ -159,7 +159,7 @@ impl Cluster {
         let endpoints =
             secured(&endpoints.map_err(LoadError::Usage)?, &config.security.of_clients());
         let (root_endpoints, exits) = (endpoints.clone(), Vec::new());
-        let processes = ProcessCounts::new(size);
+        let processes = MemberProcesses::new(size);
         Ok(Self { config, members, network, endpoints, root_endpoints, processes, exits })
     }
 
@@ -211,7 +211,7 @@ impl Cluster {
         self.members[member].process.and_then(|process| process.ready).unwrap_or_default()
     }
 
-    pub(crate) fn processes(&self) -> &ProcessCounts {
+    pub(crate) fn processes(&self) -> &MemberProcesses {
         &self.processes
     }
 
@@ -274,7 +274,7 @@ impl Cluster {
     /// Starts a member that is down, and does not wait for it.
     pub(crate) async fn start(&mut self, member: usize) -> Result<(), LoadError> {
         let command = self.command(member);
-        self.processes.increment(member, self.program(member).is_etcd());
+        self.processes.record_start(member, self.program(member).is_etcd());
         let started = Instant::now();
         let pid = self.on(member, move |host| host.start(command)).await?;
         self.members[member].process = Some(Process { pid, started, ready: None });

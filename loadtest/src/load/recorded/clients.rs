@@ -17,7 +17,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior};
 
 use super::calls::Call;
-use super::history::{ProcessCounts, Recorder};
+use super::history::{MemberProcesses, Recorder};
 use crate::client::{CallError, Endpoint, Session};
 use crate::load::driver::Meter;
 
@@ -41,7 +41,7 @@ pub(crate) struct ClientSettings {
 struct Shared {
     meter: Meter,
     recorder: Recorder,
-    processes: ProcessCounts,
+    processes: MemberProcesses,
     stop: Cell<bool>,
     /// The last known mod revision of each key, which swaps expect.
     revisions: RefCell<HashMap<Key, i64>>,
@@ -59,7 +59,7 @@ impl Clients {
         settings: &ClientSettings,
         seed: u64,
         endpoints: &[Endpoint],
-        processes: &ProcessCounts,
+        processes: &MemberProcesses,
         recorder: &Recorder,
     ) -> Self {
         let (recorder, processes) = (recorder.clone(), processes.clone());
@@ -134,7 +134,7 @@ impl Client {
 
     fn target(&self) -> Target {
         let member = self.session.member();
-        (member, self.shared.processes.get(member))
+        (member, self.shared.processes.starts(member))
     }
 
     fn choose_call(&mut self) -> Call {

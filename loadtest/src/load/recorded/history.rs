@@ -6,26 +6,32 @@ use std::time::Instant;
 
 use castd_check::{NEVER, Nanos, Records, Value};
 
-/// Number of processes that each member has had, and whether its latest process runs etcd.
-/// Clones share this state.
+/// The latest process of each member. Clones share this state.
 #[derive(Debug, Clone)]
-pub(crate) struct ProcessCounts(Rc<[Cell<(u16, bool)>]>);
+pub(crate) struct MemberProcesses(Rc<[Cell<LatestProcess>]>);
 
-impl ProcessCounts {
+#[derive(Debug, Clone, Copy, Default)]
+struct LatestProcess {
+    /// How often the member was started.
+    starts: u16,
+    is_etcd: bool,
+}
+
+impl MemberProcesses {
     pub(crate) fn new(members: usize) -> Self {
         Self((0..members).map(|_| Cell::default()).collect())
     }
 
-    pub(crate) fn increment(&self, member: usize, is_etcd: bool) {
-        self.0[member].set((self.get(member) + 1, is_etcd));
+    pub(crate) fn record_start(&self, member: usize, is_etcd: bool) {
+        self.0[member].set(LatestProcess { starts: self.starts(member) + 1, is_etcd });
     }
 
-    pub(crate) fn get(&self, member: usize) -> u16 {
-        self.0[member].get().0
+    pub(crate) fn starts(&self, member: usize) -> u16 {
+        self.0[member].get().starts
     }
 
     pub(crate) fn is_etcd(&self, member: usize) -> bool {
-        self.0[member].get().1
+        self.0[member].get().is_etcd
     }
 }
 

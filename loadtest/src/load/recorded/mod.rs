@@ -17,7 +17,7 @@ mod watchers;
 
 pub(crate) use clients::{ClientSettings, Clients};
 pub(crate) use encoding::{encode_key, encode_value};
-pub(crate) use history::{ProcessCounts, Recorder};
+pub(crate) use history::{MemberProcesses, Recorder};
 pub(crate) use leases::{LeaseClients, STEADY_TTL};
 pub(crate) use probe::Probe;
 pub(crate) use watchers::{Watchers, read_all};

@@ -6,7 +6,7 @@ use castd_check::Recording;
 use castd_client::Namespace;
 
 use super::clients::{ClientSettings, Clients};
-use super::history::{ProcessCounts, Recorder};
+use super::history::{MemberProcesses, Recorder};
 use crate::client::Endpoint;
 
 const CLIENTS: usize = 10;
@@ -25,7 +25,7 @@ impl Probe {
         let namespace = Namespace::new(prefix.to_owned());
         let settings =
             ClientSettings { count: CLIENTS, rate: RATE, call_timeout: CALL_TIMEOUT, namespace };
-        let (processes, recorder) = (ProcessCounts::new(endpoints.len()), Recorder::new());
+        let (processes, recorder) = (MemberProcesses::new(endpoints.len()), Recorder::new());
         let clients = Clients::start(&settings, 0, endpoints, &processes, &recorder);
         Self { clients, recorder }
     }

@@ -19,7 +19,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 
 use super::encoding::{all_keys, decode_event};
-use super::history::{ProcessCounts, Recorder};
+use super::history::{MemberProcesses, Recorder};
 use crate::client::{CallError, Endpoint, Session, WatchStream};
 
 /// A stream without responses for this long is opened again.
@@ -53,7 +53,7 @@ impl Watchers {
     /// Starts watchers of each kind on every member.
     pub(crate) fn start(
         endpoints: &[Endpoint],
-        processes: &ProcessCounts,
+        processes: &MemberProcesses,
         recorder: &Recorder,
         seed: u64,
     ) -> Self {
@@ -117,7 +117,7 @@ struct Watcher {
     member: usize,
     kind: WatcherKind,
     session: Session,
-    processes: ProcessCounts,
+    processes: MemberProcesses,
     recorder: Recorder,
     watch_history: Rc<RefCell<WatchHistory>>,
     reached: Rc<Cell<i64>>,
@@ -261,7 +261,7 @@ async fn next_responses(stream: &mut WatchStream) -> Result<Vec<WatchResponse>, 
 /// `time_max` applies to each response, because the history grows with the length of the round.
 pub(crate) async fn read_all(
     endpoints: &[Endpoint],
-    processes: &ProcessCounts,
+    processes: &MemberProcesses,
     member: usize,
     last: i64,
     time_max: Duration,
