@@ -87,7 +87,7 @@ pub(super) fn markdown(medians: &[Row], ratios: &[Row]) -> String {
         // Writing to a string cannot fail.
         let _ = writeln!(text, "\n**{failures} failures in {work} on {server}.**");
     }
-    if !ratios.is_empty() {
+    if ratios.iter().any(|row| !row.metrics.is_empty()) {
         text.push_str("\nRatios, the first server to the others:\n");
         let format_ratio = |_, ratio: f64| match ratio {
             r if r >= 10.0 => format!("{r:.1}"),
@@ -181,6 +181,7 @@ mod tests {
         let rows = [Row { failures: 1, ..Row::new("stopped.toml", "etcd", Metrics::new()) }];
         let text = markdown(&rows, &rows);
         assert!(text.contains("1 failures in stopped.toml") && !text.contains('|'), "{text}");
+        assert!(!text.contains("Ratios"), "{text}");
     }
 
     #[test]
