@@ -72,9 +72,9 @@ pub(super) const APPLIED: Metric = metric(31, "applied", "applied", "writes");
 pub(super) const LEADER_CPU: Metric = metric(32, "leader_cpu_us", "leader CPU", "us/op");
 /// The mean of the followers.
 pub(super) const FOLLOWER_CPU: Metric = metric(33, "follower_cpu_us", "follower CPU", "us/op");
-/// The largest Kubernetes load that passed, and the smallest load that failed. A failure counts only
-/// if its cause is the server or is unknown.
+/// The largest simulated Kubernetes cluster that the server handled.
 pub(super) const CARRIES: Metric = metric(34, "carried_nodes", "carries", "nodes");
+/// The smallest simulated Kubernetes cluster that failed because of the server, or for an unknown reason.
 pub(super) const FAILS_AT: Metric = metric(35, "failed_nodes", "fails at", "nodes");
 /// The latency of another client, and its ratio to that of the load.
 pub(super) const BYSTANDER_P99: Metric = metric(36, "bystander_p99_ms", "bystander p99", "ms");

@@ -115,7 +115,7 @@ impl ProfileWork {
             let target = run::Settings { data_bytes_max: Some(DATA_BYTES_MAX), ..target(&servers) };
             run::run(profile, scale, &target)
         })?;
-        // The table does not show whether the search found the limit or ended before it. The verdict does.
+        // Print the verdict, because the table does not say whether the search reached the server's limit.
         eprintln!("{}", printable(&report.verdict.line()));
         if !report.verdict.passed {
             return Ok(judged_row(name, binary, &report, Metrics::new()));

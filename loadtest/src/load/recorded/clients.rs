@@ -134,7 +134,7 @@ impl Client {
 
     fn target(&self) -> Target {
         let member = self.session.member();
-        (member, self.shared.processes.starts(member))
+        (member, self.shared.processes.start_count(member))
     }
 
     fn choose_call(&mut self) -> Call {

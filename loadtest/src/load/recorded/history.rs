@@ -12,8 +12,8 @@ pub(crate) struct MemberProcesses(Rc<[Cell<LatestProcess>]>);
 
 #[derive(Debug, Clone, Copy, Default)]
 struct LatestProcess {
-    /// How often the member was started.
-    starts: u16,
+    /// Number of times that the member was started, including this process.
+    start_count: u16,
     is_etcd: bool,
 }
 
@@ -23,11 +23,11 @@ impl MemberProcesses {
     }
 
     pub(crate) fn record_start(&self, member: usize, is_etcd: bool) {
-        self.0[member].set(LatestProcess { starts: self.starts(member) + 1, is_etcd });
+        self.0[member].set(LatestProcess { start_count: self.start_count(member) + 1, is_etcd });
     }
 
-    pub(crate) fn starts(&self, member: usize) -> u16 {
-        self.0[member].get().starts
+    pub(crate) fn start_count(&self, member: usize) -> u16 {
+        self.0[member].get().start_count
     }
 
     pub(crate) fn is_etcd(&self, member: usize) -> bool {

@@ -296,7 +296,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn missing_prev_kv_counts_only_in_first_update_or_deletion() {
+    fn begins_without_prev_kv_checks_only_the_first_update_or_deletion() {
         let kv = |version| Some(Kv { value: 1, create: 2, modified: 2, version });
         let event = |now, before| Event { revision: 2, key: 0, now, before };
         let (created, complete) = (event(kv(1), None), event(kv(2), kv(1)));
