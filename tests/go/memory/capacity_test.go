@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"math"
 	"slices"
+	"strings"
 	"testing"
 	"time"
 
@@ -37,7 +38,7 @@ func measureCapacity(b *testing.B, bytes int64, distinctKeys int) {
 			puts = append(puts, clientv3.OpPut(fmt.Sprintf("r/%098d", (accepted+n)%distinctKeys), "v"))
 		}
 		_, err := client.Txn(ctx).Then(puts...).Commit()
-		if status.Code(err) == codes.ResourceExhausted {
+		if status.Code(err) == codes.ResourceExhausted && strings.Contains(err.Error(), "fill this member's memory") {
 			break
 		}
 		harness.Fatal(b, err)
@@ -63,7 +64,7 @@ func measureCapacity(b *testing.B, bytes int64, distinctKeys int) {
 	deleted, err := client.Delete(ctx, "r/", clientv3.WithPrefix())
 	harness.Fatal(b, err)
 	harness.Equal(b, "deleted keys", deleted.Deleted, int64(min(accepted, distinctKeys)))
-	follower.CatchUp(b)
+	follower.WaitReady(b)
 	b.ReportMetric(float64(accepted), "puts")
 	b.ReportMetric(0, "ns/op")
 }
