@@ -437,6 +437,17 @@ func (s *Server) Metric(t testing.TB, sample string) float64 {
 	return 0
 }
 
+// WaitForSnapshot waits until the process has received at least one snapshot.
+func (s *Server) WaitForSnapshot(t testing.TB, timeout time.Duration) {
+	t.Helper()
+	Eventually(t, timeout, "the member receives a snapshot", func() error {
+		if s.SnapshotsReceived(t) == 0 {
+			return ErrNotYet
+		}
+		return nil
+	})
+}
+
 // SnapshotsReceived returns the number of snapshots received since the process started.
 func (s *Server) SnapshotsReceived(t testing.TB) float64 {
 	t.Helper()

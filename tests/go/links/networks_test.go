@@ -179,12 +179,7 @@ func TestMemberThatCannotBeCalledGetsSnapshotsAndIsReported(t *testing.T) {
 		put(t, n.Members[0], fmt.Sprint(i), 100_000)
 	}
 	n.Members[far].Restart(t)
-	harness.Eventually(t, time.Minute, "a snapshot is counted", func() error {
-		if n.Members[far].SnapshotsReceived(t) == 0 {
-			return harness.ErrNotYet
-		}
-		return nil
-	})
+	n.Members[far].WaitForSnapshot(t, time.Minute)
 	harness.Eventually(t, time.Minute, "top names the link", func() error {
 		top := harness.NewShell(t).Exec(t, harness.ToolPath("castctl"), "--endpoints", n.Members[0].URL(), "top", "--count", "1", "-w", "json")
 		if !strings.Contains(top.Stdout, "m1: cannot connect to the peer URL of m3") {

@@ -4,14 +4,12 @@ import (
 	"fmt"
 	"math"
 	"slices"
-	"strings"
 	"testing"
 	"time"
 
 	"castd.test/conformance/harness"
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/status"
 )
 
 // BenchmarkCapacity reports how many puts a follower accepts within a memory limit. Use -benchtime 1x.
@@ -38,7 +36,7 @@ func measureCapacity(b *testing.B, bytes int64, distinctKeys int) {
 			puts = append(puts, clientv3.OpPut(fmt.Sprintf("r/%098d", (accepted+n)%distinctKeys), "v"))
 		}
 		_, err := client.Txn(ctx).Then(puts...).Commit()
-		if status.Code(err) == codes.ResourceExhausted && strings.Contains(err.Error(), "fill this member's memory") {
+		if code, text := harness.ErrorParts(err); code == codes.ResourceExhausted && text == keyMemoryFull {
 			break
 		}
 		harness.Fatal(b, err)
@@ -54,12 +52,7 @@ func measureCapacity(b *testing.B, bytes int64, distinctKeys int) {
 		harness.Fatal(b, err)
 	}
 	follower.Resume(b)
-	harness.Eventually(b, 10*time.Minute, "the follower gets a snapshot", func() error {
-		if follower.SnapshotsReceived(b) == 0 {
-			return harness.ErrNotYet
-		}
-		return nil
-	})
+	follower.WaitForSnapshot(b, 10*time.Minute)
 	follower.CatchUp(b)
 	deleted, err := client.Delete(ctx, "r/", clientv3.WithPrefix())
 	harness.Fatal(b, err)

@@ -11,6 +11,8 @@ import (
 	"google.golang.org/grpc/codes"
 )
 
+const keyMemoryFull = "castd: the keys and their history fill this member's memory: delete keys and compact, or raise its memory limit"
+
 func TestHistoryOfALongKeyMayBeLargerThanTheMemory(t *testing.T) {
 	s := startLimited(t)
 	c, ctx, long := s.Client(t), harness.Context(t, 5*time.Minute), strings.Repeat("k", 1_000_000)
@@ -33,8 +35,7 @@ func TestKeysBeyondTheMemoryAreRefusedUntilOthersAreCompacted(t *testing.T) {
 	for n := 0; err == nil; n++ {
 		_, err = c.Put(ctx, fmt.Sprint("k", n, strings.Repeat("-", 500_000)), "")
 	}
-	harness.WantError(t, err, codes.ResourceExhausted,
-		"castd: the keys and their history fill this member's memory: delete keys and compact, or raise its memory limit")
+	harness.WantError(t, err, codes.ResourceExhausted, keyMemoryFull)
 	s.Kill(t)
 	s.Restart(t)
 	c = s.Client(t)
