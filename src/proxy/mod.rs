@@ -136,13 +136,12 @@ fn with_host(address: &str) -> String {
 }
 
 async fn listen(address: &str) -> Result<TcpListener, Failure> {
-    let with_host = with_host(address);
-    let listening = match with_host.parse() {
-        Ok(address) if !with_host.contains('%') => {
-            bind_tcp(address, false).and_then(TcpListener::from_std)
-        }
-        _ => async { TcpListener::bind(&castd_tls::look_up(&with_host).await?[..]).await }.await,
-    };
+    let listening = castd_tls::look_up(&with_host(address)).await.and_then(|found| {
+        let none = Err(std::io::ErrorKind::AddrNotAvailable.into());
+        let first =
+            found.iter().fold(none, |bound, next| bound.or_else(|_| bind_tcp(*next, false)));
+        first.and_then(TcpListener::from_std)
+    });
     listening.map_err(|error| Failure::new(1, format!("cannot listen on {address}: {error}")))
 }
 

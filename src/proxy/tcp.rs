@@ -10,6 +10,8 @@ use castd_client::srv::{self, Target};
 use castd_tls::{Connector, TlsOptions};
 use clap::Args;
 use rand::Rng;
+use socket2::{SockRef, TcpKeepalive};
+use tokio::io::{AsyncWriteExt, copy};
 use tokio::net::TcpStream;
 
 use super::{Servers, accept, listen, termination};
@@ -18,6 +20,8 @@ use crate::logging::Json;
 
 /// Timeout for connecting to a member.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+/// The idle time and the interval of TCP's keep-alive probes, as in etcd's gateway.
+const KEEPALIVE: Duration = Duration::from_secs(15);
 
 #[derive(Args, Debug)]
 pub(super) struct Options {
@@ -125,16 +129,36 @@ async fn check_certificate(options: &Options, scheme: &str, address: &str) -> Re
     connected.map(|_| ()).map_err(|error| error.to_string())
 }
 
+/// Copies both directions until the member ends the connection, or one side has vanished.
+async fn relay(mut client: TcpStream, mut server: TcpStream) -> io::Result<()> {
+    let keepalive = TcpKeepalive::new().with_time(KEEPALIVE).with_interval(KEEPALIVE);
+    for socket in [&client, &server] {
+        SockRef::from(socket).set_tcp_keepalive(&keepalive)?;
+    }
+    let (mut from_client, mut to_client) = client.split();
+    let (mut from_server, mut to_server) = server.split();
+    let requests = async {
+        copy(&mut from_client, &mut to_server).await?;
+        // The client may still wait for a response, or it may have left a member that has vanished.
+        SockRef::from(to_server.as_ref()).set_tcp_user_timeout(Some(CONNECT_TIMEOUT))?;
+        to_server.shutdown().await
+    };
+    tokio::select! {
+        Err(error) = requests => Err(error),
+        copied = copy(&mut from_server, &mut to_client) => copied.map(drop),
+    }
+}
+
 impl Gateway {
-    /// Forwards a connection until both sides have ended it. Closes it if no member is reached.
-    async fn forward(self: &Arc<Self>, mut client: TcpStream) {
+    /// Forwards a connection. Closes it if no member is reached.
+    async fn forward(self: &Arc<Self>, client: TcpStream) {
         while let Some(member) = self.pick() {
             let connecting = castd_tls::connect_tcp(&member.address);
             let connected = tokio::time::timeout(CONNECT_TIMEOUT, connecting).await;
             match connected.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())) {
-                Ok(mut server) => {
+                Ok(server) => {
                     // Errors of a connection concern its client only.
-                    let _ = tokio::io::copy_bidirectional(&mut client, &mut server).await;
+                    let _ = relay(client, server).await;
                     return;
                 }
                 Err(error) => self.deactivate(member, &error),

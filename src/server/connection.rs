@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use axum::Router;
 use castd_actors::peer_transport::ASK_PATH;
-use castd_actors::peer_transport::http2::{self, SilenceTimeout};
+use castd_actors::peer_transport::http2::{self, SilenceLimits};
 use castd_tls::Certificate;
 use futures::{FutureExt, TryFutureExt};
 use http::{Request, Response};
@@ -76,8 +76,8 @@ pub(super) struct ConnectionContext {
     pub(super) peer_http: Router,
     pub(super) peer_grpc: Routes,
     pub(super) keepalive_min_time: Duration,
-    /// How long an HTTP/2 connection of another member may be silent.
-    pub(super) peer_silence_max: Duration,
+    pub(super) client_silence: SilenceLimits,
+    pub(super) peer_silence: SilenceLimits,
     pub(super) client_builder: auto::Builder<TokioExecutor>,
     pub(super) peer_builder: auto::Builder<TokioExecutor>,
     pub(super) metrics_builder: auto::Builder<TokioExecutor>,
@@ -102,16 +102,27 @@ impl ConnectionContext {
     }
 }
 
+/// The interval of pings to an idle client. As in etcd, a timeout of zero turns the pings off.
+fn client_ping_interval(options: &ServerOptions) -> Option<Duration> {
+    let interval = options.keepalive_interval.filter(|_| !options.keepalive_timeout.is_zero());
+    interval.map(|it| it.max(KEEPALIVE_INTERVAL_MIN))
+}
+
+/// Ends the connection of a client that answers no ping. hyper first sends a GOAWAY, so on a full socket it
+/// would wait forever.
+pub(crate) fn client_silence(options: &ServerOptions) -> SilenceLimits {
+    let http2 = client_ping_interval(options).map(|interval| interval + options.keepalive_timeout);
+    SilenceLimits { http2, http1_write: None }
+}
+
 /// For connections of clients, which must have a [`Transport`].
 pub(crate) fn client_builder(options: &ServerOptions) -> auto::Builder<TokioExecutor> {
-    // As in etcd, a timeout of zero turns the pings off.
-    let interval = options.keepalive_interval.filter(|_| !options.keepalive_timeout.is_zero());
     let mut builder = builder(Role::Client);
     builder
         .http2()
         .initial_stream_window_size(options.stream_window_bytes)
         .max_concurrent_streams(options.max_concurrent_streams)
-        .keep_alive_interval(interval.map(|it| it.max(KEEPALIVE_INTERVAL_MIN)))
+        .keep_alive_interval(client_ping_interval(options))
         .keep_alive_timeout(options.keepalive_timeout);
     builder
 }
@@ -246,9 +257,8 @@ pub(super) async fn serve(
         respond(&context, &connection, request)
     });
     let timeout = preface_timeout(header_timeout(role), permit.wanted());
-    let silence_max = (role == Role::Peer).then_some(shared.peer_silence_max);
-    let socket = SilenceTimeout::if_http2(socket, silence_max);
-    let io = transport.wrap(socket, timeout, keepalive_min_time);
+    let silence = if role == Role::Peer { shared.peer_silence } else { shared.client_silence };
+    let io = transport.wrap(socket, timeout, silence, keepalive_min_time);
     let mut connection = pin!(shared.builder(role).serve_connection_with_upgrades(io, service));
     let is_evicted = tokio::select! {
         biased;
@@ -363,7 +373,8 @@ mod tests {
     /// How long a connection lasts whose client sends nothing after the first frames.
     async fn idle_lifetime(builder: auto::Builder<TokioExecutor>, limit: Duration) -> Duration {
         let (server, mut client) = tokio::io::duplex(1 << 16);
-        let server = SilenceTimeout::if_http2(server, Some(limit));
+        let limits = SilenceLimits { http2: Some(limit), http1_write: None };
+        let server = http2::SilenceTimeout::accepted(server, limits);
         let handler =
             |_| async { Ok::<_, Infallible>(Response::new(Empty::<bytes::Bytes>::new())) };
         let serving = tokio::spawn(async move {

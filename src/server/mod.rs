@@ -25,7 +25,7 @@ mod socket;
 mod transport;
 mod unread_body;
 
-pub(crate) use connection::{HEADER_TIMEOUT, client_builder};
+pub(crate) use connection::{HEADER_TIMEOUT, client_builder, client_silence};
 pub use handshake::Tls;
 pub(crate) use listeners::bind_tcp;
 pub use listeners::{Listeners, Role};
@@ -211,7 +211,10 @@ fn connection_context(
 ) -> ConnectionContext {
     // The same as on the connections to other members.
     let default = PeerSettings::default_keepalive_timeout(options.services.election_timeout);
-    let keepalive_interval = services.actors.peer_keepalive_timeout().unwrap_or(default);
+    let peers = services.actors.peer_settings();
+    let (keepalive_interval, silence_max) =
+        http2::called_timeouts(peers.map_or(default, |peers| peers.keepalive_timeout));
+    let http1_write = peers.map(|peers| peers.etcd.write_timeout);
     let services = Arc::new(services);
     let http = HttpServices::new(Arc::clone(&services), registry.clone());
     ConnectionContext {
@@ -221,7 +224,8 @@ fn connection_context(
         peer_http: http.peer_routes(),
         peer_grpc,
         keepalive_min_time: options.keepalive_min_time,
-        peer_silence_max: http2::SILENT_INTERVALS_MAX * keepalive_interval,
+        client_silence: client_silence(options),
+        peer_silence: http2::SilenceLimits { http2: Some(silence_max), http1_write },
         client_builder: client_builder(options),
         peer_builder: connection::peer_builder(keepalive_interval),
         metrics_builder: connection::metrics_builder(),

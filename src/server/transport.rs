@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
+use castd_actors::peer_transport::http2::{SilenceLimits, SilenceTimeout};
 use http::{Request, Response, Version};
 use http_body_util::BodyExt;
 use hyper::body::Incoming;
@@ -52,12 +53,14 @@ impl Transport {
         &self,
         socket: S,
         preface_timeout: T,
+        silence: SilenceLimits,
         keepalive_min_time: Duration,
     ) -> TokioIo<impl AsyncRead + AsyncWrite + Send + Unpin + use<S, T>>
     where
         S: AsyncRead + AsyncWrite + Send + Unpin,
         T: Future<Output = ()> + Send + 'static,
     {
+        let socket = SilenceTimeout::accepted(socket, silence);
         let socket = FilteredSocket::new(socket, PrefaceTimeout::new(preface_timeout));
         let socket = CoalescingSocket::new(FilteredSocket::new(socket, AuthorityFilter::new()));
         let socket = PacedSocket::new(socket, keepalive_min_time);

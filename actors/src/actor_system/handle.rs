@@ -22,7 +22,7 @@ use crate::lease_manager::{LeaseHandle, LeaseMessage};
 use crate::log_entry::{is_shallow, prepare_txn};
 use crate::mixed::add_range_guards;
 use crate::mvcc::{Applied, CommitNotice, MvccHandle, MvccMessage, Outcome, StoreCounters, View};
-use crate::peer_transport::{PeerMessage, PeerService, PeerStatus};
+use crate::peer_transport::{PeerMessage, PeerService, PeerSettings, PeerStatus};
 use crate::proposer::Proposer;
 use crate::quota::Quota;
 use crate::raft_node::{MembershipRules, PromotionMetrics, RaftHandle, RaftMessage, RaftStatus};
@@ -329,9 +329,9 @@ impl ActorSystem {
         self.peer_service.as_ref().map(PeerService::grpc_routes).unwrap_or_default()
     }
 
-    /// As [`PeerService::keepalive_timeout`].
-    pub fn peer_keepalive_timeout(&self) -> Option<Duration> {
-        self.peer_service.as_ref().map(PeerService::keepalive_timeout)
+    /// As [`PeerService::settings`].
+    pub fn peer_settings(&self) -> Option<&PeerSettings> {
+        self.peer_service.as_ref().map(PeerService::settings)
     }
 
     /// The HTTP routes for other members: those of castd, and the protocol of etcd.

@@ -105,7 +105,10 @@ fn channel(
         // A late response to a canceled call counts as an error, and 1,024 would end all streams.
         .http2_max_local_error_reset_streams(None)
         .initial_connection_window_size(CONNECTION_WINDOW);
-    if !options.keepalive_interval.is_zero() {
+    let has_pings = !options.keepalive_interval.is_zero();
+    // As in Go's client, the timeout of pings applies to all sent data.
+    let ack_timeout = has_pings.then_some(options.keepalive_timeout);
+    if has_pings {
         builder = builder
             .http2_keep_alive_interval(options.keepalive_interval.max(KEEPALIVE_INTERVAL_MIN))
             .keep_alive_timeout(options.keepalive_timeout)
@@ -114,6 +117,6 @@ fn channel(
     let (newest, timeout) = (Arc::new(AtomicUsize::new(first)), options.connect_timeout);
     Ok(builder.connect_with_connector_lazy(service_fn(move |_| {
         let (endpoints, newest) = (Arc::clone(&endpoints), Arc::clone(&newest));
-        async move { endpoint::connect(&endpoints, &newest, timeout).await }
+        async move { endpoint::connect(&endpoints, &newest, timeout, ack_timeout).await }
     })))
 }

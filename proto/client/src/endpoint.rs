@@ -9,6 +9,7 @@ use castd_tls::Connector;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use hyper_util::rt::TokioIo;
+use socket2::SockRef;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::UnixStream;
 
@@ -86,15 +87,23 @@ impl Endpoint {
 
     /// Checks that a server answers: one that hangs still accepts connections.
     async fn check(&self) -> io::Result<()> {
-        let mut socket = self.connect().await?;
+        let mut socket = self.connect(None).await?;
         socket.write_all(GREETING).await?;
         socket.read_u8().await.map(drop)
     }
 
-    async fn connect(&self) -> io::Result<Box<dyn Socket>> {
+    async fn connect(&self, ack_timeout: Option<Duration>) -> io::Result<Box<dyn Socket>> {
         match &self.address {
             Address::Tcp(address) => {
-                Ok(Box::new(castd_tls::connect(address, "h2", self.tls.as_deref()).await?))
+                let socket = castd_tls::connect(address, "h2", self.tls.as_deref()).await?;
+                let tcp = match &socket {
+                    castd_tls::Socket::Left(plain) => plain,
+                    castd_tls::Socket::Right(secure) => secure.get_ref().0,
+                };
+                // Without the option, the next ping notices a vanished server.
+                #[cfg(target_os = "linux")]
+                let _ = SockRef::from(tcp).set_tcp_user_timeout(ack_timeout);
+                Ok(Box::new(socket))
             }
             Address::Unix(path) => {
                 // Go writes the name of an abstract socket with `@`.
@@ -116,18 +125,20 @@ const GREETING: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
 /// Time after which the next endpoint is tried beside those that have not answered.
 const ATTEMPT_DELAY: Duration = Duration::from_millis(100);
 
-/// Connects to the endpoint that was used last, or else to the first one after it that answers.
+/// Connects to the endpoint that was used last, or else to the first one after it that answers. The
+/// connection ends when TCP gets no acknowledgement for `ack_timeout`.
 pub(crate) async fn connect(
     endpoints: &[Endpoint],
     newest: &AtomicUsize,
     timeout: Duration,
+    ack_timeout: Option<Duration>,
 ) -> Result<TokioIo<Box<dyn Socket>>, ConnectError> {
     let attempt = |number: usize| async move {
         let connecting = async {
             if endpoints.len() > 1 {
                 endpoints[number].check().await?;
             }
-            endpoints[number].connect().await
+            endpoints[number].connect(ack_timeout).await
         };
         let connected = tokio::time::timeout(timeout, connecting).await;
         (number, connected.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())))

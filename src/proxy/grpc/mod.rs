@@ -30,7 +30,7 @@ use super::{accept, listen, termination};
 use crate::api::http::profile_routes;
 use crate::cli::{Failure, Security};
 use crate::node::memory;
-use crate::server::{ServerOptions, client_builder};
+use crate::server::{ServerOptions, client_builder, client_silence};
 use crate::services::uploads::Uploads;
 use cluster::{Advertised, sync_endpoints};
 use keys::Keys;
@@ -73,6 +73,12 @@ pub(super) async fn run(mut options: Options) -> Result<(), Failure> {
     };
     let metrics = Arc::new(Metrics::new()?);
     let order = ReadOrder::new(options.experimental_serializable_ordering);
+    let server = ServerOptions {
+        max_concurrent_streams: options.max_concurrent_streams,
+        keepalive_interval: Some(options.grpc_keepalive_interval).filter(|it| !it.is_zero()),
+        keepalive_timeout: options.grpc_keepalive_timeout,
+        ..ServerOptions::default()
+    };
     let proxy = Arc::new(Proxy {
         keys: Keys::new(
             client.wait_for_connection(CONNECTION_WAIT),
@@ -91,18 +97,14 @@ pub(super) async fn run(mut options: Options) -> Result<(), Failure> {
         advertised: advertised.clone(),
         max_request_bytes: options.max_send_bytes,
         uploads: Uploads::new(UPLOAD_BUDGET_BYTES),
+        silence: client_silence(&server),
         keepalive_min_time: options.grpc_keepalive_min_time,
     });
     let tls = acceptor(&options, &["h2", "http/1.1"])?;
     let listener = listen(&options.listen_addr).await?;
     let address = listener.local_addr()?;
     tracing::info!(%address, "listening for gRPC proxy client requests");
-    let mut builder = client_builder(&ServerOptions {
-        max_concurrent_streams: options.max_concurrent_streams,
-        keepalive_interval: Some(options.grpc_keepalive_interval).filter(|it| !it.is_zero()),
-        keepalive_timeout: options.grpc_keepalive_timeout,
-        ..ServerOptions::default()
-    });
+    let mut builder = client_builder(&server);
     builder.http2().max_header_list_size(HEADER_LIST_BYTES_MAX);
     let serve_with = |builder: auto::Builder<TokioExecutor>, tls: Option<Arc<Acceptor>>| {
         let proxy = Arc::clone(&proxy);

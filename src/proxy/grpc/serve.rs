@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
+use castd_actors::peer_transport::http2::SilenceLimits;
 use castd_client::{Client, ClientOptions, Namespace};
 use castd_proto::etcdserverpb::{
     LeaseGrantRequest, LeaseKeepAliveRequest, LeaseRevokeRequest, LeaseTimeToLiveRequest,
@@ -72,6 +73,7 @@ pub(super) struct Proxy {
     pub(super) max_request_bytes: usize,
     /// The memory for decompressed requests.
     pub(super) uploads: Uploads,
+    pub(super) silence: SilenceLimits,
     pub(super) keepalive_min_time: Duration,
 }
 
@@ -94,7 +96,8 @@ where
     S: AsyncRead + AsyncWrite + Send + Unpin + 'static,
 {
     let transport = Transport::default();
-    let io = transport.wrap(socket, tokio::time::sleep(HEADER_TIMEOUT), proxy.keepalive_min_time);
+    let timeout = tokio::time::sleep(HEADER_TIMEOUT);
+    let io = transport.wrap(socket, timeout, proxy.silence, proxy.keepalive_min_time);
     // Each request holds a clone until its task starts.
     let unstarted = Arc::new(());
     let service = http_service(|request| {

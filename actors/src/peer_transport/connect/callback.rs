@@ -23,7 +23,7 @@ use tokio::time::timeout;
 use super::dialer::{Socket, Timeouts, within};
 use super::error::LinkError;
 use super::http2::{
-    PING_TIMEOUT, SILENT_INTERVALS_MAX, STREAM_WINDOW_BYTES, STREAMS_MAX, SilenceTimeout,
+    PING_TIMEOUT, STREAM_WINDOW_BYTES, STREAMS_MAX, SilenceTimeout, called_timeouts,
 };
 use super::ways::Way;
 use crate::peer_transport::link::context::LinkContext;
@@ -77,9 +77,9 @@ async fn call_and_serve(context: LinkContext, url: String) -> io::Result<()> {
     *request.uri_mut() = Uri::from_static(CALLBACK_PATH);
     *request.headers_mut() = call_metadata.headers();
     request.headers_mut().extend(CALLBACK_HEADERS);
-    let silence_max = SILENT_INTERVALS_MAX * settings.keepalive_timeout;
+    let (ping_interval, silence_max) = called_timeouts(settings.keepalive_timeout);
     // The peer repeats its request, so one patient attempt delays nothing.
-    let timeouts = Timeouts::all(silence_max);
+    let timeouts = Timeouts::all(3 * settings.keepalive_timeout);
     let upgrading = settings.dialer.open_http(&url, timeouts).await?.upgrade(request);
     let socket = within(timeouts.answer, "response", upgrading).await?;
     let socket = TokioIo::new(SilenceTimeout::new(socket, silence_max));
@@ -89,7 +89,7 @@ async fn call_and_serve(context: LinkContext, url: String) -> io::Result<()> {
         .initial_stream_window_size(STREAM_WINDOW_BYTES)
         .initial_connection_window_size(2 * STREAM_WINDOW_BYTES)
         .max_concurrent_streams(STREAMS_MAX)
-        .keep_alive_interval(settings.keepalive_timeout)
+        .keep_alive_interval(ping_interval)
         .keep_alive_timeout(PING_TIMEOUT)
         .serve_connection(socket, TowerToHyperService::new(routes.clone()));
     // The peer logs why its connection has ended.

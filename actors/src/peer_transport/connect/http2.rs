@@ -1,7 +1,8 @@
-//! Windows and liveness of HTTP/2 connections between members.
+//! Windows and liveness of HTTP/2 connections.
 //!
-//! A connection is alive while bytes arrive on it. Pings only make an idle peer send some: on a narrow
-//! link their answers come late, because the pings wait behind the data.
+//! A connection is alive while bytes arrive on it, or while the peer takes bytes from its full socket. Pings
+//! only make an idle peer send some: on a narrow link their answers come late, because the pings wait behind
+//! the data.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
@@ -17,17 +18,23 @@ pub const STREAM_WINDOW_BYTES: u32 = 8 << 20;
 /// The most streams on a connection. Members limit themselves to fewer.
 pub const STREAMS_MAX: u32 = 1024;
 
-/// Timeout of a ping. It only ends a connection that can neither write nor read.
+/// Timeout of a ping between members. It only ends a connection that takes bytes, but never answers.
 pub const PING_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// A server ends a connection after this many ping intervals of silence. It is more patient than the
-/// caller, as the connection may carry a snapshot.
-pub const SILENT_INTERVALS_MAX: u32 = 3;
-
 /// The limit of silence is divided into this many ticks.
-const SILENT_TICKS_MAX: u32 = 4;
+const SILENT_TICKS_MAX: u32 = 10;
 
-/// A socket whose reads fail when nothing has arrived for a while.
+/// The interval of pings and the limit of silence of a called member, if its callers have this limit.
+///
+/// The called member waits a second longer, so that the caller can first tell a stuck lane from a dead one. It
+/// must not wait for the request timeout: after an outage, TCP would deliver proposals whose clients have failed.
+pub fn called_timeouts(silence_max: Duration) -> (Duration, Duration) {
+    (silence_max * 4 / 5, silence_max + Duration::from_secs(1))
+}
+
+/// A socket that fails when it has made no progress for a while.
+///
+/// Pending writes check the timeout too, because h2 stops reading when its socket is full.
 #[derive(Debug)]
 pub struct SilenceTimeout<S> {
     socket: S,
@@ -36,12 +43,21 @@ pub struct SilenceTimeout<S> {
 
 #[derive(Debug)]
 enum State {
-    /// The timeout begins if the first bytes are those of HTTP/2.
-    Undecided(Duration),
+    /// The first bytes decide which limit applies.
+    Undecided(SilenceLimits),
     /// The timeout begins with the first bytes.
     Connecting(Duration),
     On(Box<Timer>),
     Off,
+}
+
+/// The limits of an accepted connection; `None` for no limit.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct SilenceLimits {
+    /// For HTTP/2.
+    pub http2: Option<Duration>,
+    /// For a full socket of HTTP/1. Reads have no limit there, as the receiver of a stream is always silent.
+    pub http1_write: Option<Duration>,
 }
 
 /// Counts ticks instead of time. A stall of this member, in which it has sent no ping, is then one tick.
@@ -49,14 +65,24 @@ enum State {
 struct Timer {
     ticks: Interval,
     silent_ticks: u32,
+    limits_reads: bool,
+    /// Whether the last call of each kind of [`Output`] was pending.
+    is_blocked: [bool; 2],
+}
+
+/// A write that succeeds after a pending flush is no progress: TLS may only have buffered it.
+#[derive(Clone, Copy)]
+enum Output {
+    Write,
+    Flush,
 }
 
 impl State {
-    fn on(limit: Duration) -> Self {
+    fn on(limit: Duration, limits_reads: bool) -> Self {
         let period = limit / SILENT_TICKS_MAX;
         let mut ticks = interval_at(Instant::now() + period, period);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        Self::On(Box::new(Timer { ticks, silent_ticks: 0 }))
+        Self::On(Box::new(Timer { ticks, silent_ticks: 0, limits_reads, is_blocked: [false; 2] }))
     }
 }
 
@@ -73,7 +99,7 @@ impl Timer {
 
 impl<S> SilenceTimeout<S> {
     pub(crate) fn new(socket: S, limit: Duration) -> Self {
-        Self { socket, state: State::on(limit) }
+        Self { socket, state: State::on(limit, true) }
     }
 
     /// For a dialled connection. Until the peer answers, the timeout of the attempt applies.
@@ -81,10 +107,29 @@ impl<S> SilenceTimeout<S> {
         Self { socket, state: State::Connecting(limit) }
     }
 
-    /// For an accepted connection. It has no timeout without a `limit`, or if it speaks HTTP/1, where
-    /// the receiver of a stream is always silent.
-    pub fn if_http2(socket: S, limit: Option<Duration>) -> Self {
-        Self { socket, state: limit.map_or(State::Off, State::Undecided) }
+    /// For an accepted connection.
+    pub fn accepted(socket: S, limits: SilenceLimits) -> Self {
+        Self { socket, state: State::Undecided(limits) }
+    }
+
+    /// Applies the timeout to the result of a write or flush. A socket with room takes bytes for a dead peer too,
+    /// so only the end of a wait is progress.
+    fn check_output<T>(
+        &mut self,
+        kind: Output,
+        result: Poll<io::Result<T>>,
+        context: &mut Context<'_>,
+    ) -> Poll<io::Result<T>> {
+        let State::On(timer) = &mut self.state else { return result };
+        let was_blocked =
+            std::mem::replace(&mut timer.is_blocked[kind as usize], result.is_pending());
+        if result.is_pending() {
+            return timer.poll_elapsed(context).map(Err);
+        }
+        if was_blocked {
+            timer.silent_ticks = 0;
+        }
+        result
     }
 }
 
@@ -99,13 +144,16 @@ impl<S: AsyncRead + Unpin> AsyncRead for SilenceTimeout<S> {
         let result = Pin::new(socket).poll_read(context, buffer);
         match (&mut *state, result.is_ready()) {
             (State::On(timer), true) => timer.silent_ticks = 0,
-            (State::On(timer), false) => return timer.poll_elapsed(context).map(Err),
-            (State::Undecided(limit), true) => {
-                let is_http2 = buffer.filled()[start..].starts_with(b"PRI");
-                *state = if is_http2 { State::on(*limit) } else { State::Off };
+            (State::On(timer), false) if timer.limits_reads => {
+                return timer.poll_elapsed(context).map(Err);
             }
-            (State::Connecting(limit), true) => *state = State::on(*limit),
-            (State::Undecided(_) | State::Connecting(_) | State::Off, _) => {}
+            (State::Undecided(limits), true) => {
+                let is_http2 = buffer.filled()[start..].starts_with(b"PRI");
+                let limit = if is_http2 { limits.http2 } else { limits.http1_write };
+                *state = limit.map_or(State::Off, |limit| State::on(limit, is_http2));
+            }
+            (State::Connecting(limit), true) => *state = State::on(*limit, true),
+            _ => {}
         }
         result
     }
@@ -117,7 +165,8 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for SilenceTimeout<S> {
         context: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.socket).poll_write(context, bytes)
+        let result = Pin::new(&mut self.socket).poll_write(context, bytes);
+        self.check_output(Output::Write, result, context)
     }
 
     fn poll_write_vectored(
@@ -125,7 +174,8 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for SilenceTimeout<S> {
         context: &mut Context<'_>,
         buffers: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.socket).poll_write_vectored(context, buffers)
+        let result = Pin::new(&mut self.socket).poll_write_vectored(context, buffers);
+        self.check_output(Output::Write, result, context)
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -133,27 +183,30 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for SilenceTimeout<S> {
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.socket).poll_flush(context)
+        let result = Pin::new(&mut self.socket).poll_flush(context);
+        self.check_output(Output::Flush, result, context)
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.socket).poll_shutdown(context)
+        let result = Pin::new(&mut self.socket).poll_shutdown(context);
+        self.check_output(Output::Flush, result, context)
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use tokio::io::{AsyncReadExt, AsyncWriteExt};
-    use tokio::time::timeout;
+    use tokio::io::{AsyncReadExt, AsyncWriteExt, BufWriter};
+    use tokio::time::{sleep, timeout};
 
     use super::*;
 
     const LIMIT: Duration = Duration::from_secs(2);
+    const LIMITS: SilenceLimits = SilenceLimits { http2: Some(LIMIT), http1_write: Some(LIMIT) };
 
     /// How long a connection lives after its client has trickled bytes and then stopped.
     async fn lifetime_in_silence(first: &[u8]) -> Option<Duration> {
         let (server, mut client) = tokio::io::duplex(64);
-        let mut server = SilenceTimeout::if_http2(server, Some(LIMIT));
+        let mut server = SilenceTimeout::accepted(server, LIMITS);
         client.write_all(first).await.unwrap();
         server.read_exact(&mut [0; 3]).await.unwrap();
         for _ in 0..10 {
@@ -180,5 +233,38 @@ mod tests {
         let mut socket = SilenceTimeout::new(socket, LIMIT);
         tokio::time::advance(10 * LIMIT).await;
         assert!(timeout(LIMIT * 3 / 4, socket.read_u8()).await.is_err());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn full_socket_lives_only_while_the_peer_takes_bytes() {
+        for first in [b"PRI", b"GET"] {
+            let (server, mut client) = tokio::io::duplex(64);
+            let mut server = SilenceTimeout::accepted(server, LIMITS);
+            client.write_all(first).await.unwrap();
+            server.read_exact(&mut [0; 3]).await.unwrap();
+            let trickling = async {
+                for _ in 0..10 {
+                    sleep(LIMIT * 3 / 4).await;
+                    client.read_u8().await.unwrap();
+                }
+                Instant::now()
+            };
+            let writing = timeout(100 * LIMIT, server.write_all(&[0; 1000]));
+            let (last_read, written) = tokio::join!(trickling, writing);
+            assert_eq!(written.unwrap().unwrap_err().kind(), io::ErrorKind::TimedOut);
+            assert!((LIMIT..=LIMIT * 11 / 10).contains(&last_read.elapsed()));
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn buffered_writes_do_not_prolong_a_pending_flush() {
+        let (socket, _peer) = tokio::io::duplex(1);
+        let mut socket = SilenceTimeout::new(BufWriter::new(socket), LIMIT);
+        let mut flushes = Vec::new();
+        for _ in 0..3 {
+            socket.write_u16(0).await.unwrap();
+            flushes.push(timeout(LIMIT / 2, socket.flush()).await.ok().map(|it| it.is_err()));
+        }
+        assert_eq!(flushes, [None, None, Some(true)]);
     }
 }

@@ -3,7 +3,7 @@
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use axum::Router;
 use castd_proto::castdpb::peer_server::{Peer, PeerServer};
@@ -123,9 +123,9 @@ impl PeerService {
         self.castd_routes().merge(self.etcd_routes())
     }
 
-    /// A connection to another member is closed when nothing has arrived for this long.
-    pub fn keepalive_timeout(&self) -> Duration {
-        self.inner.settings.keepalive_timeout
+    /// The settings of the links.
+    pub fn settings(&self) -> &PeerSettings {
+        &self.inner.settings
     }
 }
 
