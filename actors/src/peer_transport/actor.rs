@@ -139,9 +139,8 @@ impl PeerTransport {
                 if let Some(link) = self.links.get_mut(&from) {
                     let timeout = self.settings.etcd.write_timeout;
                     link.etcd_streams.attach(program, kind, body, link.metrics.clone(), timeout);
-                    // etcd dials again after an outage, in which its own stream was silent too.
-                    if program != Program::Castd {
-                        (link.lanes.stuck_in_term, link.lanes.stalled) = (None, None);
+                    // A peer that was swapped to etcd cannot confirm the repair of a stuck lane.
+                    if program != Program::Castd && link.lanes.stuck_in_term.take().is_some() {
                         self.update_down_links(Instant::now());
                     }
                 }
@@ -276,6 +275,7 @@ impl PeerTransport {
             snapshot_rate: self.snapshot_rate.clone(),
             transport: self.edges.transport.clone(),
             term: self.term.reader(),
+            outages: Arc::default(),
             grpc_routes: self.grpc_routes.clone(),
         };
         let link = link::start(context, dial_urls, Arc::clone(&self.edges.snapshots));
@@ -409,13 +409,13 @@ impl PeerTransport {
             }
             Notice::Stuck { peer, link_id, term } => {
                 let Some(link) = self.current_link(peer, link_id) else { return };
-                link.lanes.stuck_in_term = term;
+                (link.lanes.stuck_in_term, link.lanes.stalled) = (term, None);
                 self.update_down_links(Instant::now());
             }
             Notice::Stalled { peer, link_id } => {
                 let (term, now) = (*self.term.get(), Instant::now());
                 let Some(link) = self.current_link(peer, link_id) else { return };
-                link.lanes.set_stalled(term, now);
+                link.lanes.stalled = Some((term, now));
                 self.update_down_links(now);
             }
             Notice::Refused { peer, refusal } => self.handle_refusal(peer, refusal),

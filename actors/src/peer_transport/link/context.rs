@@ -46,6 +46,9 @@ pub(crate) struct LinkContext {
     pub(crate) transport: Mailbox<PeerMessage>,
     /// The term of the last leader that this member has followed or been.
     pub(crate) term: Published<u64>,
+    /// Counts the gaps in the urgent lane's stream of etcd's protocol. A bulk lane that was silent during such a
+    /// gap is not stuck.
+    pub(crate) outages: Arc<AtomicU64>,
     /// Serves the peer's calls on callbacks.
     pub(crate) grpc_routes: Option<Routes>,
 }

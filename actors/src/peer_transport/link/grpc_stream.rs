@@ -16,7 +16,7 @@ use tonic::transport::Channel;
 
 use super::context::{CALLS_MAX, LinkContext, PendingQuestion, next_question};
 use super::queue::{Batch, Lane, LaneReceiver, count_appends};
-use super::stall::{PADDING, REPORT_INTERVAL, StallDetector};
+use super::stall::{PADDING, REPORT_INTERVAL, Stall, StallDetector};
 use crate::peer_transport::connect::callback::Callbacks;
 use crate::peer_transport::connect::error::LinkError;
 use crate::peer_transport::connect::grpc;
@@ -78,7 +78,7 @@ impl GrpcStream {
         let Self { context, lane, way, client, parcels, answers } = self;
         let (start, mut round_trip) = (Instant::now(), Duration::ZERO);
         let mut calls: FuturesUnordered<BoxFuture<'static, ()>> = FuturesUnordered::new();
-        let mut stalls = StallDetector::new(context.settings.etcd.read_timeout);
+        let mut stalls = StallDetector::default();
         let (is_urgent, mut carries_entries) = (*lane == Lane::Urgent, false);
         let mut ticks =
             interval(if is_urgent { context.settings.probe_interval } else { REPORT_INTERVAL });
@@ -106,8 +106,11 @@ impl GrpcStream {
                 }
                 Some(()) = calls.next(), if !calls.is_empty() => {}
                 _ = ticks.tick() => {
-                    if stalls.tick() {
-                        return if carries_entries { LinkError::Stuck } else { LinkError::Stalled };
+                    match stalls.tick(context.settings.etcd.read_timeout) {
+                        Some(Stall::Stuck) if carries_entries => return LinkError::Stuck,
+                        Some(Stall::Stuck) => return LinkError::Stalled,
+                        Some(Stall::Outage) => return LinkError::Closed,
+                        None => {}
                     }
                     let elapsed_ns = u64::try_from(start.elapsed().as_nanos()).unwrap_or(u64::MAX);
                     let probe = if is_urgent { elapsed_ns.max(1) } else { 0 };

@@ -9,6 +9,8 @@
 //! A *stalled* link is down only long enough for an election, which follows if a majority has that fault.
 //! A link stalls if only a follower's proposals are stuck, since that follower still gets entries. It also
 //! stalls if the entries of an etcd are stuck, since etcd has no route with which to test a repair.
+//!
+//! In both cases, a link to a castd is up again as soon as a large parcel has passed.
 
 use std::time::{Duration, Instant};
 
@@ -39,12 +41,6 @@ impl LaneStates {
     pub(crate) fn set_protocol(&mut self, lane: Lane, protocol: Option<Protocol>, now: Instant) {
         *(if lane == Lane::Urgent { &mut self.urgent } else { &mut self.bulk }) = protocol;
         self.changed_at = now;
-        self.stalled.take_if(|_| self.urgent.is_none());
-    }
-
-    /// Records a stall. If the urgent lane fails too, it was an outage or a pause of the peer.
-    pub(crate) fn set_stalled(&mut self, term: u64, now: Instant) {
-        self.stalled = self.urgent.map(|_| (term, now));
     }
 
     /// Whether the link is down in this term. `limit` is the time that the bulk lane has to connect, and
@@ -85,14 +81,8 @@ mod tests {
     #[test]
     fn stalled_link_is_down_for_a_while_or_until_the_next_term() {
         let now = Instant::now();
-        let mut lanes = LaneStates::new(now);
-        lanes.set_protocol(Lane::Urgent, Some(Protocol::Http1), now);
-        lanes.set_stalled(3, now);
+        let lanes = LaneStates { stalled: Some((3, now)), ..LaneStates::new(now) };
         assert!(lanes.is_down(3, LIMIT, now + LIMIT / 2));
         assert!(!lanes.is_down(4, LIMIT, now) && !lanes.is_down(3, LIMIT, now + LIMIT));
-        lanes.set_protocol(Lane::Urgent, None, now);
-        assert!(!lanes.is_down(3, LIMIT, now), "an outage");
-        lanes.set_stalled(3, now);
-        assert!(!lanes.is_down(3, LIMIT, now));
     }
 }

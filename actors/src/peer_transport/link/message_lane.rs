@@ -94,6 +94,8 @@ pub(super) struct MessageLane {
     draining: JoinSet<()>,
     /// The term in which the bulk lane got stuck, until a large parcel has passed.
     stuck_in_term: Option<u64>,
+    /// The term in which the bulk lane has stalled, until its next connection.
+    stalled_in_term: Option<u64>,
 }
 
 impl MessageLane {
@@ -109,7 +111,17 @@ impl MessageLane {
             reports: (lane == Lane::Urgent).then(|| Throttle::new(FAILURE_LOG_INTERVAL)),
         };
         let (callbacks, draining) = (Callbacks::default(), JoinSet::new());
-        Self { context, lane, queue, questions, dialler, callbacks, draining, stuck_in_term: None }
+        Self {
+            context,
+            lane,
+            queue,
+            questions,
+            dialler,
+            callbacks,
+            draining,
+            stuck_in_term: None,
+            stalled_in_term: None,
+        }
     }
 
     /// Connects and sends until the link is dropped.
@@ -192,16 +204,19 @@ impl MessageLane {
         }
     }
 
-    /// Lets a stuck lane go on when a large parcel has passed, or a new term has begun.
+    /// Lets a stuck lane go on when a large parcel has passed, or a new term has begun. A stalled lane
+    /// makes one such attempt.
     async fn check_repair(&mut self, connection: &mut LaneConnection) -> Result<(), LinkError> {
-        let Some(stuck_in) = self.stuck_in_term else { return Ok(()) };
+        let stalled_in =
+            self.stalled_in_term.take().filter(|_| connection.program() == Program::Castd);
+        let Some(stuck_in) = self.stuck_in_term.or(stalled_in) else { return Ok(()) };
         let mut term = self.context.term.subscribe();
         let mut result = Ok(());
         if **term.borrow() <= stuck_in {
             let limit = self.context.settings.etcd.read_timeout;
             tokio::select! {
                 sent = timeout(limit, connection.send_padding()) => {
-                    sent.unwrap_or(Err(LinkError::Stuck))?;
+                    sent.map_err(|_| self.stuck_in_term.map_or(LinkError::Closed, |_| LinkError::Stuck))??;
                 }
                 // The padding blocks this connection.
                 _ = term.wait_for(|term| **term > stuck_in) => result = Err(LinkError::Closed),
@@ -244,7 +259,10 @@ impl MessageLane {
             LinkError::Stuck if self.stuck_in_term.is_none() => {
                 self.set_stuck(Some(*self.context.term.get())).await;
             }
-            LinkError::Stalled => self.context.notify(Notice::Stalled { peer, link_id }).await,
+            LinkError::Stalled => {
+                self.stalled_in_term = Some(*self.context.term.get());
+                self.context.notify(Notice::Stalled { peer, link_id }).await;
+            }
             LinkError::Refused(refusal) => {
                 self.context.notify(Notice::Refused { peer, refusal }).await
             }

@@ -3,6 +3,9 @@
 //! The sender writes at least once in each [`REPORT_INTERVAL`]. The receiver reports as often whether it
 //! has waited for bytes in vain. A narrow link still delivers bytes, and a slow receiver does not wait for
 //! any. A dead connection delivers no reports, and times out instead.
+//!
+//! After an outage, TCP delivers the reports of that time at once, and may need seconds more for the other
+//! direction. So only reports without a gap show that small packets pass where large packets do not.
 
 use std::time::Duration;
 
@@ -18,31 +21,45 @@ pub(crate) const PADDING: Bytes = Bytes::from_static(&[0; 12 << 10]);
 /// a ping.
 const REPORTS_MIN: u32 = 4;
 
+/// Ticks without a report that show an outage.
+const GAP_TICKS_MIN: u32 = 3;
+
+/// Why a stream has delivered nothing for the whole limit.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Stall {
+    /// The reports have passed meanwhile.
+    Stuck,
+    /// The reports were interrupted too.
+    Outage,
+}
+
 /// Counts ticks instead of time. A stall of the sender, in which it has written nothing, is then one tick.
-#[derive(Debug)]
+/// Each report of progress resets all counts.
+#[derive(Debug, Default)]
 pub(super) struct StallDetector {
-    limit: Duration,
-    /// Both count from the last report of progress.
     starved_reports: u32,
     ticks: u32,
+    last_report_tick: u32,
+    has_gap: bool,
 }
 
 impl StallDetector {
-    pub(super) fn new(limit: Duration) -> Self {
-        Self { limit, starved_reports: 0, ticks: 0 }
-    }
-
     pub(super) fn report(&mut self, is_starved: bool) {
-        match is_starved {
-            true => self.starved_reports += 1,
-            false => *self = Self::new(self.limit),
+        if is_starved {
+            self.starved_reports += 1;
+            self.has_gap |= self.ticks - self.last_report_tick >= GAP_TICKS_MIN;
+            self.last_report_tick = self.ticks;
+        } else {
+            *self = Self::default();
         }
     }
 
-    /// Must be called once in each [`REPORT_INTERVAL`]. Returns whether the stream is stuck.
-    pub(super) fn tick(&mut self) -> bool {
+    /// Must be called once in each [`REPORT_INTERVAL`].
+    pub(super) fn tick(&mut self, limit: Duration) -> Option<Stall> {
         self.ticks = self.ticks.saturating_add(1);
-        self.starved_reports >= REPORTS_MIN && REPORT_INTERVAL * self.ticks >= self.limit
+        let is_stalled =
+            self.starved_reports >= REPORTS_MIN && REPORT_INTERVAL * self.ticks >= limit;
+        is_stalled.then_some(if self.has_gap { Stall::Outage } else { Stall::Stuck })
     }
 }
 
@@ -50,12 +67,14 @@ impl StallDetector {
 mod tests {
     use super::*;
 
+    const LIMIT: Duration = Duration::from_secs(5);
+
     /// The tick at which the stream is stuck, if `report` gives the report before each tick.
     fn stuck_at(report: impl Fn(u32) -> Option<bool>) -> Option<u32> {
-        let mut detector = StallDetector::new(Duration::from_secs(5));
+        let mut detector = StallDetector::default();
         (1..100).find(|tick| {
             report(*tick).into_iter().for_each(|is_starved| detector.report(is_starved));
-            detector.tick()
+            detector.tick(LIMIT) == Some(Stall::Stuck)
         })
     }
 
@@ -69,8 +88,18 @@ mod tests {
 
     #[test]
     fn stall_of_the_sender_does_not_make_its_stream_stuck() {
-        let mut detector = StallDetector::new(Duration::from_secs(5));
+        let mut detector = StallDetector::default();
         (0..100).for_each(|_| detector.report(true));
-        assert!(!detector.tick());
+        assert_eq!(detector.tick(LIMIT), None);
+    }
+
+    #[test]
+    fn reports_after_an_outage_do_not_make_a_stream_stuck() {
+        for outage_ticks in 4..30 {
+            let mut detector = StallDetector::default();
+            (0..outage_ticks).for_each(|_| assert_eq!(detector.tick(LIMIT), None));
+            (0..outage_ticks).for_each(|_| detector.report(true));
+            assert_eq!((0..10).find_map(|_| detector.tick(LIMIT)), Some(Stall::Outage));
+        }
     }
 }

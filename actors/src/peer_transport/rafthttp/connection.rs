@@ -4,6 +4,7 @@
 use std::convert::Infallible;
 use std::io;
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
 use castd_proto::castdpb::Parcel;
@@ -152,7 +153,7 @@ async fn receive(
     mut stream: Option<OpenStream>,
 ) -> Result<Infallible, LinkError> {
     let Client { context, url, program, .. } = &*client;
-    let LinkContext { peer, settings, raft, all_metrics, status, .. } = context;
+    let LinkContext { peer, settings, raft, all_metrics, status, outages, .. } = context;
     let (_connection, body) = loop {
         if let Some(stream) = stream {
             break stream;
@@ -170,16 +171,22 @@ async fn receive(
     };
     let metrics = all_metrics.caller(*peer);
     let intake = Intake { peer: *peer, program: *program, settings, raft, status, metrics };
-    // The peer writes to each stream every few seconds.
-    let silent = || match (program, kind) {
-        (Program::Castd, StreamKind::MsgApp) => LinkError::Stuck,
-        (Program::Etcd(_), StreamKind::MsgApp) => LinkError::Stalled,
+    let silent = |is_outage: bool| match (program, kind, is_outage) {
+        (Program::Castd, StreamKind::MsgApp, false) => LinkError::Stuck,
+        (Program::Etcd(_), StreamKind::MsgApp, false) => LinkError::Stalled,
         _ => LinkError::Timeout { url: url.clone() },
     };
     let (mut body, mut decoder) = (body.into_data_stream(), FrameDecoder::new(kind));
     loop {
-        let next = timeout(settings.etcd.read_timeout, body.next()).await;
-        let piece = next.map_err(|_| silent())?.ok_or(LinkError::Closed)?;
+        // The peer writes to each stream at least three times within the read timeout.
+        let (half, outages_before) = (settings.etcd.read_timeout / 2, outages.load(Relaxed));
+        let mut next = timeout(half, body.next()).await;
+        if next.is_err() {
+            outages.fetch_add(u64::from(kind == StreamKind::Message), Relaxed);
+            next = timeout(half, body.next()).await;
+        }
+        let next = next.map_err(|_| silent(outages.load(Relaxed) > outages_before))?;
+        let piece = next.ok_or(LinkError::Closed)?;
         decoder.push(&piece.map_err(io::Error::other)?);
         match std::iter::from_fn(|| decoder.next_message().transpose()).collect() {
             Ok(messages) => intake.pass_to_raft(messages).await,
