@@ -45,7 +45,7 @@ impl Reply {
     }
 
     /// Whether the caller still waits for the outcome.
-    pub(super) fn is_awaited(&self) -> bool {
+    pub(crate) fn is_awaited(&self) -> bool {
         !self.sender.is_closed()
     }
 

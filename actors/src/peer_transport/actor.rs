@@ -137,8 +137,13 @@ impl PeerTransport {
             PeerMessage::EtcdStream(EtcdStream { from, urls, program, kind, body }) => {
                 self.handle_call(from, urls, Instant::now());
                 if let Some(link) = self.links.get_mut(&from) {
-                    let timeout = self.settings.etcd.write_timeout;
-                    link.etcd_streams.attach(program, kind, body, link.metrics.clone(), timeout);
+                    link.etcd_streams.attach(
+                        program,
+                        kind,
+                        body,
+                        link.metrics.clone(),
+                        &self.settings,
+                    );
                     // A peer that was swapped to etcd cannot confirm the repair of a stuck lane.
                     if program != Program::Castd && link.lanes.stuck_in_term.take().is_some() {
                         self.update_down_links(Instant::now());
@@ -462,12 +467,15 @@ impl PeerTransport {
             _ if relied => self.set_inactive(peer, "the peer closed the stream"),
             _ => {}
         }
-        let is_connected = has_etcd_stream
-            || self.callers.has_stream(peer)
-            || self.links.get(&peer).is_some_and(|link| link.connected_to.is_some());
+        let Some(link) = self.links.get(&peer) else { return };
+        let is_connected =
+            has_etcd_stream || self.callers.has_stream(peer) || link.connected_to.is_some();
         if is_refusing && !is_connected {
+            // Raft may now fail these proposals, and the peer may restart as a program that passes them on.
+            link.bulk.discard_proposals();
+            let runs_etcd = self.status.runs_etcd(peer);
             // If raft's mailbox is full, the next failed attempt is reported.
-            let _ = self.edges.raft.try_send(RaftInbound::Gone(peer));
+            let _ = self.edges.raft.try_send(RaftInbound::Gone { peer, runs_etcd });
         }
     }
 

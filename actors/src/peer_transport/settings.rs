@@ -39,7 +39,7 @@ pub struct PeerSettings {
     pub keepalive_timeout: Duration,
     /// Minimum and maximum delay between connection attempts.
     pub backoff: (Duration, Duration),
-    /// Timeout of a question to another member.
+    /// The request timeout. It limits a question to another member, and the wait of a proposal in a queue.
     pub ask_timeout: Duration,
     /// Interval at which the round-trip time is measured.
     pub probe_interval: Duration,

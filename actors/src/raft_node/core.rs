@@ -194,9 +194,12 @@ impl<S> RaftCore<S> {
                     self.step_snapshot(message, (state, hold), effects);
                 }
                 RaftInbound::Unreachable(id) => self.node.report_unreachable(id),
-                RaftInbound::Gone(id) => {
+                RaftInbound::Gone { peer, runs_etcd } => {
                     let failover = &mut self.elections.failover;
-                    if failover.forget(&mut self.node, id, &self.connected_since, self.now) {
+                    let was_leader =
+                        failover.forget(&mut self.node, peer, &self.connected_since, self.now);
+                    // An etcd behind a firewall may still pass proposals on.
+                    if was_leader && !runs_etcd {
                         self.proposals.record_leader_gone(self.node.raft.term);
                     }
                 }
@@ -208,7 +211,7 @@ impl<S> RaftCore<S> {
     }
 
     /// Handles one message of a peer.
-    fn step(&mut self, mut message: Message, effects: &mut Effects<S>) {
+    fn step(&mut self, message: Message, effects: &mut Effects<S>) {
         let kind = message.msg_type();
         match validation::validate(&self.node.raft, &message) {
             Verdict::Accept => {}
@@ -225,7 +228,7 @@ impl<S> RaftCore<S> {
         match kind {
             MessageType::MsgPropose => {
                 // Queued, so that they are proposed together with those of this member.
-                self.proposals.add_forwarded(message.take_entries(), self.now);
+                self.proposals.receive(message, self.now);
             }
             MessageType::MsgReadIndex if self.node.raft.state != StateRole::Leader => {
                 // raft would forward it under the sender's id; the sender repeats it.
@@ -348,7 +351,12 @@ impl<S> RaftCore<S> {
         self.elections.redirect_transfer(&mut self.node, &self.connected_since);
         loop {
             let room_bytes = self.flow_control.room_to_propose(&self.node.raft, self.applied);
-            self.proposals.propose(&mut self.node, &self.connected_since, room_bytes);
+            self.proposals.propose(
+                &mut self.node,
+                &self.connected_since,
+                room_bytes,
+                &mut self.outgoing,
+            );
             self.reads.send_request(&mut self.node, self.snapshots.is_busy(), self.now);
             if !self.take_readies(effects) {
                 break;
@@ -648,7 +656,6 @@ impl<S> RaftCore<S> {
     /// Fails proposals and reads that have no outcome in time.
     fn expire_requests(&mut self) {
         let (raft, connected_since) = (&self.node.raft, &self.connected_since);
-        self.proposals.fail_lost(raft, self.elections.elected_at, self.now);
         let Some(deadline) = self.now.checked_sub(self.settings.request_timeout_ticks) else {
             return;
         };

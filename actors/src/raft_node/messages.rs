@@ -58,7 +58,12 @@ pub enum RaftInbound<S = ReceivedSnapshot> {
     Unreachable(u64),
     /// All connections to and from this member are closed, and it refuses new ones. Its process has
     /// probably ended, but a firewall or a proxy looks the same.
-    Gone(u64),
+    Gone {
+        /// The member's id.
+        peer: u64,
+        /// Whether it ran etcd when it was last connected.
+        runs_etcd: bool,
+    },
     /// The outcome of sending a snapshot.
     SnapshotSent {
         /// The receiver's id.

@@ -1,5 +1,13 @@
 //! Proposals without an outcome: those that are queued until there is a leader, and those of
 //! this member that are on their way through the log.
+//!
+//! A write that fails before the request timeout is never applied later. So only a proposal's own member may
+//! send it to a leader, and the `MsgPropose` names that leader's term in `log_term`. A receiver that does not
+//! lead in this term returns the proposal, with `reject` set. The proposal's member sends it to the next
+//! leader only if its client still waits. There is never more than one copy.
+//!
+//! etcd and earlier releases of castd neither set nor read these fields. As in etcd, their proposals are passed on to
+//! the current leader.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -57,9 +65,16 @@ struct Queued {
     entry: Entry,
     /// Tick at which it was queued.
     since: u64,
-    /// The id of this member's proposal; `None` if another member forwarded it, which tracks the
-    /// outcome.
-    own_id: Option<u64>,
+    origin: Origin,
+}
+
+/// The member that tracks the outcome of a queued proposal.
+#[derive(Clone, Copy, Debug)]
+enum Origin {
+    /// This member, with the proposal's id.
+    Own(u64),
+    /// The proposal is valid only for the leader of `term`, or for any leader if that is 0.
+    Peer { id: u64, term: u64 },
 }
 
 #[derive(Debug)]
@@ -76,8 +91,10 @@ pub(super) struct Proposals {
     /// Ids of this member's entries that a new leader has overwritten, by index. They may
     /// come back as long as the entries that replaced them are not committed.
     overwritten: BTreeMap<u64, Vec<u64>>,
-    /// Tick of the last election after which lost proposals were failed.
-    checked_election: u64,
+    /// Proposals that go back to their members, by member and term.
+    returning: BTreeMap<(u64, u64), Vec<Entry>>,
+    /// The last term whose leader has returned a proposal. That leader would return further proposals too.
+    ended_term: u64,
     /// The term of a leader that is gone, until the proposals that were sent to it are failed.
     gone_term: Option<u64>,
 }
@@ -92,7 +109,8 @@ impl Proposals {
             forwarded_bytes: 0,
             forwarded_bytes_max,
             overwritten: BTreeMap::new(),
-            checked_election: 0,
+            returning: BTreeMap::new(),
+            ended_term: 0,
             gone_term: None,
         }
     }
@@ -109,11 +127,33 @@ impl Proposals {
     ) {
         let stage = Stage::Queued;
         self.pending.insert(id, Pending { reply, since: now, had_leader, only_in_term, stage });
-        self.enqueue(Queued { entry, since: now, own_id: Some(id) });
+        self.enqueue(Queued { entry, since: now, origin: Origin::Own(id) });
+    }
+
+    /// Queues the proposals of a `MsgPropose`.
+    pub(super) fn receive(&mut self, message: Message, now: u64) {
+        let Message { from: id, log_term: term, entries, reject, .. } = message;
+        match reject {
+            true => self.add_returned(entries, term, now),
+            false => self.add_forwarded(entries, Origin::Peer { id, term }, now),
+        }
+    }
+
+    /// Queues this member's proposals again, which the former leader of `term` has returned.
+    fn add_returned(&mut self, entries: Vec<Entry>, term: u64, now: u64) {
+        for entry in entries {
+            if let Some(id) = self.own_id(&entry)
+                && let Some(pending) = self.pending.get_mut(&id)
+                && pending.stage == Stage::Forwarded(term)
+            {
+                (pending.stage, self.ended_term) = (Stage::Queued, self.ended_term.max(term));
+                self.enqueue(Queued { entry, since: now, origin: Origin::Own(id) });
+            }
+        }
     }
 
     /// Queues proposals that another member forwarded, unless too many are queued.
-    pub(super) fn add_forwarded(&mut self, entries: Vec<Entry>, now: u64) {
+    fn add_forwarded(&mut self, entries: Vec<Entry>, origin: Origin, now: u64) {
         for entry in entries {
             let bytes = entry_bytes(&entry);
             if self.forwarded_bytes + bytes > self.forwarded_bytes_max {
@@ -121,7 +161,7 @@ impl Proposals {
                 return;
             }
             self.forwarded_bytes += bytes;
-            self.enqueue(Queued { entry, since: now, own_id: None });
+            self.enqueue(Queued { entry, since: now, origin });
         }
     }
 
@@ -133,29 +173,52 @@ impl Proposals {
     }
 
     /// Proposes the queued entries as far as there is a leader that accepts them, and until they have
-    /// taken `room_bytes`.
+    /// taken `room_bytes`. Adds the returned proposals to `outgoing`.
     pub(super) fn propose(
         &mut self,
         node: &mut RawNode<LogStore>,
         connected_since: &BTreeMap<u64, u64>,
         mut room_bytes: usize,
+        outgoing: &mut Vec<Message>,
     ) {
+        if node.raft.term == self.ended_term {
+            return;
+        }
         while !self.queue.is_empty()
             && room_bytes > 0
             && let Some(bytes_max) = proposable_bytes(&node.raft, connected_since)
         {
             let entries = self.dequeue(bytes_max, &node.raft);
-            if entries.is_empty() {
-                return;
-            }
             room_bytes = room_bytes.saturating_sub(entries.iter().map(entry_bytes).sum());
-            step_proposal(node, entries);
+            self.send(node, entries, outgoing);
         }
-        while !self.queued_changes.is_empty()
-            && accepts_membership_change(&node.raft, connected_since)
+        while let Some(queued) = self
+            .queued_changes
+            .pop_front_if(|_| accepts_membership_change(&node.raft, connected_since))
         {
-            let Some(entry) = self.dequeue_change(&node.raft) else { return };
-            step_proposal(node, vec![entry]);
+            let entries = Vec::from_iter(self.advance(queued, &node.raft));
+            self.send(node, entries, outgoing);
+        }
+    }
+
+    /// Passes `entries` to raft, and returns the proposals that [`Self::advance`] has set aside.
+    fn send(
+        &mut self,
+        node: &mut RawNode<LogStore>,
+        entries: Vec<Entry>,
+        outgoing: &mut Vec<Message>,
+    ) {
+        let (msg_type, from) = (MessageType::MsgPropose.into(), self.member_id);
+        let proposal =
+            |log_term, entries| Message { msg_type, from, log_term, entries, ..Message::default() };
+        while let Some(((to, term), entries)) = self.returning.pop_first() {
+            outgoing.push(Message { to, reject: true, ..proposal(term, entries) });
+        }
+        if !entries.is_empty()
+            && let Err(error) = node.raft.step(proposal(node.raft.term, entries))
+        {
+            // The client gets a timeout error.
+            tracing::warn!(%error, "raft dropped proposals");
         }
     }
 
@@ -165,37 +228,37 @@ impl Proposals {
         let bytes_max = bytes_max.min(MESSAGE_BYTES_MAX as usize);
         let mut entries = Vec::new();
         let mut bytes = 0;
-        while let Some(queued) = self.queue.front() {
+        while let Some(queued) = self
+            .queue
+            .pop_front_if(|next| bytes == 0 || bytes + entry_bytes(&next.entry) <= bytes_max)
+        {
             bytes += entry_bytes(&queued.entry);
-            if !entries.is_empty() && bytes > bytes_max {
-                break;
-            }
-            if let Some(queued) = self.queue.pop_front() {
-                entries.extend(self.advance(queued, raft));
-            }
+            entries.extend(self.advance(queued, raft));
         }
         entries
     }
 
-    /// Removes the next membership change.
-    fn dequeue_change(&mut self, raft: &Raft<LogStore>) -> Option<Entry> {
-        while let Some(queued) = self.queued_changes.pop_front() {
-            if let Some(entry) = self.advance(queued, raft) {
-                return Some(entry);
-            }
-        }
-        None
-    }
-
-    /// Returns the entry to propose it now, unless it is this member's and has timed out or may
-    /// not be proposed any more.
+    /// Returns the entry to propose it now, unless it has failed or may not be proposed any more.
     fn advance(&mut self, queued: Queued, raft: &Raft<LogStore>) -> Option<Entry> {
-        let Some(id) = queued.own_id else {
-            self.forwarded_bytes -= entry_bytes(&queued.entry);
-            return Some(queued.entry);
-        };
         let leads = raft.state == StateRole::Leader;
+        let passes_on = is_injected(InjectedFault::FailedWritePassedOn);
+        let id = match queued.origin {
+            Origin::Own(id) => id,
+            Origin::Peer { id, term } => {
+                self.forwarded_bytes -= entry_bytes(&queued.entry);
+                if term == 0 || leads && term == raft.term || passes_on {
+                    return Some(queued.entry);
+                }
+                self.returning.entry((id, term)).or_default().push(queued.entry);
+                return None;
+            }
+        };
         let pending = self.pending.get_mut(&id)?;
+        // A client that has given up may have written again since.
+        if !pending.reply.is_awaited() {
+            self.pending.remove(&id);
+            return None;
+        }
         if pending.only_in_term.is_some_and(|term| !leads || term != raft.term)
             && !is_injected(InjectedFault::LeaseEndedByFollower)
         {
@@ -219,38 +282,21 @@ impl Proposals {
         }
     }
 
-    /// Fails proposals that were sent to an earlier leader and are not in the log of the new
-    /// one, which was elected at tick `elected_at`. For an election timeout they may still
-    /// arrive, since the old leader may have replicated them. etcd lets its clients wait for the
-    /// whole request timeout.
-    pub(super) fn fail_lost(&mut self, raft: &Raft<LogStore>, elected_at: u64, now: u64) {
-        let is_settled = raft.leader_id != raft::INVALID_ID && raft.commit_to_current_term();
-        let is_late = now >= elected_at + raft.election_timeout() as u64;
-        if !is_settled || !is_late || self.checked_election == elected_at {
-            return;
-        }
-        self.checked_election = elected_at;
-        self.fail_forwarded_before(raft.term);
-    }
-
     pub(super) fn record_leader_gone(&mut self, term: u64) {
         self.gone_term = Some(term);
     }
 
-    /// As [`Self::fail_lost`], but without the wait: a leader that is gone passes nothing on. The
-    /// proposals are not repeated, because that leader may only be cut off, and their outcome is unknown.
+    /// Fails the proposals that were sent to a leader that is gone, and are not in the log of its successor. They
+    /// are not repeated, because a snapshot may have covered them.
     pub(super) fn fail_sent_to_gone_leader(&mut self, raft: &Raft<LogStore>) {
+        if is_injected(InjectedFault::FailedWritePassedOn) {
+            self.gone_term = raft.term.checked_sub(1);
+        }
         let is_settled = || raft.leader_id != raft::INVALID_ID && raft.commit_to_current_term();
         if let Some(term) = self.gone_term.take_if(|_| is_settled()).filter(|it| *it < raft.term) {
-            self.fail_forwarded_before(term + 1);
-        }
-    }
-
-    fn fail_forwarded_before(&mut self, end_term: u64) {
-        let is_lost =
-            |pending: &Pending| matches!(pending.stage, Stage::Forwarded(term) if term < end_term);
-        for lost in self.remove_pending(is_lost) {
-            lost.reply.send(Err(Error::TimeoutLeaderFailed));
+            for lost in self.remove_pending(|pending| pending.stage == Stage::Forwarded(term)) {
+                lost.reply.send(Err(Error::TimeoutLeaderFailed));
+            }
         }
     }
 
@@ -312,7 +358,7 @@ impl Proposals {
     pub(super) fn expire(&mut self, deadline: u64) -> Vec<Expired> {
         for queue in [&mut self.queue, &mut self.queued_changes] {
             while let Some(first) = queue.pop_front_if(|first| first.since <= deadline) {
-                if first.own_id.is_none() {
+                if matches!(first.origin, Origin::Peer { .. }) {
                     self.forwarded_bytes -= entry_bytes(&first.entry);
                 }
             }
@@ -323,15 +369,6 @@ impl Proposals {
     /// The proposal's id, if this member proposed the entry.
     fn own_id(&self, entry: &Entry) -> Option<u64> {
         proposal_id(entry, self.member_id)
-    }
-}
-
-fn step_proposal(node: &mut RawNode<LogStore>, entries: Vec<Entry>) {
-    let mut message = Message { entries, ..Message::default() };
-    message.set_msg_type(MessageType::MsgPropose);
-    if let Err(error) = node.raft.step(message) {
-        // The client gets a timeout error.
-        tracing::warn!(%error, "raft dropped proposals");
     }
 }
 

@@ -56,6 +56,8 @@ pub enum InjectedFault {
     RemovedMemberInQuorum,
     /// The permissions of users stay the same when a role changes.
     PermissionsKept,
+    /// A forwarded write fails after each election, although the former leader passes it on.
+    FailedWritePassedOn,
 }
 
 #[cfg(feature = "fault-injection")]
@@ -86,6 +88,7 @@ impl InjectedFault {
         Self::LearnerInQuorum,
         Self::RemovedMemberInQuorum,
         Self::PermissionsKept,
+        Self::FailedWritePassedOn,
     ];
 }
 

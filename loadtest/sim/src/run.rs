@@ -203,6 +203,7 @@ fn finish(settings: &Settings, mut world: World, faults: &[PlannedFault]) -> Out
         ("watch checked", recording.watch_history.watch_sessions.len()),
     ];
     world.monitor.counts.extend(counts.map(|(name, count)| (name, count as u64)));
+    world.monitor.check_overtaken_writes();
     let mut problems = std::mem::take(&mut world.monitor.problems);
     let mut check_report = check_recording(&recording);
     problems.append(&mut check_report.problems);

@@ -22,6 +22,7 @@ const TOGETHER: &str = "the keys of a lease are deleted together";
 const FOLLOWS: &str = "each event follows from the previous one";
 const ONE_LEADER: &str = "a term has one leader";
 const VALID: &str = "responses are valid";
+const EARLY: &str = "a write that fails early is not applied later";
 const CONFIGURATION: &str = "raft's configuration matches the members";
 
 /// A fault, the profile and the highest number of seeds that find it, and the promises that it
@@ -63,6 +64,7 @@ const CASES: &[Case] = &[
     (InjectedFault::LearnerInQuorum, Profile::Membership, 100, &[CONFIGURATION, RECOVERS]),
     (InjectedFault::RemovedMemberInQuorum, Profile::Membership, 50, &[CONFIGURATION, RECOVERS]),
     (InjectedFault::PermissionsKept, Profile::Wild, 50, &[VALID, AGREE]),
+    (InjectedFault::FailedWritePassedOn, Profile::Wild, 200, &[EARLY]),
 ];
 
 /// Runs seeds until one finds the fault. Returns the seed and the promise that was broken.

@@ -98,8 +98,8 @@ pub(crate) fn start(
     dial_urls: Publisher<Vec<String>>,
     source: Arc<dyn SnapshotSource>,
 ) -> LinkHandle {
-    let (urgent, urgent_queue) = lane_queue(URGENT_QUEUE.0, URGENT_QUEUE.1);
-    let (bulk, bulk_queue) = lane_queue(BULK_QUEUE.0, BULK_QUEUE.1);
+    let (urgent, urgent_queue) = lane_queue(URGENT_QUEUE, context.settings.ask_timeout);
+    let (bulk, bulk_queue) = lane_queue(BULK_QUEUE, context.settings.ask_timeout);
     let (snapshots, snapshot_queue) = mpsc::channel(1);
     let (questions, question_queue) = mpsc::channel(QUESTION_QUEUE);
     let (stop, stopped) = oneshot::channel();

@@ -2,10 +2,12 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+use std::time::Duration;
 
 use prost::Message as _;
 use raft::eraftpb::{Message, MessageType};
 use tokio::sync::mpsc;
+use tokio::time::Instant;
 
 use crate::shared::SendError;
 
@@ -62,20 +64,38 @@ pub(crate) fn count_appends(messages: &[Message]) -> u64 {
 }
 
 /// Creates a queue with a limit of messages and of bytes. An empty queue accepts a message of any
-/// size.
-pub(crate) fn lane_queue(messages_max: usize, bytes_max: usize) -> (LaneSender, LaneReceiver) {
+/// size. It drops a proposal that has waited for `request_timeout`, as the proposal's client has failed by then.
+pub(crate) fn lane_queue(
+    (messages_max, bytes_max): (usize, usize),
+    request_timeout: Duration,
+) -> (LaneSender, LaneReceiver) {
     let (sender, receiver) = mpsc::channel(messages_max);
-    let queued_bytes = Arc::new(AtomicUsize::new(0));
-    let sender = LaneSender { sender, queued_bytes: Arc::clone(&queued_bytes), bytes_max };
-    (sender, LaneReceiver { receiver, queued_bytes })
+    let counts = Arc::<Counts>::default();
+    let sender = LaneSender { sender, counts: Arc::clone(&counts), bytes_max };
+    (sender, LaneReceiver { receiver, counts, request_timeout })
+}
+
+#[derive(Debug, Default)]
+struct Counts {
+    queued_bytes: AtomicUsize,
+    /// Calls of [`LaneSender::discard_proposals`].
+    discards: AtomicUsize,
+}
+
+#[derive(Debug)]
+struct Queued {
+    message: Message,
+    bytes: usize,
+    /// For a proposal, the time and the number of discards at which it was queued.
+    proposed_at: Option<(Instant, usize)>,
 }
 
 /// The sender of a queue. There is only one, so the free space can only grow between the check
 /// and the send.
 #[derive(Debug)]
 pub(crate) struct LaneSender {
-    sender: mpsc::Sender<(Message, usize)>,
-    queued_bytes: Arc<AtomicUsize>,
+    sender: mpsc::Sender<Queued>,
+    counts: Arc<Counts>,
     bytes_max: usize,
 }
 
@@ -83,18 +103,25 @@ impl LaneSender {
     /// Queues a message, if there is space.
     pub(crate) fn try_send(&self, message: Message) -> Result<(), SendError<()>> {
         let bytes = message.encoded_len();
-        let queued_bytes = self.queued_bytes.load(Relaxed);
+        let queued_bytes = self.counts.queued_bytes.load(Relaxed);
         if queued_bytes > 0 && queued_bytes + bytes > self.bytes_max {
             return Err(SendError::Full(()));
         }
-        self.queued_bytes.fetch_add(bytes, Relaxed);
-        self.sender.try_send((message, bytes)).map_err(|refused| {
-            self.queued_bytes.fetch_sub(bytes, Relaxed);
+        self.counts.queued_bytes.fetch_add(bytes, Relaxed);
+        let is_proposal = message.msg_type() == MessageType::MsgPropose;
+        let proposed_at = is_proposal.then(|| (Instant::now(), self.counts.discards.load(Relaxed)));
+        self.sender.try_send(Queued { message, bytes, proposed_at }).map_err(|refused| {
+            self.counts.queued_bytes.fetch_sub(bytes, Relaxed);
             match refused {
                 mpsc::error::TrySendError::Full(_) => SendError::Full(()),
                 mpsc::error::TrySendError::Closed(_) => SendError::Closed(()),
             }
         })
+    }
+
+    /// Drops the proposals that are queued now.
+    pub(crate) fn discard_proposals(&self) {
+        self.counts.discards.fetch_add(1, Relaxed);
     }
 
     /// Whether the receiver was dropped.
@@ -106,8 +133,9 @@ impl LaneSender {
 /// The receiver of a queue.
 #[derive(Debug)]
 pub(crate) struct LaneReceiver {
-    receiver: mpsc::Receiver<(Message, usize)>,
-    queued_bytes: Arc<AtomicUsize>,
+    receiver: mpsc::Receiver<Queued>,
+    counts: Arc<Counts>,
+    request_timeout: Duration,
 }
 
 /// Messages for one parcel.
@@ -119,11 +147,6 @@ pub(crate) struct Batch {
 }
 
 impl Batch {
-    fn push(&mut self, (message, bytes): (Message, usize)) {
-        self.bytes += bytes;
-        self.messages.push(message);
-    }
-
     fn has_room(&self) -> bool {
         self.bytes < PARCEL_BYTES_MAX && self.messages.len() < PARCEL_MESSAGES_MAX
     }
@@ -133,15 +156,28 @@ impl LaneReceiver {
     /// Waits for a message; returns it with the other queued ones that fit into a parcel. `None`
     /// when the sender was dropped and the queue is empty. Cancel safe.
     pub(crate) async fn recv(&mut self) -> Option<Batch> {
-        let first = self.receiver.recv().await?;
         let mut batch = Batch::default();
-        batch.push(first);
+        while batch.messages.is_empty() {
+            let first = self.receiver.recv().await?;
+            self.take(first, &mut batch);
+        }
         while batch.has_room() {
             let Ok(next) = self.receiver.try_recv() else { break };
-            batch.push(next);
+            self.take(next, &mut batch);
         }
-        self.queued_bytes.fetch_sub(batch.bytes, Relaxed);
         Some(batch)
+    }
+
+    /// Adds a message to the batch, unless it is an outdated proposal.
+    fn take(&self, Queued { message, bytes, proposed_at }: Queued, batch: &mut Batch) {
+        self.counts.queued_bytes.fetch_sub(bytes, Relaxed);
+        let is_current = |(time, discards): (Instant, usize)| {
+            time.elapsed() < self.request_timeout && discards == self.counts.discards.load(Relaxed)
+        };
+        if proposed_at.is_none_or(is_current) {
+            batch.bytes += bytes;
+            batch.messages.push(message);
+        }
     }
 
     /// Whether the sender was dropped.
@@ -152,8 +188,8 @@ impl LaneReceiver {
     /// Drops the queued messages; returns their number.
     pub(crate) fn clear(&mut self) -> usize {
         let mut dropped = 0;
-        while let Ok((_, bytes)) = self.receiver.try_recv() {
-            self.queued_bytes.fetch_sub(bytes, Relaxed);
+        while let Ok(Queued { bytes, .. }) = self.receiver.try_recv() {
+            self.counts.queued_bytes.fetch_sub(bytes, Relaxed);
             dropped += 1;
         }
         dropped
@@ -166,6 +202,8 @@ mod tests {
 
     use super::*;
 
+    const TIMEOUT: Duration = Duration::from_secs(7);
+
     fn append(index: u64, bytes: usize) -> Message {
         let entry = Entry { data: vec![7; bytes].into(), ..Entry::default() };
         Message { index, entries: vec![entry], ..Message::default() }
@@ -173,7 +211,7 @@ mod tests {
 
     #[test]
     fn queue_returns_messages_in_order_and_in_bounded_parcels() {
-        let (sender, mut receiver) = lane_queue(16, 8 << 20);
+        let (sender, mut receiver) = lane_queue((16, 8 << 20), TIMEOUT);
         for index in 0..4 {
             sender.try_send(append(index, 600 << 10)).unwrap();
         }
@@ -182,12 +220,12 @@ mod tests {
         let batch = futures::executor::block_on(receiver.recv()).unwrap();
         assert_eq!(batch.messages.iter().map(|m| m.index).collect::<Vec<_>>(), [2, 3]);
         assert_eq!(batch.bytes, batch.messages.iter().map(Message::encoded_len).sum::<usize>());
-        assert_eq!(receiver.queued_bytes.load(Relaxed), 0);
+        assert_eq!(receiver.counts.queued_bytes.load(Relaxed), 0);
     }
 
     #[test]
     fn queue_is_limited_by_messages_and_by_bytes() {
-        let (sender, mut receiver) = lane_queue(2, 1000);
+        let (sender, mut receiver) = lane_queue((2, 1000), TIMEOUT);
         sender.try_send(append(0, 5000)).expect("an empty queue accepts any size");
         assert_eq!(sender.try_send(append(1, 1)), Err(SendError::Full(())));
         assert_eq!(receiver.clear(), 1);
@@ -195,7 +233,7 @@ mod tests {
         sender.try_send(append(3, 10)).unwrap();
         assert_eq!(sender.try_send(append(4, 10)), Err(SendError::Full(())));
         assert_eq!(receiver.clear(), 2);
-        assert_eq!(receiver.queued_bytes.load(Relaxed), 0);
+        assert_eq!(receiver.counts.queued_bytes.load(Relaxed), 0);
         drop(receiver);
         assert_eq!(sender.try_send(append(5, 10)), Err(SendError::Closed(())));
     }
@@ -206,5 +244,23 @@ mod tests {
         assert_eq!(Lane::of(MessageType::MsgAppend), Some(Lane::Bulk));
         assert_eq!(Lane::of(MessageType::MsgHeartbeat), Some(Lane::Urgent));
         assert_eq!(Lane::of(MessageType::MsgSnapshot), Some(Lane::Snapshot));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn queue_drops_only_proposals_that_are_too_old_or_discarded() {
+        let proposal =
+            |index| Message { msg_type: MessageType::MsgPropose.into(), ..append(index, 1) };
+        for is_discarded in [false, true] {
+            let (sender, mut receiver) = lane_queue(BULK_QUEUE, TIMEOUT);
+            sender.try_send(proposal(1)).unwrap();
+            sender.try_send(append(2, 1)).unwrap();
+            match is_discarded {
+                true => sender.discard_proposals(),
+                false => tokio::time::advance(TIMEOUT).await,
+            }
+            sender.try_send(proposal(3)).unwrap();
+            assert_eq!(receiver.recv().await.unwrap().messages, [append(2, 1), proposal(3)]);
+            assert_eq!(receiver.counts.queued_bytes.load(Relaxed), 0);
+        }
     }
 }

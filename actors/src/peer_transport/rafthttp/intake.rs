@@ -61,7 +61,8 @@ impl Intake<'_> {
         // A follower passes proposals and read requests on under the id of their first sender.
         match message.msg_type() {
             MessageType::MsgPropose => {
-                message.from = self.peer;
+                // The term of a castd's proposal was meant for the etcd that has passed it on.
+                (message.from, message.log_term, message.reject) = (self.peer, 0, false);
                 message.to == own_id
             }
             MessageType::MsgReadIndex => message.from != own_id && message.to == own_id,

@@ -14,6 +14,7 @@ use crate::peer_transport::link::queue::{
     BULK_QUEUE, Lane, LaneReceiver, LaneSender, count_appends, lane_queue,
 };
 use crate::peer_transport::metrics::LinkMetrics;
+use crate::peer_transport::settings::PeerSettings;
 
 /// The longest silence on a stream. etcd gives up after 5 seconds.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(1500);
@@ -35,13 +36,13 @@ impl OutgoingStreams {
         kind: StreamKind,
         body: mpsc::Sender<Bytes>,
         metrics: LinkMetrics,
-        timeout: Duration,
+        settings: &PeerSettings,
     ) {
         self.keep_only(program);
         self.program = Some(program);
-        let (sender, queue) = lane_queue(BULK_QUEUE.0, BULK_QUEUE.1);
+        let (sender, queue) = lane_queue(BULK_QUEUE, settings.ask_timeout);
         self.queues.insert(kind, sender);
-        tokio::spawn(write(kind, queue, body, metrics, timeout));
+        tokio::spawn(write(kind, queue, body, metrics, settings.etcd.write_timeout));
     }
 
     /// The queue of the open stream that carries this type of message.

@@ -41,7 +41,7 @@ async fn is_reported_gone(a: &mut TestMember) -> bool {
     }
     a.flush().await;
     let reports = std::iter::from_fn(|| a.inbound.next().now_or_never().flatten()).flatten();
-    reports.filter(|report| matches!(report, RaftInbound::Gone(B))).count() > 0
+    reports.filter(|report| matches!(report, RaftInbound::Gone { peer: B, .. })).count() > 0
 }
 
 #[actix::test]
@@ -52,7 +52,7 @@ async fn peer_is_gone_when_both_directions_are_closed() {
     while a.inbound.next().now_or_never().is_some() {}
     to_a.set(Mode::Cut);
     to_b.set(Mode::Cut);
-    while !matches!(a.next_inbound().await, RaftInbound::Gone(B)) {}
+    while !matches!(a.next_inbound().await, RaftInbound::Gone { peer: B, .. }) {}
 }
 
 #[actix::test]

@@ -102,10 +102,12 @@ fn leader_appends_no_more_than_its_backlog_until_its_disk_answers() {
     let effects = process(&mut core);
     run_until_idle(&mut core, effects);
     let put = PutRequest { value: vec![0; 1 << 20].into(), ..PutRequest::default() };
+    let mut outcomes = Vec::new();
     for id in 1..=40 {
         let header = RequestHeader { id, proposer: ME, ..RequestHeader::default() };
-        let (data, reply) =
-            (encode_request(&header, Op::Put(put.clone())), Reply::new(None, None).0);
+        let data = encode_request(&header, Op::Put(put.clone()));
+        let (reply, outcome) = Reply::new(None, None);
+        outcomes.push(outcome);
         core.request(vec![RaftMessage::Propose(Propose { id, data, only_in_term: None, reply })]);
     }
     let effects = process(&mut core);

@@ -1,6 +1,6 @@
 //! A client that reads and writes a few keys, one request at a time.
 
-use castd_actors::{Applied, Outcome};
+use castd_actors::{Applied, Error, Outcome};
 use castd_check::{
     Input, Key, Kv, NEVER, Operation, Output, RangeRead, Recording, Records, Seen, Value,
 };
@@ -22,6 +22,8 @@ use crate::time::{MS, Nanos, SECOND};
 use crate::world::World;
 
 const REQUEST_TIMEOUT: Nanos = 8 * SECOND;
+/// A failure within this time is not the member's request timeout, even on a fast clock.
+const EARLY: Nanos = 6 * SECOND;
 
 struct PendingCall {
     call: CallId,
@@ -51,6 +53,8 @@ pub(crate) struct KvClient {
     /// The latest known mod revision of each key.
     mod_revisions: Vec<i64>,
     calls: u32,
+    /// The values of writes that have failed early since the last successful write.
+    failed_early: Vec<Value>,
     records: Records,
     stopping: bool,
 }
@@ -66,6 +70,7 @@ impl KvClient {
             pending: None,
             mod_revisions,
             calls: 0,
+            failed_early: Vec::new(),
             records,
             stopping: false,
         }
@@ -268,9 +273,19 @@ impl Client for KvClient {
             Ok(reply) => {
                 self.records.tally.ok += 1;
                 self.record_reply(world.now, &pending, &reply);
+                if let Reply::Applied(Applied { revision, .. }) = reply {
+                    let overtaken = self.failed_early.drain(..).map(|value| (value, revision));
+                    world.monitor.overtaken_writes.extend(overtaken);
+                }
             }
             Err(failure) => {
                 self.record_failure(&pending, failure);
+                if matches!(failure, Failure::Rejected(error) if error != Error::Stopped)
+                    && world.now - pending.called < EARLY
+                    && let Action::Keys(parts) = &pending.action
+                {
+                    self.failed_early.extend(parts.iter().filter_map(|(_, input)| input.written()));
+                }
                 let count = match failure.is_definite() {
                     true => &mut self.records.tally.failed,
                     false => &mut self.records.tally.unknown,

@@ -111,7 +111,7 @@ impl World {
     /// Tells a member that `peer` is gone, whether that is true or not.
     pub(super) fn report_gone(&mut self, id: u64, peer: u64) {
         let Some(process) = self.process(id) else { return };
-        let _ = process.peers.edges.raft.try_send(RaftInbound::Gone(peer));
+        let _ = process.peers.edges.raft.try_send(RaftInbound::Gone { peer, runs_etcd: false });
         self.wake(id);
     }
 

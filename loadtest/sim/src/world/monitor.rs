@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use castd_actors::mvcc::{Record, Revision};
 use castd_actors::{ClusterState, EtcdVersion};
-use castd_check::{Event, FIRST_LEASE_KEY, Fingerprint, Kv, Problem};
+use castd_check::{Event, FIRST_LEASE_KEY, Fingerprint, Kv, Problem, Value};
 use castd_proto::etcdserverpb::AlarmType;
 use raft::eraftpb::Message;
 
@@ -33,6 +33,8 @@ pub(crate) struct Monitor {
     pub(crate) keep_alives: BTreeMap<i64, Vec<Nanos>>,
     /// Members at which keep-alives may have waited before they reached LeaseManager.
     pub(super) delays_keep_alives: BTreeSet<u64>,
+    /// The values of writes that have failed early, with the revision of their client's next write.
+    pub(crate) overtaken_writes: BTreeMap<Value, i64>,
     /// The leader of each term.
     leaders: BTreeMap<u64, u64>,
     /// Processes that have refused appends, by member and incarnation.
@@ -67,6 +69,19 @@ impl Monitor {
     /// All events so far, in order.
     pub(crate) fn events(&self) -> Vec<Event> {
         self.events.values().flatten().copied().collect()
+    }
+
+    /// Checks that no write has failed early, and was then applied after its client's next write.
+    pub(crate) fn check_overtaken_writes(&mut self) {
+        for kv in self.events.values().flatten().filter_map(|event| event.now) {
+            if let Some(next) =
+                self.overtaken_writes.get(&kv.value).filter(|next| kv.modified > **next)
+            {
+                let text = format!("{kv} follows its client's next write at revision {next}");
+                self.problems
+                    .push(Problem::new("a write that fails early is not applied later", text));
+            }
+        }
     }
 
     /// The highest revision that any member has applied.

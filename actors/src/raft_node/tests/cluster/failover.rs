@@ -1,6 +1,6 @@
 //! Clusters whose members are told that their leader is gone, truly or falsely.
 
-use raft::eraftpb::MessageType;
+use raft::eraftpb::{Message, MessageType};
 use rand::Rng;
 use rand::seq::SliceRandom;
 
@@ -12,8 +12,20 @@ impl Sim {
         let connected = self.running().into_iter().filter(|other| ![id, peer].contains(other));
         self.step(id, |core, effects| {
             core.set_connected(connected);
-            core.inbound(vec![RaftInbound::Gone(peer)], effects);
+            core.inbound(vec![RaftInbound::Gone { peer, runs_etcd: false }], effects);
         });
+    }
+
+    /// Sends a write to a follower, and takes its proposal out of the network.
+    fn delayed_write(&mut self, follower: u64) -> (u64, Message) {
+        let write = self.write(follower);
+        let proposal = self.network.pop_back().unwrap();
+        assert_eq!(proposal.msg_type(), MessageType::MsgPropose);
+        (write, proposal)
+    }
+
+    fn is_applied(&self, write: u64) -> bool {
+        self.members.values().any(|member| member.state.writes.contains(&write))
     }
 
     fn kill_and_report(&mut self, leader: u64) {
@@ -140,4 +152,91 @@ fn leader_hands_over_to_a_member_that_runs() {
         sim.run_tick();
         assert!(sim.leader().is_some_and(|next| next != leader), "{stopped} has stopped");
     }
+}
+
+#[test]
+fn write_that_failed_early_is_not_applied_when_it_reaches_the_former_leader() {
+    for (restarts, leads_again) in [(false, false), (false, true), (true, false), (true, true)] {
+        let (mut sim, leader) = settled(7, 3);
+        let (write, proposal) = sim.delayed_write(sim.other_than(&[leader]));
+        sim.isolate(leader);
+        (1..=3).filter(|id| *id != leader).for_each(|id| sim.report_gone(id, leader));
+        sim.run_until_idle();
+        assert_eq!(sim.clients.failure(write), Some(Error::TimeoutLeaderFailed));
+        if restarts {
+            sim.crash(leader, 0);
+            sim.start(leader);
+        }
+        sim.heal();
+        let next = sim.wait_for_leader();
+        if leads_again {
+            let _outcome = sim.transfer_leader(next, leader);
+            sim.run_until("the transfer", |sim| sim.leader() == Some(leader));
+        }
+        sim.deliver(proposal, false);
+        sim.run_ticks(ELECTION_TICKS);
+        assert!(!sim.is_applied(write), "restarts: {restarts}, leads again: {leads_again}");
+    }
+}
+
+#[test]
+fn awaited_write_succeeds_when_it_reaches_the_former_leader() {
+    for has_term in [true, false] {
+        let (mut sim, leader) = settled(8, 3);
+        let (write, mut proposal) = sim.delayed_write(sim.other_than(&[leader]));
+        proposal.log_term *= u64::from(has_term);
+        sim.isolate(leader);
+        sim.run_ticks(4 * ELECTION_TICKS);
+        sim.heal();
+        sim.deliver(proposal, false);
+        sim.run_ticks(2);
+        assert!(sim.clients.is_acknowledged(write), "has term: {has_term}");
+    }
+}
+
+#[test]
+fn returned_write_waits_until_its_member_knows_the_next_leader() {
+    let (mut sim, leader) = settled(9, 3);
+    let follower = sim.other_than(&[leader]);
+    let next = sim.other_than(&[leader, follower]);
+    sim.cut.insert((next, follower));
+    let _outcome = sim.transfer_leader(leader, next);
+    let write = sim.write(follower);
+    sim.run_until_idle();
+    assert_eq!((sim.leader(), sim.clients.pending()), (Some(next), 1));
+    sim.heal();
+    sim.run_ticks(2);
+    assert!(sim.clients.is_acknowledged(write));
+}
+
+#[test]
+fn write_does_not_fail_early_when_another_leader_or_an_etcd_is_gone() {
+    for runs_etcd in [false, true] {
+        let (mut sim, mut peer) = settled(10, 3);
+        let follower = sim.other_than(&[peer]);
+        let (write, _) = sim.delayed_write(follower);
+        if !runs_etcd {
+            let _outcome = sim.transfer_leader(peer, sim.other_than(&[peer, follower]));
+            sim.run_tick();
+            peer = sim.wait_for_leader();
+        }
+        sim.crash(peer, 0);
+        let gone = vec![RaftInbound::Gone { peer, runs_etcd }];
+        sim.step(follower, |core, effects| core.inbound(gone, effects));
+        sim.wait_for_leader();
+        assert_eq!(sim.clients.failure(write), None);
+    }
+}
+
+#[test]
+fn write_is_not_proposed_after_its_client_has_left() {
+    let (mut sim, leader) = settled(11, 3);
+    let follower = sim.other_than(&[leader]);
+    sim.isolate(follower);
+    sim.run_tick();
+    let write = sim.write(follower);
+    sim.clients.forget(follower);
+    sim.heal();
+    sim.run_ticks(ELECTION_TICKS);
+    assert!(!sim.is_applied(write));
 }

@@ -114,14 +114,16 @@ fn request_to_isolated_leader_times_out() {
 }
 
 #[test]
-fn forwarded_write_fails_early_when_its_leader_is_lost() {
+fn forwarded_write_waits_for_the_request_timeout_when_its_leader_is_silent() {
     let mut sim = Sim::new(50, &[1, 2, 3]);
     let leader = sim.wait_for_leader();
     let follower = sim.other_than(&[leader]);
     sim.isolate(leader);
     // Forwarded to a leader that is cut off.
     let lost = sim.write(follower);
-    sim.run_ticks(2 * ELECTION_TICKS + 2);
+    sim.run_ticks(REQUEST_TIMEOUT_TICKS as usize - 1);
+    assert_eq!(sim.clients.failure(lost), None);
+    sim.run_tick();
     assert_eq!(sim.clients.failure(lost), Some(Error::TimeoutLeaderFailed));
 }
 
