@@ -29,7 +29,7 @@ const TOKEN_LETTERS: usize = 16;
 /// Replicates a change of users or roles; returns the header of the response.
 async fn change(call: &Call, kind: RequestKind, op: Op) -> Result<Option<ResponseHeader>, Error> {
     let applied = call.propose(kind, op).await?;
-    Ok(call.header(applied.revision))
+    Ok(call.header(applied.revision, applied.term))
 }
 
 macro_rules! changes {
@@ -131,7 +131,7 @@ async fn read<T>(
 ) -> Result<(Option<ResponseHeader>, T), Error> {
     call.read_index().await?;
     let view = call.services.actors.view();
-    Ok((call.header(view.revision()), read(&view.cluster().auth)?))
+    Ok((call.header(view.revision(), view.applied_term()), read(&view.cluster().auth)?))
 }
 
 pub(crate) async fn status(
@@ -262,7 +262,7 @@ async fn create_token(
         Some((random, index)) if has_etcd => format!("{random}.{}", index - 1),
         _ => token.reveal().to_owned(),
     };
-    Ok((call.header(applied.revision), token))
+    Ok((call.header(applied.revision, applied.term), token))
 }
 
 fn random_letters() -> String {

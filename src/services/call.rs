@@ -228,14 +228,14 @@ impl Call {
         Ok((started, self.record.enter(Stage::Read)))
     }
 
-    /// The header of a response that was read or applied at `revision`.
-    pub(super) fn header(&self, revision: i64) -> Option<ResponseHeader> {
-        Some(self.services.actors.header(revision))
+    /// The header of a response from the view with this applied term.
+    pub(super) fn header(&self, revision: i64, term: u64) -> Option<ResponseHeader> {
+        Some(self.services.actors.header_at(revision, term))
     }
 
-    /// The header of a response at the current revision.
+    /// The header of the newest view. Must be taken before the response's data is read.
     pub(super) fn current_header(&self) -> Option<ResponseHeader> {
-        self.header(self.services.actors.view().revision())
+        Some(self.services.actors.header(&self.services.actors.view()))
     }
 
     /// Limits `work` to the timeout of the request.

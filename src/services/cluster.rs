@@ -7,7 +7,7 @@ use castd_actors::{Error, MemberInfo};
 use castd_proto::etcdserverpb::{
     Member, MemberAddRequest, MemberAddResponse, MemberListRequest, MemberListResponse,
     MemberPromoteRequest, MemberPromoteResponse, MemberRemoveRequest, MemberRemoveResponse,
-    MemberUpdateRequest, MemberUpdateResponse,
+    MemberUpdateRequest, MemberUpdateResponse, ResponseHeader,
 };
 
 use super::{Call, ServiceResult};
@@ -20,8 +20,7 @@ pub(crate) async fn member_list(
     if request.linearizable {
         call.read_index().await?;
     }
-    // The header of this service has no revision.
-    Ok(MemberListResponse { header: call.header(0), members: members(&call) }.into())
+    Ok(MemberListResponse { header: header(&call), members: members(&call) }.into())
 }
 
 pub(crate) async fn member_add(
@@ -36,8 +35,8 @@ pub(crate) async fn member_add(
     let actors = &call.services.actors;
     call.with_timeout(actors.raft().add_member(id, peer_urls.clone(), is_learner)).await?;
     let member = Member { id, peer_urls, is_learner, ..Member::default() };
-    let members = members(&call);
-    Ok(MemberAddResponse { header: call.header(0), member: Some(member), members }.into())
+    let (header, members) = (header(&call), members(&call));
+    Ok(MemberAddResponse { header, member: Some(member), members }.into())
 }
 
 pub(crate) async fn member_remove(
@@ -45,7 +44,7 @@ pub(crate) async fn member_remove(
     request: MemberRemoveRequest,
 ) -> ServiceResult<MemberRemoveResponse> {
     call.with_timeout(call.services.actors.raft().remove_member(request.id)).await?;
-    Ok(MemberRemoveResponse { header: call.header(0), members: members(&call) }.into())
+    Ok(MemberRemoveResponse { header: header(&call), members: members(&call) }.into())
 }
 
 pub(crate) async fn member_update(
@@ -55,7 +54,7 @@ pub(crate) async fn member_update(
     // etcd leaves this check to its clients, and so can replicate an invalid URL.
     let peer_urls = parse_peer_urls(&request.peer_urls)?;
     call.with_timeout(call.services.actors.raft().update_member(request.id, peer_urls)).await?;
-    Ok(MemberUpdateResponse { header: call.header(0), members: members(&call) }.into())
+    Ok(MemberUpdateResponse { header: header(&call), members: members(&call) }.into())
 }
 
 pub(crate) async fn member_promote(
@@ -69,7 +68,7 @@ pub(crate) async fn member_promote(
         }
         result => result?,
     }
-    Ok(MemberPromoteResponse { header: call.header(0), members: members(&call) }.into())
+    Ok(MemberPromoteResponse { header: header(&call), members: members(&call) }.into())
 }
 
 /// The id of a member that is added now.
@@ -88,6 +87,11 @@ fn parse_peer_urls(texts: &[String]) -> Result<Vec<String>, Error> {
     }
     let urls = texts.iter().map(|text| Url::parse(text).map(|url| url.to_string()));
     urls.collect::<Result<_, _>>().map_err(|_| Error::MemberBadUrls)
+}
+
+/// The header of this service has no revision.
+fn header(call: &Call) -> Option<ResponseHeader> {
+    call.header(0, call.services.actors.view().applied_term())
 }
 
 /// The members of the cluster, without this one if it was removed.

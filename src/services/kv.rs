@@ -50,7 +50,7 @@ async fn read_range(
             let mut response =
                 read_view(services, view, &request, &access, wait, allowance, started)?;
             record.set_response_count(response.count);
-            response.header = Some(services.actors.header(view.revision()));
+            response.header = Some(services.actors.header(view));
             Ok(response)
         },
     )
@@ -84,7 +84,7 @@ pub(crate) async fn put(call: Call, request: PutRequest) -> ServiceResult<PutRes
     validate::put(&request)?;
     let applied = call.propose(RequestKind::Put, Op::Put(request)).await?;
     let Outcome::Put(mut response) = applied.outcome else { return Err(unexpected_outcome()) };
-    response.header = call.header(applied.revision);
+    response.header = call.header(applied.revision, applied.term);
     call.complete(response, Response::ResponsePut, applied.deferred).await
 }
 
@@ -99,7 +99,7 @@ pub(crate) async fn delete_range(
         return Err(unexpected_outcome());
     };
     call.record.set_response_count(response.deleted);
-    response.header = call.header(applied.revision);
+    response.header = call.header(applied.revision, applied.term);
     call.complete(response, Response::ResponseDeleteRange, applied.deferred).await
 }
 
@@ -112,7 +112,7 @@ pub(crate) async fn txn(call: Call, request: TxnRequest) -> ServiceResult<TxnRes
     }
     let applied = call.propose(RequestKind::Txn, Op::Txn(request)).await?;
     let Outcome::Txn(mut response) = applied.outcome else { return Err(unexpected_outcome()) };
-    response.header = call.header(applied.revision);
+    response.header = call.header(applied.revision, applied.term);
     call.complete(response, Response::ResponseTxn, applied.deferred).await
 }
 
@@ -133,7 +133,7 @@ async fn read_only_txn(call: &Call, request: TxnRequest) -> ServiceResult<TxnRes
                 let counters = services.actors.store_counters();
                 counters.ranges.inc_by(ranges);
                 counters.txns.inc_by(u64::from(ranges > 1));
-                response.header = Some(services.actors.header(view.revision()));
+                response.header = Some(services.actors.header(view));
                 Ok(response)
             },
         )
@@ -172,7 +172,7 @@ pub(crate) async fn compact(
     let Outcome::Compaction(mut response) = applied.outcome else {
         return Err(unexpected_outcome());
     };
-    response.header = call.header(applied.revision);
+    response.header = call.header(applied.revision, applied.term);
     Ok(response.into())
 }
 

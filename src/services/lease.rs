@@ -39,7 +39,7 @@ pub(crate) async fn grant(
         .lease_manager()
         .name_lease_holder(response.id, call.record.client_name().into())
         .await;
-    response.header = call.header(applied.revision);
+    response.header = call.header(applied.revision, applied.term);
     Ok(response.into())
 }
 
@@ -52,7 +52,7 @@ pub(crate) async fn revoke(
     let Outcome::LeaseRevoke(mut response) = applied.outcome else {
         return Err(unexpected_outcome());
     };
-    response.header = call.header(applied.revision);
+    response.header = call.header(applied.revision, applied.term);
     Ok(response.into())
 }
 
@@ -126,13 +126,13 @@ pub(crate) async fn time_to_live(
     request: LeaseTimeToLiveRequest,
 ) -> ServiceResult<LeaseTimeToLiveResponse> {
     let access = call.access().await?;
+    let header = call.current_header();
     let lease = call
         .services
         .actors
         .lease_manager()
         .lease_time_to_live(request.id, request.keys, &access)
         .await?;
-    let header = call.current_header();
     let id = request.id;
     let response = match lease {
         Some(lease) => LeaseTimeToLiveResponse {
@@ -155,10 +155,11 @@ pub(crate) async fn leases(
     _request: LeaseLeasesRequest,
 ) -> ServiceResult<LeaseLeasesResponse> {
     let access = call.access().await?;
+    let header = call.current_header();
     let ids = call.services.actors.lease_manager().leases(&access).await?;
     let leases: Vec<LeaseStatus> = ids.into_iter().map(|id| LeaseStatus { id }).collect();
     let count = leases.len();
-    call.reply(LeaseLeasesResponse { header: call.current_header(), leases }, count).await
+    call.reply(LeaseLeasesResponse { header, leases }, count).await
 }
 
 #[cfg(test)]

@@ -30,7 +30,7 @@ pub(crate) async fn alarm(call: Call, request: AlarmRequest) -> ServiceResult<Al
     }
     let applied = call.propose(RequestKind::Alarm, Op::Alarm(request)).await?;
     let Outcome::Alarm(mut response) = applied.outcome else { return Err(unexpected_outcome()) };
-    response.header = call.header(applied.revision);
+    response.header = call.header(applied.revision, applied.term);
     Ok(response.into())
 }
 
@@ -49,13 +49,13 @@ pub(crate) async fn status(call: Call, _request: StatusRequest) -> ServiceResult
     let options = &call.services.options;
     let (db_size, db_size_in_use) = view.reported_db_sizes();
     let response = StatusResponse {
-        header: call.header(view.revision()),
+        header: call.header(view.revision(), view.applied_term()),
         version: options.version.clone(),
         db_size: signed(db_size),
         leader: raft.leader,
         // The published raft status can be older than the view.
         raft_index: raft.committed.max(view.applied_index()),
-        raft_term: raft.term,
+        raft_term: view.applied_term(),
         raft_applied_index: view.applied_index(),
         errors,
         db_size_in_use: signed(db_size_in_use),
@@ -89,18 +89,18 @@ pub(crate) async fn defragment(
 
 pub(crate) async fn hash(call: Call, _request: HashRequest) -> ServiceResult<HashResponse> {
     let view = call.services.actors.view();
-    let revision = view.revision();
+    let header = call.header(view.revision(), view.applied_term());
     let started = Instant::now();
     let hash = call.services.read_threads.run(Cost::Scan, move |wait| view.hash(wait)).await?;
     let metrics = &call.services.metrics.services;
     metrics.hash_seconds.observe(started.elapsed().as_secs_f64());
-    Ok(HashResponse { header: call.header(revision), hash }.into())
+    Ok(HashResponse { header, hash }.into())
 }
 
 pub(crate) async fn hash_kv(call: Call, request: HashKvRequest) -> ServiceResult<HashKvResponse> {
     let actors = &call.services.actors;
     let (view, started) = (actors.view(), Instant::now());
-    let threads = &call.services.read_threads;
+    let (threads, term) = (&call.services.read_threads, view.applied_term());
     let found = match actors.compaction_hash(request.revision) {
         Some(found) => found,
         None => threads.run(Cost::Scan, move |wait| view.hash_kv(request.revision, wait)).await??,
@@ -108,7 +108,7 @@ pub(crate) async fn hash_kv(call: Call, request: HashKvRequest) -> ServiceResult
     let metrics = &call.services.metrics.services;
     metrics.hash_revision_seconds.observe(started.elapsed().as_secs_f64());
     let response = HashKvResponse {
-        header: call.header(found.revision),
+        header: call.header(found.revision, term),
         hash: found.hash,
         compact_revision: found.compact_revision,
         hash_revision: found.hash_revision,

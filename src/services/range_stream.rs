@@ -7,7 +7,7 @@ use castd_actors::block_file::MayWait;
 use castd_actors::mvcc::{MessagePlan, RangeSummary, ReadError};
 use castd_actors::{Chunk, Error, View};
 use castd_proto::etcdserverpb::range_request::SortTarget;
-use castd_proto::etcdserverpb::{RangeRequest, RangeResponse};
+use castd_proto::etcdserverpb::{RangeRequest, RangeResponse, ResponseHeader};
 use futures::stream::{self, StreamExt, TryStreamExt};
 
 use super::read_threads::Cost;
@@ -52,21 +52,21 @@ struct RangeReader {
     /// Number of keys until the client's limit.
     remaining_keys: i64,
     sent_keys: i64,
-    /// The store's revision at the start of the stream.
-    revision: i64,
+    /// The header of the view at the start of the stream.
+    header: ResponseHeader,
 }
 
 impl RangeReader {
     fn new(call: Call, caller: Caller, mut request: RangeRequest) -> Self {
         let remaining_keys = if request.limit > 0 { request.limit } else { i64::MAX };
-        let revision = call.services.actors.view().revision();
+        let header = call.services.actors.header(&call.services.actors.view());
         if request.revision <= 0 {
-            request.revision = revision;
+            request.revision = header.revision;
         }
         if is_paged(&request) {
             request.limit = FIRST_KEYS.min(remaining_keys);
         }
-        Self { call, caller, request, remaining_keys, sent_keys: 0, revision }
+        Self { call, caller, request, remaining_keys, sent_keys: 0, header }
     }
 
     /// The next response, and the reader unless it was the last one.
@@ -101,8 +101,7 @@ impl RangeReader {
         // Only in the last response, because counting can take as long as reading.
         let counted = view.range(&self.count_request(), &access, Some(wait));
         let count = self.sent_keys + counted.map_err(ReadError::after_waiting)?.count;
-        let header =
-            RangeResponse { header: self.call.header(self.revision), ..Default::default() };
+        let header = RangeResponse { header: Some(self.header), ..Default::default() };
         let totals = RangeResponse { more: found.more, count, ..Default::default() };
         Ok((
             MessagePlan::from_fields(&header).chain(pairs).chain(MessagePlan::from_fields(&totals)),

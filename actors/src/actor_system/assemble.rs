@@ -437,10 +437,7 @@ impl Assembler<'_> {
                 log_bytes: self.config.budgets.watch_log_bytes as usize / shards.len(),
                 ..HubSettings::new(cluster_id, member_id, self.config.watch_fragment_bytes)
             },
-            edges: HubEdges {
-                view: self.published.view.clone(),
-                raft: self.published.raft_status.clone(),
-            },
+            edges: HubEdges { view: self.published.view.clone() },
             metrics: HubMetrics::new(self.metrics_registry())?,
             shards,
         })

@@ -193,13 +193,19 @@ impl ActorSystem {
         &self.store_counters
     }
 
-    /// A response header with this revision.
-    pub fn header(&self, revision: i64) -> ResponseHeader {
+    /// The header of a response from this view. Its term is that of the last applied entry, so that clients can
+    /// recognise a stale member.
+    pub fn header(&self, view: &View) -> ResponseHeader {
+        self.header_at(view.revision(), view.applied_term())
+    }
+
+    /// The header of a response from the view with this applied term.
+    pub fn header_at(&self, revision: i64, raft_term: u64) -> ResponseHeader {
         ResponseHeader {
             cluster_id: self.identity.cluster_id,
             member_id: self.identity.member_id,
             revision,
-            raft_term: self.raft_status.get().term,
+            raft_term,
         }
     }
 

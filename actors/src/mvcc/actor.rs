@@ -272,8 +272,8 @@ impl Mvcc {
                 self.report_slow_apply(name, &summary, outcome.as_ref().err(), ended - started);
             }
             started = ended;
-            let revision = self.store.revision();
-            let result = outcome.map(|outcome| Applied { revision, outcome, deferred: None });
+            let (revision, term) = (self.store.revision(), batch.term);
+            let result = outcome.map(|outcome| Applied { revision, term, outcome, deferred: None });
             match (reply, result) {
                 (None, _) => {}
                 (Some(reply), Ok(applied)) if physical => {

@@ -23,7 +23,6 @@ use super::store_read::{StoreEvents, StoreRead};
 use super::stream::RequiredRoom;
 use super::{Chunk, HubMessage, STREAM_CAPACITY_CHUNKS, StreamId};
 use crate::mvcc::View;
-use crate::raft_node::RaftStatus;
 use crate::shared::{Actor, Context, Inbox, Published, panic_text, run_blocking};
 
 /// Cost of the turns in one round; see [`Pace`].
@@ -36,8 +35,6 @@ const LAG_INTERVAL: Duration = Duration::from_secs(1);
 pub struct HubEdges {
     /// The latest view of the store. May be ahead of the events that the hub has received.
     pub view: Published<View>,
-    /// Raft's status, for the term in response headers.
-    pub raft: Published<RaftStatus>,
 }
 
 /// A stream that can continue, and the events that were read for it.
@@ -301,8 +298,9 @@ impl WatchHub {
 
     /// Reads what other actors have published.
     fn refresh(&mut self) {
-        self.core.set_term(self.edges.raft.get().term);
-        self.core.set_compact_revision(self.edges.view.get().compact_revision());
+        let view = self.edges.view.get();
+        self.core.advance_term(&view);
+        self.core.set_compact_revision(view.compact_revision());
     }
 
     fn handle(&mut self, message: HubMessage, now: Instant) {

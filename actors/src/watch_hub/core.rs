@@ -103,6 +103,7 @@ pub(super) struct HubCore {
     pub(super) view: Arc<View>,
     /// The latest compact revision. May be ahead of the view's.
     pub(super) compact_revision: i64,
+    /// The applied term of the latest view with the same revision as `view`.
     pub(super) term: u64,
     /// One request's share of [`HubSettings::look_ahead_records`].
     pub(super) look_ahead_records: usize,
@@ -124,8 +125,8 @@ impl HubCore {
             run_queues: RunQueues::default(),
             deferred_progress: Vec::new(),
             compact_revision: view.compact_revision(),
+            term: view.applied_term(),
             view,
-            term: 0,
             look_ahead_records: settings.look_ahead_records,
             events_header: EncodedHeader::new(&settings.header(0, 0)),
             metrics,
@@ -137,9 +138,11 @@ impl HubCore {
         self.compact_revision = revision;
     }
 
-    /// Sets the raft term in response headers.
-    pub fn set_term(&mut self, term: u64) {
-        self.term = term;
+    /// Takes the term for response headers from a view, unless the shard lacks events of that view.
+    pub fn advance_term(&mut self, view: &View) {
+        if view.revision() == self.view.revision() {
+            self.term = self.term.max(view.applied_term());
+        }
     }
 
     /// Shares the look-ahead among this number of requests, which are handled before the next turn.
@@ -218,6 +221,7 @@ impl HubCore {
         }
         let first_revision = self.view.revision() + 1;
         self.view = Arc::clone(&batch.view);
+        self.advance_term(&batch.view);
         self.metrics.set_revision(self.view.revision());
         if batch.block.records.is_empty() {
             for range in self.ranges.skip_logging(&self.view, first_revision) {

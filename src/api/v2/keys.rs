@@ -124,7 +124,7 @@ async fn read(call: &Call, options: &Options) -> Result<Response, KeysError> {
     if options.is_quorum && call.parts.method == Method::GET {
         call.with_timeout(call.services.actors.read_index()).await?;
     }
-    let store = call.store();
+    let (term, store) = (applied_term(call), call.store());
     let path = &options.request.path;
     let found = store.get(path);
     let counters = &call.services.v2_reads;
@@ -139,7 +139,7 @@ async fn read(call: &Call, options: &Options) -> Result<Response, KeysError> {
         json::line("get", Some(&info), None, now())
     };
     let body = off_thread_if(bytes > SMALL_BYTES, render).await;
-    Ok(success(&call.services, StatusCode::OK, index, body.into()))
+    Ok(success(&call.services, StatusCode::OK, (index, term), body.into()))
 }
 
 /// Does work that may take long without delaying other requests.
@@ -171,17 +171,27 @@ async fn write(call: &Call, options: &Options) -> Result<Response, KeysError> {
         true => json::line(json::action_name(event.action), None, None, 0),
         false => render(event).await,
     };
-    Ok(success(&call.services, status, index, body.into()))
+    Ok(success(&call.services, status, (index, applied_term(call)), body.into()))
 }
 
 async fn render(event: Arc<Event>) -> String {
     off_thread_if(event.bytes() > SMALL_BYTES, move || json::event_line(&event, now())).await
 }
 
-fn success(services: &Services, status: StatusCode, index: u64, body: Body) -> Response {
+/// ApplyLoop publishes the v2 store ahead of the view, so a store that is taken later has reached this term.
+fn applied_term(call: &Call) -> u64 {
+    call.services.actors.view().applied_term()
+}
+
+fn success(
+    services: &Services,
+    status: StatusCode,
+    (index, term): (u64, u64),
+    body: Body,
+) -> Response {
     let raft = services.actors.raft_status();
     let numbers =
-        [(INDEX_HEADER, index), (RAFT_INDEX_HEADER, raft.committed), (RAFT_TERM_HEADER, raft.term)];
+        [(INDEX_HEADER, index), (RAFT_INDEX_HEADER, raft.committed), (RAFT_TERM_HEADER, term)];
     let mut headers = HeaderMap::from_iter([(CONTENT_TYPE, JSON)]);
     headers.extend(numbers.map(|(name, number)| (name, HeaderValue::from(number))));
     (status, headers, body).into_response()
@@ -211,7 +221,7 @@ impl Drop for Watch {
 fn watch(call: &Call, options: &Options) -> Result<Response, KeysError> {
     let services = &call.services;
     let receiver = services.actors.v2_store();
-    let store = call.store();
+    let (term, store) = (applied_term(call), call.store());
     let path = options.request.path.to_vec();
     let (mut next, mut events) = (store.index() + 1, VecDeque::new());
     if options.since > store.index() {
@@ -237,7 +247,7 @@ fn watch(call: &Call, options: &Options) -> Result<Response, KeysError> {
         is_done: false,
     };
     let body = Body::from_stream(stream::unfold(watch, Watch::next_line));
-    Ok(success(services, StatusCode::OK, store.index(), body))
+    Ok(success(services, StatusCode::OK, (store.index(), term), body))
 }
 
 impl Watch {

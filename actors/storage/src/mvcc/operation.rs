@@ -115,6 +115,8 @@ impl PartialEq for DeferredPairs {
 pub struct Applied {
     /// The store's revision after the operation.
     pub revision: i64,
+    /// The applied term of the first view that has the operation.
+    pub term: u64,
     /// The response, without the outer header.
     pub outcome: Outcome,
     /// The pairs that are too large for `outcome`.

@@ -157,7 +157,12 @@ impl Sim {
         }
         for (index, reply) in replies {
             let revision = i64::try_from(index).unwrap();
-            reply.send(Ok(Applied { revision, outcome: Outcome::Done, deferred: None }));
+            reply.send(Ok(Applied {
+                revision,
+                term: entry.term,
+                outcome: Outcome::Done,
+                deferred: None,
+            }));
         }
         self.complete(id, RaftCompletion::Applied { index });
     }
