@@ -12,6 +12,7 @@
 mod call;
 mod chunk_writer;
 mod codec;
+mod errors;
 mod json_values;
 mod openapi;
 mod request;
@@ -34,13 +35,13 @@ use http::header::{CONTENT_LENGTH, CONTENT_TYPE};
 use http::{HeaderValue, Method, Request, Response, StatusCode};
 use http_body::Frame;
 use http_body_util::{BodyExt, Full, StreamBody};
-use serde::Serialize;
+use tonic::Status;
 use tonic::body::Body;
 use tonic::codegen::StdError;
-use tonic::{Code, Status};
 
 use crate::services::{Services, uploads};
 use call::{Framing, Responses};
+use errors::{ErrorFormat, http_status};
 use json_values::JsonValues;
 use routes::Route;
 use transcode::JsonPiece;
@@ -65,6 +66,7 @@ where
     if let Some(route) = route.filter(|_| websocket::is_upgrade(&request)) {
         return websocket::accept(route, services, request);
     }
+    let errors = ErrorFormat::of(&services);
     let (head, body) = request.into_parts();
     let body_bytes = body.size_hint().exact();
     let received = Arc::new(AtomicU64::new(0));
@@ -79,10 +81,13 @@ where
         Some(route) if head.method == Method::POST => route,
         route => {
             values.discard_rest().await;
-            return reject(&match route {
-                Some(_) => Status::unimplemented("Method Not Allowed"),
-                None => Status::not_found("Not Found"),
-            });
+            return reject(
+                errors,
+                &match route {
+                    Some(_) => Status::unimplemented("Method Not Allowed"),
+                    None => Status::not_found("Not Found"),
+                },
+            );
         }
     };
     let reservation = match route.method.is_client_streaming() {
@@ -94,21 +99,21 @@ where
     let starting = Responses::start(route, services, &head.headers, values, framing);
     let mut responses = match uploads::release_after(reservation, missing_bytes, starting).await {
         Ok(responses) => responses,
-        Err(status) if route.is_stream() => return reject_stream(&status),
-        Err(status) => return reject(&status),
+        Err(status) if route.is_stream() => return reject_stream(errors, &status),
+        Err(status) => return reject(errors, &status),
     };
     let first = responses.next().await;
     if !route.is_stream() {
         return match first {
             Some(Ok(json)) if json.is_last => respond(StatusCode::OK, Full::new(json.text.into())),
             Some(Ok(first)) => long_response(first, responses),
-            Some(Err(status)) => reject(&status),
-            None => reject(&Status::internal("castd: a call ended without a response")),
+            Some(Err(status)) => reject(errors, &status),
+            None => reject(errors, &Status::internal("castd: a call ended without a response")),
         };
     }
     match first.transpose() {
-        Ok(first) => respond(StatusCode::OK, lines(route, first, responses, chunks)),
-        Err(status) => reject_stream(&status),
+        Ok(first) => respond(StatusCode::OK, lines(route, errors, first, responses, chunks)),
+        Err(status) => reject_stream(errors, &status),
     }
 }
 
@@ -142,12 +147,13 @@ fn long_response(first: JsonPiece, responses: Responses) -> Response<Body> {
 /// The responses of a stream, with a line each. With `chunks`, each line is one chunk.
 fn lines(
     route: &'static Route,
+    errors: ErrorFormat,
     first: Option<JsonPiece>,
     responses: Responses,
     chunks: Option<ChunkWriter>,
 ) -> impl http_body::Body<Data = Bytes, Error = Status> + Send {
-    let first = first.map(|piece| Ok(stream_item(Ok(piece))));
-    let pieces = stream::iter(first).chain(items(route, responses));
+    let first = first.map(|piece| Ok(item(route, errors, Ok(piece))));
+    let pieces = stream::iter(first).chain(items(route, errors, responses));
     StreamBody::new(pieces.map_ok(line).try_filter_map(move |piece| {
         let chunks = chunks.as_ref().filter(|_| !(piece.is_first && piece.is_last)).cloned();
         async move {
@@ -162,23 +168,26 @@ fn lines(
 /// cannot be written, and must abort the connection.
 fn items(
     route: &'static Route,
+    errors: ErrorFormat,
     responses: Responses,
 ) -> impl Stream<Item = Result<JsonPiece, Status>> + Send {
     stream::unfold(Some(responses), move |responses| async move {
         let mut responses = responses?;
         Some(match responses.next().await? {
-            Ok(piece) => (Ok(item(route, Ok(piece))), Some(responses)),
+            Ok(piece) => (Ok(item(route, errors, Ok(piece))), Some(responses)),
             Err(status) if responses.is_inside_message() => (Err(status), None),
-            Err(status) => (Ok(item(route, Err(status))), None),
+            Err(status) => (Ok(item(route, errors, Err(status))), None),
         })
     })
 }
 
 /// A piece of a response, or the error that ends the call.
-fn item(route: &Route, response: Result<JsonPiece, Status>) -> JsonPiece {
-    match route.is_stream() {
-        true => stream_item(response),
-        false => response.unwrap_or_else(|status| JsonPiece::whole(error_json(&status))),
+fn item(route: &Route, errors: ErrorFormat, response: Result<JsonPiece, Status>) -> JsonPiece {
+    match (route.is_stream(), response) {
+        (true, Ok(piece)) => piece.enclosed(r#"{"result":"#, "}"),
+        (true, Err(status)) => JsonPiece::whole(errors.stream(&status)),
+        (false, Ok(piece)) => piece,
+        (false, Err(status)) => JsonPiece::whole(errors.unary(&status)),
     }
 }
 
@@ -186,52 +195,15 @@ fn line(piece: JsonPiece) -> JsonPiece {
     piece.enclosed("", "\n")
 }
 
-/// A piece of a stream's response, or the error that ends the stream.
-fn stream_item(response: Result<JsonPiece, Status>) -> JsonPiece {
-    match response {
-        Ok(piece) => piece.enclosed(r#"{"result":"#, "}"),
-        Err(status) => JsonPiece::whole(error_json(&status)).enclosed(r#"{"error":"#, "}"),
-    }
-}
-
 /// The response of a call that has failed.
-fn reject(status: &Status) -> Response<Body> {
-    respond(http_status(status.code()), Full::new(error_json(status).into()))
+fn reject(errors: ErrorFormat, status: &Status) -> Response<Body> {
+    respond(http_status(status.code()), Full::new(errors.unary(status).into()))
 }
 
 /// The response of a stream that has failed before its first message.
-fn reject_stream(status: &Status) -> Response<Body> {
+fn reject_stream(errors: ErrorFormat, status: &Status) -> Response<Body> {
     respond(
         http_status(status.code()),
-        Full::new(line(stream_item(Err(status.clone()))).text.into()),
+        Full::new(line(JsonPiece::whole(errors.stream(status))).text.into()),
     )
-}
-
-fn error_json(status: &Status) -> Vec<u8> {
-    #[derive(Serialize)]
-    struct Error<'a> {
-        code: i32,
-        message: &'a str,
-    }
-    let error = Error { code: status.code().into(), message: status.message() };
-    serde_json::to_vec(&error).expect("numbers and strings can be written")
-}
-
-/// The HTTP status code of a gRPC status code, as in grpc-gateway.
-fn http_status(code: Code) -> StatusCode {
-    let number = match code {
-        Code::Ok => 200,
-        Code::InvalidArgument | Code::FailedPrecondition | Code::OutOfRange => 400,
-        Code::Unauthenticated => 401,
-        Code::PermissionDenied => 403,
-        Code::NotFound => 404,
-        Code::AlreadyExists | Code::Aborted => 409,
-        Code::ResourceExhausted => 429,
-        Code::Cancelled => 499,
-        Code::Unknown | Code::Internal | Code::DataLoss => 500,
-        Code::Unimplemented => 501,
-        Code::Unavailable => 503,
-        Code::DeadlineExceeded => 504,
-    };
-    StatusCode::from_u16(number).expect("all are valid")
 }

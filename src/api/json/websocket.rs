@@ -35,6 +35,7 @@ use tonic::Status;
 use tonic::body::Body;
 
 use super::call::{Framing, Responses};
+use super::errors::ErrorFormat;
 use super::json_values::JsonValues;
 use super::routes::Route;
 use super::transcode::JsonPiece;
@@ -77,16 +78,22 @@ pub(super) fn accept<B>(
     services: Arc<Services>,
     mut request: Request<B>,
 ) -> Response<Body> {
-    let headers = request.headers();
+    let (headers, errors) = (request.headers(), ErrorFormat::of(&services));
     let Some(key) = headers.get(SEC_WEBSOCKET_KEY).cloned() else {
-        return reject(&Status::invalid_argument("the header Sec-WebSocket-Key is missing"));
+        return reject(
+            errors,
+            &Status::invalid_argument("the header Sec-WebSocket-Key is missing"),
+        );
     };
     let protocol = headers.get(SEC_WEBSOCKET_PROTOCOL).and_then(|value| value.to_str().ok());
     let has_token = protocol.is_some_and(|protocol| protocol.starts_with("Bearer"));
     let headers = call_headers(headers);
     let upgrade = hyper::upgrade::on(&mut request);
     let Some(task) = request.extensions().get::<WebSocketTask>() else {
-        return reject(&Status::internal("castd: this connection cannot become a WebSocket"));
+        return reject(
+            errors,
+            &Status::internal("castd: this connection cannot become a WebSocket"),
+        );
     };
     *task.0.lock() = Some(Box::pin(serve(upgrade, route, services, headers)));
     let mut response = Response::new(Body::empty());
@@ -153,8 +160,9 @@ async fn serve(
         drop(socket);
         std::future::pending().await
     };
+    let errors = ErrorFormat::of(&services);
     let starting = Responses::start(route, services, &headers, values, Framing::Frames);
-    let pieces = starting.map(|started| pieces(route, started)).flatten_stream();
+    let pieces = starting.map(|started| pieces(route, errors, started)).flatten_stream();
     // Fails when the client has gone.
     let _ = tokio::select! {
         written = write_frames(pieces, control_frames, end_call, output) => written,
@@ -190,11 +198,12 @@ async fn receive(
 /// The pieces of a call's responses, and of its error. An error inside a response cannot be written.
 fn pieces(
     route: &'static Route,
+    errors: ErrorFormat,
     started: Result<Responses, Status>,
 ) -> impl Stream<Item = Result<JsonPiece, Status>> + Send + use<> {
     match started {
-        Ok(responses) => items(route, responses).left_stream(),
-        Err(status) => stream::iter([Ok(item(route, Err(status)))]).right_stream(),
+        Ok(responses) => items(route, errors, responses).left_stream(),
+        Err(status) => stream::iter([Ok(item(route, errors, Err(status)))]).right_stream(),
     }
 }
 
