@@ -19,7 +19,7 @@ use castd_tls::Connector;
 use futures::future::join_all;
 use rustix::fs::{Access, access};
 
-use super::check_advice::{commands_to_split, operations_to_avoid};
+use super::check_advice::{CALLS_THAT_NEED_A_LOGIN, commands_to_split, operations_to_avoid};
 use super::check_hashes::HashCheck;
 use super::check_memory::check_memory;
 use super::migration::{MigrationError, check_no_kept_files, has_etcd_data};
@@ -138,6 +138,7 @@ pub async fn check(config: &Config) -> CheckReport {
     report.add("free space", check_space(config));
     check_plan(config, &plan, &mut report);
     if let Ok(dialer) = dialer {
+        note_logins(config, &dialer, &mut report).await;
         check_cluster(config, &dialer, &mut report).await;
     }
     report
@@ -223,6 +224,20 @@ fn check_space(config: &Config) -> Result<String, Problem> {
     check(config.wal_dir(), RESERVE_BYTES)?;
     let free = check(config.snap_dir(), needed)?;
     Ok(format!("{} free, {} needed", human_bytes(free), human_bytes(needed)))
+}
+
+/// Warns of the calls that will need a login, unless this member's etcd is known to refuse them already.
+async fn note_logins(config: &Config, dialer: &Dialer, report: &mut CheckReport) {
+    if !stored_cluster(config).is_some_and(|stored| stored.auth.is_enabled()) {
+        return;
+    }
+    let urls: Vec<String> = config.advertise_peer_urls.iter().map(Url::to_string).collect();
+    let versions = remote::versions(&urls, Requests::new(dialer, REQUEST_TIMEOUT)).await;
+    let release = versions.and_then(|versions| EtcdRelease::parse(&versions.server));
+    // This was the last of etcd's fixes to permissions.
+    if release.is_none_or(|release| release.fix_for(Difference::TxnPermissions).is_some()) {
+        report.add_line("note", "clients", CALLS_THAT_NEED_A_LOGIN);
+    }
 }
 
 async fn check_cluster(config: &Config, dialer: &Dialer, report: &mut CheckReport) {

@@ -16,6 +16,13 @@ const TO_AVOID: [(Difference, &str); 3] = [
     ),
 ];
 
+/// The calls that older releases of etcd serve to anyone while authentication is enabled.
+pub(super) const CALLS_THAT_NEED_A_LOGIN: &str = "authentication is enabled. Like current releases of etcd, \
+    castd refuses calls that older releases serve without a login.\n    \
+    These need a login: MemberList, Status, Alarm, LeaseGrant, LeaseRevoke, LeaseKeepAlive, LeaseTimeToLive, LeaseLeases.\n    \
+    These need the role root: Compact, MoveLeader, Downgrade, and raising or disarming an alarm.\n    \
+    Update Patroni to 4.1.1 or newer first: older versions list the members without a login, and lose their primary";
+
 /// The operations to avoid while a peer runs this release.
 pub(super) fn operations_to_avoid(release: EtcdRelease) -> impl Iterator<Item = String> {
     TO_AVOID.into_iter().filter_map(move |(difference, advice)| {
