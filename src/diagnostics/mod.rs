@@ -101,6 +101,11 @@ pub(crate) struct Observer {
 }
 
 impl Observer {
+    /// The client's address, for logs.
+    pub(crate) fn remote_address(&self) -> String {
+        client::Client::new(self.remote, None).to_string()
+    }
+
     /// The observer for a connection of the same thread.
     pub(crate) fn for_connection(
         &self,

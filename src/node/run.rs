@@ -463,6 +463,8 @@ async fn serve_clients(
     };
     try_join(catching_up.clone().map(Ok), checking).await?;
     server.accept_clients();
+    // Testcontainers waits for this status.
+    tracing::info!(service = "", status = "SERVING", "grpc service status changed");
     tracing::info!("ready to serve client requests");
     for url in &config.listen.client_urls {
         let manner = if url.scheme().is_tls() { "securely" } else { "insecurely" };

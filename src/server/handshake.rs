@@ -83,6 +83,9 @@ impl Tls {
             .map_err(|error: io::Error| {
                 let remote = remote.map(|address| address.to_string()).unwrap_or_default();
                 match role {
+                    _ if is_abandoned(&error) => tracing::debug!(
+                        { "remote-addr" = remote, %error }, "connection closed during its TLS handshake"
+                    ),
                     Role::Peer => tracing::warn!(
                         { "remote-addr" = remote, %error }, "rejected connection on peer endpoint"
                     ),
@@ -93,6 +96,12 @@ impl Tls {
             })
             .ok()
     }
+}
+
+/// Whether a handshake has failed only because the client has closed the connection, as a TCP health check does.
+pub(crate) fn is_abandoned(error: &io::Error) -> bool {
+    use io::ErrorKind::{BrokenPipe, ConnectionReset, UnexpectedEof};
+    matches!(error.kind(), UnexpectedEof | ConnectionReset | BrokenPipe)
 }
 
 /// Checks that a certificate which names hosts or addresses is valid for `remote`.

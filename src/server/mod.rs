@@ -27,6 +27,7 @@ mod unread_body;
 
 pub(crate) use connection::{HEADER_TIMEOUT, client_builder, client_silence};
 pub use handshake::Tls;
+pub(crate) use handshake::is_abandoned;
 pub(crate) use listeners::bind_tcp;
 pub use listeners::{Listeners, Role};
 pub use options::{ConnectionLimits, Endpoint, ServerOptions};

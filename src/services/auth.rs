@@ -237,7 +237,8 @@ async fn verify_password(call: &Call, name: &str, password: &Secret) -> Result<u
         None => Err(Error::AuthFailed),
     };
     outcome.map_err(|error| {
-        tracing::warn!(user = name, %error, "invalid authentication was requested");
+        let remote = call.services.observer.remote_address();
+tracing::warn!({ user = name, "remote-addr" = remote, %error }, "invalid authentication was requested");
         error.into()
     })
 }

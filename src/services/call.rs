@@ -86,7 +86,8 @@ impl Call {
             }
         };
         let Some(caller) = caller else {
-            tracing::warn!("invalid auth token");
+            let remote = self.services.observer.remote_address();
+            tracing::warn!({ "remote-addr" = remote }, "invalid auth token");
             return Err(Error::InvalidAuthToken);
         };
         self.record.set_user(&caller.username);

@@ -47,7 +47,7 @@ use crate::api::grpc::{
     Method, announce_created_revision, created_revision, decompress, is_grpc, timeout,
     with_deadline, with_go_status,
 };
-use crate::server::{HEADER_TIMEOUT, Transport};
+use crate::server::{HEADER_TIMEOUT, Transport, is_abandoned};
 use crate::services::MESSAGE_OVERHEAD_BYTES;
 use crate::services::uploads::Uploads;
 
@@ -86,6 +86,7 @@ pub(super) async fn serve(
     let Some(tls) = tls else { return serve_connection(proxy, builder, socket).await };
     match tokio::time::timeout(CONNECT_TIMEOUT, tls.accept(socket)).await {
         Ok(Ok((socket, _))) => serve_connection(proxy, builder, socket).await,
+        Ok(Err(error)) if is_abandoned(&error) => {}
         Ok(Err(error)) => tracing::warn!(%error, "rejected a connection"),
         Err(_) => tracing::warn!("rejected a connection: TLS handshake timeout"),
     }
