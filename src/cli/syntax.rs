@@ -76,9 +76,21 @@ pub(super) fn subcommands_first(root: &Command, mut words: Vec<OsString>) -> Vec
     while let Some(word) = words.get(position).filter(|word| *word != "--") {
         if word.as_encoded_bytes().starts_with(b"-") {
             position += usize::from(takes_next_word(&path, word));
-        } else if word == "h" && path.len() == 1 && root.find_subcommand("history").is_some() {
-            // As in etcdctl, which has no `history`. clap's own command cannot get an alias.
-            words[position] = "help".into();
+        } else if is_help(path[path.len() - 1], word) {
+            // clap's own command can have no alias, and knows only the full names of commands.
+            let mut topic = path[path.len() - 1];
+            let rest = words.split_off(position).into_iter().skip(1);
+            words.push("help".into());
+            for word in rest {
+                match find_subcommand(topic, &word) {
+                    Some(found) => {
+                        topic = found;
+                        words.push(found.get_name().into());
+                    }
+                    None if topic.has_subcommands() => words.push(word),
+                    None => {}
+                }
+            }
             break;
         } else if let Some(subcommand) = find_subcommand(path[path.len() - 1], word) {
             path.push(subcommand);
@@ -90,6 +102,16 @@ pub(super) fn subcommands_first(root: &Command, mut words: Vec<OsString>) -> Vec
         position += 1;
     }
     words
+}
+
+/// Whether a word names the subcommand `help`. So does `h` beside `history`, which etcdctl does not have.
+fn is_help(parent: &Command, word: &OsStr) -> bool {
+    let is_prefix = !word.is_empty() && b"help".starts_with(word.as_encoded_bytes());
+    let is_rival =
+        |name: &str| name != "history" && name.as_bytes().starts_with(word.as_encoded_bytes());
+    is_prefix
+        && parent.has_subcommands()
+        && !parent.get_subcommands().map(Command::get_name).any(is_rival)
 }
 
 /// As in cobra, a flag of a subcommand that is not named yet is assumed to have a value.

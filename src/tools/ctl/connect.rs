@@ -268,9 +268,9 @@ fn hint(status: &Status) -> Option<&'static str> {
         "etcdserver: mvcc: required revision has been compacted" => {
             "the history before the last compaction is gone; leave out --rev to use the latest"
         }
-        "etcdserver: no leader" => "a majority of the members must run: endpoint health --cluster",
+        "etcdserver: no leader" => "a majority of the members must run: endpoint status --cluster",
         _ if status.code() == Code::DeadlineExceeded && text.ends_with("exceeded") => {
-            "check the members with: endpoint status --cluster"
+            "the member is slow or cut off; read its log, and compare the members with: endpoint status --cluster"
         }
         _ => return None,
     })

@@ -1,4 +1,4 @@
-//! Finds out why a server does not speak the client API. gRPC hides the reason, and HTTP/1.1 shows it.
+//! Finds out why a server does not serve a request. gRPC hides the reason, and HTTP/1.1 shows it.
 
 use std::time::Duration;
 
@@ -23,6 +23,9 @@ const SYMPTOMS: [&str; 6] = [
     "operation was canceled",
 ];
 
+/// The end of the error of a request that has reached a member, and got no answer.
+const UNANSWERED: &str = "context deadline exceeded\n";
+
 /// Whether the final error of this command may have none of the symptoms.
 pub(super) fn hides_symptoms(cli: &Cli) -> bool {
     matches!(
@@ -37,7 +40,10 @@ pub(super) fn hides_symptoms(cli: &Cli) -> bool {
 
 /// Replaces the hint of a failed command if an endpoint shows the cause.
 pub(super) async fn with_cause(mut failure: Failure, global: Global, is_silent: bool) -> Failure {
-    if !is_silent && !SYMPTOMS.iter().any(|symptom| failure.text.contains(symptom)) {
+    if !is_silent
+        && !failure.text.contains(UNANSWERED)
+        && !SYMPTOMS.iter().any(|symptom| failure.text.contains(symptom))
+    {
         return failure;
     }
     let Ok(Servers { options, .. }) = Servers::new(&Global { user: None, ..global }).await else {
@@ -57,11 +63,16 @@ pub(super) async fn with_cause(mut failure: Failure, global: Global, is_silent: 
 
 async fn probe(endpoint: &str, tls: Option<&Connector>) -> Option<String> {
     match fetch(endpoint, "/members", tls).await {
-        Ok(response) => response.headers().contains_key("x-etcd-cluster-id").then(|| {
-            format!(
-                "{endpoint} is a peer URL; --endpoints needs a client URL, usually with port 2379"
-            )
-        }),
+        Ok(response) if response.headers().contains_key("x-etcd-cluster-id") => Some(format!(
+            "{endpoint} is a peer URL; --endpoints needs a client URL, usually with port 2379"
+        )),
+        Ok(_) => {
+            // Unlike `endpoint status`, this needs no login, which is impossible without a quorum.
+            let health = fetch(endpoint, "/health?exclude=NOSPACE", tls).await.ok()?;
+            String::from_utf8_lossy(health.body()).contains("RAFT NO LEADER").then(|| {
+                format!("{endpoint} has no leader; a majority of the members must run and reach each other")
+            })
+        }
         Err(error) => {
             // The alert is the cause of hyper's error.
             let causes = format!("{error:?}");

@@ -23,12 +23,14 @@ pub(super) async fn endpoints(context: &Context, of_cluster: bool) -> Result<Vec
     if !of_cluster {
         return Ok(context.servers.options.endpoints.clone());
     }
-    let listed = context.connection.call(MemberListRequest { linearizable: true }).await;
-    let response = listed.map_err(|failure| {
+    let listed = context.connection.call(MemberListRequest { linearizable: false }).await;
+    let known = listed.map_err(|failure| {
         let text = "failed to fetch endpoints from etcd cluster member list";
         Failure::new(1, format!("{text}: {}", failure.text))
     })?;
-    Ok(response.members.into_iter().flat_map(|member| member.client_urls).collect())
+    // Without a quorum, the list that this member knows is the best one.
+    let current = context.connection.call(MemberListRequest { linearizable: true }).await;
+    Ok(current.unwrap_or(known).members.into_iter().flat_map(|member| member.client_urls).collect())
 }
 
 pub(super) async fn endpoint(
