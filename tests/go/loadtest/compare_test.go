@@ -50,7 +50,7 @@ func TestComparisonHasThreadsAndBareWrites(t *testing.T) {
 func TestComparisonResumesWatchersAndRestoresClusters(t *testing.T) {
 	t.Parallel()
 	rows := compare(t, "--members 3 --tls --auth --work watch-failover-20,restore-500")
-	for _, server := range []string{"castd", "etcd 3.7.1"} {
+	for _, server := range []string{"castd", "etcd 3.7.5"} {
 		wantMeasured(t, rows, "watch-failover-20 "+server, "resumed", "server CPU")
 		wantMeasured(t, rows, "restore-500 "+server, "ready", "restore")
 	}
@@ -70,7 +70,7 @@ func TestComparisonMeasuresLargeValuesBusyCoresAndCommands(t *testing.T) {
 	t.Parallel()
 	works := []string{"put-2:value=1MB:calls=5", "pages:value=4500:keys=600:page=500", "put-2:key=70:rate=20:busy=1"}
 	rows := compare(t, "--tls --auth --no-empty --work ctl-put-2,"+strings.Join(works, ","))
-	for _, server := range []string{" castd", " etcd 3.7.1"} {
+	for _, server := range []string{" castd", " etcd 3.7.5"} {
 		wantMeasured(t, rows, "ctl-put-2"+server, "command CPU")
 		for _, work := range works {
 			wantMeasured(t, rows, work+server, "p99.9", "server CPU")
