@@ -254,6 +254,7 @@ impl HubCore {
         }
         let previous_revision = self.view.revision();
         self.compact_revision = self.compact_revision.max(view.compact_revision());
+        self.term = self.term.max(view.applied_term());
         self.view = view;
         self.metrics.set_revision(self.view.revision());
         self.ranges.clear_logs();
