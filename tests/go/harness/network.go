@@ -8,6 +8,9 @@ import (
 	"os"
 	"os/exec"
 	"runtime"
+	"slices"
+	"strconv"
+	"strings"
 	"sync"
 	"sync/atomic"
 	"syscall"
@@ -23,6 +26,8 @@ const (
 	testHost = 254
 	// queueMax is the longest time that a packet waits for a narrow link. Further packets are lost.
 	queueMax = 100 * time.Millisecond
+	// PeerTLS is the flag for TLS between the members of a Network.
+	PeerTLS = "--peer-auto-tls"
 )
 
 // MainInOwnNetwork is like Main, for packages that create a Network. It needs root, and `ip`.
@@ -43,6 +48,8 @@ type Path struct {
 	Loss float64
 	// DropsNewConnections drops the packets that open a connection.
 	DropsNewConnections bool
+	// Rejects answers each packet with a reset, as a firewall may.
+	Rejects bool
 	// PacketBytesMax drops larger packets without notice, as a wrong MTU does. It is zero for no limit.
 	PacketBytesMax int
 }
@@ -76,7 +83,8 @@ type Network struct {
 
 var subnets atomic.Uint32
 
-// StartNetwork starts a cluster of a binary on a network without faults.
+// StartNetwork starts a cluster of a binary on a network without faults. With the flag PeerTLS, the peer URLs
+// have https.
 func StartNetwork(t testing.TB, path string, size int, seed int64, flags ...string) *Network {
 	t.Helper()
 	c, err := prepareCluster(path, size, flags)
@@ -87,19 +95,51 @@ func StartNetwork(t testing.TB, path string, size int, seed int64, flags ...stri
 	names, err := net.ListenPacket("udp4", netip.AddrPortFrom(n.address(testHost), nameServerPort).String())
 	Fatal(t, err)
 	n.Names = serveNames(t, names, nil)
+	scheme := security().Scheme
+	if slices.Contains(flags, PeerTLS) {
+		scheme = "https"
+	}
 	for i, s := range c.Members {
-		s.namespace, s.nameServer = n.attach(t, byte(i+1)), n.Names
+		n.Place(t, s, i)
 		s.removeOnCleanup(t)
-		address := n.Address(i)
-		n.Names.SetAddresses(s.Name+".test", address)
-		Fatal(t, s.takeAddresses(address.String()+":2379", address.String()+":2381", s.Name+".test:2380"))
-		s.SetFlags(append([]string{"--listen-peer-urls=" + security().Scheme + "://0.0.0.0:2380"}, flags...)...)
+		s.frontURL, s.listenPeerURL = scheme+"://"+s.PeerAddr, scheme+"://0.0.0.0:2380"
 	}
 	for _, s := range c.Members {
 		s.setInitialCluster("new", c.Members...)
 	}
 	c.StartAll(t)
 	return n
+}
+
+// Place gives a stopped member a new machine at n.Address(host), and points its name there.
+func (n *Network) Place(t testing.TB, s *Server, host int) {
+	t.Helper()
+	s.namespace, s.nameServer = n.attach(t, byte(host+1)), n.Names
+	address := n.Address(host)
+	n.Names.SetAddresses(s.Name+".test", address)
+	Fatal(t, s.takeAddresses(address.String()+":2379", address.String()+":2381", s.Name+".test:2380"))
+}
+
+// Vanish ends the first machine of a member. No packet tells the others.
+func (n *Network) Vanish(t testing.TB, member int) {
+	t.Helper()
+	Fatal(t, n.device(byte(member+1)).Close())
+	n.Members[member].Kill(t)
+}
+
+// UnacknowledgedBytes returns the data in the server's open sockets that an address has not acknowledged.
+func (s *Server) UnacknowledgedBytes(t testing.TB, to string) (sum int) {
+	t.Helper()
+	out, err := exec.Command("nsenter", "--net", "--target", fmt.Sprint(s.Pid()), "ss", "-Htnp", "dst", to).Output()
+	Fatal(t, err)
+	for line := range strings.Lines(string(out)) {
+		if strings.Contains(line, fmt.Sprintf("pid=%d,", s.Pid())) && !strings.HasPrefix(line, "SYN-SENT") {
+			bytes, err := strconv.Atoi(strings.Fields(line)[2])
+			Fatal(t, err)
+			sum += bytes
+		}
+	}
+	return sum
 }
 
 // StartGRPCProxy starts a gRPC proxy of the cluster's binary in front of a member. The proxy has its own
@@ -244,6 +284,10 @@ func (n *Network) send(t testing.TB, from, to byte, data []byte) {
 	if r.DropsNewConnections && opensConnection(data) || n.random.Float64() < r.Loss || r.freeAt.Sub(now) > queueMax {
 		return
 	}
+	if r.Rejects {
+		_, _ = n.devices[from].Write(resetFor(data)) // a packet may be lost
+		return
+	}
 	if r.PacketBytesMax > 0 && len(data) > r.PacketBytesMax {
 		return
 	}
@@ -260,10 +304,4 @@ func (n *Network) send(t testing.TB, from, to byte, data []byte) {
 		}
 	default:
 	}
-}
-
-func opensConnection(data []byte) bool {
-	const syn, ack = 0x02, 0x10
-	flags := int(data[0]&0xf)*4 + 13
-	return data[9] == unix.IPPROTO_TCP && flags < len(data) && data[flags]&(syn|ack) == syn
 }

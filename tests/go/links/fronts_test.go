@@ -149,13 +149,7 @@ func TestMemberBehindAWrongMTUHasNoLeaderUntilItsRepair(t *testing.T) {
 			t.Parallel()
 			n := start(t, 1, [3]bool{true, true, true})
 			n.MakeLeader(t, n.Members[leader])
-			setPaths := func(path harness.Path) {
-				for near := range far {
-					n.SetPath(t, near, far, path)
-					n.SetPath(t, far, near, path)
-				}
-			}
-			setPaths(harness.Path{PacketBytesMax: 1400})
+			setFarPaths(t, n, harness.Path{PacketBytesMax: 1400})
 			// Each leader must have large entries, also the next one.
 			for _, s := range []*harness.Server{n.Members[leader], n.Members[1]} {
 				keepWriting(t, s, 2, 4000, 100*time.Millisecond)
@@ -167,7 +161,7 @@ func TestMemberBehindAWrongMTUHasNoLeaderUntilItsRepair(t *testing.T) {
 				return nil
 			})
 			put(t, n.Members[0], "without the far member", 4000)
-			setPaths(harness.Path{})
+			setFarPaths(t, n, harness.Path{})
 			put(t, n.Members[far], "repaired", 4000)
 		})
 	}

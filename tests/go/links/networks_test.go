@@ -121,10 +121,20 @@ func start(t *testing.T, seed int64, isCastd [3]bool, flags ...string) *harness.
 	return n
 }
 
-func TestGeneratedNetworksCarryCastdWhereTheyCarryEtcd(t *testing.T) {
-	clusters := map[string][3]bool{
-		"etcd": {}, "castd": {true, true, true}, "castd is far": {far: true}, "etcd is far": {true, true, false},
+// clusters says which members run castd. The cluster "etcd" is the judge.
+var clusters = map[string][3]bool{
+	"etcd": {}, "castd": {true, true, true}, "castd is far": {far: true}, "etcd is far": {true, true, false},
+}
+
+// setFarPaths sets both directions between the far member and each other one.
+func setFarPaths(t *testing.T, n *harness.Network, path harness.Path) {
+	for near := range far {
+		n.SetPath(t, near, far, path)
+		n.SetPath(t, far, near, path)
 	}
+}
+
+func TestGeneratedNetworksCarryCastdWhereTheyCarryEtcd(t *testing.T) {
 	harness.EachSeed(t, 1, func(t *testing.T, random *rand.Rand) {
 		seed := random.Int63()
 		for name, draw := range conditions {

@@ -4,12 +4,15 @@ import (
 	"encoding/binary"
 	"encoding/json"
 	"fmt"
+	"net"
 	"path/filepath"
 	"regexp"
 	"strings"
 	"testing"
 
 	"castd.test/conformance/harness"
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"google.golang.org/grpc/metadata"
 )
 
 // findLine returns the fields of the only line with this message.
@@ -75,8 +78,43 @@ func TestMemberLogsMessagesOfEtcd(t *testing.T) {
 			waitForLog(t, s, fmt.Sprintf(`"finished scheduled compaction","compact-revision":%d,`, put.Header.Revision))
 		}
 		s.Stop(t)
-		waitForLog(t, s, "published local member to cluster through raft", "serving client traffic", "request stats", "closed etcd server")
+		waitForLog(t, s, "published local member to cluster through raft", "serving client traffic", `"status":"SERVING"`, "request stats", "closed etcd server")
 		harness.Equal(t, "compactions", strings.Count(s.Log(t), "finished scheduled compaction"), 2)
+	}
+}
+
+func TestOnlyAFailedHandshakeIsAWarning(t *testing.T) {
+	authority, err := harness.NewAuthority(t.TempDir())
+	harness.Fatal(t, err)
+	pair, err := authority.Issue("server", nil)
+	harness.Fatal(t, err)
+	for _, binary := range []string{harness.Etcd(t, "3.7"), castd} {
+		secure := harness.FreeAddr()
+		s := harness.StartBinary(t, binary, "--cert-file="+pair.CertFile, "--key-file="+pair.KeyFile, "--listen-client-urls=http://$ADDR,https://"+secure)
+		for _, text := range []string{"", "", "this is not TLS"} {
+			conn, err := net.Dial("tcp", secure)
+			harness.Fatal(t, err)
+			fmt.Fprint(conn, text)
+			harness.Fatal(t, conn.(*net.TCPConn).CloseWrite())
+			_, _ = conn.Read(make([]byte, 100)) // waits for the end of the handshake
+			conn.Close()
+		}
+		waitForLog(t, s, "rejected connection")
+		s.Stop(t)
+		findLine(t, s.Log(t), "rejected connection on client endpoint")
+	}
+}
+
+func TestWarningsAboutLoginsNameTheClient(t *testing.T) {
+	s, ctx := harness.StartAlone(t), harness.Context(t, testTimeout)
+	s.EnableAuth(t)
+	auth := pb.NewAuthClient(s.Conn(t))
+	_, _ = auth.Authenticate(ctx, &pb.AuthenticateRequest{Name: "root", Password: "wrong"})
+	_, _ = auth.UserList(metadata.AppendToOutgoingContext(ctx, "token", "wrong.1"), &pb.AuthUserListRequest{})
+	for _, message := range []string{"invalid authentication was requested", "invalid auth token"} {
+		waitForLog(t, s, message)
+		host, _, _ := net.SplitHostPort(fmt.Sprint(findLine(t, s.Log(t), message)["remote-addr"]))
+		harness.Equal(t, message, host, "127.0.0.1")
 	}
 }
 

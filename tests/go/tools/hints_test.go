@@ -43,3 +43,23 @@ func TestMistypedNameGetsTheNearestOne(t *testing.T) {
 	}
 	wantText(t, shell.Run(t, "etcd --help").Stdout, "castd check [flags]")
 }
+
+func TestTimeoutWithoutQuorumLeadsToItsCause(t *testing.T) {
+	t.Parallel()
+	c := harness.StartCluster(t, 2)
+	c.Members[1].Kill(t)
+	shell := harness.NewShell(t, "ETCDCTL_ENDPOINTS="+c.Members[0].URL(), "ETCDCTL_COMMAND_TIMEOUT=500ms")
+	for _, command := range []string{"put k v", "get k", "--user a:b get k", "endpoint health"} {
+		shell.WaitFor(t, `etcdctl `+command+` 2>errors || grep 'Hint: .* has no leader' errors`)
+	}
+	shell.WaitFor(t, `etcdctl endpoint status --cluster >status || grep 'etcdserver: no leader' status`)
+}
+
+func TestHelpTakesAbbreviatedCommands(t *testing.T) {
+	shell := harness.NewShell(t)
+	for short, full := range map[string]string{
+		"help compact": "compaction", "h mem li": "member list", "help get key": "get", "member help li": "member list", "endpoint hea -h": "endpoint health",
+	} {
+		wantText(t, shell.Run(t, "etcdctl "+short).Stdout, "ctl "+full)
+	}
+}
