@@ -90,6 +90,11 @@ fn propose_in_term(
     outcome
 }
 
+/// A proposal is dropped if its client has left.
+fn keep_waiting(outcome: oneshot::Receiver<Result<Applied, Error>>) {
+    std::mem::forget(outcome);
+}
+
 fn read(core: &mut RaftCore<()>) -> oneshot::Receiver<Result<(), Error>> {
     let (reply, outcome) = oneshot::channel();
     core.request(vec![RaftMessage::ReadIndex(ReadReply(reply))]);
@@ -102,12 +107,11 @@ fn leader_appends_no_more_than_its_backlog_until_its_disk_answers() {
     let effects = process(&mut core);
     run_until_idle(&mut core, effects);
     let put = PutRequest { value: vec![0; 1 << 20].into(), ..PutRequest::default() };
-    let mut outcomes = Vec::new();
     for id in 1..=40 {
         let header = RequestHeader { id, proposer: ME, ..RequestHeader::default() };
         let data = encode_request(&header, Op::Put(put.clone()));
         let (reply, outcome) = Reply::new(None, None);
-        outcomes.push(outcome);
+        keep_waiting(outcome);
         core.request(vec![RaftMessage::Propose(Propose { id, data, only_in_term: None, reply })]);
     }
     let effects = process(&mut core);
@@ -123,7 +127,7 @@ fn only_voter_leads_and_commits_in_order_once_its_disk_answers() {
     assert!(effects.committed.is_empty(), "nothing is committed before it is on disk");
     run_until_idle(&mut core, effects);
     for id in 1..=5 {
-        drop(propose(&mut core, id));
+        keep_waiting(propose(&mut core, id));
     }
     let effects = process(&mut core);
     let data = run_until_idle(&mut core, effects);
@@ -139,7 +143,7 @@ fn read_waits_until_earlier_commits_are_applied() {
     run_until_idle(&mut core, effects);
     assert_eq!(early.try_recv(), Ok(Ok(())));
 
-    drop(propose(&mut core, 1));
+    keep_waiting(propose(&mut core, 1));
     let effects = process(&mut core);
     let ready = effects.appends.last().unwrap().ready_number;
     let mut effects = Effects::default();
@@ -161,7 +165,7 @@ fn appends_and_commits_stay_within_their_windows() {
     run_until_idle(&mut core, effects);
     let mut appends = Vec::new();
     for id in 0..3 * APPEND_WINDOW as u64 {
-        drop(propose(&mut core, id));
+        keep_waiting(propose(&mut core, id));
         appends.extend(process(&mut core).appends);
     }
     assert_eq!(appends.len(), APPEND_WINDOW, "the disk has not answered");
@@ -186,7 +190,7 @@ fn log_in_memory_is_compacted_when_entries_are_applied() {
     let effects = process(&mut core);
     run_until_idle(&mut core, effects);
     for id in 0..200 {
-        drop(propose(&mut core, id));
+        keep_waiting(propose(&mut core, id));
         let effects = process(&mut core);
         run_until_idle(&mut core, effects);
     }
@@ -202,7 +206,7 @@ fn restart_continues_after_the_last_applied_entry() {
     let state = effects.appends.iter().filter_map(|a| a.hard_state).next_back().unwrap();
     run_until_idle(&mut core, effects);
     for id in 1..=3 {
-        drop(propose(&mut core, id));
+        keep_waiting(propose(&mut core, id));
     }
     let effects = process(&mut core);
     entries.extend(effects.appends.iter().flat_map(|append| append.entries.clone()));
@@ -242,7 +246,7 @@ fn proposal_for_another_term_fails_without_an_entry() {
     run_until_idle(&mut core, effects);
     let term = core.node.raft.term;
     let mut outdated = propose_in_term(&mut core, 1, Some(term - 1));
-    drop(propose_in_term(&mut core, 2, Some(term)));
+    keep_waiting(propose_in_term(&mut core, 2, Some(term)));
     let effects = process(&mut core);
     assert_eq!(run_until_idle(&mut core, effects), [data(2)]);
     assert_eq!(outdated.try_recv(), Ok(Err(Error::LeaderChanged)));

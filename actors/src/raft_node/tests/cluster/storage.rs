@@ -159,7 +159,7 @@ impl Sim {
             let revision = i64::try_from(index).unwrap();
             reply.send(Ok(Applied {
                 revision,
-                term: entry.term,
+                term: self.members[&id].state.term,
                 outcome: Outcome::Done,
                 deferred: None,
             }));
