@@ -161,7 +161,7 @@ func TestSecondExportForAnOlderEtcdIsRefused(t *testing.T) {
 
 // etcd creates the directories of users and roles by paths with a slash at the end.
 func TestV2RoleOfEtcdSurvivesTheWayBack(t *testing.T) {
-	for name, program := range map[string]string{"castd": castd(), "last release": tool(t, "CASTD_LAST_RELEASE_BIN")} {
+	for name, program := range map[string]string{"castd": castd(), "ea0acc4": tool(t, "CASTD_EA0ACC4_BIN")} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			etcd := harness.Etcd(t, "3.5")

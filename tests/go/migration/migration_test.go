@@ -235,16 +235,16 @@ func TestDirectoryOfFailedFirstStartIsUsed(t *testing.T) {
 
 // Members of the previous version and of this one work together while a cluster is upgraded.
 func TestRollingUpgradeKeepsServing(t *testing.T) {
-	for _, variable := range []string{"CASTD_PREVIOUS_BIN", "CASTD_LAST_RELEASE_BIN"} {
+	for _, variable := range []string{"CASTD_PREVIOUS_BIN", "CASTD_EA0ACC4_BIN", "CASTD_LAST_RELEASE_BIN"} {
 		t.Run(variable, func(t *testing.T) { upgrade(t, harness.StartClusterOf(t, tool(t, variable), 3)) })
 	}
 }
 
-// The last release has imported such data without the record of the bump, and so has a hash of its own.
+// ea0acc4 has imported such data without the record of the bump, and so has a hash of its own.
 func TestRollingUpgradeAfterABumpPassesAllChecks(t *testing.T) {
 	cluster := harness.StartEtcds(t, "3.7", 3, harness.CorruptionChecks("3.7")...)
 	cluster.Restore(t, cluster.Members[0].Backup(t), []string{harness.Etcdutl(t)}, harness.BumpFlags...)
-	cluster.UseBinary(tool(t, "CASTD_LAST_RELEASE_BIN"))
+	cluster.UseBinary(tool(t, "CASTD_EA0ACC4_BIN"))
 	cluster.StartAll(t)
 	upgrade(t, cluster)
 	checks := func() (count int) {

@@ -83,9 +83,9 @@ func TestLogThatEndsThePreviousVersionIsApplied(t *testing.T) {
 	harness.Equal(t, "keys", harness.FormatKeys(found.Kvs), "deep")
 }
 
-// The last release logs this update, and then cannot apply it.
+// ea0acc4 logs this update, and then cannot apply it.
 func TestLogWithAnUpdateOfMemberZeroIsApplied(t *testing.T) {
-	s := harness.StartBinary(t, tool(t, "CASTD_LAST_RELEASE_BIN"), harness.FastFlags...)
+	s := harness.StartBinary(t, tool(t, "CASTD_EA0ACC4_BIN"), harness.FastFlags...)
 	_, _ = s.Client(t).MemberUpdate(harness.Context(t, testTimeout), 0, []string{harness.FreeURL()})
 	s.WaitForExit(t)
 	restart(t, s, castd(), new(int64))
