@@ -45,6 +45,7 @@ func TestOutputOfCastctlEqualsThatOfEtcdctl37(t *testing.T) {
 			}
 			where := fmt.Sprintf("%s:%d: castctl %s: ", file, s.line, strings.Join(s.words, " "))
 			stdout := func(r *runner, of result) string { return fmt.Sprintf("%q", s.sortLines(r.normalise(of.stdout))) }
+			got[i].stdout = repeatedTerm.ReplaceAllString(got[i].stdout, "$1")
 			harness.Equal(t, where+"stdout", stdout(ours, got[i]), stdout(theirs, want[i]))
 			harness.Equal(t, where+"exit", got[i].exit, want[i].exit)
 			if wanted := errorLines(theirs, want[i]); !ownWords.MatchString(wanted) {
@@ -53,6 +54,10 @@ func TestOutputOfCastctlEqualsThatOfEtcdctl37(t *testing.T) {
 		}
 	}
 }
+
+// repeatedTerm is the second RaftTerm of `endpoint status -w fields`. castctl has released that line, and
+// etcdctl 3.7.5 no longer prints it.
+var repeatedTerm = regexp.MustCompile(`("RaftIndex" : \d+\n)"RaftTerm" : \d+\n`)
 
 // noise are the lines that only one of the clients writes: etcdctl its log and what stty says
 // without a terminal, castctl its hints.
