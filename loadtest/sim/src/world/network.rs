@@ -30,6 +30,9 @@ use crate::trace::Trace;
 const LANE_PACKETS_MAX: usize = 64;
 /// Time until a member notices that its packets are not received.
 const LINK_TIMEOUT: Nanos = 2 * SECOND;
+/// The silence timeout of real connections.
+const RETRANSMIT_TIMEOUT: Nanos = 5 * SECOND;
+const RETRANSMIT_INTERVAL: Nanos = 100 * MS;
 const QUESTION_TIMEOUT: Nanos = 7 * SECOND;
 const SNAPSHOT_CHUNK_BYTES: usize = 128 << 10;
 /// Transmission time of snapshots.
@@ -113,6 +116,7 @@ pub(crate) struct Packet {
     to: u64,
     to_incarnation: u16,
     lane: Lane,
+    sent_at: Nanos,
     payload: Payload,
 }
 
@@ -129,6 +133,11 @@ enum Payload {
 }
 
 impl Payload {
+    fn has_proposal(&self) -> bool {
+        let Self::Messages(messages) = self else { return false };
+        messages.iter().any(|(_, bytes)| decode(bytes).msg_type() == MessageType::MsgPropose)
+    }
+
     fn record_loss(&self, now: Nanos, trace: &mut Trace) {
         let Self::Messages(messages) = self else { return };
         for (_, message) in messages.iter() {
@@ -235,7 +244,9 @@ impl World {
                 *last = at;
             }
             *self.network.in_flight.entry(lane_key).or_default() += 1;
-            let packet = Packet { from, from_incarnation, to, to_incarnation, lane, payload };
+            let sent_at = self.now;
+            let packet =
+                Packet { from, from_incarnation, to, to_incarnation, lane, sent_at, payload };
             self.schedule(at - self.now, Event::Deliver(Box::new(packet)));
         }
     }
@@ -260,6 +271,12 @@ impl World {
         let in_flight = self.network.in_flight.entry((from, to, lane)).or_default();
         *in_flight = in_flight.saturating_sub(1);
         if self.network.cut.contains(&(from, to)) {
+            // TCP delivers a packet after a short cut. That matters for proposals, which raft does not repeat.
+            if self.now < packet.sent_at + RETRANSMIT_TIMEOUT && packet.payload.has_proposal() {
+                self.drop_packet(from, from_incarnation, to, LINK_TIMEOUT, &packet.payload);
+                *self.network.in_flight.entry((from, to, lane)).or_default() += 1;
+                return self.schedule(RETRANSMIT_INTERVAL, Event::Deliver(Box::new(packet)));
+            }
             self.monitor.count("message blocked");
             packet.payload.record_loss(self.now, &mut self.trace);
             return self.drop_packet(from, from_incarnation, to, LINK_TIMEOUT, &packet.payload);
