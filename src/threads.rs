@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use castd_actors::Code;
-use castd_actors::shared::lower_priority;
+use castd_actors::framework::lower_priority;
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 

@@ -10,15 +10,15 @@ use std::time::{Duration, Instant};
 use actix::Actor;
 use bytes::Bytes;
 use castd_actors::cluster::{ClusterState, MemberInfo};
+use castd_actors::framework::{
+    Driver, Inbox, Mailbox, MailboxRegistry, Published, Publisher, Runtime,
+};
 use castd_actors::mvcc::Store;
 use castd_actors::peer_transport::{
     PeerEdges, PeerMessage, PeerMetrics, PeerService, PeerSettings, PeerStatus, PeerTransport,
     QuestionHandler, ServiceEdges, SnapshotSource,
 };
 use castd_actors::raft_node::RaftInbound;
-use castd_actors::shared::{
-    Driver, Inbox, Mailbox, MailboxRegistry, Published, Publisher, Runtime,
-};
 use castd_actors::snapshot::Export;
 use castd_actors::{Error, Identity};
 use castd_proto::castdpb::{Answer, Question};

@@ -14,12 +14,12 @@
 //! | [`peer_transport`] | connections to the other members |
 //!
 //! Three modules have no actor. [`data_dir`] opens a member's data, [`actor_system`] starts the actors
-//! and is the API for the network services, and [`shared`] has mailboxes and the driver. The store,
+//! and is the API for the network services, and [`framework`] has mailboxes and the driver. The store,
 //! the file formats and the other code that needs no actors are in [`castd_storage`]; each module here
 //! re-exports its part.
 //!
 //! Actors send messages through bounded mailboxes, and publish immutable states. Only the holder of a
-//! [`shared::Publisher`] can replace such a state. ARCHITECTURE.md lists the little memory that is shared.
+//! [`framework::Publisher`] can replace such a state. ARCHITECTURE.md lists the little memory that is shared.
 
 pub mod actor_system;
 pub mod apply_loop;
@@ -27,11 +27,11 @@ pub mod checkpointer;
 pub mod cluster_monitor;
 pub mod compactor;
 pub mod data_dir;
+pub mod framework;
 pub mod lease_manager;
 pub mod mvcc;
 pub mod peer_transport;
 pub mod raft_node;
-pub mod shared;
 pub mod wal_writer;
 pub mod watch_hub;
 
@@ -50,11 +50,13 @@ pub use castd_storage::{EtcdVersion, block_file, etcd, log_entry, mixed, v2};
 pub use castd_storage::{disk, space};
 #[cfg(any(test, feature = "sim"))]
 pub use data_dir::sim;
+// The path of version 0.2.
+pub use framework as shared;
+pub use framework::{Code, Error, MailboxStats};
 pub use mvcc::{Applied, HashKv, Outcome, View};
 pub use mvcc::{quota, snapshot, summary};
 pub use raft_node::RaftStatus;
 pub use raft_node::proposer;
-pub use shared::{Code, Error, MailboxStats};
 pub use wal_writer::Identity;
 pub use watch_hub::prefix;
 pub use watch_hub::{Chunk, StreamRequest, WatchStreamHandle};

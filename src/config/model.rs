@@ -324,7 +324,7 @@ impl Config {
 
     /// The timeout of client requests: five seconds for queues and the disk, and two elections.
     pub fn request_timeout(&self) -> Duration {
-        castd_actors::shared::request_timeout(self.election_timeout())
+        castd_actors::framework::request_timeout(self.election_timeout())
     }
 
     /// The directory with all data of the member: `<data-dir>/member`.

@@ -7,7 +7,7 @@ use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
-use castd_actors::shared::lower_priority;
+use castd_actors::framework::lower_priority;
 use castd_tls::{Acceptor, Certificate};
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};

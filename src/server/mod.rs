@@ -40,8 +40,8 @@ use std::time::{Duration, Instant};
 
 use actix_rt::ArbiterHandle;
 use castd_actors::ActorSystem;
+use castd_actors::framework::Throttle;
 use castd_actors::peer_transport::{PeerSettings, http2};
-use castd_actors::shared::Throttle;
 use prometheus::Registry;
 use tokio::net::{TcpListener, TcpStream, UnixListener, UnixStream};
 use tokio::sync::{mpsc, watch};

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use castd_actors::shared::ticks;
+use castd_actors::framework::ticks;
 use castd_actors::{ActorSystem, Error};
 use futures::StreamExt;
 use futures::future::BoxFuture;
@@ -69,7 +69,7 @@ impl ServiceOptions {
 
     /// How long a proposal or a read index may take.
     pub fn request_timeout(&self) -> Duration {
-        castd_actors::shared::request_timeout(self.election_timeout)
+        castd_actors::framework::request_timeout(self.election_timeout)
     }
 }
 

@@ -27,6 +27,10 @@ use crate::cluster_monitor::{
 };
 use crate::compactor::{Compactor, CompactorEdges, CompactorMessage, CompactorSettings, Schedule};
 use crate::data_dir::Opened;
+use crate::framework::{
+    Clock, Credits, FatalReport, Inbox, Mailbox, MailboxRegistry, Published, Publisher,
+    ThreadInbox, ThreadMailbox, request_timeout,
+};
 use crate::lease_manager::{
     KEEP_ALIVES_MAX, KeepAliveQueue, KeepAliveSettings, LeaseCore, LeaseEdges, LeaseManager,
     LeaseMessage, LeaseMetrics, LeaseSettings,
@@ -43,10 +47,6 @@ use crate::proposer::Proposer;
 use crate::raft_node::{
     LogStore, PromotionMetrics, RaftCompletion, RaftCore, RaftEdges, RaftInbound, RaftMessage,
     RaftMetrics, RaftNode, RaftSettings, RaftStatus,
-};
-use crate::shared::{
-    Clock, Credits, FatalReport, Inbox, Mailbox, MailboxRegistry, Published, Publisher,
-    ThreadInbox, ThreadMailbox, request_timeout,
 };
 use crate::v2::V2Store;
 use crate::wal_writer::{

@@ -7,11 +7,11 @@ use prometheus::Registry;
 
 use crate::cluster_monitor::MonitorSettings;
 use crate::compactor::{AutoCompaction, ScrubPace};
+use crate::framework::FatalReport;
 use crate::mvcc::CheckpointPolicy;
 use crate::peer_transport::{Dialer, EtcdLimits};
 use crate::quota::Quota;
 use crate::raft_node::{MembershipRules, RaftBudgets};
-use crate::shared::FatalReport;
 
 /// Where WatchHub's shards run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -5,13 +5,13 @@ use super::config::{ActorSystemConfig, Budgets};
 use crate::apply_loop::{ApplyMessage, TokenUse};
 use crate::cluster_monitor::MonitorMessage;
 use crate::compactor::CompactorMessage;
+use crate::framework::{
+    Inbox, Mailbox, MailboxRegistry, REQUEST_OVERHEAD_BYTES, ThreadInbox, ThreadMailbox,
+};
 use crate::lease_manager::LeaseMessage;
 use crate::mvcc::MvccMessage;
 use crate::peer_transport::PeerMessage;
 use crate::raft_node::{RaftCompletion, RaftInbound, RaftMessage};
-use crate::shared::{
-    Inbox, Mailbox, MailboxRegistry, REQUEST_OVERHEAD_BYTES, ThreadInbox, ThreadMailbox,
-};
 use crate::watch_hub::HubMessage;
 
 /// Completions for RaftNode: its windows and one checkpoint.

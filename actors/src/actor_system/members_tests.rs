@@ -13,9 +13,9 @@ use super::{
 };
 use crate::cluster::{ClusterState, MemberInfo};
 use crate::compactor::{AutoCompaction, ScrubPace};
+use crate::framework::{Driver, Error, Runtime};
 use crate::mvcc::CheckpointPolicy;
 use crate::quota::Quota;
-use crate::shared::{Driver, Error, Runtime};
 use crate::sim::{SimDisk, open};
 use crate::wal_writer::Identity;
 

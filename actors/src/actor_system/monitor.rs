@@ -8,8 +8,8 @@ use crate::EtcdVersion;
 use crate::cluster_monitor::{
     Admission, InitialCheckError, MonitorMessage, MonitorStatus, Quarantine,
 };
+use crate::framework::Error;
 use crate::mvcc::HashKv;
-use crate::shared::Error;
 
 impl ActorSystem {
     /// Runs the checks that must precede the first client, and begins the periodic checks. Call it once,

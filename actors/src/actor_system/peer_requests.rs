@@ -7,9 +7,9 @@ use futures::future::BoxFuture;
 use super::handle::ActorSystem;
 use crate::EtcdVersion;
 use crate::cluster_monitor::Quarantine;
+use crate::framework::Error;
 use crate::mvcc::HashKv;
 use crate::peer_transport::QuestionHandler;
-use crate::shared::Error;
 
 impl QuestionHandler for ActorSystem {
     fn answer(&self, _from: u64, question: Question) -> BoxFuture<'_, Result<Answer, Error>> {

@@ -12,10 +12,10 @@ use futures::{FutureExt, StreamExt};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep_until};
 
+use crate::framework::{Error, Inbox, Mailbox, MailboxRegistry};
 use crate::mvcc::{Delivery, ReplySender};
 use crate::proposer::ReadWaiter;
 use crate::raft_node::{RaftMessage, ReadReply, read_spacing};
-use crate::shared::{Error, Inbox, Mailbox, MailboxRegistry};
 
 /// Batches of replies that may wait for the thread.
 const REPLY_BATCHES_MAX: usize = 256;

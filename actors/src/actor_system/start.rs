@@ -9,9 +9,9 @@ use super::config::{ActorSystemConfig, WatchThreads};
 use super::handle::ActorSystem;
 use crate::checkpointer::Checkpointer;
 use crate::data_dir::Opened;
+use crate::framework::{FatalReport, Runtime, named_arbiter};
 use crate::mvcc::MvccHandle;
 use crate::peer_transport::PeerTransport;
-use crate::shared::{FatalReport, Runtime, named_arbiter};
 use crate::wal_writer::{WalHandle, WalMessage};
 use crate::watch_hub::WatchHub;
 

@@ -6,12 +6,12 @@ use std::time::Instant;
 use super::{ApplyCore, ApplyMessage, Committed, Install, Plan, TokenUse};
 use crate::auth::{SimpleTokens, TokenChange};
 use crate::compactor::CompactorMessage;
+use crate::framework::{
+    Actor, Context, FatalReport, Inbox, Mailbox, Publisher, SendError, ThreadMailbox,
+};
 use crate::mvcc::{ApplyBatch, MvccMessage, OperationKind};
 use crate::peer_transport::PeerMessage;
 use crate::raft_node::RaftCompletion;
-use crate::shared::{
-    Actor, Context, FatalReport, Inbox, Mailbox, Publisher, SendError, ThreadMailbox,
-};
 use crate::v2::V2Store;
 
 /// ApplyLoop's connections to other actors.

@@ -11,9 +11,9 @@ use tracing::info;
 
 use crate::auth::{Access, Secret, TokenChange};
 use crate::cluster::ClusterState;
+use crate::framework::Error;
 use crate::log_entry::Rules;
 use crate::mvcc::Outcome;
-use crate::shared::Error;
 
 /// Whether [`apply`] applies the operation.
 pub(super) fn is_auth_operation(op: &Op) -> bool {

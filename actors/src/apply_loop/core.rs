@@ -10,10 +10,10 @@ use raft::eraftpb::{ConfChange, Entry, EntryType};
 use super::{Committed, CommittedEntry, auth, membership};
 use crate::auth::{Access, Caller, TokenChange};
 use crate::cluster::ClusterState;
+use crate::framework::{Error, InjectedFault, is_injected};
 use crate::log_entry::{Rules, decode_request, has_put};
 use crate::mixed::{PeerRules, remove_outer_ranges};
 use crate::mvcc::{ApplyBatch, Operation, OperationKind, OperationName, Outcome};
-use crate::shared::{Error, InjectedFault, is_injected};
 
 /// The effects of committed entries.
 #[derive(Debug)]

@@ -3,9 +3,9 @@
 use raft::eraftpb::{ConfChange, ConfChangeType, Entry, EntryType};
 
 use crate::cluster::{ClusterState, MemberChange};
+use crate::framework::{Error, InjectedFault, is_injected};
 use crate::log_entry::{conf_change, decode_member_change};
 use crate::mvcc::OperationName;
-use crate::shared::{Error, InjectedFault, is_injected};
 
 /// An applied or refused change.
 #[derive(Debug)]

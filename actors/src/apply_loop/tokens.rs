@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use castd_storage::auth::Secret;
 
-use crate::shared::Clock;
+use crate::framework::Clock;
 
 /// A login copies one shard of the tokens, and the list of shards.
 const SHARDS: usize = 512;

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use super::metrics::CheckpointMetrics;
 use super::{CheckpointEvents, CheckpointJob, CheckpointMessage, CheckpointStore};
-use crate::shared::{
+use crate::framework::{
     Actor, Context, MailboxRegistry, Runtime, SendError, ThreadInbox, ThreadMailbox,
 };
 

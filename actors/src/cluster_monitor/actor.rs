@@ -16,11 +16,11 @@ use super::{
     Admission, Digests, MonitorMessage, MonitorMetrics, MonitorSettings, MonitorStatus, Quarantine,
     StoreHashes, Version,
 };
+use crate::framework::{Actor, Clock, Context, Inbox, Mailbox, Published, Publisher, run_blocking};
 use crate::mvcc::View;
 use crate::peer_transport::{PeerMessage, PeerStatus};
 use crate::proposer::Proposer;
 use crate::raft_node::{RaftMessage, RaftStatus};
-use crate::shared::{Actor, Clock, Context, Inbox, Mailbox, Published, Publisher, run_blocking};
 
 /// The interval of ticks, and so the precision of ClusterMonitor's pauses and timeouts.
 pub const TICK: Duration = Duration::from_millis(100);

@@ -14,9 +14,9 @@ use super::peers::Peers;
 use super::versions::{Version, is_downgraded, next_version};
 use super::{MonitorStatus, StoreHashes};
 use crate::auth::Caller;
+use crate::framework::{Error, Published};
 use crate::peer_transport::PeerStatus;
 use crate::proposer::Proposer;
-use crate::shared::{Error, Published};
 
 /// Runs the checks. It has no state of its own, so each check runs on a clone while the actor goes on.
 #[derive(Clone, Debug)]

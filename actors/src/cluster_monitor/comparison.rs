@@ -13,8 +13,8 @@ use super::checks::Checks;
 use super::majority::{Digest, Digests, Verdict};
 use super::peers::Answers;
 use crate::cluster::quorum;
+use crate::framework::Error;
 use crate::mvcc::HashKv;
-use crate::shared::Error;
 
 /// A peer has this long for its hash, as in etcd, or [`ANSWER_FACTOR`] times as long as this member took.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(7);

@@ -6,8 +6,8 @@ use castd_proto::castdpb::answer;
 
 use super::peers::Answers;
 use crate::cluster::quorum;
+use crate::framework::Error;
 use crate::mvcc::HashKv;
-use crate::shared::Error;
 
 /// Why a member must not begin to serve clients.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]

@@ -1,7 +1,7 @@
 //! The hashes of this member's store.
 
+use crate::framework::{Error, Published, run_blocking};
 use crate::mvcc::{HashKv, View};
-use crate::shared::{Error, Published, run_blocking};
 
 /// Looks up or computes hashes of the store. Cheap to clone; usable from any thread.
 #[derive(Clone, Debug)]

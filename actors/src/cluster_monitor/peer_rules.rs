@@ -7,10 +7,10 @@ use castd_proto::etcdserverpb::internal_raft_request::Op;
 
 use crate::auth::{AuthState, Caller};
 use crate::cluster::ClusterState;
+use crate::framework::Error;
 use crate::log_entry::introduced_in;
 use crate::mixed::{Difference, PeerRules, Program, check_proposal};
 use crate::peer_transport::PeerStatus;
-use crate::shared::Error;
 
 /// Checks that all members know an operation, and apply it with the same result as this member.
 pub(super) fn check_members_can_apply(

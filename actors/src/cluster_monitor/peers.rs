@@ -5,9 +5,9 @@ use std::time::Duration;
 use castd_proto::castdpb::{answer, question};
 use futures::future::join_all;
 
+use crate::framework::{Clock, Error, Mailbox, Published};
 use crate::mvcc::View;
 use crate::peer_transport::{PeerMessage, ask_peer};
-use crate::shared::{Clock, Error, Mailbox, Published};
 
 /// Timeout for the versions of one member.
 const INFO_TIMEOUT: Duration = Duration::from_secs(3);

@@ -5,11 +5,11 @@ use castd_proto::etcdserverpb::internal_raft_request::Op;
 
 use super::peer_rules::check_members_can_apply;
 use crate::auth::Caller;
+use crate::framework::{Error, Published};
 use crate::mixed::{Difference, check_permissions, has_nested_txn};
 use crate::mvcc::{MvccHandle, View};
 use crate::peer_transport::PeerStatus;
 use crate::proposer::Proposer;
-use crate::shared::{Error, Published};
 
 /// The state that the check reads. The check runs in the caller's task.
 #[derive(Debug)]

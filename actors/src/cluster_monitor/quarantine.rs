@@ -7,7 +7,7 @@ use std::fs::{self, File};
 use std::io;
 use std::path::Path;
 
-use crate::shared::Error;
+use crate::framework::Error;
 
 /// Whether a member is quarantined. An empty file beside its checkpoints keeps that across restarts.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

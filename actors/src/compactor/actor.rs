@@ -6,13 +6,13 @@ use std::time::Duration;
 
 use super::{CompactorMessage, Schedule};
 use crate::auth::Caller;
+use crate::framework::{
+    Actor, Context, Error, Inbox, Published, Publisher, ThreadMailbox, lower_priority,
+};
 use crate::mvcc::{HashKv, MayWait, MvccMessage, QueryReply, View};
 use crate::proposer::Proposer;
 use crate::quota::Quota;
 use crate::raft_node::RaftStatus;
-use crate::shared::{
-    Actor, Context, Error, Inbox, Published, Publisher, ThreadMailbox, lower_priority,
-};
 use castd_proto::etcdserverpb::alarm_request::AlarmAction;
 use castd_proto::etcdserverpb::internal_raft_request::Op;
 use castd_proto::etcdserverpb::{AlarmRequest, AlarmType, CompactionRequest};

@@ -12,11 +12,13 @@ use super::holders::Holders;
 use super::keep_alives::{Action, Effects, KeepAliveQueue, Role};
 use super::replies::{FollowerBatches, KeepAliveReply, Receiver};
 use super::{LeaseCore, LeaseMessage, LeaseMetrics};
+use crate::framework::{
+    Actor, Context, Error, Inbox, InjectedFault, Mailbox, Published, is_injected,
+};
 use crate::mvcc::LeaseChange;
 use crate::peer_transport::{PeerMessage, PeerStatus};
 use crate::proposer::Proposer;
 use crate::raft_node::{RaftMessage, RaftStatus, ReadReply};
-use crate::shared::{Actor, Context, Error, Inbox, InjectedFault, Mailbox, Published, is_injected};
 
 /// The interval at which the leader looks for expired leases.
 pub const TICK: Duration = Duration::from_millis(100);

@@ -7,8 +7,8 @@ use std::task::Waker;
 use prometheus::Registry;
 
 use super::*;
+use crate::framework::{Clock, Credits, Driver, MailboxRegistry, Runtime};
 use crate::lease_manager::{KeepAliveSettings, LeaseSettings};
-use crate::shared::{Clock, Credits, Driver, MailboxRegistry, Runtime};
 
 /// A follower's manager with this number of leases of ten seconds.
 fn manager(leases: i64, leases_per_step: usize) -> (LeaseManager, Mailbox<LeaseMessage>) {

@@ -13,8 +13,8 @@ use std::ops::Bound::{self, Excluded, Unbounded};
 use super::Remaining;
 use super::clock::LeaseClock;
 use super::schedule::{Garbage, Lease, Schedule};
+use crate::framework::{InjectedFault, is_injected};
 use crate::mvcc::LeaseChange;
-use crate::shared::{InjectedFault, is_injected};
 
 /// Limit of a batch of revocations when there are no other writes.
 const BATCH_MAX_IDLE: usize = 128;

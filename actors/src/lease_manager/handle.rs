@@ -11,11 +11,11 @@ use tokio::time::{Instant, sleep_until, timeout};
 
 use super::{LEASES_PER_PAGE, LeaseMessage};
 use crate::auth::Access;
+use crate::framework::{Error, Mailbox, Published};
 use crate::mvcc::{MvccHandle, MvccMessage, View};
 use crate::peer_transport::{PeerMessage, PeerStatus, ask_peer};
 use crate::proposer::Proposer;
 use crate::raft_node::RaftStatus;
-use crate::shared::{Error, Mailbox, Published};
 
 /// Pause before a failed request to the same leader is retried.
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);

@@ -22,7 +22,7 @@ use std::collections::BTreeMap;
 use std::mem;
 
 use super::core::{KeepAliveOutcome, LeaseCore};
-use crate::shared::{Error, InjectedFault, is_injected};
+use crate::framework::{Error, InjectedFault, is_injected};
 
 /// Limits of the queue.
 #[derive(Clone, Copy, Debug)]

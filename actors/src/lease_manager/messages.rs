@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 
+use crate::framework::Error;
 use crate::mvcc::LeaseChange;
-use crate::shared::Error;
 
 /// A message to LeaseManager.
 #[derive(Debug)]

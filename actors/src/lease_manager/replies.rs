@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 
 use super::keep_alives::STILL_WAITING;
-use crate::shared::Error;
+use crate::framework::Error;
 
 /// The receiver of the answer to one keep-alive.
 #[derive(Debug)]

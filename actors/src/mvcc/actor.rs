@@ -19,12 +19,12 @@ use crate::apply_loop::Install;
 use crate::auth::Access;
 use crate::checkpointer::{CheckpointWritten, CheckpointerHandle};
 use crate::compactor::CompactorMessage;
+use crate::framework::{
+    Actor, Context, Error, InjectedFault, Mailbox, Publisher, ThreadInbox, is_injected,
+};
 use crate::lease_manager::LeaseMessage;
 use crate::quota::{LEASE_COST_BYTES, Quota, put_cost_bytes, txn_cost_bytes};
 use crate::raft_node::RaftCompletion;
-use crate::shared::{
-    Actor, Context, Error, InjectedFault, Mailbox, Publisher, ThreadInbox, is_injected,
-};
 use crate::snapshot::Export;
 use crate::summary::{Detail, Summary};
 use crate::wal_writer::Identity;

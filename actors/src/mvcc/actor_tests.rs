@@ -19,10 +19,10 @@ use crate::checkpointer::{
     CheckpointWritten, Checkpointer, LoadVisitor, StoreError, checkpoint_writer,
 };
 use crate::cluster::ClusterState;
+use crate::framework::{Inbox, MailboxRegistry, Published, Publisher, Runtime, ThreadMailbox};
 use crate::lease_manager::LeaseMessage;
 use crate::quota::Quota;
 use crate::raft_node::RaftCompletion;
-use crate::shared::{Inbox, MailboxRegistry, Published, Publisher, Runtime, ThreadMailbox};
 use crate::snapshot::{Export, ReceivedSnapshot, SnapshotReceiver};
 use crate::wal_writer::Identity;
 use crate::watch_hub::HubMessage;

@@ -10,8 +10,8 @@ use prometheus::IntGauge;
 
 use super::{Origin, Store, StoreMeta, View};
 use crate::checkpointer::{CheckpointJob, CheckpointWritten, CheckpointerHandle, Reclaim};
+use crate::framework::{InjectedFault, Mailbox, SendError, is_injected};
 use crate::raft_node::RaftCompletion;
-use crate::shared::{InjectedFault, Mailbox, SendError, is_injected};
 use crate::wal_writer::Identity;
 
 /// A checkpoint is also due when the entries since the last one took this long to apply, as a start would

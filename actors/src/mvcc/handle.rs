@@ -5,7 +5,7 @@ use std::sync::Arc;
 use tokio::sync::Semaphore;
 
 use super::{LeaseKeys, MvccMessage, QueryReply};
-use crate::shared::{Error, ThreadMailbox};
+use crate::framework::{Error, ThreadMailbox};
 use crate::snapshot::Export;
 
 /// Sends queries to Mvcc. Cheap to clone.

@@ -9,7 +9,7 @@ use crate::apply_loop::Install;
 use crate::auth::Access;
 use crate::checkpointer::CheckpointWritten;
 use crate::cluster::ClusterState;
-use crate::shared::Error;
+use crate::framework::Error;
 use crate::snapshot::Export;
 use crate::watch_hub::EventBlock;
 

@@ -9,7 +9,7 @@ use prometheus::{
 };
 
 use super::{OperationName, Writes};
-use crate::shared::Error;
+use crate::framework::Error;
 
 /// The metrics of Mvcc.
 #[derive(Debug)]

@@ -6,7 +6,7 @@ use std::time::Instant;
 use tokio::sync::oneshot;
 
 use super::Applied;
-use crate::shared::{Error, Mailbox, Permit};
+use crate::framework::{Error, Mailbox, Permit};
 
 /// The sending end for an operation's outcome, with the permit that admitted the request.
 pub struct Reply {

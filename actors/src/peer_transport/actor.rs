@@ -23,10 +23,10 @@ use super::snapshot::pace::SnapshotPace;
 use super::unknown_peers::UnknownPeers;
 use super::wire::{CallMetadata, Refusal};
 use crate::cluster::ClusterState;
+use crate::framework::{Actor, Context, Inbox, Mailbox, Published, Publisher, Throttle};
 use crate::mixed::Program;
 use crate::mvcc::View;
 use crate::raft_node::RaftInbound;
-use crate::shared::{Actor, Context, Inbox, Mailbox, Published, Publisher, Throttle};
 
 /// How often links are restarted and removed.
 const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(1);

@@ -6,8 +6,8 @@ use prometheus::Registry;
 
 use super::*;
 use crate::cluster::MemberInfo;
+use crate::framework::{Error, MailboxRegistry};
 use crate::mvcc::Store;
-use crate::shared::{Error, MailboxRegistry};
 use crate::snapshot::Export;
 use crate::wal_writer::Identity;
 

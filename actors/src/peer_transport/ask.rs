@@ -5,7 +5,7 @@ use tokio::sync::oneshot;
 
 use super::PeerMessage;
 use crate::auth::Secret;
-use crate::shared::{Error, Mailbox};
+use crate::framework::{Error, Mailbox};
 
 /// Asks the member `to` through PeerTransport's mailbox. `token` is the client's token, if the question is
 /// asked for a client.

@@ -15,8 +15,8 @@ use super::wire::Refusal;
 use crate::auth::Secret;
 use crate::cluster::ClusterState;
 use crate::etcd::StreamKind;
+use crate::framework::Error;
 use crate::mixed::Program;
-use crate::shared::Error;
 
 /// Messages to PeerTransport.
 #[derive(Debug)]

@@ -13,7 +13,7 @@ use prometheus::{
 };
 
 use super::link::directions::Blocked;
-use crate::shared::Published;
+use crate::framework::Published;
 
 /// The label of callers without a link.
 const UNKNOWN_CALLER: &str = "unknown";

@@ -10,7 +10,7 @@ use tokio::sync::Semaphore;
 
 use super::connect::dialer::{Dialer, HttpConnection, Timeouts};
 use crate::EtcdVersion;
-use crate::shared::request_timeout;
+use crate::framework::request_timeout;
 use crate::wal_writer::Identity;
 
 /// Maximum size of a message, as in etcd. Must exceed the largest entry that any member accepts

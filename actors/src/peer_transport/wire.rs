@@ -12,7 +12,7 @@ use tonic::{Code, Request, Status};
 use super::link::queue::Lane;
 use super::settings::PeerSettings;
 use crate::cluster::ClusterState;
-use crate::shared::Error;
+use crate::framework::Error;
 use crate::wal_writer::Identity;
 
 const CLUSTER_ID: &str = "castd-cluster-id";

@@ -10,8 +10,10 @@ use super::metrics::RaftMetrics;
 use super::read_index::read_spacing;
 use super::status::RaftStatus;
 use crate::apply_loop::{ApplyMessage, Install};
+use crate::framework::{
+    Actor, Context, FatalReport, Inbox, Mailbox, Published, Publisher, SendError,
+};
 use crate::peer_transport::{PeerMessage, PeerStatus};
-use crate::shared::{Actor, Context, FatalReport, Inbox, Mailbox, Published, Publisher, SendError};
 use crate::snapshot::ReceivedSnapshot;
 use crate::wal_writer::{WalHandle, WalMessage};
 

@@ -33,8 +33,8 @@ use super::snapshots::Snapshots;
 use super::status::{RaftStatus, replication_progress};
 use super::validation::{self, Verdict};
 use crate::apply_loop::{Committed, CommittedEntry};
+use crate::framework::{Error, InjectedFault, is_injected};
 use crate::mvcc::Reply;
-use crate::shared::{Error, InjectedFault, is_injected};
 use crate::snapshot::ReceivedSnapshot;
 use crate::wal_writer::Append;
 

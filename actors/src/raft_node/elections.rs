@@ -14,7 +14,7 @@ use super::failover::Failover;
 use super::internals;
 use super::log_store::LogStore;
 use super::settings::RaftSettings;
-use crate::shared::Error;
+use crate::framework::Error;
 
 /// A requested leadership transfer without an outcome.
 #[derive(Debug)]

@@ -12,11 +12,11 @@ use tokio::time::timeout;
 use super::{PromotionMetrics, RaftMessage, RaftStatus};
 use crate::auth::Secret;
 use crate::cluster::{MemberChange, MemberInfo, quorum};
+use crate::framework::{Error, Mailbox, Published};
 use crate::mixed;
 use crate::mvcc::View;
 use crate::peer_transport::{PeerMessage, PeerStatus, ask_peer};
 use crate::proposer::Proposer;
-use crate::shared::{Error, Mailbox, Published};
 
 /// A member counts as connected when its link has been active for this long, as in etcd.
 const HEALTHY_AFTER: Duration = Duration::from_secs(5);

@@ -6,7 +6,7 @@ use raft::RawNode;
 use raft::eraftpb::{ConfChange, ConfChangeType, ConfState, Entry, EntryType};
 
 use super::log_store::LogStore;
-use crate::shared::{InjectedFault, is_injected};
+use crate::framework::{InjectedFault, is_injected};
 
 #[derive(Debug, Default)]
 pub(super) struct Membership {

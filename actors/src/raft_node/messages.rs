@@ -4,8 +4,8 @@ use bytes::Bytes;
 use raft::eraftpb::{ConfChange, Message};
 use tokio::sync::oneshot;
 
+use crate::framework::Error;
 use crate::mvcc::Reply;
-use crate::shared::Error;
 use crate::snapshot::ReceivedSnapshot;
 
 /// A request of this member's services or of another actor.

@@ -2,7 +2,7 @@
 
 use prometheus::{IntCounter, IntCounterVec, Opts, Registry};
 
-use crate::shared::Error;
+use crate::framework::Error;
 
 /// Counts promotions of learners, under etcd's names.
 #[derive(Clone, Debug)]

@@ -17,9 +17,9 @@ use raft::{Raft, RawNode, StateRole};
 
 use super::flow_control::{MESSAGE_BYTES_MAX, UNCOMMITTED_BYTES_MAX};
 use super::log_store::LogStore;
+use crate::framework::{Error, InjectedFault, is_injected};
 use crate::log_entry::proposal_id;
 use crate::mvcc::Reply;
-use crate::shared::{Error, InjectedFault, is_injected};
 
 /// Approximate bytes of an entry beside its data.
 const ENTRY_BYTES: usize = 48;

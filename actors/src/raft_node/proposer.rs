@@ -11,10 +11,10 @@ use tokio::sync::oneshot;
 
 use crate::auth::Caller;
 use crate::cluster::MemberChange;
+use crate::framework::{Credits, Error, Mailbox, Permit, Share};
 use crate::log_entry::{conf_change, encode_request};
 use crate::mvcc::{Applied, CommitNotice, Reply, ReplySender};
 use crate::raft_node::{Propose, ProposeMembers, RaftMessage, ReadReply};
-use crate::shared::{Credits, Error, Mailbox, Permit, Share};
 
 /// Answers a read when its index is applied.
 pub(crate) type ReadWaiter = oneshot::Sender<Result<(), Error>>;
@@ -174,7 +174,7 @@ mod tests {
     use futures::FutureExt;
 
     use super::*;
-    use crate::shared::MailboxRegistry;
+    use crate::framework::MailboxRegistry;
 
     #[test]
     fn write_passes_the_flood_of_another_connection() {

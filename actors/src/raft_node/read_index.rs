@@ -11,7 +11,7 @@ use raft::RawNode;
 
 use super::log_store::LogStore;
 use super::messages::ReadReply;
-use crate::shared::{Error, InjectedFault, is_injected};
+use crate::framework::{Error, InjectedFault, is_injected};
 
 /// The time between the starts of two overlapping read index requests. It grows with the requests that are
 /// `under_way`, which limits their number to about 10 for a round trip of 50 ms, and 35 for 600 ms.

@@ -3,7 +3,7 @@
 use raft::{Raft, StateRole};
 
 use super::log_store::LogStore;
-use crate::shared::{Error, Published};
+use crate::framework::{Error, Published};
 
 /// Committed entries that may wait to be applied before clients' requests are
 /// refused, as in etcd.

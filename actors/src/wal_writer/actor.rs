@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use super::{Wal, WalError, WalEvents, WalMessage, WalMetrics};
-use crate::shared::{
+use crate::framework::{
     Actor, Context, InjectedFault, MailboxRegistry, ThreadInbox, ThreadMailbox, is_injected,
 };
 

@@ -11,7 +11,7 @@ use prometheus::Registry;
 use raft::eraftpb::{Entry, HardState};
 
 use super::*;
-use crate::shared::{Driver, MailboxRegistry, Runtime, SendError};
+use crate::framework::{Driver, MailboxRegistry, Runtime, SendError};
 use crate::sim::SimDisk;
 
 const IDENTITY: Identity = Identity { cluster_id: 0xc1, member_id: 0x11 };

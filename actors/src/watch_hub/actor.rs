@@ -22,8 +22,8 @@ use super::pace::Pace;
 use super::store_read::{StoreEvents, StoreRead};
 use super::stream::RequiredRoom;
 use super::{Chunk, HubMessage, STREAM_CAPACITY_CHUNKS, StreamId};
+use crate::framework::{Actor, Context, Inbox, Published, panic_text, run_blocking};
 use crate::mvcc::View;
-use crate::shared::{Actor, Context, Inbox, Published, panic_text, run_blocking};
 
 /// Cost of the turns in one round; see [`Pace`].
 const TURN_BUDGET: usize = 64;

@@ -12,7 +12,7 @@ use super::{
     Chunk, HubMessage, ReaderThread, STREAM_CAPACITY_CHUNKS, StreamId, StreamRequest,
     UNANSWERED_REQUESTS_MAX,
 };
-use crate::shared::{Error, Mailbox, SendError};
+use crate::framework::{Error, Mailbox, SendError};
 
 /// Opens watch streams. Cheap to clone.
 #[derive(Clone, Debug)]

@@ -9,8 +9,8 @@ use super::options::WatchOptions;
 use super::stream::{Watcher, WatcherGroup, WatcherPosition};
 use super::{CreatedRevision, StreamId, StreamRequest};
 use crate::auth::Access;
+use crate::framework::Error;
 use crate::mvcc::{KeyRange, Record, View};
-use crate::shared::Error;
 
 /// The watch id in responses that concern the whole stream, or a watcher that was not created.
 pub(super) const NO_WATCHER: i64 = -1;

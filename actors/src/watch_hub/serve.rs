@@ -12,8 +12,8 @@ use super::requests::NO_WATCHER;
 use super::run_queue::{QueueKind, UNSYNCED_TURN_COST};
 use super::store_read::StoreRead;
 use super::stream::{Delivery, RequiredRoom, Watcher};
+use crate::framework::{InjectedFault, is_injected};
 use crate::mvcc::NotInMemory;
-use crate::shared::{InjectedFault, is_injected};
 
 /// Maximum number of steps in a turn. Only reached by groups without matching events: others
 /// fill the chunk before.

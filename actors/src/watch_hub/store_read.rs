@@ -6,8 +6,8 @@ use bytes::Bytes;
 
 use super::encode::{COPIED_BYTES_MAX, EncodedEvents, encode_event, encode_event_with_prev_kv};
 use super::options::WatchOptions;
+use crate::framework::{InjectedFault, is_injected};
 use crate::mvcc::{EventFilter, KeyRange, MayWait, NotInMemory, PieceLimits, View};
-use crate::shared::{InjectedFault, is_injected};
 
 /// Reads the next events of an unsynced watcher group from the store.
 #[derive(Debug)]

@@ -22,7 +22,7 @@ mod trace;
 mod world;
 
 #[cfg(feature = "fault-injection")]
-pub use castd_actors::shared::InjectedFault;
+pub use castd_actors::framework::InjectedFault;
 pub use coverage::{Counts, Coverage};
 pub use plan::Profile;
 pub use run::{Outcome, Settings, run};

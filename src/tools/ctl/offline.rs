@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use castd_actors::shared::run_blocking;
+use castd_actors::framework::run_blocking;
 
 use super::args::Global;
 use crate::cli::{self, Failure, Format};

@@ -210,9 +210,9 @@ impl Cluster {
     }
 
     /// The answer of a member to another one that takes it for the leader.
-    fn ask(&mut self, to: usize, ids: &[i64]) -> Result<Vec<i64>, crate::shared::Error> {
+    fn ask(&mut self, to: usize, ids: &[i64]) -> Result<Vec<i64>, crate::framework::Error> {
         if self.members[to].is_paused {
-            return Err(crate::shared::Error::Timeout);
+            return Err(crate::framework::Error::Timeout);
         }
         self.update_role(to);
         let mut queue = std::mem::replace(
@@ -232,7 +232,7 @@ impl Cluster {
         }
         std::mem::swap(&mut queue, &mut self.members[to].queue);
         let all: Option<Vec<i64>> = ids.iter().map(|id| ttls.get(id).copied().flatten()).collect();
-        all.ok_or(crate::shared::Error::NotLeader)
+        all.ok_or(crate::framework::Error::NotLeader)
     }
 
     /// A client receives the answer to a keep-alive.

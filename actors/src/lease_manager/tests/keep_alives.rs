@@ -1,7 +1,7 @@
 //! The queue of keep-alives.
 
 use super::*;
-use crate::shared::Error;
+use crate::framework::Error;
 
 const LEADER: Role = Role::Leader(1);
 const FOLLOWER: Role = Role::Follower(7);

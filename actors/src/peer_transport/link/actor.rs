@@ -13,12 +13,12 @@ use super::directions::Directions;
 use super::lane_states::LaneStates;
 use super::message_lane::MessageLane;
 use super::queue::{BULK_QUEUE, Lane, LaneReceiver, LaneSender, URGENT_QUEUE, lane_queue};
+use crate::framework::Publisher;
 use crate::mixed::Program;
 use crate::peer_transport::messages::Protocol;
 use crate::peer_transport::metrics::LinkMetrics;
 use crate::peer_transport::rafthttp::OutgoingStreams;
 use crate::peer_transport::snapshot::lane::{OutgoingSnapshot, SnapshotLane, SnapshotSource};
-use crate::shared::Publisher;
 
 /// Maximum number of queued questions.
 const QUESTION_QUEUE: usize = CALLS_MAX;

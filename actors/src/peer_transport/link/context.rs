@@ -9,6 +9,7 @@ use tokio::sync::{mpsc, oneshot};
 use tonic::service::Routes;
 
 use crate::auth::Secret;
+use crate::framework::{Error, Mailbox, Published};
 use crate::mvcc::View;
 use crate::peer_transport::messages::{Notice, PeerMessage, PeerStatus};
 use crate::peer_transport::metrics::{LinkMetrics, PeerMetrics};
@@ -16,7 +17,6 @@ use crate::peer_transport::settings::PeerSettings;
 use crate::peer_transport::snapshot::pace::SnapshotPace;
 use crate::peer_transport::wire::CallMetadata;
 use crate::raft_node::RaftInbound;
-use crate::shared::{Error, Mailbox, Published};
 
 /// Maximum number of questions in flight. It exceeds the batches of keep-alives that a follower
 /// forwards within one request timeout, so that slow batches delay no other question.

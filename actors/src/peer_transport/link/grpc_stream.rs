@@ -17,12 +17,12 @@ use tonic::transport::Channel;
 use super::context::{CALLS_MAX, LinkContext, PendingQuestion, next_question};
 use super::queue::{Batch, Lane, LaneReceiver, count_appends};
 use super::stall::{PADDING, REPORT_INTERVAL, Stall, StallDetector};
+use crate::framework::Error;
 use crate::peer_transport::connect::callback::Callbacks;
 use crate::peer_transport::connect::error::LinkError;
 use crate::peer_transport::connect::grpc;
 use crate::peer_transport::connect::ways::{Attempt, Way};
 use crate::peer_transport::wire::{CallMetadata, StreamOption, from_answer_to};
-use crate::shared::Error;
 
 /// A stream that the other member has accepted.
 pub(super) struct GrpcStream {

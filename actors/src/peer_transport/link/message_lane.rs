@@ -11,6 +11,7 @@ use tokio::time::timeout;
 use super::context::{LinkContext, PendingQuestion, next_question};
 use super::grpc_stream::GrpcStream;
 use super::queue::{Lane, LaneReceiver};
+use crate::framework::Throttle;
 use crate::mixed::Program;
 use crate::peer_transport::connect::callback::Callbacks;
 use crate::peer_transport::connect::connector::{Connection, Connector, DialFailure};
@@ -18,7 +19,6 @@ use crate::peer_transport::connect::error::LinkError;
 use crate::peer_transport::connect::ways::{Attempt, Ending, Outage, Way};
 use crate::peer_transport::messages::{Notice, Protocol};
 use crate::peer_transport::rafthttp::Http1Connection;
-use crate::shared::Throttle;
 
 /// Minimum interval between log entries about failed connection attempts.
 const FAILURE_LOG_INTERVAL: Duration = Duration::from_secs(30);

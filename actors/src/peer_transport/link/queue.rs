@@ -9,7 +9,7 @@ use raft::eraftpb::{Message, MessageType};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
-use crate::shared::SendError;
+use crate::framework::SendError;
 
 /// Maximum number of messages and of bytes in the queue of the urgent lane.
 pub(crate) const URGENT_QUEUE: (usize, usize) = (4096, 16 << 20);

@@ -4,6 +4,7 @@ use prost::Message as _;
 use raft::eraftpb::{Message, MessageType};
 use tokio::time::timeout;
 
+use crate::framework::{Mailbox, Published};
 use crate::log_entry::record_max_learners;
 use crate::mixed::{EtcdRelease, Program, max_learners};
 use crate::peer_transport::link::queue::count_appends;
@@ -12,7 +13,6 @@ use crate::peer_transport::metrics::CallerMetrics;
 use crate::peer_transport::settings::PeerSettings;
 use crate::peer_transport::wire::is_valid;
 use crate::raft_node::RaftInbound;
-use crate::shared::{Mailbox, Published};
 
 /// Takes the messages of one peer.
 pub(in crate::peer_transport) struct Intake<'a> {

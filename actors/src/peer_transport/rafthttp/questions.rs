@@ -18,10 +18,10 @@ use tokio::time::timeout;
 use super::client::Client;
 use super::protocol::request;
 use crate::auth::Secret;
+use crate::framework::Error;
 use crate::mixed::{EtcdRelease, Program};
 use crate::peer_transport::link::context::PendingQuestion;
 use crate::peer_transport::wire::{ASK_PATH, from_answer_to};
-use crate::shared::Error;
 
 /// etcd reads its whole database for a hash.
 const HASH_TIMEOUT: Duration = Duration::from_secs(120);

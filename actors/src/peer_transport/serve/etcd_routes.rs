@@ -25,6 +25,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use super::castd_routes::{Failure, bad_request};
 use super::service::{Inner, PeerService};
 use crate::etcd::StreamKind;
+use crate::framework::Error;
 use crate::mixed::{EtcdRelease, Program};
 use crate::peer_transport::messages::{EtcdStream, Notice, PeerMessage};
 use crate::peer_transport::rafthttp::intake::Intake;
@@ -37,7 +38,6 @@ use crate::peer_transport::rafthttp::questions::{
 };
 use crate::peer_transport::snapshot::receiver::{Format, IncomingSnapshot};
 use crate::peer_transport::wire::{Refusal, has_call_metadata, split_urls};
-use crate::shared::Error;
 use crate::v2::format_time;
 
 /// Tells nginx to pass on each piece of a stream at once.

@@ -24,6 +24,7 @@ use tower::util::MapRequestLayer;
 
 use super::arrivals::Arrivals;
 use crate::EtcdVersion;
+use crate::framework::{Error, Mailbox, Published};
 use crate::mvcc::View;
 use crate::peer_transport::link::queue::count_appends;
 use crate::peer_transport::link::stall::REPORT_INTERVAL;
@@ -36,7 +37,6 @@ use crate::peer_transport::wire::{
     Refusal, StreamOption, check_call, claimed_ids, claimed_urls, is_valid, to_answer,
 };
 use crate::raft_node::{RaftInbound, SnapshotHold};
-use crate::shared::{Error, Mailbox, Published};
 
 /// One for each lane.
 const CALLBACK_REQUESTS_MAX: usize = 3;

@@ -20,6 +20,7 @@ use super::connection::{CastdConnection, EtcdConnection};
 use super::pace::SnapshotPace;
 use crate::EtcdVersion;
 use crate::etcd::{StreamKind, write_snapshot};
+use crate::framework::{Error, Mailbox, SendError, lower_priority};
 use crate::mixed::{Program, check_snapshot};
 use crate::mvcc::MvccHandle;
 use crate::peer_transport::connect::connector::{Connection, Connector};
@@ -28,7 +29,6 @@ use crate::peer_transport::connect::ways::Ending;
 use crate::peer_transport::link::context::LinkContext;
 use crate::peer_transport::rafthttp::post_snapshot;
 use crate::raft_node::RaftInbound;
-use crate::shared::{Error, Mailbox, SendError, lower_priority};
 use crate::snapshot::Export;
 
 /// Size of a piece. Small, so that the rate limit causes short delays only.

@@ -12,8 +12,8 @@ use tonic::{Status, Streaming};
 
 use super::lane::NICE;
 use crate::etcd::{DatabaseReceiver, EtcdError, FrameDecoder, StreamKind};
+use crate::framework::lower_priority;
 use crate::peer_transport::settings::PeerSettings;
-use crate::shared::lower_priority;
 use crate::snapshot::{ReceivedSnapshot, SnapshotError, SnapshotReceiver};
 
 /// Maximum number of received pieces that wait for the builder.

@@ -31,11 +31,11 @@ use tokio::sync::{mpsc, oneshot};
 use self::relay::{Mode, Relay};
 use super::*;
 use crate::cluster::{ClusterState, MemberInfo};
-use crate::mvcc::{Store, View};
-use crate::raft_node::RaftInbound;
-use crate::shared::{
+use crate::framework::{
     Driver, Error, Inbox, Mailbox, MailboxRegistry, Published, Publisher, Runtime,
 };
+use crate::mvcc::{Store, View};
+use crate::raft_node::RaftInbound;
 use crate::snapshot::Export;
 use crate::wal_writer::Identity;
 

@@ -12,9 +12,9 @@ use super::{
     APPEND_WINDOW, COMMIT_WINDOW, Effects, LogStore, Propose, RaftCompletion, RaftCore,
     RaftMessage, RaftSettings, ReadReply,
 };
+use crate::framework::Error;
 use crate::log_entry::encode_request;
 use crate::mvcc::{Applied, Reply};
-use crate::shared::Error;
 
 pub(super) const ME: u64 = 7;
 

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::task::{Context, Poll, Wake, Waker};
 use std::time::Instant;
 
-use castd_actors::shared::{Actor, Driver, Runtime};
+use castd_actors::framework::{Actor, Driver, Runtime};
 
 #[derive(Debug, Default)]
 struct WakeFlag(AtomicBool);

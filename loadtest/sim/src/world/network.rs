@@ -6,9 +6,9 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use castd_actors::Error;
+use castd_actors::framework::SendError;
 use castd_actors::peer_transport::{Lane, PeerMessage, QuestionHandler};
 use castd_actors::raft_node::{RaftInbound, SnapshotHold};
-use castd_actors::shared::SendError;
 use castd_actors::snapshot::{Export, SnapshotError, SnapshotReceiver};
 use castd_proto::castdpb::{Answer, Question, question};
 use prost::Message as _;

@@ -8,10 +8,10 @@ use raft::eraftpb::{ConfChange, ConfChangeType};
 use tokio::sync::oneshot::{self, error::TryRecvError};
 
 use super::{Sim, conf_change};
+use crate::framework::Error;
 use crate::log_entry::encode_request;
 use crate::mvcc::{Applied, Reply};
 use crate::raft_node::{Propose, ProposeMembers, RaftMessage, ReadReply};
-use crate::shared::Error;
 
 type Response<T> = oneshot::Receiver<Result<T, Error>>;
 

@@ -5,7 +5,7 @@ use rand::Rng;
 use rand::seq::SliceRandom;
 
 use super::{ELECTION_TICKS, RaftInbound, Sim};
-use crate::shared::Error;
+use crate::framework::Error;
 
 impl Sim {
     fn report_gone(&mut self, id: u64, peer: u64) {

@@ -3,7 +3,7 @@
 use raft::eraftpb::{ConfChangeType, Message, MessageType};
 
 use super::{ELECTION_TICKS, REQUEST_TIMEOUT_TICKS, Sim};
-use crate::shared::Error;
+use crate::framework::Error;
 
 #[test]
 fn every_member_serves_reads_and_writes_after_election() {

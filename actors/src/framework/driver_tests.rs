@@ -6,7 +6,7 @@ use std::task::Wake;
 use std::time::Duration;
 
 use super::*;
-use crate::shared::{Clock, Inbox, Mailbox, MailboxRegistry, ThreadInbox};
+use crate::framework::{Clock, Inbox, Mailbox, MailboxRegistry, ThreadInbox};
 
 const TICK: Duration = Duration::from_millis(100);
 

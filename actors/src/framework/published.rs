@@ -7,7 +7,7 @@ use tokio::sync::watch;
 /// The right to replace a [`Published`] state. It cannot be cloned, so the state has one writer.
 ///
 /// ```compile_fail
-/// let publisher = castd_actors::shared::Publisher::new(1);
+/// let publisher = castd_actors::framework::Publisher::new(1);
 /// let second_writer = publisher.clone();
 /// ```
 #[derive(Debug)]
@@ -39,7 +39,7 @@ impl<T> Publisher<T> {
 /// Reads the newest state of a [`Publisher`]. A read takes one short lock and copies a pointer.
 ///
 /// ```
-/// let publisher = castd_actors::shared::Publisher::new(1);
+/// let publisher = castd_actors::framework::Publisher::new(1);
 /// let reader = publisher.reader();
 /// publisher.set(2.into());
 /// assert_eq!(*reader.get(), 2);
