@@ -4,8 +4,8 @@
 
 use raft::Raft;
 
-use super::elections::is_only_voter;
 use super::log_store::LogStore;
+use super::voters::is_only_voter;
 
 /// Election timeouts for which a quarantined member leaves the election to the other members.
 const PATIENCE_TIMEOUTS: u64 = 3;

@@ -11,7 +11,7 @@ use super::campaign::{Health, Reason, may_campaign};
 use super::coalesce::coalesce;
 use super::disk_watchdog::{DiskWatchdog, StallAction};
 use super::effects::{AcceptedSnapshot, Effects};
-use super::elections::{Elections, best_successor, is_only_voter, step_down_after_removal};
+use super::elections::{Elections, best_successor, step_down_after_removal};
 use super::flow_control::{
     APPEND_WINDOW, COMMIT_WINDOW, COMMITTED_BYTES_MAX, FlowControl, MESSAGE_BYTES_MAX,
     UNCOMMITTED_BYTES_MAX, compact_log, inflight_max, step_append_response,
@@ -32,6 +32,7 @@ use super::settings::RaftSettings;
 use super::snapshots::Snapshots;
 use super::status::{RaftStatus, replication_progress};
 use super::validation::{self, Verdict};
+use super::voters::is_only_voter;
 use crate::apply_loop::{Committed, CommittedEntry};
 use crate::framework::{Error, InjectedFault, is_injected};
 use crate::mvcc::Reply;

@@ -14,6 +14,7 @@ use super::failover::Failover;
 use super::internals;
 use super::log_store::LogStore;
 use super::settings::RaftSettings;
+use super::voters::{is_only_voter, rank, voters};
 use crate::framework::Error;
 
 /// A requested leadership transfer without an outcome.
@@ -305,11 +306,6 @@ pub(super) fn step_down_after_removal(
     messages
 }
 
-/// Whether no other member has a vote.
-pub(super) fn is_only_voter(raft: &Raft<LogStore>) -> bool {
-    raft.promotable() && raft.prs().is_singleton()
-}
-
 /// Ticks that this member lets pass for others to campaign first; the order changes with the
 /// term. It is at least one: peers that heard from the leader a little later still ignore vote
 /// requests.
@@ -317,17 +313,4 @@ fn turn(raft: &Raft<LogStore>, leader: u64) -> usize {
     let count = voters(raft).into_iter().filter(|id| *id != leader).count().max(1);
     let last = raft.election_timeout() - 1;
     (1 + rank(raft, raft.id, leader) * (last / count).max(1)).min(last)
-}
-
-/// The place of a voter in the order in which the followers of `leader` campaign.
-pub(super) fn rank(raft: &Raft<LogStore>, id: u64, leader: u64) -> usize {
-    let mut others = voters(raft);
-    others.retain(|id| *id != leader);
-    others.sort_unstable();
-    let position = others.iter().position(|other| *other == id).unwrap_or(0) as u64;
-    ((position + raft.term) % others.len().max(1) as u64) as usize
-}
-
-pub(super) fn voters(raft: &Raft<LogStore>) -> Vec<u64> {
-    raft.prs().conf().to_conf_state().voters
 }

@@ -15,9 +15,9 @@ use raft::eraftpb::Message;
 use raft::{INVALID_ID, Raft, RawNode, StateRole};
 
 use super::campaign::{Health, Reason, may_campaign};
-use super::elections::{rank, voters};
 use super::internals;
 use super::log_store::LogStore;
+use super::voters::{rank, voters};
 
 /// Ticks between two turns. The first tick may come at once.
 const TURN_TICKS: u64 = 2;

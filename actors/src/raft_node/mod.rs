@@ -41,6 +41,7 @@ mod status;
 #[cfg(test)]
 mod tests;
 mod validation;
+mod voters;
 
 pub use actor::{RaftEdges, RaftNode};
 pub use core::RaftCore;

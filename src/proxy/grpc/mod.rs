@@ -10,6 +10,7 @@ mod keys;
 mod lease;
 mod locks;
 mod metrics;
+mod namespace;
 mod options;
 mod ordering;
 mod pages;

@@ -1,0 +1,23 @@
+//! The voters of raft's configuration, and their order in an election.
+
+use raft::Raft;
+
+use super::log_store::LogStore;
+
+/// Whether no other member has a vote.
+pub(super) fn is_only_voter(raft: &Raft<LogStore>) -> bool {
+    raft.promotable() && raft.prs().is_singleton()
+}
+
+/// The place of a voter in the order in which the followers of `leader` campaign.
+pub(super) fn rank(raft: &Raft<LogStore>, id: u64, leader: u64) -> usize {
+    let mut others = voters(raft);
+    others.retain(|id| *id != leader);
+    others.sort_unstable();
+    let position = others.iter().position(|other| *other == id).unwrap_or(0) as u64;
+    ((position + raft.term) % others.len().max(1) as u64) as usize
+}
+
+pub(super) fn voters(raft: &Raft<LogStore>) -> Vec<u64> {
+    raft.prs().conf().to_conf_state().voters
+}
