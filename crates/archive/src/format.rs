@@ -91,7 +91,7 @@ impl Mark {
     }
 }
 
-/// Encoded as in etcd's bucket `lease`.
+/// A lease as the archiver has learnt of it.
 #[derive(Clone, Copy, PartialEq, Message)]
 pub(crate) struct Lease {
     #[prost(int64, tag = "1")]

@@ -9,6 +9,9 @@ use std::sync::mpsc::sync_channel;
 
 use aws_lc_rs::digest::{Context, SHA256};
 use bytes::Bytes;
+use castd_bbolt::etcd::{
+    self, ALARMS, AUTH, AUTH_ENABLED, COMPACTIONS, KEYS, LEASES, META, RecordKey,
+};
 use castd_bbolt::{Buckets, Database, Writer};
 use castd_proto::mvccpb::KeyValue;
 use prost::Message;
@@ -17,12 +20,6 @@ use crate::format::{Encoder, Entry, Lease};
 use crate::state::Slot;
 use crate::{Error, Observer, State};
 
-const KEYS: &str = "key";
-const LEASES: &str = "lease";
-const META: &str = "meta";
-const COMPACTIONS: [&[u8]; 2] = [b"finishedCompactRev", b"scheduledCompactRev"];
-/// The key of a record is the revision, `_`, and a number within the revision. A deletion adds `t`.
-const RECORD_KEY_BYTES: usize = 17;
 /// For a lease that had ended before the archiver could ask for its TTL.
 const ENDED_LEASE_TTL_S: i64 = 10;
 /// A lease that may be alive must not end early. It gets the longest known TTL, and at least this TTL.
@@ -30,14 +27,8 @@ const UNANSWERED_LEASE_TTL_MIN_S: i64 = 60;
 const LEASES_NAMED: usize = 10;
 const WRITE_BYTES: usize = 1 << 20;
 
-fn record_key(revision: i64, number: i64) -> Vec<u8> {
-    [&revision.to_be_bytes()[..], b"_", &number.to_be_bytes()].concat()
-}
-
-fn revision_of(record_key: &[u8]) -> Result<i64, Error> {
-    let bytes =
-        record_key.first_chunk().ok_or(Error::InvalidSnapshot("has an invalid revision"))?;
-    Ok(i64::from_be_bytes(*bytes))
+fn record_key(bytes: &[u8]) -> Result<RecordKey, Error> {
+    RecordKey::decode(bytes).ok_or(Error::InvalidSnapshot("has an invalid revision"))
 }
 
 /// Copies the content of a snapshot to a base, and returns the snapshot's revision.
@@ -50,8 +41,8 @@ pub(crate) fn read(file: File, base: &mut Encoder<File>) -> Result<i64, Error> {
             .map_err(Error::temporary)?;
         database.visit(&name, |key, value| {
             if bucket != KEYS {
-                if bucket == META && COMPACTIONS.contains(&key) {
-                    revision = revision.max(revision_of(value)?);
+                if bucket == META && COMPACTIONS.map(str::as_bytes).contains(&key) {
+                    revision = revision.max(record_key(value)?.revision);
                 }
                 let entry =
                     Entry { bucket: bucket.clone(), key: key.to_vec(), value: value.to_vec() };
@@ -59,9 +50,9 @@ pub(crate) fn read(file: File, base: &mut Encoder<File>) -> Result<i64, Error> {
             }
             let mut change = KeyValue::decode(value)
                 .map_err(|_| Error::InvalidSnapshot("has an invalid record"))?;
-            let mod_revision = revision_of(key)?;
+            let RecordKey { revision: mod_revision, is_tombstone, .. } = record_key(key)?;
             revision = revision.max(mod_revision);
-            if key.len() > RECORD_KEY_BYTES {
+            if is_tombstone {
                 change = KeyValue { key: change.key, mod_revision, ..KeyValue::default() };
             }
             // A bump of the revision leaves a record without a key.
@@ -94,7 +85,7 @@ impl Metadata {
     }
 
     pub(crate) fn has_auth(&mut self) -> bool {
-        self.bucket("auth").get(&b"authEnabled"[..]).is_some_and(|value| value[..] == [1])
+        self.bucket(AUTH).get(AUTH_ENABLED).is_some_and(|value| value[..] == [1])
     }
 
     pub(crate) fn record_lease(&mut self, lease: Lease) {
@@ -103,6 +94,7 @@ impl Metadata {
             _ => self.unanswered_leases.remove(&lease.id),
         };
         if lease.ttl_s > 0 {
+            let lease = etcd::Lease { id: lease.id, ttl: lease.ttl_s, remaining_ttl: 0 };
             self.bucket(LEASES).insert(lease.id.to_be_bytes().to_vec(), lease.encode_to_vec());
         }
     }
@@ -110,8 +102,10 @@ impl Metadata {
     /// Grants the missing leases of these keys, which would otherwise never expire.
     fn grant_missing(&mut self, slots: &[Slot], observer: &dyn Observer) {
         let known = self.bucket(LEASES);
-        let ttls =
-            known.values().filter_map(|bytes| Lease::decode(&bytes[..]).ok()).map(|it| it.ttl_s);
+        let ttls = known
+            .values()
+            .filter_map(|bytes| etcd::Lease::decode(&bytes[..]).ok())
+            .map(|it| it.ttl);
         let longest_s = ttls.fold(UNANSWERED_LEASE_TTL_MIN_S, i64::max);
         let is_missing = |id: &i64| *id != 0 && !known.contains_key(&id.to_be_bytes()[..]);
         let missing: BTreeSet<i64> =
@@ -156,10 +150,10 @@ impl<'a> Snapshot<'a> {
     ) -> Self {
         let slots = state.slots();
         metadata.grant_missing(&slots, observer);
-        metadata.bucket("alarm").clear();
+        metadata.bucket(ALARMS).clear();
         metadata
             .bucket(META)
-            .extend(COMPACTIONS.map(|name| (name.to_vec(), record_key(revision, 0))));
+            .extend(COMPACTIONS.map(|name| (name.into(), RecordKey::first_of(revision).encode())));
         Self {
             state,
             slots,
@@ -219,9 +213,9 @@ impl<'a> Snapshot<'a> {
 
     fn visit_keys<E>(&self, mut visit: impl FnMut(&[u8], &[u8]) -> Result<(), E>) -> Result<(), E> {
         let mut last = (0, 0);
-        let mut next_key = |revision: i64| {
+        let mut next_key = |revision: i64, is_tombstone: bool| -> Vec<u8> {
             last = (revision, if revision == last.0 { last.1 + 1 } else { 0 });
-            record_key(last.0, last.1)
+            RecordKey { revision, number: last.1, is_tombstone }.encode()
         };
         let (mut reader, mut zeros) = (self.state.reader(), Vec::new());
         for slot in &self.slots {
@@ -232,7 +226,7 @@ impl<'a> Snapshot<'a> {
                 Ok(&zeros[..slot.size_bytes])
             };
             match value {
-                Ok(value) => visit(&next_key(slot.revision), value)?,
+                Ok(value) => visit(&next_key(slot.revision, false), value)?,
                 Err(error) => self.read_error.set(Some(error)),
             }
         }
@@ -240,12 +234,12 @@ impl<'a> Snapshot<'a> {
         if self.revision == self.state.revision {
             for key in self.state.deleted.iter().filter(|key| self.state.slot(key).is_none()) {
                 let tombstone = KeyValue { key: key.clone(), ..KeyValue::default() };
-                visit(&[&next_key(self.revision)[..], b"t"].concat(), &tombstone.encode_to_vec())?;
+                visit(&next_key(self.revision, true), &tombstone.encode_to_vec())?;
             }
         }
         // etcdutl takes the revision from the last record, and marks its own bump with an empty record.
         if self.revision > last.0.max(1) {
-            visit(&record_key(self.revision, 0), &[])?;
+            visit(&RecordKey::first_of(self.revision).encode::<Vec<u8>>(), &[])?;
         }
         Ok(())
     }

@@ -2,7 +2,8 @@
 //! which it uses as snapshots.
 //!
 //! [`Database`] reads the buckets of a file, [`Writer`] writes a new one. Both go through the keys
-//! in order and hold a few pages in memory at a time. Files cannot be changed.
+//! in order and hold a few pages in memory at a time. Files cannot be changed. [`etcd`] defines the buckets
+//! that both the storage and the archive use.
 //!
 //! # Format
 //! A file consists of pages, numbered from 0, and all numbers are little-endian. A page begins with
@@ -19,6 +20,7 @@
 //! A bucket is a tree of these pages. The directory is one too: it has the root of each bucket.
 
 mod error;
+pub mod etcd;
 mod page;
 mod read;
 mod window;

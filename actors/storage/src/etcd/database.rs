@@ -2,6 +2,9 @@
 
 use std::sync::Arc;
 
+use castd_bbolt::etcd::{
+    ALARMS, AUTH, AUTH_ENABLED, COMPACTIONS, KEYS, LEASES, Lease, META, RecordKey,
+};
 use castd_bbolt::{Buckets, Writer};
 use castd_proto::etcdserverpb::AlarmMember;
 use prost::Message;
@@ -12,19 +15,8 @@ use crate::EtcdVersion;
 use crate::block_file::MayWait;
 use crate::cluster::SeparatelyEncoded;
 use crate::log_entry::MemberJson;
-use crate::mvcc::{Record, StoreMeta, View};
+use crate::mvcc::{StoreMeta, View};
 use crate::snapshot::Export;
-
-/// A lease in the bucket `lease`.
-#[derive(Clone, Copy, PartialEq, Message)]
-pub(super) struct Lease {
-    #[prost(int64, tag = "1")]
-    pub(super) id: i64,
-    #[prost(int64, tag = "2")]
-    pub(super) ttl: i64,
-    #[prost(int64, tag = "3")]
-    pub(super) remaining_ttl: i64,
-}
 
 /// The remaining TTL to write for a lease: the whole TTL if the lease has a checkpoint, otherwise 0.
 ///
@@ -64,7 +56,7 @@ impl EtcdDatabase {
     fn meta(&self) -> Pairs {
         let compact_revision = self.view.compact_revision();
         let compacted = (compact_revision >= 0)
-            .then(|| Record::database_key_of(compact_revision, 0, false).to_vec());
+            .then(|| RecordKey::first_of(compact_revision).encode::<Vec<u8>>());
         let raft::eraftpb::ConfState { voters, learners, .. } = self.meta.cluster.conf_state();
         let mut conf_state = json!({ "voters": voters, "auto_leave": false });
         if !learners.is_empty() {
@@ -78,8 +70,8 @@ impl EtcdDatabase {
         let pairs = [
             ("confState", is_known.then(|| conf_state.to_string().into_bytes())),
             ("consistent_index", Some(index)),
-            ("finishedCompactRev", compacted.clone()),
-            ("scheduledCompactRev", compacted),
+            (COMPACTIONS[0], compacted.clone()),
+            (COMPACTIONS[1], compacted),
             ("storageVersion", (self.version >= EtcdVersion::V3_6).then_some(storage_version)),
             ("term", is_known.then_some(term)),
         ];
@@ -99,9 +91,9 @@ impl EtcdDatabase {
         let cluster = &self.meta.cluster;
         let hex = |id: u64| format!("{id:x}").into_bytes();
         let mut pairs: Pairs = match bucket {
-            "meta" => self.meta(),
-            "lease" => self.leases(),
-            "alarm" => {
+            META => self.meta(),
+            LEASES => self.leases(),
+            ALARMS => {
                 let member = |&(alarm, member_id): &(i32, u64)| AlarmMember { member_id, alarm };
                 cluster.alarms.iter().map(|alarm| (member(alarm).encode_to_vec(), vec![])).collect()
             }
@@ -121,8 +113,8 @@ impl EtcdDatabase {
             "members_removed" => {
                 cluster.removed.iter().map(|id| (hex(*id), b"removed".to_vec())).collect()
             }
-            "auth" => vec![
-                (b"authEnabled".to_vec(), vec![u8::from(cluster.auth.is_enabled())]),
+            AUTH => vec![
+                (AUTH_ENABLED.to_vec(), vec![u8::from(cluster.auth.is_enabled())]),
                 (b"authRevision".to_vec(), cluster.auth.revision().to_be_bytes().to_vec()),
             ],
             "authUsers" => {
@@ -144,16 +136,16 @@ impl EtcdDatabase {
 impl Buckets for EtcdDatabase {
     fn names(&self) -> impl Iterator<Item = &str> {
         let names = [
-            "alarm",
-            "auth",
+            ALARMS,
+            AUTH,
             "authRoles",
             "authUsers",
             "cluster",
-            "key",
-            "lease",
+            KEYS,
+            LEASES,
             "members",
             "members_removed",
-            "meta",
+            META,
         ];
         names.into_iter().chain(self.meta.cluster.v2.0.is_used().then_some(v2_bucket::BUCKET))
     }
@@ -164,7 +156,7 @@ impl Buckets for EtcdDatabase {
         mut visit: impl FnMut(&[u8], &[u8]) -> Result<(), E>,
     ) -> Result<(), E> {
         match bucket {
-            "key" => {}
+            KEYS => {}
             v2_bucket::BUCKET => {
                 return v2_bucket::write(&self.meta.cluster.v2.0, self.view.applied_index(), visit);
             }

@@ -5,13 +5,13 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use castd_bbolt::Database;
+use castd_bbolt::etcd::{ALARMS, AUTH, AUTH_ENABLED, COMPACTIONS, KEYS, LEASES, Lease, META};
 use castd_proto::authpb;
 use castd_proto::etcdserverpb::AlarmMember;
 use castd_proto::mvccpb::KeyValue;
 use prost::Message;
 use raft::eraftpb::{ConfState, Entry, HardState};
 
-use super::database::Lease;
 use super::error::EtcdError;
 use super::v2_bucket;
 use crate::auth::{AuthState, DatabaseUser};
@@ -99,7 +99,7 @@ pub fn read_store(
 pub fn estimate_key_memory(path: &Path) -> Result<KeyMemory, EtcdError> {
     let file = DatabaseFile::open(path)?;
     let mut estimate = KeyMemoryEstimate::default();
-    file.database.visit(b"key", |key, value| {
+    file.database.visit(KEYS.as_bytes(), |key, value| {
         estimate.add(&file.decode::<KeyValue>("record", key, value)?);
         Ok::<_, EtcdError>(())
     })?;
@@ -120,14 +120,14 @@ impl DatabaseFile {
 
     pub(super) fn new(database: Database, path: &Path) -> Result<Self, EtcdError> {
         let mut file = Self { database, path: path.to_path_buf(), meta: BTreeMap::new() };
-        file.meta = file.bucket("meta")?;
+        file.meta = file.bucket(META)?;
         Ok(file)
     }
 
     /// Whether etcd has never applied an entry to the database.
     pub(super) fn is_unused(&self) -> Result<bool, EtcdError> {
         let mut has_keys = false;
-        self.database.visit(b"key", |_, _| {
+        self.database.visit(KEYS.as_bytes(), |_, _| {
             has_keys = true;
             Ok::<_, castd_bbolt::Error>(())
         })?;
@@ -157,7 +157,7 @@ impl DatabaseFile {
         let compact_revision = self.compact_revision()?;
         let mut builder = StoreBuilder::new(compact_revision, files);
         let mut bytes = 0;
-        let has_keys = self.database.visit(b"key", |key, value| {
+        let has_keys = self.database.visit(KEYS.as_bytes(), |key, value| {
             bytes += (key.len() + value.len()) as u64;
             if bytes > 1 << 20 {
                 progress(std::mem::take(&mut bytes));
@@ -217,7 +217,7 @@ impl DatabaseFile {
     /// A scheduled compaction counts as done: its records are dropped while loading.
     fn compact_revision(&self) -> Result<i64, EtcdError> {
         let mut newest = -1;
-        for name in ["finishedCompactRev", "scheduledCompactRev"] {
+        for name in COMPACTIONS {
             if let Some(bytes) = self.meta.get(name.as_bytes()) {
                 let (revision, _) = Record::parse_database_key(bytes)
                     .ok_or_else(|| self.invalid(format!("{name} is invalid")))?;
@@ -229,7 +229,7 @@ impl DatabaseFile {
 
     fn leases(&self) -> Result<Vec<(i64, i64, i64)>, EtcdError> {
         let mut leases = Vec::new();
-        for (id, bytes) in self.bucket("lease")? {
+        for (id, bytes) in self.bucket(LEASES)? {
             let lease = self.decode::<Lease>("lease", &id, &bytes)?;
             leases.push((lease.id, lease.ttl, lease.remaining_ttl));
         }
@@ -251,7 +251,7 @@ impl DatabaseFile {
                 .map_err(|_| self.invalid(format!("removed member {id:?} is not a number")))?;
             cluster.removed.insert(number);
         }
-        for (alarm, _) in self.bucket("alarm")? {
+        for (alarm, _) in self.bucket(ALARMS)? {
             let alarm = self.decode::<AlarmMember>("alarm", &alarm, &alarm)?;
             cluster.alarms.insert((alarm.alarm, alarm.member_id));
         }
@@ -273,8 +273,8 @@ impl DatabaseFile {
     }
 
     fn auth(&self) -> Result<AuthState, EtcdError> {
-        let auth = self.bucket("auth")?;
-        let is_enabled = auth.get(&b"authEnabled"[..]).is_some_and(|value| value[..] == [1]);
+        let auth = self.bucket(AUTH)?;
+        let is_enabled = auth.get(AUTH_ENABLED).is_some_and(|value| value[..] == [1]);
         let (mut users, mut roles) = (Vec::new(), Vec::new());
         for (name, bytes) in self.bucket("authUsers")? {
             users.push(self.decode::<DatabaseUser>("user", &name, &bytes)?);

@@ -1,6 +1,7 @@
 //! Records: one change of one key, and its encoding in the revision log.
 
 use bytes::Bytes;
+use castd_bbolt::etcd::RecordKey;
 use smallvec::SmallVec;
 
 use crate::Revision;
@@ -64,28 +65,13 @@ impl Record {
     /// The key of the record in etcd's database: its revision, and a mark if it is a deletion.
     pub(crate) fn database_key(&self) -> SmallVec<[u8; 24]> {
         let Revision { main, sub } = self.revision;
-        Self::database_key_of(main, sub, self.is_tombstone())
-    }
-
-    /// As [`Self::database_key`], for any revision.
-    pub(crate) fn database_key_of(main: i64, sub: u32, is_tombstone: bool) -> SmallVec<[u8; 24]> {
-        let mut key = SmallVec::new();
-        key.extend_from_slice(&main.to_be_bytes());
-        key.push(b'_');
-        key.extend_from_slice(&u64::from(sub).to_be_bytes());
-        if is_tombstone {
-            key.push(b't');
-        }
-        key
+        RecordKey { revision: main, number: sub, is_tombstone: self.is_tombstone() }.encode()
     }
 
     /// The revision in such a key, and whether it is that of a deletion.
     pub fn parse_database_key(key: &[u8]) -> Option<(Revision, bool)> {
-        let (main, rest) = key.split_first_chunk()?;
-        let (sub, mark) = rest.strip_prefix(b"_")?.split_first_chunk()?;
-        let sub = u32::try_from(u64::from_be_bytes(*sub)).ok()?;
-        let revision = Revision::new(i64::from_be_bytes(*main), sub);
-        (revision.main >= 0 && matches!(mark, b"" | b"t")).then_some((revision, mark == b"t"))
+        RecordKey::decode(key)
+            .map(|key| (Revision::new(key.revision, key.number), key.is_tombstone))
     }
 
     /// The value of the record in etcd's database.
