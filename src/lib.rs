@@ -7,38 +7,36 @@
 //!
 //! | modules | contents |
 //! |---|---|
-//! | [`tools`], [`proxy`] | `castctl` and `castutl`; `castd gateway` and `castd grpc-proxy` |
+//! | [`program`] | the commands of `castd` |
+//! | [`tools`], [`proxy`] | `castutl`, and its commands in `castctl`; `castd gateway` and `castd grpc-proxy` |
 //! | [`node`] | start and shutdown of a member |
 //! | [`server`] | listeners and connections |
 //! | [`api`] | the adapters for gRPC, JSON, the v2 API and plain HTTP |
 //! | [`services`] | the handlers of etcd's services |
 //! | [`diagnostics`] | slow requests, traffic by client and prefix, traces, CPU profiles |
 //! | [`metrics`] | the metrics of the services and of the process, under etcd's names |
-//! | `cli`, [`config`] | shared code of command lines; flags, environment variables, configuration file |
-//! | [`auth`], [`logging`] | passwords and tokens; logs as in etcd |
-//! | `methods`, `error`, `fetch`, `threads`, [`signals`], `os` | the table of methods, errors of requests, an HTTP client, helpers |
+//! | [`config`] | flags, environment variables, configuration file |
+//! | [`auth`] | passwords and tokens |
+//! | `methods`, `error`, `threads` | the table of methods, errors of requests, pools of threads |
 
 pub mod api;
 pub mod auth;
-mod cli;
 pub mod config;
 pub mod diagnostics;
 mod error;
-mod fetch;
-pub mod logging;
 mod methods;
 pub mod metrics;
 pub mod node;
-mod os;
+pub mod program;
 pub mod proxy;
 pub mod server;
 pub mod services;
-pub mod signals;
 mod threads;
 pub mod tools;
 
-// The paths of version 0.1.
+// The paths of versions 0.1 and 0.2.
 pub use api::{grpc, http, json as gateway};
+pub use castd_common::{logging, signals};
 pub use tools::{ctl, utl};
 
 #[cfg(test)]
@@ -69,6 +67,6 @@ mod tests {
             }
             above.extend(modules);
         }
-        assert!(above.contains(&"os"), "the whole table was read");
+        assert!(above.contains(&"threads"), "the whole table was read");
     }
 }

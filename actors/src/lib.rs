@@ -21,6 +21,8 @@
 //! Actors send messages through bounded mailboxes, and publish immutable states. Only the holder of a
 //! [`framework::Publisher`] can replace such a state. ARCHITECTURE.md lists the little memory that is shared.
 
+#![forbid(unsafe_code)]
+
 pub mod actor_system;
 pub mod apply_loop;
 pub mod checkpointer;

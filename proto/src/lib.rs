@@ -15,9 +15,14 @@
 //! For a service `X`, `x_server` contains the trait to implement and its server, `x_client` the
 //! client. A `oneof f` of message `M` is the enum `m::F`.
 //!
-//! Owns: the wire format. Never: validates messages or sets defaults.
+//! Owns: the wire format, and the texts and codes of [errors](Error). Never: validates messages or sets defaults.
 
+#![forbid(unsafe_code)]
+
+mod error;
 mod secrets;
+
+pub use error::{Code, Error};
 
 /// The descriptors of all messages and services, with their comments, as an encoded
 /// `FileDescriptorSet`.
@@ -65,3 +70,6 @@ pub mod castdpb {
 /// The key of castd's response metadata for a watch stream on which a watcher has no event up to the
 /// revision in its `created` response.
 pub const RESUMABLE_CREATED_KEY: &str = "castd-resumable-created";
+
+/// The action in the `DowngradeRequest` of `castctl upgrade`, which etcd does not know.
+pub const UPGRADE_ACTION: i32 = 100;

@@ -3,9 +3,11 @@
 //! Receives: settings that passed etcd's validation rules. Sends: a [`Config`]. Never: reads
 //! anything from the system except the default host address and the names of WAL files.
 
+use castd_common::go::GoDuration;
+use castd_common::logging::{Level, LogConfig, Notice};
+
 use super::System;
 use super::auth::auth;
-use super::go::GoDuration;
 use super::initial_cluster::InitialCluster;
 use super::model::{
     ClusterState, Config, Discovery, DiscoveryService, KeepAlive, Listen, MetricsDetail,
@@ -17,7 +19,6 @@ use super::tls;
 use super::url::Url;
 use super::value::Value;
 use super::{checks, gates};
-use crate::logging::{Level, LogConfig, Notice};
 use castd_client::Credentials;
 use castd_tls::TlsOptions;
 use std::path::PathBuf;

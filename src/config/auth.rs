@@ -4,11 +4,12 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use super::go::{parse_duration, quote};
+use castd_common::go::{parse_duration, quote};
+use castd_common::logging::Notice;
+
 use super::model::{AuthConfig, TokenKind};
 use super::settings::Settings;
 use crate::auth::JwtOptions;
-use crate::logging::Notice;
 
 const DEFAULT_SIMPLE_TTL_S: u64 = 300;
 const DEFAULT_JWT_TTL: Duration = Duration::from_secs(300);

@@ -44,7 +44,7 @@ impl Config {
         own.ok_or_else(|| {
             format!(
                 "couldn't find local name {} in the initial cluster configuration",
-                super::go::quote(&self.name)
+                castd_common::go::quote(&self.name)
             )
         })
     }
@@ -111,8 +111,9 @@ pub(crate) fn check_same_urls(
         if !needs_lookup(url) {
             return Ok(url.to_string());
         }
-        let address = resolve(url)
-            .map_err(|e| format!("failed to resolve {} ({e})", super::go::quote(url.as_str())))?;
+        let address = resolve(url).map_err(|e| {
+            format!("failed to resolve {} ({e})", castd_common::go::quote(url.as_str()))
+        })?;
         Ok(format!("{}://{address}", url.scheme().as_str()))
     };
     let all_resolved = |urls: &[Url]| -> Result<Vec<String>, String> {
@@ -130,6 +131,7 @@ pub(crate) fn check_same_urls(
 
 /// Prints a list like Go's `%q`.
 fn quoted_list(urls: &[Url]) -> String {
-    let quoted: Vec<String> = urls.iter().map(|url| super::go::quote(url.as_str())).collect();
+    let quoted: Vec<String> =
+        urls.iter().map(|url| castd_common::go::quote(url.as_str())).collect();
     format!("[{}]", quoted.join(" "))
 }

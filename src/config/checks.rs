@@ -2,12 +2,13 @@
 //!
 //! Receives: settings. Sends: the first error. Never: changes a value.
 
+use castd_common::go::{GoDuration, parse_duration, parse_int, quote};
+use castd_common::logging::{Format, Level, LogConfig, LogRotation, Notice, Output};
+
 use super::gates;
-use super::go::{GoDuration, parse_duration, parse_int, quote};
 use super::model::AutoCompaction;
 use super::settings::Settings;
 use super::url;
-use crate::logging::{Format, Level, LogConfig, LogRotation, Notice, Output};
 use std::path::PathBuf;
 use std::time::Duration;
 

@@ -3,11 +3,12 @@
 //! Receives: the environment as pairs. Sends: the values it sets, and log lines about them.
 //! Never: reads the process environment.
 
-use super::go::quote;
+use castd_common::go::quote;
+use castd_common::logging::{Level, Notice};
+
 use super::redact::redact_value;
 use super::settings::{Settings, Source};
 use super::table;
-use crate::logging::{Level, Notice};
 use std::collections::BTreeSet;
 
 /// The `ETCD_` variables of the process, in their order.

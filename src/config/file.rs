@@ -4,13 +4,14 @@
 //! Receives: the file's bytes. Sends: the values it sets, or an error with key and line. Never:
 //! opens a file.
 
-use super::go::GoDuration;
+use castd_common::go::GoDuration;
+use castd_common::logging::Notice;
+
 use super::settings::{Settings, Source};
 use super::table::{self, FileKey, Flag};
 use super::url::Url;
 use super::value::{Kind, Value};
 use super::yaml::{self, Content, Meaning, Node, Position, Scalar, YamlError};
-use crate::logging::Notice;
 use std::collections::HashMap;
 
 /// Why a file is refused.
@@ -186,7 +187,7 @@ impl ValueReader {
             Kind::OneOf(valid)
                 if !valid.contains(&text) && self.0.name == "initial-cluster-state" =>
             {
-                Err(format!("unexpected clusterState {}", super::go::quote(text)))
+                Err(format!("unexpected clusterState {}", castd_common::go::quote(text)))
             }
             Kind::Urls => {
                 let urls = Url::parse_list(text).map_err(|e| self.setup_error(&e))?;

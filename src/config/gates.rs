@@ -2,9 +2,10 @@
 //!
 //! Owns: the gates of etcd 3.6 and 3.7 and their defaults. Never: their effects.
 
+use castd_common::go;
+
 use self::Stage::{Alpha, Beta};
 use super::Feature;
-use super::go;
 use std::collections::BTreeMap;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

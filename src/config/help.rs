@@ -1,12 +1,11 @@
 //! The texts of `--help` and `--version`.
 
+use castd_common::ETCD_VERSION;
+
 use super::gates;
 use super::table::{self, Flag, Section, Support};
 use super::value::Kind;
 use std::fmt::Write as _;
-
-/// The release of etcd that castd is compatible with.
-pub const ETCD_VERSION: &str = "3.7.1";
 
 /// The version of castd.
 pub const CASTD_VERSION: &str = env!("CARGO_PKG_VERSION");

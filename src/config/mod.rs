@@ -13,7 +13,6 @@ mod checks;
 mod environment;
 mod file;
 mod gates;
-mod go;
 mod help;
 mod initial_cluster;
 mod model;
@@ -31,22 +30,22 @@ mod value;
 mod yaml;
 
 pub(crate) use bootstrap::{check_same_urls, needs_lookup};
+pub use castd_common::ETCD_VERSION;
+pub use castd_common::go::{GoDuration, parse_duration};
 pub use gates::{GATES, Gate};
-pub use go::{GoDuration, parse_duration};
-pub(crate) use go::{parse_bool, parse_int, parse_uint, quote, to_json};
-pub use help::{CASTD_VERSION, ETCD_VERSION, GIT_SHA, SECTIONS};
+pub use help::{CASTD_VERSION, GIT_SHA, SECTIONS};
 pub use initial_cluster::InitialCluster;
 pub use model::{
     AuthConfig, AutoCompaction, ClusterState, Config, Discovery, DiscoveryService, Feature,
     KeepAlive, Listen, MetricsDetail, TlsConfig, TokenKind, TraceOptions,
 };
 pub use redact::redact_arguments;
-pub(crate) use syntax::nearest;
 pub use table::{FileKey, Flag, Section, Support, Versions, all as all_flags, find as find_flag};
 pub use url::{Scheme, Url};
 pub use value::{Kind, Value};
 
-use crate::logging::{LogConfig, Notice, plain_io_error};
+use castd_common::cli::nearest;
+use castd_common::logging::{LogConfig, Notice, plain_io_error};
 use environment::{EnvironmentError, Variables};
 use settings::Settings;
 use std::ffi::OsString;
@@ -169,7 +168,7 @@ impl Loader<'_> {
                 );
                 let hint =
                     command.map(|it| format!("; did you mean 'castd {it}'?")).unwrap_or_default();
-                format!("{} is not a valid flag{hint}", quote(&arg))
+                format!("{} is not a valid flag{hint}", castd_common::go::quote(&arg))
             }
             None if settings.bool("version") => {
                 let (stdout, stderr) = (help::version(), String::new());

@@ -1,9 +1,10 @@
 //! The typed and validated configuration of a member.
 
+use castd_common::logging::{LogConfig, Notice};
+
 use super::initial_cluster::InitialCluster;
 use super::url::Url;
 use crate::auth::JwtOptions;
-use crate::logging::{LogConfig, Notice};
 use castd_client::Credentials;
 use castd_tls::TlsOptions;
 use std::path::PathBuf;

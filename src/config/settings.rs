@@ -2,11 +2,12 @@
 //!
 //! Owns: defaults, overrides, deprecated names. Never: validates combinations of values.
 
-use super::go::GoDuration;
+use castd_common::go::GoDuration;
+use castd_common::logging::Notice;
+
 use super::table::{self, FileKey, Flag, Support};
 use super::url::Url;
 use super::value::{Kind, Value};
-use crate::logging::Notice;
 use std::collections::BTreeMap;
 
 /// Where a value was set.

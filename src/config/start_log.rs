@@ -4,13 +4,14 @@
 
 use std::time::Duration;
 
+use castd_common::ETCD_VERSION;
+use castd_common::go::GoDuration;
+use castd_common::logging::Notice;
 use serde_json::json;
 
-use super::go::GoDuration;
-use super::help::{CASTD_VERSION, ETCD_VERSION, GIT_SHA};
+use super::help::{CASTD_VERSION, GIT_SHA};
 use super::model::{AutoCompaction, Config};
 use super::settings::Settings;
-use crate::logging::Notice;
 
 pub(super) fn notice(config: &Config, settings: &Settings, has_data: bool) -> Notice {
     let gates = config.features.iter().map(|gate| format!("{}={}", gate.name, gate.enabled));

@@ -3,10 +3,11 @@
 //! Most have no effect, and get one warning. A setting is refused only if ignoring it would weaken
 //! security or serve something else than was asked.
 
+use castd_common::logging::Notice;
+
 use super::gates::{self, GATES, Gate};
 use super::settings::{Setting, Settings};
 use super::table::Support;
-use crate::logging::Notice;
 
 /// Refused settings that etcd ignores once the member has data.
 const ONLY_AT_BOOTSTRAP: [&str; 2] = ["proxy", "discovery-proxy"];

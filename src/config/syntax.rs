@@ -3,7 +3,9 @@
 //! Receives: the arguments after the program name. Sends: the values they set, or Go's error
 //! text. Never: reads the environment.
 
-use super::go::quote;
+use castd_common::cli::nearest;
+use castd_common::go::quote;
+
 use super::settings::{Settings, Source};
 use super::table::{self, Flag};
 
@@ -64,12 +66,6 @@ pub(crate) fn parse(args: &[String], settings: &mut Settings) -> Result<Parsed, 
         settings.set(flag, parsed, Source::CommandLine);
     }
     Ok(Parsed::Flags { positional: None })
-}
-
-/// The name that a mistyped word is closest to, if at most a third of its letters differ.
-pub(crate) fn nearest<'a>(word: &str, names: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
-    let distances = names.into_iter().map(|name| (strsim::osa_distance(word, name), name));
-    distances.filter(|(edits, name)| 3 * edits <= name.len()).min().map(|(_, name)| name)
 }
 
 fn set_bool(

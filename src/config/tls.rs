@@ -2,13 +2,13 @@
 
 use std::path::PathBuf;
 
+use castd_common::go::quote;
+use castd_common::logging::Notice;
 use castd_tls::{AllowedNames, CipherSuites, KeyPairFiles, TlsOptions, Version};
 
-use super::go::quote;
 use super::model::TlsConfig;
 use super::settings::Settings;
 use super::url::Url;
-use crate::logging::Notice;
 
 /// The flags of client connections, or of those between members.
 struct Flags {

@@ -3,7 +3,7 @@
 //!
 //! Owns: parsing with etcd's rules and error texts. Never: resolves names.
 
-use super::go::quote;
+use castd_common::go::quote;
 use std::fmt;
 use std::net::IpAddr;
 use std::path::PathBuf;

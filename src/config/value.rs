@@ -1,6 +1,7 @@
 //! The types of setting values, and their parsing.
 
-use super::go::{self, GoDuration, ParseError};
+use castd_common::go::{self, GoDuration, ParseError};
+
 use super::url::Url;
 
 /// The type of a setting's value.

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use castd_actors::{ActorSystem, Error};
+use castd_common::holders::host_of;
 use castd_proto::castdpb::Holding;
 
 use super::tally::{Counts, Group, Tally};
@@ -13,20 +14,13 @@ const ROWS_MAX: usize = 256;
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 struct Holder(Arc<str>);
 
-impl Holder {
-    fn host(&self) -> Option<&str> {
-        let (host, port) = self.0.rsplit_once(':')?;
-        port.parse::<u16>().is_ok().then_some(host)
-    }
-}
-
 impl Group for Holder {
     fn parent(&self) -> Option<Self> {
-        (!self.0.is_empty()).then(|| Self(self.host().unwrap_or_default().into()))
+        (!self.0.is_empty()).then(|| Self(host_of(&self.0).unwrap_or_default().into()))
     }
 
     fn depth(&self) -> usize {
-        usize::from(!self.0.is_empty()) + usize::from(self.host().is_some())
+        usize::from(!self.0.is_empty()) + usize::from(host_of(&self.0).is_some())
     }
 }
 
@@ -45,13 +39,6 @@ impl Counts for Held {
     fn measures(&self) -> [u64; 3] {
         [self.watchers + self.leases, self.watchers, self.leases]
     }
-}
-
-/// The watchers and the leases of a row that may be leaked. A host with few watchers on each of many
-/// connections is a fan-out, whereas leases outlast their connections.
-pub(crate) fn suspects(client: &str, watchers: u64, leases: u64) -> [u64; 2] {
-    let is_connection = Holder(client.into()).host().is_some() || client.ends_with("unix");
-    [if is_connection { watchers } else { 0 }, if client.is_empty() { 0 } else { leases }]
 }
 
 /// The largest holders, the largest first. The connections of a host that hold little share a row.
@@ -86,7 +73,5 @@ mod tests {
             rows.iter().map(|it| (&*it.client, it.watchers, it.leases)).collect();
         rows.sort_unstable();
         assert_eq!(rows, [("10.0.0.1", 3000, 0), ("a@[::1]:7", 3000, 0), ("unix", 0, 5)]);
-        let suspects = ["h:1", "unix", "h", ""].map(|client| suspects(client, 1, 2));
-        assert_eq!(suspects, [[1, 2], [1, 2], [0, 2], [0, 0]]);
     }
 }

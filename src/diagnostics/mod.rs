@@ -6,7 +6,6 @@
 //! more clients or keys.
 
 mod client;
-pub(crate) mod expiry;
 mod holdings;
 pub(crate) mod profile;
 mod record;
@@ -18,7 +17,7 @@ mod trace_target;
 mod traces;
 mod traffic;
 
-pub(crate) use holdings::{holdings, suspects};
+pub(crate) use holdings::holdings;
 pub(crate) use record::CallRecord;
 pub(crate) use stored::stored_by_prefix;
 pub(crate) use timeline::Stage;

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
 use castd_actors::summary::{Detail, Summary};
+use castd_common::logging::{Json, format_time};
 use castd_proto::castdpb::SlowRequest;
 use parking_lot::Mutex;
 use serde_json::{Map, Value};
@@ -15,7 +16,6 @@ use tracing::Level;
 use super::Diagnostics;
 use super::client::Client;
 use super::timeline::{Stage, Timeline};
-use crate::logging::{Json, format_time};
 use crate::methods::Method;
 use crate::metrics::code_name;
 

@@ -15,6 +15,9 @@ use castd_actors::space::Space;
 use castd_actors::wal_writer::{self, WalError};
 use castd_actors::{EtcdVersion, MemberInfo};
 use castd_client::ClientOptions;
+use castd_common::cli::human_bytes;
+use castd_common::expiry::{expiry_notice, unix_now};
+use castd_common::logging::{Level, Output};
 use castd_tls::Connector;
 use futures::future::join_all;
 use rustix::fs::{Access, access};
@@ -28,10 +31,7 @@ use super::peers::{self, PeerError};
 use super::plan::{OVERDRAWN, Plan, Resources};
 use super::remote::{self, RemoteCluster, Requests};
 use super::tls;
-use crate::cli::human_bytes;
 use crate::config::{ClusterState, Config, Url};
-use crate::diagnostics::expiry::{expiry_notice, unix_now};
-use crate::logging::{Level, Output};
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// Reading etcd's database can fail while etcd writes it.

@@ -3,9 +3,9 @@
 use std::fmt;
 
 use castd_actors::mvcc::KeyMemory;
+use castd_common::cli::human_bytes;
 
 use super::plan::Plan;
-use crate::cli::human_bytes;
 
 /// The memory that keys and history need, and the memory that they may take.
 #[derive(Debug)]

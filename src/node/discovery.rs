@@ -10,13 +10,14 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use castd_client::{Client, ClientOptions, prefix_end};
+use castd_common::go::parse_int;
 use castd_proto::etcdserverpb::{PutRequest, RangeRequest, RangeResponse, WatchCreateRequest};
 use castd_proto::mvccpb::KeyValue;
 use castd_proto::mvccpb::event::EventType;
 use castd_tls::Connector;
 use tonic::Status;
 
-use crate::config::{DiscoveryService, InitialCluster, parse_int};
+use crate::config::{DiscoveryService, InitialCluster};
 
 /// Number of failed attempts after which the backoff no longer doubles.
 const MAX_DOUBLINGS: u32 = 8;

@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use castd_common::fetch::send;
 use castd_proto::mvccpb::KeyValue;
 use castd_tls::{Connector, TlsOptions};
 use http::header::CONTENT_TYPE;
@@ -12,7 +13,6 @@ use serde::Deserialize;
 
 use super::discovery::{DiscoveryError, Registry};
 use crate::config::InitialCluster;
-use crate::fetch::send;
 
 /// Timeout of a request that does not wait for a change.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);

@@ -5,8 +5,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use castd_actors::disk::{Disk, RealDisk};
-
-use crate::os::sync_parent;
+use castd_common::os::sync_parent;
 
 const DISK: RealDisk = RealDisk { unsafe_no_fsync: false };
 

@@ -13,11 +13,12 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use castd_common::os::sync_parent;
+
 use super::exchange::{
     FileError, beside, create_file, existing, exists, failed, move_entry, move_files, remove,
     rename, resolve,
 };
-use crate::os::sync_parent;
 
 /// While this file exists, etcd does not take a directory without a log for the directory of a new member.
 const GUARD: &str = "castd-export.wal";

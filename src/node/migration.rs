@@ -20,6 +20,7 @@ use castd_actors::actor_system::{OpenError, create};
 use castd_actors::block_file::BlockFiles;
 use castd_actors::etcd::{EtcdError, has_never_started, has_unused_database, read_member};
 use castd_actors::wal_writer::WalOptions;
+use castd_common::os::sync_parent;
 use rustix::fs::{FlockOperation, flock};
 
 use super::exchange::{
@@ -27,7 +28,6 @@ use super::exchange::{
     resolve,
 };
 use super::in_place_export::{ExportError, InPlaceExport};
-use crate::os::sync_parent;
 
 /// Why the files of etcd cannot be replaced. Nothing has changed then.
 #[derive(Debug, thiserror::Error)]

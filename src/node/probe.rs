@@ -10,6 +10,7 @@ use std::time::Duration;
 use std::{fs, io};
 
 use bytes::Bytes;
+use castd_common::fetch::send;
 use castd_tls::{Connector, TlsOptions};
 use http::header::HOST;
 use http::{Request, Response, StatusCode};
@@ -17,7 +18,6 @@ use http_body_util::Full;
 
 use super::startup;
 use crate::config::{self, Config, Outcome, Scheme, System, Url};
-use crate::fetch::send;
 use crate::proxy;
 
 const TIMEOUT: Duration = Duration::from_secs(2);

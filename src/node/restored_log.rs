@@ -9,11 +9,11 @@ use std::path::Path;
 
 use castd_actors::actor_system::open_stopped;
 use castd_actors::etcd::read_term;
+use castd_common::os::sync_parent;
 
 use super::exchange::{FileError, exists, failed, list, move_entry, remove};
 use super::migration::{has_etcd_data, migrate, recover};
 use super::run::RunError;
-use crate::os::sync_parent;
 
 /// The term of a restored log. An election raises it.
 const RESTORED_TERM: u64 = 1;

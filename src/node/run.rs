@@ -18,6 +18,9 @@ use castd_actors::peer_transport::{Dialer, EtcdLimits};
 use castd_actors::quota::Quota;
 use castd_actors::wal_writer::{self, WalOptions};
 use castd_actors::{ActorSystem, ClusterState, Identity};
+use castd_common::logging::FATAL;
+use castd_common::os::{notify_ready, notify_stopping};
+use castd_common::signals::signal;
 use futures::FutureExt;
 use futures::future::{join, try_join};
 use prometheus::Registry;
@@ -38,12 +41,9 @@ use super::vitals::Vitals;
 use super::{descriptors, tls, v2_expiry};
 use crate::config::{self, Config, Discovery, ETCD_VERSION};
 use crate::diagnostics::Traces;
-use crate::logging::FATAL;
 use crate::metrics::register_features;
-use crate::os::{notify_ready, notify_stopping};
 use crate::server::{Listeners, ServeError, ServerHandle, ServerOptions, serve};
 use crate::services::MESSAGE_OVERHEAD_BYTES;
-use crate::signals::signal;
 
 /// Log size and number of entries that trigger a checkpoint. A restart replays up to twice as
 /// much, as writes continue during a checkpoint.

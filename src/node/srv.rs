@@ -3,8 +3,9 @@
 use std::net::SocketAddr;
 
 use castd_client::srv::{Resolver, Target};
+use castd_common::go::quote;
 
-use crate::config::{Config, InitialCluster, Url, quote};
+use crate::config::{Config, InitialCluster, Url};
 
 /// Collects the members from the services `_etcd-server-ssl` and `_etcd-server` of the domain.
 ///

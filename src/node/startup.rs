@@ -8,8 +8,7 @@ use std::time::{Duration, Instant};
 use std::{io, thread};
 
 use castd_actors::ActorSystem;
-
-use crate::os::extend_start_timeout;
+use castd_common::os::extend_start_timeout;
 
 pub(super) const THREAD_NAME: &str = "starting";
 

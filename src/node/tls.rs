@@ -6,10 +6,10 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use castd_actors::peer_transport::Dialer;
+use castd_common::expiry::unix_now;
 use castd_tls::{Acceptor, Connector, TlsOptions, create_self_signed, self_signed_files};
 
 use crate::config::{Config, Discovery, Url};
-use crate::diagnostics::expiry::unix_now;
 use crate::server::{ServerOptions, Tls};
 
 /// Protocols that clients and members can choose.

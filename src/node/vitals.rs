@@ -6,6 +6,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use castd_actors::ActorSystem;
+use castd_common::expiry::{expiry_notice, unix_now};
+use castd_common::holders::suspects;
 use castd_tls::TlsOptions;
 use parking_lot::Mutex;
 use prometheus::Registry;
@@ -18,8 +20,7 @@ use super::disk_space::DiskSpace;
 use super::history::{History, Size};
 use super::{memory, tls};
 use crate::config::Config;
-use crate::diagnostics::expiry::{expiry_notice, unix_now};
-use crate::diagnostics::{holdings, suspects};
+use crate::diagnostics::holdings;
 use crate::metrics::{Family, MetricDesc};
 use crate::services::KeyBudget;
 

@@ -7,11 +7,11 @@ use std::ffi::OsString;
 use std::process::ExitCode;
 
 use castd_client::srv;
+use castd_common::cli::{self, Failure};
+use castd_common::logging::{self, Level, LogConfig};
 use clap::{Args, Parser, Subcommand};
 use tokio::net::{TcpListener, TcpStream};
 
-use crate::cli::{self, Failure};
-use crate::logging::{self, Level, LogConfig};
 use crate::server::{ACCEPT_BACKOFF, bind_tcp, set_tcp_options};
 
 /// The name of the command line's first argument, if it starts a proxy.
@@ -169,7 +169,7 @@ where
 async fn termination() -> std::io::Result<()> {
     use tokio::signal::unix::SignalKind;
 
-    use crate::signals::signal;
+    use castd_common::signals::signal;
 
     let (mut interrupt, mut terminate) =
         (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?);

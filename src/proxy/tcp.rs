@@ -7,6 +7,8 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use castd_client::srv::{self, Target};
+use castd_common::cli::{Failure, non_empty, parse_go_duration};
+use castd_common::logging::Json;
 use castd_tls::{Connector, TlsOptions};
 use clap::Args;
 use rand::Rng;
@@ -15,8 +17,6 @@ use tokio::io::{AsyncWriteExt, copy};
 use tokio::net::TcpStream;
 
 use super::{Servers, accept, listen, termination};
-use crate::cli::{Failure, non_empty, parse_go_duration};
-use crate::logging::Json;
 
 /// Timeout for connecting to a member.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -63,7 +63,7 @@ pub(super) async fn run(options: Options) -> Result<(), Failure> {
     let addresses: Vec<&str> = gateway.members.iter().map(|member| &member.address[..]).collect();
     let (address, endpoints) = (listener.local_addr()?, Json::of(&addresses));
     tracing::info!(%address, endpoints = endpoints.field(), "ready to proxy client requests");
-    crate::os::notify_ready();
+    castd_common::os::notify_ready();
     let forward = |client| {
         let gateway = Arc::clone(&gateway);
         async move { gateway.forward(client).await }

@@ -2,6 +2,7 @@
 
 use castd_actors::auth::Caller;
 use castd_actors::{Code, Error, EtcdVersion};
+use castd_proto::UPGRADE_ACTION;
 use castd_proto::etcdserverpb::downgrade_request::DowngradeAction;
 use castd_proto::etcdserverpb::internal_raft_request::Op;
 use castd_proto::etcdserverpb::{
@@ -9,9 +10,6 @@ use castd_proto::etcdserverpb::{
 };
 
 use super::{Call, ServiceError, ServiceResult};
-
-/// The action of `castctl upgrade`, which etcd does not know.
-pub(crate) const UPGRADE_ACTION: i32 = 100;
 
 pub(crate) async fn downgrade(
     call: Call,

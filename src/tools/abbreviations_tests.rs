@@ -1,8 +1,7 @@
 //! Every abbreviation of a command that a release has accepted still means that command.
 
+use castd_common::cli::find_subcommand;
 use clap::Command;
-
-use crate::cli::find_subcommand;
 
 /// The subcommands of a release: the path of their parent, and their names.
 type Release = &'static [(&'static str, &'static str)];
@@ -40,7 +39,9 @@ const CASTUTL_EA0ACC4: Release = &[
     ("snapshot", "save restore status"),
 ];
 
-pub(super) fn check_castctl(root: &Command) {
+#[test]
+fn released_abbreviations_of_castctl_keep_their_meaning() {
+    let root = &castd_ctl::command();
     check(root, CASTCTL_0E5D8CA);
     check(root, CASTCTL_EA0ACC4);
 }

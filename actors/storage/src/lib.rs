@@ -27,7 +27,6 @@ pub mod cluster;
 mod codec;
 mod direct_io;
 pub mod disk;
-mod error;
 pub mod etcd;
 mod format1;
 mod injected_faults;
@@ -45,8 +44,8 @@ pub mod v2;
 mod version;
 pub mod wal;
 
+pub use castd_proto::{Code, Error};
 pub use codec::CodecError;
-pub use error::{Code, Error};
 pub use format1::is_format1_meta;
 #[cfg(feature = "fault-injection")]
 pub use injected_faults::inject_fault;

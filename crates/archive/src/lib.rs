@@ -15,6 +15,8 @@
 //! | `state`, `snapshot` | the keys at one revision, and etcd's snapshot file |
 //! | `history`, `rollback` | list changes, and undo them |
 
+#![forbid(unsafe_code)]
+
 mod archive;
 mod archiver;
 mod bucket;

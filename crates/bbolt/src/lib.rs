@@ -19,6 +19,8 @@
 //!
 //! A bucket is a tree of these pages. The directory is one too: it has the root of each bucket.
 
+#![forbid(unsafe_code)]
+
 mod error;
 pub mod etcd;
 mod page;

@@ -31,6 +31,8 @@
 //! a `MemberPromote` that timed out without a leader. [`Watcher`] and [`KeepAlive`]
 //! continue on another endpoint.
 
+#![forbid(unsafe_code)]
+
 mod channels;
 mod credentials;
 mod endpoint;

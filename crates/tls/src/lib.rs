@@ -4,6 +4,8 @@
 //! file that has changed applies to the next handshake. Also opens the TCP connections of all clients, so
 //! that they treat names alike. Never: decides who may connect beyond what [`TlsOptions`] say.
 
+#![forbid(unsafe_code)]
+
 mod certificate;
 mod client;
 mod expiry;

@@ -17,6 +17,8 @@
 //! | `locks` | a lock has one holder at a time |
 //! | `members` | all members have the same state |
 
+#![forbid(unsafe_code)]
+
 mod history;
 mod key_model;
 mod leases;

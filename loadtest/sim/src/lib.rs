@@ -5,6 +5,8 @@
 //! actor at a time, in virtual time. Disks, network, clocks and clients are simulated. Two runs
 //! of a seed are identical to the byte.
 
+#![forbid(unsafe_code)]
+
 mod clients;
 mod coverage;
 mod fault;

@@ -8,6 +8,8 @@
 //! Owns: the wire format of raft's entries, snapshots, and messages, and the methods that `raft`
 //! calls on them. Never: implements raft logic, except for classifying membership changes.
 
+#![forbid(unsafe_code)]
+
 mod confchange;
 mod confstate;
 mod wire;

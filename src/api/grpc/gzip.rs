@@ -7,6 +7,7 @@ use std::io::Read;
 use std::sync::Arc;
 
 use bytes::{Buf, Bytes, BytesMut};
+use castd_common::go::too_large;
 use flate2::bufread::MultiGzDecoder;
 use futures::stream;
 use http::{HeaderMap, HeaderName, Request};
@@ -18,7 +19,6 @@ use tonic::Status;
 use tonic::body::Body;
 use tonic::metadata::MetadataValue;
 
-use super::status::too_large;
 use crate::services::uploads::{Received, Uploads};
 use crate::services::{PREFIX_BYTES, ServiceError, prefix};
 

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use castd_actors::Chunk;
+use castd_common::go::with_go_text;
 use futures::future::{BoxFuture, Either, Map, pending, ready};
 use futures::{FutureExt, StreamExt, TryStreamExt};
 use http::{HeaderName, Request, Response};
@@ -20,7 +21,6 @@ use super::framed::FramedBody;
 use super::metadata::{admit, requires_leader};
 use super::recorder::CallRecorder;
 use super::response_stream::ResponseStream;
-use super::status::with_go_text;
 use super::upload::Upload;
 use crate::diagnostics::{CallRecord, Stage};
 use crate::methods::{Method, Rule};

@@ -29,7 +29,6 @@ pub(crate) use handler::with_go_status;
 pub(crate) use metadata::{
     announce_created_revision, created_revision, parse_timeout, requires_leader, timeout,
 };
-pub(crate) use status::with_go_text;
 
 use std::convert::Infallible;
 use std::sync::Arc;

@@ -1,7 +1,6 @@
 //! Conversion between the services' errors and gRPC statuses.
 
-use std::fmt::Display;
-
+use castd_common::go::with_go_text;
 use tonic::{Code, Status};
 
 use crate::services::ServiceError;
@@ -18,27 +17,6 @@ impl From<Status> for ServiceError {
         let status = with_go_text(status);
         Self::Other(status.code() as i32, status.message().to_owned())
     }
-}
-
-/// Replaces tonic's status for a message that is too long by that of grpc-go, which etcd's clients
-/// know. Leaves every other status as it is.
-pub(crate) fn with_go_text(status: Status) -> Status {
-    match (status.code(), go_text(status.message())) {
-        (Code::OutOfRange, Some(text)) => Status::resource_exhausted(text),
-        _ => status,
-    }
-}
-
-fn go_text(tonic_text: &str) -> Option<String> {
-    let rest = tonic_text.strip_prefix("Error, decoded message length too large: found ")?;
-    let (found, rest) = rest.split_once(" bytes, the limit is: ")?;
-    let limit = rest.strip_suffix(" bytes")?;
-    Some(too_large(found, limit))
-}
-
-/// The text of grpc-go for a message that is too long.
-pub(super) fn too_large(found: impl Display, limit: impl Display) -> String {
-    format!("grpc: received message larger than max ({found} vs. {limit})")
 }
 
 #[cfg(test)]

@@ -4,7 +4,7 @@ use std::fmt::Write as _;
 
 use castd_actors::v2::{Action, Event, KEYS, NodeInfo, format_time};
 
-pub(super) use crate::config::to_json as serialize;
+pub(super) use castd_common::go::to_json as serialize;
 
 const SECOND: i64 = 1_000_000_000;
 

@@ -9,6 +9,7 @@ use axum::body::Body;
 use axum::response::{IntoResponse, Response};
 use castd_actors::Error;
 use castd_actors::v2::{Action, ErrorCode, Event, KEYS, V2Error, V2Store};
+use castd_common::go::parse_bool;
 use castd_proto::etcdserverpb::V2Request;
 use futures::future::BoxFuture;
 use futures::stream;
@@ -18,7 +19,6 @@ use tokio::sync::watch;
 
 use super::form::{self, Form};
 use super::{Call, JSON, auth, json};
-use crate::config::parse_bool;
 use crate::services::Services;
 
 const INDEX_HEADER: HeaderName = HeaderName::from_static("x-etcd-index");

@@ -1,8 +1,9 @@
 //! `ETCD_` variables.
 
+use castd_common::logging::Level;
+
 use super::{expect_config, expect_error, expect_exit, field, load, messages, notice};
 use crate::config::Discovery;
-use crate::logging::Level;
 use castd_client::Credentials;
 
 #[test]

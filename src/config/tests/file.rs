@@ -1,8 +1,9 @@
 //! The configuration file.
 
+use castd_common::logging::{Level, Output};
+
 use super::{Outcome, expect_config, expect_error, expect_exit, field, load, messages, notice};
 use crate::config::{AutoCompaction, Discovery};
-use crate::logging::{Level, Output};
 use castd_client::Credentials;
 use std::time::Duration;
 

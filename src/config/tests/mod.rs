@@ -10,8 +10,9 @@ mod rules;
 mod support;
 mod tls;
 
+use castd_common::logging::{Level, Notice};
+
 use super::{Config, Exit, Outcome, System, load_with};
-use crate::logging::{Level, Notice};
 use std::io;
 use std::net::{IpAddr, Ipv4Addr};
 use std::path::Path;

@@ -1,8 +1,9 @@
 //! etcd's validation rules.
 
+use castd_common::logging::{Format, Level, LogConfig, LogRotation, Output};
+
 use super::{HOST, config_from, expect_config, expect_error, load, messages, notice};
 use crate::config::{AutoCompaction, ClusterState, Config, MetricsDetail, all_flags};
-use crate::logging::{Format, Level, LogConfig, LogRotation, Output};
 use std::path::Path;
 use std::time::Duration;
 

@@ -1,8 +1,9 @@
 //! Settings that castd does not support are logged or rejected; deprecated names work.
 
+use castd_common::logging::Level;
+
 use super::{config_from, expect_config, expect_error, field, load, messages, notice};
 use crate::config::{Discovery, Kind, Support, all_flags};
-use crate::logging::Level;
 use castd_client::Credentials;
 use std::time::Duration;
 

@@ -1,8 +1,9 @@
 //! Settings of TLS: what they mean, and which combinations are refused.
 
+use castd_common::logging::Level;
+
 use super::{config_from, expect_config, expect_error, load, messages, notice};
 use crate::config::Discovery;
-use crate::logging::Level;
 use castd_tls::{AllowedNames, KeyPairFiles};
 
 fn files(certificate: &str, key: &str) -> Option<KeyPairFiles> {

@@ -2,9 +2,9 @@
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+use castd_common::go;
 
 use super::error::Problem;
-use crate::config::go;
 
 /// What `!!` stands for in a tag.
 const TAG_PREFIX: &str = "tag:yaml.org,2002:";

@@ -22,6 +22,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use castd_client::{Client, ClientOptions, Namespace};
+use castd_common::cli::{Failure, Security};
 use castd_tls::{Acceptor, Certificate};
 use hyper_util::rt::TokioExecutor;
 use hyper_util::server::conn::auto;
@@ -29,7 +30,6 @@ use tokio::net::TcpListener;
 
 use super::{accept, listen, termination};
 use crate::api::http::profile_routes;
-use crate::cli::{Failure, Security};
 use crate::node::memory;
 use crate::server::{ServerOptions, client_builder, client_silence};
 use crate::services::uploads::Uploads;
@@ -118,7 +118,7 @@ pub(super) async fn run(mut options: Options) -> Result<(), Failure> {
             .await;
     };
     tracing::info!(%address, "started gRPC proxy");
-    crate::os::notify_ready();
+    castd_common::os::notify_ready();
     tokio::select! {
         () = accept(listener, serve_with(builder, tls.clone())) => Ok(()),
         () = serve_metrics => Ok(()),

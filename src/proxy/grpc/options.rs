@@ -3,9 +3,9 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+use castd_common::cli::parse_go_duration;
 use clap::Args;
 
-use crate::cli::parse_go_duration;
 use crate::proxy::Servers;
 
 /// Timeout for TLS handshakes, and for connecting to a member.

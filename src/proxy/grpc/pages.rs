@@ -1,5 +1,6 @@
 //! The proxy's HTTP pages: health checks and metrics, its own and those of the cluster, and CPU profiles.
 
+use castd_common::fetch::fetch;
 use castd_proto::etcdserverpb::RangeRequest;
 use http::header::CONTENT_TYPE;
 use http::{HeaderValue, Request, Response, StatusCode};
@@ -10,7 +11,6 @@ use tower::ServiceExt;
 
 use super::Proxy;
 use crate::api::http::not_found;
-use crate::fetch::fetch;
 
 const TEXT: HeaderValue = HeaderValue::from_static("text/plain; version=0.0.4; charset=utf-8");
 

@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
+use castd_common::cli::Failure;
 use castd_tls::{Acceptor, CipherSuites, KeyPairFiles, TlsOptions, Version, create_self_signed};
 
 use super::options::Options;
-use crate::cli::Failure;
 
 /// TLS for clients, if there is a certificate.
 pub(super) fn acceptor(

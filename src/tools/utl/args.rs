@@ -6,10 +6,9 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use castd_actors::EtcdVersion;
+use castd_common::cli::{self, Backup, Restore, ignored_arguments, parse_go_duration};
 use clap::{Args, Parser, Subcommand};
 use clap_complete::Shell;
-
-use crate::cli::{self, ignored_arguments, parse_go_duration};
 
 /// Works on backups, and on data directories of members that do not run.
 #[derive(Debug, Parser)]
@@ -130,64 +129,6 @@ pub(super) struct Export {
     /// The etcd that will use it: 3.4 to 3.7. A lower cluster version is kept.
     #[arg(long, default_value = "3.7", value_name = "string")]
     pub(super) etcd_version: EtcdVersion,
-}
-
-#[derive(Args, Debug)]
-pub(in crate::tools) struct Backup {
-    /// Required. The member's data directory.
-    #[arg(long, value_name = "string")]
-    pub(super) data_dir: PathBuf,
-    /// The member's WAL directory, if it has a dedicated one.
-    #[arg(long, value_name = "string")]
-    pub(super) wal_dir: Option<PathBuf>,
-    /// Required. The data directory to create. Start a member on it with --force-new-cluster only.
-    #[arg(long, value_name = "string")]
-    pub(super) backup_dir: PathBuf,
-    /// Where the log is copied to, if not into --backup-dir.
-    #[arg(long, value_name = "string")]
-    pub(super) backup_wal_dir: Option<PathBuf>,
-    /// Has no effect: the copy always has the keys of both APIs.
-    #[arg(long, hide = true)]
-    #[allow(dead_code, reason = "accepted for scripts that set it")]
-    with_v3: bool,
-}
-
-#[derive(Args, Debug)]
-pub(in crate::tools) struct Restore {
-    /// The snapshot.
-    #[arg(value_name = "filename")]
-    pub(super) filenames: Vec<PathBuf>,
-    /// The data directory to create.
-    #[arg(long, value_name = "string")]
-    pub(super) data_dir: Option<PathBuf>,
-    /// Where the log is created, if not inside the data directory.
-    #[arg(long, value_name = "string")]
-    pub(super) wal_dir: Option<PathBuf>,
-    /// Which member of --initial-cluster the directory is for.
-    #[arg(long, default_value = "default", value_name = "string")]
-    pub(super) name: String,
-    /// All members of the new cluster, as NAME=PEER-URL separated by commas.
-    #[arg(long, default_value = "default=http://localhost:2380", value_name = "string")]
-    pub(super) initial_cluster: String,
-    /// A text from which the new ids are derived; the same for all members.
-    #[arg(long, default_value = "etcd-cluster", value_name = "string")]
-    pub(super) initial_cluster_token: String,
-    /// The URLs at which the other members reach this one.
-    #[arg(long, default_value = "http://localhost:2380", value_name = "string")]
-    pub(super) initial_advertise_peer_urls: String,
-    /// Accept a file without a valid checksum at its end, such as etcd's member/snap/db.
-    #[arg(long)]
-    pub(super) skip_hash_check: bool,
-    /// The number of revisions to skip, so that clients never see the revision go back.
-    #[arg(long, default_value_t = 0, hide_default_value = true, value_name = "uint")]
-    pub(super) bump_revision: u64,
-    /// Make all history unreadable. Always used together with --bump-revision.
-    #[arg(long)]
-    pub(super) mark_compacted: bool,
-    /// Has no effect: castd does not map its files into memory.
-    #[arg(long, default_value_t = 0, hide = true)]
-    #[allow(dead_code, reason = "accepted for scripts that set it")]
-    pub(super) initial_memory_map_size: u64,
 }
 
 /// Parses the command line. Otherwise prints help or an error, and returns the exit code.

@@ -10,13 +10,13 @@ use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use castd_common::cli::Backup;
+use castd_common::cli::{Failure, Progress, non_empty};
+use castd_common::os::sync_parent;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-use super::args::Backup;
 use super::stopped_member::StoppedMember;
-use crate::cli::{Failure, Progress, non_empty};
 use crate::node::existing;
-use crate::os::sync_parent;
 
 const ATTEMPTS_MAX: u32 = 10;
 

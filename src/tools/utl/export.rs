@@ -9,15 +9,15 @@ use castd_actors::actor_system::Opened;
 use castd_actors::data_dir::catch_block_file_failure;
 use castd_actors::etcd::{read_cluster, write_member};
 use castd_actors::log_entry::decode_request;
+use castd_common::cli::{Failure, Progress, human_bytes};
+use castd_common::os::sync_parent;
 use castd_proto::etcdserverpb::internal_raft_request::Op;
 
 use super::args::Export;
 use super::stopped_member::StoppedMember;
-use crate::cli::{Failure, Progress, human_bytes};
 use crate::node::{
     AsOwner, ExportError, InPlaceExport, exists, has_etcd_data, log_program_to_start,
 };
-use crate::os::sync_parent;
 
 /// The quota that is advised leaves this much room for writes, or a quarter of the database if that is more.
 const ROOM_BYTES_MIN: u64 = 16 << 20;

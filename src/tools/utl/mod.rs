@@ -16,13 +16,12 @@ use args::{Command, SnapshotCommand};
 use castd_actors::data_dir::catch_block_file_failure;
 use clap::CommandFactory;
 
-pub(super) use args::{Backup, Restore};
 pub(super) use backup::backup;
 pub(super) use snapshot::{SnapshotStatus, restore};
 pub(super) use stopped_member::StoppedMember;
 
-use crate::cli::{self, Failure, Format};
-use crate::logging::{self, LogConfig, Output};
+use castd_common::cli::{self, Failure, Format};
+use castd_common::logging::{self, LogConfig, Output};
 
 /// Runs the command line.
 pub fn run(args: impl IntoIterator<Item = OsString>) -> ExitCode {

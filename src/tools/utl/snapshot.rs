@@ -16,16 +16,16 @@ use castd_actors::snapshot::Export;
 use castd_actors::wal_writer::WalOptions;
 use castd_actors::{ClusterState, EtcdVersion, Identity};
 use castd_bbolt::Database;
+use castd_common::cli::Restore;
+use castd_common::cli::{Column, Failure, Format, Progress, human_bytes, non_empty};
+use castd_common::logging::{Json, plain_io_error as plain};
+use castd_common::os::sync_parent;
 use castd_proto::mvccpb::KeyValue;
 use prost::Message;
 use serde_json::{Value, json};
 
-use super::args::Restore;
-use crate::cli::{Column, Failure, Format, Progress, human_bytes, non_empty};
 use crate::config::{self, Config, InitialCluster, Outcome};
-use crate::logging::{Json, plain_io_error as plain};
 use crate::node::{RESTORING, exists, restored_cluster};
-use crate::os::sync_parent;
 
 /// A file has a SHA-256 at its end when it is this much longer than a multiple of
 /// [`SECTOR_BYTES`].

@@ -7,11 +7,11 @@ use std::time::{Duration, Instant};
 use castd_actors::EtcdVersion;
 use castd_actors::actor_system::{Opened, Quarantine, open_stopped};
 use castd_actors::wal_writer::exists;
+use castd_common::cli::{Failure, Progress, non_empty};
+use castd_common::os::sync_parent;
 
 use super::snapshot;
-use crate::cli::{Failure, Progress, non_empty};
 use crate::node::{AsOwner, DataDir, DataDirError, has_etcd_data};
-use crate::os::sync_parent;
 
 /// Interval of attempts to lock a data directory that is in use.
 const LOCK_RETRY_INTERVAL: Duration = Duration::from_millis(100);

@@ -1,0 +1,21 @@
+//! What the programs `castd`, `castctl` and `castutl` share. It knows nothing of a member's actors or data.
+//!
+//! | modules | contents |
+//! |---|---|
+//! | [`cli`] | command lines as in etcd's tools, exit codes, tables, progress bars |
+//! | [`logging`] | logs in etcd's format |
+//! | [`go`] | Go's formats and error texts |
+//! | [`expiry`], [`holders`] | warnings that both a member and `castctl top` give |
+//! | [`fetch`], [`os`], [`signals`] | an HTTP client, calls of the operating system, signals for process 1 |
+
+pub mod cli;
+pub mod expiry;
+pub mod fetch;
+pub mod go;
+pub mod holders;
+pub mod logging;
+pub mod os;
+pub mod signals;
+
+/// The release of etcd that castd is compatible with.
+pub const ETCD_VERSION: &str = "3.7.1";

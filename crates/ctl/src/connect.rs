@@ -1,0 +1,277 @@
+//! Connections to servers, and the errors of requests.
+
+use std::io::IsTerminal;
+use std::time::{Duration, Instant};
+
+use castd_client::{Client, ClientOptions, Credentials, Rpc, StreamRpc, connect_error, srv};
+use castd_common::cli::{Failure, Security};
+use castd_common::go::with_go_text;
+use tonic::{Code, Status, Streaming};
+
+use super::args::Global;
+
+pub(super) const COMMAND_TIMEOUT: Duration = Duration::from_secs(5);
+const REQUEST_BYTES_MAX: usize = 2 << 20;
+const RESPONSE_BYTES_MAX: usize = i32::MAX as usize;
+pub(super) const RETRY_PAUSE: Duration = Duration::from_millis(100);
+/// A request may succeed before a shorter timeout is noticed.
+const TIMER_PRECISION: Duration = Duration::from_millis(1);
+/// Shorter timeouts are replaced by the default. They work in etcdctl, which goes on connecting
+/// until the command's timeout.
+const DIAL_TIMEOUT_MIN: Duration = Duration::from_millis(100);
+
+/// Users or roles changed while a request was on its way. The request had no effect.
+const OLD_AUTH_REVISION: &str = "etcdserver: revision of auth store is old";
+
+pub(super) const NO_TLS_HINT: &str =
+    "the server does not answer with TLS: try http://, without --cacert and --cert";
+
+/// The exit code when there is no connection.
+pub(super) const BAD_CONNECTION: u8 = 2;
+
+/// How to connect.
+#[derive(Clone)]
+pub(super) struct Servers {
+    pub(super) options: ClientOptions,
+    timeout: Duration,
+}
+
+impl Servers {
+    pub(super) async fn new(global: &Global) -> Result<Self, Failure> {
+        let endpoints = endpoints(global).await?;
+        let files = [(&global.cert, "cert"), (&global.key, "key"), (&global.cacert, "cacert")];
+        for (file, flag) in files {
+            if file.as_ref().is_some_and(|file| file.as_os_str().is_empty()) {
+                let text = format!("empty string is passed to --{flag} option");
+                return Err(Failure::bad_arguments(text));
+            }
+        }
+        let security = Security {
+            cert: global.cert.as_ref(),
+            key: global.key.as_ref(),
+            cacert: global.cacert.as_ref(),
+            skip_verification: global.insecure_skip_tls_verify,
+            is_insecure: global.insecure_transport,
+        };
+        let tls = security.connector(&endpoints)?;
+        let limit_or = |limit: i64, default| if limit > 0 { limit as usize } else { default };
+        let token = global.auth_jwt_token.clone().filter(|token| !token.is_empty());
+        let options = ClientOptions {
+            tls,
+            endpoints,
+            credentials: match token {
+                Some(_) => None,
+                None => credentials(global.user.as_deref(), global.password.as_deref(), "")?,
+            },
+            token,
+            connect_timeout: if global.dial_timeout < DIAL_TIMEOUT_MIN {
+                Duration::ZERO
+            } else {
+                global.dial_timeout
+            },
+            keepalive_interval: global.keepalive_time,
+            keepalive_timeout: global.keepalive_timeout,
+            keepalive_while_idle: false,
+            max_request_bytes: limit_or(global.max_request_bytes, REQUEST_BYTES_MAX),
+            max_response_bytes: limit_or(global.max_recv_bytes, RESPONSE_BYTES_MAX),
+        };
+        Ok(Self { options, timeout: global.command_timeout.unwrap_or(COMMAND_TIMEOUT) })
+    }
+
+    /// A client for all endpoints.
+    pub(super) fn connect(&self) -> Result<Connection, Failure> {
+        let client = Client::new(self.options.clone()).map_err(Failure::bad_arguments)?;
+        Ok(Connection {
+            client,
+            timeout: self.timeout,
+            has_fixed_token: self.options.token.is_some(),
+        })
+    }
+
+    /// A client for one endpoint.
+    pub(super) fn connect_to(&self, endpoint: &str) -> Result<Connection, Failure> {
+        let options =
+            ClientOptions { endpoints: vec![endpoint.to_owned()], ..self.options.clone() };
+        Self { options, timeout: self.timeout }.connect()
+    }
+}
+
+async fn endpoints(global: &Global) -> Result<Vec<String>, Failure> {
+    let Some(domain) = global.discovery_srv.as_deref().filter(|domain| !domain.is_empty()) else {
+        // etcdctl reads the list as a line of CSV.
+        let listed = global.endpoints.iter().map(|endpoint| endpoint.trim_matches('"').trim());
+        return Ok(listed.filter(|endpoint| !endpoint.is_empty()).map(str::to_owned).collect());
+    };
+    let name = global.discovery_srv_name.as_deref().unwrap_or_default();
+    let mut found =
+        srv::client_endpoints(domain, name).await.map_err(|error| Failure::new(1, error))?;
+    if !global.insecure_discovery {
+        found.retain(|endpoint| {
+            let is_secure = endpoint.starts_with("https");
+            if !is_secure {
+                eprintln!("ignoring discovered insecure endpoint {endpoint:?}");
+            }
+            is_secure
+        });
+    }
+    Ok(found)
+}
+
+/// The credentials of `--user` and `--password`. Asks for a password that is missing.
+pub(super) fn credentials(
+    user: Option<&str>,
+    password: Option<&str>,
+    place: &str,
+) -> Result<Option<Credentials>, Failure> {
+    let Some(user) = user.filter(|user| !user.is_empty()) else { return Ok(None) };
+    // Beside `name:password`, an empty `--password` counts as not set.
+    let password = password.filter(|password| !password.is_empty() || !user.contains(':'));
+    Ok(Some(match (password, user.split_once(':')) {
+        (Some(password), _) => Credentials::new(user, password),
+        (None, Some((name, password))) => Credentials::new(name, password),
+        (None, None) => Credentials::new(user, ask_password(&format!("{place}Password: "))?),
+    }))
+}
+
+/// Reads a password from the terminal, or a line of standard input if that is none.
+pub(super) fn ask_password(prompt: &str) -> Result<String, Failure> {
+    if !std::io::stdin().is_terminal() {
+        println!("{prompt}");
+        let mut line = String::new();
+        std::io::stdin().read_line(&mut line)?;
+        return Ok(line.trim_end_matches(['\r', '\n']).to_owned());
+    }
+    let terminal = console::Term::stderr();
+    terminal.write_str(prompt)?;
+    Ok(terminal.read_secure_line()?)
+}
+
+/// A client with the timeout of `--command-timeout`.
+#[derive(Clone)]
+pub(super) struct Connection {
+    pub(super) client: Client,
+    pub(super) timeout: Duration,
+    /// A token from the command line stays too old once it is.
+    has_fixed_token: bool,
+}
+
+impl Connection {
+    /// Logs in, if there is a user.
+    pub(super) async fn log_in(&self) -> Result<(), Failure> {
+        let login = self.retry(true, || self.client.authenticated(())).await;
+        login.map(|_| ()).map_err(|status| Failure::new(BAD_CONNECTION, describe(&status)))
+    }
+
+    /// Sends a request.
+    pub(super) async fn call<R: Rpc>(&self, request: R) -> Result<R::Response, Failure> {
+        self.request(request).await.map_err(|status| Failure::new(1, describe(&status)))
+    }
+
+    /// As [`call`](Self::call), with the status of an error. While no server can be reached, it tries
+    /// again, because a server may be restarting. A read may also have failed in a proxy.
+    pub(super) async fn request<R: Rpc>(&self, request: R) -> Result<R::Response, Status> {
+        self.retry(R::IS_READ, || self.client.call(request.clone())).await
+    }
+
+    /// Opens a stream. The timeout limits only the wait for a server that cannot be reached.
+    pub(super) async fn stream<R: StreamRpc>(
+        &self,
+        request: R,
+    ) -> Result<Streaming<R::Response>, Status> {
+        let started = Instant::now();
+        loop {
+            match self.client.stream(request.clone()).await {
+                Err(status) if self.may_repeat(&status) && started.elapsed() < self.timeout => {
+                    tokio::time::sleep(RETRY_PAUSE).await;
+                }
+                result => return result,
+            }
+        }
+    }
+
+    /// Whether a request has had no effect, and may succeed the next time.
+    fn may_repeat(&self, status: &Status) -> bool {
+        connect_error(status).is_some()
+            || status.message() == OLD_AUTH_REVISION && !self.has_fixed_token
+    }
+
+    pub(super) async fn retry<T, F: Future<Output = Result<T, Status>>>(
+        &self,
+        is_read: bool,
+        attempt: impl Fn() -> F,
+    ) -> Result<T, Status> {
+        let exceeded = "context deadline exceeded";
+        if self.timeout < TIMER_PRECISION {
+            return Err(Status::deadline_exceeded(exceeded));
+        }
+        let mut unreachable = None;
+        let calling = async {
+            loop {
+                match attempt().await {
+                    Err(status)
+                        if self.may_repeat(&status)
+                            || is_read && status.code() == Code::Unavailable =>
+                    {
+                        unreachable = Some(status);
+                    }
+                    result => return result,
+                }
+                tokio::time::sleep(RETRY_PAUSE).await;
+            }
+        };
+        let result = tokio::time::timeout(self.timeout, calling).await;
+        result.unwrap_or_else(|_| {
+            Err(match unreachable {
+                None => Status::deadline_exceeded(exceeded),
+                Some(status) => match connect_error(&status) {
+                    Some(reason) => Status::deadline_exceeded(format!("{exceeded}: {reason}")),
+                    None => status,
+                },
+            })
+        })
+    }
+}
+
+/// The text of an error as in etcdctl, with what can be done about it.
+pub(super) fn describe(status: &Status) -> String {
+    let status = &with_go_text(status.clone());
+    let text = status.message();
+    let is_plain = text.starts_with("etcdserver: ") || text.starts_with("context deadline");
+    let text = match is_plain {
+        true => text.to_owned(),
+        false => format!("rpc error: code = {:?} desc = {text}", status.code()),
+    };
+    match hint(status) {
+        Some(hint) => format!("{text}\nHint: {hint}"),
+        None => text,
+    }
+}
+
+fn hint(status: &Status) -> Option<&'static str> {
+    let text = status.message();
+    Some(match text {
+        _ if text.contains("Connection refused") => {
+            "is the server running, and does --endpoints name its client URL?"
+        }
+        _ if text.starts_with("the connection was lost") => {
+            "does the server use TLS (https://, --cacert), and accept your certificate (--cert, --key)?"
+        }
+        _ if text.contains("InvalidContentType") || text.contains("tls handshake eof") => {
+            NO_TLS_HINT
+        }
+        _ if text.contains("UnknownIssuer") => "--cacert names the CA of the server's certificate",
+        "etcdserver: user name is empty" => "log in with --user name:password",
+        "etcdserver: mvcc: database space exceeded" => {
+            "compact the history (compaction), free the space (defrag), then disarm the alarm \
+             (alarm disarm)"
+        }
+        "etcdserver: mvcc: required revision has been compacted" => {
+            "the history before the last compaction is gone; leave out --rev to use the latest"
+        }
+        "etcdserver: no leader" => "a majority of the members must run: endpoint status --cluster",
+        _ if status.code() == Code::DeadlineExceeded && text.ends_with("exceeded") => {
+            "the member is slow or cut off; read its log, and compare the members with: endpoint status --cluster"
+        }
+        _ => return None,
+    })
+}

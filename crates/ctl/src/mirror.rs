@@ -1,0 +1,190 @@
+//! `make-mirror`: copies keys to another cluster, and then their changes.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use bytes::Bytes;
+use castd_client::{ClientOptions, prefix_end};
+use castd_common::cli::Failure;
+use castd_common::cli::Security;
+use castd_proto::etcdserverpb::request_op::Request;
+use castd_proto::etcdserverpb::{
+    DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest, WatchCreateRequest,
+};
+use castd_proto::mvccpb::Event;
+use castd_proto::mvccpb::event::EventType;
+
+use super::Context;
+use super::args::{Global, MakeMirror};
+use super::connect::{Connection, credentials, describe};
+
+/// Keys in each read of the first copy.
+const PAGE_KEYS: i64 = 1000;
+
+/// The most bytes in one transaction of the first copy, well below what servers accept by default.
+const COPY_BYTES_MAX: usize = 512 << 10;
+
+/// How often the number of copied keys is printed.
+const REPORT_INTERVAL: Duration = Duration::from_secs(30);
+
+struct Mirror {
+    source: Connection,
+    destination: Connection,
+    prefix: Bytes,
+    /// Replaces the prefix.
+    new_prefix: Bytes,
+    max_txn_ops: usize,
+    copied: Arc<AtomicU64>,
+}
+
+pub(super) async fn run(global: &Global, options: MakeMirror) -> Result<(), Failure> {
+    let [destination] = &options.args[..] else {
+        return Err(Failure::bad_arguments("make-mirror takes one destination argument"));
+    };
+    if options.no_dest_prefix && !options.dest_prefix.is_empty() {
+        return Err(Failure::bad_arguments(
+            "`--dest-prefix` and `--no-dest-prefix` cannot be set at the same time, choose one",
+        ));
+    }
+    let context = Context::new(global).await?;
+    let endpoints = vec![destination.clone()];
+    let security = Security {
+        cert: options.dest_cert.as_ref(),
+        key: options.dest_key.as_ref(),
+        cacert: options.dest_cacert.as_ref(),
+        skip_verification: false,
+        is_insecure: options.dest_insecure_transport,
+    };
+    let mut servers = context.servers.clone();
+    servers.options = ClientOptions {
+        tls: security.connector(&endpoints)?,
+        endpoints,
+        credentials: credentials(
+            options.dest_user.as_deref(),
+            options.dest_password.as_deref(),
+            "Destination ",
+        )?,
+        token: None,
+        ..servers.options
+    };
+    let new_prefix = match options.dest_prefix.is_empty() && !options.no_dest_prefix {
+        true => options.prefix.clone(),
+        false => options.dest_prefix,
+    };
+    let mirror = Mirror {
+        source: context.connection,
+        destination: servers.connect()?,
+        prefix: options.prefix.into(),
+        new_prefix: new_prefix.into(),
+        max_txn_ops: if options.max_txn_ops == 0 { usize::MAX } else { options.max_txn_ops },
+        copied: Arc::default(),
+    };
+    let copied = Arc::clone(&mirror.copied);
+    tokio::spawn(async move {
+        loop {
+            tokio::time::sleep(REPORT_INTERVAL).await;
+            println!("{}", copied.load(Ordering::Relaxed));
+        }
+    });
+    let next = if options.rev > 1 { options.rev } else { mirror.copy().await? + 1 };
+    mirror.follow(next).await
+}
+
+impl Mirror {
+    /// First key and end of the keys to copy.
+    fn range(&self) -> (Bytes, Bytes) {
+        match self.prefix.is_empty() {
+            true => (Bytes::from_static(b"\0"), Bytes::from_static(b"\0")),
+            false => (self.prefix.clone(), prefix_end(&self.prefix)),
+        }
+    }
+
+    fn rename(&self, key: &Bytes) -> Bytes {
+        [&self.new_prefix, &key[self.prefix.len()..]].concat().into()
+    }
+
+    /// Copies all keys; returns their revision.
+    async fn copy(&self) -> Result<i64, Failure> {
+        let (mut key, range_end) = self.range();
+        let mut revision = 0;
+        loop {
+            let request = RangeRequest {
+                key,
+                range_end: range_end.clone(),
+                limit: PAGE_KEYS,
+                revision,
+                ..RangeRequest::default()
+            };
+            let page = self.source.call(request).await?;
+            if revision == 0 {
+                revision = page.header.unwrap_or_default().revision;
+            }
+            let last = page.kvs.last().map(|kv| kv.key.clone());
+            let (mut puts, mut size_bytes) = (Vec::new(), 0);
+            for put in page.kvs.into_iter().map(|kv| self.put(&kv.key, kv.value)) {
+                if size_bytes + put.encoded_len() > COPY_BYTES_MAX {
+                    self.write(std::mem::take(&mut puts)).await?;
+                    size_bytes = 0;
+                }
+                size_bytes += put.encoded_len();
+                puts.push(put);
+            }
+            self.write(puts).await?;
+            match last {
+                Some(last) if page.more => key = [&last[..], b"\0"].concat().into(),
+                _ => return Ok(revision),
+            }
+        }
+    }
+
+    fn put(&self, key: &Bytes, value: Bytes) -> Request {
+        let key = self.rename(key);
+        Request::RequestPut(PutRequest { key, value, ..PutRequest::default() })
+    }
+
+    /// Copies changes until the history before them is gone. Those of one revision stay together, as
+    /// far as the size of a transaction allows.
+    async fn follow(&self, start_revision: i64) -> Result<(), Failure> {
+        let (key, range_end) = self.range();
+        let request =
+            WatchCreateRequest { key, range_end, start_revision, ..WatchCreateRequest::default() };
+        let mut watcher = self.source.client.watch(request);
+        loop {
+            let response =
+                watcher.next().await.map_err(|status| Failure::new(1, describe(&status)))?;
+            if response.compact_revision != 0 {
+                let text = "etcdserver: mvcc: required revision has been compacted";
+                return Err(Failure::new(1, text));
+            }
+            if response.canceled {
+                return Err(Failure::new(1, response.cancel_reason));
+            }
+            let revision = |event: &Event| event.kv.as_ref().map_or(0, |kv| kv.mod_revision);
+            for events in response.events.chunk_by(|a, b| revision(a) == revision(b)) {
+                self.write(events.iter().filter_map(|event| self.change(event)).collect()).await?;
+            }
+        }
+    }
+
+    fn change(&self, event: &Event) -> Option<Request> {
+        let kv = event.kv.as_ref()?;
+        Some(match event.r#type() {
+            EventType::Put => self.put(&kv.key, kv.value.clone()),
+            EventType::Delete => Request::RequestDeleteRange(DeleteRangeRequest {
+                key: self.rename(&kv.key),
+                ..DeleteRangeRequest::default()
+            }),
+        })
+    }
+
+    async fn write(&self, requests: Vec<Request>) -> Result<(), Failure> {
+        for requests in requests.chunks(self.max_txn_ops) {
+            let op = |request: &Request| RequestOp { request: Some(request.clone()) };
+            let success = requests.iter().map(op).collect();
+            self.destination.call(TxnRequest { success, ..TxnRequest::default() }).await?;
+            self.copied.fetch_add(requests.len() as u64, Ordering::Relaxed);
+        }
+        Ok(())
+    }
+}

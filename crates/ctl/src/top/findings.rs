@@ -1,0 +1,221 @@
+//! Names what needs attention, and its cause.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use castd_common::holders::suspects;
+
+use super::report::{Direction, Member, Report};
+use super::sample::{FOR_VOTERS_ONLY, Unknown};
+use super::tables::{bytes, duration, percent, prefix};
+
+/// A disk is slow from this p99 of its fsyncs on. The p99 is the upper bound of a histogram bucket,
+/// so the real value is above 32 ms.
+const SLOW_FSYNC_SECONDS: f64 = 0.064;
+
+/// A store of this share of its quota is almost full.
+const FULL_SHARE: f64 = 0.8;
+
+/// A CPU limit that stops a member for this share of the time also lengthens its fsyncs and round trips.
+const THROTTLED_SHARE: f64 = 0.1;
+
+const LAGGING_SECONDS: f64 = 1.0;
+
+/// A client with half of a member's traffic is named from one of these rates on.
+const HEAVY_BYTES_PER_SECOND: f64 = 2e6;
+const HEAVY_REQUESTS_PER_SECOND: f64 = 2000.0;
+
+/// A link is slow if a round trip takes a heartbeat interval, and at least this long.
+const SLOW_LINK_SECONDS_MIN: f64 = 0.05;
+
+/// A client is named if it holds this many.
+const HELD_WATCHERS: u64 = 2000;
+const HELD_LEASES: u64 = 1000;
+
+/// Slow requests are named for this long.
+const RECENT_SECONDS: f64 = 10.0;
+
+/// One sentence for each finding. Causes come before their symptoms.
+pub(super) fn findings(report: &Report, disagreements: Vec<String>) -> Vec<String> {
+    let mut found: Vec<String> = full_store(report).into_iter().collect();
+    found.extend(growing_history(report));
+    found.extend(report.members.iter().filter_map(throttling));
+    found.extend(one_way_links(report));
+    found.extend(slow_links(report));
+    for member in &report.members {
+        let lasting = member.reserves.findings().chain(large_holdings(member));
+        found.extend(lasting.map(|text| format!("{}: {text}", member.name)));
+    }
+    found.extend(disagreements);
+    let checks: [fn(&Member) -> Option<String>; 6] =
+        [unreachable, errors, slow_disk, heavy_client, lagging_watcher, slow_requests];
+    for check in checks {
+        let named = |member: &Member| Some(format!("{}: {}", member.name, check(member)?));
+        found.extend(report.members.iter().filter_map(named));
+    }
+    found
+}
+
+fn full_store(report: &Report) -> Option<String> {
+    let shares = report.members.iter().filter_map(|member| Some((member.quota_share()?, member)));
+    let (share, member) = shares.max_by(|a, b| a.0.total_cmp(&b.0))?;
+    let has_alarm = member.errors.iter().any(|error| error.contains("NOSPACE"));
+    if share < FULL_SHARE && !has_alarm {
+        return None;
+    }
+    let mut text = format!("{}: the store has {} of its quota", member.name, percent(share));
+    let (size, in_use) = member.db_size_bytes.zip(member.db_size_in_use_bytes)?;
+    if in_use < size / 10 * 9 {
+        text += &format!("; defrag would free {}", bytes(size - in_use));
+    }
+    if let Some(largest) = report.stored.iter().flatten().next() {
+        let (name, keys) = (prefix(&largest.prefix), largest.keys);
+        let (all, history) = (bytes(largest.bytes), bytes(largest.history_bytes));
+        text += &format!("; {name} takes {all} with {keys} keys, of which {history} are history");
+    }
+    Some(text)
+}
+
+/// All members store the same history, so only the one with the least time left is named.
+fn growing_history(report: &Report) -> Option<String> {
+    let left = |it: &Member| it.reserves.history_fills_quota_seconds.unwrap_or(f64::INFINITY);
+    let member = report.members.iter().min_by(|a, b| left(a).total_cmp(&left(b)))?;
+    Some(format!("{}: {}", member.name, member.reserves.growing_history()?))
+}
+
+fn name_of<'a>(report: &'a Report, id: &'a str) -> &'a str {
+    report.members.iter().find(|member| member.id == id).map_or(id, |member| &member.name)
+}
+
+/// Names the member at which the most slow links end, then does the same for the other links.
+fn slow_links(report: &Report) -> Vec<String> {
+    let mut links: BTreeMap<[&str; 2], f64> = BTreeMap::new();
+    for member in &report.members {
+        let least = member.heartbeat_seconds.unwrap_or_default().max(SLOW_LINK_SECONDS_MIN);
+        for (peer, seconds) in member.round_trip_seconds.iter().filter(|(_, it)| **it >= least) {
+            let mut ends = [member.id.as_str(), peer];
+            ends.sort_unstable();
+            let longest = links.entry(ends).or_default();
+            *longest = longest.max(*seconds);
+        }
+    }
+    for member in report.members.iter().filter(|member| throttling(member).is_some()) {
+        links.retain(|ends, _| !ends.contains(&member.id.as_str()));
+    }
+    let leads = |id: &str| report.members.iter().any(|it| it.id == id && it.role == Some("leader"));
+    let mut found = Vec::new();
+    loop {
+        let rank = |id: &&str| (links.keys().filter(|ends| ends.contains(id)).count(), !leads(id));
+        let Some(id) = links.keys().flatten().copied().max_by_key(rank) else { return found };
+        let trips = links.extract_if(.., |ends, _| ends.contains(&id)).map(|([a, b], seconds)| {
+            format!("{} to {}", duration(seconds), name_of(report, if a == id { b } else { a }))
+        });
+        let trips = trips.collect::<Vec<String>>().join(", ");
+        found.push(format!(
+            "{}: slow network link: a round trip takes {trips}",
+            name_of(report, id)
+        ));
+    }
+}
+
+fn large_holdings(member: &Member) -> impl Iterator<Item = String> {
+    member.holdings.iter().flat_map(|row| {
+        let [watchers, leases] = suspects(&row.client, row.watchers, row.leases);
+        let kinds = [(watchers, HELD_WATCHERS, "watchers"), (leases, HELD_LEASES, "leases")];
+        kinds.into_iter().filter(|(held, least, _)| held >= least).map(|(held, _, kind)| {
+            format!(
+                "client {} holds {held} {kind}; if they keep growing, it leaks them",
+                row.client
+            )
+        })
+    })
+}
+
+fn one_way_links(report: &Report) -> BTreeSet<String> {
+    let blocked = report.members.iter().flat_map(|member| &member.blocked_directions);
+    let describe = |Direction { from, to }: &Direction| {
+        let is_mutual = blocked.clone().any(|other| other.from == *to && other.to == *from);
+        let (from, to) = (name_of(report, from), name_of(report, to));
+        if is_mutual {
+            let (one, other) = (from.min(to), from.max(to));
+            return format!("{one}: slow network link: connections to and from {other} time out");
+        }
+        format!("{from}: cannot connect to the peer URL of {to}; only the other direction works")
+    };
+    blocked.clone().map(describe).collect()
+}
+
+fn unreachable(member: &Member) -> Option<String> {
+    let reason = member.unknown.get("status").filter(|it| !it.ends_with(FOR_VOTERS_ONLY))?;
+    let advice = match *reason == Unknown::Timeout.to_string() {
+        true => {
+            "; its log tells if it is starting, or has too many connections and from which host"
+        }
+        false => "",
+    };
+    Some(format!("does not respond: {reason}{advice}"))
+}
+
+fn errors(member: &Member) -> Option<String> {
+    (!member.errors.is_empty()).then(|| member.errors.join(", "))
+}
+
+fn throttling(member: &Member) -> Option<String> {
+    let share = member.cpu_throttled.filter(|share| *share > THROTTLED_SHARE)?;
+    let (name, share) = (&member.name, percent(share.min(1.0)));
+    Some(format!("{name}: throttled by its CPU limit for up to {share} of the time"))
+}
+
+fn slow_disk(member: &Member) -> Option<String> {
+    if throttling(member).is_some() {
+        return None;
+    }
+    if member.disk_stalled == Some(true) {
+        return Some("slow disk: writes wait, and no fsync has ended".to_owned());
+    }
+    let p99 = member.fsync_p99_seconds.filter(|p99| *p99 >= SLOW_FSYNC_SECONDS)?;
+    Some(format!("slow disk: an fsync of the log takes up to {}", duration(p99)))
+}
+
+fn heavy_client(member: &Member) -> Option<String> {
+    let all_bytes: f64 = member.clients.iter().map(|client| client.bytes_per_second).sum();
+    let all_requests: f64 = member.clients.iter().map(|client| client.requests_per_second).sum();
+    let client = member.clients.iter().filter(|client| !client.name.is_empty()).find(|client| {
+        client.bytes_per_second >= HEAVY_BYTES_PER_SECOND.max(all_bytes / 2.0)
+            || client.requests_per_second >= HEAVY_REQUESTS_PER_SECOND.max(all_requests / 2.0)
+    })?;
+    Some(format!(
+        "client {} causes {}/s ({} of all) with {:.0} requests/s; the largest: {} {} ({})",
+        client.name,
+        bytes(client.bytes_per_second as u64),
+        percent(client.bytes_per_second / all_bytes.max(1.0)),
+        client.requests_per_second,
+        client.largest_method,
+        client.largest_prefix,
+        bytes(client.largest_bytes),
+    ))
+}
+
+fn lagging_watcher(member: &Member) -> Option<String> {
+    let stream = member.lagging_watchers.first().filter(|it| it.seconds >= LAGGING_SECONDS)?;
+    let state = if stream.blocked { "does not read its watch" } else { "waits for events" };
+    Some(format!(
+        "client {} {state} of {}: {} revisions and {} behind",
+        stream.client,
+        stream.range,
+        stream.revisions,
+        duration(stream.seconds),
+    ))
+}
+
+fn slow_requests(member: &Member) -> Option<String> {
+    let recent = member.slow_requests.iter().filter(|slow| slow.seconds_ago < RECENT_SECONDS);
+    let slowest = recent.max_by(|a, b| a.seconds.total_cmp(&b.seconds))?;
+    Some(format!(
+        "slow requests: {} of {} took {}, mostly in '{}' ({})",
+        format!("{} {}", slowest.method, slowest.request).trim_end(),
+        slowest.client,
+        duration(slowest.seconds),
+        slowest.stage,
+        slowest.outcome,
+    ))
+}

@@ -1,0 +1,97 @@
+//! Fits tables and sentences into the width of a terminal.
+
+use std::io::IsTerminal;
+
+use castd_common::cli;
+use ratatui::text::Line;
+
+use super::tables::Table;
+
+/// A column is not cut below this width.
+const WIDTH_MIN: usize = 8;
+
+/// The width of the terminal that shows the output, or else `COLUMNS`. `None` if lines may have any length.
+pub(super) fn line_width() -> Option<usize> {
+    let size = std::io::stdout().is_terminal().then(ratatui::crossterm::terminal::size);
+    let of_terminal = size.and_then(Result::ok).map(|(columns, _)| usize::from(columns));
+    let of_variable = std::env::var("COLUMNS").ok().and_then(|columns| columns.parse().ok());
+    of_terminal.into_iter().chain(of_variable).find(|width| *width > 0)
+}
+
+impl Table {
+    /// The text of the table. Columns that do not fit follow in further tables, which repeat the first column.
+    pub(super) fn text(&self, width: Option<usize>) -> String {
+        let Some(width) = width else { return cli::table(&self.titles, &self.rows) };
+        let natural = widths(self, usize::from(u16::MAX));
+        // A cell has a bar before it and a space on each side, and a row ends with a bar.
+        let needed = |part: &[usize]| part.iter().map(|at| natural[*at] + 3).sum::<usize>() + 1;
+        let mut parts: Vec<Vec<usize>> = vec![vec![0]];
+        for (column, own) in natural.iter().enumerate().skip(1) {
+            match parts.last_mut() {
+                Some(part) if part.len() == 1 || needed(part) + own + 3 <= width => {
+                    part.push(column);
+                }
+                _ => parts.push(vec![0, column]),
+            }
+        }
+        let texts: Vec<String> = parts.iter().map(|part| self.select(part).cut_to(width)).collect();
+        texts.join("\n")
+    }
+
+    fn select(&self, columns: &[usize]) -> Self {
+        let cells = |row: &Vec<String>| columns.iter().map(|at| row[*at].clone()).collect();
+        let titles = columns.iter().map(|at| self.titles[*at]).collect();
+        Self { titles, rows: self.rows.iter().map(cells).collect() }
+    }
+
+    fn cut_to(&self, width: usize) -> String {
+        let widths = widths(self, width.saturating_sub(2 * self.titles.len() + 2));
+        let cells =
+            |row: &Vec<String>| row.iter().zip(&widths).map(|(it, to)| cut(it, *to)).collect();
+        cli::table(&self.titles, &self.rows.iter().map(cells).collect::<Vec<Vec<String>>>())
+    }
+}
+
+/// Breaks a line between words, and indents its continuations. A word that is longer than a line stays whole.
+pub(super) fn wrap(line: &str, width: Option<usize>) -> String {
+    const INDENT: &str = "    ";
+    let (mut text, mut used) = (String::new(), 0);
+    for (number, word) in line.split(' ').enumerate() {
+        let length = Line::raw(word).width();
+        if width.is_some_and(|width| used > INDENT.len() && used + 1 + length > width) {
+            text.extend(["\n", INDENT]);
+            used = INDENT.len();
+        } else if number > 0 {
+            text.push(' ');
+            used += 1;
+        }
+        text.push_str(word);
+        used += length;
+    }
+    text
+}
+
+/// The width of each column. The widest ones are cut until all fit.
+pub(super) fn widths(table: &Table, available: usize) -> Vec<usize> {
+    let width = |(column, title): (usize, &&str)| {
+        let cells = table.rows.iter().map(|row| Line::raw(&row[column]).width());
+        cells.fold(title.len(), usize::max).min(available)
+    };
+    let mut widths: Vec<usize> = table.titles.iter().enumerate().map(width).collect();
+    let needed = widths.iter().sum::<usize>() + widths.len() - 1;
+    for _ in available..needed {
+        // Not the id, which is of use only as a whole.
+        let cuttable = widths.iter_mut().zip(&table.titles).filter(|(_, title)| **title != "ID");
+        if let Some(widest) = cuttable.map(|(width, _)| width).max().filter(|it| **it > WIDTH_MIN) {
+            *widest -= 1;
+        }
+    }
+    widths
+}
+
+pub(super) fn cut(cell: &str, width: usize) -> String {
+    match cell.chars().count() > width {
+        true => cell.chars().take(width.saturating_sub(1)).chain(['…']).collect(),
+        false => cell.to_owned(),
+    }
+}

@@ -1,0 +1,198 @@
+//! The flags of `archive`, `history`, `diff` and `rollback`.
+
+use std::ffi::OsString;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use castd_archive::Timestamp;
+use castd_common::cli::parse_go_duration;
+use clap::{Args, Subcommand};
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum Undo {
+    /// Back up every change to a directory or to S3, and restore any revision.
+    Archive {
+        #[command(subcommand)]
+        command: ArchiveCommand,
+    },
+    /// Print each change of a key or a prefix.
+    History(Keys),
+    /// Print how keys differ between two revisions.
+    Diff(Diff),
+    /// Bring keys back to an earlier revision. Prints a plan, and writes only with --apply.
+    Rollback(Rollback),
+}
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum ArchiveCommand {
+    /// Archive the cluster until stopped. URL is file:///DIRECTORY or s3://BUCKET/PREFIX.
+    Run(Run),
+    /// Print what can be restored. Fails when the archive is late.
+    Status {
+        url: String,
+        /// The highest age of the last point that can be restored.
+        #[arg(long, default_value = "1m", value_parser = parse_interval)]
+        max_lag: Duration,
+        #[command(flatten)]
+        source: Source,
+    },
+    /// Check every object, and rebuild each base from the previous base.
+    Verify {
+        url: String,
+        #[command(flatten)]
+        source: Source,
+    },
+    /// Write a snapshot file for 'castutl snapshot restore'. Needs no server.
+    Restore(Restore),
+}
+
+#[derive(Args, Debug)]
+pub(crate) struct Access {
+    /// A file with the secret that encrypts the archive.
+    #[arg(long, env = "ETCDCTL_KEY_FILE", hide_env = true)]
+    pub(super) key_file: Option<PathBuf>,
+    /// Without AWS_ACCESS_KEY_ID, ask the cloud for the credentials of this machine or pod.
+    #[arg(long, env = "ETCDCTL_CLOUD_CREDENTIALS", hide_env = true)]
+    pub(super) cloud_credentials: bool,
+}
+
+#[derive(Args, Debug)]
+pub(crate) struct Source {
+    /// Read only this chain of the archive; 'archive status' lists the chains.
+    #[arg(long)]
+    pub(super) chain: Option<String>,
+    #[command(flatten)]
+    pub(super) access: Access,
+}
+
+#[derive(Args, Debug)]
+pub(crate) struct Run {
+    pub(super) url: String,
+    /// The time between two uploads of changes.
+    #[arg(long, default_value = "5s", value_parser = parse_interval)]
+    pub(super) flush_interval: Duration,
+    /// The longest time between two full snapshots.
+    #[arg(long, default_value = "6h", value_parser = parse_interval)]
+    pub(super) base_interval: Duration,
+    /// How far back a restore stays possible.
+    #[arg(long, default_value = "7d", value_parser = parse_interval)]
+    pub(super) retention: Duration,
+    /// Serve /metrics at http://HOST:PORT.
+    #[arg(long)]
+    pub(super) listen_metrics_url: Option<String>,
+    #[command(flatten)]
+    pub(super) access: Access,
+}
+
+#[derive(Args, Debug)]
+pub(crate) struct Restore {
+    pub(super) url: String,
+    /// The snapshot file to write.
+    #[arg(long)]
+    pub(super) output: PathBuf,
+    /// Restore this time: 2026-01-31T14:00:00Z, or 10m for ten minutes ago.
+    #[arg(long, value_parser = parse_time, conflicts_with = "rev")]
+    pub(super) time: Option<Timestamp>,
+    /// Restore this revision.
+    #[arg(long)]
+    pub(super) rev: Option<i64>,
+    /// Keep the revision. Clients that have seen a later revision may then miss changes.
+    #[arg(long)]
+    pub(super) no_bump: bool,
+    #[command(flatten)]
+    pub(super) source: Source,
+}
+
+#[derive(Args, Debug)]
+pub(crate) struct Keys {
+    // The global flag --key has the id `key`.
+    #[arg(value_name = "KEY")]
+    pub(super) name: OsString,
+    /// Use all keys with this prefix.
+    #[arg(long)]
+    pub(super) prefix: bool,
+    /// Read the past from this archive instead of the cluster's history.
+    #[arg(long, value_name = "URL")]
+    pub(super) archive: Option<String>,
+    #[command(flatten)]
+    pub(super) source: Source,
+}
+
+#[derive(Args, Debug)]
+pub(crate) struct Diff {
+    /// The first revision.
+    #[arg(long)]
+    pub(super) rev: i64,
+    /// The second revision; by default the latest of the cluster or the archive.
+    #[arg(long)]
+    pub(super) to_rev: Option<i64>,
+    #[command(flatten)]
+    pub(super) keys: Keys,
+}
+
+#[derive(Args, Debug)]
+pub(crate) struct Rollback {
+    /// Go back to this revision.
+    #[arg(long)]
+    pub(super) to_rev: Option<i64>,
+    /// Go back to this time of --archive: 2026-01-31T14:00:00Z, or 10m for ten minutes ago.
+    #[arg(long, value_parser = parse_time, conflicts_with = "to_rev")]
+    pub(super) to_time: Option<Timestamp>,
+    /// Also change keys that exist.
+    #[arg(long)]
+    pub(super) overwrite: bool,
+    /// Also delete keys that did not exist then.
+    #[arg(long)]
+    pub(super) delete: bool,
+    /// Carry out the plan.
+    #[arg(long)]
+    pub(super) apply: bool,
+    #[command(flatten)]
+    pub(super) keys: Keys,
+}
+
+#[derive(Debug, thiserror::Error)]
+enum InvalidValue {
+    #[error("expected a duration above zero, such as 30s, 6h or 7d")]
+    Interval,
+    #[error("expected a time with a zone, such as 2026-01-31T14:00:00Z, or an age, such as 10m")]
+    Time,
+}
+
+/// A duration of Go, which may begin with days.
+fn parse_interval(text: &str) -> Result<Duration, InvalidValue> {
+    let (days, rest) = text.split_once('d').unwrap_or(("0", text));
+    let days = days.parse::<u16>().ok().map(|days| Duration::from_hours(24 * u64::from(days)));
+    let rest = if rest.is_empty() { Some(Duration::ZERO) } else { parse_go_duration(rest).ok() };
+    let sum = days.zip(rest).map(|(days, rest)| days + rest);
+    sum.filter(|sum| !sum.is_zero() && !text.contains('-')).ok_or(InvalidValue::Interval)
+}
+
+fn parse_time(text: &str) -> Result<Timestamp, InvalidValue> {
+    match parse_interval(text.strip_suffix(" ago").unwrap_or(text)) {
+        Ok(age) => Ok(Timestamp::now().minus(age)),
+        Err(_) => text.parse().map_err(|_| InvalidValue::Time),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn interval_is_positive_and_may_have_days() {
+        assert_eq!(parse_interval("1d12h").unwrap(), Duration::from_hours(36));
+        for text in ["", "0", "0d", "-5s", "1d-5s", "7", "d", "1w", "99999999999d"] {
+            assert!(parse_interval(text).is_err(), "{text}");
+        }
+    }
+
+    #[test]
+    fn time_needs_a_zone() {
+        assert_eq!(
+            parse_time("2026-01-31T14:00:00.5+01:00").unwrap().to_string(),
+            "2026-01-31T13:00:00.500Z"
+        );
+        assert!(parse_time("2026-01-31T14:00:00").is_err());
+    }
+}

@@ -1,0 +1,114 @@
+//! `history` and `diff`. Keys and values are quoted, or in JSON encoded as base64.
+
+use std::io::{self, Write};
+
+use base64::Engine;
+use base64::prelude::BASE64_STANDARD;
+use castd_archive::{Change, Difference, KeyRange, Observer, State, Target};
+use castd_common::cli::Failure;
+use castd_proto::mvccpb::KeyValue;
+use serde_json::{Value, json};
+
+use super::args::{Diff, Keys};
+use super::{Console, Global, check_revision, connect, failure, target};
+use crate::fields::quote_bytes;
+
+pub(super) async fn history(
+    global: &Global,
+    console: &Console,
+    keys: &Keys,
+) -> Result<(), Failure> {
+    let (range, mut is_empty) = (keys.range()?, true);
+    let mut print = |change: Change<'_>| {
+        is_empty = false;
+        console.progress.take();
+        writeln!(io::stdout(), "{}", change_line(&change, console.is_json, keys.archive.is_some()))
+    };
+    let result = match keys.open_archive(console).await? {
+        Some(archive) => archive.history(&range, &mut print).await,
+        None => connect(global).await?.history(&range, console, &mut print).await,
+    };
+    result.map_err(failure)?;
+    if is_empty {
+        console.note(&format!("no changes were found{}", keys.prefix_hint()));
+    }
+    Ok(())
+}
+
+fn change_line(&Change { pair, time }: &Change<'_>, is_json: bool, has_times: bool) -> String {
+    let (revision, kind) = (pair.mod_revision, if pair.version == 0 { "DELETE" } else { "PUT" });
+    if is_json {
+        let time = time.map(|time| time.to_string());
+        return json!({ "revision": revision, "type": kind, "time": time, "kv": pair_json(pair) })
+            .to_string();
+    }
+    let time = time.map_or(if has_times { " -" } else { "" }.to_owned(), |time| format!(" {time}"));
+    format!("{revision}{time} {kind} {}", pair_text(pair))
+}
+
+pub(super) async fn diff(
+    global: &Global,
+    console: &Console,
+    options: &Diff,
+) -> Result<(), Failure> {
+    let (from, to) = read_states(global, console, options, &options.keys.range()?).await?;
+    console.note(&format!(
+        "comparing revision {} (-) with revision {} (+)",
+        from.revision, to.revision
+    ));
+    for difference in from.diff(&to) {
+        let Difference { key, old, new } = difference?;
+        console.print(
+            || json!({ "key": BASE64_STANDARD.encode(key), "old": old.as_ref().map(pair_json), "new": new.as_ref().map(pair_json) }),
+            || {
+                let line = |(sign, pair): (char, &Option<KeyValue>)| Some(format!("{sign} {}", pair_text(pair.as_ref()?)));
+                [('-', &old), ('+', &new)].into_iter().filter_map(line).collect::<Vec<String>>().join("\n")
+            },
+        )?;
+    }
+    Ok(())
+}
+
+async fn read_states(
+    global: &Global,
+    console: &Console,
+    options: &Diff,
+    range: &KeyRange,
+) -> Result<(State, State), Failure> {
+    let (first, second) = (check_revision(options.rev)?, target(options.to_rev, None)?);
+    if let Some(mut archive) = options.keys.open_archive(console).await? {
+        let (from, _) = archive.state(range, Target::Revision(first)).await?;
+        let (to, point) = archive.state(range, second).await?;
+        if second == Target::Latest {
+            console.note(&format!("the archive ends at {point}"));
+        }
+        return Ok((from, to));
+    }
+    let cluster = connect(global).await?;
+    let from = cluster.state(range, first, console).await.map_err(failure)?;
+    let to = match options.to_rev {
+        Some(revision) => cluster.state(range, revision, console).await,
+        None => cluster.current_state(range, console).await,
+    };
+    Ok((from, to.map_err(failure)?))
+}
+
+fn pair_text(pair: &KeyValue) -> String {
+    let key = quote_bytes(&pair.key);
+    match (pair.version, pair.lease) {
+        (0, _) => key,
+        (_, 0) => format!("{key} {}", quote_bytes(&pair.value)),
+        (_, lease) => format!("{key} {} lease {lease:016x}", quote_bytes(&pair.value)),
+    }
+}
+
+fn pair_json(pair: &KeyValue) -> Value {
+    json!({
+        "key": BASE64_STANDARD.encode(&pair.key),
+        "value": BASE64_STANDARD.encode(&pair.value),
+        "create_revision": pair.create_revision,
+        "mod_revision": pair.mod_revision,
+        "version": pair.version,
+        "lease": pair.lease,
+    })
+}

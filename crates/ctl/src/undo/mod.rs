@@ -1,0 +1,151 @@
+//! `archive`, `history`, `diff` and `rollback`: their flags and output. The crate `castd-archive` does the work.
+
+mod archive;
+mod args;
+mod history;
+mod rollback;
+
+use std::cell::RefCell;
+use std::io::ErrorKind;
+use std::os::unix::ffi::OsStrExt;
+use std::time::Duration;
+
+use bytes::Bytes;
+use castd_archive::{Archive, Bucket, Cluster, Error, Key, KeyRange, Observer, Target, Timestamp};
+use serde_json::Value;
+
+pub(super) use args::Undo;
+
+use castd_common::cli::{self, BROKEN_PIPE, Failure, Format, Progress};
+
+use super::args::Global;
+use super::connect::{Servers, describe};
+use super::print::Printer;
+use args::{Access, Keys, Source};
+
+/// For each response, unless `--command-timeout` is given. A page of keys can take seconds.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
+
+pub(super) async fn run(global: &Global, command: Undo) -> Result<(), Failure> {
+    let printer = Printer { format: Format::parse(&global.write_out)?, hex: global.hex };
+    if !matches!(printer.format, Format::Simple | Format::Json) {
+        return Err(printer.unsupported());
+    }
+    let console =
+        &Console { is_json: matches!(printer.format, Format::Json), progress: RefCell::new(None) };
+    if global.hex {
+        console.note("--hex is ignored: keys and values are quoted");
+    }
+    match command {
+        Undo::Archive { command } => archive::run(global, console, command).await,
+        Undo::History(keys) => history::history(global, console, &keys).await,
+        Undo::Diff(options) => history::diff(global, console, &options).await,
+        Undo::Rollback(options) => rollback::run(global, console, &options).await,
+    }
+}
+
+/// Prints results to standard output, and notes and progress to standard error.
+struct Console {
+    is_json: bool,
+    progress: RefCell<Option<(&'static str, Progress)>>,
+}
+
+impl Console {
+    /// Prints a result in the chosen format, and ends its last line.
+    fn print(
+        &self,
+        json: impl FnOnce() -> Value,
+        simple: impl FnOnce() -> String,
+    ) -> Result<(), Failure> {
+        self.progress.take();
+        let text = if self.is_json { json().to_string() } else { simple() };
+        cli::write((text + "\n").as_bytes())
+    }
+}
+
+impl Observer for Console {
+    fn progress(&self, action: &'static str, done: u64, total: u64) {
+        let mut progress = self.progress.borrow_mut();
+        progress.take_if(|(shown, _)| *shown != action);
+        progress.get_or_insert_with(|| (action, Progress::percent(action))).1.set(done, total);
+    }
+
+    fn note(&self, text: &str) {
+        self.progress.take();
+        eprintln!("Note: {text}");
+    }
+}
+
+fn failure(error: Error) -> Failure {
+    match error {
+        Error::Cluster(status) => Failure::new(1, describe(&status)),
+        Error::Output(error) if error.kind() == ErrorKind::BrokenPipe => {
+            Failure::new(BROKEN_PIPE, "")
+        }
+        error => error.into(),
+    }
+}
+
+async fn connect(global: &Global) -> Result<Cluster, Failure> {
+    let mut servers = Servers::new(global).await?;
+    // The server has accepted each value before.
+    if global.max_request_bytes <= 0 {
+        servers.options.max_request_bytes = usize::MAX;
+    }
+    Ok(Cluster::new(&servers.connect()?.client, global.command_timeout.unwrap_or(RESPONSE_TIMEOUT)))
+}
+
+/// etcd would take a revision below 1 for the current revision.
+fn check_revision(revision: i64) -> Result<i64, Failure> {
+    match revision {
+        1.. => Ok(revision),
+        _ => {
+            Err(Failure::bad_arguments(format!("there is no revision {revision}: the first is 1")))
+        }
+    }
+}
+
+fn target(revision: Option<i64>, time: Option<Timestamp>) -> Result<Target, Failure> {
+    let revision = revision.map(check_revision).transpose()?;
+    Ok(revision.map(Target::Revision).or(time.map(Target::Time)).unwrap_or(Target::Latest))
+}
+
+impl Access {
+    fn bucket(&self, url: &str) -> Result<Bucket, Error> {
+        let key = self.key_file.as_deref().map(Key::read).transpose()?;
+        Bucket::open(url, key, self.cloud_credentials)
+    }
+}
+
+impl Source {
+    async fn open<'a>(&self, url: &str, console: &'a Console) -> Result<Archive<'a>, Error> {
+        Archive::open(self.access.bucket(url)?, self.chain.as_deref(), console).await
+    }
+}
+
+impl Keys {
+    fn range(&self) -> Result<KeyRange, Failure> {
+        if self.name.is_empty() && !self.prefix {
+            return Err(Failure::bad_arguments("the key is empty: add --prefix for all keys"));
+        }
+        Ok(KeyRange { key: Bytes::copy_from_slice(self.name.as_bytes()), is_prefix: self.prefix })
+    }
+
+    fn prefix_hint(&self) -> &'static str {
+        if self.prefix {
+            ""
+        } else {
+            " for this one key; --prefix includes the keys that begin with it"
+        }
+    }
+
+    async fn open_archive<'a>(&self, console: &'a Console) -> Result<Option<Archive<'a>>, Failure> {
+        match &self.archive {
+            Some(url) => Ok(Some(self.source.open(url, console).await?)),
+            None if self.source.chain.is_some() => {
+                Err(Failure::bad_arguments("--chain needs --archive"))
+            }
+            None => Ok(None),
+        }
+    }
+}

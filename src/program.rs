@@ -1,0 +1,132 @@
+//! The program `castd`: runs a member or a proxy, or checks one.
+
+use std::process::ExitCode;
+
+use castd_common::logging::{self, FATAL};
+
+use crate::config::{self, Config, Exit, Outcome};
+use crate::node::{self, PurgeSchedule, StopReason};
+
+const DEFAULT_URL: &str = "http://127.0.0.1:2379";
+
+// Links the library that has `mi_collect`.
+use mimalloc as _;
+
+unsafe extern "C" {
+    /// Function of mimalloc that returns freed memory to the system.
+    safe fn mi_collect(force: bool);
+}
+
+/// Runs the command line of this process. Its allocator must be mimalloc.
+pub fn run() -> ExitCode {
+    castd_common::signals::end_process_one_on_signals();
+    // With huge pages, a partially received request occupies 2 MiB, and its event loop is blocked
+    // while the kernel clears them. Fails on old kernels.
+    #[cfg(target_os = "linux")]
+    let _ = rustix::thread::disable_transparent_huge_pages(true);
+    let mut args = std::env::args_os().skip(1).map(|arg| arg.to_string_lossy().into_owned());
+    match args.next().as_deref() {
+        Some("health") => return health(args.next().as_deref().unwrap_or(DEFAULT_URL)),
+        Some(command) if crate::proxy::is_command(command) => {
+            return crate::proxy::run(std::env::args_os());
+        }
+        Some("check") => return check(),
+        _ => {}
+    }
+    match config::load(std::env::args_os(), std::env::vars_os()) {
+        Outcome::Run(config) => serve(*config),
+        Outcome::Exit(exit) => print_and_exit(&exit),
+    }
+}
+
+fn health(target: &str) -> ExitCode {
+    let (name, result) = match target {
+        "--container" => {
+            let without_member = || node::probe_without_member().map_err(|error| error.to_string());
+            ("the container", node::probe_container().unwrap_or_else(without_member))
+        }
+        url => (url, node::probe(url)),
+    };
+    match result {
+        Ok(response) => {
+            println!("{response}");
+            ExitCode::SUCCESS
+        }
+        Err(reason) => {
+            eprintln!("{name} is unhealthy: {reason}");
+            ExitCode::FAILURE
+        }
+    }
+}
+
+fn check() -> ExitCode {
+    // The word `check` takes the place of the program's name.
+    let config = match config::load(std::env::args_os().skip(1), std::env::vars_os()) {
+        Outcome::Run(config) => config,
+        Outcome::Exit(exit) => return print_and_exit(&exit),
+    };
+    let report = actix::System::new().block_on(node::check(&config));
+    println!("{report}");
+    if report.is_ok() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+}
+
+fn print_and_exit(exit: &Exit) -> ExitCode {
+    print!("{}", exit.stdout);
+    eprint!("{}", exit.stderr);
+    if !exit.notices.is_empty()
+        && let Ok(logger) = logging::init(&exit.log)
+    {
+        exit.notices.iter().for_each(|notice| logger.write(notice));
+    }
+    ExitCode::from(exit.code)
+}
+
+fn serve(config: Config) -> ExitCode {
+    let logger = match logging::init(&config.log) {
+        Ok(logger) => logger,
+        Err(error) => {
+            eprintln!("{error}");
+            return ExitCode::FAILURE;
+        }
+    };
+    config.notices.iter().for_each(|notice| logger.write(notice));
+    let run = async {
+        actix::spawn(purge_memory());
+        node::run(config).await
+    };
+    match actix::System::new().block_on(run) {
+        Ok(StopReason::Signal(signal)) => exit_by_signal(signal),
+        Ok(StopReason::Removed) => ExitCode::SUCCESS,
+        Err(error) => {
+            tracing::error!(target: FATAL, %error, "castd failed");
+            ExitCode::FAILURE
+        }
+    }
+}
+
+/// Returns freed memory to the system. mimalloc does this by itself one second after memory was freed, but
+/// only in a thread that allocates, which is blocked meanwhile. It takes 0.2 seconds per gigabyte, so it
+/// runs on the main thread, which serves no clients.
+async fn purge_memory() {
+    let schedule = PurgeSchedule::of_process();
+    loop {
+        tokio::time::sleep(schedule.next_pause()).await;
+        mi_collect(true);
+    }
+}
+
+/// Ends the process by the signal, as its parent expects.
+fn exit_by_signal(signal: i32) -> ExitCode {
+    // A build instrumented for profile-guided optimization (`packaging/optimize`) writes its profile
+    // in `exit`, which a signal skips. `black_box` keeps the branch in the optimized build too: the
+    // compiler discards the profile of code whose control flow differs.
+    let is_instrumented = std::hint::black_box(cfg!(instrumented));
+    // Signals have no default action for process 1 of a container, where etcd exits with 0. Not
+    // `return`, as that would wait for DNS lookups that are still running.
+    if std::process::id() == 1 || is_instrumented {
+        std::process::exit(0);
+    }
+    // Returns only if the signal has no default action.
+    let _ = signal_hook::low_level::emulate_default_handler(signal);
+    ExitCode::FAILURE
+}

@@ -1,0 +1,35 @@
+//! `castctl`: the client of [`castd_ctl`], with the code of `castutl` for the commands that work on files.
+
+use std::ffi::OsString;
+use std::path::PathBuf;
+use std::process::ExitCode;
+
+use castd_common::cli::{self, Failure, Format};
+use castd_ctl::OfflineCommand;
+
+use super::utl::{self, StoppedMember};
+
+/// Runs the command line.
+pub fn run(args: impl IntoIterator<Item = OsString>) -> ExitCode {
+    castd_ctl::run(args.into_iter().collect(), run_offline)
+}
+
+fn run_offline(command: OfflineCommand) -> Result<(), Failure> {
+    utl::with_log(|| match command {
+        OfflineCommand::Defrag { data_dir, wal_dir, timeout } => {
+            StoppedMember::new(&data_dir, wal_dir.as_ref()).defragment(timeout)
+        }
+        OfflineCommand::Backup(options) => utl::backup(&options),
+        OfflineCommand::Restore(options) => utl::restore(&options),
+        OfflineCommand::Status(filenames, format) => status(&filenames, format),
+    })
+}
+
+/// `snapshot status`. Unlike etcdutl 3.7, etcdctl counts all entries of the database as keys, prints
+/// no version, and draws its table in ASCII.
+fn status(filenames: &[PathBuf], format: Format) -> Result<(), Failure> {
+    let status = utl::SnapshotStatus::read(filenames)?;
+    let text = format.render(&status.columns(status.entries))?;
+    let text = text.replace('─', "-").replace('│', "|").replace(|c: char| !c.is_ascii(), "+");
+    cli::write(text.as_bytes())
+}
