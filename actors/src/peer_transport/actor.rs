@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use raft::eraftpb::{Message, MessageType};
 use tokio::sync::mpsc::error::TrySendError;
+use tokio::sync::watch;
 use tonic::service::Routes;
 
 use super::link::actor::{self as link, LinkHandle};
@@ -268,6 +269,7 @@ impl PeerTransport {
             peer,
             link_id: self.last_link_id,
             dial_urls: dial_urls.reader(),
+            retries: watch::Sender::new(()),
             settings: Arc::clone(&self.settings),
             call_metadata: CallMetadata::new(&self.settings, peer, &own_urls),
             own_urls,
@@ -447,6 +449,7 @@ impl PeerTransport {
         // Members that advertise the default URL would otherwise dial themselves.
         let claimed = urls.iter().filter(|url| !self.settings.advertised_urls.contains(url));
         link.set_claimed_urls(claimed.cloned().collect());
+        link.reconnect();
         if self.unknown_peers.contains(from) {
             self.refresh_unknown_peer(from, urls, now);
         }

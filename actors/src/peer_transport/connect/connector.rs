@@ -1,6 +1,5 @@
 //! Makes the attempts to connect that [`Ways`] asks for. All three lanes use it.
 
-use std::sync::Arc;
 use std::time::Instant;
 
 use futures::StreamExt;
@@ -43,7 +42,7 @@ pub(crate) struct Connector<C: Connection> {
     context: LinkContext,
     shared: C::Shared,
     ways: Ways,
-    urls: watch::Receiver<Arc<Vec<String>>>,
+    retries: watch::Receiver<()>,
     attempts: FuturesUnordered<BoxFuture<'static, (Attempt, Result<C, LinkError>)>>,
     /// The last error that says why a URL does not work.
     last_error: Option<LinkError>,
@@ -53,9 +52,9 @@ impl<C: Connection> Connector<C> {
     pub(crate) fn new(context: LinkContext, shared: C::Shared) -> Self {
         let (timeouts, delays) = (context.settings.timeouts(), context.settings.backoff);
         let ways = Ways::new(timeouts, delays, rand::random(), Instant::now());
-        let mut urls = context.dial_urls.subscribe();
-        urls.mark_changed();
-        Self { context, shared, ways, urls, attempts: FuturesUnordered::new(), last_error: None }
+        let mut retries = context.retries.subscribe();
+        retries.mark_changed();
+        Self { context, shared, ways, retries, attempts: FuturesUnordered::new(), last_error: None }
     }
 
     /// Waits for a connection that is better than the one in use, if any. Cancel safe.
@@ -73,8 +72,8 @@ impl<C: Connection> Connector<C> {
                     }
                     Err(error) => self.record_failure(&attempt, error)?,
                 },
-                Ok(()) = self.urls.changed() => {
-                    self.ways.set_urls(&self.urls.borrow_and_update());
+                Ok(()) = self.retries.changed() => {
+                    self.ways.set_urls(&self.context.dial_urls.get());
                     self.ways.wake(Instant::now());
                 }
                 () = wait_until(next_at) => self.start_attempt(),

@@ -1,12 +1,18 @@
 //! The link to another member: an actor with three lanes.
+//!
+//! The actor receives the member's URLs and [`Reconnect`]. Raft's messages bypass it, in the queues of the lanes.
 
 use std::sync::Arc;
 use std::time::Instant;
 
-use actix::{Actor, ActorContext, ActorFutureExt, AsyncContext, Context, WrapFuture};
+use actix::{
+    Actor, ActorContext, ActorFutureExt, Addr, AsyncContext, Context, Handler, Message,
+    StreamHandler, WrapFuture,
+};
 use raft::eraftpb::MessageType;
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
+use tokio_stream::wrappers::WatchStream;
 
 use super::context::{CALLS_MAX, LinkContext, LossReporter, PendingQuestion};
 use super::directions::Directions;
@@ -32,7 +38,9 @@ pub(crate) struct LinkHandle {
     /// The member's previous URLs, and the URLs that it claims to have.
     old_urls: Vec<String>,
     claimed_urls: Vec<String>,
-    dial_urls: Publisher<Vec<String>>,
+    /// Publishes the URLs to the link. The link stops when this stream ends.
+    dial_urls: watch::Sender<Vec<String>>,
+    link: Addr<Link>,
     /// The streams of etcd's protocol that the member has opened.
     pub(crate) etcd_streams: OutgoingStreams,
     /// The member's program, while heartbeats could reach it.
@@ -45,7 +53,6 @@ pub(crate) struct LinkHandle {
     pub(crate) questions: mpsc::Sender<PendingQuestion>,
     pub(crate) metrics: LinkMetrics,
     pub(crate) loss_reporter: LossReporter,
-    _stop: oneshot::Sender<()>,
 }
 
 impl LinkHandle {
@@ -67,12 +74,15 @@ impl LinkHandle {
         let mut dial_urls = self.urls.clone();
         let others = self.claimed_urls.iter().chain(&self.old_urls);
         dial_urls.extend(others.filter(|url| !self.urls.contains(url)).cloned());
-        self.dial_urls.set(dial_urls.into());
+        if *self.dial_urls.borrow() != dial_urls {
+            self.dial_urls.send_replace(dial_urls);
+        }
     }
 
     /// Ends the delay before the next attempt to connect.
     pub(crate) fn reconnect(&self) {
-        self.dial_urls.set(self.dial_urls.get());
+        // A full mailbox already has such a message.
+        let _ = self.link.try_send(Reconnect);
     }
 
     /// The stream that carries a message of this lane, if the lane itself does not.
@@ -92,23 +102,36 @@ impl LinkHandle {
     }
 }
 
-/// Starts a link on the current arbiter.
+/// Starts a link on the current arbiter. `lane_urls` publishes the URLs that `context` reads.
 pub(crate) fn start(
     context: LinkContext,
-    dial_urls: Publisher<Vec<String>>,
+    lane_urls: Publisher<Vec<String>>,
     source: Arc<dyn SnapshotSource>,
 ) -> LinkHandle {
     let (urgent, urgent_queue) = lane_queue(URGENT_QUEUE, context.settings.ask_timeout);
     let (bulk, bulk_queue) = lane_queue(BULK_QUEUE, context.settings.ask_timeout);
     let (snapshots, snapshot_queue) = mpsc::channel(1);
     let (questions, question_queue) = mpsc::channel(QUESTION_QUEUE);
-    let (stop, stopped) = oneshot::channel();
-    let handle = LinkHandle {
+    let (dial_urls, published_urls) = watch::channel(lane_urls.get().to_vec());
+    let queues = LinkQueues {
+        urgent: urgent_queue,
+        bulk: bulk_queue,
+        snapshots: snapshot_queue,
+        questions: question_queue,
+        source,
+    };
+    let link = Link::create(|actor_context| {
+        actor_context.set_mailbox_capacity(1);
+        actor_context.add_stream(WatchStream::from_changes(published_urls));
+        Link { context: context.clone(), lane_urls, queues: Some(queues) }
+    });
+    LinkHandle {
         link_id: context.link_id,
         urls: context.dial_urls.get().to_vec(),
         old_urls: Vec::new(),
         claimed_urls: Vec::new(),
         dial_urls,
+        link,
         etcd_streams: OutgoingStreams::default(),
         connected_to: None,
         lanes: LaneStates::new(Instant::now()),
@@ -117,20 +140,9 @@ pub(crate) fn start(
         bulk,
         snapshots,
         questions,
-        metrics: context.metrics.clone(),
-        loss_reporter: context.loss_reporter.clone(),
-        _stop: stop,
-    };
-    let queues = LinkQueues {
-        urgent: urgent_queue,
-        bulk: bulk_queue,
-        snapshots: snapshot_queue,
-        questions: question_queue,
-        stopped,
-        source,
-    };
-    Link { context, queues: Some(queues) }.start();
-    handle
+        metrics: context.metrics,
+        loss_reporter: context.loss_reporter,
+    }
 }
 
 /// What the link's actor passes to its lanes when it starts.
@@ -139,8 +151,6 @@ struct LinkQueues {
     bulk: LaneReceiver,
     snapshots: mpsc::Receiver<OutgoingSnapshot>,
     questions: mpsc::Receiver<PendingQuestion>,
-    /// Completes when the handle is dropped.
-    stopped: oneshot::Receiver<()>,
     source: Arc<dyn SnapshotSource>,
 }
 
@@ -148,6 +158,7 @@ struct LinkQueues {
 /// link stops, and PeerTransport starts another one.
 struct Link {
     context: LinkContext,
+    lane_urls: Publisher<Vec<String>>,
     queues: Option<LinkQueues>,
 }
 
@@ -155,7 +166,7 @@ impl Actor for Link {
     type Context = Context<Self>;
 
     fn started(&mut self, context: &mut Self::Context) {
-        let LinkQueues { urgent, bulk, snapshots, questions, stopped, source } =
+        let LinkQueues { urgent, bulk, snapshots, questions, source } =
             self.queues.take().expect("an actor starts once");
         let mut lanes = JoinSet::new();
         let lane = |lane, queue, questions| {
@@ -165,12 +176,7 @@ impl Actor for Link {
         lanes.spawn_local(lane(Lane::Bulk, bulk, None));
         lanes.spawn_local(SnapshotLane::new(self.context.clone(), snapshots, source).run());
         // The future owns the JoinSet, so the lanes are aborted when the actor stops.
-        let ended = async move {
-            tokio::select! {
-                _ = stopped => None,
-                result = lanes.join_next() => result,
-            }
-        };
+        let ended = async move { lanes.join_next().await };
         context.spawn(ended.into_actor(self).map(|result, link, context| {
             if let Some(Err(error)) = result {
                 let peer = format!("{:x}", link.context.peer);
@@ -178,5 +184,30 @@ impl Actor for Link {
             }
             context.stop();
         }));
+    }
+}
+
+/// Tells a link that its peer is reachable now, so that lanes without a connection try again at once.
+#[derive(Message)]
+#[rtype(result = "()")]
+struct Reconnect;
+
+impl Handler<Reconnect> for Link {
+    type Result = ();
+
+    fn handle(&mut self, _: Reconnect, _: &mut Self::Context) {
+        self.context.retries.send_replace(());
+    }
+}
+
+impl StreamHandler<Vec<String>> for Link {
+    fn handle(&mut self, urls: Vec<String>, _: &mut Self::Context) {
+        self.lane_urls.set(urls.into());
+        self.context.retries.send_replace(());
+    }
+
+    /// The handle was dropped.
+    fn finished(&mut self, context: &mut Self::Context) {
+        context.stop();
     }
 }

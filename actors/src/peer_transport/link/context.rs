@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
 use castd_proto::castdpb::{Answer, Question};
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{mpsc, oneshot, watch};
 use tonic::service::Routes;
 
 use crate::auth::Secret;
@@ -28,8 +28,10 @@ pub(crate) struct LinkContext {
     pub(crate) peer: u64,
     /// Distinguishes this link from earlier ones to the same member.
     pub(crate) link_id: u64,
-    /// The URLs to connect to. Publishing them ends the delay before the next attempt.
+    /// The URLs to connect to.
     pub(crate) dial_urls: Published<Vec<String>>,
+    /// The link tells its lanes here to read the URLs, and to end the delay before their next attempt.
+    pub(crate) retries: watch::Sender<()>,
     pub(crate) settings: Arc<PeerSettings>,
     pub(crate) call_metadata: CallMetadata,
     /// This member's peer URLs, as it tells them to peers.
