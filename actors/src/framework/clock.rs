@@ -4,6 +4,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
+/// The time of tokio's timers. It is the system's monotonic time, unless a test has paused it.
+pub(crate) fn timer_now() -> Instant {
+    tokio::time::Instant::now().into_std()
+}
+
 /// A monotonic clock. Clones read the same clock.
 #[derive(Clone, Debug)]
 pub struct Clock {
@@ -15,7 +20,7 @@ pub struct Clock {
 impl Clock {
     /// The system's monotonic clock, starting at 0 now.
     pub fn real() -> Self {
-        Self { start: Instant::now(), manual_ms: None }
+        Self { start: timer_now(), manual_ms: None }
     }
 
     /// A clock that the caller sets through `ms`.
@@ -27,7 +32,7 @@ impl Clock {
     pub fn now(&self) -> Instant {
         match &self.manual_ms {
             Some(ms) => self.start + Duration::from_millis(ms.load(Relaxed)),
-            None => Instant::now(),
+            None => timer_now(),
         }
     }
 

@@ -22,6 +22,7 @@ pub use castd_storage::{Code, Error, InjectedFault, is_injected};
 pub use arbiter::named_arbiter;
 pub use blocking::run_blocking;
 pub use clock::Clock;
+pub(crate) use clock::timer_now;
 pub use context::Context;
 pub use driver::{Actor, Driver};
 pub use mailbox::{

@@ -24,7 +24,7 @@ use super::snapshot::pace::SnapshotPace;
 use super::unknown_peers::UnknownPeers;
 use super::wire::{CallMetadata, Refusal};
 use crate::cluster::ClusterState;
-use crate::framework::{Actor, Context, Inbox, Mailbox, Published, Publisher, Throttle};
+use crate::framework::{Actor, Context, Inbox, Mailbox, Published, Publisher, Throttle, timer_now};
 use crate::mixed::Program;
 use crate::mvcc::View;
 use crate::raft_node::RaftInbound;
@@ -90,7 +90,7 @@ impl PeerTransport {
             snapshot_rate: SnapshotPace::new(
                 settings.snapshot_bytes_per_second,
                 settings.snapshot_speedup_max,
-                Instant::now(),
+                timer_now(),
             ),
             // Several election timeouts: a leader sends heartbeats more often.
             unknown_peers: UnknownPeers::new(3 * settings.keepalive_timeout),
@@ -119,7 +119,7 @@ impl PeerTransport {
     fn handle(&mut self, message: PeerMessage) {
         match message {
             PeerMessage::Send(messages) => {
-                let now = Instant::now();
+                let now = timer_now();
                 self.snapshot_rate.observe(&messages, now);
                 self.observe_term(&messages, now);
                 messages.into_iter().for_each(|message| {
@@ -136,7 +136,7 @@ impl PeerTransport {
             }
             PeerMessage::Notice(notice) => self.handle_notice(notice),
             PeerMessage::EtcdStream(EtcdStream { from, urls, program, kind, body }) => {
-                self.handle_call(from, urls, Instant::now());
+                self.handle_call(from, urls, timer_now());
                 if let Some(link) = self.links.get_mut(&from) {
                     link.etcd_streams.attach(
                         program,
@@ -147,7 +147,7 @@ impl PeerTransport {
                     );
                     // A peer that was swapped to etcd cannot confirm the repair of a stuck lane.
                     if program != Program::Castd && link.lanes.stuck_in_term.take().is_some() {
-                        self.update_down_links(Instant::now());
+                        self.update_down_links(timer_now());
                     }
                 }
                 self.update_reachability(from);
@@ -239,7 +239,7 @@ impl PeerTransport {
             if let Some(link) = link.as_ref().filter(|_| !removed.contains(&id)) {
                 self.unknown_peers.keep_urls(id, link.urls.clone());
             }
-            self.removed_links.extend(link.map(|link| (Instant::now(), id, link)));
+            self.removed_links.extend(link.map(|link| (timer_now(), id, link)));
         }
         self.metrics.known(own_id, own_id).set(i64::from(members.contains_key(&own_id)));
         for member in cluster.members.values().filter(|member| member.id != own_id) {
@@ -411,23 +411,23 @@ impl PeerTransport {
             }
             Notice::LaneChanged { peer, link_id, lane, protocol } => {
                 let Some(link) = self.current_link(peer, link_id) else { return };
-                link.lanes.set_protocol(lane, protocol, Instant::now());
-                self.update_down_links(Instant::now());
+                link.lanes.set_protocol(lane, protocol, timer_now());
+                self.update_down_links(timer_now());
             }
             Notice::Stuck { peer, link_id, term } => {
                 let Some(link) = self.current_link(peer, link_id) else { return };
                 (link.lanes.stuck_in_term, link.lanes.stalled) = (term, None);
-                self.update_down_links(Instant::now());
+                self.update_down_links(timer_now());
             }
             Notice::Stalled { peer, link_id } => {
-                let (term, now) = (*self.term.get(), Instant::now());
+                let (term, now) = (*self.term.get(), timer_now());
                 let Some(link) = self.current_link(peer, link_id) else { return };
                 link.lanes.stalled = Some((term, now));
                 self.update_down_links(now);
             }
             Notice::Refused { peer, refusal } => self.handle_refusal(peer, refusal),
             Notice::IncomingCall { from, urls } => {
-                self.handle_call(from, urls, Instant::now());
+                self.handle_call(from, urls, timer_now());
                 self.update_reachability(from);
             }
             Notice::CallRefused { from, cluster_id, refusal } => {
@@ -541,7 +541,7 @@ impl PeerTransport {
         }
         link.metrics.active.set(1);
         link.etcd_streams.keep_only(program);
-        self.status.active_since.insert(peer, Instant::now());
+        self.status.active_since.insert(peer, timer_now());
         self.status.programs.insert(peer, program);
         log_connection(self.settings.identity.member_id, peer, program);
         self.publish_status();
@@ -603,7 +603,7 @@ impl PeerTransport {
             self.refusal_logs.clear();
         }
         let throttle = self.refusal_logs.entry((peer, refusal));
-        throttle.or_insert_with(|| Throttle::new(REFUSAL_LOG_INTERVAL)).pass(Instant::now())
+        throttle.or_insert_with(|| Throttle::new(REFUSAL_LOG_INTERVAL)).pass(timer_now())
     }
 
     fn publish_status(&self) {

@@ -10,6 +10,7 @@ use tokio::time::sleep_until;
 
 use super::error::LinkError;
 use super::ways::{Attempt, Ending, Outage, Way, Ways};
+use crate::framework::timer_now;
 use crate::peer_transport::link::context::LinkContext;
 use crate::peer_transport::messages::Notice;
 
@@ -51,7 +52,7 @@ pub(crate) struct Connector<C: Connection> {
 impl<C: Connection> Connector<C> {
     pub(crate) fn new(context: LinkContext, shared: C::Shared) -> Self {
         let (timeouts, delays) = (context.settings.timeouts(), context.settings.backoff);
-        let ways = Ways::new(timeouts, delays, rand::random(), Instant::now());
+        let ways = Ways::new(timeouts, delays, rand::random(), timer_now());
         let mut retries = context.retries.subscribe();
         retries.mark_changed();
         Self { context, shared, ways, retries, attempts: FuturesUnordered::new(), last_error: None }
@@ -67,14 +68,14 @@ impl<C: Connection> Connector<C> {
                     Ok(connection) => {
                         self.attempts.clear();
                         let may_upgrade = connection.may_upgrade();
-                        self.ways.connected(attempt.way.clone(), may_upgrade, Instant::now());
+                        self.ways.connected(attempt.way.clone(), may_upgrade, timer_now());
                         return Ok((attempt.way, connection));
                     }
                     Err(error) => self.record_failure(&attempt, error)?,
                 },
                 Ok(()) = self.retries.changed() => {
                     self.ways.set_urls(&self.context.dial_urls.get());
-                    self.ways.wake(Instant::now());
+                    self.ways.wake(timer_now());
                 }
                 () = wait_until(next_at) => self.start_attempt(),
             }
@@ -85,7 +86,7 @@ impl<C: Connection> Connector<C> {
     pub(crate) fn disconnected(&mut self, ending: Ending) {
         self.attempts.clear();
         self.last_error = None;
-        self.ways.disconnected(ending, Instant::now());
+        self.ways.disconnected(ending, timer_now());
     }
 
     /// Cancels the running attempts.
@@ -95,7 +96,7 @@ impl<C: Connection> Connector<C> {
     }
 
     fn start_attempt(&mut self) {
-        let Some(attempt) = self.ways.next_attempt(Instant::now()) else { return };
+        let Some(attempt) = self.ways.next_attempt(timer_now()) else { return };
         let (context, shared) = (self.context.clone(), self.shared.clone());
         self.attempts.push(Box::pin(async move {
             let result = C::open(&context, shared, &attempt).await;
@@ -107,7 +108,7 @@ impl<C: Connection> Connector<C> {
     }
 
     fn record_failure(&mut self, attempt: &Attempt, error: LinkError) -> Result<(), DialFailure> {
-        let outage = self.ways.failed(attempt, error.failure(), Instant::now());
+        let outage = self.ways.failed(attempt, error.failure(), timer_now());
         if attempt.way != Way::Callback && !matches!(error, LinkError::NoMember) {
             self.last_error = Some(error);
         }
@@ -119,7 +120,7 @@ impl<C: Connection> Connector<C> {
 /// Returns at once if the time has come: a timer would add up to a millisecond to a failover.
 async fn wait_until(time: Option<Instant>) {
     match time {
-        Some(time) if time <= Instant::now() => {}
+        Some(time) if time <= timer_now() => {}
         Some(time) => sleep_until(time.into()).await,
         None => std::future::pending().await,
     }

@@ -65,6 +65,10 @@ impl Dialer {
         protocol: &str,
         timeouts: Timeouts,
     ) -> io::Result<Box<dyn Socket>> {
+        #[cfg(test)]
+        if let Some(socket) = crate::peer_transport::tests::network::dial(url) {
+            return Ok(Box::new(socket));
+        }
         let (scheme, address) = url.split_once("://").unwrap_or_default();
         let socket: Box<dyn Socket> = match scheme {
             "http" | "https" => {

@@ -3,7 +3,6 @@
 //! The actor receives the member's URLs and [`Reconnect`]. Raft's messages bypass it, in the queues of the lanes.
 
 use std::sync::Arc;
-use std::time::Instant;
 
 use actix::{
     Actor, ActorContext, ActorFutureExt, Addr, AsyncContext, Context, Handler, Message,
@@ -19,7 +18,7 @@ use super::directions::Directions;
 use super::lane_states::LaneStates;
 use super::message_lane::MessageLane;
 use super::queue::{BULK_QUEUE, Lane, LaneReceiver, LaneSender, URGENT_QUEUE, lane_queue};
-use crate::framework::Publisher;
+use crate::framework::{Publisher, timer_now};
 use crate::mixed::Program;
 use crate::peer_transport::messages::Protocol;
 use crate::peer_transport::metrics::LinkMetrics;
@@ -134,7 +133,7 @@ pub(crate) fn start(
         link,
         etcd_streams: OutgoingStreams::default(),
         connected_to: None,
-        lanes: LaneStates::new(Instant::now()),
+        lanes: LaneStates::new(timer_now()),
         directions: Directions::default(),
         urgent,
         bulk,

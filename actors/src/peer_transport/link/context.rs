@@ -9,7 +9,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tonic::service::Routes;
 
 use crate::auth::Secret;
-use crate::framework::{Error, Mailbox, Published};
+use crate::framework::{Error, Mailbox, Published, timer_now};
 use crate::mvcc::View;
 use crate::peer_transport::messages::{Notice, PeerMessage, PeerStatus};
 use crate::peer_transport::metrics::{LinkMetrics, PeerMetrics};
@@ -75,13 +75,13 @@ pub(crate) struct LossReporter {
 
 impl LossReporter {
     pub(crate) fn new(peer: u64, raft: Mailbox<RaftInbound>, tick: Duration) -> Self {
-        Self { peer, raft, tick, start: Instant::now(), next_ns: Arc::new(AtomicU64::new(0)) }
+        Self { peer, raft, tick, start: timer_now(), next_ns: Arc::new(AtomicU64::new(0)) }
     }
 
     /// To be called when a message was lost.
     pub(crate) fn report(&self) {
         let ns = |time: Duration| u64::try_from(time.as_nanos()).unwrap_or(u64::MAX);
-        let now = self.start.elapsed();
+        let now = timer_now() - self.start;
         if ns(now) < self.next_ns.load(Relaxed) {
             return;
         }

@@ -2,7 +2,7 @@
 //! that connection breaks, and changes to a better one when there is one.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use tokio::sync::{Mutex, mpsc};
 use tokio::task::JoinSet;
@@ -11,7 +11,7 @@ use tokio::time::timeout;
 use super::context::{LinkContext, PendingQuestion, next_question};
 use super::grpc_stream::GrpcStream;
 use super::queue::{Lane, LaneReceiver};
-use crate::framework::Throttle;
+use crate::framework::{Throttle, timer_now};
 use crate::mixed::Program;
 use crate::peer_transport::connect::callback::Callbacks;
 use crate::peer_transport::connect::connector::{Connection, Connector, DialFailure};
@@ -141,7 +141,7 @@ impl MessageLane {
     /// Waits for a connection. Once the peer cannot be dialled, it refuses questions and drops messages.
     async fn connect(&mut self) -> (Way, LaneConnection) {
         // Messages survive a short fault.
-        let outdated_at = Instant::now() + self.context.settings.keepalive_timeout / 2;
+        let outdated_at = timer_now() + self.context.settings.keepalive_timeout / 2;
         let mut has_failed = false;
         loop {
             tokio::select! {
@@ -151,7 +151,7 @@ impl MessageLane {
                 },
                 question = next_question(self.questions.as_mut()), if has_failed => question.refuse(),
             }
-            if Instant::now() >= outdated_at {
+            if timer_now() >= outdated_at {
                 self.drop_queued();
             }
         }
@@ -305,7 +305,7 @@ impl LaneDialler {
             Err(failure) => failure,
         };
         let LinkContext { peer, link_id, .. } = self.context;
-        if self.reports.as_mut()?.pass(Instant::now()) {
+        if self.reports.as_mut()?.pass(timer_now()) {
             let peer = format!("{peer:x}");
             tracing::warn!({ "remote-peer-id" = peer, %error }, "failed to connect to peer");
         }

@@ -2,7 +2,7 @@
 
 use std::convert::Infallible;
 use std::io;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use axum::body::Body;
 use bytes::Bytes;
@@ -15,6 +15,7 @@ use tokio::time::timeout;
 
 use super::protocol::{PROBING_PATH, add_headers, failure, request};
 use super::slots::RequestSlots;
+use crate::framework::timer_now;
 use crate::mixed::Program;
 use crate::peer_transport::connect::dialer::{HttpConnection, Timeouts, within};
 use crate::peer_transport::connect::error::LinkError;
@@ -44,7 +45,7 @@ impl Client {
 
     /// Closes the connections whose descriptors were borrowed, once they are no longer needed.
     pub(super) fn close_unneeded(&self) {
-        let descriptors = self.slots.take_unneeded(Instant::now());
+        let descriptors = self.slots.take_unneeded(timer_now());
         let mut idle = self.idle.lock();
         let count = descriptors.len().min(idle.len());
         idle.drain(..count);

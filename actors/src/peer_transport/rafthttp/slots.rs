@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit};
 
+use crate::framework::timer_now;
 use crate::peer_transport::EtcdLimits;
 
 /// The most concurrent requests, with borrowed descriptors.
@@ -33,7 +34,7 @@ struct Borrowed {
 impl RequestSlots {
     pub(super) fn new(limits: &EtcdLimits) -> Self {
         let (reserved, lender) = (limits.requests_max, limits.client_descriptors.clone());
-        let borrowed = Borrowed { descriptors: Vec::new(), last_needed: Instant::now() };
+        let borrowed = Borrowed { descriptors: Vec::new(), last_needed: timer_now() };
         Self { free: Semaphore::new(reserved), reserved, lender, borrowed: Mutex::new(borrowed) }
     }
 
@@ -48,7 +49,7 @@ impl RequestSlots {
         let (mut borrowed, free) = (self.borrowed.lock(), self.free.available_permits());
         let count = borrowed.descriptors.len();
         if free <= count {
-            borrowed.last_needed = Instant::now();
+            borrowed.last_needed = timer_now();
         }
         let lender = self.lender.as_ref().filter(|lender| lender.available_permits() > count + 1);
         if free == 0
@@ -86,12 +87,12 @@ mod tests {
             let slots = RequestSlots::new(&EtcdLimits { client_descriptors, ..Default::default() });
             let acquire_all = || std::iter::from_fn(|| slots.acquire().now_or_never());
             assert_eq!(acquire_all().collect::<Vec<_>>().len(), expected);
-            assert!(slots.take_unneeded(Instant::now()).is_empty());
+            assert!(slots.take_unneeded(timer_now()).is_empty());
             let taken_by_clients = clients.try_acquire_many(clients.available_permits() as u32 / 2);
             let lacking = (expected - 16).saturating_sub(clients.available_permits());
-            assert_eq!(slots.take_unneeded(Instant::now()).len(), lacking);
+            assert_eq!(slots.take_unneeded(timer_now()).len(), lacking);
             drop(taken_by_clients);
-            drop(slots.take_unneeded(Instant::now() + RETURN_AFTER));
+            drop(slots.take_unneeded(timer_now() + RETURN_AFTER));
             assert_eq!((clients.available_permits(), slots.free.available_permits()), (free, 16));
         }
     }

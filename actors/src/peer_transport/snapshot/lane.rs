@@ -5,7 +5,7 @@
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, OnceLock};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use castd_proto::castdpb::{SnapshotPiece, snapshot_piece};
@@ -20,7 +20,7 @@ use super::connection::{CastdConnection, EtcdConnection};
 use super::pace::SnapshotPace;
 use crate::EtcdVersion;
 use crate::etcd::{StreamKind, write_snapshot};
-use crate::framework::{Error, Mailbox, SendError, lower_priority};
+use crate::framework::{Error, Mailbox, SendError, lower_priority, timer_now};
 use crate::mixed::{Program, check_snapshot};
 use crate::mvcc::MvccHandle;
 use crate::peer_transport::connect::connector::{Connection, Connector};
@@ -144,7 +144,7 @@ impl SnapshotLane {
     }
 
     async fn send(&mut self, mut message: Message) -> Result<SentSnapshot, SendFailure> {
-        let start = Instant::now();
+        let start = timer_now();
         let failed = |what: &str, error: &dyn std::fmt::Display| {
             LinkError::Disconnected(format!("{what}: {error}"))
         };
@@ -208,8 +208,7 @@ impl SnapshotLane {
                 let may_wait = || {
                     is_installing()
                         && context.status.get().active_since.contains_key(&context.peer)
-                        && Instant::now()
-                            < *deadline.get_or_init(|| Instant::now() + INSTALL_TIMEOUT)
+                        && timer_now() < *deadline.get_or_init(|| timer_now() + INSTALL_TIMEOUT)
                 };
                 let answered = unless_stalled(context, call, progress, may_wait).await;
                 Ok(answered
@@ -352,7 +351,7 @@ fn rate_limited(
             progress.is_complete.store(true, Relaxed);
             return None;
         };
-        let wait = rate.take(piece.len(), Instant::now());
+        let wait = rate.take(piece.len(), timer_now());
         if !wait.is_zero() {
             sleep(wait).await;
         }

@@ -1,9 +1,7 @@
 //! Tests of which calls and messages are accepted.
 
 use castd_proto::castdpb::Parcel;
-use castd_proto::castdpb::peer_client::PeerClient;
 use raft::eraftpb::Snapshot;
-use tonic::transport::Channel;
 use tonic::{Code, Request};
 
 use super::super::wire::CallMetadata;
@@ -11,6 +9,7 @@ use super::*;
 
 #[actix::test]
 async fn calls_from_another_cluster_are_refused() {
+    tokio::time::pause();
     let (mut a, mut b, _relay) = pair_with(settings(0xdead, A)).await;
     a.send(vec![heartbeat(1), append(1, 10)]);
     let notice = a.wait_for_notice(|notice| matches!(notice, Notice::Refused { .. })).await;
@@ -25,6 +24,7 @@ async fn calls_from_another_cluster_are_refused() {
 
 #[actix::test]
 async fn calls_for_another_member_are_refused() {
+    tokio::time::pause();
     let b = TestMember::start(settings(CLUSTER_ID, B)).await;
     let mut a = TestMember::start(settings(CLUSTER_ID, A)).await;
     a.set_peer(0xc, b.address);
@@ -34,6 +34,7 @@ async fn calls_for_another_member_are_refused() {
 
 #[actix::test]
 async fn calls_from_another_major_version_are_refused() {
+    tokio::time::pause();
     let version = "4.0.0".to_owned();
     let (mut a, _b, _relay) = pair_with(PeerSettings { version, ..settings(CLUSTER_ID, A) }).await;
     let notice = a.wait_for_notice(|notice| matches!(notice, Notice::Refused { .. })).await;
@@ -47,6 +48,7 @@ fn without_a() -> Arc<View> {
 
 #[actix::test]
 async fn removed_member_is_refused_on_its_open_stream() {
+    tokio::time::pause();
     let (mut a, mut b, _relay) = pair().await;
     a.wait_connected().await;
     a.send(vec![heartbeat(1)]);
@@ -65,6 +67,7 @@ async fn removed_member_is_refused_on_its_open_stream() {
 /// The message that commits a removal is the last one to the removed member.
 #[actix::test]
 async fn messages_sent_before_a_removal_still_arrive() {
+    tokio::time::pause();
     let (mut a, mut b, _relay) = pair().await;
     a.wait_connected().await;
     a.send(vec![append(1, 10)]);
@@ -78,6 +81,7 @@ async fn messages_sent_before_a_removal_still_arrive() {
 
 #[actix::test]
 async fn removed_member_is_refused_when_it_connects() {
+    tokio::time::pause();
     let b = TestMember::start(settings(CLUSTER_ID, B)).await;
     b.view.set(without_a());
     let mut a = TestMember::start(settings(CLUSTER_ID, A)).await;
@@ -90,6 +94,7 @@ async fn removed_member_is_refused_when_it_connects() {
 /// A leader that joined while this member was down needs its responses.
 #[actix::test]
 async fn unknown_caller_gets_a_link() {
+    tokio::time::pause();
     let mut a = TestMember::start(settings(CLUSTER_ID, A)).await;
     let mut b = TestMember::start(settings(CLUSTER_ID, B)).await;
     b.set_peer(9, b.address);
@@ -109,10 +114,11 @@ async fn unknown_caller_gets_a_link() {
 /// Anyone who knows the cluster id can call, and claim any URLs.
 #[actix::test]
 async fn leader_gets_a_link_despite_many_unknown_callers() {
+    tokio::time::pause();
     let a = TestMember::start(settings(CLUSTER_ID, A)).await;
     let mut b = TestMember::start(settings(CLUSTER_ID, B)).await;
     b.set_peer(9, b.address);
-    let mut client = client(&b).await;
+    let mut client = b.client().await;
     for id in 100..120 {
         let metadata =
             CallMetadata::new(&settings(CLUSTER_ID, id), B, &["http://127.0.0.1:1".to_owned()]);
@@ -126,12 +132,9 @@ async fn leader_gets_a_link_despite_many_unknown_callers() {
     b.wait_for_notice(|notice| matches!(notice, Notice::Connected { peer: A, .. })).await;
 }
 
-async fn client(member: &TestMember) -> PeerClient<Channel> {
-    PeerClient::connect(format!("http://{}", member.address)).await.unwrap()
-}
-
 #[actix::test]
 async fn invalid_messages_of_a_caller_are_dropped() {
+    tokio::time::pause();
     let mut b = TestMember::start(settings(CLUSTER_ID, B)).await;
     let snapshot = Some(Snapshot::default());
     let parcel = Parcel {
@@ -149,7 +152,7 @@ async fn invalid_messages_of_a_caller_are_dropped() {
     };
     let metadata = CallMetadata::new(&settings(CLUSTER_ID, A), B, &[]);
     let request = metadata.request(futures::stream::iter([parcel]));
-    let mut answers = client(&b).await.deliver(request).await.unwrap().into_inner();
+    let mut answers = b.client().await.deliver(request).await.unwrap().into_inner();
     let answer = with_timeout(answers.message()).await.unwrap();
     assert_eq!(answer.map(|delivered| delivered.probe), Some(5));
     assert_eq!(with_timeout(answers.message()).await.unwrap(), None);
@@ -159,8 +162,9 @@ async fn invalid_messages_of_a_caller_are_dropped() {
 
 #[actix::test]
 async fn calls_without_a_member_id_are_refused() {
+    tokio::time::pause();
     let b = TestMember::start(settings(CLUSTER_ID, B)).await;
-    let refused = client(&b).await.ask(Request::new(Question::default())).await.unwrap_err();
+    let refused = b.client().await.ask(Request::new(Question::default())).await.unwrap_err();
     assert_eq!(refused.code(), Code::FailedPrecondition);
     assert_eq!(Refusal::of(&refused), Some(Refusal::MissingMemberId));
 }

@@ -17,6 +17,7 @@ fn is_connected(notice: &Notice, dialled: bool) -> bool {
 
 #[actix::test]
 async fn member_that_cannot_dial_uses_callbacks_until_it_can() {
+    tokio::time::pause();
     let (mut a, mut b, mut to_b, mut to_a) = one_way_pair().await;
     a.wait_for_notice(|notice| is_connected(notice, false)).await;
     deliver(&a, &mut b, heartbeat(1)).await;
@@ -46,6 +47,7 @@ async fn is_reported_gone(a: &mut TestMember) -> bool {
 
 #[actix::test]
 async fn peer_is_gone_when_both_directions_are_closed() {
+    tokio::time::pause();
     let (mut a, _b, to_b, to_a) = one_way_pair().await;
     to_b.set(Mode::Open);
     a.wait_for_notice(|notice| is_connected(notice, true)).await;
@@ -57,6 +59,7 @@ async fn peer_is_gone_when_both_directions_are_closed() {
 
 #[actix::test]
 async fn peer_that_has_always_refused_is_not_gone_after_a_reset() {
+    tokio::time::pause();
     let (mut a, mut b, _to_b, to_a) = one_way_pair().await;
     a.wait_for_notice(|notice| is_connected(notice, false)).await;
     // B was gone before its first call.
@@ -69,6 +72,7 @@ async fn peer_that_has_always_refused_is_not_gone_after_a_reset() {
 
 #[actix::test]
 async fn lane_dials_again_while_it_waits_for_a_callback() {
+    tokio::time::pause();
     let hour = Duration::from_secs(3600);
     let (mut a, mut b, to_b) =
         pair_with(PeerSettings { connect_timeout: hour, ..settings(CLUSTER_ID, A) }).await;
@@ -87,6 +91,7 @@ async fn lane_dials_again_while_it_waits_for_a_callback() {
 
 #[actix::test]
 async fn callback_is_refused_without_the_ids_of_the_cluster() {
+    tokio::time::pause();
     let a = TestMember::start(settings(CLUSTER_ID, A)).await;
     let stranger = settings(CLUSTER_ID + 1, B);
     let mut request =

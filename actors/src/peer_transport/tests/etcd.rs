@@ -7,7 +7,7 @@ use super::*;
 use crate::mixed::{EtcdRelease, Program};
 
 /// Answers each request with 404 and etcd's headers, as etcd does while it shuts down.
-async fn serve_as_stopping_etcd(listener: TcpListener, version: Published<&'static str>) {
+async fn serve_as_stopping_etcd(mut listener: Listener, version: Published<&'static str>) {
     let refuse = async move || {
         let headers = [
             ("x-etcd-cluster-id", format!("{CLUSTER_ID:x}")),
@@ -16,7 +16,7 @@ async fn serve_as_stopping_etcd(listener: TcpListener, version: Published<&'stat
         (StatusCode::NOT_FOUND, headers)
     };
     let routes = TowerToHyperService::new(Router::new().fallback(refuse));
-    while let Ok((socket, _)) = listener.accept().await {
+    while let Some(socket) = listener.recv().await {
         let builder = hyper::server::conn::http1::Builder::new();
         tokio::spawn(builder.serve_connection(TokioIo::new(socket), routes.clone()));
     }
@@ -25,9 +25,10 @@ async fn serve_as_stopping_etcd(listener: TcpListener, version: Published<&'stat
 #[actix::test]
 async fn new_release_is_noticed_when_etcd_restarts_between_two_requests() {
     let version = Publisher::new("3.6.5");
-    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    tokio::time::pause();
+    let (address, listener) = listen();
     let a = TestMember::start(settings(CLUSTER_ID, A)).await;
-    a.set_peer(B, listener.local_addr().unwrap());
+    a.set_peer(B, address);
     tokio::spawn(serve_as_stopping_etcd(listener, version.reader()));
     let mut status = a.status.subscribe();
     for release in ["3.6.5", "3.7.1"] {

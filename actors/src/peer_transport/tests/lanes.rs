@@ -5,6 +5,7 @@ use super::*;
 
 #[actix::test]
 async fn messages_arrive_in_order_in_each_lane() {
+    tokio::time::pause();
     let (mut a, mut b, _relay) = pair().await;
     for batch in 0..50 {
         let indexes = batch * 20..batch * 20 + 20;
@@ -29,6 +30,7 @@ async fn messages_arrive_in_order_in_each_lane() {
 
 #[actix::test]
 async fn stalled_bulk_lane_does_not_delay_urgent_messages() {
+    tokio::time::pause();
     let (a, mut b, relay) = pair().await;
     // Enough for all heartbeats, but not for the entry.
     relay.set(Mode::StallAfter(64 << 10));
@@ -44,6 +46,7 @@ async fn stalled_bulk_lane_does_not_delay_urgent_messages() {
 
 #[actix::test]
 async fn broken_link_drops_messages_and_reconnects() {
+    tokio::time::pause();
     let (mut a, mut b, relay) = pair().await;
     a.wait_connected().await;
     a.send(vec![heartbeat(1), append(1, 10)]);
@@ -71,6 +74,7 @@ async fn broken_link_drops_messages_and_reconnects() {
 
 #[actix::test]
 async fn silent_peer_is_disconnected() {
+    tokio::time::pause();
     let keepalive_timeout = Duration::from_millis(400);
     let (mut a, _b, relay) =
         pair_with(PeerSettings { keepalive_timeout, ..settings(CLUSTER_ID, A) }).await;
@@ -83,6 +87,7 @@ async fn silent_peer_is_disconnected() {
 
 #[actix::test]
 async fn peer_that_calls_is_reconnected_at_once() {
+    tokio::time::pause();
     // Without the call, A would reconnect after an hour.
     let hour = Duration::from_secs(3600);
     let settings_of_a = PeerSettings { backoff: (hour, hour), ..settings(CLUSTER_ID, A) };
@@ -98,6 +103,7 @@ async fn peer_that_calls_is_reconnected_at_once() {
 
 #[actix::test]
 async fn full_queue_drops_messages_and_reports_once_per_tick() {
+    tokio::time::pause();
     let hour = Duration::from_secs(3600);
     let settings_of_a =
         PeerSettings { tick: hour, connect_timeout: hour, ..settings(CLUSTER_ID, A) };
@@ -119,6 +125,7 @@ async fn full_queue_drops_messages_and_reports_once_per_tick() {
 
 #[actix::test]
 async fn link_follows_the_urls_and_removal_of_its_member() {
+    tokio::time::pause();
     let (mut a, mut b, mut relay) = pair().await;
     a.wait_connected().await;
     relay.connections(2).await;
@@ -148,7 +155,7 @@ async fn link_follows_the_urls_and_removal_of_its_member() {
 async fn urls_of_a_member_are_all_tried() {
     let b = TestMember::start(settings(CLUSTER_ID, B)).await;
     let mut a = TestMember::start(settings(CLUSTER_ID, A)).await;
-    let gone = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap();
+    let gone = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap();
     let urls = ["https://127.0.0.1:1", &format!("http://{gone}"), &format!("http://{}", b.address)];
     a.set_peer_urls(B, urls.map(str::to_owned).to_vec());
     a.wait_connected().await;
@@ -171,6 +178,7 @@ async fn members_connect_over_a_unix_socket() {
 
 #[actix::test]
 async fn slow_raft_blocks_its_senders() {
+    tokio::time::pause();
     let (a, mut b, _relay) = pair().await;
     // Raft's mailbox holds 64 parcels, and each message here fills one.
     for index in 0..100 {

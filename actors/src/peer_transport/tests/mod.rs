@@ -1,9 +1,12 @@
-//! Tests with several members in one process that are connected over loopback.
+//! Tests with several members in one process that are connected in memory. They run in virtual time, unless they
+//! need real sockets or the threads of a snapshot.
 
 mod admission;
 mod directions;
 mod etcd;
 mod lanes;
+pub(super) mod network;
+mod outages;
 mod questions;
 mod relay;
 mod snapshots;
@@ -17,18 +20,21 @@ use std::time::Duration;
 
 use actix::{Actor, Addr};
 use bytes::Bytes;
+use castd_proto::castdpb::peer_client::PeerClient;
 use castd_proto::castdpb::{Answer, Question};
 use futures::StreamExt;
 use futures::future::BoxFuture;
-use hyper_util::rt::{TokioExecutor, TokioIo};
+use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
 use hyper_util::service::TowerToHyperService;
 use prometheus::Registry;
 use raft::eraftpb::{Entry, Message, MessageType};
-use tokio::net::TcpListener;
 use tokio::sync::{mpsc, oneshot};
+use tonic::transport::Channel;
 
+use self::network::{Listener, dial, listen};
 use self::relay::{Mode, Relay};
+use super::http2::{STREAM_WINDOW_BYTES, SilenceLimits, SilenceTimeout, called_timeouts};
 use super::*;
 use crate::cluster::{ClusterState, MemberInfo};
 use crate::framework::{
@@ -159,8 +165,7 @@ impl TestMember {
         let actor = PeerTransport::new(settings.clone(), edges, messages, metrics);
         let actor =
             Driver::new(actor.with_service(Some(service.clone())), &Runtime::default()).start();
-        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let address = listener.local_addr().unwrap();
+        let (address, listener) = listen();
         tokio::spawn(serve(listener, service.clone()));
         Self {
             settings,
@@ -177,6 +182,15 @@ impl TestMember {
             address,
             _actor: actor,
         }
+    }
+
+    /// A client of the member's service.
+    async fn client(&self) -> PeerClient<Channel> {
+        let url = format!("http://{}", self.address);
+        let endpoint = Channel::from_shared(url.clone()).unwrap();
+        let connect =
+            move |_| std::future::ready(dial(&url).map(TokioIo::new).ok_or("no listener"));
+        PeerClient::new(endpoint.connect_with_connector(tower::service_fn(connect)).await.unwrap())
     }
 
     fn post(&self, message: PeerMessage) {
@@ -272,17 +286,28 @@ impl TestMember {
     }
 }
 
-async fn serve(listener: TcpListener, service: PeerService) {
+async fn serve(listener: Listener, service: PeerService) {
     serve_routes(listener, service.http_routes().fallback_service(service.grpc_routes())).await;
 }
 
-async fn serve_routes(listener: TcpListener, routes: axum::Router) {
+/// Serves with the window and the timeouts of a member's peer listener.
+async fn serve_routes(mut listener: Listener, routes: axum::Router) {
     let routes = TowerToHyperService::new(routes);
-    while let Ok((socket, _)) = listener.accept().await {
-        socket.set_nodelay(true).unwrap();
+    let defaults = settings(CLUSTER_ID, B);
+    let (ping_interval, silence_max) = called_timeouts(defaults.keepalive_timeout);
+    let limits =
+        SilenceLimits { http2: Some(silence_max), http1_write: Some(defaults.etcd.write_timeout) };
+    while let Some(socket) = listener.recv().await {
+        let socket = SilenceTimeout::accepted(socket, limits);
         let routes = routes.clone();
         tokio::spawn(async move {
-            let builder = auto::Builder::new(TokioExecutor::new());
+            let mut builder = auto::Builder::new(TokioExecutor::new());
+            builder
+                .http2()
+                .timer(TokioTimer::new())
+                .keep_alive_interval(ping_interval)
+                .initial_stream_window_size(STREAM_WINDOW_BYTES)
+                .initial_connection_window_size(2 * STREAM_WINDOW_BYTES);
             builder.serve_connection_with_upgrades(TokioIo::new(socket), routes).await.ok()
         });
     }

@@ -17,6 +17,7 @@ fn kept() -> Answer {
 
 #[actix::test]
 async fn question_is_answered_by_the_other_member() {
+    tokio::time::pause();
     let (mut a, b, _relay) = pair().await;
     a.wait_connected().await;
     b.answer.set(Arc::new(Ok(kept())));
@@ -25,6 +26,7 @@ async fn question_is_answered_by_the_other_member() {
 
 #[actix::test]
 async fn errors_keep_their_type_between_members() {
+    tokio::time::pause();
     let (mut a, b, _relay) = pair().await;
     a.wait_connected().await;
     for error in Error::ALL {
@@ -41,6 +43,7 @@ async fn errors_keep_their_type_between_members() {
 
 #[actix::test]
 async fn info_question_returns_version_and_applied_index() {
+    tokio::time::pause();
     let (mut a, _b, _relay) = pair().await;
     a.wait_connected().await;
     let question = Question { question: Some(question::Question::Info(question::Info {})) };
@@ -52,6 +55,7 @@ async fn info_question_returns_version_and_applied_index() {
 
 #[actix::test]
 async fn question_to_an_unreachable_member_fails_at_once() {
+    tokio::time::pause();
     let (mut a, b, relay) = pair().await;
     a.wait_connected().await;
     assert_eq!(a.ask(77, keep_alive()).await, Err(Error::NoLeader), "no such member");
@@ -63,6 +67,7 @@ async fn question_to_an_unreachable_member_fails_at_once() {
 
 #[actix::test]
 async fn question_without_an_answer_times_out() {
+    tokio::time::pause();
     let ask_timeout = Duration::from_millis(200);
     let (mut a, _b, relay) =
         pair_with(PeerSettings { ask_timeout, ..settings(CLUSTER_ID, A) }).await;
@@ -73,6 +78,7 @@ async fn question_without_an_answer_times_out() {
 
 #[actix::test]
 async fn question_in_flight_when_the_link_breaks_is_answered() {
+    tokio::time::pause();
     let (mut a, _b, relay) = pair().await;
     a.wait_connected().await;
     relay.set(Mode::StallAfter(0));

@@ -1,11 +1,11 @@
-//! A TCP relay with injected faults.
+//! A relay with injected faults.
 
 use std::net::SocketAddr;
 
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
-use tokio::net::{TcpListener, TcpStream};
+use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream, ReadHalf, WriteHalf, split};
 use tokio::sync::watch;
+
+use super::network::{dial, listen};
 
 /// What the relay does with bytes to the server.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -22,6 +22,10 @@ pub(super) enum Mode {
     CutAfter(u64),
     /// Close all connections at once, and new ones too.
     Cut,
+    /// Hold the bytes of both directions, as an outage does.
+    Silent,
+    /// Never pass another byte of the connections that exist in this mode, and never close them.
+    Vanished,
 }
 
 pub(super) struct Relay {
@@ -32,12 +36,11 @@ pub(super) struct Relay {
 
 impl Relay {
     pub(super) async fn start(target: SocketAddr) -> Self {
-        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let address = listener.local_addr().unwrap();
+        let (address, mut listener) = listen();
         let (mode, seen) = watch::channel(Mode::Open);
         let (opened, open) = watch::channel(0);
         tokio::spawn(async move {
-            while let Ok((client, _)) = listener.accept().await {
+            while let Some(client) = listener.recv().await {
                 let (seen, opened) = (seen.clone(), opened.clone());
                 tokio::spawn(async move {
                     opened.send_modify(|open| *open += 1);
@@ -59,22 +62,39 @@ impl Relay {
     }
 }
 
-async fn pass(client: TcpStream, target: SocketAddr, mut mode: watch::Receiver<Mode>) {
+async fn pass(client: DuplexStream, target: SocketAddr, mut mode: watch::Receiver<Mode>) {
     if *mode.borrow() == Mode::Cut {
         return;
     }
-    let Ok(server) = TcpStream::connect(target).await else { return };
-    let (from_client, mut to_client) = client.into_split();
-    let (mut from_server, to_server) = server.into_split();
-    let there = forward(from_client, to_server, mode.clone());
-    tokio::select! {
-        () = there => {}
-        _ = tokio::io::copy(&mut from_server, &mut to_client) => {}
-        _ = mode.wait_for(|mode| *mode == Mode::Cut) => {}
+    let (mut from_client, mut to_client) = split(client);
+    let (mut from_server, mut to_server) = split(dial(&format!("http://{target}")).unwrap());
+    let there = forward(&mut from_client, &mut to_server, mode.clone());
+    let passing = async {
+        tokio::select! {
+            () = there => {}
+            _ = tokio::io::copy(&mut from_server, &mut to_client) => {}
+        }
+    };
+    tokio::pin!(passing);
+    loop {
+        let current = *mode.borrow_and_update();
+        match current {
+            Mode::Cut => return,
+            Mode::Vanished => return std::future::pending().await,
+            _ => tokio::select! {
+                biased;
+                changed = mode.changed() => if changed.is_err() { return },
+                () = &mut passing, if current != Mode::Silent => return,
+            },
+        }
     }
 }
 
-async fn forward(mut from: OwnedReadHalf, mut to: OwnedWriteHalf, mut mode: watch::Receiver<Mode>) {
+async fn forward(
+    from: &mut ReadHalf<DuplexStream>,
+    to: &mut WriteHalf<DuplexStream>,
+    mut mode: watch::Receiver<Mode>,
+) {
     let mut passed = 0;
     let mut buffer = [0; 4096];
     loop {
@@ -82,7 +102,7 @@ async fn forward(mut from: OwnedReadHalf, mut to: OwnedWriteHalf, mut mode: watc
         let may_pass = |mode: &Mode| match *mode {
             Mode::StallAfter(bytes) => passed < bytes,
             Mode::StallAtLargeRead => length < buffer.len(),
-            Mode::Open | Mode::OnlyHttp1 | Mode::CutAfter(_) | Mode::Cut => true,
+            _ => true,
         };
         let Ok(now) = mode.wait_for(may_pass).await.map(|mode| *mode) else { return };
         let is_refused = now == Mode::OnlyHttp1 && passed == 0 && buffer.starts_with(b"PRI");

@@ -2,7 +2,6 @@
 
 use std::time::Instant;
 
-use castd_proto::castdpb::peer_client::PeerClient;
 use castd_proto::castdpb::{SnapshotPiece, snapshot_piece};
 use castd_proto::etcdserverpb::PutRequest;
 use futures::stream;
@@ -16,7 +15,7 @@ use crate::auth::Access;
 use crate::mvcc::{Origin, StoreMeta};
 
 /// A state at index 50 with `kib` KiB of pseudorandom values.
-fn state(kib: usize) -> Box<Export> {
+pub(super) fn state(kib: usize) -> Box<Export> {
     let mut store = Store::default();
     for number in 0..kib {
         let key = Bytes::from(format!("key/{number}"));
@@ -40,14 +39,14 @@ fn state(kib: usize) -> Box<Export> {
     Box::new(Export::new(meta, Arc::new(view)))
 }
 
-fn snapshot(index: u64) -> Message {
+pub(super) fn snapshot(index: u64) -> Message {
     let metadata = Some(SnapshotMetadata { index, term: 2, ..SnapshotMetadata::default() });
     let snapshot = Some(Snapshot { metadata, ..Snapshot::default() });
     Message { snapshot, ..message(MessageType::MsgSnapshot, 0) }
 }
 
 /// Waits until raft at A is told whether its snapshot arrived.
-async fn snapshot_result(a: &mut TestMember) -> bool {
+pub(super) async fn snapshot_result(a: &mut TestMember) -> bool {
     loop {
         if let RaftInbound::SnapshotSent { to, arrived } = a.next_inbound().await {
             assert_eq!(to, B);
@@ -196,7 +195,7 @@ async fn snapshots_that_are_not_sent_are_reported_as_failed() {
 async fn invalid_snapshots_are_refused_and_valid_ones_received_one_at_a_time() {
     let mut b = TestMember::start(settings(CLUSTER_ID, B)).await;
     let metadata = CallMetadata::new(&settings(CLUSTER_ID, A), B, &[]);
-    let mut client = PeerClient::connect(format!("http://{}", b.address)).await.unwrap();
+    let mut client = b.client().await;
     let piece = |piece| SnapshotPiece { piece: Some(piece) };
     let first = piece(snapshot_piece::Piece::Message(snapshot(40)));
     let junk = piece(snapshot_piece::Piece::State(Bytes::from_static(b"not a state")));
@@ -262,7 +261,7 @@ async fn snapshot_takes_a_callback_or_http1_when_its_own_connection_is_closed() 
 async fn snapshot_of_a_newer_term_replaces_one_whose_sender_is_silent() {
     let snapshot_stall = Duration::from_secs(3600);
     let mut b = TestMember::start(PeerSettings { snapshot_stall, ..settings(CLUSTER_ID, B) }).await;
-    let mut client = PeerClient::connect(format!("http://{}", b.address)).await.unwrap();
+    let mut client = b.client().await;
     let old = Message { from: 0xc, term: 2, ..snapshot(40) };
     let first = SnapshotPiece { piece: Some(snapshot_piece::Piece::Message(old)) };
     let metadata = CallMetadata::new(&settings(CLUSTER_ID, 0xc), B, &[]);

@@ -26,6 +26,7 @@ async fn wait_for_activity(member: &TestMember, peer: u64, is_active: bool) {
 
 #[actix::test]
 async fn castds_use_etcds_protocol_until_http2_gets_through() {
+    tokio::time::pause();
     for to_a_mode in [Mode::OnlyHttp1, Mode::Cut] {
         let (mut a, mut b, to_b, to_a) = relayed_pair(Mode::OnlyHttp1, to_a_mode, |_| {}).await;
         wait_for_protocol(&mut a, Protocol::Http1).await;
@@ -51,6 +52,7 @@ async fn castds_use_etcds_protocol_until_http2_gets_through() {
 
 #[actix::test]
 async fn ids_are_checked_in_etcds_protocol_too() {
+    tokio::time::pause();
     let (mut a, _b, relay) = pair_with(settings(0xdead, A)).await;
     relay.set(Mode::OnlyHttp1);
     let notice = a.wait_for_notice(|notice| matches!(notice, Notice::Refused { .. })).await;
@@ -59,6 +61,7 @@ async fn ids_are_checked_in_etcds_protocol_too() {
 
 #[actix::test]
 async fn castd_that_does_not_announce_etcds_protocol_gets_no_headers_of_etcd() {
+    tokio::time::pause();
     let b = TestMember::start(settings(CLUSTER_ID, B)).await;
     let request =
         http::Request::get("/raft/stream/message/a").header(CASTD_VERSION_HEADER, "0.1.0");
@@ -70,13 +73,14 @@ async fn castd_that_does_not_announce_etcds_protocol_gets_no_headers_of_etcd() {
 
 #[actix::test]
 async fn silent_url_and_wrong_member_delay_no_other_url() {
+    tokio::time::pause();
     let hour = Duration::from_secs(3600);
     let mut a =
         TestMember::start(PeerSettings { connect_timeout: hour, ..settings(CLUSTER_ID, A) }).await;
     let mut b = TestMember::start(settings(CLUSTER_ID, B)).await;
     let other = TestMember::start(settings(CLUSTER_ID, 0xc)).await;
-    let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let addresses = [silent.local_addr().unwrap(), other.address, b.address];
+    let (silent, _unserved) = listen();
+    let addresses = [silent, other.address, b.address];
     a.set_peer_urls(B, addresses.map(|address| format!("http://{address}")).to_vec());
     a.wait_connected().await;
     deliver(&a, &mut b, append(1, 10)).await;
@@ -88,6 +92,7 @@ fn impatient(settings: &mut PeerSettings) {
 
 #[actix::test]
 async fn link_is_down_until_large_parcels_pass() {
+    tokio::time::pause();
     let (a, mut b, to_b, _to_a) = relayed_pair(Mode::Open, Mode::Open, impatient).await;
     deliver(&a, &mut b, heartbeat(1)).await;
     to_b.set(Mode::StallAtLargeRead);
@@ -111,6 +116,7 @@ async fn link_is_down_until_large_parcels_pass() {
 
 #[actix::test]
 async fn stuck_link_carries_the_small_entries_of_the_next_term() {
+    tokio::time::pause();
     let (a, mut b, to_b, _to_a) = relayed_pair(Mode::Open, Mode::Open, impatient).await;
     to_b.set(Mode::StallAtLargeRead);
     deliver(&a, &mut b, append(1, 10)).await;
@@ -122,6 +128,7 @@ async fn stuck_link_carries_the_small_entries_of_the_next_term() {
 
 #[actix::test]
 async fn follower_whose_proposals_are_stuck_hears_its_leader_and_recovers() {
+    tokio::time::pause();
     let (mut a, mut b, to_b, _to_a) = relayed_pair(Mode::Open, Mode::Open, impatient).await;
     let proposal = |index, bytes| Message {
         msg_type: MessageType::MsgPropose.into(),
@@ -139,8 +146,9 @@ async fn follower_whose_proposals_are_stuck_hears_its_leader_and_recovers() {
 
 #[actix::test]
 async fn error_page_over_http2_is_no_connection() {
-    let page = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let page_address = page.local_addr().unwrap();
+    tokio::time::pause();
+    let (page_address, page) = listen();
+    let page_address = page_address;
     let unavailable = || async { (http::StatusCode::SERVICE_UNAVAILABLE, "<html></html>") };
     tokio::spawn(serve_routes(page, axum::Router::new().fallback(unavailable)));
     let mut a = TestMember::start(settings(CLUSTER_ID, A)).await;

@@ -1,0 +1,39 @@
+//! Sockets in memory, with bounded buffers. They need no I/O, so a test can pause tokio's clock.
+//!
+//! The crate turmoil does not serve here: its buffers count segments instead of bytes, and it never retransmits.
+
+use std::cell::RefCell;
+use std::net::SocketAddr;
+
+use tokio::io::{DuplexStream, duplex};
+use tokio::sync::mpsc;
+
+/// Far less than a window of HTTP/2, so that a socket is full first.
+const BUFFER_BYTES: usize = 64 << 10;
+
+thread_local! {
+    static LISTENERS: RefCell<Vec<(String, mpsc::Sender<DuplexStream>)>> = const { RefCell::new(Vec::new()) };
+}
+
+pub(super) type Listener = mpsc::Receiver<DuplexStream>;
+
+/// Listens at a new address, which exists only for this thread.
+pub(super) fn listen() -> (SocketAddr, Listener) {
+    LISTENERS.with_borrow_mut(|listeners| {
+        let address = SocketAddr::from(([127, 0, 0, 2], listeners.len() as u16 + 1));
+        let (sender, listener) = mpsc::channel(1024);
+        listeners.push((format!("http://{address}"), sender));
+        (address, listener)
+    })
+}
+
+/// Connects to a URL, if its listener is in memory.
+pub(in crate::peer_transport) fn dial(url: &str) -> Option<DuplexStream> {
+    LISTENERS.with_borrow(|listeners| {
+        let (_, listener) = listeners.iter().find(|(known, _)| known == url)?;
+        let (client, server) = duplex(BUFFER_BYTES);
+        // Without a listener, the connection ends at once.
+        let _ = listener.try_send(server);
+        Some(client)
+    })
+}

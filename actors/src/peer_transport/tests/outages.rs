@@ -1,0 +1,92 @@
+//! Seeded outages under load, on each way to a peer. Each lane must recover within a bound.
+
+use rand::rngs::StdRng;
+use rand::{Rng, SeedableRng};
+use tokio::time::{Instant, pause, resume, sleep, timeout};
+
+use super::snapshots::{snapshot, snapshot_result, state};
+use super::*;
+
+/// The silence timeout with its last tick, and a round of attempts to connect.
+const RECOVERY_MAX: Duration = Duration::from_millis(6500);
+
+/// The modes of the relays to B and to A, with which A uses gRPC, callbacks or etcd's protocol.
+const WAYS: [(Mode, Mode); 3] =
+    [(Mode::Open, Mode::Open), (Mode::Cut, Mode::Open), (Mode::OnlyHttp1, Mode::OnlyHttp1)];
+
+/// Runs `work` while both members' messages to raft are discarded.
+async fn while_discarding(a: &mut TestMember, b: &mut TestMember, work: impl Future) {
+    tokio::select! {
+        _ = work => {}
+        _ = futures::future::join(a.discard_inbound(), b.discard_inbound()) => unreachable!(),
+    }
+}
+
+async fn run_outages(seed: u64) {
+    pause();
+    let mut rng = StdRng::seed_from_u64(seed);
+    let (to_b_mode, to_a_mode) = WAYS[seed as usize % WAYS.len()];
+    let (mut a, mut b, to_b, to_a) = relayed_pair(to_b_mode, to_a_mode, |_| {}).await;
+    deliver(&a, &mut b, append(0, 10)).await;
+    for round in 1..=3 {
+        while_discarding(
+            &mut a,
+            &mut b,
+            sleep(Duration::from_millis(rng.random_range(6000..9000))),
+        )
+        .await;
+        let fault =
+            [Mode::Vanished, Mode::Vanished, Mode::Silent, Mode::Cut][rng.random_range(0..4)];
+        let length = Duration::from_millis(rng.random_range(100..20_000));
+        [&to_a, &to_b].iter().for_each(|relay| relay.set(fault));
+        a.send(vec![append(0, 50_000); rng.random_range(0..12)]);
+        while_discarding(&mut a, &mut b, sleep(length)).await;
+        to_b.set(to_b_mode);
+        to_a.set(to_a_mode);
+        // A callback needs the peer's connection first.
+        let bound = if to_b_mode == Mode::Cut { 2 * RECOVERY_MAX } else { RECOVERY_MAX };
+        let (healed, outage) = (Instant::now(), format!("seed {seed}, {fault:?} for {length:?}"));
+        for message in [heartbeat(round), append(round, 10)] {
+            let (kind, left) = (message.msg_type(), bound.saturating_sub(healed.elapsed()));
+            let delivered = timeout(left, deliver(&a, &mut b, message)).await;
+            assert!(delivered.is_ok(), "{outage}: no {kind:?} arrives");
+        }
+        for notice in [&mut a.notices, &mut b.notices]
+            .into_iter()
+            .flat_map(|it| std::iter::from_fn(|| it.try_recv().ok()))
+        {
+            let is_stuck = matches!(notice, Notice::Stuck { .. } | Notice::Stalled { .. });
+            assert!(!is_stuck, "{outage}: {notice:?}");
+        }
+    }
+}
+
+#[test]
+fn message_lanes_recover_from_seeded_outages() {
+    for seed in 0..12 {
+        actix::System::new().block_on(run_outages(seed));
+    }
+}
+
+/// The clock is paused only while the threads of the snapshot wait for the network.
+#[actix::test]
+async fn snapshot_lane_recovers_when_its_peer_vanishes() {
+    let (mut a, mut b, relay) = pair().await;
+    relay.set(Mode::StallAfter(200_000));
+    a.source.set(Arc::new(ExportAction::Return(state(2048))));
+    a.send(vec![snapshot(40)]);
+    with_timeout(async {
+        while b.metric("etcd_network_snapshot_receive_inflights_total") == 0 {
+            sleep(Duration::from_millis(1)).await;
+        }
+    })
+    .await;
+    pause();
+    relay.set(Mode::Vanished);
+    sleep(a.settings.snapshot_stall).await;
+    relay.set(Mode::Open);
+    assert!(timeout(RECOVERY_MAX, snapshot_result(&mut a)).await.is_ok());
+    resume();
+    a.send(vec![snapshot(40)]);
+    assert!(matches!(b.next_inbound().await, RaftInbound::Snapshot { .. }));
+}
