@@ -362,11 +362,11 @@ async fn respond_http(
 #[cfg(test)]
 mod tests {
     use std::convert::Infallible;
-    use std::time::Instant;
 
     use http_body_util::Empty;
     use hyper_util::rt::TokioIo;
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
+    use tokio::time::Instant;
 
     use super::*;
 
@@ -426,7 +426,7 @@ mod tests {
         assert!(answer.windows(reason.len()).any(|bytes| bytes == reason));
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn preface_timeout_is_short_when_permit_is_wanted() {
         let timeout = 2 * GRACE_PERIOD;
         let started = Instant::now();

@@ -124,6 +124,8 @@ async fn start_configured(
     let options = ServerOptions {
         services,
         client: vec![Endpoint::Tcp(([127, 0, 0, 1], 0).into())],
+        // A stop that waits for a stream never ends.
+        drain: Duration::from_secs(3600),
         ..ServerOptions::default()
     };
     let listeners = Listeners::bind(&options).unwrap();

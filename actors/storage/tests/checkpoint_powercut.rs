@@ -175,8 +175,9 @@ fn cut_power_while_writing(disk: &Disk, dir: &Path, checkpoints: usize, delay: D
 }
 
 #[test]
+#[ignore = "needs root, loop devices and mkfs.ext4"]
 fn checkpoints_survive_power_failures() {
-    let Some(mut disk) = Disk::or_skip(1 << 30) else { return };
+    let mut disk = Disk::make(1 << 30).unwrap();
     let rounds = std::env::var(ROUNDS).ok().and_then(|v| v.parse().ok()).unwrap_or(ROUNDS_DEFAULT);
     let dir = disk.path().join("member/snap");
     let mut indexes = Vec::new();
@@ -207,8 +208,9 @@ fn leave_free(disk: &Disk, bytes: u64) {
 }
 
 #[test]
+#[ignore = "needs root, loop devices and mkfs.ext4"]
 fn full_disk_is_an_error_and_keeps_the_last_checkpoint() {
-    let Some(disk) = Disk::or_skip(16 << 20) else { return };
+    let disk = Disk::make(16 << 20).unwrap();
     leave_free(&disk, 2 << 20);
     let dir = disk.path().join("member/snap");
     let (mut checkpoints, mut store, mut index) = (open(&dir), Store::default(), 0);
@@ -224,4 +226,20 @@ fn full_disk_is_an_error_and_keeps_the_last_checkpoint() {
     assert!(error.to_string().contains(&dir.display().to_string()), "{error}");
     drop(checkpoints);
     assert_eq!(check(&dir), last);
+}
+
+#[test]
+#[ignore = "needs root, loop devices and mkfs.ext4"]
+fn disk_comes_back_although_another_process_has_copied_the_mounts() {
+    let script = "read _; exec unshare --mount sh -c 'echo; read _'";
+    let mut command = Command::new("sh");
+    let mut other =
+        command.args(["-c", script]).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+    let mut disk = Disk::make(16 << 20).unwrap();
+    writeln!(other.stdin.as_mut().unwrap()).unwrap();
+    assert!(BufReader::new(other.stdout.take().unwrap()).lines().next().is_some());
+    disk.cut_power().unwrap();
+    disk.power_on().unwrap();
+    File::create(disk.path().join("file")).unwrap();
+    other.wait().unwrap();
 }

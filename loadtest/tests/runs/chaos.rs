@@ -18,8 +18,9 @@ fn run_round(etcd: &Path, options: &str, dir: &Path) -> (Option<i32>, Value) {
 }
 
 #[test]
+#[ignore = "needs etcd"]
 fn etcd_survives_a_killed_leader() {
-    let Some(etcd) = reference_etcd() else { return };
+    let etcd = reference_etcd();
     let dir = tempfile::tempdir().unwrap();
     let options = "--duration 9s --seed 1 --faults kill-leader,pause-short";
     let (status, round) = run_round(&etcd, options, dir.path());
@@ -35,8 +36,9 @@ fn etcd_survives_a_killed_leader() {
 }
 
 #[test]
+#[ignore = "needs etcd"]
 fn lost_data_is_found() {
-    let Some(etcd) = reference_etcd() else { return };
+    let etcd = reference_etcd();
     let dir = tempfile::tempdir().unwrap();
     let options = "--duration 9s --seed 2 --faults sabotage";
     let (status, round) = run_round(&etcd, options, dir.path());
@@ -65,8 +67,9 @@ fn script(dir: &Path, etcd: &Path, body: &str) -> PathBuf {
 }
 
 #[test]
+#[ignore = "needs etcd"]
 fn tour_fails_and_keeps_the_log_when_a_member_exits() {
-    let Some(etcd) = reference_etcd() else { return };
+    let etcd = reference_etcd();
     let dir = tempfile::tempdir().unwrap();
     // Only the first start fails, so that the round need not wait for the member in vain.
     let body = format!(r#"mkdir $0.ran && echo last words && exit; exec {} "$@""#, etcd.display());

@@ -1,4 +1,4 @@
-//! Every workload against a real etcd. Without one these tests are skipped.
+//! Every workload against a real etcd.
 
 use serde_json::Value;
 
@@ -14,8 +14,9 @@ fn check_events(report: &Value) {
 }
 
 #[test]
+#[ignore = "needs etcd"]
 fn puts_are_measured() {
-    let Some(binary) = reference_etcd() else { return };
+    let binary = reference_etcd();
     let server = etcd(&binary);
     let put = report(&server, &format!("put --duration 500ms --pid {}", server.pid()));
     assert_eq!(put["error_count"], 0, "{put}");
@@ -23,8 +24,9 @@ fn puts_are_measured() {
 }
 
 #[test]
+#[ignore = "needs etcd"]
 fn watchers_receive_every_put_once_and_in_order() {
-    let Some(binary) = reference_etcd() else { return };
+    let binary = reference_etcd();
     let server = etcd(&binary);
     for (scenario, events_per_put) in [("fan-out", 50), ("own-keys", 1)] {
         let options = format!(
@@ -41,8 +43,9 @@ fn watchers_receive_every_put_once_and_in_order() {
 }
 
 #[test]
+#[ignore = "needs etcd"]
 fn watchers_of_keys_prefixes_and_ranges_receive_their_events() {
-    let Some(binary) = reference_etcd() else { return };
+    let binary = reference_etcd();
     let server = etcd(&binary);
     let options = "--watchers 100 --keys 200 --clients 8 --total 400 --txn-keys 10";
     check_events(&report(&server, &format!("watch --scenario mixed {options}")));
@@ -54,8 +57,9 @@ fn watchers_of_keys_prefixes_and_ranges_receive_their_events() {
 }
 
 #[test]
+#[ignore = "needs etcd"]
 fn watchers_from_the_past_catch_up() {
-    let Some(binary) = reference_etcd() else { return };
+    let binary = reference_etcd();
     let server = etcd(&binary);
     let options = "watch --scenario past --watchers 3 --keys 50 --history 2k --rate 100 --total 50";
     let report = report(&server, options);
@@ -66,8 +70,9 @@ fn watchers_from_the_past_catch_up() {
 }
 
 #[test]
+#[ignore = "needs etcd"]
 fn stopped_watchers_receive_everything_once_they_read_again() {
-    let Some(binary) = reference_etcd() else { return };
+    let binary = reference_etcd();
     let server = etcd(&binary);
     let options = format!(
         "watch --scenario slow --watchers 2 --streams 2 --stopped 10 --keys 5 --stop-for 2s \
@@ -84,8 +89,9 @@ fn stopped_watchers_receive_everything_once_they_read_again() {
 }
 
 #[test]
+#[ignore = "needs etcd"]
 fn comparison_runs_all_works_on_both_servers() {
-    let Some(binary) = reference_etcd() else { return };
+    let binary = reference_etcd();
     let dir = tempfile::tempdir().unwrap();
     let (json, markdown) = (dir.path().join("c.json"), dir.path().join("c.md"));
     let binary = binary.display();
@@ -117,8 +123,9 @@ fn comparison_runs_all_works_on_both_servers() {
 }
 
 #[test]
+#[ignore = "needs etcd"]
 fn cluster_loses_its_leader_and_a_follower_catches_up() {
-    let Some(binary) = reference_etcd() else { return };
+    let binary = reference_etcd();
     let dir = tempfile::tempdir().unwrap();
     let json = dir.path().join("c.json");
     let output = loadtest(&format!(

@@ -49,16 +49,12 @@ pub(crate) fn empty_server() -> Server {
     Server { child, endpoint: format!("127.0.0.1:{port}"), _dir: None, _ports: Vec::new() }
 }
 
-/// The path of etcd, if it is installed.
-pub(crate) fn reference_etcd() -> Option<PathBuf> {
+/// The path of etcd.
+pub(crate) fn reference_etcd() -> PathBuf {
     let path =
         std::env::var_os("CASTD_REFERENCE_ETCD").map_or("/usr/bin/etcd".into(), PathBuf::from);
-    if path.metadata().is_err() {
-        assert!(std::env::var_os("CI").is_none(), "no etcd at {}", path.display());
-        eprintln!("no etcd at {}: set CASTD_REFERENCE_ETCD", path.display());
-        return None;
-    }
-    Some(path)
+    assert!(path.metadata().is_ok(), "no etcd at {}: set CASTD_REFERENCE_ETCD", path.display());
+    path
 }
 
 /// Starts etcd and waits until its log says that it is ready.

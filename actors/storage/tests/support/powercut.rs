@@ -20,9 +20,6 @@ const SHUTDOWN: libc::c_ulong = 0x8004_587D;
 /// Flush neither data nor the journal.
 const WITHOUT_LOG_FLUSH: u32 = 2;
 
-/// If this environment variable is 1, tests fail instead of being skipped.
-pub(crate) const REQUIRED: &str = "CASTD_REQUIRE_POWERCUT";
-
 /// A mounted file system; unmounted and removed when dropped.
 #[derive(Debug)]
 pub(crate) struct Disk {
@@ -31,27 +28,18 @@ pub(crate) struct Disk {
 }
 
 impl Disk {
-    /// Creates a disk of `bytes` bytes, or prints why the test is skipped.
-    ///
-    /// # Panics
-    /// When no disk can be created and `CASTD_REQUIRE_POWERCUT` is 1.
-    #[must_use]
-    pub(crate) fn or_skip(bytes: u64) -> Option<Self> {
-        let reason = match Self::make(bytes) {
-            Ok(disk) => return Some(disk),
-            Err(reason) => reason,
-        };
-        let required = std::env::var(REQUIRED).is_ok_and(|value| value == "1");
-        assert!(!required, "{REQUIRED}=1, but power failures cannot be simulated here: {reason}");
-        eprintln!("\n*** SKIPPED: power failures cannot be simulated here: {reason} ***\n");
-        None
-    }
-
-    /// Creates a sparse image with a file system, and mounts it.
+    /// Creates a sparse image with a file system, and mounts it. Only this thread, and the threads and processes that
+    /// it starts, see the mount. Otherwise any new mount namespace, such as a container's, would keep the dead file
+    /// system mounted.
     ///
     /// # Errors
     /// When a tool is missing or fails, for example without root.
     pub(crate) fn make(bytes: u64) -> io::Result<Self> {
+        // SAFETY: the call takes no pointer, and leaves the table of file descriptors shared.
+        if unsafe { libc::unshare(libc::CLONE_NEWNS) } != 0 {
+            return Err(io::Error::last_os_error());
+        }
+        run(Command::new("mount").args(["--make-rprivate", "/"]))?;
         let dir = tempfile::tempdir()?;
         File::create(dir.path().join("image"))?.set_len(bytes)?;
         std::fs::create_dir(dir.path().join("mount"))?;

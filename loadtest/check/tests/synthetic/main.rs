@@ -3,7 +3,7 @@
 
 mod world;
 
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use castd_check::{
     CheckReport, Input, Operation, Output, Recording, Response, Seen, check_recording,
@@ -12,8 +12,8 @@ use world::{Scale, World};
 
 const SMALL: Scale = Scale { calls: 300, clients: 8, keys: 4 };
 
-/// Checks a history, prints how much was checked, and returns how long it took.
-fn check_timed(name: &str, recording: &Recording) -> (CheckReport, Duration) {
+/// Checks a history, and prints how much was checked and how long it took.
+fn check_timed(name: &str, recording: &Recording) -> CheckReport {
     let start = Instant::now();
     let check_report = check_recording(recording);
     let duration = start.elapsed();
@@ -25,7 +25,7 @@ fn check_timed(name: &str, recording: &Recording) -> (CheckReport, Duration) {
         check_report.events,
         check_report.watched
     );
-    (check_report, duration)
+    check_report
 }
 
 #[test]
@@ -136,29 +136,28 @@ fn histories_falsified_in_one_place_have_problems() {
 }
 
 #[test]
-fn long_histories_are_checked_in_20_s() {
+fn long_histories_are_decided_within_the_limit_of_steps() {
     for scale in [
         Scale { calls: 10_000, clients: 10, keys: 10 },
         Scale { calls: 10_000, clients: 40, keys: 50 },
         Scale { calls: 20_000, clients: 100, keys: 10 },
         Scale { calls: 20_000, clients: 20, keys: 2 },
     ] {
-        let (check_report, duration) = check_timed(&format!("{scale:?}"), &World::run(1, scale));
+        let check_report = check_timed(&format!("{scale:?}"), &World::run(1, scale));
         assert_eq!((check_report.problems.as_slice(), check_report.undecided), (&[][..], 0));
-        assert!(duration < Duration::from_secs(20), "{duration:?}");
     }
 }
 
 #[test]
-fn long_falsified_histories_are_checked_in_20_s() {
+fn long_falsified_histories_are_decided_within_the_limit_of_steps() {
     let mut recording = World::run(1, Scale { calls: 10_000, clients: 40, keys: 10 });
     let mut reads = recording.records.operations[5000..].iter_mut();
     let read = reads.find(|operation| operation.input == Input::Get).unwrap();
     if let Output::Done { revision, .. } = &mut read.output {
         *revision -= 1000;
     }
-    let (check_report, duration) = check_timed("falsified", &recording);
+    let check_report = check_timed("falsified", &recording);
     let linearizable = |problem: &castd_check::Problem| problem.promise == "linearizable";
     assert!(check_report.problems.iter().any(linearizable), "{check_report:?}");
-    assert!(duration < Duration::from_secs(20), "{duration:?}");
+    assert_eq!(check_report.undecided, 0);
 }

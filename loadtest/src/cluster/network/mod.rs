@@ -140,11 +140,9 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs root"]
     fn packets_are_cut_lost_and_delayed() {
-        let (Ok((a, device_a)), Ok((b, device_b))) = (node(0), node(1)) else {
-            eprintln!("skipped: no permission for namespaces");
-            return;
-        };
+        let ((a, device_a), (b, device_b)) = (node(0).unwrap(), node(1).unwrap());
         let network = Network::connect(vec![device_a, device_b], 1).unwrap();
         let link = network.links().get(0, 1);
         assert!(arrives(&a, &b) && arrives(&b, &a));

@@ -1,13 +1,10 @@
 //! Clients that send only the start of a request.
-#![allow(clippy::unwrap_used, reason = "a test may fail where it likes")]
-
-#[allow(dead_code, reason = "shared with tests that use more of it")]
-mod support;
 
 use bytes::Bytes;
-use support::Member;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
+
+use crate::support::Member;
 
 const REQUESTS: usize = 500;
 /// The announced and the sent length of each message.

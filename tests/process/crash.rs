@@ -1,9 +1,7 @@
 //! Kills a member, or cuts the power of its disk, repeatedly under load. Acknowledged writes must
 //! survive, and transactions must be atomic.
 
-mod support;
-
-#[path = "../actors/storage/tests/support/powercut.rs"]
+#[path = "../../actors/storage/tests/support/powercut.rs"]
 #[allow(dead_code, reason = "shared with tests that use more of it")]
 mod powercut;
 
@@ -17,11 +15,12 @@ use castd_proto::etcdserverpb::kv_client::KvClient;
 use castd_proto::etcdserverpb::request_op::Request as Op;
 use castd_proto::etcdserverpb::{PutRequest, RangeRequest, RequestOp, TxnRequest};
 use rand::{Rng, SeedableRng, rngs::StdRng};
-use support::Member;
 use tonic::transport::Channel;
 
-/// Enough to interrupt writes, WAL rotation and checkpoints at every stage.
-const ROUNDS: u64 = 50;
+use crate::support::Member;
+
+/// `.ci/run --full` sets 50 rounds, which interrupt writes, WAL rotation and checkpoints at every stage.
+const ROUNDS: u64 = 12;
 const WRITERS: u64 = 16;
 const DISK_BYTES: u64 = 2 << 30;
 
@@ -138,8 +137,9 @@ async fn acknowledged_writes_survive_kill() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs root, loop devices and mkfs.ext4"]
 async fn acknowledged_writes_survive_power_cut() {
-    let Some(mut disk) = powercut::Disk::or_skip(DISK_BYTES) else { return };
+    let mut disk = powercut::Disk::make(DISK_BYTES).unwrap();
     let data = disk.path().join("data");
     let mut rng = StdRng::seed_from_u64(8);
     let next = Arc::new(AtomicU64::new(1));

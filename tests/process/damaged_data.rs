@@ -1,14 +1,13 @@
 //! Damaged and inaccessible data directories: a member either fails to start with a clear error,
 //! or starts with correct data.
 
-mod support;
-
 use std::fs;
 use std::path::{Path, PathBuf};
 
 use castd_proto::etcdserverpb::{PutRequest, RangeRequest};
 use rand::{Rng, SeedableRng, rngs::StdRng};
-use support::Member;
+
+use crate::support::Member;
 
 async fn put(member: &Member, key: &str, value: Vec<u8>) -> Result<i64, tonic::Status> {
     let key = key.to_owned().into();
