@@ -71,6 +71,8 @@ struct Member {
     /// `None` unless a process should be running.
     process: Option<Process>,
     may_exit: MayExit,
+    /// How often the member has exited without a reason while it ran etcd.
+    etcd_exits: usize,
     /// For `--initial-cluster-state`.
     initial_state: &'static str,
 }
@@ -134,6 +136,7 @@ impl Member {
             relay,
             process: None,
             may_exit: MayExit::Never,
+            etcd_exits: 0,
             initial_state: "new",
         };
         Ok((member, device))
@@ -373,10 +376,16 @@ impl Cluster {
             && self.members[member].process.take().is_some()
             && !self.is_exit_allowed(member)
         {
+            self.members[member].etcd_exits += usize::from(self.program(member).is_etcd());
             let text = format!("exited by itself, {status}");
             self.exits.push(Problem::new("members stay up", self.error(member, &text).to_string()));
         }
         Ok(self.members[member].process.is_some())
+    }
+
+    /// How often a member has exited without a reason while it ran etcd.
+    pub(crate) fn etcd_exits(&self, member: usize) -> usize {
+        self.members[member].etcd_exits
     }
 
     fn is_exit_allowed(&self, member: usize) -> bool {

@@ -84,6 +84,28 @@ fn tour_fails_and_keeps_the_log_when_a_member_exits() {
 }
 
 #[test]
+#[ignore = "needs etcd"]
+fn round_is_repeated_only_after_the_known_race_of_etcd() {
+    let etcd = reference_etcd();
+    for (function, expected) in [("isOpPermitted", 0), ("Recover", 1)] {
+        let dir = tempfile::tempdir().unwrap();
+        // The first process crashes once the round has written a key.
+        let body = format!(
+            r#"mkdir $0.ran || exec {etcd} "$@"
+            {etcd} "$@" &
+            until grep -rqs chaos/0 {dir}/castd-chaos-*/m1; do sleep 0.1; done
+            kill -9 $!; wait
+            printf '\npanic: runtime error: invalid memory address\nauth.(*authStore).{function}()\n'; exit 2"#,
+            etcd = etcd.display(),
+            dir = dir.path().display(),
+        );
+        let options = "--members 1 --duration 3s --rate 50 --faults none --repeat-etcd-race";
+        let (status, round) = run_round(&script(dir.path(), &etcd, &body), options, dir.path());
+        assert_eq!(status, Some(expected), "{function}: {round}");
+    }
+}
+
+#[test]
 fn servers_that_do_not_fit_the_options_are_refused() {
     for (options, cause) in [
         ("--server true --members 3", "--server is given 2 times"),

@@ -12,6 +12,7 @@
 //! The faults are in [`faults`], and the clients in [`recorded`](crate::load::recorded). [`castd_check`] judges
 //! their records.
 
+mod etcd_race;
 mod page;
 mod report;
 mod round;
@@ -66,6 +67,9 @@ pub(crate) struct ChaosArgs {
     /// Enable authentication. Clients log in, and use their tokens at all members.
     #[arg(long)]
     auth: bool,
+    /// Repeat a round once if its only violations are crashes of etcd in `isOpPermitted`, a known race of etcd.
+    #[arg(long)]
+    repeat_etcd_race: bool,
     /// How long faults are injected in each round.
     #[arg(long, value_parser = duration, default_value = "60s")]
     duration: Duration,
@@ -222,9 +226,24 @@ pub(crate) fn run(args: &ChaosArgs) -> Result<Report, LoadError> {
     for seed in seeds {
         eprintln!("seed {seed}: {} members, {version}", settings.programs.len());
         // The round moves its thread into a network namespace.
-        let round = std::thread::scope(|scope| {
-            scope.spawn(|| run_round(&settings, seed)).join().map_err(|_| LoadError::Thread)?
-        })?;
+        let run = || {
+            std::thread::scope(|scope| {
+                scope.spawn(|| run_round(&settings, seed)).join().map_err(|_| LoadError::Thread)?
+            })
+        };
+        let mut round = run()?;
+        if args.repeat_etcd_race
+            && round.etcd_races > 0
+            && round.etcd_races == round.problems.len()
+            && round.check_report.undecided == 0
+        {
+            let kept = round.kept.unwrap_or_default();
+            eprintln!(
+                "seed {seed}: etcd crashed by its own race, see {}; the round is repeated",
+                kept.display()
+            );
+            round = run()?;
+        }
         eprintln!("seed {seed}: {}", round.outcome());
         rounds.push(round);
     }

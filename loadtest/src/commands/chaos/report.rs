@@ -73,6 +73,9 @@ pub(super) struct RoundReport {
     pub(super) check_report: CheckReport,
     /// Violated guarantees; empty if the round succeeded.
     pub(super) problems: Vec<Problem>,
+    /// The number of problems that are crashes of etcd by a race of its own.
+    #[serde(skip)]
+    pub(super) etcd_races: usize,
     /// The directory with data and logs, if it was kept.
     pub(super) kept: Option<PathBuf>,
     pub(super) reopened_watches: usize,

@@ -11,6 +11,7 @@ use rustix::process::Signal;
 use tokio::time::{Instant, sleep};
 
 use super::Settings;
+use super::etcd_race::exits_by_race;
 use super::report::{FinishedFault, RoundReport, fault_reports, write_gap_ms};
 use crate::client::CallError;
 use crate::cluster::faults::swap::{self, Swap};
@@ -100,6 +101,7 @@ async fn run_in(settings: &Settings, seed: u64, dir: &Path) -> Result<RoundRepor
     let recording = round.finish(leases, watchers).await?;
 
     let mut check_report = check_recording(&recording);
+    let etcd_races = exits_by_race(&round.cluster);
     let Round { recorder, faults, mut problems, .. } = round;
     problems.append(&mut check_report.problems);
     problems.extend(expired_steady_leases(&recording));
@@ -127,6 +129,7 @@ async fn run_in(settings: &Settings, seed: u64, dir: &Path) -> Result<RoundRepor
         write_gap_ms: write_gap_ms(&successes, 0, NEVER, NEVER),
         check_report,
         problems,
+        etcd_races,
         kept: None,
     })
 }
