@@ -1,30 +1,27 @@
 //! The simulated clients cause everything that the checks are about, within a few worlds.
 
-use castd_sim::{Counts, Profile, SECOND, Settings, run};
+use castd_sim::{Profile, SECOND, Settings, run};
 
-/// The counts of a few worlds, none of which may have a problem.
-fn counts(profile: Profile, seeds: std::ops::Range<u64>) -> Counts {
-    let mut all = Counts::new();
-    for seed in seeds {
+/// Runs worlds until they have had all that is expected, or with `CASTD_FULL=1` all 16. None may have a problem.
+fn assert_all(profile: Profile, expected: &[&str]) {
+    let is_full = std::env::var("CASTD_FULL").is_ok_and(|value| value == "1");
+    let mut missing = expected.to_vec();
+    for seed in 0..16 {
         let settings = Settings { span: 8 * SECOND, ..Settings::new(seed, profile) };
         let outcome = run(&settings);
         assert!(outcome.problems.is_empty(), "seed {seed}, {profile}: {:?}", outcome.problems);
-        for (name, count) in outcome.counts {
-            *all.entry(name).or_default() += count;
+        missing.retain(|name| !outcome.counts.contains_key(*name));
+        if missing.is_empty() && !is_full {
+            break;
         }
     }
-    all
-}
-
-fn assert_all(counts: &Counts, expected: &[&str]) {
-    let missing: Vec<&&str> = expected.iter().filter(|name| !counts.contains_key(**name)).collect();
-    assert!(missing.is_empty(), "missing: {missing:?}; counted: {counts:?}");
+    assert!(missing.is_empty(), "missing: {missing:?}");
 }
 
 #[test]
 fn wild_worlds_have_watches_leases_locks_maintenance_and_backpressure() {
     assert_all(
-        &counts(Profile::Wild, 0..16),
+        Profile::Wild,
         &[
             "watch created",
             "watch events",
@@ -56,5 +53,5 @@ fn membership_worlds_have_all_membership_changes() {
         "member removed",
         "disk lost",
     ];
-    assert_all(&counts(Profile::Membership, 0..16), &expected);
+    assert_all(Profile::Membership, &expected);
 }

@@ -29,7 +29,8 @@ fn assert_same_without_trace(one: &Outcome, other: &Outcome) {
 }
 
 fn check(profile: Profile) {
-    for seed in [1, 2] {
+    let is_full = std::env::var("CASTD_FULL").is_ok_and(|value| value == "1");
+    for seed in 1..=if is_full { 2 } else { 1 } {
         let settings = settings(seed, profile);
         let one = run(&settings);
         assert!(!one.trace.is_empty() && !one.history.is_empty() && one.calls.ok > 0);

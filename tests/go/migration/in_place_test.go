@@ -161,7 +161,7 @@ func TestSecondExportForAnOlderEtcdIsRefused(t *testing.T) {
 
 // etcd creates the directories of users and roles by paths with a slash at the end.
 func TestV2RoleOfEtcdSurvivesTheWayBack(t *testing.T) {
-	for name, program := range map[string]string{"castd": castd(), "ea0acc4": tool(t, "CASTD_EA0ACC4_BIN")} {
+	for name, variable := range map[string]string{"castd": harness.BinaryEnv, "OldRelease": "CASTD_EA0ACC4_BIN"} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			etcd := harness.Etcd(t, "3.5")
@@ -169,7 +169,7 @@ func TestV2RoleOfEtcdSurvivesTheWayBack(t *testing.T) {
 			_, err := s.Request("PUT", "/v2/auth/roles/reader", `{"role":"reader"}`)
 			harness.Fatal(t, err)
 			s.Stop(t)
-			s.UseBinary(program)
+			s.UseBinary(tool(t, variable))
 			s.Restart(t)
 			backup := save(t, s)
 			s.Stop(t)

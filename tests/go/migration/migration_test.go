@@ -235,13 +235,15 @@ func TestDirectoryOfFailedFirstStartIsUsed(t *testing.T) {
 
 // Members of the previous version and of this one work together while a cluster is upgraded.
 func TestRollingUpgradeKeepsServing(t *testing.T) {
-	for _, variable := range []string{"CASTD_PREVIOUS_BIN", "CASTD_EA0ACC4_BIN", "CASTD_LAST_RELEASE_BIN"} {
-		t.Run(variable, func(t *testing.T) { upgrade(t, harness.StartClusterOf(t, tool(t, variable), 3)) })
+	for name, variable := range map[string]string{
+		"OldRelease 0e5d8ca": "CASTD_PREVIOUS_BIN", "OldRelease ea0acc4": "CASTD_EA0ACC4_BIN", "last release": "CASTD_LAST_RELEASE_BIN",
+	} {
+		t.Run(name, func(t *testing.T) { upgrade(t, harness.StartClusterOf(t, tool(t, variable), 3)) })
 	}
 }
 
 // ea0acc4 has imported such data without the record of the bump, and so has a hash of its own.
-func TestRollingUpgradeAfterABumpPassesAllChecks(t *testing.T) {
+func TestRollingUpgradeOfAnOldReleaseAfterABumpPassesAllChecks(t *testing.T) {
 	cluster := harness.StartEtcds(t, "3.7", 3, harness.CorruptionChecks("3.7")...)
 	cluster.Restore(t, cluster.Members[0].Backup(t), []string{harness.Etcdutl(t)}, harness.BumpFlags...)
 	cluster.UseBinary(tool(t, "CASTD_EA0ACC4_BIN"))

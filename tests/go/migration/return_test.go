@@ -66,8 +66,8 @@ func TestIndexesOfTheV2APIAreThoseOfEtcd(t *testing.T) {
 	}
 }
 
-// The previous version commits this transaction, and then cannot apply it.
-func TestLogThatEndsThePreviousVersionIsApplied(t *testing.T) {
+// 0e5d8ca commits this transaction, and then cannot apply it.
+func TestLogThatEndsAnOldReleaseIsApplied(t *testing.T) {
 	s := harness.StartBinary(t, tool(t, "CASTD_PREVIOUS_BIN"))
 	op := clientv3.OpPut("deep", "value")
 	for range 50 {
@@ -84,7 +84,7 @@ func TestLogThatEndsThePreviousVersionIsApplied(t *testing.T) {
 }
 
 // ea0acc4 logs this update, and then cannot apply it.
-func TestLogWithAnUpdateOfMemberZeroIsApplied(t *testing.T) {
+func TestLogOfAnOldReleaseWithAnUpdateOfMemberZeroIsApplied(t *testing.T) {
 	s := harness.StartBinary(t, tool(t, "CASTD_EA0ACC4_BIN"), harness.FastFlags...)
 	_, _ = s.Client(t).MemberUpdate(harness.Context(t, testTimeout), 0, []string{harness.FreeURL()})
 	s.WaitForExit(t)
