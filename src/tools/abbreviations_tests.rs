@@ -34,6 +34,16 @@ const CASTCTL_EA0ACC4: Release = &[
     ("snapshot", "save restore status"),
 ];
 
+const CASTCTL_54584DC: Release = &[
+    (
+        "",
+        "get put del txn watch compaction lease member endpoint alarm defrag backup move-leader snapshot \
+         downgrade upgrade make-mirror lock elect auth user role check top archive history diff rollback version \
+         completion options",
+    ),
+    ("archive", "run status verify restore"),
+];
+
 const CASTUTL_EA0ACC4: Release = &[
     ("", "snapshot hashkv defrag migrate export backup version completion"),
     ("snapshot", "save restore status"),
@@ -44,6 +54,7 @@ fn released_abbreviations_of_castctl_keep_their_meaning() {
     let root = &castd_ctl::command();
     check(root, CASTCTL_0E5D8CA);
     check(root, CASTCTL_EA0ACC4);
+    check(root, CASTCTL_54584DC);
 }
 
 pub(super) fn check_castutl(root: &Command) {

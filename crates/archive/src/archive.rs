@@ -9,12 +9,14 @@ use std::time::Duration;
 use crate::format::Mark;
 use crate::replay::Replay;
 use crate::snapshot::Snapshot;
-use crate::{Bucket, Chain, ChainId, Error, KeyRange, Observer, Point, State, Timestamp};
+use crate::{Bucket, Chain, ChainId, Damage, Error, KeyRange, Observer, Point, State, Timestamp};
 
-/// More revisions than a cluster can have written without the archive.
-const BUMP: i64 = 1_000_000_000;
 /// A mark that is this much older than the wanted time gets a note.
-const MARK_AGE_NOTED: Duration = Duration::from_secs(5);
+pub(crate) const MARK_AGE_NOTED: Duration = Duration::from_secs(5);
+/// Marks come once a second. Two marks that are further apart than this enclose an outage of the archiver.
+const MARK_DISTANCE_MAX: Duration = Duration::from_secs(3);
+/// A reader that the retention overtakes this often gives up.
+const NEW_LISTINGS_MAX: u32 = 20;
 
 /// The tolerated difference between the clocks of two archivers.
 const CLOCK_SKEW: Duration = Duration::from_secs(1);
@@ -53,13 +55,18 @@ pub struct Restored {
     pub keys: usize,
 }
 
-/// An archive, as it was listed when it was opened.
+/// An archive, as it was last listed.
 pub struct Archive<'a> {
     pub(crate) bucket: Bucket,
     pub(crate) observer: &'a dyn Observer,
     chains: Vec<Chain>,
     /// Also counts the chains that were not chosen: clients may have seen their revisions.
     highest_revision: i64,
+    /// Whether the most recently written chain is among the chosen chains.
+    pub(crate) has_newest_chain: bool,
+    /// The names of the objects that were found damaged. `chains` lacks them.
+    pub(crate) damaged: Vec<String>,
+    new_listings: u32,
 }
 
 impl<'a> Archive<'a> {
@@ -74,13 +81,31 @@ impl<'a> Archive<'a> {
     ) -> Result<Self, Error> {
         let mut chains = bucket.chains().await?;
         let highest_revision = chains.iter().map(|it| it.end.revision).max().ok_or(Error::Empty)?;
+        let has_newest_chain =
+            chain.zip(chains.last()).is_none_or(|(wanted, it)| it.id.to_string() == wanted);
         if let Some(wanted) = chain {
             chains.retain(|it| it.id.to_string() == wanted);
             if chains.is_empty() {
                 return Err(Error::UnknownChain(wanted.to_owned()));
             }
         }
-        Ok(Self { bucket, observer, chains, highest_revision })
+        Ok(Self {
+            bucket,
+            observer,
+            chains,
+            highest_revision,
+            has_newest_chain,
+            damaged: Vec::new(),
+            new_listings: 0,
+        })
+    }
+
+    /// As [`Bucket::is_encrypted`].
+    ///
+    /// # Errors
+    /// That of the bucket.
+    pub async fn is_encrypted(&self) -> Result<Option<bool>, Error> {
+        self.bucket.are_encrypted(&self.chains).await
     }
 
     /// At least one chain, the most recently written one last.
@@ -120,7 +145,8 @@ impl<'a> Archive<'a> {
         Ok((replay.state, point))
     }
 
-    /// Writes a snapshot. The file appears when it is complete, and replaces an older file.
+    /// Writes a snapshot. The file appears when it is complete, and replaces an older file. Its revision is the
+    /// highest archived revision plus `bump`, or without a bump the restored revision.
     ///
     /// # Errors
     /// As [`Self::state`], or when the file cannot be written.
@@ -128,7 +154,7 @@ impl<'a> Archive<'a> {
         &mut self,
         target: Target,
         output: &Path,
-        bumps: bool,
+        bump: Option<i64>,
     ) -> Result<Restored, Error> {
         let failed = Error::io(output);
         if output.metadata().is_ok_and(|it| !it.is_file()) {
@@ -145,12 +171,12 @@ impl<'a> Archive<'a> {
             "authentication is {auth}; users and roles are those of {}",
             replay.base_time
         ));
-        let snapshot_revision = match bumps {
-            true => self
+        let snapshot_revision = match bump {
+            Some(bump) => self
                 .highest_revision
-                .checked_add(BUMP)
+                .checked_add(bump)
                 .ok_or(Error::BumpOverflow(self.highest_revision))?,
-            false => point.revision,
+            None => point.revision,
         };
         let snapshot =
             Snapshot::new(&replay.state, replay.metadata, snapshot_revision, self.observer);
@@ -175,15 +201,38 @@ impl<'a> Archive<'a> {
         loop {
             match self.try_rebuild(range, target, directory).await {
                 Err(Error::Damaged { object, damage }) => {
-                    self.observer.note(&format!("{object} {damage}; trying without it"));
-                    self.chains.iter_mut().for_each(|chain| chain.forget(&object));
+                    self.leave_out(&object, damage).await?;
                 }
                 result => return result,
             }
         }
     }
 
-    async fn try_rebuild(
+    /// Leaves an object that cannot be read out of all further plans. Returns whether the object is damaged:
+    /// otherwise a retention has deleted it, and its chain is listed anew.
+    pub(crate) async fn leave_out(&mut self, object: &str, damage: Damage) -> Result<bool, Error> {
+        if damage == Damage::Missing
+            && self.new_listings < NEW_LISTINGS_MAX
+            && let Some(chain) =
+                self.chains.iter_mut().find(|it| object.starts_with(&it.id.to_string()))
+            && let Some(newer) = self.bucket.chain(chain.id).await?
+            && chain.expired_by(&newer).contains(object)
+        {
+            *chain = newer;
+            self.damaged.iter().for_each(|name| chain.forget(name));
+            self.new_listings += 1;
+            self.highest_revision = self.highest_revision.max(chain.end.revision);
+            self.observer
+                .note(&format!("the oldest objects of chain {} have just expired", chain.id));
+            return Ok(false);
+        }
+        self.observer.note(&format!("{object} {damage}; trying without it"));
+        self.chains.iter_mut().for_each(|chain| chain.forget(object));
+        self.damaged.push(object.to_owned());
+        Ok(true)
+    }
+
+    pub(crate) async fn try_rebuild(
         &self,
         range: &KeyRange,
         target: Target,
@@ -263,7 +312,11 @@ impl<'a> Archive<'a> {
     }
 
     /// The point of a chain that the target means.
-    async fn locate(&self, chain: &Chain, target: Target) -> Result<Option<Point>, Error> {
+    pub(crate) async fn locate(
+        &self,
+        chain: &Chain,
+        target: Target,
+    ) -> Result<Option<Point>, Error> {
         let bases = chain.bases.iter().map(|it| it.name.to);
         match target {
             Target::Latest => Ok(Some(chain.end)),
@@ -274,23 +327,50 @@ impl<'a> Archive<'a> {
                     .contains(&revision)
                     .then_some(Point { revision, time }))
             }
-            Target::Time(time) => {
-                let mut marks: Vec<Point> = Vec::new();
-                for segment in chain
-                    .segments
-                    .iter()
-                    .filter(|it| (it.name.from.time..=it.name.to.time).contains(&time))
-                {
-                    marks.extend(self.bucket.check(*segment).await?.marks.iter().map(Mark::point));
-                }
-                let is_covered = !marks.is_empty();
-                marks.extend(bases.filter(|base| is_covered || base.time == time));
-                Ok(marks.into_iter().filter(|mark| mark.time <= time).max())
-            }
+            Target::Time(time) => Ok(self
+                .marks_near(chain, time)
+                .await?
+                .into_iter()
+                .filter(|mark| mark.time <= time)
+                .max()),
         }
     }
 
-    fn not_covered(&self, target: Target) -> Error {
+    /// Includes the marks before and after a time, if the chain covers that time.
+    async fn marks_near(&self, chain: &Chain, time: Timestamp) -> Result<Vec<Point>, Error> {
+        let mut marks: Vec<Point> = Vec::new();
+        for segment in
+            chain.segments.iter().filter(|it| (it.name.from.time..=it.name.to.time).contains(&time))
+        {
+            marks.extend(self.bucket.check(*segment).await?.marks.iter().map(Mark::point));
+        }
+        let is_covered = !marks.is_empty();
+        marks.extend(
+            chain.bases.iter().map(|it| it.name.to).filter(|base| is_covered || base.time == time),
+        );
+        Ok(marks)
+    }
+
+    /// The first mark after `time`, if keys have changed at unknown times since `before`, the last mark up to `time`.
+    ///
+    /// # Errors
+    /// When a segment cannot be read.
+    pub async fn end_of_outage(
+        &self,
+        before: Point,
+        time: Timestamp,
+    ) -> Result<Option<Point>, Error> {
+        let mut marks: Vec<Point> = Vec::new();
+        for chain in &self.chains {
+            marks.extend(self.marks_near(chain, time).await?);
+        }
+        let after = marks.into_iter().filter(|mark| mark.time >= time).min();
+        Ok(after.filter(|it| {
+            it.revision != before.revision && it.time.since(before.time) > MARK_DISTANCE_MAX
+        }))
+    }
+
+    pub(crate) fn not_covered(&self, target: Target) -> Error {
         let distance = |point: &Point| match target {
             Target::Latest => point.time.0.saturating_sub(i64::MAX),
             Target::Revision(revision) => point.revision.saturating_sub(revision),

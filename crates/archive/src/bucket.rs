@@ -1,27 +1,33 @@
 //! The place of an archive: a directory, or a prefix in an S3 bucket.
 
 use std::fs::File;
+use std::ops::Range;
 use std::os::unix::fs::FileExt;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures::{StreamExt, TryStreamExt, stream};
-use object_store::aws::AmazonS3Builder;
+use futures::{Stream, StreamExt, TryStreamExt, stream};
 use object_store::local::LocalFileSystem;
 use object_store::path::Path;
-use object_store::{MultipartUpload, ObjectStore, ObjectStoreExt, RetryConfig};
+use object_store::{MultipartUpload, ObjectStore, ObjectStoreExt};
+use tokio::sync::Semaphore;
+use tokio::time::{Instant, sleep};
 
-use crate::format::{Chunk, Decoder, Trailer};
+use crate::format::{Chunk, Decoder, HEADER_BYTES, Trailer};
 use crate::name::{Name, Object};
-use crate::{Chain, ChainId, Damage, Error, Key};
+use crate::{Chain, ChainId, Damage, Error, Key, s3};
 
 /// The size of one request. S3 needs at least 5 MiB in each part of an upload.
 const PIECE_BYTES: u64 = 5 << 20;
 /// S3's limit for one upload.
 const PARTS_MAX: u64 = 10_000;
-const RETRIES_MAX: usize = 3;
-const RETRY_TIMEOUT: Duration = Duration::from_secs(45);
+/// The limits on segments that are downloaded ahead of their reader. They stay compressed until they are read.
+const DOWNLOAD_BYTES_MAX: u32 = 16 << 20;
+const DOWNLOADS_MAX: usize = 64;
+/// How long a reader waits for the bucket.
+const OUTAGE_MAX: Duration = Duration::from_secs(45);
+const OUTAGE_PAUSE: Duration = Duration::from_secs(1);
 
 /// The objects of an archive. Clones share their connections.
 #[derive(Clone)]
@@ -29,6 +35,8 @@ pub struct Bucket {
     store: Arc<dyn ObjectStore>,
     prefix: Path,
     pub(crate) key: Option<Key>,
+    /// If set, reads wait for a bucket that is down.
+    report_outage: Option<fn(&Error)>,
 }
 
 impl Bucket {
@@ -48,26 +56,67 @@ impl Bucket {
             "file" if host.is_empty() && !path.is_empty() => {
                 Arc::new(LocalFileSystem::new().with_fsync(true))
             }
-            "s3" if is_bucket_name => {
-                if !may_ask_cloud && std::env::var("AWS_ACCESS_KEY_ID").is_err() {
-                    return Err(Error::NoCredentials);
-                }
-                let retry = RetryConfig {
-                    max_retries: RETRIES_MAX,
-                    retry_timeout: RETRY_TIMEOUT,
-                    ..RetryConfig::default()
-                };
-                let builder = AmazonS3Builder::from_env().with_bucket_name(host).with_retry(retry);
-                // Applies only to an endpoint that the user has named with `http://`.
-                Arc::new(builder.with_allow_http(true).build()?)
-            }
+            "s3" if is_bucket_name => Arc::new(s3::open(host, may_ask_cloud)?),
             _ => return Err(invalid()),
         };
         Ok(Self {
             store,
             prefix: Path::from_url_path(path.trim_matches('/')).map_err(|_| invalid())?,
             key,
+            report_outage: None,
         })
+    }
+
+    /// Replaces the key.
+    #[must_use]
+    pub fn with_key(self, key: Key) -> Self {
+        Self { key: Some(key), ..self }
+    }
+
+    /// Lets reads outlast an outage of 45 s. `report` gets the error of each attempt that is repeated.
+    #[must_use]
+    pub fn with_patience(self, report: fn(&Error)) -> Self {
+        Self { report_outage: Some(report), ..self }
+    }
+
+    /// Reads the header of an object. `None` if the archive has no intact object.
+    ///
+    /// # Errors
+    /// That of the bucket.
+    pub async fn is_encrypted(&self) -> Result<Option<bool>, Error> {
+        self.are_encrypted(&self.chains().await?).await
+    }
+
+    pub(crate) async fn are_encrypted(&self, chains: &[Chain]) -> Result<Option<bool>, Error> {
+        let objects = chains.iter().flat_map(Chain::objects).rev();
+        for Object { name, .. } in objects.filter(|it| it.size_bytes >= HEADER_BYTES as u64) {
+            let header = self.fetch(&name, 0..HEADER_BYTES as u64).await;
+            match header.and_then(|header| Decoder::new(name.to_string(), None, &header)) {
+                Ok(_) => return Ok(Some(false)),
+                Err(Error::KeyNeeded) => return Ok(Some(true)),
+                Err(Error::Damaged { .. }) => {}
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(None)
+    }
+
+    async fn through_outage<T>(
+        &self,
+        read: impl AsyncFn() -> object_store::Result<T>,
+    ) -> object_store::Result<T> {
+        let mut first_failure: Option<Instant> = None;
+        loop {
+            let is_last = first_failure.is_some_and(|at| at.elapsed() > OUTAGE_MAX);
+            match (read().await, self.report_outage) {
+                (Err(error), Some(report)) if !is_last && s3::is_outage(&error) => {
+                    report(&error.into())
+                }
+                (result, _) => return result,
+            }
+            first_failure.get_or_insert_with(Instant::now);
+            sleep(OUTAGE_PAUSE).await;
+        }
     }
 
     fn directory(&self, chain: ChainId) -> Path {
@@ -78,13 +127,22 @@ impl Bucket {
         self.directory(name.chain).join(name.file())
     }
 
+    pub(crate) async fn chain_ids(&self) -> Result<Vec<ChainId>, Error> {
+        let listing =
+            self.through_outage(async || self.store.list_with_delimiter(Some(&self.prefix)).await);
+        Ok(listing
+            .await?
+            .common_prefixes
+            .iter()
+            .filter_map(|it| ChainId::parse(it.filename()?))
+            .collect())
+    }
+
     /// All chains, the most recently written one last.
     pub(crate) async fn chains(&self) -> Result<Vec<Chain>, Error> {
         let mut chains = Vec::new();
-        for directory in self.store.list_with_delimiter(Some(&self.prefix)).await?.common_prefixes {
-            if let Some(id) = directory.filename().and_then(ChainId::parse) {
-                chains.extend(self.chain(id).await?);
-            }
+        for id in self.chain_ids().await? {
+            chains.extend(self.chain(id).await?);
         }
         chains.sort_by_key(|chain| chain.end.time);
         Ok(chains)
@@ -92,16 +150,22 @@ impl Bucket {
 
     /// `None` if the chain has no object.
     pub(crate) async fn chain(&self, id: ChainId) -> Result<Option<Chain>, Error> {
-        let mut objects = self.list(id).await?;
-        // A listing is not atomic: it can have a new segment, but not the one before.
-        if let Some(chain) = Chain::new(objects.clone()).filter(|chain| !chain.gaps().is_empty()) {
-            objects = self.list(id).await?;
+        let list = || self.through_outage(async || self.list(id).await);
+        let (mut listed, mut gaps) = (Chain::new(list().await?), Vec::new());
+        // A listing is not atomic. It can have a new segment but not the one before, or an expired base but not its
+        // segments. A real gap is in the next listing too.
+        while let Some(chain) =
+            listed.take_if(|chain| chain.gaps().iter().any(|gap| !gaps.contains(gap)))
+        {
+            gaps = chain.gaps();
+            let mut objects = list().await?;
             objects.retain(|object| object.name.to <= chain.end);
+            listed = Chain::new(objects);
         }
-        Ok(Chain::new(objects))
+        Ok(listed)
     }
 
-    async fn list(&self, id: ChainId) -> Result<Vec<Object>, Error> {
+    async fn list(&self, id: ChainId) -> object_store::Result<Vec<Object>> {
         let (mut listing, mut objects) = (self.store.list(Some(&self.directory(id))), Vec::new());
         while let Some(found) = listing.try_next().await? {
             let name = found.location.filename().and_then(|file| Name::parse(id, file));
@@ -111,23 +175,59 @@ impl Bucket {
         Ok(objects)
     }
 
+    async fn fetch(&self, name: &Name, range: Range<u64>) -> Result<Bytes, Error> {
+        let path = self.path(name);
+        match self.through_outage(async || self.store.get_range(&path, range.clone()).await).await {
+            Err(object_store::Error::NotFound { .. }) => Err(Damage::Missing.of(name)),
+            result => Ok(result?),
+        }
+    }
+
+    fn pieces(
+        &self,
+        Object { name, size_bytes }: Object,
+    ) -> impl Stream<Item = Result<Bytes, Error>> + Unpin {
+        let fetch = move |start: u64| async move {
+            self.fetch(&name, start..size_bytes.min(start + PIECE_BYTES)).await
+        };
+        stream::iter((0..size_bytes).step_by(PIECE_BYTES as usize)).map(fetch).buffered(2)
+    }
+
+    /// Downloads many objects at a time. Yields the name and the pieces of each object, in order.
+    pub(crate) fn download(
+        &self,
+        objects: Vec<Object>,
+    ) -> impl Stream<Item = (Name, Vec<Result<Bytes, Error>>)> + Unpin {
+        let budget = Arc::new(Semaphore::new(DOWNLOAD_BYTES_MAX as usize));
+        // One object at a time waits for the budget, so that no later object takes the room of an earlier one.
+        let admitted = stream::iter(objects).then(move |object| {
+            let size_bytes = object.size_bytes.min(DOWNLOAD_BYTES_MAX.into()) as u32;
+            let room = Arc::clone(&budget).acquire_many_owned(size_bytes);
+            async move { (object, room.await) }
+        });
+        let downloads = admitted.map(move |(object, room)| async move {
+            let pieces = self.pieces(object).map_ok(Ok).try_collect().await;
+            (object.name, pieces.unwrap_or_else(|error| vec![Err(error)]), room)
+        });
+        Box::pin(downloads.buffered(DOWNLOADS_MAX).map(|(name, pieces, _room)| (name, pieces)))
+    }
+
     /// Calls `visit` with each chunk and the number of bytes read so far. After an error, the chunks are void.
     pub(crate) async fn read(
         &self,
-        Object { name, size_bytes }: Object,
+        object: Object,
+        visit: impl FnMut(Chunk, u64) -> Result<(), Error>,
+    ) -> Result<Trailer, Error> {
+        self.decode(&object.name, self.pieces(object), visit).await
+    }
+
+    /// As [`Self::read`], from the pieces of an object.
+    pub(crate) async fn decode(
+        &self,
+        name: &Name,
+        mut pieces: impl Stream<Item = Result<Bytes, Error>> + Unpin,
         mut visit: impl FnMut(Chunk, u64) -> Result<(), Error>,
     ) -> Result<Trailer, Error> {
-        let path = self.path(&name);
-        let fetch = async |start: u64| match self
-            .store
-            .get_range(&path, start..size_bytes.min(start + PIECE_BYTES))
-            .await
-        {
-            Err(object_store::Error::NotFound { .. }) => Err(Damage::Missing.of(&name)),
-            result => Ok(result?),
-        };
-        let mut pieces =
-            stream::iter((0..size_bytes).step_by(PIECE_BYTES as usize)).map(&fetch).buffered(2);
         let first = pieces.try_next().await?.unwrap_or_default();
         let mut decoder = Decoder::new(name.to_string(), self.key.as_ref(), &first)?;
         let mut read_bytes = first.len() as u64;

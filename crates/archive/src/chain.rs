@@ -1,5 +1,6 @@
 //! Computes from the names of a chain's objects what can be restored, and what can be deleted. No I/O.
 
+use std::collections::HashSet;
 use std::fmt;
 
 use crate::name::{Kind, Object};
@@ -61,9 +62,14 @@ impl Chain {
         Some(Self { id: first.chain, start: first.from, end, bases, segments })
     }
 
+    /// The bases, and then the segments.
+    pub(crate) fn objects(&self) -> impl DoubleEndedIterator<Item = Object> {
+        self.bases.iter().chain(&self.segments).copied()
+    }
+
     /// The size of all objects.
     pub fn size_bytes(&self) -> u64 {
-        self.bases.iter().chain(&self.segments).map(|it| it.size_bytes).sum()
+        self.objects().map(|it| it.size_bytes).sum()
     }
 
     /// The number of bases.
@@ -135,11 +141,21 @@ impl Chain {
         let (_, older) = self.bases.split_last()?;
         let position = older.iter().rposition(|it| it.name.to.time <= cutoff)?;
         let kept = older[position];
-        let is_before =
-            |it: &&Object| it.name.to < kept.name.to && it.name.to.time < kept.name.to.time;
-        let objects: Vec<Object> =
-            older.iter().chain(&self.segments).filter(is_before).copied().collect();
+        let objects = self.objects_before(kept);
         (!objects.is_empty()).then_some((kept, objects))
+    }
+
+    /// The objects that no restore from this base or a later one needs, bases first.
+    pub(crate) fn objects_before(&self, base: Object) -> Vec<Object> {
+        self.objects()
+            .filter(|it| it.name.to < base.name.to && it.name.to.time < base.name.to.time)
+            .collect()
+    }
+
+    /// The names of this listing's objects that a retention has given up by the time of a newer listing.
+    pub(crate) fn expired_by(&self, newer: &Self) -> HashSet<String> {
+        let objects = newer.bases.first().map(|base| self.objects_before(*base));
+        objects.iter().flatten().map(|it| it.name.to_string()).collect()
     }
 }
 

@@ -123,7 +123,10 @@ impl Cluster {
     }
 
     /// The revision of the last compaction, or 1. Only a canceled watch names it to every user.
-    pub(crate) async fn oldest_revision(&self, range: &KeyRange) -> Result<i64, Status> {
+    ///
+    /// # Errors
+    /// That of the server.
+    pub async fn oldest_revision(&self, range: &KeyRange) -> Result<i64, Status> {
         match self.call(RangeRequest { revision: 1, ..probe(range) }).await {
             Err(status) if status.message() == COMPACTED => {}
             result => return result.map(|_| 1),

@@ -17,6 +17,8 @@ pub enum Error {
         "set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or use the role of this machine or pod with --cloud-credentials"
     )]
     NoCredentials,
+    #[error("AWS_CA_BUNDLE names {0}, which has no certificate in PEM format")]
+    InvalidCaBundle(PathBuf),
     #[error("cannot use the archive: {}", with_root_cause(.0))]
     Bucket(#[from] object_store::Error),
     #[error("cannot use {path}: {source}")]
@@ -63,7 +65,7 @@ pub enum Error {
     InvalidSnapshot(&'static str),
     #[error(transparent)]
     Database(#[from] castd_bbolt::Error),
-    #[error("revision {0} is too high for a bump: use --no-bump")]
+    #[error("revision {0} is too high for this bump: use a smaller --bump, or --no-bump")]
     BumpOverflow(i64),
     #[error(
         "revision {revision} has been compacted: the oldest revision left is {oldest}; older revisions need --archive"
@@ -109,7 +111,7 @@ impl Error {
 }
 
 /// The HTTP client names a refused connection or certificate only in the last source of its error.
-fn with_root_cause(error: &(dyn std::error::Error + 'static)) -> String {
+pub(crate) fn with_root_cause(error: &(dyn std::error::Error + 'static)) -> String {
     let root = std::iter::successors(Some(error), |error| error.source()).last().unwrap_or(error);
     let (text, cause) = (error.to_string(), root.to_string());
     let text = if text.contains(&cause) { text } else { format!("{text}: {cause}") };

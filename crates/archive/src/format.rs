@@ -28,7 +28,7 @@ const MAGIC: &[u8] = b"castdarc";
 const FORMAT: u8 = 1;
 const SALT_BYTES: usize = 32;
 const TAG_BYTES: usize = 16;
-const HEADER_BYTES: usize = MAGIC.len() + 2 + SALT_BYTES + TAG_BYTES + 4;
+pub(crate) const HEADER_BYTES: usize = MAGIC.len() + 2 + SALT_BYTES + TAG_BYTES + 4;
 /// A chunk ends after the record that brings it to this size.
 const CHUNK_BYTES: usize = 1 << 20;
 const COMPRESSION_LEVEL: i32 = 1;

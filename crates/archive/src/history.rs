@@ -9,8 +9,10 @@ use castd_proto::mvccpb::KeyValue;
 use tokio::time::timeout;
 use tonic::Status;
 
+use crate::archive::MARK_AGE_NOTED;
 use crate::cluster::watch_request;
-use crate::{Archive, Chain, Cluster, Error, KeyRange, Observer, Point, Span, Timestamp};
+use crate::name::Object;
+use crate::{Archive, Chain, Cluster, Error, KeyRange, Observer, Point, Target, Timestamp};
 
 /// A watch is asked for its progress after this silence.
 const SILENCE: Duration = Duration::from_millis(300);
@@ -24,22 +26,36 @@ pub struct Change<'a> {
     pub time: Option<Timestamp>,
 }
 
+/// Where a listing of changes begins.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Start {
+    /// With this revision.
+    Revision(i64),
+    /// After the last mark that is not later than this time.
+    Time(Timestamp),
+}
+
 type Visitor<'a> = &'a mut dyn FnMut(Change<'_>) -> io::Result<()>;
 
 impl Cluster {
-    /// Calls `visit` with each change that the cluster still has, in order.
+    /// Calls `visit` with each change from revision `first`, in order. Without `first`, it begins with the keys
+    /// that the last compaction has left.
     ///
     /// # Errors
     /// That of the server or of `visit`, or [`Error::Compacted`] if a compaction overtakes the listing.
     pub async fn history(
         &self,
         range: &KeyRange,
+        first: Option<i64>,
         observer: &dyn Observer,
         visit: Visitor<'_>,
     ) -> Result<(), Error> {
         let mut visit = |pair: &KeyValue| visit(Change { pair, time: None }).map_err(Error::Output);
         let oldest = self.oldest_revision(range).await?;
         let last = self.header(range).await?.revision;
+        if let Some(first) = first {
+            return self.visit_events(range, first, last, visit).await;
+        }
         let state = self.state(range, oldest, observer).await?;
         if oldest > 1 {
             observer.note(&format!("the history has been compacted: the oldest revision left is {oldest}; older changes need --archive"));
@@ -47,10 +63,23 @@ impl Cluster {
         for slot in state.slots().into_iter().filter(|slot| slot.revision < oldest) {
             visit(&state.read(slot)?)?;
         }
-        // Each revision has an event, so a watch of all keys needs no progress to find its end.
-        let needs_all_keys = oldest < last && self.reports_progress_early().await;
+        self.visit_events(range, oldest, last, visit).await
+    }
+
+    /// Calls `visit` with each change from revision `first` to `last`, which the cluster must have reached.
+    pub(crate) async fn visit_events(
+        &self,
+        range: &KeyRange,
+        first: i64,
+        last: i64,
+        mut visit: impl FnMut(&KeyValue) -> Result<(), Error>,
+    ) -> Result<(), Error> {
+        // Each revision has an event, so a watch of all keys needs no progress to find its end. Only the first
+        // revision and the compacted revision may have none.
+        let needs_all_keys =
+            self.reports_progress_early().await && self.oldest_revision(range).await? < last;
         let watched = if needs_all_keys { &KeyRange::all() } else { range };
-        let mut watcher = self.client.watch(watch_request(watched, oldest));
+        let mut watcher = self.client.watch(watch_request(watched, first));
         while watcher.next_revision() <= last {
             let revision = watcher.next_revision();
             let response = match needs_all_keys {
@@ -67,7 +96,7 @@ impl Cluster {
                     .events
                     .iter()
                     .filter_map(|event| event.kv.as_ref())
-                    .filter(|pair| range.contains(&pair.key))
+                    .filter(|pair| pair.mod_revision <= last && range.contains(&pair.key))
                     .try_for_each(&mut visit)?,
                 oldest => return Err(Error::Compacted { revision, oldest }),
             }
@@ -96,71 +125,163 @@ async fn next_response(watcher: &mut Watcher) -> Result<WatchResponse, Status> {
 }
 
 impl Archive<'_> {
-    /// Calls `visit` with each archived change, chain by chain.
+    /// Calls `visit` with each archived change from `start`, chain by chain.
     ///
     /// # Errors
     /// That of `visit`. A damaged object, or a gap in a chain, is reported after all other changes.
-    pub async fn history(&self, range: &KeyRange, visit: Visitor<'_>) -> Result<(), Error> {
-        let mut result = Ok(());
-        for (position, mut chain) in self.chains().iter().cloned().enumerate() {
-            self.check_has_base(&chain)?;
-            if let Some((from, to)) = self.gap_before(position) {
-                self.observer.note(&format!("gap: the changes from {from} to {to} may be missing"));
-            }
-            let mut listed = 0;
-            while let Some(span) =
-                chain.spans().into_iter().find(|span| span.last.revision > listed)
+    pub async fn history(
+        &mut self,
+        range: &KeyRange,
+        start: Start,
+        visit: Visitor<'_>,
+    ) -> Result<(), Error> {
+        let (mut result, mut previous) = (Ok(()), None);
+        for position in 0..self.chains().len() {
+            let chain = &self.chains()[position];
+            self.check_has_base(chain)?;
+            let Some(skipped) = self.revision_before(position, start, previous).await? else {
+                continue;
+            };
+            let mut listed = skipped;
+            while let Err(error) =
+                self.list_chain(&self.chains()[position], range, &mut listed, visit).await
             {
-                self.observer.note(&format!(
-                    "reading chain {} from {} to {}",
-                    chain.id, span.first, span.last
-                ));
-                let skipped = listed;
-                let reading = self.visit_span(&chain, span, |change| {
-                    listed = listed.max(change.pair.mod_revision);
-                    let is_wanted =
-                        change.pair.mod_revision > skipped && range.contains(&change.pair.key);
-                    if is_wanted { visit(change).map_err(Error::Output) } else { Ok(()) }
-                });
-                match reading.await {
-                    Ok(()) => listed = span.last.revision,
-                    Err(Error::Damaged { object, damage }) => {
-                        chain.forget(&object);
-                        result = Err(damage.of(&object));
-                    }
-                    Err(error) => return Err(error),
+                let Error::Damaged { object, damage } = &error else { return Err(error) };
+                if self.leave_out(object, *damage).await? {
+                    result = Err(error);
                 }
             }
-            if let Some(&after) = chain.gaps().first() {
+            let chain = &self.chains()[position];
+            // A gap before this base does not concern the listing.
+            let base = chain.bases.iter().map(|it| it.name.to.revision).rfind(|it| *it <= skipped);
+            if let Some(after) = chain.gaps().into_iter().find(|gap| Some(*gap) >= base) {
                 result = result.and(Err(Error::Gap { chain: chain.id, after }));
             }
+            previous = Some(listed);
+        }
+        if previous.is_none() {
+            self.observer.note(&format!("the archive ends at {}", self.end()));
         }
         result
     }
 
-    async fn visit_span(
+    /// The end of the most recently written chain.
+    pub fn end(&self) -> Point {
+        self.chains().last().map(|chain| chain.end).unwrap_or_default()
+    }
+
+    /// The last revision of a chain that lies before `start`, or `None` if the whole chain does. `previous` is the
+    /// revision up to which an earlier chain was read. Tells the observer what the archive lacks since `start`.
+    pub(crate) async fn revision_before(
+        &self,
+        position: usize,
+        start: Start,
+        previous: Option<i64>,
+    ) -> Result<Option<i64>, Error> {
+        let chain = &self.chains()[position];
+        let (revision, is_before_chain) = match start {
+            Start::Revision(first) if first - 1 > chain.end.revision => return Ok(None),
+            Start::Revision(first) => (first - 1, first <= chain.start.revision),
+            Start::Time(time) if time > chain.end.time => return Ok(None),
+            // The first base may have changes of a gap. Its other changes are of unknown age.
+            Start::Time(time) if time < chain.start.time => {
+                (previous.unwrap_or(i64::MAX).min(chain.start.revision), true)
+            }
+            Start::Time(time) => {
+                let mark = match self.locate(chain, Target::Time(time)).await {
+                    // A reader that needs the object reports it.
+                    Err(Error::Damaged { .. }) => None,
+                    result => result?,
+                };
+                let ends = chain.objects().map(|it| it.name.to).filter(|end| end.time < time);
+                let mark = mark.or_else(|| ends.max()).unwrap_or(chain.start);
+                if time.since(mark.time) > MARK_AGE_NOTED {
+                    self.observer.note(&format!(
+                        "the archiver did not see the cluster at {time}; beginning after {mark}"
+                    ));
+                }
+                (mark.revision, false)
+            }
+        };
+        if is_before_chain && let Some((from, to)) = self.gap_before(position) {
+            self.observer.note(&format!("gap: the changes from {from} to {to} may be missing"));
+        }
+        Ok(Some(revision))
+    }
+
+    /// Lists the changes after revision `listed`, and advances it.
+    async fn list_chain(
         &self,
         chain: &Chain,
-        span: Span,
+        range: &KeyRange,
+        listed: &mut i64,
+        visit: Visitor<'_>,
+    ) -> Result<(), Error> {
+        for span in chain.spans() {
+            let skipped = *listed;
+            if span.last.revision <= skipped {
+                continue;
+            }
+            let needs_base = skipped < span.first.revision;
+            let from = if needs_base {
+                span.first.to_string()
+            } else {
+                format!("revision {}", skipped + 1)
+            };
+            self.observer.note(&format!("reading chain {} from {from} to {}", chain.id, span.last));
+            let mut visit = |change: Change<'_>| {
+                *listed = change.pair.mod_revision.max(*listed);
+                let is_wanted =
+                    change.pair.mod_revision > skipped && range.contains(&change.pair.key);
+                if is_wanted { visit(change).map_err(Error::Output) } else { Ok(()) }
+            };
+            if needs_base {
+                self.visit_base(
+                    chain.base_for(span.first).ok_or(Error::NoBase(chain.id))?,
+                    &mut visit,
+                )
+                .await?;
+            }
+            let after = Point { revision: skipped.max(span.first.revision), ..span.first };
+            self.visit_segments(chain, after, span.last.revision, visit).await?;
+            *listed = span.last.revision;
+        }
+        Ok(())
+    }
+
+    /// Calls `visit` with each change that the cluster had not compacted at the time of a base.
+    pub(crate) async fn visit_base(
+        &self,
+        base: Object,
         mut visit: impl FnMut(Change<'_>) -> Result<(), Error>,
     ) -> Result<(), Error> {
-        let base = chain.base_for(span.first).ok_or(Error::NoBase(chain.id))?;
         let reading = self.bucket.read(base, |chunk, done_bytes| {
             self.observer.progress("reading a base", done_bytes, base.size_bytes);
             chunk.changes.iter().try_for_each(|pair| visit(Change { pair, time: None }))
         });
-        reading.await?;
-        let reading = self.visit_changes(
+        reading.await.map(drop)
+    }
+
+    /// Calls `visit` with each change after `after`, up to revision `last`.
+    pub(crate) async fn visit_segments(
+        &self,
+        chain: &Chain,
+        after: Point,
+        last: i64,
+        mut visit: impl FnMut(Change<'_>) -> Result<(), Error>,
+    ) -> Result<(), Error> {
+        let reading = self.bucket.visit_changes(
             chain,
-            span.first.revision,
-            span.last.revision,
+            after.revision,
+            last,
+            self.observer,
             |changes, trailer| {
                 changes.iter().try_for_each(|pair| {
                     let earlier =
                         trailer.marks.partition_point(|mark| mark.revision < pair.mod_revision);
                     let mark: Point =
-                        trailer.marks[..earlier].last().map_or(span.first, |mark| mark.point());
-                    visit(Change { pair, time: Some(mark.time.max(span.first.time)) })
+                        trailer.marks[..earlier].last().map_or(after, |mark| mark.point());
+                    visit(Change { pair, time: Some(mark.time.max(after.time)) })
                 })
             },
         );

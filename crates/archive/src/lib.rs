@@ -8,12 +8,12 @@
 //! | module | job |
 //! |---|---|
 //! | `archiver` | follows a cluster, and writes the archive |
-//! | `bucket`, `format`, `name` | the place, the bytes and the names of objects |
+//! | `bucket`, `s3`, `format`, `name` | the place, the bytes and the names of objects |
 //! | `chain` | computes from the names what can be restored or deleted |
 //! | `archive`, `replay`, `verify` | read an archive |
 //! | `cluster` | reads a cluster |
 //! | `state`, `snapshot` | the keys at one revision, and etcd's snapshot file |
-//! | `history`, `rollback` | list changes, and undo them |
+//! | `history`, `rollback`, `undelete` | list changes, and undo them |
 
 #![forbid(unsafe_code)]
 
@@ -28,9 +28,11 @@ mod history;
 mod name;
 mod replay;
 mod rollback;
+mod s3;
 mod snapshot;
 mod state;
 mod timestamp;
+mod undelete;
 mod verify;
 
 pub use archive::{Archive, Restored, Target};
@@ -40,11 +42,12 @@ pub use chain::{Chain, Point, Span};
 pub use cluster::Cluster;
 pub use error::{Damage, Error};
 pub use format::Key;
-pub use history::Change;
+pub use history::{Change, Start};
 pub use name::ChainId;
 pub use rollback::{Action, Outcome, Plan, Scope, Step};
 pub use state::{Difference, KeyRange, State};
 pub use timestamp::Timestamp;
+pub use undelete::Deletions;
 pub use verify::Verification;
 
 /// Receives what a long operation has to tell its user.

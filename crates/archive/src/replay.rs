@@ -2,16 +2,14 @@
 
 use std::path::Path;
 
+use bytes::Bytes;
 use castd_proto::mvccpb::KeyValue;
-use futures::{StreamExt, TryStreamExt, stream};
+use futures::{StreamExt, stream};
 
 use crate::format::{Lease, Trailer, digest};
 use crate::name::{Name, Object};
 use crate::snapshot::Metadata;
-use crate::{Archive, Bucket, Chain, Damage, Error, KeyRange, State, Timestamp};
-
-/// The number of segments that are downloaded at a time.
-pub(crate) const DOWNLOADS: usize = 4;
+use crate::{Archive, Bucket, Chain, Damage, Error, KeyRange, Observer, State, Timestamp};
 
 struct Segment {
     name: Name,
@@ -20,9 +18,13 @@ struct Segment {
 }
 
 impl Segment {
-    async fn read(bucket: &Bucket, object: Object) -> Result<Self, Error> {
-        let (name, mut changes) = (object.name, Vec::new());
-        let trailer = bucket.read(object, |chunk, _| {
+    async fn decode(
+        bucket: &Bucket,
+        name: Name,
+        pieces: Vec<Result<Bytes, Error>>,
+    ) -> Result<Self, Error> {
+        let mut changes = Vec::new();
+        let trailer = bucket.decode(&name, stream::iter(pieces), |chunk, _| {
             changes.extend(chunk.changes);
             Ok(())
         });
@@ -94,10 +96,11 @@ impl Replay {
         chain: &Chain,
         base: Object,
     ) -> Result<(), Error> {
-        let reading = archive.visit_changes(
+        let reading = archive.bucket.visit_changes(
             chain,
             base.name.to.revision,
             self.state.revision,
+            archive.observer,
             |changes, trailer| {
                 trailer.leases.iter().for_each(|lease| self.metadata.record_lease(*lease));
                 self.apply(changes)
@@ -129,22 +132,23 @@ impl Replay {
     }
 }
 
-impl Archive<'_> {
+impl Bucket {
     /// Calls `visit` for each segment, so that it gets each change after `after` up to `last` once, in order.
     pub(crate) async fn visit_changes(
         &self,
         chain: &Chain,
         mut after: i64,
         last: i64,
+        observer: &dyn Observer,
         mut visit: impl FnMut(&[KeyValue], &Trailer) -> Result<(), Error>,
     ) -> Result<(), Error> {
         let (first, objects) = (after, chain.segments_between(after, last));
-        let mut segments =
-            stream::iter(objects).map(|it| Segment::read(&self.bucket, it)).buffered(DOWNLOADS);
+        let mut downloads = self.download(objects);
         let mut furthest: Option<Segment> = None;
-        while let Some(segment) =
-            segments.try_next().await?.filter(|it| it.name.from.revision <= after)
+        while let Some((name, pieces)) = downloads.next().await
+            && name.from.revision <= after
         {
+            let segment = Segment::decode(self, name, pieces).await?;
             if let Some(previous) = &furthest {
                 previous.compare(&segment, last)?;
             }
@@ -156,7 +160,7 @@ impl Archive<'_> {
                 after = last.min(segment.name.to.revision);
                 furthest = Some(segment);
             }
-            self.observer.progress("reading changes", after.abs_diff(first), last.abs_diff(first));
+            observer.progress("reading changes", after.abs_diff(first), last.abs_diff(first));
         }
         if after < last { Err(Error::Gap { chain: chain.id, after }) } else { Ok(()) }
     }

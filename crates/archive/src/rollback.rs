@@ -13,8 +13,8 @@ use futures::{StreamExt, TryStreamExt, stream};
 use tonic::{Code, Status};
 
 use crate::cluster::LEASE_NOT_FOUND;
-use crate::state::has_same_content;
-use crate::{Cluster, Difference, Error, Observer, State};
+use crate::state::{Slot, has_same_content};
+use crate::{Cluster, Difference, Error, Observer, State, Timestamp};
 
 /// The default of `--max-txn-ops`.
 const BATCH_KEYS: usize = 128;
@@ -51,6 +51,10 @@ pub enum Outcome {
     LeftAlone,
     /// The key's lease has ended, so the key is skipped.
     LeaseEnded,
+    /// A compaction has removed the key's last value.
+    ValueLost,
+    /// The key was deleted in a gap of the history, so its last value is unknown.
+    DeletedInGap,
     /// The key is as in the target.
     Done,
     /// Another client has changed the key since the plan was made.
@@ -68,11 +72,39 @@ pub struct Step<'a> {
     pub action: Action,
     /// What has become of the action.
     pub outcome: Outcome,
+    /// In an undelete, the revision of the deletion, or the last revision before a gap. In a rollback, the mod
+    /// revision of the value that is written or deleted.
+    pub revision: i64,
+    /// The last mark before the deletion, if an archive has one.
+    pub time: Option<Timestamp>,
+    /// The value to write.
+    pub(crate) value: Option<Slot>,
     /// The key's mod revision when the plan was made; 0 for a missing key.
-    guard: i64,
+    pub(crate) guard: i64,
 }
 
-/// A rollback. It holds the target's values, so a later compaction does not disturb it.
+impl Step<'_> {
+    /// Whether the step is still to be written.
+    pub fn is_planned(&self) -> bool {
+        matches!(self.outcome, Outcome::Planned)
+    }
+
+    /// The size of the record that the step adds to the store.
+    pub fn size_bytes(&self) -> usize {
+        self.value.map_or(self.key.len(), |slot| slot.size_bytes)
+    }
+
+    /// The lease of the value to write, or 0.
+    pub fn lease(&self) -> i64 {
+        self.value.map_or(0, |slot| slot.lease)
+    }
+
+    pub(crate) fn read(&self, target: &State) -> Result<Option<KeyValue>, Error> {
+        self.value.map(|slot| target.read(slot)).transpose()
+    }
+}
+
+/// A rollback or an undelete. It holds the target's values, so a later compaction does not disturb it.
 #[derive(Debug)]
 pub struct Plan<'a> {
     /// In the order of their keys.
@@ -92,7 +124,7 @@ impl<'a> Plan<'a> {
         target: &'a State,
         scope: Scope,
     ) -> Result<Self, Error> {
-        let (mut steps, mut leases) = (Vec::new(), BTreeSet::new());
+        let mut steps = Vec::new();
         for difference in current.diff(target) {
             let Difference { key, old, new } = difference?;
             let (action, is_allowed) = match (&old, &new) {
@@ -100,16 +132,32 @@ impl<'a> Plan<'a> {
                 (_, None) => (Action::Delete, scope.deletes),
                 _ => (Action::Overwrite, scope.overwrites),
             };
-            leases.extend(new.map(|it| it.lease).filter(|id| is_allowed && *id != 0));
             let outcome = if is_allowed { Outcome::Planned } else { Outcome::LeftAlone };
-            steps.push(Step { key, action, outcome, guard: old.map_or(0, |it| it.mod_revision) });
+            let (value, guard) = (target.slot(key), old.map_or(0, |it| it.mod_revision));
+            let revision = value.map_or(guard, |slot| slot.revision);
+            steps.push(Step { key, action, outcome, revision, time: None, value, guard });
         }
+        Self::with_steps(cluster, steps, target).await
+    }
+
+    /// Skips the steps whose leases have ended. The values are in the file of `target`.
+    pub(crate) async fn with_steps(
+        cluster: &'a Cluster,
+        mut steps: Vec<Step<'a>>,
+        target: &'a State,
+    ) -> Result<Self, Error> {
+        let leases: BTreeSet<i64> = steps
+            .iter()
+            .filter(|step| step.is_planned())
+            .map(Step::lease)
+            .filter(|id| *id != 0)
+            .collect();
         let ttls: Vec<(i64, Option<i64>)> =
             cluster.lease_ttls(leases.into_iter().collect()).try_collect().await?;
         let ended: BTreeSet<i64> =
             ttls.iter().filter(|(_, ttl)| ttl.is_none()).map(|(id, _)| *id).collect();
-        for step in steps.iter_mut().filter(|step| matches!(step.outcome, Outcome::Planned)) {
-            if target.slot(step.key).is_some_and(|slot| ended.contains(&slot.lease)) {
+        for step in steps.iter_mut().filter(|step| step.is_planned()) {
+            if ended.contains(&step.lease()) {
                 step.outcome = Outcome::LeaseEnded;
             }
         }
@@ -123,9 +171,8 @@ impl<'a> Plan<'a> {
     pub async fn apply(&mut self, observer: &dyn Observer) -> Result<(), Error> {
         let mut batches: Vec<Vec<&mut Step<'a>>> = Vec::new();
         let mut batch_bytes = 0;
-        for step in self.steps.iter_mut().filter(|step| matches!(step.outcome, Outcome::Planned)) {
-            let size_bytes = step.key.len()
-                + self.target.slot(step.key).map_or(step.key.len(), |it| it.size_bytes);
+        for step in self.steps.iter_mut().filter(|step| step.is_planned()) {
+            let size_bytes = step.key.len() + step.size_bytes();
             batch_bytes += size_bytes;
             match batches
                 .last_mut()
@@ -173,7 +220,7 @@ async fn write(
         let found = cluster
             .call(RangeRequest { key: Bytes::copy_from_slice(step.key), ..RangeRequest::default() })
             .await?;
-        if has_same_content(found.kvs.first(), target.get(step.key)?.as_ref()) {
+        if has_same_content(found.kvs.first(), step.read(target)?.as_ref()) {
             outcome = Outcome::Done;
         }
     }
@@ -200,7 +247,7 @@ fn transaction(target: &State, batch: &[&mut Step<'_>]) -> Result<TxnRequest, Er
             target_union,
             ..Compare::default()
         });
-        let request = match target.get(step.key)? {
+        let request = match step.read(target)? {
             Some(KeyValue { value, lease, .. }) => {
                 Request::RequestPut(PutRequest { key, value, lease, ..PutRequest::default() })
             }

@@ -70,6 +70,8 @@ pub(crate) fn read(file: File, base: &mut Encoder<File>) -> Result<i64, Error> {
 #[derive(Default)]
 pub(crate) struct Metadata {
     buckets: BTreeMap<String, BTreeMap<Vec<u8>, Vec<u8>>>,
+    /// The TTLs in the segments, by lease id. A revocation makes no event, so most of these leases may have ended.
+    ttls_s: BTreeMap<i64, i64>,
     /// The leases for which the segments so far have no answer of the cluster.
     pub(crate) unanswered_leases: BTreeSet<i64>,
 }
@@ -94,22 +96,33 @@ impl Metadata {
             _ => self.unanswered_leases.remove(&lease.id),
         };
         if lease.ttl_s > 0 {
-            let lease = etcd::Lease { id: lease.id, ttl: lease.ttl_s, remaining_ttl: 0 };
-            self.bucket(LEASES).insert(lease.id.to_be_bytes().to_vec(), lease.encode_to_vec());
+            self.ttls_s.insert(lease.id, lease.ttl_s);
         }
+    }
+
+    fn grant(&mut self, id: i64, ttl_s: i64) {
+        let lease = etcd::Lease { id, ttl: ttl_s, remaining_ttl: 0 };
+        self.bucket(LEASES).insert(id.to_be_bytes().to_vec(), lease.encode_to_vec());
     }
 
     /// Grants the missing leases of these keys, which would otherwise never expire.
     fn grant_missing(&mut self, slots: &[Slot], observer: &dyn Observer) {
+        let used: BTreeSet<i64> = slots.iter().map(|slot| slot.lease).collect();
+        let archived = std::mem::take(&mut self.ttls_s);
+        for (&id, &ttl_s) in &archived {
+            if used.contains(&id) || self.bucket(LEASES).contains_key(&id.to_be_bytes()[..]) {
+                self.grant(id, ttl_s);
+            }
+        }
         let known = self.bucket(LEASES);
         let ttls = known
             .values()
             .filter_map(|bytes| etcd::Lease::decode(&bytes[..]).ok())
             .map(|it| it.ttl);
-        let longest_s = ttls.fold(UNANSWERED_LEASE_TTL_MIN_S, i64::max);
+        let longest_s =
+            ttls.chain(archived.into_values()).fold(UNANSWERED_LEASE_TTL_MIN_S, i64::max);
         let is_missing = |id: &i64| *id != 0 && !known.contains_key(&id.to_be_bytes()[..]);
-        let missing: BTreeSet<i64> =
-            slots.iter().map(|slot| slot.lease).filter(is_missing).collect();
+        let missing: BTreeSet<i64> = used.into_iter().filter(is_missing).collect();
         let (unanswered, ended) =
             (&missing & &self.unanswered_leases, &missing - &self.unanswered_leases);
         for (ids, kind, ttl_s) in [
@@ -124,7 +137,7 @@ impl Metadata {
                     "leases {kind} get a TTL of {ttl_s} s: {count}, such as {examples}"
                 ));
             }
-            ids.into_iter().for_each(|id| self.record_lease(Lease { id, ttl_s }));
+            ids.into_iter().for_each(|id| self.grant(id, ttl_s));
         }
     }
 }

@@ -99,26 +99,37 @@ impl State {
         &mut self,
         changes: impl IntoIterator<Item = &'a KeyValue>,
     ) -> Result<(), Error> {
-        for change in changes {
-            if change.version == 0 {
-                self.slots.remove(&change.key[..]);
-                if change.mod_revision == self.revision {
-                    self.deleted.push(Bytes::copy_from_slice(&change.key));
-                }
-                continue;
+        changes.into_iter().try_for_each(|change| self.push(change).map(drop))?;
+        self.flush()
+    }
+
+    /// Applies one change, and returns the key's previous value. Values can be read after [`Self::flush`].
+    pub(crate) fn push(&mut self, change: &KeyValue) -> Result<Option<Slot>, Error> {
+        if change.version == 0 {
+            if change.mod_revision == self.revision {
+                self.deleted.push(Bytes::copy_from_slice(&change.key));
             }
-            let bytes = change.encode_to_vec();
-            self.file.write_all(&bytes).map_err(Error::io(&self.directory))?;
-            let slot = Slot {
-                offset: self.file_bytes,
-                size_bytes: bytes.len(),
-                revision: change.mod_revision,
-                lease: change.lease,
-            };
-            self.slots.insert(change.key[..].into(), slot);
-            self.file_bytes += bytes.len() as u64;
+            return Ok(self.slots.remove(&change.key[..]));
         }
+        let bytes = change.encode_to_vec();
+        self.file.write_all(&bytes).map_err(Error::io(&self.directory))?;
+        let slot = Slot {
+            offset: self.file_bytes,
+            size_bytes: bytes.len(),
+            revision: change.mod_revision,
+            lease: change.lease,
+        };
+        self.file_bytes += bytes.len() as u64;
+        Ok(self.slots.insert(change.key[..].into(), slot))
+    }
+
+    pub(crate) fn flush(&mut self) -> Result<(), Error> {
         self.file.flush().map_err(Error::io(&self.directory))
+    }
+
+    /// Removes all keys. Their values stay in the file.
+    pub(crate) fn take_keys(&mut self) -> impl Iterator<Item = Box<[u8]>> + use<> {
+        std::mem::take(&mut self.slots).into_keys()
     }
 
     pub(crate) fn slot(&self, key: &[u8]) -> Option<Slot> {

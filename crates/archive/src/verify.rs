@@ -3,8 +3,8 @@
 use futures::{StreamExt, stream};
 
 use crate::name::{Kind, Object};
-use crate::replay::{DOWNLOADS, Replay};
-use crate::{Archive, Chain, Error, KeyRange};
+use crate::replay::Replay;
+use crate::{Archive, Chain, Damage, Error, KeyRange};
 
 /// The result of [`Archive::verify`].
 #[derive(Debug, Default)]
@@ -42,9 +42,29 @@ impl Archive<'_> {
         for chain in self.chains() {
             verification.objects += chain.bases.len() + chain.segments.len();
             self.verify_keys(chain, &mut verification).await?;
-            self.verify_remaining_segments(chain, &mut verification).await?;
+            let chain = self.without_expired(chain.clone(), &mut verification).await?;
+            self.verify_remaining_segments(&chain, &mut verification).await?;
+            self.without_expired(chain, &mut verification).await?;
         }
         Ok(verification)
+    }
+
+    /// An object that a retention has deleted since the listing is no fault.
+    async fn without_expired(
+        &self,
+        mut chain: Chain,
+        verification: &mut Verification,
+    ) -> Result<Chain, Error> {
+        if !verification.faults.is_empty()
+            && let Some(newer) = self.bucket.chain(chain.id).await?
+        {
+            let expired = chain.expired_by(&newer);
+            verification.faults.retain(|fault| {
+                !matches!(fault, Error::Damaged { object, damage: Damage::Missing } if expired.contains(object))
+            });
+            chain.segments.retain(|it| !expired.contains(&it.name.to_string()));
+        }
+        Ok(chain)
     }
 
     async fn verify_keys(
@@ -88,11 +108,12 @@ impl Archive<'_> {
             it.name.kind == Kind::Idle || replayed_from.is_none_or(|base| it.name.to < base.name.to)
         };
         let unread: Vec<Object> = chain.segments.iter().copied().filter(is_unread).collect();
-        let mut results =
-            stream::iter(&unread).map(|it| self.bucket.check(*it)).buffered(DOWNLOADS).enumerate();
-        while let Some((done, result)) = results.next().await {
-            self.observer.progress("checking segments", done as u64, unread.len() as u64);
-            verification.record(result)?;
+        let total = unread.len() as u64;
+        let mut downloads = self.bucket.download(unread).enumerate();
+        while let Some((done, (name, pieces))) = downloads.next().await {
+            self.observer.progress("checking segments", done as u64, total);
+            verification
+                .record(self.bucket.decode(&name, stream::iter(pieces), |_, _| Ok(())).await)?;
         }
         Ok(())
     }

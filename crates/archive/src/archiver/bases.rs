@@ -1,4 +1,4 @@
-//! Takes bases when they are due, and deletes the objects that the retention no longer needs.
+//! Takes bases when they are due, and applies the retention after each base.
 
 use std::fs::File;
 use std::io::Write;
@@ -195,25 +195,5 @@ impl Archiver {
         }
         let time = time.filter(|_| digest.finish().as_ref() == tail);
         Ok((file, time.ok_or(Error::InvalidSnapshot("has a wrong hash"))?))
-    }
-
-    async fn apply_retention(&self, chain: ChainId) {
-        if let Err(error) = self.delete_expired(chain).await {
-            self.report("retention", &error);
-        }
-    }
-
-    /// Deletes only in this chain, and only behind a base that can be read.
-    async fn delete_expired(&self, id: ChainId) -> Result<(), Error> {
-        let cutoff = Timestamp::now().minus(self.schedule.retention);
-        let Some((kept, expired)) =
-            self.bucket.chain(id).await?.and_then(|chain| chain.expired(cutoff))
-        else {
-            return Ok(());
-        };
-        self.bucket.check(kept).await?;
-        self.bucket.delete(&expired).await?;
-        tracing::info!(chain = %id, objects = expired.len(), before = kept.name.to.revision, "deleted expired objects");
-        Ok(())
     }
 }

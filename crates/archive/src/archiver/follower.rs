@@ -362,6 +362,7 @@ impl Archiver {
             match self.bucket.check(head).await {
                 Ok(trailer) if may_continue => {
                     tracing::info!(chain = %chain.id, revision = head.name.to.revision, "continuing a chain");
+                    self.followed.set(chain.id);
                     let name = Name { writer: self.writer, ..head.name };
                     return Ok(Some(Recorder::after(name, &trailer, self.bucket.key.clone())));
                 }
@@ -378,6 +379,7 @@ impl Archiver {
     fn begin_chain(&self, cluster: u64, now: Point) -> Recorder {
         let chain = ChainId { cluster, random: rand::random() };
         tracing::info!(%chain, revision = now.revision, "beginning a chain");
+        self.followed.set(chain);
         Recorder::begin(chain, now, self.writer, self.bucket.key.clone())
     }
 }

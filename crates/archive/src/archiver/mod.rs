@@ -1,10 +1,11 @@
-//! Follows a cluster, and writes its archive. Three loops run side by side:
+//! Follows a cluster, and writes its archive. These loops run side by side:
 //!
 //! | loop | job |
 //! |---|---|
 //! | `follower` | watches all keys, and passes whole segments to a bounded queue |
 //! | `upload_segments` | uploads the queue in order |
 //! | `bases` | takes and uploads bases, and deletes expired objects |
+//! | `expire_ended_chains` | deletes the history of chains that ended before the retention, if asked to |
 //!
 //! While the queue is full, the follower has no watch, and the cluster's history is the buffer. If a
 //! compaction removes that history, a new chain begins.
@@ -13,6 +14,7 @@ mod bases;
 mod follower;
 mod metrics;
 mod recorder;
+mod retention;
 
 use std::cell::Cell;
 use std::time::Duration;
@@ -44,6 +46,8 @@ pub struct Schedule {
     pub base_interval: Duration,
     /// How far back a restore stays possible.
     pub retention: Duration,
+    /// Whether a chain that ended before the retention keeps only its last state.
+    pub expires_ended_chains: bool,
 }
 
 /// What the loops share.
@@ -54,6 +58,8 @@ struct Archiver {
     metrics: Metrics,
     /// See [`Name::writer`].
     writer: u32,
+    /// The chain that the follower continues.
+    followed: Cell<ChainId>,
     /// The chain whose new segments have a base.
     restorable: Cell<Option<ChainId>>,
     /// The size of the segments since the last base.
@@ -72,12 +78,14 @@ pub async fn run(
     metrics: Metrics,
     stop: impl Future<Output = ()>,
 ) -> Result<(), Error> {
+    tracing::info!(encrypted = bucket.key.is_some(), "starting the archiver");
     let archiver = Archiver {
         cluster,
         bucket,
         schedule,
         metrics,
         writer: rand::random(),
+        followed: Cell::default(),
         restorable: Cell::new(None),
         segment_bytes: Cell::new(0),
     };
@@ -92,6 +100,7 @@ pub async fn run(
     let result = tokio::select! {
         error = follower.run() => Err(error),
         error = bases::run(&archiver, confirmed) => Err(error),
+        never = archiver.expire_ended_chains(), if schedule.expires_ended_chains => match never {},
         () = &mut uploads => unreachable!("the follower keeps the queue open"),
         () = stop => Ok(()),
     };

@@ -5,7 +5,8 @@ use std::time::Duration;
 use axum::Router;
 use axum::routing::get;
 use castd_archive::{
-    Archive, Chain, Metrics, Point, Restored, Schedule, Span, Timestamp, Verification,
+    Archive, Bucket, Chain, Metrics, Observer, Point, Restored, Schedule, Span, Timestamp,
+    Verification,
 };
 use castd_common::cli::{Failure, human_bytes};
 use castd_common::logging::{self, LogConfig};
@@ -26,7 +27,7 @@ pub(super) async fn run(
     match command {
         ArchiveCommand::Run(options) => follow(global, &options).await,
         ArchiveCommand::Status { url, max_lag, source } => {
-            status(console, &source.open(&url, console).await?, max_lag)
+            status(console, &source.open(&url, console).await?, max_lag).await
         }
         ArchiveCommand::Verify { url, source } => {
             verify(console, &source.open(&url, console).await?).await
@@ -41,7 +42,8 @@ async fn follow(global: &Global, options: &Run) -> Result<(), Failure> {
     }
     // An archive holds all secrets of the cluster.
     rustix::process::umask(Mode::RWXG | Mode::RWXO);
-    let (bucket, cluster) = (options.access.bucket(&options.url)?, connect(global).await?);
+    let bucket = Bucket::open(&options.url, None, options.access.cloud_credentials)?;
+    let (bucket, cluster) = (options.access.unlock(bucket, true).await?, connect(global).await?);
     let metrics = Metrics::default();
     if let Some(url) = &options.listen_metrics_url {
         serve_metrics(url, metrics.clone()).await?;
@@ -55,7 +57,12 @@ async fn follow(global: &Global, options: &Run) -> Result<(), Failure> {
         }
     };
     let Run { flush_interval, base_interval, retention, .. } = *options;
-    let schedule = Schedule { flush_interval, base_interval, retention };
+    let schedule = Schedule {
+        flush_interval,
+        base_interval,
+        retention,
+        expires_ended_chains: options.expire_ended_chains,
+    };
     castd_archive::run(cluster, bucket, schedule, metrics, stop).await.map_err(failure)
 }
 
@@ -71,17 +78,29 @@ async fn serve_metrics(url: &str, metrics: Metrics) -> Result<(), Failure> {
     Ok(())
 }
 
-fn status(console: &Console, archive: &Archive<'_>, max_lag: Duration) -> Result<(), Failure> {
+async fn status(
+    console: &Console,
+    archive: &Archive<'_>,
+    max_lag: Duration,
+) -> Result<(), Failure> {
     let (chains, now) = (archive.chains(), Timestamp::now());
     let ends: Vec<Timestamp> =
         chains.iter().flat_map(Chain::spans).map(|span| span.last.time).collect();
     // A time from a wrong clock must not make the archive look fresh.
     let lag = ends.iter().filter(|end| end.since(now) <= max_lag).map(|end| now.since(*end)).min();
+    // The rest of the status needs only the permission to list.
+    let is_encrypted = archive
+        .is_encrypted()
+        .await
+        .inspect_err(|error| console.note(&error.to_string()))
+        .ok()
+        .flatten();
     console.print(
-        || json!({ "chains": chains.iter().map(chain_json).collect::<Value>(), "lag_seconds": lag.map(|it| it.as_secs_f64()) }),
+        || json!({ "encrypted": is_encrypted, "chains": chains.iter().map(chain_json).collect::<Value>(), "lag_seconds": lag.map(|it| it.as_secs_f64()) }),
         || {
             let lag = lag.map_or("unknown".to_owned(), |lag| format!("{:.1} s", lag.as_secs_f64()));
-            format!("{}lag: {lag}", chains_text(archive))
+            let encrypted = is_encrypted.map_or("unknown", |it| if it { "yes" } else { "no" });
+            format!("{}encrypted: {encrypted}\nlag: {lag}", chains_text(archive))
         },
     )?;
     let text = match lag {
@@ -147,9 +166,15 @@ async fn verify(console: &Console, archive: &Archive<'_>) -> Result<(), Failure>
 
 async fn restore(console: &Console, options: &Restore) -> Result<(), Failure> {
     let target = target(options.rev, options.time)?;
+    if options.bump < 1 {
+        return Err(Failure::bad_arguments(
+            "--bump must be at least 1; --no-bump keeps the revision",
+        ));
+    }
     let mut archive = options.source.open(&options.url, console).await?;
-    let Restored { chain, point, snapshot_revision, keys } =
-        archive.restore(target, &options.output, !options.no_bump).await?;
+    let Restored { chain, point, snapshot_revision, keys } = archive
+        .restore(target, &options.output, (!options.no_bump).then_some(options.bump))
+        .await?;
     // A revision has no exact time.
     let time = options.rev.is_none().then(|| point.time.to_string());
     console.print(

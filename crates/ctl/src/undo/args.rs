@@ -1,4 +1,4 @@
-//! The flags of `archive`, `history`, `diff` and `rollback`.
+//! The flags of `archive`, `history`, `diff`, `rollback` and `undelete`.
 
 use std::ffi::OsString;
 use std::path::PathBuf;
@@ -16,11 +16,13 @@ pub(crate) enum Undo {
         command: ArchiveCommand,
     },
     /// Print each change of a key or a prefix.
-    History(Keys),
+    History(History),
     /// Print how keys differ between two revisions.
     Diff(Diff),
     /// Bring keys back to an earlier revision. Prints a plan, and writes only with --apply.
     Rollback(Rollback),
+    /// Recreate deleted keys with their last values. Prints a plan, and writes only with --apply.
+    Undelete(Undelete),
 }
 
 #[derive(Debug, Subcommand)]
@@ -48,8 +50,8 @@ pub(crate) enum ArchiveCommand {
 
 #[derive(Args, Debug)]
 pub(crate) struct Access {
-    /// A file with the secret that encrypts the archive.
-    #[arg(long, env = "ETCDCTL_KEY_FILE", hide_env = true)]
+    /// A file with the secret that encrypts the archive. Also ETCDCTL_ARCHIVE_KEY_FILE.
+    #[arg(long, env = "ETCDCTL_ARCHIVE_KEY_FILE", hide_env = true)]
     pub(super) key_file: Option<PathBuf>,
     /// Without AWS_ACCESS_KEY_ID, ask the cloud for the credentials of this machine or pod.
     #[arg(long, env = "ETCDCTL_CLOUD_CREDENTIALS", hide_env = true)]
@@ -77,6 +79,9 @@ pub(crate) struct Run {
     /// How far back a restore stays possible.
     #[arg(long, default_value = "7d", value_parser = parse_interval)]
     pub(super) retention: Duration,
+    /// Keep only the last state of a chain that ended before the retention.
+    #[arg(long)]
+    pub(super) expire_ended_chains: bool,
     /// Serve /metrics at http://HOST:PORT.
     #[arg(long)]
     pub(super) listen_metrics_url: Option<String>,
@@ -96,6 +101,9 @@ pub(crate) struct Restore {
     /// Restore this revision.
     #[arg(long)]
     pub(super) rev: Option<i64>,
+    /// Add this number to the highest archived revision. A second restore needs more than the first.
+    #[arg(long, value_name = "N", default_value_t = 1_000_000_000, conflicts_with = "no_bump")]
+    pub(super) bump: i64,
     /// Keep the revision. Clients that have seen a later revision may then miss changes.
     #[arg(long)]
     pub(super) no_bump: bool,
@@ -116,6 +124,27 @@ pub(crate) struct Keys {
     pub(super) archive: Option<String>,
     #[command(flatten)]
     pub(super) source: Source,
+}
+
+#[derive(Args, Debug)]
+pub(crate) struct Since {
+    /// Begin at this time of --archive: 2026-01-31T14:00:00Z, or 10m for ten minutes ago.
+    #[arg(long, value_name = "TIME", value_parser = parse_time, conflicts_with = "from_rev")]
+    pub(super) since: Option<Timestamp>,
+    /// Begin with this revision.
+    #[arg(long, value_name = "N")]
+    pub(super) from_rev: Option<i64>,
+}
+
+#[derive(Args, Debug)]
+pub(crate) struct History {
+    /// Print no values.
+    #[arg(long)]
+    pub(super) keys_only: bool,
+    #[command(flatten)]
+    pub(super) start: Since,
+    #[command(flatten)]
+    pub(super) keys: Keys,
 }
 
 #[derive(Args, Debug)]
@@ -144,18 +173,42 @@ pub(crate) struct Rollback {
     /// Also delete keys that did not exist then.
     #[arg(long)]
     pub(super) delete: bool,
+    #[command(flatten)]
+    pub(super) writing: Writing,
+    #[command(flatten)]
+    pub(super) keys: Keys,
+}
+
+#[derive(Args, Debug)]
+pub(crate) struct Undelete {
+    #[command(flatten)]
+    pub(super) start: Since,
+    /// End with this revision.
+    #[arg(long, value_name = "N")]
+    pub(super) to_rev: Option<i64>,
+    #[command(flatten)]
+    pub(super) writing: Writing,
+    #[command(flatten)]
+    pub(super) keys: Keys,
+}
+
+#[derive(Args, Debug)]
+pub(crate) struct Writing {
+    /// List every key of the plan.
+    #[arg(long)]
+    pub(super) list_keys: bool,
     /// Carry out the plan.
     #[arg(long)]
     pub(super) apply: bool,
-    #[command(flatten)]
-    pub(super) keys: Keys,
 }
 
 #[derive(Debug, thiserror::Error)]
 enum InvalidValue {
     #[error("expected a duration above zero, such as 30s, 6h or 7d")]
     Interval,
-    #[error("expected a time with a zone, such as 2026-01-31T14:00:00Z, or an age, such as 10m")]
+    #[error(
+        "expected a time with a zone that is UTC or a number, such as '2026-01-31 14:00 UTC' or 2026-01-31T15:00:00+0100, or an age, such as 10m"
+    )]
     Time,
 }
 

@@ -4,29 +4,37 @@ use std::io::{self, Write};
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
-use castd_archive::{Change, Difference, KeyRange, Observer, State, Target};
+use bytes::Bytes;
+use castd_archive::{Change, Difference, KeyRange, Observer, Start, State, Target};
 use castd_common::cli::Failure;
 use castd_proto::mvccpb::KeyValue;
 use serde_json::{Value, json};
 
-use super::args::{Diff, Keys};
+use super::args::{Diff, History};
 use super::{Console, Global, check_revision, connect, failure, target};
 use crate::fields::quote_bytes;
 
 pub(super) async fn history(
     global: &Global,
     console: &Console,
-    keys: &Keys,
+    options: &History,
 ) -> Result<(), Failure> {
+    let keys = &options.keys;
+    let start = options.start.parse(keys)?.unwrap_or(Start::Revision(1));
     let (range, mut is_empty) = (keys.range()?, true);
     let mut print = |change: Change<'_>| {
         is_empty = false;
         console.progress.take();
-        writeln!(io::stdout(), "{}", change_line(&change, console.is_json, keys.archive.is_some()))
+        writeln!(io::stdout(), "{}", change_line(&change, console.is_json, options))
     };
     let result = match keys.open_archive(console).await? {
-        Some(archive) => archive.history(&range, &mut print).await,
-        None => connect(global).await?.history(&range, console, &mut print).await,
+        Some(mut archive) => archive.history(&range, start, &mut print).await,
+        None => {
+            connect(global)
+                .await?
+                .history(&range, options.start.from_rev, console, &mut print)
+                .await
+        }
     };
     result.map_err(failure)?;
     if is_empty {
@@ -35,15 +43,20 @@ pub(super) async fn history(
     Ok(())
 }
 
-fn change_line(&Change { pair, time }: &Change<'_>, is_json: bool, has_times: bool) -> String {
+fn change_line(&Change { pair, time }: &Change<'_>, is_json: bool, options: &History) -> String {
     let (revision, kind) = (pair.mod_revision, if pair.version == 0 { "DELETE" } else { "PUT" });
     if is_json {
         let time = time.map(|time| time.to_string());
-        return json!({ "revision": revision, "type": kind, "time": time, "kv": pair_json(pair) })
-            .to_string();
+        let without_value = KeyValue { value: Bytes::new(), ..pair.clone() };
+        let kv = pair_json(if options.keys_only { &without_value } else { pair });
+        return json!({ "revision": revision, "type": kind, "time": time, "kv": kv }).to_string();
     }
-    let time = time.map_or(if has_times { " -" } else { "" }.to_owned(), |time| format!(" {time}"));
-    format!("{revision}{time} {kind} {}", pair_text(pair))
+    let time = time
+        .map_or(if options.keys.archive.is_some() { " -" } else { "" }.to_owned(), |time| {
+            format!(" {time}")
+        });
+    let text = if options.keys_only { quote_bytes(&pair.key) } else { pair_text(pair) };
+    format!("{revision}{time} {kind} {text}")
 }
 
 pub(super) async fn diff(

@@ -1,17 +1,25 @@
-//! `archive`, `history`, `diff` and `rollback`: their flags and output. The crate `castd-archive` does the work.
+//! `archive`, `history`, `diff`, `rollback` and `undelete`: their flags and output. The crate `castd-archive` does the work.
 
 mod archive;
 mod args;
 mod history;
+mod key_file;
+mod plan_text;
+mod quota;
 mod rollback;
+mod undelete;
+mod writer;
 
 use std::cell::RefCell;
 use std::io::ErrorKind;
 use std::os::unix::ffi::OsStrExt;
+use std::sync::Once;
 use std::time::Duration;
 
 use bytes::Bytes;
-use castd_archive::{Archive, Bucket, Cluster, Error, Key, KeyRange, Observer, Target, Timestamp};
+use castd_archive::{
+    Archive, Bucket, Cluster, Error, KeyRange, Observer, Start, Target, Timestamp,
+};
 use serde_json::Value;
 
 pub(super) use args::Undo;
@@ -21,7 +29,7 @@ use castd_common::cli::{self, BROKEN_PIPE, Failure, Format, Progress};
 use super::args::Global;
 use super::connect::{Servers, describe};
 use super::print::Printer;
-use args::{Access, Keys, Source};
+use args::{Keys, Since, Source};
 
 /// For each response, unless `--command-timeout` is given. A page of keys can take seconds.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -38,8 +46,9 @@ pub(super) async fn run(global: &Global, command: Undo) -> Result<(), Failure> {
     }
     match command {
         Undo::Archive { command } => archive::run(global, console, command).await,
-        Undo::History(keys) => history::history(global, console, &keys).await,
+        Undo::History(options) => history::history(global, console, &options).await,
         Undo::Diff(options) => history::diff(global, console, &options).await,
+        Undo::Undelete(options) => undelete::run(global, console, &options).await,
         Undo::Rollback(options) => rollback::run(global, console, &options).await,
     }
 }
@@ -78,6 +87,17 @@ impl Observer for Console {
 
 fn failure(error: Error) -> Failure {
     match error {
+        // The usual hint is a compaction, which would destroy the keys that are not back yet.
+        Error::Cluster(status) if status.message().ends_with("database space exceeded") => {
+            Failure::new(
+                1,
+                format!(
+                    "{}\nHint: {}, then run 'alarm disarm' and repeat the command",
+                    status.message(),
+                    quota::RAISE
+                ),
+            )
+        }
         Error::Cluster(status) => Failure::new(1, describe(&status)),
         Error::Output(error) if error.kind() == ErrorKind::BrokenPipe => {
             Failure::new(BROKEN_PIPE, "")
@@ -87,7 +107,10 @@ fn failure(error: Error) -> Failure {
 }
 
 async fn connect(global: &Global) -> Result<Cluster, Failure> {
-    let mut servers = Servers::new(global).await?;
+    connect_to(global, Servers::new(global).await?)
+}
+
+fn connect_to(global: &Global, mut servers: Servers) -> Result<Cluster, Failure> {
     // The server has accepted each value before.
     if global.max_request_bytes <= 0 {
         servers.options.max_request_bytes = usize::MAX;
@@ -110,16 +133,46 @@ fn target(revision: Option<i64>, time: Option<Timestamp>) -> Result<Target, Fail
     Ok(revision.map(Target::Revision).or(time.map(Target::Time)).unwrap_or(Target::Latest))
 }
 
-impl Access {
-    fn bucket(&self, url: &str) -> Result<Bucket, Error> {
-        let key = self.key_file.as_deref().map(Key::read).transpose()?;
-        Bucket::open(url, key, self.cloud_credentials)
-    }
+fn report_outage(error: &Error) {
+    static REPORTED: Once = Once::new();
+    REPORTED.call_once(|| eprintln!("Note: trying again for 45 s: {error}"));
 }
 
 impl Source {
-    async fn open<'a>(&self, url: &str, console: &'a Console) -> Result<Archive<'a>, Error> {
-        Archive::open(self.access.bucket(url)?, self.chain.as_deref(), console).await
+    async fn open<'a>(&self, url: &str, console: &'a Console) -> Result<Archive<'a>, Failure> {
+        let bucket =
+            Bucket::open(url, None, self.access.cloud_credentials)?.with_patience(report_outage);
+        Ok(Archive::open(self.access.unlock(bucket, false).await?, self.chain.as_deref(), console)
+            .await?)
+    }
+
+    /// Keys of another cluster's archive are written only with `--chain`. Returns whether the archive is the cluster's.
+    fn check_cluster(&self, archive: &Archive<'_>, id: u64) -> Result<bool, Failure> {
+        match archive.chains().iter().rfind(|chain| chain.id.cluster != id) {
+            Some(other) if self.chain.is_none() => Err(Failure::new(
+                1,
+                format!(
+                    "the archive belongs to another cluster than {id:x}: check --endpoints, or confirm with --chain {}",
+                    other.id
+                ),
+            )),
+            other => Ok(other.is_none()),
+        }
+    }
+}
+
+impl Since {
+    fn parse(&self, keys: &Keys) -> Result<Option<Start>, Failure> {
+        match self.since {
+            Some(_) if keys.archive.is_none() => Err(Failure::bad_arguments(
+                "--since needs --archive: a cluster does not store times",
+            )),
+            Some(time) if time > Timestamp::now() => {
+                Err(Failure::bad_arguments(format!("--since {time} is in the future")))
+            }
+            Some(time) => Ok(Some(Start::Time(time))),
+            None => Ok(self.from_rev.map(check_revision).transpose()?.map(Start::Revision)),
+        }
     }
 }
 

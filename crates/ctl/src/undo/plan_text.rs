@@ -1,0 +1,153 @@
+//! The text of a plan: its steps by outcome, then by prefix, and then by the time of their deletion.
+
+use std::collections::BTreeMap;
+use std::fmt::Display;
+
+use castd_archive::{Action, Outcome, Step};
+
+use crate::fields::quote_bytes;
+
+/// Up to this many keys under one heading are listed one by one.
+const LISTED_KEYS_MAX: usize = 10;
+const PREFIXES_MAX: usize = 20;
+const PREFIX_DEPTH_MAX: usize = 8;
+/// The most rows for one prefix.
+const BURSTS_MAX: usize = 6;
+/// Deletions get separate rows where a pause, or the number of keys in a revision, differs by this factor.
+const CONTRAST_MIN: u64 = 3;
+
+/// What the revisions of the steps mean.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Layout {
+    Puts,
+    Deletions,
+}
+
+type Row<'a> = Vec<&'a Step<'a>>;
+
+pub(super) fn has_failed(step: &Step<'_>) -> bool {
+    matches!(step.outcome, Outcome::Conflict | Outcome::Refused(_))
+}
+
+fn heading(step: &Step<'_>) -> &'static str {
+    match (&step.outcome, step.action) {
+        (Outcome::Planned, Action::Recreate) => "to recreate",
+        (Outcome::Planned, Action::Overwrite) => "to overwrite",
+        (Outcome::Planned, Action::Delete) => "to delete",
+        (Outcome::Done, Action::Recreate) => "recreated",
+        (Outcome::Done, Action::Overwrite) => "overwritten",
+        (Outcome::Done, Action::Delete) => "deleted",
+        (Outcome::LeftAlone, Action::Delete) => "newer, left alone without --delete",
+        (Outcome::LeftAlone, _) => "changed, left alone without --overwrite",
+        (Outcome::LeaseEnded, _) => "skipped, because the lease has ended",
+        (Outcome::ValueLost, _) => "skipped, because the last value is compacted",
+        (Outcome::DeletedInGap, _) => "skipped, because the last value is in a gap of the history",
+        (Outcome::Conflict, _) => "in conflict with another writer",
+        (Outcome::Refused(_), _) => "refused by the server",
+    }
+}
+
+/// Keys that have failed are always listed one by one.
+pub(super) fn steps_text(steps: &[Step<'_>], layout: Layout, lists_keys: bool) -> String {
+    let mut sorted: Row<'_> = steps.iter().collect();
+    sorted.sort_by_key(|step| {
+        (!matches!(step.outcome, Outcome::Planned | Outcome::Done), heading(step), step.revision)
+    });
+    let mut text = String::new();
+    for group in sorted.chunk_by(|a, b| heading(a) == heading(b)) {
+        text += &format!("\n  {}: {}", heading(group[0]), group.len());
+        let mut rows: Vec<Row<'_>> = match layout {
+            _ if matches!(group[0].outcome, Outcome::Done) => continue,
+            _ if lists_keys || has_failed(group[0]) || group.len() <= LISTED_KEYS_MAX => {
+                group.iter().map(|step| vec![*step]).collect()
+            }
+            Layout::Puts => by_prefix(group),
+            Layout::Deletions => by_prefix(group).iter().flat_map(|row| by_burst(row)).collect(),
+        };
+        rows.sort_by_key(|row| row[0].revision);
+        text.extend(rows.iter().map(|row| format!("\n    {}", row_text(row, layout))));
+    }
+    text
+}
+
+/// The start of a key, with at most `depth` slashes, and ending in a slash.
+fn directory(key: &[u8], depth: usize) -> &[u8] {
+    let slashes = key.iter().enumerate().filter(|(_, byte)| **byte == b'/');
+    &key[..slashes.take(depth).last().map_or(0, |(position, _)| position + 1)]
+}
+
+/// Groups by the longest prefixes that give few rows.
+fn by_prefix<'a>(steps: &[&'a Step<'a>]) -> Vec<Row<'a>> {
+    let group = |depth: usize| {
+        let mut rows: BTreeMap<&[u8], Row<'a>> = BTreeMap::new();
+        for step in steps {
+            rows.entry(directory(step.key, depth)).or_default().push(step);
+            if rows.len() > PREFIXES_MAX {
+                return None;
+            }
+        }
+        Some(rows.into_values().collect())
+    };
+    (0..=PREFIX_DEPTH_MAX).rev().find_map(group).expect("all keys share the empty prefix")
+}
+
+/// Splits deletions where their pace changes most, so that a mistake stands apart from intended deletions.
+fn by_burst<'a>(steps: &[&'a Step<'a>]) -> Vec<Row<'a>> {
+    let revisions: Vec<&[&Step<'_>]> = steps.chunk_by(|a, b| a.revision == b.revision).collect();
+    // Each pause between two revisions, divided by a typical pause.
+    let pauses = |measure: fn(&Step<'_>, &Step<'_>) -> u64| -> Vec<u64> {
+        let pauses: Vec<u64> =
+            revisions.windows(2).map(|pair| measure(pair[0][0], pair[1][0])).collect();
+        let typical = match pauses.len() {
+            ..BURSTS_MAX => 1,
+            count => *pauses.clone().select_nth_unstable(count / 2).1,
+        };
+        pauses.iter().map(|pause| pause / typical.max(1)).collect()
+    };
+    let in_revisions = pauses(|a, b| b.revision.abs_diff(a.revision));
+    let in_time = pauses(|a, b| b.time.zip(a.time).map_or(0, |(b, a)| b.since(a).as_secs()));
+    let mut cuts: Vec<(u64, i64)> = Vec::new();
+    for (position, pair) in revisions.windows(2).enumerate() {
+        let in_keys = pair[0].len().max(pair[1].len()) / pair[0].len().min(pair[1].len());
+        let contrast = in_revisions[position].max(in_time[position]).max(in_keys as u64);
+        cuts.extend((contrast >= CONTRAST_MIN).then_some((contrast, pair[1][0].revision)));
+    }
+    cuts.sort_unstable_by(|a, b| b.cmp(a));
+    cuts.truncate(BURSTS_MAX - 1);
+    let is_joined = |a: &&Step<'_>, b: &&Step<'_>| {
+        a.revision == b.revision || cuts.iter().all(|(_, cut)| *cut != b.revision)
+    };
+    steps.chunk_by(is_joined).map(<[_]>::to_vec).collect()
+}
+
+/// The steps of a row are in the order of their revisions.
+fn row_text(row: &[&Step<'_>], layout: Layout) -> String {
+    let (first, last) = (row[0], row[row.len() - 1]);
+    let shared_bytes =
+        |step: &&Step<'_>| step.key.iter().zip(first.key).take_while(|(a, b)| a == b).count();
+    let prefix = &first.key[..row.iter().map(shared_bytes).min().unwrap_or_default()];
+    let mut text = match row.len() {
+        1 => format!("{}:", quote_bytes(prefix)),
+        count => format!("{}...: {count} keys,", quote_bytes(prefix)),
+    };
+    let event = match (&first.outcome, layout) {
+        (Outcome::Refused(status), _) => return format!("{text} {}", status.message()),
+        (Outcome::DeletedInGap, _) => "last seen",
+        (_, Layout::Puts) => "put",
+        (_, Layout::Deletions) => "deleted",
+    };
+    let plural = if first.revision == last.revision { "" } else { "s" };
+    text += &format!(" {event} at revision{plural} {}", span_text(first.revision, last.revision));
+    let times = row.iter().filter_map(|step| step.time);
+    if let Some((from, to)) = times.clone().min().zip(times.max()) {
+        text += &format!(" ({})", span_text(from, to));
+    }
+    match row.iter().filter(|step| step.is_planned() && step.lease() != 0).count() {
+        0 => text,
+        count => format!("{text}, {count} with a lease"),
+    }
+}
+
+fn span_text<T: Copy + Display + PartialEq>(first: T, last: T) -> String {
+    if first == last { first.to_string() } else { format!("{first} to {last}") }
+}

@@ -1,0 +1,132 @@
+//! `undelete`: plans to recreate the keys that were deleted in a span of revisions.
+
+use std::time::Duration;
+
+use castd_archive::{Archive, Deletions, Observer, Outcome, Start, Step, Timestamp};
+use castd_common::cli::Failure;
+use serde_json::json;
+
+use super::args::Undelete;
+use super::plan_text::Layout;
+use super::writer::Writer;
+use super::{Console, Global, Servers, check_revision, connect_to, failure};
+
+const ARCHIVE_SPAN_DEFAULT: Duration = Duration::from_hours(1);
+/// The last value of a deleted object often says that the object is being deleted.
+const KUBERNETES_PREFIX: &str = "/registry/";
+
+pub(super) async fn run(
+    global: &Global,
+    console: &Console,
+    options: &Undelete,
+) -> Result<(), Failure> {
+    let keys = &options.keys;
+    let (range, mut start) = (keys.range()?, options.start.parse(keys)?);
+    let limit = check_revision(options.to_rev.unwrap_or(i64::MAX))?;
+    if options.start.from_rev.is_some_and(|first| first > limit) {
+        return Err(Failure::bad_arguments("--from-rev is above --to-rev"));
+    }
+    let left_alone =
+        format!("the keys below {KUBERNETES_PREFIX} belong to Kubernetes, and are left alone");
+    if range.key.starts_with(KUBERNETES_PREFIX.as_bytes()) {
+        return Err(Failure::new(1, left_alone));
+    }
+    let servers = &Servers::new(global).await?;
+    let cluster = connect_to(global, servers.clone())?;
+    let mut deletions = Deletions::new(&range, limit)?;
+    let (mut next, mut archived_from) = (options.start.from_rev, None);
+    if let Some(mut archive) = keys.open_archive(console).await? {
+        let id = cluster.header(&range).await.map_err(failure)?.cluster_id;
+        let is_own = keys.source.check_cluster(&archive, id)?;
+        let start = *start.insert(start_in(&archive, start, console));
+        next = deletions.read_archive(&mut archive, start).await?.filter(|_| is_own);
+        archived_from = archive.chains().iter().map(|chain| chain.start).min();
+    }
+    let current = cluster.current_state(&range, console).await.map_err(failure)?;
+    if next.is_some() || keys.archive.is_none() {
+        deletions.read_cluster(&cluster, next, current.revision, console).await.map_err(failure)?;
+    }
+    if deletions.exclude(KUBERNETES_PREFIX.as_bytes()) > 0 {
+        console.note(&left_alone);
+    }
+    let oldest = cluster.oldest_revision(&range).await.map_err(|status| failure(status.into()))?;
+    let reach = match archived_from {
+        Some(point) => format!(
+            "the oldest point of this --archive is {point}; --since or --from-rev sets the span"
+        ),
+        None => {
+            format!("the cluster's oldest revision is {oldest}; anything older needs --archive")
+        }
+    };
+    let span = span_text(&deletions, start);
+    let Some(first) = deletions.first.filter(|_| !deletions.is_empty()) else {
+        return Err(Failure::new(
+            1,
+            format!("no deletion was found in {span}{}\nHint: {reach}", keys.prefix_hint()),
+        ));
+    };
+    if start.is_none() && oldest > 1 {
+        console.note(&reach);
+    }
+    let mut plan = deletions.plan(&cluster, &current).await.map_err(failure)?;
+    let writer = Writer {
+        console,
+        servers,
+        options: &options.writing,
+        layout: Layout::Deletions,
+        title: format!("Plan to undo the deletions of {span}:"),
+        fields: json!({ "from_revision": first, "to_revision": deletions.last }),
+        repeat_flags: format!("--from-rev {first} --to-rev {}", deletions.last),
+        undo_revision: current.revision,
+        idle_reason: if plan.steps.is_empty() { ": all deleted keys exist again" } else { "" },
+    };
+    writer.run(&mut plan).await?;
+    check_complete(&plan.steps, &reach)
+}
+
+/// The cluster has no times for the changes after the archive's end, so a later time means that end.
+fn start_in(archive: &Archive<'_>, wanted: Option<Start>, console: &Console) -> Start {
+    let end = archive.end();
+    match wanted {
+        None => Start::Time(end.time.min(Timestamp::now()).minus(ARCHIVE_SPAN_DEFAULT)),
+        Some(Start::Time(time)) if time > end.time => {
+            console
+                .note(&format!("the archive ends before --since, at {end}; the span begins there"));
+            Start::Time(end.time)
+        }
+        Some(start) => start,
+    }
+}
+
+fn span_text(deletions: &Deletions, start: Option<Start>) -> String {
+    let revisions = match deletions.first.filter(|first| *first <= deletions.last) {
+        Some(first) => format!("revisions {first} to {}", deletions.last),
+        None => "a span without revisions".to_owned(),
+    };
+    match start {
+        Some(Start::Time(time)) => format!("{revisions} (since {time})"),
+        _ => revisions,
+    }
+}
+
+/// Fails if a deleted key cannot come back because its last value is unknown.
+fn check_complete(steps: &[Step<'_>], reach: &str) -> Result<(), Failure> {
+    let is_in_gap = |step: &&Step<'_>| matches!(step.outcome, Outcome::DeletedInGap);
+    let hint = match steps.iter().filter(is_in_gap).map(|step| step.revision).max() {
+        Some(revision) => format!(
+            "'rollback --to-rev {revision}' with --archive brings back the values from before the gap"
+        ),
+        None => reach.to_owned(),
+    };
+    match steps
+        .iter()
+        .filter(|step| is_in_gap(step) || matches!(step.outcome, Outcome::ValueLost))
+        .count()
+    {
+        0 => Ok(()),
+        count => Err(Failure::new(
+            1,
+            format!("deleted keys whose last value is compacted: {count}\nHint: {hint}"),
+        )),
+    }
+}
