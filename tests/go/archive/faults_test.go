@@ -41,6 +41,39 @@ func TestRestoredKeysKeepTheirLeases(t *testing.T) {
 	}
 }
 
+func TestRestoreLeavesOutEndedLeasesAndTakesABump(t *testing.T) {
+	f := single(t, "castd")
+	a, lease := f.startArchiver(""), f.grant(600)
+	a.waitFor("revision", f.put("lock", "", clientv3.WithLease(lease)))
+	a.stop()
+	f.run("castctl lease revoke %x", lease)
+	f.startArchiver("").stop()
+	f.restore("--bump 500")
+	f.replaceCluster()
+	harness.Equal(t, "leases", f.run("castctl lease list"), "found 0 leases\n")
+	harness.Equal(t, "revision", f.commit(), 503)
+}
+
+func TestTLSKeyInTheOldVariableEncryptsNoNewArchive(t *testing.T) {
+	f := single(t, "castd")
+	f.put("k", "")
+	f.run("openssl ecparam -name prime256v1 -genkey >tls.pem; (seq 2000; cat tls.pem) >long.pem; openssl rand -hex 32 >key")
+	for i, c := range []struct{ key, old, encrypted string }{
+		{"", "tls.pem", "false"}, {"", "long.pem", "false"}, {f.path("tls.pem"), "tls.pem", "true"},
+	} {
+		old := "ETCDCTL_KEY_FILE=" + f.path(c.old)
+		f.set("URL=file://"+f.path(fmt.Sprint(i)), old)
+		f.fails("castctl archive run $URL", "TLS key.*ETCDCTL_ARCHIVE_KEY_FILE")
+		f.set("ETCDCTL_KEY_FILE=", "ETCDCTL_ARCHIVE_KEY_FILE="+c.key)
+		f.startArchiver("").stop()
+		f.set(old, "ETCDCTL_ARCHIVE_KEY_FILE=")
+		f.startArchiver("").waitForLog(`"encrypted":` + c.encrypted)
+		matches(t, f.run("castctl archive status $URL -w json"), `"encrypted":`+c.encrypted)
+		harness.Equal(t, "warning", fmt.Sprint(strings.Contains(f.run(restore+"2>&1"), "Warning")), c.encrypted)
+	}
+	f.fails("ETCDCTL_ARCHIVE_KEY_FILE=key "+restore, "another key")
+}
+
 func TestHugeRevisionsAreArchivedWhole(t *testing.T) {
 	f := single(t, "castd", "--max-request-bytes=60000000", "--max-txn-ops=10000", "--election-timeout=5000")
 	f.startArchiver("")
@@ -98,6 +131,7 @@ func TestDamagedObjectsAndWrongKeysAreErrors(t *testing.T) {
 		f.fails(restore, "nearest point .* revision 2 ")
 		f.fails("castctl archive verify $URL", "gap after revision 2|segment is damaged")
 		f.fails("castctl history password --archive $URL", "gap after revision 2|segment is damaged")
+		f.fails("castctl undelete password --archive $URL", "nearest point .* revision 2 ")
 		f.run("test ! -e backup.db; %s --rev 2; rm backup.db; %s archive/*/*.base", restore, damage)
 		f.fails(restore+"--rev 2", "no usable base")
 		f.run("rm -r archive; cp -a intact archive")
@@ -314,6 +348,11 @@ history '' | add --prefix
 history k -w table | not supported
 diff k --rev 0 | no revision 0
 diff k --rev 9 | future revision
+archive restore $URL --output a --bump 0 | at least 1
+history k --since 1m | needs --archive
+undelete k --since 1m | needs --archive
+undelete k --since 2999-01-01T00:00Z --archive $URL | in the future
+undelete k --from-rev 3 --to-rev 2 | is above
 rollback k | needs --to-rev
 rollback k --to-time 1m | needs --archive`) {
 		args, text, _ := strings.Cut(strings.TrimSpace(line), " | ")

@@ -1,6 +1,7 @@
 package archive
 
 import (
+	"fmt"
 	"os"
 	"path/filepath"
 	"regexp"
@@ -25,10 +26,25 @@ func TestCommandsOfTheManualBringTheKeysBack(t *testing.T) {
 
 	f.shell.Start(t, "exec "+strings.TrimSpace(f.commands("docs/ARCHIVE.md", "Start an archive")))
 	f.waitUntilArchived()
-	f.run("castctl compaction %d", f.delete("/app/"))
+	// A script deletes the keys one by one, and the application goes on using the prefix.
+	f.fill("/app/config/", 20, 10, 20)
+	values := f.valuesAt("/app/", 0)
+	for key := range values {
+		f.delete(key)
+	}
+	values["/app/colour"], values["/app/job"] = "red", "done"
+	f.put("/app/job", "done")
+	f.delete("/app/job")
+	revision := f.put("/app/colour", "red")
 	f.waitUntilArchived()
+	f.run("castctl compaction %d", revision)
 	f.run("%s", f.commands("docs/ARCHIVE.md", "I deleted a prefix"))
-	harness.Equal(t, "rollback", f.run("castctl get /app/colour --print-value-only"), "blue\n")
+	harness.Equal(t, "undelete", fmt.Sprint(f.valuesAt("/app/", 0)), fmt.Sprint(values))
+
+	f.put("/app/colour", "wrong")
+	f.waitUntilArchived()
+	f.run("%s", strings.ReplaceAll(f.commands("docs/ARCHIVE.md", "I overwrote keys"), "1041", fmt.Sprint(revision)))
+	harness.Equal(t, "rollback", fmt.Sprint(f.valuesAt("/app/", 0)), fmt.Sprint(values))
 
 	f.waitUntilArchived()
 	want := keysAt(t, f.client, 0)

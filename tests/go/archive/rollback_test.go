@@ -6,6 +6,7 @@ import (
 	"os/exec"
 	"strings"
 	"testing"
+	"time"
 
 	"castd.test/conformance/harness"
 	clientv3 "go.etcd.io/etcd/client/v3"
@@ -76,7 +77,7 @@ func TestRollbackMeetsAWriterACompactionAndAnEndedLease(t *testing.T) {
 		lease := f.grant(600)
 		revision := f.put("leased", "", clientv3.WithLease(lease))
 		f.delete("")
-		cmd := exec.CommandContext(t.Context(), harness.ToolPath("castctl"), "rollback", "", "--prefix", "--apply", fmt.Sprint("--to-rev=", revision))
+		cmd := exec.CommandContext(t.Context(), harness.ToolPath("castctl"), "rollback", "", "--prefix", "--apply", "--list-keys", fmt.Sprint("--to-rev=", revision))
 		cmd.Env = f.shell.Env
 		output, err := cmd.StdoutPipe()
 		harness.Fatal(t, err)
@@ -109,4 +110,60 @@ castctl role grant-permission r read b/ --prefix; castctl role grant-permission 
 		f.fails("castctl rollback b/"+to, `recreated: 1.*"b/readable": etcdserver: permission denied`)
 		matches(t, f.run("castctl history b/writable"), "PUT.*DELETE.*PUT")
 	}, "--max-request-bytes=100000")
+}
+
+// Each rollback adds to the history, until a plan no longer fits.
+func TestPlanThatExceedsTheQuotaIsRefused(t *testing.T) {
+	t.Parallel()
+	for _, server := range []string{"castd", "3.5", "3.7"} {
+		for _, size := range []int{100, 1300, 2100, 60_000} {
+			t.Run(fmt.Sprint(server, " ", size), func(t *testing.T) {
+				f := single(t, server, "--quota-backend-bytes=4000000", "--backend-batch-limit=1")
+				revision := f.fill("k", 500_000/(size+50), size, 100)
+				for round := 0; ; round++ {
+					deleted := f.delete("k")
+					result := f.shell.Try(t, fmt.Sprint("castctl rollback k --prefix --apply --to-rev ", revision))
+					if result.Code == 0 {
+						f.put("other", "")
+						continue
+					}
+					matches(t, result.Stderr, "nothing was written.*larger --quota-backend-bytes.*narrower prefix")
+					harness.Equal(t, "an earlier plan fits", round > 0, true)
+					harness.Equal(t, "advice to compact", strings.Contains(result.Stderr, "compact"), false)
+					f.fails(undelete, "nothing was written")
+					harness.Equal(t, "revision", f.commit(), deleted)
+					harness.Equal(t, "alarms", f.run("castctl alarm list"), "")
+					return
+				}
+			})
+		}
+	}
+}
+
+func TestQuotaOfEveryMemberCounts(t *testing.T) {
+	t.Parallel()
+	f := newFixture(t, harness.StartCluster(t, 3))
+	small := f.cluster.Members[2]
+	f.set("ETCDCTL_ENDPOINTS=" + f.cluster.Members[0].URL())
+	f.fill("k", 10, 100_000, 1)
+	f.delete("k")
+	small.Stop(t)
+	matches(t, f.run("castctl undelete k --prefix 2>&1"), "quota of member .* is unknown")
+	small.RestartWith(t, "--quota-backend-bytes=1500000")
+	f.fails(undelete, "nothing was written")
+}
+
+func TestTimeInAnOutageOfTheArchiverDeletesNothing(t *testing.T) {
+	f := single(t, "castd")
+	f.put("a", "v")
+	f.startArchiver("").stop()
+	f.put("b", "v")
+	rollback := "castctl rollback '' --prefix --archive $URL --apply --to-time " + time.Now().Format(time.RFC3339Nano)
+	f.shell.WaitFor(t, "! castctl archive status $URL --max-lag 3s")
+	f.delete("a")
+	f.startArchiver("")
+	f.fails(rollback+" --delete", "between revision 2 .* and revision 4")
+	f.fails(rollback+" --overwrite", "between revision 2 .* and revision 4")
+	f.run("%s", rollback)
+	f.holds("a v b v")
 }

@@ -3,6 +3,8 @@ package archive
 import (
 	"fmt"
 	"math/rand/v2"
+	"net/http"
+	"os"
 	"strconv"
 	"strings"
 	"sync"
@@ -108,4 +110,48 @@ func BenchmarkRollback(b *testing.B) {
 		f.delete("k")
 		b.ReportMetric(f.seconds(rollback+" --archive $URL | grep 'recreated: 200000'"), "from-archive-s")
 	})
+}
+
+// A week at the defaults has 120,000 objects, and an hour has 720. Only a base and the 5,000 segments after it are real.
+// The older objects are empty files, so a command fails if it reads one.
+func BenchmarkWeek(b *testing.B) {
+	f := newFixture(b, harness.StartCluster(b, 1))
+	f.fill("/app/", 100_000, 1000, 128)
+	a, since := f.startArchiver("--flush-interval 1ms"), ""
+	for i := range 5000 {
+		if i == 5000-720 {
+			f.waitUntilArchived()
+			since = time.Now().Format(time.RFC3339Nano)
+		}
+		revision, deadline := f.fill(fmt.Sprintf("/app/%d/", i%100), 18, 1000, 18), time.Now().Add(limit)
+		for a.metric("revision") < revision && time.Now().Before(deadline) {
+			time.Sleep(time.Millisecond)
+		}
+	}
+	revision := f.delete("/app/000")
+	a.waitFor("revision", revision)
+	a.stop()
+	f.run("castctl compaction %d", revision)
+	chain := f.chains()[0]
+	harness.Equal(b, "bases", chain.Bases, 1)
+	for i := range int64(115_000) {
+		end := chain.Restorable[0].First.Time.UnixMilli() - 5000*(i+1)
+		harness.Fatal(b, os.WriteFile(f.path(fmt.Sprintf("archive/%s/%019d-1-%d-%d-00000000.segment", chain.ID, 1, end-5000, end)), nil, 0o600))
+	}
+	f.serveArchive(func(http.ResponseWriter, *http.Request) bool {
+		time.Sleep(30 * time.Millisecond)
+		return false
+	})
+	for _, command := range [][2]string{
+		{"history", "history /app/ --prefix --archive s3://archive --since " + since},
+		{"undelete", "undelete /app/ --prefix --apply --archive s3://archive --since " + since},
+		{"restore", "archive restore s3://archive --output backup.db"},
+	} {
+		b.ReportMetric(f.seconds("/usr/bin/time -f %M -o peak castctl "+command[1]+" >/dev/null"), command[0]+"-s")
+		kB, err := strconv.ParseFloat(strings.TrimSpace(f.run("cat peak")), 64)
+		harness.Fatal(b, err)
+		b.ReportMetric(kB*1024/1e6, command[0]+"-MB")
+	}
+	harness.Equal(b, "recreated keys", len(f.valuesAt("/app/000", 0)), 10_000)
+	b.ReportMetric(0, "ns/op")
 }

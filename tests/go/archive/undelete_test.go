@@ -1,0 +1,140 @@
+package archive
+
+import (
+	"fmt"
+	"maps"
+	"math/rand/v2"
+	"strings"
+	"testing"
+	"time"
+
+	"castd.test/conformance/harness"
+	clientv3 "go.etcd.io/etcd/client/v3"
+)
+
+const undelete = "castctl undelete '' --prefix --apply "
+
+// holds compares all keys and values.
+func (f *fixture) holds(want string) {
+	f.t.Helper()
+	harness.Equal(f.t, "keys and values", f.run("castctl get '' --prefix | xargs"), want+"\n")
+}
+
+func (f *fixture) valuesAt(prefix string, revision int64) map[string]string {
+	response, err := f.client.Get(harness.Context(f.t, limit), prefix, clientv3.WithPrefix(), clientv3.WithRev(revision))
+	harness.Fatal(f.t, err)
+	values := map[string]string{}
+	for _, kv := range response.Kvs {
+		values[string(kv.Key)] = string(kv.Value)
+	}
+	return values
+}
+
+// The server's own reads of old revisions say what must come back.
+func TestUndeleteOfGeneratedHistoriesRecreatesTheLastValues(t *testing.T) {
+	t.Parallel()
+	for _, server := range []string{"castd", "3.4", "3.7"} {
+		t.Run(server, func(t *testing.T) {
+			f := single(t, server)
+			a := f.startArchiver("--base-interval 1s")
+			for seed := range uint64(12) {
+				random, prefix := rand.New(rand.NewPCG(seed, 0)), fmt.Sprintf("/%d/", seed)
+				start := f.put("other", "")
+				for i := range 80 {
+					if key := fmt.Sprintf("%s%d/%d", prefix, random.IntN(3), random.IntN(4)); random.IntN(3) > 0 {
+						f.put(key, fmt.Sprint(i))
+					} else {
+						f.delete(key[:len(key)-random.IntN(2)])
+					}
+				}
+				end := f.put("other", "")
+				from, to := start+random.Int64N((end-start)/2), end-random.Int64N((end-start)/3)
+				want := map[string]string{}
+				for revision := from; revision <= to; revision++ {
+					after := f.valuesAt(prefix, revision)
+					for key, value := range f.valuesAt(prefix, revision-1) {
+						if after[key] == "" {
+							want[key] = value
+						}
+					}
+				}
+				maps.Copy(want, f.valuesAt(prefix, 0))
+				if seed%3 == 2 {
+					a.waitFor("revision", end)
+					f.run("castctl compaction %d", end)
+				}
+				source := []string{"", "--archive $URL", "--archive $URL"}[seed%3]
+				f.run("castctl undelete %s --prefix --apply --from-rev %d --to-rev %d %s", prefix, from, to, source)
+				harness.Equal(t, fmt.Sprint("seed ", seed), fmt.Sprint(f.valuesAt(prefix, 0)), fmt.Sprint(want))
+			}
+		})
+	}
+}
+
+func TestUndeleteFindsDeletionsThatTheArchiveLacksYet(t *testing.T) {
+	onBothServers(t, func(t *testing.T, f *fixture) {
+		f.run("for key in ancient a b; do castctl put $key old; done; castctl del ancient")
+		a := f.startArchiver("")
+		revision := f.delete("a")
+		a.waitFor("revision", revision)
+		a.stop()
+		f.run("castctl compaction %d; castctl put b new; castctl del b", revision)
+		f.run(undelete + "--archive $URL")
+		f.holds("a old b new")
+		matches(t, f.run(undelete+"--archive $URL 2>&1"), "all deleted keys exist again")
+	})
+}
+
+func TestUndeleteFailsUnlessItFindsAllValues(t *testing.T) {
+	onBothServers(t, func(t *testing.T, f *fixture) {
+		f.run("for key in a b c; do castctl put $key old; done")
+		f.fails(undelete, "no deletion .* revisions 1 to 4.*oldest revision is 1.*--archive")
+		f.startArchiver("").stop()
+		f.delete("a")
+		f.run("castctl compaction --physical %d; castctl del c", f.delete("b"))
+		f.fails(undelete+"--from-rev 2", "oldest revision left is 6.*--archive")
+		f.fails(undelete, `compacted: 1\s+"b".*recreated: 1.*oldest revision is 6.*--archive`)
+		f.holds("c old")
+		gap := "gap of the history: 2.*rollback --to-rev 4"
+		f.fails(undelete+"--archive $URL", gap)
+		f.startArchiver("")
+		f.fails(undelete+"--archive $URL", gap)
+		f.run("castctl rollback '' --prefix --to-rev 4 --archive $URL --apply")
+		f.holds("a old b old c old")
+	})
+}
+
+func TestUndeleteSkipsKubernetesAndEndedLeases(t *testing.T) {
+	f := single(t, "castd")
+	live, ended := f.grant(600), f.grant(600)
+	f.put("/registry/pods/a", "v")
+	f.put("ended", "v", clientv3.WithLease(ended))
+	f.put("live", "v", clientv3.WithLease(live))
+	f.run("castctl lease revoke %x; castctl del '' --prefix", ended)
+	f.fails("castctl undelete /registry/pods/a --apply", "Kubernetes")
+	matches(t, f.run(undelete+"2>&1"), "Kubernetes.*1 with a lease.*lease has ended: 1")
+	f.holds("live v")
+	matches(t, f.run("castctl lease timetolive --keys %x", live), `\[live\]`)
+}
+
+func TestPlanShowsIntendedDeletionsApartFromTheMistake(t *testing.T) {
+	f := single(t, "castd")
+	f.fill("/a/", 30, 1, 30)
+	f.fill("/b/\x1b", 20, 1, 30)
+	f.startArchiver("")
+	f.delete("/a/0000001")
+	f.delete("/a/0000002")
+	f.waitUntilArchived()
+	since := " --since " + time.Now().Format(time.RFC3339Nano)
+	f.delete("/")
+	f.waitUntilArchived()
+	source := " / --prefix --archive $URL"
+	matches(t, f.run("castctl undelete%s", source), `deletions of revisions 4 to 6 \(since .*to recreate: 50.*`+
+		`"/a/00000"...: 28 keys, deleted at revision 6 \(2.*"/b/.x1b00000"...: 20 keys`)
+	harness.Equal(t, "listed keys", strings.Count(f.run("castctl undelete --list-keys%s", source+since), "deleted at"), 48)
+	harness.Equal(t, "changes", f.run("castctl history%s | cut -d' ' -f1 | uniq", source+since), "6\n")
+	matches(t, f.run("castctl rollback --to-rev 3%s", source), `30 keys, put at revision 2.*20 keys, put at revision 3`)
+	for _, source := range []string{source, " / --prefix"} {
+		matches(t, f.run("castctl history --from-rev 3 --keys-only%s", source), `^3 (- )?PUT "/b/.x1b0000000"\n`)
+	}
+}
