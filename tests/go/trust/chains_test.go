@@ -29,7 +29,11 @@ const (
 func TestMain(m *testing.M) { harness.Main(m) }
 
 func TestGeneratedChainsAreJudgedAsByGo(t *testing.T) {
-	harness.EachSeed(t, 3, func(t *testing.T, random *rand.Rand) {
+	seeds := 1
+	if harness.IsFull() {
+		seeds = 3
+	}
+	harness.EachSeed(t, seeds, func(t *testing.T, random *rand.Rand) {
 		hosts := allowed{hosts: []string{harness.Pick(random, "pod.db", "POD.DB."), "*.db.test", harness.Pick(random, "a.pod.db", "[::1]", "-a.pod.db")}}
 		testChains(t, random, allowed{}, allowed{})
 		testChains(t, random, hosts, hosts)
