@@ -11,10 +11,8 @@ use crate::replay::Replay;
 use crate::snapshot::Snapshot;
 use crate::{Bucket, Chain, ChainId, Damage, Error, KeyRange, Observer, Point, State, Timestamp};
 
-/// A mark that is this much older than the wanted time gets a note.
-pub(crate) const MARK_AGE_NOTED: Duration = Duration::from_secs(5);
 /// Marks come once a second. Two marks that are further apart than this enclose an outage of the archiver.
-const MARK_DISTANCE_MAX: Duration = Duration::from_secs(3);
+pub(crate) const MARK_DISTANCE_MAX: Duration = Duration::from_secs(3);
 /// A reader that the retention overtakes this often gives up.
 const NEW_LISTINGS_MAX: u32 = 20;
 
@@ -175,6 +173,7 @@ impl<'a> Archive<'a> {
             Some(bump) => self
                 .highest_revision
                 .checked_add(bump)
+                .filter(|revision| *revision < i64::MAX)
                 .ok_or(Error::BumpOverflow(self.highest_revision))?,
             None => point.revision,
         };
@@ -263,7 +262,7 @@ impl<'a> Archive<'a> {
             .replay(chain, point, range, directory)
             .await?
             .ok_or_else(|| self.not_covered(target))?;
-        if matches!(target, Target::Time(time) if time.since(point.time) > MARK_AGE_NOTED) {
+        if matches!(target, Target::Time(time) if time.since(point.time) > MARK_DISTANCE_MAX) {
             self.observer.note(&format!(
                 "the archiver did not see the cluster at {target}; its last mark before is {point}"
             ));

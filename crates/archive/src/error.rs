@@ -29,7 +29,7 @@ pub enum Error {
     InvalidKey(PathBuf),
     #[error("the archive is encrypted: name its key with --key-file")]
     KeyNeeded,
-    #[error("the archive is encrypted with another key than that of --key-file")]
+    #[error("the archive is encrypted with another key than that of --key-file or its variable")]
     WrongKey,
     #[error("{0} is not encrypted, but --key-file is set")]
     NotEncrypted(String),
@@ -47,6 +47,10 @@ pub enum Error {
     OtherCluster { archived: u64, found: u64 },
     #[error("cannot restore {target}: {}", nearest_points(.nearest))]
     NotCovered { target: Target, nearest: Vec<Point> },
+    #[error(
+        "the cluster has another history than the archive at revision {0}, as after a restore: leave out --archive to search the cluster's history, or add --to-rev {0} to search only the archive"
+    )]
+    OtherHistory(i64),
     #[error("chain {0} has no base")]
     NoBase(ChainId),
     #[error("cannot print: {0}")]

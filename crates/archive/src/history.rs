@@ -9,7 +9,7 @@ use castd_proto::mvccpb::KeyValue;
 use tokio::time::timeout;
 use tonic::Status;
 
-use crate::archive::MARK_AGE_NOTED;
+use crate::archive::MARK_DISTANCE_MAX;
 use crate::cluster::watch_request;
 use crate::name::Object;
 use crate::{Archive, Chain, Cluster, Error, KeyRange, Observer, Point, Target, Timestamp};
@@ -159,8 +159,11 @@ impl Archive<'_> {
             }
             previous = Some(listed);
         }
-        if previous.is_none() {
-            self.observer.note(&format!("the archive ends at {}", self.end()));
+        if previous.is_none() || Timestamp::now().since(self.end().time) > MARK_DISTANCE_MAX {
+            self.observer.note(&format!(
+                "the archive ends at {}; for later changes, leave out --archive",
+                self.end()
+            ));
         }
         result
     }
@@ -195,7 +198,7 @@ impl Archive<'_> {
                 };
                 let ends = chain.objects().map(|it| it.name.to).filter(|end| end.time < time);
                 let mark = mark.or_else(|| ends.max()).unwrap_or(chain.start);
-                if time.since(mark.time) > MARK_AGE_NOTED {
+                if time.since(mark.time) > MARK_DISTANCE_MAX {
                     self.observer.note(&format!(
                         "the archiver did not see the cluster at {time}; beginning after {mark}"
                     ));
@@ -205,6 +208,8 @@ impl Archive<'_> {
         };
         if is_before_chain && let Some((from, to)) = self.gap_before(position) {
             self.observer.note(&format!("gap: the changes from {from} to {to} may be missing"));
+        } else if is_before_chain && previous.is_none() && chain.start.revision > 1 {
+            self.observer.note(&format!("the archive begins at {}; it has no times for earlier changes, and lacks those that were compacted", chain.start));
         }
         Ok(Some(revision))
     }

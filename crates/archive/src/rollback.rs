@@ -47,7 +47,7 @@ pub enum Action {
 pub enum Outcome {
     /// The action is planned, and not known to be applied.
     Planned,
-    /// The [`Scope`] excludes the action.
+    /// The [`Scope`] excludes the action. An undelete changes no key that exists.
     LeftAlone,
     /// The key's lease has ended, so the key is skipped.
     LeaseEnded,
@@ -55,6 +55,8 @@ pub enum Outcome {
     ValueLost,
     /// The key was deleted in a gap of the history, so its last value is unknown.
     DeletedInGap,
+    /// The key was deleted before the archive began, perhaps within the wanted time.
+    TimeUnknown,
     /// The key is as in the target.
     Done,
     /// Another client has changed the key since the plan was made.

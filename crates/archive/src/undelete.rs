@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::state::Slot;
+use crate::state::{Slot, has_same_content};
 use crate::{
     Action, Archive, Change, Cluster, Error, KeyRange, Observer, Outcome, Plan, Point, Start,
     State, Step, Target, Timestamp,
@@ -28,6 +28,10 @@ pub struct Deletions {
     pub first: Option<i64>,
     /// The last revision that was searched.
     pub last: i64,
+    /// The first revision after the last gap in the span. Deletions in a gap can leave no trace.
+    pub gap_end: Option<i64>,
+    /// Whether the wanted time is older than the archive. Deletions before `first` may then be wanted too.
+    pub begins_late: bool,
     /// The end of the wanted span.
     limit: i64,
     range: KeyRange,
@@ -48,6 +52,8 @@ impl Deletions {
         Ok(Self {
             first: None,
             last: 0,
+            gap_end: None,
+            begins_late: false,
             limit,
             range: range.clone(),
             live,
@@ -100,8 +106,21 @@ impl Deletions {
             if last < self.limit && chain.gaps().contains(&last) {
                 return Err(lacks(after.max(last) + 1));
             }
-            if previous.is_none() && after.max(1) < chain.start.revision {
-                archive.observer.note(&format!("chain {} begins at {from}; earlier deletions are found only if they were not compacted by then", chain.id));
+            let is_late = matches!(start, Start::Time(time) if time < chain.start.time);
+            self.begins_late |= is_late && previous.is_none();
+            if let Some((end, _)) = archive.gap_before(position)
+                && (is_late || after < chain.start.revision)
+            {
+                if previous.is_some() && chain.start.revision < end.revision {
+                    let chains = archive.chains().iter().map(|it| (it.id, it.end)).collect();
+                    return Err(Error::Ambiguous {
+                        target: Target::Revision(chain.start.revision),
+                        chains,
+                    });
+                }
+                if chain.start.revision != end.revision {
+                    self.gap_end = Some(chain.start.revision + 1);
+                }
             }
             if previous.is_some_and(|previous| after.max(from.revision) < previous.min(last)) {
                 // Fails unless the chains agree where they overlap.
@@ -109,35 +128,40 @@ impl Deletions {
                 archive.try_rebuild(&self.range, shared, &std::env::temp_dir()).await?;
             }
             self.begin_part(after + 1, last);
-            archive.visit_base(base, |change| self.push(&change, after + 1)).await?;
+            archive.visit_base(base, |change| self.push(&change)).await?;
             if from.revision < last {
-                archive
-                    .visit_segments(chain, from, last, |change| self.push(&change, after + 1))
-                    .await?;
+                archive.visit_segments(chain, from, last, |change| self.push(&change)).await?;
             }
         }
         self.live.flush()
     }
 
-    /// Searches the cluster's history from revision `first`, or from its last compaction, up to revision `now`.
+    /// Searches the cluster's history from revision `first`, or from its last compaction, up to the keys `current`.
     ///
     /// # Errors
-    /// That of the server, or [`Error::Compacted`] if `first` is compacted and no archive was read.
+    /// That of the server, or [`Error::Compacted`] if `first` is compacted and no archive was read, or
+    /// [`Error::OtherHistory`].
     pub async fn read_cluster(
         &mut self,
         cluster: &Cluster,
         first: Option<i64>,
-        now: i64,
+        current: &State,
         observer: &dyn Observer,
     ) -> Result<(), Error> {
-        let (range, last) = (self.range.clone(), now.min(self.limit));
+        let (range, last) = (self.range.clone(), current.revision.min(self.limit));
         let oldest = cluster.oldest_revision(&range).await?;
+        if self.first.is_some()
+            && (self.last > current.revision
+                || !self.agrees_with(cluster, oldest, observer).await?)
+        {
+            return Err(Error::OtherHistory(self.last));
+        }
         let wanted = first.unwrap_or(oldest.min(last));
         if wanted < oldest {
             if self.first.is_none() {
                 return Err(Error::Compacted { revision: wanted, oldest });
             }
-            observer.note(&format!("gap: the archive ends at revision {}, and the cluster's history begins at {oldest}", self.last));
+            self.gap_end = Some(oldest + 1);
         }
         if wanted > last {
             return Ok(());
@@ -150,15 +174,43 @@ impl Deletions {
             self.begin_part(first, last);
             let before = cluster.state(&range, oldest.max(first - 1), observer).await?;
             for slot in before.slots() {
-                self.push(&Change { pair: &before.read(slot)?, time: None }, first)?;
+                self.push(&Change { pair: &before.read(slot)?, time: None })?;
             }
         }
         cluster
-            .visit_events(&range, first, last, |pair| {
-                self.push(&Change { pair, time: None }, first)
-            })
+            .visit_events(&range, first, last, |pair| self.push(&Change { pair, time: None }))
             .await?;
+        // Older releases of etcd send no event for a deletion at the compacted revision.
+        if last == current.revision {
+            let unexplained = self.live.take_keys().filter(|key| current.slot(key).is_none());
+            self.vanished.extend(unexplained.map(|key| (key, first - 1)));
+        }
         self.live.flush()
+    }
+
+    /// A restored cluster keeps its id. Compares the live keys and the last deleted value, unless they are compacted.
+    async fn agrees_with(
+        &self,
+        cluster: &Cluster,
+        oldest: i64,
+        observer: &dyn Observer,
+    ) -> Result<bool, Error> {
+        if let Some((key, &Deletion { revision, value: Some(value), .. })) =
+            self.found.iter().max_by_key(|(_, it)| it.revision)
+            && revision > oldest
+        {
+            let range = KeyRange { key: key.to_vec().into(), is_prefix: false };
+            if cluster.state(&range, revision - 1, observer).await?.get(key)?
+                != Some(self.live.read(value)?)
+            {
+                return Ok(false);
+            }
+        }
+        if self.last < oldest {
+            return Ok(true);
+        }
+        let keys = cluster.state(&self.range, self.last, observer).await?;
+        Ok(keys.diff(&self.live).next().transpose()?.is_none())
     }
 
     fn begin_part(&mut self, first: i64, last: i64) {
@@ -167,8 +219,8 @@ impl Deletions {
         self.last = last;
     }
 
-    /// Takes the next change of a part. Deletions count from revision `first`.
-    fn push(&mut self, &Change { pair, time }: &Change<'_>, first: i64) -> Result<(), Error> {
+    /// Takes the next change of a part.
+    fn push(&mut self, &Change { pair, time }: &Change<'_>) -> Result<(), Error> {
         let (key, revision) = (&pair.key[..], pair.mod_revision);
         if !self.range.contains(key) {
             return Ok(());
@@ -176,10 +228,11 @@ impl Deletions {
         let value = self.live.push(pair)?;
         if pair.version > 0 {
             self.vanished.remove(key);
-        } else if (first..=self.last).contains(&revision)
+        } else if revision <= self.last && (self.begins_late || Some(revision) >= self.first) {
             // A base repeats changes of an earlier chain, without their times.
-            && self.found.get(key).is_none_or(|known| known.revision != revision)
-        {
+            let known = self.found.get(key).filter(|known| known.revision == revision);
+            let (time, value) =
+                (time.or(known.and_then(|it| it.time)), value.or(known.and_then(|it| it.value)));
             self.found.insert(key.into(), Deletion { revision, time, value });
         }
         Ok(())
@@ -195,7 +248,7 @@ impl Deletions {
 
     /// Whether the span has no deletion.
     pub fn is_empty(&self) -> bool {
-        self.found.is_empty() && self.vanished.is_empty()
+        self.found.values().all(|it| Some(it.revision) < self.first) && self.vanished.is_empty()
     }
 
     /// Plans to recreate the deleted keys that `current` lacks. Writes nothing.
@@ -208,18 +261,27 @@ impl Deletions {
         current: &State,
     ) -> Result<Plan<'a>, Error> {
         let step = |key: &'a [u8], &Deletion { revision, time, value }: &Deletion| {
-            let outcome = if value.is_some() { Outcome::Planned } else { Outcome::ValueLost };
+            let outcome = match value {
+                _ if Some(revision) < self.first => Outcome::TimeUnknown,
+                Some(_) => Outcome::Planned,
+                None => Outcome::ValueLost,
+            };
             Step { key, action: Action::Recreate, outcome, revision, time, value, guard: 0 }
         };
         let found = self.found.iter().filter(|(key, _)| !self.vanished.contains_key(*key));
         let mut steps: Vec<Step<'a>> = found.map(|(key, deletion)| step(key, deletion)).collect();
         for (key, &revision) in &self.vanished {
-            steps.push(Step {
-                outcome: Outcome::DeletedInGap,
-                ..step(key, &Deletion { revision, time: None, value: None })
-            });
+            let deletion = Deletion { revision, time: None, value: None };
+            steps.push(Step { outcome: Outcome::DeletedInGap, ..step(key, &deletion) });
         }
-        steps.retain(|step| current.slot(step.key).is_none());
+        for step in steps.iter_mut().filter(|step| step.is_planned()) {
+            if let Some(existing) = current.get(step.key)?
+                && !has_same_content(Some(&existing), step.read(&self.live)?.as_ref())
+            {
+                (step.action, step.outcome) = (Action::Overwrite, Outcome::LeftAlone);
+            }
+        }
+        steps.retain(|step| step.action == Action::Overwrite || current.slot(step.key).is_none());
         steps.sort_by_key(|step| step.key);
         Plan::with_steps(cluster, steps, &self.live).await
     }

@@ -167,3 +167,27 @@ func TestTimeInAnOutageOfTheArchiverDeletesNothing(t *testing.T) {
 	f.run("%s", rollback)
 	f.holds("a v b v")
 }
+
+func TestQuotaIsCheckedThroughAProxy(t *testing.T) {
+	plain := "http://" + harness.FreeAddr()
+	f := single(t, "castd", "--quota-backend-bytes=1500000", "--listen-client-urls="+harness.CurrentSecurity().Scheme+"://$ADDR,"+plain)
+	revision, address := f.fill("k", 10, 100_000, 1), harness.FreeAddr()
+	f.delete("k")
+	f.shell.Start(t, "exec etcd grpc-proxy start --endpoints "+plain+" --{listen-addr,advertise-client-url}="+address)
+	f.set("ETCDCTL_ENDPOINTS=http://"+address, "ETCDCTL_CACERT=", "ETCDCTL_CERT=", "ETCDCTL_KEY=")
+	f.shell.WaitFor(t, "castctl get k")
+	f.fails(fmt.Sprint("castctl rollback k --prefix --apply --to-rev ", revision), "nothing was written")
+}
+
+func TestPlanMayUseTheFreePagesOfEtcd(t *testing.T) {
+	f := single(t, "3.7", "--quota-backend-bytes=10000000", "--backend-batch-limit=1")
+	f.fill("other", 3000, 1000, 100)
+	f.fill("k", 3000, 1000, 100)
+	a := f.startArchiver("")
+	f.delete("")
+	revision := f.put("later", "")
+	a.waitFor("revision", revision)
+	f.run("castctl compaction --physical %d; castctl put later 1; castctl put later 2", revision)
+	matches(t, f.run("castctl undelete k --prefix --archive $URL --apply"), "recreated: 3000")
+	f.put("later", "")
+}

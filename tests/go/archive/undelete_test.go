@@ -79,9 +79,11 @@ func TestUndeleteFindsDeletionsThatTheArchiveLacksYet(t *testing.T) {
 		a.waitFor("revision", revision)
 		a.stop()
 		f.run("castctl compaction %d; castctl put b new; castctl del b", revision)
-		f.run(undelete + "--archive $URL")
+		matches(t, f.run(undelete+"--archive $URL"), `before the archive began.*"ancient"`)
+		f.fails(undelete+"--archive $URL --since 1h", "older than the archive.*--from-rev 5")
 		f.holds("a old b new")
-		matches(t, f.run(undelete+"--archive $URL 2>&1"), "all deleted keys exist again")
+		f.put("a", "default")
+		matches(t, f.run(undelete+"--archive $URL --from-rev 6 2>&1"), `another value.*: 1\s+"a".*all deleted keys exist again`)
 	})
 }
 
@@ -97,8 +99,11 @@ func TestUndeleteFailsUnlessItFindsAllValues(t *testing.T) {
 		f.holds("c old")
 		gap := "gap of the history: 2.*rollback --to-rev 4"
 		f.fails(undelete+"--archive $URL", gap)
+		since := time.Now().Format(time.RFC3339Nano)
 		f.startArchiver("")
 		f.fails(undelete+"--archive $URL", gap)
+		f.delete("c")
+		f.fails(undelete+"--archive $URL --since "+since, "recreated: 1.*the history has a gap")
 		f.run("castctl rollback '' --prefix --to-rev 4 --archive $URL --apply")
 		f.holds("a old b old c old")
 	})
@@ -133,8 +138,35 @@ func TestPlanShowsIntendedDeletionsApartFromTheMistake(t *testing.T) {
 		`"/a/00000"...: 28 keys, deleted at revision 6 \(2.*"/b/.x1b00000"...: 20 keys`)
 	harness.Equal(t, "listed keys", strings.Count(f.run("castctl undelete --list-keys%s", source+since), "deleted at"), 48)
 	harness.Equal(t, "changes", f.run("castctl history%s | cut -d' ' -f1 | uniq", source+since), "6\n")
-	matches(t, f.run("castctl rollback --to-rev 3%s", source), `30 keys, put at revision 2.*20 keys, put at revision 3`)
+	matches(t, f.run("castctl rollback --to-rev 3%s", source), `30 keys, .* put at revision 2.*20 keys, .* put at revision 3`)
 	for _, source := range []string{source, " / --prefix"} {
 		matches(t, f.run("castctl history --from-rev 3 --keys-only%s", source), `^3 (- )?PUT "/b/.x1b0000000"\n`)
 	}
+}
+
+func TestUndeleteWritesNoValueOfAnAbandonedHistory(t *testing.T) {
+	f := single(t, "castd")
+	f.put("k", "good")
+	a := f.startArchiver("")
+	f.put("k", "bad")
+	a.waitFor("revision", f.delete("k"))
+	a.stop()
+	f.restore("--rev 2 --no-bump")
+	f.replaceCluster()
+	f.delete("k")
+	for range 3 {
+		f.fails(undelete+"--archive $URL", "another history.*leave out --archive")
+		f.put("other", "v")
+	}
+	f.startArchiver("")
+	f.fails(undelete+"--archive $URL", "the history has a gap")
+	f.holds("k good other v")
+}
+
+func TestUndeleteReportsDeletionsThatAnOldEtcdOmits(t *testing.T) {
+	f := single(t, "3.4")
+	f.run("castctl put a v; castctl put b v")
+	f.startArchiver("").stop()
+	f.run("castctl compaction --physical %d; castctl del b", f.delete("a"))
+	f.fails(undelete+"--archive $URL", `"a": last seen.*rollback --to-rev 3`)
 }

@@ -25,8 +25,14 @@ impl Access {
         let old = std::env::var_os(OLD_VARIABLE).filter(|path| !path.is_empty());
         let Some(path) = old.map(PathBuf::from) else { return Ok(bucket) };
         let read = || {
-            Key::read(&path)
-                .map_err(|error: Error| Failure::new(1, format!("{OLD_VARIABLE}: {error}")))
+            Key::read(&path).map_err(|error: Error| {
+                Failure::new(
+                    1,
+                    format!(
+                        "{error}\nHint: unset {OLD_VARIABLE} if it does not name the archive's key"
+                    ),
+                )
+            })
         };
         if !is_pem(&path) {
             return Ok(bucket.with_key(read()?));

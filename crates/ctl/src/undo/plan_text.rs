@@ -29,7 +29,7 @@ pub(super) fn has_failed(step: &Step<'_>) -> bool {
     matches!(step.outcome, Outcome::Conflict | Outcome::Refused(_))
 }
 
-fn heading(step: &Step<'_>) -> &'static str {
+fn heading(step: &Step<'_>, layout: Layout) -> &'static str {
     match (&step.outcome, step.action) {
         (Outcome::Planned, Action::Recreate) => "to recreate",
         (Outcome::Planned, Action::Overwrite) => "to overwrite",
@@ -37,6 +37,12 @@ fn heading(step: &Step<'_>) -> &'static str {
         (Outcome::Done, Action::Recreate) => "recreated",
         (Outcome::Done, Action::Overwrite) => "overwritten",
         (Outcome::Done, Action::Delete) => "deleted",
+        (Outcome::LeftAlone, _) if layout == Layout::Deletions => {
+            "created again with another value or lease, left alone"
+        }
+        (Outcome::TimeUnknown, _) => {
+            "deleted before the archive began, left alone without --from-rev"
+        }
         (Outcome::LeftAlone, Action::Delete) => "newer, left alone without --delete",
         (Outcome::LeftAlone, _) => "changed, left alone without --overwrite",
         (Outcome::LeaseEnded, _) => "skipped, because the lease has ended",
@@ -51,11 +57,15 @@ fn heading(step: &Step<'_>) -> &'static str {
 pub(super) fn steps_text(steps: &[Step<'_>], layout: Layout, lists_keys: bool) -> String {
     let mut sorted: Row<'_> = steps.iter().collect();
     sorted.sort_by_key(|step| {
-        (!matches!(step.outcome, Outcome::Planned | Outcome::Done), heading(step), step.revision)
+        (
+            !matches!(step.outcome, Outcome::Planned | Outcome::Done),
+            heading(step, layout),
+            step.revision,
+        )
     });
     let mut text = String::new();
-    for group in sorted.chunk_by(|a, b| heading(a) == heading(b)) {
-        text += &format!("\n  {}: {}", heading(group[0]), group.len());
+    for group in sorted.chunk_by(|a, b| heading(a, layout) == heading(b, layout)) {
+        text += &format!("\n  {}: {}", heading(group[0], layout), group.len());
         let mut rows: Vec<Row<'_>> = match layout {
             _ if matches!(group[0].outcome, Outcome::Done) => continue,
             _ if lists_keys || has_failed(group[0]) || group.len() <= LISTED_KEYS_MAX => {
@@ -133,7 +143,8 @@ fn row_text(row: &[&Step<'_>], layout: Layout) -> String {
     let event = match (&first.outcome, layout) {
         (Outcome::Refused(status), _) => return format!("{text} {}", status.message()),
         (Outcome::DeletedInGap, _) => "last seen",
-        (_, Layout::Puts) => "put",
+        (_, Layout::Puts) if first.action == Action::Delete => "put",
+        (_, Layout::Puts) => "back to what was put",
         (_, Layout::Deletions) => "deleted",
     };
     let plural = if first.revision == last.revision { "" } else { "s" };

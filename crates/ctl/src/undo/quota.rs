@@ -25,6 +25,8 @@ const REWRITTEN_RECORDS: u64 = 12;
 /// A member admits a transaction only if this many more bytes for each of its keys fit.
 const ADMISSION_BYTES: u64 = 256;
 const TRANSACTION_KEYS_MAX: usize = 128;
+/// What a member must have free to admit a transaction of several keys.
+const TRANSACTION_BYTES_MAX: u64 = 600 << 10;
 /// The estimate grows by itself divided by this number, for the branch pages and for other writers.
 const MARGIN_DIVISOR: u64 = 20;
 
@@ -50,8 +52,15 @@ struct Space {
     quota_bytes: i64,
     size_bytes: i64,
     in_use_bytes: i64,
-    /// False only for a member that is known to run castd.
-    has_pages: bool,
+    program: Program,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Program {
+    Castd,
+    Etcd,
+    /// Assumed to need as much as etcd, and like castd to count its unused space.
+    Unknown,
 }
 
 /// Names the members whose quota is unknown in a note.
@@ -66,7 +75,9 @@ pub(super) async fn check(
         return Ok(());
     }
     let list = async { servers.connect()?.call(MemberListRequest::default()).await };
-    let members = list.await.unwrap_or_default().members;
+    let mut members = list.await.unwrap_or_default().members;
+    // A gRPC proxy lists only itself, without an id. Its status is that of one member.
+    members.retain(|member| member.id != 0);
     let advertised = members.iter().flat_map(|member| &member.client_urls);
     let endpoints: BTreeSet<&String> = advertised.chain(&servers.options.endpoints).collect();
     let readings =
@@ -76,16 +87,19 @@ pub(super) async fn check(
     spaces.retain(|id, _| members.is_empty() || members.iter().any(|member| member.id == *id));
     let unread = members.iter().filter(|member| !spaces.contains_key(&member.id));
     let unread = unread.map(|member| format!("member {:x}", member.id));
-    for name in unread.chain(members.is_empty().then(|| "the members".to_owned())) {
-        let needed = human_bytes(needed_bytes(&planned, true));
+    for name in unread
+        .chain(members.is_empty().then(|| "any member that --endpoints does not reach".to_owned()))
+    {
+        let needed = human_bytes(needed_bytes(&planned, Program::Unknown));
         console
             .note(&format!("the free quota of {name} is unknown; the plan needs about {needed}"));
     }
     for (&member, space) in spaces.iter().filter(|(_, space)| space.quota_bytes > 0) {
-        let needed_bytes = needed_bytes(&planned, space.has_pages);
+        let needed_bytes = needed_bytes(&planned, space.program);
         let free_beside = |bytes: i64| u64::try_from(space.quota_bytes - bytes).unwrap_or(0);
         let free_bytes = free_beside(space.size_bytes);
-        if needed_bytes > free_bytes {
+        if needed_bytes > free_bytes && !fits_free_pages(&planned, space, needed_bytes - free_bytes)
+        {
             let fits_after_defrag = needed_bytes <= free_beside(space.in_use_bytes);
             return Err(NoRoom { member, needed_bytes, free_bytes, fits_after_defrag });
         }
@@ -117,15 +131,35 @@ async fn read_space(servers: &Servers, endpoint: &str) -> Option<(u64, Space)> {
         quota_bytes: known(status.db_size_quota, "etcd_server_quota_backend_bytes")?,
         size_bytes: known(status.db_size, "etcd_mvcc_db_total_size_in_bytes")?,
         in_use_bytes: known(status.db_size_in_use, "etcd_mvcc_db_total_size_in_use_in_bytes")?,
-        has_pages: metrics.family("castd_build_info").next().is_none(),
+        program: match ["castd_build_info", "etcd_server_id"]
+            .map(|name| metrics.family(name).count())
+        {
+            [_, 0] => Program::Unknown,
+            [0, _] => Program::Etcd,
+            _ => Program::Castd,
+        },
     };
     Some((id, space))
 }
 
+/// etcd fills its free pages before its file grows, but admits a transaction only if the file could grow by it.
+fn fits_free_pages(steps: &[&Step<'_>], space: &Space, lacking_bytes: u64) -> bool {
+    let largest_bytes = steps.iter().map(|step| step.size_bytes() as u64).max().unwrap_or(0)
+        + RECORD_OVERHEAD_BYTES;
+    let transaction_bytes = (TRANSACTION_BYTES_MAX + largest_bytes) as i64;
+    // A leaf needs consecutive pages. At worst, each page in use is followed by a run that is one page too short.
+    let leaf_pages = (2 * largest_bytes).div_ceil(PAGE_BYTES) as i64;
+    let usable_bytes =
+        space.size_bytes.saturating_sub(space.in_use_bytes.saturating_mul(leaf_pages));
+    space.program == Program::Etcd
+        && space.quota_bytes - space.size_bytes > transaction_bytes
+        && usable_bytes > lacking_bytes as i64 + transaction_bytes
+}
+
 /// Estimates how much a store grows. In etcd's pages, a record can take twice its size.
-fn needed_bytes(steps: &[&Step<'_>], has_pages: bool) -> u64 {
+fn needed_bytes(steps: &[&Step<'_>], program: Program) -> u64 {
     let records = steps.iter().map(|step| step.size_bytes() as u64 + RECORD_OVERHEAD_BYTES);
-    let stored_bytes = if has_pages { paged_bytes(records) } else { records.sum() };
+    let stored_bytes = if program == Program::Castd { records.sum() } else { paged_bytes(records) };
     stored_bytes
         + stored_bytes / MARGIN_DIVISOR
         + ADMISSION_BYTES * steps.len().min(TRANSACTION_KEYS_MAX) as u64

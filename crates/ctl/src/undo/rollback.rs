@@ -53,17 +53,16 @@ async fn read_past(
             options.keys.source.check_cluster(&archive, id)?;
             let (state, point) = archive.state(range, target).await?;
             if let Some(time) = options.to_time {
-                if (options.delete || options.overwrite)
-                    && let Some(after) = archive.end_of_outage(point, time).await?
-                {
-                    return Err(Failure::new(
-                        1,
-                        format!(
-                            "the keys at {time} are unknown: the archiver did not see the cluster between {point} and {after}\n\
-                         Hint: --delete and --overwrite need an exact point; find it with 'history --from-rev {}', and use --to-rev",
-                            point.revision
-                        ),
-                    ));
+                if let Some(after) = archive.end_of_outage(point, time).await? {
+                    let text = format!(
+                        "the keys at {time} are unknown: the archiver did not see the cluster between {point} and {after}\n\
+                         Hint: find the exact point with 'history --from-rev {}', and use --to-rev",
+                        point.revision
+                    );
+                    if options.delete || options.overwrite {
+                        return Err(Failure::new(1, text));
+                    }
+                    console.note(&text);
                 }
                 console.note(&format!("{target} means {point}"));
             }

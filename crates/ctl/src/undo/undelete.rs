@@ -44,7 +44,7 @@ pub(super) async fn run(
     }
     let current = cluster.current_state(&range, console).await.map_err(failure)?;
     if next.is_some() || keys.archive.is_none() {
-        deletions.read_cluster(&cluster, next, current.revision, console).await.map_err(failure)?;
+        deletions.read_cluster(&cluster, next, &current, console).await.map_err(failure)?;
     }
     if deletions.exclude(KUBERNETES_PREFIX.as_bytes()) > 0 {
         console.note(&left_alone);
@@ -78,10 +78,14 @@ pub(super) async fn run(
         fields: json!({ "from_revision": first, "to_revision": deletions.last }),
         repeat_flags: format!("--from-rev {first} --to-rev {}", deletions.last),
         undo_revision: current.revision,
-        idle_reason: if plan.steps.is_empty() { ": all deleted keys exist again" } else { "" },
+        idle_reason: if plan.steps.iter().all(|step| matches!(step.outcome, Outcome::LeftAlone)) {
+            ": all deleted keys exist again"
+        } else {
+            ""
+        },
     };
     writer.run(&mut plan).await?;
-    check_complete(&plan.steps, &reach)
+    check_complete(&plan.steps, deletions.gap_end, options, &reach)
 }
 
 /// The cluster has no times for the changes after the archive's end, so a later time means that end.
@@ -104,29 +108,41 @@ fn span_text(deletions: &Deletions, start: Option<Start>) -> String {
         None => "a span without revisions".to_owned(),
     };
     match start {
+        Some(_) if deletions.begins_late => format!("{revisions} (since the archive began)"),
         Some(Start::Time(time)) => format!("{revisions} (since {time})"),
         _ => revisions,
     }
 }
 
-/// Fails if a deleted key cannot come back because its last value is unknown.
-fn check_complete(steps: &[Step<'_>], reach: &str) -> Result<(), Failure> {
-    let is_in_gap = |step: &&Step<'_>| matches!(step.outcome, Outcome::DeletedInGap);
-    let hint = match steps.iter().filter(is_in_gap).map(|step| step.revision).max() {
-        Some(revision) => format!(
-            "'rollback --to-rev {revision}' with --archive brings back the values from before the gap"
-        ),
-        None => reach.to_owned(),
+/// Fails if a key that was deleted in the span may stay missing.
+fn check_complete(
+    steps: &[Step<'_>],
+    gap_end: Option<i64>,
+    options: &Undelete,
+    reach: &str,
+) -> Result<(), Failure> {
+    let revisions = |is_wanted: fn(&Outcome) -> bool| {
+        steps.iter().filter(move |step| is_wanted(&step.outcome)).map(|step| step.revision)
     };
-    match steps
-        .iter()
-        .filter(|step| is_in_gap(step) || matches!(step.outcome, Outcome::ValueLost))
-        .count()
-    {
-        0 => Ok(()),
-        count => Err(Failure::new(
-            1,
-            format!("deleted keys whose last value is compacted: {count}\nHint: {hint}"),
-        )),
+    let mut lines: Vec<String> = Vec::new();
+    if let Some(revision) = gap_end {
+        lines.push(
+            "the history has a gap, so keys may be missing from the plan, or have older values"
+                .to_owned(),
+        );
+        lines.push(format!("Hint: if the mistake came after the gap, use --from-rev {revision}"));
     }
+    if let Some(revision) = revisions(|it| matches!(it, Outcome::DeletedInGap)).max() {
+        lines.push("the last values of some keys are in a gap of the history".to_owned());
+        lines.push(format!("Hint: first apply this plan; then 'rollback --to-rev {revision}' with --archive brings back their values from before the gap"));
+    }
+    if revisions(|it| matches!(it, Outcome::ValueLost)).next().is_some() {
+        lines.push(format!("the last values of some keys are compacted\nHint: {reach}"));
+    }
+    if options.start.since.is_some()
+        && let Some(revision) = revisions(|it| matches!(it, Outcome::TimeUnknown)).min()
+    {
+        lines.push(format!("--since is older than the archive\nHint: --from-rev {revision} includes the deletions without a time"));
+    }
+    if lines.is_empty() { Ok(()) } else { Err(Failure::new(1, lines.join("\n"))) }
 }

@@ -102,6 +102,7 @@ fn step_json(step: &Step<'_>) -> Value {
         Outcome::LeaseEnded => ("lease_ended", None),
         Outcome::ValueLost => ("value_lost", None),
         Outcome::DeletedInGap => ("deleted_in_gap", None),
+        Outcome::TimeUnknown => ("time_unknown", None),
         Outcome::Done => ("done", None),
         Outcome::Conflict => ("conflict", None),
         Outcome::Refused(status) => ("refused", Some(status.message())),
