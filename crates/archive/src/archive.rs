@@ -61,7 +61,7 @@ pub struct Archive<'a> {
     /// Also counts the chains that were not chosen: clients may have seen their revisions.
     highest_revision: i64,
     /// Whether the most recently written chain is among the chosen chains.
-    pub(crate) has_newest_chain: bool,
+    pub has_newest_chain: bool,
     /// The names of the objects that were found damaged. `chains` lacks them.
     pub(crate) damaged: Vec<String>,
     new_listings: u32,

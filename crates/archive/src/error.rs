@@ -48,7 +48,7 @@ pub enum Error {
     #[error("cannot restore {target}: {}", nearest_points(.nearest))]
     NotCovered { target: Target, nearest: Vec<Point> },
     #[error(
-        "the cluster has another history than the archive at revision {0}, as after a restore: leave out --archive to search the cluster's history, or add --to-rev {0} to search only the archive"
+        "the cluster has another history than the archive at revision {0}, as after a restore: leave out --archive to search the cluster's history, or add --chain and --to-rev {0} to search only the archive"
     )]
     OtherHistory(i64),
     #[error("chain {0} has no base")]

@@ -12,6 +12,7 @@ use tonic::Status;
 use crate::archive::MARK_DISTANCE_MAX;
 use crate::cluster::watch_request;
 use crate::name::Object;
+use crate::snapshot::compact_revision;
 use crate::{Archive, Chain, Cluster, Error, KeyRange, Observer, Point, Target, Timestamp};
 
 /// A watch is asked for its progress after this silence.
@@ -254,17 +255,23 @@ impl Archive<'_> {
         Ok(())
     }
 
-    /// Calls `visit` with each change that the cluster had not compacted at the time of a base.
+    /// Calls `visit` with each change that the cluster had not compacted at the time of a base. Returns the revision of that
+    /// compaction, or 0.
     pub(crate) async fn visit_base(
         &self,
         base: Object,
         mut visit: impl FnMut(Change<'_>) -> Result<(), Error>,
-    ) -> Result<(), Error> {
+    ) -> Result<i64, Error> {
+        let mut compacted = 0;
         let reading = self.bucket.read(base, |chunk, done_bytes| {
+            for entry in &chunk.entries {
+                compacted = compacted.max(compact_revision(entry)?);
+            }
             self.observer.progress("reading a base", done_bytes, base.size_bytes);
             chunk.changes.iter().try_for_each(|pair| visit(Change { pair, time: None }))
         });
-        reading.await.map(drop)
+        reading.await?;
+        Ok(compacted)
     }
 
     /// Calls `visit` with each change after `after`, up to revision `last`.

@@ -31,6 +31,14 @@ fn record_key(bytes: &[u8]) -> Result<RecordKey, Error> {
     RecordKey::decode(bytes).ok_or(Error::InvalidSnapshot("has an invalid revision"))
 }
 
+/// The revision of a compaction that this entry records, or 0.
+pub(crate) fn compact_revision(entry: &Entry) -> Result<i64, Error> {
+    match entry.bucket == META && COMPACTIONS.map(str::as_bytes).contains(&&entry.key[..]) {
+        true => Ok(record_key(&entry.value)?.revision),
+        false => Ok(0),
+    }
+}
+
 /// Copies the content of a snapshot to a base, and returns the snapshot's revision.
 pub(crate) fn read(file: File, base: &mut Encoder<File>) -> Result<i64, Error> {
     let database = Database::from_file(file, Path::new("the member's snapshot"))?;
@@ -41,11 +49,9 @@ pub(crate) fn read(file: File, base: &mut Encoder<File>) -> Result<i64, Error> {
             .map_err(Error::temporary)?;
         database.visit(&name, |key, value| {
             if bucket != KEYS {
-                if bucket == META && COMPACTIONS.map(str::as_bytes).contains(&key) {
-                    revision = revision.max(record_key(value)?.revision);
-                }
                 let entry =
                     Entry { bucket: bucket.clone(), key: key.to_vec(), value: value.to_vec() };
+                revision = revision.max(compact_revision(&entry)?);
                 return base.push_entry(entry).map_err(Error::temporary);
             }
             let mut change = KeyValue::decode(value)

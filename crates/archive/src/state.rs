@@ -128,8 +128,8 @@ impl State {
     }
 
     /// Removes all keys. Their values stay in the file.
-    pub(crate) fn take_keys(&mut self) -> impl Iterator<Item = Box<[u8]>> + use<> {
-        std::mem::take(&mut self.slots).into_keys()
+    pub(crate) fn take_keys(&mut self) -> impl Iterator<Item = (Box<[u8]>, Slot)> + use<> {
+        std::mem::take(&mut self.slots).into_iter()
     }
 
     pub(crate) fn slot(&self, key: &[u8]) -> Option<Slot> {

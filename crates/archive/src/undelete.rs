@@ -1,8 +1,10 @@
 //! Finds the keys that were deleted in a span of revisions, with their last values.
 //!
-//! The history comes in parts: the chains of an archive, and then the cluster, which is ahead of its archive. Each
-//! part begins with all keys that exist. A key that one part ends with, and that the next part lacks, was deleted in a
-//! gap. Its last value is unknown.
+//! The history comes in parts: the chains of an archive, and then the cluster. Each part begins with all keys that
+//! exist. A key that one part ends with, and that the next part lacks, was deleted in a gap. Its last value is unknown.
+//!
+//! Where the cluster still has its history, that history counts, and the archive adds only the times. The archive is
+//! always behind, and after a restore it has changes that the cluster has given up.
 
 use std::collections::BTreeMap;
 
@@ -28,8 +30,8 @@ pub struct Deletions {
     pub first: Option<i64>,
     /// The last revision that was searched.
     pub last: i64,
-    /// The first revision after the last gap in the span. Deletions in a gap can leave no trace.
-    pub gap_end: Option<i64>,
+    /// Whether revisions of the span are unknown. Deletions in such a gap can leave no trace.
+    pub has_gap: bool,
     /// Whether the wanted time is older than the archive. Deletions before `first` may then be wanted too.
     pub begins_late: bool,
     /// The end of the wanted span.
@@ -52,7 +54,7 @@ impl Deletions {
         Ok(Self {
             first: None,
             last: 0,
-            gap_end: None,
+            has_gap: false,
             begins_late: false,
             limit,
             range: range.clone(),
@@ -62,7 +64,7 @@ impl Deletions {
         })
     }
 
-    /// Searches an archive from `start`. Returns the revision from which the search goes on in the cluster, if any.
+    /// Searches an archive from `start`.
     ///
     /// # Errors
     /// When a chain lacks revisions of the span, or two chains contradict each other.
@@ -70,18 +72,16 @@ impl Deletions {
         &mut self,
         archive: &mut Archive<'_>,
         start: Start,
-    ) -> Result<Option<i64>, Error> {
+    ) -> Result<(), Error> {
         while let Err(error) = self.read_chains(archive, start).await {
             let Error::Damaged { object, damage } = error else { return Err(error) };
             archive.leave_out(&object, damage).await?;
             *self = Self::new(&self.range, self.limit)?;
         }
-        let next = match (self.first, start) {
-            (Some(_), _) => self.last + 1,
-            (None, Start::Revision(first)) => first,
-            (None, Start::Time(time)) => return Err(archive.not_covered(Target::Time(time))),
-        };
-        Ok((archive.has_newest_chain && next <= self.limit).then_some(next))
+        match (self.first, start) {
+            (None, Start::Time(time)) => Err(archive.not_covered(Target::Time(time))),
+            _ => Ok(()),
+        }
     }
 
     async fn read_chains(&mut self, archive: &Archive<'_>, start: Start) -> Result<(), Error> {
@@ -118,9 +118,7 @@ impl Deletions {
                         chains,
                     });
                 }
-                if chain.start.revision != end.revision {
-                    self.gap_end = Some(chain.start.revision + 1);
-                }
+                self.has_gap |= is_late && chain.start.revision != end.revision;
             }
             if previous.is_some_and(|previous| after.max(from.revision) < previous.min(last)) {
                 // Fails unless the chains agree where they overlap.
@@ -128,7 +126,8 @@ impl Deletions {
                 archive.try_rebuild(&self.range, shared, &std::env::temp_dir()).await?;
             }
             self.begin_part(after + 1, last);
-            archive.visit_base(base, |change| self.push(&change)).await?;
+            let compacted = archive.visit_base(base, |change| self.push(&change)).await?;
+            self.has_gap |= after.max(previous.unwrap_or(0)) + 1 < compacted;
             if from.revision < last {
                 archive.visit_segments(chain, from, last, |change| self.push(&change)).await?;
             }
@@ -136,56 +135,63 @@ impl Deletions {
         self.live.flush()
     }
 
-    /// Searches the cluster's history from revision `first`, or from its last compaction, up to the keys `current`.
+    /// Searches the cluster's history up to revision `now`. Without an archive, the search begins at revision `wanted`,
+    /// or else at the last compaction.
     ///
     /// # Errors
-    /// That of the server, or [`Error::Compacted`] if `first` is compacted and no archive was read, or
-    /// [`Error::OtherHistory`].
+    /// That of the server, [`Error::Compacted`] or [`Error::OtherHistory`].
     pub async fn read_cluster(
         &mut self,
         cluster: &Cluster,
-        first: Option<i64>,
-        current: &State,
+        wanted: Option<i64>,
+        now: i64,
         observer: &dyn Observer,
     ) -> Result<(), Error> {
-        let (range, last) = (self.range.clone(), current.revision.min(self.limit));
+        let (range, last) = (self.range.clone(), now.min(self.limit));
         let oldest = cluster.oldest_revision(&range).await?;
-        if self.first.is_some()
-            && (self.last > current.revision
-                || !self.agrees_with(cluster, oldest, observer).await?)
-        {
+        let wanted = self.first.or(wanted).unwrap_or(oldest.min(last));
+        let has_archive = self.first.is_some();
+        if !has_archive && wanted < oldest {
+            return Err(Error::Compacted { revision: wanted, oldest });
+        }
+        if has_archive && (self.last > now || !self.agrees_with(cluster, oldest, observer).await?) {
             return Err(Error::OtherHistory(self.last));
         }
-        let wanted = first.unwrap_or(oldest.min(last));
-        if wanted < oldest {
-            if self.first.is_none() {
-                return Err(Error::Compacted { revision: wanted, oldest });
-            }
-            self.gap_end = Some(oldest + 1);
-        }
-        if wanted > last {
+        if wanted > last || self.last == last && last <= oldest {
             return Ok(());
         }
-        let first = wanted.max(oldest);
-        // The keys that are known already serve even if the cluster has compacted their values.
-        if self.first.is_some() && wanted >= oldest {
-            self.last = last;
-        } else {
-            self.begin_part(first, last);
-            let before = cluster.state(&range, oldest.max(first - 1), observer).await?;
-            for slot in before.slots() {
-                self.push(&Change { pair: &before.read(slot)?, time: None })?;
+        let before = cluster.state(&range, oldest.max(wanted - 1), observer).await?;
+        let is_continuous = has_archive && self.last + 1 >= oldest;
+        self.has_gap |= has_archive && !is_continuous;
+        if is_continuous {
+            self.hand_over(&before);
+        }
+        let first = if is_continuous { before.revision + 1 } else { wanted.max(oldest) };
+        let replaced = self.found.extract_if(.., |_, it| it.revision >= first);
+        let times: BTreeMap<i64, Timestamp> =
+            replaced.filter_map(|(_, it)| Some((it.revision, it.time?))).collect();
+        self.begin_part(first, last);
+        for slot in before.slots() {
+            self.push(&Change { pair: &before.read(slot)?, time: None })?;
+        }
+        let reading = cluster.visit_events(&range, first, last, |pair| {
+            self.push(&Change { pair, time: times.get(&pair.mod_revision).copied() })
+        });
+        reading.await?;
+        self.live.flush()
+    }
+
+    /// Ends an archive that reaches the cluster's keys `next`, or lacks only their revision. The deletions of that
+    /// revision follow from the keys: older releases of etcd send no event for them once it is compacted.
+    fn hand_over(&mut self, next: &State) {
+        for (key, slot) in self.live.take_keys() {
+            if self.last < next.revision && next.slot(&key).is_none() {
+                self.found.insert(
+                    key,
+                    Deletion { revision: next.revision, time: None, value: Some(slot) },
+                );
             }
         }
-        cluster
-            .visit_events(&range, first, last, |pair| self.push(&Change { pair, time: None }))
-            .await?;
-        // Older releases of etcd send no event for a deletion at the compacted revision.
-        if last == current.revision {
-            let unexplained = self.live.take_keys().filter(|key| current.slot(key).is_none());
-            self.vanished.extend(unexplained.map(|key| (key, first - 1)));
-        }
-        self.live.flush()
     }
 
     /// A restored cluster keeps its id. Compares the live keys and the last deleted value, unless they are compacted.
@@ -214,7 +220,7 @@ impl Deletions {
     }
 
     fn begin_part(&mut self, first: i64, last: i64) {
-        self.vanished.extend(self.live.take_keys().map(|key| (key, self.last)));
+        self.vanished.extend(self.live.take_keys().map(|(key, _)| (key, self.last)));
         self.first = Some(self.first.map_or(first, |known| known.min(first)));
         self.last = last;
     }
@@ -225,10 +231,14 @@ impl Deletions {
         if !self.range.contains(key) {
             return Ok(());
         }
-        let value = self.live.push(pair)?;
         if pair.version > 0 {
             self.vanished.remove(key);
-        } else if revision <= self.last && (self.begins_late || Some(revision) >= self.first) {
+        }
+        if revision > self.last {
+            return Ok(());
+        }
+        let value = self.live.push(pair)?;
+        if pair.version == 0 && (self.begins_late || Some(revision) >= self.first) {
             // A base repeats changes of an earlier chain, without their times.
             let known = self.found.get(key).filter(|known| known.revision == revision);
             let (time, value) =

@@ -156,6 +156,7 @@ func TestUndeleteWritesNoValueOfAnAbandonedHistory(t *testing.T) {
 	f.delete("k")
 	for range 3 {
 		f.fails(undelete+"--archive $URL", "another history.*leave out --archive")
+		f.fails(undelete+"--archive $URL --to-rev 4", "another history")
 		f.put("other", "v")
 	}
 	f.startArchiver("")
@@ -163,10 +164,42 @@ func TestUndeleteWritesNoValueOfAnAbandonedHistory(t *testing.T) {
 	f.holds("k good other v")
 }
 
-func TestUndeleteReportsDeletionsThatAnOldEtcdOmits(t *testing.T) {
+func TestUndeleteFindsDeletionsThatAnOldEtcdOmits(t *testing.T) {
 	f := single(t, "3.4")
 	f.run("castctl put a v; castctl put b v")
 	f.startArchiver("").stop()
 	f.run("castctl compaction --physical %d; castctl del b", f.delete("a"))
-	f.fails(undelete+"--archive $URL", `"a": last seen.*rollback --to-rev 3`)
+	f.put("c", "v")
+	f.run(undelete + "--archive $URL --to-rev 5")
+	f.holds("a v b v c v")
+}
+
+func TestUndeletePrefersTheHistoryOfTheCluster(t *testing.T) {
+	f := single(t, "castd")
+	a := f.startArchiver("")
+	f.run("castctl put k old; castctl del k; castctl put other 1; castctl put other 2")
+	a.waitFor("revision", 5)
+	a.stop()
+	f.restore("--rev 3 --no-bump")
+	f.replaceCluster()
+	f.run("castctl put k new; castctl del k; castctl undelete k --archive $URL --apply")
+	f.holds("k new")
+}
+
+func TestUndeleteWaitsForTheSegmentOfACompactedDeletion(t *testing.T) {
+	f := single(t, "castd")
+	f.put("k", "old")
+	f.startArchiver("--flush-interval 3s")
+	f.run("castctl put k new; castctl del k; castctl put other v; castctl compaction 5; " + undelete + "--archive $URL")
+	f.holds("k new other v")
+}
+
+func TestUndeleteFailsForDeletionsBeforeTheArchive(t *testing.T) {
+	f := single(t, "castd")
+	f.run("castctl put a v; castctl del a; castctl put b v; castctl compaction --physical 4; castctl del b")
+	f.startArchiver("")
+	f.fails(undelete+"--archive $URL", "older than the archive.*--from-rev 5")
+	f.run(undelete + "--archive $URL --from-rev 5")
+	f.fails(undelete+"--archive $URL --from-rev 2", "the history has a gap")
+	f.holds("b v")
 }

@@ -1,17 +1,21 @@
 //! `undelete`: plans to recreate the keys that were deleted in a span of revisions.
 
-use std::time::Duration;
+use std::collections::BTreeSet;
+use std::time::{Duration, Instant};
 
 use castd_archive::{Archive, Deletions, Observer, Outcome, Start, Step, Timestamp};
 use castd_common::cli::Failure;
 use serde_json::json;
 
-use super::args::Undelete;
+use super::args::{Keys, Undelete};
 use super::plan_text::Layout;
 use super::writer::Writer;
 use super::{Console, Global, Servers, check_revision, connect_to, failure};
 
 const ARCHIVE_SPAN_DEFAULT: Duration = Duration::from_hours(1);
+/// Three default flush intervals. An archive that is older is not expected to grow.
+const ARCHIVE_LAG_MAX: Duration = Duration::from_secs(15);
+const LISTING_PAUSE: Duration = Duration::from_secs(1);
 /// The last value of a deleted object often says that the object is being deleted.
 const KUBERNETES_PREFIX: &str = "/registry/";
 
@@ -34,22 +38,31 @@ pub(super) async fn run(
     let servers = &Servers::new(global).await?;
     let cluster = connect_to(global, servers.clone())?;
     let mut deletions = Deletions::new(&range, limit)?;
-    let (mut next, mut archived_from) = (options.start.from_rev, None);
+    let oldest = cluster.oldest_revision(&range).await.map_err(|status| failure(status.into()))?;
+    let (mut reads_cluster, mut archived_from) = (true, None);
     if let Some(mut archive) = keys.open_archive(console).await? {
         let id = cluster.header(&range).await.map_err(failure)?.cluster_id;
-        let is_own = keys.source.check_cluster(&archive, id)?;
+        let is_archive_only = keys.source.chain.is_some() && limit <= archive.end().revision;
+        reads_cluster = keys.source.check_cluster(&archive, id)?
+            && archive.has_newest_chain
+            && !is_archive_only;
+        if reads_cluster {
+            archive = wait_for_revision(archive, limit.min(oldest - 1), keys, console).await?;
+        }
         let start = *start.insert(start_in(&archive, start, console));
-        next = deletions.read_archive(&mut archive, start).await?.filter(|_| is_own);
+        deletions.read_archive(&mut archive, start).await?;
         archived_from = archive.chains().iter().map(|chain| chain.start).min();
     }
     let current = cluster.current_state(&range, console).await.map_err(failure)?;
-    if next.is_some() || keys.archive.is_none() {
-        deletions.read_cluster(&cluster, next, &current, console).await.map_err(failure)?;
+    if reads_cluster {
+        deletions
+            .read_cluster(&cluster, options.start.from_rev, current.revision, console)
+            .await
+            .map_err(failure)?;
     }
     if deletions.exclude(KUBERNETES_PREFIX.as_bytes()) > 0 {
         console.note(&left_alone);
     }
-    let oldest = cluster.oldest_revision(&range).await.map_err(|status| failure(status.into()))?;
     let reach = match archived_from {
         Some(point) => format!(
             "the oldest point of this --archive is {point}; --since or --from-rev sets the span"
@@ -59,7 +72,9 @@ pub(super) async fn run(
         }
     };
     let span = span_text(&deletions, start);
-    let Some(first) = deletions.first.filter(|_| !deletions.is_empty()) else {
+    let mut plan = deletions.plan(&cluster, &current).await.map_err(failure)?;
+    let Some(first) = deletions.first.filter(|_| !deletions.is_empty() || !plan.steps.is_empty())
+    else {
         return Err(Failure::new(
             1,
             format!("no deletion was found in {span}{}\nHint: {reach}", keys.prefix_hint()),
@@ -68,7 +83,7 @@ pub(super) async fn run(
     if start.is_none() && oldest > 1 {
         console.note(&reach);
     }
-    let mut plan = deletions.plan(&cluster, &current).await.map_err(failure)?;
+
     let writer = Writer {
         console,
         servers,
@@ -85,7 +100,23 @@ pub(super) async fn run(
         },
     };
     writer.run(&mut plan).await?;
-    check_complete(&plan.steps, deletions.gap_end, options, &reach)
+    check_complete(&plan.steps, &deletions, options, &reach)
+}
+
+/// A running archiver may have revisions in memory that the cluster has just compacted.
+async fn wait_for_revision<'a>(
+    mut archive: Archive<'a>,
+    revision: i64,
+    keys: &Keys,
+    console: &'a Console,
+) -> Result<Archive<'a>, Failure> {
+    let deadline =
+        Instant::now() + ARCHIVE_LAG_MAX.saturating_sub(Timestamp::now().since(archive.end().time));
+    while archive.end().revision < revision && Instant::now() < deadline {
+        tokio::time::sleep(LISTING_PAUSE).await;
+        archive = keys.open_archive(console).await?.unwrap_or(archive);
+    }
+    Ok(archive)
 }
 
 /// The cluster has no times for the changes after the archive's end, so a later time means that end.
@@ -117,7 +148,7 @@ fn span_text(deletions: &Deletions, start: Option<Start>) -> String {
 /// Fails if a key that was deleted in the span may stay missing.
 fn check_complete(
     steps: &[Step<'_>],
-    gap_end: Option<i64>,
+    deletions: &Deletions,
     options: &Undelete,
     reach: &str,
 ) -> Result<(), Failure> {
@@ -125,24 +156,26 @@ fn check_complete(
         steps.iter().filter(move |step| is_wanted(&step.outcome)).map(|step| step.revision)
     };
     let mut lines: Vec<String> = Vec::new();
-    if let Some(revision) = gap_end {
+    if deletions.has_gap {
         lines.push(
             "the history has a gap, so keys may be missing from the plan, or have older values"
                 .to_owned(),
         );
-        lines.push(format!("Hint: if the mistake came after the gap, use --from-rev {revision}"));
     }
-    if let Some(revision) = revisions(|it| matches!(it, Outcome::DeletedInGap)).max() {
-        lines.push("the last values of some keys are in a gap of the history".to_owned());
-        lines.push(format!("Hint: first apply this plan; then 'rollback --to-rev {revision}' with --archive brings back their values from before the gap"));
+    let before_gaps: BTreeSet<i64> = revisions(|it| matches!(it, Outcome::DeletedInGap)).collect();
+    if !before_gaps.is_empty() {
+        let commands: Vec<String> =
+            before_gaps.iter().rev().map(|it| format!("'rollback --to-rev {it}'")).collect();
+        lines.push(format!("the last values of some keys are in a gap of the history\nHint: first apply this plan. For their \
+             values from before the gap, run {} with --archive, only on those keys or their prefix", commands.join(" and then ")));
     }
     if revisions(|it| matches!(it, Outcome::ValueLost)).next().is_some() {
         lines.push(format!("the last values of some keys are compacted\nHint: {reach}"));
     }
-    if options.start.since.is_some()
+    if (options.start.since.is_some() || deletions.is_empty())
         && let Some(revision) = revisions(|it| matches!(it, Outcome::TimeUnknown)).min()
     {
-        lines.push(format!("--since is older than the archive\nHint: --from-rev {revision} includes the deletions without a time"));
+        lines.push(format!("some deletions are older than the archive\nHint: --from-rev {revision} includes the deletions without a time"));
     }
     if lines.is_empty() { Ok(()) } else { Err(Failure::new(1, lines.join("\n"))) }
 }
