@@ -6,7 +6,7 @@
 //! Where the cluster still has its history, that history counts, and the archive adds only the times. The archive is
 //! always behind, and after a restore it has changes that the cluster has given up.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use crate::state::{Slot, has_same_content};
 use crate::{
@@ -165,6 +165,9 @@ impl Deletions {
         self.has_gap |= has_archive && !is_continuous;
         if is_continuous {
             self.hand_over(&before);
+            if wanted <= oldest && !self.has_same_deletions(cluster, oldest).await? {
+                return Err(Error::OtherHistory(self.last));
+            }
         }
         let first = if is_continuous { before.revision + 1 } else { wanted.max(oldest) };
         let replaced = self.found.extract_if(.., |_, it| it.revision >= first);
@@ -217,6 +220,21 @@ impl Deletions {
         }
         let keys = cluster.state(&self.range, self.last, observer).await?;
         Ok(keys.diff(&self.live).next().transpose()?.is_none())
+    }
+
+    /// Compares the deletions of the compacted revision, if the server still sends them.
+    async fn has_same_deletions(&self, cluster: &Cluster, revision: i64) -> Result<bool, Error> {
+        let mut deleted: BTreeSet<Box<[u8]>> = BTreeSet::new();
+        let reading = cluster.visit_events(&self.range, revision, revision, |pair| {
+            deleted.extend((pair.version == 0).then(|| pair.key[..].into()));
+            Ok(())
+        });
+        reading.await?;
+        let are_known =
+            deleted.iter().all(|key| self.found.get(key).is_some_and(|it| it.revision >= revision));
+        let are_all =
+            self.found.iter().all(|(key, it)| it.revision != revision || deleted.contains(key));
+        Ok(deleted.is_empty() || are_known && are_all)
     }
 
     fn begin_part(&mut self, first: i64, last: i64) {

@@ -102,6 +102,7 @@ func TestUndeleteFailsUnlessItFindsAllValues(t *testing.T) {
 		since := time.Now().Format(time.RFC3339Nano)
 		f.startArchiver("")
 		f.fails(undelete+"--archive $URL", gap)
+		f.fails(undelete+"--archive $URL --to-rev 7 --chain "+f.chains()[0].ID, "beyond this chain")
 		f.delete("c")
 		f.fails(undelete+"--archive $URL --since "+since, "recreated: 1.*the history has a gap")
 		f.run("castctl rollback '' --prefix --to-rev 4 --archive $URL --apply")
@@ -202,4 +203,20 @@ func TestUndeleteFailsForDeletionsBeforeTheArchive(t *testing.T) {
 	f.run(undelete + "--archive $URL --from-rev 5")
 	f.fails(undelete+"--archive $URL --from-rev 2", "the history has a gap")
 	f.holds("b v")
+}
+
+func TestUndeleteComparesTheDeletionsOfTheCompactedRevision(t *testing.T) {
+	t.Parallel()
+	for name, abandoned := range map[string]string{"ends before": "put ghost v", "covers it": "del k; castctl put other v; castctl del other"} {
+		t.Run(name, func(t *testing.T) {
+			f := single(t, "castd")
+			f.startArchiver("").stop()
+			f.run("castctl put k abandoned; castctl %s", abandoned)
+			f.startArchiver("").stop()
+			f.restore("--rev 2 --no-bump")
+			f.replaceCluster()
+			f.run("castctl put k right; castctl del k; castctl compaction 4; castctl put more v")
+			f.fails(map[string]string{"ends before": undelete, "covers it": "castctl undelete k "}[name]+"--archive $URL", "another history")
+		})
+	}
 }

@@ -51,6 +51,12 @@ pub(super) async fn run(
         }
         let start = *start.insert(start_in(&archive, start, console));
         deletions.read_archive(&mut archive, start).await?;
+        if !reads_cluster && options.to_rev > Some(archive.end().revision) {
+            return Err(Failure::new(
+                1,
+                format!("--to-rev is beyond this chain, which ends at {}", archive.end()),
+            ));
+        }
         archived_from = archive.chains().iter().map(|chain| chain.start).min();
     }
     let current = cluster.current_state(&range, console).await.map_err(failure)?;
