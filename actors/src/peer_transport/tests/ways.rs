@@ -148,7 +148,6 @@ async fn follower_whose_proposals_are_stuck_hears_its_leader_and_recovers() {
 async fn error_page_over_http2_is_no_connection() {
     tokio::time::pause();
     let (page_address, page) = listen();
-    let page_address = page_address;
     let unavailable = || async { (http::StatusCode::SERVICE_UNAVAILABLE, "<html></html>") };
     tokio::spawn(serve_routes(page, axum::Router::new().fallback(unavailable)));
     let mut a = TestMember::start(settings(CLUSTER_ID, A)).await;

@@ -62,7 +62,7 @@ impl Access {
 /// A pipe is not searched, because it can be read only once.
 fn is_pem(path: &Path) -> bool {
     let mut bytes = Vec::new();
-    path.is_file()
+    path.metadata().is_ok_and(|it| it.is_file())
         && File::open(path)
             .and_then(|file| file.take(SEARCHED_BYTES).read_to_end(&mut bytes))
             .is_ok()
