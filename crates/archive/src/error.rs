@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 
 use tonic::Status;
 
+use crate::kubernetes::{Refusal, Subject};
 use crate::{ChainId, Point, Target};
 
 /// Why an operation has failed.
@@ -81,6 +82,8 @@ pub enum Error {
     NoProgress,
     #[error("stopped before the archive was up to date")]
     Unsaved,
+    #[error("{0} {1}")]
+    Kubernetes(Subject, Refusal),
 }
 
 /// What is wrong with an object.

@@ -14,6 +14,7 @@
 //! | `cluster` | reads a cluster |
 //! | `state`, `snapshot` | the keys at one revision, and etcd's snapshot file |
 //! | `history`, `rollback`, `undelete` | list changes, and undo them |
+//! | [`kubernetes`] | undoes changes in a way that Kubernetes accepts |
 
 #![forbid(unsafe_code)]
 
@@ -25,6 +26,7 @@ mod cluster;
 mod error;
 mod format;
 mod history;
+pub mod kubernetes;
 mod name;
 mod replay;
 mod rollback;

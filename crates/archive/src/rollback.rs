@@ -1,6 +1,7 @@
 //! Brings keys back to an earlier state, with guarded transactions.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use bytes::Bytes;
 use castd_proto::etcdserverpb::compare::{CompareTarget, TargetUnion};
@@ -13,6 +14,7 @@ use futures::{StreamExt, TryStreamExt, stream};
 use tonic::{Code, Status};
 
 use crate::cluster::LEASE_NOT_FOUND;
+use crate::kubernetes::{Omission, Registry, sort_steps};
 use crate::state::{Slot, has_same_content};
 use crate::{Cluster, Difference, Error, Observer, State, Timestamp};
 
@@ -21,6 +23,9 @@ const BATCH_KEYS: usize = 128;
 /// A third of the default of `--max-request-bytes`.
 const BATCH_BYTES: usize = 512 << 10;
 const CONCURRENT_BATCHES: usize = 4;
+/// The time for API servers to serve a new definition. Until then they tell the garbage collector that its objects
+/// do not exist. The store does not show when they are ready.
+const DEFINITION_PAUSE: Duration = Duration::from_secs(1);
 
 /// What a rollback may do besides recreating missing keys.
 #[derive(Clone, Copy, Debug)]
@@ -57,6 +62,8 @@ pub enum Outcome {
     DeletedInGap,
     /// The key was deleted before the archive began, perhaps within the wanted time.
     TimeUnknown,
+    /// The object of Kubernetes is not to come back.
+    Omitted(Omission),
     /// The key is as in the target.
     Done,
     /// Another client has changed the key since the plan was made.
@@ -111,6 +118,8 @@ impl Step<'_> {
 pub struct Plan<'a> {
     /// In the order of their keys.
     pub steps: Vec<Step<'a>>,
+    /// The keys that are written one at a time, in an order that Kubernetes accepts.
+    pub registry: Registry,
     target: &'a State,
     cluster: &'a Cluster,
 }
@@ -163,7 +172,7 @@ impl<'a> Plan<'a> {
                 step.outcome = Outcome::LeaseEnded;
             }
         }
-        Ok(Self { steps, target, cluster })
+        Ok(Self { steps, registry: Registry::default(), target, cluster })
     }
 
     /// Writes the planned steps, and sets their outcomes.
@@ -171,9 +180,34 @@ impl<'a> Plan<'a> {
     /// # Errors
     /// When the cluster accepts no more writes. The steps that are done by then stay done.
     pub async fn apply(&mut self, observer: &dyn Observer) -> Result<(), Error> {
+        self.apply_in_batches(observer).await?;
+        self.apply_in_order(observer).await
+    }
+
+    /// An API server assumes that a revision changes one object. Otherwise its watchers can miss objects.
+    async fn apply_in_order(&mut self, observer: &dyn Observer) -> Result<(), Error> {
+        let planned = self.steps.iter_mut().filter(|step| step.is_planned());
+        let mut steps: Vec<&mut Step<'a>> = planned.collect();
+        sort_steps(&self.registry, self.target, &mut steps)?;
+        let (total, mut follows_definition) = (steps.len() as u64, false);
+        for (step, done) in steps.into_iter().zip(0..) {
+            let is_definition =
+                step.action == Action::Recreate && self.registry.is_definition(step.key);
+            if follows_definition && !is_definition {
+                tokio::time::sleep(DEFINITION_PAUSE).await;
+            }
+            follows_definition = is_definition;
+            write(self.cluster, self.target, &mut [step]).await?;
+            observer.progress("writing objects", done, total);
+        }
+        Ok(())
+    }
+
+    async fn apply_in_batches(&mut self, observer: &dyn Observer) -> Result<(), Error> {
         let mut batches: Vec<Vec<&mut Step<'a>>> = Vec::new();
         let mut batch_bytes = 0;
-        for step in self.steps.iter_mut().filter(|step| step.is_planned()) {
+        let planned = self.steps.iter_mut().filter(|step| step.is_planned());
+        for step in planned.filter(|step| !self.registry.contains(step.key)) {
             let size_bytes = step.key.len() + step.size_bytes();
             batch_bytes += size_bytes;
             match batches

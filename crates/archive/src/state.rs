@@ -132,6 +132,11 @@ impl State {
         std::mem::take(&mut self.slots).into_iter()
     }
 
+    /// The live keys, in no order.
+    pub(crate) fn entries(&self) -> impl Iterator<Item = (&[u8], Slot)> {
+        self.slots.iter().map(|(key, slot)| (&key[..], *slot))
+    }
+
     pub(crate) fn slot(&self, key: &[u8]) -> Option<Slot> {
         self.slots.get(key).copied()
     }

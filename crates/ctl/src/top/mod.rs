@@ -4,6 +4,7 @@
 //! A report is printed as JSON, or its [`tables`] as text or on a [`screen`].
 
 mod agreement;
+mod api_servers;
 mod findings;
 mod fit;
 mod report;

@@ -9,6 +9,7 @@ use serde::Serialize;
 
 use super::super::metrics::{Metrics, label};
 use super::agreement;
+use super::api_servers::merge_api_servers;
 use super::findings::findings;
 use super::reserves::Reserves;
 use super::sample::{OWN_METHODS, Sample, Samples};
@@ -271,7 +272,7 @@ impl Member {
             largest_client: row.largest_client,
             largest_bytes: row.largest_bytes,
         };
-        self.clients = activity.clients.into_iter().map(traffic).collect();
+        self.clients = merge_api_servers(activity.clients).into_iter().map(traffic).collect();
         self.prefixes = activity.prefixes.into_iter().map(traffic).collect();
         let holding = convert!(Holding { client, watchers, leases });
         self.holdings = activity.holdings.into_iter().map(holding).collect();

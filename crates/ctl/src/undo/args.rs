@@ -5,7 +5,9 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use castd_archive::Timestamp;
+use castd_archive::kubernetes::{Registry, Subject};
 use castd_common::cli::parse_go_duration;
+use clap::builder::NonEmptyStringValueParser;
 use clap::{Args, Subcommand};
 
 #[derive(Debug, Subcommand)]
@@ -114,8 +116,8 @@ pub(crate) struct Restore {
 #[derive(Args, Debug)]
 pub(crate) struct Keys {
     // The global flag --key has the id `key`.
-    #[arg(value_name = "KEY")]
-    pub(super) name: OsString,
+    #[arg(value_name = "KEY", required = true)]
+    pub(super) name: Option<OsString>,
     /// Use all keys with this prefix.
     #[arg(long)]
     pub(super) prefix: bool,
@@ -180,7 +182,17 @@ pub(crate) struct Rollback {
 }
 
 #[derive(Args, Debug)]
+#[command(mut_arg("name", |key| key.required(false).required_unless_present("kubernetes")))]
 pub(crate) struct Undelete {
+    /// Instead of KEY: bring back namespace/NAME or crd/PLURAL.GROUP, with its objects.
+    #[arg(long, value_name = "OBJECT", conflicts_with_all = ["name", "prefix", "since", "from_rev", "to_rev"])]
+    pub(super) kubernetes: Option<Subject>,
+    /// With --kubernetes: take the objects of this revision, not those from just before the deletion.
+    #[arg(long, value_name = "N", conflicts_with = "name")]
+    pub(super) rev: Option<i64>,
+    /// With --kubernetes: also write values whose encryption key no live value uses.
+    #[arg(long, conflicts_with = "name")]
+    pub(super) allow_unknown_encryption: bool,
     #[command(flatten)]
     pub(super) start: Since,
     /// End with this revision.
@@ -200,6 +212,15 @@ pub(crate) struct Writing {
     /// Carry out the plan.
     #[arg(long)]
     pub(super) apply: bool,
+    /// The --etcd-prefix of Kubernetes' API server.
+    #[arg(long, value_name = "PREFIX", default_value = "/registry/", value_parser = NonEmptyStringValueParser::new())]
+    kubernetes_prefix: String,
+}
+
+impl Writing {
+    pub(super) fn registry(&self) -> Registry {
+        Registry::new(&self.kubernetes_prefix)
+    }
 }
 
 #[derive(Debug, thiserror::Error)]

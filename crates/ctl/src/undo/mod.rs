@@ -4,6 +4,7 @@ mod archive;
 mod args;
 mod history;
 mod key_file;
+mod kubernetes;
 mod plan_text;
 mod quota;
 mod rollback;
@@ -48,7 +49,10 @@ pub(super) async fn run(global: &Global, command: Undo) -> Result<(), Failure> {
         Undo::Archive { command } => archive::run(global, console, command).await,
         Undo::History(options) => history::history(global, console, &options).await,
         Undo::Diff(options) => history::diff(global, console, &options).await,
-        Undo::Undelete(options) => undelete::run(global, console, &options).await,
+        Undo::Undelete(options) => match &options.kubernetes {
+            Some(subject) => kubernetes::run(global, console, &options, subject).await,
+            None => undelete::run(global, console, &options).await,
+        },
         Undo::Rollback(options) => rollback::run(global, console, &options).await,
     }
 }
@@ -178,10 +182,11 @@ impl Since {
 
 impl Keys {
     fn range(&self) -> Result<KeyRange, Failure> {
-        if self.name.is_empty() && !self.prefix {
+        let name = self.name.as_deref().unwrap_or_default();
+        if name.is_empty() && !self.prefix {
             return Err(Failure::bad_arguments("the key is empty: add --prefix for all keys"));
         }
-        Ok(KeyRange { key: Bytes::copy_from_slice(self.name.as_bytes()), is_prefix: self.prefix })
+        Ok(KeyRange { key: Bytes::copy_from_slice(name.as_bytes()), is_prefix: self.prefix })
     }
 
     fn prefix_hint(&self) -> &'static str {

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::fmt::Display;
 
+use castd_archive::kubernetes::{Omission, Registry};
 use castd_archive::{Action, Outcome, Step};
 
 use crate::fields::quote_bytes;
@@ -18,9 +19,11 @@ const CONTRAST_MIN: u64 = 3;
 
 /// What the revisions of the steps mean.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Layout {
+pub(super) enum Layout<'a> {
     Puts,
     Deletions,
+    /// Puts of Kubernetes, which are counted by kind.
+    Kinds(&'a Registry),
 }
 
 type Row<'a> = Vec<&'a Step<'a>>;
@@ -29,7 +32,7 @@ pub(super) fn has_failed(step: &Step<'_>) -> bool {
     matches!(step.outcome, Outcome::Conflict | Outcome::Refused(_))
 }
 
-fn heading(step: &Step<'_>, layout: Layout) -> &'static str {
+fn heading(step: &Step<'_>, layout: Layout<'_>) -> &'static str {
     match (&step.outcome, step.action) {
         (Outcome::Planned, Action::Recreate) => "to recreate",
         (Outcome::Planned, Action::Overwrite) => "to overwrite",
@@ -39,6 +42,17 @@ fn heading(step: &Step<'_>, layout: Layout) -> &'static str {
         (Outcome::Done, Action::Delete) => "deleted",
         (Outcome::LeftAlone, _) if layout == Layout::Deletions => {
             "created again with another value or lease, left alone"
+        }
+        (Outcome::LeftAlone, Action::Recreate) => "created again with another UID, left alone",
+        (Outcome::Omitted(Omission::Leased), _) => "left out, because they expire",
+        (Outcome::Omitted(Omission::OwnedPod), _) => {
+            "left out, because their controller replaces them"
+        }
+        (Outcome::Omitted(Omission::DeletedAgain), _) => {
+            "left out, because they were deleted again"
+        }
+        (Outcome::Omitted(Omission::Orphan), _) => {
+            "left out until their owner, namespace or definition is back"
         }
         (Outcome::TimeUnknown, _) => {
             "deleted before the archive began, left alone without --from-rev"
@@ -54,7 +68,7 @@ fn heading(step: &Step<'_>, layout: Layout) -> &'static str {
 }
 
 /// Keys that have failed are always listed one by one.
-pub(super) fn steps_text(steps: &[Step<'_>], layout: Layout, lists_keys: bool) -> String {
+pub(super) fn steps_text(steps: &[Step<'_>], layout: Layout<'_>, lists_keys: bool) -> String {
     let mut sorted: Row<'_> = steps.iter().collect();
     sorted.sort_by_key(|step| {
         (
@@ -68,16 +82,26 @@ pub(super) fn steps_text(steps: &[Step<'_>], layout: Layout, lists_keys: bool) -
         text += &format!("\n  {}: {}", heading(group[0], layout), group.len());
         let mut rows: Vec<Row<'_>> = match layout {
             _ if matches!(group[0].outcome, Outcome::Done) => continue,
+            Layout::Kinds(registry) if !lists_keys && !has_failed(group[0]) => {
+                text += &kinds_text(group, registry);
+                continue;
+            }
             _ if lists_keys || has_failed(group[0]) || group.len() <= LISTED_KEYS_MAX => {
                 group.iter().map(|step| vec![*step]).collect()
             }
-            Layout::Puts => by_prefix(group),
+            Layout::Puts | Layout::Kinds(_) => by_prefix(group),
             Layout::Deletions => by_prefix(group).iter().flat_map(|row| by_burst(row)).collect(),
         };
         rows.sort_by_key(|row| row[0].revision);
         text.extend(rows.iter().map(|row| format!("\n    {}", row_text(row, layout))));
     }
     text
+}
+
+fn kinds_text(steps: &[&Step<'_>], registry: &Registry) -> String {
+    let mut counts: BTreeMap<String, usize> = BTreeMap::new();
+    steps.iter().for_each(|step| *counts.entry(registry.kind(step.key)).or_default() += 1);
+    counts.iter().map(|(kind, count)| format!("\n    {}: {count}", kind.escape_debug())).collect()
 }
 
 /// The start of a key, with at most `depth` slashes, and ending in a slash.
@@ -131,7 +155,7 @@ fn by_burst<'a>(steps: &[&'a Step<'a>]) -> Vec<Row<'a>> {
 }
 
 /// The steps of a row are in the order of their revisions.
-fn row_text(row: &[&Step<'_>], layout: Layout) -> String {
+fn row_text(row: &[&Step<'_>], layout: Layout<'_>) -> String {
     let (first, last) = (row[0], row[row.len() - 1]);
     let shared_bytes =
         |step: &&Step<'_>| step.key.iter().zip(first.key).take_while(|(a, b)| a == b).count();
@@ -145,6 +169,7 @@ fn row_text(row: &[&Step<'_>], layout: Layout) -> String {
         (Outcome::DeletedInGap, _) => "last seen",
         (_, Layout::Puts) if first.action == Action::Delete => "put",
         (_, Layout::Puts) => "back to what was put",
+        (_, Layout::Kinds(_)) => "put",
         (_, Layout::Deletions) => "deleted",
     };
     let plural = if first.revision == last.revision { "" } else { "s" };

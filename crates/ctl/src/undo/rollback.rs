@@ -20,6 +20,7 @@ pub(super) async fn run(
     let current = cluster.current_state(&range, console).await.map_err(failure)?;
     let scope = Scope { overwrites: options.overwrite, deletes: options.delete };
     let mut plan = Plan::new(&cluster, &current, &past, scope).await.map_err(failure)?;
+    plan.registry = options.writing.registry();
     let writer = Writer {
         console,
         servers,
@@ -30,6 +31,8 @@ pub(super) async fn run(
         repeat_flags: format!("--to-rev {}", past.revision),
         undo_revision: current.revision,
         idle_reason: options.keys.prefix_hint(),
+        warnings: Vec::new(),
+        obstacle: None,
     };
     writer.run(&mut plan).await
 }

@@ -16,8 +16,6 @@ const ARCHIVE_SPAN_DEFAULT: Duration = Duration::from_hours(1);
 /// Three default flush intervals. An archive that is older is not expected to grow.
 const ARCHIVE_LAG_MAX: Duration = Duration::from_secs(15);
 const LISTING_PAUSE: Duration = Duration::from_secs(1);
-/// The last value of a deleted object often says that the object is being deleted.
-const KUBERNETES_PREFIX: &str = "/registry/";
 
 pub(super) async fn run(
     global: &Global,
@@ -30,9 +28,12 @@ pub(super) async fn run(
     if options.start.from_rev.is_some_and(|first| first > limit) {
         return Err(Failure::bad_arguments("--from-rev is above --to-rev"));
     }
-    let left_alone =
-        format!("the keys below {KUBERNETES_PREFIX} belong to Kubernetes, and are left alone");
-    if range.key.starts_with(KUBERNETES_PREFIX.as_bytes()) {
+    // The last value of a deleted object often says that the object is being deleted.
+    let registry = options.writing.registry();
+    let left_alone = format!(
+        "the keys below {registry} belong to Kubernetes, and are left alone: use 'undelete --kubernetes namespace/NAME' or 'crd/NAME', or 'rollback' for single objects"
+    );
+    if registry.contains(&range.key) {
         return Err(Failure::new(1, left_alone));
     }
     let servers = &Servers::new(global).await?;
@@ -66,7 +67,7 @@ pub(super) async fn run(
             .await
             .map_err(failure)?;
     }
-    if deletions.exclude(KUBERNETES_PREFIX.as_bytes()) > 0 {
+    if deletions.exclude(&registry.range().key) > 0 {
         console.note(&left_alone);
     }
     let reach = match archived_from {
@@ -90,6 +91,7 @@ pub(super) async fn run(
         console.note(&reach);
     }
 
+    plan.registry = registry;
     let writer = Writer {
         console,
         servers,
@@ -104,13 +106,15 @@ pub(super) async fn run(
         } else {
             ""
         },
+        warnings: Vec::new(),
+        obstacle: None,
     };
     writer.run(&mut plan).await?;
     check_complete(&plan.steps, &deletions, options, &reach)
 }
 
 /// A running archiver may have revisions in memory that the cluster has just compacted.
-async fn wait_for_revision<'a>(
+pub(super) async fn wait_for_revision<'a>(
     mut archive: Archive<'a>,
     revision: i64,
     keys: &Keys,

@@ -2,6 +2,7 @@
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
+use castd_archive::kubernetes::Omission;
 use castd_archive::{Action, Observer, Outcome, Plan, Step};
 use castd_common::cli::Failure;
 use serde_json::{Value, json};
@@ -15,7 +16,7 @@ pub(super) struct Writer<'a> {
     pub(super) console: &'a Console,
     pub(super) servers: &'a Servers,
     pub(super) options: &'a Writing,
-    pub(super) layout: Layout,
+    pub(super) layout: Layout<'a>,
     pub(super) title: String,
     /// The command's own fields of the JSON output.
     pub(super) fields: Value,
@@ -25,27 +26,32 @@ pub(super) struct Writer<'a> {
     pub(super) undo_revision: i64,
     /// Follows "there is nothing to write".
     pub(super) idle_reason: &'static str,
+    /// Printed below the plan.
+    pub(super) warnings: Vec<String>,
+    /// Why the plan must not be written.
+    pub(super) obstacle: Option<&'static str>,
 }
 
 impl Writer<'_> {
     pub(super) async fn run(&self, plan: &mut Plan<'_>) -> Result<(), Failure> {
         let console = self.console;
         if !plan.steps.iter().any(Step::is_planned) {
-            self.print(&self.title, &plan.steps)?;
+            self.print(&self.title, &plan.steps, &self.warnings)?;
             console.note(&format!("there is nothing to write{}", self.idle_reason));
             return Ok(());
         }
         let room = quota::check(self.servers, &plan.steps, console).await;
+        let obstacle = room.err().map(|lack| lack.to_string()).or(self.obstacle.map(str::to_owned));
         // The JSON output is one object: the plan or the result.
-        if !(console.is_json && self.options.apply && room.is_ok()) {
-            self.print(&self.title, &plan.steps)?;
+        if !(console.is_json && self.options.apply && obstacle.is_none()) {
+            self.print(&self.title, &plan.steps, &self.warnings)?;
         }
-        match room {
-            Err(lack) if self.options.apply => {
-                return Err(Failure::new(1, format!("nothing was written: {lack}")));
+        match obstacle {
+            Some(reason) if self.options.apply => {
+                return Err(Failure::new(1, format!("nothing was written: {reason}")));
             }
-            Err(lack) => console.note(&format!("--apply would be refused: {lack}")),
-            Ok(()) => {}
+            Some(reason) => console.note(&format!("--apply would be refused: {reason}")),
+            None => {}
         }
         console.note(&format!(
             "the writes are not atomic; if they are interrupted, repeat the command with {}",
@@ -55,14 +61,16 @@ impl Writer<'_> {
             console.note("nothing was written: add --apply");
             return Ok(());
         }
-        console.note(&format!(
-            "to undo it, roll back without --archive, with --to-rev {}{}; that also undoes later \
+        // For Kubernetes, the way to undo it is to delete the object again.
+        if !matches!(self.layout, Layout::Kinds(_)) {
+            console.note(&format!( "to undo it, roll back without --archive, with --to-rev {}{}; that also undoes later \
              writes, and works while the cluster has that revision",
             self.undo_revision,
             undo_flags(&plan.steps)
         ));
+        }
         let result = plan.apply(console).await;
-        self.print("Result:", &plan.steps)?;
+        self.print("Result:", &plan.steps, &[])?;
         result.map_err(failure)?;
         match plan.steps.iter().filter(|step| has_failed(step)).count() {
             0 => Ok(()),
@@ -70,15 +78,17 @@ impl Writer<'_> {
         }
     }
 
-    fn print(&self, title: &str, steps: &[Step<'_>]) -> Result<(), Failure> {
+    fn print(&self, title: &str, steps: &[Step<'_>], warnings: &[String]) -> Result<(), Failure> {
         let json = || {
             let mut fields = self.fields.clone();
             fields["undo_revision"] = self.undo_revision.into();
+            fields["warnings"] = json!(self.warnings);
             fields["keys"] = steps.iter().map(step_json).collect();
             fields
         };
         self.console.print(json, || {
-            title.to_owned() + &steps_text(steps, self.layout, self.options.list_keys)
+            let text = title.to_owned() + &steps_text(steps, self.layout, self.options.list_keys);
+            warnings.iter().fold(text, |text, warning| text + "\nWarning: " + warning)
         })
     }
 }
@@ -103,6 +113,10 @@ fn step_json(step: &Step<'_>) -> Value {
         Outcome::ValueLost => ("value_lost", None),
         Outcome::DeletedInGap => ("deleted_in_gap", None),
         Outcome::TimeUnknown => ("time_unknown", None),
+        Outcome::Omitted(Omission::Leased) => ("leased", None),
+        Outcome::Omitted(Omission::OwnedPod) => ("owned_pod", None),
+        Outcome::Omitted(Omission::DeletedAgain) => ("deleted_again", None),
+        Outcome::Omitted(Omission::Orphan) => ("orphan", None),
         Outcome::Done => ("done", None),
         Outcome::Conflict => ("conflict", None),
         Outcome::Refused(status) => ("refused", Some(status.message())),

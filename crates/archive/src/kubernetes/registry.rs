@@ -1,0 +1,169 @@
+//! The keys of Kubernetes: `PREFIX/RESOURCE/NAMESPACE/NAME`, without a namespace for objects of the whole cluster.
+
+use std::fmt;
+use std::str::FromStr;
+
+use crate::KeyRange;
+
+pub(super) const NAMESPACES: &str = "namespaces";
+pub(super) const DEFINITIONS: &str = "apiextensions.k8s.io/customresourcedefinitions";
+
+/// The keys below an API server's `--etcd-prefix`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Registry {
+    /// Begins and ends with a slash.
+    prefix: String,
+}
+
+/// The parts of a key. All are empty for a key that is not of Kubernetes.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct Path<'a> {
+    /// Such as `pods`, `services/specs` or `example.com/widgets`.
+    pub(super) resource: &'a str,
+    pub(super) namespace: Option<&'a str>,
+    pub(super) name: &'a str,
+}
+
+impl Default for Registry {
+    fn default() -> Self {
+        Self::new("/registry/")
+    }
+}
+
+impl Registry {
+    /// Adds the outer slashes, as the API server does.
+    pub fn new(prefix: &str) -> Self {
+        Self { prefix: format!("/{}/", prefix.trim_matches('/')).replace("//", "/") }
+    }
+
+    /// All keys of Kubernetes.
+    pub fn range(&self) -> KeyRange {
+        KeyRange { key: self.prefix.clone().into(), is_prefix: true }
+    }
+
+    /// Whether the key belongs to Kubernetes.
+    pub fn contains(&self, key: &[u8]) -> bool {
+        key.starts_with(self.prefix.as_bytes())
+    }
+
+    /// The kind of a key's object, named as for kubectl, such as `pods` or `widgets.example.com`.
+    pub fn kind(&self, key: &[u8]) -> String {
+        let resource = self.path(key).resource;
+        match resource.split_once('/') {
+            Some(("services", "specs")) => "services".to_owned(),
+            Some(("services", plural)) => plural.to_owned(),
+            Some((group, plural)) => format!("{plural}.{group}"),
+            None => resource.to_owned(),
+        }
+    }
+
+    pub(crate) fn is_definition(&self, key: &[u8]) -> bool {
+        self.path(key).resource == DEFINITIONS
+    }
+
+    pub(super) fn path<'a>(&self, key: &'a [u8]) -> Path<'a> {
+        let parse = || {
+            let text = str::from_utf8(key).ok()?.strip_prefix(&self.prefix)?;
+            let (first, mut rest) = text.split_once('/')?;
+            // The name of a group has a dot.
+            if first.contains('.') || first == "services" {
+                rest = rest.split_once('/')?.1;
+            }
+            let (namespace, name) = rest.split_once('/').unzip();
+            let resource = &text[..text.len() - rest.len() - 1];
+            Some(Path { resource, namespace, name: name.unwrap_or(rest) })
+        };
+        parse().unwrap_or_default()
+    }
+
+    /// The key of an object without a namespace.
+    pub(super) fn key(&self, resource: &str, name: &str) -> Vec<u8> {
+        format!("{}{resource}/{name}", self.prefix).into_bytes()
+    }
+
+    /// The key of the object's definition. For a built-in kind, that key does not exist.
+    pub(super) fn definition_of(&self, key: &[u8]) -> Vec<u8> {
+        self.key(DEFINITIONS, &self.kind(key))
+    }
+
+    pub(super) fn namespace_of(&self, key: &[u8]) -> Option<Vec<u8>> {
+        self.path(key).namespace.map(|name| self.key(NAMESPACES, name))
+    }
+}
+
+impl fmt::Display for Registry {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.prefix.escape_debug().fmt(f)
+    }
+}
+
+/// The object whose deletion is to be undone.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Subject {
+    /// `namespace/NAME`
+    Namespace(String),
+    /// `crd/PLURAL.GROUP`
+    Definition(String),
+}
+
+/// The text names neither a namespace nor a definition.
+#[derive(Debug, thiserror::Error)]
+#[error("expected namespace/NAME or crd/PLURAL.GROUP, such as crd/widgets.example.com")]
+pub struct InvalidSubject;
+
+impl Subject {
+    pub(super) fn key(&self, registry: &Registry) -> Vec<u8> {
+        match self {
+            Self::Namespace(name) => registry.key(NAMESPACES, name),
+            Self::Definition(name) => registry.key(DEFINITIONS, name),
+        }
+    }
+}
+
+impl FromStr for Subject {
+    type Err = InvalidSubject;
+
+    fn from_str(text: &str) -> Result<Self, InvalidSubject> {
+        let (kind, name) = text.split_once('/').ok_or(InvalidSubject)?;
+        let is_valid = name.chars().all(|it| matches!(it, 'a'..='z' | '0'..='9' | '-' | '.'));
+        match kind.trim_end_matches(".apiextensions.k8s.io") {
+            _ if name.is_empty() || !is_valid => Err(InvalidSubject),
+            "ns" | "namespace" | "namespaces" => Ok(Self::Namespace(name.to_owned())),
+            "crd" | "crds" | "customresourcedefinition" if name.contains('.') => {
+                Ok(Self::Definition(name.to_owned()))
+            }
+            _ => Err(InvalidSubject),
+        }
+    }
+}
+
+impl fmt::Display for Subject {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Namespace(name) => write!(f, "namespace/{name}"),
+            Self::Definition(name) => write!(f, "crd/{name}"),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn resource_is_not_taken_for_a_namespace() {
+        let registry = Registry::new("registry");
+        for (key, kind, namespace) in [
+            ("/registry/pods/shop/a", "pods", Some("shop")),
+            ("/registry/namespaces/shop", "namespaces", None),
+            ("/registry/services/specs/shop/a", "services", Some("shop")),
+            ("/registry/example.com/shop/a", "shop.example.com", None),
+            ("/registry/example.com/widgets/shop/a", "widgets.example.com", Some("shop")),
+            ("/registry/health", "", None),
+            ("/registry2/pods/shop/a", "", None),
+        ] {
+            assert_eq!(registry.kind(key.as_bytes()), kind);
+            assert_eq!(registry.path(key.as_bytes()).namespace, namespace);
+        }
+    }
+}
