@@ -91,8 +91,9 @@ async fn snapshot_arrives_complete_within_the_rate_limit() {
 async fn snapshot_can_be_sent_again_after_a_broken_connection() {
     let (mut a, mut b, relay) = pair().await;
     a.wait_connected().await;
-    a.source.set(Arc::new(ExportAction::Return(state(2048))));
-    relay.set(Mode::CutAfter(1 << 20));
+    a.source.set(Arc::new(ExportAction::Return(state(4096))));
+    // Far from the end, because a snapshot whose last piece is in the buffers counts as arrived.
+    relay.set(Mode::CutAfter(64 << 10));
     a.send(vec![snapshot(40)]);
     assert!(!snapshot_result(&mut a).await);
     assert_eq!(a.metric("etcd_network_snapshot_send_failures"), 1);
