@@ -357,7 +357,10 @@ impl Actor for WatchHub {
     fn start(&mut self, context: &mut Context<Self>) {
         self.watch_blocked_streams(context);
         context.run_interval(self.progress_interval, Self::notify_progress);
-        context.run_interval(LAG_INTERVAL, Self::publish_lag);
+        context.run_interval(LAG_INTERVAL, |hub, context| {
+            hub.core.forget_reads();
+            hub.publish_lag(context);
+        });
     }
 
     fn step(&mut self, context: &mut Context<Self>) {

@@ -9,6 +9,7 @@ use castd_proto::etcdserverpb::ResponseHeader;
 use super::encode::{EncodedHeader, RESPONSE_EVENTS_BYTES};
 use super::metrics::{HubMetrics, ShardMetrics};
 use super::paged_slab::PagedSlab;
+use super::recent_reads::RecentReads;
 use super::run_queue::{QueueKind, RunQueues};
 use super::store_read::{StoreEvents, StoreRead};
 use super::stream::{RequiredRoom, Stream, WatcherGroup};
@@ -96,6 +97,7 @@ pub(super) struct HubCore {
     pub(super) ranges: WatchedRanges,
     pub(super) groups: PagedSlab<WatcherGroup>,
     pub(super) run_queues: RunQueues,
+    pub(super) recent_reads: RecentReads,
     /// Slots of the streams whose progress request is due at a revision that the hub has not
     /// reached yet.
     pub(super) deferred_progress: Vec<u32>,
@@ -123,6 +125,7 @@ impl HubCore {
             ranges: WatchedRanges::new(settings.log_bytes),
             groups: PagedSlab::new(),
             run_queues: RunQueues::default(),
+            recent_reads: RecentReads::default(),
             deferred_progress: Vec::new(),
             compact_revision: view.compact_revision(),
             term: view.applied_term(),
@@ -131,6 +134,11 @@ impl HubCore {
             events_header: EncodedHeader::new(&settings.header(0, 0)),
             metrics,
         }
+    }
+
+    /// Frees the events that were read for resuming watchers.
+    pub fn forget_reads(&mut self) {
+        self.recent_reads = RecentReads::default();
     }
 
     /// Sets the compact revision: older events can no longer be read.
@@ -258,6 +266,7 @@ impl HubCore {
         self.view = view;
         self.metrics.set_revision(self.view.revision());
         self.ranges.clear_logs();
+        self.forget_reads();
         let group_slots: Vec<u32> = self.groups.iter().map(|(group_slot, _)| group_slot).collect();
         for group_slot in group_slots {
             self.enqueue(group_slot, previous_revision + 1, true);

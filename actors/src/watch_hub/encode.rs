@@ -148,6 +148,23 @@ impl EncodedEvents {
         Self { deferred: (count > 0).then(|| Arc::new((filter, count))), ..Self::default() }
     }
 
+    /// The events from this revision on. Their bytes are shared.
+    pub(super) fn since(&self, revision: i64) -> Self {
+        let (before, rest) =
+            self.ends.split_at(self.ends.partition_point(|(_, it)| *it < revision));
+        let start = before.last().map_or(0, |(end, _)| *end);
+        Self {
+            bytes: self.bytes.slice(start..),
+            ends: rest.iter().map(|(end, revision)| (end - start, *revision)).collect(),
+            revisions: rest.chunk_by(|a, b| a.1 == b.1).count(),
+            deferred: self.deferred.clone().filter(|it| it.0.revision >= revision),
+        }
+    }
+
+    pub(super) fn memory_bytes(&self) -> usize {
+        self.bytes.len() + size_of_val(&self.ends[..])
+    }
+
     /// The revision of the last event, if there are events.
     pub(super) fn last_revision(&self) -> Option<i64> {
         let deferred = self.deferred.as_deref().map(|(filter, _)| filter.revision);

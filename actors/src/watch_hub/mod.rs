@@ -40,6 +40,7 @@ mod pace;
 mod paged_slab;
 pub mod prefix;
 mod range_index;
+mod recent_reads;
 mod requests;
 mod run_queue;
 mod serve;

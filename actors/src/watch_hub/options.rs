@@ -4,7 +4,7 @@ use castd_proto::etcdserverpb::WatchCreateRequest;
 use castd_proto::etcdserverpb::watch_create_request::FilterType;
 
 /// Options of a watch request that change which events are sent, or how.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(super) struct WatchOptions {
     pub(super) prev_kv: bool,
     pub(super) no_put: bool,

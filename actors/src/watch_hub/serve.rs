@@ -209,14 +209,17 @@ impl HubCore {
             limits: self.settings.read_limits,
             response_bytes_max: self.settings.response_bytes_max,
         };
-        let from_disk = self.streams[slot].from_disk.take();
-        if let Some(found) = from_disk.filter(|found| read.gives(found)) {
-            return Ok((found.events, found.end_revision));
+        let from_disk = self.streams[slot].from_disk.take().filter(|found| read.gives(found));
+        if let Some(shared) = self.recent_reads.get(group.range, &read) {
+            return Ok(shared);
         }
-        match read.run(None) {
-            Ok(read) => Ok((read.events, read.end_revision)),
-            Err(NotInMemory) => Err(Box::new(read)),
-        }
+        let found = match from_disk.map_or_else(|| read.run(None), |found| Ok(*found)) {
+            Ok(found) => found,
+            Err(NotInMemory) => return Err(Box::new(read)),
+        };
+        let result = (found.events.clone(), found.end_revision);
+        self.recent_reads.insert(group.range, &read, found, self.settings.log_bytes / 4);
+        Ok(result)
     }
 
     /// Adds the current delivery for the watchers that do not have it, as far as the chunk has

@@ -23,9 +23,9 @@ pub(super) struct StoreRead {
 /// The result of a [`StoreRead`].
 #[derive(Debug)]
 pub(super) struct StoreEvents {
-    range: KeyRange,
-    next_revision: i64,
-    options: WatchOptions,
+    pub(super) range: KeyRange,
+    pub(super) next_revision: i64,
+    pub(super) options: WatchOptions,
     pub(super) events: EncodedEvents,
     /// The events are complete up to this revision.
     pub(super) end_revision: i64,

@@ -3,7 +3,7 @@
 //! There are two ways to find them. *Backward*: from each key's newest change in the index,
 //! along the records' links to the previous change. The cost depends on the changes of the
 //! range only. *Forward*: scan the log from the first revision on. The cost depends on all
-//! changes, but is small for each. Backward is tried first where the range has few keys, and
+//! changes, but is small for each. Backward is tried first, and
 //! abandoned as soon as its changes turn out to be many.
 
 use std::collections::BinaryHeap;
@@ -15,7 +15,7 @@ use super::view::View;
 use crate::block_file::{MayWait, NotInMemory};
 use crate::{KeyRange, Revision};
 
-/// Most keys, and most changes, that are read backward.
+/// Most changes that are read backward.
 const BACKWARD_MAX: usize = 1024;
 
 /// This many changes are always tried backward: a single revision may have any number of records.
@@ -64,17 +64,28 @@ impl View {
         limits: PieceLimits,
         wait: Option<MayWait>,
     ) -> Result<Changes, NotInMemory> {
-        let left = self.revision - from + 1;
-        if left <= 0 {
+        if from > self.revision {
             return Ok(Changes { records: Vec::new(), next: from });
         }
-        let left = usize::try_from(left).unwrap_or(usize::MAX);
+        let left = self.count_records(from, BACKWARD_MAX * BACKWARD_COST);
         // Low enough that an abandoned attempt costs little compared to the forward scan.
         let max = BACKWARD_MAX.min(left / BACKWARD_COST + BACKWARD_MIN).min(limits.records / 4);
         match self.backward(range, from, max) {
             Some(records) => self.first_piece(records, limits, wait),
             None => self.forward(range, from, limits, wait),
         }
+    }
+
+    /// The number of records from revision `from` on. Stops counting at `enough`.
+    fn count_records(&self, from: i64, enough: usize) -> usize {
+        let (from, mut count) = (Revision::start_of(from), 0);
+        for LogBlock { block, .. } in self.log.blocks_from(from) {
+            count += block.len() - if count == 0 { block.lower_bound(from) } else { 0 };
+            if count >= enough {
+                break;
+            }
+        }
+        count
     }
 
     /// A revision, `from` or later, before which `range` has no change that `is_wanted` accepts from `from`
@@ -88,12 +99,10 @@ impl View {
         is_wanted: impl Fn(&Record) -> bool,
     ) -> i64 {
         let end = from.max(self.revision + 1);
-        // The log may be cheaper than the index, as whole blocks can be skipped.
-        let left = usize::try_from(end - from).unwrap_or(usize::MAX);
-        let keys_max = left.min(records_max / BACKWARD_COST);
+
         // The index lacks the keys that were deleted at the compact revision.
         if from > self.compact_revision
-            && self.newest_changes(range, from, keys_max).is_some_and(|heads| heads.is_empty())
+            && self.index.changed_since(range, from, 0).is_some_and(|heads| heads.is_empty())
         {
             return end;
         }
@@ -119,21 +128,24 @@ impl View {
     }
 
     /// All changes of `range` from `from` on, without their values; `None` when there are more than
-    /// `max` of them, by count or by estimate, or more than `max` keys.
+    /// `max` of them, by count or by estimate.
     pub(super) fn backward(&self, range: &KeyRange, from: i64, max: usize) -> Option<Vec<Record>> {
         let first = from.max(self.compact_revision + 1);
-        let mut heads = self.newest_changes(range, first, max)?;
-        let mut records = Vec::new();
+        // A deleted key is in the index until its deletion is compacted.
+        let mut heads = BinaryHeap::from(self.index.changed_since(range, first, max)?);
+        // The number of keys is known, so only their repeated changes are extrapolated.
+        let (mut records, mut repeats, repeats_max) =
+            (Vec::new(), 0, max.checked_sub(heads.len())?);
         while let Some(mut head) = heads.peek_mut() {
             let is_estimate_due = records.len() % ESTIMATE_INTERVAL == ESTIMATE_INTERVAL - 1;
             if records.len() >= max
-                || is_estimate_due && self.will_exceed(max, records.len(), *head, from)
+                || is_estimate_due && self.will_exceed(repeats_max, repeats, *head, from)
             {
                 return None;
             }
             let record = self.log.get_keys(*head)?;
             if record.previous.main >= first {
-                *head = record.previous;
+                (*head, repeats) = (record.previous, repeats + 1);
             } else {
                 PeekMut::pop(head);
             }
@@ -142,34 +154,6 @@ impl View {
         records.extend(self.changes_at_compact_revision(range, from).into_iter().rev());
         records.reverse();
         Some(records)
-    }
-
-    /// The newest change of every key of `range` that changed since `from`; `None` when the range
-    /// has more than `max` keys. A deleted key is in the index until its deletion is compacted.
-    fn newest_changes(
-        &self,
-        range: &KeyRange,
-        from: i64,
-        max: usize,
-    ) -> Option<BinaryHeap<Revision>> {
-        let mut heads = BinaryHeap::new();
-        if let KeyRange::Single(key) = range {
-            let entry = self.index.get(key);
-            heads.extend(entry.map(|entry| entry.revision).filter(|head| head.main >= from));
-            return Some(heads);
-        }
-        if self.index.count(range) > max as u64 {
-            return None;
-        }
-        for (seen, (_, entry)) in self.index.iter_range(range).enumerate() {
-            if seen >= max {
-                return None;
-            }
-            if entry.revision.main >= from {
-                heads.push(entry.revision);
-            }
-        }
-        Some(heads)
     }
 
     /// Whether there are probably more than `max` changes since `from`: extrapolates from the

@@ -242,10 +242,11 @@ fn frequent_changes_are_read_forward_in_pieces() {
 }
 
 #[test]
-fn range_of_many_keys_is_read_forward() {
+fn range_of_many_keys_is_read_backward_if_few_have_changed() {
     let view = filled(20_000, 1000);
     let all = KeyRange::From(Bytes::from_static(b"\0"));
-    assert!(view.backward(&all, 19_990, 1000).is_none());
+    assert_eq!(view.backward(&all, 19_990, 1000).map(|all| all.len()), Some(12));
+    assert!(view.backward(&all, 10_000, 1000).is_none());
     assert_eq!(changes(&view, &all, 19_990).records.len(), 12);
     assert_eq!(changes(&view, &all, 30_000).next, 30_000);
 }

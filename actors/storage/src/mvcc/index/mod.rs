@@ -104,6 +104,19 @@ impl Index {
         self.root.find(key).map(|(leaf, at)| leaf.entries[at])
     }
 
+    /// The newest change of each key of `range` that has changed since revision `from`. Skips the nodes without such
+    /// a key, so the size of the range does not matter. `None` if there are more than about `max` of these keys.
+    pub(super) fn changed_since(
+        &self,
+        range: &KeyRange,
+        from: i64,
+        max: usize,
+    ) -> Option<Vec<Revision>> {
+        // The two outer leaves may have changed only outside of the range.
+        let (mut found, mut budget) = (Vec::new(), max.saturating_add(2));
+        self.root.find_changed(range, from, &mut budget, &mut found).map(|()| found)
+    }
+
     /// The index's own copy of a long key.
     pub(super) fn shared_key(&self, key: &[u8]) -> Option<SharedKey> {
         let (leaf, at) = is_long_key(key).then(|| self.root.find(key))??;

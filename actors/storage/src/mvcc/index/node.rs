@@ -5,6 +5,7 @@ use std::sync::Arc;
 use super::Entry;
 use super::packed::{PackedKeys, make_room};
 use crate::mvcc::shared_key::SharedKey;
+use crate::{KeyRange, Revision};
 
 /// Most entries in a leaf.
 pub(super) const LEAF_MAX: usize = 64;
@@ -21,6 +22,8 @@ pub(super) enum Node {
 pub(super) struct Leaf {
     pub(super) keys: PackedKeys,
     pub(super) entries: Vec<Entry>,
+    /// See [`Node::newest`].
+    newest: i64,
 }
 
 #[derive(Clone, Debug)]
@@ -31,6 +34,8 @@ pub(super) struct Inner {
     pub(super) children: Vec<Arc<Node>>,
     /// Number of live keys below each child.
     pub(super) live: Vec<u64>,
+    /// See [`Node::newest`].
+    newest: i64,
 }
 
 /// The new right half of a node that was split, with the key that separates it from the left.
@@ -55,7 +60,46 @@ impl Node {
         let mut separators = PackedKeys::default();
         separators.push(separator);
         let live = vec![left.live(), right.live()];
-        Self::Inner(Inner { separators, children: vec![left, right], live })
+        let newest = left.newest().max(right.newest());
+        Self::Inner(Inner { separators, children: vec![left, right], live, newest })
+    }
+
+    /// No key below this node has a later mod revision.
+    fn newest(&self) -> i64 {
+        let (Self::Leaf(Leaf { newest, .. }) | Self::Inner(Inner { newest, .. })) = self;
+        *newest
+    }
+
+    /// See [`super::Index::changed_since`]. `budget` is the number of leaves and keys that may still be found.
+    pub(super) fn find_changed(
+        &self,
+        range: &KeyRange,
+        from: i64,
+        budget: &mut usize,
+        found: &mut Vec<Revision>,
+    ) -> Option<()> {
+        match self {
+            _ if self.newest() < from => {}
+            Self::Leaf(leaf) => {
+                let before = found.len();
+                for (at, entry) in leaf.entries.iter().enumerate() {
+                    if entry.revision.main >= from && range.contains(leaf.keys.get(at)) {
+                        found.push(entry.revision);
+                    }
+                }
+                *budget = budget.checked_sub((found.len() - before).max(1))?;
+            }
+            Self::Inner(inner) => {
+                let last = match range {
+                    KeyRange::Single(end) | KeyRange::Between(_, end) => inner.child_of(end),
+                    KeyRange::From(_) => inner.children.len() - 1,
+                };
+                for at in inner.child_of(range.start())..=last {
+                    inner.children[at].find_changed(range, from, budget, found)?;
+                }
+            }
+        }
+        Some(())
     }
 
     pub(super) fn live(&self) -> u64 {
@@ -139,11 +183,13 @@ impl Leaf {
                 let before = self.entries[at];
                 let after = make(Some(before));
                 self.entries[at] = after;
+                self.newest = self.newest.max(after.revision.main);
                 return Updated { before: Some(before), after, split: None };
             }
             Err(at) => at,
         };
         let after = make(None);
+        self.newest = self.newest.max(after.revision.main);
         self.keys.insert(at, key);
         make_room(&mut self.entries, 1, 8);
         self.entries.insert(at, after);
@@ -155,8 +201,11 @@ impl Leaf {
             return None;
         }
         let middle = split_point(inserted, self.entries.len());
-        let right =
-            Leaf { keys: self.keys.split_off(middle), entries: self.entries.split_off(middle) };
+        let right = Leaf {
+            keys: self.keys.split_off(middle),
+            entries: self.entries.split_off(middle),
+            newest: self.newest,
+        };
         self.entries.shrink_to_fit();
         let separator = right.keys.to_shared(0);
         Some((separator, Arc::new(Node::Leaf(right))))
@@ -178,6 +227,7 @@ impl Inner {
     fn update(&mut self, key: &[u8], make: impl FnOnce(Option<Entry>) -> Entry) -> Updated {
         let at = self.child_of(key);
         let mut updated = Arc::make_mut(&mut self.children[at]).update(key, make);
+        self.newest = self.newest.max(updated.after.revision.main);
         let Some((separator, right)) = updated.split.take() else {
             let was_live = updated.before.is_some_and(|before| before.is_live());
             self.live[at] += u64::from(updated.after.is_live());
@@ -202,6 +252,7 @@ impl Inner {
             separators: right_separators,
             children: self.children.split_off(middle),
             live: self.live.split_off(middle),
+            newest: self.newest,
         };
         Some((separator, Arc::new(Node::Inner(right))))
     }
@@ -233,12 +284,14 @@ impl Inner {
         self.separators.remove(left);
         let split = match (Arc::make_mut(&mut self.children[left]), &*right) {
             (Node::Leaf(left), Node::Leaf(right)) => {
+                left.newest = left.newest.max(right.newest);
                 left.keys.append(&right.keys);
                 make_room(&mut left.entries, right.entries.len(), 0);
                 left.entries.extend_from_slice(&right.entries);
                 left.split(0)
             }
             (Node::Inner(left), Node::Inner(right)) => {
+                left.newest = left.newest.max(right.newest);
                 left.separators.push(&separator);
                 left.separators.append(&right.separators);
                 left.children.extend(right.children.iter().cloned());

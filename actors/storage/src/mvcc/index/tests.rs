@@ -57,6 +57,15 @@ fn check(index: &Index, model: &BTreeMap<Vec<u8>, Entry>) {
     assert_eq!(index.live(), model.values().filter(|entry| entry.is_live()).count() as u64);
     let own_bytes = model.keys().map(|key| IndexMemory::of_key(key).own_bytes());
     assert_eq!(index.memory().own_bytes(), own_bytes.sum::<u64>());
+    let range = KeyRange::Between("key/000300".into(), "key/001500".into());
+    for from in model.values().step_by(model.len() / 8 + 1).map(|entry| entry.revision.main) {
+        let changed =
+            model.iter().filter(|(key, it)| range.contains(key) && it.revision.main >= from);
+        assert_eq!(
+            index.changed_since(&range, from, usize::MAX),
+            Some(changed.map(|(_, it)| it.revision).collect())
+        );
+    }
     let sizes = leaf_sizes(&index.root);
     assert!(sizes.len() == 1 || !sizes.contains(&0), "empty leaf: {sizes:?}");
 }
