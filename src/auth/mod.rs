@@ -6,9 +6,11 @@
 
 mod jwt;
 mod passwords;
+mod verifier;
 
 pub use jwt::{JwtKey, JwtOptions};
 pub use passwords::Passwords;
+pub(crate) use verifier::LoginLimits;
 
 /// How tokens are made and verified.
 #[derive(Debug)]

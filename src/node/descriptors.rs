@@ -1,7 +1,5 @@
 //! The file descriptor limit of the process, and how connections share it.
 
-use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
-
 use crate::server::ConnectionLimits;
 
 /// Number of descriptors that client connections cannot use. The same as in etcd.
@@ -41,22 +39,6 @@ const RESERVED_PER_THREAD: u64 = 4;
 pub struct TooFewDescriptors {
     limit: u64,
     reserved: u64,
-}
-
-/// Raises the soft limit to the hard limit, as the Go runtime does for etcd. Returns the new
-/// limit; `None` is unlimited.
-pub(super) fn raise_limit() -> Option<u64> {
-    let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
-    if current == maximum {
-        return current;
-    }
-    match setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum }) {
-        Ok(()) => maximum,
-        Err(error) => {
-            tracing::warn!(%error, "failed to raise the limit of file descriptors");
-            current
-        }
-    }
 }
 
 /// The concurrent requests to a peer that runs etcd, without borrowing from clients. Each takes a descriptor, and a low limit

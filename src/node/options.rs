@@ -30,7 +30,7 @@ pub(super) fn server_options(config: &Config, plan: &Plan) -> Result<ServerOptio
             extensive_metrics: config.metrics == MetricsDetail::Extensive,
             accepts_certificates: config.tls.client.client_cert_auth,
             tokens: Arc::new(tokens(&config.auth.tokens)?),
-            passwords: Arc::new(Passwords::new(config.auth.bcrypt_cost)),
+            passwords: Arc::new(Passwords::with_limits(config.auth.bcrypt_cost, plan.logins)),
         },
         http: HttpOptions {
             cors_origins: config.cors_origins.clone(),

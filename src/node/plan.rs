@@ -12,6 +12,7 @@ use castd_actors::raft_node::RaftBudgets;
 
 use super::descriptors::{self, TooFewDescriptors};
 use super::memory;
+use crate::auth::LoginLimits;
 use crate::config::Config;
 use crate::server::{ConnectionLimits, ServerOptions};
 use crate::services::{KeyBudget, ServiceBudgets};
@@ -25,6 +26,11 @@ const THREAD_BYTES: u64 = MIB / 4;
 /// Each network or watch thread needs this much of the memory limit, and of the limit of open files.
 const MEMORY_PER_THREAD: u64 = 16 * MIB;
 const FILES_PER_THREAD: u64 = 128;
+
+/// The most threads for handshakes, and for passwords. Both have a low priority, and work only when clients connect.
+const CONNECTING_THREADS_MAX: usize = 8;
+/// Each login that waits needs this much of the memory limit, which is about eight times its size.
+const MEMORY_PER_LOGIN: u64 = 32 << 10;
 
 /// The weights of the queues and caches.
 const CACHE_WEIGHT: u64 = 2;
@@ -63,7 +69,7 @@ impl Resources {
         Self {
             memory_bytes: memory::limit_bytes(),
             cores: config.cores.unwrap_or_else(own_cores),
-            open_files: descriptors::raise_limit(),
+            open_files: castd_common::os::raise_open_files_limit(),
             cache_bytes: config.memory_budget,
             max_request_bytes: config.max_request_bytes,
             quota_bytes: config.quota_backend_bytes,
@@ -78,6 +84,9 @@ pub(super) struct Plan {
     /// With 0, the network shares the consensus thread.
     pub(super) network_threads: usize,
     pub(super) watch_threads: WatchThreads,
+    /// For the TLS handshakes of clients.
+    pub(super) handshake_threads: usize,
+    pub(super) logins: LoginLimits,
     pub(super) cache_bytes: u64,
     pub(super) actors: Budgets,
     pub(super) services: ServiceBudgets,
@@ -142,9 +151,13 @@ impl Plan {
         let backups = (memory / (512 * MIB)).clamp(4, 32) as usize;
         let compacted_views = (memory / (512 * MIB)).clamp(3, 16) as usize;
         let window = u32::try_from(memory / 512).unwrap_or(u32::MAX);
+        let connecting_threads = network_threads.clamp(1, CONNECTING_THREADS_MAX);
+        let waiting_max = (memory / MEMORY_PER_LOGIN).clamp(1 << 10, 1 << 17) as usize;
         Self {
             resources,
             network_threads,
+            handshake_threads: connecting_threads,
+            logins: LoginLimits { threads: connecting_threads, waiting_max },
             watch_threads,
             cache_bytes,
             actors,

@@ -172,7 +172,8 @@ async fn run_member(config: Config, is_taken_over: bool) -> Result<StopReason, R
     }
     let member_dir = config.member_dir();
     let mut options = server_options(&config, &plan).map_err(RunError::Listen)?;
-    let dialer = tls::configure(&config, &mut options).map_err(RunError::Tls)?;
+    let dialer =
+        tls::configure(&config, plan.handshake_threads, &mut options).map_err(RunError::Tls)?;
     // Before the ports are bound, so that members that start together do not wait for each other.
     check_before_migration(&config, &dialer).await?;
     // Bind first: a port in use fails before anything is written, and requests of other members

@@ -22,7 +22,11 @@ const HTTP_1: [&str; 1] = ["http/1.1"];
 ///
 /// # Errors
 /// When a file is missing or invalid.
-pub(super) fn configure(config: &Config, options: &mut ServerOptions) -> Result<Dialer, String> {
+pub(super) fn configure(
+    config: &Config,
+    client_threads: usize,
+    options: &mut ServerOptions,
+) -> Result<Dialer, String> {
     let dir = |kind| generated_dir(config, kind);
     let mut client = config.tls.client.clone();
     if config.tls.client_auto {
@@ -39,16 +43,16 @@ pub(super) fn configure(config: &Config, options: &mut ServerOptions) -> Result<
     {
         peer.server_name = Some(domain.clone());
     }
-    let acceptor = |tls: &TlsOptions, protocols: &[&str], checks_address| {
+    let acceptor = |tls: &TlsOptions, protocols: &[&str], checks_address, threads: usize| {
         if tls.server.is_none() {
             return Ok(None);
         }
-        let tls = Tls::new(Acceptor::new(tls, protocols)?, checks_address);
+        let tls = Tls::with_threads(Acceptor::new(tls, protocols)?, checks_address, threads);
         tls.map(Some).map_err(|error| format!("cannot start a thread: {error}"))
     };
-    options.client_tls = acceptor(&client, &HTTP, false)?;
-    options.metrics_tls = acceptor(&client, &HTTP_1, !config.tls.skip_client_address)?;
-    options.peer_tls = acceptor(&peer, &HTTP, !config.tls.skip_peer_address)?;
+    options.client_tls = acceptor(&client, &HTTP, false, client_threads)?;
+    options.metrics_tls = acceptor(&client, &HTTP_1, !config.tls.skip_client_address, 1)?;
+    options.peer_tls = acceptor(&peer, &HTTP, !config.tls.skip_peer_address, 1)?;
     let members = config.initial_cluster.members().values().flatten();
     let uses_tls = peer.server.is_some()
         || peer.trusted_ca.is_some()
@@ -72,7 +76,7 @@ pub(super) async fn check(config: &Config) -> Result<Dialer, String> {
     let mut config = config.clone();
     config.tls.client_auto = false;
     config.tls.peer.skip_server_verification |= std::mem::take(&mut config.tls.peer_auto);
-    configure(&config, &mut ServerOptions::default())
+    configure(&config, 1, &mut ServerOptions::default())
 }
 
 fn generated_dir(config: &Config, kind: &str) -> PathBuf {

@@ -115,6 +115,7 @@ pub fn run(args: impl IntoIterator<Item = OsString>) -> ExitCode {
             return ExitCode::FAILURE;
         }
     };
+    castd_common::os::raise_open_files_limit();
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();
     cli::finish(runtime.map_err(Failure::from).and_then(|runtime| {
         let result = runtime.block_on(async {

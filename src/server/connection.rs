@@ -201,7 +201,7 @@ pub(super) async fn negotiate(
         },
     };
     match tls {
-        Some(tls) => tls.accept(role, socket, remote, timeout(HANDSHAKE_TIMEOUT)).await,
+        Some(tls) => tls.accept(role, socket, remote, || timeout(HANDSHAKE_TIMEOUT)).await,
         None => Some((socket, None)),
     }
 }

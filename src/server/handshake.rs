@@ -1,7 +1,10 @@
 //! TLS handshakes.
 //!
-//! They run on a thread of their own: signing takes up to a millisecond, which would delay the
+//! They run on threads of their own: signing takes up to a millisecond, which would delay the
 //! requests of others and, on small machines, raft.
+//!
+//! When thousands of clients connect at once, handshakes begin one at a time, and begun handshakes go first. Otherwise
+//! all would finish late, when their clients have given up. A client queues only once it has sent its first bytes.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -13,6 +16,7 @@ use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
 use hickory_resolver::TokioResolver;
 use tokio::runtime::{Builder, Handle};
+use tokio::sync::Mutex;
 
 use super::listeners::Role;
 use super::socket::Socket;
@@ -20,23 +24,52 @@ use super::socket::Socket;
 /// Added to the nice value of the thread, so that raft and requests go first.
 const NICE: i32 = 5;
 
-/// Starts a thread with a runtime for TLS handshakes. It runs until the process exits.
-fn start_handshake_thread() -> io::Result<Handle> {
-    let runtime = Builder::new_current_thread().enable_all().build()?;
-    let handle = runtime.handle().clone();
-    std::thread::Builder::new().name("tls-handshake".to_owned()).spawn(move || {
-        lower_priority(NICE);
-        runtime.block_on(std::future::pending::<()>());
-    })?;
-    Ok(handle)
+/// A thread for handshakes. It runs until the process exits.
+#[derive(Debug)]
+struct HandshakeThread {
+    runtime: Handle,
+    /// The queue of the handshakes that have not begun.
+    turn: Mutex<()>,
 }
 
-/// The TLS settings of listeners. Clones share the thread that makes their handshakes.
+impl HandshakeThread {
+    /// The network threads poll the clients' sockets, so only lookups need descriptors.
+    fn start(makes_lookups: bool) -> io::Result<Self> {
+        let mut builder = Builder::new_current_thread();
+        let runtime =
+            if makes_lookups { builder.enable_all() } else { builder.enable_time() }.build()?;
+        let handle = runtime.handle().clone();
+        std::thread::Builder::new().name("tls-handshake".to_owned()).spawn(move || {
+            lower_priority(NICE);
+            runtime.block_on(std::future::pending::<()>());
+        })?;
+        Ok(Self { runtime: handle, turn: Mutex::new(()) })
+    }
+
+    /// Returns after the earlier callers, when no begun handshake has work.
+    async fn wait_for_turn(&self) {
+        let _turn = self.turn.lock().await;
+        tokio::task::yield_now().await;
+    }
+}
+
+async fn before<T>(
+    timeout: impl Future<Output = ()>,
+    work: impl Future<Output = io::Result<T>>,
+) -> io::Result<T> {
+    tokio::select! {
+        biased;
+        result = work => result,
+        () = timeout => Err(io::Error::new(io::ErrorKind::TimedOut, "TLS handshake timeout")),
+    }
+}
+
+/// The TLS settings of listeners. Clones share the threads that make their handshakes.
 #[derive(Clone, Debug)]
 pub struct Tls {
     acceptor: Arc<Acceptor>,
     checks_address: bool,
-    thread: Handle,
+    threads: Arc<[HandshakeThread]>,
 }
 
 impl Tls {
@@ -46,38 +79,38 @@ impl Tls {
     /// # Errors
     /// When the thread for handshakes cannot be started.
     pub fn new(acceptor: Acceptor, checks_address: bool) -> io::Result<Self> {
-        Ok(Self { acceptor: Arc::new(acceptor), checks_address, thread: start_handshake_thread()? })
+        Self::with_threads(acceptor, checks_address, 1)
     }
 
-    /// Performs the TLS handshake, which fails when `timeout` completes first. Returns the
+    pub(crate) fn with_threads(
+        acceptor: Acceptor,
+        checks_address: bool,
+        count: usize,
+    ) -> io::Result<Self> {
+        let threads =
+            (0..count).map(|_| HandshakeThread::start(checks_address)).collect::<Result<_, _>>()?;
+        Ok(Self { acceptor: Arc::new(acceptor), checks_address, threads })
+    }
+
+    /// Performs the TLS handshake. A `timeout` limits the time before and after the queue. Returns the
     /// connection and the client's certificate, if it has one. Logs rejected connections with
     /// etcd's messages.
-    pub(super) async fn accept(
+    pub(super) async fn accept<T: Future<Output = ()> + Send + 'static>(
         &self,
         role: Role,
         socket: Socket,
         remote: Option<SocketAddr>,
-        timeout: impl Future<Output = ()> + Send + 'static,
+        timeout: impl Fn() -> T,
     ) -> Option<(Socket, Option<Certificate>)> {
-        let tls = self.clone();
+        let (tls, number) = (self.clone(), rand::random_range(0..self.threads.len()));
+        let (for_first_bytes, for_handshake) = (timeout(), timeout());
         let accepting = async move {
-            let (stream, certificate) = tls.acceptor.accept(socket).await?;
-            if let (true, Some(remote), Some(certificate)) =
-                (tls.checks_address, remote, &certificate)
-            {
-                check_address(certificate, remote.ip()).await?;
-            }
-            Ok((Socket::Tls(Box::new(stream)), certificate))
+            before(for_first_bytes, socket.check_open()).await?;
+            tls.threads[number].wait_for_turn().await;
+            // Boxed, so that a client in the queue needs little memory.
+            before(for_handshake, Box::pin(tls.shake_hands(socket, remote))).await
         };
-        let limited = async {
-            tokio::select! {
-                result = accepting => result,
-                () = timeout => {
-                    Err(io::Error::new(io::ErrorKind::TimedOut, "TLS handshake timeout"))
-                }
-            }
-        };
-        let result = self.thread.spawn(limited).await;
+        let result = self.threads[number].runtime.spawn(accepting).await;
         result
             .unwrap_or_else(|error| Err(io::Error::other(error)))
             .map_err(|error: io::Error| {
@@ -95,6 +128,20 @@ impl Tls {
                 }
             })
             .ok()
+    }
+
+    async fn shake_hands(
+        &self,
+        socket: Socket,
+        remote: Option<SocketAddr>,
+    ) -> io::Result<(Socket, Option<Certificate>)> {
+        socket.check_open().await?;
+        let (stream, certificate) = self.acceptor.accept(socket).await?;
+        if let (true, Some(remote), Some(certificate)) = (self.checks_address, remote, &certificate)
+        {
+            check_address(certificate, remote.ip()).await?;
+        }
+        Ok((Socket::Tls(Box::new(stream)), certificate))
     }
 }
 
@@ -172,5 +219,34 @@ mod tests {
             error.to_string(),
             "x509: certificate is valid for 10.0.0.1, 10.0.0.2, not 10.0.0.3"
         );
+    }
+
+    #[tokio::test]
+    async fn begun_handshake_goes_before_the_queue() {
+        let thread = Arc::new(HandshakeThread { runtime: Handle::current(), turn: Mutex::new(()) });
+        let steps = Arc::new(parking_lot::Mutex::new(Vec::new()));
+        let handshakes = (0..20).map(|client| {
+            let (thread, steps) = (Arc::clone(&thread), Arc::clone(&steps));
+            tokio::spawn(async move {
+                thread.wait_for_turn().await;
+                steps.lock().push(client);
+                // The client's answer.
+                tokio::spawn(async {}).await.unwrap();
+                steps.lock().push(client);
+            })
+        });
+        futures::future::try_join_all(handshakes).await.unwrap();
+        assert!(steps.lock().is_sorted(), "{steps:?}");
+    }
+
+    #[tokio::test]
+    async fn closed_socket_is_noticed_before_its_input_is_read() {
+        let (mut client, server) = std::os::unix::net::UnixStream::pair().unwrap();
+        io::Write::write_all(&mut client, b"hello").unwrap();
+        client.shutdown(std::net::Shutdown::Both).unwrap();
+        server.set_nonblocking(true).unwrap();
+        assert!(is_abandoned(
+            &Socket::Unix(server.try_into().unwrap()).check_open().await.unwrap_err()
+        ));
     }
 }

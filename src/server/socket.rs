@@ -28,6 +28,16 @@ impl Socket {
         matches!(self, Self::Tls(_))
     }
 
+    /// Waits for input. Fails if the client has closed its side, even before that input is read.
+    pub(super) async fn check_open(&self) -> io::Result<()> {
+        let ready = match self {
+            Self::Tcp(socket) => socket.ready(Interest::READABLE).await?,
+            Self::Unix(socket) => socket.ready(Interest::READABLE).await?,
+            Self::Tls(_) => return Ok(()),
+        };
+        if ready.is_read_closed() { Err(io::ErrorKind::UnexpectedEof.into()) } else { Ok(()) }
+    }
+
     /// Waits for the client's first byte, and leaves it unread.
     pub(super) async fn is_starting_tls(&self) -> io::Result<bool> {
         let mut first = [MaybeUninit::new(0)];

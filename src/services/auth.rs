@@ -1,7 +1,7 @@
 //! The Auth service: users, roles and logins.
 
 use castd_actors::auth::{AuthState, ORDERED_PERMISSIONS_MAX, Secret, split_token};
-use castd_actors::{Error, Outcome};
+use castd_actors::{Code, Error, Outcome};
 use castd_proto::etcdserverpb::internal_raft_request::Op;
 use castd_proto::etcdserverpb::{
     AuthDisableRequest, AuthDisableResponse, AuthEnableRequest, AuthEnableResponse,
@@ -210,10 +210,20 @@ pub(crate) async fn authenticate(
     request: AuthenticateRequest,
 ) -> ServiceResult<AuthenticateResponse> {
     let (name, password) = (request.name, Passwords::significant_part(request.password));
+    // Go's client logs in for each stream. It ends a watch for good at any of etcd's own errors.
+    log_in(&call, &name, &password).await.map_err(|error| match error {
+        ServiceError::Etcd(Error::TooManyRequests) => {
+            ServiceError::new(Code::Unavailable, "castd: too many requests wait for a login")
+        }
+        error => error,
+    })
+}
+
+async fn log_in(call: &Call, name: &str, password: &Secret) -> ServiceResult<AuthenticateResponse> {
     call.read_index().await?;
     loop {
-        let auth_revision = verify_password(&call, &name, &password).await?;
-        let (header, token) = create_token(&call, &name, auth_revision).await?;
+        let auth_revision = verify_password(call, name, password).await?;
+        let (header, token) = create_token(call, name, auth_revision).await?;
         // The user may have been deleted, or have a new password, since it was verified.
         if call.services.actors.view().cluster().auth.revision() == auth_revision {
             return Ok(AuthenticateResponse { header, token }.into());
@@ -230,15 +240,17 @@ async fn verify_password(call: &Call, name: &str, password: &Secret) -> Result<u
         _ if !auth.is_enabled() => return Err(Error::AuthNotEnabled.into()),
         Some(user) if user.no_password => Err(Error::NoPasswordUser),
         Some(user) => {
-            let passwords = &call.services.options.passwords;
-            let is_valid = passwords.verify(password.clone(), user, auth.revision()).await?;
-            if is_valid { Ok(auth.revision()) } else { Err(Error::AuthFailed) }
+            let (hash, revision) = (user.password_hash.clone(), auth.revision());
+            // A waiting login must not keep old values in memory.
+            drop(view);
+            let is_valid = call.services.options.passwords.verify(password.clone(), &hash).await?;
+            if is_valid { Ok(revision) } else { Err(Error::AuthFailed) }
         }
         None => Err(Error::AuthFailed),
     };
     outcome.map_err(|error| {
         let remote = call.services.observer.remote_address();
-tracing::warn!({ user = name, "remote-addr" = remote, %error }, "invalid authentication was requested");
+        tracing::warn!({ user = name, "remote-addr" = remote, %error }, "invalid authentication was requested");
         error.into()
     })
 }

@@ -57,3 +57,21 @@ fn unix_address(name: &OsStr) -> io::Result<SocketAddr> {
         _ => SocketAddr::from_pathname(name),
     }
 }
+
+/// Raises the soft limit of open files to the hard limit, as the Go runtime does for etcd. Returns the new
+/// limit; `None` is unlimited.
+pub fn raise_open_files_limit() -> Option<u64> {
+    use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+
+    let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
+    if current == maximum {
+        return current;
+    }
+    match setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum }) {
+        Ok(()) => maximum,
+        Err(error) => {
+            tracing::warn!(%error, "failed to raise the limit of file descriptors");
+            current
+        }
+    }
+}

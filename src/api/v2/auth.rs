@@ -7,7 +7,7 @@ use axum::response::Response;
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use castd_actors::Error;
-use castd_actors::auth::{Secret, User as HashedUser};
+use castd_actors::auth::Secret;
 use castd_actors::v2::{ErrorCode, V2Store};
 use castd_proto::etcdserverpb::V2Request;
 use http::header::AUTHORIZATION;
@@ -164,12 +164,9 @@ async fn caller(call: &Call, store: &V2Store) -> Result<Option<User>, ()> {
     });
     let credentials = credentials.as_deref().and_then(|text| text.split_once(':')).ok_or(())?;
     let (found, _) = user(store, credentials.0).ok_or(())?;
-    let hashed =
-        HashedUser { password_hash: found.password.clone().into_bytes(), ..HashedUser::default() };
-    let services = &call.services;
-    let revision = services.actors.view().cluster().auth.revision();
-    let password = Secret::from(credentials.1.to_owned());
-    let verified = services.options.passwords.verify(password, &hashed, revision).await;
+    let password = crate::auth::Passwords::significant_part(credentials.1.to_owned());
+    let verified =
+        call.services.options.passwords.verify(password, found.password.as_bytes()).await;
     if verified.unwrap_or(false) { Ok(Some(found)) } else { Err(()) }
 }
 

@@ -5,6 +5,7 @@
 
 mod feed;
 mod hub;
+mod outgoing;
 mod resume;
 mod session;
 mod subscription;

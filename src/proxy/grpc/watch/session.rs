@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::{Duration, Instant};
 
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::Bytes;
 use castd_actors::Error;
 use castd_actors::watch_hub::CreatedRevision;
 use castd_proto::etcdserverpb::watch_request::RequestUnion;
@@ -16,7 +16,7 @@ use futures::FutureExt;
 use futures::future::OptionFuture;
 use futures::stream::{self, AbortHandle, BoxStream, SelectAll, StreamExt, abortable};
 use prost::Message;
-use prost::encoding::{encode_varint, encoded_len_varint};
+
 use tokio::sync::{Notify, mpsc};
 use tokio::time::MissedTickBehavior;
 use tokio_stream::wrappers::ReceiverStream;
@@ -24,6 +24,7 @@ use tonic::{Code, Status, Streaming};
 
 use super::feed::{DedicatedWatch, Feed, Item};
 use super::hub::{Key, WatchHub, event_revision};
+use super::outgoing::Outgoing;
 use crate::proxy::grpc::caller::Caller;
 
 /// The most chunks of responses that wait to be sent to a client, and the size from which no more
@@ -38,9 +39,6 @@ const PROGRESS_RETRY: Duration = Duration::from_millis(200);
 const HELD_BYTES_MAX: usize = 4 << 20;
 /// The longest time that they wait. A member does not answer for a watch that is ahead of it.
 const HELD_TIME_MAX: Duration = Duration::from_secs(2);
-
-/// The field `watch_id` of a response: number 2, a varint.
-const WATCH_ID_TAG: u8 = 2 << 3;
 
 /// Serves a client's stream of requests. The responses are encoded, with the headers of gRPC.
 pub(in crate::proxy::grpc) fn serve(
@@ -62,7 +60,7 @@ pub(in crate::proxy::grpc) fn serve(
         next_id: 0,
         progress: None,
         sent: 0,
-        outgoing: BytesMut::new(),
+        outgoing: Outgoing::default(),
     };
     tokio::spawn(async move {
         let result = session.run(requests, &sender).await;
@@ -91,7 +89,7 @@ struct Session {
     /// The highest revision whose events were sent.
     sent: i64,
     /// Responses to send, with the headers of gRPC.
-    outgoing: BytesMut,
+    outgoing: Outgoing,
 }
 
 /// Watches of a client that have the same options and have received the same events.
@@ -154,15 +152,15 @@ impl Session {
                 }
                 () = sender.closed() => return Ok(()),
             }
-            while self.outgoing.len() < CHUNK_BYTES
+            while self.outgoing.size_bytes < CHUNK_BYTES
                 && let Some(Some((group, item))) = self.watches.next().now_or_never()
             {
                 self.pass_on(group, item)?;
             }
-            if !self.outgoing.is_empty()
-                && sender.send(Ok(self.outgoing.split().freeze())).await.is_err()
-            {
-                return Ok(());
+            for part in self.outgoing.take() {
+                if sender.send(Ok(part)).await.is_err() {
+                    return Ok(());
+                }
             }
         }
     }
@@ -179,7 +177,7 @@ impl Session {
                 };
                 // The `canceled` of an earlier watch with this id must come first.
                 self.flush_held_responses_if(|it| it.held.iter().any(|(held, ..)| *held == id));
-                self.write(id, &created);
+                self.outgoing.push(id, &created);
             }
             Some(RequestUnion::CancelRequest(WatchCancelRequest { watch_id })) => {
                 if !self.remove_id(watch_id) {
@@ -226,22 +224,8 @@ impl Session {
             }
             None => {
                 self.sent = self.sent.max(if revision == i64::MAX { 0 } else { revision });
-                self.write(id, response);
+                self.outgoing.push(id, response);
             }
-        }
-    }
-
-    /// Adds a response with the header of gRPC and the watch id, which may be anywhere in a message.
-    fn write(&mut self, id: i64, response: &Bytes) {
-        let id_bytes = if id == 0 { 0 } else { 1 + encoded_len_varint(id as u64) };
-        self.outgoing.reserve(5 + response.len() + id_bytes);
-        self.outgoing.put_u8(0);
-        // Longer messages do not exist in gRPC.
-        self.outgoing.put_u32((response.len() + id_bytes) as u32);
-        self.outgoing.put_slice(response);
-        if id != 0 {
-            self.outgoing.put_u8(WATCH_ID_TAG);
-            encode_varint(id as u64, &mut self.outgoing);
         }
     }
 

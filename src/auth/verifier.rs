@@ -1,0 +1,216 @@
+//! Verifies passwords, so that a fleet of clients that returns at once needs one bcrypt for each user.
+//!
+//! - Logins with the same password and stored hash share one verification. It is dropped with its last login, unless
+//!   it runs already.
+//! - Each user has at most one verification in the queue of the threads, so users take turns.
+//! - A right password is remembered. Its tag includes the stored hash, so it ends with a change of the password.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use aws_lc_rs::hmac;
+use aws_lc_rs::rand::SystemRandom;
+use castd_actors::Error;
+use castd_actors::auth::Secret;
+use futures::FutureExt;
+use futures::future::{BoxFuture, Shared, WeakShared};
+use parking_lot::Mutex;
+use quick_cache::sync::Cache;
+use tokio::sync::Semaphore;
+
+use crate::error::ServiceError;
+use crate::threads::{Threads, acquire};
+
+/// Right passwords that are remembered.
+const VERIFIED_MAX: usize = 20_000;
+/// Different passwords of one user that wait. Guesses at one user must leave room for the other users.
+const PASSWORDS_MAX: usize = 256;
+
+/// A keyed hash of a password and a stored hash.
+type Tag = [u8; 32];
+type Verification = BoxFuture<'static, Result<bool, ServiceError>>;
+
+/// The resources for logins.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct LoginLimits {
+    pub(crate) threads: usize,
+    /// Logins that wait for a verification. Unauthenticated clients can send them.
+    pub(crate) waiting_max: usize,
+}
+
+impl Default for LoginLimits {
+    fn default() -> Self {
+        Self { threads: 1, waiting_max: 4096 }
+    }
+}
+
+#[derive(Debug)]
+pub(super) struct Verifier {
+    threads: Threads,
+    free_threads: Arc<Semaphore>,
+    waiting: Semaphore,
+    key: hmac::Key,
+    verified: Cache<Tag, ()>,
+    /// By the user's stored hash.
+    queues: Mutex<HashMap<Arc<[u8]>, UserQueue>>,
+}
+
+#[derive(Debug, Default)]
+struct UserQueue {
+    turn: Arc<tokio::sync::Mutex<()>>,
+    verifications: HashMap<Tag, WeakShared<Verification>>,
+}
+
+/// Removes a verification from its queue when it ends or is dropped.
+struct Place {
+    verifier: Arc<Verifier>,
+    hash: Arc<[u8]>,
+    tag: Tag,
+}
+
+impl Verifier {
+    pub(super) fn new(limits: LoginLimits) -> Self {
+        let key = hmac::Key::generate(hmac::HMAC_SHA256, &SystemRandom::new());
+        Self {
+            threads: Threads::new("bcrypt", limits.threads),
+            free_threads: Arc::new(Semaphore::new(limits.threads)),
+            waiting: Semaphore::new(limits.waiting_max),
+            key: key.expect("the system provides random numbers"),
+            verified: Cache::new(VERIFIED_MAX),
+            queues: Mutex::default(),
+        }
+    }
+
+    pub(super) async fn verify(
+        self: &Arc<Self>,
+        password: Secret,
+        hash: &[u8],
+    ) -> Result<bool, ServiceError> {
+        let text = [&hash.len().to_le_bytes(), hash, password.reveal().as_bytes()].concat();
+        let tag =
+            Tag::try_from(hmac::sign(&self.key, &text).as_ref()).expect("SHA-256 has 32 bytes");
+        if self.verified.get(&tag).is_some() {
+            return Ok(true);
+        }
+        let _waiting = self.waiting.try_acquire().map_err(|_| Error::TooManyRequests)?;
+        self.join_or_enqueue(password, hash.into(), tag)?.await
+    }
+
+    fn join_or_enqueue(
+        self: &Arc<Self>,
+        password: Secret,
+        hash: Arc<[u8]>,
+        tag: Tag,
+    ) -> Result<Shared<Verification>, Error> {
+        let mut queues = self.queues.lock();
+        let queue = queues.entry(Arc::clone(&hash)).or_default();
+        if let Some(verification) = queue.verifications.get(&tag).and_then(WeakShared::upgrade) {
+            return Ok(verification);
+        }
+        if queue.verifications.len() >= PASSWORDS_MAX {
+            return Err(Error::TooManyRequests);
+        }
+        let place = Place { verifier: Arc::clone(self), hash, tag };
+        let verification = place.verify(password, Arc::clone(&queue.turn)).boxed().shared();
+        queue.verifications.extend(verification.downgrade().map(|weak| (tag, weak)));
+        Ok(verification)
+    }
+}
+
+impl Place {
+    async fn verify(
+        self,
+        password: Secret,
+        turn: Arc<tokio::sync::Mutex<()>>,
+    ) -> Result<bool, ServiceError> {
+        let _turn = turn.lock().await;
+        let thread = acquire(&self.verifier.free_threads).await;
+        let (verifier, hash, tag) = (Arc::clone(&self.verifier), Arc::clone(&self.hash), self.tag);
+        // The thread remembers the result, for a client that gives up meanwhile and tries again.
+        let work = move || {
+            let hash = str::from_utf8(&hash).unwrap_or_default();
+            // An error means that there is no valid hash, which no password matches.
+            let is_valid = verifier.verified.contains_key(&tag)
+                || bcrypt::verify(password.reveal(), hash).unwrap_or(false);
+            if is_valid {
+                verifier.verified.insert(tag, ());
+            }
+            is_valid
+        };
+        self.verifier.threads.run(thread, work).await
+    }
+}
+
+impl Drop for Place {
+    fn drop(&mut self) {
+        let mut queues = self.verifier.queues.lock();
+        let Some(queue) = queues.get_mut(&self.hash) else { return };
+        queue.verifications.remove(&self.tag);
+        if queue.verifications.is_empty() {
+            queues.remove(&self.hash);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::StreamExt;
+    use futures::stream::FuturesUnordered;
+
+    use super::*;
+
+    fn setup() -> (Arc<Verifier>, String) {
+        (Arc::new(Verifier::new(LoginLimits::default())), bcrypt::hash("right", 4).unwrap())
+    }
+
+    /// Returns the login once it waits.
+    fn queued<'a>(
+        verifier: &'a Arc<Verifier>,
+        password: &str,
+        hash: &'a str,
+    ) -> BoxFuture<'a, bool> {
+        let mut login = verifier
+            .verify(password.to_owned().into(), hash.as_bytes())
+            .map(Result::unwrap)
+            .boxed();
+        assert!(tokio::task::unconstrained(&mut login).now_or_never().is_none());
+        login
+    }
+
+    #[tokio::test]
+    async fn equal_logins_share_a_verification_that_outlives_the_first_login() {
+        let (verifier, hash) = setup();
+        let busy = acquire(&verifier.free_threads).await;
+        let mut logins: Vec<_> = (0..4096).map(|_| queued(&verifier, "right", &hash)).collect();
+        assert!(verifier.verify("right".to_owned().into(), hash.as_bytes()).await.is_err());
+        assert_eq!(verifier.queues.lock()[hash.as_bytes()].verifications.len(), 1);
+        drop((logins.remove(0), busy));
+        for login in logins {
+            assert!(login.await);
+        }
+        assert!(verifier.queues.lock().is_empty());
+    }
+
+    #[tokio::test]
+    async fn abandoned_login_leaves_no_work() {
+        let (verifier, hash) = setup();
+        let busy = acquire(&verifier.free_threads).await;
+        drop((queued(&verifier, "right", &hash), busy));
+        assert!(verifier.queues.lock().is_empty() && verifier.verified.is_empty());
+        assert_eq!(verifier.free_threads.available_permits(), 1);
+    }
+
+    #[tokio::test]
+    async fn guesses_at_one_user_delay_another_user_by_one_turn() {
+        let ((verifier, hash), (_, other)) = (setup(), setup());
+        let busy = acquire(&verifier.free_threads).await;
+        let logins: FuturesUnordered<_> =
+            (0..PASSWORDS_MAX).map(|it| queued(&verifier, &it.to_string(), &hash)).collect();
+        assert!(verifier.verify("more".to_owned().into(), hash.as_bytes()).await.is_err());
+        logins.push(queued(&verifier, "right", &other));
+        drop(busy);
+        // The third verification begins only after the second has remembered its password.
+        assert_eq!(logins.take(3).count().await, 3);
+        assert_eq!(verifier.verified.len(), 1);
+    }
+}
