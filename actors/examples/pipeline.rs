@@ -72,6 +72,7 @@ fn config() -> ActorSystemConfig {
         heartbeat: Duration::from_millis(100),
         election: Duration::from_secs(1),
         pre_vote: true,
+        serves_as_learner: false,
         campaign_at_once: true,
         rules: MembershipRules::default(),
         quota: Quota::default(),

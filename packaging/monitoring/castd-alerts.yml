@@ -134,3 +134,9 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: '{{ $labels.instance }} has not applied entries that its cluster committed minutes ago.'
+      - alert: CastdReplicaLags
+        expr: (etcd_server_proposals_applied_total and castd_is_replica == 1) * on (job, instance) group_left (cluster_id) castd_cluster_info < on (job, cluster_id) group_left max by (job, cluster_id) (min_over_time(etcd_server_proposals_committed_total[1m]) * on (job, instance) group_left (cluster_id) castd_cluster_info)
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: 'The replica {{ $labels.instance }} lags, so its watchers get their events late.'

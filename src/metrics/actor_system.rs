@@ -13,6 +13,8 @@ const HAS_LEADER: MetricDesc =
     MetricDesc::gauge("etcd_server_has_leader", "1 if there is a leader.");
 const IS_LEADER: MetricDesc =
     MetricDesc::gauge("etcd_server_is_leader", "1 if this member is the leader.");
+const IS_REPLICA: MetricDesc =
+    MetricDesc::gauge("castd_is_replica", "1 if this member is a learner that serves clients.");
 const IS_LEARNER: MetricDesc =
     MetricDesc::gauge("etcd_server_is_learner", "1 if this member is a learner.");
 const LEADER_CHANGES: MetricDesc = MetricDesc::counter(
@@ -95,10 +97,11 @@ const BUSY: MetricDesc = MetricDesc::counter(
     "Time spent processing the messages of a mailbox.",
 );
 
-const METRICS: [MetricDesc; 31] = [
+const METRICS: [MetricDesc; 32] = [
     HAS_LEADER,
     IS_LEADER,
     IS_LEARNER,
+    IS_REPLICA,
     LEADER_CHANGES,
     SLOW_READ_INDEXES,
     FAILED_READ_INDEXES,
@@ -174,6 +177,7 @@ impl Collector for ActorSystemCollector {
     fn collect(&self) -> Vec<MetricFamily> {
         let view = self.actors.view();
         let mut families = raft_metrics(&self.actors.raft_status(), self.actors.is_learner());
+        families.push(IS_REPLICA.with_value(bool_value(self.actors.is_replica())));
         families.extend(self.identity(&view));
         families.extend(store_metrics(&view));
         let cached = self.actors.cached_bytes();

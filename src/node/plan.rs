@@ -35,12 +35,18 @@ const MEMORY_PER_LOGIN: u64 = 32 << 10;
 /// The weights of the queues and caches.
 const CACHE_WEIGHT: u64 = 2;
 const WATCH_WEIGHT: u64 = 3;
+const LEARNERS_WEIGHT: u64 = 4;
 const APPLYING_WEIGHT: u64 = 5;
 const RESPONSES_WEIGHT: u64 = 8;
 const UNSAVED_WEIGHT: u64 = 8;
 const LOG_WEIGHT: u64 = 14;
-const WEIGHTS: u64 =
-    CACHE_WEIGHT + WATCH_WEIGHT + APPLYING_WEIGHT + RESPONSES_WEIGHT + UNSAVED_WEIGHT + LOG_WEIGHT;
+const WEIGHTS: u64 = CACHE_WEIGHT
+    + WATCH_WEIGHT
+    + LEARNERS_WEIGHT
+    + APPLYING_WEIGHT
+    + RESPONSES_WEIGHT
+    + UNSAVED_WEIGHT
+    + LOG_WEIGHT;
 
 /// The queues and caches get this much even if the settings leave less.
 const SHARED_BYTES_MIN: u64 = 12 * MIB;
@@ -130,6 +136,7 @@ impl Plan {
             pending_bytes: (memory / 4).clamp(64 * MIB, Budgets::PENDING_BYTES_MAX),
             unsaved_bytes: share(UNSAVED_WEIGHT, 128),
             watch_log_bytes: share(WATCH_WEIGHT, 16 * watch_threads.shards() as u64),
+            learner_queues_bytes: share(LEARNERS_WEIGHT, 256),
             mailbox_capacity_max: usize::MAX,
         };
         let response_bytes = share(RESPONSES_WEIGHT, 256);
@@ -142,7 +149,12 @@ impl Plan {
             actors.watch_log_bytes,
         ];
         let rest = left(memory, &any_role);
-        let leading = [forwarded_bytes, log_bytes, raft.applying_bytes * DECODED_FACTOR];
+        let leading = [
+            forwarded_bytes,
+            log_bytes,
+            actors.learner_queues_bytes,
+            raft.applying_bytes * DECODED_FACTOR,
+        ];
         let keys = KeyBudget {
             // A follower builds a snapshot beside its old store.
             used_bytes: (left(rest, &[raft.applied_log_bytes]) / 2).max(keys_bytes / 5 * 3),
@@ -176,7 +188,7 @@ impl Plan {
     }
 
     /// The parts of a leader that deletes all its keys while all queues are full. It needs the most memory.
-    fn parts(&self) -> [(&'static str, u64); 10] {
+    fn parts(&self) -> [(&'static str, u64); 11] {
         let (raft, services) = (self.actors.raft, self.services);
         [
             ("the program and its threads", self.program_bytes),
@@ -185,6 +197,7 @@ impl Plan {
             ("large responses", services.response_bytes),
             ("proposals of other members", raft.forwarded_bytes),
             ("the raft log", raft.log_bytes),
+            ("entries on their way to learners", self.actors.learner_queues_bytes),
             ("entries that are being applied", raft.applying_bytes * DECODED_FACTOR),
             ("unsaved values", self.actors.unsaved_bytes),
             ("the value cache", self.cache_bytes),

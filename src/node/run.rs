@@ -353,6 +353,7 @@ fn actor_system_config(
         heartbeat: config.heartbeat(),
         election: config.election_timeout(),
         pre_vote: config.pre_vote,
+        serves_as_learner: config.serve_as_learner,
         campaign_at_once: config.initial_election_tick_advance,
         rules: MembershipRules {
             strict: config.strict_reconfig_check,

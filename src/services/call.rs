@@ -25,7 +25,7 @@ pub(crate) struct Call {
     pub(crate) services: Arc<Services>,
     /// The stages of the call, and what it is about.
     pub(crate) record: Arc<CallRecord>,
-    /// Whether this member is a learner, which serves few requests.
+    /// Whether this member is a learner that serves few requests.
     pub(crate) is_learner: bool,
     /// The client's timeout, if it has set one.
     pub(crate) timeout: Option<Duration>,

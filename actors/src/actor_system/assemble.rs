@@ -398,6 +398,7 @@ impl Assembler<'_> {
         let clock = &self.life.clock;
         let settings = CompactorSettings {
             pace: self.config.scrub,
+            serves_as_learner: self.config.serves_as_learner,
             quota: self.config.quota,
             member_id: self.identity.member_id,
         };
@@ -458,6 +459,7 @@ impl Assembler<'_> {
             (dialer, advertised_urls, etcd);
         settings.keepalive_timeout = settings.keepalive_timeout.max(settings.etcd.read_timeout);
         settings.max_learners = self.config.rules.max_learners;
+        settings.learner_queues_bytes = self.config.budgets.learner_queues_bytes as usize;
         settings.has_founding_log =
             self.published.view.get().applied_index() == 1 && cluster.members.len() > 1;
         let members = PeerMessage::Members(Arc::new(cluster.clone()));
@@ -506,6 +508,7 @@ impl Assembler<'_> {
             mailbox_registry,
             block_files: peers.settings.block_files.clone(),
             rules: self.config.rules,
+            serves_as_learner: self.config.serves_as_learner,
             quota: self.config.quota,
             wal_client_urls: Arc::new(wal_client_urls),
             promotion_metrics,
@@ -567,6 +570,7 @@ fn raft_settings(
         read_retry_ticks: ticks(READ_RETRY).max(1),
         seed: life.seed,
         pre_vote: config.pre_vote,
+        serves_as_learner: config.serves_as_learner,
         campaign_at_once: config.campaign_at_once,
         snapshot_count: config.snapshot_count,
         catchup_entries: config.catchup_entries,

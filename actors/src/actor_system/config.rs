@@ -48,6 +48,8 @@ pub struct Budgets {
     pub unsaved_bytes: u64,
     /// The event logs of all shards of WatchHub.
     pub watch_log_bytes: u64,
+    /// The entries that wait to be sent to all learners.
+    pub learner_queues_bytes: u64,
     /// Limits the mailboxes that may become full, in messages; at least 2. Only the simulator lowers it.
     pub mailbox_capacity_max: usize,
 }
@@ -65,6 +67,7 @@ impl Default for Budgets {
             pending_bytes: Self::PENDING_BYTES_MAX,
             unsaved_bytes: 128 << 20,
             watch_log_bytes: 16 << 20,
+            learner_queues_bytes: 64 << 20,
             mailbox_capacity_max: usize::MAX,
         }
     }
@@ -90,6 +93,8 @@ pub struct ActorSystemConfig {
     pub election: Duration,
     /// Whether candidates run raft's pre-vote phase.
     pub pre_vote: bool,
+    /// Whether this member is a read replica while it is a learner.
+    pub serves_as_learner: bool,
     /// Whether a single voter campaigns at once instead of waiting for an election timeout.
     pub campaign_at_once: bool,
     /// Which membership changes are refused.

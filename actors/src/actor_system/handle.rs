@@ -58,6 +58,7 @@ pub struct ActorSystem {
     pub(super) mailbox_registry: MailboxRegistry,
     pub(super) block_files: Option<Arc<BlockFiles>>,
     pub(super) rules: MembershipRules,
+    pub(super) serves_as_learner: bool,
     pub(super) quota: Quota,
     /// See [`Opened`](super::Opened).
     pub(super) wal_client_urls: Arc<BTreeMap<u64, Vec<String>>>,
@@ -176,6 +177,16 @@ impl ActorSystem {
         let view = self.view.get();
         let own = view.cluster().members.get(&self.identity.member_id);
         own.is_some_and(|member| member.is_learner)
+    }
+
+    /// Whether this member is a learner that serves all requests.
+    pub fn is_replica(&self) -> bool {
+        self.serves_as_learner && self.is_learner()
+    }
+
+    /// Whether this member is a learner that refuses most requests, as in etcd.
+    pub fn refuses_as_learner(&self) -> bool {
+        !self.serves_as_learner && self.is_learner()
     }
 
     /// Memory of the values that are on disk, too.

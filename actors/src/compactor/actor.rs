@@ -7,7 +7,7 @@ use std::time::Duration;
 use super::{CompactorMessage, Schedule};
 use crate::auth::Caller;
 use crate::framework::{
-    Actor, Context, Error, Inbox, Published, Publisher, ThreadMailbox, lower_priority,
+    Actor, Context, Error, Inbox, Published, Publisher, ThreadMailbox, Throttle, lower_priority,
 };
 use crate::mvcc::{HashKv, MayWait, MvccMessage, QueryReply, View};
 use crate::proposer::Proposer;
@@ -33,6 +33,8 @@ const HASH_NICE: i32 = 10;
 /// Pause of automatic defragmentation after the disk had no room.
 const NO_ROOM_PAUSE_MS: u64 = 60_000;
 
+const QUOTA_WARNING_INTERVAL: Duration = Duration::from_secs(30);
+
 /// The interval at which the schedule is checked.
 pub const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -54,6 +56,8 @@ pub struct CompactorSettings {
     pub quota: Quota,
     /// The member's id, for its alarms.
     pub member_id: u64,
+    /// Whether this member is a read replica while it is a learner.
+    pub serves_as_learner: bool,
 }
 
 /// Compactor's connections to other actors.
@@ -78,6 +82,7 @@ pub struct Compactor {
     edges: CompactorEdges,
     /// The NOSPACE alarm is being raised.
     is_raising_alarm: bool,
+    quota_warnings: Throttle,
     /// A scrub step or the pause after it is pending.
     is_scrubbing: bool,
     /// Another compaction came during the pending step.
@@ -108,6 +113,7 @@ impl Compactor {
             settings,
             edges,
             is_raising_alarm: false,
+            quota_warnings: Throttle::new(QUOTA_WARNING_INTERVAL),
             is_scrubbing: false,
             must_scrub_again: false,
             scrub_started_ms: None,
@@ -169,10 +175,22 @@ impl Compactor {
         raised: oneshot::Sender<()>,
         context: &mut Context<Self>,
     ) {
+        let CompactorSettings { quota, member_id, serves_as_learner, .. } = self.settings;
+        // The alarm would stop the writes of the whole cluster.
+        if serves_as_learner
+            && self.edges.view.get().cluster().voters().all(|it| it.id != member_id)
+        {
+            if self.quota_warnings.pass(context.now()) {
+                tracing::warn!(
+                    { "quota-size-bytes" = quota.signed_bytes() },
+                    "this replica exceeds its quota, and refuses puts: compact and defragment, or raise --quota-backend-bytes"
+                );
+            }
+            return;
+        }
         if std::mem::replace(&mut self.is_raising_alarm, true) {
             return;
         }
-        let CompactorSettings { quota, member_id, .. } = self.settings;
         let (proposer, view) = (self.edges.proposer.clone(), self.edges.view.clone());
         let raise = async move {
             // This member may be catching up. Later entries may have raised the alarm already,

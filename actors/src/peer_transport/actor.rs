@@ -185,11 +185,25 @@ impl PeerTransport {
             && link.directions.dialling.has_failed()
             && !self.status.active_since.contains_key(&message.to);
         let is_lost = is_lost || self.status.drops(message.to, &message);
-        if is_lost || stream.unwrap_or(queue).try_send(message).is_err() {
+        let queue = stream.unwrap_or(queue);
+        let send = |message: Message| match self.learner_queue_bytes(&message) {
+            Some(bytes_max) => queue.try_send_within(message, bytes_max),
+            None => queue.try_send(message),
+        };
+        if is_lost || send(message).is_err() {
             dropped.inc();
             link.metrics.send_failures.inc();
             link.loss_reporter.report();
         }
+    }
+
+    /// The limit of the queue for a message with entries to a learner. Learners can be many, and can all stall.
+    fn learner_queue_bytes(&self, message: &Message) -> Option<usize> {
+        let members = &self.cluster.as_ref()?.members;
+        let is_append = message.msg_type() == MessageType::MsgAppend && !message.entries.is_empty();
+        let learners = members.values().filter(|member| member.is_learner);
+        (is_append && members.get(&message.to)?.is_learner)
+            .then(|| self.settings.learner_queues_bytes / learners.count())
     }
 
     /// Learns of a new leader from the messages that only a leader and its followers send.

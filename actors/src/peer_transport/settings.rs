@@ -57,6 +57,8 @@ pub struct PeerSettings {
     pub advertised_urls: Vec<String>,
     /// This member's `--max-learners`.
     pub max_learners: u32,
+    /// The memory that the queues of entries to all learners share equally.
+    pub learner_queues_bytes: usize,
     /// Whether this member's log begins with the founding of its cluster by castd.
     pub has_founding_log: bool,
     /// Limits of links to etcd.
@@ -117,6 +119,7 @@ impl PeerSettings {
             dialer: Dialer::default(),
             advertised_urls: Vec::new(),
             max_learners: 1,
+            learner_queues_bytes: usize::MAX,
             has_founding_log: false,
             etcd: EtcdLimits::default(),
         }

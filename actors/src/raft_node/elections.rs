@@ -17,6 +17,9 @@ use super::settings::RaftSettings;
 use super::voters::{is_only_voter, rank, voters};
 use crate::framework::Error;
 
+/// A replica reports no leader after this many election timeouts of silence. By then each voter has campaigned.
+const REPLICA_SILENCE_TIMEOUTS: usize = 2;
+
 /// A requested leadership transfer without an outcome.
 #[derive(Debug)]
 struct Transfer {
@@ -30,6 +33,7 @@ struct Transfer {
 #[derive(Debug)]
 pub(super) struct Elections {
     seed: u64,
+    serves_as_learner: bool,
     /// Tick at which the last known leader was elected.
     pub(super) elected_at: u64,
     /// Number of times that this member's election timeout has passed.
@@ -48,6 +52,7 @@ impl Elections {
     pub(super) fn new(settings: &RaftSettings) -> Self {
         Self {
             seed: settings.seed,
+            serves_as_learner: settings.serves_as_learner,
             elected_at: 0,
             timeouts: 0,
             is_first_advanced: !settings.campaign_at_once,
@@ -78,6 +83,11 @@ impl Elections {
     /// The leader that clients are told of. A forgotten one stays until it is replaced or has timed out, so that
     /// a false signal fails no health check and ends no watch.
     pub(super) fn presumed_leader(&self, raft: &Raft<LogStore>) -> u64 {
+        // Only a campaign ends raft's belief in a leader, and a learner never campaigns.
+        let is_silent = raft.election_elapsed >= REPLICA_SILENCE_TIMEOUTS * raft.election_timeout();
+        if self.serves_as_learner && !raft.promotable() && is_silent {
+            return raft::INVALID_ID;
+        }
         self.failover.forgotten_leader(raft).unwrap_or(raft.leader_id)
     }
 

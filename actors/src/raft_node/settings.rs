@@ -9,6 +9,8 @@ pub struct RaftSettings {
     pub election_ticks: usize,
     /// Whether candidates hold a pre-vote.
     pub pre_vote: bool,
+    /// Whether this member is a read replica while it is a learner.
+    pub serves_as_learner: bool,
     /// Whether the only voter campaigns at once, and the first election of a starting cluster
     /// does not wait for a whole election timeout.
     pub campaign_at_once: bool,

@@ -108,7 +108,7 @@ pub(crate) async fn serve(actors: ActorSystem, request: Request) -> Result<Reply
         Request::Publish(..) => true,
         _ => false,
     };
-    if actors.is_learner() && !learner_can_serve {
+    if actors.refuses_as_learner() && !learner_can_serve {
         return Err(Error::NotSupportedForLearner);
     }
     match request {

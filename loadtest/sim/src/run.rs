@@ -247,6 +247,7 @@ fn format_history(recording: &Recording) -> String {
 fn draw_config(rng: &mut StdRng) -> MemberConfig {
     MemberConfig {
         pre_vote: rng.random_bool(0.9),
+        serves_as_learner: true,
         snapshot_count: rng.random_range(20..400),
         budgets: draw_budgets(rng),
         checkpoint_policy: CheckpointPolicy {

@@ -61,7 +61,7 @@ pub(super) fn admit(
     let method = record.method();
     let raft = services.actors.raft_status();
     // raft's configuration can lag behind the list of members, which decides.
-    let is_learner = raft.is_learner && services.actors.is_learner();
+    let is_learner = raft.is_learner && services.actors.refuses_as_learner();
     if is_learner && !method.is_for_learners() {
         return Err(Error::NotSupportedForLearner);
     }

@@ -60,7 +60,7 @@ impl Check {
             Self::LinearizableRead => {
                 check_read(services, false).await.map_err(|error| error.to_string())
             }
-            Self::NonLearner if services.actors.is_learner() => {
+            Self::NonLearner if services.actors.refuses_as_learner() => {
                 Err("not supported for learner".to_owned())
             }
             Self::NonLearner => Ok(()),

@@ -113,6 +113,14 @@ pub(super) const FLAGS: &[Flag] = &[
     ),
     Flag::new(
         Section::Member,
+        "serve-as-learner",
+        Kind::Bool,
+        "false",
+        CASTD,
+        "Serve all requests of clients while this member is a learner: it is then a read replica.",
+    ),
+    Flag::new(
+        Section::Member,
         "cores",
         Kind::Uint,
         "0",

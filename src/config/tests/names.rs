@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 /// last minor release that has them. 4 includes all earlier releases.
 const FLAGS: &[(u8, u8, &[&str])] = &[
     // castd's own.
-    (0, 0, &["auto-defrag-threshold-megabytes", "cores", "memory-budget"]),
+    (0, 0, &["auto-defrag-threshold-megabytes", "cores", "memory-budget", "serve-as-learner"]),
     (
         4,
         4,

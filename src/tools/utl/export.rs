@@ -135,6 +135,7 @@ fn write(opened: Opened, dirs: (&Path, &Path), version: EtcdVersion) -> Result<(
             current = set.ver.parse().unwrap_or(current);
         }
     }
+
     let version = version.min(current);
     let is_v2_used = is_pending || export.meta().cluster.v2.0.has_keys();
     if is_v2_used && version >= EtcdVersion::V3_6 {
@@ -153,8 +154,15 @@ fn write(opened: Opened, dirs: (&Path, &Path), version: EtcdVersion) -> Result<(
              'castctl downgrade enable' before the export"
         );
     }
+    let cluster = &export.meta().cluster;
+    let learners = cluster.members.len() - cluster.voters().count();
     write_member(dirs, identity, export, &hard_state, entries, version)?;
     tracing::info!(%version, "wrote data directory for etcd");
+    if learners > 1 {
+        println!(
+            "The cluster has {learners} learners. etcd needs --max-learners={learners} or more in order to start, and its learners serve no clients."
+        );
+    }
     Ok(())
 }
 

@@ -102,9 +102,18 @@ pub(crate) struct LaneSender {
 impl LaneSender {
     /// Queues a message, if there is space.
     pub(crate) fn try_send(&self, message: Message) -> Result<(), SendError<()>> {
+        self.try_send_within(message, usize::MAX)
+    }
+
+    /// As [`Self::try_send`], with a further limit of the queued bytes.
+    pub(crate) fn try_send_within(
+        &self,
+        message: Message,
+        bytes_max: usize,
+    ) -> Result<(), SendError<()>> {
         let bytes = message.encoded_len();
         let queued_bytes = self.counts.queued_bytes.load(Relaxed);
-        if queued_bytes > 0 && queued_bytes + bytes > self.bytes_max {
+        if queued_bytes > 0 && queued_bytes + bytes > self.bytes_max.min(bytes_max) {
             return Err(SendError::Full(()));
         }
         self.counts.queued_bytes.fetch_add(bytes, Relaxed);

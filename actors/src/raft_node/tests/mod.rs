@@ -23,6 +23,7 @@ pub(super) fn settings(applied: u64) -> RaftSettings {
         member_id: ME,
         election_ticks: 10,
         pre_vote: true,
+        serves_as_learner: false,
         campaign_at_once: true,
         snapshot_count: 10,
         catchup_entries: 5,

@@ -223,6 +223,9 @@ impl Member {
 
     fn add_metrics(&mut self, change: &Change<'_>, sample: &Sample) {
         let gauge = |name: &str| change.now.get(name).map(|value| value as u64);
+        if gauge("castd_is_replica") == Some(1) {
+            self.role = Some("replica");
+        }
         self.mailboxes = change.mailboxes();
         // The status has a version of etcd for both programs.
         self.program = match self.mailboxes.is_empty() {

@@ -81,6 +81,7 @@ impl ActorKind {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct MemberConfig {
     pub(crate) pre_vote: bool,
+    pub(crate) serves_as_learner: bool,
     pub(crate) snapshot_count: u64,
     pub(crate) budgets: Budgets,
     pub(crate) checkpoint_policy: CheckpointPolicy,
@@ -291,6 +292,7 @@ fn actor_system_config(
         heartbeat: HEARTBEAT,
         election: ELECTION,
         pre_vote: config.pre_vote,
+        serves_as_learner: config.serves_as_learner,
         campaign_at_once: true,
         rules: MembershipRules { strict: true, max_learners: 1 },
         quota: Quota::default(),

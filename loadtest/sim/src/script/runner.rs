@@ -105,6 +105,7 @@ impl Runner {
         let snapshot_count = snapshot_every.unwrap_or(SNAPSHOT_EVERY);
         let config = MemberConfig {
             pre_vote,
+            serves_as_learner: false,
             snapshot_count,
             budgets: Default::default(),
             checkpoint_policy: CheckpointPolicy { log_bytes: 16 << 20, entries: snapshot_count },

@@ -124,6 +124,7 @@ impl Sim {
             member_id: id,
             election_ticks: ELECTION_TICKS,
             pre_vote: self.pre_vote,
+            serves_as_learner: true,
             campaign_at_once: true,
             snapshot_count: self.snapshot_count,
             catchup_entries: self.snapshot_count / 2,
