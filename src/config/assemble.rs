@@ -89,6 +89,7 @@ pub(crate) fn assemble(
         strict_reconfig_check: settings.bool("strict-reconfig-check"),
         max_learners: max_learners(settings)?,
         serve_as_learner: settings.bool("serve-as-learner"),
+        join: None,
         force_new_cluster: settings.bool("force-new-cluster"),
         pre_vote: settings.bool("pre-vote"),
         auto_compaction: checks::auto_compaction(settings, notices)?,

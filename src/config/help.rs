@@ -23,6 +23,10 @@ Usage:
   castd [flags]
     Start a member.
 
+  castd join --endpoints URLS [flags]
+    Start a member. Without data, first add it to the cluster at these client URLs, in
+    place of its old entry. The credentials are those of the ETCDCTL_ variables.
+
   castd check [flags]
     Check whether castd can replace the etcd that runs with these flags. Changes nothing.
 

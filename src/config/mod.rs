@@ -15,6 +15,7 @@ mod file;
 mod gates;
 mod help;
 mod initial_cluster;
+mod join;
 mod model;
 mod redact;
 mod settings;
@@ -35,6 +36,7 @@ pub use castd_common::go::{GoDuration, parse_duration};
 pub use gates::{GATES, Gate};
 pub use help::{CASTD_VERSION, GIT_SHA, SECTIONS};
 pub use initial_cluster::InitialCluster;
+pub use join::JoinOptions;
 pub use model::{
     AuthConfig, AutoCompaction, ClusterState, Config, Discovery, DiscoveryService, Feature,
     KeepAlive, Listen, MetricsDetail, TlsConfig, TokenKind, TraceOptions,
@@ -149,8 +151,9 @@ impl Loader<'_> {
     ) -> Result<Config, EarlyExit> {
         let args = to_strings(args)
             .map_err(|arg| EarlyExit::usage(&format!("argument {arg:?} is not valid UTF-8")))?;
-        let mut settings = Settings::defaults();
-        let parsed = syntax::parse(args.get(1..).unwrap_or(&[]), &mut settings)
+        let (mut flags, mut settings) = (args.clone(), Settings::defaults());
+        let join = join::take(&mut flags).map_err(|error| EarlyExit::usage(&error.to_string()))?;
+        let parsed = syntax::parse(flags.get(1..).unwrap_or(&[]), &mut settings)
             .map_err(|error| EarlyExit::usage(&error))?;
         let positional = match parsed {
             Parsed::Help => {
@@ -164,7 +167,7 @@ impl Loader<'_> {
             Some(arg) => {
                 let command = nearest(
                     &arg,
-                    ["check", "health", "gateway", "grpc-proxy", "--version", "--help"],
+                    ["check", "join", "health", "gateway", "grpc-proxy", "--version", "--help"],
                 );
                 let hint =
                     command.map(|it| format!("; did you mean 'castd {it}'?")).unwrap_or_default();
@@ -174,7 +177,7 @@ impl Loader<'_> {
                 let (stdout, stderr) = (help::version(), String::new());
                 return Err(EarlyExit::Output { code: 0, stdout, stderr });
             }
-            None => match self.build_config(settings, env) {
+            None => match self.build_config(settings, env, join) {
                 Ok(Some(config)) => {
                     self.log_arguments(&args);
                     return Ok(config);
@@ -201,6 +204,7 @@ impl Loader<'_> {
         &mut self,
         mut settings: Settings,
         env: impl IntoIterator<Item = (OsString, OsString)>,
+        join: Option<JoinOptions>,
     ) -> Result<Option<Config>, String> {
         let variables = etcd_variables(env)?;
         let file = match settings.text("config-file") {
@@ -228,6 +232,9 @@ impl Loader<'_> {
         let log = self.log.clone();
         let mut config =
             assemble::assemble(&mut settings, has_data, log, self.system, &mut self.notices)?;
+        if join.is_some() {
+            (config.join, config.initial_cluster_state) = (join, ClusterState::Existing);
+        }
         config.notices.push(start_log::notice(&config, &settings, has_data));
         Ok(Some(config))
     }

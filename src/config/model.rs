@@ -86,6 +86,8 @@ pub struct Config {
     pub strict_reconfig_check: bool,
     /// The maximum number of learners in the cluster.
     pub max_learners: u32,
+    /// Set by `castd join`.
+    pub join: Option<super::JoinOptions>,
     /// Whether this member serves all requests while it is a learner.
     pub serve_as_learner: bool,
     /// Whether to start a new one-member cluster with the existing data.

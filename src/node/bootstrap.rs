@@ -108,6 +108,9 @@ async fn check_founders(
     let clusters = futures::future::join_all(requests).await;
     let mut members = clusters.iter().flatten().flat_map(|cluster| &cluster.members);
     if members.any(|member| member.id == own && !member.client_urls.is_empty()) {
+        tracing::warn!(
+            "this member has lost its data: check --data-dir, or start it with 'castd join'"
+        );
         return Err(format!("member {own:x} has already been bootstrapped"));
     }
     if clusters
@@ -145,8 +148,10 @@ async fn join(config: &Config, dialer: &Dialer) -> Result<(Identity, InitialStat
         .copied()
         .unwrap_or_default();
     let others = running.members.iter().filter(|member| member.id != own);
-    peers::check_programs(running.id, others, dialer).await.map_err(|error| error.to_string())?;
-    check_versions(&running, own, Requests::new(dialer, config.request_timeout())).await?;
+    peers::check_programs(running.id, others.clone(), dialer)
+        .await
+        .map_err(|error| error.to_string())?;
+    check_versions(others, Requests::new(dialer, config.request_timeout())).await?;
     let learners = running.members.iter().filter(|member| member.is_learner).count();
     if learners > usize::try_from(config.max_learners).unwrap_or(usize::MAX) {
         return Err("membership: too many learner members in cluster".to_owned());
@@ -246,13 +251,11 @@ pub(super) fn check_supported(cluster: &ClusterState) -> Result<(), String> {
 
 /// Requires that at least one other member reports its cluster version, and that this member
 /// supports all reported ones.
-async fn check_versions(
-    running: &RemoteCluster,
-    own: u64,
+pub(super) async fn check_versions(
+    others: impl Iterator<Item = &MemberInfo>,
     options: Requests<'_>,
 ) -> Result<(), String> {
     let newest = Version::parse(ETCD_VERSION).map(Version::without_patch);
-    let others = running.members.iter().filter(|member| member.id != own);
     let requests = others.map(|member| remote::versions(&member.peer_urls, options));
     let mut is_supported = false;
     for versions in futures::future::join_all(requests).await.into_iter().flatten() {

@@ -22,7 +22,7 @@ use castd_common::logging::FATAL;
 use castd_common::os::{notify_ready, notify_stopping};
 use castd_common::signals::signal;
 use futures::FutureExt;
-use futures::future::{join, try_join};
+use futures::future::{join3, try_join};
 use prometheus::Registry;
 use rustix::fs::Mode;
 use tokio::signal::unix::{Signal, SignalKind};
@@ -31,6 +31,7 @@ use super::bootstrap::{bootstrap_or_join, check_supported};
 use super::data_dir::{DataDir, DataDirError, find_data_nearby};
 use super::disk_space::DiskSpace;
 use super::exchange::{FileError, failed};
+use super::join::{self, JoinError};
 use super::migration::{MigrationError, has_etcd_data, log_program_to_start, migrate};
 use super::options::server_options;
 use super::owner::AsOwner;
@@ -100,6 +101,9 @@ pub enum RunError {
     /// A new member can neither bootstrap nor join its cluster.
     #[error("{0}")]
     Bootstrap(String),
+    /// `castd join` refuses to register this member.
+    #[error(transparent)]
+    Join(#[from] JoinError),
     /// The data belongs to a member that was removed from the cluster.
     #[error("the member has been permanently removed from the cluster")]
     Removed,
@@ -153,6 +157,11 @@ pub async fn run(config: Config) -> Result<StopReason, RunError> {
     if is_taken_over && stopped.is_err() {
         log_program_to_start(&snap_dir, &wal_dir);
     }
+    if let Err(RunError::Open(OpenError::Wal(_))) = stopped {
+        tracing::warn!(
+            "if the log is damaged or incomplete, move this member's data away and start it with 'castd join'"
+        );
+    }
     stopped.map_err(|error| match disk.advice(&error.to_string()) {
         // A migration needs more room, and says so itself.
         Some(advice) if !matches!(error, RunError::Migration(_)) => {
@@ -163,6 +172,7 @@ pub async fn run(config: Config) -> Result<StopReason, RunError> {
 }
 
 async fn run_member(config: Config, is_taken_over: bool) -> Result<StopReason, RunError> {
+    join::check_flags(&config)?;
     let mut signals = Signals::listen()?;
     let startup = Startup::begin().map_err(StartError::Thread)?;
     let plan = Plan::new(Resources::of_process(&config));
@@ -190,7 +200,7 @@ async fn run_member(config: Config, is_taken_over: bool) -> Result<StopReason, R
         signal = signals.next() => return Ok(StopReason::Signal(signal)),
     }
     let bootstrap = tokio::select! {
-        bootstrap = bootstrap_without_data(&config, &dialer, &listeners) => bootstrap?,
+        bootstrap = bootstrap_without_data(&config, &plan, &dialer, &listeners) => bootstrap?,
         signal = signals.next() => return Ok(StopReason::Signal(signal)),
     };
     let check_hashes = config.initial_corrupt_check && bootstrap.is_none();
@@ -267,6 +277,7 @@ async fn migrate_from_etcd(config: &Config, startup: Startup) -> Result<(), RunE
 /// Bootstraps or joins a cluster; `None` for a member with data.
 async fn bootstrap_without_data(
     config: &Config,
+    plan: &Plan,
     dialer: &Dialer,
     listeners: &Listeners,
 ) -> Result<Option<(Identity, InitialState)>, RunError> {
@@ -276,15 +287,26 @@ async fn bootstrap_without_data(
         }
         return Ok(None);
     }
+    if config.join.is_some()
+        && join::has_data(config, value_cache(config, plan, &Registry::new())?)?
+    {
+        return Ok(None);
+    }
     for found in find_data_nearby(&config.data_dir) {
         tracing::warn!(
             { "data-dir" = %config.data_dir.display(), found = %found.display() },
             "starting without data, although a directory nearby has a member's data: check --data-dir"
         );
     }
+    let entering = async {
+        match config.join {
+            Some(_) => join::register(config, dialer).await,
+            None => bootstrap_or_join(config, dialer).await.map_err(RunError::Bootstrap),
+        }
+    };
     // Members that bootstrap at the same time must not wait for each other's responses.
     tokio::select! {
-        result = bootstrap_or_join(config, dialer) => result.map(Some).map_err(RunError::Bootstrap),
+        result = entering => result.map(Some),
         never = listeners.reject_peer_connections() => match never {},
     }
 }
@@ -474,9 +496,13 @@ async fn serve_clients(
     }
     drop(startup);
     notify_ready();
-    let tasks = join(v2_expiry::expire_periodically(actors), vitals.sample_periodically());
+    let tasks = join3(
+        v2_expiry::expire_periodically(actors),
+        vitals.sample_periodically(),
+        join::finish(config, actors),
+    );
     tokio::select! {
-        (never, _) = tasks => Ok(never),
+        (never, ..) = tasks => Ok(never),
         error = actors.wait_for_failed_check() => Err(error.into()),
     }
 }
@@ -510,6 +536,9 @@ async fn wait_until_removed(actors: &ActorSystem) {
     raft.wait_until_removed().await;
     tracing::warn!(error = %RunError::Removed, "server error");
     tracing::warn!("data-dir used by this member must be removed");
+    tracing::warn!(
+        "to return with a new id, move the data directory away, and start with 'castd join'"
+    );
     tokio::join!(tokio::time::sleep(REMOVAL_GRACE_PERIOD), raft.wait_until_removal_is_known());
 }
 

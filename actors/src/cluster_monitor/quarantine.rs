@@ -83,9 +83,8 @@ impl Quarantine {
             Self::Active => tracing::error!(
                 "quarantined: the data of this member differs from that of a majority, so it serves no \
                  keys. First save its data with 'castctl snapshot save': it may have the only copy of a key. \
-                 To replace it: stop it, run 'castctl member remove {id:x}' and 'castctl member add' at \
-                 another member, move its data and WAL directories away, and start it with \
-                 --initial-cluster-state=existing. To keep its data instead: stop it, and run \
+                 To replace member {id:x}: stop it, move its data and WAL directories away, and start it with \
+                 'castd join'. To keep its data instead: stop it, and run \
                  'castutl lift-quarantine'"
             ),
             Self::Undecided => tracing::error!(

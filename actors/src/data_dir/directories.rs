@@ -20,7 +20,7 @@ pub enum OpenError {
     Wal(#[from] WalError),
     /// The content of a checkpoint is invalid.
     #[error(
-        "the checkpoint in {dir} cannot be read: {reason}; restore a snapshot, or remove this member and add it again with an empty data directory"
+        "the checkpoint in {dir} cannot be read: {reason}; restore a snapshot, or move this member's data away and start it with 'castd join'"
     )]
     State {
         /// The checkpoint's directory.

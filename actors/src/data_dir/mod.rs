@@ -20,4 +20,4 @@ pub use directories::OpenError;
 pub use offline::{BlockFileFailure, catch_block_file_failure, open_stopped};
 #[cfg(any(test, feature = "sim"))]
 use open::open_in;
-pub use open::{InitialState, Opened, open};
+pub use open::{InitialState, Opened, has_checkpoint, open};

@@ -14,7 +14,9 @@ use raft::eraftpb::{Entry, EntryType};
 use super::create::{create_log, write_checkpoint};
 use super::directories::{DataDir, Log, OpenError, RealDataDir};
 use super::force_new::force_new_cluster;
-use crate::checkpointer::{CheckpointInfo, CheckpointStore, Reclaim, StoreError};
+use crate::checkpointer::{
+    CheckpointInfo, CheckpointStore, Reclaim, SledStore, SledStoreOptions, StoreError,
+};
 use crate::cluster::ClusterState;
 use crate::log_entry::decode_request;
 use crate::mvcc::{LogBlock, Origin, Store, StoreMeta};
@@ -23,6 +25,8 @@ use crate::wal_writer::{Identity, Recovered, SnapshotMarker, Wal, WalOptions};
 
 /// Blocks of a checkpoint that are read before the store needs them.
 const BLOCKS_AHEAD: usize = 64;
+
+const IF_LOST: &str = "if it is lost, move this member's data away and start it with 'castd join'";
 
 /// How a member without data starts.
 #[derive(Clone, Debug)]
@@ -96,6 +100,14 @@ pub fn open(
     open_in(&dir, identity, initial_state, force_new)
 }
 
+/// Whether [`open`] would find a checkpoint. A process that is killed before its first checkpoint leaves files without one.
+///
+/// # Errors
+/// When the files are damaged.
+pub fn has_checkpoint(snap_dir: &Path, values: Arc<ValueCache>) -> Result<bool, OpenError> {
+    Ok(SledStore::open(snap_dir, SledStoreOptions::default(), values)?.current().is_some())
+}
+
 /// [`open`] on a real or a simulated disk.
 pub(crate) fn open_in(
     dir: &dyn DataDir,
@@ -109,7 +121,7 @@ pub(crate) fn open_in(
     if checkpoints.current().is_none() {
         if dir.has_wal()? {
             return Err(OpenError::Mismatch(format!(
-                "{} has a log, but there is no checkpoint in {}",
+                "{} has a log, but there is no checkpoint in {}; {IF_LOST}",
                 dir.wal_dir().display(),
                 snap_dir.display()
             )));
@@ -248,7 +260,7 @@ fn open_wal(
             Origin::Initial => create_log(dir, &marker, identity),
             // With a new log the member would forget its votes and its acknowledged entries.
             Origin::Log | Origin::Installed => Err(OpenError::Mismatch(format!(
-                "the checkpoint covers the log up to index {index}, but there is no log in {}",
+                "the checkpoint covers the log up to index {index}, but there is no log in {}; {IF_LOST}",
                 dir.wal_dir().display()
             ))),
         };

@@ -97,7 +97,7 @@ fn validate_heartbeat(raft: &Raft<LogStore>, message: &Message) -> Verdict {
         return Accept;
     }
     Fatal(format!(
-        "member {:x}, which leads in term {}, knows that this member had stored the log up to {}, but it ends at {last}: the data directory has lost acknowledged writes; remove this member from the cluster and add it again with an empty data directory",
+        "member {:x}, which leads in term {}, knows that this member had stored the log up to {}, but it ends at {last}: the data directory has lost acknowledged writes; move this member's data away and start it with 'castd join'",
         message.from, message.term, message.commit
     ))
 }
@@ -132,7 +132,7 @@ fn validate_append_response(raft: &Raft<LogStore>, message: &Message) -> Verdict
         return Drop("it acknowledges entries that were never sent");
     }
     Fatal(format!(
-        "member {:x} knows that the log is committed up to {}, but that of this member, which leads in term {}, ends at {last}: this member has lost acknowledged writes, or was started anew with an empty data directory; remove it from the cluster and add it again",
+        "member {:x} knows that the log is committed up to {}, but that of this member, which leads in term {}, ends at {last}: this member has lost acknowledged writes, or was started anew with an empty data directory; move its data away and start it with 'castd join'",
         message.from, message.commit, message.term
     ))
 }

@@ -32,6 +32,7 @@ use std::ffi::OsString;
 use std::process::ExitCode;
 
 use args::{Cli, Command, Global, Snapshot};
+use castd_client::ClientOptions;
 use castd_common::cli::{self, Failure, Format, non_empty};
 use castd_common::logging::{self, Level, LogConfig};
 use clap::{Args, CommandFactory};
@@ -58,6 +59,17 @@ impl Context {
         }
         Ok(Self { servers, connection, printer, has_timeout: global.command_timeout.is_some() })
     }
+}
+
+/// How castctl would connect to these endpoints, with the certificates and the user of its variables.
+///
+/// # Errors
+/// When a variable or a file is invalid.
+pub async fn client_options(endpoints: &str) -> Result<ClientOptions, Failure> {
+    let cli: Cli = cli::try_parse(vec!["castctl".into()])
+        .map_err(|error| Failure::bad_arguments(error.to_string()))?;
+    let endpoints = endpoints.split(',').map(str::to_owned).collect();
+    Ok(Servers::new(&Global { endpoints, discovery_srv: None, ..cli.global }).await?.options)
 }
 
 /// The definition of the command line.

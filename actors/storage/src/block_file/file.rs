@@ -328,7 +328,7 @@ impl Place {
         };
         cache.fail(&format!(
             "cannot read {} bytes at byte {offset} of {}: {reason}; restore a snapshot into a new \
-             data directory, or remove this member from its cluster and add it again as a new one",
+             data directory, or move this member's data away and start it with 'castd join'",
             at.len(),
             path.display()
         ))

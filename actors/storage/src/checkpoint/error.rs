@@ -19,7 +19,7 @@ pub enum StoreError {
     /// The manifest is damaged.
     #[error(
         "checkpoint manifest {} is damaged: {reason}; restore a snapshot into a new data \
-         directory, or remove this member from its cluster and add it again as a new one",
+         directory, or move this member's data away and start it with 'castd join'",
         path.display()
     )]
     ManifestDamaged {
@@ -45,7 +45,7 @@ pub enum StoreError {
     /// A volume is missing or damaged.
     #[error(
         "checkpoint volume {}{} is damaged: {reason}; restore a snapshot into a new data \
-         directory, or remove this member from its cluster and add it again as a new one",
+         directory, or move this member's data away and start it with 'castd join'",
         volume.display(),
         block.map(|n| format!(", block {n}")).unwrap_or_default()
     )]
@@ -60,8 +60,8 @@ pub enum StoreError {
     /// sled returned an error or panicked, although the volume is undamaged or new.
     #[error(
         "checkpoint volume {}: sled failed: {reason}; if this happens at start, restore a \
-         snapshot into a new data directory, or remove this member from its cluster and \
-         add it again as a new one",
+         snapshot into a new data directory, or move this member's data away and \
+         start it with 'castd join'",
         volume.display()
     )]
     Engine {

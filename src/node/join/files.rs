@@ -1,0 +1,91 @@
+//! What the data directory says about a join.
+
+use std::fs::{self, File};
+use std::io::{self, Write};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use castd_actors::block_file::ValueCache;
+use castd_actors::data_dir::has_checkpoint;
+use castd_common::os::sync_parent;
+
+use super::JoinError;
+use crate::config::Config;
+use crate::node::RunError;
+use crate::node::data_dir::find_data_nearby;
+use crate::node::exchange::{FileError, exists, failed};
+use crate::node::owner::AsOwner;
+
+/// The file `member/joining`, which exists from the registration to the end of a join. It has the member's id in
+/// hexadecimal if the member is to vote, and is empty otherwise.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Intent {
+    Voter(u64),
+    Replica,
+}
+
+impl Intent {
+    fn path(config: &Config) -> PathBuf {
+        config.member_dir().join("joining")
+    }
+
+    pub(super) fn read(config: &Config) -> Result<Option<Self>, FileError> {
+        let path = Self::path(config);
+        let text = exists(&path)?
+            .then(|| fs::read_to_string(&path))
+            .transpose()
+            .map_err(failed("read", &path))?;
+        Ok(text.map(|text| u64::from_str_radix(&text, 16).map_or(Self::Replica, Self::Voter)))
+    }
+
+    /// Need not be atomic: after an interruption there is no checkpoint, so the file is written again.
+    pub(super) fn write(self, config: &Config) -> Result<(), FileError> {
+        let (_owner, path) = (AsOwner::of(&config.snap_dir())?, Self::path(config));
+        let write = || -> io::Result<()> {
+            let mut file = File::create(&path)?;
+            if let Self::Voter(id) = self {
+                write!(file, "{id:x}")?;
+            }
+            file.sync_all()?;
+            sync_parent(&path)
+        };
+        write().map_err(failed("write", &path))
+    }
+
+    pub(super) fn remove(config: &Config) -> Result<(), FileError> {
+        let path = Self::path(config);
+        fs::remove_file(&path).map_err(failed("remove", &path))
+    }
+}
+
+/// Whether a member without a log has the checkpoint of an unfinished join. Opening it creates the log, or reports its loss.
+///
+/// # Errors
+/// When there are files that may be a member's data, and that this member would not use.
+pub(in crate::node) fn has_data(
+    config: &Config,
+    values: Arc<ValueCache>,
+) -> Result<bool, RunError> {
+    let mut dirs = vec![config.wal_dir(), config.member_dir().join("wal")];
+    let snap_dir = config.snap_dir();
+    if Intent::read(config)?.is_none() {
+        dirs.push(snap_dir);
+    } else if has_files(&snap_dir)? {
+        let _owner = AsOwner::of(&snap_dir)?;
+        if has_checkpoint(&snap_dir, values)? {
+            return Ok(true);
+        }
+    }
+    for dir in dirs.into_iter().chain(find_data_nearby(&config.data_dir)) {
+        if has_files(&dir)? {
+            return Err(JoinError::DataNearby(dir).into());
+        }
+    }
+    Ok(false)
+}
+
+fn has_files(dir: &Path) -> Result<bool, FileError> {
+    let is_data =
+        |entry: io::Result<fs::DirEntry>| !entry.is_ok_and(|it| it.file_name() == "lost+found");
+    Ok(exists(dir)? && dir.read_dir().map_err(failed("list", dir))?.any(is_data))
+}

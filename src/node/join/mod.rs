@@ -1,0 +1,183 @@
+//! `castd join`: registers a member without data in a running cluster, and has it promoted.
+//!
+//! Changes the cluster only through its client API. Never: founds a cluster, reuses an id, touches existing data, or
+//! removes an entry other than the one with this member's peer URLs.
+//!
+//! All progress is in the member list and the data directory, so a restart continues. Before its first checkpoint a
+//! member has acknowledged nothing, so it simply registers again.
+
+mod files;
+mod register;
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use castd_actors::ActorSystem;
+use castd_client::{Client, ClientOptions, Rpc, connect_error};
+use castd_proto::etcdserverpb::{MemberListRequest, MemberListResponse, MemberPromoteRequest};
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
+use tokio::time::{sleep, timeout};
+use tonic::{Code, Status};
+
+use crate::config::Config;
+use files::Intent;
+pub(super) use files::has_data;
+pub(super) use register::register;
+
+/// Above a second, because a new id derives from the time in seconds.
+const RETRY_PAUSE: Duration = Duration::from_millis(1100);
+
+/// Why a member does not join. Waiting would not help.
+#[derive(Debug, thiserror::Error)]
+#[expect(missing_docs, reason = "the messages describe the variants")]
+pub enum JoinError {
+    #[error("castd join needs --endpoints or ETCDCTL_ENDPOINTS: client URLs of the cluster")]
+    NoEndpoints,
+    #[error("castd join cannot use --endpoints and the ETCDCTL_ variables: {0}")]
+    Client(String),
+    #[error("castd join never founds a cluster: leave out {0}")]
+    Founding(&'static str),
+    #[error(
+        "castd join needs another member of the cluster in --initial-cluster, to recognise the cluster"
+    )]
+    NoPeers,
+    #[error(
+        "the endpoints belong to cluster {0:x}, which has no other peer URL of --initial-cluster: check both flags"
+    )]
+    OtherCluster(u64),
+    #[error(
+        "member {id:x} has the name {name:?} and the peer URLs {urls:?}, which match this member only in part: check --name and --initial-advertise-peer-urls, or remove that member"
+    )]
+    PartialMatch { id: u64, name: String, urls: Vec<String> },
+    #[error(
+        "member {0:x} has these peer URLs and is a voter: leave out --serve-as-learner, or remove that member"
+    )]
+    Voter(u64),
+    #[error(
+        "this member has no usable data, but {0} has files of a member: check --data-dir and --wal-dir, or move these files away"
+    )]
+    DataNearby(PathBuf),
+}
+
+/// Why an attempt has failed.
+#[derive(Debug, thiserror::Error)]
+enum Failure {
+    #[error(transparent)]
+    Final(#[from] JoinError),
+    #[error("no endpoint lists the members, which needs a quorum: {}", .0.join("; "))]
+    NoList(Vec<String>),
+    #[error("cannot {action}: {reason}")]
+    Step { action: &'static str, reason: String },
+    #[error("another member answers at {0}, which is a peer URL of this member")]
+    Occupied(String),
+    #[error("the cluster has {0} learners, and --max-learners allows no more")]
+    LearnerLimit(usize),
+}
+
+impl Failure {
+    fn step<E: ToString>(action: &'static str) -> impl Fn(E) -> Self {
+        move |error| Self::Step { action, reason: error.to_string() }
+    }
+}
+
+/// Refuses wrong flags at each start, and not only when the disk is lost.
+pub(super) fn check_flags(config: &Config) -> Result<(), JoinError> {
+    match config.join {
+        None => Ok(()),
+        Some(_) if config.force_new_cluster => Err(JoinError::Founding("--force-new-cluster")),
+        Some(_) => endpoints(config).map(drop),
+    }
+}
+
+fn endpoints(config: &Config) -> Result<String, JoinError> {
+    let flag = config.join.as_ref().and_then(|join| join.endpoints.clone());
+    let text = flag.or_else(|| std::env::var("ETCDCTL_ENDPOINTS").ok());
+    text.filter(|it| !it.trim_matches([',', ' ']).is_empty()).ok_or(JoinError::NoEndpoints)
+}
+
+/// A client of one endpoint.
+struct Endpoint {
+    client: Client,
+    timeout: Duration,
+}
+
+impl Endpoint {
+    /// Asks all endpoints at once: one that also joins accepts connections, but does not answer.
+    async fn first_with_quorum(config: &Config) -> Result<(Self, MemberListResponse), Failure> {
+        let options = castd_ctl::client_options(&endpoints(config)?)
+            .await
+            .map_err(|it| JoinError::Client(it.text))?;
+        let mut listings = FuturesUnordered::new();
+        for url in &options.endpoints {
+            let client =
+                Client::new(ClientOptions { endpoints: vec![url.clone()], ..options.clone() });
+            let client = client.map_err(JoinError::Client)?.require_leader();
+            let endpoint = Self { client, timeout: config.request_timeout() };
+            listings.push(async move {
+                let list = endpoint.call(MemberListRequest { linearizable: true }).await;
+                list.map(|list| (endpoint, list)).map_err(|error| format!("{url}: {error}"))
+            });
+        }
+        let mut reasons: Vec<String> = Vec::new();
+        while let Some(listing) = listings.next().await {
+            match listing {
+                Ok(found) => return Ok(found),
+                Err(reason) => reasons.push(reason),
+            }
+        }
+        Err(Failure::NoList(reasons))
+    }
+
+    async fn call<R: Rpc>(&self, request: R) -> Result<R::Response, CallError> {
+        let response = timeout(self.timeout, self.client.call(request)).await;
+        response
+            .unwrap_or_else(|_| Err(Status::deadline_exceeded("no response in time")))
+            .map_err(CallError)
+    }
+}
+
+#[derive(Debug, thiserror::Error)]
+#[error("{}", describe(.0))]
+struct CallError(Status);
+
+fn describe(status: &Status) -> String {
+    let text = connect_error(status).map_or(status.message().to_owned(), |it| it.to_string());
+    let needs_root =
+        status.code() == Code::PermissionDenied || text.ends_with("user name is empty");
+    text + if needs_root {
+        " (ETCDCTL_USER or ETCDCTL_CERT must name a user with the role root)"
+    } else {
+        ""
+    }
+}
+
+/// Has this member promoted, if it has joined in order to vote. No failure ends the member.
+pub(super) async fn finish(config: &Config, actors: &ActorSystem) {
+    while config.join.is_some()
+        && let Err(reason) = try_finish(config, actors).await
+    {
+        tracing::warn!(%reason, "waiting to become a voter");
+        sleep(RETRY_PAUSE).await;
+    }
+}
+
+async fn try_finish(config: &Config, actors: &ActorSystem) -> Result<(), Failure> {
+    let id = actors.identity().member_id;
+    let Some(intent) = Intent::read(config).map_err(Failure::step("continue the join"))? else {
+        return Ok(());
+    };
+    if intent == Intent::Voter(id) && !config.serve_as_learner {
+        // The leader would also promote a learner that lacks a tenth of the log.
+        actors.read_index().await.map_err(Failure::step("catch up"))?;
+        if actors.is_learner() {
+            let (endpoint, _) = Endpoint::first_with_quorum(config).await?;
+            endpoint
+                .call(MemberPromoteRequest { id })
+                .await
+                .map_err(Failure::step("promote this member"))?;
+        }
+        tracing::info!({ "local-member-id" = format!("{id:x}") }, "joined the cluster as a voter");
+    }
+    Intent::remove(config).map_err(Failure::step("finish the join"))
+}
