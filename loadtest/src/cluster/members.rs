@@ -26,6 +26,10 @@ const EXIT_REASON_LINES: usize = 100;
 pub(crate) struct ClusterConfig {
     /// The first program of each member.
     pub(crate) founders: Vec<Program>,
+    /// This many of the last members join as read replicas instead.
+    pub(crate) replicas: usize,
+    /// Without a network: the delay of the messages to the last member, instead of `round_trip`.
+    pub(crate) last_member_delay: Option<Duration>,
     pub(crate) security: ServerSecurity,
     /// Whether members without certificates use TLS between them.
     pub(crate) has_auto_tls: bool,
@@ -73,8 +77,17 @@ struct Member {
     may_exit: MayExit,
     /// How often the member has exited without a reason while it ran etcd.
     etcd_exits: usize,
-    /// For `--initial-cluster-state`.
-    initial_state: &'static str,
+    entry: Entry,
+}
+
+/// How a member without data enters its cluster.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Entry {
+    Founding,
+    /// It was added by a request.
+    Added,
+    /// With `castd join`.
+    Joining,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -113,7 +126,8 @@ impl Member {
             Some(address) => format!("http://{address}:{}", 2379 + port),
             None => ports[port].url(),
         });
-        let relay = ports.get(1).zip(config.round_trip);
+        let delay = config.last_member_delay.filter(|_| number + 1 == config.founders.len());
+        let relay = ports.get(1).zip(delay.map(|one_way| 2 * one_way).or(config.round_trip));
         let relay = relay.map(|(port, time)| Relay::start(port.address(), time)).transpose();
         let relay = relay.map_err(LoadError::Runtime)?;
         let for_peers = |url: &str| match config.has_auto_tls {
@@ -137,7 +151,7 @@ impl Member {
             process: None,
             may_exit: MayExit::Never,
             etcd_exits: 0,
-            initial_state: "new",
+            entry: Entry::Founding,
         };
         Ok((member, device))
     }
@@ -185,6 +199,11 @@ impl Cluster {
 
     pub(crate) fn len(&self) -> usize {
         self.members.len()
+    }
+
+    /// The number of voters, which come before the replicas.
+    pub(crate) fn voters(&self) -> usize {
+        self.len() - self.config.replicas
     }
 
     /// Of all members, also those that are down.
@@ -308,6 +327,14 @@ impl Cluster {
         Ok(())
     }
 
+    /// Stops a member's process with SIGSTOP, or continues it.
+    pub(crate) async fn set_paused(&self, member: usize, is_paused: bool) -> Result<(), LoadError> {
+        self.on(member, move |host| {
+            host.signal(if is_paused { Signal::STOP } else { Signal::CONT })
+        })
+        .await
+    }
+
     /// Waits for the end of a member after its signal.
     pub(crate) async fn wait_exit(&self, member: usize) -> Result<(), LoadError> {
         let has_exited = self.on(member, MemberHost::wait_exit).await?;
@@ -357,9 +384,9 @@ impl Cluster {
         self.members[member].may_exit = MayExit::ForLackOfSpace;
     }
 
-    /// From now on the member starts as a new one of an existing cluster.
-    pub(super) fn join_existing(&mut self, member: usize) {
-        self.members[member].initial_state = "existing";
+    /// Has no effect on a replica, which always joins.
+    pub(super) fn set_entry(&mut self, member: usize, entry: Entry) {
+        self.members[member].entry = entry;
     }
 
     /// Returns a problem for each member that exited without a reason.
@@ -443,7 +470,10 @@ impl Cluster {
 
     /// The flags that a start and a restore have in common.
     fn identity(&self, member: usize) -> [String; 3] {
-        let members = self.members.iter().map(|one| format!("{}={}", one.name, one.peer_url));
+        let count =
+            if self.members[member].entry == Entry::Founding { self.voters() } else { self.len() };
+        let members =
+            self.members[..count].iter().map(|one| format!("{}={}", one.name, one.peer_url));
         [
             format!("--name={}", self.name(member)),
             format!("--initial-advertise-peer-urls={}", self.peer_url(member)),
@@ -452,10 +482,22 @@ impl Cluster {
     }
 
     fn command(&self, member: usize) -> Command {
-        let Member { program, listen_peer_url, client_url, http_url, initial_state, .. } =
+        let Member { program, listen_peer_url, client_url, http_url, entry, .. } =
             &self.members[member];
         let config = &self.config;
         let mut command = Command::new(&program.path);
+        let is_replica = member >= self.voters();
+        if is_replica || *entry == Entry::Joining {
+            let urls: Vec<&str> =
+                self.members[..self.voters()].iter().map(|it| &*it.client_url).collect();
+            command
+                .args(["join", "--endpoints", &urls.join(",")])
+                .envs(config.security.root_variables());
+        }
+        command.args(is_replica.then_some("--serve-as-learner"));
+        command
+            .args((config.replicas > 0).then(|| format!("--max-learners={}", config.replicas + 1)));
+        let initial_state = if *entry == Entry::Founding { "new" } else { "existing" };
         command.args(self.identity(member)).envs(config.variables.iter().copied()).args([
             format!("--listen-peer-urls={listen_peer_url}"),
             format!("--listen-client-urls={client_url}"),

@@ -33,7 +33,7 @@ impl ServerProcess {
         for (name, _) in std::env::vars_os() {
             let text = name.to_string_lossy();
             let is_own = command.get_envs().any(|(own, _)| own == name);
-            if (text.starts_with("ETCD_") || text.starts_with("CASTD_")) && !is_own {
+            if ["ETCD_", "ETCDCTL_", "CASTD_"].iter().any(|it| text.starts_with(it)) && !is_own {
                 command.env_remove(&name);
             }
         }

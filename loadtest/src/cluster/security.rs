@@ -1,5 +1,6 @@
 //! TLS and users for the servers that loadtest starts.
 
+use std::ffi::OsString;
 use std::net::Ipv4Addr;
 use std::path::Path;
 use std::sync::Arc;
@@ -73,6 +74,22 @@ impl ServerSecurity {
         }
         flags.extend(self.has_users.then(|| format!("--user={USER}:{PASSWORD}")));
         flags
+    }
+
+    /// The variables with which `castd join` acts as the administrator.
+    pub(super) fn root_variables(&self) -> Vec<(&'static str, OsString)> {
+        let mut variables = Vec::from_iter(
+            self.has_users.then(|| ("ETCDCTL_USER", format!("{ROOT}:{PASSWORD}").into())),
+        );
+        if let Some(KeyPairFiles { certificate, key }) = &self.certificate {
+            let files = [
+                ("ETCDCTL_CACERT", certificate),
+                ("ETCDCTL_CERT", certificate),
+                ("ETCDCTL_KEY", key),
+            ];
+            variables.extend(files.map(|(name, path)| (name, path.into())));
+        }
+        variables
     }
 
     /// The flags of a server.

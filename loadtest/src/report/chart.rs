@@ -148,10 +148,17 @@ impl Chart {
         for (number, line) in self.lines.iter().enumerate() {
             let style = color(number).filled().stroke_width(2);
             if let Some(threshold) = line.threshold {
-                let sharers = self.lines.iter().filter(|it| it.threshold == line.threshold).count();
-                let color = if sharers > 1 { TEXT } else { color(number) };
+                let sharers = self.lines.iter().filter(|it| it.threshold == line.threshold);
+                let names: Vec<&str> = sharers.map(|it| it.name.as_str()).collect();
+                let color = if names.len() > 1 { TEXT } else { color(number) };
                 let ends = [x.start, x.end].map(|x| (x, self.y.position(threshold)));
-                chart.draw_series([DashedPathElement::new(ends, 6, 4, color)])?;
+                if names[0] == line.name {
+                    chart.draw_series([DashedPathElement::new(ends, 6, 4, color)])?;
+                    let font = ("sans-serif", 13).into_font().color(&color);
+                    chart.draw_series([
+                        EmptyElement::at(ends[0]) + Text::new(names.join(", "), (6, -12), font)
+                    ])?;
+                }
             }
             let points = extremes(&line.points);
             for piece in points.chunk_by(|one, next| !self.has_outage(one.0..next.0)) {
@@ -229,5 +236,14 @@ mod tests {
             Chart { title: "", x, y, lines, spans }.svg().matches("stroke=\"#2F6FDE\"").count()
         };
         assert_eq!((pieces(false), pieces(true)), (1, 2));
+    }
+
+    #[test]
+    fn threshold_names_its_workloads_once() {
+        let lines = [("get", 5.0), ("<put>", 9.0), ("list", 5.0)]
+            .map(|(name, ms)| Line { threshold: Some(ms), ..Line::new(name, [(1.0, 1.0)]) });
+        let (x, y) = (Axis::Seconds(20.0), Axis::Linear(number));
+        let svg = Chart { title: "", x, y, lines: lines.into(), spans: Vec::new() }.svg();
+        assert_eq!(["get, list", "&lt;put&gt;"].map(|text| svg.matches(text).count()), [1, 1]);
     }
 }

@@ -3,18 +3,16 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use castd_proto::etcdserverpb::{
-    MemberAddRequest, MemberListRequest, MemberPromoteRequest, MemberRemoveRequest, PutRequest,
-};
+use castd_proto::etcdserverpb::PutRequest;
 use rand::rngs::SmallRng;
 use rand::seq::SliceRandom;
 use rand::{Rng, SeedableRng};
 use rustix::process::Signal;
 use tokio::time::Instant;
-use tonic::Code;
 
+use super::replace::{lose_disk, replace_member};
 use super::{FaultKind, PlannedFault, STEP_TIMEOUT, retry, slow_writes, swap};
-use crate::client::CallError;
+
 use crate::cluster::Cluster;
 use crate::cluster::network::Link;
 use crate::cluster::requests::READ_TIMEOUT;
@@ -71,14 +69,14 @@ pub(crate) async fn begin(
             (change_network(cluster, kind, target, &mut random)?, Undo::HealNetwork)
         }
         FaultKind::KillMajority => {
-            let mut members = shuffled(cluster.len(), &mut random);
-            members.truncate(cluster.len() / 2 + 1);
+            let mut members = shuffled(cluster.voters(), &mut random);
+            members.truncate(cluster.voters() / 2 + 1);
             kill(cluster, members).await?
         }
         FaultKind::KillAll => kill_all(cluster).await?,
         FaultKind::TermOne | FaultKind::TermLeader => terminate(cluster, target).await?,
         FaultKind::PauseShort | FaultKind::PauseLong | FaultKind::PauseLeader => {
-            cluster.on(target, |host| host.signal(Signal::STOP)).await?;
+            cluster.set_paused(target, true).await?;
             (name, Undo::Continue(target))
         }
         FaultKind::RollingRestart => (rolling_restart(cluster).await?, Undo::Nothing),
@@ -93,7 +91,14 @@ pub(crate) async fn begin(
             cluster.on(target, move |host| host.disk()?.stall(duration)).await?;
             (name, Undo::WaitForDisk(target))
         }
-        FaultKind::ReplaceMember => (replace_member(cluster, target).await?, Undo::Nothing),
+        FaultKind::ReplaceMember => {
+            (replace_member(cluster, target % cluster.voters()).await?, Undo::Nothing)
+        }
+        FaultKind::LoseDisk => {
+            let mut members = (target..cluster.len()).chain(0..target);
+            let member = members.find(|it| cluster.program(*it).can_join()).unwrap_or(target);
+            (lose_disk(cluster, member).await?, Undo::Nothing)
+        }
         FaultKind::SwapProgram => {
             let order = shuffled(cluster.len(), &mut random);
             (swap::trade(cluster, &order).await?, Undo::Nothing)
@@ -120,7 +125,7 @@ pub(crate) async fn end(cluster: &mut Cluster, fault: ActiveFault) -> Result<Str
                 cluster.start(member).await?;
             }
         }
-        Undo::Continue(member) => cluster.on(member, |host| host.signal(Signal::CONT)).await?,
+        Undo::Continue(member) => cluster.set_paused(member, false).await?,
         Undo::FreeDisk(member) => {
             cluster.on(member, |host| host.disk()?.free()).await?;
             text.push_str(restart_if_exited(cluster, member).await?);
@@ -304,63 +309,11 @@ async fn rolling_restart(cluster: &mut Cluster) -> Result<String, LoadError> {
 }
 
 async fn move_leader(cluster: &Cluster, leader: usize, random: &mut SmallRng) -> String {
-    let to = (leader + random.random_range(1..cluster.len().max(2))) % cluster.len();
+    let to = (leader + random.random_range(1..cluster.voters().max(2))) % cluster.voters();
     let moved = cluster.move_leader(leader, to).await;
     let (from, to) = (cluster.name(leader), cluster.name(to));
     match moved {
         Ok(()) => format!("{from} to {to}"),
         Err(failure) => format!("{from} to {to} failed: {failure}"),
     }
-}
-
-/// Removes a member and adds a new one without data in its place.
-async fn replace_member(cluster: &mut Cluster, member: usize) -> Result<String, LoadError> {
-    let start = Instant::now();
-    let via = (member + 1) % cluster.len();
-    let error = |step: &str, failure: CallError, cluster: &Cluster| {
-        cluster.error(via, &format!("{step}: {failure}"))
-    };
-    let id = retry(async || cluster.id(member).await).await;
-    let id = id.map_err(|failure| error("no id of the member to remove", failure, cluster))?;
-    cluster.allow_exit(member);
-    // A refusal may mean that an earlier attempt succeeded and its response was lost.
-    let removed = retry(async || match cluster.call(via, &MemberRemoveRequest { id }).await {
-        Err(error) if !error.has_code(Code::NotFound) => Err(error),
-        _ => Ok(()),
-    });
-    removed.await.map_err(|failure| error("cannot remove a member", failure, cluster))?;
-    kill(cluster, vec![member]).await?;
-    cluster.wipe(member).await?;
-    let added = retry(async || add_learner(cluster, via, member).await).await;
-    let id = added.map_err(|failure| error("cannot add a learner", failure, cluster))?;
-    // A new etcd exits if the member that it asks has not applied the addition yet.
-    for other in (0..cluster.len()).filter(|other| *other != member) {
-        let applied = retry(async || cluster.revision(other).await).await;
-        applied.map_err(|failure| cluster.error(other, &format!("does not serve: {failure}")))?;
-    }
-    cluster.join_existing(member);
-    cluster.start(member).await?;
-    let promoted = retry(async || match cluster.call(via, &MemberPromoteRequest { id }).await {
-        // A learner that is behind is refused with a longer text.
-        Err(error) if !error.to_string().ends_with("only promote a learner member") => Err(error),
-        _ => Ok(()),
-    })
-    .await;
-    promoted.map_err(|failure| error("cannot promote the learner", failure, cluster))?;
-    let seconds = start.elapsed().as_secs_f64();
-    Ok(format!("{}, wiped and promoted again in {seconds:.1} s", cluster.name(member)))
-}
-
-/// Adds a learner with the URL of `member`, unless it exists. Returns its id.
-async fn add_learner(cluster: &Cluster, via: usize, member: usize) -> Result<u64, CallError> {
-    let peer_urls = vec![cluster.peer_url(member).to_owned()];
-    let add = MemberAddRequest { peer_urls, is_learner: true };
-    let members = match cluster.call(via, &add).await {
-        Err(error) if error.has_no_effect() && error.to_string().contains("exist") => {
-            cluster.call(via, &MemberListRequest { linearizable: true }).await?.members
-        }
-        added => added?.members,
-    };
-    let found = members.iter().find(|other| other.peer_urls == add.peer_urls);
-    found.map(|found| found.id).ok_or_else(|| CallError::Impossible("no such member".into()))
 }

@@ -2,6 +2,7 @@
 
 pub(crate) mod inject;
 mod plan;
+mod replace;
 mod slow_writes;
 pub(crate) mod swap;
 

@@ -59,6 +59,8 @@ pub(crate) enum FaultKind {
     DiskStall,
     /// A member is removed, wiped, added as a learner and promoted.
     ReplaceMember,
+    /// A member loses its disk, and returns with `castd join`.
+    LoseDisk,
     /// Two members that run different programs trade them, one member after the other.
     SwapProgram,
     /// Writes wait seconds to be applied. A lease that is renewed meanwhile must not end.
@@ -88,14 +90,14 @@ impl FaultKind {
 
     fn is_slow(self) -> bool {
         self.needs_disk()
-            || matches!(self, RollingRestart | ReplaceMember | SwapProgram | SlowWrites)
+            || matches!(self, RollingRestart | ReplaceMember | LoseDisk | SwapProgram | SlowWrites)
     }
 
     fn group(self) -> &'static str {
         match self {
             kind if kind.needs_network() => "network",
             kind if kind.needs_disk() => "disk",
-            MoveLeader | ReplaceMember => "membership",
+            MoveLeader | ReplaceMember | LoseDisk => "membership",
             Sabotage => "sabotage",
             _ => "process",
         }
@@ -114,7 +116,9 @@ impl FaultKind {
             PauseLong | PauseLeader | DiskStall => (2 * election_ms, 6 * election_ms),
             TermOne | TermLeader => (100, 2000),
             // They end with their last step.
-            MoveLeader | RollingRestart | ReplaceMember | SwapProgram | SlowWrites => (0, 1),
+            MoveLeader | RollingRestart | ReplaceMember | LoseDisk | SwapProgram | SlowWrites => {
+                (0, 1)
+            }
         }
     }
 }

@@ -58,6 +58,9 @@ pub(crate) struct ChaosArgs {
     /// Members of the cluster [default: 3, or one for each --server].
     #[arg(long, value_parser = clap::value_parser!(u8).range(1..=i64::from(MEMBERS_MAX)))]
     members: Option<u8>,
+    /// Read replicas besides these members, which also get clients and faults. Needs one --server, a castd.
+    #[arg(long, default_value = "0", value_parser = clap::value_parser!(u8).range(..=8), conflicts_with = "tour")]
+    replicas: u8,
     /// Instead of faults, swap one member after the other to this binary, and then back.
     #[arg(long, value_name = "PATH", conflicts_with_all = ["faults", "duration", "short"])]
     tour: Option<PathBuf>,
@@ -138,6 +141,7 @@ impl ChaosArgs {
 struct Settings {
     /// The program of each member.
     programs: Vec<Program>,
+    replicas: usize,
     /// The program that a tour visits.
     tour: Option<Program>,
     has_tls: bool,
@@ -154,7 +158,7 @@ struct Settings {
 
 impl Settings {
     fn new(args: &ChaosArgs) -> Result<Self, LoadError> {
-        let programs = member_programs(args)?;
+        let mut programs = member_programs(args)?;
         let tour = args.tour.as_deref().map(|path| args.program(path)).transpose()?;
         let duration = if args.short { SHORT_DURATION } else { args.duration };
         let has_network = args.network == NetworkKind::Namespaces;
@@ -166,12 +170,29 @@ impl Settings {
             }
             faults.retain(|kind| *kind != FaultKind::SwapProgram);
         }
+        let can_join = programs.iter().any(Program::can_join);
+        if !can_join || programs.len() < 3 {
+            if args.faults.contains(&FaultKind::LoseDisk.name()) {
+                return Err(LoadError::Usage(
+                    "lose-disk needs three members, and 'castd join'".into(),
+                ));
+            }
+            faults.retain(|kind| *kind != FaultKind::LoseDisk);
+        }
+        let replicas = usize::from(args.replicas);
+        if replicas > 0 && (!can_join || args.server.len() > 1) {
+            return Err(LoadError::Usage(
+                "--replicas needs one --server, with 'castd join'".into(),
+            ));
+        }
+        programs.extend(vec![programs[0].clone(); replicas]);
         let all = || programs.iter().chain(&tour);
         if all().any(Program::is_etcd) {
             all().filter(|program| !program.is_etcd()).try_for_each(Program::check_utl)?;
         }
         Ok(Self {
             programs,
+            replicas,
             tour,
             has_tls: args.tls,
             has_users: args.auth,

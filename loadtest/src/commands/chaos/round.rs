@@ -167,6 +167,7 @@ impl Round {
         let hosts = addresses(founders.len());
         let mut cluster = Cluster::create(ClusterConfig {
             founders,
+            replicas: settings.replicas,
             security: ServerSecurity::new(settings.has_tls, settings.has_users, &hosts, dir)?,
             has_auto_tls: !settings.has_tls,
             has_network: settings.has_network,

@@ -61,6 +61,10 @@ impl Binary {
         Ok(all)
     }
 
+    pub(super) fn has_replicas(&self) -> bool {
+        self.programs().all(Program::can_join)
+    }
+
     /// The programs that its members run during a workload.
     pub(super) fn programs(&self) -> impl Iterator<Item = &Program> {
         std::iter::once(&self.program).chain(self.swapped.map(|_| &self.predecessor))

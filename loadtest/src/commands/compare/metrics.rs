@@ -98,6 +98,12 @@ pub(super) const COMMAND_CPU: Metric = metric(45, "command_cpu_ms", "command CPU
 pub(super) const CARRIED_SCALE: Metric = metric(46, "carried_scale", "carried", "scale");
 pub(super) const FAILED_SCALE: Metric = metric(47, "failed_scale", "failed at", "scale");
 
+pub(super) const LEADER_CPU_BEFORE: Metric =
+    metric(48, "leader_cpu_before_us", "leader CPU before", "us/op");
+pub(super) const LEADER_CPU_GROWTH: Metric =
+    metric(49, "leader_cpu_growth", "leader CPU growth", "times");
+pub(super) const REPLICA_CPU: Metric = metric(50, "replica_cpu_us", "replica CPU", "us/op");
+
 impl Metric {
     /// The heading of a column with values.
     pub(super) fn heading(self) -> String {
@@ -142,6 +148,9 @@ pub(super) struct Row {
     pub(super) metrics: Metrics,
     /// Failed calls, missing or wrong events, lost writes.
     pub(super) failures: u64,
+    /// Whether no call has succeeded.
+    #[serde(skip)]
+    pub(super) has_only_failures: bool,
     /// Failed calls by error text.
     pub(super) errors: BTreeMap<String, u64>,
     /// The operations by second, for the charts.
@@ -153,7 +162,16 @@ impl Row {
     pub(super) fn new(work: &str, server: &str, metrics: Metrics) -> Self {
         let (work, server) = (work.to_owned(), server.to_owned());
         let errors = BTreeMap::new();
-        Self { work, server, clients: None, metrics, failures: 0, errors, timeline: None }
+        Self {
+            work,
+            server,
+            clients: None,
+            metrics,
+            failures: 0,
+            has_only_failures: false,
+            errors,
+            timeline: None,
+        }
     }
 
     /// The row of a report. With watchers its operations are events, else calls.
@@ -185,7 +203,14 @@ impl Row {
         }
         let meter = report.watch.as_ref().map_or(&report.meter, |watch| &watch.meter);
         let timeline = Some(WorkloadReport::new(server, meter, errors.clone(), report.seconds));
-        Self { failures: report.failures(), errors, timeline, ..Self::new(work, server, metrics) }
+        let has_only_failures = report.latency.count == 0 && report.failures() > 0;
+        Self {
+            failures: report.failures(),
+            has_only_failures,
+            errors,
+            timeline,
+            ..Self::new(work, server, metrics)
+        }
     }
 
     /// Adds the CPU time of the [`SINGLE_THREADS`] of the process `leader`, if it is a castd.

@@ -15,6 +15,7 @@ mod fairness;
 mod metrics;
 mod picture;
 mod profile_work;
+mod replicas;
 mod report;
 mod restore;
 mod servers;
@@ -77,6 +78,7 @@ pub(crate) struct CompareArgs {
     /// watch-slow-N, watch-past-N, watch-crowd-N, watch-sparse-N, flood-N;
     /// with --members 3 also failover-kill, failover-stop, catch-up-N, watch-failover-N,
     /// rolling-restart, swap, resets; ctl-put-N (N commands of castctl or etcdctl).
+    /// Only for castd, with two replicas: replica-watch-N, replica-paused, replica-far.
     /// Any profile of `loadtest run`, such as kubernetes or my.toml: PROFILE, PROFILE-at-N (at scale N),
     /// PROFILE-N (the limit, searched from scale N).
     /// put-N to pages take the options value, key, keys, page, rate, calls and busy, as in
@@ -168,6 +170,13 @@ pub(crate) fn run(args: &CompareArgs) -> Result<Report, LoadError> {
     if args.etcd.is_empty() && works.iter().any(|(_, work)| *work == works::Work::Swap) {
         return Err(LoadError::Usage("swap needs --etcd".into()));
     }
+    if works.iter().any(|(_, work)| matches!(work, works::Work::Replicas(_)))
+        && !binaries[0].has_replicas()
+    {
+        return Err(LoadError::Usage(
+            "the works with replicas need a --castd that has them, and no --mixed".into(),
+        ));
+    }
     if args.round_trip.is_some() && works.iter().any(|(_, work)| *work == works::Work::Resets) {
         return Err(LoadError::Usage("resets does not support --round-trip".into()));
     }
@@ -242,7 +251,9 @@ pub(crate) fn run(args: &CompareArgs) -> Result<Report, LoadError> {
     Ok(report)
 }
 
-fn add_rows(rows: &mut Vec<Row>, round: usize, new: Vec<Row>) {
+fn add_rows(rows: &mut Vec<Row>, round: usize, mut new: Vec<Row>) {
+    // A failed call can be fast and cheap, so its figures would flatter the server.
+    new.iter_mut().filter(|row| row.has_only_failures).for_each(|row| row.metrics.clear());
     new.iter().for_each(|row| eprintln!("round {}  {row}", round + 1));
     rows.extend(new);
 }

@@ -76,7 +76,7 @@ impl ProfileWork {
         let before = Usage::sample(&servers.cluster.pids())?;
         let report = run::run(&profile, self.scale, &target)?;
         // A run that stopped early cannot be compared with a complete run, so its row has no figures.
-        if report.stopped.is_some() {
+        if report.stopped.is_some() || report.latency().count == 0 {
             return Ok(vec![judged_row(name, binary, &report, Metrics::new())]);
         }
         let usage = Usage::sample(&servers.cluster.pids())?.since(&before);
@@ -111,7 +111,7 @@ impl ProfileWork {
         let time_max = SETUP_TIME_MAX + settings.seconds * WINDOWS_MAX;
         let report = find_limit(&profile, self.scale, Some(time_max), |profile, scale| {
             let dir = new_dir(settings.dir)?;
-            let servers = Servers::start(binary, false, dir.path(), settings)?;
+            let servers = Servers::start(binary, false, None, dir.path(), settings)?;
             let target = run::Settings { data_bytes_max: Some(DATA_BYTES_MAX), ..target(&servers) };
             run::run(profile, scale, &target)
         })?;

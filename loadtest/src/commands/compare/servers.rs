@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use rustix::process::Signal;
 
 use super::binary::Binary;
+use super::replicas::{REPLICAS, ReplicaWork};
 use super::settings::Settings;
 use crate::client::Endpoint;
 use crate::cluster::helper::Helper;
@@ -31,14 +32,18 @@ impl Servers {
     pub(super) fn start(
         binary: &Binary,
         is_before_swap: bool,
+        replica_work: Option<ReplicaWork>,
         dir: &Path,
         settings: &Settings<'_>,
     ) -> Result<Self, LoadError> {
         // castd and etcd cannot found a cluster together.
         let has_swaps = is_before_swap || binary.swapped.is_some();
         let founder = if has_swaps { &binary.predecessor } else { &binary.program };
+        let replicas = replica_work.map_or(0, |_| REPLICAS);
         let cluster = Cluster::create(ClusterConfig {
-            founders: vec![founder.clone(); settings.members],
+            founders: vec![founder.clone(); settings.members + replicas],
+            replicas,
+            last_member_delay: replica_work.and_then(ReplicaWork::delay),
             security: settings.security.clone(),
             has_http_port: binary.has_http_port,
             round_trip: settings.round_trip,

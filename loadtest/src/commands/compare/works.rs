@@ -9,6 +9,7 @@ use super::binary::Binary;
 use super::calls::{Calls, Role, SCAN_CLIENTS};
 use super::metrics::{ANON, DISK, Metrics, PEAK_RSS, READY, Row, WRITTEN};
 use super::profile_work::ProfileWork;
+use super::replicas::ReplicaWork;
 use super::servers::Servers;
 use super::settings::{
     FILL_CLIENTS, KEYS, Settings, VALUE_BYTES, count_once, new_dir, parse_count, report,
@@ -63,6 +64,7 @@ pub(super) enum Work {
     },
     Watch(WatchWork),
     Profile(ProfileWork),
+    Replicas(ReplicaWork),
     /// `fill`, `count` and `restart`, which share the keys.
     ManyKeys {
         keys: u64,
@@ -143,6 +145,9 @@ fn parse_one(name: &str) -> Result<Work, LoadError> {
     if let Some(calls) = Calls::parse(name)? {
         return Ok(Work::Calls(calls));
     }
+    if let Some(work) = ReplicaWork::parse(name)? {
+        return Ok(Work::Replicas(work));
+    }
     match name {
         "resets" => return Ok(Work::Resets),
         "failover-kill" => return Ok(Work::Failover(Signal::KILL)),
@@ -202,7 +207,9 @@ impl Work {
             Self::Restore { .. } => return binary.programs().try_for_each(Program::check_utl),
             Self::CtlPut { .. } => return binary.program.check_ctl(),
             Self::Watch(work) => work.own_connections(),
-            Self::WatchFailover { watchers } => Some(*watchers),
+            Self::WatchFailover { watchers } | Self::Replicas(ReplicaWork::Watch(watchers)) => {
+                Some(*watchers)
+            }
             _ => None,
         };
         let needed = connections.map_or(0, |count| count.saturating_add(OTHER_DESCRIPTORS));
@@ -234,9 +241,13 @@ impl Work {
         {
             return Ok(vec![work.find_limit(name, binary, settings)?]);
         }
+        let replicas = if let Self::Replicas(work) = self { Some(*work) } else { None };
+        if replicas.is_some() && !binary.has_replicas() {
+            return Ok(Vec::new());
+        }
         let dir = new_dir(settings.dir)?;
         let is_before_swap = *self == Self::Swap;
-        let start = || Servers::start(binary, is_before_swap, dir.path(), settings);
+        let start = || Servers::start(binary, is_before_swap, replicas, dir.path(), settings);
         let (mut servers, _busy_core) = match self {
             Self::Calls(calls) if calls.busy_loops > 0 => BusyCore::share(calls.busy_loops, start)?,
             _ => (start()?, BusyCore::default()),
@@ -297,6 +308,7 @@ impl Work {
             Self::RollingRestart | Self::Swap => {
                 vec![failover::restart_all(name, settings.restart_rate, binary, &mut servers)?]
             }
+            Self::Replicas(work) => vec![work.run(name, &binary.name, settings, &servers)?],
             Self::Profile(work) => work.run(name, binary, settings, &servers)?,
             Self::CatchUp { entries } => {
                 vec![catch_up::run(name, *entries, binary, settings, &mut servers)?]

@@ -47,6 +47,15 @@ impl Metric {
         values.into_iter().map(|value| value.powf(root)).reduce(|one, other| one * other)
     }
 
+    /// A percentile needs ten calls above it. With fewer, it is the latency of some single calls.
+    fn calls_min(self) -> u64 {
+        match self {
+            Self::P50 => 20,
+            Self::P99 => 1000,
+            Self::Rate | Self::Max => 0,
+        }
+    }
+
     fn shows_stall(self, before: f64, after: f64) -> bool {
         let (low, high) = (before.min(after), before.max(after));
         match self {
@@ -131,7 +140,11 @@ impl Change {
         // A percentile of all calls can move further than those of the samples, which is then no more certain.
         let sample_shift = mean(&samples[1]) - mean(&samples[0]);
         let (bias, size) = ((sample_shift - shift).abs(), shift.abs().min(sample_shift.abs()));
-        let has_samples = metric != Metric::Max && samples.iter().all(|it| it.len() >= SAMPLES_MIN);
+        let has_calls = sides
+            .iter()
+            .all(|runs| runs.iter().map(|it| it.latency.count).sum::<u64>() >= metric.calls_min());
+        let has_samples =
+            has_calls && metric != Metric::Max && samples.iter().all(|it| it.len() >= SAMPLES_MIN);
         let margin = has_samples.then(|| margin(&samples[0], &samples[1], probability) + bias);
         let is_short = sides.iter().copied().flatten().any(|run| run.series.len() < BATCHES_MAX);
         let shift_min = if has_repeats { 0.0 } else { metric.ratio_min(is_short).ln() };
@@ -142,6 +155,7 @@ impl Change {
             .map(|it| it.evidence.generator_lag.max_ms)
             .fold(0.0, f64::max);
         let finding = match margin {
+            _ if !has_calls => Finding::TooFewSamples,
             _ if metric.shows_stall(before, after) => {
                 match metric != Metric::Rate && 2.0 * lag_ms >= before.max(after) {
                     true => Finding::GeneratorPaused,

@@ -372,4 +372,17 @@ mod tests {
             assert_eq!(Diff::new(&side(change), &side(|_| ())).unwrap().worse, 0, "{number}");
         }
     }
+
+    #[test]
+    fn percentile_is_judged_only_from_enough_calls() {
+        for (calls, finding) in [(99, Finding::TooFewSamples), (100, Finding::Worse)] {
+            let [before, after] = [1.0, 200.0].map(|p99_ms| {
+                workload_of("put".into(), vec![Second { calls, p99_ms, ..Second::default() }; 10])
+            });
+            assert_eq!(
+                Change::new(Metric::P99, [&[&before], &[&after]], 0.05, 0.0).unwrap().finding,
+                finding
+            );
+        }
+    }
 }

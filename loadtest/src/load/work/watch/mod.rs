@@ -24,5 +24,5 @@ mod tracker;
 mod writer;
 
 pub(crate) use report::{DUPLICATED, MISSING, WatchReport};
-pub(crate) use run::{Watched, run};
+pub(crate) use run::{Watched, run, run_at};
 pub(crate) use scenario::{Scenario, WatchOptions};

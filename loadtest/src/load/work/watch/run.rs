@@ -17,6 +17,7 @@ use super::scenario::{Scenario, WatchOptions};
 use super::stream::{StreamThread, WatcherGroup};
 use super::tracker::{Progress, Results, WatcherKind};
 use super::writer::{Puts, WatchedPuts};
+use crate::client::Endpoint;
 use crate::error::LoadError;
 use crate::load::driver::{Measured, Meter, Plan, measure};
 use crate::load::keys::KeySpace;
@@ -49,6 +50,17 @@ pub(crate) fn run(
     plan: &Plan,
     events: &Meter,
 ) -> Result<Watched, LoadError> {
+    run_at(&plan.endpoints, options, value_bytes, plan, events)
+}
+
+/// As [`run`], with the watchers at other endpoints than the puts.
+pub(crate) fn run_at(
+    watched: &[Endpoint],
+    options: &WatchOptions,
+    value_bytes: usize,
+    plan: &Plan,
+    events: &Meter,
+) -> Result<Watched, LoadError> {
     let mut run = Run::new(options, value_bytes, plan)?;
     if options.scenario == Scenario::Past {
         run.history =
@@ -56,7 +68,7 @@ pub(crate) fn run(
     }
     let memory_before = Memory::of(&plan.pids)?;
     std::thread::scope(|scope| {
-        let threads = StreamThreads::start(scope, &run, events)?;
+        let threads = StreamThreads::start(scope, &run, watched, events)?;
         let before = Usage::sample(&plan.pids)?;
         let created = run.create_watchers(threads.create, &before)?;
         let history = run.wait_for_history(&before)?;
@@ -344,6 +356,7 @@ impl<'scope> StreamThreads<'scope> {
     fn start(
         scope: &'scope Scope<'scope, '_>,
         run: &Run<'_>,
+        endpoints: &[Endpoint],
         events: &Meter,
     ) -> Result<Self, LoadError> {
         let connections = run.groups.iter().map(|group| group.connections).max().unwrap_or(1);
@@ -356,7 +369,11 @@ impl<'scope> StreamThreads<'scope> {
             let thread = StreamThread {
                 index,
                 threads,
-                plan: Plan { meter: events.clone(), ..run.plan.clone() },
+                plan: Plan {
+                    meter: events.clone(),
+                    endpoints: endpoints.to_vec(),
+                    ..run.plan.clone()
+                },
                 is_confined: run.options.is_confined,
                 groups: run.groups.clone(),
                 scenario: run.options.scenario,
