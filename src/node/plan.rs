@@ -35,11 +35,11 @@ const MEMORY_PER_LOGIN: u64 = 32 << 10;
 /// The weights of the queues and caches.
 const CACHE_WEIGHT: u64 = 2;
 const WATCH_WEIGHT: u64 = 3;
-const LEARNERS_WEIGHT: u64 = 4;
+const LEARNERS_WEIGHT: u64 = 3;
 const APPLYING_WEIGHT: u64 = 5;
 const RESPONSES_WEIGHT: u64 = 8;
 const UNSAVED_WEIGHT: u64 = 8;
-const LOG_WEIGHT: u64 = 14;
+const LOG_WEIGHT: u64 = 11;
 const WEIGHTS: u64 = CACHE_WEIGHT
     + WATCH_WEIGHT
     + LEARNERS_WEIGHT
@@ -123,7 +123,7 @@ impl Plan {
 
         // A larger cache gains little: other values are in the page cache.
         let cache_bytes = resources.cache_bytes.unwrap_or(share(CACHE_WEIGHT, 16));
-        let log_bytes = share(LOG_WEIGHT, 512);
+        let log_bytes = share(LOG_WEIGHT, 448);
         let raft = RaftBudgets {
             log_bytes,
             applied_log_bytes: log_bytes.min(64 * MIB),
@@ -136,7 +136,7 @@ impl Plan {
             pending_bytes: (memory / 4).clamp(64 * MIB, Budgets::PENDING_BYTES_MAX),
             unsaved_bytes: share(UNSAVED_WEIGHT, 128),
             watch_log_bytes: share(WATCH_WEIGHT, 16 * watch_threads.shards() as u64),
-            learner_queues_bytes: share(LEARNERS_WEIGHT, 256),
+            learner_queues_bytes: share(LEARNERS_WEIGHT, 64),
             mailbox_capacity_max: usize::MAX,
         };
         let response_bytes = share(RESPONSES_WEIGHT, 256);
