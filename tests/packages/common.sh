@@ -16,10 +16,10 @@ fails() { ! "$@"; }
 
 # Repeats a command until it succeeds.
 eventually() {
-    local deadline=$((SECONDS + 120))
+    local deadline=$((SECONDS + ${TIMEOUT_SECONDS:-120}))
     until "$@"; do
         ((SECONDS < deadline)) || return 1
-        sleep 0.2
+        sleep "${POLL_SECONDS:-0.2}"
     done
 }
 
@@ -58,11 +58,25 @@ inside() {
         env -i --chdir /srv PATH=/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin "$@"
 }
 
-# manual PAGE HEADING: runs the first commands below a heading of the manual on that machine.
+# manual_block LANGUAGE PAGE HEADING [STEP]: prints the first code block below a heading of the manual, or in a numbered step there.
+manual_block() {
+    awk -v language="$1" -v heading="$3" -v wanted="${4:-}" '
+        /^ *```/ {
+            if (taking) exit
+            in_block = !in_block
+            margin = index($0, "`")
+            taking = found && $1 == "```" language && (wanted == "" || wanted == step)
+            next
+        }
+        taking { print substr($0, margin) }
+        !in_block && /^#+ / { found = $0 ~ "^#+ " heading "$"; step = 0 }
+        !in_block && /^[0-9]+\. / { step = $1 + 0 }' "docs/$2.md"
+}
+
+# manual PAGE HEADING: runs the first commands below a heading of the manual on the machine that has booted.
 manual() {
     local commands
-    commands=$(awk -v heading="$2" '/^#+ / { found = $0 ~ "^#+ " heading "$" }
-        taking && /```/ { exit } taking; found && /```sh/ { taking = 1 }' "docs/$1.md")
+    commands=$(manual_block sh "$@")
     [ -n "$commands" ]
     inside bash -ec "sudo() { \"\$@\"; }; $commands"
 }
