@@ -1,0 +1,75 @@
+# shellcheck shell=bash
+# A cluster starts on castd, gets an archiver and a new tag, is restored from the archive, and moves to an older etcd.
+
+# The archive has a Secret with this name.
+is_archived() {
+    on 1 castctl history "/registry/secrets/default/$1" --keys-only \
+        --archive file:///var/lib/castd-archive/main --key-file /etc/kubernetes/castd-archive.key | grep "default/$1"
+}
+
+for node in 1 2; do start_node $node; done
+guide 1 'Start a new cluster' 1
+complete_kubeadm_config
+guide 1 'Start a new cluster' 2
+expect_castd 1
+add_object 1 before-join
+join_node 2
+expect_castd 2
+expect_voters 2
+
+on 1 mkdir /var/lib/castd-archive
+cp packaging/kubernetes/castd-archive.yaml "$SCRATCH/node1/root"
+for step in 2 3; do guide 1 'Run the archiver' $step; done
+eventually guide 1 'Run the archiver' 4
+on 1 curl -fsS http://127.0.0.1:2389/metrics | grep ^castd_archive_revision
+archiver=$(on 1 pgrep -x castctl)
+
+NEW_TAG=3.7.1-1 guide 1 'Upgrade castd' 2
+for node in 1 2; do
+    guide_renews $node 'Upgrade castd' 3
+    expect_castd $node 3.7.1-1
+done
+# kubeadm skips a lower tag.
+guide 1 'Upgrade castd' 2
+on 1 kubeadm upgrade node phase control-plane
+on 1 grep 'image: .*:3.7.1-1' /etc/kubernetes/manifests/etcd.yaml
+
+# The archiver has kept running, and sees its renewed certificate.
+on 1 cmp "/proc/$archiver/root/keys/client.crt" /etc/kubernetes/pki/etcd/healthcheck-client.crt
+add_object 2 after-base
+eventually is_archived after-base
+
+# Node 1 keeps its old data, and node 2 has lost it.
+heading='Restore the cluster'
+for node in 1 2; do guide $node "$heading" 1; done
+on 2 rm -r /var/lib/etcd
+guide 1 "$heading" 2
+cp "$SCRATCH"/node{1,2}/root/restore.db
+for node in 1 2; do guide $node "$heading" 3; done
+on 1 test -d /var/lib/etcd/member.~1~
+guide 1 "$heading" 4
+for node in 1 2; do guide $node "$heading" 5; done
+for node in 1 2; do expect_castd $node 3.7.1-1; done
+expect_voters 2
+eventually guide 1 'Run the archiver' 4
+add_object 2 restored
+expect_objects 1 2
+(($(kubectl_on 1 get secret restored -o jsonpath='{.metadata.resourceVersion}') > 1000000000))
+eventually is_archived restored
+# The controllers work again.
+kubectl_on 1 create namespace restored
+eventually kubectl_on 2 -n restored get serviceaccount default
+
+heading='Move back to etcd'
+guide 1 "$heading" 1
+for node in 1 2; do guide $node "$heading" 2; done
+fails guide 1 "$heading" 3
+grep -F 'cluster_version="3.7"' "$SCRATCH/output"
+for node in 1 2; do guide $node "$heading" 4; done
+for node in 1 2; do guide $node 'If the versions differ'; done
+for node in 1 2; do guide $node "$heading" 6; done
+eventually guide 1 "$heading" 7
+for node in 1 2; do expect_etcd $node; done
+add_object 1 on-etcd
+expect_objects 1 2
+eventually is_archived on-etcd
