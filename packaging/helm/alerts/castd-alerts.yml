@@ -1,0 +1,1 @@
+../../monitoring/castd-alerts.yml

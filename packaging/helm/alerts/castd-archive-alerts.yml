@@ -1,0 +1,1 @@
+../../monitoring/castd-archive-alerts.yml
