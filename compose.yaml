@@ -5,12 +5,23 @@
 #   etcdctl endpoint status --cluster -w table
 #
 # `docker compose kill m2` and `docker compose start m2` stop and restart a member. The
-# advertised client URLs are those for clients on the host.
+# advertised client URLs are those for clients on the host. A member that has lost its volume
+# joins again: see docs/HELM.md#docker-compose.
 name: castd
 
 x-member: &member
   image: castd
   user: castd
+  # Only a member's very first start may found the cluster. Otherwise two emptied members would found an empty one.
+  command:
+    - sh
+    - -ec
+    - |
+      if [ -e "/var/tmp/$$ETCD_NAME.started" ]; then
+        exec castd join --endpoints http://m1:2379,http://m2:2379,http://m3:2379
+      fi
+      : >"/var/tmp/$$ETCD_NAME.started"
+      exec castd
   restart: on-failure
   # Time to transfer leadership and to write the last checkpoint.
   stop_grace_period: 30s
@@ -25,7 +36,6 @@ x-shared: &shared
   ETCD_LISTEN_PEER_URLS: http://0.0.0.0:2380
   ETCD_DATA_DIR: /var/lib/etcd/data
   ETCD_INITIAL_CLUSTER: m1=http://m1:2380,m2=http://m2:2380,m3=http://m3:2380
-  ETCD_INITIAL_CLUSTER_STATE: new
   ETCD_INITIAL_CLUSTER_TOKEN: castd-compose
 
 services:
@@ -39,7 +49,7 @@ services:
       ETCD_INITIAL_ADVERTISE_PEER_URLS: http://m1:2380
       ETCD_ADVERTISE_CLIENT_URLS: http://127.0.0.1:2379
     ports: ["127.0.0.1:2379:2379"]
-    volumes: ["m1:/var/lib/etcd"]
+    volumes: ["m1:/var/lib/etcd", "founders:/var/tmp"]
   m2:
     <<: *member
     environment:
@@ -48,7 +58,7 @@ services:
       ETCD_INITIAL_ADVERTISE_PEER_URLS: http://m2:2380
       ETCD_ADVERTISE_CLIENT_URLS: http://127.0.0.1:22379
     ports: ["127.0.0.1:22379:2379"]
-    volumes: ["m2:/var/lib/etcd"]
+    volumes: ["m2:/var/lib/etcd", "founders:/var/tmp"]
   m3:
     <<: *member
     environment:
@@ -57,9 +67,11 @@ services:
       ETCD_INITIAL_ADVERTISE_PEER_URLS: http://m3:2380
       ETCD_ADVERTISE_CLIENT_URLS: http://127.0.0.1:32379
     ports: ["127.0.0.1:32379:2379"]
-    volumes: ["m3:/var/lib/etcd"]
+    volumes: ["m3:/var/lib/etcd", "founders:/var/tmp"]
 
 volumes:
   m1:
   m2:
   m3:
+  # Records which members have started. It takes the permissions of /var/tmp, so the user castd can write to it.
+  founders:
