@@ -239,13 +239,15 @@ impl fmt::Display for Plan {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Resources { memory_bytes, cores, open_files, .. } = self.resources;
         let number = |it: Option<u64>| it.map_or("unlimited".to_owned(), |it| it.to_string());
+        let threads = match self.network_threads {
+            0 => "raft, network and watches share one thread".to_owned(),
+            count => format!("{count} network and {} watch threads", self.watch_threads.own()),
+        };
         write!(
             f,
-            "for {} MiB of memory, {cores} cores and {} open files: {} network and {} watch threads; in MiB",
+            "for {} MiB of memory, {cores} cores and {} open files: {threads}; in MiB",
             number(memory_bytes.map(in_mib)),
             number(open_files),
-            self.network_threads,
-            self.watch_threads.own()
         )?;
         self.parts()
             .iter()

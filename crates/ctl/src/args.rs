@@ -16,6 +16,7 @@ use super::undo::Undo;
 #[command(
     after_help = "castctl options prints the options of all commands.",
     name = "castctl",
+    help_template = super::help::template(&Command::augment_subcommands(clap::Command::new("castctl"))),
     infer_subcommands = true,
     subcommand_value_name = "command"
 )]

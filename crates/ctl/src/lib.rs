@@ -11,6 +11,7 @@ mod connect;
 mod diagnose;
 mod endpoint;
 mod fields;
+mod help;
 mod json;
 mod keys;
 mod lease;

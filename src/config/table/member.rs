@@ -23,7 +23,7 @@ pub(super) const FLAGS: &[Flag] = &[
         "snapshot-count",
         Kind::Uint,
         "10000",
-        "The number of applied entries after which the raft log in memory is truncated; at most 100.",
+        "Applied entries between two truncations of the raft log in memory. A value above 100 counts as 100.",
     ),
     flag36(
         "snapshot-catchup-entries",

@@ -80,18 +80,42 @@ pub(super) fn widths(table: &Table, available: usize) -> Vec<usize> {
     let mut widths: Vec<usize> = table.titles.iter().enumerate().map(width).collect();
     let needed = widths.iter().sum::<usize>() + widths.len() - 1;
     for _ in available..needed {
-        // Not the id, which is of use only as a whole.
-        let cuttable = widths.iter_mut().zip(&table.titles).filter(|(_, title)| **title != "ID");
-        if let Some(widest) = cuttable.map(|(width, _)| width).max().filter(|it| **it > WIDTH_MIN) {
+        // Not the id, which is of use only as a whole. The prefix names its row, so it is cut last.
+        let columns = widths.iter_mut().zip(&table.titles);
+        let cuttable = columns.filter(|(width, title)| **title != "ID" && **width > WIDTH_MIN);
+        if let Some((widest, _)) =
+            cuttable.max_by_key(|(width, title)| (**title != "PREFIX", **width))
+        {
             *widest -= 1;
         }
     }
     widths
 }
 
+/// A path loses its start, which it shares with other paths. Other text loses its end.
 pub(super) fn cut(cell: &str, width: usize) -> String {
-    match cell.chars().count() > width {
-        true => cell.chars().take(width.saturating_sub(1)).chain(['…']).collect(),
-        false => cell.to_owned(),
+    let (length, kept) = (cell.chars().count(), width.saturating_sub(1));
+    if length <= width {
+        cell.to_owned()
+    } else if cell.starts_with('/') || cell.ends_with('/') {
+        std::iter::once('…').chain(cell.chars().skip(length - kept)).collect()
+    } else {
+        cell.chars().take(kept).chain(['…']).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn prefixes_stay_distinct_in_a_narrow_table() {
+        let rows = ["gateways", "policies"]
+            .map(|kind| vec![format!("/registry/networking.example.com/{kind}/"), "x".repeat(60)]);
+        let text = Table { titles: vec!["PREFIX", "LARGEST"], rows: rows.into() }.cut_to(40);
+        assert!(
+            text.contains("example.com/gateways/") && text.contains("example.com/policies/"),
+            "{text}"
+        );
     }
 }

@@ -166,12 +166,13 @@ impl Report {
         let stored = samples.stored.clone().map(|rows| {
             rows.into_iter().map(convert!(Stored { prefix, keys, bytes, history_bytes })).collect()
         });
-        let report = Self {
+        let mut report = Self {
             findings: Vec::new(),
             members: samples.now.iter().map(member).collect(),
             stored_unknown: stored.as_ref().err().map(ToString::to_string),
             stored: stored.ok(),
         };
+        report.members.sort_by(|a, b| a.name.cmp(&b.name));
         Self { findings: findings(&report, agreement::findings(samples)), ..report }
     }
 }
