@@ -92,6 +92,7 @@ async fn start_configured(
         heartbeat: Duration::from_millis(100),
         election: Duration::from_millis(1000),
         pre_vote: true,
+        serves_as_learner: false,
         campaign_at_once: true,
         rules: MembershipRules::default(),
         quota,

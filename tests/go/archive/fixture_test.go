@@ -10,7 +10,6 @@ import (
 	"net/http"
 	"os"
 	"path/filepath"
-	"regexp"
 	"slices"
 	"strconv"
 	"strings"
@@ -43,14 +42,8 @@ func program(t testing.TB, name string) string {
 }
 
 func newFixture(t testing.TB, c *harness.Cluster) *fixture {
-	f := &fixture{t: t, cluster: c, client: c.Client(t), shell: harness.NewShell(t)}
-	var urls []string
-	for _, s := range c.Members {
-		urls = append(urls, s.URL())
-	}
-	tls := harness.CurrentSecurity()
-	f.set("URL=file://"+f.path("archive"), "ETCDCTL_ENDPOINTS="+strings.Join(urls, ","),
-		"ETCDCTL_CACERT="+tls.CAFile, "ETCDCTL_CERT="+tls.CertFile, "ETCDCTL_KEY="+tls.KeyFile)
+	f := &fixture{t: t, cluster: c, client: c.Client(t), shell: c.Shell(t)}
+	f.set("URL=file://" + f.path("archive"))
 	return f
 }
 
@@ -89,12 +82,7 @@ func (f *fixture) fails(script, pattern string) {
 	matches(f.t, result.Stdout+result.Stderr, pattern)
 }
 
-func matches(t testing.TB, text, pattern string) {
-	t.Helper()
-	if !regexp.MustCompile("(?s)" + pattern).MatchString(text) {
-		t.Fatalf("no %q in:\n%.3000s", pattern, text)
-	}
-}
+var matches = harness.Matches
 
 // commit returns the revision after a transaction.
 func (f *fixture) commit(ops ...clientv3.Op) int64 {

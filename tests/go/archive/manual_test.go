@@ -2,9 +2,7 @@ package archive
 
 import (
 	"fmt"
-	"os"
 	"path/filepath"
-	"regexp"
 	"strings"
 	"testing"
 
@@ -13,10 +11,7 @@ import (
 
 // commands returns the first script below a heading, with the test's directories.
 func (f *fixture) commands(file, heading string) string {
-	text, err := os.ReadFile(filepath.Join("../../..", file))
-	harness.Fatal(f.t, err)
-	script := regexp.MustCompile("(?s)## " + heading + "\n.*?```sh(.*?)```").FindStringSubmatch(string(text))[1]
-	return strings.ReplaceAll(script, "/tmp/", f.shell.Dir+"/")
+	return strings.ReplaceAll(harness.Manual(f.t, file, heading), "/tmp/", f.shell.Dir+"/")
 }
 
 func TestCommandsOfTheManualBringTheKeysBack(t *testing.T) {

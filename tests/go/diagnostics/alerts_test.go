@@ -111,7 +111,7 @@ func TestDashboardHasDataAndEachAlertFiresForItsFault(t *testing.T) {
 	harness.Fatal(t, err)
 	harness.Equal(t, "alerts of a healthy cluster", firing, "[]")
 
-	tested := []string{"CastdDataDiverged", "CastdMemberLags"}
+	tested := []string{"CastdDataDiverged", "CastdMemberLags", "CastdReplicaLags"}
 	fires := func(names ...string) {
 		t.Helper()
 		for _, name := range names {
@@ -172,6 +172,17 @@ func TestMemberThatGetsNoEntriesHasAFindingAndAnAlert(t *testing.T) {
 	}
 	waitForTop(t, leader, "members", stuck.Name+`: lags by \d+ entries`, stuck.Name+`: is not ready`)
 	startPrometheus(t, c.Members...).waitForAlert(t, "CastdMemberLags", stuck)
+}
+
+func TestAlertNamesALaggingReplica(t *testing.T) {
+	t.Parallel()
+	c := harness.StartCluster(t, 1)
+	replica := c.Grow(t, 1, "--serve-as-learner")[0]
+	replica.DelayFsyncs(t, 10*time.Minute)
+	for range 3 {
+		put(t, c.Members[0].SingleClient(t), "k", 1)
+	}
+	startPrometheus(t, c.Members...).waitForAlert(t, "CastdReplicaLags", replica)
 }
 
 func TestEachAlertOfTheArchiveFiresForItsFault(t *testing.T) {

@@ -308,6 +308,17 @@ func (s *Server) RestartWithout(t testing.TB, flags ...string) {
 	s.Restart(t)
 }
 
+// WaitForLog waits until the server has logged this text.
+func (s *Server) WaitForLog(t testing.TB, text string) {
+	t.Helper()
+	Eventually(t, settleTimeout, s.Name+" logs "+text, func() error {
+		if !strings.Contains(s.Log(t), text) {
+			return ErrNotYet
+		}
+		return nil
+	})
+}
+
 // WaitForExit waits until the process exits by itself and returns its status.
 func (s *Server) WaitForExit(t testing.TB) *os.ProcessState {
 	t.Helper()

@@ -63,6 +63,8 @@ type Server struct {
 	// bootstrapFlags define the initial cluster.
 	bootstrapFlags []string
 	extraFlags     []string
+	// joinWords and joinVariables make the server run `castd join`.
+	joinWords, joinVariables []string
 	// frontURL is the peer URL of a member behind a Front, which passes connections to listenPeerURL.
 	frontURL, listenPeerURL string
 	// peers are the other members of the cluster.
@@ -311,7 +313,7 @@ func (s *Server) Flags() []string {
 		"--logger=zap",
 		"--log-level=info",
 	}
-	return slices.Concat(args, security().flags, s.bootstrapFlags, s.extraFlags)
+	return slices.Concat(s.joinWords, args, security().flags, s.bootstrapFlags, s.extraFlags)
 }
 
 func (s *Server) spawnWith(args []string) error {
@@ -329,7 +331,7 @@ func (s *Server) spawnWith(args []string) error {
 	}
 	s.cmd.Stdout, s.cmd.Stderr = log, log
 	s.cmd.SysProcAttr = &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL}
-	s.cmd.Env = withoutEtcdVariables(os.Environ())
+	s.cmd.Env = append(withoutEtcdVariables(os.Environ()), s.joinVariables...)
 	if err := startOnLockedThread(s.cmd); err != nil {
 		return fmt.Errorf("starting %s: %w", s.binary, err)
 	}

@@ -1,11 +1,13 @@
 package harness
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"os"
 	"os/exec"
 	"path/filepath"
+	"regexp"
 	"strings"
 	"sync"
 	"syscall"
@@ -21,6 +23,8 @@ type Shell struct {
 	Env []string
 	// Started is the process of the last Start.
 	Started *os.Process
+	// Limit is the time after which a program is killed; by default five minutes.
+	Limit time.Duration
 }
 
 // Result is the output and the exit code of a program.
@@ -48,7 +52,7 @@ func NewShell(t testing.TB, env ...string) *Shell {
 }
 
 func (s *Shell) command(t testing.TB, program string, args ...string) *exec.Cmd {
-	cmd := exec.CommandContext(Context(t, 5*time.Minute), program, args...)
+	cmd := exec.CommandContext(Context(t, cmp.Or(s.Limit, 5*time.Minute)), program, args...)
 	cmd.Dir, cmd.Env = s.Dir, s.Env
 	return cmd
 }
@@ -109,4 +113,29 @@ func (s *Shell) Start(t testing.TB, script string) (stop func()) {
 	})
 	t.Cleanup(stop)
 	return stop
+}
+
+// Shell creates a shell in which castctl uses all members.
+func (c *Cluster) Shell(t testing.TB, env ...string) *Shell {
+	return NewShell(t, append(append(env, "ETCDCTL_ENDPOINTS="+URLs(c.Members...)), security().variables()...)...)
+}
+
+// Manual returns the first script below a heading of a page, whose path is relative to the repository.
+func Manual(t testing.TB, page, heading string) string {
+	t.Helper()
+	text, err := os.ReadFile(filepath.Join("../../..", page))
+	Fatal(t, err)
+	found := regexp.MustCompile("(?s)## " + heading + "\n.*?```sh(.*?)```").FindStringSubmatch(string(text))
+	if found == nil {
+		t.Fatalf("%s has no commands below %q", page, heading)
+	}
+	return found[1]
+}
+
+// Matches ends the test unless the text has the pattern, in which a dot also matches the end of a line.
+func Matches(t testing.TB, text, pattern string) {
+	t.Helper()
+	if !regexp.MustCompile("(?s)" + pattern).MatchString(text) {
+		t.Fatalf("no %q in:\n%.3000s", pattern, text)
+	}
 }

@@ -94,3 +94,8 @@ func (s *Security) remove() {
 		_ = os.RemoveAll(s.dir)
 	}
 }
+
+// variables are those of castctl.
+func (s *Security) variables() []string {
+	return []string{"ETCDCTL_CACERT=" + s.CAFile, "ETCDCTL_CERT=" + s.CertFile, "ETCDCTL_KEY=" + s.KeyFile}
+}

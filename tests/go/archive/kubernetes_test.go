@@ -1,0 +1,138 @@
+package archive
+
+import (
+	"fmt"
+	"path"
+	"strings"
+	"testing"
+
+	"castd.test/conformance/harness"
+	clientv3 "go.etcd.io/etcd/client/v3"
+)
+
+const (
+	undeleteShop    = "castctl undelete --kubernetes namespace/shop --apply "
+	undeleteWidgets = "castctl undelete --kubernetes crd/widgets.example.com --apply "
+	definition      = "apiextensions.k8s.io/customresourcedefinitions/widgets.example.com"
+)
+
+// create stores objects, each written KEY or KEY<OWNER. An object's name is also its UID.
+func (f *fixture) create(objects ...string) (revision int64) {
+	for _, text := range objects {
+		key, owner, isOwned := strings.Cut(text, "<")
+		if isOwned {
+			owner = fmt.Sprintf(`{"uid": %q, "name": %[1]q, "apiVersion": "example.com/v1", "controller": true}`, owner)
+		}
+		revision = f.put("/registry/"+key, fmt.Sprintf(`{"metadata": {"uid": %q, "ownerReferences": [%s]}}`, path.Base(key), owner))
+	}
+	return revision
+}
+
+func (f *fixture) terminate(key string) {
+	f.put("/registry/"+key, fmt.Sprintf(`{"metadata": {"uid": %q, "deletionTimestamp": "2026-01-31T14:00:00Z"}}`, path.Base(key)))
+}
+
+// cascade deletes an object and these prefixes in the order of Kubernetes.
+func (f *fixture) cascade(key string, prefixes ...string) int64 {
+	for _, prefix := range prefixes {
+		f.terminate(key)
+		f.delete("/registry/" + prefix)
+	}
+	return f.delete("/registry/" + key)
+}
+
+// hasObjects checks the names of all objects, in the order of their revisions, which must differ.
+func (f *fixture) hasObjects(want string) {
+	f.t.Helper()
+	response, err := f.client.Get(harness.Context(f.t, limit), "/", clientv3.WithPrefix(), clientv3.WithSort(clientv3.SortByModRevision, clientv3.SortAscend))
+	harness.Fatal(f.t, err)
+	var names []string
+	for i, pair := range response.Kvs {
+		harness.Equal(f.t, "objects share a revision", i > 0 && pair.ModRevision == response.Kvs[i-1].ModRevision, false)
+		names = append(names, path.Base(string(pair.Key)))
+	}
+	harness.Equal(f.t, "objects", strings.Join(names, " "), want)
+}
+
+func TestRollbackWritesKubernetesInOrder(t *testing.T) {
+	f := single(t, "castd")
+	before := f.create("namespaces/shop", "configmaps/shop/part<owner", "configmaps/shop/free", "secrets/shop/owner")
+	f.delete("/")
+	f.run("castctl rollback / --prefix --to-rev %d --apply", before)
+	f.hasObjects("owner part free shop")
+
+	f.put("/other/b", "v")
+	before = f.put("/other/a", "v")
+	f.delete("/")
+	f.fails("castctl undelete /other/ --prefix --kubernetes-prefix other", "undelete --kubernetes")
+	f.run("castctl rollback /other/ --prefix --to-rev %d --kubernetes-prefix other --apply", before)
+	f.hasObjects("b a")
+}
+
+func TestNamespaceReturnsAloneAndOnce(t *testing.T) {
+	onBothServers(t, func(t *testing.T, f *fixture) {
+		f.startArchiver("")
+		f.create("namespaces/shop", "clusterroles/shop", "secrets/shop2/other", "secrets/shop/a", "secrets/shop/b", "pods/shop/owned<a", "pods/shop/bare")
+		f.put("/registry/events/shop/event", "v", clientv3.WithLease(f.grant(600)))
+		f.fails(undeleteShop, "has no deletion")
+		f.terminate("namespaces/shop")
+		f.fails(undeleteShop, "still terminating")
+		f.cascade("namespaces/shop", "secrets/", "pods/", "events/", "clusterroles/")
+		// As after an interruption.
+		f.create("secrets/shop/a")
+		f.run(undeleteShop)
+		f.hasObjects("a b bare shop")
+
+		f.delete("/registry/secrets/shop/b")
+		revision := f.put("later", "v")
+		f.waitUntilArchived()
+		f.run("castctl compaction %d", revision)
+		matches(t, f.run(undeleteShop+"--archive $URL"), "deleted again: 1")
+		f.hasObjects("a bare shop")
+		f.fails("castctl undelete --kubernetes ns/typo --archive $URL", "check the name")
+	})
+}
+
+func TestReplacedNamespaceReturnsByTheHint(t *testing.T) {
+	f := single(t, "castd")
+	before := f.create("namespaces/shop", "secrets/shop/a")
+	f.cascade("namespaces/shop", "secrets/")
+	f.put("/registry/namespaces/shop", `{"metadata": {"uid": "new"}}`)
+	f.create("secrets/shop/a")
+	f.fails(undeleteShop, fmt.Sprint("another UID.*--rev ", before))
+	f.cascade("namespaces/shop", "secrets/")
+	f.fails(fmt.Sprint(undeleteShop, "--rev ", before+1), "already terminating")
+	f.run(undeleteShop+"--rev %d", before)
+	f.hasObjects("a shop")
+}
+
+func TestEncryptedNamespaceNeedsItsRevisionAndAKnownKey(t *testing.T) {
+	f := single(t, "castd")
+	f.put("/registry/secrets/default/live", "k8s:enc:aescbc:v1:new:x")
+	f.put("/registry/namespaces/shop", "k8s:enc:aescbc:v1:new:y")
+	before := f.put("/registry/secrets/shop/a", "k8s:enc:aescbc:v1:old:z")
+	f.put("/registry/namespaces/shop", "k8s:enc:aescbc:v1:new:terminating")
+	f.delete("/registry/secrets/shop/")
+	f.delete("/registry/namespaces/")
+	f.fails(undeleteShop, "encrypted.*--rev")
+	f.fails(fmt.Sprint(undeleteShop, "--rev ", before), "k8s:enc:aescbc:v1:old.*nothing was written")
+	for range 2 {
+		f.run(undeleteShop+"--rev %d --allow-unknown-encryption", before)
+		f.hasObjects("live a shop")
+	}
+}
+
+func TestDefinitionReturnsWithDependentsOnceTheirNamespaceIsBack(t *testing.T) {
+	f := single(t, "castd")
+	f.put("/registry/secrets/shop/unknown", "k8s:enc:aescbc:v1:one:x")
+	f.put("/registry/example.com/widgets/shop/sealed", "k8s:enc:aescbc:v1:one:y")
+	f.create("namespaces/shop", definition, "example.com/widgets/shop/w", "configmaps/shop/child<w", "configmaps/shop/grandchild<child",
+		"configmaps/shop/part<sealed", "configmaps/shop/unrelated")
+	f.cascade(definition, "example.com/", "secrets/")
+	f.terminate("configmaps/shop/child")
+	f.delete("/registry/configmaps/")
+	f.cascade("namespaces/shop", "pods/")
+	matches(t, f.run(undeleteWidgets), "namespace or definition is back: 5.*secrets/shop/unknown.*owner is unknown")
+	f.run(undeleteShop + ";" + undeleteWidgets + "--allow-unknown-encryption")
+	f.hasObjects("widgets.example.com shop sealed w child grandchild part")
+}
