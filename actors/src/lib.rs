@@ -19,7 +19,7 @@
 //! re-exports its part.
 //!
 //! Actors send messages through bounded mailboxes, and publish immutable states. Only the holder of a
-//! [`framework::Publisher`] can replace such a state. ARCHITECTURE.md lists the little memory that is shared.
+//! [`framework::Publisher`] can replace such a state. CONCURRENCY.md lists the little memory that is shared.
 
 #![forbid(unsafe_code)]
 

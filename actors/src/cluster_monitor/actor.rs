@@ -70,6 +70,7 @@ pub struct ClusterMonitor {
     checks: Checks,
     /// The time of the last tick. Running checks wait on it for their timeouts.
     tick_ms: Publisher<u64>,
+    ticked: Arc<tokio::sync::Notify>,
     metrics: MonitorMetrics,
     messages: Inbox<MonitorMessage>,
 }
@@ -83,12 +84,12 @@ impl ClusterMonitor {
         messages: Inbox<MonitorMessage>,
         metrics: MonitorMetrics,
     ) -> Self {
-        let tick_ms = Publisher::new(clock.now_ms());
+        let (tick_ms, ticked) = (Publisher::new(clock.now_ms()), Arc::default());
         let peers = Peers {
             own_id: edges.member_id,
             view: edges.hashes.view.clone(),
             transport: edges.transport.clone(),
-            timer: Timer { clock, tick_ms: tick_ms.reader() },
+            timer: Timer { clock, tick_ms: tick_ms.reader(), ticked: Arc::clone(&ticked) },
         };
         let checks = Checks {
             peers,
@@ -116,6 +117,7 @@ impl ClusterMonitor {
             edges,
             checks,
             tick_ms,
+            ticked,
             metrics,
             messages,
         };
@@ -132,6 +134,7 @@ impl ClusterMonitor {
     fn tick(&mut self, context: &mut Context<Self>) {
         let now_ms = self.now_ms();
         self.tick_ms.set(Arc::new(now_ms));
+        self.ticked.notify_waiters();
         self.publish();
         if self.is_comparison_outdated() {
             self.schedule.hurry_divergence();

@@ -1,9 +1,11 @@
 //! Asks the other members for their versions and hashes.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use castd_proto::castdpb::{answer, question};
 use futures::future::join_all;
+use tokio::sync::Notify;
 
 use crate::framework::{Clock, Error, Mailbox, Published};
 use crate::mvcc::View;
@@ -23,6 +25,8 @@ pub(super) struct Timer {
     pub(super) clock: Clock,
     /// The clock's time at the last tick.
     pub(super) tick_ms: Published<u64>,
+    /// Wakes the sleepers in their order. A watch channel wakes them in a random order, which a seed cannot repeat.
+    pub(super) ticked: Arc<Notify>,
 }
 
 impl Timer {
@@ -36,8 +40,10 @@ impl Timer {
     }
 
     async fn sleep_until(&self, deadline_ms: u64) {
-        // Cannot fail: `self` keeps the channel open.
-        let _ = self.tick_ms.subscribe().wait_for(|now_ms| **now_ms >= deadline_ms).await;
+        // Ticks and sleepers share a thread, so no tick falls between the check and the wait.
+        while *self.tick_ms.get() < deadline_ms {
+            self.ticked.notified().await;
+        }
     }
 }
 
