@@ -1,19 +1,20 @@
 //! Shows an API server of Kubernetes as one client, although it opens a connection for each kind of object.
 
+use std::net::SocketAddr;
+
 use castd_archive::kubernetes::Registry;
-use castd_common::holders::host_of;
 use castd_proto::castdpb::Traffic;
 
-/// Adds the connections that use the keys of Kubernetes to the row of their user and host.
+/// Adds the connections that use the keys of Kubernetes to the row of their user and host. A single such
+/// connection keeps its port, by which its process can be found.
 pub(super) fn merge_api_servers(rows: Vec<Traffic>) -> Vec<Traffic> {
+    let hosts: Vec<Option<String>> = rows.iter().map(kubernetes_host).collect();
     let mut merged: Vec<Traffic> = Vec::new();
-    for mut row in rows {
-        if Registry::default().contains(row.largest_prefix.as_bytes())
-            && let Some(host) = host_of(&row.name)
+    for (mut row, host) in rows.into_iter().zip(&hosts) {
+        if let Some(host) = host
+            && hosts.iter().flatten().filter(|other| *other == host).count() > 1
         {
-            // An IPv6 address has brackets only before a port.
-            let (user, address) = host.split_at(host.rfind('@').map_or(0, |at| at + 1));
-            row.name = format!("{user}{}", address.trim_matches(['[', ']']));
+            row.name.clone_from(host);
         }
         let Some(sum) = merged.iter_mut().find(|sum| sum.name == row.name) else {
             merged.push(row);
@@ -28,6 +29,14 @@ pub(super) fn merge_api_servers(rows: Vec<Traffic>) -> Vec<Traffic> {
     }
     merged.sort_by_key(|row| std::cmp::Reverse(row.bytes));
     merged
+}
+
+/// The user and host of a row that uses the keys of Kubernetes.
+fn kubernetes_host(row: &Traffic) -> Option<String> {
+    // An IPv6 address has brackets only before a port.
+    let (user, address) = row.name.split_at(row.name.rfind('@').map_or(0, |at| at + 1));
+    let host = address.parse::<SocketAddr>().map_or(address.to_owned(), |it| it.ip().to_string());
+    Registry::default().contains(row.largest_prefix.as_bytes()).then(|| format!("{user}{host}"))
 }
 
 #[cfg(test)]
