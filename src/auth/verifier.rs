@@ -62,7 +62,7 @@ struct UserQueue {
 }
 
 /// Removes a verification from its queue when it ends or is dropped.
-struct Place {
+struct QueueEntry {
     verifier: Arc<Verifier>,
     hash: Arc<[u8]>,
     tag: Tag,
@@ -110,14 +110,14 @@ impl Verifier {
         if queue.verifications.len() >= PASSWORDS_MAX {
             return Err(Error::TooManyRequests);
         }
-        let place = Place { verifier: Arc::clone(self), hash, tag };
-        let verification = place.verify(password, Arc::clone(&queue.turn)).boxed().shared();
+        let entry = QueueEntry { verifier: Arc::clone(self), hash, tag };
+        let verification = entry.verify(password, Arc::clone(&queue.turn)).boxed().shared();
         queue.verifications.extend(verification.downgrade().map(|weak| (tag, weak)));
         Ok(verification)
     }
 }
 
-impl Place {
+impl QueueEntry {
     async fn verify(
         self,
         password: Secret,
@@ -141,7 +141,7 @@ impl Place {
     }
 }
 
-impl Drop for Place {
+impl Drop for QueueEntry {
     fn drop(&mut self) {
         let mut queues = self.verifier.queues.lock();
         let Some(queue) = queues.get_mut(&self.hash) else { return };

@@ -29,7 +29,7 @@ const FILES_PER_THREAD: u64 = 128;
 
 /// The most threads for handshakes, and for passwords. Both have a low priority, and work only when clients connect.
 const CONNECTING_THREADS_MAX: usize = 8;
-/// Each login that waits needs this much of the memory limit, which is about eight times its size.
+/// One login may wait for each such share of the memory limit.
 const MEMORY_PER_LOGIN: u64 = 32 << 10;
 
 /// The weights of the queues and caches.

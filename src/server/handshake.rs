@@ -53,7 +53,7 @@ impl HandshakeThread {
     }
 }
 
-async fn before<T>(
+async fn with_timeout<T>(
     timeout: impl Future<Output = ()>,
     work: impl Future<Output = io::Result<T>>,
 ) -> io::Result<T> {
@@ -105,10 +105,10 @@ impl Tls {
         let (tls, number) = (self.clone(), rand::random_range(0..self.threads.len()));
         let (for_first_bytes, for_handshake) = (timeout(), timeout());
         let accepting = async move {
-            before(for_first_bytes, socket.check_open()).await?;
+            with_timeout(for_first_bytes, socket.check_open()).await?;
             tls.threads[number].wait_for_turn().await;
             // Boxed, so that a client in the queue needs little memory.
-            before(for_handshake, Box::pin(tls.shake_hands(socket, remote))).await
+            with_timeout(for_handshake, Box::pin(tls.shake_hands(socket, remote))).await
         };
         let result = self.threads[number].runtime.spawn(accepting).await;
         result

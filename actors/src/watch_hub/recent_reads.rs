@@ -9,13 +9,13 @@ use super::options::WatchOptions;
 use super::store_read::{StoreEvents, StoreRead};
 use crate::mvcc::KeyRange;
 
-/// Reads can overlap. Of this many, a watcher takes the one that reaches furthest.
+/// The most cached reads that one lookup examines. It returns the usable one with the highest last revision.
 const CANDIDATES_MAX: usize = 64;
 
 /// Emptied when it is full, and once a second. Streams take turns, so they need the same read at about the same time.
 #[derive(Debug, Default)]
 pub(super) struct RecentReads {
-    /// By the slot of the range, the options and the last revision. Each has the store's revision at its time.
+    /// Key: the range's slot, the options, and the last revision read. Value: the events, and the store's revision then.
     reads: BTreeMap<(u32, WatchOptions, i64), (StoreEvents, i64)>,
     size_bytes: usize,
     /// A compaction removes previous values from events.
@@ -25,6 +25,9 @@ pub(super) struct RecentReads {
 impl RecentReads {
     /// Events with which the result of `read` would begin, and the revision up to which they are complete.
     pub(super) fn get(&self, range_slot: u32, read: &StoreRead) -> Option<(EncodedEvents, i64)> {
+        if self.compact_revision != read.view.compact_revision() {
+            return None;
+        }
         let key = |revision: i64| (range_slot, read.options, revision);
         let is_usable = |(found, revision): &&(StoreEvents, i64)| {
             // As in etcd, a short history comes in one response.
@@ -37,8 +40,7 @@ impl RecentReads {
         };
         let later = self.reads.range(key(read.next_revision)..=key(i64::MAX)).take(CANDIDATES_MAX);
         let (found, _) = later.map(|(_, entry)| entry).filter(is_usable).last()?;
-        (self.compact_revision == read.view.compact_revision())
-            .then(|| (found.events.since(read.next_revision), found.end_revision))
+        Some((found.events.since(read.next_revision), found.end_revision))
     }
 
     pub(super) fn insert(

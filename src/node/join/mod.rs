@@ -152,7 +152,7 @@ fn describe(status: &Status) -> String {
     }
 }
 
-/// Has this member promoted, if it has joined in order to vote. No failure ends the member.
+/// Asks the cluster to promote this learner, if it joined to become a voter. Retries after each failure.
 pub(super) async fn finish(config: &Config, actors: &ActorSystem) {
     while config.join.is_some()
         && let Err(reason) = try_finish(config, actors).await

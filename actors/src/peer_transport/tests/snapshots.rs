@@ -92,7 +92,7 @@ async fn snapshot_can_be_sent_again_after_a_broken_connection() {
     let (mut a, mut b, relay) = pair().await;
     a.wait_connected().await;
     a.source.set(Arc::new(ExportAction::Return(state(4096))));
-    // Far from the end, because a snapshot whose last piece is in the buffers counts as arrived.
+    // Cut early: once the last piece is in the socket's buffers, the sender reports success.
     relay.set(Mode::CutAfter(64 << 10));
     a.send(vec![snapshot(40)]);
     assert!(!snapshot_result(&mut a).await);

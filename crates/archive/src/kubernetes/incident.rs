@@ -68,7 +68,7 @@ impl Incident {
     /// Reads the last deletion. `revision` replaces the revision before the deletion began.
     ///
     /// # Errors
-    /// That of the server or the archive, or [`Error::Kubernetes`].
+    /// If the server or the archive cannot be read. [`Error::Kubernetes`] says why the subject cannot be undeleted.
     pub async fn find(
         cluster: &Cluster,
         archive: Option<Archive<'_>>,

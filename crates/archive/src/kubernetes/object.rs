@@ -25,7 +25,7 @@ pub(super) struct Meta {
     #[prost(string, tag = "5")]
     pub(super) uid: String,
     #[prost(message, optional, tag = "9")]
-    #[serde(deserialize_with = "presence")]
+    #[serde(deserialize_with = "deserialize_presence")]
     deletion_timestamp: Option<()>,
     #[prost(message, repeated, tag = "13")]
     pub(super) owner_references: Vec<Owner>,
@@ -120,6 +120,6 @@ pub(super) fn encryption_prefix(value: &[u8]) -> Option<String> {
     Some(format!("k8s:enc:{}", [provider, version, name].join(&b':').escape_ascii()))
 }
 
-fn presence<'de, D: Deserializer<'de>>(field: D) -> Result<Option<()>, D::Error> {
+fn deserialize_presence<'de, D: Deserializer<'de>>(field: D) -> Result<Option<()>, D::Error> {
     Ok(Option::<IgnoredAny>::deserialize(field)?.map(drop))
 }

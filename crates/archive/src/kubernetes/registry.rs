@@ -77,17 +77,17 @@ impl Registry {
     }
 
     /// The key of an object without a namespace.
-    pub(super) fn key(&self, resource: &str, name: &str) -> Vec<u8> {
+    pub(super) fn cluster_scoped_key(&self, resource: &str, name: &str) -> Vec<u8> {
         format!("{}{resource}/{name}", self.prefix).into_bytes()
     }
 
     /// The key of the object's definition. For a built-in kind, that key does not exist.
     pub(super) fn definition_of(&self, key: &[u8]) -> Vec<u8> {
-        self.key(DEFINITIONS, &self.kind(key))
+        self.cluster_scoped_key(DEFINITIONS, &self.kind(key))
     }
 
     pub(super) fn namespace_of(&self, key: &[u8]) -> Option<Vec<u8>> {
-        self.path(key).namespace.map(|name| self.key(NAMESPACES, name))
+        self.path(key).namespace.map(|name| self.cluster_scoped_key(NAMESPACES, name))
     }
 }
 
@@ -114,8 +114,8 @@ pub struct InvalidSubject;
 impl Subject {
     pub(super) fn key(&self, registry: &Registry) -> Vec<u8> {
         match self {
-            Self::Namespace(name) => registry.key(NAMESPACES, name),
-            Self::Definition(name) => registry.key(DEFINITIONS, name),
+            Self::Namespace(name) => registry.cluster_scoped_key(NAMESPACES, name),
+            Self::Definition(name) => registry.cluster_scoped_key(DEFINITIONS, name),
         }
     }
 }

@@ -16,14 +16,14 @@ pub enum Omission {
     Leased,
     /// A controller owns this Pod, and replaces it.
     OwnedPod,
-    /// The object was back, and was deleted again.
+    /// After the incident, the key was created and then deleted once more.
     DeletedAgain,
     /// The object's namespace, its definition, or each of its owners stays missing. It would be deleted again, and a
     /// later undelete would then skip it.
     Orphan,
 }
 
-/// An object of the past.
+/// An object as it was before the incident.
 struct Object<'a> {
     key: &'a [u8],
     slot: Slot,
@@ -43,15 +43,15 @@ impl Incident {
     /// Plans to recreate what vanished with the subject. Writes nothing.
     ///
     /// # Errors
-    /// That of a temporary file.
+    /// If a temporary file cannot be read, or if Kubernetes would delete the recreated subject as an orphan.
     pub async fn plan<'a>(
         &'a self,
         cluster: &'a Cluster,
     ) -> Result<(Plan<'a>, Vec<Warning>), Error> {
         let objects = self.objects()?;
-        let (members, mut warnings) = self.members(&objects)?;
+        let (selected, mut warnings) = self.select(&objects)?;
         let mut outcomes: BTreeMap<usize, Outcome> = BTreeMap::new();
-        for position in members {
+        for position in selected {
             outcomes.extend(self.outcome(&objects[position])?.map(|it| (position, it)));
         }
         self.omit_orphans(&objects, &mut outcomes)?;
@@ -111,17 +111,17 @@ impl Incident {
     }
 
     /// The positions of the subject, its contents and, for a definition, their dependents.
-    fn members(&self, objects: &[Object<'_>]) -> Result<(BTreeSet<usize>, Vec<Warning>), Error> {
+    fn select(&self, objects: &[Object<'_>]) -> Result<(BTreeSet<usize>, Vec<Warning>), Error> {
         let subject = self.subject.key(&self.registry);
-        let mut members: BTreeSet<usize> = (0..objects.len())
+        let mut selected: BTreeSet<usize> = (0..objects.len())
             .filter(|it| objects[*it].key == subject || self.is_content(objects[*it].key))
             .collect();
         let mut warnings: Vec<Warning> = Vec::new();
         if matches!(self.subject, Subject::Namespace(_)) {
-            return Ok((members, warnings));
+            return Ok((selected, warnings));
         }
         let (mut pending, mut survivors): (Vec<usize>, usize) =
-            (Vec::from_iter(members.clone()), 0);
+            (Vec::from_iter(selected.clone()), 0);
         while let Some(object) = pending.pop().map(|position| &objects[position]) {
             let (live, path) = (self.current.get(object.key)?, self.registry.path(object.key));
             if live.is_none() && path.resource == NAMESPACES {
@@ -130,24 +130,24 @@ impl Incident {
             if live.is_some_and(|it| it.create_revision <= self.past.revision) {
                 survivors += 1;
             } else {
-                pending.extend(object.dependents.iter().filter(|it| members.insert(**it)));
+                pending.extend(object.dependents.iter().filter(|it| selected.insert(**it)));
             }
         }
         warnings.extend((survivors > 0).then_some(Warning::Survivors(survivors)));
         for (position, Object { key, slot, is_encrypted, .. }) in objects.iter().enumerate() {
             let is_missing = slot.lease == 0 && self.current.slot(key).is_none();
-            if *is_encrypted && is_missing && !members.contains(&position) {
+            if *is_encrypted && is_missing && !selected.contains(&position) {
                 let (key, revision) = (String::from_utf8_lossy(key).into(), self.past.revision);
                 warnings.push(Warning::UnknownOwner { key, revision });
             }
         }
-        Ok((members, warnings))
+        Ok((selected, warnings))
     }
 
     /// `None` for an object that exists.
     fn outcome(&self, object: &Object<'_>) -> Result<Option<Outcome>, Error> {
         if self.current.slot(object.key).is_some() {
-            return Ok((!self.exists(object)?).then_some(Outcome::LeftAlone));
+            return Ok((!self.is_still_live(object)?).then_some(Outcome::LeftAlone));
         }
 
         let is_controlled = object.owners().iter().any(|owner| owner.controller == Some(true));
@@ -163,7 +163,7 @@ impl Incident {
     }
 
     /// Whether the key exists, and is not known to have another UID.
-    fn exists(&self, object: &Object<'_>) -> Result<bool, Error> {
+    fn is_still_live(&self, object: &Object<'_>) -> Result<bool, Error> {
         let Some(live) = self.current.get(object.key)? else { return Ok(false) };
         Ok(Meta::of(&live.value).zip(object.meta.as_ref()).is_none_or(|(a, b)| a.uid == b.uid))
     }
@@ -185,7 +185,7 @@ impl Incident {
                 stays_missing(self.registry.definition_of(object.key))
                     || self.registry.namespace_of(object.key).is_some_and(stays_missing)
             } else {
-                !object.dependents.is_empty() && !self.exists(object)?
+                !object.dependents.is_empty() && !self.is_still_live(object)?
             };
             gone.extend(is_gone.then_some(position));
         }
@@ -200,7 +200,8 @@ impl Incident {
             }
         }
         seen.retain(|position| is_planned(*position));
-        if seen.iter().any(|it| objects[*it].key == self.subject.key(&self.registry)) {
+        let subject = self.subject.key(&self.registry);
+        if seen.iter().any(|it| objects[*it].key == subject) {
             return Err(Error::Kubernetes(self.subject.clone(), Refusal::Orphan));
         }
         outcomes.extend(seen.into_iter().map(|it| (it, Outcome::Omitted(Omission::Orphan))));

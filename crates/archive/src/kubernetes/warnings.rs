@@ -92,7 +92,8 @@ impl Incident {
     }
 
     fn has_volume(&self, name: &str) -> Result<bool, Error> {
-        let volume = self.current.get(&self.registry.key("persistentvolumes", name))?;
+        let volume =
+            self.current.get(&self.registry.cluster_scoped_key("persistentvolumes", name))?;
         Ok(volume.is_some_and(|it| Meta::of(&it.value).is_none_or(|meta| !meta.is_terminating())))
     }
 

@@ -80,7 +80,7 @@ pub(super) fn widths(table: &Table, available: usize) -> Vec<usize> {
     let mut widths: Vec<usize> = table.titles.iter().enumerate().map(width).collect();
     let needed = widths.iter().sum::<usize>() + widths.len() - 1;
     for _ in available..needed {
-        // Not the id, which is of use only as a whole. The prefix names its row, so it is cut last.
+        // ID is never truncated: commands need the whole id. PREFIX identifies the row, so it is truncated last.
         let columns = widths.iter_mut().zip(&table.titles);
         let cuttable = columns.filter(|(width, title)| **title != "ID" && **width > WIDTH_MIN);
         if let Some((widest, _)) =
@@ -92,7 +92,7 @@ pub(super) fn widths(table: &Table, available: usize) -> Vec<usize> {
     widths
 }
 
-/// A path loses its start, which it shares with other paths. Other text loses its end.
+/// Truncates a cell to `width`: a path at its start, which many paths share, and other text at its end.
 pub(super) fn cut(cell: &str, width: usize) -> String {
     let (length, kept) = (cell.chars().count(), width.saturating_sub(1));
     if length <= width {

@@ -28,7 +28,7 @@ pub(super) struct Writer<'a> {
     pub(super) idle_reason: &'static str,
     /// Printed below the plan.
     pub(super) warnings: Vec<String>,
-    /// Why the plan must not be written.
+    /// If set, `--apply` is refused with this reason.
     pub(super) obstacle: Option<&'static str>,
 }
 
@@ -63,11 +63,12 @@ impl Writer<'_> {
         }
         // For Kubernetes, the way to undo it is to delete the object again.
         if !matches!(self.layout, Layout::Kinds(_)) {
-            console.note(&format!( "to undo it, roll back without --archive, with --to-rev {}{}; that also undoes later \
-             writes, and works while the cluster has that revision",
-            self.undo_revision,
-            undo_flags(&plan.steps)
-        ));
+            console.note(&format!(
+                "to undo it, roll back without --archive, with --to-rev {}{}; that also undoes later \
+                 writes, and works while the cluster has that revision",
+                self.undo_revision,
+                undo_flags(&plan.steps)
+            ));
         }
         let result = plan.apply(console).await;
         self.print("Result:", &plan.steps, &[])?;

@@ -164,20 +164,20 @@ impl Settings {
         let has_network = args.network == NetworkKind::Namespaces;
         let mut faults = faults::parse(&args.faults, duration)?;
         faults.retain(|kind| has_network || !(kind.needs_network() || kind.needs_disk()));
-        if programs.iter().all(|program| *program == programs[0]) {
-            if args.faults.contains(&FaultKind::SwapProgram.name()) {
-                return Err(LoadError::Usage("swap-program needs different --server paths".into()));
+        // An impossible fault is an error only if the user has named it.
+        let mut exclude = |fault: FaultKind, reason: &str| {
+            if args.faults.contains(&fault.name()) {
+                return Err(LoadError::Usage(reason.into()));
             }
-            faults.retain(|kind| *kind != FaultKind::SwapProgram);
+            faults.retain(|kind| *kind != fault);
+            Ok(())
+        };
+        if programs.iter().all(|program| *program == programs[0]) {
+            exclude(FaultKind::SwapProgram, "swap-program needs different --server paths")?;
         }
         let can_join = programs.iter().any(Program::can_join);
         if !can_join || programs.len() < 3 {
-            if args.faults.contains(&FaultKind::LoseDisk.name()) {
-                return Err(LoadError::Usage(
-                    "lose-disk needs three members, and 'castd join'".into(),
-                ));
-            }
-            faults.retain(|kind| *kind != FaultKind::LoseDisk);
+            exclude(FaultKind::LoseDisk, "lose-disk needs three members, and 'castd join'")?;
         }
         let replicas = usize::from(args.replicas);
         if replicas > 0 && (!can_join || args.server.len() > 1) {

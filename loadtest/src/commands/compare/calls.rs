@@ -60,7 +60,7 @@ impl Calls {
         }
     }
 
-    /// Returns `None` for the name of another kind of work.
+    /// Parses a name in `--work`. Returns `None` if it is not of this kind.
     pub(super) fn parse(name: &str) -> Result<Option<Self>, LoadError> {
         let invalid = |reason: &str| LoadError::Usage(format!("{name:?}: {reason}"));
         let (rest, at) = match name.rsplit_once('@') {

@@ -36,7 +36,7 @@ pub(super) struct ProfileWork {
 }
 
 impl ProfileWork {
-    /// Returns `None` for the name of another kind of work. Reads the profile, to report its mistakes early.
+    /// Parses a name in `--work`. Returns `None` if it is not of this kind. Reads the profile, to report its mistakes early.
     pub(super) fn parse(name: &str) -> Result<Option<Self>, LoadError> {
         let file = name.rfind(EXTENSION).map(|at| &name[..at + EXTENSION.len()]);
         let built_in = BUILT_IN.into_iter().map(|it| it.0).find(|it| name.starts_with(it));

@@ -24,12 +24,12 @@ pub(super) enum ReplicaWork {
     Watch(u64),
     /// One replica is stopped by a signal.
     Paused,
-    /// One replica is far away.
+    /// The network delays the traffic of one replica.
     Far,
 }
 
 impl ReplicaWork {
-    /// Returns `None` for the name of another kind of work.
+    /// Parses a name in `--work`. Returns `None` if it is not of this kind.
     pub(super) fn parse(name: &str) -> Result<Option<Self>, LoadError> {
         Ok(match name {
             "replica-paused" => Some(Self::Paused),

@@ -27,7 +27,7 @@ impl Outgoing {
         self.size_bytes += 5 + message_bytes;
         self.tail.reserve(5 + if is_shared { id_bytes } else { message_bytes });
         self.tail.put_u8(0);
-        // Longer messages do not exist in gRPC.
+        // gRPC's length prefix has 32 bits.
         self.tail.put_u32(message_bytes as u32);
         if is_shared {
             self.parts.extend([mem::take(&mut self.tail).into(), response.clone()]);
