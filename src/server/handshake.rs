@@ -105,8 +105,11 @@ impl Tls {
         let (tls, number) = (self.clone(), rand::random_range(0..self.threads.len()));
         let (for_first_bytes, for_handshake) = (timeout(), timeout());
         let accepting = async move {
-            with_timeout(for_first_bytes, socket.check_open()).await?;
-            tls.threads[number].wait_for_turn().await;
+            // Other input fails at no cost, and is logged even if its client has left.
+            if with_timeout(for_first_bytes, socket.is_starting_tls()).await? {
+                tls.threads[number].wait_for_turn().await;
+                socket.check_open().await?;
+            }
             // Boxed, so that a client in the queue needs little memory.
             with_timeout(for_handshake, Box::pin(tls.shake_hands(socket, remote))).await
         };
@@ -135,7 +138,6 @@ impl Tls {
         socket: Socket,
         remote: Option<SocketAddr>,
     ) -> io::Result<(Socket, Option<Certificate>)> {
-        socket.check_open().await?;
         let (stream, certificate) = self.acceptor.accept(socket).await?;
         if let (true, Some(remote), Some(certificate)) = (self.checks_address, remote, &certificate)
         {
