@@ -39,7 +39,7 @@ serves etcd
 for program in castd castctl castutl loadtest; do inside $program --version | grep -F " $version"; done
 inside bash -c '. /usr/share/bash-completion/completions/castctl && complete -p castctl'
 ls "$ROOT"/usr/share/{zsh/vendor-completions/_castutl,fish/vendor_completions.d/castutl.fish}
-ls "$ROOT"/usr/share/castd/castd-{alerts.yml,dashboard.json}
+ls "$ROOT"/usr/share/castd/castd-{alerts.yml,dashboard.json,archive.yaml}
 
 # The drop-in needs a capability, and root for its command.
 drop_in etcd AmbientCapabilities=CAP_NET_BIND_SERVICE Environment=ETCD_LISTEN_METRICS_URLS=http://127.0.0.1:81 \

@@ -23,7 +23,7 @@ cp -r "$WORK/packages" "$ROOT/srv/target"
 manual INSTALL Tarball
 extract /usr/local/bin loadtest
 extract /etc/systemd/system castd.service
-extract /srv completions/bash/castctl monitoring/castd-{alerts.yml,dashboard.json}
+extract /srv completions/bash/castctl monitoring/castd-{alerts.yml,dashboard.json} kubernetes/castd-archive.yaml
 inside loadtest --version
 inside castutl snapshot restore /run/backup.db --data-dir /run/restored
 inside chown -R etcd /run/restored
