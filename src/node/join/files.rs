@@ -9,7 +9,7 @@ use castd_actors::block_file::ValueCache;
 use castd_actors::data_dir::has_checkpoint;
 use castd_common::os::sync_parent;
 
-use super::JoinError;
+use super::{Failure, JoinError};
 use crate::config::Config;
 use crate::node::RunError;
 use crate::node::data_dir::find_data_nearby;
@@ -82,6 +82,16 @@ pub(in crate::node) fn has_data(
         }
     }
     Ok(false)
+}
+
+/// Refuses a log that has appeared since [`has_data`] found none, as on a volume that was mounted late.
+pub(super) fn check_still_empty(config: &Config) -> Result<(), Failure> {
+    for dir in [config.wal_dir(), config.member_dir().join("wal")] {
+        if has_files(&dir).map_err(Failure::step("look for data"))? {
+            return Err(JoinError::DataAppeared(dir).into());
+        }
+    }
+    Ok(())
 }
 
 fn has_files(dir: &Path) -> Result<bool, FileError> {

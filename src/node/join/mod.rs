@@ -58,6 +58,8 @@ pub enum JoinError {
         "this member has no usable data, but {0} has files of a member: check --data-dir and --wal-dir, or move these files away"
     )]
     DataNearby(PathBuf),
+    #[error("data has appeared in {0} while this member waited: start it again to use that data")]
+    DataAppeared(PathBuf),
 }
 
 /// Why an attempt has failed.

@@ -8,7 +8,7 @@ use castd_actors::peer_transport::Dialer;
 use castd_actors::{ClusterState, Identity, MemberInfo};
 use castd_proto::etcdserverpb::{Member, MemberAddRequest, MemberRemoveRequest};
 
-use super::files::Intent;
+use super::files::{Intent, check_still_empty};
 use super::{Endpoint, Failure, JoinError, RETRY_PAUSE};
 use crate::config::{Config, Discovery, InitialCluster, Url};
 use crate::node::remote::{self, Requests};
@@ -51,6 +51,7 @@ async fn attempt(config: &Config, dialer: &Dialer) -> Result<(Identity, ClusterS
     let old_id = own_entry(config, &others)?;
     others.retain(|member| Some(member.id) != old_id);
     check_peers(config, cluster_id, &others, dialer).await?;
+    check_still_empty(config)?;
 
     if let Some(id) = old_id {
         endpoint

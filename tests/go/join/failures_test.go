@@ -111,3 +111,21 @@ func TestJoinContinuesAfterItsSnapshotHasFilledTheDisk(t *testing.T) {
 	shell.WaitFor(t, "grep '"+joined+"' server.log")
 	wantVoters(t, shell, 2)
 }
+
+func TestVolumeMountedDuringTheWaitKeepsItsID(t *testing.T) {
+	c, shell := start(t, 3)
+	s := c.Members[0]
+	id := s.ID(t)
+	c.KillAll(t)
+	shell.Run(t, "mv "+s.DataDir()+" volume")
+	s.UseJoin(harness.URLs(c.Members[1:]...))
+	s.Launch(t)
+	s.WaitForLog(t, "which needs a quorum")
+	shell.Run(t, fmt.Sprintf("mv %s hidden; mv volume %[1]s", s.DataDir()))
+	c.Members[1].Launch(t)
+	c.Members[2].Launch(t)
+	harness.Equal(t, "exit code", s.WaitForExit(t).ExitCode(), 1)
+	s.Launch(t)
+	wantVoters(t, shell, 3, s)
+	harness.Equal(t, "id", s.ID(t), id)
+}
