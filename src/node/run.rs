@@ -486,6 +486,9 @@ async fn serve_clients(
         actors.begin_checks(check_hashes).await
     };
     try_join(catching_up.clone().map(Ok), checking).await?;
+    // A learner would refuse the clients that have connected meanwhile, and end their watches.
+    let joining = join::finish(config, actors).shared();
+    let _ = tokio::time::timeout(config.request_timeout(), joining.clone()).await;
     server.accept_clients();
     // Testcontainers waits for this status.
     tracing::info!(service = "", status = "SERVING", "grpc service status changed");
@@ -496,11 +499,8 @@ async fn serve_clients(
     }
     drop(startup);
     notify_ready();
-    let tasks = join3(
-        v2_expiry::expire_periodically(actors),
-        vitals.sample_periodically(),
-        join::finish(config, actors),
-    );
+    let tasks =
+        join3(v2_expiry::expire_periodically(actors), vitals.sample_periodically(), joining);
     tokio::select! {
         (never, ..) = tasks => Ok(never),
         error = actors.wait_for_failed_check() => Err(error.into()),

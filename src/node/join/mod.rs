@@ -178,6 +178,7 @@ async fn try_finish(config: &Config, actors: &ActorSystem) -> Result<(), Failure
                 .call(MemberPromoteRequest { id })
                 .await
                 .map_err(Failure::step("promote this member"))?;
+            actors.read_index().await.map_err(Failure::step("apply the promotion"))?;
         }
         tracing::info!({ "local-member-id" = format!("{id:x}") }, "joined the cluster as a voter");
     }

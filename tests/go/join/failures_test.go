@@ -6,6 +6,7 @@ import (
 	"path"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"testing"
 
 	"castd.test/conformance/harness"
@@ -128,4 +129,22 @@ func TestVolumeMountedDuringTheWaitKeepsItsID(t *testing.T) {
 	s.Launch(t)
 	wantVoters(t, shell, 3, s)
 	harness.Equal(t, "id", s.ID(t), id)
+}
+
+func TestClientThatWaitsForAJoiningMemberIsServed(t *testing.T) {
+	c, _ := start(t, 1)
+	// The flag lengthens the request timeout, which limits the wait for the promotion.
+	s := c.Join(t, "--election-timeout=20000")
+	var promotions atomic.Int32
+	s.UseJoin(startRelay(t, c.Members[0], func(method string, forward func() error) error {
+		if method == "MemberPromote" && promotions.Add(1) <= 2 {
+			return errLost
+		}
+		return forward()
+	}))
+	s.Launch(t)
+	s.WaitForLog(t, "added this member as a learner")
+	kv := pb.NewKVClient(harness.Dial(t, s.Addr))
+	_, err := kv.Put(harness.Context(t, limit), &pb.PutRequest{Key: []byte("early")}, grpc.WaitForReady(true))
+	harness.Fatal(t, err)
 }
