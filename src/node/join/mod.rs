@@ -106,7 +106,11 @@ struct Endpoint {
 
 impl Endpoint {
     /// Asks all endpoints at once: one that also joins accepts connections, but does not answer.
-    async fn first_with_quorum(config: &Config) -> Result<(Self, MemberListResponse), Failure> {
+    /// With `member_id`, only that member's answer counts.
+    async fn first_with_quorum(
+        config: &Config,
+        member_id: Option<u64>,
+    ) -> Result<(Self, MemberListResponse), Failure> {
         let options = castd_ctl::client_options(&endpoints(config)?)
             .await
             .map_err(|it| JoinError::Client(it.text))?;
@@ -124,7 +128,12 @@ impl Endpoint {
         let mut reasons: Vec<String> = Vec::new();
         while let Some(listing) = listings.next().await {
             match listing {
-                Ok(found) => return Ok(found),
+                Ok((endpoint, list)) => {
+                    let answering_id = list.header.as_ref().map(|header| header.member_id);
+                    if member_id.is_none() || member_id == answering_id {
+                        return Ok((endpoint, list));
+                    }
+                }
                 Err(reason) => reasons.push(reason),
             }
         }
@@ -173,14 +182,21 @@ async fn try_finish(config: &Config, actors: &ActorSystem) -> Result<(), Failure
         // The leader would also promote a learner that lacks a tenth of the log.
         actors.read_index().await.map_err(Failure::step("catch up"))?;
         if actors.is_learner() {
-            let (endpoint, _) = Endpoint::first_with_quorum(config).await?;
-            endpoint
-                .call(MemberPromoteRequest { id })
-                .await
-                .map_err(Failure::step("promote this member"))?;
+            if let Err(reason) = promote(config, id, None).await {
+                // With authentication, a follower that runs etcd may be unable to forward the request.
+                let leader = actors.raft_status().leader;
+                promote(config, id, Some(leader)).await.or(Err(reason))?;
+            }
             actors.read_index().await.map_err(Failure::step("apply the promotion"))?;
         }
         tracing::info!({ "local-member-id" = format!("{id:x}") }, "joined the cluster as a voter");
     }
     Intent::remove(config).map_err(Failure::step("finish the join"))
+}
+
+/// Requests the promotion of `id` from the member `asked_id`, or from any member.
+async fn promote(config: &Config, id: u64, asked_id: Option<u64>) -> Result<(), Failure> {
+    let (endpoint, _) = Endpoint::first_with_quorum(config, asked_id).await?;
+    let response = endpoint.call(MemberPromoteRequest { id }).await;
+    response.map(drop).map_err(Failure::step("promote this member"))
 }

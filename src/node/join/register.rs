@@ -42,7 +42,7 @@ pub(in crate::node) async fn register(
 
 async fn attempt(config: &Config, dialer: &Dialer) -> Result<(Identity, ClusterState), Failure> {
     let known_peers = known_peers(config).await?;
-    let (endpoint, list) = Endpoint::first_with_quorum(config).await?;
+    let (endpoint, list) = Endpoint::first_with_quorum(config, None).await?;
     let cluster_id = list.header.unwrap_or_default().cluster_id;
     let mut others: Vec<MemberInfo> = list.members.into_iter().map(member_info).collect();
     if others.iter().all(|member| peer_urls(member).is_disjoint(&known_peers)) {

@@ -8,6 +8,7 @@ import (
 	"sync"
 	"sync/atomic"
 	"testing"
+	"time"
 
 	"castd.test/conformance/harness"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
@@ -147,4 +148,19 @@ func TestClientThatWaitsForAJoiningMemberIsServed(t *testing.T) {
 	kv := pb.NewKVClient(harness.Dial(t, s.Addr))
 	_, err := kv.Put(harness.Context(t, limit), &pb.PutRequest{Key: []byte("early")}, grpc.WaitForReady(true))
 	harness.Fatal(t, err)
+}
+
+// A follower of this release cannot forward a promotion that needs a user.
+func TestPromotionReachesADistantEtcdLeader(t *testing.T) {
+	t.Parallel()
+	c := harness.StartEtcds(t, "3.5.21", 2, "--bcrypt-cost=4", "--strict-reconfig-check=false")
+	leader, follower := c.Leader(t), c.Followers(t)[0]
+	leader.EnableAuth(t)
+	distant := harness.StartProxy(t, leader)
+	distant.SetDelay(50 * time.Millisecond)
+	s := c.Join(t)
+	s.UseJoin(follower.URL()+","+harness.CurrentSecurity().Scheme+"://"+distant.Addr, "ETCDCTL_USER=root:x")
+	s.Launch(t)
+	s.WaitForLog(t, "added this member as a learner")
+	s.WaitForLog(t, joined)
 }
