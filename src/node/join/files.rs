@@ -17,7 +17,7 @@ use crate::node::exchange::{FileError, exists, failed};
 use crate::node::owner::AsOwner;
 
 /// The file `member/joining`, which exists from the registration to the end of a join. It has the member's id in
-/// hexadecimal if the member is to vote, and is empty otherwise.
+/// hexadecimal if the member is to vote, and the word `replica` otherwise.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Intent {
     Voter(u64),
@@ -29,13 +29,25 @@ impl Intent {
         config.member_dir().join("joining")
     }
 
-    pub(super) fn read(config: &Config) -> Result<Option<Self>, FileError> {
+    fn text(self) -> String {
+        match self {
+            Self::Voter(id) => format!("{id:x}"),
+            Self::Replica => "replica".to_owned(),
+        }
+    }
+
+    /// Reads the intent of the member `id`. Any other content is an error.
+    pub(super) fn read(config: &Config, id: u64) -> Result<Option<Self>, FileError> {
         let path = Self::path(config);
-        let text = exists(&path)?
-            .then(|| fs::read_to_string(&path))
-            .transpose()
-            .map_err(failed("read", &path))?;
-        Ok(text.map(|text| u64::from_str_radix(&text, 16).map_or(Self::Replica, Self::Voter)))
+        let read = || -> io::Result<Self> {
+            let bytes = fs::read(&path)?;
+            let mut intents = [Self::Voter(id), Self::Replica].into_iter();
+            let advice = format!("remove it, and for a voter run 'castctl member promote {id:x}'");
+            intents
+                .find(|intent| intent.text().as_bytes() == bytes.trim_ascii())
+                .ok_or_else(|| io::Error::other(format!("the file is invalid: {advice}")))
+        };
+        exists(&path)?.then(read).transpose().map_err(failed("read", &path))
     }
 
     /// Need not be atomic: after an interruption there is no checkpoint, so the file is written again.
@@ -43,9 +55,7 @@ impl Intent {
         let (_owner, path) = (AsOwner::of(&config.snap_dir())?, Self::path(config));
         let write = || -> io::Result<()> {
             let mut file = File::create(&path)?;
-            if let Self::Voter(id) = self {
-                write!(file, "{id:x}")?;
-            }
+            file.write_all(self.text().as_bytes())?;
             file.sync_all()?;
             sync_parent(&path)
         };
@@ -68,7 +78,7 @@ pub(in crate::node) fn has_data(
 ) -> Result<bool, RunError> {
     let mut dirs = vec![config.wal_dir(), config.member_dir().join("wal")];
     let snap_dir = config.snap_dir();
-    if Intent::read(config)?.is_none() {
+    if !exists(&Intent::path(config))? {
         dirs.push(snap_dir);
     } else if has_files(&snap_dir)? {
         let _owner = AsOwner::of(&snap_dir)?;

@@ -175,7 +175,7 @@ pub(super) async fn finish(config: &Config, actors: &ActorSystem) {
 
 async fn try_finish(config: &Config, actors: &ActorSystem) -> Result<(), Failure> {
     let id = actors.identity().member_id;
-    let Some(intent) = Intent::read(config).map_err(Failure::step("continue the join"))? else {
+    let Some(intent) = Intent::read(config, id).map_err(Failure::step("continue the join"))? else {
         return Ok(());
     };
     if intent == Intent::Voter(id) && !config.serve_as_learner {

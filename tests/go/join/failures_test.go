@@ -86,7 +86,7 @@ func TestReplicaRestartedWithoutItsFlagStaysALearner(t *testing.T) {
 	s.Stop(t)
 	// As after a kill before the end of the join. The file's removal shows that the member has decided.
 	intent := s.DataDir() + "/member/joining"
-	shell.Run(t, "touch "+intent)
+	shell.Run(t, "echo replica >"+intent)
 	s.SetFlags()
 	s.Launch(t)
 	shell.WaitFor(t, "test ! -e "+intent)
@@ -163,4 +163,15 @@ func TestPromotionReachesADistantEtcdLeader(t *testing.T) {
 	s.Launch(t)
 	s.WaitForLog(t, "added this member as a learner")
 	s.WaitForLog(t, joined)
+}
+
+func TestDamagedJoiningFileIsReported(t *testing.T) {
+	c, shell := start(t, 1)
+	s := c.Grow(t, 1, "--serve-as-learner")[0]
+	id := s.ID(t)
+	s.Stop(t)
+	shell.Run(t, ": >"+s.DataDir()+"/member/joining")
+	s.SetFlags()
+	s.Launch(t)
+	s.WaitForLog(t, fmt.Sprintf("castctl member promote %x", id))
 }
