@@ -16,7 +16,7 @@ use castd_actors::framework::{FatalReport, named_arbiter};
 use castd_actors::mvcc::{CheckpointPolicy, PIECE_BYTES};
 use castd_actors::peer_transport::{Dialer, EtcdLimits};
 use castd_actors::quota::Quota;
-use castd_actors::wal_writer::{self, WalOptions};
+use castd_actors::wal_writer::{self, WalError, WalOptions};
 use castd_actors::{ActorSystem, ClusterState, Identity};
 use castd_common::logging::FATAL;
 use castd_common::os::{notify_ready, notify_stopping};
@@ -157,7 +157,9 @@ pub async fn run(config: Config) -> Result<StopReason, RunError> {
     if is_taken_over && stopped.is_err() {
         log_program_to_start(&snap_dir, &wal_dir);
     }
-    if let Err(RunError::Open(OpenError::Wal(_))) = stopped {
+    if let Err(RunError::Open(OpenError::Wal(error))) = &stopped
+        && !matches!(error, WalError::NoSpace { .. } | WalError::OtherFormat { .. })
+    {
         tracing::warn!(
             "if the log is damaged or incomplete, move this member's data away and start it with 'castd join'"
         );

@@ -175,3 +175,13 @@ func TestDamagedJoiningFileIsReported(t *testing.T) {
 	s.Launch(t)
 	s.WaitForLog(t, fmt.Sprintf("castctl member promote %x", id))
 }
+
+func TestFullDiskGivesNoAdviceToMoveTheData(t *testing.T) {
+	t.Parallel()
+	s := harness.PrepareCluster(t, 1).Members[0]
+	log := harness.NewShell(t).Try(t, fmt.Sprintf(`mkdir small; unshare -rm sh -ec '
+		mount -t tmpfs -o size=600k,mode=700 none small
+		exec timeout 100 etcd %s --data-dir=small 2>&1'`, strings.Join(s.Flags(), " "))).Stdout
+	harness.Matches(t, log, "is full, and no data is lost.*WAL file")
+	harness.Equal(t, "advises to move the data", strings.Contains(log, "data away"), false)
+}
