@@ -67,13 +67,13 @@ pub enum JoinError {
 enum Failure {
     #[error(transparent)]
     Final(#[from] JoinError),
-    #[error("no endpoint lists the members, which needs a quorum: {}", .0.join("; "))]
+    #[error("no endpoint lists the members, which needs access and a quorum: {}", .0.join("; "))]
     NoList(Vec<String>),
     #[error("cannot {action}: {reason}")]
     Step { action: &'static str, reason: String },
     #[error("another member answers at {0}, which is a peer URL of this member")]
     Occupied(String),
-    #[error("the cluster has {0} learners, and --max-learners allows no more")]
+    #[error("--max-learners allows no more learners: the cluster has {0}")]
     LearnerLimit(usize),
 }
 

@@ -76,6 +76,11 @@ async fn attempt(config: &Config, dialer: &Dialer) -> Result<(Identity, ClusterS
         { "local-member-id" = format!("{member_id:x}") },
         "added this member as a learner"
     );
+    if config.serve_as_learner && learners + 1 == config.max_learners as usize {
+        tracing::warn!(
+            "this replica takes the last place of a learner: raise --max-learners on all members, or no voter can join"
+        );
+    }
     let members = added.members.into_iter().map(|it| (it.id, member_info(it))).collect();
     Ok((Identity { cluster_id, member_id }, ClusterState { members, ..ClusterState::default() }))
 }

@@ -122,7 +122,7 @@ func TestVolumeMountedDuringTheWaitKeepsItsID(t *testing.T) {
 	shell.Run(t, "mv "+s.DataDir()+" volume")
 	s.UseJoin(harness.URLs(c.Members[1:]...))
 	s.Launch(t)
-	s.WaitForLog(t, "which needs a quorum")
+	s.WaitForLog(t, "no endpoint lists the members")
 	shell.Run(t, fmt.Sprintf("mv %s hidden; mv volume %[1]s", s.DataDir()))
 	c.Members[1].Launch(t)
 	c.Members[2].Launch(t)

@@ -98,7 +98,7 @@ func TestTwoOfThreeEmptiedChangeNothing(t *testing.T) {
 		c.Members[1].Launch(t)
 		c.Members[2].Launch(t)
 		for _, s := range c.Members[1:] {
-			s.WaitForLog(t, "which needs a quorum")
+			s.WaitForLog(t, "no endpoint lists the members")
 			_, err := os.Stat(filepath.Join(s.DataDir(), "member/snap"))
 			harness.Equal(t, "there is no store", os.IsNotExist(err), true)
 		}
@@ -187,6 +187,7 @@ func TestReturnedVolumeExplainsItsOldID(t *testing.T) {
 func TestJoinWaitsForTheLearnerLimitUnderAnAlarm(t *testing.T) {
 	c, shell := start(t, 3)
 	replica, s := c.Grow(t, 1, "--serve-as-learner")[0], c.Members[0]
+	replica.WaitForLog(t, "or no voter can join")
 	alarm := &pb.AlarmRequest{Action: pb.AlarmRequest_ACTIVATE, MemberID: s.ID(t), Alarm: pb.AlarmType_NOSPACE}
 	_, err := pb.NewMaintenanceClient(s.Conn(t)).Alarm(harness.Context(t, limit), alarm)
 	harness.Fatal(t, err)
