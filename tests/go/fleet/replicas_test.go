@@ -77,16 +77,7 @@ func TestWatcherOfAReplicaMissesNothingAcrossASnapshot(t *testing.T) {
 	c.Members[0].Stop(t)
 	c.Members[0].Restart(t)
 	replica.Restart(t)
-	for next := int64(2); next < 302; {
-		response, isOpen := <-events
-		if !isOpen || response.Canceled {
-			t.Fatalf("the watch has ended before revision %d: %v", next, response.Err())
-		}
-		for _, event := range response.Events {
-			harness.Equal(t, "revision", event.Kv.ModRevision, next)
-			next++
-		}
-	}
+	wantRevisions(t, events, 301)
 	replica.WaitForSnapshot(t, time.Minute)
 }
 
@@ -160,4 +151,75 @@ func TestSmallLeaderSurvivesEightStalledReplicas(t *testing.T) {
 		s.WaitReady(t)
 	}
 	t.Logf("the leader's peak RSS is %d MiB", leader.PeakMemory(t)>>20)
+}
+
+// keepBusy puts "key" until the test ends.
+func keepBusy(t *testing.T, s *harness.Server) {
+	client, ctx := s.SingleClient(t), t.Context()
+	go func() {
+		for ; ctx.Err() == nil; time.Sleep(10 * time.Millisecond) {
+			_, _ = client.Put(ctx, "key", "v")
+		}
+	}()
+}
+
+// wantRevisions reads a watch from revision 2 up to the last revision, and fails at a gap or a repetition.
+func wantRevisions(t *testing.T, events clientv3.WatchChan, last int64) {
+	t.Helper()
+	for next := int64(2); next <= last; {
+		response, isOpen := <-events
+		if !isOpen || response.Canceled {
+			t.Fatalf("the watch has ended before revision %d: %v", next, response.Err())
+		}
+		for _, event := range response.Events {
+			harness.Equal(t, "revision", event.Kv.ModRevision, next)
+			next++
+		}
+	}
+}
+
+func TestShortOutageEndsNoStreamOrLeaseOfAReplica(t *testing.T) {
+	c, replica := startWithReplica(t, 1)
+	client, ctx := replica.SingleClient(t), clientv3.WithRequireLeader(harness.Context(t, limit))
+	events := client.Watch(ctx, "key")
+	lease, err := client.Grant(ctx, 6)
+	harness.Fatal(t, err)
+	renewals, err := client.KeepAlive(ctx, lease.ID)
+	harness.Fatal(t, err)
+	for _, s := range c.Members {
+		s.Pause(t)
+		time.Sleep(time.Second)
+		s.Resume(t)
+		replica.WaitReady(t)
+	}
+	// Five renewals outlast the first TTL.
+	for range 5 {
+		harness.Equal(t, "the lease is renewed", <-renewals != nil, true)
+	}
+	wantRevisions(t, events, put(t, client, "key", "v"))
+}
+
+func TestWatcherOfARemovedReplicaMovesOnUnderLoad(t *testing.T) {
+	c, replica := startWithReplica(t, 1)
+	voter, client, ctx := c.Members[0], replica.SingleClient(t), harness.Context(t, limit)
+	events := client.Watch(ctx, "key")
+	client.SetEndpoints(replica.Addr, voter.Addr)
+	keepBusy(t, voter)
+	_, err := voter.SingleClient(t).MemberRemove(ctx, replica.ID(t))
+	harness.Fatal(t, err)
+	replica.WaitForExit(t)
+	wantRevisions(t, events, put(t, client, "key", "v"))
+}
+
+func TestFullDiskOfAReplicaStopsNoVoter(t *testing.T) {
+	c, replica := startWithReplica(t, 1)
+	replica.RestartThrough(t, fmt.Sprintf(`exec unshare -rm sh -ec 'cd "$0"; mount -t tmpfs -o size=400m,mode=700 none "$0"; cp -a . "$0"; exec "$@"' %q "$@"`, replica.DataDir()))
+	shell, voter := c.Shell(t, "ETCDCTL_ENDPOINTS="+c.Members[0].URL()), c.Members[0].SingleClient(t)
+	harness.Matches(t, shell.Try(t, fmt.Sprintf("cat /dev/zero >/proc/%d/root%s/filler", replica.Pid(), replica.DataDir())).Stderr, "No space")
+	for n := 0; n < 200 && !replica.Exited(); n++ {
+		put(t, voter, "key", strings.Repeat("v", 1_000_000))
+	}
+	replica.WaitForLog(t, "no space left")
+	put(t, voter, "key", "v")
+	harness.Equal(t, "alarms", shell.Run(t, "castctl alarm list").Stdout, "")
 }
