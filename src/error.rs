@@ -25,6 +25,11 @@ impl ServiceError {
         Self::Other(code as i32, text.into())
     }
 
+    /// Wraps a temporary failure of a login. Go's client ends a watch for good at any of etcd's own texts.
+    pub(crate) fn retry_login(cause: Error) -> Self {
+        Self::new(Code::Unavailable, format!("castd: try to log in again: {cause}"))
+    }
+
     /// The number of the gRPC status code.
     pub(crate) fn code(&self) -> i32 {
         match self {

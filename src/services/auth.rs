@@ -215,6 +215,14 @@ pub(crate) async fn authenticate(
         ServiceError::Etcd(Error::TooManyRequests) => {
             ServiceError::new(Code::Unavailable, "castd: too many requests wait for a login")
         }
+        ServiceError::Etcd(
+            cause @ (Error::Timeout
+            | Error::TimeoutLeaderFailed
+            | Error::TimeoutConnectionLost
+            | Error::NeverProposed
+            | Error::LeaderChanged
+            | Error::Stopped),
+        ) => ServiceError::retry_login(cause),
         error => error,
     })
 }

@@ -94,6 +94,12 @@ impl Call {
         Ok(caller)
     }
 
+    /// Whether the client's token names a log entry that this member has not applied.
+    pub(super) fn is_token_ahead(&self) -> bool {
+        let parts = self.token.as_ref().and_then(|token| split_token(token.reveal()));
+        parts.is_some_and(|(_, index)| index > self.services.actors.view().applied_index())
+    }
+
     /// What the client may do now.
     ///
     /// # Errors

@@ -26,8 +26,15 @@ pub(crate) async fn watch(
     call: Call,
     requests: Requests<WatchRequest>,
 ) -> Result<WatchStream, ServiceError> {
-    // Only to name the user in reports: each request of the stream checks the caller itself.
-    let _ = call.caller().await;
+    // Names the user in reports. Each request of the stream checks the caller again.
+    let was_token_ahead = call.is_token_ahead();
+    match call.caller().await {
+        Ok(_) => {}
+        Err(Error::InvalidAuthToken) if !was_token_ahead || call.is_token_ahead() => {}
+        // This member lags behind the login, or has skipped it with a snapshot. Clients repeat a failed
+        // stream, but not a cancelled watch.
+        Err(cause) => return Err(ServiceError::retry_login(cause)),
+    }
     let client = call.record.client_name().into();
     let (handle, responses) = call.services.actors.watch_as(client).await?;
     let handle = Arc::new(handle);

@@ -1,0 +1,61 @@
+package links
+
+import (
+	"os"
+	"testing"
+	"time"
+
+	"castd.test/conformance/harness"
+	clientv3 "go.etcd.io/etcd/client/v3"
+)
+
+// startWithFarReplica turns the far member into a replica. The first member leads.
+func startWithFarReplica(t *testing.T, flags ...string) (n *harness.Network, leader, replica *harness.Server) {
+	n = harness.StartNetwork(t, os.Getenv(harness.BinaryEnv), 3, 1, flags...)
+	leader, replica = n.Members[0], n.Members[far]
+	n.MakeLeader(t, leader)
+	client, id := leader.SingleClient(t), replica.ID(t)
+	harness.Eventually(t, time.Minute, "the removal", func() error {
+		_, err := client.MemberRemove(t.Context(), id)
+		return err
+	})
+	replica.WaitForExit(t)
+	harness.Fatal(t, os.RemoveAll(replica.DataDir()))
+	addLearner(t, client, replica.PeerURL())
+	replica.RestartWith(t, "--initial-cluster-state=existing", "--serve-as-learner")
+	return n, leader, replica
+}
+
+func addLearner(t *testing.T, client *clientv3.Client, url string) {
+	harness.Eventually(t, time.Minute, "a new learner", func() error {
+		_, err := client.MemberAddAsLearner(t.Context(), []string{url})
+		return err
+	})
+}
+
+func TestWatchesWithLoginsOutlastALaggingReplica(t *testing.T) {
+	t.Parallel()
+	n, leader, replica := startWithFarReplica(t, "--bcrypt-cost=4")
+	put(t, leader, "key", 1)
+	leader.EnableAuth(t)
+	replica.WaitReady(t)
+	// Calls alternate between the endpoints, so the replica gets either a client's login or its watch.
+	clients := make([]*clientv3.Client, 16)
+	for i := range clients {
+		clients[i] = leader.ClientAs(t, "root")
+		clients[i].SetEndpoints(leader.Addr, replica.Addr)
+	}
+	setFarPaths(t, n, harness.Path{Loss: 1})
+	ctx, responses := harness.Context(t, 2*time.Minute), make(chan clientv3.WatchResponse, len(clients))
+	for _, client := range clients {
+		go func() { responses <- <-client.Watch(ctx, "key", clientv3.WithRev(1)) }()
+	}
+	// Two request timeouts.
+	time.Sleep(16 * time.Second)
+	setFarPaths(t, n, harness.Path{})
+	for range clients {
+		if response := <-responses; len(response.Events) == 0 {
+			t.Errorf("a watch has ended: %v", response.Err())
+		}
+	}
+}
