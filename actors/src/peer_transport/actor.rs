@@ -38,6 +38,9 @@ const REMOVED_LINK_DELAY: Duration = Duration::from_secs(1);
 const REFUSAL_LOG_INTERVAL: Duration = Duration::from_secs(30);
 /// Maximum number of entries in `refusal_logs`: anyone can call.
 const REFUSAL_LOGS_MAX: usize = 64;
+/// Even the smallest leader sends this much at once to a learner that catches up. These entries share their memory
+/// with the raft log. A drop makes raft repeat the queued entries too.
+const LEARNER_BURST_BYTES: usize = 16 << 20;
 /// The reason that is logged when a link is down although heartbeats would pass.
 const NO_ENTRIES: &str = "entries do not get through; check the MTU of the path to the peer";
 
@@ -201,9 +204,19 @@ impl PeerTransport {
     fn learner_queue_bytes(&self, message: &Message) -> Option<usize> {
         let members = &self.cluster.as_ref()?.members;
         let is_append = message.msg_type() == MessageType::MsgAppend && !message.entries.is_empty();
-        let learners = members.values().filter(|member| member.is_learner);
-        (is_append && members.get(&message.to)?.is_learner)
-            .then(|| self.settings.learner_queues_bytes / learners.count())
+        if !is_append || !members.get(&message.to)?.is_learner {
+            return None;
+        }
+        let others = || members.values().filter(|it| it.is_learner && it.id != message.to);
+        let used_bytes: usize = others()
+            .filter_map(|learner| self.links.get(&learner.id))
+            .map(|link| link.stream_for(Lane::Bulk, MessageType::MsgAppend).unwrap_or(&link.bulk))
+            .map(|queue| queue.queued_bytes())
+            .sum();
+        let budget_bytes = self.settings.learner_queues_bytes;
+        let free_bytes = budget_bytes.max(LEARNER_BURST_BYTES).saturating_sub(used_bytes);
+        // Stalled learners cannot take the equal share of a healthy learner.
+        Some(free_bytes.max(budget_bytes / (others().count() + 1)))
     }
 
     /// Learns of a new leader from the messages that only a leader and its followers send.

@@ -1,6 +1,7 @@
 package links
 
 import (
+	"fmt"
 	"os"
 	"testing"
 	"time"
@@ -58,4 +59,26 @@ func TestWatchesWithLoginsOutlastALaggingReplica(t *testing.T) {
 			t.Errorf("a watch has ended: %v", response.Err())
 		}
 	}
+}
+
+func TestDistantReplicaOfASmallLeaderLosesNoEntries(t *testing.T) {
+	t.Parallel()
+	n, leader, replica := startWithFarReplica(t, "--max-learners=8")
+	leader.Stop(t)
+	leader.LimitMemory(t, 256<<20)
+	// From the first packet on: TCP adapts slowly to a longer way.
+	setFarPaths(t, n, harness.Path{Delay: 100 * time.Millisecond})
+	leader.Restart(t)
+	n.MakeLeader(t, leader)
+	for range 7 {
+		addLearner(t, leader.SingleClient(t), harness.FreeURL())
+	}
+	replica.WaitReady(t)
+	failures := fmt.Sprintf(`etcd_network_peer_sent_failures_total{To="%x"}`, replica.ID(t))
+	before := leader.Metric(t, failures)
+	for range 12 {
+		put(t, leader, "key", 1_000_000)
+	}
+	replica.WaitReady(t)
+	harness.Equal(t, "dropped messages", leader.Metric(t, failures)-before, 0)
 }

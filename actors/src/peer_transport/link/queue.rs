@@ -128,6 +128,10 @@ impl LaneSender {
         })
     }
 
+    pub(crate) fn queued_bytes(&self) -> usize {
+        self.counts.queued_bytes.load(Relaxed)
+    }
+
     /// Drops the proposals that are queued now.
     pub(crate) fn discard_proposals(&self) {
         self.counts.discards.fetch_add(1, Relaxed);
