@@ -118,8 +118,10 @@ impl ApplyLoop {
 
     /// Replaces the state with a snapshot's. Like a compaction, it may leave records to free.
     fn install(&mut self, install: Install, context: &mut Context<Self>) {
-        // The log entries that the snapshot replaces may have revoked some.
-        self.change_tokens(vec![TokenChange::Clear]);
+        // The snapshot may replace entries that revoke tokens. Each such entry raises the auth revision.
+        if install.state.meta().cluster.auth.revision() != self.core.cluster().auth.revision() {
+            self.change_tokens(vec![TokenChange::Clear]);
+        }
         self.core = ApplyCore::new(install.state.meta().cluster.clone());
         self.publish_v2();
         self.send_members(context);

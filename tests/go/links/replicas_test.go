@@ -82,3 +82,39 @@ func TestDistantReplicaOfASmallLeaderLosesNoEntries(t *testing.T) {
 	replica.WaitReady(t)
 	harness.Equal(t, "dropped messages", leader.Metric(t, failures)-before, 0)
 }
+
+func TestSnapshotEndsTokensOnlyAfterAChangeOfUsers(t *testing.T) {
+	t.Parallel()
+	n, leader, replica := startWithFarReplica(t, "--bcrypt-cost=4", "--snapshot-catchup-entries=10", "--snapshot-count=10")
+	leader.EnableAuth(t)
+	writer, reader, ctx := leader.ClientAs(t, "root"), replica.ClientAs(t, "root"), harness.Context(t, 3*time.Minute)
+	writer.SetEndpoints(leader.Addr)
+	reader.SetEndpoints(replica.Addr)
+	time.Sleep(time.Second)
+	// Later watches use this stream and its token.
+	reader.Watch(ctx, "other")
+	for _, changesPassword := range []bool{false, true} {
+		snapshots := replica.SnapshotsReceived(t)
+		setFarPaths(t, n, harness.Path{Rejects: true})
+		for i := range 300 {
+			_, err := writer.Put(ctx, "key", "v")
+			harness.Fatal(t, err)
+			if changesPassword && i == 150 {
+				_, err = writer.UserChangePassword(ctx, "root", "x")
+				harness.Fatal(t, err)
+			}
+		}
+		// A leader keeps its log through a short outage of a follower, but not through its own restart.
+		for _, voter := range n.Members[:far] {
+			voter.Stop(t)
+			voter.Restart(t)
+		}
+		setFarPaths(t, n, harness.Path{})
+		harness.Eventually(t, time.Minute, "a read at the replica", func() error {
+			_, err := reader.Get(ctx, "key")
+			return err
+		})
+		harness.Equal(t, "has a new snapshot", replica.SnapshotsReceived(t) > snapshots, true)
+		harness.Equal(t, "a new watch is refused", (<-reader.Watch(ctx, "key", clientv3.WithRev(1))).Canceled, changesPassword)
+	}
+}
