@@ -51,7 +51,7 @@ func TestWatchesWithLoginsOutlastALaggingReplica(t *testing.T) {
 	for _, client := range clients {
 		go func() { responses <- <-client.Watch(ctx, "key", clientv3.WithRev(1)) }()
 	}
-	// Two request timeouts.
+	// The outage lasts two request timeouts.
 	time.Sleep(16 * time.Second)
 	setFarPaths(t, n, harness.Path{})
 	for range clients {
@@ -88,9 +88,6 @@ func TestSnapshotEndsTokensOnlyAfterAChangeOfUsers(t *testing.T) {
 	n, leader, replica := startWithFarReplica(t, "--bcrypt-cost=4", "--snapshot-catchup-entries=10", "--snapshot-count=10")
 	leader.EnableAuth(t)
 	writer, reader, ctx := leader.ClientAs(t, "root"), replica.ClientAs(t, "root"), harness.Context(t, 3*time.Minute)
-	writer.SetEndpoints(leader.Addr)
-	reader.SetEndpoints(replica.Addr)
-	time.Sleep(time.Second)
 	// Later watches use this stream and its token.
 	reader.Watch(ctx, "other")
 	for _, changesPassword := range []bool{false, true} {
