@@ -50,7 +50,7 @@ impl RecentReads {
         found: StoreEvents,
         bytes_max: usize,
     ) {
-        let compact_revision = read.view.compact_revision();
+        let compact_revision = found.compact_revision;
         if self.size_bytes > bytes_max || self.compact_revision != compact_revision {
             *self = Self { compact_revision, ..Self::default() };
         }

@@ -29,6 +29,8 @@ pub(super) struct StoreEvents {
     pub(super) events: EncodedEvents,
     /// The events are complete up to this revision.
     pub(super) end_revision: i64,
+    /// The store's compacted revision when the read began.
+    pub(super) compact_revision: i64,
 }
 
 impl StoreRead {
@@ -40,7 +42,14 @@ impl StoreRead {
 
     fn result(&self, events: EncodedEvents, end_revision: i64) -> StoreEvents {
         let Self { next_revision, options, .. } = *self;
-        StoreEvents { range: self.range.clone(), next_revision, options, events, end_revision }
+        StoreEvents {
+            range: self.range.clone(),
+            next_revision,
+            options,
+            events,
+            end_revision,
+            compact_revision: self.view.compact_revision(),
+        }
     }
 
     /// Leaves the events of a large revision to the receiver of the stream.

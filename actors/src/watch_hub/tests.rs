@@ -17,13 +17,15 @@ use castd_storage::sim::open_checkpoints;
 use proptest::prelude::*;
 
 use super::core::{HubCore, Outbox};
+use super::options::WatchOptions;
+use super::recent_reads::RecentReads;
 use super::store_read::{StoreEvents, StoreRead};
 use super::stream::RequiredRoom;
 use super::{Chunk, HubMetrics, HubSettings, StreamId, StreamRequest};
 use crate::auth::Access;
 use crate::checkpointer::{CheckpointJob, Reclaim};
 use crate::cluster::ClusterState;
-use crate::mvcc::{EventBatch, MayWait, PieceLimits, Record, Store, StoreMeta, View};
+use crate::mvcc::{EventBatch, KeyRange, MayWait, PieceLimits, Record, Store, StoreMeta, View};
 use crate::sim::SimDisk;
 use crate::snapshot::{Export, SnapshotReceiver};
 
@@ -642,6 +644,29 @@ fn header_has_the_last_event_revision_until_the_watcher_is_synced() {
         .collect();
     assert_eq!(named.pop(), Some((22, 21)), "the last response has the store's revision");
     assert!(named.len() > 2 && named.iter().all(|(header, last)| header == last), "{named:?}");
+}
+
+#[test]
+fn read_is_shared_unless_a_compaction_has_overtaken_it() {
+    let mut world = World::new();
+    (0..3).for_each(|_| world.put("k"));
+    let read = |world: &mut World, next_revision| StoreRead {
+        view: world.newest(),
+        range: KeyRange::Between("a".into(), "z".into()),
+        next_revision,
+        options: WatchOptions::new(&WatchCreateRequest::default()),
+        limits: HubSettings::new(1, 2, FRAGMENT_BYTES).read_limits,
+        response_bytes_max: usize::MAX,
+    };
+    let (mut recent, before) = (RecentReads::default(), read(&mut world, 3));
+    recent.insert(0, &before, read_from_disk(&before), usize::MAX);
+    let shared = [2, 3, 4].map(|start| recent.get(0, &read(&mut world, start)).is_some());
+    assert_eq!(shared, [false, true, true]);
+
+    world.store.compact(&CompactionRequest { revision: 3, physical: false }).unwrap();
+    let after = read(&mut world, 3);
+    recent.insert(0, &after, read_from_disk(&before), usize::MAX);
+    assert!(recent.get(0, &after).is_none());
 }
 
 #[test]
