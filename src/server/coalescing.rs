@@ -21,10 +21,14 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use super::authority::PREFACE;
 use super::pause::Pause;
+use super::send_window::SendWindow;
 use crate::api::grpc;
 
 /// Size of the write buffer.
 const BUFFER_BYTES: usize = 64 * 1024;
+
+/// The buffer grows up to this size while the socket has that much room. With one more frame, a write has 256 KiB.
+const LARGE_BUFFER_BYTES: usize = 240 * 1024;
 
 /// Writes of at least this size are not buffered. They are sent together with the buffer. For smaller
 /// ones, a copy costs less than a system call.
@@ -50,6 +54,9 @@ pub(super) struct CoalescingSocket<S> {
     buffer: Vec<u8>,
     /// Number of bytes of `buffer` that were sent.
     sent: usize,
+    window: SendWindow,
+    /// The room of `window` when the buffer reached [`BUFFER_BYTES`].
+    room_bytes: Option<usize>,
     flush_delay: Option<Arc<Pause>>,
     /// Whether the last write since the last flush ended a full frame.
     expects_frame: bool,
@@ -66,11 +73,34 @@ impl<S: AsyncWrite + Unpin> CoalescingSocket<S> {
             socket,
             buffer: Vec::new(),
             sent: 0,
+            window: SendWindow::default(),
+            room_bytes: None,
             flush_delay: None,
             expects_frame: false,
             read: 0,
             is_http2: None,
         }
+    }
+
+    /// Allows larger writes while `window` has room.
+    pub(super) fn with_window(self, window: SendWindow) -> Self {
+        Self { window, ..self }
+    }
+
+    /// Whether the buffer may grow to this size.
+    fn has_room(&mut self, size_bytes: usize) -> bool {
+        size_bytes <= BUFFER_BYTES
+            || size_bytes <= LARGE_BUFFER_BYTES
+                && size_bytes <= *self.room_bytes.get_or_insert_with(|| self.window.room_bytes())
+    }
+
+    /// Waits for a full socket. Its client may have stalled, so a large buffer shrinks.
+    fn wait<T>(&mut self) -> Poll<T> {
+        if self.buffer.capacity() > BUFFER_BYTES.max(self.buffer.len() - self.sent) {
+            self.buffer = self.buffer[std::mem::take(&mut self.sent)..].to_vec();
+        }
+        self.room_bytes = Some(0);
+        Poll::Pending
     }
 
     /// Whether to delay a flush, because more writes are expected soon.
@@ -102,7 +132,10 @@ impl<S: AsyncWrite + Unpin> CoalescingSocket<S> {
     fn poll_send(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         while self.sent < self.buffer.len() {
             let rest = &self.buffer[self.sent..];
-            match ready!(Pin::new(&mut self.socket).poll_write(context, rest))? {
+            let Poll::Ready(count) = Pin::new(&mut self.socket).poll_write(context, rest)? else {
+                return self.wait();
+            };
+            match count {
                 0 => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
                 count => self.sent += count,
             }
@@ -122,7 +155,12 @@ impl<S: AsyncWrite + Unpin> CoalescingSocket<S> {
             let length = rest.len();
             let slices = [IoSlice::new(rest), IoSlice::new(bytes)];
             let slices = if length == 0 { &slices[1..] } else { &slices[..] };
-            match ready!(Pin::new(&mut self.socket).poll_write_vectored(context, slices))? {
+            let Poll::Ready(count) =
+                Pin::new(&mut self.socket).poll_write_vectored(context, slices)?
+            else {
+                return self.wait();
+            };
+            match count {
                 0 => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
                 count if count <= length => self.sent += count,
                 count => {
@@ -136,6 +174,7 @@ impl<S: AsyncWrite + Unpin> CoalescingSocket<S> {
     /// Returns the buffer to the thread after all of it was sent.
     fn release_buffer(&mut self) {
         self.buffer.clear();
+        self.room_bytes = None;
         self.sent = 0;
         if self.buffer.capacity() > 0 {
             SPARE_BUFFER.set(std::mem::take(&mut self.buffer));
@@ -174,13 +213,15 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for CoalescingSocket<S> {
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
         let this = &mut *self;
-        if bytes.len() >= DIRECT_BYTES || this.buffer.len() + bytes.len() > BUFFER_BYTES {
+        let size_bytes = this.buffer.len() + bytes.len();
+        if bytes.len() >= DIRECT_BYTES || !this.has_room(size_bytes) {
             return this.poll_send_with(context, bytes);
         }
         if this.buffer.capacity() == 0 {
             this.buffer = SPARE_BUFFER.take();
-            this.buffer.reserve_exact(BUFFER_BYTES);
         }
+        let capacity = if size_bytes > BUFFER_BYTES { LARGE_BUFFER_BYTES } else { BUFFER_BYTES };
+        this.buffer.reserve_exact(capacity - this.buffer.len());
         this.buffer.extend_from_slice(bytes);
         this.expects_frame = bytes.len() >= FULL_FRAME_BYTES;
         Poll::Ready(Ok(bytes.len()))
@@ -244,6 +285,23 @@ mod tests {
         let mut received = Vec::new();
         let (_, read) = tokio::join!(writing, client.read_to_end(&mut received));
         read.unwrap();
+        assert!(received == expected, "the data differs");
+    }
+
+    #[tokio::test]
+    async fn large_buffer_shrinks_when_the_socket_is_full() {
+        let (server, mut client) = tokio::io::duplex(3 * BUFFER_BYTES);
+        let mut socket =
+            CoalescingSocket { room_bytes: Some(usize::MAX), ..CoalescingSocket::new(server) };
+        let expected: Vec<u8> = (0..=250).cycle().take(3 * BUFFER_BYTES + 1000).collect();
+        for frame in expected.chunks(FULL_FRAME_BYTES) {
+            socket.write_all(frame).await.unwrap();
+        }
+        assert_eq!(socket.buffer.len(), expected.len());
+        assert!(futures::poll!(Box::pin(socket.flush())).is_pending());
+        assert!(socket.buffer.capacity() <= BUFFER_BYTES);
+        let mut received = Vec::new();
+        tokio::try_join!(socket.shutdown(), client.read_to_end(&mut received)).unwrap();
         assert!(received == expected, "the data differs");
     }
 

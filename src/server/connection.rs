@@ -24,6 +24,7 @@ use super::connection_limits::ConnectionPermit;
 use super::half_close::RequestBody;
 use super::listeners::{Role, Security};
 use super::options::ServerOptions;
+use super::send_window::SendWindow;
 use super::socket::Socket;
 use super::transport::Transport;
 use super::unread_body::DrainedBody;
@@ -237,7 +238,8 @@ pub(super) async fn serve(
     let mut end = shared.services.phase();
     let context = Arc::clone(&shared);
     let common_name = certificate.map(|certificate| certificate.common_name);
-    let (websocket, transport) = (WebSocketTask::default(), Transport::default());
+    let (websocket, transport) =
+        (WebSocketTask::default(), Transport::new(SendWindow::of(&socket)));
     let connection = Connection {
         role,
         is_encrypted: socket.is_encrypted(),

@@ -21,6 +21,7 @@ mod pause;
 mod pings;
 mod preface_timeout;
 mod read_filter;
+mod send_window;
 mod socket;
 mod transport;
 mod unread_body;

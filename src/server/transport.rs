@@ -22,6 +22,7 @@ use super::half_close::{HalfClose, RequestBody};
 use super::pacing::PacedSocket;
 use super::preface_timeout::PrefaceTimeout;
 use super::read_filter::FilteredSocket;
+use super::send_window::SendWindow;
 use super::unread_body::DrainedBody;
 use crate::api::http::is_open_ended;
 use crate::api::json::ChunkWriter;
@@ -44,9 +45,15 @@ pub(crate) fn set_tcp_options(socket: &TcpStream) -> io::Result<()> {
 pub(crate) struct Transport {
     half_close: Arc<HalfClose>,
     chunks: ChunkWriter,
+    window: SendWindow,
 }
 
 impl Transport {
+    /// For the socket that has this window.
+    pub(super) fn new(window: SendWindow) -> Self {
+        Self { window, ..Self::default() }
+    }
+
     /// The socket as hyper uses it. The client must have begun to speak HTTP when `preface_timeout`
     /// completes, and may ping once in `keepalive_min_time`.
     pub(crate) fn wrap<S, T>(
@@ -63,7 +70,7 @@ impl Transport {
         let socket = SilenceTimeout::accepted(socket, silence);
         let socket = FilteredSocket::new(socket, PrefaceTimeout::new(preface_timeout));
         let socket = CoalescingSocket::new(FilteredSocket::new(socket, AuthorityFilter::new()));
-        let socket = PacedSocket::new(socket, keepalive_min_time);
+        let socket = PacedSocket::new(socket.with_window(self.window), keepalive_min_time);
         let socket = FilteredSocket::new(socket, Arc::clone(&self.half_close));
         TokioIo::new(FlushingSocket { socket, transport: self.clone() })
     }

@@ -1,0 +1,63 @@
+//! Tells how much a TCP connection can send at once.
+
+use std::os::fd::{AsRawFd, RawFd};
+
+use super::socket::Socket;
+
+/// The send window of a socket, which must stay open meanwhile. The default never has room.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct SendWindow(Option<RawFd>);
+
+impl SendWindow {
+    /// Only plain TCP has room: rustls divides a large write anyway.
+    pub(super) fn of(socket: &Socket) -> Self {
+        Self(if let Socket::Tcp(socket) = socket { Some(socket.as_raw_fd()) } else { None })
+    }
+
+    /// The bytes that both the network and the client's kernel take now, even if the client does not read.
+    /// Linux reports this from 5.4 on. Otherwise it is zero.
+    pub(super) fn room_bytes(self) -> usize {
+        let Some(socket) = self.0 else { return 0 };
+        // SAFETY: the structure has only numbers.
+        let mut info: libc::tcp_info = unsafe { std::mem::zeroed() };
+        let mut length = size_of_val(&info) as libc::socklen_t;
+        let mut queued_bytes: libc::c_int = 0;
+        // SAFETY: the kernel writes at most `length` bytes to `info`, and one integer to `queued_bytes`.
+        let is_known = unsafe {
+            libc::getsockopt(
+                socket,
+                libc::IPPROTO_TCP,
+                libc::TCP_INFO,
+                (&raw mut info).cast(),
+                &raw mut length,
+            ) == 0
+                && libc::ioctl(socket, libc::TIOCOUTQ, &raw mut queued_bytes) == 0
+        };
+        let window_bytes =
+            info.tcpi_snd_wnd.min(info.tcpi_snd_cwnd.saturating_mul(info.tcpi_snd_mss));
+        if is_known {
+            window_bytes.saturating_sub(queued_bytes.cast_unsigned()) as usize
+        } else {
+            0
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::net::{TcpListener, TcpStream};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn socket_has_room_until_its_client_stalls() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let _client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+        let (socket, _) = listener.accept().await.unwrap();
+        let window = SendWindow(Some(socket.as_raw_fd()));
+        assert!(window.room_bytes() > 0);
+        socket.writable().await.unwrap();
+        while socket.try_write(&[0; 8192]).is_ok() {}
+        assert_eq!(window.room_bytes(), 0);
+    }
+}
