@@ -136,3 +136,10 @@ func TestDefinitionReturnsWithDependentsOnceTheirNamespaceIsBack(t *testing.T) {
 	f.run(undeleteShop + ";" + undeleteWidgets + "--allow-unknown-encryption")
 	f.hasObjects("widgets.example.com shop sealed w child grandchild part")
 }
+
+func TestPlanWithDependentsWarnsOfTheGarbageCollector(t *testing.T) {
+	f := single(t, "castd")
+	f.create("namespaces/shop", "secrets/shop/a", "secrets/shop/b<a")
+	f.cascade("namespaces/shop", "secrets/")
+	matches(t, f.run(undeleteShop), "stop each kube-controller-manager")
+}

@@ -41,6 +41,10 @@ pub enum Warning {
         "{key:?} is gone too, but is encrypted, so its owner is unknown: 'rollback KEY --to-rev {revision}' brings it back"
     )]
     UnknownOwner { key: String, revision: i64 },
+    #[error(
+        "a running garbage collector remembers the owners as deleted, and can delete their dependents again: stop each kube-controller-manager before --apply, and start it afterwards"
+    )]
+    GarbageCollector,
 }
 
 impl Incident {
@@ -60,6 +64,10 @@ impl Incident {
         for step in steps.iter().filter(|step| step.is_planned()) {
             let value = step.read(&self.past)?.unwrap_or_default().value;
             let (resource, name) = (self.registry.path(step.key).resource, self.name(step.key));
+            // An encrypted object may have owners too.
+            if Meta::of(&value).is_none_or(|meta| !meta.owner_references.is_empty()) {
+                warnings.insert(Warning::GarbageCollector);
+            }
             if let Some(prefix) = encryption_prefix(&value) {
                 if !prefixes.contains(&prefix) {
                     warnings.insert(Warning::UnknownEncryption(prefix));
