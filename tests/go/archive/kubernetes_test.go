@@ -143,3 +143,14 @@ func TestPlanWithDependentsWarnsOfTheGarbageCollector(t *testing.T) {
 	f.cascade("namespaces/shop", "secrets/")
 	matches(t, f.run(undeleteShop), "stop each kube-controller-manager")
 }
+
+func TestNamespaceDeletedWithItsOwnerIsRefusedUntilTheOwnerIsBack(t *testing.T) {
+	f := single(t, "castd")
+	f.create("example.com/tenants/team", "namespaces/shop<team", "secrets/shop/a")
+	f.delete("/registry/example.com/")
+	f.cascade("namespaces/shop", "secrets/")
+	f.fails(undeleteShop, "owner that is gone")
+	f.create("example.com/tenants/team")
+	f.run(undeleteShop)
+	f.hasObjects("team a shop")
+}

@@ -168,6 +168,21 @@ impl Incident {
         Ok(Meta::of(&live.value).zip(object.meta.as_ref()).is_none_or(|(a, b)| a.uid == b.uid))
     }
 
+    /// Looks at the current keys, because an owner whose deletion caused the incident is not among the past keys.
+    fn has_lost_owners(&self, object: &Object<'_>) -> Result<bool, Error> {
+        for owner in object.owners() {
+            for (key, slot) in self.current.entries() {
+                if self.registry.path(key).name == owner.name
+                    && Meta::of(&self.current.read(slot)?.value)
+                        .is_none_or(|it| it.uid == owner.uid)
+                {
+                    return Ok(false);
+                }
+            }
+        }
+        Ok(!object.owners().is_empty())
+    }
+
     fn omit_orphans(
         &self,
         objects: &[Object<'_>],
@@ -201,7 +216,10 @@ impl Incident {
         }
         seen.retain(|position| is_planned(*position));
         let subject = self.subject.key(&self.registry);
-        if seen.iter().any(|it| objects[*it].key == subject) {
+        if let Ok(position) = objects.binary_search_by_key(&&subject[..], |object| object.key)
+            && is_planned(position)
+            && (seen.contains(&position) || self.has_lost_owners(&objects[position])?)
+        {
             return Err(Error::Kubernetes(self.subject.clone(), Refusal::Orphan));
         }
         outcomes.extend(seen.into_iter().map(|it| (it, Outcome::Omitted(Omission::Orphan))));
