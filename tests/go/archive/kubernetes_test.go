@@ -154,3 +154,14 @@ func TestNamespaceDeletedWithItsOwnerIsRefusedUntilTheOwnerIsBack(t *testing.T) 
 	f.run(undeleteShop)
 	f.hasObjects("team a shop")
 }
+
+func TestOwnedDefinitionGetsItsObjectsByTheHint(t *testing.T) {
+	f := single(t, "castd")
+	owned := path.Dir(definition) + "/buckets.example.com"
+	f.create(definition, "example.com/widgets/w", owned+"<w", "example.com/buckets/b")
+	f.cascade(definition, "example.com/widgets/")
+	f.cascade(owned, "example.com/buckets/")
+	matches(t, f.run(undeleteWidgets), `"buckets.example.com" comes back without its objects`)
+	f.run("castctl undelete --kubernetes crd/buckets.example.com --apply")
+	f.hasObjects("widgets.example.com w buckets.example.com b")
+}

@@ -127,6 +127,9 @@ impl Incident {
             if live.is_none() && path.resource == NAMESPACES {
                 warnings.push(Warning::EmptyNamespace(path.name.to_owned()));
             }
+            if live.is_none() && object.key != subject && self.registry.is_definition(object.key) {
+                warnings.push(Warning::EmptyDefinition(path.name.to_owned()));
+            }
             if live.is_some_and(|it| it.create_revision <= self.past.revision) {
                 survivors += 1;
             } else {

@@ -33,6 +33,8 @@ pub enum Warning {
     Unchecked(String),
     #[error("the namespace {0:?} comes back without its other contents: undelete it next")]
     EmptyNamespace(String),
+    #[error("the definition {0:?} comes back without its objects: undelete it next")]
+    EmptyDefinition(String),
     #[error(
         "the garbage collector may still delete {0} dependents that exist now: repeat the command when it has finished"
     )]
