@@ -165,3 +165,17 @@ func TestOwnedDefinitionGetsItsObjectsByTheHint(t *testing.T) {
 	f.run("castctl undelete --kubernetes crd/buckets.example.com --apply")
 	f.hasObjects("widgets.example.com w buckets.example.com b")
 }
+
+func TestPlanNamesAVolumeThatAnotherClaimHas(t *testing.T) {
+	f := single(t, "castd")
+	f.create("namespaces/shop")
+	for _, name := range []string{"kept", "taken"} {
+		f.put("/registry/persistentvolumeclaims/shop/"+name, fmt.Sprintf(`{"metadata": {"uid": %q}, "spec": {"volumeName": %[1]q}}`, name))
+	}
+	f.cascade("namespaces/shop", "persistentvolumeclaims/")
+	f.put("/registry/persistentvolumes/kept", `{"spec": {"claimRef": {"uid": "kept"}}}`)
+	f.put("/registry/persistentvolumes/taken", `{"spec": {"claimRef": {"uid": "other"}}}`)
+	plan := f.run(undeleteShop)
+	matches(t, plan, `"shop/taken" is now bound to another claim`)
+	harness.Equal(t, "the plan names the kept volume", strings.Contains(plan, "shop/kept"), false)
+}

@@ -84,6 +84,26 @@ pub(super) struct ClaimSpec {
     pub(super) volume_name: String,
 }
 
+#[derive(Deserialize, Message)]
+pub(super) struct Volume {
+    #[prost(message, required, tag = "2")]
+    pub(super) spec: VolumeSpec,
+}
+
+#[derive(Deserialize, Message)]
+#[serde(default, rename_all = "camelCase")]
+pub(super) struct VolumeSpec {
+    #[prost(message, required, tag = "4")]
+    pub(super) claim_ref: ClaimReference,
+}
+
+#[derive(Deserialize, Message)]
+#[serde(default)]
+pub(super) struct ClaimReference {
+    #[prost(string, tag = "4")]
+    pub(super) uid: String,
+}
+
 impl Meta {
     /// `None` for a value that is encrypted, or is no object.
     pub(super) fn of(value: &Bytes) -> Option<Self> {

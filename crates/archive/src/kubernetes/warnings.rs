@@ -3,7 +3,7 @@
 use std::collections::{BTreeSet, HashMap};
 
 use super::Incident;
-use super::object::{Claim, Meta, Service, ServiceSpec, decode, encryption_prefix};
+use super::object::{Claim, Meta, Service, ServiceSpec, Volume, decode, encryption_prefix};
 use crate::{Error, Step};
 
 const SERVICES: &str = "services/specs";
@@ -19,6 +19,10 @@ pub enum Warning {
     UnknownEncryption(String),
     #[error("the volume {volume:?} of the claim {claim:?} is gone: restore its data from a backup")]
     VolumeGone { claim: String, volume: String },
+    #[error(
+        "the volume {volume:?} of the claim {claim:?} is now bound to another claim: free the volume, and remove its claimRef"
+    )]
+    VolumeTaken { claim: String, volume: String },
     #[error("the Service {0:?} needs a new load balancer, which may get another address")]
     LoadBalancer(String),
     #[error(
@@ -93,18 +97,30 @@ impl Incident {
             } else if resource == CLAIMS
                 && let Some(Claim { spec }) = decode(&value)
                 && !spec.volume_name.is_empty()
-                && !self.has_volume(&spec.volume_name)?
             {
-                warnings.insert(Warning::VolumeGone { claim: name, volume: spec.volume_name });
+                let uid = Meta::of(&value).unwrap_or_default().uid;
+                warnings.extend(self.check_volume(spec.volume_name, name, &uid)?);
             }
         }
         Ok(warnings)
     }
 
-    fn has_volume(&self, name: &str) -> Result<bool, Error> {
-        let volume =
-            self.current.get(&self.registry.cluster_scoped_key("persistentvolumes", name))?;
-        Ok(volume.is_some_and(|it| Meta::of(&it.value).is_none_or(|meta| !meta.is_terminating())))
+    fn check_volume(
+        &self,
+        volume: String,
+        claim: String,
+        claim_uid: &str,
+    ) -> Result<Option<Warning>, Error> {
+        let live =
+            self.current.get(&self.registry.cluster_scoped_key("persistentvolumes", &volume))?;
+        let Some(live) =
+            live.filter(|it| Meta::of(&it.value).is_none_or(|meta| !meta.is_terminating()))
+        else {
+            return Ok(Some(Warning::VolumeGone { claim, volume }));
+        };
+        let holder = decode::<Volume>(&live.value).unwrap_or_default().spec.claim_ref.uid;
+        let is_taken = !holder.is_empty() && holder != claim_uid;
+        Ok(is_taken.then_some(Warning::VolumeTaken { claim, volume }))
     }
 
     fn name(&self, key: &[u8]) -> String {
