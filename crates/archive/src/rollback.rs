@@ -26,6 +26,8 @@ const CONCURRENT_BATCHES: usize = 4;
 /// The time for API servers to serve a new definition. Until then they tell the garbage collector that its objects
 /// do not exist. The store does not show when they are ready.
 const DEFINITION_PAUSE: Duration = Duration::from_secs(1);
+/// The time for the garbage collector to see the owners of the previous stage.
+const STAGE_PAUSE: Duration = Duration::from_secs(1);
 
 /// What a rollback may do besides recreating missing keys.
 #[derive(Clone, Copy, Debug)]
@@ -188,9 +190,12 @@ impl<'a> Plan<'a> {
     async fn apply_in_order(&mut self, observer: &dyn Observer) -> Result<(), Error> {
         let planned = self.steps.iter_mut().filter(|step| step.is_planned());
         let mut steps: Vec<&mut Step<'a>> = planned.collect();
-        sort_steps(&self.registry, self.target, &mut steps)?;
+        let stage_starts = sort_steps(&self.registry, self.target, &mut steps)?;
         let (total, mut follows_definition) = (steps.len() as u64, false);
-        for (step, done) in steps.into_iter().zip(0..) {
+        for (done, step) in steps.into_iter().enumerate() {
+            if stage_starts.contains(&done) {
+                tokio::time::sleep(STAGE_PAUSE).await;
+            }
             let is_definition =
                 step.action == Action::Recreate && self.registry.is_definition(step.key);
             if follows_definition && !is_definition {
@@ -198,7 +203,7 @@ impl<'a> Plan<'a> {
             }
             follows_definition = is_definition;
             write(self.cluster, self.target, &mut [step]).await?;
-            observer.progress("writing objects", done, total);
+            observer.progress("writing objects", done as u64, total);
         }
         Ok(())
     }

@@ -7,8 +7,12 @@
 //!
 //! Otherwise the order is that of creation. A prerequisite moves forward, instead of its dependent moving back: an
 //! encrypted value, whose owners are unknown, must stay behind the objects that are older.
+//!
+//! The garbage collector watches each kind separately, so it can see a dependent before its owner. It then checks that
+//! owner, and deletes it if it remembers the owner's own owner as deleted. So the contents of a missing namespace come
+//! in stages, with a pause before each. In a live namespace, controllers would use the pause to create replacements.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 
 use petgraph::algo::tarjan_scc;
 use petgraph::graph::{DiGraph, NodeIndex};
@@ -25,12 +29,12 @@ struct Put<'a> {
     meta: Option<Meta>,
 }
 
-/// Deletions come last, and the newest first.
+/// Deletions come last, and the newest first. Returns the positions at which a further stage begins.
 pub(crate) fn sort_steps(
     registry: &Registry,
     target: &State,
     steps: &mut [&mut Step<'_>],
-) -> Result<(), Error> {
+) -> Result<Vec<usize>, Error> {
     let mut puts: Vec<Put<'_>> = Vec::new();
     for step in steps.iter() {
         puts.extend(step.read(target)?.map(|pair| Put {
@@ -39,12 +43,14 @@ pub(crate) fn sort_steps(
             meta: Meta::of(&pair.value),
         }));
     }
-    let ranks: HashMap<&[u8], usize> = sorted_keys(registry, puts).into_iter().zip(0..).collect();
+    let keys = sorted_keys(registry, puts);
+    let ranks: HashMap<&[u8], usize> = keys.iter().map(|(_, key)| *key).zip(0..).collect();
     steps.sort_by_cached_key(|it| (*ranks.get(it.key).unwrap_or(&usize::MAX), -it.revision));
-    Ok(())
+    Ok((1..keys.len()).filter(|it| keys[*it].0 > keys[it - 1].0).collect())
 }
 
-fn sorted_keys<'a>(registry: &Registry, mut puts: Vec<Put<'a>>) -> Vec<&'a [u8]> {
+/// Each key follows the number of its stage.
+fn sorted_keys<'a>(registry: &Registry, mut puts: Vec<Put<'a>>) -> Vec<(usize, &'a [u8])> {
     let is_namespace = |put: &Put<'_>| registry.path(put.key).resource == NAMESPACES;
     puts.sort_by_cached_key(|put| (is_namespace(put), put.create_revision));
     // An edge leads to a prerequisite.
@@ -78,7 +84,44 @@ fn sorted_keys<'a>(registry: &Registry, mut puts: Vec<Put<'a>>) -> Vec<&'a [u8]>
     // Each cycle, and each node outside of cycles, follows its prerequisites.
     let mut cycles = tarjan_scc(&graph);
     cycles.iter_mut().for_each(|cycle| cycle.sort_by_key(|node| graph[*node].create_revision));
-    cycles.into_iter().flatten().map(|node| graph[node].key).collect()
+    split_into_stages(registry, &graph, cycles.concat())
+}
+
+fn split_into_stages<'a>(
+    registry: &Registry,
+    graph: &DiGraph<&Put<'a>, ()>,
+    order: Vec<NodeIndex>,
+) -> Vec<(usize, &'a [u8])> {
+    let planned: HashSet<&[u8]> = graph.node_weights().map(|put| put.key).collect();
+    let uids: HashSet<&str> =
+        graph.node_weights().filter_map(|put| Some(&*put.meta.as_ref()?.uid)).collect();
+    let is_owned = |node: NodeIndex| {
+        graph[node].meta.as_ref().is_some_and(|meta| !meta.owner_references.is_empty())
+    };
+    let mut stages: HashMap<NodeIndex, usize> = HashMap::new();
+    let mut keys: Vec<(usize, &'a [u8])> = Vec::new();
+    let (mut last_encrypted, mut highest) = (0_usize, 0_usize);
+    for node in order {
+        let put = graph[node];
+        let waits = registry.namespace_of(put.key).is_some_and(|it| planned.contains(&it[..]));
+        let after = |earlier: NodeIndex| {
+            Some(stages.get(&earlier)? + usize::from(waits && is_owned(earlier)))
+        };
+        let mut stage = graph.neighbors(node).filter_map(after).max().unwrap_or(0);
+        // An encrypted object may be owned by any earlier object, and may be an owner that the graph lacks.
+        match &put.meta {
+            None => (stage, last_encrypted) = (highest, highest),
+            Some(meta) if meta.owner_references.iter().any(|it| !uids.contains(&*it.uid)) => {
+                stage = stage.max(last_encrypted)
+            }
+            Some(_) => {}
+        }
+        highest = highest.max(stage);
+        stages.insert(node, stage);
+        keys.push((stage, put.key));
+    }
+    keys.sort_by_key(|(stage, _)| *stage);
+    keys
 }
 
 #[cfg(test)]
@@ -97,7 +140,7 @@ mod tests {
             Put { key: key.as_bytes(), create_revision, meta: serde_json::from_value(meta).ok() }
         });
         let keys = sorted_keys(&Registry::new("/"), puts.collect());
-        keys.iter().map(|key| char::from(key[key.len() - 1])).collect()
+        keys.iter().map(|(_, key)| char::from(key[key.len() - 1])).collect()
     }
 
     #[test]
@@ -113,6 +156,13 @@ mod tests {
     #[test]
     fn namespace_follows_the_contents_that_it_does_not_own() {
         assert_eq!(order("/namespaces/n /x/n/a<b /x/n/b<n /x/n/c /x/n/d"), "cdnba");
+    }
+
+    #[test]
+    fn third_level_waits_only_in_a_missing_namespace() {
+        let chains = "/x/n/a /x/n/b<a /x/n/c<b /x/n/d /x/n/e<d /x/n/f<e";
+        assert_eq!(order(chains), "abcdef");
+        assert_eq!(order(&format!("/namespaces/n {chains}")), "abdecfn");
     }
 
     #[test]
