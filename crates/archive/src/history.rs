@@ -13,7 +13,7 @@ use crate::archive::MARK_DISTANCE_MAX;
 use crate::cluster::watch_request;
 use crate::name::Object;
 use crate::snapshot::compact_revision;
-use crate::{Archive, Chain, Cluster, Error, KeyRange, Observer, Point, Target, Timestamp};
+use crate::{Archive, Chain, Cluster, Error, KeyRange, Observer, Point, State, Target, Timestamp};
 
 /// A watch is asked for its progress after this silence.
 const SILENCE: Duration = Duration::from_millis(300);
@@ -253,6 +253,28 @@ impl Archive<'_> {
             *listed = span.last.revision;
         }
         Ok(())
+    }
+
+    /// The keys at a revision that no chain covers, if the next base still has that revision in its history.
+    /// Also returns the revision of that base.
+    pub(crate) async fn state_before_chain(
+        &self,
+        range: &KeyRange,
+        revision: i64,
+    ) -> Result<Option<(State, i64)>, Error> {
+        let later = self.chains().iter().filter(|chain| chain.end.revision >= revision);
+        let first = later.flat_map(|chain| &chain.bases).min_by_key(|base| base.name.to.revision);
+        let Some(&base) = first.filter(|base| base.name.to.revision > revision) else {
+            return Ok(None);
+        };
+        let mut state = State::new(revision, &std::env::temp_dir())?;
+        let reading = self.visit_base(base, |Change { pair, .. }| {
+            let is_wanted = pair.mod_revision <= revision && range.contains(&pair.key);
+            if is_wanted { state.push(pair).map(drop) } else { Ok(()) }
+        });
+        let compacted = reading.await?;
+        state.flush()?;
+        Ok((compacted <= revision).then_some((state, base.name.to.revision)))
     }
 
     /// Calls `visit` with each change that the cluster had not compacted at the time of a base. Returns the revision of that

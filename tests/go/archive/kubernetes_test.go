@@ -179,3 +179,33 @@ func TestPlanNamesAVolumeThatAnotherClaimHas(t *testing.T) {
 	matches(t, plan, `"shop/taken" is now bound to another claim`)
 	harness.Equal(t, "the plan names the kept volume", strings.Contains(plan, "shop/kept"), false)
 }
+
+func TestObjectsDeletedBeforeTheirNamespaceReturnByTheHint(t *testing.T) {
+	f := single(t, "castd")
+	f.create("namespaces/shop", "pods/shop/done", "secrets/other/b", "secrets/shop/a", "deployments/shop/web")
+	f.delete("/registry/pods/")
+	before := f.delete("/registry/secrets/other/")
+	f.terminate("secrets/shop/a")
+	f.delete("/registry/deployments/")
+	f.cascade("namespaces/shop", "secrets/")
+	matches(t, f.run("castctl undelete --kubernetes ns/shop"), fmt.Sprintf(`\["deployments", "secrets"\] were deleted just before.*use --rev %d\b`, before))
+	f.run(undeleteShop+"--rev %d", before)
+	f.hasObjects("a web shop")
+}
+
+func TestArchiveStartedAfterTheMistakeOutlastsACompaction(t *testing.T) {
+	onBothServers(t, func(t *testing.T, f *fixture) {
+		f.create("namespaces/shop", "secrets/shop/a")
+		f.run("castctl compaction %d", f.put("earlier", "v"))
+		f.cascade("namespaces/shop", "secrets/")
+		f.startArchiver("")
+		revision := f.put("later", "v")
+		f.waitUntilArchived()
+		f.run("castctl compaction %d", revision)
+		f.fails(undeleteShop+"--archive $URL --rev 2", "revision 2")
+		for range 2 {
+			f.run(undeleteShop + "--archive $URL")
+			f.hasObjects("a shop")
+		}
+	})
+}

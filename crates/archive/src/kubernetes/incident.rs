@@ -2,7 +2,7 @@
 //!
 //! The cluster's history counts as far as it reaches. An archive supplies only the compacted revisions.
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::time::Duration;
 
 use castd_proto::mvccpb::KeyValue;
@@ -13,12 +13,16 @@ use crate::{Archive, Change, Cluster, Error, KeyRange, Observer, Start, State, T
 
 /// The search of an archive begins with this much of its end, and widens fourfold.
 const SEARCH_SPAN_FIRST: Duration = Duration::from_mins(30);
+/// Deletions of single objects are looked for this far before the subject's deletion.
+const LOOK_BACK_REVISIONS: i64 = 10_000;
 
 /// Why a deletion cannot be undone. Each message follows the name of the [`Subject`].
 #[derive(Debug, thiserror::Error)]
 #[expect(missing_docs, reason = "the messages describe the variants")]
 pub enum Refusal {
-    #[error("is still terminating: wait until it is gone, and repeat the command")]
+    #[error(
+        "is still terminating: wait until it is gone, and repeat the command; if it stays, 'kubectl describe' names the finalizers that hold it"
+    )]
     Terminating,
     #[error("exists, and the history has no deletion of it")]
     NotDeleted,
@@ -62,6 +66,8 @@ pub struct Incident {
     /// The keys of `past` that were created again since the subject vanished. An update does not count, because the
     /// garbage collector still updates dependents then.
     pub(super) recreated: HashSet<Box<[u8]>>,
+    /// The revisions and keys of the deletions that began or ended shortly before `past`.
+    pub(super) earlier_deletions: BTreeSet<(i64, Box<[u8]>)>,
 }
 
 impl Incident {
@@ -85,7 +91,8 @@ impl Incident {
             return Err(refuse(Refusal::Terminating));
         }
         let oldest = cluster.oldest_revision(&range).await?;
-        let mut history = History { cluster, archive, oldest, now: current.revision, observer };
+        let mut history =
+            History { cluster, archive, oldest, now: current.revision, base_end: 0, observer };
         let changes = history.changes_of(&key, revision).await?;
         let mut deletions = deletions(&changes);
         let Deletion { mut before, end } = match (deletions.pop(), &live, revision) {
@@ -120,7 +127,17 @@ impl Incident {
             return Err(refuse(Refusal::Replaced(before)));
         }
         let mut recreated: HashSet<Box<[u8]>> = HashSet::new();
-        let reading = history.visit(&range, end + 1, |pair| {
+        let mut earlier_deletions: BTreeSet<(i64, Box<[u8]>)> = BTreeSet::new();
+        let looks_back = revision.is_none() && live.is_none();
+        let first = if looks_back {
+            (before - LOOK_BACK_REVISIONS).max(old.create_revision)
+        } else {
+            end + 1
+        };
+        let reading = history.visit(&range, first, |pair| {
+            if pair.mod_revision <= before && (pair.version == 0 || is_terminating(pair)) {
+                earlier_deletions.insert((pair.mod_revision, pair.key[..].into()));
+            }
             if pair.create_revision > end && past.slot(&pair.key).is_some() {
                 recreated.insert(pair.key[..].into());
             }
@@ -128,7 +145,7 @@ impl Incident {
         if !reading.await? && live.is_some() {
             return Err(refuse(Refusal::Gap(before)));
         }
-        Ok(Self { past, current, registry, subject, recreated })
+        Ok(Self { past, current, registry, subject, recreated, earlier_deletions })
     }
 }
 
@@ -171,6 +188,8 @@ struct History<'a, 'b> {
     /// The cluster has the revisions from `oldest` to `now`.
     oldest: i64,
     now: i64,
+    /// If a state came from the history within a base, the revision of that base. Otherwise 0.
+    base_end: i64,
     observer: &'a dyn Observer,
 }
 
@@ -178,6 +197,11 @@ impl History<'_, '_> {
     async fn state(&mut self, range: &KeyRange, revision: i64) -> Result<State, Error> {
         match (self.cluster.state(range, revision, self.observer).await, &mut self.archive) {
             (Err(Error::Compacted { .. }), Some(archive)) => {
+                if let Some((state, base_end)) = archive.state_before_chain(range, revision).await?
+                {
+                    self.base_end = base_end;
+                    return Ok(state);
+                }
                 Ok(archive.state(range, Target::Revision(revision)).await?.0)
             }
             (result, _) => result,
@@ -197,7 +221,8 @@ impl History<'_, '_> {
             let time = archive.end().time.minus(span);
             let is_whole = archive.chains().iter().all(|chain| time < chain.start.time);
             let keep = |pair: &KeyValue| drop(changes.insert(pair.mod_revision, pair.clone()));
-            self.visit_archive(&range, Start::Time(time), keep).await?;
+            let start = if is_whole { Start::Revision(1) } else { Start::Time(time) };
+            self.visit_archive(&range, start, keep).await?;
             if is_whole {
                 break;
             }
@@ -223,7 +248,7 @@ impl History<'_, '_> {
         if first >= self.oldest {
             return Ok(true);
         }
-        let mut next = first;
+        let mut next = first.max(self.base_end + 1);
         for span in self.archive.iter().flat_map(Archive::chains).flat_map(|chain| chain.spans()) {
             if span.first.revision < next {
                 next = next.max(span.last.revision + 1);

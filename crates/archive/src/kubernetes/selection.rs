@@ -61,6 +61,7 @@ impl Incident {
             Step { key, action, outcome, revision, time: None, value: Some(slot), guard: 0 }
         };
         let steps: Vec<Step<'a>> = outcomes.into_iter().map(step).collect();
+        warnings.extend(self.earlier_start());
         warnings.extend(self.warnings(&steps)?);
         let mut plan = Plan::with_steps(cluster, steps, &self.past).await?;
         plan.registry = self.registry.clone();
@@ -103,7 +104,7 @@ impl Incident {
     }
 
     /// Whether the object is in the namespace, or of the definition's kind.
-    fn is_content(&self, key: &[u8]) -> bool {
+    pub(super) fn is_content(&self, key: &[u8]) -> bool {
         match &self.subject {
             Subject::Namespace(name) => self.registry.path(key).namespace == Some(name),
             Subject::Definition(name) => self.registry.kind(key) == *name,

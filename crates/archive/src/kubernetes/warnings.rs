@@ -8,6 +8,10 @@ use crate::{Error, Step};
 
 const SERVICES: &str = "services/specs";
 const CLAIMS: &str = "persistentvolumeclaims";
+/// Kubernetes itself deletes these all the time.
+const SHORT_LIVED: [&str; 3] = ["events", "leases", "pods"];
+/// Deletions with more revisions between them do not count as one mistake.
+const MISTAKE_GAP_REVISIONS: i64 = 500;
 
 /// A fact that needs a person's attention.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord, thiserror::Error)]
@@ -44,13 +48,17 @@ pub enum Warning {
     )]
     Survivors(usize),
     #[error(
-        "{key:?} is gone too, but is encrypted, so its owner is unknown: 'rollback KEY --to-rev {revision}' brings it back"
+        "{key:?} is gone too, but is encrypted, so its owner is unknown: 'rollback KEY --to-rev {revision} --apply' brings it back, with the same --archive"
     )]
     UnknownOwner { key: String, revision: i64 },
     #[error(
         "a running garbage collector remembers the owners as deleted, and can delete their dependents again: stop each kube-controller-manager before --apply, and start it afterwards"
     )]
     GarbageCollector,
+    #[error(
+        "objects of the kinds {kinds:?} were deleted just before, as by 'kubectl delete -f': if that was part of the mistake, use --rev {revision}"
+    )]
+    EarlierStart { kinds: Vec<String>, revision: i64 },
 }
 
 impl Incident {
@@ -103,6 +111,23 @@ impl Incident {
             }
         }
         Ok(warnings)
+    }
+
+    /// Names the contents whose deletions lead up to the subject's deletion.
+    pub(super) fn earlier_start(&self) -> Option<Warning> {
+        let (mut kinds, mut revision): (BTreeSet<String>, i64) =
+            (BTreeSet::new(), self.past.revision);
+        for (deleted, key) in self.earlier_deletions.iter().rev() {
+            if *deleted > revision - MISTAKE_GAP_REVISIONS
+                && self.is_content(key)
+                && !SHORT_LIVED.contains(&self.registry.path(key).resource)
+            {
+                kinds.insert(self.registry.kind(key));
+                revision = deleted - 1;
+            }
+        }
+        (!kinds.is_empty())
+            .then(|| Warning::EarlierStart { kinds: Vec::from_iter(kinds), revision })
     }
 
     fn check_volume(
