@@ -1,4 +1,4 @@
 apiVersion: v2
 name: castd
 description: A distributed key-value store with etcd's API
-version: 0.2.0
+version: 0.3.0
