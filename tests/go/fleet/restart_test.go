@@ -165,6 +165,10 @@ func TestRefusedLoginDoesNotEndAWatch(t *testing.T) {
 	}
 	stop()
 	harness.WantError(t, refusal, codes.Unavailable, "castd: too many requests wait for a login")
+	harness.Eventually(t, limit, "the guesses have left the queue", func() error {
+		_, err := auth.Authenticate(ctx, &pb.AuthenticateRequest{Name: "root", Password: "x"})
+		return err
+	})
 
 	// The watch gets that answer more often than the client repeats a call.
 	var refusals atomic.Int64
