@@ -60,6 +60,23 @@ eventually is_archived restored
 kubectl_on 1 create namespace restored
 eventually kubectl_on 2 -n restored get serviceaccount default
 
+# A deleted namespace comes back.
+controllers() { in_shell "$2" "$(grep -oP "$1"' the controller manager: run \x60\K[^\x60]+' docs/KUBERNETES.md)"; }
+shop_uids() { kubectl_on 2 -n shop get deployments,replicasets -o jsonpath='{.items[*].metadata.uid}'; }
+has_pod() { kubectl_on 2 -n shop get pods -o name | grep web; }
+kubectl_on 1 create namespace shop
+kubectl_on 1 -n shop create deployment web --image localhost/web
+eventually has_pod
+uids=$(shop_uids)
+kubectl_on 1 delete namespace shop --wait=false
+eventually fails kubectl_on 1 get namespace shop
+for node in 1 2; do controllers stop $node; done
+for node in 1 2; do eventually fails on $node pidof kube-controller-manager; done
+in_shell 1 "$(manual_block sh KUBERNETES 'I deleted a namespace' 3 | sed 's|--archive|--key-file /etc/kubernetes/castd-archive.key &|')"
+for node in 1 2; do controllers start $node; done
+eventually has_pod
+[ "$(shop_uids)" = "$uids" ]
+
 heading='Move back to etcd'
 guide 1 "$heading" 1
 for node in 1 2; do guide $node "$heading" 2; done
