@@ -257,7 +257,10 @@ impl Archive<'_> {
 
     /// The keys at a revision that no chain covers, if the next base still has that revision in its history.
     /// Also returns the revision of that base.
-    pub(crate) async fn state_before_chain(
+    ///
+    /// # Errors
+    /// If the base cannot be read, or a temporary file cannot be written.
+    pub async fn state_before_chain(
         &self,
         range: &KeyRange,
         revision: i64,

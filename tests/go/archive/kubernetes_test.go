@@ -209,3 +209,17 @@ func TestArchiveStartedAfterTheMistakeOutlastsACompaction(t *testing.T) {
 		}
 	})
 }
+
+func TestEncryptedDependentReturnsFromAnArchiveStartedAfterTheMistake(t *testing.T) {
+	f := single(t, "castd")
+	f.create(definition)
+	before := f.put("/registry/secrets/shop/a", "k8s:enc:aescbc:v1:one:x")
+	f.cascade(definition, "secrets/")
+	f.startArchiver("")
+	revision := f.put("later", "v")
+	f.waitUntilArchived()
+	f.run("castctl compaction %d", revision)
+	matches(t, f.run(undeleteWidgets+"--archive $URL"), fmt.Sprintf("--to-rev %d ", before))
+	f.run("castctl rollback /registry/secrets/shop/a --to-rev %d --apply --archive $URL", before)
+	f.hasObjects("widgets.example.com a")
+}
