@@ -223,3 +223,13 @@ func TestEncryptedDependentReturnsFromAnArchiveStartedAfterTheMistake(t *testing
 	f.run("castctl rollback /registry/secrets/shop/a --to-rev %d --apply --archive $URL", before)
 	f.hasObjects("widgets.example.com a")
 }
+
+func TestHintIgnoresTheCleanupOfAController(t *testing.T) {
+	f := single(t, "castd")
+	f.create("namespaces/shop", "deployments/shop/web", "replicasets/shop/old<web")
+	f.delete("/registry/replicasets/")
+	before := f.create("secrets/shop/a")
+	f.delete("/registry/deployments/")
+	f.cascade("namespaces/shop", "secrets/")
+	matches(t, f.run("castctl undelete --kubernetes ns/shop"), fmt.Sprintf(`use --rev %d\b`, before))
+}

@@ -128,6 +128,7 @@ impl Incident {
         }
         let mut recreated: HashSet<Box<[u8]>> = HashSet::new();
         let mut earlier_deletions: BTreeSet<(i64, Box<[u8]>)> = BTreeSet::new();
+        let mut controlled: HashSet<Box<[u8]>> = HashSet::new();
         let looks_back = revision.is_none() && live.is_none();
         let first = if looks_back {
             (before - LOOK_BACK_REVISIONS).max(old.create_revision)
@@ -138,12 +139,19 @@ impl Incident {
             if pair.mod_revision <= before && (pair.version == 0 || is_terminating(pair)) {
                 earlier_deletions.insert((pair.mod_revision, pair.key[..].into()));
             }
+            if pair.mod_revision <= before && is_controlled(pair) {
+                controlled.insert(pair.key[..].into());
+            }
             if pair.create_revision > end && past.slot(&pair.key).is_some() {
                 recreated.insert(pair.key[..].into());
             }
         });
         if !reading.await? && live.is_some() {
             return Err(refuse(Refusal::Gap(before)));
+        }
+        // Controllers delete old Jobs and ReplicaSets all the time. A mistake begins with the owner's deletion.
+        if matches!(subject, Subject::Namespace(_)) {
+            earlier_deletions.retain(|(_, key)| !controlled.contains(key));
         }
         Ok(Self { past, current, registry, subject, recreated, earlier_deletions })
     }
@@ -172,6 +180,11 @@ fn deletions(changes: &Changes) -> Vec<Deletion> {
 
 fn is_terminating(pair: &KeyValue) -> bool {
     Meta::of(&pair.value).is_some_and(|meta| meta.is_terminating())
+}
+
+fn is_controlled(pair: &KeyValue) -> bool {
+    Meta::of(&pair.value)
+        .is_some_and(|meta| meta.owner_references.iter().any(|it| it.controller == Some(true)))
 }
 
 /// An encrypted object is the same if it was created with the old bytes.
