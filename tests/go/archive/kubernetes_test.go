@@ -233,3 +233,12 @@ func TestHintIgnoresTheCleanupOfAController(t *testing.T) {
 	f.cascade("namespaces/shop", "secrets/")
 	matches(t, f.run("castctl undelete --kubernetes ns/shop"), fmt.Sprintf(`use --rev %d\b`, before))
 }
+
+func TestHintIncludesAPodWithoutAController(t *testing.T) {
+	f := single(t, "castd")
+	f.create("namespaces/shop", "pods/shop/bare", "pods/shop/owned<web")
+	before := f.cascade("pods/shop/owned", "events/")
+	f.cascade("pods/shop/bare", "events/")
+	f.cascade("namespaces/shop", "secrets/")
+	matches(t, f.run("castctl undelete --kubernetes ns/shop"), fmt.Sprintf(`\["pods"\].*use --rev %d\b`, before))
+}

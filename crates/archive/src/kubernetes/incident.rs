@@ -136,7 +136,9 @@ impl Incident {
             end + 1
         };
         let reading = history.visit(&range, first, |pair| {
-            if pair.mod_revision <= before && (pair.version == 0 || is_terminating(pair)) {
+            // A Pod counts when it begins to terminate, because a tombstone does not show its controller.
+            let is_deleted = pair.version == 0 && registry.path(&pair.key).resource != "pods";
+            if pair.mod_revision <= before && (is_deleted || is_terminating(pair)) {
                 earlier_deletions.insert((pair.mod_revision, pair.key[..].into()));
             }
             if pair.mod_revision <= before && is_controlled(pair) {

@@ -9,7 +9,7 @@ use crate::{Error, Step};
 const SERVICES: &str = "services/specs";
 const CLAIMS: &str = "persistentvolumeclaims";
 /// Kubernetes itself deletes these all the time.
-const SHORT_LIVED: [&str; 3] = ["events", "leases", "pods"];
+const SHORT_LIVED: [&str; 2] = ["events", "leases"];
 /// Deletions with more revisions between them do not count as one mistake.
 const MISTAKE_GAP_REVISIONS: i64 = 500;
 
