@@ -242,3 +242,12 @@ func TestHintIncludesAPodWithoutAController(t *testing.T) {
 	f.cascade("namespaces/shop", "secrets/")
 	matches(t, f.run("castctl undelete --kubernetes ns/shop"), fmt.Sprintf(`\["pods"\].*use --rev %d\b`, before))
 }
+
+func TestEncryptedSecretWithTheNameOfTheLostOwnerIsNoOwner(t *testing.T) {
+	f := single(t, "castd")
+	f.put("/registry/secrets/default/team", "k8s:enc:aescbc:v1:one:x")
+	f.create("example.com/tenants/team", "namespaces/shop<team")
+	f.delete("/registry/example.com/")
+	f.cascade("namespaces/shop", "pods/")
+	f.fails(undeleteShop, "owner that is gone")
+}

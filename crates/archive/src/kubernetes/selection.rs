@@ -176,7 +176,10 @@ impl Incident {
     fn has_lost_owners(&self, object: &Object<'_>) -> Result<bool, Error> {
         for owner in object.owners() {
             for (key, slot) in self.current.entries() {
-                if self.registry.path(key).name == owner.name
+                // The subject has no namespace, so its owners have none.
+                let path = self.registry.path(key);
+                if path.namespace.is_none()
+                    && path.name == owner.name
                     && Meta::of(&self.current.read(slot)?.value)
                         .is_none_or(|it| it.uid == owner.uid)
                 {
