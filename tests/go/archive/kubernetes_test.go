@@ -251,3 +251,12 @@ func TestEncryptedSecretWithTheNameOfTheLostOwnerIsNoOwner(t *testing.T) {
 	f.cascade("namespaces/shop", "pods/")
 	f.fails(undeleteShop, "owner that is gone")
 }
+
+func TestHintIgnoresAnObjectThatWasCreatedAgain(t *testing.T) {
+	f := single(t, "castd")
+	f.create(definition, "example.com/widgets/shop/w")
+	f.delete("/registry/example.com/")
+	f.create("example.com/widgets/shop/w")
+	f.cascade(definition, "example.com/")
+	harness.Equal(t, "the plan has a hint", strings.Contains(f.run(undeleteWidgets), "just before"), false)
+}

@@ -151,6 +151,10 @@ impl Incident {
         if !reading.await? && live.is_some() {
             return Err(refuse(Refusal::Gap(before)));
         }
+        // An object that was created again is in the plan already.
+        earlier_deletions.retain(|(deleted, key)| {
+            !past.get(key).is_ok_and(|pair| pair.is_some_and(|it| it.create_revision > *deleted))
+        });
         // Controllers delete old Jobs and ReplicaSets all the time. A mistake begins with the owner's deletion.
         if matches!(subject, Subject::Namespace(_)) {
             earlier_deletions.retain(|(_, key)| !controlled.contains(key));
