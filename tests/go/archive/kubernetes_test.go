@@ -260,3 +260,11 @@ func TestHintIgnoresAnObjectThatWasCreatedAgain(t *testing.T) {
 	f.cascade(definition, "example.com/")
 	harness.Equal(t, "the plan has a hint", strings.Contains(f.run(undeleteWidgets), "just before"), false)
 }
+
+func TestPlanNamesTheDependentOfAnEncryptedSecret(t *testing.T) {
+	f := single(t, "castd")
+	f.put("/registry/secrets/shop/a", "k8s:enc:aescbc:v1:one:x")
+	f.create(definition, "configmaps/shop/part<a")
+	f.cascade(definition, "secrets/", "configmaps/")
+	matches(t, f.run(undeleteWidgets), `shop/part" is gone too, and its owner is encrypted`)
+}

@@ -138,11 +138,23 @@ impl Incident {
             }
         }
         warnings.extend((survivors > 0).then_some(Warning::Survivors(survivors)));
+        let mut unknown: BTreeSet<(Option<&str>, &str)> = BTreeSet::new();
         for (position, Object { key, slot, is_encrypted, .. }) in objects.iter().enumerate() {
             let is_missing = slot.lease == 0 && self.current.slot(key).is_none();
             if *is_encrypted && is_missing && !selected.contains(&position) {
+                let path = self.registry.path(key);
+                unknown.insert((path.namespace, path.name));
                 let (key, revision) = (String::from_utf8_lossy(key).into(), self.past.revision);
                 warnings.push(Warning::UnknownOwner { key, revision });
+            }
+        }
+        for (position, object) in objects.iter().enumerate() {
+            let namespace = self.registry.path(object.key).namespace;
+            if object.owners().iter().any(|it| unknown.contains(&(namespace, it.name.as_str())))
+                && self.current.slot(object.key).is_none()
+                && !selected.contains(&position)
+            {
+                warnings.push(Warning::EncryptedOwner(String::from_utf8_lossy(object.key).into()));
             }
         }
         Ok((selected, warnings))

@@ -52,6 +52,10 @@ pub enum Warning {
     )]
     UnknownOwner { key: String, revision: i64 },
     #[error(
+        "{0:?} is gone too, and its owner is encrypted: roll it back in the same way, after its owner"
+    )]
+    EncryptedOwner(String),
+    #[error(
         "a running garbage collector remembers the owners as deleted, and can delete their dependents again: stop each kube-controller-manager before --apply, and start it afterwards"
     )]
     GarbageCollector,
