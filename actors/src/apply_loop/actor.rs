@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Instant;
 
+use super::auth::skipped_revocations;
 use super::{ApplyCore, ApplyMessage, Committed, Install, Plan, TokenUse};
 use crate::auth::{SimpleTokens, TokenChange};
 use crate::compactor::CompactorMessage;
@@ -118,10 +119,8 @@ impl ApplyLoop {
 
     /// Replaces the state with a snapshot's. Like a compaction, it may leave records to free.
     fn install(&mut self, install: Install, context: &mut Context<Self>) {
-        // The snapshot may replace entries that revoke tokens. Each such entry raises the auth revision.
-        if install.state.meta().cluster.auth.revision() != self.core.cluster().auth.revision() {
-            self.change_tokens(vec![TokenChange::Clear]);
-        }
+        let revocations = skipped_revocations(&self.core.cluster(), &install.state.meta().cluster);
+        self.change_tokens(revocations);
         self.core = ApplyCore::new(install.state.meta().cluster.clone());
         self.publish_v2();
         self.send_members(context);

@@ -38,6 +38,22 @@ fn needs_admin(op: &Op) -> bool {
     )
 }
 
+/// The revocations of tokens in the log entries that a snapshot replaces. Other tokens stay, because an open watch
+/// stream cannot renew its token.
+pub(super) fn skipped_revocations(old: &ClusterState, new: &ClusterState) -> Vec<TokenChange> {
+    if !new.auth.is_enabled() {
+        return vec![TokenChange::Clear];
+    }
+    let mut changes = Vec::new();
+    for name in old.auth.user_names() {
+        let old_hash = old.auth.user(name).map(|user| &user.password_hash);
+        if old_hash != new.auth.user(name).map(|user| &user.password_hash) {
+            changes.push(TokenChange::Revoke { username: name.clone() });
+        }
+    }
+    changes
+}
+
 /// Applies an operation that `username` has requested, from the log entry at `index`. Tokens of
 /// users who are deleted or change their password end.
 pub(super) fn apply(

@@ -83,7 +83,7 @@ func TestDistantReplicaOfASmallLeaderLosesNoEntries(t *testing.T) {
 	harness.Equal(t, "dropped messages", leader.Metric(t, failures)-before, 0)
 }
 
-func TestSnapshotEndsTokensOnlyAfterAChangeOfUsers(t *testing.T) {
+func TestSnapshotEndsTokensOnlyAfterAChangeOfTheirUser(t *testing.T) {
 	t.Parallel()
 	n, leader, replica := startWithFarReplica(t, "--bcrypt-cost=4", "--snapshot-catchup-entries=10", "--snapshot-count=10")
 	leader.EnableAuth(t)
@@ -98,6 +98,9 @@ func TestSnapshotEndsTokensOnlyAfterAChangeOfUsers(t *testing.T) {
 			harness.Fatal(t, err)
 			if changesPassword && i == 150 {
 				_, err = writer.UserChangePassword(ctx, "root", "x")
+				harness.Fatal(t, err)
+			} else if i == 150 {
+				_, err = writer.UserAdd(ctx, "unrelated", "x")
 				harness.Fatal(t, err)
 			}
 		}
