@@ -2,19 +2,18 @@
 //!
 //! The cluster's history counts as far as it reaches. An archive supplies only the compacted revisions.
 
-use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::collections::{BTreeMap, HashSet};
 use std::time::Duration;
 
 use castd_proto::mvccpb::KeyValue;
 
+use super::earlier_deletions::{EarlierDeletions, LOOK_BACK_REVISIONS};
 use super::object::Meta;
 use super::{Registry, Subject};
 use crate::{Archive, Change, Cluster, Error, KeyRange, Observer, Start, State, Target};
 
 /// The search of an archive begins with this much of its end, and widens fourfold.
 const SEARCH_SPAN_FIRST: Duration = Duration::from_mins(30);
-/// Deletions of single objects are looked for this far before the subject's deletion.
-const LOOK_BACK_REVISIONS: i64 = 10_000;
 
 /// Why a deletion cannot be undone. Each message follows the name of the [`Subject`].
 #[derive(Debug, thiserror::Error)]
@@ -66,8 +65,7 @@ pub struct Incident {
     /// The keys of `past` that were created again since the subject vanished. An update does not count, because the
     /// garbage collector still updates dependents then.
     pub(super) recreated: HashSet<Box<[u8]>>,
-    /// The revisions and keys of the deletions that began or ended shortly before `past`.
-    pub(super) earlier_deletions: BTreeSet<(i64, Box<[u8]>)>,
+    pub(super) earlier_deletions: EarlierDeletions,
 }
 
 impl Incident {
@@ -127,8 +125,7 @@ impl Incident {
             return Err(refuse(Refusal::Replaced(before)));
         }
         let mut recreated: HashSet<Box<[u8]>> = HashSet::new();
-        let mut earlier_deletions: BTreeSet<(i64, Box<[u8]>)> = BTreeSet::new();
-        let mut controlled: HashSet<Box<[u8]>> = HashSet::new();
+        let mut earlier_deletions = EarlierDeletions::default();
         let looks_back = revision.is_none() && live.is_none();
         let first = if looks_back {
             (before - LOOK_BACK_REVISIONS).max(old.create_revision)
@@ -136,13 +133,8 @@ impl Incident {
             end + 1
         };
         let reading = history.visit(&range, first, |pair| {
-            // A Pod counts when it begins to terminate, because a tombstone does not show its controller.
-            let is_deleted = pair.version == 0 && registry.path(&pair.key).resource != "pods";
-            if pair.mod_revision <= before && (is_deleted || is_terminating(pair)) {
-                earlier_deletions.insert((pair.mod_revision, pair.key[..].into()));
-            }
-            if pair.mod_revision <= before && is_controlled(pair) {
-                controlled.insert(pair.key[..].into());
+            if pair.mod_revision <= before {
+                earlier_deletions.record(&registry, pair);
             }
             if pair.create_revision > end && past.slot(&pair.key).is_some() {
                 recreated.insert(pair.key[..].into());
@@ -150,14 +142,6 @@ impl Incident {
         });
         if !reading.await? && live.is_some() {
             return Err(refuse(Refusal::Gap(before)));
-        }
-        // An object that was created again is in the plan already.
-        earlier_deletions.retain(|(deleted, key)| {
-            !past.get(key).is_ok_and(|pair| pair.is_some_and(|it| it.create_revision > *deleted))
-        });
-        // Controllers delete old Jobs and ReplicaSets all the time. A mistake begins with the owner's deletion.
-        if matches!(subject, Subject::Namespace(_)) {
-            earlier_deletions.retain(|(_, key)| !controlled.contains(key));
         }
         Ok(Self { past, current, registry, subject, recreated, earlier_deletions })
     }
@@ -186,11 +170,6 @@ fn deletions(changes: &Changes) -> Vec<Deletion> {
 
 fn is_terminating(pair: &KeyValue) -> bool {
     Meta::of(&pair.value).is_some_and(|meta| meta.is_terminating())
-}
-
-fn is_controlled(pair: &KeyValue) -> bool {
-    Meta::of(&pair.value)
-        .is_some_and(|meta| meta.owner_references.iter().any(|it| it.controller == Some(true)))
 }
 
 /// An encrypted object is the same if it was created with the old bytes.

@@ -6,9 +6,11 @@
 //! | `object` | the few fields of values that matter here |
 //! | `order` | an order of writes that running controllers accept |
 //! | `incident` | finds when a namespace or a definition was deleted |
+//! | `earlier_deletions` | notices a mistake that began before that |
 //! | `selection` | chooses the objects that come back |
 //! | `warnings` | names what a store cannot bring back |
 
+mod earlier_deletions;
 mod incident;
 mod object;
 mod order;

@@ -110,6 +110,10 @@ impl Meta {
         decode::<Object>(value).map(|it| it.metadata).filter(|it| !it.uid.is_empty())
     }
 
+    pub(super) fn is_controlled(&self) -> bool {
+        self.owner_references.iter().any(|owner| owner.controller == Some(true))
+    }
+
     pub(super) fn is_terminating(&self) -> bool {
         self.deletion_timestamp.is_some()
     }

@@ -61,7 +61,7 @@ impl Incident {
             Step { key, action, outcome, revision, time: None, value: Some(slot), guard: 0 }
         };
         let steps: Vec<Step<'a>> = outcomes.into_iter().map(step).collect();
-        warnings.extend(self.earlier_start());
+        warnings.extend(self.earlier_deletions.warning(self)?);
         warnings.extend(self.warnings(&steps)?);
         let mut plan = Plan::with_steps(cluster, steps, &self.past).await?;
         plan.registry = self.registry.clone();
@@ -138,6 +138,17 @@ impl Incident {
             }
         }
         warnings.extend((survivors > 0).then_some(Warning::Survivors(survivors)));
+        warnings.extend(self.unknown_dependents(objects, &selected));
+        Ok((selected, warnings))
+    }
+
+    /// Names the missing objects that may be dependents too, but whose chain of owners is encrypted.
+    fn unknown_dependents(
+        &self,
+        objects: &[Object<'_>],
+        selected: &BTreeSet<usize>,
+    ) -> Vec<Warning> {
+        let mut warnings: Vec<Warning> = Vec::new();
         let mut unknown: BTreeSet<(Option<&str>, &str)> = BTreeSet::new();
         for (position, Object { key, slot, is_encrypted, .. }) in objects.iter().enumerate() {
             let is_missing = slot.lease == 0 && self.current.slot(key).is_none();
@@ -157,7 +168,7 @@ impl Incident {
                 warnings.push(Warning::EncryptedOwner(String::from_utf8_lossy(object.key).into()));
             }
         }
-        Ok((selected, warnings))
+        warnings
     }
 
     /// `None` for an object that exists.
@@ -166,7 +177,7 @@ impl Incident {
             return Ok((!self.is_still_live(object)?).then_some(Outcome::LeftAlone));
         }
 
-        let is_controlled = object.owners().iter().any(|owner| owner.controller == Some(true));
+        let is_controlled = object.meta.as_ref().is_some_and(Meta::is_controlled);
         Ok(Some(if object.slot.lease != 0 {
             Outcome::Omitted(Omission::Leased)
         } else if is_controlled && self.registry.path(object.key).resource == "pods" {

@@ -8,10 +8,6 @@ use crate::{Error, Step};
 
 const SERVICES: &str = "services/specs";
 const CLAIMS: &str = "persistentvolumeclaims";
-/// Kubernetes itself deletes these all the time.
-const SHORT_LIVED: [&str; 2] = ["events", "leases"];
-/// Deletions with more revisions between them do not count as one mistake.
-const MISTAKE_GAP_REVISIONS: i64 = 500;
 
 /// A fact that needs a person's attention.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord, thiserror::Error)]
@@ -115,23 +111,6 @@ impl Incident {
             }
         }
         Ok(warnings)
-    }
-
-    /// Names the contents whose deletions lead up to the subject's deletion.
-    pub(super) fn earlier_start(&self) -> Option<Warning> {
-        let (mut kinds, mut revision): (BTreeSet<String>, i64) =
-            (BTreeSet::new(), self.past.revision);
-        for (deleted, key) in self.earlier_deletions.iter().rev() {
-            if *deleted > revision - MISTAKE_GAP_REVISIONS
-                && self.is_content(key)
-                && !SHORT_LIVED.contains(&self.registry.path(key).resource)
-            {
-                kinds.insert(self.registry.kind(key));
-                revision = deleted - 1;
-            }
-        }
-        (!kinds.is_empty())
-            .then(|| Warning::EarlierStart { kinds: Vec::from_iter(kinds), revision })
     }
 
     fn check_volume(
