@@ -55,7 +55,7 @@ pub(super) struct CoalescingSocket<S> {
     /// Number of bytes of `buffer` that were sent.
     sent: usize,
     window: SendWindow,
-    /// The room of `window` when the buffer reached [`BUFFER_BYTES`].
+    /// Cached result of [`SendWindow::room_bytes`], until the buffer is sent. Zero after a blocked write.
     room_bytes: Option<usize>,
     flush_delay: Option<Arc<Pause>>,
     /// Whether the last write since the last flush ended a full frame.
@@ -94,8 +94,8 @@ impl<S: AsyncWrite + Unpin> CoalescingSocket<S> {
                 && size_bytes <= *self.room_bytes.get_or_insert_with(|| self.window.room_bytes())
     }
 
-    /// Waits for a full socket. Its client may have stalled, so a large buffer shrinks.
-    fn wait<T>(&mut self) -> Poll<T> {
+    /// Returns `Pending` after a write that would block. Shrinks a large buffer, because the client may have stalled.
+    fn shrink_and_wait<T>(&mut self) -> Poll<T> {
         if self.buffer.capacity() > BUFFER_BYTES.max(self.buffer.len() - self.sent) {
             self.buffer = self.buffer[std::mem::take(&mut self.sent)..].to_vec();
         }
@@ -133,7 +133,7 @@ impl<S: AsyncWrite + Unpin> CoalescingSocket<S> {
         while self.sent < self.buffer.len() {
             let rest = &self.buffer[self.sent..];
             let Poll::Ready(count) = Pin::new(&mut self.socket).poll_write(context, rest)? else {
-                return self.wait();
+                return self.shrink_and_wait();
             };
             match count {
                 0 => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
@@ -158,7 +158,7 @@ impl<S: AsyncWrite + Unpin> CoalescingSocket<S> {
             let Poll::Ready(count) =
                 Pin::new(&mut self.socket).poll_write_vectored(context, slices)?
             else {
-                return self.wait();
+                return self.shrink_and_wait();
             };
             match count {
                 0 => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),

@@ -105,7 +105,7 @@ impl Tls {
         let (tls, number) = (self.clone(), rand::random_range(0..self.threads.len()));
         let (for_first_bytes, for_handshake) = (timeout(), timeout());
         let accepting = async move {
-            // Other input fails at no cost, and is logged even if its client has left.
+            // Input that is not TLS skips the queue: it fails at once, and is logged even if its client has left.
             if with_timeout(for_first_bytes, socket.is_starting_tls()).await? {
                 tls.threads[number].wait_for_turn().await;
                 socket.check_open().await?;

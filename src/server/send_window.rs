@@ -9,12 +9,12 @@ use super::socket::Socket;
 pub(super) struct SendWindow(Option<RawFd>);
 
 impl SendWindow {
-    /// Only plain TCP has room: rustls divides a large write anyway.
+    /// Other sockets than plain TCP report no room. With TLS, rustls splits a large write anyway.
     pub(super) fn of(socket: &Socket) -> Self {
         Self(if let Socket::Tcp(socket) = socket { Some(socket.as_raw_fd()) } else { None })
     }
 
-    /// The bytes that both the network and the client's kernel take now, even if the client does not read.
+    /// The smaller of the congestion window and the client's receive window, minus the send queue.
     /// Linux reports this from 5.4 on. Otherwise it is zero.
     pub(super) fn room_bytes(self) -> usize {
         let Some(socket) = self.0 else { return 0 };

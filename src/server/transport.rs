@@ -49,7 +49,7 @@ pub(crate) struct Transport {
 }
 
 impl Transport {
-    /// For the socket that has this window.
+    /// A transport that makes larger writes while `window` has room.
     pub(super) fn new(window: SendWindow) -> Self {
         Self { window, ..Self::default() }
     }

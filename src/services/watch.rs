@@ -30,6 +30,7 @@ pub(crate) async fn watch(
     let was_token_ahead = call.is_token_ahead();
     match call.caller().await {
         Ok(_) => {}
+        // The token is simply invalid. As in etcd, each watch request is then refused.
         Err(Error::InvalidAuthToken) if !was_token_ahead || call.is_token_ahead() => {}
         // This member lags behind the login, or has skipped it with a snapshot. Clients repeat a failed
         // stream, but not a cancelled watch.

@@ -38,8 +38,8 @@ const REMOVED_LINK_DELAY: Duration = Duration::from_secs(1);
 const REFUSAL_LOG_INTERVAL: Duration = Duration::from_secs(30);
 /// Maximum number of entries in `refusal_logs`: anyone can call.
 const REFUSAL_LOGS_MAX: usize = 64;
-/// Even the smallest leader sends this much at once to a learner that catches up. These entries share their memory
-/// with the raft log. A drop makes raft repeat the queued entries too.
+/// The lower bound of the room that the learners' queues share. Raft sends this much at once to a learner that
+/// catches up, and after a dropped message it sends the queued entries again.
 const LEARNER_BURST_BYTES: usize = 16 << 20;
 /// The reason that is logged when a link is down although heartbeats would pass.
 const NO_ENTRIES: &str = "entries do not get through; check the MTU of the path to the peer";

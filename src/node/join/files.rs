@@ -76,7 +76,7 @@ pub(in crate::node) fn has_data(
     config: &Config,
     values: Arc<ValueCache>,
 ) -> Result<bool, RunError> {
-    let mut dirs = vec![config.wal_dir(), config.member_dir().join("wal")];
+    let mut dirs = Vec::from(wal_dirs(config));
     let snap_dir = config.snap_dir();
     if !exists(&Intent::path(config))? {
         dirs.push(snap_dir);
@@ -96,12 +96,17 @@ pub(in crate::node) fn has_data(
 
 /// Refuses a log that has appeared since [`has_data`] found none, as on a volume that was mounted late.
 pub(super) fn check_still_empty(config: &Config) -> Result<(), Failure> {
-    for dir in [config.wal_dir(), config.member_dir().join("wal")] {
+    for dir in wal_dirs(config) {
         if has_files(&dir).map_err(Failure::step("look for data"))? {
             return Err(JoinError::DataAppeared(dir).into());
         }
     }
     Ok(())
+}
+
+/// The configured and the default WAL directory.
+fn wal_dirs(config: &Config) -> [PathBuf; 2] {
+    [config.wal_dir(), config.member_dir().join("wal")]
 }
 
 fn has_files(dir: &Path) -> Result<bool, FileError> {

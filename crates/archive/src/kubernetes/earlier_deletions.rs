@@ -1,6 +1,6 @@
 //! Notices a mistake that began before the subject's deletion, as with `kubectl delete -f`.
 //!
-//! The store does not tell a mistake from an intended deletion, so the result is only a warning.
+//! Such deletions may have been intended, so they only cause a warning.
 
 use std::collections::{BTreeSet, HashSet};
 
@@ -14,7 +14,7 @@ use crate::Error;
 pub(super) const LOOK_BACK_REVISIONS: i64 = 10_000;
 /// Deletions with more revisions between them do not count as one mistake.
 const GAP_REVISIONS_MAX: i64 = 500;
-/// Kubernetes itself deletes these all the time.
+/// Resources that Kubernetes routinely deletes by itself.
 const SHORT_LIVED: [&str; 2] = ["events", "leases"];
 
 #[derive(Debug, Default)]
@@ -26,7 +26,7 @@ pub(super) struct EarlierDeletions {
 }
 
 impl EarlierDeletions {
-    /// Takes the changes in any order.
+    /// Records a put or a deletion. The order of the calls does not matter.
     pub(super) fn record(&mut self, registry: &Registry, change: &KeyValue) {
         let meta = Meta::of(&change.value).unwrap_or_default();
         // A Pod counts when it begins to terminate, because a tombstone does not show its controller.
@@ -44,7 +44,7 @@ impl EarlierDeletions {
         let Incident { registry, past, subject, .. } = incident;
         let (mut kinds, mut revision): (BTreeSet<String>, i64) = (BTreeSet::new(), past.revision);
         for (deleted, key) in
-            self.deletions.iter().rev().filter(|(_, key)| incident.is_content(key))
+            self.deletions.iter().rev().filter(|(_, key)| incident.belongs_to_subject(key))
         {
             if revision - deleted >= GAP_REVISIONS_MAX {
                 break;

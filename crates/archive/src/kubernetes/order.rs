@@ -49,7 +49,7 @@ pub(crate) fn sort_steps(
     Ok((1..keys.len()).filter(|it| keys[*it].0 > keys[it - 1].0).collect())
 }
 
-/// Each key follows the number of its stage.
+/// Returns `(stage, key)` pairs in the order of writing.
 fn sorted_keys<'a>(registry: &Registry, mut puts: Vec<Put<'a>>) -> Vec<(usize, &'a [u8])> {
     let is_namespace = |put: &Put<'_>| registry.path(put.key).resource == NAMESPACES;
     puts.sort_by_cached_key(|put| (is_namespace(put), put.create_revision));
@@ -87,6 +87,7 @@ fn sorted_keys<'a>(registry: &Registry, mut puts: Vec<Put<'a>>) -> Vec<(usize, &
     split_into_stages(registry, &graph, cycles.concat())
 }
 
+/// Assigns each object a stage, and sorts by stage. Within a stage, `order` is kept.
 fn split_into_stages<'a>(
     registry: &Registry,
     graph: &DiGraph<&Put<'a>, ()>,
@@ -108,7 +109,8 @@ fn split_into_stages<'a>(
             Some(stages.get(&earlier)? + usize::from(waits && is_owned(earlier)))
         };
         let mut stage = graph.neighbors(node).filter_map(after).max().unwrap_or(0);
-        // An encrypted object may be owned by any earlier object, and may be an owner that the graph lacks.
+        // An encrypted object hides its owners, so it follows all earlier objects. It also hides its UID,
+        // so an object with an unknown owner follows the last encrypted object.
         match &put.meta {
             None => (stage, last_encrypted) = (highest, highest),
             Some(meta) if meta.owner_references.iter().any(|it| !uids.contains(&*it.uid)) => {

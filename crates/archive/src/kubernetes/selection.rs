@@ -85,7 +85,7 @@ impl Incident {
             if let Some(meta) = &object.meta {
                 by_uid.insert(&meta.uid, position);
             } else if let Some((group, _)) = path.resource.split_once('/')
-                && self.is_content(object.key)
+                && self.belongs_to_subject(object.key)
             {
                 by_name.insert((group, path.namespace, path.name), position);
             }
@@ -104,7 +104,7 @@ impl Incident {
     }
 
     /// Whether the object is in the namespace, or of the definition's kind.
-    pub(super) fn is_content(&self, key: &[u8]) -> bool {
+    pub(super) fn belongs_to_subject(&self, key: &[u8]) -> bool {
         match &self.subject {
             Subject::Namespace(name) => self.registry.path(key).namespace == Some(name),
             Subject::Definition(name) => self.registry.kind(key) == *name,
@@ -115,7 +115,7 @@ impl Incident {
     fn select(&self, objects: &[Object<'_>]) -> Result<(BTreeSet<usize>, Vec<Warning>), Error> {
         let subject = self.subject.key(&self.registry);
         let mut selected: BTreeSet<usize> = (0..objects.len())
-            .filter(|it| objects[*it].key == subject || self.is_content(objects[*it].key))
+            .filter(|it| objects[*it].key == subject || self.belongs_to_subject(objects[*it].key))
             .collect();
         let mut warnings: Vec<Warning> = Vec::new();
         if matches!(self.subject, Subject::Namespace(_)) {
@@ -195,11 +195,12 @@ impl Incident {
         Ok(Meta::of(&live.value).zip(object.meta.as_ref()).is_none_or(|(a, b)| a.uid == b.uid))
     }
 
-    /// Looks at the current keys, because an owner whose deletion caused the incident is not among the past keys.
+    /// Whether the object has owners, and all are gone. Searches `current`, because an owner that was
+    /// deleted before the object is missing from `past`.
     fn has_lost_owners(&self, object: &Object<'_>) -> Result<bool, Error> {
         for owner in object.owners() {
             for (key, slot) in self.current.entries() {
-                // The subject has no namespace, so its owners have none.
+                // Namespaces and definitions are cluster-scoped, so their owners are too.
                 let path = self.registry.path(key);
                 if path.namespace.is_none()
                     && path.name == owner.name

@@ -78,8 +78,9 @@ impl Incident {
         for step in steps.iter().filter(|step| step.is_planned()) {
             let value = step.read(&self.past)?.unwrap_or_default().value;
             let (resource, name) = (self.registry.path(step.key).resource, self.name(step.key));
+            let meta = Meta::of(&value);
             // An encrypted object may have owners too.
-            if Meta::of(&value).is_none_or(|meta| !meta.owner_references.is_empty()) {
+            if meta.as_ref().is_none_or(|meta| !meta.owner_references.is_empty()) {
                 warnings.insert(Warning::GarbageCollector);
             }
             if let Some(prefix) = encryption_prefix(&value) {
@@ -106,7 +107,7 @@ impl Incident {
                 && let Some(Claim { spec }) = decode(&value)
                 && !spec.volume_name.is_empty()
             {
-                let uid = Meta::of(&value).unwrap_or_default().uid;
+                let uid = meta.unwrap_or_default().uid;
                 warnings.extend(self.check_volume(spec.volume_name, name, &uid)?);
             }
         }
