@@ -119,6 +119,7 @@ func TestMemberThatDiffersFromAMajorityServesNoKeys(t *testing.T) {
 	waitUntil(t, "castd has compared again", func() bool { return ours.Metric(t, "castd_peers_diverged") == 2 })
 	wantStatus(t, ours, "/readyz", 200)
 	wantText(t, check(t, etcd, 1), fmt.Sprintf("%q differs from a majority", ours.Name))
+	wantText(t, ctl(t, etcd, 0, "top --count 1"), ours.Name+": its data differs from that of 2 of its peers")
 }
 
 func TestQuarantinedMemberWithTheOnlyWholeLogHandsItOver(t *testing.T) {

@@ -46,8 +46,15 @@ pub(super) fn findings(report: &Report, disagreements: Vec<String>) -> Vec<Strin
         found.extend(lasting.map(|text| format!("{}: {text}", member.name)));
     }
     found.extend(disagreements);
-    let checks: [fn(&Member) -> Option<String>; 6] =
-        [unreachable, errors, slow_disk, heavy_client, lagging_watcher, slow_requests];
+    let checks: [fn(&Member) -> Option<String>; 7] = [
+        unreachable,
+        differing_data,
+        errors,
+        slow_disk,
+        heavy_client,
+        lagging_watcher,
+        slow_requests,
+    ];
     for check in checks {
         let named = |member: &Member| Some(format!("{}: {}", member.name, check(member)?));
         found.extend(report.members.iter().filter_map(named));
@@ -153,6 +160,14 @@ fn unreachable(member: &Member) -> Option<String> {
         false => "",
     };
     Some(format!("does not respond: {reason}{advice}"))
+}
+
+/// The status has no error if the quarantine was lifted, or if no majority agrees.
+fn differing_data(member: &Member) -> Option<String> {
+    let peers = member.differing_peers.filter(|peers| *peers > 0)?;
+    Some(format!(
+        "its data differs from that of {peers} of its peers; run 'castctl endpoint hashkv --cluster'"
+    ))
 }
 
 fn errors(member: &Member) -> Option<String> {

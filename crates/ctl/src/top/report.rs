@@ -47,6 +47,8 @@ pub(super) struct Member {
     pub(super) lag: Option<u64>,
     /// Alarms, and a missing leader.
     pub(super) errors: Vec<String>,
+    /// Number of peers whose data differed from the member's data at the last comparison.
+    pub(super) differing_peers: Option<u64>,
     pub(super) db_size_bytes: Option<u64>,
     pub(super) db_size_in_use_bytes: Option<u64>,
     /// `Some(0)` for no quota.
@@ -240,6 +242,7 @@ impl Member {
         self.round_trip_seconds = change.now.by_label("castd_peer_latency_seconds", "To");
         self.round_trip_seconds.retain(|_, seconds| *seconds > 0.0);
         self.heartbeat_seconds = change.now.get("castd_heartbeat_interval_seconds");
+        self.differing_peers = gauge("castd_peers_diverged");
         self.reserves = Reserves::new(change.now);
         self.quota_bytes = gauge("etcd_server_quota_backend_bytes");
         self.memory_bytes = gauge("process_resident_memory_bytes");
