@@ -147,7 +147,7 @@ pub(crate) fn open_in(
         revision = meta.revision,
         entries = log.entries.len(),
         took = ?started.elapsed(),
-        "opened data directory"
+        "opened data directory: the checkpoint has this revision, and the log has all later changes"
     );
     let wal_client_urls = client_urls_in_log(&log.entries, &meta.cluster);
     Ok(Opened {
