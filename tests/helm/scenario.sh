@@ -14,15 +14,13 @@ trap 'print_node_logs >target/helm/node.log; kubectl_on 1 get pods,pvc' EXIT
 
 kubectl() { kubectl_on 1 "$@"; }
 
-# guide HEADING [STEP]: runs the commands. Each line of output that the page shows must appear, with any text for `...`.
+# guide HEADING [STEP]: runs the commands, and checks their output.
 guide() {
-    local commands line
+    local commands
     echo "==== $SECONDS s: $*"
     commands=$(manual_block sh HELM "$@")
     on 1 bash -ec "${commands:?}" 2>&1 | tee "$SCRATCH/output" || return
-    while read -r line; do
-        grep -qxP " *\\Q${line//.../\\E.*\\Q}\\E" "$SCRATCH/output" || { echo "the output lacks: $line" && return 1; }
-    done < <(manual_block text HELM "$@")
+    has_output HELM "$@"
 }
 
 # client HOST ARGUMENT...: castctl as root, through a Service.

@@ -6,19 +6,15 @@ in_shell() {
     on "$1" bash -ec "$(manual_block sh KUBERNETES 'Prepare the shell'); ${NEW_TAG:+TAG=$NEW_TAG;} $2"
 }
 
-# guide NODE HEADING [STEP]: runs the commands, and keeps their output in $SCRATCH/output.
-# Each line of output that the page shows must appear. There, `...` stands for any text.
+# guide NODE HEADING [STEP]: runs the commands, checks their output, and keeps it in $SCRATCH/output.
 guide() {
-    local commands line pattern
+    local commands
     echo "==== $SECONDS s, node$1: ${*:2}"
     commands=$(manual_block sh KUBERNETES "${@:2}")
     [ -n "$commands" ] || { echo 'the page has no such commands' && return 1; }
     in_shell "$1" "$commands" 2>&1 | tee "$SCRATCH/output" || return
     echo
-    while read -r line; do
-        pattern=$(sed -E 's/\.\.\./\\E.*\\Q/g; s/ +/\\E +\\Q/g' <<<"$line")
-        grep -qP "^ *\\Q$pattern\\E *$" "$SCRATCH/output" || { echo "the output lacks: $line" && return 1; }
-    done < <(manual_block text KUBERNETES "${@:2}")
+    has_output KUBERNETES "${@:2}"
 }
 
 join_node() {

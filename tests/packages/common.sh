@@ -73,10 +73,21 @@ manual_block() {
         !in_block && /^[0-9]+\. / { step = $1 + 0 }' "docs/$2.md"
 }
 
-# manual PAGE HEADING: runs the first commands below a heading of the manual on the machine that has booted.
+# has_output PAGE HEADING [STEP]: each line of output that the page shows is in $SCRATCH/output. There, `...` stands for any text.
+has_output() {
+    local line pattern
+    while read -r line; do
+        pattern=$(sed -E 's/\.\.\./\\E.*\\Q/g; s/ +/\\E +\\Q/g' <<<"$line")
+        grep -qP "^ *\\Q$pattern\\E *$" "$SCRATCH/output" || { echo "the output lacks: $line" && return 1; }
+    done < <(manual_block text "$@")
+}
+
+# manual PAGE HEADING [STEP]: runs these commands of the manual on the machine that has booted.
 manual() {
     local commands
     commands=$(manual_block sh "$@")
     [ -n "$commands" ]
-    inside bash -ec "sudo() { \"\$@\"; }; $commands"
+    inside bash -ec "sudo() { \"\$@\"; }; $commands" 2>&1 | tee "$SCRATCH/output"
+    # tests/go/manual compares the output of the other pages, which needs three members.
+    [ "$1" != INSTALL ] || has_output "$@"
 }

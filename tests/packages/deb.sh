@@ -99,7 +99,7 @@ for is_compacted in true false; do
     while head -c 500000 /dev/zero | inside castctl put large; do :; done
     eventually inside sh -c 'castctl alarm list | grep NOSPACE'
     if $is_compacted; then inside castctl compact "$(inside castctl get none -w fields | sed -n 's/"Revision" : //p')"; fi
-    manual OPERATIONS 'Recover from a full store'
+    manual OPERATIONS 'Recover from a full store' 3
     serves castd
 done
 

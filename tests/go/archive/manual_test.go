@@ -3,26 +3,29 @@ package archive
 import (
 	"fmt"
 	"path/filepath"
-	"strings"
 	"testing"
 
 	"castd.test/conformance/harness"
 )
 
-// commands returns the first script below a heading, with the test's directories.
-func (f *fixture) commands(file, heading string) string {
-	return strings.ReplaceAll(harness.Manual(f.t, file, heading), "/tmp/", f.shell.Dir+"/")
+// guide returns the steps below a heading of ARCHIVE.md, with the test's directories.
+func (f *fixture) guide(heading string, replacements ...string) []harness.Step {
+	return harness.Guide(f.t, "docs/ARCHIVE.md", heading, append(replacements, "/tmp/", f.shell.Dir+"/")...)
 }
 
 func TestCommandsOfTheManualBringTheKeysBack(t *testing.T) {
 	f := single(t, "castd")
-	f.run("%s", f.commands("README.md", "Undo a mistake"))
+	f.shell.Follow(t, harness.Guide(t, "README.md", "Undo a mistake")...)
 	harness.Equal(t, "README", f.run("castctl get /app/colour --print-value-only"), "blue\n")
 
-	f.shell.Start(t, "exec "+strings.TrimSpace(f.commands("docs/ARCHIVE.md", "Start an archive")))
+	start := f.guide("Start an archive")
+	f.shell.FollowStart(t, start[0])
+	f.shell.FollowCheck(t, start[1])
 	f.waitUntilArchived()
 	// A script deletes the keys one by one, and the application goes on using the prefix.
-	f.fill("/app/config/", 20, 10, 20)
+	for letter := 'a'; letter < 'a'+20; letter++ {
+		f.put("/app/config/"+string(letter), "value of "+string(letter))
+	}
 	values := f.valuesAt("/app/", 0)
 	for key := range values {
 		f.delete(key)
@@ -33,20 +36,20 @@ func TestCommandsOfTheManualBringTheKeysBack(t *testing.T) {
 	revision := f.put("/app/colour", "red")
 	f.waitUntilArchived()
 	f.run("castctl compaction %d", revision)
-	f.run("%s", f.commands("docs/ARCHIVE.md", "I deleted a prefix"))
+	f.shell.Follow(t, f.guide("I deleted a prefix")...)
 	harness.Equal(t, "undelete", fmt.Sprint(f.valuesAt("/app/", 0)), fmt.Sprint(values))
 
 	f.put("/app/colour", "wrong")
 	f.waitUntilArchived()
-	f.run("%s", strings.ReplaceAll(f.commands("docs/ARCHIVE.md", "I overwrote keys"), "1041", fmt.Sprint(revision)))
+	f.shell.Follow(t, f.guide("I overwrote keys", "1041", fmt.Sprint(revision))...)
 	harness.Equal(t, "rollback", fmt.Sprint(f.valuesAt("/app/", 0)), fmt.Sprint(values))
 
 	f.waitUntilArchived()
 	want := keysAt(t, f.client, 0)
 	f.cluster.KillAll(t)
-	f.run("%s", f.commands("docs/ARCHIVE.md", "The cluster is gone"))
+	f.shell.Follow(t, f.guide("The cluster is gone")...)
 	s := f.cluster.Members[0]
-	f.run("rm -r %s; mv restored %[1]s", s.DataDir())
+	f.run("rm -r %s; castutl snapshot restore backup.db --data-dir %[1]s", s.DataDir())
 	s.Restart(t)
 	harness.Equal(t, "restore", keysAt(t, s.Client(t), 0), want)
 }

@@ -97,7 +97,7 @@ func TestFullReplicaStopsOnlyItsOwnPuts(t *testing.T) {
 	shell.WaitFor(t, "castctl member add plain --learner --peer-urls "+c.Join(t).PeerURL())
 	c.Members[2].Launch(t)
 	c.Members[2].WaitForLog(t, "ready to serve client requests")
-	shell.Run(t, harness.Manual(t, "docs/OPERATIONS.md", "Recover from a full store"))
+	shell.Run(t, harness.Guide(t, "docs/OPERATIONS.md", "Recover from a full store")[1].Commands)
 	put(t, replica.SingleClient(t), "key", "v")
 	c.Members[0].Stop(t)
 	harness.Matches(t, shell.Run(t, "castutl export --output exported --data-dir "+c.Members[0].DataDir()).Stdout, "--max-learners=2")
@@ -153,16 +153,6 @@ func TestSmallLeaderSurvivesEightStalledReplicas(t *testing.T) {
 	t.Logf("the leader's peak RSS is %d MiB", leader.PeakMemory(t)>>20)
 }
 
-// keepBusy puts "key" until the test ends.
-func keepBusy(t *testing.T, s *harness.Server) {
-	client, ctx := s.SingleClient(t), t.Context()
-	go func() {
-		for ; ctx.Err() == nil; time.Sleep(10 * time.Millisecond) {
-			_, _ = client.Put(ctx, "key", "v")
-		}
-	}()
-}
-
 // wantRevisions reads a watch from revision 2 up to the last revision, and fails at a gap or a repetition.
 func wantRevisions(t *testing.T, events clientv3.WatchChan, last int64) {
 	t.Helper()
@@ -202,13 +192,13 @@ func TestShortOutageEndsNoStreamOrLeaseOfAReplica(t *testing.T) {
 func TestWatcherOfARemovedReplicaMovesOnUnderLoad(t *testing.T) {
 	c, replica := startWithReplica(t, 1)
 	voter, client, ctx := c.Members[0], replica.SingleClient(t), harness.Context(t, limit)
-	events := client.Watch(ctx, "key")
+	events := client.Watch(ctx, "load")
 	client.SetEndpoints(replica.Addr, voter.Addr)
-	keepBusy(t, voter)
+	voter.KeepWriting(t, 1, 1, 10*time.Millisecond)
 	_, err := voter.SingleClient(t).MemberRemove(ctx, replica.ID(t))
 	harness.Fatal(t, err)
 	replica.WaitForExit(t)
-	wantRevisions(t, events, put(t, client, "key", "v"))
+	wantRevisions(t, events, put(t, client, "load", "v"))
 }
 
 func TestFullDiskOfAReplicaStopsNoVoter(t *testing.T) {

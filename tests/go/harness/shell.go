@@ -16,7 +16,7 @@ import (
 )
 
 // Shell runs programs and bash scripts in a directory of its own. Scripts find the programs under
-// test as etcd, etcdctl and etcdutl, and the tools also under their own names.
+// test as etcd, etcdctl and etcdutl, and also under their own names.
 type Shell struct {
 	Dir string
 	// Env has all variables: only PATH is inherited.
@@ -45,7 +45,7 @@ func (r Result) Err() error {
 func NewShell(t testing.TB, env ...string) *Shell {
 	bin := t.TempDir()
 	for name, path := range map[string]string{"etcd": binary(), "etcdctl": ToolPath("castctl"), "etcdutl": ToolPath("castutl"),
-		"castctl": ToolPath("castctl"), "castutl": ToolPath("castutl")} {
+		"castd": binary(), "castctl": ToolPath("castctl"), "castutl": ToolPath("castutl")} {
 		Fatal(t, os.Symlink(path, filepath.Join(bin, name)))
 	}
 	return &Shell{Dir: t.TempDir(), Env: append(env, "PATH="+bin+":"+os.Getenv("PATH"))}
@@ -118,18 +118,6 @@ func (s *Shell) Start(t testing.TB, script string) (stop func()) {
 // Shell creates a shell in which castctl uses all members.
 func (c *Cluster) Shell(t testing.TB, env ...string) *Shell {
 	return NewShell(t, append(append(env, "ETCDCTL_ENDPOINTS="+URLs(c.Members...)), security().variables()...)...)
-}
-
-// Manual returns the first script below a heading of a page, whose path is relative to the repository.
-func Manual(t testing.TB, page, heading string) string {
-	t.Helper()
-	text, err := os.ReadFile(filepath.Join("../../..", page))
-	Fatal(t, err)
-	found := regexp.MustCompile("(?s)## " + heading + "\n.*?```sh(.*?)```").FindStringSubmatch(string(text))
-	if found == nil {
-		t.Fatalf("%s has no commands below %q", page, heading)
-	}
-	return found[1]
 }
 
 // Matches ends the test unless the text has the pattern, in which a dot also matches the end of a line.

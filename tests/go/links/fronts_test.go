@@ -1,7 +1,6 @@
 package links
 
 import (
-	"context"
 	"fmt"
 	"math/rand"
 	"os"
@@ -19,20 +18,6 @@ const linkLocal = "[fe80::1%25lo]"
 var addLinkLocal = sync.OnceValue(func() error {
 	return exec.Command("ip", "address", "add", "fe80::1/64", "dev", "lo", "nodad").Run()
 })
-
-// keepWriting writes through a member until the test ends. The writes may fail.
-func keepWriting(t *testing.T, s *harness.Server, writers, valueBytes int, pause time.Duration) (stop func()) {
-	kv := pb.NewKVClient(s.Conn(t))
-	ctx, stop := context.WithCancel(t.Context())
-	for range writers {
-		go func() {
-			for turns := time.Tick(pause); ctx.Err() == nil; <-turns {
-				_, _ = kv.Put(ctx, &pb.PutRequest{Key: []byte("load"), Value: make([]byte, valueBytes)})
-			}
-		}()
-	}
-	return stop
-}
 
 // remove repeats the request until the member has ended: its outcome may be unknown.
 func remove(t *testing.T, c *harness.Cluster, gone, through *harness.Server) {
@@ -62,7 +47,7 @@ func changeMembers(t *testing.T, c *harness.Cluster) {
 		}
 		return err
 	})
-	keepWriting(t, follower, 2, 256, 20*time.Millisecond)
+	follower.KeepWriting(t, 2, 256, 20*time.Millisecond)
 	for _, key := range []string{"more than", "a proxy takes", "in one body"} {
 		put(t, leader, key, 500_000)
 	}
@@ -135,7 +120,7 @@ func TestRemainingMemberGoesOnWhenTheLeaderOfTwoIsRemovedBehindWrites(t *testing
 	leader, follower := n.Members[0], n.Members[1]
 	n.MakeLeader(t, leader)
 	n.SetPath(t, 0, 1, harness.Path{BitsPerSecond: 8_000_000})
-	stop := keepWriting(t, leader, 6, 200_000, time.Millisecond)
+	stop := leader.KeepWriting(t, 6, 200_000, time.Millisecond)
 	put(t, leader, "behind the load", 200_000)
 	remove(t, n.Cluster, leader, follower)
 	stop()
@@ -152,7 +137,7 @@ func TestMemberBehindAWrongMTUHasNoLeaderUntilItsRepair(t *testing.T) {
 			setFarPaths(t, n, harness.Path{PacketBytesMax: 1400})
 			// Each leader must have large entries, also the next one.
 			for _, s := range []*harness.Server{n.Members[leader], n.Members[1]} {
-				keepWriting(t, s, 2, 4000, 100*time.Millisecond)
+				s.KeepWriting(t, 2, 4000, 100*time.Millisecond)
 			}
 			harness.Eventually(t, time.Minute, "the far member has no leader", func() error {
 				if n.Members[far].Metric(t, "etcd_server_has_leader") == 1 {

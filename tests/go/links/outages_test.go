@@ -48,7 +48,7 @@ func (l machineLoss) run(t *testing.T, isCastd [3]bool) {
 	}
 	n.MakeLeader(t, leader)
 	put(t, lost, "before", 1)
-	stop := keepWriting(t, n.Members[0], 8, l.valueBytes, time.Duration(l.valueBytes)*8*time.Microsecond)
+	stop := n.Members[0].KeepWriting(t, 8, l.valueBytes, time.Duration(l.valueBytes)*8*time.Microsecond)
 	n.Vanish(t, far)
 	time.Sleep(l.absence)
 	stop()
@@ -146,7 +146,7 @@ func TestOutageIsNotTakenForAWrongMTU(t *testing.T) {
 			t.Parallel()
 			n := start(t, 1, clusters[cluster], "--heartbeat-interval=250", "--election-timeout=5000")
 			n.MakeLeader(t, n.Members[0])
-			keepWriting(t, n.Members[far], 20, 256, 200*time.Millisecond)
+			n.Members[far].KeepWriting(t, 20, 256, 200*time.Millisecond)
 			setFarPaths(t, n, harness.Path{Loss: 1})
 			// TCP's retransmissions after 6.6 s pass in one direction, and miss the other one.
 			time.Sleep(5 * time.Second)

@@ -69,9 +69,7 @@ func TestDocumentedWayBackWorksAsTheUserOfTheMember(t *testing.T) {
 	if os.Geteuid() != 0 {
 		t.Skip("only root can change the user")
 	}
-	manual, err := os.ReadFile("../../../docs/MIGRATION.md")
-	harness.Fatal(t, err)
-	commands := regexp.MustCompile("(?s)## Move back to etcd.*?```sh(.*?)```").FindStringSubmatch(string(manual))[1]
+	commands := harness.Manual(t, "docs/MIGRATION.md", "Move back to etcd")
 	s, keys := harness.StartBinary(t, harness.Etcd(t, "3.7"), harness.FastFlags...), int64(0)
 	s.Stop(t)
 	dir := filepath.Dir(s.DataDir())

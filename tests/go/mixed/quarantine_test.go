@@ -1,11 +1,8 @@
 package mixed
 
 import (
-	"bytes"
 	"context"
 	"fmt"
-	"os"
-	"path/filepath"
 	"strings"
 	"testing"
 
@@ -26,23 +23,13 @@ func diverge(t *testing.T, s *harness.Server) {
 	harness.WantError(t, err, codes.OutOfRange, "etcdserver: mvcc: required revision is a future revision")
 }
 
-// damage changes the value of the key "damaged" in the database of a stopped etcd.
-func damage(t *testing.T, s *harness.Server) {
-	t.Helper()
-	path := filepath.Join(s.DataDir(), "member/snap/db")
-	db, err := os.ReadFile(path)
-	harness.Fatal(t, err)
-	harness.Equal(t, "has the value", bytes.Contains(db, []byte("RIGHT-VALUE")), true)
-	harness.Fatal(t, os.WriteFile(path, bytes.ReplaceAll(db, []byte("RIGHT-VALUE"), []byte("WRONG-VALUE")), 0o600))
-}
-
 // startWithDamage returns a cluster of etcds whose first member is stopped, and has a wrong value.
 func startWithDamage(t *testing.T, flags ...string) (c *harness.Cluster, wrong, first, second *harness.Server) {
 	c = harness.StartEtcds(t, "3.6", 3, flags...)
 	wrong, first, second = c.Members[0], c.Members[1], c.Members[2]
 	put(t, wrong.SingleClient(t), "damaged", "RIGHT-VALUE")
 	wrong.Stop(t)
-	damage(t, wrong)
+	wrong.DamageEtcd(t, "RIGHT-VALUE", "WRONG-VALUE")
 	return c, wrong, first, second
 }
 
