@@ -36,7 +36,8 @@ const RECENT_SECONDS: f64 = 10.0;
 
 /// One sentence for each finding. Causes come before their symptoms.
 pub(super) fn findings(report: &Report, disagreements: Vec<String>) -> Vec<String> {
-    let mut found: Vec<String> = full_store(report).into_iter().collect();
+    let mut found: Vec<String> = differing_data(report).into_iter().collect();
+    found.extend(full_store(report));
     found.extend(growing_history(report));
     found.extend(report.members.iter().filter_map(throttling));
     found.extend(one_way_links(report));
@@ -46,20 +47,23 @@ pub(super) fn findings(report: &Report, disagreements: Vec<String>) -> Vec<Strin
         found.extend(lasting.map(|text| format!("{}: {text}", member.name)));
     }
     found.extend(disagreements);
-    let checks: [fn(&Member) -> Option<String>; 7] = [
-        unreachable,
-        differing_data,
-        errors,
-        slow_disk,
-        heavy_client,
-        lagging_watcher,
-        slow_requests,
-    ];
+    let checks: [fn(&Member) -> Option<String>; 6] =
+        [unreachable, errors, slow_disk, heavy_client, lagging_watcher, slow_requests];
     for check in checks {
         let named = |member: &Member| Some(format!("{}: {}", member.name, check(member)?));
         found.extend(report.members.iter().filter_map(named));
     }
     found
+}
+
+/// Blames no member. Only castd reports a difference, and the wrong data may be that of an etcd peer.
+fn differing_data(report: &Report) -> Option<String> {
+    let differs = report.members.iter().any(|member| member.differing_peers > Some(0));
+    differs.then(|| {
+        "the members have different data; 'castctl endpoint hashkv --cluster' shows which member \
+         differs from the majority"
+            .to_owned()
+    })
 }
 
 fn full_store(report: &Report) -> Option<String> {
@@ -160,14 +164,6 @@ fn unreachable(member: &Member) -> Option<String> {
         false => "",
     };
     Some(format!("does not respond: {reason}{advice}"))
-}
-
-/// The status has no error if the quarantine was lifted, or if no majority agrees.
-fn differing_data(member: &Member) -> Option<String> {
-    let peers = member.differing_peers.filter(|peers| *peers > 0)?;
-    Some(format!(
-        "its data differs from that of {peers} of its peers; run 'castctl endpoint hashkv --cluster'"
-    ))
 }
 
 fn errors(member: &Member) -> Option<String> {
