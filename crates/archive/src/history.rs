@@ -255,6 +255,17 @@ impl Archive<'_> {
         Ok(())
     }
 
+    /// The keys at a revision of a chain, or of the history within the next base.
+    ///
+    /// # Errors
+    /// As [`Self::state`].
+    pub async fn state_at(&mut self, range: &KeyRange, revision: i64) -> Result<State, Error> {
+        match self.state_before_chain(range, revision).await? {
+            Some((state, _)) => Ok(state),
+            None => Ok(self.state(range, Target::Revision(revision)).await?.0),
+        }
+    }
+
     /// The keys at a revision that no chain covers, if the next base still has that revision in its history.
     /// Also returns the revision of that base.
     ///

@@ -220,6 +220,7 @@ func TestEncryptedDependentReturnsFromAnArchiveStartedAfterTheMistake(t *testing
 	f.waitUntilArchived()
 	f.run("castctl compaction %d", revision)
 	matches(t, f.run(undeleteWidgets+"--archive $URL"), fmt.Sprintf("--to-rev %d ", before))
+	matches(t, f.run("castctl diff /registry/secrets/shop/a --rev %d --archive $URL", before), `^- "/registry/secrets/shop/a"`)
 	f.run("castctl rollback /registry/secrets/shop/a --to-rev %d --apply --archive $URL", before)
 	f.hasObjects("widgets.example.com a")
 }

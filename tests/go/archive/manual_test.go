@@ -18,6 +18,7 @@ func TestCommandsOfTheManualBringTheKeysBack(t *testing.T) {
 	f.shell.Follow(t, harness.Guide(t, "README.md", "Undo a mistake")...)
 	harness.Equal(t, "README", f.run("castctl get /app/colour --print-value-only"), "blue\n")
 
+	f.fails(f.guide("I deleted a prefix")[0].Commands, "no archive at this URL\nHint: .*leave out --archive")
 	start := f.guide("Start an archive")
 	f.shell.FollowStart(t, start[0])
 	f.shell.FollowCheck(t, start[1])
@@ -41,6 +42,7 @@ func TestCommandsOfTheManualBringTheKeysBack(t *testing.T) {
 
 	f.put("/app/colour", "wrong")
 	f.waitUntilArchived()
+	matches(t, f.run("castctl rollback /app/colour --to-rev %d", revision), "left alone without --overwrite: 1\n.*: different from what was put")
 	f.shell.Follow(t, f.guide("I overwrote keys", "1041", fmt.Sprint(revision))...)
 	harness.Equal(t, "rollback", fmt.Sprint(f.valuesAt("/app/", 0)), fmt.Sprint(values))
 
@@ -49,7 +51,7 @@ func TestCommandsOfTheManualBringTheKeysBack(t *testing.T) {
 	f.cluster.KillAll(t)
 	f.shell.Follow(t, f.guide("The cluster is gone")...)
 	s := f.cluster.Members[0]
-	f.run("rm -r %s; castutl snapshot restore backup.db --data-dir %[1]s", s.DataDir())
+	f.run("rm -r %s; castutl snapshot restore restore.db --data-dir %[1]s", s.DataDir())
 	s.Restart(t)
 	harness.Equal(t, "restore", keysAt(t, s.Client(t), 0), want)
 }

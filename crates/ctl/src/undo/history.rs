@@ -90,11 +90,12 @@ async fn read_states(
 ) -> Result<(State, State), Failure> {
     let (first, second) = (check_revision(options.rev)?, target(options.to_rev, None)?);
     if let Some(mut archive) = options.keys.open_archive(console).await? {
-        let (from, _) = archive.state(range, Target::Revision(first)).await?;
-        let (to, point) = archive.state(range, second).await?;
-        if second == Target::Latest {
-            console.note(&format!("the archive ends at {point}"));
+        let from = archive.state_at(range, first).await?;
+        if let Target::Revision(revision) = second {
+            return Ok((from, archive.state_at(range, revision).await?));
         }
+        let (to, point) = archive.state(range, second).await?;
+        console.note(&format!("the archive ends at {point}"));
         return Ok((from, to));
     }
     let cluster = connect(global).await?;

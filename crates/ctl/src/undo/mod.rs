@@ -57,6 +57,9 @@ pub(super) async fn run(global: &Global, command: Undo) -> Result<(), Failure> {
     }
 }
 
+const NO_ARCHIVE_HINT: &str =
+    "check the URL. For an undo from the cluster's own history, leave out --archive";
+
 /// Prints results to standard output, and notes and progress to standard error.
 struct Console {
     is_json: bool,
@@ -106,6 +109,7 @@ fn failure(error: Error) -> Failure {
         Error::Output(error) if error.kind() == ErrorKind::BrokenPipe => {
             Failure::new(BROKEN_PIPE, "")
         }
+        Error::Empty => Failure::new(1, format!("{error}\nHint: {NO_ARCHIVE_HINT}")),
         error => error.into(),
     }
 }
@@ -146,8 +150,8 @@ impl Source {
     async fn open<'a>(&self, url: &str, console: &'a Console) -> Result<Archive<'a>, Failure> {
         let bucket =
             Bucket::open(url, None, self.access.cloud_credentials)?.with_patience(report_outage);
-        Ok(Archive::open(self.access.unlock(bucket, false).await?, self.chain.as_deref(), console)
-            .await?)
+        let bucket = self.access.unlock(bucket, false).await?;
+        Archive::open(bucket, self.chain.as_deref(), console).await.map_err(failure)
     }
 
     /// Keys of another cluster's archive are written only with `--chain`. Returns whether the archive is the cluster's.

@@ -168,6 +168,7 @@ fn row_text(row: &[&Step<'_>], layout: Layout<'_>) -> String {
         (Outcome::Refused(status), _) => return format!("{text} {}", status.message()),
         (Outcome::DeletedInGap, _) => "last seen",
         (_, Layout::Puts) if first.action == Action::Delete => "put",
+        (Outcome::LeftAlone, Layout::Puts) => "different from what was put",
         (_, Layout::Puts) => "back to what was put",
         (_, Layout::Kinds(_)) => "put",
         (_, Layout::Deletions) => "deleted",

@@ -54,10 +54,8 @@ async fn read_past(
         (target, Some(mut archive)) => {
             let id = cluster.header(range).await.map_err(failure)?.cluster_id;
             options.keys.source.check_cluster(&archive, id)?;
-            if let Target::Revision(revision) = target
-                && let Some((state, _)) = archive.state_before_chain(range, revision).await?
-            {
-                return Ok(state);
+            if let Target::Revision(revision) = target {
+                return Ok(archive.state_at(range, revision).await?);
             }
             let (state, point) = archive.state(range, target).await?;
             if let Some(time) = options.to_time {
