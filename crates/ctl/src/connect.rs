@@ -247,6 +247,13 @@ pub(super) fn describe(status: &Status) -> String {
     }
 }
 
+/// The text of a failure in parentheses, as in etcdctl. A hint follows them.
+pub(super) fn in_parentheses(failure: &Failure) -> String {
+    let (error, hint) =
+        failure.text.split_at(failure.text.find("\nHint: ").unwrap_or(failure.text.len()));
+    format!("({error}){hint}")
+}
+
 fn hint(status: &Status) -> Option<&'static str> {
     let text = status.message();
     Some(match text {
@@ -262,8 +269,8 @@ fn hint(status: &Status) -> Option<&'static str> {
         _ if text.contains("UnknownIssuer") => "--cacert names the CA of the server's certificate",
         "etcdserver: user name is empty" => "log in with --user name:password",
         "etcdserver: mvcc: database space exceeded" => {
-            "compact the history (compaction), free the space (defrag), then disarm the alarm \
-             (alarm disarm)"
+            "see what takes the space with 'top --view prefixes', and delete keys if needed. Then run \
+             'compaction', which discards the history, 'defrag' and 'alarm disarm'"
         }
         "etcdserver: mvcc: required revision has been compacted" => {
             "the history before the last compaction is gone; leave out --rev to use the latest"

@@ -13,7 +13,7 @@ use futures::future::join_all;
 
 use super::Context;
 use super::args::{Endpoint, Global};
-use super::connect::describe;
+use super::connect::{describe, in_parentheses};
 use super::fields::Fields;
 use super::json::{json, object, quote};
 use super::print::Printer;
@@ -56,8 +56,8 @@ pub(super) async fn endpoint(
                     Ok(status) => all.push(Status { endpoint, status }),
                     Err(error) => {
                         has_failed = true;
-                        let text = error.text;
-                        eprintln!("Failed to get the status of endpoint {endpoint} ({text})");
+                        let text = in_parentheses(&error);
+                        eprintln!("Failed to get the status of endpoint {endpoint} {text}");
                     }
                 }
             }
@@ -71,7 +71,8 @@ pub(super) async fn endpoint(
                 match context.servers.connect_to(&endpoint)?.call(request).await {
                     Ok(hash) => all.push(HashKv { endpoint, hash }),
                     Err(error) => {
-                        eprintln!("Failed to get the hash of endpoint {endpoint} ({})", error.text);
+                        let text = in_parentheses(&error);
+                        eprintln!("Failed to get the hash of endpoint {endpoint} {text}");
                         result = Err(error);
                     }
                 }

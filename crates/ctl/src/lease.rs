@@ -8,7 +8,7 @@ use castd_proto::etcdserverpb::{
 
 use super::Context;
 use super::args::{Global, Lease};
-use super::connect::{BAD_CONNECTION, describe};
+use super::connect::{BAD_CONNECTION, describe, in_parentheses};
 use super::keys::{parse_lease, parse_number};
 
 pub(super) async fn run(global: &Global, command: Lease) -> Result<(), Failure> {
@@ -22,7 +22,7 @@ pub(super) async fn run(global: &Global, command: Lease) -> Result<(), Failure> 
             let context = Context::new(global).await?;
             let granted = context.connection.call(LeaseGrantRequest { ttl, id: 0 }).await;
             let response = granted.map_err(|failure| {
-                Failure::new(1, format!("failed to grant lease ({})", failure.text))
+                Failure::new(1, format!("failed to grant lease {}", in_parentheses(&failure)))
             })?;
             context.printer.print(&response, || {
                 format!("lease {:016x} granted with TTL({}s)\n", response.id, response.ttl)
@@ -33,7 +33,7 @@ pub(super) async fn run(global: &Global, command: Lease) -> Result<(), Failure> 
             let context = Context::new(global).await?;
             let revoked = context.connection.call(LeaseRevokeRequest { id }).await;
             let response = revoked.map_err(|failure| {
-                Failure::new(1, format!("failed to revoke lease ({})", failure.text))
+                Failure::new(1, format!("failed to revoke lease {}", in_parentheses(&failure)))
             })?;
             context.printer.print(&response, || format!("lease {id:016x} revoked\n"))
         }

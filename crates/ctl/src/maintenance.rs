@@ -13,6 +13,7 @@ use castd_proto::etcdserverpb::{
 
 use super::Context;
 use super::args::{Alarm, Downgrade, Global};
+use super::connect::in_parentheses;
 use super::endpoint::{endpoints, list_alarms};
 use super::member::parse_id;
 
@@ -67,8 +68,8 @@ pub(super) async fn defragment(global: &Global, of_cluster: bool) -> Result<(), 
             Ok(_) => println!("Finished defragmenting etcd member[{endpoint}]. took {took}"),
             Err(error) => {
                 has_failed = true;
-                let text = error.text;
-                eprintln!("Failed to defragment etcd member[{endpoint}]. took {took}. ({text})");
+                let text = in_parentheses(&error);
+                eprintln!("Failed to defragment etcd member[{endpoint}]. took {took}. {text}");
             }
         }
     }
