@@ -73,8 +73,10 @@ enum Failure {
     Step { action: &'static str, reason: String },
     #[error("another member answers at {0}, which is a peer URL of this member")]
     Occupied(String),
-    #[error("--max-learners allows no more learners: the cluster has {0}")]
-    LearnerLimit(usize),
+    #[error(
+        "--max-learners allows no more learners: it is {limit} at this member, and the cluster has {learners}"
+    )]
+    LearnerLimit { limit: u32, learners: usize },
 }
 
 impl Failure {

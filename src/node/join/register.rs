@@ -65,7 +65,7 @@ async fn attempt(config: &Config, dialer: &Dialer) -> Result<(Identity, ClusterS
     }
     let learners = others.iter().filter(|member| member.is_learner).count();
     if learners >= config.max_learners as usize {
-        return Err(Failure::LearnerLimit(learners));
+        return Err(Failure::LearnerLimit { limit: config.max_learners, learners });
     }
     let peer_urls = config.advertise_peer_urls.iter().map(Url::to_string).collect();
     let adding = endpoint.call(MemberAddRequest { peer_urls, is_learner: true });

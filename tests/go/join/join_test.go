@@ -193,7 +193,7 @@ func TestJoinWaitsForTheLearnerLimitUnderAnAlarm(t *testing.T) {
 	harness.Fatal(t, err)
 	s.LoseDisk(t)
 	s.Launch(t)
-	s.WaitForLog(t, "--max-learners allows no more")
+	s.WaitForLog(t, "--max-learners allows no more learners: it is 1 at this member")
 	shell.WaitFor(t, fmt.Sprintf("ETCDCTL_ENDPOINTS=%s castctl member remove %x", c.Members[1].URL(), replica.ID(t)))
 	wantVoters(t, shell, 3, s)
 }
