@@ -308,6 +308,13 @@ async fn check_cluster(config: &Config, dialer: &Dialer, report: &mut CheckRepor
         );
         report.add_line("note", "members", text);
     }
+    if cluster.members.len() > 1
+        && own_id.is_some_and(|id| members.iter().all(|(it, _)| it.id != id))
+    {
+        let text =
+            "this member does not answer, so its data was not compared: check while etcd runs";
+        report.add_line("note", "hashes", text);
+    }
     if members.len() > 1 {
         let voters = cluster.members.iter().filter(|it| !it.is_learner).map(|it| it.id).collect();
         let hashes =

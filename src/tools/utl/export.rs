@@ -5,7 +5,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use castd_actors::EtcdVersion;
-use castd_actors::actor_system::Opened;
+use castd_actors::actor_system::{Opened, Quarantine};
 use castd_actors::data_dir::catch_block_file_failure;
 use castd_actors::etcd::{read_cluster, write_member};
 use castd_actors::log_entry::decode_request;
@@ -40,6 +40,8 @@ fn export_member(
     timeout: Duration,
 ) -> Result<(), Failure> {
     let progress = Progress::spinner("exporting");
+    // An export in place moves the quarantine's file. Other errors of the directory are reported below.
+    let quarantine = Quarantine::read(&member.snap_dir).ok().and_then(Quarantine::error);
     let snap_dir = match (&options.output, options.in_place) {
         (Some(output), false) => {
             export_to(member, output, options.etcd_version, timeout)?;
@@ -53,6 +55,9 @@ fn export_member(
     };
     drop(progress);
     print_quota(fs::metadata(snap_dir.join("db"))?.len());
+    if let Some(error) = quarantine {
+        eprintln!("Warning: {error}. etcd will serve that data, so replace the member instead.");
+    }
     Ok(())
 }
 

@@ -39,7 +39,7 @@ func TestCheckNamesEachProblem(t *testing.T) {
 	wantText(t, check(t, s, 1), "from an earlier migration")
 	other.Stop(t)
 	before := files(t, other)
-	wantText(t, check(t, other, 0), "2 members agree")
+	wantText(t, check(t, other, 0), "2 members agree", "its data was not compared")
 	harness.Equal(t, "files", files(t, other), before)
 	wantText(t, check(t, c.Members[2], 1), "does not answer")
 }

@@ -85,7 +85,7 @@ func TestMemberThatDiffersFromAMajorityServesNoKeys(t *testing.T) {
 	second.Stop(t)
 	ours.Kill(t)
 	wantText(t, check(t, ours, 1), "FAIL directory     "+quarantined)
-	wantText(t, run(t, 0, harness.ToolPath("castutl"), "export", "--data-dir", ours.DataDir(), "--output", t.TempDir()+"/out"), "is quarantined")
+	wantText(t, run(t, 0, harness.ToolPath("castutl"), "export", "--data-dir", ours.DataDir(), "--output", t.TempDir()+"/out"), "is quarantined", "etcd will serve that data")
 	ours.SetFlags(initialCheck, "--enable-v2")
 	launch(t, ours)
 	kv := pb.NewKVClient(ours.Conn(t))
@@ -106,7 +106,7 @@ func TestMemberThatDiffersFromAMajorityServesNoKeys(t *testing.T) {
 	waitUntil(t, "castd has compared again", func() bool { return ours.Metric(t, "castd_peers_diverged") == 2 })
 	wantStatus(t, ours, "/readyz", 200)
 	wantText(t, check(t, etcd, 1), fmt.Sprintf("%q differs from a majority", ours.Name))
-	wantText(t, ctl(t, etcd, 0, "top --count 1"), ours.Name+": its data differs from that of 2 of its peers")
+	wantText(t, ctl(t, etcd, 0, "top --count 1"), "the members have different data")
 }
 
 func TestQuarantinedMemberWithTheOnlyWholeLogHandsItOver(t *testing.T) {
@@ -132,6 +132,7 @@ func TestLeaderThatDiffersWithoutAMajorityGoesOnLeading(t *testing.T) {
 	ours.SwapToCastd(t)
 	c.MakeLeader(t, ours)
 	waitUntil(t, "the difference is counted", func() bool { return ours.Metric(t, "castd_peers_diverged") == 1 })
+	wantText(t, ctl(t, ours, 0, "top --count 1"), "\n  the members have different data")
 	write(t, ours, 130, 100)
 	lagging.Restart(t)
 	wantText(t, ours.Log(t), "sending snapshot")
