@@ -21,7 +21,6 @@ type site struct {
 	*harness.Cluster
 	t     *testing.T
 	shell *harness.Shell
-	stop  func()
 }
 
 // start returns three members with history, a compaction, a lease and a user, and a client that keeps writing at m2.
@@ -32,7 +31,7 @@ func start(t *testing.T, program string, flags ...string) *site {
 	s := &site{Cluster: c, t: t, shell: c.Shell(t)}
 	s.shell.Run(t, `for i in {1..20}; do castctl put /app/$((i % 8)) $i; done; castctl del /app/0; castctl compact 10
 castctl put /app/leased v --lease "$(castctl lease grant 3600 | cut -d' ' -f2)"; castctl user add ann:x; castctl put /app/x RIGHT`)
-	s.stop = c.Members[1].KeepWriting(t, 1, 10, 50*time.Millisecond)
+	c.Members[1].KeepWriting(t, 1, 10, 50*time.Millisecond)
 	return s
 }
 
@@ -79,6 +78,22 @@ func TestMemberMovesFromEtcdAndBack(t *testing.T) {
 	harness.Equal(t, "keys in etcd", s.keysAt(m1), want)
 }
 
+func TestClusterOfCastdMovesToTheEtcdBeforeWithoutAnOutage(t *testing.T) {
+	s := start(t, castd())
+	want := s.keysAt(s.Members[0])
+	s.shell.WaitFor(t, "castctl downgrade enable 3.6")
+	s.WaitForVersion(t, "3.6")
+	for _, member := range s.Members {
+		steps := s.guide("docs/MIGRATION.md", "Move back to etcd", member)
+		member.Stop(t)
+		s.shell.Follow(t, steps[0])
+		member.UseBinary(harness.Etcd(t, "3.6"))
+		member.Restart(t)
+		s.shell.FollowCheck(t, steps[1])
+		harness.Equal(t, "keys", s.keysAt(member), want)
+	}
+}
+
 func TestMemberThatDiffersIsSavedAndReplaced(t *testing.T) {
 	s := start(t, harness.Etcd(t, "3.6"))
 	m3, want := s.Members[2], s.keysAt(s.Members[2])
@@ -87,8 +102,12 @@ func TestMemberThatDiffersIsSavedAndReplaced(t *testing.T) {
 	m3.UseBinary(castd())
 	m3.Launch(t)
 	steps, replace := s.guide(operations, "Quarantine", m3), s.guide(operations, "Replace a member", m3)
-	top, save, compare := steps[0], steps[1], steps[2]
-	s.shell.FollowCheck(t, top)
+	compare, save := steps[0], steps[1]
+	// Prints the number of members for each hash.
+	hashes := "{ " + compare.Commands + "} | cut -d, -f2 | sort | uniq -c | sort -n | cut -c7 | xargs"
+	m3.WaitForLog(t, "quarantined:")
+	s.shell.FollowCheck(t, compare)
+	s.shell.WaitFor(t, hashes+" | grep -x '1 2'")
 	s.shell.Follow(t, save)
 	s.shell.Run(t, "grep -q WRONG quarantined.db")
 
@@ -96,9 +115,7 @@ func TestMemberThatDiffersIsSavedAndReplaced(t *testing.T) {
 	s.shell.Follow(t, replace[0])
 	s.shell.FollowStart(t, replace[1])
 	s.shell.Follow(t, replace[2])
-	s.stop()
-	s.shell.FollowCheck(t, compare)
-	s.shell.WaitFor(t, "[ $(castctl endpoint hashkv --cluster | cut -d, -f2 | uniq | wc -l) = 1 ]")
+	s.shell.WaitFor(t, hashes+" | grep -x 3")
 	harness.Equal(t, "keys", s.keysAt(m3), want)
 }
 
@@ -120,6 +137,7 @@ func TestFullStoreAcceptsPutsAgain(t *testing.T) {
 	want := s.keysAt(s.Members[0])
 	s.shell.Run(t, "while head -c 100000 /dev/zero | castctl put /backups/db; do :; done")
 	s.shell.WaitFor(t, "castctl alarm list | grep NOSPACE")
+	harness.Matches(t, s.shell.Try(t, "castctl lease grant 60").Stderr, `space exceeded\)\nHint: .*top --view prefixes.*discards`)
 	s.shell.Follow(t, s.guide(operations, "Recover from a full store", s.Members[0])...)
 	harness.Equal(t, "alarms", s.shell.Run(t, "castctl put key value >&2; castctl alarm list").Stdout, "")
 	harness.Equal(t, "keys", s.keysAt(s.Members[0]), want)
