@@ -40,8 +40,6 @@ fn export_member(
     timeout: Duration,
 ) -> Result<(), Failure> {
     let progress = Progress::spinner("exporting");
-    // An export in place moves the quarantine's file. Other errors of the directory are reported below.
-    let quarantine = Quarantine::read(&member.snap_dir).ok().and_then(Quarantine::error);
     let snap_dir = match (&options.output, options.in_place) {
         (Some(output), false) => {
             export_to(member, output, options.etcd_version, timeout)?;
@@ -55,9 +53,6 @@ fn export_member(
     };
     drop(progress);
     print_quota(fs::metadata(snap_dir.join("db"))?.len());
-    if let Some(error) = quarantine {
-        eprintln!("Warning: {error}. etcd will serve that data, so replace the member instead.");
-    }
     Ok(())
 }
 
@@ -107,6 +102,11 @@ fn export_in_place(
         return check_version(member, version);
     }
     let (_lock, opened) = member.open(timeout)?;
+    if Quarantine::read(&member.snap_dir)?.withholds_data() {
+        let text = "this member is quarantined, and etcd would serve its data: replace the member, or run \
+                    'castutl lift-quarantine' to keep its data";
+        return Err(Failure::new(1, text));
+    }
     let _owner = AsOwner::of(&member.snap_dir)?;
     exchange.run(|dirs| catch_block_file_failure(|| write(opened, dirs, version)))
 }
