@@ -38,9 +38,9 @@ castctl put /app/leased v --lease "$(castctl lease grant 3600 | cut -d' ' -f2)";
 func castd() string { return os.Getenv(harness.BinaryEnv) }
 
 // guide returns the steps for the machine of a member.
-func (s *site) guide(page, heading string, on *harness.Server) []harness.Step {
+func (s *site) guide(page, heading string, on *harness.Server, replacements ...string) []harness.Step {
 	s.t.Helper()
-	replacements := []string{"/var/lib/etcd/default", on.DataDir()}
+	replacements = append(replacements, "/var/lib/etcd/default", on.DataDir())
 	for i, member := range s.Members {
 		host := fmt.Sprint("10.0.0.", i+1)
 		replacements = append(replacements, host+":2379", member.Addr, host+":2380", member.PeerAddr)
@@ -106,10 +106,17 @@ func TestMemberThatDiffersIsSavedAndReplaced(t *testing.T) {
 	// Prints the number of members for each hash.
 	hashes := "{ " + compare.Commands + "} | cut -d, -f2 | sort | uniq -c | sort -n | cut -c7 | xargs"
 	m3.WaitForLog(t, "quarantined:")
+	compare.Commands += "echo $revision >revision"
 	s.shell.FollowCheck(t, compare)
 	s.shell.WaitFor(t, hashes+" | grep -x '1 2'")
 	s.shell.Follow(t, save)
-	s.shell.Run(t, "grep -q WRONG quarantined.db")
+	ports := []string{"127.0.0.1:12379", harness.FreeAddr(), "127.0.0.1:12380", harness.FreeAddr()}
+	keys := s.guide(operations, "Compare the keys of a member", m3, ports...)
+	stopCopy := s.shell.FollowStart(t, keys[0])
+	// diff fails when it finds a difference.
+	keys[1].Commands = "revision=$(<revision)\n" + strings.Replace(keys[1].Commands, "diff", "! diff", 1)
+	s.shell.Follow(t, keys[1])
+	stopCopy()
 
 	m3.Stop(t)
 	s.shell.Follow(t, replace[0])
@@ -117,6 +124,32 @@ func TestMemberThatDiffersIsSavedAndReplaced(t *testing.T) {
 	s.shell.Follow(t, replace[2])
 	s.shell.WaitFor(t, hashes+" | grep -x 3")
 	harness.Equal(t, "keys", s.keysAt(m3), want)
+}
+
+func TestRightMemberOverrulesAWrongMajority(t *testing.T) {
+	s := start(t, harness.Etcd(t, "3.6"))
+	right, want := s.Members[0], s.keysAt(s.Members[0])
+	for _, member := range s.Members[1:] {
+		member.WaitReady(t)
+		member.Stop(t)
+		member.DamageEtcd(t, "RIGHT", "WRONG")
+		member.Restart(t)
+	}
+	right.Stop(t)
+	right.UseBinary(castd())
+	right.Launch(t)
+	right.WaitForLog(t, "quarantined:")
+
+	right.Stop(t)
+	s.shell.Follow(t, s.guide(operations, "Keep the data of a quarantined member", right)...)
+	s.KillAll(t)
+	right.RestartWith(t, "--force-new-cluster")
+	for _, member := range s.Members[1:] {
+		s.shell.Follow(t, s.guide(operations, "Replace a member", member)[0])
+		member.UseJoin(right.URL())
+		member.Restart(t)
+		harness.Equal(t, "keys", s.keysAt(member), want)
+	}
 }
 
 func TestReplicaJoinsAndServes(t *testing.T) {
