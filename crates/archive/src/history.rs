@@ -270,8 +270,21 @@ impl Archive<'_> {
     /// Also returns the revision of that base.
     ///
     /// # Errors
-    /// If the base cannot be read, or a temporary file cannot be written.
+    /// If the bucket cannot be read, or a temporary file cannot be written.
     pub async fn state_before_chain(
+        &mut self,
+        range: &KeyRange,
+        revision: i64,
+    ) -> Result<Option<(State, i64)>, Error> {
+        loop {
+            match self.state_in_next_base(range, revision).await {
+                Err(Error::Damaged { object, damage }) => self.leave_out(&object, damage).await?,
+                result => return result,
+            };
+        }
+    }
+
+    async fn state_in_next_base(
         &self,
         range: &KeyRange,
         revision: i64,

@@ -74,8 +74,9 @@ func TestTLSKeyInTheOldVariableEncryptsNoNewArchive(t *testing.T) {
 	f.fails("ETCDCTL_ARCHIVE_KEY_FILE=key "+restore, "another key")
 }
 
+// Runs alone: beside the other tests, a slow machine needs minutes for these revisions.
 func TestHugeRevisionsAreArchivedWhole(t *testing.T) {
-	f := single(t, "castd", "--max-request-bytes=60000000", "--max-txn-ops=10000", "--election-timeout=5000")
+	f := newFixture(t, harness.StartCluster(t, 1, "--max-request-bytes=60000000", "--max-txn-ops=10000"))
 	f.startArchiver("")
 	f.fill("k", 200_000, 1, 10_000)
 	f.delete("k")
@@ -204,6 +205,8 @@ func TestRetentionDeletesOnlyItsOwnObjects(t *testing.T) {
 	f.set("URL=file://" + f.path("archive") + "/")
 	f.put("k", "newer")
 	a := f.startArchiver("--base-interval 1ms --retention 1ms")
+	// Otherwise each base would have revision 3 in its history.
+	f.run("castctl compaction 4")
 	// The restores meet the deletions, and never give other keys.
 	harness.Eventually(t, limit, "an expired revision", func() error {
 		result := f.shell.Try(t, "castctl diff k --rev 1 --to-rev 3 --archive $URL")
