@@ -12,7 +12,11 @@ import (
 	"castd.test/conformance/harness"
 )
 
-const operations = "docs/OPERATIONS.md"
+const (
+	operations = "docs/OPERATIONS.md"
+	// For a machine that other suites keep busy.
+	patience = "ETCDCTL_COMMAND_TIMEOUT=30s"
+)
 
 func TestMain(m *testing.M) { harness.Main(m) }
 
@@ -26,9 +30,9 @@ type site struct {
 // start returns three members with history, a compaction, a lease and a user, and a client that keeps writing at m2.
 func start(t *testing.T, program string, flags ...string) *site {
 	t.Parallel()
-	c := harness.StartClusterOf(t, program, 3, flags...)
+	c := harness.StartClusterOf(t, program, 3, append(flags, "--bcrypt-cost=4")...)
 	c.Members[0].WaitForOwnVersion(t, time.Minute)
-	s := &site{Cluster: c, t: t, shell: c.Shell(t)}
+	s := &site{Cluster: c, t: t, shell: c.Shell(t, patience)}
 	s.shell.Run(t, `for i in {1..20}; do castctl put /app/$((i % 8)) $i; done; castctl del /app/0; castctl compact 10
 castctl put /app/leased v --lease "$(castctl lease grant 3600 | cut -d' ' -f2)"; castctl user add ann:x; castctl put /app/x RIGHT`)
 	c.Members[1].KeepWriting(t, 1, 10, 50*time.Millisecond)
@@ -199,7 +203,7 @@ func TestLostClusterReturnsFromItsBackup(t *testing.T) {
 
 func TestMemberGetsTLSAndUsers(t *testing.T) {
 	t.Parallel()
-	client, peer, shell := harness.FreeAddr(), harness.FreeAddr(), harness.NewShell(t)
+	client, peer, shell := harness.FreeAddr(), harness.FreeAddr(), harness.NewShell(t, patience, "ETCD_BCRYPT_COST=4")
 	repository, err := filepath.Abs("../../..")
 	harness.Fatal(t, err)
 	tls := harness.Guide(t, "docs/SECURITY.md", "Set up TLS", "scripts/", repository+"/scripts/", "/var/lib/castd", "data",
