@@ -46,7 +46,8 @@ fn lost_data_is_found() {
     let is_violated = |promise| {
         round["problems"].as_array().unwrap().iter().any(|problem| problem["promise"] == promise)
     };
-    for promise in ["an acknowledged write is stored", "linearizable", "watch"] {
+    // Not "linearizable": after a slow restart, the clients may have moved on to other keys.
+    for promise in ["an acknowledged write is stored", "revisions follow real time", "watch"] {
         assert!(is_violated(promise), "{promise}: {round}");
     }
     let kept = Path::new(round["kept"].as_str().unwrap());
