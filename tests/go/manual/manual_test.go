@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"os"
 	"path/filepath"
+	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -23,8 +24,9 @@ func TestMain(m *testing.M) { harness.Main(m) }
 // A site is a cluster whose members stand for 10.0.0.1, 10.0.0.2 and so on.
 type site struct {
 	*harness.Cluster
-	t     *testing.T
-	shell *harness.Shell
+	t           *testing.T
+	shell       *harness.Shell
+	stopWriting func()
 }
 
 // start returns three members with history, a compaction, a lease and a user, and a client that keeps writing at m2.
@@ -35,7 +37,7 @@ func start(t *testing.T, program string, flags ...string) *site {
 	s := &site{Cluster: c, t: t, shell: c.Shell(t, patience)}
 	s.shell.Run(t, `for i in {1..20}; do castctl put /app/$((i % 8)) $i; done; castctl del /app/0; castctl compact 10
 castctl put /app/leased v --lease "$(castctl lease grant 3600 | cut -d' ' -f2)"; castctl user add ann:x; castctl put /app/x RIGHT`)
-	c.Members[1].KeepWriting(t, 1, 10, 50*time.Millisecond)
+	s.stopWriting = c.Members[1].KeepWriting(t, 1, 10, 50*time.Millisecond)
 	return s
 }
 
@@ -132,7 +134,7 @@ func TestMemberThatDiffersIsSavedAndReplaced(t *testing.T) {
 
 func TestRightMemberOverrulesAWrongMajority(t *testing.T) {
 	s := start(t, harness.Etcd(t, "3.6"))
-	right, want := s.Members[0], s.keysAt(s.Members[0])
+	right := s.Members[0]
 	for _, member := range s.Members[1:] {
 		member.WaitReady(t)
 		member.Stop(t)
@@ -144,9 +146,14 @@ func TestRightMemberOverrulesAWrongMajority(t *testing.T) {
 	right.Launch(t)
 	right.WaitForLog(t, "quarantined:")
 
-	right.Stop(t)
+	s.shell.WaitFor(t, "castctl put /app/last v --endpoints "+s.Members[1].URL())
+	want := strings.Replace(s.keysAt(s.Members[1]), "WRONG", "RIGHT", 1)
+	s.stopWriting()
+	s.shell.WaitFor(t, `castctl top --count 1 -w json | grep '"name":"m1"[^{]*"lag":0,'`)
+	for _, member := range slices.Backward(s.Members) {
+		member.Stop(t)
+	}
 	s.shell.Follow(t, s.guide(operations, "Keep the data of a quarantined member", right)...)
-	s.KillAll(t)
 	right.RestartWith(t, "--force-new-cluster")
 	for _, member := range s.Members[1:] {
 		s.shell.Follow(t, s.guide(operations, "Replace a member", member)[0])
