@@ -78,7 +78,7 @@ func (s *Shell) Follow(t testing.TB, steps ...Step) {
 	}
 }
 
-// FollowCheck repeats a step that changes nothing, until it prints its output.
+// FollowCheck repeats a step that is safe to repeat, until it prints its output.
 func (s *Shell) FollowCheck(t testing.TB, step Step) {
 	t.Helper()
 	Eventually(t, time.Minute, step.Commands, func() error { return s.tryStep(t, step) })

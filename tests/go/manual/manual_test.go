@@ -15,8 +15,8 @@ import (
 
 const (
 	operations = "docs/OPERATIONS.md"
-	// For a machine that other suites keep busy.
-	patience = "ETCDCTL_COMMAND_TIMEOUT=30s"
+	// Other suites keep the machine busy.
+	longTimeout = "ETCDCTL_COMMAND_TIMEOUT=30s"
 )
 
 func TestMain(m *testing.M) { harness.Main(m) }
@@ -34,7 +34,7 @@ func start(t *testing.T, program string, flags ...string) *site {
 	t.Parallel()
 	c := harness.StartClusterOf(t, program, 3, append(flags, "--bcrypt-cost=4")...)
 	c.Members[0].WaitForOwnVersion(t, time.Minute)
-	s := &site{Cluster: c, t: t, shell: c.Shell(t, patience)}
+	s := &site{Cluster: c, t: t, shell: c.Shell(t, longTimeout)}
 	s.shell.Run(t, `for i in {1..20}; do castctl put /app/$((i % 8)) $i; done; castctl del /app/0; castctl compact 10
 castctl put /app/leased v --lease "$(castctl lease grant 3600 | cut -d' ' -f2)"; castctl user add ann:x; castctl put /app/x RIGHT`)
 	s.stopWriting = c.Members[1].KeepWriting(t, 1, 10, 50*time.Millisecond)
@@ -72,7 +72,8 @@ func TestMemberMovesFromEtcdAndBack(t *testing.T) {
 	s.shell.Follow(t, backup, check)
 	m1.Stop(t)
 	stopCastd := s.shell.FollowStart(t, startCastd)
-	s.shell.WaitFor(t, fmt.Sprintf("castctl move-leader %x", s.Members[2].ID(t)))
+	// The page shows m3 as the leader. Each attempt moves the leadership, since a busy machine can cause an election.
+	top.Commands = fmt.Sprintf("castctl move-leader %x\n", s.Members[2].ID(t)) + top.Commands
 	s.shell.FollowCheck(t, top)
 	harness.Equal(t, "keys in castd", s.keysAt(m1), want)
 
@@ -84,7 +85,7 @@ func TestMemberMovesFromEtcdAndBack(t *testing.T) {
 	harness.Equal(t, "keys in etcd", s.keysAt(m1), want)
 }
 
-func TestClusterOfCastdMovesToTheEtcdBeforeWithoutAnOutage(t *testing.T) {
+func TestDowngradedClusterMovesToEtcd36MemberByMember(t *testing.T) {
 	s := start(t, castd())
 	want := s.keysAt(s.Members[0])
 	s.shell.WaitFor(t, "castctl downgrade enable 3.6")
@@ -210,7 +211,7 @@ func TestLostClusterReturnsFromItsBackup(t *testing.T) {
 
 func TestMemberGetsTLSAndUsers(t *testing.T) {
 	t.Parallel()
-	client, peer, shell := harness.FreeAddr(), harness.FreeAddr(), harness.NewShell(t, patience, "ETCD_BCRYPT_COST=4")
+	client, peer, shell := harness.FreeAddr(), harness.FreeAddr(), harness.NewShell(t, longTimeout, "ETCD_BCRYPT_COST=4")
 	repository, err := filepath.Abs("../../..")
 	harness.Fatal(t, err)
 	tls := harness.Guide(t, "docs/SECURITY.md", "Set up TLS", "scripts/", repository+"/scripts/", "/var/lib/castd", "data",
