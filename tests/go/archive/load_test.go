@@ -51,7 +51,7 @@ func TestRestoresEqualTheSourceAfterKills(t *testing.T) {
 	for _, server := range []string{"castd", "3.5", "3.7"} {
 		t.Run(server, func(t *testing.T) {
 			t.Parallel()
-			f := newFixture(t, harness.StartClusterOf(t, program(t, server), 3, "--bcrypt-cost=4"))
+			f := newFixture(t, harness.StartClusterOf(t, program(t, server), 3))
 			f.enableAuth()
 			if server == "castd" {
 				f.useS3()

@@ -144,7 +144,7 @@ func TestJWTsOfEveryAlgorithmAreExchangedWithEtcd(t *testing.T) {
 		t.Run(method, func(t *testing.T) {
 			t.Parallel()
 			key := newJWTKey(method)
-			flags := []string{jwtFlag(t, method, key.private, key.public), "--bcrypt-cost=4"}
+			flags := []string{jwtFlag(t, method, key.private, key.public)}
 			servers := map[string]*harness.Server{"etcd": harness.StartReference(t, flags...), "castd": harness.StartAlone(t, flags...)}
 			valid := map[string]string{"the test": signToken(method, method, key.signer, rootClaims(""))}
 			for name, s := range servers {

@@ -22,17 +22,14 @@ func TestAuthOutputOfEtcdctl37EqualsThatOfEtcd(t *testing.T) {
 	compareAuth(t, findVersion(t, "3.7", ctl37Env, "etcdctl", "version"))
 }
 
-// etcdctl gives a login 2 s, which a busy machine can exceed at the default cost.
-const quickLogins = "--bcrypt-cost=4"
-
 func compareAuth(t *testing.T, etcdctl string) {
 	t.Helper()
 	steps, err := parse(authStepsText)
 	harness.Fatal(t, err)
-	reference := harness.StartReference(t, quickLogins)
+	reference := harness.StartReference(t)
 	theirs, want := runAll(t, etcdctl, reference, steps)
 	reference.Kill(t)
-	server := harness.StartAt(t, reference, quickLogins)
+	server := harness.StartAt(t, reference)
 	ours, got := runAll(t, etcdctl, server, steps)
 	comparison{t, "steps_auth.txt", steps, false}.check(ours, got, theirs, want)
 }

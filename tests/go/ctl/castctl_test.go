@@ -33,11 +33,11 @@ func TestOutputOfCastctlEqualsThatOfEtcdctl37(t *testing.T) {
 	for file, text := range map[string]string{"steps.txt": stepsText, "steps_auth.txt": authStepsText} {
 		steps, err := parse(text)
 		harness.Fatal(t, err)
-		reference := harness.StartAlone(t, quickLogins)
+		reference := harness.StartAlone(t)
 		theirs, want := runAll(t, etcdctl, reference, steps)
 		theirs.cluster = true // for the rules about the tables and the log of 3.7
 		reference.Kill(t)
-		ours, got := runAll(t, castctl, harness.StartAt(t, reference, quickLogins), steps)
+		ours, got := runAll(t, castctl, harness.StartAt(t, reference), steps)
 		ours.cluster = true
 		for i, s := range steps {
 			if ownOutput[s.name] != "" {

@@ -10,7 +10,7 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 )
 
-var logEverything = []string{"--warning-unary-request-duration=1ns", "--warning-apply-duration=1ns", "--bcrypt-cost=4"}
+var logEverything = []string{"--warning-unary-request-duration=1ns", "--warning-apply-duration=1ns"}
 
 func TestSlowRequestsHaveTheFieldsOfEtcd(t *testing.T) {
 	t.Parallel()

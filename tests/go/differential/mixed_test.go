@@ -50,7 +50,7 @@ func TestGeneratedRequestsKeepAMixedClusterEqual(t *testing.T) {
 }
 
 func runMixed(t *testing.T, version string, random *rand.Rand) {
-	c := harness.StartEtcds(t, version, 2, fmt.Sprint("--max-request-bytes=", requestBytes), "--bcrypt-cost=4")
+	c := harness.StartEtcds(t, version, 2, fmt.Sprint("--max-request-bytes=", requestBytes))
 	c.Members[0].SwapToCastd(t)
 	c.MakeLeader(t, harness.Pick(random, c.Members...))
 	ours, etcd := &member{Server: c.Members[0], revision: 1}, &member{Server: c.Members[1], revision: 1}

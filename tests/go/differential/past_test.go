@@ -36,7 +36,7 @@ type history struct {
 
 func (h *history) flags(release string) []string {
 	flags := []string{fmt.Sprint("--max-request-bytes=", requestBytes), fmt.Sprint("--snapshot-count=", h.snapshotCount),
-		"--bcrypt-cost=4", "--strict-reconfig-check=false", "--heartbeat-interval=50"}
+		"--strict-reconfig-check=false", "--heartbeat-interval=50"}
 	switch {
 	case release == "3.5":
 		flags = append(flags, "--experimental-snapshot-catchup-entries=5")

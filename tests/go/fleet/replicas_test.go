@@ -22,7 +22,7 @@ func TestMain(m *testing.M) { harness.Main(m) }
 
 func startWithReplica(t *testing.T, voters int, flags ...string) (*harness.Cluster, *harness.Server) {
 	t.Parallel()
-	c := harness.StartCluster(t, voters, "--max-learners=2", "--bcrypt-cost=4", "--snapshot-catchup-entries=10", "--snapshot-count=10")
+	c := harness.StartCluster(t, voters, "--max-learners=2", "--snapshot-catchup-entries=10", "--snapshot-count=10")
 	return c, c.Grow(t, 1, append(flags, serves)...)[0]
 }
 

@@ -24,6 +24,8 @@ const (
 	users       = 20
 	leaseTTL    = 30 * time.Second
 	restartTime = 120 * time.Second
+	// defaultCost makes logins as slow as in production.
+	defaultCost = "--bcrypt-cost=10"
 )
 
 // startWithUsers starts a member with TLS, and returns the settings of a client for each user.
@@ -149,7 +151,7 @@ func TestFleetKeepsItsWatchesAndLeasesAcrossARestart(t *testing.T) {
 }
 
 func TestRefusedLoginDoesNotEndAWatch(t *testing.T) {
-	s, ctx := harness.StartAlone(t), harness.Context(t, limit)
+	s, ctx := harness.StartAlone(t, defaultCost), harness.Context(t, limit)
 	s.EnableAuth(t)
 	guessing, stop := context.WithCancel(ctx)
 	auth, failures := pb.NewAuthClient(s.Conn(t)), make(chan error, 1000)
@@ -202,7 +204,7 @@ func TestProxiesRaiseTheirLimitOfOpenFiles(t *testing.T) {
 func BenchmarkRestart(b *testing.B) {
 	for _, proof := range []string{"passwords", "certificates"} {
 		b.Run(proof, func(b *testing.B) {
-			s, f, took := restartUnder(b, *fleetSize, proof == "certificates")
+			s, f, took := restartUnder(b, *fleetSize, proof == "certificates", defaultCost)
 			b.ReportMetric(0, "ns/op")
 			b.ReportMetric(took.Seconds(), "s")
 			b.ReportMetric(float64(f.served.Load()), "served")

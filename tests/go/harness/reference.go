@@ -6,8 +6,8 @@ import (
 	"testing"
 )
 
-// FastFlags make a single member start, and users log in, quickly.
-var FastFlags = []string{"--heartbeat-interval=10", "--election-timeout=100", "--bcrypt-cost=4"}
+// FastFlags make a single member start quickly.
+var FastFlags = []string{"--heartbeat-interval=10", "--election-timeout=100"}
 
 // Etcd returns the path of the reference etcd with a version such as 3.5.
 func Etcd(t testing.TB, version string) string {

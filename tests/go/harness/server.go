@@ -312,6 +312,8 @@ func (s *Server) Flags() []string {
 		"--initial-advertise-peer-urls=" + s.PeerURL(),
 		"--logger=zap",
 		"--log-level=info",
+		// On a busy machine, a hash at the default cost takes seconds.
+		"--bcrypt-cost=4",
 	}
 	return slices.Concat(s.joinWords, args, security().flags, s.bootstrapFlags, s.extraFlags)
 }

@@ -153,7 +153,7 @@ func TestClientThatWaitsForAJoiningMemberIsServed(t *testing.T) {
 // A follower of this release cannot forward a promotion that needs a user.
 func TestPromotionReachesADistantEtcdLeader(t *testing.T) {
 	t.Parallel()
-	c := harness.StartEtcds(t, "3.5.21", 2, "--bcrypt-cost=4", "--strict-reconfig-check=false")
+	c := harness.StartEtcds(t, "3.5.21", 2, "--strict-reconfig-check=false")
 	leader, follower := c.Leader(t), c.Followers(t)[0]
 	leader.EnableAuth(t)
 	distant := harness.StartProxy(t, leader)

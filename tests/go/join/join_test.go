@@ -120,7 +120,7 @@ func TestTwoMembersJoinAndReturnTogether(t *testing.T) {
 }
 
 func TestCredentialsAreNeededOnlyWithoutData(t *testing.T) {
-	c, _ := start(t, 3, "--bcrypt-cost=4")
+	c, _ := start(t, 3)
 	c.Members[0].EnableAuth(t)
 	c.KillAll(t)
 	for _, s := range c.Members {

@@ -15,7 +15,7 @@ import (
 // its connection with more writes than a connection may have in progress.
 func TestRenewedLeaseOutlivesAQueueOfSlowWrites(t *testing.T) {
 	const ttl, writers, queue = 4, 400, 4 * time.Second
-	s := harness.StartAlone(t, "--bcrypt-cost=4")
+	s := harness.StartAlone(t)
 	root, call := s.SingleClient(t), harness.Context(t, 5*time.Minute)
 	must := func(_ any, err error) { t.Helper(); harness.Fatal(t, err) }
 	must(root.RoleAdd(call, "app"))

@@ -36,7 +36,7 @@ func addLearner(t *testing.T, client *clientv3.Client, url string) {
 
 func TestWatchesWithLoginsOutlastALaggingReplica(t *testing.T) {
 	t.Parallel()
-	n, leader, replica := startWithFarReplica(t, "--bcrypt-cost=4")
+	n, leader, replica := startWithFarReplica(t)
 	put(t, leader, "key", 1)
 	leader.EnableAuth(t)
 	replica.WaitReady(t)
@@ -85,7 +85,7 @@ func TestDistantReplicaOfASmallLeaderLosesNoEntries(t *testing.T) {
 
 func TestSnapshotEndsTokensOnlyAfterAChangeOfTheirUser(t *testing.T) {
 	t.Parallel()
-	n, leader, replica := startWithFarReplica(t, "--bcrypt-cost=4", "--snapshot-catchup-entries=10", "--snapshot-count=10")
+	n, leader, replica := startWithFarReplica(t, "--snapshot-catchup-entries=10", "--snapshot-count=10")
 	leader.EnableAuth(t)
 	writer, reader, ctx := leader.ClientAs(t, "root"), replica.ClientAs(t, "root"), harness.Context(t, 3*time.Minute)
 	// Later watches use this stream and its token.

@@ -58,7 +58,7 @@ func TestProfilesPassAndLeaveNothing(t *testing.T) {
 				}
 			}
 		}
-	}, "--bcrypt-cost=4")
+	})
 }
 
 func TestInterruptedRunReportsAndCleansUp(t *testing.T) {
@@ -193,7 +193,7 @@ func TestRunThatCouldNotCleanUpOrStayBelowQuotaWritesNothing(t *testing.T) {
 
 func TestCheckLogsInBeforeTheWindow(t *testing.T) {
 	t.Parallel()
-	s := harness.StartAlone(t, "--bcrypt-cost=4")
+	s := harness.StartAlone(t)
 	restrict(t, s)
 	var logins atomic.Int64
 	counted := startRelay(t, s, func(method string, response proto.Message) proto.Message {

@@ -32,7 +32,7 @@ type site struct {
 // start returns three members with history, a compaction, a lease and a user, and a client that keeps writing at m2.
 func start(t *testing.T, program string, flags ...string) *site {
 	t.Parallel()
-	c := harness.StartClusterOf(t, program, 3, append(flags, "--bcrypt-cost=4")...)
+	c := harness.StartClusterOf(t, program, 3, flags...)
 	c.Members[0].WaitForOwnVersion(t, time.Minute)
 	s := &site{Cluster: c, t: t, shell: c.Shell(t, longTimeout)}
 	s.shell.Run(t, `for i in {1..20}; do castctl put /app/$((i % 8)) $i; done; castctl del /app/0; castctl compact 10

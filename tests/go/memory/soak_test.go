@@ -60,7 +60,7 @@ func TestResourcesLevelOffUnderChurn(t *testing.T) {
 	if harness.IsFull() {
 		length = 10 * time.Minute
 	}
-	s := harness.StartAlone(t, "--bcrypt-cost=4")
+	s := harness.StartAlone(t)
 	s.EnableAuth(t)
 	root := s.ClientAs(t, "root")
 	ctx, round, found := harness.Context(t, 2*length+5*time.Minute), 0, map[string][]int64{}

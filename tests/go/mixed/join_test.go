@@ -58,7 +58,7 @@ func join(t *testing.T, c *harness.Cluster, binary string) *harness.Server {
 // shortLog has the flags with which a member keeps few entries for its followers.
 func shortLog(version string) []string {
 	prefix := map[string]string{"3.5": "experimental-"}[version]
-	return []string{"--snapshot-count=10", "--" + prefix + "snapshot-catchup-entries=5", "--strict-reconfig-check=false", "--bcrypt-cost=4"}
+	return []string{"--snapshot-count=10", "--" + prefix + "snapshot-catchup-entries=5", "--strict-reconfig-check=false"}
 }
 
 // write makes more entries than a short log keeps, with history, a compaction and a lease.
@@ -77,7 +77,7 @@ func write(t *testing.T, s *harness.Server, count, valueBytes int) {
 
 func TestCastdJoinsWithTheWholeLogOfEtcd(t *testing.T) {
 	eachVersion(t, func(t *testing.T, version string) {
-		c := harness.StartEtcds(t, version, 1, "--strict-reconfig-check=false", "--bcrypt-cost=4")
+		c := harness.StartEtcds(t, version, 1, "--strict-reconfig-check=false")
 		enableAuth(t, c.Members[0])
 		// Several messages of the log come before the entry that adds the leader.
 		write(t, c.Members[0], 20, 200_000)

@@ -104,7 +104,7 @@ func TestRestoredKubernetesClusterMovesToCastdAndBack(t *testing.T) {
 
 func TestOnlyRequestsThatAnOlderReleaseDecidesDifferentlyAreRefused(t *testing.T) {
 	eachOlderRelease(t, func(t *testing.T, release string) {
-		c := harness.StartEtcds(t, release, 3, "--strict-reconfig-check=false", "--bcrypt-cost=4")
+		c := harness.StartEtcds(t, release, 3, "--strict-reconfig-check=false")
 		ours, etcd := c.Members[0], c.Members[1]
 		ours.SwapToCastd(t)
 		client := ours.SingleClient(t)
@@ -153,7 +153,7 @@ func TestOnlyRequestsThatAnOlderReleaseDecidesDifferentlyAreRefused(t *testing.T
 
 func TestLargeRoleIsNamedWithCommandsThatMakeItSafe(t *testing.T) {
 	t.Parallel()
-	c := harness.StartEtcds(t, "3.7", 3, "--bcrypt-cost=4")
+	c := harness.StartEtcds(t, "3.7", 3)
 	ours, etcd := c.Members[0], c.Members[1]
 	ours.SwapToCastd(t)
 	enableAuth(t, etcd)

@@ -18,7 +18,7 @@ import (
 
 func TestLeasesAndTokensWorkThroughEachProgram(t *testing.T) {
 	eachVersion(t, func(t *testing.T, version string) {
-		c := harness.StartEtcds(t, version, 3, "--bcrypt-cost=4")
+		c := harness.StartEtcds(t, version, 3)
 		ours, etcd := c.Members[0], c.Members[1]
 		enableAuth(t, etcd)
 		ours.SwapToCastd(t)

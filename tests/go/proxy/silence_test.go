@@ -62,7 +62,7 @@ func nextResponse(t *testing.T, responses clientv3.WatchChan) clientv3.WatchResp
 func TestWatchersGetEveryEventOrAnErrorAfterFaults(t *testing.T) {
 	t.Parallel()
 	harness.EachSeed(t, 5, func(t *testing.T, random *rand.Rand) {
-		member := harness.StartAlone(t, "--bcrypt-cost=4")
+		member := harness.StartAlone(t)
 		link := harness.StartProxy(t, member)
 		if !member.IsCastd() {
 			t.Skip("etcd's proxy promises less")

@@ -103,7 +103,7 @@ func measureShape(b *testing.B, shape shape) []cell {
 	cells := make([]cell, len(operations))
 	for size, n := range []int{shape.n, 10 * shape.n} {
 		var stores [2]*store
-		flags := []string{"--bcrypt-cost=4", "--max-txn-ops=1000", "--max-request-bytes=4000000"}
+		flags := []string{"--max-txn-ops=1000", "--max-request-bytes=4000000"}
 		for at, server := range []*harness.Server{harness.StartAlone(b, flags...), harness.StartReference(b, flags...)} {
 			stores[at] = &store{TB: b, Server: server, ctx: harness.Context(b, time.Hour), shape: shape, n: n}
 			stores[at].connect("")
