@@ -32,6 +32,10 @@ type Fronts struct {
 	// Host is a local address, as a URL has it.
 	Host  string
 	IsTLS bool
+	// AcceptsLargeBodies lifts nginx's limit of 1 MB.
+	AcceptsLargeBodies bool
+	// LastStartsLate keeps the last member out of the first election, and makes the first member the leader.
+	LastStartsLate bool
 	// Each has a front for each member, in the order in which the members are prepared.
 	Each []Front
 	// Relays gets the proxies of the fronts other than Nginx.
@@ -54,7 +58,14 @@ func StartBehind(t testing.TB, path string, size int, fronts *Fronts, flags ...s
 	for _, s := range c.Members {
 		s.setInitialCluster("new", c.Members...)
 	}
-	c.StartAll(t)
+	if fronts.LastStartsLate {
+		early := &Cluster{Members: c.Members[:size-1]}
+		early.StartAll(t)
+		early.MakeLeader(t, c.Members[0])
+		c.Members[size-1].Restart(t)
+	} else {
+		c.StartAll(t)
+	}
 	return c
 }
 
@@ -70,7 +81,7 @@ func (f *Fronts) start(t testing.TB, s *Server) {
 	Fatal(t, err)
 	s.listenPeerURL, s.frontURL = scheme+"://"+s.PeerAddr, scheme+"://"+f.Host+":"+port
 	if front == Nginx {
-		startNginx(t, port, s.listenPeerURL, f.IsTLS)
+		f.startNginx(t, port, s.listenPeerURL)
 		return
 	}
 	relay := startProxyAt(t, ":"+port, s.PeerAddr)
@@ -90,17 +101,20 @@ http {
   client_body_temp_path body; proxy_temp_path proxy; fastcgi_temp_path fastcgi; uwsgi_temp_path uwsgi; scgi_temp_path scgi;
   server {
     listen [::]:%s ipv6only=off %s;
-    location / { proxy_pass %s; proxy_http_version 1.1; proxy_buffering off; }
+    location / { proxy_pass %s; proxy_http_version 1.1; proxy_buffering off; client_max_body_size %s; }
   }
 }`
 
-func startNginx(t testing.TB, port, upstream string, isTLS bool) {
+func (f *Fronts) startNginx(t testing.TB, port, upstream string) {
 	t.Helper()
 	if os.Getenv(NginxEnv) == "" {
 		t.Skipf("%s is not set", NginxEnv)
 	}
-	dir, tls := t.TempDir(), ""
-	if isTLS {
+	dir, tls, bodyLimit := t.TempDir(), "", "1m"
+	if f.AcceptsLargeBodies {
+		bodyLimit = "0"
+	}
+	if f.IsTLS {
 		authority, err := NewAuthority(dir)
 		Fatal(t, err)
 		issued, err := authority.Issue("nginx", nil)
@@ -108,7 +122,7 @@ func startNginx(t testing.TB, port, upstream string, isTLS bool) {
 		tls = fmt.Sprintf("ssl; ssl_protocols TLSv1.2 TLSv1.3; ssl_certificate %q; ssl_certificate_key %q", issued.CertFile, issued.KeyFile)
 	}
 	config := filepath.Join(dir, "nginx.conf")
-	Fatal(t, os.WriteFile(config, fmt.Appendf(nil, nginxConfig, port, tls, upstream), 0o600))
+	Fatal(t, os.WriteFile(config, fmt.Appendf(nil, nginxConfig, port, tls, upstream, bodyLimit), 0o600))
 	nginx := exec.Command(os.Getenv(NginxEnv), "-p", dir, "-e", "error.log", "-c", config)
 	nginx.SysProcAttr = &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL}
 	Fatal(t, startOnLockedThread(nginx))

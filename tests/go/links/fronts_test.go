@@ -84,6 +84,13 @@ func TestGeneratedFrontsCarryCastdWhereTheyCarryEtcd(t *testing.T) {
 					fronts := drawn
 					t.Logf("%+v", fronts)
 					flags := []string{"--strict-reconfig-check=false"}
+					if program == "etcd" {
+						// A new etcd needs a snapshot only once the leader has taken one, and gets it in a single body.
+						flags = append(flags, "--snapshot-count=5")
+						fronts.AcceptsLargeBodies = true
+						// As the leader, an etcd behind the closing front would post each message, and fall behind on a busy machine.
+						fronts.LastStartsLate = name == "mixed"
+					}
 					if name == "mixed" {
 						// Only the first member can exchange large messages with all others, so it must go on leading.
 						flags = append(flags, "--election-timeout=3000")
