@@ -13,7 +13,9 @@ use crate::archive::MARK_DISTANCE_MAX;
 use crate::cluster::watch_request;
 use crate::name::Object;
 use crate::snapshot::compact_revision;
-use crate::{Archive, Chain, Cluster, Error, KeyRange, Observer, Point, State, Target, Timestamp};
+use crate::{
+    Archive, Chain, ChainId, Cluster, Error, KeyRange, Observer, Point, State, Target, Timestamp,
+};
 
 /// A watch is asked for its progress after this silence.
 const SILENCE: Duration = Duration::from_millis(300);
@@ -270,7 +272,7 @@ impl Archive<'_> {
     /// Also returns the revision of that base.
     ///
     /// # Errors
-    /// If the bucket cannot be read, or a temporary file cannot be written.
+    /// If chains differ at that revision, the bucket cannot be read, or a temporary file cannot be written.
     pub async fn state_before_chain(
         &mut self,
         range: &KeyRange,
@@ -284,16 +286,46 @@ impl Archive<'_> {
         }
     }
 
+    /// After a restore without a bump, chains have different keys at one revision. So this reads the first base of
+    /// each later chain, even if another chain covers the revision.
     async fn state_in_next_base(
         &self,
         range: &KeyRange,
         revision: i64,
     ) -> Result<Option<(State, i64)>, Error> {
-        let later = self.chains().iter().filter(|chain| chain.end.revision >= revision);
-        let first = later.flat_map(|chain| &chain.bases).min_by_key(|base| base.name.to.revision);
-        let Some(&base) = first.filter(|base| base.name.to.revision > revision) else {
-            return Ok(None);
-        };
+        let mut found: Vec<(ChainId, Point, State)> = Vec::new();
+        let mut is_covered = false;
+        for chain in self.chains().iter().filter(|chain| chain.end.revision >= revision) {
+            let Some(&base) = chain.bases.first() else { continue };
+            if base.name.to.revision <= revision {
+                is_covered = true;
+            } else if let Some(state) = self.state_in_base(base, range, revision).await? {
+                found.push((chain.id, base.name.to, state));
+            }
+        }
+        let target = Target::Revision(revision);
+        if is_covered && !found.is_empty() {
+            let (replay, chain, point) =
+                self.try_rebuild(range, target, &std::env::temp_dir()).await?;
+            found.insert(0, (chain, point, replay.state));
+        }
+        for [(.., state), (.., other)] in found.array_windows() {
+            if state.diff(other).next().transpose()?.is_some() {
+                let chains = found.iter().map(|(chain, point, _)| (*chain, *point)).collect();
+                return Err(Error::Ambiguous { target, chains });
+            }
+        }
+        let next = found.into_iter().min_by_key(|(_, point, _)| point.revision);
+        Ok(next.filter(|_| !is_covered).map(|(_, point, state)| (state, point.revision)))
+    }
+
+    /// `None` if the revision was compacted before the base was taken.
+    async fn state_in_base(
+        &self,
+        base: Object,
+        range: &KeyRange,
+        revision: i64,
+    ) -> Result<Option<State>, Error> {
         let mut state = State::new(revision, &std::env::temp_dir())?;
         let reading = self.visit_base(base, |Change { pair, .. }| {
             let is_wanted = pair.mod_revision <= revision && range.contains(&pair.key);
@@ -301,7 +333,7 @@ impl Archive<'_> {
         });
         let compacted = reading.await?;
         state.flush()?;
-        Ok((compacted <= revision).then_some((state, base.name.to.revision)))
+        Ok((compacted <= revision).then_some(state))
     }
 
     /// Calls `visit` with each change that the cluster had not compacted at the time of a base. Returns the revision of that

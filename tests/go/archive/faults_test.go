@@ -367,3 +367,31 @@ rollback k --to-time 1m | needs --archive`) {
 	f.fails("castctl archive status s3://backups", "AWS_ACCESS_KEY_ID")
 	harness.Equal(t, "h", f.run("castctl h get"), f.run("castctl help get"))
 }
+
+func TestHistoryWithinABaseIsComparedWithOtherChains(t *testing.T) {
+	f := single(t, "castd")
+	f.put("k", "common")
+	f.run("castctl snapshot save backup.db")
+	// The old chain has revision 3 within its base, and revision 5 in a segment. The new chain has both within its base.
+	f.put("k", "old3")
+	f.put("k", "old4")
+	a := f.startArchiver("")
+	a.waitFor("revision", f.put("k", "old5"))
+	a.stop()
+	f.replaceCluster()
+	for _, value := range []string{"new3", "new4", "new5", "new6"} {
+		f.put("k", value)
+	}
+	f.startArchiver("")
+	f.waitUntilArchived()
+	chains := f.chains()
+	rollback := "castctl rollback k --archive $URL --overwrite --apply --to-rev "
+	for _, revision := range []string{"3", "5"} {
+		f.fails(rollback+revision, "--chain.*"+chains[0].ID+".*"+chains[1].ID)
+		f.fails("castctl diff k --archive $URL --to-rev 6 --rev "+revision, "several histories")
+		f.run("%s --chain %s", rollback+revision, chains[1].ID)
+		harness.Equal(t, "chosen history", f.run("castctl get k --print-value-only"), "new"+revision+"\n")
+	}
+	f.run("%s2", rollback)
+	harness.Equal(t, "shared history", f.run("castctl get k --print-value-only"), "common\n")
+}
