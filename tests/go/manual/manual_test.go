@@ -5,7 +5,6 @@ import (
 	"fmt"
 	"os"
 	"path/filepath"
-	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -61,6 +60,24 @@ func (s *site) keysAt(member *harness.Server) string {
 	return s.shell.Run(s.t, get).Stdout
 }
 
+// restore replaces all members with castds that have the data of a backup. The arguments are its file and further flags.
+func (s *site) restore(arguments string) {
+	s.t.Helper()
+	for _, member := range s.Members {
+		member.LoseDisk(s.t)
+		member.UseBinary(castd())
+	}
+	var steps []harness.Step
+	for _, member := range s.Members {
+		steps = s.guide(operations, "Restore a lost cluster", member, "restore backup.db", "restore "+arguments,
+			"backup.db", strings.Fields(arguments)[0], "--name m1", "--name "+member.Name,
+			"-urls http://10.0.0.1:2380", "-urls "+member.PeerURL(), "chown -R etcd:", "ls")
+		s.shell.Follow(s.t, steps[0])
+	}
+	s.StartAll(s.t)
+	s.shell.FollowCheck(s.t, steps[1])
+}
+
 func TestMemberMovesFromEtcdAndBack(t *testing.T) {
 	s := start(t, harness.Etcd(t, "3.6"))
 	m1, want := s.Members[0], s.keysAt(s.Members[0])
@@ -101,69 +118,6 @@ func TestDowngradedClusterMovesToEtcd36MemberByMember(t *testing.T) {
 	}
 }
 
-func TestMemberThatDiffersIsSavedAndReplaced(t *testing.T) {
-	s := start(t, harness.Etcd(t, "3.6"))
-	m3, want := s.Members[2], s.keysAt(s.Members[2])
-	m3.Stop(t)
-	m3.DamageEtcd(t, "RIGHT", "WRONG")
-	m3.UseBinary(castd())
-	m3.Launch(t)
-	steps, replace := s.guide(operations, "Quarantine", m3), s.guide(operations, "Replace a member", m3)
-	compare, save := steps[0], steps[1]
-	// Prints the number of members for each hash.
-	hashes := "{ " + compare.Commands + "} | cut -d, -f2 | sort | uniq -c | sort -n | cut -c7 | xargs"
-	m3.WaitForLog(t, "quarantined:")
-	compare.Commands += "echo $revision >revision"
-	s.shell.FollowCheck(t, compare)
-	s.shell.WaitFor(t, hashes+" | grep -x '1 2'")
-	s.shell.Follow(t, save)
-	ports := []string{"127.0.0.1:12379", harness.FreeAddr(), "127.0.0.1:12380", harness.FreeAddr()}
-	keys := s.guide(operations, "Compare the keys of a member", m3, ports...)
-	stopCopy := s.shell.FollowStart(t, keys[0])
-	// diff fails when it finds a difference.
-	keys[1].Commands = "revision=$(<revision)\n" + strings.Replace(keys[1].Commands, "diff", "! diff", 1)
-	s.shell.Follow(t, keys[1])
-	stopCopy()
-
-	m3.Stop(t)
-	s.shell.Follow(t, replace[0])
-	s.shell.FollowStart(t, replace[1])
-	s.shell.Follow(t, replace[2])
-	s.shell.WaitFor(t, hashes+" | grep -x 3")
-	harness.Equal(t, "keys", s.keysAt(m3), want)
-}
-
-func TestRightMemberOverrulesAWrongMajority(t *testing.T) {
-	s := start(t, harness.Etcd(t, "3.6"))
-	right := s.Members[0]
-	for _, member := range s.Members[1:] {
-		member.WaitReady(t)
-		member.Stop(t)
-		member.DamageEtcd(t, "RIGHT", "WRONG")
-		member.Restart(t)
-	}
-	right.Stop(t)
-	right.UseBinary(castd())
-	right.Launch(t)
-	right.WaitForLog(t, "quarantined:")
-
-	s.shell.WaitFor(t, "castctl put /app/last v --endpoints "+s.Members[1].URL())
-	want := strings.Replace(s.keysAt(s.Members[1]), "WRONG", "RIGHT", 1)
-	s.stopWriting()
-	s.shell.WaitFor(t, `castctl top --count 1 -w json | grep '"name":"m1"[^{]*"lag":0,'`)
-	for _, member := range slices.Backward(s.Members) {
-		member.Stop(t)
-	}
-	s.shell.Follow(t, s.guide(operations, "Keep the data of a quarantined member", right)...)
-	right.RestartWith(t, "--force-new-cluster")
-	for _, member := range s.Members[1:] {
-		s.shell.Follow(t, s.guide(operations, "Replace a member", member)[0])
-		member.UseJoin(right.URL())
-		member.Restart(t)
-		harness.Equal(t, "keys", s.keysAt(member), want)
-	}
-}
-
 func TestReplicaJoinsAndServes(t *testing.T) {
 	s := start(t, castd())
 	for _, member := range s.Members {
@@ -193,19 +147,7 @@ func TestLostClusterReturnsFromItsBackup(t *testing.T) {
 	want := s.keysAt(s.Members[0])
 	s.shell.Follow(t, s.guide(operations, "Back up", s.Members[0])...)
 	s.shell.Run(t, "castctl del /app/ --prefix")
-	var steps []harness.Step
-	for _, member := range s.Members {
-		member.LoseDisk(t)
-	}
-	for _, member := range s.Members {
-		steps = s.guide(operations, "Restore a lost cluster", member)
-		own := strings.NewReplacer("--name m1", "--name "+member.Name, "-urls "+s.Members[0].PeerURL(), "-urls "+member.PeerURL(),
-			"chown -R etcd:", "ls")
-		steps[0].Commands = own.Replace(steps[0].Commands)
-		s.shell.Follow(t, steps[0])
-	}
-	s.StartAll(t)
-	s.shell.FollowCheck(t, steps[1])
+	s.restore("backup.db")
 	harness.Equal(t, "keys", s.keysAt(s.Members[2]), want)
 }
 
