@@ -270,7 +270,7 @@ fn hint(status: &Status) -> Option<&'static str> {
         "etcdserver: user name is empty" => "log in with --user name:password",
         "etcdserver: mvcc: database space exceeded" => {
             "see what takes the space with 'top --view prefixes', and delete keys if needed. Then run \
-             'compaction', which discards the history, 'defrag' and 'alarm disarm'"
+             'compaction', which discards the history, 'defrag --cluster' and 'alarm disarm'"
         }
         "etcdserver: mvcc: required revision has been compacted" => {
             "the history before the last compaction is gone; leave out --rev to use the latest"
