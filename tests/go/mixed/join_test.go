@@ -42,7 +42,13 @@ func start(t *testing.T, c *harness.Cluster, s *harness.Server) {
 	t.Helper()
 	through := append(c.Followers(t), c.Leader(t))[0]
 	s.Launch(t)
-	waitForLog(t, s, "ready to serve client requests")
+	// Snapshots have a low priority, so a gigabyte takes minutes beside other suites.
+	harness.Eventually(t, 4*limit, s.Name+" has caught up", func() error {
+		if !strings.Contains(s.Log(t), "ready to serve client requests") {
+			return harness.ErrNotYet
+		}
+		return nil
+	})
 	id := s.ID(t)
 	harness.Eventually(t, limit, "the learner is promoted", func() error { return promote(t, through, "root", id) })
 	s.WaitReady(t)
