@@ -100,6 +100,8 @@ func TestFloodOfResetsNeedsLittleMemoryInProxyWithOneThread(t *testing.T) {
 	t.Setenv("TOKIO_WORKER_THREADS", "1")
 	proxy := harness.StartServerProxy(t, "grpc-proxy", "--endpoints="+start(t).Addr)
 	c, before := connect(t, proxy), proxy.PeakMemory(t)
+	// A debug build needs more than a minute for these calls on a slow and busy machine.
+	harness.Fatal(t, c.conn.SetDeadline(time.Now().Add(5*testTimeout)))
 	for range 120_000 {
 		cancelCall(c)
 	}
