@@ -25,6 +25,9 @@ const VALID: &str = "responses are valid";
 const EARLY: &str = "a write that fails early is not applied later";
 const CONFIGURATION: &str = "raft's configuration matches the members";
 
+/// A stale read of a past revision is refused as a future revision, which is no valid response.
+const STALE_READ: &[&str] = &[REAL_TIME, LINEAR, VALID];
+
 /// A fault, the profile and the highest number of seeds that find it, and the promises that it
 /// may break.
 type Case = (InjectedFault, Profile, u64, &'static [&'static str]);
@@ -44,9 +47,9 @@ const CASES: &[Case] = &[
         &[UP, RESTART, AGREE, STORED, ONE_LEADER],
     ),
     (InjectedFault::HardStateNotWritten, Profile::Wild, 100, &[ONE_LEADER]),
-    (InjectedFault::ReadContextReused, Profile::Wild, 800, &[REAL_TIME, LINEAR]),
-    (InjectedFault::ReadUnconfirmed, Profile::Wild, 800, &[REAL_TIME, LINEAR]),
-    (InjectedFault::ReadNotAwaited, Profile::Wild, 50, &[REAL_TIME, LINEAR]),
+    (InjectedFault::ReadContextReused, Profile::Wild, 800, STALE_READ),
+    (InjectedFault::ReadUnconfirmed, Profile::Wild, 800, STALE_READ),
+    (InjectedFault::ReadNotAwaited, Profile::Wild, 50, STALE_READ),
     (InjectedFault::AppliedOutOfOrder, Profile::Wild, 50, &[AGREE]),
     (InjectedFault::CheckpointAhead, Profile::Disk, 50, &[AGREE, RESTART]),
     (InjectedFault::SnapshotWithoutIndex, Profile::Wild, 50, &[RECOVERS, AGREE, RESTART]),
