@@ -76,9 +76,13 @@ fn full_store(report: &Report) -> Option<String> {
         text += &format!("; defrag would free {}", bytes(size - in_use));
     }
     if let Some(largest) = report.stored.iter().flatten().next() {
-        let (name, keys) = (prefix(&largest.prefix), largest.keys);
+        let name = prefix(&largest.prefix);
+        let keys = match largest.keys {
+            1 => "1 key".to_owned(),
+            count => format!("{count} keys"),
+        };
         let (all, history) = (bytes(largest.bytes), bytes(largest.history_bytes));
-        text += &format!("; {name} takes {all} with {keys} keys, of which {history} are history");
+        text += &format!("; {name} takes {all} with {keys}, of which {history} are history");
     }
     Some(text)
 }
