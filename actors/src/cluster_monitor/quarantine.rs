@@ -83,9 +83,8 @@ impl Quarantine {
             Self::Active => tracing::error!(
                 "quarantined: the data of this member differs from that of a majority, so it serves no \
                  keys. First save its data with 'castctl snapshot save': it may have the only copy of a key. \
-                 To replace member {id:x}: stop it, move its data and WAL directories away, and start it with \
-                 'castd join'. To keep its data instead: stop it, and run \
-                 'castutl lift-quarantine'"
+                 Restart no member, and follow 'Quarantine' in OPERATIONS.md: it shows which data is right, \
+                 before you replace member {id:x} with 'castd join'"
             ),
             Self::Undecided => tracing::error!(
                 "waiting for a majority: the data of this member differs from that of a peer, and it is \

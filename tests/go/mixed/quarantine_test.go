@@ -73,7 +73,8 @@ func TestMemberThatDiffersFromAMajorityServesNoKeys(t *testing.T) {
 	_, err = watch.Recv()
 	harness.WantError(t, err, codes.Unavailable, quarantined)
 	waitUntil(t, "an etcd leads", func() bool { return c.Leader(t) != ours })
-	wantText(t, ours.Log(t), "data differs from that of remote peer", fmt.Sprintf("replace member %x", ours.ID(t)), "castd join")
+	wantText(t, ours.Log(t), "data differs from that of remote peer", fmt.Sprintf("replace member %x", ours.ID(t)), "castd join",
+		"follow 'Quarantine' in OPERATIONS.md")
 	wantText(t, check(t, etcd, 1), "FAIL hashes", quarantined)
 	ctl(t, ours, 0, "endpoint hashkv")
 	wantText(t, ctl(t, ours, 0, "--endpoints "+etcd.URL()+" get damaged"), "RIGHT-VALUE")
