@@ -6,6 +6,7 @@ import (
 	"testing"
 
 	"castd.test/conformance/harness"
+	"go.etcd.io/etcd/client/v3/concurrency"
 )
 
 // quarantineM3 damages /app/x at some members, which run etcd, and then moves m3 to castd.
@@ -27,15 +28,37 @@ func (s *site) quarantineM3(damaged ...*harness.Server) *harness.Server {
 	return m3
 }
 
-// compareKeys checks that the comparison of quarantined.db with m1 prints these lines.
-func (s *site) compareKeys(lines string, replacements ...string) {
+// keyLine is a line of the comparison for a key without a lease.
+func keyLine(side, key, value string) string {
+	return fmt.Sprintf(`%s "Key" : %q "Value" : %q "Lease" : 0`+"\n", side, key, value)
+}
+
+var wrongMajority = keyLine("<", "/app/x", "RIGHT") + keyLine(">", "/app/x", "WRONG")
+
+// withoutMajorityRevision changes the comparison so that it reads the latest keys of the majority.
+var withoutMajorityRevision = []string{`$majority --rev "$revision"`, "$majority"}
+
+// compareKeys starts a copy of quarantined.db, and checks that its comparison with m1 prints these lines.
+// It returns the comparison, which can be repeated until the copy is stopped.
+func (s *site) compareKeys(lines string, replacements ...string) (comparison harness.Step, stopCopy func()) {
 	s.t.Helper()
 	// diff fails when it finds a difference.
-	own := []string{"127.0.0.1:12379", harness.FreeAddr(), "127.0.0.1:12380", harness.FreeAddr(), "diff --text", "! diff --text"}
+	own := []string{"127.0.0.1:12379", harness.FreeAddr(), "127.0.0.1:12380", harness.FreeAddr(), "diff copy", "! diff copy"}
 	steps := s.guide(operations, "Compare the keys of a member", s.Members[2], slices.Concat(own, replacements)...)
-	defer s.shell.FollowStart(s.t, steps[0])()
+	stopCopy = s.shell.FollowStart(s.t, steps[0])
 	steps[1].Output += lines
 	s.shell.FollowCheck(s.t, steps[1])
+	return steps[1], stopCopy
+}
+
+// replace follows the guide, and returns a function that stops the new member.
+func (s *site) replace(member *harness.Server) (stop func()) {
+	s.t.Helper()
+	steps := s.guide(operations, "Replace a member", member)
+	s.shell.Follow(s.t, steps[0])
+	stop = s.shell.FollowStart(s.t, steps[1])
+	s.shell.Follow(s.t, steps[2])
+	return stop
 }
 
 // waitForHashes waits until step 1 of the guide shows these numbers of members for each hash, in ascending order.
@@ -52,13 +75,10 @@ func TestMemberThatDiffersIsSavedAndReplaced(t *testing.T) {
 	m3 := s.quarantineM3(s.Members[2])
 	s.waitForHashes("1 2")
 	s.shell.Follow(t, s.guide(operations, "Quarantine", m3)[1])
-	s.compareKeys("-WRONG\n+RIGHT\n")
+	s.compareKeys(keyLine("<", "/app/x", "WRONG") + keyLine(">", "/app/x", "RIGHT"))
 
 	m3.Stop(t)
-	replace := s.guide(operations, "Replace a member", m3)
-	s.shell.Follow(t, replace[0])
-	s.shell.FollowStart(t, replace[1])
-	s.shell.Follow(t, replace[2])
+	s.replace(m3)
 	s.waitForHashes("3")
 	harness.Equal(t, "keys", s.keysAt(m3), want)
 }
@@ -74,7 +94,49 @@ func TestStoppedMemberIsSavedBeforeTheLeaderOverwritesIt(t *testing.T) {
 	s.shell.Follow(t, s.guide(operations, heading, m3)...)
 	m3.Launch(t)
 	m3.WaitForLog(t, "the quarantine has ended")
-	s.compareKeys("-RIGHT\n+WRONG\n")
+	s.compareKeys(wrongMajority)
+}
+
+func TestKeyWhoseLeaseExpiresInTheCopyIsNoDifference(t *testing.T) {
+	s := start(t, harness.Etcd(t, "3.6"))
+	m3 := s.quarantineM3(s.Members[:2]...)
+	s.stopWriting()
+	client := s.Members[0].SingleClient(t)
+	session, err := concurrency.NewSession(client, concurrency.WithTTL(10))
+	harness.Fatal(t, err)
+	s.shell.WaitFor(t, fmt.Sprintf("castctl put /lock held --lease %x", session.Lease()))
+	s.shell.WaitFor(t, `castctl top --count 1 -w json | grep '"name":"m3"[^{]*"lag":0,'`)
+	s.shell.Follow(t, s.guide(operations, "Quarantine", m3)[1])
+	comparison, _ := s.compareKeys(wrongMajority)
+	s.shell.WaitFor(t, comparison.Commands+"castctl --endpoints $copy get /lock -w fields | grep '^.Count. : 0'")
+	s.shell.Follow(t, comparison)
+	harness.Equal(t, "differing keys", s.shell.Try(t, "diff copy.txt majority.txt | grep -c Key").Stdout, "2\n")
+}
+
+func TestWrongMajorityIsRepairedAndTheMemberReplaced(t *testing.T) {
+	s := start(t, harness.Etcd(t, "3.5"))
+	m1, m3 := s.Members[0], s.quarantineM3(s.Members[:2]...)
+	s.shell.Follow(t, s.guide(operations, "Quarantine", m3)[1])
+	comparison, stopCopy := s.compareKeys(wrongMajority, withoutMajorityRevision...)
+	repair := s.guide(operations, "Repair keys at the majority", m3)[0]
+	repair.Commands = comparison.Commands + repair.Commands
+	s.shell.FollowCheck(t, repair)
+	stopCopy()
+	want := s.keysAt(m1)
+	harness.Matches(t, want, `"Key" : "/app/x"[^L]*"Value" : "RIGHT"\n`)
+
+	// etcd 3.5 still has its whole log, from which the new member rebuilds a history without the damage.
+	m3.Stop(t)
+	stop := s.replace(m3)
+	s.shell.WaitFor(t, "grep quarantined: server.log")
+	m1.Stop(t)
+	m1.UseBinary(castd())
+	m1.Restart(t)
+	s.shell.WaitFor(t, fmt.Sprintf("castctl move-leader %x", m1.ID(t)))
+	stop()
+	s.replace(m3)
+	s.waitForHashes("3")
+	harness.Equal(t, "keys", s.keysAt(m3), want)
 }
 
 func TestRightMemberOverrulesAWrongMajority(t *testing.T) {
@@ -87,10 +149,13 @@ func TestRightMemberOverrulesAWrongMajority(t *testing.T) {
 	s.shell.WaitFor(t, "castctl put /last v")
 	s.waitForHashes("1 2")
 	s.shell.WaitFor(t, `castctl top --count 1 -w json | grep '"name":"m3"[^{]*"lag":0,'`)
-	s.shell.Follow(t, s.guide(operations, "Keep the data of a quarantined member", m3)...)
-	s.compareKeys("-RIGHT\n+WRONG\n+/guarded\n+acknowledged\n", `--rev "$revision"`, "")
+	keep := s.guide(operations, "Keep the data of a quarantined member", m3)
+	s.shell.Follow(t, keep[0])
+	_, stopCopy := s.compareKeys(wrongMajority+keyLine(">", "/guarded", "acknowledged"), withoutMajorityRevision...)
+	stopCopy()
 
 	s.restore("quarantined.db --bump-revision 1000000000 --mark-compacted")
+	s.shell.Follow(t, keep[1])
 	for _, member := range s.Members {
 		harness.Equal(t, "keys", s.keysAt(member), want)
 	}
