@@ -311,8 +311,8 @@ impl Archive<'_> {
         }
         for [(.., state), (.., other)] in found.array_windows() {
             if state.diff(other).next().transpose()?.is_some() {
-                let chains = found.iter().map(|(chain, point, _)| (*chain, *point)).collect();
-                return Err(Error::Ambiguous { target, chains });
+                let chains = found.iter().map(|(id, point, _)| (*id, Point { revision, ..*point }));
+                return Err(Error::Ambiguous { target, chains: chains.collect() });
             }
         }
         let next = found.into_iter().min_by_key(|(_, point, _)| point.revision);

@@ -382,12 +382,16 @@ func TestHistoryWithinABaseIsComparedWithOtherChains(t *testing.T) {
 	for _, value := range []string{"new3", "new4", "new5", "new6"} {
 		f.put("k", value)
 	}
+	rollback := "castctl rollback k --archive $URL --overwrite --apply --to-rev "
+	// So far only the cluster has the new history.
+	for _, revision := range []string{"3", "5"} {
+		f.fails(rollback+revision, "the cluster has another history than the archive at revision "+revision)
+	}
 	f.startArchiver("")
 	f.waitUntilArchived()
 	chains := f.chains()
-	rollback := "castctl rollback k --archive $URL --overwrite --apply --to-rev "
 	for _, revision := range []string{"3", "5"} {
-		f.fails(rollback+revision, "--chain.*"+chains[0].ID+".*"+chains[1].ID)
+		f.fails(rollback+revision, "--chain.*"+chains[0].ID+".*"+chains[1].ID+": revision "+revision)
 		f.fails("castctl diff k --archive $URL --to-rev 6 --rev "+revision, "several histories")
 		f.run("%s --chain %s", rollback+revision, chains[1].ID)
 		harness.Equal(t, "chosen history", f.run("castctl get k --print-value-only"), "new"+revision+"\n")

@@ -1,6 +1,6 @@
 //! `rollback`: plans the way back to the keys of a revision or a time.
 
-use castd_archive::{Cluster, KeyRange, Observer, Plan, Scope, State, Target};
+use castd_archive::{Cluster, Error, KeyRange, Observer, Plan, Scope, State, Target};
 use castd_common::cli::Failure;
 use serde_json::json;
 
@@ -52,10 +52,14 @@ async fn read_past(
             cluster.state(range, revision, console).await.map_err(failure)
         }
         (target, Some(mut archive)) => {
-            let id = cluster.header(range).await.map_err(failure)?.cluster_id;
-            options.keys.source.check_cluster(&archive, id)?;
+            let header = cluster.header(range).await.map_err(failure)?;
+            options.keys.source.check_cluster(&archive, header.cluster_id)?;
             if let Target::Revision(revision) = target {
-                return Ok(archive.state_at(range, revision).await?);
+                let state = archive.state_at(range, revision).await?;
+                if options.keys.source.chain.is_none() && revision <= header.revision {
+                    check_same_history(cluster, console, range, &state).await.map_err(failure)?;
+                }
+                return Ok(state);
             }
             let (state, point) = archive.state(range, target).await?;
             if let Some(time) = options.to_time {
@@ -74,5 +78,22 @@ async fn read_past(
             }
             Ok(state)
         }
+    }
+}
+
+/// After a restore without a bump, the cluster has other keys at a revision than an archive that has ended.
+async fn check_same_history(
+    cluster: &Cluster,
+    console: &Console,
+    range: &KeyRange,
+    archived: &State,
+) -> Result<(), Error> {
+    let own = match cluster.state(range, archived.revision, console).await {
+        Err(Error::Compacted { .. }) => return Ok(()),
+        result => result?,
+    };
+    match own.diff(archived).next().transpose()? {
+        Some(_) => Err(Error::OtherHistory(archived.revision)),
+        None => Ok(()),
     }
 }
