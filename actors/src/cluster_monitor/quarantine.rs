@@ -89,8 +89,7 @@ impl Quarantine {
             Self::Undecided => tracing::error!(
                 "waiting for a majority: the data of this member differs from that of a peer, and it is \
                  unknown which is right. It serves no keys until a majority of the voters agree. Start the \
-                 members that are down. To serve this data anyway: stop this member, and run \
-                 'castutl lift-quarantine'"
+                 members that are down, and follow 'If no majority agrees' in OPERATIONS.md"
             ),
             Self::None | Self::Lifted => {
                 tracing::info!("the quarantine has ended: the data equals that of a majority");

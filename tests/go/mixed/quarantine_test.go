@@ -202,6 +202,7 @@ func startWaiting(t *testing.T) (wrong, right, lagging *harness.Server) {
 	}
 	waitForLog(t, wrong, "waiting for a majority")
 	waitForLog(t, right, "waiting for a majority")
+	wantText(t, right.Log(t), "follow 'If no majority agrees' in OPERATIONS.md")
 	return wrong, right, lagging
 }
 
