@@ -2,7 +2,6 @@ package manual
 
 import (
 	"fmt"
-	"slices"
 	"testing"
 
 	"castd.test/conformance/harness"
@@ -35,16 +34,13 @@ func keyLine(side, key, value string) string {
 
 var wrongMajority = keyLine("<", "/app/x", "RIGHT") + keyLine(">", "/app/x", "WRONG")
 
-// withoutMajorityRevision changes the comparison so that it reads the latest keys of the majority.
-var withoutMajorityRevision = []string{`$majority --rev "$revision"`, "$majority"}
-
 // compareKeys starts a copy of quarantined.db, and checks that its comparison with m1 prints these lines.
 // It returns the comparison, which can be repeated until the copy is stopped.
-func (s *site) compareKeys(lines string, replacements ...string) (comparison harness.Step, stopCopy func()) {
+func (s *site) compareKeys(lines string) (comparison harness.Step, stopCopy func()) {
 	s.t.Helper()
 	// diff fails when it finds a difference.
 	own := []string{"127.0.0.1:12379", harness.FreeAddr(), "127.0.0.1:12380", harness.FreeAddr(), "diff copy", "! diff copy"}
-	steps := s.guide(operations, "Compare the keys of a member", s.Members[2], slices.Concat(own, replacements)...)
+	steps := s.guide(operations, "Compare the keys of a member", s.Members[2], own...)
 	stopCopy = s.shell.FollowStart(s.t, steps[0])
 	steps[1].Output += lines
 	s.shell.FollowCheck(s.t, steps[1])
@@ -113,11 +109,21 @@ func TestKeyWhoseLeaseExpiresInTheCopyIsNoDifference(t *testing.T) {
 	harness.Equal(t, "differing keys", s.shell.Try(t, "diff copy.txt majority.txt | grep -c Key").Stdout, "2\n")
 }
 
+func TestComparisonShowsKeysThatOnlyTheMajorityHasDeleted(t *testing.T) {
+	s := start(t, harness.Etcd(t, "3.6"))
+	m3 := s.quarantineM3(s.Members[:2]...)
+	s.stopWriting()
+	// The deletion has a revision that m3 has not reached.
+	s.shell.WaitFor(t, `printf 'value("/app/x") = "WRONG"\n\ndel /app/1\n\n\n' | castctl txn --endpoints `+s.Members[0].URL())
+	s.shell.Follow(t, s.guide(operations, "Quarantine", m3)[1])
+	s.compareKeys(keyLine("<", "/app/1", "17") + wrongMajority)
+}
+
 func TestWrongMajorityIsRepairedAndTheMemberReplaced(t *testing.T) {
 	s := start(t, harness.Etcd(t, "3.5"))
 	m1, m3 := s.Members[0], s.quarantineM3(s.Members[:2]...)
 	s.shell.Follow(t, s.guide(operations, "Quarantine", m3)[1])
-	comparison, stopCopy := s.compareKeys(wrongMajority, withoutMajorityRevision...)
+	comparison, stopCopy := s.compareKeys(wrongMajority)
 	repair := s.guide(operations, "Repair keys at the majority", m3)[0]
 	repair.Commands = comparison.Commands + repair.Commands
 	s.shell.FollowCheck(t, repair)
@@ -151,7 +157,7 @@ func TestRightMemberOverrulesAWrongMajority(t *testing.T) {
 	s.shell.WaitFor(t, `castctl top --count 1 -w json | grep '"name":"m3"[^{]*"lag":0,'`)
 	keep := s.guide(operations, "Keep the data of a quarantined member", m3)
 	s.shell.Follow(t, keep[0])
-	_, stopCopy := s.compareKeys(wrongMajority+keyLine(">", "/guarded", "acknowledged"), withoutMajorityRevision...)
+	_, stopCopy := s.compareKeys(wrongMajority + keyLine(">", "/guarded", "acknowledged"))
 	stopCopy()
 
 	s.restore("quarantined.db --bump-revision 1000000000 --mark-compacted")
