@@ -27,9 +27,9 @@ func (s *site) quarantineM3(damaged ...*harness.Server) *harness.Server {
 	return m3
 }
 
-// keyLine is a line of the comparison for a key without a lease.
+// keyLine is a line of the comparison for a key without a lease. It matches any version.
 func keyLine(side, key, value string) string {
-	return fmt.Sprintf(`%s "Key" : %q "Value" : %q "Lease" : 0`+"\n", side, key, value)
+	return fmt.Sprintf(`%s "Key" : %q "Version" : 1 "Value" : %q "Lease" : 0`+"\n", side, key, value)
 }
 
 var wrongMajority = keyLine("<", "/app/x", "RIGHT") + keyLine(">", "/app/x", "WRONG")
