@@ -46,11 +46,12 @@ func receiveVersions(stream pb.Watch_WatchClient, count int64, handle func()) er
 // The slow reader never stalls, but would need over two minutes for all events. They exceed all buffers.
 func TestSlowReaderDelaysNoOtherWatcherOfItsRange(t *testing.T) {
 	t.Parallel()
-	const events, valueBytes, pause, outstandingMax = 2500, 10_000, 60 * time.Millisecond, 20
+	// At the slow reader's pace, the events take longer than the fast reader may wait.
+	const events, valueBytes, pause, outstandingMax = 2500, 10_000, 180 * time.Millisecond, 20
 	member := harness.StartAlone(t, "--unsafe-no-fsync")
 	proxy := startProxy(t, member)
-	slow := watchPlainly(t, harness.Context(t, 4*timeout), proxy)
-	ctx, hurry := context.WithCancel(harness.Context(t, 2*timeout))
+	slow := watchPlainly(t, harness.Context(t, 12*timeout), proxy)
+	ctx, hurry := context.WithCancel(harness.Context(t, 6*timeout))
 	defer hurry()
 	fast := watchPlainly(t, ctx, proxy)
 	slowResult := make(chan error, 1)

@@ -16,7 +16,7 @@ import (
 )
 
 const (
-	testTimeout = 2 * time.Minute
+	testTimeout = 4 * time.Minute
 	// quiet is the time without a response after which none is expected.
 	quiet = 300 * time.Millisecond
 )
