@@ -25,7 +25,8 @@ const VALID: &str = "responses are valid";
 const EARLY: &str = "a write that fails early is not applied later";
 const CONFIGURATION: &str = "raft's configuration matches the members";
 
-/// A stale read of a past revision is refused as a future revision, which is no valid response.
+/// The promises that a stale read may break. It breaks `VALID` if a lagging member answers
+/// "future revision" for a revision that is already committed.
 const STALE_READ: &[&str] = &[REAL_TIME, LINEAR, VALID];
 
 /// A fault, the profile and the highest number of seeds that find it, and the promises that it

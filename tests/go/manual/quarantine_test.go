@@ -27,7 +27,7 @@ func (s *site) quarantineM3(damaged ...*harness.Server) *harness.Server {
 	return m3
 }
 
-// keyLine is a line of the comparison for a key without a lease. It matches any version.
+// keyLine returns the line that the guide's diff prints for a key without a lease. Step.Check ignores the version's number.
 func keyLine(side, key, value string) string {
 	return fmt.Sprintf(`%s "Key" : %q "Version" : 1 "Value" : %q "Lease" : 0`+"\n", side, key, value)
 }
@@ -47,7 +47,7 @@ func (s *site) compareKeys(lines string) (comparison harness.Step, stopCopy func
 	return steps[1], stopCopy
 }
 
-// replace follows the guide, and returns a function that stops the new member.
+// replace follows the guide 'Replace a member', and returns a function that stops the new member.
 func (s *site) replace(member *harness.Server) (stop func()) {
 	s.t.Helper()
 	steps := s.guide(operations, "Replace a member", member)
@@ -55,6 +55,11 @@ func (s *site) replace(member *harness.Server) (stop func()) {
 	stop = s.shell.FollowStart(s.t, steps[1])
 	s.shell.Follow(s.t, steps[2])
 	return stop
+}
+
+func (s *site) waitUntilM3HasCaughtUp() {
+	s.t.Helper()
+	s.shell.WaitFor(s.t, `castctl top --count 1 -w json | grep '"name":"m3"[^{]*"lag":0,'`)
 }
 
 // waitForHashes waits until step 1 of the guide shows these numbers of members for each hash, in ascending order.
@@ -101,7 +106,7 @@ func TestKeyWhoseLeaseExpiresInTheCopyIsNoDifference(t *testing.T) {
 	session, err := concurrency.NewSession(client, concurrency.WithTTL(10))
 	harness.Fatal(t, err)
 	s.shell.WaitFor(t, fmt.Sprintf("castctl put /lock held --lease %x", session.Lease()))
-	s.shell.WaitFor(t, `castctl top --count 1 -w json | grep '"name":"m3"[^{]*"lag":0,'`)
+	s.waitUntilM3HasCaughtUp()
 	s.shell.Follow(t, s.guide(operations, "Quarantine", m3)[1])
 	comparison, _ := s.compareKeys(wrongMajority)
 	s.shell.WaitFor(t, comparison.Commands+"castctl --endpoints $copy get /lock -w fields | grep '^.Count. : 0'")
@@ -154,7 +159,7 @@ func TestRightMemberOverrulesAWrongMajority(t *testing.T) {
 	s.shell.WaitFor(t, `printf 'value("/app/x") = "WRONG"\n\nput /guarded acknowledged\n\n\n' | castctl txn | grep SUCCESS`)
 	s.shell.WaitFor(t, "castctl put /last v")
 	s.waitForHashes("1 2")
-	s.shell.WaitFor(t, `castctl top --count 1 -w json | grep '"name":"m3"[^{]*"lag":0,'`)
+	s.waitUntilM3HasCaughtUp()
 	keep := s.guide(operations, "Keep the data of a quarantined member", m3)
 	s.shell.Follow(t, keep[0])
 	_, stopCopy := s.compareKeys(wrongMajority + keyLine(">", "/guarded", "acknowledged"))

@@ -43,10 +43,10 @@ func receiveVersions(stream pb.Watch_WatchClient, count int64, handle func()) er
 	return nil
 }
 
-// The slow reader never stalls, but would need over two minutes for all events. They exceed all buffers.
+// The slow reader never stalls, but would need over seven minutes for all events. The fast reader's timeout is three minutes.
+// The events exceed all buffers.
 func TestSlowReaderDelaysNoOtherWatcherOfItsRange(t *testing.T) {
 	t.Parallel()
-	// At the slow reader's pace, the events take longer than the fast reader may wait.
 	const events, valueBytes, pause, outstandingMax = 2500, 10_000, 180 * time.Millisecond, 20
 	member := harness.StartAlone(t, "--unsafe-no-fsync")
 	proxy := startProxy(t, member)

@@ -81,7 +81,8 @@ async fn read_past(
     }
 }
 
-/// After a restore without a bump, the cluster has other keys at a revision than an archive that has ended.
+/// Fails if the cluster and the archive have different keys at the revision of `archived`. That happens after a restore
+/// without `--bump-revision`, which reuses revisions. A revision that the cluster has compacted cannot be checked.
 async fn check_same_history(
     cluster: &Cluster,
     console: &Console,
