@@ -152,6 +152,7 @@ methods! {
     HealthCheck: "grpc.health.v1.Health" / "Check" Unary Anyone;
     HealthWatch: "grpc.health.v1.Health" / "Watch" ServerStream Anyone;
     Activity: "castdpb.Diagnostics" / "Activity" Unary Admin;
+    HealthList: "grpc.health.v1.Health" / "List" Unary Anyone;
 }
 
 /// The error text of grpc-go for an unknown path.

@@ -17,7 +17,6 @@ use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use tonic::Status;
 use tonic::body::Body;
-use tonic::metadata::MetadataValue;
 
 use crate::services::uploads::{Received, Uploads};
 use crate::services::{PREFIX_BYTES, ServiceError, prefix};
@@ -53,11 +52,7 @@ pub(crate) fn decompress(
         _ => {
             let text =
                 format!("grpc: Decompressor is not installed for grpc-encoding {encoding:?}");
-            let mut status = Status::unimplemented(text);
-            status
-                .metadata_mut()
-                .insert("grpc-accept-encoding", MetadataValue::from_static("gzip"));
-            return Err(status);
+            return Err(Status::unimplemented(text));
         }
     }
     request.headers_mut().remove(http::header::CONTENT_LENGTH);

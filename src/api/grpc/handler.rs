@@ -19,6 +19,7 @@ use tonic::{Code, Status, Streaming};
 use super::codec::CountingCodec;
 use super::framed::FramedBody;
 use super::metadata::{admit, requires_leader};
+use super::one_request::OneRequest;
 use super::recorder::CallRecorder;
 use super::response_stream::ResponseStream;
 use super::upload::Upload;
@@ -49,8 +50,9 @@ where
     let mut grpc = grpc(&services, &recorder.record);
     // The request counts until it is answered, long after tonic has dropped its body.
     let received = Arc::default();
-    let request =
-        request.map(|body| Upload::new(body, Arc::clone(&services), Arc::clone(&received)));
+    let request = request
+        .map(OneRequest::new)
+        .map(|body| Upload::new(body, Arc::clone(&services), Arc::clone(&received)));
     let start = Some((function, services, Arc::clone(&recorder.record)));
     let handler = Handler { method, start, recorder: None };
     let mut response = grpc.unary(UnaryCall(handler), request).await;

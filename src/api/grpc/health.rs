@@ -1,12 +1,21 @@
 //! gRPC's standard health service, `grpc.health.v1`. Only the empty service name, which stands for
 //! the whole server, is known.
 
+use std::collections::BTreeMap;
+
 use castd_actors::Code;
 use futures::{StreamExt, stream};
 use tonic_health::pb::health_check_response::ServingStatus;
 use tonic_health::pb::{HealthCheckRequest, HealthCheckResponse};
 
 use crate::services::{Call, Responses, ServiceError, ServiceResult};
+
+/// tonic-health lacks the messages of `List`. Its request has no fields.
+#[derive(Clone, PartialEq, prost::Message)]
+pub(super) struct HealthListResponse {
+    #[prost(btree_map = "string, message", tag = "1")]
+    statuses: BTreeMap<String, HealthCheckResponse>,
+}
 
 fn status_of(service: &str) -> Option<ServingStatus> {
     service.is_empty().then_some(ServingStatus::Serving)
@@ -20,6 +29,11 @@ pub(super) async fn check(
         Some(status) => Ok(HealthCheckResponse { status: status as i32 }.into()),
         None => Err(ServiceError::new(Code::NotFound, "unknown service")),
     }
+}
+
+pub(super) async fn list(_call: Call, _request: ()) -> ServiceResult<HealthListResponse> {
+    let serving = HealthCheckResponse { status: ServingStatus::Serving as i32 };
+    Ok(HealthListResponse { statuses: BTreeMap::from([(String::new(), serving)]) }.into())
 }
 
 /// Sends the status once. It changes only with a shutdown, which ends the stream.

@@ -13,11 +13,14 @@ mod framed;
 mod gzip;
 mod handler;
 mod health;
+mod message_frames;
 mod metadata;
+mod one_request;
 mod recorder;
 mod response_stream;
 mod status;
 mod upload;
+mod wire;
 
 pub use crate::methods::{Kind, Method};
 pub(crate) use deadline::{deadline_exceeded, with_deadline};
@@ -29,6 +32,8 @@ pub(crate) use handler::with_go_status;
 pub(crate) use metadata::{
     announce_created_revision, created_revision, parse_timeout, requires_leader, timeout,
 };
+pub(crate) use one_request::OneRequest;
+pub(crate) use wire::{WireBody, WireForm};
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -176,6 +181,7 @@ async fn serve_other(
         Method::Observe => server_stream(services, method, request, election::observe).await,
         Method::Resign => unary(services, method, request, election::resign).await,
         Method::HealthCheck => unary(services, method, request, health::check).await,
+        Method::HealthList => unary(services, method, request, health::list).await,
         Method::HealthWatch => server_stream(services, method, request, health::watch).await,
         Method::Snapshot => server_stream(services, method, request, snapshot::snapshot).await,
         Method::Downgrade => unary(services, method, request, version::downgrade).await,

@@ -78,6 +78,7 @@ impl Proxy {
             | Method::RoleGrantPermission
             | Method::RoleRevokePermission
             | Method::HealthCheck
+            | Method::HealthList
             | Method::HealthWatch => self.forward(request).await,
         }
     }

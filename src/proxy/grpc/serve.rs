@@ -9,16 +9,17 @@ use std::time::Duration;
 
 use castd_actors::peer_transport::http2::SilenceLimits;
 use castd_client::{Client, ClientOptions, Namespace};
+use castd_common::go::with_go_text;
 use castd_proto::etcdserverpb::{
     LeaseGrantRequest, LeaseKeepAliveRequest, LeaseRevokeRequest, LeaseTimeToLiveRequest,
     LeaseTimeToLiveResponse, MemberListRequest, WatchRequest,
 };
 use castd_tls::Acceptor;
 use futures::future::ready;
-use futures::{FutureExt, StreamExt};
+use futures::{FutureExt, StreamExt, TryStreamExt};
 use http::header::CONTENT_TYPE;
 use http::{HeaderMap, Request, Response};
-use http_body_util::StreamBody;
+use http_body_util::{Either, StreamBody};
 use hyper::body::{Frame, Incoming};
 use hyper::service::service_fn as http_service;
 use hyper_util::rt::TokioExecutor;
@@ -44,8 +45,8 @@ use super::ordering::ReadOrder;
 use super::watch::WatchHub;
 use super::{pages, watch};
 use crate::api::grpc::{
-    Method, announce_created_revision, created_revision, decompress, is_grpc, timeout,
-    with_deadline, with_go_status,
+    Method, OneRequest, WireForm, announce_created_revision, created_revision, decompress, is_grpc,
+    timeout, with_deadline, with_go_status,
 };
 use crate::server::{HEADER_TIMEOUT, Transport, is_abandoned};
 use crate::services::MESSAGE_OVERHEAD_BYTES;
@@ -104,12 +105,14 @@ where
     let service = http_service(|request| {
         let (proxy, unstarted) = (Arc::clone(&proxy), Arc::clone(&unstarted));
         let response = if is_grpc(&request) {
-            proxy.respond(request).left_future()
+            let response = WireForm::of(&request).apply(proxy.respond(request));
+            response.map(|response| response.map(Either::Left)).left_future()
         } else {
             let page = move |request: Request<_>| async move {
                 pages::respond(&proxy, request.map(drop)).await
             };
-            transport.serve_http(request, page).right_future()
+            let response = transport.serve_http(request, page);
+            response.map(|response| response.map(Either::Right)).right_future()
         };
         async move {
             drop(unstarted);
@@ -188,7 +191,7 @@ impl Proxy {
                     move |requests: tonic::Request<Streaming<LeaseKeepAliveRequest>>| {
                         let requests = requests.into_inner();
                         let responses = Arc::clone(&leases).keep_alive(caller.clone(), requests);
-                        ready(Ok(tonic::Response::new(responses)))
+                        ready(Ok(tonic::Response::new(responses.map_err(with_go_text))))
                     },
                 );
                 Grpc::new(ProstCodec::default()).streaming(serve, request).await
@@ -255,7 +258,7 @@ impl Proxy {
                 called.await.map(tonic::Response::new)
             }
         });
-        with_go_status(grpc.unary(serve, request).await)
+        with_go_status(grpc.unary(serve, request.map(OneRequest::new)).await)
     }
 
     fn watch(&self, caller: Caller, request: Request<Body>) -> Response<Body> {
@@ -270,7 +273,7 @@ impl Proxy {
             Ok(chunk) => Ok(Frame::data(chunk)),
             Err(status) => {
                 let mut trailers = HeaderMap::new();
-                status.add_header(&mut trailers).map(|()| Frame::trailers(trailers))
+                with_go_text(status).add_header(&mut trailers).map(|()| Frame::trailers(trailers))
             }
         });
         let mut response = Response::new(Body::new(StreamBody::new(frames)));

@@ -6,7 +6,18 @@ import "testing"
 // a read passes through it. $ADDR in a flag is its address.
 func StartServerProxy(t testing.TB, command string, flags ...string) *Server {
 	t.Helper()
-	s, err := prepare(binary(), command, flags)
+	return startServerProxy(t, binary(), command, flags)
+}
+
+// StartOwnProxy starts a gRPC proxy in front of this server, with the server's own program.
+func (s *Server) StartOwnProxy(t testing.TB) *Server {
+	t.Helper()
+	return startServerProxy(t, s.binary, "grpc-proxy", []string{"--endpoints=" + s.Addr})
+}
+
+func startServerProxy(t testing.TB, path, command string, flags []string) *Server {
+	t.Helper()
+	s, err := prepare(path, command, flags)
 	Fatal(t, err)
 	s.removeOnCleanup(t)
 	s.launchAsProxy(t, flags...)

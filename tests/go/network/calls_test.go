@@ -89,11 +89,11 @@ func TestDecompressedRequestsShareTheMemoryOfLargeRequests(t *testing.T) {
 	s.Kill(t)
 	s.LimitMemory(t, 300<<20)
 	s.Restart(t)
-	// A call whose stream stays open keeps its request: 600 MB in all.
+	// A call for a stream keeps its request until the client ends its side: 600 MB in all.
 	c, request := connect(t, s), withPrefix(1, compress(must(proto.Marshal(&pb.RangeRequest{Key: make([]byte, 2_000_000)}))))
 	var last uint32
 	for range 300 {
-		last = c.open(pb.KV_Range_FullMethodName, "grpc-encoding", "gzip")
+		last = c.open(observePath, "grpc-encoding", "gzip")
 		c.WriteData(last, false, request)
 	}
 	_, text := c.end(last)
@@ -107,11 +107,14 @@ func TestStalledRequestsEndWhenOthersNeedTheirMemory(t *testing.T) {
 	s.Kill(t)
 	s.LimitMemory(t, 128<<20)
 	s.Restart(t)
-	c, request := connect(t, s), withPrefix(1, compress(must(proto.Marshal(&pb.RangeRequest{Key: make([]byte, 1_000_000)}))))
+	c, request := connect(t, s), withPrefix(0, must(proto.Marshal(&pb.RangeRequest{Key: make([]byte, 1_000_000)})))
 	var last uint32
-	for range 20 {
-		last = c.open(pb.KV_Range_FullMethodName, "grpc-encoding", "gzip")
-		c.WriteData(last, false, request)
+	// Each request stalls within the window of its stream. Together they exceed the memory for requests.
+	for range 100 {
+		last = c.open(pb.KV_Range_FullMethodName)
+		for frame := range slices.Chunk(request[:250_000], frameBytes) {
+			c.WriteData(last, false, frame)
+		}
 	}
 	c.end(last)
 	kv := s.Client(t)

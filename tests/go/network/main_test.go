@@ -54,6 +54,7 @@ type client struct {
 	unsent, block bytes.Buffer
 	encoder       *hpack.Encoder
 	streams       uint32
+	contentType   string
 }
 
 func connect(t *testing.T, s *harness.Server) *client {
@@ -63,7 +64,7 @@ func connect(t *testing.T, s *harness.Server) *client {
 func newClient(t *testing.T, conn net.Conn) *client {
 	t.Cleanup(func() { conn.Close() })
 	harness.Fatal(t, conn.SetDeadline(time.Now().Add(testTimeout)))
-	c := &client{t: t, conn: conn}
+	c := &client{t: t, conn: conn, contentType: "application/grpc"}
 	c.Framer, c.encoder = http2.NewFramer(&c.unsent, conn), hpack.NewEncoder(&c.block)
 	c.ReadMetaHeaders = hpack.NewDecoder(4096, nil)
 	c.unsent.WriteString(http2.ClientPreface)
@@ -83,7 +84,7 @@ func (c *client) flush() {
 // open starts a call, with pairs of names and values as metadata, and returns its stream.
 func (c *client) open(method string, metadata ...string) uint32 {
 	fields := append([]string{":method", "POST", ":scheme", "http", ":path", method, ":authority", "x",
-		"content-type", "application/grpc"}, metadata...)
+		"content-type", c.contentType}, metadata...)
 	c.block.Reset()
 	for i := 0; i < len(fields); i += 2 {
 		c.encoder.WriteField(hpack.HeaderField{Name: fields[i], Value: fields[i+1]})

@@ -1,0 +1,59 @@
+//! Ends the body of a unary call after its request. grpc-go answers without waiting for the end of the
+//! stream, and tonic would wait.
+
+use std::pin::Pin;
+use std::task::{Context, Poll, ready};
+
+use bytes::Bytes;
+use http_body::{Body, Frame};
+
+use crate::services::PREFIX_BYTES;
+
+/// A body up to the frame that completes its first message.
+pub(crate) struct OneRequest<B> {
+    body: B,
+    /// The prefix of the message, as far as it has arrived.
+    prefix: [u8; PREFIX_BYTES],
+    received_bytes: usize,
+}
+
+impl<B> OneRequest<B> {
+    pub(crate) fn new(body: B) -> Self {
+        Self { body, prefix: [0; PREFIX_BYTES], received_bytes: 0 }
+    }
+
+    fn record(&mut self, data: &[u8]) {
+        for (slot, byte) in self.prefix.iter_mut().skip(self.received_bytes).zip(data) {
+            *slot = *byte;
+        }
+        self.received_bytes += data.len();
+    }
+
+    fn is_complete(&self) -> bool {
+        let [_, length @ ..] = self.prefix;
+        self.received_bytes >= PREFIX_BYTES + u32::from_be_bytes(length) as usize
+    }
+}
+
+impl<B: Body<Data = Bytes> + Unpin> Body for OneRequest<B> {
+    type Data = Bytes;
+    type Error = B::Error;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, B::Error>>> {
+        if self.is_complete() {
+            return Poll::Ready(None);
+        }
+        let frame = ready!(Pin::new(&mut self.body).poll_frame(context)?);
+        if let Some(data) = frame.as_ref().and_then(Frame::data_ref) {
+            self.record(data);
+        }
+        Poll::Ready(frame.map(Ok))
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.is_complete() || self.body.is_end_stream()
+    }
+}

@@ -1,0 +1,158 @@
+//! Gives a response the form that grpc-go gives it on the wire: its headers, trailers and frames.
+//!
+//! gRPC's libraries hide these details, but clients that speak HTTP/2 themselves rely on those of etcd.
+//! Members and `grpc-proxy` pass every gRPC response to a client through this module.
+
+use std::pin::Pin;
+use std::task::{Context, Poll, ready};
+
+use bytes::Bytes;
+use http::header::{CONTENT_TYPE, USER_AGENT};
+use http::{HeaderMap, HeaderValue, Request, Response};
+use http_body::Frame;
+use http_body_util::BodyExt;
+use percent_encoding::{AsciiSet, CONTROLS, percent_decode, percent_encode};
+use tonic::Status;
+use tonic::body::Body;
+
+use super::message_frames::MessageFrames;
+use crate::methods::{Kind, Method};
+
+/// The ASCII characters that grpc-go escapes in `grpc-message`. tonic escapes more, such as spaces.
+const ESCAPED: &AsciiSet = &CONTROLS.add(b'%');
+
+/// The starts of the user agents of gRPC's own libraries and of tonic. `grpc-c/` covers Python, Ruby and PHP.
+/// Other libraries also begin with `grpc-`.
+const LIBRARIES: [&str; 7] =
+    ["grpc-go/", "tonic/", "grpc-java-", "grpc-c/", "grpc-c++/", "grpc-node-js/", "grpc-dotnet/"];
+
+/// What a request decides about the form of its response.
+pub(crate) struct WireForm {
+    /// A library reads messages from any frames, and shared frames cost much less CPU time.
+    is_library: bool,
+    /// Whether the headers wait for the first response. Released programs wait for the early headers of a
+    /// stream, so libraries and streams of requests keep those.
+    delays_headers: bool,
+    /// The content type of the request, if it has a subtype such as `+proto`.
+    content_type: Option<HeaderValue>,
+}
+
+impl WireForm {
+    pub(crate) fn of<B>(request: &Request<B>) -> Self {
+        let headers = request.headers();
+        let is_library = headers.get(USER_AGENT).is_some_and(is_library);
+        let kind = || Method::find(request.uri().path()).map(Method::kind);
+        let has_subtype = |value: &&HeaderValue| value.as_bytes().starts_with(b"application/grpc+");
+        Self {
+            is_library,
+            delays_headers: !is_library && kind() == Some(Kind::ServerStream),
+            content_type: headers.get(CONTENT_TYPE).filter(has_subtype).cloned(),
+        }
+    }
+
+    /// Waits for a response, and gives it this form.
+    pub(crate) async fn apply(
+        self,
+        response: impl Future<Output = Response<Body>>,
+    ) -> Response<WireBody> {
+        let frames = (!self.is_library).then(Box::default);
+        let mut response = response.await.map(|body| WireBody { body, frames });
+        if let Some(content_type) = self.content_type {
+            response.headers_mut().insert(CONTENT_TYPE, content_type);
+        }
+        if self.delays_headers {
+            wait_for_first_response(&mut response).await;
+        }
+        encode_status(response.headers_mut());
+        response
+    }
+}
+
+/// A program may put its own name before that of its library.
+fn is_library(user_agent: &HeaderValue) -> bool {
+    let mut products = user_agent.as_bytes().split(|byte| *byte == b' ');
+    products.any(|product| LIBRARIES.iter().any(|library| product.starts_with(library.as_bytes())))
+}
+
+/// If the stream ends without a response, its status moves into the headers.
+async fn wait_for_first_response(response: &mut Response<WireBody>) {
+    let WireBody { body, frames } = response.body_mut();
+    let trailers = match body.frame().await {
+        None => return,
+        Some(Ok(frame)) => match frame.into_data() {
+            Ok(piece) => return frames.get_or_insert_default().push(piece),
+            Err(frame) => frame.into_trailers().unwrap_or_default(),
+        },
+        Some(Err(status)) => status.into_http::<()>().into_parts().0.headers,
+    };
+    *body = Body::empty();
+    response.headers_mut().extend(trailers);
+}
+
+/// Encodes the message of a status again, if there is a status. grpc-go also sends an empty message,
+/// and eetcd expects both fields in this order.
+fn encode_status(headers: &mut HeaderMap) {
+    if !headers.contains_key(Status::GRPC_STATUS) {
+        return;
+    }
+    let message = headers.entry(Status::GRPC_MESSAGE).or_insert(HeaderValue::from_static(""));
+    if message.as_bytes().contains(&b'%') {
+        let text: Vec<u8> = percent_decode(message.as_bytes()).collect();
+        let encoded = percent_encode(&text, ESCAPED).to_string();
+        *message =
+            HeaderValue::try_from(encoded).expect("it has only visible characters and spaces");
+    }
+}
+
+/// The body of a response in its [`WireForm`].
+pub(crate) struct WireBody {
+    body: Body,
+    /// `None` if messages may share frames.
+    frames: Option<Box<MessageFrames>>,
+}
+
+impl http_body::Body for WireBody {
+    type Data = Bytes;
+    type Error = Status;
+
+    fn poll_frame(
+        self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+        let Self { body, frames } = self.get_mut();
+        loop {
+            if let Some(data) = frames.as_mut().and_then(|frames| frames.pop()) {
+                return Poll::Ready(Some(Ok(Frame::data(data))));
+            }
+            let Some(mut frame) = ready!(Pin::new(&mut *body).poll_frame(context)?) else {
+                return Poll::Ready(None);
+            };
+            if let Some(trailers) = frame.trailers_mut() {
+                encode_status(trailers);
+            }
+            match (frames.as_mut(), frame.data_mut()) {
+                (Some(frames), Some(piece)) => frames.push(std::mem::take(piece)),
+                _ => return Poll::Ready(Some(Ok(frame))),
+            }
+        }
+    }
+
+    /// A gRPC body ends with trailers, which are read only after all frames were sent.
+    fn is_end_stream(&self) -> bool {
+        self.body.is_end_stream()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn message_escapes_only_percent_signs_and_invisible_bytes() {
+        let text = "etcdserver: \"a\" <b> {c}? #1 at 100 %\n\u{7f}ü";
+        let mut headers = Status::internal(text).into_http::<()>().into_parts().0.headers;
+        encode_status(&mut headers);
+        assert_eq!(headers["grpc-message"], "etcdserver: \"a\" <b> {c}? #1 at 100 %25%0A%7F%C3%BC");
+        assert_eq!(Status::from_header_map(&headers).unwrap().message(), text);
+    }
+}
