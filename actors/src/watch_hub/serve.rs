@@ -243,6 +243,7 @@ impl HubCore {
                 is_merged: delivery.is_merged,
                 fragment_bytes: group.options.fragment.then_some(self.settings.fragment_bytes),
             };
+            stream.newest_sent = stream.newest_sent.max(revision);
             let before = delivery.served;
             let unserved = &mut group.watchers[before as usize..];
             chunk.reserve(&delivery.events, &layout, unserved.len());
@@ -368,7 +369,7 @@ impl HubCore {
             let reached = next.filter(|_| !ignores_queued).map_or(revision, |next| next - 1);
             if stream.watchers.is_empty() {
                 self.streams[slot].progress_request = None;
-            } else if reached >= first && chunk.has_space() {
+            } else if reached >= first.max(stream.newest_sent) && chunk.has_space() {
                 debug_assert!(
                     next.is_none_or(|next| reached < next),
                     "progress is ahead of events"

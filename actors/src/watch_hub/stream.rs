@@ -103,6 +103,9 @@ pub(super) struct Stream {
     /// The store's revision at the first and at the last progress request that has no response
     /// yet. A response is due when the stream has reached the first.
     pub(super) progress_request: Option<(i64, i64)>,
+    /// The newest revision in a response with events. No progress response may name an older revision: Go's
+    /// client would resume from there, and get the event twice.
+    pub(super) newest_sent: i64,
     /// No watcher starts at a later revision.
     pub(super) latest_start: i64,
     /// Watchers created with `progress_notify`.
@@ -132,6 +135,7 @@ impl Stream {
             from_disk: None,
             control_responses: ChunkBuilder::default(),
             progress_request: None,
+            newest_sent: 0,
             latest_start: 0,
             notified_watchers: BTreeSet::new(),
             next_notified: None,

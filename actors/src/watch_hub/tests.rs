@@ -1047,6 +1047,23 @@ fn progress_is_sent_while_requests_keep_coming() {
 }
 
 #[test]
+fn progress_waits_for_the_newest_event_of_its_stream() {
+    let mut world = World::new();
+    world.hub.open(0, 1);
+    (0..30).for_each(|_| world.put("jobs"));
+    world.publish();
+    let config = world.watch(1, &request("config", "", 0)).watch_id;
+    world.watch(1, &request("jobs", "", 1));
+    world.ask(1, StreamRequest::Progress);
+    (0..30).for_each(|_| world.put("jobs"));
+    world.put("config");
+    world.publish();
+    world.drain(1);
+    assert_eq!(world.events(1, config), [62]);
+    assert_eq!(world.progress(1), Some(62));
+}
+
+#[test]
 fn large_batch_under_overlapping_ranges_is_not_logged_for_each() {
     let mut world = World::new();
     world.hub.open(0, 1);

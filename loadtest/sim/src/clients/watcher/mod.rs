@@ -45,6 +45,8 @@ struct Stream {
     progress_requested_at: Option<Nanos>,
     /// A watch started in the future at that time, so the member need not answer.
     may_drop_progress: bool,
+    /// The newest revision of an event. Go's client would get it twice after a progress response below it.
+    newest_event: i64,
     /// Nothing is read before.
     paused_until: Nanos,
 }
@@ -162,12 +164,19 @@ impl Watcher {
         let Some(stream) = &mut self.stream else { return };
         if response.watch_id == ALL_WATCHES && !response.created {
             let revision = response.header.as_ref().map_or(0, |header| header.revision);
+            if revision < stream.newest_event {
+                let event = stream.newest_event;
+                self.problems.push(format!("progress at {revision} after an event at {event}"));
+            }
             for watch in &mut self.watches {
                 if !watch.on_progress(revision) {
                     self.problems.push(format!("progress at {revision} for {}", watch.describe()));
                 }
             }
             return;
+        }
+        for pair in response.events.iter().filter_map(|event| event.kv.as_ref()) {
+            stream.newest_event = stream.newest_event.max(pair.mod_revision);
         }
         let late = stream.cancelled_late.iter().position(|id| *id == response.watch_id);
         if let Some(at) = late.filter(|_| response.canceled && response.compact_revision == 0) {
@@ -330,6 +339,7 @@ impl Client for Watcher {
             cancelled_late: Vec::new(),
             progress_requested_at: None,
             may_drop_progress: false,
+            newest_event: 0,
             paused_until: 0,
         });
     }
