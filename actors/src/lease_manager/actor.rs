@@ -92,7 +92,11 @@ impl LeaseManager {
     fn update_role(&mut self, context: &Context<Self>) -> Role {
         let status = self.edges.raft.get();
         let term = (status.is_leader && self.applied_term == status.term).then_some(status.term);
-        self.core.set_leader_term(term, context.now_ms());
+        if status.is_elected_early {
+            self.core.set_early_leader_term(term, context.now_ms());
+        } else {
+            self.core.set_leader_term(term, context.now_ms());
+        }
         match (term, status.leader) {
             (Some(term), _) => Role::Leader(term),
             (None, _) if status.is_leader => Role::NewLeader,

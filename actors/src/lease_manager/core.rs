@@ -29,7 +29,7 @@ pub struct LeaseSettings {
     /// Revocations in the first batch, before their cost is known.
     pub first_batch: usize,
     /// Time that a new leader adds to all leases: the previous leader may have renewed them
-    /// for that long after it lost its leadership.
+    /// for that long after it lost its leadership. It is the election timeout.
     pub promotion_grace_ms: u64,
     /// Leases that one [`LeaseCore::step`] handles.
     pub leases_per_step: usize,
@@ -86,6 +86,8 @@ pub struct LeaseCore {
     schedule: Schedule,
     epoch: u64,
     epoch_start_ms: u64,
+    /// The time that is added to all leases at the start of this epoch.
+    grace_ms: u64,
     /// Where the leases start that are not scheduled in this epoch; `None` when all are.
     unscheduled: Option<Bound<i64>>,
     /// The times of earlier epochs.
@@ -111,6 +113,7 @@ impl LeaseCore {
             schedule: Schedule::default(),
             epoch: 0,
             epoch_start_ms: now_ms,
+            grace_ms: settings.promotion_grace_ms,
             unscheduled: None,
             garbage: Garbage::default(),
             batch_limit: settings.first_batch,
@@ -251,10 +254,21 @@ impl LeaseCore {
     /// previous leader renewed. The same applies to a leader that leads again after another
     /// one.
     pub fn set_leader_term(&mut self, term: Option<u64>, now_ms: u64) {
+        self.change_term(term, self.settings.promotion_grace_ms, now_ms);
+    }
+
+    /// As [`Self::set_leader_term`], for a leader whose election has not waited for the election timeout.
+    /// Leases get that time too, so that their holders have as long to reconnect as with etcd.
+    pub fn set_early_leader_term(&mut self, term: Option<u64>, now_ms: u64) {
+        self.change_term(term, 2 * self.settings.promotion_grace_ms, now_ms);
+    }
+
+    fn change_term(&mut self, term: Option<u64>, grace_ms: u64, now_ms: u64) {
         if self.leader_term == term {
             return;
         }
         self.leader_term = term;
+        self.grace_ms = grace_ms;
         let now_ms = self.clock.at(now_ms);
         match term {
             Some(_) if is_injected(InjectedFault::LeaseNotRenewedByLeader) => {}
@@ -285,7 +299,7 @@ impl LeaseCore {
     fn schedule_leases(&mut self) {
         let Some(mut start) = self.unscheduled.take() else { return };
         let epoch = self.epoch;
-        let from_ms = self.epoch_start_ms + self.settings.promotion_grace_ms;
+        let from_ms = self.epoch_start_ms + self.grace_ms;
         let checkpoint_ms = self.next_checkpoint_ms(self.epoch_start_ms);
         let mut left = self.settings.leases_per_step.max(1);
         for (id, lease) in self.leases.range_mut::<i64, _>((start, Unbounded)).take(left) {
@@ -314,7 +328,7 @@ impl LeaseCore {
         if lease.epoch == self.epoch {
             return lease.expires_ms;
         }
-        let from_ms = self.epoch_start_ms + self.settings.promotion_grace_ms;
+        let from_ms = self.epoch_start_ms + self.grace_ms;
         from_ms.saturating_add(lease.initial_ttl_ms(self.settings.uses_checkpoints))
     }
 

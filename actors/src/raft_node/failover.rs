@@ -35,6 +35,8 @@ struct Forgotten {
 #[derive(Debug, Default)]
 pub(super) struct Failover {
     forgotten: Option<Forgotten>,
+    /// The tick by which the last forgotten leader would have timed out.
+    timeout_at: u64,
     /// Ignored pre-vote requests by sender, with their ticks. Their senders may have noticed the end of
     /// the leader a moment before this member.
     kept: BTreeMap<u64, (Message, u64)>,
@@ -61,6 +63,7 @@ impl Failover {
         let turn = voters(raft).into_iter().filter(is_before).count() as u64;
         let campaign_at = raft.promotable().then_some(now + turn * TURN_TICKS);
         self.forgotten = Some(Forgotten { leader: peer, term: raft.term, campaign_at });
+        self.timeout_at = now + raft.election_timeout() as u64;
         internals::forget_leader(node);
         for (request, since) in std::mem::take(&mut self.kept).into_values() {
             if now <= since + KEPT_TICKS {
@@ -74,6 +77,11 @@ impl Failover {
     pub(super) fn forgotten_leader(&self, raft: &Raft<LogStore>) -> Option<u64> {
         let is_current = |it: &Forgotten| it.term == raft.term && raft.leader_id == INVALID_ID;
         self.forgotten.filter(is_current).map(|forgotten| forgotten.leader)
+    }
+
+    /// Whether an election at this tick was earlier than the election timeout would have allowed.
+    pub(super) fn is_early(&self, elected_at: u64) -> bool {
+        elected_at < self.timeout_at
     }
 
     /// Ends the early election.

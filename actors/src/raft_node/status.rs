@@ -16,6 +16,8 @@ pub struct RaftStatus {
     pub leader: u64,
     /// Whether this member leads.
     pub is_leader: bool,
+    /// Whether this member leads, and was elected before its predecessor would have timed out.
+    pub is_elected_early: bool,
     /// Whether this member has no vote.
     pub is_learner: bool,
     /// The current term.

@@ -190,3 +190,24 @@ func TestManyLeasesExpireOnAllMembers(t *testing.T) {
 	harness.Equal(t, "leases left", len(list.Leases), 0)
 	wantSameHash(ctx, t, c.Members)
 }
+
+// etcd elects a leader after an election timeout or more, and then adds another one to each lease.
+func TestLeaseOutlivesAKilledLeaderByTwoElectionTimeouts(t *testing.T) {
+	t.Parallel()
+	const ttl, election = 5 * time.Second, 2 * time.Second
+	c, ctx := startThree(t, fmt.Sprint("--election-timeout=", election.Milliseconds()))
+	leader, client := c.Leader(t), c.Followers(t)[0].SingleClient(t)
+	grant(ctx, t, leader, 1, int64(ttl.Seconds()), "held")
+	killed := time.Now()
+	leader.Kill(t)
+	harness.Eventually(t, settle, "the lease ends", func() error {
+		if keyExists(ctx, t, client, "held") {
+			return harness.ErrNotYet
+		}
+		return nil
+	})
+	// The election timeout began with the last heartbeat.
+	if lived := time.Since(killed); lived < ttl+2*election-200*time.Millisecond {
+		t.Errorf("the lease ended %v after its leader", lived)
+	}
+}
