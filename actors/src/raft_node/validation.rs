@@ -34,6 +34,9 @@ pub(super) fn validate(raft: &Raft<LogStore>, message: &Message) -> Verdict {
         // raft answers or ignores it, whatever its contents.
         return Accept;
     }
+    if needs_membership(raft, message) && raft.prs().get(message.from).is_none() {
+        return Drop("its sender is not a member of this cluster");
+    }
     match kind {
         MessageType::MsgAppend => validate_append(raft, message),
         MessageType::MsgHeartbeat => validate_heartbeat(raft, message),
@@ -50,6 +53,26 @@ pub(super) fn validate(raft: &Raft<LogStore>, message: &Message) -> Verdict {
         | MessageType::MsgRequestPreVoteResponse
         | MessageType::MsgTimeoutNow => Accept,
         _ => Drop("members do not send such messages"),
+    }
+}
+
+/// Whether the sender must be in this member's configuration. After a restore, a member that is left over can
+/// have the same cluster id and another history.
+///
+/// A new member is not affected: it learns of a leader only from a leader that has added it. A leader whose
+/// addition this member has not applied yet is followed once the previous leader is silent.
+fn needs_membership(raft: &Raft<LogStore>, message: &Message) -> bool {
+    match message.msg_type() {
+        MessageType::MsgReadIndex => true,
+        // A former leader returns proposals, also after its removal.
+        MessageType::MsgPropose => !message.reject,
+        MessageType::MsgAppend | MessageType::MsgHeartbeat | MessageType::MsgSnapshot => {
+            let has_other_leader = ![raft::INVALID_ID, message.from].contains(&raft.leader_id);
+            let is_leader_alive = raft.election_elapsed < raft.election_timeout();
+            // A joining member has no configuration before its first snapshot.
+            has_other_leader && is_leader_alive && raft.prs().get(raft.id).is_some()
+        }
+        _ => false,
     }
 }
 
@@ -270,6 +293,33 @@ mod tests {
         assert!(matches!(validate(&core.node.raft, &unknown), Drop(_)));
         let fatal = step(&mut core, response(last + 1, last + 1)).expect("entries are lost");
         assert!(fatal.starts_with("member 8 knows that the log is committed up to 2,"), "{fatal}");
+    }
+
+    #[test]
+    fn leader_serves_only_members_of_its_configuration() {
+        let (mut core, mut apply) = leader();
+        run_until_idle(&mut core, &mut apply);
+        for kind in [MessageType::MsgReadIndex, MessageType::MsgPropose] {
+            let entries = vec![put_entry("k".into())];
+            let message = Message { msg_type: kind.into(), to: ME, entries, ..Message::default() };
+            let verdict = |from| validate(&core.node.raft, &Message { from, ..message.clone() });
+            assert_eq!(verdict(PEER), Accept, "{kind:?}");
+            assert!(matches!(verdict(99), Drop(_)), "{kind:?}");
+        }
+    }
+
+    #[test]
+    fn unknown_leader_is_followed_only_when_the_known_leader_is_silent() {
+        let conf = ConfState { voters: vec![PEER], learners: vec![ME], ..ConfState::default() };
+        let log = LogStore::new((0, 0), HardState::default(), conf, Vec::new());
+        let mut core = RaftCore::new(settings(0), log).unwrap();
+        let msg_type = MessageType::MsgHeartbeat.into();
+        let unknown = Message { msg_type, from: 99, to: ME, term: 3, ..Message::default() };
+        assert_eq!(validate(&core.node.raft, &unknown), Accept, "there is no leader");
+        assert_eq!(step(&mut core, Message { msg_type, term: 2, ..Message::default() }), None);
+        assert!(matches!(validate(&core.node.raft, &unknown), Drop(_)));
+        (0..core.node.raft.election_timeout()).for_each(|_| core.tick());
+        assert_eq!(validate(&core.node.raft, &unknown), Accept);
     }
 
     #[test]
