@@ -8,7 +8,9 @@ use std::time::Duration;
 
 use castd_actors::auth::AuthState;
 use castd_actors::cluster_monitor::Quarantine;
-use castd_actors::etcd::{EtcdError, estimate_key_memory, read_cluster, read_identity};
+use castd_actors::etcd::{
+    EtcdError, StoredHistory, estimate_key_memory, read_cluster, read_identity,
+};
 use castd_actors::mixed::{Difference, EtcdRelease, Program};
 use castd_actors::peer_transport::Dialer;
 use castd_actors::space::Space;
@@ -23,7 +25,7 @@ use futures::future::join_all;
 use rustix::fs::{Access, access};
 
 use super::check_advice::{CALLS_THAT_NEED_A_LOGIN, commands_to_split, operations_to_avoid};
-use super::check_hashes::HashCheck;
+use super::check_hashes::{Compared, HashCheck};
 use super::check_memory::check_memory;
 use super::migration::{MigrationError, check_no_kept_files, has_etcd_data};
 use super::options::server_options;
@@ -38,6 +40,10 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 const READ_ATTEMPTS: usize = 10;
 /// Space for castd's log and its next checkpoints.
 const RESERVE_BYTES: u64 = 256 << 20;
+
+const NO_PEER_TO_COMPARE: &str = "no peer answers, so this member's data was not compared";
+const COMPACTED_MEANWHILE: &str = "after the cluster's last compaction, the data of this stopped member \
+    could not be compared: start its etcd, and check again";
 
 /// A reason not to go on.
 #[derive(Debug, thiserror::Error)]
@@ -308,18 +314,38 @@ async fn check_cluster(config: &Config, dialer: &Dialer, report: &mut CheckRepor
         );
         report.add_line("note", "members", text);
     }
-    if cluster.members.len() > 1
-        && own_id.is_some_and(|id| members.iter().all(|(it, _)| it.id != id))
-    {
-        let text =
-            "this member does not answer, so its data was not compared: check while etcd runs";
-        report.add_line("note", "hashes", text);
-    }
-    if members.len() > 1 {
-        let voters = cluster.members.iter().filter(|it| !it.is_learner).map(|it| it.id).collect();
-        let hashes =
-            HashCheck { members, voters, requests: options, client: client_options(config) };
+    let is_stopped = |member: &&MemberInfo| {
+        Some(member.id) == own_id && members.iter().all(|(it, _)| it.id != member.id)
+    };
+    let stopped = cluster.members.iter().find(is_stopped);
+    let voters = cluster.members.iter().filter(|it| !it.is_learner).map(|it| it.id).collect();
+    let hashes = HashCheck { members, voters, requests: options, client: client_options(config) };
+    if hashes.members.len() > 1 {
         report.add("hashes", hashes.run().await);
+    }
+    if let Some(stopped) = stopped {
+        check_stopped_member(config, stopped, &hashes, report).await;
+    }
+}
+
+/// Compares the database of this member, whose etcd does not answer, with its peers.
+async fn check_stopped_member(
+    config: &Config,
+    stopped: &MemberInfo,
+    hashes: &HashCheck<'_>,
+    report: &mut CheckReport,
+) {
+    if hashes.members.is_empty() {
+        return report.add_line("note", "hashes", NO_PEER_TO_COMPARE);
+    }
+    let compared = match with_retries(|| StoredHistory::read(&config.snap_dir().join("db"))) {
+        Ok(history) => hashes.run_for_stopped(stopped, &history).await,
+        Err(error) => Err(error.into()),
+    };
+    match compared {
+        Ok(Compared::Equal(text)) => report.add_line("ok", "hashes", text),
+        Ok(Compared::Compacted) => report.add_line("note", "hashes", COMPACTED_MEANWHILE),
+        Err(problem) => report.add("hashes", Err::<&str, _>(problem)),
     }
 }
 

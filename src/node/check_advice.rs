@@ -21,7 +21,8 @@ pub(super) const CALLS_THAT_NEED_A_LOGIN: &str = "authentication is enabled. Lik
     castd refuses calls that older releases serve without a login.\n    \
     These need a login: MemberList, Status, Alarm, LeaseGrant, LeaseRevoke, LeaseKeepAlive, LeaseTimeToLive, LeaseLeases.\n    \
     These need the role root: Compact, MoveLeader, Downgrade, and raising or disarming an alarm.\n    \
-    Update Patroni to 4.1.1 or newer first: older versions list the members without a login, and lose their primary";
+    Update Patroni to 4.1.1 or newer first: older versions list the members without a login, and lose their primary.\n    \
+    eetcd, the client of RabbitMQ and EMQX, asks for the status before its login in some versions, such as 0.3.6, and cannot connect";
 
 /// The operations to avoid while a peer runs this release.
 pub(super) fn operations_to_avoid(release: EtcdRelease) -> impl Iterator<Item = String> {

@@ -1,9 +1,10 @@
-//! The part of `castd check` that compares the data of the running members.
+//! The part of `castd check` that compares the data of the members.
 
 use std::io;
 use std::time::Duration;
 
 use castd_actors::cluster_monitor::{Digest, Digests, Verdict};
+use castd_actors::etcd::{EtcdError, StoredHistory};
 use castd_actors::peer_transport::{hash_answer, hash_request};
 use castd_actors::{Error, MemberInfo};
 use castd_client::{Client, ClientOptions};
@@ -31,6 +32,15 @@ pub(super) enum HashProblem {
         .members.join("; ")
     )]
     Differ { revision: i64, members: Vec<String> },
+    #[error(transparent)]
+    Database(#[from] EtcdError),
+}
+
+/// The outcome of a comparison without a difference.
+pub(super) enum Compared {
+    Equal(String),
+    /// The peers cannot compute a hash that is comparable with that of the stopped member.
+    Compacted,
 }
 
 /// Compares the hashes of the members that answer.
@@ -45,13 +55,16 @@ pub(super) struct HashCheck<'a> {
 
 impl HashCheck<'_> {
     pub(super) async fn run(&self) -> Result<String, HashProblem> {
-        for _ in 1..ATTEMPTS {
-            if let Ok(text) = self.compare().await {
-                return Ok(text);
-            }
-            tokio::time::sleep(RETRY_INTERVAL).await;
-        }
-        self.compare().await
+        with_attempts(async || self.compare().await).await
+    }
+
+    /// Compares the database of a stopped member with the members that answer.
+    pub(super) async fn run_for_stopped(
+        &self,
+        stopped: &MemberInfo,
+        history: &StoredHistory,
+    ) -> Result<Compared, HashProblem> {
+        with_attempts(async || self.compare_stopped(stopped, history).await).await
     }
 
     /// Compares the hashes at the newest revision of any member.
@@ -61,12 +74,48 @@ impl HashCheck<'_> {
         if digests.values().any(|it| it.revision != revision) {
             digests = self.digests(revision).await?;
         }
-        if digests.values().all(|it| Some(it) == digests.values().next()) {
-            return Ok(format!("{} members agree at revision {revision}", digests.len()));
+        self.judge(&digests, revision, None)?;
+        Ok(format!("{} members agree at revision {revision}", digests.len()))
+    }
+
+    /// Compares the hashes at the revision of the stopped member, which may have missed compactions.
+    async fn compare_stopped(
+        &self,
+        stopped: &MemberInfo,
+        history: &StoredHistory,
+    ) -> Result<Compared, HashProblem> {
+        let revision = history.revision();
+        let mut digests = self.digests(revision).await?;
+        let compactions = digests.values().map(|it| it.compact_revision);
+        let compact_revision = compactions.fold(history.compact_revision(), i64::max);
+        let is_too_old = digests.values().any(|it| it.revision > revision);
+        let hash = history.hash(compact_revision)?;
+        digests.insert(stopped.id, Digest { revision, compact_revision, hash });
+        match self.judge(&digests, revision, Some(stopped)) {
+            Ok(()) => Ok(Compared::Equal(format!(
+                "the stopped member agrees with its peers at revision {revision}"
+            ))),
+            Err(_) if is_too_old || compact_revision > 0 && !history.has_keys() => {
+                Ok(Compared::Compacted)
+            }
+            Err(problem) => Err(problem),
         }
-        let describe = |(member, _): &(&MemberInfo, Url)| {
+    }
+
+    /// # Errors
+    /// When the digests are not all equal.
+    fn judge(
+        &self,
+        digests: &Digests,
+        revision: i64,
+        stopped: Option<&MemberInfo>,
+    ) -> Result<(), HashProblem> {
+        if digests.values().all(|it| Some(it) == digests.values().next()) {
+            return Ok(());
+        }
+        let describe = |member: &MemberInfo| {
             let digest @ Digest { revision, compact_revision, hash } = digests[&member.id];
-            let verdict = match Verdict::of(digest, &digests, &self.voters) {
+            let verdict = match Verdict::of(digest, digests, &self.voters) {
                 Verdict::Confirmed => "agrees with a majority",
                 Verdict::Outvoted => "differs from a majority",
                 Verdict::Unopposed | Verdict::Undecided => "has no majority",
@@ -76,15 +125,16 @@ impl HashCheck<'_> {
                 "{name:?} {verdict} (hash {hash} at revision {revision}, compacted at {compact_revision})"
             )
         };
-        Err(HashProblem::Differ { revision, members: self.members.iter().map(describe).collect() })
+        let members = self.members.iter().map(|(member, _)| *member).chain(stopped);
+        Err(HashProblem::Differ { revision, members: members.map(describe).collect() })
     }
 
-    /// A member that lacks `revision` gives the digest of its newest revision.
+    /// A member that lacks `revision`, or has compacted it, gives the digest of its newest revision.
     async fn digests(&self, revision: i64) -> Result<Digests, HashProblem> {
         let digest = async |(member, url): &(&MemberInfo, Url)| {
             let no_hash = |error| HashProblem::NoHash(member.name.clone(), error);
             let digest = match self.ask(member, url, revision).await.map_err(no_hash)? {
-                Err(Error::FutureRevision) => {
+                Err(Error::FutureRevision | Error::Compacted) => {
                     self.ask(member, url, 0).await.map_err(no_hash)?.map(|it| Digest::new(&it, 0))
                 }
                 answer => answer.map(|it| Digest::new(&it, revision)),
@@ -121,4 +171,17 @@ impl HashCheck<'_> {
                 .ok_or_else(|| io::Error::other(status.message().to_owned())),
         }
     }
+}
+
+/// Repeats a comparison that fails.
+async fn with_attempts<T>(
+    compare: impl AsyncFn() -> Result<T, HashProblem>,
+) -> Result<T, HashProblem> {
+    for _ in 1..ATTEMPTS {
+        if let Ok(outcome) = compare().await {
+            return Ok(outcome);
+        }
+        tokio::time::sleep(RETRY_INTERVAL).await;
+    }
+    compare().await
 }

@@ -1,6 +1,9 @@
 package mixed
 
 import (
+	"bytes"
+	"context"
+	"fmt"
 	"os"
 	"slices"
 	"strings"
@@ -39,7 +42,7 @@ func TestCheckNamesEachProblem(t *testing.T) {
 	wantText(t, check(t, s, 1), "from an earlier migration")
 	other.Stop(t)
 	before := files(t, other)
-	wantText(t, check(t, other, 0), "2 members agree", "its data was not compared")
+	wantText(t, check(t, other, 0), "2 members agree", "the stopped member agrees with its peers")
 	harness.Equal(t, "files", files(t, other), before)
 	wantText(t, check(t, c.Members[2], 1), "does not answer")
 }
@@ -88,4 +91,41 @@ func TestCorruptionCheckOfEtcdAcceptsCastd(t *testing.T) {
 		waitUntil(t, "etcd has checked again", func() bool { return checks() > before+2 })
 	}
 	harness.Equal(t, "alarms", ctl(t, etcd, 0, "alarm list"), "")
+}
+
+func TestCheckComparesTheDatabaseOfAStoppedMember(t *testing.T) {
+	eachVersion(t, func(t *testing.T, version string) {
+		c := harness.StartEtcds(t, version, 3)
+		stopped, client := c.Followers(t)[0], c.Leader(t).SingleClient(t)
+		compact := func(revision int64) {
+			_, err := client.Compact(ctx(t), revision, clientv3.WithCompactPhysical())
+			harness.Fatal(t, err)
+		}
+		// Revisions 2 to 11 have overwritten and deleted keys on both sides of each compaction.
+		for _, step := range []string{"+a", "+b", "+a", "-b", "+c", "+b", "-a", "+d", "+c", "+e"} {
+			if key := step[1:]; step[0] == '+' {
+				put(t, client, key, "VALUE-OF-"+key)
+			} else {
+				retry(t, func(ctx context.Context) (any, error) { return client.Delete(ctx, key) })
+			}
+		}
+		stopped.WaitReady(t)
+		stopped.Stop(t)
+		put(t, client, "later", "value")
+		path := stopped.DataDir() + "/member/snap/db"
+		right, err := os.ReadFile(path)
+		harness.Fatal(t, err)
+		wrong := bytes.ReplaceAll(right, []byte("VALUE-OF-d"), []byte("VALUE-OF-x"))
+		for _, compaction := range []int64{0, 3, 7, 10} {
+			if compaction > 0 {
+				compact(compaction)
+			}
+			harness.Fatal(t, os.WriteFile(path, right, 0o600))
+			wantText(t, check(t, stopped, 0), "the stopped member agrees with its peers at revision 11")
+			harness.Fatal(t, os.WriteFile(path, wrong, 0o600))
+			wantText(t, check(t, stopped, 1), "FAIL hashes", fmt.Sprintf("%q differs from a majority", stopped.Name))
+		}
+		compact(12)
+		wantText(t, check(t, stopped, 0), "could not be compared")
+	})
 }

@@ -1,6 +1,7 @@
 //! Reads etcd's database into a store.
 
 use std::collections::BTreeMap;
+use std::fmt::Display;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -14,6 +15,7 @@ use raft::eraftpb::{ConfState, Entry, HardState};
 
 use super::error::EtcdError;
 use super::v2_bucket;
+use crate::Revision;
 use crate::auth::{AuthState, DatabaseUser};
 use crate::block_file::BlockFiles;
 use crate::cluster::{ClusterState, SeparatelyEncoded};
@@ -195,10 +197,7 @@ impl DatabaseFile {
         value: &[u8],
         builder: &mut StoreBuilder,
     ) -> Result<(), EtcdError> {
-        let invalid = |reason: String| self.invalid(format!("record {key:x?}: {reason}"));
-        let (revision, is_tombstone) = Record::parse_database_key(key)
-            .ok_or_else(|| invalid("its revision is invalid".to_owned()))?;
-        let pair = KeyValue::decode(value).map_err(|error| invalid(error.to_string()))?;
+        let (revision, is_tombstone, pair) = self.parse_record(key, value)?;
         let is_live = pair.mod_revision == revision.main
             && pair.version > 0
             && (1..=pair.mod_revision).contains(&pair.create_revision);
@@ -209,13 +208,37 @@ impl DatabaseFile {
         } else if is_live {
             pair
         } else {
-            return Err(invalid("revisions and version do not fit together".to_owned()));
+            return Err(self.invalid_record(key, "revisions and version do not fit together"));
         };
         builder.push(revision, pair).map_err(EtcdError::io("write the values of", &self.path))
     }
 
+    /// Calls `visit` with the key and the value of each record, in the order of their revisions.
+    pub(super) fn visit_records(
+        &self,
+        visit: impl FnMut(&[u8], &[u8]) -> Result<(), EtcdError>,
+    ) -> Result<(), EtcdError> {
+        self.database.visit(KEYS.as_bytes(), visit).map(drop)
+    }
+
+    /// The revision of a record, whether it is a tombstone, and its pair.
+    pub(super) fn parse_record(
+        &self,
+        key: &[u8],
+        value: &[u8],
+    ) -> Result<(Revision, bool, KeyValue), EtcdError> {
+        let (revision, is_tombstone) = Record::parse_database_key(key)
+            .ok_or_else(|| self.invalid_record(key, "its revision is invalid"))?;
+        let pair = KeyValue::decode(value).map_err(|error| self.invalid_record(key, error))?;
+        Ok((revision, is_tombstone, pair))
+    }
+
+    fn invalid_record(&self, key: &[u8], reason: impl Display) -> EtcdError {
+        self.invalid(format!("record {key:x?}: {reason}"))
+    }
+
     /// A scheduled compaction counts as done: its records are dropped while loading.
-    fn compact_revision(&self) -> Result<i64, EtcdError> {
+    pub(super) fn compact_revision(&self) -> Result<i64, EtcdError> {
         let mut newest = -1;
         for name in COMPACTIONS {
             if let Some(bytes) = self.meta.get(name.as_bytes()) {

@@ -4,6 +4,7 @@
 //! |---|---|
 //! | `database` | writes `member/snap/db`, which is also the format of `etcdctl snapshot save` |
 //! | `import` | reads it |
+//! | `hash` | hashes its history |
 //! | `v2_bucket` | the keys of the v2 API in it |
 //! | `wal` | `member/wal/*.wal`: etcd's write-ahead log |
 //! | `legacy` | what etcd 3.4 and 3.5 write differently: members in `member/snap/*.snap`, requests of the v2 API in the log |
@@ -17,6 +18,7 @@ mod database;
 mod error;
 mod frames;
 mod fuzz;
+mod hash;
 mod history;
 mod import;
 mod legacy;
@@ -32,6 +34,7 @@ pub use database::EtcdDatabase;
 pub use error::EtcdError;
 pub use frames::{FrameDecoder, FrameError, MESSAGE_BYTES_MAX, StreamKind, fuzz_frames};
 pub use fuzz::{fuzz_log, fuzz_snapshot};
+pub use hash::StoredHistory;
 pub use import::{ImportedMember, ImportedStore, estimate_key_memory, read_store};
 pub use member::{
     has_never_started, has_unused_database, read_cluster, read_identity, read_member, read_term,
