@@ -14,7 +14,7 @@ use tonic::transport::{Channel, Endpoint};
 #[path = "../../loadtest/src/cluster/free_port.rs"]
 mod free_port;
 
-use free_port::FreePort;
+pub(crate) use free_port::FreePort;
 
 const PROGRAM: &str = env!("CARGO_BIN_EXE_castd");
 const READY: &str = "ready to serve client requests";

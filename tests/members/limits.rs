@@ -1,7 +1,7 @@
 //! Limits for clients do not affect other members, the log or metrics.
 
 use std::io::{Read, Write};
-use std::net::{TcpListener, TcpStream};
+use std::net::TcpStream;
 use std::time::Duration;
 
 use castd_proto::etcdserverpb::kv_client::KvClient;
@@ -11,7 +11,7 @@ use castd_proto::etcdserverpb::{
     LeaseGrantRequest, LeaseKeepAliveRequest, PutRequest, StatusRequest,
 };
 
-use super::cluster::{MemberProcess, TestCluster};
+use super::cluster::{FreePort, MemberProcess, TestCluster};
 
 /// Much longer than elections and reconnects.
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -106,7 +106,8 @@ async fn silent_connections_do_not_exhaust_descriptors_of_other_listeners() {
     const SILENT: u32 = 300;
     let cluster = TestCluster::new(3);
     let members = [0, 1, 2];
-    let metrics = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().to_string();
+    let port = FreePort::find().unwrap();
+    let metrics = port.address().to_string();
     let flags = ["--listen-metrics-urls", &format!("http://{metrics}")];
     let mut first = cluster.start_with_file_limit(0, &members, DESCRIPTORS, &flags);
     let mut others = [1, 2].map(|n| cluster.start(n, &members, &[]));

@@ -23,7 +23,7 @@ impl FreePort {
         Ok(Self { address: socket.local_addr()?, _socket: socket })
     }
 
-    #[allow(dead_code, reason = "the tests that include this file need only the URL")]
+    #[allow(dead_code, reason = "some tests that include this file need only the URL")]
     pub(crate) fn address(&self) -> SocketAddr {
         self.address
     }

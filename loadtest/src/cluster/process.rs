@@ -112,6 +112,7 @@ pub(super) fn free_port() -> Result<FreePort, LoadError> {
 mod tests {
     use std::net::TcpListener;
 
+    use rustix::net::{Shutdown, shutdown};
     use tokio::net::TcpSocket;
 
     use super::*;
@@ -137,6 +138,8 @@ mod tests {
         let address = port.url().replace("http://", "");
         let server = TcpListener::bind(&address).unwrap();
         assert!(TcpListener::bind(&address).is_err(), "the server has it");
+        // A child of another test can hold a copy of the socket between fork and exec, so closing is not enough.
+        shutdown(&server, Shutdown::Both).unwrap();
         drop(server);
         let other = TcpSocket::new_v4().unwrap();
         assert!(other.bind(address.parse().unwrap()).is_err(), "it remains reserved");
