@@ -3,21 +3,17 @@
 use std::sync::Arc;
 
 use castd_actors::Code;
-use castd_actors::framework::lower_priority;
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::error::ServiceError;
-
-/// Added to the nice value of these threads, so that raft and short requests go first.
-const NICE: i32 = 5;
 
 /// Waits for a permit of a semaphore that is never closed.
 pub(crate) async fn acquire(permits: &Arc<Semaphore>) -> OwnedSemaphorePermit {
     Arc::clone(permits).acquire_owned().await.expect("the semaphore is never closed")
 }
 
-/// Threads with a low priority.
+/// A pool of threads for blocking work.
 #[derive(Debug)]
 pub(crate) struct Threads {
     /// Only its blocking threads are used. `None` while being dropped.
@@ -30,7 +26,6 @@ impl Threads {
         let runtime = Builder::new_current_thread()
             .thread_name(name)
             .max_blocking_threads(max)
-            .on_thread_start(|| lower_priority(NICE))
             .build()
             .expect("a runtime without I/O and timers needs no system resources");
         Self { runtime: Some(runtime) }

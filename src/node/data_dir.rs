@@ -50,7 +50,7 @@ impl From<FileError> for DataDirError {
 #[derive(Debug)]
 pub struct DataDir {
     /// The operating system releases the lock when the process ends, even after a crash.
-    _lock: File,
+    lock: File,
 }
 
 impl DataDir {
@@ -95,14 +95,20 @@ impl DataDir {
         let lock = OpenOptions::new()
             .create(true)
             .truncate(false)
+            .read(true)
             .write(true)
             .open(&path)
             .map_err(failed("open", &path))?;
         match flock(&lock, FlockOperation::NonBlockingLockExclusive) {
-            Ok(()) => Ok(Self { _lock: lock }),
+            Ok(()) => Ok(Self { lock }),
             Err(rustix::io::Errno::WOULDBLOCK) => Err(DataDirError::InUse(data_dir.to_path_buf())),
             Err(error) => Err(failed("lock", &path)(error.into())),
         }
+    }
+
+    /// The file that has the lock.
+    pub(super) fn lock_file(&self) -> &File {
+        &self.lock
     }
 }
 

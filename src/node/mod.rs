@@ -26,6 +26,7 @@ mod peers;
 mod plan;
 mod probe;
 mod remote;
+mod replayed_tokens;
 mod resolve;
 mod restored_log;
 mod run;

@@ -27,7 +27,7 @@ const THREAD_BYTES: u64 = MIB / 4;
 const MEMORY_PER_THREAD: u64 = 16 * MIB;
 const FILES_PER_THREAD: u64 = 128;
 
-/// The most threads for handshakes, and for passwords. Both have a low priority, and work only when clients connect.
+/// The most threads for handshakes, and for passwords. Both work only when clients connect.
 const CONNECTING_THREADS_MAX: usize = 8;
 /// One login may wait for each such share of the memory limit.
 const MEMORY_PER_LOGIN: u64 = 32 << 10;

@@ -2,7 +2,7 @@
 
 use std::convert::Infallible;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use actix_rt::ArbiterHandle;
 use castd_actors::actor_system::{
@@ -11,7 +11,7 @@ use castd_actors::actor_system::{
 use castd_actors::block_file::{CacheMetrics, ValueCache};
 use castd_actors::cluster_monitor::{InitialCheckError, MonitorSettings, Quarantine};
 use castd_actors::compactor::{AutoCompaction, ScrubPace};
-use castd_actors::data_dir::{InitialState, OpenError, open};
+use castd_actors::data_dir::{InitialState, OpenError, Opened, open};
 use castd_actors::framework::{FatalReport, named_arbiter};
 use castd_actors::mvcc::{CheckpointPolicy, PIECE_BYTES};
 use castd_actors::peer_transport::{Dialer, EtcdLimits};
@@ -37,6 +37,7 @@ use super::options::server_options;
 use super::owner::AsOwner;
 use super::peers::{PeerError, check_before_migration};
 use super::plan::{Plan, Resources};
+use super::replayed_tokens::Absence;
 use super::startup::Startup;
 use super::vitals::Vitals;
 use super::{descriptors, tls, v2_expiry};
@@ -193,10 +194,12 @@ async fn run_member(config: Config, is_taken_over: bool) -> Result<StopReason, R
     let listeners = Listeners::bind(&options).map_err(|e| RunError::Listen(e.to_string()))?;
     // Unix sockets have got their mode. Only the owner may read the data directory's files.
     rustix::process::umask(Mode::RWXG | Mode::RWXO);
-    let _data_dir = tokio::select! {
+    let data_dir = tokio::select! {
         opened = DataDir::open_when_unlocked(&config.data_dir, &member_dir) => opened?,
         signal = signals.next() => return Ok(StopReason::Signal(signal)),
     };
+    let mut absence = Absence::take(data_dir.lock_file(), config.auth.simple_token_ttl)
+        .map_err(failed("read", &member_dir.join("lock")))?;
     tokio::select! {
         migrated = migrate_from_etcd(&config, startup.clone()) => migrated?,
         signal = signals.next() => return Ok(StopReason::Signal(signal)),
@@ -208,11 +211,16 @@ async fn run_member(config: Config, is_taken_over: bool) -> Result<StopReason, R
     let check_hashes = config.initial_corrupt_check && bootstrap.is_none();
     let registry = Registry::new();
     register_features(&registry, config.features.iter().copied())?;
-    let peers = peer_config(&config, dialer, plan.resources.open_files, &options);
+    let peers = peer_config(&config, dialer, &plan, &options);
     let monitor = monitor_settings(&config, is_taken_over)?;
     let actors_config = actor_system_config(&config, &plan, &registry, peers, monitor);
     startup.follow_this_thread();
-    let (actors, running) = start_actors(&config, &plan, &actors_config, bootstrap)?;
+    let is_restart = bootstrap.is_none() && !is_taken_over;
+    let opened = open_data(&config, &plan, &registry, bootstrap)?;
+    if is_restart {
+        absence.set_log_end(opened.log.last());
+    }
+    let (actors, running) = start(opened, &actors_config)?;
     startup.follow_raft(actors.clone());
     DiskSpace::new(&config).check_quota(config.quota_backend_bytes);
     let vitals = Vitals::register(&config, plan.services.keys, &actors, &registry)?;
@@ -231,7 +239,7 @@ async fn run_member(config: Config, is_taken_over: bool) -> Result<StopReason, R
     let server = serve(listeners, &actors, &registry, &options, &handles)?;
     let stop_reason = tokio::select! {
         stop_reason = wait_for_stop(&actors, &mut signals) => stop_reason,
-        failed = serve_clients(&actors, &config, &server, &vitals, check_hashes, startup) => {
+        failed = serve_clients(&actors, &config, &server, &vitals, &absence, check_hashes, startup) => {
             let Err(error) = failed;
             running.stop();
             return Err(error);
@@ -313,12 +321,12 @@ async fn bootstrap_without_data(
     }
 }
 
-fn start_actors(
+fn open_data(
     config: &Config,
     plan: &Plan,
-    actors_config: &ActorSystemConfig,
+    registry: &Registry,
     bootstrap: Option<(Identity, InitialState)>,
-) -> Result<(ActorSystem, Running), RunError> {
+) -> Result<Opened, RunError> {
     let mut wal =
         WalOptions { unsafe_no_fsync: config.unsafe_no_fsync, ..WalOptions::new(config.wal_dir()) };
     if let Ok(most) = usize::try_from(config.max_wals)
@@ -340,14 +348,14 @@ fn start_actors(
     let opened = open(
         wal,
         &config.snap_dir(),
-        value_cache(config, plan, &actors_config.registry)?,
+        value_cache(config, plan, registry)?,
         identity,
         &initial_state,
         force_new,
     )?;
     drop(owner);
     check_supported(&opened.cluster).map_err(RunError::Bootstrap)?;
-    Ok(start(opened, actors_config)?)
+    Ok(opened)
 }
 
 fn value_cache(
@@ -426,17 +434,17 @@ fn monitor_settings(config: &Config, is_taken_over: bool) -> Result<MonitorSetti
 fn peer_config(
     config: &Config,
     dialer: Dialer,
-    descriptor_limit: Option<u64>,
+    plan: &Plan,
     options: &ServerOptions,
 ) -> PeerConfig {
     let advertised_urls = config.advertise_peer_urls.iter().map(ToString::to_string).collect();
     let etcd = EtcdLimits {
         read_timeout: config.raft_read_timeout,
         write_timeout: config.raft_write_timeout,
-        requests_max: descriptors::etcd_requests_max(descriptor_limit),
+        requests_max: descriptors::etcd_requests_max(plan.resources.open_files),
         client_descriptors: Some(Arc::clone(&options.client_permits)),
     };
-    PeerConfig { dialer, advertised_urls, etcd }
+    PeerConfig { dialer, advertised_urls, etcd, key_budget: Some(plan.services.keys) }
 }
 
 fn auto_compaction(mode: config::AutoCompaction) -> AutoCompaction {
@@ -470,14 +478,14 @@ async fn serve_clients(
     config: &Config,
     server: &ServerHandle,
     vitals: &Vitals,
+    absence: &Absence,
     check_hashes: bool,
     startup: Startup,
 ) -> Result<Infallible, RunError> {
     let catching_up = async {
         // Afterwards this member has applied what was committed before its start.
         publish_attributes(actors, config).await;
-        // Replaying the log has restored tokens that had expired before the restart.
-        actors.clear_tokens().await;
+        actors.revoke_tokens_up_to(absence.last_doubtful_index(SystemTime::now())).await;
     }
     .shared();
     let checking = async {
@@ -505,6 +513,7 @@ async fn serve_clients(
         join3(v2_expiry::expire_periodically(actors), vitals.sample_periodically(), joining);
     tokio::select! {
         (never, ..) = tasks => Ok(never),
+        never = absence.note_presence(actors) => Ok(never),
         error = actors.wait_for_failed_check() => Err(error.into()),
     }
 }

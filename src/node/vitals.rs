@@ -157,7 +157,7 @@ impl Collector for Vitals {
         }
         let view = self.actors.view();
         let to_quota = self.history.lock().seconds_to_quota(Size::of(&view));
-        let room_for_keys = self.key_budget.room_bytes(view.key_memory());
+        let room_for_keys = self.actors.key_budget(self.key_budget).room_bytes(view.key_memory());
         let [watchers, leases] = *self.most_held.lock();
         let mut families = vec![
             expiries.build(),

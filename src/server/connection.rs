@@ -1,16 +1,19 @@
 //! One connection: its protocol, and the services that handle its requests.
 
+use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Router;
+use castd_actors::mvcc::Withdrawal;
 use castd_actors::peer_transport::ASK_PATH;
 use castd_actors::peer_transport::http2::{self, SilenceLimits};
 use castd_tls::Certificate;
 use futures::{FutureExt, TryFutureExt};
-use http::{Request, Response};
+use http::{Request, Response, Version};
+use http_body_util::Either;
 use hyper::body::Incoming;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioTimer};
@@ -28,7 +31,7 @@ use super::send_window::SendWindow;
 use super::socket::Socket;
 use super::transport::Transport;
 use super::unread_body::DrainedBody;
-use crate::api::grpc::{self, ResponseFuture};
+use crate::api::grpc::{self, ResponseFuture, WireBody, WireForm};
 use crate::api::http::ClientHttp;
 use crate::api::json::WebSocketTask;
 use crate::services::{Phase, Services};
@@ -328,12 +331,24 @@ fn respond(
     context: &Arc<ConnectionContext>,
     connection: &Connection,
     request: Request<Incoming>,
-) -> ResponseFuture {
-    let role = connection.role;
-    if role.serves_grpc() && grpc::is_grpc(&request) {
-        return grpc::serve(Arc::clone(&connection.services), request);
+) -> impl Future<Output = Result<Response<Either<WireBody, Body>>, Infallible>> + use<> {
+    if connection.role.serves_grpc() && grpc::is_grpc(&request) {
+        let form = WireForm::of(&request);
+        let response = grpc::serve(Arc::clone(&connection.services), request);
+        let response = form.apply(response.unwrap_or_else(|never| match never {}));
+        return response.map(|response| Ok(response.map(Either::Left))).left_future();
     }
-    if role == Role::Peer && grpc::is_grpc(&request) {
+    let response = respond_to_other(context, connection, request);
+    response.map_ok(|response| response.map(Either::Right)).right_future()
+}
+
+/// Answers a request that is not a client's gRPC call.
+fn respond_to_other(
+    context: &Arc<ConnectionContext>,
+    connection: &Connection,
+    request: Request<Incoming>,
+) -> ResponseFuture {
+    if connection.role == Role::Peer && grpc::is_grpc(&request) {
         let response = context.peer_grpc.clone().oneshot(request);
         return Box::pin(response.map_ok(|response| response.map(Body::new)));
     }
@@ -351,7 +366,7 @@ async fn respond_http(
         Role::Client | Role::HttpOnly => {
             request.extensions_mut().insert(connection.websocket);
             let Connection { services, is_encrypted, .. } = connection;
-            return context.client_http.serve(services, is_encrypted, request).await;
+            return respond_to_client(&context.client_http, services, is_encrypted, request).await;
         }
         Role::Metrics => &context.metrics_http,
         Role::Peer => &context.peer_http,
@@ -361,10 +376,37 @@ async fn respond_http(
     response.map(Body::new)
 }
 
+/// Withdraws a write that waits for a leader, once the client has [closed its half](super::half_close).
+async fn respond_to_client(
+    http: &ClientHttp,
+    mut services: Arc<Services>,
+    is_encrypted: bool,
+    request: Request<RequestBody<DrainedBody>>,
+) -> Response<Body> {
+    let withdrawal = Withdrawal::default();
+    let may_be_withdrawn = request.version() != Version::HTTP_2 && !request.method().is_safe();
+    let actors = may_be_withdrawn.then(|| {
+        let own = services.actors.clone().with_withdrawal(withdrawal.clone());
+        std::mem::replace(&mut Arc::make_mut(&mut services).actors, own)
+    });
+    let hidden_end = request.body().hidden_end();
+    let withdrawing = async {
+        if let Some(actors) = &actors {
+            hidden_end.await;
+            actors.wait_until_leaderless().await;
+            withdrawal.withdraw();
+        }
+        std::future::pending::<Infallible>().await
+    };
+    tokio::select! {
+        biased;
+        never = withdrawing => match never {},
+        response = http.serve(services, is_encrypted, request) => response,
+    }
+}
+
 #[cfg(test)]
 mod tests {
-    use std::convert::Infallible;
-
     use http_body_util::Empty;
     use hyper_util::rt::TokioIo;
     use tokio::io::{AsyncReadExt, AsyncWriteExt};

@@ -3,7 +3,11 @@
 //! hyper either takes the end of the input for a client that has gone, or does not look for it during a
 //! request. The second way would keep the watches and lock requests of clients that have gone. So the end of
 //! the input is hidden from hyper only while it answers a request that ends by itself.
+//!
+//! The client may also have gone, and may have written again at another member. So its write does not wait for a
+//! leader any longer, and is withdrawn.
 
+use std::future::poll_fn;
 use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -26,6 +30,8 @@ pub(super) struct HalfClose {
     has_input_ended: AtomicBool,
     /// Wakes the connection when it may see the end.
     reader: AtomicWaker,
+    /// Wakes the request when the end is hidden.
+    request: AtomicWaker,
 }
 
 impl HalfClose {
@@ -60,6 +66,7 @@ impl ReadFilter for Arc<HalfClose> {
         ready!(Pin::new(socket).poll_read(context, buffer))?;
         if room > 0 && buffer.remaining() == room {
             self.has_input_ended.store(true, SeqCst);
+            self.request.wake();
             self.reader.register(context.waker());
             if self.is_answering.load(SeqCst) || self.is_flushing.load(SeqCst) {
                 return Poll::Pending;
@@ -94,6 +101,19 @@ pub(crate) struct RequestBody<B> {
 impl<B> RequestBody<B> {
     pub(super) fn new(body: B, half_close: Arc<HalfClose>) -> Self {
         Self { body, half_close }
+    }
+
+    /// Resolves when the input has ended, and the request is still answered.
+    pub(super) fn hidden_end(&self) -> impl Future<Output = ()> + use<B> {
+        let half_close = Arc::clone(&self.half_close);
+        poll_fn(move |context| {
+            half_close.request.register(context.waker());
+            if half_close.has_input_ended.load(SeqCst) && half_close.is_answering.load(SeqCst) {
+                Poll::Ready(())
+            } else {
+                Poll::Pending
+            }
+        })
     }
 }
 

@@ -10,7 +10,6 @@ use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
-use castd_actors::framework::lower_priority;
 use castd_tls::{Acceptor, Certificate};
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
@@ -20,9 +19,6 @@ use tokio::sync::Mutex;
 
 use super::listeners::Role;
 use super::socket::Socket;
-
-/// Added to the nice value of the thread, so that raft and requests go first.
-const NICE: i32 = 5;
 
 /// A thread for handshakes. It runs until the process exits.
 #[derive(Debug)]
@@ -40,7 +36,6 @@ impl HandshakeThread {
             if makes_lookups { builder.enable_all() } else { builder.enable_time() }.build()?;
         let handle = runtime.handle().clone();
         std::thread::Builder::new().name("tls-handshake".to_owned()).spawn(move || {
-            lower_priority(NICE);
             runtime.block_on(std::future::pending::<()>());
         })?;
         Ok(Self { runtime: handle, turn: Mutex::new(()) })

@@ -42,7 +42,7 @@ use std::time::{Duration, Instant};
 use actix_rt::ArbiterHandle;
 use castd_actors::ActorSystem;
 use castd_actors::framework::Throttle;
-use castd_actors::peer_transport::{PeerSettings, http2};
+use castd_actors::peer_transport::{SILENCE_TIMEOUT, http2};
 use prometheus::Registry;
 use tokio::net::{TcpListener, TcpStream, UnixListener, UnixStream};
 use tokio::sync::{mpsc, watch};
@@ -212,10 +212,9 @@ fn connection_context(
     options: &ServerOptions,
 ) -> ConnectionContext {
     // The same as on the connections to other members.
-    let default = PeerSettings::default_keepalive_timeout(options.services.election_timeout);
     let peers = services.actors.peer_settings();
     let (keepalive_interval, silence_max) =
-        http2::called_timeouts(peers.map_or(default, |peers| peers.keepalive_timeout));
+        http2::called_timeouts(peers.map_or(SILENCE_TIMEOUT, |peers| peers.keepalive_timeout));
     let http1_write = peers.map(|peers| peers.etcd.write_timeout);
     let services = Arc::new(services);
     let http = HttpServices::new(Arc::clone(&services), registry.clone());

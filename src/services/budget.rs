@@ -9,7 +9,7 @@ use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::Relaxed;
 
 use bytes::Bytes;
-use castd_actors::mvcc::{BLOCK_BYTES, KeyMemory};
+use castd_actors::mvcc::{BLOCK_BYTES, KeyBudget};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 const KIB: usize = 1 << 10;
@@ -27,22 +27,6 @@ pub struct ServiceBudgets {
     pub compacted_views: usize,
     /// Puts are refused beyond it.
     pub keys: KeyBudget,
-}
-
-/// The memory for keys and their history, in bytes.
-#[derive(Clone, Copy, Debug)]
-pub struct KeyBudget {
-    /// The limit of the memory in use.
-    pub used_bytes: u64,
-    /// The limit while all keys are deleted.
-    pub deleting_bytes: u64,
-}
-
-impl KeyBudget {
-    /// The most memory that a store of this shape may use.
-    pub(crate) fn room_bytes(self, memory: KeyMemory) -> u64 {
-        self.used_bytes.min(self.deleting_bytes.saturating_sub(memory.deletion_bytes))
-    }
 }
 
 /// The budget of large responses. Clones share it.

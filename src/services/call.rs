@@ -155,7 +155,8 @@ impl Call {
     pub(super) async fn check_room_for_keys(&self, cost_bytes: u64) -> Result<(), Error> {
         let Services { actors, options, .. } = &*self.services;
         let memory = actors.view().key_memory();
-        if cost_bytes > 0 && memory.used_bytes > options.budgets.keys.room_bytes(memory) {
+        let room_bytes = actors.key_budget(options.budgets.keys).room_bytes(memory);
+        if cost_bytes > 0 && memory.used_bytes > room_bytes {
             return Err(Error::KeysExceedMemory);
         }
         self.check_quota(cost_bytes).await

@@ -39,8 +39,9 @@ pub(crate) mod version;
 pub(crate) mod watch;
 
 pub(crate) use crate::error::ServiceError;
-pub use budget::{KeyBudget, ServiceBudgets};
+pub use budget::ServiceBudgets;
 pub(crate) use call::Call;
+pub use castd_actors::mvcc::KeyBudget;
 pub(crate) use pieces::PREVIEW_MARK;
 pub(crate) use reply::{PREFIX_BYTES, Reply, SEND_BYTES_MAX, prefix};
 pub(crate) use state::{LeaderMonitor, MESSAGE_OVERHEAD_BYTES, Phase};

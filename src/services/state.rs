@@ -11,7 +11,8 @@ use futures::future::BoxFuture;
 use prometheus::Registry;
 use tokio::sync::{Semaphore, watch};
 
-use super::budget::{KeyBudget, ResponseBudget, ServiceBudgets};
+use super::KeyBudget;
+use super::budget::{ResponseBudget, ServiceBudgets};
 use super::compacted_views::CompactedViews;
 use super::lease_ids::LeaseIds;
 use super::read_threads::ReadThreads;

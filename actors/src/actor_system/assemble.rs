@@ -454,9 +454,11 @@ impl Assembler<'_> {
         let ActorSystemConfig { version, heartbeat, election, .. } = self.config;
         let mut settings = PeerSettings::new(self.identity, version, *heartbeat, *election);
         settings.block_files = block_files;
-        let PeerConfig { dialer, advertised_urls, etcd } = self.config.peers.clone();
-        (settings.dialer, settings.advertised_urls, settings.etcd) =
-            (dialer, advertised_urls, etcd);
+        let PeerConfig { dialer, advertised_urls, etcd, key_budget } = self.config.peers.clone();
+        settings.dialer = dialer;
+        settings.advertised_urls = advertised_urls;
+        settings.etcd = etcd;
+        settings.key_budget = key_budget;
         settings.keepalive_timeout = settings.keepalive_timeout.max(settings.etcd.read_timeout);
         settings.max_learners = self.config.rules.max_learners;
         settings.learner_queues_bytes = self.config.budgets.learner_queues_bytes as usize;

@@ -8,7 +8,7 @@ use prometheus::Registry;
 use crate::cluster_monitor::MonitorSettings;
 use crate::compactor::{AutoCompaction, ScrubPace};
 use crate::framework::FatalReport;
-use crate::mvcc::CheckpointPolicy;
+use crate::mvcc::{CheckpointPolicy, KeyBudget};
 use crate::peer_transport::{Dialer, EtcdLimits};
 use crate::quota::Quota;
 use crate::raft_node::{MembershipRules, RaftBudgets};
@@ -82,6 +82,8 @@ pub struct PeerConfig {
     pub advertised_urls: Vec<String>,
     /// Limits of links to etcd.
     pub etcd: EtcdLimits,
+    /// This member's memory for keys, which it tells its peers.
+    pub key_budget: Option<KeyBudget>,
 }
 
 /// Settings of the actors.

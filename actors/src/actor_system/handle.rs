@@ -22,7 +22,10 @@ use crate::framework::{Error, Mailbox, MailboxRegistry, MailboxStats, Published,
 use crate::lease_manager::{LeaseHandle, LeaseMessage};
 use crate::log_entry::{is_shallow, prepare_txn};
 use crate::mixed::add_range_guards;
-use crate::mvcc::{Applied, CommitNotice, MvccHandle, MvccMessage, Outcome, StoreCounters, View};
+use crate::mvcc::{
+    Applied, CommitNotice, KeyBudget, MvccHandle, MvccMessage, Outcome, StoreCounters, View,
+    Withdrawal,
+};
 use crate::peer_transport::{PeerMessage, PeerService, PeerSettings, PeerStatus};
 use crate::proposer::Proposer;
 use crate::quota::Quota;
@@ -189,6 +192,23 @@ impl ActorSystem {
         !self.serves_as_learner && self.is_learner()
     }
 
+    /// The budget above which this member refuses puts, given its `own` budget. Only the member that receives
+    /// a put checks it, so a replica also keeps to the budgets of the voters.
+    pub fn key_budget(&self, own: KeyBudget) -> KeyBudget {
+        if !self.is_replica() {
+            return own;
+        }
+        let view = self.view();
+        let peers = self.peers();
+        let mut budget = own;
+        for voter in view.cluster().members.values().filter(|member| !member.is_learner) {
+            let Some(theirs) = peers.key_budgets.get(&voter.id) else { continue };
+            budget.used_bytes = budget.used_bytes.min(theirs.used_bytes);
+            budget.deleting_bytes = budget.deleting_bytes.min(theirs.deleting_bytes);
+        }
+        budget
+    }
+
     /// Memory of the values that are on disk, too.
     pub fn cached_bytes(&self) -> u64 {
         self.block_files.as_ref().map_or(0, |files| files.cached_bytes())
@@ -236,11 +256,11 @@ impl ActorSystem {
         Some(username)
     }
 
-    /// Revokes all simple tokens on this member.
-    pub async fn clear_tokens(&self) {
+    /// Revokes the simple tokens of all logins up to this log index, on this member.
+    pub async fn revoke_tokens_up_to(&self, index: u64) {
         let (done, cleared) = oneshot::channel();
         // Both fail only when the member stops.
-        let _ = self.apply_loop.send(ApplyMessage::ClearTokens(done)).await;
+        let _ = self.apply_loop.send(ApplyMessage::RevokeTokens(index, done)).await;
         let _ = cleared.await;
     }
 
@@ -339,6 +359,29 @@ impl ActorSystem {
         let (proposer, watch_hub) =
             (self.proposer.for_connection(), self.watch_hub.for_connection());
         Self { proposer, watch_hub, ..self.clone() }
+    }
+
+    /// The same handle for one request, whose writes `withdrawal` can withdraw.
+    #[must_use]
+    pub fn with_withdrawal(self, withdrawal: Withdrawal) -> Self {
+        Self { proposer: self.proposer.with_withdrawal(withdrawal), ..self }
+    }
+
+    /// Returns when writes have to wait, because this member has no leader or no connection to it.
+    pub async fn wait_until_leaderless(&self) {
+        let mut raft = self.raft_status.subscribe();
+        let mut peers = self.peer_status.subscribe();
+        loop {
+            let status = self.raft_status();
+            if !status.is_leader && !self.peers().active_since.contains_key(&status.leader) {
+                return;
+            }
+            // Neither can fail: `self` keeps the channels open.
+            tokio::select! {
+                _ = raft.changed() => {}
+                _ = peers.changed() => {}
+            }
+        }
     }
 
     /// The gRPC routes for other members: `/castdpb.Peer/*`.

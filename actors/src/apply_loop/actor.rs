@@ -155,8 +155,8 @@ impl Actor for ApplyLoop {
                         self.apply(std::mem::take(&mut committed), context);
                         self.install(install, context);
                     }
-                    ApplyMessage::ClearTokens(done) => {
-                        self.change_tokens(vec![TokenChange::Clear]);
+                    ApplyMessage::RevokeTokens(index, done) => {
+                        self.change_tokens(vec![TokenChange::RevokeUpTo(index)]);
                         // The member may be stopping.
                         let _ = done.send(());
                     }

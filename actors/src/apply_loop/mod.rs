@@ -29,8 +29,8 @@ pub enum ApplyMessage {
     Committed(Committed),
     /// Replace the whole state with a snapshot's.
     Install(Install),
-    /// Revoke all tokens on this member, and then reply.
-    ClearTokens(tokio::sync::oneshot::Sender<()>),
+    /// Revoke the tokens of all logins up to this log index on this member, and then reply.
+    RevokeTokens(u64, tokio::sync::oneshot::Sender<()>),
 }
 
 /// A snapshot that raft has accepted.

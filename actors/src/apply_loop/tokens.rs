@@ -4,8 +4,8 @@
 //! Each member assigns and revokes tokens when it applies the log entries of logins and of changed
 //! users, so a token is valid on all members. Their expiry is not replicated: a token that is used
 //! stays valid on the member that is asked. Requests only read the table, and report a [`TokenUse`]
-//! to ApplyLoop when the recorded use has become too old. A member drops all tokens when it restarts or
-//! installs a snapshot, because it may have missed their revocation. Clients then log in again.
+//! to ApplyLoop when the recorded use has become too old. After a restart, a member drops
+//! the replayed tokens that may have expired meanwhile. Clients then log in again.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -37,7 +37,7 @@ impl fmt::Debug for TokenUse {
     }
 }
 
-/// A change of the tokens. All except `Use` come from the log, in its order.
+/// A change of the tokens. All except `Use` and `RevokeUpTo` come from the log, in its order.
 #[derive(Debug)]
 pub enum TokenChange {
     /// The TTL of a token begins again, unless the token has ended meanwhile.
@@ -54,6 +54,8 @@ pub enum TokenChange {
         /// The user.
         username: String,
     },
+    /// The tokens of all logins up to this log index end.
+    RevokeUpTo(u64),
     /// All tokens end.
     Clear,
 }
@@ -144,6 +146,11 @@ impl SimpleTokens {
             TokenChange::Revoke { username } => {
                 for shard in &mut self.shards {
                     Arc::make_mut(shard).retain(|_, token| *token.username != *username);
+                }
+            }
+            TokenChange::RevokeUpTo(index) => {
+                for shard in &mut self.shards {
+                    Arc::make_mut(shard).retain(|_, token| token.index > index);
                 }
             }
             TokenChange::Clear => self.shards.fill(Arc::default()),

@@ -28,7 +28,7 @@ pub struct CheckpointerHandle {
 }
 
 impl Checkpointer {
-    /// Runs `writer` on a thread. The thread has normal priority, because writes wait for checkpoints.
+    /// Runs `writer` on a thread.
     ///
     /// # Errors
     /// When the thread cannot be started.

@@ -7,7 +7,7 @@ use std::time::Duration;
 use super::{CompactorMessage, Schedule};
 use crate::auth::Caller;
 use crate::framework::{
-    Actor, Context, Error, Inbox, Published, Publisher, ThreadMailbox, Throttle, lower_priority,
+    Actor, Context, Error, Inbox, Published, Publisher, ThreadMailbox, Throttle,
 };
 use crate::mvcc::{HashKv, MayWait, MvccMessage, QueryReply, View};
 use crate::proposer::Proposer;
@@ -26,9 +26,6 @@ const HASHES_WAITING_MAX: usize = 4;
 
 /// Most values that waiting hashes keep in memory. On a busy machine they wait long.
 const HASHES_WAITING_BYTES_MAX: u64 = 32 << 20;
-
-/// Added to the nice value of the thread that hashes.
-const HASH_NICE: i32 = 10;
 
 /// Pause of automatic defragmentation after the disk had no room.
 const NO_ROOM_PAUSE_MS: u64 = 60_000;
@@ -143,7 +140,6 @@ impl Compactor {
         let (done, hash) = oneshot::channel();
         #[expect(clippy::disallowed_methods, reason = "the thread has no other task")]
         let hashing = std::thread::Builder::new().name("hash".to_owned()).spawn(move || {
-            lower_priority(HASH_NICE);
             // The member may be stopping.
             let _ = done.send(view.hash_compaction(previous, MayWait::on_this_thread()));
         });

@@ -7,7 +7,6 @@ mod clock;
 mod context;
 mod driver;
 mod mailbox;
-mod priority;
 mod published;
 mod runtime;
 mod share;
@@ -29,7 +28,6 @@ pub use mailbox::{
     Credits, Inbox, Mailbox, MailboxRegistry, MailboxStats, Permit, REQUEST_OVERHEAD_BYTES,
     SendError, ThreadInbox, ThreadMailbox,
 };
-pub use priority::lower_priority;
 pub use published::{Published, Publisher};
 pub use runtime::Runtime;
 pub use share::Share;

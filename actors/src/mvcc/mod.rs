@@ -24,10 +24,10 @@ mod actor_tests;
 
 pub use castd_storage::block_file::{MayWait, NotInMemory};
 pub use castd_storage::mvcc::{
-    Allowance, Applied, BLOCK_BYTES, DeferredPairs, DeferredRanges, EventFilter, HashKv, KeyMemory,
-    LEASE_TTL_MAX_S, LeaseChange, LeaseKeys, LogBlock, MessagePlan, OperationKind, OperationName,
-    Origin, Outcome, PIECE_BYTES, Piece, PieceLimits, Position, RangeSummary, ReadError, Record,
-    RecordSize, ScrubProgress, Store, StoreMeta, View, Writes,
+    Allowance, Applied, BLOCK_BYTES, DeferredPairs, DeferredRanges, EventFilter, HashKv, KeyBudget,
+    KeyMemory, LEASE_TTL_MAX_S, LeaseChange, LeaseKeys, LogBlock, MessagePlan, OperationKind,
+    OperationName, Origin, Outcome, PIECE_BYTES, Piece, PieceLimits, Position, RangeSummary,
+    ReadError, Record, RecordSize, ScrubProgress, Store, StoreMeta, View, Writes,
 };
 pub use castd_storage::{KeyRange, Revision};
 
@@ -36,4 +36,4 @@ pub use checkpoint_schedule::CheckpointPolicy;
 pub use handle::MvccHandle;
 pub use messages::{ApplyBatch, EventBatch, MvccMessage, Operation, QueryReply};
 pub use metrics::{MvccMetrics, StoreCounters};
-pub use reply::{CommitNotice, Delivery, Reply, ReplySender};
+pub use reply::{CommitNotice, Delivery, Reply, ReplySender, Withdrawal};

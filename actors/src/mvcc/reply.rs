@@ -1,6 +1,8 @@
 //! Replies to the callers that proposed an operation.
 
 use std::fmt;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Instant;
 
 use tokio::sync::oneshot;
@@ -13,11 +15,23 @@ pub struct Reply {
     sender: oneshot::Sender<Result<Applied, Error>>,
     batcher: Option<ReplySender>,
     committed: Option<CommitNotice>,
+    withdrawal: Option<Withdrawal>,
     _permit: Option<Permit>,
 }
 
 /// Tells a caller when its proposal was committed, so that it can tell raft's time from Mvcc's.
 pub type CommitNotice = oneshot::Sender<Instant>;
+
+/// Lets a caller withdraw those of its proposals that no leader has received. Clones share their state.
+#[derive(Clone, Debug, Default)]
+pub struct Withdrawal(Arc<AtomicBool>);
+
+impl Withdrawal {
+    /// Makes these proposals, and all later proposals of the caller, fail with [`Error::NoLeader`].
+    pub fn withdraw(&self) {
+        self.0.store(true, Relaxed);
+    }
+}
 
 impl Reply {
     /// The sending and the receiving end for one outcome. Outcomes of a whole batch go through
@@ -27,13 +41,24 @@ impl Reply {
         batcher: Option<ReplySender>,
     ) -> (Self, oneshot::Receiver<Result<Applied, Error>>) {
         let (sender, receiver) = oneshot::channel();
-        (Self { sender, batcher, committed: None, _permit: permit }, receiver)
+        (Self { sender, batcher, committed: None, withdrawal: None, _permit: permit }, receiver)
     }
 
     /// The same reply, which also reports the commit.
     #[must_use]
     pub fn with_commit_notice(self, committed: Option<CommitNotice>) -> Self {
         Self { committed, ..self }
+    }
+
+    /// The same reply, for a proposal that its caller can withdraw.
+    #[must_use]
+    pub fn with_withdrawal(self, withdrawal: Option<Withdrawal>) -> Self {
+        Self { withdrawal, ..self }
+    }
+
+    /// Whether the caller has withdrawn the proposal.
+    pub(crate) fn is_withdrawn(&self) -> bool {
+        self.withdrawal.as_ref().is_some_and(|withdrawal| withdrawal.0.load(Relaxed))
     }
 
     /// Reports that the proposal is committed.

@@ -26,7 +26,7 @@ use super::wire::{CallMetadata, Refusal};
 use crate::cluster::ClusterState;
 use crate::framework::{Actor, Context, Inbox, Mailbox, Published, Publisher, Throttle, timer_now};
 use crate::mixed::Program;
-use crate::mvcc::View;
+use crate::mvcc::{KeyBudget, View};
 use crate::raft_node::RaftInbound;
 
 /// How often links are restarted and removed.
@@ -95,7 +95,7 @@ impl PeerTransport {
                 settings.snapshot_speedup_max,
                 timer_now(),
             ),
-            // Several election timeouts: a leader sends heartbeats more often.
+            // A leader sends heartbeats more often.
             unknown_peers: UnknownPeers::new(3 * settings.keepalive_timeout),
             settings: Arc::new(settings),
             edges,
@@ -138,8 +138,9 @@ impl PeerTransport {
                 self.ask(to, PendingQuestion::new(question, token, reply));
             }
             PeerMessage::Notice(notice) => self.handle_notice(notice),
-            PeerMessage::EtcdStream(EtcdStream { from, urls, program, kind, body }) => {
+            PeerMessage::EtcdStream(EtcdStream { from, urls, program, key_budget, kind, body }) => {
                 self.handle_call(from, urls, timer_now());
+                self.set_key_budget(from, key_budget);
                 if let Some(link) = self.links.get_mut(&from) {
                     link.etcd_streams.attach(
                         program,
@@ -157,6 +158,9 @@ impl PeerTransport {
             }
             PeerMessage::Caller(CallerMessage { peer, event }) => {
                 let is_opened = matches!(event, CallerEvent::Opened(_));
+                if let CallerEvent::Opened(stream) = &event {
+                    self.set_key_budget(peer, stream.key_budget);
+                }
                 self.callers.handle(peer, event);
                 // The lanes can now ask for a callback on the new stream.
                 if is_opened && let Some(link) = self.links.get(&peer) {
@@ -482,6 +486,20 @@ impl PeerTransport {
         }
     }
 
+    /// Records the budget that a peer has named. A peer with a link keeps its budget while it is down.
+    fn set_key_budget(&mut self, peer: u64, budget: Option<KeyBudget>) {
+        let budgets = &mut self.status.key_budgets;
+        if budgets.get(&peer) == budget.as_ref() {
+            return;
+        }
+        budgets.retain(|id, _| self.links.contains_key(id) || self.callers.has_stream(*id));
+        match budget {
+            Some(budget) => budgets.insert(peer, budget),
+            None => budgets.remove(&peer),
+        };
+        self.publish_status();
+    }
+
     /// Counts a peer that only calls with etcd's protocol as active, and tells raft if the peer is gone. The
     /// cases are in [`super::link::directions`].
     fn update_reachability(&mut self, peer: u64) {
@@ -512,7 +530,7 @@ impl PeerTransport {
     /// Takes the links down that carry no entries, and brings them up again. The rules are in
     /// [`super::link::lane_states`].
     fn update_down_links(&mut self, now: Instant) {
-        let (term, limit) = (*self.term.get(), self.settings.keepalive_timeout);
+        let (term, limit) = (*self.term.get(), self.settings.lane_timeout());
         let down = self.links.iter().filter(|(_, link)| link.lanes.is_down(term, limit, now));
         let down: BTreeMap<u64, u64> = down.map(|(peer, _)| (*peer, term)).collect();
         if down == self.status.down_until_term {

@@ -17,6 +17,7 @@ use crate::cluster::ClusterState;
 use crate::etcd::StreamKind;
 use crate::framework::Error;
 use crate::mixed::Program;
+use crate::mvcc::KeyBudget;
 
 /// Messages to PeerTransport.
 #[derive(Debug)]
@@ -76,6 +77,7 @@ pub(super) struct CallerStream {
     /// Takes requests for callbacks. Closed when the stream has ended.
     pub(super) requests: mpsc::Sender<()>,
     pub(super) calls_back: bool,
+    pub(super) key_budget: Option<KeyBudget>,
 }
 
 /// A stream of etcd's protocol that another member has opened.
@@ -85,6 +87,7 @@ pub struct EtcdStream {
     /// The peer URLs that the caller claims to have.
     pub(super) urls: Vec<String>,
     pub(super) program: Program,
+    pub(super) key_budget: Option<KeyBudget>,
     pub(super) kind: StreamKind,
     /// Takes the body of the response.
     pub(super) body: mpsc::Sender<Bytes>,
@@ -192,6 +195,8 @@ pub struct PeerStatus {
     /// The program of each peer when it was last connected. It may decide what is proposed, but never
     /// how an entry is applied.
     pub programs: BTreeMap<u64, Program>,
+    /// The memory for keys that each peer named when it last connected.
+    pub key_budgets: BTreeMap<u64, KeyBudget>,
     /// The members whose links carry no entries, and the last term in which these links are down.
     pub down_until_term: BTreeMap<u64, u64>,
     /// Another member reported that this one was removed from the cluster.

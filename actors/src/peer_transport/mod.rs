@@ -47,6 +47,6 @@ pub use messages::{CallerMessage, EtcdStream, Notice, PeerMessage, PeerStatus, P
 pub use metrics::PeerMetrics;
 pub use rafthttp::{CASTD_VERSION_HEADER, hash_answer, hash_request, peer_error};
 pub use serve::service::{PeerService, QuestionHandler, ServiceEdges};
-pub use settings::{EtcdLimits, PeerSettings};
+pub use settings::{EtcdLimits, PeerSettings, SILENCE_TIMEOUT};
 pub use snapshot::lane::SnapshotSource;
 pub use wire::{ASK_PATH, Refusal};

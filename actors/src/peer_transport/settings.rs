@@ -11,6 +11,7 @@ use tokio::sync::Semaphore;
 use super::connect::dialer::{Dialer, HttpConnection, Timeouts};
 use crate::EtcdVersion;
 use crate::framework::request_timeout;
+use crate::mvcc::KeyBudget;
 use crate::wal_writer::Identity;
 
 /// Maximum size of a message, as in etcd. Must exceed the largest entry that any member accepts
@@ -18,7 +19,7 @@ use crate::wal_writer::Identity;
 pub(super) const FRAME_BYTES_MAX: usize = crate::etcd::MESSAGE_BYTES_MAX as usize;
 
 /// etcd closes a connection to a peer after this time without progress.
-const SILENCE_TIMEOUT: Duration = Duration::from_secs(5);
+pub const SILENCE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Settings of the links to other members.
 #[derive(Clone, Debug)]
@@ -37,6 +38,8 @@ pub struct PeerSettings {
     /// A connection is closed when nothing was received on it for this long. (Connections for
     /// snapshots use `snapshot_stall`.)
     pub keepalive_timeout: Duration,
+    /// The election timeout of raft.
+    pub election_timeout: Duration,
     /// Minimum and maximum delay between connection attempts.
     pub backoff: (Duration, Duration),
     /// The request timeout. It limits a question to another member, and the wait of a proposal in a queue.
@@ -57,6 +60,8 @@ pub struct PeerSettings {
     pub advertised_urls: Vec<String>,
     /// This member's `--max-learners`.
     pub max_learners: u32,
+    /// This member's memory for keys. Its calls name it, so that replicas do not exceed it.
+    pub key_budget: Option<KeyBudget>,
     /// The memory that the queues of entries to all learners share equally.
     pub learner_queues_bytes: usize,
     /// Whether this member's log begins with the founding of its cluster by castd.
@@ -108,7 +113,8 @@ impl PeerSettings {
             cluster_version: version.to_owned(),
             tick,
             connect_timeout: Duration::from_secs(1) + election.min(Duration::from_secs(4)),
-            keepalive_timeout: Self::default_keepalive_timeout(election),
+            keepalive_timeout: SILENCE_TIMEOUT,
+            election_timeout: election,
             backoff: (Duration::from_millis(50), Duration::from_millis(200)),
             ask_timeout: request_timeout(election),
             probe_interval: Duration::from_secs(4),
@@ -119,6 +125,7 @@ impl PeerSettings {
             dialer: Dialer::default(),
             advertised_urls: Vec::new(),
             max_learners: 1,
+            key_budget: None,
             learner_queues_bytes: usize::MAX,
             has_founding_log: false,
             etcd: EtcdLimits::default(),
@@ -136,21 +143,8 @@ impl PeerSettings {
         self.dialer.open_http(url, self.timeouts()).await
     }
 
-    /// The default [`keepalive_timeout`](Self::keepalive_timeout) for this election timeout.
-    pub fn default_keepalive_timeout(election: Duration) -> Duration {
-        (2 * election).max(SILENCE_TIMEOUT)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn default_keepalive_timeout_is_two_elections_but_at_least_five_seconds() {
-        let timeout = |seconds| {
-            PeerSettings::default_keepalive_timeout(Duration::from_secs(seconds)).as_secs()
-        };
-        assert_eq!([timeout(0), timeout(1), timeout(5)], [5, 5, 10]);
+    /// How long a link may lack its lane for entries, and how long a stalled link is down. An election fits into it.
+    pub(super) fn lane_timeout(&self) -> Duration {
+        self.keepalive_timeout.max(2 * self.election_timeout)
     }
 }

@@ -13,6 +13,7 @@ use super::link::queue::Lane;
 use super::settings::PeerSettings;
 use crate::cluster::ClusterState;
 use crate::framework::Error;
+use crate::mvcc::KeyBudget;
 use crate::wal_writer::Identity;
 
 const CLUSTER_ID: &str = "castd-cluster-id";
@@ -20,6 +21,8 @@ const FROM: &str = "castd-from";
 const TO: &str = "castd-to";
 const VERSION: &str = "castd-version";
 const PEER_URLS: &str = "castd-peer-urls";
+/// The two sizes of a [`KeyBudget`], with a comma between them. Earlier releases neither set nor read it.
+const KEY_BUDGET: &str = "castd-key-budget";
 const STREAM: &str = "castd-stream";
 
 pub(super) const CALLBACK_PATH: &str = "/castd/callback";
@@ -125,6 +128,7 @@ pub(super) struct CallMetadata {
     to: AsciiMetadataValue,
     version: AsciiMetadataValue,
     peer_urls: AsciiMetadataValue,
+    key_budget: Option<AsciiMetadataValue>,
 }
 
 impl CallMetadata {
@@ -140,6 +144,9 @@ impl CallMetadata {
             to: ascii(format!("{to:016x}")),
             version: ascii(settings.version.clone()),
             peer_urls: ascii(peer_urls.join(",")),
+            key_budget: settings
+                .key_budget
+                .map(|budget| ascii(format!("{},{}", budget.used_bytes, budget.deleting_bytes))),
         }
     }
 
@@ -152,6 +159,9 @@ impl CallMetadata {
         metadata.insert(TO, self.to.clone());
         metadata.insert(VERSION, self.version.clone());
         metadata.insert(PEER_URLS, self.peer_urls.clone());
+        if let Some(key_budget) = &self.key_budget {
+            metadata.insert(KEY_BUDGET, key_budget.clone());
+        }
         request
     }
 
@@ -182,6 +192,12 @@ pub(super) fn claimed_ids(metadata: &MetadataMap) -> (u64, u64) {
 /// The peer URLs that a caller claims to have.
 pub(super) fn claimed_urls(metadata: &MetadataMap) -> Vec<String> {
     split_urls(metadata.get(PEER_URLS).and_then(|value| value.to_str().ok()).unwrap_or_default())
+}
+
+/// The memory for keys that a caller claims to have.
+pub(super) fn claimed_key_budget(headers: &HeaderMap) -> Option<KeyBudget> {
+    let (used, deleting) = headers.get(KEY_BUDGET)?.to_str().ok()?.split_once(',')?;
+    Some(KeyBudget { used_bytes: used.parse().ok()?, deleting_bytes: deleting.parse().ok()? })
 }
 
 /// The URLs in a header.

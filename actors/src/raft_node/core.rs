@@ -315,6 +315,7 @@ impl<S> RaftCore<S> {
         self.elections.tick(&mut self.node, health);
         self.outgoing.extend(self.removal.heartbeats(self.now, self.node.raft.term));
         self.reads.allow_overlap();
+        self.proposals.fail_withdrawn();
         self.expire_requests();
     }
 
@@ -671,7 +672,7 @@ impl<S> RaftCore<S> {
 
     fn update_status(&mut self, effects: &mut Effects<S>) {
         let leader = self.elections.presumed_leader(&self.node.raft);
-        let next = RaftStatus {
+        let mut next = RaftStatus {
             slow_read_indexes: self.reads.slow,
             failed_read_indexes: self.reads.failed,
             refused_appends: self.flow_control.refused_appends,
@@ -681,6 +682,8 @@ impl<S> RaftCore<S> {
         if next.leader_changes > self.status.leader_changes {
             self.elections.elected_at = self.now;
         }
+        next.is_elected_early =
+            next.is_leader && self.elections.failover.is_early(self.elections.elected_at);
         if next != self.status {
             self.status = next.clone();
             effects.status = Some(next);

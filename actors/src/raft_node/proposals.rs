@@ -259,6 +259,10 @@ impl Proposals {
             self.pending.remove(&id);
             return None;
         }
+        if pending.reply.is_withdrawn() {
+            self.pending.remove(&id)?.reply.send(Err(Error::NoLeader));
+            return None;
+        }
         if pending.only_in_term.is_some_and(|term| !leads || term != raft.term)
             && !is_injected(InjectedFault::LeaseEndedByFollower)
         {
@@ -297,6 +301,15 @@ impl Proposals {
             for lost in self.remove_pending(|pending| pending.stage == Stage::Forwarded(term)) {
                 lost.reply.send(Err(Error::TimeoutLeaderFailed));
             }
+        }
+    }
+
+    /// Fails the proposals that were withdrawn while they waited for a leader.
+    pub(super) fn fail_withdrawn(&mut self) {
+        let is_withdrawn =
+            |pending: &Pending| pending.stage == Stage::Queued && pending.reply.is_withdrawn();
+        for withdrawn in self.remove_pending(is_withdrawn) {
+            withdrawn.reply.send(Err(Error::NoLeader));
         }
     }
 

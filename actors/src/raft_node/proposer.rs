@@ -13,7 +13,7 @@ use crate::auth::Caller;
 use crate::cluster::MemberChange;
 use crate::framework::{Credits, Error, Mailbox, Permit, Share};
 use crate::log_entry::{conf_change, encode_request};
-use crate::mvcc::{Applied, CommitNotice, Reply, ReplySender};
+use crate::mvcc::{Applied, CommitNotice, Reply, ReplySender, Withdrawal};
 use crate::raft_node::{Propose, ProposeMembers, RaftMessage, ReadReply};
 
 /// Answers a read when its index is applied.
@@ -32,6 +32,8 @@ pub struct Proposer {
     reply_sender: Option<ReplySender>,
     /// Lets the reads of a network thread share read indexes.
     batched_reads: Option<Mailbox<ReadWaiter>>,
+    /// Set if the calls come from one request, which may withdraw its proposals.
+    withdrawal: Option<Withdrawal>,
 }
 
 impl Proposer {
@@ -52,6 +54,7 @@ impl Proposer {
             next_id,
             reply_sender: None,
             batched_reads: None,
+            withdrawal: None,
         }
     }
 
@@ -63,6 +66,11 @@ impl Proposer {
     /// The same proposer, with read indexes through `reads`.
     pub(crate) fn with_batched_reads(self, reads: Mailbox<ReadWaiter>) -> Self {
         Self { batched_reads: Some(reads), ..self }
+    }
+
+    /// The same proposer, with proposals that `withdrawal` can withdraw.
+    pub(crate) fn with_withdrawal(self, withdrawal: Withdrawal) -> Self {
+        Self { withdrawal: Some(withdrawal), ..self }
     }
 
     /// The same proposer with a [`Share`] of its own.
@@ -163,7 +171,7 @@ impl Proposer {
         message: impl FnOnce(Reply) -> RaftMessage,
     ) -> Result<Applied, Error> {
         let (reply, outcome) = Reply::new(permit, self.reply_sender.clone());
-        self.raft.try_send(message(reply))?;
+        self.raft.try_send(message(reply.with_withdrawal(self.withdrawal.clone())))?;
         outcome.await.unwrap_or(Err(Error::Stopped))
     }
 }

@@ -273,3 +273,18 @@ func TestHeadersOfAStaleMemberKeepTheTermOfItsData(t *testing.T) {
 		})
 	}
 }
+
+func TestSilentLinkIsClosedLongBeforeALongElectionTimeout(t *testing.T) {
+	t.Parallel()
+	c := harness.StartCluster(t, 3, "--election-timeout=50000")
+	leader, follower := c.Leader(t), c.Followers(t)[0]
+	active := fmt.Sprintf(`etcd_network_active_peers{Local="%x",Remote="%x"}`, leader.ID(t), follower.ID(t))
+	harness.Equal(t, active, leader.Metric(t, active), 1)
+	follower.Pause(t)
+	harness.Eventually(t, 45*time.Second, "the link is closed", func() error {
+		if leader.Metric(t, active) == 1 {
+			return harness.ErrNotYet
+		}
+		return nil
+	})
+}

@@ -72,3 +72,29 @@ func TestLogOfSmallTransactionsIsReplayedInLittleMemory(t *testing.T) {
 	harness.Fatal(t, err)
 	harness.Equal(t, "version", found.Kvs[0].Version, transactions)
 }
+
+func TestLargerReplicaRefusesKeysThatWouldFillAVoter(t *testing.T) {
+	c := harness.PrepareCluster(t, 1, "--max-learners=2")
+	voter, ctx := c.Members[0], harness.Context(t, 5*time.Minute)
+	voter.LimitMemory(t, 128<<20)
+	c.StartAll(t)
+	replica := c.Grow(t, 1, "--serve-as-learner")[0]
+	client := replica.SingleClient(t)
+	var err error
+	for n := 0; err == nil; n++ {
+		_, err = client.Put(ctx, fmt.Sprint("k", n, strings.Repeat("-", 500_000)), "")
+	}
+	harness.WantError(t, err, codes.ResourceExhausted, keyMemoryFull)
+	const limit = "castd_key_memory_max_bytes"
+	harness.Equal(t, limit, replica.Metric(t, limit), voter.Metric(t, limit))
+
+	replica.Kill(t)
+	replica.Restart(t)
+	_, err = replica.SingleClient(t).Put(ctx, "k", "")
+	harness.WantError(t, err, codes.ResourceExhausted, keyMemoryFull)
+	alarms, err := voter.SingleClient(t).AlarmList(ctx)
+	harness.Fatal(t, err)
+	harness.Equal(t, "alarms", len(alarms.Alarms), 0)
+	_, err = voter.SingleClient(t).Delete(ctx, "k", clientv3.WithPrefix())
+	harness.Fatal(t, err)
+}

@@ -42,7 +42,7 @@ func start(t *testing.T, c *harness.Cluster, s *harness.Server) {
 	t.Helper()
 	through := append(c.Followers(t), c.Leader(t))[0]
 	s.Launch(t)
-	// Snapshots have a low priority, so a gigabyte takes minutes beside other suites.
+	// A gigabyte can take minutes beside other suites.
 	harness.Eventually(t, 4*limit, s.Name+" has caught up", func() error {
 		if !strings.Contains(s.Log(t), "ready to serve client requests") {
 			return harness.ErrNotYet

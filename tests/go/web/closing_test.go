@@ -105,3 +105,43 @@ func TestWaitForLockEndsWhenItsClientClosesTheConnection(t *testing.T) {
 	harness.Fatal(t, conn.Close())
 	awaitCandidates(1)
 }
+
+// The client may have gone, and may have written a newer value at another member.
+func TestHalfClosedWriteDoesNotWaitForALeader(t *testing.T) {
+	c := harness.StartCluster(t, 2, "--enable-v2")
+	s, peer := c.Members[0], c.Members[1]
+	if !s.IsCastd() {
+		t.Skip("castd only: etcd cancels the call")
+	}
+	peer.Pause(t)
+	harness.Eventually(t, testTimeout, "the leader is lost", func() error {
+		if s.Metric(t, "etcd_server_has_leader") == 1 {
+			return harness.ErrNotYet
+		}
+		return nil
+	})
+	for _, request := range []string{
+		formatPost("/kv/put", `{"key":"aw=="}`),
+		formatPost("/kv/txn", `{"success":[{"request_put":{"key":"aw=="}}]}`),
+		formatPost("/lease/grant", `{"ID":7,"TTL":1000}`),
+		"PUT /v2/keys/k HTTP/1.1\r\nHost: localhost\r\n\r\n",
+	} {
+		answer, err := harness.SendAndHalfClose(t, s.Addr, request)
+		harness.Fatal(t, err)
+		harness.Matches(t, answer, "etcdserver: no leader")
+	}
+	wantAnswerAfterHalfClose(t, s.Addr, formatPost("/kv/range", `{"key":"aw==","serializable":true}`), `"revision"`)
+	harness.Fatal(t, sendPost(t, s, "/kv/put", `{"key":"aw=="}`).Close())
+	harness.Eventually(t, testTimeout, "the writes have failed", func() error {
+		// The v2 API has no such metric.
+		if failed := s.Metric(t, "etcd_server_proposals_failed_total"); failed < 4 {
+			return fmt.Errorf("%v writes", failed)
+		}
+		return nil
+	})
+	peer.Resume(t)
+	c.WaitHealthy(t)
+	response, err := s.SingleClient(t).Put(harness.Context(t, testTimeout), "k", "first")
+	harness.Fatal(t, err)
+	harness.Equal(t, "revision", response.Header.Revision, 2)
+}

@@ -37,7 +37,7 @@ use crate::peer_transport::rafthttp::questions::{
     LeaseInternalRequest, LeaseInternalResponse, peer_error,
 };
 use crate::peer_transport::snapshot::receiver::{Format, IncomingSnapshot};
-use crate::peer_transport::wire::{Refusal, has_call_metadata, split_urls};
+use crate::peer_transport::wire::{Refusal, claimed_key_budget, has_call_metadata, split_urls};
 use crate::v2::format_time;
 
 /// Tells nginx to pass on each piece of a stream at once.
@@ -116,7 +116,9 @@ async fn stream(service: PeerService, headers: HeaderMap, kind: StreamKind) -> R
         }
         let urls = split_urls(protocol::text(&headers, PEER_URLS));
         let (body, pieces) = mpsc::channel(1);
-        let opened = PeerMessage::EtcdStream(EtcdStream { from, urls, program, kind, body });
+        let key_budget = claimed_key_budget(&headers);
+        let stream = EtcdStream { from, urls, program, key_budget, kind, body };
+        let opened = PeerMessage::EtcdStream(stream);
         service.inner.edges.transport.send(opened).await.map_err(|_| peer_error(Error::Stopped))?;
         Ok(([UNBUFFERED], Body::from_stream(ReceiverStream::new(pieces).map(Ok::<_, Infallible>))))
     };

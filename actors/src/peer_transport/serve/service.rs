@@ -34,7 +34,8 @@ use crate::peer_transport::settings::{FRAME_BYTES_MAX, PeerSettings};
 use crate::peer_transport::snapshot::parts::PartReceiver;
 use crate::peer_transport::snapshot::receiver::IncomingSnapshot;
 use crate::peer_transport::wire::{
-    Refusal, StreamOption, check_call, claimed_ids, claimed_urls, is_valid, to_answer,
+    Refusal, StreamOption, check_call, claimed_ids, claimed_key_budget, claimed_urls, is_valid,
+    to_answer,
 };
 use crate::raft_node::{RaftInbound, SnapshotHold};
 
@@ -255,6 +256,7 @@ impl Peer for PeerService {
         let from = self.inner.check_call(request.metadata())?;
         self.inner.notify_call(from, request.metadata());
         let option = StreamOption::of(request.metadata());
+        let key_budget = claimed_key_budget(request.metadata().as_ref());
         let arrivals = request.extensions().get().cloned().unwrap_or_default();
         let incoming = IncomingParcels {
             service: Arc::clone(&self.inner),
@@ -264,7 +266,8 @@ impl Peer for PeerService {
         };
         let (requests, callbacks) = mpsc::channel(CALLBACK_REQUESTS_MAX);
         let transport = self.inner.edges.transport.clone();
-        let stream = CallerStream { requests, calls_back: option == Some(StreamOption::CallsBack) };
+        let calls_back = option == Some(StreamOption::CallsBack);
+        let stream = CallerStream { requests, calls_back, key_budget };
         transport.send(CallerEvent::Opened(stream).about(from)).await.map_err(|_| stopped())?;
         let signs_of_life = (option == Some(StreamOption::Bulk)).then(|| {
             let mut ticks = interval(REPORT_INTERVAL);

@@ -1,6 +1,6 @@
 //! The snapshot lane: streams this member's state to another one.
 //!
-//! A thread of low priority encodes the state piece by piece. Only a few pieces are buffered, so
+//! A separate thread encodes the state piece by piece. Only a few pieces are buffered, so
 //! it is no faster than the network.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
@@ -20,7 +20,7 @@ use super::connection::{CastdConnection, EtcdConnection};
 use super::pace::SnapshotPace;
 use crate::EtcdVersion;
 use crate::etcd::{StreamKind, write_snapshot};
-use crate::framework::{Error, Mailbox, SendError, lower_priority, timer_now};
+use crate::framework::{Error, Mailbox, SendError, timer_now};
 use crate::mixed::{Program, check_snapshot};
 use crate::mvcc::MvccHandle;
 use crate::peer_transport::connect::connector::{Connection, Connector};
@@ -40,8 +40,6 @@ const PIECES_AHEAD: usize = 4;
 const CONNECT_TIMEOUTS: u32 = 16;
 /// The longest wait for an installation over HTTP/1.1, where no pings show that the connection is alive.
 const INSTALL_TIMEOUT: Duration = Duration::from_secs(600);
-/// Added to the nice value of the threads that encode and decode snapshots.
-pub(crate) const NICE: i32 = 10;
 
 /// Provides the state for snapshots.
 pub trait SnapshotSource: Send + Sync + 'static {
@@ -332,7 +330,6 @@ fn encode_on_thread(
     let (pieces, encoded) = mpsc::channel(PIECES_AHEAD);
     let thread = std::thread::Builder::new().name("snapshot_export".to_owned());
     let spawned = thread.spawn(move || {
-        lower_priority(NICE);
         // Fails when the call has ended.
         let _ = encode(pieces);
     });

@@ -10,9 +10,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
 use tonic::{Status, Streaming};
 
-use super::lane::NICE;
 use crate::etcd::{DatabaseReceiver, EtcdError, FrameDecoder, StreamKind};
-use crate::framework::lower_priority;
 use crate::peer_transport::settings::PeerSettings;
 use crate::snapshot::{ReceivedSnapshot, SnapshotError, SnapshotReceiver};
 
@@ -247,14 +245,13 @@ enum BuildError {
 
 type Built = Result<ReceivedSnapshot, BuildError>;
 
-/// Builds the state on a thread of low priority: to decode and index a large one takes seconds.
+/// Builds the state on a separate thread: to decode and index a large one takes seconds.
 fn build_on_thread(
     build: impl FnOnce() -> Built + Send + 'static,
 ) -> Result<oneshot::Receiver<Built>, Status> {
     let (done, built) = oneshot::channel();
     let thread = std::thread::Builder::new().name("snapshot_import".to_owned());
     let spawned = thread.spawn(move || {
-        lower_priority(NICE);
         // The receiver may be gone.
         let _ = done.send(build());
     });

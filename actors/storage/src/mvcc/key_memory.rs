@@ -35,6 +35,22 @@ impl KeyMemory {
     }
 }
 
+/// The memory for keys and their history, in bytes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct KeyBudget {
+    /// The limit of the memory in use.
+    pub used_bytes: u64,
+    /// The limit while all keys are deleted.
+    pub deleting_bytes: u64,
+}
+
+impl KeyBudget {
+    /// The most memory that a store of this shape may use.
+    pub fn room_bytes(self, memory: KeyMemory) -> u64 {
+        self.used_bytes.min(self.deleting_bytes.saturating_sub(memory.deletion_bytes))
+    }
+}
+
 impl View {
     /// The memory of the keys and their history.
     pub fn key_memory(&self) -> KeyMemory {

@@ -47,7 +47,7 @@ pub use changes::{Changes, PieceLimits};
 pub use checkpoint::{Origin, SavedBlocks, StoreMeta};
 pub use compaction::ScrubProgress;
 pub use hash::HashKv;
-pub use key_memory::{KeyMemory, KeyMemoryEstimate};
+pub use key_memory::{KeyBudget, KeyMemory, KeyMemoryEstimate};
 pub use leases::{LEASE_TTL_MAX_S, LeaseKeys};
 pub(crate) use loader::Loader;
 pub(crate) use log::DeadRecords;
