@@ -49,7 +49,7 @@ pub mod auth {
 pub use actor_system::{ActorSystem, LeaseInfo};
 pub use castd_storage::cluster::{self, ClusterState, MemberInfo};
 pub use castd_storage::{EtcdVersion, block_file, etcd, log_entry, mixed, v2};
-pub use castd_storage::{disk, space};
+pub use castd_storage::{disk, pinned, space};
 #[cfg(any(test, feature = "sim"))]
 pub use data_dir::sim;
 // The path of version 0.2.

@@ -6,13 +6,17 @@ use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use castd_actors::pinned::{self, DirReplaced, PinnedDir};
 use rustix::fs::{FlockOperation, flock};
 
-use super::exchange::{FileError, exists};
+use super::exchange::{self, FileError, exists};
 use super::owner::AsOwner;
 
 /// Interval of attempts to lock a data directory that is in use.
 const LOCK_RETRY_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Interval of the check that no other directory has taken the place of a pinned one.
+const REPLACEMENT_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The name of the directory `member` while a snapshot is restored.
 pub(crate) const RESTORING: &str = "member.restoring";
@@ -51,6 +55,7 @@ impl From<FileError> for DataDirError {
 pub struct DataDir {
     /// The operating system releases the lock when the process ends, even after a crash.
     lock: File,
+    pinned: Vec<PinnedDir>,
 }
 
 impl DataDir {
@@ -91,6 +96,7 @@ impl DataDir {
         builder.recursive(true).mode(0o700);
         builder.create(member_dir).map_err(failed("create", member_dir))?;
         warn_about_permissions(data_dir);
+        let pinned = vec![PinnedDir::open(member_dir).map_err(failed("open", member_dir))?];
         let path = member_dir.join("lock");
         let lock = OpenOptions::new()
             .create(true)
@@ -100,15 +106,32 @@ impl DataDir {
             .open(&path)
             .map_err(failed("open", &path))?;
         match flock(&lock, FlockOperation::NonBlockingLockExclusive) {
-            Ok(()) => Ok(Self { lock }),
+            Ok(()) => Ok(Self { lock, pinned }),
             Err(rustix::io::Errno::WOULDBLOCK) => Err(DataDirError::InUse(data_dir.to_path_buf())),
             Err(error) => Err(failed("lock", &path)(error.into())),
         }
     }
 
+    /// Pins a further directory of the member, which may be on a volume of its own.
+    pub(super) fn pin(&mut self, dir: &Path) -> Result<(), FileError> {
+        self.pinned.push(PinnedDir::open(dir).map_err(exchange::failed("open", dir))?);
+        Ok(())
+    }
+
     /// The file that has the lock.
     pub(super) fn lock_file(&self) -> &File {
         &self.lock
+    }
+}
+
+/// Waits until another directory takes the place of a pinned one. The open log would go on taking writes, which the
+/// next start would not find.
+pub(super) async fn wait_for_replacement() -> DirReplaced {
+    loop {
+        tokio::time::sleep(REPLACEMENT_CHECK_INTERVAL).await;
+        if let Ok(Some(replaced)) = tokio::task::spawn_blocking(pinned::find_replaced).await {
+            return replaced;
+        }
     }
 }
 

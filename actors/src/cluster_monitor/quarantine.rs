@@ -64,6 +64,7 @@ impl Quarantine {
     /// # Errors
     /// When a file cannot be created or removed.
     pub fn write(self, snap_dir: &Path) -> io::Result<()> {
+        crate::pinned::check(snap_dir)?;
         let (wanted, others): (Vec<_>, Vec<_>) =
             Self::FILES.into_iter().partition(|(state, _)| *state == self);
         for (_, name) in wanted {

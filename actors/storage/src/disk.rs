@@ -11,6 +11,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use crate::direct_io::DirectWriter;
+use crate::pinned;
 use crate::space::Space;
 
 /// Operations on file names.
@@ -104,6 +105,7 @@ impl RealDisk {
 
 impl Disk for RealDisk {
     fn create_dir(&self, dir: &Path) -> io::Result<()> {
+        pinned::check(dir)?;
         let mut builder = fs::DirBuilder::new();
         builder.recursive(true);
         #[cfg(unix)]
@@ -112,6 +114,7 @@ impl Disk for RealDisk {
     }
 
     fn create(&self, path: &Path) -> io::Result<Box<dyn DiskFile>> {
+        pinned::check(path)?;
         let mut options = OpenOptions::new();
         options.read(true).write(true).create_new(true);
         #[cfg(unix)]
@@ -120,18 +123,22 @@ impl Disk for RealDisk {
     }
 
     fn open(&self, path: &Path) -> io::Result<Box<dyn DiskFile>> {
+        pinned::check(path)?;
         OpenOptions::new().read(true).write(true).open(path).map(|file| self.wrap(file))
     }
 
     fn open_to_read(&self, path: &Path) -> io::Result<Box<dyn DiskFile>> {
+        pinned::check(path)?;
         File::open(path).map(|file| self.wrap(file))
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
+        pinned::check(to)?;
         fs::rename(from, to)
     }
 
     fn remove(&self, path: &Path) -> io::Result<()> {
+        pinned::check(path)?;
         fs::remove_file(path)
     }
 
@@ -144,6 +151,7 @@ impl Disk for RealDisk {
     }
 
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {
+        pinned::check(dir)?;
         if self.unsafe_no_fsync { Ok(()) } else { File::open(dir)?.sync_all() }
     }
 

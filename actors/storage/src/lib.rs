@@ -15,6 +15,7 @@
 //! | [`etcd`] | the files of etcd: backups, and data directories to and from which members migrate |
 //! | `format1` | the conversion of data in castd's first format |
 //! | [`disk`] | the file operations of log and checkpoints |
+//! | [`pinned`] | keeps these operations in the directories that the member has opened |
 //! | `sim` | a simulated disk that loses power (feature `sim`) |
 //!
 //! Everything runs on the caller's thread: no mailboxes, channels or async functions. The crate
@@ -34,6 +35,7 @@ pub mod log_entry;
 mod marks;
 pub mod mixed;
 pub mod mvcc;
+pub mod pinned;
 mod revision;
 mod rules;
 #[cfg(any(test, feature = "sim"))]

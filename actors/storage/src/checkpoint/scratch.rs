@@ -102,7 +102,7 @@ impl ScratchDir {
 
 impl Drop for ScratchDir {
     fn drop(&mut self) {
-        if let Err(error) = std::fs::remove_dir_all(&self.parent) {
+        if let Err(error) = remove_dir(&self.parent) {
             // The next scratch directory replaces it.
             tracing::debug!(%error, "failed to remove scratch directory of checkpoint");
         }
@@ -118,10 +118,16 @@ fn retry_interrupted(mut read: impl FnMut() -> io::Result<usize>) -> io::Result<
     }
 }
 
+/// Removes a directory with its content.
+pub(super) fn remove_dir(dir: &Path) -> io::Result<()> {
+    crate::pinned::check(dir)?;
+    std::fs::remove_dir_all(dir)
+}
+
 /// Removes the scratch directory that a crash may have left in `dir`.
 pub(super) fn remove(dir: &Path) -> Result<(), StoreError> {
     let dir = dir.join(NAME);
-    match std::fs::remove_dir_all(&dir) {
+    match remove_dir(&dir) {
         Err(e) if e.kind() != io::ErrorKind::NotFound => Err(StoreError::io("remove", &dir)(e)),
         _ => Ok(()),
     }

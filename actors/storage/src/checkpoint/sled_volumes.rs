@@ -71,7 +71,7 @@ impl Volumes for SledVolumes {
 
     fn remove(&self, number: u64) -> Result<(), StoreError> {
         let dir = self.dir_of(number);
-        std::fs::remove_dir_all(&dir).map_err(StoreError::io("remove", &dir))
+        scratch::remove_dir(&dir).map_err(StoreError::io("remove", &dir))
     }
 
     fn remove_temporary(&self) -> Result<(), StoreError> {
@@ -185,6 +185,7 @@ impl NewVolume for NewDatabase {
         let conf_path = scratch.dir().join(CONF);
         let conf = std::fs::read(&conf_path).map_err(StoreError::io("read", &conf_path))?;
         engine.close()?;
+        crate::pinned::check(&dir).map_err(StoreError::io("create", &dir))?;
         std::fs::create_dir(&dir).map_err(StoreError::io("create", &dir))?;
         let db = write_file(&dir.join(DB), |write| scratch.read_db(write))?;
         let conf = write_file(&dir.join(CONF), |write| write(&conf))?;
@@ -216,6 +217,7 @@ fn write_file(
     path: &Path,
     content: impl FnOnce(Write<'_>) -> Result<(), StoreError>,
 ) -> Result<Checksum, StoreError> {
+    crate::pinned::check(path).map_err(StoreError::io("create", path))?;
     let mut file = File::create_new(path).map_err(StoreError::io("create", path))?;
     let (mut length, mut crc) = (0, 0);
     content(&mut |bytes| {

@@ -52,6 +52,7 @@ impl DatabaseReceiver {
     /// When the file cannot be created.
     pub fn new(block_files: Arc<BlockFiles>) -> Result<Self, EtcdError> {
         let path = block_files.dir().join("received-database");
+        crate::pinned::check(&path).map_err(EtcdError::io("create", &path))?;
         let file = File::options().read(true).write(true).create(true).truncate(true).open(&path);
         let file = file.map_err(EtcdError::io("create", &path))?;
         fs::remove_file(&path).map_err(EtcdError::io("remove", &path))?;
