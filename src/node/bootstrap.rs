@@ -103,7 +103,8 @@ async fn check_founders(
 ) -> Result<(), String> {
     let (urls, own) = (other_peer_urls(config), identity.member_id);
     // Usually all requests fail, because the others bootstrap as well.
-    let options = Requests { connect: FOUNDER_CONNECT_TIMEOUT, response: REQUEST_TIMEOUT, dialer };
+    let options =
+        Requests { connect: FOUNDER_CONNECT_TIMEOUT, ..Requests::new(dialer, REQUEST_TIMEOUT) };
     let requests = urls.iter().map(|url| remote::cluster_at(url, options));
     let clusters = futures::future::join_all(requests).await;
     let mut members = clusters.iter().flatten().flat_map(|cluster| &cluster.members);
@@ -282,7 +283,12 @@ mod tests {
             peer_urls: urls.iter().map(ToString::to_string).collect(),
             ..MemberInfo::default()
         };
-        RemoteCluster { id: 0xc, members: members.iter().map(member).collect(), is_castd: true }
+        RemoteCluster {
+            id: 0xc,
+            members: members.iter().map(member).collect(),
+            is_castd: true,
+            max_learners: None,
+        }
     }
 
     #[tokio::test]

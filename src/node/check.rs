@@ -2,6 +2,7 @@
 
 use std::fmt;
 use std::io;
+use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -41,7 +42,8 @@ const READ_ATTEMPTS: usize = 10;
 /// Space for castd's log and its next checkpoints.
 const RESERVE_BYTES: u64 = 256 << 20;
 
-const NO_PEER_TO_COMPARE: &str = "no peer answers, so this member's data was not compared";
+const NO_MEMBER_RUNS: &str =
+    "no member runs, so neither the peers' versions nor this member's data were checked";
 const COMPACTED_MEANWHILE: &str = "after the cluster's last compaction, the data of this stopped member \
     could not be compared: start its etcd, and check again";
 
@@ -249,7 +251,8 @@ async fn note_logins(config: &Config, dialer: &Dialer, report: &mut CheckReport)
 async fn check_cluster(config: &Config, dialer: &Dialer, report: &mut CheckReport) {
     let options = Requests::new(dialer, REQUEST_TIMEOUT);
     let cluster = match find_cluster(config, options).await {
-        Ok(cluster) => cluster,
+        Ok(Some(cluster)) => cluster,
+        Ok(None) => return report.add_line("note", "members", NO_MEMBER_RUNS),
         Err(problem) => return report.add("members", Err::<&str, _>(problem)),
     };
     let own_id = read_identity(&config.wal_dir()).ok().map(|identity| identity.member_id);
@@ -336,7 +339,7 @@ async fn check_stopped_member(
     report: &mut CheckReport,
 ) {
     if hashes.members.is_empty() {
-        return report.add_line("note", "hashes", NO_PEER_TO_COMPARE);
+        return report.add_line("note", "hashes", NO_MEMBER_RUNS);
     }
     let compared = match with_retries(|| StoredHistory::read(&config.snap_dir().join("db"))) {
         Ok(history) => hashes.run_for_stopped(stopped, &history).await,
@@ -437,13 +440,18 @@ fn check_program(
     Ok(format!("{name:?} runs {program}"))
 }
 
-/// Asks this member's etcd for the members, or else its peers.
-async fn find_cluster(config: &Config, options: Requests<'_>) -> Result<RemoteCluster, Problem> {
+/// Asks this member's etcd for the members, or else its peers. Returns `None` if all members of etcd's database have
+/// stopped.
+async fn find_cluster(
+    config: &Config,
+    options: Requests<'_>,
+) -> Result<Option<RemoteCluster>, Problem> {
     let cluster_id = read_identity(&config.wal_dir()).ok().map(|identity| identity.cluster_id);
     let stored =
         stored_cluster(config).into_iter().flat_map(|cluster| cluster.members.into_values());
     let mut urls: Vec<Url> =
         stored.flat_map(|member| member.peer_urls).flat_map(|url| Url::parse(&url)).collect();
+    let mut have_all_stopped = !urls.is_empty();
     let configured = config.initial_cluster.members().values().flatten();
     for url in config.advertise_peer_urls.iter().chain(configured) {
         if !urls.contains(url) {
@@ -452,13 +460,18 @@ async fn find_cluster(config: &Config, options: Requests<'_>) -> Result<RemoteCl
     }
     let mut failures = Vec::new();
     for url in urls {
-        failures.push(match remote::cluster_at(&url, options).await {
-            Ok(cluster) if cluster_id.is_none_or(|id| id == cluster.id) => return Ok(cluster),
+        let answer = remote::cluster_at(&url, options).await;
+        have_all_stopped &=
+            answer.as_ref().is_err_and(|it| it.kind() == ErrorKind::ConnectionRefused);
+        failures.push(match answer {
+            Ok(cluster) if cluster_id.is_none_or(|id| id == cluster.id) => {
+                return Ok(Some(cluster));
+            }
             Ok(_) => format!("{url} belongs to another cluster than the data directory"),
             Err(error) => format!("{url}: {error}"),
         });
     }
-    Err(Problem::NoCluster(failures))
+    if have_all_stopped { Ok(None) } else { Err(Problem::NoCluster(failures)) }
 }
 
 /// A client with the certificate and the CAs of this member's client listeners.

@@ -11,12 +11,14 @@ use http::{HeaderMap, Request, Response, StatusCode};
 use serde::Deserialize;
 use tokio::time::timeout;
 
-use crate::api::http::{CASTD_VERSION_HEADER, CLUSTER_ID_HEADER};
+use crate::api::http::{CASTD_VERSION_HEADER, CLUSTER_ID_HEADER, MAX_LEARNERS_HEADER};
 use crate::config::Url;
 
 /// How to make requests to other members.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Requests<'a> {
+    /// Timeout for the lookup of a host name.
+    pub lookup: Duration,
     /// Timeout for connecting.
     pub connect: Duration,
     /// Timeout for the whole response, once connected.
@@ -26,9 +28,9 @@ pub(super) struct Requests<'a> {
 }
 
 impl<'a> Requests<'a> {
-    /// With the same timeout for connecting and for the response.
+    /// With the same timeout for each step.
     pub fn new(dialer: &'a Dialer, timeout: Duration) -> Self {
-        Self { connect: timeout, response: timeout, dialer }
+        Self { lookup: timeout, connect: timeout, response: timeout, dialer }
     }
 }
 
@@ -41,6 +43,8 @@ pub(super) struct RemoteCluster {
     pub members: Vec<MemberInfo>,
     /// Whether the responding member runs castd.
     pub is_castd: bool,
+    /// The responding member's limit of learners. etcd and castd 0.3 do not tell it.
+    pub max_learners: Option<u32>,
 }
 
 #[derive(Deserialize)]
@@ -81,7 +85,7 @@ pub(super) async fn cluster(urls: &[Url], options: Requests<'_>) -> Result<Remot
             Ok(cluster) => return Ok(cluster),
             Err(error) => tracing::warn!(
                 address = format!("{url}/members"),
-                error,
+                %error,
                 "failed to get cluster response"
             ),
         }
@@ -93,13 +97,12 @@ pub(super) async fn cluster(urls: &[Url], options: Requests<'_>) -> Result<Remot
 ///
 /// # Errors
 /// When the request fails or the response is invalid.
-pub(super) async fn cluster_at(url: &Url, options: Requests<'_>) -> Result<RemoteCluster, String> {
+pub(super) async fn cluster_at(url: &Url, options: Requests<'_>) -> io::Result<RemoteCluster> {
     let (headers, body) = get(url, "/members", options).await?;
-    let members: Vec<RemoteMember> =
-        serde_json::from_slice(&body).map_err(|error| error.to_string())?;
+    let members: Vec<RemoteMember> = serde_json::from_slice(&body)?;
     let id = headers.get(&CLUSTER_ID_HEADER).and_then(|id| id.to_str().ok()).unwrap_or_default();
     let id = u64::from_str_radix(id, 16)
-        .map_err(|error| format!("invalid cluster ID {id:?}: {error}"))?;
+        .map_err(|error| io::Error::other(format!("invalid cluster ID {id:?}: {error}")))?;
     let member = |member: RemoteMember| MemberInfo {
         id: member.id,
         name: member.name,
@@ -109,18 +112,21 @@ pub(super) async fn cluster_at(url: &Url, options: Requests<'_>) -> Result<Remot
     };
     let mut members: Vec<MemberInfo> = members.into_iter().map(member).collect();
     members.sort_by_key(|member| member.id);
-    Ok(RemoteCluster { id, members, is_castd: headers.contains_key(&CASTD_VERSION_HEADER) })
+    let is_castd = headers.contains_key(&CASTD_VERSION_HEADER);
+    let max_learners =
+        headers.get(&MAX_LEARNERS_HEADER).and_then(|it| it.to_str().ok()?.parse().ok());
+    Ok(RemoteCluster { id, members, is_castd, max_learners })
 }
 
 /// Requests the versions from one URL of a member after the other until one responds.
 pub(super) async fn versions(urls: &[String], options: Requests<'_>) -> Option<RemoteVersions> {
     for url in urls.iter().filter_map(|url| Url::parse(url).ok()) {
         let page = get(&url, "/version", options).await;
-        match page.and_then(|(_, body)| serde_json::from_slice(&body).map_err(|e| e.to_string())) {
+        match page.and_then(|(_, body)| Ok(serde_json::from_slice(&body)?)) {
             Ok(versions) => return Some(versions),
             Err(error) => tracing::warn!(
                 address = format!("{url}/version"),
-                error,
+                %error,
                 "failed to reach the peer URL"
             ),
         }
@@ -129,12 +135,11 @@ pub(super) async fn versions(urls: &[String], options: Requests<'_>) -> Option<R
 }
 
 /// Sends one GET request.
-async fn get(url: &Url, path: &str, options: Requests<'_>) -> Result<(HeaderMap, Bytes), String> {
-    let request = Request::get(path).body(Body::empty()).map_err(|error| error.to_string())?;
-    let (head, body) =
-        send(url, request, options).await.map_err(|error| error.to_string())?.into_parts();
+async fn get(url: &Url, path: &str, options: Requests<'_>) -> io::Result<(HeaderMap, Bytes)> {
+    let request = Request::get(path).body(Body::empty()).map_err(io::Error::other)?;
+    let (head, body) = send(url, request, options).await?.into_parts();
     if head.status != StatusCode::OK {
-        return Err(format!("HTTP {}", head.status));
+        return Err(io::Error::other(format!("HTTP {}", head.status)));
     }
     Ok((head.headers, body))
 }
@@ -145,11 +150,10 @@ pub(super) async fn send(
     request: Request<Body>,
     options: Requests<'_>,
 ) -> io::Result<Response<Bytes>> {
-    let Requests { connect, response, dialer } = options;
+    let Requests { lookup, connect, response, dialer } = options;
     let late =
         || io::Error::new(io::ErrorKind::TimedOut, format!("no response within {response:?}"));
-    // There is no second attempt, so a slow lookup gets more time than the connection.
-    let mut connection = dialer.connect_http(url.as_str(), response, connect).await?;
+    let mut connection = dialer.connect_http(url.as_str(), lookup, connect).await?;
     timeout(response, connection.fetch(request)).await.map_err(|_| late())?
 }
 
@@ -161,6 +165,7 @@ mod tests {
     use super::*;
 
     const REQUESTS: Requests<'static> = Requests {
+        lookup: Duration::from_secs(5),
         connect: Duration::from_secs(5),
         response: Duration::from_secs(5),
         dialer: &Dialer { tls: None, local_address: None },

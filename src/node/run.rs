@@ -15,6 +15,7 @@ use castd_actors::data_dir::{InitialState, OpenError, Opened, open};
 use castd_actors::framework::{FatalReport, named_arbiter};
 use castd_actors::mvcc::{CheckpointPolicy, PIECE_BYTES};
 use castd_actors::peer_transport::{Dialer, EtcdLimits};
+use castd_actors::pinned::DirReplaced;
 use castd_actors::quota::Quota;
 use castd_actors::wal_writer::{self, WalError, WalOptions};
 use castd_actors::{ActorSystem, ClusterState, Identity};
@@ -28,7 +29,7 @@ use rustix::fs::Mode;
 use tokio::signal::unix::{Signal, SignalKind};
 
 use super::bootstrap::{bootstrap_or_join, check_supported};
-use super::data_dir::{DataDir, DataDirError, find_data_nearby};
+use super::data_dir::{DataDir, DataDirError, find_data_nearby, wait_for_replacement};
 use super::disk_space::DiskSpace;
 use super::exchange::{FileError, failed};
 use super::join::{self, JoinError};
@@ -44,7 +45,7 @@ use super::{descriptors, tls, v2_expiry};
 use crate::config::{self, Config, Discovery, ETCD_VERSION};
 use crate::diagnostics::Traces;
 use crate::metrics::register_features;
-use crate::server::{Listeners, ServeError, ServerHandle, ServerOptions, serve};
+use crate::server::{Listeners, Role, ServeError, ServerHandle, ServerOptions, serve};
 use crate::services::MESSAGE_OVERHEAD_BYTES;
 
 /// Log size and number of entries that trigger a checkpoint. A restart replays up to twice as
@@ -76,6 +77,9 @@ pub enum RunError {
     /// The data directory cannot be used.
     #[error(transparent)]
     DataDir(#[from] DataDirError),
+    /// Another directory has taken the place of the data.
+    #[error(transparent)]
+    DirReplaced(#[from] DirReplaced),
     /// The data of etcd cannot be taken over.
     #[error(transparent)]
     Migration(#[from] MigrationError),
@@ -194,7 +198,7 @@ async fn run_member(config: Config, is_taken_over: bool) -> Result<StopReason, R
     let listeners = Listeners::bind(&options).map_err(|e| RunError::Listen(e.to_string()))?;
     // Unix sockets have got their mode. Only the owner may read the data directory's files.
     rustix::process::umask(Mode::RWXG | Mode::RWXO);
-    let data_dir = tokio::select! {
+    let mut data_dir = tokio::select! {
         opened = DataDir::open_when_unlocked(&config.data_dir, &member_dir) => opened?,
         signal = signals.next() => return Ok(StopReason::Signal(signal)),
     };
@@ -217,6 +221,8 @@ async fn run_member(config: Config, is_taken_over: bool) -> Result<StopReason, R
     startup.follow_this_thread();
     let is_restart = bootstrap.is_none() && !is_taken_over;
     let opened = open_data(&config, &plan, &registry, bootstrap)?;
+    data_dir.pin(&config.snap_dir())?;
+    data_dir.pin(&config.wal_dir())?;
     if is_restart {
         absence.set_log_end(opened.log.last());
     }
@@ -243,6 +249,10 @@ async fn run_member(config: Config, is_taken_over: bool) -> Result<StopReason, R
             let Err(error) = failed;
             running.stop();
             return Err(error);
+        }
+        replaced = wait_for_replacement() => {
+            running.stop();
+            return Err(replaced.into());
         }
     };
     let was_serving = server.is_accepting_clients();
@@ -308,16 +318,17 @@ async fn bootstrap_without_data(
             "starting without data, although a directory nearby has a member's data: check --data-dir"
         );
     }
+    // Members that start at the same time must not wait for each other's responses.
+    let is_rejected = |role: Role| role == Role::Peer || config.join.is_some();
     let entering = async {
         match config.join {
             Some(_) => join::register(config, dialer).await,
             None => bootstrap_or_join(config, dialer).await.map_err(RunError::Bootstrap),
         }
     };
-    // Members that bootstrap at the same time must not wait for each other's responses.
     tokio::select! {
         result = entering => result.map(Some),
-        never = listeners.reject_peer_connections() => match never {},
+        never = listeners.reject_connections(is_rejected) => match never {},
     }
 }
 

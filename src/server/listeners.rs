@@ -130,15 +130,15 @@ impl Listeners {
         Ok(Self(all))
     }
 
-    /// Closes all connections to the peer listeners while this is polled. Other members would wait
-    /// for a response that this one cannot give yet.
-    pub async fn reject_peer_connections(&self) -> Infallible {
-        let peers = self.0.iter().filter(|listener| listener.role == Role::Peer);
-        let rejecting = peers.map(|listener| reject_connections(&listener.socket));
+    /// Closes all connections to the listeners with these roles while this is polled. Their callers would
+    /// wait for a response that this member cannot give yet.
+    pub async fn reject_connections(&self, is_rejected: impl Fn(Role) -> bool) -> Infallible {
+        let listeners = self.0.iter().filter(|listener| is_rejected(listener.role));
+        let rejecting = listeners.map(|listener| reject_connections(&listener.socket));
         for result in join_all(rejecting).await {
             // Connections wait in the kernel's queue then.
             let Err(error) = result;
-            tracing::warn!(%error, "failed to reject connections of other members");
+            tracing::warn!(%error, "failed to reject connections");
         }
         std::future::pending().await
     }
@@ -294,7 +294,7 @@ mod tests {
         let closed = early.read_u8();
         tokio::select! {
             end = closed => assert!(end.is_err()),
-            never = listeners.reject_peer_connections() => match never {},
+            never = listeners.reject_connections(|role| role == Role::Peer) => match never {},
         }
         let mut late = connect().await.unwrap();
         assert!(futures::poll!(pin!(late.read_u8())).is_pending(), "not closed");

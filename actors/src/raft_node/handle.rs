@@ -117,9 +117,14 @@ impl RaftHandle<'_> {
             self.check_addition(is_learner)?;
         }
         let member = MemberInfo { id, peer_urls, is_learner, ..MemberInfo::default() };
-        let (etcd, configured) = (self.peer_status.get().oldest_etcd(), self.rules.max_learners);
-        let max_learners = etcd.map_or(configured, |etcd| mixed::max_learners(etcd, configured));
-        self.change_members(&MemberChange::Add { member, max_learners }).await
+        self.change_members(&MemberChange::Add { member, max_learners: self.max_learners() }).await
+    }
+
+    /// The limit of learners for additions through this member.
+    pub fn max_learners(&self) -> u32 {
+        let configured = self.rules.max_learners;
+        let etcd = self.peer_status.get().oldest_etcd();
+        etcd.map_or(configured, |etcd| mixed::max_learners(etcd, configured))
     }
 
     fn check_addition(&self, is_learner: bool) -> Result<(), Error> {

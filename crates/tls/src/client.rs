@@ -33,7 +33,7 @@ pub async fn connect(address: &str, protocol: &str, tls: Option<&Connector>) -> 
 
 /// The settings of TLS connections.
 pub struct Connector {
-    config: Reloading<ClientConfig>,
+    config: Arc<Reloading<ClientConfig>>,
     server_name: Option<String>,
 }
 
@@ -54,8 +54,15 @@ impl Connector {
         let paths = paths.chain(&options.trusted_ca).cloned().collect();
         let server_name = options.server_name.clone();
         let options = options.clone();
-        let config = Reloading::new(paths, move || load(&options))?;
+        let config = Arc::new(Reloading::new(paths, move || load(&options))?);
         Ok(Self { config, server_name })
+    }
+
+    /// The same settings, for connections to an IP address of `host`.
+    #[must_use]
+    pub fn for_host(&self, host: &str) -> Self {
+        let server_name = self.server_name.as_deref().unwrap_or(host).to_owned();
+        Self { config: Arc::clone(&self.config), server_name: Some(server_name) }
     }
 
     /// Starts TLS on a connection to `host`, for a protocol such as `h2`.

@@ -7,13 +7,16 @@ use castd_actors::MemberInfo;
 use castd_actors::auth::Secret;
 use castd_actors::peer_transport::peer_error;
 use http::header::{AUTHORIZATION, CONTENT_TYPE};
-use http::{HeaderMap, Method};
+use http::{HeaderMap, HeaderName, Method};
 use serde::Serialize;
 
 use super::{CASTD_VERSION_HEADER, CLUSTER_ID_HEADER, HttpServices, JSON, reject_other_than_get};
 use crate::config::CASTD_VERSION;
 use crate::methods::Rule;
 use crate::services::Call;
+
+/// Tells a joining member whether there is a place for it, before it removes its old entry.
+pub(crate) const MAX_LEARNERS_HEADER: HeaderName = HeaderName::from_static("x-castd-max-learners");
 
 #[derive(Serialize)]
 struct Member<'a> {
@@ -35,7 +38,12 @@ pub(super) async fn members(State(http): State<HttpServices>, method: Method) ->
     let actors = &http.services.actors;
     let cluster = format!("{:x}", actors.identity().cluster_id);
     let body = json(actors.members_with_wal_urls().iter());
-    let headers = [(CLUSTER_ID_HEADER, cluster.as_str()), (CASTD_VERSION_HEADER, CASTD_VERSION)];
+    let max_learners = actors.raft().max_learners().to_string();
+    let headers = [
+        (CLUSTER_ID_HEADER, cluster.as_str()),
+        (CASTD_VERSION_HEADER, CASTD_VERSION),
+        (MAX_LEARNERS_HEADER, max_learners.as_str()),
+    ];
     ([(CONTENT_TYPE, JSON)], headers, body).into_response()
 }
 

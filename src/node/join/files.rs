@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use castd_actors::block_file::ValueCache;
 use castd_actors::data_dir::has_checkpoint;
+use castd_actors::pinned;
 use castd_common::os::sync_parent;
 
 use super::{Failure, JoinError};
@@ -54,6 +55,7 @@ impl Intent {
     pub(super) fn write(self, config: &Config) -> Result<(), FileError> {
         let (_owner, path) = (AsOwner::of(&config.snap_dir())?, Self::path(config));
         let write = || -> io::Result<()> {
+            pinned::check(&path)?;
             let mut file = File::create(&path)?;
             file.write_all(self.text().as_bytes())?;
             file.sync_all()?;
@@ -64,7 +66,8 @@ impl Intent {
 
     pub(super) fn remove(config: &Config) -> Result<(), FileError> {
         let path = Self::path(config);
-        fs::remove_file(&path).map_err(failed("remove", &path))
+        let removed = pinned::check(&path).and_then(|()| fs::remove_file(&path));
+        removed.map_err(failed("remove", &path))
     }
 }
 
@@ -94,14 +97,14 @@ pub(in crate::node) fn has_data(
     Ok(false)
 }
 
-/// Refuses a log that has appeared since [`has_data`] found none, as on a volume that was mounted late.
+/// Refuses a log or a volume that has appeared since [`has_data`] found no data.
 pub(super) fn check_still_empty(config: &Config) -> Result<(), Failure> {
     for dir in wal_dirs(config) {
         if has_files(&dir).map_err(Failure::step("look for data"))? {
             return Err(JoinError::DataAppeared(dir).into());
         }
     }
-    Ok(())
+    pinned::find_replaced().map_or(Ok(()), |replaced| Err(JoinError::DirReplaced(replaced).into()))
 }
 
 /// The configured and the default WAL directory.

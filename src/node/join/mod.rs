@@ -6,27 +6,33 @@
 //! All progress is in the member list and the data directory, so a restart continues. Before its first checkpoint a
 //! member has acknowledged nothing, so it simply registers again.
 
+mod endpoint;
 mod files;
+mod peer_checks;
 mod register;
 
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use castd_actors::ActorSystem;
-use castd_client::{Client, ClientOptions, Rpc, connect_error};
-use castd_proto::etcdserverpb::{MemberListRequest, MemberListResponse, MemberPromoteRequest};
-use futures::StreamExt;
-use futures::stream::FuturesUnordered;
-use tokio::time::{sleep, timeout};
-use tonic::{Code, Status};
+use castd_actors::pinned::DirReplaced;
+use castd_actors::{ActorSystem, MemberInfo};
+use castd_proto::etcdserverpb::MemberPromoteRequest;
+use tokio::time::sleep;
 
-use crate::config::Config;
+use crate::config::{Config, Url};
+use endpoint::{CallError, Endpoint};
 use files::Intent;
 pub(super) use files::has_data;
 pub(super) use register::register;
 
 /// Above a second, because a new id derives from the time in seconds.
 const RETRY_PAUSE: Duration = Duration::from_millis(1100);
+
+/// Enough for two silent name servers, each of which takes five seconds.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(12);
+
+const DEFAULT_PEER_URL: &str = "http://localhost:2380";
 
 /// Why a member does not join. Waiting would not help.
 #[derive(Debug, thiserror::Error)]
@@ -47,6 +53,16 @@ pub enum JoinError {
     )]
     OtherCluster(u64),
     #[error(
+        "the endpoints belong to cluster {endpoints:x}, but the peer URLs of --initial-cluster lead to cluster {peers:x}: check both flags"
+    )]
+    TwoClusters { endpoints: u64, peers: u64 },
+    #[error("{0}")]
+    OwnUrls(String),
+    #[error(
+        "the other members cannot reach this member at {DEFAULT_PEER_URL}: set --initial-advertise-peer-urls"
+    )]
+    DefaultPeerUrl,
+    #[error(
         "member {id:x} has the name {name:?} and the peer URLs {urls:?}, which match this member only in part: check --name and --initial-advertise-peer-urls, or remove that member"
     )]
     PartialMatch { id: u64, name: String, urls: Vec<String> },
@@ -60,6 +76,8 @@ pub enum JoinError {
     DataNearby(PathBuf),
     #[error("data has appeared in {0} while this member waited: start it again to use that data")]
     DataAppeared(PathBuf),
+    #[error(transparent)]
+    DirReplaced(DirReplaced),
 }
 
 /// Why an attempt has failed.
@@ -69,14 +87,19 @@ enum Failure {
     Final(#[from] JoinError),
     #[error("no endpoint lists the members, which needs access and a quorum: {}", .0.join("; "))]
     NoList(Vec<String>),
+    #[error("{url}: {source}")]
+    Endpoint { url: String, source: CallError },
+    #[error("fewer than {needed} voters answer at their peer URLs: {}", .reasons.join("; "))]
+    TooFewVoters { needed: usize, reasons: Vec<String> },
     #[error("cannot {action}: {reason}")]
     Step { action: &'static str, reason: String },
     #[error("another member answers at {0}, which is a peer URL of this member")]
     Occupied(String),
     #[error(
-        "--max-learners allows no more learners: it is {limit} at this member, and the cluster has {learners}"
+        "--max-learners allows no more learners: it is {own} at this member, the cluster can take {limit}, and its learners are [{}]",
+        .learners.join(", ")
     )]
-    LearnerLimit { limit: u32, learners: usize },
+    LearnerLimit { own: u32, limit: u32, learners: Vec<String> },
 }
 
 impl Failure {
@@ -100,69 +123,8 @@ fn endpoints(config: &Config) -> Result<String, JoinError> {
     text.filter(|it| !it.trim_matches([',', ' ']).is_empty()).ok_or(JoinError::NoEndpoints)
 }
 
-/// A client of one endpoint.
-struct Endpoint {
-    client: Client,
-    timeout: Duration,
-}
-
-impl Endpoint {
-    /// Asks all endpoints at once: one that also joins accepts connections, but does not answer.
-    /// With `member_id`, only that member's answer counts.
-    async fn first_with_quorum(
-        config: &Config,
-        member_id: Option<u64>,
-    ) -> Result<(Self, MemberListResponse), Failure> {
-        let options = castd_ctl::client_options(&endpoints(config)?)
-            .await
-            .map_err(|it| JoinError::Client(it.text))?;
-        let mut listings = FuturesUnordered::new();
-        for url in &options.endpoints {
-            let client =
-                Client::new(ClientOptions { endpoints: vec![url.clone()], ..options.clone() });
-            let client = client.map_err(JoinError::Client)?.require_leader();
-            let endpoint = Self { client, timeout: config.request_timeout() };
-            listings.push(async move {
-                let list = endpoint.call(MemberListRequest { linearizable: true }).await;
-                list.map(|list| (endpoint, list)).map_err(|error| format!("{url}: {error}"))
-            });
-        }
-        let mut reasons: Vec<String> = Vec::new();
-        while let Some(listing) = listings.next().await {
-            match listing {
-                Ok((endpoint, list)) => {
-                    let answering_id = list.header.as_ref().map(|header| header.member_id);
-                    if member_id.is_none() || member_id == answering_id {
-                        return Ok((endpoint, list));
-                    }
-                }
-                Err(reason) => reasons.push(reason),
-            }
-        }
-        Err(Failure::NoList(reasons))
-    }
-
-    async fn call<R: Rpc>(&self, request: R) -> Result<R::Response, CallError> {
-        let response = timeout(self.timeout, self.client.call(request)).await;
-        response
-            .unwrap_or_else(|_| Err(Status::deadline_exceeded("no response in time")))
-            .map_err(CallError)
-    }
-}
-
-#[derive(Debug, thiserror::Error)]
-#[error("{}", describe(.0))]
-struct CallError(Status);
-
-fn describe(status: &Status) -> String {
-    let text = connect_error(status).map_or(status.message().to_owned(), |it| it.to_string());
-    let needs_root =
-        status.code() == Code::PermissionDenied || text.ends_with("user name is empty");
-    text + if needs_root {
-        " (ETCDCTL_USER or ETCDCTL_CERT must name a user with the role root)"
-    } else {
-        ""
-    }
+fn peer_urls(member: &MemberInfo) -> BTreeSet<Url> {
+    member.peer_urls.iter().flat_map(|url| Url::parse(url)).collect()
 }
 
 /// Asks the cluster to promote this learner, if it joined to become a voter. Retries after each failure.

@@ -1,4 +1,6 @@
 //! Replaces this member's old entry in the member list by a new learner.
+//!
+//! A removal cannot be undone, so it comes after every check that can be made before it.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -9,21 +11,24 @@ use castd_actors::{ClusterState, Identity, MemberInfo};
 use castd_proto::etcdserverpb::{Member, MemberAddRequest, MemberRemoveRequest};
 
 use super::files::{Intent, check_still_empty};
-use super::{Endpoint, Failure, JoinError, RETRY_PAUSE};
+use super::peer_checks::PeerChecks;
+use super::{DEFAULT_PEER_URL, Endpoint, Failure, JoinError, RETRY_PAUSE, peer_urls};
 use crate::config::{Config, Discovery, InitialCluster, Url};
-use crate::node::remote::{self, Requests};
-use crate::node::{RunError, bootstrap, peers, srv};
+use crate::node::resolve::Addresses;
+use crate::node::{RunError, srv};
 
-/// A peer that does not answer in this time counts as stopped.
-const PEER_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long the other voters must answer before a removal. A cluster accepts the addition that follows only if they
+/// have been connected for five seconds. Until then the old entry fails the cluster's health check.
+const STEADY_DURATION: Duration = Duration::from_secs(6);
 
 /// Tries until this member is a learner with a new id. After an unknown outcome, it begins again with the member list.
 pub(in crate::node) async fn register(
     config: &Config,
     dialer: &Dialer,
 ) -> Result<(Identity, InitialState), RunError> {
+    check_own_urls(config).await?;
     loop {
-        match attempt(config, dialer).await {
+        match attempt(config, PeerChecks::new(config, dialer)).await {
             Ok((identity, cluster)) => {
                 let intent = if config.serve_as_learner {
                     Intent::Replica
@@ -40,20 +45,79 @@ pub(in crate::node) async fn register(
     }
 }
 
-async fn attempt(config: &Config, dialer: &Dialer) -> Result<(Identity, ClusterState), Failure> {
-    let known_peers = known_peers(config).await?;
-    let (endpoint, list) = Endpoint::first_with_quorum(config, None).await?;
-    let cluster_id = list.header.unwrap_or_default().cluster_id;
-    let mut others: Vec<MemberInfo> = list.members.into_iter().map(member_info).collect();
-    if others.iter().all(|member| peer_urls(member).is_disjoint(&known_peers)) {
-        return Err(JoinError::OtherCluster(cluster_id).into());
+/// The cluster, as an endpoint with a quorum lists it.
+struct Listing {
+    endpoint: Endpoint,
+    cluster_id: u64,
+    /// The entry with this member's peer URLs.
+    old_entry: Option<MemberInfo>,
+    others: Vec<MemberInfo>,
+    /// The number of learners that the cluster can still take.
+    free_places: usize,
+}
+
+impl Listing {
+    /// Lists the members, and checks that this member fits among them.
+    async fn read(config: &Config, checks: PeerChecks<'_>) -> Result<Self, Failure> {
+        let known_peers = known_peers(config).await?;
+        let listed = Endpoint::first_with_quorum(config, None).await;
+        if let Err(Failure::NoList(_)) = listed
+            && let Some(members) = checks.initial_cluster_of_added_voter(&known_peers).await
+        {
+            log_start_command(&members);
+        }
+        let (endpoint, list) = listed?;
+        let header = list.header.unwrap_or_default();
+        let cluster_id = header.cluster_id;
+        let mut others: Vec<MemberInfo> = list.members.into_iter().map(member_info).collect();
+        if others.iter().all(|member| peer_urls(member).is_disjoint(&known_peers)) {
+            return Err(JoinError::OtherCluster(cluster_id).into());
+        }
+        checks.check_same_cluster(&known_peers, cluster_id).await?;
+        let old_entry = own_entry(config, &others)?.map(|position| others.remove(position));
+        if old_entry.is_none() {
+            check_default_url(config, &others)?;
+        }
+        let asked = others.iter().find(|member| member.id == header.member_id);
+        let limit = checks.max_learners(cluster_id, asked).await;
+        let learners: Vec<String> =
+            others.iter().filter(|it| it.is_learner).map(describe).collect();
+        let free_places = (limit as usize).saturating_sub(learners.len());
+        if free_places == 0 {
+            return Err(Failure::LearnerLimit { own: config.max_learners, limit, learners });
+        }
+        Ok(Self { endpoint, cluster_id, old_entry, others, free_places })
     }
-    let old_id = own_entry(config, &others)?;
-    others.retain(|member| Some(member.id) != old_id);
-    check_peers(config, cluster_id, &others, dialer).await?;
+
+    /// Requires that a quorum of the voters answers for the whole `duration`.
+    async fn check_voters(
+        &self,
+        checks: PeerChecks<'_>,
+        duration: Duration,
+    ) -> Result<(), Failure> {
+        let voters: Vec<&MemberInfo> = self.others.iter().filter(|it| !it.is_learner).collect();
+        checks.check_voters(self.cluster_id, &voters, voters.len() / 2 + 1, duration).await
+    }
+}
+
+async fn attempt(
+    config: &Config,
+    checks: PeerChecks<'_>,
+) -> Result<(Identity, ClusterState), Failure> {
+    let mut listing = Listing::read(config, checks).await?;
+    if let Some(old_entry) = listing.old_entry.clone() {
+        log_replacement(config, &old_entry);
+        listing.check_voters(checks, STEADY_DURATION).await?;
+        // Another member may have begun to join meanwhile.
+        listing = Listing::read(config, checks).await?;
+    } else {
+        listing.check_voters(checks, Duration::ZERO).await?;
+    }
+    checks.check_own_urls_are_free().await?;
     check_still_empty(config)?;
 
-    if let Some(id) = old_id {
+    let Listing { endpoint, cluster_id, old_entry, free_places, .. } = listing;
+    if let Some(MemberInfo { id, .. }) = old_entry {
         endpoint
             .call(MemberRemoveRequest { id })
             .await
@@ -62,10 +126,6 @@ async fn attempt(config: &Config, dialer: &Dialer) -> Result<(Identity, ClusterS
             { "removed-member-id" = format!("{id:x}") },
             "removed the old entry of this member"
         );
-    }
-    let learners = others.iter().filter(|member| member.is_learner).count();
-    if learners >= config.max_learners as usize {
-        return Err(Failure::LearnerLimit { limit: config.max_learners, learners });
     }
     let peer_urls = config.advertise_peer_urls.iter().map(Url::to_string).collect();
     let adding = endpoint.call(MemberAddRequest { peer_urls, is_learner: true });
@@ -76,13 +136,53 @@ async fn attempt(config: &Config, dialer: &Dialer) -> Result<(Identity, ClusterS
         { "local-member-id" = format!("{member_id:x}") },
         "added this member as a learner"
     );
-    if config.serve_as_learner && learners + 1 == config.max_learners as usize {
+    if config.serve_as_learner && free_places == 1 {
         tracing::warn!(
             "this replica takes the last place of a learner: raise --max-learners on all members, or no voter can join"
         );
     }
     let members = added.members.into_iter().map(|it| (it.id, member_info(it))).collect();
     Ok((Identity { cluster_id, member_id }, ClusterState { members, ..ClusterState::default() }))
+}
+
+/// The quorum may need this member, which then cannot join through the client API.
+fn log_start_command(members: &str) {
+    tracing::warn!(
+        "the peers list this member as a voter that has never started. Leave out 'join' and --endpoints, and start it \
+         with its other flags as: castd --initial-cluster-state=existing --initial-cluster={members}"
+    );
+}
+
+fn log_replacement(config: &Config, old_entry: &MemberInfo) {
+    tracing::warn!(
+        { "data-dir" = %config.data_dir.display(), "old-member-id" = format!("{:x}", old_entry.id) },
+        "this member has no data, and is about to replace its old entry"
+    );
+    if old_entry.is_learner && !config.serve_as_learner {
+        tracing::warn!(
+            "the old entry is a learner, but this member will become a voter: for a replica, add --serve-as-learner"
+        );
+    }
+}
+
+/// If `--initial-cluster` names this member, it must agree with the advertised URLs, as for a founder.
+async fn check_own_urls(config: &Config) -> Result<(), JoinError> {
+    if !config.initial_cluster.members().contains_key(&config.name) {
+        return Ok(());
+    }
+    let addresses = Addresses::resolve(config.urls_to_resolve()).await;
+    config.check_bootstrap(&|url| addresses.of(url)).map_err(JoinError::OwnUrls)
+}
+
+/// Refuses the default peer URL, unless another member is on this machine too.
+fn check_default_url(config: &Config, others: &[MemberInfo]) -> Result<(), JoinError> {
+    let is_default = config.advertise_peer_urls.iter().all(|url| url.as_str() == DEFAULT_PEER_URL);
+    let is_local =
+        |url: Url| url.host() == "localhost" || url.ip().is_some_and(|ip| ip.is_loopback());
+    if is_default && !others.iter().flat_map(peer_urls).any(is_local) {
+        return Err(JoinError::DefaultPeerUrl);
+    }
+    Ok(())
 }
 
 /// The peer URLs of other members by which the cluster is recognised.
@@ -103,16 +203,17 @@ async fn known_peers(config: &Config) -> Result<BTreeSet<Url>, Failure> {
     if urls.is_empty() { Err(JoinError::NoPeers.into()) } else { Ok(urls) }
 }
 
-/// The id of the entry with this member's peer URLs and name. An entry that has never started has no name.
-fn own_entry(config: &Config, members: &[MemberInfo]) -> Result<Option<u64>, JoinError> {
-    let (own_urls, mut found) = (BTreeSet::from_iter(config.advertise_peer_urls.clone()), None);
-    for member @ MemberInfo { id, name, .. } in members {
+/// The position of the entry with this member's peer URLs and name. An entry that has never started has no name.
+fn own_entry(config: &Config, members: &[MemberInfo]) -> Result<Option<usize>, JoinError> {
+    let own_urls = BTreeSet::from_iter(config.advertise_peer_urls.clone());
+    let mut found = None;
+    for (position, member @ MemberInfo { id, name, .. }) in members.iter().enumerate() {
         let urls = peer_urls(member);
         if urls == own_urls && (name.is_empty() || *name == config.name) {
             if config.serve_as_learner && !member.is_learner {
                 return Err(JoinError::Voter(*id));
             }
-            found = Some(*id);
+            found = Some(position);
         } else if *name == config.name || !urls.is_disjoint(&own_urls) {
             return Err(JoinError::PartialMatch {
                 id: *id,
@@ -124,32 +225,8 @@ fn own_entry(config: &Config, members: &[MemberInfo]) -> Result<Option<u64>, Joi
     Ok(found)
 }
 
-/// Checks before any change that the old member is gone, and that this member can work with the others.
-async fn check_peers(
-    config: &Config,
-    cluster_id: u64,
-    others: &[MemberInfo],
-    dialer: &Dialer,
-) -> Result<(), Failure> {
-    let options = Requests::new(dialer, PEER_TIMEOUT.max(config.election_timeout()));
-    let voters = || others.iter().filter(|member| !member.is_learner);
-    peers::check_programs(cluster_id, voters(), dialer)
-        .await
-        .map_err(Failure::step("work with the peers"))?;
-    bootstrap::check_versions(voters(), options)
-        .await
-        .map_err(Failure::step("get a supported cluster version at the peer URLs"))?;
-    // This process rejects its own request.
-    for url in &config.advertise_peer_urls {
-        if remote::cluster_at(url, options).await.is_ok() {
-            return Err(Failure::Occupied(url.to_string()));
-        }
-    }
-    Ok(())
-}
-
-fn peer_urls(member: &MemberInfo) -> BTreeSet<Url> {
-    member.peer_urls.iter().flat_map(|url| Url::parse(url)).collect()
+fn describe(member: &MemberInfo) -> String {
+    format!("{:x} at {}", member.id, member.peer_urls.join(","))
 }
 
 fn member_info(Member { id, name, peer_urls, client_urls, is_learner }: Member) -> MemberInfo {

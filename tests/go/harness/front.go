@@ -84,7 +84,7 @@ func (f *Fronts) start(t testing.TB, s *Server) {
 		f.startNginx(t, port, s.listenPeerURL)
 		return
 	}
-	relay := startProxyAt(t, ":"+port, s.PeerAddr)
+	relay := StartProxyAt(t, ":"+port, s.PeerAddr)
 	f.Relays = append(f.Relays, relay)
 	switch front {
 	case SlowTunnel:

@@ -20,11 +20,23 @@ func (s *Server) UseJoin(endpoints string, env ...string) {
 	s.binary, s.joinWords, s.joinVariables = binary(), []string{"join", "--endpoints", endpoints}, append(security().variables(), env...)
 }
 
+// LeaveOutJoin makes the next starts run plain castd.
+func (s *Server) LeaveOutJoin() {
+	s.joinWords = nil
+	s.joinVariables = nil
+}
+
 // LoseDisk kills the server, and removes its data and its log.
 func (s *Server) LoseDisk(t testing.TB) {
 	t.Helper()
 	s.Kill(t)
 	Fatal(t, os.RemoveAll(s.DataDir()))
+	s.ClearLog(t)
+}
+
+// ClearLog makes WaitForLog ignore earlier lines.
+func (s *Server) ClearLog(t testing.TB) {
+	t.Helper()
 	Fatal(t, os.Truncate(s.logPath(), 0))
 }
 

@@ -36,9 +36,10 @@ func StartPeerProxy(t testing.TB, s *Server) *Proxy { return startProxy(t, s.Pee
 // StartProxyTo starts a proxy for another server of the test.
 func StartProxyTo(t testing.TB, address string) *Proxy { return startProxy(t, address) }
 
-func startProxy(t testing.TB, target string) *Proxy { return startProxyAt(t, "127.0.0.1:0", target) }
+func startProxy(t testing.TB, target string) *Proxy { return StartProxyAt(t, "127.0.0.1:0", target) }
 
-func startProxyAt(t testing.TB, address, target string) *Proxy {
+// StartProxyAt starts a proxy that listens at address.
+func StartProxyAt(t testing.TB, address, target string) *Proxy {
 	t.Helper()
 	listener, err := net.Listen("tcp", address)
 	Fatal(t, err)

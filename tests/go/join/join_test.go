@@ -159,7 +159,7 @@ func TestMistakesRemoveNothing(t *testing.T) {
 	wantExit(t, s, "data has files of a member")
 	for flag, text := range map[string]string{
 		"--name=other": "match this member only in part",
-		"--initial-advertise-peer-urls=" + harness.FreeURL(): "match this member only in part",
+		"--initial-advertise-peer-urls=" + harness.FreeURL(): "missing from --initial-advertise-peer-urls",
 		"--serve-as-learner":                         "is a voter",
 		"--force-new-cluster":                        "never founds",
 		"--initial-cluster=m1=" + s.PeerURL():        "needs another member",
@@ -194,6 +194,7 @@ func TestJoinWaitsForTheLearnerLimitUnderAnAlarm(t *testing.T) {
 	s.LoseDisk(t)
 	s.Launch(t)
 	s.WaitForLog(t, "--max-learners allows no more learners: it is 1 at this member")
+	s.WaitForLog(t, fmt.Sprintf("%x at %s", replica.ID(t), replica.PeerURL()))
 	shell.WaitFor(t, fmt.Sprintf("ETCDCTL_ENDPOINTS=%s castctl member remove %x", c.Members[1].URL(), replica.ID(t)))
 	wantVoters(t, shell, 3, s)
 }

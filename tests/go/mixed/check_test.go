@@ -127,5 +127,7 @@ func TestCheckComparesTheDatabaseOfAStoppedMember(t *testing.T) {
 		}
 		compact(12)
 		wantText(t, check(t, stopped, 0), "could not be compared")
+		c.KillAll(t)
+		wantText(t, check(t, stopped, 0), "no member runs, so neither")
 	})
 }

@@ -1,0 +1,118 @@
+//! The client API of the cluster, as a joining member calls it.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use castd_client::{Client, ClientOptions, Rpc, connect_error};
+use castd_proto::etcdserverpb::{MemberListRequest, MemberListResponse};
+use futures::stream::{self, FuturesUnordered};
+use futures::{FutureExt, StreamExt};
+use tokio::time::{sleep, timeout};
+use tonic::{Code, Status};
+
+use super::{Failure, JoinError, LOOKUP_TIMEOUT, endpoints};
+use crate::config::Config;
+
+/// Time after which each address of a host name is tried too. The first address may be that of a member without a
+/// quorum, such as this one. The name goes first, because a proxy may need it.
+const ADDRESSES_DELAY: Duration = Duration::from_millis(500);
+
+/// A client of one endpoint.
+pub(super) struct Endpoint {
+    client: Client,
+    timeout: Duration,
+}
+
+impl Endpoint {
+    /// Asks all endpoints at once, since some may accept connections and not answer.
+    /// With `member_id`, only that member's answer counts.
+    pub(super) async fn first_with_quorum(
+        config: &Config,
+        member_id: Option<u64>,
+    ) -> Result<(Self, MemberListResponse), Failure> {
+        let options = castd_ctl::client_options(&endpoints(config)?)
+            .await
+            .map_err(|it| JoinError::Client(it.text))?;
+        let names = options
+            .endpoints
+            .iter()
+            .map(|url| ClientOptions { endpoints: vec![url.clone()], ..options.clone() });
+        let lookups: FuturesUnordered<_> =
+            options.endpoints.iter().map(|url| for_each_address(url, &options)).collect();
+        let candidates = stream::iter(names).chain(lookups.flat_map(stream::iter));
+        let mut listings = candidates
+            .map(|candidate| Self::list(config, candidate).boxed_local())
+            .buffer_unordered(usize::MAX);
+        let mut reasons: Vec<String> = Vec::new();
+        while let Some(listing) = listings.next().await {
+            match listing {
+                Ok((endpoint, list)) => {
+                    let answering_id = list.header.as_ref().map(|header| header.member_id);
+                    if member_id.is_none() || member_id == answering_id {
+                        return Ok((endpoint, list));
+                    }
+                }
+                Err(failure @ Failure::Final(_)) => return Err(failure),
+                Err(reason) => reasons.push(reason.to_string()),
+            }
+        }
+        Err(Failure::NoList(reasons))
+    }
+
+    /// `options` name one endpoint.
+    async fn list(
+        config: &Config,
+        options: ClientOptions,
+    ) -> Result<(Self, MemberListResponse), Failure> {
+        let url = options.endpoints.concat();
+        let client = Client::new(options).map_err(JoinError::Client)?.require_leader();
+        let endpoint = Self { client, timeout: config.request_timeout() };
+        match endpoint.call(MemberListRequest { linearizable: true }).await {
+            Ok(list) => Ok((endpoint, list)),
+            Err(source) => Err(Failure::Endpoint { url, source }),
+        }
+    }
+
+    pub(super) async fn call<R: Rpc>(&self, request: R) -> Result<R::Response, CallError> {
+        let response = timeout(self.timeout, self.client.call(request)).await;
+        response
+            .unwrap_or_else(|_| Err(Status::deadline_exceeded("no response in time")))
+            .map_err(|status| CallError(Box::new(status)))
+    }
+}
+
+/// Options for each address of the endpoint's host name. The attempt with the name reports a failed lookup.
+async fn for_each_address(url: &str, options: &ClientOptions) -> Vec<ClientOptions> {
+    let authority = url.split_once("://").map_or(url, |(_scheme, rest)| rest).trim_end_matches('/');
+    if url.starts_with("unix") || authority.parse::<SocketAddr>().is_ok() {
+        return Vec::new();
+    }
+    sleep(ADDRESSES_DELAY).await;
+    let Ok(Ok(addresses)) = timeout(LOOKUP_TIMEOUT, castd_tls::look_up(authority)).await else {
+        return Vec::new();
+    };
+    let host = authority.rsplit_once(':').map_or(authority, |(host, _port)| host);
+    let tls = options.tls.as_ref().map(|tls| Arc::new(tls.for_host(host)));
+    let with_address = |address: SocketAddr| ClientOptions {
+        endpoints: vec![url.replacen(authority, &address.to_string(), 1)],
+        tls: tls.clone(),
+        ..options.clone()
+    };
+    addresses.into_iter().map(with_address).collect()
+}
+
+#[derive(Debug, thiserror::Error)]
+#[error("{}", describe(.0))]
+pub(super) struct CallError(Box<Status>);
+
+fn describe(status: &Status) -> String {
+    let text = connect_error(status).map_or(status.message().to_owned(), |it| it.to_string());
+    let needs_root =
+        status.code() == Code::PermissionDenied || text.ends_with("user name is empty");
+    text + if needs_root {
+        " (ETCDCTL_USER or ETCDCTL_CERT must name a user with the role root)"
+    } else {
+        ""
+    }
+}

@@ -1,0 +1,161 @@
+//! What a joining member checks at peer URLs, before it changes the cluster.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use castd_actors::MemberInfo;
+use castd_actors::mixed::{self, Program};
+use castd_actors::peer_transport::Dialer;
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
+use tokio::time::{Instant, sleep};
+
+use super::{Failure, JoinError, LOOKUP_TIMEOUT, peer_urls};
+use crate::config::{Config, Url};
+use crate::node::bootstrap;
+use crate::node::peers::{self, PeerError};
+use crate::node::remote::{self, RemoteCluster, Requests};
+
+/// A peer that does not answer in this time counts as stopped.
+const PEER_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The pause between two requests to a voter that is observed.
+const PROBE_INTERVAL: Duration = Duration::from_millis(500);
+
+#[derive(Clone, Copy)]
+pub(super) struct PeerChecks<'a> {
+    config: &'a Config,
+    requests: Requests<'a>,
+}
+
+impl<'a> PeerChecks<'a> {
+    pub(super) fn new(config: &'a Config, dialer: &'a Dialer) -> Self {
+        let timeout = PEER_TIMEOUT.max(config.election_timeout());
+        let requests = Requests { lookup: LOOKUP_TIMEOUT, ..Requests::new(dialer, timeout) };
+        Self { config, requests }
+    }
+
+    /// The first of the clusters at `urls` that is `wanted`. Otherwise returns all clusters that have answered.
+    async fn find_cluster(
+        self,
+        urls: &BTreeSet<Url>,
+        is_wanted: impl Fn(&RemoteCluster) -> bool,
+    ) -> Result<RemoteCluster, Vec<RemoteCluster>> {
+        let mut answers: FuturesUnordered<_> =
+            urls.iter().map(|url| remote::cluster_at(url, self.requests)).collect();
+        let mut others = Vec::new();
+        while let Some(answer) = answers.next().await {
+            match answer {
+                Ok(cluster) if is_wanted(&cluster) => return Ok(cluster),
+                Ok(cluster) => others.push(cluster),
+                Err(_) => {}
+            }
+        }
+        Err(others)
+    }
+
+    /// Refuses peer URLs at which only other clusters answer.
+    pub(super) async fn check_same_cluster(
+        self,
+        urls: &BTreeSet<Url>,
+        cluster_id: u64,
+    ) -> Result<(), JoinError> {
+        let found = self.find_cluster(urls, |cluster| cluster.id == cluster_id).await;
+        match found.err().unwrap_or_default().first() {
+            Some(other) => Err(JoinError::TwoClusters { endpoints: cluster_id, peers: other.id }),
+            None => Ok(()),
+        }
+    }
+
+    /// The `--initial-cluster` that starts this member, if a peer lists it as an added voter that has never started.
+    pub(super) async fn initial_cluster_of_added_voter(
+        self,
+        urls: &BTreeSet<Url>,
+    ) -> Option<String> {
+        let own_urls = BTreeSet::from_iter(self.config.advertise_peer_urls.clone());
+        let is_own = |member: &MemberInfo| {
+            member.name.is_empty() && !member.is_learner && peer_urls(member) == own_urls
+        };
+        let found = self.find_cluster(urls, |cluster| cluster.members.iter().any(is_own)).await;
+        let mut pairs = Vec::new();
+        for member in found.ok()?.members {
+            let name = if is_own(&member) {
+                self.config.name.clone()
+            } else if member.name.is_empty() {
+                format!("{:x}", member.id)
+            } else {
+                member.name
+            };
+            pairs.extend(member.peer_urls.iter().map(|url| format!("{name}={url}")));
+        }
+        Some(pairs.join(","))
+    }
+
+    /// The number of learners that both this member and `asked` allow. etcd does not tell its setting.
+    pub(super) async fn max_learners(self, cluster_id: u64, asked: Option<&MemberInfo>) -> u32 {
+        let own = self.config.max_learners;
+        let Some(asked) = asked else { return own };
+        match peers::identify(cluster_id, asked, self.requests).await {
+            Ok((Program::Etcd(release), _)) => own.min(mixed::max_learners(release.version, own)),
+            Ok((Program::Castd, url)) => {
+                let cluster = remote::cluster_at(&url, self.requests).await.ok();
+                own.min(cluster.and_then(|cluster| cluster.max_learners).unwrap_or(own))
+            }
+            Err(_) => own,
+        }
+    }
+
+    /// Requires that `needed` voters answer for the whole `duration`, and that this member can work with them.
+    pub(super) async fn check_voters(
+        self,
+        cluster_id: u64,
+        voters: &[&MemberInfo],
+        needed: usize,
+        duration: Duration,
+    ) -> Result<(), Failure> {
+        peers::check_programs(cluster_id, voters.iter().copied(), self.requests.dialer)
+            .await
+            .map_err(Failure::step("work with the peers"))?;
+        let mut observations: FuturesUnordered<_> =
+            voters.iter().map(|voter| self.observe(cluster_id, voter, duration)).collect();
+        let mut answering = Vec::new();
+        let mut reasons = Vec::new();
+        while answering.len() < needed {
+            match observations.next().await {
+                Some(Ok(voter)) => answering.push(voter),
+                Some(Err(error @ PeerError::Unreachable { .. })) => reasons.push(error.to_string()),
+                Some(Err(error)) => return Err(Failure::step("work with the peers")(error)),
+                None => return Err(Failure::TooFewVoters { needed, reasons }),
+            }
+        }
+        bootstrap::check_versions(answering.into_iter(), self.requests)
+            .await
+            .map_err(Failure::step("get a supported cluster version at the peer URLs"))
+    }
+
+    /// Returns the voter once it has answered for `duration`.
+    async fn observe(
+        self,
+        cluster_id: u64,
+        voter: &MemberInfo,
+        duration: Duration,
+    ) -> Result<&MemberInfo, PeerError> {
+        peers::identify(cluster_id, voter, self.requests).await?;
+        let end = Instant::now() + duration;
+        while Instant::now() < end {
+            sleep(PROBE_INTERVAL).await;
+            peers::identify(cluster_id, voter, self.requests).await?;
+        }
+        Ok(voter)
+    }
+
+    /// Requires that the old member is gone. This process rejects its own request.
+    pub(super) async fn check_own_urls_are_free(self) -> Result<(), Failure> {
+        for url in &self.config.advertise_peer_urls {
+            if remote::cluster_at(url, self.requests).await.is_ok() {
+                return Err(Failure::Occupied(url.to_string()));
+            }
+        }
+        Ok(())
+    }
+}
