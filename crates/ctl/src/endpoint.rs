@@ -6,8 +6,8 @@ use std::time::Instant;
 use castd_common::cli::{self, Failure, Format, human_bytes, table};
 use castd_common::go::GoDuration;
 use castd_proto::etcdserverpb::{
-    AlarmRequest, HashKvRequest, HashKvResponse, MemberListRequest, RangeRequest, StatusRequest,
-    StatusResponse, alarm_request::AlarmAction,
+    AlarmRequest, HashKvRequest, HashKvResponse, Member, MemberListRequest, RangeRequest,
+    StatusRequest, StatusResponse, alarm_request::AlarmAction,
 };
 use futures::future::join_all;
 
@@ -23,6 +23,10 @@ pub(super) async fn endpoints(context: &Context, of_cluster: bool) -> Result<Vec
     if !of_cluster {
         return Ok(context.servers.options.endpoints.clone());
     }
+    Ok(members(context).await?.into_iter().flat_map(|member| member.client_urls).collect())
+}
+
+async fn members(context: &Context) -> Result<Vec<Member>, Failure> {
     let listed = context.connection.call(MemberListRequest { linearizable: false }).await;
     let known = listed.map_err(|failure| {
         let text = "failed to fetch endpoints from etcd cluster member list";
@@ -30,7 +34,25 @@ pub(super) async fn endpoints(context: &Context, of_cluster: bool) -> Result<Vec
     })?;
     // Without a quorum, the list that this member knows is the best one.
     let current = context.connection.call(MemberListRequest { linearizable: true }).await;
-    Ok(current.unwrap_or(known).members.into_iter().flat_map(|member| member.client_urls).collect())
+    Ok(current.unwrap_or(known).members)
+}
+
+/// etcdctl leaves out members that have not started, and so passes a cluster that lacks a voter.
+async fn health(context: &Context, of_cluster: bool) -> Result<(), Failure> {
+    let mut endpoints = context.servers.options.endpoints.clone();
+    let mut unstarted = Vec::new();
+    if of_cluster {
+        let members = members(context).await?;
+        unstarted
+            .extend(members.iter().filter(|it| it.client_urls.is_empty()).map(Health::unstarted));
+        endpoints = members.into_iter().flat_map(|member| member.client_urls).collect();
+    }
+    let checks = endpoints.into_iter().map(|endpoint| Health::check(context, endpoint));
+    let mut results = join_all(checks).await;
+    results.extend(unstarted);
+    let is_healthy = results.iter().all(|health| health.error.is_empty());
+    show(context.printer, &results)?;
+    if is_healthy { Ok(()) } else { Err(Failure::new(1, "unhealthy cluster")) }
 }
 
 pub(super) async fn endpoint(
@@ -39,19 +61,12 @@ pub(super) async fn endpoint(
     command: Endpoint,
 ) -> Result<(), Failure> {
     let context = Context::new(global).await?;
-    let endpoints = endpoints(&context, of_cluster).await?;
     match command {
-        Endpoint::Health => {
-            let checks = endpoints.into_iter().map(|endpoint| Health::check(&context, endpoint));
-            let results = join_all(checks).await;
-            let is_healthy = results.iter().all(|health| health.error.is_empty());
-            show(context.printer, &results)?;
-            if is_healthy { Ok(()) } else { Err(Failure::new(1, "unhealthy cluster")) }
-        }
+        Endpoint::Health => health(&context, of_cluster).await,
         Endpoint::Status => {
             let mut all = Vec::new();
             let mut has_failed = false;
-            for endpoint in endpoints {
+            for endpoint in endpoints(&context, of_cluster).await? {
                 match context.servers.connect_to(&endpoint)?.call(StatusRequest {}).await {
                     Ok(status) => all.push(Status { endpoint, status }),
                     Err(error) => {
@@ -66,7 +81,7 @@ pub(super) async fn endpoint(
         }
         Endpoint::Hashkv { rev } => {
             let (mut all, mut result) = (Vec::new(), Ok(()));
-            for endpoint in endpoints {
+            for endpoint in endpoints(&context, of_cluster).await? {
                 let request = HashKvRequest { revision: rev };
                 match context.servers.connect_to(&endpoint)?.call(request).await {
                     Ok(hash) => all.push(HashKv { endpoint, hash }),
@@ -134,6 +149,12 @@ struct Health {
 }
 
 impl Health {
+    /// A member has only peer URLs before its first start.
+    fn unstarted(member: &Member) -> Self {
+        let error = format!("member {:x} has not started", member.id);
+        Self { endpoint: member.peer_urls.join(","), took: String::new(), error }
+    }
+
     async fn check(context: &Context, endpoint: String) -> Self {
         let connection = match context.servers.connect_to(&endpoint) {
             Ok(connection) => connection,
