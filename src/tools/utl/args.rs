@@ -90,7 +90,7 @@ pub(super) enum Command {
 
 #[derive(Debug, Subcommand)]
 pub(super) enum SnapshotCommand {
-    /// Saves a snapshot of a member that does not run.
+    /// Saves a snapshot from the files of a member, which may be running.
     Save {
         /// The file to write.
         filename: PathBuf,

@@ -30,26 +30,39 @@ pub(in crate::tools) fn backup(options: &Backup) -> Result<(), Failure> {
     if let Some(dir) = existing([&member_dir, &partial].into_iter().chain(wal_dir))?.first() {
         return Err(Failure::new(1, format!("{} exists", dir.display())));
     }
+    copy_consistently(&source, &partial, wal_dir).map_err(|error| {
+        let from = options.data_dir.display();
+        let to = options.backup_dir.display();
+        Failure::new(1, format!("cannot copy {from} to {to}: {}", error.text))
+    })?;
+    fs::rename(partial.join("member"), &member_dir)?;
+    fs::remove_dir(&partial)?;
+    Ok(sync_parent(&member_dir)?)
+}
+
+/// Copies the member's files to a new data directory, until the copy opens. Leaves nothing after a failure.
+pub(super) fn copy_consistently(
+    source: &StoppedMember,
+    data_dir: &Path,
+    wal_dir: Option<&PathBuf>,
+) -> Result<StoppedMember, Failure> {
     // All files are open at once. If the limit stays too low, opening one of them fails.
     let maximum = getrlimit(Resource::Nofile).maximum;
     let _ = setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum });
 
     let _progress = Progress::spinner("copying");
-    let target = StoppedMember::new(&partial, wal_dir);
+    let target = StoppedMember::new(data_dir, wal_dir);
     let mut attempts = 0;
-    while let Err(error) = copy_member(&source, &target) {
+    while let Err(error) = copy_member(source, &target) {
         // Fails for a directory that was not created.
         let _ = fs::remove_dir_all(&target.wal_dir);
-        let _ = fs::remove_dir_all(&partial);
+        let _ = fs::remove_dir_all(data_dir);
         attempts += 1;
         if attempts == ATTEMPTS_MAX {
-            let (from, to) = (options.data_dir.display(), options.backup_dir.display());
-            return Err(Failure::new(1, format!("cannot copy {from} to {to}: {}", error.text)));
+            return Err(error);
         }
     }
-    fs::rename(partial.join("member"), &member_dir)?;
-    fs::remove_dir(&partial)?;
-    Ok(sync_parent(&member_dir)?)
+    Ok(target)
 }
 
 fn copy_member(source: &StoppedMember, target: &StoppedMember) -> Result<(), Failure> {

@@ -10,6 +10,7 @@ use castd_actors::wal_writer::exists;
 use castd_common::cli::{Failure, Progress, non_empty};
 use castd_common::os::sync_parent;
 
+use super::backup::copy_consistently;
 use super::snapshot;
 use crate::node::{AsOwner, DataDir, DataDirError, has_etcd_data};
 
@@ -96,8 +97,29 @@ impl StoppedMember {
         Ok(())
     }
 
-    /// `snapshot save`. The file has its name only when it is complete.
+    /// `snapshot save`. If the member runs, this saves a copy of its files, which it keeps beside `path` meanwhile.
     pub(super) fn save(&self, path: &Path, timeout: Duration) -> Result<(), Failure> {
+        self.check()?;
+        if !matches!(DataDir::open(&self.data_dir, &self.member_dir), Err(DataDirError::InUse(_))) {
+            return self.save_stopped(path, timeout);
+        }
+        let copy_dir = path.with_added_extension(format!("copy-{}", std::process::id()));
+        let failed = |reason: String| {
+            let dir = copy_dir.display();
+            Failure::new(
+                1,
+                format!("cannot copy the files of the running member to {dir}: {reason}"),
+            )
+        };
+        fs::create_dir(&copy_dir).map_err(|error| failed(error.to_string()))?;
+        let copy = copy_consistently(self, &copy_dir, None).map_err(|error| failed(error.text))?;
+        let saved = copy.save_stopped(path, timeout);
+        fs::remove_dir_all(&copy_dir)?;
+        saved
+    }
+
+    /// The file has its name only when it is complete.
+    fn save_stopped(&self, path: &Path, timeout: Duration) -> Result<(), Failure> {
         let (_lock, opened) = self.open(timeout)?;
         let export = opened.into_backup().map_err(|reason| Failure::new(1, reason))?;
         let part = path.with_added_extension("part");

@@ -56,7 +56,7 @@ func TestSnapshotOfKilledMemberHasAllAcknowledgedWrites(t *testing.T) {
 	t.Parallel()
 	s, shell := startFilled(t)
 	const save = "etcdutl snapshot save stopped.db --data-dir "
-	wantText(t, shell.Try(t, save+"$DATA --timeout 1ms").Stderr, "in use by another castd")
+	wantText(t, shell.Try(t, "etcdutl defrag --data-dir $DATA --timeout 1ms").Stderr, "in use by another castd")
 	wantText(t, shell.Try(t, save+"missing").Stderr, "missing does not exist")
 	wantText(t, shell.Try(t, "mkdir empty; "+save+"empty").Stderr, "has no log of castd")
 	want := shell.Run(t, "etcdctl put k last >/dev/null; etcdctl get k --prefix").Stdout
@@ -65,6 +65,25 @@ func TestSnapshotOfKilledMemberHasAllAcknowledgedWrites(t *testing.T) {
 	s.UseBinary(harness.Etcd(t, "3.7"))
 	s.Restart(t)
 	harness.Equal(t, "keys in etcd", shell.Run(t, "etcdctl get k --prefix").Stdout, want)
+}
+
+func TestSnapshotOfSurvivorWithoutQuorumRestoresKeysAndUsers(t *testing.T) {
+	t.Parallel()
+	c := harness.StartCluster(t, 3)
+	s, followers := c.Leader(t), c.Followers(t)
+	s.EnableAuth(t)
+	shell := c.Shell(t, "ETCDCTL_USER=root:x")
+	shell.WaitFor(t, "etcdctl put k last")
+	for _, follower := range followers {
+		follower.LoseDisk(t)
+	}
+	harness.Equal(t, "files", shell.Run(t, "etcdutl snapshot save survivor.db --data-dir "+s.DataDir()+" >&2; ls").Stdout, "survivor.db\n")
+	harness.Equal(t, "the survivor has exited", s.Exited(), false)
+	s.LoseDisk(t)
+	c.Restore(t, shell.Dir+"/survivor.db", []string{harness.ToolPath("castutl")})
+	c.StartAll(t)
+	shell.WaitFor(t, "etcdctl get k | grep last")
+	wantText(t, c.Shell(t).Try(t, "etcdctl get k").Stderr, "user name is empty")
 }
 
 func TestBackupDuringWritesHasAllEarlierWrites(t *testing.T) {
