@@ -71,6 +71,23 @@ inside systemctl start castd
 eventually has_joined 2 "$old_id"
 [ "$(inside systemctl show -P NRestarts castd)" = 0 ]
 
+# The data is on a volume that takes long to mount. The member waits for it, and keeps its id.
+old_id=$(voter_id 2)
+inside systemctl stop castd
+inside mv /var/lib/etcd /volume
+inside install -d -o etcd '/srv/late volume'
+echo 'ETCD_DATA_DIR=/srv/late volume/default' >>"$ROOT/etc/default/etcd"
+printf '%s\n' '/volume /srv/late\040volume none bind,nofail,noauto,x-systemd.requires=slow-disk.service 0 0' >>"$ROOT/etc/fstab"
+printf '%s\n' '[Unit]' DefaultDependencies=no '[Service]' Type=oneshot \
+    'ExecStart=/bin/sh -c "until test -e /run/disk; do sleep 0.1; done"' >"$ROOT/etc/systemd/system/slow-disk.service"
+inside systemctl daemon-reload
+inside systemctl start --no-block castd
+eventually prints activating inside systemctl is-active slow-disk
+fails inside pgrep -x castd
+inside touch /run/disk
+eventually inside systemctl is-active castd
+[ "$(voter_id 2)" = "$old_id" ]
+
 old_id=$(voter_id 3)
 podman rm --force --volumes m3
 start_container
