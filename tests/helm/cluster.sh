@@ -8,9 +8,9 @@ cp -a packaging/{helm,monitoring} "$NODE/root/packaging"
 cp scripts/certificates "$NODE/root/scripts"
 cp target/reference/coredns/bin/coredns "$NODE/opt/node"
 
-# The restore uses two programs that the stand-in for the base image lacks.
+# The chart and its guide use programs that the stand-in for the base image lacks.
 container=$(buildah from --pull-never castd)
-buildah copy --quiet "$container" /usr/bin/{cat,mv} /usr/bin/
+buildah copy --quiet "$container" /usr/bin/{cat,mkdir,mv,sleep} /usr/bin/
 buildah commit --quiet --rm "$container" "docker-archive:$SCRATCH/member.tar:localhost/member:latest"
 load_image 1 member registry.example.com/castd:{1,2}
 
@@ -50,7 +50,7 @@ on 1 setsid --fork kube-proxy --kubeconfig .kube/config --proxy-mode nftables --
 eventually on 1 curl -fsSm 5 --cacert /etc/kubernetes/pki/ca.crt https://kubernetes.default.svc.cluster.local/readyz
 
 # Stands in for a storage class. No volume is bound twice.
-for number in {1..16}; do
+for number in {1..24}; do
     mkdir -p "$NODE/volumes/$number"
     cat <<END
 ---

@@ -71,6 +71,9 @@ guide Install 2
 # Six members must fit on one small node.
 printf '%s: {spread: {required: false}, resources: {requests: {memory: 128Mi}}}\n' voters replicas >>"$NODE/root/castd.yaml"
 for step in 1 2; do guide 'Use TLS' $step; done
+on 1 helm install castd packaging/helm -f castd.yaml --set founders=3,image=registry.example.com/mistyped:1
+kubectl wait --for create pvc/data-castd-2
+guide 'Begin again' 1
 guide Install 4
 touch "$SCRATCH/acknowledged"
 write castd &
@@ -114,9 +117,19 @@ wait "${writers[@]}"
 expect_members 4 1
 eventually is_archived "key/$(tail -1 "$SCRATCH/acknowledged")"
 
-client castd snapshot save backup.db
+# Only castd-0 survives, and it has no quorum.
+kubectl delete {pvc/data-,pod/}castd-{1..3}
 guide 'Restore a lost cluster' 1
+guide 'Restore a lost cluster' 2
 for pod in castd-{0..2}; do eventually has_logged "$pod" 'waiting to join the cluster'; done
-for step in 2 3; do guide 'Restore a lost cluster' $step; done
+for step in 3 4; do guide 'Restore a lost cluster' $step; done
 expect_members 3 0
+client castd auth status | grep -F 'Authentication Status: true'
+
+# The same guide for a single voter.
+single=(-e 's/voters.count=3/voters.count=1/' -e 's/castd-{0,1,2}/castd-0/')
+on 1 bash -ec "$(manual_block sh HELM 'Restore a lost cluster' 2 | sed "${single[@]}")"
+eventually has_logged castd-0 'waiting for a restore'
+for step in 3 4; do on 1 bash -ec "$(manual_block sh HELM 'Restore a lost cluster' $step | sed "${single[@]}")"; done
+expect_members 1 0
 echo "==== passed in $SECONDS s, with $(wc -l <"$SCRATCH/acknowledged") acknowledged writes"

@@ -85,3 +85,8 @@ securityContext:
   valueFrom: {secretKeyRef: {name: {{ quote . }}, key: password}}
 {{- end }}
 {{- end }}
+
+{{/* The way out of a first installation that has failed. */}}
+{{- define "castd.beginAgain" -}}
+helm -n {{ .Release.Namespace }} uninstall {{ .Release.Name }} && kubectl -n {{ .Release.Namespace }} delete pvc -l app.kubernetes.io/name=castd,app.kubernetes.io/instance={{ .Release.Name }}
+{{- end }}

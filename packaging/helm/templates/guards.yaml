@@ -9,7 +9,9 @@
 
 {{- if .Values.founders }}
   {{- if .Release.IsUpgrade }}
-    {{- fail "founding is still on: add --set founders=0" }}
+    {{- $ready := "If the pods have become ready, add --set founders=0" }}
+    {{- $failed := "If they never have, as with a mistyped image, begin again. This deletes all data of the release" }}
+    {{- fail (printf "founding is still on.\n%s\n%s:\n  %s\nThen repeat helm install." $ready $failed (include "castd.beginAgain" .)) }}
   {{- end }}
   {{- if gt (int .Values.founders) $voters }}
     {{- fail "founders must not exceed voters.count" }}

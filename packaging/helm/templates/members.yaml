@@ -51,8 +51,6 @@ spec:
   serviceName: {{ $name }}-members
   # No member is ready before a majority runs.
   podManagementPolicy: Parallel
-  # DNS may give a pod's old address for 30 s. In a faster rollout, the names of all members could be stale at once.
-  minReadySeconds: 30
   persistentVolumeClaimRetentionPolicy: {whenDeleted: Retain, whenScaled: Retain}
   selector:
     matchLabels:
@@ -87,8 +85,14 @@ spec:
             - |
               case ,$FOUNDERS in
               *,"$POD_NAME"=*) exec castd --initial-cluster="$FOUNDERS" "$@" ;;
-              *) exec castd join --initial-cluster="$VOTERS" "$@" ;;
               esac
+              trap exit TERM
+              # A single voter has no cluster to join.
+              while [ "${VOTERS#"$POD_NAME"=}" = "${VOTERS##*=}" ] && [ ! -d /var/lib/etcd/data/member/wal ]; do
+                echo 'the only voter has no data: waiting for a restore'
+                sleep 5
+              done
+              exec castd join --initial-cluster="$VOTERS" "$@"
             - sh
           args:
             - --name=$(POD_NAME)
@@ -135,6 +139,9 @@ spec:
           # The only probe. Any other could kill a member that waits for a quorum or receives its snapshot.
           readinessProbe:
             httpGet: {path: /readyz, port: metrics}
+            # DNS may give a pod's old address for 30 s. In a faster rollout, the names of all members could be stale
+            # at once. Kubernetes 1.33 ignores minReadySeconds for this StatefulSet.
+            initialDelaySeconds: 30
             periodSeconds: 5
             timeoutSeconds: 5
           resources: {{ toJson $group.resources }}
