@@ -53,7 +53,7 @@ func (s *site) replace(member *harness.Server) (stop func()) {
 	steps := s.guide(operations, "Replace a member", member)
 	s.shell.Follow(s.t, steps[0])
 	stop = s.shell.FollowStart(s.t, steps[1])
-	s.shell.Follow(s.t, steps[2])
+	s.shell.FollowCheck(s.t, steps[2])
 	return stop
 }
 
