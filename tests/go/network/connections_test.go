@@ -53,7 +53,8 @@ func TestWatchSurvivesCallsThatAreRefusedBeforeTheirRequest(t *testing.T) {
 func TestForwardedStreamSurvivesTimeoutsDuringPauseOfMember(t *testing.T) {
 	member, name := start(t), wrapperspb.String("e")
 	c := connect(t, harness.StartServerProxy(t, "grpc-proxy", "--endpoints="+member.Addr))
-	observer := c.call("/v3electionpb.Election/Observe", name)
+	// This user agent gets the headers before the first response.
+	observer := c.call("/v3electionpb.Election/Observe", name, "user-agent", "grpc-go/1.70.0")
 	c.flush()
 	c.next(observer)
 	member.Pause(t)
