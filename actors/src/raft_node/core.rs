@@ -46,6 +46,8 @@ pub struct RaftCore<S = ReceivedSnapshot> {
     status: RaftStatus,
     /// Number of ticks since the start.
     now: u64,
+    /// The last tick at which this member had a leader, or that of its start.
+    leader_seen_at: u64,
     /// The last index that the state machine has applied.
     applied: u64,
     /// The members that are connected, with the tick since when.
@@ -117,6 +119,7 @@ impl<S> RaftCore<S> {
             node,
             status: RaftStatus::default(),
             now: 0,
+            leader_seen_at: 0,
             applied: settings.applied,
             connected_since: BTreeMap::new(),
             elections: Elections::new(&settings),
@@ -214,7 +217,7 @@ impl<S> RaftCore<S> {
     /// Handles one message of a peer.
     fn step(&mut self, message: Message, effects: &mut Effects<S>) {
         let kind = message.msg_type();
-        match validation::validate(&self.node.raft, &message) {
+        match validation::validate(&self.node.raft, &message, self.now - self.leader_seen_at) {
             Verdict::Accept => {}
             Verdict::Drop(reason) => {
                 let from = format!("{:x}", message.from);
@@ -303,6 +306,9 @@ impl<S> RaftCore<S> {
     /// Advances time by a tick, which is a heartbeat interval.
     pub fn tick(&mut self) {
         self.now += 1;
+        if validation::has_live_leader(&self.node.raft) {
+            self.leader_seen_at = self.now;
+        }
         self.is_commit_due = true;
         self.flow_control.tick();
         self.watch_disk();

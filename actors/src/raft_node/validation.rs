@@ -20,8 +20,11 @@ pub(super) enum Verdict {
 
 use Verdict::{Accept, Drop, Fatal};
 
-/// Validates a message from a peer.
-pub(super) fn validate(raft: &Raft<LogStore>, message: &Message) -> Verdict {
+/// Number of election timeouts without a leader after which a member also votes for a candidate that it does not know.
+const UNKNOWN_CANDIDATE_TIMEOUTS: u64 = 5;
+
+/// Validates a message from a peer. `leaderless_ticks` have passed since [`has_live_leader`] was last true.
+pub(super) fn validate(raft: &Raft<LogStore>, message: &Message, leaderless_ticks: u64) -> Verdict {
     if message.to != raft.id || message.from == raft.id || message.from == raft::INVALID_ID {
         return Drop("it is not from another member to this one");
     }
@@ -34,7 +37,7 @@ pub(super) fn validate(raft: &Raft<LogStore>, message: &Message) -> Verdict {
         // raft answers or ignores it, whatever its contents.
         return Accept;
     }
-    if needs_membership(raft, message) && raft.prs().get(message.from).is_none() {
+    if needs_membership(raft, message, leaderless_ticks) && raft.prs().get(message.from).is_none() {
         return Drop("its sender is not a member of this cluster");
     }
     match kind {
@@ -60,20 +63,36 @@ pub(super) fn validate(raft: &Raft<LogStore>, message: &Message) -> Verdict {
 /// have the same cluster id and another history.
 ///
 /// A new member is not affected: it learns of a leader only from a leader that has added it. A leader whose
-/// addition this member has not applied yet is followed once the previous leader is silent.
-fn needs_membership(raft: &Raft<LogStore>, message: &Message) -> bool {
+/// addition this member has not applied yet is followed once the previous leader is silent. Such a candidate gets
+/// a vote once the known voters have failed to elect a leader.
+fn needs_membership(raft: &Raft<LogStore>, message: &Message, leaderless_ticks: u64) -> bool {
+    // A joining member has no configuration before its first snapshot.
+    let has_configuration = || raft.prs().get(raft.id).is_some();
     match message.msg_type() {
         MessageType::MsgReadIndex => true,
         // A former leader returns proposals, also after its removal.
         MessageType::MsgPropose => !message.reject,
         MessageType::MsgAppend | MessageType::MsgHeartbeat | MessageType::MsgSnapshot => {
-            let has_other_leader = ![raft::INVALID_ID, message.from].contains(&raft.leader_id);
-            let is_leader_alive = raft.election_elapsed < raft.election_timeout();
-            // A joining member has no configuration before its first snapshot.
-            has_other_leader && is_leader_alive && raft.prs().get(raft.id).is_some()
+            raft.leader_id != message.from && has_live_leader(raft) && has_configuration()
+        }
+        MessageType::MsgRequestVote | MessageType::MsgRequestPreVote => {
+            let patience = UNKNOWN_CANDIDATE_TIMEOUTS * raft.election_timeout() as u64;
+            has_configuration() && (leaderless_ticks < patience || knows_all_members(raft))
         }
         _ => false,
     }
+}
+
+/// Whether this member leads, or has heard from its leader within the election timeout.
+pub(super) fn has_live_leader(raft: &Raft<LogStore>) -> bool {
+    raft.leader_id != raft::INVALID_ID && raft.election_elapsed < raft.election_timeout()
+}
+
+/// Whether no member can have been added unknown to this one: each quorum includes it, and it has applied its log.
+fn knows_all_members(raft: &Raft<LogStore>) -> bool {
+    let voters = raft.prs().conf().voters().ids();
+    let is_in_each_quorum = voters.contains(raft.id) && voters.iter().count() <= 2;
+    is_in_each_quorum && raft.raft_log.applied == raft.raft_log.last_index()
 }
 
 fn accept_if(is_valid: bool, otherwise: &'static str) -> Verdict {
@@ -290,7 +309,7 @@ mod tests {
         assert_eq!(step(&mut core, response(last, last)), None);
         assert_eq!(step(&mut core, response(last + 1, last)), None, "it is dropped");
         let unknown = Message { from: 99, to: ME, ..response(last + 1, last + 1) };
-        assert!(matches!(validate(&core.node.raft, &unknown), Drop(_)));
+        assert!(matches!(validate(&core.node.raft, &unknown, 0), Drop(_)));
         let fatal = step(&mut core, response(last + 1, last + 1)).expect("entries are lost");
         assert!(fatal.starts_with("member 8 knows that the log is committed up to 2,"), "{fatal}");
     }
@@ -302,7 +321,7 @@ mod tests {
         for kind in [MessageType::MsgReadIndex, MessageType::MsgPropose] {
             let entries = vec![put_entry("k".into())];
             let message = Message { msg_type: kind.into(), to: ME, entries, ..Message::default() };
-            let verdict = |from| validate(&core.node.raft, &Message { from, ..message.clone() });
+            let verdict = |from| validate(&core.node.raft, &Message { from, ..message.clone() }, 0);
             assert_eq!(verdict(PEER), Accept, "{kind:?}");
             assert!(matches!(verdict(99), Drop(_)), "{kind:?}");
         }
@@ -315,11 +334,27 @@ mod tests {
         let mut core = RaftCore::new(settings(0), log).unwrap();
         let msg_type = MessageType::MsgHeartbeat.into();
         let unknown = Message { msg_type, from: 99, to: ME, term: 3, ..Message::default() };
-        assert_eq!(validate(&core.node.raft, &unknown), Accept, "there is no leader");
+        assert_eq!(validate(&core.node.raft, &unknown, 0), Accept, "there is no leader");
         assert_eq!(step(&mut core, Message { msg_type, term: 2, ..Message::default() }), None);
-        assert!(matches!(validate(&core.node.raft, &unknown), Drop(_)));
+        assert!(matches!(validate(&core.node.raft, &unknown, 0), Drop(_)));
         (0..core.node.raft.election_timeout()).for_each(|_| core.tick());
-        assert_eq!(validate(&core.node.raft, &unknown), Accept);
+        assert_eq!(validate(&core.node.raft, &unknown, 0), Accept);
+    }
+
+    #[test]
+    fn unknown_candidate_gets_a_vote_only_if_an_addition_may_have_been_missed() {
+        let is_accepted = |voters: Vec<u64>, leaderless_ticks| {
+            let conf = ConfState { voters, ..ConfState::default() };
+            let log = LogStore::new((0, 0), HardState::default(), conf, Vec::new());
+            let core = RaftCore::<()>::new(settings(0), log).unwrap();
+            let msg_type = MessageType::MsgRequestPreVote.into();
+            let request = Message { msg_type, from: 99, to: ME, term: 3, ..Message::default() };
+            validate(&core.node.raft, &request, leaderless_ticks) == Accept
+        };
+        assert!(!is_accepted(vec![ME, PEER, 98], 0));
+        assert!(is_accepted(vec![ME, PEER, 98], 1000));
+        assert!(!is_accepted(vec![ME, PEER], 1000));
+        assert!(is_accepted(Vec::new(), 0));
     }
 
     #[test]

@@ -1,6 +1,7 @@
 package fleet
 
 import (
+	"strings"
 	"testing"
 	"time"
 
@@ -57,6 +58,34 @@ func (l leftOver) run(t *testing.T) {
 	}
 	harness.Equal(t, "the restored member has exited", founder.Exited(), false)
 	harness.Equal(t, "the next revision", put(t, client, "key", "next"), revision+1)
+}
+
+// With one vote, the left-over member would lead the restored members, and replace their history.
+func TestLeftOverVoterGetsNoVoteWhileARestoredMemberIsDown(t *testing.T) {
+	t.Parallel()
+	c := harness.StartCluster(t, 2)
+	first, second := c.Members[0], c.Members[1]
+	backup := first.Backup(t)
+	left := c.Grow(t, 1)[0]
+	c.MakeLeader(t, left)
+	c.MakeLeader(t, first)
+	c.MakeLeader(t, left)
+	put(t, left.SingleClient(t), "key", "old history")
+	left.Kill(t)
+	c.Forget(left)
+	c.Restore(t, backup, []string{harness.ToolPath("castutl")}, harness.BumpFlags...)
+	c.StartAll(t)
+	revision := put(t, first.SingleClient(t), "key", "new history")
+	second.Kill(t)
+	left.Launch(t)
+	harness.Eventually(t, limit, "the left-over member has campaigned eight times", func() error {
+		if strings.Count(first.Log(t), "its sender is not a member") < 8 {
+			return harness.ErrNotYet
+		}
+		return nil
+	})
+	second.Restart(t)
+	harness.Equal(t, "the next revision", put(t, first.SingleClient(t), "key", "next"), revision+1)
 }
 
 func TestMemberThatARestoreHasLeftOverServesNothing(t *testing.T) {
