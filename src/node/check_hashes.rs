@@ -85,17 +85,23 @@ impl HashCheck<'_> {
         history: &StoredHistory,
     ) -> Result<Compared, HashProblem> {
         let revision = history.revision();
-        let mut digests = self.digests(revision).await?;
+        // Asked for the revision of a compaction, etcd gives the hash that it had before that compaction.
+        let mut digests = self.digests(0).await?;
+        if digests.values().any(|it| it.revision != revision) {
+            digests = self.digests(revision).await?;
+        }
         let compactions = digests.values().map(|it| it.compact_revision);
         let compact_revision = compactions.fold(history.compact_revision(), i64::max);
-        let is_too_old = digests.values().any(|it| it.revision > revision);
+        let covers_other_range =
+            |it: &Digest| it.revision > revision || it.compact_revision != compact_revision;
+        let is_incomparable = digests.values().any(covers_other_range);
         let hash = history.hash(compact_revision)?;
         digests.insert(stopped.id, Digest { revision, compact_revision, hash });
         match self.judge(&digests, revision, Some(stopped)) {
             Ok(()) => Ok(Compared::Equal(format!(
                 "the stopped member agrees with its peers at revision {revision}"
             ))),
-            Err(_) if is_too_old || compact_revision > 0 && !history.has_keys() => {
+            Err(_) if is_incomparable || compact_revision > 0 && !history.has_keys() => {
                 Ok(Compared::Compacted)
             }
             Err(problem) => Err(problem),

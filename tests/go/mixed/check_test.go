@@ -93,6 +93,23 @@ func TestCorruptionCheckOfEtcdAcceptsCastd(t *testing.T) {
 	harness.Equal(t, "alarms", ctl(t, etcd, 0, "alarm list"), "")
 }
 
+func TestCheckPassesAMemberThatHasStoppedRightAfterACompaction(t *testing.T) {
+	eachVersion(t, func(t *testing.T, version string) {
+		c := harness.StartEtcds(t, version, 3)
+		stopped := c.Followers(t)[0]
+		client := stopped.SingleClient(t)
+		for _, key := range []string{"a", "b", "a"} {
+			put(t, client, key, "value")
+		}
+		_, err := client.Compact(ctx(t), 4, clientv3.WithCompactPhysical())
+		harness.Fatal(t, err)
+		stopped.Stop(t)
+		wantText(t, check(t, stopped, 0), "the stopped member agrees with its peers at revision 4")
+		put(t, c.Leader(t).SingleClient(t), "later", "value")
+		check(t, stopped, 0)
+	})
+}
+
 func TestCheckComparesTheDatabaseOfAStoppedMember(t *testing.T) {
 	eachVersion(t, func(t *testing.T, version string) {
 		c := harness.StartEtcds(t, version, 3)
