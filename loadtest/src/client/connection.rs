@@ -9,7 +9,7 @@ use castd_client::Rpc;
 use castd_proto::etcdserverpb::{AuthenticateRequest, AuthenticateResponse};
 use h2::client::{ResponseFuture, SendRequest};
 use h2::{Ping, SendStream};
-use http::header::{CONTENT_TYPE, TE};
+use http::header::{CONTENT_TYPE, TE, USER_AGENT};
 use http::uri::{Parts, PathAndQuery};
 use http::{HeaderMap, HeaderValue, Method, Request, Uri, Version};
 use prost::Message;
@@ -238,9 +238,12 @@ impl Connection {
         parts.scheme = Some(self.endpoint().scheme());
         parts.authority = Some(self.endpoint().authority().clone());
         parts.path_and_query = Some(PathAndQuery::from_static(path));
-        let mut headers = HeaderMap::with_capacity(3);
+        let mut headers = HeaderMap::with_capacity(4);
         headers.insert(CONTENT_TYPE, const { HeaderValue::from_static("application/grpc") });
         headers.insert(TE, const { HeaderValue::from_static("trailers") });
+        // The load stands for clients with a gRPC library, whose responses may share a frame.
+        headers
+            .insert(USER_AGENT, const { HeaderValue::from_static("loadtest grpc-go/compatible") });
         if let Some(token) = self.token().filter(|_| path != AUTHENTICATE) {
             headers.insert("token", token);
         }
