@@ -1,6 +1,7 @@
 //! Commands for the data directory of a castd that does not run.
 
-use std::fs;
+use std::fs::{self, DirBuilder};
+use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
@@ -103,7 +104,7 @@ impl StoppedMember {
         if !matches!(DataDir::open(&self.data_dir, &self.member_dir), Err(DataDirError::InUse(_))) {
             return self.save_stopped(path, timeout);
         }
-        let copy_dir = path.with_added_extension(format!("copy-{}", std::process::id()));
+        let copy_dir = path.with_added_extension("castutl-copy");
         let failed = |reason: String| {
             let dir = copy_dir.display();
             Failure::new(
@@ -111,7 +112,12 @@ impl StoppedMember {
                 format!("cannot copy the files of the running member to {dir}: {reason}"),
             )
         };
-        fs::create_dir(&copy_dir).map_err(|error| failed(error.to_string()))?;
+        // An interrupted run may have left its copy. Otherwise this fails.
+        let _ = fs::remove_dir_all(&copy_dir);
+        DirBuilder::new()
+            .mode(0o700)
+            .create(&copy_dir)
+            .map_err(|error| failed(error.to_string()))?;
         let copy = copy_consistently(self, &copy_dir, None).map_err(|error| failed(error.text))?;
         let saved = copy.save_stopped(path, timeout);
         fs::remove_dir_all(&copy_dir)?;
