@@ -148,6 +148,12 @@ async fn join(config: &Config, dialer: &Dialer) -> Result<(Identity, InitialStat
         .get(&config.name)
         .copied()
         .unwrap_or_default();
+    if running.members.iter().any(|member| member.id == own && !member.client_urls.is_empty()) {
+        tracing::warn!(
+            { "data-dir" = %config.data_dir.display() },
+            "this member has run before, but starts without data: check --data-dir, and that its volume is mounted"
+        );
+    }
     let others = running.members.iter().filter(|member| member.id != own);
     peers::check_programs(running.id, others.clone(), dialer)
         .await

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use castd_actors::MemberInfo;
-use castd_actors::mixed::{self, Program};
+use castd_actors::mixed::{self, Difference, Program};
 use castd_actors::peer_transport::Dialer;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
@@ -21,6 +21,14 @@ const PEER_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The pause between two requests to a voter that is observed.
 const PROBE_INTERVAL: Duration = Duration::from_millis(500);
+
+/// When a member accepts the addition of a learner.
+#[derive(Clone, Copy)]
+pub(super) struct AdditionRules {
+    pub(super) max_learners: u32,
+    /// Otherwise a quorum is enough.
+    pub(super) needs_all_voters: bool,
+}
 
 #[derive(Clone, Copy)]
 pub(super) struct PeerChecks<'a> {
@@ -91,18 +99,28 @@ impl<'a> PeerChecks<'a> {
         Some(pairs.join(","))
     }
 
-    /// The number of learners that both this member and `asked` allow. etcd does not tell its setting.
-    pub(super) async fn max_learners(self, cluster_id: u64, asked: Option<&MemberInfo>) -> u32 {
+    /// What both this member and `asked` require of an addition. etcd does not tell its `--max-learners`.
+    pub(super) async fn addition_rules(
+        self,
+        cluster_id: u64,
+        asked: Option<&MemberInfo>,
+    ) -> AdditionRules {
         let own = self.config.max_learners;
-        let Some(asked) = asked else { return own };
+        let mut rules = AdditionRules { max_learners: own, needs_all_voters: false };
+        let Some(asked) = asked else { return rules };
         match peers::identify(cluster_id, asked, self.requests).await {
-            Ok((Program::Etcd(release), _)) => own.min(mixed::max_learners(release.version, own)),
+            Ok((Program::Etcd(release), _)) => {
+                rules.max_learners = own.min(mixed::max_learners(release.version, own));
+                rules.needs_all_voters =
+                    release.fix_for(Difference::AdditionNeedsAllVoters).is_some();
+            }
             Ok((Program::Castd, url)) => {
                 let cluster = remote::cluster_at(&url, self.requests).await.ok();
-                own.min(cluster.and_then(|cluster| cluster.max_learners).unwrap_or(own))
+                rules.max_learners = own.min(cluster.and_then(|it| it.max_learners).unwrap_or(own));
             }
-            Err(_) => own,
+            Err(_) => {}
         }
+        rules
     }
 
     /// Requires that `needed` voters answer for the whole `duration`, and that this member can work with them.

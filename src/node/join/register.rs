@@ -11,7 +11,7 @@ use castd_actors::{ClusterState, Identity, MemberInfo};
 use castd_proto::etcdserverpb::{Member, MemberAddRequest, MemberRemoveRequest};
 
 use super::files::{Intent, check_still_empty};
-use super::peer_checks::PeerChecks;
+use super::peer_checks::{AdditionRules, PeerChecks};
 use super::{DEFAULT_PEER_URL, Endpoint, Failure, JoinError, RETRY_PAUSE, peer_urls};
 use crate::config::{Config, Discovery, InitialCluster, Url};
 use crate::node::resolve::Addresses;
@@ -54,6 +54,8 @@ struct Listing {
     others: Vec<MemberInfo>,
     /// The number of learners that the cluster can still take.
     free_places: usize,
+    /// Whether the endpoint adds a member only while all voters run.
+    needs_all_voters: bool,
 }
 
 impl Listing {
@@ -79,24 +81,28 @@ impl Listing {
             check_default_url(config, &others)?;
         }
         let asked = others.iter().find(|member| member.id == header.member_id);
-        let limit = checks.max_learners(cluster_id, asked).await;
+        let AdditionRules { max_learners: limit, needs_all_voters } =
+            checks.addition_rules(cluster_id, asked).await;
         let learners: Vec<String> =
             others.iter().filter(|it| it.is_learner).map(describe).collect();
         let free_places = (limit as usize).saturating_sub(learners.len());
         if free_places == 0 {
             return Err(Failure::LearnerLimit { own: config.max_learners, limit, learners });
         }
-        Ok(Self { endpoint, cluster_id, old_entry, others, free_places })
+        Ok(Self { endpoint, cluster_id, old_entry, others, free_places, needs_all_voters })
     }
 
-    /// Requires that a quorum of the voters answers for the whole `duration`.
+    /// Requires that enough voters for an addition answer for the whole `duration`.
     async fn check_voters(
         &self,
         checks: PeerChecks<'_>,
         duration: Duration,
     ) -> Result<(), Failure> {
         let voters: Vec<&MemberInfo> = self.others.iter().filter(|it| !it.is_learner).collect();
-        checks.check_voters(self.cluster_id, &voters, voters.len() / 2 + 1, duration).await
+        // A new member has nothing to lose, and etcd may have its strict checks off.
+        let needs_all = self.needs_all_voters && self.old_entry.is_some();
+        let needed = if needs_all { voters.len() } else { voters.len() / 2 + 1 };
+        checks.check_voters(self.cluster_id, &voters, needed, duration).await
     }
 }
 
@@ -174,15 +180,18 @@ async fn check_own_urls(config: &Config) -> Result<(), JoinError> {
     config.check_bootstrap(&|url| addresses.of(url)).map_err(JoinError::OwnUrls)
 }
 
-/// Refuses the default peer URL, unless another member is on this machine too.
+/// Refuses the default peer URL, unless this member listens there, and another member is on this machine too.
 fn check_default_url(config: &Config, others: &[MemberInfo]) -> Result<(), JoinError> {
-    let is_default = config.advertise_peer_urls.iter().all(|url| url.as_str() == DEFAULT_PEER_URL);
+    if config.advertise_peer_urls.iter().any(|url| url.as_str() != DEFAULT_PEER_URL) {
+        return Ok(());
+    }
+    let includes_localhost =
+        |url: &Url| matches!(url.host(), "localhost" | "127.0.0.1" | "::1" | "0.0.0.0" | "::" | "");
     let is_local =
         |url: Url| url.host() == "localhost" || url.ip().is_some_and(|ip| ip.is_loopback());
-    if is_default && !others.iter().flat_map(peer_urls).any(is_local) {
-        return Err(JoinError::DefaultPeerUrl);
-    }
-    Ok(())
+    let is_reachable = config.listen.peer_urls.iter().any(includes_localhost)
+        && others.iter().flat_map(peer_urls).any(is_local);
+    if is_reachable { Ok(()) } else { Err(JoinError::DefaultPeerUrl) }
 }
 
 /// The peer URLs of other members by which the cluster is recognised.

@@ -100,6 +100,7 @@ var slips = []struct {
 	{"wrong directory", func(o *operator, s *harness.Server) {
 		s.Stop(o.t)
 		hasServed := o.start(s, "--data-dir="+o.t.TempDir()+"/mistyped")
+		s.WaitForLog(o.t, "has run before, but starts without data")
 		s.Kill(o.t)
 		o.startWithRightData(s, hasServed)
 	}},

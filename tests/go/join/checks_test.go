@@ -58,6 +58,19 @@ func TestJoinDoesNotWaitForAHangingVoter(t *testing.T) {
 	followers[1].WaitForLog(t, joined)
 }
 
+func TestOldEtcdWithADeadVoterCostsNoFurtherVoter(t *testing.T) {
+	t.Parallel()
+	c := harness.StartEtcds(t, "3.5.21", 5)
+	prepare(t, c)
+	followers := c.Followers(t)
+	followers[0].Kill(t)
+	s := followers[1]
+	s.LoseDisk(t)
+	s.Launch(t)
+	s.WaitForLog(t, "fewer than 4 voters answer")
+	harness.Equal(t, "has removed its entry", strings.Contains(s.Log(t), removed), false)
+}
+
 func TestPeerURLsOfAnotherClusterChangeNothing(t *testing.T) {
 	c, shell := start(t, 1)
 	other := harness.StartAlone(t)
@@ -68,6 +81,15 @@ func TestPeerURLsOfAnotherClusterChangeNothing(t *testing.T) {
 	s.UseJoin(c.Members[0].URL())
 	wantExit(t, s, "but the peer URLs of --initial-cluster lead to cluster")
 	harness.Equal(t, "members", members(t, c.Members[0]), before)
+}
+
+func TestForgottenPeerURLAddsNoMember(t *testing.T) {
+	c, _ := start(t, 1)
+	founder := c.Members[0]
+	s := c.Join(t, "--initial-cluster=m1="+founder.PeerURL(), "--initial-advertise-peer-urls=http://localhost:2380",
+		"--listen-peer-urls="+strings.Replace(harness.FreeURL(), "127.0.0.1", "127.0.0.2", 1))
+	s.UseJoin(founder.URL())
+	wantExit(t, s, "set --initial-advertise-peer-urls")
 }
 
 func TestEmptiedLearnerAnnouncesThatItWillVote(t *testing.T) {

@@ -20,12 +20,14 @@ pub enum Difference {
     LearnerUpdate,
     /// Under NOSPACE they apply a transaction whose puts are all in nested transactions.
     NestedPutWithoutSpace,
+    /// They add no member while a voter is down.
+    AdditionNeedsAllVoters,
 }
 
 impl Difference {
     fn fixed_in(self) -> Patches {
         match self {
-            Self::TxnPermissions => [30, 11, 0],
+            Self::TxnPermissions | Self::AdditionNeedsAllVoters => [30, 11, 0],
             Self::LearnerUpdate => [31, 12, 0],
             Self::NestedPutWithoutSpace => [33, 14, 1],
         }
