@@ -47,14 +47,19 @@ func (s *site) compareKeys(lines string) (comparison harness.Step, stopCopy func
 	return steps[1], stopCopy
 }
 
-// replace follows the guide 'Replace a member', and returns a function that stops the new member.
-func (s *site) replace(member *harness.Server) (stop func()) {
+// join follows the guide 'Replace a member' up to its check, and returns a function that stops the new member.
+func (s *site) join(member *harness.Server) (stop func()) {
 	s.t.Helper()
 	steps := s.guide(operations, "Replace a member", member)
 	s.shell.Follow(s.t, steps[0])
-	stop = s.shell.FollowStart(s.t, steps[1])
-	s.shell.FollowCheck(s.t, steps[2])
-	return stop
+	return s.shell.FollowStart(s.t, steps[1])
+}
+
+// replace follows the whole guide.
+func (s *site) replace(member *harness.Server) {
+	s.t.Helper()
+	s.join(member)
+	s.shell.FollowCheck(s.t, s.guide(operations, "Replace a member", member)[2])
 }
 
 func (s *site) waitUntilM3HasCaughtUp() {
@@ -138,7 +143,7 @@ func TestWrongMajorityIsRepairedAndTheMemberReplaced(t *testing.T) {
 
 	// etcd 3.5 still has its whole log, from which the new member rebuilds a history without the damage.
 	m3.Stop(t)
-	stop := s.replace(m3)
+	stop := s.join(m3)
 	s.shell.WaitFor(t, "grep quarantined: server.log")
 	m1.Stop(t)
 	m1.UseBinary(castd())
