@@ -6,9 +6,8 @@ use std::path::Path;
 use prost::Message;
 use prost_types::DescriptorProto;
 
-const FILES: [&str; 11] = [
+const FILES: [&str; 10] = [
     "castd/diagnostics.proto",
-    "castd/peer.proto",
     "etcd/auth.proto",
     "etcd/cluster.proto",
     "etcd/kv.proto",
@@ -33,8 +32,15 @@ const SECRETS: [&str; 6] = [
 fn main() -> Result<(), Box<dyn Error>> {
     println!("cargo:rerun-if-changed=castd");
     println!("cargo:rerun-if-changed=etcd");
-    println!("cargo:rerun-if-changed=raft-proto/proto");
-    let mut descriptors = protox::compile(FILES, [".", "raft-proto/proto"])?;
+    let mut files = FILES.to_vec();
+    let mut includes = vec![".".to_owned()];
+    // Set with the feature `peer`.
+    if let Ok(raft) = std::env::var("DEP_CASTD_RAFT_PROTO_INCLUDE") {
+        files.push("castd/peer.proto");
+        files.sort_unstable();
+        includes.push(raft);
+    }
+    let mut descriptors = protox::compile(files, includes)?;
     let file = Path::new(&std::env::var("OUT_DIR")?).join("descriptors.bin");
     std::fs::write(file, descriptors.encode_to_vec())?;
     descriptors.file.iter_mut().flat_map(|f| &mut f.message_type).for_each(rename_urls);
@@ -45,7 +51,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     tonic_prost_build::configure()
         .bytes(".")
         .skip_debug(SECRETS)
-        .extern_path(".eraftpb", "::raft_proto::eraftpb")
+        .extern_path(".eraftpb", "::castd_raft_proto::eraftpb")
         .compile_fds_with_config(descriptors, config)?;
     Ok(())
 }

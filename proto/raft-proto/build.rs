@@ -9,6 +9,8 @@ use prost_types::{DescriptorProto, FieldDescriptorProto};
 
 fn main() -> Result<(), Box<dyn error::Error>> {
     println!("cargo:rerun-if-changed=proto/eraftpb.proto");
+    let include = Path::new(&env::var("CARGO_MANIFEST_DIR")?).join("proto");
+    println!("cargo::metadata=include={}", include.display());
     let descriptors = protox::compile(["eraftpb.proto"], ["proto"])?;
     let mut glue = String::new();
     for message in descriptors.file.iter().flat_map(|file| &file.message_type) {

@@ -10,7 +10,7 @@
 //! | [`mvccpb`] | key-value pairs and their events |
 //! | [`authpb`] | users, roles, permissions |
 //! | [`v3lockpb`], [`v3electionpb`] | the services Lock and Election |
-//! | [`castdpb`] | the peer protocol, and the service Diagnostics |
+//! | [`castdpb`] | the service Diagnostics, and with the default feature `peer` the protocol between members |
 //!
 //! For a service `X`, `x_server` contains the trait to implement and its server, `x_client` the
 //! client. A `oneof f` of message `M` is the enum `m::F`.
@@ -20,8 +20,11 @@
 #![forbid(unsafe_code)]
 
 mod error;
+mod key_value;
 mod secrets;
 
+#[cfg(feature = "peer")]
+pub use castd_raft_proto::eraftpb;
 pub use error::{Code, Error};
 
 /// The descriptors of all messages and services, with their comments, as an encoded

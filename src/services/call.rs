@@ -29,6 +29,8 @@ pub(crate) struct Call {
     pub(crate) is_learner: bool,
     /// The client's timeout, if it has set one.
     pub(crate) timeout: Option<Duration>,
+    /// Whether the wait for a lock or an election ends when this member has no leader.
+    pub(crate) waits_only_with_leader: bool,
     /// The token that the client has sent.
     pub(crate) token: Option<Secret>,
     /// The revision that the client expects when a watcher was created.
@@ -44,6 +46,7 @@ impl Call {
             record,
             is_learner: false,
             timeout: None,
+            waits_only_with_leader: false,
             token: None,
             created_revision: CreatedRevision::default(),
         }

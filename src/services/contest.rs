@@ -77,8 +77,8 @@ impl Entrant {
     /// If the client goes away before, the key is deleted, unless another call has used it since.
     ///
     /// # Errors
-    /// When the key is deleted while it waits, which the end of its lease does; those of the
-    /// requests that it makes.
+    /// When the key is deleted while it waits, which the end of its lease does. `NoLeader` if
+    /// the call requires a leader and the member loses it. Those of the requests that it makes.
     pub(super) async fn enter(
         call: &Call,
         kind: &str,
@@ -94,7 +94,7 @@ impl Entrant {
         let entering = tokio::spawn(Entry::make(task_call, range.clone(), lease, value));
         let mut entry = entering.await.map_err(|_| Error::Stopped)??;
         if !entry.leads {
-            let interruption = call.services.stream_interruption(false, true);
+            let interruption = call.services.stream_interruption(call.waits_only_with_leader, true);
             entry.header = tokio::select! {
                 header = entry.entrant.wait(call, &range, revision_of(entry.header)) => header?,
                 error = interruption => return Err(error.into()),

@@ -7,7 +7,6 @@ use castd_proto::etcdserverpb::{
     LeaseTimeToLiveRequest, RangeRequest, ResponseHeader, WatchCreateRequest,
 };
 use futures::{Stream, StreamExt, stream};
-use prost::Message;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::Status;
 
@@ -19,10 +18,6 @@ const RETRY_PAUSE: Duration = Duration::from_millis(200);
 /// How long a request is repeated. Longer than an election, and than etcd's own timeout of 7 s.
 const RETRY_TIME: Duration = Duration::from_secs(10);
 const LEASE_REQUESTS: usize = 128;
-/// A page of keys doubles from the first size, until it reaches one of the other two.
-const PAGE_KEYS_FIRST: usize = 16;
-const PAGE_KEYS_MAX: usize = 2000;
-const PAGE_BYTES: usize = 8 << 20;
 
 /// A cluster of castd or etcd.
 #[derive(Clone, Debug)]
@@ -78,32 +73,20 @@ impl Cluster {
     ) -> Result<State, Error> {
         let mut state = State::new(revision, &std::env::temp_dir())?;
         let (key, range_end) = range.bounds();
-        let mut request = RangeRequest {
-            key,
-            range_end,
-            revision,
-            limit: PAGE_KEYS_FIRST as i64,
-            ..RangeRequest::default()
-        };
+        let client = self.client.with_timeout(self.timeout.max(RETRY_TIME));
+        let mut list = client.list(key).range_end(range_end).revision(revision);
         let mut done = 0;
-        loop {
-            let page = match self.call(request.clone()).await {
-                Err(status) if status.message() == COMPACTED => {
-                    return Err(Error::Compacted {
-                        revision,
-                        oldest: self.oldest_revision(range).await?,
-                    });
-                }
-                result => result?,
-            };
+        while let Some(page) = list.next_page().await {
+            if let Err(castd_client::Error::Compacted) = page {
+                let oldest = self.oldest_revision(range).await?;
+                return Err(Error::Compacted { revision, oldest });
+            }
+            let page = page.map_err(Status::from)?;
             observer.progress("reading keys", done, done + page.count.unsigned_abs());
             done += page.kvs.len() as u64;
             state.apply(&page.kvs)?;
-            let Some(last) = page.kvs.last().filter(|_| page.more) else { return Ok(state) };
-            request.key = [&last.key[..], b"\0"].concat().into();
-            let fitting = PAGE_BYTES * page.kvs.len() / page.encoded_len();
-            request.limit = fitting.min(2 * page.kvs.len()).clamp(1, PAGE_KEYS_MAX) as i64;
         }
+        Ok(state)
     }
 
     /// The keys of a range at the current revision. Starts again if a compaction overtakes the read.

@@ -6,10 +6,15 @@ use std::str::FromStr;
 use castd_proto::etcdserverpb::AuthenticateRequest;
 
 /// A user's name and password. `Debug` shows the name only.
+///
+/// ```
+/// # use castd_client::Credentials;
+/// assert_eq!("ann:secret".parse(), Ok(Credentials::new("ann", "secret")));
+/// ```
 #[derive(Clone, PartialEq, Eq)]
 pub struct Credentials {
-    name: String,
-    password: String,
+    pub(crate) name: String,
+    pub(crate) password: String,
 }
 
 impl Credentials {

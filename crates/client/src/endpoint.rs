@@ -1,22 +1,34 @@
 //! Endpoints, and connections to them.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 use std::{fmt, io};
 
-use castd_tls::Connector;
-use futures::StreamExt;
-use futures::stream::FuturesUnordered;
-use hyper_util::rt::TokioIo;
-use socket2::SockRef;
+use futures_util::stream::FuturesUnordered;
+use futures_util::{StreamExt, TryFutureExt};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
-use tokio::net::UnixStream;
+
+use crate::ClientOptions;
+use crate::tls::Connector;
+
+/// The name of HTTP/2 in a TLS handshake.
+pub(crate) const HTTP2: &str = "h2";
+
+/// The beginning of an HTTP/2 connection, with empty settings. A server answers with its own.
+const GREETING: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
+
+/// Time after which the next endpoint is tried beside those that have not answered.
+const ATTEMPT_DELAY: Duration = Duration::from_millis(100);
 
 /// An endpoint that was parsed.
+#[derive(Debug)]
 pub(crate) struct Endpoint {
     pub(crate) address: Address,
     pub(crate) tls: Option<Arc<Connector>>,
+    connect_timeout: Duration,
+    /// A connection ends when TCP gets no acknowledgement for this long.
+    #[cfg_attr(not(target_os = "linux"), expect(dead_code))]
+    ack_timeout: Option<Duration>,
 }
 
 #[derive(Debug, PartialEq, Eq)]
@@ -36,15 +48,23 @@ impl fmt::Display for Address {
 }
 
 /// Why no endpoint could be reached: the error of the one that has failed last.
-#[derive(Debug)]
+///
+/// ```
+/// # fn example(error: castd_client::Error) {
+/// if let castd_client::Error::Connect(reason) = error {
+///     eprintln!("the request was not sent: {reason}");
+/// }
+/// # }
+/// ```
+#[derive(Clone, Debug)]
 pub struct ConnectError {
     endpoint: String,
-    source: io::Error,
+    reason: String,
 }
 
 impl fmt::Display for ConnectError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "cannot connect to {}: {}", self.endpoint, self.source)
+        write!(f, "cannot connect to {}: {}", self.endpoint, self.reason)
     }
 }
 
@@ -56,8 +76,16 @@ pub(crate) trait Socket: AsyncRead + AsyncWrite + Send + Unpin {}
 impl<S: AsyncRead + AsyncWrite + Send + Unpin> Socket for S {}
 
 impl Endpoint {
+    /// Parses all endpoints of `options`, which must have at least one.
+    pub(crate) fn parse_all(options: &ClientOptions) -> Result<Vec<Self>, String> {
+        if options.endpoints.is_empty() {
+            return Err("no endpoint".to_owned());
+        }
+        options.endpoints.iter().map(|endpoint| Self::parse(endpoint, options)).collect()
+    }
+
     /// Parses `host:port`, with or without a scheme, or the path of a socket with its scheme.
-    pub(crate) fn parse(endpoint: &str, tls: Option<&Arc<Connector>>) -> Result<Self, String> {
+    fn parse(endpoint: &str, options: &ClientOptions) -> Result<Self, String> {
         let (scheme, address) = match endpoint.split_once(':') {
             Some((scheme @ ("unix" | "unixs"), path)) => {
                 (scheme, path.strip_prefix("//").unwrap_or(path))
@@ -65,7 +93,7 @@ impl Endpoint {
             _ => endpoint.split_once("://").unwrap_or(("", endpoint)),
         };
         let scheme = scheme.to_ascii_lowercase();
-        let tls = match (scheme.as_str(), tls) {
+        let tls = match (scheme.as_str(), options.tls.as_ref()) {
             ("http" | "unix", _) => None,
             ("", tls) | ("https" | "unixs", tls @ Some(_)) => tls,
             ("https" | "unixs", None) => {
@@ -82,95 +110,115 @@ impl Endpoint {
                 Address::Tcp(format!("{default_host}{address}"))
             }
         };
-        Ok(Self { address, tls: tls.cloned() })
+        let has_pings = !options.keepalive_interval.is_zero();
+        Ok(Self {
+            address,
+            tls: tls.cloned(),
+            connect_timeout: options.connect_timeout,
+            // As in Go's client, the timeout of pings applies to all sent data.
+            ack_timeout: has_pings.then_some(options.keepalive_timeout),
+        })
     }
 
     /// Checks that a server answers: one that hangs still accepts connections.
-    async fn check(&self) -> io::Result<()> {
-        let mut socket = self.connect(None).await?;
-        socket.write_all(GREETING).await?;
-        socket.read_u8().await.map(drop)
+    pub(crate) async fn check(&self) -> Result<(), ConnectError> {
+        self.in_time(async {
+            let mut socket = self.open(HTTP2).await?;
+            socket.write_all(GREETING).await?;
+            socket.read_u8().await.map(drop)
+        })
+        .await
     }
 
-    async fn connect(&self, ack_timeout: Option<Duration>) -> io::Result<Box<dyn Socket>> {
+    /// Connects for a protocol such as [`HTTP2`].
+    pub(crate) async fn connect(&self, protocol: &str) -> Result<Box<dyn Socket>, ConnectError> {
+        let socket = self.in_time(self.open(protocol)).await?;
+        tracing::debug!(endpoint = %self.address, "connected");
+        Ok(socket)
+    }
+
+    async fn in_time<T>(
+        &self,
+        connecting: impl Future<Output = io::Result<T>>,
+    ) -> Result<T, ConnectError> {
+        let error = match tokio::time::timeout(self.connect_timeout, connecting).await {
+            Ok(Ok(connected)) => return Ok(connected),
+            Ok(Err(error)) => error,
+            Err(_) => io::ErrorKind::TimedOut.into(),
+        };
+        tracing::debug!(endpoint = %self.address, %error, "cannot connect");
+        Err(ConnectError { endpoint: self.address.to_string(), reason: error.to_string() })
+    }
+
+    async fn open(&self, protocol: &str) -> io::Result<Box<dyn Socket>> {
         match &self.address {
             Address::Tcp(address) => {
-                let socket = castd_tls::connect(address, "h2", self.tls.as_deref()).await?;
-                let tcp = match &socket {
-                    castd_tls::Socket::Left(plain) => plain,
-                    castd_tls::Socket::Right(secure) => secure.get_ref().0,
-                };
+                let socket = castd_tcp::connect_tcp(address).await?;
                 // Without the option, the next ping notices a vanished server.
                 #[cfg(target_os = "linux")]
-                let _ = SockRef::from(tcp).set_tcp_user_timeout(ack_timeout);
-                Ok(Box::new(socket))
+                let _ = socket2::SockRef::from(&socket).set_tcp_user_timeout(self.ack_timeout);
+                self.secure(address, protocol, socket).await
             }
+            #[cfg(unix)]
             Address::Unix(path) => {
                 // Go writes the name of an abstract socket with `@`.
                 let name = path.strip_prefix('@').map(|name| format!("\0{name}"));
-                let socket = UnixStream::connect(name.as_ref().unwrap_or(path)).await?;
-                let Some(tls) = &self.tls else { return Ok(Box::new(socket)) };
+                let socket = tokio::net::UnixStream::connect(name.as_ref().unwrap_or(path)).await?;
                 // As in etcd, the certificate of `/run/localhost:2379` must be for `localhost`.
                 let file = path.rsplit_once('/').map_or(path.as_str(), |(_dir, file)| file);
-                let host = file.rsplit_once(':').map_or(file, |(host, _port)| host);
-                Ok(Box::new(tls.handshake(host, "h2", socket).await?))
+                self.secure(file, protocol, socket).await
             }
+            #[cfg(not(unix))]
+            Address::Unix(_) => Err(io::Error::other("this system has no Unix sockets")),
+        }
+    }
+
+    /// Starts TLS with the host of `address`, if the endpoint uses TLS.
+    async fn secure(
+        &self,
+        address: &str,
+        protocol: &str,
+        socket: impl Socket + 'static,
+    ) -> io::Result<Box<dyn Socket>> {
+        let Some(tls) = &self.tls else { return Ok(Box::new(socket)) };
+        let host = address.rsplit_once(':').map_or(address, |(host, _port)| host);
+        Ok(Box::new(tls.handshake(host, protocol, socket).await?))
+    }
+
+    /// The host and the port for the headers of requests.
+    pub(crate) fn authority(&self) -> &str {
+        match &self.address {
+            Address::Tcp(address) => address,
+            Address::Unix(_) => "localhost",
         }
     }
 }
 
-/// The beginning of an HTTP/2 connection, with empty settings. A server answers with its own.
-const GREETING: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
-
-/// Time after which the next endpoint is tried beside those that have not answered.
-const ATTEMPT_DELAY: Duration = Duration::from_millis(100);
-
-/// Connects to the endpoint that was used last, or else to the first one after it that answers. The
-/// connection ends when TCP gets no acknowledgement for `ack_timeout`.
-pub(crate) async fn connect(
-    endpoints: &[Endpoint],
-    newest: &AtomicUsize,
-    timeout: Duration,
-    ack_timeout: Option<Duration>,
-) -> Result<TokioIo<Box<dyn Socket>>, ConnectError> {
-    let attempt = |number: usize| async move {
-        let connecting = async {
-            if endpoints.len() > 1 {
-                endpoints[number].check().await?;
-            }
-            endpoints[number].connect(ack_timeout).await
-        };
-        let connected = tokio::time::timeout(timeout, connecting).await;
-        (number, connected.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())))
-    };
-    let start = newest.load(Ordering::Relaxed);
-    let mut waiting = start..start + endpoints.len();
+/// Tries `count` endpoints, beginning at position `first`. Returns the position and the result of the
+/// first attempt that succeeds, or the error of the last one. `count` must not be zero.
+pub(crate) async fn first_reachable<T, F: Future<Output = Result<T, ConnectError>>>(
+    first: usize,
+    count: usize,
+    connect: impl Fn(usize) -> F,
+) -> Result<(usize, T), ConnectError> {
+    let mut waiting = first..first + count;
     let mut attempts = FuturesUnordered::new();
-    let mut failed =
-        ConnectError { endpoint: "nowhere".into(), source: io::Error::other("no endpoint") };
     loop {
-        attempts.extend(waiting.next().map(|number| attempt(number % endpoints.len())));
-        let ended = tokio::select! {
-            ended = attempts.next() => ended,
+        if let Some(number) = waiting.next() {
+            let position = number % count;
+            attempts.push(connect(position).map_ok(move |connected| (position, connected)));
+        }
+        let result = tokio::select! {
+            Some(result) = attempts.next() => result,
             () = tokio::time::sleep(ATTEMPT_DELAY), if !waiting.is_empty() => continue,
         };
-        let Some((number, result)) = ended else { return Err(failed) };
-        let address = &endpoints[number].address;
-        match result {
-            Ok(socket) => {
-                tracing::debug!(endpoint = %address, "connected");
-                newest.store(number, Ordering::Relaxed);
-                return Ok(TokioIo::new(socket));
-            }
-            Err(source) => {
-                tracing::debug!(endpoint = %address, error = %source, "cannot connect");
-                failed = ConnectError { endpoint: address.to_string(), source };
-            }
+        if result.is_ok() || waiting.is_empty() && attempts.is_empty() {
+            return result;
         }
     }
 }
 
-#[cfg(test)]
+#[cfg(all(test, feature = "tls"))]
 mod tests {
     use castd_tls::TlsOptions;
 
@@ -180,8 +228,10 @@ mod tests {
     fn endpoint_scheme_decides_about_tls() {
         let options = TlsOptions { skip_server_verification: true, ..TlsOptions::default() };
         let tls = Arc::new(Connector::new(&options).unwrap());
-        let parsed =
-            |text, tls| Endpoint::parse(text, tls).map(|it| (it.address, it.tls.is_some()));
+        let parsed = |text, tls: Option<&Arc<Connector>>| {
+            let options = ClientOptions { tls: tls.cloned(), ..ClientOptions::default() };
+            Endpoint::parse(text, &options).map(|it| (it.address, it.tls.is_some()))
+        };
         let tcp = |address: &str| Address::Tcp(address.to_owned());
         assert_eq!(parsed("a:1", None), Ok((tcp("a:1"), false)));
         assert_eq!(parsed("a:1", Some(&tls)), Ok((tcp("a:1"), true)));

@@ -8,13 +8,40 @@ use castd_proto::etcdserverpb::{
 };
 use castd_proto::mvccpb::KeyValue;
 
-use super::prefix_end;
-
 /// The end of all keys in a request.
 const ALL: &[u8] = b"\0";
 
+/// The end of the range of all keys with this prefix, for `range_end`.
+pub fn prefix_end(prefix: &[u8]) -> Bytes {
+    let mut end = prefix.to_vec();
+    while let Some(last) = end.pop() {
+        if last < u8::MAX {
+            end.push(last + 1);
+            return end.into();
+        }
+    }
+    // There is no key after all those with this prefix.
+    Bytes::from_static(ALL)
+}
+
+/// Widens the range of a request from `key` to all keys with that prefix.
+pub(crate) fn widen_to_prefix(key: &mut Bytes, range_end: &mut Bytes) {
+    *range_end = prefix_end(key);
+    // Servers refuse an empty key.
+    if key.is_empty() {
+        *key = Bytes::from_static(b"\0");
+    }
+}
+
 /// A namespace. Its methods translate requests before they are sent, and responses after they were
-/// received.
+/// received. [`ClientBuilder::namespace`](crate::ClientBuilder::namespace) does that for all calls.
+///
+/// ```
+/// # use castd_client::{Bytes, Namespace};
+/// let mut key = Bytes::from("colour");
+/// Namespace::new("/app/").add(&mut key);
+/// assert_eq!(key, "/app/colour");
+/// ```
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Namespace(Bytes);
 
@@ -58,7 +85,7 @@ impl Namespace {
         }
     }
 
-    fn strip_pairs<'a>(&self, pairs: impl IntoIterator<Item = &'a mut KeyValue>) {
+    pub(crate) fn strip_pairs<'a>(&self, pairs: impl IntoIterator<Item = &'a mut KeyValue>) {
         pairs.into_iter().for_each(|kv| self.strip(&mut kv.key));
     }
 
@@ -121,6 +148,15 @@ impl Namespace {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn prefix_ends_before_the_next_one() {
+        for (prefix, end) in [("a/", "a0"), ("", "\0")] {
+            assert_eq!(prefix_end(prefix.as_bytes()), end);
+        }
+        assert_eq!(prefix_end(b"a\xff\xff"), "b");
+        assert_eq!(prefix_end(b"\xff"), "\0");
+    }
 
     #[test]
     fn ranges_stay_in_their_namespace() {

@@ -4,7 +4,7 @@ use std::io;
 use std::net::SocketAddr;
 
 use hickory_resolver::TokioResolver;
-use hickory_resolver::net::NetError;
+pub use hickory_resolver::net::NetError;
 use hickory_resolver::net::runtime::TokioRuntimeProvider;
 use hickory_resolver::proto::rr::RData;
 use hickory_resolver::system_conf::read_system_conf;
@@ -13,6 +13,14 @@ use hickory_resolver::system_conf::read_system_conf;
 const NOT_FOUND_TEXTS: [&str; 3] = ["not known", "No address associated", "does not resolve"];
 
 /// The target of an SRV record, with its address or the error of its lookup.
+///
+/// ```no_run
+/// # async fn example() -> Result<(), String> {
+/// for (scheme, target) in castd_client::srv::client_targets("example.com", "").await? {
+///     println!("{scheme}://{}:{}", target.host, target.port);
+/// }
+/// # Ok(()) }
+/// ```
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Target {
     /// Its name, without a trailing dot.
@@ -64,6 +72,13 @@ pub async fn client_targets(
 }
 
 /// A DNS client with the system's configuration.
+///
+/// ```no_run
+/// # async fn example() -> Result<(), Box<dyn std::error::Error>> {
+/// let resolver = castd_client::srv::Resolver::from_system_conf()?;
+/// let members = resolver.resolve_targets("etcd-server-ssl", "example.com").await?;
+/// # Ok(()) }
+/// ```
 pub struct Resolver {
     resolver: TokioResolver,
     /// The first name server, for error texts. If there are several, another one may have

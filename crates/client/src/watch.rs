@@ -2,63 +2,72 @@
 
 use std::time::Duration;
 
-use castd_proto::RESUMABLE_CREATED_KEY;
-use castd_proto::etcdserverpb::watch_client::WatchClient;
-use castd_proto::etcdserverpb::watch_request::RequestUnion;
-use castd_proto::etcdserverpb::{
-    WatchCreateRequest, WatchProgressRequest, WatchRequest, WatchResponse,
-};
-use tokio::sync::mpsc;
-use tokio_stream::wrappers::ReceiverStream;
-use tonic::{Status, Streaming};
+use castd_proto::etcdserverpb::{WatchCreateRequest, WatchResponse};
+use tokio::time::sleep;
+use tonic::Status;
 
-use super::{Client, NO_LEADER, is_connection_lost, is_token_rejected};
+use crate::status::{has_no_leader, is_quarantined};
+use crate::task::Task;
+use crate::watch_stream::WatchStream;
+use crate::{Client, is_connection_lost};
 
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
-/// The most requests that wait to be sent.
-const REQUESTS_MAX: usize = 8;
 
-/// The responses of one watch. Dropping it cancels the watch.
+/// The responses of one watch, as the server sends them. Dropping it cancels the watch.
+/// [`Client::follow`] also handles compactions, restores and silent members.
+///
+/// ```no_run
+/// # async fn example(client: castd_client::Client) -> Result<(), Box<dyn std::error::Error>> {
+/// use castd_client::proto::etcdserverpb::WatchCreateRequest;
+///
+/// let mut watcher = client.watch(WatchCreateRequest { key: "a".into(), ..Default::default() });
+/// loop {
+///     let response = watcher.next().await?;
+///     if response.compact_revision != 0 {
+///         return Err("the history was compacted".into());
+///     }
+///     if response.canceled {
+///         return Err(response.cancel_reason.into());
+///     }
+///     println!("{:?}", response.events);
+/// }
+/// # }
+/// ```
 #[derive(Debug)]
 pub struct Watcher {
     client: Client,
     /// With the revision after the last response.
     request: WatchCreateRequest,
-    stream: Option<Stream>,
-    /// The position of the endpoint at which the last stream was opened.
-    position: usize,
+    stream: Option<WatchStream>,
+    /// Opens the next stream.
+    opening: Option<Task<Result<WatchStream, Status>>>,
     /// The server has accepted the token since the last login.
     is_token_accepted: bool,
 }
 
-#[derive(Debug)]
-struct Stream {
-    requests: mpsc::Sender<WatchRequest>,
-    responses: Streaming<WatchResponse>,
-    /// The server has announced that the watch has no event up to the revision of `created`.
-    is_created_resumable: bool,
+impl Client {
+    /// Watches keys. It is created by the first call of [`Watcher::next`].
+    pub fn watch(&self, request: WatchCreateRequest) -> Watcher {
+        let client = self.clone();
+        Watcher { client, request, stream: None, opening: None, is_token_accepted: true }
+    }
 }
 
 impl Watcher {
-    pub(crate) fn new(client: Client, request: WatchCreateRequest) -> Self {
-        Self { client, request, stream: None, position: 0, is_token_accepted: true }
-    }
-
     /// The next response: the creation of the watch, events, or the end if `canceled` is set. After
     /// a lost connection the watch is created again, and continues after the last event.
     ///
+    /// # Cancel safety
+    /// Safe to cancel in `select!`. No response is lost, and an attempt to connect goes on.
+    ///
     /// # Errors
-    /// When the server refuses the watch.
+    /// When the server refuses the stream. A refused or compacted watch is a response with `canceled`.
     pub async fn next(&mut self) -> Result<WatchResponse, Status> {
         loop {
             match self.receive().await {
                 Ok(response) => {
-                    let reason = Status::unknown(&response.cancel_reason);
-                    let can_log_in = self.client.credentials.is_some() && self.is_token_accepted;
-                    if response.canceled && can_log_in && is_token_rejected(&reason) {
-                        // First, because the caller may stop to wait for the rest.
+                    if self.is_token_accepted && self.forget_rejected_token(&response) {
                         self.stream = None;
-                        self.client.forget_token(&reason).await;
                         self.is_token_accepted = false;
                         continue;
                     }
@@ -66,17 +75,20 @@ impl Watcher {
                     self.advance(&response);
                     return Ok(response);
                 }
-                Err(status) if self.client.needs_leader && status.message() == NO_LEADER => {
+                Err(status) if self.client.needs_leader && has_no_leader(&status) => {
                     // Another member may have a leader. Opening a stream tries all of them.
-                    let is_only_endpoint = self.client.channels.lock().options.endpoints.len() == 1;
+                    let is_only_endpoint = self.client.balancer().endpoint_count() == 1;
                     if is_only_endpoint || self.stream.take().is_none() {
                         return Err(status);
                     }
                 }
                 Err(status) if is_connection_lost(&status) => {
-                    self.stream = None;
-                    self.client.leave_if_quarantined(self.position, &status);
-                    tokio::time::sleep(RETRY_PAUSE).await;
+                    if let Some(stream) = self.stream.take()
+                        && is_quarantined(&status)
+                    {
+                        self.client.balancer().leave(&stream.route.link);
+                    }
+                    self.opening = Some(self.open_after(RETRY_PAUSE));
                 }
                 Err(status) => return Err(status),
             }
@@ -97,40 +109,33 @@ impl Watcher {
     /// Asks for a response with the current revision, once all earlier events were sent.
     pub fn request_progress(&self) {
         if let Some(stream) = &self.stream {
-            let progress = RequestUnion::ProgressRequest(WatchProgressRequest {});
-            // Fails when the connection was lost, or when earlier requests wait to be sent.
-            let _ = stream.requests.try_send(WatchRequest { request_union: Some(progress) });
+            stream.request_progress();
         }
     }
 
     async fn receive(&mut self) -> Result<WatchResponse, Status> {
-        let stream = match &mut self.stream {
-            Some(stream) => stream,
-            None => {
-                let open = |client| Self::open(client, self.request.clone());
-                let opened = match self.client.needs_leader {
-                    true => self.client.on_healthy_member(open).await,
-                    false => open(self.client.clone()).await,
-                };
-                self.position = self.client.position();
-                self.stream.insert(opened?)
-            }
-        };
-        let ended = || Status::unavailable("the watch stream has ended");
-        stream.responses.message().await?.ok_or_else(ended)
+        if let Some(stream) = &mut self.stream {
+            return stream.message().await;
+        }
+        let opening = self.opening.take().unwrap_or_else(|| self.open_after(Duration::ZERO));
+        let opened = self.opening.insert(opening).join().await;
+        self.opening = None;
+        self.stream.insert(opened?).message().await
     }
 
-    async fn open(client: Client, request: WatchCreateRequest) -> Result<Stream, Status> {
-        let create = RequestUnion::CreateRequest(request);
-        let (requests, receiver) = mpsc::channel(REQUESTS_MAX);
-        // There is room for it.
-        let _ = requests.try_send(WatchRequest { request_union: Some(create) });
-        let request = client.authenticated(ReceiverStream::new(receiver)).await?;
-        let watches = WatchClient::new(client.channel());
-        let response =
-            watches.max_decoding_message_size(client.max_response_bytes).watch(request).await?;
-        let is_created_resumable = response.metadata().contains_key(RESUMABLE_CREATED_KEY);
-        Ok(Stream { requests, responses: response.into_inner(), is_created_resumable })
+    fn open_after(&self, pause: Duration) -> Task<Result<WatchStream, Status>> {
+        let client = self.client.clone();
+        let request = self.request.clone();
+        Task::spawn(async move {
+            if !pause.is_zero() {
+                sleep(pause).await;
+            }
+            WatchStream::open(&client, request).await
+        })
+    }
+
+    fn forget_rejected_token(&self, response: &WatchResponse) -> bool {
+        self.stream.as_ref().is_some_and(|stream| stream.forget_rejected_token(response))
     }
 
     /// Moves the start of the next attempt after this response.

@@ -3,7 +3,7 @@
 use std::io::IsTerminal;
 use std::time::{Duration, Instant};
 
-use castd_client::{Client, ClientOptions, Credentials, Rpc, StreamRpc, connect_error, srv};
+use castd_client::{Client, ClientOptions, Credentials, Error, Rpc, StreamRpc, connect_error, srv};
 use castd_common::cli::{Failure, Security};
 use castd_common::go::with_go_text;
 use tonic::{Code, Status, Streaming};
@@ -13,12 +13,14 @@ use super::args::Global;
 pub(super) const COMMAND_TIMEOUT: Duration = Duration::from_secs(5);
 const REQUEST_BYTES_MAX: usize = 2 << 20;
 const RESPONSE_BYTES_MAX: usize = i32::MAX as usize;
-pub(super) const RETRY_PAUSE: Duration = Duration::from_millis(100);
+const RETRY_PAUSE: Duration = Duration::from_millis(100);
 /// A request may succeed before a shorter timeout is noticed.
 const TIMER_PRECISION: Duration = Duration::from_millis(1);
 /// Shorter timeouts are replaced by the default. They work in etcdctl, which goes on connecting
 /// until the command's timeout.
 const DIAL_TIMEOUT_MIN: Duration = Duration::from_millis(100);
+
+const EXCEEDED: &str = "context deadline exceeded";
 
 /// Users or roles changed while a request was on its way. The request had no effect.
 const OLD_AUTH_REVISION: &str = "etcdserver: revision of auth store is old";
@@ -82,7 +84,7 @@ impl Servers {
     pub(super) fn connect(&self) -> Result<Connection, Failure> {
         let client = Client::new(self.options.clone()).map_err(Failure::bad_arguments)?;
         Ok(Connection {
-            client,
+            client: client.with_timeout(self.timeout),
             timeout: self.timeout,
             has_fixed_token: self.options.token.is_some(),
         })
@@ -195,14 +197,13 @@ impl Connection {
             || status.message() == OLD_AUTH_REVISION && !self.has_fixed_token
     }
 
-    pub(super) async fn retry<T, F: Future<Output = Result<T, Status>>>(
+    async fn retry<T, F: Future<Output = Result<T, Status>>>(
         &self,
         is_read: bool,
         attempt: impl Fn() -> F,
     ) -> Result<T, Status> {
-        let exceeded = "context deadline exceeded";
         if self.timeout < TIMER_PRECISION {
-            return Err(Status::deadline_exceeded(exceeded));
+            return Err(Status::deadline_exceeded(EXCEEDED));
         }
         let mut unreachable = None;
         let calling = async {
@@ -222,9 +223,9 @@ impl Connection {
         let result = tokio::time::timeout(self.timeout, calling).await;
         result.unwrap_or_else(|_| {
             Err(match unreachable {
-                None => Status::deadline_exceeded(exceeded),
+                None => Status::deadline_exceeded(EXCEEDED),
                 Some(status) => match connect_error(&status) {
-                    Some(reason) => Status::deadline_exceeded(format!("{exceeded}: {reason}")),
+                    Some(reason) => Status::deadline_exceeded(format!("{EXCEEDED}: {reason}")),
                     None => status,
                 },
             })
@@ -245,6 +246,16 @@ pub(super) fn describe(status: &Status) -> String {
         Some(hint) => format!("{text}\nHint: {hint}"),
         None => text,
     }
+}
+
+/// The failure for an error of the library, with etcdctl's text.
+pub(super) fn failure(error: Error) -> Failure {
+    let status = match error {
+        Error::SessionLost | Error::KeyDeleted => return Failure::new(1, "session expired"),
+        Error::Connect(reason) => Status::deadline_exceeded(format!("{EXCEEDED}: {reason}")),
+        error => error.into(),
+    };
+    Failure::new(1, describe(&status))
 }
 
 /// The text of a failure in parentheses, as in etcdctl. A hint follows them.

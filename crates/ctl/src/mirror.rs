@@ -5,22 +5,17 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use castd_client::{ClientOptions, prefix_end};
+use castd_client::{Change, ClientOptions, Error, Reset};
 use castd_common::cli::Failure;
 use castd_common::cli::Security;
 use castd_proto::etcdserverpb::request_op::Request;
-use castd_proto::etcdserverpb::{
-    DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest, WatchCreateRequest,
-};
+use castd_proto::etcdserverpb::{DeleteRangeRequest, PutRequest, RequestOp, TxnRequest};
 use castd_proto::mvccpb::Event;
 use castd_proto::mvccpb::event::EventType;
 
 use super::Context;
 use super::args::{Global, MakeMirror};
-use super::connect::{Connection, credentials, describe};
-
-/// Keys in each read of the first copy.
-const PAGE_KEYS: i64 = 1000;
+use super::connect::{Connection, credentials, failure};
 
 /// The most bytes in one transaction of the first copy, well below what servers accept by default.
 const COPY_BYTES_MAX: usize = 512 << 10;
@@ -87,55 +82,32 @@ pub(super) async fn run(global: &Global, options: MakeMirror) -> Result<(), Fail
             println!("{}", copied.load(Ordering::Relaxed));
         }
     });
-    let next = if options.rev > 1 { options.rev } else { mirror.copy().await? + 1 };
-    mirror.follow(next).await
+    let copied_revision = if options.rev > 1 { options.rev - 1 } else { mirror.copy().await? };
+    mirror.follow(copied_revision).await
 }
 
 impl Mirror {
-    /// First key and end of the keys to copy.
-    fn range(&self) -> (Bytes, Bytes) {
-        match self.prefix.is_empty() {
-            true => (Bytes::from_static(b"\0"), Bytes::from_static(b"\0")),
-            false => (self.prefix.clone(), prefix_end(&self.prefix)),
-        }
-    }
-
     fn rename(&self, key: &Bytes) -> Bytes {
         [&self.new_prefix, &key[self.prefix.len()..]].concat().into()
     }
 
     /// Copies all keys; returns their revision.
     async fn copy(&self) -> Result<i64, Failure> {
-        let (mut key, range_end) = self.range();
-        let mut revision = 0;
-        loop {
-            let request = RangeRequest {
-                key,
-                range_end: range_end.clone(),
-                limit: PAGE_KEYS,
-                revision,
-                ..RangeRequest::default()
-            };
-            let page = self.source.call(request).await?;
-            if revision == 0 {
-                revision = page.header.unwrap_or_default().revision;
+        let mut list = self.source.client.list(&self.prefix);
+        let mut puts = Vec::new();
+        let mut size_bytes = 0;
+        while let Some(pair) = list.next().await {
+            let pair = pair.map_err(failure)?;
+            let put = self.put(&pair.key, pair.value);
+            if size_bytes + put.encoded_len() > COPY_BYTES_MAX {
+                self.write(std::mem::take(&mut puts)).await?;
+                size_bytes = 0;
             }
-            let last = page.kvs.last().map(|kv| kv.key.clone());
-            let (mut puts, mut size_bytes) = (Vec::new(), 0);
-            for put in page.kvs.into_iter().map(|kv| self.put(&kv.key, kv.value)) {
-                if size_bytes + put.encoded_len() > COPY_BYTES_MAX {
-                    self.write(std::mem::take(&mut puts)).await?;
-                    size_bytes = 0;
-                }
-                size_bytes += put.encoded_len();
-                puts.push(put);
-            }
-            self.write(puts).await?;
-            match last {
-                Some(last) if page.more => key = [&last[..], b"\0"].concat().into(),
-                _ => return Ok(revision),
-            }
+            size_bytes += put.encoded_len();
+            puts.push(put);
         }
+        self.write(puts).await?;
+        Ok(list.header().unwrap_or_default().revision)
     }
 
     fn put(&self, key: &Bytes, value: Bytes) -> Request {
@@ -143,28 +115,27 @@ impl Mirror {
         Request::RequestPut(PutRequest { key, value, ..PutRequest::default() })
     }
 
-    /// Copies changes until the history before them is gone. Those of one revision stay together, as
-    /// far as the size of a transaction allows.
-    async fn follow(&self, start_revision: i64) -> Result<(), Failure> {
-        let (key, range_end) = self.range();
-        let request =
-            WatchCreateRequest { key, range_end, start_revision, ..WatchCreateRequest::default() };
-        let mut watcher = self.source.client.watch(request);
-        loop {
-            let response =
-                watcher.next().await.map_err(|status| Failure::new(1, describe(&status)))?;
-            if response.compact_revision != 0 {
-                let text = "etcdserver: mvcc: required revision has been compacted";
-                return Err(Failure::new(1, text));
-            }
-            if response.canceled {
-                return Err(Failure::new(1, response.cancel_reason));
-            }
-            let revision = |event: &Event| event.kv.as_ref().map_or(0, |kv| kv.mod_revision);
-            for events in response.events.chunk_by(|a, b| revision(a) == revision(b)) {
-                self.write(events.iter().filter_map(|event| self.change(event)).collect()).await?;
+    /// Copies the changes after a revision, until the history before them is gone. Those of one revision stay
+    /// together, as far as the size of a transaction allows.
+    async fn follow(&self, revision: i64) -> Result<(), Failure> {
+        let mut changes = self.source.client.follow(&self.prefix).after_revision(revision);
+        while let Some(change) = changes.next().await {
+            match change.map_err(failure)? {
+                Change::Events { events, .. } => {
+                    let changes = events.iter().filter_map(|event| self.change(event));
+                    self.write(changes.collect()).await?;
+                }
+                Change::Reset(Reset::Compacted) => {
+                    return Err(Failure::new(1, Error::Compacted.to_string()));
+                }
+                Change::Reset(_) => {
+                    let text = "the source has another history than before, as after a restore";
+                    return Err(Failure::new(1, text));
+                }
+                _ => {}
             }
         }
+        Ok(())
     }
 
     fn change(&self, event: &Event) -> Option<Request> {

@@ -3,6 +3,7 @@
 use std::io;
 use std::sync::Arc;
 
+use castd_tcp::connect_tcp;
 use rustls::client::Resumption;
 use rustls::pki_types::ServerName;
 use rustls::{CertificateError, ClientConfig, Error};
@@ -14,7 +15,6 @@ use tokio_util::either::Either;
 
 use crate::TlsOptions;
 use crate::files::{self, Reloading};
-use crate::tcp::connect_tcp;
 use crate::verify::ServerVerifier;
 
 /// A TCP connection with or without TLS.

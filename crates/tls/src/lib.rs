@@ -1,8 +1,8 @@
 //! TLS by etcd's rules, for servers and clients.
 //!
 //! Owns: certificates, keys, trusted CAs and revocation lists. They are read from files, and a
-//! file that has changed applies to the next handshake. Also opens the TCP connections of all clients, so
-//! that they treat names alike. Never: decides who may connect beyond what [`TlsOptions`] say.
+//! file that has changed applies to the next handshake. Never: decides who may connect beyond what
+//! [`TlsOptions`] say.
 
 #![forbid(unsafe_code)]
 
@@ -10,24 +10,21 @@ mod certificate;
 mod client;
 mod expiry;
 mod files;
-mod lookup;
 pub mod pem;
 mod self_signed;
 mod server;
 mod suites;
-mod tcp;
 mod verify;
 mod x509;
 
 use std::path::PathBuf;
 
+pub use castd_tcp::{connect_tcp, connect_to_any, decode_zone, look_up};
 pub use certificate::Certificate;
 pub use client::{Connector, Socket, connect};
-pub use lookup::{decode_zone, look_up};
 pub use self_signed::{create_self_signed, self_signed_files};
 pub use server::Acceptor;
 pub use suites::{CipherSuites, Version};
-pub use tcp::{connect_tcp, connect_to_any};
 pub use tokio_rustls::server::TlsStream as ServerStream;
 #[cfg(feature = "fuzzing")]
 pub use x509::fuzz::fuzz_chain;

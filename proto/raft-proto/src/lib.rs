@@ -1,8 +1,8 @@
 //! The messages of the raft crate, compiled with the prost version of castd.
 //!
-//! Replaces the `raft-proto` crate that `raft` depends on, by the workspace's
-//! `[patch.crates-io]`. The published crate needs an older prost and a system `protoc`. In this
-//! one, every `bytes` field is a [`bytes::Bytes`], so that log, network, and application share an
+//! In castd's workspace, `raft` gets these messages instead of those of the `raft-proto` crate,
+//! which needs an older prost and a system `protoc`. In this crate,
+//! every `bytes` field is a [`bytes::Bytes`], so that log, network, and application share an
 //! entry's data without copying it.
 //!
 //! Owns: the wire format of raft's entries, snapshots, and messages, and the methods that `raft`

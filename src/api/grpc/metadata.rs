@@ -10,7 +10,7 @@ use http::header::USER_AGENT;
 use http::{HeaderMap, HeaderName, HeaderValue};
 
 use crate::diagnostics::CallRecord;
-use crate::methods::Kind;
+use crate::methods::{Kind, Method};
 use crate::services::{Call, Services};
 
 static GRPC_TIMEOUT: HeaderName = HeaderName::from_static("grpc-timeout");
@@ -85,7 +85,18 @@ pub(super) fn admit(
         Kind::Unary => CreatedRevision::default(),
         _ => created_revision(headers),
     };
-    Ok(Call { services, record, is_learner, timeout, token: known.token(), created_revision })
+    let waits_only_with_leader =
+        matches!(method, Method::Lock | Method::Campaign) && requires_leader(headers);
+    let token = known.token();
+    Ok(Call {
+        services,
+        record,
+        is_learner,
+        timeout,
+        waits_only_with_leader,
+        token,
+        created_revision,
+    })
 }
 
 /// etcd's C++ client ends a watch whose `created` response has a revision below its start.

@@ -8,7 +8,6 @@ mod caller;
 mod cluster;
 mod keys;
 mod lease;
-mod locks;
 mod metrics;
 mod namespace;
 mod options;
@@ -21,7 +20,7 @@ mod watch;
 use std::sync::Arc;
 use std::time::Duration;
 
-use castd_client::{Client, ClientOptions, Namespace};
+use castd_client::{ClientBuilder, ClientOptions, Namespace};
 use castd_common::cli::{Failure, Security};
 use castd_tls::{Acceptor, Certificate};
 use hyper_util::rt::TokioExecutor;
@@ -65,7 +64,8 @@ pub(super) async fn run(mut options: Options) -> Result<(), Failure> {
         return Err(Failure::new(1, "invalid advertise-client-url \"\""));
     }
     let upstream = upstream(&options).await?;
-    let client = Client::new(upstream.clone()).map_err(|error| Failure::new(1, error))?;
+    let client = ClientBuilder::from(upstream.clone()).connect_lazy();
+    let client = client.map_err(|error| Failure::new(1, error.to_string()))?;
     let namespace = Namespace::new(options.namespace.clone());
     let advertised = Advertised {
         url: options.advertise_client_url.clone(),

@@ -2,8 +2,14 @@
 
 use std::sync::Arc;
 
+use castd_proto::v3electionpb::{LeaderRequest, ProclaimRequest, ResignRequest};
+use castd_proto::v3lockpb::UnlockRequest;
+use futures::TryStreamExt;
 use http::{Request, Response};
 use tonic::body::Body;
+use tonic::server::Grpc;
+use tonic_prost::ProstCodec;
+use tower::service_fn;
 
 use super::Proxy;
 use super::caller::Caller;
@@ -19,12 +25,10 @@ impl Proxy {
         request: Request<Body>,
     ) -> Response<Body> {
         match method {
-            Method::Lock => self.lock(caller, request).await,
-            Method::Unlock => self.unlock(caller, request).await,
-            Method::Campaign => self.campaign(caller, request).await,
-            Method::Proclaim => self.proclaim(caller, request).await,
-            Method::Resign => self.resign(caller, request).await,
-            Method::Leader => self.leader(caller, request).await,
+            Method::Unlock => self.relay::<UnlockRequest>(caller, request).await,
+            Method::Proclaim => self.relay::<ProclaimRequest>(caller, request).await,
+            Method::Resign => self.relay::<ResignRequest>(caller, request).await,
+            Method::Leader => self.relay::<LeaderRequest>(caller, request).await,
             Method::Observe => self.observe(caller, request).await,
             // The report names keys outside the namespace.
             Method::Activity => {
@@ -41,6 +45,8 @@ impl Proxy {
             | Method::LeaseRevoke
             | Method::LeaseKeepAlive
             | Method::LeaseTimeToLive
+            | Method::Lock
+            | Method::Campaign
             | Method::MemberList => {
                 tonic::Status::internal(format!("castd: {} is not forwarded", method.name()))
                     .into_http()
@@ -79,7 +85,23 @@ impl Proxy {
             | Method::RoleRevokePermission
             | Method::HealthCheck
             | Method::HealthList
-            | Method::HealthWatch => self.forward(request).await,
+            | Method::HealthWatch => self.forward(&caller, request).await,
         }
+    }
+
+    async fn observe(self: Arc<Self>, caller: Caller, request: Request<Body>) -> Response<Body> {
+        let serve = service_fn(move |request: tonic::Request<LeaderRequest>| {
+            let (client, namespace) = (caller.client(&self.client), self.namespace.clone());
+            async move {
+                let mut request = request.into_inner();
+                namespace.add(&mut request.name);
+                let leaders = client.stream(request).await?.map_ok(move |mut leader| {
+                    leader.kv.iter_mut().for_each(|kv| namespace.strip(&mut kv.key));
+                    leader
+                });
+                Ok(tonic::Response::new(leaders))
+            }
+        });
+        Grpc::new(ProstCodec::default()).server_streaming(serve, request).await
     }
 }

@@ -8,12 +8,14 @@ use std::task::Poll;
 use std::time::Duration;
 
 use castd_actors::peer_transport::http2::SilenceLimits;
-use castd_client::{Client, ClientOptions, Namespace};
+use castd_client::{Client, ClientOptions, Namespace, Rpc};
 use castd_common::go::with_go_text;
 use castd_proto::etcdserverpb::{
     LeaseGrantRequest, LeaseKeepAliveRequest, LeaseRevokeRequest, LeaseTimeToLiveRequest,
-    LeaseTimeToLiveResponse, MemberListRequest, WatchRequest,
+    MemberListRequest, WatchRequest,
 };
+use castd_proto::v3electionpb::CampaignRequest;
+use castd_proto::v3lockpb::LockRequest;
 use castd_tls::Acceptor;
 use futures::future::ready;
 use futures::{FutureExt, StreamExt, TryStreamExt};
@@ -176,7 +178,7 @@ impl Proxy {
                 .await
             }
             Some(Method::LeaseTimeToLive) => {
-                self.unary(request, move |proxy, request| proxy.time_to_live(caller, request)).await
+                self.relay::<LeaseTimeToLiveRequest>(caller, request).await
             }
             Some(Method::MemberList) => {
                 self.unary(request, move |proxy, _: MemberListRequest| async move {
@@ -224,6 +226,8 @@ impl Proxy {
                 })
                 .await
             }
+            Some(Method::Lock) => self.relay::<LockRequest>(caller, request).await,
+            Some(Method::Campaign) => self.relay::<CampaignRequest>(caller, request).await,
             Some(method) if !self.namespace.is_everything() => {
                 self.forward_in_namespace(method, caller, request).await
             }
@@ -231,7 +235,7 @@ impl Proxy {
             None if !self.namespace.is_everything() => {
                 Status::unimplemented(crate::methods::unknown(request.uri().path())).into_http()
             }
-            _ => self.forward(request).await,
+            _ => self.forward(&caller, request).await,
         }
     }
 
@@ -282,23 +286,27 @@ impl Proxy {
         response
     }
 
-    async fn time_to_live(
+    /// Sends a request in the namespace. Unlike a forwarded request, it can go on at another member.
+    pub(super) async fn relay<R: Rpc + Default>(
         self: Arc<Self>,
         caller: Caller,
-        request: LeaseTimeToLiveRequest,
-    ) -> Result<LeaseTimeToLiveResponse, Status> {
-        let mut response = caller.client(&self.client).call(request).await?;
-        response.keys.retain(|key| self.namespace.contains(key));
-        response.keys.iter_mut().for_each(|key| self.namespace.strip(key));
-        Ok(response)
+        request: Request<Body>,
+    ) -> Response<Body> {
+        self.unary(request, move |proxy, request: R| async move {
+            let client = caller.client(&proxy.client).with_namespace(proxy.namespace.clone());
+            client.call(request).await
+        })
+        .await
     }
 
-    /// Forwards a request and its response as they are.
-    pub(super) async fn forward(&self, request: Request<Body>) -> Response<Body> {
-        let forwarded = async {
-            let mut channel = self.client.channel();
-            channel.ready().await?.call(request).await
+    /// Forwards a request and its response as they are. The request cannot be repeated, so its member is
+    /// checked first.
+    pub(super) async fn forward(&self, caller: &Caller, request: Request<Body>) -> Response<Body> {
+        let mut channel = match caller.client(&self.client).healthy_channel().await {
+            Ok(channel) => channel,
+            Err(status) => return Status::unavailable(status.message()).into_http(),
         };
+        let forwarded = async { channel.ready().await?.call(request).await };
         match forwarded.await {
             Ok(response) => response,
             Err(error) => {

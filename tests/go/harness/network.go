@@ -1,6 +1,7 @@
 package harness
 
 import (
+	"crypto/x509"
 	"fmt"
 	"math/rand"
 	"net"
@@ -228,6 +229,29 @@ func (n *Network) SetPath(t testing.TB, from, to int, path Path) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	n.route(t, byte(from+1), byte(to+1)).Path = path
+}
+
+// Isolate gives all packets between a member and the other members this path.
+func (n *Network) Isolate(t testing.TB, member int, path Path) {
+	for other := range n.Members {
+		if other != member {
+			n.SetPath(t, member, other, path)
+			n.SetPath(t, other, member, path)
+		}
+	}
+}
+
+// addNetworkHosts makes a certificate valid for three members in each Network, if this package has Networks.
+func addNetworkHosts(certificate *x509.Certificate) {
+	if os.Getenv(ownNetworkEnv) == "" {
+		return
+	}
+	for host := byte(1); host <= 3; host++ {
+		certificate.DNSNames = append(certificate.DNSNames, fmt.Sprintf("m%d.test", host))
+		for subnet := range 256 {
+			certificate.IPAddresses = append(certificate.IPAddresses, (&Network{subnet: byte(subnet)}).address(host).AsSlice())
+		}
+	}
 }
 
 // PeerBytes returns the size of the packets between members so far, without those that were lost.

@@ -49,7 +49,7 @@ func newSecurity() (*Security, error) {
 	if err != nil {
 		return nil, err
 	}
-	server, err := authority.Issue("server", nil)
+	server, err := authority.Issue("server", addNetworkHosts)
 	if err != nil {
 		return nil, err
 	}

@@ -293,9 +293,29 @@ func TestGatewayFailsOverToTheNextMember(t *testing.T) {
 func TestProxyPassesOverAMemberWithoutALeader(t *testing.T) {
 	t.Parallel()
 	members, healthy := harness.StartCluster(t, 2).Members, harness.StartAlone(t)
-	c := startProxy(t, members[0], "--endpoints="+healthy.Addr).Client(t)
+	// The proxy begins at the only member that it can reach.
+	relay := harness.StartProxy(t, healthy)
+	relay.Block()
+	c := startProxy(t, members[0], "--endpoints="+relay.Addr).Client(t)
+	relay.Resume()
 	members[1].Kill(t)
 	waitForWrite(t, c)
+}
+
+func TestProxiesBeginAtDifferentMembers(t *testing.T) {
+	t.Parallel()
+	first, second := harness.StartAlone(t), harness.StartAlone(t)
+	members := map[uint64]bool{}
+	harness.Eventually(t, timeout, "each member has served a proxy", func() error {
+		proxy := startProxy(t, first, "--endpoints="+second.Addr)
+		defer proxy.Kill(t)
+		read, err := proxy.Client(t).Get(harness.Context(t, timeout), "k")
+		harness.Fatal(t, err)
+		if members[read.Header.MemberId] = true; len(members) < 2 {
+			return harness.ErrNotYet
+		}
+		return nil
+	})
 }
 
 func TestRenewalsEndTheirStreamsAndNoticeARevocation(t *testing.T) {

@@ -212,7 +212,7 @@ impl<'a> Follower<'a> {
             .authenticated(stream::iter([request]).chain(stream::pending().take_until(closed)))
             .await?;
         let limit_bytes = if fragment { usize::MAX } else { RESPONSE_BYTES_MAX };
-        Ok(WatchClient::new(client.channel())
+        Ok(WatchClient::new(client.healthy_channel().await?)
             .max_decoding_message_size(limit_bytes)
             .watch(requests)
             .await?

@@ -52,6 +52,12 @@ impl Server {
         self.members.len()
     }
 
+    /// The client URLs of all members.
+    #[must_use]
+    pub fn urls(&self) -> Vec<String> {
+        self.members.iter().map(|member| member.client.url()).collect()
+    }
+
     /// Kills a member with SIGKILL and restarts it with the same directory.
     pub async fn kill_and_restart(&mut self) {
         let member = &mut self.members[0];
@@ -71,8 +77,7 @@ impl Server {
     }
 
     async fn connect(&self, options: Option<ConnectOptions>) -> Client {
-        let urls: Vec<String> = self.members.iter().map(|m| m.client.url()).collect();
-        Client::connect(urls, options).await.expect("a connection")
+        Client::connect(self.urls(), options).await.expect("a connection")
     }
 }
 

@@ -1,0 +1,13 @@
+//! Waits until this program is the leader, and leads until its session is lost.
+use std::time::Duration;
+
+#[tokio::main]
+async fn main() -> castd_client::Result<()> {
+    let client = castd_client::Client::builder(["127.0.0.1:2379"]).connect().await?;
+    let session = client.session(Duration::from_secs(10)).await?;
+    let leadership = session.campaign("scheduler", std::process::id().to_string()).await?;
+    println!("elected");
+    leadership.lost().await;
+    println!("no longer the leader");
+    session.close().await
+}

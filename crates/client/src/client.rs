@@ -1,0 +1,267 @@
+//! The client, and its calls with the messages of etcd's API.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use castd_proto::etcdserverpb::MemberListRequest;
+use http::uri::PathAndQuery;
+use parking_lot::Mutex;
+use tokio::time::{Instant, sleep};
+use tonic::metadata::AsciiMetadataValue;
+use tonic::transport::Channel;
+use tonic::{Request, Status, Streaming};
+use tonic_prost::ProstCodec;
+
+use crate::balancer::{Balancer, Policy};
+use crate::link::Route;
+use crate::login::Login;
+use crate::retry::{DEFAULT_TIMEOUT, RETRY_PAUSE};
+use crate::rpc::CallKind;
+use crate::status::{has_no_leader, unavailable_if_lost};
+use crate::{ClientOptions, Namespace, Rpc, StreamRpc, connect_error, is_connection_lost};
+
+/// The most logins for one request. A new token may be lost at once, because etcd forgets tokens in a restart.
+const LOGINS_MAX: usize = 3;
+
+/// A client. Clones share the connections and the token.
+///
+/// ```no_run
+/// # async fn example() -> castd_client::Result<()> {
+/// let client = castd_client::Client::builder(["127.0.0.1:2379"]).connect().await?;
+/// client.put("greeting", "hello").await?;
+/// # Ok(()) }
+/// ```
+#[derive(Clone, Debug)]
+pub struct Client {
+    /// Replaced when the endpoints change.
+    balancer: Arc<Mutex<Arc<Balancer>>>,
+    pub(crate) login: Arc<Login>,
+    pub(crate) needs_leader: bool,
+    pub(crate) namespace: Namespace,
+    pub(crate) timeout: Duration,
+    /// How long `call` waits while no endpoint can be reached.
+    connection_wait: Duration,
+    max_request_bytes: usize,
+}
+
+impl Client {
+    /// Connects with the first request, and tries the endpoints in their order.
+    ///
+    /// # Errors
+    /// When there is no endpoint, or one is invalid; with its name.
+    pub fn new(options: ClientOptions) -> Result<Self, String> {
+        Self::with_policy(options, Policy::InOrder)
+    }
+
+    pub(crate) fn with_policy(options: ClientOptions, policy: Policy) -> Result<Self, String> {
+        let token = options.token.as_deref().map(str::parse).transpose();
+        let token = token.map_err(|_| "the token is invalid")?;
+        Ok(Self {
+            login: Arc::new(Login::new(options.credentials.clone(), token)),
+            needs_leader: false,
+            namespace: Namespace::default(),
+            timeout: DEFAULT_TIMEOUT,
+            connection_wait: Duration::ZERO,
+            max_request_bytes: options.max_request_bytes,
+            balancer: Arc::new(Mutex::new(Arc::new(Balancer::new(options, policy)?))),
+        })
+    }
+
+    /// A client that shares the connections, but sends this token, or none.
+    pub fn with_token(&self, token: Option<AsciiMetadataValue>) -> Self {
+        Self { login: Arc::new(Login::new(None, token)), ..self.clone() }
+    }
+
+    /// A client that shares the connections, but has another [timeout](crate::ClientBuilder::timeout).
+    #[must_use]
+    pub fn with_timeout(&self, timeout: Duration) -> Self {
+        Self { timeout, ..self.clone() }
+    }
+
+    /// A client that shares the connections, but has another [namespace](crate::ClientBuilder::namespace).
+    #[must_use]
+    pub fn with_namespace(&self, namespace: Namespace) -> Self {
+        Self { namespace, ..self.clone() }
+    }
+
+    /// A client that shares the connections, but whose [`call`](Self::call) and [`watch`](Self::watch)
+    /// fail while no member has a leader. Otherwise requests wait, and watches are silent.
+    #[must_use]
+    pub fn require_leader(&self) -> Self {
+        Self { needs_leader: true, ..self.clone() }
+    }
+
+    /// A client that shares the connections, but whose [`call`](Self::call) waits up to `limit` while no
+    /// endpoint can be reached.
+    #[must_use]
+    pub fn wait_for_connection(&self, limit: Duration) -> Self {
+        Self { connection_wait: limit, ..self.clone() }
+    }
+
+    /// Replaces the endpoints by the client URLs of the voting members. Open streams keep their connection.
+    ///
+    /// # Errors
+    /// That of the server or the connection, or when a URL is invalid.
+    pub async fn sync_endpoints(&self) -> Result<(), Status> {
+        let members = self.call(MemberListRequest { linearizable: true }).await?.members;
+        let voters = members.into_iter().filter(|member| !member.is_learner);
+        let endpoints: Vec<String> = voters.flat_map(|member| member.client_urls).collect();
+        let mut balancer = self.balancer.lock();
+        if endpoints != balancer.options.endpoints {
+            let other = balancer.with_endpoints(endpoints).map_err(Status::failed_precondition)?;
+            *balancer = Arc::new(other);
+        }
+        Ok(())
+    }
+
+    /// For the generated clients in [`proto`](crate::proto), which know no namespace. After a lost
+    /// connection, the channel connects to any endpoint that answers, even if its member has no leader.
+    pub fn channel(&self) -> Channel {
+        self.balancer().roaming_channel()
+    }
+
+    /// As [`channel`](Self::channel), but bound to one endpoint. Of several endpoints, it chooses one
+    /// whose member has just answered with a leader, if there is one.
+    ///
+    /// # Errors
+    /// That of the login, or when no member answers.
+    pub async fn healthy_channel(&self) -> Result<Channel, Status> {
+        let balancer = self.balancer();
+        if balancer.endpoint_count() == 1 {
+            return Ok(balancer.current_link().channel.clone());
+        }
+        let probe = |route: Route| async move {
+            let channel = route.link.channel.clone();
+            route.probe().await.map(|()| channel)
+        };
+        self.on_healthy_member(CallKind::Sticky, probe).await
+    }
+
+    /// A request with the user's token, for the generated clients. Logs in first if there is none yet.
+    ///
+    /// # Errors
+    /// That of the login.
+    pub async fn authenticated<T>(&self, message: T) -> Result<Request<T>, Status> {
+        Ok(self.metadata().await?.request(message))
+    }
+
+    /// Sends any request of etcd's API, and returns its response. It has no timeout.
+    ///
+    /// It repeats a read once after a lost connection. It never repeats a write that may have been applied,
+    /// except a `MemberPromote` that timed out without a leader. A `Lock` or a `Campaign` goes on at another
+    /// member when its own member loses the leader.
+    ///
+    /// ```no_run
+    /// # async fn example(client: castd_client::Client) -> castd_client::Result<()> {
+    /// use castd_client::proto::etcdserverpb::CompactionRequest;
+    ///
+    /// client.call(CompactionRequest { revision: 1000, physical: false }).await?;
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    /// That of the server or the connection. After a lost connection, a write may have been carried
+    /// out.
+    pub async fn call<R: Rpc>(&self, message: R) -> Result<R::Response, Status> {
+        let kind = message.kind();
+        let waits_for_leader = kind == CallKind::Wait && !self.needs_leader;
+        let started = Instant::now();
+        let mut may_repeat = kind.is_repeatable();
+        loop {
+            let status = match self.call_once(kind, self.needs_leader, message.clone()).await {
+                Ok(response) => return Ok(response),
+                Err(status) => status,
+            };
+            let waits_for_connection =
+                connect_error(&status).is_some() && started.elapsed() < self.connection_wait;
+            if waits_for_connection || waits_for_leader && has_no_leader(&status) {
+                sleep(RETRY_PAUSE).await;
+            } else if may_repeat && is_connection_lost(&status) {
+                may_repeat = false;
+            } else {
+                return Err(status);
+            }
+        }
+    }
+
+    /// Sends a request in the namespace to the first member that accepts it.
+    pub(crate) async fn call_once<R: Rpc>(
+        &self,
+        kind: CallKind,
+        needs_leader: bool,
+        mut message: R,
+    ) -> Result<R::Response, Status> {
+        let has_namespace = !self.namespace.is_everything();
+        if has_namespace {
+            message.add_namespace(&self.namespace);
+        }
+        let size_bytes = message.encoded_len();
+        let limit = self.max_request_bytes;
+        if size_bytes > limit {
+            let text = format!("trying to send message larger than max ({size_bytes} vs. {limit})");
+            return Err(Status::resource_exhausted(text));
+        }
+        let request = |route: Route| route.unary(message.clone());
+        let sent = self.send_as_user(kind, needs_leader, request).await;
+        let mut response = sent.map_err(unavailable_if_lost)?;
+        if has_namespace {
+            R::strip_namespace(&mut response, &self.namespace);
+        }
+        Ok(response)
+    }
+
+    /// Sends a request and returns the stream of its responses.
+    ///
+    /// # Errors
+    /// That of the server or the connection. A client with a namespace refuses requests with keys.
+    pub async fn stream<R: StreamRpc>(&self, message: R) -> Result<Streaming<R::Response>, Status> {
+        if R::HAS_KEYS && !self.namespace.is_everything() {
+            return Err(Status::unimplemented(format!("{} ignores the namespace", R::PATH)));
+        }
+        let open = |route: Route| {
+            let request = route.metadata.request(message.clone());
+            async move {
+                let codec = ProstCodec::<R, R::Response>::default();
+                let path = PathAndQuery::from_static(R::PATH);
+                route.grpc().await?.server_streaming(request, path, codec).await
+            }
+        };
+        Ok(self.on_healthy_member(CallKind::Stream, open).await?.into_inner())
+    }
+
+    pub(crate) fn balancer(&self) -> Arc<Balancer> {
+        Arc::clone(&self.balancer.lock())
+    }
+
+    /// Runs `request` at the first member that accepts it.
+    pub(crate) fn on_healthy_member<T, F: Future<Output = Result<T, Status>>>(
+        &self,
+        kind: CallKind,
+        request: impl Fn(Route) -> F,
+    ) -> impl Future<Output = Result<T, Status>> {
+        self.send_as_user(kind, self.needs_leader, request)
+    }
+
+    /// Logs in again if the token is rejected.
+    async fn send_as_user<T, F: Future<Output = Result<T, Status>>>(
+        &self,
+        kind: CallKind,
+        needs_leader: bool,
+        request: impl Fn(Route) -> F,
+    ) -> Result<T, Status> {
+        let balancer = self.balancer();
+        let mut logins = 0;
+        loop {
+            let mut metadata = self.metadata().await?;
+            metadata.needs_leader = needs_leader;
+            let status = match balancer.send(kind, &metadata, &request).await {
+                Ok(response) => return Ok(response),
+                Err(status) => status,
+            };
+            if !self.login.forget_if_rejected(&metadata, &status) || logins == LOGINS_MAX {
+                return Err(status);
+            }
+            logins += 1;
+        }
+    }
+}

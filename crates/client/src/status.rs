@@ -1,0 +1,97 @@
+//! What the status of a failed request says about its member and its connection.
+
+use std::sync::Arc;
+
+use castd_proto::Error as EtcdError;
+use tonic::{Code, Status};
+
+use crate::ConnectError;
+
+/// The start of the errors of a member that serves no keys.
+const QUARANTINED: &str = "castd: this member is quarantined";
+
+/// The start of tonic's errors for a stream that has ended too early, as when etcd stops.
+const TRUNCATED: [&str; 2] =
+    ["protocol error: missing grpc-status trailer", "Unexpected EOF decoding stream"];
+
+/// The reason if a request was not sent, because no endpoint could be reached.
+pub fn connect_error(status: &Status) -> Option<&ConnectError> {
+    let mut source = std::error::Error::source(status);
+    while let Some(error) = source {
+        if let Some(error) = error.downcast_ref() {
+            return Some(error);
+        }
+        source = error.source();
+    }
+    None
+}
+
+/// Whether the connection, or the server behind it, has gone.
+pub fn is_connection_lost(status: &Status) -> bool {
+    status.code() == Code::Unavailable || is_broken_stream(status)
+}
+
+/// tonic reports broken streams as `Unknown` or `Internal`, most of them with their cause.
+fn is_broken_stream(status: &Status) -> bool {
+    has_cause(status) || TRUNCATED.iter().any(|text| status.message().starts_with(text))
+}
+
+/// Only a status that was made in this process has a cause.
+fn has_cause(status: &Status) -> bool {
+    std::error::Error::source(status).is_some()
+}
+
+/// The error by its text. The code does not help, because etcd's gRPC proxy replaces it.
+pub(crate) fn etcd_error(status: &Status) -> Option<EtcdError> {
+    let text = status.message();
+    // The reason of a canceled watch has Go's form of a status.
+    EtcdError::from_text(text.rsplit_once(" desc = ").map_or(text, |(_code, text)| text))
+}
+
+pub(crate) fn has_no_leader(status: &Status) -> bool {
+    etcd_error(status) == Some(EtcdError::NoLeader)
+}
+
+pub(crate) fn is_quarantined(status: &Status) -> bool {
+    status.message().starts_with(QUARANTINED)
+}
+
+/// Whether the request has had no effect, and another member may accept it.
+pub(crate) fn is_for_another_member(status: &Status) -> bool {
+    matches!(etcd_error(status), Some(EtcdError::NoLeader | EtcdError::NotSupportedForLearner))
+        || is_quarantined(status)
+        || connect_error(status).is_some()
+}
+
+/// Whether the server has answered that it cannot serve, as one that stops or times out does.
+pub(crate) fn is_member_failing(status: &Status) -> bool {
+    status.code() == Code::Unavailable
+        && !has_cause(status)
+        && etcd_error(status) != Some(EtcdError::LeaderChanged)
+}
+
+/// Whether a new login may help.
+pub(crate) fn is_token_rejected(status: &Status) -> bool {
+    // Also the texts after authentication was enabled, or users have changed. Watches have only a text.
+    status.code() == Code::Unauthenticated
+        || ["invalid auth token", "user name is empty", "revision of auth store is old"]
+            .iter()
+            .any(|text| status.message().ends_with(text))
+}
+
+/// Gives errors of a broken connection the code that clients expect for it.
+pub(crate) fn unavailable_if_lost(status: Status) -> Status {
+    let has_other_code = status.code() != Code::Unavailable && connect_error(&status).is_none();
+    if has_other_code && is_broken_stream(&status) {
+        return Status::unavailable(format!("the connection was lost: {}", status.message()));
+    }
+    status
+}
+
+impl From<ConnectError> for Status {
+    fn from(error: ConnectError) -> Self {
+        let mut status = Self::unavailable(error.to_string());
+        status.set_source(Arc::new(error));
+        status
+    }
+}

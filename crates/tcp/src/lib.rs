@@ -1,0 +1,9 @@
+//! Opens the TCP connections of all of castd's clients and members, so that they treat names alike.
+
+#![forbid(unsafe_code)]
+
+mod connect;
+mod lookup;
+
+pub use connect::{connect_tcp, connect_to_any};
+pub use lookup::{decode_zone, look_up};

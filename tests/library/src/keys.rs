@@ -1,0 +1,170 @@
+//! Keys, transactions, lists and streams on one server. The user may only use the keys below `/app/`.
+
+use castd_client::proto::etcdserverpb::{RangeRequest, WatchCreateRequest};
+use castd_client::{
+    Change, Client, Compare, CompareOp, Error, KeyValue, Namespace, Op, Result, SortOrder,
+    SortTarget,
+};
+use futures::TryStreamExt;
+use futures::future::try_join_all;
+
+use crate::support::{LONG_TTL, builder, count, despite_cancellation, in_time, number};
+
+pub async fn run() -> Result<()> {
+    let client = builder().namespace("/app/").connect().await?;
+    calls_take_options(&client).await?;
+    txn_runs_one_branch(&client).await?;
+    list_stays_at_one_revision(&client).await?;
+    concurrent_updates_lose_nothing(&client).await?;
+    transaction_reads_one_revision(&client).await?;
+    streams_survive_cancellation(&client).await?;
+    errors_name_their_cause(&client).await
+}
+
+fn keys_of(pairs: &[KeyValue]) -> Vec<&str> {
+    pairs.iter().map(|pair| pair.key_str().expect("text")).collect()
+}
+
+async fn calls_take_options(client: &Client) -> Result<()> {
+    assert_eq!(client.get("a/1").await?, None);
+    let first = client.put("a/1", "old").await?.header.unwrap_or_default().revision;
+    let replaced = client.put("a/1", "new").prev_kv().await?.prev_kv.expect("a previous pair");
+    assert_eq!((replaced.key_str(), replaced.value_str()), (Ok("a/1"), Ok("old")));
+    client.put(String::from("a/2"), [0xff]).await?;
+    assert_eq!(client.get("a/1").revision(first).serializable().await?, Some(replaced));
+
+    let sorted = client.get("a/").prefix().sort(SortTarget::Mod, SortOrder::Descend);
+    let newest = sorted.limit(1).keys_only().await?;
+    assert_eq!((keys_of(&newest.kvs), newest.count), (vec!["a/2"], 2));
+    assert!(newest.kvs[0].value.is_empty());
+    assert_eq!(keys_of(&client.get("a/").range_end("a/2").await?.kvs), ["a/1"]);
+    assert_eq!(keys_of(&client.get("").prefix().max_create_revision(first).await?.kvs), ["a/1"]);
+
+    let raw = client.call(RangeRequest { key: "a/1".into(), ..RangeRequest::default() }).await?;
+    assert_eq!(keys_of(&raw.kvs), ["a/1"]);
+    let outside = client.with_namespace(Namespace::default());
+    assert_eq!(keys_of(&outside.get("/app/").prefix().await?.kvs), ["/app/a/1", "/app/a/2"]);
+    assert_eq!(keys_of(&client.delete("a/").prefix().prev_kv().await?.prev_kvs), ["a/1", "a/2"]);
+    Ok(())
+}
+
+async fn txn_runs_one_branch(client: &Client) -> Result<()> {
+    let create = client.txn().when([Compare::missing("t/").prefix()]);
+    let create = create.then([Op::put("t/owner", "ann")]).otherwise([Op::get("t/owner")]);
+    let created = create.clone().commit().await?;
+    let refused = create.commit().await?;
+    assert!(created.succeeded() && !refused.succeeded());
+    assert_eq!(keys_of(refused.pairs(0)), ["t/owner"]);
+
+    let holding = [
+        Compare::exists("t/owner"),
+        Compare::value("t/owner", CompareOp::Less, "bob"),
+        Compare::version("t/owner", CompareOp::Equal, 1),
+        Compare::mod_revision("t/owner", CompareOp::Equal, created.revision()),
+        Compare::lease("t/owner", CompareOp::NotEqual, 7),
+    ];
+    let nested = client.txn().when(holding).then([Op::put("t/inner", "")]);
+    client.txn().then([Op::from(nested), Op::delete("t/none")]).commit().await?;
+    assert_eq!(count(client, "t/").await?, 2);
+    Ok(())
+}
+
+async fn list_stays_at_one_revision(client: &Client) -> Result<()> {
+    let names: Vec<String> = (0..100).map(|number| format!("l/{number:03}")).collect();
+    client.txn().then(names.iter().map(|name| Op::put(name, "v"))).commit().await?;
+    for size in [1, 33, 99, 100, 101] {
+        let pairs: Vec<KeyValue> = client.list("l/").page_size(size).try_collect().await?;
+        assert_eq!(keys_of(&pairs), names, "pages of {size}");
+    }
+    let mut list = client.list("l/");
+    let mut pairs = vec![list.next().await.expect("a first key")?];
+    client.delete("l/").prefix().await?;
+    while let Some(pair) = despite_cancellation(async || list.next().await).await {
+        pairs.push(pair?);
+    }
+    assert_eq!(keys_of(&pairs), names);
+    assert!(client.list("l/").next().await.is_none());
+    Ok(())
+}
+
+async fn concurrent_updates_lose_nothing(client: &Client) -> Result<()> {
+    let session = client.session(LONG_TTL).await?;
+    session.put("counter", "0").await?;
+    let add_one = |old: Option<&[u8]>| (number(old) + 1).to_string();
+    try_join_all((0..30).map(|_| client.update("counter", add_one))).await?;
+    let refuse = |_: Option<&[u8]>| Err::<&str, _>(Error::InvalidInput("no".into()));
+    assert!(matches!(client.try_update("counter", refuse).await, Err(Error::InvalidInput(_))));
+    let counter = client.get("counter").await?.expect("the counter");
+    assert_eq!((counter.value_str(), counter.lease), (Ok("30"), session.id()));
+    session.close().await?;
+    assert_eq!(client.get("counter").await?, None);
+    Ok(())
+}
+
+async fn transaction_reads_one_revision(client: &Client) -> Result<()> {
+    let write_both = |value| client.txn().then([Op::put("x", value), Op::put("y", value)]).commit();
+    write_both("1").await?;
+    let mut runs = 0;
+    let sum = client.transaction(|tx| {
+        runs += 1;
+        let is_first_run = runs == 1;
+        async move {
+            let x = number(tx.get("x").await?.as_deref());
+            if is_first_run {
+                write_both("2").await?;
+            }
+            assert_eq!(number(tx.get("y").await?.as_deref()), x);
+            tx.put("sum", (2 * x).to_string());
+            tx.delete("x");
+            assert_eq!(tx.get("x").await?, None);
+            Ok::<_, Error>(2 * x)
+        }
+    });
+    assert_eq!((sum.await?, runs), (4, 2));
+    assert_eq!(client.get("sum").await?.expect("the sum").value, "4");
+    assert_eq!(client.get("x").await?, None);
+    Ok(())
+}
+
+async fn streams_survive_cancellation(client: &Client) -> Result<()> {
+    let mut changes = client.follow("s/");
+    let mut cache = client.cache("s/").await?;
+    let mut watcher = client.watch(WatchCreateRequest { key: "s/k".into(), ..Default::default() });
+    let first = despite_cancellation(async || changes.next().await).await;
+    assert!(matches!(&first, Some(Ok(Change::Listed { pairs, .. })) if pairs.is_empty()));
+    assert!(despite_cancellation(async || watcher.next().await).await?.created);
+    for value in ["1", "2", "3"] {
+        client.txn().then([Op::put("s/k", value), Op::put("s/l", value)]).commit().await?;
+        let change = despite_cancellation(async || changes.next().await).await;
+        assert!(matches!(&change, Some(Ok(Change::Events { events, .. })) if events.len() == 2));
+        let events = despite_cancellation(async || watcher.next().await).await?.events;
+        assert_eq!(events[0].kv, client.get("s/k").await?);
+        let snapshot = despite_cancellation(async || cache.changed().await).await?;
+        assert!(snapshot.len() == 2 && snapshot.iter().all(|pair| pair.value == value));
+    }
+    let session = client.session(LONG_TTL).await?;
+    let mut renewals = client.keep_alive(session.id());
+    assert!(despite_cancellation(async || renewals.next().await).await?.is_some());
+    Ok(())
+}
+
+async fn errors_name_their_cause(client: &Client) -> Result<()> {
+    let outside = client.with_namespace(Namespace::new("/other/"));
+    let denied = outside.put("k", "v").await.expect_err("no permission");
+    assert!(matches!(denied, Error::PermissionDenied) && !denied.may_have_been_applied());
+    assert!(matches!(outside.cache("").await, Err(Error::PermissionDenied)));
+    for mut changes in [outside.follow(""), outside.follow("").after_revision(1)] {
+        let refusal = in_time("the refusal", changes.next()).await;
+        assert!(matches!(refusal, Some(Err(Error::PermissionDenied))), "{refusal:?}");
+        assert!(changes.next().await.is_none());
+    }
+    assert!(matches!(client.put("k", "v").lease(1).await, Err(Error::LeaseNotFound)));
+    assert!(matches!(client.get("k").revision(i64::MAX).await, Err(Error::FutureRevision)));
+    for size_bytes in [1_600_000, 3_000_000] {
+        let refusal = client.put("k", vec![0; size_bytes]).await;
+        assert!(matches!(refusal, Err(Error::RequestTooLarge)), "{refusal:?}");
+    }
+    assert!(matches!(builder().user("ann", "wrong").connect().await, Err(Error::AuthFailed)));
+    assert!(matches!(Client::builder(["ftp://a"]).connect().await, Err(Error::InvalidInput(_))));
+    Ok(())
+}
