@@ -111,12 +111,17 @@ impl<'a> Archive<'a> {
         &self.chains
     }
 
-    /// The end of the previous chain and the start of the chain at `position`, if no chain covers the time between.
+    /// The end of the previous chain and the start of the chain at `position`, if no chain covers what lies between.
     pub fn gap_before(&self, position: usize) -> Option<(Point, Point)> {
         let (earlier, later) = self.chains.split_at_checked(position)?;
-        let (end, chain) = (earlier.last()?.end, later.first()?);
+        let previous = earlier.last()?;
+        let chain = later.first()?;
+        let end = previous.end;
         let start = chain.spans().first().map_or(chain.start, |span| span.first);
-        later.iter().all(|it| it.start.time > end.time).then_some((end, start))
+        let lacks_times = later.iter().all(|it| it.start.time > end.time);
+        let lacks_revisions = previous.is_followed_by(chain, Timestamp::now())
+            && later.iter().all(|it| it.start.revision > end.revision);
+        (lacks_times || lacks_revisions).then_some((end, start))
     }
 
     /// An archiver that is stopped early leaves a chain without a base. That is a fault only in the newest chain.
@@ -237,19 +242,17 @@ impl<'a> Archive<'a> {
         target: Target,
         directory: &Path,
     ) -> Result<(Replay, ChainId, Point), Error> {
-        let mut found: Vec<(&Chain, Point)> = Vec::new();
-        for chain in &self.chains {
-            found.extend(self.locate(chain, target).await?.map(|point| (chain, point)));
-        }
+        let mut found = self.candidates(target).await?;
         found.sort_by_key(|(chain, point)| {
             (point.revision, chain.base_for(*point).is_some(), point.time)
         });
         let (&(chain, point), others) =
             found.split_last().ok_or_else(|| self.not_covered(target))?;
         for &(other, at) in others {
+            let has_ended_before =
+                at.revision <= chain.start.revision && at.time <= chain.start.time;
             let is_predecessor = target == Target::Latest
-                && at.revision <= chain.start.revision
-                && at.time <= chain.start.time;
+                && (has_ended_before || other.is_followed_by(chain, Timestamp::now()));
             if !is_predecessor
                 && (at.revision < point.revision && self.was_ahead(chain, other, at).await?
                     || !self.have_same_keys([chain, other], at, range, directory).await?)
@@ -268,6 +271,37 @@ impl<'a> Archive<'a> {
             ));
         }
         Ok((replay, chain.id, point))
+    }
+
+    /// The point that the target means in each chain that has it.
+    async fn candidates(&self, target: Target) -> Result<Vec<(&Chain, Point)>, Error> {
+        let mut found: Vec<(&Chain, Point)> = Vec::new();
+        for chain in &self.chains {
+            found.extend(self.locate(chain, target).await?.map(|point| (chain, point)));
+        }
+        if matches!(target, Target::Time(_)) {
+            // After a jump of the clock, consecutive chains seem to cover the same time. The nearer mark counts.
+            let now = Timestamp::now();
+            let all = found.clone();
+            found.retain(|(chain, point)| {
+                !all.iter().any(|(other, mark)| {
+                    let is_consecutive =
+                        chain.is_followed_by(other, now) || other.is_followed_by(chain, now);
+                    is_consecutive && mark.time > point.time
+                })
+            });
+        }
+        Ok(found)
+    }
+
+    /// The last mark that is not later than `time`.
+    ///
+    /// # Errors
+    /// When the archive does not cover that time.
+    pub async fn mark_at(&self, time: Timestamp) -> Result<Point, Error> {
+        let target = Target::Time(time);
+        let marks = self.candidates(target).await?.into_iter().map(|(_, mark)| mark);
+        marks.max().ok_or_else(|| self.not_covered(target))
     }
 
     /// Whether `chain` had a higher revision before `other` was at `point`. One cluster cannot do that.

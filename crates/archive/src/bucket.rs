@@ -16,7 +16,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::format::{Chunk, Decoder, HEADER_BYTES, Trailer};
 use crate::name::{Name, Object};
-use crate::{Chain, ChainId, Damage, Error, Key, s3};
+use crate::{Chain, ChainId, Damage, Error, Key, Timestamp, s3};
 
 /// The size of one request. S3 needs at least 5 MiB in each part of an upload.
 const PIECE_BYTES: u64 = 5 << 20;
@@ -144,8 +144,7 @@ impl Bucket {
         for id in self.chain_ids().await? {
             chains.extend(self.chain(id).await?);
         }
-        chains.sort_by_key(|chain| chain.end.time);
-        Ok(chains)
+        Ok(Chain::sorted(chains, Timestamp::now()))
     }
 
     /// `None` if the chain has no object.

@@ -6,6 +6,9 @@ use std::fmt;
 use crate::name::{Kind, Object};
 use crate::{ChainId, Timestamp};
 
+/// An archiver whose clock goes back begins a new chain within seconds, and misses at most this many revisions.
+const CLOCK_BREAK_REVISIONS_MAX: i64 = 1000;
+
 /// A revision, and a time of the archiver's clock.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Point {
@@ -60,6 +63,30 @@ impl Chain {
         let (bases, segments) =
             objects.iter().partition(|it| matches!(it.name.kind, Kind::Base { .. }));
         Some(Self { id: first.chain, start: first.from, end, bases, segments })
+    }
+
+    /// Whether `next` goes on where this chain ends. The revisions decide, because a wrong clock may have ended
+    /// this chain.
+    pub(crate) fn is_followed_by(&self, next: &Self, now: Timestamp) -> bool {
+        let missed = next.start.revision - self.end.revision;
+        if missed < 0 || self.start.revision >= next.end.revision {
+            return false;
+        }
+        // An emptied cluster, or one that was restored without a bump, has lower revisions at later times.
+        let may_be_restored = self.start.time > next.end.time && self.end.time <= now;
+        let is_adjacent = missed <= CLOCK_BREAK_REVISIONS_MAX && self.end.revision > 1;
+        !may_be_restored || is_adjacent
+    }
+
+    /// Sorts chains from the oldest to the newest.
+    pub(crate) fn sorted(mut chains: Vec<Self>, now: Timestamp) -> Vec<Self> {
+        chains.sort_by_key(|chain| chain.end.time);
+        let mut sorted: Vec<Self> = Vec::new();
+        for chain in chains {
+            let next = sorted.iter().position(|next| chain.is_followed_by(next, now));
+            sorted.insert(next.unwrap_or(sorted.len()), chain);
+        }
+        sorted
     }
 
     /// The bases, and then the segments.
@@ -139,8 +166,8 @@ impl Chain {
     /// always stay.
     pub(crate) fn expired(&self, cutoff: Timestamp) -> Option<(Object, Vec<Object>)> {
         let (_, older) = self.bases.split_last()?;
-        let position = older.iter().rposition(|it| it.name.to.time <= cutoff)?;
-        let kept = older[position];
+        // A later base with an old time comes from a wrong clock.
+        let kept = *older.iter().take_while(|it| it.name.to.time <= cutoff).last()?;
         let objects = self.objects_before(kept);
         (!objects.is_empty()).then_some((kept, objects))
     }
@@ -188,6 +215,31 @@ mod tests {
             Object { name, size_bytes: 1 }
         };
         Chain::new((0..20).map(object).collect()).unwrap()
+    }
+
+    /// `[first revision, first time, last revision, last time]`
+    fn chain([first, from, last, to]: [i64; 4]) -> Chain {
+        let from = Point { revision: first, time: Timestamp(from) };
+        let to = Point { revision: last, time: Timestamp(to) };
+        let name = Name { chain: ChainId::default(), from, to, writer: 0, kind: Kind::Segment };
+        Chain::new(vec![Object { name, size_bytes: 1 }]).unwrap()
+    }
+
+    #[test]
+    fn revisions_order_consecutive_chains_and_times_order_restored_ones() {
+        for (why, older, newer) in [
+            ("the clock was ahead for a moment", [2, 100, 50, 9000], [50, 201, 50, 300]),
+            ("the clock was ahead from the start", [2, 8000, 50, 9000], [5000, 201, 6000, 300]),
+            ("the clock stays behind", [2, 400, 50, 500], [60, 10, 90, 20]),
+            ("the cluster was emptied", [2, 100, 50, 200], [1, 300, 1, 400]),
+            ("an old backup was restored", [9000, 100, 9500, 200], [50, 300, 60, 400]),
+            ("a recent backup was restored", [2, 100, 50, 200], [30, 300, 40, 400]),
+        ] {
+            for given in [[older, newer], [newer, older]] {
+                let sorted = Chain::sorted(given.map(chain).into(), Timestamp(1000));
+                assert_eq!(sorted[1].end, chain(newer).end, "{why}");
+            }
+        }
     }
 
     fn can_restore(chain: &Chain, revision: i64) -> bool {

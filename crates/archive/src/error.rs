@@ -66,14 +66,14 @@ pub enum Error {
     Fork { first: String, second: String, revision: i64 },
     #[error("the keys of {0} differ from the result of the previous base and its segments")]
     Mismatch(String),
-    #[error("the member's snapshot {0}")]
+    #[error("the snapshot {0}")]
     InvalidSnapshot(&'static str),
     #[error(transparent)]
     Database(#[from] castd_bbolt::Error),
     #[error("revision {0} is too high for this bump: use a smaller --bump, or --no-bump")]
     BumpOverflow(i64),
     #[error(
-        "revision {revision} has been compacted: the oldest revision left is {oldest}; older revisions need --archive"
+        "revision {revision} has been compacted: the oldest revision left is {oldest}; older revisions need --archive or --snapshot"
     )]
     Compacted { revision: i64, oldest: i64 },
     #[error(
@@ -82,6 +82,12 @@ pub enum Error {
     NoProgress,
     #[error("stopped before the archive was up to date")]
     Unsaved,
+    #[error(
+        "the file belongs to another cluster of Kubernetes: its namespace kube-system has another UID"
+    )]
+    OtherKubernetes,
+    #[error("{0} is damaged: its checksum is wrong")]
+    SnapshotChecksum(PathBuf),
     #[error("{0} {1}")]
     Kubernetes(Subject, Refusal),
 }

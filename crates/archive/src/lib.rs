@@ -12,7 +12,7 @@
 //! | `chain` | computes from the names what can be restored or deleted |
 //! | `archive`, `replay`, `verify` | read an archive |
 //! | `cluster` | reads a cluster |
-//! | `state`, `snapshot` | the keys at one revision, and etcd's snapshot file |
+//! | `state`, `snapshot`, `snapshot_file` | the keys at one revision, and etcd's snapshot file |
 //! | `history`, `rollback`, `undelete` | list changes, and undo them |
 //! | [`kubernetes`] | undoes changes in a way that Kubernetes accepts |
 
@@ -32,6 +32,7 @@ mod replay;
 mod rollback;
 mod s3;
 mod snapshot;
+mod snapshot_file;
 mod state;
 mod timestamp;
 mod undelete;
@@ -47,6 +48,7 @@ pub use format::Key;
 pub use history::{Change, Start};
 pub use name::ChainId;
 pub use rollback::{Action, Outcome, Plan, Scope, Step};
+pub use snapshot_file::{Cause, Comparison};
 pub use state::{Difference, KeyRange, State};
 pub use timestamp::Timestamp;
 pub use undelete::Deletions;

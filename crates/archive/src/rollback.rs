@@ -66,6 +66,10 @@ pub enum Outcome {
     TimeUnknown,
     /// The object of Kubernetes is not to come back.
     Omitted(Omission),
+    /// A client has written the key since the snapshot file was saved.
+    WrittenSince,
+    /// The object of Kubernetes was written, and then deleted again.
+    Undone,
     /// The key is as in the target.
     Done,
     /// Another client has changed the key since the plan was made.
@@ -122,8 +126,8 @@ pub struct Plan<'a> {
     pub steps: Vec<Step<'a>>,
     /// The keys that are written one at a time, in an order that Kubernetes accepts.
     pub registry: Registry,
-    target: &'a State,
-    cluster: &'a Cluster,
+    pub(crate) target: &'a State,
+    pub(crate) cluster: &'a Cluster,
 }
 
 impl<'a> Plan<'a> {
@@ -177,6 +181,15 @@ impl<'a> Plan<'a> {
         Ok(Self { steps, registry: Registry::default(), target, cluster })
     }
 
+    /// Leaves the keys alone that were written after the target's revision.
+    pub fn spare_later_writes(&mut self) {
+        for step in self.steps.iter_mut().filter(|step| step.is_planned()) {
+            if step.guard > self.target.revision {
+                step.outcome = Outcome::WrittenSince;
+            }
+        }
+    }
+
     /// Writes the planned steps, and sets their outcomes.
     ///
     /// # Errors
@@ -188,6 +201,12 @@ impl<'a> Plan<'a> {
 
     /// An API server assumes that a revision changes one object. Otherwise its watchers can miss objects.
     async fn apply_in_order(&mut self, observer: &dyn Observer) -> Result<(), Error> {
+        // A namespace that is still terminating would take its restored contents with it.
+        for step in self.steps.iter_mut().filter(|step| step.is_planned()) {
+            if step.action == Action::Overwrite && self.registry.is_namespace(step.key) {
+                write(self.cluster, self.target, &mut [step]).await?;
+            }
+        }
         let planned = self.steps.iter_mut().filter(|step| step.is_planned());
         let mut steps: Vec<&mut Step<'a>> = planned.collect();
         let stage_starts = sort_steps(&self.registry, self.target, &mut steps)?;

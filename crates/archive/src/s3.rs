@@ -27,6 +27,8 @@ pub(crate) fn open(bucket: &str, may_ask_cloud: bool) -> Result<AmazonS3, Error>
         ..RetryConfig::default()
     };
     let builder = AmazonS3Builder::from_env().with_bucket_name(bucket).with_retry(retry);
+    // Not all providers have `DeleteObjects`, and single deletions work everywhere.
+    let builder = builder.with_disable_bulk_delete(true);
     // Applies only to an endpoint that the user has named with `http://`.
     Ok(builder.with_client_options(client_options()?.with_allow_http(true)).build()?)
 }

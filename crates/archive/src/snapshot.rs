@@ -39,6 +39,17 @@ pub(crate) fn compact_revision(entry: &Entry) -> Result<i64, Error> {
     }
 }
 
+/// The put or the deletion in a record. A bump of the revision leaves a record without a key.
+pub(crate) fn decode_record(key: &[u8], value: &[u8]) -> Result<KeyValue, Error> {
+    let change =
+        KeyValue::decode(value).map_err(|_| Error::InvalidSnapshot("has an invalid record"))?;
+    let RecordKey { revision: mod_revision, is_tombstone, .. } = record_key(key)?;
+    if is_tombstone || change.key.is_empty() {
+        return Ok(KeyValue { key: change.key, mod_revision, ..KeyValue::default() });
+    }
+    Ok(change)
+}
+
 /// Copies the content of a snapshot to a base, and returns the snapshot's revision.
 pub(crate) fn read(file: File, base: &mut Encoder<File>) -> Result<i64, Error> {
     let database = Database::from_file(file, Path::new("the member's snapshot"))?;
@@ -54,14 +65,8 @@ pub(crate) fn read(file: File, base: &mut Encoder<File>) -> Result<i64, Error> {
                 revision = revision.max(compact_revision(&entry)?);
                 return base.push_entry(entry).map_err(Error::temporary);
             }
-            let mut change = KeyValue::decode(value)
-                .map_err(|_| Error::InvalidSnapshot("has an invalid record"))?;
-            let RecordKey { revision: mod_revision, is_tombstone, .. } = record_key(key)?;
-            revision = revision.max(mod_revision);
-            if is_tombstone {
-                change = KeyValue { key: change.key, mod_revision, ..KeyValue::default() };
-            }
-            // A bump of the revision leaves a record without a key.
+            let change = decode_record(key, value)?;
+            revision = revision.max(change.mod_revision);
             if change.key.is_empty() {
                 Ok(())
             } else {

@@ -172,16 +172,22 @@ impl State {
         Ok(digest.finish().as_ref().to_vec())
     }
 
+    /// The keys of both states, in order.
+    pub(crate) fn keys_with<'a>(&'a self, other: &'a Self) -> Vec<&'a [u8]> {
+        let mut keys: Vec<&[u8]> =
+            self.slots.keys().chain(other.slots.keys()).map(|key| &key[..]).collect();
+        keys.sort_unstable();
+        keys.dedup();
+        keys
+    }
+
     /// The differences from this state to `other`, in the order of their keys.
     pub fn diff<'a>(
         &'a self,
         other: &'a Self,
     ) -> impl Iterator<Item = Result<Difference<'a>, Error>> {
-        let mut keys: Vec<&[u8]> =
-            self.slots.keys().chain(other.slots.keys()).map(|key| &key[..]).collect();
-        keys.sort_unstable();
-        keys.dedup();
-        keys.into_iter()
+        self.keys_with(other)
+            .into_iter()
             .map(|key| Ok(Difference { key, old: self.get(key)?, new: other.get(key)? }))
             .filter(|it| {
                 !it.as_ref().is_ok_and(|it| has_same_content(it.old.as_ref(), it.new.as_ref()))

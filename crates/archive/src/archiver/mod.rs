@@ -17,7 +17,7 @@ mod recorder;
 mod retention;
 
 use std::cell::Cell;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use tokio::sync::{mpsc, watch};
@@ -28,7 +28,7 @@ pub use metrics::Metrics;
 
 use crate::bucket::Content;
 use crate::name::Name;
-use crate::{Bucket, ChainId, Cluster, Error};
+use crate::{Bucket, ChainId, Cluster, Error, Timestamp};
 use follower::Follower;
 
 /// The number of segments that wait for the bucket.
@@ -56,6 +56,9 @@ struct Archiver {
     bucket: Bucket,
     schedule: Schedule,
     metrics: Metrics,
+    /// The start of the archiver, by the monotonic clock and by the wall clock.
+    started: Instant,
+    started_at: Timestamp,
     /// See [`Name::writer`].
     writer: u32,
     /// The chain that the follower continues.
@@ -84,6 +87,8 @@ pub async fn run(
         bucket,
         schedule,
         metrics,
+        started: Instant::now(),
+        started_at: Timestamp::now(),
         writer: rand::random(),
         followed: Cell::default(),
         restorable: Cell::new(None),

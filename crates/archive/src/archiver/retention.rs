@@ -67,8 +67,11 @@ impl Archiver {
         self.delete(&expired, kept).await
     }
 
+    /// A clock that has jumped ahead since the start lets nothing expire early.
     fn cutoff(&self) -> Timestamp {
-        Timestamp::now().minus(self.schedule.retention)
+        let now = Timestamp::now();
+        let jump = now.since(self.started_at).saturating_sub(self.started.elapsed());
+        now.minus(jump).minus(self.schedule.retention)
     }
 
     /// The bases go first, from the oldest. A reader can then tell an expired object from a lost one.

@@ -1,280 +1,334 @@
-//! Finds the last deletion of a namespace or a definition, and reads the keys before it and now.
-//!
-//! The cluster's history counts as far as it reaches. An archive supplies only the compacted revisions.
+//! Finds the moment to go back to, and reads the keys of that moment and of now.
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::HashMap;
 use std::time::Duration;
 
 use castd_proto::mvccpb::KeyValue;
 
-use super::earlier_deletions::{EarlierDeletions, LOOK_BACK_REVISIONS};
-use super::object::Meta;
-use super::{Registry, Subject};
-use crate::{Archive, Change, Cluster, Error, KeyRange, Observer, Start, State, Target};
+use super::bursts::DeletionLog;
+use super::history::{Changes, History, LOOK_BACK_REVISIONS};
+use super::object::{Meta, is_same_object, is_terminating};
+use super::{Bursts, Registry, Subject, Warning};
+use crate::{Archive, Cluster, Error, Observer, State};
 
-/// The search of an archive begins with this much of its end, and widens fourfold.
-const SEARCH_SPAN_FIRST: Duration = Duration::from_mins(30);
+/// A listing of bursts covers the cluster's history, and this much of an archive.
+const BURSTS_SPAN: Duration = Duration::from_hours(24);
 
 /// Why a deletion cannot be undone. Each message follows the name of the [`Subject`].
 #[derive(Debug, thiserror::Error)]
 #[expect(missing_docs, reason = "the messages describe the variants")]
 pub enum Refusal {
     #[error(
-        "is still terminating: wait until it is gone, and repeat the command; if it stays, 'kubectl describe' names the finalizers that hold it"
+        "is still terminating, and the API server goes on deleting its objects: wait until it is gone, and repeat the command; if it stays, 'kubectl describe' names the finalizers that hold it"
     )]
     Terminating,
-    #[error("exists, and the history has no deletion of it")]
+    #[error(
+        "is a copy with another UID, and is terminating: cancel that deletion first, by the same command without --at or --snapshot"
+    )]
+    TerminatingCopy,
+    #[error(
+        "exists, and the recent history has no deletion in it: name a moment in --at, or add --archive or --snapshot"
+    )]
     NotDeleted,
     #[error(
-        "has no deletion in the cluster's history, which begins at revision {0}: check the name and --kubernetes-prefix; older deletions need --archive"
+        "exists, so nothing was written. Choose the first deletion that was a mistake, and repeat the command with its --at:{0}"
+    )]
+    Exists(Bursts),
+    #[error(
+        "has no deletion in the cluster's history, which begins at revision {0}: check the name, --namespace and --kubernetes-prefix; older deletions need --archive or --snapshot"
     )]
     NotInCluster(i64),
     #[error(
-        "has no deletion in the cluster or the archive: check the name and --kubernetes-prefix; for a deletion in a gap of the archive, use --rev"
+        "has no deletion in the cluster or the archive: check the name, --namespace and --kubernetes-prefix; for a deletion in a gap of the archive, use --at"
     )]
     NotInArchive,
     #[error(
-        "was created again, with another UID: save what you need of it, delete it, and repeat the command with --rev {0}"
-    )]
-    Replaced(i64),
-    #[error(
-        "is encrypted or unreadable, so the start of its deletion is unknown: list its changes with 'history {0} --keys-only', and name the revision before that start in --rev"
+        "is encrypted or unreadable, so the start of its deletion is unknown: list its changes with 'history {0} --keys-only', and name the revision before that start in --at"
     )]
     Unreadable(String),
-    #[error("did not exist at revision {0}, or was already terminating: use another --rev")]
+    #[error(
+        "did not exist at revision {0}, or was already terminating: check the name and --namespace, or choose another moment"
+    )]
     NotAlive(i64),
     #[error(
-        "is back, and the history has a gap since its deletion, so missing objects may have been deleted on purpose: use 'rollback --to-rev {0}' for single keys"
-    )]
-    Gap(i64),
-    #[error(
-        "has an owner that is gone, so Kubernetes would delete it again: bring back its owner first"
+        "has a namespace, a definition or an owner that is gone or terminating, so Kubernetes would delete it again: name that object in another --kubernetes"
     )]
     Orphan,
 }
 
-/// A deletion of a [`Subject`].
+/// The state of the objects to go back to.
+#[derive(Debug)]
+pub enum Moment {
+    /// Just before the first of the subjects' last deletions began.
+    BeforeDeletion,
+    /// This revision.
+    Revision(i64),
+    /// The keys of Kubernetes in a snapshot file.
+    Snapshot(State),
+}
+
+/// The subjects of an undelete, at the moment and now.
 #[derive(Debug)]
 pub struct Incident {
-    /// The keys of Kubernetes before the deletion began.
+    /// The keys of Kubernetes at the moment.
     pub past: State,
     /// The keys of Kubernetes now.
     pub current: State,
     pub(super) registry: Registry,
-    pub(super) subject: Subject,
-    /// The keys of `past` that were created again since the subject vanished. An update does not count, because the
-    /// garbage collector still updates dependents then.
-    pub(super) recreated: HashSet<Box<[u8]>>,
-    pub(super) earlier_deletions: EarlierDeletions,
+    pub(super) subjects: Vec<Subject>,
+    /// The last revision at which each object of `past` was brought back, with its UID.
+    pub(super) restored_at: HashMap<Box<[u8]>, i64>,
+    /// The end of the subjects' last deletion. A missing object that was brought back later was deleted again.
+    pub(super) end: i64,
+    pub(super) warnings: Vec<Warning>,
 }
 
 impl Incident {
-    /// Reads the last deletion. `revision` replaces the revision before the deletion began.
+    /// Reads the keys of the moment, and what has happened since.
     ///
     /// # Errors
-    /// If the server or the archive cannot be read. [`Error::Kubernetes`] says why the subject cannot be undeleted.
+    /// If the server or the archive cannot be read. [`Error::Kubernetes`] says why a subject cannot be undeleted.
     pub async fn find(
         cluster: &Cluster,
         archive: Option<Archive<'_>>,
         registry: Registry,
-        subject: Subject,
-        revision: Option<i64>,
+        subjects: Vec<Subject>,
+        moment: Moment,
         observer: &dyn Observer,
     ) -> Result<Self, Error> {
-        let refuse = |refusal: Refusal| Error::Kubernetes(subject.clone(), refusal);
-        let (range, key) = (registry.range(), subject.key(&registry));
+        let range = registry.range();
         let current = cluster.current_state(&range, observer).await?;
-        let live = current.get(&key)?;
-        if live.as_ref().is_some_and(is_terminating) {
-            return Err(refuse(Refusal::Terminating));
-        }
-        let oldest = cluster.oldest_revision(&range).await?;
-        let mut history =
-            History { cluster, archive, oldest, now: current.revision, base_end: 0, observer };
-        let changes = history.changes_of(&key, revision).await?;
-        let mut deletions = deletions(&changes);
-        let Deletion { mut before, end } = match (deletions.pop(), &live, revision) {
-            // After a restore, the archive can have a deletion that the cluster has given up.
-            (Some(last), ..) if live.as_ref().is_none_or(|it| it.create_revision > last.end) => {
-                Deletion { before: revision.unwrap_or(last.before), ..last }
-            }
-            (_, Some(_), _) => return Err(refuse(Refusal::NotDeleted)),
-            (.., Some(before)) => Deletion { before, end: oldest },
-            _ if history.archive.is_some() => return Err(refuse(Refusal::NotInArchive)),
-            _ => return Err(refuse(Refusal::NotInCluster(oldest))),
+        let history = History::new(cluster, archive, &range, current.revision, observer).await?;
+        let mut search =
+            Search { history, registry, subjects, current, end: 0, warnings: Vec::new() };
+        let is_chosen = !matches!(moment, Moment::BeforeDeletion);
+        let past = match moment {
+            Moment::BeforeDeletion => search.before_deletion().await?,
+            Moment::Revision(revision) => search.history.state(&range, revision).await?,
+            Moment::Snapshot(state) => search.check_same_cluster(state)?,
         };
-        if let Some(earlier) = deletions.last().filter(|_| revision.is_none()) {
-            observer.note(&format!(
-                "{subject} was deleted more than once; --rev {} chooses the deletion before the last",
-                earlier.before
-            ));
-        }
-        let (past, old) = loop {
-            let past = history.state(&range, before).await?;
-            match past.get(&key)?.filter(|_| before < end) {
-                Some(old) if !is_terminating(&old) => break (past, old),
-                // The deletion began before the changes that were searched.
-                Some(old) if revision.is_none() => before = old.mod_revision - 1,
-                _ => return Err(refuse(Refusal::NotAlive(before))),
-            }
-        };
-        if revision.is_none() && Meta::of(&old.value).is_none() {
-            return Err(refuse(Refusal::Unreadable(key.escape_ascii().to_string())));
-        }
-        if live.as_ref().is_some_and(|live| !is_same_object(&old, live, &changes)) {
-            return Err(refuse(Refusal::Replaced(before)));
-        }
-        let mut recreated: HashSet<Box<[u8]>> = HashSet::new();
-        let mut earlier_deletions = EarlierDeletions::default();
-        let looks_back = revision.is_none() && live.is_none();
-        let first = if looks_back {
-            (before - LOOK_BACK_REVISIONS).max(old.create_revision)
-        } else {
-            end + 1
-        };
-        let reading = history.visit(&range, first, |pair| {
-            if pair.mod_revision <= before {
-                earlier_deletions.record(&registry, pair);
-            }
-            if pair.create_revision > end && past.slot(&pair.key).is_some() {
-                recreated.insert(pair.key[..].into());
-            }
-        });
-        if !reading.await? && live.is_some() {
-            return Err(refuse(Refusal::Gap(before)));
-        }
-        Ok(Self { past, current, registry, subject, recreated, earlier_deletions })
+        search.finish(past, is_chosen).await
+    }
+
+    /// Lets the plan also bring back the objects that were deleted again.
+    pub fn include_deleted_again(&mut self) {
+        self.end = i64::MAX;
     }
 }
 
-/// The changes of one key, by revision.
-type Changes = BTreeMap<i64, KeyValue>;
+struct Search<'a, 'b> {
+    history: History<'a, 'b>,
+    registry: Registry,
+    subjects: Vec<Subject>,
+    current: State,
+    /// See [`Incident::end`].
+    end: i64,
+    warnings: Vec<Warning>,
+}
+
+impl Search<'_, '_> {
+    fn check_same_cluster(&self, snapshot: State) -> Result<State, Error> {
+        let key = Subject::Namespace("kube-system".to_owned()).key(&self.registry);
+        if let (Some(old), Some(live)) = (snapshot.get(&key)?, self.current.get(&key)?) {
+            let is_hidden = Meta::of(&old.value).is_none() || Meta::of(&live.value).is_none();
+            let is_same_key = old.create_revision == live.create_revision;
+            if !(is_same_object(&old, &live) || is_hidden && is_same_key) {
+                return Err(Error::OtherKubernetes);
+            }
+        }
+        Ok(snapshot)
+    }
+
+    async fn before_deletion(&mut self) -> Result<State, Error> {
+        let mut before = i64::MAX;
+        for subject in self.subjects.clone() {
+            before = before.min(self.last_deletion(&subject).await?);
+        }
+        'earlier: loop {
+            let past = self.history.state(&self.registry.range(), before).await?;
+            for subject in &self.subjects {
+                // The deletion began before the changes that were searched.
+                if let Some(old) = past.get(&subject.key(&self.registry))?.filter(is_terminating) {
+                    before = old.mod_revision - 1;
+                    continue 'earlier;
+                }
+            }
+            return Ok(past);
+        }
+    }
+
+    /// The revision before the subject's last deletion began.
+    async fn last_deletion(&mut self, subject: &Subject) -> Result<i64, Error> {
+        let key = subject.key(&self.registry);
+        let live = self.live(subject)?;
+        let mut changes = self.history.changes_of(&key, None).await?;
+        changes.extend(live.clone().map(|live| (live.mod_revision, live)));
+        let mut deletions = deletions(&changes);
+        let last = match (deletions.pop(), &live) {
+            (Some(last), None) => last,
+            (Some(last), Some(live)) if last.is_incident_of(live) => last,
+            (_, Some(_)) => return Err(self.list_bursts(subject).await?),
+            _ if self.history.has_archive() => return Err(refuse(subject, Refusal::NotInArchive)),
+            _ => return Err(refuse(subject, Refusal::NotInCluster(self.history.oldest))),
+        };
+        for earlier in deletions.iter().filter(|earlier| earlier.is_removed) {
+            let subject = subject.to_string();
+            self.warnings.push(Warning::EarlierDeletion { subject, revision: earlier.before });
+        }
+        Ok(last.before)
+    }
+
+    fn live(&self, subject: &Subject) -> Result<Option<KeyValue>, Error> {
+        let live = self.current.get(&subject.key(&self.registry))?;
+        if matches!(subject, Subject::Definition(_)) && live.as_ref().is_some_and(is_terminating) {
+            return Err(refuse(subject, Refusal::Terminating));
+        }
+        Ok(live)
+    }
+
+    /// The error for a subject that exists, and whose moment the user has to choose.
+    async fn list_bursts(&mut self, subject: &Subject) -> Result<Error, Error> {
+        let mut log = DeletionLog::default();
+        let range = self.registry.range();
+        let reading =
+            self.history.visit(&range, self.history.recent_start(BURSTS_SPAN), |change| {
+                log.record(&self.registry, std::slice::from_ref(subject), change);
+                Ok(())
+            });
+        reading.await?;
+        let bursts = log.bursts(&self.registry, |_, _| true);
+        let refusal =
+            if bursts.0.is_empty() { Refusal::NotDeleted } else { Refusal::Exists(bursts) };
+        Ok(refuse(subject, refusal))
+    }
+
+    /// Reads the changes since the moment, and shortly before it unless the user has chosen it.
+    async fn finish(mut self, past: State, is_chosen: bool) -> Result<Incident, Error> {
+        let mut first = past.revision.saturating_add(1);
+        let mut has_live_subject = false;
+        for subject in self.subjects.clone() {
+            let old = self.check_moment(&subject, &past, is_chosen).await?;
+            has_live_subject |= self.current.slot(&old.key).is_some();
+            if !is_chosen {
+                first = first.min((past.revision - LOOK_BACK_REVISIONS).max(old.create_revision));
+            }
+        }
+        let mut restored_at: HashMap<Box<[u8]>, i64> = HashMap::new();
+        let mut log = DeletionLog::default();
+        let range = self.registry.range();
+        let reading = self.history.visit(&range, first, |change| {
+            log.record(&self.registry, &self.subjects, change);
+            if change.version == 1
+                && change.mod_revision > past.revision
+                && past.get(&change.key)?.is_some_and(|old| is_same_object(&old, change))
+            {
+                let last = restored_at.entry(change.key[..].into()).or_default();
+                *last = change.mod_revision.max(*last);
+            }
+            Ok(())
+        });
+        if !reading.await? && has_live_subject {
+            self.warnings.push(Warning::Gap);
+        }
+        if !is_chosen {
+            self.suggest_other_moments(&log, &past);
+        }
+        let Self { registry, subjects, current, end, warnings, .. } = self;
+        Ok(Incident { past, current, registry, subjects, restored_at, end, warnings })
+    }
+
+    /// Returns the subject as it was at the moment, and records the end of its last deletion.
+    async fn check_moment(
+        &mut self,
+        subject: &Subject,
+        past: &State,
+        is_chosen: bool,
+    ) -> Result<KeyValue, Error> {
+        let key = subject.key(&self.registry);
+        let live = self.live(subject)?;
+        let Some(old) = past.get(&key)?.filter(|old| !is_terminating(old)) else {
+            return Err(refuse(subject, Refusal::NotAlive(past.revision)));
+        };
+        let changes = self.history.changes_of(&key, Some(past.revision)).await?;
+        let unknown_end = if live.is_none() { self.history.oldest } else { 0 };
+        self.end = self.end.max(deletions(&changes).last().map_or(unknown_end, |last| last.end));
+        if is_chosen {
+            return Ok(old);
+        }
+        // Most Secrets have no finalizer, so their last value is a living one.
+        if Meta::of(&old.value).is_none() && !matches!(subject, Subject::Object { .. }) {
+            return Err(refuse(subject, Refusal::Unreadable(key.escape_ascii().to_string())));
+        }
+        if let Some(live) = live {
+            let created = changes.get(&live.create_revision).unwrap_or(&live);
+            if !is_same_object(&old, created) {
+                return Err(self.list_bursts(subject).await?);
+            }
+        }
+        Ok(old)
+    }
+
+    fn suggest_other_moments(&mut self, log: &DeletionLog, past: &State) {
+        // An object that was created again before the moment needs no earlier moment.
+        let is_earlier = |revision: i64, key: &[u8]| {
+            let is_back = past
+                .get(key)
+                .is_ok_and(|old| old.is_some_and(|old| old.create_revision > revision));
+            revision <= past.revision && !is_back
+        };
+        let mut earlier = log.bursts(&self.registry, is_earlier).0;
+        if let Some(burst) = earlier.pop_if(|burst| burst.reaches(past.revision)) {
+            let kinds = Vec::from_iter(burst.kinds);
+            self.warnings.push(Warning::EarlierStart { kinds, revision: burst.before });
+        }
+        let is_later =
+            |revision: i64, key: &[u8]| revision > self.end && self.current.slot(key).is_none();
+        let later = log.bursts(&self.registry, is_later);
+        if !later.0.is_empty() {
+            self.warnings.push(Warning::LaterDeletions(later));
+        }
+    }
+}
+
+fn refuse(subject: &Subject, refusal: Refusal) -> Error {
+    Error::Kubernetes(subject.clone(), refusal)
+}
 
 struct Deletion {
     /// The revision before the put that set `deletionTimestamp`.
     before: i64,
-    /// The revision that removed the key.
+    /// The revision that removed the key or cancelled the deletion. `i64::MAX` while the object is terminating.
     end: i64,
+    is_removed: bool,
+}
+
+impl Deletion {
+    /// After a restore of the cluster, the archive can have a deletion that the cluster has given up.
+    fn is_incident_of(&self, live: &KeyValue) -> bool {
+        if self.is_removed {
+            live.create_revision > self.end
+        } else {
+            live.mod_revision > self.before
+        }
+    }
 }
 
 fn deletions(changes: &Changes) -> Vec<Deletion> {
-    let (mut found, mut start): (Vec<Deletion>, Option<i64>) = (Vec::new(), None);
+    let mut found = Vec::new();
+    let mut start: Option<i64> = None;
     for (&revision, pair) in changes {
-        if pair.version == 0 {
-            found.push(Deletion { before: start.unwrap_or(revision) - 1, end: revision });
+        let is_removed = pair.version == 0;
+        if is_terminating(pair) {
+            start.get_or_insert(revision);
+        } else if is_removed || start.is_some() {
+            let before = start.take().unwrap_or(revision) - 1;
+            found.push(Deletion { before, end: revision, is_removed });
         }
-        start = is_terminating(pair).then(|| start.unwrap_or(revision));
     }
+    found.extend(start.map(|start| Deletion {
+        before: start - 1,
+        end: i64::MAX,
+        is_removed: false,
+    }));
     found
-}
-
-fn is_terminating(pair: &KeyValue) -> bool {
-    Meta::of(&pair.value).is_some_and(|meta| meta.is_terminating())
-}
-
-/// An encrypted object is the same if it was created with the old bytes.
-fn is_same_object(old: &KeyValue, live: &KeyValue, changes: &Changes) -> bool {
-    match Meta::of(&old.value).zip(Meta::of(&live.value)) {
-        Some((old, live)) => old.uid == live.uid,
-        None => changes.get(&live.create_revision).is_some_and(|first| first.value == old.value),
-    }
-}
-
-struct History<'a, 'b> {
-    cluster: &'a Cluster,
-    archive: Option<Archive<'b>>,
-    /// The cluster has the revisions from `oldest` to `now`.
-    oldest: i64,
-    now: i64,
-    /// If a state came from the history within a base, the revision of that base. Otherwise 0.
-    base_end: i64,
-    observer: &'a dyn Observer,
-}
-
-impl History<'_, '_> {
-    async fn state(&mut self, range: &KeyRange, revision: i64) -> Result<State, Error> {
-        match (self.cluster.state(range, revision, self.observer).await, &mut self.archive) {
-            (Err(Error::Compacted { .. }), Some(archive)) => {
-                if let Some((state, base_end)) = archive.state_before_chain(range, revision).await?
-                {
-                    self.base_end = base_end;
-                    return Ok(state);
-                }
-                Ok(archive.state(range, Target::Revision(revision)).await?.0)
-            }
-            (result, _) => result,
-        }
-    }
-
-    /// The changes after a revision. Without one, they reach back to the last deletion, if there is one.
-    async fn changes_of(&mut self, key: &[u8], after: Option<i64>) -> Result<Changes, Error> {
-        let range = KeyRange { key: key.to_vec().into(), is_prefix: false };
-        let mut changes = Changes::new();
-        let first = after.map_or(self.oldest, |after| after.saturating_add(1));
-        self.visit(&range, first, |it| drop(changes.insert(it.mod_revision, it.clone()))).await?;
-        let mut span = SEARCH_SPAN_FIRST;
-        while let Some(archive) = self.archive.as_ref().filter(|_| after.is_none())
-            && changes.values().all(|pair| pair.version > 0)
-        {
-            let time = archive.end().time.minus(span);
-            let is_whole = archive.chains().iter().all(|chain| time < chain.start.time);
-            let keep = |pair: &KeyValue| drop(changes.insert(pair.mod_revision, pair.clone()));
-            let start = if is_whole { Start::Revision(1) } else { Start::Time(time) };
-            self.visit_archive(&range, start, keep).await?;
-            if is_whole {
-                break;
-            }
-            span *= 4;
-        }
-        Ok(changes)
-    }
-
-    /// Calls `visit` with each change from revision `first`. Returns whether no revision is missing.
-    async fn visit(
-        &mut self,
-        range: &KeyRange,
-        first: i64,
-        mut visit: impl FnMut(&KeyValue),
-    ) -> Result<bool, Error> {
-        // The cluster is read first, because its next compaction does not wait for a long archive.
-        self.oldest = self.cluster.oldest_revision(range).await?;
-        let reading = self.cluster.visit_events(range, first.max(self.oldest), self.now, |pair| {
-            visit(pair);
-            Ok(())
-        });
-        reading.await?;
-        if first >= self.oldest {
-            return Ok(true);
-        }
-        let mut next = first.max(self.base_end + 1);
-        for span in self.archive.iter().flat_map(Archive::chains).flat_map(|chain| chain.spans()) {
-            if span.first.revision < next {
-                next = next.max(span.last.revision + 1);
-            }
-        }
-        Ok(self.visit_archive(range, Start::Revision(first), visit).await? && next >= self.oldest)
-    }
-
-    /// Returns whether all objects could be read.
-    async fn visit_archive(
-        &mut self,
-        range: &KeyRange,
-        start: Start,
-        mut visit: impl FnMut(&KeyValue),
-    ) -> Result<bool, Error> {
-        let Some(archive) = &mut self.archive else { return Ok(false) };
-        let mut visit_compacted = |change: Change<'_>| {
-            if change.pair.mod_revision <= self.oldest {
-                visit(change.pair);
-            }
-            Ok(())
-        };
-        match archive.history(range, start, &mut visit_compacted).await {
-            Err(error @ (Error::Gap { .. } | Error::Damaged { .. } | Error::NoBase(_))) => {
-                self.observer.note(&error.to_string());
-                Ok(false)
-            }
-            result => result.map(|()| true),
-        }
-    }
 }

@@ -1,25 +1,36 @@
 //! What an undo must know about the keys and values of Kubernetes. Values are only read, never changed.
 //!
+//! The rule of an undelete: each object of a subject that was alive at one moment, and is now missing or
+//! terminating, gets the value that it had then. Alive means without a `deletionTimestamp`.
+//!
 //! | module | job |
 //! |---|---|
-//! | `registry` | the layout of keys |
+//! | `registry`, `subject` | the layout of keys, and the names that users give |
 //! | `object` | the few fields of values that matter here |
+//! | `history` | reads the past from the cluster and the archive |
+//! | `incident` | finds the moment, and reads the keys of that moment |
+//! | `bursts` | groups deletions, to suggest a moment |
+//! | `selection` | applies the rule |
+//! | `checks`, `readability`, `warnings` | what each command checks before and after it writes objects |
 //! | `order` | an order of writes that running controllers accept |
-//! | `incident` | finds when a namespace or a definition was deleted |
-//! | `earlier_deletions` | notices a mistake that began before that |
-//! | `selection` | chooses the objects that come back |
-//! | `warnings` | names what a store cannot bring back |
 
-mod earlier_deletions;
+mod bursts;
+mod checks;
+mod history;
 mod incident;
 mod object;
 mod order;
+mod readability;
 mod registry;
 mod selection;
+mod subject;
 mod warnings;
 
-pub use incident::{Incident, Refusal};
+pub use bursts::Bursts;
+pub use incident::{Incident, Moment, Refusal};
 pub(crate) use order::sort_steps;
-pub use registry::{InvalidSubject, Registry, Subject};
+pub use readability::Unreadable;
+pub use registry::Registry;
 pub use selection::Omission;
+pub use subject::{InvalidSubject, Subject};
 pub use warnings::Warning;

@@ -1,16 +1,36 @@
 //! Reads a few fields of a stored object, from protobuf or JSON. The tags and names are those of Kubernetes' API.
 
+use std::collections::BTreeMap;
+
 use bytes::Bytes;
+use castd_proto::mvccpb::KeyValue;
 use prost::Message;
 use serde::Deserialize;
 use serde::de::{DeserializeOwned, Deserializer, IgnoredAny};
 
 const PROTOBUF_MAGIC: &[u8] = b"k8s\0";
+const CBOR_MAGIC: &[u8] = b"\xd9\xd9\xf7";
 
 #[derive(Message)]
 struct Envelope {
+    #[prost(message, required, tag = "1")]
+    type_meta: TypeMeta,
     #[prost(bytes = "bytes", tag = "2")]
     raw: Bytes,
+}
+
+#[derive(Deserialize, Message)]
+#[serde(default, rename_all = "camelCase")]
+struct TypeMeta {
+    #[prost(string, tag = "1")]
+    api_version: String,
+}
+
+/// What follows the prefix of a value that KMS v2 has encrypted.
+#[derive(Message)]
+struct KmsValue {
+    #[prost(string, tag = "2")]
+    key_id: String,
 }
 
 #[derive(Deserialize, Message)]
@@ -27,6 +47,8 @@ pub(super) struct Meta {
     #[prost(message, optional, tag = "9")]
     #[serde(deserialize_with = "deserialize_presence")]
     deletion_timestamp: Option<()>,
+    #[prost(btree_map = "string, string", tag = "11")]
+    pub(super) labels: BTreeMap<String, String>,
     #[prost(message, repeated, tag = "13")]
     pub(super) owner_references: Vec<Owner>,
 }
@@ -34,6 +56,8 @@ pub(super) struct Meta {
 #[derive(Clone, Deserialize, Message)]
 #[serde(default, rename_all = "camelCase")]
 pub(super) struct Owner {
+    #[prost(string, tag = "1")]
+    pub(super) kind: String,
     #[prost(string, tag = "3")]
     pub(super) name: String,
     #[prost(string, tag = "4")]
@@ -85,9 +109,19 @@ pub(super) struct ClaimSpec {
 }
 
 #[derive(Deserialize, Message)]
+#[serde(default)]
 pub(super) struct Volume {
     #[prost(message, required, tag = "2")]
     pub(super) spec: VolumeSpec,
+    #[prost(message, required, tag = "3")]
+    pub(super) status: VolumeStatus,
+}
+
+#[derive(Deserialize, Message)]
+#[serde(default)]
+pub(super) struct VolumeStatus {
+    #[prost(string, tag = "1")]
+    pub(super) phase: String,
 }
 
 #[derive(Deserialize, Message)]
@@ -95,6 +129,9 @@ pub(super) struct Volume {
 pub(super) struct VolumeSpec {
     #[prost(message, required, tag = "4")]
     pub(super) claim_ref: ClaimReference,
+    #[prost(string, tag = "5")]
+    #[serde(rename = "persistentVolumeReclaimPolicy")]
+    pub(super) reclaim_policy: String,
 }
 
 #[derive(Deserialize, Message)]
@@ -104,8 +141,54 @@ pub(super) struct ClaimReference {
     pub(super) uid: String,
 }
 
+#[derive(Deserialize, Message)]
+#[serde(default)]
+pub(super) struct Job {
+    #[prost(message, required, tag = "3")]
+    status: JobStatus,
+}
+
+#[derive(Deserialize, Message)]
+#[serde(default)]
+struct JobStatus {
+    #[prost(message, repeated, tag = "1")]
+    conditions: Vec<Condition>,
+}
+
+#[derive(Deserialize, Message)]
+#[serde(default)]
+struct Condition {
+    #[prost(string, tag = "1")]
+    r#type: String,
+    #[prost(string, tag = "2")]
+    status: String,
+}
+
+/// A CustomResourceDefinition. The API server stores it as JSON.
+#[derive(Deserialize)]
+struct Definition {
+    spec: DefinitionSpec,
+}
+
+#[derive(Deserialize)]
+struct DefinitionSpec {
+    versions: Vec<DefinitionVersion>,
+}
+
+#[derive(Deserialize)]
+struct DefinitionVersion {
+    name: String,
+}
+
+impl Job {
+    pub(super) fn is_finished(&self) -> bool {
+        let is_final = |it: &Condition| matches!(&*it.r#type, "Complete" | "Failed");
+        self.status.conditions.iter().any(|it| is_final(it) && it.status == "True")
+    }
+}
+
 impl Meta {
-    /// `None` for a value that is encrypted, or is no object.
+    /// `None` for a value that is encrypted, is CBOR, or is no object.
     pub(super) fn of(value: &Bytes) -> Option<Self> {
         decode::<Object>(value).map(|it| it.metadata).filter(|it| !it.uid.is_empty())
     }
@@ -137,11 +220,66 @@ pub(super) fn decode<T: Default + DeserializeOwned + Message>(value: &Bytes) -> 
     }
 }
 
-/// The start of an encrypted value: `k8s:enc:PROVIDER:VERSION:KEY_NAME`.
-pub(super) fn encryption_prefix(value: &[u8]) -> Option<String> {
+/// False for a value that cannot be decoded.
+pub(super) fn is_terminating(pair: &KeyValue) -> bool {
+    Meta::of(&pair.value).is_some_and(|meta| meta.is_terminating())
+}
+
+/// Compares the UIDs, or the bytes of values that cannot be decoded.
+pub(super) fn is_same_object(first: &KeyValue, second: &KeyValue) -> bool {
+    match Meta::of(&first.value).zip(Meta::of(&second.value)) {
+        Some((first, second)) => first.uid == second.uid,
+        None => first.value == second.value,
+    }
+}
+
+/// The versions that a definition has. `None` if it cannot be decoded.
+pub(super) fn defined_versions(definition: &[u8]) -> Option<Vec<String>> {
+    let definition: Definition = serde_json::from_slice(definition).ok()?;
+    Some(definition.spec.versions.into_iter().map(|version| version.name).collect())
+}
+
+/// What an API server needs in order to read a value.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Encoding {
+    /// With `k8s:enc:PROVIDER:VERSION:KEY_NAME`, and for KMS v2 also the id of the key.
+    Encrypted(String),
+    /// Protobuf or JSON, with the version of its API, such as `v1`.
+    Plain(String),
+    Cbor,
+    /// No object.
+    Unknown,
+}
+
+impl Encoding {
+    pub(super) fn of(value: &Bytes) -> Self {
+        if let Some(key) = encryption_key(value) {
+            return Self::Encrypted(key);
+        }
+        if value.starts_with(CBOR_MAGIC) {
+            return Self::Cbor;
+        }
+        let type_meta = match value.strip_prefix(PROTOBUF_MAGIC) {
+            Some(rest) => Envelope::decode(value.slice_ref(rest)).ok().map(|it| it.type_meta),
+            None => serde_json::from_slice::<TypeMeta>(value).ok(),
+        };
+        match type_meta {
+            Some(TypeMeta { api_version }) if decode::<Object>(value).is_some() => {
+                Self::Plain(api_version.rsplit('/').next().unwrap_or_default().to_owned())
+            }
+            _ => Self::Unknown,
+        }
+    }
+}
+
+fn encryption_key(value: &[u8]) -> Option<String> {
     let parts = value.strip_prefix(b"k8s:enc:")?.splitn(4, |byte| *byte == b':');
-    let [provider, version, name, _] = parts.collect::<Vec<&[u8]>>()[..] else { return None };
-    Some(format!("k8s:enc:{}", [provider, version, name].join(&b':').escape_ascii()))
+    let [provider, version, name, rest] = parts.collect::<Vec<&[u8]>>()[..] else { return None };
+    let prefix = format!("k8s:enc:{}", [provider, version, name].join(&b':').escape_ascii());
+    if prefix.starts_with("k8s:enc:kms:v2:") {
+        return Some(format!("{prefix} and the key {:?}", KmsValue::decode(rest).ok()?.key_id));
+    }
+    Some(prefix)
 }
 
 fn deserialize_presence<'de, D: Deserializer<'de>>(field: D) -> Result<Option<()>, D::Error> {

@@ -1,12 +1,17 @@
 //! The keys of Kubernetes: `PREFIX/RESOURCE/NAMESPACE/NAME`, without a namespace for objects of the whole cluster.
 
 use std::fmt;
-use std::str::FromStr;
 
 use crate::KeyRange;
 
 pub(super) const NAMESPACES: &str = "namespaces";
 pub(super) const DEFINITIONS: &str = "apiextensions.k8s.io/customresourcedefinitions";
+pub(super) const CLAIMS: &str = "persistentvolumeclaims";
+pub(super) const VOLUMES: &str = "persistentvolumes";
+pub(super) const SERVICES: &str = "services/specs";
+pub(super) const PODS: &str = "pods";
+pub(super) const JOBS: &str = "jobs";
+pub(super) const SECRETS: &str = "secrets";
 
 /// The keys below an API server's `--etcd-prefix`.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -57,6 +62,25 @@ impl Registry {
         }
     }
 
+    /// The object's name, after its namespace and a slash if it has a namespace.
+    pub fn name(&self, key: &[u8]) -> String {
+        let path = self.path(key);
+        match path.namespace {
+            Some(namespace) => format!("{namespace}/{}", path.name),
+            None => path.name.to_owned(),
+        }
+    }
+
+    /// Whether the object is a role or a binding.
+    pub fn is_permission(&self, key: &[u8]) -> bool {
+        let resource = self.path(key).resource;
+        matches!(resource, "roles" | "rolebindings" | "clusterroles" | "clusterrolebindings")
+    }
+
+    pub(crate) fn is_namespace(&self, key: &[u8]) -> bool {
+        self.path(key).resource == NAMESPACES
+    }
+
     pub(crate) fn is_definition(&self, key: &[u8]) -> bool {
         self.path(key).resource == DEFINITIONS
     }
@@ -94,55 +118,6 @@ impl Registry {
 impl fmt::Display for Registry {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.prefix.escape_debug().fmt(f)
-    }
-}
-
-/// The object whose deletion is to be undone.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Subject {
-    /// `namespace/NAME`
-    Namespace(String),
-    /// `crd/PLURAL.GROUP`
-    Definition(String),
-}
-
-/// The text names neither a namespace nor a definition.
-#[derive(Debug, thiserror::Error)]
-#[error("expected namespace/NAME or crd/PLURAL.GROUP, such as crd/widgets.example.com")]
-pub struct InvalidSubject;
-
-impl Subject {
-    pub(super) fn key(&self, registry: &Registry) -> Vec<u8> {
-        match self {
-            Self::Namespace(name) => registry.cluster_scoped_key(NAMESPACES, name),
-            Self::Definition(name) => registry.cluster_scoped_key(DEFINITIONS, name),
-        }
-    }
-}
-
-impl FromStr for Subject {
-    type Err = InvalidSubject;
-
-    fn from_str(text: &str) -> Result<Self, InvalidSubject> {
-        let (kind, name) = text.split_once('/').ok_or(InvalidSubject)?;
-        let is_valid = name.chars().all(|it| matches!(it, 'a'..='z' | '0'..='9' | '-' | '.'));
-        match kind.trim_end_matches(".apiextensions.k8s.io") {
-            _ if name.is_empty() || !is_valid => Err(InvalidSubject),
-            "ns" | "namespace" | "namespaces" => Ok(Self::Namespace(name.to_owned())),
-            "crd" | "crds" | "customresourcedefinition" if name.contains('.') => {
-                Ok(Self::Definition(name.to_owned()))
-            }
-            _ => Err(InvalidSubject),
-        }
-    }
-}
-
-impl fmt::Display for Subject {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Namespace(name) => write!(f, "namespace/{name}"),
-            Self::Definition(name) => write!(f, "crd/{name}"),
-        }
     }
 }
 

@@ -1,34 +1,50 @@
-//! Chooses the objects that come back with a namespace or a definition. Nothing else does: an object outside of
-//! them, such as a role binding, may have been deleted for a good reason.
+//! Chooses the objects that come back with the subjects. Nothing else does: an object outside of them, such as
+//! a role binding, may have been deleted for a good reason.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
-use super::object::{Meta, Owner, encryption_prefix};
-use super::registry::NAMESPACES;
+use super::object::{Meta, Owner, is_same_object, is_terminating};
+use super::registry::{CLAIMS, PODS, SECRETS};
+use super::subject::resource_of;
 use super::{Incident, Refusal, Subject, Warning};
 use crate::state::Slot;
 use crate::{Action, Cluster, Error, Outcome, Plan, Step};
 
-/// Why a missing object does not come back.
+/// Why a missing or terminating object does not come back.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Omission {
     /// The key has a lease, as events do.
     Leased,
     /// A controller owns this Pod, and replaces it.
     OwnedPod,
-    /// After the incident, the key was created and then deleted once more.
+    /// The Pod is terminating, so its containers are being stopped.
+    TerminatingPod,
+    /// The value is marked for deletion.
+    WasTerminating,
+    /// After the incident, the object was brought back and then deleted once more.
     DeletedAgain,
     /// The object's namespace, its definition, or each of its owners stays missing. It would be deleted again, and a
     /// later undelete would then skip it.
     Orphan,
 }
 
-/// An object as it was before the incident.
+/// What has become of an object since the moment.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Fate {
+    Alive,
+    /// It has changed, and cannot be decoded.
+    Hidden,
+    Terminating,
+    Missing,
+    /// Another object has its key.
+    Replaced,
+}
+
+/// An object as it was at the moment.
 struct Object<'a> {
     key: &'a [u8],
     slot: Slot,
     meta: Option<Meta>,
-    is_encrypted: bool,
     /// The positions of the objects that name this object as an owner.
     dependents: Vec<usize>,
 }
@@ -37,34 +53,57 @@ impl Object<'_> {
     fn owners(&self) -> &[Owner] {
         self.meta.as_ref().map_or(&[], |meta| &meta.owner_references)
     }
+
+    fn key_text(&self) -> String {
+        String::from_utf8_lossy(self.key).into_owned()
+    }
+}
+
+/// `objects` are in the order of their keys.
+fn position_of(objects: &[Object<'_>], key: &[u8]) -> Option<usize> {
+    objects.binary_search_by_key(&key, |object| object.key).ok()
 }
 
 impl Incident {
-    /// Plans to recreate what vanished with the subject. Writes nothing.
+    /// Plans to bring back the objects of the subjects. Writes nothing.
     ///
     /// # Errors
-    /// If a temporary file cannot be read, or if Kubernetes would delete the recreated subject as an orphan.
+    /// If a temporary file cannot be read, or if Kubernetes would delete a recreated subject as an orphan.
     pub async fn plan<'a>(
         &'a self,
         cluster: &'a Cluster,
-    ) -> Result<(Plan<'a>, Vec<Warning>), Error> {
+    ) -> Result<(Plan<'a>, BTreeSet<Warning>), Error> {
         let objects = self.objects()?;
-        let (selected, mut warnings) = self.select(&objects)?;
+        let mut warnings: BTreeSet<Warning> = self.warnings.iter().cloned().collect();
         let mut outcomes: BTreeMap<usize, Outcome> = BTreeMap::new();
-        for position in selected {
-            outcomes.extend(self.outcome(&objects[position])?.map(|it| (position, it)));
+        for position in self.select(&objects, &mut warnings) {
+            let object = &objects[position];
+            let fate = self.fate(object)?;
+            let outcome = self.outcome(object, fate);
+            warnings.extend(self.warning(object, fate, outcome.as_ref()));
+            outcomes.extend(outcome.map(|outcome| (position, outcome)));
         }
         self.omit_orphans(&objects, &mut outcomes)?;
-        let step = |(position, outcome): (usize, Outcome)| {
+        let mut steps: Vec<Step<'a>> = Vec::new();
+        for (position, outcome) in outcomes {
             let Object { key, slot, .. } = objects[position];
-            let (action, revision) = (Action::Recreate, slot.revision);
-            Step { key, action, outcome, revision, time: None, value: Some(slot), guard: 0 }
-        };
-        let steps: Vec<Step<'a>> = outcomes.into_iter().map(step).collect();
-        warnings.extend(self.earlier_deletions.warning(self)?);
-        warnings.extend(self.warnings(&steps)?);
+            let live = self.current.slot(key);
+            let is_marked = live.is_some() && !matches!(outcome, Outcome::LeftAlone);
+            let action = if is_marked { Action::Overwrite } else { Action::Recreate };
+            let guard = live.map_or(0, |live| live.revision);
+            steps.push(Step {
+                key,
+                action,
+                outcome,
+                revision: slot.revision,
+                time: None,
+                value: Some(slot),
+                guard,
+            });
+        }
         let mut plan = Plan::with_steps(cluster, steps, &self.past).await?;
         plan.registry = self.registry.clone();
+        warnings.extend(plan.check_objects(&self.current).await?);
         Ok((plan, warnings))
     }
 
@@ -72,142 +111,163 @@ impl Incident {
     fn objects(&self) -> Result<Vec<Object<'_>>, Error> {
         let mut objects: Vec<Object<'_>> = Vec::new();
         for (key, slot) in self.past.entries() {
-            let value = self.past.read(slot)?.value;
-            let (meta, is_encrypted) = (Meta::of(&value), encryption_prefix(&value).is_some());
-            objects.push(Object { key, slot, meta, is_encrypted, dependents: Vec::new() });
+            let meta = Meta::of(&self.past.read(slot)?.value);
+            objects.push(Object { key, slot, meta, dependents: Vec::new() });
         }
         objects.sort_unstable_by_key(|object| object.key);
         let mut by_uid: HashMap<&str, usize> = HashMap::new();
-        // The UID of an encrypted custom object is unknown, so its group, namespace and name stand for it.
+        // The UID of an encrypted object is unknown. Its namespace and name stand for it, with its resource, or
+        // for a custom object with its group.
         let mut by_name: HashMap<(&str, Option<&str>, &str), usize> = HashMap::new();
         for (position, object) in objects.iter().enumerate() {
             let path = self.registry.path(object.key);
             if let Some(meta) = &object.meta {
                 by_uid.insert(&meta.uid, position);
-            } else if let Some((group, _)) = path.resource.split_once('/')
-                && self.belongs_to_subject(object.key)
-            {
+            } else if self.is_covered(object.key) {
+                let group = path.resource.split('/').next().unwrap_or_default();
                 by_name.insert((group, path.namespace, path.name), position);
             }
         }
         let mut edges: Vec<(usize, usize)> = Vec::new();
         for (position, object) in objects.iter().enumerate() {
+            let namespace = self.registry.path(object.key).namespace;
             for owner in object.owners() {
                 let group = owner.api_version.split('/').next().unwrap_or_default();
-                let mut scopes = [self.registry.path(object.key).namespace, None].into_iter();
-                let named = scopes.find_map(|scope| by_name.get(&(group, scope, &owner.name)));
-                edges.extend(by_uid.get(&*owner.uid).or(named).map(|owner| (*owner, position)));
+                let resource = resource_of(&owner.kind);
+                let mut places =
+                    [(group, namespace), (group, None), (&resource, namespace)].into_iter();
+                let named = places
+                    .find_map(|(group, scope)| by_name.get(&(group, scope, &owner.name)).copied());
+                edges.extend(
+                    by_uid.get(&*owner.uid).copied().or(named).map(|owner| (owner, position)),
+                );
             }
         }
         edges.into_iter().for_each(|(owner, dependent)| objects[owner].dependents.push(dependent));
         Ok(objects)
     }
 
-    /// Whether the object is in the namespace, or of the definition's kind.
-    pub(super) fn belongs_to_subject(&self, key: &[u8]) -> bool {
-        match &self.subject {
-            Subject::Namespace(name) => self.registry.path(key).namespace == Some(name),
-            Subject::Definition(name) => self.registry.kind(key) == *name,
-        }
+    fn is_covered(&self, key: &[u8]) -> bool {
+        self.subjects.iter().any(|subject| subject.covers(&self.registry, key))
     }
 
-    /// The positions of the subject, its contents and, for a definition, their dependents.
-    fn select(&self, objects: &[Object<'_>]) -> Result<(BTreeSet<usize>, Vec<Warning>), Error> {
-        let subject = self.subject.key(&self.registry);
-        let mut selected: BTreeSet<usize> = (0..objects.len())
-            .filter(|it| objects[*it].key == subject || self.belongs_to_subject(objects[*it].key))
-            .collect();
-        let mut warnings: Vec<Warning> = Vec::new();
-        if matches!(self.subject, Subject::Namespace(_)) {
-            return Ok((selected, warnings));
-        }
-        let (mut pending, mut survivors): (Vec<usize>, usize) =
-            (Vec::from_iter(selected.clone()), 0);
+    fn is_subject(&self, key: &[u8]) -> bool {
+        self.subjects.iter().any(|subject| subject.key(&self.registry) == key)
+    }
+
+    /// The positions of the subjects, their contents and, except for a namespace, their dependents.
+    fn select(&self, objects: &[Object<'_>], warnings: &mut BTreeSet<Warning>) -> BTreeSet<usize> {
+        let covered = |subject: &Subject| -> Vec<usize> {
+            (0..objects.len())
+                .filter(|it| subject.covers(&self.registry, objects[*it].key))
+                .collect()
+        };
+        let (namespaces, owners): (Vec<&Subject>, Vec<&Subject>) =
+            self.subjects.iter().partition(|subject| matches!(subject, Subject::Namespace(_)));
+        let mut pending: Vec<usize> = owners.iter().copied().flat_map(covered).collect();
+        let mut selected: BTreeSet<usize> = pending.iter().copied().collect();
         while let Some(object) = pending.pop().map(|position| &objects[position]) {
-            let (live, path) = (self.current.get(object.key)?, self.registry.path(object.key));
-            if live.is_none() && path.resource == NAMESPACES {
-                warnings.push(Warning::EmptyNamespace(path.name.to_owned()));
-            }
-            if live.is_none() && object.key != subject && self.registry.is_definition(object.key) {
-                warnings.push(Warning::EmptyDefinition(path.name.to_owned()));
-            }
-            if live.is_some_and(|it| it.create_revision <= self.past.revision) {
-                survivors += 1;
-            } else {
-                pending.extend(object.dependents.iter().filter(|it| selected.insert(**it)));
-            }
+            pending.extend(object.dependents.iter().filter(|it| selected.insert(**it)));
         }
-        warnings.extend((survivors > 0).then_some(Warning::Survivors(survivors)));
-        warnings.extend(self.unknown_dependents(objects, &selected));
-        Ok((selected, warnings))
-    }
-
-    /// Names the missing objects that may be dependents too, but whose chain of owners is encrypted.
-    fn unknown_dependents(
-        &self,
-        objects: &[Object<'_>],
-        selected: &BTreeSet<usize>,
-    ) -> Vec<Warning> {
-        let mut warnings: Vec<Warning> = Vec::new();
-        let mut unknown: BTreeSet<(Option<&str>, &str)> = BTreeSet::new();
-        for (position, Object { key, slot, is_encrypted, .. }) in objects.iter().enumerate() {
-            let is_missing = slot.lease == 0 && self.current.slot(key).is_none();
-            if *is_encrypted && is_missing && !selected.contains(&position) {
-                let path = self.registry.path(key);
-                unknown.insert((path.namespace, path.name));
-                let (key, revision) = (String::from_utf8_lossy(key).into(), self.past.revision);
-                warnings.push(Warning::UnknownOwner { key, revision });
-            }
-        }
+        selected.extend(namespaces.into_iter().flat_map(covered));
         for (position, object) in objects.iter().enumerate() {
+            let is_missing = object.slot.lease == 0 && self.current.slot(object.key).is_none();
             let namespace = self.registry.path(object.key).namespace;
-            if object.owners().iter().any(|it| unknown.contains(&(namespace, it.name.as_str())))
-                && self.current.slot(object.key).is_none()
+            let may_own = |subject: &&Subject| match subject {
+                Subject::Object { namespace: Some(own), .. } => namespace == Some(own),
+                _ => true,
+            };
+            if object.meta.is_none()
+                && is_missing
                 && !selected.contains(&position)
+                && owners.iter().any(may_own)
             {
-                warnings.push(Warning::EncryptedOwner(String::from_utf8_lossy(object.key).into()));
+                warnings.insert(self.unknown_owner(object));
             }
         }
-        warnings
+        selected
     }
 
-    /// `None` for an object that exists.
-    fn outcome(&self, object: &Object<'_>) -> Result<Option<Outcome>, Error> {
-        if self.current.slot(object.key).is_some() {
-            return Ok((!self.is_still_live(object)?).then_some(Outcome::LeftAlone));
+    fn unknown_owner(&self, object: &Object<'_>) -> Warning {
+        let path = self.registry.path(object.key);
+        let mut flags = format!("{}/{}", self.registry.kind(object.key), path.name);
+        if let Some(namespace) = path.namespace {
+            flags += &format!(" --namespace {namespace}");
         }
-
-        let is_controlled = object.meta.as_ref().is_some_and(Meta::is_controlled);
-        Ok(Some(if object.slot.lease != 0 {
-            Outcome::Omitted(Omission::Leased)
-        } else if is_controlled && self.registry.path(object.key).resource == "pods" {
-            Outcome::Omitted(Omission::OwnedPod)
-        } else if self.recreated.contains(object.key) {
-            Outcome::Omitted(Omission::DeletedAgain)
-        } else {
-            Outcome::Planned
-        }))
+        Warning::UnknownOwner { key: object.key_text(), flags: flags.escape_debug().to_string() }
     }
 
-    /// Whether the key exists, and is not known to have another UID.
-    fn is_still_live(&self, object: &Object<'_>) -> Result<bool, Error> {
-        let Some(live) = self.current.get(object.key)? else { return Ok(false) };
-        Ok(Meta::of(&live.value).zip(object.meta.as_ref()).is_none_or(|(a, b)| a.uid == b.uid))
+    fn fate(&self, object: &Object<'_>) -> Result<Fate, Error> {
+        let Some(live) = self.current.get(object.key)? else { return Ok(Fate::Missing) };
+        let old = self.past.read(object.slot)?;
+        if is_same_object(&old, &live) {
+            return Ok(if is_terminating(&live) { Fate::Terminating } else { Fate::Alive });
+        }
+        let is_hidden = object.meta.is_none() || Meta::of(&live.value).is_none();
+        let is_same_key = live.create_revision == old.create_revision
+            || self.restored_at.get(object.key) == Some(&live.create_revision);
+        Ok(if is_hidden && is_same_key { Fate::Hidden } else { Fate::Replaced })
     }
 
-    /// Whether the object has owners, and all are gone. Searches `current`, because an owner that was
-    /// deleted before the object is missing from `past`.
+    /// `None` for an object that needs nothing.
+    fn outcome(&self, object: &Object<'_>, fate: Fate) -> Option<Outcome> {
+        let is_pod = self.registry.path(object.key).resource == PODS;
+        let has_meta = |condition: fn(&Meta) -> bool| object.meta.as_ref().is_some_and(condition);
+        let is_deleted_again = self.restored_at.get(object.key).is_some_and(|at| *at > self.end);
+        let omission = match fate {
+            Fate::Alive | Fate::Hidden => return None,
+            Fate::Replaced => return Some(Outcome::LeftAlone),
+            _ if object.slot.lease != 0 => Omission::Leased,
+            _ if is_pod && has_meta(Meta::is_controlled) => Omission::OwnedPod,
+            _ if has_meta(Meta::is_terminating) => Omission::WasTerminating,
+            Fate::Terminating if is_pod => Omission::TerminatingPod,
+            _ if is_deleted_again => Omission::DeletedAgain,
+            Fate::Missing | Fate::Terminating => return Some(Outcome::Planned),
+        };
+        Some(Outcome::Omitted(omission))
+    }
+
+    fn warning(
+        &self,
+        object: &Object<'_>,
+        fate: Fate,
+        outcome: Option<&Outcome>,
+    ) -> Option<Warning> {
+        let path = self.registry.path(object.key);
+        let is_subject = self.is_subject(object.key);
+        let is_namespace = self.registry.is_namespace(object.key);
+        let is_definition = self.registry.is_definition(object.key);
+        // The contents return into a new namespace or definition.
+        let is_irreplaceable = [CLAIMS, SECRETS].contains(&path.resource)
+            || is_subject && !is_namespace && !is_definition;
+        match outcome {
+            None if fate == Fate::Hidden => Some(Warning::MayBeTerminating(object.key_text())),
+            Some(Outcome::LeftAlone) if is_irreplaceable => Some(Warning::Copy(object.key_text())),
+            Some(Outcome::Omitted(_)) if is_subject => Some(Warning::LeftOut(object.key_text())),
+            Some(Outcome::Planned) if is_namespace && !is_subject => {
+                Some(Warning::EmptyNamespace(path.name.to_owned()))
+            }
+            Some(Outcome::Planned) if is_definition && !is_subject => {
+                Some(Warning::EmptyDefinition(path.name.to_owned()))
+            }
+            _ => None,
+        }
+    }
+
+    /// Whether the object has owners, and none of them existed at the moment or exists now.
     fn has_lost_owners(&self, object: &Object<'_>) -> Result<bool, Error> {
+        let namespace = self.registry.path(object.key).namespace;
         for owner in object.owners() {
-            for (key, slot) in self.current.entries() {
-                // Namespaces and definitions are cluster-scoped, so their owners are too.
-                let path = self.registry.path(key);
-                if path.namespace.is_none()
-                    && path.name == owner.name
-                    && Meta::of(&self.current.read(slot)?.value)
-                        .is_none_or(|it| it.uid == owner.uid)
-                {
-                    return Ok(false);
+            for state in [&self.past, &self.current] {
+                for (key, slot) in state.entries() {
+                    let path = self.registry.path(key);
+                    if (path.namespace.is_none() || path.namespace == namespace)
+                        && path.name == owner.name
+                        && key != object.key
+                        && Meta::of(&state.read(slot)?.value).is_none_or(|it| it.uid == owner.uid)
+                    {
+                        return Ok(false);
+                    }
                 }
             }
         }
@@ -221,17 +281,34 @@ impl Incident {
     ) -> Result<(), Error> {
         let is_planned =
             |position: usize| matches!(outcomes.get(&position), Some(Outcome::Planned));
-        let stays_missing = |key: Vec<u8>| {
-            let found = objects.binary_search_by_key(&&key[..], |object| object.key);
-            found.is_ok_and(|position| !is_planned(position)) && self.current.slot(&key).is_none()
-        };
+        // The namespaces and definitions that stay missing or terminating.
+        let mut deleted_places: BTreeSet<&[u8]> = BTreeSet::new();
+        for (position, Object { key, .. }) in objects.iter().enumerate() {
+            if (self.registry.is_namespace(key) || self.registry.is_definition(key))
+                && !is_planned(position)
+                && self.current.get(key)?.is_none_or(|live| is_terminating(&live))
+            {
+                deleted_places.insert(key);
+            }
+        }
+        // A copy of a subject that is terminating would take the restored objects with it.
+        for subject in &self.subjects {
+            let key = subject.key(&self.registry);
+            if deleted_places.contains(&key[..]) && self.current.slot(&key).is_some() {
+                return Err(Error::Kubernetes(subject.clone(), Refusal::TerminatingCopy));
+            }
+        }
         let mut gone: Vec<usize> = Vec::new();
         for (position, object) in objects.iter().enumerate() {
             let is_gone = if is_planned(position) {
-                stays_missing(self.registry.definition_of(object.key))
-                    || self.registry.namespace_of(object.key).is_some_and(stays_missing)
+                let places = [
+                    Some(self.registry.definition_of(object.key)),
+                    self.registry.namespace_of(object.key),
+                ];
+                places.iter().flatten().any(|place| deleted_places.contains(&place[..]))
             } else {
-                !object.dependents.is_empty() && !self.is_still_live(object)?
+                !object.dependents.is_empty()
+                    && !matches!(self.fate(object)?, Fate::Alive | Fate::Hidden)
             };
             gone.extend(is_gone.then_some(position));
         }
@@ -246,12 +323,13 @@ impl Incident {
             }
         }
         seen.retain(|position| is_planned(*position));
-        let subject = self.subject.key(&self.registry);
-        if let Ok(position) = objects.binary_search_by_key(&&subject[..], |object| object.key)
-            && is_planned(position)
-            && (seen.contains(&position) || self.has_lost_owners(&objects[position])?)
-        {
-            return Err(Error::Kubernetes(self.subject.clone(), Refusal::Orphan));
+        for subject in &self.subjects {
+            if let Some(position) = position_of(objects, &subject.key(&self.registry))
+                && is_planned(position)
+                && (seen.contains(&position) || self.has_lost_owners(&objects[position])?)
+            {
+                return Err(Error::Kubernetes(subject.clone(), Refusal::Orphan));
+            }
         }
         outcomes.extend(seen.into_iter().map(|it| (it, Outcome::Omitted(Omission::Orphan))));
         Ok(())

@@ -1,24 +1,33 @@
-//! Names what a plan cannot bring back, because it is outside of the store or has another user by now.
+//! What a plan tells its reader.
 
-use std::collections::{BTreeSet, HashMap};
-
-use super::Incident;
-use super::object::{Claim, Meta, Service, ServiceSpec, Volume, decode, encryption_prefix};
-use crate::{Error, Step};
-
-const SERVICES: &str = "services/specs";
-const CLAIMS: &str = "persistentvolumeclaims";
+use super::{Bursts, Unreadable};
 
 /// A fact that needs a person's attention.
-#[derive(Debug, PartialEq, Eq, PartialOrd, Ord, thiserror::Error)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, thiserror::Error)]
 #[expect(missing_docs, reason = "the messages describe the variants")]
 pub enum Warning {
     #[error(
-        "no live value is encrypted with {0}. If that key was retired, the API server could no longer list these kinds"
+        "a controller manager is running, because its Lease is being renewed: stop each kube-controller-manager now"
     )]
-    UnknownEncryption(String),
-    #[error("the volume {volume:?} of the claim {claim:?} is gone: restore its data from a backup")]
+    ControllerManagerRuns,
+    #[error(
+        "a running garbage collector remembers the owners as deleted, and can delete their dependents again: stop each kube-controller-manager before --apply, and start it afterwards"
+    )]
+    GarbageCollector,
+    #[error("the API server may become unable to list {kind:?}: {reason}")]
+    Unreadable { kind: String, reason: Unreadable },
+    #[error(
+        "the volume {0:?} is released and has the reclaim policy Delete: stop its provisioner now, and keep it stopped until the volume is bound again"
+    )]
+    VolumeReleased(String),
+    #[error(
+        "the volume {volume:?} of the claim {claim:?} is gone: unless its reclaim policy was Retain, restore its data from a backup"
+    )]
     VolumeGone { claim: String, volume: String },
+    #[error(
+        "the volume {volume:?} of the claim {claim:?} was deleted, but has kept its data: bring it back with 'undelete --kubernetes persistentvolumes/{}' before you start the controller managers", .volume.escape_debug()
+    )]
+    VolumeRetained { claim: String, volume: String },
     #[error(
         "the volume {volume:?} of the claim {claim:?} is now bound to another claim: free the volume, and remove its claimRef"
     )]
@@ -33,113 +42,64 @@ pub enum Warning {
         "the Service {0:?} has NodePorts: restart an API server afterwards, which reserves them again"
     )]
     NodePorts(String),
-    #[error("{0:?} is encrypted, so its volume or addresses were not checked")]
-    Unchecked(String),
+    #[error("the Job {0:?} had not finished, and will run again")]
+    JobRunsAgain(String),
+    #[error(
+        "these {kind:?} are encrypted or CBOR, so their owners, volumes, addresses and deletion marks were not checked: {}", name_list(.names)
+    )]
+    Unchecked { kind: String, names: Vec<String> },
+    #[error(
+        "{0:?} has changed and is encrypted or CBOR, so it stays as it is: check with kubectl that it is not terminating"
+    )]
+    MayBeTerminating(String),
     #[error("the namespace {0:?} comes back without its other contents: undelete it next")]
     EmptyNamespace(String),
     #[error("the definition {0:?} comes back without its objects: undelete it next")]
     EmptyDefinition(String),
     #[error(
-        "the garbage collector may still delete {0} dependents that exist now: repeat the command when it has finished"
+        "{key:?} is gone too, but is encrypted or CBOR, so its owner is unknown: 'undelete --kubernetes {flags}' brings it back"
     )]
-    Survivors(usize),
+    UnknownOwner { key: String, flags: String },
     #[error(
-        "{key:?} is gone too, but is encrypted, so its owner is unknown: 'rollback KEY --to-rev {revision} --apply' brings it back, with the same --archive"
-    )]
-    UnknownOwner { key: String, revision: i64 },
-    #[error(
-        "{0:?} is gone too, and its owner is encrypted: roll it back in the same way, after its owner"
-    )]
-    EncryptedOwner(String),
-    #[error(
-        "a running garbage collector remembers the owners as deleted, and can delete their dependents again: stop each kube-controller-manager before --apply, and start it afterwards"
-    )]
-    GarbageCollector,
-    #[error(
-        "objects of the kinds {kinds:?} were deleted just before, as by 'kubectl delete -f': if that was part of the mistake, use --rev {revision}"
+        "objects of the kinds {kinds:?} were deleted just before, as by 'kubectl delete -f' or Helm: if that was part of the mistake, use --at {revision}"
     )]
     EarlierStart { kinds: Vec<String>, revision: i64 },
+    #[error(
+        "{subject} was deleted earlier too, so this plan may bring back a copy: --at {revision} chooses the earlier deletion"
+    )]
+    EarlierDeletion { subject: String, revision: i64 },
+    #[error("objects were deleted later too:{0}")]
+    LaterDeletions(Bursts),
+    #[error(
+        "a part of the history since then is unknown, so the plan may have objects that were deleted again on purpose"
+    )]
+    Gap,
+    #[error(
+        "a copy with another UID stands in the place of {0:?}: if you need the original, delete the copy and repeat the command"
+    )]
+    Copy(String),
+    #[error("{0:?} does not come back, for the reason in the plan")]
+    LeftOut(String),
+    #[error(
+        "{0:?} was being deleted then, and is left out: 'undelete --kubernetes' brings back its last living value"
+    )]
+    WasTerminating(String),
 }
 
-impl Incident {
-    pub(super) fn warnings(&self, steps: &[Step<'_>]) -> Result<BTreeSet<Warning>, Error> {
-        let mut prefixes: BTreeSet<String> = BTreeSet::new();
-        let mut holders: HashMap<String, String> = HashMap::new();
-        for (key, slot) in self.current.entries() {
-            let value = self.current.read(slot)?.value;
-            prefixes.extend(encryption_prefix(&value));
-            if self.registry.path(key).resource == SERVICES
-                && let Some(Service { spec }) = decode(&value)
-            {
-                holders.extend(allocations(&spec).map(|what| (what, self.name(key))));
-            }
-        }
-        let mut warnings: BTreeSet<Warning> = BTreeSet::new();
-        for step in steps.iter().filter(|step| step.is_planned()) {
-            let value = step.read(&self.past)?.unwrap_or_default().value;
-            let (resource, name) = (self.registry.path(step.key).resource, self.name(step.key));
-            let meta = Meta::of(&value);
-            // An encrypted object may have owners too.
-            if meta.as_ref().is_none_or(|meta| !meta.owner_references.is_empty()) {
-                warnings.insert(Warning::GarbageCollector);
-            }
-            if let Some(prefix) = encryption_prefix(&value) {
-                if !prefixes.contains(&prefix) {
-                    warnings.insert(Warning::UnknownEncryption(prefix));
-                }
-                warnings.extend(
-                    [SERVICES, CLAIMS].contains(&resource).then_some(Warning::Unchecked(name)),
-                );
-            } else if resource == SERVICES
-                && let Some(Service { spec }) = decode(&value)
-            {
-                warnings.extend(allocations(&spec).filter_map(|what| {
-                    Some(Warning::Taken {
-                        holder: holders.get(&what)?.clone(),
-                        service: name.clone(),
-                        what,
-                    })
-                }));
-                warnings.extend(spec.node_ports().map(|_| Warning::NodePorts(name.clone())));
-                warnings
-                    .extend((spec.r#type == "LoadBalancer").then_some(Warning::LoadBalancer(name)));
-            } else if resource == CLAIMS
-                && let Some(Claim { spec }) = decode(&value)
-                && !spec.volume_name.is_empty()
-            {
-                let uid = meta.unwrap_or_default().uid;
-                warnings.extend(self.check_volume(spec.volume_name, name, &uid)?);
-            }
-        }
-        Ok(warnings)
-    }
-
-    fn check_volume(
-        &self,
-        volume: String,
-        claim: String,
-        claim_uid: &str,
-    ) -> Result<Option<Warning>, Error> {
-        let live =
-            self.current.get(&self.registry.cluster_scoped_key("persistentvolumes", &volume))?;
-        let Some(live) =
-            live.filter(|it| Meta::of(&it.value).is_none_or(|meta| !meta.is_terminating()))
-        else {
-            return Ok(Some(Warning::VolumeGone { claim, volume }));
-        };
-        let holder = decode::<Volume>(&live.value).unwrap_or_default().spec.claim_ref.uid;
-        let is_taken = !holder.is_empty() && holder != claim_uid;
-        Ok(is_taken.then_some(Warning::VolumeTaken { claim, volume }))
-    }
-
-    fn name(&self, key: &[u8]) -> String {
-        let path = self.registry.path(key);
-        format!("{}/{}", path.namespace.unwrap_or_default(), path.name)
+impl Warning {
+    /// Whether the command has to fail, after it has written the rest of its plan.
+    pub fn is_failure(&self) -> bool {
+        matches!(self, Self::Copy(_) | Self::LeftOut(_) | Self::WasTerminating(_))
     }
 }
 
-/// What only one Service can have.
-fn allocations(spec: &ServiceSpec) -> impl Iterator<Item = String> {
-    let addresses = spec.addresses().map(|it| format!("address {}", it.escape_debug()));
-    addresses.chain(spec.node_ports().map(|port| format!("NodePort {port}")))
+/// The most names in one line.
+const NAMES_MAX: usize = 10;
+
+pub(super) fn name_list(names: &[String]) -> String {
+    let shown: Vec<String> = names.iter().take(NAMES_MAX).map(|name| format!("{name:?}")).collect();
+    match names.len() - shown.len() {
+        0 => shown.join(", "),
+        rest => format!("{} and {rest} more", shown.join(", ")),
+    }
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use axum::Router;
 use axum::routing::get;
 use castd_archive::{
-    Archive, Bucket, Chain, Metrics, Observer, Point, Restored, Schedule, Span, Timestamp,
+    Archive, Bucket, Chain, Metrics, Observer, Point, Restored, Schedule, Span, Target, Timestamp,
     Verification,
 };
 use castd_common::cli::{Failure, human_bytes};
@@ -165,7 +165,7 @@ async fn verify(console: &Console, archive: &Archive<'_>) -> Result<(), Failure>
 }
 
 async fn restore(console: &Console, options: &Restore) -> Result<(), Failure> {
-    let target = target(options.rev, options.time)?;
+    let target = target(options.at, options.rev, options.time)?;
     if options.bump < 1 {
         return Err(Failure::bad_arguments(
             "--bump must be at least 1; --no-bump keeps the revision",
@@ -176,7 +176,7 @@ async fn restore(console: &Console, options: &Restore) -> Result<(), Failure> {
         .restore(target, &options.output, (!options.no_bump).then_some(options.bump))
         .await?;
     // A revision has no exact time.
-    let time = options.rev.is_none().then(|| point.time.to_string());
+    let time = (!matches!(target, Target::Revision(_))).then(|| point.time.to_string());
     console.print(
         || json!({ "chain": chain.to_string(), "revision": point.revision, "time": time, "keys": keys, "snapshot_revision": snapshot_revision }),
         || {

@@ -4,8 +4,8 @@ use std::ffi::OsString;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use castd_archive::Timestamp;
 use castd_archive::kubernetes::{Registry, Subject};
+use castd_archive::{Target, Timestamp};
 use castd_common::cli::parse_go_duration;
 use clap::builder::NonEmptyStringValueParser;
 use clap::{Args, Subcommand};
@@ -19,9 +19,9 @@ pub(crate) enum Undo {
     },
     /// Print each change of a key or a prefix.
     History(History),
-    /// Print how keys differ between two revisions.
+    /// Print how keys differ between two revisions, or between a snapshot file and the cluster.
     Diff(Diff),
-    /// Bring keys back to an earlier revision. Prints a plan, and writes only with --apply.
+    /// Bring keys back to an earlier revision or a snapshot file. Prints a plan, and writes only with --apply.
     Rollback(Rollback),
     /// Recreate deleted keys with their last values. Prints a plan, and writes only with --apply.
     Undelete(Undelete),
@@ -50,7 +50,7 @@ pub(crate) enum ArchiveCommand {
     Restore(Restore),
 }
 
-#[derive(Args, Debug)]
+#[derive(Args, Clone, Debug)]
 pub(crate) struct Access {
     /// A file with the secret that encrypts the archive. Also ETCDCTL_ARCHIVE_KEY_FILE.
     #[arg(long, env = "ETCDCTL_ARCHIVE_KEY_FILE", hide_env = true)]
@@ -97,11 +97,14 @@ pub(crate) struct Restore {
     /// The snapshot file to write.
     #[arg(long)]
     pub(super) output: PathBuf,
-    /// Restore this time: 2026-01-31T14:00:00Z, or 10m for ten minutes ago.
-    #[arg(long, value_parser = parse_time, conflicts_with = "rev")]
+    /// Restore this revision or time: 1041, 2026-01-31T14:00:00Z, or 10m for ten minutes ago.
+    #[arg(long, value_name = "REV|TIME", value_parser = parse_moment, conflicts_with_all = ["time", "rev"])]
+    pub(super) at: Option<Target>,
+    /// As --at with a time.
+    #[arg(long, hide = true, value_parser = parse_time, conflicts_with = "rev")]
     pub(super) time: Option<Timestamp>,
-    /// Restore this revision.
-    #[arg(long)]
+    /// As --at with a revision.
+    #[arg(long, hide = true)]
     pub(super) rev: Option<i64>,
     /// Add this number to the highest archived revision. A second restore needs more than the first.
     #[arg(long, value_name = "N", default_value_t = 1_000_000_000, conflicts_with = "no_bump")]
@@ -152,8 +155,11 @@ pub(crate) struct History {
 #[derive(Args, Debug)]
 pub(crate) struct Diff {
     /// The first revision.
-    #[arg(long)]
-    pub(super) rev: i64,
+    #[arg(long, required_unless_present = "snapshot")]
+    pub(super) rev: Option<i64>,
+    /// Compare this snapshot file with the cluster, instead of two revisions.
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["rev", "to_rev", "archive", "chain"])]
+    pub(super) snapshot: Option<PathBuf>,
     /// The second revision; by default the latest of the cluster or the archive.
     #[arg(long)]
     pub(super) to_rev: Option<i64>,
@@ -162,12 +168,24 @@ pub(crate) struct Diff {
 }
 
 #[derive(Args, Debug)]
+pub(crate) struct Past {
+    /// Go back to this revision, or to this time of --archive: 1041, 2026-01-31T14:00:00Z, or 10m for ten minutes ago.
+    #[arg(long, value_name = "REV|TIME", value_parser = parse_moment)]
+    pub(super) at: Option<Target>,
+    /// Go back to the keys of this snapshot file.
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["at", "archive", "chain"])]
+    pub(super) snapshot: Option<PathBuf>,
+}
+
+#[derive(Args, Debug)]
 pub(crate) struct Rollback {
-    /// Go back to this revision.
-    #[arg(long)]
+    #[command(flatten)]
+    pub(super) past: Past,
+    /// As --at with a revision.
+    #[arg(long, hide = true, conflicts_with_all = ["at", "snapshot"])]
     pub(super) to_rev: Option<i64>,
-    /// Go back to this time of --archive: 2026-01-31T14:00:00Z, or 10m for ten minutes ago.
-    #[arg(long, value_parser = parse_time, conflicts_with = "to_rev")]
+    /// As --at with a time.
+    #[arg(long, hide = true, value_parser = parse_time, conflicts_with_all = ["to_rev", "at", "snapshot"])]
     pub(super) to_time: Option<Timestamp>,
     /// Also change keys that exist.
     #[arg(long)]
@@ -184,15 +202,20 @@ pub(crate) struct Rollback {
 #[derive(Args, Debug)]
 #[command(mut_arg("name", |key| key.required(false).required_unless_present("kubernetes")))]
 pub(crate) struct Undelete {
-    /// Instead of KEY: bring back namespace/NAME or crd/PLURAL.GROUP, with its objects.
+    /// Instead of KEY: bring back namespace/NAME, crd/PLURAL.GROUP or KIND/NAME, with its objects. May be repeated.
     #[arg(long, value_name = "OBJECT", conflicts_with_all = ["name", "prefix", "since", "from_rev", "to_rev"])]
-    pub(super) kubernetes: Option<Subject>,
-    /// With --kubernetes: take the objects of this revision, not those from just before the deletion.
-    #[arg(long, value_name = "N", conflicts_with = "name")]
+    pub(super) kubernetes: Vec<Subject>,
+    /// With --kubernetes: the namespace of KIND/NAME.
+    #[arg(long, short, conflicts_with = "name", value_parser = parse_namespace)]
+    pub(super) namespace: Option<String>,
+    #[command(flatten)]
+    pub(super) past: Past,
+    /// As --at with a revision.
+    #[arg(long, hide = true, value_name = "N", conflicts_with_all = ["name", "at", "snapshot"])]
     pub(super) rev: Option<i64>,
-    /// With --kubernetes: also write values whose encryption key no live value uses.
+    /// With --kubernetes: also bring back objects that were deleted again after an undelete.
     #[arg(long, conflicts_with = "name")]
-    pub(super) allow_unknown_encryption: bool,
+    pub(super) include_deleted_again: bool,
     #[command(flatten)]
     pub(super) start: Since,
     /// End with this revision.
@@ -212,6 +235,9 @@ pub(crate) struct Writing {
     /// Carry out the plan.
     #[arg(long)]
     pub(super) apply: bool,
+    /// Also write objects that Kubernetes' API server may be unable to read.
+    #[arg(long, visible_alias = "allow-unknown-encryption")]
+    pub(super) allow_unreadable: bool,
     /// The --etcd-prefix of Kubernetes' API server.
     #[arg(long, value_name = "PREFIX", default_value = "/registry/", value_parser = NonEmptyStringValueParser::new())]
     kubernetes_prefix: String,
@@ -231,6 +257,12 @@ enum InvalidValue {
         "expected a time with a zone that is UTC or a number, such as '2026-01-31 14:00 UTC' or 2026-01-31T15:00:00+0100, or an age, such as 10m"
     )]
     Time,
+    #[error(
+        "expected a revision such as 1041, an age such as 10m, or a time with a zone, such as '2026-01-31 14:00 UTC'"
+    )]
+    Moment,
+    #[error("expected the name of a namespace")]
+    Namespace,
 }
 
 /// A duration of Go, which may begin with days.
@@ -247,6 +279,18 @@ fn parse_time(text: &str) -> Result<Timestamp, InvalidValue> {
         Ok(age) => Ok(Timestamp::now().minus(age)),
         Err(_) => text.parse().map_err(|_| InvalidValue::Time),
     }
+}
+
+fn parse_moment(text: &str) -> Result<Target, InvalidValue> {
+    match text.parse() {
+        Ok(revision) => Ok(Target::Revision(revision)),
+        Err(_) => parse_time(text).map(Target::Time).map_err(|_| InvalidValue::Moment),
+    }
+}
+
+fn parse_namespace(text: &str) -> Result<String, InvalidValue> {
+    let is_valid = text.chars().all(|it| it.is_ascii_alphanumeric() || it == '-');
+    if text.is_empty() || !is_valid { Err(InvalidValue::Namespace) } else { Ok(text.to_owned()) }
 }
 
 #[cfg(test)]

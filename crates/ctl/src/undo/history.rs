@@ -70,16 +70,28 @@ pub(super) async fn diff(
         from.revision, to.revision
     ));
     for difference in from.diff(&to) {
-        let Difference { key, old, new } = difference?;
-        console.print(
-            || json!({ "key": BASE64_STANDARD.encode(key), "old": old.as_ref().map(pair_json), "new": new.as_ref().map(pair_json) }),
-            || {
-                let line = |(sign, pair): (char, &Option<KeyValue>)| Some(format!("{sign} {}", pair_text(pair.as_ref()?)));
-                [('-', &old), ('+', &new)].into_iter().filter_map(line).collect::<Vec<String>>().join("\n")
-            },
-        )?;
+        let difference = difference?;
+        console
+            .print(|| difference_json(&difference), || difference_text(&difference, pair_text))?;
     }
     Ok(())
+}
+
+pub(super) fn difference_json(Difference { key, old, new }: &Difference<'_>) -> Value {
+    json!({
+        "key": BASE64_STANDARD.encode(key),
+        "old": old.as_ref().map(pair_json),
+        "new": new.as_ref().map(pair_json),
+    })
+}
+
+pub(super) fn difference_text(
+    difference: &Difference<'_>,
+    text: fn(&KeyValue) -> String,
+) -> String {
+    let old = difference.old.iter().map(|pair| format!("- {}", text(pair)));
+    let new = difference.new.iter().map(|pair| format!("+ {}", text(pair)));
+    old.chain(new).collect::<Vec<String>>().join("\n")
 }
 
 async fn read_states(
@@ -88,7 +100,8 @@ async fn read_states(
     options: &Diff,
     range: &KeyRange,
 ) -> Result<(State, State), Failure> {
-    let (first, second) = (check_revision(options.rev)?, target(options.to_rev, None)?);
+    let first = check_revision(options.rev.unwrap_or_default())?;
+    let second = target(None, options.to_rev, None)?;
     if let Some(mut archive) = options.keys.open_archive(console).await? {
         let from = archive.state_at(range, first).await?;
         if let Target::Revision(revision) = second {
@@ -107,7 +120,7 @@ async fn read_states(
     Ok((from, to.map_err(failure)?))
 }
 
-fn pair_text(pair: &KeyValue) -> String {
+pub(super) fn pair_text(pair: &KeyValue) -> String {
     let key = quote_bytes(&pair.key);
     match (pair.version, pair.lease) {
         (0, _) => key,

@@ -1,56 +1,133 @@
-//! `undelete --kubernetes`: plans to bring back a namespace or a definition, with its objects.
+//! `undelete --kubernetes`: plans to bring back namespaces, definitions and single objects.
 
-use castd_archive::kubernetes::{Incident, Subject, Warning};
+use castd_archive::kubernetes::{Incident, Moment, Subject};
+use castd_archive::{Archive, Cluster, KeyRange, Observer, Target};
 use castd_common::cli::Failure;
 use serde_json::json;
 
-use super::args::Undelete;
+use super::args::{Keys, Undelete};
 use super::plan_text::Layout;
 use super::undelete::wait_for_revision;
 use super::writer::Writer;
-use super::{Console, Global, Servers, check_revision, connect_to, failure};
+use super::{Console, Global, Servers, connect_to, failure, snapshot, target, time_needs_archive};
 
 pub(super) async fn run(
     global: &Global,
     console: &Console,
     options: &Undelete,
-    subject: &Subject,
 ) -> Result<(), Failure> {
-    let revision = options.rev.map(check_revision).transpose()?;
-    let (registry, servers) = (&options.writing.registry(), &Servers::new(global).await?);
-    let (cluster, range) = (connect_to(global, servers.clone())?, registry.range());
-    let mut archive = options.keys.open_archive(console).await?;
-    if let Some(opened) = archive {
-        let id = cluster.header(&range).await.map_err(failure)?.cluster_id;
-        if opened.chains().iter().any(|chain| chain.id.cluster != id) {
-            let text =
-                format!("the archive belongs to another cluster than {id:x}: check --endpoints");
-            return Err(Failure::new(1, text));
-        }
-        let oldest = cluster.oldest_revision(&range).await.map_err(|it| failure(it.into()))?;
-        archive = Some(wait_for_revision(opened, oldest - 1, &options.keys, console).await?);
+    let subjects = subjects(options)?;
+    let names: Vec<String> = subjects.iter().map(Subject::to_string).collect();
+    let registry = &options.writing.registry();
+    let range = registry.range();
+    let servers = &Servers::new(global).await?;
+    let cluster = connect_to(global, servers.clone())?;
+    let archive = open_archive(&cluster, &range, &options.keys, console).await?;
+    let moment = moment(options, archive.as_ref(), &range, console).await?;
+    let search = Incident::find(&cluster, archive, registry.clone(), subjects, moment, console);
+    let mut incident = search.await.map_err(failure)?;
+    if options.include_deleted_again {
+        incident.include_deleted_again();
     }
-    let search =
-        Incident::find(&cluster, archive, registry.clone(), subject.clone(), revision, console);
-    let incident = search.await.map_err(failure)?;
     let (mut plan, warnings) = incident.plan(&cluster).await.map_err(failure)?;
-    let has_unknown_key = warnings.iter().any(|it| matches!(it, Warning::UnknownEncryption(_)));
     let revision = incident.past.revision;
+    let at =
+        if options.past.snapshot.is_some() { String::new() } else { format!(" --at {revision}") };
     let writer = Writer {
         console,
         servers,
         options: &options.writing,
         layout: Layout::Kinds(registry),
-        title: format!("Plan to bring back {subject} as of revision {revision}:"),
+        title: format!("Plan to bring back {} as of revision {revision}:", names.join(", ")),
         fields: json!({ "to_revision": revision }),
-        repeat_flags: format!("--rev {revision}"),
+        repeat: format!("repeat the command{}", at.replacen(' ', " with ", 1)),
+        repeat_after_collector: format!(
+            "run: {}{at} --include-deleted-again --apply",
+            command(options, &names)
+        ),
         undo_revision: incident.current.revision,
         idle_reason: "",
-        warnings: warnings.iter().map(Warning::to_string).collect(),
-        obstacle: (has_unknown_key && !options.allow_unknown_encryption).then_some(
-            "an encryption key may be retired\nHint: check that the --encryption-provider-config of each API \
-             server has the key, and add --allow-unknown-encryption",
-        ),
+        warnings,
     };
     writer.run(&mut plan).await
+}
+
+fn subjects(options: &Undelete) -> Result<Vec<Subject>, Failure> {
+    let has_object = options.kubernetes.iter().any(|it| matches!(it, Subject::Object { .. }));
+    if options.namespace.is_some() && !has_object {
+        return Err(Failure::bad_arguments(
+            "--namespace applies only to single objects, such as secrets/db",
+        ));
+    }
+    let subjects = options.kubernetes.iter().cloned();
+    Ok(subjects.map(|subject| subject.in_namespace(options.namespace.as_deref())).collect())
+}
+
+async fn open_archive<'a>(
+    cluster: &Cluster,
+    range: &KeyRange,
+    keys: &Keys,
+    console: &'a Console,
+) -> Result<Option<Archive<'a>>, Failure> {
+    let Some(archive) = keys.open_archive(console).await? else { return Ok(None) };
+    let id = cluster.header(range).await.map_err(failure)?.cluster_id;
+    if archive.chains().iter().any(|chain| chain.id.cluster != id) {
+        let text = format!("the archive belongs to another cluster than {id:x}: check --endpoints");
+        return Err(Failure::new(1, text));
+    }
+    let oldest = cluster.oldest_revision(range).await.map_err(|it| failure(it.into()))?;
+    Ok(Some(wait_for_revision(archive, oldest - 1, keys, console).await?))
+}
+
+async fn moment(
+    options: &Undelete,
+    archive: Option<&Archive<'_>>,
+    range: &KeyRange,
+    console: &Console,
+) -> Result<Moment, Failure> {
+    if let Some(file) = &options.past.snapshot {
+        return Ok(Moment::Snapshot(
+            snapshot::read(file, range, &options.keys.source, console).await?,
+        ));
+    }
+    match target(options.past.at, options.rev, None)? {
+        Target::Latest => Ok(Moment::BeforeDeletion),
+        Target::Revision(revision) => Ok(Moment::Revision(revision)),
+        Target::Time(time) => {
+            let mark = archive.ok_or_else(time_needs_archive)?.mark_at(time).await?;
+            console.note(&format!("the time {time} means {mark}"));
+            Ok(Moment::Revision(mark.revision))
+        }
+    }
+}
+
+/// The command with the flags that choose the objects and their source. The flags of the connection are left out,
+/// because they may have a password.
+fn command(options: &Undelete, subjects: &[String]) -> String {
+    let source = &options.keys.source;
+    let prefix = options.writing.registry();
+    let flags = [
+        ("namespace", options.namespace.clone()),
+        ("kubernetes-prefix", (prefix != Default::default()).then(|| prefix.to_string())),
+        ("archive", options.keys.archive.clone()),
+        ("chain", source.chain.clone()),
+        ("snapshot", options.past.snapshot.as_ref().map(|path| path.display().to_string())),
+        ("key-file", source.access.key_file.as_ref().map(|path| path.display().to_string())),
+    ];
+    let mut command = "castctl undelete".to_owned();
+    for subject in subjects {
+        command += &format!(" --kubernetes {subject}");
+    }
+    for (flag, value) in flags {
+        if let Some(value) = value {
+            command += &format!(" --{flag} '{}'", value.replace('\'', r"'\''"));
+        }
+    }
+    if source.access.cloud_credentials {
+        command += " --cloud-credentials";
+    }
+    if options.writing.allow_unreadable {
+        command += " --allow-unreadable";
+    }
+    command
 }

@@ -8,6 +8,7 @@ mod kubernetes;
 mod plan_text;
 mod quota;
 mod rollback;
+mod snapshot;
 mod undelete;
 mod writer;
 
@@ -48,11 +49,14 @@ pub(super) async fn run(global: &Global, command: Undo) -> Result<(), Failure> {
     match command {
         Undo::Archive { command } => archive::run(global, console, command).await,
         Undo::History(options) => history::history(global, console, &options).await,
-        Undo::Diff(options) => history::diff(global, console, &options).await,
-        Undo::Undelete(options) => match &options.kubernetes {
-            Some(subject) => kubernetes::run(global, console, &options, subject).await,
-            None => undelete::run(global, console, &options).await,
+        Undo::Diff(options) => match &options.snapshot {
+            Some(file) => snapshot::diff(global, console, file, &options.keys).await,
+            None => history::diff(global, console, &options).await,
         },
+        Undo::Undelete(options) if options.kubernetes.is_empty() => {
+            undelete::run(global, console, &options).await
+        }
+        Undo::Undelete(options) => kubernetes::run(global, console, &options).await,
         Undo::Rollback(options) => rollback::run(global, console, &options).await,
     }
 }
@@ -136,9 +140,20 @@ fn check_revision(revision: i64) -> Result<i64, Failure> {
     }
 }
 
-fn target(revision: Option<i64>, time: Option<Timestamp>) -> Result<Target, Failure> {
-    let revision = revision.map(check_revision).transpose()?;
-    Ok(revision.map(Target::Revision).or(time.map(Target::Time)).unwrap_or(Target::Latest))
+/// The value of `--at`, or of the older flags for a revision and a time.
+fn target(
+    at: Option<Target>,
+    revision: Option<i64>,
+    time: Option<Timestamp>,
+) -> Result<Target, Failure> {
+    match at.or(revision.map(Target::Revision)).or(time.map(Target::Time)) {
+        Some(Target::Revision(revision)) => check_revision(revision).map(Target::Revision),
+        other => Ok(other.unwrap_or(Target::Latest)),
+    }
+}
+
+fn time_needs_archive() -> Failure {
+    Failure::bad_arguments("a time needs --archive: a cluster does not store times")
 }
 
 fn report_outage(error: &Error) {

@@ -33,8 +33,13 @@ pub(super) fn has_failed(step: &Step<'_>) -> bool {
 }
 
 fn heading(step: &Step<'_>, layout: Layout<'_>) -> &'static str {
+    let is_undelete_of_objects = matches!(layout, Layout::Kinds(_));
     match (&step.outcome, step.action) {
         (Outcome::Planned, Action::Recreate) => "to recreate",
+        (Outcome::Planned, Action::Overwrite) if is_undelete_of_objects => {
+            "terminating, to be saved"
+        }
+        (Outcome::Done, Action::Overwrite) if is_undelete_of_objects => "saved",
         (Outcome::Planned, Action::Overwrite) => "to overwrite",
         (Outcome::Planned, Action::Delete) => "to delete",
         (Outcome::Done, Action::Recreate) => "recreated",
@@ -54,6 +59,16 @@ fn heading(step: &Step<'_>, layout: Layout<'_>) -> &'static str {
         (Outcome::Omitted(Omission::Orphan), _) => {
             "left out until their owner, namespace or definition is back"
         }
+        (Outcome::Omitted(Omission::TerminatingPod), _) => {
+            "left out, because their containers are being stopped"
+        }
+        (Outcome::Omitted(Omission::WasTerminating), _) => {
+            "left out, because they were already being deleted"
+        }
+        (Outcome::WrittenSince, _) => {
+            "written since the snapshot, left alone unless named without --prefix"
+        }
+        (Outcome::Undone, _) => "written, and deleted again by Kubernetes",
         (Outcome::TimeUnknown, _) => {
             "deleted before the archive began, left alone without --from-rev"
         }
@@ -98,10 +113,23 @@ pub(super) fn steps_text(steps: &[Step<'_>], layout: Layout<'_>, lists_keys: boo
     text
 }
 
+/// Counts the objects of each kind. It names the roles and bindings that come back, because an old moment can revive
+/// a permission that was revoked.
 fn kinds_text(steps: &[&Step<'_>], registry: &Registry) -> String {
-    let mut counts: BTreeMap<String, usize> = BTreeMap::new();
-    steps.iter().for_each(|step| *counts.entry(registry.kind(step.key)).or_default() += 1);
-    counts.iter().map(|(kind, count)| format!("\n    {}: {count}", kind.escape_debug())).collect()
+    let mut kinds: BTreeMap<String, Row<'_>> = BTreeMap::new();
+    for step in steps {
+        kinds.entry(registry.kind(step.key)).or_default().push(step);
+    }
+    let mut text = String::new();
+    for (kind, steps) in kinds {
+        text += &format!("\n    {}: {}", kind.escape_debug(), steps.len());
+        for step in
+            steps.iter().filter(|step| step.is_planned() && registry.is_permission(step.key))
+        {
+            text += &format!("\n      {:?}", registry.name(step.key));
+        }
+    }
+    text
 }
 
 /// The start of a key, with at most `depth` slashes, and ending in a slash.
@@ -168,7 +196,7 @@ fn row_text(row: &[&Step<'_>], layout: Layout<'_>) -> String {
         (Outcome::Refused(status), _) => return format!("{text} {}", status.message()),
         (Outcome::DeletedInGap, _) => "last seen",
         (_, Layout::Puts) if first.action == Action::Delete => "put",
-        (Outcome::LeftAlone, Layout::Puts) => "different from what was put",
+        (Outcome::LeftAlone | Outcome::WrittenSince, Layout::Puts) => "different from what was put",
         (_, Layout::Puts) => "back to what was put",
         (_, Layout::Kinds(_)) => "put",
         (_, Layout::Deletions) => "deleted",

@@ -1,13 +1,17 @@
-//! `rollback`: plans the way back to the keys of a revision or a time.
+//! `rollback`: plans the way back to the keys of a revision, a time or a snapshot file.
 
+use std::collections::BTreeSet;
+
+use castd_archive::kubernetes::Warning;
 use castd_archive::{Cluster, Error, KeyRange, Observer, Plan, Scope, State, Target};
 use castd_common::cli::Failure;
 use serde_json::json;
+use tonic::Code;
 
 use super::args::Rollback;
 use super::plan_text::Layout;
 use super::writer::Writer;
-use super::{Console, Global, Servers, connect_to, failure, target};
+use super::{Console, Global, Servers, connect_to, failure, snapshot, target, time_needs_archive};
 
 pub(super) async fn run(
     global: &Global,
@@ -21,6 +25,13 @@ pub(super) async fn run(
     let scope = Scope { overwrites: options.overwrite, deletes: options.delete };
     let mut plan = Plan::new(&cluster, &current, &past, scope).await.map_err(failure)?;
     plan.registry = options.writing.registry();
+    let is_snapshot = options.past.snapshot.is_some();
+    if is_snapshot && range.is_prefix {
+        plan.spare_later_writes();
+    }
+    let warnings = check_objects(&cluster, &mut plan, &current, console).await.map_err(failure)?;
+    let repeat_flags =
+        if is_snapshot { String::new() } else { format!(" with --at {}", past.revision) };
     let writer = Writer {
         console,
         servers,
@@ -28,13 +39,32 @@ pub(super) async fn run(
         layout: Layout::Puts,
         title: format!("Plan to go back to revision {}:", past.revision),
         fields: json!({ "to_revision": past.revision }),
-        repeat_flags: format!("--to-rev {}", past.revision),
+        repeat: format!("repeat the command{repeat_flags}"),
+        repeat_after_collector: format!("repeat the command{repeat_flags}"),
         undo_revision: current.revision,
         idle_reason: options.keys.prefix_hint(),
-        warnings: Vec::new(),
-        obstacle: None,
+        warnings,
     };
     writer.run(&mut plan).await
+}
+
+/// Compares a plan that writes objects of Kubernetes with all live objects, as far as the user may read them.
+async fn check_objects(
+    cluster: &Cluster,
+    plan: &mut Plan<'_>,
+    current: &State,
+    console: &Console,
+) -> Result<BTreeSet<Warning>, Error> {
+    if !plan.writes_objects() {
+        return Ok(BTreeSet::new());
+    }
+    match cluster.current_state(&plan.registry.range(), console).await {
+        Err(Error::Cluster(status)) if status.code() == Code::PermissionDenied => {
+            console.note("without the permission to read all keys of Kubernetes, the plan is checked only against its own keys");
+            plan.check_objects(current).await
+        }
+        live => plan.check_objects(&live?).await,
+    }
 }
 
 async fn read_past(
@@ -43,11 +73,13 @@ async fn read_past(
     options: &Rollback,
     range: &KeyRange,
 ) -> Result<State, Failure> {
-    match (target(options.to_rev, options.to_time)?, options.keys.open_archive(console).await?) {
-        (Target::Latest, _) => Err(Failure::bad_arguments("rollback needs --to-rev or --to-time")),
-        (Target::Time(_), None) => {
-            Err(Failure::bad_arguments("--to-time needs --archive: a cluster does not store times"))
-        }
+    if let Some(file) = &options.past.snapshot {
+        return snapshot::read(file, range, &options.keys.source, console).await;
+    }
+    let target = target(options.past.at, options.to_rev, options.to_time)?;
+    match (target, options.keys.open_archive(console).await?) {
+        (Target::Latest, _) => Err(Failure::bad_arguments("rollback needs --at or --snapshot")),
+        (Target::Time(_), None) => Err(time_needs_archive()),
         (Target::Revision(revision), None) => {
             cluster.state(range, revision, console).await.map_err(failure)
         }
@@ -62,11 +94,11 @@ async fn read_past(
                 return Ok(state);
             }
             let (state, point) = archive.state(range, target).await?;
-            if let Some(time) = options.to_time {
+            if let Target::Time(time) = target {
                 if let Some(after) = archive.end_of_outage(point, time).await? {
                     let text = format!(
                         "the keys at {time} are unknown: the archiver did not see the cluster between {point} and {after}\n\
-                         Hint: find the exact point with 'history --from-rev {}', and use --to-rev",
+                         Hint: find the exact point with 'history --from-rev {}', and name its revision in --at",
                         point.revision
                     );
                     if options.delete || options.overwrite {

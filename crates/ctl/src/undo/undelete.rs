@@ -22,6 +22,11 @@ pub(super) async fn run(
     console: &Console,
     options: &Undelete,
 ) -> Result<(), Failure> {
+    if options.past.at.is_some() || options.past.snapshot.is_some() {
+        let text =
+            "--at and --snapshot need --kubernetes: for other keys, use them with 'rollback'";
+        return Err(Failure::bad_arguments(text));
+    }
     let keys = &options.keys;
     let (range, mut start) = (keys.range()?, options.start.parse(keys)?);
     let limit = check_revision(options.to_rev.unwrap_or(i64::MAX))?;
@@ -31,7 +36,7 @@ pub(super) async fn run(
     // The last value of a deleted object often says that the object is being deleted.
     let registry = options.writing.registry();
     let left_alone = format!(
-        "the keys below {registry} belong to Kubernetes, and are left alone: use 'undelete --kubernetes namespace/NAME' or 'crd/NAME', or 'rollback' for single objects"
+        "the keys below {registry} belong to Kubernetes, and are left alone: use 'undelete --kubernetes' with namespace/NAME, crd/NAME or KIND/NAME"
     );
     if registry.contains(&range.key) {
         return Err(Failure::new(1, left_alone));
@@ -92,6 +97,7 @@ pub(super) async fn run(
     }
 
     plan.registry = registry;
+    let repeat = format!("repeat the command with --from-rev {first} --to-rev {}", deletions.last);
     let writer = Writer {
         console,
         servers,
@@ -99,15 +105,15 @@ pub(super) async fn run(
         layout: Layout::Deletions,
         title: format!("Plan to undo the deletions of {span}:"),
         fields: json!({ "from_revision": first, "to_revision": deletions.last }),
-        repeat_flags: format!("--from-rev {first} --to-rev {}", deletions.last),
+        repeat_after_collector: repeat.clone(),
+        repeat,
         undo_revision: current.revision,
         idle_reason: if plan.steps.iter().all(|step| matches!(step.outcome, Outcome::LeftAlone)) {
             ": all deleted keys exist again"
         } else {
             ""
         },
-        warnings: Vec::new(),
-        obstacle: None,
+        warnings: BTreeSet::new(),
     };
     writer.run(&mut plan).await?;
     check_complete(&plan.steps, &deletions, options, &reach)
@@ -175,12 +181,19 @@ fn check_complete(
     let before_gaps: BTreeSet<i64> = revisions(|it| matches!(it, Outcome::DeletedInGap)).collect();
     if !before_gaps.is_empty() {
         let commands: Vec<String> =
-            before_gaps.iter().rev().map(|it| format!("'rollback --to-rev {it}'")).collect();
+            before_gaps.iter().rev().map(|it| format!("'rollback --at {it}'")).collect();
         lines.push(format!("the last values of some keys are in a gap of the history\nHint: first apply this plan. For their \
              values from before the gap, run {} with --archive, only on those keys or their prefix", commands.join(" and then ")));
     }
     if revisions(|it| matches!(it, Outcome::ValueLost)).next().is_some() {
         lines.push(format!("the last values of some keys are compacted\nHint: {reach}"));
+    }
+    if revisions(|it| matches!(it, Outcome::LeaseEnded)).next().is_some()
+        && revisions(|it| matches!(it, Outcome::Planned | Outcome::Done)).next().is_none()
+    {
+        lines.push(
+            "no key can come back, because the leases of the missing keys have ended".to_owned(),
+        );
     }
     if (options.start.since.is_some() || deletions.is_empty())
         && let Some(revision) = revisions(|it| matches!(it, Outcome::TimeUnknown)).min()

@@ -1,8 +1,10 @@
 //! Prints a plan, checks it against the quota, writes it, and prints the result.
 
+use std::collections::BTreeSet;
+
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
-use castd_archive::kubernetes::Omission;
+use castd_archive::kubernetes::{Omission, Warning};
 use castd_archive::{Action, Observer, Outcome, Plan, Step};
 use castd_common::cli::Failure;
 use serde_json::{Value, json};
@@ -10,6 +12,9 @@ use serde_json::{Value, json};
 use super::args::Writing;
 use super::plan_text::{Layout, has_failed, steps_text};
 use super::{Console, Servers, failure, quota};
+
+const UNREADABLE: &str = "the API server may be unable to read some values\nHint: check that each API server \
+    still has the encryption key or the version in the warning, and add --allow-unreadable";
 
 /// What differs between the commands that write a plan.
 pub(super) struct Writer<'a> {
@@ -20,31 +25,38 @@ pub(super) struct Writer<'a> {
     pub(super) title: String,
     /// The command's own fields of the JSON output.
     pub(super) fields: Value,
-    /// The flags that give the same plan at a later time.
-    pub(super) repeat_flags: String,
+    /// How to get the same plan at a later time.
+    pub(super) repeat: String,
+    /// How to bring back the objects that Kubernetes has deleted again.
+    pub(super) repeat_after_collector: String,
     /// The revision of the keys that the plan was compared with.
     pub(super) undo_revision: i64,
     /// Follows "there is nothing to write".
     pub(super) idle_reason: &'static str,
     /// Printed below the plan.
-    pub(super) warnings: Vec<String>,
-    /// If set, `--apply` is refused with this reason.
-    pub(super) obstacle: Option<&'static str>,
+    pub(super) warnings: BTreeSet<Warning>,
 }
 
 impl Writer<'_> {
     pub(super) async fn run(&self, plan: &mut Plan<'_>) -> Result<(), Failure> {
+        self.write(plan).await?;
+        let failures = self.warnings.iter().filter(|warning| warning.is_failure());
+        let lines: Vec<String> = failures.map(Warning::to_string).collect();
+        if lines.is_empty() { Ok(()) } else { Err(Failure::new(1, lines.join("\n"))) }
+    }
+
+    async fn write(&self, plan: &mut Plan<'_>) -> Result<(), Failure> {
         let console = self.console;
         if !plan.steps.iter().any(Step::is_planned) {
-            self.print(&self.title, &plan.steps, &self.warnings)?;
+            self.print_plan(&plan.steps)?;
             console.note(&format!("there is nothing to write{}", self.idle_reason));
             return Ok(());
         }
         let room = quota::check(self.servers, &plan.steps, console).await;
-        let obstacle = room.err().map(|lack| lack.to_string()).or(self.obstacle.map(str::to_owned));
+        let obstacle = room.err().map(|lack| lack.to_string()).or_else(|| self.obstacle());
         // The JSON output is one object: the plan or the result.
         if !(console.is_json && self.options.apply && obstacle.is_none()) {
-            self.print(&self.title, &plan.steps, &self.warnings)?;
+            self.print_plan(&plan.steps)?;
         }
         match obstacle {
             Some(reason) if self.options.apply => {
@@ -53,10 +65,8 @@ impl Writer<'_> {
             Some(reason) => console.note(&format!("--apply would be refused: {reason}")),
             None => {}
         }
-        console.note(&format!(
-            "the writes are not atomic; if they are interrupted, repeat the command with {}",
-            self.repeat_flags
-        ));
+        console
+            .note(&format!("the writes are not atomic; if they are interrupted, {}", self.repeat));
         if !self.options.apply {
             console.note("nothing was written: add --apply");
             return Ok(());
@@ -64,33 +74,62 @@ impl Writer<'_> {
         // For Kubernetes, the way to undo it is to delete the object again.
         if !matches!(self.layout, Layout::Kinds(_)) {
             console.note(&format!(
-                "to undo it, roll back without --archive, with --to-rev {}{}; that also undoes later \
+                "to undo it, roll back without --archive, with --at {}{}; that also undoes later \
                  writes, and works while the cluster has that revision",
                 self.undo_revision,
                 undo_flags(&plan.steps)
             ));
         }
-        let result = plan.apply(console).await;
-        self.print("Result:", &plan.steps, &[])?;
+        self.apply(plan).await
+    }
+
+    async fn apply(&self, plan: &mut Plan<'_>) -> Result<(), Failure> {
+        let mut result = plan.apply(self.console).await;
+        if result.is_ok() {
+            result = plan.confirm_objects(self.console).await;
+        }
+        self.print(&plan.steps, || format!("Result:{}", self.steps_text(&plan.steps)))?;
         result.map_err(failure)?;
+        let undone = plan.steps.iter().filter(|it| matches!(it.outcome, Outcome::Undone)).count();
+        if undone > 0 {
+            let text = format!(
+                "objects that Kubernetes has deleted again: {undone}\nHint: stop each kube-controller-manager, and {}",
+                self.repeat_after_collector
+            );
+            return Err(Failure::new(1, text));
+        }
         match plan.steps.iter().filter(|step| has_failed(step)).count() {
             0 => Ok(()),
             count => Err(Failure::new(1, format!("keys that were not rolled back: {count}"))),
         }
     }
 
-    fn print(&self, title: &str, steps: &[Step<'_>], warnings: &[String]) -> Result<(), Failure> {
+    /// Why `--apply` is refused.
+    fn obstacle(&self) -> Option<String> {
+        let is_unreadable = self.warnings.iter().any(|it| matches!(it, Warning::Unreadable { .. }));
+        (is_unreadable && !self.options.allow_unreadable).then(|| UNREADABLE.to_owned())
+    }
+
+    fn steps_text(&self, steps: &[Step<'_>]) -> String {
+        steps_text(steps, self.layout, self.options.list_keys)
+    }
+
+    fn print_plan(&self, steps: &[Step<'_>]) -> Result<(), Failure> {
+        self.print(steps, || {
+            let warnings = self.warnings.iter().map(|warning| format!("\nWarning: {warning}"));
+            format!("{}{}{}", self.title, self.steps_text(steps), warnings.collect::<String>())
+        })
+    }
+
+    fn print(&self, steps: &[Step<'_>], text: impl FnOnce() -> String) -> Result<(), Failure> {
         let json = || {
             let mut fields = self.fields.clone();
             fields["undo_revision"] = self.undo_revision.into();
-            fields["warnings"] = json!(self.warnings);
+            fields["warnings"] = self.warnings.iter().map(Warning::to_string).collect();
             fields["keys"] = steps.iter().map(step_json).collect();
             fields
         };
-        self.console.print(json, || {
-            let text = title.to_owned() + &steps_text(steps, self.layout, self.options.list_keys);
-            warnings.iter().fold(text, |text, warning| text + "\nWarning: " + warning)
-        })
+        self.console.print(json, text)
     }
 }
 
@@ -118,6 +157,10 @@ fn step_json(step: &Step<'_>) -> Value {
         Outcome::Omitted(Omission::OwnedPod) => ("owned_pod", None),
         Outcome::Omitted(Omission::DeletedAgain) => ("deleted_again", None),
         Outcome::Omitted(Omission::Orphan) => ("orphan", None),
+        Outcome::Omitted(Omission::TerminatingPod) => ("terminating_pod", None),
+        Outcome::Omitted(Omission::WasTerminating) => ("was_terminating", None),
+        Outcome::WrittenSince => ("written_since", None),
+        Outcome::Undone => ("undone", None),
         Outcome::Done => ("done", None),
         Outcome::Conflict => ("conflict", None),
         Outcome::Refused(status) => ("refused", Some(status.message())),

@@ -1,0 +1,170 @@
+//! Groups the deletions in a namespace, or of a kind, into bursts. The revision before a burst is a moment to
+//! go back to. Deletions may have been intended, so the user chooses.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+use std::fmt;
+
+use castd_proto::mvccpb::KeyValue;
+
+use super::object::Meta;
+use super::registry::{JOBS, PODS, SECRETS};
+use super::warnings::name_list;
+use super::{Registry, Subject};
+
+/// Deletions with more revisions between them do not count as one burst.
+const GAP_REVISIONS_MAX: i64 = 500;
+/// A listing has only this many of the newest bursts.
+const LISTED_MAX: usize = 20;
+/// Resources that Kubernetes routinely deletes by itself.
+const SHORT_LIVED: [&str; 3] = ["events", "leases", "services/endpoints"];
+/// The start of the names of the Secrets in which Helm keeps its releases.
+const HELM_RELEASE: &str = "sh.helm.release.";
+
+type Key = Box<[u8]>;
+
+/// Deletions that seem to have one cause.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Burst {
+    /// The revision before the burst.
+    pub(super) before: i64,
+    last: i64,
+    pub(super) kinds: BTreeSet<String>,
+    /// Each as `KIND/NAME`, in the order of their deletion.
+    names: Vec<String>,
+}
+
+impl Burst {
+    /// Whether a deletion at this revision would belong to the burst.
+    pub(super) fn reaches(&self, revision: i64) -> bool {
+        revision - self.last <= GAP_REVISIONS_MAX
+    }
+}
+
+/// Bursts of deletions, the oldest first. Each is displayed in a new line, with its `--at`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Bursts(pub(super) Vec<Burst>);
+
+impl fmt::Display for Bursts {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        for Burst { before, names, .. } in &self.0[self.0.len().saturating_sub(LISTED_MAX)..] {
+            write!(f, "\n  --at {before} is before the deletion of {}", name_list(names))?;
+        }
+        Ok(())
+    }
+}
+
+/// What a change of a key means here.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Event {
+    Created,
+    /// The object was marked for deletion, or Helm has marked its release as uninstalling.
+    Marked,
+    Removed,
+    /// A release of Helm was updated, and cannot be decoded.
+    HiddenReleaseUpdated,
+}
+
+/// The changes of the subjects' objects.
+#[derive(Debug, Default)]
+pub(super) struct DeletionLog {
+    events: BTreeMap<(i64, Key), Event>,
+    /// The keys of a namespace that were seen with a controller. Controllers delete old Jobs and ReplicaSets, and
+    /// a mistake begins with the deletion of the owner.
+    controlled: HashSet<Key>,
+}
+
+impl DeletionLog {
+    /// Records a put or a deletion. The order of the calls does not matter.
+    pub(super) fn record(&mut self, registry: &Registry, subjects: &[Subject], change: &KeyValue) {
+        let Some(subject) = subjects.iter().find(|it| it.covers(registry, &change.key)) else {
+            return;
+        };
+        let path = registry.path(&change.key);
+        let meta = Meta::of(&change.value);
+        if matches!(subject, Subject::Namespace(_))
+            && path.namespace.is_some()
+            && meta.as_ref().is_some_and(Meta::is_controlled)
+        {
+            self.controlled.insert(change.key[..].into());
+        }
+        let is_release = path.resource == SECRETS && path.name.starts_with(HELM_RELEASE);
+        let event = match meta {
+            _ if SHORT_LIVED.contains(&path.resource) => return,
+            // A Pod counts when it is marked, because a tombstone does not show its controller.
+            _ if change.version == 0 && path.resource == PODS => return,
+            _ if change.version == 0 => Event::Removed,
+            _ if change.version == 1 => Event::Created,
+            Some(meta) if meta.is_terminating() || is_release && is_uninstalling(&meta) => {
+                Event::Marked
+            }
+            None if is_release => Event::HiddenReleaseUpdated,
+            _ => return,
+        };
+        self.events.insert((change.mod_revision, change.key[..].into()), event);
+    }
+
+    /// The bursts among the deletions for which `counts` holds. It gets the revision and the key.
+    pub(super) fn bursts(
+        &self,
+        registry: &Registry,
+        counts: impl Fn(i64, &[u8]) -> bool,
+    ) -> Bursts {
+        let uninstalls = self.hidden_uninstalls(registry);
+        let mut bursts: Vec<Burst> = Vec::new();
+        let mut created: HashMap<&[u8], i64> = HashMap::new();
+        let mut named: HashSet<&[u8]> = HashSet::new();
+        for (&(revision, ref key), &event) in &self.events {
+            // Helm's hooks create and delete Jobs and Pods in the middle of a burst.
+            if event == Event::Created && ![JOBS, PODS].contains(&registry.path(key).resource) {
+                created.insert(key, revision);
+            }
+            let is_deletion =
+                matches!(event, Event::Marked | Event::Removed) || uninstalls.contains(&revision);
+            if !is_deletion || self.controlled.contains(key) || !counts(revision, key) {
+                continue;
+            }
+            // An object that did not exist before a burst cannot come back from there, so it begins the next one.
+            let created_at = created.get(&key[..]).copied().unwrap_or(0);
+            let joins = |burst: &mut Burst| burst.reaches(revision) && created_at <= burst.before;
+            let mut burst = bursts.pop_if(joins).unwrap_or_else(|| {
+                named.clear();
+                Burst { before: revision - 1, last: 0, kinds: BTreeSet::new(), names: Vec::new() }
+            });
+            burst.last = revision;
+            if named.insert(key) {
+                let kind = registry.kind(key);
+                burst.names.push(format!("{kind}/{}", registry.path(key).name));
+                burst.kinds.insert(kind);
+            }
+            bursts.push(burst);
+        }
+        Bursts(bursts)
+    }
+
+    /// The revisions at which Helm has marked an encrypted release as uninstalling. That is the last update of any
+    /// release in its namespace, if the release is then removed while the namespace is alive.
+    fn hidden_uninstalls(&self, registry: &Registry) -> HashSet<i64> {
+        let mut uninstalls = HashSet::new();
+        // By the name of the namespace.
+        let mut last_updates: HashMap<&str, (i64, &[u8])> = HashMap::new();
+        for (&(revision, ref key), &event) in &self.events {
+            let path = registry.path(key);
+            let namespace = path.namespace.unwrap_or(path.name);
+            if event == Event::HiddenReleaseUpdated {
+                last_updates.insert(namespace, (revision, key));
+            } else if registry.is_namespace(key) {
+                last_updates.remove(namespace);
+            } else if let Some(&(updated, release)) = last_updates.get(namespace)
+                && event == Event::Removed
+                && release == &key[..]
+            {
+                uninstalls.insert(updated);
+            }
+        }
+        uninstalls
+    }
+}
+
+fn is_uninstalling(release: &Meta) -> bool {
+    release.labels.get("status").is_some_and(|status| status == "uninstalling")
+}

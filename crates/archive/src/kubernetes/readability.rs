@@ -1,0 +1,106 @@
+//! Finds the values that an API server may be unable to read. One such value stops the listing of its whole kind.
+//!
+//! The store does not have the API server's configuration. So the values are compared with the live values, which
+//! the API server is assumed to read.
+
+use std::collections::{BTreeSet, HashMap};
+
+use castd_proto::mvccpb::KeyValue;
+
+use super::Registry;
+use super::object::{Encoding, defined_versions};
+use crate::{Error, State};
+
+/// Why an API server may be unable to read values of a kind.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, thiserror::Error)]
+#[expect(missing_docs, reason = "the messages describe the variants")]
+pub enum Unreadable {
+    #[error("no live value of the kind is encrypted with {0}, so that key may be retired")]
+    RetiredKey(String),
+    #[error("a value is not encrypted, but all live values of the kind are")]
+    NotEncrypted,
+    #[error("a value has the version {0:?}, which the definition of the kind would not have")]
+    UndefinedVersion(String),
+    #[error("no live value of the kind has the version {0:?}, so that version may be removed")]
+    RemovedVersion(String),
+    #[error("a value is no object of Kubernetes")]
+    NoObject,
+}
+
+/// The encodings of the live values, and the versions of the definitions.
+pub(super) struct Readable<'a> {
+    registry: &'a Registry,
+    /// By kind.
+    encodings: HashMap<String, BTreeSet<Encoding>>,
+    /// By kind, as they will be after the plan.
+    versions: HashMap<String, Vec<String>>,
+}
+
+impl<'a> Readable<'a> {
+    pub(super) fn new(registry: &'a Registry, live: &State) -> Result<Self, Error> {
+        let mut readable = Self { registry, encodings: HashMap::new(), versions: HashMap::new() };
+        for (key, slot) in live.entries() {
+            let pair = live.read(slot)?;
+            let encodings = readable.encodings.entry(registry.kind(key)).or_default();
+            encodings.insert(Encoding::of(&pair.value));
+            readable.define(&pair);
+        }
+        Ok(readable)
+    }
+
+    /// Records a definition, and ignores other objects. Returns the kind and a version of live values that the
+    /// definition lacks.
+    pub(super) fn define(&mut self, pair: &KeyValue) -> Option<(String, Unreadable)> {
+        if !self.registry.is_definition(&pair.key) {
+            return None;
+        }
+        let kind = self.registry.name(&pair.key);
+        let versions = defined_versions(&pair.value)?;
+        let mut live = self.encodings.get(&kind).into_iter().flatten();
+        let lacking = live.find_map(|encoding| match encoding {
+            Encoding::Plain(version) if !versions.contains(version) => Some(version.clone()),
+            _ => None,
+        });
+        self.versions.insert(kind.clone(), versions);
+        Some((kind, Unreadable::UndefinedVersion(lacking?)))
+    }
+
+    pub(super) fn check(&self, pair: &KeyValue) -> Option<Unreadable> {
+        let kind = self.registry.kind(&pair.key);
+        let encoding = Encoding::of(&pair.value);
+        if let (Encoding::Plain(version), Some(defined)) = (&encoding, self.versions.get(&kind))
+            && !defined.contains(version)
+        {
+            return Some(Unreadable::UndefinedVersion(version.clone()));
+        }
+        let Some(live) = self.encodings.get(&kind) else {
+            // Without live values of the kind, those of other kinds vouch for a key.
+            let is_used = self.encodings.values().any(|others| others.contains(&encoding));
+            return match encoding {
+                Encoding::Encrypted(key) if !is_used => Some(Unreadable::RetiredKey(key)),
+                _ => None,
+            };
+        };
+        let has_plain_values = live.iter().any(|it| matches!(it, Encoding::Plain(_)));
+        let is_all_encrypted = live.iter().all(|it| matches!(it, Encoding::Encrypted(_)));
+        match encoding {
+            _ if live.contains(&encoding) => None,
+            Encoding::Encrypted(key) => Some(Unreadable::RetiredKey(key)),
+            _ if is_all_encrypted => Some(Unreadable::NotEncrypted),
+            Encoding::Unknown if has_plain_values => Some(Unreadable::NoObject),
+            // Kubernetes removes only the alpha and beta versions of its own kinds.
+            Encoding::Plain(version) if is_prerelease(&version) && !self.is_defined(&kind) => {
+                Some(Unreadable::RemovedVersion(version))
+            }
+            _ => None,
+        }
+    }
+
+    fn is_defined(&self, kind: &str) -> bool {
+        self.versions.contains_key(kind)
+    }
+}
+
+fn is_prerelease(version: &str) -> bool {
+    version.contains("alpha") || version.contains("beta")
+}
