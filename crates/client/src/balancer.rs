@@ -72,6 +72,10 @@ impl Balancer {
         self.links.len()
     }
 
+    pub(crate) fn endpoints(&self) -> impl Iterator<Item = &Endpoint> {
+        self.links.iter().map(|link| &*link.endpoint)
+    }
+
     pub(crate) fn current_link(&self) -> &Arc<Link> {
         &self.links[self.cursor.position()]
     }
@@ -82,8 +86,9 @@ impl Balancer {
 
     /// Sends new requests to other members than that of `link`.
     pub(crate) fn leave(&self, link: &Arc<Link>) {
-        link.leave_rotation();
-        if let Some(position) = self.links.iter().position(|own| Arc::ptr_eq(own, link)) {
+        let is_same = |own: &Arc<Link>| Arc::ptr_eq(&own.endpoint, &link.endpoint);
+        if let Some(position) = self.links.iter().position(is_same) {
+            self.links[position].leave_rotation();
             self.cursor.leave(position);
         }
     }
@@ -147,6 +152,11 @@ impl Balancer {
             }
         }
         self.cursor.position()
+    }
+
+    /// Succeeds once a server answers at any endpoint.
+    pub(crate) async fn reach_any(&self) -> Result<(), ConnectError> {
+        self.reach(self.cursor.position()).await.map(drop)
     }
 
     /// The first position from `first` on whose endpoint can be reached. Leaves the endpoints before it.

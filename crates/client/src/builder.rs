@@ -4,9 +4,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use castd_proto::etcdserverpb::MemberListRequest;
+use tokio::time::Instant;
 
 use crate::balancer::Policy;
-use crate::retry::DEFAULT_TIMEOUT;
+use crate::retry::{DEFAULT_TIMEOUT, after, by_deadline, repeat_until};
 use crate::rpc::CallKind;
 use crate::{Client, ClientOptions, Credentials, Error, Namespace, Result};
 
@@ -33,10 +34,14 @@ pub struct ClientBuilder {
 }
 
 impl Client {
-    /// Begins to build a client. See [`ClientOptions::endpoints`] for the forms of an endpoint.
+    /// Begins to build a client. See [`ClientOptions::endpoints`] for the forms of an endpoint. One string may have
+    /// several endpoints, separated by commas.
     pub fn builder(endpoints: impl IntoIterator<Item = impl AsRef<str>>) -> ClientBuilder {
-        let endpoints = endpoints.into_iter().map(|it| it.as_ref().to_owned()).collect();
-        ClientOptions { endpoints, ..ClientOptions::default() }.into()
+        let mut all = Vec::new();
+        for list in endpoints {
+            all.extend(list.as_ref().split(',').map(|endpoint| endpoint.trim().to_owned()));
+        }
+        ClientOptions { endpoints: all, ..ClientOptions::default() }.into()
     }
 }
 
@@ -114,12 +119,25 @@ impl ClientBuilder {
     /// When a setting is invalid, the login is refused, or no member answers within the timeout.
     pub async fn connect(self) -> Result<Client> {
         let client = self.connect_lazy()?;
-        let probe = MemberListRequest { linearizable: false };
-        match client.send_as(CallKind::Sticky, probe).await {
-            // A learner still serves serializable reads.
-            Ok(_) | Err(Error::NotSupportedForLearner) => Ok(client),
-            Err(error) => Err(error),
+        let balancer = client.balancer();
+        if let Some(endpoint) = balancer.endpoints().find(|endpoint| !endpoint.has_port()) {
+            return Err(Error::InvalidInput(format!(
+                "endpoint {:?} has no port",
+                endpoint.authority()
+            )));
         }
+        let deadline = after(Instant::now(), client.timeout);
+        let attempt = || async {
+            balancer.reach_any().await?;
+            let probe = client.call_once(CallKind::Sticky, false, MemberListRequest::default());
+            match by_deadline(deadline, probe).await {
+                // A learner still serves serializable reads.
+                Ok(_) | Err(Error::NotSupportedForLearner) => Ok(()),
+                Err(error) => Err(error),
+            }
+        };
+        repeat_until(deadline, attempt).await?;
+        Ok(client)
     }
 
     /// Returns a client that connects with its first request. Call it inside a tokio runtime.
@@ -136,6 +154,13 @@ impl ClientBuilder {
     #[cfg(feature = "tls")]
     pub(crate) fn load_options(&self) -> Result<ClientOptions> {
         let mut options = self.options.clone();
+        if self.tls.is_some()
+            && let Some(plain) = options.endpoints.iter().find(|url| url.starts_with("http:"))
+        {
+            return Err(Error::InvalidInput(format!(
+                "endpoint {plain} does not use TLS: write https://"
+            )));
+        }
         let is_secure = |url: &String| url.starts_with("https:") || url.starts_with("unixs:");
         let lacks_tls = options.tls.is_none() && options.endpoints.iter().any(is_secure);
         if self.tls.is_some() || lacks_tls {

@@ -1,9 +1,9 @@
 //! A copy of some keys in memory.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use rpds::RedBlackTreeMapSync;
 use tokio::sync::watch;
 
 use crate::task::Task;
@@ -62,8 +62,7 @@ impl Cache {
         self.snapshots.borrow().get(key).cloned()
     }
 
-    /// The current contents. Taking a snapshot is cheap, but while it is kept, the next change copies the
-    /// cache's index.
+    /// The current contents. A snapshot shares its memory with the cache, so it is cheap to take and to keep.
     pub fn snapshot(&self) -> Snapshot {
         self.snapshots.borrow().clone()
     }
@@ -75,7 +74,7 @@ impl Cache {
     /// Safe to cancel in `select!`.
     ///
     /// # Errors
-    /// When the cache is no longer updated, as after its user has lost the permission.
+    /// When the cache is no longer updated, as when it has to reconnect and its user has lost the permission.
     pub async fn changed(&mut self) -> Result<Snapshot> {
         let result = self.snapshots.changed().await;
         let snapshot = self.snapshots.borrow_and_update().clone();
@@ -99,7 +98,7 @@ impl Cache {
 #[derive(Clone, Debug, Default)]
 pub struct Snapshot {
     revision: i64,
-    pairs: Arc<BTreeMap<Bytes, KeyValue>>,
+    pairs: RedBlackTreeMapSync<Bytes, KeyValue>,
     interruption: Option<Error>,
     last_reset: Option<Reset>,
     reset_count: u64,
@@ -123,7 +122,7 @@ impl Snapshot {
 
     /// Number of keys.
     pub fn len(&self) -> usize {
-        self.pairs.len()
+        self.pairs.size()
     }
 
     /// Whether there is no key.
@@ -150,7 +149,7 @@ impl Snapshot {
         match change {
             Ok(Change::Listed { revision, pairs }) => {
                 self.revision = revision;
-                self.pairs = Arc::new(pairs.iter().map(entry).collect());
+                self.pairs = pairs.iter().map(entry).collect();
                 self.interruption = None;
             }
             Ok(Change::Events { revision, events }) => {
@@ -170,10 +169,11 @@ impl Snapshot {
 
     fn apply_event(&mut self, event: &Event) {
         let Some(pair) = &event.kv else { return };
-        let pairs = Arc::make_mut(&mut self.pairs);
-        pairs.remove(&pair.key);
         if event.r#type() == EventType::Put {
-            pairs.extend([entry(pair)]);
+            let (key, pair) = entry(pair);
+            self.pairs.insert_mut(key, pair);
+        } else {
+            self.pairs.remove_mut(&pair.key);
         }
     }
 }

@@ -87,20 +87,41 @@ pub(crate) fn prefix_of(name: impl AsRef<[u8]>) -> Bytes {
     [name.as_ref(), b"/"].concat().into()
 }
 
+fn slot_of(lease: &Lease, prefix: &[u8]) -> Arc<Slot> {
+    lease.slots.get([prefix, format!("{:x}", lease.id).as_bytes()].concat().into())
+}
+
+/// Lets `entering` go on if the caller gives up. Its claim is then dropped, which deletes the key.
+async fn despite_cancellation(
+    entering: impl Future<Output = Result<Claim>> + Send + 'static,
+) -> Result<Claim> {
+    tokio::spawn(entering).await.map_err(|_| Error::SessionLost)?
+}
+
 impl Claim {
     /// Writes the session's key below `prefix`, and waits until it is the oldest key there.
     pub(crate) async fn win(session: &Session, prefix: Bytes, value: Bytes) -> Result<Self> {
         let lease = &session.lease;
-        let slot = lease.slots.get([&prefix, format!("{:x}", lease.id).as_bytes()].concat().into());
+        let slot = slot_of(lease, &prefix);
         let turn = lease.repeat(|| async { Ok(Arc::clone(&slot.turn).lock_owned().await) }).await?;
-        // The task goes on if the caller gives up. Its result is then dropped, which deletes the key.
-        let entering =
-            tokio::spawn(Self::enter(session.clone(), slot, turn, prefix.clone(), value));
-        let mut claim = entering.await.map_err(|_| Error::SessionLost)??;
+        let entering = Self::enter(session.clone(), slot, turn, prefix.clone(), value);
+        let mut claim = despite_cancellation(entering).await?;
         if claim.won_at == 0 {
             claim.won_at = lease.repeat(|| claim.wait_for_turn(&prefix)).await?;
         }
         Ok(claim)
+    }
+
+    /// As [`Self::win`], but returns `None` instead of waiting for another key.
+    pub(crate) async fn try_win(session: &Session, prefix: Bytes) -> Result<Option<Self>> {
+        let slot = slot_of(&session.lease, &prefix);
+        let Ok(turn) = Arc::clone(&slot.turn).try_lock_owned() else { return Ok(None) };
+        let entering = Self::enter(session.clone(), slot, turn, prefix, Bytes::new());
+        let claim = despite_cancellation(entering).await?;
+        if claim.won_at != 0 {
+            return Ok(Some(claim));
+        }
+        claim.release().await.map(|()| None)
     }
 
     async fn enter(
@@ -157,7 +178,11 @@ impl Claim {
                 return Err(self.explain_deletion().await);
             }
             let Some(older) = result.pairs(0).first() else { return Ok(result.revision()) };
-            wait_for_event(client, &older.key, result.revision(), FilterType::Noput).await;
+            let deletion = |key| wait_for_event(client, key, result.revision(), FilterType::Noput);
+            tokio::select! {
+                () = deletion(&older.key) => {}
+                () = deletion(&self.key) => {}
+            }
         }
     }
 

@@ -17,11 +17,12 @@ use crate::link::Route;
 use crate::login::Login;
 use crate::retry::{DEFAULT_TIMEOUT, RETRY_PAUSE};
 use crate::rpc::CallKind;
-use crate::status::{has_no_leader, unavailable_if_lost};
+use crate::status::{has_no_leader, is_unprocessed, unavailable_if_lost};
 use crate::{ClientOptions, Namespace, Rpc, StreamRpc, connect_error, is_connection_lost};
 
-/// The most logins for one request. A new token may be lost at once, because etcd forgets tokens in a restart.
-const LOGINS_MAX: usize = 3;
+/// How often a request is sent again after it has had no effect. Once is not enough: the new connection may
+/// be closing too, and etcd forgets a new token in a restart.
+const RESENDS_MAX: usize = 3;
 
 /// A client. Clones share the connections and the token.
 ///
@@ -80,8 +81,8 @@ impl Client {
 
     /// A client that shares the connections, but has another [namespace](crate::ClientBuilder::namespace).
     #[must_use]
-    pub fn with_namespace(&self, namespace: Namespace) -> Self {
-        Self { namespace, ..self.clone() }
+    pub fn with_namespace(&self, namespace: impl Into<Namespace>) -> Self {
+        Self { namespace: namespace.into(), ..self.clone() }
     }
 
     /// A client that shares the connections, but whose [`call`](Self::call) and [`watch`](Self::watch)
@@ -242,7 +243,7 @@ impl Client {
         self.send_as_user(kind, self.needs_leader, request)
     }
 
-    /// Logs in again if the token is rejected.
+    /// Sends the request again if its token was rejected, or its connection was closing.
     async fn send_as_user<T, F: Future<Output = Result<T, Status>>>(
         &self,
         kind: CallKind,
@@ -250,7 +251,7 @@ impl Client {
         request: impl Fn(Route) -> F,
     ) -> Result<T, Status> {
         let balancer = self.balancer();
-        let mut logins = 0;
+        let mut resends = 0;
         loop {
             let mut metadata = self.metadata().await?;
             metadata.needs_leader = needs_leader;
@@ -258,10 +259,12 @@ impl Client {
                 Ok(response) => return Ok(response),
                 Err(status) => status,
             };
-            if !self.login.forget_if_rejected(&metadata, &status) || logins == LOGINS_MAX {
+            let may_succeed =
+                self.login.forget_if_rejected(&metadata, &status) || is_unprocessed(&status);
+            if !may_succeed || resends == RESENDS_MAX {
                 return Err(status);
             }
-            logins += 1;
+            resends += 1;
         }
     }
 }

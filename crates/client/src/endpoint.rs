@@ -17,6 +17,8 @@ pub(crate) const HTTP2: &str = "h2";
 /// The beginning of an HTTP/2 connection, with empty settings. A server answers with its own.
 const GREETING: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
 
+const SETTINGS_FRAME: u8 = 4;
+
 /// Time after which the next endpoint is tried beside those that have not answered.
 const ATTEMPT_DELAY: Duration = Duration::from_millis(100);
 
@@ -125,7 +127,14 @@ impl Endpoint {
         self.in_time(async {
             let mut socket = self.open(HTTP2).await?;
             socket.write_all(GREETING).await?;
-            socket.read_u8().await.map(drop)
+            // The length and the type of the first frame.
+            let mut header = [0; 4];
+            match socket.read_exact(&mut header).await {
+                Ok(_) if header[3] == SETTINGS_FRAME => Ok(()),
+                Err(error) if self.tls.is_some() => Err(error),
+                _ if self.tls.is_some() => Err(io::Error::other("the server does not speak gRPC")),
+                _ => Err(io::Error::other("the server does not speak gRPC, or expects TLS")),
+            }
         })
         .await
     }
@@ -183,6 +192,11 @@ impl Endpoint {
         let Some(tls) = &self.tls else { return Ok(Box::new(socket)) };
         let host = address.rsplit_once(':').map_or(address, |(host, _port)| host);
         Ok(Box::new(tls.handshake(host, protocol, socket).await?))
+    }
+
+    pub(crate) fn has_port(&self) -> bool {
+        let Address::Tcp(address) = &self.address else { return true };
+        address.rsplit_once(':').is_some_and(|(_host, port)| port.parse::<u16>().is_ok())
     }
 
     /// The host and the port for the headers of requests.

@@ -45,8 +45,14 @@ macro_rules! error_enum {
             /// Other clients kept changing the keys of an update until the timeout. Nothing was written.
             #[error("other clients kept changing the keys until the timeout")]
             Conflict,
+            /// A [condition](crate::Transaction::when) of a transaction does not hold. Nothing was written.
+            #[error("a condition of the transaction does not hold")]
+            ConditionFailed,
+            /// A key or a value was read as text, and is not UTF-8.
+            #[error("a key or a value is no text: {0}")]
+            NotText(#[from] std::str::Utf8Error),
             /// The session was closed, or its lease may have ended.
-            #[error("session expired")]
+            #[error("the session has expired or was closed")]
             SessionLost,
             /// The key of a lock or of a candidate was deleted.
             #[error("the key of the lock or of the candidate was deleted")]
@@ -77,9 +83,12 @@ macro_rules! error_enum {
                     Error::Status(status) => return status,
                     Error::UnknownOutcome(cause) => return (*cause).into(),
                     Error::ClientTimeout => return Error::NeverProposed.into(),
-                    Error::InvalidInput(_) => Code::InvalidArgument,
+                    Error::InvalidInput(_) | Error::NotText(_) => Code::InvalidArgument,
                     Error::Unavailable(_) => Code::Unavailable,
-                    Error::Conflict | Error::SessionLost | Error::KeyDeleted => Code::Aborted,
+                    Error::Conflict
+                    | Error::ConditionFailed
+                    | Error::SessionLost
+                    | Error::KeyDeleted => Code::Aborted,
                     #[cfg(feature = "v2")]
                     Error::V2(_) => Code::Unknown,
                     $(Error::$name => Code::from(castd_proto::Code::$code as i32),)*
@@ -130,6 +139,7 @@ impl Error {
                 self,
                 Self::Connect(_)
                     | Self::NoLeader
+                    | Self::NotSupportedForLearner
                     | Self::TooManyRequests
                     | Self::AuthOldRevision
                     | Self::Quarantined

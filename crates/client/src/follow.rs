@@ -20,11 +20,18 @@ const CHANGES_MAX: usize = 64;
 /// An item of [`Follow`].
 ///
 /// ```
-/// # use castd_client::Change;
+/// # use castd_client::{Change, EventType};
 /// # fn example(change: Change) {
 /// match change {
 ///     Change::Listed { pairs, .. } => println!("replace all keys by {pairs:?}"),
-///     Change::Events { events, .. } => println!("apply {events:?}"),
+///     Change::Events { events, .. } => {
+///         for event in events {
+///             match (event.r#type(), event.kv.unwrap_or_default()) {
+///                 (EventType::Put, pair) => println!("set {:?} to {:?}", pair.key, pair.value),
+///                 (EventType::Delete, pair) => println!("remove {:?}", pair.key),
+///             }
+///         }
+///     }
 ///     notice => eprintln!("{notice:?}"),
 /// }
 /// # }

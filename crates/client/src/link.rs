@@ -1,7 +1,7 @@
 //! The connection to one endpoint, and what is known about its member.
 
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use castd_proto::etcdserverpb::MemberListRequest;
@@ -10,6 +10,7 @@ use futures_util::future::{BoxFuture, Shared};
 use http::uri::PathAndQuery;
 use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tokio_util::io::InspectReader;
 use tonic::client::Grpc;
@@ -20,7 +21,7 @@ use tonic_prost::ProstCodec;
 use tower::service_fn;
 
 use crate::endpoint::{Endpoint, HTTP2, Socket};
-use crate::status::{is_connection_lost, is_for_another_member};
+use crate::status::{NO_API, is_connection_lost, is_for_another_member};
 use crate::{ClientOptions, ConnectError, Rpc};
 
 /// The most bytes of responses that wait to be read: as many as HTTP/2 allows. Each stream has a limit of
@@ -35,6 +36,9 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The shortest time between two probes of one member.
 const PROBE_INTERVAL: Duration = Duration::from_millis(500);
 
+/// Servers and proxies often allow only 100 or 128 streams on a connection, and calls need some of them.
+const WATCHES_MAX: usize = 64;
+
 /// When the member has last sent a byte on a socket. The socket owns this value.
 type ReceivedAt = Mutex<Instant>;
 
@@ -45,7 +49,12 @@ type Check = Shared<BoxFuture<'static, Result<(), ConnectError>>>;
 pub(crate) struct Link {
     pub(crate) endpoint: Arc<Endpoint>,
     pub(crate) channel: Channel,
+    settings: Arc<tonic::transport::Endpoint>,
     max_response_bytes: usize,
+    /// Has a permit for each further watch.
+    watches: Arc<Semaphore>,
+    /// Another connection to the endpoint, for the watches that this one has no room for.
+    overflow: OnceLock<Arc<Link>>,
     /// Belongs to the channel's newest socket, and is gone once that is closed.
     received_at: Arc<Mutex<Weak<ReceivedAt>>>,
     /// The newest check of the endpoint. Concurrent requests wait for the same check.
@@ -57,22 +66,48 @@ pub(crate) struct Link {
 
 impl Link {
     pub(crate) fn new(endpoint: Endpoint, options: &ClientOptions) -> Result<Self, String> {
-        let endpoint = Arc::new(endpoint);
+        let settings = Arc::new(channel_settings(&endpoint, options)?);
+        Ok(Self::with_settings(Arc::new(endpoint), settings, options.max_response_bytes))
+    }
+
+    fn with_settings(
+        endpoint: Arc<Endpoint>,
+        settings: Arc<tonic::transport::Endpoint>,
+        max_response_bytes: usize,
+    ) -> Self {
         let received_at = Arc::default();
         let connector = service_fn({
             let endpoint = Arc::clone(&endpoint);
             let received_at = Arc::clone(&received_at);
             move |_| connect(Arc::clone(&endpoint), Arc::clone(&received_at))
         });
-        Ok(Self {
-            channel: channel_settings(&endpoint, options)?.connect_with_connector_lazy(connector),
+        Self {
+            channel: settings.connect_with_connector_lazy(connector),
             endpoint,
-            max_response_bytes: options.max_response_bytes,
+            settings,
+            max_response_bytes,
+            watches: Arc::new(Semaphore::new(WATCHES_MAX)),
+            overflow: OnceLock::new(),
             received_at,
             check: Mutex::default(),
             next_probe_at: Mutex::new(Instant::now()),
             has_passed_probe: AtomicBool::new(false),
-        })
+        }
+    }
+
+    /// A link to the same endpoint that has room for a watch, and the permit for that watch.
+    pub(crate) fn reserve_watch(self: &Arc<Self>) -> (Arc<Self>, OwnedSemaphorePermit) {
+        let mut link = self;
+        loop {
+            if let Ok(permit) = Arc::clone(&link.watches).try_acquire_owned() {
+                return (Arc::clone(link), permit);
+            }
+            link = link.overflow.get_or_init(|| {
+                let endpoint = Arc::clone(&self.endpoint);
+                let settings = Arc::clone(&self.settings);
+                Arc::new(Self::with_settings(endpoint, settings, self.max_response_bytes))
+            });
+        }
     }
 
     pub(crate) fn is_connected(&self) -> bool {
@@ -190,7 +225,12 @@ impl Route {
         let response = self.grpc().await?.unary(self.metadata.request(message), path, codec).await;
         let code = response.as_ref().map_or_else(Status::code, |_| Code::Ok);
         tracing::debug!(method = R::PATH, size_bytes, ?code, "request finished");
-        Ok(response?.into_inner())
+        match response {
+            Err(status) if code == Code::Unimplemented && status.message().is_empty() => {
+                Err(Status::unimplemented(format!("{} {NO_API}", self.link.endpoint.address)))
+            }
+            response => Ok(response?.into_inner()),
+        }
     }
 
     /// Sends a request that a member answers alone. A refused token is an answer too.

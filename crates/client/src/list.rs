@@ -3,20 +3,24 @@
 use std::collections::VecDeque;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
+use std::time::Duration;
 
 use castd_proto::etcdserverpb::{RangeRequest, RangeResponse, ResponseHeader};
 use futures_util::{Stream, StreamExt};
 use prost::Message;
+use tokio::time::Instant;
 
 use crate::kv::{copy, get_request};
 use crate::namespace::widen_to_prefix;
 use crate::task::Task;
-use crate::{Client, KeyValue, Result};
+use crate::{Client, Error, KeyValue, Result};
 
 /// A page of keys doubles from the first size, until it reaches one of the other two.
 const PAGE_KEYS_FIRST: usize = 16;
 const PAGE_KEYS_MAX: usize = 2000;
 const PAGE_BYTES: usize = 8 << 20;
+/// On a slow link, a page may take the client's timeout divided by this number.
+const PAGE_TIME_DIVISOR: u32 = 4;
 
 impl Client {
     /// Reads all keys that begin with `prefix`, in ascending order.
@@ -55,12 +59,31 @@ pub struct List {
     /// For the next page.
     request: RangeRequest,
     page_keys_max: usize,
-    reading: Option<Task<Result<RangeResponse>>>,
+    reading: Option<Task<Result<Page>>>,
     /// That of the first page, with the revision of the list.
     header: Option<ResponseHeader>,
     /// The rest of the current page.
     pairs: VecDeque<KeyValue>,
     is_ended: bool,
+}
+
+#[derive(Debug)]
+struct Page {
+    response: RangeResponse,
+    read_time: Duration,
+}
+
+/// After a timeout it tries once more with few keys, because the values may have become much larger.
+async fn read_page(client: Client, mut request: RangeRequest) -> Result<Page> {
+    loop {
+        let started = Instant::now();
+        match client.send(request.clone()).await {
+            Err(Error::ClientTimeout) if request.limit > PAGE_KEYS_FIRST as i64 => {
+                request.limit = PAGE_KEYS_FIRST as i64;
+            }
+            result => return Ok(Page { response: result?, read_time: started.elapsed() }),
+        }
+    }
 }
 
 impl List {
@@ -115,35 +138,36 @@ impl List {
         if self.is_ended {
             return Poll::Ready(None);
         }
-        let reading = self.reading.get_or_insert_with(|| {
-            let client = self.client.clone();
-            let request = self.request.clone();
-            Task::spawn(async move { client.send(request).await })
-        });
-        let result = ready!(reading.poll_join(context));
+        let begin = || Task::spawn(read_page(self.client.clone(), self.request.clone()));
+        let result = ready!(self.reading.get_or_insert_with(begin).poll_join(context));
         self.reading = None;
         match &result {
             Ok(page) => self.advance(page),
             Err(_) => self.is_ended = true,
         }
-        Poll::Ready(Some(result))
+        Poll::Ready(Some(result.map(|page| page.response)))
     }
 
-    fn advance(&mut self, page: &RangeResponse) {
-        let header = page.header.unwrap_or_default();
+    fn advance(&mut self, page: &Page) {
+        let header = page.response.header.unwrap_or_default();
         if self.request.revision <= 0 {
             self.request.revision = header.revision;
         }
         self.header.get_or_insert(ResponseHeader { revision: self.request.revision, ..header });
-        match page.kvs.last() {
-            Some(last) if page.more => {
+        match page.response.kvs.last() {
+            Some(last) if page.response.more => {
                 self.request.key = [&last.key[..], b"\0"].concat().into();
-                let fitting = PAGE_BYTES as u64 * page.kvs.len() as u64 / page.encoded_len() as u64;
-                let grown = self.page_keys_max.min(2 * page.kvs.len());
-                self.request.limit = fitting.clamp(1, grown as u64) as i64;
+                self.request.limit = self.next_page_keys(page) as i64;
             }
             _ => self.is_ended = true,
         }
+    }
+
+    fn next_page_keys(&self, page: &Page) -> usize {
+        let by_size = PAGE_BYTES as f64 / page.response.encoded_len() as f64;
+        let by_time = (self.client.timeout / PAGE_TIME_DIVISOR).div_duration_f64(page.read_time);
+        let keys = page.response.kvs.len() as f64 * by_size.min(by_time).min(2.0);
+        (keys as usize).clamp(1, self.page_keys_max)
     }
 }
 

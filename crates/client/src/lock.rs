@@ -9,6 +9,8 @@ impl Session {
     /// Waits for a lock. It excludes all other guards with this name: those of this session, those of other
     /// sessions, Go's `concurrency.Mutex`, and `etcdctl lock`. It is not reentrant.
     ///
+    /// Each key below `name/` counts as a holder or a waiter, so keep other keys and other locks out of there.
+    ///
     /// The wait has no timeout, and goes on at another member after a failure.
     ///
     /// # Cancel safety
@@ -19,6 +21,15 @@ impl Session {
     /// the server.
     pub async fn lock(&self, name: impl AsRef<[u8]>) -> Result<LockGuard> {
         Claim::win(self, prefix_of(name), Bytes::new()).await.map(LockGuard)
+    }
+
+    /// As [`lock`](Self::lock), but returns `None` if another guard or waiter has this name. So does a guard
+    /// of this session whose release is not confirmed yet.
+    ///
+    /// # Errors
+    /// As [`lock`](Self::lock).
+    pub async fn try_lock(&self, name: impl AsRef<[u8]>) -> Result<Option<LockGuard>> {
+        Ok(Claim::try_win(self, prefix_of(name)).await?.map(LockGuard))
     }
 }
 

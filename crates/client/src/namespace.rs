@@ -45,6 +45,12 @@ pub(crate) fn widen_to_prefix(key: &mut Bytes, range_end: &mut Bytes) {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Namespace(Bytes);
 
+impl From<&str> for Namespace {
+    fn from(prefix: &str) -> Self {
+        Self::new(prefix.to_owned())
+    }
+}
+
 impl Namespace {
     /// The keys that begin with `prefix`.
     pub fn new(prefix: impl Into<Bytes>) -> Self {

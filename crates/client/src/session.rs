@@ -13,6 +13,9 @@ use crate::lease::Term;
 use crate::retry::{RETRY_PAUSE, after, by_deadline, repeat_until, whole_seconds};
 use crate::{Client, Error, Put, Result};
 
+/// How long the revocation of a lost or dropped session is repeated during an outage.
+const REVOKE_TIME_MAX: Duration = Duration::from_mins(10);
+
 impl Client {
     /// Grants a lease, and renews it in the background. `ttl` is rounded up to whole seconds, and the server may
     /// raise it to its minimum. Choose 10 seconds or more if the session is to survive the failure of a member.
@@ -55,7 +58,7 @@ impl Client {
 
 /// A lease that lives as long as the program does, for keys, locks and elections. Clones share the lease.
 ///
-/// When the last clone and the last guard are dropped, the lease is revoked in the background. Call
+/// When the session is lost, or its last clone and guard are dropped, the lease is revoked in the background. Call
 /// [`close`](Self::close) before the program ends, or others have to wait until the lease expires.
 ///
 /// ```no_run
@@ -67,6 +70,7 @@ impl Client {
 /// # Ok(()) }
 /// ```
 #[derive(Clone, Debug)]
+#[must_use = "dropping it revokes the lease"]
 pub struct Session {
     pub(crate) lease: Arc<Lease>,
     /// The renewals end when the last clone of this is dropped.
@@ -165,14 +169,19 @@ impl Lease {
     async fn maintain(self: Arc<Self>, term: Term, all_dropped: oneshot::Receiver<()>) {
         tokio::select! {
             biased;
-            () = self.lost() => {}
-            _ = all_dropped => {
-                // After an error the lease expires.
-                let _ = self.revoke().await;
+            () = self.lost() => {
+                if self.valid_until.borrow().is_none() {
+                    return;
+                }
+                // The application has this long to stop its work. A restart or an election may then have given
+                // the lease a whole new TTL, during which its keys would block others.
+                sleep(margin(term)).await;
             }
-            () = self.renew(term) => {}
+            _ = all_dropped => {}
+            () = self.renew(term) => return self.end(),
         }
-        self.end();
+        // After an error the lease expires.
+        let _ = repeat_until(Instant::now() + REVOKE_TIME_MAX, || self.revoke()).await;
     }
 
     /// Renews the lease until the server no longer has it.
@@ -197,10 +206,13 @@ impl Lease {
     }
 }
 
-/// A tenth of the TTL before the end of a term. That allows for clocks with different rates, and for a proxy
-/// that answers with an earlier renewal.
+/// Allows for clocks with different rates, and for a proxy that answers with an earlier renewal.
+fn margin(term: Term) -> Duration {
+    term.ttl / 10
+}
+
 fn safe_end(term: Term) -> Instant {
-    after(term.start, term.ttl - term.ttl / 10)
+    after(term.start, term.ttl - margin(term))
 }
 
 fn is_over(valid_until: Option<Instant>) -> bool {

@@ -10,20 +10,32 @@ use crate::ConnectError;
 /// The start of the errors of a member that serves no keys.
 const QUARANTINED: &str = "castd: this member is quarantined";
 
+/// The end of the error for a server that knows no method at all.
+pub(crate) const NO_API: &str = "does not serve etcd's API: is it a peer URL?";
+
 /// The start of tonic's errors for a stream that has ended too early, as when etcd stops.
 const TRUNCATED: [&str; 2] =
     ["protocol error: missing grpc-status trailer", "Unexpected EOF decoding stream"];
 
 /// The reason if a request was not sent, because no endpoint could be reached.
 pub fn connect_error(status: &Status) -> Option<&ConnectError> {
-    let mut source = std::error::Error::source(status);
-    while let Some(error) = source {
-        if let Some(error) = error.downcast_ref() {
-            return Some(error);
-        }
-        source = error.source();
+    cause(status)
+}
+
+fn cause<E: std::error::Error + 'static>(status: &Status) -> Option<&E> {
+    let first = std::error::Error::source(status);
+    std::iter::successors(first, |error| error.source()).find_map(|error| error.downcast_ref())
+}
+
+/// Whether the server has certainly not begun a request, because it was closing the connection. nginx closes
+/// each connection after 1,000 requests.
+pub(crate) fn is_unprocessed(status: &Status) -> bool {
+    if let Some(error) = cause::<h2::Error>(status) {
+        let is_graceful = error.is_go_away() && error.reason() == Some(h2::Reason::NO_ERROR);
+        let is_refused = error.reason() == Some(h2::Reason::REFUSED_STREAM);
+        return error.is_remote() && (is_graceful || is_refused);
     }
-    None
+    cause::<hyper::Error>(status).is_some_and(hyper::Error::is_canceled)
 }
 
 /// Whether the connection, or the server behind it, has gone.
@@ -61,6 +73,7 @@ pub(crate) fn is_for_another_member(status: &Status) -> bool {
     matches!(etcd_error(status), Some(EtcdError::NoLeader | EtcdError::NotSupportedForLearner))
         || is_quarantined(status)
         || connect_error(status).is_some()
+        || status.message().ends_with(NO_API)
 }
 
 /// Whether the server has answered that it cannot serve, as one that stops or times out does.

@@ -4,6 +4,7 @@ use castd_proto::etcdserverpb::compare::{CompareTarget, TargetUnion};
 use castd_proto::etcdserverpb::request_op::Request;
 use castd_proto::etcdserverpb::response_op::Response;
 use castd_proto::etcdserverpb::{self, RequestOp, TxnRequest, TxnResponse};
+use futures_util::future::BoxFuture;
 
 use crate::kv::{copy, delete_request, get_request, put_request};
 use crate::namespace::widen_to_prefix;
@@ -31,7 +32,7 @@ impl Client {
 /// # Ok(()) }
 /// ```
 #[derive(Clone, Debug)]
-#[must_use = "it is sent by `commit`"]
+#[must_use = "it is sent when it is committed or awaited"]
 pub struct Txn {
     client: Client,
     pub(crate) request: TxnRequest,
@@ -67,6 +68,15 @@ impl Txn {
     /// As [`Self::commit`], for a transaction that has the same effect when it is repeated.
     pub(crate) async fn commit_repeatable(self) -> Result<TxnResult> {
         self.client.send_repeatable(self.request).await.map(TxnResult)
+    }
+}
+
+impl IntoFuture for Txn {
+    type Output = Result<TxnResult>;
+    type IntoFuture = BoxFuture<'static, Self::Output>;
+
+    fn into_future(self) -> Self::IntoFuture {
+        Box::pin(self.commit())
     }
 }
 

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use castd_proto::etcdserverpb::response_op::Response;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
@@ -111,14 +112,16 @@ impl Conflicts {
 /// the transaction's own writes.
 ///
 /// ```no_run
-/// # async fn example(client: castd_client::Client) -> castd_client::Result<()> {
+/// # use castd_client::{Client, Error};
+/// # async fn example(client: Client, worker: String) -> Result<(), Error> {
 /// client
-///     .transaction(|tx| async move {
+///     .transaction(async |tx| {
 ///         if let Some(job) = tx.get("queue/next").await? {
 ///             tx.delete("queue/next");
-///             tx.put("running/ann", job);
+///             tx.put(format!("running/{worker}"), job);
 ///         }
-///         castd_client::Result::<()>::Ok(())
+///         // The error may be any type that `Error` converts into.
+///         Ok::<_, Error>(())
 ///     })
 ///     .await?;
 /// # Ok(()) }
@@ -139,6 +142,7 @@ struct State {
     reads: BTreeMap<Bytes, Option<KeyValue>>,
     /// `None` for a deletion.
     writes: BTreeMap<Bytes, Option<Bytes>>,
+    conditions: Vec<Compare>,
 }
 
 impl Transaction {
@@ -176,7 +180,7 @@ impl Transaction {
         }
     }
 
-    /// Writes a key at the end of the transaction. A key that the transaction has read keeps its lease.
+    /// Writes a key at the end of the transaction. The key keeps its lease only if the transaction has read it.
     pub fn put(&self, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) {
         self.state.lock().writes.insert(copy(key), Some(copy(value)));
     }
@@ -186,10 +190,16 @@ impl Transaction {
         self.state.lock().writes.insert(copy(key), None);
     }
 
+    /// Adds conditions, such as the [fence](crate::LockGuard::fence) of a lock. If one does not hold at the end,
+    /// the transaction fails with [`Error::ConditionFailed`], and is not repeated.
+    pub fn when(&self, conditions: impl IntoIterator<Item = Compare>) {
+        self.state.lock().conditions.extend(conditions);
+    }
+
     /// Returns false after a conflict.
     async fn commit(&self) -> Result<bool> {
-        let State { reads, writes, .. } = std::mem::take(&mut *self.state.lock());
-        if writes.is_empty() {
+        let State { reads, writes, conditions, .. } = std::mem::take(&mut *self.state.lock());
+        if writes.is_empty() && conditions.is_empty() {
             return Ok(true);
         }
         let mut txn = self.client.txn();
@@ -204,6 +214,13 @@ impl Transaction {
                 None => Op::delete(key),
             }]);
         }
-        Ok(txn.commit().await?.succeeded())
+        if conditions.is_empty() {
+            return Ok(txn.commit().await?.succeeded());
+        }
+        let outer = self.client.txn().when(conditions).then([txn]).commit().await?;
+        match outer.into_response().responses.pop().and_then(|op| op.response) {
+            Some(Response::ResponseTxn(inner)) => Ok(inner.succeeded),
+            _ => Err(Error::ConditionFailed),
+        }
     }
 }

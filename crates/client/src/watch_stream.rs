@@ -8,7 +8,7 @@ use castd_proto::etcdserverpb::{
     WatchCreateRequest, WatchProgressRequest, WatchRequest, WatchResponse,
 };
 use http::uri::PathAndQuery;
-use tokio::sync::mpsc;
+use tokio::sync::{OwnedSemaphorePermit, mpsc};
 use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
@@ -32,11 +32,13 @@ pub(crate) struct WatchStream {
     pub(crate) route: Route,
     requests: mpsc::Sender<WatchRequest>,
     responses: Streaming<WatchResponse>,
+    _room: Option<OwnedSemaphorePermit>,
     /// The server has announced that the watch has no event up to the revision of `created`.
     pub(crate) is_created_resumable: bool,
 }
 
 impl WatchStream {
+    /// Opens a watch on the connection that calls use.
     pub(crate) async fn open(
         client: &Client,
         mut request: WatchCreateRequest,
@@ -46,13 +48,20 @@ impl WatchStream {
         client.on_healthy_member(kind, |route| Self::open_at(client, route, request.clone())).await
     }
 
-    /// Opens a watch that requires a leader, within the client's timeout.
+    /// Opens a watch that requires a leader, within the client's timeout. Many watches get further connections.
     pub(crate) async fn open_with_leader(
         client: &Client,
-        request: WatchCreateRequest,
+        mut request: WatchCreateRequest,
     ) -> Result<Self> {
+        client.namespace.add_to_watch(&mut request);
+        let client = &client.require_leader();
+        let open = |Route { link, metadata }| {
+            let (link, room) = link.reserve_watch();
+            let opening = Self::open_at(client, Route { link, metadata }, request.clone());
+            async move { Ok(Self { _room: Some(room), ..opening.await? }) }
+        };
         let deadline = after(Instant::now(), client.timeout);
-        by_deadline(deadline, Self::open(&client.require_leader(), request)).await
+        by_deadline(deadline, client.on_healthy_member(CallKind::Sticky, open)).await
     }
 
     async fn open_at(
@@ -71,6 +80,7 @@ impl WatchStream {
             client: client.clone(),
             route,
             requests,
+            _room: None,
             is_created_resumable: response.metadata().contains_key(RESUMABLE_CREATED_KEY),
             responses: response.into_inner(),
         })

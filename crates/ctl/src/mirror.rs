@@ -5,11 +5,13 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use castd_client::{Change, ClientOptions, Error, Reset};
+use castd_client::{ClientOptions, Error, prefix_end};
 use castd_common::cli::Failure;
 use castd_common::cli::Security;
 use castd_proto::etcdserverpb::request_op::Request;
-use castd_proto::etcdserverpb::{DeleteRangeRequest, PutRequest, RequestOp, TxnRequest};
+use castd_proto::etcdserverpb::{
+    DeleteRangeRequest, PutRequest, RequestOp, TxnRequest, WatchCreateRequest,
+};
 use castd_proto::mvccpb::Event;
 use castd_proto::mvccpb::event::EventType;
 
@@ -82,8 +84,8 @@ pub(super) async fn run(global: &Global, options: MakeMirror) -> Result<(), Fail
             println!("{}", copied.load(Ordering::Relaxed));
         }
     });
-    let copied_revision = if options.rev > 1 { options.rev - 1 } else { mirror.copy().await? };
-    mirror.follow(copied_revision).await
+    let next = if options.rev > 1 { options.rev } else { mirror.copy().await? + 1 };
+    mirror.follow(next).await
 }
 
 impl Mirror {
@@ -115,27 +117,30 @@ impl Mirror {
         Request::RequestPut(PutRequest { key, value, ..PutRequest::default() })
     }
 
-    /// Copies the changes after a revision, until the history before them is gone. Those of one revision stay
-    /// together, as far as the size of a transaction allows.
-    async fn follow(&self, revision: i64) -> Result<(), Failure> {
-        let mut changes = self.source.client.follow(&self.prefix).after_revision(revision);
-        while let Some(change) = changes.next().await {
-            match change.map_err(failure)? {
-                Change::Events { events, .. } => {
-                    let changes = events.iter().filter_map(|event| self.change(event));
-                    self.write(changes.collect()).await?;
-                }
-                Change::Reset(Reset::Compacted) => {
-                    return Err(Failure::new(1, Error::Compacted.to_string()));
-                }
-                Change::Reset(_) => {
-                    let text = "the source has another history than before, as after a restore";
-                    return Err(Failure::new(1, text));
-                }
-                _ => {}
+    /// Copies changes until the history before them is gone. Those of one revision stay together, as
+    /// far as the size of a transaction allows.
+    ///
+    /// As in etcdctl, the watch stays open at a member without a leader. A new watch would begin at the last change,
+    /// which in a quiet prefix is usually compacted.
+    async fn follow(&self, start_revision: i64) -> Result<(), Failure> {
+        let key = self.prefix.clone().max(Bytes::from_static(b"\0"));
+        let range_end = prefix_end(&self.prefix);
+        let request =
+            WatchCreateRequest { key, range_end, start_revision, ..WatchCreateRequest::default() };
+        let mut watcher = self.source.client.watch(request);
+        loop {
+            let response = watcher.next().await.map_err(|status| failure(status.into()))?;
+            if response.compact_revision != 0 {
+                return Err(Failure::new(1, Error::Compacted.to_string()));
+            }
+            if response.canceled {
+                return Err(Failure::new(1, response.cancel_reason));
+            }
+            let revision = |event: &Event| event.kv.as_ref().map_or(0, |kv| kv.mod_revision);
+            for events in response.events.chunk_by(|a, b| revision(a) == revision(b)) {
+                self.write(events.iter().filter_map(|event| self.change(event)).collect()).await?;
             }
         }
-        Ok(())
     }
 
     fn change(&self, event: &Event) -> Option<Request> {

@@ -95,21 +95,25 @@ func (f *Fronts) start(t testing.TB, s *Server) {
 }
 
 const nginxConfig = `daemon off; master_process off; pid nginx.pid;
-events {}
+events { worker_connections 4096; }
 http {
   access_log off;
   client_body_temp_path body; proxy_temp_path proxy; fastcgi_temp_path fastcgi; uwsgi_temp_path uwsgi; scgi_temp_path scgi;
-  server {
-    listen [::]:%s ipv6only=off %s;
-    location / { proxy_pass %s; proxy_http_version 1.1; proxy_buffering off; client_max_body_size %s; }
-  }
+  server { listen [::]:%s ipv6only=off %s; %s }
 }`
+
+// StartGRPCNginx starts nginx in front of a server without TLS, and returns its address. It closes each connection
+// after 100 requests.
+func StartGRPCNginx(t testing.TB, s *Server) string {
+	t.Helper()
+	_, port, err := net.SplitHostPort(FreeAddr())
+	Fatal(t, err)
+	runNginx(t, t.TempDir(), port, "http2", fmt.Sprintf("keepalive_requests 100; location / { grpc_pass %s; }", s.Addr))
+	return "127.0.0.1:" + port
+}
 
 func (f *Fronts) startNginx(t testing.TB, port, upstream string) {
 	t.Helper()
-	if os.Getenv(NginxEnv) == "" {
-		t.Skipf("%s is not set", NginxEnv)
-	}
 	dir, tls, bodyLimit := t.TempDir(), "", "1m"
 	if f.AcceptsLargeBodies {
 		bodyLimit = "0"
@@ -121,8 +125,18 @@ func (f *Fronts) startNginx(t testing.TB, port, upstream string) {
 		Fatal(t, err)
 		tls = fmt.Sprintf("ssl; ssl_protocols TLSv1.2 TLSv1.3; ssl_certificate %q; ssl_certificate_key %q", issued.CertFile, issued.KeyFile)
 	}
+	const location = "location / { proxy_pass %s; proxy_http_version 1.1; proxy_buffering off; client_max_body_size %s; }"
+	runNginx(t, dir, port, tls, fmt.Sprintf(location, upstream, bodyLimit))
+}
+
+// runNginx takes the rest of the directive listen, and the further directives of the server.
+func runNginx(t testing.TB, dir, port, listen, directives string) {
+	t.Helper()
+	if os.Getenv(NginxEnv) == "" {
+		t.Skipf("%s is not set", NginxEnv)
+	}
 	config := filepath.Join(dir, "nginx.conf")
-	Fatal(t, os.WriteFile(config, fmt.Appendf(nil, nginxConfig, port, tls, upstream, bodyLimit), 0o600))
+	Fatal(t, os.WriteFile(config, fmt.Appendf(nil, nginxConfig, port, listen, directives), 0o600))
 	nginx := exec.Command(os.Getenv(NginxEnv), "-p", dir, "-e", "error.log", "-c", config)
 	nginx.SysProcAttr = &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL}
 	Fatal(t, startOnLockedThread(nginx))

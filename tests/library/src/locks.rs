@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use castd_client::proto::etcdserverpb::LeaseRevokeRequest;
-use castd_client::{Client, Error, LockGuard, Observe, Result, Session};
+use castd_client::{Client, Compare, Error, LockGuard, Observe, Result, Session};
 use futures::FutureExt;
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
@@ -56,12 +56,27 @@ async fn tasks_of_one_session_take_turns(client: &Client) -> Result<()> {
     let first = session.lock("shared").await?;
     let waiter = spawn_lock(&session, "shared");
     session.lock("unrelated").await?.unlock().await?;
-    assert!(!waiter.is_finished());
+    assert!(!waiter.is_finished() && session.try_lock("shared").await?.is_none());
+    let other = client.session(LONG_TTL).await?;
+    assert!(other.try_lock("shared").await?.is_none() && other.try_lock("free").await?.is_some());
+    assert_eq!(count(client, "shared/").await?, 1);
+    let stale = first.fence();
     let fenced = client.txn().when([first.fence()]);
     drop(first);
     let second = join(waiter).await?;
     assert!(!fenced.commit().await?.succeeded());
-    assert!(client.txn().when([second.fence()]).commit().await?.succeeded());
+    let write = async |fence: Compare| {
+        let transaction = client.transaction(async |tx| {
+            tx.when([fence.clone()]);
+            tx.put("fenced", "v");
+            Ok(())
+        });
+        transaction.await
+    };
+    assert!(matches!(write(stale).await, Err(Error::ConditionFailed)));
+    assert_eq!(count(client, "fenced").await?, 0);
+    write(second.fence()).await?;
+    assert_eq!(count(client, "fenced").await?, 1);
     Ok(())
 }
 
@@ -87,10 +102,10 @@ async fn holder_and_waiter_notice_their_loss(client: &Client) -> Result<()> {
     let waiter = spawn_lock(&revoked, "loss");
     wait_for_count(client, "loss/", 2).await;
     client.call(LeaseRevokeRequest { id: revoked.id() }).await?;
+    assert!(matches!(join(waiter).await, Err(Error::SessionLost)));
     let (_, deleted) =
         tokio::join!(in_time("the loss", guard.lost()), async { client.delete(guard.key()).await });
     assert_eq!(deleted?.deleted, 1);
-    assert!(matches!(join(waiter).await, Err(Error::SessionLost)));
     assert!(revoked.is_lost());
     assert!(matches!(revoked.lock("loss").await, Err(Error::SessionLost)));
     revoked.close().await
@@ -136,7 +151,11 @@ pub async fn outages() -> Result<()> {
     let client = builder().connect().await?;
     let impatient = client.with_timeout(Duration::from_millis(500));
     let session = client.session(LONG_TTL).await?;
-    let short = client.session(Duration::from_secs(2)).await?;
+    let short = client.session(Duration::from_secs(5)).await?;
+    short.put("short/key", "").await?;
+    // The lease outlives its session, as after a restart of the server.
+    let mut renewals = direct.keep_alive(short.id());
+    tokio::spawn(async move { while let Ok(Some(_)) = renewals.next().await {} });
     let guard = session.lock("held").await?;
     // Its first attempt gives the session its timeout, and may need several tries on a slow machine.
     let hasty = loop {
@@ -157,6 +176,7 @@ pub async fn outages() -> Result<()> {
     assert_eq!(count(&direct, "held/").await?, 1);
     ask("resume").await;
     wait_for_count(&direct, "held/", 0).await;
+    wait_for_count(&direct, "short/", 0).await;
     assert!(short.is_lost() && !session.is_lost());
     assert!(direct.get("once").await?.is_none_or(|pair| pair.version == 1));
 

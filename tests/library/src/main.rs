@@ -2,6 +2,7 @@
 //! program with the name of a scenario. A scenario panics if the library breaks a promise.
 
 mod faults;
+mod fronts;
 mod history;
 mod keys;
 mod locks;
@@ -23,6 +24,7 @@ async fn main() -> Result<()> {
         "keys" => keys::run().await,
         "locks" => locks::run().await,
         "outages" => locks::outages().await,
+        "fronts" => fronts::run().await,
         "history" => history::run().await,
         "spread" => spread::run().await,
         "faults" => faults::run().await,

@@ -62,16 +62,17 @@ async fn directories_and_ttls_work(client: &Client) -> Result<()> {
 
 async fn clients_and_watches_fail_over() -> Result<()> {
     let index = builder().build_v2()?.get("/").await?.index;
-    // One client begins at each member.
+    // One writer and one watcher begin at each member.
     let mut clients = Vec::new();
     for _ in 0..3 {
         let client = builder().timeout(Duration::from_secs(3)).build_v2()?;
-        clients.push((client.watch("rounds", index), client));
+        clients.push((builder().build_v2()?.watch("rounds", index), client));
     }
     let mut round = 0;
     while ask("next").await != "done" {
         round += 1;
         let key = format!("/rounds/{round}");
+        // The writers do not share the watchers' clients, which have to notice a fault by themselves.
         for (_, client) in &clients {
             let is_written = async || match client.set(&key, "v").if_exists(false).await {
                 Ok(_) | Err(Error::V2(ApiError { code: ApiError::KEY_EXISTS, .. })) => true,

@@ -26,8 +26,9 @@ use crate::endpoint::{Endpoint, Socket};
 use crate::retry::{after, by_deadline, repeat_until};
 use crate::{ClientBuilder, ConnectError, Error, Result};
 
-/// While a read or a watch waits, its member has to answer a probe in this interval.
-const PROBE_INTERVAL: Duration = Duration::from_secs(3);
+/// While a read or a watch waits, its member has to answer a probe in this interval. A probe
+/// passes through the Raft log.
+const PROBE_INTERVAL: Duration = Duration::from_secs(5);
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
 type Connector = BoxCloneSyncService<http::Uri, TokioIo<Box<dyn Socket>>, ConnectError>;
@@ -118,7 +119,8 @@ impl Transport {
     /// Sends a read or a watch to the current member. Fails when that member is silent or has no quorum.
     pub(super) async fn read(&self, request: &Request) -> Result<Response> {
         let position = self.cursor.position();
-        let mut probe = Request::new(Method::HEAD, &request.key);
+        // A missing key below the watched one has a short answer, and the same permissions.
+        let mut probe = Request::new(Method::GET, &format!("{}/_probe", request.key));
         probe.parameters.insert("quorum", true.to_string());
         let failure = async {
             loop {
@@ -187,7 +189,10 @@ impl Transport {
         if status.is_server_error() || status.is_success() && body.is_empty() {
             return Err(Error::Unavailable(text()));
         }
-        if let Ok(refusal) = serde_json::from_slice::<ApiError>(body) {
+        if let Ok(mut refusal) = serde_json::from_slice::<ApiError>(body) {
+            if let Some(key) = refusal.cause.strip_prefix(&self.directory) {
+                refusal.cause = key.to_owned();
+            }
             return Err(refusal.into());
         }
         if status == http::StatusCode::NOT_FOUND {
