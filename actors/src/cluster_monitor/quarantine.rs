@@ -84,13 +84,13 @@ impl Quarantine {
             Self::Active => tracing::error!(
                 "quarantined: the data of this member differs from that of a majority, so it serves no \
                  keys. First save its data with 'castctl snapshot save': it may have the only copy of a key. \
-                 Restart no member, and follow 'Quarantine' in OPERATIONS.md: it shows which data is right, \
+                 Restart no member, and follow QUARANTINE.md: it shows which data is right, \
                  before you replace member {id:x} with 'castd join'"
             ),
             Self::Undecided => tracing::error!(
                 "waiting for a majority: the data of this member differs from that of a peer, and it is \
                  unknown which is right. It serves no keys until a majority of the voters agree. Start the \
-                 members that are down, and follow 'If no majority agrees' in OPERATIONS.md"
+                 members that are down, and follow 'If no majority agrees' in QUARANTINE.md"
             ),
             Self::None | Self::Lifted => {
                 tracing::info!("the quarantine has ended: the data equals that of a majority");

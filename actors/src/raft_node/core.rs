@@ -422,7 +422,7 @@ impl<S> RaftCore<S> {
             tracing::warn!(
                 to = format!("{to:x}"),
                 "data differs from other members: not sending a snapshot. Let a member with the right data \
-                 lead, or see 'Quarantine' in OPERATIONS.md"
+                 lead, or see QUARANTINE.md"
             );
             self.snapshots.finish_send(&mut self.node, to, false, self.now);
         }

@@ -104,7 +104,7 @@ fn export_in_place(
     let (_lock, opened) = member.open(timeout)?;
     if Quarantine::read(&member.snap_dir)?.withholds_data() {
         let text = "this member is quarantined, and etcd would serve its data: before you start it again, \
-                    follow 'If the quarantined member is stopped' in OPERATIONS.md";
+                    follow 'If the quarantined member is stopped' in QUARANTINE.md";
         return Err(Failure::new(1, text));
     }
     let _owner = AsOwner::of(&member.snap_dir)?;

@@ -161,7 +161,8 @@ func TestEndedChainsKeepOnlyTheirVerifiedLastState(t *testing.T) {
 		}
 		return r.Method != http.MethodGet
 	})
-	f.set("URL=s3://archive", "AWS_DISABLE_BULK_DELETE=true")
+	// This bucket has no DeleteObjects.
+	f.set("URL=s3://archive")
 	a := f.launchArchiver("--retention 1ms --expire-ended-chains")
 	a.waitForLog("deleted expired objects.*" + before[0].ID)
 	a.waitForLog("retention.*is damaged")

@@ -356,7 +356,15 @@ history k --since 1m | needs --archive
 undelete k --since 1m | needs --archive
 undelete k --since 2999-01-01T00:00Z --archive $URL | in the future
 undelete k --from-rev 3 --to-rev 2 | is above
-rollback k | needs --to-rev
+rollback k | needs --at
+rollback k --at yesterday | expected a revision
+rollback k --at 0 | no revision 0
+rollback k --at 2 --snapshot a.db | cannot be used with
+diff k --snapshot /dev/null | database
+undelete k --at 2 | need --kubernetes
+undelete --kubernetes shop | expected KIND/NAME
+undelete --kubernetes ns/shop --namespace shop | only to single objects
+undelete --kubernetes ns/shop --at 1m | needs --archive
 rollback k --to-time 1m | needs --archive`) {
 		args, text, _ := strings.Cut(strings.TrimSpace(line), " | ")
 		f.fails("castctl "+args, text)

@@ -74,9 +74,7 @@ func TestNamespaceReturnsAloneAndOnce(t *testing.T) {
 		f.startArchiver("")
 		f.create("namespaces/shop", "clusterroles/shop", "secrets/shop2/other", "secrets/shop/a", "secrets/shop/b", "pods/shop/owned<a", "pods/shop/bare")
 		f.put("/registry/events/shop/event", "v", clientv3.WithLease(f.grant(600)))
-		f.fails(undeleteShop, "has no deletion")
-		f.terminate("namespaces/shop")
-		f.fails(undeleteShop, "still terminating")
+		f.fails(undeleteShop, "has no deletion in it")
 		f.cascade("namespaces/shop", "secrets/", "pods/", "events/", "clusterroles/")
 		// As after an interruption.
 		f.create("secrets/shop/a")
@@ -95,15 +93,24 @@ func TestNamespaceReturnsAloneAndOnce(t *testing.T) {
 
 func TestReplacedNamespaceReturnsByTheHint(t *testing.T) {
 	f := single(t, "castd")
-	before := f.create("namespaces/shop", "secrets/shop/a")
+	before := f.create("namespaces/shop", "secrets/shop/a", "secrets/shop/b")
 	f.cascade("namespaces/shop", "secrets/")
 	f.put("/registry/namespaces/shop", `{"metadata": {"uid": "new"}}`)
-	f.create("secrets/shop/a")
-	f.fails(undeleteShop, fmt.Sprint("another UID.*--rev ", before))
-	f.cascade("namespaces/shop", "secrets/")
+	f.put("/registry/secrets/shop/a", `{"metadata": {"uid": "copy"}}`)
+	f.fails(undeleteShop, fmt.Sprintf(`nothing was written.*--at %d is before the deletion of "namespaces/shop", "secrets/a", "secrets/b"`, before))
+	f.fails(fmt.Sprint(undeleteShop, "--at ", before), `recreated: 1.*copy with another UID .* "/registry/secrets/shop/a"`)
+	f.hasObjects("shop a b")
+	f.delete("/registry/secrets/shop/a")
+	f.run(undeleteShop+"--at %d", before)
+	f.hasObjects("shop b a")
+
+	f.put("/registry/namespaces/shop", `{"metadata": {"uid": "new", "deletionTimestamp": "2026-01-31T14:00:00Z"}}`)
+	f.fails(fmt.Sprint(undeleteShop, "--at ", before), "is a copy with another UID, and is terminating")
+	f.delete("/registry/secrets/")
+	f.delete("/registry/namespaces/")
 	f.fails(fmt.Sprint(undeleteShop, "--rev ", before+1), "already terminating")
 	f.run(undeleteShop+"--rev %d", before)
-	f.hasObjects("a shop")
+	f.hasObjects("a b shop")
 }
 
 func TestEncryptedNamespaceNeedsItsRevisionAndAKnownKey(t *testing.T) {
@@ -114,7 +121,7 @@ func TestEncryptedNamespaceNeedsItsRevisionAndAKnownKey(t *testing.T) {
 	f.put("/registry/namespaces/shop", "k8s:enc:aescbc:v1:new:terminating")
 	f.delete("/registry/secrets/shop/")
 	f.delete("/registry/namespaces/")
-	f.fails(undeleteShop, "encrypted.*--rev")
+	f.fails(undeleteShop, "encrypted.*--at")
 	f.fails(fmt.Sprint(undeleteShop, "--rev ", before), "k8s:enc:aescbc:v1:old.*nothing was written")
 	for range 2 {
 		f.run(undeleteShop+"--rev %d --allow-unknown-encryption", before)
@@ -188,7 +195,7 @@ func TestObjectsDeletedBeforeTheirNamespaceReturnByTheHint(t *testing.T) {
 	f.terminate("secrets/shop/a")
 	f.delete("/registry/deployments/")
 	f.cascade("namespaces/shop", "secrets/")
-	matches(t, f.run("castctl undelete --kubernetes ns/shop"), fmt.Sprintf(`\["deployments", "secrets"\] were deleted just before.*use --rev %d\b`, before))
+	matches(t, f.run("castctl undelete --kubernetes ns/shop"), fmt.Sprintf(`\["deployments", "secrets"\] were deleted just before.*use --at %d\b`, before))
 	f.run(undeleteShop+"--rev %d", before)
 	f.hasObjects("a web shop")
 }
@@ -219,9 +226,9 @@ func TestEncryptedDependentReturnsFromAnArchiveStartedAfterTheMistake(t *testing
 	revision := f.put("later", "v")
 	f.waitUntilArchived()
 	f.run("castctl compaction %d", revision)
-	matches(t, f.run(undeleteWidgets+"--archive $URL"), fmt.Sprintf("--to-rev %d ", before))
+	matches(t, f.run(undeleteWidgets+"--archive $URL"), "'undelete --kubernetes secrets/a --namespace shop'")
 	matches(t, f.run("castctl diff /registry/secrets/shop/a --rev %d --archive $URL", before), `^- "/registry/secrets/shop/a"`)
-	f.run("castctl rollback /registry/secrets/shop/a --to-rev %d --apply --archive $URL", before)
+	f.run("castctl undelete --kubernetes secrets/a --namespace shop --allow-unreadable --apply --archive $URL")
 	f.hasObjects("widgets.example.com a")
 }
 
@@ -232,7 +239,7 @@ func TestHintIgnoresTheCleanupOfAController(t *testing.T) {
 	before := f.create("secrets/shop/a")
 	f.delete("/registry/deployments/")
 	f.cascade("namespaces/shop", "secrets/")
-	matches(t, f.run("castctl undelete --kubernetes ns/shop"), fmt.Sprintf(`use --rev %d\b`, before))
+	matches(t, f.run("castctl undelete --kubernetes ns/shop"), fmt.Sprintf(`use --at %d\b`, before))
 }
 
 func TestHintIncludesAPodWithoutAController(t *testing.T) {
@@ -241,7 +248,7 @@ func TestHintIncludesAPodWithoutAController(t *testing.T) {
 	before := f.cascade("pods/shop/owned", "events/")
 	f.cascade("pods/shop/bare", "events/")
 	f.cascade("namespaces/shop", "secrets/")
-	matches(t, f.run("castctl undelete --kubernetes ns/shop"), fmt.Sprintf(`\["pods"\].*use --rev %d\b`, before))
+	matches(t, f.run("castctl undelete --kubernetes ns/shop"), fmt.Sprintf(`\["pods"\].*use --at %d\b`, before))
 }
 
 func TestEncryptedSecretWithTheNameOfTheLostOwnerIsNoOwner(t *testing.T) {
@@ -262,10 +269,13 @@ func TestHintIgnoresAnObjectThatWasCreatedAgain(t *testing.T) {
 	harness.Equal(t, "the plan has a hint", strings.Contains(f.run(undeleteWidgets), "just before"), false)
 }
 
-func TestPlanNamesTheDependentOfAnEncryptedSecret(t *testing.T) {
+func TestEncryptedSecretReturnsWithItsDependent(t *testing.T) {
 	f := single(t, "castd")
+	f.put("/registry/secrets/other/live", "k8s:enc:aescbc:v1:one:y")
 	f.put("/registry/secrets/shop/a", "k8s:enc:aescbc:v1:one:x")
-	f.create(definition, "configmaps/shop/part<a")
-	f.cascade(definition, "secrets/", "configmaps/")
-	matches(t, f.run(undeleteWidgets), `shop/part" is gone too, and its owner is encrypted`)
+	f.put("/registry/configmaps/shop/part", `{"metadata": {"uid": "part", "ownerReferences": [{"kind": "Secret", "name": "a", "uid": "hidden"}]}}`)
+	f.create("configmaps/shop/unrelated")
+	f.delete("/registry/secrets/shop/")
+	f.delete("/registry/configmaps/")
+	matches(t, f.run("castctl undelete --kubernetes secret/a -n shop"), `to recreate: 2\s+configmaps: 1\s+secrets: 1.*not checked: "shop/a"`)
 }

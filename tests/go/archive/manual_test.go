@@ -46,6 +46,13 @@ func TestCommandsOfTheManualBringTheKeysBack(t *testing.T) {
 	f.shell.Follow(t, f.guide("I overwrote keys", "1041", fmt.Sprint(revision))...)
 	harness.Equal(t, "rollback", fmt.Sprint(f.valuesAt("/app/", 0)), fmt.Sprint(values))
 
+	f.run("castctl snapshot save backup.db; castctl put /app/colour wrong")
+	revision = f.delete("/app/job")
+	f.waitUntilArchived()
+	f.run("castctl compaction %d", revision)
+	f.shell.Follow(t, f.guide("I have only a snapshot")...)
+	harness.Equal(t, "snapshot", fmt.Sprint(f.valuesAt("/app/", 0)), fmt.Sprint(values))
+
 	f.waitUntilArchived()
 	want := keysAt(t, f.client, 0)
 	f.cluster.KillAll(t)

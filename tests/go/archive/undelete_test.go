@@ -97,7 +97,7 @@ func TestUndeleteFailsUnlessItFindsAllValues(t *testing.T) {
 		f.fails(undelete+"--from-rev 2", "oldest revision left is 6.*--archive")
 		f.fails(undelete, `compacted: 1\s+"b".*recreated: 1.*oldest revision is 6.*--archive`)
 		f.holds("c old")
-		gap := "gap of the history: 2.*rollback --to-rev 4"
+		gap := "gap of the history: 2.*rollback --at 4"
 		f.fails(undelete+"--archive $URL", gap)
 		since := time.Now().Format(time.RFC3339Nano)
 		f.startArchiver("")
@@ -118,6 +118,7 @@ func TestUndeleteSkipsKubernetesAndEndedLeases(t *testing.T) {
 	f.put("live", "v", clientv3.WithLease(live))
 	f.run("castctl lease revoke %x; castctl del '' --prefix", ended)
 	f.fails("castctl undelete /registry/pods/a --apply", "Kubernetes")
+	f.fails("castctl undelete ended --apply", "leases of the missing keys have ended")
 	matches(t, f.run(undelete+"2>&1"), "Kubernetes.*1 with a lease.*lease has ended: 1")
 	f.holds("live v")
 	matches(t, f.run("castctl lease timetolive --keys %x", live), `\[live\]`)

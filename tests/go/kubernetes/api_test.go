@@ -77,13 +77,14 @@ func (p *plane) startAPIServer() {
 	p.waitFor("/api/v1/namespaces/default")
 }
 
-func (p *plane) start(command string) {
+func (p *plane) start(command string) (stop func()) {
 	shell := &harness.Shell{Dir: p.t.TempDir(), Env: p.shell.Env, Limit: time.Hour}
 	wait := shell.Start(p.t, "exec "+command)
 	// After SIGTERM, an API server waits a minute for its watches.
-	stop := func() { _ = shell.Started.Kill(); wait() }
+	stop = func() { _ = shell.Started.Kill(); wait() }
 	p.stops = append(p.stops, stop)
 	p.t.Cleanup(stop)
+	return stop
 }
 
 func (p *plane) run(script string) string {

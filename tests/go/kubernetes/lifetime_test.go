@@ -81,8 +81,10 @@ func (p *plane) wantShop(when string, want map[string]string) {
 	}
 }
 
-func (p *plane) manual(heading string) string {
-	return strings.ReplaceAll(harness.Manual(p.t, "docs/KUBERNETES.md", heading), "/var/lib/castd-archive", p.shell.Dir)
+// guide returns the commands of the manual, with these flags in place of its target.
+func (p *plane) guide(target string) string {
+	replacements := []string{"/var/lib/castd-archive", p.shell.Dir, "--kubernetes namespace/shop", target}
+	return harness.Guide(p.t, "docs/KUBERNETES.md", "I deleted objects", replacements...)[0].Commands
 }
 
 func (p *plane) undoDeletedNamespace() {
@@ -92,7 +94,7 @@ kubectl create service clusterip rival --clusterip 10.96.0.77 --tcp 80`)
 	revision := p.must("POST", "/api/v1/namespaces/default/configmaps", part("later", "")).Metadata.ResourceVersion
 	p.shell.WaitFor(p.t, "castctl archive restore file://$PWD/main --output later.db --rev "+revision)
 	p.run("castctl compaction " + revision)
-	harness.Matches(p.t, p.run(p.manual("I deleted a namespace")), `configmaps: 1001.*widgets.example.com: 10.*controller replaces them: 2`+
+	harness.Matches(p.t, p.run(p.guide("--kubernetes namespace/shop")), `configmaps: 1001.*widgets.example.com: 10.*controller replaces them: 2`+
 		`.*volume "disk".*"shop/web" needs a new load balancer.*10.96.0.77 .* "default/rival".*"shop/web" has NodePorts.*recreated: 10\d\d`)
 	p.waitForCount(pods, 2)
 	harness.Equal(p.t, "an old pod is back", strings.Contains(fmt.Sprint(p.must("GET", pods, "")), oldPod), false)
@@ -134,7 +136,7 @@ func TestKubernetesSurvivesMovesFailuresAndMistakes(t *testing.T) {
 	p.wantShop("after the namespace's undelete", want)
 	p.run("kubectl delete crd widgets.example.com")
 	p.waitForCount(parts, 0)
-	harness.Matches(t, p.run(p.manual("I deleted a definition")), "recreated: 1011")
+	harness.Matches(t, p.run(p.guide("--kubernetes crd/widgets.example.com")), "recreated: 1011")
 	p.wantShop("after the definition's undelete", want)
 
 	p.underWrites(func() {

@@ -5,7 +5,6 @@ import (
 	"testing"
 
 	"castd.test/conformance/harness"
-	"go.etcd.io/etcd/client/v3/concurrency"
 )
 
 // quarantineM3 damages /app/x at some members, which run etcd, and then moves m3 to castd.
@@ -27,24 +26,29 @@ func (s *site) quarantineM3(damaged ...*harness.Server) *harness.Server {
 	return m3
 }
 
-// keyLine returns the line that the guide's diff prints for a key without a lease. Step.Check ignores the version's number.
-func keyLine(side, key, value string) string {
-	return fmt.Sprintf(`%s "Key" : %q "Version" : 1 "Value" : %q "Lease" : 0`+"\n", side, key, value)
+const (
+	quarantine = "docs/QUARANTINE.md"
+	// wrongMajority is what the guide's comparison prints if m3 has the right value.
+	wrongMajority = `- "/app/x" "RIGHT" version 1\n\+ "/app/x" "WRONG" version 1\n`
+)
+
+// The steps of the main guide.
+const (
+	findMember = iota
+	saveMember
+	compareKeys
+	repairKey
+)
+
+func (s *site) step(number int) harness.Step {
+	return s.guide(quarantine, "Find and replace the member", s.Members[2])[number]
 }
 
-var wrongMajority = keyLine("<", "/app/x", "RIGHT") + keyLine(">", "/app/x", "WRONG")
-
-// compareKeys starts a copy of quarantined.db, and checks that its comparison with m1 prints these lines.
-// It returns the comparison, which can be repeated until the copy is stopped.
-func (s *site) compareKeys(lines string) (comparison harness.Step, stopCopy func()) {
+// compare checks that the comparison of quarantined.db with m1 prints the pattern.
+func (s *site) compare(pattern string) {
 	s.t.Helper()
-	// diff fails when it finds a difference.
-	own := []string{"127.0.0.1:12379", harness.FreeAddr(), "127.0.0.1:12380", harness.FreeAddr(), "diff copy", "! diff copy"}
-	steps := s.guide(operations, "Compare the keys of a member", s.Members[2], own...)
-	stopCopy = s.shell.FollowStart(s.t, steps[0])
-	steps[1].Output += lines
-	s.shell.FollowCheck(s.t, steps[1])
-	return steps[1], stopCopy
+	s.shell.FollowCheck(s.t, s.step(compareKeys))
+	harness.Matches(s.t, s.shell.Run(s.t, s.step(compareKeys).Commands).Stdout, pattern)
 }
 
 // join follows the guide 'Replace a member' up to its check, and returns a function that stops the new member.
@@ -70,7 +74,7 @@ func (s *site) waitUntilM3HasCaughtUp() {
 // waitForHashes waits until step 1 of the guide shows these numbers of members for each hash, in ascending order.
 func (s *site) waitForHashes(counts string) {
 	s.t.Helper()
-	step := s.guide(operations, "Quarantine", s.Members[2])[0]
+	step := s.step(findMember)
 	s.shell.FollowCheck(s.t, step)
 	s.shell.WaitFor(s.t, fmt.Sprintf("{ %s} | cut -d, -f2 | sort | uniq -c | sort -n | cut -c7 | xargs | grep -x '%s'", step.Commands, counts))
 }
@@ -80,8 +84,9 @@ func TestMemberThatDiffersIsSavedAndReplaced(t *testing.T) {
 	want := s.keysAt(s.Members[0])
 	m3 := s.quarantineM3(s.Members[2])
 	s.waitForHashes("1 2")
-	s.shell.Follow(t, s.guide(operations, "Quarantine", m3)[1])
-	s.compareKeys(keyLine("<", "/app/x", "WRONG") + keyLine(">", "/app/x", "RIGHT"))
+	s.shell.Follow(t, s.step(saveMember))
+	// The client that keeps writing adds no key under the first heading.
+	s.compare(`^Different at the file's revision: 1\n- "/app/x" "WRONG" version 1\n\+ "/app/x" "RIGHT" version 1\n(Written since|$)`)
 
 	m3.Stop(t)
 	s.replace(m3)
@@ -97,47 +102,28 @@ func TestStoppedMemberIsSavedBeforeTheLeaderOverwritesIt(t *testing.T) {
 	const heading = "If the quarantined member is stopped"
 	harness.Matches(t, s.shell.Try(t, "castutl export --in-place --data-dir "+m3.DataDir()).Stderr, heading)
 	s.shell.WaitFor(t, "for i in {1..130}; do castctl put /other $i; done")
-	s.shell.Follow(t, s.guide(operations, heading, m3)...)
+	s.shell.Follow(t, s.guide(quarantine, heading, m3)...)
 	m3.Launch(t)
 	m3.WaitForLog(t, "the quarantine has ended")
-	s.compareKeys(wrongMajority)
-}
-
-func TestKeyWhoseLeaseExpiresInTheCopyIsNoDifference(t *testing.T) {
-	s := start(t, harness.Etcd(t, "3.6"))
-	m3 := s.quarantineM3(s.Members[:2]...)
-	s.stopWriting()
-	client := s.Members[0].SingleClient(t)
-	session, err := concurrency.NewSession(client, concurrency.WithTTL(10))
-	harness.Fatal(t, err)
-	s.shell.WaitFor(t, fmt.Sprintf("castctl put /lock held --lease %x", session.Lease()))
-	s.waitUntilM3HasCaughtUp()
-	s.shell.Follow(t, s.guide(operations, "Quarantine", m3)[1])
-	comparison, _ := s.compareKeys(wrongMajority)
-	s.shell.WaitFor(t, comparison.Commands+"castctl --endpoints $copy get /lock -w fields | grep '^.Count. : 0'")
-	s.shell.Follow(t, comparison)
-	harness.Equal(t, "differing keys", s.shell.Try(t, "diff copy.txt majority.txt | grep -c Key").Stdout, "2\n")
+	s.compare(wrongMajority)
 }
 
 func TestComparisonShowsKeysThatOnlyTheMajorityHasDeleted(t *testing.T) {
 	s := start(t, harness.Etcd(t, "3.6"))
-	m3 := s.quarantineM3(s.Members[:2]...)
+	s.quarantineM3(s.Members[:2]...)
 	s.stopWriting()
 	// The deletion has a revision that m3 has not reached.
 	s.shell.WaitFor(t, `printf 'value("/app/x") = "WRONG"\n\ndel /app/1\n\n\n' | castctl txn --endpoints `+s.Members[0].URL())
-	s.shell.Follow(t, s.guide(operations, "Quarantine", m3)[1])
-	s.compareKeys(keyLine("<", "/app/1", "17") + wrongMajority)
+	s.shell.Follow(t, s.step(saveMember))
+	s.compare(wrongMajority + `Written since by clients: 1\n- "/app/1" "17"`)
 }
 
 func TestWrongMajorityIsRepairedAndTheMemberReplaced(t *testing.T) {
 	s := start(t, harness.Etcd(t, "3.5"))
 	m1, m3 := s.Members[0], s.quarantineM3(s.Members[:2]...)
-	s.shell.Follow(t, s.guide(operations, "Quarantine", m3)[1])
-	comparison, stopCopy := s.compareKeys(wrongMajority)
-	repair := s.guide(operations, "Repair keys at the majority", m3)[0]
-	repair.Commands = comparison.Commands + repair.Commands
-	s.shell.FollowCheck(t, repair)
-	stopCopy()
+	s.shell.Follow(t, s.step(saveMember))
+	s.compare(wrongMajority)
+	s.shell.Follow(t, s.step(repairKey))
 	want := s.keysAt(m1)
 	harness.Matches(t, want, `"Key" : "/app/x"[^L]*"Value" : "RIGHT"\n`)
 
@@ -165,12 +151,10 @@ func TestRightMemberOverrulesAWrongMajority(t *testing.T) {
 	s.shell.WaitFor(t, "castctl put /last v")
 	s.waitForHashes("1 2")
 	s.waitUntilM3HasCaughtUp()
-	keep := s.guide(operations, "Keep the data of a quarantined member", m3)
-	s.shell.Follow(t, keep[0])
-	_, stopCopy := s.compareKeys(wrongMajority + keyLine(">", "/guarded", "acknowledged"))
-	stopCopy()
+	keep := s.guide(quarantine, "Keep the member's data", m3)
+	harness.Matches(t, s.shell.Run(t, keep[0].Commands).Stdout, wrongMajority+`\+ "/guarded" "acknowledged" version 1\n$`)
 
-	s.restore("quarantined.db --bump-revision 1000000000 --mark-compacted")
+	s.restore("member.db --bump-revision 1000000000 --mark-compacted")
 	s.shell.Follow(t, keep[1])
 	for _, member := range s.Members {
 		harness.Equal(t, "keys", s.keysAt(member), want)
@@ -183,7 +167,7 @@ func TestQuarantinedSurvivorFoundsTheClusterAgain(t *testing.T) {
 	want := s.keysAt(s.Members[0])
 	m3 := s.quarantineM3(s.Members[:2]...)
 	s.KillAll(t)
-	s.shell.Follow(t, s.guide(operations, "Lift a quarantine", m3)...)
+	s.shell.Follow(t, s.guide(quarantine, "Lift a quarantine", m3)...)
 	m3.RestartWith(t, "--force-new-cluster")
 	for _, member := range s.Members[:2] {
 		s.shell.Follow(t, s.guide(operations, "Replace a member", member)[0])

@@ -74,7 +74,7 @@ func TestMemberThatDiffersFromAMajorityServesNoKeys(t *testing.T) {
 	harness.WantError(t, err, codes.Unavailable, quarantined)
 	waitUntil(t, "an etcd leads", func() bool { return c.Leader(t) != ours })
 	wantText(t, ours.Log(t), "data differs from that of remote peer", fmt.Sprintf("replace member %x", ours.ID(t)), "castd join",
-		"follow 'Quarantine' in OPERATIONS.md")
+		"follow QUARANTINE.md")
 	wantText(t, check(t, etcd, 1), "FAIL hashes", quarantined)
 	ctl(t, ours, 0, "endpoint hashkv")
 	wantText(t, ctl(t, ours, 0, "--endpoints "+etcd.URL()+" get damaged"), "RIGHT-VALUE")
@@ -202,7 +202,7 @@ func startWaiting(t *testing.T) (wrong, right, lagging *harness.Server) {
 	}
 	waitForLog(t, wrong, "waiting for a majority")
 	waitForLog(t, right, "waiting for a majority")
-	wantText(t, right.Log(t), "follow 'If no majority agrees' in OPERATIONS.md")
+	wantText(t, right.Log(t), "follow 'If no majority agrees' in QUARANTINE.md")
 	return wrong, right, lagging
 }
 

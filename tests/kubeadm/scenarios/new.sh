@@ -72,7 +72,7 @@ kubectl_on 1 delete namespace shop --wait=false
 eventually fails kubectl_on 1 get namespace shop
 for node in 1 2; do controllers stop $node; done
 for node in 1 2; do eventually fails on $node pidof kube-controller-manager; done
-in_shell 1 "$(manual_block sh KUBERNETES 'I deleted a namespace' 3 | sed 's|--archive|--key-file /etc/kubernetes/castd-archive.key &|')"
+in_shell 1 "$(manual_block sh KUBERNETES 'I deleted objects' 4 | sed 's|--archive|--key-file /etc/kubernetes/castd-archive.key &|')"
 for node in 1 2; do controllers start $node; done
 eventually has_pod
 [ "$(shop_uids)" = "$uids" ]

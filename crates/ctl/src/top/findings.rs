@@ -59,7 +59,7 @@ pub(super) fn findings(report: &Report, disagreements: Vec<String>) -> Vec<Strin
 /// Blames no member. Only castd reports a difference, and the wrong data may be that of an etcd peer.
 fn differing_data(report: &Report) -> Option<String> {
     let differs = report.members.iter().any(|member| member.differing_peers > Some(0));
-    let text = "the members have different data; 'Quarantine' in OPERATIONS.md shows how to find the wrong data";
+    let text = "the members have different data; QUARANTINE.md shows how to find the wrong data";
     differs.then(|| text.to_owned())
 }
 

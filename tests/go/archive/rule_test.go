@@ -1,0 +1,212 @@
+package archive
+
+import (
+	"fmt"
+	"math/rand"
+	"regexp"
+	"strings"
+	"testing"
+	"time"
+
+	"castd.test/conformance/harness"
+)
+
+// object returns the value of an object. Its further metadata begins with a comma.
+func object(uid, metadata string) string {
+	return fmt.Sprintf(`{"apiVersion": "v1", "metadata": {"uid": %q%s}}`, uid, metadata)
+}
+
+const marked = `, "deletionTimestamp": "2026-01-31T14:00:00Z"`
+
+// Each object is alive, terminating or missing at the moment, and then meets a random fate.
+func TestGeneratedAccidentsFollowTheRule(t *testing.T) {
+	f := single(t, "castd")
+	f.create("namespaces/shop")
+	harness.EachSeed(t, 6, func(t *testing.T, random *rand.Rand) {
+		f := newFixture(t, f.cluster)
+		f.delete("/registry/configmaps/")
+		var keys []string
+		for i := range 40 {
+			key := fmt.Sprintf("/registry/configmaps/%s/%d", harness.Pick(random, "shop", "shop", "shop2"), i)
+			keys = append(keys, key)
+			if metadata := harness.Pick(random, "", "", "", marked, "missing"); metadata != "missing" {
+				f.put(key, object(fmt.Sprint(random.Int()), metadata))
+			}
+		}
+		moment, past := f.put("moment", ""), f.valuesAt("/registry/", 0)
+		f.run("castctl snapshot save past.db")
+		restorable := map[string]bool{}
+		for _, key := range keys {
+			uid := strings.Split(past[key]+`"uid": "new"`, `"uid": "`)[1]
+			uid = uid[:strings.Index(uid, `"`)]
+			switch fate := random.Intn(6); fate {
+			case 0:
+				f.put(key, object(uid, `, "labels": {"changed": "yes"}`))
+			case 1:
+				f.put(key, object(uid, marked))
+				restorable[key] = true
+			case 2, 3, 4:
+				f.run("castctl del %s", key)
+				restorable[key] = fate == 2
+				if fate != 2 {
+					f.put(key, object("copy", harness.Pick(random, "", marked)))
+				}
+			}
+		}
+		want := f.valuesAt("/registry/", 0)
+		for key, value := range past {
+			if restorable[key] && strings.Contains(key, "/shop/") && !strings.Contains(value, "deletionTimestamp") {
+				want[key] = value
+			}
+		}
+		f.run("%s", undeleteShop+harness.Pick(random, fmt.Sprint("--at ", moment), "--snapshot past.db"))
+		harness.Equal(t, "objects", fmt.Sprint(f.valuesAt("/registry/", 0)), fmt.Sprint(want))
+	})
+}
+
+func TestTerminatingNamespaceIsSavedBeforeItsContents(t *testing.T) {
+	f := single(t, "castd")
+	f.create("namespaces/shop", "persistentvolumeclaims/shop/data", "pods/shop/db", "rolebindings/shop/admin")
+	f.put("/registry/jobs/shop/migrate", object("migrate", ""))
+	f.put("/registry/jobs/shop/old", `{"metadata": {"uid": "old"}, "status": {"conditions": [{"type": "Complete", "status": "True"}]}}`)
+	f.put("/registry/persistentvolumes/disk", `{"spec": {"persistentVolumeReclaimPolicy": "Delete"}, "status": {"phase": "Released"}}`)
+	for _, key := range []string{"namespaces/shop", "persistentvolumeclaims/shop/data", "pods/shop/db"} {
+		f.terminate(key)
+	}
+	f.delete("/registry/rolebindings/")
+	f.delete("/registry/jobs/")
+	output := f.run(undeleteShop)
+	matches(t, output, `to be saved: 2.*rolebindings: 1\s+"shop/admin".*being stopped: 1.*volume "disk" is released.*Job "shop/migrate" had not`)
+	harness.Equal(t, "a finished Job is named", strings.Contains(output, "shop/old"), false)
+	f.hasObjects("disk db shop data admin migrate old")
+
+	f.delete("/registry/rolebindings/")
+	matches(t, f.run(undeleteShop), `deleted again: 1.*deleted later too:\s+--at \d+ is before the deletion of "rolebindings/admin"`)
+}
+
+func TestBurstsOfALivingNamespaceBeginBeforeHelmsMark(t *testing.T) {
+	t.Parallel()
+	const release = "/registry/secrets/shop/sh.helm.release.v1.web.v1"
+	for name, value := range map[string]func(status string) string{
+		"plain":     func(status string) string { return object("r", `, "labels": {"status": "`+status+`"}`) },
+		"encrypted": func(status string) string { return "k8s:enc:aescbc:v1:one:" + status },
+	} {
+		t.Run(name, func(t *testing.T) {
+			f := single(t, "castd")
+			f.startArchiver("")
+			first := f.create("namespaces/shop", "configmaps/shop/intended")
+			f.delete("/registry/configmaps/")
+			f.put(release, value("pending-install"))
+			f.create("configmaps/shop/web", "jobs/shop/hook")
+			second := f.put(release, value("deployed"))
+			f.shell.WaitFor(t, fmt.Sprintf("castctl archive restore $URL --output a.db --at 2s | grep 'Saved revision %d '", second))
+			at := time.Now().Format(time.RFC3339Nano)
+			f.put(release, value("uninstalling"))
+			f.delete("/registry/jobs/")
+			f.create("jobs/shop/hook")
+			f.delete("/registry/jobs/")
+			f.delete("/registry/configmaps/")
+			f.delete(release)
+			f.fails(undeleteShop, fmt.Sprintf(`--at %d is [^\n]*intended"\s+--at %d is [^\n]*web.v1", "jobs/hook", "configmaps/web"\s*$`, first, second))
+			f.shell.WaitFor(t, fmt.Sprintf("castctl undelete --kubernetes ns/shop --archive $URL --at %s | grep 'as of revision %d:'", at, second))
+		})
+	}
+}
+
+func TestEarlierDeletionInTheArchiveIsNamed(t *testing.T) {
+	f := single(t, "castd")
+	f.startArchiver("")
+	original := f.create("namespaces/shop", "secrets/shop/a")
+	f.cascade("namespaces/shop", "secrets/")
+	revision := f.put("/registry/namespaces/shop", object("copy", ""))
+	f.waitUntilArchived()
+	f.run("castctl compaction %d", revision)
+	f.delete("/registry/namespaces/")
+	matches(t, f.run("castctl undelete --kubernetes ns/shop --archive $URL"), fmt.Sprintf("may bring back a copy: --at %d ", original))
+}
+
+func TestSingleObjectsReturnWithTheirLastLivingValues(t *testing.T) {
+	f := single(t, "castd")
+	f.create("namespaces/shop", "deployments/shop/web", "configmaps/shop/unrelated")
+	f.put("/registry/persistentvolumes/files", `{"metadata": {"uid": "files"}, "spec": {"persistentVolumeReclaimPolicy": "Retain"}}`)
+	f.put("/registry/persistentvolumeclaims/shop/data", `{"metadata": {"uid": "data"}, "spec": {"volumeName": "files"}}`)
+	want := f.valuesAt("/registry/", 0)
+	delete(want, "/registry/configmaps/shop/unrelated")
+	gone := f.cascade("persistentvolumeclaims/shop/data", "configmaps/")
+	f.delete("/registry/persistentvolumes/")
+	f.terminate("deployments/shop/web")
+
+	f.fails(fmt.Sprint("castctl rollback /registry/persistentvolumeclaims/shop/data --apply --at ", gone-1), "was being deleted then")
+	f.fails("castctl undelete --kubernetes pvc/data", "check the name, --namespace")
+	matches(t, f.run("castctl undelete --kubernetes pvc/data -n shop"), "has kept its data.*--kubernetes persistentvolumes/files")
+	output := f.run("castctl undelete --kubernetes pvc/data --kubernetes deployment/web --kubernetes pv/files -n shop --apply")
+	harness.Equal(t, "a warning in "+output, strings.Contains(output, "Warning"), false)
+	harness.Equal(t, "objects", fmt.Sprint(f.valuesAt("/registry/", 0)), fmt.Sprint(want))
+
+	f.cascade("namespaces/shop", "deployments/")
+	f.fails("castctl undelete --kubernetes deployment/web -n shop", "has a namespace, a definition or an owner that is gone")
+}
+
+func TestNoCommandWritesAValueThatTheAPIServerCannotRead(t *testing.T) {
+	f := single(t, "castd")
+	versioned := func(version string) string {
+		return fmt.Sprintf(`{"apiVersion": "example.com/%s", "metadata": {"uid": "a"}}`, version)
+	}
+	kms := func(id string) string { return "k8s:enc:kms:v2:vault:\x0a\x01x\x12\x01" + id }
+	f.create("namespaces/shop")
+	f.put("/registry/"+definition, `{"metadata": {"uid": "d"}, "spec": {"versions": [{"name": "v2"}]}}`)
+	f.put("/registry/configmaps/other/live", "k8s:enc:aescbc:v1:old:x")
+	for _, c := range []struct{ resource, old, live, reason string }{
+		{"secrets", "k8s:enc:aescbc:v1:old:x", "k8s:enc:aescbc:v1:new:x", "encrypted with k8s:enc:aescbc:v1:old"},
+		{"secrets", kms("1"), kms("2"), `vault and the key "1"`},
+		{"secrets", object("a", ""), "k8s:enc:aescbc:v1:new:x", "not encrypted"},
+		{"example.com/widgets", versioned("v1"), versioned("v2"), `"v1", which the definition`},
+		{"ingress", versioned("v1beta1"), versioned("v1"), `version "v1beta1", so`},
+		{"roles", "damaged", object("b", ""), "no object"},
+		{"secrets", kms("2"), kms("2") + "\x1a\x01y", ""},
+		{"example.com/widgets", versioned("v2"), versioned("v2"), ""},
+		{"ingress", versioned("v1"), versioned("v1beta1"), ""},
+	} {
+		key := "/registry/" + c.resource + "/shop/a"
+		moment := f.put(key, c.old)
+		f.delete(key)
+		f.put("/registry/"+c.resource+"/other/live", c.live)
+		for _, command := range []string{"undelete --kubernetes ns/shop", "rollback " + key} {
+			command = fmt.Sprintf("castctl %s --at %d", command, moment)
+			if c.reason == "" {
+				harness.Equal(t, command+" warns", strings.Contains(f.run("%s", command), "unable to list"), false)
+			} else {
+				f.fails(command+" --apply", c.reason+".*nothing was written")
+			}
+		}
+		harness.Equal(t, "the value", f.valuesAt(key, 0)[key], "")
+	}
+}
+
+func TestObjectsThatACollectorDeletesAgainFailTheCommand(t *testing.T) {
+	f := single(t, "castd")
+	f.create("namespaces/shop", "secrets/shop/owner", "configmaps/shop/part<owner")
+	f.cascade("namespaces/shop", "secrets/", "configmaps/")
+	const lease = "/registry/leases/kube-system/kube-controller-manager"
+	f.put(lease, "")
+	stop := harness.NewShell(t, f.shell.Env...).Start(t, "while castctl put "+lease+" v && castctl del /registry/configmaps/shop/part; do sleep 0.2; done")
+	result := f.shell.Try(t, undeleteShop)
+	stop()
+	harness.Equal(t, "exit code", result.Code, 1)
+	matches(t, result.Stdout, "its Lease is being renewed.*deleted again by Kubernetes: 1")
+	output := f.run("%s", regexp.MustCompile("run: (.*)").FindStringSubmatch(result.Stderr)[1])
+	harness.Equal(t, "a warning in "+output, strings.Contains(output, "Warning"), false)
+	f.delete(lease)
+	f.hasObjects("owner shop part")
+}
+
+func TestSnapshotOfAnotherKubernetesIsRefused(t *testing.T) {
+	f := single(t, "castd")
+	f.create("namespaces/kube-system", "namespaces/shop")
+	f.run("castctl snapshot save past.db")
+	f.run("castctl compaction %d", f.cascade("namespaces/shop", "secrets/"))
+	matches(t, f.run("castctl undelete --kubernetes ns/shop --snapshot past.db"), "to recreate: 1")
+	f.delete("/registry/")
+	f.put("/registry/namespaces/kube-system", object("other", ""))
+	f.fails(undeleteShop+"--snapshot past.db", "kube-system has another UID")
+}
