@@ -48,8 +48,10 @@ var accidents = []accident{{
 	namespace: "terminating", policy: "Delete",
 	prepare: `kubectl -n $NS run db --image db --overrides '{"spec": {"nodeName": "none", "terminationGracePeriodSeconds": 1800,
   "volumes": [{"name": "v", "persistentVolumeClaim": {"claimName": "data"}}]}}'`,
+	// Older namespace controllers delete the claim without waiting for the Pod.
 	happen: `kubectl delete namespace $NS --wait=false
-kubectl -n $NS wait --for jsonpath={.metadata.deletionTimestamp} pod/db pvc/data --timeout 4m`,
+kubectl -n $NS wait --for jsonpath={.metadata.deletionTimestamp} pod/db --timeout 4m
+kubectl -n $NS delete pvc data --wait=false`,
 	target: "--kubernetes namespace/$NS",
 }, {
 	namespace: "helm", policy: "Retain",

@@ -25,7 +25,7 @@ pub enum Warning {
     )]
     VolumeGone { claim: String, volume: String },
     #[error(
-        "the volume {volume:?} of the claim {claim:?} was deleted, but has kept its data: bring it back with 'undelete --kubernetes persistentvolumes/{}' before you start the controller managers", .volume.escape_debug()
+        "the volume {volume:?} of the claim {claim:?} was deleted, but has kept its data, as under the reclaim policy Retain: bring it back with 'undelete --kubernetes persistentvolumes/{}' before you start the controller managers", .volume.escape_debug()
     )]
     VolumeRetained { claim: String, volume: String },
     #[error(
