@@ -294,16 +294,6 @@ impl<'a> Archive<'a> {
         Ok(found)
     }
 
-    /// The last mark that is not later than `time`.
-    ///
-    /// # Errors
-    /// When the archive does not cover that time.
-    pub async fn mark_at(&self, time: Timestamp) -> Result<Point, Error> {
-        let target = Target::Time(time);
-        let marks = self.candidates(target).await?.into_iter().map(|(_, mark)| mark);
-        marks.max().ok_or_else(|| self.not_covered(target))
-    }
-
     /// Whether `chain` had a higher revision before `other` was at `point`. One cluster cannot do that.
     async fn was_ahead(&self, chain: &Chain, other: &Chain, point: Point) -> Result<bool, Error> {
         let before = Target::Time(point.time.minus(CLOCK_SKEW).min(chain.end.time));

@@ -6,9 +6,6 @@ use std::fmt;
 use crate::name::{Kind, Object};
 use crate::{ChainId, Timestamp};
 
-/// An archiver whose clock goes back begins a new chain within seconds, and misses at most this many revisions.
-const CLOCK_BREAK_REVISIONS_MAX: i64 = 1000;
-
 /// A revision, and a time of the archiver's clock.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Point {
@@ -68,14 +65,12 @@ impl Chain {
     /// Whether `next` goes on where this chain ends. The revisions decide, because a wrong clock may have ended
     /// this chain.
     pub(crate) fn is_followed_by(&self, next: &Self, now: Timestamp) -> bool {
-        let missed = next.start.revision - self.end.revision;
-        if missed < 0 || self.start.revision >= next.end.revision {
+        if next.start.revision < self.end.revision || self.start.revision >= next.end.revision {
             return false;
         }
         // An emptied cluster, or one that was restored without a bump, has lower revisions at later times.
         let may_be_restored = self.start.time > next.end.time && self.end.time <= now;
-        let is_adjacent = missed <= CLOCK_BREAK_REVISIONS_MAX && self.end.revision > 1;
-        !may_be_restored || is_adjacent
+        !may_be_restored || next.id.follows_clock_break_of(self.id)
     }
 
     /// Sorts chains from the oldest to the newest.
@@ -217,23 +212,24 @@ mod tests {
         Chain::new((0..20).map(object).collect()).unwrap()
     }
 
-    /// `[first revision, first time, last revision, last time]`
-    fn chain([first, from, last, to]: [i64; 4]) -> Chain {
+    /// `[first revision, first time, last revision, last time, random part of the id]`
+    fn chain([first, from, last, to, id]: [i64; 5]) -> Chain {
         let from = Point { revision: first, time: Timestamp(from) };
         let to = Point { revision: last, time: Timestamp(to) };
-        let name = Name { chain: ChainId::default(), from, to, writer: 0, kind: Kind::Segment };
+        let chain = ChainId { cluster: 0, random: id as u32 };
+        let name = Name { chain, from, to, writer: 0, kind: Kind::Segment };
         Chain::new(vec![Object { name, size_bytes: 1 }]).unwrap()
     }
 
     #[test]
     fn revisions_order_consecutive_chains_and_times_order_restored_ones() {
         for (why, older, newer) in [
-            ("the clock was ahead for a moment", [2, 100, 50, 9000], [50, 201, 50, 300]),
-            ("the clock was ahead from the start", [2, 8000, 50, 9000], [5000, 201, 6000, 300]),
-            ("the clock stays behind", [2, 400, 50, 500], [60, 10, 90, 20]),
-            ("the cluster was emptied", [2, 100, 50, 200], [1, 300, 1, 400]),
-            ("an old backup was restored", [9000, 100, 9500, 200], [50, 300, 60, 400]),
-            ("a recent backup was restored", [2, 100, 50, 200], [30, 300, 40, 400]),
+            ("the clock was ahead for a moment", [2, 100, 50, 9000, 1], [50, 201, 50, 300, 2]),
+            ("the clock was ahead at the start", [2, 8000, 50, 9000, 1], [500, 201, 600, 300, 2]),
+            ("the clock stays behind", [2, 400, 50, 500, 1], [60, 10, 90, 20, 0x1_0002]),
+            ("the cluster was emptied", [2, 100, 50, 200, 1], [1, 300, 1, 400, 2]),
+            ("an old backup was restored", [24, 100, 25, 200, 1], [4, 300, 6, 400, 2]),
+            ("a recent backup was restored", [2, 100, 50, 200, 1], [30, 300, 40, 400, 2]),
         ] {
             for given in [[older, newer], [newer, older]] {
                 let sorted = Chain::sorted(given.map(chain).into(), Timestamp(1000));

@@ -83,7 +83,7 @@ pub enum Error {
     #[error("stopped before the archive was up to date")]
     Unsaved,
     #[error(
-        "the file belongs to another cluster of Kubernetes: its namespace kube-system has another UID"
+        "the saved keys belong to another cluster of Kubernetes: their namespace kube-system has another UID"
     )]
     OtherKubernetes,
     #[error("{0} is damaged: its checksum is wrong")]

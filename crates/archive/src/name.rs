@@ -13,6 +13,16 @@ pub struct ChainId {
 }
 
 impl ChainId {
+    /// The id for a chain that goes on where this chain has ended because of the clock. Its first 16 random bits
+    /// repeat the last 16 of this id, since the times cannot show which chain is newer.
+    pub(crate) fn after_clock_break(self) -> Self {
+        Self { random: self.random << 16 | u32::from(rand::random::<u16>()), ..self }
+    }
+
+    pub(crate) fn follows_clock_break_of(self, earlier: Self) -> bool {
+        self.random >> 16 == earlier.random & 0xffff
+    }
+
     pub(crate) fn parse(text: &str) -> Option<Self> {
         let (cluster, random) = text.split_once('-')?;
         let id = Self {

@@ -68,7 +68,7 @@ pub enum Outcome {
     Omitted(Omission),
     /// A client has written the key since the snapshot file was saved.
     WrittenSince,
-    /// The object of Kubernetes was written, and then deleted again.
+    /// Kubernetes has deleted the object while the plan was applied, or just afterwards.
     Undone,
     /// The key is as in the target.
     Done,
@@ -181,10 +181,12 @@ impl<'a> Plan<'a> {
         Ok(Self { steps, registry: Registry::default(), target, cluster })
     }
 
-    /// Leaves the keys alone that were written after the target's revision.
-    pub fn spare_later_writes(&mut self) {
+    /// Leaves the keys alone that were written after the target's revision. If the cluster is `now` at a lower
+    /// revision, it has another history, and any key may have been written later.
+    pub fn spare_later_writes(&mut self, now: i64) {
+        let last_safe = if now < self.target.revision { 0 } else { self.target.revision };
         for step in self.steps.iter_mut().filter(|step| step.is_planned()) {
-            if step.guard > self.target.revision {
+            if step.guard > last_safe {
                 step.outcome = Outcome::WrittenSince;
             }
         }

@@ -154,9 +154,9 @@ impl Balancer {
         self.cursor.position()
     }
 
-    /// Succeeds once a server answers at any endpoint.
-    pub(crate) async fn reach_any(&self) -> Result<(), ConnectError> {
-        self.reach(self.cursor.position()).await.map(drop)
+    /// The current endpoint, or the next one at which a server answers.
+    pub(crate) async fn reach_any(&self) -> Result<&Link, ConnectError> {
+        Ok(&self.links[self.reach(self.cursor.position()).await?])
     }
 
     /// The first position from `first` on whose endpoint can be reached. Leaves the endpoints before it.

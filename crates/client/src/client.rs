@@ -121,21 +121,20 @@ impl Client {
         self.balancer().roaming_channel()
     }
 
-    /// As [`channel`](Self::channel), but bound to one endpoint. Of several endpoints, it chooses one
-    /// whose member has just answered with a leader, if there is one.
+    /// As [`channel`](Self::channel), but bound to the endpoint that calls use. Ask again for each request: the
+    /// client checks that endpoint's member in the background, and moves on if it has failed or has no leader.
     ///
     /// # Errors
-    /// That of the login, or when no member answers.
-    pub async fn healthy_channel(&self) -> Result<Channel, Status> {
+    /// When none of several endpoints can be reached.
+    pub async fn member_channel(&self) -> Result<Channel, Status> {
         let balancer = self.balancer();
         if balancer.endpoint_count() == 1 {
             return Ok(balancer.current_link().channel.clone());
         }
-        let probe = |route: Route| async move {
-            let channel = route.link.channel.clone();
-            route.probe().await.map(|()| channel)
-        };
-        self.on_healthy_member(CallKind::Sticky, probe).await
+        let channel = balancer.reach_any().await?.channel.clone();
+        let client = self.clone();
+        tokio::spawn(async move { client.on_healthy_member(CallKind::Sticky, Route::probe).await });
+        Ok(channel)
     }
 
     /// A request with the user's token, for the generated clients. Logs in first if there is none yet.
@@ -150,7 +149,7 @@ impl Client {
     ///
     /// It repeats a read once after a lost connection. It never repeats a write that may have been applied,
     /// except a `MemberPromote` that timed out without a leader. A `Lock` or a `Campaign` goes on at another
-    /// member when its own member loses the leader.
+    /// member when its own member loses the leader, and may lose its place in the queue then.
     ///
     /// ```no_run
     /// # async fn example(client: castd_client::Client) -> castd_client::Result<()> {

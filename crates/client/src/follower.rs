@@ -132,12 +132,15 @@ impl Follower {
     }
 
     /// Whether the cluster's past agrees with what the application has received.
-    async fn has_same_history(&self) -> Result<bool> {
+    async fn has_same_history(&mut self) -> Result<bool> {
         let keys = self.client.get(&self.request.key).range_end(&self.request.range_end);
         let count = keys.count_only();
         let Some(header) = self.received.header else {
-            // There is nothing to compare, but the read checks the permission.
-            return count.await.map(|_| true);
+            // There is nothing to compare yet. A stream may also begin at a future revision.
+            let revision = self.request.start_revision - 1;
+            let header = count.await?.header.filter(|now| now.revision >= revision);
+            self.received.header = header.map(|now| ResponseHeader { revision, ..now });
+            return Ok(true);
         };
         let counted = match count.revision(header.revision).await {
             Err(Error::FutureRevision) => return Ok(false),

@@ -21,6 +21,8 @@ const PAGE_KEYS_MAX: usize = 2000;
 const PAGE_BYTES: usize = 8 << 20;
 /// On a slow link, a page may take the client's timeout divided by this number.
 const PAGE_TIME_DIVISOR: u32 = 4;
+/// The time for a page up to this size is mostly latency, so a smaller page would not be faster.
+const SMALL_PAGE_BYTES: usize = 64 << 10;
 
 impl Client {
     /// Reads all keys that begin with `prefix`, in ascending order.
@@ -73,7 +75,7 @@ struct Page {
     read_time: Duration,
 }
 
-/// After a timeout it tries once more with few keys, because the values may have become much larger.
+/// After a timeout it tries again with few keys, and then with one key: the values may be too large for the link.
 async fn read_page(client: Client, mut request: RangeRequest) -> Result<Page> {
     loop {
         let started = Instant::now();
@@ -81,6 +83,7 @@ async fn read_page(client: Client, mut request: RangeRequest) -> Result<Page> {
             Err(Error::ClientTimeout) if request.limit > PAGE_KEYS_FIRST as i64 => {
                 request.limit = PAGE_KEYS_FIRST as i64;
             }
+            Err(Error::ClientTimeout) if request.limit > 1 => request.limit = 1,
             result => return Ok(Page { response: result?, read_time: started.elapsed() }),
         }
     }
@@ -164,9 +167,13 @@ impl List {
     }
 
     fn next_page_keys(&self, page: &Page) -> usize {
-        let by_size = PAGE_BYTES as f64 / page.response.encoded_len() as f64;
-        let by_time = (self.client.timeout / PAGE_TIME_DIVISOR).div_duration_f64(page.read_time);
-        let keys = page.response.kvs.len() as f64 * by_size.min(by_time).min(2.0);
+        let size_bytes = page.response.encoded_len();
+        let mut growth = (PAGE_BYTES as f64 / size_bytes as f64).min(2.0);
+        if size_bytes > SMALL_PAGE_BYTES {
+            let time_max = self.client.timeout / PAGE_TIME_DIVISOR;
+            growth = growth.min(time_max.div_duration_f64(page.read_time));
+        }
+        let keys = (page.response.kvs.len() as f64 * growth).round();
         (keys as usize).clamp(1, self.page_keys_max)
     }
 }

@@ -1,8 +1,10 @@
 //! Locks.
 
 use bytes::Bytes;
+use tokio::time::Instant;
 
 use crate::claim::{Claim, prefix_of};
+use crate::retry::{after, by_deadline};
 use crate::{Compare, Result, Session};
 
 impl Session {
@@ -27,9 +29,10 @@ impl Session {
     /// of this session whose release is not confirmed yet.
     ///
     /// # Errors
-    /// As [`lock`](Self::lock).
+    /// As [`lock`](Self::lock), or [`ClientTimeout`](crate::Error::ClientTimeout).
     pub async fn try_lock(&self, name: impl AsRef<[u8]>) -> Result<Option<LockGuard>> {
-        Ok(Claim::try_win(self, prefix_of(name)).await?.map(LockGuard))
+        let deadline = after(Instant::now(), self.lease.client.timeout);
+        Ok(by_deadline(deadline, Claim::try_win(self, prefix_of(name))).await?.map(LockGuard))
     }
 }
 

@@ -51,6 +51,12 @@ impl From<&str> for Namespace {
     }
 }
 
+impl From<String> for Namespace {
+    fn from(prefix: String) -> Self {
+        Self::new(prefix)
+    }
+}
+
 impl Namespace {
     /// The keys that begin with `prefix`.
     pub fn new(prefix: impl Into<Bytes>) -> Self {

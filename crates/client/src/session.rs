@@ -1,6 +1,7 @@
 //! A lease that is renewed in the background.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use castd_proto::etcdserverpb::{LeaseGrantRequest, LeaseRevokeRequest};
@@ -13,7 +14,7 @@ use crate::lease::Term;
 use crate::retry::{RETRY_PAUSE, after, by_deadline, repeat_until, whole_seconds};
 use crate::{Client, Error, Put, Result};
 
-/// How long the revocation of a lost or dropped session is repeated during an outage.
+/// How long the revocation of a dropped session is repeated during an outage.
 const REVOKE_TIME_MAX: Duration = Duration::from_mins(10);
 
 impl Client {
@@ -36,6 +37,7 @@ impl Client {
             client: self.clone(),
             id: granted.id,
             valid_until: watch::Sender::new(Some(safe_end(term))),
+            is_revoked: AtomicBool::new(false),
             runtime: Handle::current(),
             slots: Slots::default(),
         });
@@ -58,7 +60,7 @@ impl Client {
 
 /// A lease that lives as long as the program does, for keys, locks and elections. Clones share the lease.
 ///
-/// When the session is lost, or its last clone and guard are dropped, the lease is revoked in the background. Call
+/// When its last clone and its last guard are dropped, the lease is revoked in the background. Call
 /// [`close`](Self::close) before the program ends, or others have to wait until the lease expires.
 ///
 /// ```no_run
@@ -107,7 +109,7 @@ impl Session {
     /// Revokes the lease. That deletes its keys, and ends its locks and leaderships, also for all clones.
     ///
     /// # Errors
-    /// That of the server or the connection. The lease then expires.
+    /// That of the server or the connection. The revocation is then repeated as after a drop.
     pub async fn close(self) -> Result<()> {
         self.lease.revoke().await
     }
@@ -120,6 +122,8 @@ pub(crate) struct Lease {
     pub(crate) id: i64,
     /// The lease cannot expire before this time. `None` once it is closed or known to be gone.
     valid_until: watch::Sender<Option<Instant>>,
+    /// The server has confirmed the revocation.
+    is_revoked: AtomicBool,
     /// For releases, because a guard may be dropped outside the runtime.
     pub(crate) runtime: Handle,
     pub(crate) slots: Slots,
@@ -161,27 +165,25 @@ impl Lease {
     async fn revoke(&self) -> Result<()> {
         self.end();
         match self.client.send_repeatable(LeaseRevokeRequest { id: self.id }).await {
-            Ok(_) | Err(Error::LeaseNotFound) => Ok(()),
-            Err(error) => Err(error),
+            Ok(_) | Err(Error::LeaseNotFound) => self.is_revoked.store(true, Ordering::Relaxed),
+            Err(error) => return Err(error),
         }
+        Ok(())
     }
 
-    async fn maintain(self: Arc<Self>, term: Term, all_dropped: oneshot::Receiver<()>) {
+    async fn maintain(self: Arc<Self>, term: Term, mut all_dropped: oneshot::Receiver<()>) {
         tokio::select! {
             biased;
-            () = self.lost() => {
-                if self.valid_until.borrow().is_none() {
-                    return;
-                }
-                // The application has this long to stop its work. A restart or an election may then have given
-                // the lease a whole new TTL, during which its keys would block others.
-                sleep(margin(term)).await;
-            }
-            _ = all_dropped => {}
+            // While the application has a guard, it may still be working, and the lease protects that work.
+            () = self.lost() => all_dropped.await.unwrap_or_default(),
+            _ = &mut all_dropped => {}
             () = self.renew(term) => return self.end(),
         }
-        // After an error the lease expires.
-        let _ = repeat_until(Instant::now() + REVOKE_TIME_MAX, || self.revoke()).await;
+        // Also a lost lease: a restart or an election gives it a new TTL, during which its keys block others.
+        if !self.is_revoked.load(Ordering::Relaxed) {
+            // After an error the lease expires.
+            let _ = repeat_until(Instant::now() + REVOKE_TIME_MAX, || self.revoke()).await;
+        }
     }
 
     /// Renews the lease until the server no longer has it.
@@ -206,13 +208,10 @@ impl Lease {
     }
 }
 
-/// Allows for clocks with different rates, and for a proxy that answers with an earlier renewal.
-fn margin(term: Term) -> Duration {
-    term.ttl / 10
-}
-
+/// A tenth of the TTL before the end of a term. That allows for clocks with different rates, and for a proxy
+/// that answers with an earlier renewal.
 fn safe_end(term: Term) -> Instant {
-    after(term.start, term.ttl - margin(term))
+    after(term.start, term.ttl - term.ttl / 10)
 }
 
 fn is_over(valid_until: Option<Instant>) -> bool {

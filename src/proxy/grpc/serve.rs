@@ -299,10 +299,9 @@ impl Proxy {
         .await
     }
 
-    /// Forwards a request and its response as they are. The request cannot be repeated, so its member is
-    /// checked first.
+    /// Forwards a request and its response as they are.
     pub(super) async fn forward(&self, caller: &Caller, request: Request<Body>) -> Response<Body> {
-        let mut channel = match caller.client(&self.client).healthy_channel().await {
+        let mut channel = match caller.client(&self.client).member_channel().await {
             Ok(channel) => channel,
             Err(status) => return Status::unavailable(status.message()).into_http(),
         };

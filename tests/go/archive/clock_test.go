@@ -43,6 +43,7 @@ func TestJumpOfTheClockExpiresNothing(t *testing.T) {
 			}
 			harness.Equal(t, "the first revision", f.restore(fmt.Sprint("--at ", first)).Revision, first)
 			harness.Equal(t, "a time before the jump", f.restore("--at "+before).Revision <= first+1, true)
+			harness.Equal(t, "deletions", shell.Try(t, "grep 'deleted expired' server.log").Stdout, "")
 			last := f.put("k", "last")
 			f.shell.WaitFor(t, fmt.Sprintf(restore+"| grep 'Saved revision %d '", last))
 		})

@@ -66,7 +66,7 @@ func TestGeneratedAccidentsFollowTheRule(t *testing.T) {
 
 func TestTerminatingNamespaceIsSavedBeforeItsContents(t *testing.T) {
 	f := single(t, "castd")
-	f.create("namespaces/shop", "persistentvolumeclaims/shop/data", "pods/shop/db", "rolebindings/shop/admin")
+	f.create("namespaces/shop", "persistentvolumeclaims/shop/data", "pods/shop/db", "rolebindings/shop/admin", "secrets/shop/kept")
 	f.put("/registry/jobs/shop/migrate", object("migrate", ""))
 	f.put("/registry/jobs/shop/old", `{"metadata": {"uid": "old"}, "status": {"conditions": [{"type": "Complete", "status": "True"}]}}`)
 	f.put("/registry/persistentvolumes/disk", `{"spec": {"persistentVolumeReclaimPolicy": "Delete"}, "status": {"phase": "Released"}}`)
@@ -78,10 +78,27 @@ func TestTerminatingNamespaceIsSavedBeforeItsContents(t *testing.T) {
 	output := f.run(undeleteShop)
 	matches(t, output, `to be saved: 2.*rolebindings: 1\s+"shop/admin".*being stopped: 1.*volume "disk" is released.*Job "shop/migrate" had not`)
 	harness.Equal(t, "a finished Job is named", strings.Contains(output, "shop/old"), false)
-	f.hasObjects("disk db shop data admin migrate old")
+	f.hasObjects("kept disk db shop data admin migrate old")
 
-	f.delete("/registry/rolebindings/")
-	matches(t, f.run(undeleteShop), `deleted again: 1.*deleted later too:\s+--at \d+ is before the deletion of "rolebindings/admin"`)
+	// One object was recreated, one was saved, and one was never touched.
+	for _, prefix := range []string{"rolebindings/", "persistentvolumeclaims/", "secrets/"} {
+		f.delete("/registry/" + prefix)
+	}
+	matches(t, f.run(undeleteShop), `deleted again: 3.*deleted later too:\s+--at \d+ is before the deletion of "rolebindings/admin"`)
+}
+
+func TestPlanNamesWhatItsMomentMisses(t *testing.T) {
+	f := single(t, "castd")
+	f.create("namespaces/first", "namespaces/shop")
+	f.cascade("namespaces/first", "pods/")
+	own := f.create("persistentvolumeclaims/shop/young")
+	f.terminate("namespaces/shop")
+	f.terminate("persistentvolumeclaims/shop/young")
+	f.fails("castctl undelete --kubernetes ns/first --kubernetes ns/shop", fmt.Sprintf(`only to revision %d.*shop/young" is younger`, own))
+
+	f.put("/registry/persistentvolumeclaims/other/sealed", "k8s:enc:aescbc:v1:one:perhaps marked")
+	f.delete("/registry/persistentvolumeclaims/other/")
+	f.fails("castctl undelete --kubernetes pvc/sealed -n other", "the start of its deletion is unknown")
 }
 
 func TestBurstsOfALivingNamespaceBeginBeforeHelmsMark(t *testing.T) {
@@ -103,11 +120,11 @@ func TestBurstsOfALivingNamespaceBeginBeforeHelmsMark(t *testing.T) {
 			at := time.Now().Format(time.RFC3339Nano)
 			f.put(release, value("uninstalling"))
 			f.delete("/registry/jobs/")
-			f.create("jobs/shop/hook")
-			f.delete("/registry/jobs/")
+			f.create("serviceaccounts/shop/hook")
+			f.delete("/registry/serviceaccounts/")
 			f.delete("/registry/configmaps/")
 			f.delete(release)
-			f.fails(undeleteShop, fmt.Sprintf(`--at %d is [^\n]*intended"\s+--at %d is [^\n]*web.v1", "jobs/hook", "configmaps/web"\s*$`, first, second))
+			f.fails(undeleteShop, fmt.Sprintf(`--at %d is [^\n]*intended"\s+--at %d is [^\n]*web.v1", "jobs/hook", "serviceaccounts/hook", "configmaps/web"\s*$`, first, second))
 			f.shell.WaitFor(t, fmt.Sprintf("castctl undelete --kubernetes ns/shop --archive $URL --at %s | grep 'as of revision %d:'", at, second))
 		})
 	}
@@ -163,6 +180,8 @@ func TestNoCommandWritesAValueThatTheAPIServerCannotRead(t *testing.T) {
 		{"example.com/widgets", versioned("v1"), versioned("v2"), `"v1", which the definition`},
 		{"ingress", versioned("v1beta1"), versioned("v1"), `version "v1beta1", so`},
 		{"roles", "damaged", object("b", ""), "no object"},
+		{"cronjobs", "damaged", "", "no object"},
+		{"resourceclaims", versioned("v1alpha2"), "", `version "v1alpha2", so`},
 		{"secrets", kms("2"), kms("2") + "\x1a\x01y", ""},
 		{"example.com/widgets", versioned("v2"), versioned("v2"), ""},
 		{"ingress", versioned("v1"), versioned("v1beta1"), ""},
@@ -170,7 +189,9 @@ func TestNoCommandWritesAValueThatTheAPIServerCannotRead(t *testing.T) {
 		key := "/registry/" + c.resource + "/shop/a"
 		moment := f.put(key, c.old)
 		f.delete(key)
-		f.put("/registry/"+c.resource+"/other/live", c.live)
+		if c.live != "" {
+			f.put("/registry/"+c.resource+"/other/live", c.live)
+		}
 		for _, command := range []string{"undelete --kubernetes ns/shop", "rollback " + key} {
 			command = fmt.Sprintf("castctl %s --at %d", command, moment)
 			if c.reason == "" {
@@ -200,6 +221,17 @@ func TestObjectsThatACollectorDeletesAgainFailTheCommand(t *testing.T) {
 	f.hasObjects("owner shop part")
 }
 
+func TestContentsThatARunningControllerDeletesFailTheCommand(t *testing.T) {
+	f := single(t, "castd")
+	f.create("namespaces/shop", "secrets/shop/a", "clusterroles/chart")
+	f.terminate("namespaces/shop")
+	f.delete("/registry/clusterroles/")
+	// The namespace controller has not seen yet that the namespace is alive again.
+	controller := "until castctl get /registry/namespaces/shop | grep -q ownerReferences; do sleep 0.1; done; castctl del /registry/secrets/shop/a"
+	harness.NewShell(t, f.shell.Env...).Start(t, controller)
+	f.fails(undeleteShop, `outside the namespace are gone too: "clusterroles/chart".*saved: 1.*deleted again by Kubernetes: 1\s+secrets`)
+}
+
 func TestSnapshotOfAnotherKubernetesIsRefused(t *testing.T) {
 	f := single(t, "castd")
 	f.create("namespaces/kube-system", "namespaces/shop")
@@ -209,4 +241,5 @@ func TestSnapshotOfAnotherKubernetesIsRefused(t *testing.T) {
 	f.delete("/registry/")
 	f.put("/registry/namespaces/kube-system", object("other", ""))
 	f.fails(undeleteShop+"--snapshot past.db", "kube-system has another UID")
+	f.fails("castctl rollback /registry/namespaces/shop --snapshot past.db --apply", "kube-system has another UID")
 }

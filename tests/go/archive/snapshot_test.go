@@ -35,6 +35,15 @@ func TestDiffTellsDamageFromLaterWrites(t *testing.T) {
 	})
 }
 
+func TestSnapshotOfAnAbandonedHistoryOverwritesNoPrefix(t *testing.T) {
+	f := single(t, "castd")
+	other := newFixture(t, harness.StartCluster(t, 1, harness.FastFlags...))
+	other.run("for value in 1 2 3 4; do castctl put k $value; done; castctl snapshot save %s", f.path("ahead.db"))
+	f.run("castctl put k current; castctl put order paid")
+	matches(t, f.run("castctl rollback '' --prefix --snapshot ahead.db --overwrite --delete --apply"), "left alone unless named without --prefix: 2")
+	f.holds("k current order paid")
+}
+
 func TestSnapshotMayBeABaseOrADatabaseAndIsChecked(t *testing.T) {
 	f := single(t, "3.7")
 	f.put("k", "old")

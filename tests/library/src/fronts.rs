@@ -54,6 +54,12 @@ async fn list_adapts_to_a_slow_link(client: &Client) -> Result<()> {
     let slow = builder_of("SLOW").connect().await?.with_timeout(Duration::from_secs(3));
     let pairs: Vec<KeyValue> = slow.list("large/").try_collect().await?;
     assert_eq!(pairs.len(), 1000);
+
+    // The first page is too large already.
+    for number in 0..16 {
+        client.put(format!("huge/{number}"), vec![0; 300_000]).await?;
+    }
+    assert!(slow.list("huge/").next().await.expect("a first key").is_ok());
     Ok(())
 }
 

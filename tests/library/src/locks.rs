@@ -176,8 +176,10 @@ pub async fn outages() -> Result<()> {
     assert_eq!(count(&direct, "held/").await?, 1);
     ask("resume").await;
     wait_for_count(&direct, "held/", 0).await;
-    wait_for_count(&direct, "short/", 0).await;
     assert!(short.is_lost() && !session.is_lost());
+    assert_eq!(count(&direct, "short/").await?, 1);
+    drop(short);
+    wait_for_count(&direct, "short/", 0).await;
     assert!(direct.get("once").await?.is_none_or(|pair| pair.version == 1));
 
     // The key of the stalled attempt arrives after the release.

@@ -91,7 +91,9 @@ impl<'a> Follower<'a> {
             archiver.metrics.count_break();
             tracing::warn!("no chain of the archive can be continued");
         }
-        let recorder = resumed.unwrap_or_else(|| archiver.begin_chain(cluster, now));
+        let is_ahead = |chain: &&Chain| chain.end.time.since(now.time) > CLOCK_STEP_MAX;
+        let clock_break = chains.last().filter(is_ahead).map(|chain| chain.id);
+        let recorder = resumed.unwrap_or_else(|| archiver.begin_chain(cluster, now, clock_break));
         Ok(Self {
             archiver,
             recorder,
@@ -148,7 +150,9 @@ impl<'a> Follower<'a> {
                 tracing::warn!(%chain, revision = self.recorder.revision(), %reason, "the chain ends");
                 tokio::join!(self.queue_segment(), sleep(RETRY_PAUSE));
                 let (cluster, now) = archiver.wait_for_mark(Some(chain.cluster)).await?;
-                (self.recorder, self.is_new) = (archiver.begin_chain(cluster, now), true);
+                let clock_break = (reason == Break::Clock).then_some(chain);
+                self.recorder = archiver.begin_chain(cluster, now, clock_break);
+                self.is_new = true;
                 self.compact_revision = 0;
             }
         }
@@ -212,7 +216,7 @@ impl<'a> Follower<'a> {
             .authenticated(stream::iter([request]).chain(stream::pending().take_until(closed)))
             .await?;
         let limit_bytes = if fragment { usize::MAX } else { RESPONSE_BYTES_MAX };
-        Ok(WatchClient::new(client.healthy_channel().await?)
+        Ok(WatchClient::new(client.member_channel().await?)
             .max_decoding_message_size(limit_bytes)
             .watch(requests)
             .await?
@@ -376,8 +380,11 @@ impl Archiver {
         Ok(None)
     }
 
-    fn begin_chain(&self, cluster: u64, now: Point) -> Recorder {
-        let chain = ChainId { cluster, random: rand::random() };
+    /// `clock_break` is the previous chain, if it has ended because the clock went back.
+    fn begin_chain(&self, cluster: u64, now: Point, clock_break: Option<ChainId>) -> Recorder {
+        let unrelated = ChainId { cluster, random: rand::random() };
+        let chain = clock_break.map_or(unrelated, ChainId::after_clock_break);
+        self.begun.set(Some((chain, Instant::now())));
         tracing::info!(%chain, revision = now.revision, "beginning a chain");
         self.followed.set(chain);
         Recorder::begin(chain, now, self.writer, self.bucket.key.clone())

@@ -17,11 +17,11 @@ mod recorder;
 mod retention;
 
 use std::cell::Cell;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::sync::{mpsc, watch};
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 use tonic::Code;
 
 pub use metrics::Metrics;
@@ -63,6 +63,8 @@ struct Archiver {
     writer: u32,
     /// The chain that the follower continues.
     followed: Cell<ChainId>,
+    /// The last chain that this process has begun, and when.
+    begun: Cell<Option<(ChainId, Instant)>>,
     /// The chain whose new segments have a base.
     restorable: Cell<Option<ChainId>>,
     /// The size of the segments since the last base.
@@ -91,6 +93,7 @@ pub async fn run(
         started_at: Timestamp::now(),
         writer: rand::random(),
         followed: Cell::default(),
+        begun: Cell::new(None),
         restorable: Cell::new(None),
         segment_bytes: Cell::new(0),
     };

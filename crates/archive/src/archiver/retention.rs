@@ -30,6 +30,13 @@ impl Archiver {
 
     /// Deletes only in this chain, and only behind a base that can be read.
     async fn delete_expired(&self, id: ChainId) -> Result<(), Error> {
+        // A clock that was behind for a while has given old times to the objects of a young chain.
+        if let Some((begun, at)) = self.begun.get()
+            && begun == id
+            && at.elapsed() < self.schedule.retention
+        {
+            return Ok(());
+        }
         let Some((kept, expired)) =
             self.bucket.chain(id).await?.and_then(|chain| chain.expired(self.cutoff()))
         else {

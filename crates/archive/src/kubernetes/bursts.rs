@@ -7,7 +7,7 @@ use std::fmt;
 use castd_proto::mvccpb::KeyValue;
 
 use super::object::Meta;
-use super::registry::{JOBS, PODS, SECRETS};
+use super::registry::{PODS, SECRETS};
 use super::warnings::name_list;
 use super::{Registry, Subject};
 
@@ -87,7 +87,7 @@ impl DeletionLog {
         {
             self.controlled.insert(change.key[..].into());
         }
-        let is_release = path.resource == SECRETS && path.name.starts_with(HELM_RELEASE);
+        let is_release = is_release(registry, &change.key);
         let event = match meta {
             _ if SHORT_LIVED.contains(&path.resource) => return,
             // A Pod counts when it is marked, because a tombstone does not show its controller.
@@ -112,10 +112,14 @@ impl DeletionLog {
         let uninstalls = self.hidden_uninstalls(registry);
         let mut bursts: Vec<Burst> = Vec::new();
         let mut created: HashMap<&[u8], i64> = HashMap::new();
+        let mut is_uninstalling = false;
         let mut named: HashSet<&[u8]> = HashSet::new();
         for (&(revision, ref key), &event) in &self.events {
-            // Helm's hooks create and delete Jobs and Pods in the middle of a burst.
-            if event == Event::Created && ![JOBS, PODS].contains(&registry.path(key).resource) {
+            if is_release(registry, key) {
+                is_uninstalling = event == Event::Marked || uninstalls.contains(&revision);
+            }
+            // Helm's hooks create and delete objects in the middle of a burst.
+            if event == Event::Created && !is_uninstalling {
                 created.insert(key, revision);
             }
             let is_deletion =
@@ -163,6 +167,11 @@ impl DeletionLog {
         }
         uninstalls
     }
+}
+
+fn is_release(registry: &Registry, key: &[u8]) -> bool {
+    let path = registry.path(key);
+    path.resource == SECRETS && path.name.starts_with(HELM_RELEASE)
 }
 
 fn is_uninstalling(release: &Meta) -> bool {

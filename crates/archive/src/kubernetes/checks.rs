@@ -6,9 +6,11 @@ use std::time::Duration;
 use castd_proto::mvccpb::KeyValue;
 use tokio::time::sleep;
 
-use super::object::{Claim, Job, Meta, Service, ServiceSpec, Volume, decode, is_terminating};
+use super::object::{
+    Claim, Job, Meta, Service, ServiceSpec, Volume, decode, is_same_object, is_terminating,
+};
 use super::readability::Readable;
-use super::registry::{CLAIMS, JOBS, PODS, SERVICES, VOLUMES};
+use super::registry::{CLAIMS, JOBS, NAMESPACES, PODS, SERVICES, VOLUMES};
 use super::{Omission, Registry, Warning};
 use crate::{Action, Error, KeyRange, Observer, Outcome, Plan, State, Step};
 
@@ -17,7 +19,32 @@ const LEASE_RENEWAL_MAX: Duration = Duration::from_secs(3);
 /// How long a running garbage collector may take to delete a restored object.
 const COLLECTOR_DELAY_MAX: Duration = Duration::from_secs(15);
 
-impl Plan<'_> {
+impl Registry {
+    /// The key of the namespace `kube-system`, whose UID tells one cluster of Kubernetes from another.
+    pub fn identity(&self) -> KeyRange {
+        KeyRange {
+            key: self.cluster_scoped_key(NAMESPACES, "kube-system").into(),
+            is_prefix: false,
+        }
+    }
+
+    /// Compares the [identity](Self::identity), if both states have it.
+    ///
+    /// # Errors
+    /// [`Error::OtherKubernetes`], or that of a temporary file.
+    pub fn check_same_cluster(&self, saved: &State, current: &State) -> Result<(), Error> {
+        let key = self.identity().key;
+        let Some((old, live)) = saved.get(&key)?.zip(current.get(&key)?) else { return Ok(()) };
+        let is_hidden = Meta::of(&old.value).is_none() || Meta::of(&live.value).is_none();
+        let is_same_key = old.create_revision == live.create_revision;
+        if is_same_object(&old, &live) || is_hidden && is_same_key {
+            return Ok(());
+        }
+        Err(Error::OtherKubernetes)
+    }
+}
+
+impl<'a> Plan<'a> {
     /// Whether the plan writes an object of Kubernetes.
     pub fn writes_objects(&self) -> bool {
         self.planned_objects().next().is_some()
@@ -101,36 +128,75 @@ impl Plan<'_> {
     /// # Errors
     /// That of the server, or of a temporary file.
     pub async fn confirm_objects(&mut self, observer: &dyn Observer) -> Result<(), Error> {
-        let mut written = Vec::new();
-        let mut is_at_risk = false;
-        for step in &mut self.steps {
-            if matches!(step.outcome, Outcome::Done)
-                && self.registry.contains(step.key)
-                && let Some(pair) = step.read(self.target)?
-            {
-                // The namespace controller may still be emptying a namespace that was terminating.
-                let was_live = step.action == Action::Overwrite;
-                is_at_risk |=
-                    may_have_owner(&pair) || was_live && self.registry.is_namespace(step.key);
-                written.push(step);
+        let mut may_be_collected = false;
+        // The namespace controller may still be emptying these namespaces, which were terminating.
+        let mut saved_namespaces: BTreeSet<&[u8]> = BTreeSet::new();
+        for step in self.steps.iter().filter(|step| self.is_written_object(step)) {
+            may_be_collected |= may_have_owner(&self.value_of(step)?);
+            if step.action == Action::Overwrite && self.registry.is_namespace(step.key) {
+                saved_namespaces.insert(step.key);
             }
         }
-        if !is_at_risk {
+        if !may_be_collected && saved_namespaces.is_empty() {
             return Ok(());
         }
-        let range = shared_prefix(written.iter().map(|step| step.key));
+        let untouched = self.untouched_contents(&saved_namespaces);
+        let written = self.steps.iter().filter(|step| self.is_written_object(step));
+        let mut watched: BTreeSet<&[u8]> = written.map(|step| step.key).collect();
+        watched.extend(untouched.iter().map(|step| step.key));
+        let range = shared_prefix(watched.iter().copied());
         let written_at = self.cluster.header(&range).await?.revision;
         observer.note(&format!("checking for {COLLECTOR_DELAY_MAX:?} that the objects stay"));
         sleep(COLLECTOR_DELAY_MAX).await;
+
         let now = self.cluster.current_state(&range, observer).await?;
-        for step in written {
-            let live = now.get(step.key)?;
-            let is_replaced = |live: &KeyValue| live.create_revision > written_at;
-            if live.is_none_or(|live| is_replaced(&live) || is_terminating(&live)) {
+        let is_gone = |key: &[u8]| -> Result<bool, Error> {
+            let is_doomed =
+                |live: KeyValue| live.create_revision > written_at || is_terminating(&live);
+            Ok(now.get(key)?.is_none_or(is_doomed))
+        };
+        for step in self.steps.iter_mut().filter(|step| watched.contains(step.key)) {
+            if is_gone(step.key)? {
                 step.outcome = Outcome::Undone;
             }
         }
+        for step in untouched {
+            if is_gone(step.key)? {
+                self.steps.push(step);
+            }
+        }
+        self.steps.sort_by_key(|step| step.key);
         Ok(())
+    }
+
+    fn is_written_object(&self, step: &Step<'_>) -> bool {
+        let is_put = matches!(step.outcome, Outcome::Done) && step.action != Action::Delete;
+        is_put && self.registry.contains(step.key)
+    }
+
+    /// The lasting objects in these namespaces that needed no step, each as the step that reports its loss.
+    fn untouched_contents(&self, namespaces: &BTreeSet<&[u8]>) -> Vec<Step<'a>> {
+        let mut steps = Vec::new();
+        for (key, slot) in self.target.entries() {
+            if self.registry.namespace_of(key).is_some_and(|it| namespaces.contains(&it[..]))
+                && self.steps.binary_search_by_key(&key, |step| step.key).is_err()
+                && self.registry.path(key).resource != PODS
+                && slot.lease == 0
+            {
+                let action = Action::Recreate;
+                let outcome = Outcome::Undone;
+                steps.push(Step {
+                    key,
+                    action,
+                    outcome,
+                    revision: slot.revision,
+                    time: None,
+                    value: Some(slot),
+                    guard: 0,
+                });
+            }
+        }
+        steps
     }
 }
 

@@ -113,7 +113,8 @@ impl<'a, 'b> History<'a, 'b> {
         Ok(changes)
     }
 
-    /// Calls `visit` with each change from revision `first`. Returns whether no revision is missing.
+    /// Calls `visit` with each change from revision `first`. Returns false if an object of the archive
+    /// cannot be read.
     pub(super) async fn visit(
         &mut self,
         range: &KeyRange,
@@ -126,13 +127,18 @@ impl<'a, 'b> History<'a, 'b> {
         if first >= self.oldest {
             return Ok(true);
         }
+        self.visit_archive(range, Start::Revision(first), visit).await
+    }
+
+    /// Whether the cluster and the archive together have all revisions from `first`.
+    pub(super) fn covers(&self, first: i64) -> bool {
         let mut next = first.max(self.base_end + 1);
         for span in self.archive.iter().flat_map(Archive::chains).flat_map(|chain| chain.spans()) {
             if span.first.revision < next {
                 next = next.max(span.last.revision + 1);
             }
         }
-        Ok(self.visit_archive(range, Start::Revision(first), visit).await? && next >= self.oldest)
+        next >= self.oldest
     }
 
     /// Returns whether all objects could be read.
@@ -142,7 +148,7 @@ impl<'a, 'b> History<'a, 'b> {
         start: Start,
         mut visit: impl FnMut(&KeyValue) -> Result<(), Error>,
     ) -> Result<bool, Error> {
-        let Some(archive) = &mut self.archive else { return Ok(false) };
+        let Some(archive) = &mut self.archive else { return Ok(true) };
         let mut visit_compacted = |change: Change<'_>| {
             if change.pair.mod_revision <= self.oldest {
                 visit(change.pair).map_err(std::io::Error::other)?;

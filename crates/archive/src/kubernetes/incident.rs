@@ -8,6 +8,7 @@ use castd_proto::mvccpb::KeyValue;
 use super::bursts::DeletionLog;
 use super::history::{Changes, History, LOOK_BACK_REVISIONS};
 use super::object::{Meta, is_same_object, is_terminating};
+use super::registry::SECRETS;
 use super::{Bursts, Registry, Subject, Warning};
 use crate::{Archive, Cluster, Error, Observer, State};
 
@@ -27,7 +28,7 @@ pub enum Refusal {
     )]
     TerminatingCopy,
     #[error(
-        "exists, and the recent history has no deletion in it: name a moment in --at, or add --archive or --snapshot"
+        "exists, and the recent history has no deletion in it: check the name, or choose a moment with --at or --snapshot"
     )]
     NotDeleted,
     #[error(
@@ -35,21 +36,21 @@ pub enum Refusal {
     )]
     Exists(Bursts),
     #[error(
-        "has no deletion in the cluster's history, which begins at revision {0}: check the name, --namespace and --kubernetes-prefix; older deletions need --archive or --snapshot"
+        "has no deletion in the cluster's history, which begins at revision {oldest}: check the name, --namespace and --kubernetes-prefix, which give the key {key:?}; older deletions need --archive or --snapshot"
     )]
-    NotInCluster(i64),
+    NotInCluster { key: String, oldest: i64 },
     #[error(
-        "has no deletion in the cluster or the archive: check the name, --namespace and --kubernetes-prefix; for a deletion in a gap of the archive, use --at"
+        "has no deletion in the cluster or the archive: check the name, --namespace and --kubernetes-prefix, which give the key {key:?}; older deletions need --snapshot, and those in a gap of the archive --at"
     )]
-    NotInArchive,
+    NotInArchive { key: String },
     #[error(
         "is encrypted or unreadable, so the start of its deletion is unknown: list its changes with 'history {0} --keys-only', and name the revision before that start in --at"
     )]
     Unreadable(String),
     #[error(
-        "did not exist at revision {0}, or was already terminating: check the name and --namespace, or choose another moment"
+        "did not exist at revision {revision}, or was already terminating: choose another moment or file, or check the name and --namespace, which give the key {key:?}"
     )]
-    NotAlive(i64),
+    NotAlive { key: String, revision: i64 },
     #[error(
         "has a namespace, a definition or an owner that is gone or terminating, so Kubernetes would delete it again: name that object in another --kubernetes"
     )]
@@ -63,8 +64,8 @@ pub enum Moment {
     BeforeDeletion,
     /// This revision.
     Revision(i64),
-    /// The keys of Kubernetes in a snapshot file.
-    Snapshot(State),
+    /// The keys of Kubernetes in a snapshot file, or at a time of an archive.
+    Saved(State),
 }
 
 /// The subjects of an undelete, at the moment and now.
@@ -76,7 +77,7 @@ pub struct Incident {
     pub current: State,
     pub(super) registry: Registry,
     pub(super) subjects: Vec<Subject>,
-    /// The last revision at which each object of `past` was brought back, with its UID.
+    /// The last revision at which each object of `past` was brought back, or was deleted after the subjects were.
     pub(super) restored_at: HashMap<Box<[u8]>, i64>,
     /// The end of the subjects' last deletion. A missing object that was brought back later was deleted again.
     pub(super) end: i64,
@@ -99,13 +100,23 @@ impl Incident {
         let range = registry.range();
         let current = cluster.current_state(&range, observer).await?;
         let history = History::new(cluster, archive, &range, current.revision, observer).await?;
-        let mut search =
-            Search { history, registry, subjects, current, end: 0, warnings: Vec::new() };
+        let mut search = Search {
+            history,
+            registry,
+            subjects,
+            current,
+            end: 0,
+            own_moments: Vec::new(),
+            warnings: Vec::new(),
+        };
         let is_chosen = !matches!(moment, Moment::BeforeDeletion);
         let past = match moment {
             Moment::BeforeDeletion => search.before_deletion().await?,
             Moment::Revision(revision) => search.history.state(&range, revision).await?,
-            Moment::Snapshot(state) => search.check_same_cluster(state)?,
+            Moment::Saved(state) => {
+                search.registry.check_same_cluster(&state, &search.current)?;
+                state
+            }
         };
         search.finish(past, is_chosen).await
     }
@@ -123,26 +134,18 @@ struct Search<'a, 'b> {
     current: State,
     /// See [`Incident::end`].
     end: i64,
+    /// The revision before each subject's own deletion. Empty if the user has chosen the moment.
+    own_moments: Vec<(Subject, i64)>,
     warnings: Vec<Warning>,
 }
 
 impl Search<'_, '_> {
-    fn check_same_cluster(&self, snapshot: State) -> Result<State, Error> {
-        let key = Subject::Namespace("kube-system".to_owned()).key(&self.registry);
-        if let (Some(old), Some(live)) = (snapshot.get(&key)?, self.current.get(&key)?) {
-            let is_hidden = Meta::of(&old.value).is_none() || Meta::of(&live.value).is_none();
-            let is_same_key = old.create_revision == live.create_revision;
-            if !(is_same_object(&old, &live) || is_hidden && is_same_key) {
-                return Err(Error::OtherKubernetes);
-            }
-        }
-        Ok(snapshot)
-    }
-
     async fn before_deletion(&mut self) -> Result<State, Error> {
         let mut before = i64::MAX;
         for subject in self.subjects.clone() {
-            before = before.min(self.last_deletion(&subject).await?);
+            let own = self.last_deletion(&subject).await?;
+            self.own_moments.push((subject, own));
+            before = before.min(own);
         }
         'earlier: loop {
             let past = self.history.state(&self.registry.range(), before).await?;
@@ -168,8 +171,15 @@ impl Search<'_, '_> {
             (Some(last), None) => last,
             (Some(last), Some(live)) if last.is_incident_of(live) => last,
             (_, Some(_)) => return Err(self.list_bursts(subject).await?),
-            _ if self.history.has_archive() => return Err(refuse(subject, Refusal::NotInArchive)),
-            _ => return Err(refuse(subject, Refusal::NotInCluster(self.history.oldest))),
+            _ if self.history.has_archive() => {
+                return Err(refuse(subject, Refusal::NotInArchive { key: text_of(&key) }));
+            }
+            _ => {
+                return Err(refuse(
+                    subject,
+                    Refusal::NotInCluster { key: text_of(&key), oldest: self.history.oldest },
+                ));
+            }
         };
         for earlier in deletions.iter().filter(|earlier| earlier.is_removed) {
             let subject = subject.to_string();
@@ -205,29 +215,49 @@ impl Search<'_, '_> {
     /// Reads the changes since the moment, and shortly before it unless the user has chosen it.
     async fn finish(mut self, past: State, is_chosen: bool) -> Result<Incident, Error> {
         let mut first = past.revision.saturating_add(1);
-        let mut has_live_subject = false;
+        let mut live_subjects: Vec<KeyValue> = Vec::new();
         for subject in self.subjects.clone() {
             let old = self.check_moment(&subject, &past, is_chosen).await?;
-            has_live_subject |= self.current.slot(&old.key).is_some();
+            live_subjects.extend(self.current.get(&old.key)?);
             if !is_chosen {
                 first = first.min((past.revision - LOOK_BACK_REVISIONS).max(old.create_revision));
             }
+        }
+        // When the command is repeated, nothing that was deleted since the subjects are back belongs to it.
+        let mut back_at = i64::MAX;
+        if !is_chosen && live_subjects.len() == self.subjects.len() {
+            back_at =
+                live_subjects.iter().map(|live| live.create_revision).fold(self.end, i64::max);
         }
         let mut restored_at: HashMap<Box<[u8]>, i64> = HashMap::new();
         let mut log = DeletionLog::default();
         let range = self.registry.range();
         let reading = self.history.visit(&range, first, |change| {
             log.record(&self.registry, &self.subjects, change);
-            if change.version == 1
-                && change.mod_revision > past.revision
-                && past.get(&change.key)?.is_some_and(|old| is_same_object(&old, change))
-            {
-                let last = restored_at.entry(change.key[..].into()).or_default();
-                *last = change.mod_revision.max(*last);
+            let revision = change.mod_revision;
+            if revision <= past.revision {
+                return Ok(());
             }
+            let is_deletion = change.version == 0 || is_terminating(change);
+            if is_deletion && revision > back_at || !is_deletion && is_restore(&past, change)? {
+                let last = restored_at.entry(change.key[..].into()).or_default();
+                *last = revision.max(*last);
+            }
+            self.own_moments.retain(|(subject, own)| {
+                let is_missed =
+                    !is_deletion && revision <= *own && subject.covers(&self.registry, &change.key);
+                if is_missed {
+                    self.warnings.push(Warning::LaterMoment {
+                        subject: subject.to_string(),
+                        revision: *own,
+                    });
+                }
+                !is_missed
+            });
             Ok(())
         });
-        if !reading.await? && has_live_subject {
+        let is_complete = reading.await? && self.history.covers(past.revision.saturating_add(1));
+        if !is_complete && !live_subjects.is_empty() {
             self.warnings.push(Warning::Gap);
         }
         if !is_chosen {
@@ -247,7 +277,10 @@ impl Search<'_, '_> {
         let key = subject.key(&self.registry);
         let live = self.live(subject)?;
         let Some(old) = past.get(&key)?.filter(|old| !is_terminating(old)) else {
-            return Err(refuse(subject, Refusal::NotAlive(past.revision)));
+            return Err(refuse(
+                subject,
+                Refusal::NotAlive { key: text_of(&key), revision: past.revision },
+            ));
         };
         let changes = self.history.changes_of(&key, Some(past.revision)).await?;
         let unknown_end = if live.is_none() { self.history.oldest } else { 0 };
@@ -255,8 +288,10 @@ impl Search<'_, '_> {
         if is_chosen {
             return Ok(old);
         }
-        // Most Secrets have no finalizer, so their last value is a living one.
-        if Meta::of(&old.value).is_none() && !matches!(subject, Subject::Object { .. }) {
+        // These rarely have a finalizer, so their last value is a living one.
+        let is_removed_at_once =
+            [SECRETS, "configmaps"].contains(&self.registry.path(&key).resource);
+        if Meta::of(&old.value).is_none() && !is_removed_at_once {
             return Err(refuse(subject, Refusal::Unreadable(key.escape_ascii().to_string())));
         }
         if let Some(live) = live {
@@ -288,6 +323,16 @@ impl Search<'_, '_> {
             self.warnings.push(Warning::LaterDeletions(later));
         }
     }
+}
+
+/// Whether a put has created an object of `past` again, or has given it its old value.
+fn is_restore(past: &State, put: &KeyValue) -> Result<bool, Error> {
+    let Some(old) = past.get(&put.key)? else { return Ok(false) };
+    Ok(old.value == put.value || put.version == 1 && is_same_object(&old, put))
+}
+
+fn text_of(key: &[u8]) -> String {
+    String::from_utf8_lossy(key).into_owned()
 }
 
 fn refuse(subject: &Subject, refusal: Refusal) -> Error {

@@ -73,31 +73,26 @@ impl<'a> Readable<'a> {
         {
             return Some(Unreadable::UndefinedVersion(version.clone()));
         }
-        let Some(live) = self.encodings.get(&kind) else {
-            // Without live values of the kind, those of other kinds vouch for a key.
-            let is_used = self.encodings.values().any(|others| others.contains(&encoding));
-            return match encoding {
-                Encoding::Encrypted(key) if !is_used => Some(Unreadable::RetiredKey(key)),
-                _ => None,
-            };
-        };
-        let has_plain_values = live.iter().any(|it| matches!(it, Encoding::Plain(_)));
-        let is_all_encrypted = live.iter().all(|it| matches!(it, Encoding::Encrypted(_)));
+        let none = BTreeSet::new();
+        let live = self.encodings.get(&kind).unwrap_or(&none);
+        // Without live values of the kind, those of other kinds vouch for a key.
+        let is_used_elsewhere =
+            live.is_empty() && self.encodings.values().any(|it| it.contains(&encoding));
+        let is_all_encrypted =
+            !live.is_empty() && live.iter().all(|it| matches!(it, Encoding::Encrypted(_)));
+        let is_built_in = !kind.contains('.');
         match encoding {
-            _ if live.contains(&encoding) => None,
+            _ if live.contains(&encoding) || kind.is_empty() => None,
+            Encoding::Encrypted(_) if is_used_elsewhere => None,
             Encoding::Encrypted(key) => Some(Unreadable::RetiredKey(key)),
+            Encoding::Unknown => Some(Unreadable::NoObject),
             _ if is_all_encrypted => Some(Unreadable::NotEncrypted),
-            Encoding::Unknown if has_plain_values => Some(Unreadable::NoObject),
             // Kubernetes removes only the alpha and beta versions of its own kinds.
-            Encoding::Plain(version) if is_prerelease(&version) && !self.is_defined(&kind) => {
+            Encoding::Plain(version) if is_built_in && is_prerelease(&version) => {
                 Some(Unreadable::RemovedVersion(version))
             }
-            _ => None,
+            Encoding::Plain(_) | Encoding::Cbor => None,
         }
-    }
-
-    fn is_defined(&self, kind: &str) -> bool {
-        self.versions.contains_key(kind)
     }
 }
 

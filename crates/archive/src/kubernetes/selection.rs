@@ -76,7 +76,10 @@ impl Incident {
         let objects = self.objects()?;
         let mut warnings: BTreeSet<Warning> = self.warnings.iter().cloned().collect();
         let mut outcomes: BTreeMap<usize, Outcome> = BTreeMap::new();
-        for position in self.select(&objects, &mut warnings) {
+        let selected = self.select(&objects);
+        warnings.extend(self.unknown_owners(&objects, &selected));
+        warnings.extend(self.missing_outside(&objects, &selected));
+        for position in selected {
             let object = &objects[position];
             let fate = self.fate(object)?;
             let outcome = self.outcome(object, fate);
@@ -84,6 +87,7 @@ impl Incident {
             outcomes.extend(outcome.map(|outcome| (position, outcome)));
         }
         self.omit_orphans(&objects, &mut outcomes)?;
+        warnings.extend(self.younger_terminating_objects()?);
         let mut steps: Vec<Step<'a>> = Vec::new();
         for (position, outcome) in outcomes {
             let Object { key, slot, .. } = objects[position];
@@ -105,6 +109,24 @@ impl Incident {
         plan.registry = self.registry.clone();
         warnings.extend(plan.check_objects(&self.current).await?);
         Ok((plan, warnings))
+    }
+
+    /// Names the objects that the deletion of a namespace has marked, and that did not exist at the moment.
+    fn younger_terminating_objects(&self) -> Result<Vec<Warning>, Error> {
+        let mut warnings = Vec::new();
+        for (key, slot) in self.current.entries() {
+            let is_younger =
+                self.past.slot(key).is_none() && self.registry.path(key).resource != PODS;
+            if is_younger
+                && let Some(namespace) =
+                    self.registry.namespace_of(key).filter(|it| self.is_subject(it))
+                && is_terminating(&self.current.read(slot)?)
+                && self.current.get(&namespace)?.is_none_or(|live| is_terminating(&live))
+            {
+                warnings.push(Warning::StaysTerminating(String::from_utf8_lossy(key).into_owned()));
+            }
+        }
+        Ok(warnings)
     }
 
     /// In the order of their keys.
@@ -156,7 +178,7 @@ impl Incident {
     }
 
     /// The positions of the subjects, their contents and, except for a namespace, their dependents.
-    fn select(&self, objects: &[Object<'_>], warnings: &mut BTreeSet<Warning>) -> BTreeSet<usize> {
+    fn select(&self, objects: &[Object<'_>]) -> BTreeSet<usize> {
         let covered = |subject: &Subject| -> Vec<usize> {
             (0..objects.len())
                 .filter(|it| subject.covers(&self.registry, objects[*it].key))
@@ -164,28 +186,60 @@ impl Incident {
         };
         let (namespaces, owners): (Vec<&Subject>, Vec<&Subject>) =
             self.subjects.iter().partition(|subject| matches!(subject, Subject::Namespace(_)));
-        let mut pending: Vec<usize> = owners.iter().copied().flat_map(covered).collect();
+        let mut pending: Vec<usize> = owners.into_iter().flat_map(covered).collect();
         let mut selected: BTreeSet<usize> = pending.iter().copied().collect();
         while let Some(object) = pending.pop().map(|position| &objects[position]) {
             pending.extend(object.dependents.iter().filter(|it| selected.insert(**it)));
         }
         selected.extend(namespaces.into_iter().flat_map(covered));
-        for (position, object) in objects.iter().enumerate() {
-            let is_missing = object.slot.lease == 0 && self.current.slot(object.key).is_none();
-            let namespace = self.registry.path(object.key).namespace;
-            let may_own = |subject: &&Subject| match subject {
-                Subject::Object { namespace: Some(own), .. } => namespace == Some(own),
-                _ => true,
-            };
-            if object.meta.is_none()
-                && is_missing
-                && !selected.contains(&position)
-                && owners.iter().any(may_own)
-            {
-                warnings.insert(self.unknown_owner(object));
+        selected
+    }
+
+    /// The objects that are missing, are not selected, and have no lease.
+    fn other_missing<'a, 'b>(
+        &self,
+        objects: &'a [Object<'b>],
+        selected: &BTreeSet<usize>,
+    ) -> impl Iterator<Item = &'a Object<'b>> {
+        let others = (0..objects.len()).filter(|it| !selected.contains(it)).map(|it| &objects[it]);
+        others.filter(|object| object.slot.lease == 0 && self.current.slot(object.key).is_none())
+    }
+
+    /// Names the missing objects that may be dependents of a subject, but cannot be decoded.
+    fn unknown_owners(&self, objects: &[Object<'_>], selected: &BTreeSet<usize>) -> Vec<Warning> {
+        let may_own = |subject: &Subject, key: &[u8]| match subject {
+            Subject::Namespace(_) => false,
+            Subject::Object { namespace: Some(own), .. } => {
+                self.registry.path(key).namespace == Some(own)
+            }
+            Subject::Object { .. } | Subject::Definition(_) => true,
+        };
+        let hidden = self.other_missing(objects, selected).filter(|object| object.meta.is_none());
+        let candidates =
+            hidden.filter(|object| self.subjects.iter().any(|it| may_own(it, object.key)));
+        candidates.map(|object| self.unknown_owner(object)).collect()
+    }
+
+    /// Names the missing objects of the whole cluster that are often installed together with a namespace.
+    fn missing_outside(
+        &self,
+        objects: &[Object<'_>],
+        selected: &BTreeSet<usize>,
+    ) -> Option<Warning> {
+        let mut names = Vec::new();
+        for object in self.other_missing(objects, selected) {
+            let path = self.registry.path(object.key);
+            let manager =
+                object.meta.as_ref().and_then(|it| it.labels.get("app.kubernetes.io/managed-by"));
+            let is_installed = manager.is_some()
+                || self.registry.is_permission(object.key)
+                || self.registry.is_definition(object.key);
+            if path.namespace.is_none() && is_installed {
+                names.push(format!("{}/{}", self.registry.kind(object.key), path.name));
             }
         }
-        selected
+        let has_namespace = self.subjects.iter().any(|it| matches!(it, Subject::Namespace(_)));
+        (has_namespace && !names.is_empty()).then_some(Warning::Outside(names))
     }
 
     fn unknown_owner(&self, object: &Object<'_>) -> Warning {
@@ -238,10 +292,14 @@ impl Incident {
         let is_namespace = self.registry.is_namespace(object.key);
         let is_definition = self.registry.is_definition(object.key);
         // The contents return into a new namespace or definition.
-        let is_irreplaceable = [CLAIMS, SECRETS].contains(&path.resource)
-            || is_subject && !is_namespace && !is_definition;
+        let is_irreplaceable =
+            path.resource == SECRETS || is_subject && !is_namespace && !is_definition;
         match outcome {
             None if fate == Fate::Hidden => Some(Warning::MayBeTerminating(object.key_text())),
+            Some(Outcome::LeftAlone) if path.resource == CLAIMS => {
+                let namespace = path.namespace.unwrap_or_default().to_owned();
+                Some(Warning::CopyOfClaim { namespace, name: path.name.to_owned() })
+            }
             Some(Outcome::LeftAlone) if is_irreplaceable => Some(Warning::Copy(object.key_text())),
             Some(Outcome::Omitted(_)) if is_subject => Some(Warning::LeftOut(object.key_text())),
             Some(Outcome::Planned) if is_namespace && !is_subject => {

@@ -21,7 +21,7 @@ pub enum Warning {
     )]
     VolumeReleased(String),
     #[error(
-        "the volume {volume:?} of the claim {claim:?} is gone: unless its reclaim policy was Retain, restore its data from a backup"
+        "the volume {volume:?} of the claim {claim:?} is gone: unless its reclaim policy was Retain, delete the claim, create it again, and restore its data from a backup"
     )]
     VolumeGone { claim: String, volume: String },
     #[error(
@@ -68,6 +68,14 @@ pub enum Warning {
         "{subject} was deleted earlier too, so this plan may bring back a copy: --at {revision} chooses the earlier deletion"
     )]
     EarlierDeletion { subject: String, revision: i64 },
+    #[error(
+        "{subject} was deleted later, and has changed since this moment: an undelete of it alone goes back only to revision {revision}"
+    )]
+    LaterMoment { subject: String, revision: i64 },
+    #[error(
+        "{0:?} is younger than this moment, and stays terminating: save it with a later --at, or name it alone in --kubernetes"
+    )]
+    StaysTerminating(String),
     #[error("objects were deleted later too:{0}")]
     LaterDeletions(Bursts),
     #[error(
@@ -78,6 +86,14 @@ pub enum Warning {
         "a copy with another UID stands in the place of {0:?}: if you need the original, delete the copy and repeat the command"
     )]
     Copy(String),
+    #[error(
+        "a copy with another UID stands in the place of the claim {name:?}. Deleting the copy can destroy its own volume, so first give that volume the reclaim policy Retain. For the original, then run 'kubectl -n {} delete pvc {} --wait=false', remove the copy's finalizers, and repeat the command", .namespace.escape_debug(), .name.escape_debug()
+    )]
+    CopyOfClaim { namespace: String, name: String },
+    #[error(
+        "these objects outside the namespace are gone too: {}. Name those that belong to the mistake in further --kubernetes flags", name_list(.0)
+    )]
+    Outside(Vec<String>),
     #[error("{0:?} does not come back, for the reason in the plan")]
     LeftOut(String),
     #[error(
@@ -89,7 +105,14 @@ pub enum Warning {
 impl Warning {
     /// Whether the command has to fail, after it has written the rest of its plan.
     pub fn is_failure(&self) -> bool {
-        matches!(self, Self::Copy(_) | Self::LeftOut(_) | Self::WasTerminating(_))
+        matches!(
+            self,
+            Self::Copy(_)
+                | Self::CopyOfClaim { .. }
+                | Self::LeftOut(_)
+                | Self::StaysTerminating(_)
+                | Self::WasTerminating(_)
+        )
     }
 }
 

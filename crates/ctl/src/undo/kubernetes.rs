@@ -1,12 +1,13 @@
 //! `undelete --kubernetes`: plans to bring back namespaces, definitions and single objects.
 
 use castd_archive::kubernetes::{Incident, Moment, Subject};
-use castd_archive::{Archive, Cluster, KeyRange, Observer, Target};
+use castd_archive::{Archive, Cluster, KeyRange, Target};
 use castd_common::cli::Failure;
 use serde_json::json;
 
 use super::args::{Keys, Undelete};
 use super::plan_text::Layout;
+use super::rollback::state_at_time;
 use super::undelete::wait_for_revision;
 use super::writer::Writer;
 use super::{Console, Global, Servers, connect_to, failure, snapshot, target, time_needs_archive};
@@ -22,8 +23,9 @@ pub(super) async fn run(
     let range = registry.range();
     let servers = &Servers::new(global).await?;
     let cluster = connect_to(global, servers.clone())?;
-    let archive = open_archive(&cluster, &range, &options.keys, console).await?;
-    let moment = moment(options, archive.as_ref(), &range, console).await?;
+    let mut archive = open_archive(&cluster, &range, &options.keys, console).await?;
+    let moment = moment(options, archive.as_mut(), &range, console).await?;
+    let is_chosen = !matches!(moment, Moment::BeforeDeletion);
     let search = Incident::find(&cluster, archive, registry.clone(), subjects, moment, console);
     let mut incident = search.await.map_err(failure)?;
     if options.include_deleted_again {
@@ -46,7 +48,11 @@ pub(super) async fn run(
             command(options, &names)
         ),
         undo_revision: incident.current.revision,
-        idle_reason: "",
+        idle_reason: if is_chosen {
+            ": if the moment is too late, leave out --at, or use an older file"
+        } else {
+            ""
+        },
         warnings,
     };
     writer.run(&mut plan).await
@@ -81,12 +87,12 @@ async fn open_archive<'a>(
 
 async fn moment(
     options: &Undelete,
-    archive: Option<&Archive<'_>>,
+    archive: Option<&mut Archive<'_>>,
     range: &KeyRange,
     console: &Console,
 ) -> Result<Moment, Failure> {
     if let Some(file) = &options.past.snapshot {
-        return Ok(Moment::Snapshot(
+        return Ok(Moment::Saved(
             snapshot::read(file, range, &options.keys.source, console).await?,
         ));
     }
@@ -94,9 +100,8 @@ async fn moment(
         Target::Latest => Ok(Moment::BeforeDeletion),
         Target::Revision(revision) => Ok(Moment::Revision(revision)),
         Target::Time(time) => {
-            let mark = archive.ok_or_else(time_needs_archive)?.mark_at(time).await?;
-            console.note(&format!("the time {time} means {mark}"));
-            Ok(Moment::Revision(mark.revision))
+            let archive = archive.ok_or_else(time_needs_archive)?;
+            state_at_time(archive, range, time, true, console).await.map(Moment::Saved)
         }
     }
 }

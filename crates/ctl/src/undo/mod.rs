@@ -64,6 +64,9 @@ pub(super) async fn run(global: &Global, command: Undo) -> Result<(), Failure> {
 const NO_ARCHIVE_HINT: &str =
     "check the URL. For an undo from the cluster's own history, leave out --archive";
 
+const NOT_COVERED_HINT: &str = "the changes from before the archive began have no times, and only their last \
+    revisions are left: 'history' lists them. Anything older needs --snapshot";
+
 /// Prints results to standard output, and notes and progress to standard error.
 struct Console {
     is_json: bool,
@@ -114,6 +117,7 @@ fn failure(error: Error) -> Failure {
             Failure::new(BROKEN_PIPE, "")
         }
         Error::Empty => Failure::new(1, format!("{error}\nHint: {NO_ARCHIVE_HINT}")),
+        Error::NotCovered { .. } => Failure::new(1, format!("{error}\nHint: {NOT_COVERED_HINT}")),
         error => error.into(),
     }
 }

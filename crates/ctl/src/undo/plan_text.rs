@@ -68,7 +68,7 @@ fn heading(step: &Step<'_>, layout: Layout<'_>) -> &'static str {
         (Outcome::WrittenSince, _) => {
             "written since the snapshot, left alone unless named without --prefix"
         }
-        (Outcome::Undone, _) => "written, and deleted again by Kubernetes",
+        (Outcome::Undone, _) => "deleted again by Kubernetes",
         (Outcome::TimeUnknown, _) => {
             "deleted before the archive began, left alone without --from-rev"
         }
@@ -114,7 +114,7 @@ pub(super) fn steps_text(steps: &[Step<'_>], layout: Layout<'_>, lists_keys: boo
 }
 
 /// Counts the objects of each kind. It names the roles and bindings that come back, because an old moment can revive
-/// a permission that was revoked.
+/// a permission that was revoked. It also names copies and Pods whose loss nothing else would show.
 fn kinds_text(steps: &[&Step<'_>], registry: &Registry) -> String {
     let mut kinds: BTreeMap<String, Row<'_>> = BTreeMap::new();
     for step in steps {
@@ -123,9 +123,14 @@ fn kinds_text(steps: &[&Step<'_>], registry: &Registry) -> String {
     let mut text = String::new();
     for (kind, steps) in kinds {
         text += &format!("\n    {}: {}", kind.escape_debug(), steps.len());
-        for step in
-            steps.iter().filter(|step| step.is_planned() && registry.is_permission(step.key))
-        {
+        let is_named = |step: &&&Step<'_>| match step.outcome {
+            Outcome::Planned => registry.is_permission(step.key),
+            Outcome::LeftAlone | Outcome::Omitted(Omission::TerminatingPod) => {
+                steps.len() <= LISTED_KEYS_MAX
+            }
+            _ => false,
+        };
+        for step in steps.iter().filter(is_named) {
             text += &format!("\n      {:?}", registry.name(step.key));
         }
     }

@@ -3,7 +3,9 @@
 use std::collections::BTreeSet;
 
 use castd_archive::kubernetes::Warning;
-use castd_archive::{Cluster, Error, KeyRange, Observer, Plan, Scope, State, Target};
+use castd_archive::{
+    Archive, Cluster, Error, KeyRange, Observer, Plan, Scope, State, Target, Timestamp,
+};
 use castd_common::cli::Failure;
 use serde_json::json;
 use tonic::Code;
@@ -27,7 +29,16 @@ pub(super) async fn run(
     plan.registry = options.writing.registry();
     let is_snapshot = options.past.snapshot.is_some();
     if is_snapshot && range.is_prefix {
-        plan.spare_later_writes();
+        plan.spare_later_writes(current.revision);
+    }
+    if let Some(file) = &options.past.snapshot
+        && plan.writes_objects()
+        && !options.writing.allow_unreadable
+    {
+        let identity = plan.registry.identity();
+        let saved = snapshot::read(file, &identity, &options.keys.source, console).await?;
+        let live = cluster.current_state(&identity, console).await.map_err(failure)?;
+        plan.registry.check_same_cluster(&saved, &live).map_err(failure)?;
     }
     let warnings = check_objects(&cluster, &mut plan, &current, console).await.map_err(failure)?;
     let repeat_flags =
@@ -42,7 +53,7 @@ pub(super) async fn run(
         repeat: format!("repeat the command{repeat_flags}"),
         repeat_after_collector: format!("repeat the command{repeat_flags}"),
         undo_revision: current.revision,
-        idle_reason: options.keys.prefix_hint(),
+        idle_reason: if plan.steps.is_empty() { options.keys.prefix_hint() } else { "" },
         warnings,
     };
     writer.run(&mut plan).await
@@ -83,34 +94,47 @@ async fn read_past(
         (Target::Revision(revision), None) => {
             cluster.state(range, revision, console).await.map_err(failure)
         }
-        (target, Some(mut archive)) => {
+        (Target::Revision(revision), Some(mut archive)) => {
             let header = cluster.header(range).await.map_err(failure)?;
             options.keys.source.check_cluster(&archive, header.cluster_id)?;
-            if let Target::Revision(revision) = target {
-                let state = archive.state_at(range, revision).await?;
-                if options.keys.source.chain.is_none() && revision <= header.revision {
-                    check_same_history(cluster, console, range, &state).await.map_err(failure)?;
-                }
-                return Ok(state);
-            }
-            let (state, point) = archive.state(range, target).await?;
-            if let Target::Time(time) = target {
-                if let Some(after) = archive.end_of_outage(point, time).await? {
-                    let text = format!(
-                        "the keys at {time} are unknown: the archiver did not see the cluster between {point} and {after}\n\
-                         Hint: find the exact point with 'history --from-rev {}', and name its revision in --at",
-                        point.revision
-                    );
-                    if options.delete || options.overwrite {
-                        return Err(Failure::new(1, text));
-                    }
-                    console.note(&text);
-                }
-                console.note(&format!("{target} means {point}"));
+            let state = archive.state_at(range, revision).await?;
+            if options.keys.source.chain.is_none() && revision <= header.revision {
+                check_same_history(cluster, console, range, &state).await.map_err(failure)?;
             }
             Ok(state)
         }
+        (Target::Time(time), Some(mut archive)) => {
+            let header = cluster.header(range).await.map_err(failure)?;
+            options.keys.source.check_cluster(&archive, header.cluster_id)?;
+            let must_be_exact = options.delete || options.overwrite;
+            state_at_time(&mut archive, range, time, must_be_exact, console).await
+        }
     }
+}
+
+/// The keys of the last mark up to `time`. With `must_be_exact`, it fails if the archiver was down then.
+pub(super) async fn state_at_time(
+    archive: &mut Archive<'_>,
+    range: &KeyRange,
+    time: Timestamp,
+    must_be_exact: bool,
+    console: &Console,
+) -> Result<State, Failure> {
+    let target = Target::Time(time);
+    let (state, point) = archive.state(range, target).await.map_err(failure)?;
+    if let Some(after) = archive.end_of_outage(point, time).await? {
+        let text = format!(
+            "the keys at {time} are unknown: the archiver did not see the cluster between {point} and {after}\n\
+             Hint: find the exact point with 'history --from-rev {}', and name its revision in --at",
+            point.revision
+        );
+        if must_be_exact {
+            return Err(Failure::new(1, text));
+        }
+        console.note(&text);
+    }
+    console.note(&format!("{target} means {point}"));
+    Ok(state)
 }
 
 /// Fails if the cluster and the archive have different keys at the revision of `archived`. That happens after a restore

@@ -60,6 +60,9 @@ pub(super) async fn diff(
         console.note("the cluster has compacted the file's revision, so keys that were written or deleted since may have differed before");
     }
     let differing = comparison.keys()?;
+    if differing.is_empty() {
+        console.note(&format!("no difference was found{}", keys.prefix_hint()));
+    }
     if !console.is_json && differing.first().is_none_or(|(cause, _)| *cause != Cause::Differs) {
         console.print(|| ().into(), || format!("{}: 0", names_of(Cause::Differs).1))?;
     }

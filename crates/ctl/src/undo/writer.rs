@@ -74,7 +74,7 @@ impl Writer<'_> {
         // For Kubernetes, the way to undo it is to delete the object again.
         if !matches!(self.layout, Layout::Kinds(_)) {
             console.note(&format!(
-                "to undo it, roll back without --archive, with --at {}{}; that also undoes later \
+                "to undo it, roll back without --archive or --snapshot, with --at {}{}; that also undoes later \
                  writes, and works while the cluster has that revision",
                 self.undo_revision,
                 undo_flags(&plan.steps)
@@ -100,6 +100,10 @@ impl Writer<'_> {
         }
         match plan.steps.iter().filter(|step| has_failed(step)).count() {
             0 => Ok(()),
+            count if matches!(self.layout, Layout::Kinds(_)) => {
+                let hint = format!("stop the programs that write them, and {}", self.repeat);
+                Err(Failure::new(1, format!("objects that are not back: {count}\nHint: {hint}")))
+            }
             count => Err(Failure::new(1, format!("keys that were not rolled back: {count}"))),
         }
     }
