@@ -90,11 +90,7 @@ func compact(t *testing.T, clients []*clientv3.Client) {
 
 func TestPromisesHoldWhileMembersFail(t *testing.T) {
 	eachServer(t, []string{"3.7"}, func(t *testing.T, binary string) {
-		seeds := 1
-		if harness.IsFull() {
-			seeds = 5
-		}
-		harness.EachSeed(t, seeds, func(t *testing.T, random *rand.Rand) {
+		harness.EachSeed(t, harness.Seeds(1, 5), func(t *testing.T, random *rand.Rand) {
 			n := harness.StartNetwork(t, binary, 3, random.Int63(), quickLogins...)
 			n.Members[0].EnableAuth(t)
 			n.WaitHealthy(t)
