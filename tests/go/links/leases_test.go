@@ -325,13 +325,19 @@ func (s leaseScenario) run(t *testing.T, seed int64, isJudge bool) (losses map[s
 }
 
 // check runs the scenario with castd. If castd loses a lease, three etcds judge whether it could be kept.
+// castd runs again beside them, because the load of the machine has changed by then.
 func (s leaseScenario) check(t *testing.T, seed int64) {
 	t.Logf("%+v", s)
 	var castd, etcd map[string]int
 	if !t.Run("castd", func(t *testing.T) { castd = s.run(t, seed, false) }) || len(castd) == 0 {
 		return
 	}
-	if !t.Run("etcd", func(t *testing.T) { etcd = s.run(t, seed, true) }) {
+	t.Logf("losses without a judge: %v", castd)
+	var both sync.WaitGroup
+	both.Go(func() { t.Run("castd beside etcd", func(t *testing.T) { castd = s.run(t, seed, false) }) })
+	both.Go(func() { t.Run("etcd", func(t *testing.T) { etcd = s.run(t, seed, true) }) })
+	both.Wait()
+	if t.Failed() {
 		return
 	}
 	for kind, count := range castd {

@@ -78,6 +78,17 @@ func (s sandbox) listen(name string) net.PacketConn {
 	return socket
 }
 
+// awaitReady skips the messages with which a slow start asks for more time.
+func awaitReady(notifications net.PacketConn) error {
+	message := make([]byte, 64)
+	for {
+		length, _, err := notifications.ReadFrom(message)
+		if err != nil || strings.HasPrefix(string(message[:length]), "READY=1") {
+			return err
+		}
+	}
+}
+
 // start runs a server until it exits, or tells its service manager that it is ready.
 func (s sandbox) start(binary string, args ...string) (isReady bool, log string) {
 	notifications := s.listen("notify")
@@ -95,7 +106,7 @@ func (s sandbox) start(binary string, args ...string) (isReady bool, log string)
 	harness.Fatal(s, cmd.Start())
 	notified := make(chan error)
 	go func() {
-		_, _, err := notifications.ReadFrom(make([]byte, 64))
+		err := awaitReady(notifications)
 		_ = cmd.Process.Kill()
 		notified <- err
 	}()
