@@ -1,5 +1,6 @@
 //! Chooses the member for each request, and moves on when that member fails.
 
+use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
@@ -114,7 +115,8 @@ impl Balancer {
         let last_error = loop {
             position = self.reach(position).await?;
             let route = self.route(position, checked.clone());
-            let status = match self.attempt(kind, &route, request(route.clone())).await {
+            let sent = pin!(request(route.clone()));
+            let status = match self.attempt(kind, &route, sent).await {
                 Attempt::Done(result) => return result,
                 Attempt::MoveOn(status) => status,
             };
@@ -179,7 +181,7 @@ impl Balancer {
         &self,
         kind: CallKind,
         route: &Route,
-        request: impl Future<Output = Result<T, Status>>,
+        request: Pin<&mut impl Future<Output = Result<T, Status>>>,
     ) -> Attempt<T> {
         let result = if matches!(kind, CallKind::Wait | CallKind::Stream) {
             request.await

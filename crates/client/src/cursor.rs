@@ -1,5 +1,6 @@
 //! Which endpoint gets new requests.
 
+use std::pin::Pin;
 use std::sync::LazyLock;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -49,8 +50,10 @@ impl Cursor {
 }
 
 /// Waits for a request, and calls `leave` if it is slow: its member may have fallen silent.
-pub(crate) async fn leave_if_slow<T>(request: impl Future<Output = T>, leave: impl FnOnce()) -> T {
-    let mut request = std::pin::pin!(request);
+pub(crate) async fn leave_if_slow<T>(
+    mut request: Pin<&mut impl Future<Output = T>>,
+    leave: impl FnOnce(),
+) -> T {
     if let Ok(result) = timeout(CANCEL_PATIENCE, &mut request).await {
         return result;
     }

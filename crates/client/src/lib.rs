@@ -59,6 +59,7 @@ mod builder;
 mod cache;
 mod claim;
 mod client;
+mod codec;
 mod credentials;
 mod cursor;
 mod election;

@@ -17,9 +17,9 @@ use tonic::client::Grpc;
 use tonic::metadata::AsciiMetadataValue;
 use tonic::transport::Channel;
 use tonic::{Code, Request, Status};
-use tonic_prost::ProstCodec;
 use tower::service_fn;
 
+use crate::codec::UnaryCodec;
 use crate::endpoint::{Endpoint, HTTP2, Socket};
 use crate::status::{NO_API, is_connection_lost, is_for_another_member};
 use crate::{ClientOptions, ConnectError, Rpc};
@@ -220,7 +220,7 @@ impl Route {
 
     pub(crate) async fn unary<R: Rpc>(self, message: R) -> Result<R::Response, Status> {
         let size_bytes = message.encoded_len();
-        let codec = ProstCodec::<R, R::Response>::default();
+        let codec = UnaryCodec::<R>::default();
         let path = PathAndQuery::from_static(R::PATH);
         let response = self.grpc().await?.unary(self.metadata.request(message), path, codec).await;
         let code = response.as_ref().map_or_else(Status::code, |_| Code::Ok);

@@ -3,6 +3,7 @@
 use std::hash::{BuildHasher, RandomState};
 use std::time::Duration;
 
+use futures_util::FutureExt;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::rpc::CallKind;
@@ -59,11 +60,15 @@ pub(crate) async fn repeat_until<T, F: Future<Output = Result<T>>>(
     }
 }
 
-pub(crate) async fn by_deadline<T, E: Into<Error>>(
+/// Not an `async fn`, whose future would hold `call` twice.
+pub(crate) fn by_deadline<T, E: Into<Error>>(
     deadline: Instant,
     call: impl Future<Output = Result<T, E>>,
-) -> Result<T> {
-    timeout_at(deadline, call).await.map_err(|_| Error::ClientTimeout)?.map_err(Into::into)
+) -> impl Future<Output = Result<T>> {
+    timeout_at(deadline, call).map(|outcome| match outcome {
+        Ok(result) => result.map_err(Into::into),
+        Err(_) => Err(Error::ClientTimeout),
+    })
 }
 
 pub(crate) fn after(start: Instant, duration: Duration) -> Instant {

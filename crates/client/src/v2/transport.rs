@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::error::Error as _;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -108,9 +109,10 @@ impl Transport {
             let position = self.cursor.position();
             let leave = || self.cursor.leave(position);
             if request.method == Method::GET {
-                return leave_if_slow(by_deadline(deadline, self.read(request)), leave).await;
+                let read = pin!(by_deadline(deadline, self.read(request)));
+                return leave_if_slow(read, leave).await;
             }
-            let write = by_deadline(deadline, self.exchange(position, request));
+            let write = pin!(by_deadline(deadline, self.exchange(position, request)));
             leave_if_slow(write, leave).await.map_err(Error::of_write)
         };
         repeat_until(deadline, attempt).await
