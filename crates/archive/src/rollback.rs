@@ -98,7 +98,20 @@ pub struct Step<'a> {
     pub(crate) guard: i64,
 }
 
-impl Step<'_> {
+impl<'a> Step<'a> {
+    /// The step that gives a missing key this value.
+    pub(crate) fn recreate(key: &'a [u8], value: Slot, outcome: Outcome) -> Self {
+        Self {
+            key,
+            action: Action::Recreate,
+            outcome,
+            revision: value.revision,
+            time: None,
+            value: Some(value),
+            guard: 0,
+        }
+    }
+
     /// Whether the step is still to be written.
     pub fn is_planned(&self) -> bool {
         matches!(self.outcome, Outcome::Planned)

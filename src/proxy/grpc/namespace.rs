@@ -91,7 +91,8 @@ impl Proxy {
 
     async fn observe(self: Arc<Self>, caller: Caller, request: Request<Body>) -> Response<Body> {
         let serve = service_fn(move |request: tonic::Request<LeaderRequest>| {
-            let (client, namespace) = (caller.client(&self.client), self.namespace.clone());
+            let client = caller.client(&self.client);
+            let namespace = self.namespace.clone();
             async move {
                 let mut request = request.into_inner();
                 namespace.add(&mut request.name);

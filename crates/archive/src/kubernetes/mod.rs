@@ -11,11 +11,14 @@
 //! | `incident` | finds the moment, and reads the keys of that moment |
 //! | `bursts` | groups deletions, to suggest a moment |
 //! | `selection` | applies the rule |
-//! | `checks`, `readability`, `warnings` | what each command checks before and after it writes objects |
+//! | `checks`, `contents`, `readability`, `warnings` | what each command checks before it writes objects |
+//! | `confirmation` | checks that the written objects stay |
 //! | `order` | an order of writes that running controllers accept |
 
 mod bursts;
 mod checks;
+mod confirmation;
+mod contents;
 mod history;
 mod incident;
 mod object;

@@ -95,15 +95,7 @@ impl Incident {
             let is_marked = live.is_some() && !matches!(outcome, Outcome::LeftAlone);
             let action = if is_marked { Action::Overwrite } else { Action::Recreate };
             let guard = live.map_or(0, |live| live.revision);
-            steps.push(Step {
-                key,
-                action,
-                outcome,
-                revision: slot.revision,
-                time: None,
-                value: Some(slot),
-                guard,
-            });
+            steps.push(Step { action, guard, ..Step::recreate(key, slot, outcome) });
         }
         let mut plan = Plan::with_steps(cluster, steps, &self.past).await?;
         plan.registry = self.registry.clone();
