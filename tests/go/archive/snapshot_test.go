@@ -23,7 +23,7 @@ func TestDiffTellsDamageFromLaterWrites(t *testing.T) {
 		const keys = "| grep -v '^+' | cut -d'\"' -f2 | paste -sd,"
 		const damaged = "Different at the file's revision: 4,lease,value,version,"
 		harness.Equal(t, "diff", f.run(diff+keys), damaged+"Different at the file's revision, and written since: 1,both,Written since by clients: 2,deleted,later\n")
-		matches(t, f.run(diff+"-w json | head -1"), `"cause":"differs"`)
+		matches(t, f.run(diff+"-w json | sed -n 1p"), `"cause":"differs"`)
 
 		f.run("castctl compaction %d", f.put("same", "v"))
 		matches(t, f.run(diff+"2>&1 "+keys), "has compacted.*"+damaged+"Deleted since, or missing at the file's revision: 1,deleted,Written since by clients: 3")
