@@ -92,7 +92,7 @@ impl MvccMetrics {
     }
 
     pub(super) fn add_writes(&self, writes: Writes) {
-        self.put_bytes.add(i64::try_from(writes.bytes).unwrap_or(i64::MAX));
+        self.put_bytes.add(i64::try_from(writes.put_bytes).unwrap_or(i64::MAX));
         self.puts.inc_by(writes.puts);
         self.deletes.inc_by(writes.deletes);
         self.counters.ranges.inc_by(writes.ranges);

@@ -165,6 +165,7 @@ func TestMetricsCountRequests(t *testing.T) {
 		harness.Equal(t, "increase of "+sample, after.values[sample]-before.values[sample], by)
 	}
 	wantIncrease("etcd_mvcc_put_total", 12)
+	wantIncrease("etcd_debugging_mvcc_total_put_size_in_bytes", float64(10*len("k0v")+2*len("t1")))
 	wantIncrease("etcd_mvcc_delete_total", 1)
 	wantIncrease("etcd_mvcc_txn_total", 1)
 	wantIncrease("etcd_mvcc_range_total", 3)

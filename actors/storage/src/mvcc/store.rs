@@ -73,6 +73,8 @@ pub struct Writes {
     pub deletes: u64,
     /// Size of the written keys and values.
     pub bytes: u64,
+    /// The same without deleted keys.
+    pub put_bytes: u64,
     /// Reads that the writes needed: comparisons, ranges and previous pairs.
     pub ranges: u64,
     /// What etcd counts as transactions: several comparisons, or several reads and writes that
@@ -292,7 +294,9 @@ impl Store {
             }
             None => request.value,
         };
-        self.writes.bytes += (request.key.len() + value.len()) as u64;
+        let put_bytes = (request.key.len() + value.len()) as u64;
+        self.writes.bytes += put_bytes;
+        self.writes.put_bytes += put_bytes;
         let derived_bytes = if request.ignore_value { value.len() } else { 0 };
         self.push_record(
             derived_bytes,
