@@ -6,7 +6,7 @@
 //! | layer | content |
 //! |---|---|
 //! | [`cli`] | the command line |
-//! | [`commands`] | `run`, `compare`, `chaos`, `sim`, `diff`, `merge`, `disk`: each plans and judges |
+//! | [`commands`] | `run`, `record`, `compare`, `chaos`, `sim`, `diff`, `merge`, `disk`: each plans and judges |
 //! | [`report`] | one model; text, JSON and HTML from it |
 //! | [`cluster`] | starts, stops and disturbs members |
 //! | [`load`] | profiles, workloads, pacing, recording |

@@ -7,9 +7,11 @@ use std::time::Duration;
 use clap::Args;
 
 use super::connection::ConnectionArgs;
+use crate::client::Endpoint;
 use crate::error::LoadError;
 use crate::interrupt;
 use crate::load::driver::{COUNTED_DURATION_MAX, Plan};
+use crate::load::work::Outcome;
 use crate::parse::{default_threads, duration, rate, size};
 use crate::report::{Output, Progress, SingleReport};
 
@@ -50,7 +52,7 @@ pub(crate) struct LoadArgs {
     /// While a member is down, move its calls and watchers to the others. No write is repeated.
     #[arg(long)]
     failover: bool,
-    /// More failures than this make the exit status 1.
+    /// More failed calls than this make the exit status 1. So does any broken guarantee.
     #[arg(long, default_value = "0")]
     max_errors: u64,
     /// Print one line of JSON instead of a table.
@@ -71,7 +73,7 @@ impl LoadArgs {
     pub(super) fn run(
         &self,
         name: &str,
-        work: impl FnOnce(&Plan) -> Result<SingleReport, LoadError>,
+        work: impl FnOnce(&Plan) -> Result<Outcome, LoadError>,
     ) -> Result<bool, LoadError> {
         let plan = self.plan()?;
         interrupt::catch()?;
@@ -84,13 +86,17 @@ impl LoadArgs {
             let is_shown = !self.no_progress && std::io::stderr().is_terminal();
             let progress =
                 is_shown.then(|| Progress::show(vec![(name.to_owned(), plan.meter.clone())]));
-            let result = work(&plan)?;
+            let result = SingleReport::from(work(&plan)?);
             drop(progress);
             if result.unsent > 0 && self.total.is_none() {
                 eprintln!("loadtest: {} calls of --rate could not be sent", result.unsent);
             }
-            Ok(result
-                .report(name, result.failures() <= self.max_errors && !interrupt::is_requested()))
+            for note in plan.endpoints.iter().filter_map(Endpoint::stream_limit_note) {
+                eprintln!("loadtest: {note}");
+            }
+            let has_passed =
+                result.broken_guarantees() == 0 && result.failures() <= self.max_errors;
+            Ok(result.report(name, has_passed && !interrupt::is_requested()))
         })
     }
 

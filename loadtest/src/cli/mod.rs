@@ -2,7 +2,7 @@
 //!
 //! | module | content |
 //! |---|---|
-//! | [`profiles`] | `run`, `clean`, `profile`, `merge` and `diff` |
+//! | [`profiles`] | `run`, `record`, `clean`, `profile`, `merge` and `diff` |
 //! | [`single`], [`load`] | the commands with one workload, and the flags that they share |
 //! | [`connection`] | endpoints, TLS and the user |
 //!
@@ -23,7 +23,7 @@ use crate::commands::disk::{self, DiskArgs};
 use crate::commands::sim::{self, SimArgs};
 use crate::error::LoadError;
 use crate::load::work::empty;
-use profiles::{CleanArgs, DiffArgs, MergeArgs, RunArgs};
+use profiles::{CleanArgs, DiffArgs, MergeArgs, RecordArgs, RunArgs};
 use single::SingleCommand;
 
 /// Puts load on castd, etcd, or any other server that speaks etcd's v3 API.
@@ -38,6 +38,8 @@ pub(crate) struct Cli {
 pub(crate) enum Command {
     /// Run a profile against a cluster, and give a verdict. Safe beside other data.
     Run(RunArgs),
+    /// Observe the load of a cluster, and write a profile for `run`. Changes nothing.
+    Record(RecordArgs),
     /// Print a built-in profile as a starting point, or list them.
     Profile {
         /// kubernetes, service-discovery, config-push or leader-election.
@@ -74,6 +76,7 @@ pub(crate) enum Command {
 pub(crate) fn run(command: Command) -> Result<bool, LoadError> {
     match command {
         Command::Run(args) => args.run(),
+        Command::Record(args) => args.run(),
         Command::Profile { name } => profiles::print(name.as_deref()),
         Command::Clean(args) => args.run(),
         Command::Diff(args) => args.run(),

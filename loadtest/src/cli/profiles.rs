@@ -9,11 +9,12 @@ use clap::builder::NonEmptyStringValueParser;
 use super::connection::{ConnectionArgs, with_variable};
 use crate::commands::diff::{Diff, Run};
 use crate::commands::merge::merge;
+use crate::commands::record::record;
 use crate::commands::run::{self, DEFAULT_PREFIX, Settings};
 use crate::error::LoadError;
 use crate::format::Table;
 use crate::load::profile::{self, Profile, Time};
-use crate::report::Output;
+use crate::report::{Output, check_path, write_file};
 use crate::{interrupt, parse};
 
 #[derive(Debug, Clone, Args)]
@@ -145,6 +146,36 @@ impl OutputArgs {
     fn output(&self) -> Output {
         let (html_file, json_file) = (self.html.clone(), self.json_file.clone());
         Output { html_file, json_file, prints_json: self.json, is_text_on_stderr: false }
+    }
+}
+
+#[derive(Debug, Clone, Args)]
+#[command(mut_args = with_variable)]
+pub(crate) struct RecordArgs {
+    /// How long to observe. Ctrl-C ends it early.
+    #[arg(long, value_parser = parse::positive_duration, default_value = "1m")]
+    duration: Duration,
+    /// Write the profile to this file [default: standard output].
+    #[arg(long, value_name = "FILE")]
+    output: Option<PathBuf>,
+    /// Where the members serve /metrics [default: at their client URLs].
+    #[arg(long, value_name = "URLS", value_delimiter = ',')]
+    metrics_urls: Vec<String>,
+    #[command(flatten)]
+    connection: ConnectionArgs,
+}
+
+impl RecordArgs {
+    pub(super) fn run(&self) -> Result<bool, LoadError> {
+        let metrics_urls = self.connection.resolve(&self.metrics_urls)?;
+        self.output.as_deref().map(check_path).transpose()?;
+        interrupt::catch()?;
+        let profile = record(&self.connection.endpoints()?, &metrics_urls, self.duration)?;
+        match &self.output {
+            Some(path) => write_file(path, &profile)?,
+            None => print!("{profile}"),
+        }
+        Ok(true)
     }
 }
 

@@ -6,14 +6,13 @@ use clap::{Args, Subcommand};
 
 use super::load::LoadArgs;
 use crate::error::LoadError;
-use crate::load::driver::{Meter, Workload, measure};
+use crate::load::driver::{Workload, measure};
 use crate::load::keys::{Distribution, KeySpace};
+use crate::load::work::Values;
 use crate::load::work::empty::EmptyWorkload;
-use crate::load::work::kv::{KvOptions, KvWorkload, Operation, prefill};
-use crate::load::work::watch::{self, Scenario, WatchOptions};
+use crate::load::work::kv::{KvOptions, KvWorkload, Operation};
+use crate::load::work::watch::{Scenario, WatchOptions, Watchers};
 use crate::parse::{share, size, value_bytes};
-use crate::report::SingleReport;
-use crate::runtime::block_on;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum SingleCommand {
@@ -135,10 +134,10 @@ impl SingleCommand {
         match self {
             Self::Put { each, keys, load } => {
                 let operation = if each { Operation::Fill { batch: 1 } } else { Operation::Put };
-                keys.run("put", operation, usual, false, &load)
+                keys.run("put", operation, usual, &load)
             }
             Self::Get { serializable, keys, load } => {
-                keys.run("get", Operation::Get { serializable }, usual, false, &load)
+                keys.run("get", Operation::Get { serializable }, usual, &load)
             }
             Self::Range { serializable, limit, count_only, keys_only, no_prefill, keys, load } => {
                 let operation = match limit {
@@ -146,19 +145,27 @@ impl SingleCommand {
                     None if count_only => Operation::Count,
                     None => Operation::Get { serializable },
                 };
-                let options =
-                    KvOptions { serializable, keys_only, page_keys: limit.map(u32::from), ..usual };
-                keys.run("range", operation, options, !no_prefill, &load)
+                let options = KvOptions {
+                    serializable,
+                    keys_only,
+                    page_keys: limit.map(u32::from),
+                    prefills: !no_prefill,
+                    ..usual
+                };
+                keys.run("range", operation, options, &load)
             }
-            Self::Txn { no_prefill, keys, load } => {
-                keys.run("txn", Operation::Update, usual, !no_prefill, &load)
-            }
+            Self::Txn { no_prefill, keys, load } => keys.run(
+                "txn",
+                Operation::Update,
+                KvOptions { prefills: !no_prefill, ..usual },
+                &load,
+            ),
             Self::Mixed { reads, serializable, no_prefill, keys, load } => {
-                let options = KvOptions { serializable, ..usual };
-                keys.run("mixed", Operation::Mixed { reads }, options, !no_prefill, &load)
+                let options = KvOptions { serializable, prefills: !no_prefill, ..usual };
+                keys.run("mixed", Operation::Mixed { reads }, options, &load)
             }
             Self::Fill { batch, keys, load } => {
-                keys.run("fill", Operation::Fill { batch: batch.get().into() }, usual, false, &load)
+                keys.run("fill", Operation::Fill { batch: batch.get().into() }, usual, &load)
             }
             Self::Watch { options, value_size, load } => {
                 let is_one_key = options.scenario == Scenario::FanOut && options.keys <= Some(1);
@@ -169,12 +176,11 @@ impl SingleCommand {
                 }
                 warn_of_writes(&format!("keys that start with {:?}", options.key_prefix));
                 load.run("watch", |plan| {
-                    watch::run(&options, value_size, plan, &Meter::default())
-                        .map(SingleReport::of_watched)
+                    Watchers::of_puts(&options, plan)?.run(Values::new(value_size), plan)
                 })
             }
             Self::Empty(load) => {
-                load.run("empty", |plan| Ok(SingleReport::new(&measure(&EmptyWorkload, plan)?)))
+                load.run("empty", |plan| Ok(measure(&EmptyWorkload, plan)?.into()))
             }
         }
     }
@@ -186,34 +192,19 @@ impl KeyArgs {
         name: &str,
         operation: Operation,
         options: KvOptions,
-        prefills: bool,
         load: &LoadArgs,
     ) -> Result<bool, LoadError> {
         let keys = KeySpace::new(&self.key_prefix, self.keys)?.with_key_bytes(self.key_size)?;
-        let mut workload = KvWorkload::new(operation, keys.clone(), self.value_size)
+        let prefills = options.prefills;
+        let workload = KvWorkload::new(operation, keys.clone(), Values::new(self.value_size))
             .with_options(KvOptions { distribution: self.order, ..options });
         let writes = prefills || workload.call_bytes() > 0;
         if writes {
-            let (first, last) = (keys.key(0), keys.key(self.keys - 1));
-            warn_of_writes(&format!(
-                "the keys {} to {}",
-                first.escape_ascii(),
-                last.escape_ascii()
-            ));
+            let [first, last] =
+                [0, self.keys - 1].map(|index| keys.key(index).escape_ascii().to_string());
+            warn_of_writes(&format!("the keys {first} to {last}"));
         }
-        let has_passed = load.run(name, |plan| {
-            if prefills {
-                prefill(&keys, self.value_size, plan)?;
-            }
-            if operation == Operation::Update {
-                block_on(workload.read_revisions(&plan.endpoints[0]))?;
-            }
-            let plan = match operation {
-                Operation::Fill { batch } => &plan.counted(self.keys.div_ceil(batch)),
-                _ => plan,
-            };
-            Ok(SingleReport::new(&measure(&workload, plan)?))
-        })?;
+        let has_passed = load.run(name, |plan| workload.run(plan, None))?;
         if !has_passed && !writes {
             eprintln!("loadtest: this command needs the keys of `loadtest fill`");
         }

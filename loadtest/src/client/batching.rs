@@ -6,8 +6,8 @@
 use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicU64, AtomicUsize};
 use std::task::{Context, Poll, ready};
 
 use castd_tls::Socket;
@@ -18,9 +18,19 @@ use tokio::io::{AsyncRead, AsyncWrite, BufWriter, ReadBuf};
 pub(crate) struct Traffic {
     sent: AtomicU64,
     received: AtomicU64,
+    /// The limit of streams that a connection has reached, or 0.
+    stream_limit: AtomicUsize,
 }
 
 impl Traffic {
+    pub(super) fn record_stream_limit(&self, streams: usize) {
+        self.stream_limit.store(streams, Relaxed);
+    }
+
+    pub(super) fn stream_limit(&self) -> usize {
+        self.stream_limit.load(Relaxed)
+    }
+
     pub(crate) fn sent_bytes(&self) -> u64 {
         self.sent.load(Relaxed)
     }

@@ -62,7 +62,7 @@ impl Channel {
         is_repeatable: bool,
         deadline: &mut Option<Instant>,
     ) -> bool {
-        let is_safe = is_repeatable || matches!(error, CallError::NotConnected(_));
+        let is_safe = is_repeatable || error.is_unsent();
         let is_repeated = self.fails_over
             && is_safe
             && error.is_unavailable()

@@ -1,27 +1,23 @@
-//! An HTTP/2 connection to a member, with its login.
+//! A connection to a member, with its login. It has as many sockets as its streams need.
 
 use std::cell::{Cell, RefCell};
 use std::rc::{Rc, Weak};
 use std::time::Duration;
 
-use bytes::Bytes;
 use castd_client::Rpc;
 use castd_proto::etcdserverpb::{AuthenticateRequest, AuthenticateResponse};
-use h2::client::{ResponseFuture, SendRequest};
-use h2::{Ping, SendStream};
 use http::header::{CONTENT_TYPE, TE, USER_AGENT};
 use http::uri::{Parts, PathAndQuery};
 use http::{HeaderMap, HeaderValue, Method, Request, Uri, Version};
 use prost::Message;
-use tokio::sync::Notify;
-use tokio::task::{AbortHandle, spawn_local};
+use tokio::sync::{Mutex, Notify};
+use tokio::task::{self, spawn_local};
 use tonic::Code;
 
-use super::batching::BatchingSocket;
-use super::endpoint::{CONNECT_TIMEOUT, Login};
-use super::framing::encode;
-use super::streams::{RequestStream, ResponseChunks, read_unary};
-use super::{CallError, Endpoint};
+use super::endpoint::Login;
+use super::link::Link;
+use super::streams::{RequestStream, ResponseChunks};
+use super::{CallError, Endpoint, FlowControl};
 
 const AUTHENTICATE: &str = "/etcdserverpb.Auth/Authenticate";
 /// The pause after a failed attempt to reconnect doubles within these limits.
@@ -29,36 +25,9 @@ const RECONNECT_PAUSE_MIN: Duration = Duration::from_millis(25);
 const RECONNECT_PAUSE_MAX: Duration = Duration::from_millis(400);
 /// Logins for one call. The first may only take over a token from another connection, which has expired too.
 const LOGINS_MAX: u32 = 3;
-
-/// Receive windows and the largest frame, as told to the server.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct FlowControl {
-    stream_bytes: u32,
-    connection_bytes: u32,
-    frame_bytes: u32,
-}
-
-impl FlowControl {
-    /// So large that bulk responses never wait for a window update.
-    pub(crate) const UNARY: Self =
-        Self { stream_bytes: 16 << 20, connection_bytes: 16 << 20, frame_bytes: 1 << 20 };
-
-    /// For long-lived streams: a server gains nothing from being further ahead, and what is read
-    /// is still in the processor's cache.
-    pub(crate) const STREAMING: Self =
-        Self { stream_bytes: 1 << 20, connection_bytes: 2 << 20, frame_bytes: 32 << 10 };
-
-    /// The windows of Go's gRPC client: 64 KiB for each stream. The connection's window has
-    /// room for all `streams` unread and one more, because Go returns the connection's window
-    /// whether or not the application reads.
-    pub(crate) fn like_go(streams: usize) -> Self {
-        const STREAM_BYTES: u32 = 65_535;
-        const WINDOW_BYTES_MAX: u32 = (1 << 31) - 1;
-        let streams = u32::try_from(streams).unwrap_or(u32::MAX).saturating_add(1);
-        let connection_bytes = STREAM_BYTES.saturating_mul(streams).min(WINDOW_BYTES_MAX);
-        Self { stream_bytes: STREAM_BYTES, connection_bytes, ..Self::STREAMING }
-    }
-}
+/// Attempts of a call that the server does not begin. Many calls may compete for the requests
+/// that a proxy allows on each socket.
+const ATTEMPTS_MAX: u32 = 100;
 
 /// A connection that the clients of one thread share. Its tasks run on that thread's local runtime.
 #[derive(Debug)]
@@ -70,16 +39,13 @@ pub(crate) struct Connection {
     flow_control: FlowControl,
     login: Login,
     token: RefCell<Option<HeaderValue>>,
-    /// `None` while disconnected.
-    link: RefCell<Option<Link>>,
+    /// There are several if the server limits the streams, and none after it has retired a link.
+    links: RefCell<Vec<Link>>,
+    /// Held while a call adds a link, so that other calls wait for that link.
+    adding: Mutex<()>,
+    /// Whether the last link has broken. Calls fail at once then.
+    is_lost: Cell<bool>,
     connected: Notify,
-}
-
-/// An HTTP/2 session, and the task that drives it.
-#[derive(Debug)]
-struct Link {
-    sender: SendRequest<Bytes>,
-    task: AbortHandle,
 }
 
 impl Connection {
@@ -102,18 +68,19 @@ impl Connection {
         reconnects: bool,
     ) -> Result<Rc<Self>, CallError> {
         let login = endpoints[0].shared_login.clone().unwrap_or_default();
-        let (member, token, link, connected) = Default::default();
         let connection = Rc::new(Self {
             endpoints,
-            member,
+            member: Cell::default(),
             reconnects,
             flow_control,
             login,
-            token,
-            link,
-            connected,
+            token: RefCell::default(),
+            links: RefCell::default(),
+            adding: Mutex::default(),
+            is_lost: Cell::default(),
+            connected: Notify::new(),
         });
-        connection.connect(false).await?;
+        connection.connect().await?;
         connection.log_in(None).await?;
         Ok(connection)
     }
@@ -123,7 +90,7 @@ impl Connection {
     }
 
     pub(crate) fn is_connected(&self) -> bool {
-        self.link.borrow().is_some()
+        !self.is_lost.get()
     }
 
     /// Returns at once if the connection does not reconnect.
@@ -133,9 +100,10 @@ impl Connection {
         }
     }
 
-    /// Closes the socket without an HTTP/2 GOAWAY. All streams on it break.
+    /// Closes the sockets without an HTTP/2 GOAWAY. All streams on them break.
     pub(crate) fn abort(self: &Rc<Self>) {
-        self.disconnect().inspect(|link| link.task.abort());
+        self.links.take().iter().for_each(|link| link.task.abort());
+        self.disconnect();
     }
 
     /// Logs in again and repeats the call if the member refuses the token.
@@ -158,33 +126,52 @@ impl Connection {
         }
     }
 
+    /// Repeats the call only if the server has not begun it, as etcd's client does.
     pub(crate) async fn call_once<A: Message + Default>(
         self: &Rc<Self>,
         path: &'static str,
         request: &impl Message,
     ) -> Result<A, CallError> {
-        let (response, mut body) = self.send_headers(path)?;
-        body.send_data(encode(request), true)?;
-        read_unary(response).await
+        let mut attempts = 1;
+        loop {
+            match self.request_stream(path, request).await?.unary().await {
+                Err(CallError::Unprocessed(_)) if attempts < ATTEMPTS_MAX => attempts += 1,
+                result => return result,
+            }
+        }
     }
 
-    /// Starts a call with one request and many responses.
-    pub(crate) fn request_stream(
+    /// Starts a call with one request.
+    pub(crate) async fn request_stream(
         self: &Rc<Self>,
         path: &'static str,
         request: &impl Message,
     ) -> Result<ResponseChunks, CallError> {
-        let (response, mut body) = self.send_headers(path)?;
-        body.send_data(encode(request), true)?;
-        Ok(ResponseChunks::new(response))
+        let (requests, responses) = self.open_stream(path).await?;
+        requests.send_last(request)?;
+        Ok(responses)
     }
 
-    pub(crate) fn open_stream(
+    pub(crate) async fn open_stream(
         self: &Rc<Self>,
         path: &'static str,
     ) -> Result<(RequestStream, ResponseChunks), CallError> {
-        let (response, body) = self.send_headers(path)?;
-        Ok((RequestStream::new(body), ResponseChunks::new(response)))
+        for _ in 0..ATTEMPTS_MAX {
+            if self.is_lost.get() {
+                break;
+            }
+            let started = {
+                let links = self.links.borrow();
+                let link = links.iter().find(|link| link.has_room());
+                link.map(|link| link.start(self.request(path)).map_err(|_| link.task.id()))
+            };
+            match started {
+                Some(Ok(stream)) => return Ok(stream),
+                Some(Err(link)) => self.remove_link(link),
+                None => Box::pin(self.add_link()).await?,
+            }
+        }
+        Err(self.endpoint().not_connected(&"not connected"))
     }
 
     /// The value of the `token` header. There is none without a user, or if the cluster has no authentication.
@@ -220,19 +207,6 @@ impl Connection {
         token.map_err(|error| CallError::InvalidResponse(format!("token: {error}")))
     }
 
-    fn send_headers(
-        self: &Rc<Self>,
-        path: &'static str,
-    ) -> Result<(ResponseFuture, SendStream<Bytes>), CallError> {
-        // h2 refuses a sender whose last stream still waits for the server's limit of streams.
-        let sender = self.link.borrow().as_ref().map(|link| link.sender.clone());
-        let started = sender.and_then(|mut it| it.send_request(self.request(path), false).ok());
-        started.ok_or_else(|| {
-            self.disconnect();
-            self.endpoint().not_connected(&"not connected")
-        })
-    }
-
     fn request(&self, path: &'static str) -> Request<()> {
         let mut parts = Parts::default();
         parts.scheme = Some(self.endpoint().scheme());
@@ -255,52 +229,48 @@ impl Connection {
         request
     }
 
-    /// With `is_verified` it waits for the answer to a ping: a proxy accepts connections also while the
-    /// member behind it is down.
-    async fn connect(self: &Rc<Self>, is_verified: bool) -> Result<(), CallError> {
-        let (endpoint, windows) = (self.endpoint(), self.flow_control);
-        let (sender, mut session) = h2::client::Builder::new()
-            .initial_window_size(windows.stream_bytes)
-            .initial_connection_window_size(windows.connection_bytes)
-            .max_frame_size(windows.frame_bytes)
-            // Each of thousands of streams may have a small frame waiting.
-            .data_frame_budget(1 << 30)
-            .enable_push(false)
-            .handshake(BatchingSocket::new(endpoint.socket("h2").await?, endpoint.traffic.clone()))
-            .await
-            .map_err(|error| endpoint.not_connected(&error))?;
-        if is_verified && let Some(mut pings) = session.ping_pong() {
-            let answer = tokio::time::timeout(CONNECT_TIMEOUT, pings.ping(Ping::opaque()));
-            tokio::select! {
-                biased;
-                _ = &mut session => None,
-                answer = answer => answer.ok().and_then(Result::ok),
-            }
-            .ok_or_else(|| endpoint.not_connected(&"no answer to a ping"))?;
-        }
+    async fn connect(self: &Rc<Self>) -> Result<(), CallError> {
         let owner = Rc::downgrade(self);
-        let task = spawn_local(async move {
-            // The calls on the session fail with its error.
-            let _ = session.await;
-            let is_own = |link: &Link| link.task.id() == tokio::task::id();
-            if let Some(owner) = owner.upgrade()
-                && owner.link.borrow().as_ref().is_some_and(is_own)
-            {
-                owner.disconnect();
+        let on_end = move || {
+            if let Some(owner) = owner.upgrade() {
+                owner.remove_link(task::id());
             }
-        });
-        self.link.replace(Some(Link { sender, task: task.abort_handle() }));
+        };
+        let link = Link::open(self.endpoint(), self.flow_control, self.reconnects, on_end).await?;
+        self.links.borrow_mut().push(link);
+        self.is_lost.set(false);
         self.connected.notify_waiters();
         Ok(())
     }
 
-    /// Starts no further call on the current session. Its streams go on, as they may after a GOAWAY.
-    fn disconnect(self: &Rc<Self>) -> Option<Link> {
-        let link = self.link.take()?;
-        if self.reconnects {
+    /// Opens a further link, unless another call has done so meanwhile.
+    async fn add_link(self: &Rc<Self>) -> Result<(), CallError> {
+        let _adding = self.adding.lock().await;
+        if self.is_lost.get() || self.links.borrow().iter().any(Link::has_room) {
+            return Ok(());
+        }
+        if let Some(full) = self.links.borrow().first() {
+            self.endpoint().traffic.record_stream_limit(full.streams_max());
+        }
+        let connected = self.connect().await;
+        if connected.is_err() && self.links.borrow().is_empty() {
+            self.disconnect();
+        }
+        connected
+    }
+
+    /// Starts no further call on the link with this task. Its streams go on after a GOAWAY.
+    fn remove_link(self: &Rc<Self>, task: task::Id) {
+        let removed = self.links.borrow_mut().extract_if(.., |link| link.task.id() == task).next();
+        if removed.is_some_and(|link| !link.is_retired()) && self.links.borrow().is_empty() {
+            self.disconnect();
+        }
+    }
+
+    fn disconnect(self: &Rc<Self>) {
+        if !self.is_lost.replace(true) && self.reconnects {
             spawn_local(reconnect(Rc::downgrade(self)));
         }
-        Some(link)
     }
 }
 
@@ -308,7 +278,7 @@ async fn reconnect(connection: Weak<Connection>) {
     let mut pause = RECONNECT_PAUSE_MIN;
     while let Some(connection) = connection.upgrade() {
         connection.member.update(|member| (member + 1) % connection.endpoints.len());
-        if connection.connect(true).await.is_ok() {
+        if connection.connect().await.is_ok() {
             return;
         }
         tokio::time::sleep(pause).await;

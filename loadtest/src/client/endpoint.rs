@@ -97,6 +97,14 @@ impl Endpoint {
             .map_err(|error| failed(&error))
     }
 
+    /// A sentence for the user, if more connections were opened than planned.
+    pub(crate) fn stream_limit_note(&self) -> Option<String> {
+        let limit = self.traffic.stream_limit();
+        (limit > 0).then(|| {
+            format!("{self} allows {limit} streams on a connection, so loadtest opened more connections.")
+        })
+    }
+
     pub(super) fn not_connected(&self, cause: &dyn fmt::Display) -> CallError {
         CallError::NotConnected(format!("{self}: {cause}"))
     }

@@ -2,6 +2,30 @@
 
 use tonic::{Code, Status};
 
+/// A broken promise of etcd's API. No threshold allows it. The text follows the number of cases.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum Violation {
+    #[error("events missing")]
+    EventMissing,
+    #[error("events duplicated")]
+    EventDuplicated,
+    /// An event has a lower revision than an earlier event.
+    #[error("events out of order")]
+    EventOutOfOrder,
+    /// A response continues a revision although the response before was not a fragment.
+    #[error("revisions split")]
+    RevisionSplit,
+    /// No write of this run explains an event.
+    #[error("events unexpected")]
+    EventUnexpected,
+    #[error("reads that lack an acknowledged write")]
+    WriteLost,
+    #[error("leases lost before their TTL")]
+    LeaseLost,
+    #[error("locks with two holders")]
+    LockShared,
+}
+
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum CallError {
     /// The server returned a status other than OK.
@@ -15,6 +39,14 @@ pub(crate) enum CallError {
     /// The connection or the stream broke; reconnecting may help.
     #[error("connection: {0}")]
     Connection(String),
+    /// The server has reset the stream, and kept the connection.
+    #[error("connection: {0}")]
+    Reset(String),
+    /// The server has not begun the call, because it closes the connection or has too many streams.
+    #[error("connection: {0}")]
+    Unprocessed(String),
+    #[error("{0}")]
+    Violation(#[from] Violation),
     /// The server returned OK with a response that cannot be right.
     #[error("invalid response: {0}")]
     InvalidResponse(String),
@@ -28,14 +60,25 @@ impl CallError {
         matches!(self, Self::Status { code, .. } if *code == wanted)
     }
 
-    /// Whether the token has expired. etcd's Lock service says so with the code `Unknown`.
+    /// Whether the token has expired. A canceled watch has only the text.
     pub(super) fn is_token_rejected(&self) -> bool {
         matches!(self, Self::Status { message, .. } if says_token_rejected(message))
     }
 
     /// Whether a new connection is needed before the next call.
     pub(crate) fn is_connection_lost(&self) -> bool {
-        matches!(self, Self::NotConnected(_) | Self::Connection(_))
+        matches!(self, Self::Connection(_) | Self::Reset(_)) || self.is_unsent()
+    }
+
+    /// Whether the call has not reached a member.
+    pub(super) fn is_unsent(&self) -> bool {
+        matches!(self, Self::NotConnected(_) | Self::Unprocessed(_))
+    }
+
+    /// Whether only the stream has ended, so that a new stream can replace it at once.
+    /// nginx resets a stream after a minute without requests.
+    pub(super) fn is_stream_ended(&self) -> bool {
+        matches!(self, Self::Reset(_) | Self::Unprocessed(_))
     }
 
     /// Whether another member may succeed where this one has failed.
@@ -60,7 +103,7 @@ impl CallError {
             Code::PermissionDenied,
             Code::Unauthenticated,
         ];
-        matches!(self, Self::NotConnected(_))
+        self.is_unsent()
             || matches!(self, Self::Status { message, .. } if message == "etcdserver: too many requests")
             || REFUSALS.iter().any(|code| self.has_code(*code))
     }
@@ -72,13 +115,27 @@ pub(super) fn says_token_rejected(message: &str) -> bool {
 
 impl From<h2::Error> for CallError {
     fn from(error: h2::Error) -> Self {
-        Self::Connection(error.to_string())
+        let is_graceful = error.is_go_away() && error.reason() == Some(h2::Reason::NO_ERROR);
+        let is_refused = error.reason() == Some(h2::Reason::REFUSED_STREAM);
+        if error.is_remote() && (is_graceful || is_refused) {
+            Self::Unprocessed(error.to_string())
+        } else if error.is_remote() && error.is_reset() {
+            Self::Reset(error.to_string())
+        } else {
+            Self::Connection(error.to_string())
+        }
     }
 }
 
 impl From<Status> for CallError {
     fn from(status: Status) -> Self {
-        Self::Status { code: status.code(), message: status.message().to_owned() }
+        let message = status.message().to_owned();
+        // etcd's gRPC proxy and its Lock service replace the code of each error with `Unknown`.
+        let code = match (status.code(), castd_proto::Error::from_text(&message)) {
+            (Code::Unknown, Some(error)) => Code::from(error.code() as i32),
+            (code, _) => code,
+        };
+        Self::Status { code, message }
     }
 }
 

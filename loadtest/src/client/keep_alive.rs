@@ -37,6 +37,7 @@ impl KeepAlives {
                 connection.log_in(token).await?;
                 self.renew_once(connection, id).await
             }
+            Err(error) if error.is_stream_ended() => self.renew_once(connection, id).await,
             result => result,
         }
     }
@@ -51,11 +52,12 @@ impl KeepAlives {
         let (mut requests, mut responses) = match open.map(|at| self.streams.swap_remove(at)) {
             Some((_, requests, responses)) => (requests, responses),
             None => {
-                let (requests, responses) = connection.open_stream(LEASE_KEEP_ALIVE)?;
+                let (requests, responses) = connection.open_stream(LEASE_KEEP_ALIVE).await?;
                 (requests, responses.decoded())
             }
         };
-        requests.send(&LeaseKeepAliveRequest { id })?;
+        // The receiving half has the cause of a failure.
+        let _ = requests.send(&LeaseKeepAliveRequest { id });
         let ended = || CallError::Connection("the server ended a keep-alive stream".into());
         let response = responses.next().await?.ok_or_else(ended)?;
         self.streams.push((Rc::clone(connection), requests, responses));

@@ -5,7 +5,7 @@
 //!
 //! | type | use |
 //! |---|---|
-//! | [`Connection`] | one member: logs in, and reconnects |
+//! | [`Connection`] | one member: logs in, reconnects, and adds sockets at a limit of streams |
 //! | [`Channel`] | measured calls: to all members in turn, with or without failover |
 //! | [`Session`] | other calls: to a chosen member, with a timeout |
 //! | [`WatchStream`], [`KeepAlives`] | watchers that resume; renewals of leases |
@@ -18,6 +18,7 @@ mod endpoint;
 mod error;
 mod framing;
 mod keep_alive;
+mod link;
 mod scrape;
 mod session;
 mod streams;
@@ -25,10 +26,11 @@ mod watch;
 mod watch_response;
 
 pub(crate) use channel::Channel;
-pub(crate) use connection::{Connection, FlowControl};
+pub(crate) use connection::Connection;
 pub(crate) use endpoint::{Endpoint, Security};
-pub(crate) use error::CallError;
+pub(crate) use error::{CallError, Violation};
 pub(crate) use keep_alive::{KeepAlives, LEASE_KEEP_ALIVE};
+pub(crate) use link::FlowControl;
 pub(crate) use scrape::Scrape;
 pub(crate) use session::Session;
 use streams::{RequestStream, ResponseStream};

@@ -13,6 +13,8 @@ use super::Endpoint;
 
 const TIMEOUT: Duration = Duration::from_secs(2);
 const BODY_BYTES_MAX: usize = 16 << 20;
+/// A balancer leads each request to some member.
+const BALANCER_ATTEMPTS: usize = 8;
 const ID_METRICS: [&str; 3] =
     ["etcd_server_id{", "etcd_network_active_peers{", "etcd_network_known_peers{"];
 
@@ -26,16 +28,28 @@ pub(crate) struct Scrape {
 }
 
 impl Scrape {
-    /// `None` if the member has no metrics at this address, or does not answer.
+    /// The metrics of the member with this id, at an address that may lead to other members too.
+    pub(crate) async fn of_member(endpoint: &Endpoint, id: Option<u64>) -> Option<Self> {
+        for _ in 0..BALANCER_ATTEMPTS {
+            let scrape = Self::of(endpoint).await?;
+            if id.is_none() || scrape.member_id() == id {
+                return Some(scrape);
+            }
+        }
+        None
+    }
+
+    /// `None` if no member answers at this address. A proxy's own metrics say nothing of a member.
     pub(crate) async fn of(endpoint: &Endpoint) -> Option<Self> {
         let body = tokio::time::timeout(TIMEOUT, get(endpoint)).await.ok()??;
-        Some(Self::parse(str::from_utf8(&body).ok()?, Instant::now()))
+        let scrape = Self::parse(str::from_utf8(&body).ok()?, Instant::now());
+        scrape.member_id().is_some().then_some(scrape)
     }
 
     pub(crate) fn parse(text: &str, time: Instant) -> Self {
         let values = text
             .lines()
-            .filter(|line| !line.starts_with('#') && !line.starts_with("grpc_"))
+            .filter(|line| !line.starts_with('#') && !line.starts_with("grpc_server_handl"))
             .filter_map(|line| {
                 let mut words = line.split(' ');
                 Some((words.next()?.to_owned(), words.next()?.parse().ok()?))

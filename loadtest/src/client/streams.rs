@@ -1,6 +1,7 @@
 //! The two halves of a call's HTTP/2 stream.
 
 use std::collections::VecDeque;
+use std::rc::Rc;
 
 use bytes::{Bytes, BytesMut};
 use h2::client::ResponseFuture;
@@ -28,6 +29,10 @@ impl RequestStream {
     pub(crate) fn send<Q: Message>(&mut self, message: &Q) -> Result<(), CallError> {
         Ok(self.body.send_data(encode(message), false)?)
     }
+
+    pub(super) fn send_last<Q: Message>(mut self, message: &Q) -> Result<(), CallError> {
+        Ok(self.body.send_data(encode(message), true)?)
+    }
 }
 
 /// The receiving half of a stream: DATA frames as they arrive.
@@ -37,11 +42,30 @@ pub(crate) struct ResponseChunks {
     response: Option<ResponseFuture>,
     /// From then until the stream has ended.
     body: Option<RecvStream>,
+    /// Counts the stream on its link.
+    _slot: Rc<()>,
 }
 
 impl ResponseChunks {
-    pub(super) fn new(response: ResponseFuture) -> Self {
-        Self { response: Some(response), body: None }
+    pub(super) fn new(response: ResponseFuture, slot: Rc<()>) -> Self {
+        Self { response: Some(response), body: None, _slot: slot }
+    }
+
+    /// Reads the only message.
+    pub(super) async fn unary<A: Message + Default>(mut self) -> Result<A, CallError> {
+        let mut body = self.next().await?.unwrap_or_default();
+        if let Some(chunk) = self.next().await? {
+            // The message spans several frames.
+            let expected = framed_bytes(&body)?.unwrap_or(0);
+            let mut joined = BytesMut::with_capacity(expected.max(body.len() + chunk.len()));
+            joined.extend_from_slice(&body);
+            joined.extend_from_slice(&chunk);
+            while let Some(chunk) = self.next().await? {
+                joined.extend_from_slice(&chunk);
+            }
+            body = joined.freeze();
+        }
+        Ok(A::decode(unary_message(body)?)?)
     }
 
     pub(crate) fn decoded<A>(self) -> ResponseStream<A> {
@@ -59,7 +83,8 @@ impl ResponseChunks {
             self.body = Some(response.into_body());
         }
         let Some(body) = self.body.as_mut() else { return Ok(None) };
-        if let Some(chunk) = next_chunk(body).await? {
+        if let Some(chunk) = body.data().await.transpose()? {
+            body.flow_control().release_capacity(chunk.len())?;
             return Ok(Some(chunk));
         }
         check_trailers(body).await?;
@@ -93,35 +118,6 @@ impl<A: Message + Default> ResponseStream<A> {
         }
         Ok(self.messages.pop_front())
     }
-}
-
-pub(super) async fn read_unary<A: Message + Default>(
-    response: ResponseFuture,
-) -> Result<A, CallError> {
-    let response = response.await?;
-    check_headers(&response)?;
-    let mut stream = response.into_body();
-    let mut body = next_chunk(&mut stream).await?.unwrap_or_default();
-    if let Some(chunk) = next_chunk(&mut stream).await? {
-        // The message spans several frames.
-        let expected = framed_bytes(&body)?.unwrap_or(0);
-        let mut joined = BytesMut::with_capacity(expected.max(body.len() + chunk.len()));
-        joined.extend_from_slice(&body);
-        joined.extend_from_slice(&chunk);
-        while let Some(chunk) = next_chunk(&mut stream).await? {
-            joined.extend_from_slice(&chunk);
-        }
-        body = joined.freeze();
-    }
-    check_trailers(&mut stream).await?;
-    Ok(A::decode(unary_message(body)?)?)
-}
-
-/// The next DATA frame; its window is returned to the server.
-async fn next_chunk(body: &mut RecvStream) -> Result<Option<Bytes>, CallError> {
-    let Some(chunk) = body.data().await.transpose()? else { return Ok(None) };
-    body.flow_control().release_capacity(chunk.len())?;
-    Ok(Some(chunk))
 }
 
 /// A response without a body has its status in the headers.

@@ -52,7 +52,7 @@ impl WatchRequests {
 
 impl WatchStream {
     /// The watchers are created by the first [`WatchStream::read`].
-    pub(crate) fn open(
+    pub(crate) async fn open(
         connection: &Rc<Connection>,
         watchers: Vec<WatchCreateRequest>,
     ) -> Result<Self, CallError> {
@@ -65,7 +65,7 @@ impl WatchStream {
             has_watchers: false,
             is_broken: false,
         };
-        stream.reopen()?;
+        stream.reopen().await?;
         Ok(stream)
     }
 
@@ -91,10 +91,15 @@ impl WatchStream {
         &mut self,
         mut visit: impl FnMut(&mut WatchResponse<'_>) -> Result<(), CallError>,
     ) -> Result<(), CallError> {
+        let mut is_first_failure = true;
         loop {
             let token = self.connection.token();
             let Err(error) = self.read_chunk(&mut visit).await else { return Ok(()) };
             self.close();
+            // As with etcd's client, a stream that a proxy has ended is no error.
+            if std::mem::take(&mut is_first_failure) && error.is_stream_ended() {
+                continue;
+            }
             let has_new_token =
                 error.is_token_rejected() && Box::pin(self.connection.log_in(token)).await.is_ok();
             if !has_new_token && !std::mem::replace(&mut self.is_broken, true) {
@@ -104,10 +109,11 @@ impl WatchStream {
         }
     }
 
-    fn reopen(&mut self) -> Result<(), CallError> {
-        let (requests, responses) = self.connection.open_stream(WATCH)?;
+    async fn reopen(&mut self) -> Result<(), CallError> {
+        let (requests, responses) = self.connection.open_stream(WATCH).await?;
         self.requests.0.replace(Some(requests));
-        (self.responses, self.has_watchers) = (Some((responses, MessageReader::default())), false);
+        self.responses = Some((responses, MessageReader::default()));
+        self.has_watchers = false;
         Ok(())
     }
 
@@ -117,7 +123,7 @@ impl WatchStream {
     ) -> Result<(), CallError> {
         if self.responses.is_none() {
             self.connection.wait_connected().await;
-            self.reopen()?;
+            self.reopen().await?;
         }
         if !std::mem::replace(&mut self.has_watchers, true) {
             for (watcher, &start_revision) in self.watchers.iter().zip(&self.next_revisions) {

@@ -11,7 +11,8 @@ use serde::Serialize;
 
 use crate::error::LoadError;
 use crate::format::{Table, count, milliseconds, number};
-use crate::load::latency::{Latencies, LatencySummary};
+use crate::load::driver::{Meter, Second, Window};
+use crate::load::latency::LatencySummary;
 use crate::report::{Output, Report};
 use crate::{interrupt, parse};
 
@@ -42,6 +43,8 @@ struct DiskReport {
     summary: String,
     syncs_per_second: f64,
     latency: LatencySummary,
+    seconds: f64,
+    series: Vec<Second>,
 }
 
 impl DiskArgs {
@@ -57,7 +60,7 @@ pub(crate) fn run(args: &DiskArgs) -> Result<Report, LoadError> {
     interrupt::catch()?;
     let report =
         measure(args).map_err(|error| LoadError::file("cannot write in", &args.dir, error))?;
-    let DiskReport { passed, summary, syncs_per_second, latency } = &report;
+    let DiskReport { passed, summary, syncs_per_second, latency, .. } = &report;
     let mut table = Table::new(0, &["syncs", "rate/s", "p50", "p99", "p99.9", "max"]);
     let times = [latency.p50_ms, latency.p99_ms, latency.p999_ms, latency.max_ms].map(milliseconds);
     table.push([count(latency.count), number(*syncs_per_second)].into_iter().chain(times));
@@ -71,20 +74,25 @@ fn measure(args: &DiskArgs) -> io::Result<DiskReport> {
     if rustix::fs::fstatfs(&file)?.f_type == libc::TMPFS_MAGIC as rustix::fs::FsWord {
         eprintln!("loadtest: this directory is in memory, where fdatasync does nothing");
     }
-    let (mut block, mut latencies) = (vec![0_u8; args.write_size], Latencies::default());
+    let mut block = vec![0_u8; args.write_size];
+    let meter = Meter::default();
     let start = Instant::now();
+    meter.start(Window::new(start, Duration::ZERO, args.duration, false));
     for _ in 0..args.size.div_ceil(block.len() as u64) {
         // File systems may compress or deduplicate.
         rand::rng().fill(&mut block[..]);
         file.write_all(&block)?;
         let before = Instant::now();
         file.sync_data()?;
-        latencies.record(before.elapsed());
+        meter.record(before, Instant::now(), 1);
         if interrupt::is_requested() || start.elapsed() > args.duration {
             break;
         }
     }
-    let (latency, max_ms) = (latencies.summary(), args.max_p99.as_secs_f64() * 1e3);
+    let seconds = start.elapsed().as_secs_f64();
+    let reading = meter.finish(seconds);
+    let latency = reading.latencies.summary();
+    let max_ms = args.max_p99.as_secs_f64() * 1e3;
     let (passed, finding) = match latency.p99_ms < max_ms {
         _ if interrupt::is_requested() => (false, "interrupted"),
         true => (true, "fast enough for a WAL"),
@@ -92,6 +100,6 @@ fn measure(args: &DiskArgs) -> io::Result<DiskReport> {
     };
     let (p99, max) = (milliseconds(latency.p99_ms), milliseconds(max_ms));
     let summary = format!("{finding}: p99 of fdatasync is {p99}, and has to be below {max}");
-    let syncs_per_second = latency.count as f64 / start.elapsed().as_secs_f64();
-    Ok(DiskReport { passed, summary, syncs_per_second, latency })
+    let syncs_per_second = latency.count as f64 / seconds;
+    Ok(DiskReport { passed, summary, syncs_per_second, latency, seconds, series: reading.series })
 }

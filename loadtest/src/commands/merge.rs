@@ -1,11 +1,10 @@
 //! One report from those of generators that ran the same profile at the same time.
 
-use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use crate::error::LoadError;
 use crate::load::driver::Second;
-use crate::report::{Evidence, RunReport, Thresholds, WorkloadReport, read_json};
+use crate::report::{Evidence, RunReport, Thresholds, WorkloadReport, add_counts, read_json};
 
 /// Rates of runs that began further apart cannot be added.
 const START_SPREAD_MS_MAX: u64 = 1000;
@@ -88,6 +87,12 @@ fn add_workload(sum: &mut WorkloadReport, other: WorkloadReport) {
     sum.rate += other.rate;
     sum.calls += other.calls;
     sum.unsent += other.unsent;
+    sum.undelivered += other.undelivered;
+    sum.conflicts = sum.conflicts.zip(other.conflicts).map(|(one, other)| one + other);
+    for (phase, other) in sum.phases.iter_mut().zip(&other.phases) {
+        phase.errors += other.errors;
+        phase.histogram.merge(&other.histogram);
+    }
     sum.error_count += other.error_count;
     add_counts(&mut sum.errors, other.errors);
     add_counts(&mut sum.violations, other.violations);
@@ -113,10 +118,6 @@ fn add_evidence(sum: &mut Evidence, other: &Evidence) {
     let Evidence { generator_lag, generator_paused_seconds, .. } = *lagging;
     let needy = if share(other) > share(sum) { other } else { &*sum };
     *sum = Evidence { generator_lag, generator_paused_seconds, ..needy.clone() };
-}
-
-fn add_counts(sum: &mut BTreeMap<String, u64>, other: BTreeMap<String, u64>) {
-    other.into_iter().for_each(|(text, count)| *sum.entry(text).or_default() += count);
 }
 
 #[cfg(test)]

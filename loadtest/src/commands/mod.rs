@@ -5,5 +5,6 @@ pub(crate) mod compare;
 pub(crate) mod diff;
 pub(crate) mod disk;
 pub(crate) mod merge;
+pub(crate) mod record;
 pub(crate) mod run;
 pub(crate) mod sim;

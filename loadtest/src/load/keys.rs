@@ -1,11 +1,7 @@
-//! Keys and values of calls. Both are laid out before the run: a call takes a slice of a shared
-//! buffer and allocates nothing.
+//! The keys of calls. They are laid out before the run: a call takes a slice of a shared buffer.
 
 use std::cell::Cell;
 use std::rc::Rc;
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, LazyLock};
-use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use clap::ValueEnum;
@@ -18,16 +14,11 @@ use crate::load::driver::Partition;
 
 /// Digits of a key's index.
 const DIGITS: usize = 8;
-/// Values are cut from a buffer that is this much longer than one value, so that they differ.
-const VALUE_SPREAD_BYTES: usize = 4096;
 /// Share of the calls that use the hot key.
 const HOT_SHARE: f64 = 0.9;
 /// What a store needs for a revision besides its key and value, roughly.
 const REVISION_BYTES: usize = 64;
 const KEY_BYTES_MAX: usize = u16::MAX as usize;
-
-/// Timestamps in values count from here.
-static EPOCH: LazyLock<Instant> = LazyLock::new(Instant::now);
 
 /// Keys of equal length: a prefix and an index with leading zeros.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -50,7 +41,7 @@ impl KeySpace {
 
     /// Keys of `key_bytes` bytes, prefix included. The default is 8, or as many as are needed.
     pub(crate) fn with_key_bytes(self, key_bytes: Option<usize>) -> Result<Self, LoadError> {
-        let needed = self.prefix.len() + (self.count - 1).to_string().len();
+        let needed = self.key_bytes_min();
         let key_bytes = key_bytes.unwrap_or(needed.max(DIGITS));
         if !(needed..=KEY_BYTES_MAX).contains(&key_bytes) {
             let text = format!(
@@ -62,13 +53,17 @@ impl KeySpace {
         Ok(Self { digits: key_bytes - self.prefix.len(), ..self })
     }
 
-    pub(crate) fn prefix(&self) -> &str {
-        &self.prefix
+    pub(crate) fn key_bytes_min(&self) -> usize {
+        self.prefix.len() + (self.count - 1).to_string().len()
+    }
+
+    pub(crate) fn key_bytes(&self) -> usize {
+        self.prefix.len() + self.digits
     }
 
     /// Bytes that a put of one key adds to a store.
     pub(crate) fn put_bytes(&self, value_bytes: usize) -> u64 {
-        (self.prefix.len() + self.digits + value_bytes + REVISION_BYTES) as u64
+        (self.key_bytes() + value_bytes + REVISION_BYTES) as u64
     }
 
     pub(crate) fn count(&self) -> u64 {
@@ -94,7 +89,7 @@ impl KeySpace {
 
     /// Lays out all keys in memory.
     pub(crate) fn table(&self) -> KeyTable {
-        let key_bytes = self.prefix.len() + self.digits;
+        let key_bytes = self.key_bytes();
         let mut keys = Vec::with_capacity(key_bytes * self.count as usize);
         (0..self.count).for_each(|index| keys.extend_from_slice(&self.key(index)));
         KeyTable { keys: keys.into(), key_bytes }
@@ -187,53 +182,6 @@ impl KeyPicker {
     }
 }
 
-/// Values of one size, cut from a shared buffer of random letters.
-#[derive(Debug, Clone)]
-pub(crate) struct Values {
-    letters: Bytes,
-    pub(crate) value_bytes: usize,
-    /// Each value is a copy that starts with the time of its creation.
-    pub(crate) has_timestamps: bool,
-    /// Number of values with a timestamp whose put was acknowledged. Clones share it.
-    stored: Arc<AtomicU64>,
-}
-
-impl Values {
-    pub(crate) fn new(value_bytes: usize) -> Self {
-        let mut random = SmallRng::seed_from_u64(value_bytes as u64);
-        let letters: Vec<u8> = (0..value_bytes + VALUE_SPREAD_BYTES)
-            .map(|_| random.random_range(b'!'..=b'~'))
-            .collect();
-        Self { letters: letters.into(), value_bytes, has_timestamps: false, stored: Arc::default() }
-    }
-
-    pub(crate) fn next(&self, random: &mut SmallRng) -> Bytes {
-        let start = random.random_range(0..VALUE_SPREAD_BYTES);
-        let letters = self.letters.slice(start..start + self.value_bytes);
-        if !self.has_timestamps {
-            return letters;
-        }
-        let now = (EPOCH.elapsed().as_nanos() as u64).to_be_bytes();
-        [&now[..], letters.get(now.len()..).unwrap_or_default()].concat().into()
-    }
-
-    /// Counts an acknowledged put, which all watchers of the keys have to see.
-    pub(crate) fn count_stored(&self) {
-        if self.has_timestamps {
-            self.stored.fetch_add(1, Ordering::Relaxed);
-        }
-    }
-
-    pub(crate) fn stored(&self) -> u64 {
-        self.stored.load(Ordering::Relaxed)
-    }
-
-    /// When a value with a timestamp was created.
-    pub(crate) fn timestamp(value: &[u8]) -> Option<Instant> {
-        EPOCH.checked_add(Duration::from_nanos(u64::from_be_bytes(*value.first_chunk()?)))
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -272,15 +220,6 @@ mod tests {
         }
         let mut picker = KeyPicker::new(2, Partition { index: 3, count: 4 }, 0);
         assert!((0..100).all(|_| picker.pick() < 2), "more threads than keys");
-    }
-
-    #[test]
-    fn values_have_their_size_and_differ() {
-        let (values, mut random) = (Values::new(256), SmallRng::seed_from_u64(1));
-        let (one, other) = (values.next(&mut random), values.next(&mut random));
-        assert_eq!((one.len(), other.len()), (256, 256));
-        assert_ne!(one, other);
-        assert_eq!(Values::new(0).next(&mut random).len(), 0);
     }
 
     #[test]

@@ -6,7 +6,7 @@
 //! | [`work`] | the workloads: what each call does |
 //! | [`driver`] | runs a workload: threads, pacing, the measured window |
 //! | [`recorded`] | clients whose whole history is recorded, for `castd_check` |
-//! | [`keys`], [`latency`], [`usage`] | keys and values; histograms; CPU time and memory of processes |
+//! | [`keys`], [`latency`], [`usage`] | keys; histograms; CPU time and memory of processes |
 
 pub(crate) mod driver;
 pub(crate) mod keys;

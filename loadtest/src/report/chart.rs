@@ -20,6 +20,8 @@ const OUTAGE: RGBColor = RGBColor(0xc2, 0x30, 0x2a);
 /// Above the charts of a picture, for their titles and the names of the lines.
 const HEADING_HEIGHT: u32 = 56;
 const LABELS_MAX: usize = 7;
+/// The label of a threshold names this many lines at most.
+const NAMES_MAX: usize = 3;
 /// Lines with fewer points show them as dots.
 const DOTS_MAX: usize = 12;
 
@@ -155,8 +157,12 @@ impl Chart {
                 if names[0] == line.name {
                     chart.draw_series([DashedPathElement::new(ends, 6, 4, color)])?;
                     let font = ("sans-serif", 13).into_font().color(&color);
+                    let mut label = format!("threshold {}", self.y.label(ends[0].1));
+                    if names.len() < self.lines.len() && names.len() <= NAMES_MAX {
+                        label += &format!(": {}", names.join(", "));
+                    }
                     chart.draw_series([
-                        EmptyElement::at(ends[0]) + Text::new(names.join(", "), (6, -12), font)
+                        EmptyElement::at(ends[0]) + Text::new(label, (6, -12), font)
                     ])?;
                 }
             }

@@ -1,6 +1,8 @@
 //! The charts of workloads, of members, and of the search for the limit.
 
-use super::{Axis, Chart, LimitStep, Line, MemberSample, RunReport, Span, WorkloadReport};
+use super::{
+    Axis, Chart, LimitStep, Line, MemberSample, RunReport, Span, StepWorkload, WorkloadReport,
+};
 use crate::format::{megabytes, milliseconds, number};
 use crate::load::driver::Second;
 
@@ -51,20 +53,34 @@ impl RunReport {
     pub(super) fn limit_charts(&self) -> [Chart; 2] {
         let mut steps: Vec<&LimitStep> = self.limit.iter().flat_map(|it| &it.steps).collect();
         steps.sort_by_key(|step| step.scale);
-        let chart = |title, y, threshold, value: fn(&LimitStep) -> f64| {
-            let lines = [("passed", true), ("failed", false)].map(|(name, has_passed)| {
-                let steps = steps.iter().filter(|step| step.verdict.passed == has_passed);
-                Line { threshold, ..Line::new(name, steps.map(|it| (it.scale as f64, value(it)))) }
+        let failed = self.limit.as_ref().and_then(|limit| limit.failed);
+        let spans = Vec::from_iter(failed.map(|scale| Span {
+            name: "failed".into(),
+            start: scale as f64,
+            end: f64::MAX,
+            is_outage: false,
+        }));
+        let chart = |title, label, value: fn(&StepWorkload) -> f64| {
+            let lines = self.workloads.iter().map(|row| {
+                let points = steps.iter().filter_map(|step| {
+                    let measured = step.workloads.iter().find(|it| it.name == row.name)?;
+                    Some((step.scale as f64, value(measured)))
+                });
+                Line::new(&row.name, points.filter(|(_, value)| *value > 0.0))
             });
-            Chart { title, x: Axis::Linear(number), y, lines: lines.into(), spans: Vec::new() }
+            Chart {
+                title,
+                x: Axis::Linear(number),
+                y: Axis::Logarithmic(label),
+                lines: lines.collect(),
+                spans: spans.clone(),
+            }
         };
-        let p99_max = self.rows(false).filter_map(|row| row.thresholds.p99_ms).reduce(f64::min);
-        [
-            chart("Calls a second, by scale", Axis::Linear(number), None, |it| it.rate),
-            chart("99th percentile, by scale", Axis::Logarithmic(milliseconds), p99_max, |it| {
-                it.p99_ms
-            }),
-        ]
+        let mut latencies = chart("99th percentile, by scale", milliseconds, |it| it.p99_ms);
+        for (line, row) in latencies.lines.iter_mut().zip(&self.workloads) {
+            line.threshold = row.thresholds.p99_ms;
+        }
+        [chart("Calls or events a second, by scale", number, |it| it.rate), latencies]
     }
 }
 

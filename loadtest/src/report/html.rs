@@ -28,7 +28,7 @@ pub(super) fn page(report: &Report) -> String {
     for (heading, section) in &report.sections {
         page += &format!("<h2>{}</h2>", escape(heading));
         match section {
-            Section::Table(table) => add_table(&mut page, table),
+            Section::Table(table) | Section::PageTable(table) => add_table(&mut page, table),
             Section::Charts(charts) => add_charts(&mut page, charts),
         }
     }

@@ -21,14 +21,15 @@ mod single;
 pub(crate) use chart::{Axis, Chart, Line, Span, picture};
 pub(crate) use charts::load_charts;
 pub(crate) use json::{field_list, json_line, read_json, with_aliases, write_file};
-pub(crate) use output::Output;
+pub(crate) use output::{Output, check_path};
 pub(crate) use progress::Progress;
 pub(crate) use run::{
     Bottleneck, Evidence, Limit, LimitStep, MemberReport, MemberSample, Outage, OutageKind,
-    RowResult, RunReport, Stop, Thresholds, Verdict, WorkloadReport,
+    QuotaUse, RowResult, RunReport, StepWorkload, Stop, Thresholds, Verdict, WorkloadReport,
 };
 pub(crate) use single::SingleReport;
 
+use std::collections::BTreeMap;
 use std::fmt;
 
 use serde::Serialize;
@@ -56,6 +57,8 @@ pub(crate) struct Report {
 #[derive(Debug)]
 pub(crate) enum Section {
     Table(Table),
+    /// Only the page has it.
+    PageTable(Table),
     /// Their lines have the same names. Only the page has them.
     Charts(Vec<Chart>),
 }
@@ -72,6 +75,12 @@ impl Report {
         }
     }
 
+    pub(crate) fn add_page_table(&mut self, heading: &str, table: Table) {
+        if !table.is_empty() {
+            self.sections.push((heading.to_owned(), Section::PageTable(table)));
+        }
+    }
+
     /// Empty charts are left out.
     pub(crate) fn add_charts(&mut self, heading: &str, charts: impl IntoIterator<Item = Chart>) {
         let charts: Vec<Chart> = charts.into_iter().filter(|chart| !chart.is_empty()).collect();
@@ -79,6 +88,10 @@ impl Report {
             self.sections.push((heading.to_owned(), Section::Charts(charts)));
         }
     }
+}
+
+pub(crate) fn add_counts(sum: &mut BTreeMap<String, u64>, other: BTreeMap<String, u64>) {
+    other.into_iter().for_each(|(text, count)| *sum.entry(text).or_default() += count);
 }
 
 fn verdict_word(has_passed: bool) -> &'static str {

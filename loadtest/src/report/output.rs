@@ -26,7 +26,7 @@ impl Output {
         &self,
         command: impl FnOnce() -> Result<Report, LoadError>,
     ) -> Result<bool, LoadError> {
-        self.check_paths()?;
+        self.paths().try_for_each(|path| check_path(path))?;
         let report = command()?;
         let json = format!("{}\n", report.json);
         // Files first: Ctrl-C also ends the reader of a pipe.
@@ -46,18 +46,15 @@ impl Output {
         }
         if self.prints_json { io::stdout().write_all(json.as_bytes()) } else { Ok(()) }
     }
+}
 
-    /// Fails before a long run if its report could not be written. Changes no file.
-    fn check_paths(&self) -> Result<(), LoadError> {
-        for path in self.paths() {
-            let file = match Path::new(".").join(path).parent() {
-                Some(dir) if path.metadata().is_err() => tempfile::tempfile_in(dir),
-                // Opening and closing a named pipe would end its reader.
-                _ if path.metadata().is_ok_and(|it| !it.is_file() && !it.is_dir()) => continue,
-                _ => std::fs::File::options().append(true).open(path),
-            };
-            file.map_err(|error| LoadError::file("cannot write", path, error))?;
-        }
-        Ok(())
-    }
+/// Fails before a long run if its result could not be written. Changes no file.
+pub(crate) fn check_path(path: &Path) -> Result<(), LoadError> {
+    let file = match Path::new(".").join(path).parent() {
+        Some(dir) if path.metadata().is_err() => tempfile::tempfile_in(dir),
+        // Opening and closing a named pipe would end its reader.
+        _ if path.metadata().is_ok_and(|it| !it.is_file() && !it.is_dir()) => return Ok(()),
+        _ => std::fs::File::options().append(true).open(path),
+    };
+    file.map(drop).map_err(|error| LoadError::file("cannot write", path, error))
 }

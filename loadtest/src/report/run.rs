@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{Span, verdict_word};
 use crate::format::{count, number, printable};
-use crate::load::driver::{Meter, Second};
+use crate::load::driver::{Meter, PhaseCalls, Second};
 use crate::load::latency::{Latencies, LatencySummary};
 
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
@@ -29,6 +29,8 @@ pub(crate) struct RunReport {
     pub(crate) exhausted: Option<String>,
     /// Why other clients cannot write after the clean-up, and what helps.
     pub(crate) harm: Option<String>,
+    /// After the clean-up.
+    pub(crate) quota_use: Option<QuotaUse>,
     /// HTTP/2 in the window, without the overhead of TLS and TCP.
     #[serde(default)]
     pub(crate) sent_bytes: u64,
@@ -48,6 +50,19 @@ pub(crate) struct RunReport {
     pub(crate) outages: Vec<Outage>,
     pub(crate) workloads: Vec<WorkloadReport>,
     pub(crate) members: Vec<MemberReport>,
+}
+
+/// The size of a member's store, and its quota.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub(crate) struct QuotaUse {
+    pub(crate) size_bytes: u64,
+    pub(crate) quota_bytes: u64,
+}
+
+impl QuotaUse {
+    pub(crate) fn share(self) -> f64 {
+        self.size_bytes as f64 / self.quota_bytes as f64
+    }
 }
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
@@ -143,8 +158,19 @@ pub(crate) struct WorkloadReport {
     pub(crate) unsent: u64,
     pub(crate) error_count: u64,
     pub(crate) errors: BTreeMap<String, u64>,
-    /// Violated watch guarantees, which no threshold allows.
+    /// Broken guarantees, which no threshold allows.
     pub(crate) violations: BTreeMap<String, u64>,
+    /// Events that were still on their way when the wait for them ended. No threshold allows them.
+    #[serde(default)]
+    pub(crate) undelivered: u64,
+    /// The calls of a `txn` workload that put nothing, because their key had changed.
+    pub(crate) conflicts: Option<u64>,
+    /// The workload's settings, in TOML. A row of events has none.
+    #[serde(default)]
+    pub(crate) settings: BTreeMap<String, String>,
+    /// One for each of the run's phases.
+    #[serde(default)]
+    pub(crate) phases: Vec<PhaseCalls>,
     pub(crate) latency: LatencySummary,
     pub(crate) thresholds: Thresholds,
     /// The largest share of its time in which a thread of the generator had work.
@@ -194,6 +220,8 @@ pub(crate) struct MemberReport {
     /// `None` without metrics. Both programs report a `version` of etcd.
     pub(crate) program: Option<String>,
     pub(crate) version: String,
+    /// The member whose metrics the series has. The endpoint may lead to several.
+    pub(crate) id: Option<String>,
     /// The quickest call for its status, which does no work, and all such calls.
     #[serde(default)]
     pub(crate) round_trip_ms: f64,
@@ -238,6 +266,17 @@ pub(crate) struct LimitStep {
     pub(crate) rate: f64,
     pub(crate) p99_ms: f64,
     pub(crate) verdict: Verdict,
+    /// The rows that have measured something.
+    #[serde(default)]
+    pub(crate) workloads: Vec<StepWorkload>,
+}
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct StepWorkload {
+    pub(crate) name: String,
+    pub(crate) is_watch: bool,
+    pub(crate) rate: f64,
+    pub(crate) p99_ms: f64,
 }
 
 impl RunReport {
@@ -362,6 +401,7 @@ impl WorkloadReport {
             },
             histogram: reading.latencies,
             series: reading.series,
+            phases: reading.phases,
             ..Self::default()
         }
     }
@@ -369,7 +409,19 @@ impl WorkloadReport {
 
 impl LimitStep {
     pub(crate) fn of(report: &RunReport) -> Self {
-        let (rate, p99_ms) = (report.rate(), report.latency().p99_ms);
-        Self { scale: report.scale, rate, p99_ms, verdict: report.verdict.clone() }
+        let measured = report.workloads.iter().filter(|row| row.latency.count > 0);
+        let workloads = measured.map(|row| StepWorkload {
+            name: row.name.clone(),
+            is_watch: row.is_watch,
+            rate: row.rate,
+            p99_ms: row.latency.p99_ms,
+        });
+        Self {
+            scale: report.scale,
+            rate: report.rate(),
+            p99_ms: report.latency().p99_ms,
+            verdict: report.verdict.clone(),
+            workloads: workloads.collect(),
+        }
     }
 }

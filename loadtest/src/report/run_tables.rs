@@ -4,8 +4,9 @@ use std::collections::BTreeSet;
 
 use time::OffsetDateTime;
 
-use super::{MemberSample, Report, RowResult, RunReport, load_charts, verdict_word};
+use super::{MemberSample, Report, RowResult, RunReport, Thresholds, load_charts, verdict_word};
 use crate::format::{Table, count, megabytes, milliseconds, number, percent};
+use crate::load::latency::LatencySummary;
 
 impl RunReport {
     pub(crate) fn report(&self) -> Report {
@@ -26,19 +27,21 @@ impl RunReport {
             ],
             ..Report::new(verdict.passed, self)
         };
-        report.add_charts("Search for the limit", self.limit_charts());
         report.add_table("Runs of the search", self.limit_table());
+        report.add_table("Workloads", self.workload_table());
+        report.add_table("Errors", self.error_table());
+        report.add_table("Phases", self.phase_table());
+        report.add_charts("Search for the limit", self.limit_charts());
         for (title, is_watch) in [("Calls", false), ("Watch events, timed from their put", true)] {
             let rows: Vec<_> = self.rows(is_watch).collect();
             let mut charts = Vec::from(load_charts(&rows, self.seconds, &self.spans()));
             charts.insert(1, self.due_chart(&rows));
             report.add_charts(title, charts);
         }
-        report.add_table("Workloads", self.workload_table());
-        report.add_table("Errors", self.error_table());
         report.add_table("Traffic", self.traffic_table());
-        report.add_charts("Members over time", self.member_charts());
         report.add_table("Members", self.member_table());
+        report.add_charts("Members over time", self.member_charts());
+        report.add_page_table("Settings of the profile", self.settings_table());
         report
     }
 
@@ -61,36 +64,85 @@ impl RunReport {
 
     fn workload_table(&self) -> Table {
         let headings = [
-            "workload", "result", "due/s", "rate/s", "p50", "p99", "p99.9", "max", "unsent",
+            "workload",
+            "result",
+            "due/s",
+            "rate/s",
+            "p50",
+            "p99",
+            "p99.9",
+            "max",
+            "unsent",
             "errors",
+            "calls",
+            "conflicts",
         ];
         let mut table = Table::new(2, &headings);
         for workload in &self.workloads {
-            let latency = &workload.latency;
-            let [p50, p99, p999, max] =
-                [latency.p50_ms, latency.p99_ms, latency.p999_ms, latency.max_ms]
-                    .map(|value| cell((latency.count > 0).then_some(value), milliseconds));
             let result = match workload.result {
                 RowResult::Ok => "ok",
                 RowResult::Failed => "FAIL",
                 RowResult::Idle if workload.is_watch => "no events",
                 RowResult::Idle => "no calls",
             };
-            let (due, rate) = (cell(workload.target_rate, number), number(workload.rate));
-            let (unsent, errors) = (count(workload.unsent), count(workload.error_count));
+            let rates = [cell(workload.target_rate, number), number(workload.rate)];
+            let counts = [workload.unsent, workload.error_count, workload.calls].map(count);
+            let conflicts = workload.conflicts.map_or("-".into(), count);
+            let cells = [workload.name.clone(), result.to_owned()].into_iter().chain(rates);
+            table.push(
+                cells.chain(latency_cells(&workload.latency)).chain(counts).chain([conflicts]),
+            );
+            workload.missed_columns.iter().for_each(|heading| table.mark_last(heading));
+        }
+        table
+    }
+
+    fn phase_table(&self) -> Table {
+        let headings =
+            ["phase", "workload", "rate/s", "p50", "p99", "p99.9", "max", "errors", "calls"];
+        let mut table = Table::new(2, &headings);
+        for (index, phase) in
+            self.phases.iter().enumerate().filter(|(_, it)| it.start < self.seconds)
+        {
+            let name =
+                if phase.name.is_empty() { (index + 1).to_string() } else { phase.name.clone() };
+            for workload in &self.workloads {
+                let Some(calls) = workload.phases.get(index) else { continue };
+                let latency = calls.histogram.summary();
+                let rate = latency.count as f64 / (phase.end.min(self.seconds) - phase.start);
+                let cells = [name.clone(), workload.name.clone(), number(rate)].into_iter();
+                table.push(
+                    cells
+                        .chain(latency_cells(&latency))
+                        .chain([calls.errors, latency.count].map(count)),
+                );
+            }
+        }
+        table
+    }
+
+    fn settings_table(&self) -> Table {
+        let mut table = Table::new(3, &["workload", "settings", "thresholds"]);
+        for workload in &self.workloads {
+            let settings = workload.settings.iter().map(|(key, value)| format!("{key} = {value}"));
+            let Thresholds { min_rate, p50_ms, p99_ms, p999_ms, max_ms, error_share } =
+                workload.thresholds;
+            let thresholds = [
+                ("min_rate", min_rate.map(number)),
+                ("p50", p50_ms.map(milliseconds)),
+                ("p99", p99_ms.map(milliseconds)),
+                ("p999", p999_ms.map(milliseconds)),
+                ("max", max_ms.map(milliseconds)),
+                ("errors", Some(percent(error_share))),
+            ];
+            let thresholds = thresholds
+                .into_iter()
+                .filter_map(|(key, value)| Some(format!("{key} = {}", value?)));
             table.push([
                 workload.name.clone(),
-                result.to_owned(),
-                due,
-                rate,
-                p50,
-                p99,
-                p999,
-                max,
-                unsent,
-                errors,
+                Vec::from_iter(settings).join(", "),
+                Vec::from_iter(thresholds).join(", "),
             ]);
-            workload.missed_columns.iter().for_each(|heading| table.mark_last(heading));
         }
         table
     }
@@ -125,6 +177,7 @@ impl RunReport {
             "size",
             "elections",
             "program",
+            "id",
         ];
         let mut table = Table::new(2, &headings);
         for member in &self.members {
@@ -139,22 +192,37 @@ impl RunReport {
                 cell(values(|it| it.size_bytes).next_back(), megabytes),
                 cell(sum(|it| it.elections), number),
                 member.program.clone().unwrap_or("unknown".into()),
+                member.id.clone().unwrap_or("-".into()),
             ]);
         }
         table
     }
 
     fn limit_table(&self) -> Table {
-        let mut table = Table::new(3, &["load", "result", "first reason", "calls/s", "p99"]);
+        let mut table = Table::new(
+            3,
+            &[
+                "load",
+                "result",
+                "first reason",
+                "calls/s",
+                "p99",
+                "events/s",
+                "worst p99 of events",
+            ],
+        );
         for step in self.limit.iter().flat_map(|limit| &limit.steps) {
             let verdict = &step.verdict;
             let reason = verdict.reasons.first().or((!verdict.passed).then_some(&verdict.summary));
+            let events = || step.workloads.iter().filter(|it| it.is_watch);
             table.push([
                 self.load(step.scale),
                 verdict_word(verdict.passed).to_owned(),
                 reason.cloned().unwrap_or_default(),
                 number(step.rate),
-                milliseconds(step.p99_ms),
+                cell((step.p99_ms > 0.0).then_some(step.p99_ms), milliseconds),
+                cell(events().map(|it| it.rate).reduce(|sum, rate| sum + rate), number),
+                cell(events().map(|it| it.p99_ms).reduce(f64::max), milliseconds),
             ]);
             if !verdict.passed {
                 table.mark_last("result");
@@ -162,6 +230,11 @@ impl RunReport {
         }
         table
     }
+}
+
+fn latency_cells(latency: &LatencySummary) -> [String; 4] {
+    [latency.p50_ms, latency.p99_ms, latency.p999_ms, latency.max_ms]
+        .map(|value| cell((latency.count > 0).then_some(value), milliseconds))
 }
 
 fn cell(value: Option<f64>, format: fn(f64) -> String) -> String {

@@ -5,11 +5,12 @@ use std::collections::BTreeMap;
 use serde::Serialize;
 use serde_json::json;
 
-use super::{Report, WorkloadReport, field_list, with_aliases};
+use super::{Report, WorkloadReport, add_counts, field_list, with_aliases};
 use crate::load::driver::{Measured, Meter};
 use crate::load::latency::LatencySummary;
 use crate::load::usage::{Memory, us_per};
-use crate::load::work::watch::{WatchReport, Watched};
+use crate::load::work::Outcome;
+use crate::load::work::watch::WatchReport;
 
 /// See [`with_aliases`].
 const ALIASES: &[(&str, &str)] = &[
@@ -52,6 +53,9 @@ pub(crate) struct SingleReport {
     pub(crate) error_count: u64,
     /// Failed calls by error text.
     pub(crate) errors: BTreeMap<String, u64>,
+    /// Calls that showed a broken guarantee, by its name.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) violations: BTreeMap<String, u64>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) watch: Option<WatchReport>,
     /// Has recorded the calls.
@@ -87,9 +91,9 @@ pub(crate) struct ServerReport {
     pub(crate) written_bytes_per_call: f64,
 }
 
-impl SingleReport {
-    pub(crate) fn new<T>(measured: &Measured<T>) -> Self {
-        let Measured { plan, recorder, seconds, usage, .. } = measured;
+impl From<Outcome> for SingleReport {
+    fn from(outcome: Outcome) -> Self {
+        let Measured { plan, recorder, seconds, usage, .. } = &outcome.calls;
         let calls = recorder.calls;
         let kinds = recorder.kinds.iter().map(|kind| {
             (kind.name, KindReport { calls: kind.calls, latency: kind.latencies.summary() })
@@ -128,15 +132,14 @@ impl SingleReport {
             unsent: recorder.unsent,
             error_count: recorder.errors.values().sum(),
             errors: recorder.errors.clone(),
-            watch: None,
+            violations: recorder.violations.clone(),
+            watch: outcome.watch,
             meter: plan.meter.clone(),
         }
     }
+}
 
-    pub(crate) fn of_watched(watched: Watched) -> Self {
-        Self { watch: Some(watched.watch), ..Self::new(&watched.puts) }
-    }
-
+impl SingleReport {
     /// `work` is the name of the command.
     pub(crate) fn report(&self, work: &str, has_passed: bool) -> Report {
         let row = WorkloadReport::new(work, &self.meter, BTreeMap::new(), self.seconds);
@@ -149,11 +152,31 @@ impl SingleReport {
         });
         json["histogram"] = json!(row.histogram);
         json["series"] = json!(row.series);
+        if let Some(watch) = &self.watch {
+            json["watch"]["series"] = json!(watch.meter.finish(self.seconds).series);
+        }
         Report { listing: Some(field_list(self)), ..Report::new(has_passed, &json) }
     }
 
-    /// Failed calls, and missing or wrong events.
+    /// Failed calls, errors of watchers and violations, by their texts.
+    pub(crate) fn all_errors(&self) -> BTreeMap<String, u64> {
+        let mut all = self.errors.clone();
+        add_counts(&mut all, self.violations.clone());
+        if let Some(watch) = &self.watch {
+            add_counts(&mut all, watch.errors.clone());
+            add_counts(&mut all, watch.violations());
+        }
+        all
+    }
+
     pub(crate) fn failures(&self) -> u64 {
-        self.error_count + self.watch.as_ref().map_or(0, WatchReport::failures)
+        self.all_errors().values().sum()
+    }
+
+    /// Violations, and events that have not arrived.
+    pub(crate) fn broken_guarantees(&self) -> u64 {
+        let of_events =
+            self.watch.as_ref().map(|it| it.violations().values().sum::<u64>() + it.undelivered());
+        self.violations.values().sum::<u64>() + of_events.unwrap_or(0)
     }
 }

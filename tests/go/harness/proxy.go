@@ -13,7 +13,7 @@ import (
 type Proxy struct {
 	// Addr is the address of the proxy.
 	Addr     string
-	target   string
+	targets  []string
 	listener net.Listener
 
 	mu    sync.Mutex
@@ -38,12 +38,21 @@ func StartProxyTo(t testing.TB, address string) *Proxy { return startProxy(t, ad
 
 func startProxy(t testing.TB, target string) *Proxy { return StartProxyAt(t, "127.0.0.1:0", target) }
 
-// StartProxyAt starts a proxy that listens at address.
-func StartProxyAt(t testing.TB, address, target string) *Proxy {
+// StartBalancer starts a proxy that leads each connection to the next member.
+func StartBalancer(t testing.TB, c *Cluster) *Proxy {
+	var targets []string
+	for _, s := range c.Members {
+		targets = append(targets, s.Addr)
+	}
+	return StartProxyAt(t, "127.0.0.1:0", targets...)
+}
+
+// StartProxyAt starts a proxy that listens at address, and uses the targets in turn.
+func StartProxyAt(t testing.TB, address string, targets ...string) *Proxy {
 	t.Helper()
 	listener, err := net.Listen("tcp", address)
 	Fatal(t, err)
-	p := &Proxy{Addr: listener.Addr().String(), target: target, listener: listener, conns: map[net.Conn]struct{}{}, resumed: make(chan struct{})}
+	p := &Proxy{Addr: listener.Addr().String(), targets: targets, listener: listener, conns: map[net.Conn]struct{}{}, resumed: make(chan struct{})}
 	close(p.resumed)
 	t.Cleanup(func() {
 		_ = listener.Close()
@@ -138,21 +147,21 @@ func (p *Proxy) BytesReceived() int64 {
 }
 
 func (p *Proxy) accept() {
-	for {
+	for turn := 0; ; turn++ {
 		client, err := p.listener.Accept()
 		if err != nil {
 			return
 		}
-		go p.connect(client)
+		go p.connect(client, p.targets[turn%len(p.targets)])
 	}
 }
 
-func (p *Proxy) connect(client net.Conn) {
+func (p *Proxy) connect(client net.Conn, target string) {
 	p.mu.Lock()
 	setupTime := p.setupTime
 	p.mu.Unlock()
 	time.Sleep(setupTime)
-	server, err := net.Dial("tcp", p.target)
+	server, err := net.Dial("tcp", target)
 	if err != nil {
 		_ = client.Close()
 		return

@@ -35,14 +35,19 @@ type report struct {
 		Name, Result string
 		Violations   map[string]int
 		Unsent       int
+		Conflicts    int
 		Errors       int `json:"error_count"`
 		Latency      struct {
 			Count int
+			P50   float64 `json:"p50_ms"`
 			P99   float64 `json:"p99_ms"`
 			Max   float64 `json:"max_ms"`
 		}
 	}
-	Members []struct{ Series []map[string]*float64 }
+	Members []struct {
+		ID     string
+		Series []map[string]*float64
+	}
 }
 
 // process is a running loadtest.
@@ -120,6 +125,16 @@ func profile(t *testing.T, keys string) string {
 	path := filepath.Join(t.TempDir(), "profile.toml")
 	harness.Fatal(t, os.WriteFile(path, []byte("workload = [{ "+keys+" }]"), 0o600))
 	return path
+}
+
+// workloads joins the keys of several workloads for profile. Each is named after its kind.
+func workloads(common string, kinds ...string) string {
+	var all []string
+	for _, keys := range kinds {
+		kind, _, _ := strings.Cut(keys, ",")
+		all = append(all, fmt.Sprintf("name = %q, kind = %q%s, %s", kind, kind, keys[len(kind):], common))
+	}
+	return strings.Join(all, " },\n{ ")
 }
 
 // onBoth runs a test with a new castd and with a new etcd.

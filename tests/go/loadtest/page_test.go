@@ -89,10 +89,12 @@ func TestPageOfChaosHasFaultsOnTimeAxis(t *testing.T) {
 func TestPageMarksOnlyTheMissedThreshold(t *testing.T) {
 	t.Parallel()
 	page := filepath.Join(t.TempDir(), "report.html")
-	puts := profile(t, `name = "a", kind = "put", rate = 5, thresholds = { p50 = "0.001ms", p99 = "1m" }`)
+	puts := profile(t, `name = "a", kind = "put", rate = 10, thresholds = { p50 = "0.001ms", p99 = "1m" }`)
 	start(t, variables(harness.StartAlone(t)), "run --duration 2s --html", page, puts).exit(1)
 	text, err := os.ReadFile(page)
 	harness.Fatal(t, err)
 	harness.Equal(t, "red cells", strings.Count(string(text), "<td class=fail>"), 1)
-	contains(t, string(text), "on castd 0.", "Due per second", ">sent<", ">received<")
+	contains(t, string(text), "on castd 0.", "Due per second", ">sent<", ">received<", "kind = \"put\"", "p99 = 60 s")
+	beforeCharts, _, _ := strings.Cut(string(text), "<svg")
+	contains(t, beforeCharts, "<h2>Workloads</h2>", "<th>calls</th>")
 }

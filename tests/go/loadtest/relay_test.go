@@ -17,6 +17,20 @@ import (
 // startRelay stands for a faulty server: it passes each response of s through change, which drops
 // the response by returning nil. It returns the relay's address, at which there are no metrics.
 func startRelay(t *testing.T, s *harness.Server, change func(method string, response proto.Message) proto.Message) string {
+	return startStreamRelay(t, s, func(method string) filter {
+		return func(response proto.Message) []proto.Message {
+			if changed := change(method, response); changed != nil {
+				return []proto.Message{changed}
+			}
+			return nil
+		}
+	})
+}
+
+// A filter returns the messages that replace a response of its stream.
+type filter func(response proto.Message) []proto.Message
+
+func startStreamRelay(t *testing.T, s *harness.Server, newFilter func(method string) filter) string {
 	conn := s.Conn(t)
 	// An empty message keeps all fields as unknown ones.
 	relay := grpc.NewServer(grpc.UnknownServiceHandler(func(_ any, client grpc.ServerStream) error {
@@ -32,10 +46,11 @@ func startRelay(t *testing.T, s *harness.Server, change func(method string, resp
 			}
 			_ = server.CloseSend()
 		}()
+		change := newFilter(method)
 		for err == nil {
 			response := new(emptypb.Empty)
 			if err = server.RecvMsg(response); err == nil {
-				if changed := change(method, response); changed != nil {
+				for _, changed := range change(response) {
 					err = client.SendMsg(changed)
 				}
 			}

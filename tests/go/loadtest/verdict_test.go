@@ -5,8 +5,12 @@ import (
 	"os"
 	"path/filepath"
 	"strings"
+	"sync/atomic"
 	"testing"
 	"time"
+
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"google.golang.org/protobuf/proto"
 
 	"castd.test/conformance/harness"
 )
@@ -35,12 +39,28 @@ func TestMistakenThresholdsGiveNoWrongVerdict(t *testing.T) {
 	contains(t, run(`value_size = "2MB", thresholds = { errors = 1 }`).exit(1), "no call succeeded")
 }
 
+func TestCallsAreThoseOfTheProfile(t *testing.T) {
+	t.Parallel()
+	s := harness.StartAlone(t)
+	var lastPages atomic.Int64
+	front := startRelay(t, s, func(method string, response proto.Message) proto.Message {
+		if page := new(pb.RangeResponse); method == pb.KV_Range_FullMethodName && convert(response, page) && len(page.Kvs) == 2 {
+			lastPages.Add(1)
+		}
+		return response
+	})
+	calls := profile(t, workloads("clients = 64", "pages, rate = 5, keys = 9, page_size = 7", "txn, keys = 1"))
+	result := decode[report](start(t, nil, "run --duration 2s --json --endpoints", front, calls), 0)
+	harness.Equal(t, "a last page was read", lastPages.Load() > 0, true)
+	harness.Equal(t, "has conflicts", result.Workloads[1].Conflicts > 0, true)
+}
+
 func TestSearchEndsAtKnownLimit(t *testing.T) {
 	t.Parallel()
 	// From scale 2 on a second call is due while the only client still holds its lock.
 	held := profile(t, `name = "a", kind = "locks", rate = "2 * scale", clients = 1, hold = "1s"`)
 	run := start(t, variables(harness.StartAlone(t)), "run --find-limit --scale 1 --duration 500ms", held)
-	contains(t, run.exit(0), "this cluster carries at least 1 units\n", "With 2 units", "`clients`")
+	contains(t, run.exit(0), "this cluster carries at least 1 units\n", "With 2 units", "`clients`", "of the quota is in use")
 }
 
 // One client sends one call during the pause. All calls that were due have to show it.
@@ -126,4 +146,14 @@ func TestDiskGivesVerdictAndLeavesNothing(t *testing.T) {
 	contains(t, start(t, nil, "disk --size 23000 --max-p99 0", dir).exit(1), "FAIL")
 	harness.Fatal(t, os.Remove(dir))
 	contains(t, start(t, nil, "disk", dir).exit(2), "cannot write in")
+}
+
+func TestDiffComparesDisks(t *testing.T) {
+	t.Parallel()
+	shell := harness.NewShell(t, "LOADTEST="+harness.ToolPath("loadtest"))
+	result := shell.Try(t, `for ms in 30 150; do
+			strace -o /dev/null -e inject=fdatasync:delay_exit=${ms}000 $LOADTEST disk --size 57500 --max-p99 1m --json . >$ms
+		done
+		$LOADTEST diff --fail-if-worse 30 150 || echo "status $?"`)
+	contains(t, strings.Join(strings.Fields(result.Stdout), " "), "fdatasync p50 WORSE", "status 1")
 }

@@ -103,7 +103,7 @@ async fn prepare(cluster: &Cluster, member: usize) -> Result<TxnRequest, CallErr
 async fn renew(session: Session, id: i64, end: Instant) -> Result<bool, CallError> {
     let unknown = |text: &str| CallError::Connection(text.to_owned());
     let mut last = Instant::now();
-    let (mut requests, responses) = session.connect().await?.open_stream(LEASE_KEEP_ALIVE)?;
+    let (mut requests, responses) = session.connect().await?.open_stream(LEASE_KEEP_ALIVE).await?;
     let mut responses = responses.decoded::<LeaseKeepAliveResponse>();
     let (mut ticks, mut sent) = (interval(RENEWAL_INTERVAL), 0);
     while last < end {

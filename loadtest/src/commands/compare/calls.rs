@@ -5,15 +5,14 @@ use std::collections::BTreeSet;
 use super::binary::Binary;
 use super::metrics::{GENERATOR_CPU, Row};
 use super::servers::Servers;
-use super::settings::{KEYS, Settings, VALUE_BYTES, parse_count, report};
+use super::settings::{KEYS, Settings, VALUE_BYTES, parse_count};
 use crate::client::Endpoint;
 use crate::error::LoadError;
 use crate::load::driver::Plan;
 use crate::load::keys::KeySpace;
+use crate::load::work::Values;
 use crate::load::work::kv::{KvOptions, KvWorkload, Operation, prefill};
 use crate::parse;
-use crate::report::SingleReport;
-use crate::runtime::block_on;
 
 const PAGES_KEYS: u64 = 100_000;
 /// Clients that read pages or count.
@@ -145,7 +144,15 @@ impl Calls {
         servers: &Servers,
     ) -> Result<Row, LoadError> {
         let plan = settings.plan(self.endpoints(servers)?, servers.cluster.pids(), self.clients);
-        let called = self.measure(&plan, servers)?;
+        let keys = self.key_space()?;
+        let values = Values::new(self.value_bytes);
+        if self.operation != Operation::Put {
+            servers.cluster.without_distance(|| prefill(&keys, &values, &plan))?;
+        }
+        let options = KvOptions { page_keys: self.page_keys, ..KvOptions::default() };
+        let workload = KvWorkload::new(self.operation, keys, values).with_options(options);
+        let plan = self.total.map_or_else(|| plan.clone(), |total| plan.counted(total));
+        let called = workload.run(&Plan { rate: self.rate, ..plan }, None)?.into();
         let mut row = Row::from_report(name, &binary.name, &called);
         let leader = servers.cluster.pid(servers.leader()?)?;
         row.add_cpu_by_role(&called, leader);
@@ -155,26 +162,6 @@ impl Calls {
             row.metrics.remove(&GENERATOR_CPU);
         }
         Ok(Row { clients: self.clients_of_empty_calls(), ..row })
-    }
-
-    /// Puts the keys that the calls need, and measures the calls.
-    pub(super) fn measure(
-        &self,
-        plan: &Plan,
-        servers: &Servers,
-    ) -> Result<SingleReport, LoadError> {
-        let keys = self.key_space()?;
-        let options = KvOptions { page_keys: self.page_keys, ..KvOptions::default() };
-        let mut workload =
-            KvWorkload::new(self.operation, keys.clone(), self.value_bytes).with_options(options);
-        if self.operation != Operation::Put {
-            servers.cluster.without_distance(|| prefill(&keys, self.value_bytes, plan))?;
-        }
-        if self.operation == Operation::Update {
-            block_on(workload.read_revisions(&plan.endpoints[0]))?;
-        }
-        let plan = self.total.map_or_else(|| plan.clone(), |total| plan.counted(total));
-        report(&workload, &Plan { rate: self.rate, ..plan })
     }
 
     fn key_space(&self) -> Result<KeySpace, LoadError> {

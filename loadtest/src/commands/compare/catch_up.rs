@@ -10,7 +10,7 @@ use rustix::process::Signal;
 use super::binary::Binary;
 use super::metrics::{CAUGHT_UP, Metrics, P50, P99, P99_BEFORE, P99_GROWTH, PEAK_RSS, Row};
 use super::servers::Servers;
-use super::settings::{FILL_CLIENTS, KEYS, Settings, VALUE_BYTES, report};
+use super::settings::{FILL_CLIENTS, KEYS, Settings, report, values};
 use crate::client::CallError;
 use crate::cluster::Cluster;
 use crate::error::LoadError;
@@ -38,14 +38,14 @@ pub(super) fn run(
     let keys = KeySpace::new("", KEYS)?;
     let plan = settings.plan(vec![servers.endpoint(leader)], Vec::new(), CLIENTS);
     let plan = Plan { rate: Some(settings.restart_rate), ..plan };
-    servers.cluster.without_distance(|| prefill(&keys, VALUE_BYTES, &plan))?;
+    servers.cluster.without_distance(|| prefill(&keys, &values(), &plan))?;
     block_on(servers.cluster.stop(&[follower], Signal::TERM))?;
     // One entry for each key.
     let missed = KeySpace::new("", entries)?;
     let fill_plan = settings.plan(servers.endpoints(), Vec::new(), FILL_CLIENTS);
-    servers.cluster.without_distance(|| fill(&missed, VALUE_BYTES, 1, &fill_plan))?;
+    servers.cluster.without_distance(|| fill(&missed, &values(), &fill_plan))?;
 
-    let workload = KvWorkload::new(Operation::Mixed { reads: 0.5 }, keys, VALUE_BYTES);
+    let workload = KvWorkload::new(Operation::Mixed { reads: 0.5 }, keys, values());
     let before = report(&workload, &plan)?;
     block_on(servers.cluster.start(follower))?;
     let started = Instant::now();

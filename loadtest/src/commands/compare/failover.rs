@@ -26,7 +26,8 @@ use crate::client::{CallError, Channel};
 use crate::cluster::resets::reset_connections;
 use crate::error::LoadError;
 use crate::load::driver::{COUNTED_DURATION_MAX, Client, Done, Partition, Plan, Workload, measure};
-use crate::load::keys::{KeySpace, Values};
+use crate::load::keys::KeySpace;
+use crate::load::work::Values;
 use crate::load::work::kv::read_revisions;
 use crate::runtime::block_on;
 
@@ -89,11 +90,7 @@ pub(super) fn reset_follower(
 ) -> Result<Row, LoadError> {
     let (leader, follower) = servers.roles()?;
     let follower = servers.cluster.pid(follower)?;
-    let term = |servers: &Servers| {
-        let status = block_on(async { Ok(servers.cluster.status(leader).await) })?;
-        status.map(|status| status.raft_term).map_err(|error| servers.error(&error.to_string()))
-    };
-    let first_term = term(servers)?;
+    let first_term = servers.term(leader)?;
     let writes = write_during(servers, settings.restart_rate, |servers| {
         let (started, mut random, mut resets) = (Instant::now(), SmallRng::seed_from_u64(1), 0);
         while started.elapsed() < settings.seconds {
@@ -104,7 +101,7 @@ pub(super) fn reset_follower(
         if resets == 0 { Err(servers.error("a follower has no connections")) } else { Ok(()) }
     })?;
     let mut row = check(name, binary, servers, writes, servers.ready_time())?;
-    row.metrics.insert(ELECTIONS, term(servers)?.saturating_sub(first_term) as f64);
+    row.metrics.insert(ELECTIONS, servers.term(leader)?.saturating_sub(first_term) as f64);
     Ok(row)
 }
 
@@ -184,7 +181,7 @@ fn check(
     // Failed writes are expected. Lost ones are not, and writes must succeed again.
     let has_recovered = log.acknowledged.last().is_some_and(|write| write.at > signalled);
     let failures = lost + u64::from(!has_recovered);
-    Ok(Row { failures, errors, ..Row::new(name, &binary.name, metrics) })
+    Ok(Row { failures, broken_guarantees: lost, errors, ..Row::new(name, &binary.name, metrics) })
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -256,7 +253,7 @@ impl Client for Writer {
     async fn call(&mut self) -> Result<Done, CallError> {
         let (number, sent) = (self.log.borrow().started, Instant::now());
         self.log.borrow_mut().started += 1;
-        let value = self.puts.values.next(&mut SmallRng::seed_from_u64(number));
+        let value = self.puts.values.next(number, &mut SmallRng::seed_from_u64(number));
         let put = PutRequest { key: self.puts.keys.key(number), value, ..PutRequest::default() };
         let response = self.channel.call(&put).await;
         let (log, at) = (&mut *self.log.borrow_mut(), Instant::now());

@@ -5,11 +5,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use super::metrics::{BYSTANDER_P99, BYSTANDER_SHARE, P99, Row};
-use super::settings::{KEYS, VALUE_BYTES, report};
+use super::settings::{puts, report};
 use crate::error::LoadError;
 use crate::load::driver::{Plan, StartGate};
-use crate::load::keys::KeySpace;
-use crate::load::work::kv::{KvWorkload, Operation};
 
 const CLIENTS: usize = 16;
 const PUTS_PER_SECOND: f64 = 50.0;
@@ -31,7 +29,7 @@ pub(super) fn with_bystander(
         stop: Some(Arc::clone(&stop)),
         ..plan.clone()
     };
-    let puts = KvWorkload::new(Operation::Put, KeySpace::new("bystander/", KEYS)?, VALUE_BYTES);
+    let puts = puts("bystander/")?;
     std::thread::scope(|scope| {
         let (load, bystander) =
             (scope.spawn(|| load(&plan)), scope.spawn(|| report(&puts, &own_plan)));
@@ -52,8 +50,7 @@ pub(super) fn with_bystander(
 
 /// One connection keeps the puts of `plan` in flight.
 pub(super) fn flood(name: &str, server: &str, plan: Plan) -> Result<Row, LoadError> {
-    let puts = KvWorkload::new(Operation::Put, KeySpace::new("", KEYS)?, VALUE_BYTES);
-    let load = |plan: &Plan| Ok(Row::from_report(name, server, &report(&puts, plan)?));
+    let load = |plan: &Plan| Ok(Row::from_report(name, server, &report(&puts("")?, plan)?));
     let endpoints = plan.endpoints[..1].to_vec();
     let mut row = with_bystander(&Plan { endpoints, connections: 1, ..plan }, load)?;
     row.metrics.insert(BYSTANDER_SHARE, row.metrics[&BYSTANDER_P99] / row.metrics[&P99].max(1e-3));

@@ -139,7 +139,7 @@ fn thousands(value: f64) -> String {
 pub(super) type Metrics = BTreeMap<Metric, f64>;
 
 /// The result of one workload on one server.
-#[derive(Debug, Clone, Serialize)]
+#[derive(Debug, Clone, Default, Serialize)]
 pub(super) struct Row {
     pub(super) work: String,
     pub(super) server: String,
@@ -148,6 +148,9 @@ pub(super) struct Row {
     pub(super) metrics: Metrics,
     /// Failed calls, missing or wrong events, lost writes.
     pub(super) failures: u64,
+    /// The failures that `--max-errors` does not allow.
+    #[serde(skip)]
+    pub(super) broken_guarantees: u64,
     /// Whether no call has succeeded.
     #[serde(skip)]
     pub(super) has_only_failures: bool,
@@ -160,18 +163,7 @@ pub(super) struct Row {
 
 impl Row {
     pub(super) fn new(work: &str, server: &str, metrics: Metrics) -> Self {
-        let (work, server) = (work.to_owned(), server.to_owned());
-        let errors = BTreeMap::new();
-        Self {
-            work,
-            server,
-            clients: None,
-            metrics,
-            failures: 0,
-            has_only_failures: false,
-            errors,
-            timeline: None,
-        }
+        Self { work: work.to_owned(), server: server.to_owned(), metrics, ..Self::default() }
     }
 
     /// The row of a report. With watchers its operations are events, else calls.
@@ -189,7 +181,7 @@ impl Row {
             metrics.insert(ANON, server.memory.anon_bytes as f64);
             metrics.insert(WRITTEN, server.written_bytes_per_call);
         }
-        let mut errors = report.errors.clone();
+        let errors = report.all_errors();
         if let Some(watch) = &report.watch {
             metrics.insert(RATE, watch.events_per_second);
             metrics.insert(P50, watch.latency.p50_ms);
@@ -198,14 +190,13 @@ impl Row {
             metrics.insert(GENERATOR_CPU, watch.generator_cpu_us_per_event);
             metrics.extend(watch.server_cpu_us_per_event.map(|cpu| (SERVER_CPU, cpu)));
             metrics.remove(&WRITTEN);
-            errors.extend(watch.errors.clone());
-            errors.extend(watch.violations());
         }
         let meter = report.watch.as_ref().map_or(&report.meter, |watch| &watch.meter);
         let timeline = Some(WorkloadReport::new(server, meter, errors.clone(), report.seconds));
         let has_only_failures = report.latency.count == 0 && report.failures() > 0;
         Self {
             failures: report.failures(),
+            broken_guarantees: report.broken_guarantees(),
             has_only_failures,
             errors,
             timeline,

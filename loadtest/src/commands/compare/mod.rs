@@ -137,7 +137,7 @@ pub(crate) struct CompareArgs {
     /// End the servers with SIGTERM instead of SIGKILL, so that instrumented ones write their profiles.
     #[arg(long)]
     sigterm: bool,
-    /// More failures than this make the exit status 1.
+    /// More failures than this make the exit status 1. So does any broken guarantee.
     #[arg(long, default_value = "0")]
     max_errors: u64,
 }

@@ -151,10 +151,11 @@ fn target(servers: &Servers) -> run::Settings {
 /// A row in which a failed verdict counts as a failure.
 fn judged_row(name: &str, binary: &Binary, report: &RunReport, metrics: Metrics) -> Row {
     let row = Row::new(name, &binary.name, metrics);
-    match report.verdict.passed {
-        true => row,
-        false => Row { failures: 1, errors: [(report.verdict.line(), 1)].into(), ..row },
+    if report.verdict.passed {
+        return row;
     }
+    let broken_guarantees = report.workloads.iter().flat_map(|it| it.violations.values()).sum();
+    Row { failures: 1, broken_guarantees, errors: [(report.verdict.line(), 1)].into(), ..row }
 }
 
 #[cfg(test)]

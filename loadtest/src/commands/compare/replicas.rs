@@ -7,10 +7,10 @@ use super::metrics::{
     REPLICA_CPU, Row,
 };
 use super::servers::Servers;
-use super::settings::{DRAIN, KEYS, Settings, VALUE_BYTES, parse_count};
+use super::settings::{DRAIN, KEYS, Settings, parse_count, values};
 use crate::error::LoadError;
-use crate::load::driver::{Meter, Plan};
-use crate::load::work::watch::{self, Scenario, WatchOptions};
+use crate::load::driver::Plan;
+use crate::load::work::watch::{Scenario, WatchOptions, Watchers};
 use crate::report::SingleReport;
 use crate::runtime::block_on;
 
@@ -74,8 +74,9 @@ impl ReplicaWork {
             };
             let watched =
                 if watchers > 0 { &cluster.endpoints()[replicas.clone()] } else { &plan.endpoints };
-            watch::run_at(watched, &options, VALUE_BYTES, &plan, &Meter::default())
-                .map(SingleReport::of_watched)
+            let watchers =
+                Watchers::of_puts(&options, &Plan { endpoints: watched.to_vec(), ..plan.clone() })?;
+            watchers.run(values(), &plan).map(SingleReport::from)
         };
         let before = cluster.without_distance(|| measure(0))?;
         block_on(cluster.set_paused(last, self == Self::Paused))?;

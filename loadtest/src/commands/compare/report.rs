@@ -66,6 +66,7 @@ impl Comparison {
 
     /// `seconds` is the length of the measured windows.
     pub(super) fn report(&self, failures_max: u64, seconds: f64) -> Report {
+        let is_sound = self.rounds.iter().flatten().all(|row| row.broken_guarantees == 0);
         let mut report = Report {
             title: "loadtest compare".into(),
             summary: format!(
@@ -74,7 +75,7 @@ impl Comparison {
             ),
             details: self.facts.lines(),
             listing: Some(self.markdown() + "\n"),
-            ..Report::new(self.failures() <= failures_max, &self.to_json())
+            ..Report::new(is_sound && self.failures() <= failures_max, &self.to_json())
         };
         let mut works: Vec<&str> = self.medians.iter().map(|row| row.work.as_str()).collect();
         works.dedup();

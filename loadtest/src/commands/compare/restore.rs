@@ -11,7 +11,7 @@ use rustix::process::Signal;
 
 use super::metrics::{Metrics, PEAK_RSS, READY, RESTORE, Row};
 use super::servers::Servers;
-use super::settings::{DRAIN, FILL_CLIENTS, Settings, VALUE_BYTES, count_once, new_dir};
+use super::settings::{DRAIN, FILL_CLIENTS, Settings, count_once, new_dir, values};
 use crate::client::Session;
 use crate::error::LoadError;
 use crate::load::keys::KeySpace;
@@ -26,7 +26,7 @@ pub(super) fn run(
     servers: &mut Servers,
 ) -> Result<Row, LoadError> {
     let keys = KeySpace::new("", keys)?;
-    fill(&keys, VALUE_BYTES, 1, &settings.cluster_plan(servers, FILL_CLIENTS))?;
+    fill(&keys, &values(), &settings.cluster_plan(servers, FILL_CLIENTS))?;
     servers.sync()?;
     let dir = new_dir(settings.dir)?;
     let snapshot = dir.path().join("snapshot.db");
@@ -52,7 +52,7 @@ async fn save(session: &Session, path: &Path) -> Result<(), LoadError> {
     let failed = |source| LoadError::Call { action: "no snapshot", source };
     let unwritten = |error| LoadError::file("cannot write", path, error);
     let connection = session.connect().await.map_err(failed)?;
-    let pieces = connection.request_stream(SnapshotRequest::PATH, &SnapshotRequest {});
+    let pieces = connection.request_stream(SnapshotRequest::PATH, &SnapshotRequest {}).await;
     let mut pieces = pieces.map_err(failed)?.decoded::<SnapshotResponse>();
     let mut file = File::create(path).map_err(unwritten)?;
     while let Some(piece) = pieces.next().await.map_err(failed)? {

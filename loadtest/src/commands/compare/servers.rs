@@ -131,6 +131,11 @@ impl Servers {
         self.leader().map(|leader| (leader, (leader + 1) % self.cluster.len()))
     }
 
+    pub(super) fn term(&self, member: usize) -> Result<u64, LoadError> {
+        let status = block_on(async { Ok(self.cluster.status(member).await) })?;
+        status.map(|status| status.raft_term).map_err(|error| self.error(&error.to_string()))
+    }
+
     pub(super) fn error(&self, problem: &str) -> LoadError {
         LoadError::server(&self.binary.name, problem)
     }

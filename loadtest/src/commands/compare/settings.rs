@@ -13,6 +13,7 @@ use crate::error::LoadError;
 use crate::load::driver::{Meter, Plan, Workload, measure};
 use crate::load::keys::KeySpace;
 use crate::load::work::kv::{KvWorkload, Operation};
+use crate::load::work::{Outcome, Values};
 use crate::parse::size;
 use crate::report::SingleReport;
 
@@ -85,9 +86,21 @@ pub(super) fn parse_count(name: &str, prefix: &str) -> Result<u64, LoadError> {
     }
 }
 
-pub(super) fn report<W: Workload>(workload: &W, plan: &Plan) -> Result<SingleReport, LoadError> {
+pub(super) fn values() -> Values {
+    Values::new(VALUE_BYTES)
+}
+
+/// Puts of the usual size on the usual number of keys.
+pub(super) fn puts(prefix: &str) -> Result<KvWorkload, LoadError> {
+    Ok(KvWorkload::new(Operation::Put, KeySpace::new(prefix, KEYS)?, values()))
+}
+
+pub(super) fn report(
+    workload: &impl Workload<Output = ()>,
+    plan: &Plan,
+) -> Result<SingleReport, LoadError> {
     let plan = Plan { meter: Meter::default(), ..plan.clone() };
-    Ok(SingleReport::new(&measure(workload, &plan)?))
+    Ok(Outcome::from(measure(workload, &plan)?).into())
 }
 
 /// Counts the keys in one call, which fails unless all exist.
@@ -98,5 +111,5 @@ pub(super) fn count_once(
 ) -> Result<SingleReport, LoadError> {
     let plan = settings.plan(servers.endpoints(), Vec::new(), 1);
     let plan = Plan { total: Some(1), warmup: Duration::ZERO, duration: DRAIN, ..plan };
-    report(&KvWorkload::new(Operation::Count, keys.clone(), 0), &plan)
+    report(&KvWorkload::new(Operation::Count, keys.clone(), Values::new(0)), &plan)
 }

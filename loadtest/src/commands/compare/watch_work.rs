@@ -14,7 +14,8 @@ use super::servers::Servers;
 use super::settings::{DRAIN, Settings, VALUE_BYTES, parse_count};
 use crate::error::LoadError;
 use crate::load::driver::{Meter, Plan};
-use crate::load::work::watch::{self, Scenario, WatchOptions, WatchReport};
+use crate::load::work::Values;
+use crate::load::work::watch::{Scenario, WatchOptions, WatchReport, Watchers};
 use crate::report::SingleReport;
 
 const CLIENTS: usize = 64;
@@ -138,7 +139,9 @@ impl WatchWork {
         let options = self.options();
         let run = |options: &WatchOptions| {
             let plan = Plan { meter: Meter::default(), ..plan.clone() };
-            watch::run(options, value_bytes, &plan, &Meter::default()).map(SingleReport::of_watched)
+            Watchers::of_puts(options, &plan)?
+                .run(Values::new(value_bytes), &plan)
+                .map(SingleReport::from)
         };
         let mut alone = None;
         if self.kind == Kind::OwnKeys {
@@ -167,7 +170,11 @@ impl WatchWork {
                 }
                 Kind::Idle => row.metrics = idle_metrics(watch),
                 Kind::Slow => row.metrics.extend(slow_metrics(watch)),
-                Kind::Past => row.metrics.extend(past_metrics(watch)),
+                Kind::Past => {
+                    row.metrics.extend(past_metrics(watch));
+                    // The events that a slow server has yet to send are a figure of this work.
+                    row.broken_guarantees -= watch.history.as_ref().map_or(0, |it| it.pending);
+                }
             }
         }
         Ok(row)

@@ -12,7 +12,7 @@ use super::profile_work::ProfileWork;
 use super::replicas::ReplicaWork;
 use super::servers::Servers;
 use super::settings::{
-    FILL_CLIENTS, KEYS, Settings, VALUE_BYTES, count_once, new_dir, parse_count, report,
+    FILL_CLIENTS, KEYS, Settings, count_once, new_dir, parse_count, puts, report, values,
 };
 use super::summary::EMPTY_CALL;
 use super::watch_work::WatchWork;
@@ -22,7 +22,8 @@ use crate::cluster::helper::Helper;
 use crate::cluster::program::Program;
 use crate::error::LoadError;
 use crate::load::driver::Plan;
-use crate::load::keys::{KeySpace, Values};
+use crate::load::keys::KeySpace;
+use crate::load::work::Outcome;
 use crate::load::work::empty::EmptyWorkload;
 use crate::load::work::json::{JsonOperation, JsonWorkload};
 use crate::load::work::kv::{KvWorkload, Operation, fill, prefill};
@@ -260,8 +261,8 @@ impl Work {
             Self::Json { operation, clients } => {
                 let plan = settings.cluster_plan(&servers, *clients);
                 let keys = KeySpace::new("", KEYS)?;
-                prefill(&keys, VALUE_BYTES, &plan)?;
-                let values = Values::new(VALUE_BYTES);
+                let values = values();
+                prefill(&keys, &values, &plan)?;
                 let called = report(&JsonWorkload { operation: *operation, keys, values }, &plan)?;
                 vec![Row::from_report(name, &binary.name, &called)]
             }
@@ -338,7 +339,7 @@ fn beside_logins(
     let logins = Plan { rate: Some(rate as f64), pids: Vec::new(), ..plan.clone() };
     std::thread::scope(|scope| {
         let logins = scope.spawn(|| report(&SessionWorkload::Login, &logins));
-        let puts = Calls::new(Operation::Put, LOGIN_CLIENTS).measure(&plan, servers)?;
+        let puts = report(&puts("")?, &plan)?;
         let logins = logins.join().map_err(|_| LoadError::Thread)??;
         match logins.failures() {
             0 => Ok(puts),
@@ -355,7 +356,7 @@ fn fill_row(
     dir: &Path,
 ) -> Result<Row, LoadError> {
     let plan = settings.cluster_plan(servers, FILL_CLIENTS);
-    let filled = SingleReport::new(&fill(keys, VALUE_BYTES, 1, &plan)?);
+    let filled = Outcome::from(fill(keys, &values(), &plan)?).into();
     let mut row = Row::from_report("fill", &binary.name, &filled);
     row.metrics.insert(DISK, disk_bytes(dir)? as f64);
     Ok(row)
@@ -367,7 +368,7 @@ fn count_row(
     settings: &Settings<'_>,
     servers: &Servers,
 ) -> Result<Row, LoadError> {
-    let workload = KvWorkload::new(Operation::Count, keys.clone(), 0);
+    let workload = KvWorkload::new(Operation::Count, keys.clone(), values());
     let counted = report(&workload, &settings.cluster_plan(servers, SCAN_CLIENTS))?;
     Ok(Row::from_report("count", &binary.name, &counted))
 }

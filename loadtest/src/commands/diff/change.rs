@@ -15,8 +15,8 @@ use crate::load::driver::Second;
 
 const BATCHES_MAX: usize = 10;
 const SAMPLES_MIN: usize = 3;
-/// The drift that [`Metric::ratio_min`] allows for. Beyond it the minimum grows in proportion.
-const DRIFT_ALLOWED: f64 = 0.05;
+/// A rate, a median or a single figure that changes by this factor needs no samples.
+pub(super) const EVIDENT_RATIO: f64 = 2.0;
 /// A metric shows a stall if it is this many times that of the other side, and a latency also this much longer.
 const STALL_RATIO: f64 = 3.0;
 const STALL_MS_MIN: f64 = 100.0;
@@ -27,7 +27,8 @@ pub(super) enum Metric {
     Rate,
     P50,
     P99,
-    /// Only compared for stalls.
+    /// These two are only compared for stalls.
+    P999,
     Max,
 }
 
@@ -38,10 +39,17 @@ impl Metric {
     fn value(self, runs: &[&Workload]) -> Option<f64> {
         let latencies = runs.iter().map(|run| run.latency).filter(|latency| latency.count > 0);
         let values: Vec<f64> = match self {
-            Self::Rate => return Some(mean(&Vec::from_iter(runs.iter().map(|run| run.rate)))),
+            Self::Rate => {
+                return runs
+                    .iter()
+                    .map(|run| run.rate)
+                    .collect::<Option<Vec<f64>>>()
+                    .map(|it| mean(&it));
+            }
             Self::Max => return latencies.map(|it| it.max_ms).reduce(f64::max),
             Self::P50 => latencies.map(|it| it.p50_ms).collect(),
             Self::P99 => latencies.map(|it| it.p99_ms).collect(),
+            Self::P999 => latencies.map(|it| it.p999_ms).collect(),
         };
         let root = (values.len() as f64).recip();
         values.into_iter().map(|value| value.powf(root)).reduce(|one, other| one * other)
@@ -52,6 +60,7 @@ impl Metric {
         match self {
             Self::P50 => 20,
             Self::P99 => 1000,
+            Self::P999 => 10_000,
             Self::Rate | Self::Max => 0,
         }
     }
@@ -60,7 +69,9 @@ impl Metric {
         let (low, high) = (before.min(after), before.max(after));
         match self {
             Self::Rate => low == 0.0 && high >= 1.0,
-            Self::P50 | Self::P99 => high >= (STALL_RATIO * low).max(low + STALL_MS_MIN),
+            Self::P50 | Self::P99 | Self::P999 => {
+                high >= (STALL_RATIO * low).max(low + STALL_MS_MIN)
+            }
             Self::Max => high >= (STALL_RATIO * low).max(STALL_SECONDS_MIN * 1e3),
         }
     }
@@ -72,7 +83,7 @@ impl Metric {
             .filter_map(|second| match self {
                 Self::Rate => Some(second.calls as f64),
                 Self::P50 => (second.calls > 0).then_some(second.p50_ms),
-                Self::P99 | Self::Max => (second.calls > 0).then_some(second.p99_ms),
+                Self::P99 | Self::P999 | Self::Max => (second.calls > 0).then_some(second.p99_ms),
             })
             .collect();
         // Half a call keeps the logarithm of a stall finite.
@@ -98,7 +109,6 @@ pub(super) enum Finding {
     Worse,
     WithinSpread,
     TooSmall,
-    MachineDrifted,
     GeneratorPaused,
     TooFewSamples,
 }
@@ -116,14 +126,8 @@ pub(super) struct Change {
 }
 
 impl Change {
-    /// Each side has the workload of each of its runs. `probability` is that of a false claim, and `drift` how
-    /// much the speed of the generator's machine differs, as the logarithm of a ratio.
-    pub(super) fn new(
-        metric: Metric,
-        sides: [&[&Workload]; 2],
-        probability: f64,
-        drift: f64,
-    ) -> Option<Self> {
+    /// Each side has the workload of each of its runs. `probability` is that of a false claim.
+    pub(super) fn new(metric: Metric, sides: [&[&Workload]; 2], probability: f64) -> Option<Self> {
         let (before, after) = (metric.value(sides[0])?, metric.value(sides[1])?);
         let logarithm = |value: f64| value.max(1e-3).ln();
         let shift = logarithm(after) - logarithm(before);
@@ -143,8 +147,12 @@ impl Change {
         let has_calls = sides
             .iter()
             .all(|runs| runs.iter().map(|it| it.latency.count).sum::<u64>() >= metric.calls_min());
+        let is_tested = Metric::TESTED.contains(&metric);
+        if !(is_tested || has_calls && metric.shows_stall(before, after)) {
+            return None;
+        }
         let has_samples =
-            has_calls && metric != Metric::Max && samples.iter().all(|it| it.len() >= SAMPLES_MIN);
+            has_calls && is_tested && samples.iter().all(|it| it.len() >= SAMPLES_MIN);
         let margin = has_samples.then(|| margin(&samples[0], &samples[1], probability) + bias);
         let is_short = sides.iter().copied().flatten().any(|run| run.series.len() < BATCHES_MAX);
         let shift_min = if has_repeats { 0.0 } else { metric.ratio_min(is_short).ln() };
@@ -154,6 +162,9 @@ impl Change {
             .iter()
             .map(|it| it.evidence.generator_lag.max_ms)
             .fold(0.0, f64::max);
+        let is_evident = metric != Metric::P99
+            && shift.abs() >= EVIDENT_RATIO.ln()
+            && sides.iter().all(|runs| runs[0].latency.count >= Metric::P50.calls_min());
         let finding = match margin {
             _ if !has_calls => Finding::TooFewSamples,
             _ if metric.shows_stall(before, after) => {
@@ -162,11 +173,10 @@ impl Change {
                     false => claim,
                 }
             }
-            _ if metric == Metric::Max => return None,
+            None if is_evident => claim,
             None => Finding::TooFewSamples,
             Some(margin) if shift.abs() <= margin + 1e-9 => Finding::WithinSpread,
             Some(_) if size < shift_min => Finding::TooSmall,
-            Some(_) if size < shift_min * drift / DRIFT_ALLOWED => Finding::MachineDrifted,
             Some(_) => claim,
         };
         let interval = margin.filter(|_| !metric.shows_stall(before, after));

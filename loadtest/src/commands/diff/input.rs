@@ -4,12 +4,58 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use serde::Deserialize;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use crate::error::LoadError;
 use crate::load::driver::Second;
 use crate::load::latency::LatencySummary;
-use crate::report::{Evidence, Limit, Outage, Stop, Verdict, read_json};
+use crate::report::{
+    Evidence, Limit, MemberReport, MemberSample, Outage, Stop, Verdict, read_json,
+};
+
+/// A figure that a report has once. Less is better.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Figure {
+    pub(super) name: &'static str,
+    pub(super) of: fn(&Run) -> Option<f64>,
+    /// A smaller difference is no finding. `None` if the figure depends on the server's past, and is only shown.
+    pub(super) difference_min: Option<f64>,
+}
+
+pub(super) const FIGURES: [Figure; 9] = {
+    const fn figure(
+        name: &'static str,
+        difference_min: Option<f64>,
+        of: fn(&Run) -> Option<f64>,
+    ) -> Figure {
+        Figure { name, of, difference_min }
+    }
+    [
+        figure("seconds to create the watchers", Some(0.1), |it| {
+            it.watch["created"]["seconds"].as_f64()
+        }),
+        figure("seconds to receive the history", Some(0.1), |it| {
+            it.watch["history"]["seconds"].as_f64()
+        }),
+        figure("ms until stopped watchers recover", Some(100.0), |it| {
+            it.watch["slow"]["recovery"]["p50_ms"].as_f64()
+        }),
+        figure("the server's µs of CPU for a call", Some(1.0), |it| {
+            it.server["cpu_us_per_call"].as_f64()
+        }),
+        figure("the server's bytes written for a call", None, |it| {
+            it.server["written_bytes_per_call"].as_f64()
+        }),
+        figure("the server's bytes of memory", None, |it| it.server["rss_peak_bytes"].as_f64()),
+        figure("a member's CPU cores", None, |it| it.of_members(|sample| sample.cpu_cores)),
+        figure("a member's bytes of memory", None, |it| {
+            it.of_members(|sample| sample.memory_bytes)
+        }),
+        figure("a member's ms for an fsync", None, |it| {
+            it.of_members(|sample| sample.fsync_mean_ms)
+        }),
+    ]
+};
 
 #[derive(Debug, Default, Deserialize)]
 pub(crate) struct Run {
@@ -21,21 +67,27 @@ pub(crate) struct Run {
     /// A single command has none, nor has a report of an earlier release.
     pub(super) outages: Option<Vec<Outage>>,
     pub(super) seconds: f64,
-    /// Of all cores in the report of a profile, and of one in that of a single command.
-    pub(super) generator_cpu_share: Option<f64>,
+    #[serde(default)]
+    pub(super) members: Vec<MemberReport>,
+    /// These parts of a single command's report.
+    #[serde(default)]
+    pub(super) watch: Value,
+    #[serde(default)]
+    pub(super) server: Value,
     pub(super) workloads: Vec<Workload>,
 }
 
 #[derive(Debug, Default, Deserialize)]
+#[serde(default)]
 pub(super) struct Workload {
     #[serde(alias = "work")]
     pub(super) name: String,
-    pub(super) rate: f64,
+    pub(super) rate: Option<f64>,
     pub(super) unsent: u64,
+    pub(super) undelivered: u64,
+    pub(super) conflicts: Option<u64>,
     pub(super) error_count: u64,
-    #[serde(default)]
     pub(super) violations: BTreeMap<String, u64>,
-    #[serde(default)]
     pub(super) evidence: Evidence,
     pub(super) latency: LatencySummary,
     /// The figures of each second of the run, without a last incomplete one.
@@ -43,23 +95,13 @@ pub(super) struct Workload {
 }
 
 impl Run {
-    /// Reads the report of a profile or of a single command.
+    /// Reads the report of a profile, of a single command or of `disk`.
     pub(crate) fn read(path: &Path) -> Result<Self, LoadError> {
-        let mut json: serde_json::Value = read_json(path)?;
+        let mut json: Value = read_json(path)?;
         if json.get("work").is_some() {
-            let seconds = json["seconds"].as_f64();
-            let share =
-                json["generator_cpu_seconds"].as_f64().zip(seconds).map(|(cpu, all)| cpu / all);
-            let watch = &json["watch"];
-            let violations = ["missing", "duplicated", "out_of_order", "split", "unexpected"]
-                .map(|it| &watch[it]);
-            let errors = watch["errors"].as_object().into_iter().flat_map(|errors| errors.values());
-            let errors = errors.chain([&json["error_count"]]);
-            let errors: u64 = errors.filter_map(|count| count.as_u64()).sum();
-            let violations: u64 = violations.iter().filter_map(|count| count.as_u64()).sum();
-            (json["error_count"], json["violations"]) =
-                (json!(errors), json!({ "of watchers": violations }));
-            json = json!({ "seconds": seconds, "generator_cpu_share": share, "workloads": [json] });
+            json["workloads"] = single_workloads(&json).into();
+        } else if json.get("syncs_per_second").is_some() {
+            json = disk_run(&json);
         }
         let invalid = |source| LoadError::Report { path: path.into(), source };
         let mut run = Self::deserialize(json).map_err(invalid)?;
@@ -69,10 +111,9 @@ impl Run {
         Ok(run)
     }
 
-    /// The logarithm of the generator's CPU time for a call.
-    pub(super) fn generator_cost(&self) -> Option<f64> {
-        let rate: f64 = self.workloads.iter().map(|workload| workload.rate).sum();
-        Some((self.generator_cpu_share? / rate).ln()).filter(|it| it.is_finite())
+    /// The highest mean of a member.
+    fn of_members(&self, value: fn(&MemberSample) -> Option<f64>) -> Option<f64> {
+        self.members.iter().filter_map(|member| member.mean(value)).reduce(f64::max)
     }
 
     /// The longest time in which a member did not answer.
@@ -84,4 +125,48 @@ impl Run {
     pub(super) fn workload(&self, name: &str) -> Option<&Workload> {
         self.workloads.iter().find(|workload| workload.name == name)
     }
+}
+
+/// The calls of a single command, its kinds of calls, and its events.
+fn single_workloads(report: &Value) -> Vec<Value> {
+    let work = report["work"].as_str().unwrap_or_default();
+    let mut workloads = vec![report.clone()];
+    // The rates of the kinds follow from that of all calls, and from chance.
+    for (kind, calls) in report["kinds"].as_object().into_iter().flatten() {
+        workloads.push(json!({ "name": format!("{work} ({kind})"), "latency": calls["latency"] }));
+    }
+    if let Some(watch) = report.get("watch") {
+        let kinds = ["missing", "duplicated", "out_of_order", "split", "unexpected"];
+        let violations: Value =
+            kinds.into_iter().map(|kind| (kind, watch[kind].as_u64().unwrap_or(0))).collect();
+        let errors = watch["errors"].as_object().into_iter().flat_map(|errors| errors.values());
+        workloads.push(json!({
+            "name": format!("{work} (events)"),
+            "rate": watch["events_per_second"],
+            "error_count": errors.filter_map(Value::as_u64).sum::<u64>(),
+            "undelivered": watch["history"]["pending"].as_u64().unwrap_or(0),
+            "violations": violations,
+            "latency": watch["latency"],
+            "series": series_of(watch),
+        }));
+    }
+    workloads
+}
+
+fn disk_run(report: &Value) -> Value {
+    json!({
+        "verdict": { "passed": report["passed"], "summary": report["summary"], "reasons": [] },
+        "seconds": report["seconds"].as_f64().unwrap_or(0.0),
+        "workloads": [{
+            "name": "fdatasync",
+            "rate": report["syncs_per_second"],
+            "latency": report["latency"],
+            "series": series_of(report),
+        }],
+    })
+}
+
+/// Earlier releases wrote none for events and disks.
+fn series_of(part: &Value) -> Value {
+    part.get("series").cloned().unwrap_or(json!([]))
 }

@@ -1,8 +1,7 @@
 //! What changed between runs, and whether their spread supports the claim.
 //!
 //! The intervals of all metrics hold together with 95% confidence (Bonferroni). One run cannot show how much
-//! whole runs differ, so small changes are not claimed. The generator does the same work for a call in each
-//! run, so its CPU time shows a drifting machine.
+//! whole runs differ, so small changes are not claimed.
 
 mod change;
 mod input;
@@ -19,14 +18,16 @@ use super::run::{STALL_SECONDS_MIN, UNSENT_SHARE_MAX};
 use crate::error::LoadError;
 use crate::format::{Table, count, milliseconds, number, printable};
 use crate::report::Report;
-use change::{Change, Finding, Metric};
-use input::Workload;
+use change::{Change, EVIDENT_RATIO, Finding, Metric};
+use input::{FIGURES, Workload};
 use statistics::mean;
 
 const FALSE_CLAIM_PROBABILITY: f64 = 0.05;
 /// Shares of errors or unsent calls that differ by less than this factor count as equal.
 const FAILURES_RATIO_MIN: f64 = 1.5;
-/// The same for limits, each of which is known to 10%.
+/// Conflicts are a matter of chance up to this share of the calls.
+const CONFLICTS_SHARE_MAX: f64 = 0.05;
+/// Limits that differ by less than this factor count as equal. Each is known to 10%.
 const LIMIT_RATIO_MIN: f64 = 1.25;
 
 #[derive(Debug, Default, Serialize)]
@@ -55,7 +56,7 @@ impl Diff {
             diff.add_note(note, is_stopped && !was_stopped, false);
         }
         diff.compare_verdicts([before, after]);
-        let drift = drift(before, after).unwrap_or(0.0);
+        diff.compare_figures([before, after]);
         for name in names {
             let sides = [before, after]
                 .map(|runs| runs.iter().map(|run| run.workload(name)).collect::<Option<Vec<_>>>());
@@ -67,10 +68,13 @@ impl Diff {
             diff.compare_failures("errors", sides, 0.0, |it| it.error_count);
             diff.compare_failures("violations", sides, 0.0, |it| it.violations.values().sum());
             diff.compare_failures("unsent calls", sides, UNSENT_SHARE_MAX, |it| it.unsent);
-            let metrics = Metric::TESTED.into_iter().chain([Metric::Max]);
-            diff.changes.extend(
-                metrics.filter_map(|metric| Change::new(metric, sides, probability, drift)),
-            );
+            diff.compare_failures("undelivered events", sides, 0.0, |it| it.undelivered);
+            diff.compare_failures("conflicts", sides, CONFLICTS_SHARE_MAX, |it| {
+                it.conflicts.unwrap_or(0)
+            });
+            let metrics = Metric::TESTED.into_iter().chain([Metric::P999, Metric::Max]);
+            diff.changes
+                .extend(metrics.filter_map(|metric| Change::new(metric, sides, probability)));
         }
         if diff.changes.is_empty() {
             return Err(LoadError::Usage("the reports share no workload".into()));
@@ -84,12 +88,6 @@ impl Diff {
         let count = |finding| diff.changes.iter().filter(|it| it.finding == finding).count();
         diff.better += count(Finding::Better);
         diff.worse += count(Finding::Worse);
-        if count(Finding::MachineDrifted) > 0 {
-            diff.notes.push(format!(
-                "the generator's own CPU time for a call differs by {:.0}%: make three runs of each, in turns",
-                drift.exp_m1() * 100.0
-            ));
-        }
         Ok(diff)
     }
 
@@ -98,14 +96,20 @@ impl Diff {
         Report { listing: Some(self.to_string()), ..Report::new(self.worse == 0, self) }
     }
 
+    fn compare_figures(&mut self, sides: [&[Run]; 2]) {
+        for figure in FIGURES {
+            let Some((before, after)) = means(sides, figure.of) else { continue };
+            let counts = figure.difference_min.is_some_and(|min| (after - before).abs() >= min)
+                && before.max(after) >= EVIDENT_RATIO * before.min(after);
+            let note =
+                format!("{}: {} before, {} after", figure.name, number(before), number(after));
+            self.add_note(note, counts && after > before, counts && after < before);
+        }
+    }
+
     fn compare_verdicts(&mut self, sides: [&[Run]; 2]) {
-        let mean_of = |of: fn(&Run) -> Option<f64>| {
-            let means = sides
-                .map(|runs| runs.iter().map(of).collect::<Option<Vec<f64>>>().map(|it| mean(&it)));
-            means[0].zip(means[1])
-        };
         if let Some((before, after)) =
-            mean_of(|run| Some(f64::from(u8::from(run.verdict.as_ref()?.passed))))
+            means(sides, |run| Some(f64::from(u8::from(run.verdict.as_ref()?.passed))))
             && before != after
         {
             let verdicts =
@@ -119,14 +123,15 @@ impl Diff {
                 after > before,
             );
         }
-        if let Some((before, after)) = mean_of(Run::outage_seconds).filter(|(a, b)| a != b) {
+        if let Some((before, after)) = means(sides, Run::outage_seconds).filter(|(a, b)| a != b) {
             let exceeds = |one: f64, other: f64| {
                 one >= (FAILURES_RATIO_MIN * other).max(other + STALL_SECONDS_MIN)
             };
             let note = format!("the longest outage took {before:.1} s before, {after:.1} s after");
             self.add_note(note, exceeds(after, before), exceeds(before, after));
         }
-        if let Some((before, after)) = mean_of(|run| Some(run.limit.as_ref()?.carried? as f64)) {
+        if let Some((before, after)) = means(sides, |run| Some(run.limit.as_ref()?.carried? as f64))
+        {
             let note = format!("the limit was {} before, {} after", number(before), number(after));
             self.add_note(note, after * LIMIT_RATIO_MIN < before, before * LIMIT_RATIO_MIN < after);
         }
@@ -179,10 +184,10 @@ impl Diff {
     }
 }
 
-/// How much the speed of the generator's machine differs, as the logarithm of a ratio.
-fn drift(before: &[Run], after: &[Run]) -> Option<f64> {
-    let costs = |runs: &[Run]| runs.iter().map(Run::generator_cost).collect::<Option<Vec<f64>>>();
-    Some((mean(&costs(after)?) - mean(&costs(before)?)).abs())
+/// The means of both sides. `None` unless all runs have the figure.
+fn means(sides: [&[Run]; 2], of: fn(&Run) -> Option<f64>) -> Option<(f64, f64)> {
+    let [before, after] = sides.map(|runs| runs.iter().map(of).collect::<Option<Vec<f64>>>());
+    Some((mean(&before?), mean(&after?)))
 }
 
 impl fmt::Display for Diff {
@@ -196,6 +201,7 @@ impl fmt::Display for Diff {
                 Metric::Rate => ("rate/s", number),
                 Metric::P50 => ("p50", milliseconds),
                 Metric::P99 => ("p99", milliseconds),
+                Metric::P999 => ("p99.9", milliseconds),
                 Metric::Max => ("max", milliseconds),
             };
             let finding = match change.finding {
@@ -203,7 +209,6 @@ impl fmt::Display for Diff {
                 Finding::Worse => "WORSE",
                 Finding::WithinSpread => "within the spread",
                 Finding::TooSmall => "too small for one run",
-                Finding::MachineDrifted => "may be the machine",
                 Finding::GeneratorPaused => "the generator paused",
                 Finding::TooFewSamples => "too few samples",
             };
@@ -247,7 +252,7 @@ mod tests {
         let latency =
             LatencySummary { count, p50_ms, p99_ms, max_ms: p99_ms, ..Default::default() };
         let rate = count as f64 / series.len().max(1) as f64;
-        Workload { name, rate, latency, series, ..Workload::default() }
+        Workload { name, rate: Some(rate), latency, series, ..Workload::default() }
     }
 
     /// Five workloads. Each has its own offset of up to 3%, and noise that lasts some seconds.
@@ -290,15 +295,9 @@ mod tests {
     }
 
     #[test]
-    fn slowdown_that_the_generator_shares_is_not_claimed() {
-        let mut random = SmallRng::seed_from_u64(1);
-        let mut side = |slowdown, share| {
-            [Run { generator_cpu_share: Some(share), ..run(&mut random, 30, slowdown) }]
-        };
-        let before = side(1.0, 0.3);
-        for (share, finding) in [(0.2, Finding::Worse), (0.3, Finding::MachineDrifted)] {
-            assert_eq!(Diff::new(&before, &side(1.5, share)).unwrap().changes[0].finding, finding);
-        }
+    fn run_without_samples_shows_only_a_factor_of_two() {
+        assert_eq!(claims(1, 2, 1.5, |diff| diff.worse > 0), 0);
+        assert_eq!(claims(1, 2, 3.0, |diff| diff.worse > 0), 200);
     }
 
     #[test]
@@ -380,7 +379,7 @@ mod tests {
                 workload_of("put".into(), vec![Second { calls, p99_ms, ..Second::default() }; 10])
             });
             assert_eq!(
-                Change::new(Metric::P99, [&[&before], &[&after]], 0.05, 0.0).unwrap().finding,
+                Change::new(Metric::P99, [&[&before], &[&after]], 0.05).unwrap().finding,
                 finding
             );
         }

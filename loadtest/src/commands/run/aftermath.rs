@@ -3,7 +3,6 @@
 use castd_proto::etcdserverpb::{AlarmRequest, AlarmType};
 use futures::future::join_all;
 
-use super::STALL_SECONDS_MIN;
 use super::monitor::Monitor;
 use super::sandbox::Sandbox;
 use crate::client::{CallError, Session};
@@ -38,7 +37,7 @@ pub(super) async fn check(
     sandbox: &Sandbox,
 ) -> Result<(), Harm> {
     // One member can refuse puts that the others accept. The verdict names members that do not answer.
-    let members = monitor.all().filter(|it| it.outages.silence().as_secs_f64() < STALL_SECONDS_MIN);
+    let members = monitor.all().filter(|it| it.is_answering());
     let put = sandbox.marker();
     let puts = join_all(members.map(async |it| (it, it.session.call(&put).await))).await;
     // Without the permission to list alarms, the puts still show them.

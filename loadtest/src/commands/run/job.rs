@@ -1,28 +1,30 @@
 //! One workload of a profile at one scale, as the driver runs it.
 
 use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use super::Settings;
 use super::resources::Demand;
 use super::sandbox::Sandbox;
+use crate::client::Violation;
 use crate::error::LoadError;
 use crate::load::driver::{Measured, Meter, Plan, measure};
-use crate::load::keys::{KeySpace, Values};
+use crate::load::keys::KeySpace;
 use crate::load::profile::{Amount, Kind, Profile, ThresholdSpec, Time, WorkloadSpec};
-use crate::load::work::kv::{KEYS_PER_LEASE, KvOptions, KvWorkload, Operation, prefill};
-use crate::load::work::lease::{LeaseWorkload, Leases};
+use crate::load::work::kv::{CONFLICT, KEYS_PER_LEASE, KvOptions, KvWorkload, Operation};
+use crate::load::work::leases::Leases;
 use crate::load::work::lock::LockWorkload;
-use crate::load::work::observers::{Observed, Observers};
-use crate::load::work::watch::{self, Scenario, WatchOptions, Watched};
+use crate::load::work::renewals::RenewalWorkload;
+use crate::load::work::watch::{LATE, Scenario, WatchOptions, WatchReport, Watchers};
+use crate::load::work::{Outcome, Values};
 use crate::parse::RATE_MAX;
-use crate::report::{Evidence, Thresholds, WorkloadReport};
-use crate::runtime::block_on;
+use crate::report::{Thresholds, WorkloadReport};
 
 const DEFAULT_CLIENTS: u64 = 64;
 const DEFAULT_CONNECTIONS: usize = 4;
 const DEFAULT_KEYS: u64 = 1000;
-const DEFAULT_VALUE_BYTES: usize = 256;
+const DEFAULT_VALUE_BYTES: RangeInclusive<usize> = 256..=256;
 const DEFAULT_TTL: Duration = Duration::from_secs(60);
 const DEFAULT_HISTORY: u64 = 10_000;
 const OFFSET_SECONDS_MAX: f64 = 0.5;
@@ -32,25 +34,17 @@ const CLIENTS_MAX: u64 = 1_000_000;
 #[derive(Debug, Clone)]
 pub(super) struct Job {
     spec: WorkloadSpec,
-    scale: u64,
     plan: Plan,
     keys: KeySpace,
-    value_bytes: usize,
+    value_bytes: RangeInclusive<usize>,
     /// Whether this job puts its keys before the start.
     prefills: bool,
-    leases: Leases,
+    leases: Option<Leases>,
+    watch: Option<WatchOptions>,
     thresholds: Thresholds,
-    calls: Meter,
+    watch_thresholds: Thresholds,
+    /// The meter of the calls is in the plan.
     events: Meter,
-}
-
-/// What a job knows at its end, besides its meters.
-#[derive(Debug, Default)]
-pub(super) struct Outcome {
-    unsent: u64,
-    call_errors: BTreeMap<String, u64>,
-    evidence: Evidence,
-    observed: Observed,
 }
 
 impl Job {
@@ -67,13 +61,23 @@ impl Job {
         validate(&spec, scale, common)?;
         let owner_index = profile.key_owner(index);
         let owner = &profile.workloads[owner_index];
-        let value_bytes = owner.value_size.map_or(DEFAULT_VALUE_BYTES, |size| size.0);
-        let keys_max = settings.data_bytes_max.unwrap_or(u64::MAX) / value_bytes.max(1) as u64;
-        let key_count = count(owner.keys, scale, DEFAULT_KEYS).min(keys_max.max(1));
-        let keys = KeySpace::new(&format!("{}{owner_index}/", sandbox.prefix), key_count)?;
+        let value_bytes = owner.value_size.clone().map_or(DEFAULT_VALUE_BYTES, |sizes| sizes.0);
+        let mut watch = watch_options(&spec, scale, common);
+        let usual_keys = match &watch {
+            Some(options) if spec.kind == Kind::Watch => options.key_count(),
+            _ => DEFAULT_KEYS,
+        };
+        let mean_bytes = value_bytes.start().midpoint(*value_bytes.end()).max(1) as u64;
+        let keys_max = settings.data_bytes_max.unwrap_or(u64::MAX) / mean_bytes;
+        let key_count = count(owner.keys, scale, usual_keys).min(keys_max.max(1));
+        let mut keys = KeySpace::new(&format!("{}{owner_index}/", sandbox.prefix), key_count)?;
+        if let Some(size) = owner.key_size {
+            let key_bytes = size.0.max(keys.key_bytes_min());
+            keys = keys.with_key_bytes(Some(key_bytes))?;
+        }
         let is_read = profile.workloads.iter().any(|it| it.keys_of.as_ref() == Some(&spec.name));
 
-        let (calls, threads) = (Meter::default(), spec.threads.map_or(1, |it| it.get().into()));
+        let threads = spec.threads.map_or(1, |it| it.get().into());
         let connections = (DEFAULT_CONNECTIONS * threads).next_multiple_of(common.endpoints.len());
         let clients = spec.raised_clients.unwrap_or(DEFAULT_CLIENTS);
         let rate = spec.rate.map(|rate| rate.at(scale));
@@ -81,206 +85,241 @@ impl Job {
         let interval = rate.map_or(0.0, f64::recip).min(OFFSET_SECONDS_MAX);
         let offset =
             Duration::from_secs_f64(interval * index as f64 / profile.workloads.len() as f64);
+        let meter = || Meter::with_phases(profile.phases().map(|(_, time)| time.start).collect());
         let plan = Plan {
             clients: count(spec.clients, scale, clients) as usize,
             connections: count(spec.connections, scale, connections as u64) as usize,
             threads,
             rate,
             offset,
-            meter: calls.clone(),
+            meter: meter(),
             ..common.clone()
         };
+        if let Some(options) = &mut watch
+            && spec.kind == Kind::Watch
+        {
+            options.streams =
+                count(spec.streams, scale, options.streams.max(plan.connections) as u64) as usize;
+        }
+        let of_calls = spec.thresholds.or(profile.thresholds);
+        let of_events = spec.watch_thresholds.or(ThresholdSpec { min_rate: None, ..of_calls });
         Ok(Self {
             prefills: owner_index == index && (spec.kind != Kind::Put || is_read),
             leases: reserve_leases(&spec, key_count, &plan, sandbox),
-            thresholds: thresholds(&spec.thresholds, &profile.thresholds, scale, settings),
-            events: Meter::default(),
+            thresholds: thresholds(of_calls, scale, settings),
+            watch_thresholds: thresholds(of_events, scale, settings),
+            events: meter(),
             spec,
-            scale,
             plan,
             keys,
             value_bytes,
-            calls,
+            watch,
         })
     }
 
     /// The rows that this job has in the report: its calls, and the events of its watchers.
     pub(super) fn meters(&self) -> impl Iterator<Item = (String, Meter)> {
-        let events = self.events_name().map(|name| (name, self.events.clone()));
-        std::iter::once((self.spec.name.clone(), self.calls.clone())).chain(events)
+        let events = self.watch.as_ref().map(|_| (self.events_name(), self.events.clone()));
+        std::iter::once((self.spec.name.clone(), self.plan.meter.clone())).chain(events)
+    }
+
+    fn events_name(&self) -> String {
+        format!("{} (watch)", self.spec.name)
+    }
+
+    /// A sentence for the report, if the keys are longer than the profile asks for.
+    pub(super) fn key_size_note(&self) -> Option<String> {
+        let key_bytes = self.keys.key_bytes();
+        (self.spec.key_size?.0 < key_bytes).then(|| {
+            format!(
+                "{}: the prefix makes the keys {key_bytes} bytes long, above `key_size`.",
+                self.spec.name
+            )
+        })
+    }
+
+    fn watch_connections(&self) -> usize {
+        if self.spec.kind == Kind::Watch {
+            self.plan.connections
+        } else {
+            self.plan.endpoints.len()
+        }
     }
 
     pub(super) fn demand(&self) -> Demand {
         let Plan { connections, clients, endpoints, .. } = &self.plan;
-        let (spec, usual) = (&self.spec, WatchOptions::default());
-        let is_watch = spec.kind == Kind::Watch;
-        let watchers = count(spec.watchers, self.scale, if is_watch { usual.watchers } else { 0 });
-        let (of_watchers, streams) = match is_watch {
-            true => (
-                *connections,
-                count(spec.streams, self.scale, usual.streams.max(*connections) as u64),
-            ),
-            false => (endpoints.len(), watchers),
-        };
-        let is_slow = spec.scenario == Some(Scenario::Slow);
-        let stopped = count(spec.stopped, self.scale, if is_slow { usual.stopped } else { 0 });
+        let watchers = self.watch.as_ref().map_or(0, |it| it.watchers);
+        let streams = self.watch.as_ref().map_or(0, |it| it.streams as u64);
+        let slow = self.watch.as_ref().filter(|it| it.scenario == Scenario::Slow);
         Demand {
-            connections: (of_watchers + (*connections).min(clients * endpoints.len())) as u64,
+            connections: (self.watch_connections() + (*connections).min(clients * endpoints.len()))
+                as u64,
             clients: *clients as u64,
-            watch_streams: streams.min(watchers) + stopped,
-            event_rate: self.plan.rate.filter(|_| stopped == 0),
-            value_bytes: self.value_bytes as u64,
+            watch_streams: streams.min(watchers) + slow.map_or(0, |it| it.stopped),
+            event_rate: if slow.is_none() { self.plan.rate } else { None },
+            value_bytes: *self.value_bytes.end() as u64,
             watchers,
-            keys: if self.spec.keys_of.is_none() { self.keys.count().max(watchers) } else { 0 },
+            keys: if self.spec.keys_of.is_none() { self.keys.count() } else { 0 },
             // The budget assumes half-empty pages, but tombstones fill their pages.
             tombstone_bytes: self.keys.put_bytes(0) / 2,
         }
     }
 
-    fn events_name(&self) -> Option<String> {
-        let is_watched = self.spec.kind == Kind::Watch || self.spec.watchers.is_some();
-        is_watched.then(|| format!("{} (watch)", self.spec.name))
-    }
-
     /// Prepares the keys, waits at the plan's gate, and makes the calls.
     pub(super) fn run(&self) -> Result<Outcome, LoadError> {
-        match self.spec.kind {
-            Kind::Put => self.run_kv(Operation::Put),
-            Kind::Get => self.run_kv(Operation::Get { serializable: self.spec.serializable }),
-            Kind::Pages => self.run_kv(Operation::Pages),
-            Kind::Count => self.run_kv(Operation::Count),
-            Kind::Txn => self.run_kv(Operation::Update),
-            Kind::Delete => self.run_kv(Operation::Delete),
-            Kind::Leases => self.run_leases(),
-            Kind::Locks => self.run_locks(),
-            Kind::Watch => self.run_watch(),
+        match &self.leases {
+            Some(leases) => leases.kept_alive(&self.plan, || self.run_workload()),
+            None => self.run_workload(),
         }
     }
 
-    fn run_kv(&self, operation: Operation) -> Result<Outcome, LoadError> {
-        let Self { spec, keys, plan, .. } = self;
-        if self.prefills {
-            prefill(keys, self.value_bytes, plan)?;
-        }
+    fn run_workload(&self) -> Result<Outcome, LoadError> {
+        let Self { spec, plan, .. } = self;
+        let keys = self.keys.clone();
+        let values = Values::with_sizes(self.value_bytes.clone());
+        let watchers = self.watch.as_ref().map(|options| self.watchers(options));
+        let leases = || self.leases.clone().expect("this kind has leases");
+        let operation = match spec.kind {
+            Kind::Put => Operation::Put,
+            Kind::Get => Operation::Get { serializable: spec.serializable },
+            Kind::Pages => Operation::Pages,
+            Kind::Count => Operation::Count,
+            Kind::Txn => Operation::Update,
+            Kind::Delete => Operation::Delete,
+            Kind::Leases => {
+                let churn = spec.churn.map_or(0.0, |share| share.0);
+                return RenewalWorkload { keys, values, leases: leases(), churn }
+                    .run(plan, watchers.as_ref());
+            }
+            Kind::Locks => {
+                let WorkloadSpec { distribution, hold, .. } = *spec;
+                let locks = LockWorkload { names: keys, distribution, leases: leases(), hold };
+                return measure(&locks, plan).map(Outcome::from);
+            }
+            Kind::Watch => return watchers.expect("this kind has watchers").run(values, plan),
+        };
         let options = KvOptions {
+            prefills: self.prefills,
             distribution: spec.distribution,
             serializable: spec.serializable,
             keys_only: spec.keys_only,
             page_keys: spec.page_size.map(u32::from),
-            leases: spec.ttl.map(|_| self.leases),
-            has_timestamps: spec.watchers.is_some(),
+            leases: self.leases.clone(),
         };
-        let mut workload =
-            KvWorkload::new(operation, keys.clone(), self.value_bytes).with_options(options);
-        if operation == Operation::Update {
-            block_on(workload.read_revisions(&plan.endpoints[0]))?;
-        }
-        self.observed(workload.values(), || measure(&workload, plan))
+        KvWorkload::new(operation, keys, values).with_options(options).run(plan, watchers.as_ref())
     }
 
-    fn run_leases(&self) -> Result<Outcome, LoadError> {
-        let mut values = Values::new(self.value_bytes);
-        values.has_timestamps = self.spec.watchers.is_some();
-        let churn = self.spec.churn.map_or(0.0, |share| share.0);
-        let workload =
-            LeaseWorkload { keys: self.keys.clone(), values, leases: self.leases, churn };
-        workload.prefill(&self.plan)?;
-        self.observed(&workload.values, || workload.measure(&self.plan))
-    }
-
-    fn run_locks(&self) -> Result<Outcome, LoadError> {
-        let WorkloadSpec { distribution, hold, .. } = self.spec;
-        let workload =
-            LockWorkload { names: self.keys.clone(), distribution, leases: self.leases, hold };
-        Ok(Outcome::new(measure(&workload, &self.plan)?, Observed::default()))
-    }
-
-    fn observed(
-        &self,
-        values: &Values,
-        work: impl FnOnce() -> Result<Measured<()>, LoadError>,
-    ) -> Result<Outcome, LoadError> {
-        let observers = Observers {
-            count: count(self.spec.watchers, self.scale, 0) as usize,
-            prefix: self.keys.prefix(),
-            prev_kv: self.spec.prev_kv,
-            values,
-            plan: &self.plan,
-            meter: &self.events,
-        };
-        observers.beside(work).map(|(measured, observed)| Outcome::new(measured, observed))
-    }
-
-    fn run_watch(&self) -> Result<Outcome, LoadError> {
-        let (spec, usual, mut plan) = (&self.spec, WatchOptions::default(), self.plan.clone());
-        let options = WatchOptions {
-            scenario: spec.scenario.unwrap_or(usual.scenario),
-            watchers: count(spec.watchers, self.scale, usual.watchers),
-            streams: count(spec.streams, self.scale, usual.streams.max(plan.connections) as u64)
-                as usize,
-            keys: spec.keys.map(|_| self.keys.count()),
-            txn_keys: spec.txn_keys.map_or(usual.txn_keys, |keys| keys.get().into()),
-            cut_every: spec.cut_every.map_or(usual.cut_every, |time| time.0),
-            stopped: count(spec.stopped, self.scale, usual.stopped),
-            stop_for: spec.stop_for.map_or(plan.duration / 3, |time| time.0),
-            history: count(spec.history, self.scale, DEFAULT_HISTORY),
-            key_prefix: self.keys.prefix().to_owned(),
-            is_confined: true,
-            ..usual
-        };
+    fn watchers(&self, options: &WatchOptions) -> Watchers {
+        let connections = self.watch_connections();
+        let mut plan = Plan { connections, meter: self.events.clone(), ..self.plan.clone() };
         if options.scenario == Scenario::Slow {
-            // The scenario runs for the plan's duration before the stop, and again after it.
             plan.duration = (plan.duration - options.stop_for) / 2;
         }
-        let Watched { puts, watch } = watch::run(&options, self.value_bytes, &plan, &self.events)?;
-        Ok(Outcome::new(puts, Observed { violations: watch.violations(), errors: watch.errors }))
+        Watchers::new(options, self.keys.clone(), plan)
     }
 
-    /// The rows of [`Job::meters`] after a window of `seconds`.
-    pub(super) fn reports(&self, outcome: Outcome, seconds: f64) -> Vec<WorkloadReport> {
-        let (shape, warmup) = (&self.plan.shape, self.plan.warmup.as_secs_f64());
-        let mean_load = (shape.area(warmup + seconds) - shape.area(warmup)) / seconds.max(1e-9);
-        let row = WorkloadReport::new(&self.spec.name, &self.calls, outcome.call_errors, seconds);
-        let Evidence { clients, clients_needed, call_min_ms, call_p50_ms, .. } = outcome.evidence;
-        let calls = WorkloadReport {
-            target_rate: self.plan.rate.map(|rate| rate * mean_load),
-            due_series: self.plan.rate.map_or_else(Vec::new, |rate| {
-                let due_until = |second: u64| rate * shape.area(warmup + second as f64);
-                (0..seconds as u64).map(|it| due_until(it + 1) - due_until(it)).collect()
-            }),
-            is_read: matches!(self.spec.kind, Kind::Get | Kind::Pages | Kind::Count),
-            unsent: outcome.unsent,
-            thresholds: self.thresholds,
-            evidence: Evidence {
-                clients,
-                clients_needed,
-                call_min_ms,
-                call_p50_ms,
-                ..row.evidence.clone()
-            },
-            ..row
-        };
-        let Observed { errors, violations } = outcome.observed;
-        let events = self.events_name().map(|name| WorkloadReport {
-            is_watch: true,
-            violations,
-            thresholds: Thresholds { min_rate: None, ..self.thresholds },
-            ..WorkloadReport::new(&name, &self.events, errors, seconds)
-        });
-        std::iter::once(calls).chain(events).collect()
+    /// The rows of [`Job::meters`] after a window of `seconds`. `has_outage` tells whether a member does not answer.
+    pub(super) fn reports(
+        &self,
+        outcome: Option<Outcome>,
+        seconds: f64,
+        has_outage: bool,
+    ) -> Vec<WorkloadReport> {
+        let (calls, watch) = outcome.map(|it| (it.calls, it.watch)).unzip();
+        let mut rows = vec![self.calls_report(calls, seconds)];
+        if self.watch.is_some() {
+            rows.push(self.events_report(watch.flatten(), seconds, has_outage));
+        }
+        rows
+    }
+
+    fn calls_report(&self, calls: Option<Measured<()>>, seconds: f64) -> WorkloadReport {
+        let Plan { shape, warmup, rate, meter, .. } = &self.plan;
+        let errors = calls.as_ref().map(|it| it.recorder.errors.clone()).unwrap_or_default();
+        let mut row = WorkloadReport::new(&self.spec.name, meter, errors, seconds);
+        row.is_read = matches!(self.spec.kind, Kind::Get | Kind::Pages | Kind::Count);
+        row.thresholds = self.thresholds;
+        row.settings = self.settings();
+        if let Some(rate) = rate {
+            let due_until = |second: f64| rate * shape.area(warmup.as_secs_f64() + second);
+            let due_in = |second: u64| due_until(second as f64 + 1.0) - due_until(second as f64);
+            row.target_rate = Some((due_until(seconds) - due_until(0.0)) / seconds.max(1e-9));
+            row.due_series = (0..seconds as u64).map(due_in).collect();
+        }
+        if let Some(Measured { plan, recorder, .. }) = calls {
+            let evidence = &mut row.evidence;
+            evidence.clients = plan.clients as u64;
+            evidence.call_min_ms = recorder.call_times.quantile_ms(0.0);
+            evidence.call_p50_ms = recorder.call_times.quantile_ms(0.5);
+            evidence.clients_needed =
+                rate.unwrap_or(0.0) * shape.peak() * evidence.call_p50_ms / 1e3;
+            row.conflicts = recorder.kinds.iter().find(|it| it.name == CONFLICT).map(|it| it.calls);
+            row.unsent = recorder.unsent;
+            row.violations = recorder.violations;
+        }
+        row
+    }
+
+    fn events_report(
+        &self,
+        watch: Option<WatchReport>,
+        seconds: f64,
+        has_outage: bool,
+    ) -> WorkloadReport {
+        let mut errors = watch.as_ref().map(|it| it.errors.clone()).unwrap_or_default();
+        errors.remove(LATE);
+        let mut row = WorkloadReport::new(&self.events_name(), &self.events, errors, seconds);
+        row.is_watch = true;
+        row.thresholds = self.watch_thresholds;
+        let Some(watch) = watch else { return row };
+        row.violations = watch.violations();
+        // Watchers that still receive events are only slow.
+        if watch.undelivered() > 0 && watch.is_silent && !has_outage {
+            *row.violations.entry(Violation::EventMissing.to_string()).or_default() +=
+                watch.undelivered();
+        } else {
+            row.undelivered = watch.undelivered();
+        }
+        row
+    }
+
+    /// The settings of the file, with the numbers and sizes that apply at this scale.
+    fn settings(&self) -> BTreeMap<String, String> {
+        let mut settings = self.spec.written.clone();
+        settings.remove("name");
+        let mut set = |key: &str, value: u64| settings.insert(key.to_owned(), value.to_string());
+        set("clients", self.plan.clients as u64);
+        set("connections", self.plan.connections as u64);
+        set("keys", self.keys.count());
+        set("key_size", self.keys.key_bytes() as u64);
+        if let Some(options) = &self.watch {
+            set("watchers", options.watchers);
+            set("streams", options.watchers.min(options.streams as u64));
+        }
+        settings
     }
 }
 
-impl Outcome {
-    fn new(measured: Measured<()>, observed: Observed) -> Self {
-        let Measured { plan, recorder, .. } = measured;
-        let [call_min_ms, call_p50_ms] = [0.0, 0.5].map(|it| recorder.call_times.quantile_ms(it));
-        let clients_needed = plan.rate.unwrap_or(0.0) * plan.shape.peak() * call_p50_ms / 1e3;
-        let clients = plan.clients as u64;
-        let evidence =
-            Evidence { clients, clients_needed, call_min_ms, call_p50_ms, ..Evidence::default() };
-        Self { unsent: recorder.unsent, call_errors: recorder.errors, evidence, observed }
+/// `None` if the workload has no watchers.
+fn watch_options(spec: &WorkloadSpec, scale: u64, plan: &Plan) -> Option<WatchOptions> {
+    let usual =
+        WatchOptions { is_confined: true, prev_kv: spec.prev_kv, ..WatchOptions::default() };
+    let watchers = count(spec.watchers, scale, usual.watchers);
+    if spec.kind != Kind::Watch {
+        let options =
+            WatchOptions { scenario: Scenario::All, watchers, streams: watchers as usize, ..usual };
+        return spec.watchers.is_some().then_some(options);
     }
+    Some(WatchOptions {
+        scenario: spec.scenario.unwrap_or(usual.scenario),
+        watchers,
+        txn_keys: spec.txn_keys.map_or(usual.txn_keys, |keys| keys.get().into()),
+        cut_every: spec.cut_every.map_or(usual.cut_every, |time| time.0),
+        stopped: count(spec.stopped, scale, usual.stopped),
+        stop_for: spec.stop_for.map_or(plan.duration / 3, |time| time.0),
+        history: count(spec.history, scale, DEFAULT_HISTORY),
+        ..usual
+    })
 }
 
 fn count(amount: Option<Amount>, scale: u64, default: u64) -> u64 {
@@ -302,31 +341,32 @@ fn validate(spec: &WorkloadSpec, scale: u64, plan: &Plan) -> Result<(), LoadErro
     Err(LoadError::Usage(format!("workload {:?}: {problem}", spec.name)))
 }
 
-fn reserve_leases(spec: &WorkloadSpec, keys: u64, plan: &Plan, sandbox: &mut Sandbox) -> Leases {
+fn reserve_leases(
+    spec: &WorkloadSpec,
+    keys: u64,
+    plan: &Plan,
+    sandbox: &mut Sandbox,
+) -> Option<Leases> {
     let ttl = spec.ttl.map_or(DEFAULT_TTL, |time| time.0);
-    let (count, ttl) = match spec.kind {
-        Kind::Put if spec.ttl.is_some() => (keys.div_ceil(KEYS_PER_LEASE), ttl),
-        Kind::Leases => (keys, ttl),
-        Kind::Locks => (plan.clients as u64, plan.warmup + plan.duration + ttl),
-        _ => (0, ttl),
+    let (count, ttl, keys_per_lease) = match spec.kind {
+        Kind::Put if spec.ttl.is_some() => (keys.div_ceil(KEYS_PER_LEASE), ttl, KEYS_PER_LEASE),
+        Kind::Leases => (keys, ttl, 1),
+        // They are not renewed during the run, and may have used a third of their TTL before it.
+        Kind::Locks => (plan.clients as u64, 2 * (plan.warmup + plan.duration) + ttl, 1),
+        _ => return None,
     };
-    Leases { first_id: sandbox.reserve_leases(count), ttl_seconds: ttl.as_secs_f64().ceil() as i64 }
+    Some(Leases::new(sandbox.reserve_leases(count), count, ttl, keys_per_lease))
 }
 
-/// The command line overrides the workload, which overrides the profile.
-fn thresholds(
-    own: &ThresholdSpec,
-    common: &ThresholdSpec,
-    scale: u64,
-    settings: &Settings,
-) -> Thresholds {
+/// The command line overrides the profile.
+fn thresholds(spec: ThresholdSpec, scale: u64, settings: &Settings) -> Thresholds {
     let ms = |time: Time| time.0.as_secs_f64() * 1e3;
     Thresholds {
-        min_rate: own.min_rate.or(common.min_rate).map(|rate| rate.at(scale)),
-        p50_ms: own.p50.or(common.p50).map(ms),
-        p99_ms: settings.p99_max.map(Time).or(own.p99).or(common.p99).map(ms),
-        p999_ms: own.p999.or(common.p999).map(ms),
-        max_ms: own.max.or(common.max).map(ms),
-        error_share: own.errors.or(common.errors).map_or(0.0, |share| share.0),
+        min_rate: spec.min_rate.map(|rate| rate.at(scale)),
+        p50_ms: spec.p50.map(ms),
+        p99_ms: settings.p99_max.map(Time).or(spec.p99).map(ms),
+        p999_ms: spec.p999.map(ms),
+        max_ms: spec.max.map(ms),
+        error_share: spec.errors.map_or(0.0, |share| share.0),
     }
 }

@@ -4,9 +4,9 @@ use std::io::Write;
 use std::time::{Duration, Instant};
 
 use crate::error::LoadError;
-use crate::format::printable;
+use crate::format::{megabytes, percent, printable};
 use crate::load::profile::Profile;
-use crate::report::{Limit, LimitStep, RunReport, Stop};
+use crate::report::{Limit, LimitStep, QuotaUse, RunReport, Stop};
 
 /// The search ends when a scale fails that is at most this much above one that passed.
 const PRECISION: f64 = 1.1;
@@ -50,7 +50,8 @@ pub(crate) fn find_limit(
         let _ = writeln!(std::io::stderr(), "{}", printable(&progress));
         if is_last {
             // A smaller run that passed must not hide this.
-            return Ok(RunReport { limit: Some(limit), ..report }.judged());
+            best = None;
+            break;
         }
         if report.verdict.passed {
             (limit.carried, best) = (Some(report.scale), Some(report.clone()));
@@ -77,7 +78,19 @@ pub(crate) fn find_limit(
             }
         }
     }
-    Ok(RunReport { limit: Some(limit), ..best.unwrap_or(report) }.judged())
+    let quota_use = report.quota_use;
+    let mut report = RunReport { limit: Some(limit), quota_use, ..best.unwrap_or(report) };
+    report.notes.extend(quota_use.map(describe_quota));
+    Ok(report.judged())
+}
+
+fn describe_quota(used: QuotaUse) -> String {
+    format!(
+        "After the search, {} of the quota is in use ({} of {}). A compaction and `etcdctl defrag` free what the runs wrote.",
+        percent(used.share()),
+        megabytes(used.size_bytes as f64),
+        megabytes(used.quota_bytes as f64)
+    )
 }
 
 /// Gives more clients to the workloads that lack them, unless the profile fixes their number or the last raise

@@ -7,15 +7,15 @@ use std::time::{Duration, Instant};
 use castd_proto::etcdserverpb::{StatusRequest, StatusResponse};
 use tonic::Code;
 
-use super::CALL_TIMEOUT;
 use super::outages::OutageLog;
 use super::resources::{Resource, free_connections, free_memory, quota_room};
 use super::sample::{SIZE, sample};
+use super::{CALL_TIMEOUT, STALL_SECONDS_MIN};
 use crate::client::{CallError, Endpoint, Scrape, Session};
 use crate::error::LoadError;
 use crate::load::driver::WriteBudget;
 use crate::load::latency::Latencies;
-use crate::report::MemberReport;
+use crate::report::{MemberReport, QuotaUse};
 
 const QUOTA: &str = "etcd_server_quota_backend_bytes";
 /// A little more than the interval of samples, which also refresh the rooms.
@@ -43,6 +43,8 @@ pub(super) struct Member {
     /// `None` if neither the status nor the metrics tell it.
     pub(super) id: Option<u64>,
     metrics: Endpoint,
+    /// The member of the first metrics. Those of others behind the same address are left out.
+    metrics_id: Option<u64>,
     cluster_size: usize,
     status_latencies: RefCell<Latencies>,
     /// `u64::MAX` if the quota is turned off.
@@ -82,6 +84,7 @@ impl Member {
             endpoint: endpoint.to_string(),
             program: scrape.and_then(Scrape::program),
             version: status.version.clone(),
+            id: scrape.and_then(Scrape::member_id).map(|id| format!("{id:x}")),
             ..MemberReport::default()
         };
         let member = Self {
@@ -93,6 +96,7 @@ impl Member {
             free_memory_bytes: scrape.and_then(free_memory),
             id: status.header.map(|header| header.member_id).or_else(|| scrape?.member_id()),
             metrics: metrics.clone(),
+            metrics_id: scrape.and_then(Scrape::member_id),
             cluster_size,
             status_latencies: latencies.into(),
             quota_bytes: stated.into_iter().chain(quota_bytes).min(),
@@ -144,6 +148,17 @@ impl Member {
         self.last_sample.replace(Some(now));
     }
 
+    pub(super) fn is_answering(&self) -> bool {
+        self.outages.silence().as_secs_f64() < STALL_SECONDS_MIN
+    }
+
+    /// `None` if the member has no quota, or does not answer.
+    pub(super) async fn quota_use(&self) -> Option<QuotaUse> {
+        let quota_bytes = self.quota_bytes.filter(|quota| *quota < u64::MAX)?;
+        let size_bytes = status(&self.session, &self.metrics).await.ok()?.db_size as u64;
+        Some(QuotaUse { size_bytes, quota_bytes })
+    }
+
     pub(super) fn report(&self) -> MemberReport {
         let latencies = self.status_latencies.borrow();
         let (round_trip_ms, status_latency) = (latencies.quantile_ms(0.0), latencies.summary());
@@ -153,7 +168,9 @@ impl Member {
     async fn scrape(&self, budget: &WriteBudget) -> Option<Scrape> {
         self.scraped.set(Instant::now());
         let included = Resource::IN_METRICS.map(|resource| resource.account(budget).answered());
-        Scrape::of(&self.metrics).await.inspect(|scrape| self.set_rooms(scrape, included))
+        Scrape::of_member(&self.metrics, self.metrics_id)
+            .await
+            .inspect(|scrape| self.set_rooms(scrape, included))
     }
 
     fn set_size(&self, status: &StatusResponse, included: u64) {

@@ -16,7 +16,7 @@ use crate::client::{Endpoint, Session};
 use crate::error::LoadError;
 use crate::format::count;
 use crate::load::driver::{Account, WriteBudget};
-use crate::report::{MemberReport, Outage, OutageKind};
+use crate::report::{MemberReport, Outage, OutageKind, QuotaUse};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Polls until a write is certain to be part of the size: stores commit in batches.
@@ -236,6 +236,12 @@ impl Monitor {
 
     pub(super) fn stalled_member(&self) -> Option<&Endpoint> {
         self.members.iter().find_map(|member| member.outages.stalled())
+    }
+
+    /// That of the member whose quota is used most.
+    pub(super) async fn quota_use(&self) -> Option<QuotaUse> {
+        let uses = join_all(self.all().filter(|it| it.is_answering()).map(Member::quota_use)).await;
+        uses.into_iter().flatten().max_by(|one, other| one.share().total_cmp(&other.share()))
     }
 
     pub(super) fn reports(&self) -> Vec<MemberReport> {

@@ -29,6 +29,7 @@ const IDLE_CORES_MAX: f64 = 0.25;
 pub(super) struct OutageLog {
     endpoint: Endpoint,
     metrics: Endpoint,
+    metrics_id: Option<u64>,
     /// Identifies the member's process.
     start_time: Cell<Option<f64>>,
     silence: Cell<Option<Silence>>,
@@ -56,6 +57,7 @@ impl OutageLog {
         Self {
             endpoint: endpoint.clone().without_user(),
             metrics: metrics.clone(),
+            metrics_id: scrape.and_then(Scrape::member_id),
             start_time: Cell::new(scrape.and_then(|it| it.get(START_TIME))),
             silence: Cell::default(),
             ended: RefCell::default(),
@@ -117,6 +119,10 @@ impl OutageLog {
         self.ended.borrow().iter().copied().chain(current).map(outage).collect()
     }
 
+    async fn scrape(&self) -> Option<Scrape> {
+        Scrape::of_member(&self.metrics, self.metrics_id).await
+    }
+
     fn update(&self, change: impl FnOnce(Silence) -> Silence) {
         self.silence.set(self.silence.get().map(change));
     }
@@ -129,7 +135,9 @@ impl OutageLog {
             match call().await {
                 Err(CallError::Timeout) => {}
                 // The connection may have been closed on purpose, and the next one may work.
-                Err(CallError::Connection(_)) if !self.has_lost_connection() => {
+                Err(CallError::Connection(_) | CallError::Reset(_))
+                    if !self.has_lost_connection() =>
+                {
                     self.update(|silence| Silence { kind: OutageKind::LinkCut, ..silence });
                 }
                 Err(error) if error.is_connection_lost() => {
@@ -187,9 +195,9 @@ impl OutageLog {
             Connection::open(&self.endpoint).await?.call_once::<()>(HEALTH_CHECK, &()).await
         });
         let cores = timeout(PROBE_TIMEOUT, async {
-            let before = Scrape::of(&self.metrics).await?;
+            let before = self.scrape().await?;
             sleep(PROBE_TIMEOUT / 2).await;
-            Scrape::of(&self.metrics).await?.rate_since(&before, CPU_TIME)
+            self.scrape().await?.rate_since(&before, CPU_TIME)
         });
         let (socket, answer, cores) = tokio::join!(socket, answer, cores);
         let is_idle = cores.ok().flatten().is_some_and(|cores| cores < IDLE_CORES_MAX);
@@ -201,7 +209,7 @@ impl OutageLog {
         if matches!(kind, OutageKind::Stall | OutageKind::LinkStall) {
             return kind;
         }
-        let now = Scrape::of(&self.metrics).await.and_then(|scrape| scrape.get(START_TIME));
+        let now = self.scrape().await.and_then(|scrape| scrape.get(START_TIME));
         match self.start_time.replace(now).zip(now) {
             Some((before, now)) if before == now => OutageKind::LinkCut,
             Some(_) => OutageKind::Restart,

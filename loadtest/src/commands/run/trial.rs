@@ -10,12 +10,12 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use castd_check::{Recording, check_recording};
 
-use super::job::{Job, Outcome};
+use super::job::Job;
 use super::monitor::Monitor;
 use super::resources::Resource;
 use super::sandbox::{Removed, Sandbox, count_runs};
 use super::{CALL_TIMEOUT, STALL_SECONDS_MIN, Settings, aftermath, compaction, preflight};
-use crate::client::Session;
+use crate::client::{Endpoint, Session};
 use crate::error::LoadError;
 use crate::format::{count, megabytes, printable};
 use crate::interrupt;
@@ -23,6 +23,7 @@ use crate::load::driver::{Plan, StartGate, Window};
 use crate::load::profile::Profile;
 use crate::load::recorded::Probe;
 use crate::load::usage::cpu_time;
+use crate::load::work::Outcome;
 use crate::report::{Outage, Progress, RunReport, Span, Stop};
 use crate::runtime::{block_on, until};
 
@@ -67,7 +68,8 @@ pub(crate) fn run(
         if let (Err(_), Some(problem)) = (&report, &problem) {
             warn(&problem.to_string());
         }
-        let mut report = RunReport { harm, ..report? };
+        let quota_use = trial.monitor.quota_use().await;
+        let mut report = RunReport { harm, quota_use, ..report? };
         report.problems.extend(problem.map(|problem| problem.to_string()));
         Ok(report.judged())
     })
@@ -168,13 +170,16 @@ impl<'a> Trial<'a> {
                 outcomes.remove(failed)?;
             }
         }
+        let has_outage = self.monitor.all().any(|member| !member.is_answering());
         for (job, outcome) in self.jobs.iter().zip(outcomes) {
-            report.workloads.extend(job.reports(outcome.unwrap_or_default(), report.seconds));
+            report.workloads.extend(job.reports(outcome.ok(), report.seconds, has_outage));
+            report.notes.extend(job.key_size_note());
         }
         report.members = self.monitor.reports();
         report.exhausted =
             self.monitor.exhausted().map(|(it, member)| format!("the {} of {member}", it.name()));
         report.notes.extend(self.monitor.unseen.iter().cloned());
+        report.notes.extend(self.plan.endpoints.iter().filter_map(Endpoint::stream_limit_note));
         let pauses =
             Outage::of_generator(&report.workloads).filter(|it| it.seconds() >= STALL_SECONDS_MIN);
         let is_in_run = |it: &Outage| it.end > -warmup.as_secs_f64() && it.start <= report.seconds;
@@ -248,8 +253,8 @@ impl<'a> Trial<'a> {
     /// A job may wait for ever for a frozen server. Its thread is left behind then.
     async fn join(&self, threads: Vec<JobThread>) -> Vec<Result<Outcome, LoadError>> {
         let start = Instant::now();
-        // One drain for the responses, one for the events, and one to spare.
-        let is_late = || start.elapsed() > 3 * self.plan.drain_time();
+        // One drain each for the responses, the events and the leases, and one to spare.
+        let is_late = || start.elapsed() > 4 * self.plan.drain_time();
         until(|| threads.iter().all(JobThread::is_finished) || is_late()).await;
         let result = |thread: JobThread| thread.is_finished().then(|| thread.join().ok())?;
         threads.into_iter().map(|thread| result(thread).unwrap_or(Err(LoadError::Thread))).collect()
@@ -266,9 +271,11 @@ impl<'a> Trial<'a> {
     }
 
     fn empty_report(&self) -> RunReport {
-        let phases = self.profile.phases().scan(0.0, |end, (name, slope)| {
-            let start = std::mem::replace(end, *end + slope.seconds);
-            Some(Span { name: name.to_owned(), start, end: *end, is_outage: false })
+        let phases = self.profile.phases().map(|(name, time)| Span {
+            name: name.to_owned(),
+            start: time.start,
+            end: time.end,
+            is_outage: false,
         });
         RunReport {
             profile: self.profile.name.clone(),

@@ -1,6 +1,9 @@
 //! Whether a run has passed.
 
+use std::fmt;
+
 use crate::format::{count, milliseconds, number, percent, printable};
+use crate::load::work::watch::LATE;
 use crate::report::{
     Bottleneck, Limit, Outage, OutageKind, RowResult, RunReport, Stop, Verdict, WorkloadReport,
 };
@@ -16,6 +19,8 @@ const STALL_SHARE_MAX: f64 = 0.2;
 /// add up to [`STALL_SECONDS_MIN`] for each client.
 const STALL_FACTOR: f64 = 10.0;
 const STALLED_CALL_MS_MIN: f64 = 250.0;
+/// A percentile needs this many calls above it. With fewer, it is the latency of some single calls.
+const SLOW_CALLS_MIN: f64 = 10.0;
 const MAXIMUM: &str = "the maximum";
 
 /// A latency above its threshold.
@@ -26,11 +31,26 @@ pub(super) struct MissedLatency {
     pub(super) max_ms: f64,
     /// How late the generator was in as rare cases.
     pub(super) lag_ms: f64,
+    /// The calls above the threshold, if they and all calls are too few for a verdict.
+    few_calls: Option<f64>,
+}
+
+impl fmt::Display for MissedLatency {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(
+            out,
+            "{} is {}, above {}",
+            self.name,
+            milliseconds(self.value_ms),
+            milliseconds(self.max_ms)
+        )
+    }
 }
 
 impl WorkloadReport {
     fn failures(&self) -> Vec<String> {
-        let failures = self.speed_failures().into_iter().chain(self.error_failures());
+        let violations = self.violations.iter().map(|(kind, it)| format!("{} {kind}", count(*it)));
+        let failures = violations.chain(self.speed_failures()).chain(self.error_failures());
         failures.chain(self.unreachable_rate()).collect()
     }
 
@@ -41,6 +61,7 @@ impl WorkloadReport {
             ("max", self.stalled_share().is_some()),
             ("unsent", self.unsent_share().is_some()),
             ("errors", !self.error_failures().is_empty()),
+            ("result", !self.violations.is_empty() || self.undelivered > 0),
         ];
         let latencies =
             self.missed_latencies().map(|it| if it.name == MAXIMUM { "max" } else { it.name });
@@ -104,22 +125,44 @@ impl WorkloadReport {
         (self.is_closed_loop() && is_long).then_some(share)
     }
 
-    pub(super) fn missed_latencies(&self) -> impl Iterator<Item = MissedLatency> + use<> {
-        let (latency, limits, lag) = (self.latency, self.thresholds, self.evidence.generator_lag);
+    pub(super) fn missed_latencies(&self) -> impl Iterator<Item = MissedLatency> {
+        self.high_latencies().filter(|it| it.few_calls.is_none())
+    }
+
+    fn high_latencies(&self) -> impl Iterator<Item = MissedLatency> {
+        let Self { latency, thresholds, .. } = self;
+        let lag = self.evidence.generator_lag;
+        let calls = latency.count as f64;
         [
-            ("p50", latency.p50_ms, limits.p50_ms, lag.p90_ms),
-            ("p99", latency.p99_ms, limits.p99_ms, lag.p999_ms),
-            ("p99.9", latency.p999_ms, limits.p999_ms, lag.max_ms),
-            (MAXIMUM, latency.max_ms, limits.max_ms, lag.max_ms),
+            ("p50", latency.p50_ms, thresholds.p50_ms, lag.p90_ms, 2.0),
+            ("p99", latency.p99_ms, thresholds.p99_ms, lag.p999_ms, 100.0),
+            ("p99.9", latency.p999_ms, thresholds.p999_ms, lag.max_ms, 1000.0),
+            (MAXIMUM, latency.max_ms, thresholds.max_ms, lag.max_ms, 0.0),
         ]
         .into_iter()
-        .filter_map(|(name, value_ms, max_ms, lag_ms)| {
+        .filter_map(move |(name, value_ms, max_ms, lag_ms, one_in)| {
+            let max_ms = max_ms.filter(|max| value_ms > *max)?;
+            let slow_calls = (self.histogram.share_above(max_ms) * calls).round();
+            let are_few = calls < SLOW_CALLS_MIN * one_in && slow_calls < SLOW_CALLS_MIN;
             Some(MissedLatency {
                 name,
                 value_ms,
-                max_ms: max_ms.filter(|max| value_ms > *max)?,
+                max_ms,
                 lag_ms,
+                few_calls: are_few.then_some(slow_calls),
             })
+        })
+    }
+
+    /// A line for each percentile that is above its threshold, and gets no verdict.
+    fn doubts(&self) -> impl Iterator<Item = String> {
+        self.high_latencies().filter_map(|it| {
+            let slow = it.few_calls?;
+            Some(format!(
+                "{}: {it}, but {slow} slow calls of {} are too few to judge",
+                printable(&self.name),
+                count(self.latency.count)
+            ))
         })
     }
 
@@ -133,11 +176,10 @@ impl WorkloadReport {
             let longest = milliseconds(self.latency.max_ms);
             format!("calls stalled for {} of the time, one for {longest}", percent(share))
         });
-        let latencies =
-            self.missed_latencies().map(|MissedLatency { name, value_ms, max_ms, .. }| {
-                format!("{name} is {}, above {}", milliseconds(value_ms), milliseconds(max_ms))
-            });
-        unsent.into_iter().chain(rate).chain(stalled).chain(latencies).collect()
+        let undelivered =
+            (self.undelivered > 0).then(|| format!("{} {LATE}", count(self.undelivered)));
+        let latencies = self.missed_latencies().map(|it| it.to_string());
+        unsent.into_iter().chain(undelivered).chain(rate).chain(stalled).chain(latencies).collect()
     }
 
     fn error_failures(&self) -> Vec<String> {
@@ -153,10 +195,9 @@ impl WorkloadReport {
                 text.unwrap_or_default()
             )
         });
-        let violations = self.violations.iter().map(|(kind, it)| format!("{} {kind}", count(*it)));
         let was_due = self.is_closed_loop() || !self.is_watch && self.error_count > 0;
         let no_calls = (was_due && self.latency.count == 0).then(|| "no call succeeded".to_owned());
-        errors.into_iter().chain(violations).chain(no_calls).collect()
+        errors.into_iter().chain(no_calls).collect()
     }
 }
 
@@ -221,6 +262,7 @@ impl RunReport {
             self.workloads.iter().filter(|_| self.seconds > 0.0 || self.stopped.is_none())
         {
             let name = printable(&workload.name);
+            findings.extend(workload.doubts());
             match workload.result {
                 RowResult::Ok => {}
                 RowResult::Failed => {
@@ -264,7 +306,8 @@ impl RunReport {
         outage: Option<&Outage>,
     ) -> String {
         let (load, seconds) = (self.load(self.scale), number(self.seconds));
-        let has_violations = self.workloads.iter().any(|it| !it.violations.is_empty());
+        let violated = self.workloads.iter().find(|it| !it.violations.is_empty());
+        let has_doubts = self.workloads.iter().any(|it| it.doubts().next().is_some());
         match (self.stopped, outage, limit) {
             (Some(Stop::Interrupted), ..) => format!("interrupted after {seconds} s"),
             (Some(Stop::Quota), ..) => format!("stopped after {seconds} s to stay below the quota"),
@@ -274,8 +317,14 @@ impl RunReport {
             (Some(Stop::Unreachable), ..) => {
                 format!("stopped after {seconds} s: no member answers")
             }
+            _ if has_passed && has_doubts => {
+                format!("no threshold fails with {load}, but some need a longer run")
+            }
             _ if has_passed => format!("all thresholds hold with {load}"),
-            _ if has_violations => format!("watch guarantees are violated with {load}"),
+            _ if violated.is_some_and(|it| it.is_watch) => {
+                format!("watch guarantees are violated with {load}")
+            }
+            _ if violated.is_some() => format!("guarantees are violated with {load}"),
             (_, Some(outage), _) => outage.describe(),
             (.., Some(Bottleneck::Generator)) => format!("the generator is too slow for {load}"),
             (.., Some(Bottleneck::Clients)) => {
@@ -350,8 +399,25 @@ pub(super) mod tests {
         assert_eq!(judge(|it| it.unsent = 10), pass);
         assert_eq!(judge(|it| it.unsent = 11), slow);
         assert_eq!(judge(|it| (it.error_count, it.thresholds.error_share) = (10, 0.01)), pass);
+        assert_eq!(judge(|it| (it.undelivered, it.thresholds.error_share) = (1, 1.0)), slow);
         assert_eq!(judge(|it| it.error_count = 1), (false, None));
         assert_eq!(judge(|it| it.violations = [("lost".into(), 1)].into()), (false, None));
+    }
+
+    #[test]
+    fn percentile_is_judged_from_enough_calls_or_enough_slow_calls() {
+        for (calls, slow_calls, has_passed) in [(100, 9, true), (100, 10, false), (1000, 11, false)]
+        {
+            let report = run(|report| {
+                let workload = &mut report.workloads[0];
+                workload.thresholds.p99_ms = Some(50.0);
+                workload.histogram.record_ns(1_000_000, calls - slow_calls);
+                workload.histogram.record_ns(90_000_000, slow_calls);
+                workload.latency = workload.histogram.summary();
+            });
+            assert_eq!(report.verdict.passed, has_passed, "{slow_calls} of {calls}");
+            assert_eq!(report.verdict.findings[0].contains("too few to judge"), has_passed);
+        }
     }
 
     #[test]

@@ -22,6 +22,10 @@ impl StartGate {
         self.waiting.load(Ordering::Relaxed)
     }
 
+    pub(crate) fn is_open(&self) -> bool {
+        self.start.get().is_some()
+    }
+
     pub(crate) fn open(&self, start: Instant) {
         self.start.get_or_init(|| start);
     }

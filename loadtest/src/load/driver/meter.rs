@@ -15,6 +15,8 @@ use crate::load::latency::Latencies;
 
 /// How often a thread checks that it runs on time.
 const PULSE: Duration = Duration::from_millis(50);
+/// tokio wakes even an idle thread this much after the due time.
+const TIMER_SLACK: Duration = Duration::from_millis(2);
 /// A thread that is later than this has paused.
 const PAUSE_MIN: Duration = Duration::from_millis(20);
 const PAUSES_MAX: usize = 100_000;
@@ -29,6 +31,13 @@ pub(crate) struct Second {
     pub(crate) max_ms: f64,
 }
 
+/// The calls that were due in one phase of a profile, and the errors in it.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub(crate) struct PhaseCalls {
+    pub(crate) errors: u64,
+    pub(crate) histogram: Latencies,
+}
+
 /// Everything that a meter has recorded.
 #[derive(Debug, Default)]
 pub(crate) struct Reading {
@@ -37,6 +46,7 @@ pub(crate) struct Reading {
     /// These calls and those that ended later.
     pub(crate) latencies: Latencies,
     pub(crate) series: Vec<Second>,
+    pub(crate) phases: Vec<PhaseCalls>,
     /// The largest share of its time in which a thread had work.
     pub(crate) busy: f64,
     /// How late the threads would have been for calls that were due at regular intervals.
@@ -52,6 +62,8 @@ pub(crate) struct Meter(Arc<Mutex<State>>);
 #[derive(Debug, Default)]
 struct State {
     window: Option<Window>,
+    /// When each phase begins, in seconds of the window.
+    phase_starts: Vec<f64>,
     reading: Reading,
     /// The second after the last one of the series. Only this second has a histogram.
     open: Second,
@@ -60,6 +72,12 @@ struct State {
 }
 
 impl Meter {
+    pub(crate) fn with_phases(phase_starts: Vec<f64>) -> Self {
+        let phases = vec![PhaseCalls::default(); phase_starts.len()];
+        let reading = Reading { phases, ..Reading::default() };
+        Self(Arc::new(Mutex::new(State { phase_starts, reading, ..State::default() })))
+    }
+
     /// Nothing is recorded before the window begins.
     pub(crate) fn start(&self, window: Window) {
         self.0.lock().window = Some(window);
@@ -74,6 +92,9 @@ impl Meter {
         state.open.calls += count;
         state.open_latencies.record_ns(latency_ns, count);
         state.reading.latencies.record_ns(latency_ns, count);
+        if let Some(phase) = state.phase_at(start) {
+            phase.histogram.record_ns(latency_ns, count);
+        }
         if end <= window.end {
             state.reading.calls += count;
         }
@@ -82,8 +103,12 @@ impl Meter {
     /// Errors of the warmup count in the first second.
     pub(crate) fn record_errors(&self, count: u64) {
         let mut state = self.0.lock();
-        state.advance(Instant::now());
+        let now = Instant::now();
+        state.advance(now);
         state.open.errors += count;
+        if let Some(phase) = state.phase_at(now) {
+            phase.errors += count;
+        }
     }
 
     /// Records how busy and how late the calling thread is, until `is_over`.
@@ -95,7 +120,7 @@ impl Meter {
             let due = Instant::now() + PULSE;
             tokio::time::sleep_until(due.into()).await;
             let (now, state) = (Instant::now(), &mut *self.0.lock());
-            state.record_lag(due, now);
+            state.record_lag(due + TIMER_SLACK, now);
             let share = (busy() - busy_before).div_duration_f64(now - start);
             state.busy_shares.insert(std::thread::current().id(), share.min(1.0));
         }
@@ -120,6 +145,13 @@ impl Meter {
 }
 
 impl State {
+    /// The warmup belongs to the first phase, and the drain to the last.
+    fn phase_at(&mut self, time: Instant) -> Option<&mut PhaseCalls> {
+        let second = time.saturating_duration_since(self.window?.begin).as_secs_f64();
+        let begun = self.phase_starts.partition_point(|start| *start <= second);
+        self.reading.phases.get_mut(begun.checked_sub(1)?)
+    }
+
     fn record_lag(&mut self, due: Instant, now: Instant) {
         let Some(window) = self.window.filter(|it| now >= it.begin && due < it.end) else { return };
         let lag = now.saturating_duration_since(due);

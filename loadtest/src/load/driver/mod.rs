@@ -17,11 +17,11 @@ mod window;
 
 pub(crate) use budget::{Account, WriteBudget};
 pub(crate) use gate::StartGate;
-pub(crate) use meter::{Meter, Second};
+pub(crate) use meter::{Meter, PhaseCalls, Second};
 use pacing::{Pacer, Schedule};
 pub(crate) use plan::{COUNTED_DURATION_MAX, Plan};
 pub(crate) use recorder::Recorder;
-pub(crate) use run::{Measured, measure};
+pub(crate) use run::{Measured, measure, measure_with};
 pub(crate) use shape::{Shape, Slope};
 pub(crate) use window::Window;
 
@@ -55,6 +55,11 @@ impl Done {
 
 /// Makes one call after the other.
 pub(crate) trait Client: 'static {
+    /// Runs before the client waits for its next call, and is not part of that call's latency.
+    async fn before_call(&mut self) -> Result<(), CallError> {
+        Ok(())
+    }
+
     async fn call(&mut self) -> Result<Done, CallError>;
 
     /// Runs after each successful call, and is not part of its latency.
@@ -69,7 +74,7 @@ pub(crate) trait Workload: Send + Sync {
     type State: 'static;
     type Client: Client;
     /// What a thread returns besides latencies.
-    type Output: Send + 'static;
+    type Output: Default + Send + 'static;
 
     /// Names of the kinds of calls, if there are several.
     fn kinds(&self) -> &'static [&'static str] {
@@ -89,11 +94,10 @@ pub(crate) trait Workload: Send + Sync {
     /// Prepares the state of a thread before the run starts.
     fn state(&self, partition: Partition) -> Self::State;
 
-    /// Called by each thread just before the window starts.
-    fn on_start(&self, _window: Window) {}
-
     /// Creates client number `number`, counted over all threads.
     fn client(&self, state: &Rc<Self::State>, number: usize, channel: Rc<Channel>) -> Self::Client;
 
-    fn output(&self, state: &Self::State) -> Self::Output;
+    fn output(&self, _state: &Self::State) -> Self::Output {
+        Self::Output::default()
+    }
 }

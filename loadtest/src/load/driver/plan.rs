@@ -2,7 +2,7 @@
 
 use std::rc::Rc;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 use std::time::Duration;
 
 use super::{Meter, Shape, StartGate, WriteBudget};
@@ -51,6 +51,8 @@ pub(crate) struct Plan {
     pub(crate) budget: Option<Arc<WriteBudget>>,
     /// Delays the first call until other workloads are ready.
     pub(crate) gate: Option<Arc<StartGate>>,
+    /// A revision at which all keys that were put in advance exist. 0 if there are none.
+    pub(crate) prefilled_revision: Arc<AtomicI64>,
     /// Receives the calls as they end.
     pub(crate) meter: Meter,
 }

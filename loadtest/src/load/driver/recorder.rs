@@ -29,6 +29,8 @@ pub(crate) struct Recorder {
     pub(crate) kinds: Vec<KindRecord>,
     /// Failed calls by error text, warmup included.
     pub(crate) errors: BTreeMap<String, u64>,
+    /// Calls that showed a broken guarantee, by its name. They are not among the errors.
+    pub(crate) violations: BTreeMap<String, u64>,
     /// When the last of `calls` ended.
     pub(crate) last_end: Option<Instant>,
     /// Calls that were due and never made.
@@ -54,6 +56,7 @@ impl Recorder {
             latencies: Latencies::default(),
             call_times: Latencies::default(),
             errors: BTreeMap::new(),
+            violations: BTreeMap::new(),
             last_end: None,
             unsent: 0,
         }
@@ -81,7 +84,16 @@ impl Recorder {
     }
 
     pub(crate) fn record_error(&mut self, error: &CallError) {
-        self.count_errors(error.to_string(), 1);
+        match error {
+            CallError::Violation(kind) => self.count_violations(kind.to_string(), 1),
+            _ => self.count_errors(error.to_string(), 1),
+        }
+    }
+
+    pub(crate) fn count_violations(&mut self, kind: String, count: u64) {
+        if count > 0 {
+            *self.violations.entry(kind).or_default() += count;
+        }
     }
 
     /// Counts `count` errors with the same text.
@@ -105,6 +117,9 @@ impl Recorder {
         self.call_times.merge(&other.call_times);
         for (text, count) in other.errors {
             self.count_errors(text, count);
+        }
+        for (kind, count) in other.violations {
+            self.count_violations(kind, count);
         }
         self.last_end = self.last_end.max(other.last_end);
         self.unsent += other.unsent;

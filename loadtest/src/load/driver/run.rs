@@ -55,6 +55,15 @@ pub(crate) fn measure<W: Workload>(
     workload: &W,
     plan: &Plan,
 ) -> Result<Measured<W::Output>, LoadError> {
+    measure_with(workload, plan, |_| ())
+}
+
+/// The same, and calls `on_start` before the first call.
+pub(crate) fn measure_with<W: Workload>(
+    workload: &W,
+    plan: &Plan,
+    on_start: impl FnOnce(Window),
+) -> Result<Measured<W::Output>, LoadError> {
     let plan = plan.clone().trimmed();
     let limit = Arc::new(CallLimit::new(&plan));
     std::thread::scope(|scope| {
@@ -82,6 +91,7 @@ pub(crate) fn measure<W: Workload>(
             plan.gate.as_ref().map_or_else(|| Instant::now() + START_DELAY, |gate| gate.wait());
         let window = Window::new(start, plan.warmup, plan.duration, plan.total.is_some());
         plan.meter.start(window);
+        on_start(window);
         // An unknown process is an error before the first call. One that dies later is not.
         Usage::sample(&plan.pids)?;
         let sample = || Usage::sample(&plan.pids).or_else(|_| Usage::sample(&[]));
@@ -161,7 +171,6 @@ impl LoadThread {
         self.ready.send(Ok(())).map_err(|_| LoadError::Thread)?;
         let window = *self.start.wait_for(Option::is_some).await.map_err(|_| LoadError::Thread)?;
         let window = window.ok_or(LoadError::Thread)?;
-        workload.on_start(window);
         tokio::time::sleep_until(window.start.into()).await;
 
         let thread_rate = self.plan.rate.map(|rate| rate / self.plan.threads as f64);
@@ -256,9 +265,20 @@ impl Shared {
 }
 
 async fn run_client<C: Client>(mut client: C, shared: Rc<Shared>) {
-    while let Some(due) = shared.next_call().await {
+    loop {
+        let prepared = client.before_call().await;
+        let Some(due) = shared.next_call().await else {
+            if let Err(error) = prepared {
+                shared.recorder.borrow_mut().record_error(&error);
+            }
+            return;
+        };
         let sent = if shared.pacer.is_some() { Instant::now() } else { due };
-        let result = match client.call().await {
+        let called = match prepared {
+            Ok(()) => client.call().await,
+            Err(error) => Err(error),
+        };
+        let result = match called {
             Ok(done) => {
                 shared.recorder.borrow_mut().record_success(due, Instant::now(), done);
                 let result = client.after_call().await;

@@ -6,14 +6,13 @@ mod workload;
 pub(crate) use values::{Amount, Time};
 pub(crate) use workload::{Kind, ThresholdSpec, WorkloadSpec};
 
-use std::collections::BTreeMap;
 use std::num::NonZeroU64;
+use std::ops::Range;
 use std::path::Path;
 use std::time::Duration;
 
 use serde::Deserialize;
-use serde::de::IgnoredAny;
-use toml::Spanned;
+use toml::de::DeTable;
 
 use crate::error::LoadError;
 use crate::format::printable;
@@ -57,16 +56,10 @@ struct Phase {
     name: String,
     duration: Time,
     /// The factor of all rates.
-    load: Option<Spanned<f64>>,
+    load: Option<f64>,
     /// The load changes linearly from that of the phase before, or from 0.
     #[serde(default)]
     ramp: bool,
-}
-
-/// The keys that each workload has in the file, with their positions.
-#[derive(Deserialize)]
-struct WrittenKeys {
-    workload: Vec<BTreeMap<Spanned<String>, IgnoredAny>>,
 }
 
 /// What is wrong at a byte offset of the file.
@@ -76,6 +69,24 @@ impl From<toml::de::Error> for Mistake {
     fn from(error: toml::de::Error) -> Self {
         Self(error.span().unwrap_or_default().start, error.message().to_owned())
     }
+}
+
+/// The tables of an array in the file.
+fn tables<'a>(root: &'a DeTable<'a>, name: &str) -> impl Iterator<Item = &'a DeTable<'a>> {
+    let array = root.get(name).and_then(|value| value.get_ref().as_array());
+    array.into_iter().flatten().filter_map(|element| element.get_ref().as_table())
+}
+
+fn check_keys(
+    table: &DeTable<'_>,
+    problem: impl Fn(&str) -> Option<&'static str>,
+) -> Result<(), Mistake> {
+    for key in table.keys() {
+        if let Some(problem) = problem(key.get_ref()) {
+            return Err(Mistake(key.span().start, format!("`{key}` {problem}")));
+        }
+    }
+    Ok(())
 }
 
 /// The text of a built-in profile or of a file.
@@ -103,7 +114,7 @@ impl Profile {
         if profile.name.is_empty() {
             profile.name = Path::new(file).file_stem().unwrap_or_default().display().to_string();
         }
-        if profile.scale.is_none() && !profile.is_scaled() {
+        if !profile.is_scaled() {
             profile.unit = Some("percent of the rates".into());
             for rate in profile.workloads.iter_mut().filter_map(|it| it.rate.as_mut()) {
                 *rate = Amount { factor: rate.factor / DEFAULT_SCALE as f64, is_scaled: true };
@@ -113,33 +124,44 @@ impl Profile {
     }
 
     fn validated(text: &str) -> Result<Self, Mistake> {
-        let profile: Self = toml::from_str(text)?;
+        let mut profile: Self = toml::from_str(text)?;
         if profile.workloads.is_empty() {
             return Err(Mistake(0, "a profile needs a [[workload]]".into()));
         }
-        for load in profile.phases.iter().filter_map(|phase| phase.load.as_ref()) {
-            if !(0.0..=LOAD_MAX).contains(load.get_ref()) {
-                return Err(Mistake(
-                    load.span().start,
-                    format!("`load` is not between 0 and {LOAD_MAX}"),
-                ));
-            }
+        let root = DeTable::parse(text)?.into_inner();
+        check_keys(&root, |key| profile.problem(key))?;
+        for (table, phase) in tables(&root, "phase").zip(&profile.phases) {
+            check_keys(table, |key| profile.phase_problem(phase, key))?;
         }
-        for (index, keys) in toml::from_str::<WrittenKeys>(text)?.workload.iter().enumerate() {
-            for key in keys.keys() {
-                if let Some(problem) = profile.problem(index, key.get_ref()) {
-                    return Err(Mistake(
-                        key.span().start,
-                        format!("`{}` {problem}", key.get_ref()),
-                    ));
-                }
-            }
+        for (index, table) in tables(&root, "workload").enumerate() {
+            check_keys(table, |key| profile.workload_problem(index, key))?;
+            let settings = table.iter().filter(|(_, value)| !value.get_ref().is_table());
+            let written =
+                settings.map(|(key, value)| (key.to_string(), text[value.span()].to_owned()));
+            profile.workloads[index].written = written.collect();
         }
         Ok(profile)
     }
 
+    /// What is wrong with a key at the top of the file.
+    fn problem(&self, key: &str) -> Option<&'static str> {
+        let is_idle = matches!(key, "scale" | "unit") && !self.is_scaled();
+        is_idle.then_some("has no effect: no setting is written as \"NUMBER * scale\"")
+    }
+
+    fn phase_problem(&self, phase: &Phase, key: &str) -> Option<&'static str> {
+        let has_rates = self.workloads.iter().any(|workload| workload.rate.is_some());
+        match key {
+            "load" if !(0.0..=LOAD_MAX).contains(&phase.load?) => Some("is not between 0 and 1000"),
+            "load" | "ramp" if !has_rates => {
+                Some("of a phase has no effect: no workload has a `rate`")
+            }
+            _ => None,
+        }
+    }
+
     /// What is wrong with a key of workload number `index`.
-    fn problem(&self, index: usize, key: &str) -> Option<&'static str> {
+    fn workload_problem(&self, index: usize, key: &str) -> Option<&'static str> {
         let workload = &self.workloads[index];
         match key {
             _ if !workload.uses(key) => Some("has no effect on this workload"),
@@ -182,21 +204,29 @@ impl Profile {
         self.phases.iter().map(|phase| phase.duration.0).sum()
     }
 
-    /// The phases with their names, stretched to the length of the window.
-    pub(crate) fn phases(&self) -> impl Iterator<Item = (&str, Slope)> {
+    /// The names of the phases, and their places in the window, in seconds.
+    pub(crate) fn phases(&self) -> impl Iterator<Item = (&str, Range<f64>)> {
+        self.phases.iter().zip(self.slopes()).scan(0.0, |end, (phase, slope)| {
+            let start = std::mem::replace(end, *end + slope.seconds);
+            Some((phase.name.as_str(), start..*end))
+        })
+    }
+
+    /// The phases, stretched to the length of the window.
+    fn slopes(&self) -> impl Iterator<Item = Slope> {
         let stretch = self.duration().div_duration_f64(self.phases_duration());
         self.phases.iter().scan(0.0, move |load, phase| {
-            let to = phase.load.as_ref().map_or(1.0, |load| *load.get_ref());
+            let to = phase.load.unwrap_or(1.0);
             let before = std::mem::replace(load, to);
             let from = if phase.ramp { before } else { to };
             let seconds = phase.duration.0.as_secs_f64() * stretch;
-            Some((phase.name.as_str(), Slope { seconds, from, to }))
+            Some(Slope { seconds, from, to })
         })
     }
 
     /// The warmup has the load with which the first phase begins.
     pub(crate) fn shape(&self) -> Shape {
-        let mut slopes: Vec<Slope> = self.phases().map(|(_, slope)| slope).collect();
+        let mut slopes: Vec<Slope> = self.slopes().collect();
         if let Some(&Slope { from, .. }) = slopes.first()
             && !self.warmup.is_zero()
         {
@@ -233,6 +263,8 @@ mod tests {
             ("[thresholds]\np98 = '1s'", "line 5: unknown field `p98`"),
             ("[[phase]]\nduration = 0", "line 5: less than 1ms"),
             ("[[phase]]\nduration = 1\nload = nan", "line 6: `load` is not"),
+            ("[[phase]]\nduration = 1\nramp = true", "line 6: `ramp` of a phase has no effect"),
+            ("value_size = '2KB..1KB'", "line 4: the smaller size comes first"),
             (GET, "line 5: `name` is that of an earlier"),
         ] {
             let error = Profile::parse("p.toml", &format!("{GET}{rest}")).unwrap_err().to_string();

@@ -1,5 +1,6 @@
 //! Values of a profile that may have a unit, such as `"4KiB"` or `"0.1 * scale"`.
 
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use serde::de::Error;
@@ -41,9 +42,22 @@ fn amount(text: &str) -> Result<Amount, String> {
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(crate) struct Time(pub(crate) Duration);
 
-/// Bytes of a value.
+/// Bytes of a key.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(crate) struct Size(pub(crate) usize);
+
+/// Bytes of a value: one size, or a range such as `"100..4KB"`.
+#[derive(Debug, Clone, PartialEq)]
+pub(crate) struct Sizes(pub(crate) RangeInclusive<usize>);
+
+fn sizes(text: &str) -> Result<Sizes, String> {
+    let (min, max) = text.split_once("..").unwrap_or((text, text));
+    let sizes = parse::value_bytes(min.trim())?..=parse::value_bytes(max.trim())?;
+    if sizes.is_empty() {
+        return Err(format!("the smaller size comes first: {text:?}"));
+    }
+    Ok(Sizes(sizes))
+}
 
 /// From 0 to 1.
 #[derive(Debug, Clone, Copy, PartialEq)]
@@ -88,6 +102,12 @@ impl<'de> Deserialize<'de> for Time {
 impl<'de> Deserialize<'de> for Size {
     fn deserialize<D: Deserializer<'de>>(input: D) -> Result<Self, D::Error> {
         parsed(input, parse::value_bytes).map(Self)
+    }
+}
+
+impl<'de> Deserialize<'de> for Sizes {
+    fn deserialize<D: Deserializer<'de>>(input: D) -> Result<Self, D::Error> {
+        parsed(input, sizes)
     }
 }
 

@@ -1,11 +1,12 @@
 //! One `[[workload]]` of a profile. docs/LOADTEST.md describes the keys.
 
+use std::collections::BTreeMap;
 use std::num::{NonZeroU8, NonZeroU32};
 use std::time::Duration;
 
 use serde::Deserialize;
 
-use super::values::{self, Amount, Share, Size, Time};
+use super::values::{self, Amount, Share, Size, Sizes, Time};
 use crate::load::keys::Distribution;
 use crate::load::work::watch::Scenario;
 
@@ -41,7 +42,8 @@ pub(crate) struct WorkloadSpec {
     pub(crate) threads: Option<NonZeroU8>,
     pub(crate) keys: Option<Amount>,
     pub(crate) keys_of: Option<String>,
-    pub(crate) value_size: Option<Size>,
+    pub(crate) key_size: Option<Size>,
+    pub(crate) value_size: Option<Sizes>,
     #[serde(default)]
     pub(crate) distribution: Distribution,
     #[serde(default)]
@@ -65,6 +67,12 @@ pub(crate) struct WorkloadSpec {
     pub(crate) history: Option<Amount>,
     #[serde(default)]
     pub(crate) thresholds: ThresholdSpec,
+    /// Those of its events, where they differ.
+    #[serde(default)]
+    pub(crate) watch_thresholds: ThresholdSpec,
+    /// The settings as the file has them, for the report. Without the thresholds.
+    #[serde(skip)]
+    pub(crate) written: BTreeMap<String, String>,
 }
 
 #[derive(Debug, Clone, Copy, Default, Deserialize)]
@@ -82,13 +90,27 @@ pub(crate) struct ThresholdSpec {
     pub(crate) errors: Option<Share>,
 }
 
+impl ThresholdSpec {
+    /// `other` applies where this has no threshold.
+    pub(crate) fn or(self, other: Self) -> Self {
+        Self {
+            min_rate: self.min_rate.or(other.min_rate),
+            p50: self.p50.or(other.p50),
+            p99: self.p99.or(other.p99),
+            p999: self.p999.or(other.p999),
+            max: self.max.or(other.max),
+            errors: self.errors.or(other.errors),
+        }
+    }
+}
+
 impl WorkloadSpec {
     /// Whether a key has an effect on this workload.
     pub(super) fn uses(&self, key: &str) -> bool {
         use Kind::{Count, Delete, Get, Leases, Locks, Pages, Put, Txn, Watch};
         let kind = self.kind;
         match key {
-            "keys" => self.keys_of.is_none(),
+            "keys" | "key_size" => self.keys_of.is_none(),
             "value_size" => self.keys_of.is_none() && kind != Locks,
             "threads" => !matches!(kind, Leases | Locks),
             "keys_of" | "serializable" => matches!(kind, Get | Pages | Count),
@@ -99,7 +121,7 @@ impl WorkloadSpec {
             "churn" => kind == Leases,
             "hold" => kind == Locks,
             "watchers" => matches!(kind, Put | Txn | Delete | Leases | Watch),
-            "prev_kv" => self.watchers.is_some() && kind != Watch,
+            "prev_kv" | "watch_thresholds" => self.watchers.is_some() || kind == Watch,
             "scenario" | "streams" => kind == Watch,
             "txn_keys" => matches!(self.scenario, Some(Scenario::Mixed | Scenario::Resume)),
             "cut_every" => self.scenario == Some(Scenario::Resume),

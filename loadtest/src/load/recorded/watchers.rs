@@ -236,7 +236,7 @@ async fn open(session: &Session, first: i64) -> Result<WatchStream, CallError> {
     let ((key, range_end), start_revision) = (all_keys(), first);
     let create =
         WatchCreateRequest { key, range_end, start_revision, prev_kv: true, ..Default::default() };
-    WatchStream::open(&session.connect().await?, vec![create])
+    WatchStream::open(&session.connect().await?, vec![create]).await
 }
 
 /// Whether the first update or deletion among the events has no `prev_kv`.

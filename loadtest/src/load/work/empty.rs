@@ -51,8 +51,6 @@ impl Workload for EmptyWorkload {
     fn client(&self, _: &Rc<()>, _: usize, channel: Rc<Channel>) -> EmptyClient {
         EmptyClient(channel)
     }
-
-    fn output(&self, (): &()) {}
 }
 
 impl Client for EmptyClient {

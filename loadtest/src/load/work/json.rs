@@ -11,9 +11,10 @@ use http_body_util::{BodyExt, Full};
 use hyper::client::conn::http1::{self, SendRequest};
 use hyper_util::rt::TokioIo;
 
+use super::Values;
 use crate::client::{CallError, Channel, Endpoint};
 use crate::load::driver::{Client, Done, Partition, Workload};
-use crate::load::keys::{KeyPicker, KeySpace, Values};
+use crate::load::keys::{KeyPicker, KeySpace};
 
 /// What each call does.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -60,16 +61,16 @@ impl Workload for JsonWorkload {
             endpoint: channel.pick().endpoint().clone(),
         }
     }
-
-    fn output(&self, _: &Partition) {}
 }
 
 impl Client for JsonClient {
     async fn call(&mut self) -> Result<Done, CallError> {
-        let key = BASE64_STANDARD.encode(self.keys.key(self.picker.pick()));
+        let index = self.picker.pick();
+        let key = BASE64_STANDARD.encode(self.keys.key(index));
         let (path, body, expected) = match self.operation {
             JsonOperation::Put => {
-                let value = BASE64_STANDARD.encode(self.values.next(&mut self.picker.random));
+                let value =
+                    BASE64_STANDARD.encode(self.values.next(index, &mut self.picker.random));
                 let body = format!(r#"{{"key":"{key}","value":"{value}"}}"#);
                 ("/v3/kv/put", body, r#""revision":"#)
             }

@@ -8,8 +8,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use castd_proto::v3lockpb::{LockRequest, UnlockRequest};
 
-use super::lease::Leases;
-use crate::client::{CallError, Channel};
+use super::leases::Leases;
+use crate::client::{CallError, Channel, Violation};
 use crate::load::driver::{Client, Done, Partition, Workload};
 use crate::load::keys::{Distribution, KeyPicker, KeySpace};
 
@@ -34,7 +34,7 @@ pub(crate) struct LockState {
 pub(crate) struct LockClient {
     workload: LockWorkload,
     state: Rc<LockState>,
-    number: u64,
+    number: usize,
     picker: KeyPicker,
     /// Whether the client's lease is known to exist, without a key that blocks a lock.
     has_clean_lease: bool,
@@ -57,32 +57,35 @@ impl Workload for LockWorkload {
     }
 
     fn client(&self, state: &Rc<LockState>, number: usize, channel: Rc<Channel>) -> LockClient {
-        let number = number as u64;
-        let picker = KeyPicker::new(self.names.count(), Partition { index: 0, count: 1 }, number);
+        let picker =
+            KeyPicker::new(self.names.count(), Partition { index: 0, count: 1 }, number as u64);
         LockClient {
             workload: self.clone(),
             state: Rc::clone(state),
             number,
             picker: picker.with_distribution(self.distribution, &state.cursor),
-            has_clean_lease: false,
+            has_clean_lease: true,
             acquired: Default::default(),
             channel,
         }
     }
-
-    fn output(&self, _: &LockState) {}
 }
 
 impl Client for LockClient {
-    async fn call(&mut self) -> Result<Done, CallError> {
-        let leases = self.workload.leases;
+    async fn before_call(&mut self) -> Result<(), CallError> {
         if !std::mem::take(&mut self.has_clean_lease) {
-            leases.revoke(&self.channel, self.number).await?;
-            leases.grant(&self.channel, self.number).await?;
+            self.workload.leases.revoke(&self.channel, self.number).await?;
+            self.workload.leases.grant(&self.channel, self.number).await?;
         }
+        Ok(())
+    }
+
+    async fn call(&mut self) -> Result<Done, CallError> {
         let index = self.picker.pick();
-        let request =
-            LockRequest { name: self.workload.names.key(index), lease: leases.id(self.number) };
+        let request = LockRequest {
+            name: self.workload.names.key(index),
+            lease: self.workload.leases.id(self.number),
+        };
         self.acquired = (index, self.channel.call(&request).await?.key);
         Ok(Done::ONE)
     }
@@ -96,9 +99,6 @@ impl Client for LockClient {
         self.state.held.borrow_mut().remove(&index);
         self.channel.call(&UnlockRequest { key }).await?;
         self.has_clean_lease = true;
-        match is_only_holder {
-            true => Ok(()),
-            false => Err(CallError::InvalidResponse("a lock had two holders".into())),
-        }
+        if is_only_holder { Ok(()) } else { Err(Violation::LockShared.into()) }
     }
 }

@@ -33,8 +33,6 @@ impl Workload for SessionWorkload {
     fn client(&self, _: &Rc<()>, _: usize, channel: Rc<Channel>) -> SessionClient {
         SessionClient { workload: *self, channel }
     }
-
-    fn output(&self, (): &()) {}
 }
 
 impl Client for SessionClient {

@@ -1,6 +1,6 @@
 //! Builds the requests of updates and pages, and reads their responses.
 
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::Bytes;
 use castd_proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use castd_proto::etcdserverpb::request_op::Request;
 use castd_proto::etcdserverpb::response_op::Response;
@@ -46,18 +46,10 @@ pub(super) fn mod_revision(response: &TxnResponse) -> Result<i64, CallError> {
     }
 }
 
-/// Where the page after this one starts: again at `start` after the last page.
-pub(super) fn next_page(response: &RangeResponse, start: &Bytes) -> Result<Bytes, CallError> {
-    let Some(last) = response.kvs.last() else {
-        return Err(CallError::InvalidResponse("a page without keys".into()));
-    };
-    if !response.more {
-        return Ok(start.clone());
-    }
-    let mut next = BytesMut::with_capacity(last.key.len() + 1);
-    next.put_slice(&last.key);
-    next.put_u8(0);
-    Ok(next.freeze())
+/// Where the page after this one starts. `None` after the last page.
+pub(super) fn next_page(response: &RangeResponse) -> Option<Bytes> {
+    let last = response.kvs.last()?;
+    response.more.then(|| [&last.key[..], b"\0"].concat().into())
 }
 
 #[cfg(test)]
@@ -72,10 +64,8 @@ mod tests {
             let kv = KeyValue { key: Bytes::from_static(key.as_bytes()), ..KeyValue::default() };
             RangeResponse { kvs: vec![kv], more, ..RangeResponse::default() }
         };
-        let start = Bytes::from_static(b"0");
-        assert_eq!(next_page(&page("b", true), &start).unwrap(), "b\0");
-        assert_eq!(next_page(&page("c", false), &start).unwrap(), "0");
-        assert!(next_page(&RangeResponse::default(), &start).is_err());
+        assert_eq!(next_page(&page("b", true)).unwrap(), "b\0");
+        assert_eq!(next_page(&page("c", false)), None);
     }
 
     #[test]

@@ -43,11 +43,6 @@ impl Phases {
         }
     }
 
-    /// Forgets the window: nothing is measured until the next one is set.
-    pub(super) fn clear(&self) {
-        self.begins.iter().for_each(|begin| begin.store(u64::MAX, Ordering::Relaxed));
-    }
-
     pub(super) fn now(&self) -> u64 {
         u64::try_from(self.epoch.elapsed().as_nanos()).unwrap_or(u64::MAX)
     }
@@ -83,8 +78,6 @@ mod tests {
         assert_eq!([at(0), at(19), at(20), at(29)], [None, None, Some(BEFORE), Some(BEFORE)]);
         assert_eq!([at(30), at(49), at(50)], [Some(STOPPED), Some(STOPPED), Some(AFTER)]);
         assert_eq!([at(59), at(60)], [Some(AFTER), None]);
-        phases.clear();
-        assert_eq!(phases.phase(2_000_000_000), None);
     }
 
     #[test]

@@ -4,14 +4,15 @@ use std::collections::BTreeMap;
 
 use serde::Serialize;
 
+use super::events::Violations;
 use super::scenario::Scenario;
+use crate::client::Violation;
 use crate::load::driver::Meter;
 use crate::load::latency::LatencySummary;
 use crate::load::usage::Memory;
 
-/// Kinds of [`WatchReport::violations`].
-pub(crate) const MISSING: &str = "events missing";
-pub(crate) const DUPLICATED: &str = "events duplicated";
+/// The name of [`WatchReport::late`] among the errors.
+pub(crate) const LATE: &str = "events not received in time";
 
 #[derive(Debug, Serialize)]
 pub(crate) struct WatchReport {
@@ -37,15 +38,15 @@ pub(crate) struct WatchReport {
     pub(crate) slow: Option<SlowReport>,
     /// Streams that were cut by the scenario.
     pub(crate) cuts: u64,
-    /// Events of acknowledged puts that the server has skipped, over the whole run.
-    pub(crate) missing: u64,
-    pub(crate) duplicated: u64,
-    pub(crate) out_of_order: u64,
-    /// Revisions in several responses that are not fragments.
-    pub(crate) split: u64,
-    /// Events that no put of the run explains.
-    pub(crate) unexpected: u64,
-    /// Broken streams, cancelled watchers and events that are still on their way, by reason.
+    /// Over the whole run.
+    #[serde(flatten)]
+    pub(super) violations: Violations,
+    /// Events that had not arrived when the wait ended.
+    pub(crate) late: u64,
+    /// Whether no event had arrived for some seconds then.
+    #[serde(skip)]
+    pub(crate) is_silent: bool,
+    /// Broken streams, cancelled watchers and late events, by reason.
     pub(crate) errors: BTreeMap<String, u64>,
     /// Has recorded the events.
     #[serde(skip)]
@@ -114,21 +115,22 @@ pub(crate) struct SlowMemory {
 impl WatchReport {
     /// Violations of the watch guarantees that occurred, by kind.
     pub(crate) fn violations(&self) -> BTreeMap<String, u64> {
+        let Violations { missing, duplicated, out_of_order, split, unexpected } = self.violations;
         let all = [
-            (MISSING, self.missing),
-            (DUPLICATED, self.duplicated),
-            ("events out of order", self.out_of_order),
-            ("revisions split", self.split),
-            ("events unexpected", self.unexpected),
+            (Violation::EventMissing, missing),
+            (Violation::EventDuplicated, duplicated),
+            (Violation::EventOutOfOrder, out_of_order),
+            (Violation::RevisionSplit, split),
+            (Violation::EventUnexpected, unexpected),
         ];
         all.into_iter()
             .filter(|(_, count)| *count > 0)
-            .map(|(kind, count)| (kind.to_owned(), count))
+            .map(|(kind, count)| (kind.to_string(), count))
             .collect()
     }
 
-    /// Errors and violations of the watch guarantees.
-    pub(crate) fn failures(&self) -> u64 {
-        self.violations().values().chain(self.errors.values()).sum()
+    /// Late events, and events of the history that had not arrived.
+    pub(crate) fn undelivered(&self) -> u64 {
+        self.late + self.history.as_ref().map_or(0, |history| history.pending)
     }
 }

@@ -1,28 +1,29 @@
-//! The steps of a run: history, watchers, puts, results.
+//! The steps of a run: history, watchers, writes, results.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::sync_channel;
-use std::thread::{Scope, ScopedJoinHandle};
 use std::time::{Duration, Instant};
 
-use tokio::sync::oneshot;
+use parking_lot::Mutex;
+use tokio::sync::watch;
 
-use super::events::Violations;
+use super::events::{Numbering, Violations, WriteLog};
+use super::journal::{Journal, Progress};
 use super::phases::{AFTER, BEFORE, Phases, STOPPED};
 use super::report::{
-    CreateReport, HistoryReport, SlowMemory, SlowReport, WatchMemory, WatchReport,
+    CreateReport, HistoryReport, LATE, SlowMemory, SlowReport, WatchMemory, WatchReport,
 };
 use super::scenario::{Scenario, WatchOptions};
 use super::stream::{StreamThread, WatcherGroup};
-use super::tracker::{Progress, Results, WatcherKind};
-use super::writer::{Puts, WatchedPuts};
-use crate::client::Endpoint;
+use super::tracker::{Results, WatcherKind};
 use crate::error::LoadError;
-use crate::load::driver::{Measured, Meter, Plan, measure};
-use crate::load::keys::KeySpace;
+use crate::load::driver::{Measured, Meter, Plan, Workload, measure, measure_with};
+use crate::load::keys::{Distribution, KeySpace};
 use crate::load::latency::Latencies;
 use crate::load::usage::{Memory, Usage};
+use crate::load::work::kv::{KvOptions, KvWorkload, current_revision};
+use crate::load::work::{Outcome, Values};
 use crate::runtime::block_on;
 
 const CREATE_TIMEOUT: Duration = Duration::from_secs(300);
@@ -33,158 +34,204 @@ const MEMORY_POLL: Duration = Duration::from_millis(50);
 const SETTLE_TIME: Duration = Duration::from_secs(1);
 /// After `--grace`, for the progress notifications that tell skipped events from late ones.
 const FINISH_TIMEOUT: Duration = Duration::from_secs(3);
-const LATE: &str = "events not received in time";
+const HISTORY_CLIENTS: usize = 256;
 
-/// The result of a run.
-#[derive(Debug)]
-pub(crate) struct Watched {
-    pub(crate) puts: Measured<()>,
-    pub(crate) watch: WatchReport,
-}
-
-/// Creates the watchers, puts as `plan` says, and waits for the events. `events` receives them
-/// as they arrive.
-pub(crate) fn run(
-    options: &WatchOptions,
-    value_bytes: usize,
+/// Runs a workload, whose values must have the journal of `watchers`.
+pub(crate) fn measure_watched(
+    workload: &impl Workload<Output = ()>,
     plan: &Plan,
-    events: &Meter,
-) -> Result<Watched, LoadError> {
-    run_at(&plan.endpoints, options, value_bytes, plan, events)
-}
-
-/// As [`run`], with the watchers at other endpoints than the puts.
-pub(crate) fn run_at(
-    watched: &[Endpoint],
-    options: &WatchOptions,
-    value_bytes: usize,
-    plan: &Plan,
-    events: &Meter,
-) -> Result<Watched, LoadError> {
-    let mut run = Run::new(options, value_bytes, plan)?;
-    if options.scenario == Scenario::Past {
-        run.history =
-            WatchedPuts { lag_max: None, ..run.puts() }.write_history(options.history, plan)?;
+    watchers: Option<&Watchers>,
+) -> Result<Outcome, LoadError> {
+    let Some(watchers) = watchers else { return measure(workload, plan).map(Outcome::from) };
+    let revision_before = current_revision(&watchers.keys, &plan.endpoints[0])?;
+    if watchers.options.scenario == Scenario::Past {
+        let history = plan.preparation(HISTORY_CLIENTS).counted(watchers.options.history);
+        measure(workload, &history)?.complete("cannot write the history")?;
     }
-    let memory_before = Memory::of(&plan.pids)?;
-    std::thread::scope(|scope| {
-        let threads = StreamThreads::start(scope, &run, watched, events)?;
-        let before = Usage::sample(&plan.pids)?;
-        let created = run.create_watchers(threads.create, &before)?;
-        let history = run.wait_for_history(&before)?;
-        let memory = run.idle_memory(memory_before)?;
-        let (measured, rss) = run.measure(scope, events)?;
-        let is_behind = history.as_ref().is_some_and(|history| history.pending > 0);
-        let puts = measured.outputs.first().ok_or(LoadError::Thread)?;
-        if !is_behind {
-            run.wait_for_events(puts, measured.recorder.errors.is_empty());
-        }
-        let mut results = StreamThreads::stop(threads.running)?;
-        let counts = results.logs.iter().map(|log| log.missing_and_late(&puts.logs));
-        let (missing, late) = counts.fold((0, 0), |sum, it| (sum.0 + it.0, sum.1 + it.1));
-        if late > 0 && !is_behind && !plan.is_stopped() {
-            results.errors.insert(LATE.to_owned(), late);
-        }
-        let mut violations = Violations::default();
-        results.logs.iter().for_each(|log| violations += log.violations);
-        let mut latencies = Latencies::default();
-        results.steady.latencies.iter().for_each(|phase| latencies.merge(phase));
-        let meter = events.clone();
-        let events = results.steady.events_in_window + results.stopping.events_in_window;
-        let watch = WatchReport {
-            scenario: options.scenario,
-            watchers: options.watchers,
-            streams: run.groups[0].streams,
-            keys: run.keys.count(),
-            events,
-            created,
-            memory,
-            history,
-            events_per_second: events as f64 / measured.seconds.max(1e-9),
-            latency: latencies.summary(),
-            server_cpu_us_per_event: measured.usage.server_us_per(events),
-            generator_cpu_us_per_event: measured.usage.generator_us_per(events),
-            slow: run.slow_report(&results, rss),
-            cuts: results.cuts,
-            missing,
-            duplicated: violations.duplicated,
-            out_of_order: violations.out_of_order,
-            split: violations.split,
-            unexpected: violations.unexpected,
-            errors: results.errors,
-            meter,
+    watchers.beside(revision_before, || watchers.measure(workload, plan))
+}
+
+#[derive(Debug)]
+pub(crate) struct Watchers {
+    pub(super) options: WatchOptions,
+    pub(super) keys: KeySpace,
+    /// The endpoints, connections and threads of the watchers. Its meter receives the events.
+    pub(super) plan: Plan,
+    pub(super) groups: Vec<WatcherGroup>,
+    pub(super) journal: Arc<Journal>,
+}
+
+impl Watchers {
+    /// In the scenario `slow`, the plan's duration is measured before the stop and again after it.
+    pub(crate) fn new(options: &WatchOptions, keys: KeySpace, mut plan: Plan) -> Self {
+        let group = |kind, watchers: u64, streams| {
+            WatcherGroup::new(kind, watchers as usize, streams, plan.connections)
         };
-        let Measured { plan, recorder, seconds, usage, .. } = measured;
-        Ok(Watched {
-            puts: Measured { plan, recorder, seconds, usage, outputs: Vec::new() },
-            watch,
-        })
-    })
-}
-
-struct Run<'a> {
-    options: &'a WatchOptions,
-    value_bytes: usize,
-    /// The plan of the puts.
-    plan: Plan,
-    groups: Vec<WatcherGroup>,
-    keys: KeySpace,
-    phases: Arc<Phases>,
-    progress: Arc<Progress>,
-    /// The puts from before the watchers.
-    history: Puts,
-}
-
-impl<'a> Run<'a> {
-    fn new(options: &'a WatchOptions, value_bytes: usize, plan: &Plan) -> Result<Self, LoadError> {
-        let (watchers, connections) = (options.watchers as usize, plan.connections);
-        let steady = WatcherGroup::new(WatcherKind::Steady, watchers, options.streams, connections);
-        let mut groups = vec![steady];
-        let mut plan = plan.clone();
-        let mut phases = None;
+        let mut groups = vec![group(WatcherKind::Steady, options.watchers, options.streams)];
+        let mut phases = Phases::new(None);
         if options.scenario == Scenario::Slow {
-            let stopped = options.stopped as usize;
-            groups.push(WatcherGroup::new(WatcherKind::Stopping, stopped, stopped, connections));
-            phases = Some((plan.duration, options.stop_for));
+            groups.push(group(WatcherKind::Stopping, options.stopped, options.stopped as usize));
+            phases = Phases::new(Some((plan.duration, options.stop_for)));
             plan.duration = plan.duration * 2 + options.stop_for;
         }
+        let connections = groups.iter().map(|group| group.connections).max().unwrap_or(1);
+        plan.threads = plan.threads.clamp(1, connections);
+        let numbering =
+            if options.scenario == Scenario::All { Numbering::Overall } else { Numbering::ByKey };
+        let logs = numbering.logs_of(&(0..keys.count() as u32)).map(|_| WriteLog::default());
+        let journal = Journal {
+            phases,
+            progress: Progress::default(),
+            numbering,
+            logs: Mutex::new(logs.collect()),
+            lag_max: options.lag_max,
+        };
+        Self { options: options.clone(), keys, plan, groups, journal: Arc::new(journal) }
+    }
+
+    /// Watchers of the keys of the options, with the endpoints and connections of the writers' plan.
+    pub(crate) fn of_puts(options: &WatchOptions, plan: &Plan) -> Result<Self, LoadError> {
         let keys = KeySpace::new(&options.key_prefix, options.key_count())?;
-        let history = Puts::none(keys.count());
-        let (phases, progress) = (Arc::new(Phases::new(phases)), Arc::default());
-        Ok(Self { options, value_bytes, plan, groups, keys, phases, progress, history })
+        Ok(Self::new(options, keys, Plan { meter: Meter::default(), ..plan.clone() }))
+    }
+
+    pub(crate) fn journal(&self) -> Arc<Journal> {
+        Arc::clone(&self.journal)
+    }
+
+    /// The puts of the scenario.
+    pub(crate) fn puts(&self, mut values: Values) -> KvWorkload {
+        values.journal = Some(self.journal());
+        let options = KvOptions { distribution: Distribution::Sequential, ..KvOptions::default() };
+        KvWorkload::new(self.options.operation(), self.keys.clone(), values).with_options(options)
+    }
+
+    /// Creates the watchers, makes the puts of the scenario, and waits for the events.
+    pub(crate) fn run(&self, values: Values, plan: &Plan) -> Result<Outcome, LoadError> {
+        let plan = Plan { threads: 1, duration: self.plan.duration, ..plan.clone() };
+        measure_watched(&self.puts(values), &plan, Some(self))
+    }
+
+    /// Creates the watchers, and calls `work`, which has to call [`Watchers::measure`].
+    pub(crate) fn beside(
+        &self,
+        revision_before: i64,
+        work: impl FnOnce() -> Result<Measured<()>, LoadError>,
+    ) -> Result<Outcome, LoadError> {
+        let memory_before = Memory::of(&self.plan.pids)?;
+        let is_over = AtomicBool::new(false);
+        std::thread::scope(|scope| {
+            let (ready_sender, ready) = sync_channel(self.plan.threads);
+            let signal = watch::Sender::new(());
+            let mut threads = Vec::new();
+            for index in 0..self.plan.threads {
+                let thread = StreamThread {
+                    index,
+                    watchers: self,
+                    revision_before,
+                    ready: ready_sender.clone(),
+                    signal: signal.subscribe(),
+                };
+                threads.push(scope.spawn(move || block_on(thread.run())));
+            }
+            for _ in &threads {
+                ready.recv().map_err(|_| LoadError::Thread)??;
+            }
+            let before = Usage::sample(&self.plan.pids)?;
+            signal.send_replace(());
+            let created = self.wait_for_creation(&before)?;
+            let history = self.wait_for_history(&before)?;
+            let memory = self.idle_memory(memory_before)?;
+
+            let observer = scope.spawn(|| self.observe_memory(&is_over));
+            let calls = work();
+            is_over.store(true, Ordering::Relaxed);
+            let rss = observer.join().map_err(|_| LoadError::Thread)?;
+            let calls = calls?;
+            drop(signal);
+            let mut results = Results::default();
+            for thread in threads {
+                results.merge(thread.join().map_err(|_| LoadError::Thread)??);
+            }
+            let slow = self.slow_report(&results, rss);
+            let watch =
+                WatchReport { memory, slow, ..self.report(results, &calls, created, history) };
+            Ok(Outcome { calls, watch: Some(watch) })
+        })
+    }
+
+    /// Makes the writes, and waits for their events.
+    pub(crate) fn measure(
+        &self,
+        workload: &impl Workload<Output = ()>,
+        plan: &Plan,
+    ) -> Result<Measured<()>, LoadError> {
+        let calls = measure_with(workload, plan, |window| {
+            self.journal.phases.set(window);
+            self.plan.meter.start(window);
+        })?;
+        self.wait_for_events(
+            calls.recorder.errors.is_empty() && calls.recorder.violations.is_empty(),
+        );
+        Ok(calls)
+    }
+
+    fn report(
+        &self,
+        mut results: Results,
+        calls: &Measured<()>,
+        created: CreateReport,
+        history: Option<HistoryReport>,
+    ) -> WatchReport {
+        let writes = self.journal.logs.lock();
+        let mut violations = Violations::default();
+        let mut late = 0;
+        for log in &mut results.logs {
+            late += log.finish(&writes);
+            violations += log.violations;
+        }
+        if self.plan.is_stopped() || history.as_ref().is_some_and(|history| history.pending > 0) {
+            late = 0;
+        }
+        if late > 0 {
+            results.errors.insert(LATE.to_owned(), late);
+        }
+        let last_received = self.journal.progress.last_received.load(Ordering::Relaxed);
+        let mut latencies = Latencies::default();
+        results.steady.latencies.iter().for_each(|phase| latencies.merge(phase));
+        let events = results.steady.events_in_window + results.stopping.events_in_window;
+        WatchReport {
+            scenario: self.options.scenario,
+            watchers: self.options.watchers,
+            streams: self.groups[0].streams,
+            keys: self.keys.count(),
+            events,
+            created,
+            memory: None,
+            history,
+            events_per_second: events as f64 / calls.seconds.max(1e-9),
+            latency: latencies.summary(),
+            server_cpu_us_per_event: calls.usage.server_us_per(events),
+            generator_cpu_us_per_event: calls.usage.generator_us_per(events),
+            slow: None,
+            cuts: results.cuts,
+            violations,
+            late,
+            is_silent: self.journal.phases.instant(last_received).elapsed() >= FINISH_TIMEOUT,
+            errors: results.errors,
+            meter: self.plan.meter.clone(),
+        }
     }
 
     fn watchers(&self) -> u64 {
         self.groups.iter().map(|group| group.watchers as u64).sum()
     }
 
-    fn puts(&self) -> WatchedPuts {
-        WatchedPuts {
-            keys: self.keys.clone(),
-            value_bytes: self.value_bytes,
-            txn_keys: self.options.txn_keys(),
-            lag_max: self.options.lag_max,
-            watchers: self.watchers(),
-            earlier: self.history.clone(),
-            events: Meter::default(),
-            phases: Arc::clone(&self.phases),
-            progress: Arc::clone(&self.progress),
-        }
-    }
-
-    /// Lets the threads create the watchers and waits until the server has confirmed all.
-    fn create_watchers(
-        &self,
-        create: Vec<oneshot::Sender<()>>,
-        before: &Usage,
-    ) -> Result<CreateReport, LoadError> {
-        for thread in create {
-            // A thread that has failed is noticed when it is joined.
-            let _ = thread.send(());
-        }
+    /// Waits until the server has confirmed all watchers.
+    fn wait_for_creation(&self, before: &Usage) -> Result<CreateReport, LoadError> {
         let watchers = self.watchers();
-        let created = || self.progress.created.load(Ordering::Acquire);
-        let error = || self.progress.error.get().cloned();
+        let created = || self.journal.progress.created.load(Ordering::Acquire);
+        let error = || self.journal.progress.error.get().cloned();
         self.wait_until(CREATE_TIMEOUT, || created() >= watchers || error().is_some());
         if let Some(source) = error().filter(|_| created() < watchers) {
             return Err(LoadError::Call { action: "cannot watch", source });
@@ -193,7 +240,8 @@ impl<'a> Run<'a> {
             return Err(LoadError::Usage(text));
         }
         let usage = Usage::sample(&self.plan.pids)?.since(before);
-        let seconds = self.seconds_since_create(self.progress.last_created.load(Ordering::Relaxed));
+        let seconds =
+            self.seconds_since_create(self.journal.progress.last_created.load(Ordering::Relaxed));
         Ok(CreateReport {
             watchers,
             seconds,
@@ -204,7 +252,7 @@ impl<'a> Run<'a> {
     }
 
     fn seconds_since_create(&self, until_ns: u64) -> f64 {
-        let first = self.progress.first_request.get().copied().unwrap_or(until_ns);
+        let first = self.journal.progress.first_request.get().copied().unwrap_or(until_ns);
         Duration::from_nanos(until_ns.saturating_sub(first)).as_secs_f64()
     }
 
@@ -213,12 +261,12 @@ impl<'a> Run<'a> {
         if self.options.scenario != Scenario::Past {
             return Ok(None);
         }
-        let expected = self.expected_events(&self.history);
-        let received = || self.progress.received.load(Ordering::Acquire);
+        let expected = self.expected_events();
+        let received = || self.journal.progress.received.load(Ordering::Acquire);
         self.wait_until(self.options.patience, || received() >= expected);
         let usage = Usage::sample(&self.plan.pids)?.since(before);
         let events = received();
-        let last = self.progress.last_received.load(Ordering::Relaxed);
+        let last = self.journal.progress.last_received.load(Ordering::Relaxed);
         let seconds = self.seconds_since_create(last);
         Ok(Some(HistoryReport {
             events,
@@ -247,71 +295,65 @@ impl<'a> Run<'a> {
         }))
     }
 
-    /// Makes the puts. If watchers stop meanwhile, also observes the server's memory.
-    fn measure<'scope>(
-        &'scope self,
-        scope: &'scope Scope<'scope, '_>,
-        events: &Meter,
-    ) -> Result<(Measured<Puts>, Option<SlowMemory>), LoadError> {
-        let is_over = Arc::new(AtomicBool::new(false));
-        let is_observed = self.options.scenario == Scenario::Slow && !self.plan.pids.is_empty();
-        let observer = is_observed.then(|| {
-            let is_over = Arc::clone(&is_over);
-            scope.spawn(move || self.observe_memory(&is_over))
-        });
-        let puts = WatchedPuts { events: events.clone(), ..self.puts() };
-        let measured = measure(&puts, &Plan { threads: 1, ..self.plan.clone() });
-        is_over.store(true, Ordering::Relaxed);
-        let rss =
-            observer.map(|thread| thread.join().map_err(|_| LoadError::Thread)).transpose()?;
-        Ok((measured?, rss))
-    }
-
-    fn observe_memory(&self, is_over: &AtomicBool) -> SlowMemory {
+    /// Returns at once unless watchers stop, and the server's process is known.
+    fn observe_memory(&self, is_over: &AtomicBool) -> Option<SlowMemory> {
+        if self.options.scenario != Scenario::Slow || self.plan.pids.is_empty() {
+            return None;
+        }
+        let phases = &self.journal.phases;
         let mut rss = SlowMemory::default();
-        while !is_over.load(Ordering::Relaxed) {
-            // The server may have died.
-            let Ok(Memory { rss_bytes: now, .. }) = Memory::of(&self.plan.pids) else { break };
-            if self.phases.now() < self.phases.begin(STOPPED) {
-                (rss.before_bytes, rss.peak_bytes) = (now, now);
-            } else {
-                rss.peak_bytes = rss.peak_bytes.max(now);
+        // The server may die.
+        while let Ok(Memory { rss_bytes, .. }) = Memory::of(&self.plan.pids)
+            && !is_over.load(Ordering::Relaxed)
+        {
+            if phases.now() < phases.begin(STOPPED) {
+                rss.before_bytes = rss_bytes;
+                rss.peak_bytes = rss_bytes;
             }
+            rss.peak_bytes = rss.peak_bytes.max(rss_bytes);
             std::thread::sleep(MEMORY_POLL);
         }
-        rss
+        Some(rss)
     }
 
-    /// Number of events that all watchers together should receive of these puts.
-    fn expected_events(&self, puts: &Puts) -> u64 {
-        // The number of puts of all keys below each index.
+    /// Number of events that all watchers together should receive of the writes so far.
+    fn expected_events(&self) -> u64 {
+        // The number of writes in all logs below each index.
         let mut sums = vec![0];
-        for log in &puts.logs {
-            sums.push(sums[sums.len() - 1] + log.acknowledged.len());
+        for log in self.journal.logs.lock().iter() {
+            sums.push(sums[sums.len() - 1] + log.len());
         }
-        let of_watcher = |group: &WatcherGroup, watcher| {
-            let keys = group.watched_range(self.options.scenario, &self.keys, watcher).keys;
-            sums[keys.end as usize] - sums[keys.start as usize]
-        };
-        let of_group = |group: &WatcherGroup| -> u64 {
-            (0..group.watchers).map(|watcher| of_watcher(group, watcher)).sum()
-        };
-        self.groups.iter().map(of_group).sum()
+        let mut events = 0;
+        for group in &self.groups {
+            for watcher in 0..group.watchers {
+                let keys = group.watched_range(self.options.scenario, &self.keys, watcher).keys;
+                let logs = self.journal.numbering.logs_of(&keys);
+                events += sums[logs.end] - sums[logs.start];
+            }
+        }
+        events
     }
 
-    /// Waits until the watchers have received all acknowledged puts, or the server says that it has sent them.
-    /// Unless `has_all_succeeded`, the number of events is not known: a put that has failed may have one.
-    fn wait_for_events(&self, puts: &Puts, has_all_succeeded: bool) {
-        let (expected, progress) = (self.expected_events(puts), &self.progress);
-        let received = || progress.received.load(Ordering::Acquire);
-        self.wait_until(self.options.grace, || received() >= expected);
-        if received() < expected || !has_all_succeeded {
-            let revision = puts.logs.iter().map(|log| log.last_revision).max().unwrap_or(0);
-            progress.final_revision.store(revision, Ordering::Relaxed);
-            let streams: u64 = self.groups.iter().map(|group| group.streams as u64).sum();
-            let finished = || progress.finished_streams.load(Ordering::Relaxed);
-            self.wait_until(FINISH_TIMEOUT, || revision == 0 || finished() == streams);
+    /// Waits until the watchers have received all acknowledged writes, or the server says that it has sent them.
+    /// Unless `has_all_succeeded`, the number of events is not known: a write that has failed may have one.
+    fn wait_for_events(&self, has_all_succeeded: bool) {
+        let progress = &self.journal.progress;
+        let expected = self.expected_events();
+        let has_all = || progress.received.load(Ordering::Acquire) >= expected;
+        let mut timeout = FINISH_TIMEOUT + self.options.grace;
+        if has_all_succeeded {
+            self.wait_until(self.options.grace, has_all);
+            if has_all() {
+                return;
+            }
+            timeout = FINISH_TIMEOUT;
         }
+        let revision =
+            self.journal.logs.lock().iter().map(|log| log.last_revision).max().unwrap_or(0);
+        progress.final_revision.store(revision, Ordering::Relaxed);
+        let streams: u64 = self.groups.iter().map(|group| group.streams as u64).sum();
+        let finished = || progress.finished_streams.load(Ordering::Relaxed);
+        self.wait_until(timeout, || revision == 0 || finished() == streams);
     }
 
     fn slow_report(&self, results: &Results, rss: Option<SlowMemory>) -> Option<SlowReport> {
@@ -338,72 +380,5 @@ impl<'a> Run<'a> {
         while !condition() && Instant::now() <= deadline && !self.plan.is_stopped() {
             std::thread::sleep(PROGRESS_POLL);
         }
-    }
-}
-
-/// A thread with watch streams. Dropping the sender stops it.
-type RunningThread<'scope> =
-    (oneshot::Sender<()>, ScopedJoinHandle<'scope, Result<Results, LoadError>>);
-
-struct StreamThreads<'scope> {
-    running: Vec<RunningThread<'scope>>,
-    /// The signals to create the watchers.
-    create: Vec<oneshot::Sender<()>>,
-}
-
-impl<'scope> StreamThreads<'scope> {
-    /// Starts the threads and waits until all streams are open.
-    fn start(
-        scope: &'scope Scope<'scope, '_>,
-        run: &Run<'_>,
-        endpoints: &[Endpoint],
-        events: &Meter,
-    ) -> Result<Self, LoadError> {
-        let connections = run.groups.iter().map(|group| group.connections).max().unwrap_or(1);
-        let threads = run.plan.threads.clamp(1, connections);
-        let (ready_sender, ready) = sync_channel(threads);
-        let mut started = Self { running: Vec::new(), create: Vec::new() };
-        for index in 0..threads {
-            let (create_sender, create) = oneshot::channel();
-            let (stop_sender, stop) = oneshot::channel();
-            let thread = StreamThread {
-                index,
-                threads,
-                plan: Plan {
-                    meter: events.clone(),
-                    endpoints: endpoints.to_vec(),
-                    ..run.plan.clone()
-                },
-                is_confined: run.options.is_confined,
-                groups: run.groups.clone(),
-                scenario: run.options.scenario,
-                cut_every: (run.options.scenario == Scenario::Resume)
-                    .then_some(run.options.cut_every),
-                keys: run.keys.clone(),
-                start_revision: run.history.first_revision.unwrap_or(0),
-                phases: Arc::clone(&run.phases),
-                progress: Arc::clone(&run.progress),
-                ready: ready_sender.clone(),
-                create,
-                stop,
-            };
-            let handle = scope.spawn(move || block_on(thread.run()));
-            started.running.push((stop_sender, handle));
-            started.create.push(create_sender);
-        }
-        for _ in 0..threads {
-            ready.recv().map_err(|_| LoadError::Thread)??;
-        }
-        Ok(started)
-    }
-
-    /// Stops the threads and merges their results.
-    fn stop(running: Vec<RunningThread<'scope>>) -> Result<Results, LoadError> {
-        let mut results = Results::default();
-        for (stop, handle) in running {
-            drop(stop);
-            results.merge(handle.join().map_err(|_| LoadError::Thread)??);
-        }
-        Ok(results)
     }
 }

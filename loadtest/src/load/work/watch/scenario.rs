@@ -10,6 +10,7 @@ use rand::{Rng, SeedableRng};
 use serde::{Deserialize, Serialize};
 
 use crate::load::keys::KeySpace;
+use crate::load::work::kv::Operation;
 use crate::parse::{duration, size};
 
 /// End of a range without an end.
@@ -30,6 +31,10 @@ pub(crate) enum Scenario {
     Slow,
     /// All watch all keys from a revision before --history puts on.
     Past,
+    /// All watch all keys of another workload, like the caches of Kubernetes' API servers.
+    #[value(skip)]
+    #[serde(skip_deserializing)]
+    All,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Args)]
@@ -76,6 +81,12 @@ pub(crate) struct WatchOptions {
     /// No watched range extends beyond the keys, because other keys belong to other clients.
     #[arg(skip)]
     pub(crate) is_confined: bool,
+    /// Events contain the previous value.
+    #[arg(skip)]
+    pub(crate) prev_kv: bool,
+    /// All connections go to the first endpoint, until they fail over.
+    #[arg(skip)]
+    pub(crate) starts_at_first_endpoint: bool,
 }
 
 /// The defaults of the command line.
@@ -96,25 +107,31 @@ impl Default for WatchOptions {
             grace: Duration::from_secs(10),
             key_prefix: "watch/".into(),
             is_confined: false,
+            prev_kv: false,
+            starts_at_first_endpoint: false,
         }
     }
 }
 
 impl WatchOptions {
     /// Number of keys that are written.
-    pub(super) fn key_count(&self) -> u64 {
+    pub(crate) fn key_count(&self) -> u64 {
         self.keys.unwrap_or(match self.scenario {
             Scenario::FanOut => 1,
             Scenario::OwnKeys => self.watchers,
             Scenario::Slow => 100,
-            Scenario::Mixed | Scenario::Resume | Scenario::Past => 1000,
+            Scenario::Mixed | Scenario::Resume | Scenario::Past | Scenario::All => 1000,
         })
     }
 
-    /// Number of keys that every other write puts in a transaction; `None` for plain puts only.
-    pub(super) fn txn_keys(&self) -> Option<usize> {
+    /// The writes of the scenario.
+    pub(super) fn operation(&self) -> Operation {
         let has_txns = matches!(self.scenario, Scenario::Mixed | Scenario::Resume);
-        (has_txns && self.txn_keys > 1).then_some(self.txn_keys)
+        if has_txns && self.txn_keys > 1 {
+            Operation::PutOrTxn { txn_keys: self.txn_keys }
+        } else {
+            Operation::Put
+        }
     }
 }
 
@@ -124,7 +141,7 @@ impl Scenario {
         match self {
             Self::FanOut | Self::OwnKeys => WatchedRange::key(keys, watcher as u64 % keys.count()),
             Self::Mixed | Self::Resume => WatchedRange::mixed(keys, watcher),
-            Self::Slow | Self::Past => WatchedRange::all(keys),
+            Self::Slow | Self::Past | Self::All => WatchedRange::all(keys),
         }
     }
 }

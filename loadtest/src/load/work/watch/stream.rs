@@ -11,15 +11,14 @@ use std::time::Duration;
 use castd_proto::etcdserverpb::WatchCreateRequest;
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
-use tokio::sync::oneshot;
-use tokio::sync::oneshot::error::TryRecvError;
+use tokio::sync::watch;
 
-use super::phases::{AFTER, END, Phases, STOPPED};
+use super::Watchers;
+use super::phases::{AFTER, END, STOPPED};
 use super::scenario::{Scenario, WatchedRange};
-use super::tracker::{Chunk, Progress, Results, Tracker, WatcherKind};
+use super::tracker::{Chunk, Results, Tracker, WatcherKind};
 use crate::client::{CallError, Connection, FlowControl, WatchRequests, WatchStream};
 use crate::error::LoadError;
-use crate::load::driver::Plan;
 use crate::load::keys::KeySpace;
 
 /// One cut in so many closes the whole connection.
@@ -69,34 +68,26 @@ impl WatcherGroup {
 }
 
 /// One thread with its share of each group's connections.
-pub(super) struct StreamThread {
+pub(super) struct StreamThread<'a> {
     pub(super) index: usize,
-    pub(super) threads: usize,
-    /// Its meter receives the events.
-    pub(super) plan: Plan,
-    pub(super) groups: Vec<WatcherGroup>,
-    pub(super) scenario: Scenario,
-    /// Mean time between two cuts of a stream; `None` to cut none.
-    pub(super) cut_every: Option<Duration>,
-    pub(super) keys: KeySpace,
-    /// See [`WatchedRange::confine`].
-    pub(super) is_confined: bool,
-    /// Where the watchers start; 0 for the current revision.
-    pub(super) start_revision: i64,
-    pub(super) phases: Arc<Phases>,
-    pub(super) progress: Arc<Progress>,
+    pub(super) watchers: &'a Watchers,
+    /// The store's revision before the first write that the watchers have to see.
+    pub(super) revision_before: i64,
     /// Receives one message when all streams are open or one failed.
     pub(super) ready: SyncSender<Result<(), LoadError>>,
-    /// The signal to create the watchers.
-    pub(super) create: oneshot::Receiver<()>,
-    /// Ends the thread when its sender is dropped.
-    pub(super) stop: oneshot::Receiver<()>,
+    /// A change creates the watchers. Dropping its sender ends the thread.
+    pub(super) signal: watch::Receiver<()>,
 }
 
-impl StreamThread {
+impl StreamThread<'_> {
     pub(super) async fn run(mut self) -> Result<Results, LoadError> {
-        let (phases, progress) = (Arc::clone(&self.phases), Arc::clone(&self.progress));
-        let tracker = Tracker::new(phases, progress, self.keys.table(), self.plan.meter.clone());
+        let Watchers { journal, keys, plan, .. } = self.watchers;
+        let tracker = Tracker::new(
+            Arc::clone(journal),
+            keys.table(),
+            self.revision_before,
+            plan.meter.clone(),
+        );
         let streams = match self.open_all(&tracker).await {
             Ok(streams) => streams,
             Err(error) => {
@@ -106,40 +97,43 @@ impl StreamThread {
             }
         };
         self.ready.send(Ok(())).map_err(|_| LoadError::Thread)?;
-        self.create.await.map_err(|_| LoadError::Thread)?;
-        self.progress.first_request.get_or_init(|| self.phases.now());
+        self.signal.changed().await.map_err(|_| LoadError::Thread)?;
+        let progress = &journal.progress;
+        progress.first_request.get_or_init(|| journal.phases.now());
         let mut unfinished: Vec<(WatchRequests, Rc<Cell<i64>>)> = Vec::new();
         for stream in streams {
             unfinished.push((stream.watch.requests(), Rc::clone(&stream.progress_revision)));
             tokio::task::spawn_local(stream.run());
         }
         let is_over = || {
-            if let revision @ 1.. = self.progress.final_revision.load(Ordering::Relaxed) {
+            if let revision @ 1.. = progress.final_revision.load(Ordering::Relaxed) {
                 let finished = unfinished.extract_if(.., |(_, it)| it.get() >= revision).count();
-                self.progress.finished_streams.fetch_add(finished as u64, Ordering::Relaxed);
+                progress.finished_streams.fetch_add(finished as u64, Ordering::Relaxed);
                 // etcd ignores the request while a watcher of the stream is behind.
                 unfinished.iter().for_each(|(requests, _)| requests.request_progress());
             }
-            self.stop.try_recv() != Err(TryRecvError::Empty)
+            self.signal.has_changed().is_err()
         };
-        self.plan.meter.observe_thread(is_over).await;
+        plan.meter.observe_thread(is_over).await;
         Ok(tracker.take_results())
     }
 
     /// Opens this thread's streams, without watchers.
     async fn open_all(&self, tracker: &Rc<Tracker>) -> Result<Vec<Stream>, LoadError> {
         let failed = |source| LoadError::Call { action: "cannot watch", source };
+        let Watchers { options, groups, plan, .. } = self.watchers;
+        let step = if options.starts_at_first_endpoint { plan.endpoints.len() } else { 1 };
         let mut streams = Vec::new();
-        for group in &self.groups {
-            for number in (self.index..group.connections).step_by(self.threads) {
-                if self.plan.is_stopped() {
+        for group in groups {
+            for number in (self.index..group.connections).step_by(plan.threads) {
+                if plan.is_stopped() {
                     return Err(LoadError::Interrupted);
                 }
-                let connection = self.plan.connect_watchers(number, group.flow_control()).await?;
+                let connection = plan.connect_watchers(number * step, group.flow_control()).await?;
                 let has_cut = Rc::default();
                 for stream in (number..group.streams).step_by(group.connections) {
                     let stream = self.open(group, stream, &connection, &has_cut, tracker);
-                    streams.push(stream.map_err(failed)?);
+                    streams.push(stream.await.map_err(failed)?);
                 }
             }
         }
@@ -147,7 +141,7 @@ impl StreamThread {
     }
 
     /// Opens stream number `number` of a group, for its share of the watchers.
-    fn open(
+    async fn open(
         &self,
         group: &WatcherGroup,
         number: usize,
@@ -155,29 +149,32 @@ impl StreamThread {
         has_cut_connection: &Rc<Cell<bool>>,
         tracker: &Rc<Tracker>,
     ) -> Result<Stream, CallError> {
-        let (mut requests, mut end) = (Vec::new(), 0);
+        let Watchers { options, keys, plan, .. } = self.watchers;
+        let start_revision =
+            if options.scenario == Scenario::Past { self.revision_before + 1 } else { 0 };
+        let mut requests = Vec::new();
+        let mut end = 0;
         for watcher in (number..group.watchers).step_by(group.streams) {
-            let mut range = group.watched_range(self.scenario, &self.keys, watcher);
-            if self.is_confined {
-                range.confine(&self.keys);
+            let mut range = group.watched_range(options.scenario, keys, watcher);
+            if options.is_confined {
+                range.confine(keys);
             }
-            let (WatchedRange { keys, key, range_end }, start_revision) =
-                (range, self.start_revision);
-            end = tracker.add(keys, group.kind) + 1;
+            end = tracker.add(range.keys, group.kind) + 1;
             requests.push(WatchCreateRequest {
-                key,
-                range_end,
+                key: range.key,
+                range_end: range.range_end,
                 start_revision,
+                prev_kv: options.prev_kv,
                 ..Default::default()
             });
         }
         Ok(Stream {
             tracker: Rc::clone(tracker),
             watchers: end - requests.len()..end,
-            watch: WatchStream::open(connection, requests)?,
+            watch: WatchStream::open(connection, requests).await?,
             kind: group.kind,
-            fails_over: self.plan.fails_over,
-            cut_every: self.cut_every,
+            fails_over: plan.fails_over,
+            cut_every: (options.scenario == Scenario::Resume).then_some(options.cut_every),
             has_cut_connection: Rc::clone(has_cut_connection),
             progress_revision: Rc::default(),
             random: SmallRng::seed_from_u64(number as u64),
@@ -215,7 +212,7 @@ impl Stream {
                 Some(error) if is_expected && error.is_unavailable() => {}
                 Some(error) => {
                     self.tracker.count_error(error.to_string());
-                    self.tracker.progress.error.get_or_init(|| error);
+                    self.tracker.journal.progress.error.get_or_init(|| error);
                 }
             }
         }
@@ -250,7 +247,7 @@ impl Stream {
     }
 
     async fn wait_while_stopped(&self) {
-        let phases = &self.tracker.phases;
+        let phases = &self.tracker.journal.phases;
         if phases.phase(phases.now()) == Some(STOPPED) {
             tokio::time::sleep_until(phases.instant(phases.begin(AFTER)).into()).await;
         }
@@ -258,7 +255,7 @@ impl Stream {
 
     /// Time until the stream is to be cut; `None` for never.
     fn time_to_cut(&mut self) -> Option<Duration> {
-        let phases = &self.tracker.phases;
+        let phases = &self.tracker.journal.phases;
         let mean = self.cut_every?;
         let is_over = phases.now() >= phases.begin(END);
         (!is_over).then(|| mean.mul_f64(self.random.random_range(0.0..2.0)))

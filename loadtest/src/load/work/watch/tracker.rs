@@ -4,38 +4,16 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::rc::Rc;
-use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
-use super::events::EventLog;
+use super::Journal;
+use super::events::{EventLog, Recorded};
 use super::phases::{AFTER, PHASES, Phases};
 use crate::client::{CallError, WatchResponse};
 use crate::load::driver::Meter;
 use crate::load::keys::KeyTable;
 use crate::load::latency::Latencies;
-
-/// Progress of all threads. Times are those of [`Phases`].
-#[derive(Debug, Default)]
-pub(super) struct Progress {
-    /// When the first watcher was requested.
-    pub(super) first_request: OnceLock<u64>,
-    /// The first error of a stream.
-    pub(super) error: OnceLock<CallError>,
-    /// When the latest watcher was confirmed.
-    pub(super) last_created: AtomicU64,
-    /// Watchers that the server has confirmed.
-    pub(super) created: AtomicU64,
-    /// Events that all watchers have received, without duplicates.
-    pub(super) received: AtomicU64,
-    /// When the latest event arrived.
-    pub(super) last_received: AtomicU64,
-    /// Puts that the server has acknowledged.
-    pub(super) acknowledged: AtomicU64,
-    /// Once it is set, each stream requests progress notifications until it has one for this revision.
-    pub(super) final_revision: AtomicI64,
-    /// Streams that have such a notification.
-    pub(super) finished_streams: AtomicU64,
-}
 
 /// Whether a watcher stops reading in phase [`STOPPED`](super::phases::STOPPED).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -131,9 +109,10 @@ impl Results {
 /// Logs the events of one thread's watchers; the thread's streams share it.
 #[derive(Debug)]
 pub(super) struct Tracker {
-    pub(super) phases: Arc<Phases>,
-    pub(super) progress: Arc<Progress>,
+    pub(super) journal: Arc<Journal>,
     table: KeyTable,
+    /// Events up to this revision are from before the run. A member that lags sends them to new watchers.
+    revision_before: i64,
     watchers: RefCell<Vec<Watcher>>,
     results: RefCell<Results>,
 }
@@ -152,21 +131,21 @@ pub(super) struct Chunk {
 impl Tracker {
     /// `meter` receives the events of the steady watchers.
     pub(super) fn new(
-        phases: Arc<Phases>,
-        progress: Arc<Progress>,
+        journal: Arc<Journal>,
         table: KeyTable,
+        revision_before: i64,
         meter: Meter,
     ) -> Rc<Self> {
         let steady = WatcherStats { meter: Some(meter), ..WatcherStats::default() };
         let results = RefCell::new(Results { steady, ..Results::default() });
-        Rc::new(Self { phases, progress, table, watchers: RefCell::default(), results })
+        Rc::new(Self { journal, table, revision_before, watchers: RefCell::default(), results })
     }
 
     /// Adds a watcher of the keys with these indexes. Returns its own index.
     pub(super) fn add(&self, keys: Range<u32>, kind: WatcherKind) -> usize {
         let mut watchers = self.watchers.borrow_mut();
         watchers.push(Watcher {
-            log: EventLog::new(keys),
+            log: EventLog::new(keys, self.journal.numbering),
             kind,
             is_confirmed: false,
             is_cancelled: false,
@@ -182,7 +161,7 @@ impl Tracker {
         of_stream: Range<usize>,
         chunk: &mut Chunk,
     ) -> Result<(), CallError> {
-        let now = *chunk.now.get_or_insert_with(|| self.phases.now());
+        let now = *chunk.now.get_or_insert_with(|| self.journal.phases.now());
         let watchers = &mut self.watchers.borrow_mut()[of_stream];
         let Some(index) = response.watcher() else {
             chunk.progress_revision = response.revision()?;
@@ -209,15 +188,15 @@ impl Tracker {
     pub(super) fn end_chunk(&self, chunk: &Chunk) {
         let Some(now) = chunk.now else { return };
         let results = &mut *self.results.borrow_mut();
-        results.steady.flush(now, &self.phases);
-        results.stopping.flush(now, &self.phases);
+        results.steady.flush(now, &self.journal.phases);
+        results.stopping.flush(now, &self.journal.phases);
         if chunk.created > 0 {
-            self.progress.last_created.fetch_max(now, Ordering::Relaxed);
-            self.progress.created.fetch_add(chunk.created, Ordering::Release);
+            self.journal.progress.last_created.fetch_max(now, Ordering::Relaxed);
+            self.journal.progress.created.fetch_add(chunk.created, Ordering::Release);
         }
         if chunk.events > 0 {
-            self.progress.last_received.fetch_max(now, Ordering::Relaxed);
-            self.progress.received.fetch_add(chunk.events, Ordering::Release);
+            self.journal.progress.last_received.fetch_max(now, Ordering::Relaxed);
+            self.journal.progress.received.fetch_add(chunk.events, Ordering::Release);
         }
     }
 
@@ -235,22 +214,23 @@ impl Tracker {
         };
         let mut is_first = true;
         while let Some(event) = response.next_event()? {
-            if std::mem::take(&mut is_first) {
-                watcher.log.begin_response(event.mod_revision);
+            if event.mod_revision <= self.revision_before {
+                continue;
             }
-            let Some(stamp) = watcher.log.record(&event, &self.table) else { continue };
-            chunk.events += 1;
-            stats.record(stamp.sent_ns, now, &self.phases);
+            let recorded = watcher.log.record(&event, &self.table, std::mem::take(&mut is_first));
+            chunk.events += u64::from(recorded != Recorded::Rejected);
+            let Recorded::Put(stamp) = recorded else { continue };
+            stats.record(stamp.sent_ns, now, &self.journal.phases);
             if watcher.kind == WatcherKind::Stopping && !watcher.has_recovered {
                 // Events arrive in order: with this one the watcher has all that it missed.
-                let stop_end = self.phases.begin(AFTER);
+                let stop_end = self.journal.phases.begin(AFTER);
                 watcher.has_recovered = stamp.sent_ns >= stop_end;
                 if watcher.has_recovered {
                     stats.recoveries.record_ns(now.saturating_sub(stop_end), 1);
                 }
             }
         }
-        watcher.log.end_response(response.fragment);
+        watcher.log.in_fragment = response.fragment;
         Ok(())
     }
 
@@ -274,7 +254,7 @@ impl Tracker {
 
 #[cfg(test)]
 mod tests {
-    use super::super::events::Stamp;
+    use super::super::events::{Numbering, Stamp};
     use super::super::phases::BEFORE;
     use super::*;
     use crate::load::driver::Window;
@@ -293,10 +273,17 @@ mod tests {
         /// `stop`, with its last.
         fn new(kind: WatcherKind, stop: Option<(Duration, Duration)>) -> Self {
             let keys = KeySpace::new("", 1).unwrap();
-            let phases = Arc::new(Phases::new(stop));
+            let phases = Phases::new(stop);
             let minute = Duration::from_secs(60);
             phases.set(Window::new(Instant::now(), Duration::ZERO, minute, false));
-            let tracker = Tracker::new(phases, Arc::default(), keys.table(), Meter::default());
+            let journal = Journal {
+                phases,
+                progress: Default::default(),
+                numbering: Numbering::ByKey,
+                logs: Default::default(),
+                lag_max: None,
+            };
+            let tracker = Tracker::new(Arc::new(journal), keys.table(), 0, Meter::default());
             assert_eq!([0, 1].map(|_| tracker.add(0..1, kind)), [0, 1]);
             Self { tracker }
         }
@@ -311,8 +298,8 @@ mod tests {
         }
 
         fn event(&self, watch_id: i64, number: u32, mod_revision: i64) -> Encoded {
-            let stamp = Stamp { key: 0, number, sent_ns: self.tracker.phases.now() };
-            let (key, value) = (self.tracker.table.key(0), stamp.to_value(30));
+            let stamp = Stamp { key: 0, number, sent_ns: self.tracker.journal.phases.now() };
+            let (key, value) = (self.tracker.table.key(0), stamp.to_value(&[0; 30]));
             let kv = KeyValue { key, value, mod_revision, ..KeyValue::default() };
             let event = Event { kv: Some(kv), ..Event::default() };
             Encoded { watch_id, events: vec![event], ..Encoded::default() }
@@ -330,7 +317,7 @@ mod tests {
         fixture.record(&[created(0, 7), created(1, 8)]);
         fixture.record(&[fixture.event(0, 0, 12), fixture.event(1, 0, 12)]);
         fixture.record(&[fixture.event(0, 1, 15), created(0, 20)]);
-        let progress = &fixture.tracker.progress;
+        let progress = &fixture.tracker.journal.progress;
         assert_eq!(progress.created.load(Ordering::Relaxed), 2, "each watcher counts once");
         assert_eq!(progress.received.load(Ordering::Relaxed), 3);
         let results = fixture.tracker.take_results();

@@ -1,0 +1,62 @@
+//! Observes the load of a cluster, and writes a profile that imitates it.
+//!
+//! Never: writes to the cluster, reads a large range, or puts a key or a value into the profile.
+//!
+//! | module | content |
+//! |---|---|
+//! | [`traffic`] | the calls, writes, events and watchers, from the metrics of all members |
+//! | [`sample`] | the sizes of keys and values, from a few keys |
+//! | [`profile`] | the workloads that add up to these figures |
+
+mod profile;
+mod sample;
+mod traffic;
+
+use std::time::Duration;
+
+use castd_proto::etcdserverpb::LeaseLeasesRequest;
+
+use crate::client::{Endpoint, Session};
+use crate::error::LoadError;
+use crate::format::printable;
+use crate::runtime::block_on;
+
+const CALL_TIMEOUT: Duration = Duration::from_secs(10);
+/// A list of leases has no pages, so a longer one is not requested.
+const LISTED_LEASES_MAX: f64 = 100_000.0;
+
+/// Returns the text of the profile. Without `metrics_urls`, the metrics are at the members' client URLs.
+pub(crate) fn record(
+    endpoints: &[Endpoint],
+    metrics_urls: &[Endpoint],
+    duration: Duration,
+) -> Result<String, LoadError> {
+    block_on(async {
+        let session = Session::new(endpoints, 0, CALL_TIMEOUT);
+        // What could not be observed, for the file.
+        let mut gaps = Vec::new();
+        let members = traffic::find_members(&session, endpoints, metrics_urls, &mut gaps).await?;
+        eprintln!("loadtest: reading the metrics of {} members for {duration:?}", members.len());
+        let mut traffic = traffic::observe(&members, duration).await?;
+
+        // These calls come last, so that they are not part of the load.
+        let mut listed = None;
+        if traffic.leases <= LISTED_LEASES_MAX {
+            listed = session.call_any(&LeaseLeasesRequest {}).await.ok();
+        }
+        match listed {
+            Some(list) => traffic.leases = list.leases.len() as f64,
+            None => gaps.push("The exact number of leases. It is the grants less the revocations since a member's start.".into()),
+        }
+        let sizes = sample::sample(&session, traffic.keys).await.unwrap_or_else(|error| {
+            gaps.push(format!(
+                "The sizes of stored keys and values, as no key was read ({error})."
+            ));
+            None
+        });
+        for gap in &gaps {
+            eprintln!("loadtest: not observed: {}", printable(gap));
+        }
+        profile::write(&traffic, sizes, &gaps)
+    })
+}

@@ -1,0 +1,245 @@
+//! The workloads whose calls, keys, watchers and bytes add up to those of a recording.
+
+use std::fmt::{Display, Write};
+
+use super::sample::Sizes;
+use super::traffic::Traffic;
+use crate::error::LoadError;
+use crate::format::{number, printable};
+
+/// The rate of a workload that only has to keep its keys, leases or watchers.
+const IDLE_RATE: f64 = 0.001;
+/// The size of a key without `key_size`, under the default prefix.
+const USUAL_KEY_BYTES: f64 = 41.0;
+/// A key of the Lock service also has the id of its lease.
+const LOCK_KEY_BYTES: f64 = 58.0;
+const PAGE_KEYS_MAX: f64 = 500.0;
+/// Up to this rate the default number of clients is enough.
+const RATE_OF_USUAL_CLIENTS: f64 = 640.0;
+const LOCK_CLIENTS: f64 = 64.0;
+
+const HEAD: &str = "\
+# Recorded with `loadtest record`. Rates are calls a second. `--scale 200` doubles them all.
+#
+# Not observed, so change these if you know better:
+# - Hot keys and conflicts. Calls use all keys of their workload alike.
+# - Bursts. All rates are means.
+# - Whether reads are serializable, what transactions contain, and how long locks are held.
+# - Which watchers see which writes, and whether they ask for `prev_kv`.
+# - The TTLs of leases, and how many keys each has.
+# - The latency that your clients need. The threshold below is a suggestion.
+";
+
+/// The text so far, and what its workloads have not taken yet.
+struct Draft {
+    text: String,
+    left: Traffic,
+    key_bytes: f64,
+    value_min: f64,
+    /// The mean size of the values that are written.
+    written_bytes: f64,
+    /// The events of each change of a key.
+    fan_out: f64,
+}
+
+pub(super) fn write(
+    traffic: &Traffic,
+    sizes: Option<Sizes>,
+    gaps: &[String],
+) -> Result<String, LoadError> {
+    let Traffic { reads, puts, txns, deletes, renewals, grants, locks, .. } = *traffic;
+    if reads + puts + txns + deletes + renewals + grants + locks == 0.0 {
+        return Err(LoadError::Usage(
+            "the cluster had no calls during the recording: see --duration".into(),
+        ));
+    }
+    let key_bytes = sizes.map_or(0.0, |it| it.key_mean).max(USUAL_KEY_BYTES).round();
+    // A deletion is followed by a put, and so is the grant of a lease.
+    let puts = puts.max(deletes + grants);
+    let call_bytes = (traffic.put_bytes - locks * LOCK_KEY_BYTES) / (puts + txns).max(IDLE_RATE);
+    let mut draft = Draft {
+        text: HEAD.to_owned(),
+        left: Traffic { puts, ..traffic.clone() },
+        key_bytes,
+        value_min: sizes.map_or(f64::MAX, |it| it.value_min),
+        written_bytes: (call_bytes - key_bytes).max(0.0),
+        fan_out: traffic.events / (puts + txns + deletes + grants).max(IDLE_RATE),
+    };
+    for gap in gaps {
+        draft.line(format_args!("# - {}", printable(gap)));
+    }
+    draft.summary(traffic);
+    draft.add_locks();
+    draft.add_leases();
+    draft.add_writes("transactions", "txn", txns, 1.0);
+    draft.add_writes("deletions", "delete", deletes, 2.0);
+    draft.left.puts -= deletes;
+    draft.add_puts();
+    // Without a sample, stored values are taken to be like those that were put.
+    let put_value_bytes =
+        (traffic.put_bytes / traffic.put_keys.max(IDLE_RATE) - key_bytes).max(0.0);
+    draft.add_reads(traffic, sizes.map_or(put_value_bytes, |it| it.value_mean));
+    Ok(draft.text)
+}
+
+impl Draft {
+    fn line(&mut self, line: impl Display) {
+        // Writing to a string cannot fail.
+        let _ = writeln!(self.text, "{line}");
+    }
+
+    fn set(&mut self, key: &str, count: f64) {
+        self.line(format_args!("{key} = {:.0}", count.max(1.0)));
+    }
+
+    fn summary(&mut self, traffic: &Traffic) {
+        let Traffic { members, seconds, keys, leases, watchers, events, put_bytes, .. } = *traffic;
+        let [keys, leases, watchers, events, bytes] =
+            [keys, leases, watchers, events, put_bytes].map(number);
+        self.line(format_args!(
+            "#\n# {members} members had {keys} keys, {leases} leases and {watchers} watchers."
+        ));
+        self.line(format_args!(
+            "# In each of {seconds:.0} seconds they stored {bytes} bytes, and sent {events} events."
+        ));
+        self.line("duration = \"30s\"\nwarmup = \"1s\"\nthresholds = { p99 = \"250ms\" }");
+    }
+
+    fn begin(&mut self, comment: &str, name: &str, kind: &str, rate: f64) {
+        let text = number(rate.max(IDLE_RATE)).replace(',', "");
+        self.line(format_args!(
+            "\n# {comment}\n[[workload]]\nname = \"{name}\"\nkind = \"{kind}\"\nrate = {text}"
+        ));
+        if rate > RATE_OF_USUAL_CLIENTS && kind != "locks" {
+            self.set("clients", rate / 10.0);
+        }
+    }
+
+    /// The sizes of the values reach from the smallest one in the sample to as far above the mean.
+    fn set_keys(&mut self, keys: f64, value_bytes: f64) {
+        self.set("keys", keys);
+        self.left.keys -= keys;
+        if self.key_bytes > USUAL_KEY_BYTES {
+            self.set("key_size", self.key_bytes);
+        }
+        let spread = (value_bytes - self.value_min).max(0.0);
+        if spread < 0.05 * value_bytes + 1.0 {
+            self.line(format_args!("value_size = {value_bytes:.0}"));
+        } else {
+            self.line(format_args!(
+                "value_size = \"{:.0}..{:.0}\"",
+                value_bytes - spread,
+                value_bytes + spread
+            ));
+        }
+    }
+
+    /// Watchers of all keys of a workload that makes this many changes a second.
+    fn set_watchers(&mut self, changes: f64) {
+        let watchers = self.fan_out.round().min(self.left.watchers);
+        if watchers >= 1.0 && changes > 0.0 {
+            self.set("watchers", watchers);
+            self.left.watchers -= watchers;
+            self.left.streams -= watchers;
+            self.left.events -= watchers * changes;
+        }
+    }
+
+    fn add_locks(&mut self) {
+        if self.left.locks > 0.0 {
+            let clients = (self.left.leases / 2.0)
+                .clamp(1.0, LOCK_CLIENTS.max(self.left.locks / 10.0))
+                .round();
+            self.begin(
+                "Locks and campaigns. Each client has a lease.",
+                "locks",
+                "locks",
+                self.left.locks,
+            );
+            self.set("clients", clients);
+            self.left.leases -= clients;
+        }
+    }
+
+    fn add_leases(&mut self) {
+        let Traffic { renewals, grants, leases, .. } = self.left;
+        let rate = renewals + grants;
+        if rate == 0.0 && leases < 1.0 {
+            return;
+        }
+        self.begin(
+            "Each lease has one key. `churn` is the share of the calls that grant a lease anew.",
+            "leases",
+            "leases",
+            rate,
+        );
+        self.set_keys(leases, self.written_bytes);
+        // So that no lease expires at a smaller scale.
+        let ttl = (20.0 * leases / rate.max(IDLE_RATE)).clamp(60.0, 86_400.0);
+        self.line(format_args!("ttl = \"{ttl:.0}s\""));
+        if grants > 0.0 {
+            self.line(format_args!("churn = {:.4}", grants / rate));
+        }
+        self.set_watchers(2.0 * grants);
+        self.left.puts -= grants;
+    }
+
+    /// A minute of writes, and at most a third of the keys that are left.
+    fn written_keys(&self, rate: f64) -> f64 {
+        (60.0 * rate).min(self.left.keys / 3.0).max(1.0).round()
+    }
+
+    fn add_writes(&mut self, name: &str, kind: &str, rate: f64, changes_per_call: f64) {
+        if rate > 0.0 {
+            self.begin("The values have the mean size of all writes.", name, kind, rate);
+            self.set_keys(self.written_keys(rate), self.written_bytes);
+            self.line("distribution = \"sequential\"");
+            self.set_watchers(rate * changes_per_call);
+        }
+    }
+
+    fn add_puts(&mut self) {
+        let Traffic { puts, watchers, streams, events, descriptors, .. } = self.left;
+        if watchers < 1.0 {
+            return self.add_writes("puts", "put", if puts < IDLE_RATE { 0.0 } else { puts }, 1.0);
+        }
+        let comment =
+            "Puts, and the other watchers. Each watches one key, so fewer keys give more events.";
+        self.begin(comment, "puts", "watch", puts);
+        let keys = watchers * puts / events.max(IDLE_RATE);
+        self.set_keys(
+            keys.clamp(1.0, watchers.max(self.written_keys(puts))).round(),
+            self.written_bytes,
+        );
+        self.set("watchers", watchers);
+        self.set("streams", streams.min(watchers));
+        self.set("connections", descriptors.min(streams).min(watchers));
+    }
+
+    fn add_reads(&mut self, traffic: &Traffic, stored_bytes: f64) {
+        let keys = self.left.keys.max(1.0);
+        let pair_bytes = self.key_bytes + stored_bytes;
+        // An event may also carry the previous value.
+        let event_bytes = 2.0 * (self.key_bytes + self.written_bytes) * traffic.events;
+        let list_bytes = traffic.sent_bytes - event_bytes - 2.0 * traffic.reads * pair_bytes;
+        let page_keys = keys.min(PAGE_KEYS_MAX);
+        let lists = (list_bytes / (page_keys * pair_bytes)).clamp(0.0, traffic.reads);
+        self.begin(
+            "Reads of single keys. These are all keys that no workload above has.",
+            "reads",
+            "get",
+            traffic.reads - lists,
+        );
+        self.set_keys(keys, stored_bytes);
+        if lists >= IDLE_RATE {
+            self.begin(
+                "An estimate: the bytes of responses that single keys do not explain.",
+                "lists",
+                "pages",
+                lists,
+            );
+            self.line("keys_of = \"reads\"");
+            self.set("page_size", page_keys);
+        }
+    }
+}

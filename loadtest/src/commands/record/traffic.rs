@@ -1,0 +1,172 @@
+//! The load of a cluster, as the metrics of its members show it.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use castd_proto::etcdserverpb::MemberListRequest;
+use futures::future::join_all;
+
+use crate::client::{Endpoint, Scrape, Session};
+use crate::error::LoadError;
+use crate::interrupt;
+use crate::runtime::until;
+
+/// The numbers of keys and watchers are the medians of this many readings after the first.
+const READINGS: u32 = 5;
+/// Requests to each address. A balancer leads them to different members.
+const SEARCHES: usize = 8;
+const STARTED: &str = "grpc_server_started_total";
+
+/// Calls, keys and bytes are those of one second, summed over the members.
+#[derive(Debug, Clone, Default)]
+pub(super) struct Traffic {
+    pub(super) members: usize,
+    pub(super) seconds: f64,
+    pub(super) reads: f64,
+    pub(super) puts: f64,
+    pub(super) txns: f64,
+    pub(super) deletes: f64,
+    pub(super) renewals: f64,
+    pub(super) grants: f64,
+    /// Locks and campaigns.
+    pub(super) locks: f64,
+    pub(super) events: f64,
+    /// Bytes of all responses and events.
+    pub(super) sent_bytes: f64,
+    /// Keys that were put, also in transactions, and their bytes with the values. Each counts once.
+    pub(super) put_keys: f64,
+    pub(super) put_bytes: f64,
+    /// The following are numbers at one time.
+    pub(super) keys: f64,
+    pub(super) leases: f64,
+    pub(super) watchers: f64,
+    pub(super) streams: f64,
+    pub(super) descriptors: f64,
+}
+
+/// The address of each member's metrics, by its id. Adds a gap for each member without one.
+pub(super) async fn find_members(
+    session: &Session,
+    endpoints: &[Endpoint],
+    metrics_urls: &[Endpoint],
+    gaps: &mut Vec<String>,
+) -> Result<BTreeMap<u64, Endpoint>, LoadError> {
+    let listed = session.call_any(&MemberListRequest::default()).await.map(|list| list.members);
+    let mut listed = listed
+        .inspect_err(|error| gaps.push(format!("Other members, which cannot be listed ({error}).")))
+        .unwrap_or_default();
+    // A gRPC proxy lists itself, without an id.
+    if listed.iter().any(|member| member.id == 0) {
+        gaps.push("Further members behind the proxy. Name them in --metrics-urls.".into());
+        listed.clear();
+    }
+    let own_urls = listed.iter().flat_map(|member| &member.client_urls);
+    let mut addresses = metrics_urls.to_vec();
+    addresses.extend(own_urls.filter_map(|url| endpoints[0].other_member(url)));
+    addresses.extend_from_slice(endpoints);
+    let searches = addresses.iter().map(async |address| {
+        let mut ids = Vec::new();
+        while ids.len() < SEARCHES
+            && let Some(scrape) = Scrape::of(address).await
+        {
+            ids.extend(scrape.member_id());
+        }
+        ids
+    });
+    let mut members = BTreeMap::new();
+    for (address, ids) in addresses.iter().zip(join_all(searches).await) {
+        // An advertised URL, such as one with `localhost`, may lead to another cluster.
+        for id in
+            ids.into_iter().filter(|id| listed.is_empty() || listed.iter().any(|it| it.id == *id))
+        {
+            members.entry(id).or_insert_with(|| address.clone());
+        }
+    }
+    if members.is_empty() {
+        session.connect().await.map_err(LoadError::Connect)?;
+        return Err(LoadError::Usage(
+            "no member of this cluster serves /metrics: see --metrics-urls".into(),
+        ));
+    }
+    for member in listed.iter().filter(|member| !members.contains_key(&member.id)) {
+        gaps.push(format!(
+            "The calls to member {:x}, which serves no /metrics. See --metrics-urls.",
+            member.id
+        ));
+    }
+    Ok(members)
+}
+
+/// An interrupt ends the observation early.
+pub(super) async fn observe(
+    members: &BTreeMap<u64, Endpoint>,
+    duration: Duration,
+) -> Result<Traffic, LoadError> {
+    let mut traffic = Traffic { members: members.len(), ..Traffic::default() };
+    let readings = join_all(members.iter().map(|(id, address)| read(*id, address, duration))).await;
+    for scrapes in readings {
+        traffic.add(&scrapes?);
+    }
+    Ok(traffic)
+}
+
+/// Returns at least two readings of one process.
+async fn read(id: u64, address: &Endpoint, duration: Duration) -> Result<Vec<Scrape>, LoadError> {
+    let start = Instant::now();
+    let mut scrapes = Vec::new();
+    for number in 0..=READINGS {
+        let due = start + duration * number / READINGS;
+        until(|| Instant::now() >= due || interrupt::is_requested()).await;
+        scrapes.extend(Scrape::of_member(address, Some(id)).await);
+    }
+    let start_time = |scrape: &Scrape| scrape.get("process_start_time_seconds");
+    match &scrapes[..] {
+        [first, .., last] if start_time(first) == start_time(last) => Ok(scrapes),
+        _ => Err(LoadError::server(
+            &address.to_string(),
+            "has stopped or restarted during the recording",
+        )),
+    }
+}
+
+impl Traffic {
+    /// Adds the readings of one member.
+    fn add(&mut self, scrapes: &[Scrape]) {
+        let [first, .., last] = scrapes else { return };
+        let rate = |name: &str| last.rate_since(first, name).unwrap_or(0.0);
+        let calls = |metric: &str, method: &str| -> f64 {
+            let label = format!("grpc_method=\"{method}\"");
+            let names = last.names(metric).filter(|name| name.contains(&label));
+            // A series may begin with its first call.
+            let growth = |name| last.get(name).unwrap_or(0.0) - first.get(name).unwrap_or(0.0);
+            names.map(growth).sum::<f64>() / (last.time - first.time).as_secs_f64()
+        };
+        let median = |name: &str| {
+            let mut values: Vec<f64> =
+                scrapes.iter().filter_map(|scrape| scrape.get(name)).collect();
+            values.sort_by(f64::total_cmp);
+            values.get(values.len() / 2).copied().unwrap_or(0.0)
+        };
+        self.seconds = (last.time - first.time).as_secs_f64();
+        self.reads += calls(STARTED, "Range") + calls(STARTED, "RangeStream");
+        self.puts += calls(STARTED, "Put");
+        self.txns += calls(STARTED, "Txn");
+        self.deletes += calls(STARTED, "DeleteRange");
+        self.grants += calls(STARTED, "LeaseGrant");
+        self.locks += calls(STARTED, "Lock") + calls(STARTED, "Campaign");
+        // etcd 3.7 counts each received message of a stream twice.
+        self.renewals += calls("grpc_server_msg_sent_total", "LeaseKeepAlive");
+        self.events += rate("etcd_debugging_mvcc_events_total");
+        self.sent_bytes += rate("etcd_network_client_grpc_sent_bytes_total");
+        self.watchers += median("etcd_debugging_mvcc_watcher_total");
+        self.streams += median("etcd_debugging_mvcc_watch_stream_total");
+        self.descriptors += median("process_open_fds");
+        // Each member applies all writes.
+        self.put_keys = self.put_keys.max(rate("etcd_mvcc_put_total"));
+        self.put_bytes = self.put_bytes.max(rate("etcd_debugging_mvcc_total_put_size_in_bytes"));
+        self.keys = self.keys.max(median("etcd_debugging_mvcc_keys_total"));
+        let leases = median("etcd_debugging_lease_granted_total")
+            - median("etcd_debugging_lease_revoked_total");
+        self.leases = self.leases.max(leases);
+    }
+}

@@ -1,0 +1,196 @@
+package loadtest
+
+import (
+	"fmt"
+	"path/filepath"
+	"strings"
+	"testing"
+	"time"
+
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"go.etcd.io/etcd/api/v3/mvccpb"
+	clientv3 "go.etcd.io/etcd/client/v3"
+	"google.golang.org/protobuf/proto"
+
+	"castd.test/conformance/harness"
+)
+
+// An eventFault replaces event number n of a watch stream, counted from 0. before is the event before it.
+type eventFault func(n int, before, event *mvccpb.Event) []*mvccpb.Event
+
+// withFault returns an address at which each watch stream has a fault.
+func withFault(t *testing.T, s *harness.Server, fault eventFault) string {
+	return startStreamRelay(t, s, func(method string) filter {
+		var count int
+		var before *mvccpb.Event
+		return func(response proto.Message) []proto.Message {
+			watch := new(pb.WatchResponse)
+			if method != pb.Watch_Watch_FullMethodName || !convert(response, watch) {
+				return []proto.Message{response}
+			}
+			if len(watch.Events) == 0 && !watch.Created && fault(count, before, nil) == nil {
+				return nil
+			}
+			events := watch.Events
+			watch.Events = nil
+			for _, event := range events {
+				watch.Events = append(watch.Events, fault(count, before, event)...)
+				count, before = count+1, event
+			}
+			if len(events) > 0 && len(watch.Events) == 0 {
+				return nil
+			}
+			return []proto.Message{watch}
+		}
+	})
+}
+
+// onlyAt changes the events with these numbers.
+func onlyAt(changes map[int]func(before, event *mvccpb.Event) []*mvccpb.Event) eventFault {
+	return func(n int, before, event *mvccpb.Event) []*mvccpb.Event {
+		if change := changes[n]; change != nil && event != nil {
+			return change(before, event)
+		}
+		return []*mvccpb.Event{event}
+	}
+}
+
+func drop(_, _ *mvccpb.Event) []*mvccpb.Event       { return nil }
+func repeat(_, event *mvccpb.Event) []*mvccpb.Event { return []*mvccpb.Event{event, event} }
+func swap(before, event *mvccpb.Event) []*mvccpb.Event {
+	return []*mvccpb.Event{event, before}
+}
+
+// With one client, the even events of the kinds delete and leases are deletions.
+func TestEachFaultOfEventsFailsEachCommandWithItsName(t *testing.T) {
+	t.Parallel()
+	type changes = map[int]func(before, event *mvccpb.Event) []*mvccpb.Event
+	silence := func(n int, _, event *mvccpb.Event) []*mvccpb.Event {
+		if n > 3 {
+			return nil
+		}
+		return []*mvccpb.Event{event}
+	}
+	faults := []struct {
+		violation, field string
+		fault            eventFault
+	}{
+		{"events missing", `"missing":2`, onlyAt(changes{2: drop})},
+		{"events missing", `"missing":2`, onlyAt(changes{3: drop})},
+		{"events duplicated", `"duplicated":2`, onlyAt(changes{2: repeat})},
+		{"events duplicated", `"duplicated":2`, onlyAt(changes{3: repeat})},
+		{"events out of order", `"out_of_order":2`, onlyAt(changes{2: drop, 3: swap})},
+		{"events missing", "events not received in time", silence},
+	}
+	s, dir := harness.StartAlone(t), t.TempDir()
+	watched := profile(t, workloads("rate = 10, keys = 1, clients = 1, watchers = 2, thresholds = { errors = 1 }",
+		"put", "txn", "delete", "leases, churn = 1", "watch"))
+	command := func(name, endpoint string) string {
+		return fmt.Sprintf("run --duration 2s --json --prefix %s/ --json-file %s --endpoints %s %s",
+			name, filepath.Join(dir, name), endpoint, watched)
+	}
+	healthy := start(t, nil, command("healthy", s.URL()))
+	var runs, singles []*process
+	for i, it := range faults {
+		front := withFault(t, s, it.fault)
+		runs = append(runs, start(t, nil, command(fmt.Sprint(i), front)))
+		singles = append(singles, start(t, nil, "watch --watchers 2 --clients 1 --total 9 --grace 3s --max-errors 99 --json",
+			"--endpoints", front, "--key-prefix", fmt.Sprint("single", i)))
+	}
+	search := start(t, nil, command("search", withFault(t, s, faults[2].fault)), "--find-limit")
+	// On a busy machine it fails, because its only client cannot send all calls.
+	_ = healthy.Wait()
+	contains(t, healthy.stdout.String(), `"violations":{}`)
+	harness.Equal(t, "violations without a fault", strings.Contains(healthy.stdout.String(), "violated"), false)
+	contains(t, search.exit(1), "events duplicated")
+	for i, it := range faults {
+		result := decode[report](runs[i], 1)
+		contains(t, result.Verdict.Summary, "watch guarantees are violated")
+		harness.Equal(t, fmt.Sprint("violations of fault ", i), result.events(), strings.Repeat(", "+it.violation, 5)[2:])
+		contains(t, singles[i].exit(1), it.field)
+		file := filepath.Join(dir, fmt.Sprint(i))
+		contains(t, start(t, nil, "merge", file).exit(1), it.violation)
+		contains(t, start(t, nil, "diff --fail-if-worse", filepath.Join(dir, "healthy"), file).exit(1), "violations before")
+	}
+}
+
+// The delay is so long that a second call within a measured one would show.
+const delay = 700 * time.Millisecond
+
+func wantDelay(t *testing.T, name string, medianMs float64) {
+	t.Helper()
+	if ms := float64(delay.Milliseconds()); medianMs < ms || medianMs >= 2*ms {
+		t.Errorf("%s: the median is %v ms, with a delay of %v", name, medianMs, delay)
+	}
+}
+
+func TestFiguresOfEachKindMatchTheDelayOfItsCalls(t *testing.T) {
+	t.Parallel()
+	s := harness.StartAlone(t)
+	front := (&scene{t: t, server: s}).delayed("/", delay)
+	all := profile(t, workloads(`rate = 10, keys = 500, thresholds = { p50 = "100ms" }`,
+		`put, ttl = "1h"`, "get", "pages", "count", "txn", "delete", "leases", `locks, distribution = "sequential"`))
+	result := decode[report](start(t, nil, "run --duration 2s --json --metrics-urls", s.URL(), "--endpoints", front, all), 1)
+	for _, workload := range result.Workloads {
+		wantDelay(t, workload.Name, workload.Latency.P50)
+		contains(t, strings.Join(result.Verdict.Reasons, "\n"), workload.Name+": p50 is")
+	}
+}
+
+func TestFiguresAndDiffShowTheDelayOfEvents(t *testing.T) {
+	t.Parallel()
+	s, dir := harness.StartAlone(t), t.TempDir()
+	front := withFault(t, s, func(_ int, _, event *mvccpb.Event) []*mvccpb.Event {
+		if event.GetType() == mvccpb.PUT {
+			time.Sleep(delay)
+		}
+		return []*mvccpb.Event{event}
+	})
+	all := profile(t, workloads(`rate = 1, keys = 1, watchers = 5, thresholds = { p50 = "500ms" }`,
+		"put", "txn", "delete", "leases, churn = 1", "watch"))
+	run := start(t, nil, "run --duration 3s --json --endpoints", front, all)
+	before, after := filepath.Join(dir, "before"), filepath.Join(dir, "after")
+	const watch = "watch --watchers 10 --rate 1 --duration 3s --json-file"
+	start(t, nil, watch, before, "--endpoints", s.URL()).exit(0)
+	start(t, nil, watch, after, "--endpoints", front).exit(0)
+	contains(t, strings.Join(strings.Fields(start(t, nil, "diff --fail-if-worse", before, after).exit(1)), " "), "watch (events) p50 WORSE")
+	result := decode[report](run, 1)
+	for _, workload := range result.Workloads {
+		if strings.HasSuffix(workload.Name, "(watch)") {
+			wantDelay(t, workload.Name, workload.Latency.P50)
+			contains(t, strings.Join(result.Verdict.Reasons, "\n"), workload.Name+": p50 is")
+		}
+	}
+}
+
+// At these rates, most leases are not used again before the run ends.
+func TestEachLostLeaseFailsTheRun(t *testing.T) {
+	onBoth(t, func(t *testing.T, s *harness.Server) {
+		leased := profile(t, workloads(`rate = 1, clients = 9, thresholds = { errors = 1 }`,
+			`put, keys = 9000, ttl = "1h"`, `leases, keys = 9, ttl = "1h"`, "locks"))
+		run := start(t, variables(s), "run --duration 6s --json", leased).measured(1)
+		client, ctx := s.Client(t), harness.Context(t, patience)
+		leases, err := client.Leases(ctx)
+		harness.Fatal(t, err)
+		for _, lease := range leases.Leases {
+			_, err := client.Revoke(ctx, lease.ID)
+			harness.Fatal(t, err)
+		}
+		for _, workload := range decode[report](run, 1).Workloads {
+			harness.Equal(t, workload.Name, workload.Violations["leases lost before their TTL"], 9)
+		}
+	})
+}
+
+func TestLostKeysFailEachKindThatReadsThem(t *testing.T) {
+	t.Parallel()
+	s := harness.StartAlone(t)
+	reads := profile(t, workloads("rate = 10, keys = 5, thresholds = { errors = 1 }", "get", "pages", "count, serializable = true", "txn"))
+	run := start(t, variables(s), "run --duration 1h --json", reads).measured(1)
+	_, err := s.Client(t).Delete(harness.Context(t, patience), "/loadtest/", clientv3.WithPrefix())
+	harness.Fatal(t, err)
+	run.measured(strings.Count(run.stderr(), "calls and events") + 2)
+	for _, workload := range decode[report](run.interrupt(), 1).Workloads {
+		harness.Equal(t, workload.Name, workload.Violations["reads that lack an acknowledged write"] > 0, true)
+	}
+}

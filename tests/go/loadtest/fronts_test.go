@@ -1,0 +1,89 @@
+package loadtest
+
+import (
+	"fmt"
+	"strings"
+	"testing"
+	"time"
+
+	"castd.test/conformance/harness"
+)
+
+// Each front end returns a member, and the address at which clients reach its cluster.
+var fronts = map[string]func(t *testing.T) (*harness.Server, string){
+	"balancer with a lagging member": func(t *testing.T) (*harness.Server, string) {
+		c, balancer := balanced(t)
+		return c.Members[0], balancer
+	},
+	"nginx": func(t *testing.T) (*harness.Server, string) {
+		s := harness.StartAlone(t)
+		return s, harness.StartGRPCNginx(t, s)
+	},
+	"proxy of etcd": func(t *testing.T) (*harness.Server, string) {
+		s := harness.StartReference(t)
+		return s, s.StartOwnProxy(t).Addr
+	},
+	"proxy of castd": func(t *testing.T) (*harness.Server, string) {
+		s := harness.StartAlone(t)
+		return s, s.StartOwnProxy(t).Addr
+	},
+}
+
+func balanced(t *testing.T) (*harness.Cluster, string) {
+	links := &harness.Fronts{Host: "127.0.0.1", LastStartsLate: true, Each: []harness.Front{harness.Relay, harness.Relay, harness.Relay}}
+	c := harness.StartBehind(t, harness.ToolPath("castd"), 3, links)
+	links.Relays[2].SetDelay(20 * time.Millisecond)
+	return c, harness.StartBalancer(t, c).Addr
+}
+
+func TestHealthyClusterPassesBehindEachFrontEnd(t *testing.T) {
+	t.Parallel()
+	for name, startFront := range fronts {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			s, front := startFront(t)
+			defer addData(t, s)()
+			busy := profile(t, workloads("rate = 150, keys = 200", "txn, watchers = 150", "get, serializable = true"))
+			for _, name := range []string{
+				"kubernetes --nodes 10", "service-discovery --scale 50", "config-push --scale 50", "leader-election --scale 5", busy,
+			} {
+				result := decode[report](start(t, nil, "run --duration 2s --warmup 0 --max-p99 1m --quota 2GiB --json --endpoints "+front+" "+name), 0)
+				harness.Equal(t, name+": outages and violations", strings.ReplaceAll(result.events(), "generator_pause", ""), "")
+			}
+		})
+	}
+}
+
+func TestFiguresBehindABalancerAreThoseOfOneMember(t *testing.T) {
+	t.Parallel()
+	c := harness.StartCluster(t, 3)
+	// The members' counts of elections differ from now on.
+	for _, s := range c.Followers(t) {
+		c.MakeLeader(t, s)
+	}
+	restarted := c.Followers(t)[0]
+	restarted.Stop(t)
+	restarted.Restart(t)
+	front := harness.StartBalancer(t, c).Addr
+	result := decode[report](start(t, nil, "run --duration 6s --json --endpoints", front, profile(t, `name = "a", kind = "get", rate = 5`)), 0)
+	harness.Equal(t, "has samples of a member", result.Members[0].ID != "" && len(result.Members[0].Series) > 2, true)
+	for _, sample := range result.Members[0].Series {
+		harness.Equal(t, "elections", sample["elections"] != nil && *sample["elections"] == 0, true)
+	}
+}
+
+func TestLimitOfStreamsOpensMoreConnections(t *testing.T) {
+	onBoth(t, func(t *testing.T, s *harness.Server) {
+		all := profile(t, workloads("rate = 50", "put, watchers = 25", "leases, keys = 100", "watch, watchers = 50, connections = 1"))
+		contains(t, start(t, variables(s), "run --duration 2s", all).exit(0), "allows 10 streams on a connection")
+		contains(t, start(t, nil, "watch --watchers 99 --total 9 --endpoints", s.URL()).exit(0), "allows 10 streams on a connection")
+	}, "--max-concurrent-streams=10")
+}
+
+func TestLeasesLastUntilTheStart(t *testing.T) {
+	t.Parallel()
+	s := harness.StartAlone(t)
+	leased := profile(t, workloads(`rate = 10, keys = 10, ttl = "6s"`, "leases", "put"))
+	start(t, variables(s), fmt.Sprint("run --duration 1s --start-at ", time.Now().Unix()+10), leased).exit(0)
+	harness.Equal(t, "grants", s.Metric(t, "etcd_debugging_lease_granted_total"), 11)
+}

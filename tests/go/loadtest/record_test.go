@@ -1,0 +1,141 @@
+package loadtest
+
+import (
+	"fmt"
+	"math"
+	"os"
+	"path/filepath"
+	"strings"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	clientv3 "go.etcd.io/etcd/client/v3"
+	"google.golang.org/protobuf/proto"
+
+	"castd.test/conformance/harness"
+)
+
+// counters are the metrics that a replay has to reproduce, as growth in a second.
+var counters = map[string]string{
+	"reads":    `grpc_server_started_total{grpc_method="Range",grpc_service="etcdserverpb.KV",grpc_type="unary"}`,
+	"puts":     `grpc_server_started_total{grpc_method="Put",grpc_service="etcdserverpb.KV",grpc_type="unary"}`,
+	"txns":     `grpc_server_started_total{grpc_method="Txn",grpc_service="etcdserverpb.KV",grpc_type="unary"}`,
+	"renewals": "etcd_debugging_lease_renewed_total",
+	"events":   "etcd_debugging_mvcc_events_total",
+	"bytes":    "etcd_debugging_mvcc_total_put_size_in_bytes",
+}
+
+// observe runs a profile, and returns the figures of the server while during runs.
+func observe(t *testing.T, s *harness.Server, source string, during func(run *process)) map[string]float64 {
+	run := start(t, variables(s), "run --duration 1h "+source).measured(1)
+	figures := map[string]float64{}
+	for name, metric := range counters {
+		figures[name] = -s.Metric(t, metric)
+	}
+	began := time.Now()
+	during(run)
+	for name, metric := range counters {
+		figures[name] = (figures[name] + s.Metric(t, metric)) / time.Since(began).Seconds()
+	}
+	leases, err := s.Client(t).Leases(harness.Context(t, patience))
+	harness.Fatal(t, err)
+	figures["leases"] = float64(len(leases.Leases))
+	figures["watchers"] = s.Metric(t, "etcd_debugging_mvcc_watcher_total")
+	run.interrupt().exit(1)
+	return figures
+}
+
+// replays records s under a profile, runs the recording on an empty castd, and compares the figures of both.
+func replays(t *testing.T, s *harness.Server, source string, seconds int, tolerance float64) {
+	path := filepath.Join(t.TempDir(), "mine.toml")
+	recorded := observe(t, s, source, func(*process) {
+		start(t, variables(s), fmt.Sprint("record --duration ", seconds), "--output", path).exit(0)
+	})
+	replayed := observe(t, harness.StartAlone(t), path, func(run *process) { run.measured(1 + seconds) })
+	t.Logf("recorded %v\nreplayed %v", recorded, replayed)
+	// The sample of keys is among the reads of the recorded server.
+	slack := map[string]float64{"reads": 64 / float64(seconds), "bytes": 0.15 * recorded["bytes"]}
+	for name, want := range recorded {
+		if math.Abs(replayed[name]-want) > tolerance*want+slack[name]+1 {
+			t.Errorf("%s: %.1f, recorded %.1f", name, replayed[name], want)
+		}
+	}
+}
+
+func TestRecordingOfEachVersionReplaysItsLoad(t *testing.T) {
+	t.Parallel()
+	for _, version := range []string{"3.4", "3.5", "3.6", "3.7", "castd"} {
+		t.Run(version, func(t *testing.T) {
+			t.Parallel()
+			path := harness.ToolPath("castd")
+			if version != "castd" {
+				path = harness.Etcd(t, version)
+			}
+			mixed := profile(t, workloads("keys = 40", `txn, rate = 20, watchers = 3, key_size = 90, value_size = "1KB..3KB"`,
+				"get, rate = 80", "leases, rate = 20", "watch, rate = 10, watchers = 80"))
+			// Other tests share the machine, so the calls of a second may move out of these few seconds.
+			replays(t, harness.StartBinary(t, path), mixed, 5, 0.3)
+		})
+	}
+}
+
+func TestRecordingOfEachBuiltInProfileIsClose(t *testing.T) {
+	t.Parallel()
+	seconds, tolerance, names := 4, 0.3, []string{"leader-election"}
+	if harness.IsFull() {
+		// Their large and their rare writes need this long to even out.
+		seconds, tolerance = 30, 0.1
+		names = append(names, "kubernetes", "service-discovery", "config-push")
+	}
+	for _, name := range names {
+		t.Run(name, func(t *testing.T) { replays(t, harness.StartReference(t), name, seconds, tolerance) })
+	}
+}
+
+func TestRecordingReadsLittleAndRevealsNothing(t *testing.T) {
+	t.Parallel()
+	s := harness.StartAlone(t)
+	for _, keys := range []string{"--key-prefix secret/a/ --keys 9000 --value-size 100", "--key-prefix secret/b/ --keys 1000 --value-size 5100"} {
+		start(t, nil, "fill --key-size 60 --endpoints "+s.URL()+" "+keys).exit(0)
+	}
+	var pairs atomic.Int64
+	front := startRelay(t, s, func(method string, response proto.Message) proto.Message {
+		if read := new(pb.RangeResponse); method == pb.KV_Range_FullMethodName && convert(response, read) {
+			pairs.Add(int64(len(read.Kvs)))
+		}
+		return response
+	})
+	const command = "record --duration 1s --endpoints "
+	contains(t, start(t, nil, command+front).exit(2), "had no calls")
+	harness.Equal(t, "at most 64 keys are read", pairs.Load() <= 64, true)
+
+	reader := start(t, nil, "get --key-prefix secret/a/ --key-size 60 --keys 9 --rate 50 --duration 1h --max-errors 1000000 --endpoints", s.URL())
+	defer func() { reader.interrupt().exit(1) }()
+	client, ctx := s.Client(t), harness.Context(t, patience)
+	revision := func() int64 {
+		response, err := client.Get(ctx, "a", clientv3.WithCountOnly())
+		harness.Fatal(t, err)
+		return response.Header.Revision
+	}
+	before := revision()
+	path := filepath.Join(t.TempDir(), "mine.toml")
+	start(t, nil, "record --duration 3s --endpoints", front, "--output", path).exit(0)
+	text, err := os.ReadFile(path)
+	harness.Fatal(t, err)
+	contains(t, string(text), "keys = 10000\nkey_size = 60\nvalue_size = \"100..1100\"", "Hot keys")
+	harness.Equal(t, "has a key", strings.Contains(string(text), "secret"), false)
+	harness.Equal(t, "revision", revision(), before)
+
+	restrict(t, s)
+	contains(t, start(t, nil, command+s.URL()+" --user tester:secret").exit(0), "keys = 10000\n", "no key was read (PermissionDenied")
+}
+
+func TestRecordingBehindABalancerAddsAllMembers(t *testing.T) {
+	t.Parallel()
+	c := harness.StartCluster(t, 3)
+	run := start(t, nil, "run --duration 1h --endpoints", endpoints(c), profile(t, `name = "a", kind = "put", rate = 5, watchers = 30`)).measured(1)
+	defer func() { run.interrupt().exit(1) }()
+	contains(t, start(t, nil, "record --duration 2s --endpoints", harness.StartBalancer(t, c).Addr).exit(0), "# 3 members had", "and 30 watchers")
+}
