@@ -18,7 +18,7 @@ pub(crate) enum Violation {
     /// No write of this run explains an event.
     #[error("events unexpected")]
     EventUnexpected,
-    #[error("reads that lack an acknowledged write")]
+    #[error("responses that lack an acknowledged write")]
     WriteLost,
     #[error("leases lost before their TTL")]
     LeaseLost,

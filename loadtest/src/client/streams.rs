@@ -126,6 +126,10 @@ fn check_headers(response: &Response<RecvStream>) -> Result<(), CallError> {
         Some(status) if status.code() != Code::Ok => Err(status.into()),
         Some(_) => Ok(()),
         None if response.status().is_success() => Ok(()),
+        // A reverse proxy has no member for the call.
+        None if matches!(response.status().as_u16(), 502..=504) => {
+            Err(Status::unavailable(format!("HTTP status {}", response.status())).into())
+        }
         None => Err(CallError::InvalidResponse(format!("HTTP status {}", response.status()))),
     }
 }

@@ -35,6 +35,9 @@ pub(crate) struct DiskArgs {
     /// Print one line of JSON instead of a table.
     #[arg(long)]
     json: bool,
+    /// Write the JSON to a file.
+    #[arg(long, value_name = "FILE")]
+    json_file: Option<PathBuf>,
 }
 
 #[derive(Debug, Serialize)]
@@ -49,7 +52,7 @@ struct DiskReport {
 
 impl DiskArgs {
     pub(crate) fn output(&self) -> Output {
-        Output { prints_json: self.json, ..Output::default() }
+        Output { prints_json: self.json, json_file: self.json_file.clone(), ..Output::default() }
     }
 }
 

@@ -206,7 +206,7 @@ impl RunReport {
                 "result",
                 "first reason",
                 "calls/s",
-                "p99",
+                "p99 of all calls",
                 "events/s",
                 "worst p99 of events",
             ],

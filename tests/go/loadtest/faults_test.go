@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"path/filepath"
 	"strings"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -182,6 +183,8 @@ func TestEachLostLeaseFailsTheRun(t *testing.T) {
 	})
 }
 
+const writeLost = "responses that lack an acknowledged write"
+
 func TestLostKeysFailEachKindThatReadsThem(t *testing.T) {
 	t.Parallel()
 	s := harness.StartAlone(t)
@@ -191,6 +194,68 @@ func TestLostKeysFailEachKindThatReadsThem(t *testing.T) {
 	harness.Fatal(t, err)
 	run.measured(strings.Count(run.stderr(), "calls and events") + 2)
 	for _, workload := range decode[report](run.interrupt(), 1).Workloads {
-		harness.Equal(t, workload.Name, workload.Violations["reads that lack an acknowledged write"] > 0, true)
+		harness.Equal(t, workload.Name, workload.Violations[writeLost] > 0, true)
 	}
+}
+
+func TestDeletionsThatTheRunHasNotMadeFailEachKindWithWatchers(t *testing.T) {
+	t.Parallel()
+	s := harness.StartAlone(t)
+	watched := profile(t, workloads("rate = 10, keys = 500, watchers = 2, thresholds = { errors = 1 }", `put, ttl = "1h"`, "delete", "leases"))
+	run := start(t, variables(s), "run --duration 4s --json", watched).measured(2)
+	_, err := s.Client(t).Delete(harness.Context(t, patience), "/loadtest/", clientv3.WithPrefix())
+	harness.Fatal(t, err)
+	harness.Equal(t, "violations", decode[report](run, 1).events(), strings.Repeat(", events unexpected", 3)[2:])
+}
+
+func TestLateEventsBesideExpiredLeasesAreAwaited(t *testing.T) {
+	t.Parallel()
+	s := harness.StartAlone(t)
+	front := withFault(t, s, func(_ int, _, event *mvccpb.Event) []*mvccpb.Event {
+		if event.GetType() == mvccpb.PUT {
+			time.Sleep(delay / 4)
+		}
+		return []*mvccpb.Event{event}
+	})
+	leased := profile(t, `name = "a", kind = "put", rate = 5, ttl = "2s", watchers = 2`)
+	start(t, nil, "run --duration 5s --endpoints", front, leased).exit(0)
+}
+
+func TestStoreThatGoesBackFailsEachKind(t *testing.T) {
+	t.Parallel()
+	s := harness.StartAlone(t)
+	var offset atomic.Int64
+	offset.Store(1_000_000)
+	front := startRelay(t, s, func(method string, response proto.Message) proto.Message {
+		typed := map[string]interface {
+			proto.Message
+			GetHeader() *pb.ResponseHeader
+		}{
+			pb.KV_Put_FullMethodName:   new(pb.PutResponse),
+			pb.KV_Range_FullMethodName: new(pb.RangeResponse),
+		}[method]
+		if typed == nil || !convert(response, typed) {
+			return response
+		}
+		typed.GetHeader().Revision += offset.Load()
+		return typed
+	})
+	all := profile(t, workloads("rate = 10, keys = 5, thresholds = { errors = 1 }", "put", "get", "pages", "count"))
+	run := start(t, nil, "run --duration 4s --json --endpoints", front, all).measured(1)
+	offset.Store(0)
+	harness.Equal(t, "violations", decode[report](run, 1).events(), strings.Repeat(", "+writeLost, 4)[2:])
+}
+
+func TestShortPagesFailTheRun(t *testing.T) {
+	t.Parallel()
+	front := startRelay(t, harness.StartAlone(t), func(method string, response proto.Message) proto.Message {
+		page := new(pb.RangeResponse)
+		if method != pb.KV_Range_FullMethodName || !convert(response, page) || len(page.Kvs) != 20 {
+			return response
+		}
+		page.Kvs = page.Kvs[:1]
+		return page
+	})
+	pages := profile(t, `name = "a", kind = "pages", rate = 10, keys = 100, page_size = 20, thresholds = { errors = 1 }`)
+	contains(t, start(t, nil, "run --duration 1s --endpoints", front, pages).exit(1), writeLost)
 }

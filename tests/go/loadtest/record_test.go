@@ -81,6 +81,11 @@ func TestRecordingOfEachVersionReplaysItsLoad(t *testing.T) {
 	}
 }
 
+func TestRecordingKeepsWatchersForTheBusiestWorkload(t *testing.T) {
+	t.Parallel()
+	replays(t, harness.StartAlone(t), profile(t, workloads("keys = 300", "put, rate = 40, watchers = 3", "delete, rate = 3")), 5, 0.3)
+}
+
 func TestRecordingOfEachBuiltInProfileIsClose(t *testing.T) {
 	t.Parallel()
 	seconds, tolerance, names := 4, 0.3, []string{"leader-election"}
@@ -100,6 +105,9 @@ func TestRecordingReadsLittleAndRevealsNothing(t *testing.T) {
 	for _, keys := range []string{"--key-prefix secret/a/ --keys 9000 --value-size 100", "--key-prefix secret/b/ --keys 1000 --value-size 5100"} {
 		start(t, nil, "fill --key-size 60 --endpoints "+s.URL()+" "+keys).exit(0)
 	}
+	// A key that is a prefix of others does not stand for them.
+	_, err := s.Client(t).Put(harness.Context(t, patience), "secret/a/", strings.Repeat("x", 600))
+	harness.Fatal(t, err)
 	var pairs atomic.Int64
 	front := startRelay(t, s, func(method string, response proto.Message) proto.Message {
 		if read := new(pb.RangeResponse); method == pb.KV_Range_FullMethodName && convert(response, read) {
@@ -124,12 +132,13 @@ func TestRecordingReadsLittleAndRevealsNothing(t *testing.T) {
 	start(t, nil, "record --duration 3s --endpoints", front, "--output", path).exit(0)
 	text, err := os.ReadFile(path)
 	harness.Fatal(t, err)
-	contains(t, string(text), "keys = 10000\nkey_size = 60\nvalue_size = \"100..1100\"", "Hot keys")
+	contains(t, string(text), "keys = 10001\nkey_size = 60\nvalue_size = \"100..1100\"", "Hot keys")
 	harness.Equal(t, "has a key", strings.Contains(string(text), "secret"), false)
 	harness.Equal(t, "revision", revision(), before)
 
 	restrict(t, s)
-	contains(t, start(t, nil, command+s.URL()+" --user tester:secret").exit(0), "keys = 10000\n", "no key was read (PermissionDenied")
+	contains(t, start(t, nil, command+s.URL()+" --user tester:wrong").exit(2), "authentication failed")
+	contains(t, start(t, nil, command+s.URL()+" --user tester:secret").exit(0), "keys = 10001\n", "no key was read (PermissionDenied")
 }
 
 func TestRecordingBehindABalancerAddsAllMembers(t *testing.T) {
@@ -137,5 +146,5 @@ func TestRecordingBehindABalancerAddsAllMembers(t *testing.T) {
 	c := harness.StartCluster(t, 3)
 	run := start(t, nil, "run --duration 1h --endpoints", endpoints(c), profile(t, `name = "a", kind = "put", rate = 5, watchers = 30`)).measured(1)
 	defer func() { run.interrupt().exit(1) }()
-	contains(t, start(t, nil, "record --duration 2s --endpoints", harness.StartBalancer(t, c).Addr).exit(0), "# 3 members had", "and 30 watchers")
+	contains(t, start(t, nil, "record --duration 2s --endpoints", harness.StartBalancer(t, c).Addr).exit(0), "# Members: 3.", "Watchers: 30.")
 }

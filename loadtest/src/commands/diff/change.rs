@@ -174,6 +174,7 @@ impl Change {
                 }
             }
             None if is_evident => claim,
+            Some(_) if !has_repeats && stands_out(&samples, shift) => claim,
             None => Finding::TooFewSamples,
             Some(margin) if shift.abs() <= margin + 1e-9 => Finding::WithinSpread,
             Some(_) if size < shift_min => Finding::TooSmall,
@@ -183,4 +184,13 @@ impl Change {
         let interval = interval.map(|margin| [shift - margin, shift + margin].map(f64::exp));
         Some(Self { workload: sides[0][0].name.clone(), metric, before, after, interval, finding })
     }
+}
+
+/// Whether the metric has doubled or halved, and a quarter of the samples after are that far beyond
+/// all samples before. A change in part of a run widens its own interval.
+fn stands_out([before, after]: &[Vec<f64>; 2], shift: f64) -> bool {
+    let step = EVIDENT_RATIO.ln();
+    let edge = before.iter().map(|sample| sample * shift.signum()).fold(f64::MIN, f64::max);
+    let beyond = after.iter().filter(|sample| *sample * shift.signum() >= edge + step).count();
+    shift.abs() >= step && beyond >= after.len().div_ceil(4).max(SAMPLES_MIN)
 }

@@ -295,6 +295,21 @@ mod tests {
     }
 
     #[test]
+    fn slowdown_in_a_third_of_the_run_is_found() {
+        let side = |last_ms: f64| {
+            let second = |second| {
+                let p99_ms = if second < 7 { 20.0 } else { last_ms };
+                Second { calls: 200, p50_ms: 5.0, p99_ms, ..Second::default() }
+            };
+            let mut workload = workload_of("put".into(), (0..10).map(second).collect());
+            workload.latency.p99_ms = last_ms;
+            [Run { seconds: 10.0, workloads: vec![workload], ..Run::default() }]
+        };
+        assert_eq!(Diff::new(&side(20.0), &side(35.0)).unwrap().worse, 0);
+        assert_eq!(Diff::new(&side(20.0), &side(80.0)).unwrap().worse, 1);
+    }
+
+    #[test]
     fn run_without_samples_shows_only_a_factor_of_two() {
         assert_eq!(claims(1, 2, 1.5, |diff| diff.worse > 0), 0);
         assert_eq!(claims(1, 2, 3.0, |diff| diff.worse > 0), 200);

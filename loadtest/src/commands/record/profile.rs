@@ -13,6 +13,8 @@ const IDLE_RATE: f64 = 0.001;
 const USUAL_KEY_BYTES: f64 = 41.0;
 /// A key of the Lock service also has the id of its lease.
 const LOCK_KEY_BYTES: f64 = 58.0;
+/// A range of sizes ends here at the latest, below the usual limit of a request.
+const VALUE_BYTES_MAX: f64 = 1e6;
 const PAGE_KEYS_MAX: f64 = 500.0;
 /// Up to this rate the default number of clients is enough.
 const RATE_OF_USUAL_CLIENTS: f64 = 640.0;
@@ -24,9 +26,10 @@ const HEAD: &str = "\
 # Not observed, so change these if you know better:
 # - Hot keys and conflicts. Calls use all keys of their workload alike.
 # - Bursts. All rates are means.
-# - Whether reads are serializable, what transactions contain, and how long locks are held.
+# - What transactions contain. Each one below puts a key, also if yours read or delete.
+# - Whether reads are serializable, and how long locks are held.
 # - Which watchers see which writes, and whether they ask for `prev_kv`.
-# - The TTLs of leases, and how many keys each has.
+# - The TTLs of leases, and how many keys each has. A TTL below is only long enough.
 # - The latency that your clients need. The threshold below is a suggestion.
 ";
 
@@ -40,6 +43,8 @@ struct Draft {
     written_bytes: f64,
     /// The events of each change of a key.
     fan_out: f64,
+    /// The changes a second that no workload has yet.
+    changes_left: f64,
 }
 
 pub(super) fn write(
@@ -57,16 +62,28 @@ pub(super) fn write(
     // A deletion is followed by a put, and so is the grant of a lease.
     let puts = puts.max(deletes + grants);
     let call_bytes = (traffic.put_bytes - locks * LOCK_KEY_BYTES) / (puts + txns).max(IDLE_RATE);
+    let changes = puts + txns + deletes + grants;
     let mut draft = Draft {
         text: HEAD.to_owned(),
         left: Traffic { puts, ..traffic.clone() },
         key_bytes,
         value_min: sizes.map_or(f64::MAX, |it| it.value_min),
         written_bytes: (call_bytes - key_bytes).max(0.0),
-        fan_out: traffic.events / (puts + txns + deletes + grants).max(IDLE_RATE),
+        fan_out: traffic.events / changes.max(IDLE_RATE),
+        changes_left: changes,
     };
     for gap in gaps {
         draft.line(format_args!("# - {}", printable(gap)));
+    }
+    if puts > traffic.puts {
+        draft.line(
+            "#\n# A run puts a key after each deletion and each grant. The cluster had fewer puts.",
+        );
+    }
+    if sizes.is_some_and(|it| it.key_mean < USUAL_KEY_BYTES) {
+        draft.line(format_args!(
+            "#\n# The keys of a run have about {USUAL_KEY_BYTES} bytes. The cluster had shorter ones."
+        ));
     }
     draft.summary(traffic);
     draft.add_locks();
@@ -97,10 +114,10 @@ impl Draft {
         let [keys, leases, watchers, events, bytes] =
             [keys, leases, watchers, events, put_bytes].map(number);
         self.line(format_args!(
-            "#\n# {members} members had {keys} keys, {leases} leases and {watchers} watchers."
+            "#\n# Members: {members}. Keys: {keys}. Leases: {leases}. Watchers: {watchers}."
         ));
         self.line(format_args!(
-            "# In each of {seconds:.0} seconds they stored {bytes} bytes, and sent {events} events."
+            "# For {seconds:.0} s, they stored {bytes} bytes and sent {events} events a second."
         ));
         self.line("duration = \"30s\"\nwarmup = \"1s\"\nthresholds = { p99 = \"250ms\" }");
     }
@@ -122,7 +139,7 @@ impl Draft {
         if self.key_bytes > USUAL_KEY_BYTES {
             self.set("key_size", self.key_bytes);
         }
-        let spread = (value_bytes - self.value_min).max(0.0);
+        let spread = (value_bytes - self.value_min).min(VALUE_BYTES_MAX - value_bytes).max(0.0);
         if spread < 0.05 * value_bytes + 1.0 {
             self.line(format_args!("value_size = {value_bytes:.0}"));
         } else {
@@ -136,7 +153,14 @@ impl Draft {
 
     /// Watchers of all keys of a workload that makes this many changes a second.
     fn set_watchers(&mut self, changes: f64) {
-        let watchers = self.fan_out.round().min(self.left.watchers);
+        self.changes_left -= changes;
+        let Traffic { watchers: all, events, .. } = self.left;
+        let mut watchers = self.fan_out.round().min(all);
+        if self.changes_left > changes {
+            // The other watchers must be enough for the other events.
+            let spare = (all * self.changes_left - events) / (self.changes_left - changes);
+            watchers = watchers.min(spare.round());
+        }
         if watchers >= 1.0 && changes > 0.0 {
             self.set("watchers", watchers);
             self.left.watchers -= watchers;

@@ -54,8 +54,7 @@ pub(super) async fn sample(
     let mut ranges = vec![all];
     for _ in 1..READS_MAX {
         let read_bytes: usize = ranges.iter().map(|range| range.value_bytes).sum();
-        let divisible =
-            ranges.iter_mut().filter(|it| it.keys > 1 && it.shared_bytes < it.first_key.len());
+        let divisible = ranges.iter_mut().filter(|range| range.keys > 1);
         let Some(largest) = divisible.max_by_key(|range| range.keys) else { break };
         if counted + largest.keys as f64 > COUNTED_KEYS_MAX || read_bytes > READ_BYTES_MAX {
             break;
@@ -80,12 +79,17 @@ impl Range {
     /// Keeps the keys that share a longer prefix with the first key. Returns the others.
     async fn split(&mut self, session: &Session) -> Result<Option<Self>, CallError> {
         let prefix_bytes = self.first_key.len().min(self.shared_bytes + self.step_bytes);
-        let middle = prefix_end(&self.first_key[..prefix_bytes]);
+        let middle = if self.shared_bytes < self.first_key.len() {
+            prefix_end(&self.first_key[..prefix_bytes])
+        } else {
+            // The first key is a prefix of the others.
+            [self.first_key.clone(), OPEN].concat().into()
+        };
         let mut rest = None;
         if middle != OPEN && (self.end == OPEN || middle < self.end) {
             rest = read(session, middle.clone(), self.end.clone()).await?;
         }
-        self.step_bytes *= 2;
+        self.step_bytes = self.first_key.len().min(2 * self.step_bytes);
         if let Some(rest) = &mut rest {
             rest.shared_bytes = self.shared_bytes;
             // Keys may have been added since this range was counted.

@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use castd_proto::etcdserverpb::MemberListRequest;
 use futures::future::join_all;
+use tonic::Code;
 
 use crate::client::{Endpoint, Scrape, Session};
 use crate::error::LoadError;
@@ -52,6 +53,12 @@ pub(super) async fn find_members(
     gaps: &mut Vec<String>,
 ) -> Result<BTreeMap<u64, Endpoint>, LoadError> {
     let listed = session.call_any(&MemberListRequest::default()).await.map(|list| list.members);
+    // A wrong password.
+    if let Err(error) = &listed
+        && error.has_code(Code::InvalidArgument)
+    {
+        return Err(LoadError::Connect(error.clone()));
+    }
     let mut listed = listed
         .inspect_err(|error| gaps.push(format!("Other members, which cannot be listed ({error}).")))
         .unwrap_or_default();
@@ -85,7 +92,7 @@ pub(super) async fn find_members(
     if members.is_empty() {
         session.connect().await.map_err(LoadError::Connect)?;
         return Err(LoadError::Usage(
-            "no member of this cluster serves /metrics: see --metrics-urls".into(),
+            "found no /metrics of this cluster at the endpoints or at the members' client URLs: see --metrics-urls".into(),
         ));
     }
     for member in listed.iter().filter(|member| !members.contains_key(&member.id)) {

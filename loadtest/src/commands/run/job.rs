@@ -215,7 +215,7 @@ impl Job {
         if options.scenario == Scenario::Slow {
             plan.duration = (plan.duration - options.stop_for) / 2;
         }
-        Watchers::new(options, self.keys.clone(), plan)
+        Watchers::new(options, self.keys.clone(), plan).with_leases(self.leases.clone())
     }
 
     /// The rows of [`Job::meters`] after a window of `seconds`. `has_outage` tells whether a member does not answer.

@@ -79,7 +79,12 @@ pub(crate) fn find_limit(
         }
     }
     let quota_use = report.quota_use;
+    let passed_before = limit.carried.filter(|scale| best.is_none() && *scale < report.scale);
     let mut report = RunReport { limit: Some(limit), quota_use, ..best.unwrap_or(report) };
+    let passed_before = passed_before.map(|scale| report.load(scale));
+    report
+        .notes
+        .extend(passed_before.map(|load| format!("An earlier run has passed with {load}.")));
     report.notes.extend(quota_use.map(describe_quota));
     Ok(report.judged())
 }

@@ -345,10 +345,13 @@ impl RunReport {
         let limited_by = failed.and_then(|step| step.verdict.limited_by);
         let is_exact = limit.ended_early.is_none() && limited_by == Some(Bottleneck::Server);
         let at_least = if is_exact { "" } else { "at least " };
-        let failure = failed.map(|step| {
-            let reason = step.verdict.reasons.first().unwrap_or(&step.verdict.summary);
-            format!("With {}: {reason}", self.load(step.scale))
-        });
+        let mut failure = None;
+        let mut findings = Vec::new();
+        if let Some(step) = failed {
+            let with_load = |text: &String| format!("With {}: {text}", self.load(step.scale));
+            failure = step.verdict.reasons.first().or(Some(&step.verdict.summary)).map(with_load);
+            findings.extend(step.verdict.findings.iter().map(with_load));
+        }
         let end = limit.ended_early.as_ref().map(|why| format!("The search ended early: {why}"));
         let summary = format!("this cluster carries {at_least}{}", self.load(self.scale));
         Verdict {
@@ -356,7 +359,7 @@ impl RunReport {
             summary,
             reasons: failure.into_iter().chain(end).collect(),
             limited_by,
-            findings: failed.map(|step| step.verdict.findings.clone()).unwrap_or_default(),
+            findings,
         }
     }
 }

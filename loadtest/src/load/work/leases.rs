@@ -8,7 +8,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use castd_proto::etcdserverpb::{LeaseGrantRequest, LeaseRevokeRequest, ResponseHeader};
+use castd_proto::etcdserverpb::{
+    LeaseGrantRequest, LeaseRevokeRequest, LeaseTimeToLiveRequest, ResponseHeader,
+};
 use futures::future::join_all;
 use parking_lot::Mutex;
 use tonic::Code;
@@ -21,8 +23,10 @@ use crate::runtime::{block_on, until};
 
 /// Calls in flight before and after the run.
 const CLIENTS: usize = 100;
-/// The longest time for the check after the run.
-const CHECK_TIME_MAX: Duration = Duration::from_secs(5);
+/// The longest time for a call of the check after the run.
+const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
+/// Before the run. The first renewal in the run may be most of a TTL away.
+const RENEWALS_PER_TTL: u32 = 10;
 /// What a store needs for a lease, roughly.
 const LEASE_BYTES: u64 = 64;
 
@@ -47,13 +51,22 @@ pub(crate) struct Leases {
     leases: Arc<Mutex<Vec<Lease>>>,
     /// Leases that were found lost before or after the run.
     lost: Arc<AtomicU64>,
+    /// Whether a lease was given up without a revocation.
+    has_forgotten: Arc<AtomicBool>,
 }
 
 impl Leases {
     pub(crate) fn new(first_id: i64, count: u64, ttl: Duration, keys_per_lease: u64) -> Self {
         let ttl = Duration::from_secs(ttl.as_secs_f64().ceil() as u64);
         let leases = Arc::new(Mutex::new(vec![Lease::default(); count as usize]));
-        Self { first_id, ttl, keys_per_lease, leases, lost: Arc::default() }
+        Self {
+            first_id,
+            ttl,
+            keys_per_lease,
+            leases,
+            lost: Arc::default(),
+            has_forgotten: Arc::default(),
+        }
     }
 
     /// The index of a key's lease.
@@ -69,8 +82,15 @@ impl Leases {
         self.leases.lock()[index].promised_until.is_some()
     }
 
+    pub(super) fn may_have_expired(&self) -> bool {
+        let now = Instant::now();
+        self.has_forgotten.load(Ordering::Relaxed)
+            || self.leases.lock().iter().any(|it| it.promised_until.is_some_and(|end| end <= now))
+    }
+
     /// The lease has to be granted before its next use. Returns whether it may not have expired yet.
     pub(super) fn forget(&self, index: usize) -> bool {
+        self.has_forgotten.store(true, Ordering::Relaxed);
         let lease = &mut self.leases.lock()[index];
         lease
             .promised_until
@@ -126,7 +146,7 @@ impl Leases {
         let sent = Instant::now();
         match channel.call(&LeaseRevokeRequest { id: self.id(index) }).await {
             Ok(response) => {
-                self.forget(index);
+                self.leases.lock()[index].promised_until = None;
                 Ok(response.header)
             }
             Err(error) if error.has_code(Code::NotFound) => {
@@ -164,7 +184,8 @@ impl Leases {
         })?;
         if !plan.is_stopped() {
             block_on(async {
-                Ok(tokio::time::timeout(CHECK_TIME_MAX, self.renew_all(plan)).await.ok())
+                self.check_all(plan).await;
+                Ok(())
             })?;
         }
         let lost = self.lost.load(Ordering::Relaxed);
@@ -180,7 +201,7 @@ impl Leases {
 
     async fn renew_for_ever(&self, plan: &Plan) {
         loop {
-            tokio::time::sleep(self.ttl / 3).await;
+            tokio::time::sleep(self.ttl / RENEWALS_PER_TTL).await;
             self.renew_all(plan).await;
         }
     }
@@ -195,6 +216,24 @@ impl Leases {
                 if let Err(CallError::Violation(_)) =
                     self.renew(&mut streams, &channel, index).await
                 {
+                    self.lost.fetch_add(1, Ordering::Relaxed);
+                }
+            }
+        });
+        join_all(clients).await;
+    }
+
+    /// Counts the lost leases, until a call fails. It does not renew them, because etcd's proxy
+    /// holds each renewal for half a second.
+    async fn check_all(&self, plan: &Plan) {
+        let Ok(channel) = Channel::open(&plan.endpoints, 0, plan.fails_over).await else { return };
+        let count = self.leases.lock().len();
+        let clients = (0..CLIENTS).map(async |first| {
+            for index in (first..count).step_by(CLIENTS).filter(|index| self.is_granted(*index)) {
+                let request = LeaseTimeToLiveRequest { id: self.id(index), keys: false };
+                let call = tokio::time::timeout(CHECK_TIMEOUT, channel.call(&request));
+                let Ok(Ok(response)) = call.await else { return };
+                if response.ttl < 0 && self.forget(index) {
                     self.lost.fetch_add(1, Ordering::Relaxed);
                 }
             }

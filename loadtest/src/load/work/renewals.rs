@@ -95,10 +95,11 @@ impl Client for RenewalClient {
 impl RenewalClient {
     async fn replace(&mut self, index: usize) -> Result<(), CallError> {
         let RenewalWorkload { keys, values, leases, .. } = &self.workload;
-        if leases.is_granted(index)
-            && let Some(header) = leases.revoke(&self.channel, index).await?
-        {
-            values.record_delete(Some(header));
+        if leases.is_granted(index) {
+            values.announce_delete();
+            if let Some(header) = leases.revoke(&self.channel, index).await? {
+                values.record_delete(Some(header));
+            }
         }
         leases.grant(&self.channel, index).await?;
         let put = PutRequest {

@@ -54,7 +54,14 @@ impl Values {
         }
     }
 
-    /// The same for the deletion of one key.
+    /// Before a call that may delete one key.
+    pub(super) fn announce_delete(&self) {
+        if let Some(journal) = &self.journal {
+            journal.announce_delete();
+        }
+    }
+
+    /// After a call that has deleted one key.
     pub(super) fn record_delete(&self, header: Option<ResponseHeader>) {
         if let Some(journal) = &self.journal {
             journal.record_delete(header.unwrap_or_default().revision);

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use castd_proto::etcdserverpb::request_op::Request;
 use castd_proto::etcdserverpb::{
-    DeleteRangeRequest, PutRequest, RangeRequest, RangeResponse, TxnRequest,
+    DeleteRangeRequest, PutRequest, RangeRequest, RangeResponse, ResponseHeader, TxnRequest,
 };
 use rand::Rng;
 use tonic::Code;
@@ -29,6 +29,8 @@ pub(crate) struct KvClient {
     picker: KeyPicker,
     /// The key that the last call has deleted.
     deleted: Option<u64>,
+    /// The highest revision that the thread had seen when the call began.
+    revision_before: i64,
     channel: Rc<Channel>,
 }
 
@@ -37,6 +39,7 @@ impl Client for KvClient {
         if let Some(journal) = &self.state.workload.values.journal {
             journal.wait_for_watchers().await;
         }
+        self.revision_before = self.state.revision.get();
         match self.state.workload.operation {
             Operation::Put => self.put_picked().await,
             Operation::PutOrTxn { txn_keys } => self.put_or_txn(txn_keys).await,
@@ -63,11 +66,22 @@ impl Client for KvClient {
 
 impl KvClient {
     pub(super) fn new(state: Rc<KvState>, picker: KeyPicker, channel: Rc<Channel>) -> Self {
-        Self { state, picker, deleted: None, channel }
+        Self { state, picker, deleted: None, revision_before: 0, channel }
     }
 
     fn workload(&self) -> &KvWorkload {
         &self.state.workload
+    }
+
+    /// Fails if the response to a write or a linearizable read shows that the store has gone back.
+    fn check_revision(&self, header: Option<ResponseHeader>) -> Result<(), Violation> {
+        let revision = header.unwrap_or_default().revision;
+        if revision < self.revision_before {
+            self.state.revision.set(revision);
+            return Err(Violation::WriteLost);
+        }
+        self.state.revision.set(self.state.revision.get().max(revision));
+        Ok(())
     }
 
     async fn put_picked(&mut self) -> Result<Done, CallError> {
@@ -110,6 +124,7 @@ impl KvClient {
             let put = self.put_request(key);
             let header = self.channel.call(&put).await?.header;
             self.workload().values.record_put(&put.value, header);
+            self.check_revision(header)?;
             return Ok(Done::ONE);
         }
         let puts: Vec<PutRequest> = keys.iter().map(|key| self.put_request(*key)).collect();
@@ -117,6 +132,7 @@ impl KvClient {
         let header =
             self.channel.call(&TxnRequest { success, ..TxnRequest::default() }).await?.header;
         puts.iter().for_each(|put| self.workload().values.record_put(&put.value, header));
+        self.check_revision(header)?;
         Ok(Done::keys(keys.len() as u64))
     }
 
@@ -130,12 +146,14 @@ impl KvClient {
     async fn delete(&mut self) -> Result<Done, CallError> {
         let key = self.picker.pick();
         let request = DeleteRangeRequest { key: self.state.table.key(key), ..Default::default() };
+        self.workload().values.announce_delete();
         let response = self.channel.call(&request).await?;
         self.deleted = Some(key);
         // Another client may have deleted the key just before.
         if response.deleted > 0 {
             self.workload().values.record_delete(response.header);
         }
+        self.check_revision(response.header)?;
         Ok(Done::keys(response.deleted as u64))
     }
 
@@ -149,6 +167,7 @@ impl KvClient {
         if response.succeeded {
             values.record_put(&value, response.header);
         }
+        self.check_revision(response.header)?;
         let revision = mod_revision(&response)?;
         if revision < last_seen {
             revisions[key as usize].store(revision, Ordering::Relaxed);
@@ -202,7 +221,11 @@ impl KvClient {
         request.serializable |= self.workload().options.serializable;
         request.keys_only = self.workload().options.keys_only;
         let response = self.channel.call(&request).await?;
-        let count = if request.count_only || !response.kvs.is_empty() { response.count } else { 0 };
+        if !request.serializable {
+            self.check_revision(response.header)?;
+        }
+        let has_pairs = response.kvs.len() as i64 >= response.count.min(request.limit.max(1));
+        let count = if request.count_only || has_pairs { response.count } else { 0 };
         // Behind a balancer, a serializable read may reach a member that lacks the keys yet.
         let revision = response.header.unwrap_or_default().revision;
         let may_be_stale = request.serializable && revision < self.prefilled_revision();

@@ -134,6 +134,8 @@ pub(crate) struct KvState {
     /// First key and end of the range of all keys.
     range: (Bytes, Bytes),
     cursor: Rc<Cell<u64>>,
+    /// The highest revision in the responses to writes and linearizable reads.
+    revision: Cell<i64>,
     /// Where each unfinished list goes on. Any client reads its next page.
     page_starts: RefCell<Vec<Bytes>>,
 }
@@ -173,6 +175,7 @@ impl Workload for KvWorkload {
             table: self.keys.table(),
             range: self.keys.range(),
             cursor: Rc::default(),
+            revision: Cell::default(),
             page_starts: RefCell::default(),
         }
     }

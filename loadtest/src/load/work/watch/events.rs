@@ -121,6 +121,8 @@ pub(super) struct WriteLog {
     sent: u32,
     pub(super) puts: NumberSet,
     pub(super) deletes: u64,
+    /// Also those without a response.
+    pub(super) deletes_sent: u64,
     pub(super) last_revision: i64,
 }
 
@@ -131,8 +133,8 @@ impl WriteLog {
         self.sent - 1
     }
 
-    pub(super) fn len(&self) -> u64 {
-        self.puts.count_not_in(&NumberSet::default()) + self.deletes
+    pub(super) fn put_count(&self) -> u64 {
+        self.puts.count_not_in(&NumberSet::default())
     }
 }
 
@@ -249,6 +251,11 @@ impl EventLog {
         Recorded::Delete
     }
 
+    /// Counts the deletions that the run has not asked for.
+    pub(super) fn reject_surplus(&mut self, deletes_sent: u64) {
+        self.violations.unexpected += self.deletes.saturating_sub(deletes_sent);
+    }
+
     /// Counts the acknowledged writes without an event. They are missing if the server has skipped
     /// them. Returns the number of the others, which may still be on their way.
     pub(super) fn finish(&mut self, logs: &[WriteLog]) -> u64 {
@@ -327,7 +334,7 @@ mod tests {
     #[test]
     fn event_is_missing_only_if_the_watcher_is_past_its_revision() {
         let puts = NumberSet { complete_below: 3, ..NumberSet::default() };
-        let written = [WriteLog { sent: 4, puts, deletes: 2, last_revision: 16 }];
+        let written = [WriteLog { sent: 4, puts, deletes: 2, deletes_sent: 2, last_revision: 16 }];
         let mut log = EventLog::new(0..100, Numbering::Overall);
         assert!(record(&mut log, 7, Some(1), 10) && record(&mut log, 7, None, 11));
         assert!(!record(&mut log, 7, None, 11), "duplicated");

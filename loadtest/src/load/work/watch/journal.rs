@@ -26,8 +26,10 @@ pub(super) struct Progress {
     pub(super) last_created: AtomicU64,
     /// Watchers that the server has confirmed.
     pub(super) created: AtomicU64,
-    /// Events that all watchers have received, without duplicates.
+    /// Events of puts that all watchers have received, without duplicates.
     pub(super) received: AtomicU64,
+    /// The same for deletions.
+    pub(super) deletions: AtomicU64,
     /// When the latest event arrived.
     pub(super) last_received: AtomicU64,
     /// Puts that the server has acknowledged.
@@ -62,6 +64,11 @@ impl Journal {
         log.puts.insert(stamp.number);
         log.last_revision = log.last_revision.max(revision);
         self.progress.acknowledged.fetch_add(1, Ordering::Relaxed);
+    }
+
+    /// Only for [`Numbering::Overall`].
+    pub(crate) fn announce_delete(&self) {
+        self.logs.lock()[0].deletes_sent += 1;
     }
 
     /// Only for [`Numbering::Overall`].

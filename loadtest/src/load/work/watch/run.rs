@@ -23,6 +23,7 @@ use crate::load::keys::{Distribution, KeySpace};
 use crate::load::latency::Latencies;
 use crate::load::usage::{Memory, Usage};
 use crate::load::work::kv::{KvOptions, KvWorkload, current_revision};
+use crate::load::work::leases::Leases;
 use crate::load::work::{Outcome, Values};
 use crate::runtime::block_on;
 
@@ -59,6 +60,8 @@ pub(crate) struct Watchers {
     pub(super) plan: Plan,
     pub(super) groups: Vec<WatcherGroup>,
     pub(super) journal: Arc<Journal>,
+    /// The leases of the keys. Their expiry explains deletions that the run has not asked for.
+    leases: Option<Leases>,
 }
 
 impl Watchers {
@@ -86,7 +89,12 @@ impl Watchers {
             logs: Mutex::new(logs.collect()),
             lag_max: options.lag_max,
         };
-        Self { options: options.clone(), keys, plan, groups, journal: Arc::new(journal) }
+        let journal = Arc::new(journal);
+        Self { options: options.clone(), keys, plan, groups, journal, leases: None }
+    }
+
+    pub(crate) fn with_leases(self, leases: Option<Leases>) -> Self {
+        Self { leases, ..self }
     }
 
     /// Watchers of the keys of the options, with the endpoints and connections of the writers' plan.
@@ -186,7 +194,11 @@ impl Watchers {
         let writes = self.journal.logs.lock();
         let mut violations = Violations::default();
         let mut late = 0;
+        let may_have_expired = self.leases.as_ref().is_some_and(Leases::may_have_expired);
         for log in &mut results.logs {
+            if !may_have_expired {
+                log.reject_surplus(writes[0].deletes_sent);
+            }
             late += log.finish(&writes);
             violations += log.violations;
         }
@@ -316,12 +328,12 @@ impl Watchers {
         Some(rss)
     }
 
-    /// Number of events that all watchers together should receive of the writes so far.
+    /// Number of events that all watchers together should receive of the puts so far.
     fn expected_events(&self) -> u64 {
-        // The number of writes in all logs below each index.
+        // The number of puts in all logs below each index.
         let mut sums = vec![0];
         for log in self.journal.logs.lock().iter() {
-            sums.push(sums[sums.len() - 1] + log.len());
+            sums.push(sums[sums.len() - 1] + log.put_count());
         }
         let mut events = 0;
         for group in &self.groups {
@@ -339,7 +351,11 @@ impl Watchers {
     fn wait_for_events(&self, has_all_succeeded: bool) {
         let progress = &self.journal.progress;
         let expected = self.expected_events();
-        let has_all = || progress.received.load(Ordering::Acquire) >= expected;
+        let deletions = self.journal.logs.lock()[0].deletes * self.watchers();
+        let has_all = || {
+            progress.received.load(Ordering::Acquire) >= expected
+                && progress.deletions.load(Ordering::Acquire) >= deletions
+        };
         let mut timeout = FINISH_TIMEOUT + self.options.grace;
         if has_all_succeeded {
             self.wait_until(self.options.grace, has_all);

@@ -123,7 +123,8 @@ pub(super) struct Chunk {
     /// When it arrived.
     now: Option<u64>,
     created: u64,
-    events: u64,
+    puts: u64,
+    deletions: u64,
     /// Revision of a progress notification for the whole stream.
     pub(super) progress_revision: i64,
 }
@@ -194,9 +195,13 @@ impl Tracker {
             self.journal.progress.last_created.fetch_max(now, Ordering::Relaxed);
             self.journal.progress.created.fetch_add(chunk.created, Ordering::Release);
         }
-        if chunk.events > 0 {
+        if chunk.puts > 0 {
             self.journal.progress.last_received.fetch_max(now, Ordering::Relaxed);
-            self.journal.progress.received.fetch_add(chunk.events, Ordering::Release);
+            self.journal.progress.received.fetch_add(chunk.puts, Ordering::Release);
+        }
+        if chunk.deletions > 0 {
+            self.journal.progress.last_received.fetch_max(now, Ordering::Relaxed);
+            self.journal.progress.deletions.fetch_add(chunk.deletions, Ordering::Release);
         }
     }
 
@@ -218,8 +223,9 @@ impl Tracker {
                 continue;
             }
             let recorded = watcher.log.record(&event, &self.table, std::mem::take(&mut is_first));
-            chunk.events += u64::from(recorded != Recorded::Rejected);
+            chunk.deletions += u64::from(recorded == Recorded::Delete);
             let Recorded::Put(stamp) = recorded else { continue };
+            chunk.puts += 1;
             stats.record(stamp.sent_ns, now, &self.journal.phases);
             if watcher.kind == WatcherKind::Stopping && !watcher.has_recovered {
                 // Events arrive in order: with this one the watcher has all that it missed.
