@@ -15,6 +15,7 @@
 //! them.
 
 use std::io;
+use std::mem::MaybeUninit;
 use std::ops::Range;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
@@ -134,14 +135,12 @@ impl ReadFilter for AuthorityFilter {
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         while self.checked == 0 {
-            let start = self.buffer.len();
-            self.buffer.resize(start + READ_BYTES, 0);
-            let mut input = ReadBuf::new(&mut self.buffer[start..]);
-            let result = Pin::new(&mut *socket).poll_read(context, &mut input);
-            let read_bytes = input.filled().len();
-            self.buffer.truncate(start + read_bytes);
-            ready!(result)?;
-            if read_bytes == 0 {
+            // On the stack, so that a connection that waits for its first request has no buffer.
+            let mut space = [MaybeUninit::uninit(); READ_BYTES];
+            let mut input = ReadBuf::uninit(&mut space);
+            ready!(Pin::new(&mut *socket).poll_read(context, &mut input))?;
+            self.buffer.extend_from_slice(input.filled());
+            if input.filled().is_empty() {
                 // The client has closed the connection, possibly within a frame.
                 self.checked = self.buffer.len();
                 break;
