@@ -49,9 +49,9 @@ use crate::server::{Listeners, Role, ServeError, ServerHandle, ServerOptions, se
 use crate::services::MESSAGE_OVERHEAD_BYTES;
 
 /// Log size and number of entries that trigger a checkpoint. A restart replays up to twice as
-/// much, as writes continue during a checkpoint.
+/// much, as writes continue during a checkpoint. Until then, their values are in memory.
 const CHECKPOINT_POLICY: CheckpointPolicy =
-    CheckpointPolicy { log_bytes: 32 << 20, entries: 250_000 };
+    CheckpointPolicy { log_bytes: 32 << 20, entries: 50_000 };
 
 /// As in etcd since 3.6, the raft log in memory is truncated this often, whatever `--snapshot-count` says.
 const TRUNCATION_ENTRIES_MAX: u64 = 100;
