@@ -112,7 +112,8 @@ impl Link {
         &self,
         request: Request<()>,
     ) -> Result<(RequestStream, ResponseChunks), h2::Error> {
-        // h2 refuses a sender whose last stream has not been opened yet, so each stream has its own.
+        // h2 refuses a sender whose last stream has not been opened yet, so each stream has its
+        // own.
         let (response, body) = self.sender.clone().send_request(request, false)?;
         Ok((RequestStream::new(body), ResponseChunks::new(response, Rc::clone(&self.streams))))
     }

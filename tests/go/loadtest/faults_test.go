@@ -1,8 +1,10 @@
 package loadtest
 
 import (
+	"cmp"
 	"fmt"
 	"path/filepath"
+	"slices"
 	"strings"
 	"sync/atomic"
 	"testing"
@@ -185,6 +187,21 @@ func TestEachLostLeaseFailsTheRun(t *testing.T) {
 
 const writeLost = "responses that lack an acknowledged write"
 
+func TestLeasesAreCheckedWhileAMemberIsDown(t *testing.T) {
+	t.Parallel()
+	c := harness.StartCluster(t, 3)
+	leased := profile(t, `name = "a", kind = "leases", rate = 1, keys = 99, ttl = "1h", thresholds = { errors = 1 }`)
+	run := start(t, nil, "run --duration 4s --failover --endpoints", endpoints(c), leased).measured(1)
+	followers := c.Followers(t)
+	followers[0].Kill(t)
+	client, ctx := followers[1].SingleClient(t), harness.Context(t, patience)
+	leases, err := client.Leases(ctx)
+	harness.Fatal(t, err)
+	_, err = client.Revoke(ctx, slices.MaxFunc(leases.Leases, func(a, b clientv3.LeaseStatus) int { return cmp.Compare(a.ID, b.ID) }).ID)
+	harness.Fatal(t, err)
+	contains(t, run.exit(1), "1 leases lost before their TTL")
+}
+
 func TestLostKeysFailEachKindThatReadsThem(t *testing.T) {
 	t.Parallel()
 	s := harness.StartAlone(t)
@@ -240,7 +257,7 @@ func TestStoreThatGoesBackFailsEachKind(t *testing.T) {
 		typed.GetHeader().Revision += offset.Load()
 		return typed
 	})
-	all := profile(t, workloads("rate = 10, keys = 5, thresholds = { errors = 1 }", "put", "get", "pages", "count"))
+	all := profile(t, workloads("rate = 10, keys = 5, thresholds = { errors = 1 }", "put", "leases, churn = 1, clients = 1", "pages", "count"))
 	run := start(t, nil, "run --duration 4s --json --endpoints", front, all).measured(1)
 	offset.Store(0)
 	harness.Equal(t, "violations", decode[report](run, 1).events(), strings.Repeat(", "+writeLost, 4)[2:])

@@ -43,7 +43,8 @@ func TestHealthyClusterPassesBehindEachFrontEnd(t *testing.T) {
 			t.Parallel()
 			s, front := startFront(t)
 			defer addData(t, s)()
-			busy := profile(t, workloads("rate = 150, keys = 200", "txn, watchers = 150", "get, serializable = true"))
+			busy := profile(t, workloads("keys = 200, clients = 200", "txn, rate = 150, watchers = 3", "get, rate = 150, serializable = true",
+				"put, rate = 2, watchers = 150"))
 			for _, name := range []string{
 				"kubernetes --nodes 10", "service-discovery --scale 50", "config-push --scale 50", "leader-election --scale 5", busy,
 			} {

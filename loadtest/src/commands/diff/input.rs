@@ -18,7 +18,8 @@ use crate::report::{
 pub(super) struct Figure {
     pub(super) name: &'static str,
     pub(super) of: fn(&Run) -> Option<f64>,
-    /// A smaller difference is no finding. `None` if the figure depends on the server's past, and is only shown.
+    /// A smaller difference is no finding. `None` if the figure depends on the server's past, and
+    /// is only shown.
     pub(super) difference_min: Option<f64>,
 }
 

@@ -25,7 +25,8 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// A list of leases has no pages, so a longer one is not requested.
 const LISTED_LEASES_MAX: f64 = 100_000.0;
 
-/// Returns the text of the profile. Without `metrics_urls`, the metrics are at the members' client URLs.
+/// Returns the text of the profile. Without `metrics_urls`, the metrics are at the members' client
+/// URLs.
 pub(crate) fn record(
     endpoints: &[Endpoint],
     metrics_urls: &[Endpoint],

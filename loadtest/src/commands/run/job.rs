@@ -218,7 +218,8 @@ impl Job {
         Watchers::new(options, self.keys.clone(), plan).with_leases(self.leases.clone())
     }
 
-    /// The rows of [`Job::meters`] after a window of `seconds`. `has_outage` tells whether a member does not answer.
+    /// The rows of [`Job::meters`] after a window of `seconds`. `has_outage` tells whether a member
+    /// does not answer.
     pub(super) fn reports(
         &self,
         outcome: Option<Outcome>,
@@ -351,7 +352,7 @@ fn reserve_leases(
     let (count, ttl, keys_per_lease) = match spec.kind {
         Kind::Put if spec.ttl.is_some() => (keys.div_ceil(KEYS_PER_LEASE), ttl, KEYS_PER_LEASE),
         Kind::Leases => (keys, ttl, 1),
-        // They are not renewed during the run, and may have used a third of their TTL before it.
+        // They are not renewed during the run, and may have used part of their TTL before it.
         Kind::Locks => (plan.clients as u64, 2 * (plan.warmup + plan.duration) + ttl, 1),
         _ => return None,
     };

@@ -36,7 +36,8 @@ struct Lease {
     promised_until: Option<Instant>,
     /// When the response to its last grant arrived.
     granted_at: Option<Instant>,
-    /// A revocation had no response, and may take effect at any time.
+    /// A revocation may take effect at any time: one without a response, or one that the server
+    /// has queued when the lease expired. It also hits a new lease with the same id.
     is_doubtful: bool,
 }
 
@@ -51,7 +52,7 @@ pub(crate) struct Leases {
     leases: Arc<Mutex<Vec<Lease>>>,
     /// Leases that were found lost before or after the run.
     lost: Arc<AtomicU64>,
-    /// Whether a lease was given up without a revocation.
+    /// Whether a lease that was given up may have expired.
     has_forgotten: Arc<AtomicBool>,
 }
 
@@ -88,17 +89,26 @@ impl Leases {
             || self.leases.lock().iter().any(|it| it.promised_until.is_some_and(|end| end <= now))
     }
 
-    /// The lease has to be granted before its next use. Returns whether it may not have expired yet.
+    /// The lease has to be granted before its next use. Returns whether it may not have expired
+    /// yet.
     pub(super) fn forget(&self, index: usize) -> bool {
         self.has_forgotten.store(true, Ordering::Relaxed);
         let lease = &mut self.leases.lock()[index];
-        lease
-            .promised_until
-            .take()
-            .is_some_and(|until| Instant::now() < until && !lease.is_doubtful)
+        let Some(until) = lease.promised_until.take() else { return false };
+        lease.is_doubtful |= until <= Instant::now();
+        !lease.is_doubtful
     }
 
-    /// For a lease that the cluster has not found in a call sent at `sent`. Fails if it was too early to expire.
+    fn record_revoked(&self, index: usize) {
+        let lease = &mut self.leases.lock()[index];
+        if lease.promised_until.take().is_some_and(|until| until <= Instant::now()) {
+            lease.is_doubtful = true;
+            self.has_forgotten.store(true, Ordering::Relaxed);
+        }
+    }
+
+    /// For a lease that the cluster has not found in a call sent at `sent`. Fails if it was too
+    /// early to expire.
     pub(super) fn record_missing(&self, index: usize, sent: Instant) -> Result<(), Violation> {
         // Another client may have granted it since.
         let is_new = self.leases.lock()[index].granted_at > Some(sent);
@@ -146,7 +156,7 @@ impl Leases {
         let sent = Instant::now();
         match channel.call(&LeaseRevokeRequest { id: self.id(index) }).await {
             Ok(response) => {
-                self.leases.lock()[index].promised_until = None;
+                self.record_revoked(index);
                 Ok(response.header)
             }
             Err(error) if error.has_code(Code::NotFound) => {
@@ -208,7 +218,7 @@ impl Leases {
 
     /// Counts only lost leases: failed calls outside the run are not part of its result.
     async fn renew_all(&self, plan: &Plan) {
-        let Ok(channel) = Channel::open(&plan.endpoints, 0, plan.fails_over).await else { return };
+        let Some(channel) = open_any(plan).await else { return };
         let count = self.leases.lock().len();
         let clients = (0..CLIENTS).map(async |first| {
             let mut streams = KeepAlives::default();
@@ -226,7 +236,7 @@ impl Leases {
     /// Counts the lost leases, until a call fails. It does not renew them, because etcd's proxy
     /// holds each renewal for half a second.
     async fn check_all(&self, plan: &Plan) {
-        let Ok(channel) = Channel::open(&plan.endpoints, 0, plan.fails_over).await else { return };
+        let Some(channel) = open_any(plan).await else { return };
         let count = self.leases.lock().len();
         let clients = (0..CLIENTS).map(async |first| {
             for index in (first..count).step_by(CLIENTS).filter(|index| self.is_granted(*index)) {
@@ -240,6 +250,16 @@ impl Leases {
         });
         join_all(clients).await;
     }
+}
+
+/// A channel to the first member that is up.
+async fn open_any(plan: &Plan) -> Option<Rc<Channel>> {
+    for endpoint in plan.endpoints.chunks(1) {
+        if let Ok(channel) = Channel::open(endpoint, 0, plan.fails_over).await {
+            return Some(channel);
+        }
+    }
+    None
 }
 
 /// Grants the lease with the next index in each call.

@@ -6,6 +6,7 @@ pub(crate) mod kv;
 pub(crate) mod leases;
 pub(crate) mod lock;
 pub(crate) mod renewals;
+mod revision;
 pub(crate) mod session;
 mod values;
 pub(crate) mod watch;

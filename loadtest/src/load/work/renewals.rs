@@ -10,6 +10,7 @@ use rand::{Rng, SeedableRng};
 
 use super::kv::prefill_with_leases;
 use super::leases::Leases;
+use super::revision::HighestRevision;
 use super::watch::{Watchers, measure_watched};
 use super::{Outcome, Values};
 use crate::client::{CallError, Channel, KeepAlives};
@@ -41,20 +42,25 @@ impl RenewalWorkload {
     }
 }
 
-/// Indexes of the leases without a call in flight.
-type IdleLeases = RefCell<VecDeque<usize>>;
+/// What the clients share.
+#[derive(Debug)]
+pub(crate) struct RenewalState {
+    /// Indexes of the leases without a call in flight.
+    idle: RefCell<VecDeque<usize>>,
+    revision: HighestRevision,
+}
 
 #[derive(Debug)]
 pub(crate) struct RenewalClient {
     workload: RenewalWorkload,
-    idle: Rc<IdleLeases>,
+    state: Rc<RenewalState>,
     random: SmallRng,
     keep_alives: KeepAlives,
     channel: Rc<Channel>,
 }
 
 impl Workload for RenewalWorkload {
-    type State = IdleLeases;
+    type State = RenewalState;
     type Client = RenewalClient;
     type Output = ();
 
@@ -62,14 +68,20 @@ impl Workload for RenewalWorkload {
         self.keys.put_bytes(0) + self.keys.put_bytes(self.values.bytes_max())
     }
 
-    fn state(&self, _: Partition) -> IdleLeases {
-        RefCell::new((0..self.keys.count() as usize).collect())
+    fn state(&self, _: Partition) -> RenewalState {
+        let idle = RefCell::new((0..self.keys.count() as usize).collect());
+        RenewalState { idle, revision: HighestRevision::default() }
     }
 
-    fn client(&self, idle: &Rc<IdleLeases>, number: usize, channel: Rc<Channel>) -> RenewalClient {
+    fn client(
+        &self,
+        state: &Rc<RenewalState>,
+        number: usize,
+        channel: Rc<Channel>,
+    ) -> RenewalClient {
         RenewalClient {
             workload: self.clone(),
-            idle: Rc::clone(idle),
+            state: Rc::clone(state),
             random: SmallRng::seed_from_u64(number as u64),
             keep_alives: KeepAlives::default(),
             channel,
@@ -79,7 +91,7 @@ impl Workload for RenewalWorkload {
 
 impl Client for RenewalClient {
     async fn call(&mut self) -> Result<Done, CallError> {
-        let next = self.idle.borrow_mut().pop_front();
+        let next = self.state.idle.borrow_mut().pop_front();
         let index = next.expect("there are no more clients than leases");
         let leases = &self.workload.leases;
         let result = if leases.is_granted(index) && !self.random.random_bool(self.workload.churn) {
@@ -87,7 +99,7 @@ impl Client for RenewalClient {
         } else {
             self.replace(index).await
         };
-        self.idle.borrow_mut().push_back(index);
+        self.state.idle.borrow_mut().push_back(index);
         result.map(|()| Done::ONE)
     }
 }
@@ -95,6 +107,7 @@ impl Client for RenewalClient {
 impl RenewalClient {
     async fn replace(&mut self, index: usize) -> Result<(), CallError> {
         let RenewalWorkload { keys, values, leases, .. } = &self.workload;
+        let revision_before = self.state.revision.get();
         if leases.is_granted(index) {
             values.announce_delete();
             if let Some(header) = leases.revoke(&self.channel, index).await? {
@@ -113,6 +126,6 @@ impl RenewalClient {
             leases.forget(index);
         })?;
         values.record_put(&put.value, response.header);
-        Ok(())
+        Ok(self.state.revision.check(revision_before, response.header)?)
     }
 }

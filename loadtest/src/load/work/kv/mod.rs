@@ -15,6 +15,7 @@ use bytes::Bytes;
 
 use self::client::KvClient;
 use super::leases::Leases;
+use super::revision::HighestRevision;
 use super::watch::{Watchers, measure_watched};
 use super::{Outcome, Values};
 use crate::client::Channel;
@@ -134,8 +135,7 @@ pub(crate) struct KvState {
     /// First key and end of the range of all keys.
     range: (Bytes, Bytes),
     cursor: Rc<Cell<u64>>,
-    /// The highest revision in the responses to writes and linearizable reads.
-    revision: Cell<i64>,
+    revision: HighestRevision,
     /// Where each unfinished list goes on. Any client reads its next page.
     page_starts: RefCell<Vec<Bytes>>,
 }
@@ -175,7 +175,7 @@ impl Workload for KvWorkload {
             table: self.keys.table(),
             range: self.keys.range(),
             cursor: Rc::default(),
-            revision: Cell::default(),
+            revision: HighestRevision::default(),
             page_starts: RefCell::default(),
         }
     }

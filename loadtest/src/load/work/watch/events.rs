@@ -305,7 +305,8 @@ mod tests {
         }
     }
 
-    /// Records the event of a put, or with no `number` that of a deletion. Returns whether it is accepted.
+    /// Records the event of a put, or with no `number` that of a deletion. Returns whether it is
+    /// accepted.
     fn record(log: &mut EventLog, key: u32, number: Option<u32>, mod_revision: i64) -> bool {
         let table = KeySpace::new("", 100).unwrap().table();
         let value = Stamp { key, number: number.unwrap_or(0), sent_ns: 0 }.to_value(&[]);

@@ -34,7 +34,8 @@ pub(super) struct Progress {
     pub(super) last_received: AtomicU64,
     /// Puts that the server has acknowledged.
     pub(super) acknowledged: AtomicU64,
-    /// Once it is set, each stream requests progress notifications until it has one for this revision.
+    /// Once it is set, each stream requests progress notifications until it has one for this
+    /// revision.
     pub(super) final_revision: AtomicI64,
     /// Streams that have such a notification.
     pub(super) finished_streams: AtomicU64,

@@ -97,7 +97,8 @@ impl Watchers {
         Self { leases, ..self }
     }
 
-    /// Watchers of the keys of the options, with the endpoints and connections of the writers' plan.
+    /// Watchers of the keys of the options, with the endpoints and connections of the writers'
+    /// plan.
     pub(crate) fn of_puts(options: &WatchOptions, plan: &Plan) -> Result<Self, LoadError> {
         let keys = KeySpace::new(&options.key_prefix, options.key_count())?;
         Ok(Self::new(options, keys, Plan { meter: Meter::default(), ..plan.clone() }))
@@ -346,8 +347,10 @@ impl Watchers {
         events
     }
 
-    /// Waits until the watchers have received all acknowledged writes, or the server says that it has sent them.
-    /// Unless `has_all_succeeded`, the number of events is not known: a write that has failed may have one.
+    /// Waits until the watchers have received all acknowledged writes, or the server says that it
+    /// has sent them.
+    /// Unless `has_all_succeeded`, the number of events is not known: a write that has failed may
+    /// have one.
     fn wait_for_events(&self, has_all_succeeded: bool) {
         let progress = &self.journal.progress;
         let expected = self.expected_events();

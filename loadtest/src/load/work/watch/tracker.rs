@@ -111,7 +111,8 @@ impl Results {
 pub(super) struct Tracker {
     pub(super) journal: Arc<Journal>,
     table: KeyTable,
-    /// Events up to this revision are from before the run. A member that lags sends them to new watchers.
+    /// Events up to this revision are from before the run. A member that lags sends them to new
+    /// watchers.
     revision_before: i64,
     watchers: RefCell<Vec<Watcher>>,
     results: RefCell<Results>,
