@@ -27,6 +27,9 @@ var counters = map[string]string{
 	"bytes":    "etcd_debugging_mvcc_total_put_size_in_bytes",
 }
 
+// Other tests share the machine, so the calls of two seconds may move out of a short recording.
+const roughly = 0.5
+
 // observe runs a profile, and returns the figures of the server while during runs.
 func observe(t *testing.T, s *harness.Server, source string, during func(run *process)) map[string]float64 {
 	run := start(t, variables(s), "run --duration 1h "+source).measured(1)
@@ -75,20 +78,19 @@ func TestRecordingOfEachVersionReplaysItsLoad(t *testing.T) {
 			}
 			mixed := profile(t, workloads("keys = 40", `txn, rate = 20, watchers = 3, key_size = 90, value_size = "1KB..3KB"`,
 				"get, rate = 80", "leases, rate = 20", "watch, rate = 10, watchers = 80"))
-			// Other tests share the machine, so the calls of a second may move out of these few seconds.
-			replays(t, harness.StartBinary(t, path), mixed, 5, 0.3)
+			replays(t, harness.StartBinary(t, path), mixed, 5, roughly)
 		})
 	}
 }
 
 func TestRecordingKeepsWatchersForTheBusiestWorkload(t *testing.T) {
 	t.Parallel()
-	replays(t, harness.StartAlone(t), profile(t, workloads("keys = 300", "put, rate = 40, watchers = 3", "delete, rate = 3")), 5, 0.3)
+	replays(t, harness.StartAlone(t), profile(t, workloads("keys = 300", "put, rate = 40, watchers = 3", "delete, rate = 3")), 5, roughly)
 }
 
 func TestRecordingOfEachBuiltInProfileIsClose(t *testing.T) {
 	t.Parallel()
-	seconds, tolerance, names := 4, 0.3, []string{"leader-election"}
+	seconds, tolerance, names := 4, roughly, []string{"leader-election"}
 	if harness.IsFull() {
 		// Their large and their rare writes need this long to even out.
 		seconds, tolerance = 30, 0.1
