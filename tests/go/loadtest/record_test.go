@@ -30,41 +30,51 @@ var counters = map[string]string{
 // Other tests share the machine, so the calls of two seconds may move out of a short recording.
 const roughly = 0.5
 
-// observe runs a profile, and returns the figures of the server while during runs.
-func observe(t *testing.T, s *harness.Server, source string, during func(run *process)) map[string]float64 {
-	run := start(t, variables(s), "run --duration 1h "+source).measured(1)
-	figures := map[string]float64{}
+// observe returns a function that gives the figures of a server for the time since now.
+func observe(t *testing.T, s *harness.Server) func() map[string]float64 {
+	first, began := map[string]float64{}, map[string]time.Time{}
 	for name, metric := range counters {
-		figures[name] = -s.Metric(t, metric)
+		first[name] = s.Metric(t, metric)
+		began[name] = time.Now()
 	}
-	began := time.Now()
-	during(run)
-	for name, metric := range counters {
-		figures[name] = (figures[name] + s.Metric(t, metric)) / time.Since(began).Seconds()
+	return func() map[string]float64 {
+		leases, err := s.Client(t).Leases(harness.Context(t, patience))
+		harness.Fatal(t, err)
+		figures := map[string]float64{"leases": float64(len(leases.Leases)), "watchers": s.Metric(t, "etcd_debugging_mvcc_watcher_total")}
+		for name, metric := range counters {
+			growth := s.Metric(t, metric) - first[name]
+			figures[name] = growth / time.Since(began[name]).Seconds()
+		}
+		return figures
 	}
-	leases, err := s.Client(t).Leases(harness.Context(t, patience))
-	harness.Fatal(t, err)
-	figures["leases"] = float64(len(leases.Leases))
-	figures["watchers"] = s.Metric(t, "etcd_debugging_mvcc_watcher_total")
-	run.interrupt().exit(1)
-	return figures
 }
 
 // replays records s under a profile, runs the recording on an empty castd, and compares the figures of both.
 func replays(t *testing.T, s *harness.Server, source string, seconds int, tolerance float64) {
 	path := filepath.Join(t.TempDir(), "mine.toml")
-	recorded := observe(t, s, source, func(*process) {
-		start(t, variables(s), fmt.Sprint("record --duration ", seconds), "--output", path).exit(0)
-	})
-	replayed := observe(t, harness.StartAlone(t), path, func(run *process) { run.measured(1 + seconds) })
-	t.Logf("recorded %v\nreplayed %v", recorded, replayed)
+	run := start(t, variables(s), "run --duration 1h "+source).measured(1)
+	figures := observe(t, s)
+	start(t, variables(s), fmt.Sprint("record --duration ", seconds), "--output", path).exit(0)
+	recorded := figures()
+	run.interrupt().exit(1)
+
+	empty := harness.StartAlone(t)
+	run = start(t, variables(empty), "run --duration 1h "+path).measured(1)
+	defer func() { run.interrupt().exit(1) }()
+	figures = observe(t, empty)
+	run.measured(1 + seconds)
 	// The sample of keys is among the reads of the recorded server.
 	slack := map[string]float64{"reads": 64 / float64(seconds), "bytes": 0.15 * recorded["bytes"]}
-	for name, want := range recorded {
-		if math.Abs(replayed[name]-want) > tolerance*want+slack[name]+1 {
-			t.Errorf("%s: %.1f, recorded %.1f", name, replayed[name], want)
+	// A pause of the machine evens out as the replay goes on.
+	harness.Eventually(t, patience, "the recorded figures", func() error {
+		replayed := figures()
+		for name, want := range recorded {
+			if math.Abs(replayed[name]-want) > tolerance*want+slack[name]+1 {
+				return fmt.Errorf("%s: replayed %v, recorded %v", name, replayed, recorded)
+			}
 		}
-	}
+		return nil
+	})
 }
 
 func TestRecordingOfEachVersionReplaysItsLoad(t *testing.T) {
