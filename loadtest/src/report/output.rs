@@ -52,7 +52,7 @@ impl Output {
 pub(crate) fn check_path(path: &Path) -> Result<(), LoadError> {
     let file = match Path::new(".").join(path).parent() {
         Some(dir) if path.metadata().is_err() => tempfile::tempfile_in(dir),
-        // Opening and closing a named pipe would end its reader.
+        // If a named pipe were opened and closed here, its reader would get EOF.
         _ if path.metadata().is_ok_and(|it| !it.is_file() && !it.is_dir()) => return Ok(()),
         _ => std::fs::File::options().append(true).open(path),
     };

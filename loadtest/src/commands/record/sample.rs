@@ -19,7 +19,7 @@ const READ_PAUSE: Duration = Duration::from_millis(10);
 /// The first key, and the end of a range without an end.
 const OPEN: Bytes = Bytes::from_static(b"\0");
 
-/// In bytes.
+/// Estimated sizes of the stored keys and values, in bytes.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(super) struct Sizes {
     pub(super) key_mean: f64,

@@ -143,7 +143,7 @@ impl Profile {
         Ok(profile)
     }
 
-    /// What is wrong with a key at the top of the file.
+    /// The error text if this top-level TOML key of the profile is not allowed.
     fn problem(&self, key: &str) -> Option<&'static str> {
         let is_idle = matches!(key, "scale" | "unit") && !self.is_scaled();
         is_idle.then_some("has no effect: no setting is written as \"NUMBER * scale\"")

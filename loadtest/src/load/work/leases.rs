@@ -89,8 +89,7 @@ impl Leases {
             || self.leases.lock().iter().any(|it| it.promised_until.is_some_and(|end| end <= now))
     }
 
-    /// The lease has to be granted before its next use. Returns whether it may not have expired
-    /// yet.
+    /// Marks the lease as not granted. Returns whether the cluster was still obliged to keep it.
     pub(super) fn forget(&self, index: usize) -> bool {
         self.has_forgotten.store(true, Ordering::Relaxed);
         let lease = &mut self.leases.lock()[index];
@@ -107,8 +106,7 @@ impl Leases {
         }
     }
 
-    /// For a lease that the cluster has not found in a call sent at `sent`. Fails if it was too
-    /// early to expire.
+    /// Records that a call sent at `sent` got `lease not found`. Fails if the TTL had not passed.
     pub(super) fn record_missing(&self, index: usize, sent: Instant) -> Result<(), Violation> {
         // Another client may have granted it since.
         let is_new = self.leases.lock()[index].granted_at > Some(sent);

@@ -111,7 +111,7 @@ impl KvWorkload {
             prefill(&self.keys, &self.values, plan)?;
         }
         if self.operation == Operation::Update {
-            // So the first update of each key succeeds as the later ones do.
+            // Without the current mod revisions, the first update of each key would be a conflict.
             let read = block_on(read_revisions(&self.keys, &plan.endpoints[0]))?;
             let revision = |key| AtomicI64::new(read.get(&key).copied().unwrap_or(0));
             self.revisions = (0..self.keys.count()).map(revision).collect();

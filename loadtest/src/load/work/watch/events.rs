@@ -240,7 +240,8 @@ impl EventLog {
         Recorded::Put(stamp)
     }
 
-    /// A deletion has no stamp. Those of an expired lease share a revision.
+    /// A deletion has no [`Stamp`], so a duplicate is recognized by its revision and key. The
+    /// revision alone is not enough: an expired lease deletes all its keys in one revision.
     fn identify_delete(&mut self, event: &Event<'_>) -> Recorded {
         if event.mod_revision == self.last_revision && event.key == self.last_deleted {
             self.violations.duplicated += 1;

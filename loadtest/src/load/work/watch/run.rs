@@ -56,7 +56,7 @@ pub(crate) fn measure_watched(
 pub(crate) struct Watchers {
     pub(super) options: WatchOptions,
     pub(super) keys: KeySpace,
-    /// The endpoints, connections and threads of the watchers. Its meter receives the events.
+    /// The endpoints, connections and threads of the watchers. `plan.meter` records the events.
     pub(super) plan: Plan,
     pub(super) groups: Vec<WatcherGroup>,
     pub(super) journal: Arc<Journal>,

@@ -306,7 +306,8 @@ mod tests {
 
         fn event(&self, watch_id: i64, number: u32, mod_revision: i64) -> Encoded {
             let stamp = Stamp { key: 0, number, sent_ns: self.tracker.journal.phases.now() };
-            let (key, value) = (self.tracker.table.key(0), stamp.to_value(&[0; 30]));
+            let key = self.tracker.table.key(0);
+            let value = stamp.to_value(&[0; 30]);
             let kv = KeyValue { key, value, mod_revision, ..KeyValue::default() };
             let event = Event { kv: Some(kv), ..Event::default() };
             Encoded { watch_id, events: vec![event], ..Encoded::default() }
