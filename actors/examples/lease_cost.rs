@@ -19,12 +19,16 @@ fn print_duration(name: &str, duration: Duration) {
 }
 
 fn finish_steps(core: &mut LeaseCore) {
-    let (mut steps, mut longest, mut total) = (0, Duration::ZERO, Duration::ZERO);
+    let mut steps = 0;
+    let mut longest = Duration::ZERO;
+    let mut total = Duration::ZERO;
     while core.has_work() {
         let start = Instant::now();
         core.step();
         let duration = start.elapsed();
-        (steps, longest, total) = (steps + 1, longest.max(duration), total + duration);
+        steps = steps + 1;
+        longest = longest.max(duration);
+        total = total + duration;
     }
     print_duration(&format!("  {steps} steps"), total);
     print_duration("  longest step", longest);
@@ -33,12 +37,14 @@ fn finish_steps(core: &mut LeaseCore) {
 /// Lists all leases in pages and sorts them, as `ActorSystem::leases` does.
 fn list(core: &LeaseCore) -> usize {
     let mut leases: Vec<(u64, i64)> = Vec::new();
-    let (mut longest, mut total) = (Duration::ZERO, Duration::ZERO);
+    let mut longest = Duration::ZERO;
+    let mut total = Duration::ZERO;
     loop {
         let start = Instant::now();
         let page = core.list(leases.last().map(|(_, id)| *id), LEASES_PER_PAGE);
         let duration = start.elapsed();
-        (longest, total) = (longest.max(duration), total + duration);
+        longest = longest.max(duration);
+        total = total + duration;
         if page.is_empty() {
             break;
         }

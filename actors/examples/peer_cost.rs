@@ -109,7 +109,8 @@ async fn follow(mut follower: Member) {
 }
 
 async fn run(batches: u64, entries: u64, window: u64) {
-    let (mut leader, follower) = (member(1).await, member(2).await);
+    let mut leader = member(1).await;
+    let follower = member(2).await;
     let urls = [(1, leader.url.clone()), (2, follower.url.clone())];
     let info = |(id, url)| (id, MemberInfo { id, peer_urls: vec![url], ..MemberInfo::default() });
     let cluster = ClusterState { members: urls.map(info).into(), ..ClusterState::default() };
@@ -119,8 +120,10 @@ async fn run(batches: u64, entries: u64, window: u64) {
     }
     actix::spawn(follow(follower));
     let entry = Entry { term: 3, data: Bytes::from(vec![7; 300]), ..Entry::default() };
-    let (cpu, clock) = (cpu_time(), Instant::now());
-    let (mut sent, mut acknowledged) = (0, 0);
+    let cpu = cpu_time();
+    let clock = Instant::now();
+    let mut sent = 0;
+    let mut acknowledged = 0;
     while acknowledged < batches {
         while sent < batches && sent < acknowledged + window {
             let mut append = message(MessageType::MsgAppend, 1, sent);
@@ -134,7 +137,8 @@ async fn run(batches: u64, entries: u64, window: u64) {
             }
         }
     }
-    let (cpu, clock) = (cpu_time() - cpu, clock.elapsed());
+    let cpu = cpu_time() - cpu;
+    let clock = clock.elapsed();
     println!(
         "{batches} appends of {entries} entries and their acknowledgements: {:.0} appends per \
          second, {:.1} us of CPU per append, {:.2} us per entry",

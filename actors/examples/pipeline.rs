@@ -37,7 +37,8 @@ async fn run(dir: &std::path::Path, puts: u64, clients: u64) {
             .expect("the directory is usable");
     let (actors, running) = start(opened, &config()).expect("the actors start");
     actors.read_index().await.expect("the only voter leads");
-    let (cpu, clock) = (cpu_time(), Instant::now());
+    let cpu = cpu_time();
+    let clock = Instant::now();
     let puts_per_client = puts / clients;
     let tasks: Vec<_> = (0..clients)
         .map(|client| actix::spawn(client_loop(actors.clone(), client, puts_per_client)))
@@ -45,7 +46,8 @@ async fn run(dir: &std::path::Path, puts: u64, clients: u64) {
     for task in tasks {
         task.await.expect("a client does not panic");
     }
-    let (cpu, clock) = (cpu_time() - cpu, clock.elapsed());
+    let cpu = cpu_time() - cpu;
+    let clock = clock.elapsed();
     let done = puts_per_client * clients;
     println!(
         "{done} puts, {:.0} per second, {:.1} us of CPU each",

@@ -89,7 +89,8 @@ fn stop(running: Running) {
 }
 
 fn put(key: &str, value: &str) -> Op {
-    let (key, value) = (key.to_owned().into(), value.to_owned().into());
+    let key = key.to_owned().into();
+    let value = value.to_owned().into();
     Op::Put(PutRequest { key, value, ..PutRequest::default() })
 }
 
@@ -288,7 +289,8 @@ async fn wait_for_alarm(actors: &ActorSystem) {
 }
 
 async fn disarm(actors: &ActorSystem) {
-    let (action, alarm) = (AlarmAction::Deactivate as i32, AlarmType::Nospace as i32);
+    let action = AlarmAction::Deactivate as i32;
+    let alarm = AlarmType::Nospace as i32;
     write(actors, Op::Alarm(AlarmRequest { action, member_id: MEMBER, alarm })).await;
     assert!(!has_alarm(actors));
 }

@@ -51,7 +51,8 @@ const SERVICES: [(&str, &[&str]); 8] = [
 
 /// The method paths in generated code: those of clients, and those of servers.
 fn client_and_server_paths() -> (BTreeSet<String>, BTreeSet<String>) {
-    let (mut called, mut served) = (BTreeSet::new(), BTreeSet::new());
+    let mut called = BTreeSet::new();
+    let mut served = BTreeSet::new();
     for code in GENERATED {
         let pieces: Vec<&str> = code.split('"').skip(1).collect();
         // Names of types have one slash.

@@ -104,7 +104,8 @@ mod tests {
         let hash = async |text| {
             BASE64_STANDARD.decode(passwords.hash(secret(text)).await.unwrap()).unwrap()
         };
-        let (old, new) = (hash("old").await, hash("new").await);
+        let old = hash("old").await;
+        let new = hash("new").await;
         assert!(old.starts_with(b"$2a$04$"));
         for _ in 0..2 {
             assert!(passwords.verify(secret("old"), &old).await.unwrap());

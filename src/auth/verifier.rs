@@ -125,7 +125,9 @@ impl QueueEntry {
     ) -> Result<bool, ServiceError> {
         let _turn = turn.lock().await;
         let thread = acquire(&self.verifier.free_threads).await;
-        let (verifier, hash, tag) = (Arc::clone(&self.verifier), Arc::clone(&self.hash), self.tag);
+        let verifier = Arc::clone(&self.verifier);
+        let hash = Arc::clone(&self.hash);
+        let tag = self.tag;
         // The thread remembers the result, for a client that gives up meanwhile and tries again.
         let work = move || {
             let hash = str::from_utf8(&hash).unwrap_or_default();
@@ -202,7 +204,8 @@ mod tests {
 
     #[tokio::test]
     async fn guesses_at_one_user_delay_another_user_by_one_turn() {
-        let ((verifier, hash), (_, other)) = (setup(), setup());
+        let (verifier, hash) = setup();
+        let (_, other) = setup();
         let busy = acquire(&verifier.free_threads).await;
         let logins: FuturesUnordered<_> =
             (0..PASSWORDS_MAX).map(|it| queued(&verifier, &it.to_string(), &hash)).collect();

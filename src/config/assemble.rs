@@ -201,7 +201,8 @@ fn cluster_token(settings: &Settings, discovery: &Discovery) -> String {
 
 fn discovery(settings: &Settings) -> Result<Discovery, String> {
     let endpoints = settings.list("discovery-endpoints");
-    let (domain, url) = (settings.text("discovery-srv"), settings.text("discovery"));
+    let domain = settings.text("discovery-srv");
+    let url = settings.text("discovery");
     if !endpoints.is_empty() {
         return Ok(Discovery::V3(Box::new(DiscoveryService {
             token: settings.text("discovery-token").to_owned(),
@@ -229,7 +230,8 @@ fn discovery(settings: &Settings) -> Result<Discovery, String> {
 
 /// User and password for the discovery service: as `user:password`, or as two flags.
 fn credentials(settings: &Settings) -> Result<Option<Credentials>, String> {
-    let (user, password) = (settings.text("discovery-user"), settings.text("discovery-password"));
+    let user = settings.text("discovery-user");
+    let password = settings.text("discovery-password");
     let (user, password) = match (user.split_once(':'), password) {
         (Some((user, password)), "") => (user, password),
         _ => (user, password),

@@ -53,7 +53,8 @@ pub(crate) fn check(
 
 fn check_gates(settings: &Settings) -> Result<(), String> {
     let values = gates::parse(settings.text("feature-gates"))?;
-    let (gate, needed) = (gates::LEASE_CHECKPOINT_PERSIST, gates::LEASE_CHECKPOINT);
+    let gate = gates::LEASE_CHECKPOINT_PERSIST;
+    let needed = gates::LEASE_CHECKPOINT;
     if values[gate] && !values[needed] {
         return Err(format!(
             "enabling feature gate {gate} requires enabling feature gate {needed}"
@@ -143,7 +144,8 @@ fn check_tls_versions(settings: &Settings) -> Result<(), String> {
             Err(format!("unexpected TLS version {shown} (must be one of: TLS1.2, TLS1.3)"))
         }
     };
-    let (min, max) = (rank("tls-min-version")?, rank("tls-max-version")?);
+    let min = rank("tls-min-version")?;
+    let max = rank("tls-max-version")?;
     if max != 0 && min > max {
         return Err(format!(
             "min version ({}) is greater than max version ({})",

@@ -245,7 +245,8 @@ impl ValueReader {
             Kind::Duration => number.try_into().map(|nanos| Value::Duration(GoDuration(nanos))),
             _ => number.try_into().map(Value::Int),
         };
-        let (expected, name) = (self.expected(), self.0.name);
+        let expected = self.expected();
+        let name = self.0.name;
         value.map_err(|_| ValueError::Range { found: number, expected, name })
     }
 

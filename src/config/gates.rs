@@ -87,7 +87,8 @@ fn read(text: &str) -> Result<BTreeMap<String, bool>, String> {
         let Some((name, value)) = part.split_once('=') else {
             return Err(format!("missing bool value for {}", part.trim()));
         };
-        let (name, value) = (name.trim(), value.trim());
+        let name = name.trim();
+        let value = value.trim();
         let parsed = go::parse_bool(value).map_err(|_| {
             format!(
                 "invalid value of {name}={value}, err: strconv.ParseBool: parsing {}: invalid syntax",

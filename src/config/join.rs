@@ -18,7 +18,8 @@ pub(super) fn take(args: &mut Vec<String>) -> Result<Option<JoinOptions>, Missin
     if args.get(1).is_none_or(|word| word != "join") {
         return Ok(None);
     }
-    let (mut options, mut rest) = (JoinOptions::default(), args.split_off(1).into_iter().skip(1));
+    let mut options = JoinOptions::default();
+    let mut rest = args.split_off(1).into_iter().skip(1);
     while let Some(word) = rest.next() {
         let (name, value) = word.split_once('=').unzip();
         if matches!(name.unwrap_or(&word), "--endpoints" | "-endpoints") {

@@ -151,14 +151,15 @@ impl Loader<'_> {
     ) -> Result<Config, EarlyExit> {
         let args = to_strings(args)
             .map_err(|arg| EarlyExit::usage(&format!("argument {arg:?} is not valid UTF-8")))?;
-        let (mut flags, mut settings) = (args.clone(), Settings::defaults());
+        let mut flags = args.clone();
+        let mut settings = Settings::defaults();
         let join = join::take(&mut flags).map_err(|error| EarlyExit::usage(&error.to_string()))?;
         let parsed = syntax::parse(flags.get(1..).unwrap_or(&[]), &mut settings)
             .map_err(|error| EarlyExit::usage(&error))?;
         let positional = match parsed {
             Parsed::Help => {
-                let (stdout, stderr) =
-                    (format!("{}\n{}", help::USAGE, help::help()), String::new());
+                let stdout = format!("{}\n{}", help::USAGE, help::help());
+                let stderr = String::new();
                 return Err(EarlyExit::Output { code: 0, stdout, stderr });
             }
             Parsed::Flags { positional } => positional,
@@ -174,7 +175,8 @@ impl Loader<'_> {
                 format!("{} is not a valid flag{hint}", castd_common::go::quote(&arg))
             }
             None if settings.bool("version") => {
-                let (stdout, stderr) = (help::version(), String::new());
+                let stdout = help::version();
+                let stderr = String::new();
                 return Err(EarlyExit::Output { code: 0, stdout, stderr });
             }
             None => match self.build_config(settings, env, join) {
@@ -233,7 +235,8 @@ impl Loader<'_> {
         let mut config =
             assemble::assemble(&mut settings, has_data, log, self.system, &mut self.notices)?;
         if join.is_some() {
-            (config.join, config.initial_cluster_state) = (join, ClusterState::Existing);
+            config.join = join;
+            config.initial_cluster_state = ClusterState::Existing;
         }
         config.notices.push(start_log::notice(&config, &settings, has_data));
         Ok(Some(config))

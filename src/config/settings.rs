@@ -189,7 +189,8 @@ impl Settings {
         let mut gates = self.text("feature-gates").to_owned();
         for setting in self.iter().filter(|setting| setting.source != Source::Default) {
             let Support::GateAlias(gate) = setting.flag.support else { continue };
-            let (flag, value) = (setting.flag.name, self.bool(setting.flag.name));
+            let flag = setting.flag.name;
+            let value = self.bool(setting.flag.name);
             if self.text("feature-gates").contains(gate)
                 && self.are_both_flags(setting, "feature-gates")
             {

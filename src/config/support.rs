@@ -14,7 +14,8 @@ const ONLY_AT_BOOTSTRAP: [&str; 2] = ["proxy", "discovery-proxy"];
 
 /// Returns the warnings about settings without effect. Fails with all refused settings.
 pub(super) fn check(settings: &Settings, has_data: bool) -> Result<Vec<Notice>, String> {
-    let (mut warnings, mut errors) = (gate_warnings(settings)?, Vec::new());
+    let mut warnings = gate_warnings(settings)?;
+    let mut errors = Vec::new();
     for setting in settings.iter().filter(|setting| settings.is_set(setting.flag.name)) {
         let flag = setting.flag;
         match judge(setting, settings, has_data) {

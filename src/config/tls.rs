@@ -77,13 +77,15 @@ pub(super) fn tls(settings: &Settings, notices: &mut Vec<Notice>) -> Result<TlsC
 }
 
 fn options(settings: &Settings, flags: &Flags, suites: CipherSuites) -> Result<TlsOptions, String> {
-    let (names, hosts) = (settings.list(flags.allowed_cn), settings.list(flags.allowed_hostname));
+    let names = settings.list(flags.allowed_cn);
+    let hosts = settings.list(flags.allowed_hostname);
     let allowed_names = match (names, hosts) {
         ([], []) => AllowedNames::Any,
         (names, []) => AllowedNames::CommonNames(names.to_vec()),
         ([], hosts) => AllowedNames::Hostnames(hosts.to_vec()),
         _ => {
-            let (names, hosts) = (flags.allowed_cn, flags.allowed_hostname);
+            let names = flags.allowed_cn;
+            let hosts = flags.allowed_hostname;
             return Err(format!("--{names} and --{hosts} are mutually exclusive"));
         }
     };

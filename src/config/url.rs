@@ -207,7 +207,8 @@ fn split(input: &str) -> Result<Parts<'_>, String> {
     if !starts_with_letter {
         return fail("first path segment in URL cannot contain colon");
     }
-    let (scheme, rest) = (&input[..end], &input[end + 1..]);
+    let scheme = &input[..end];
+    let rest = &input[end + 1..];
     let Some(after) = rest.strip_prefix("//") else {
         // For Go, a URL without a slash here is opaque: no host, no path.
         let path = if rest.starts_with('/') { rest } else { "" };

@@ -43,8 +43,8 @@ impl Counts for Held {
 
 /// The largest holders, the largest first. The connections of a host that hold little share a row.
 pub(crate) async fn holdings(actors: &ActorSystem) -> Result<Vec<Holding>, Error> {
-    let (watchers, leases) =
-        (actors.watchers_by_stream().await?, actors.lease_manager().leases_by_client().await?);
+    let watchers = actors.watchers_by_stream().await?;
+    let leases = actors.lease_manager().leases_by_client().await?;
     let summing = tokio::task::spawn_blocking(move || sum(watchers, leases));
     summing.await.map_err(|_| Error::Stopped)
 }

@@ -67,7 +67,8 @@ impl Diagnostics {
             metrics.services.slow_requests.with_label_values(&[stage.name()]);
         }
         let started = Instant::now();
-        let (slow, threads) = (SlowLog::new(started), Mutex::default());
+        let slow = SlowLog::new(started);
+        let threads = Mutex::default();
         Arc::new(Self { settings, metrics, store_counters, started, slow, threads })
     }
 
@@ -111,7 +112,8 @@ impl Observer {
         remote: Option<SocketAddr>,
         name: Option<&Arc<str>>,
     ) -> Arc<Self> {
-        let (diagnostics, traffic) = (Arc::clone(&self.diagnostics), Arc::clone(&self.traffic));
+        let diagnostics = Arc::clone(&self.diagnostics);
+        let traffic = Arc::clone(&self.traffic);
         Arc::new(Self { diagnostics, traffic, remote, name: name.and_then(client::user_name) })
     }
 }

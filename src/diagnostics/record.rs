@@ -53,7 +53,8 @@ impl CallRecord {
         method: Method,
         headers: &HeaderMap,
     ) -> Arc<Self> {
-        let (diagnostics, started) = (&observer.diagnostics, Instant::now());
+        let diagnostics = &observer.diagnostics;
+        let started = Instant::now();
         diagnostics.metrics.calls.record_started(method);
         let traces = diagnostics.settings.traces.as_ref();
         let progress = Progress {
@@ -72,7 +73,8 @@ impl CallRecord {
 
     /// A record for a request of the member itself, which is not reported.
     pub(crate) fn unreported(observer: &Arc<Observer>) -> Arc<Self> {
-        let (observer, progress) = (Arc::clone(observer), Mutex::new(None));
+        let observer = Arc::clone(observer);
+        let progress = Mutex::new(None);
         Arc::new(Self { observer, method: Method::HealthCheck, started: Instant::now(), progress })
     }
 
@@ -99,7 +101,8 @@ impl CallRecord {
 
     /// Begins the stage of raft. The notice begins the next one.
     pub(crate) fn enter_raft(&self) -> (Instant, CommitNotice) {
-        let (now, (notice, committed)) = (Instant::now(), oneshot::channel());
+        let now = Instant::now();
+        let (notice, committed) = oneshot::channel();
         self.update(|progress| {
             progress.enter(Stage::Raft, now);
             progress.committed = Some(committed);

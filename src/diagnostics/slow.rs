@@ -63,9 +63,10 @@ impl EndedCall<'_> {
     fn reading_time(&self) -> Duration {
         let spent = |stage| self.timeline.spent(stage);
         let is_read = matches!(self.method, Method::Range | Method::Txn);
-        match is_read && spent(Stage::Raft).is_zero() {
-            true => spent(Stage::ReadIndex) + spent(Stage::Read),
-            false => Duration::ZERO,
+        if is_read && spent(Stage::Raft).is_zero() {
+            spent(Stage::ReadIndex) + spent(Stage::Read)
+        } else {
+            Duration::ZERO
         }
     }
 
@@ -119,7 +120,8 @@ impl EndedCall<'_> {
 
     fn log_slow_read(&self, expected: Duration) {
         let kind = if self.method == Method::Txn { "read-only txn " } else { "read-only range " };
-        let (count, size) = (self.response_count, self.response_bytes);
+        let count = self.response_count;
+        let size = self.response_bytes;
         tracing::warn!(
             { took = ?self.reading_time(), "expected-duration" = ?expected, prefix = kind,
               request = %self.summary, response = format!("range_response_count:{count} size:{size}"),
@@ -152,7 +154,8 @@ impl Diagnostics {
 
     /// Counts and logs a call if it was slow. Returns whether its `request stats` were logged.
     fn report_if_slow(&self, call: &EndedCall<'_>, now: Instant) -> bool {
-        let (slow_request, slow_apply) = (self.settings.slow_request, self.settings.slow_apply);
+        let slow_request = self.settings.slow_request;
+        let slow_apply = self.settings.slow_apply;
         if call.took <= slow_request.min(slow_apply) {
             return false;
         }
@@ -209,7 +212,8 @@ impl RateLimit {
     /// If a line may be written now, the number of lines that were left out before it.
     fn admit(&mut self, now: Instant) -> Option<u64> {
         if now.saturating_duration_since(self.since) >= Duration::from_secs(1) {
-            (self.since, self.logged) = (now, 0);
+            self.since = now;
+            self.logged = 0;
         }
         if self.logged == LOGGED_PER_SECOND {
             self.suppressed += 1;

@@ -27,9 +27,10 @@ pub(crate) fn stored_by_prefix(view: &View) -> Vec<Stored> {
     for record in view.record_sizes() {
         let row = tally.row(KeyPrefix::of(record.key));
         row.bytes += record.bytes;
-        match record.is_current {
-            true => row.keys += 1,
-            false => row.history_bytes += record.bytes,
+        if record.is_current {
+            row.keys += 1;
+        } else {
+            row.history_bytes += record.bytes;
         }
     }
     let named = |(prefix, row): (KeyPrefix, Stored)| Stored { prefix: prefix.to_string(), ..row };

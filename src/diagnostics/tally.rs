@@ -109,7 +109,8 @@ mod tests {
 
     #[test]
     fn large_groups_are_found_among_many_small_ones() {
-        let (mut tally, mut random) = (Tally::new(128), SmallRng::seed_from_u64(1));
+        let mut tally = Tally::new(128);
+        let mut random = SmallRng::seed_from_u64(1);
         for number in 0..50_000 {
             let id: u64 = random.random();
             let (key, counts) = match number % 10 {

@@ -86,7 +86,8 @@ pub(super) struct Traffic {
 
 impl Traffic {
     pub(super) fn new(started: Instant) -> Self {
-        let (current, previous) = (Tables::default(), Tables::default());
+        let current = Tables::default();
+        let previous = Tables::default();
         Self { current, previous, period_end: started + PERIOD }
     }
 
@@ -148,8 +149,8 @@ impl TrafficReport {
 
 fn rows<G: Group + Display>(tally: Tally<G, Usage>) -> Vec<castdpb::Traffic> {
     let row = |(group, usage): (G, Usage)| {
-        let (Amount { requests, bytes, events }, (largest_bytes, cause)) =
-            (usage.sum, usage.largest?);
+        let Amount { requests, bytes, events } = usage.sum;
+        let (largest_bytes, cause) = usage.largest?;
         Some(castdpb::Traffic {
             name: group.to_string(),
             requests,
@@ -195,7 +196,8 @@ mod tests {
     #[test]
     fn short_connections_are_reported_as_their_host() {
         let now = Instant::now();
-        let (mut traffic, mut report) = (Traffic::new(now), TrafficReport::new(now, now));
+        let mut traffic = Traffic::new(now);
+        let mut report = TrafficReport::new(now, now);
         (1..=5000).for_each(|port| traffic.count(&put_from(port), ONE, now));
         report.add(&mut traffic);
         let [host] = &report.finish().clients[..] else { panic!("one row") };

@@ -51,7 +51,8 @@ impl Collector for ProcessCollector {
         // The crate rounds the CPU time down to whole seconds, too coarse for short intervals.
         let cpu = families.iter_mut().find(|family| family.name() == "process_cpu_seconds_total");
         if let Some(metric) = cpu.and_then(|family| family.mut_metric().first_mut()) {
-            let (time, mut counter) = (clock_gettime(ClockId::ProcessCPUTime), Counter::default());
+            let time = clock_gettime(ClockId::ProcessCPUTime);
+            let mut counter = Counter::default();
             counter.set_value(time.tv_sec as f64 + time.tv_nsec as f64 / 1e9);
             metric.set_counter(counter);
         }

@@ -53,7 +53,8 @@ pub async fn restored_cluster(config: &Config) -> Result<(Identity, ClusterState
 async fn bootstrap(config: &Config, dialer: &Dialer) -> Result<(Identity, InitialState), String> {
     let (mut identity, mut cluster) = restored_cluster(config).await?;
     check_founders(config, identity, dialer).await?;
-    let (own, line) = (identity.member_id, &config.initial_cluster);
+    let own = identity.member_id;
+    let line = &config.initial_cluster;
     let found = match &config.discovery {
         Discovery::V2 { url } => Some(discovery_v2::join(url, own, line).await?),
         Discovery::V3(service) => Some(discovery::join(service, own, line).await?),
@@ -101,7 +102,8 @@ async fn check_founders(
     identity: Identity,
     dialer: &Dialer,
 ) -> Result<(), String> {
-    let (urls, own) = (other_peer_urls(config), identity.member_id);
+    let urls = other_peer_urls(config);
+    let own = identity.member_id;
     // Usually all requests fail, because the others bootstrap as well.
     let options =
         Requests { connect: FOUNDER_CONNECT_TIMEOUT, ..Requests::new(dialer, REQUEST_TIMEOUT) };
@@ -228,15 +230,19 @@ fn find_by_address<'a>(
 /// Formats a cluster like etcd.
 fn format_cluster(cluster: &RemoteCluster) -> String {
     let member = |m: &MemberInfo| {
-        let (peers, clients) = (m.peer_urls.join(" "), m.client_urls.join(" "));
-        let (id, name, learner) = (m.id, &m.name, m.is_learner);
+        let peers = m.peer_urls.join(" ");
+        let clients = m.client_urls.join(" ");
+        let id = m.id;
+        let name = &m.name;
+        let learner = m.is_learner;
         format!(
             "&{{ID:{id:x} RaftAttributes:{{PeerURLs:[{peers}] IsLearner:{learner}}} \
              Attributes:{{Name:{name} ClientURLs:[{clients}]}}}}"
         )
     };
     let members: Vec<String> = cluster.members.iter().map(member).collect();
-    let (id, members) = (cluster.id, members.join(" "));
+    let id = cluster.id;
+    let members = members.join(" ");
     format!("{{ClusterID:{id:x} Members:[{members}] RemovedMemberIDs:[]}}")
 }
 

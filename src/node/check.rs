@@ -193,7 +193,9 @@ fn check_settings(config: &Config, plan: &Plan) -> Result<&'static str, Problem>
 }
 
 fn check_directory(config: &Config) -> Result<String, Problem> {
-    let (snap_dir, wal_dir, dir) = (config.snap_dir(), config.wal_dir(), config.data_dir.display());
+    let snap_dir = config.snap_dir();
+    let wal_dir = config.wal_dir();
+    let dir = config.data_dir.display();
     for dir in [&config.member_dir(), &snap_dir, &wal_dir] {
         let rights = Access::READ_OK | Access::WRITE_OK | Access::EXEC_OK;
         access(existing(dir), rights).map_err(|error| Problem::File(dir.clone(), error.into()))?;
@@ -257,7 +259,9 @@ async fn check_cluster(config: &Config, dialer: &Dialer, report: &mut CheckRepor
     };
     let own_id = read_identity(&config.wal_dir()).ok().map(|identity| identity.member_id);
     let asking = cluster.members.iter().map(|member| peers::identify(cluster.id, member, options));
-    let (mut members, mut is_member, mut releases) = (Vec::new(), false, Vec::new());
+    let mut members = Vec::new();
+    let mut is_member = false;
+    let mut releases = Vec::new();
     let stored = stored_cluster(config);
     let has_auth = stored.as_ref().is_some_and(|stored| stored.auth.is_enabled());
     for (member, found) in cluster.members.iter().zip(join_all(asking).await) {
@@ -310,7 +314,8 @@ async fn check_cluster(config: &Config, dialer: &Dialer, report: &mut CheckRepor
         ),
     }
     if cluster.members.len() > 1 {
-        let (learners, checkpoints) = (config.max_learners, config.lease_checkpoint);
+        let learners = config.max_learners;
+        let checkpoints = config.lease_checkpoint;
         let text = format!(
             "peers do not tell their settings: make sure that all have --max-learners={learners} and \
              the gate LeaseCheckpoint={checkpoints}"
@@ -370,9 +375,10 @@ fn check_roles(auth: &AuthState, report: &mut CheckReport) {
             "role {role:?} has over twelve permissions, and several for one key, so castd may apply a \
              repeated grant differently from etcd. These commands make it safe:\n    {commands}"
         );
-        match auth.is_enabled() {
-            true => report.add("roles", Err::<&str, _>(text)),
-            false => report.add_line("note", "roles", text),
+        if auth.is_enabled() {
+            report.add("roles", Err::<&str, _>(text))
+        } else {
+            report.add_line("note", "roles", text)
         }
     }
 }
@@ -386,15 +392,12 @@ fn note_upgrade_order(
     if stored.is_at_least(EtcdVersion::V3_7) {
         return;
     }
-    let text = match releases.iter().any(|release| release.version == EtcdVersion::V3_7) {
-        true => {
-            "etcd 3.7 runs at a lower cluster version: finish that upgrade or downgrade before the swap \
+    let text = if releases.iter().any(|release| release.version == EtcdVersion::V3_7) {
+        "etcd 3.7 runs at a lower cluster version: finish that upgrade or downgrade before the swap \
              (beside a castd, with 'castctl upgrade 3.7'). Otherwise, during the swap, send no transaction \
              that writes and also reads a compacted, future or forbidden range"
-        }
-        false => {
-            "upgrade an etcd to 3.7 only while every castd runs, and then run 'castctl upgrade 3.7'"
-        }
+    } else {
+        "upgrade an etcd to 3.7 only while every castd runs, and then run 'castctl upgrade 3.7'"
     };
     report.add_line("note", "members", text);
 }

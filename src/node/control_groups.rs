@@ -14,13 +14,14 @@ pub(super) struct ControlGroup {
 
 impl ControlGroup {
     fn new(dir: &Path, is_version_2: bool) -> Self {
-        let (limit, usage, cached) = match is_version_2 {
-            true => ("memory.max", "memory.current", ["active_file ", "inactive_file "]),
-            false => (
+        let (limit, usage, cached) = if is_version_2 {
+            ("memory.max", "memory.current", ["active_file ", "inactive_file "])
+        } else {
+            (
                 "memory.limit_in_bytes",
                 "memory.usage_in_bytes",
                 ["total_active_file ", "total_inactive_file "],
-            ),
+            )
         };
         Self { dir: dir.to_owned(), limit, usage, cached }
     }

@@ -230,7 +230,8 @@ impl<'a> DiscoveryClient<'a> {
     }
 
     async fn put(&mut self, line: &str) -> Result<(), Status> {
-        let (key, value) = (self.own_key.clone().into(), line.to_owned().into());
+        let key = self.own_key.clone().into();
+        let value = line.to_owned().into();
         let put = PutRequest { key, value, ..PutRequest::default() };
         with_timeout(self.service, self.client.call(put)).await.map(|_| ())
     }

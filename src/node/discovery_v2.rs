@@ -102,14 +102,16 @@ impl Service {
         for node in members.node.nodes {
             let name = node.key.rsplit('/').next().unwrap_or_default().to_owned();
             if name != CONFIG {
-                let (key, value) = (name.into(), node.value.into());
+                let key = name.into();
+                let value = node.value.into();
                 let create_revision = node.created_index;
                 registry.add(&KeyValue { key, value, create_revision, ..KeyValue::default() });
             }
         }
-        match registry.can_join(own, size) {
-            true => Ok((registry, size, index)),
-            false => Err(DiscoveryError::Full),
+        if registry.can_join(own, size) {
+            Ok((registry, size, index))
+        } else {
+            Err(DiscoveryError::Full)
         }
     }
 

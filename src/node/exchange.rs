@@ -106,9 +106,10 @@ pub(super) fn move_entry(from: &Path, to: &Path) -> Result<(), FileError> {
 
 /// Removes a file or directory durably, if it exists.
 pub(super) fn remove(path: &Path, remove: fn(&Path) -> io::Result<()>) -> Result<(), FileError> {
-    match exists(path)? {
-        true => remove(path).and_then(|()| sync_parent(path)).map_err(failed("remove", path)),
-        false => Ok(()),
+    if exists(path)? {
+        remove(path).and_then(|()| sync_parent(path)).map_err(failed("remove", path))
+    } else {
+        Ok(())
     }
 }
 

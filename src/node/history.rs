@@ -38,7 +38,8 @@ pub(super) struct Size {
 impl Size {
     pub(super) fn of(view: &View) -> Self {
         let (bytes, bytes_in_use) = view.db_sizes();
-        let (revision, compact_revision) = (view.revision(), view.compact_revision());
+        let revision = view.revision();
+        let compact_revision = view.compact_revision();
         Self {
             at: Instant::now(),
             bytes,
@@ -81,7 +82,8 @@ impl History {
             }
             AutoCompaction::Revision(_) => BY_REVISION_WITHIN,
         };
-        let (compacted, sizes) = (None, VecDeque::new());
+        let compacted = None;
+        let sizes = VecDeque::new();
         Self {
             quota_bytes,
             automatic_within: within,
@@ -111,7 +113,8 @@ impl History {
 
     /// The seconds until the quota is reached. `None` if history does not grow, or a compaction is expected sooner.
     pub(super) fn seconds_to_quota(&self, now: Size) -> Option<f64> {
-        let (quota, first) = (self.quota_bytes?, self.sizes.front()?);
+        let quota = self.quota_bytes?;
+        let first = self.sizes.front()?;
         let growth = now.bytes_in_use.checked_sub(first.bytes_in_use).filter(|it| *it > 0)?;
         let new_keys = now.keys.saturating_sub(first.keys);
         let is_history = now.revision.abs_diff(first.revision) > 2 * new_keys;
@@ -124,10 +127,10 @@ impl History {
         let left_bytes = quota.saturating_sub(now.bytes);
         let seconds = (now.at - first.at).as_secs_f64() * left_bytes as f64 / growth as f64;
         let waited = now.at - self.compacted?;
-        let until_compaction = match self.compactions_to_learn > 0 && waited < UNKNOWN_INTERVAL_MAX
-        {
-            true => Some(BY_REVISION_WITHIN),
-            false => self.expected_within.checked_sub(waited),
+        let until_compaction = if self.compactions_to_learn > 0 && waited < UNKNOWN_INTERVAL_MAX {
+            Some(BY_REVISION_WITHIN)
+        } else {
+            self.expected_within.checked_sub(waited)
         };
         until_compaction.is_none_or(|until| seconds < until.as_secs_f64()).then_some(seconds)
     }
@@ -139,9 +142,11 @@ mod tests {
 
     /// The prediction after `seconds` in which one byte a second was written, with a quota of 10,000.
     fn predict(mode: AutoCompaction, seconds: u64, change: fn(u64, &mut Size)) -> Option<f64> {
-        let (start, mut history) = (Instant::now(), History::new(Some(10_000), mode));
+        let start = Instant::now();
+        let mut history = History::new(Some(10_000), mode);
         let size = |second| {
-            let (at, revision) = (start + Duration::from_secs(second), second as i64);
+            let at = start + Duration::from_secs(second);
+            let revision = second as i64;
             let mut size = Size {
                 at,
                 bytes: second,

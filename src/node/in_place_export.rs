@@ -79,7 +79,8 @@ impl Directory {
         if !exists(&keeping)? {
             return Ok(());
         }
-        let (mut extension, mut number) = (".castd".to_owned(), 1);
+        let mut extension = ".castd".to_owned();
+        let mut number = 1;
         while !existing(self.places(&extension))?.is_empty() {
             number += 1;
             extension = format!(".castd.{number}");
@@ -102,7 +103,8 @@ pub(crate) struct InPlaceExport {
 
 impl InPlaceExport {
     pub(crate) fn new(snap_dir: &Path, wal_dir: &Path) -> Result<Self, FileError> {
-        let (snap, wal) = (resolve(snap_dir)?, resolve(wal_dir)?);
+        let snap = resolve(snap_dir)?;
+        let wal = resolve(wal_dir)?;
         // The log may be in the data directory itself.
         let wal = Directory { may_use_parent: !snap.starts_with(&wal), path: wal, name: "wal" };
         Ok(Self { snap: Directory { path: snap, name: "snap", may_use_parent: true }, wal })
@@ -110,9 +112,10 @@ impl InPlaceExport {
 
     /// Checks that no export has stopped after step 2.
     pub(crate) fn check_complete(snap_dir: &Path) -> Result<(), ExportError> {
-        match exists(&snap_dir.join(READY))? {
-            true => Err(ExportError::Interrupted(snap_dir.to_path_buf())),
-            false => Ok(()),
+        if exists(&snap_dir.join(READY))? {
+            Err(ExportError::Interrupted(snap_dir.to_path_buf()))
+        } else {
+            Ok(())
         }
     }
 
@@ -122,7 +125,8 @@ impl InPlaceExport {
         write: impl FnOnce((&Path, &Path)) -> Result<(), E>,
     ) -> Result<(), E> {
         self.recover()?;
-        let (snap, wal) = (self.snap.inside(".export"), self.wal.inside(".export"));
+        let snap = self.snap.inside(".export");
+        let wal = self.wal.inside(".export");
         let commit = || rename(&snap, &self.snap.path.join(READY)).map_err(ExportError::File);
         let written = write((&snap, &wal)).and_then(|()| Ok(commit()?));
         // Also after an error, so that a full disk gets its space back.
@@ -144,7 +148,8 @@ impl InPlaceExport {
     /// Steps 3 to 5.
     fn finish(&self) -> Result<(), ExportError> {
         let Self { snap, wal } = self;
-        let (ready, log) = (snap.path.join(READY), wal.inside(".export"));
+        let ready = snap.path.join(READY);
+        let log = wal.inside(".export");
         if !exists(&log)? {
             return Err(ExportError::Interrupted(snap.path.clone()));
         }

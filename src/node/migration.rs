@@ -110,7 +110,8 @@ impl Directory {
 /// When etcd runs, or its files are damaged, incomplete or of a newer version.
 pub fn migrate(snap_dir: &Path, wal_dir: &Path) -> Result<(), MigrationError> {
     let _lock = recover(snap_dir, wal_dir)?;
-    let (snap, wal) = (Directory::new(snap_dir, "snap")?, Directory::new(wal_dir, "wal")?);
+    let snap = Directory::new(snap_dir, "snap")?;
+    let wal = Directory::new(wal_dir, "wal")?;
     let database = snap_dir.join("db");
     if !has_member(snap_dir)? {
         let has_others =
@@ -139,7 +140,8 @@ pub fn migrate(snap_dir: &Path, wal_dir: &Path) -> Result<(), MigrationError> {
 pub(super) fn recover(snap_dir: &Path, wal_dir: &Path) -> Result<Option<File>, MigrationError> {
     InPlaceExport::new(snap_dir, wal_dir)?.recover()?;
     finish_renaming_directories(snap_dir, wal_dir)?;
-    let (snap, wal) = (Directory::new(snap_dir, "snap")?, Directory::new(wal_dir, "wal")?);
+    let snap = Directory::new(snap_dir, "snap")?;
+    let wal = Directory::new(wal_dir, "wal")?;
     let lock = has_member(snap_dir)?.then(|| lock_database(snap_dir)).transpose()?;
     if exists(&snap.path.join(READY))? {
         finish(&snap, &wal)?;
@@ -253,7 +255,8 @@ fn has_purged_gap(wal: &Directory) -> Result<bool, FileError> {
         let names = list(dir, |name| name.ends_with(".wal"))?;
         Ok(names.iter().filter_map(|name| u64::from_str_radix(name.get(..16)?, 16).ok()).collect())
     };
-    let (moved, left) = (sequences(&wal.kept)?, sequences(&wal.path)?);
+    let moved = sequences(&wal.kept)?;
+    let left = sequences(&wal.path)?;
     Ok(moved.last().zip(left.first()).is_some_and(|(moved, left)| left.saturating_sub(*moved) > 1))
 }
 

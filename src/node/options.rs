@@ -69,9 +69,8 @@ fn endpoints(urls: &[Url]) -> Result<Vec<Endpoint>, String> {
             Some(path) => vec![Endpoint::Unix(path)],
             None => tcp(url)?,
         };
-        all.extend(endpoints.into_iter().map(|endpoint| match url.scheme().is_tls() {
-            true => Endpoint::Tls(Box::new(endpoint)),
-            false => endpoint,
+        all.extend(endpoints.into_iter().map(|endpoint| {
+            if url.scheme().is_tls() { Endpoint::Tls(Box::new(endpoint)) } else { endpoint }
         }));
     }
     Ok(all)

@@ -47,7 +47,8 @@ pub(super) async fn identify(
     member: &MemberInfo,
     options: Requests<'_>,
 ) -> Result<(Program, Url), PeerError> {
-    let (id, mut reason) = (member.id, "it has no valid peer URL".to_owned());
+    let id = member.id;
+    let mut reason = "it has no valid peer URL".to_owned();
     for url in member.peer_urls.iter().flat_map(|url| Url::parse(url)) {
         reason = match remote::cluster_at(&url, options).await {
             Err(error) => format!("{url}: {error}"),

@@ -189,7 +189,8 @@ impl Plan {
 
     /// The parts of a leader that deletes all its keys while all queues are full. It needs the most memory.
     fn parts(&self) -> [(&'static str, u64); 11] {
-        let (raft, services) = (self.actors.raft, self.services);
+        let raft = self.actors.raft;
+        let services = self.services;
         [
             ("the program and its threads", self.program_bytes),
             ("keys and history, with room to delete all keys", services.keys.deleting_bytes),
@@ -298,10 +299,11 @@ mod tests {
             for (cores, files) in
                 (1..=256).flat_map(|it| [1024, 4096, 65_536, 1 << 20].map(|n| (it, n)))
             {
-                let (plan, memory) = (Plan::new(resources(mib, cores, files)), mib * MIB);
+                let plan = Plan::new(resources(mib, cores, files));
+                let memory = mib * MIB;
                 assert!(plan.fits(), "{plan}");
-                let (raft, ServiceBudgets { keys, request_bytes, response_bytes, .. }) =
-                    (plan.actors.raft, plan.services);
+                let raft = plan.actors.raft;
+                let ServiceBudgets { keys, request_bytes, response_bytes, .. } = plan.services;
                 let installing = [
                     2 * keys.used_bytes + plan.program_bytes + request_bytes + response_bytes,
                     raft.applied_log_bytes + plan.cache_bytes,
@@ -311,7 +313,8 @@ mod tests {
                 assert!(keys.used_bytes + 3 >= ((memory - 64 * MIB) / 3).max(memory / 8), "{plan}");
 
                 let ConnectionLimits { clients, metrics, peers } = plan.connections(3).unwrap();
-                let (threads, others) = (plan.own_threads, plan.block_files + 24);
+                let threads = plan.own_threads;
+                let others = plan.block_files + 24;
                 assert!(
                     clients + metrics + peers + 4 * threads + others <= files as usize,
                     "{plan}"

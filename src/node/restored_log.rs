@@ -20,7 +20,8 @@ const RESTORED_TERM: u64 = 1;
 
 /// Moves an unused log from `member_dir` to `wal_dir`, if that has none. Completes an interrupted move.
 pub(super) fn move_restored_log(member_dir: &Path, wal_dir: &Path) -> Result<(), RunError> {
-    let (snap_dir, restored) = (member_dir.join("snap"), member_dir.join("wal"));
+    let snap_dir = member_dir.join("snap");
+    let restored = member_dir.join("wal");
     let moving = member_dir.join("wal.moving");
     if !exists(&moving)? {
         if !exists(&restored)? || has_log(wal_dir)? || !has_log(&restored)? {
@@ -62,7 +63,8 @@ fn copy_files(from: &Path, to: &Path) -> io::Result<()> {
     for file in fs::read_dir(from)? {
         let file = file?;
         if file.file_type()?.is_file() {
-            let (part, target) = (to.join("moving.part"), to.join(file.file_name()));
+            let part = to.join("moving.part");
+            let target = to.join(file.file_name());
             fs::copy(file.path(), &part)?;
             File::open(&part)?.sync_all()?;
             fs::rename(&part, &target)?;

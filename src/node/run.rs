@@ -155,7 +155,8 @@ pub enum StopReason {
 /// [`RunError`].
 pub async fn run(config: Config) -> Result<StopReason, RunError> {
     let disk = DiskSpace::new(&config);
-    let (snap_dir, wal_dir) = (config.snap_dir(), config.wal_dir());
+    let snap_dir = config.snap_dir();
+    let wal_dir = config.wal_dir();
     // The migration reports what is wrong with the files.
     let is_taken_over = has_etcd_data(&snap_dir).unwrap_or(true);
     let stopped = run_member(config, is_taken_over).await;
@@ -280,7 +281,8 @@ fn start_traces(config: &Config) -> Option<Traces> {
 /// Takes over the data of etcd, if there is any. An interrupted migration is continued or started
 /// over at the next start.
 async fn migrate_from_etcd(config: &Config, startup: Startup) -> Result<(), RunError> {
-    let (snap_dir, wal_dir) = (config.snap_dir(), config.wal_dir());
+    let snap_dir = config.snap_dir();
+    let wal_dir = config.wal_dir();
     let member_dir = config.member_dir();
     let migrating = tokio::task::spawn_blocking(move || {
         startup.follow_this_thread();

@@ -34,7 +34,8 @@ impl Startup {
 
     /// From now on, CPU time of the calling thread is progress. A thread whose disk hangs takes none.
     pub(super) fn follow_this_thread(&self) {
-        let (mut clock, mut last) = (0, None);
+        let mut clock = 0;
+        let mut last = None;
         // SAFETY: the calling thread exists, and `clock` is valid for a write.
         unsafe { libc::pthread_getcpuclockid(libc::pthread_self(), &raw mut clock) };
         self.follow(move || {

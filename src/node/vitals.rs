@@ -148,7 +148,8 @@ impl Collector for Vitals {
         for (file, end) in self.certificates.read() {
             expiries = expiries.with(&[("file", &file.to_string_lossy())], end as f64);
         }
-        let (mut free, mut size) = (Family::new(DISK_FREE), Family::new(DISK_SIZE));
+        let mut free = Family::new(DISK_FREE);
+        let mut size = Family::new(DISK_SIZE);
         let mut inodes = Family::new(DISK_INODES);
         for (name, space) in self.disk.spaces() {
             free = free.with(&[("disk", name)], space.free_bytes as f64);

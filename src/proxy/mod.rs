@@ -90,10 +90,7 @@ impl Servers {
         let found = srv::client_endpoints(domain, &self.discovery_srv_name).await;
         let mut found = found.map_err(|error| Failure::new(1, error))?;
         found.retain(|endpoint| self.insecure_discovery || endpoint.starts_with("https"));
-        match found.is_empty() {
-            true => Err(Failure::new(1, "no endpoints found")),
-            false => Ok(found),
-        }
+        if found.is_empty() { Err(Failure::new(1, "no endpoints found")) } else { Ok(found) }
     }
 }
 
@@ -172,8 +169,8 @@ async fn termination() -> std::io::Result<()> {
 
     use castd_common::signals::signal;
 
-    let (mut interrupt, mut terminate) =
-        (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?);
+    let mut interrupt = signal(SignalKind::interrupt())?;
+    let mut terminate = signal(SignalKind::terminate())?;
     tokio::select! {
         _ = interrupt.recv() => {}
         _ = terminate.recv() => {}

@@ -61,7 +61,8 @@ pub(super) async fn run(options: Options) -> Result<(), Failure> {
     });
     let listener = listen(&options.listen_addr).await?;
     let addresses: Vec<&str> = gateway.members.iter().map(|member| &member.address[..]).collect();
-    let (address, endpoints) = (listener.local_addr()?, Json::of(&addresses));
+    let address = listener.local_addr()?;
+    let endpoints = Json::of(&addresses);
     tracing::info!(%address, endpoints = endpoints.field(), "ready to proxy client requests");
     castd_common::os::notify_ready();
     let forward = |client| {
@@ -109,10 +110,7 @@ async fn members(options: &Options) -> Result<Vec<Member>, Failure> {
             members.push(member(address, priority, weight));
         }
     }
-    match members.is_empty() {
-        true => Err(Failure::new(1, "no endpoints found")),
-        false => Ok(members),
-    }
+    if members.is_empty() { Err(Failure::new(1, "no endpoints found")) } else { Ok(members) }
 }
 
 /// Checks the certificate of a member with `--trusted-ca-file`.
@@ -190,7 +188,8 @@ impl Gateway {
         if !member.is_active.swap(false, Ordering::Relaxed) {
             return;
         }
-        let (address, interval) = (member.address.clone(), self.retry_delay);
+        let address = member.address.clone();
+        let interval = self.retry_delay;
         tracing::warn!(address, ?interval, %error, "deactivated endpoint");
         let gateway = Arc::clone(self);
         tokio::spawn(async move {

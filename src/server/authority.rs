@@ -170,7 +170,8 @@ fn replace_authority(frame: &[u8]) -> Option<Vec<u8>> {
         return None;
     }
     let start = frame.len() - block.len();
-    let (before, after) = (&frame[..start + value.start], &frame[start + value.end..]);
+    let before = &frame[..start + value.start];
+    let after = &frame[start + value.end..];
     let mut replaced = [before, &placeholder(authority.len())[..], after].concat();
     let payload_bytes = (replaced.len() - FRAME_HEAD_BYTES) as u32;
     replaced[..3].copy_from_slice(&payload_bytes.to_be_bytes()[1..]);
@@ -238,7 +239,9 @@ fn read_string(rest: &mut &[u8]) -> Option<Vec<u8>> {
 fn decode_huffman(coded: &[u8]) -> Option<Vec<u8>> {
     let mut text = Vec::new();
     // The bits since the last character, their number, and the first code with that number.
-    let (mut code, mut length, mut first) = (0_usize, 0_usize, 0_usize);
+    let mut code = 0_usize;
+    let mut length = 0_usize;
+    let mut first = 0_usize;
     for byte in coded {
         for shift in (0..8).rev() {
             code = code << 1 | usize::from(byte >> shift & 1);
@@ -247,7 +250,9 @@ fn decode_huffman(coded: &[u8]) -> Option<Vec<u8>> {
             let characters = CHARACTERS.get(length)?;
             if let Some(character) = characters.get(code - first) {
                 text.push(*character);
-                (code, length, first) = (0, 0, 0);
+                code = 0;
+                length = 0;
+                first = 0;
             } else {
                 first += characters.len();
             }

@@ -350,7 +350,8 @@ mod tests {
     #[tokio::test]
     async fn full_frames_are_sent_together_with_the_last_frame() {
         let (server, mut client) = tokio::io::duplex(BUFFER_BYTES);
-        let (mut socket, mut buffer) = (http2(server), vec![0; BUFFER_BYTES]);
+        let mut socket = http2(server);
+        let mut buffer = vec![0; BUFFER_BYTES];
         for length in [FULL_FRAME_BYTES, FULL_FRAME_BYTES, 10] {
             socket.write_all(&vec![1; length]).await.unwrap();
             socket.flush().await.unwrap();

@@ -241,8 +241,8 @@ pub(super) async fn serve(
     let mut end = shared.services.phase();
     let context = Arc::clone(&shared);
     let common_name = certificate.map(|certificate| certificate.common_name);
-    let (websocket, transport) =
-        (WebSocketTask::default(), Transport::new(SendWindow::of(&socket)));
+    let websocket = WebSocketTask::default();
+    let transport = Transport::new(SendWindow::of(&socket));
     let connection = Connection {
         role,
         is_encrypted: socket.is_encrypted(),
@@ -352,7 +352,8 @@ fn respond_to_other(
         let response = context.peer_grpc.clone().oneshot(request);
         return Box::pin(response.map_ok(|response| response.map(Body::new)));
     }
-    let (context, own) = (Arc::clone(context), connection.clone());
+    let context = Arc::clone(context);
+    let own = connection.clone();
     let respond = move |request| respond_http(context, own, request);
     Box::pin(connection.transport.serve_http(request, respond).map(Ok))
 }

@@ -175,7 +175,8 @@ mod tests {
         let max = ConnectionLimits { clients: 10, metrics: 1, peers: 2 };
         let limiters = ConnectionLimiters::new(max, Arc::new(Semaphore::new(0)));
         let all = |role| Vec::from_iter(std::iter::from_fn(|| limiters.of(role).try_acquire()));
-        let (peers, clients) = (all(Role::Peer), all(Role::Client));
+        let peers = all(Role::Peer);
+        let clients = all(Role::Client);
         assert_eq!((peers.len(), clients.len()), (2 + 5, 5));
         let mut client = Box::pin(limiters.of(Role::Client).acquire());
         assert!(futures::poll!(&mut client).is_pending());

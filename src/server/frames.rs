@@ -56,7 +56,8 @@ mod tests {
         let ping = [0, 0, 8, PING, ACK, 0, 0, 0, 0];
         let bytes = [&data[..], &[PING; 258], &headers, &ping, &[0; 8]].concat();
         for piece_bytes in 1..=bytes.len() {
-            let (mut scanner, mut found) = (FrameScanner::default(), Vec::new());
+            let mut scanner = FrameScanner::default();
+            let mut found = Vec::new();
             for piece in bytes.chunks(piece_bytes) {
                 scanner.scan(piece, |kind, flags| found.push((kind, flags)));
             }

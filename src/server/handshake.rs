@@ -97,8 +97,10 @@ impl Tls {
         remote: Option<SocketAddr>,
         timeout: impl Fn() -> T,
     ) -> Option<(Socket, Option<Certificate>)> {
-        let (tls, number) = (self.clone(), rand::random_range(0..self.threads.len()));
-        let (for_first_bytes, for_handshake) = (timeout(), timeout());
+        let tls = self.clone();
+        let number = rand::random_range(0..self.threads.len());
+        let for_first_bytes = timeout();
+        let for_handshake = timeout();
         let accepting = async move {
             // Input that is not TLS skips the queue: it fails at once, and is logged even if its client has left.
             if with_timeout(for_first_bytes, socket.is_starting_tls()).await? {
@@ -223,7 +225,8 @@ mod tests {
         let thread = Arc::new(HandshakeThread { runtime: Handle::current(), turn: Mutex::new(()) });
         let steps = Arc::new(parking_lot::Mutex::new(Vec::new()));
         let handshakes = (0..20).map(|client| {
-            let (thread, steps) = (Arc::clone(&thread), Arc::clone(&steps));
+            let thread = Arc::clone(&thread);
+            let steps = Arc::clone(&steps);
             tokio::spawn(async move {
                 thread.wait_for_turn().await;
                 steps.lock().push(client);

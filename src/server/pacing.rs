@@ -69,14 +69,17 @@ impl<S: AsyncWrite + Unpin> PacedSocket<S> {
         if !pause.is_over() || backlog_frames > BACKLOG_FRAMES_MAX {
             return Poll::Pending;
         }
-        (self.pause, self.batch_frames, self.backlog_frames) = (None, 0, backlog_frames);
+        self.pause = None;
+        self.batch_frames = 0;
+        self.backlog_frames = backlog_frames;
         Poll::Ready(())
     }
 
     fn record_input(&mut self, mut bytes: &[u8]) {
         if let Some(expected @ [_, ..]) = self.preface {
             let (start, rest) = bytes.split_at(bytes.len().min(expected.len()));
-            (self.preface, bytes) = (expected.strip_prefix(start), rest);
+            self.preface = expected.strip_prefix(start);
+            bytes = rest;
         }
         if self.preface.is_some() {
             self.input.scan(bytes, |kind, flags| {

@@ -85,7 +85,9 @@ pub(crate) async fn role_grant_permission(
             // A revocation would deny the role's requests until the grant is applied.
             return Ok(AuthRoleGrantPermissionResponse { header }.into());
         }
-        let (role, key, range_end) = (request.name.clone(), granted.key, granted.range_end);
+        let role = request.name.clone();
+        let key = granted.key;
+        let range_end = granted.range_end;
         let op =
             Op::AuthRoleRevokePermission(AuthRoleRevokePermissionRequest { role, key, range_end });
         match change(&call, RequestKind::AuthRoleRevokePermission, op).await {
@@ -209,7 +211,8 @@ pub(crate) async fn authenticate(
     call: Call,
     request: AuthenticateRequest,
 ) -> ServiceResult<AuthenticateResponse> {
-    let (name, password) = (request.name, Passwords::significant_part(request.password));
+    let name = request.name;
+    let password = Passwords::significant_part(request.password);
     // Go's client logs in for each stream. It ends a watch for good at any of etcd's own errors.
     log_in(&call, &name, &password).await.map_err(|error| match error {
         ServiceError::Etcd(Error::TooManyRequests) => {
@@ -248,7 +251,8 @@ async fn verify_password(call: &Call, name: &str, password: &Secret) -> Result<u
         _ if !auth.is_enabled() => return Err(Error::AuthNotEnabled.into()),
         Some(user) if user.no_password => Err(Error::NoPasswordUser),
         Some(user) => {
-            let (hash, revision) = (user.password_hash.clone(), auth.revision());
+            let hash = user.password_hash.clone();
+            let revision = auth.revision();
             // A waiting login must not keep old values in memory.
             drop(view);
             let is_valid = call.services.options.passwords.verify(password.clone(), &hash).await?;

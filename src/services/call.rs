@@ -175,8 +175,8 @@ impl Call {
             return Err(Error::RequestTooLarge);
         }
         let view = services.actors.view();
-        let (is_enabled, revision) =
-            (view.cluster().auth.is_enabled(), view.cluster().auth.revision());
+        let is_enabled = view.cluster().auth.is_enabled();
+        let revision = view.cluster().auth.revision();
         drop(view);
         let caller = match &op {
             // A login does not depend on an older token, which may have expired.
@@ -192,10 +192,7 @@ impl Call {
         // answered when its work is done, however long that takes.
         let is_physical = matches!(&op, Op::Compaction(request) if request.physical);
         let proposing = services.actors.propose_with_notice(&caller, op, Some(committed));
-        let result = match is_physical {
-            true => proposing.await,
-            false => self.with_timeout(proposing).await,
-        };
+        let result = if is_physical { proposing.await } else { self.with_timeout(proposing).await };
         let failed = matches!(&result, Err(error) if is_proposal_failure(*error));
         pending.has_failed = failed && !matches!(result, Err(Error::TooManyRequests));
         self.record_latency(kind, !failed, started);

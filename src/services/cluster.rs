@@ -35,7 +35,8 @@ pub(crate) async fn member_add(
     let actors = &call.services.actors;
     call.with_timeout(actors.raft().add_member(id, peer_urls.clone(), is_learner)).await?;
     let member = Member { id, peer_urls, is_learner, ..Member::default() };
-    let (header, members) = (header(&call), members(&call));
+    let header = header(&call);
+    let members = members(&call);
     Ok(MemberAddResponse { header, member: Some(member), members }.into())
 }
 

@@ -44,7 +44,8 @@ impl CompactedViews {
 #[cfg(test)]
 #[test]
 fn view_expires_early_only_behind_three_later_compactions() {
-    let (views, start) = (CompactedViews::default(), Instant::now());
+    let views = CompactedViews::default();
+    let start = Instant::now();
     let mut kept = Vec::from([1, 2, 2, 3, 3, 4].map(|revision| views.keep(revision, start)));
     let expired = |kept: &[KeptView], seconds| {
         kept.iter()

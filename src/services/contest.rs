@@ -167,9 +167,10 @@ impl Entrant {
     ) -> Result<Option<ResponseHeader>, ServiceError> {
         let put = put(&self.key, value, self.lease);
         let response = transact(call, self.is_in(), Request::RequestPut(put)).await?;
-        match response.succeeded {
-            true => Ok(response.header),
-            false => Err(ServiceError::new(Code::Unknown, "election: not leader")),
+        if response.succeeded {
+            Ok(response.header)
+        } else {
+            Err(ServiceError::new(Code::Unknown, "election: not leader"))
         }
     }
 

@@ -28,7 +28,8 @@ impl Encoder {
             return vec![budget.hold(self.copied)];
         }
         // A copy, without the capacity that was meant for the values.
-        let (copied, mut start) = (budget.hold(self.copied.as_slice().to_vec()), 0);
+        let copied = budget.hold(self.copied.as_slice().to_vec());
+        let mut start = 0;
         let mut parts = Vec::new();
         for (position, value) in self.shared {
             parts.extend([copied.slice(start..position), budget.hold_value(value)]);

@@ -40,7 +40,8 @@ async fn read_range(
     started: Instant,
 ) -> ServiceResult<RangeResponse> {
     let caller = call.caller().await?;
-    let (view, record) = (call.services.actors.view(), Arc::clone(&call.record));
+    let view = call.services.actors.view();
+    let record = Arc::clone(&call.record);
     call.read(
         Cost::of(&view, [&request]),
         view,
@@ -200,7 +201,8 @@ pub(crate) async fn check_read(services: &Arc<Services>, serializable: bool) -> 
     }
     let started = Instant::now();
     // It needs no values.
-    let (view, mut allowance) = (services.actors.view(), Allowance::new(usize::MAX));
+    let view = services.actors.view();
+    let mut allowance = Allowance::new(usize::MAX);
     read_view(services, &view, &request, &Access::unrestricted(), None, &mut allowance, started)
         .map_or_else(|error| Err(error.after_waiting()), |_| Ok(()))
 }

@@ -103,7 +103,8 @@ fn read_ahead<F: Future + Unpin>(
     futures: impl Stream<Item = F> + Unpin,
     limit: impl Fn() -> usize,
 ) -> impl Stream<Item = F::Output> {
-    let (mut futures, mut taken) = (futures.fuse(), VecDeque::new());
+    let mut futures = futures.fuse();
+    let mut taken = VecDeque::new();
     stream::poll_fn(move |context| {
         while (taken.is_empty() || taken.len() < limit())
             && let Poll::Ready(Some(future)) = futures.poll_next_unpin(context)

@@ -36,7 +36,8 @@ pub(crate) async fn alarm(call: Call, request: AlarmRequest) -> ServiceResult<Al
 
 pub(crate) async fn status(call: Call, _request: StatusRequest) -> ServiceResult<StatusResponse> {
     let actors = &call.services.actors;
-    let (view, raft) = (actors.view(), actors.raft_status());
+    let view = actors.view();
+    let raft = actors.raft_status();
     let mut errors = Vec::new();
     if raft.leader == 0 {
         errors.push(Error::NoLeader.to_string());
@@ -99,8 +100,10 @@ pub(crate) async fn hash(call: Call, _request: HashRequest) -> ServiceResult<Has
 
 pub(crate) async fn hash_kv(call: Call, request: HashKvRequest) -> ServiceResult<HashKvResponse> {
     let actors = &call.services.actors;
-    let (view, started) = (actors.view(), Instant::now());
-    let (threads, term) = (&call.services.read_threads, view.applied_term());
+    let view = actors.view();
+    let started = Instant::now();
+    let threads = &call.services.read_threads;
+    let term = view.applied_term();
     let found = match actors.compaction_hash(request.revision) {
         Some(found) => found,
         None => threads.run(Cost::Scan, move |wait| view.hash_kv(request.revision, wait)).await??,

@@ -53,11 +53,13 @@ pub(super) fn send_all(
     view: Arc<View>,
     messages: Vec<MessagePlan>,
 ) -> Result<Responses<Chunk>, ServiceError> {
-    let (responses, mut plan) = (messages.len() as u32, MessagePlan::default());
+    let responses = messages.len() as u32;
+    let mut plan = MessagePlan::default();
     for message in messages {
         plan = plan.chain(MessagePlan::from_encoded(prefix(message.size_bytes())?)).chain(message);
     }
-    let (services, plan) = (Arc::clone(services), Arc::new(plan));
+    let services = Arc::clone(services);
+    let plan = Arc::new(plan);
     let mut task = Task { services, plan, view, kept: None, responses };
     let (sender, receiver) = mpsc::channel(1);
     tokio::spawn(async move {
@@ -115,7 +117,8 @@ impl Task {
     async fn send_pieces(&mut self, sender: &Sender) -> Result<(), ServiceError> {
         let services = Arc::clone(&self.services);
         // `sent_bytes` of the piece at `next` are with the connection.
-        let (mut next, mut sent_bytes) = (Some(Position::default()), 0);
+        let mut next = Some(Position::default());
+        let mut sent_bytes = 0;
         while let Some(position) = next.clone() {
             let room = self.wait(sender.reserve()).await?.map_err(|_| Error::Canceled)?;
             let (piece, _reservation) = self.read(position).await?;
@@ -128,7 +131,8 @@ impl Task {
                     continue;
                 }
             }
-            (next, sent_bytes) = (piece.next, 0);
+            next = piece.next;
+            sent_bytes = 0;
         }
         Ok(())
     }
@@ -140,7 +144,8 @@ impl Task {
             services.options.max_request_bytes.saturating_mul(2).saturating_add(PIECE_BYTES);
         let mut reservation = self.wait(services.budget.reserve(most_bytes)).await?;
         let thread = self.wait(services.read_threads.permit(Cost::Page)).await?;
-        let (plan, view) = (Arc::clone(&self.plan), Arc::clone(&self.view));
+        let plan = Arc::clone(&self.plan);
+        let view = Arc::clone(&self.view);
         let read = move |wait| {
             let piece = plan.read_piece(&view, position, wait);
             reservation.shrink_to(piece.bytes.capacity());
@@ -151,7 +156,8 @@ impl Task {
 
     /// Sends small copies of `bytes` until the piece times out. Returns the number of bytes sent.
     async fn send_frames(&mut self, sender: &Sender, bytes: &[u8]) -> usize {
-        let (deadline, mut sent_bytes) = (Instant::now() + PIECE_TIMEOUT, 0);
+        let deadline = Instant::now() + PIECE_TIMEOUT;
+        let mut sent_bytes = 0;
         for frame in bytes.chunks(SMALL_RESPONSE_BYTES) {
             let Ok(Ok(room)) = timeout_at(deadline, sender.reserve()).await else { break };
             room.send(Ok(self.chunk(Bytes::copy_from_slice(frame))));
@@ -181,7 +187,8 @@ impl Task {
             self.view = newest;
             return Ok(());
         }
-        let (views, now) = (&self.services.compacted_views, Instant::now());
+        let views = &self.services.compacted_views;
+        let now = Instant::now();
         let kept = self.kept.get_or_insert_with(|| views.keep(self.view.compact_revision(), now));
         if views.has_expired(kept, self.services.options.budgets.compacted_views, now) {
             Err(compacted())

@@ -57,7 +57,8 @@ impl Call {
         drop(view);
         let services = Arc::clone(&self.services);
         self.on_read_thread(cost, move |wait| {
-            let (view, mut allowance) = (services.actors.view(), allowance(&services));
+            let view = services.actors.view();
+            let mut allowance = allowance(&services);
             let response = read(&services, &view, Some(wait), &mut allowance)?;
             let mut ranges = allowance.into_deferred();
             if ranges.is_empty() {

@@ -47,7 +47,8 @@ impl Cost {
         view: &View,
         requests: impl IntoIterator<Item = R>,
     ) -> Self {
-        let (mut keys, mut is_past) = (0_i64, false);
+        let mut keys = 0_i64;
+        let mut is_past = false;
         for request in requests {
             let request = request.borrow();
             is_past |= request.revision > 0 && request.revision < view.revision();

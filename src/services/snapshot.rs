@@ -137,7 +137,8 @@ fn send(export: Export, chunks: &Chunks, transfer: &Transfer) -> Result<u64, Int
     let mut remaining_bytes = bytes;
     let mut digest = Context::new(&SHA256);
     let mut chunk = Vec::with_capacity(CHUNK_BYTES);
-    let (mut sent, mut resumed) = (0_u32, Instant::now());
+    let mut sent = 0_u32;
+    let mut resumed = Instant::now();
     let mut send_chunk = |chunk: &mut Vec<u8>| {
         remaining_bytes -= chunk.len() as u64;
         digest.update(chunk);

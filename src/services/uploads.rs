@@ -96,7 +96,8 @@ pub(crate) async fn release_after<T>(
     missing_bytes: impl Fn() -> u64,
     call: impl Future<Output = T>,
 ) -> T {
-    let (mut call, mut waited) = (pin!(call), Duration::ZERO);
+    let mut call = pin!(call);
+    let mut waited = Duration::ZERO;
     while reservation.is_some() && waited < RESERVATION_TIMEOUT {
         let missing_before = missing_bytes();
         match tokio::time::timeout(SILENCE_TIMEOUT, &mut call).await {
@@ -112,7 +113,8 @@ pub(crate) async fn release_after<T>(
 #[cfg(test)]
 #[tokio::test]
 async fn stalled_body_loses_its_reservation_before_a_moving_one() {
-    let (uploads, missing) = (Uploads::new(600 << 10), AtomicU64::new(100));
+    let uploads = Uploads::new(600 << 10);
+    let missing = AtomicU64::new(100);
     let reserve = || uploads.reserve(Some(100 << 10), usize::MAX);
     let moving =
         release_after(reserve().await, || missing.fetch_sub(1, Relaxed), std::future::pending());

@@ -140,7 +140,8 @@ async fn corrupt_check_stops_only_member_with_different_store() {
         ..Compare::default()
     };
     let branch = |value| vec![RequestOp { request: Some(Request::RequestPut(put(value))) }];
-    let (success, failure) = (branch("greater"), branch("less"));
+    let success = branch("greater");
+    let failure = branch("less");
     let txn = TxnRequest { compare: vec![compare], success, failure };
     assert!(client.txn(txn).await.unwrap().into_inner().succeeded);
     // A linearizable read: the member has written the entry then.

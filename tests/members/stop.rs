@@ -131,7 +131,8 @@ async fn stop_does_not_wait_for_open_streams() {
     let mut all = start_members(&cluster, &members);
     let leader = find_leader(&cluster, &members).await;
     let member = all.remove(leader);
-    let (mut watches, mut renewals) = (Vec::new(), Vec::new());
+    let mut watches = Vec::new();
+    let mut renewals = Vec::new();
     for _ in 0..10 {
         let channel = cluster.channel(leader).await;
         for _ in 0..10 {

@@ -73,12 +73,14 @@ async fn read(kv: &mut KvClient<Channel>, key: &str, revision: i64) -> Option<(u
 async fn check(member: &Member, acknowledged: &Acknowledged, round: u64) {
     let mut kv = member.kv().await;
     for (writer, (n, revision)) in acknowledged {
-        let (left, right) = (format!("left/{writer}"), format!("right/{writer}"));
+        let left = format!("left/{writer}");
+        let right = format!("right/{writer}");
         for key in [&left, &right] {
             let then = read(&mut kv, key, *revision).await;
             assert_eq!(then, Some((*n, *revision)), "{key} of round {round}");
         }
-        let (left, right) = (read(&mut kv, &left, 0).await, read(&mut kv, &right, 0).await);
+        let left = read(&mut kv, &left, 0).await;
+        let right = read(&mut kv, &right, 0).await;
         assert_eq!(left, right, "half a transaction of writer {writer} in round {round}");
         assert!(left.is_some_and(|(now, _)| now >= *n), "writer {writer}: older value");
     }

@@ -81,7 +81,8 @@ async fn requests_without_leader_time_out_with_errors_of_etcd() {
     let members = [own_member(false), absent_member(8), absent_member(9)];
     let node = start_in_cluster(dir.path(), ServiceOptions::default(), members).await;
     node.server.accept_clients();
-    let (mut writes, mut reads) = (node.kv(), node.kv());
+    let mut writes = node.kv();
+    let mut reads = node.kv();
     let mut leases = LeaseClient::new(node.channel.clone());
     let renewal = stream::iter([LeaseKeepAliveRequest { id: 1 }]);
     let renewing = async {

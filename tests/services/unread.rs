@@ -30,7 +30,8 @@ fn full_read(client: &mut SendRequest<Bytes>) -> ResponseFuture {
 async fn unread_responses_do_not_block_other_clients() {
     let dir = tempfile::tempdir().unwrap();
     let mut options = ServiceOptions::default();
-    (options.budgets.response_bytes, options.budgets.request_bytes) = (1 << 20, 3 << 20);
+    options.budgets.response_bytes = 1 << 20;
+    options.budgets.request_bytes = 3 << 20;
     let node = start(dir.path(), options).await;
     let mut kv = node.kv();
     // 40 MB: far more than the budget.

@@ -180,8 +180,8 @@ pub fn assemble(
     let mailbox_registry = MailboxRegistry::default();
     let (mailboxes, inboxes) = mailboxes(&mailbox_registry, config);
     let credits = Credits::new(config.budgets.pending_bytes as usize);
-    let (member_id, first_id) =
-        (identity.member_id, first_proposal_id(identity.member_id, life.started_ms));
+    let member_id = identity.member_id;
+    let first_id = first_proposal_id(identity.member_id, life.started_ms);
     let proposer = Proposer::new(mailboxes.raft_requests.clone(), credits, member_id, first_id);
     let view = Publisher::new(store.view(applied, applied_term, cluster.clone().into()));
     let compaction_hashes = Publisher::new(Vec::new());
@@ -422,7 +422,8 @@ impl Assembler<'_> {
             peers: self.published.peer_status.clone(),
             status,
         };
-        let (settings, clock) = (self.config.monitor.clone(), self.life.clock.clone());
+        let settings = self.config.monitor.clone();
+        let clock = self.life.clock.clone();
         let metrics = MonitorMetrics::new(self.metrics_registry())?;
         Ok(ClusterMonitor::new(settings, edges, clock, messages, metrics))
     }

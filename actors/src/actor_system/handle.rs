@@ -356,8 +356,8 @@ impl ActorSystem {
 
     /// A handle for the requests of one connection, which has its own share of the pending writes.
     pub fn for_connection(&self) -> Self {
-        let (proposer, watch_hub) =
-            (self.proposer.for_connection(), self.watch_hub.for_connection());
+        let proposer = self.proposer.for_connection();
+        let watch_hub = self.watch_hub.for_connection();
         Self { proposer, watch_hub, ..self.clone() }
     }
 

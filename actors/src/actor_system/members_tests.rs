@@ -62,7 +62,8 @@ fn member() -> Assembled {
 
 #[test]
 fn promotion_waits_until_committed_addition_is_applied() {
-    let (member, runtime) = (member(), Runtime::default());
+    let member = member();
+    let runtime = Runtime::default();
     let mut raft_node = Driver::new(member.raft_node, &runtime);
     let mut wal = Driver::new(member.wal, &runtime);
     let mut apply_loop = Driver::new(member.apply_loop, &runtime);

@@ -47,12 +47,14 @@ impl RequestBatcher {
 
     /// Runs as long as its thread.
     pub async fn run(mut self) {
-        let (mut pending, mut requested_at) = (FuturesUnordered::new(), Instant::now());
+        let mut pending = FuturesUnordered::new();
+        let mut requested_at = Instant::now();
         // It is only reset when it has expired, so that fast answers cost no work on timers.
         let mut timer = pin!(sleep_until(requested_at));
         loop {
             if !self.waiting.is_empty() {
-                let (now, due) = (Instant::now(), requested_at + read_spacing(pending.len()));
+                let now = Instant::now();
+                let due = requested_at + read_spacing(pending.len());
                 if pending.is_empty() || now >= due {
                     pending.push(self.request_read_index());
                     requested_at = now;

@@ -104,7 +104,8 @@ fn start_hub(
     let progress = config.watch_progress;
     let mut own = Vec::new();
     for (shard, inboxes) in shards.into_iter().enumerate() {
-        let (edges, metrics) = (edges.clone(), metrics.clone());
+        let edges = edges.clone();
+        let metrics = metrics.clone();
         let arbiter = match config.watch_threads {
             WatchThreads::Consensus => consensus.clone(),
             WatchThreads::Own(_) => {

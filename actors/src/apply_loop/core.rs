@@ -119,20 +119,18 @@ impl ApplyCore {
         }
         let name = operation_name(&op);
         // The default does not allocate, and most entries have it.
-        let username = match header.username.is_empty() {
-            true => Arc::default(),
-            false => header.username.into(),
-        };
+        let username =
+            if header.username.is_empty() { Arc::default() } else { header.username.into() };
         let caller = Caller { username, revision: header.auth_revision };
         let access = self.cluster.auth.access(&caller);
-        let kind = match auth::is_auth_operation(&op) {
-            true => {
-                let tokens = &mut plan.token_changes;
-                let (cluster, username) = (&mut self.cluster, &caller.username);
-                let outcome = auth::apply(cluster, op, index, rules, username, &access, tokens);
-                OperationKind::Decided(outcome)
-            }
-            false => self.apply_operation(op),
+        let kind = if auth::is_auth_operation(&op) {
+            let tokens = &mut plan.token_changes;
+            let cluster = &mut self.cluster;
+            let username = &caller.username;
+            let outcome = auth::apply(cluster, op, index, rules, username, &access, tokens);
+            OperationKind::Decided(outcome)
+        } else {
+            self.apply_operation(op)
         };
         Ok(Some((name, kind, access)))
     }
@@ -323,7 +321,8 @@ mod tests {
 
     /// An entry that the user has proposed at the highest auth revision.
     fn entry_of(username: &str, index: u64, op: Op) -> CommittedEntry {
-        let (username, auth_revision) = (username.to_owned(), u64::MAX);
+        let username = username.to_owned();
+        let auth_revision = u64::MAX;
         let header = RequestHeader { username, auth_revision, ..RequestHeader::default() };
         let data = encode_request(&header, op);
         CommittedEntry { entry: Entry { index, term: 1, data, ..Entry::default() }, reply: None }
@@ -336,7 +335,8 @@ mod tests {
     }
 
     fn alarm(action: AlarmAction, kind: AlarmType) -> Op {
-        let (action, alarm) = (action as i32, kind as i32);
+        let action = action as i32;
+        let alarm = kind as i32;
         Op::Alarm(AlarmRequest { action, member_id: 7, alarm })
     }
 
@@ -425,7 +425,8 @@ mod tests {
         let plan = core.plan(vec![Committed { entries }]).unwrap().unwrap();
         let conf_changes: Vec<(u64, ConfChangeType)> =
             plan.conf_changes.iter().map(|change| (change.node_id, change.change_type())).collect();
-        let (learner, voter) = (ConfChangeType::AddLearnerNode, ConfChangeType::AddNode);
+        let learner = ConfChangeType::AddLearnerNode;
+        let voter = ConfChangeType::AddNode;
         assert_eq!(conf_changes, [(5, learner), (0, learner), (5, voter)]);
         assert!(plan.members_changed);
         assert!(!plan.batch.cluster.members[&5].is_learner);
@@ -503,7 +504,8 @@ mod tests {
     #[test]
     fn login_assigns_a_token_with_the_index_of_its_entry() {
         let mut core = core_with_auth();
-        let (name, simple_token) = ("alice".to_owned(), "abc".to_owned());
+        let name = "alice".to_owned();
+        let simple_token = "abc".to_owned();
         let login = InternalAuthenticateRequest { name, simple_token, ..Default::default() };
         let committed = Committed { entries: vec![entry(42, Op::Authenticate(login))] };
         let plan = core.plan(vec![committed]).unwrap().unwrap();

@@ -137,7 +137,8 @@ impl SimpleTokens {
             }
             TokenChange::Assign { token, username } => {
                 let Some((random, index)) = split_token(token.reveal()) else { return };
-                let (now_ms, lifetime_ms) = (self.clock.now_ms(), self.lifetime_ms);
+                let now_ms = self.clock.now_ms();
+                let lifetime_ms = self.lifetime_ms;
                 let shard = self.shard_mut(random);
                 shard.retain(|_, token| now_ms.saturating_sub(token.used_ms) < lifetime_ms);
                 let token = Token { username: username.into(), index, used_ms: now_ms };
@@ -179,7 +180,8 @@ mod tests {
     }
 
     fn assign(tokens: &mut SimpleTokens, token: &str, username: &str) {
-        let (token, username) = (Secret::from(token.to_owned()), username.to_owned());
+        let token = Secret::from(token.to_owned());
+        let username = username.to_owned();
         tokens.apply(TokenChange::Assign { token, username });
     }
 

@@ -103,9 +103,10 @@ impl Actor for CheckpointWriter {
         self.inbox.stats().record_busy_time(started);
         match result {
             Ok(checkpoint) => {
-                match checkpoint.is_abandoned {
-                    true => self.metrics.add_failure(),
-                    false => self.metrics.observe(&checkpoint),
+                if checkpoint.is_abandoned {
+                    self.metrics.add_failure()
+                } else {
+                    self.metrics.observe(&checkpoint)
                 }
                 self.events.written(checkpoint);
             }

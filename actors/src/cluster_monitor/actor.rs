@@ -84,7 +84,8 @@ impl ClusterMonitor {
         messages: Inbox<MonitorMessage>,
         metrics: MonitorMetrics,
     ) -> Self {
-        let (tick_ms, ticked) = (Publisher::new(clock.now_ms()), Arc::default());
+        let tick_ms = Publisher::new(clock.now_ms());
+        let ticked = Arc::default();
         let peers = Peers {
             own_id: edges.member_id,
             view: edges.hashes.view.clone(),
@@ -243,7 +244,8 @@ impl ClusterMonitor {
     }
 
     fn check_peer_rules(&mut self, context: &mut Context<Self>) {
-        let (view, peers) = (self.view(), self.edges.peers.get());
+        let view = self.view();
+        let peers = self.edges.peers.get();
         self.warnings.update(view.cluster(), &peers);
         if new_peer_rules(self.edges.member_id, view.cluster(), &peers).is_none() {
             return self.finish(Check::PeerRules);
@@ -269,7 +271,8 @@ impl ClusterMonitor {
     /// Whether the members have changed since the last divergence check, or a peer has connected that may
     /// complete a majority.
     fn is_comparison_outdated(&self) -> bool {
-        let ((members, connected), before) = (self.participants(), &self.compared_among);
+        let (members, connected) = self.participants();
+        let before = &self.compared_among;
         members != before.0 || self.schedule.is_retrying() && !connected.is_subset(&before.1)
     }
 
@@ -331,7 +334,8 @@ impl ClusterMonitor {
             tracing::warn!("failed to get hash from remote peer; serving without a comparison");
         }
         self.publish();
-        let (state, dir) = (self.divergence.quarantine(), self.quarantine_dir.clone());
+        let state = self.divergence.quarantine();
+        let dir = self.quarantine_dir.clone();
         let store = async move |_| {
             let Some(dir) = dir else { return };
             // Fails only when the member stops.

@@ -68,7 +68,8 @@ impl Checks {
 
     /// Proposes the rules for the connected peers, unless they hold already.
     pub(super) async fn update_peer_rules(&self) {
-        let (own_id, peers) = (self.peers.own_id, self.peer_status.get());
+        let own_id = self.peers.own_id;
+        let peers = self.peer_status.get();
         let Some(rules) = new_peer_rules(own_id, self.peers.view.get().cluster(), &peers) else {
             return;
         };
@@ -139,12 +140,14 @@ impl Checks {
     }
 
     async fn raise_corrupt_alarm(&self, member_id: u64) -> Result<(), Error> {
-        let (action, alarm) = (AlarmAction::Activate as i32, AlarmType::Corrupt as i32);
+        let action = AlarmAction::Activate as i32;
+        let alarm = AlarmType::Corrupt as i32;
         self.propose(Op::Alarm(AlarmRequest { action, member_id, alarm })).await
     }
 
     async fn propose(&self, op: Op) -> Result<(), Error> {
-        let (caller, peers) = (Caller::internal(), self.peer_status.get());
+        let caller = Caller::internal();
+        let peers = self.peer_status.get();
         let own_id = self.peers.own_id;
         check_members_can_apply(own_id, self.peers.view.get().cluster(), &peers, &caller, &op)?;
         self.proposer.propose(&caller, op).await.map(drop)

@@ -96,7 +96,8 @@ impl Checks {
     /// Compares at the revision of a voter that lags. Members that wait for a majority send no snapshot, so
     /// that voter may never catch up.
     async fn compare_with_lagging_voters(&self, newest: &Digests) -> Option<Digests> {
-        let (own_id, voters) = (self.peers.own_id, self.voters());
+        let own_id = self.peers.own_id;
+        let voters = self.voters();
         let own = *newest.get(&own_id)?;
         if Verdict::of(own, newest, &voters) != Verdict::Undecided {
             return None;
@@ -154,7 +155,8 @@ impl Checks {
 
     /// Asks all peers. Once a majority of the voters has answered, it waits only for connected peers.
     async fn ask_all(&self, revision: i64, timeout: Duration) -> Answers {
-        let (peers, deadline_ms) = (&self.peers, self.peers.timer.deadline_ms(timeout));
+        let peers = &self.peers;
+        let deadline_ms = self.peers.timer.deadline_ms(timeout);
         let voters = self.voters();
         let mut missing = peers.ids();
         let ask = async |id: u64| (id, peers.ask_hash(id, revision, deadline_ms).await);

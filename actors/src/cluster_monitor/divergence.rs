@@ -139,7 +139,8 @@ impl Divergence {
     fn log(&self, digests: &Digests, differing: &BTreeSet<u64>, is_first: bool) {
         let Some(own) = digests.get(&self.own_id) else { return };
         for (peer, digest) in digests.iter().filter(|(peer, _)| **peer != self.own_id) {
-            let (id, revision) = (format_args!("{peer:x}"), own.revision);
+            let id = format_args!("{peer:x}");
+            let revision = own.revision;
             if differing.contains(peer) {
                 tracing::error!(
                     { "remote-peer-id" = %id, revision, "local-member-hash" = own.hash,

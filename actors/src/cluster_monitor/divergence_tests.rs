@@ -73,7 +73,8 @@ fn initial_check_waits_until_a_majority_decides() {
 
 #[test]
 fn initial_check_without_answers_serves_and_compares_until_a_majority_agrees() {
-    let (mut divergence, peers) = (Divergence::new(1, Quarantine::None, false), <_>::default());
+    let mut divergence = Divergence::new(1, Quarantine::None, false);
+    let peers = <_>::default();
     divergence.begin_initial_check();
     assert_eq!(divergence.record(&digests([1, 0, 0]), &THREE), Outcome::Open);
     assert!(divergence.needs_comparison(&peers));

@@ -86,7 +86,8 @@ mod tests {
 
     #[test]
     fn cluster_version_is_that_of_oldest_member_once_all_have_reported() {
-        let (old, new) = (version("3.6.4"), version("3.7.1"));
+        let old = version("3.6.4");
+        let new = version("3.7.1");
         assert_eq!(choose_version(None, &[new, None]), version("3.0.0"));
         assert_eq!(choose_version(None, &[new, old]), version("3.6.0"));
         assert_eq!(choose_version(version("3.0.0"), &[new, None]), None);
@@ -99,7 +100,8 @@ mod tests {
     fn downgrade_lowers_cluster_version_once_all_members_answer() {
         let mut cluster = ClusterState { version: Some("3.7.0".into()), ..<_>::default() };
         cluster.downgrade.0 = Some(EtcdVersion::V3_6);
-        let (old, new) = (version("3.6.4"), version("3.7.1"));
+        let old = version("3.6.4");
+        let new = version("3.7.1");
         assert_eq!(next_version(&cluster, &[new, None]), None);
         assert_eq!(next_version(&cluster, &[new, new]), version("3.6.0"));
         assert!(!is_downgraded(EtcdVersion::V3_6, &[old, new]));

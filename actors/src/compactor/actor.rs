@@ -187,7 +187,8 @@ impl Compactor {
         if std::mem::replace(&mut self.is_raising_alarm, true) {
             return;
         }
-        let (proposer, view) = (self.edges.proposer.clone(), self.edges.view.clone());
+        let proposer = self.edges.proposer.clone();
+        let view = self.edges.view.clone();
         let raise = async move {
             // This member may be catching up. Later entries may have raised the alarm already,
             // or freed space.
@@ -217,7 +218,8 @@ impl Compactor {
 
     fn compact_if_due(&mut self, context: &mut Context<Self>) {
         let now_ms = context.now_ms();
-        let (view, is_leader) = (self.edges.view.get(), self.edges.raft.get().is_leader);
+        let view = self.edges.view.get();
+        let is_leader = self.edges.raft.get().is_leader;
         let due = self.schedule.due_revision(now_ms, view.revision(), is_leader);
         // The previous leader may have made this compaction.
         let Some(revision) = due.filter(|due| *due > view.compact_revision()) else { return };

@@ -77,7 +77,8 @@ impl Schedule {
             }
         };
         if let Some(target) = target.filter(|target| *target > self.last_target) {
-            (self.last_target, self.due) = (target, Some(target));
+            self.last_target = target;
+            self.due = Some(target);
         }
         self.due.take_if(|_| is_leader)
     }

@@ -51,7 +51,8 @@ pub(super) fn force_new_cluster(
     let Some(count) = added.len().checked_sub(1) else { return Ok(()) };
     let term = log.hard_state.term;
     for (entry, index) in added.iter_mut().zip(last + 1..) {
-        (entry.index, entry.term) = (index, term);
+        entry.index = index;
+        entry.term = term;
     }
     log.hard_state = HardState { commit: last + 1 + count as u64, ..log.hard_state };
     wal.append(&Append {

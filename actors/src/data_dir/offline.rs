@@ -74,7 +74,8 @@ impl Opened {
         while self.store.is_marking() {
             self.store.scrub(SCRUBBED_RECORDS);
         }
-        let (meta, applied) = (self.meta(), (self.applied, self.applied_term));
+        let meta = self.meta();
+        let applied = (self.applied, self.applied_term);
         self.store.defragment();
         loop {
             let is_done = self.store.scrub(SCRUBBED_RECORDS).done;
@@ -130,10 +131,12 @@ impl Opened {
     /// Returns raft's hard state, and the entries that may not be committed.
     fn apply_committed(&mut self) -> Result<(HardState, Vec<Entry>), String> {
         let state = self.log.initial_state().map_err(|error| error.to_string())?;
-        let (first, last) = (self.applied + 1, self.log.last());
-        let entries = match first > last {
-            true => Ok(Vec::new()),
-            false => self.log.entries(first, last + 1, None, GetEntriesContext::empty(false)),
+        let first = self.applied + 1;
+        let last = self.log.last();
+        let entries = if first > last {
+            Ok(Vec::new())
+        } else {
+            self.log.entries(first, last + 1, None, GetEntriesContext::empty(false))
         };
         let mut committed = entries.map_err(|error| error.to_string())?;
         let commit = state.hard_state.commit;
@@ -154,7 +157,8 @@ impl Opened {
                 let _ = self.store.apply(operation.kind, &operation.access, None, &mut Vec::new());
             }
             self.store.finish_batch();
-            (self.applied, self.applied_term) = (plan.batch.index, plan.batch.term);
+            self.applied = plan.batch.index;
+            self.applied_term = plan.batch.term;
         }
         self.cluster = core.cluster().as_ref().clone();
         self.leases = self.store.lease_meta();

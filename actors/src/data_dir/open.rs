@@ -252,7 +252,8 @@ fn open_wal(
     meta: &StoreMeta,
     identity: Identity,
 ) -> Result<(Wal, Log), OpenError> {
-    let (index, term) = (checkpoint.applied_index, checkpoint.applied_term);
+    let index = checkpoint.applied_index;
+    let term = checkpoint.applied_term;
     // Only index and term are needed: the members are in the checkpoint.
     let marker = SnapshotMarker { index, term, ..SnapshotMarker::default() };
     if !dir.has_wal()? {

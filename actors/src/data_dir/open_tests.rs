@@ -75,7 +75,8 @@ impl Dir {
     fn write_checkpoint(&self, index: u64, puts: i64, origin: Origin, cluster: &ClusterState) {
         let mut store = Store::default();
         for number in 0..puts {
-            let (key, value) = (format!("k{number}").into(), "v".into());
+            let key = format!("k{number}").into();
+            let value = "v".into();
             let put = PutRequest { key, value, ..PutRequest::default() };
             store.put(put, &Access::unrestricted()).unwrap();
         }
@@ -154,7 +155,8 @@ fn add(id: u64) -> MemberChange {
 /// First index, last index, hard state, voters and learners of the log.
 fn log_state(opened: &Opened) -> (u64, u64, HardState, Vec<u64>, Vec<u64>) {
     let state = opened.log.initial_state().unwrap();
-    let (first, last) = (opened.log.first_index().unwrap(), opened.log.last_index().unwrap());
+    let first = opened.log.first_index().unwrap();
+    let last = opened.log.last_index().unwrap();
     (first, last, state.hard_state, state.conf_state.voters, state.conf_state.learners)
 }
 
@@ -375,7 +377,8 @@ fn force_new_cluster_fails_for_removed_or_unjoined_member() {
 
 #[test]
 fn log_of_another_member_is_an_error() {
-    let (one, other) = (Dir::bootstrapped(), Dir::new());
+    let one = Dir::bootstrapped();
+    let other = Dir::new();
     let other_identity = Identity { member_id: 3, ..IDENTITY };
     let initial_state = InitialState::Bootstrap(cluster(&[]));
     drop(

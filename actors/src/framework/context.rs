@@ -159,7 +159,8 @@ impl<A: 'static> Context<A> {
 
     /// Runs the callbacks of the ready futures. Futures that the callbacks start wait for the next turn.
     pub(super) fn run_callbacks(&mut self, actor: &mut A) {
-        let (mut task, mut ready) = (task::Context::from_waker(&self.waker), Vec::new());
+        let mut task = task::Context::from_waker(&self.waker);
+        let mut ready = Vec::new();
         while !self.futures.is_empty()
             && let Poll::Ready(Some(callback)) = self.futures.poll_next_unpin(&mut task)
         {

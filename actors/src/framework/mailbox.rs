@@ -255,7 +255,8 @@ impl<M> Inbox<M> {
 
     /// As [`Self::try_take`]. Unless the batch is full, the next message wakes `waker`.
     pub(super) fn take_and_register(&mut self, waker: &Waker) -> Option<Vec<M>> {
-        let (mut context, mut batch) = (Context::from_waker(waker), Vec::new());
+        let mut context = Context::from_waker(waker);
+        let mut batch = Vec::new();
         while let room @ 1.. = BATCH_MAX - batch.len()
             && let Poll::Ready(1..) = self.receiver.poll_recv_many(&mut context, &mut batch, room)
         {

@@ -63,7 +63,8 @@ mod tests {
         let share = Share::new(PROPOSED_MAX + 1);
         let acquire = || Box::pin(share.acquire(1));
         let mut proposed = Vec::from_iter((0..PROPOSED_MAX).map(|_| acquire().now_or_never()));
-        let (mut first, mut second) = (acquire(), acquire());
+        let mut first = acquire();
+        let mut second = acquire();
         assert!((&mut first).now_or_never().is_none() && (&mut second).now_or_never().is_none());
         assert!(matches!(acquire().now_or_never(), Some(None)));
         assert!(matches!(proposed.pop(), Some(Some(Some(_)))));

@@ -269,9 +269,10 @@ impl LeaseManager {
         waits_for_apply: bool,
     ) {
         let (reply, answer) = oneshot::channel();
-        let read_index = match waits_for_apply {
-            true => RaftMessage::ReadIndex(ReadReply(reply)),
-            false => RaftMessage::ConfirmLeader(ReadReply(reply)),
+        let read_index = if waits_for_apply {
+            RaftMessage::ReadIndex(ReadReply(reply))
+        } else {
+            RaftMessage::ConfirmLeader(ReadReply(reply))
         };
         // If this fails, `reply` is dropped and `answer` returns an error.
         let _ = self.edges.raft_requests.try_send(read_index);

@@ -78,7 +78,8 @@ impl LeaseHandle<'_> {
         access: &Access,
     ) -> Result<impl Future<Output = Result<i64, Error>> + Unpin + use<>, Error> {
         self.view.get().leased_keys().check_write_access(id, access)?;
-        let (permit, (reply, answer)) = (self.keep_alive_permits(1).await?, oneshot::channel());
+        let permit = self.keep_alive_permits(1).await?;
+        let (reply, answer) = oneshot::channel();
         self.ask_leases(LeaseMessage::KeepAlive { id, permit, reply }).await?;
         Ok(answer.map(|answer| answer.unwrap_or(Err(Error::Stopped))))
     }
@@ -201,9 +202,10 @@ impl LeaseHandle<'_> {
         self.ask_leases(LeaseMessage::TimeToLive { id, reply }).await?;
         let remaining = answer.await.unwrap_or(Err(Error::Stopped))?;
         let Some(remaining) = remaining else { return Ok(None) };
-        let keys = match keys {
-            true => self.mvcc.lease_keys(id).await?.map(|lease| lease.keys).unwrap_or_default(),
-            false => Vec::new(),
+        let keys = if keys {
+            self.mvcc.lease_keys(id).await?.map(|lease| lease.keys).unwrap_or_default()
+        } else {
+            Vec::new()
         };
         // After an election a lease may have more time left than its TTL.
         let ttl_s = remaining.ttl_s.min(remaining.granted_ttl_s);

@@ -94,7 +94,8 @@ mod tests {
 
     #[test]
     fn partial_answer_does_not_wait_for_the_slowest_keep_alive() {
-        let (mut batches, (reply, mut answered)) = (FollowerBatches::default(), oneshot::channel());
+        let mut batches = FollowerBatches::default();
+        let (reply, mut answered) = oneshot::channel();
         let batch = batches.add(3, true, reply);
         batches.send(vec![answer(batch, 0, Ok(10)), answer(batch, 2, Ok(0))]);
         assert_eq!(answered.try_recv(), Ok(Ok(vec![10, STILL_WAITING, 0])));
@@ -107,8 +108,8 @@ mod tests {
         for (last, expected) in
             [(Ok(0), Ok(vec![10, 0])), (Err(Error::Timeout), Err(Error::Timeout))]
         {
-            let (mut batches, (reply, mut answered)) =
-                (FollowerBatches::default(), oneshot::channel());
+            let mut batches = FollowerBatches::default();
+            let (reply, mut answered) = oneshot::channel();
             let batch = batches.add(2, false, reply);
             batches.send(vec![answer(batch, 0, Ok(10))]);
             assert!(answered.try_recv().is_err());

@@ -42,7 +42,9 @@ impl Schedule {
         if lease.epoch == epoch {
             self.expiries.remove(&(lease.expires_ms, id));
         } else {
-            (lease.epoch, lease.is_checkpointing, lease.checkpoint_ms) = (epoch, false, 0);
+            lease.epoch = epoch;
+            lease.is_checkpointing = false;
+            lease.checkpoint_ms = 0;
         }
         lease.expires_ms = expires_ms;
         if !lease.is_revoking {

@@ -238,7 +238,8 @@ impl Mvcc {
         let applied_before = self.view.get().applied_index();
         let begins_term = batch.term != self.view.get().applied_term();
         debug_assert!(batch.index > applied_before, "entry {} is applied again", batch.index);
-        let (revision_before, previous) = (self.store.revision(), self.store.compact_revision());
+        let revision_before = self.store.revision();
+        let previous = self.store.compact_revision();
         // The quota does not apply to entries of an earlier run: space may have been freed since.
         let replays = applied_before < self.settings.replay_end;
         let mut over_quota = None;
@@ -272,7 +273,8 @@ impl Mvcc {
                 self.report_slow_apply(name, &summary, outcome.as_ref().err(), ended - started);
             }
             started = ended;
-            let (revision, term) = (self.store.revision(), batch.term);
+            let revision = self.store.revision();
+            let term = batch.term;
             let result = outcome.map(|outcome| Applied { revision, term, outcome, deferred: None });
             match (reply, result) {
                 (None, _) => {}
@@ -400,9 +402,10 @@ impl Mvcc {
     /// Runs one scrub step, and answers the physical compactions that it finishes.
     fn scrub(&mut self, records: usize, reply: QueryReply<ScrubProgress>) {
         let progress = self.timed_scrub(records);
-        match progress.done {
-            true => self.publish_same_state(),
-            false => self.view.set(Arc::new(self.store.view_after_scrub(&self.view.get()))),
+        if progress.done {
+            self.publish_same_state()
+        } else {
+            self.view.set(Arc::new(self.store.view_after_scrub(&self.view.get())))
         }
         self.checkpoints.order_if_due(&mut self.store, &self.view.get());
         let (finished, waiting): (Vec<_>, Vec<_>) = std::mem::take(&mut self.physical)
@@ -417,7 +420,8 @@ impl Mvcc {
 
     fn timed_scrub(&mut self, records: usize) -> ScrubProgress {
         let started = Instant::now();
-        let (is_marking, dead) = (self.store.is_marking(), self.store.dead_records_total());
+        let is_marking = self.store.is_marking();
+        let dead = self.store.dead_records_total();
         let progress = self.store.scrub(records);
         let metrics = &self.metrics.compaction;
         metrics.add_dead_records(self.store.dead_records_total() - dead);

@@ -163,7 +163,8 @@ fn check(view: &View, store: &Store) -> Result<(), TestCaseError> {
     prop_assert_eq!(view.keys(), other.keys());
     for revision in store.compact_revision().max(1)..=store.revision() {
         let hash = |view: &View| view.hash_kv(revision, MayWait::on_this_thread()).unwrap();
-        let (one, other) = (hash(view), hash(&other));
+        let one = hash(view);
+        let other = hash(&other);
         prop_assert_eq!(one, other, "at revision {} after index {}", revision, index);
     }
     Ok(())

@@ -100,8 +100,8 @@ impl TestActor {
         let (hub_mailbox, hub) = mailboxes.mailbox("hub", 1024);
         let (compactor_mailbox, _) = mailboxes.mailbox("compactor", 4);
         let registry = Registry::new();
-        let (events, metrics) =
-            (Box::new(Events(mvcc.clone())), CheckpointMetrics::register(&registry).unwrap());
+        let events = Box::new(Events(mvcc.clone()));
+        let metrics = CheckpointMetrics::register(&registry).unwrap();
         let (link, writer) = checkpoint_writer(checkpoints, events, metrics, &mailboxes);
         let checkpointer = Checkpointer::run(link.clone(), writer, &Runtime::default()).unwrap();
         let publisher = Publisher::new(store.view(index, 2, Arc::new(ClusterState::default())));
@@ -128,7 +128,8 @@ impl TestActor {
     }
 
     pub(super) fn apply(&self, index: u64, kinds: Vec<OperationKind>) {
-        let (name, access) = (OperationName::Put, Access::unrestricted());
+        let name = OperationName::Put;
+        let access = Access::unrestricted();
         let operation = |kind| Operation { name, kind, access: access.clone(), reply: None };
         let operations = kinds.into_iter().map(operation).collect();
         let cluster = Arc::new(ClusterState::default());

@@ -58,7 +58,8 @@ impl Backpressure {
         if unsaved_bytes >= self.unsaved_bytes_max {
             return Hold::UntilCheckpoint;
         }
-        let (half, room) = (self.unsaved_bytes_max / 2, self.unsaved_bytes_max - unsaved_bytes);
+        let half = self.unsaved_bytes_max / 2;
+        let room = self.unsaved_bytes_max - unsaved_bytes;
         let saving = current.seconds_per_byte(now).max(self.seconds_per_byte);
         let seconds_per_byte = saving * half as f64 / room as f64;
         match unsaved_bytes.saturating_sub(before.max(half)) {
@@ -76,8 +77,10 @@ mod tests {
 
     /// The longest wait of a client that writes 500 MB as fast as it may, beside a disk of this speed.
     fn longest_wait(disk_bytes_per_second: u64) -> Duration {
-        let (mut backpressure, mut now) = (Backpressure::new(128 * MB), Instant::now());
-        let (mut unsaved, mut longest) = (0, Duration::ZERO);
+        let mut backpressure = Backpressure::new(128 * MB);
+        let mut now = Instant::now();
+        let mut unsaved = 0;
+        let mut longest = Duration::ZERO;
         let mut checkpoint: Option<(Instant, u64)> = None;
         for _ in 0..500 {
             now += Duration::from_millis(5);
@@ -97,7 +100,8 @@ mod tests {
                 _ => now,
             };
             assert!(unsaved <= 129 * MB);
-            (longest, now) = (longest.max(resumes - now), resumes);
+            longest = longest.max(resumes - now);
+            now = resumes;
         }
         longest
     }
@@ -114,7 +118,8 @@ mod tests {
 
     #[test]
     fn limit_holds_writes_only_during_a_checkpoint() {
-        let (mut backpressure, now) = (Backpressure::new(400), Instant::now());
+        let mut backpressure = Backpressure::new(400);
+        let now = Instant::now();
         assert_eq!(backpressure.hold(401, false, now), Hold::None);
         assert_eq!(backpressure.hold(401, true, now), Hold::UntilCheckpoint);
     }

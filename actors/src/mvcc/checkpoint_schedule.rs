@@ -153,7 +153,8 @@ impl CheckpointSchedule {
     }
 
     fn restart_counts(&mut self, index: u64) {
-        (self.log_bytes, self.apply_time) = (0, Duration::ZERO);
+        self.log_bytes = 0;
+        self.apply_time = Duration::ZERO;
         self.last_index = index;
         self.last_reclaim = std::mem::replace(&mut self.reclaim, Reclaim::Paced);
     }

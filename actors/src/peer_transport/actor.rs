@@ -261,7 +261,8 @@ impl PeerTransport {
     fn update_links(&mut self) {
         let Some(cluster) = self.cluster.clone() else { return };
         let own_id = self.settings.identity.member_id;
-        let (members, removed) = (&cluster.members, &cluster.removed);
+        let members = &cluster.members;
+        let removed = &cluster.removed;
         self.unknown_peers.retain(|id| !members.contains_key(&id) && !removed.contains(&id));
         let is_gone = |id: &u64| !members.contains_key(id) && !self.unknown_peers.contains(*id);
         for id in self.links.keys().copied().filter(is_gone).collect::<Vec<_>>() {
@@ -420,8 +421,8 @@ impl PeerTransport {
         match notice {
             Notice::Connected { peer, link_id, program, is_dialled } => {
                 let Some(link) = self.current_link(peer, link_id) else { return };
-                (link.directions.relies_on_streams, link.directions.is_one_way) =
-                    (false, !is_dialled);
+                link.directions.relies_on_streams = false;
+                link.directions.is_one_way = !is_dialled;
                 if is_dialled {
                     link.directions.dialling = Dialling::Connected;
                 } else {
@@ -431,7 +432,8 @@ impl PeerTransport {
             }
             Notice::Disconnected { peer, link_id, error } => {
                 let Some(link) = self.current_link(peer, link_id) else { return };
-                (link.directions.dialling, link.directions.has_called) = (Dialling::Pending, false);
+                link.directions.dialling = Dialling::Pending;
+                link.directions.has_called = false;
                 self.set_inactive(peer, &error);
             }
             Notice::DialFailed { peer, link_id, is_turned_away } => {
@@ -447,11 +449,13 @@ impl PeerTransport {
             }
             Notice::Stuck { peer, link_id, term } => {
                 let Some(link) = self.current_link(peer, link_id) else { return };
-                (link.lanes.stuck_in_term, link.lanes.stalled) = (term, None);
+                link.lanes.stuck_in_term = term;
+                link.lanes.stalled = None;
                 self.update_down_links(timer_now());
             }
             Notice::Stalled { peer, link_id } => {
-                let (term, now) = (*self.term.get(), timer_now());
+                let term = *self.term.get();
+                let now = timer_now();
                 let Some(link) = self.current_link(peer, link_id) else { return };
                 link.lanes.stalled = Some((term, now));
                 self.update_down_links(now);
@@ -505,7 +509,8 @@ impl PeerTransport {
     fn update_reachability(&mut self, peer: u64) {
         let Some(link) = self.links.get_mut(&peer) else { return };
         let directions = &mut link.directions;
-        let (dialling, has_etcd_stream) = (directions.dialling, link.etcd_streams.is_open());
+        let dialling = directions.dialling;
+        let has_etcd_stream = link.etcd_streams.is_open();
         let relies_on_streams = dialling.has_failed() && has_etcd_stream && directions.has_called;
         let relied = std::mem::replace(&mut directions.relies_on_streams, relies_on_streams);
         directions.is_one_way |= relies_on_streams;
@@ -530,7 +535,8 @@ impl PeerTransport {
     /// Takes the links down that carry no entries, and brings them up again. The rules are in
     /// [`super::link::lane_states`].
     fn update_down_links(&mut self, now: Instant) {
-        let (term, limit) = (*self.term.get(), self.settings.lane_timeout());
+        let term = *self.term.get();
+        let limit = self.settings.lane_timeout();
         let down = self.links.iter().filter(|(_, link)| link.lanes.is_down(term, limit, now));
         let down: BTreeMap<u64, u64> = down.map(|(peer, _)| (*peer, term)).collect();
         if down == self.status.down_until_term {

@@ -144,7 +144,8 @@ impl PeerMetrics {
 
     /// The metrics of the link from `local_id` to `remote_id`.
     pub(super) fn link(&self, local_id: u64, remote_id: u64) -> LinkMetrics {
-        let (local, remote) = (format!("{local_id:x}"), format!("{remote_id:x}"));
+        let local = format!("{local_id:x}");
+        let remote = format!("{remote_id:x}");
         let pair = [local.as_str(), remote.as_str()];
         let one = [remote.as_str()];
         // Starts at 0, so that a rate shows the first failure.
@@ -176,7 +177,8 @@ impl PeerMetrics {
 
     /// Removes the metrics of the link from `local` to `remote`, and of the peer's calls.
     pub(super) fn remove_peer(&self, local: u64, remote: u64) {
-        let (local, remote) = (format!("{local:x}"), format!("{remote:x}"));
+        let local = format!("{local:x}");
+        let remote = format!("{remote:x}");
         let pair = [local.as_str(), remote.as_str()];
         let one = [remote.as_str()];
         // Fails for metrics that were never used.

@@ -199,7 +199,8 @@ impl Actor for RaftNode {
     const NAME: &'static str = "raft_node";
 
     fn start(&mut self, context: &mut Context<Self>) {
-        (self.last_tick, self.last_read.1) = (context.now(), context.now());
+        self.last_tick = context.now();
+        self.last_read.1 = context.now();
         context.run_interval(self.tick, Self::tick);
         self.process(|_, _| {});
     }

@@ -36,7 +36,8 @@ pub(super) struct Health {
 }
 
 pub(super) fn may_campaign(raft: &Raft<LogStore>, health: Health, reason: Reason) -> bool {
-    let (log, timeout_ticks) = (&raft.raft_log, raft.election_timeout() as u64);
+    let log = &raft.raft_log;
+    let timeout_ticks = raft.election_timeout() as u64;
     let is_alone = is_only_voter(raft);
     // The only voter wins at once, and raft requires a new leader to have stored its whole log.
     let would_panic = health.is_installing_snapshot || is_alone && log.persisted < log.last_index();

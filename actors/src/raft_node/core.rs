@@ -163,7 +163,8 @@ impl<S> RaftCore<S> {
                 RaftMessage::ReadIndex(reply) => self.reads.add(reply, true, self.now),
                 RaftMessage::ConfirmLeader(reply) => self.reads.add(reply, false, self.now),
                 RaftMessage::TransferLeader { to, reply } => {
-                    let (node, connected_since) = (&mut self.node, &self.connected_since);
+                    let node = &mut self.node;
+                    let connected_since = &self.connected_since;
                     self.elections.transfer(node, connected_since, to, reply, self.now);
                 }
                 RaftMessage::WriteCommit(reply) => {
@@ -411,7 +412,8 @@ impl<S> RaftCore<S> {
         let is_idle = self.appending.is_empty() && !self.snapshots.is_busy();
         if let Some((hard_state, ready_number)) = self.unwritten_commit.take_if(|_| is_idle) {
             self.appending.push_back(Appending { ready_number, since: self.now });
-            let (entries, hard_state) = (Vec::new(), Some(hard_state));
+            let entries = Vec::new();
+            let hard_state = Some(hard_state);
             effects.appends.push(Append { ready_number, entries, hard_state, must_sync: false });
         }
     }
@@ -571,7 +573,8 @@ impl<S> RaftCore<S> {
     /// Replaces the log in memory by a snapshot, and has ApplyLoop install its state.
     fn begin_install(&mut self, snapshot: &Snapshot, effects: &mut Effects<S>) {
         let metadata = snapshot.get_metadata();
-        let (index, term) = (metadata.index, metadata.term);
+        let index = metadata.index;
+        let term = metadata.term;
         let Some(state) = self.snapshots.begin_install(metadata) else {
             effects.fatal = Some(format!("raft installs a snapshot at {index} without a state"));
             return;
@@ -642,7 +645,8 @@ impl<S> RaftCore<S> {
     }
 
     fn watch_disk(&mut self) {
-        let (lag, election_ticks) = (self.disk_lag(), self.settings.election_ticks as u64);
+        let lag = self.disk_lag();
+        let election_ticks = self.settings.election_ticks as u64;
         let raft = &self.node.raft;
         let log = &raft.raft_log;
         let is_outrun = raft.state == StateRole::Leader && log.committed > log.persisted;
@@ -663,7 +667,8 @@ impl<S> RaftCore<S> {
 
     /// Fails proposals and reads that have no outcome in time.
     fn expire_requests(&mut self) {
-        let (raft, connected_since) = (&self.node.raft, &self.connected_since);
+        let raft = &self.node.raft;
+        let connected_since = &self.connected_since;
         let Some(deadline) = self.now.checked_sub(self.settings.request_timeout_ticks) else {
             return;
         };

@@ -65,9 +65,11 @@ impl FlowControl {
         {
             return None;
         }
-        let (mut count, mut bytes) = (0, 0);
+        let mut count = 0;
+        let mut bytes = 0;
         while let Some(entry) = committed.get(count).filter(|_| bytes <= window_bytes / 4) {
-            (count, bytes) = (count + 1, bytes + entry.data.len() as u64);
+            count = count + 1;
+            bytes = bytes + entry.data.len() as u64;
         }
         Some((count, bytes))
     }

@@ -229,7 +229,9 @@ impl RaftHandle<'_> {
 
     /// Number of voters connected for [`HEALTHY_AFTER`], including this member.
     fn connected_voters(&self) -> usize {
-        let (view, peers, now) = (self.view.get(), self.peer_status.get(), Instant::now());
+        let view = self.view.get();
+        let peers = self.peer_status.get();
+        let now = Instant::now();
         let is_healthy = |id: &u64| {
             let since = peers.active_since.get(id);
             since.is_some_and(|since| now.saturating_duration_since(*since) > HEALTHY_AFTER)

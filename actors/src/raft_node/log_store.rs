@@ -140,7 +140,8 @@ impl Storage for LogStore {
         max_size: impl Into<Option<u64>>,
         _context: GetEntriesContext,
     ) -> Result<Vec<Entry>> {
-        let (start, end) = (self.position(low)?, self.position(high)?);
+        let start = self.position(low)?;
+        let end = self.position(high)?;
         assert!(end <= self.entries.len(), "raft asks for entries up to the last one only");
         let limit = max_size.into().unwrap_or(u64::MAX);
         let mut size = 0;

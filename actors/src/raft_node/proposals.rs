@@ -133,9 +133,10 @@ impl Proposals {
     /// Queues the proposals of a `MsgPropose`.
     pub(super) fn receive(&mut self, message: Message, now: u64) {
         let Message { from: id, log_term: term, entries, reject, .. } = message;
-        match reject {
-            true => self.add_returned(entries, term, now),
-            false => self.add_forwarded(entries, Origin::Peer { id, term }, now),
+        if reject {
+            self.add_returned(entries, term, now)
+        } else {
+            self.add_forwarded(entries, Origin::Peer { id, term }, now)
         }
     }
 
@@ -146,7 +147,8 @@ impl Proposals {
                 && let Some(pending) = self.pending.get_mut(&id)
                 && pending.stage == Stage::Forwarded(term)
             {
-                (pending.stage, self.ended_term) = (Stage::Queued, self.ended_term.max(term));
+                pending.stage = Stage::Queued;
+                self.ended_term = self.ended_term.max(term);
                 self.enqueue(Queued { entry, since: now, origin: Origin::Own(id) });
             }
         }
@@ -208,7 +210,8 @@ impl Proposals {
         entries: Vec<Entry>,
         outgoing: &mut Vec<Message>,
     ) {
-        let (msg_type, from) = (MessageType::MsgPropose.into(), self.member_id);
+        let msg_type = MessageType::MsgPropose.into();
+        let from = self.member_id;
         let proposal =
             |log_term, entries| Message { msg_type, from, log_term, entries, ..Message::default() };
         while let Some(((to, term), entries)) = self.returning.pop_first() {

@@ -156,7 +156,8 @@ impl Proposer {
     /// A new id, and the log entry with it.
     fn encode(&self, caller: &Caller, op: Op) -> (u64, Bytes) {
         let id = self.next_id();
-        let (username, auth_revision) = (caller.username.to_string(), caller.revision);
+        let username = caller.username.to_string();
+        let auth_revision = caller.revision;
         let header = RequestHeader { id, username, auth_revision, proposer: self.member_id };
         (id, encode_request(&header, op))
     }
@@ -188,8 +189,10 @@ mod tests {
     fn write_passes_the_flood_of_another_connection() {
         let (raft, mut proposals) = MailboxRegistry::default().mailbox("raft_requests", 10_000);
         let proposer = Proposer::new(raft, Credits::new(16 << 20), 7, 1);
-        let (flooding, other) = (proposer.for_connection(), proposer.for_connection());
-        let (caller, op) = (Caller::default(), || Op::LeaseRevoke(LeaseRevokeRequest { id: 7 }));
+        let flooding = proposer.for_connection();
+        let other = proposer.for_connection();
+        let caller = Caller::default();
+        let op = || Op::LeaseRevoke(LeaseRevokeRequest { id: 7 });
         let mut flood =
             Vec::from_iter((0..4000).map(|_| Box::pin(flooding.propose(&caller, op()))));
         let refused = flood.iter_mut().filter_map(FutureExt::now_or_never).count();

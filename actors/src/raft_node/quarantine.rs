@@ -45,7 +45,8 @@ impl Quarantine {
             self.led_at = now;
         }
         if raft.state != StateRole::Leader {
-            (self.handovers, self.next_handover_at) = (0, 0);
+            self.handovers = 0;
+            self.next_handover_at = 0;
             return;
         }
         if now < self.next_handover_at {

@@ -112,7 +112,8 @@ impl ReadRequests {
             return;
         }
         let raft = &node.raft;
-        let (leader, term) = (raft.leader_id, raft.term);
+        let leader = raft.leader_id;
+        let term = raft.term;
         self.fail_rounds_of_old_leader(leader);
         // A leader does not answer before it has committed an entry of its term.
         if leader == raft::INVALID_ID || !raft.commit_to_current_term() || is_installing {
@@ -133,10 +134,12 @@ impl ReadRequests {
     }
 
     fn send_round(&mut self, at: usize, node: &mut RawNode<LogStore>, now: u64) {
-        let (raft, round) = (&node.raft, &mut self.rounds[at]);
+        let raft = &node.raft;
+        let round = &mut self.rounds[at];
         self.last_context += u64::from(!is_injected(InjectedFault::ReadContextReused));
         round.contexts.push(self.last_context);
-        (round.term, round.sent_at) = (raft.term, now);
+        round.term = raft.term;
+        round.sent_at = now;
 
         let context = self.encode_context(self.last_context);
         if is_injected(InjectedFault::ReadUnconfirmed) && raft.leader_id == raft.id {

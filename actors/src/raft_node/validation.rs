@@ -195,7 +195,8 @@ fn validate_proposal(entries: &[Entry]) -> Verdict {
 /// Whether the recovered log is consistent; raft would panic if it is not.
 pub(super) fn check_recovered(store: &LogStore, applied: u64) -> Result<(), raft::Error> {
     let state = store.initial_state()?;
-    let (first, last) = (store.first_index()?, store.last_index()?);
+    let first = store.first_index()?;
+    let last = store.last_index()?;
     let invalid = |text: String| Err(raft::Error::ConfigInvalid(text));
     let hard_state = state.hard_state;
     if state.hard_state != Default::default() && !(first - 1..=last).contains(&hard_state.commit) {
@@ -302,7 +303,8 @@ mod tests {
     fn leader_ends_when_follower_has_committed_entries_beyond_its_log() {
         let (mut core, mut apply) = leader();
         run_until_idle(&mut core, &mut apply);
-        let (term, last) = (core.node.raft.term, core.node.raft.raft_log.last_index());
+        let term = core.node.raft.term;
+        let last = core.node.raft.raft_log.last_index();
         let msg_type = MessageType::MsgAppendResponse.into();
         let response =
             |index, commit| Message { msg_type, term, index, commit, ..Message::default() };
@@ -420,9 +422,12 @@ mod tests {
         let bytes = || prop::collection::vec(any::<u8>(), 0..40);
         let id = || prop_oneof![0u64..4, Just(ME), any::<u64>()];
         let is_promote = any::<bool>();
-        let consistent = (id(), is_promote).prop_map(|(id, is_promote)| match is_promote {
-            true => change_entry(&conf_change(0, &MemberChange::Promote { id })),
-            false => change_entry(&addition(id)),
+        let consistent = (id(), is_promote).prop_map(|(id, is_promote)| {
+            if is_promote {
+                change_entry(&conf_change(0, &MemberChange::Promote { id }))
+            } else {
+                change_entry(&addition(id))
+            }
         });
         let inconsistent = (id(), id(), -1i32..5).prop_map(|(id, node_id, change_type)| {
             change_entry(&ConfChange { node_id, change_type, ..addition(id) })

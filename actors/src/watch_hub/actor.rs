@@ -259,7 +259,8 @@ impl WatchHub {
     }
 
     fn restart(&mut self, panic: &str) {
-        let (shard, streams) = (&self.shard, self.streams.channels.len());
+        let shard = &self.shard;
+        let streams = self.streams.channels.len();
         tracing::error!(shard, streams, panic, "watch shard panicked; closing its streams");
         self.streams.channels.clear();
         self.core = HubCore::new(self.settings, self.edges.view.get(), self.metrics.clone());

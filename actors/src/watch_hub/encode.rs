@@ -305,7 +305,9 @@ impl ChunkBuilder {
             return true;
         }
         // The bytes of the next response, and the revision of its last event.
-        let (mut begin, mut end, mut last) = (0, 0, 0);
+        let mut begin = 0;
+        let mut end = 0;
+        let mut last = 0;
         for (next, revision) in events.ends.iter().copied() {
             if end > begin && revision != last && !is_merged {
                 push(last, begin..end, false);
@@ -315,7 +317,8 @@ impl ChunkBuilder {
                 push(last.min(revision - 1), begin..end, true);
                 begin = end;
             }
-            (end, last) = (next, revision);
+            end = next;
+            last = revision;
         }
         push(if is_merged { header.revision } else { last }, begin..end, false);
         true
@@ -476,7 +479,8 @@ mod tests {
         let range = crate::mvcc::KeyRange::From(Bytes::new());
         let filter =
             EventFilter { revision: 2, range, no_put: false, no_delete: false, prev_kv: false };
-        let (events, mut chunk) = (EncodedEvents::deferred(filter, 1), ChunkBuilder::default());
+        let events = EncodedEvents::deferred(filter, 1);
+        let mut chunk = ChunkBuilder::default();
         let layout = Layout { header: header(), is_merged: false, fragment_bytes: None };
         let mut encoded = EncodedHeader::new(&header());
         let accepted = [1, 2].map(|id| chunk.push_events(&mut encoded, id, &events, &layout));

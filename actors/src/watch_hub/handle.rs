@@ -47,7 +47,8 @@ impl WatchHubHandle {
         let stream = self.next.fetch_add(1, Relaxed);
         let hub = self.shards[(stream % self.shards.len() as u64) as usize].clone();
         let (chunks, receiver) = channel(STREAM_CAPACITY_CHUNKS);
-        let (connection, reader) = (self.connection, ReaderThread::current());
+        let connection = self.connection;
+        let reader = ReaderThread::current();
         let open = HubMessage::Open { stream, chunks, client, connection, reader };
         hub.send(open).await.map_err(|_| Error::Stopped)?;
         let permits = Arc::new(Semaphore::new(UNANSWERED_REQUESTS_MAX));

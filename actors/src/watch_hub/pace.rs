@@ -54,9 +54,10 @@ impl Pace {
         };
         let marks: Vec<_> = self.threads.iter_mut().filter_map(mark).collect();
         async move {
-            match marks.is_empty() {
-                true => tokio::task::yield_now().await,
-                false => drop(tokio::time::timeout(WAIT_MAX, join_all(marks)).await),
+            if marks.is_empty() {
+                tokio::task::yield_now().await
+            } else {
+                drop(tokio::time::timeout(WAIT_MAX, join_all(marks)).await)
             }
         }
     }
@@ -71,7 +72,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn round_ends_after_the_tasks_that_were_ready() {
-        let (mut pace, done) = (Pace::default(), Arc::new(AtomicUsize::new(0)));
+        let mut pace = Pace::default();
+        let done = Arc::new(AtomicUsize::new(0));
         let thread = pace.number(ReaderThread::current().unwrap());
         assert_eq!(pace.number(ReaderThread::current().unwrap()), thread);
         for _ in 0..1000 {

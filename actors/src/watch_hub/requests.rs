@@ -270,8 +270,5 @@ impl HubCore {
 
 /// The key of a watch request. An empty key is the first possible key.
 fn first_key(request: &WatchCreateRequest) -> Bytes {
-    match request.key.is_empty() {
-        true => Bytes::from_static(b"\0"),
-        false => request.key.clone(),
-    }
+    if request.key.is_empty() { Bytes::from_static(b"\0") } else { request.key.clone() }
 }

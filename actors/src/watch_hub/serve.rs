@@ -114,7 +114,8 @@ impl HubCore {
                     NextEvents::Found(events, end_revision) => {
                         let is_merged = self.groups[group_slot].is_reading_history
                             || events.revisions() > 1 && self.is_far_behind(group_slot);
-                        let (group, served) = (group_slot, 0);
+                        let group = group_slot;
+                        let served = 0;
                         let delivery = Delivery { group, events, end_revision, is_merged, served };
                         self.streams[slot].delivery = Some(delivery);
                     }

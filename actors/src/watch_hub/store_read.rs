@@ -73,7 +73,9 @@ impl StoreRead {
         let found = |events: &[(i64, Bytes)], end_revision| {
             Ok(self.result(EncodedEvents::new(events), end_revision))
         };
-        let (mut events, mut bytes, mut last) = (Vec::new(), 0, 0);
+        let mut events = Vec::new();
+        let mut bytes = 0;
+        let mut last = 0;
         for record in &changes.records {
             let main = record.revision.main;
             // With `prev_kv`, events can be much larger than the records that were read.
@@ -85,9 +87,10 @@ impl StoreRead {
             }
             last = main;
             if options.accepts(record.is_tombstone()) {
-                let event = match options.prev_kv {
-                    true => encode_event_with_prev_kv(record, view, wait)?,
-                    false => encode_event(record, None),
+                let event = if options.prev_kv {
+                    encode_event_with_prev_kv(record, view, wait)?
+                } else {
+                    encode_event(record, None)
                 };
                 bytes += event.len();
                 events.push((main, event));

@@ -129,8 +129,11 @@ impl World {
         let store = Store::default();
         let metrics = HubMetrics::new(&prometheus::Registry::new()).unwrap();
         let hub = HubCore::new(settings, view(&store), metrics.clone());
-        let (channels, history, streams) = (TestChannels::default(), Vec::new(), Vec::new());
-        let (turns_max, disk) = (usize::MAX, SimDisk::new());
+        let channels = TestChannels::default();
+        let history = Vec::new();
+        let streams = Vec::new();
+        let turns_max = usize::MAX;
+        let disk = SimDisk::new();
         Self {
             store,
             hub,
@@ -149,7 +152,8 @@ impl World {
     }
 
     fn put_value(&mut self, key: &str, bytes: usize) {
-        let (key, value) = (key.to_owned().into(), vec![b'v'; bytes].into());
+        let key = key.to_owned().into();
+        let value = vec![b'v'; bytes].into();
         let put = PutRequest { key, value, ..PutRequest::default() };
         self.store.put(put, &Access::unrestricted()).unwrap();
     }
@@ -312,7 +316,8 @@ impl World {
 }
 
 fn request(key: &str, range_end: &str, start_revision: i64) -> WatchCreateRequest {
-    let (key, range_end) = (key.to_owned().into(), range_end.to_owned().into());
+    let key = key.to_owned().into();
+    let range_end = range_end.to_owned().into();
     WatchCreateRequest { key, range_end, start_revision, ..Default::default() }
 }
 
@@ -387,9 +392,10 @@ impl ActiveWatch {
     fn wants(&self, record: &Record) -> bool {
         let Self { request, start } = self;
         let has = |filter: FilterType| request.filters.contains(&(filter as i32));
-        let inside = match request.range_end.is_empty() {
-            true => record.key == request.key,
-            false => record.key >= request.key && record.key < request.range_end,
+        let inside = if request.range_end.is_empty() {
+            record.key == request.key
+        } else {
+            record.key >= request.key && record.key < request.range_end
         };
         let filtered =
             has(if record.is_tombstone() { FilterType::Nodelete } else { FilterType::Noput });
@@ -658,7 +664,8 @@ fn read_is_shared_unless_a_compaction_has_overtaken_it() {
         limits: HubSettings::new(1, 2, FRAGMENT_BYTES).read_limits,
         response_bytes_max: usize::MAX,
     };
-    let (mut recent, before) = (RecentReads::default(), read(&mut world, 3));
+    let mut recent = RecentReads::default();
+    let before = read(&mut world, 3);
     recent.insert(0, &before, read_from_disk(&before), usize::MAX);
     let shared = [2, 3, 4].map(|start| recent.get(0, &read(&mut world, start)).is_some());
     assert_eq!(shared, [false, true, true]);

@@ -116,7 +116,9 @@ impl EventLog {
             return None;
         }
         let begin = self.events.partition_point(|event| event.revision < next_revision);
-        let (mut events, mut bytes, mut last) = (Vec::new(), 0, 0);
+        let mut events = Vec::new();
+        let mut bytes = 0;
+        let mut last = 0;
         let mut end_revision = revision;
         for event in self.events.range(begin..) {
             if bytes >= RESPONSE_EVENTS_BYTES && event.revision != last {
@@ -294,7 +296,8 @@ impl WatchedRanges {
     /// Appends a batch's events to the logs of the ranges that contain their keys; returns
     /// the slots of these ranges. A range whose log cannot keep the whole batch loses that log.
     pub(super) fn append(&mut self, block: &EventBlock, view: &View) -> Vec<u32> {
-        let (mut changed, mut suspended) = (Vec::new(), Vec::new());
+        let mut changed = Vec::new();
+        let mut suspended = Vec::new();
         let Some(first) = block.records.first().map(|record| record.revision.main) else {
             return changed;
         };

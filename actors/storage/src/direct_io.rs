@@ -107,7 +107,8 @@ mod tests {
 
     #[test]
     fn copy_is_aligned_and_equal() {
-        let (mut writer, bytes) = (DirectWriter::default(), Vec::from_iter(0..=255).repeat(64));
+        let mut writer = DirectWriter::default();
+        let bytes = Vec::from_iter(0..=255).repeat(64);
         for start in 0..3 {
             let aligned = writer.aligned(&bytes[start..]);
             assert!(aligned.as_ptr().addr().is_multiple_of(ALIGN_BYTES));

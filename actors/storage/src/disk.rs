@@ -186,7 +186,8 @@ impl DiskFile for RealFile {
         // Not filled with zeros, which would take almost as long as the read.
         let mut bytes = Vec::<u8>::with_capacity(length);
         let buffer = libc::iovec { iov_base: bytes.as_mut_ptr().cast(), iov_len: length };
-        let (file, offset) = (self.file.as_raw_fd(), offset.cast_signed());
+        let file = self.file.as_raw_fd();
+        let offset = offset.cast_signed();
         // SAFETY: the kernel writes at most `length` bytes, which is the capacity of `bytes`.
         let read = unsafe { libc::preadv2(file, &raw const buffer, 1, offset, libc::RWF_NOWAIT) };
         match usize::try_from(read) {
@@ -248,7 +249,8 @@ impl DiskFile for RealFile {
         let flags = libc::SYNC_FILE_RANGE_WAIT_BEFORE
             | libc::SYNC_FILE_RANGE_WRITE
             | libc::SYNC_FILE_RANGE_WAIT_AFTER;
-        let (offset, length) = (offset.cast_signed(), (bytes.len() as u64).cast_signed());
+        let offset = offset.cast_signed();
+        let length = (bytes.len() as u64).cast_signed();
         // SAFETY: a plain system call on a descriptor that `file` keeps open; no memory passes.
         let result = unsafe { libc::sync_file_range(self.file.as_raw_fd(), offset, length, flags) };
         if result == 0 {

@@ -157,7 +157,8 @@ pub(crate) fn convert_entry(entry: &mut Entry) -> Result<(), EntryError> {
         Ok(EntryType::EntryConfChange) => encode_change(&decode_change(&entry.data)?),
         _ => return Err(EntryError::UnknownOperation),
     };
-    (entry.entry_type, entry.data) = (entry_type.into(), data.into());
+    entry.entry_type = entry_type.into();
+    entry.data = data.into();
     Ok(())
 }
 

@@ -49,9 +49,12 @@ impl Rules {
 
 /// Prepares the transaction of a client for a proposal.
 pub fn prepare_txn(txn: &mut TxnRequest, compact_revision: i64) {
-    replace_revisions(txn, &|revision| match revision < compact_revision.min(0) {
-        true => REFUSED_REVISION,
-        false => revision.clamp(0, REFUSED_REVISION - 1),
+    replace_revisions(txn, &|revision| {
+        if revision < compact_revision.min(0) {
+            REFUSED_REVISION
+        } else {
+            revision.clamp(0, REFUSED_REVISION - 1)
+        }
     });
     replace_inverted_ranges(txn);
 }

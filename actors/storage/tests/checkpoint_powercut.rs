@@ -46,7 +46,8 @@ fn value(number: u64) -> Bytes {
 /// agree on the state: each index overwrites some keys, and most history is compacted.
 fn apply(store: &mut Store, index: u64) {
     for number in index * PUTS_PER_INDEX..(index + 1) * PUTS_PER_INDEX {
-        let (key, value) = (format!("key/{}", number % KEYS).into(), value(number));
+        let key = format!("key/{}", number % KEYS).into();
+        let value = value(number);
         let put = PutRequest { key, value, ..PutRequest::default() };
         store.put(put, &Access::unrestricted()).expect("a put without a lease succeeds");
     }
@@ -97,7 +98,8 @@ fn write(
     reclaim: Reclaim,
 ) -> Result<(), StoreError> {
     store.seal_blocks();
-    let (revision, compact_revision) = (store.revision(), store.compact_revision());
+    let revision = store.revision();
+    let compact_revision = store.compact_revision();
     let written = checkpoints.write(&CheckpointJob {
         applied_index,
         applied_term: 1,
@@ -213,7 +215,9 @@ fn full_disk_is_an_error_and_keeps_the_last_checkpoint() {
     let disk = Disk::make(16 << 20).unwrap();
     leave_free(&disk, 2 << 20);
     let dir = disk.path().join("member/snap");
-    let (mut checkpoints, mut store, mut index) = (open(&dir), Store::default(), 0);
+    let mut checkpoints = open(&dir);
+    let mut store = Store::default();
+    let mut index = 0;
     let (last, error) = loop {
         index += 1;
         assert!(index < 1000, "the disk does not get full");

@@ -150,7 +150,8 @@ impl Bucket {
     /// `None` if the chain has no object.
     pub(crate) async fn chain(&self, id: ChainId) -> Result<Option<Chain>, Error> {
         let list = || self.through_outage(async || self.list(id).await);
-        let (mut listed, mut gaps) = (Chain::new(list().await?), Vec::new());
+        let mut listed = Chain::new(list().await?);
+        let mut gaps = Vec::new();
         // A listing is not atomic. It can have a new segment but not the one before, or an expired base but not its
         // segments. A real gap is in the next listing too.
         while let Some(chain) =
@@ -165,7 +166,8 @@ impl Bucket {
     }
 
     async fn list(&self, id: ChainId) -> object_store::Result<Vec<Object>> {
-        let (mut listing, mut objects) = (self.store.list(Some(&self.directory(id))), Vec::new());
+        let mut listing = self.store.list(Some(&self.directory(id)));
+        let mut objects = Vec::new();
         while let Some(found) = listing.try_next().await? {
             let name = found.location.filename().and_then(|file| Name::parse(id, file));
             let name = name.filter(|name| self.path(name) == found.location);
@@ -255,7 +257,8 @@ impl Bucket {
     }
 
     pub(crate) async fn put(&self, name: &Name, content: &impl Content) -> Result<(), Error> {
-        let (path, size_bytes) = (self.path(name), content.size_bytes()?);
+        let path = self.path(name);
+        let size_bytes = content.size_bytes()?;
         if size_bytes <= PIECE_BYTES {
             self.store.put(&path, content.piece(0, size_bytes)?.into()).await?;
             return Ok(());

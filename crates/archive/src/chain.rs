@@ -196,7 +196,8 @@ mod tests {
     fn random_chain(seed: u64) -> Chain {
         let mut random = StdRng::seed_from_u64(seed);
         let object = |writer| {
-            let (from, length) = (random.random_range(1..30), random.random_range(0..5));
+            let from = random.random_range(1..30);
+            let length = random.random_range(0..5);
             let kind = if length == 0 { Kind::Base { auth: 3 } } else { Kind::Segment };
             let name = Name {
                 chain: ChainId::default(),
@@ -266,7 +267,8 @@ mod tests {
     fn retention_keeps_two_bases_and_every_point_since_the_cutoff() {
         let mut deleted = 0;
         for seed in 0..300 {
-            let (before, cutoff) = (random_chain(seed), seed as i64 % 40);
+            let before = random_chain(seed);
+            let cutoff = seed as i64 % 40;
             let Some((_, objects)) = before.expired(Timestamp(cutoff)) else { continue };
             let mut after = before.clone();
             objects.iter().for_each(|it| after.forget(&it.name.to_string()));

@@ -126,7 +126,8 @@ impl Error {
 /// The HTTP client names a refused connection or certificate only in the last source of its error.
 pub(crate) fn with_root_cause(error: &(dyn std::error::Error + 'static)) -> String {
     let root = std::iter::successors(Some(error), |error| error.source()).last().unwrap_or(error);
-    let (text, cause) = (error.to_string(), root.to_string());
+    let text = error.to_string();
+    let cause = root.to_string();
     let text = if text.contains(&cause) { text } else { format!("{text}: {cause}") };
     text.replace(char::is_control, " ")
 }

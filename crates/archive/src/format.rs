@@ -329,7 +329,8 @@ mod tests {
 
     fn decode(name: &str, key: Option<&Key>, bytes: &[u8]) -> Result<Vec<KeyValue>, Error> {
         let (header, rest) = bytes.split_at(HEADER_BYTES.min(bytes.len()));
-        let (mut decoder, mut changes) = (Decoder::new(name.into(), key, header)?, Vec::new());
+        let mut decoder = Decoder::new(name.into(), key, header)?;
+        let mut changes = Vec::new();
         for piece in rest.chunks(7) {
             decoder.push(piece);
             while let Some(chunk) = decoder.next_chunk()? {
@@ -358,7 +359,8 @@ mod tests {
 
     #[test]
     fn encrypted_object_needs_its_key() {
-        let (key, other) = (Key([1; 32].into()), Key([2; 32].into()));
+        let key = Key([1; 32].into());
+        let other = Key([2; 32].into());
         let bytes = encode(Some(&key));
         assert!(!bytes.windows(6).any(|bytes| bytes == b"secret"));
         assert!(matches!(decode("a", None, &bytes), Err(Error::KeyNeeded)));

@@ -85,11 +85,12 @@ impl Cluster {
         let mut watcher = self.client.watch(watch_request(watched, first));
         while watcher.next_revision() <= last {
             let revision = watcher.next_revision();
-            let response = match needs_all_keys {
-                true => self.in_time(watcher.next()).await?,
-                false => timeout(self.timeout, next_response(&mut watcher))
+            let response = if needs_all_keys {
+                self.in_time(watcher.next()).await?
+            } else {
+                timeout(self.timeout, next_response(&mut watcher))
                     .await
-                    .map_err(|_| Error::NoProgress)??,
+                    .map_err(|_| Error::NoProgress)??
             };
             match response.compact_revision {
                 0 if response.canceled => {
@@ -138,7 +139,8 @@ impl Archive<'_> {
         start: Start,
         visit: Visitor<'_>,
     ) -> Result<(), Error> {
-        let (mut result, mut previous) = (Ok(()), None);
+        let mut result = Ok(());
+        let mut previous = None;
         for position in 0..self.chains().len() {
             let chain = &self.chains()[position];
             self.check_has_base(chain)?;

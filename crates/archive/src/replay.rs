@@ -142,7 +142,8 @@ impl Bucket {
         observer: &dyn Observer,
         mut visit: impl FnMut(&[KeyValue], &Trailer) -> Result<(), Error>,
     ) -> Result<(), Error> {
-        let (first, objects) = (after, chain.segments_between(after, last));
+        let first = after;
+        let objects = chain.segments_between(after, last);
         let mut downloads = self.download(objects);
         let mut furthest: Option<Segment> = None;
         while let Some((name, pieces)) = downloads.next().await

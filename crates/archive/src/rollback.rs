@@ -163,7 +163,8 @@ impl<'a> Plan<'a> {
                 _ => (Action::Overwrite, scope.overwrites),
             };
             let outcome = if is_allowed { Outcome::Planned } else { Outcome::LeftAlone };
-            let (value, guard) = (target.slot(key), old.map_or(0, |it| it.mod_revision));
+            let value = target.slot(key);
+            let guard = old.map_or(0, |it| it.mod_revision);
             let revision = value.map_or(guard, |slot| slot.revision);
             steps.push(Step { key, action, outcome, revision, time: None, value, guard });
         }
@@ -225,7 +226,8 @@ impl<'a> Plan<'a> {
         let planned = self.steps.iter_mut().filter(|step| step.is_planned());
         let mut steps: Vec<&mut Step<'a>> = planned.collect();
         let stage_starts = sort_steps(&self.registry, self.target, &mut steps)?;
-        let (total, mut follows_definition) = (steps.len() as u64, false);
+        let total = steps.len() as u64;
+        let mut follows_definition = false;
         for (done, step) in steps.into_iter().enumerate() {
             if stage_starts.contains(&done) {
                 tokio::time::sleep(STAGE_PAUSE).await;

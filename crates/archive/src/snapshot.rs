@@ -33,9 +33,10 @@ fn record_key(bytes: &[u8]) -> Result<RecordKey, Error> {
 
 /// The revision of a compaction that this entry records, or 0.
 pub(crate) fn compact_revision(entry: &Entry) -> Result<i64, Error> {
-    match entry.bucket == META && COMPACTIONS.map(str::as_bytes).contains(&&entry.key[..]) {
-        true => Ok(record_key(&entry.value)?.revision),
-        false => Ok(0),
+    if entry.bucket == META && COMPACTIONS.map(str::as_bytes).contains(&&entry.key[..]) {
+        Ok(record_key(&entry.value)?.revision)
+    } else {
+        Ok(0)
     }
 }
 
@@ -134,8 +135,8 @@ impl Metadata {
             ttls.chain(archived.into_values()).fold(UNANSWERED_LEASE_TTL_MIN_S, i64::max);
         let is_missing = |id: &i64| *id != 0 && !known.contains_key(&id.to_be_bytes()[..]);
         let missing: BTreeSet<i64> = used.into_iter().filter(is_missing).collect();
-        let (unanswered, ended) =
-            (&missing & &self.unanswered_leases, &missing - &self.unanswered_leases);
+        let unanswered = &missing & &self.unanswered_leases;
+        let ended = &missing - &self.unanswered_leases;
         for (ids, kind, ttl_s) in [
             (unanswered, "without an archived TTL", longest_s),
             (ended, "that have ended since", ENDED_LEASE_TTL_S),
@@ -143,7 +144,8 @@ impl Metadata {
             if !ids.is_empty() {
                 let examples: Vec<String> =
                     ids.iter().take(LEASES_NAMED).map(|id| format!("{id:016x}")).collect();
-                let (count, examples) = (ids.len(), examples.join(" "));
+                let count = ids.len();
+                let examples = examples.join(" ");
                 observer.note(&format!(
                     "leases {kind} get a TTL of {ttl_s} s: {count}, such as {examples}"
                 ));
@@ -211,7 +213,8 @@ impl<'a> Snapshot<'a> {
             // The disk works while later pages are encoded.
             let (syncs, due) = sync_channel::<()>(0);
             let syncing = scope.spawn(move || due.iter().try_for_each(|()| file.sync_data()));
-            let (mut buffer, mut done_bytes) = (Vec::new(), 0);
+            let mut buffer = Vec::new();
+            let mut done_bytes = 0;
             writer.write(|page| {
                 buffer.extend_from_slice(page);
                 done_bytes += page.len() as u64;
@@ -241,7 +244,8 @@ impl<'a> Snapshot<'a> {
             last = (revision, if revision == last.0 { last.1 + 1 } else { 0 });
             RecordKey { revision, number: last.1, is_tombstone }.encode()
         };
-        let (mut reader, mut zeros) = (self.state.reader(), Vec::new());
+        let mut reader = self.state.reader();
+        let mut zeros = Vec::new();
         for slot in &self.slots {
             zeros.resize(zeros.len().max(slot.size_bytes), 0);
             let value = if self.reads_values.get() {

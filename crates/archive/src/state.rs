@@ -37,9 +37,10 @@ impl KeyRange {
 
     /// `key` and `range_end` of a request.
     pub(crate) fn bounds(&self) -> (Bytes, Bytes) {
-        match self.is_prefix {
-            true => (self.key.clone().max(Bytes::from_static(b"\0")), prefix_end(&self.key)),
-            false => (self.key.clone(), Bytes::new()),
+        if self.is_prefix {
+            (self.key.clone().max(Bytes::from_static(b"\0")), prefix_end(&self.key))
+        } else {
+            (self.key.clone(), Bytes::new())
         }
     }
 }
@@ -146,7 +147,8 @@ impl State {
     }
 
     pub(crate) fn read(&self, slot: Slot) -> Result<KeyValue, Error> {
-        let (mut bytes, failed) = (vec![0; slot.size_bytes], Error::io(&self.directory));
+        let mut bytes = vec![0; slot.size_bytes];
+        let failed = Error::io(&self.directory);
         self.file.get_ref().read_exact_at(&mut bytes, slot.offset).map_err(failed)?;
         KeyValue::decode(Bytes::from(bytes)).map_err(|error| failed(error.into()))
     }
@@ -165,7 +167,8 @@ impl State {
 
     /// A SHA-256 of the live keys with all their fields.
     pub(crate) fn hash(&self) -> Result<Vec<u8>, Error> {
-        let (mut reader, mut digest) = (self.reader(), Context::new(&SHA256));
+        let mut reader = self.reader();
+        let mut digest = Context::new(&SHA256);
         for slot in self.slots() {
             digest.update(reader.read(slot)?);
         }

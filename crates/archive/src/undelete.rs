@@ -147,7 +147,8 @@ impl Deletions {
         now: i64,
         observer: &dyn Observer,
     ) -> Result<(), Error> {
-        let (range, last) = (self.range.clone(), now.min(self.limit));
+        let range = self.range.clone();
+        let last = now.min(self.limit);
         let oldest = cluster.oldest_revision(&range).await?;
         let wanted = self.first.or(wanted).unwrap_or(oldest.min(last));
         let has_archive = self.first.is_some();
@@ -245,7 +246,8 @@ impl Deletions {
 
     /// Takes the next change of a part.
     fn push(&mut self, &Change { pair, time }: &Change<'_>) -> Result<(), Error> {
-        let (key, revision) = (&pair.key[..], pair.mod_revision);
+        let key = &pair.key[..];
+        let revision = pair.mod_revision;
         if !self.range.contains(key) {
             return Ok(());
         }
@@ -259,8 +261,8 @@ impl Deletions {
         if pair.version == 0 && (self.begins_late || Some(revision) >= self.first) {
             // A base repeats changes of an earlier chain, without their times.
             let known = self.found.get(key).filter(|known| known.revision == revision);
-            let (time, value) =
-                (time.or(known.and_then(|it| it.time)), value.or(known.and_then(|it| it.value)));
+            let time = time.or(known.and_then(|it| it.time));
+            let value = value.or(known.and_then(|it| it.value));
             self.found.insert(key.into(), Deletion { revision, time, value });
         }
         Ok(())
@@ -306,7 +308,8 @@ impl Deletions {
             if let Some(existing) = current.get(step.key)?
                 && !has_same_content(Some(&existing), step.read(&self.live)?.as_ref())
             {
-                (step.action, step.outcome) = (Action::Overwrite, Outcome::LeftAlone);
+                step.action = Action::Overwrite;
+                step.outcome = Outcome::LeftAlone;
             }
         }
         steps.retain(|step| step.action == Action::Overwrite || current.slot(step.key).is_none());

@@ -59,8 +59,8 @@ impl RecordKey {
     pub fn decode(bytes: &[u8]) -> Option<Self> {
         let (revision, rest) = bytes.split_first_chunk()?;
         let (number, mark) = rest.strip_prefix(b"_")?.split_first_chunk()?;
-        let (revision, number) =
-            (i64::from_be_bytes(*revision), u64::from_be_bytes(*number).try_into().ok()?);
+        let revision = i64::from_be_bytes(*revision);
+        let number = u64::from_be_bytes(*number).try_into().ok()?;
         let key = Self { revision, number, is_tombstone: mark == b"t" };
         (revision >= 0 && matches!(mark, b"" | b"t")).then_some(key)
     }

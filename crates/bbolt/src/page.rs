@@ -48,7 +48,8 @@ impl Header {
     pub(crate) fn decode(bytes: &[u8]) -> Option<Self> {
         let kind = u16::from_le_bytes(bytes.get(8..10)?.try_into().ok()?);
         let elements = u16::from_le_bytes(bytes.get(10..12)?.try_into().ok()?);
-        let (number, further_pages) = (u64_at(bytes, 0)?, u32_at(bytes, 12)?);
+        let number = u64_at(bytes, 0)?;
+        let further_pages = u32_at(bytes, 12)?;
         Some(Self { number, kind, elements, further_pages })
     }
 }

@@ -76,7 +76,8 @@ impl Database {
         if !(PAGE_BYTES_MIN..=PAGE_BYTES_MAX).contains(&page_bytes) {
             return Err(Error::NotADatabase(path.to_path_buf()));
         }
-        let (path, pages) = (path.to_path_buf(), meta.pages);
+        let path = path.to_path_buf();
+        let pages = meta.pages;
         if pages.checked_mul(page_bytes).is_none_or(|needed| needed > length) {
             let reason = format!("the file ends here, but has {pages} pages of {page_bytes} bytes");
             return Err(Error::Damaged { path, offset: length, reason });

@@ -198,7 +198,8 @@ impl Level {
         let mut branch = Node::default();
         for Child { first_key, page } in self.children.drain(..count) {
             self.bytes -= ELEMENT_BYTES + first_key.len();
-            let (place, length) = (branch.data.len() as u32, first_key.len() as u32);
+            let place = branch.data.len() as u32;
+            let length = first_key.len() as u32;
             branch.push([place, length, page as u32, (page >> 32) as u32], &first_key, &[]);
         }
         branch.write(BRANCH, pages)
@@ -257,7 +258,8 @@ impl Tree {
         mut self,
         pages: &mut Pages<impl FnMut(&[u8]) -> Result<(), E>>,
     ) -> Result<u64, E> {
-        let (mut last, mut height) = (self.leaf.write(LEAF, pages)?, 0);
+        let mut last = self.leaf.write(LEAF, pages)?;
+        let mut height = 0;
         while height < self.levels.len() {
             self.add_child(height, last, pages)?;
             let level = &mut self.levels[height];

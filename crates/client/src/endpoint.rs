@@ -103,14 +103,13 @@ impl Endpoint {
             }
             _ => return Err(format!("endpoint {endpoint}: the scheme {scheme} is not supported")),
         };
-        let address = match scheme.starts_with("unix") {
-            true => Address::Unix(address.to_owned()),
-            false => {
-                let address = address.split(['/', '?', '#']).next().unwrap_or(address);
-                let address = address.rsplit_once('@').map_or(address, |(_user, address)| address);
-                let default_host = if address.starts_with(':') { "localhost" } else { "" };
-                Address::Tcp(format!("{default_host}{address}"))
-            }
+        let address = if scheme.starts_with("unix") {
+            Address::Unix(address.to_owned())
+        } else {
+            let address = address.split(['/', '?', '#']).next().unwrap_or(address);
+            let address = address.rsplit_once('@').map_or(address, |(_user, address)| address);
+            let default_host = if address.starts_with(':') { "localhost" } else { "" };
+            Address::Tcp(format!("{default_host}{address}"))
         };
         let has_pings = !options.keepalive_interval.is_zero();
         Ok(Self {

@@ -173,7 +173,8 @@ mod tests {
     #[test]
     fn ranges_stay_in_their_namespace() {
         let translated = |key: &'static str, end: &'static str| {
-            let (mut key, mut end) = (Bytes::from(key), Bytes::from(end));
+            let mut key = Bytes::from(key);
+            let mut end = Bytes::from(end);
             Namespace::new("a/").add_to_range(&mut key, &mut end);
             (key, end)
         };
@@ -183,7 +184,8 @@ mod tests {
         let mut key = Bytes::from("a/k");
         Namespace::new("a/").strip(&mut key);
         assert_eq!(key, "k");
-        let (mut key, mut end) = (Bytes::from("k"), Bytes::from("\0"));
+        let mut key = Bytes::from("k");
+        let mut end = Bytes::from("\0");
         Namespace::default().add_to_range(&mut key, &mut end);
         assert_eq!((&key[..], &end[..]), (&b"k"[..], &b"\0"[..]));
     }

@@ -58,7 +58,8 @@ pub async fn client_targets(
 ) -> Result<Vec<(&'static str, Target)>, String> {
     let resolver = Resolver::from_system_conf().map_err(|error| error.to_string())?;
     let suffix = if name.is_empty() { String::new() } else { format!("-{name}") };
-    let (mut endpoints, mut errors) = (Vec::new(), Vec::new());
+    let mut endpoints = Vec::new();
+    let mut errors = Vec::new();
     for (service, scheme) in [("etcd-client-ssl", "https"), ("etcd-client", "http")] {
         match resolver.resolve_targets(&format!("{service}{suffix}"), domain).await {
             Ok(targets) => endpoints.extend(targets.into_iter().map(|target| (scheme, target))),
@@ -122,9 +123,12 @@ impl Resolver {
     ) -> Result<Vec<Target>, String> {
         let name = format!("_{service}._tcp.{domain}");
         let response = self.resolver.srv_lookup(name.as_str()).await;
-        let response = response.map_err(|error| match error.is_no_records_found() {
-            true => self.not_found(&name),
-            false => format!("lookup {name} on {}: {error}", self.server),
+        let response = response.map_err(|error| {
+            if error.is_no_records_found() {
+                self.not_found(&name)
+            } else {
+                format!("lookup {name} on {}: {error}", self.server)
+            }
         })?;
         let mut records: Vec<(u16, String, u16, u16)> = Vec::new();
         for record in response.answers() {
@@ -156,9 +160,10 @@ impl Resolver {
 
     fn lookup_error(&self, host: &str, error: &io::Error) -> String {
         let text = error.to_string();
-        match NOT_FOUND_TEXTS.iter().any(|not_found| text.contains(not_found)) {
-            true => self.not_found(host),
-            false => format!("lookup {host} on {}: {text}", self.server),
+        if NOT_FOUND_TEXTS.iter().any(|not_found| text.contains(not_found)) {
+            self.not_found(host)
+        } else {
+            format!("lookup {host} on {}: {text}", self.server)
         }
     }
 

@@ -41,7 +41,8 @@ fn notify(state: &str) {
         socket.send_to_addr(state.as_bytes(), &unix_address(&name)?)
     };
     if let Err(error) = send() {
-        let (socket, state) = (name.display(), state.trim_end());
+        let socket = name.display();
+        let state = state.trim_end();
         tracing::error!(%socket, state, %error, "failed to notify systemd");
     }
 }

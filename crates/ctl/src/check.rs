@@ -78,7 +78,8 @@ pub(super) async fn run(global: &Global, command: Check) -> Result<(), Failure> 
     let load = load.ok_or_else(unknown)?;
     let prefix = options.prefix.as_deref().unwrap_or(default_prefix);
     let context = Context::new(global).await?;
-    let (key, range_end) = (prefix.to_owned().into(), prefix_end(prefix.as_bytes()));
+    let key = prefix.to_owned().into();
+    let range_end = prefix_end(prefix.as_bytes());
     let request = RangeRequest { key, range_end, limit: 1, ..RangeRequest::default() };
     if !context.connection.call(request).await?.kvs.is_empty() {
         let text = format!(
@@ -117,8 +118,10 @@ async fn write(context: &Context, prefix: &str, writes: Writes) -> Result<Result
     let began = Instant::now();
     let mut clients = JoinSet::new();
     for _ in 0..writes.clients {
-        let (connection, prefix) = (context.servers.connect()?, prefix.to_owned());
-        let (next, progress) = (Arc::clone(&next), progress.clone());
+        let connection = context.servers.connect()?;
+        let prefix = prefix.to_owned();
+        let next = Arc::clone(&next);
+        let progress = progress.clone();
         clients.spawn(async move {
             let mut results = Results::default();
             loop {
@@ -192,7 +195,8 @@ impl Results {
 async fn clean_up(context: &Context, prefix: &str, options: &CheckOptions) -> Result<(), Failure> {
     let mut connection = context.connection.clone();
     connection.timeout = CLEANUP_TIMEOUT;
-    let (key, range_end) = (prefix.to_owned().into(), prefix_end(prefix.as_bytes()));
+    let key = prefix.to_owned().into();
+    let range_end = prefix_end(prefix.as_bytes());
     let request = DeleteRangeRequest { key, range_end, prev_kv: false };
     let revision = connection.call(request).await?.header.unwrap_or_default().revision;
     if options.auto_compact {
@@ -272,7 +276,8 @@ async fn datascale(
     prefix: &str,
     options: &CheckOptions,
 ) -> Result<(), Failure> {
-    let (keys, clients) = (load.keys, load.data_clients);
+    let keys = load.keys;
+    let clients = load.data_clients;
     let before = resident_bytes(context, "before").await?;
     println!(
         "Start data scale check for work load [{keys} key-value pairs, 1024 bytes per key-value, \

@@ -238,9 +238,10 @@ pub(super) fn describe(status: &Status) -> String {
     let status = &with_go_text(status.clone());
     let text = status.message();
     let is_plain = text.starts_with("etcdserver: ") || text.starts_with("context deadline");
-    let text = match is_plain {
-        true => text.to_owned(),
-        false => format!("rpc error: code = {:?} desc = {text}", status.code()),
+    let text = if is_plain {
+        text.to_owned()
+    } else {
+        format!("rpc error: code = {:?} desc = {text}", status.code())
     };
     match hint(status) {
         Some(hint) => format!("{text}\nHint: {hint}"),

@@ -80,7 +80,8 @@ pub(super) async fn endpoint(
             if has_failed { Err(Failure::new(1, "")) } else { Ok(()) }
         }
         Endpoint::Hashkv { rev } => {
-            let (mut all, mut result) = (Vec::new(), Ok(()));
+            let mut all = Vec::new();
+            let mut result = Ok(());
             for endpoint in endpoints(&context, of_cluster).await? {
                 let request = HashKvRequest { revision: rev };
                 match context.servers.connect_to(&endpoint)?.call(request).await {
@@ -190,8 +191,9 @@ impl EndpointRow for Health {
     }
 
     fn json(&self) -> String {
-        let (endpoint, took, error) =
-            (quote(&self.endpoint), quote(&self.took), quote(&self.error));
+        let endpoint = quote(&self.endpoint);
+        let took = quote(&self.took);
+        let error = quote(&self.error);
         let health = self.error.is_empty();
         let mut members: Vec<(&str, &dyn Display)> =
             vec![("endpoint", &endpoint), ("health", &health), ("took", &took)];
@@ -209,11 +211,10 @@ impl EndpointRow for Health {
 
     fn simple(&self) -> Result<String, String> {
         let Self { endpoint, took, error } = self;
-        match error.is_empty() {
-            true => {
-                Ok(format!("{endpoint} is healthy: successfully committed proposal: took = {took}"))
-            }
-            false => Err(format!("{endpoint} is unhealthy: failed to commit proposal: {error}")),
+        if error.is_empty() {
+            Ok(format!("{endpoint} is healthy: successfully committed proposal: took = {took}"))
+        } else {
+            Err(format!("{endpoint} is unhealthy: failed to commit proposal: {error}"))
         }
     }
 }

@@ -205,10 +205,8 @@ impl Show for TxnResponse {
 impl Show for WatchResponse {
     fn json(&self, _: bool) -> String {
         let events: Vec<String> = self.events.iter().map(|event| json(event, false)).collect();
-        let events = match events.is_empty() {
-            true => "null".to_owned(),
-            false => format!("[{}]", events.join(",")),
-        };
+        let events =
+            if events.is_empty() { "null".to_owned() } else { format!("[{}]", events.join(",")) };
         object(&[
             ("Header", &json(&self.header.unwrap_or_default(), false)),
             ("Events", &events),
@@ -268,13 +266,11 @@ impl Show for LeaseKeepAliveResponse {
 
 impl Show for LeaseTimeToLiveResponse {
     fn json(&self, _: bool) -> String {
-        let keys = match self.keys.is_empty() {
-            true => "null".to_owned(),
-            false => {
-                let keys =
-                    self.keys.iter().map(|key| format!("\"{}\"", BASE64_STANDARD.encode(key)));
-                format!("[{}]", keys.collect::<Vec<_>>().join(","))
-            }
+        let keys = if self.keys.is_empty() {
+            "null".to_owned()
+        } else {
+            let keys = self.keys.iter().map(|key| format!("\"{}\"", BASE64_STANDARD.encode(key)));
+            format!("[{}]", keys.collect::<Vec<_>>().join(","))
         };
         with_header(
             self.header.as_ref(),

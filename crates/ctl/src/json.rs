@@ -37,7 +37,8 @@ pub(super) fn with_header(
     header: Option<&ResponseHeader>,
     members: &[(&str, &dyn Display)],
 ) -> String {
-    let (header, members) = (json(&header.copied().unwrap_or_default(), false), object(members));
+    let header = json(&header.copied().unwrap_or_default(), false);
+    let members = object(members);
     match header.trim_matches(['{', '}']) {
         "" => members,
         header => format!("{{{header},{}", members.trim_start_matches('{')),

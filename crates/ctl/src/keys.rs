@@ -31,9 +31,10 @@ const ALL: Bytes = Bytes::from_static(b"\0");
 pub(super) async fn get(global: &Global, options: &Get) -> Result<(), Failure> {
     let request = range_request(options)?;
     let context = Context::new(global).await?;
-    let response = match options.stream {
-        true => stream(&context, request).await?,
-        false => context.connection.call(request).await?,
+    let response = if options.stream {
+        stream(&context, request).await?
+    } else {
+        context.connection.call(request).await?
     };
     if options.count_only && context.printer.format != Format::Fields {
         return Err(Failure::bad_arguments("--count-only is only for `--write-out=fields`"));

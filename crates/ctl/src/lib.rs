@@ -96,7 +96,8 @@ pub fn run(args: Vec<OsString>, run_offline: RunOffline) -> ExitCode {
     };
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     cli::finish(runtime.map_err(Failure::from).and_then(|runtime| {
-        let (global, is_silent) = (cli.global.clone(), diagnose::hides_symptoms(&cli));
+        let global = cli.global.clone();
+        let is_silent = diagnose::hides_symptoms(&cli);
         let result = runtime.block_on(execute(cli, run_offline));
         let result = result
             .map_err(|failure| runtime.block_on(diagnose::with_cause(failure, global, is_silent)));

@@ -124,9 +124,10 @@ pub(super) async fn upgrade(global: &Global, version: String) -> Result<(), Fail
     let context = Context::new(global).await?;
     let request = DowngradeRequest { action: UPGRADE_ACTION, version };
     let response = context.connection.call(request).await.map_err(|failure| {
-        match failure.text.ends_with(&castd_proto::Error::UnknownMethod.to_string()) {
-            true => Failure::new(1, "this endpoint runs etcd: name a member that runs castd"),
-            false => failure,
+        if failure.text.ends_with(&castd_proto::Error::UnknownMethod.to_string()) {
+            Failure::new(1, "this endpoint runs etcd: name a member that runs castd")
+        } else {
+            failure
         }
     })?;
     context

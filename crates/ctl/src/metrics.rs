@@ -96,7 +96,8 @@ mod tests {
                  t_bucket{{le=\"+Inf\"}} {all}\nt_count {all}"
             ))
         };
-        let (before, after) = (metrics([100, 100, 100]), metrics([150, 199, 200]));
+        let before = metrics([100, 100, 100]);
+        let after = metrics([150, 199, 200]);
         assert_eq!(after.quantile(&before, "t", 0.5), Some(0.001));
         assert_eq!(after.quantile(&before, "t", 0.99), Some(0.01));
         assert_eq!(before.quantile(&before, "t", 0.5), Some(0.0));

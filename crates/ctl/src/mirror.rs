@@ -65,9 +65,10 @@ pub(super) async fn run(global: &Global, options: MakeMirror) -> Result<(), Fail
         token: None,
         ..servers.options
     };
-    let new_prefix = match options.dest_prefix.is_empty() && !options.no_dest_prefix {
-        true => options.prefix.clone(),
-        false => options.dest_prefix,
+    let new_prefix = if options.dest_prefix.is_empty() && !options.no_dest_prefix {
+        options.prefix.clone()
+    } else {
+        options.dest_prefix
     };
     let mirror = Mirror {
         source: context.connection,

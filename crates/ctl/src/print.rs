@@ -40,9 +40,12 @@ impl Printer {
 
     /// A key and its value, a line each.
     pub(super) fn pair(self, kv: &KeyValue, value_only: bool) -> Vec<u8> {
-        let text = |bytes: &[u8]| match self.hex {
-            true => bytes.iter().map(|byte| format!("\\x{byte:02x}")).collect::<String>().into(),
-            false => bytes.to_vec(),
+        let text = |bytes: &[u8]| {
+            if self.hex {
+                bytes.iter().map(|byte| format!("\\x{byte:02x}")).collect::<String>().into()
+            } else {
+                bytes.to_vec()
+            }
         };
         let mut lines = Vec::new();
         if !value_only {

@@ -28,11 +28,12 @@ pub(super) async fn snapshot(global: &Global, args: &[PathBuf]) -> Result<(), Fa
         return Err(Failure::new(INTERRUPTED, text));
     }
     let saving = save(&context, path);
-    let saved = match context.has_timeout {
-        true => tokio::time::timeout(context.connection.timeout, saving)
+    let saved = if context.has_timeout {
+        tokio::time::timeout(context.connection.timeout, saving)
             .await
-            .unwrap_or_else(|_| Err(Failure::new(INTERRUPTED, "context deadline exceeded"))),
-        false => saving.await,
+            .unwrap_or_else(|_| Err(Failure::new(INTERRUPTED, "context deadline exceeded")))
+    } else {
+        saving.await
     };
     let version = saved?;
     warn_if_quarantined(&context).await;
@@ -76,7 +77,8 @@ async fn receive(context: &Context, path: &Path) -> Result<String, Failure> {
     let opened = options.write(true).create(true).truncate(true).mode(0o600).open(path);
     let mut file = opened
         .map_err(|error| Failure::new(INTERRUPTED, format!("{}: {error}", path.display())))?;
-    let (mut progress, mut version) = (None, String::new());
+    let mut progress = None;
+    let mut version = String::new();
     while let Some(piece) = pieces.message().await.map_err(failed)? {
         if !piece.version.is_empty() {
             version = piece.version;

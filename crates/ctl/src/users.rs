@@ -36,7 +36,8 @@ pub(super) async fn auth(global: &Global, command: Auth) -> Result<(), Failure> 
         Auth::Status => {
             let response = context.connection.call(AuthStatusRequest {}).await?;
             return context.printer.print(&response, || {
-                let (enabled, revision) = (response.enabled, response.auth_revision);
+                let enabled = response.enabled;
+                let revision = response.auth_revision;
                 format!("Authentication Status: {enabled}\nAuthRevision: {revision}\n")
             });
         }
@@ -51,7 +52,8 @@ async fn enable(context: &Context) -> Result<(), Failure> {
         Err(status) if status.message() == "etcdserver: root user does not have root role" => {
             let name = "root".to_owned();
             connection.call(AuthRoleAddRequest { name }).await?;
-            let (user, role) = ("root".to_owned(), "root".to_owned());
+            let user = "root".to_owned();
+            let role = "root".to_owned();
             connection.call(AuthUserGrantRoleRequest { user, role }).await?;
             connection.call(AuthEnableRequest {}).await.map(|_| ())
         }
@@ -191,9 +193,10 @@ fn new_password(name: &str, interactive: bool) -> Result<String, Failure> {
         return Err(Failure::bad_arguments("empty password"));
     }
     let prompt = format!("Type password of {name} again for confirmation: ");
-    match ask_password(&prompt).map_err(failed)? == password {
-        true => Ok(password),
-        false => Err(Failure::bad_arguments("given passwords are different")),
+    if ask_password(&prompt).map_err(failed)? == password {
+        Ok(password)
+    } else {
+        Err(Failure::bad_arguments("given passwords are different"))
     }
 }
 

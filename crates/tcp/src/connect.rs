@@ -35,7 +35,8 @@ pub async fn connect_to_any(
     let mut waiting = alternate_families(addresses);
     waiting.retain(|remote| local.is_none_or(|local| local.is_ipv4() == remote.is_ipv4()));
     let mut waiting = waiting.into_iter();
-    let (mut attempts, mut first_error) = (FuturesUnordered::new(), None);
+    let mut attempts = FuturesUnordered::new();
+    let mut first_error = None;
     loop {
         attempts.extend(waiting.next().map(|remote| attempt(remote, local)));
         tokio::select! {
@@ -97,7 +98,8 @@ mod tests {
             socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
             (socket.local_addr().unwrap(), socket)
         };
-        let ((refusing, _not_listening), (silent, full)) = (bound(), bound());
+        let (refusing, _not_listening) = bound();
+        let (silent, full) = bound();
         // The kernel ignores attempts while the queue of a listener is full.
         let _full = full.listen(0).unwrap();
         let _queued = TcpStream::connect(silent).await.unwrap();

@@ -51,11 +51,13 @@ mod tests {
 
     #[test]
     fn renewal_counts_if_it_has_the_same_key_and_leaves_no_gap() {
-        let (key, other_key) = (KeyPair::generate().unwrap(), KeyPair::generate().unwrap());
+        let key = KeyPair::generate().unwrap();
+        let other_key = KeyPair::generate().unwrap();
         let time = |year| date_time_ymd(year, 1, 1);
         let pem = |key: &KeyPair, start, end| {
             let mut params = CertificateParams::default();
-            (params.not_before, params.not_after) = (time(start), time(end));
+            params.not_before = time(start);
+            params.not_after = time(end);
             params.self_signed(key).unwrap().pem()
         };
         let file = tempfile::NamedTempFile::new().unwrap();

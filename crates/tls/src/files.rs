@@ -111,9 +111,12 @@ pub(crate) fn key_pair(
         .iter()
         .filter(|block| block.label.ends_with("PRIVATE KEY"))
         .find_map(Block::private_key);
-    let key = key.ok_or_else(|| match String::from_utf8_lossy(&text).contains("ENCRYPTED") {
-        true => format!("{path} is encrypted: castd needs a key without a password"),
-        false => format!("{path} has no private key in PEM format"),
+    let key = key.ok_or_else(|| {
+        if String::from_utf8_lossy(&text).contains("ENCRYPTED") {
+            format!("{path} is encrypted: castd needs a key without a password")
+        } else {
+            format!("{path} has no private key in PEM format")
+        }
     })?;
     let key = provider.key_provider.load_private_key(key);
     let key = key.map_err(|error| {

@@ -115,12 +115,11 @@ fn load(
         .with_protocol_versions(&versions)
         .map_err(|error| error.to_string())?;
     let needs_certificate = needs_certificate(options);
-    let builder = match needs_certificate {
-        true => {
-            let verifier = ClientVerifier::load(options, &provider, revoked)?;
-            builder.with_client_cert_verifier(Arc::new(verifier))
-        }
-        false => builder.with_no_client_auth(),
+    let builder = if needs_certificate {
+        let verifier = ClientVerifier::load(options, &provider, revoked)?;
+        builder.with_client_cert_verifier(Arc::new(verifier))
+    } else {
+        builder.with_no_client_auth()
     };
     let mut config = builder.with_cert_resolver(files::key_pair(files, &provider)?);
     config.alpn_protocols = protocols.to_vec();

@@ -91,7 +91,8 @@ impl CipherSuites {
         min: Version,
         max: Version,
     ) -> Result<(Self, Vec<String>), String> {
-        let (mut suites, mut skipped) = (Vec::new(), Vec::new());
+        let mut suites = Vec::new();
+        let mut skipped = Vec::new();
         for name in names {
             let supported = SUPPORTED.iter().find(|(known, _)| known == name);
             match supported {

@@ -122,9 +122,10 @@ fn verify_tls12_signature(
     let key = Parsed::new(certificate)?.key;
     let schemes = algorithms.mapping.iter().filter(|(scheme, _)| *scheme == signed.scheme);
     let mut algorithms = schemes.flat_map(|(_, algorithms)| *algorithms);
-    match algorithms.any(|algorithm| key.has_signed(*algorithm, message, signed.signature())) {
-        true => Ok(HandshakeSignatureValid::assertion()),
-        false => Err(CertificateError::BadSignature.into()),
+    if algorithms.any(|algorithm| key.has_signed(*algorithm, message, signed.signature())) {
+        Ok(HandshakeSignatureValid::assertion())
+    } else {
+        Err(CertificateError::BadSignature.into())
     }
 }
 
@@ -204,7 +205,8 @@ impl ClientCertVerifier for ClientVerifier {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        let (leaf, intermediates) = (Parsed::new(end_entity)?, parse_all(intermediates)?);
+        let leaf = Parsed::new(end_entity)?;
+        let intermediates = parse_all(intermediates)?;
         self.trust.verify(&leaf, &intermediates, Usage::Client, now)?;
         if let Some(revoked) = &self.revoked {
             [&leaf].into_iter().chain(&intermediates).try_for_each(|it| revoked.check(it))?;

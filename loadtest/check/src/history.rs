@@ -225,7 +225,8 @@ impl fmt::Display for RangeRead {
         if self.limit > 0 {
             write!(out, " at most {}", self.limit)?;
         }
-        let (returned, count) = (self.pairs.len(), self.count);
+        let returned = self.pairs.len();
+        let count = self.count;
         write!(out, " -> revision {}, {returned} keys of {count}", self.revision)
     }
 }

@@ -147,7 +147,8 @@ impl KeyState {
                     && (kv.create == 0 || kv.create == response.create)
                     && (kv.modified == response.modified
                         || (kv.modified == 0 && response.modified >= self.revision_min));
-                (kv.create, kv.modified) = (response.create, response.modified);
+                kv.create = response.create;
+                kv.modified = response.modified;
                 is_match.then_some(())
             }
             _ => None,

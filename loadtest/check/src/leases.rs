@@ -137,7 +137,8 @@ fn describe_ignored_keep_alive(
     let promised = arrived + lease.ttl().min(KEEP_ALIVE_TIMEOUT);
     let is_revoked = lease.revoked.is_some_and(|revoked| revoked <= ended);
     (!is_revoked && ended.saturating_add(tolerance) < promised).then(|| {
-        let (arrived, ended) = (seconds(*arrived), seconds(ended));
+        let arrived = seconds(*arrived);
+        let ended = seconds(ended);
         format!(
             "{}: a keep-alive arrived at {arrived:.3} s, but it ended at {ended:.3}",
             name(lease)

@@ -26,7 +26,8 @@ pub(super) fn check_fingerprints(fingerprints: &[Fingerprint], problems: &mut Pr
     let mut fingerprints: Vec<&Fingerprint> = fingerprints.iter().collect();
     fingerprints.sort_by_key(|one| (one.applied_index, one.member, one.incarnation));
     for pair in fingerprints.windows(2) {
-        let (one, other) = (pair[0], pair[1]);
+        let one = pair[0];
+        let other = pair[1];
         let is_valid = if one.applied_index == other.applied_index {
             (one.revision, one.hash) == (other.revision, other.hash)
         } else {

@@ -97,7 +97,8 @@ impl Timeline {
         if entry == END {
             return;
         }
-        let (before, after) = (self.previous[entry], self.next[entry]);
+        let before = self.previous[entry];
+        let after = self.next[entry];
         self.join(before, after);
     }
 
@@ -105,7 +106,8 @@ impl Timeline {
         if entry == END {
             return;
         }
-        let (before, after) = (self.previous[entry], self.next[entry]);
+        let before = self.previous[entry];
+        let after = self.next[entry];
         match before {
             END => self.first = entry,
             before => self.next[before] = entry,

@@ -23,8 +23,9 @@ pub(super) fn check(
         let result = check_start(watch_session, before)
             .and_then(|()| check_one(watch_session, stored, compacted));
         if let Err(text) = result {
-            let (name, member, first) =
-                (&watch_session.name, watch_session.member + 1, watch_session.options.first);
+            let name = &watch_session.name;
+            let member = watch_session.member + 1;
+            let first = watch_session.options.first;
             let keys = &watch_session.options.keys;
             let watch = format!("({name}) on m{member}, keys {keys:?} from revision {first}");
             problems.add("watch", format!("{watch}: {text}"));
@@ -111,7 +112,8 @@ impl<'a> Checker<'a> {
         let index = self.stored.partition_point(|event| event.revision < first);
         let expected =
             ExpectedEvents { options: self.options, events: self.stored[index..].iter() };
-        (self.expected, self.next) = (Some(expected.peekable()), first);
+        self.expected = Some(expected.peekable());
+        self.next = first;
     }
 
     fn check_response(&mut self, response: &Response) -> Result<(), String> {

@@ -111,8 +111,10 @@ fn draw_fault_profile(profile: Profile, rng: &mut StdRng) -> FaultProfile {
         Profile::Disk | Profile::Membership => rng.random_range(0.0..0.3),
     };
     let mut draw = |max: f64| severity * max * rng.random_range(0.0..1.0);
-    let (loss_rate, duplicate_rate) = (draw(0.1), draw(0.1));
-    let (reorder_rate, long_delay_rate) = (draw(0.2), draw(0.1));
+    let loss_rate = draw(0.1);
+    let duplicate_rate = draw(0.1);
+    let reorder_rate = draw(0.2);
+    let long_delay_rate = draw(0.1);
     let delay_ms = draw(100.0);
     FaultProfile {
         loss_rate,

@@ -81,7 +81,8 @@ mod tests {
 
     #[test]
     fn seeded_source_draws_as_its_generator() {
-        let (mut rng, mut draws) = (RandomSource::seeded(7), StdRng::seed_from_u64(7));
+        let mut rng = RandomSource::seeded(7);
+        let mut draws = StdRng::seed_from_u64(7);
         assert_eq!(rng.random_range(0..1_000_000u64), draws.random_range(0..1_000_000));
         assert_eq!(rng.next_u32(), draws.next_u32());
     }

@@ -175,7 +175,8 @@ mod tests {
                 let plan = Plan::draw(profile, &mut StdRng::seed_from_u64(seed), span, 3);
                 plan.faults.into_iter().map(|planned| (planned.at, planned.fault))
             };
-            let (shorter, longer) = (begins(7 * SECOND), begins(20 * SECOND));
+            let shorter = begins(7 * SECOND);
+            let longer = begins(20 * SECOND);
             let begin: Vec<_> = longer.take(shorter.len()).collect();
             faults += begin.len();
             assert_eq!(shorter.collect::<Vec<_>>(), begin, "{seed} {profile}");

@@ -63,7 +63,8 @@ fn membership_worlds_are_deterministic() {
 
 #[test]
 fn different_seeds_give_different_worlds() {
-    let (one, other) = (run(&settings(1, Profile::Wild)), run(&settings(2, Profile::Wild)));
+    let one = run(&settings(1, Profile::Wild));
+    let other = run(&settings(2, Profile::Wild));
     assert_ne!(one.digest, other.digest);
     assert_ne!(one.history, other.history);
 }

@@ -22,7 +22,8 @@ fn difference(recorded: &str, actual: &str) -> String {
             format!("line {}:\n  recorded  {recorded}\n  actual    {actual}", number + 1)
         }
         None => {
-            let (recorded, actual) = (recorded.lines().count(), actual.lines().count());
+            let recorded = recorded.lines().count();
+            let actual = actual.lines().count();
             format!("{recorded} lines are recorded, the actual output has {actual}")
         }
     }

@@ -95,9 +95,12 @@ impl RunArgs {
         interrupt::catch()?;
         let scale = self.scale.unwrap_or(profile.scale());
         let run = |profile: &Profile, scale| run::run(profile, scale, &settings);
-        self.output.output().publish(|| match self.find_limit {
-            true => Ok(run::find_limit(&profile, scale, self.time_limit, run)?.report()),
-            false => Ok(run(&profile, scale)?.report()),
+        self.output.output().publish(|| {
+            if self.find_limit {
+                Ok(run::find_limit(&profile, scale, self.time_limit, run)?.report())
+            } else {
+                Ok(run(&profile, scale)?.report())
+            }
         })
     }
 
@@ -144,7 +147,8 @@ fn is_same_file(one: &Path, other: &Path) -> bool {
 
 impl OutputArgs {
     fn output(&self) -> Output {
-        let (html_file, json_file) = (self.html.clone(), self.json_file.clone());
+        let html_file = self.html.clone();
+        let json_file = self.json_file.clone();
         Output { html_file, json_file, prints_json: self.json, is_text_on_stderr: false }
     }
 }

@@ -75,9 +75,10 @@ impl Endpoint {
     /// Another member of the cluster, with the same login. If this endpoint uses TLS, the login is never sent without TLS.
     pub(crate) fn other_member(&self, url: &str) -> Option<Self> {
         let other = url.parse::<Self>().ok()?.with_security(&self.security);
-        Some(match self.has_tls && !other.has_tls {
-            true => other.without_user(),
-            false => Self { shared_login: self.shared_login.clone(), ..other },
+        Some(if self.has_tls && !other.has_tls {
+            other.without_user()
+        } else {
+            Self { shared_login: self.shared_login.clone(), ..other }
         })
     }
 

@@ -82,9 +82,10 @@ impl MessageReader {
 
     /// Checks at the end of a stream that no message is incomplete.
     pub(super) fn finish(&self) -> Result<(), CallError> {
-        match self.partial.is_empty() {
-            true => Ok(()),
-            false => Err(CallError::InvalidResponse("the stream ended within a message".into())),
+        if self.partial.is_empty() {
+            Ok(())
+        } else {
+            Err(CallError::InvalidResponse("the stream ended within a message".into()))
         }
     }
 }
@@ -105,7 +106,8 @@ mod tests {
         let bodies: [&[u8]; 4] = [b"first", b"", b"third message", b"x"];
         let stream: Vec<u8> = bodies.iter().flat_map(|body| framed(body)).collect();
         for chunk_bytes in 1..=stream.len() {
-            let (mut reader, mut messages) = (MessageReader::default(), Vec::new());
+            let mut reader = MessageReader::default();
+            let mut messages = Vec::new();
             for chunk in stream.chunks(chunk_bytes) {
                 let keep = |message: &[u8]| {
                     messages.push(message.to_vec());

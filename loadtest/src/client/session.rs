@@ -25,8 +25,9 @@ pub(crate) struct Session {
 
 impl Session {
     pub(crate) fn new(endpoints: &[Endpoint], member: usize, timeout: Duration) -> Self {
-        let (member, connection, login) =
-            (Cell::new(member % endpoints.len()), RefCell::default(), RefCell::default());
+        let member = Cell::new(member % endpoints.len());
+        let connection = RefCell::default();
+        let login = RefCell::default();
         Self { endpoints: endpoints.to_vec(), member, connection, login, timeout }
     }
 

@@ -153,9 +153,10 @@ fn check_watcher(response: &WatchResponse<'_>, watchers: usize) -> Result<(), Ca
     if is_known && !(response.canceled && says_token_rejected(&response.cancel_reason())) {
         return Ok(());
     }
-    Err(match response.canceled {
-        true => Status::cancelled(response.cancel_reason()).into(),
-        false => CallError::InvalidResponse("unknown watch id".into()),
+    Err(if response.canceled {
+        Status::cancelled(response.cancel_reason()).into()
+    } else {
+        CallError::InvalidResponse("unknown watch id".into())
     })
 }
 

@@ -92,7 +92,8 @@ impl<'a> WatchResponse<'a> {
 
     /// The revision in the header.
     pub(crate) fn revision(&self) -> Result<i64, Malformed> {
-        let (mut fields, mut revision) = (Fields { rest: self.header }, 0);
+        let mut fields = Fields { rest: self.header };
+        let mut revision = 0;
         while let Some((number, value)) = fields.next()? {
             if number == field::HEADER_REVISION {
                 revision = value.int64()?;
@@ -330,7 +331,8 @@ mod tests {
         let encoded = response(&[1, 2]).encode_to_vec();
         for length in 0..encoded.len() {
             let count_events = |message| -> Result<usize, Malformed> {
-                let (mut response, mut count) = (WatchResponse::decode(message)?, 0);
+                let mut response = WatchResponse::decode(message)?;
+                let mut count = 0;
                 response.revision()?;
                 while response.next_event()?.is_some() {
                     count += 1;

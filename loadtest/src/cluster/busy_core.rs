@@ -22,7 +22,8 @@ impl BusyCore {
         start: impl FnOnce() -> Result<T, LoadError>,
     ) -> Result<(T, Self), LoadError> {
         let failed = |error: rustix::io::Errno| LoadError::Runtime(error.into());
-        let (all_cores, mut one_core) = (sched_getaffinity(None).map_err(failed)?, CpuSet::new());
+        let all_cores = sched_getaffinity(None).map_err(failed)?;
+        let mut one_core = CpuSet::new();
         one_core.set(sched_getcpu());
         // Threads and processes inherit the cores of the thread that starts them.
         sched_setaffinity(None, &one_core).map_err(failed)?;

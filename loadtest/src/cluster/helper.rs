@@ -28,7 +28,8 @@ impl Helper {
         mut command: Command,
         dir: &Path,
     ) -> Result<Self, LoadError> {
-        let (port, log) = (free_port()?, dir.join("helper.log"));
+        let port = free_port()?;
+        let log = dir.join("helper.log");
         let failed = |problem: &dyn std::fmt::Display| {
             LoadError::server(name, format!("{problem}; the end of its log:{}", log_tail(&log)))
         };
@@ -55,7 +56,8 @@ mod tests {
 
     #[test]
     fn server_that_exits_at_start_is_an_error_with_its_log() {
-        let (dir, mut command) = (tempfile::tempdir().unwrap(), Command::new("sh"));
+        let dir = tempfile::tempdir().unwrap();
+        let mut command = Command::new("sh");
         command.args(["-c", "echo no such flag; exit 1"]);
         let error =
             crate::runtime::block_on(Helper::start("test", command, dir.path())).unwrap_err();

@@ -130,12 +130,16 @@ impl Member {
         let relay = ports.get(1).zip(delay.map(|one_way| 2 * one_way).or(config.round_trip));
         let relay = relay.map(|(port, time)| Relay::start(port.address(), time)).transpose();
         let relay = relay.map_err(LoadError::Runtime)?;
-        let for_peers = |url: &str| match config.has_auto_tls {
-            true => url.replace("http://", "https://"),
-            false => config.security.url(url),
+        let for_peers = |url: &str| {
+            if config.has_auto_tls {
+                url.replace("http://", "https://")
+            } else {
+                config.security.url(url)
+            }
         };
         let name = format!("m{}", number + 1);
-        let (dir, has_disk) = (config.dir.clone(), config.has_disks);
+        let dir = config.dir.clone();
+        let has_disk = config.has_disks;
         let (thread, device) =
             MemberThread::start(HostConfig { name: name.clone(), dir, address, has_disk })?;
         let member = Self {
@@ -175,7 +179,8 @@ impl Cluster {
             members.iter().map(|member| member.client_url.parse()).collect();
         let endpoints =
             secured(&endpoints.map_err(LoadError::Usage)?, &config.security.of_clients());
-        let (root_endpoints, exits) = (endpoints.clone(), Vec::new());
+        let root_endpoints = endpoints.clone();
+        let exits = Vec::new();
         let processes = MemberProcesses::new(size);
         Ok(Self { config, members, network, endpoints, root_endpoints, processes, exits })
     }
@@ -277,7 +282,8 @@ impl Cluster {
         member: usize,
         program: &Program,
     ) -> Result<(), LoadError> {
-        let (last, next) = (self.program(member).clone(), program.clone());
+        let last = self.program(member).clone();
+        let next = program.clone();
         self.on(member, move |host| last.hand_over(&host.data_dir(), &next)).await?;
         self.members[member].program = program.clone();
         Ok(())

@@ -80,9 +80,10 @@ impl Program {
 
     fn tool(&self, etcd_tool: &str, castd_tool: &str) -> PathBuf {
         let name = self.path.file_name().unwrap_or_default().to_string_lossy();
-        self.path.with_file_name(match self.is_etcd() {
-            true => format!("{etcd_tool}{}", name.strip_prefix("etcd").unwrap_or_default()),
-            false => castd_tool.to_owned(),
+        self.path.with_file_name(if self.is_etcd() {
+            format!("{etcd_tool}{}", name.strip_prefix("etcd").unwrap_or_default())
+        } else {
+            castd_tool.to_owned()
         })
     }
 }

@@ -30,7 +30,8 @@ pub(super) struct Relay {
 impl Relay {
     pub(super) fn start(target: SocketAddr, round_trip: Duration) -> io::Result<Self> {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
-        let (is_delaying, is_stopped) = (AtomicBool::new(true), AtomicBool::new(false));
+        let is_delaying = AtomicBool::new(true);
+        let is_stopped = AtomicBool::new(false);
         let shared = Arc::new(Shared { one_way: round_trip / 2, is_delaying, is_stopped });
         let relay = Self { address: listener.local_addr()?, shared: Arc::clone(&shared) };
         std::thread::Builder::new().name("relay".into()).spawn(move || {

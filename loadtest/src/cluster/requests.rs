@@ -61,7 +61,8 @@ impl Cluster {
 
     /// The current revision, and the hash of every member at it.
     pub(super) async fn current_hashes(&self) -> Result<(i64, Vec<u32>), CallError> {
-        let (revision, mut hashes) = (self.revision(0).await?, Vec::new());
+        let revision = self.revision(0).await?;
+        let mut hashes = Vec::new();
         for member in 0..self.len() {
             // The member has to reach the revision first.
             self.revision(member).await?;

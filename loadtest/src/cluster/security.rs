@@ -117,7 +117,8 @@ pub(super) fn root_user() -> Credentials {
 pub(super) async fn add_user(client: &Session) -> Result<Credentials, CallError> {
     let [root, user] = [ROOT, USER].map(str::to_owned);
     for name in [&root, &user] {
-        let (name, password) = (name.clone(), PASSWORD.to_owned());
+        let name = name.clone();
+        let password = PASSWORD.to_owned();
         client
             .call(&AuthUserAddRequest { name, password, ..AuthUserAddRequest::default() })
             .await?;
@@ -130,7 +131,8 @@ pub(super) async fn add_user(client: &Session) -> Result<Credentials, CallError>
     };
     client.call(&AuthRoleGrantPermissionRequest { name: user.clone(), perm: Some(all) }).await?;
     for name in [&root, &user] {
-        let (user, role) = (name.clone(), name.clone());
+        let user = name.clone();
+        let role = name.clone();
         client.call(&AuthUserGrantRoleRequest { user, role }).await?;
     }
     client.call(&AuthEnableRequest {}).await?;

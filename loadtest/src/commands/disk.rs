@@ -101,7 +101,8 @@ fn measure(args: &DiskArgs) -> io::Result<DiskReport> {
         true => (true, "fast enough for a WAL"),
         false => (false, "too slow for a WAL"),
     };
-    let (p99, max) = (milliseconds(latency.p99_ms), milliseconds(max_ms));
+    let p99 = milliseconds(latency.p99_ms);
+    let max = milliseconds(max_ms);
     let summary = format!("{finding}: p99 of fdatasync is {p99}, and has to be below {max}");
     let syncs_per_second = latency.count as f64 / seconds;
     Ok(DiskReport { passed, summary, syncs_per_second, latency, seconds, series: reading.series })

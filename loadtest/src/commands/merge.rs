@@ -130,7 +130,8 @@ mod tests {
         let mut workload = WorkloadReport { calls, ..WorkloadReport::default() };
         workload.histogram.record_ns(latency_ms * 1_000_000, calls);
         workload.thresholds.p99_ms = Some(50.0);
-        let (prefixes, workloads) = (vec![prefix.into()], vec![workload]);
+        let prefixes = vec![prefix.into()];
+        let workloads = vec![workload];
         let report = RunReport { prefixes, workloads, ..RunReport::default() };
         serde_json::from_str(&json_line(&report)).unwrap()
     }

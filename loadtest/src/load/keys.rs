@@ -159,7 +159,8 @@ impl KeyPicker {
     }
 
     pub(crate) fn pick(&mut self) -> u64 {
-        let (first, step) = (self.partition.index as u64, self.partition.count as u64);
+        let first = self.partition.index as u64;
+        let step = self.partition.count as u64;
         // With fewer keys than threads some threads share a key.
         let own_keys = self.count.saturating_sub(first).div_ceil(step).max(1);
         let own = match self.distribution {

@@ -78,7 +78,8 @@ impl Latencies {
 
     /// The share of the sum of all latencies that those of at least `min_ms` have.
     pub(crate) fn time_share_from(&self, min_ms: f64) -> f64 {
-        let (mut long, mut all) = (0.0, f64::MIN_POSITIVE);
+        let mut long = 0.0;
+        let mut all = f64::MIN_POSITIVE;
         for bucket in self.0.iter_recorded() {
             let ms = bucket.value_iterated_to() as f64 / 1e6;
             all += ms * bucket.count_at_value() as f64;
@@ -127,8 +128,9 @@ mod tests {
 
     #[test]
     fn merged_histograms_equal_one_histogram() {
-        let (mut left, mut right, mut both) =
-            (Latencies::default(), Latencies::default(), Latencies::default());
+        let mut left = Latencies::default();
+        let mut right = Latencies::default();
+        let mut both = Latencies::default();
         for number in 0..5000_u64 {
             let latency = Duration::from_nanos(number * number);
             if number % 3 == 0 { &mut left } else { &mut right }.record(latency);

@@ -62,7 +62,8 @@ impl Usage {
         let process_cpu: Vec<_> = pids.iter().copied().map(cpu_time).collect::<Result<_, _>>()?;
         let cpu = process_cpu.iter().sum();
         let server = if pids.is_empty() { None } else { Some(ServerUsage::sample(pids, cpu)?) };
-        let (generator_cpu, thread_cpu) = (cpu_time(std::process::id())?, thread_cpu(pids));
+        let generator_cpu = cpu_time(std::process::id())?;
+        let thread_cpu = thread_cpu(pids);
         Ok(Self { generator_cpu, server, process_cpu, thread_cpu })
     }
 

@@ -238,7 +238,8 @@ mod tests {
         let pieces = |is_outage| {
             let lines = vec![Line::new("a", (0..20).map(|second| (second.into(), 1.0)))];
             let spans = vec![Span { name: String::new(), start: 5.2, end: 5.8, is_outage }];
-            let (x, y) = (Axis::Seconds(20.0), Axis::Linear(number));
+            let x = Axis::Seconds(20.0);
+            let y = Axis::Linear(number);
             Chart { title: "", x, y, lines, spans }.svg().matches("stroke=\"#2F6FDE\"").count()
         };
         assert_eq!((pieces(false), pieces(true)), (1, 2));
@@ -248,7 +249,8 @@ mod tests {
     fn threshold_names_its_workloads_once() {
         let lines = [("get", 5.0), ("<put>", 9.0), ("list", 5.0)]
             .map(|(name, ms)| Line { threshold: Some(ms), ..Line::new(name, [(1.0, 1.0)]) });
-        let (x, y) = (Axis::Seconds(20.0), Axis::Linear(number));
+        let x = Axis::Seconds(20.0);
+        let y = Axis::Linear(number);
         let svg = Chart { title: "", x, y, lines: lines.into(), spans: Vec::new() }.svg();
         assert_eq!(["get, list", "&lt;put&gt;"].map(|text| svg.matches(text).count()), [1, 1]);
     }

@@ -28,7 +28,8 @@ impl RunReport {
                 row.due_series.iter().enumerate().map(|(at, due)| (at as f64 + 0.5, *due)),
             )
         });
-        let (x, y) = (Axis::Seconds(self.seconds), Axis::Linear(number));
+        let x = Axis::Seconds(self.seconds);
+        let y = Axis::Linear(number);
         Chart { title: "Due per second", x, y, lines: lines.collect(), spans: self.phases.clone() }
     }
 
@@ -38,7 +39,8 @@ impl RunReport {
                 let points = member.series.iter().filter_map(|it| Some((it.second, value(it)?)));
                 Line::new(&member.endpoint, points)
             });
-            let (x, y) = (Axis::Seconds(self.seconds), Axis::Linear(label));
+            let x = Axis::Seconds(self.seconds);
+            let y = Axis::Linear(label);
             Chart { title, x, y, lines: lines.collect(), spans: self.spans() }
         };
         [
@@ -93,7 +95,8 @@ pub(crate) fn load_charts(rows: &[&WorkloadReport], seconds: f64, spans: &[Span]
         });
         Chart { title, x: Axis::Seconds(seconds), y, lines: lines.collect(), spans: spans.to_vec() }
     };
-    let (counts, times) = (Axis::Linear(number), Axis::Logarithmic(milliseconds));
+    let counts = Axis::Linear(number);
+    let times = Axis::Logarithmic(milliseconds);
     // An incomplete second would look like a drop of the rate.
     let mut rates =
         over_time("Rate per second", counts, seconds as usize, |it| Some(it.calls as f64));

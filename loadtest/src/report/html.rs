@@ -15,8 +15,10 @@ const HEAD: &str = concat!(
 );
 
 pub(super) fn page(report: &Report) -> String {
-    let (title, summary) = (escape(&report.title), escape(&report.summary));
-    let (class, word) = (class_of(!report.has_passed), verdict_word(report.has_passed));
+    let title = escape(&report.title);
+    let summary = escape(&report.summary);
+    let class = class_of(!report.has_passed);
+    let word = verdict_word(report.has_passed);
     let mut page = format!("{HEAD}<title>{title}</title>\n<main><p class=title>{title}</p>\n");
     page += &format!("<header class={class}><h1><b>{word}</b> {summary}</h1><ul>");
     page.extend(report.details.iter().map(|text| format!("<li>{}</li>", escape(text))));
@@ -52,7 +54,8 @@ fn add_charts(page: &mut String, charts: &[Chart]) {
     }
     *page += "</ul>\n<div class=charts>";
     for chart in charts {
-        let (title, svg) = (escape(chart.title), chart.svg());
+        let title = escape(chart.title);
+        let svg = chart.svg();
         *page += &format!("<figure><figcaption>{title}</figcaption>{svg}</figure>\n");
     }
     *page += "</div>\n";
@@ -106,7 +109,8 @@ mod tests {
         report.add_table(text, table);
         let lines = vec![Line::new(text, [(0.0, 0.0)])];
         let spans = vec![Span { name: text.into(), start: 0.0, end: 1.0, is_outage: false }];
-        let (x, y) = (Axis::Seconds(1.0), Axis::Logarithmic(number));
+        let x = Axis::Seconds(1.0);
+        let y = Axis::Logarithmic(number);
         report.add_charts(text, [Chart { title: text, x, y, lines, spans }]);
         assert!(!page(&report).contains("<x>"));
         assert_eq!(page(&report).matches("&lt;x&gt;&amp;").count(), 13);

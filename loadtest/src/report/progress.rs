@@ -31,9 +31,10 @@ impl Progress {
                     continue;
                 };
                 shown = number;
-                match std::io::stderr().is_terminal() {
-                    true => bar.set_message(format!("{number} s\n{}", table(&meters, &seconds))),
-                    false => eprintln!("{number:>4} s  {}", line(&seconds)),
+                if std::io::stderr().is_terminal() {
+                    bar.set_message(format!("{number} s\n{}", table(&meters, &seconds)))
+                } else {
+                    eprintln!("{number:>4} s  {}", line(&seconds))
                 }
             }
             bar.finish_and_clear();
@@ -64,7 +65,9 @@ fn table(meters: &[(String, Meter)], seconds: &[Second]) -> Table {
 fn line(seconds: &[Second]) -> String {
     let sum = |of: fn(&Second) -> u64| count(seconds.iter().map(of).sum());
     let worst = |of: fn(&Second) -> f64| milliseconds(seconds.iter().map(of).fold(0.0, f64::max));
-    let (calls, errors) = (sum(|it| it.calls), sum(|it| it.errors));
-    let (p50, p99) = (worst(|it| it.p50_ms), worst(|it| it.p99_ms));
+    let calls = sum(|it| it.calls);
+    let errors = sum(|it| it.errors);
+    let p50 = worst(|it| it.p50_ms);
+    let p99 = worst(|it| it.p99_ms);
     format!("{calls} calls and events, worst p50 {p50}, worst p99 {p99}, {errors} errors")
 }

@@ -383,7 +383,8 @@ impl WorkloadReport {
         errors: BTreeMap<String, u64>,
         seconds: f64,
     ) -> Self {
-        let (name, reading) = (name.to_owned(), meter.finish(seconds));
+        let name = name.to_owned();
+        let reading = meter.finish(seconds);
         let generator_pauses = union(reading.pauses);
         Self {
             name,

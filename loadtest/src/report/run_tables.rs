@@ -10,7 +10,8 @@ use crate::load::latency::LatencySummary;
 
 impl RunReport {
     pub(crate) fn report(&self) -> Report {
-        let (verdict, latency) = (&self.verdict, self.latency());
+        let verdict = &self.verdict;
+        let latency = self.latency();
         let details = verdict.reasons.iter().chain(&verdict.findings).chain(&self.notes);
         let mut report = Report {
             title: self.description(),

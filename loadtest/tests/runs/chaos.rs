@@ -9,7 +9,8 @@ use crate::support::{loadtest, reference_etcd};
 
 /// Runs a round. Returns the exit status and the round's report.
 fn run_round(etcd: &Path, options: &str, dir: &Path) -> (Option<i32>, Value) {
-    let (etcd, dir) = (etcd.display(), dir.display());
+    let etcd = etcd.display();
+    let dir = dir.display();
     let command = format!("chaos --server {etcd} --dir {dir} --network plain --json {options}");
     let output = loadtest(&command);
     let report: Value = serde_json::from_slice(&output.stdout)
@@ -60,7 +61,8 @@ fn lost_data_is_found() {
 
 /// Another program for a member: a shell script that reports the version of `etcd`.
 fn script(dir: &Path, etcd: &Path, body: &str) -> PathBuf {
-    let (path, etcd) = (dir.join("program"), etcd.display());
+    let path = dir.join("program");
+    let etcd = etcd.display();
     let text = format!("#!/bin/sh\n[ $1 = --version ] && exec {etcd} --version\n{body}\n");
     std::fs::write(&path, text).unwrap();
     std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o755)).unwrap();

@@ -23,7 +23,8 @@ fn open_loop_keeps_its_rate() {
     let server = empty_server();
     let report = report(&server, "empty --rate 500 --duration 1s --clients 64");
     assert_eq!(report["target_rate"], 500.0);
-    let (made, unsent) = (report["latency"]["count"].as_u64(), report["unsent"].as_u64());
+    let made = report["latency"]["count"].as_u64();
+    let unsent = report["unsent"].as_u64();
     assert_eq!(made.unwrap() + unsent.unwrap(), 500, "{report}");
 }
 

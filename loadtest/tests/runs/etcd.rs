@@ -93,7 +93,8 @@ fn stopped_watchers_receive_everything_once_they_read_again() {
 fn comparison_runs_all_works_on_both_servers() {
     let binary = reference_etcd();
     let dir = tempfile::tempdir().unwrap();
-    let (json, markdown) = (dir.path().join("c.json"), dir.path().join("c.md"));
+    let json = dir.path().join("c.json");
+    let markdown = dir.path().join("c.md");
     let binary = binary.display();
     let output = loadtest(&format!(
         "compare --etcd {binary} --etcd {binary} --rounds 1 --seconds 300ms \

@@ -44,7 +44,8 @@ fn digest_does_not_depend_on_the_number_of_threads() {
 #[test]
 fn verbose_output_is_the_same_every_time() {
     let run = || loadtest("sim --seed 5 --span 3 --verbose");
-    let (one, other) = (run(), run());
+    let one = run();
+    let other = run();
     assert_eq!(one.status.code(), Some(0));
     assert_eq!(one.stdout, other.stdout);
     let trace = text(&one.stdout);

@@ -61,7 +61,8 @@ pub(crate) fn reference_etcd() -> PathBuf {
 pub(crate) fn etcd(binary: &Path) -> Server {
     let dir = tempfile::tempdir().unwrap();
     let ports = vec![FreePort::find().unwrap(), FreePort::find().unwrap()];
-    let (client, peer) = (ports[0].url(), ports[1].url());
+    let client = ports[0].url();
+    let peer = ports[1].url();
     let mut child = Command::new(binary)
         .arg("--data-dir")
         .arg(dir.path().join("data"))

@@ -94,7 +94,8 @@ where
     F: FnOnce(Call, Requests<Req>) -> Fut,
     Fut: Future<Output = Result<S, ServiceError>>,
 {
-    let (method, decoder) = (record.method(), Counting::<Req>::without_buffer(&record));
+    let method = record.method();
+    let decoder = Counting::<Req>::without_buffer(&record);
     let limit = services.options.max_message_bytes();
     let call = admit(services, record, request.headers()).map_err(ServiceError::from)?;
     let requests = Streaming::new_request(decoder, request.into_body(), None, Some(limit));

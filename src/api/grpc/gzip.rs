@@ -57,7 +57,8 @@ pub(crate) fn decompress(
     }
     request.headers_mut().remove(http::header::CONTENT_LENGTH);
     Ok(request.map(|body| {
-        let (buffer, uploads) = (BytesMut::new(), uploads.clone());
+        let buffer = BytesMut::new();
+        let uploads = uploads.clone();
         let messages = Messages { body, buffer, max_bytes, uploads, received, counted_bytes: 0 };
         Body::new(StreamBody::new(stream::try_unfold(messages, |mut messages| async {
             let message = messages.next().await?;

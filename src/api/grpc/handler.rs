@@ -231,7 +231,8 @@ impl<F> StreamCall<F> {
         let requires_leader = requires_leader(request.metadata().as_ref());
         let admitted = self.0.admit(request.metadata());
         let mut recorder = self.0.recorder.take();
-        let (rule, uses_keys) = (self.0.method.rule(), self.0.method.uses_keys());
+        let rule = self.0.method.rule();
+        let uses_keys = self.0.method.uses_keys();
         Box::pin(async move {
             let opening = async {
                 let (call, function) = admitted?;

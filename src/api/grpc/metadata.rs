@@ -103,9 +103,10 @@ pub(super) fn admit(
 pub(crate) fn created_revision(headers: &HeaderMap) -> CreatedRevision {
     // A program may put its own name first.
     let agent = headers.get(USER_AGENT).map(|agent| String::from_utf8_lossy(agent.as_bytes()));
-    match agent.is_some_and(|agent| agent.contains("grpc-c++/")) {
-        true => CreatedRevision::Newest,
-        false => CreatedRevision::BeforeFirstEvent,
+    if agent.is_some_and(|agent| agent.contains("grpc-c++/")) {
+        CreatedRevision::Newest
+    } else {
+        CreatedRevision::BeforeFirstEvent
     }
 }
 

@@ -160,7 +160,8 @@ impl<B: Body<Data = Bytes, Error: Into<StdError>> + Unpin> Body for Upload<B> {
                 }
                 // tonic reports this after the blocks.
                 None if held.bytes > 0 => {
-                    (*is_holding, *is_cut_short) = (false, true);
+                    *is_holding = false;
+                    *is_cut_short = true;
                     continue;
                 }
                 None => {}

@@ -102,7 +102,8 @@ mod tests {
         let number = || prop_oneof![-11..11i64, Just(i64::MIN), any::<i64>()];
         let pair =
             (0..5usize, 0..5usize, number(), number()).prop_map(|(key, value, version, lease)| {
-                let (key, value) = (vec![1; key].into(), vec![2; value].into());
+                let key = vec![1; key].into();
+                let value = vec![2; value].into();
                 KeyValue { key, value, version, lease, ..KeyValue::default() }
             });
         prop::option::of(prop_oneof![pair, Just(KeyValue::default())])

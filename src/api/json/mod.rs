@@ -90,9 +90,10 @@ where
             );
         }
     };
-    let reservation = match route.method.is_client_streaming() {
-        true => None,
-        false => services.uploads.reserve(body_bytes, max_json_bytes(&services)).await,
+    let reservation = if route.method.is_client_streaming() {
+        None
+    } else {
+        services.uploads.reserve(body_bytes, max_json_bytes(&services)).await
     };
     let chunks = head.extensions.get::<ChunkWriter>().cloned();
     let framing = if chunks.is_some() { Framing::Chunks } else { Framing::None };

@@ -63,12 +63,13 @@ fn write() -> Value {
 fn operation(route: &Route) -> Value {
     let method = &route.method;
     let output = reference(&method.output());
-    let (schema, description) = match route.is_stream() {
-        true => (
+    let (schema, description) = if route.is_stream() {
+        (
             json!({ "type": "object", "properties": { "result": output, "error": { "type": "object" } } }),
             "A stream: an object on each line. An error ends it.",
-        ),
-        false => (output, "The response."),
+        )
+    } else {
+        (output, "The response.")
     };
     let comment = comment(&method.parent_file(), method.path());
     json!({

@@ -106,7 +106,8 @@ impl<'de> DeserializeSeed<'de> for ValueReader<'_> {
     type Value = Option<Value>;
 
     fn deserialize<D: Deserializer<'de>>(self, json: D) -> Result<Option<Value>, D::Error> {
-        let (kind, name) = (self.field.kind(), self.field.name());
+        let kind = self.field.kind();
+        let name = self.field.name();
         let Kind::Message(descriptor) = kind else {
             return scalars::read(<&RawValue>::deserialize(json)?.get(), &kind)
                 .map_err(|expected| Error::custom(format!("{name} must be {expected}")));

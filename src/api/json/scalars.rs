@@ -39,9 +39,10 @@ pub(super) fn read(json: &str, kind: &Kind) -> Result<Option<Value>, Expected> {
 }
 
 fn string(json: &str) -> Option<Cow<'_, str>> {
-    match json.contains('\\') {
-        true => serde_json::from_str(json).ok().map(Cow::Owned),
-        false => json.strip_prefix('"')?.strip_suffix('"').map(Cow::Borrowed),
+    if json.contains('\\') {
+        serde_json::from_str(json).ok().map(Cow::Owned)
+    } else {
+        json.strip_prefix('"')?.strip_suffix('"').map(Cow::Borrowed)
     }
 }
 

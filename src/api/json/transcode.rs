@@ -193,7 +193,8 @@ impl Transcoder {
     /// # Errors
     /// `Internal` when a message does not match its descriptor or its measured length.
     pub(super) fn next(&mut self) -> Result<Output, Status> {
-        let (is_first, mut text) = (self.open.is_empty(), Text::default());
+        let is_first = self.open.is_empty();
+        let mut text = Text::default();
         if is_first && !self.begin_message(&mut text)? {
             return Ok(Output::Incomplete);
         }
@@ -268,9 +269,10 @@ impl Transcoder {
                 return Ok(false);
             };
             value.left_bytes -= bytes.len();
-            match self.is_measuring {
-                true => text.counted_bytes += codec::base64_bytes(bytes.len()),
-                false => text.bytes.extend_from_slice(BASE64_STANDARD.encode(bytes).as_bytes()),
+            if self.is_measuring {
+                text.counted_bytes += codec::base64_bytes(bytes.len());
+            } else {
+                text.bytes.extend_from_slice(BASE64_STANDARD.encode(bytes).as_bytes())
             }
             return Ok(true);
         };
@@ -299,7 +301,8 @@ impl Transcoder {
             text.counted_bytes += length;
         } else {
             // As a message of its own, the field is `{"name":value}` or `{"name":[value]}`.
-            let (object, bracket) = (codec::write(encoded, message)?, usize::from(field.is_list()));
+            let object = codec::write(encoded, message)?;
+            let bracket = usize::from(field.is_list());
             let inner = r#"{"":"#.len() + field.name().len() + bracket..object.len() - 1 - bracket;
             text.bytes.extend_from_slice(object.get(inner).ok_or_else(invalid)?);
         }

@@ -78,7 +78,8 @@ pub(super) fn accept<B>(
     services: Arc<Services>,
     mut request: Request<B>,
 ) -> Response<Body> {
-    let (headers, errors) = (request.headers(), ErrorFormat::of(&services));
+    let headers = request.headers();
+    let errors = ErrorFormat::of(&services);
     let Some(key) = headers.get(SEC_WEBSOCKET_KEY).cloned() else {
         return reject(
             errors,
@@ -187,7 +188,8 @@ async fn receive(
             // tungstenite answers pings itself.
             Some(Ok(Message::Ping(_) | Message::Pong(_) | Message::Frame(_))) => {}
             Some(Err(Error::Capacity(error))) => {
-                let (code, reason) = (CloseCode::Size, error.to_string().into());
+                let code = CloseCode::Size;
+                let reason = error.to_string().into();
                 return Some(CloseFrame { code, reason });
             }
             Some(Ok(Message::Close(_)) | Err(_)) | None => return None,
@@ -215,7 +217,9 @@ async fn write_frames(
     end_call: oneshot::Sender<()>,
     mut output: impl AsyncWrite + Unpin,
 ) -> io::Result<()> {
-    let (mut pieces, mut end_call, mut is_inside_frame) = (pin!(pieces), Some(end_call), false);
+    let mut pieces = pin!(pieces);
+    let mut end_call = Some(end_call);
+    let mut is_inside_frame = false;
     loop {
         tokio::select! {
             biased;

@@ -354,7 +354,8 @@ async fn put_user(call: &Call, name: &str) -> Result<Response, AuthError> {
         return Err(AuthError::invalid("User JSON name does not match the name in the URL"));
     }
     let has = |names: &Option<Vec<String>>| names.iter().any(|names| !names.is_empty());
-    let (has_roles, has_changes) = (has(&given.roles), has(&given.grant) || has(&given.revoke));
+    let has_roles = has(&given.roles);
+    let has_changes = has(&given.grant) || has(&given.revoke);
     let exists = user(&call.store(), name).is_some();
     let (user, status) = match (has_roles, has_changes) {
         (true, true) => {
@@ -394,10 +395,8 @@ async fn create_user(call: &Call, given: User) -> Result<User, AuthError> {
 
 async fn update_user(call: &Call, given: User) -> Result<User, AuthError> {
     let name = given.user;
-    let password = match given.password.is_empty() {
-        true => None,
-        false => Some(hash(call, given.password).await?),
-    };
+    let password =
+        if given.password.is_empty() { None } else { Some(hash(call, given.password).await?) };
     loop {
         let (old, index) = user(&call.store(), &name).ok_or_else(|| missing_user(&name))?;
         let mut roles: BTreeSet<String> = old.roles.iter().flatten().cloned().collect();
@@ -475,12 +474,11 @@ fn list_roles(store: &V2Store) -> Response {
 }
 
 fn check_not_root(name: &str) -> Result<(), AuthError> {
-    match name == ROOT {
-        true => {
-            let text = "auth: Cannot modify role root: is root role.";
-            Err(AuthError(StatusCode::FORBIDDEN, text.to_owned()))
-        }
-        false => Ok(()),
+    if name == ROOT {
+        let text = "auth: Cannot modify role root: is root role.";
+        Err(AuthError(StatusCode::FORBIDDEN, text.to_owned()))
+    } else {
+        Ok(())
     }
 }
 

@@ -91,9 +91,10 @@ fn describe(code: u16) -> (StatusCode, &'static str) {
 pub(super) async fn serve(call: &Call) -> Response {
     let response = respond(call).await.unwrap_or_else(|error| {
         let (status, text) = describe(error.code);
-        let cause = match error.cause.is_empty() {
-            true => String::new(),
-            false => format!(",\"cause\":{}", json::quote(&error.cause)),
+        let cause = if error.cause.is_empty() {
+            String::new()
+        } else {
+            format!(",\"cause\":{}", json::quote(&error.cause))
         };
         let KeysError { code, index, .. } = error;
         let body =
@@ -124,7 +125,8 @@ async fn read(call: &Call, options: &Options) -> Result<Response, KeysError> {
     if options.is_quorum && call.parts.method == Method::GET {
         call.with_timeout(call.services.actors.read_index()).await?;
     }
-    let (term, store) = (applied_term(call), call.store());
+    let term = applied_term(call);
+    let store = call.store();
     let path = &options.request.path;
     let found = store.get(path);
     let counters = &call.services.v2_reads;
@@ -133,7 +135,9 @@ async fn read(call: &Call, options: &Options) -> Result<Response, KeysError> {
     counters.recursive.fetch_add(u64::from(options.is_recursive), Relaxed);
     let levels = if options.is_recursive { LEVELS_MAX } else { 1 };
     found?;
-    let (bytes, index, path) = (store.bytes(), store.index(), path.clone());
+    let bytes = store.bytes();
+    let index = store.index();
+    let path = path.clone();
     let render = move || {
         let info = store.get(&path).map(|node| node.info(&path, levels)).unwrap_or_default();
         json::line("get", Some(&info), None, now())
@@ -167,9 +171,10 @@ async fn write(call: &Call, options: &Options) -> Result<Response, KeysError> {
     let status = if is_new { StatusCode::CREATED } else { StatusCode::OK };
     let is_removal = matches!(event.action, Action::Delete | Action::CompareAndDelete);
     let index = event.index();
-    let body = match options.is_quiet && !is_removal {
-        true => json::line(json::action_name(event.action), None, None, 0),
-        false => render(event).await,
+    let body = if options.is_quiet && !is_removal {
+        json::line(json::action_name(event.action), None, None, 0)
+    } else {
+        render(event).await
     };
     Ok(success(&call.services, status, (index, applied_term(call)), body.into()))
 }
@@ -221,9 +226,11 @@ impl Drop for Watch {
 fn watch(call: &Call, options: &Options) -> Result<Response, KeysError> {
     let services = &call.services;
     let receiver = services.actors.v2_store();
-    let (term, store) = (applied_term(call), call.store());
+    let term = applied_term(call);
+    let store = call.store();
     let path = options.request.path.to_vec();
-    let (mut next, mut events) = (store.index() + 1, VecDeque::new());
+    let mut next = store.index() + 1;
+    let mut events = VecDeque::new();
     if options.since > store.index() {
         next = options.since;
     } else if options.since > 0
@@ -316,13 +323,15 @@ impl Options {
     fn read(call: &Call) -> Result<Self, KeysError> {
         let form = read_form(call).map_err(|error| KeysError::new(210, error))?;
         let form = Fields(&form);
-        let (prev_index, since) = (form.index("prevIndex")?, form.index("waitIndex")?);
+        let prev_index = form.index("prevIndex")?;
+        let since = form.index("waitIndex")?;
         let is_recursive = form.switch("recursive")?;
         // Nodes are always sorted.
         form.switch("sorted")?;
         let is_watch = form.switch("wait")?;
-        let (dir, is_quorum, is_stream) =
-            (form.switch("dir")?, form.switch("quorum")?, form.switch("stream")?);
+        let dir = form.switch("dir")?;
+        let is_quorum = form.switch("quorum")?;
+        let is_stream = form.switch("stream")?;
         if is_watch && call.parts.method != Method::GET {
             return Err(KeysError::new(209, "\"wait\" can only be used with GET requests"));
         }
@@ -342,7 +351,8 @@ impl Options {
                 boolean(text).map(Some).ok_or_else(invalid)
             }
         };
-        let (prev_exist, refresh) = (optional("prevExist")?, optional("refresh")?);
+        let prev_exist = optional("prevExist")?;
+        let refresh = optional("refresh")?;
         let value = form.get("value").unwrap_or_default();
         if refresh == Some(true) {
             if !value.is_empty() {

@@ -113,9 +113,10 @@ async fn change(call: &Call, text: &str) -> Response {
             Ok(urls) => urls,
             Err(response) => return *response,
         };
-        match is_removed {
-            true => Err(Error::MemberExists),
-            false => call.with_timeout(actors.raft().update_member(id, peer_urls)).await,
+        if is_removed {
+            Err(Error::MemberExists)
+        } else {
+            call.with_timeout(actors.raft().update_member(id, peer_urls)).await
         }
     };
     match result {

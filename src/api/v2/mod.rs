@@ -144,12 +144,11 @@ fn redirect(parts: &Parts, clean: &[u8]) -> Response {
     let query = parts.uri.query().map(|query| format!("?{query}")).unwrap_or_default();
     let location = form::escape_path(clean) + &query;
     let is_get = parts.method == Method::GET;
-    let text = match is_get {
-        true => {
-            let link = location.replace('&', "&amp;");
-            format!("<a href=\"{link}\">Moved Permanently</a>.\n\n")
-        }
-        false => String::new(),
+    let text = if is_get {
+        let link = location.replace('&', "&amp;");
+        format!("<a href=\"{link}\">Moved Permanently</a>.\n\n")
+    } else {
+        String::new()
     };
     let mut response = (StatusCode::MOVED_PERMANENTLY, text).into_response();
     response.headers_mut().remove(CONTENT_TYPE);

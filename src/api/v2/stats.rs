@@ -26,7 +26,8 @@ fn format_system_time(time: SystemTime) -> String {
 pub(super) fn of_self(call: &Call, registry: &Registry) -> Response {
     let services = &call.services;
     let actors = &services.actors;
-    let (raft, id) = (actors.raft_status(), actors.identity().member_id);
+    let raft = actors.raft_status();
+    let id = actors.identity().member_id;
     let view = actors.view();
     let name = view.cluster().members.get(&id).map(|member| member.name.clone());
     let leader = raft.leader;
@@ -76,7 +77,8 @@ pub(super) fn of_leader(call: &Call, registry: &Registry) -> Response {
             .map(|metric| (to(metric), metric.get_counter().get_value() as u64))
             .collect();
     let followers = metrics(&families, "etcd_network_peer_round_trip_time_seconds").map(|metric| {
-        let (id, histogram) = (to(metric), metric.get_histogram());
+        let id = to(metric);
+        let histogram = metric.get_histogram();
         let fail = failures.get(&id).copied().unwrap_or_default();
         let counts = Counts { fail, success: histogram.get_sample_count() };
         (id, Follower { latency: Latency::of(histogram), counts })
@@ -121,8 +123,11 @@ impl Latency {
             0 => 0.0,
             count => histogram.get_sample_sum() / count as f64,
         };
-        let (mut lower, mut below) = (0.0, 0);
-        let (mut minimum, mut maximum, mut squares) = (None, 0.0, 0.0);
+        let mut lower = 0.0;
+        let mut below = 0;
+        let mut minimum = None;
+        let mut maximum = 0.0;
+        let mut squares = 0.0;
         for bucket in histogram.get_bucket() {
             let inside = bucket.cumulative_count() - below;
             if inside > 0 {
@@ -131,7 +136,8 @@ impl Latency {
                 let distance: f64 = f64::midpoint(lower, maximum) - average;
                 squares += distance * distance * inside as f64;
             }
-            (lower, below) = (bucket.upper_bound(), bucket.cumulative_count());
+            lower = bucket.upper_bound();
+            below = bucket.cumulative_count();
         }
         let deviation = if count == 0 { 0.0 } else { (squares / count as f64).sqrt() };
         Self {
@@ -148,7 +154,8 @@ pub(super) fn of_store(call: &Call) -> Response {
     let store = call.store();
     let counters = store.counters();
     let reads = &call.services.v2_reads;
-    let (succeeded, failed) = (reads.succeeded.load(Relaxed), reads.failed.load(Relaxed));
+    let succeeded = reads.succeeded.load(Relaxed);
+    let failed = reads.failed.load(Relaxed);
     let mut members = vec![format!("\"getsSuccess\":{succeeded},\"getsFail\":{failed}")];
     for (name, counter) in [
         ("sets", counters.set),
@@ -158,7 +165,8 @@ pub(super) fn of_store(call: &Call) -> Response {
         ("compareAndSwap", counters.compare_and_swap),
         ("compareAndDelete", counters.compare_and_delete),
     ] {
-        let (succeeded, failed) = (counter.succeeded, counter.failed);
+        let succeeded = counter.succeeded;
+        let failed = counter.failed;
         members.push(format!("\"{name}Success\":{succeeded},\"{name}Fail\":{failed}"));
     }
     let watches = reads.watches.load(Relaxed);

@@ -128,7 +128,8 @@ impl Flag {
         versions: Versions,
         help: &'static str,
     ) -> Self {
-        let (support, file) = (Support::Works, FileKey::SameName);
+        let support = Support::Works;
+        let file = FileKey::SameName;
         Self { name, kind, default, versions, section, support, help, file }
     }
 

@@ -25,7 +25,8 @@ fn client_and_peer_flags_have_the_same_meaning() {
         "--peer-client-key-file=pck",
         "--peer-cert-allowed-cn=a,b",
     ]);
-    let (client, peer) = (&config.tls.client, &config.tls.peer);
+    let client = &config.tls.client;
+    let peer = &config.tls.peer;
     assert_eq!((&client.server, &client.client), (&files("c", "k"), &None));
     assert!(client.client_cert_auth && !peer.client_cert_auth);
     assert_eq!(client.trusted_ca.as_deref(), Some("ca".as_ref()));

@@ -23,7 +23,8 @@ fn utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> impl Iterator<Item = Option<
 
 /// Checks and joins characters. `None` stands for invalid bytes.
 fn collect(characters: impl Iterator<Item = Option<char>>) -> Result<String, YamlError> {
-    let (mut text, mut position) = (String::new(), Position { line: 1, column: 1 });
+    let mut text = String::new();
+    let mut position = Position { line: 1, column: 1 };
     for character in characters.skip_while(|character| *character == Some(BYTE_ORDER_MARK)) {
         // UTF-32, and UTF-16 without a mark, appear as text with zeros.
         let character = character.filter(|character| *character != '\0');

@@ -105,7 +105,8 @@ unsafe fn copy_event(event: &sys::yaml_event_t) -> Option<Event> {
                 let scalar = event.data.scalar;
                 let bytes = std::slice::from_raw_parts(scalar.value, scalar.length as usize);
                 let text = String::from_utf8_lossy(bytes).into_owned();
-                let (tag, is_plain) = (copy_string(scalar.tag), scalar.plain_implicit);
+                let tag = copy_string(scalar.tag);
+                let is_plain = scalar.plain_implicit;
                 (EventKind::Scalar { text, tag, is_plain }, copy_string(scalar.anchor))
             }
             _ => (EventKind::End, None),

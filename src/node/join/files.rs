@@ -53,7 +53,8 @@ impl Intent {
 
     /// Need not be atomic: after an interruption there is no checkpoint, so the file is written again.
     pub(super) fn write(self, config: &Config) -> Result<(), FileError> {
-        let (_owner, path) = (AsOwner::of(&config.snap_dir())?, Self::path(config));
+        let _owner = AsOwner::of(&config.snap_dir())?;
+        let path = Self::path(config);
         let write = || -> io::Result<()> {
             pinned::check(&path)?;
             let mut file = File::create(&path)?;

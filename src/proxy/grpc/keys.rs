@@ -86,8 +86,9 @@ impl Keys {
             return Ok(cached.response.clone());
         }
         self.metrics.cache_misses.inc();
-        let (read, key, range_end) =
-            (Instant::now(), request.key.clone(), request.range_end.clone());
+        let read = Instant::now();
+        let key = request.key.clone();
+        let range_end = request.range_end.clone();
         let response = self.read(&entry.0, request).await?;
         let size_bytes = response.encoded_len() + size_of_val(&response.kvs[..]);
         let cached = Cached { size_bytes, read, key, range_end, response: response.clone() };

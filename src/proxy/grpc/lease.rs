@@ -78,7 +78,8 @@ impl Leases {
         caller: Caller,
         batch: Vec<Result<LeaseKeepAliveRequest, Status>>,
     ) -> Vec<Answer> {
-        let (mut responses, mut missing) = (HashMap::new(), Vec::new());
+        let mut responses = HashMap::new();
+        let mut missing = Vec::new();
         for id in batch.iter().flatten().map(|request| request.id) {
             responses.entry(id).or_insert_with(|| {
                 let response = self.recent_response(&caller, id);

@@ -134,8 +134,8 @@ impl Options {
 
     pub(super) fn warn_about_ignored(&self) {
         if !self.experimental_leasing_prefix.is_empty() {
-            let (name, reason) =
-                ("experimental-leasing-prefix", "members answer all linearizable reads");
+            let name = "experimental-leasing-prefix";
+            let reason = "members answer all linearizable reads";
             tracing::warn!({ reason, "flag-name" = name }, "flag has no effect in castd");
         }
     }

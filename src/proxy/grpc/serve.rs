@@ -105,7 +105,8 @@ where
     // Each request holds a clone until its task starts.
     let unstarted = Arc::new(());
     let service = http_service(|request| {
-        let (proxy, unstarted) = (Arc::clone(&proxy), Arc::clone(&unstarted));
+        let proxy = Arc::clone(&proxy);
+        let unstarted = Arc::clone(&unstarted);
         let response = if is_grpc(&request) {
             let response = WireForm::of(&request).apply(proxy.respond(request));
             response.map(|response| response.map(Either::Left)).left_future()

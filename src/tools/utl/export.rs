@@ -74,7 +74,8 @@ fn export_to(
     if exists(&partial)? {
         fs::remove_dir_all(&partial)?;
     }
-    let (snap_dir, wal_dir) = (partial.join("member/snap"), partial.join("member/wal"));
+    let snap_dir = partial.join("member/snap");
+    let wal_dir = partial.join("member/wal");
     write(opened, (&snap_dir, &wal_dir), version)
         .and_then(|()| Ok(sync_parent(&partial.join("member"))?))
         // Fails if the directory was not created.

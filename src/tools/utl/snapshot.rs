@@ -35,7 +35,8 @@ const SECTOR_BYTES: u64 = 512;
 pub(super) fn status(filenames: &[PathBuf], format: Format) -> Result<(), Failure> {
     let status = SnapshotStatus::read(filenames)?;
     let mut columns = status.columns(status.keys);
-    let (value, text) = (json!(status.version), status.version);
+    let value = json!(status.version);
+    let text = status.version;
     columns.push(Column { title: "VERSION", field: "Version", json: "version", value, text });
     format.print(&columns)
 }
@@ -59,21 +60,23 @@ impl SnapshotStatus {
             return Err(Failure::bad_arguments("snapshot status requires exactly one argument"));
         };
         if let Err(error) = fs::metadata(path) {
-            let hint = match path.ends_with("snap/db")
+            let hint = if path.ends_with("snap/db")
                 && path.with_file_name("manifest").metadata().is_ok()
             {
-                true => {
-                    "; castd has no such file: save one with 'castutl snapshot save --data-dir'"
-                }
-                false => "",
+                "; castd has no such file: save one with 'castutl snapshot save --data-dir'"
+            } else {
+                ""
             };
             let text = format!("stat {}: {}{hint}", path.display(), plain(&error));
             return Err(Failure::new(1, text));
         }
         let database = Database::open(path)?;
         let progress = Progress::new("reading", database.bytes());
-        let (mut hash, mut revision, mut version) = (0, 0, String::new());
-        let (mut keys, mut entries) = (HashSet::new(), 0);
+        let mut hash = 0;
+        let mut revision = 0;
+        let mut version = String::new();
+        let mut keys = HashSet::new();
+        let mut entries = 0;
         for bucket in database.buckets()? {
             hash = crc32c::crc32c_append(hash, &bucket);
             let invalid = |reason: String| Failure::new(1, format!("{}: {reason}", path.display()));
@@ -124,7 +127,8 @@ pub(super) fn write(path: &Path, export: Export) -> io::Result<()> {
     let database = EtcdDatabase::writer(export, EtcdVersion::V3_7.limit(&version));
     let progress = Progress::new("saving", database.bytes());
     let file = File::options().write(true).create(true).truncate(true).mode(0o600).open(path)?;
-    let (mut file, mut digest) = (BufWriter::with_capacity(1 << 20, file), Context::new(&SHA256));
+    let mut file = BufWriter::with_capacity(1 << 20, file);
+    let mut digest = Context::new(&SHA256);
     database.write(|bytes| {
         digest.update(bytes);
         progress.add(bytes.len() as u64);
@@ -185,7 +189,8 @@ fn restore_file(path: &Path, options: &Restore) -> Result<(), Failure> {
     let data_dir = non_empty(options.data_dir.as_ref()).cloned().unwrap_or_else(default_dir);
     let target =
         Target::prepare(&data_dir, non_empty(options.wal_dir.as_ref()).map(PathBuf::as_path))?;
-    let (from, to) = (path.display(), data_dir.display());
+    let from = path.display();
+    let to = data_dir.display();
     tracing::info!({ path = %from, "data-dir" = %to }, "restoring snapshot");
     let is_dir_new = !exists(&data_dir)?;
     let files = BlockFiles::for_import(&target.restoring.join("snap"))?;
@@ -273,7 +278,8 @@ fn check_hash(path: &Path, skip: bool) -> Result<(), Failure> {
     if length % SECTOR_BYTES != SHA256_OUTPUT_LEN as u64 {
         return Err(Failure::new(1, "snapshot missing hash but --skip-hash-check=false"));
     }
-    let (mut digest, mut buffer) = (Context::new(&SHA256), vec![0; 1 << 20]);
+    let mut digest = Context::new(&SHA256);
+    let mut buffer = vec![0; 1 << 20];
     let mut content = (&mut file).take(length - SHA256_OUTPUT_LEN as u64);
     loop {
         let bytes = content.read(&mut buffer)?;
@@ -292,7 +298,8 @@ fn check_hash(path: &Path, skip: bool) -> Result<(), Failure> {
     let list = |bytes: &[u8]| {
         format!("[{}]", bytes.iter().map(u8::to_string).collect::<Vec<_>>().join(" "))
     };
-    let (expected, found) = (list(&expected), list(found.as_ref()));
+    let expected = list(&expected);
+    let found = list(found.as_ref());
     Err(Failure::new(1, format!("expected sha256 {expected}, got {found} in {}", path.display())))
 }
 
@@ -395,7 +402,8 @@ mod tests {
     fn interrupted_restore_with_its_log_in_the_data_directory_is_repeated() {
         for wal in ["", "a/b"] {
             let dir = tempfile::tempdir().unwrap();
-            let (data_dir, wal_dir) = (dir.path().join("data"), dir.path().join("data").join(wal));
+            let data_dir = dir.path().join("data");
+            let wal_dir = dir.path().join("data").join(wal);
             fs::create_dir_all(data_dir.join(RESTORING)).unwrap();
             fs::create_dir_all(&wal_dir).unwrap();
             File::create(wal_dir.join(INCOMPLETE)).unwrap();
@@ -406,7 +414,8 @@ mod tests {
     #[test]
     fn only_the_log_of_an_interrupted_restore_is_removed() {
         let dir = tempfile::tempdir().unwrap();
-        let (data_dir, wal_dir) = (dir.path().join("data"), dir.path().join("wal"));
+        let data_dir = dir.path().join("data");
+        let wal_dir = dir.path().join("wal");
         fs::create_dir(&wal_dir).unwrap();
         File::create(wal_dir.join(INCOMPLETE)).unwrap();
         assert!(Target::prepare(&data_dir, Some(&wal_dir)).is_err());

@@ -64,7 +64,8 @@ async fn cause_events(cluster: &TestCluster) {
     let id = cluster.member_id(0, 0).await;
     cluster.cluster_client(0).await.member_promote(MemberPromoteRequest { id }).await.unwrap_err();
 
-    let (action, alarm) = (AlarmAction::Activate.into(), AlarmType::Nospace.into());
+    let action = AlarmAction::Activate.into();
+    let alarm = AlarmType::Nospace.into();
     let alarm = AlarmRequest { action, alarm, member_id: id };
     MaintenanceClient::new(cluster.channel(0).await).alarm(alarm).await.unwrap();
 

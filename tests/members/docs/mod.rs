@@ -26,7 +26,8 @@ fn section<const N: usize>(
     let cell =
         |text: String| text.split_whitespace().collect::<Vec<_>>().join(" ").replace('|', "\\|");
     let rows = rows.into_iter().map(|row| format!("| {} |\n", row.map(cell).join(" | ")));
-    let (head, rule) = (columns.join(" | "), "---|".repeat(N));
+    let head = columns.join(" | ");
+    let rule = "---|".repeat(N);
     format!("\n## {title}\n\n| {head} |\n|{rule}\n{}", rows.collect::<String>())
 }
 

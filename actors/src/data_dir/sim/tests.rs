@@ -148,7 +148,8 @@ impl World {
         self.disk.lift_limit();
         self.may_fail = false;
         let mut member = self.try_open().unwrap();
-        let (expected, found) = (self.checkpoint, member.applied);
+        let expected = self.checkpoint;
+        let found = member.applied;
         assert!(found >= expected, "the checkpoint was at {expected}, not at {found}");
         assert_eq!(hashes(&member.store), hashes(&state_at(member.applied)));
         let last = member.log.last_index().unwrap();
@@ -157,16 +158,19 @@ impl World {
         let first = member.log.first_index().unwrap();
         assert_eq!(first, member.applied + 1);
         let context = GetEntriesContext::empty(false);
-        let entries = match first > last {
-            true => Vec::new(),
-            false => member.log.entries(first, last + 1, None, context).unwrap(),
+        let entries = if first > last {
+            Vec::new()
+        } else {
+            member.log.entries(first, last + 1, None, context).unwrap()
         };
         for (found, index) in entries.iter().zip(first..) {
             assert_eq!(*found, entry(index));
             apply(&mut member.store, found);
         }
-        (self.applied, self.checkpoint) = (last, member.applied);
-        (self.last, self.durable) = (last, last);
+        self.applied = last;
+        self.checkpoint = member.applied;
+        self.last = last;
+        self.durable = last;
         self.member = Some(member);
     }
 
@@ -281,7 +285,8 @@ impl World {
         if self.write_checkpoint_at(index, Reclaim::Paced, Origin::Installed).is_none() {
             return;
         }
-        (self.last, self.durable) = (index, index);
+        self.last = index;
+        self.durable = index;
         let Some(member) = &mut self.member else { return };
         let marker = SnapshotMarker { index, term: TERM, ..SnapshotMarker::default() };
         let restarted = member.wal.restart_at_snapshot(&marker);
@@ -389,9 +394,12 @@ fn flipped_bit_is_detected_in_a_checkpoint_and_adds_no_entries_to_the_log() {
     let mut world = world_after(5);
     world.run(&Step::Append { count: 30, sync: true });
     world.run(&Step::Kill);
-    let (checkpoint, last) = (world.checkpoint, world.last);
+    let checkpoint = world.checkpoint;
+    let last = world.last;
     world.member = None;
-    let (mut in_snap, mut in_wal, mut errors) = (0, 0, 0);
+    let mut in_snap = 0;
+    let mut in_wal = 0;
+    let mut errors = 0;
     for seed in 0..400 {
         let disk = world.disk.fork();
         let position = disk.flip_bit(seed).unwrap();
@@ -415,9 +423,10 @@ fn flipped_bit_is_detected_in_a_checkpoint_and_adds_no_entries_to_the_log() {
         let found = opened.log.last_index().unwrap();
         assert!(found <= last, "{position}");
         let context = GetEntriesContext::empty(false);
-        let entries = match found > checkpoint {
-            true => opened.log.entries(checkpoint + 1, found + 1, None, context).unwrap(),
-            false => Vec::new(),
+        let entries = if found > checkpoint {
+            opened.log.entries(checkpoint + 1, found + 1, None, context).unwrap()
+        } else {
+            Vec::new()
         };
         assert!(entries.iter().zip(checkpoint + 1..).all(|(found, index)| *found == entry(index)));
     }
@@ -427,7 +436,8 @@ fn flipped_bit_is_detected_in_a_checkpoint_and_adds_no_entries_to_the_log() {
 /// If the disk fails, the start must not conclude that there is no log.
 #[test]
 fn start_reports_disk_failure() {
-    let (disk, initial_state) = (SimDisk::new(), InitialState::Bootstrap(cluster()));
+    let disk = SimDisk::new();
+    let initial_state = InitialState::Bootstrap(cluster());
     drop(open(&disk, SEGMENT_BYTES, IDENTITY, &initial_state, false).unwrap());
     let mut errors = 0;
     for operations in 0.. {

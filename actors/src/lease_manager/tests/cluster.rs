@@ -88,7 +88,8 @@ impl Cluster {
             known_leader: (0, 1),
         };
         let members = (0..MEMBERS).map(|_| member()).collect();
-        let (log, promised) = (Vec::new(), BTreeMap::new());
+        let log = Vec::new();
+        let promised = BTreeMap::new();
         Self { now: 0, log, members, leader: 0, term: 1, promised, next_lease: 1 }
     }
 
@@ -112,7 +113,8 @@ impl Cluster {
         for change in &self.log[member.applied..] {
             member.core.apply_change(*change, self.now);
         }
-        (member.applied, member.applied_term) = (self.log.len(), self.term);
+        member.applied = self.log.len();
+        member.applied_term = self.term;
         self.update_role(at);
     }
 
@@ -130,9 +132,10 @@ impl Cluster {
         let leads = self.leads(at);
         for id in self.members[at].core.take_expired(self.now) {
             // A proposal of a former leader has no effect.
-            match leads && self.promised.contains_key(&id) {
-                true => self.revoke(id),
-                false => self.members[at].core.revoke_failed(id),
+            if leads && self.promised.contains_key(&id) {
+                self.revoke(id)
+            } else {
+                self.members[at].core.revoke_failed(id)
             }
         }
         for (id, remaining_s) in self.members[at].core.take_due_checkpoints(self.now) {
@@ -170,7 +173,8 @@ impl Cluster {
     fn process_keep_alives(&mut self, at: usize) {
         // Enough for every sequence of actions; what is left waits for other members.
         for _ in 0..8 {
-            let (role, now) = (self.role(at), self.now);
+            let role = self.role(at);
+            let now = self.now;
             let member = &mut self.members[at];
             let Effects { answers, actions, .. } = member.queue.retry(&mut member.core, role, now);
             for (id, answer) in answers {
@@ -224,7 +228,8 @@ impl Cluster {
         }
         let mut ttls = BTreeMap::new();
         for _ in 0..8 {
-            let (role, now) = (self.role(to), self.now);
+            let role = self.role(to);
+            let now = self.now;
             let member = &mut self.members[to];
             let effects = member.queue.process(&mut member.core, role, now);
             ttls.extend(effects.answers.into_iter().map(|((id, _), answer)| (id, answer.ok())));

@@ -29,7 +29,8 @@ impl Backoff {
 
     /// Begins again with the shortest delay, and with another longest one.
     pub(super) fn restart(&mut self, max: Duration) {
-        (self.next, self.max) = (self.min, max);
+        self.next = self.min;
+        self.max = max;
     }
 }
 

@@ -51,7 +51,8 @@ pub(crate) struct Connector<C: Connection> {
 
 impl<C: Connection> Connector<C> {
     pub(crate) fn new(context: LinkContext, shared: C::Shared) -> Self {
-        let (timeouts, delays) = (context.settings.timeouts(), context.settings.backoff);
+        let timeouts = context.settings.timeouts();
+        let delays = context.settings.backoff;
         let ways = Ways::new(timeouts, delays, rand::random(), timer_now());
         let mut retries = context.retries.subscribe();
         retries.mark_changed();
@@ -97,7 +98,8 @@ impl<C: Connection> Connector<C> {
 
     fn start_attempt(&mut self) {
         let Some(attempt) = self.ways.next_attempt(timer_now()) else { return };
-        let (context, shared) = (self.context.clone(), self.shared.clone());
+        let context = self.context.clone();
+        let shared = self.shared.clone();
         self.attempts.push(Box::pin(async move {
             let result = C::open(&context, shared, &attempt).await;
             if let Err(LinkError::Refused(refusal)) = result {

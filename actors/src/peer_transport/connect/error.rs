@@ -59,7 +59,8 @@ impl From<tonic::Status> for LinkError {
 impl LinkError {
     /// The error of a failed attempt to connect.
     pub(crate) fn connecting(url: &str, error: &io::Error) -> Self {
-        let (url, reason) = (url.to_owned(), reason(error));
+        let url = url.to_owned();
+        let reason = reason(error);
         match error.kind() {
             io::ErrorKind::TimedOut => Self::Silent { url, reason },
             _ => Self::Connect { url, reason },

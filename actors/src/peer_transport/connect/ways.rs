@@ -218,7 +218,8 @@ impl Ways {
             wanted.sort_by_key(|it| it.broken_at);
             self.round = wanted.into_iter().map(|it| it.way.clone()).collect();
         }
-        let (mut attempt, timeouts) = (None, self.timeouts);
+        let mut attempt = None;
+        let timeouts = self.timeouts;
         while attempt.is_none()
             && let Some(way) = self.round.pop_front()
         {
@@ -265,10 +266,12 @@ impl Ways {
             self.next_at = now;
         }
         let candidate = self.candidate(&attempt.way)?;
-        (candidate.last_failure, candidate.short_connections) = (Some(failure), 0);
-        match attempt.is_patient {
-            true => candidate.patient_since = None,
-            false => candidate.has_usual_attempt = false,
+        candidate.last_failure = Some(failure);
+        candidate.short_connections = 0;
+        if attempt.is_patient {
+            candidate.patient_since = None;
+        } else {
+            candidate.has_usual_attempt = false;
         }
         self.outage(attempt.way.url()?, now)
     }
@@ -298,7 +301,8 @@ impl Ways {
     /// Records the end of the connection. The running attempts must be cancelled.
     pub(crate) fn disconnected(&mut self, ending: Ending, now: Instant) {
         let State::Connected { way, since, .. } = &self.state else { return };
-        let (way, since) = (way.clone(), *since);
+        let way = way.clone();
+        let since = *since;
         let mut is_usable = matches!(ending, Ending::Finished | Ending::Closed);
         if ending == Ending::Stuck {
             self.candidates.sort_by_key(|it| (it.way.rank(), it.way.url() == way.url()));
@@ -317,7 +321,8 @@ impl Ways {
     pub(crate) fn cancel_attempts(&mut self) {
         self.round.clear();
         for it in &mut self.candidates {
-            let (short_connections, broken_at) = (it.short_connections, it.broken_at);
+            let short_connections = it.short_connections;
+            let broken_at = it.broken_at;
             *it = Candidate { short_connections, broken_at, ..Candidate::new(it.way.clone()) };
         }
     }

@@ -39,7 +39,8 @@ struct Lane {
 }
 
 fn all_ways() -> [Way; 5] {
-    let (a, b) = (|| "a".to_owned(), || "b".to_owned());
+    let a = || "a".to_owned();
+    let b = || "b".to_owned();
     [Way::Grpc(a()), Way::Grpc(b()), Way::Callback, Way::Http1(a()), Way::Http1(b())]
 }
 
@@ -52,7 +53,8 @@ impl Lane {
         let now = Instant::now();
         let mut ways = Ways::new(USUAL, (50 * MS, 200 * MS), 1, now);
         ways.set_urls(&["a".to_owned(), "b".to_owned()]);
-        let (running, outages) = (Vec::new(), Vec::new());
+        let running = Vec::new();
+        let outages = Vec::new();
         Self { ways, paths: paths.to_vec(), now, running, in_use: None, outages, attempts: 0 }
     }
 

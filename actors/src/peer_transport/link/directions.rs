@@ -83,7 +83,8 @@ mod tests {
         assert_eq!(directions.check(false, at(5)), None);
         assert_eq!(directions.check(false, at(10)), Some(Some(Blocked::FromPeer)));
         assert_eq!(directions.check(false, at(11)), None);
-        (directions.dialling, directions.has_called) = (Dialling::Unanswered, true);
+        directions.dialling = Dialling::Unanswered;
+        directions.has_called = true;
         assert_eq!(directions.check(true, at(12)), Some(None));
         assert_eq!(directions.check(true, at(17)), Some(Some(Blocked::ToPeer)));
     }

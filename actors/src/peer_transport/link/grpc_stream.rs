@@ -56,7 +56,8 @@ impl GrpcStream {
         if !content_type.is_some_and(|it| it.as_bytes().starts_with(b"application/grpc")) {
             return Err(LinkError::NoMember);
         }
-        let (context, way) = (context.clone(), attempt.way.clone());
+        let context = context.clone();
+        let way = attempt.way.clone();
         Ok(Self { context, lane, way, client, parcels, answers: answers.into_inner() })
     }
 
@@ -76,10 +77,12 @@ impl GrpcStream {
         callbacks: &mut Callbacks,
     ) -> LinkError {
         let Self { context, lane, way, client, parcels, answers } = self;
-        let (start, mut round_trip) = (Instant::now(), Duration::ZERO);
+        let start = Instant::now();
+        let mut round_trip = Duration::ZERO;
         let mut calls: FuturesUnordered<BoxFuture<'static, ()>> = FuturesUnordered::new();
         let mut stalls = StallDetector::default();
-        let (is_urgent, mut carries_entries) = (*lane == Lane::Urgent, false);
+        let is_urgent = *lane == Lane::Urgent;
+        let mut carries_entries = false;
         let mut ticks =
             interval(if is_urgent { context.settings.probe_interval } else { REPORT_INTERVAL });
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);

@@ -110,7 +110,8 @@ impl MessageLane {
             context: context.clone(),
             reports: (lane == Lane::Urgent).then(|| Throttle::new(FAILURE_LOG_INTERVAL)),
         };
-        let (callbacks, draining) = (Callbacks::default(), JoinSet::new());
+        let callbacks = Callbacks::default();
+        let draining = JoinSet::new();
         Self {
             context,
             lane,
@@ -185,7 +186,8 @@ impl MessageLane {
                 Ok(better)
             }
             LaneConnection::Http1(mut http1) => {
-                let (mut receiving, stop) = (Box::pin(http1.receive()), tokio::sync::Notify::new());
+                let mut receiving = Box::pin(http1.receive());
+                let stop = tokio::sync::Notify::new();
                 let sending = http1.send(queue, questions.as_mut(), &stop);
                 tokio::pin!(sending);
                 let better = tokio::select! {
@@ -234,18 +236,22 @@ impl MessageLane {
 
     async fn connected(&self, way: &Way, connection: &LaneConnection) {
         let LinkContext { peer, link_id, .. } = self.context;
-        let (lane, protocol) = (self.lane, Some(connection.protocol()));
+        let lane = self.lane;
+        let protocol = Some(connection.protocol());
         self.context.notify(Notice::LaneChanged { peer, link_id, lane, protocol }).await;
         if lane == Lane::Urgent {
-            let (program, is_dialled) = (connection.program(), *way != Way::Callback);
+            let program = connection.program();
+            let is_dialled = *way != Way::Callback;
             self.context.notify(Notice::Connected { peer, link_id, program, is_dialled }).await;
         }
     }
 
     /// Handles a broken connection. Messages in flight may be lost.
     async fn disconnected(&mut self, error: &LinkError) {
-        let (LinkContext { peer, link_id, .. }, lane) = (&self.context, self.lane);
-        let (peer, link_id) = (*peer, *link_id);
+        let LinkContext { peer, link_id, .. } = &self.context;
+        let lane = self.lane;
+        let peer = *peer;
+        let link_id = *link_id;
         let is_stuck = matches!(error, LinkError::Stuck | LinkError::Stalled);
         self.dialler.connector.disconnected(if is_stuck { Ending::Stuck } else { Ending::Closed });
         self.context.loss_reporter.report();

@@ -267,9 +267,10 @@ mod tests {
             let (sender, mut receiver) = lane_queue(BULK_QUEUE, TIMEOUT);
             sender.try_send(proposal(1)).unwrap();
             sender.try_send(append(2, 1)).unwrap();
-            match is_discarded {
-                true => sender.discard_proposals(),
-                false => tokio::time::advance(TIMEOUT).await,
+            if is_discarded {
+                sender.discard_proposals()
+            } else {
+                tokio::time::advance(TIMEOUT).await
             }
             sender.try_send(proposal(3)).unwrap();
             assert_eq!(receiver.recv().await.unwrap().messages, [append(2, 1), proposal(3)]);

@@ -106,7 +106,8 @@ impl Http1Connection {
                 batch = queue.recv() => batch,
             };
             let Some(batch) = batch else { return LinkError::Closed };
-            let (bytes, appends) = (batch.bytes, count_appends(&batch.messages));
+            let bytes = batch.bytes;
+            let appends = count_appends(&batch.messages);
             match self.client.post(batch).await {
                 Ok(()) => {
                     metrics.sent_bytes.inc_by(bytes as u64);
@@ -176,10 +177,12 @@ async fn receive(
         (Program::Etcd(_), StreamKind::MsgApp, false) => LinkError::Stalled,
         _ => LinkError::Timeout { url: url.clone() },
     };
-    let (mut body, mut decoder) = (body.into_data_stream(), FrameDecoder::new(kind));
+    let mut body = body.into_data_stream();
+    let mut decoder = FrameDecoder::new(kind);
     loop {
         // The peer writes to each stream at least three times within the read timeout.
-        let (half, outages_before) = (settings.etcd.read_timeout / 2, outages.load(Relaxed));
+        let half = settings.etcd.read_timeout / 2;
+        let outages_before = outages.load(Relaxed);
         let mut next = timeout(half, body.next()).await;
         if next.is_err() {
             outages.fetch_add(u64::from(kind == StreamKind::Message), Relaxed);

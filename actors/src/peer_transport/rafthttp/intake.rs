@@ -31,7 +31,8 @@ impl Intake<'_> {
         self.metrics.received_bytes.inc_by(bytes as u64);
         self.metrics.appends_received.inc_by(count_appends(&messages));
         let mut dropped = messages.len();
-        let (status, own_id) = (self.status.get(), self.settings.identity.member_id);
+        let status = self.status.get();
+        let own_id = self.settings.identity.member_id;
         messages.retain(|message| !status.drops(self.peer, message));
         messages.retain_mut(|message| match self.program {
             Program::Etcd(release) => self.translate(release, message),
@@ -54,7 +55,8 @@ impl Intake<'_> {
     /// Translates a message for raft-rs. Returns false if raft must not see it.
     fn translate(&self, release: EtcdRelease, message: &mut Message) -> bool {
         // These field numbers mean other things in etcd.
-        (message.request_snapshot, message.deprecated_priority) = (0, 0);
+        message.request_snapshot = 0;
+        message.deprecated_priority = 0;
         let limit = max_learners(release.version, self.settings.max_learners);
         message.entries.iter_mut().for_each(|entry| record_max_learners(entry, limit));
         let own_id = self.settings.identity.member_id;
@@ -62,7 +64,9 @@ impl Intake<'_> {
         match message.msg_type() {
             MessageType::MsgPropose => {
                 // The term of a castd's proposal was meant for the etcd that has passed it on.
-                (message.from, message.log_term, message.reject) = (self.peer, 0, false);
+                message.from = self.peer;
+                message.log_term = 0;
+                message.reject = false;
                 message.to == own_id
             }
             MessageType::MsgReadIndex => message.from != own_id && message.to == own_id,

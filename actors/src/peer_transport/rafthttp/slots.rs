@@ -33,7 +33,8 @@ struct Borrowed {
 
 impl RequestSlots {
     pub(super) fn new(limits: &EtcdLimits) -> Self {
-        let (reserved, lender) = (limits.requests_max, limits.client_descriptors.clone());
+        let reserved = limits.requests_max;
+        let lender = limits.client_descriptors.clone();
         let borrowed = Borrowed { descriptors: Vec::new(), last_needed: timer_now() };
         Self { free: Semaphore::new(reserved), reserved, lender, borrowed: Mutex::new(borrowed) }
     }
@@ -46,7 +47,8 @@ impl RequestSlots {
 
     /// Leaves to clients at least as many descriptors as it has borrowed.
     fn borrow_if_needed(&self) {
-        let (mut borrowed, free) = (self.borrowed.lock(), self.free.available_permits());
+        let mut borrowed = self.borrowed.lock();
+        let free = self.free.available_permits();
         let count = borrowed.descriptors.len();
         if free <= count {
             borrowed.last_needed = timer_now();

@@ -70,7 +70,8 @@ impl PeerService {
         removed_status: StatusCode,
     ) -> Result<(u64, EtcdRelease), Failure> {
         let Inner { settings, edges, .. } = &*self.inner;
-        let (from, cluster_id) = (protocol::id(headers, FROM), protocol::id(headers, CLUSTER_ID));
+        let from = protocol::id(headers, FROM);
+        let cluster_id = protocol::id(headers, CLUSTER_ID);
         let checked = protocol::check_peer(from, headers, settings, edges.view.get().cluster());
         checked.map(|release| (from, release)).map_err(|refusal| {
             self.inner.notify(Notice::CallRefused { from, cluster_id, refusal });
@@ -133,7 +134,8 @@ async fn message(State(service): State<PeerService>, headers: HeaderMap, body: B
         let urls = split_urls(protocol::text(&headers, PEER_URLS));
         service.inner.notify(Notice::IncomingCall { from: peer, urls });
         let message: Message = service.read_body(body).await?;
-        let (program, metrics) = (Program::Etcd(release), metrics.caller(peer));
+        let program = Program::Etcd(release);
+        let metrics = metrics.caller(peer);
         let intake =
             Intake { peer, program, settings, raft: &edges.raft, status: &edges.status, metrics };
         intake.pass_to_raft(vec![message]).await;

@@ -100,7 +100,8 @@ type DeliveredStream = Pin<Box<dyn Stream<Item = Result<Delivered, Status>> + Se
 impl PeerService {
     /// The service of the member in `settings`.
     pub fn new(settings: PeerSettings, edges: ServiceEdges, metrics: PeerMetrics) -> Self {
-        let (snapshot, snapshot_term) = (Semaphore::new(1), watch::Sender::new(0));
+        let snapshot = Semaphore::new(1);
+        let snapshot_term = watch::Sender::new(0);
         let snapshot_parts = PartReceiver::default();
         let inner = Inner { settings, edges, metrics, snapshot, snapshot_term, snapshot_parts };
         Self { inner: Arc::new(inner) }
@@ -175,7 +176,8 @@ impl Inner {
         let bytes: usize = messages.iter().map(Message::encoded_len).sum();
         metrics.received_bytes.inc_by(bytes as u64);
         metrics.appends_received.inc_by(count_appends(&messages));
-        let (received, own_id) = (messages.len(), self.settings.identity.member_id);
+        let received = messages.len();
+        let own_id = self.settings.identity.member_id;
         messages.retain(|message| is_valid(message, from, own_id));
         if messages.len() < received {
             metrics.receive_failures.inc_by((received - messages.len()) as u64);

@@ -226,9 +226,10 @@ impl SnapshotLane {
             let mut piece = BytesMut::new();
             write_snapshot(message, export, version, |bytes| {
                 piece.extend_from_slice(bytes);
-                match piece.len() < PIECE_BYTES {
-                    true => Ok(()),
-                    false => pieces.blocking_send(piece.split().freeze()),
+                if piece.len() < PIECE_BYTES {
+                    Ok(())
+                } else {
+                    pieces.blocking_send(piece.split().freeze())
                 }
             })?;
             pieces.blocking_send(piece.freeze())

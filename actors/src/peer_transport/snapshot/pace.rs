@@ -73,9 +73,11 @@ impl SnapshotPace {
         let (rate_min, rate_max) = state.limits;
         if state.is_idle(now) {
             state.bucket.set_rate(rate_min.saturating_mul(FIRST_SPEEDUP).min(rate_max));
-            (state.changed_at, state.has_slow_commit) = (now, false);
+            state.changed_at = now;
+            state.has_slow_commit = false;
         } else if now.saturating_duration_since(state.changed_at) >= STEP {
-            let (rate, is_slow) = (state.bucket.rate(), std::mem::take(&mut state.has_slow_commit));
+            let rate = state.bucket.rate();
+            let is_slow = std::mem::take(&mut state.has_slow_commit);
             let rate = if is_slow { rate / 2 } else { rate.saturating_add(rate / 2) };
             state.bucket.set_rate(rate.clamp(rate_min, rate_max));
             state.changed_at = now;
@@ -92,9 +94,10 @@ impl State {
 
     fn record_commit(&mut self, took: Duration, now: Instant) {
         let usual = self.usual.unwrap_or(took);
-        match self.is_idle(now) {
-            true => self.usual = Some((usual * 15 + took) / 16),
-            false => self.has_slow_commit |= took > 2 * self.usual.unwrap_or_default() + TOLERANCE,
+        if self.is_idle(now) {
+            self.usual = Some((usual * 15 + took) / 16);
+        } else {
+            self.has_slow_commit |= took > 2 * self.usual.unwrap_or_default() + TOLERANCE;
         }
     }
 }
@@ -116,7 +119,8 @@ mod tests {
     /// The bytes of the last of five seconds, if commits take `usual` before and `took` meanwhile.
     fn rate(usual: Duration, took: Duration) -> u64 {
         let start = Instant::now();
-        let (pace, mut now) = (SnapshotPace::new(10_000, 16, start), start);
+        let pace = SnapshotPace::new(10_000, 16, start);
+        let mut now = start;
         commit(&pace, 1, now, usual);
         let mut bytes = 0;
         for index in 2.. {

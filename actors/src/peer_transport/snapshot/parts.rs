@@ -38,7 +38,8 @@ impl PartSender {
         context: &LinkContext,
         pieces: impl Stream<Item = Bytes>,
     ) -> Result<(), LinkError> {
-        let (mut pieces, mut buffer) = (pin!(pieces.fuse()), BytesMut::new());
+        let mut pieces = pin!(pieces.fuse());
+        let mut buffer = BytesMut::new();
         for number in 0_u64.. {
             while buffer.len() < PART_BYTES_MAX
                 && let Some(piece) = pieces.next().await
@@ -50,7 +51,8 @@ impl PartSender {
                 self.connection =
                     context.settings.dialer.open_http(&self.url, self.timeouts).await?;
             }
-            let (path, is_last) = (format!("{SNAPSHOT_PATH}/{number}"), part.is_empty());
+            let path = format!("{SNAPSHOT_PATH}/{number}");
+            let is_last = part.is_empty();
             post_snapshot(&mut self.connection, context, &path, stream::iter([part])).await?;
             if is_last {
                 break;

@@ -98,8 +98,8 @@ impl IncomingSnapshot {
             }
             Format::Etcd => {
                 let files = files.ok_or_else(|| Status::internal("no data directory"))?;
-                let (snapshot, cluster_id) =
-                    (message.get_snapshot().clone(), settings.identity.cluster_id);
+                let snapshot = message.get_snapshot().clone();
+                let cluster_id = settings.identity.cluster_id;
                 message.mut_snapshot().clear_data();
                 let build = move |mut pieces: Pieces| {
                     let mut database = DatabaseReceiver::new(files)?;

@@ -335,10 +335,13 @@ async fn relayed_pair(
     let mut all = [A, B].map(|id| settings(CLUSTER_ID, id));
     all.iter_mut().for_each(configure);
     let [a, b] = all.map(TestMember::start);
-    let (mut a, mut b) = (a.await, b.await);
-    let (to_a, to_b) = (Relay::start(a.address).await, Relay::start(b.address).await);
+    let mut a = a.await;
+    let mut b = b.await;
+    let to_a = Relay::start(a.address).await;
+    let to_b = Relay::start(b.address).await;
     // Members also try the URLs that their callers claim to have.
-    (a.address, b.address) = (to_a.address, to_b.address);
+    a.address = to_a.address;
+    b.address = to_b.address;
     to_b.set(to_b_mode);
     to_a.set(to_a_mode);
     a.set_peer(B, b.address);

@@ -45,9 +45,11 @@ async fn run_outages(seed: u64) {
         to_a.set(to_a_mode);
         // A callback needs the peer's connection first.
         let bound = if to_b_mode == Mode::Cut { 2 * RECOVERY_MAX } else { RECOVERY_MAX };
-        let (healed, outage) = (Instant::now(), format!("seed {seed}, {fault:?} for {length:?}"));
+        let healed = Instant::now();
+        let outage = format!("seed {seed}, {fault:?} for {length:?}");
         for message in [heartbeat(round), append(round, 10)] {
-            let (kind, left) = (message.msg_type(), bound.saturating_sub(healed.elapsed()));
+            let kind = message.msg_type();
+            let left = bound.saturating_sub(healed.elapsed());
             let delivered = timeout(left, deliver(&a, &mut b, message)).await;
             assert!(delivered.is_ok(), "{outage}: no {kind:?} arrives");
         }

@@ -41,7 +41,8 @@ impl Relay {
         let (opened, open) = watch::channel(0);
         tokio::spawn(async move {
             while let Some(client) = listener.recv().await {
-                let (seen, opened) = (seen.clone(), opened.clone());
+                let seen = seen.clone();
+                let opened = opened.clone();
                 tokio::spawn(async move {
                     opened.send_modify(|open| *open += 1);
                     pass(client, target, seen).await;

@@ -225,7 +225,8 @@ async fn invalid_snapshots_are_refused_and_valid_ones_received_one_at_a_time() {
     state(4).set_metadata(&mut of_the_state).unwrap();
     let whole = with_state(piece(snapshot_piece::Piece::Message(of_the_state)));
     let send = || {
-        let (mut client, request) = (client.clone(), metadata.request(stream::iter(whole.clone())));
+        let mut client = client.clone();
+        let request = metadata.request(stream::iter(whole.clone()));
         tokio::spawn(async move { client.send_snapshot(request).await })
     };
     let calls = [send(), send()];

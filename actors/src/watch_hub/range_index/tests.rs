@@ -156,7 +156,8 @@ fn range_of(from: &str, to: &str) -> KeyRange {
 #[test]
 fn tree_stays_balanced_when_ranges_are_added_in_order() {
     for rising in [true, false] {
-        let (mut index, mut list) = (TestIndex::default(), List::default());
+        let mut index = TestIndex::default();
+        let mut list = List::default();
         for step in 0..2000u32 {
             let number = if rising { step } else { 2000 - step };
             let range = range_of(&format!("{number:05}"), &format!("{:05}", number + 1));
@@ -178,7 +179,8 @@ fn tree_stays_balanced_when_ranges_are_added_in_order() {
 fn nested_ranges_are_found_only_where_they_contain_the_key() {
     let mut index = TestIndex::default();
     for number in 0..1000u32 {
-        let (from, to) = (format!("a{number:04}"), format!("z{:04}", 1000 - number));
+        let from = format!("a{number:04}");
+        let to = format!("z{:04}", 1000 - number);
         index.insert(&range_of(&from, &to), number);
     }
     index.index.ranges.check();

@@ -80,10 +80,7 @@ impl Node {
     }
 
     fn end(&self) -> End<'_> {
-        match self.is_open {
-            true => End::Open,
-            false => End::Before(&self.bounds[self.start_len as usize..]),
-        }
+        if self.is_open { End::Open } else { End::Before(&self.bounds[self.start_len as usize..]) }
     }
 
     fn bounds(&self) -> Bounds<'_> {
@@ -203,7 +200,8 @@ impl IntervalTree {
     /// the subtree's new root.
     fn remove_below(&mut self, at: Link, bounds: Bounds<'_>) -> Link {
         let node = self.node(at);
-        let (left, right) = (node.left, node.right);
+        let left = node.left;
+        let right = node.right;
         match bounds.cmp(&node.bounds()) {
             Ordering::Less => {
                 let left = self.remove_below(left, bounds);
@@ -232,7 +230,8 @@ impl IntervalTree {
         }
         let (first, rest) = self.split_first(right);
         let top = self.node_mut(first);
-        (top.left, top.right) = (left, rest);
+        top.left = left;
+        top.right = rest;
         self.rebalance(first)
     }
 
@@ -250,7 +249,8 @@ impl IntervalTree {
     /// Rebalances the subtree at `at`, whose sides may differ in height by two; returns the
     /// subtree's new root.
     fn rebalance(&mut self, at: Link) -> Link {
-        let (left, right) = (self.node(at).left, self.node(at).right);
+        let left = self.node(at).left;
+        let right = self.node(at).right;
         if self.height(left) > self.height(right) + 1 {
             if self.height(self.node(left).left) < self.height(self.node(left).right) {
                 let top = self.rotate_left(left);
@@ -289,7 +289,8 @@ impl IntervalTree {
 
     /// Updates the height and greatest end of a node from its children.
     fn update(&mut self, at: Link) {
-        let (left, right) = (self.node(at).left, self.node(at).right);
+        let left = self.node(at).left;
+        let right = self.node(at).right;
         let mut max_end = at;
         for child in [left, right] {
             if child != NIL {
@@ -301,7 +302,8 @@ impl IntervalTree {
         }
         let height = 1 + self.height(left).max(self.height(right));
         let node = self.node_mut(at);
-        (node.height, node.max_end) = (height, max_end);
+        node.height = height;
+        node.max_end = max_end;
     }
 
     fn height(&self, at: Link) -> u8 {
@@ -346,10 +348,12 @@ impl IntervalTree {
         self.check_subtree(self.root, &mut ranges);
         assert!(ranges.is_sorted_by(|one, next| one < next));
         assert_eq!(ranges.len(), self.len);
-        let (mut free, mut at) = (0, self.free);
+        let mut free = 0;
+        let mut at = self.free;
         while at != NIL {
             assert!(self.node(at).bounds.is_empty());
-            (free, at) = (free + 1, self.node(at).left);
+            free = free + 1;
+            at = self.node(at).left;
         }
         assert_eq!(self.len + free, self.nodes.len());
         ranges

@@ -39,7 +39,8 @@ impl AuthState {
         };
         let role = |role: authpb::Role| {
             let permissions = role.key_permission.into_iter().map(|permission| {
-                let (key, range_end) = (permission.key.to_vec(), permission.range_end.to_vec());
+                let key = permission.key.to_vec();
+                let range_end = permission.range_end.to_vec();
                 Permission { kind: permission.perm_type, key, range_end }
             });
             (name_from_bytes(&role.name), permissions.collect())

@@ -119,7 +119,8 @@ impl Eq for AuthState {}
 
 impl Default for AuthState {
     fn default() -> Self {
-        let (users, roles) = (BTreeMap::new(), BTreeMap::new());
+        let users = BTreeMap::new();
+        let roles = BTreeMap::new();
         Self::from(Config { enabled: false, revision: 1, users, roles })
     }
 }
@@ -267,10 +268,8 @@ impl AuthState {
             return Err(Error::UserExists);
         }
         let no_password = request.options.is_some_and(|options| options.no_password);
-        let password_hash = match no_password {
-            true => Vec::new(),
-            false => decode_hash(&request.hashed_password)?,
-        };
+        let password_hash =
+            if no_password { Vec::new() } else { decode_hash(&request.hashed_password)? };
         let user = User { password_hash, no_password, roles: BTreeSet::new() };
         self.config.users.insert(request.name.clone(), user);
         self.changed();
@@ -384,7 +383,8 @@ impl AuthState {
         request: &AuthRoleGrantPermissionRequest,
     ) -> Result<(), Error> {
         let granted = request.perm.as_ref().ok_or(Error::PermissionNotGiven)?;
-        let (key, range_end) = (&granted.key, &granted.range_end);
+        let key = &granted.key;
+        let range_end = &granted.range_end;
         let is_range = range_end.is_empty() || range_end[..] == [0] || key < range_end;
         if key.is_empty() || !is_range {
             return Err(Error::InvalidAuthManagement);
@@ -396,7 +396,8 @@ impl AuthState {
             Some(permission) => permission.kind = granted.perm_type,
             None => {
                 let at = permissions.partition_point(|permission| permission.key <= *key);
-                let (key, range_end) = (key.to_vec(), range_end.to_vec());
+                let key = key.to_vec();
+                let range_end = range_end.to_vec();
                 permissions.insert(at, Permission { kind: granted.perm_type, key, range_end });
             }
         }
@@ -452,7 +453,8 @@ impl AuthState {
                 let included = granted.clone().filter(move |p| kinds.contains(&p.kind));
                 included.map(|permission| (&permission.key[..], &permission.range_end[..]))
             };
-            let (read, write) = (ranges(Type::Read).collect(), ranges(Type::Write).collect());
+            let read = ranges(Type::Read).collect();
+            let write = ranges(Type::Write).collect();
             Arc::new(KeyPermissions { read, write })
         };
         Some(Arc::clone(self.permissions.get(username)?.get_or_init(merge)))

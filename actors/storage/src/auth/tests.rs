@@ -8,13 +8,15 @@ fn user(name: &str) -> AuthUserAddRequest {
 }
 
 fn grant(role: &str, kind: Type, key: &str, range_end: &str) -> AuthRoleGrantPermissionRequest {
-    let (key, range_end) = (key.to_owned().into(), range_end.to_owned().into());
+    let key = key.to_owned().into();
+    let range_end = range_end.to_owned().into();
     let perm = Some(authpb::Permission { perm_type: kind.into(), key, range_end });
     AuthRoleGrantPermissionRequest { name: role.to_owned(), perm }
 }
 
 fn revoke(role: &str, key: &str, range_end: &str) -> AuthRoleRevokePermissionRequest {
-    let (key, range_end) = (key.to_owned().into(), range_end.to_owned().into());
+    let key = key.to_owned().into();
+    let range_end = range_end.to_owned().into();
     AuthRoleRevokePermissionRequest { role: role.to_owned(), key, range_end }
 }
 

@@ -228,12 +228,13 @@ impl Place {
     pub(crate) fn read_keys(&self) -> io::Result<Bytes> {
         let mut keys = vec![0; self.at.keys_bytes as usize];
         self.file.file.read_at(&mut keys, self.at.keys_offset)?;
-        match crc32c::crc32c(&keys) == self.at.keys_crc {
-            true => Ok(keys.into()),
-            false => Err(io::Error::new(
+        if crc32c::crc32c(&keys) == self.at.keys_crc {
+            Ok(keys.into())
+        } else {
+            Err(io::Error::new(
                 io::ErrorKind::InvalidData,
                 format!("CRC mismatch in the keys at byte {}", self.at.keys_offset),
-            )),
+            ))
         }
     }
 

@@ -125,7 +125,9 @@ impl BlockFileWriter {
 }
 
 fn crc_of(file: &dyn DiskFile, length: u64) -> io::Result<u32> {
-    let (mut offset, mut crc, mut buffer) = (0, 0, vec![0; WINDOW_BYTES]);
+    let mut offset = 0;
+    let mut crc = 0;
+    let mut buffer = vec![0; WINDOW_BYTES];
     while offset < length {
         let now = buffer.len().min(usize::try_from(length - offset).unwrap_or(usize::MAX));
         file.read_at(&mut buffer[..now], offset)?;

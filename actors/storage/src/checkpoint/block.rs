@@ -81,7 +81,8 @@ fn decode_piece(volume: u64, index: u32, piece: &[u8]) -> Result<PieceHeader, St
     let Some((crc, rest)) = piece.split_first_chunk::<CRC_BYTES>() else {
         return Err(format!("a piece of {} bytes is too short for a CRC", piece.len()));
     };
-    let (expected, found) = (u32::from_le_bytes(*crc), crc_of(volume, index, rest));
+    let expected = u32::from_le_bytes(*crc);
+    let found = crc_of(volume, index, rest);
     if expected != found {
         return Err(format!("CRC mismatch: expected {expected:08x}, found {found:08x}"));
     }

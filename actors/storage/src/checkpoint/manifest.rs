@@ -75,7 +75,8 @@ fn decode(file: &[u8]) -> Result<Found, Unreadable> {
         return Err(damaged("it is not a manifest"));
     }
     // Before the format: a flipped bit there must not look like another format.
-    let (expected, found) = (u32::from_le_bytes(*crc), crc32c::crc32c(signed));
+    let expected = u32::from_le_bytes(*crc);
+    let found = crc32c::crc32c(signed);
     if expected != found {
         let reason = format!("CRC mismatch: expected {expected:08x}, found {found:08x}");
         return Err(Unreadable::Damaged(reason));

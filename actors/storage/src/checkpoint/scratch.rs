@@ -70,7 +70,8 @@ impl ScratchDir {
         &self,
         mut f: impl FnMut(&[u8]) -> Result<(), StoreError>,
     ) -> Result<(), StoreError> {
-        let (mut offset, mut buffer) = (0, vec![0u8; COPY_BYTES]);
+        let mut offset = 0;
+        let mut buffer = vec![0u8; COPY_BYTES];
         loop {
             let read = retry_interrupted(|| self.db.read_at(&mut buffer, offset));
             let read = read.map_err(StoreError::io("read", &self.dir.join(DB)))?;
@@ -84,7 +85,9 @@ impl ScratchDir {
 
     /// Copies `from` to the database file, and returns its length and CRC32C.
     pub(super) fn fill_db(&self, from: &mut File, path: &Path) -> Result<(u64, u32), StoreError> {
-        let (mut offset, mut crc, mut buffer) = (0, 0, vec![0u8; COPY_BYTES]);
+        let mut offset = 0;
+        let mut crc = 0;
+        let mut buffer = vec![0u8; COPY_BYTES];
         loop {
             let read = retry_interrupted(|| from.read(&mut buffer))
                 .map_err(StoreError::io("read", path))?;

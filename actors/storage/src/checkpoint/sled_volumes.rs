@@ -219,7 +219,8 @@ fn write_file(
 ) -> Result<Checksum, StoreError> {
     crate::pinned::check(path).map_err(StoreError::io("create", path))?;
     let mut file = File::create_new(path).map_err(StoreError::io("create", path))?;
-    let (mut length, mut crc) = (0, 0);
+    let mut length = 0;
+    let mut crc = 0;
     content(&mut |bytes| {
         length += bytes.len() as u64;
         crc = crc32c::crc32c_append(crc, bytes);

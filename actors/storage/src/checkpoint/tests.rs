@@ -35,7 +35,8 @@ fn value(seed: u64, length: usize) -> Bytes {
 
 fn put(store: &mut Store, keys: std::ops::Range<u64>, length: usize) {
     for number in keys {
-        let (key, value) = (format!("key/{number}").into(), value(number, length));
+        let key = format!("key/{number}").into();
+        let value = value(number, length);
         let put = PutRequest { key, value, ..PutRequest::default() };
         store.put(put, &Access::unrestricted()).unwrap();
         store.finish_batch();
@@ -55,7 +56,8 @@ fn compact(store: &mut Store) {
 }
 
 fn meta(store: &Store) -> StoreMeta {
-    let (revision, compact_revision) = (store.revision(), store.compact_revision());
+    let revision = store.revision();
+    let compact_revision = store.compact_revision();
     StoreMeta { revision, compact_revision, ..StoreMeta::default() }
 }
 
@@ -141,7 +143,8 @@ fn empty_store_is_loaded_after_restart() {
 #[test]
 fn checkpoint_writes_only_new_blocks() {
     let dir = tempfile::tempdir().unwrap();
-    let (mut checkpoints, mut store) = (open(dir.path()), filled(2000, 100));
+    let mut checkpoints = open(dir.path());
+    let mut store = filled(2000, 100);
     write(&mut checkpoints, 50, &mut store);
     let before = block_files_in(dir.path());
     put(&mut store, 2000..2100, 100);
@@ -154,7 +157,8 @@ fn checkpoint_writes_only_new_blocks() {
 #[test]
 fn disk_space_shrinks_after_compaction() {
     let dir = tempfile::tempdir().unwrap();
-    let (mut checkpoints, mut store) = (open(dir.path()), filled(3000, 100));
+    let mut checkpoints = open(dir.path());
+    let mut store = filled(3000, 100);
     let full = write(&mut checkpoints, 10, &mut store);
     for number in (0..3000).filter(|number| number % 4 > 0) {
         let key = format!("key/{number}").into();
@@ -176,8 +180,10 @@ fn disk_space_shrinks_after_compaction() {
 /// A crash at any point leaves either the old or the new state.
 #[test]
 fn replacing_the_state_is_atomic() {
-    let (mut old, mut new) = (filled(300, 300), filled(400, 200));
-    let (old_hash, new_hash) = (hash(&old), hash(&new));
+    let mut old = filled(300, 300);
+    let mut new = filled(400, 200);
+    let old_hash = hash(&old);
+    let new_hash = hash(&new);
     let mut crash_points = 0;
     loop {
         let dir = tempfile::tempdir().unwrap();
@@ -203,7 +209,8 @@ fn replacing_the_state_is_atomic() {
 #[test]
 fn checkpoint_of_blocks_in_removed_files_is_complete() {
     let dir = tempfile::tempdir().unwrap();
-    let (mut checkpoints, mut store) = (open(dir.path()), Store::default());
+    let mut checkpoints = open(dir.path());
+    let mut store = Store::default();
     for index in 1..=8 {
         put(&mut store, index * 10..index * 10 + 10, 100);
         write(&mut checkpoints, index, &mut store);
@@ -221,7 +228,8 @@ fn checkpoint_of_blocks_in_removed_files_is_complete() {
 #[test]
 fn older_checkpoint_is_rejected() {
     let dir = tempfile::tempdir().unwrap();
-    let (mut checkpoints, mut store) = (open(dir.path()), filled(10, 10));
+    let mut checkpoints = open(dir.path());
+    let mut store = filled(10, 10);
     write(&mut checkpoints, 50, &mut store);
     let error = checkpoints.write(&job(49, &mut store)).unwrap_err();
     assert!(matches!(error, StoreError::Caller(_)), "{error}");
@@ -478,9 +486,11 @@ proptest! {
 /// The simulated disk does not report its free space, like one that another process fills.
 #[test]
 fn checkpoint_gives_up_rewriting_when_the_disk_gets_full() {
-    let (mut abandoned, mut without_rewriting) = (0, 0);
+    let mut abandoned = 0;
+    let mut without_rewriting = 0;
     for (free_bytes, is_optional) in (0..40).flat_map(|n| [(n * 1000, true), (n * 1000, false)]) {
-        let (disk, dir) = (crate::sim::SimDisk::new(), Path::new("/snap"));
+        let disk = crate::sim::SimDisk::new();
+        let dir = Path::new("/snap");
         let mut checkpoints = crate::sim::open_checkpoints(&disk, dir).unwrap();
         let mut store = Store::default();
         for key in 0..60 {

@@ -224,7 +224,8 @@ pub(crate) fn read_pieces(
     f: VolumeVisitor<'_>,
 ) -> Result<(), StoreError> {
     let mut assembler = Assembler::new(entry.number);
-    let (mut end, mut block_bytes) = (None, 0u64);
+    let mut end = None;
+    let mut block_bytes = 0u64;
     for index in 0..entry.pieces {
         let damaged = |reason: String| StoreError::damaged(path, Some(index), reason);
         let piece = piece_at(index)?.ok_or_else(|| damaged("it is missing".to_owned()))?;

@@ -118,7 +118,8 @@ impl VolumeStore {
             Found::WithDirectory(manifest) => {
                 for entry in &manifest.volumes {
                     let directory = Directory::read(self.volumes.as_ref(), entry)?;
-                    (self.meta, self.blocks) = (directory.meta, directory.blocks);
+                    self.meta = directory.meta;
+                    self.blocks = directory.blocks;
                 }
                 for number in self.blocks.iter().map(|block| block.file).collect::<BTreeSet<_>>() {
                     self.listed.insert(number, self.open_file(number)?);
@@ -277,7 +278,8 @@ impl VolumeStore {
         let rewrite = self.plan(job, room_bytes)?;
         let saved = self.write_blocks(job, &rewrite)?;
         let mut written = saved.0.iter().peekable();
-        let (mut blocks, mut files) = (Vec::new(), BTreeMap::new());
+        let mut blocks = Vec::new();
+        let mut files = BTreeMap::new();
         for entry in job.view.blocks().filter(|entry| entry.live_bytes() > 0) {
             let new = written.next_if(|(block, _)| Arc::ptr_eq(block, &entry.block));
             let place = new.map(|(_, place)| place).or(entry.block.place());
@@ -395,8 +397,8 @@ impl CheckpointStore for VolumeStore {
         };
         let is_new = |file: &&Arc<BlockFile>| !self.listed.contains_key(&file.number);
         let new_files: Vec<&Arc<BlockFile>> = files.values().filter(is_new).collect();
-        let (files_written, file_bytes) =
-            (new_files.len(), new_files.iter().map(|file| file.bytes).sum::<u64>());
+        let files_written = new_files.len();
+        let file_bytes = new_files.iter().map(|file| file.bytes).sum::<u64>();
         let volume_bytes: u64 = manifest.volumes.iter().map(VolumeEntry::disk_bytes).sum();
         self.commit(manifest)?;
         self.manifest_bytes = manifest_bytes;

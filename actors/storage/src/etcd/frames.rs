@@ -157,7 +157,8 @@ impl FrameDecoder {
                     let Some(bytes) = take_sized(&mut self.buffer, *bytes_left)? else {
                         return Ok(None);
                     };
-                    (*missing, *bytes_left) = (*missing - 1, *bytes_left - bytes.len() as u64);
+                    *missing = *missing - 1;
+                    *bytes_left = *bytes_left - bytes.len() as u64;
                     append.entries.push(Entry::decode(bytes)?);
                 }
             }
@@ -203,7 +204,8 @@ fn decode_all(
     stream: &[u8],
     piece_bytes: usize,
 ) -> Result<Vec<Message>, FrameError> {
-    let (mut decoder, mut messages) = (FrameDecoder::new(kind), Vec::new());
+    let mut decoder = FrameDecoder::new(kind);
+    let mut messages = Vec::new();
     for piece in stream.chunks(piece_bytes) {
         decoder.push(piece);
         while let Some(message) = decoder.next_message()? {

@@ -11,7 +11,8 @@ use super::wal::{self, EtcdLog};
 /// Reads a file of etcd's log, and applies its entries to the members. Must return for every input.
 #[doc(hidden)]
 pub fn fuzz_log(data: &[u8]) {
-    let (mut data, mut log) = (Bytes::copy_from_slice(data), EtcdLog::default());
+    let mut data = Bytes::copy_from_slice(data);
+    let mut log = EtcdLog::default();
     let _ = wal::read_file(Path::new("fuzz"), &data, true, &mut None, &mut log);
     while let Some(&[kind, length]) = data.first_chunk() {
         let record = data.split_to(data.len().min(2 + usize::from(length)));

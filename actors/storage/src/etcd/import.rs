@@ -61,8 +61,10 @@ impl ImportedStore {
         let Self { store, mut meta, .. } = self;
         let ClusterState { alarms, auth, v2, .. } = meta.cluster;
         meta.cluster = ClusterState { alarms, auth, v2, ..cluster };
-        (meta.cluster_id, meta.member_id) = (identity.cluster_id, identity.member_id);
-        let (commit, term) = (meta.cluster.members.len() as u64, 1);
+        meta.cluster_id = identity.cluster_id;
+        meta.member_id = identity.member_id;
+        let commit = meta.cluster.members.len() as u64;
+        let term = 1;
         let hard_state = HardState { term, vote: 0, commit };
         ImportedMember { store, meta, applied: (commit, term), hard_state, entries: Vec::new() }
     }
@@ -73,7 +75,8 @@ impl ImportedStore {
     pub fn bump_revision(&mut self, by: i64) {
         self.store.bump_revision(by);
         let revision = self.store.revision();
-        (self.meta.revision, self.meta.compact_revision) = (revision, revision);
+        self.meta.revision = revision;
+        self.meta.compact_revision = revision;
         if self.meta.cluster.v2.0.is_used() {
             Arc::make_mut(&mut self.meta.cluster.v2.0).skip(by.unsigned_abs());
         }
@@ -298,7 +301,8 @@ impl DatabaseFile {
     fn auth(&self) -> Result<AuthState, EtcdError> {
         let auth = self.bucket(AUTH)?;
         let is_enabled = auth.get(AUTH_ENABLED).is_some_and(|value| value[..] == [1]);
-        let (mut users, mut roles) = (Vec::new(), Vec::new());
+        let mut users = Vec::new();
+        let mut roles = Vec::new();
         for (name, bytes) in self.bucket("authUsers")? {
             users.push(self.decode::<DatabaseUser>("user", &name, &bytes)?);
         }

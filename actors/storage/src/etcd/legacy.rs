@@ -78,7 +78,8 @@ impl V2Store {
     /// Replaces the members of a database by those of this store, and adds the keys of the v2 API.
     pub(super) fn merge_into(self, cluster: &mut ClusterState) {
         let ClusterState { members, removed, unlisted_learners, v2, .. } = self.cluster;
-        (cluster.members, cluster.removed) = (members, removed);
+        cluster.members = members;
+        cluster.removed = removed;
         cluster.unlisted_learners = unlisted_learners;
         cluster.set_peer_rules(PeerRules::of_etcd(cluster.minor_version()));
         // From etcd 3.6 on, each member drops the store with its next snapshot, so the members differ.
@@ -110,8 +111,9 @@ impl V2Store {
                 let value = member["Children"][name]["Value"].as_str();
                 value.map_or(Ok(MemberInfo::default()), |json| MemberJson::parse(json.as_bytes()))
             };
-            let (id, raft, attributes) =
-                (number(id)?, part("raftAttributes")?, part("attributes")?);
+            let id = number(id)?;
+            let raft = part("raftAttributes")?;
+            let attributes = part("attributes")?;
             let MemberInfo { name, client_urls, .. } = attributes;
             self.cluster.members.insert(id, MemberInfo { id, name, client_urls, ..raft });
         }
@@ -172,7 +174,8 @@ impl V2Store {
             Ok((_, Op::ClusterMemberAttrSet(published))) => {
                 if let Some(member) = self.cluster.members.get_mut(&published.member_id) {
                     let attributes = published.member_attributes.unwrap_or_default();
-                    (member.name, member.client_urls) = (attributes.name, attributes.client_urls);
+                    member.name = attributes.name;
+                    member.client_urls = attributes.client_urls;
                 }
                 self.count(1);
             }
@@ -307,7 +310,9 @@ pub(super) fn downgrade(
         _ => return Ok(()),
     };
     if is_old {
-        let (method, path, value) = (Some("PUT".to_owned()), Some(path.into()), Some(value.into()));
+        let method = Some("PUT".to_owned());
+        let path = Some(path.into());
+        let value = Some(value.into());
         entry.data = Request { id: Some(header.id), method, path, value }.encode_to_vec().into();
     }
     Ok(())
@@ -341,7 +346,8 @@ pub(super) fn encode_snapshot(data: Bytes, metadata: SnapshotMetadata) -> Vec<u8
 
 /// The v2 store with the members, the cluster version, and the keys of clients.
 pub(super) fn v2_store(cluster: &ClusterState, version: EtcdVersion) -> Value {
-    let (mut members, mut removed) = (Node::default(), Node::default());
+    let mut members = Node::default();
+    let mut removed = Node::default();
     for member in cluster.members.values() {
         let raft = json!({ "peerURLs": member.peer_urls, "isLearner": member.is_learner });
         let attributes = attributes_json(&member.name, &member.client_urls);

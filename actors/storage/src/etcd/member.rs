@@ -57,7 +57,8 @@ pub fn read_identity(wal_dir: &Path) -> Result<Identity, EtcdError> {
     let (_, _, path) = wal::files(wal_dir)?
         .pop()
         .ok_or_else(|| EtcdError::invalid(wal_dir, "it has no log of etcd"))?;
-    let (mut head, mut log) = (Vec::new(), wal::EtcdLog::default());
+    let mut head = Vec::new();
+    let mut log = wal::EtcdLog::default();
     File::open(&path)
         .and_then(|file| file.take(4096).read_to_end(&mut head))
         .map_err(EtcdError::io("read", &path))?;
@@ -130,16 +131,16 @@ pub fn read_member(
         let database = path.display();
         EtcdError::invalid(wal_dir, format!("entry {index} is missing, which is in {database}"))
     })?;
-    (meta.cluster_id, meta.member_id) = (log.cluster_id, log.member_id);
+    meta.cluster_id = log.cluster_id;
+    meta.member_id = log.member_id;
     for entry in &mut log.entries {
         let at = entry.index;
         let invalid = |reason: String| EtcdError::invalid(wal_dir, format!("entry {at}: {reason}"));
         legacy::limit_learners(entry, &meta.cluster.members);
-        match at <= index {
-            true => v2_store.apply(entry),
-            false => {
-                check_entry(entry).and_then(|()| legacy::hash_password(entry)).map_err(invalid)?
-            }
+        if at <= index {
+            v2_store.apply(entry)
+        } else {
+            check_entry(entry).and_then(|()| legacy::hash_password(entry)).map_err(invalid)?
         }
     }
     log.entries.retain(|entry| entry.index > index);
@@ -148,7 +149,8 @@ pub fn read_member(
     let is_since_3_6 = meta.cluster.is_at_least(EtcdVersion::V3_6);
     // So can those of a newer backup that etcdctl 3.4 has restored. Its snapshot is of term 1.
     if is_since_3_6 && snapshot_term != 1 && !members.keys().eq(meta.cluster.members.keys()) {
-        let (own, logged) = (meta.cluster.members.keys(), members.keys());
+        let own = meta.cluster.members.keys();
+        let logged = members.keys();
         return Err(EtcdError::invalid(
             &path,
             format!("it has the members {own:x?}, but the log and the .snap file have {logged:x?}"),

@@ -35,7 +35,8 @@ const VERSIONS: [EtcdVersion; 3] = [EtcdVersion::V3_4, EtcdVersion::V3_5, EtcdVe
 fn cluster() -> ClusterState {
     let member = |id: u64, is_learner| {
         let urls = |port| vec![format!("http://host{id}:{port}")];
-        let (peer_urls, client_urls) = (urls(2380), urls(2379));
+        let peer_urls = urls(2380);
+        let client_urls = urls(2379);
         (id, MemberInfo { id, name: format!("m{id}"), peer_urls, client_urls, is_learner })
     };
     let mut cluster = ClusterState {
@@ -62,7 +63,8 @@ fn cluster() -> ClusterState {
     auth.grant_permission(Rules::Castd, &grant).unwrap();
     auth.enable().unwrap();
     for (path, expiration) in [("/1/dir/key", 0), ("/1/ttl", 4_000_000_000_000_000_001)] {
-        let (method, path) = ("PUT".into(), path.into());
+        let method = "PUT".into();
+        let path = path.into();
         let request =
             V2Request { method, path, value: "é".into(), expiration, ..V2Request::default() };
         cluster.apply_v2(&request).unwrap();
@@ -110,7 +112,8 @@ fn write(dir: &Path, store: &Store, version: EtcdVersion) {
 }
 
 fn write_with_log(dir: &Path, store: &Store, entries: Vec<Entry>, version: EtcdVersion) {
-    let (snap, wal) = (dir.join("member/snap"), dir.join("member/wal"));
+    let snap = dir.join("member/snap");
+    let wal = dir.join("member/wal");
     write_member((&snap, &wal), IDENTITY, export(store), &HARD_STATE, entries, version).unwrap();
 }
 
@@ -310,7 +313,8 @@ fn plain_passwords_of_etcd_3_4_are_hashed() {
 #[test]
 fn lease_checkpoint_is_exported_with_the_whole_ttl() {
     use castd_proto::etcdserverpb::{LeaseCheckpoint, LeaseCheckpointRequest, LeaseGrantRequest};
-    let (dir, mut store) = (tempfile::tempdir().unwrap(), Store::default());
+    let dir = tempfile::tempdir().unwrap();
+    let mut store = Store::default();
     store.lease_grant(&LeaseGrantRequest { id: 5, ttl: 330 }).unwrap();
     store.lease_grant(&LeaseGrantRequest { id: 6, ttl: 60 }).unwrap();
     store.lease_checkpoint(5, 30);

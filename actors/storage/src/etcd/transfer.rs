@@ -78,7 +78,8 @@ impl DatabaseReceiver {
     ) -> Result<ReceivedSnapshot, EtcdError> {
         let Self { file, path, block_files } = self;
         let invalid = |reason: String| EtcdError::invalid(&path, reason);
-        let (database, metadata) = (Database::from_file(file, &path)?, snapshot.get_metadata());
+        let database = Database::from_file(file, &path)?;
+        let metadata = snapshot.get_metadata();
         let database = DatabaseFile::new(database, &path)?;
         if database.index()? > metadata.index {
             return Err(invalid(format!("it is newer than entry {}", metadata.index)));
@@ -97,7 +98,8 @@ impl DatabaseReceiver {
         }
         let ImportedStore { store, mut meta, .. } =
             database.read_store(Some(Arc::clone(&block_files)), &|_| {})?;
-        (meta.cluster_id, meta.cluster) = (cluster_id, cluster);
+        meta.cluster_id = cluster_id;
+        meta.cluster = cluster;
         Ok(ReceivedSnapshot::new((metadata.index, metadata.term), store, meta, block_files))
     }
 }

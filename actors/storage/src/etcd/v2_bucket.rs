@@ -50,7 +50,8 @@ pub(super) fn write<E>(
     let mut result = push(Header { applied, index: store.index() }.encode_to_vec());
     store.root().visit(b"", &mut |path, node| {
         if result.is_ok() && !path.is_empty() {
-            let (path, value) = (Bytes::copy_from_slice(path), node.value());
+            let path = Bytes::copy_from_slice(path);
+            let value = node.value();
             let value = value.map(Bytes::copy_from_slice);
             let Node { created, modified, expiration, .. } = *node;
             result = push(Key { path, value, created, modified, expiration }.encode_to_vec());
@@ -74,8 +75,9 @@ pub(super) fn read(
     for record in records {
         let key = Key::decode(&record[..]).map_err(|error| error.to_string())?;
         let mut node = key.value.map_or_else(Node::default, |value| Node::file(&value));
-        (node.created, node.modified, node.expiration) =
-            (key.created, key.modified, key.expiration);
+        node.created = key.created;
+        node.modified = key.modified;
+        node.expiration = key.expiration;
         if !root.insert_at(&key.path, node) {
             let path = String::from_utf8_lossy(&key.path);
             return Err(format!("the key {path:?} of the v2 API has no place"));

@@ -103,12 +103,15 @@ impl EtcdLog {
         match kind {
             METADATA => {
                 let metadata = MetadataRecord::decode(data).map_err(failed)?;
-                (self.member_id, self.cluster_id) = (metadata.member_id(), metadata.cluster_id());
+                self.member_id = metadata.member_id();
+                self.cluster_id = metadata.cluster_id();
             }
             ENTRY => self.take_entry(EntryRecord::decode(data).map_err(failed)?)?,
             HARD_STATE => {
                 let state = HardStateRecord::decode(data).map_err(failed)?;
-                let (term, vote, commit) = (state.term(), state.vote(), state.commit());
+                let term = state.term();
+                let vote = state.vote();
+                let commit = state.commit();
                 self.hard_state = HardState { term, vote, commit };
             }
             SNAPSHOT => {
@@ -122,7 +125,8 @@ impl EtcdLog {
 
     fn take_entry(&mut self, record: EntryRecord) -> Result<(), String> {
         let entry_type = record.entry_type();
-        let (index, term) = (record.index(), record.term());
+        let index = record.index();
+        let term = record.term();
         if entry_type != EntryType::EntryNormal as i32
             && entry_type != EntryType::EntryConfChange as i32
         {
@@ -175,7 +179,8 @@ pub(super) fn read_log(dir: &Path, from: u64) -> Result<EtcdLog, EtcdError> {
     if let Some(pair) = files[first..].windows(2).find(|pair| pair[1].0 - pair[0].0 != 1) {
         return Err(EtcdError::invalid(&pair[1].2, "the file before it is missing"));
     }
-    let (mut log, mut crc) = (EtcdLog { first_needed: from, ..EtcdLog::default() }, None);
+    let mut log = EtcdLog { first_needed: from, ..EtcdLog::default() };
+    let mut crc = None;
     for (number, (_, _, path)) in files.iter().enumerate().skip(first) {
         let is_last = number + 1 == files.len();
         let file = map_file(path).map_err(EtcdError::io("read", path))?;
@@ -312,10 +317,12 @@ pub(super) fn write_log(
     let path = dir.join(format!("{:016x}-{:016x}.wal", 0, 0));
     let mut log = LogWriter { data: Vec::new(), crc: 0 };
     log.push(CRC, None::<&SnapshotRecord>);
-    let (member_id, cluster_id) = (Some(identity.member_id), Some(identity.cluster_id));
+    let member_id = Some(identity.member_id);
+    let cluster_id = Some(identity.cluster_id);
     log.push(METADATA, Some(&MetadataRecord { member_id, cluster_id }));
     for (index, term, conf_state) in [(0, 0, None), (index, term, Some(conf_state))] {
-        let (index, term) = (Some(index), Some(term));
+        let index = Some(index);
+        let term = Some(term);
         log.push(SNAPSHOT, Some(&SnapshotRecord { index, term, conf_state }));
     }
     for entry in entries {
@@ -328,7 +335,9 @@ pub(super) fn write_log(
         log.push(ENTRY, Some(&record));
     }
     let HardState { term, vote, commit } = *hard_state;
-    let (term, vote, commit) = (Some(term), Some(vote), Some(commit));
+    let term = Some(term);
+    let vote = Some(vote);
+    let commit = Some(commit);
     log.push(HARD_STATE, Some(&HardStateRecord { term, vote, commit }));
     let mut file = File::create_new(&path).map_err(EtcdError::io("create", &path))?;
     file.write_all(&log.data).map_err(EtcdError::io("write", &path))?;

@@ -49,7 +49,8 @@ fn next_field(message: &mut Bytes) -> Result<Option<Field>, DecodeError> {
     }
     let mut rest = message.clone();
     let (number, wire_type) = encoding::decode_key(&mut rest)?;
-    let (mut content, context) = (None, DecodeContext::default());
+    let mut content = None;
+    let context = DecodeContext::default();
     match wire_type {
         WireType::LengthDelimited => {
             encoding::bytes::merge(wire_type, content.insert(Bytes::new()), &mut rest, context)?;
@@ -124,7 +125,8 @@ enum Part {
 
 /// Decodes one level of a transaction: its comparisons and its two branches.
 fn decode_level(data: Bytes) -> (Vec<Compare>, [Vec<Part>; 2]) {
-    let (mut compare, mut branches) = (Vec::new(), [Vec::new(), Vec::new()]);
+    let mut compare = Vec::new();
+    let mut branches = [Vec::new(), Vec::new()];
     for field in fields(data).take_while(|field| (COMPARE..=FAILURE).contains(&field.number)) {
         let branch = &mut branches[usize::from(field.number == FAILURE)];
         let op = field.content.clone().filter(|_| field.number != COMPARE);
@@ -244,7 +246,8 @@ mod tests {
         let entry = [revoke, field(HEADER, &field(2, b"\x80"))].concat();
         let (header, op) = decode_request(entry.into()).unwrap();
         assert_eq!(header.username, name_from_bytes(b"\x80"));
-        let (role, key) = (name_from_bytes(b"r\xff"), Bytes::from_static(b"\xfe"));
+        let role = name_from_bytes(b"r\xff");
+        let key = Bytes::from_static(b"\xfe");
         let expected = AuthRoleRevokePermissionRequest { role, key, ..Default::default() };
         assert_eq!(op, Op::AuthRoleRevokePermission(expected));
     }

@@ -173,9 +173,10 @@ fn is_default<T: Default + PartialEq>(value: &T) -> bool {
 pub fn conf_change(id: u64, change: &MemberChange) -> ConfChange {
     let (change_type, context) = match change {
         MemberChange::Add { member, max_learners } => {
-            let change_type = match member.is_learner {
-                true => ConfChangeType::AddLearnerNode,
-                false => ConfChangeType::AddNode,
+            let change_type = if member.is_learner {
+                ConfChangeType::AddLearnerNode
+            } else {
+                ConfChangeType::AddNode
             };
             let context = MemberJson { max_learners: *max_learners, ..member.into() };
             (change_type.into(), Some(context))

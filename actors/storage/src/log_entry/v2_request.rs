@@ -37,8 +37,8 @@ pub(crate) struct Request {
 /// Translates the request into the operation with the same effect.
 pub(super) fn decode(data: Bytes) -> Result<(RequestHeader, Op), String> {
     let request = Request::decode(data.clone()).map_err(|error| error.to_string())?;
-    let (path, value) =
-        (String::from_utf8_lossy(request.path()), String::from_utf8_lossy(request.value()));
+    let path = String::from_utf8_lossy(request.path());
+    let value = String::from_utf8_lossy(request.value());
     let member = path.strip_prefix(MEMBERS_PATH).and_then(|rest| rest.strip_suffix(ATTRIBUTES));
     let op = match (request.method(), member) {
         ("PUT", _) if path == VERSION_PATH => {

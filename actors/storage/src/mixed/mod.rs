@@ -97,9 +97,10 @@ fn outer_requests(txn: &TxnRequest) -> impl Iterator<Item = &Request> {
 /// [`Error::LearnerUpdateUnsafe`].
 pub fn check_update(id: u64, cluster: &ClusterState, peer: Program) -> Result<(), Error> {
     let is_learner = cluster.members.get(&id).is_some_and(|member| member.is_learner);
-    match is_learner && peer.has(Difference::LearnerUpdate) {
-        true => Err(Error::LearnerUpdateUnsafe),
-        false => Ok(()),
+    if is_learner && peer.has(Difference::LearnerUpdate) {
+        Err(Error::LearnerUpdateUnsafe)
+    } else {
+        Ok(())
     }
 }
 
@@ -188,7 +189,8 @@ fn guard(ops: &[RequestOp], has_auth: bool) -> TxnRequest {
     for op in ops {
         let Some(Request::RequestRange(range)) = &op.request else { continue };
         if range.revision != 0 {
-            let (key, revision) = (range.key.clone(), range.revision);
+            let key = range.key.clone();
+            let revision = range.revision;
             let count = RangeRequest { key, revision, count_only: true, ..RangeRequest::default() };
             guard.success.push(RequestOp { request: Some(Request::RequestRange(count)) });
         }

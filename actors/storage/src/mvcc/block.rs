@@ -293,7 +293,8 @@ impl Block {
         let count = u32::from_le_bytes(*count) as usize;
         let (table, data) =
             rest.split_at_checked(count.saturating_mul(4)).ok_or(CodecError::Truncated)?;
-        let (mut builder, mut start) = (BlockBuilder::default(), 0);
+        let mut builder = BlockBuilder::default();
+        let mut start = 0;
         for end in table.as_chunks::<4>().0 {
             let end = u32::from_le_bytes(*end) as usize;
             let (keys, value) = record::split(data.get(start..end).ok_or(CodecError::OutOfRange)?)?;
@@ -357,7 +358,9 @@ impl BlockBuilder {
         records: &mut &[Record],
         find: impl Fn(&[u8], Revision) -> Option<SharedKey>,
     ) -> Option<Block> {
-        let (mut count, mut bytes, mut values_bytes) = (0, 0, 0);
+        let mut count = 0;
+        let mut bytes = 0;
+        let mut values_bytes = 0;
         while bytes < BLOCK_BYTES
             && let Some(Record { key, value, .. }) = records.get(count)
         {
@@ -365,8 +368,8 @@ impl BlockBuilder {
             values_bytes += value.len() + CHECKSUM_LEN;
             bytes += record::FIELDS_BYTES_MIN + key.len() + value.len() + CHECKSUM_LEN;
         }
-        let (keys, values) =
-            (KeyPartBuilder::with_capacity(count), Vec::with_capacity(values_bytes));
+        let keys = KeyPartBuilder::with_capacity(count);
+        let values = Vec::with_capacity(values_bytes);
         let mut builder = Self { keys, values };
         for record in records.split_off(..count)? {
             builder.push_with_key(record, find(&record.key, record.previous));
@@ -410,9 +413,10 @@ impl BlockBuilder {
         }
         // Allocate exactly: the values may stay for long. Shrinking is not enough, because mimalloc
         // keeps a buffer in place until half of it is unused.
-        let values = match values.len() == values.capacity() {
-            true => Bytes::from(values),
-            false => Bytes::copy_from_slice(&values),
+        let values = if values.len() == values.capacity() {
+            Bytes::from(values)
+        } else {
+            Bytes::copy_from_slice(&values)
         };
         Some(Block::new(keys.finish(), Values::Unsaved(values)))
     }

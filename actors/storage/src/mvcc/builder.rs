@@ -56,8 +56,9 @@ impl StoreBuilder {
     /// Of the records up to `compact_revision`, only those that a read at it finds are kept. With
     /// `files`, the values are written there.
     pub fn new(compact_revision: i64, files: Option<Arc<BlockFiles>>) -> Self {
-        let (loader, block, in_block) =
-            (Loader::new(files), BlockBuilder::default(), HashMap::new());
+        let loader = Loader::new(files);
+        let block = BlockBuilder::default();
+        let in_block = HashMap::new();
         let revision = loader.store().revision();
         Self { loader, block, in_block, compact_revision, revision }
     }

@@ -78,7 +78,8 @@ impl View {
 
     /// The number of records from revision `from` on. Stops counting at `enough`.
     fn count_records(&self, from: i64, enough: usize) -> usize {
-        let (from, mut count) = (Revision::start_of(from), 0);
+        let from = Revision::start_of(from);
+        let mut count = 0;
         for LogBlock { block, .. } in self.log.blocks_from(from) {
             count += block.len() - if count == 0 { block.lower_bound(from) } else { 0 };
             if count >= enough {
@@ -106,7 +107,8 @@ impl View {
         {
             return end;
         }
-        let (from, mut scanned) = (Revision::start_of(from), 0);
+        let from = Revision::start_of(from);
+        let mut scanned = 0;
         for LogBlock { block, .. } in self.log.blocks_from(from) {
             if scanned >= records_max {
                 return block.first().max(from).main;
@@ -134,8 +136,9 @@ impl View {
         // A deleted key is in the index until its deletion is compacted.
         let mut heads = BinaryHeap::from(self.index.changed_since(range, first, max)?);
         // The number of keys is known, so only their repeated changes are extrapolated.
-        let (mut records, mut repeats, repeats_max) =
-            (Vec::new(), 0, max.checked_sub(heads.len())?);
+        let mut records = Vec::new();
+        let mut repeats = 0;
+        let repeats_max = max.checked_sub(heads.len())?;
         while let Some(mut head) = heads.peek_mut() {
             let is_estimate_due = records.len() % ESTIMATE_INTERVAL == ESTIMATE_INTERVAL - 1;
             if records.len() >= max
@@ -145,7 +148,8 @@ impl View {
             }
             let record = self.log.get_keys(*head)?;
             if record.previous.main >= first {
-                (*head, repeats) = (record.previous, repeats + 1);
+                *head = record.previous;
+                repeats = repeats + 1;
             } else {
                 PeekMut::pop(head);
             }

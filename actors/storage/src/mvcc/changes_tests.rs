@@ -104,7 +104,8 @@ fn apply(store: &mut Store, disk: &SimDisk, step: &Step) {
 }
 
 fn store_of(steps: &[Step]) -> Store {
-    let (mut store, disk) = (Store::default(), SimDisk::new());
+    let mut store = Store::default();
+    let disk = SimDisk::new();
     steps.iter().for_each(|step| apply(&mut store, &disk, step));
     store.finish_batch();
     store
@@ -147,7 +148,8 @@ fn read_all(
     limits: PieceLimits,
     read: impl Fn(i64) -> Changes,
 ) -> Vec<Record> {
-    let (mut all, mut from) = (Vec::new(), from);
+    let mut all = Vec::new();
+    let mut from = from;
     while from <= view.revision() {
         let Changes { records, next } = read(from);
         assert!(next > from && next <= view.revision() + 1);

@@ -222,9 +222,10 @@ impl SavedBlocks {
             };
             let values = block.values(Some(MayWait::writer())).expect("it may wait");
             written.push(Arc::clone(block));
-            match writer.add(block.keys().file_bytes(), &values)? {
-                true => saved.extend(finish_file(writer, written)?),
-                false => open = Some((writer, written)),
+            if writer.add(block.keys().file_bytes(), &values)? {
+                saved.extend(finish_file(writer, written)?)
+            } else {
+                open = Some((writer, written));
             }
         }
         if let Some((writer, written)) = open {

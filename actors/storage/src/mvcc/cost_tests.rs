@@ -23,7 +23,8 @@ fn put(store: &mut Store, key: impl Into<Bytes>) {
 }
 
 fn delete(store: &mut Store, key: &'static str, range_end: &'static str) {
-    let (key, range_end) = (key.into(), range_end.into());
+    let key = key.into();
+    let range_end = range_end.into();
     let request = DeleteRangeRequest { key, range_end, prev_kv: false };
     store.delete_range(&request, &Access::unrestricted()).unwrap();
     store.finish_batch();
@@ -103,7 +104,8 @@ fn read_of_any_old_revision_visits_few_records() {
         delete(&mut store, "hot", "");
     }
     for view in [view(&store), view(&reloaded(&store))] {
-        let (newest, reader) = (view.index.get(b"hot").unwrap(), view.reader(None));
+        let newest = view.index.get(b"hot").unwrap();
+        let reader = view.reader(None);
         let mut visited = 0;
         for revision in 2..=view.revision() {
             visited += reader.walk_back(newest.revision, Revision::end_of(revision)).count();
@@ -130,7 +132,8 @@ fn watcher_of_few_keys_scans_few_blocks_of_a_large_deletion() {
     let mut store = Store::default();
     (0..30_000).for_each(|n| put(&mut store, format!("k{n:05}")));
     delete(&mut store, "k", "l");
-    let (view, range) = (view(&store), KeyRange::Between("k20000".into(), "k20100".into()));
+    let view = view(&store);
+    let range = KeyRange::Between("k20000".into(), "k20100".into());
     let blocks = view.log.blocks_from(Revision::start_of(view.revision()));
     let scanned = blocks.filter(|entry| entry.block.may_have_keys_in(&range));
     assert!(scanned.map(|entry| entry.block.len()).sum::<usize>() < 10_000);

@@ -81,14 +81,16 @@ impl KeyPart {
             .filter(|_| table_len > 0)
             .ok_or(CodecError::Truncated)?;
         let mut builder = KeyPartBuilder::with_capacity(table_len / ENDS_LEN);
-        let (mut start, mut values_start) = (0, 0);
+        let mut start = 0;
+        let mut values_start = 0;
         for ends in table.as_chunks::<4>().0.as_chunks::<2>().0 {
             let [end, values_end] = ends.map(|end| u32::from_le_bytes(end) as usize);
             let record =
                 records.get(start..end).filter(|_| values_end >= values_start + CHECKSUM_LEN);
             let (fields, key) = Fields::decode(record.ok_or(CodecError::OutOfRange)?)?;
             builder.push_decoded(&fields, key, values_end)?;
-            (start, values_start) = (end, values_end);
+            start = end;
+            values_start = values_end;
         }
         match records.len() - start {
             0 => Ok(builder.finish()),
@@ -182,7 +184,8 @@ impl KeyPart {
 
     /// The first slot whose revision is not below `revision`.
     pub(super) fn lower_bound(&self, revision: Revision) -> usize {
-        let (mut low, mut high) = (0, self.len());
+        let mut low = 0;
+        let mut high = self.len();
         while low < high {
             let middle = low.midpoint(high);
             if self.revision(middle) < revision {
@@ -242,7 +245,8 @@ pub(super) struct KeyPartBuilder {
 
 impl KeyPartBuilder {
     pub(super) fn with_capacity(records: usize) -> Self {
-        let (rows, keys) = (Vec::with_capacity(records), Vec::with_capacity(records));
+        let rows = Vec::with_capacity(records);
+        let keys = Vec::with_capacity(records);
         Self { rows, keys, ..Self::default() }
     }
 
@@ -304,7 +308,8 @@ impl KeyPartBuilder {
     pub(super) fn finish(self) -> KeyPart {
         let Self { base, rows, keys, records_bytes } = self;
         let values_bytes = rows.last().map_or(0, |row| row[VALUES_END] as usize);
-        let (rows, keys) = (NumberTable::new(&rows), keys.into());
+        let rows = NumberTable::new(&rows);
+        let keys = keys.into();
         KeyPart { base, rows, keys, records_bytes, values_bytes, bounds: OnceLock::new() }
     }
 }

@@ -199,7 +199,8 @@ impl RevisionLog {
 
     /// As [`Self::blocks_from`]. Reads the values of the next blocks from the disk meanwhile.
     fn scan_from(&self, from: Revision) -> impl Iterator<Item = &LogBlock> {
-        let (mut ahead, mut started) = (self.blocks_from(from), 0);
+        let mut ahead = self.blocks_from(from);
+        let mut started = 0;
         self.blocks_from(from).enumerate().map(move |(at, entry)| {
             while started < at + BLOCKS_AHEAD
                 && let Some(next) = ahead.next()

@@ -208,7 +208,8 @@ impl Store {
             }
             OperationKind::LeaseCheckpoint(request) => {
                 for lease in request.checkpoints {
-                    let (id, remaining_s) = (lease.id, lease.remaining_ttl);
+                    let id = lease.id;
+                    let remaining_s = lease.remaining_ttl;
                     self.lease_checkpoint(id, remaining_s);
                     lease_changes.push(LeaseChange::Remaining { id, remaining_s });
                 }

@@ -179,9 +179,10 @@ impl<'a> Reader<'a> {
 
     /// The last change that a request sees.
     pub(super) fn last_visible(&self, request: &RangeRequest) -> Revision {
-        match self.is_newest(request.revision) {
-            true => self.last_change,
-            false => Revision::end_of(request.revision),
+        if self.is_newest(request.revision) {
+            self.last_change
+        } else {
+            Revision::end_of(request.revision)
         }
     }
 
@@ -199,9 +200,10 @@ impl<'a> Reader<'a> {
     ) -> Result<Option<RangeResponse>, ReadError> {
         let Some(mut response) = self.page(request, left_bytes)? else { return Ok(None) };
         let has_whole_range = request.limit <= 0 && !request.count_only && !has_filters(request);
-        response.count = match has_whole_range {
-            true => clamp(response.kvs.len() as u64),
-            false => self.count(&KeyRange::new(&request.key, &request.range_end), request.revision),
+        response.count = if has_whole_range {
+            clamp(response.kvs.len() as u64)
+        } else {
+            self.count(&KeyRange::new(&request.key, &request.range_end), request.revision)
         };
         Ok(Some(response))
     }
@@ -314,9 +316,10 @@ impl<'a> Reader<'a> {
     }
 
     fn find_pair(&self, entry: Entry, revision: i64) -> Option<Found<'a>> {
-        self.find(match self.is_newest(revision) {
-            true => entry.is_live().then_some(entry.revision)?,
-            false => self.find_at(entry, revision)?,
+        self.find(if self.is_newest(revision) {
+            entry.is_live().then_some(entry.revision)?
+        } else {
+            self.find_at(entry, revision)?
         })
     }
 
@@ -413,9 +416,8 @@ fn sort(found: &mut [Found<'_>], request: &RangeRequest) {
         SortTarget::Mod => a.revision.main.cmp(&b.revision.main),
         SortTarget::Value => a.value.cmp(&b.value),
     };
-    found.sort_by(|a, b| match descends {
-        true => compare(&b.record, &a.record),
-        false => compare(&a.record, &b.record),
+    found.sort_by(|a, b| {
+        if descends { compare(&b.record, &a.record) } else { compare(&a.record, &b.record) }
     });
 }
 

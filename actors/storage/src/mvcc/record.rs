@@ -76,9 +76,10 @@ impl Record {
 
     /// The value of the record in etcd's database.
     pub(crate) fn database_value(&self) -> castd_proto::mvccpb::KeyValue {
-        match self.is_tombstone() || self.key.is_empty() {
-            true => castd_proto::mvccpb::KeyValue { key: self.key.clone(), ..Default::default() },
-            false => self.to_key_value(),
+        if self.is_tombstone() || self.key.is_empty() {
+            castd_proto::mvccpb::KeyValue { key: self.key.clone(), ..Default::default() }
+        } else {
+            self.to_key_value()
         }
     }
 }
@@ -299,9 +300,10 @@ mod tests {
                     let (create_age, version, lease) = rest;
                     Record {
                         revision: Revision::new(main, sub),
-                        previous: match has_previous {
-                            true => Revision::new((main - age).max(1), previous_sub),
-                            false => Revision::ZERO,
+                        previous: if has_previous {
+                            Revision::new((main - age).max(1), previous_sub)
+                        } else {
+                            Revision::ZERO
                         },
                         create_revision: (main - create_age).max(1),
                         version,

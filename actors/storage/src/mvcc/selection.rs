@@ -30,14 +30,16 @@ impl Selection {
     /// Number of keys in the range, whatever the filters and the limit.
     pub(super) fn count(&self, view: &View) -> i64 {
         let range = self.range_from(&self.request.key);
-        match self.required_revision() == self.upto.main {
-            true => view.reader(None).count(&range, self.upto.main),
-            false => self.revisions(view, &range).count() as i64,
+        if self.required_revision() == self.upto.main {
+            view.reader(None).count(&range, self.upto.main)
+        } else {
+            self.revisions(view, &range).count() as i64
         }
     }
 
     fn revisions<'a>(&self, view: &'a View, range: &'a KeyRange) -> impl Iterator<Item = Revision> {
-        let (reader, upto) = (view.reader(None), self.upto);
+        let reader = view.reader(None);
+        let upto = self.upto;
         view.index.iter_range(range).filter_map(move |(_, entry)| reader.find_upto(entry, upto))
     }
 

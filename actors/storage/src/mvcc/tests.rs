@@ -101,7 +101,8 @@ fn apply(store: &mut Store, model: &mut Model, disk: &SimDisk, step: Step) {
     match step {
         Step::Put { key: number, value, lease } => put(store, model, &key(number), value, lease),
         Step::Delete { from, to } => {
-            let (from, to) = (key(from), key(to));
+            let from = key(from);
+            let to = key(to);
             let request =
                 DeleteRangeRequest { key: from.clone(), range_end: to.clone(), prev_kv: false };
             store.delete_range(&request, &Access::unrestricted()).unwrap();
@@ -297,7 +298,8 @@ fn compaction_frees_superseded_records() {
     let value = Bytes::from(vec![b'v'; 1000]);
     for round in 0..20 {
         for number in 0..100u8 {
-            let (key, value) = (key(number), value.clone());
+            let key = key(number);
+            let value = value.clone();
             let put = PutRequest { key, value, ..PutRequest::default() };
             store.put(put, &Access::unrestricted()).unwrap();
         }
@@ -319,7 +321,8 @@ fn compaction_frees_superseded_records() {
 
 #[test]
 fn deletion_at_the_compact_revision_stays_until_the_next_compaction() {
-    let (mut store, disk) = (Store::default(), SimDisk::new());
+    let mut store = Store::default();
+    let disk = SimDisk::new();
     let put = |store: &mut Store, number| {
         let request = PutRequest { key: key(number), value: "v".into(), ..PutRequest::default() };
         store.put(request, &Access::unrestricted()).unwrap();
@@ -350,7 +353,8 @@ fn deletion_at_the_compact_revision_stays_until_the_next_compaction() {
 
 #[test]
 fn value_on_disk_is_read_only_with_permission_to_wait() {
-    let (mut store, disk) = (Store::default(), SimDisk::new());
+    let mut store = Store::default();
+    let disk = SimDisk::new();
     let value = Bytes::from(vec![b'v'; 100_000]);
     let put = PutRequest { key: key(1), value: value.clone(), ..PutRequest::default() };
     store.put(put, &Access::unrestricted()).unwrap();
@@ -370,7 +374,8 @@ fn value_on_disk_is_read_only_with_permission_to_wait() {
 
 #[test]
 fn deletion_without_a_client_reads_no_pairs() {
-    let (mut store, access) = (Store::default(), Access::unrestricted());
+    let mut store = Store::default();
+    let access = Access::unrestricted();
     store.put(PutRequest { key: "k".into(), ..Default::default() }, &access).unwrap();
     let request = DeleteRangeRequest { key: "k".into(), prev_kv: true, ..Default::default() };
     let response = store.apply_delete(&request, &access, None).unwrap();

@@ -57,7 +57,8 @@ pub(super) fn sort_by_value<T: Copy>(items: &mut [T], mut read: impl FnMut(T) ->
     let mut unsorted: Vec<Range<usize>> =
         Vec::from_iter((items.len() > 1).then_some(0..items.len()));
     while let Some(range) = unsorted.pop() {
-        let (mut start, group) = (range.start, &mut items[range]);
+        let mut start = range.start;
+        let group = &mut items[range];
         let pivot = read(group[group.len() / 2]);
         let mut ranked: Vec<(Rank, T)> =
             group.iter().map(|item| (Rank::new(&read(*item), &pivot), *item)).collect();
@@ -95,7 +96,8 @@ mod tests {
 
     #[test]
     fn values_with_a_long_common_prefix_are_read_once() {
-        let (mut items, mut reads): (Vec<usize>, usize) = ((0..10_000).collect(), 0);
+        let mut items: Vec<usize> = (0..10_000).collect();
+        let mut reads: usize = 0;
         sort_by_value(&mut items, |n| {
             reads += 1;
             format!("{:01000}", n * 7919 % 5000).into()

@@ -177,7 +177,8 @@ impl View {
     pub fn record_sizes(&self) -> impl Iterator<Item = RecordSize<'_>> {
         self.log.blocks_from(Revision::ZERO).flat_map(move |entry| {
             entry.live_slots().map(move |slot| {
-                let (key, revision) = (entry.block.key(slot), entry.block.revision(slot));
+                let key = entry.block.key(slot);
+                let revision = entry.block.revision(slot);
                 let newest = self.index.get(key).filter(Entry::is_live);
                 let is_current = newest.is_some_and(|newest| newest.revision == revision);
                 RecordSize { key, bytes: entry.block.record_bytes(slot) as u64, is_current }

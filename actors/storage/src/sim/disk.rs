@@ -376,7 +376,8 @@ impl DiskFile for SimFile {
     fn write_at(&mut self, bytes: &[u8], offset: u64) -> io::Result<()> {
         let mut state = self.disk.0.lock();
         state.writes += 1;
-        let (start, number) = (offset as usize, self.number);
+        let start = offset as usize;
+        let number = self.number;
         // A failed write is torn: half of it reaches the file.
         if let Err(error) = state.begin_operation() {
             let half = bytes.len() / 2;

@@ -40,7 +40,9 @@ impl Inode {
     /// A copy without open handles.
     pub(super) fn copy(&self) -> Self {
         let Self { current, durable, dirty, .. } = self;
-        let (current, durable, dirty) = (current.clone(), durable.clone(), dirty.clone());
+        let current = current.clone();
+        let durable = durable.clone();
+        let dirty = dirty.clone();
         Self { current, durable, dirty, handles: 0 }
     }
 
@@ -61,7 +63,8 @@ impl Inode {
 
     /// Writes, and returns the growth of the file in bytes.
     pub(super) fn write(&mut self, bytes: &[u8], offset: usize) -> u64 {
-        let (before, end) = (self.current.len(), offset + bytes.len());
+        let before = self.current.len();
+        let end = offset + bytes.len();
         if before < end {
             self.current.resize(end, 0);
         }

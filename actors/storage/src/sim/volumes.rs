@@ -107,7 +107,8 @@ impl NewVolume for NewFile {
     fn finish(self: Box<Self>) -> Result<VolumeFiles, StoreError> {
         self.dir.write(&self.name, &self.content)?;
         // There is no configuration and no segment size, but the manifest requires valid values.
-        let (db, conf) = (checksum_of(&self.content), checksum_of(&[]));
+        let db = checksum_of(&self.content);
+        let conf = checksum_of(&[]);
         Ok(VolumeFiles { segment_bytes: SEGMENT_BYTES_MIN, db, conf })
     }
 }

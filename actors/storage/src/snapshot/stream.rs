@@ -285,7 +285,9 @@ impl Decoder {
         if self.chain != word(crc) {
             return Err(self.damaged("the checksum of a frame's head does not match".to_owned()));
         }
-        let (kind, length, crc) = (checked[0], word(&checked[1..5]) as usize, word(&checked[5..]));
+        let kind = checked[0];
+        let length = word(&checked[1..5]) as usize;
+        let crc = word(&checked[5..]);
         if length > PAYLOAD_BYTES_MAX {
             return Err(self.damaged(format!("a frame of {length} bytes is too long")));
         }

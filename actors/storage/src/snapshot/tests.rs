@@ -49,7 +49,8 @@ pub(crate) fn filled(steps: &[Step]) -> Store {
     for step in steps {
         match *step {
             Step::Put(number, bytes, leased) => {
-                let (key, lease) = (key(number), if leased { 5 } else { 0 });
+                let key = key(number);
+                let lease = if leased { 5 } else { 0 };
                 let value = Bytes::from(vec![number; bytes]);
                 let put = PutRequest { key, value, lease, ..PutRequest::default() };
                 store.put(put, &Access::unrestricted()).unwrap();

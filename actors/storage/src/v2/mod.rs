@@ -135,7 +135,8 @@ impl V2Store {
 
     /// The keys of another store. Its history is not known.
     pub(crate) fn imported(index: u64, root: Node) -> Self {
-        let (mut expirations, mut bytes) = (SharedMap::default(), 0);
+        let mut expirations = SharedMap::default();
+        let mut bytes = 0;
         root.visit(b"", &mut |path, node| {
             bytes += size(path, node);
             if node.expiration > 0 {
@@ -336,9 +337,10 @@ impl V2Store {
     }
 
     fn check_not_root(&self, path: &[u8]) -> Result<(), V2Error> {
-        match path == KEYS.as_bytes() {
-            true => Err(self.error(ErrorCode::RootReadOnly, b"/")),
-            false => Ok(()),
+        if path == KEYS.as_bytes() {
+            Err(self.error(ErrorCode::RootReadOnly, b"/"))
+        } else {
+            Ok(())
         }
     }
 
@@ -383,7 +385,8 @@ impl V2Store {
             Ok(_) if action == Action::Create => return Err(self.error(ErrorCode::KeyExists, path)),
             Ok(node) if node.is_directory() => return Err(self.error(ErrorCode::NotFile, path)),
             Ok(node) => {
-                let (expiration, bytes) = (node.expiration, size(path, node));
+                let expiration = node.expiration;
+                let bytes = size(path, node);
                 self.bytes -= bytes;
                 self.set_expiration(path, expiration, 0);
             }
@@ -395,9 +398,10 @@ impl V2Store {
         }
         let index = self.index + 1;
         let expiration = expiration(request);
-        let content = match request.dir {
-            true => Content::Directory(Children::default()),
-            false => Content::File(value),
+        let content = if request.dir {
+            Content::Directory(Children::default())
+        } else {
+            Content::File(value)
         };
         let node = Node { created: index, modified: index, expiration, content };
         let info = node.info(path, 0);
@@ -436,9 +440,10 @@ impl V2Store {
         if request.prev_index > 0 && request.prev_index != node.modified {
             causes.push(format!("[{} != {}]", request.prev_index, node.modified).into_bytes());
         }
-        match causes.is_empty() {
-            true => Ok(()),
-            false => Err(self.error(ErrorCode::CompareFailed, &causes.join(&b' '))),
+        if causes.is_empty() {
+            Ok(())
+        } else {
+            Err(self.error(ErrorCode::CompareFailed, &causes.join(&b' ')))
         }
     }
 

@@ -57,7 +57,8 @@ fn slash_at_the_end_of_a_path_is_ignored() {
 fn keys_expire_in_order_with_their_directories() {
     let mut store = store();
     let at = |path, expiration| V2Request { expiration, ..request("PUT", path, "") };
-    let (first, second) = (EXPIRATION_MIN + 1, EXPIRATION_MIN + 2);
+    let first = EXPIRATION_MIN + 1;
+    let second = EXPIRATION_MIN + 2;
     store.apply(&at("/1/later", second)).unwrap();
     store.apply(&V2Request { dir: true, ..at("/1/d", first) }).unwrap();
     store.apply(&at("/1/d/inner", second)).unwrap();

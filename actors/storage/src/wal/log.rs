@@ -198,7 +198,8 @@ impl Wal {
     /// When the snapshot is older than the commit index, or as for [`Wal::append`].
     pub fn append_snapshot_marker(&mut self, marker: &SnapshotMarker) -> Result<(), WalError> {
         if marker.index < self.commit {
-            let (index, commit) = (marker.index, self.commit);
+            let index = marker.index;
+            let commit = self.commit;
             let detail = format!("snapshot at {index} below the commit index {commit}");
             return Err(WalError::OutOfOrder(detail));
         }
@@ -316,7 +317,8 @@ impl Wal {
     }
 
     fn put_entry(&mut self, entry: &Entry) -> Result<(), WalError> {
-        let (index, last) = (entry.index, self.state.last_index);
+        let index = entry.index;
+        let last = self.state.last_index;
         if index > last + 1 || index <= self.commit {
             let commit = self.commit;
             let detail = format!("entry {index}: last index {last}, commit index {commit}");

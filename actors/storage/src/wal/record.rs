@@ -198,7 +198,8 @@ pub(super) fn read_at(
     };
     let field =
         |i: usize| u32::from_le_bytes([header[i], header[i + 1], header[i + 2], header[i + 3]]);
-    let (length, epoch) = (field(0) as usize, field(8));
+    let length = field(0) as usize;
+    let epoch = field(8);
     if header[4] == 0 || header[5..8] != sequence.to_le_bytes()[..3] || epoch < epoch_min {
         return Err(NoRecord::Unwritten);
     }

@@ -322,7 +322,8 @@ impl Reader {
                 Ok(record) => {
                     self.replay.apply(&record).map_err(|e| WalError::damaged(path, offset, e))?;
                     chain = record::extend_chain(chain, record.crc);
-                    (offset, epoch) = (record.next, record.epoch);
+                    offset = record.next;
+                    epoch = record.epoch;
                 }
                 Err(fault) => break fault,
             }
@@ -425,7 +426,9 @@ impl Reader {
         ];
         for (needed, needed_by) in needs {
             if last_index < needed {
-                let (path, offset, last) = (end.path.clone(), end.offset, last_index);
+                let path = end.path.clone();
+                let offset = end.offset;
+                let last = last_index;
                 return Err(WalError::EndsTooEarly { path, offset, last, needed, needed_by });
             }
         }

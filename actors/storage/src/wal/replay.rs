@@ -35,7 +35,8 @@ impl Replay {
         self.version = version;
         let last = first_index.checked_sub(1).ok_or("the segment begins with index 0")?;
         if self.segment_max.is_empty() {
-            (self.first_index, self.last_index) = (first_index, last);
+            self.first_index = first_index;
+            self.last_index = last;
         } else if last != self.last_index {
             let expected = self.last_index.saturating_add(1);
             return Err(format!("the segment begins with index {first_index}, not {expected}"));
@@ -57,7 +58,8 @@ impl Replay {
 
     fn apply_entries(&mut self, payload: &[u8]) -> Result<(), String> {
         let batch = record::decode_entries(payload, self.version, self.after_index)?;
-        let (first, last) = (batch.first, self.last_index);
+        let first = batch.first;
+        let last = self.last_index;
         if first > last.saturating_add(1) {
             return Err(format!("entry {first} follows entry {last}"));
         }
@@ -77,7 +79,8 @@ impl Replay {
     fn apply_hard_state(&mut self, payload: &[u8]) -> Result<(), String> {
         let new = record::decode_hard_state(payload)?;
         if new.commit > self.last_index {
-            let (commit, last) = (new.commit, self.last_index);
+            let commit = new.commit;
+            let last = self.last_index;
             return Err(format!("commit index {commit}, but the last entry is {last}"));
         }
         if new.commit < self.hard_state.commit || new.term < self.hard_state.term {

@@ -139,7 +139,8 @@ impl SegmentPool {
         let zeros = vec![0u8; FILL_BYTES.min(bytes as usize)];
         let mut offset = 0;
         while offset < bytes {
-            let (length, started) = ((bytes - offset).min(zeros.len() as u64), Instant::now());
+            let length = (bytes - offset).min(zeros.len() as u64);
+            let started = Instant::now();
             file.write_through(&zeros[..length as usize], offset)
                 .map_err(failed("filling with zeros"))?;
             offset += length;

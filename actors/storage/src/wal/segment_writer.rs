@@ -80,7 +80,8 @@ impl SegmentWriter {
             .read_at(&mut writer.buffer, writer.buffer_offset)
             .map_err(|e| WalError::io("reading", &writer.path, e))?;
         writer.written = writer.buffer.len();
-        (writer.chain, writer.synced) = (chain, offset);
+        writer.chain = chain;
+        writer.synced = offset;
         Ok(writer)
     }
 

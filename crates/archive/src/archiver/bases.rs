@@ -163,7 +163,8 @@ impl Archiver {
         let kind = self.base_kind().await?;
         let (_, before) = self.mark(Some(chain.cluster)).await?;
         let (snapshot, time) = self.download().await?;
-        let (key, writer) = (self.bucket.key.clone(), self.writer);
+        let key = self.bucket.key.clone();
+        let writer = self.writer;
         run_blocking(move || {
             let mut encoder = tempfile::tempfile()
                 .and_then(|file| Encoder::new(file, key.as_ref()))
@@ -185,7 +186,9 @@ impl Archiver {
         let mut pieces =
             self.cluster.in_time(self.cluster.client.stream(SnapshotRequest {})).await?;
         // `tail` keeps the last bytes, which are the hash of all others.
-        let (mut digest, mut tail, mut time) = (Context::new(&SHA256), Vec::new(), None);
+        let mut digest = Context::new(&SHA256);
+        let mut tail = Vec::new();
+        let mut time = None;
         while let Some(piece) = self.cluster.in_time(pieces.message()).await? {
             time.get_or_insert_with(Timestamp::now);
             tail.extend_from_slice(&piece.blob);

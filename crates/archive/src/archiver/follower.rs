@@ -133,7 +133,8 @@ impl<'a> Follower<'a> {
     }
 
     async fn recover(&mut self, end: End) -> Result<(), Error> {
-        let (archiver, chain) = (self.archiver, self.recorder.chain());
+        let archiver = self.archiver;
+        let chain = self.recorder.chain();
         match end {
             End::Failed(error) if is_permanent(&error) => return Err(error),
             End::Failed(error) => {
@@ -161,7 +162,8 @@ impl<'a> Follower<'a> {
 
     /// Runs one watch.
     async fn follow(&mut self) -> Result<Infallible, End> {
-        let (archiver, cluster) = (self.archiver, Some(self.recorder.chain().cluster));
+        let archiver = self.archiver;
+        let cluster = Some(self.recorder.chain().cluster);
         if !std::mem::take(&mut self.is_new) {
             self.recorder.reconnect(archiver.mark(cluster).await?.1)?;
         }
@@ -175,7 +177,8 @@ impl<'a> Follower<'a> {
         let mut marks = std::pin::pin!(marks);
         let mut flushes = interval(archiver.schedule.flush_interval);
         flushes.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let (mut incomplete, mut silent_marks) = (Vec::new(), 0);
+        let mut incomplete = Vec::new();
+        let mut silent_marks = 0;
         loop {
             let is_asking = self.ask_for_leases();
             tokio::select! {
@@ -206,7 +209,8 @@ impl<'a> Follower<'a> {
         &self,
         closed: oneshot::Receiver<()>,
     ) -> Result<Streaming<WatchResponse>, Status> {
-        let (client, fragment) = (&self.archiver.cluster.client, self.wants_fragments);
+        let client = &self.archiver.cluster.client;
+        let fragment = self.wants_fragments;
         let create = WatchCreateRequest {
             fragment,
             ..watch_request(&KeyRange::all(), self.recorder.watch_start(self.compact_revision))
@@ -293,7 +297,8 @@ impl<'a> Follower<'a> {
     /// Requests the missing TTLs, unless earlier requests are pending. Returns whether any request is pending.
     fn ask_for_leases(&mut self) -> bool {
         if self.ttls.is_none() {
-            let (archiver, ids) = (self.archiver, self.recorder.unanswered_leases());
+            let archiver = self.archiver;
+            let ids = self.recorder.unanswered_leases();
             self.ttls = (!ids.is_empty()).then(|| archiver.cluster.lease_ttls(ids).boxed_local());
         }
         self.ttls.is_some()

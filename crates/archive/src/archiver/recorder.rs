@@ -62,8 +62,8 @@ impl Recorder {
 
     /// Continues after a segment.
     pub(super) fn after(name: Name, trailer: &Trailer, key: Option<Key>) -> Self {
-        let (chain_digest, revision_digests) =
-            (trailer.chain_digest, trailer.revision_digests.clone());
+        let chain_digest = trailer.chain_digest;
+        let revision_digests = trailer.revision_digests.clone();
         let unanswered = trailer.leases.iter().filter(|it| it.ttl_s == Lease::UNANSWERED);
         let marks = trailer.marks.last().copied().into_iter().collect();
         Self {
@@ -122,8 +122,10 @@ impl Recorder {
 
     /// Takes all changes of one revision.
     pub(super) fn push_revision(&mut self, changes: &[KeyValue]) -> Result<(), Break> {
-        let (revision, digest) = (changes[0].mod_revision, digest(changes));
-        let (age, digests) = (self.revision() - revision, &mut self.trailer.revision_digests);
+        let revision = changes[0].mod_revision;
+        let digest = digest(changes);
+        let age = self.revision() - revision;
+        let digests = &mut self.trailer.revision_digests;
         if age == 0 && digests.is_empty() {
             digests.push(digest);
         } else if usize::try_from(age)
@@ -134,7 +136,8 @@ impl Recorder {
             digests.push(digest);
             digests.drain(..digests.len().saturating_sub(COMPARED_REVISIONS));
             changes.iter().for_each(|change| self.push_change(change));
-            (self.name.to.revision, self.name.kind) = (revision, Kind::Segment);
+            self.name.to.revision = revision;
+            self.name.kind = Kind::Segment;
             self.trailer.chain_digest = self.trailer.chain_digest.wrapping_add(digest);
         } else {
             return Err(Break::Diverged);
@@ -201,7 +204,8 @@ impl Recorder {
         self.trailer.leases = self.leases.iter().map(|(&id, &ttl_s)| Lease { id, ttl_s }).collect();
         let next = Self::after(self.name, &self.trailer, self.key.clone());
         let ended = std::mem::replace(self, next);
-        (self.is_confirmed, self.waiting_marks) = (ended.is_confirmed, ended.waiting_marks);
+        self.is_confirmed = ended.is_confirmed;
+        self.waiting_marks = ended.waiting_marks;
         let trailer = Trailer { name: ended.name.to_string(), ..ended.trailer };
         Some((
             ended.name,
@@ -259,7 +263,8 @@ mod tests {
 
     #[test]
     fn unanswered_lease_passes_to_the_next_segment() {
-        let (mut recorder, [change]) = (recorder_at_6(), put(7, "a"));
+        let mut recorder = recorder_at_6();
+        let [change] = put(7, "a");
         recorder.push_revision(&[1, 2].map(|lease| KeyValue { lease, ..change.clone() })).unwrap();
         recorder.set_lease(1, None);
         recorder.take_segment().unwrap();

@@ -69,7 +69,8 @@ impl Archiver {
             return Ok(());
         }
         self.bucket.check(kept).await?;
-        let (after, last) = (kept.name.to.revision, chain.end.revision);
+        let after = kept.name.to.revision;
+        let last = chain.end.revision;
         self.bucket.visit_changes(&chain, after, last, &Unobserved, |_, _| Ok(())).await?;
         self.delete(&expired, kept).await
     }

@@ -101,7 +101,8 @@ fn split_into_stages<'a>(
     };
     let mut stages: HashMap<NodeIndex, usize> = HashMap::new();
     let mut keys: Vec<(usize, &'a [u8])> = Vec::new();
-    let (mut last_encrypted, mut highest) = (0_usize, 0_usize);
+    let mut last_encrypted = 0_usize;
+    let mut highest = 0_usize;
     for node in order {
         let put = graph[node];
         let waits = registry.namespace_of(put.key).is_some_and(|it| planned.contains(&it[..]));

@@ -110,9 +110,11 @@ pub fn human_bytes(bytes: u64) -> String {
     if bytes < 10 {
         return format!("{bytes} B");
     }
-    let (mut value, mut unit) = (bytes as f64, 0);
+    let mut value = bytes as f64;
+    let mut unit = 0;
     while value >= 1000.0 && unit + 1 < UNITS.len() {
-        (value, unit) = (value / 1000.0, unit + 1);
+        value = value / 1000.0;
+        unit = unit + 1;
     }
     let rounded = (value * 10.0 + 0.5).floor() / 10.0;
     let decimals = usize::from(rounded < 10.0);

@@ -75,11 +75,12 @@ pub fn try_parse<C: Parser>(args: impl IntoIterator<Item = OsString>) -> Result<
 /// Leaves out the list of arguments, which the usage shows already.
 fn with_short_help(command: Command) -> Command {
     let has_arguments = command.get_positionals().next().is_some();
-    let command = match has_arguments && !command.has_subcommands() {
-        true => command.help_template(
+    let command = if has_arguments && !command.has_subcommands() {
+        command.help_template(
             "{about-with-newline}\n{usage-heading} {usage}\n\nOptions:\n{options}{after-help}",
-        ),
-        false => command,
+        )
+    } else {
+        command
     };
     command.mut_subcommands(with_short_help)
 }
@@ -102,9 +103,10 @@ fn describe(name: &str, error: &clap::Error) -> String {
             let missing = context(ContextKind::InvalidArg);
             let flag = |word: &str| word.strip_prefix("--").map(|flag| format!("{flag:?}"));
             let flags: Vec<String> = missing.split_whitespace().filter_map(flag).collect();
-            match flags.is_empty() {
-                true => format!("accepts 1 arg(s), received 0: {missing}"),
-                false => format!("required flag(s) {} not set", flags.join(", ")),
+            if flags.is_empty() {
+                format!("accepts 1 arg(s), received 0: {missing}")
+            } else {
+                format!("required flag(s) {} not set", flags.join(", "))
             }
         }
         _ => {

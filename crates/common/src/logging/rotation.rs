@@ -295,7 +295,8 @@ mod tests {
         let rotation = LogRotation { max_age_days: 2, ..LogRotation::default() };
         let backups = Backups::of(&dir.path().join("log"), rotation);
         let day = Duration::from_secs(24 * 60 * 60);
-        let (young, old) = (SystemTime::now() - day, SystemTime::now() - 3 * day);
+        let young = SystemTime::now() - day;
+        let old = SystemTime::now() - 3 * day;
         fs::write(backups.path_at(young), "").unwrap();
         fs::write(backups.path_at(old), "").unwrap();
         backups.clean_up().unwrap();

@@ -46,7 +46,9 @@ pub(super) fn write_at(micros: i64, offset: i32, out: &mut String) {
     let seconds = micros.div_euclid(1_000_000) + i64::from(offset);
     // Years after 9999 are written as 1970.
     let time = OffsetDateTime::from_unix_timestamp(seconds).unwrap_or(OffsetDateTime::UNIX_EPOCH);
-    let (year, month, day) = (time.year(), u8::from(time.month()), time.day());
+    let year = time.year();
+    let month = u8::from(time.month());
+    let day = time.day();
     let (hour, minute, second) = time.to_hms();
     let fraction = micros.rem_euclid(1_000_000);
     // Writing to a String cannot fail.

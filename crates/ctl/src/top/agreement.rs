@@ -42,8 +42,8 @@ fn other_member(sample: &Sample) -> Option<String> {
 }
 
 fn disagreement(sample: &Sample, all: &[Sample], (subject, ask): &Question) -> Option<String> {
-    let (own, answers): (String, Vec<String>) =
-        (ask(sample)?, all.iter().filter_map(ask).collect());
+    let own: String = ask(sample)?;
+    let answers: Vec<String> = all.iter().filter_map(ask).collect();
     let other = rival(&own, &answers)?;
     Some(format!("disagrees about {subject}: it says {own}, and others say {other}"))
 }

@@ -81,7 +81,8 @@ fn full_store(report: &Report) -> Option<String> {
             1 => "1 key".to_owned(),
             count => format!("{count} keys"),
         };
-        let (all, history) = (bytes(largest.bytes), bytes(largest.history_bytes));
+        let all = bytes(largest.bytes);
+        let history = bytes(largest.history_bytes);
         text += &format!("; {name} takes {all} with {keys}, of which {history} are history");
     }
     Some(text)
@@ -146,9 +147,11 @@ fn one_way_links(report: &Report) -> BTreeSet<String> {
     let blocked = report.members.iter().flat_map(|member| &member.blocked_directions);
     let describe = |Direction { from, to }: &Direction| {
         let is_mutual = blocked.clone().any(|other| other.from == *to && other.to == *from);
-        let (from, to) = (name_of(report, from), name_of(report, to));
+        let from = name_of(report, from);
+        let to = name_of(report, to);
         if is_mutual {
-            let (one, other) = (from.min(to), from.max(to));
+            let one = from.min(to);
+            let other = from.max(to);
             return format!("{one}: slow network link: connections to and from {other} time out");
         }
         format!("{from}: cannot connect to the peer URL of {to}; only the other direction works")
@@ -158,11 +161,10 @@ fn one_way_links(report: &Report) -> BTreeSet<String> {
 
 fn unreachable(member: &Member) -> Option<String> {
     let reason = member.unknown.get("status").filter(|it| !it.ends_with(FOR_VOTERS_ONLY))?;
-    let advice = match *reason == Unknown::Timeout.to_string() {
-        true => {
-            "; its log tells if it is starting, or has too many connections and from which host"
-        }
-        false => "",
+    let advice = if *reason == Unknown::Timeout.to_string() {
+        "; its log tells if it is starting, or has too many connections and from which host"
+    } else {
+        ""
     };
     Some(format!("does not respond: {reason}{advice}"))
 }
@@ -173,7 +175,8 @@ fn errors(member: &Member) -> Option<String> {
 
 fn throttling(member: &Member) -> Option<String> {
     let share = member.cpu_throttled.filter(|share| *share > THROTTLED_SHARE)?;
-    let (name, share) = (&member.name, percent(share.min(1.0)));
+    let name = &member.name;
+    let share = percent(share.min(1.0));
     Some(format!("{name}: throttled by its CPU limit for up to {share} of the time"))
 }
 

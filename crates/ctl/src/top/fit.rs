@@ -55,7 +55,8 @@ impl Table {
 /// Breaks a line between words, and indents its continuations. A word that is longer than a line stays whole.
 pub(super) fn wrap(line: &str, width: Option<usize>) -> String {
     const INDENT: &str = "    ";
-    let (mut text, mut used) = (String::new(), 0);
+    let mut text = String::new();
+    let mut used = 0;
     for (number, word) in line.split(' ').enumerate() {
         let length = Line::raw(word).width();
         if width.is_some_and(|width| used > INDENT.len() && used + 1 + length > width) {
@@ -94,7 +95,8 @@ pub(super) fn widths(table: &Table, available: usize) -> Vec<usize> {
 
 /// Truncates a cell to `width`: a path at its start, which many paths share, and other text at its end.
 pub(super) fn cut(cell: &str, width: usize) -> String {
-    let (length, kept) = (cell.chars().count(), width.saturating_sub(1));
+    let length = cell.chars().count();
+    let kept = width.saturating_sub(1);
     if length <= width {
         cell.to_owned()
     } else if cell.starts_with('/') || cell.ends_with('/') {

@@ -35,9 +35,10 @@ pub(super) async fn run(global: &Global, options: &Top) -> Result<(), Failure> {
     }
     for _ in 0..options.count.unwrap_or(u64::MAX) {
         let report = Report::new(&sampler.next().await);
-        let text = match is_json {
-            true => serde_json::to_string(&report)? + "\n",
-            false => tables::text(&report, &options.view, fit::line_width()),
+        let text = if is_json {
+            serde_json::to_string(&report)? + "\n"
+        } else {
+            tables::text(&report, &options.view, fit::line_width())
         };
         cli::write(text.as_bytes())?;
     }

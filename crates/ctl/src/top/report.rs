@@ -187,7 +187,8 @@ impl Direction {
 
 impl Member {
     fn new(now: &Sample, before: Option<&Sample>, last_index: u64) -> Self {
-        let (name, endpoint) = (now.name.clone(), now.endpoint.clone());
+        let name = now.name.clone();
+        let endpoint = now.endpoint.clone();
         let mut member = Self { name, id: format!("{:x}", now.id), endpoint, ..Self::default() };
         match &now.status {
             Ok(status) => member.add_status(status, last_index),
@@ -231,9 +232,10 @@ impl Member {
         }
         self.mailboxes = change.mailboxes();
         // The status has a version of etcd for both programs.
-        self.program = match self.mailboxes.is_empty() {
-            true => sample.status.as_ref().ok().map(|status| format!("etcd {}", status.version)),
-            false => Some("castd".to_owned()),
+        self.program = if self.mailboxes.is_empty() {
+            sample.status.as_ref().ok().map(|status| format!("etcd {}", status.version))
+        } else {
+            Some("castd".to_owned())
         };
         self.castd_version = change.now.by_label("castd_build_info", "version").into_keys().next();
         let blocked = change.now.family(BLOCKED_DIRECTION).filter(|(_, value)| *value > 0.0);

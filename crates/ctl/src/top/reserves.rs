@@ -89,7 +89,9 @@ impl Reserves {
         let disks: Vec<(u64, u64, &str)> = disks.collect();
         let (free, size, _) = disks.iter().min()?;
         let names: Vec<&str> = disks.iter().map(|(.., name)| *name).collect();
-        let (names, free, size) = (names.join(" and the "), bytes(*free), bytes(*size));
+        let names = names.join(" and the ");
+        let free = bytes(*free);
+        let size = bytes(*size);
         Some(format!("the disk of the {names} is almost full: {free} of {size} are left"))
     }
 
@@ -108,7 +110,8 @@ impl Reserves {
     fn many_keys(&self) -> Option<String> {
         let (used, max) = self.key_memory_bytes.zip(self.key_memory_max_bytes)?;
         (used > KEY_MEMORY_SHARE_MAX * max).then(|| {
-            let (share, left) = (percent(used / max), bytes((max - used) as u64));
+            let share = percent(used / max);
+let left = bytes((max - used) as u64);
             format!(
                 "keys and their history take {share} of the memory for keys: {left} are left until puts are refused"
             )

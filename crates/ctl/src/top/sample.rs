@@ -91,7 +91,9 @@ impl Sampler {
         if !context.has_timeout {
             context.connection.timeout = MEMBER_TIMEOUT;
         }
-        let (connections, last, stored) = (HashMap::new(), Vec::new(), Err(Unknown::NotOffered));
+        let connections = HashMap::new();
+        let last = Vec::new();
+        let stored = Err(Unknown::NotOffered);
         let strangers = find_strangers(&context, &members).await;
         Ok(Self {
             context,
@@ -195,7 +197,8 @@ impl Sampler {
         let mut connection = connection.clone();
         connection.timeout = connection.timeout.max(STORED_INTERVAL);
         let counted = ask(&connection, ActivityRequest { metrics: false, stored: true }).await;
-        (self.stored, self.stored_at) = (counted.map(|it| it.stored), Some(Instant::now()));
+        self.stored = counted.map(|it| it.stored);
+        self.stored_at = Some(Instant::now());
     }
 
     async fn ask<R: Rpc>(&self, endpoint: &str, request: R) -> Result<R::Response, Unknown> {

@@ -55,7 +55,8 @@ impl Screen {
 
     /// Returns false for a key that quits.
     fn handle_key(&mut self, key: KeyEvent) -> bool {
-        let (views, current) = (TopView::value_variants(), self.view as usize);
+        let views = TopView::value_variants();
+        let current = self.view as usize;
         let mut select =
             |index: usize| (self.view, self.skipped_rows) = (views[index % views.len()], 0);
         match key.code {

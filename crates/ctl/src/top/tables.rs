@@ -154,7 +154,8 @@ fn all_rows<'a, T>(
 
 fn traffic_row(member: &Member, name: String, row: &Traffic, largest: String) -> Vec<String> {
     let bytes_per_second = bytes(row.bytes_per_second as u64);
-    let (requests, events) = (rate(row.requests_per_second), rate(row.events_per_second));
+    let requests = rate(row.requests_per_second);
+    let events = rate(row.events_per_second);
     vec![member.name.clone(), name, requests, bytes_per_second, events, largest]
 }
 

@@ -43,13 +43,14 @@ async fn follow(global: &Global, options: &Run) -> Result<(), Failure> {
     // An archive holds all secrets of the cluster.
     rustix::process::umask(Mode::RWXG | Mode::RWXO);
     let bucket = Bucket::open(&options.url, None, options.access.cloud_credentials)?;
-    let (bucket, cluster) = (options.access.unlock(bucket, true).await?, connect(global).await?);
+    let bucket = options.access.unlock(bucket, true).await?;
+    let cluster = connect(global).await?;
     let metrics = Metrics::default();
     if let Some(url) = &options.listen_metrics_url {
         serve_metrics(url, metrics.clone()).await?;
     }
-    let (mut interrupt, mut terminate) =
-        (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?);
+    let mut interrupt = signal(SignalKind::interrupt())?;
+    let mut terminate = signal(SignalKind::terminate())?;
     let stop = async {
         tokio::select! {
             _ = interrupt.recv() => {}
@@ -83,7 +84,8 @@ async fn status(
     archive: &Archive<'_>,
     max_lag: Duration,
 ) -> Result<(), Failure> {
-    let (chains, now) = (archive.chains(), Timestamp::now());
+    let chains = archive.chains();
+    let now = Timestamp::now();
     let ends: Vec<Timestamp> =
         chains.iter().flat_map(Chain::spans).map(|span| span.last.time).collect();
     // A time from a wrong clock must not make the archive look fresh.

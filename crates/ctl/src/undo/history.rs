@@ -21,7 +21,8 @@ pub(super) async fn history(
 ) -> Result<(), Failure> {
     let keys = &options.keys;
     let start = options.start.parse(keys)?.unwrap_or(Start::Revision(1));
-    let (range, mut is_empty) = (keys.range()?, true);
+    let range = keys.range()?;
+    let mut is_empty = true;
     let mut print = |change: Change<'_>| {
         is_empty = false;
         console.progress.take();
@@ -44,7 +45,8 @@ pub(super) async fn history(
 }
 
 fn change_line(&Change { pair, time }: &Change<'_>, is_json: bool, options: &History) -> String {
-    let (revision, kind) = (pair.mod_revision, if pair.version == 0 { "DELETE" } else { "PUT" });
+    let revision = pair.mod_revision;
+    let kind = if pair.version == 0 { "DELETE" } else { "PUT" };
     if is_json {
         let time = time.map(|time| time.to_string());
         let without_value = KeyValue { value: Bytes::new(), ..pair.clone() };

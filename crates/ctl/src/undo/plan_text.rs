@@ -189,7 +189,8 @@ fn by_burst<'a>(steps: &[&'a Step<'a>]) -> Vec<Row<'a>> {
 
 /// The steps of a row are in the order of their revisions.
 fn row_text(row: &[&Step<'_>], layout: Layout<'_>) -> String {
-    let (first, last) = (row[0], row[row.len() - 1]);
+    let first = row[0];
+    let last = row[row.len() - 1];
     let shared_bytes =
         |step: &&Step<'_>| step.key.iter().zip(first.key).take_while(|(a, b)| a == b).count();
     let prefix = &first.key[..row.iter().map(shared_bytes).min().unwrap_or_default()];

@@ -166,13 +166,18 @@ fn needed_bytes(steps: &[&Step<'_>], program: Program) -> u64 {
 }
 
 fn paged_bytes(records: impl Iterator<Item = u64>) -> u64 {
-    let (mut total_bytes, mut leaf_bytes, mut leaf_records, mut largest_bytes) = (0, 0u64, 0, 0);
+    let mut total_bytes = 0;
+    let mut leaf_bytes = 0u64;
+    let mut leaf_records = 0;
+    let mut largest_bytes = 0;
     for size_bytes in records {
         if leaf_records >= 2 && leaf_bytes + size_bytes > PAGE_FILL_BYTES {
             total_bytes += leaf_bytes.next_multiple_of(PAGE_BYTES);
-            (leaf_bytes, leaf_records) = (0, 0);
+            leaf_bytes = 0;
+            leaf_records = 0;
         }
-        (leaf_bytes, leaf_records) = (leaf_bytes + size_bytes, leaf_records + 1);
+        leaf_bytes = leaf_bytes + size_bytes;
+        leaf_records = leaf_records + 1;
         largest_bytes = largest_bytes.max(size_bytes);
     }
     total_bytes += leaf_bytes.next_multiple_of(PAGE_BYTES);

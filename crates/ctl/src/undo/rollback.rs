@@ -20,7 +20,8 @@ pub(super) async fn run(
     console: &Console,
     options: &Rollback,
 ) -> Result<(), Failure> {
-    let (range, servers) = (options.keys.range()?, &Servers::new(global).await?);
+    let range = options.keys.range()?;
+    let servers = &Servers::new(global).await?;
     let cluster = connect_to(global, servers.clone())?;
     let past = read_past(&cluster, console, options, &range).await?;
     let current = cluster.current_state(&range, console).await.map_err(failure)?;

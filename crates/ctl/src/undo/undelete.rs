@@ -28,7 +28,8 @@ pub(super) async fn run(
         return Err(Failure::bad_arguments(text));
     }
     let keys = &options.keys;
-    let (range, mut start) = (keys.range()?, options.start.parse(keys)?);
+    let range = keys.range()?;
+    let mut start = options.start.parse(keys)?;
     let limit = check_revision(options.to_rev.unwrap_or(i64::MAX))?;
     if options.start.from_rev.is_some_and(|first| first > limit) {
         return Err(Failure::bad_arguments("--from-rev is above --to-rev"));
@@ -45,7 +46,8 @@ pub(super) async fn run(
     let cluster = connect_to(global, servers.clone())?;
     let mut deletions = Deletions::new(&range, limit)?;
     let oldest = cluster.oldest_revision(&range).await.map_err(|status| failure(status.into()))?;
-    let (mut reads_cluster, mut archived_from) = (true, None);
+    let mut reads_cluster = true;
+    let mut archived_from = None;
     if let Some(mut archive) = keys.open_archive(console).await? {
         let id = cluster.header(&range).await.map_err(failure)?.cluster_id;
         let is_archive_only = keys.source.chain.is_some() && limit <= archive.end().revision;

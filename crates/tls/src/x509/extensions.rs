@@ -35,7 +35,8 @@ impl<'a> Extensions<'a> {
     pub(super) fn parse(encoded: &'a [u8]) -> Result<Self, Invalid> {
         let read = |it: &mut Reader<'a>| Some((it.oid()?, it.flag()?, it.contents(OCTET_STRING)?));
         let list = Reader::all(encoded, |list| list.records(SEQUENCE, read));
-        let (mut extensions, mut seen) = (Self::default(), BTreeSet::new());
+        let mut extensions = Self::default();
+        let mut seen = BTreeSet::new();
         for (oid, is_critical, value) in list.ok_or(Malformed("extensions"))? {
             if !seen.insert(oid) {
                 return Err(Malformed("second extension of one type"));

@@ -83,9 +83,12 @@ fn includes(set: &PolicySet<'_>, policy: &[u8]) -> bool {
 pub(super) fn is_satisfied(path: &[&Parsed<'_>]) -> bool {
     let [leaf, intermediates @ .., _root] = path else { return true };
     let mut expected = PolicySet::from([ANY_POLICY]);
-    let (mut explicit_left, mut mapping_left, mut any_left) = (usize::MAX, usize::MAX, usize::MAX);
+    let mut explicit_left = usize::MAX;
+    let mut mapping_left = usize::MAX;
+    let mut any_left = usize::MAX;
     for ca in intermediates.iter().rev() {
-        let (policies, is_self_issued) = (&ca.extensions.policies, ca.subject == ca.issuer);
+        let policies = &ca.extensions.policies;
+        let is_self_issued = ca.subject == ca.issuer;
         let valid = policies.valid(&expected, any_left > 0 || is_self_issued);
         expected = policies.mapped(&valid, mapping_left > 0);
         let count_down = |left: usize, limit: Option<usize>| {

@@ -3,7 +3,8 @@
 use crate::{LockHold, Recording, check_recording};
 
 fn hold(holder: u16, from: u64, released: u64) -> LockHold {
-    let (lock, lease) = (1, i64::from(holder));
+    let lock = 1;
+    let lease = i64::from(holder);
     LockHold { lock, holder, lease, from, promised: 100, released }
 }
 

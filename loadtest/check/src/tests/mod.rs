@@ -120,7 +120,8 @@ impl Store {
     /// Removes the response of the latest operation.
     fn lose_response(&mut self) -> &mut Self {
         let last = self.records.operations.last_mut().unwrap();
-        (last.output, last.returned) = (Output::Unknown, NEVER);
+        last.output = Output::Unknown;
+        last.returned = NEVER;
         self
     }
 

@@ -56,8 +56,11 @@ fn stale_range_read_is_reported() {
         let mut recording = store().recording();
         let earlier = recording.records.range_reads[1].clone();
         let read = &mut recording.records.range_reads[3];
-        (read.revision, read.pairs, read.count) = (earlier.revision, earlier.pairs, earlier.count);
-        (read.serializable, read.incarnation) = (serializable, incarnation);
+        read.revision = earlier.revision;
+        read.pairs = earlier.pairs;
+        read.count = earlier.count;
+        read.serializable = serializable;
+        read.incarnation = incarnation;
         broken_promises(&recording)
     };
     let goes_back = "a member's state never goes back";

@@ -15,7 +15,8 @@ fn store() -> Store {
 fn lose_response(recording: &mut Recording, call: u32) {
     let operations = &mut recording.records.operations;
     for operation in operations.iter_mut().filter(|operation| operation.call_number == call) {
-        (operation.output, operation.returned) = (Output::Unknown, NEVER);
+        operation.output = Output::Unknown;
+        operation.returned = NEVER;
     }
 }
 
@@ -64,7 +65,8 @@ fn puts_determine_outcome_of_deletes_in_same_transaction() {
         store.delete(2).get(1).get(2);
         let of_call = store.records.operations[2];
         let delete = &mut store.records.operations[3];
-        (delete.call_number, delete.called) = (3, of_call.called);
+        delete.call_number = 3;
+        delete.called = of_call.called;
         store
     };
     let mut recording = with_delete().recording();

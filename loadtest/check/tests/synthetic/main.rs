@@ -75,7 +75,8 @@ fn problems_of_equal_histories_are_equal() {
 /// Falsifies one place in each of 40 histories. Returns how many were falsified, and in how many
 /// of them a problem was found.
 fn count_found(falsify: impl Fn(&mut Recording, usize) -> bool) -> (usize, usize) {
-    let (mut falsified, mut found) = (0, 0);
+    let mut falsified = 0;
+    let mut found = 0;
     for seed in 0..40 {
         let mut recording = World::run(seed, SMALL);
         if falsify(&mut recording, 100 + seed as usize) {

@@ -297,7 +297,8 @@ impl World {
             .map(|event| Event { before: event.before.filter(|_| prev_kv), ..event })
             .collect();
         for events in delivered.chunk_by(|one, other| one.revision == other.revision) {
-            let (revision, fragment) = (events[0].revision, false);
+            let revision = events[0].revision;
+            let fragment = false;
             watch_session.responses.push(Response::Events {
                 revision,
                 events: events.into(),

@@ -40,12 +40,14 @@ pub(crate) struct HistoryReader {
 impl HistoryReader {
     /// It reads keys below `keys`.
     pub(crate) fn new(keys: Key, member: u64) -> Self {
-        let (reads, wrong) = (Vec::new(), Vec::new());
+        let reads = Vec::new();
+        let wrong = Vec::new();
         Self { keys, member, pending: None, reads, wrong, stopping: false }
     }
 
     fn read(&mut self, world: &mut World, number: usize) {
-        let (newest, compacted) = (world.monitor.revision(), world.monitor.compacted);
+        let newest = world.monitor.revision();
+        let compacted = world.monitor.compacted;
         let rng = &mut world.rng;
         let requested_revision = match rng.random_range(0..10) {
             0..6 => (newest - rng.random_range(0..100)).max(1),
@@ -64,7 +66,8 @@ impl HistoryReader {
             serializable: rng.random_bool(0.5),
             ..RangeRequest::default()
         };
-        let (member, called) = (self.member, world.now);
+        let member = self.member;
+        let called = world.now;
         let incarnation = world.incarnation_of(member);
         let call = world.call(number, member, Request::Read(request.clone()), REQUEST_TIMEOUT);
         let pending = PendingCall {
@@ -135,7 +138,8 @@ impl HistoryReader {
         };
         if !is_valid {
             let member = pending.member;
-            let (newest, compacted) = (pending.newest, world.monitor.compacted);
+            let newest = pending.newest;
+            let compacted = world.monitor.compacted;
             self.wrong.push(format!(
                 "m{member} has no revision {requested_revision} (newest {newest}, compacted \
                  {compacted}): {error}"

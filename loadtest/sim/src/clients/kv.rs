@@ -151,7 +151,8 @@ impl KvClient {
             return;
         }
         let (action, request) = self.draw_request(world, number);
-        let (member, called) = (self.member, world.now);
+        let member = self.member;
+        let called = world.now;
         let incarnation = world.incarnation_of(member);
         let call = world.call(number, member, request, REQUEST_TIMEOUT);
         let client = u16::try_from(number).unwrap_or(u16::MAX);
@@ -286,9 +287,10 @@ impl Client for KvClient {
                 {
                     self.failed_early.extend(parts.iter().filter_map(|(_, input)| input.written()));
                 }
-                let count = match failure.is_definite() {
-                    true => &mut self.records.tally.failed,
-                    false => &mut self.records.tally.unknown,
+                let count = if failure.is_definite() {
+                    &mut self.records.tally.failed
+                } else {
+                    &mut self.records.tally.unknown
                 };
                 *count += 1;
                 pause += 20 * MS;

@@ -108,7 +108,8 @@ impl LeaseHolder {
     fn put(&mut self, world: &mut World, number: usize) {
         let Some(held) = self.held.as_mut().filter(|held| held.puts_left > 0) else { return };
         held.puts_left -= 1;
-        let (record, lease) = (held.record, held.id);
+        let record = held.record;
+        let lease = held.id;
         let key =
             FIRST_LEASE_KEY + u32::try_from(number).unwrap_or(0) * KEYS_PER_CLIENT + self.keys;
         self.keys += 1;
@@ -163,7 +164,8 @@ impl Client for LeaseHolder {
         }
         if world.now >= held.renew_at {
             held.renew_at = world.now + held.ttl / 3;
-            let (record, id) = (held.record, held.id);
+            let record = held.record;
+            let id = held.id;
             self.call(world, number, Action::Renew(record), Request::KeepAlive(id));
         }
         self.put(world, number);

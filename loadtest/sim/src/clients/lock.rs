@@ -191,7 +191,8 @@ impl LockClient {
 
     fn continue_with_lease(&mut self, world: &mut World, number: usize) {
         let Some(lease) = &mut self.lease else { return };
-        let (id, now) = (lease.id, world.now);
+        let id = lease.id;
+        let now = world.now;
         if now >= lease.renew_at {
             lease.renew_at = now + lease.ttl / 3;
             self.call(world, number, Action::Renew, Request::KeepAlive(id));

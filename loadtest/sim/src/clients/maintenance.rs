@@ -129,7 +129,8 @@ impl MaintenanceClient {
             Err(_) => true,
         };
         if !is_valid {
-            let (newest, compacted) = (world.monitor.revision(), world.monitor.compacted);
+            let newest = world.monitor.revision();
+            let compacted = world.monitor.compacted;
             self.wrong.push(format!(
                 "compaction to {revision} (newest {newest}, compacted {before}, now {compacted}): \
                  {outcome:?}"
@@ -172,7 +173,8 @@ impl MaintenanceClient {
 }
 
 fn draw_request(world: &mut World, alarm_pending_until: Nanos) -> Option<(Action, Request)> {
-    let (newest, compacted) = (world.monitor.revision(), world.monitor.compacted);
+    let newest = world.monitor.revision();
+    let compacted = world.monitor.compacted;
     let request = match world.rng.random_range(0..100) {
         0..60 => {
             let revision = match world.rng.random_range(0..20) {

@@ -243,11 +243,10 @@ impl Process {
             ActorKind::Mvcc if !self.mvcc.actor().has_room() => return None,
             _ => self.actor(kind)?.is_woken(),
         };
-        match has_work {
-            true => Some(Duration::ZERO),
-            false => {
-                Some(self.actor(kind)?.deadline()?.saturating_duration_since(self.clock.now()))
-            }
+        if has_work {
+            Some(Duration::ZERO)
+        } else {
+            Some(self.actor(kind)?.deadline()?.saturating_duration_since(self.clock.now()))
         }
     }
 

@@ -105,7 +105,8 @@ impl ClientState {
 impl Watch {
     fn poll(&mut self) -> Vec<String> {
         let mut lines = Vec::new();
-        let (number, member) = (self.number, self.member);
+        let number = self.number;
+        let member = self.member;
         while !self.ended {
             match self.chunks.try_recv() {
                 Ok(chunk) => {

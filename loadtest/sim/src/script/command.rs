@@ -127,7 +127,9 @@ fn parse_command(words: &[&str]) -> Result<Command, String> {
 }
 
 fn parse_members(count: u64, mut options: &[&str]) -> Result<Command, String> {
-    let (mut pre_vote, mut snapshot_every, mut checks) = (true, None, HashChecks::Off);
+    let mut pre_vote = true;
+    let mut snapshot_every = None;
+    let mut checks = HashChecks::Off;
     while !options.is_empty() {
         options = match options {
             ["without", "pre-vote", rest @ ..] => {

@@ -160,7 +160,8 @@ impl Runner {
                 self.members.remove(id);
                 continue;
             };
-            let (raft, view) = (process.actors.raft_status(), process.actors.view());
+            let raft = process.actors.raft_status();
+            let view = process.actors.view();
             let members = format_members(view.cluster());
             let quarantine = process.actors.quarantine();
             let new = MemberState { leader: raft.leader, term: raft.term, members, quarantine };
@@ -358,7 +359,8 @@ fn show(world: &World, id: u64) -> String {
         let state = if member.removed { "removed" } else { "down" };
         return format!("m{id} {state}");
     };
-    let (raft, view) = (process.actors.raft_status(), process.actors.view());
+    let raft = process.actors.raft_status();
+    let view = process.actors.view();
     let role = match (raft.is_leader, raft.is_learner, raft.leader) {
         (true, ..) => "leader".to_owned(),
         (_, true, _) => "learner".to_owned(),

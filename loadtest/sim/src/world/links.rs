@@ -215,7 +215,9 @@ impl World {
         let link =
             self.network.links.get_mut(&(from, to)).filter(|link| link.incarnation == incarnation);
         let Some(link) = link.filter(|link| link.breaking) else { return };
-        (link.to_incarnation, link.breaking, link.connecting) = (None, false, true);
+        link.to_incarnation = None;
+        link.breaking = false;
+        link.connecting = true;
         self.trace.record(self.now, || format!("m{from} lost its connection to m{to}"));
         self.publish_link_status(from, incarnation);
         let lost: Vec<u64> = self

@@ -119,7 +119,8 @@ impl World {
 
     pub(crate) fn schedule(&mut self, delay: Nanos, event: Event) {
         self.sequence += 1;
-        let (at, sequence) = (self.now + delay, self.sequence);
+        let at = self.now + delay;
+        let sequence = self.sequence;
         self.queue.push(ScheduledEvent { at, sequence, event });
     }
 

@@ -163,7 +163,8 @@ impl World {
         let Some(process) = member.process.as_mut() else { return };
         let incarnation = process.incarnation;
         let mut outgoing = BTreeMap::new();
-        let (mut snapshots, mut questions) = (Vec::new(), Vec::new());
+        let mut snapshots = Vec::new();
+        let mut questions = Vec::new();
         while let Some(batch) = process.peers.messages.try_take() {
             for message in batch {
                 match message {
@@ -193,7 +194,8 @@ impl World {
     }
 
     fn send_question(&mut self, incarnation: u16, pending: PendingQuestion, question: Question) {
-        let (id, to) = (pending.from, pending.to);
+        let id = pending.from;
+        let to = pending.to;
         if self.connected_incarnation(id, incarnation, to).is_none() {
             let _ = pending.reply.send(Err(Error::NoLeader));
             return self.wake(id);
@@ -359,11 +361,13 @@ impl World {
                 }
             }
             Payload::Snapshot(message, chunks) => {
-                let (message, chunks) = (decode(message), Arc::clone(chunks));
+                let message = decode(message);
+                let chunks = Arc::clone(chunks);
                 self.accept_snapshot(&packet, message, &chunks);
             }
             Payload::Question(number, question) => {
-                let (number, question) = (*number, question.clone());
+                let number = *number;
+                let question = question.clone();
                 let Some(process) = self.process_mut(to, to_incarnation) else { return };
                 let actors = process.actors.clone();
                 // In a running member, the service of PeerTransport answers this question.

@@ -32,14 +32,16 @@ impl World {
     pub(super) fn start(&mut self, id: u64) {
         let incarnations = self.members.get(&id).map_or(0, |member| member.incarnations);
         let seed = self.rng.process_seed(id, incarnations + 1);
-        let (now, config) = (self.now, self.config);
+        let now = self.now;
+        let config = self.config;
         let Some(member) = self.members.get_mut(&id) else { return };
         if member.process.is_some() || member.removed {
             return;
         }
         member.incarnations += 1;
         member.paused = false;
-        let (incarnation, clock_ms) = (member.incarnations, member.clock.now_ms(now));
+        let incarnation = member.incarnations;
+        let clock_ms = member.clock.now_ms(now);
         let is_corrupted = member.corrupted.is_some();
         let started = panics::catch(|| {
             let process = Process::start(member, &config, seed, clock_ms)?;
@@ -207,7 +209,9 @@ impl World {
         };
         let process = member.process.as_mut().expect("a member that is up has a process");
         process.set_clock(member.clock.now_ms(self.now));
-        let (incarnation, mut due, mut earliest) = (process.incarnation, Vec::new(), Duration::MAX);
+        let incarnation = process.incarnation;
+        let mut due = Vec::new();
+        let mut earliest = Duration::MAX;
         for actor in ActorKind::ALL {
             match process.next_turn(actor).filter(|_| !process.scheduled.contains(&actor)) {
                 Some(Duration::ZERO) => due.push(actor),
@@ -268,8 +272,9 @@ impl World {
 
     /// Ends a process. The write in progress may be left incomplete.
     pub(crate) fn terminate(&mut self, id: u64, termination: Termination) {
-        let (interrupts_write, wal_steps, checkpoint_steps) =
-            (self.rng.random_bool(0.5), self.rng.random_range(0..6), self.rng.random_range(0..40));
+        let interrupts_write = self.rng.random_bool(0.5);
+        let wal_steps = self.rng.random_range(0..6);
+        let checkpoint_steps = self.rng.random_range(0..40);
         let seed = self.rng.random();
         let Some(member) = self.members.get_mut(&id) else { return };
         let Some(mut process) = member.process.take() else { return };

@@ -53,7 +53,8 @@ impl World {
                 continue;
             }
             let Some(process) = &member.process else { return false };
-            let (raft, view) = (process.actors.raft_status(), process.actors.view());
+            let raft = process.actors.raft_status();
+            let view = process.actors.view();
             let is_equal = *applied.get_or_insert(view.applied_index()) == view.applied_index();
             if raft.leader == 0 || raft.committed != view.applied_index() || !is_equal {
                 return false;
@@ -90,7 +91,8 @@ impl World {
             let Some(process) = member.process.as_ref().filter(|_| self.is_member(*id)) else {
                 continue;
             };
-            let (raft, view) = (process.actors.raft_status(), process.actors.view());
+            let raft = process.actors.raft_status();
+            let view = process.actors.view();
             let members = &view.cluster().members;
             let learners = members.values().filter(|member| member.is_learner).count() as u64;
             let listed = (members.len() as u64 - learners, learners);
@@ -113,7 +115,8 @@ impl World {
             let _ = match &member.process {
                 None => write!(text, "\n    m{id}: down, removed: {}", member.removed),
                 Some(process) => {
-                    let (raft, view) = (process.actors.raft_status(), process.actors.view());
+                    let raft = process.actors.raft_status();
+                    let view = process.actors.view();
                     write!(
                         text,
                         "\n    m{id}: incarnation {}, {raft:?}, applied {} revision {}",

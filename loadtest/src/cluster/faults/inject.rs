@@ -152,7 +152,8 @@ async fn fill_disk(cluster: &mut Cluster, member: usize) -> Result<(), LoadError
     cluster.on(member, |host| host.disk()?.fill()).await?;
     let deadline = Instant::now() + LARGE_PUTS_TIMEOUT;
     // This key has no watchers.
-    let (key, value) = ("large".into(), vec![b'x'; LARGE_VALUE_BYTES].into());
+    let key = "large".into();
+    let value = vec![b'x'; LARGE_VALUE_BYTES].into();
     let put = PutRequest { key, value, ..PutRequest::default() };
     for _ in 0..LARGE_PUTS {
         let is_running = cluster.on(member, |host| host.is_running()).await?;
@@ -197,7 +198,8 @@ fn change_network(
     let no_network = || LoadError::Usage("this fault needs a network of namespaces".into());
     let links = cluster.network().ok_or_else(no_network)?.links();
     // The last node is that of the clients.
-    let (members, nodes) = (cluster.len(), links.nodes());
+    let members = cluster.len();
+    let nodes = links.nodes();
     let apply = |is_affected: &dyn Fn(usize, usize) -> bool, change: &dyn Fn(&Link)| {
         for (from, to) in (0..nodes).flat_map(|from| (0..nodes).map(move |to| (from, to))) {
             if from != to && is_affected(from, to) {
@@ -234,15 +236,18 @@ fn change_network(
             Ok(format!("{} from the others", names(cluster, minority)))
         }
         FaultKind::Bridge => {
-            let (middle, half) = (order[0], &order[1..1 + (members - 1) / 2]);
+            let middle = order[0];
+            let half = &order[1..1 + (members - 1) / 2];
             cut(&|from, to| {
                 from != middle && to != middle && half.contains(&from) != half.contains(&to)
             });
-            let (middle, half) = (cluster.name(middle), names(cluster, half));
+            let middle = cluster.name(middle);
+            let half = names(cluster, half);
             Ok(format!("{half} from the others except {middle}"))
         }
         FaultKind::Loss | FaultKind::Delay => {
-            let (all_links, clients) = (random.random_bool(0.5), random.random_bool(0.3));
+            let all_links = random.random_bool(0.5);
+            let clients = random.random_bool(0.3);
             let loss_permille = random.random_range(10..=300);
             let delay_ms = random.random_range(10..=200);
             let is_loss = kind == FaultKind::Loss;
@@ -250,13 +255,17 @@ fn change_network(
                 (clients || between_members(from, to))
                     && (all_links || from == target || to == target)
             };
-            apply(&is_affected, &|link| match is_loss {
-                true => link.loss_permille.store(loss_permille, Ordering::Relaxed),
-                false => link.delay_ms.store(delay_ms, Ordering::Relaxed),
+            apply(&is_affected, &|link| {
+                if is_loss {
+                    link.loss_permille.store(loss_permille, Ordering::Relaxed)
+                } else {
+                    link.delay_ms.store(delay_ms, Ordering::Relaxed)
+                }
             });
-            let amount = match is_loss {
-                true => format!("{:.1} %", f64::from(loss_permille) / 10.0),
-                false => format!("{delay_ms} ms"),
+            let amount = if is_loss {
+                format!("{:.1} %", f64::from(loss_permille) / 10.0)
+            } else {
+                format!("{delay_ms} ms")
             };
             let place = if all_links { "all links" } else { name.as_str() };
             let and_clients = if clients { ", clients too" } else { "" };
@@ -311,7 +320,8 @@ async fn rolling_restart(cluster: &mut Cluster) -> Result<String, LoadError> {
 async fn move_leader(cluster: &Cluster, leader: usize, random: &mut SmallRng) -> String {
     let to = (leader + random.random_range(1..cluster.voters().max(2))) % cluster.voters();
     let moved = cluster.move_leader(leader, to).await;
-    let (from, to) = (cluster.name(leader), cluster.name(to));
+    let from = cluster.name(leader);
+    let to = cluster.name(to);
     match moved {
         Ok(()) => format!("{from} to {to}"),
         Err(failure) => format!("{from} to {to} failed: {failure}"),

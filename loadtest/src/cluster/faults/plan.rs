@@ -169,7 +169,8 @@ pub(crate) fn plan(
     election_ms: u64,
 ) -> Vec<PlannedFault> {
     let mut random = SmallRng::seed_from_u64(seed);
-    let (mut plan, mut remaining) = (Vec::new(), Vec::new());
+    let mut plan = Vec::new();
+    let mut remaining = Vec::new();
     let mut time = QUIET;
     loop {
         if remaining.is_empty() {
@@ -218,7 +219,8 @@ mod tests {
 
     #[test]
     fn plan_depends_on_the_seed_only_and_fits_the_round() {
-        let (kinds, round) = (parsed(&["all"], 600).unwrap(), Duration::from_secs(600));
+        let kinds = parsed(&["all"], 600).unwrap();
+        let round = Duration::from_secs(600);
         let faults = plan(7, &kinds, round, 1000);
         assert_eq!(faults, plan(7, &kinds, round, 1000));
         assert_ne!(faults, plan(8, &kinds, round, 1000));

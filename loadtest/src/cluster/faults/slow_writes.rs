@@ -105,7 +105,8 @@ async fn renew(session: Session, id: i64, end: Instant) -> Result<bool, CallErro
     let mut last = Instant::now();
     let (mut requests, responses) = session.connect().await?.open_stream(LEASE_KEEP_ALIVE).await?;
     let mut responses = responses.decoded::<LeaseKeepAliveResponse>();
-    let (mut ticks, mut sent) = (interval(RENEWAL_INTERVAL), 0);
+    let mut ticks = interval(RENEWAL_INTERVAL);
+    let mut sent = 0;
     while last < end {
         ticks.tick().await;
         if std::mem::replace(&mut last, Instant::now()).elapsed() > TTL / 2 {

@@ -19,7 +19,8 @@ pub(crate) type Swap = (usize, Program);
 /// The programs that found a cluster, and the swaps that lead from there to `wanted`. castd and
 /// etcd cannot found a cluster together, so the first etcd stands in for each castd.
 pub(crate) fn founding(wanted: &[Program]) -> (Vec<Program>, Vec<Swap>) {
-    let (mut founders, mut swaps) = (wanted.to_vec(), Vec::new());
+    let mut founders = wanted.to_vec();
+    let mut swaps = Vec::new();
     if let Some(etcd) = wanted.iter().find(|program| program.is_etcd()) {
         for (member, founder) in founders.iter_mut().enumerate() {
             if !founder.is_etcd() {

@@ -95,7 +95,8 @@ pub(crate) struct Network {
 impl Network {
     /// Connects nodes by the devices of their namespaces.
     pub(crate) fn connect(devices: Vec<File>, seed: u64) -> Result<Self, LoadError> {
-        let (links, stop) = (Arc::new(Links::new(devices.len())), Arc::default());
+        let links = Arc::new(Links::new(devices.len()));
+        let stop = Arc::default();
         let switch = Switch::new(devices, Arc::clone(&links), Arc::clone(&stop), seed);
         let thread = std::thread::Builder::new().name("switch".into()).spawn(|| switch.run());
         let thread = Some(thread.map_err(LoadError::Runtime)?);
@@ -142,7 +143,8 @@ mod tests {
     #[test]
     #[ignore = "needs root"]
     fn packets_are_cut_lost_and_delayed() {
-        let ((a, device_a), (b, device_b)) = (node(0).unwrap(), node(1).unwrap());
+        let (a, device_a) = node(0).unwrap();
+        let (b, device_b) = node(1).unwrap();
         let network = Network::connect(vec![device_a, device_b], 1).unwrap();
         let link = network.links().get(0, 1);
         assert!(arrives(&a, &b) && arrives(&b, &a));

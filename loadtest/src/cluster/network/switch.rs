@@ -55,7 +55,8 @@ impl Switch {
         seed: u64,
     ) -> Self {
         let last_due = vec![Instant::now(); ports.len() * ports.len()];
-        let (random, delayed) = (SmallRng::seed_from_u64(seed), BinaryHeap::new());
+        let random = SmallRng::seed_from_u64(seed);
+        let delayed = BinaryHeap::new();
         Self { ports, links, stop, random, delayed, last_due, packets: 0 }
     }
 
@@ -117,7 +118,8 @@ impl Switch {
         if self.delayed.len() < DELAYED_MAX {
             *last_due = due;
             self.packets += 1;
-            let (number, packet) = (self.packets, packet.to_vec());
+            let number = self.packets;
+            let packet = packet.to_vec();
             self.delayed.push(Reverse(DelayedPacket { due, number, to, packet }));
         }
     }

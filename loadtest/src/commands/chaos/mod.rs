@@ -122,7 +122,8 @@ pub(crate) struct ChaosArgs {
 
 impl ChaosArgs {
     pub(crate) fn output(&self) -> Output {
-        let (html_file, json_file) = (self.html.clone(), self.json_file.clone());
+        let html_file = self.html.clone();
+        let json_file = self.json_file.clone();
         Output { html_file, json_file, prints_json: self.json, is_text_on_stderr: true }
     }
 

@@ -20,9 +20,10 @@ pub(super) fn report(results: &ChaosReport) -> Report {
             results.server,
             rounds.len()
         ),
-        summary: match failed.is_empty() {
-            true => "all guarantees held".into(),
-            false => format!("a guarantee was violated. FAILED: seeds {}", failed.join(", ")),
+        summary: if failed.is_empty() {
+            "all guarantees held".into()
+        } else {
+            format!("a guarantee was violated. FAILED: seeds {}", failed.join(", "))
         },
         details: rounds.iter().flat_map(details).collect(),
         figures: vec![
@@ -71,7 +72,8 @@ fn add_round(report: &mut Report, round: &RoundReport) {
     let mut faults = Table::new(1, &[&heading, "begin s", "end s", "no write"]);
     let mut spans = Vec::new();
     for fault in &round.faults {
-        let (start, end) = (fault.begin_seconds, fault.end_seconds);
+        let start = fault.begin_seconds;
+        let end = fault.end_seconds;
         faults.push([
             fault.text.clone(),
             number(start),

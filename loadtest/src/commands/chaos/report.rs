@@ -121,7 +121,8 @@ impl ChaosReport {
         }
         let kinds = gaps.into_iter().map(|(kind, mut gaps)| {
             gaps.sort_unstable_by(f64::total_cmp);
-            let (median_write_gap_ms, longest) = (gaps[gaps.len() / 2], gaps[gaps.len() - 1]);
+            let median_write_gap_ms = gaps[gaps.len() / 2];
+            let longest = gaps[gaps.len() - 1];
             let count = gaps.len();
             (kind, KindReport { count, median_write_gap_ms, longest_write_gap_ms: longest })
         });

@@ -194,7 +194,8 @@ impl Round {
     async fn swap_all(&mut self, swaps: &[Swap]) -> Result<(), LoadError> {
         for (member, program) in swaps {
             self.observe(SWAP_PAUSE).await?;
-            let (kind, begin) = (FaultKind::SwapProgram.name(), self.recorder.now());
+            let kind = FaultKind::SwapProgram.name();
+            let begin = self.recorder.now();
             let text = match swap::swap(&mut self.cluster, *member, program).await {
                 Ok(text) => format!("{kind}: {text}"),
                 Err(error) => return self.add_failed_fault(&kind, error),
@@ -325,9 +326,11 @@ impl Round {
 
     /// All events of every member, whose hashes have to be equal.
     async fn read_stored(&mut self, revision: i64) -> Vec<Vec<Event>> {
-        let (mut stored, mut hashes) = (Vec::new(), Vec::new());
+        let mut stored = Vec::new();
+        let mut hashes = Vec::new();
         for member in 0..self.cluster.len() {
-            let (endpoints, processes) = (self.cluster.endpoints(), self.cluster.processes());
+            let endpoints = self.cluster.endpoints();
+            let processes = self.cluster.processes();
             match read_all(endpoints, processes, member, revision, self.catch_up_timeout).await {
                 Ok(events) => stored.push(events),
                 Err(error) => {
@@ -353,7 +356,8 @@ impl Round {
     /// Puts a key that no client and no lease uses, and returns its revision: a watcher that has reached it has
     /// received everything before.
     async fn put_marker(&self) -> Result<i64, CallError> {
-        let (key, value) = (encode_key(Key::MAX), encode_value(self.recorder.next_value()));
+        let key = encode_key(Key::MAX);
+        let value = encode_value(self.recorder.next_value());
         let put = PutRequest { key, value, ..PutRequest::default() };
         let response = self.cluster.root_session(0, MARKER_TIMEOUT).call_any(&put).await?;
         Ok(response.header.unwrap_or_default().revision)

@@ -71,9 +71,10 @@ impl Calls {
         let mut parts = rest.split(':');
         let operation = parts.next().unwrap_or_default();
         let Some(mut calls) = Self::parse_operation(operation)? else {
-            return match operation == name {
-                true => Ok(None),
-                false => Err(invalid("only put, get, txn, mixed and pages take options")),
+            return if operation == name {
+                Ok(None)
+            } else {
+                Err(invalid("only put, get, txn, mixed and pages take options"))
             };
         };
         let mut given = BTreeSet::new();

@@ -24,7 +24,8 @@ pub(super) fn put(
     let mut command = Command::new(binary.program.ctl());
     command.env_clear().arg(format!("--endpoints={endpoint}"));
     command.args(settings.security.ctl_flags()).args(["put", "key", "value"]);
-    let (mut latencies, cpu_before) = (Latencies::default(), children_cpu_time());
+    let mut latencies = Latencies::default();
+    let cpu_before = children_cpu_time();
     for _ in 0..commands {
         let started = Instant::now();
         run_command(&mut command).map_err(|error| LoadError::server(&binary.name, error))?;

@@ -92,7 +92,9 @@ pub(super) fn reset_follower(
     let follower = servers.cluster.pid(follower)?;
     let first_term = servers.term(leader)?;
     let writes = write_during(servers, settings.restart_rate, |servers| {
-        let (started, mut random, mut resets) = (Instant::now(), SmallRng::seed_from_u64(1), 0);
+        let started = Instant::now();
+        let mut random = SmallRng::seed_from_u64(1);
+        let mut resets = 0;
         while started.elapsed() < settings.seconds {
             resets += reset_connections(follower, &servers.cluster.peer_ports())
                 .map_err(|error| servers.error(&format!("cannot reset connections: {error}")))?;
@@ -123,7 +125,8 @@ fn write_during(
     rate: f64,
     disrupt: impl FnOnce(&mut Servers) -> Result<(), LoadError>,
 ) -> Result<Writes, LoadError> {
-    let (keys, stop) = (KeySpace::new("", WRITES_MAX)?, Arc::new(AtomicBool::new(false)));
+    let keys = KeySpace::new("", WRITES_MAX)?;
+    let stop = Arc::new(AtomicBool::new(false));
     let workload = UniquePuts { keys: keys.clone(), values: Values::new(VALUE_BYTES) };
     let plan = Plan {
         endpoints: servers.endpoints(),
@@ -145,8 +148,8 @@ fn write_during(
         stop.store(true, Ordering::Relaxed);
         let mut measured = writing.join().map_err(|_| LoadError::Thread)??;
         let log = measured.outputs.pop().ok_or(LoadError::Thread)?;
-        let (slowest_ms, errors) =
-            (measured.recorder.latencies.summary().max_ms, measured.recorder.errors);
+        let slowest_ms = measured.recorder.latencies.summary().max_ms;
+        let errors = measured.recorder.errors;
         disrupted.map(|()| Writes { keys, log, slowest_ms, errors, signalled, end })
     })
 }
@@ -159,7 +162,8 @@ fn check(
     ready: Duration,
 ) -> Result<Row, LoadError> {
     let Writes { keys, log, slowest_ms, errors, signalled, end } = writes;
-    let (mut lost, mut applied) = (0_u64, 0);
+    let mut lost = 0_u64;
+    let mut applied = 0;
     for endpoint in servers.endpoints() {
         let found = block_on(read_revisions(&keys, &endpoint))?;
         let is_lost = |write: &&Acknowledged| found.get(&write.number) != Some(&write.revision);
@@ -251,12 +255,14 @@ impl Workload for UniquePuts {
 
 impl Client for Writer {
     async fn call(&mut self) -> Result<Done, CallError> {
-        let (number, sent) = (self.log.borrow().started, Instant::now());
+        let number = self.log.borrow().started;
+        let sent = Instant::now();
         self.log.borrow_mut().started += 1;
         let value = self.puts.values.next(number, &mut SmallRng::seed_from_u64(number));
         let put = PutRequest { key: self.puts.keys.key(number), value, ..PutRequest::default() };
         let response = self.channel.call(&put).await;
-        let (log, at) = (&mut *self.log.borrow_mut(), Instant::now());
+        let log = &mut *self.log.borrow_mut();
+        let at = Instant::now();
         let response =
             response.inspect_err(|_| log.slowest_failure = log.slowest_failure.max(at - sent))?;
         let revision = response.header.unwrap_or_default().revision;
@@ -271,7 +277,8 @@ mod tests {
 
     #[test]
     fn write_gap_starts_at_the_last_success_before_the_signal() {
-        let (start, ms) = (Instant::now(), Duration::from_millis);
+        let start = Instant::now();
+        let ms = Duration::from_millis;
         let write = |at| Acknowledged { number: 0, revision: 0, at: start + ms(at) };
         let acknowledged = [0, 400, 500, 900, 910, 1000].map(write).to_vec();
         let log = WriteLog { acknowledged, ..WriteLog::default() };

@@ -18,7 +18,8 @@ pub(super) fn with_bystander(
     plan: &Plan,
     load: impl FnOnce(&Plan) -> Result<Row, LoadError> + Send,
 ) -> Result<Row, LoadError> {
-    let (gate, stop) = (Arc::new(StartGate::default()), Arc::new(AtomicBool::new(false)));
+    let gate = Arc::new(StartGate::default());
+    let stop = Arc::new(AtomicBool::new(false));
     let plan = Plan { gate: Some(Arc::clone(&gate)), ..plan.clone() };
     let own_plan = Plan {
         clients: CLIENTS,
@@ -31,8 +32,8 @@ pub(super) fn with_bystander(
     };
     let puts = puts("bystander/")?;
     std::thread::scope(|scope| {
-        let (load, bystander) =
-            (scope.spawn(|| load(&plan)), scope.spawn(|| report(&puts, &own_plan)));
+        let load = scope.spawn(|| load(&plan));
+        let bystander = scope.spawn(|| report(&puts, &own_plan));
         // One that ends before the gate opens has failed.
         while gate.waiting() < 2 && !load.is_finished() && !bystander.is_finished() {
             std::thread::sleep(GATE_POLL);

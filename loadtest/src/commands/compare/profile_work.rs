@@ -42,9 +42,12 @@ impl ProfileWork {
         let built_in = BUILT_IN.into_iter().map(|it| it.0).find(|it| name.starts_with(it));
         let Some(source) = file.or(built_in) else { return Ok(None) };
         let profile = Profile::load(source)?;
-        let scale_after = |infix: &str| match profile.is_scaled() {
-            true => parse_count(name, &format!("{source}{infix}")),
-            false => Err(LoadError::Usage(format!("nothing in {source:?} depends on the scale"))),
+        let scale_after = |infix: &str| {
+            if profile.is_scaled() {
+                parse_count(name, &format!("{source}{infix}"))
+            } else {
+                Err(LoadError::Usage(format!("nothing in {source:?} depends on the scale")))
+            }
         };
         let (scale, finds_limit) = match &name[source.len()..] {
             "" => (profile.scale(), false),
@@ -80,7 +83,8 @@ impl ProfileWork {
             return Ok(vec![judged_row(name, binary, &report, Metrics::new())]);
         }
         let usage = Usage::sample(&servers.cluster.pids())?.since(&before);
-        let (latency, memory) = (report.latency(), servers.memory()?);
+        let latency = report.latency();
+        let memory = servers.memory()?;
         let mut metrics = Metrics::from([
             (RATE, report.rate()),
             (P99, latency.p99_ms),
@@ -138,13 +142,15 @@ impl ProfileWork {
 
     fn profile(&self, settings: &Settings<'_>) -> Result<Profile, LoadError> {
         let mut profile = Profile::load(&self.source)?;
-        (profile.duration, profile.warmup) = (Some(Time(settings.seconds)), settings.warmup);
+        profile.duration = Some(Time(settings.seconds));
+        profile.warmup = settings.warmup;
         Ok(profile)
     }
 }
 
 fn target(servers: &Servers) -> run::Settings {
-    let (endpoints, prefix) = (servers.endpoints(), DEFAULT_PREFIX.into());
+    let endpoints = servers.endpoints();
+    let prefix = DEFAULT_PREFIX.into();
     run::Settings { endpoints, prefix, ..run::Settings::default() }
 }
 

@@ -53,8 +53,10 @@ impl ReplicaWork {
         settings: &Settings<'_>,
         servers: &Servers,
     ) -> Result<Row, LoadError> {
-        let (cluster, leader) = (&servers.cluster, servers.leader()?);
-        let (replicas, last) = (cluster.voters()..cluster.len(), cluster.len() - 1);
+        let cluster = &servers.cluster;
+        let leader = servers.leader()?;
+        let replicas = cluster.voters()..cluster.len();
+        let last = cluster.len() - 1;
         let (watchers, keys) =
             if let Self::Watch(count) = self { (count, count) } else { (0, KEYS) };
         let measure = |watchers: u64| {
@@ -83,7 +85,8 @@ impl ReplicaWork {
         let during = measure(watchers)?;
         block_on(cluster.set_paused(last, false))?;
 
-        let (leader, replica) = (cluster.pid(leader)?, cluster.pid(replicas.start)?);
+        let leader = cluster.pid(leader)?;
+        let replica = cluster.pid(replicas.start)?;
         let metrics = Metrics::from([
             (PUTS, during.calls_per_second),
             (P99, during.latency.p99_ms),

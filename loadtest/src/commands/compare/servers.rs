@@ -61,7 +61,8 @@ impl Servers {
         if !is_before_swap && let Some(swapped) = binary.swapped {
             (0..swapped).try_for_each(|member| servers.restart(member))?;
             // The castds come first, so the middle member runs the majority's program.
-            let (leader, cluster) = (servers.leader()?, &servers.cluster);
+            let leader = servers.leader()?;
+            let cluster = &servers.cluster;
             let moved =
                 block_on(async { Ok(cluster.move_leader(leader, cluster.len() / 2).await) })?;
             moved.map_err(|error| servers.error(&format!("cannot move the leader: {error}")))?;

@@ -60,9 +60,10 @@ pub(super) fn ratios(medians: &[Row], first: &str) -> Vec<Row> {
     for own in medians.iter().filter(|row| row.server == first) {
         for other in medians {
             let is_empty_call = other.server == EMPTY_CALL;
-            let is_comparable = match is_empty_call {
-                true => own.clients.is_some() && other.clients == own.clients,
-                false => other.work == own.work && other.server != first,
+            let is_comparable = if is_empty_call {
+                own.clients.is_some() && other.clients == own.clients
+            } else {
+                other.work == own.work && other.server != first
             };
             if !is_comparable {
                 continue;

@@ -218,11 +218,13 @@ impl WatchWork {
                 WatchOptions { scenario: Scenario::OwnKeys, keys: Some(self.count), ..usual }
             }
             Kind::Slow => {
-                let (scenario, stopped) = (Scenario::Slow, self.count);
+                let scenario = Scenario::Slow;
+                let stopped = self.count;
                 WatchOptions { scenario, watchers: SLOW_READERS, stopped, ..usual }
             }
             Kind::Past => {
-                let (scenario, history) = (Scenario::Past, self.count);
+                let scenario = Scenario::Past;
+                let history = self.count;
                 WatchOptions { scenario, watchers: 1, history, ..usual }
             }
         }

@@ -102,7 +102,10 @@ pub(super) fn parse(
     is_secured: bool,
 ) -> Result<Vec<(String, Work)>, LoadError> {
     let mut works = Vec::new();
-    let (mut keys, mut fill, mut count, mut restart) = (MANY_KEYS, false, false, false);
+    let mut keys = MANY_KEYS;
+    let mut fill = false;
+    let mut count = false;
+    let mut restart = false;
     for name in names {
         if let Some(work) = ProfileWork::parse(name)? {
             works.push((name.clone(), Work::Profile(work)));

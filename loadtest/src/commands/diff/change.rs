@@ -66,7 +66,8 @@ impl Metric {
     }
 
     fn shows_stall(self, before: f64, after: f64) -> bool {
-        let (low, high) = (before.min(after), before.max(after));
+        let low = before.min(after);
+        let high = before.max(after);
         match self {
             Self::Rate => low == 0.0 && high >= 1.0,
             Self::P50 | Self::P99 | Self::P999 => {
@@ -128,13 +129,15 @@ pub(super) struct Change {
 impl Change {
     /// Each side has the workload of each of its runs. `probability` is that of a false claim.
     pub(super) fn new(metric: Metric, sides: [&[&Workload]; 2], probability: f64) -> Option<Self> {
-        let (before, after) = (metric.value(sides[0])?, metric.value(sides[1])?);
+        let before = metric.value(sides[0])?;
+        let after = metric.value(sides[1])?;
         let logarithm = |value: f64| value.max(1e-3).ln();
         let shift = logarithm(after) - logarithm(before);
         let has_repeats = sides.iter().all(|runs| runs.len() >= SAMPLES_MIN);
-        let samples: [Vec<f64>; 2] = sides.map(|runs| match has_repeats {
-            true => runs.iter().filter_map(|run| metric.value(&[run])).map(logarithm).collect(),
-            false => {
+        let samples: [Vec<f64>; 2] = sides.map(|runs| {
+            if has_repeats {
+                runs.iter().filter_map(|run| metric.value(&[run])).map(logarithm).collect()
+            } else {
                 let batches = runs
                     .iter()
                     .flat_map(|it| it.series.chunks(it.series.len().div_ceil(BATCHES_MAX).max(1)));
@@ -143,7 +146,8 @@ impl Change {
         });
         // A percentile of all calls can move further than those of the samples, which is then no more certain.
         let sample_shift = mean(&samples[1]) - mean(&samples[0]);
-        let (bias, size) = ((sample_shift - shift).abs(), shift.abs().min(sample_shift.abs()));
+        let bias = (sample_shift - shift).abs();
+        let size = shift.abs().min(sample_shift.abs());
         let has_calls = sides
             .iter()
             .all(|runs| runs.iter().map(|it| it.latency.count).sum::<u64>() >= metric.calls_min());
@@ -168,9 +172,10 @@ impl Change {
         let finding = match margin {
             _ if !has_calls => Finding::TooFewSamples,
             _ if metric.shows_stall(before, after) => {
-                match metric != Metric::Rate && 2.0 * lag_ms >= before.max(after) {
-                    true => Finding::GeneratorPaused,
-                    false => claim,
+                if metric != Metric::Rate && 2.0 * lag_ms >= before.max(after) {
+                    Finding::GeneratorPaused
+                } else {
+                    claim
                 }
             }
             None if is_evident => claim,

@@ -247,7 +247,8 @@ mod tests {
             values.sort_by(f64::total_cmp);
             values.get(values.len() / 2).copied().unwrap_or(0.0)
         };
-        let (p50_ms, p99_ms) = (median(|it| it.p50_ms), median(|it| it.p99_ms));
+        let p50_ms = median(|it| it.p50_ms);
+        let p99_ms = median(|it| it.p99_ms);
         let count: u64 = series.iter().map(|second| second.calls).sum();
         let latency =
             LatencySummary { count, p50_ms, p99_ms, max_ms: p99_ms, ..Default::default() };
@@ -258,7 +259,8 @@ mod tests {
     /// Five workloads. Each has its own offset of up to 3%, and noise that lasts some seconds.
     fn run(random: &mut SmallRng, seconds: usize, slowdown: f64) -> Run {
         let workload = |number: u32| {
-            let (offset, mut noise) = (random.random_range(0.97..1.03), 0.0_f64);
+            let offset = random.random_range(0.97..1.03);
+            let mut noise = 0.0_f64;
             let second = |_| {
                 noise = 0.5 * noise + random.random_range(-0.08..0.08);
                 let p50_ms = slowdown * offset * noise.exp();

@@ -6,9 +6,11 @@ pub(super) fn mean(samples: &[f64]) -> f64 {
 
 /// Half the width of Welch's interval for the difference of two means.
 pub(super) fn margin(one: &[f64], other: &[f64], probability: f64) -> f64 {
-    let (mut variance, mut weights) = (0.0, 0.0);
+    let mut variance = 0.0;
+    let mut weights = 0.0;
     for samples in [one, other] {
-        let (centre, count) = (mean(samples), samples.len() as f64);
+        let centre = mean(samples);
+        let count = samples.len() as f64;
         let squares: f64 = samples.iter().map(|sample| (sample - centre).powi(2)).sum();
         let of_mean = squares / (count - 1.0) / count;
         variance += of_mean;

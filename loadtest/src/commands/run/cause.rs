@@ -72,7 +72,8 @@ impl WorkloadReport {
 
 impl MemberReport {
     fn distant(&self) -> Cause<'_> {
-        let (name, time) = (printable(&self.endpoint), milliseconds(self.round_trip_ms));
+        let name = printable(&self.endpoint);
+        let time = milliseconds(self.round_trip_ms);
         Cause::new(
             Bottleneck::Link,
             format!("The link was the limit: a round trip to {name} takes {time}."),
@@ -160,7 +161,8 @@ impl RunReport {
         let is_outdone =
             of_members.any(|outage| outage.seconds() * 1e3 > OUTAGE_FACTOR * paused_ms);
         (!is_outdone && (explains_rate || explains_latency)).then(|| {
-            let (share, longest) = (percent(paused), milliseconds(workload.evidence.generator_lag.max_ms));
+            let share = percent(paused);
+let longest = milliseconds(workload.evidence.generator_lag.max_ms);
             let advice = format!(
                 "The generator was the limit: it got no CPU for {share} of the time, and was up to {longest} late. \
                  Give it cores of its own."
@@ -204,8 +206,10 @@ impl RunReport {
 
     fn clients(&self, workload: &WorkloadReport) -> Option<Cause<'_>> {
         (workload.lacks_clients() && workload.is_unhindered()).then(|| {
-            let (name, evidence) = (printable(&workload.name), &workload.evidence);
-            let (clients, call) = (count(evidence.clients), milliseconds(evidence.call_p50_ms));
+            let name = printable(&workload.name);
+let evidence = &workload.evidence;
+            let clients = count(evidence.clients);
+let call = milliseconds(evidence.call_p50_ms);
             let advice = format!(
                 "The number of `clients` was the limit: {name} has {clients}, and a call occupies one for {call}. \
                  A workload needs more than its rate times that time. With more, another limit may show."
@@ -289,10 +293,13 @@ mod tests {
     fn limit(change: fn(&mut RunReport)) -> Option<Bottleneck> {
         let slow = |report: &mut RunReport| {
             let workload = &mut report.workloads[0];
-            (workload.latency.p99_ms, workload.thresholds.p99_ms) = (400.0, Some(100.0));
+            workload.latency.p99_ms = 400.0;
+            workload.thresholds.p99_ms = Some(100.0);
             workload.series = vec![SLOW; 2];
             let evidence = &mut workload.evidence;
-            (evidence.clients, evidence.call_min_ms, evidence.call_p50_ms) = (64, 50.0, 60.0);
+            evidence.clients = 64;
+            evidence.call_min_ms = 50.0;
+            evidence.call_p50_ms = 60.0;
             report.members.push(MemberReport::default());
             change(report);
         };
@@ -328,12 +335,14 @@ mod tests {
         use Bottleneck::{Link, Server, Unknown};
         let stall_and_pause = limit(|it| {
             let lag = &mut it.workloads[0].evidence.generator_lag;
-            (lag.p999_ms, lag.max_ms) = (1700.0, 1700.0);
+            lag.p999_ms = 1700.0;
+            lag.max_ms = 1700.0;
             add_outage(it, OutageKind::Stall, 2.5);
         });
         assert_eq!(stall_and_pause, Some(Server));
         let distance_and_stall = limit(|it| {
-            (it.members[0].round_trip_ms, it.workloads[0].evidence.call_min_ms) = (101.0, 102.0);
+            it.members[0].round_trip_ms = 101.0;
+            it.workloads[0].evidence.call_min_ms = 102.0;
             add_outage(it, OutageKind::Stall, 1.3);
         });
         assert_eq!(distance_and_stall, Some(Link));
@@ -344,7 +353,8 @@ mod tests {
         assert_eq!(narrow_link, Some(Link));
         let later_delay = limit(|it| {
             let evidence = &mut it.workloads[0].evidence;
-            (evidence.clients_needed, evidence.call_min_ms) = (100.0, 1.0);
+            evidence.clients_needed = 100.0;
+            evidence.call_min_ms = 1.0;
             it.members[0].status_latency.p99_ms = 50.0;
         });
         assert_eq!(later_delay, Some(Unknown));

@@ -22,10 +22,15 @@ pub(crate) fn find_limit(
     time_max: Option<Duration>,
     mut run: impl FnMut(&Profile, u64) -> Result<RunReport, LoadError>,
 ) -> Result<RunReport, LoadError> {
-    let (start, mut longest) = (Instant::now(), Duration::ZERO);
-    let (mut limit, mut best, mut disturbed) = (Limit::default(), None, None);
-    let (mut profile, mut with_fewer_clients) = (profile.clone(), None);
-    let (mut report, mut run_start) = (run(&profile, first)?, start);
+    let start = Instant::now();
+    let mut longest = Duration::ZERO;
+    let mut limit = Limit::default();
+    let mut best = None;
+    let mut disturbed = None;
+    let mut profile = profile.clone();
+    let mut with_fewer_clients = None;
+    let mut report = run(&profile, first)?;
+    let mut run_start = start;
     loop {
         longest = longest.max(run_start.elapsed());
         // A repeated run replaces the earlier one.
@@ -54,7 +59,8 @@ pub(crate) fn find_limit(
             break;
         }
         if report.verdict.passed {
-            (limit.carried, best) = (Some(report.scale), Some(report.clone()));
+            limit.carried = Some(report.scale);
+            best = Some(report.clone());
         } else if has_more_clients {
             with_fewer_clients = Some(report.rate());
         } else if !is_repeated {
@@ -114,7 +120,8 @@ fn raise_clients(profile: &mut Profile, report: &RunReport, rate_before: Option<
         if let Some(spec) =
             spec.filter(|it| clients <= CLIENTS_MAX && it.raised_clients < Some(clients))
         {
-            (spec.raised_clients, is_raised) = (Some(clients), true);
+            spec.raised_clients = Some(clients);
+            is_raised = true;
         }
     }
     is_raised
@@ -141,7 +148,8 @@ mod tests {
                 target_rate: Some(1.0),
                 ..WorkloadReport::default()
             }];
-            let (stopped, unit) = (reason.filter(|_| unsent > 0), Some("nodes".into()));
+            let stopped = reason.filter(|_| unsent > 0);
+            let unit = Some("nodes".into());
             Ok(RunReport { scale, unit, workloads, stopped, ..RunReport::default() }.judged())
         };
         find_limit(&Profile::load("kubernetes").unwrap(), 100, None, run).unwrap()

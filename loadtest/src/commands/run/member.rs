@@ -64,7 +64,8 @@ impl Member {
     ) -> Result<Self, LoadError> {
         let session = Session::new(std::slice::from_ref(endpoint), 0, CALL_TIMEOUT);
         session.connect().await.map_err(LoadError::Connect)?;
-        let (asked, mut latencies) = (Instant::now(), Latencies::default());
+        let asked = Instant::now();
+        let mut latencies = Latencies::default();
         let status = status(&session, metrics).await.map_err(|error| {
             let problem = format!("cannot get the size of the store: {error}; see --metrics-urls");
             LoadError::server(&endpoint.to_string(), problem)
@@ -161,7 +162,8 @@ impl Member {
 
     pub(super) fn report(&self) -> MemberReport {
         let latencies = self.status_latencies.borrow();
-        let (round_trip_ms, status_latency) = (latencies.quantile_ms(0.0), latencies.summary());
+        let round_trip_ms = latencies.quantile_ms(0.0);
+        let status_latency = latencies.summary();
         MemberReport { round_trip_ms, status_latency, ..self.report.borrow().clone() }
     }
 

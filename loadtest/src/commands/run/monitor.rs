@@ -129,7 +129,8 @@ impl Monitor {
             ];
             for (name, needed, free) in needs {
                 if let Some(free) = free.filter(|free| *free <= needed) {
-                    let (needed, free) = (count(needed), count(free));
+                    let needed = count(needed);
+                    let free = count(free);
                     let problem = format!(
                         "the run needs {needed} {name}, and the member's limits leave room for {free}"
                     );
@@ -189,13 +190,15 @@ impl Monitor {
 
     /// Returns the resource that limits the account, and its member.
     fn update_account(&self, account: &Account) -> Option<(Resource, String)> {
-        let (mut allowed, mut scarcest) = (u64::MAX, None);
+        let mut allowed = u64::MAX;
+        let mut scarcest = None;
         for member in self.all() {
             for (resource, room) in &*member.rooms.borrow() {
                 let total = room.included.saturating_add(room.left / self.generators.get());
                 let total = total.saturating_sub(self.clean_up_cost(*resource));
                 if total < allowed && std::ptr::eq(resource.account(&self.budget), account) {
-                    (allowed, scarcest) = (total, Some((*resource, member.endpoint.to_string())));
+                    allowed = total;
+                    scarcest = Some((*resource, member.endpoint.to_string()));
                 }
             }
         }

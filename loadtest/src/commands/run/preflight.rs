@@ -14,7 +14,8 @@ pub(super) async fn check(settings: &Settings) -> Result<Vec<Endpoint>, LoadErro
     let (endpoints, headers): (Vec<Endpoint>, Vec<ResponseHeader>) =
         try_join_all(checks).await?.into_iter().unzip();
     if let Some(other) = headers.iter().position(|it| it.cluster_id != headers[0].cluster_id) {
-        let (first, other) = (&endpoints[0], &endpoints[other]);
+        let first = &endpoints[0];
+        let other = &endpoints[other];
         return Err(LoadError::Usage(format!(
             "{first} and {other} belong to different clusters: give --endpoints the members of one"
         )));

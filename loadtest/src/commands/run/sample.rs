@@ -18,7 +18,8 @@ const WRITES: [&str; 5] =
 /// The time of the sample counts from `begin`.
 pub(super) fn sample(before: &Scrape, now: &Scrape, begin: Instant) -> MemberSample {
     let histogram = |name, labels| Histogram { before, now, name, labels };
-    let (fsyncs, reads) = (histogram(FSYNCS, &[""]), histogram(REQUESTS, &READS));
+    let fsyncs = histogram(FSYNCS, &[""]);
+    let reads = histogram(REQUESTS, &READS);
     // A write takes at least an fsync.
     let writes =
         if now.names(REQUESTS).next().is_some() { histogram(REQUESTS, &WRITES) } else { fsyncs };
@@ -68,7 +69,8 @@ impl Histogram<'_> {
 
     /// The middle of the highest bucket with a value. Each bucket ends at twice its start.
     fn max_ms(&self) -> Option<f64> {
-        let (count, mut by_limit_us) = (self.total("_count")?, BTreeMap::<u64, f64>::new());
+        let count = self.total("_count")?;
+        let mut by_limit_us = BTreeMap::<u64, f64>::new();
         for (name, growth) in self.growth("_bucket") {
             let limit: f64 = name.split_once("le=\"")?.1.split('"').next()?.parse().ok()?;
             *by_limit_us.entry((limit * 1e6) as u64).or_default() += growth;

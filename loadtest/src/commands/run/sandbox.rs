@@ -93,7 +93,8 @@ impl Sandbox {
         while let Some(existed) = revoked.try_next().await? {
             removed.leases += u64::from(existed);
         }
-        let (mut key, end) = (after(self.prefix.as_bytes()), prefix_end(self.prefix.as_bytes()));
+        let mut key = after(self.prefix.as_bytes());
+        let end = prefix_end(self.prefix.as_bytes());
         loop {
             let page = RangeRequest {
                 key: key.clone(),
@@ -115,7 +116,8 @@ impl Sandbox {
 
 /// The number of runs with this prefix. Fails if it has a key that belongs to no run.
 pub(super) async fn count_runs(session: &Session, prefix: &str) -> Result<u64, LoadError> {
-    let (mut key, end) = (Bytes::from(prefix.to_owned()), prefix_end(prefix.as_bytes()));
+    let mut key = Bytes::from(prefix.to_owned());
+    let end = prefix_end(prefix.as_bytes());
     let mut runs = 0;
     while let Some(pair) = first_pair(session, key, end.clone()).await.map_err(prefix_error)? {
         if Sandbox::from_marker(prefix, &pair).is_none() {
@@ -135,7 +137,8 @@ fn prefix_error(source: CallError) -> LoadError {
 pub(crate) fn clean(endpoints: &[Endpoint], prefix: &str) -> Result<Removed, LoadError> {
     block_on(async {
         let failed = |source| LoadError::Call { action: "cannot clean up", source };
-        let (session, mut removed) = (Session::new(endpoints, 0, CALL_TIMEOUT), Removed::default());
+        let session = Session::new(endpoints, 0, CALL_TIMEOUT);
+        let mut removed = Removed::default();
         let mut key = Bytes::from(format!("{prefix}run-"));
         let end = prefix_end(&key);
         while let Some(pair) = first_pair(&session, key, end.clone()).await.map_err(failed)? {

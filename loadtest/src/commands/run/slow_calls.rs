@@ -37,7 +37,8 @@ impl WorkloadReport {
         self.series.iter().enumerate().filter_map(move |(at, second)| {
             let shares = [(second.p50_ms, 0.75), (second.p99_ms, 0.1), (second.max_ms, 0.005)];
             let (latency_ms, share) = shares.into_iter().find(|(ms, _)| *ms > from_ms)?;
-            let (are_typical, calls) = (share > 0.5, second.calls as f64);
+            let are_typical = share > 0.5;
+            let calls = second.calls as f64;
             // Each client makes one call at a time.
             let has_queued = are_typical && self.evidence.clients > 0;
             let call_ms =

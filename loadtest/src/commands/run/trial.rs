@@ -103,7 +103,8 @@ impl<'a> Trial<'a> {
         let endpoints = preflight::check(settings).await?;
         let session = Session::new(&endpoints, 0, CALL_TIMEOUT);
         let mut monitor = Monitor::new(&endpoints, settings).await?;
-        let (gate, stop) = (Arc::default(), Arc::default());
+        let gate = Arc::default();
+        let stop = Arc::default();
         let plan = Plan {
             endpoints,
             fails_over: settings.fails_over,
@@ -232,7 +233,8 @@ impl<'a> Trial<'a> {
         report.stopped = self.stop_reason();
         if let Some((sent, received)) = traffic_before {
             let now = self.traffic();
-            (report.sent_bytes, report.received_bytes) = (now.0 - sent, now.1 - received);
+            report.sent_bytes = now.0 - sent;
+            report.received_bytes = now.1 - received;
         }
         let end = Instant::now().min(window.end);
         self.stop.store(end < window.end, Ordering::Relaxed);

@@ -85,7 +85,8 @@ impl WorkloadReport {
 
     /// A missed `min_rate` for which the profile is to blame, not the server or the generator.
     fn unreachable_rate(&self) -> Option<String> {
-        let (min, due) = (self.thresholds.min_rate?, self.target_rate?);
+        let min = self.thresholds.min_rate?;
+        let due = self.target_rate?;
         (self.rate.max(due) < min).then(|| {
             format!("only {}/s were due, below the `min_rate` of {}/s", number(due), number(min))
         })
@@ -183,7 +184,8 @@ impl WorkloadReport {
     }
 
     fn error_failures(&self) -> Vec<String> {
-        let (errors, allowed) = (self.error_count as f64, self.thresholds.error_share);
+        let errors = self.error_count as f64;
+        let allowed = self.thresholds.error_share;
         let errors = (errors > self.sent() * allowed).then(|| {
             let commonest = self.errors.iter().max_by_key(|(_, times)| **times);
             let text = commonest
@@ -305,7 +307,8 @@ impl RunReport {
         limit: Option<Bottleneck>,
         outage: Option<&Outage>,
     ) -> String {
-        let (load, seconds) = (self.load(self.scale), number(self.seconds));
+        let load = self.load(self.scale);
+        let seconds = number(self.seconds);
         let violated = self.workloads.iter().find(|it| !it.violations.is_empty());
         let has_doubts = self.workloads.iter().any(|it| it.doubts().next().is_some());
         match (self.stopped, outage, limit) {
@@ -380,7 +383,8 @@ pub(super) mod tests {
     pub(in super::super) fn run(change: impl FnOnce(&mut RunReport)) -> RunReport {
         let mut workload =
             WorkloadReport { rate: 1000.0, target_rate: Some(1001.0), ..WorkloadReport::default() };
-        (workload.latency.count, workload.latency.p99_ms) = (1000, 5.0);
+        workload.latency.count = 1000;
+        workload.latency.p99_ms = 5.0;
         let mut report =
             RunReport { workloads: vec![workload], seconds: 10.0, ..RunReport::default() };
         change(&mut report);
@@ -394,7 +398,8 @@ pub(super) mod tests {
 
     #[test]
     fn each_threshold_fails_just_beyond_its_value() {
-        let (pass, slow) = ((true, None), (false, Some(Bottleneck::Unknown)));
+        let pass = (true, None);
+        let slow = (false, Some(Bottleneck::Unknown));
         assert_eq!(judge(|it| it.thresholds.p99_ms = Some(5.0)), pass);
         assert_eq!(judge(|it| it.thresholds.p99_ms = Some(4.9)), slow);
         assert_eq!(judge(|it| it.thresholds.min_rate = Some(1000.0)), pass);
@@ -428,7 +433,8 @@ pub(super) mod tests {
         for (stall_ms, stalls, has_passed) in [(1500, 1, true), (2500, 1, false), (800, 4, false)] {
             let report = run(|report| {
                 let workload = &mut report.workloads[0];
-                (workload.target_rate, workload.rate) = (None, 100.0);
+                workload.target_rate = None;
+                workload.rate = 100.0;
                 workload.histogram.record_ns(1_000_000, 10_000 - stall_ms * stalls);
                 workload.histogram.record_ns(stall_ms * 1_000_000, stalls);
             });
@@ -450,8 +456,8 @@ pub(super) mod tests {
     fn names_cannot_add_lines_to_the_verdict() {
         let report = run(|report| {
             report.unit = Some("\nPASS".into());
-            (report.workloads[0].name, report.workloads[0].error_count) =
-                ("a\nPASS: \x1b".into(), 1);
+            report.workloads[0].name = "a\nPASS: \x1b".into();
+            report.workloads[0].error_count = 1;
         });
         let text = report.report().to_string();
         assert!(

@@ -51,7 +51,8 @@ fn shrink(settings: &Settings, first: &Outcome, runs_max: usize) -> (Settings, S
     eprintln!("seed {} failed; looking for the faults that it needs", settings.seed);
     let quiet = Settings { verbose: false, ..settings.clone() };
     let promise = first.problems.first().map(|problem| problem.promise);
-    let (start, mut runs) = (Verdict { fails: true, ended: first.ended }, 0);
+    let start = Verdict { fails: true, ended: first.ended };
+    let mut runs = 0;
     let least = shrink_with(&quiet, first.plan.len(), start, runs_max, |attempt| {
         runs += 1;
         let outcome = castd_sim::run(attempt.settings);

@@ -132,9 +132,8 @@ impl fmt::Display for FaultNumbers {
                 _ => ranges.push((*number, *number)),
             }
         }
-        let range = |(first, last): &(usize, usize)| match first == last {
-            true => first.to_string(),
-            false => format!("{first}-{last}"),
+        let range = |(first, last): &(usize, usize)| {
+            if first == last { first.to_string() } else { format!("{first}-{last}") }
         };
         out.write_str(&ranges.iter().map(range).collect::<Vec<_>>().join(","))
     }
@@ -206,7 +205,8 @@ fn run_seeds(
     let start = Instant::now();
     let cores = || std::thread::available_parallelism().map_or(1, usize::from);
     let jobs = args.jobs.map_or_else(cores, usize::from);
-    let (next, stop) = (AtomicU64::new(first), AtomicBool::new(false));
+    let next = AtomicU64::new(first);
+    let stop = AtomicBool::new(false);
     let is_over = || {
         let is_late = args.time_limit.is_some_and(|limit| start.elapsed() >= limit);
         is_late || stop.load(Ordering::Relaxed)
@@ -220,7 +220,8 @@ fn run_seeds(
     std::thread::scope(|scope| {
         let (sender, results) = sync_channel(jobs);
         for _ in 0..jobs {
-            let (sender, run_next) = (sender.clone(), &run_next);
+            let sender = sender.clone();
+            let run_next = &run_next;
             let thread = std::thread::Builder::new().stack_size(STACK_BYTES);
             let spawned = thread.spawn_scoped(scope, move || {
                 while let Some(result) = run_next() {
@@ -294,7 +295,9 @@ fn write_story((settings, outcome): &SeedResult) -> io::Result<()> {
     }
     writeln!(out, "\n==== trace\n{}", outcome.trace.join("\n"))?;
     writeln!(out, "\n==== history\n{}", outcome.history)?;
-    let (ended, steps, digest) = (seconds(outcome.ended), outcome.steps, outcome.digest);
+    let ended = seconds(outcome.ended);
+    let steps = outcome.steps;
+    let digest = outcome.digest;
     writeln!(out, "\n==== end\n{ended:.6} s, {steps} steps, digest {digest:016x}")?;
     for problem in &outcome.problems {
         writeln!(out, "{problem}")?;

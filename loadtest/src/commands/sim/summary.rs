@@ -71,7 +71,8 @@ impl Summary {
         let Ok(outcome) = outcome else { return };
         self.virtual_time += outcome.ended;
         self.steps += outcome.steps;
-        let (calls, check_report) = (&outcome.calls, &outcome.check_report);
+        let calls = &outcome.calls;
+        let check_report = &outcome.check_report;
         for (name, count) in
             [("ok", calls.ok), ("failed", calls.failed), ("unknown", calls.unknown)]
         {
@@ -109,7 +110,8 @@ impl Summary {
     pub(super) fn finish(&mut self, real: Duration) -> Result<(), LoadError> {
         let cpu = cpu_time(std::process::id())?.saturating_sub(self.cpu_before);
         self.virtual_hours = seconds(self.virtual_time) / 3600.0;
-        (self.real_seconds, self.cpu_seconds) = (real.as_secs_f64(), cpu.as_secs_f64());
+        self.real_seconds = real.as_secs_f64();
+        self.cpu_seconds = cpu.as_secs_f64();
         self.speed_on_one_core = seconds(self.virtual_time) / self.cpu_seconds.max(1e-3);
         self.digest = format!("{:016x}", self.digest_sum);
         for (category, name) in self.coverage.missing() {
@@ -124,8 +126,10 @@ impl Summary {
         ] {
             counts.retain(|_, count| *count > 0);
         }
-        (self.faults, self.states) = (coverage.faults, coverage.states);
-        (self.messages, self.turns) = (coverage.messages, coverage.turns);
+        self.faults = coverage.faults;
+        self.states = coverage.states;
+        self.messages = coverage.messages;
+        self.turns = coverage.turns;
         Ok(())
     }
 }

@@ -34,9 +34,10 @@ impl WriteBudget {
     /// Ends a call. Refused calls and those without a connection cost nothing, or a dead server would look full.
     pub(super) fn settle(&self, cost: Cost, is_answered: bool) {
         for (account, amount) in [(&self.bytes, cost.bytes), (&self.changes, cost.changes)] {
-            match is_answered {
-                true => account.answered.fetch_add(amount, Relaxed),
-                false => account.sent.fetch_sub(amount, Relaxed),
+            if is_answered {
+                account.answered.fetch_add(amount, Relaxed)
+            } else {
+                account.sent.fetch_sub(amount, Relaxed)
             };
         }
     }

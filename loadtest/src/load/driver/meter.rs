@@ -115,11 +115,13 @@ impl Meter {
     pub(crate) async fn observe_thread(&self, mut is_over: impl FnMut() -> bool) {
         // Unlike CPU time, this includes the time in which the thread was preempted.
         let busy = || Handle::current().metrics().worker_total_busy_duration(0);
-        let (start, busy_before) = (Instant::now(), busy());
+        let start = Instant::now();
+        let busy_before = busy();
         while !is_over() {
             let due = Instant::now() + PULSE;
             tokio::time::sleep_until(due.into()).await;
-            let (now, state) = (Instant::now(), &mut *self.0.lock());
+            let now = Instant::now();
+            let state = &mut *self.0.lock();
             state.record_lag(due + TIMER_SLACK, now);
             let share = (busy() - busy_before).div_duration_f64(now - start);
             state.busy_shares.insert(std::thread::current().id(), share.min(1.0));
@@ -189,7 +191,9 @@ mod tests {
 
     #[test]
     fn stall_shows_as_an_empty_second_and_as_latency() {
-        let (meter, start, ms) = (Meter::default(), Instant::now(), Duration::from_millis);
+        let meter = Meter::default();
+        let start = Instant::now();
+        let ms = Duration::from_millis;
         meter.start(Window::new(start, ms(1000), ms(3000), false));
         for (from, to, count) in [(0, 999, 7), (1000, 1002, 5), (2000, 3000, 2), (3999, 4001, 1)] {
             meter.record(start + ms(from), start + ms(to), count);

@@ -108,7 +108,8 @@ impl Plan {
         flow_control: FlowControl,
     ) -> Result<Rc<Connection>, LoadError> {
         let count = self.endpoints.len();
-        let (own, others) = (number % count, number / count);
+        let own = number % count;
+        let others = number / count;
         let mut endpoints = self.endpoints.clone();
         endpoints.rotate_left(own);
         endpoints.truncate(if self.fails_over { count } else { 1 });

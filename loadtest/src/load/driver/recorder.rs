@@ -139,7 +139,8 @@ mod tests {
     #[test]
     fn late_responses_count_as_latencies_only() {
         let mut recorder = recorder();
-        let (window, ms) = (recorder.window, Duration::from_millis);
+        let window = recorder.window;
+        let ms = Duration::from_millis;
         recorder.record_success(window.start, window.start + ms(5), Done::ONE);
         recorder.record_success(window.begin, window.begin + ms(2), Done::ONE);
         recorder.record_success(window.begin, window.end + ms(3000), Done::ONE);

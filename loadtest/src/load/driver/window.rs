@@ -56,7 +56,8 @@ mod tests {
 
     #[test]
     fn calls_count_by_their_end_and_in_limited_runs_by_their_start_too() {
-        let (start, ms) = (Instant::now(), Duration::from_millis);
+        let start = Instant::now();
+        let ms = Duration::from_millis;
         let window = |is_limited| Window::new(start, ms(1000), ms(2000), is_limited);
         let ended_at = |at| window(false).counted(start, start + ms(at));
         assert_eq!(ended_at(999), Counted::No);

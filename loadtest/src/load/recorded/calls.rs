@@ -91,7 +91,8 @@ async fn send_single(
             output(response.header.as_ref(), seen(key, &response.kvs)?, false)
         }
         Input::Delete => {
-            let (mut key_bytes, prev_kv) = (encode_key(key), true);
+            let mut key_bytes = encode_key(key);
+            let prev_kv = true;
             namespace.add(&mut key_bytes);
             let request =
                 DeleteRangeRequest { key: key_bytes, prev_kv, ..DeleteRangeRequest::default() };
@@ -103,9 +104,10 @@ async fn send_single(
         Input::Swap(expected, value) => {
             let request = swap_request(key, expected, encode_value(value));
             let response = call_txn(session, namespace, request).await?;
-            let seen = match response.succeeded {
-                true => Seen::NotAsked,
-                false => seen(key, &ranges(&response, 1)?[0].kvs)?,
+            let seen = if response.succeeded {
+                Seen::NotAsked
+            } else {
+                seen(key, &ranges(&response, 1)?[0].kvs)?
             };
             output(response.header.as_ref(), seen, response.succeeded)
         }

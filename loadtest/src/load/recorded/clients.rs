@@ -62,8 +62,10 @@ impl Clients {
         processes: &MemberProcesses,
         recorder: &Recorder,
     ) -> Self {
-        let (recorder, processes) = (recorder.clone(), processes.clone());
-        let (stop, revisions) = (Cell::new(false), RefCell::default());
+        let recorder = recorder.clone();
+        let processes = processes.clone();
+        let stop = Cell::new(false);
+        let revisions = RefCell::default();
         let shared =
             Rc::new(Shared { recorder, processes, meter: Meter::default(), stop, revisions });
         let mut tasks = JoinSet::new();

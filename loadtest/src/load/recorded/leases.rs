@@ -93,9 +93,10 @@ impl LeaseClient {
     /// Gets a lease and attaches a key to it. Returns the index of its record.
     async fn grant(&mut self) -> Result<usize, CallError> {
         let sent = self.recorder.now();
-        let ttl = match self.is_steady {
-            true => STEADY_TTL.as_secs() as i64,
-            false => self.random.random_range(TTL_SECONDS),
+        let ttl = if self.is_steady {
+            STEADY_TTL.as_secs() as i64
+        } else {
+            self.random.random_range(TTL_SECONDS)
         };
         let request = LeaseGrantRequest { ttl, id: 0 };
         let grant = self.session.call(&request).await?;
@@ -111,7 +112,9 @@ impl LeaseClient {
             revoked: None,
             denied: None,
         });
-        let (key, value, lease) = (encode_key(key), encode_value(value), grant.id);
+        let key = encode_key(key);
+        let value = encode_value(value);
+        let lease = grant.id;
         let put = PutRequest { key, value, lease, ..PutRequest::default() };
         // The watchers see whether the key exists.
         let _ = self.session.call(&put).await;
@@ -121,7 +124,8 @@ impl LeaseClient {
     /// Keeps a lease alive for a while, then abandons or revokes it.
     async fn hold(&mut self, index: usize) {
         let end = self.recorder.now() + self.random.random_range(HOLD_MS) * 1_000_000;
-        let (id, ttl) = (self.records.borrow()[index].id, self.records.borrow()[index].ttl);
+        let id = self.records.borrow()[index].id;
+        let ttl = self.records.borrow()[index].ttl;
         while !self.stop.get() && (self.is_steady || self.recorder.now() < end) {
             let sent = self.recorder.now();
             let is_alive = self.keep_alive(id).await;
@@ -133,7 +137,8 @@ impl LeaseClient {
                 }
                 Ok(false) => {
                     let record = &mut self.records.borrow_mut()[index];
-                    (record.denied, record.abandoned) = (Some(now), Some(now));
+                    record.denied = Some(now);
+                    record.abandoned = Some(now);
                     return;
                 }
                 Err(_) => {

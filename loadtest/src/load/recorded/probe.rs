@@ -25,7 +25,8 @@ impl Probe {
         let namespace = Namespace::new(prefix.to_owned());
         let settings =
             ClientSettings { count: CLIENTS, rate: RATE, call_timeout: CALL_TIMEOUT, namespace };
-        let (processes, recorder) = (MemberProcesses::new(endpoints.len()), Recorder::new());
+        let processes = MemberProcesses::new(endpoints.len());
+        let recorder = Recorder::new();
         let clients = Clients::start(&settings, 0, endpoints, &processes, &recorder);
         Self { clients, recorder }
     }

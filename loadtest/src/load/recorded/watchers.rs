@@ -94,7 +94,8 @@ impl Watchers {
             let behind = self.reached.iter().filter(|(_, _, reached)| reached.get() < revision);
             let behind: Vec<String> = behind
                 .map(|(member, kind, reached)| {
-                    let (member, reached) = (member + 1, reached.get());
+                    let member = member + 1;
+                    let reached = reached.get();
                     format!("watcher {kind:?} on m{member} is at revision {reached} of {revision}")
                 })
                 .collect();
@@ -147,7 +148,8 @@ impl Watcher {
     /// Adds a record of a new watch and returns its index.
     fn add_record(&self, first: i64) -> usize {
         let watch_sessions = &mut self.watch_history.borrow_mut().watch_sessions;
-        let (name, member) = (format!("{:?}", self.kind), self.member as u8);
+        let name = format!("{:?}", self.kind);
+        let member = self.member as u8;
         let mut watch_session =
             WatchSession::new(self.number, name, member, WatchOptions::all(0..=Key::MAX, first));
         watch_session.resumes = self.kind != WatcherKind::Rewind;
@@ -159,7 +161,8 @@ impl Watcher {
     async fn read(&mut self, index: usize, mut stream: WatchStream) {
         let duration = Duration::from_millis(self.random.random_range(2000..6000));
         let end = (self.kind == WatcherKind::Rewind).then(|| Instant::now() + duration);
-        let (mut last_request, mut last_response) = (Instant::now(), Instant::now());
+        let mut last_request = Instant::now();
+        let mut last_response = Instant::now();
         while last_response.elapsed() < SILENCE_MAX && end.is_none_or(|end| Instant::now() < end) {
             if self.kind == WatcherKind::AskProgress && last_request.elapsed() > PROGRESS_PERIOD {
                 last_request = Instant::now();
@@ -187,8 +190,8 @@ impl Watcher {
         let mut watch_history = self.watch_history.borrow_mut();
         let revision = response.header.as_ref().map_or(0, |header| header.revision);
         if response.canceled {
-            let (compact_revision, reason) =
-                (response.compact_revision, response.cancel_reason.clone());
+            let compact_revision = response.compact_revision;
+            let reason = response.cancel_reason.clone();
             let canceled = Response::Canceled { compact_revision, reason };
             watch_history.watch_sessions[index].responses.push(canceled);
             return;
@@ -223,7 +226,8 @@ impl Watcher {
 
     fn record_problem(&self, watch_history: &mut WatchHistory, text: &str) {
         if watch_history.problems.len() < PROBLEMS_MAX {
-            let (member, kind) = (self.member + 1, self.kind);
+            let member = self.member + 1;
+            let kind = self.kind;
             let seconds = Duration::from_nanos(self.recorder.now()).as_secs_f64();
             let text = format!("({kind:?}) on m{member} at {seconds:.3} s: {text}");
             watch_history.problems.push(text);
@@ -233,7 +237,8 @@ impl Watcher {
 
 /// Watches all keys from revision `first` on.
 async fn open(session: &Session, first: i64) -> Result<WatchStream, CallError> {
-    let ((key, range_end), start_revision) = (all_keys(), first);
+    let (key, range_end) = all_keys();
+    let start_revision = first;
     let create =
         WatchCreateRequest { key, range_end, start_revision, prev_kv: true, ..Default::default() };
     WatchStream::open(&session.connect().await?, vec![create]).await
@@ -275,7 +280,8 @@ pub(crate) async fn read_all(
 }
 
 async fn read_up_to(session: &Session, last: i64) -> Result<Vec<Event>, CallError> {
-    let (mut stream, mut events) = (open(session, 1).await?, Vec::<Event>::new());
+    let mut stream = open(session, 1).await?;
+    let mut events = Vec::<Event>::new();
     while events.last().is_none_or(|event| event.revision < last) {
         for response in session.in_time(next_responses(&mut stream)).await? {
             if response.canceled {
@@ -299,7 +305,8 @@ mod tests {
     fn begins_without_prev_kv_checks_only_the_first_update_or_deletion() {
         let kv = |version| Some(Kv { value: 1, create: 2, modified: 2, version });
         let event = |now, before| Event { revision: 2, key: 0, now, before };
-        let (created, complete) = (event(kv(1), None), event(kv(2), kv(1)));
+        let created = event(kv(1), None);
+        let complete = event(kv(2), kv(1));
         assert!(!begins_without_prev_kv(&[created]));
         for incomplete in [event(kv(2), None), event(None, None)] {
             assert!(begins_without_prev_kv(&[created, incomplete, complete]));

@@ -80,9 +80,10 @@ impl Client for JsonClient {
         };
         let response = self.post(path, body).await?;
         let text = String::from_utf8_lossy(&response);
-        match text.contains(expected) {
-            true => Ok(Done::ONE),
-            false => Err(CallError::InvalidResponse(text.into_owned())),
+        if text.contains(expected) {
+            Ok(Done::ONE)
+        } else {
+            Err(CallError::InvalidResponse(text.into_owned()))
         }
     }
 }

@@ -96,7 +96,8 @@ impl Feed {
         request: WatchCreateRequest,
         next: i64,
     ) -> Self {
-        let (position, progress) = (Arc::default(), Arc::default());
+        let position = Arc::default();
+        let progress = Arc::default();
         Self { hub, key, request, next, position, source: Source::None, is_ended: false, progress }
     }
 
@@ -184,22 +185,22 @@ impl Feed {
             // A client would resume before its start after an earlier notification.
             let has_started = *next >= self.next;
             self.next = self.next.max(*next);
-            return Some(match self.request.progress_notify && has_started {
-                true => Item::Notification(encoded.clone(), next - 1),
-                false => Item::Progress(next - 1),
+            return Some(if self.request.progress_notify && has_started {
+                Item::Notification(encoded.clone(), next - 1)
+            } else {
+                Item::Progress(next - 1)
             });
         }
         if *next <= self.next {
             return None;
         }
         let has_received = |event: &Event| event_revision(event) < self.next;
-        let item = match response.events.first().is_some_and(has_received) {
-            false => encoded.clone(),
-            true => {
-                let mut response = response.clone();
-                response.events.retain(|event| !has_received(event));
-                response.encode_to_vec().into()
-            }
+        let item = if response.events.first().is_some_and(has_received) {
+            let mut response = response.clone();
+            response.events.retain(|event| !has_received(event));
+            response.encode_to_vec().into()
+        } else {
+            encoded.clone()
         };
         self.next = *next;
         Some(Item::Response(item, next - 1))
@@ -220,9 +221,10 @@ impl Feed {
         self.hub.namespace.strip_watch(&mut response);
         response.watch_id = 0;
         let encoded = response.encode_to_vec().into();
-        match response.canceled {
-            true => Ok(Item::End(encoded)),
-            false => Ok(Item::Response(encoded, self.next - 1)),
+        if response.canceled {
+            Ok(Item::End(encoded))
+        } else {
+            Ok(Item::Response(encoded, self.next - 1))
         }
     }
 

@@ -56,7 +56,8 @@ pub(super) struct Position {
 impl Position {
     /// Adds a client, which gets the responses from `next` on. `None` after the watch was canceled.
     pub(super) fn subscribe(&mut self) -> Option<Subscription> {
-        let (subscribers, (subscriber, subscription)) = (self.subscribers.as_mut()?, subscribe());
+        let subscribers = self.subscribers.as_mut()?;
+        let (subscriber, subscription) = subscribe();
         // A watch without events would never remove the clients that have gone.
         if subscribers.len() == subscribers.capacity() {
             subscribers.retain(|subscriber| !subscriber.is_closed());
@@ -82,7 +83,8 @@ impl WatchHub {
         namespace: Namespace,
         metrics: Arc<Metrics>,
     ) -> Arc<Self> {
-        let (shared, latest) = (Mutex::default(), Mutex::default());
+        let shared = Mutex::default();
+        let latest = Mutex::default();
         Arc::new(Self { client, namespace, shared, latest, metrics })
     }
 
@@ -112,8 +114,10 @@ impl WatchHub {
         if !watch.started.initialized() {
             // In a task of its own: several clients may wait for this, and each may stop at any time to
             // do something else first.
-            let (hub, watch) = (Arc::clone(self), Arc::clone(&watch));
-            let (caller, request) = (key.0.clone(), request.clone());
+            let hub = Arc::clone(self);
+            let watch = Arc::clone(&watch);
+            let caller = key.0.clone();
+            let request = request.clone();
             let start = async move {
                 watch
                     .started
@@ -132,7 +136,8 @@ impl WatchHub {
         caller: Caller,
         request: WatchCreateRequest,
     ) -> Result<(), Status> {
-        let (client, key) = (caller.client(&self.client), request.key.clone());
+        let client = caller.client(&self.client);
+        let key = request.key.clone();
         let (watcher, revision) = self.open(&caller, request).await?;
         *watch.position.lock() = Position { next: revision + 1, subscribers: Some(Vec::new()) };
         let progress = Arc::clone(&watch.progress);
@@ -155,9 +160,10 @@ impl WatchHub {
         let mut watcher = caller.client(&self.client).watch(request);
         let created = watcher.next().await?;
         self.record_header(created.header);
-        match created.canceled {
-            true => Err(Status::cancelled(created.cancel_reason)),
-            false => Ok((watcher, revision(&created))),
+        if created.canceled {
+            Err(Status::cancelled(created.cancel_reason))
+        } else {
+            Ok((watcher, revision(&created)))
         }
     }
 
@@ -249,7 +255,8 @@ impl WatchHub {
     fn pass_on(&self, mut response: WatchResponse, watch: &SharedWatch) -> bool {
         self.namespace.strip_watch(&mut response);
         response.watch_id = 0;
-        let (encoded, is_last) = (response.encode_to_vec().into(), response.canceled);
+        let encoded = response.encode_to_vec().into();
+        let is_last = response.canceled;
         let mut position = watch.position.lock();
         let next = position.next.max(next_revision(&response));
         position.next = next;

@@ -22,8 +22,8 @@ impl Outgoing {
     /// Adds a response with the header of gRPC and the watch id, which may be anywhere in a message.
     pub(super) fn push(&mut self, id: i64, response: &Bytes) {
         let id_bytes = if id == 0 { 0 } else { 1 + encoded_len_varint(id as u64) };
-        let (message_bytes, is_shared) =
-            (id_bytes + response.len(), response.len() >= SHARED_BYTES_MIN);
+        let message_bytes = id_bytes + response.len();
+        let is_shared = response.len() >= SHARED_BYTES_MIN;
         self.size_bytes += 5 + message_bytes;
         self.tail.reserve(5 + if is_shared { id_bytes } else { message_bytes });
         self.tail.put_u8(0);
@@ -58,7 +58,8 @@ mod tests {
     fn large_response_is_neither_copied_nor_kept() {
         let response =
             WatchResponse { cancel_reason: "x".repeat(5000), ..WatchResponse::default() };
-        let (encoded, mut outgoing) = (Bytes::from(response.encode_to_vec()), Outgoing::default());
+        let encoded = Bytes::from(response.encode_to_vec());
+        let mut outgoing = Outgoing::default();
         outgoing.push(300, &encoded);
         let parts: Vec<Bytes> = outgoing.take().collect();
         assert_eq!(parts[1].as_ptr(), encoded.as_ptr());

@@ -256,7 +256,8 @@ impl Session {
             WatchCreateRequest { start_revision: 0, watch_id: 0, fragment: false, ..request };
         let key = (self.caller.clone(), Bytes::from(request.encode_to_vec()));
         let mut feed = Feed::new(Arc::clone(&self.hub), key.clone(), request.clone(), next);
-        let (progress, position) = (Arc::clone(&feed.progress), Arc::clone(&feed.position));
+        let progress = Arc::clone(&feed.progress);
+        let position = Arc::clone(&feed.position);
         let first = if next == 0 {
             // The position of an idle shared watch may be compacted by now.
             let start = self.hub.check_permission(&key, &request).await? + 1;

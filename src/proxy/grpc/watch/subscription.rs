@@ -134,7 +134,8 @@ mod tests {
     #[test]
     fn backlog_beyond_the_limits_is_discarded() {
         for (size, expected) in [(1, RESPONSES_MAX), (1 << 20, 17), (2 * BYTES_MAX, 2)] {
-            let (shared, (subscriber, mut subscription)) = (response(size), subscribe());
+            let shared = response(size);
+            let (subscriber, mut subscription) = subscribe();
             assert_eq!(
                 (0..2 * RESPONSES_MAX).filter(|_| subscriber.offer(&shared)).count(),
                 expected

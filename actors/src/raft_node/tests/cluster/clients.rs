@@ -81,7 +81,8 @@ impl Sim {
         self.clients.last_id += 1;
         let id = self.clients.last_id;
         let (reply, response) = Reply::new(None, None);
-        let (key, value) = (id.to_le_bytes().to_vec().into(), vec![0; value_bytes].into());
+        let key = id.to_le_bytes().to_vec().into();
+        let value = vec![0; value_bytes].into();
         let header = RequestHeader { id, proposer: member, ..RequestHeader::default() };
         let data =
             encode_request(&header, Op::Put(PutRequest { key, value, ..PutRequest::default() }));

@@ -132,7 +132,8 @@ impl Sim {
         );
         let members: Vec<u64> = conf.voters.iter().chain(&conf.learners).copied().collect();
         for id in &members {
-            let (index, last) = (self.members[id].state.index, self.members[&leader].state.index);
+            let index = self.members[id].state.index;
+            let last = self.members[&leader].state.index;
             assert_eq!(index, last, "seed {}: member {id} has not caught up", self.seed);
         }
         self.check_acknowledged_writes(&members);
@@ -194,7 +195,8 @@ fn any_message() -> impl Strategy<Value = Message> {
             };
             if let Some((index, term, voters)) = snapshot {
                 let metadata = message.mut_snapshot().mut_metadata();
-                (metadata.index, metadata.term) = (index, term);
+                metadata.index = index;
+                metadata.term = term;
                 metadata.mut_conf_state().voters = voters;
             }
             message
@@ -265,7 +267,8 @@ fn same_seed_gives_same_messages_with_random_faults() {
         transfer: 3,
     };
     let run = || run_with_faults(77, profile, 4000, true);
-    let (first, second) = (run(), run());
+    let first = run();
+    let second = run();
     assert_eq!(first.trace, second.trace);
     assert!(first.clients.acknowledged.len() > 20, "too few writes");
 }

@@ -199,7 +199,8 @@ impl Sim {
 
     /// Delivers a message, or loses it if `lose` is set or the link is cut.
     fn deliver(&mut self, message: Message, lose: bool) {
-        let (from, to) = (message.from, message.to);
+        let from = message.from;
+        let to = message.to;
         let arrives = !lose && !self.cut.contains(&(from, to)) && self.is_running(to);
         if message.msg_type() == MessageType::MsgSnapshot {
             self.deliver_snapshot(message, arrives);
@@ -216,12 +217,14 @@ impl Sim {
 
     /// Delivers the sender's current state, which may be newer than the message's snapshot.
     fn deliver_snapshot(&mut self, mut message: Message, arrives: bool) {
-        let (from, to) = (message.from, message.to);
+        let from = message.from;
+        let to = message.to;
         let state = self.members[&from].state.clone();
         let metadata = message.mut_snapshot().mut_metadata();
         let arrives = arrives && self.is_running(from) && state.index >= metadata.index;
         if arrives {
-            (metadata.index, metadata.term) = (state.index, state.term);
+            metadata.index = state.index;
+            metadata.term = state.term;
             metadata.set_conf_state(state.conf.clone());
             let (hold, _sender) = SnapshotHold::new();
             let inbound = RaftInbound::Snapshot { message, state, hold };

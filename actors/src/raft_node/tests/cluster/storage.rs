@@ -143,7 +143,8 @@ impl Sim {
             assert_eq!(*first, entry.data, "entry {} differs between members", entry.index);
             let state = &mut self.members.get_mut(&id).unwrap().state;
             assert_eq!(entry.index, state.index + 1, "an entry is skipped or repeated");
-            (state.index, state.term) = (entry.index, entry.term);
+            state.index = entry.index;
+            state.term = entry.term;
             match entry.entry_type() {
                 EntryType::EntryNormal => state.writes.extend(write_id(&entry.data)),
                 _ => changes.push(state.change(&entry.data)),

@@ -42,9 +42,10 @@ impl IndexMemory {
     /// The memory of one key of this length.
     pub(super) fn of_key(key: &[u8]) -> Self {
         let shared_bytes = key.len() as u64 + SharedKey::OVERHEAD_BYTES;
-        let (in_leaf, long_keys_bytes, short_keys_bytes) = match is_long_key(key) {
-            true => (size_of::<SharedKey>(), shared_bytes, 0),
-            false => (key.len(), 0, shared_bytes),
+        let (in_leaf, long_keys_bytes, short_keys_bytes) = if is_long_key(key) {
+            (size_of::<SharedKey>(), shared_bytes, 0)
+        } else {
+            (key.len(), 0, shared_bytes)
         };
         // Spare capacity and the nodes themselves add a quarter.
         let leaves_bytes = (in_leaf + size_of::<u32>() + size_of::<Entry>()) as u64 * 5 / 4;
@@ -113,7 +114,8 @@ impl Index {
         max: usize,
     ) -> Option<Vec<Revision>> {
         // The two outer leaves may have changed only outside of the range.
-        let (mut found, mut budget) = (Vec::new(), max.saturating_add(2));
+        let mut found = Vec::new();
+        let mut budget = max.saturating_add(2);
         self.root.find_changed(range, from, &mut budget, &mut found).map(|()| found)
     }
 

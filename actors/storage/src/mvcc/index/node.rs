@@ -167,10 +167,7 @@ impl Node {
 impl Leaf {
     pub(super) fn find(&self, key: &[u8]) -> Result<usize, usize> {
         let at = self.keys.lower_bound(key);
-        match at < self.keys.len() && self.keys.get(at) == key {
-            true => Ok(at),
-            false => Err(at),
-        }
+        if at < self.keys.len() && self.keys.get(at) == key { Ok(at) } else { Err(at) }
     }
 
     fn live_before(&self, at: usize) -> u64 {
@@ -317,8 +314,5 @@ impl Inner {
 /// Where to split a node of `len` after an insertion at `inserted`: in the middle, or near the end
 /// after an append, so that keys inserted in order leave full leaves.
 fn split_point(inserted: usize, len: usize) -> usize {
-    match inserted + 1 == len {
-        true => len - 1,
-        false => len / 2,
-    }
+    if inserted + 1 == len { len - 1 } else { len / 2 }
 }

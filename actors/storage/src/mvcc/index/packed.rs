@@ -36,7 +36,8 @@ impl PackedKeys {
 
     /// Index of the first key that is not below `key`.
     pub(super) fn lower_bound(&self, key: &[u8]) -> usize {
-        let (mut low, mut high) = (0, self.len());
+        let mut low = 0;
+        let mut high = self.len();
         while low < high {
             let middle = low.midpoint(high);
             if self.get(middle) < key {
@@ -55,9 +56,10 @@ impl PackedKeys {
     }
 
     pub(super) fn insert(&mut self, at: usize, key: &[u8]) {
-        match is_long_key(key) {
-            true => self.insert_shared(at, &SharedKey::new(key)),
-            false => self.insert_packed(at, key),
+        if is_long_key(key) {
+            self.insert_shared(at, &SharedKey::new(key))
+        } else {
+            self.insert_packed(at, key)
         }
     }
 
@@ -93,7 +95,8 @@ impl PackedKeys {
     }
 
     pub(super) fn remove(&mut self, at: usize) {
-        let (start, end) = (self.start(at), self.ends[at] as usize);
+        let start = self.start(at);
+        let end = self.ends[at] as usize;
         self.bytes.drain(start..end);
         self.ends.remove(at);
         if at < self.long.len() {

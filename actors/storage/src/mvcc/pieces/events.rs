@@ -97,9 +97,10 @@ impl EventFilter {
             .filter(|(block, slot)| self.range.contains(block.key(*slot)))
             .filter_map(|pair @ (block, slot)| {
                 let record = block.record_keys(slot);
-                let (kind, is_left_out) = match record.is_tombstone() {
-                    true => (EventType::Delete, self.no_delete),
-                    false => (EventType::Put, self.no_put),
+                let (kind, is_left_out) = if record.is_tombstone() {
+                    (EventType::Delete, self.no_delete)
+                } else {
+                    (EventType::Put, self.no_put)
                 };
                 let has_previous = self.prev_kv && record.version != 1;
                 let previous = has_previous.then(|| view.slot(record.previous)).flatten();
@@ -128,7 +129,8 @@ impl Events {
         let mut events = self.filter.find(view, at.next_revision.unwrap_or(self.first));
         while piece.len() < PIECE_BYTES && at.done < self.count {
             let found = events.next().expect("the view has all events of the plan");
-            let (kv, prev_kv) = (Some(read(found.pair)), found.previous.map(read));
+            let kv = Some(read(found.pair));
+            let prev_kv = found.previous.map(read);
             prost::encoding::message::encode(
                 EVENTS,
                 &Event { r#type: found.kind.into(), kv, prev_kv },

@@ -71,11 +71,13 @@ impl Pairs {
         field: u32,
         wait: MayWait,
     ) -> (MessagePlan, RangeSummary) {
-        let (request, range) = (&selection.request, selection.range_from(&selection.request.key));
+        let request = &selection.request;
+        let range = selection.range_from(&selection.request.key);
         // Without a limit, the order does not change the size.
-        let (size_bytes, summary) = match selection.is_in_key_order() || request.limit <= 0 {
-            true => measure(selection.candidates(view, &range), request),
-            false => measure(selection.sorted(view, &range, wait).into_iter(), request),
+        let (size_bytes, summary) = if selection.is_in_key_order() || request.limit <= 0 {
+            measure(selection.candidates(view, &range), request)
+        } else {
+            measure(selection.sorted(view, &range, wait).into_iter(), request)
         };
         let required_revision = selection.required_revision();
         let parts = vec![Part::Pairs(Box::new(Self { selection, field, count: summary.pairs }))];
@@ -136,7 +138,8 @@ impl Pairs {
     ) -> Vec<Slot<'a>> {
         /// Room for the short fields after the last pair.
         const SPARE_BYTES: usize = 32;
-        let (mut taken, mut bytes) = (Vec::new(), 0);
+        let mut taken = Vec::new();
+        let mut bytes = 0;
         while piece.len() + bytes < PIECE_BYTES
             && let Some(slot) = slots.next()
         {
@@ -154,7 +157,9 @@ fn measure<'a>(
     request: &RangeRequest,
 ) -> (u64, RangeSummary) {
     let limit = usize::try_from(request.limit).ok().filter(|limit| *limit > 0);
-    let (mut bytes, mut pairs, mut last) = (0, 0, None);
+    let mut bytes = 0;
+    let mut pairs = 0;
+    let mut last = None;
     for slot in slots.by_ref().take(limit.unwrap_or(usize::MAX)) {
         bytes += pair_bytes(slot, !request.keys_only) as u64;
         pairs += 1;

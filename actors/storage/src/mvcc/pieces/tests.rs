@@ -56,8 +56,9 @@ fn request() -> impl Strategy<Value = Request> {
 
 /// Applies the transactions to two stores, and reads all pieces from the last view.
 fn assert_same_responses(txns: Vec<Vec<Request>>, allowance_bytes: usize) {
-    let (mut whole, mut store, access) =
-        (Store::default(), Store::default(), Access::unrestricted());
+    let mut whole = Store::default();
+    let mut store = Store::default();
+    let access = Access::unrestricted();
     let mut plans = Vec::new();
     for request in txns.into_iter().map(txn) {
         let Ok(expected) = whole.txn(request.clone(), &access, true) else { continue };
@@ -66,12 +67,14 @@ fn assert_same_responses(txns: Vec<Vec<Request>>, allowance_bytes: usize) {
             store.apply(OperationKind::of_txn(request), &access, Some(&mut allowance), &mut vec![]);
         let Ok(Outcome::Txn(response)) = outcome else { panic!("{outcome:?}") };
         store.finish_batch();
-        let (view, response) = (store.view(0, 0, Arc::default()), Response::ResponseTxn(response));
+        let view = store.view(0, 0, Arc::default());
+        let response = Response::ResponseTxn(response);
         plans.push((view.plan_response(response, &mut allowance.into_deferred(), WAIT), expected));
     }
     let view = store.view(0, 0, Arc::default());
     for (plan, expected) in plans {
-        let (mut bytes, mut next) = (Vec::new(), Some(Position::default()));
+        let mut bytes = Vec::new();
+        let mut next = Some(Position::default());
         while let Some(at) = next {
             let piece = plan.read_piece(&view, at, WAIT);
             bytes.extend_from_slice(&piece.bytes);
@@ -95,7 +98,8 @@ proptest! {
 #[test]
 fn range_that_is_sorted_several_times_keeps_its_order() {
     let put = |n: u32| {
-        let (key, value) = (n.to_string().into(), (n % 7).to_string().into());
+        let key = n.to_string().into();
+        let value = (n % 7).to_string().into();
         Request::RequestPut(PutRequest { key, value, ..Default::default() })
     };
     let all = RangeRequest { key: "0".into(), range_end: "\0".into(), ..Default::default() };

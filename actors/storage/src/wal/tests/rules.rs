@@ -230,7 +230,8 @@ fn entry_is_released_only_after_its_replacement_is_durable() {
 
 #[test]
 fn torn_tail_is_overwritten_and_reported() {
-    let (mut cuts, seeds) = (0, 64);
+    let mut cuts = 0;
+    let seeds = 64;
     for seed in 0..seeds {
         let disk = SimDisk::default();
         let mut wal = create(&disk, 1 << 16);

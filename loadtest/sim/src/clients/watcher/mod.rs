@@ -183,12 +183,13 @@ impl Watcher {
             stream.cancelled_late.swap_remove(at);
             return;
         }
-        let at = match response.created {
-            true => stream.to_create.pop_front(),
-            false => self.watches.iter().position(|watch| {
+        let at = if response.created {
+            stream.to_create.pop_front()
+        } else {
+            self.watches.iter().position(|watch| {
                 matches!(watch.state, State::Live | State::Canceling)
                     && watch.id == response.watch_id
-            }),
+            })
         };
         let member = stream.member;
         let Some(watch) = at.and_then(|at| self.watches.get_mut(at)) else {

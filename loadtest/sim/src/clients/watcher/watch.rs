@@ -68,7 +68,8 @@ impl Watch {
             4..8 => rng.random_range(1..=revision.max(1)),
             _ => revision + rng.random_range(1..20),
         };
-        let (no_put, no_delete) = (rng.random_bool(0.1), rng.random_bool(0.1));
+        let no_put = rng.random_bool(0.1);
+        let no_delete = rng.random_bool(0.1);
         let options =
             WatchOptions { keys, first, no_put, no_delete, prev_kv: rng.random_bool(0.5) };
         Self {

@@ -82,7 +82,8 @@ mod tests {
 
     #[test]
     fn window_without_a_stop_is_one_phase() {
-        let (phases, second) = (Phases::new(None), Duration::from_secs(1));
+        let phases = Phases::new(None);
+        let second = Duration::from_secs(1);
         phases.set(Window::new(phases.epoch, second, second, false));
         let at = |tenths: u64| phases.phase(tenths * 100_000_000);
         assert_eq!([at(9), at(10), at(19), at(20)], [None, Some(BEFORE), Some(BEFORE), None]);

@@ -224,7 +224,9 @@ impl Stream {
             if self.kind == WatcherKind::Stopping {
                 self.wait_while_stopped().await;
             }
-            let (tracker, watchers, mut chunk) = (&self.tracker, &self.watchers, Chunk::default());
+            let tracker = &self.tracker;
+            let watchers = &self.watchers;
+            let mut chunk = Chunk::default();
             let result =
                 self.watch.read(|it| tracker.record(it, watchers.clone(), &mut chunk)).await;
             tracker.end_chunk(&chunk);
