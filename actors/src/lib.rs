@@ -48,6 +48,7 @@ pub mod auth {
 
 pub use actor_system::{ActorSystem, LeaseInfo};
 pub use castd_storage::cluster::{self, ClusterState, MemberInfo};
+pub use castd_storage::{ClusterId, EntryId, LogIndex, MemberId, Term};
 pub use castd_storage::{EtcdVersion, block_file, etcd, log_entry, mixed, v2};
 pub use castd_storage::{disk, pinned, space};
 #[cfg(any(test, feature = "sim"))]

@@ -16,7 +16,7 @@ use crossbeam_channel as crossbeam;
 use futures::Stream;
 use futures::task::AtomicWaker;
 use parking_lot::RwLock;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 
 use super::Error;
 use super::share::{Share, SharePermit};
@@ -219,6 +219,43 @@ impl<M> Mailbox<M> {
                 Ok(())
             }
             Err(mpsc::error::SendError(message)) => Err(SendError::Closed(message)),
+        }
+    }
+
+    /// Sends the message that `question` builds around a reply channel, and waits for the answer.
+    /// Waits for room, like [`Self::send`].
+    ///
+    /// # Errors
+    /// [`Error::Stopped`] when the actor has ended, or drops the question.
+    pub async fn ask<T>(&self, question: impl FnOnce(oneshot::Sender<T>) -> M) -> Result<T, Error> {
+        let (reply, answer) = oneshot::channel();
+        self.send(question(reply)).await?;
+        Answer(Ok(answer)).await
+    }
+
+    /// Like [`Self::ask`], but sends at once or not at all, like [`Self::try_send`].
+    pub fn try_ask<T>(&self, question: impl FnOnce(oneshot::Sender<T>) -> M) -> Answer<T> {
+        let (reply, answer) = oneshot::channel();
+        match self.try_send(question(reply)) {
+            Ok(()) => Answer(Ok(answer)),
+            Err(error) => Answer(Err(error.into())),
+        }
+    }
+}
+
+/// The future answer to [`Mailbox::try_ask`]. It fails with [`Error::TooManyRequests`] if the
+/// mailbox was full, and with [`Error::Stopped`] if the actor has ended or drops the question.
+#[derive(Debug)]
+#[must_use = "the question is sent, but nobody receives the answer"]
+pub struct Answer<T>(Result<oneshot::Receiver<T>, Error>);
+
+impl<T> Future for Answer<T> {
+    type Output = Result<T, Error>;
+
+    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
+        match &mut self.0 {
+            Ok(answer) => Pin::new(answer).poll(context).map_err(|_| Error::Stopped),
+            Err(error) => Poll::Ready(Err(*error)),
         }
     }
 }

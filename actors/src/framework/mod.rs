@@ -25,7 +25,7 @@ pub(crate) use clock::timer_now;
 pub use context::Context;
 pub use driver::{Actor, Driver};
 pub use mailbox::{
-    Credits, Inbox, Mailbox, MailboxRegistry, MailboxStats, Permit, REQUEST_OVERHEAD_BYTES,
+    Answer, Credits, Inbox, Mailbox, MailboxRegistry, MailboxStats, Permit, REQUEST_OVERHEAD_BYTES,
     SendError, ThreadInbox, ThreadMailbox,
 };
 pub use published::{Published, Publisher};
@@ -33,7 +33,7 @@ pub use runtime::Runtime;
 pub use share::Share;
 pub use supervise::{FatalReport, fail_stop, panic_text};
 pub use throttle::Throttle;
-pub use ticks::{Tick, ticks};
+pub use ticks::ticks;
 
 /// How long a request may take until its client gets a timeout, as in etcd: five seconds for
 /// queues and the disk, and two elections.

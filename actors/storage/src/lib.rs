@@ -30,6 +30,7 @@ mod direct_io;
 pub mod disk;
 pub mod etcd;
 mod format1;
+mod ids;
 mod injected_faults;
 pub mod log_entry;
 mod marks;
@@ -49,6 +50,7 @@ pub mod wal;
 pub use castd_proto::{Code, Error};
 pub use codec::CodecError;
 pub use format1::is_format1_meta;
+pub use ids::{ClusterId, EntryId, LogIndex, MemberId, Term};
 #[cfg(feature = "fault-injection")]
 pub use injected_faults::inject_fault;
 pub use injected_faults::{InjectedFault, is_injected};
