@@ -2,8 +2,8 @@
 
 use super::WalError;
 
-/// Most bytes that decoding one value may allocate. Without a limit, bincode would allocate for a
-/// damaged length until the process aborts.
+/// Maximum number of bytes that decoding one value may allocate. Without a limit, bincode would
+/// allocate for a damaged length until the process aborts.
 const LIMIT_BYTES: usize = 1 << 20;
 
 fn config() -> impl bincode::config::Config {

@@ -3,7 +3,7 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-/// Why the log could not be created, opened, written or synced. Never retry.
+/// Why the log could not be created, opened, written or synced. Never retry the operation.
 #[derive(Debug, thiserror::Error)]
 pub enum WalError {
     /// The disk is full.
@@ -41,7 +41,7 @@ pub enum WalError {
         path.display()
     )]
     OtherFormat {
-        /// The file of that version.
+        /// The segment that has the other format.
         path: PathBuf,
         /// The version of the file.
         found: u32,
@@ -65,13 +65,13 @@ pub enum WalError {
     EndsTooEarly {
         /// The last segment.
         path: PathBuf,
-        /// End of its records in bytes.
+        /// Offset of the end of the segment's records, in bytes.
         offset: u64,
         /// The last index in the log.
         last: u64,
         /// The index that must be in the log.
         needed: u64,
-        /// Why that index must be there.
+        /// What needs that index: the hard state or the checkpoint.
         needed_by: &'static str,
     },
     /// The log begins after the first index that the checkpoint needs.

@@ -18,8 +18,8 @@ use crate::disk::Disk;
 
 /// An entries record is closed when its payload has this size.
 const BATCH_BYTES_MAX: usize = 1 << 20;
-/// The next segment is prepared when this much of the current one is written: early enough to be
-/// ready in time, but not on a member that hardly ever writes.
+/// The next segment is prepared once this many bytes of the current segment are written: early
+/// enough to be ready in time, but not on a member that hardly ever writes.
 const PREPARE_AFTER_BYTES: u64 = 1 << 20;
 /// Space reserved for a hard state at the end of a group.
 const HARD_STATE_BYTES_MAX: u64 = 64;
@@ -36,7 +36,7 @@ pub struct WalOptions {
     pub segment_bytes: u64,
     /// Number of released segments to keep for reuse.
     pub spare_segments: usize,
-    /// Never sync. A power failure may then lose or damage any data.
+    /// Skips all syncs. A power failure may then lose or damage any data.
     pub unsafe_no_fsync: bool,
 }
 
@@ -44,8 +44,8 @@ impl WalOptions {
     /// The defaults: segments of 16 MiB, four spares, syncs on.
     ///
     /// Opening a log reads its last segment completely to tell a torn tail from damage, and
-    /// creating one fills a segment. So small segments make starts fast, but each roll costs about
-    /// one sync more.
+    /// creating a log fills a segment with zeros. So small segments make starts fast, but each roll
+    /// to a new segment costs about one extra sync.
     pub fn new(dir: impl Into<PathBuf>) -> Self {
         Self { dir: dir.into(), segment_bytes: 16 << 20, spare_segments: 4, unsafe_no_fsync: false }
     }
@@ -56,8 +56,8 @@ impl WalOptions {
 pub struct Append {
     /// The number that is reported when the request is persisted.
     pub ready_number: u64,
-    /// Entries to append. The index of each is the last index plus one, or lower: then the entry
-    /// replaces the one at its index and all entries after it.
+    /// Entries to append. Each index is at most the last index plus one. An entry with a lower
+    /// index replaces the entry at that index and all later entries.
     pub entries: Vec<Entry>,
     /// The hard state if it changed. Its commit index must be in the log.
     pub hard_state: Option<HardState>,
@@ -69,7 +69,7 @@ pub struct Append {
 #[derive(Debug)]
 pub(super) struct ClosedSegment {
     pub(super) path: PathBuf,
-    /// The highest index of an entry in it that was not replaced.
+    /// The highest index of an entry in the segment that was not replaced.
     pub(super) max_index: u64,
 }
 
@@ -92,7 +92,7 @@ pub struct Wal {
     identity: Identity,
     writer: SegmentWriter,
     state: LogState,
-    /// The current entries record.
+    /// The unfinished entries record, to which the next entry is added.
     open: Option<RecordStart>,
     /// The commit index for the hard state at the end of the group.
     commit: u64,
@@ -122,7 +122,7 @@ impl Wal {
         Ok(Self::resume(disk, allocator, options, identity, writer, state))
     }
 
-    /// Continues a log that was read.
+    /// Continues a log after recovery has read it.
     pub(super) fn resume(
         disk: Arc<dyn Disk>,
         allocator: Box<dyn SegmentAllocator>,
@@ -146,7 +146,7 @@ impl Wal {
 
     /// Starts a new epoch with a synced hard state. The remains of a torn write after the end of
     /// the log can then never be read together with new records, even if a later torn write leaves
-    /// sectors of both in one record.
+    /// old and new sectors in one record.
     pub(super) fn begin_epoch(&mut self) -> Result<(), WalError> {
         // Cannot overflow: each epoch takes a record, and a segment ends before 2^35 bytes.
         self.writer.epoch += 1;
@@ -178,9 +178,8 @@ impl Wal {
         if let Some(new) = &request.hard_state {
             self.check_hard_state(new, request)?;
             let old = &self.state.hard_state;
-            if (new.term, new.vote) != (old.term, old.vote) {
-                let commit = old.commit;
-                self.put_hard_state(HardState { commit, ..*new })?;
+            if new.term != old.term || new.vote != old.vote {
+                self.put_hard_state(HardState { commit: old.commit, ..*new })?;
             }
         }
         for entry in &request.entries {
@@ -192,15 +191,15 @@ impl Wal {
         Ok(())
     }
 
-    /// Restarts the log after a snapshot. Part of the current group like [`Wal::append`].
+    /// Restarts the log after a snapshot. Like [`Wal::append`], this only adds to the current
+    /// group.
     ///
     /// # Errors
     /// When the snapshot is older than the commit index, or as for [`Wal::append`].
     pub fn append_snapshot_marker(&mut self, marker: &SnapshotMarker) -> Result<(), WalError> {
         if marker.index < self.commit {
-            let index = marker.index;
-            let commit = self.commit;
-            let detail = format!("snapshot at {index} below the commit index {commit}");
+            let detail =
+                format!("snapshot at {} below the commit index {}", marker.index, self.commit);
             return Err(WalError::OutOfOrder(detail));
         }
         self.close_batch()?;
@@ -216,8 +215,8 @@ impl Wal {
         Ok(())
     }
 
-    /// Restarts the log after a snapshot, durably and with a matching hard state, which is returned.
-    /// The vote is kept if the term does not change.
+    /// Restarts the log after a snapshot, writes a matching hard state, and syncs. Returns the hard
+    /// state. The vote is kept if the term does not change.
     ///
     /// # Errors
     /// As for [`Wal::append_snapshot_marker`].
@@ -237,7 +236,7 @@ impl Wal {
         self.writer.staged_bytes()
     }
 
-    /// Writes the group with one call and returns its size in bytes.
+    /// Writes the group with one system call and returns its size in bytes.
     ///
     /// # Errors
     /// Drop the log after any error.
@@ -245,8 +244,7 @@ impl Wal {
         self.close_batch()?;
         debug_assert!(self.commit <= self.state.last_index, "the commit index is beyond the log");
         if self.commit > self.state.hard_state.commit {
-            let commit = self.commit;
-            self.put_hard_state(HardState { commit, ..self.state.hard_state })?;
+            self.put_hard_state(HardState { commit: self.commit, ..self.state.hard_state })?;
         }
         let bytes = self.writer.write()?;
         let prepare_after = PREPARE_AFTER_BYTES.min(self.writer.capacity / 2);
@@ -271,7 +269,8 @@ impl Wal {
     }
 
     /// Releases segments whose entries are all at or below `index`, in order, except the current
-    /// one. Syncs first: an entry may be released only after the entry that replaced it is durable.
+    /// segment. Syncs first: an entry may be released only after the entry that replaced it is
+    /// durable.
     ///
     /// # Errors
     /// Drop the log after any error.
@@ -324,8 +323,8 @@ impl Wal {
             let detail = format!("entry {index}: last index {last}, commit index {commit}");
             return Err(WalError::OutOfOrder(detail));
         }
-        let full = |start| self.writer.payload_bytes(start) >= BATCH_BYTES_MAX;
-        if index != last + 1 || self.open.is_some_and(full) {
+        let is_full = |start| self.writer.payload_bytes(start) >= BATCH_BYTES_MAX;
+        if index != last + 1 || self.open.is_some_and(is_full) {
             self.close_batch()?;
         }
         let size = entry.data.len();
@@ -343,7 +342,7 @@ impl Wal {
         Ok(())
     }
 
-    /// All entries after `index` in closed segments are replaced.
+    /// Records that all entries after `index` in closed segments have been replaced.
     fn mark_replaced_after(&mut self, index: u64) {
         for segment in &mut self.state.closed {
             segment.max_index = segment.max_index.min(index);
@@ -357,13 +356,14 @@ impl Wal {
         }
     }
 
-    /// Rolls to the next segment unless `bytes` and a hard state fit into the current one.
+    /// Rolls to the next segment unless `bytes` and a hard state fit into the current segment.
     fn ensure_space(&mut self, bytes: u64) -> Result<(), WalError> {
         let needed = bytes + HARD_STATE_BYTES_MAX;
         if self.writer.free_bytes() < needed { self.roll(needed) } else { Ok(()) }
     }
 
-    /// Syncs the current segment and starts the next one, with space for at least `bytes` bytes.
+    /// Syncs the current segment and starts the next segment, with space for at least `bytes`
+    /// bytes.
     pub(super) fn roll(&mut self, bytes: u64) -> Result<(), WalError> {
         self.close_batch()?;
         self.writer.write()?;

@@ -18,29 +18,30 @@ pub struct Identity {
 /// Restarts the log after a snapshot: the next entry is `index + 1`. Written when a snapshot of
 /// another member replaces the log, not for local checkpoints.
 ///
-/// Write the checkpoint of the snapshot first, with an [`Origin`](crate::mvcc::Origin) that says
-/// so, and then this marker and the next `Append`. After a crash between the two, the log does not
-/// reach to the checkpoint, and the next start restarts it.
+/// Write the snapshot's checkpoint first, with [`Origin::Installed`](crate::mvcc::Origin), and then
+/// this marker and the next `Append`. After a crash between checkpoint and marker, the log does not
+/// reach the checkpoint's index, and the next start restarts the log.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SnapshotMarker {
     /// Last index in the snapshot.
     pub index: u64,
-    /// Term of that index.
+    /// Term of the last entry in the snapshot.
     pub term: u64,
-    /// The encoded configuration at that index; at most 512 KiB.
+    /// The encoded raft configuration at the snapshot's index; at most 512 KiB.
     pub conf_state: Bytes,
 }
 
-/// Bytes before each payload.
+/// Size of the header that precedes each payload.
 pub(super) const HEADER_BYTES: usize = 24;
 /// Bytes of the header that its checksum, the last field, covers.
 const HEADER_CHECKED_BYTES: usize = 20;
 /// Records start at multiples of this.
 pub(super) const ALIGN: usize = 8;
-/// The format that this program writes, in which entries have etcd's encoding. It also reads format 1.
+/// The format that this program writes, in which entries have etcd's encoding. The program also
+/// reads format 1.
 pub(super) const FORMAT_VERSION: u32 = 2;
 
-/// The kind of a payload. The numbers are on disk.
+/// The kind of a payload. The discriminants are part of the file format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Kind {
     Metadata = 1,
@@ -69,7 +70,7 @@ pub(super) struct Metadata {
     pub(super) cluster_id: u64,
     pub(super) member_id: u64,
     pub(super) sequence: u64,
-    /// The chain at the end of the previous segment; 0 in the very first one.
+    /// The chain at the end of the previous segment; 0 in the log's first segment.
     pub(super) previous_chain: u32,
     /// Index of the next entry when the segment began.
     pub(super) first_index: u64,
@@ -132,8 +133,8 @@ pub(super) struct Position {
     pub(super) group_start: u64,
 }
 
-/// Writes the header of `record`, which has space for it before the payload. Returns the header's
-/// checksum.
+/// Writes the header into the first `HEADER_BYTES` of `record`; the rest is the payload. Returns
+/// the header's checksum.
 pub(super) fn write_header(
     record: &mut [u8],
     kind: Kind,
@@ -177,7 +178,7 @@ pub(super) enum NoRecord {
     Unwritten,
     /// A header of this segment with a wrong checksum.
     BrokenHeader,
-    /// A valid header with a payload that does not match.
+    /// A valid header with a payload that does not match the header.
     BrokenPayload {
         /// Length of the payload in the header.
         length: usize,
@@ -209,11 +210,12 @@ pub(super) fn read_at(
     }
     let group_start = u64::from(field(12)) * ALIGN as u64;
     let start = at + HEADER_BYTES;
-    let payload = start.checked_add(length).and_then(|end| segment.get(start..end));
-    let payload = payload.filter(|payload| crc32c::crc32c(payload) == field(16));
-    let Some(payload) = payload.filter(|_| group_start <= offset) else {
+    let Some(payload) = start.checked_add(length).and_then(|end| segment.get(start..end)) else {
         return Err(NoRecord::BrokenPayload { length });
     };
+    if crc32c::crc32c(payload) != field(16) || group_start > offset {
+        return Err(NoRecord::BrokenPayload { length });
+    }
     let next = (start + align(length)) as u64;
     Ok(Record { kind: Kind::from_byte(header[4]), epoch, group_start, payload, crc, next })
 }
@@ -227,13 +229,22 @@ pub(super) fn encode_metadata(metadata: &Metadata, out: &mut Vec<u8>) -> Result<
     codec::encode(metadata, out)
 }
 
-/// Decodes a segment's metadata. Returns `Err(Ok(version))` for another format.
-pub(super) fn decode_metadata(payload: &[u8]) -> Result<Metadata, Result<u32, String>> {
-    let (version, _): (u32, _) = codec::decode_front(payload).map_err(Err)?;
+/// Why the metadata of a segment cannot be decoded.
+#[derive(Debug)]
+pub(super) enum MetadataError {
+    /// The segment has this format version, which this program cannot read.
+    OtherFormat(u32),
+    /// The payload is invalid, for this reason.
+    Damaged(String),
+}
+
+/// Decodes a segment's metadata.
+pub(super) fn decode_metadata(payload: &[u8]) -> Result<Metadata, MetadataError> {
+    let (version, _): (u32, _) = codec::decode_front(payload).map_err(MetadataError::Damaged)?;
     if version != FORMAT_VERSION && version != format1::VERSION {
-        return Err(Ok(version));
+        return Err(MetadataError::OtherFormat(version));
     }
-    codec::decode(payload).map_err(Err)
+    codec::decode(payload).map_err(MetadataError::Damaged)
 }
 
 pub(super) fn encode_hard_state(state: &HardState, out: &mut Vec<u8>) -> Result<(), WalError> {
@@ -396,7 +407,9 @@ mod tests {
             .collect();
         let mut payload = Vec::new();
         encode_batch_start(7, &mut payload).unwrap();
-        entries.iter().for_each(|entry| encode_entry(entry, &mut payload).unwrap());
+        for entry in &entries {
+            encode_entry(entry, &mut payload).unwrap();
+        }
         let batch = decode_entries(&payload, FORMAT_VERSION, 8).unwrap();
         assert_eq!((batch.first, batch.last, batch.after_term), (7, 9, Some(1 << 40)));
         assert_eq!(batch.entries, entries[2..]);

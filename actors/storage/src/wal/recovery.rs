@@ -8,16 +8,17 @@ use raft::eraftpb::{Entry, HardState};
 use super::WalError;
 use super::log::{ClosedSegment, LogState, Wal, WalOptions};
 use super::record::{
-    self, FORMAT_VERSION, HEADER_BYTES, Identity, Kind, Metadata, NoRecord, SnapshotMarker,
+    self, FORMAT_VERSION, HEADER_BYTES, Identity, Kind, Metadata, MetadataError, NoRecord,
+    SnapshotMarker,
 };
 use super::replay::Replay;
-use super::segment::{self, PAGE_BYTES};
+use super::segment::{self, PAGE_BYTES, SegmentName};
 use super::segment_pool::{SegmentAllocator, SegmentPool};
 use super::segment_writer::{SegmentEnd, SegmentWriter};
 use crate::disk::{Disk, DiskFile, RealDisk};
 
-/// A torn group at the end of the log that was truncated when the log was opened. None of it was
-/// ever acknowledged.
+/// A torn group at the end of the log that was truncated when the log was opened. No part of the
+/// group was ever acknowledged.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TornTail {
     /// The segment's file.
@@ -26,7 +27,7 @@ pub struct TornTail {
     pub offset: u64,
     /// Number of bytes that were overwritten with zeros.
     pub bytes: u64,
-    /// The damage.
+    /// Why the first torn record is invalid.
     pub detail: String,
 }
 
@@ -35,8 +36,9 @@ pub struct TornTail {
 pub struct Recovered {
     /// The member that the log belongs to.
     pub identity: Identity,
-    /// The last hard state. Its commit index is at least that of the snapshot and `after_index`:
-    /// commit indexes are written without a sync, so the last ones may be missing on disk.
+    /// The last hard state. Its commit index is raised to at least the snapshot's index and
+    /// `after_index`: commit indexes are written without a sync, so the latest may be missing on
+    /// disk.
     pub hard_state: HardState,
     /// The last snapshot marker in the remaining segments.
     pub snapshot: Option<SnapshotMarker>,
@@ -68,7 +70,8 @@ pub fn exists_on(disk: &dyn Disk, dir: &Path) -> Result<bool, WalError> {
     match disk.list(dir) {
         Ok(names) => Ok(names.iter().any(|name| segment::parse_name(name).is_some())),
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(false),
-        // An unreadable log must not pass for a missing one, which the caller may create anew.
+        // An unreadable log must not be reported as missing, because the caller may then create a
+        // new log.
         Err(error) => Err(WalError::io("listing", dir, error)),
     }
 }
@@ -99,9 +102,9 @@ pub fn fuzz_segment(bytes: &[u8]) {
     let _ = segment::find_later_records(bytes, 0, 0, 0);
 }
 
-/// Creates an empty log. A crash leaves either a complete log or none: the first segment gets its
-/// name when it is complete. `allocator` wraps the pool of segments, for example to run it on
-/// another thread.
+/// Creates an empty log. A crash leaves either a complete log or no log, because the first segment
+/// gets its name only when it is complete. `allocator` wraps the pool of segments, for example to
+/// run it on another thread.
 ///
 /// # Errors
 /// [`WalError::Exists`] when the directory has a log; otherwise the error of the disk.
@@ -117,15 +120,18 @@ pub fn create_on(
     if !segments_in(disk.as_ref(), &dir)?.is_empty() {
         return Err(WalError::Exists(dir));
     }
-    if let Some(parent) = dir.parent().filter(|p| !p.as_os_str().is_empty()) {
+    if let Some(parent) = dir.parent()
+        && !parent.as_os_str().is_empty()
+    {
         disk.sync_dir(parent).map_err(|e| WalError::io("syncing", parent, e))?;
     }
     let pool = pool_for(&disk, &options)?;
     Wal::create(disk, allocator(pool)?, options, identity)
 }
 
-/// Opens a log, truncates a torn tail, and returns the log with its content after `after_index`:
-/// the last index in the checkpoint, and at least the last index that was released.
+/// Opens a log, truncates a torn tail, and returns the log with its content after `after_index`.
+/// `after_index` is the last index in the checkpoint, and must not be below the last released
+/// index.
 ///
 /// # Errors
 /// [`WalError::Damaged`], [`WalError::EndsTooEarly`], [`WalError::StartsTooLate`] and
@@ -140,8 +146,9 @@ pub fn open_on(
     open_unless(disk, options, after_index, |_| false, allocator)
 }
 
-/// Opens a log that a snapshot may have replaced: if it does not have the entry at `marker`, it is
-/// durably restarted after it, and keeps its term and vote. Then it is as [`open_on`] returns it.
+/// Opens a log that a snapshot may have replaced. If the log does not have the entry at `marker`,
+/// the log is durably restarted after the marker, and keeps its term and vote. The result is as for
+/// [`open_on`].
 ///
 /// # Errors
 /// As for [`open_on`]; also when entries after the snapshot are committed in the log.
@@ -168,7 +175,7 @@ pub fn open_at_snapshot_on(
     Ok((wal, recovered))
 }
 
-/// Opens a log. It must reach to `after_index` unless `is_replaced` returns true.
+/// Opens a log. The log must reach `after_index`, unless `is_replaced` returns true.
 fn open_unless(
     disk: Arc<dyn Disk>,
     options: WalOptions,
@@ -188,11 +195,13 @@ fn open_unless(
     let Some((identity, Tail { end, torn })) = reader.identity.zip(reader.tail.take()) else {
         return Err(WalError::NotFound(options.dir));
     };
-    let needed = (!is_replaced(&reader.replay)).then_some(after_index);
+    let needed = if is_replaced(&reader.replay) { None } else { Some(after_index) };
     reader.check_range(&options.dir, &end, needed)?;
 
     let mut file = disk.open(&end.path).map_err(|e| WalError::io("opening", &end.path, e))?;
-    let cut = torn.map(|torn| truncate(file.as_mut(), torn)).transpose()?;
+    if let Some(torn) = &torn {
+        truncate(file.as_mut(), torn)?;
+    }
     // The records may be in the page cache only, if the last process died before its sync.
     file.sync_data().map_err(|e| WalError::io("syncing", &end.path, e))?;
     let failed = |e| WalError::io("syncing the directory of", &options.dir, e);
@@ -215,7 +224,7 @@ fn open_unless(
         snapshot: replay.snapshot,
         entries: replay.entries,
         after_term: replay.after_term,
-        cut,
+        cut: torn,
         segments: closed.len() + 1,
         bytes: reader.bytes,
     };
@@ -244,7 +253,7 @@ fn pool_for(disk: &Arc<dyn Disk>, options: &WalOptions) -> Result<SegmentPool, W
     SegmentPool::new(Arc::clone(disk), &options.dir, options.segment_bytes, options.spare_segments)
 }
 
-/// The segments in a directory by sequence. An error if one is missing.
+/// The segments in a directory with their sequences, in order. Fails if the sequences have a gap.
 fn segments_in(disk: &dyn Disk, dir: &Path) -> Result<Vec<(u64, PathBuf)>, WalError> {
     let names = match disk.list(dir) {
         Err(e) if e.kind() == std::io::ErrorKind::NotFound => {
@@ -252,10 +261,12 @@ fn segments_in(disk: &dyn Disk, dir: &Path) -> Result<Vec<(u64, PathBuf)>, WalEr
         }
         other => other.map_err(|e| WalError::io("listing", dir, e))?,
     };
-    let mut segments: Vec<_> = names
-        .iter()
-        .filter_map(|name| Some((segment::parse_name(name)?.0, dir.join(name))))
-        .collect();
+    let mut segments = Vec::new();
+    for name in names {
+        if let Some(SegmentName { sequence, .. }) = segment::parse_name(&name) {
+            segments.push((sequence, dir.join(name)));
+        }
+    }
     segments.sort();
     for pair in segments.windows(2) {
         let sequence = pair[0].0.saturating_add(1);
@@ -276,12 +287,11 @@ fn read_file(disk: &dyn Disk, path: &Path, bytes: &mut Vec<u8>) -> Result<(), Wa
     Ok(())
 }
 
-/// Overwrites a torn tail with zeros, so that its records can never be read after new ones. The
+/// Overwrites a torn tail with zeros, so that its records can never be read after new records. The
 /// caller syncs.
-fn truncate(file: &mut dyn DiskFile, torn: TornTail) -> Result<TornTail, WalError> {
+fn truncate(file: &mut dyn DiskFile, torn: &TornTail) -> Result<(), WalError> {
     let zeros = vec![0u8; torn.bytes as usize];
-    file.write_at(&zeros, torn.offset).map_err(|e| WalError::io("truncating", &torn.path, e))?;
-    Ok(torn)
+    file.write_at(&zeros, torn.offset).map_err(|e| WalError::io("truncating", &torn.path, e))
 }
 
 /// The last segment that was read.
@@ -316,33 +326,33 @@ impl Reader {
             );
             return Err(WalError::damaged(&torn.path, torn.offset, detail));
         }
-        let (mut offset, mut chain, mut epoch) = self.read_head(path, sequence, bytes)?;
+        let mut end = self.read_head(path, sequence, bytes)?;
         let fault = loop {
-            match record::read_at(bytes, sequence, epoch, offset) {
+            match record::read_at(bytes, sequence, end.epoch, end.offset) {
                 Ok(record) => {
-                    self.replay.apply(&record).map_err(|e| WalError::damaged(path, offset, e))?;
-                    chain = record::extend_chain(chain, record.crc);
-                    offset = record.next;
-                    epoch = record.epoch;
+                    let damaged = |detail| WalError::damaged(path, end.offset, detail);
+                    self.replay.apply(&record).map_err(damaged)?;
+                    end.chain = record::extend_chain(end.chain, record.crc);
+                    end.offset = record.next;
+                    end.epoch = record.epoch;
                 }
                 Err(fault) => break fault,
             }
         };
-        let end = SegmentEnd { path: path.to_path_buf(), sequence, epoch, offset, chain };
         let torn = find_torn_tail(bytes, &end, &fault)?;
-        self.bytes += offset;
+        self.bytes += end.offset;
         self.tail = Some(Tail { end, torn });
         Ok(())
     }
 
-    /// Reads the metadata and the first hard state. They cannot be torn, because they were synced
-    /// before the segment got its name.
+    /// Reads the metadata and the first hard state, and returns the position after them. These
+    /// records cannot be torn, because they were synced before the segment got its name.
     fn read_head(
         &mut self,
         path: &Path,
         sequence: u64,
         bytes: &[u8],
-    ) -> Result<(u64, u32, u32), WalError> {
+    ) -> Result<SegmentEnd, WalError> {
         let head = |offset| {
             record::read_at(bytes, sequence, 0, offset).map_err(|fault| {
                 let detail = format!("{}: the start of the segment is damaged", describe(&fault));
@@ -351,11 +361,11 @@ impl Reader {
         };
         let first = head(0)?;
         let metadata = record::decode_metadata(first.payload).map_err(|e| match e {
-            Ok(found) => {
+            MetadataError::OtherFormat(found) => {
                 let supported = FORMAT_VERSION;
                 WalError::OtherFormat { path: path.to_path_buf(), found, supported }
             }
-            Err(detail) => WalError::damaged(path, 0, detail),
+            MetadataError::Damaged(detail) => WalError::damaged(path, 0, detail),
         })?;
         self.check_metadata(path, sequence, bytes, &metadata)?;
         if first.kind != Some(Kind::Metadata) {
@@ -369,7 +379,13 @@ impl Reader {
         }
         self.replay.apply(&second).map_err(damaged)?;
         let chain = record::extend_chain(record::extend_chain(0, first.crc), second.crc);
-        Ok((second.next, chain, second.epoch))
+        Ok(SegmentEnd {
+            path: path.to_path_buf(),
+            sequence,
+            epoch: second.epoch,
+            offset: second.next,
+            chain,
+        })
     }
 
     fn check_metadata(
@@ -408,7 +424,7 @@ impl Reader {
     }
 
     /// Checks that the log begins at or before `after`, the last index in the checkpoint, and
-    /// reaches to the commit index and to `after`.
+    /// reaches both the commit index and `after`.
     fn check_range(
         &self,
         dir: &Path,
@@ -416,7 +432,9 @@ impl Reader {
         after: Option<u64>,
     ) -> Result<(), WalError> {
         let Replay { first_index, last_index, ref hard_state, .. } = self.replay;
-        if let Some(after) = after.filter(|after| first_index > after + 1) {
+        if let Some(after) = after
+            && first_index > after + 1
+        {
             let dir = dir.to_path_buf();
             return Err(WalError::StartsTooLate { dir, first: first_index, after });
         }
@@ -426,10 +444,13 @@ impl Reader {
         ];
         for (needed, needed_by) in needs {
             if last_index < needed {
-                let path = end.path.clone();
-                let offset = end.offset;
-                let last = last_index;
-                return Err(WalError::EndsTooEarly { path, offset, last, needed, needed_by });
+                return Err(WalError::EndsTooEarly {
+                    path: end.path.clone(),
+                    offset: end.offset,
+                    last: last_index,
+                    needed,
+                    needed_by,
+                });
             }
         }
         Ok(())
@@ -456,7 +477,9 @@ fn find_torn_tail(
 ) -> Result<Option<TornTail>, WalError> {
     let &SegmentEnd { ref path, sequence, epoch, offset, .. } = end;
     let later = segment::find_later_records(bytes, sequence, epoch, offset);
-    if let Some(group) = later.group_start_max.filter(|&start| start > offset) {
+    if let Some(group) = later.group_start_max
+        && group > offset
+    {
         let detail = format!(
             "{}, but records that were written after it was synced follow (from offset {group}): \
              acknowledged entries are damaged",

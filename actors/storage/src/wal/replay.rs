@@ -1,4 +1,4 @@
-//! Replays records to raft's state: entries, hard state and snapshot marker.
+//! Replays records to rebuild raft's state: entries, hard state and snapshot marker.
 
 use raft::eraftpb::{Entry, HardState};
 
@@ -21,7 +21,7 @@ pub(super) struct Replay {
     pub(super) entries: Vec<Entry>,
     /// Term of the entry at `after_index`.
     pub(super) after_term: Option<u64>,
-    /// For each segment: the highest index of an entry in it that was not replaced.
+    /// For each segment, the highest index of its entries that were not replaced.
     pub(super) segment_max: Vec<u64>,
 }
 
@@ -30,7 +30,8 @@ impl Replay {
         Self { after_index, ..Self::default() }
     }
 
-    /// Starts the next segment, of which the next entry has `first_index`.
+    /// Starts the next segment. `first_index` is the index of the next entry when the segment
+    /// began.
     pub(super) fn begin_segment(&mut self, first_index: u64, version: u32) -> Result<(), String> {
         self.version = version;
         let last = first_index.checked_sub(1).ok_or("the segment begins with index 0")?;
@@ -79,9 +80,8 @@ impl Replay {
     fn apply_hard_state(&mut self, payload: &[u8]) -> Result<(), String> {
         let new = record::decode_hard_state(payload)?;
         if new.commit > self.last_index {
-            let commit = new.commit;
             let last = self.last_index;
-            return Err(format!("commit index {commit}, but the last entry is {last}"));
+            return Err(format!("commit index {}, but the last entry is {last}", new.commit));
         }
         if new.commit < self.hard_state.commit || new.term < self.hard_state.term {
             return Err("the hard state is older than the previous one".into());

@@ -1,9 +1,9 @@
-//! File names of segments, and the search for records after a damaged one.
+//! File names of segments, and the search for records after a damaged record.
 
 use super::record::{self, ALIGN, NoRecord};
 
-/// Segments are written in whole pages, so that the kernel never has to read a page before it
-/// changes a part of it. Their size is a multiple of this.
+/// Segments are written in whole pages, so that the kernel never has to read a page in order to
+/// change a part of it. A segment's size is a multiple of the page size.
 pub(super) const PAGE_BYTES: u64 = 4096;
 
 /// Suffix of segments that are part of the log.
@@ -18,33 +18,47 @@ pub(super) fn name(sequence: u64, first_index: u64) -> String {
     format!("{sequence:016x}-{first_index:016x}{SUFFIX}")
 }
 
-/// Sequence and first index from a segment's file name; `None` for other files.
-pub(super) fn parse_name(name: &str) -> Option<(u64, u64)> {
-    let (sequence, first_index) = name.strip_suffix(SUFFIX)?.split_once('-')?;
-    let hex = |s: &str| {
-        let digits = s.len() == 16 && s.bytes().all(|b| b.is_ascii_hexdigit());
-        digits.then(|| u64::from_str_radix(s, 16).ok()).flatten()
-    };
-    Some((hex(sequence)?, hex(first_index)?))
+/// The numbers in a segment's file name.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct SegmentName {
+    /// The segment's position in the log; the first segment has 1.
+    pub(super) sequence: u64,
+    /// Index of the next entry when the segment began.
+    pub(super) first_index: u64,
 }
 
-/// The valid records after a damaged one.
+/// Parses a segment's file name; `None` for other files.
+pub(super) fn parse_name(name: &str) -> Option<SegmentName> {
+    let (sequence, first_index) = name.strip_suffix(SUFFIX)?.split_once('-')?;
+    Some(SegmentName { sequence: parse_hex(sequence)?, first_index: parse_hex(first_index)? })
+}
+
+/// Parses exactly 16 hexadecimal digits.
+fn parse_hex(digits: &str) -> Option<u64> {
+    if digits.len() != 16 || !digits.bytes().all(|byte| byte.is_ascii_hexdigit()) {
+        return None;
+    }
+    u64::from_str_radix(digits, 16).ok()
+}
+
+/// The valid records after a damaged record.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct LaterRecords {
-    /// Start of the latest group of which a record is valid.
+    /// Offset of the latest group that has a valid record.
     pub(super) group_start_max: Option<u64>,
     /// End of the last valid record; 0 if there is none.
     pub(super) end: u64,
-    /// The search was abandoned, because the bytes were forged to look like records many times.
+    /// Whether the search was abandoned, because too many valid headers had invalid payloads. Only
+    /// forged bytes look like that.
     pub(super) undecided: bool,
 }
 
-/// Searches for valid records of at least `epoch_min`, at every offset after `damaged` where one
-/// may start.
+/// Searches for valid records whose epoch is at least `epoch_min`, at every aligned offset after
+/// `damaged`.
 ///
-/// Bytes that are not a record cost one check of a header. Valid headers with damaged payloads
-/// cost more, so their payloads are limited to eight times the segment in total: a torn write
-/// leaves only a few of them.
+/// Bytes that are not a record cost one check of a header. A valid header with a damaged payload
+/// costs a checksum of that payload, so the search checks such payloads only up to eight times the
+/// segment's size in total. A torn write leaves only a few such headers.
 pub(super) fn find_later_records(
     segment: &[u8],
     sequence: u64,
@@ -88,8 +102,8 @@ mod tests {
     fn names_sort_by_sequence_and_can_be_parsed() {
         let names = [name(1, 900), name(2, 5), name(16, 1), name(u64::MAX, 0)];
         assert!(names.is_sorted());
-        assert_eq!(parse_name(&names[0]), Some((1, 900)));
-        assert_eq!(parse_name(&names[3]), Some((u64::MAX, 0)));
+        assert_eq!(parse_name(&names[0]), Some(SegmentName { sequence: 1, first_index: 900 }));
+        assert_eq!(parse_name(&names[3]), Some(SegmentName { sequence: u64::MAX, first_index: 0 }));
     }
 
     #[test]

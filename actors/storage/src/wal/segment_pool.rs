@@ -10,7 +10,7 @@ use crate::disk::{Disk, DiskFile, leave_disk_to_log};
 
 /// Bytes of one write while a segment is filled with zeros.
 const FILL_BYTES: usize = 1 << 20;
-/// Writes between two syncs while a segment is filled. Longer syncs would delay those of the log
+/// Writes between two syncs while a segment is filled. Longer syncs would delay the log's own syncs
 /// on the same device.
 const FILLS_PER_SYNC: u64 = 8;
 
@@ -29,9 +29,10 @@ pub trait SegmentAllocator: Send {
     /// Hints that a segment will be needed soon.
     ///
     /// # Errors
-    /// An error ends the log. If a segment could not be prepared, `allocate` may try again instead.
+    /// An error is fatal for the log. If a segment could not be prepared, an implementation may
+    /// instead return `Ok` and try again in `allocate`.
     fn prepare(&mut self) -> Result<(), WalError>;
-    /// Returns a segment of at least `bytes` bytes, and blocks until there is one.
+    /// Returns a segment of at least `bytes` bytes, and blocks until such a segment is ready.
     ///
     /// # Errors
     /// When there is no spare segment and none can be created.
@@ -48,7 +49,7 @@ pub struct SegmentPool {
     disk: Arc<dyn Disk>,
     dir: PathBuf,
     segment_bytes: u64,
-    /// Most spare segments to keep.
+    /// Maximum number of spare segments to keep.
     keep: usize,
     ready: Vec<PathBuf>,
     /// Number in the next spare's name.
@@ -101,7 +102,7 @@ impl SegmentPool {
         self.disk.sync_dir(&self.dir).map_err(|e| self.error("syncing the directory of", e))
     }
 
-    /// Whether to keep a file as a spare: there are not too many, and it has the usual size.
+    /// Whether to keep a file as a spare: the pool is not full, and the file has the usual size.
     fn is_reusable(&self, path: &Path) -> Result<bool, WalError> {
         if self.ready.len() >= self.keep {
             return Ok(false);
@@ -117,8 +118,8 @@ impl SegmentPool {
         path
     }
 
-    /// Creates a spare. It gets its name after it was written completely and synced. With `is_paced`, it
-    /// leaves half of the disk's time to the log.
+    /// Creates a spare. The file gets its name after it was written completely and synced. With
+    /// `is_paced`, the writes pause to leave half of the disk's time to the log.
     fn create(&mut self, bytes: u64, is_paced: bool) -> Result<PathBuf, WalError> {
         let temporary = self.next_path(TEMPORARY_SUFFIX);
         if let Err(error) = self.fill(&temporary, bytes, is_paced) {
@@ -152,7 +153,7 @@ impl SegmentPool {
             }
         }
         // Without direct writes, the page cache would keep the zeros in folios of up to a megabyte,
-        // and each small write to one would make all of it dirty.
+        // and each small write would make a whole folio dirty.
         file.forget_cache();
         Ok(())
     }
@@ -180,7 +181,7 @@ impl SegmentAllocator for SegmentPool {
     }
 
     /// Syncs the directory each time, so that segments disappear in order and a power failure
-    /// leaves no gap between the others.
+    /// leaves no gap between the remaining segments.
     fn recycle(&mut self, path: PathBuf) -> Result<(), WalError> {
         if self.is_reusable(&path)? {
             let file = self.disk.open(&path).map_err(|e| WalError::io("opening", &path, e))?;

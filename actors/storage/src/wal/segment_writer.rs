@@ -7,7 +7,7 @@ use super::record::{self, HEADER_BYTES, Kind, Position};
 use super::segment::PAGE_BYTES;
 use crate::disk::DiskFile;
 
-/// The buffer is shrunk to this after a larger group.
+/// The buffer is shrunk to this size after a larger group.
 const BUFFER_BYTES_MAX: usize = 4 << 20;
 
 /// Offset of an unfinished record in the buffer.
@@ -25,11 +25,11 @@ pub(super) struct SegmentEnd {
     pub(super) chain: u32,
 }
 
-/// Collects records for one segment and writes them with one call.
+/// Collects records for one segment and writes them with one system call.
 ///
 /// Only whole pages are written: the last page that is partly on disk stays in the buffer and is
 /// written again, and the rest of the last page is filled with zeros. So the kernel never has to
-/// read a page of a recycled segment before it changes a part of it.
+/// read a page of a recycled segment in order to change a part of the page.
 pub(super) struct SegmentWriter {
     file: Box<dyn DiskFile>,
     pub(super) path: PathBuf,

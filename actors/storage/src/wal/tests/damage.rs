@@ -1,11 +1,11 @@
 //! Flipped bits, truncated files, missing files, and a newer format. Opening the log must fail, or
-//! return all groups except at most the last one.
+//! return all groups except at most the last group.
 
 use super::*;
 use crate::wal::record::{self, Kind, Position};
 
-/// Three groups in one segment, and the end of each: entries 1-2, 3-4 and 5-6. The second one has
-/// commit index 2.
+/// Writes three groups into one segment, with entries 1-2, 3-4 and 5-6, and returns the offset at
+/// which each group ends. The second group has commit index 2.
 fn three_groups() -> (SimDisk, PathBuf, [u64; 3]) {
     let disk = SimDisk::default();
     let mut wal = create(&disk, 4096);

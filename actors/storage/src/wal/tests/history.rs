@@ -8,7 +8,7 @@ use super::*;
 #[derive(Clone, Debug)]
 enum Step {
     /// A group of requests, each with a number of entries and their size. The first entry replaces
-    /// the last `back` uncommitted ones.
+    /// the last `back` uncommitted entries.
     Group { requests: Vec<(u64, usize)>, back: u64, commit: bool, sync: bool },
     /// Releases a share of the committed entries.
     Release { percent: u64 },
@@ -62,7 +62,10 @@ impl std::fmt::Debug for Model {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let HardState { term, vote, commit } = self.state;
         write!(f, "after {}, term {term}, vote {vote}, commit {commit}:", self.start)?;
-        self.entries.iter().try_for_each(|e| write!(f, " {}.{}/{}", e.index, e.term, e.data.len()))
+        for entry in &self.entries {
+            write!(f, " {}.{}/{}", entry.index, entry.term, entry.data.len())?;
+        }
+        Ok(())
     }
 }
 
@@ -98,7 +101,7 @@ struct World {
     wal: Option<Wal>,
     /// The log at the last sync.
     durable: Model,
-    /// The log after each later change. A power failure may leave any of them.
+    /// The log after each later change. A power failure may leave any of these states.
     since: Vec<Model>,
     term: u64,
 }
@@ -256,14 +259,16 @@ impl World {
         self.recover();
     }
 
-    /// Opens the log and checks that it is one of the allowed ones.
+    /// Opens the log and checks that its content equals one of the allowed models.
     fn recover(&mut self) {
         let allowed: Vec<Model> =
             std::iter::once(&self.durable).chain(&self.since).cloned().collect();
-        // A snapshot marker may be lost or not. Assume the checkpoint that matches the log.
+        // A snapshot marker may or may not have survived. Assume the checkpoint that matches the
+        // log.
         let starts: std::collections::BTreeSet<u64> = allowed.iter().map(|m| m.start).collect();
         let opened = starts.iter().rev().find_map(|&start| {
-            try_open(&self.disk, start).map(|found| (start, found)).map_err(|e| (start, e)).ok()
+            let found = try_open(&self.disk, start).ok()?;
+            Some((start, found))
         });
         let Some((start, (wal, recovered))) = opened else {
             panic!("{:?}\n{allowed:#?}", try_open(&self.disk, self.durable.start).err());

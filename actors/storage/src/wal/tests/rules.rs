@@ -44,7 +44,7 @@ fn entry_at_or_below_last_index_replaces_all_later_entries() {
 }
 
 #[test]
-fn group_that_replaces_its_own_entries_keeps_the_last_ones() {
+fn group_that_replaces_its_own_entries_keeps_the_replacements() {
     let disk = SimDisk::default();
     let mut wal = create(&disk, 1 << 16);
     stage(&mut wal, entries(1..=5, 1, 10), Some(hard_state(1, 1, 0)));
