@@ -8,6 +8,7 @@ use castd_bbolt::etcd::{
 use castd_bbolt::{Buckets, Writer};
 use castd_proto::etcdserverpb::AlarmMember;
 use prost::Message;
+use raft::eraftpb::ConfState;
 use serde_json::json;
 
 use super::v2_bucket;
@@ -18,11 +19,13 @@ use crate::log_entry::MemberJson;
 use crate::mvcc::{StoreMeta, View};
 use crate::snapshot::Export;
 
-/// The remaining TTL to write for a lease: the whole TTL if the lease has a checkpoint, otherwise 0.
+/// The remaining TTL to write for a lease: the whole TTL if the lease has a checkpoint, otherwise
+/// 0.
 ///
-/// That is right with and without etcd's gate `LeaseCheckpoint`. With the gate, a leader clears the
-/// checkpoint of all members before a renewal, but only if it has a checkpoint itself. Without the gate, it
-/// never clears a checkpoint, and each renewal grants only the remaining TTL.
+/// This value is correct with and without etcd's feature gate `LeaseCheckpoint`. With the gate, the
+/// leader clears the checkpoint on all members before a renewal, but only if the leader has a
+/// checkpoint itself. Without the gate, etcd never clears a checkpoint, and each renewal grants
+/// only the remaining TTL.
 pub(super) fn checkpoint_for_etcd(ttl_s: i64, remaining_s: i64) -> i64 {
     if remaining_s > 0 { ttl_s } else { 0 }
 }
@@ -45,8 +48,8 @@ impl EtcdDatabase {
         Writer::new(Self { meta, view, version })
     }
 
-    /// As [`Self::writer`], for a member instead of a backup. Only backups have the keys of the v2 API
-    /// here: etcd would never update them.
+    /// As [`Self::writer`], for a member's database instead of a backup. Only a backup has the
+    /// bucket with the keys of the v2 API, because a running etcd would never update that bucket.
     pub(super) fn member_writer(export: Export, version: EtcdVersion) -> Writer<Self> {
         let (mut meta, view) = export.into_parts();
         meta.cluster.v2 = SeparatelyEncoded::default();
@@ -54,29 +57,36 @@ impl EtcdDatabase {
     }
 
     fn meta(&self) -> Pairs {
-        let compact_revision = self.view.compact_revision();
-        let compacted = (compact_revision >= 0)
-            .then(|| RecordKey::first_of(compact_revision).encode::<Vec<u8>>());
-        let raft::eraftpb::ConfState { voters, learners, .. } = self.meta.cluster.conf_state();
-        let mut conf_state = json!({ "voters": voters, "auto_leave": false });
-        if !learners.is_empty() {
-            conf_state["learners"] = json!(learners);
+        let mut pairs = Pairs::new();
+        let mut put = |name: &str, value: Vec<u8>| pairs.push((name.as_bytes().to_vec(), value));
+        // etcd 3.4 would never update the configuration and the term.
+        let has_raft_state = self.version >= EtcdVersion::V3_5;
+        if has_raft_state {
+            put("confState", self.conf_state_json().into_bytes());
         }
-        // Earlier versions would never update them.
-        let is_known = self.version >= EtcdVersion::V3_5;
-        let index = self.view.applied_index().to_be_bytes().to_vec();
-        let term = self.view.applied_term().to_be_bytes().to_vec();
-        let storage_version = self.version.to_string().into_bytes();
-        let pairs = [
-            ("confState", is_known.then(|| conf_state.to_string().into_bytes())),
-            ("consistent_index", Some(index)),
-            (COMPACTIONS[0], compacted.clone()),
-            (COMPACTIONS[1], compacted),
-            ("storageVersion", (self.version >= EtcdVersion::V3_6).then_some(storage_version)),
-            ("term", is_known.then_some(term)),
-        ];
-        let pair = |(name, value): (&str, Option<_>)| Some((name.as_bytes().to_vec(), value?));
-        pairs.into_iter().filter_map(pair).collect()
+        put("consistent_index", self.view.applied_index().to_be_bytes().to_vec());
+        let compact_revision = self.view.compact_revision();
+        if compact_revision >= 0 {
+            for name in COMPACTIONS {
+                put(name, RecordKey::first_of(compact_revision).encode::<Vec<u8>>());
+            }
+        }
+        if self.version >= EtcdVersion::V3_6 {
+            put("storageVersion", self.version.to_string().into_bytes());
+        }
+        if has_raft_state {
+            put("term", self.view.applied_term().to_be_bytes().to_vec());
+        }
+        pairs
+    }
+
+    fn conf_state_json(&self) -> String {
+        let ConfState { voters, learners, .. } = self.meta.cluster.conf_state();
+        let mut json = json!({ "voters": voters, "auto_leave": false });
+        if !learners.is_empty() {
+            json["learners"] = json!(learners);
+        }
+        json.to_string()
     }
 
     fn leases(&self) -> Pairs {
@@ -100,7 +110,9 @@ impl EtcdDatabase {
             "cluster" => {
                 let mut pairs =
                     vec![(b"clusterVersion".to_vec(), self.version.to_string().into_bytes())];
-                if let Some(target) = cluster.downgrade.0.filter(|target| *target <= self.version) {
+                if let Some(target) = cluster.downgrade.0
+                    && target <= self.version
+                {
                     let json = json!({ "target-version": target.to_string(), "enabled": true });
                     pairs.push((b"downgrade".to_vec(), json.to_string().into_bytes()));
                 }
@@ -127,7 +139,7 @@ impl EtcdDatabase {
             }
             _ => Vec::new(),
         };
-        // As bytes, which puts leases with negative ids last.
+        // Sorts by the encoded keys, which puts leases with negative ids last.
         pairs.sort_unstable();
         pairs
     }
@@ -156,17 +168,23 @@ impl Buckets for EtcdDatabase {
         mut visit: impl FnMut(&[u8], &[u8]) -> Result<(), E>,
     ) -> Result<(), E> {
         match bucket {
-            KEYS => {}
-            v2_bucket::BUCKET => {
-                return v2_bucket::write(&self.meta.cluster.v2.0, self.view.applied_index(), visit);
+            KEYS => {
+                let mut value = Vec::new();
+                for record in self.view.compacted_records(MayWait::writer()) {
+                    value.clear();
+                    record.database_value().encode_raw(&mut value);
+                    visit(&record.database_key(), &value)?;
+                }
             }
-            _ => return self.small_bucket(bucket).iter().try_for_each(|(k, v)| visit(k, v)),
+            v2_bucket::BUCKET => {
+                v2_bucket::write(&self.meta.cluster.v2.0, self.view.applied_index(), visit)?;
+            }
+            _ => {
+                for (key, value) in self.small_bucket(bucket) {
+                    visit(&key, &value)?;
+                }
+            }
         }
-        let mut value = Vec::new();
-        self.view.compacted_records(MayWait::writer()).try_for_each(|record| {
-            value.clear();
-            record.database_value().encode_raw(&mut value);
-            visit(&record.database_key(), &value)
-        })
+        Ok(())
     }
 }

@@ -34,7 +34,7 @@ impl EtcdError {
         Self::Invalid { path: path.to_path_buf(), reason: reason.into() }
     }
 
-    /// Makes the error of a failed operation.
+    /// Returns a closure for `map_err` that wraps the I/O error of a failed operation.
     pub(super) fn io(action: &'static str, path: &Path) -> impl Fn(io::Error) -> Self {
         let path = path.to_path_buf();
         move |source| Self::Io { action, path: path.clone(), source }

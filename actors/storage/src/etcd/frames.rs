@@ -74,13 +74,13 @@ pub enum FrameError {
     Protobuf(#[from] prost::DecodeError),
 }
 
-/// The next part of a stream.
+/// The part of a frame that the decoder expects next.
 #[derive(Debug)]
 enum Expect {
     Frame,
     Message,
     Count,
-    /// The missing entries of an append, and then its commit index.
+    /// The remaining entries of an append, and then its commit index.
     Entries {
         append: Box<Message>,
         missing: u64,
@@ -94,7 +94,8 @@ pub struct FrameDecoder {
     kind: StreamKind,
     buffer: BytesMut,
     expect: Expect,
-    /// An append without entries that follows the last one.
+    /// The template for a continuation frame: an append without entries that follows the last
+    /// message.
     next_append: Option<Message>,
 }
 
@@ -134,7 +135,8 @@ impl FrameDecoder {
                         return Ok(None);
                     };
                     let message = self.end_frame(Message::decode(bytes)?);
-                    if (message.from, message.to) != (0, 0) {
+                    let is_heartbeat = message.from == 0 && message.to == 0;
+                    if !is_heartbeat {
                         return Ok(Some(message));
                     }
                 }
@@ -157,8 +159,8 @@ impl FrameDecoder {
                     let Some(bytes) = take_sized(&mut self.buffer, *bytes_left)? else {
                         return Ok(None);
                     };
-                    *missing = *missing - 1;
-                    *bytes_left = *bytes_left - bytes.len() as u64;
+                    *missing -= 1;
+                    *bytes_left -= bytes.len() as u64;
                     append.entries.push(Entry::decode(bytes)?);
                 }
             }
@@ -176,7 +178,7 @@ impl FrameDecoder {
     }
 }
 
-/// Removes a length and that many bytes, once all of them have arrived.
+/// Removes a length-prefixed field from the buffer, once the whole field has arrived.
 fn take_sized(buffer: &mut BytesMut, bytes_max: u64) -> Result<Option<Bytes>, FrameError> {
     let Some((length, rest)) = buffer.split_first_chunk() else { return Ok(None) };
     let length = u64::from_be_bytes(*length);

@@ -1,4 +1,5 @@
-//! Fuzz targets. Each reads its input as a file, and as the content of a file with valid checksums.
+//! Fuzz targets. Each target reads its input twice: as a whole file, and as the payload of a file
+//! with valid checksums.
 
 use std::collections::BTreeMap;
 use std::path::Path;

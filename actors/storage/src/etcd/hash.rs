@@ -1,4 +1,5 @@
-//! Hashes the history in etcd's database as a running etcd does, without holding its values.
+//! Hashes the history in etcd's database as a running etcd does, without holding the values in
+//! memory.
 
 use std::collections::HashMap;
 use std::path::Path;
@@ -16,7 +17,7 @@ pub struct StoredHistory {
     file: DatabaseFile,
     revision: i64,
     compact_revision: i64,
-    /// The revisions of the records that a read at the newest revision finds, in order.
+    /// The revisions of the records that are live at the newest revision, in order.
     live: Vec<Revision>,
 }
 
@@ -55,7 +56,7 @@ impl StoredHistory {
         self.compact_revision
     }
 
-    /// Whether any key exists. Without keys, the hash of an etcd also covers compacted records.
+    /// Whether any key exists. If no key exists, etcd's hash also covers compacted records.
     pub fn has_keys(&self) -> bool {
         !self.live.is_empty()
     }

@@ -1,7 +1,8 @@
-//! Finds the `.snap` file and the log that lead to a database, and checks them against each other.
+//! Finds the `.snap` file and the log entries that belong to etcd's database, and checks them
+//! against each other.
 //!
-//! The members come from that file and the entries after it. An older file or a log with a gap would
-//! give the members of the past, and the member could then form a quorum of its own.
+//! The membership comes from the `.snap` file and the entries after it. An older file or a log with
+//! a gap would give an outdated membership, in which the member could form a quorum of its own.
 
 use std::path::Path;
 
@@ -9,10 +10,12 @@ use super::error::EtcdError;
 use super::legacy::{V2Store, snapshot_files, snapshot_path};
 use super::wal::{EtcdLog, read_log};
 
-/// The newest usable `.snap` file, and a log with all entries after it and none before.
+/// Returns the store in the newest usable `.snap` file, and a log with exactly the entries after
+/// that snapshot.
 ///
 /// # Errors
-/// When they do not reach the commit index and the database's index without a gap.
+/// When the snapshot and the entries have a gap, or do not reach the commit index and the
+/// database's index.
 pub(super) fn read(
     snap_dir: &Path,
     wal_dir: &Path,
@@ -28,16 +31,20 @@ pub(super) fn read(
     }
     let first = log.entries.first().map_or(index + 1, |entry| entry.index);
     let last = log.entries.last().map_or(index, |entry| entry.index);
-    // An entry with the index and term of a snapshot proves that the entries before it are right.
-    let mut skipped =
-        log.snapshots.iter().rev().filter(|(at, _)| (index + 1..=commit).contains(at));
-    if let Some(needed) =
-        skipped.find(|(at, term)| first != index + 1 || log.term(*at) != Some(*term))
-    {
-        let reason = "it is missing or damaged, and the log cannot replace it";
-        return Err(EtcdError::invalid(&snapshot_path(snap_dir, *needed), reason));
+    let has_gap = first != index + 1;
+    for &(later_index, later_term) in log.snapshots.iter().rev() {
+        if !(index + 1..=commit).contains(&later_index) {
+            continue;
+        }
+        // The log can replace the file of a later snapshot if it has an entry with the snapshot's
+        // index and term. That entry proves that the entries before it are right.
+        if has_gap || log.term(later_index) != Some(later_term) {
+            let path = snapshot_path(snap_dir, (later_index, later_term));
+            let reason = "it is missing or damaged, and the log cannot replace it";
+            return Err(EtcdError::invalid(&path, reason));
+        }
     }
-    if first != index + 1 || last < commit {
+    if has_gap || last < commit {
         let reason = format!(
             "the log should have the entries from {} to {commit}, but has {first} to {last}",
             index + 1
@@ -47,17 +54,17 @@ pub(super) fn read(
     Ok((base, log))
 }
 
-/// etcd writes a `.snap` file in place, and then notes it in the log. So a crash can leave a file that
-/// is damaged or was never used.
+/// Finds the newest `.snap` file that the log confirms. etcd writes a `.snap` file in place, and
+/// then records the snapshot in the log. So a crash can leave a file that is damaged or was never
+/// used.
 fn newest_snapshot(
     snap_dir: &Path,
     wal_dir: &Path,
     database_index: u64,
 ) -> Result<(V2Store, EtcdLog), EtcdError> {
     let mut damage = None;
-    let files = snapshot_files(snap_dir)?;
-    for store in files.iter().map(|path| V2Store::read_file(path)) {
-        let store = match store {
+    for path in snapshot_files(snap_dir)? {
+        let store = match V2Store::read_file(&path) {
             Ok(store) => store,
             Err(error) => {
                 tracing::warn!(%error, "found a damaged snapshot file");
@@ -72,5 +79,6 @@ fn newest_snapshot(
             return Ok((store, log));
         }
     }
-    Ok((V2Store::initial(), read_log(wal_dir, 0).map_err(|error| damage.unwrap_or(error))?))
+    let log = read_log(wal_dir, 0).map_err(|error| damage.unwrap_or(error))?;
+    Ok((V2Store::initial(), log))
 }

@@ -28,11 +28,12 @@ use crate::wal::Identity;
 pub struct ImportedStore {
     /// Keys, history and leases.
     pub store: Store,
-    /// The rest. The ids of cluster and member are not in a database, and 0.
+    /// The rest of the state. Its cluster id and member id are 0, because a database does not
+    /// contain them.
     pub meta: StoreMeta,
     /// Raft index of the last entry in the state.
     pub index: u64,
-    /// Its term; `None` before etcd 3.5.
+    /// The term of that entry; `None` before etcd 3.5.
     pub term: Option<u64>,
     /// The version of the format, such as `3.7.0`; `None` before etcd 3.6.
     pub storage_version: Option<String>,
@@ -49,14 +50,15 @@ pub struct ImportedMember {
     pub applied: (u64, u64),
     /// Raft's hard state.
     pub hard_state: HardState,
-    /// The entries after that index, also those that may not be committed.
+    /// The entries after `applied`, including entries that may not be committed.
     pub entries: Vec<Entry>,
 }
 
 impl ImportedStore {
-    /// The first state of a member of a new cluster. Keeps users, alarms and the keys of the v2 API. As after a
-    /// restore by etcdutl, the log has an entry for each member, so that members may be restored by either
-    /// as long as there are no such keys.
+    /// Turns the state into the initial state of a member of a new cluster. Keeps users, alarms and
+    /// the keys of the v2 API. As after a restore by etcdutl, the log has one entry for each
+    /// member. So castutl may restore some members and etcdutl the others, as long as there are no
+    /// keys of the v2 API.
     pub fn into_new_member(self, identity: Identity, cluster: ClusterState) -> ImportedMember {
         let Self { store, mut meta, .. } = self;
         let ClusterState { alarms, auth, v2, .. } = meta.cluster;
@@ -69,9 +71,9 @@ impl ImportedStore {
         ImportedMember { store, meta, applied: (commit, term), hard_state, entries: Vec::new() }
     }
 
-    /// Increases the revision and the index of the v2 API, and makes all history before them unreadable.
-    /// Clients that knew later ones than those of the backup then learn that they have to read everything
-    /// again.
+    /// Increases the revision and the index of the v2 API, and makes all earlier history
+    /// unreadable. Clients that have seen a later revision or index than the backup has then learn
+    /// that they must read everything again.
     pub fn bump_revision(&mut self, by: i64) {
         self.store.bump_revision(by);
         let revision = self.store.revision();
@@ -83,9 +85,9 @@ impl ImportedStore {
     }
 }
 
-/// Reads a database: a member's `snap/db`, or a snapshot. With `files`, the values are written there
-/// instead of staying in memory. Calls `progress` now and then with the number
-/// of bytes read since the last time.
+/// Reads a database: a member's `snap/db`, or a snapshot. With `files`, the values are written
+/// there instead of staying in memory. Calls `progress` periodically with the number of bytes read
+/// since the previous call.
 ///
 /// # Errors
 /// When the file is damaged or not a database of etcd, or when values cannot be written.
@@ -97,7 +99,8 @@ pub fn read_store(
     DatabaseFile::open(path)?.read_store(files, progress)
 }
 
-/// Estimates the memory that the keys and the history of a database would take. Holds 16 bytes for each key.
+/// Estimates the memory that the keys and the history of a database would take. Holds 16 bytes for
+/// each key.
 ///
 /// # Errors
 /// When the file is damaged or not a database of etcd.
@@ -144,7 +147,8 @@ impl DatabaseFile {
         self.number(&self.meta, "consistent_index").map(Option::unwrap_or_default)
     }
 
-    /// Raft's configuration after the last entry in the database. etcd 3.4 does not store it.
+    /// Raft's configuration after the last entry in the database. `None` for etcd 3.4, which does
+    /// not store the configuration.
     pub(super) fn conf_state(&self) -> Option<ConfState> {
         let json: serde_json::Value =
             serde_json::from_slice(self.meta.get(&b"confState"[..])?).ok()?;
@@ -224,7 +228,7 @@ impl DatabaseFile {
         self.database.visit(KEYS.as_bytes(), visit).map(drop)
     }
 
-    /// The revision of a record, whether it is a tombstone, and its pair.
+    /// Returns the revision of a record, whether the record is a tombstone, and its key-value pair.
     pub(super) fn parse_record(
         &self,
         key: &[u8],
@@ -240,7 +244,8 @@ impl DatabaseFile {
         self.invalid(format!("record {key:x?}: {reason}"))
     }
 
-    /// A scheduled compaction counts as done: its records are dropped while loading.
+    /// The compact revision; -1 if there was no compaction. A scheduled compaction counts as
+    /// finished: its records are dropped while loading.
     pub(super) fn compact_revision(&self) -> Result<i64, EtcdError> {
         let mut newest = -1;
         for name in COMPACTIONS {
@@ -285,8 +290,11 @@ impl DatabaseFile {
         if let Some(json) = versions.get(&b"downgrade"[..]) {
             let json: serde_json::Value = serde_json::from_slice(json)
                 .map_err(|error| self.invalid(format!("downgrade: {error}")))?;
-            let target = json["target-version"].as_str().filter(|_| json["enabled"] == true);
-            cluster.downgrade.0 = target.and_then(|target| target.parse().ok());
+            if json["enabled"] == true
+                && let Some(target) = json["target-version"].as_str()
+            {
+                cluster.downgrade.0 = target.parse().ok();
+            }
         }
         let version = versions.remove(&b"clusterVersion"[..]);
         cluster.version = version.map(|text| String::from_utf8_lossy(&text).into_owned());

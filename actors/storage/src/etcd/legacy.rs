@@ -1,7 +1,8 @@
-//! What etcd 3.4 and 3.5 write differently.
+//! The parts of the files that etcd 3.4 and 3.5 write differently from later versions.
 //!
-//! They keep the members in the store of the v2 API, which is in the `.snap` files, and etcd 3.4
-//! changes them by requests of that API. What their database says of members can be wrong.
+//! These versions keep the members in the store of the v2 API, which is in the `.snap` files. etcd
+//! 3.4 also changes the members by v2 requests. The members in the database of these versions can
+//! be wrong.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -29,7 +30,7 @@ use crate::log_entry::{
 use crate::mixed::PeerRules;
 use crate::v2::{self as keys, HISTORY_EVENTS, Node, format_time, parse_time};
 
-/// etcd's default of `--max-learners`, and the rule before that flag existed.
+/// etcd's default of `--max-learners`, and the fixed limit before that flag existed.
 const MAX_LEARNERS: u32 = 1;
 
 /// etcd's default of `--bcrypt-cost`.
@@ -47,7 +48,7 @@ struct SnapshotFile {
 /// The v2 store after an entry of the log.
 #[derive(Debug, Default)]
 pub(super) struct V2Store {
-    /// The index and the term of the `.snap` file with which it began.
+    /// The index and the term of the `.snap` file from which this store was loaded.
     pub(super) snapshot: (u64, u64),
     /// Members and removed members, and the keys of clients.
     pub(super) cluster: ClusterState,
@@ -75,14 +76,16 @@ impl V2Store {
         Self::from_snapshot(&Snapshot::decode(data).map_err(|error| error.to_string())?)
     }
 
-    /// Replaces the members of a database by those of this store, and adds the keys of the v2 API.
+    /// Replaces the members in `cluster`, which come from a database, by the members of this store.
+    /// Also adds the keys of the v2 API.
     pub(super) fn merge_into(self, cluster: &mut ClusterState) {
         let ClusterState { members, removed, unlisted_learners, v2, .. } = self.cluster;
         cluster.members = members;
         cluster.removed = removed;
         cluster.unlisted_learners = unlisted_learners;
         cluster.set_peer_rules(PeerRules::of_etcd(cluster.minor_version()));
-        // From etcd 3.6 on, each member drops the store with its next snapshot, so the members differ.
+        // From etcd 3.6 on, each member drops the v2 store with its next snapshot, so the v2 keys
+        // differ between members.
         let is_dropped = cluster.is_at_least(EtcdVersion::V3_6);
         if is_dropped && v2.0.has_keys() {
             tracing::warn!("ignoring keys of the v2 API, as etcd does from 3.6 on");
@@ -107,14 +110,13 @@ impl V2Store {
         let children = |name: &str| json[name]["Children"].as_object().into_iter().flatten();
         let number = |id: &str| u64::from_str_radix(id, 16).map_err(|error| error.to_string());
         for (id, member) in children("members") {
-            let part = |name: &str| {
-                let value = member["Children"][name]["Value"].as_str();
-                value.map_or(Ok(MemberInfo::default()), |json| MemberJson::parse(json.as_bytes()))
+            let part = |name: &str| match member["Children"][name]["Value"].as_str() {
+                Some(json) => MemberJson::parse(json.as_bytes()),
+                None => Ok(MemberInfo::default()),
             };
             let id = number(id)?;
             let raft = part("raftAttributes")?;
-            let attributes = part("attributes")?;
-            let MemberInfo { name, client_urls, .. } = attributes;
+            let MemberInfo { name, client_urls, .. } = part("attributes")?;
             self.cluster.members.insert(id, MemberInfo { id, name, client_urls, ..raft });
         }
         for (id, _) in children("removed_members") {
@@ -123,7 +125,7 @@ impl V2Store {
         Ok(())
     }
 
-    /// Takes over the keys, users and index of the v2 API.
+    /// Imports the keys, users and index of the v2 API.
     fn take_keys(&mut self, json: &Value) -> Result<(), String> {
         let mut root = Node::default();
         root.insert("1", Node::default());
@@ -142,26 +144,29 @@ impl V2Store {
         Ok(())
     }
 
-    /// Later entries were applied by an etcd of this cluster version.
+    /// Sets the cluster version, and the rules by which an etcd of that version applied later
+    /// entries.
     fn set_version(&mut self, version: &str) {
         self.cluster.version = Some(version.to_owned());
         self.cluster.set_peer_rules(PeerRules::of_etcd(self.cluster.minor_version()));
     }
 
-    /// Counts changes of the members or the version in the index.
+    /// Advances the index of the v2 API by changes of the members or the cluster version.
     fn count(&mut self, changes: u32) {
-        (0..changes).for_each(|_| Arc::make_mut(&mut self.cluster.v2.0).record_cluster_change());
+        for _ in 0..changes {
+            Arc::make_mut(&mut self.cluster.v2.0).record_cluster_change();
+        }
     }
 
     /// Applies an entry of the log.
     pub(super) fn apply(&mut self, entry: &Entry) {
         if entry.entry_type() != EntryType::EntryNormal {
-            // A refused change has no effect, as when it was applied.
+            // A change that etcd refused is refused here too, and has no effect.
             if let Ok(change) = decode_member_change(&entry.data)
                 && self.cluster.change(&change).is_ok()
             {
                 self.count(change.v2_changes());
-                // Later versions have the flag and raft's configuration in their database.
+                // From 3.5 on, the database has the learner flag and raft's configuration.
                 if let MemberChange::Update { id, .. } = change
                     && !self.cluster.is_at_least(EtcdVersion::V3_5)
                 {
@@ -208,7 +213,7 @@ fn import_node(json: &Value) -> Result<Node, String> {
     };
     node.created = number("CreatedIndex")?;
     node.modified = number("ModifiedIndex")?;
-    // Without one, the time is in the year 1.
+    // For a node that does not expire, etcd writes a time in the year 1.
     node.expiration = expiration.max(0);
     Ok(node)
 }
@@ -226,13 +231,14 @@ pub(super) fn snapshot_files(dir: &Path) -> Result<Vec<PathBuf>, EtcdError> {
             files.push(path);
         }
     }
-    // Their names begin with term and index, as hexadecimal numbers of equal length.
+    // The file names begin with term and index, as hexadecimal numbers of equal length.
     files.sort_unstable_by(|a, b| b.cmp(a));
     Ok(files)
 }
 
-/// Adds the limit that etcd applied to the addition of a learner, unless `members` show that it had
-/// a higher one.
+/// Writes etcd's default limit of learners into an entry that adds a learner. If `members` has that
+/// learner, etcd accepted the addition, perhaps under a higher limit, and the entry stays
+/// unchanged.
 pub(super) fn limit_learners(entry: &mut Entry, members: &BTreeMap<u64, MemberInfo>) {
     let change = ConfChange::decode(entry.data.clone());
     if change.is_ok_and(|change| !members.contains_key(&change.node_id)) {
@@ -240,10 +246,11 @@ pub(super) fn limit_learners(entry: &mut Entry, members: &BTreeMap<u64, MemberIn
     }
 }
 
-/// Hashes the password in an entry of etcd 3.4, which hashed it only when the entry was applied.
+/// Hashes the password in an entry of etcd 3.4, which logged the plain password and hashed it when
+/// applying the entry.
 ///
 /// # Errors
-/// When it cannot be hashed.
+/// When the password cannot be hashed.
 pub(super) fn hash_password(entry: &mut Entry) -> Result<(), String> {
     let Ok((header, mut op)) = decode_request(entry.data.clone()) else { return Ok(()) };
     let (password, hashed) = match &mut op {
@@ -262,10 +269,11 @@ pub(super) fn hash_password(entry: &mut Entry) -> Result<(), String> {
     Ok(())
 }
 
-/// Makes an entry readable for etcd `version`. `leases` are those of the state before the entry.
+/// Makes an entry readable for etcd `version`. `leases` are the leases in the state before the
+/// entry.
 ///
 /// # Errors
-/// When that version cannot apply it.
+/// When that version of etcd cannot apply the entry.
 pub(super) fn downgrade(
     entry: &mut Entry,
     version: EtcdVersion,
@@ -277,7 +285,7 @@ pub(super) fn downgrade(
     let Ok((header, op)) = decode_request(entry.data.clone()) else { return Ok(()) };
     let is_old = version < EtcdVersion::V3_5;
     let (path, value) = match op {
-        // etcd stops when the cluster version is above its own.
+        // etcd stops when the cluster version is above its own version.
         Op::ClusterVersionSet(request) => {
             let ver = version.limit(&request.ver).to_string();
             if ver != request.ver {
@@ -310,10 +318,13 @@ pub(super) fn downgrade(
         _ => return Ok(()),
     };
     if is_old {
-        let method = Some("PUT".to_owned());
-        let path = Some(path.into());
-        let value = Some(value.into());
-        entry.data = Request { id: Some(header.id), method, path, value }.encode_to_vec().into();
+        let request = Request {
+            id: Some(header.id),
+            method: Some("PUT".to_owned()),
+            path: Some(path.into()),
+            value: Some(value.into()),
+        };
+        entry.data = request.encode_to_vec().into();
     }
     Ok(())
 }
@@ -370,7 +381,7 @@ pub(super) fn v2_store(cluster: &ClusterState, version: EtcdVersion) -> Value {
     for (name, directory) in keys.root().children() {
         root.insert(&String::from_utf8_lossy(name), directory.clone());
     }
-    // Watches learn that earlier events are gone.
+    // An empty history tells watchers that earlier events are gone.
     let events = vec![Value::Null; HISTORY_EVENTS];
     let queue =
         json!({ "Events": events, "Size": 0, "Front": 0, "Back": 0, "Capacity": HISTORY_EVENTS });
@@ -386,14 +397,7 @@ pub(super) fn v2_store(cluster: &ClusterState, version: EtcdVersion) -> Value {
 }
 
 fn export_node(path: &str, node: &Node) -> Value {
-    let children = node.is_directory().then(|| {
-        let children = node.children().map(|(name, child)| {
-            let name = String::from_utf8_lossy(name).into_owned();
-            let path = format!("{}/{name}", path.trim_end_matches('/'));
-            (name, export_node(&path, child))
-        });
-        Value::Object(children.collect())
-    });
+    let children = if node.is_directory() { export_children(path, node) } else { Value::Null };
     let expiration = match node.expiration {
         0 => "0001-01-01T00:00:00Z".to_owned(),
         expiration => format_time(expiration),
@@ -406,4 +410,14 @@ fn export_node(path: &str, node: &Node) -> Value {
         "Value": String::from_utf8_lossy(node.value().unwrap_or_default()),
         "Children": children,
     })
+}
+
+fn export_children(path: &str, directory: &Node) -> Value {
+    let mut children = serde_json::Map::new();
+    for (name, child) in directory.children() {
+        let name = String::from_utf8_lossy(name).into_owned();
+        let path = format!("{}/{name}", path.trim_end_matches('/'));
+        children.insert(name, export_node(&path, child));
+    }
+    Value::Object(children)
 }

@@ -29,10 +29,10 @@ pub fn has_unused_database(snap_dir: &Path) -> Result<bool, EtcdError> {
     Ok(is_empty || DatabaseFile::open(&path)?.is_unused()?)
 }
 
-/// Whether etcd has created the database, but failed to start for the first time: there is no log.
+/// Whether etcd created the database, but failed during its first start, before it wrote a log.
 ///
 /// # Errors
-/// When a file cannot be read, or the database has data, which needs a log.
+/// When a file cannot be read, or the database has data although the log is missing.
 pub fn has_never_started(snap_dir: &Path, wal_dir: &Path) -> Result<bool, EtcdError> {
     if wal_dir.try_exists().map_err(EtcdError::io("read", wal_dir))?
         && !wal::files(wal_dir)?.is_empty()
@@ -49,12 +49,12 @@ pub fn has_never_started(snap_dir: &Path, wal_dir: &Path) -> Result<bool, EtcdEr
     Err(EtcdError::invalid(&path, reason))
 }
 
-/// The ids in a member's log. etcd may be running.
+/// Reads the cluster id and the member id from a member's log. etcd may be running.
 ///
 /// # Errors
 /// When the log is missing or damaged.
 pub fn read_identity(wal_dir: &Path) -> Result<Identity, EtcdError> {
-    let (_, _, path) = wal::files(wal_dir)?
+    let wal::LogFile { path, .. } = wal::files(wal_dir)?
         .pop()
         .ok_or_else(|| EtcdError::invalid(wal_dir, "it has no log of etcd"))?;
     let mut head = Vec::new();
@@ -62,7 +62,8 @@ pub fn read_identity(wal_dir: &Path) -> Result<Identity, EtcdError> {
     File::open(&path)
         .and_then(|file| file.take(4096).read_to_end(&mut head))
         .map_err(EtcdError::io("read", &path))?;
-    // Every file begins with the ids. A later record is cut off here.
+    // Every file begins with the ids. Ignore the error of the later record at which `head` is cut
+    // off.
     let _ = wal::read_file(&path, &head.into(), false, &mut None, &mut log);
     match log.member_id {
         0 => Err(EtcdError::invalid(&path, "it is empty or cut short")),
@@ -88,11 +89,12 @@ pub fn read_cluster(
 /// When a file is damaged or missing.
 pub fn read_term(snap_dir: &Path, wal_dir: &Path) -> Result<u64, EtcdError> {
     let index = DatabaseFile::open(&snap_dir.join("db"))?.index()?;
-    Ok(history::read(snap_dir, wal_dir, index)?.1.hard_state.term)
+    let (_, log) = history::read(snap_dir, wal_dir, index)?;
+    Ok(log.hard_state.term)
 }
 
-/// Reads a member's data directory. etcd must not run. As [`read_store`](super::read_store), writes
-/// values to `files`.
+/// Reads a member's data directory. etcd must not be running. As [`read_store`](super::read_store),
+/// writes values to `files`.
 ///
 /// # Errors
 /// When a file is damaged or missing, or of a version after `newest`.
@@ -111,22 +113,20 @@ pub fn read_member(
         path = snap_dir.join(format!("{snapshot_index:016x}.snap.db"));
         database = DatabaseFile::open(&path)?;
     }
-    let ImportedStore { store, mut meta, index, storage_version, .. } =
+    let ImportedStore { store, mut meta, mut index, storage_version, .. } =
         database.read_store(Some(files), &|_| {})?;
     for version in [&storage_version, &meta.cluster.version].into_iter().flatten() {
         check_version(&path, version, newest)?;
     }
-    // etcd 3.4 saves the index only with a change of its keys or a snapshot. The first entries, which
-    // add the founders, count as applied.
+    // etcd 3.4 saves its consistent index only with a change of the keys or a snapshot. The first
+    // entries, which add the initial members, count as applied.
     let is_founding =
         |entry: &&Entry| entry.term == 1 && entry.entry_type() == EntryType::EntryConfChange;
-    let index = log
-        .entries
-        .iter()
-        .take_while(is_founding)
-        .fold(index, |index, entry| index.max(entry.index));
+    for entry in log.entries.iter().take_while(is_founding) {
+        index = index.max(entry.index);
+    }
     // etcd 3.4 does not update the term in its database.
-    let term = (index == snapshot_index).then_some(snapshot_term).or_else(|| log.term(index));
+    let term = if index == snapshot_index { Some(snapshot_term) } else { log.term(index) };
     let term = term.ok_or_else(|| {
         let database = path.display();
         EtcdError::invalid(wal_dir, format!("entry {index} is missing, which is in {database}"))
@@ -138,16 +138,18 @@ pub fn read_member(
         let invalid = |reason: String| EtcdError::invalid(wal_dir, format!("entry {at}: {reason}"));
         legacy::limit_learners(entry, &meta.cluster.members);
         if at <= index {
-            v2_store.apply(entry)
+            v2_store.apply(entry);
         } else {
-            check_entry(entry).and_then(|()| legacy::hash_password(entry)).map_err(invalid)?
+            check_entry(entry).map_err(invalid)?;
+            legacy::hash_password(entry).map_err(invalid)?;
         }
     }
     log.entries.retain(|entry| entry.index > index);
     let members = &v2_store.cluster.members;
-    // Before etcd 3.6, the members in the database can be of another cluster, after a restore.
+    // Before etcd 3.6, the members in the database can belong to another cluster, after a restore.
     let is_since_3_6 = meta.cluster.is_at_least(EtcdVersion::V3_6);
-    // So can those of a newer backup that etcdctl 3.4 has restored. Its snapshot is of term 1.
+    // The same holds for a newer backup that etcdctl 3.4 has restored. Such a restore writes a
+    // snapshot of term 1.
     if is_since_3_6 && snapshot_term != 1 && !members.keys().eq(meta.cluster.members.keys()) {
         let own = meta.cluster.members.keys();
         let logged = members.keys();
@@ -159,7 +161,8 @@ pub fn read_member(
     let listed = meta.cluster.members.clone();
     v2_store.merge_into(&mut meta.cluster);
     // The log does not show whether an update has cleared the flag of a learner.
-    if let Some(raft) = database.conf_state().filter(|raft| meta.cluster.has_members_of(raft))
+    if let Some(raft) = database.conf_state()
+        && meta.cluster.has_members_of(&raft)
         && meta.cluster.is_at_least(EtcdVersion::V3_5)
     {
         meta.cluster.follow_raft(&raft);
@@ -172,7 +175,8 @@ pub fn read_member(
     Ok(ImportedMember { store, meta, applied: (index, term), hard_state, entries: log.entries })
 }
 
-/// Checks that an entry can be applied: after the migration, it would end the member at each start.
+/// Checks that an entry can be applied: after the migration, an invalid entry would stop the member
+/// at each start.
 fn check_entry(entry: &Entry) -> Result<(), String> {
     match entry.entry_type() {
         _ if entry.data.is_empty() => Ok(()),
@@ -196,8 +200,8 @@ fn check_version(path: &Path, version: &str, newest: EtcdVersion) -> Result<(), 
     }
 }
 
-/// Writes the files from which etcd `version` continues as the same member, with that cluster version.
-/// The log has the entries after the exported state. Everything is synced.
+/// Writes the files from which etcd `version` continues as the same member, with that cluster
+/// version. `entries` are the log entries after the exported state. Everything is synced.
 ///
 /// # Errors
 /// When a file exists or cannot be written.
@@ -225,8 +229,11 @@ pub fn write_member(
     write_database(&snap_dir.join("db"), export, version)?;
     legacy::write_snapshot(snap_dir, applied, cluster.conf_state(), &cluster, version)?;
     wal::write_log(wal_dir, identity, applied, cluster.conf_state(), hard_state, &entries)?;
-    for dir in [snap_dir, wal_dir].into_iter().flat_map(|dir| dir.ancestors().take(2)) {
-        File::open(dir).and_then(|dir| dir.sync_all()).map_err(EtcdError::io("sync", dir))?;
+    for created in [snap_dir, wal_dir] {
+        // The directory itself, and its parent.
+        for dir in created.ancestors().take(2) {
+            File::open(dir).and_then(|dir| dir.sync_all()).map_err(EtcdError::io("sync", dir))?;
+        }
     }
     Ok(())
 }
@@ -235,9 +242,9 @@ fn write_database(path: &Path, export: Export, version: EtcdVersion) -> Result<(
     let mut options = OpenOptions::new();
     let file = options.write(true).create_new(true).mode(0o600).open(path);
     let mut file = BufWriter::with_capacity(1 << 20, file.map_err(EtcdError::io("create", path))?);
-    EtcdDatabase::member_writer(export, version)
-        .write(|bytes| file.write_all(bytes))
-        .and_then(|()| file.flush())
-        .and_then(|()| file.get_ref().sync_all())
-        .map_err(EtcdError::io("write", path))
+    let failed = EtcdError::io("write", path);
+    let database = EtcdDatabase::member_writer(export, version);
+    database.write(|bytes| file.write_all(bytes)).map_err(&failed)?;
+    file.flush().map_err(&failed)?;
+    file.get_ref().sync_all().map_err(failed)
 }

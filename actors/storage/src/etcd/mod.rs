@@ -3,16 +3,17 @@
 //! | module | file |
 //! |---|---|
 //! | `database` | writes `member/snap/db`, which is also the format of `etcdctl snapshot save` |
-//! | `import` | reads it |
-//! | `hash` | hashes its history |
-//! | `v2_bucket` | the keys of the v2 API in it |
+//! | `import` | reads that database |
+//! | `hash` | hashes the history in the database |
+//! | `v2_bucket` | the keys of the v2 API in a backup |
 //! | `wal` | `member/wal/*.wal`: etcd's write-ahead log |
 //! | `legacy` | what etcd 3.4 and 3.5 write differently: members in `member/snap/*.snap`, requests of the v2 API in the log |
 //! | `history` | checks `.snap` files and the log against each other |
 //! | `member` | a whole data directory |
 //! | `frames`, `transfer` | not files: raft messages and snapshots between members |
 //!
-//! Everything that is read is checked: a damaged file is an error that names it, never a panic.
+//! Everything that is read is checked: a damaged file gives an error with the file's path, never a
+//! panic.
 
 mod database;
 mod error;

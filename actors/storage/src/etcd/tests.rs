@@ -1,4 +1,4 @@
-//! What castd writes for etcd, it reads again. `tests/go` compares with etcd itself.
+//! castd reads back the files that it writes for etcd. `tests/go` compares with etcd itself.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -149,12 +149,13 @@ proptest! {
         steps in prop::collection::vec(step(), 0..120),
         version in 0..VERSIONS.len(),
     ) {
-        let (dir, version) = (tempfile::tempdir().unwrap(), VERSIONS[version]);
+        let dir = tempfile::tempdir().unwrap();
+        let version = VERSIONS[version];
         let store = filled(&steps);
         write(dir.path(), &store, version);
         let member = read(dir.path()).unwrap();
         let expected = export(&store).meta().clone();
-        // The history of its v2 API is not taken over.
+        // The event history of the v2 API is not imported.
         let v2 = &expected.cluster.v2.0;
         let v2 = SeparatelyEncoded(Arc::new(V2Store::imported(v2.index(), v2.root().clone())));
         let v2 = if version < EtcdVersion::V3_6 { v2 } else { SeparatelyEncoded::default() };
@@ -177,7 +178,7 @@ proptest! {
         prop_assert_eq!(decoded(member.entries), decoded(entries));
     }
 
-    /// Must return, with any result.
+    /// Reading must return; any result is accepted.
     #[test]
     fn damaged_files_never_cause_a_panic(
         file in 0_usize..4,
@@ -228,7 +229,7 @@ fn torn_write_is_dropped_and_damage_is_an_error() {
     // The hard state is the last record. Without it, nothing is known to be committed.
     let torn = read_log(&whole[..whole.len() - 8]).unwrap();
     assert_eq!((torn.hard_state.commit, torn.entries.len()), (77, 4));
-    // etcd reserves space in advance.
+    // etcd preallocates its WAL files, so zeros follow the records.
     let reserved = [&whole[..], &[0; 5000]].concat();
     assert_eq!(read_log(&reserved).unwrap().hard_state, HARD_STATE);
     let mut damaged = whole;

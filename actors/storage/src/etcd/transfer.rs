@@ -1,5 +1,5 @@
-//! Snapshots between castd and etcd: raft's message as a frame, then a database up to the end. The
-//! message has the members and the keys of the v2 API.
+//! Snapshots between castd and etcd. The stream has raft's message as a frame, and then a database
+//! until the stream ends. The message has the members and the keys of the v2 API.
 
 use std::fs::{self, File};
 use std::io::Write;
@@ -37,7 +37,8 @@ pub fn write_snapshot<E>(
     database.write(write)
 }
 
-/// Receives the database of a snapshot. It can be read only as a whole, so it goes to a file first.
+/// Receives the database of a snapshot. A database can be read only as a whole, so the bytes go to
+/// a file first.
 #[derive(Debug)]
 pub struct DatabaseReceiver {
     file: File,
@@ -46,7 +47,8 @@ pub struct DatabaseReceiver {
 }
 
 impl DatabaseReceiver {
-    /// Creates a file without a name beside the block files, so that a crash leaves nothing.
+    /// Creates an unlinked file in the directory of the block files, so that a crash leaves
+    /// nothing.
     ///
     /// # Errors
     /// When the file cannot be created.
@@ -62,7 +64,7 @@ impl DatabaseReceiver {
     /// Appends the next bytes of the database.
     ///
     /// # Errors
-    /// When they cannot be written.
+    /// When the bytes cannot be written.
     pub fn take(&mut self, piece: &[u8]) -> Result<(), EtcdError> {
         self.file.write_all(piece).map_err(EtcdError::io("write", &self.path))
     }

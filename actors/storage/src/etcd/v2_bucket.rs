@@ -1,4 +1,4 @@
-//! The keys of the v2 API in a backup: a bucket that etcd does not have, and ignores.
+//! The keys of the v2 API in a backup. They are in a bucket of castd's own, which etcd ignores.
 
 use std::collections::BTreeMap;
 
@@ -12,7 +12,8 @@ pub(super) const BUCKET: &str = "v2";
 /// The first record.
 #[derive(Clone, Copy, PartialEq, Message)]
 struct Header {
-    /// The raft index of the state. Once etcd has changed the database, the keys are outdated.
+    /// The raft index of the state. If the database has another index, etcd has changed the
+    /// database, and the keys are outdated.
     #[prost(uint64, tag = "1")]
     applied: u64,
     /// The index of the v2 API.
@@ -20,7 +21,7 @@ struct Header {
     index: u64,
 }
 
-/// A further record. Directories come before their content.
+/// Each record after the header. A directory comes before its children.
 #[derive(Clone, PartialEq, Message)]
 struct Key {
     #[prost(bytes = "bytes", tag = "1")]
@@ -36,7 +37,8 @@ struct Key {
     expiration: i64,
 }
 
-/// Calls `visit` with the records of a store and their numbers.
+/// Calls `visit` with the key and the value of each record of a store. The keys are consecutive
+/// numbers.
 pub(super) fn write<E>(
     store: &V2Store,
     applied: u64,
@@ -51,8 +53,7 @@ pub(super) fn write<E>(
     store.root().visit(b"", &mut |path, node| {
         if result.is_ok() && !path.is_empty() {
             let path = Bytes::copy_from_slice(path);
-            let value = node.value();
-            let value = value.map(Bytes::copy_from_slice);
+            let value = node.value().map(Bytes::copy_from_slice);
             let Node { created, modified, expiration, .. } = *node;
             result = push(Key { path, value, created, modified, expiration }.encode_to_vec());
         }
@@ -60,7 +61,8 @@ pub(super) fn write<E>(
     result
 }
 
-/// Reads the records of a bucket, if they belong to the state after this entry of the log.
+/// Reads the records of the bucket. Returns `None` if the bucket is empty, or was written at
+/// another raft index than `applied`.
 pub(super) fn read(
     records: BTreeMap<Vec<u8>, Vec<u8>>,
     applied: u64,

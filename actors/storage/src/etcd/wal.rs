@@ -1,9 +1,9 @@
 //! etcd's write-ahead log.
 //!
-//! A file `<sequence>-<index of its first entry>.wal` is a sequence of records, each with its length
-//! before it (8 bytes, little-endian; the top byte has the number of bytes that pad the record to a
-//! multiple of 8). The rest of the file is zeros. A CRC-32C runs on across all records and files. A
-//! later entry replaces the earlier ones from its index on.
+//! A file `<sequence>-<index of its first entry>.wal` is a sequence of records. Each record is
+//! preceded by its length (8 bytes, little-endian; the top byte has the number of bytes that pad
+//! the record to a multiple of 8). The rest of the file is zeros. One CRC-32C continues across all
+//! records and files. An entry replaces all earlier entries with the same or a higher index.
 
 use std::fs::{self, File};
 use std::io::{self, Write};
@@ -23,10 +23,11 @@ const HARD_STATE: i64 = 3;
 const CRC: i64 = 4;
 const SNAPSHOT: i64 = 5;
 
-/// Disks write whole sectors. In a torn write, some of them are still zeros.
+/// Disks write whole sectors. In a torn write, some sectors are still zeros.
 const SECTOR_BYTES: usize = 512;
 
-// etcd writes zeros explicitly, and some versions depend on it. So all fields are optional here.
+// etcd encodes fields even if their value is 0, and some versions depend on that. So all fields are
+// optional here.
 
 #[derive(Clone, PartialEq, Message)]
 struct Record {
@@ -84,7 +85,7 @@ pub(super) struct EtcdLog {
     pub(super) member_id: u64,
     pub(super) cluster_id: u64,
     pub(super) hard_state: HardState,
-    /// Earlier entries are not kept.
+    /// Entries before this index are not kept.
     first_needed: u64,
     /// Entries without a gap.
     pub(super) entries: Vec<Entry>,
@@ -109,10 +110,8 @@ impl EtcdLog {
             ENTRY => self.take_entry(EntryRecord::decode(data).map_err(failed)?)?,
             HARD_STATE => {
                 let state = HardStateRecord::decode(data).map_err(failed)?;
-                let term = state.term();
-                let vote = state.vote();
-                let commit = state.commit();
-                self.hard_state = HardState { term, vote, commit };
+                self.hard_state =
+                    HardState { term: state.term(), vote: state.vote(), commit: state.commit() };
             }
             SNAPSHOT => {
                 let snapshot = SnapshotRecord::decode(data).map_err(failed)?;
@@ -136,7 +135,7 @@ impl EtcdLog {
         }
         let next = self.entries.last().map_or(index, |entry| entry.index.saturating_add(1));
         if index > next || index <= self.first_needed {
-            // A snapshot has replaced the entries before.
+            // A snapshot has replaced the earlier entries.
             self.entries.clear();
         } else {
             let kept = self.entries.len().saturating_sub((next - index) as usize);
@@ -148,40 +147,51 @@ impl EtcdLog {
     }
 }
 
-/// The log's files with their sequence number and the index of their first entry, in order.
-pub(super) fn files(dir: &Path) -> Result<Vec<(u64, u64, PathBuf)>, EtcdError> {
+/// A file of the log. Files sort by their sequence.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct LogFile {
+    sequence: u64,
+    /// The index of the file's first entry.
+    first_index: u64,
+    pub(super) path: PathBuf,
+}
+
+/// The log's files, in order.
+pub(super) fn files(dir: &Path) -> Result<Vec<LogFile>, EtcdError> {
     let mut files = Vec::new();
     for file in fs::read_dir(dir).map_err(EtcdError::io("read", dir))? {
         let path = file.map_err(EtcdError::io("read", dir))?.path();
         let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
         let numbers = name.strip_suffix(".wal").and_then(|name| name.split_once('-'));
         if let Some((sequence, index)) = numbers
-            && let (Ok(sequence), Ok(index)) =
-                (u64::from_str_radix(sequence, 16), u64::from_str_radix(index, 16))
+            && let Ok(sequence) = u64::from_str_radix(sequence, 16)
+            && let Ok(index) = u64::from_str_radix(index, 16)
         {
-            files.push((sequence, index, path));
+            files.push(LogFile { sequence, first_index: index, path });
         }
     }
     files.sort_unstable();
     Ok(files)
 }
 
-/// Reads the log from an index at or before `from` on.
+/// Reads the log, beginning with the file that has the entry at `from`.
 ///
 /// # Errors
-/// When a file is missing or damaged. A torn write at the end is no error: it was never
-/// acknowledged.
+/// When a file is missing or damaged. A torn write at the end is not an error, because that write
+/// was never acknowledged.
 pub(super) fn read_log(dir: &Path, from: u64) -> Result<EtcdLog, EtcdError> {
     let files = files(dir)?;
-    let first = files.iter().rposition(|(_, index, _)| *index <= from);
-    let first = first
-        .ok_or_else(|| EtcdError::invalid(dir, format!("the log with entry {from} is missing")))?;
-    if let Some(pair) = files[first..].windows(2).find(|pair| pair[1].0 - pair[0].0 != 1) {
-        return Err(EtcdError::invalid(&pair[1].2, "the file before it is missing"));
+    let Some(first) = files.iter().rposition(|file| file.first_index <= from) else {
+        return Err(EtcdError::invalid(dir, format!("the log with entry {from} is missing")));
+    };
+    for pair in files[first..].windows(2) {
+        if pair[1].sequence - pair[0].sequence != 1 {
+            return Err(EtcdError::invalid(&pair[1].path, "the file before it is missing"));
+        }
     }
     let mut log = EtcdLog { first_needed: from, ..EtcdLog::default() };
     let mut crc = None;
-    for (number, (_, _, path)) in files.iter().enumerate().skip(first) {
+    for (number, LogFile { path, .. }) in files.iter().enumerate().skip(first) {
         let is_last = number + 1 == files.len();
         let file = map_file(path).map_err(EtcdError::io("read", path))?;
         // etcd gives a file its name only after it has written the ids into it.
@@ -194,9 +204,10 @@ pub(super) fn read_log(dir: &Path, from: u64) -> Result<EtcdLog, EtcdError> {
     Ok(log)
 }
 
-/// A file has 64 MB or more, and the entries point into it. The kernel can evict its pages if it is mapped.
+/// Maps a file into memory, so that the kernel can evict its pages. A file has 64 MB or more, and
+/// the decoded entries point into it.
 fn map_file(path: &Path) -> io::Result<Bytes> {
-    // SAFETY: only etcd changes its log, and it does not run.
+    // SAFETY: only etcd changes its log, and etcd is not running.
     unsafe { memmap2::Mmap::map(&File::open(path)?) }.map(Bytes::from_owner)
 }
 
@@ -208,8 +219,12 @@ pub(super) fn read_file(
     log: &mut EtcdLog,
 ) -> Result<(), EtcdError> {
     let mut at = 0;
-    while let Some(frame) = frame_at(file, at) {
-        let record = frame.and_then(|(bytes, next)| Some((decode_record(bytes, crc)?, next)));
+    loop {
+        let record = match frame_at(file, at) {
+            Frame::End => break,
+            Frame::BeyondFile => None,
+            Frame::Record { bytes, next } => decode_record(bytes, crc).map(|record| (record, next)),
+        };
         let Some((record, next)) = record else {
             if is_last && is_torn(file, at) {
                 tracing::warn!(
@@ -226,7 +241,7 @@ pub(super) fn read_file(
         }
         at = next;
     }
-    if has_records_after(file, at, |a, b| (a, b) == (HARD_STATE, ENTRY)) {
+    if has_records_after(file, at, is_across_sync) {
         return Err(EtcdError::invalid(
             path,
             format!("it has zeros at offset {at}, and records after them"),
@@ -235,11 +250,12 @@ pub(super) fn read_file(
     Ok(())
 }
 
-/// Decodes a record, if it is the one that follows the records with the checksum `crc`.
+/// Decodes a record, and continues the checksum `crc` with it. Returns `None` if the record is
+/// invalid, or its checksum does not follow from `crc`.
 fn decode_record(bytes: Bytes, crc: &mut Option<u32>) -> Option<Record> {
     let record = Record::decode(bytes).ok()?;
     let expected = match (record.kind(), *crc) {
-        // The checksum of the files before this one is not known where reading begins.
+        // In the first file that is read, the checksum of the earlier files is unknown.
         (CRC, None) => record.crc(),
         (CRC, Some(crc)) => crc,
         (_, crc) => {
@@ -251,34 +267,52 @@ fn decode_record(bytes: Bytes, crc: &mut Option<u32>) -> Option<Record> {
     (record.crc() == expected).then_some(record)
 }
 
-/// The record at an offset, and the offset of the next one. `None` at the end of the log, and
-/// `Some(None)` when the record goes beyond the end of the file.
-#[expect(clippy::option_option, reason = "the end of the log is no error")]
-fn frame_at(file: &Bytes, at: usize) -> Option<Option<(Bytes, usize)>> {
-    let length = u64::from_le_bytes(*file.get(at..)?.first_chunk()?);
+/// What a file has at an offset.
+enum Frame {
+    /// The end of the log: a length of 0, or the end of the file.
+    End,
+    /// A record that goes beyond the end of the file.
+    BeyondFile,
+    /// An encoded record, and the offset of the next frame.
+    Record { bytes: Bytes, next: usize },
+}
+
+fn frame_at(file: &Bytes, at: usize) -> Frame {
+    let Some(length) = file.get(at..).and_then(|rest| rest.first_chunk()) else {
+        return Frame::End;
+    };
+    let length = u64::from_le_bytes(*length);
     if length == 0 {
-        return None;
+        return Frame::End;
     }
     let bytes = (length & ((1 << 56) - 1)) as usize;
     let padding = if length >> 63 == 1 { (length >> 56 & 7) as usize } else { 0 };
     let start = at + 8;
-    let end = start.checked_add(bytes).filter(|end| end + padding <= file.len());
-    Some(end.map(|end| (file.slice(start..end), end + padding)))
+    match start.checked_add(bytes) {
+        Some(end) if end + padding <= file.len() => {
+            Frame::Record { bytes: file.slice(start..end), next: end + padding }
+        }
+        _ => Frame::BeyondFile,
+    }
 }
 
-/// Whether the record at an offset was written only in part: then a whole sector is zero, or the
-/// file ends in it. But it was complete if records follow that were written after its sync.
+/// Whether etcd has synced between two consecutive records of these kinds. etcd writes entries,
+/// then the hard state, and syncs both.
+fn is_across_sync(first_kind: i64, second_kind: i64) -> bool {
+    first_kind == HARD_STATE && second_kind == ENTRY
+}
+
+/// Whether the record at an offset is torn: one of its sectors is all zeros, or the file ends
+/// within the record. The record is not torn if records follow that were written after its sync.
 fn is_torn(file: &Bytes, at: usize) -> bool {
-    let Some(Some((_, end))) = frame_at(file, at) else {
-        // If its length is damaged, the file seems to end too.
+    let Frame::Record { next: end, .. } = frame_at(file, at) else {
+        // A damaged length also makes the record seem to exceed the file.
         return !has_records_after(file, at, |_, _| true);
     };
-    // etcd writes entries, then the hard state, and syncs both.
-    has_zero_sector(file, at + 8, end)
-        && !has_records_after(file, at, |a, b| (a, b) == (HARD_STATE, ENTRY))
+    has_zero_sector(file, at + 8, end) && !has_records_after(file, at, is_across_sync)
 }
 
-/// Whether a sector is zero, or the part of it between the two offsets.
+/// Whether any sector is all zeros within the range from `from` to `end`.
 fn has_zero_sector(file: &[u8], mut from: usize, end: usize) -> bool {
     while from < end {
         let next = ((from / SECTOR_BYTES + 1) * SECTOR_BYTES).min(end);
@@ -290,19 +324,23 @@ fn has_zero_sector(file: &[u8], mut from: usize, end: usize) -> bool {
     false
 }
 
-/// Whether somewhere after an offset two records follow each other, as their checksums show, whose
-/// kinds are `expected`.
+/// Whether two consecutive records exist after an offset whose kinds satisfy `expected`. Their
+/// checksums show that the records are consecutive.
 fn has_records_after(file: &Bytes, at: usize, expected: impl Fn(i64, i64) -> bool) -> bool {
     // Most of the last file is zeros.
-    let sectors = file.chunks(SECTOR_BYTES).rposition(|sector| sector != [0; SECTOR_BYTES]);
-    (at..sectors.map_or(0, |last| (last + 1) * SECTOR_BYTES)).step_by(8).skip(1).any(|at| {
-        let first = frame_at(file, at).flatten();
-        let first = first.and_then(|(bytes, next)| Some((Record::decode(bytes).ok()?, next)));
-        let Some((first, next)) = first else { return false };
-        let second = frame_at(file, next).flatten().map(|(bytes, _)| bytes);
-        let second = second.and_then(|bytes| decode_record(bytes, &mut Some(first.crc())));
-        second.is_some_and(|second| expected(first.kind(), second.kind()))
-    })
+    let last_sector = file.chunks(SECTOR_BYTES).rposition(|sector| sector != [0; SECTOR_BYTES]);
+    let end = last_sector.map_or(0, |last| (last + 1) * SECTOR_BYTES);
+    for offset in (at + 8..end).step_by(8) {
+        if let Frame::Record { bytes, next } = frame_at(file, offset)
+            && let Ok(first) = Record::decode(bytes)
+            && let Frame::Record { bytes, .. } = frame_at(file, next)
+            && let Some(second) = decode_record(bytes, &mut Some(first.crc()))
+            && expected(first.kind(), second.kind())
+        {
+            return true;
+        }
+    }
+    false
 }
 
 /// Writes a log that begins after a snapshot at `index` and `term`, and syncs it.
@@ -320,11 +358,10 @@ pub(super) fn write_log(
     let member_id = Some(identity.member_id);
     let cluster_id = Some(identity.cluster_id);
     log.push(METADATA, Some(&MetadataRecord { member_id, cluster_id }));
-    for (index, term, conf_state) in [(0, 0, None), (index, term, Some(conf_state))] {
-        let index = Some(index);
-        let term = Some(term);
-        log.push(SNAPSHOT, Some(&SnapshotRecord { index, term, conf_state }));
-    }
+    log.push(SNAPSHOT, Some(&SnapshotRecord { index: Some(0), term: Some(0), conf_state: None }));
+    let record =
+        SnapshotRecord { index: Some(index), term: Some(term), conf_state: Some(conf_state) };
+    log.push(SNAPSHOT, Some(&record));
     for entry in entries {
         let record = EntryRecord {
             entry_type: Some(entry.entry_type),
@@ -335,10 +372,8 @@ pub(super) fn write_log(
         log.push(ENTRY, Some(&record));
     }
     let HardState { term, vote, commit } = *hard_state;
-    let term = Some(term);
-    let vote = Some(vote);
-    let commit = Some(commit);
-    log.push(HARD_STATE, Some(&HardStateRecord { term, vote, commit }));
+    let record = HardStateRecord { term: Some(term), vote: Some(vote), commit: Some(commit) };
+    log.push(HARD_STATE, Some(&record));
     let mut file = File::create_new(&path).map_err(EtcdError::io("create", &path))?;
     file.write_all(&log.data).map_err(EtcdError::io("write", &path))?;
     file.sync_all().map_err(EtcdError::io("sync", &path))
