@@ -1,9 +1,8 @@
-//! The cluster's members, alarms, version and users, and the keys of the v2 API: the part of the state
-//! machine beside the keys.
-//! It changes only in log order, by the same rules on every member.
+//! The part of the state machine outside the key-value store: members, alarms, cluster version,
+//! users, and the keys of the v2 API. This state changes only in log order, by the same rules on
+//! every member.
 
 use std::collections::{BTreeMap, BTreeSet};
-
 use std::sync::Arc;
 
 use castd_proto::etcdserverpb::{AlarmType, V2Request};
@@ -20,13 +19,15 @@ use crate::{Error, EtcdVersion};
 pub struct MemberInfo {
     /// The member's id.
     pub id: u64,
-    /// Its name. For a member that was added later, empty until it has started once.
+    /// The member's name. For a member that was added later, empty until the member has started
+    /// once.
     pub name: String,
-    /// Its URLs for peers.
+    /// The member's peer URLs.
     pub peer_urls: Vec<String>,
-    /// Its URLs for clients; empty until it has started once.
+    /// The member's client URLs; empty until the member has started once.
     pub client_urls: Vec<String>,
-    /// Whether it is listed as a learner, which has no vote. See also [`ClusterState::unlisted_learners`].
+    /// Whether the member is listed as a learner, which has no vote. See also
+    /// [`ClusterState::unlisted_learners`].
     pub is_learner: bool,
 }
 
@@ -44,9 +45,9 @@ pub enum MemberChange {
     Add {
         /// The new member.
         member: MemberInfo,
-        /// The maximum number of learners including this one, from the configuration of the
-        /// proposing member; 0 is unlimited. Part of the change, so that all members decide alike
-        /// even if their configurations differ.
+        /// The maximum number of learners, including the new member; 0 is unlimited. The limit
+        /// comes from the proposer's configuration. It is part of the change, so that all members
+        /// decide alike even if their configurations differ.
         max_learners: u32,
     },
     /// Makes a learner a voter.
@@ -63,7 +64,7 @@ pub enum MemberChange {
     Update {
         /// The member.
         id: u64,
-        /// Its new URLs.
+        /// The member's new peer URLs.
         peer_urls: Vec<String>,
     },
 }
@@ -103,16 +104,18 @@ pub struct ClusterState {
     pub v2: SeparatelyEncoded<Arc<V2Store>>,
     /// The target of the downgrade in progress.
     pub downgrade: SeparatelyEncoded<Option<EtcdVersion>>,
-    /// Learners whose flag a `member update` of an older etcd has cleared. As in etcd, they have no vote,
-    /// cannot be promoted, and do not count against the limit of learners.
+    /// Learners whose `is_learner` flag was cleared by a `member update` of an older etcd. As in
+    /// etcd, they have no vote, cannot be promoted, and do not count against the limit of learners.
     pub unlisted_learners: SeparatelyEncoded<BTreeSet<u64>>,
-    /// The rules that follow the programs of the members.
+    /// The rules for applying entries that depend on which etcd releases the peers run.
     pub peer_rules: SeparatelyEncoded<PeerRules>,
-    /// Types of alarms that are listed, but forbid nothing; see [`PeerRules::is_beside_3_5`].
+    /// Alarm types that are still listed, but no longer block writes; see
+    /// [`PeerRules::is_beside_3_5`].
     pub lifted_alarms: SeparatelyEncoded<BTreeSet<i32>>,
 }
 
-/// A part of the state that is not encoded with the rest.
+/// A field of [`ClusterState`] that bincode skips. The state's encoding stores the field elsewhere:
+/// as marks (see `marks.rs`), or after the other fields.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SeparatelyEncoded<T>(pub T);
 
@@ -144,10 +147,15 @@ impl<'de, C, T: Default> bincode::BorrowDecode<'de, C> for SeparatelyEncoded<T> 
 impl ClusterState {
     /// The members as a raft configuration.
     pub fn conf_state(&self) -> ConfState {
-        let (learners, voters): (Vec<_>, Vec<_>) =
-            self.members.values().partition(|member| !self.has_vote(member));
-        let ids = |members: Vec<&MemberInfo>| members.iter().map(|m| m.id).collect::<Vec<u64>>();
-        (ids(voters), ids(learners)).into()
+        let mut conf_state = ConfState::default();
+        for member in self.members.values() {
+            if self.has_vote(member) {
+                conf_state.voters.push(member.id);
+            } else {
+                conf_state.learners.push(member.id);
+            }
+        }
+        conf_state
     }
 
     fn has_vote(&self, member: &MemberInfo) -> bool {
@@ -156,20 +164,22 @@ impl ClusterState {
 
     /// Whether raft's configuration has exactly these members.
     pub(crate) fn has_members_of(&self, raft: &ConfState) -> bool {
-        BTreeSet::from_iter(raft.voters.iter().chain(&raft.learners))
-            .into_iter()
-            .eq(self.members.keys())
+        let in_raft: BTreeSet<u64> = raft.voters.iter().chain(&raft.learners).copied().collect();
+        in_raft.iter().eq(self.members.keys())
     }
 
-    /// Takes the vote from the members that are learners in raft's configuration, but not in the list.
+    /// Records as unlisted learners the members that are learners in raft's configuration, but
+    /// whose `is_learner` flag is not set.
     pub(crate) fn follow_raft(&mut self, raft: &ConfState) {
         let is_unlisted = |id: &u64| self.members.get(id).is_some_and(|member| !member.is_learner);
         self.unlisted_learners.0 = raft.learners.iter().copied().filter(is_unlisted).collect();
     }
 
-    /// Clears the flag of a learner, which still has no vote. Does nothing for other ids.
+    /// Clears a learner's `is_learner` flag without giving it a vote. Does nothing for other ids.
     pub(crate) fn unlist_learner(&mut self, id: u64) {
-        if let Some(member) = self.members.get_mut(&id).filter(|member| member.is_learner) {
+        if let Some(member) = self.members.get_mut(&id)
+            && member.is_learner
+        {
             member.is_learner = false;
             self.unlisted_learners.0.insert(id);
         }
@@ -180,7 +190,7 @@ impl ClusterState {
         self.minor_version() >= Some(version)
     }
 
-    /// The cluster version; `None` until all founders have reported their versions.
+    /// The cluster version; `None` until all initial members have reported their versions.
     pub fn minor_version(&self) -> Option<EtcdVersion> {
         self.version.as_deref()?.parse().ok()
     }
@@ -208,7 +218,7 @@ impl ClusterState {
         is_changed
     }
 
-    /// Applies later entries by these rules.
+    /// Sets the rules by which later entries are applied.
     pub fn set_peer_rules(&mut self, rules: PeerRules) {
         self.peer_rules.0 = rules;
         if !rules.is_beside_3_5 {
@@ -221,14 +231,15 @@ impl ClusterState {
         self.members.values().filter(|member| self.has_vote(member))
     }
 
-    /// The keys of the v2 API. Before the first request they are an empty store, whose index has counted
-    /// the changes of the cluster, as in etcd.
+    /// The store of the v2 API. Before the first v2 request, this is an empty store whose index
+    /// counts the changes of the members and the cluster version, as in etcd.
     pub fn v2_store(&self) -> Arc<V2Store> {
         if self.v2.0.is_used() {
             return Arc::clone(&self.v2.0);
         }
         let starts = self.members.values().filter(|member| member.is_started()).count();
-        // A removed member had up to four changes. The index must not become lower by a removal.
+        // A removed member caused up to four changes. Count all four, so that a removal never
+        // lowers the index.
         let members = self.members.len() + 4 * self.removed.len();
         Arc::new(V2Store::new(members as u64, starts as u64, self.version.is_some()))
     }
@@ -247,11 +258,14 @@ impl ClusterState {
         Arc::make_mut(&mut self.v2.0).apply(request)
     }
 
-    /// Counts changes of the members or the version in the index of the v2 API, once it is used.
+    /// Advances the index of the v2 API by changes of the members or the cluster version. Does
+    /// nothing while the v2 store is unused.
     pub fn record_in_v2(&mut self, changes: u32) {
         if self.v2.0.is_used() {
             let store = Arc::make_mut(&mut self.v2.0);
-            (0..changes).for_each(|_| store.record_cluster_change());
+            for _ in 0..changes {
+                store.record_cluster_change();
+            }
         }
     }
 
@@ -295,12 +309,15 @@ impl ClusterState {
     /// As [`Self::change`].
     pub fn apply_change(&mut self, index: u64, change: &MemberChange) -> Result<(), Error> {
         if index == 1 {
-            // etcd's log begins with the founders. A member that joins had only a list of its peers.
+            // etcd's log begins with the additions of the initial members. A member that joins has
+            // so far known only a list of its peers, which these entries replace.
             self.members.clear();
             self.v2.0 = Arc::new(V2Store::new(1, 0, false));
             return self.change(change);
         }
-        self.change(change).inspect(|()| self.record_in_v2(change.v2_changes()))
+        self.change(change)?;
+        self.record_in_v2(change.v2_changes());
+        Ok(())
     }
 
     fn add(&mut self, member: &MemberInfo, max_learners: u32) -> Result<(), Error> {
@@ -338,31 +355,39 @@ impl ClusterState {
         if taken { Err(Error::PeerUrlExists) } else { Ok(()) }
     }
 
-    /// Whether a voter may be added: the started voters must be a quorum of all voters, the new
-    /// one included.
+    /// Whether a voter may be added: the started voters must be a quorum of all voters, including
+    /// the new voter.
     pub fn may_add_voter(&self) -> bool {
-        let (voters, started) = self.voter_counts();
-        // A single member that was restored from a backup may get a second one.
+        let VoterCounts { voters, started } = self.voter_counts();
+        // A single member that was restored from a backup may add a second member.
         (voters == 1 && started == 1) || started >= quorum(voters + 1)
     }
 
-    /// Whether the voter `id` may be removed: the started voters among the others must be a
-    /// quorum of them.
+    /// Whether the voter `id` may be removed: a quorum of the remaining voters must have started.
     pub fn may_remove_voter(&self, id: u64) -> bool {
         let others = || self.voters().filter(|member| member.id != id);
         others().filter(|member| member.is_started()).count() >= quorum(others().count())
     }
 
-    /// Whether a learner may be promoted: it counts as a started voter then.
+    /// Whether a learner may be promoted: a quorum of the voters must have started, counting the
+    /// learner as a started voter.
     pub fn may_promote(&self) -> bool {
-        let (voters, started) = self.voter_counts();
+        let VoterCounts { voters, started } = self.voter_counts();
         started + 1 >= quorum(voters + 1)
     }
 
-    /// Number of voters, and number of started voters.
-    fn voter_counts(&self) -> (usize, usize) {
-        (self.voters().count(), self.voters().filter(|member| member.is_started()).count())
+    fn voter_counts(&self) -> VoterCounts {
+        let voters = self.voters().count();
+        let started = self.voters().filter(|member| member.is_started()).count();
+        VoterCounts { voters, started }
     }
+}
+
+struct VoterCounts {
+    /// Number of members with a vote.
+    voters: usize,
+    /// Number of voters that have started at least once.
+    started: usize,
 }
 
 /// The majority of `voters` members.
@@ -377,7 +402,9 @@ pub fn member_id<'a>(peer_urls: impl IntoIterator<Item = &'a str>, salt: &str) -
     let mut urls: Vec<&str> = peer_urls.into_iter().collect();
     urls.sort_unstable();
     let mut hash = Sha1::new();
-    urls.iter().for_each(|url| hash.update(url));
+    for url in urls {
+        hash.update(url);
+    }
     hash.update(salt);
     first_8_bytes(hash)
 }
@@ -387,7 +414,9 @@ pub fn cluster_id(members: impl IntoIterator<Item = u64>) -> u64 {
     let mut ids: Vec<u64> = members.into_iter().collect();
     ids.sort_unstable();
     let mut hash = Sha1::new();
-    ids.iter().for_each(|id| hash.update(id.to_be_bytes()));
+    for id in ids {
+        hash.update(id.to_be_bytes());
+    }
     first_8_bytes(hash)
 }
 
@@ -485,7 +514,7 @@ mod tests {
         assert!(three.may_add_voter() && three.may_remove_voter(1) && three.may_promote());
     }
 
-    /// The expected ids are those that etcd prints with its default flags.
+    /// etcd prints these ids when it runs with its default flags.
     #[test]
     fn default_member_has_same_ids_as_in_etcd() {
         let id = member_id(["http://localhost:2380"], "etcd-cluster");

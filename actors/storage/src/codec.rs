@@ -1,8 +1,8 @@
-//! Encodes and decodes whole local records with bincode. (Headers of the log and parts of a
-//! checkpoint are read from the front of longer buffers, with limits of their own.)
+//! Encodes and decodes whole local records with bincode. WAL headers and checkpoint parts do not
+//! use this module: they are read from the front of longer buffers, with their own size limits.
 //!
-//! A record is decoded only after its checksum was verified, always with a size limit
-//! (without one, bincode 2.0.1 aborts on a corrupt length), and never with trailing bytes.
+//! A record is decoded only after its checksum was verified, always with a size limit (without a
+//! limit, bincode 2.0.1 aborts on a corrupt length), and never with trailing bytes.
 
 use bincode::config::{Configuration, Limit, LittleEndian, Varint};
 

@@ -1,7 +1,7 @@
 //! Writes that bypass the page cache.
 //!
-//! The log and new block files must reach the disk at once. Through the page cache, the kernel would
-//! allocate, fill and free a page for each 4 KiB, and copy the data into that page.
+//! The WAL and new block files must reach the disk at once. Through the page cache, the kernel
+//! would allocate, fill and free a page for each 4 KiB, and copy the data into that page.
 
 use std::fs::File;
 use std::io;
@@ -14,19 +14,21 @@ use rustix::fs::{OFlags, fcntl_setfl};
 /// Addresses, offsets and lengths of direct writes are multiples of this.
 const ALIGN_BYTES: usize = 4096;
 
-/// Most bytes of one system call.
+/// Maximum number of bytes that one system call writes.
 const WRITE_BYTES_MAX: usize = 1 << 20;
 
-/// After a large write has taken this long, the rest of the file goes through the page cache. On a slow disk the CPU
-/// time does not matter, but the number of requests does: a direct write needs one for every 128 pages or so,
-/// as its pages are scattered in memory.
+/// After a large write has taken this long, the rest of the file goes through the page cache. On a
+/// slow disk, the number of disk requests matters more than CPU time. A direct write needs one
+/// request for about every 128 pages, because its pages are scattered in memory.
 const SLOW_WRITE: Duration = Duration::from_millis(20);
+/// Only writes above this size can count as slow.
 const LARGE_WRITE_BYTES: usize = 128 * ALIGN_BYTES;
 
 /// A buffer whose first byte is aligned for direct writes.
 #[derive(Default)]
 pub(crate) struct AlignedBuffer {
-    /// Padding, and then the content. It never grows beyond its capacity, which would move it.
+    /// Padding, and then the content. The vector must not grow beyond its capacity: a reallocation
+    /// would break the alignment.
     bytes: Vec<u8>,
     padding_bytes: usize,
 }
@@ -59,13 +61,13 @@ impl Deref for AlignedBuffer {
 pub(crate) struct DirectWriter {
     /// Room for an aligned copy of the data.
     buffer: AlignedBuffer,
-    /// Direct writes were refused, or slow.
+    /// Whether direct writes are off for this file, because one was refused or slow.
     is_off: bool,
 }
 
 impl DirectWriter {
-    /// Returns false if the range is not aligned, or direct writes do not suit the file. The caller
-    /// then writes all of `bytes` in the usual way.
+    /// Writes `bytes` with `O_DIRECT`. Returns false if the range is not aligned, or direct writes
+    /// are off for the file. The caller then writes all of `bytes` through the page cache.
     pub(crate) fn write(&mut self, file: &File, bytes: &[u8], offset: u64) -> io::Result<bool> {
         let is_aligned =
             bytes.len().is_multiple_of(ALIGN_BYTES) && offset.is_multiple_of(ALIGN_BYTES as u64);
@@ -77,17 +79,27 @@ impl DirectWriter {
             return Ok(false);
         }
         let started = Instant::now();
-        let offsets = (offset..).step_by(WRITE_BYTES_MAX);
-        let mut parts = bytes.chunks(WRITE_BYTES_MAX).zip(offsets);
-        let written = parts.try_for_each(|(part, at)| file.write_all_at(self.aligned(part), at));
+        let written = self.write_in_parts(file, bytes, offset);
         // Reads and other writes of the file need no alignment.
         fcntl_setfl(file, OFlags::empty())?;
-        // The disk may have larger blocks.
+        // The kernel refuses the write if the disk's blocks are larger than `ALIGN_BYTES`.
         let is_refused =
             written.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::InvalidInput);
         let is_slow = bytes.len() > LARGE_WRITE_BYTES && started.elapsed() > SLOW_WRITE;
         self.is_off = is_refused || is_slow;
-        if is_refused { Ok(false) } else { written.map(|()| true) }
+        if is_refused {
+            return Ok(false);
+        }
+        written?;
+        Ok(true)
+    }
+
+    fn write_in_parts(&mut self, file: &File, bytes: &[u8], mut offset: u64) -> io::Result<()> {
+        for part in bytes.chunks(WRITE_BYTES_MAX) {
+            file.write_all_at(self.aligned(part), offset)?;
+            offset += part.len() as u64;
+        }
+        Ok(())
     }
 
     fn aligned<'a>(&'a mut self, bytes: &'a [u8]) -> &'a [u8] {
@@ -117,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn file_without_direct_writes_is_left_to_the_caller() {
+    fn write_returns_false_if_file_refuses_direct_io() {
         let file = File::options().write(true).open("/dev/null").unwrap();
         assert!(!DirectWriter::default().write(&file, &[0; ALIGN_BYTES], 0).unwrap());
     }

@@ -1,9 +1,9 @@
-//! The file operations of the log and the checkpoints, as a trait: implemented here for the
+//! The file operations of the WAL and the checkpoints, as a trait: implemented here for the
 //! operating system, and in `sim` for a simulated disk that loses power.
 //!
-//! Ordering rules that callers rely on and the simulated disk enforces: written data is
-//! durable after `sync_data` of its file; a created, renamed or removed name is durable after
-//! `sync_dir`. Before that, a power cut may keep or lose any part of it, sector by sector.
+//! Ordering rules that callers rely on and the simulated disk enforces: written data is durable
+//! after `sync_data` of its file; a created, renamed or removed name is durable after `sync_dir`.
+//! Before that, a power cut may keep or lose any part of these changes, sector by sector.
 
 use std::fs::{self, File, OpenOptions};
 use std::io;
@@ -30,7 +30,7 @@ pub trait Disk: Send + Sync {
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()>;
     /// Removes a file.
     fn remove(&self, path: &Path) -> io::Result<()>;
-    /// The names in a directory, without those that are not UTF-8.
+    /// Lists the file names in a directory. Skips names that are not UTF-8.
     fn list(&self, dir: &Path) -> io::Result<Vec<String>>;
     /// Makes all created, renamed and removed names in `dir` durable.
     fn sync_dir(&self, dir: &Path) -> io::Result<()>;
@@ -45,22 +45,24 @@ pub trait Disk: Send + Sync {
 pub trait DiskFile: Send + Sync {
     /// The file's length in bytes.
     fn len(&self) -> io::Result<u64>;
-    /// Fills `buffer` from `offset`; an error when the file ends before that.
+    /// Fills `buffer` from `offset`; fails if the file ends before the buffer is full.
     fn read_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<()>;
-    /// Reads a range without waiting for the disk. Returns `None` unless all of it is in the page cache.
+    /// Reads a range without waiting for the disk. Returns `None` unless the whole range is in the
+    /// page cache.
     fn try_read(&self, _offset: u64, _length: usize) -> io::Result<Option<Vec<u8>>> {
         Ok(None)
     }
     /// Advises the system that this range will be read soon.
     fn read_ahead(&self, _offset: u64, _length: u64) {}
-    /// Writes all of `bytes` at `offset`; the file grows if it ends before that.
+    /// Writes all of `bytes` at `offset`; the file grows if necessary.
     fn write_at(&mut self, bytes: &[u8], offset: u64) -> io::Result<()>;
     /// Allocates disk space, so that a full disk is noticed now. May do nothing.
     fn reserve(&mut self, bytes: u64) -> io::Result<()>;
     /// Advises the system to drop the file's synced pages from the page cache.
     fn forget_cache(&self);
-    /// As [`Self::write_at`], and waits until the disk has the bytes. This does not make them durable.
-    /// Whole pages bypass the page cache, unless the file system refuses that or the disk is slow.
+    /// As [`Self::write_at`], and waits until the disk has the bytes. This does not make them
+    /// durable. Whole pages bypass the page cache, unless the file system refuses that or the disk
+    /// is slow.
     fn write_through(&mut self, bytes: &[u8], offset: u64) -> io::Result<()> {
         self.write_at(bytes, offset)
     }
@@ -68,11 +70,13 @@ pub trait DiskFile: Send + Sync {
     fn sync_data(&mut self) -> io::Result<()>;
 }
 
-/// The longest pause after a write in the background. A longer write means that the disk has stalled.
+/// The longest pause after a background write. A write that takes longer means that the disk has
+/// stalled.
 const PAUSE_MAX: Duration = Duration::from_millis(100);
 
-/// Pauses for as long as the write that began at `started` took. The log then gets half of the disk's time,
-/// and cannot write more than the background does. Commits that delay a write also lengthen its pause.
+/// Pauses a background writer for as long as its write, which began at `started`, took. The WAL
+/// then gets half of the disk's time, and cannot write more than the background writer does. WAL
+/// commits that delay a background write also lengthen the pause.
 pub(crate) fn leave_disk_to_log(started: Instant) {
     std::thread::sleep(pause_after(started.elapsed()));
 }
@@ -145,7 +149,9 @@ impl Disk for RealDisk {
     fn list(&self, dir: &Path) -> io::Result<Vec<String>> {
         let mut names = Vec::new();
         for entry in fs::read_dir(dir)? {
-            names.extend(entry?.file_name().into_string());
+            if let Ok(name) = entry?.file_name().into_string() {
+                names.push(name);
+            }
         }
         Ok(names)
     }
@@ -160,8 +166,8 @@ impl Disk for RealDisk {
     }
 }
 
-/// Ignores the errors of an optional system call that say nothing about the disk: the kernel or the file
-/// system lacks the call, a filter forbids it, or it was interrupted.
+/// Ignores the errors of an optional system call that say nothing about the disk: the kernel or the
+/// file system lacks the call, a seccomp filter forbids the call, or the call was interrupted.
 #[cfg(target_os = "linux")]
 fn ignore_unavailable(error: io::Error) -> io::Result<()> {
     use libc::{EACCES, EAGAIN, EINTR, EINVAL, ENOSYS, EOPNOTSUPP, EPERM};
@@ -183,7 +189,7 @@ impl DiskFile for RealFile {
     #[cfg(target_os = "linux")]
     fn try_read(&self, offset: u64, length: usize) -> io::Result<Option<Vec<u8>>> {
         use std::os::fd::AsRawFd;
-        // Not filled with zeros, which would take almost as long as the read.
+        // The buffer is not zeroed, which would take almost as long as the read.
         let mut bytes = Vec::<u8>::with_capacity(length);
         let buffer = libc::iovec { iov_base: bytes.as_mut_ptr().cast(), iov_len: length };
         let file = self.file.as_raw_fd();
@@ -204,7 +210,8 @@ impl DiskFile for RealFile {
     #[cfg(target_os = "linux")]
     fn read_ahead(&self, offset: u64, length: u64) {
         use rustix::fs::{Advice, fadvise};
-        // One call reads no more than the disk takes in one request, which may be as little as a step.
+        // One call reads ahead no more than the disk's maximum request size, which may be as small
+        // as `STEP_BYTES`.
         const STEP_BYTES: usize = 128 << 10;
         for skipped in (0..length).step_by(STEP_BYTES) {
             let rest = std::num::NonZeroU64::new(length - skipped);
@@ -256,7 +263,7 @@ impl DiskFile for RealFile {
         if result == 0 {
             return Ok(());
         }
-        // Without the call, the next sync writes the range.
+        // If `sync_file_range` is unavailable, the next sync writes the range.
         ignore_unavailable(io::Error::last_os_error())
     }
 
@@ -270,7 +277,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pause_equals_a_write_but_not_a_stall() {
+    fn pause_equals_write_time_up_to_the_maximum() {
         assert_eq!(pause_after(Duration::from_millis(8)), Duration::from_millis(8));
         assert_eq!(pause_after(Duration::from_secs(30)), PAUSE_MAX);
     }

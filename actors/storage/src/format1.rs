@@ -6,13 +6,14 @@
 //! | entry | a [`Request`], or a `ConfChange` with a [`Change`] |
 //! | checkpoint | its state is a [`Meta`] |
 //!
-//! Entries and state are converted while they are read. At its first start, a member continues the WAL
-//! in a new segment and writes a new checkpoint. Each of the two steps is one rename of a file, and each
-//! file names its own format, so the data opens after a crash at any point. Segments of format 1 are
-//! released like others, once a checkpoint covers them.
+//! Entries and state are converted while they are read. At its first start, a member continues the
+//! WAL in a new segment and writes a new checkpoint. Each of the two steps is one rename of a file,
+//! and each file names its own format, so the data opens after a crash at any point. Segments of
+//! format 1 are released like other segments, once a checkpoint covers them.
 //!
-//! A converted entry keeps its index and term, and depends on nothing but the old entry. So the logs of
-//! members that convert separately still match, and raft decides about entries that are not committed.
+//! A converted entry keeps its index and term, and depends on nothing but the old entry. So the
+//! logs of members that convert separately still match, and raft decides about entries that are not
+//! committed.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -33,8 +34,8 @@ pub(crate) const VERSION: u32 = 1;
 /// The first byte of an encoded [`Meta`].
 pub(crate) const META_VERSION: u8 = 2;
 
-/// The proposer of all converted entries. Not 0, which marks the entries of etcd, and not the id of a
-/// member, which would take an entry for the answer to one of its proposals.
+/// The proposer of all converted entries. It is not 0, which marks etcd's entries. Nor is it the id
+/// of a member: that member would mistake the entry for one of its pending proposals.
 const PROPOSER: u64 = u64::MAX;
 
 /// Why an entry cannot be converted.
@@ -66,14 +67,15 @@ struct Meta {
 struct Request {
     #[prost(uint64, tag = "1")]
     id: u64,
-    /// Unless it is 0, the request has no effect in an entry of another term.
+    /// If this term is not 0, the request has an effect only in an entry of this term.
     #[prost(uint64, tag = "4")]
     only_in_term: u64,
     #[prost(oneof = "Op", tags = "10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21")]
     op: Option<Op>,
 }
 
-/// Messages that have etcd's encoding stay encoded, so that no limit of the decoder applies to them.
+/// Messages that have etcd's encoding stay encoded, so that no limit of the decoder applies to
+/// them.
 #[derive(prost::Oneof)]
 enum Op {
     #[prost(bytes = "bytes", tag = "10")]
@@ -212,11 +214,11 @@ fn decode_change(data: &[u8]) -> Result<MemberChange, EntryError> {
 }
 
 fn encode_change(change: &MemberChange) -> Content {
-    match change.member_id() {
-        // No member has this id, so the change was refused. In format 2 it is invalid.
-        raft::INVALID_ID => NO_EFFECT,
-        _ => (EntryType::EntryConfChange, conf_change(0, change).encode_to_vec()),
+    if change.member_id() == raft::INVALID_ID {
+        // No member has this id, so the change was refused. In format 2 such a change is invalid.
+        return NO_EFFECT;
     }
+    (EntryType::EntryConfChange, conf_change(0, change).encode_to_vec())
 }
 
 #[cfg(test)]

@@ -1,13 +1,13 @@
 //! Faults that tests inject to check that the simulator finds them.
 //!
-//! Without the feature `fault-injection`, [`is_injected`] is constantly false and the compiler removes
-//! the faults. With it, each thread can have one fault at a time.
+//! Without the feature `fault-injection`, [`is_injected`] is constantly false and the compiler
+//! removes the faults. With it, each thread can have one fault at a time.
 
-/// A mistake that a programmer could make at this place. Databases like this one have had
-/// mistakes of each kind.
+/// A plausible programming mistake. Each kind has occurred in comparable databases.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum InjectedFault {
-    /// The WAL acknowledges a group before its fsync, and syncs it with the next one.
+    /// The WAL acknowledges a group before its fsync, and syncs the group together with the next
+    /// group.
     AcknowledgedBeforeSync,
     /// A follower acknowledges entries and grants votes before they are in the WAL.
     AnsweredBeforeWritten,
@@ -23,13 +23,13 @@ pub enum InjectedFault {
     AppliedOutOfOrder,
     /// A checkpoint claims to cover one entry more than it does.
     CheckpointAhead,
-    /// An installed snapshot keeps the applied index from before it.
+    /// An installed snapshot leaves the applied index unchanged.
     SnapshotWithoutIndex,
     /// An installed snapshot writes no marker to the log that says where the log continues.
     SnapshotWithoutMarker,
-    /// A compaction drops the version that is live at its revision, if it was written there.
+    /// A compaction drops a key's live version if that version was written at the compact revision.
     CompactionDropsLive,
-    /// A compaction also drops what was superseded just after its revision.
+    /// A compaction also drops versions that were superseded just after the compact revision.
     CompactionOffByOne,
     /// Tombstones are freed before the versions that they deleted.
     TombstoneFreedEarly,
@@ -37,7 +37,7 @@ pub enum InjectedFault {
     TombstoneCompacted,
     /// A watcher that has caught up with the history misses a revision.
     WatchSkipsAtSync,
-    /// A watcher that is behind the compact revision continues after it instead of being
+    /// A watcher that is behind the compact revision continues after that revision instead of being
     /// canceled.
     WatchSkipsCompacted,
     /// A progress notification overtakes events that are not sent yet.
@@ -48,7 +48,7 @@ pub enum InjectedFault {
     LeaseNotRenewedByLeader,
     /// A keep-alive is answered without confirming this member's leadership.
     LeaseRenewedUnconfirmed,
-    /// A key that moves to another lease stays attached to the previous one, too.
+    /// A key that moves to another lease stays attached to the previous lease, too.
     LeaseKeepsKeys,
     /// A learner votes and counts for the quorum.
     LearnerInQuorum,
@@ -56,7 +56,8 @@ pub enum InjectedFault {
     RemovedMemberInQuorum,
     /// The permissions of users stay the same when a role changes.
     PermissionsKept,
-    /// A forwarded write fails after each election, although the former leader passes it on.
+    /// A forwarded write is reported as failed after each election, although the former leader
+    /// passes the write on.
     FailedWritePassedOn,
 }
 

@@ -7,15 +7,15 @@
 //! | [`v2`] | the keys of the v2 API |
 //! | [`auth`] | users, roles and permissions |
 //! | [`log_entry`] | the data of raft log entries |
-//! | [`mixed`] | the rules of clusters with members of etcd that depend on its version |
+//! | [`mixed`] | the version-dependent rules for clusters that also have etcd members |
 //! | [`wal`] | the write-ahead log of raft, and its recovery |
-//! | [`block_file`] | the records on disk, and the values that are in memory |
+//! | [`block_file`] | the files that hold records, and the cache of their values |
 //! | [`checkpoint`] | checkpoints of the state on disk |
 //! | [`snapshot`] | the format in which members send their state to each other |
 //! | [`etcd`] | the files of etcd: backups, and data directories to and from which members migrate |
 //! | `format1` | the conversion of data in castd's first format |
-//! | [`disk`] | the file operations of log and checkpoints |
-//! | [`pinned`] | keeps these operations in the directories that the member has opened |
+//! | [`disk`] | the file operations of the WAL and the checkpoints |
+//! | [`pinned`] | refuses file operations in a directory that was replaced after it was opened |
 //! | `sim` | a simulated disk that loses power (feature `sim`) |
 //!
 //! Everything runs on the caller's thread: no mailboxes, channels or async functions. The crate

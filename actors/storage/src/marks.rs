@@ -1,7 +1,8 @@
 //! The parts of [`ClusterState`] for which format 3 has no field.
 //!
-//! Each is encoded as a *mark*: a removed member whose id is [`FIRST`] plus a number. The format has no
-//! other room that castd 0.1 reads past, and such a member must install the snapshots of newer members.
+//! Each is encoded as a *mark*: a removed member whose id is [`FIRST`] plus a number. A member that
+//! runs castd 0.1 must be able to install the snapshots of newer members, and the format has no
+//! other place for data that castd 0.1 ignores.
 //!
 //! | number | meaning |
 //! |---|---|
@@ -24,18 +25,30 @@ const LIFTED_ALARMS: u64 = 96;
 const UNLISTED_LEARNERS: u64 = 128;
 const END: u64 = 256;
 
-/// The state with its marks; `None` if it needs none.
+/// A copy of the state with its marks added; `None` if the state needs no marks.
 pub(crate) fn encode(cluster: &ClusterState) -> Option<ClusterState> {
     let PeerRules { checks_outer_ranges, is_beside_3_5 } = cluster.peer_rules.0;
     let mut numbers: Vec<u64> = Vec::new();
-    numbers.extend(cluster.downgrade.0.map(|target| u64::from(target.minor())));
-    numbers.extend(checks_outer_ranges.then_some(CHECKS_OUTER_RANGES));
-    numbers.extend(is_beside_3_5.then_some(BESIDE_3_5));
-    let is_lifted = |number: &u64| cluster.lifted_alarms.0.contains(&alarm_type(*number));
-    numbers.extend((LIFTED_ALARMS..UNLISTED_LEARNERS).filter(is_lifted));
+    if let Some(target) = cluster.downgrade.0 {
+        numbers.push(u64::from(target.minor()));
+    }
+    if checks_outer_ranges {
+        numbers.push(CHECKS_OUTER_RANGES);
+    }
+    if is_beside_3_5 {
+        numbers.push(BESIDE_3_5);
+    }
+    for number in LIFTED_ALARMS..UNLISTED_LEARNERS {
+        if cluster.lifted_alarms.0.contains(&alarm_type(number)) {
+            numbers.push(number);
+        }
+    }
     let unlisted = &cluster.unlisted_learners.0;
-    let members = (UNLISTED_LEARNERS..END).zip(cluster.members.keys());
-    numbers.extend(members.filter(|(_, id)| unlisted.contains(id)).map(|(number, _)| number));
+    for (number, id) in (UNLISTED_LEARNERS..END).zip(cluster.members.keys()) {
+        if unlisted.contains(id) {
+            numbers.push(number);
+        }
+    }
     if numbers.is_empty() {
         return None;
     }

@@ -1,7 +1,8 @@
-//! Keeps a process in the directories that it has opened.
+//! Refuses file operations in a directory that was replaced after the process opened it.
 //!
-//! Files are named by their paths, which a mount or a rename can redirect to the files of another member. So each
-//! operation on a name calls [`check`] first. Open files stay in their directory, and need no check.
+//! Files are named by their paths, which a mount or a rename can redirect to the files of another
+//! member. So each operation on a name calls [`check`] first. Open files stay in their directory,
+//! and need no check.
 
 use std::fs::File;
 use std::io;
@@ -11,7 +12,7 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 
-/// Mounts belong to the process, and so does this list.
+/// The pinned directories. The list is global, because a mount affects the whole process.
 static PINNED: Mutex<Vec<Arc<OpenDir>>> = Mutex::new(Vec::new());
 
 /// The path of a pinned directory leads to another directory.
@@ -29,7 +30,7 @@ struct OpenDir {
 
 impl OpenDir {
     /// # Errors
-    /// When the path leads nowhere.
+    /// When the path no longer exists.
     fn is_replaced(&self) -> io::Result<bool> {
         let opened = self.file.metadata()?;
         let found = self.path.metadata()?;
@@ -62,7 +63,7 @@ impl Drop for PinnedDir {
 /// Checks the pinned directories that contain `path`.
 ///
 /// # Errors
-/// When such a directory is gone, or was replaced.
+/// When one of these directories no longer exists, or was replaced.
 pub fn check(path: &Path) -> io::Result<()> {
     for dir in pinned_dirs() {
         if path.starts_with(&dir.path) && dir.is_replaced()? {
@@ -72,13 +73,13 @@ pub fn check(path: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Finds a pinned directory whose place another directory has taken.
+/// Finds a pinned directory whose path now leads to another directory.
 pub fn find_replaced() -> Option<DirReplaced> {
     let dir = pinned_dirs().into_iter().find(|dir| dir.is_replaced().unwrap_or(false))?;
     Some(DirReplaced(dir.path.clone()))
 }
 
-/// A copy, so that a stalled disk does not hold the lock.
+/// Copies the list, so that the lock is not held during a system call on a stalled disk.
 fn pinned_dirs() -> Vec<Arc<OpenDir>> {
     PINNED.lock().clone()
 }

@@ -18,7 +18,7 @@ use std::fmt;
     bincode::Decode,
 )]
 pub struct Revision {
-    /// Number of the transaction; the first one gets 2, the empty store is at 1.
+    /// Number of the transaction; the empty store is at 1, and the first transaction gets 2.
     pub main: i64,
     /// Index of the change in its transaction.
     pub sub: u32,
@@ -32,7 +32,7 @@ impl Revision {
     /// After every change.
     pub const MAX: Self = Self { main: i64::MAX, sub: u32::MAX };
 
-    /// The revision `main`, `sub`.
+    /// The position of change `sub` in transaction `main`.
     pub const fn new(main: i64, sub: u32) -> Self {
         Self { main, sub }
     }
@@ -69,9 +69,9 @@ impl fmt::Display for Revision {
 pub enum KeyRange {
     /// One key.
     Single(bytes::Bytes),
-    /// All keys from the first up to, but not including, the second.
+    /// All keys from the first key up to, but not including, the second key.
     Between(bytes::Bytes, bytes::Bytes),
-    /// All keys from this one on.
+    /// This key and all greater keys.
     From(bytes::Bytes),
 }
 

@@ -1,15 +1,15 @@
 //! Requests that castd 0.1 applies differently from etcd.
 //!
-//! An entry keeps its meaning forever, and members of both versions apply it during an upgrade. So
-//! an entry of castd follows the rules of 0.1, an entry of etcd follows etcd's rules, and castd
-//! proposes only entries that have the same effect under both.
+//! An entry keeps its meaning forever, and during an upgrade both old and new versions of castd
+//! apply it. So an entry of castd follows the rules of 0.1, an entry of etcd follows etcd's rules,
+//! and castd proposes only entries that have the same effect under both sets of rules.
 //!
 //! | request | etcd | castd 0.1 | proposed instead |
 //! |---|---|---|---|
-//! | negative revision in a transaction | refused below the compact revision | reads the newest | 0, or a revision that both refuse |
-//! | grant of a permission that is not the first with its key | adds a second one | replaces it | a revocation, then the grant |
+//! | negative revision in a transaction | refused below the compact revision | reads the newest revision | 0, or a revision that both refuse |
+//! | grant of a permission that is not the first with its key | adds a second permission | replaces the permission | a revocation, then the grant |
 //! | range in a transaction that ends before its key | permitted for some sets of permissions | permitted if its key is | the empty range at that key |
-//! | transaction beyond 100 levels of messages | applied | ends the member | nothing: the request is refused |
+//! | transaction nested deeper than 100 protobuf messages | applied | stops the member | nothing: the request is refused |
 
 use bytes::Bytes;
 use castd_proto::etcdserverpb::request_op::Request;
@@ -18,7 +18,7 @@ use castd_proto::etcdserverpb::{PutRequest, RequestHeader, RequestOp, TxnRequest
 /// Stands for a negative revision that etcd refuses. For castd 0.1 it is a future revision.
 const REFUSED_REVISION: i64 = i64::MAX;
 
-/// Levels of messages in an entry that castd 0.1 decodes.
+/// Maximum nesting depth of protobuf messages in an entry that castd 0.1 can decode.
 const MESSAGE_LEVELS_MAX: usize = 100;
 
 /// The rules by which an entry is applied.
@@ -36,7 +36,7 @@ impl Rules {
         if header.proposer == 0 { Self::Etcd } else { Self::Castd }
     }
 
-    /// Translates a committed transaction for the store, which has etcd's rules.
+    /// Translates a committed transaction for the store, which applies etcd's rules.
     pub fn translate_txn(self, txn: &mut TxnRequest) {
         if self == Self::Castd {
             replace_revisions(txn, &|revision| match revision {
@@ -65,7 +65,9 @@ fn replace_inverted_ranges(txn: &mut TxnRequest) {
             end.clone_from(key);
         }
     };
-    txn.compare.iter_mut().for_each(|compare| replace(&compare.key, &mut compare.range_end));
+    for compare in &mut txn.compare {
+        replace(&compare.key, &mut compare.range_end);
+    }
     for op in txn.success.iter_mut().chain(&mut txn.failure) {
         match &mut op.request {
             Some(Request::RequestRange(range)) => replace(&range.key, &mut range.range_end),
@@ -86,35 +88,48 @@ pub fn has_put(txn: &TxnRequest) -> bool {
     txn.success.iter().chain(&txn.failure).any(is_put)
 }
 
-/// Whether a branch has a put that `matches`, of a key that an earlier deletion without an end has
-/// removed. The check for duplicate keys does not cover such deletions.
+/// Whether a branch has a put that satisfies `matches` and whose key an earlier open-ended deletion
+/// (`range_end` is `\0`) covers. The check for duplicate keys does not cover such deletions.
 pub fn puts_deleted_key(ops: &[RequestOp], matches: fn(&PutRequest) -> bool) -> bool {
     find_deleted_put(ops, matches, &mut None)
 }
 
-/// `deleted_from` is the first key of the deletions without an end so far.
+/// `deleted_from` is the lowest start key of the open-ended deletions seen so far.
 fn find_deleted_put<'a>(
     ops: &'a [RequestOp],
     matches: fn(&PutRequest) -> bool,
     deleted_from: &mut Option<&'a Bytes>,
 ) -> bool {
-    ops.iter().any(|op| match &op.request {
-        Some(Request::RequestDeleteRange(delete)) if delete.range_end[..] == [0] => {
-            *deleted_from = (*deleted_from).into_iter().chain([&delete.key]).min();
-            false
+    for op in ops {
+        match &op.request {
+            Some(Request::RequestDeleteRange(delete)) if delete.range_end[..] == [0] => {
+                *deleted_from = lowest_key(*deleted_from, Some(&delete.key));
+            }
+            Some(Request::RequestPut(put))
+                if matches(put) && deleted_from.is_some_and(|first| *first <= put.key) =>
+            {
+                return true;
+            }
+            Some(Request::RequestTxn(nested)) => {
+                let mut in_failure = *deleted_from;
+                if find_deleted_put(&nested.success, matches, deleted_from)
+                    || find_deleted_put(&nested.failure, matches, &mut in_failure)
+                {
+                    return true;
+                }
+                *deleted_from = lowest_key(*deleted_from, in_failure);
+            }
+            _ => {}
         }
-        Some(Request::RequestPut(put)) => {
-            matches(put) && deleted_from.is_some_and(|first| *first <= put.key)
-        }
-        Some(Request::RequestTxn(nested)) => {
-            let mut in_failure = *deleted_from;
-            let is_found = find_deleted_put(&nested.success, matches, deleted_from)
-                || find_deleted_put(&nested.failure, matches, &mut in_failure);
-            *deleted_from = (*deleted_from).into_iter().chain(in_failure).min();
-            is_found
-        }
-        _ => false,
-    })
+    }
+    false
+}
+
+fn lowest_key<'a>(one: Option<&'a Bytes>, other: Option<&'a Bytes>) -> Option<&'a Bytes> {
+    match (one, other) {
+        (Some(one), Some(other)) => Some(one.min(other)),
+        _ => one.or(other),
+    }
 }
 
 /// Whether every version of castd can decode an entry with this transaction.
@@ -159,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn shallow_transactions_are_those_that_prost_decodes() {
+    fn txn_is_shallow_exactly_if_prost_decodes_it() {
         let compare = vec![Compare { key: "k".into(), ..Default::default() }];
         for mut txn in
             [TxnRequest::default(), read_at(1), TxnRequest { compare, ..Default::default() }]
@@ -173,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn negative_revision_in_an_old_log_still_reads_the_newest() {
+    fn negative_revision_in_an_old_log_still_reads_the_newest_revision() {
         for (rules, expected) in [(Rules::Castd, 0), (Rules::Etcd, -5)] {
             let mut txn = read_at(-5);
             rules.translate_txn(&mut txn);

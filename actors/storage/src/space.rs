@@ -22,16 +22,17 @@ impl Space {
     pub fn of(dir: &Path) -> io::Result<Option<Self>> {
         let stats = rustix::fs::statvfs(dir)?;
         let free = if may_use_reserve(dir) { stats.f_bfree } else { stats.f_bavail };
-        let [free_bytes, size_bytes] =
-            [free, stats.f_blocks].map(|blocks| blocks.saturating_mul(stats.f_frsize));
-        // Some file systems have no limit, and report no number.
+        let free_bytes = free.saturating_mul(stats.f_frsize);
+        let size_bytes = stats.f_blocks.saturating_mul(stats.f_frsize);
+        // File systems without an inode limit report a total of 0 inodes.
         let free_inodes = if stats.f_files == 0 { u64::MAX } else { stats.f_favail };
         Ok((size_bytes > 0).then_some(Self { free_bytes, size_bytes, free_inodes }))
     }
 }
 
-/// ext2 to ext4 reserve blocks for root. The root of a user namespace is another user, and on other file
-/// systems nobody can use the difference between free and available blocks.
+/// Whether this process may write to reserved blocks. ext2 to ext4 reserve blocks for root, but not
+/// for the root of a user namespace. On other file systems, no user can write to the blocks that
+/// are free but not available.
 #[cfg(target_os = "linux")]
 fn may_use_reserve(dir: &Path) -> bool {
     use std::sync::LazyLock;

@@ -10,31 +10,33 @@ pub struct EtcdVersion(u32);
 impl EtcdVersion {
     /// The oldest supported version.
     pub const V3_4: Self = Self(4);
-    /// The first one whose log has membership attributes and cluster versions as v3 requests.
+    /// The first version whose log has membership attributes and cluster versions as v3 requests.
     pub const V3_5: Self = Self(5);
-    /// The first one with a storage version.
+    /// The first version with a storage version.
     pub const V3_6: Self = Self(6);
     /// The newest supported version.
     pub const V3_7: Self = Self(7);
 
     /// The supported version with this minor number.
     pub fn from_minor(minor: u32) -> Option<Self> {
-        Some(Self(minor)).filter(|version| (Self::V3_4..=Self::V3_7).contains(version))
+        let version = Self(minor);
+        (Self::V3_4..=Self::V3_7).contains(&version).then_some(version)
     }
 
-    /// The 5 of 3.5.
+    /// The minor number: 5 for etcd 3.5.
     pub fn minor(self) -> u32 {
         self.0
     }
 
-    /// The lower one of this version and a cluster version such as `3.7.0`.
+    /// The minimum of this version and a cluster version such as `3.7.0`. Returns this version if
+    /// the cluster version is not supported.
     pub fn limit(self, cluster_version: &str) -> Self {
         cluster_version.parse().map_or(self, |version: Self| version.min(self))
     }
 }
 
 impl fmt::Display for EtcdVersion {
-    /// With a patch version of 0, as cluster versions are written.
+    /// Prints the patch version as 0, like a cluster version: `3.5.0`.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "3.{}.0", self.0)
     }

@@ -1,17 +1,17 @@
-//! What the caller of a request may do.
+//! The permissions of a request's caller.
 
 use std::sync::Arc;
 
 use super::KeyPermissions;
 use crate::Error;
 
-/// The permissions of a caller. Every function that reads or writes keys for a client takes them
-/// as a parameter.
+/// The permissions of a caller. Every function that reads or writes keys for a client takes an
+/// `Access` as a parameter.
 #[derive(Clone, Debug)]
 pub struct Access {
     /// Whether the caller may administrate the cluster.
     admin: Result<(), Error>,
-    /// The keys that the caller may use; `None` for all.
+    /// The keys that the caller may use; `None` means all keys.
     keys: Result<Option<Arc<KeyPermissions>>, Error>,
 }
 
@@ -23,12 +23,13 @@ impl Access {
         Self { admin, keys }
     }
 
-    /// Permits everything: for requests of the member itself, and for all while auth is disabled.
+    /// Permits everything: for requests of the member itself, and for all requests while auth is
+    /// disabled.
     pub const fn unrestricted() -> Self {
         Self { admin: Ok(()), keys: Ok(None) }
     }
 
-    /// Permits nothing, for this reason.
+    /// Permits nothing. Every check fails with `reason`.
     pub const fn denied(reason: Error) -> Self {
         Self { admin: Err(reason), keys: Err(reason) }
     }
@@ -46,7 +47,8 @@ impl Access {
     ///
     /// # Errors
     /// [`Error::PermissionDenied`]; [`Error::UserEmpty`] for an unknown caller;
-    /// [`Error::AuthOldRevision`] for one who was authenticated before the last change.
+    /// [`Error::AuthOldRevision`] for a caller who was authenticated before the last change of
+    /// users or roles.
     pub fn check_read(&self, key: &[u8], range_end: &[u8]) -> Result<(), Error> {
         self.check(|permissions| permissions.read.contains(key, range_end))
     }

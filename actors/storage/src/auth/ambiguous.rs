@@ -1,24 +1,32 @@
 //! Roles in which a repeated grant has an effect that castd cannot predict.
 //!
-//! In etcd a grant changes a permission only if that is the role's first permission with its key, and
-//! otherwise adds a second one. etcd orders permissions with Go's unstable sort, which keeps the order of
-//! equal keys only in short lists.
+//! In etcd a grant changes a permission only if it is the role's first permission with that key,
+//! and otherwise adds a second permission. etcd orders permissions with Go's unstable sort, which
+//! keeps the order of equal keys only in short lists.
 
 use castd_proto::authpb;
 
 use super::{AuthState, Permission};
 
-/// Up to this number of permissions, etcd keeps those with the same key in the order of their grants.
+/// Up to this number of permissions, etcd keeps permissions with the same key in the order of their
+/// grants.
 pub const ORDERED_PERMISSIONS_MAX: usize = 12;
 
 impl AuthState {
-    /// The permissions of a role whose order in etcd is unknown: those that share their key with another
-    /// permission, if the role is large.
+    /// A role's permissions whose order in etcd is unknown: the role has more than
+    /// [`ORDERED_PERMISSIONS_MAX`] permissions, and these share their key with another permission.
     pub fn ambiguous_permissions(&self, role: &str) -> Vec<authpb::Permission> {
-        let permissions = self.config.roles.get(role);
-        let large = permissions.filter(|all| all.len() > ORDERED_PERMISSIONS_MAX);
-        let by_key = large.into_iter().flat_map(|all| all.chunk_by(|a, b| a.key == b.key));
-        by_key.filter(|same| same.len() > 1).flatten().map(Permission::to_message).collect()
+        let Some(permissions) = self.config.roles.get(role) else { return Vec::new() };
+        if permissions.len() <= ORDERED_PERMISSIONS_MAX {
+            return Vec::new();
+        }
+        let mut ambiguous = Vec::new();
+        for same_key in permissions.chunk_by(|a, b| a.key == b.key) {
+            if same_key.len() > 1 {
+                ambiguous.extend(same_key.iter().map(Permission::to_message));
+            }
+        }
+        ambiguous
     }
 
     /// The roles that have [`Self::ambiguous_permissions`].

@@ -1,4 +1,4 @@
-//! Users and roles as etcd's database has them.
+//! Users and roles in the format of etcd's database.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,7 +7,7 @@ use castd_proto::authpb;
 use super::name::{name_from_bytes, name_to_bytes};
 use super::{AuthState, Config, Permission, User};
 
-/// As [`authpb::User`], with any bytes as the names of roles.
+/// As [`authpb::User`], but the names of roles may be any bytes.
 #[derive(Clone, PartialEq, prost::Message)]
 #[prost(skip_debug)]
 pub(crate) struct DatabaseUser {
@@ -22,10 +22,10 @@ pub(crate) struct DatabaseUser {
 }
 
 impl AuthState {
-    /// The state in a database.
+    /// Builds the state from the users and roles of a database.
     ///
     /// # Errors
-    /// When two names cannot be told apart; see [`name_from_bytes`].
+    /// When two names are equal after escaping; see [`name_from_bytes`].
     pub(crate) fn from_database(
         enabled: bool,
         revision: u64,
@@ -57,14 +57,16 @@ impl AuthState {
 
     /// The users for a database, in order.
     pub(crate) fn database_users(&self) -> impl Iterator<Item = DatabaseUser> {
-        self.config.users.iter().map(|(name, user)| DatabaseUser {
-            name: name_to_bytes(name),
-            password: user.password_hash.clone(),
-            // etcd searches the roles in the order of their bytes.
-            roles: Vec::from_iter(BTreeSet::from_iter(
-                user.roles.iter().map(|role| name_to_bytes(role)),
-            )),
-            options: Some(authpb::UserAddOptions { no_password: user.no_password }),
+        self.config.users.iter().map(|(name, user)| {
+            // etcd's search for a role needs the roles sorted by their bytes.
+            let roles: BTreeSet<Vec<u8>> =
+                user.roles.iter().map(|role| name_to_bytes(role)).collect();
+            DatabaseUser {
+                name: name_to_bytes(name),
+                password: user.password_hash.clone(),
+                roles: roles.into_iter().collect(),
+                options: Some(authpb::UserAddOptions { no_password: user.no_password }),
+            }
         })
     }
 

@@ -1,10 +1,10 @@
 //! The union of ranges of keys.
 
-/// A set of keys: disjoint ranges in order, that are not adjacent.
+/// A set of keys, as sorted ranges that neither overlap nor touch.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct KeySet(Vec<Range>);
 
-/// The keys from `start` up to, but not including, `end`; without an end all from `start` on.
+/// The keys from `start` up to, but not including, `end`. Without an end, all keys from `start` on.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Range {
     start: Vec<u8>,
@@ -15,7 +15,7 @@ impl Range {
     /// The range of a request's `key` and `range_end`.
     fn new(key: &[u8], range_end: &[u8]) -> Self {
         let end = match range_end {
-            // The next key in order.
+            // A single key: the range ends at the key's successor.
             [] => Some([key, &[0]].concat()),
             [0] => None,
             end => Some(end.to_vec()),
@@ -38,14 +38,14 @@ impl<'a> FromIterator<(&'a [u8], &'a [u8])> for KeySet {
         ranges.sort_unstable_by(|a, b| a.start.cmp(&b.start));
         let mut merged: Vec<Range> = Vec::new();
         for range in ranges {
-            match merged.last_mut().filter(|last| !last.ends_before(&range.start)) {
-                Some(last) => {
+            match merged.last_mut() {
+                Some(last) if !last.ends_before(&range.start) => {
                     let is_longer = range.end.is_none() || range.end > last.end;
                     if last.end.is_some() && is_longer {
                         last.end = range.end;
                     }
                 }
-                None => merged.push(range),
+                _ => merged.push(range),
             }
         }
         Self(merged)
@@ -114,7 +114,7 @@ mod tests {
             let wanted = all_keys().into_iter().filter(|key| is_in(key, &start, &end));
             let wanted: Vec<Vec<u8>> = wanted.collect();
             let is_permitted = |key: &Vec<u8>| ranges.iter().any(|(s, e)| is_in(key, s, e));
-            // Empty ranges are refused or not, as nothing is read.
+            // For an empty range either answer is right, because nothing is read.
             if !wanted.is_empty() {
                 prop_assert_eq!(set.contains(&start, &end), wanted.iter().all(is_permitted));
             }

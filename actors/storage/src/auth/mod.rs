@@ -1,7 +1,7 @@
 //! Users, roles and permissions: the part of the state machine that decides who may do what.
 //!
-//! [`AuthState`] changes in log order only, by the rules and with the errors of etcd 3.7. For a
-//! caller it returns an [`Access`], without which the store reads and writes no keys.
+//! [`AuthState`] changes in log order only, by the rules and with the errors of etcd 3.7. It
+//! returns an [`Access`] for each caller. The store needs an `Access` to read or write keys.
 
 mod access;
 mod ambiguous;
@@ -35,13 +35,15 @@ pub use secret::Secret;
 use crate::rules::Rules;
 use crate::{Error, InjectedFault, is_injected};
 
-/// The user who can enable auth and cannot be deleted, and the role that permits everything.
+/// The name of the root user and of the root role. The user must exist to enable auth, and cannot
+/// be deleted while auth is enabled. The role permits everything.
 const ROOT: &str = "root";
 
 /// A user.
 #[derive(Clone, Default, PartialEq, Eq, bincode::Encode, bincode::Decode)]
 pub struct User {
-    /// The bcrypt hash of the password. Empty without one; no password matches then.
+    /// The bcrypt hash of the password. Empty if the user has no password; no password matches
+    /// then.
     pub password_hash: Vec<u8>,
     /// Whether the user authenticates only by certificate.
     pub no_password: bool,
@@ -92,14 +94,15 @@ struct KeyPermissions {
     write: KeySet,
 }
 
-/// Merged at their first use, so that a change of a role does not merge them for each of its users.
+/// A user's permissions, merged from the user's roles at their first use. So a change of a role
+/// does not repeat the merge for each of its users.
 type LazyPermissions = Arc<OnceLock<Arc<KeyPermissions>>>;
 
 /// Users, roles and permissions.
 #[derive(Clone)]
 pub struct AuthState {
     config: Config,
-    /// Follows from `config`: the permissions of all roles of each user.
+    /// A cache derived from `config`: for each user, the merged permissions of the user's roles.
     permissions: BTreeMap<String, LazyPermissions>,
 }
 
@@ -119,9 +122,12 @@ impl Eq for AuthState {}
 
 impl Default for AuthState {
     fn default() -> Self {
-        let users = BTreeMap::new();
-        let roles = BTreeMap::new();
-        Self::from(Config { enabled: false, revision: 1, users, roles })
+        Self::from(Config {
+            enabled: false,
+            revision: 1,
+            users: BTreeMap::new(),
+            roles: BTreeMap::new(),
+        })
     }
 }
 
@@ -354,7 +360,7 @@ impl AuthState {
         Ok(())
     }
 
-    /// Deletes a role, also from its users.
+    /// Deletes a role, and revokes it from its users.
     ///
     /// # Errors
     /// [`Error::InvalidAuthManagement`] for `root` while auth is enabled,
@@ -435,29 +441,32 @@ impl AuthState {
     fn forget_permissions(&mut self) {
         // Users with the same roles share their permissions.
         let mut by_roles: BTreeMap<&BTreeSet<String>, LazyPermissions> = BTreeMap::new();
-        let users = self.config.users.iter();
-        let shared = users.map(|(name, user)| {
-            (name.clone(), Arc::clone(by_roles.entry(&user.roles).or_default()))
-        });
-        self.permissions = shared.collect();
+        let mut permissions = BTreeMap::new();
+        for (name, user) in &self.config.users {
+            let shared = by_roles.entry(&user.roles).or_default();
+            permissions.insert(name.clone(), Arc::clone(shared));
+        }
+        self.permissions = permissions;
     }
 
     /// The permissions of all roles of a user.
     fn permissions_of(&self, username: &str) -> Option<Arc<KeyPermissions>> {
-        let Config { users, roles, .. } = &self.config;
-        let merge = || {
-            let names = users.get(username).into_iter().flat_map(|user| &user.roles);
-            let granted = names.filter_map(|role| roles.get(role)).flatten();
-            let ranges = |kind: Type| {
-                let kinds = [kind as i32, Type::Readwrite as i32];
-                let included = granted.clone().filter(move |p| kinds.contains(&p.kind));
-                included.map(|permission| (&permission.key[..], &permission.range_end[..]))
-            };
-            let read = ranges(Type::Read).collect();
-            let write = ranges(Type::Write).collect();
+        let cached = self.permissions.get(username)?;
+        let merged = cached.get_or_init(|| {
+            let read = self.permitted_keys(username, Type::Read);
+            let write = self.permitted_keys(username, Type::Write);
             Arc::new(KeyPermissions { read, write })
-        };
-        Some(Arc::clone(self.permissions.get(username)?.get_or_init(merge)))
+        });
+        Some(Arc::clone(merged))
+    }
+
+    /// The keys for which a role of the user has a permission of type `kind` or `Readwrite`.
+    fn permitted_keys(&self, username: &str, kind: Type) -> KeySet {
+        let Some(user) = self.config.users.get(username) else { return KeySet::default() };
+        let kinds = [kind as i32, Type::Readwrite as i32];
+        let granted = user.roles.iter().filter_map(|role| self.config.roles.get(role)).flatten();
+        let included = granted.filter(|permission| kinds.contains(&permission.kind));
+        included.map(|permission| (&permission.key[..], &permission.range_end[..])).collect()
     }
 }
 

@@ -1,11 +1,11 @@
 //! Names of users and roles that are not UTF-8, which etcd accepts up to 3.6.
 //!
-//! The API of etcd 3.7 has only valid strings. So castd shows each invalid byte as a character for
-//! private use, U+10FE00 plus the byte, and writes the byte again into etcd's files.
+//! The API of etcd 3.7 has only valid strings. So castd shows each invalid byte as a private-use
+//! character, U+10FE00 plus the byte, and writes the original byte into etcd's files.
 
 const ESCAPE_BASE: u32 = 0x10_fe00;
 
-/// The name that stands for these bytes.
+/// Converts bytes to a name, and escapes each byte that is not valid UTF-8.
 pub(crate) fn name_from_bytes(bytes: &[u8]) -> String {
     let mut name = String::with_capacity(bytes.len());
     for chunk in bytes.utf8_chunks() {
@@ -25,7 +25,8 @@ pub(super) fn name_to_bytes(name: &str) -> Vec<u8> {
             Err(_) => bytes.extend_from_slice(character.encode_utf8(&mut [0; 4]).as_bytes()),
         }
     }
-    // A client may have chosen such characters; they must not turn into another user's name.
+    // A client may have chosen such private-use characters. They must not turn into another user's
+    // name.
     if name_from_bytes(&bytes) == name { bytes } else { name.into() }
 }
 
@@ -34,7 +35,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_survive_both_directions() {
+    fn names_round_trip_through_bytes() {
         for bytes in [&b"root"[..], b"\xff", b"a\xc3", "ä".as_bytes()] {
             assert_eq!(name_to_bytes(&name_from_bytes(bytes)), bytes);
         }

@@ -3,12 +3,12 @@
 use std::borrow::Borrow;
 use std::fmt;
 
-/// A token or password. Its debug output does not show it.
+/// A token or password. The debug output does not show the text.
 #[derive(Clone, Default, PartialEq, Eq, Hash)]
 pub struct Secret(String);
 
 impl Secret {
-    /// The text, for the one who must know it.
+    /// The secret text. Do not log it.
     pub fn reveal(&self) -> &str {
         &self.0
     }

@@ -1,9 +1,9 @@
 //! Decodes the entries that prost refuses although they can be committed.
 //!
-//! prost follows 100 levels of messages and requires UTF-8 in strings. etcd nests transactions as
-//! deeply as `--max-txn-ops` allows, and up to 3.6 it takes any bytes as the name of a user or role.
-//! etcd also logs the unknown fields of a request, after the known ones, and accepts unknown fields that
-//! prost cannot skip.
+//! prost decodes at most 100 levels of nested messages and requires UTF-8 in strings. etcd nests
+//! transactions as deeply as `--max-txn-ops` allows, and up to 3.6 it takes any bytes as the name
+//! of a user or role. etcd also logs the unknown fields of a request, after the known fields, and
+//! accepts unknown fields that prost cannot skip.
 
 use bytes::{Buf, Bytes};
 use castd_proto::etcdserverpb::internal_raft_request::Op;
@@ -86,12 +86,15 @@ pub(super) fn decode(mut data: Bytes) -> Result<InternalRaftRequest, DecodeError
     Ok(request)
 }
 
-/// Escapes the names in a field, and removes the unknown fields in it that prost refuses. `parent` has
-/// the field numbers that lead to it.
+/// Re-encodes a field with its names escaped, and without the unknown fields that prost refuses.
+/// `parent` has the field numbers of the enclosing messages.
 fn repair(field: Field, parent: &[u32]) -> Vec<u8> {
     let path = [parent, &[field.number]].concat();
     let is_valid = |inner: &Vec<u8>| {
-        let entry = path.iter().rfold(inner.clone(), |inner, number| encode_field(*number, &inner));
+        let mut entry = inner.clone();
+        for number in path.iter().rev() {
+            entry = encode_field(*number, &entry);
+        }
         InternalRaftRequest::decode(&entry[..]).is_ok()
     };
     let content: Vec<u8> = match (&path[..], field.content) {
@@ -107,7 +110,7 @@ fn repair(field: Field, parent: &[u32]) -> Vec<u8> {
             .take_while(is_valid)
             .flatten()
             .collect(),
-        // Keys.
+        // Keys may be any bytes, and are not escaped.
         ([GRANT_PERMISSION, 2, _] | [REVOKE_PERMISSION, 2 | 3], _) => return field.encoded.into(),
         ([HEADER | 1000..=MEMBER_ATTRIBUTES, ..], Some(name)) => {
             name_from_bytes(&name).into_bytes()
@@ -129,9 +132,10 @@ fn decode_level(data: Bytes) -> (Vec<Compare>, [Vec<Part>; 2]) {
     let mut branches = [Vec::new(), Vec::new()];
     for field in fields(data).take_while(|field| (COMPARE..=FAILURE).contains(&field.number)) {
         let branch = &mut branches[usize::from(field.number == FAILURE)];
-        let op = field.content.clone().filter(|_| field.number != COMPARE);
-        if let Some(Field { number: NESTED_TXN, content: Some(nested), .. }) =
-            op.and_then(|op| fields(op).next())
+        if field.number != COMPARE
+            && let Some(op) = &field.content
+            && let Some(Field { number: NESTED_TXN, content: Some(nested), .. }) =
+                fields(op.clone()).next()
         {
             branch.push(Part::Nested(nested));
             continue;
@@ -210,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn transaction_of_any_depth_takes_its_branches() {
+    fn transaction_of_any_depth_applies_the_chosen_branches() {
         let put = |key: String| field(2, &field(1, key.as_bytes()));
         // The version of a missing key is not greater than 0.
         let never = field(COMPARE, &[&[0x08, 1][..], &field(3, b"missing")].concat());
@@ -253,7 +257,7 @@ mod tests {
     }
 
     #[test]
-    fn request_of_etcd_tests_is_a_read() {
+    fn downgrade_test_request_is_decoded_as_a_range() {
         let decoded = decode_request(field(DOWNGRADE_TEST, b"").into());
         assert!(matches!(decoded, Ok((_, Op::Range(_)))));
     }

@@ -20,10 +20,11 @@ use serde::{Deserialize, Serialize};
 use crate::cluster::{MemberChange, MemberInfo};
 use crate::version::EtcdVersion;
 
-/// The key of the field `header` of an [`InternalRaftRequest`].
+/// The protobuf key (field number and wire type) of the field `header` of an
+/// [`InternalRaftRequest`].
 const HEADER_KEY: [u8; 2] = [0xa2, 0x06];
 
-/// `ConfChangeUpdateNode` in etcd: new peer URLs. raft-rs does not know it.
+/// `ConfChangeUpdateNode` in etcd: new peer URLs. raft-rs does not have this type of change.
 const UPDATE_NODE: i32 = 2;
 
 /// Encodes a request. The header comes first, so that [`proposal_id`] need not decode the rest.
@@ -42,7 +43,7 @@ pub fn encode_request(header: &RequestHeader, op: Op) -> Bytes {
 /// Decodes a request. Keys and values share `data`.
 ///
 /// # Errors
-/// When it is invalid, or has no operation that this version knows.
+/// When the data is invalid, or has no operation that this version knows.
 pub fn decode_request(data: Bytes) -> Result<(RequestHeader, Op), String> {
     if data.first() == Some(&v2_request::ID_KEY) {
         return v2_request::decode(data);
@@ -56,7 +57,7 @@ pub fn decode_request(data: Bytes) -> Result<(RequestHeader, Op), String> {
 }
 
 /// The version that all members must have before the operation may be proposed. `None` if castd has
-/// always known it, or if members need it to agree on their version.
+/// always known the operation, or if members need the operation to agree on their version.
 pub fn introduced_in(op: &Op) -> Option<EtcdVersion> {
     match op {
         Op::V2(_)
@@ -91,10 +92,11 @@ pub fn introduced_in(op: &Op) -> Option<EtcdVersion> {
     }
 }
 
-/// The id of an entry that the member `proposer` has proposed.
+/// The proposal id of an entry, if the member `proposer` has proposed the entry. For a membership
+/// change, the id is returned for any proposer.
 pub fn proposal_id(entry: &Entry, proposer: u64) -> Option<u64> {
     if entry.entry_type() != EntryType::EntryNormal {
-        // The upper bits of the id belong to the proposer.
+        // The upper bits of the id identify the proposer.
         return ConfChange::decode(&entry.data[..]).ok().map(|change| change.id);
     }
     let mut rest = entry.data.strip_prefix(&HEADER_KEY)?;
@@ -103,7 +105,8 @@ pub fn proposal_id(entry: &Entry, proposer: u64) -> Option<u64> {
     (origin.proposer == proposer).then_some(origin.id)
 }
 
-/// The fields of a [`RequestHeader`] that tell who made a proposal; decoded without allocating.
+/// The fields of a [`RequestHeader`] that identify a proposal and its proposer; decoded without
+/// allocating.
 #[derive(Clone, Copy, PartialEq, prost::Message)]
 struct Origin {
     #[prost(uint64, tag = "1")]
@@ -112,9 +115,9 @@ struct Origin {
     proposer: u64,
 }
 
-/// The lowest id that a process of `member_id` uses which started at this time. As in etcd, ids
-/// have 16 bits of the member's id, 40 bits of the start time, and room for 256 proposals in each
-/// millisecond: a later process does not use them again.
+/// The first proposal id of a process of `member_id` that started at `started_ms`. As in etcd, an
+/// id has 16 bits of the member's id, 40 bits of the start time, and room for 256 proposals in each
+/// millisecond. So a later process does not reuse ids.
 pub fn first_proposal_id(member_id: u64, started_ms: u64) -> u64 {
     member_id << 48 | (started_ms << 24) >> 16
 }
@@ -195,8 +198,8 @@ pub fn conf_change(id: u64, change: &MemberChange) -> ConfChange {
     ConfChange { id, change_type, node_id: change.member_id(), context }
 }
 
-/// Writes the limit of learners into an entry of etcd that adds a learner. etcd takes the limit from
-/// its flags, but a log must replay to the same state with any flags.
+/// Writes the limit of learners into an entry of etcd that adds a learner. etcd takes the limit
+/// from its flags, but a log must replay to the same state with any flags.
 pub fn record_max_learners(entry: &mut Entry, max_learners: u32) {
     if entry.entry_type() == EntryType::EntryConfChange
         && let Ok(MemberChange::Add { member, max_learners: 0 }) = decode_member_change(&entry.data)
@@ -211,7 +214,7 @@ pub fn record_max_learners(entry: &mut Entry, max_learners: u32) {
 /// Decodes the data of a membership change's entry.
 ///
 /// # Errors
-/// When it is invalid, or the kind of change is unknown.
+/// When the data is invalid, or the kind of change is unknown.
 pub fn decode_member_change(data: &[u8]) -> Result<MemberChange, String> {
     let change = ConfChange::decode(data).map_err(|error| error.to_string())?;
     let id = change.node_id;
@@ -219,7 +222,7 @@ pub fn decode_member_change(data: &[u8]) -> Result<MemberChange, String> {
         // Clients may ask for the removal of any id, also of 0, which no member has.
         return Ok(MemberChange::Remove { id });
     }
-    // etcd also logs the update of any id.
+    // etcd also logs an update for any id, including 0.
     if id == raft::INVALID_ID && change.change_type != UPDATE_NODE {
         return Err("it is a membership change without a member".to_owned());
     }
@@ -294,7 +297,7 @@ mod tests {
         MemberInfo { id, peer_urls, is_learner, ..MemberInfo::default() }
     }
 
-    /// The contexts are those that etcd 3.7 writes, apart from fields that are false.
+    /// etcd 3.7 writes the same contexts, apart from fields that are false.
     #[test]
     fn member_changes_are_encoded_like_in_etcd() {
         let urls = vec!["http://9".to_owned()];

@@ -1,4 +1,4 @@
-//! Long transactions wait encoded until they are applied: a decoded operation takes up to twenty
+//! Long transactions stay encoded until they are applied: a decoded operation takes up to twenty
 //! times the memory that raft has accounted for.
 
 use bytes::Bytes;
@@ -10,7 +10,7 @@ use super::flat_txn::NESTING_MAX;
 use super::lenient::decode_txn;
 
 /// Transactions with more comparisons and operations than this are packed, and so is each
-/// transaction with flat parts.
+/// transaction with flattened parts.
 const PARTS_MAX: usize = NESTING_MAX;
 
 /// An encoded transaction.
@@ -22,9 +22,9 @@ impl PackedTxn {
         (count_parts(txn) > PARTS_MAX).then(|| Self(txn.encode_to_vec().into()))
     }
 
-    /// The transaction.
+    /// Decodes the transaction.
     pub fn unpack(&self) -> TxnRequest {
-        // Its depth was limited when its entry was decoded.
+        // The nesting depth was limited when the log entry was decoded.
         decode_txn(self.0.clone(), usize::MAX)
     }
 }

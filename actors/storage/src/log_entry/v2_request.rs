@@ -1,5 +1,5 @@
-//! Entries of etcd 3.4 and 3.5 that are a bare request of the v2 API. These versions publish members
-//! and the cluster version that way, too.
+//! Entries of etcd 3.4 and 3.5 that are a bare request of the v2 API. These versions also use v2
+//! requests to publish member attributes and the cluster version.
 //!
 //! The log keeps such an entry as it is: its proposer expects the result of a v2 request.
 
@@ -18,7 +18,7 @@ pub(crate) const VERSION_PATH: &str = "/0/version";
 pub(crate) const MEMBERS_PATH: &str = "/0/members/";
 pub(crate) const ATTRIBUTES: &str = "/attributes";
 
-/// The key of the first field of a v2 request. No v3 request begins with it.
+/// The protobuf key of the first field of a v2 request. No v3 request begins with this byte.
 pub(crate) const ID_KEY: u8 = 0x08;
 
 /// A v2 request.
@@ -51,10 +51,10 @@ pub(super) fn decode(data: Bytes) -> Result<(RequestHeader, Op), String> {
             Op::ClusterMemberAttrSet(ClusterMemberAttrSetRequest { member_id, member_attributes })
         }
         ("PUT" | "POST" | "DELETE" | "SYNC", _) if !path.starts_with("/0/") => {
-            // It has the same fields.
+            // `V2Request` has the same field numbers as etcd's v2 request.
             Op::V2(V2Request::decode(data).map_err(|error| error.to_string())?)
         }
-        // A read, for example.
+        // Other requests, such as reads, have no effect.
         _ => Op::Range(RangeRequest::default()),
     };
     Ok((RequestHeader { id: request.id(), ..RequestHeader::default() }, op))

@@ -1,14 +1,15 @@
 //! All rules of mixed clusters that depend on the version of etcd.
 //!
-//! How an entry is *applied* depends on the cluster version and on the [`PeerRules`], which are both in the
-//! log. What is *proposed* may also depend on the programs that the peers run.
+//! How an entry is *applied* depends on the cluster version and on the [`PeerRules`], which are
+//! both in the log. What is *proposed* may also depend on the programs that the peers run. The
+//! *outer ranges* of a transaction are its range requests outside nested transactions.
 //!
 //! | etcd | its rule | castd |
 //! |---|---|---|
 //! | before 3.7 | only the proposer checks the outer ranges of a transaction | [`remove_outer_ranges`], [`add_range_guards`] |
 //! | from 3.6 | has no v2 API | [`check_proposal`], [`check_snapshot`] |
 //! | 3.5 | allows one learner | [`max_learners`] |
-//! | 3.5 | checks no permissions under an alarm, and cannot run through a downgrade | [`check_proposal`] |
+//! | 3.5 | checks no permissions under an alarm, and cannot take part in a downgrade to 3.4 | [`check_proposal`] |
 //! | 3.5 | updates no v2 directory; one type of alarm lifts the other | [`PeerRules::is_beside_3_5`] |
 //! | older patch releases | each [`Difference`] | [`check_proposal`], [`check_update`], [`check_permissions`] |
 
@@ -36,7 +37,7 @@ pub fn max_learners(etcd: EtcdVersion, configured: u32) -> u32 {
 }
 
 /// Checks that a peer can apply an operation with the same result as castd. `peer` is `None` for a
-/// peer that was never connected: it may be an etcd of the cluster's version.
+/// peer that was never connected: such a peer may be an etcd of the cluster's version.
 ///
 /// # Errors
 /// The error for the client.
@@ -46,12 +47,15 @@ pub fn check_proposal(
     cluster: &ClusterState,
     peer: Option<Program>,
 ) -> Result<(), Error> {
-    let Some(etcd) = peer.map_or_else(|| cluster.minor_version(), Program::etcd_version) else {
-        return Ok(());
+    let etcd = match peer {
+        Some(peer) => peer.etcd_version(),
+        None => cluster.minor_version(),
     };
+    let Some(etcd) = etcd else { return Ok(()) };
     let is_3_4 = |version: &str| version.parse() == Ok(EtcdVersion::V3_4);
     match op {
-        // A cluster that has keys of the v2 API has no etcd without that API.
+        // An unknown peer has the v2 API if the cluster has v2 keys: an etcd without that API
+        // cannot be in such a cluster.
         Op::V2(_) if etcd >= EtcdVersion::V3_6 && (peer.is_some() || !cluster.v2.0.has_keys()) => {
             Err(Error::NotCapable)
         }
@@ -78,7 +82,7 @@ pub fn check_proposal(
     }
 }
 
-/// Whether a transaction contains another one.
+/// Whether a transaction contains a nested transaction.
 pub fn has_nested_txn(txn: &TxnRequest) -> bool {
     outer_requests(txn).any(|request| matches!(request, Request::RequestTxn(_)))
 }
@@ -105,22 +109,24 @@ pub fn check_update(id: u64, cluster: &ClusterState, peer: Program) -> Result<()
 }
 
 /// Checks the permissions for a transaction before it is proposed, for peers with
-/// [`Difference::TxnPermissions`]. Returns the leases of its puts: the caller must also be allowed to write
-/// their keys.
+/// [`Difference::TxnPermissions`]. Returns the leases of the transaction's puts: the caller must
+/// also be allowed to write the keys attached to these leases.
 ///
 /// # Errors
-/// Those of `access`.
+/// The errors of the checks in [`Access`].
 pub fn check_permissions(txn: &TxnRequest, access: &Access) -> Result<Vec<i64>, Error> {
     let leases = RefCell::new(Vec::new());
     check_txn_access(txn, access, &|put: &PutRequest| {
-        leases.borrow_mut().extend((put.lease != 0).then_some(put.lease));
+        if put.lease != 0 {
+            leases.borrow_mut().push(put.lease);
+        }
         access.check_write(&put.key, b"")?;
         if put.prev_kv { access.check_read(&put.key, b"") } else { Ok(()) }
     })?;
     Ok(leases.into_inner())
 }
 
-/// Why an etcd cannot take the state of a cluster.
+/// Why an etcd peer cannot install a snapshot of the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Incompatible {
     /// The cluster version is newer than the etcd.
@@ -131,7 +137,7 @@ pub enum Incompatible {
     V2Keys,
 }
 
-/// Checks that an etcd can install a snapshot. Returns the version in which to write it.
+/// Checks that an etcd can install a snapshot. Returns the version in which to write the snapshot.
 ///
 /// # Errors
 /// [`Incompatible`].
@@ -157,7 +163,8 @@ pub fn checks_outer_ranges(cluster: &ClusterState) -> bool {
     !skips_outer_ranges(cluster) || cluster.peer_rules.0.checks_outer_ranges
 }
 
-/// Reduces a transaction that etcd has proposed to what etcd's other members apply.
+/// Removes the outer ranges from a transaction that etcd has proposed, if the other etcd members
+/// skip them too.
 pub fn remove_outer_ranges(txn: &mut TxnRequest, cluster: &ClusterState) {
     if !checks_outer_ranges(cluster) {
         for ops in [&mut txn.success, &mut txn.failure] {
@@ -167,8 +174,9 @@ pub fn remove_outer_ranges(txn: &mut TxnRequest, cluster: &ClusterState) {
 }
 
 /// Makes all members refuse a transaction if one of its outer ranges is not permitted, compacted or
-/// in the future. Each branch gets a last operation that repeats its ranges in a nested transaction,
-/// where every version checks them. Returns whether it did: the client must not see that result.
+/// in the future. Each branch gets a last operation that repeats its ranges in a nested
+/// transaction, where every version checks them. Returns whether these guards were added: the
+/// client must not see their responses.
 pub fn add_range_guards(txn: &mut TxnRequest, cluster: &ClusterState) -> bool {
     if !skips_outer_ranges(cluster) {
         return false;
@@ -183,15 +191,18 @@ pub fn add_range_guards(txn: &mut TxnRequest, cluster: &ClusterState) -> bool {
     true
 }
 
-/// A transaction that fails exactly when a range in `ops` does, and reads no values.
+/// A transaction that fails exactly when a range in `ops` fails, and reads no values.
 fn guard(ops: &[RequestOp], has_auth: bool) -> TxnRequest {
     let mut guard = TxnRequest::default();
     for op in ops {
         let Some(Request::RequestRange(range)) = &op.request else { continue };
         if range.revision != 0 {
-            let key = range.key.clone();
-            let revision = range.revision;
-            let count = RangeRequest { key, revision, count_only: true, ..RangeRequest::default() };
+            let count = RangeRequest {
+                key: range.key.clone(),
+                revision: range.revision,
+                count_only: true,
+                ..RangeRequest::default()
+            };
             guard.success.push(RequestOp { request: Some(Request::RequestRange(count)) });
         }
         if has_auth {

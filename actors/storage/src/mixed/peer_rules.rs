@@ -1,8 +1,9 @@
-//! Rules that in etcd follow the program of each member, not the cluster version.
+//! Rules that in etcd depend on the release that each member runs, not on the cluster version.
 //!
-//! How castd applies an entry must depend on the log alone. So a member that sees other programs than the
-//! current rules stand for proposes new rules, which hold from that entry on. The entry is a range request,
-//! which etcd and castd 0.1 ignore. Logs without such entries replay as they always did.
+//! How castd applies an entry must depend on the log alone. So when the current rules do not fit
+//! the programs that the peers run, a member proposes new rules, which hold from that entry on. The
+//! entry is a range request, which etcd and castd 0.1 ignore. Logs without such entries replay as
+//! they always did.
 
 use castd_proto::etcdserverpb::RangeRequest;
 use castd_proto::etcdserverpb::internal_raft_request::Op;
@@ -15,14 +16,16 @@ const KEY: &[u8] = b"castd: peer rules";
 const CHECKS_OUTER_RANGES: i64 = 1;
 const BESIDE_3_5: i64 = 2;
 
-/// How entries are applied beside the current peers.
+/// How entries are applied, so that the results match the current etcd peers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct PeerRules {
-    /// A transaction of etcd is refused if one of its outer ranges fails, also below cluster version 3.7.
-    /// Every etcd 3.7 refuses it, and of the older ones only the proposer.
+    /// Whether a transaction that etcd has proposed is refused if one of its outer ranges fails,
+    /// even below cluster version 3.7. Every etcd 3.7 refuses such a transaction. Among older
+    /// members, only the proposer refuses it.
     pub checks_outer_ranges: bool,
-    /// As in etcd 3.5, the update of a v2 directory is refused, and the first or last alarm of a type lifts
-    /// the alarms of the other type.
+    /// Whether two rules of etcd 3.5 apply. The update of a v2 directory is refused. Raising the
+    /// first alarm of a type, or disarming the last, *lifts* the alarms of the other type: they
+    /// stay listed, but no longer block writes.
     pub is_beside_3_5: bool,
 }
 

@@ -1,26 +1,28 @@
-//! The releases of etcd, and how the older ones differ from castd.
+//! The releases of etcd, and how older releases differ from castd.
 
 use std::fmt;
 
 use crate::EtcdVersion;
 
-/// A patch release of 3.5, of 3.6 and of 3.7.
+/// One patch number each for 3.5, 3.6 and 3.7.
 type Patches = [u32; 3];
 
-/// The oldest releases whose changes to the newest ones are all known.
+/// The oldest supported releases: all their differences from the newest releases are known.
 const FIRST_SUPPORTED: Patches = [15, 4, 0];
 
 /// A kind of entry that older releases apply differently from castd and the newest releases.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Difference {
-    /// In a transaction they do not check the permissions for a put's `prev_kv` and the keys of its lease.
-    /// Before 3.5.28 and 3.6.9 they check no permissions in nested transactions either.
+    /// In a transaction, older releases do not check the permissions for a put's `prev_kv` and the
+    /// keys of its lease. Before 3.5.28 and 3.6.9 they check no permissions in nested transactions
+    /// either.
     TxnPermissions,
-    /// An update of a learner clears its flag.
+    /// An update of a learner clears its `is_learner` flag.
     LearnerUpdate,
-    /// Under NOSPACE they apply a transaction whose puts are all in nested transactions.
+    /// Under a NOSPACE alarm, older releases apply a transaction whose puts are all in nested
+    /// transactions.
     NestedPutWithoutSpace,
-    /// They add no member while a voter is down.
+    /// Older releases refuse to add a member while a voter is down.
     AdditionNeedsAllVoters,
 }
 
@@ -43,10 +45,14 @@ pub struct EtcdRelease {
 }
 
 impl EtcdRelease {
-    /// Parses `3.6.14`. `None` for a minor version that castd cannot run beside.
+    /// Parses `3.6.14`. `None` for a minor version that cannot be in one cluster with castd.
     pub fn parse(text: &str) -> Option<Self> {
-        let version = text.parse().ok().filter(|version| *version >= EtcdVersion::V3_5)?;
-        Some(Self { version, patch: text.split(['.', '-', '+']).nth(2)?.parse().ok()? })
+        let version: EtcdVersion = text.parse().ok()?;
+        if version < EtcdVersion::V3_5 {
+            return None;
+        }
+        let patch = text.split(['.', '-', '+']).nth(2)?.parse().ok()?;
+        Some(Self { version, patch })
     }
 
     /// The release to update to, if castd does not support this release.
@@ -119,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn difference_ends_with_its_fix() {
+    fn release_with_the_fix_has_no_difference() {
         let fix = |text| EtcdRelease::parse(text).unwrap().fix_for(Difference::LearnerUpdate);
         assert_eq!(fix("3.5.30"), EtcdRelease::parse("3.5.31"));
         assert_eq!(["3.5.31", "3.6.12", "3.7.0"].map(fix), [None; 3]);

@@ -1,4 +1,4 @@
-//! Changes, and which watches are told of them.
+//! Events of the v2 store, and the watches that they notify.
 
 use std::sync::Arc;
 
@@ -26,7 +26,7 @@ pub struct Event {
     pub node: NodeInfo,
     /// The node before the change.
     pub previous: Option<NodeInfo>,
-    /// Only the TTL was renewed, of which no watch is told.
+    /// Whether only the TTL was renewed. Such an event notifies no watch.
     pub(super) is_refresh: bool,
     /// The paths that a deletion has removed, in order.
     pub(super) removed: Vec<Arc<[u8]>>,
@@ -42,32 +42,33 @@ impl Event {
         self.node.modified
     }
 
-    /// Size of its values and paths.
+    /// Size of the event's values and removed paths, in bytes.
     pub fn bytes(&self) -> usize {
         let values = [Some(&self.node), self.previous.as_ref()].into_iter().flatten();
         let values = values.filter_map(|node| node.value.as_ref()).map(|value| value.len());
         values.chain(self.removed.iter().map(|path| path.len())).sum()
     }
 
-    /// How often a watch is told of this event that began before it. As in etcd, the watch of a path
-    /// that was deleted itself is told twice.
+    /// How many times this event notifies a watch that began before the event. As in etcd, a watch
+    /// on the deleted path itself is notified twice.
     pub fn notifications(&self, path: &[u8], is_recursive: bool) -> usize {
         if self.is_refresh {
             return 0;
         }
         let key = &*self.node.path;
         let is_hidden = |rest: &[u8]| rest.windows(2).any(|pair| pair == b"/_");
-        let is_told = match key.strip_prefix(path) {
+        let is_notified = match key.strip_prefix(path) {
             Some(b"") => true,
             Some(rest) => is_recursive && rest.starts_with(b"/") && !is_hidden(rest),
             None => false,
         };
         let is_removed = self.removed.binary_search_by(|removed| (**removed).cmp(path)).is_ok();
-        usize::from(is_told) + usize::from(is_removed)
+        usize::from(is_notified) + usize::from(is_removed)
     }
 
-    /// Whether a watch gets this event that began after it. As in etcd, it also gets those of hidden keys,
-    /// and deletions of directories whose path is the beginning of its own.
+    /// Whether this event matches a watch that began after the event and reads the history. As in
+    /// etcd, such a watch also gets the events of hidden keys, and the deletion of a directory
+    /// whose path is a prefix of the watched path.
     pub(super) fn matches_past_watch(&self, path: &[u8], is_recursive: bool) -> bool {
         if self.is_refresh {
             return false;

@@ -1,8 +1,8 @@
-//! The store of etcd's v2 API: a tree of directories and files with one index for all changes, and the
-//! newest events.
+//! The store of etcd's v2 API: a tree of directories and files with one index for all changes, and
+//! the newest events.
 //!
-//! A request comes from the raft log with all times in it, so that it has the same effect on each member.
-//! Copies of a store share what is equal.
+//! A request in the raft log contains all timestamps that it needs, so that it has the same effect
+//! on each member. Copies of a store share their unchanged nodes.
 
 mod event;
 mod node;
@@ -26,17 +26,19 @@ pub(crate) use time::parse_time;
 /// The directory of clients' keys.
 pub const KEYS: &str = "/1";
 
-/// The directory with the directories of users and of roles.
+/// The parent of the directories for users and for roles.
 const AUTH: &str = "/2";
 
-/// The directory of the members, whose changes have an index, too.
+/// The directory of the members. Its changes also advance the index.
 const CLUSTER: &str = "/0";
 
-/// The events that are kept for watches from the past, and the most bytes of their values.
+/// Maximum number of events that are kept for watches from a past index.
 pub(crate) const HISTORY_EVENTS: usize = 1000;
+/// Maximum size of the kept events' values and paths.
 const HISTORY_BYTES: usize = 64 << 20;
 
-/// Earlier expirations mean that there is none, as in etcd: the year 2000, in nanoseconds.
+/// The start of the year 2000, in Unix nanoseconds. As in etcd, an earlier expiration means that
+/// the node does not expire.
 const EXPIRATION_MIN: i64 = 946_684_800_000_000_000;
 
 /// Why a request was refused.
@@ -44,9 +46,9 @@ const EXPIRATION_MIN: i64 = 946_684_800_000_000_000;
 pub struct V2Error {
     /// The kind of error.
     pub code: ErrorCode,
-    /// What caused it, often a path.
+    /// The cause of the error, often a path.
     pub cause: Vec<u8>,
-    /// The index of the store at that time.
+    /// The index of the store when the request was refused.
     pub index: u64,
 }
 
@@ -89,15 +91,16 @@ pub struct Counter {
 }
 
 impl Counter {
-    fn count<T, E>(&mut self, result: &Result<T, E>) {
-        match result {
-            Ok(_) => self.succeeded += 1,
-            Err(_) => self.failed += 1,
+    fn count(&mut self, is_failure: bool) {
+        if is_failure {
+            self.failed += 1;
+        } else {
+            self.succeeded += 1;
         }
     }
 }
 
-/// The store.
+/// The store of the v2 API.
 #[derive(Clone, Debug, Default, PartialEq, Eq, bincode::Encode, bincode::Decode)]
 pub struct V2Store {
     /// The number of changes; 0 before the first request.
@@ -115,13 +118,14 @@ pub struct V2Store {
 }
 
 impl V2Store {
-    /// An empty store of a cluster in which `members` were added and `starts` of members were published.
+    /// An empty store of a cluster. Its index counts the additions of `members` members, the
+    /// attributes that `starts` of them published at their start, and the cluster version.
     pub(crate) fn new(members: u64, starts: u64, has_version: bool) -> Self {
         let index = members + starts + u64::from(has_version);
         let mut store = Self { index, ..Self::default() };
         store.counters.create.succeeded = members;
         store.counters.set.succeeded = starts + u64::from(has_version);
-        // As old as the store: without an index.
+        // The directory of the keys has existed from the start, so its index is 0.
         Arc::make_mut(&mut store.root).insert(&KEYS[1..], Node::default());
         store.bytes = KEYS.len();
         store
@@ -133,7 +137,7 @@ impl V2Store {
         self.forgotten = self.index;
     }
 
-    /// The keys of another store. Its history is not known.
+    /// A store with imported keys, and an empty event history.
     pub(crate) fn imported(index: u64, root: Node) -> Self {
         let mut expirations = SharedMap::default();
         let mut bytes = 0;
@@ -157,7 +161,7 @@ impl V2Store {
         self.first_names().any(|name| !name.starts_with(b"_"))
     }
 
-    /// The names of users and roles, and those at the top of the clients' keys.
+    /// The names of users, of roles, and of the clients' top-level keys.
     fn first_names(&self) -> impl Iterator<Item = &[u8]> {
         let keys = self.get(KEYS.as_bytes()).ok();
         let auth = self.get(AUTH.as_bytes()).into_iter().flat_map(Node::children);
@@ -190,7 +194,7 @@ impl V2Store {
         &self.counters
     }
 
-    /// Whether keys expire until `time`, in Unix nanoseconds.
+    /// Whether any key expires at or before `time`, in Unix nanoseconds.
     pub fn has_expired(&self, time: i64) -> bool {
         self.expirations.first().is_some_and(|((expiration, _), ())| *expiration <= time)
     }
@@ -220,7 +224,8 @@ impl V2Store {
         Ok(node)
     }
 
-    /// The first event from this index on that a watch of this path gets. `None` if it is still to come.
+    /// The first event at or after `index` that matches a watch of `path`. `None` if there is no
+    /// such event yet.
     ///
     /// # Errors
     /// `EventCleared` when events from this index on are not kept any more.
@@ -230,7 +235,7 @@ impl V2Store {
         path: &[u8],
         is_recursive: bool,
     ) -> Result<Option<&Arc<Event>>, V2Error> {
-        // The first changes of the cluster are not in the history, and count as if they were.
+        // The cluster's first changes are not in the history, but count against its capacity.
         let oldest =
             (self.forgotten + 1).max((self.index + 1).saturating_sub(HISTORY_EVENTS as u64));
         if index < oldest {
@@ -240,7 +245,7 @@ impl V2Store {
         Ok(self.events(index).find(|event| event.matches_past_watch(path, is_recursive)))
     }
 
-    /// The events from this index on, as far as they are kept.
+    /// The events in the history from `index` on.
     pub fn events(&self, index: u64) -> impl Iterator<Item = &Arc<Event>> {
         let first = self.history.partition_point(|event| event.index() < index);
         self.history.range(first..)
@@ -265,39 +270,37 @@ impl V2Store {
                 // As in etcd, which counts failed comparisons as successes.
                 let is_failure =
                     matches!(&result, Err(error) if error.code == ErrorCode::KeyNotFound);
-                let counted = if is_failure { Err(()) } else { Ok(()) };
-                self.counters.compare_and_delete.count(&counted);
+                self.counters.compare_and_delete.count(is_failure);
                 result?
             }
             "DELETE" => {
                 let result = self.delete(request);
-                self.counters.delete.count(&result);
+                self.counters.delete.count(result.is_err());
                 result?
             }
             "POST" => self.create(request, true)?,
             _ if request.prev_exist == Some(false) => self.create(request, false)?,
             _ if is_conditional => {
                 let result = self.compare_and_swap(request);
-                self.counters.compare_and_swap.count(&result);
+                self.counters.compare_and_swap.count(result.is_err());
                 result?
             }
             _ if request.prev_exist == Some(true) => {
                 let result = self.update(request);
                 let is_failure = matches!(&result, Err(error) if error.code != ErrorCode::NotFile);
-                let counted = if is_failure { Err(()) } else { Ok(()) };
-                self.counters.update.count(&counted);
+                self.counters.update.count(is_failure);
                 result?
             }
             _ => {
                 let result = self.set(request);
-                self.counters.set.count(&result);
+                self.counters.set.count(result.is_err());
                 result?
             }
         };
         Ok(Some(self.record(event)))
     }
 
-    /// Refuses the update of a directory, which only etcd 3.5 does.
+    /// Refuses the update of a directory, as only etcd 3.5 does.
     pub(crate) fn check_as_3_5(&self, request: &V2Request) -> Result<(), V2Error> {
         let is_plain_update = request.method == "PUT"
             && request.prev_exist == Some(true)
@@ -312,7 +315,7 @@ impl V2Store {
         Err(V2Error { code: ErrorCode::RaftInternal, cause, index: 0 })
     }
 
-    /// Gives a change of the members or of the cluster version its index.
+    /// Advances the index for a change of the members or of the cluster version.
     pub(crate) fn record_cluster_change(&mut self) {
         let node = NodeInfo { modified: self.index + 1, ..NodeInfo::new(CLUSTER.as_bytes()) };
         self.record(Event::new(Action::Set, node, None));
@@ -350,7 +353,7 @@ impl V2Store {
             path.extend_from_slice(format!("/{:020}", self.index + 1).as_bytes());
         }
         let result = self.put(&path, request, request.value[..].into(), Action::Create);
-        self.counters.create.count(&result);
+        self.counters.create.count(result.is_err());
         result
     }
 
@@ -360,7 +363,7 @@ impl V2Store {
             Ok(node) => Some(node.clone()),
             Err(error) if error.code == ErrorCode::KeyNotFound && !is_refresh => None,
             Err(error) if is_refresh => return Err(error),
-            // The same error follows, and is counted.
+            // `put` below fails with the same error, and counts it.
             Err(_) => None,
         };
         let value = match &previous {
@@ -372,7 +375,7 @@ impl V2Store {
         Ok(Event { previous, is_refresh, ..event })
     }
 
-    /// Creates or replaces a node, and the directories above it.
+    /// Creates or replaces a node. Creates missing parent directories.
     fn put(
         &mut self,
         path: &[u8],
@@ -479,14 +482,12 @@ impl V2Store {
         if let Content::Directory(children) = &node.content
             && !request.recursive
         {
-            let code = match request.dir {
-                false => ErrorCode::NotFile,
-                true if children.is_empty() => {
-                    return Ok(self.remove(&request.path, Action::Delete));
-                }
-                true => ErrorCode::DirectoryNotEmpty,
-            };
-            return Err(self.error(code, &request.path));
+            if !request.dir {
+                return Err(self.error(ErrorCode::NotFile, &request.path));
+            }
+            if !children.is_empty() {
+                return Err(self.error(ErrorCode::DirectoryNotEmpty, &request.path));
+            }
         }
         Ok(self.remove(&request.path, Action::Delete))
     }
@@ -496,7 +497,7 @@ impl V2Store {
         Ok(self.remove(&request.path, Action::CompareAndDelete))
     }
 
-    /// Removes all keys that expire until `time`.
+    /// Removes all keys that expire at or before `time`.
     fn expire(&mut self, time: i64) {
         while self.has_expired(time)
             && let Some(path) = self.expirations.first().map(|((_, path), ())| Arc::clone(path))
@@ -507,7 +508,7 @@ impl V2Store {
         }
     }
 
-    /// Removes an existing node and all below it.
+    /// Removes an existing node and all its descendants.
     fn remove(&mut self, path: &[u8], action: Action) -> Event {
         let (parent, name) = split(path);
         let children = self.children_mut(parent);
@@ -529,7 +530,8 @@ impl V2Store {
         Event { removed, ..Event::new(action, info, Some(node.info(path, 0))) }
     }
 
-    /// The children of a directory, which is created if it is missing. No file is in the path.
+    /// The children of a directory, which is created if it is missing. No component of the path may
+    /// be a file.
     fn children_mut(&mut self, path: &[u8]) -> &mut Children {
         let index = self.index + 1;
         let mut children = Arc::make_mut(&mut self.root).children_mut();
@@ -572,7 +574,7 @@ fn names(path: &[u8]) -> impl Iterator<Item = &[u8]> {
     path.split(|byte| *byte == b'/').filter(|name| !name.is_empty())
 }
 
-/// The directory and the name of a path.
+/// Splits a path into its parent directory and its last component.
 fn split(path: &[u8]) -> (&[u8], &[u8]) {
     let slash = path.iter().rposition(|byte| *byte == b'/').unwrap_or_default();
     (&path[..slash], path.get(slash + 1..).unwrap_or_default())

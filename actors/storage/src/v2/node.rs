@@ -9,11 +9,11 @@ pub(super) type Children = SharedMap<Arc<[u8]>, Arc<Node>>;
 /// A file or a directory.
 #[derive(Clone, Debug, PartialEq, Eq, bincode::Encode, bincode::Decode)]
 pub struct Node {
-    /// The index of its creation.
+    /// The index at which the node was created.
     pub(crate) created: u64,
-    /// The index of its last change.
+    /// The index of the node's last change.
     pub(crate) modified: u64,
-    /// Unix time in nanoseconds; 0 if it does not expire.
+    /// Unix time in nanoseconds; 0 if the node does not expire.
     pub(crate) expiration: i64,
     pub(super) content: Content,
 }
@@ -45,14 +45,15 @@ impl Node {
         self.children_mut().insert_mut(name.as_bytes().into(), Arc::new(child));
     }
 
-    /// Adds a node at a path below this directory. False if a directory on the way is missing, or the node exists.
+    /// Adds a node at a path below this directory. Returns false if a parent directory is missing,
+    /// or the node exists.
     pub(crate) fn insert_at(&mut self, path: &[u8], node: Self) -> bool {
         let Content::Directory(children) = &mut self.content else { return false };
         let Some(path) = path.strip_prefix(b"/") else { return false };
         match path.iter().position(|byte| *byte == b'/') {
             Some(end) => {
-                let child = children.get_mut(&path[..end]);
-                child.is_some_and(|child| Arc::make_mut(child).insert_at(&path[end..], node))
+                let Some(child) = children.get_mut(&path[..end]) else { return false };
+                Arc::make_mut(child).insert_at(&path[end..], node)
             }
             None => {
                 let is_new = !children.contains_key(path);
@@ -62,7 +63,7 @@ impl Node {
         }
     }
 
-    /// Whether it is a directory.
+    /// Whether the node is a directory.
     pub fn is_directory(&self) -> bool {
         matches!(self.content, Content::Directory(_))
     }
@@ -80,8 +81,9 @@ impl Node {
         }
     }
 
-    /// The children of a directory with their names. Stored data can have an empty directory without a name
-    /// beside users and roles. It is left out: etcd panics on it.
+    /// The children of a directory with their names. Stored data can have an empty directory with
+    /// an empty name, next to the directories of users and roles. That directory is skipped,
+    /// because etcd panics on it.
     pub fn children(&self) -> impl Iterator<Item = (&[u8], &Self)> {
         let children = match &self.content {
             Content::File(_) => None,
@@ -99,7 +101,7 @@ impl Node {
         }
     }
 
-    /// Describes the node and this many levels below it. Hidden children are left out.
+    /// Describes the node and `levels` levels of its descendants. Hidden children are left out.
     pub fn info(&self, path: &[u8], levels: usize) -> NodeInfo {
         let mut info = NodeInfo {
             value: match &self.content {
@@ -121,10 +123,12 @@ impl Node {
         info
     }
 
-    /// Calls `visitor` with the node and all below it.
+    /// Calls `visitor` with the node and all its descendants.
     pub(crate) fn visit(&self, path: &[u8], visitor: &mut impl FnMut(&[u8], &Self)) {
         visitor(path, self);
-        self.children().for_each(|(name, child)| child.visit(&join(path, name), visitor));
+        for (name, child) in self.children() {
+            child.visit(&join(path, name), visitor);
+        }
     }
 }
 
@@ -135,19 +139,19 @@ fn join(path: &[u8], name: &[u8]) -> Vec<u8> {
 /// A node at one moment, as clients see it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, bincode::Encode, bincode::Decode)]
 pub struct NodeInfo {
-    /// Its whole path.
+    /// The node's whole path.
     pub path: Arc<[u8]>,
     /// The value of a file. Events of deletions have none.
     pub value: Option<Arc<[u8]>>,
-    /// Whether it is a directory.
+    /// Whether the node is a directory.
     pub is_directory: bool,
-    /// Unix time in nanoseconds; 0 if it does not expire.
+    /// Unix time in nanoseconds; 0 if the node does not expire.
     pub expiration: i64,
-    /// What a directory contains, if that was asked for.
+    /// The children of a directory, if the request asked for them.
     pub children: Vec<Self>,
-    /// The index of its last change.
+    /// The index of the node's last change.
     pub modified: u64,
-    /// The index of its creation.
+    /// The index at which the node was created.
     pub created: u64,
 }
 

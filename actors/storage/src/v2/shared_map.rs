@@ -1,4 +1,5 @@
-//! An ordered map whose copies share what is equal, so that a write after a copy costs O(log n).
+//! A persistent ordered map: copies share their unchanged nodes, so that a write after a copy costs
+//! O(log n).
 
 use std::ops::{Deref, DerefMut};
 
@@ -8,7 +9,7 @@ use bincode::error::{DecodeError, EncodeError};
 use bincode::{BorrowDecode, Decode, Encode};
 use rpds::RedBlackTreeMapSync;
 
-/// Encoded like a `BTreeMap`, and with `()` as its values like a `BTreeSet`.
+/// The map is encoded like a `BTreeMap`. With `()` as its values, it is encoded like a `BTreeSet`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct SharedMap<K: Ord, V>(RedBlackTreeMapSync<K, V>);
 
@@ -35,7 +36,10 @@ impl<K: Ord, V> DerefMut for SharedMap<K, V> {
 impl<K: Ord + Encode, V: Encode> Encode for SharedMap<K, V> {
     fn encode<E: Encoder>(&self, encoder: &mut E) -> Result<(), EncodeError> {
         self.size().encode(encoder)?;
-        self.iter().try_for_each(|pair| pair.encode(encoder))
+        for pair in self.iter() {
+            pair.encode(encoder)?;
+        }
+        Ok(())
     }
 }
 
@@ -71,7 +75,7 @@ mod tests {
     }
 
     #[test]
-    fn encoding_is_that_of_the_standard_collections() {
+    fn encoding_matches_btree_map_and_btree_set() {
         let map = encoded(&BTreeMap::from_iter((0..300_u32).map(|n| (n * 7 % 300, n))));
         assert_eq!(encoded(&codec::read::<SharedMap<u32, u32>>(&map).unwrap()), map);
         let set = encoded(&BTreeSet::from_iter(0..300_u32));

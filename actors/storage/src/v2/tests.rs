@@ -14,7 +14,7 @@ fn store() -> V2Store {
 }
 
 #[test]
-fn store_begins_with_the_changes_of_the_cluster() {
+fn initial_index_counts_the_cluster_changes() {
     assert_eq!((store().index(), V2Store::new(3, 3, true).index()), (3, 7));
 }
 
@@ -25,7 +25,9 @@ fn write_after_a_copy_shares_the_other_keys_and_expirations() {
         expiration: EXPIRATION_MIN + n,
         ..request("PUT", &format!("/1/d/{n}"), "")
     };
-    (0..1000).for_each(|n| drop(store.apply(&put(n)).unwrap()));
+    for n in 0..1000 {
+        store.apply(&put(n)).unwrap();
+    }
     let _copy = store.clone();
     store.apply(&put(1000)).unwrap();
     assert!(store.expirations.keys().take(1000).all(|(_, path)| Arc::strong_count(path) == 1));
@@ -81,13 +83,13 @@ fn history_has_the_newest_events() {
 }
 
 #[test]
-fn large_events_are_forgotten_earlier() {
+fn large_events_leave_the_history_earlier() {
     let mut store = store();
     let value = "x".repeat(HISTORY_BYTES / 4);
     for _ in 0..4 {
         store.apply(&request("PUT", "/1/a", &value)).unwrap();
     }
-    // All but the first event also have the value before.
+    // All but the first event also have the previous value.
     assert_eq!((store.index(), store.forgotten()), (7, 5));
     assert!(store.bytes() < value.len() + 100);
     store.apply(&request("DELETE", "/1/a", "")).unwrap();
@@ -95,7 +97,7 @@ fn large_events_are_forgotten_earlier() {
 }
 
 #[test]
-fn watches_below_a_deleted_directory_are_told_if_their_key_existed() {
+fn watches_below_a_deleted_directory_are_notified_if_their_key_existed() {
     let mut store = store();
     store.apply(&request("PUT", "/1/d/a", "")).unwrap();
     let delete = V2Request { recursive: true, ..request("DELETE", "/1/d", "") };

@@ -1,4 +1,4 @@
-//! Times as text, as Go writes them.
+//! Timestamps in RFC 3339, as Go writes them.
 
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
@@ -11,7 +11,7 @@ pub fn format_time(nanos: i64) -> String {
         .expect("years with four digits have this format")
 }
 
-/// The inverse of [`format_time`]. A time that does not fit is the nearest that does.
+/// The inverse of [`format_time`]. A time outside the range of `i64` is clamped.
 pub(crate) fn parse_time(text: &str) -> Option<i64> {
     let nanos = OffsetDateTime::parse(text, &Rfc3339).ok()?.unix_timestamp_nanos();
     let nearest = nanos.clamp(i64::MIN.into(), i64::MAX.into());
