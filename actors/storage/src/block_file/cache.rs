@@ -1,4 +1,4 @@
-//! The values in memory that are on disk, too.
+//! The cache of values that are saved in block files.
 
 use std::fmt;
 use std::hash::{BuildHasherDefault, DefaultHasher};
@@ -9,15 +9,15 @@ use prometheus::{Histogram, HistogramOpts, IntCounter, Registry, exponential_buc
 use quick_cache::sync::{Cache, DefaultLifecycle};
 use quick_cache::{OptionsBuilder, Weighter};
 
-/// Memory of a cached part besides its bytes.
+/// Memory of a cache entry in addition to its content.
 const ENTRY_OVERHEAD_BYTES: u64 = 128;
 
-/// Shards smaller than this would not take whole value parts.
+/// Least size of a shard. A smaller shard would reject the whole value part of a block.
 const SHARD_BYTES_MIN: u64 = 8 << 20;
 
 const SHARDS_MAX: u64 = 16;
 
-/// The limit of unsaved values in tools.
+/// The default limit of unsaved values, which tools use.
 const UNSAVED_BYTES_MAX: u64 = 128 << 20;
 
 /// Receives the reason why the process must end.
@@ -40,8 +40,8 @@ impl Weighter<PartId, Bytes> for Size {
     }
 }
 
-/// Keeps the values that were written or read last. Values that are read only once do not displace
-/// those that are read often.
+/// Caches recently written or read values. It is scan-resistant: values that are read only once do
+/// not evict frequently read values.
 pub struct ValueCache {
     parts: Cache<PartId, Bytes, Size, BuildHasherDefault<DefaultHasher>>,
     pub(super) unsaved_bytes_max: u64,
@@ -87,18 +87,18 @@ impl ValueCache {
         Self { unsaved_bytes_max, ..self }
     }
 
-    /// Sets the number of descriptors for the files that have the values.
+    /// Sets the number of file descriptors that block files may use.
     #[must_use]
     pub fn with_files_max(self, files_max: usize) -> Self {
         Self { files_max, ..self }
     }
 
-    /// A cache for tests and tools, where a damaged file is a panic.
+    /// A cache for tests and tools. Reading a damaged file panics.
     pub fn without_metrics(budget_bytes: u64) -> Self {
         Self::new(budget_bytes, CacheMetrics::default(), Arc::new(|_| {}))
     }
 
-    /// Memory that is used now.
+    /// The memory that the cache uses now.
     pub fn bytes(&self) -> u64 {
         self.parts.weight()
     }
@@ -111,7 +111,7 @@ impl ValueCache {
         self.parts.insert(id, part);
     }
 
-    /// Reports why the process must end.
+    /// Reports why the process must end, and panics.
     pub(super) fn fail(&self, reason: &str) -> ! {
         (self.on_failure)(reason);
         panic!("{reason}");

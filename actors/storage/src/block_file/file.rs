@@ -1,4 +1,4 @@
-//! Files that are complete, and reads from them.
+//! Finished block files, and reads from them.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -11,19 +11,21 @@ use std::sync::{Arc, Weak};
 use bytes::Bytes;
 use parking_lot::Mutex;
 
+use super::WaitPolicy;
 use super::cache::{PartId, ValueCache};
-use super::{MayWait, NotInMemory};
 use crate::disk::{Disk, DiskFile, RealDisk};
 
 const PREFIX: &str = "blocks-";
 
-/// Disk space that rewriting leaves free: a segment of the WAL, and the writes up to the next checkpoint.
+/// Disk space that rewriting leaves free, for one WAL segment and for the writes up to the next
+/// checkpoint.
 const RESERVE_BYTES: u64 = 48 << 20;
 
-/// Size of a full file of an import.
+/// Size of a full block file during an import.
 const IMPORT_FILE_BYTES: u64 = 64 << 20;
 
-/// A list reads a file into the page cache in windows of this size. Cloud volumes limit the number of reads.
+/// A range over many blocks prefetches a file into the page cache in windows of this size. Large
+/// reads are better, because cloud volumes limit the IOPS.
 const WINDOW_BYTES: u64 = 1 << 20;
 
 /// Options of [`BlockFiles`].
@@ -58,8 +60,8 @@ impl fmt::Debug for BlockFiles {
 }
 
 impl BlockFiles {
-    /// The files of a directory for a state that is imported, before a checkpoint lists them.
-    /// Creates the directory.
+    /// Creates a directory for the block files of an imported state. A later checkpoint lists these
+    /// files.
     ///
     /// # Errors
     /// When the directory cannot be used.
@@ -102,7 +104,7 @@ impl BlockFiles {
         self.dir.join(format!("{PREFIX}{number:016x}"))
     }
 
-    /// A new number, and the mark that its file is in use.
+    /// Allocates a file number. The file counts as in use until the returned guard is dropped.
     pub(super) fn take_number(&self) -> (u64, Arc<FileUse>) {
         let number = self.next_number.fetch_add(1, Ordering::Relaxed);
         (number, self.mark_in_use(number))
@@ -142,7 +144,8 @@ impl BlockFiles {
         free.saturating_sub(RESERVE_BYTES + unsaved_bytes)
     }
 
-    /// Whether saving `unsaved_bytes` leaves most of the free space to the log.
+    /// Whether the disk can take `unsaved_bytes` and still has room for the WAL: either the reserve
+    /// stays free, or the bytes are less than an eighth of the free space.
     pub(crate) fn has_room_to_save(&self, unsaved_bytes: u64) -> bool {
         let free = self.disk.free_bytes(&self.dir).unwrap_or(u64::MAX);
         self.room_to_rewrite(unsaved_bytes) > 0 || unsaved_bytes < free / 8
@@ -175,8 +178,8 @@ impl BlockFiles {
         Ok(Arc::new(BlockFile { number, path, bytes, file, windows, cache, _in_use }))
     }
 
-    /// Removes a file. Its blocks can be read as long as they are in use. This need not be durable:
-    /// the next start removes files that are not in use.
+    /// Removes a file. Its blocks stay readable while the file is open. The removal need not be
+    /// durable: the next start removes unused files.
     pub(crate) fn remove(&self, number: u64) -> io::Result<()> {
         match self.disk.remove(&self.path(number)) {
             // The receiver of a snapshot removes its files itself when the transfer fails.
@@ -190,11 +193,11 @@ impl BlockFiles {
 pub(crate) struct BlockFile {
     pub(crate) number: u64,
     pub(crate) path: PathBuf,
-    /// Its length.
+    /// Length of the file.
     pub(crate) bytes: u64,
     file: Box<dyn DiskFile>,
-    /// Whether each window was read ahead. That happens only once: if the store exceeds the page cache, a
-    /// window may be evicted before its other values are needed.
+    /// Whether each window was prefetched. A window is prefetched only once: if the store exceeds
+    /// the page cache, the window may be evicted before its other values are needed.
     windows: Box<[AtomicBool]>,
     cache: Arc<ValueCache>,
     _in_use: Arc<FileUse>,
@@ -224,7 +227,7 @@ pub(crate) struct Place {
 }
 
 impl Place {
-    /// Reads the key part. Only for the start: it stays in memory.
+    /// Reads the key part. Only needed at startup, because key parts stay in memory.
     pub(crate) fn read_keys(&self) -> io::Result<Bytes> {
         let mut keys = vec![0; self.at.keys_bytes as usize];
         self.file.file.read_at(&mut keys, self.at.keys_offset)?;
@@ -239,12 +242,12 @@ impl Place {
     }
 
     /// Reads one value, in the range `at` of the value part.
-    pub(crate) fn read_value(
+    pub(crate) fn read_value<W: WaitPolicy>(
         &self,
         at: Range<usize>,
-        wait: Option<MayWait>,
+        wait: W,
         is_valid: impl FnOnce(&[u8]) -> bool,
-    ) -> Result<Bytes, NotInMemory> {
+    ) -> Result<Bytes, W::Miss> {
         let BlockFile { cache, .. } = &*self.file;
         let value = self.part(at.start, false);
         let cached = cache.get(self.part(0, true)).map(|all| all.slice(at.clone()));
@@ -259,12 +262,12 @@ impl Place {
 
     /// Reads all values, which take `bytes` bytes. Does not cache them: they are not likely to be
     /// read again soon.
-    pub(crate) fn read_values(
+    pub(crate) fn read_values<W: WaitPolicy>(
         &self,
         bytes: usize,
-        wait: Option<MayWait>,
+        wait: W,
         is_valid: impl FnOnce(&[u8]) -> bool,
-    ) -> Result<Bytes, NotInMemory> {
+    ) -> Result<Bytes, W::Miss> {
         if let Some(found) = self.file.cache.get(self.part(0, true)) {
             self.file.cache.metrics.hits.inc();
             return Ok(found);
@@ -283,12 +286,13 @@ impl Place {
         self.file.file.read_ahead(self.at.values_offset, bytes as u64);
     }
 
-    /// Starts to read the windows that have the values, which take `bytes` bytes.
+    /// Starts to prefetch the windows that contain the value part, which takes `bytes` bytes.
     pub(crate) fn read_surroundings(&self, bytes: usize) {
         let BlockFile { file, windows, .. } = &*self.file;
         let start = self.at.values_offset;
         for window in start / WINDOW_BYTES..(start + bytes as u64).div_ceil(WINDOW_BYTES) {
-            if windows.get(window as usize).is_some_and(|it| !it.swap(true, Ordering::Relaxed)) {
+            let Some(is_read_ahead) = windows.get(window as usize) else { continue };
+            if !is_read_ahead.swap(true, Ordering::Relaxed) {
                 file.read_ahead(window * WINDOW_BYTES, WINDOW_BYTES);
             }
         }
@@ -299,32 +303,33 @@ impl Place {
         PartId { file: self.file.number, offset, is_whole_block }
     }
 
-    fn read(
+    fn read<W: WaitPolicy>(
         &self,
         at: Range<usize>,
-        wait: Option<MayWait>,
+        wait: W,
         is_valid: impl FnOnce(&[u8]) -> bool,
-    ) -> Result<Bytes, NotInMemory> {
+    ) -> Result<Bytes, W::Miss> {
         let BlockFile { file, cache, path, .. } = &*self.file;
         let offset = self.at.values_offset + at.start as u64;
         let timer = cache.metrics.read_seconds.start_timer();
         let read = match file.try_read(offset, at.len()) {
-            Ok(None) if wait.is_some() => {
+            Ok(Some(bytes)) => Ok(bytes),
+            Ok(None) => {
+                if let Err(miss) = wait.permission() {
+                    timer.stop_and_discard();
+                    return Err(miss);
+                }
                 let mut bytes = vec![0; at.len()];
-                file.read_at(&mut bytes, offset).map(|()| Some(bytes))
+                file.read_at(&mut bytes, offset).map(|()| bytes)
             }
-            read => read,
+            Err(error) => Err(error),
         };
         let reason = match read {
-            Ok(None) => {
-                timer.stop_and_discard();
-                return Err(NotInMemory);
-            }
-            Ok(Some(bytes)) if is_valid(&bytes) => {
+            Ok(bytes) if is_valid(&bytes) => {
                 cache.metrics.misses.inc();
                 return Ok(bytes.into());
             }
-            Ok(Some(_)) => "CRC mismatch".to_owned(),
+            Ok(_) => "CRC mismatch".to_owned(),
             Err(error) => error.to_string(),
         };
         cache.fail(&format!(

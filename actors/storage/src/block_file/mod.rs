@@ -2,15 +2,15 @@
 //! budget allows.
 //!
 //! ```text
-//!   blocks-00000000000000a3:  values of block 1 │ values of block 2 │ … │ keys of 1 │ keys of 2 │ …
+//!   blocks-00000000000000a3:  values of block 1 │ values of 2 │ … │ keys of 1 │ keys of 2 │ …
 //! ```
 //! A block of records has two parts. The *key part* has everything except the values, and is always
-//! in memory: at the start, only these parts are read, which are together at the end of the file.
-//! The *value part* is read on demand, from the [`ValueCache`], the page cache or the disk. Each
-//! value is followed by its checksum, so that one can be read without the others.
+//! in memory. The key parts are stored together at the end of the file, and startup reads only
+//! them. The *value part* is read on demand, from the [`ValueCache`], the page cache or the disk.
+//! Each value is followed by its checksum, so that a single value can be read and verified.
 //!
-//! A file is written once, synced and read back, and never changes afterwards. A file that cannot be
-//! read or is damaged ends the process: its values are part of the replicated state.
+//! A file is written once, synced and read back, and never changes afterwards. A file that cannot
+//! be read or is damaged ends the process: its values are part of the replicated state.
 
 mod cache;
 mod file;
@@ -20,14 +20,34 @@ mod writer;
 #[cfg(test)]
 mod tests;
 
+use std::convert::Infallible;
+
 pub use cache::{CacheMetrics, FailureReport, ValueCache};
 pub(crate) use file::{BlockFile, Place, PlaceInFile};
 pub use file::{BlockFiles, BlockFilesOptions};
 pub(crate) use received::ReceivedFiles;
 pub(crate) use writer::BlockFileWriter;
 
-/// Permission to wait for a disk. Code that may run on a thread with async tasks has none, and can
-/// read only what is in memory or in the page cache.
+/// Whether a read may wait for the disk: [`MayWait`] or [`NoWait`].
+///
+/// A read with a [`MayWait`] cannot miss a value, so `let Ok(value) = read(wait);` needs no `else`.
+pub trait WaitPolicy: Copy {
+    /// The error of a read that needs the disk but must not wait.
+    type Miss;
+
+    /// The permission to wait for the disk.
+    ///
+    /// # Errors
+    /// When the read must not wait.
+    fn permission(self) -> Result<MayWait, Self::Miss>;
+
+    /// Whether the read may wait for the disk.
+    fn may_wait(self) -> bool {
+        self.permission().is_ok()
+    }
+}
+
+/// Permission to wait for the disk. Only threads that run no async tasks have it.
 #[derive(Clone, Copy, Debug)]
 pub struct MayWait(());
 
@@ -40,6 +60,35 @@ impl MayWait {
     /// For the store's writer and for tools, which have threads of their own.
     pub(crate) const fn writer() -> Self {
         Self(())
+    }
+}
+
+impl WaitPolicy for MayWait {
+    type Miss = Infallible;
+
+    fn permission(self) -> Result<MayWait, Infallible> {
+        Ok(self)
+    }
+}
+
+/// The policy of a thread with async tasks: it reads only values that are in memory or in the page
+/// cache.
+#[derive(Clone, Copy, Debug)]
+pub struct NoWait;
+
+impl WaitPolicy for NoWait {
+    type Miss = NotInMemory;
+
+    fn permission(self) -> Result<MayWait, NotInMemory> {
+        Err(NotInMemory)
+    }
+}
+
+impl WaitPolicy for Option<MayWait> {
+    type Miss = NotInMemory;
+
+    fn permission(self) -> Result<MayWait, NotInMemory> {
+        self.ok_or(NotInMemory)
     }
 }
 

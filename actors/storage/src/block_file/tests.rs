@@ -9,7 +9,7 @@ use crate::disk::Disk;
 use crate::sim::SimDisk;
 
 const DIR: &str = "/snap";
-const WAIT: Option<MayWait> = Some(MayWait::writer());
+const WAIT: MayWait = MayWait::writer();
 
 fn files(disk: &SimDisk, budget_bytes: u64) -> Arc<BlockFiles> {
     disk.create_dir(Path::new(DIR)).unwrap();
@@ -44,12 +44,12 @@ fn written_blocks_are_read_back() {
 fn value_is_cached_after_it_was_read() {
     let files = files(&SimDisk::new(), 10_000);
     let place = write(&files, &[("keys", "values")]).remove(0);
-    assert_eq!(place.read_value(0..3, None, is_valid), Err(NotInMemory));
+    assert_eq!(place.read_value(0..3, NoWait, is_valid), Err(NotInMemory));
     assert_eq!(place.read_value(0..3, WAIT, is_valid).unwrap(), "val");
-    assert_eq!(place.read_value(0..3, None, is_valid).unwrap(), "val");
-    assert_eq!(place.read_values(6, None, is_valid), Err(NotInMemory), "a scan caches nothing");
+    assert_eq!(place.read_value(0..3, NoWait, is_valid).unwrap(), "val");
+    assert_eq!(place.read_values(6, NoWait, is_valid), Err(NotInMemory), "a scan caches nothing");
     place.cache_values(Bytes::from_static(b"values"));
-    assert_eq!(place.read_value(3..6, None, is_valid).unwrap(), "ues");
+    assert_eq!(place.read_value(3..6, NoWait, is_valid).unwrap(), "ues");
 }
 
 #[test]

@@ -10,7 +10,7 @@ use super::file::{BlockFiles, FileUse, Place, PlaceInFile};
 use crate::direct_io::AlignedBuffer;
 use crate::disk::{DiskFile, leave_disk_to_log};
 
-/// Bytes that are written at a time. A commit of the raft log waits for one such write at most.
+/// Bytes that are written at a time. A WAL sync waits for at most one such write.
 const WINDOW_BYTES: usize = 1 << 20;
 
 /// A file that is being written.
@@ -32,7 +32,7 @@ pub(crate) struct BlockFileWriter {
 }
 
 impl BlockFileWriter {
-    /// Creates a file. With `is_urgent` it is written as fast as possible.
+    /// Creates a file. With `is_urgent`, the writer does not pause between writes.
     pub(crate) fn create(files: &Arc<BlockFiles>, is_urgent: bool) -> io::Result<Self> {
         let (number, _in_use) = files.take_number();
         let mut buffer = AlignedBuffer::default();
@@ -55,7 +55,8 @@ impl BlockFileWriter {
         self.number
     }
 
-    /// Adds the values of a block whose key part has `keys_bytes`. Returns whether the file is full.
+    /// Adds the value part of a block. `keys_bytes` is the size of the block's key part. Returns
+    /// whether the file is full.
     pub(crate) fn add(&mut self, keys_bytes: usize, values: &[u8]) -> io::Result<bool> {
         self.blocks.push(self.offset());
         self.keys_bytes += keys_bytes as u64;
@@ -85,8 +86,8 @@ impl BlockFileWriter {
         self.file.forget_cache();
         let Self { files, number, crc, written, .. } = self;
         let file = files.open(number)?;
-        if (file.bytes, crc_of(&*files.disk.open_to_read(&file.path)?, written)?) != (written, crc)
-        {
+        let crc_on_disk = crc_of(&*files.disk.open_to_read(&file.path)?, written)?;
+        if file.bytes != written || crc_on_disk != crc {
             return Err(io::Error::new(
                 io::ErrorKind::InvalidData,
                 "it differs from what was written",

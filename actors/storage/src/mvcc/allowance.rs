@@ -10,9 +10,10 @@ use castd_proto::etcdserverpb::{RangeRequest, RangeResponse};
 
 use super::reader::{ReadError, Reader};
 use crate::Revision;
+use crate::block_file::MayWait;
 
 /// A range request at a point of the history, which may be inside a transaction. It selects the
-/// same pairs in every view that has this point.
+/// same pairs in every view that contains this point.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct Selection {
     pub(super) request: RangeRequest,
@@ -55,8 +56,9 @@ impl Allowance {
         &mut self,
         reader: &Reader<'_>,
         request: &RangeRequest,
+        wait: Option<MayWait>,
     ) -> Result<RangeResponse, ReadError> {
-        let response = reader.range_within(request, &mut self.left_bytes)?;
+        let response = reader.range_within(request, &mut self.left_bytes, wait)?;
         if response.is_none() {
             let selection =
                 Selection { request: request.clone(), upto: reader.last_visible(request) };
@@ -70,7 +72,7 @@ impl Allowance {
 /// The ranges whose pairs are missing in a response.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct DeferredRanges {
-    /// Each range with the number of its result, in order.
+    /// Each range with the position of its result in the response, in order.
     ranges: VecDeque<(usize, Selection)>,
     /// Number of calls of [`Self::next_result`].
     taken: usize,

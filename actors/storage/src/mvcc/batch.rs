@@ -3,7 +3,8 @@
 //! Raft limits the bytes of a batch's entries, but a small entry can write much more: a put with
 //! `ignore_value` copies a value, and a deletion writes a record for each key. When such *derived*
 //! bytes reach a limit, the records *spill* into a block file, even in the middle of a transaction.
-//! The next checkpoint lists that file; after a crash the start removes it and applies the log again.
+//! The next checkpoint lists that file. After a crash, startup removes the file and replays the
+//! raft log.
 
 use std::sync::Arc;
 
@@ -27,20 +28,21 @@ impl Store {
         self.batch.files.as_ref().map_or(u64::MAX, |files| files.unsaved_bytes_max())
     }
 
-    /// Takes over the state of another store, and keeps the block files.
+    /// Replaces the state by the state of `other`. This store keeps its own [`BlockFiles`].
     pub fn replace(&mut self, mut other: Self) {
         other.batch.files = self.batch.files.take();
         *self = other;
     }
 
-    /// Ends a batch: moves its records into the log and returns them. Returns no records if the
-    /// batch has spilled: they must be read from a view.
+    /// Ends a batch: moves its records into the revision log and returns them. If the batch has
+    /// spilled, returns no records, and the caller must read them from a view.
     pub fn finish_batch(&mut self) -> Vec<Record> {
         let records = self.log_pending();
-        if std::mem::take(&mut self.batch.has_spilled) { Vec::new() } else { records }
+        let has_spilled = std::mem::take(&mut self.batch.has_spilled);
+        if has_spilled { Vec::new() } else { records }
     }
 
-    /// Adds a record. `derived_bytes` is the part of its memory that is not in the log entry.
+    /// Adds a record. `derived_bytes` is the part of its memory that was not in the raft entry.
     pub(super) fn push_record(&mut self, derived_bytes: usize, mut record: Record) {
         debug_assert_eq!(record.revision.main, self.revision + 1, "revisions have no gaps");
         debug_assert!(record.previous < record.revision, "the history of a key is in order");

@@ -7,14 +7,14 @@ use bytes::Bytes;
 use super::key_part::{KeyPart, KeyPartBuilder, to_u32};
 use super::record::{self, CHECKSUM_LEN, Fields, Record};
 use super::shared_key::SharedKey;
-use crate::block_file::{MayWait, NotInMemory, Place};
+use crate::block_file::{MayWait, NoWait, Place, WaitPolicy};
 use crate::codec::CodecError;
 use crate::{KeyRange, Revision};
 
-/// An immutable sequence of records. The newest records are in small blocks, older ones in
+/// An immutable sequence of records. The newest records are in small blocks, older records in
 /// blocks of about [`BLOCK_BYTES`].
 ///
-/// It has a [`KeyPart`] and a value part: `value │ checksum │ value │ checksum │ …`
+/// A block has a [`KeyPart`] and a value part: `value │ checksum │ value │ checksum │ …`
 #[derive(Debug)]
 pub struct Block {
     first: Revision,
@@ -23,7 +23,7 @@ pub struct Block {
     values: Values,
 }
 
-/// A record's block, and its slot there.
+/// A record's block, and the record's *slot*: its index in that block.
 pub(super) type Slot<'a> = (&'a Block, usize);
 
 /// The value part of a block.
@@ -40,14 +40,16 @@ enum Values {
 /// A block of at least this size is full. Its value part then usually fits into 64 KiB.
 pub const BLOCK_BYTES: usize = 60 * 1024;
 
-/// Memory of a block besides its records: the block itself, its place in the log, and the allocator's rounding.
+/// Memory of a block in addition to its records: the block itself, its entry in the revision log,
+/// and the allocator's rounding.
 pub(super) const BLOCK_OVERHEAD_BYTES: usize = 320;
 
-/// Version of the encoding of blocks for other members.
+/// Version of the encoding of blocks in snapshots.
 const BLOCK_VERSION: u8 = 1;
 
-/// A value part is read as a whole if at least this share of it is wanted.
-const WHOLE_SHARE: usize = 8;
+/// A value part is read as a whole if the wanted values are at least its size divided by this
+/// number.
+const WHOLE_READ_DIVISOR: usize = 8;
 
 impl Block {
     /// The first record's revision.
@@ -95,7 +97,7 @@ impl Block {
         self.keys.key(slot)
     }
 
-    /// False if none of its keys is in `range`.
+    /// False only if the block has no key in `range`.
     pub(super) fn may_have_keys_in(&self, range: &KeyRange) -> bool {
         self.keys.may_have_keys_in(range)
     }
@@ -104,20 +106,22 @@ impl Block {
     ///
     /// # Errors
     /// As [`Self::value`].
-    pub fn record(&self, slot: usize, wait: Option<MayWait>) -> Result<Record, NotInMemory> {
+    pub fn record<W: WaitPolicy>(&self, slot: usize, wait: W) -> Result<Record, W::Miss> {
         Ok(Record { value: self.value(slot, wait)?, ..self.record_keys(slot) })
     }
 
     /// The value of the record at `slot`.
     ///
     /// # Errors
-    /// When it must be read from the disk and `wait` does not permit that.
-    pub(super) fn value(&self, slot: usize, wait: Option<MayWait>) -> Result<Bytes, NotInMemory> {
+    /// When the value must be read from the disk and `wait` does not permit that.
+    pub(super) fn value<W: WaitPolicy>(&self, slot: usize, wait: W) -> Result<Bytes, W::Miss> {
         let at = self.value_range(slot);
+        if at.len() == CHECKSUM_LEN {
+            return Ok(Bytes::new());
+        }
         match &self.values {
-            _ if at.len() == CHECKSUM_LEN => Ok(Bytes::new()),
             Values::Unsaved(all) => Ok(all.slice(without_checksum(at))),
-            Values::Loading => Err(NotInMemory),
+            Values::Loading => unreachable!("a store is read only after it is loaded"),
             Values::Saved(place) => {
                 let is_valid =
                     |value: &[u8]| record::checked_value(self.revision(slot), value).is_some();
@@ -131,17 +135,18 @@ impl Block {
     ///
     /// # Errors
     /// As [`Self::record`].
-    pub fn values_at(
+    pub fn values_at<W: WaitPolicy>(
         &self,
         slots: &[usize],
-        wait: Option<MayWait>,
-    ) -> Result<Vec<Bytes>, NotInMemory> {
+        wait: W,
+    ) -> Result<Vec<Bytes>, W::Miss> {
         let wanted_bytes: usize = slots.iter().map(|slot| self.value_range(*slot).len()).sum();
-        if slots.len() < 2 || wanted_bytes * WHOLE_SHARE < self.values_bytes() {
+        if slots.len() < 2 || wanted_bytes * WHOLE_READ_DIVISOR < self.values_bytes() {
             return slots.iter().map(|slot| self.value(*slot, wait)).collect();
         }
         let values = self.values(wait)?;
-        // A slice keeps all values in memory. That costs nothing if the cache or the log has them, too.
+        // A slice keeps the whole value part in memory. That costs nothing if the cache or the log
+        // holds the value part anyway.
         let must_copy = values.is_unique() && wanted_bytes * 4 < values.len() * 3;
         let value = |slot: &usize| {
             let at = without_checksum(self.value_range(*slot));
@@ -154,10 +159,10 @@ impl Block {
     ///
     /// # Errors
     /// As [`Self::record`].
-    pub fn values(&self, wait: Option<MayWait>) -> Result<Bytes, NotInMemory> {
+    pub fn values<W: WaitPolicy>(&self, wait: W) -> Result<Bytes, W::Miss> {
         match &self.values {
             Values::Unsaved(all) => Ok(all.clone()),
-            Values::Loading => Err(NotInMemory),
+            Values::Loading => unreachable!("a store is read only after it is loaded"),
             Values::Saved(place) => place.read_values(self.values_bytes(), wait, |all| {
                 (0..self.len()).all(|slot| {
                     let value = &all[self.value_range(slot)];
@@ -167,7 +172,7 @@ impl Block {
         }
     }
 
-    /// The record at `slot`; `values` are those of this block.
+    /// The record at `slot`. `values` is this block's value part, from [`Self::values`].
     pub fn record_in(&self, slot: usize, values: &Bytes) -> Record {
         let value = values.slice(without_checksum(self.value_range(slot)));
         Record { value, ..self.record_keys(slot) }
@@ -180,7 +185,8 @@ impl Block {
         }
     }
 
-    /// Starts to read the values and those around them into the page cache, unless that was done before.
+    /// Starts to prefetch the values and the neighbouring blocks' values into the page cache,
+    /// unless they were prefetched before.
     pub(super) fn read_surroundings(&self) {
         if let Values::Saved(place) = &self.values {
             place.read_surroundings(self.values_bytes());
@@ -201,7 +207,7 @@ impl Block {
         &self.keys
     }
 
-    /// The same block with the keys that `find` knows; see [`KeyPart::with_shared_keys`].
+    /// The same block, sharing the keys that `find` returns; see [`KeyPart::with_shared_keys`].
     pub(super) fn with_shared_keys(
         &self,
         find: impl Fn(&[u8], Revision) -> Option<SharedKey>,
@@ -262,9 +268,9 @@ impl Block {
         Ok(Self::new(KeyPart::from_bytes(keys)?, Values::Saved(place)))
     }
 
-    /// Encodes the records at `slots` for another member.
+    /// Encodes the records at `slots` for a snapshot.
     pub fn to_bytes(&self, slots: &[usize], wait: MayWait) -> Vec<u8> {
-        let values = self.values(Some(wait)).expect("it may wait");
+        let Ok(values) = self.values(wait);
         let table_len = 1 + 4 + slots.len() * 4;
         let mut out = Vec::with_capacity(table_len + self.bytes());
         out.push(BLOCK_VERSION);
@@ -321,14 +327,18 @@ impl Block {
     }
 }
 
-/// Fuzz target: decodes any bytes as a block of another member, and as the key part of a block file.
+/// Fuzz target: decodes any bytes as a block of a snapshot, and as the key part of a block file.
 /// Must return for every input.
 pub fn fuzz_block(data: &[u8]) {
     if let Ok(keys) = KeyPart::from_bytes(data) {
-        (0..keys.len()).for_each(|slot| drop(keys.record(slot)));
+        for slot in 0..keys.len() {
+            drop(keys.record(slot));
+        }
     }
     if let Ok(block) = Block::from_bytes(data) {
-        (0..block.len()).for_each(|slot| drop(block.record(slot, None)));
+        for slot in 0..block.len() {
+            drop(block.record(slot, NoWait));
+        }
     }
 }
 
@@ -382,7 +392,7 @@ impl BlockBuilder {
         self.keys.records_bytes() + self.values.len()
     }
 
-    /// Adds a record. Its revision must be above that of the record before.
+    /// Adds a record. Its revision must be above the previous record's revision.
     pub fn push(&mut self, record: &Record) {
         self.push_with_key(record, None);
     }
@@ -398,7 +408,7 @@ impl BlockBuilder {
         self.keys.push_decoded(&fields, key, self.values.len())
     }
 
-    /// Adds records of `block`. `values` are those of the block.
+    /// Adds the records at `slots` of `block`. `values` is the value part of `block`.
     pub fn copy(&mut self, block: &Block, values: &[u8], slots: Range<usize>) {
         self.keys.copy(&block.keys, slots.clone(), self.values.len());
         self.values.extend_from_slice(&values[block.keys.values_range(slots)]);
@@ -407,7 +417,7 @@ impl BlockBuilder {
     /// The block, or `None` when it would be empty.
     pub fn finish(self) -> Option<Block> {
         let Self { keys, values } = self;
-        // Each record has a checksum.
+        // Even an empty value has a checksum, so an empty value part means no records.
         if values.is_empty() {
             return None;
         }
@@ -444,7 +454,9 @@ mod tests {
 
     fn block(records: &[Record]) -> Block {
         let mut builder = BlockBuilder::default();
-        records.iter().for_each(|record| builder.push(record));
+        for record in records {
+            builder.push(record);
+        }
         builder.finish().unwrap()
     }
 
@@ -453,7 +465,7 @@ mod tests {
         let records = [put(2, 0, "a", "1"), put(4, 0, "b", "2"), put(4, 1, "c", "3")];
         let block = block(&records);
         assert_eq!(block.find(Revision::new(4, 1)), Some(2));
-        assert_eq!(block.record(2, None).unwrap(), records[2]);
+        assert_eq!(block.record(2, NoWait).unwrap(), records[2]);
         assert_eq!(block.key(1), b"b");
         assert_eq!(block.find(Revision::new(3, 0)), None);
         assert_eq!(block.lower_bound(Revision::new(3, 0)), 1);
@@ -478,13 +490,15 @@ mod tests {
             let mut bytes = block(&records).to_bytes(&all, WAIT);
             let read = Block::from_bytes(&bytes).unwrap();
             for (slot, record) in records.iter().enumerate() {
-                prop_assert_eq!(&read.record(slot, None).unwrap(), record);
+                prop_assert_eq!(&read.record(slot, NoWait).unwrap(), record);
             }
 
             let at = flip.index(bytes.len());
             bytes[at] ^= 1 << bit;
             if let Ok(block) = Block::from_bytes(&bytes) {
-                (0..block.len()).for_each(|slot| { block.record(slot, None).unwrap(); });
+                for slot in 0..block.len() {
+                    block.record(slot, NoWait).unwrap();
+                }
             }
             let mut keys = read.keys().to_bytes().to_vec();
             let at = flip.index(keys.len());
@@ -493,25 +507,25 @@ mod tests {
         }
 
         #[test]
-        fn copied_records_are_the_same(
+        fn copied_records_equal_the_originals(
             values in prop::collection::vec("[a-z]{0,20}|[a-z]{120,260}", 2..30),
             cut in any::<prop::sample::Index>(),
         ) {
             let records: Vec<Record> =
                 values.iter().zip(2..).map(|(value, main)| put(main, 0, value, value)).collect();
             let whole = block(&records);
-            let values = whole.values(None).unwrap();
+            let values = whole.values(NoWait).unwrap();
             let cut = cut.index(records.len());
             let mut builder = BlockBuilder::default();
             builder.copy(&whole, &values, 0..cut);
             builder.copy(&whole, &values, cut..whole.len());
             let copy = builder.finish().unwrap();
             prop_assert_eq!(copy.keys().to_bytes(), whole.keys().to_bytes());
-            prop_assert_eq!(copy.values(None).unwrap(), values);
+            prop_assert_eq!(copy.values(NoWait).unwrap(), values);
             let on_disk = KeyPart::from_bytes(&copy.keys().to_bytes()).unwrap();
             prop_assert_eq!(on_disk.file_bytes(), copy.keys().file_bytes());
             for (slot, record) in records.iter().enumerate() {
-                prop_assert_eq!(&copy.record(slot, None).unwrap(), record);
+                prop_assert_eq!(&copy.record(slot, NoWait).unwrap(), record);
                 prop_assert_eq!(on_disk.record(slot), copy.record_keys(slot));
                 prop_assert_eq!(on_disk.record_bytes(slot), copy.keys().record_bytes(slot));
             }

@@ -1,4 +1,5 @@
-//! Builds a store from records without links, such as those of etcd's database.
+//! Builds a store from records that lack the link to their key's previous change, such as the
+//! records of etcd's database.
 
 use std::collections::HashMap;
 use std::io;
@@ -17,13 +18,17 @@ use crate::Revision;
 use crate::block_file::BlockFiles;
 
 impl Store {
-    /// Skips `amount` revisions with a [`Record::bump_pair`], and compacts to it.
+    /// Advances the revision by `amount`, writes a [`Record::bump_pair`] at the new revision, and
+    /// compacts to that revision.
     pub(crate) fn bump_revision(&mut self, amount: i64) {
         // etcdutl counts from the last record, which can be older than the revision.
         let last = self.log.blocks_from(Revision::ZERO).last().map(|entry| entry.block.last().main);
-        let revision = Some(last.unwrap_or(0).saturating_add(amount))
-            .filter(|revision| *revision > self.revision)
-            .unwrap_or(self.revision.saturating_add(amount));
+        let from_last_record = last.unwrap_or(0).saturating_add(amount);
+        let revision = if from_last_record > self.revision {
+            from_last_record
+        } else {
+            self.revision.saturating_add(amount)
+        };
         let mut block = BlockBuilder::default();
         let previous = self.index.get(b"").map(|entry| entry.revision);
         block.push(&linked(Revision::new(revision, 0), previous, Record::bump_pair(revision)));
@@ -46,15 +51,16 @@ fn linked(revision: Revision, previous: Option<Revision>, pair: KeyValue) -> Rec
 pub struct StoreBuilder {
     loader: Loader,
     block: BlockBuilder,
-    /// The newest change in `block` of each key. The index does not have them yet.
+    /// For each key in `block`, the revision of its newest change. The index does not have these
+    /// changes yet.
     in_block: HashMap<Bytes, Revision>,
     compact_revision: i64,
     revision: i64,
 }
 
 impl StoreBuilder {
-    /// Of the records up to `compact_revision`, only those that a read at it finds are kept. With
-    /// `files`, the values are written there.
+    /// Creates a builder. Of the records up to `compact_revision`, it keeps only the records that
+    /// are visible at that revision. With `files`, it writes the values to block files.
     pub fn new(compact_revision: i64, files: Option<Arc<BlockFiles>>) -> Self {
         let loader = Loader::new(files);
         let block = BlockBuilder::default();
@@ -77,7 +83,10 @@ impl StoreBuilder {
         let previous = self.in_block.insert(pair.key.clone(), revision).or_else(in_index);
         self.revision = self.revision.max(revision.main);
         self.block.push(&linked(revision, previous, pair));
-        if self.block.bytes() < BLOCK_BYTES { Ok(()) } else { self.end_block() }
+        if self.block.bytes() >= BLOCK_BYTES {
+            self.end_block()?;
+        }
+        Ok(())
     }
 
     /// The store, with the leases of `meta`.
@@ -93,7 +102,7 @@ impl StoreBuilder {
 
     fn end_block(&mut self) -> io::Result<()> {
         self.in_block.clear();
-        let block = std::mem::take(&mut self.block).finish();
-        block.map_or(Ok(()), |block| self.loader.add(block, self.compact_revision))
+        let Some(block) = std::mem::take(&mut self.block).finish() else { return Ok(()) };
+        self.loader.add(block, self.compact_revision)
     }
 }

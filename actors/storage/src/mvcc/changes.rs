@@ -1,10 +1,10 @@
 //! The changes of a key range since a revision, for watchers that catch up, in bounded pieces.
 //!
-//! There are two ways to find them. *Backward*: from each key's newest change in the index,
-//! along the records' links to the previous change. The cost depends on the changes of the
-//! range only. *Forward*: scan the log from the first revision on. The cost depends on all
-//! changes, but is small for each. Backward is tried first, and
-//! abandoned as soon as its changes turn out to be many.
+//! There are two ways to find the changes. *Backward*: start at each key's newest change in the
+//! index, and follow the records' links to the previous change. The cost depends only on the
+//! changes of the range. *Forward*: scan the log from the first revision on. The cost depends on
+//! all changes, but is small for each. Backward is tried first, and abandoned as soon as it finds
+//! too many changes.
 
 use std::collections::BinaryHeap;
 use std::collections::binary_heap::PeekMut;
@@ -12,7 +12,7 @@ use std::collections::binary_heap::PeekMut;
 use super::log::{BLOCKS_AHEAD, LogBlock};
 use super::record::Record;
 use super::view::View;
-use crate::block_file::{MayWait, NotInMemory};
+use crate::block_file::WaitPolicy;
 use crate::{KeyRange, Revision};
 
 /// Most changes that are read backward.
@@ -21,7 +21,8 @@ const BACKWARD_MAX: usize = 1024;
 /// This many changes are always tried backward: a single revision may have any number of records.
 const BACKWARD_MIN: usize = 8;
 
-/// A block without keys of the range counts as one scanned record for each so many records.
+/// When a block without keys of the range is skipped, this many of its records count as one scanned
+/// record.
 const SKIPPED_RECORDS_PER_SCAN: usize = 16;
 
 /// Reading one change backward costs about as much as scanning this many records forward.
@@ -35,19 +36,21 @@ const ESTIMATE_INTERVAL: usize = 64;
 pub struct Changes {
     /// The changes of the range, in order. A revision is never split between pieces.
     pub records: Vec<Record>,
-    /// The revision at which the next piece begins; the newest revision plus one at the end.
+    /// The revision at which the next piece begins. After the last piece, the newest revision plus
+    /// one.
     pub next: i64,
 }
 
-/// Limits of one piece. It holds at least one whole revision, unless that exceeds `revision_bytes`.
+/// Limits of one piece. A piece holds at least one whole revision, unless that revision exceeds
+/// `revision_bytes`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PieceLimits {
     /// Most records to scan, in the range or not. This limits the time.
     pub records: usize,
     /// Most bytes of keys and values to return. This limits the memory.
     pub bytes: usize,
-    /// Most memory for the changes of one revision. The piece ends before a larger revision, even if it
-    /// is empty then.
+    /// Most memory for the changes of one revision. The piece ends before a larger revision, even
+    /// if that leaves the piece empty.
     pub revision_bytes: usize,
 }
 
@@ -56,14 +59,14 @@ impl View {
     /// the compact revision.
     ///
     /// # Errors
-    /// Without `wait`, when a value must be read from the disk.
-    pub fn changes(
+    /// When a value must be read from the disk and `wait` does not permit that.
+    pub fn changes<W: WaitPolicy>(
         &self,
         range: &KeyRange,
         from: i64,
         limits: PieceLimits,
-        wait: Option<MayWait>,
-    ) -> Result<Changes, NotInMemory> {
+        wait: W,
+    ) -> Result<Changes, W::Miss> {
         if from > self.revision {
             return Ok(Changes { records: Vec::new(), next: from });
         }
@@ -81,7 +84,8 @@ impl View {
         let from = Revision::start_of(from);
         let mut count = 0;
         for LogBlock { block, .. } in self.log.blocks_from(from) {
-            count += block.len() - if count == 0 { block.lower_bound(from) } else { 0 };
+            let first_slot = if count == 0 { block.lower_bound(from) } else { 0 };
+            count += block.len() - first_slot;
             if count >= enough {
                 break;
             }
@@ -89,9 +93,10 @@ impl View {
         count
     }
 
-    /// A revision, `from` or later, before which `range` has no change that `is_wanted` accepts from `from`
-    /// on. It is the revision of the first such change, or the one after the newest revision, if a look at about
-    /// `records_max` keys finds that. Reads no values. `from` must not be below the compact revision.
+    /// The revision of the first change of `range` from `from` on that `is_wanted` accepts, or the
+    /// newest revision plus one if there is no such change. Gives up after about `records_max`
+    /// records, and then returns the revision that the scan has reached. Reads no values. `from`
+    /// must not be below the compact revision.
     pub fn next_change(
         &self,
         range: &KeyRange,
@@ -149,7 +154,7 @@ impl View {
             let record = self.log.get_keys(*head)?;
             if record.previous.main >= first {
                 *head = record.previous;
-                repeats = repeats + 1;
+                repeats += 1;
             } else {
                 PeekMut::pop(head);
             }
@@ -160,8 +165,8 @@ impl View {
         Some(records)
     }
 
-    /// Whether there are probably more than `max` changes since `from`: extrapolates from the
-    /// `found` changes since `head`.
+    /// Whether there are probably more than `max` changes since `from`. Extrapolates from the
+    /// `found` changes between `head` and the newest revision.
     fn will_exceed(&self, max: usize, found: usize, head: Revision, from: i64) -> bool {
         let read = self.revision - head.main + 1;
         let all = self.revision - from + 1;
@@ -174,25 +179,33 @@ impl View {
         if from > self.compact_revision {
             return Vec::new();
         }
-        let blocks = self.log.blocks_from(Revision::start_of(from)).map(|entry| &entry.block);
-        blocks
-            .take_while(|block| block.first().main <= self.compact_revision)
-            .filter(|block| block.may_have_keys_in(range))
-            .flat_map(|block| {
-                let end = block.lower_bound(Revision::end_of(self.compact_revision));
-                let slots = block.lower_bound(Revision::start_of(from))..end;
-                slots.filter(|at| range.contains(block.key(*at))).map(|at| block.record_keys(at))
-            })
-            .collect()
+        let start = Revision::start_of(from);
+        let end = Revision::end_of(self.compact_revision);
+        let mut records = Vec::new();
+        for LogBlock { block, .. } in self.log.blocks_from(start) {
+            if block.first().main > self.compact_revision {
+                break;
+            }
+            if !block.may_have_keys_in(range) {
+                continue;
+            }
+            for slot in block.lower_bound(start)..block.lower_bound(end) {
+                if range.contains(block.key(slot)) {
+                    records.push(block.record_keys(slot));
+                }
+            }
+        }
+        records
     }
 
-    /// The first piece of `records`, which are all changes of a range, without their values.
-    fn first_piece(
+    /// Builds the first piece from `records`, and reads its values. `records` are all changes of a
+    /// range, without values.
+    fn first_piece<W: WaitPolicy>(
         &self,
         records: Vec<Record>,
         limits: PieceLimits,
-        wait: Option<MayWait>,
-    ) -> Result<Changes, NotInMemory> {
+        wait: W,
+    ) -> Result<Changes, W::Miss> {
         let mut piece = PieceBuilder::new(limits);
         for record in records {
             let main = record.revision.main;
@@ -207,14 +220,14 @@ impl View {
         Ok(piece.finish(self.revision + 1))
     }
 
-    /// A piece, read from the log.
-    pub(super) fn forward(
+    /// Builds a piece by scanning the log from revision `from` on.
+    pub(super) fn forward<W: WaitPolicy>(
         &self,
         range: &KeyRange,
         from: i64,
         limits: PieceLimits,
-        wait: Option<MayWait>,
-    ) -> Result<Changes, NotInMemory> {
+        wait: W,
+    ) -> Result<Changes, W::Miss> {
         let from = Revision::start_of(from);
         let mut piece = PieceBuilder::new(limits);
         let mut later_blocks = self.log.blocks_from(from).skip(BLOCKS_AHEAD);
@@ -232,7 +245,7 @@ impl View {
             let wanted: Vec<usize> =
                 slots.clone().filter(|slot| range.contains(block.key(*slot))).collect();
             if let Some(later) = later
-                && wait.is_some()
+                && wait.may_wait()
                 && wanted.len() * 2 > slots.len()
             {
                 later.block.read_ahead();
@@ -273,15 +286,16 @@ impl PieceBuilder {
         Self { limits, records: Vec::new(), scanned: 0, bytes: 0, main: 0, complete: 0 }
     }
 
-    /// Counts a scanned record of revision `main`. Returns false when the piece is full and that
-    /// revision belongs to the next one.
+    /// Counts a scanned record of revision `main`. Returns false when the piece is full, so that
+    /// this revision belongs to the next piece.
     fn scan(&mut self, main: i64) -> bool {
         if main != self.main {
             let full = self.scanned >= self.limits.records || self.bytes >= self.limits.bytes;
             if full && self.scanned > 0 {
                 return false;
             }
-            (self.main, self.complete) = (main, self.records.len());
+            self.main = main;
+            self.complete = self.records.len();
         }
         self.scanned += 1;
         true
@@ -292,9 +306,8 @@ impl PieceBuilder {
     fn add(&mut self, record: Record) -> bool {
         self.bytes += record.key.len() + record.value.len();
         let memory_bytes = self.bytes + (self.records.len() - self.complete) * size_of::<Record>();
-        if self.bytes > self.limits.bytes && self.complete > 0
-            || memory_bytes > self.limits.revision_bytes
-        {
+        let is_piece_too_large = self.bytes > self.limits.bytes && self.complete > 0;
+        if is_piece_too_large || memory_bytes > self.limits.revision_bytes {
             self.records.truncate(self.complete);
             return false;
         }

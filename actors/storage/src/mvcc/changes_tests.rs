@@ -1,4 +1,4 @@
-//! [`View::changes`] against a scan of the whole log.
+//! Compares [`View::changes`] with a scan of the whole log.
 
 use bytes::Bytes;
 use castd_proto::etcdserverpb::request_op::Request;
@@ -10,6 +10,7 @@ use proptest::prelude::*;
 use super::tests::{WAIT, defragment, restart, save, view};
 use super::{Changes, PieceLimits, Record, Store, View};
 use crate::auth::Access;
+use crate::block_file::NoWait;
 use crate::sim::SimDisk;
 use crate::{KeyRange, Revision};
 
@@ -106,7 +107,9 @@ fn apply(store: &mut Store, disk: &SimDisk, step: &Step) {
 fn store_of(steps: &[Step]) -> Store {
     let mut store = Store::default();
     let disk = SimDisk::new();
-    steps.iter().for_each(|step| apply(&mut store, &disk, step));
+    for step in steps {
+        apply(&mut store, &disk, step);
+    }
     store.finish_batch();
     store
 }
@@ -181,12 +184,12 @@ proptest! {
                 let expected = scan(&view, &range, from);
                 let found =
                     read_all(&view, from, limits, |from| {
-                        view.changes(&range, from, limits, Some(WAIT)).unwrap()
+                        view.changes(&range, from, limits, WAIT).unwrap()
                     });
                 prop_assert_eq!(&found, &expected, "{:?} from {} by {:?}", range, from, limits);
                 let found =
                     read_all(&view, from, limits, |from| {
-                        view.forward(&range, from, limits, Some(WAIT)).unwrap()
+                        view.forward(&range, from, limits, WAIT).unwrap()
                     });
                 prop_assert_eq!(&found, &expected, "forward {:?} from {}", range, from);
                 let found = view.backward(&range, from, 10_000);
@@ -221,7 +224,7 @@ fn watched() -> KeyRange {
 
 fn changes(view: &View, range: &KeyRange, from: i64) -> Changes {
     let limits = PieceLimits { records: 4096, bytes: 1 << 20, revision_bytes: usize::MAX };
-    view.changes(range, from, limits, None).unwrap()
+    view.changes(range, from, limits, NoWait).unwrap()
 }
 
 #[test]

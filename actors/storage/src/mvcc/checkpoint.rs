@@ -38,10 +38,10 @@ pub struct StoreMeta {
     pub origin: Origin,
 }
 
-/// Where a checkpoint's state comes from. This decides how the raft log must fit to it.
+/// Where a checkpoint's state comes from. This decides what recovery expects of the raft log.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, bincode::Encode, bincode::Decode)]
 pub enum Origin {
-    /// This member's log: it reaches at least to the checkpoint's index.
+    /// This member's own raft log, which reaches at least to the checkpoint's index.
     #[default]
     Log,
     /// The initial state of a new member; the log may not exist yet.
@@ -52,7 +52,7 @@ pub enum Origin {
 
 /// Version of the encoding of [`StoreMeta`].
 const META_VERSION: u8 = 3;
-/// The same, followed by the keys of the v2 API.
+/// Version of the same encoding followed by the keys of the v2 API.
 const META_VERSION_WITH_V2: u8 = 4;
 
 impl StoreMeta {
@@ -108,7 +108,7 @@ impl Store {
         self.load_block(entry, compact_revision);
     }
 
-    /// As [`Self::load`]. Returns the block as the log has it.
+    /// As [`Self::load`]. Returns the block that was added to the log.
     pub(super) fn load_block(&mut self, entry: &LogBlock, compact_revision: i64) -> Arc<Block> {
         let mut superseded = Vec::new();
         for slot in entry.live_slots() {
@@ -124,8 +124,9 @@ impl Store {
         block
     }
 
-    /// Records come in order; superseded ones may be among them. Returns the revision of the record
-    /// that this one has superseded before the compaction.
+    /// Adds a record to the indexes. Records come in revision order, and may be superseded by later
+    /// records. For a record up to the compact revision, returns the revision of the record that it
+    /// supersedes.
     fn load_record(&mut self, record: &Record, compact_revision: i64) -> Option<Revision> {
         let (previous, _) = self.index.update(&record.key, |_| Entry {
             revision: record.revision,
@@ -182,8 +183,8 @@ impl Store {
         self.log.seal_tail();
     }
 
-    /// Notes that a checkpoint has saved blocks. Their values move to the cache, unless they are
-    /// overwritten already: old revisions are rarely read.
+    /// Notes that a checkpoint has saved blocks. Their values move to the cache, unless newer
+    /// revisions have superseded them: old revisions are rarely read.
     pub fn blocks_saved(&mut self, saved: &SavedBlocks) {
         for (block, place) in &saved.0 {
             self.log.saved(block, place);
@@ -220,10 +221,10 @@ impl SavedBlocks {
                 Some(open) => open,
                 None => (BlockFileWriter::create(files, is_urgent)?, Vec::new()),
             };
-            let values = block.values(Some(MayWait::writer())).expect("it may wait");
+            let Ok(values) = block.values(MayWait::writer());
             written.push(Arc::clone(block));
             if writer.add(block.keys().file_bytes(), &values)? {
-                saved.extend(finish_file(writer, written)?)
+                saved.extend(finish_file(writer, written)?);
             } else {
                 open = Some((writer, written));
             }
@@ -249,8 +250,8 @@ impl View {
         self.log.blocks_from(Revision::ZERO)
     }
 
-    /// The records that etcd has after a compaction to the compact revision: those after it, those
-    /// that a read at it finds, and the deletions at it.
+    /// The records that etcd keeps after a compaction to the compact revision: all later records,
+    /// the records that are visible at that revision, and the deletions at that revision.
     pub(crate) fn compacted_records(&self, wait: MayWait) -> impl Iterator<Item = Record> {
         let compacted = self.compact_revision;
         self.records_from(Revision::ZERO, wait).filter(move |record| {

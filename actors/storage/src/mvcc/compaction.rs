@@ -21,7 +21,7 @@ use super::shortcuts::Shortcuts;
 use crate::block_file::MayWait;
 use crate::{InjectedFault, Revision, is_injected};
 
-/// Blocks that one step reads from disk. Writes wait meanwhile.
+/// Most blocks that one step reads from disk. Writes wait during a step.
 const READS_PER_STEP: usize = 16;
 
 /// Limits the blocks that one step rewrites.
@@ -29,8 +29,8 @@ const READS_PER_STEP: usize = 16;
 pub(super) struct Room {
     /// The bytes that the disk has room for.
     pub(super) disk_bytes: u64,
-    /// Rewritten blocks stay in memory until a checkpoint has saved them. With this many unsaved bytes,
-    /// scrubbing waits for it.
+    /// Rewritten blocks stay in memory until a checkpoint has saved them. With this many unsaved
+    /// bytes, scrubbing waits for a checkpoint.
     pub(super) unsaved_bytes_max: u64,
 }
 
@@ -67,7 +67,7 @@ impl Default for Compaction {
 /// Progress of scrubbing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ScrubProgress {
-    /// All records that compaction to this revision superseded are marked dead.
+    /// All records that a compaction to this revision has superseded are marked dead.
     pub marked: i64,
     /// Whether no work is left.
     pub done: bool,
@@ -105,23 +105,26 @@ impl Compaction {
         }
     }
 
-    /// Starts after a load, which has marked everything up to `compact_revision`.
+    /// Notes that everything up to `compact_revision` is marked. Marking continues after that
+    /// revision.
     pub(super) fn start_after(&mut self, compact_revision: i64) {
         self.marked = compact_revision;
         self.cursor = Revision::start_of(compact_revision + 1);
     }
 
-    /// Runs one step, which processes about `records` records, and rewrites about as much as `room` allows.
+    /// Runs one step. It processes about `records` records, and rewrites about as many bytes as
+    /// `room` allows.
     pub(super) fn scrub(
         &mut self,
         log: &mut RevisionLog,
-        indexes: (&mut Index, &mut Shortcuts),
+        index: &mut Index,
+        shortcuts: &mut Shortcuts,
         compact_revision: i64,
         records: usize,
         room: Room,
     ) -> ScrubProgress {
         if self.must_mark(compact_revision) {
-            self.mark(log, indexes, compact_revision, records);
+            self.mark(log, index, shortcuts, compact_revision, records);
         } else {
             self.rewrite(log, records, room);
         }
@@ -132,13 +135,16 @@ impl Compaction {
     fn mark(
         &mut self,
         log: &mut RevisionLog,
-        (index, shortcuts): (&mut Index, &mut Shortcuts),
+        index: &mut Index,
+        shortcuts: &mut Shortcuts,
         compact_revision: i64,
         records: usize,
     ) {
         let too_far = i64::from(is_injected(InjectedFault::CompactionOffByOne));
         let limit = Revision::end_of(compact_revision + too_far);
-        self.has_lacked_room &= !self.rewrites.is_empty();
+        if self.rewrites.is_empty() {
+            self.has_lacked_room = false;
+        }
         // Only sealed blocks have dead records.
         log.seal_tail();
         self.mark_tombstones(log, compact_revision);
@@ -172,14 +178,14 @@ impl Compaction {
         }
     }
 
-    /// Marks the record at `revision` dead, unless it is freed already or a deletion, which
-    /// [`Compaction::mark_tombstones`] handles.
+    /// Marks the record at `revision` dead, unless it is freed already or is a tombstone.
+    /// [`Compaction::mark_tombstones`] handles tombstones.
     pub(super) fn mark_superseded(&mut self, log: &mut RevisionLog, revision: Revision) {
         self.mark_dead(log, revision, |record| !record.is_tombstone());
     }
 
-    /// Notes the record of a deletion, after what it superseded was marked. Deletions are added in
-    /// revision order.
+    /// Queues a tombstone for marking. The record that it supersedes must be marked first.
+    /// Tombstones are added in revision order.
     pub(super) fn add_tombstone(&mut self, revision: Revision) {
         self.tombstones.push_back(revision);
     }
@@ -198,9 +204,9 @@ impl Compaction {
         &mut self,
         log: &mut RevisionLog,
         revision: Revision,
-        is_meant: impl FnOnce(&Record) -> bool,
+        should_mark: impl FnOnce(&Record) -> bool,
     ) {
-        if let Some(entry) = log.mark_dead(revision, is_meant) {
+        if let Some(entry) = log.mark_dead(revision, should_mark) {
             self.dead_records_total += 1;
             if entry.is_mostly_dead() {
                 self.rewrites.insert(entry.block.first());
@@ -213,7 +219,8 @@ impl Compaction {
         let Room { disk_bytes: mut room_bytes, unsaved_bytes_max } = room;
         let mut processed = 0;
         while processed < records
-            // Without room, no checkpoint may come, and rewriting adds nothing.
+            // On a full disk, do not wait: a checkpoint may never come, and rewriting adds no
+            // unsaved bytes.
             && (log.unsaved_bytes() < unsaved_bytes_max || room_bytes == 0)
             && let Some(first) = self.rewrites.pop_first()
         {
@@ -228,19 +235,21 @@ impl Compaction {
                 continue;
             };
             room_bytes -= live_bytes(run);
-            processed += self.rewrite_run(log, first, run, records.div_ceil(READS_PER_STEP)).max(1);
+            let cost = self.rewrite_run(log, first, run, records.div_ceil(READS_PER_STEP));
+            processed += cost.max(1);
         }
-        // The next step needs these.
+        // Prefetch the blocks that the next step rewrites.
         for first in self.rewrites.iter().take(READS_PER_STEP) {
-            if let Some(entry) = log.sealed_from(*first).first().filter(|e| e.live_bytes() > 0) {
+            if let Some(entry) = log.sealed_from(*first).first()
+                && entry.live_bytes() > 0
+            {
                 entry.block.read_ahead();
             }
         }
     }
 
-    /// Replaces the blocks of `run`, which begins at `first`, by one.
-    /// Returns the number of records processed; a block that is read from disk counts as at least
-    /// `read_cost` records.
+    /// Replaces the blocks of `run`, which begins at `first`, by one block. Returns the number of
+    /// records processed. A block that is read from disk counts as at least `read_cost` records.
     fn rewrite_run(
         &mut self,
         log: &mut RevisionLog,
@@ -255,7 +264,7 @@ impl Compaction {
             cost += entry.block.len().max(if is_read { read_cost } else { 0 });
             self.rewrites.remove(&entry.block.first());
             if entry.live_bytes() > 0 {
-                let values = entry.block.values(Some(MayWait::writer())).expect("it may wait");
+                let Ok(values) = entry.block.values(MayWait::writer());
                 for slot in entry.live_slots() {
                     builder.copy(&entry.block, &values, slot..slot + 1);
                 }
@@ -266,17 +275,17 @@ impl Compaction {
         cost
     }
 
-    /// The block that begins at `first`, and the blocks after it whose live records fit into one
-    /// block together with its own.
+    /// The block that begins at `first`, and the following blocks to merge with it. The live
+    /// records of all these blocks fit into one block.
     fn blocks_to_merge(&self, log: &RevisionLog, first: Revision) -> Vec<LogBlock> {
         let [block, rest @ ..] = log.sealed_from(first) else { return Vec::new() };
         let mut run = vec![block.clone()];
         let mut live_bytes = block.live_bytes();
         for next in rest {
             live_bytes += next.live_bytes();
-            let pays =
+            let is_worth_merging =
                 next.block.bytes() < BLOCK_BYTES / 4 || self.rewrites.contains(&next.block.first());
-            if live_bytes > BLOCK_BYTES || !pays {
+            if live_bytes > BLOCK_BYTES || !is_worth_merging {
                 break;
             }
             run.push(next.clone());

@@ -13,7 +13,7 @@ use super::block::Block;
 use super::log::LogBlock;
 use super::*;
 use crate::auth::Access;
-use crate::block_file::MayWait;
+use crate::block_file::{MayWait, NoWait};
 use crate::{KeyRange, Revision};
 
 fn put(store: &mut Store, key: impl Into<Bytes>) {
@@ -34,7 +34,7 @@ fn view(store: &Store) -> View {
     store.view(1, 1, Arc::default())
 }
 
-/// The store of a member that has received this one as a snapshot.
+/// A copy of `store`, as a member that receives it as a snapshot would load it.
 fn reloaded(store: &Store) -> Store {
     let mut loaded = Store::default();
     for entry in view(store).blocks() {
@@ -49,7 +49,9 @@ fn reloaded(store: &Store) -> Store {
 #[test]
 fn long_key_is_held_once_for_all_its_revisions() {
     let mut store = Store::default();
-    (0..1000).for_each(|_| put(&mut store, vec![b'k'; 10_000]));
+    for _ in 0..1000 {
+        put(&mut store, vec![b'k'; 10_000]);
+    }
     for view in [view(&store), view(&reloaded(&store))] {
         let shared = view.index.shared_key(&[b'k'; 10_000]).unwrap();
         assert!(view.keys_from(Revision::ZERO).all(|it| it.key.as_ptr() == shared.as_ptr()));
@@ -86,9 +88,11 @@ fn revision_takes_at_most_48_bytes_and_shares_its_key() {
 }
 
 #[test]
-fn write_beside_long_keys_copies_none_of_them() {
+fn put_into_shared_leaf_does_not_copy_long_keys() {
     let mut store = Store::default();
-    (0..10).for_each(|n| put(&mut store, vec![n; 100_000]));
+    for n in 0..10 {
+        put(&mut store, vec![n; 100_000]);
+    }
     let before = view(&store);
     put(&mut store, vec![5]);
     let address = |view: &View| view.index.iter_from(b"").next().unwrap().0.as_ptr();
@@ -105,7 +109,7 @@ fn read_of_any_old_revision_visits_few_records() {
     }
     for view in [view(&store), view(&reloaded(&store))] {
         let newest = view.index.get(b"hot").unwrap();
-        let reader = view.reader(None);
+        let reader = view.reader();
         let mut visited = 0;
         for revision in 2..=view.revision() {
             visited += reader.walk_back(newest.revision, Revision::end_of(revision)).count();
@@ -119,7 +123,9 @@ fn read_of_any_old_revision_visits_few_records() {
 #[test]
 fn compaction_frees_the_memory_of_deleted_keys() {
     let mut store = Store::default();
-    (0..5000).for_each(|n| put(&mut store, format!("k{:0200}", n % 50)));
+    for n in 0..5000 {
+        put(&mut store, format!("k{:0200}", n % 50));
+    }
     delete(&mut store, "k", "l");
     put(&mut store, "last");
     store.compact(&CompactionRequest { revision: store.revision(), physical: true }).unwrap();
@@ -130,7 +136,9 @@ fn compaction_frees_the_memory_of_deleted_keys() {
 #[test]
 fn watcher_of_few_keys_scans_few_blocks_of_a_large_deletion() {
     let mut store = Store::default();
-    (0..30_000).for_each(|n| put(&mut store, format!("k{n:05}")));
+    for n in 0..30_000 {
+        put(&mut store, format!("k{n:05}"));
+    }
     delete(&mut store, "k", "l");
     let view = view(&store);
     let range = KeyRange::Between("k20000".into(), "k20100".into());
@@ -138,5 +146,5 @@ fn watcher_of_few_keys_scans_few_blocks_of_a_large_deletion() {
     let scanned = blocks.filter(|entry| entry.block.may_have_keys_in(&range));
     assert!(scanned.map(|entry| entry.block.len()).sum::<usize>() < 10_000);
     let limits = PieceLimits { records: 4096, bytes: 1 << 20, revision_bytes: usize::MAX };
-    assert_eq!(view.changes(&range, view.revision(), limits, None).unwrap().records.len(), 100);
+    assert_eq!(view.changes(&range, view.revision(), limits, NoWait).unwrap().records.len(), 100);
 }

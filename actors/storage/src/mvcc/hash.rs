@@ -1,4 +1,4 @@
-//! Hashes of the store, equal to those of etcd for the same history.
+//! Hashes of the store. They equal etcd's hashes for the same history.
 //!
 //! etcd hashes its key bucket with CRC-32C: the bucket's name, then the key and the value of each
 //! record in the database.
@@ -41,25 +41,27 @@ impl HashKv {
 }
 
 impl View {
-    /// Hashes history up to `revision`, 0 for the newest. Of the records up to the compact
-    /// revision only those count that a read at `revision` finds, so the hash does not depend on
-    /// how many dead records a member has freed. Reads all records.
+    /// Hashes history up to `revision`, 0 for the newest. A record up to the compact revision
+    /// counts only if it is visible at `revision`, so the hash does not depend on how many dead
+    /// records a member has freed. Reads all records.
     ///
     /// # Errors
     /// [`Error::Compacted`] or [`Error::FutureRevision`].
     pub fn hash_kv(&self, revision: i64, wait: MayWait) -> Result<HashKv, Error> {
-        self.reader(None).check_revision(revision)?;
+        self.reader().check_revision(revision)?;
         let upto = if revision == 0 { self.revision } else { revision };
         Ok(self.hash_history(self.compact_revision, upto, false, wait))
     }
 
-    /// Hashes history up to the compact revision as it was before the compaction, when the compact
-    /// revision was `previous`. The compacted records must not be freed yet.
+    /// The hash of the last compaction: hashes history up to the compact revision, as it was before
+    /// that compaction. `previous` is the compact revision before it. The compacted records must
+    /// not be freed yet.
     pub fn hash_compaction(&self, previous: i64, wait: MayWait) -> HashKv {
         let upto = self.compact_revision;
         let records = self.log.keys_from(Revision::start_of(upto));
         let mut at_revision = records.take_while(|record| record.revision.main == upto);
-        self.hash_history(previous, upto, at_revision.any(|record| record.is_tombstone()), wait)
+        let keeps_deletion = at_revision.any(|record| record.is_tombstone());
+        self.hash_history(previous, upto, keeps_deletion, wait)
     }
 
     fn hash_history(
@@ -69,17 +71,19 @@ impl View {
         keeps_deletion: bool,
         wait: MayWait,
     ) -> HashKv {
-        // When no key exists, etcd does not skip what the compaction has kept. For the hash of a
-        // compaction, a deletion at its revision counts as a key.
-        let has_keys = self.reader(None).count(&KeyRange::From(Bytes::new()), upto) > 0;
+        // When no key exists, etcd also hashes the records that the previous compaction has kept.
+        // For the hash of a compaction, a deletion at its revision counts as a key.
+        let has_keys = self.reader().count(&KeyRange::From(Bytes::new()), upto) > 0;
         let kept_at = if has_keys || keeps_deletion { upto } else { compact_revision };
-        let records = self.records_from(Revision::ZERO, wait);
-        let hash = records
-            .take_while(|record| record.revision.main <= upto)
-            .filter(|record| {
-                record.revision.main > compact_revision || self.is_found_at(record, kept_at)
-            })
-            .fold(crc32c::crc32c(BUCKET), |hash, record| append(hash, &record));
+        let mut hash = crc32c::crc32c(BUCKET);
+        for record in self.records_from(Revision::ZERO, wait) {
+            if record.revision.main > upto {
+                break;
+            }
+            if record.revision.main > compact_revision || self.is_found_at(&record, kept_at) {
+                hash = append(hash, &record);
+            }
+        }
         let is_comparable = has_keys || !keeps_deletion;
         HashKv {
             hash,
@@ -91,7 +95,7 @@ impl View {
         }
     }
 
-    /// Hashes all records, including dead ones that are not freed yet.
+    /// Hashes all records, including dead records that are not freed yet.
     pub fn hash(&self, wait: MayWait) -> u32 {
         let records = self.records_from(Revision::ZERO, wait);
         records.fold(crc32c::crc32c(BUCKET), |hash, record| append(hash, &record))
@@ -100,7 +104,7 @@ impl View {
     /// Whether a read of the record's key at `revision` finds this record.
     pub(super) fn is_found_at(&self, record: &Record, revision: i64) -> bool {
         let newest = self.index.get(&record.key);
-        let found = newest.and_then(|entry| self.reader(None).find_at(entry, revision));
+        let found = newest.and_then(|entry| self.reader().find_at(entry, revision));
         found == Some(record.revision)
     }
 }

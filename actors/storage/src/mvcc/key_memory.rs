@@ -11,16 +11,17 @@ use super::index::IndexMemory;
 use super::record::{CHECKSUM_LEN, FIELDS_BYTES_MIN};
 use super::view::View;
 
-/// The usual memory of a record with its share of the shortcuts. A key's first record has no links and no shortcut.
+/// The usual memory of a record, including its share of the shortcuts.
 const RECORD_BYTES: u64 = 32;
+/// The memory of a key's first record, which has no links and no shortcut.
 const FIRST_RECORD_BYTES: u64 = 16;
-/// The further memory of each record in a block that has a lease.
+/// The additional memory of each record in a block in which any record has a lease.
 const LEASE_BYTES: u64 = 8;
 
 /// The memory of keys and their history.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct KeyMemory {
-    /// The indexes, and everything of the records except their values.
+    /// The indexes, and the records without their values.
     pub used_bytes: u64,
     /// What a deletion of all keys adds: a record for each key, and a copy of the index.
     pub deletion_bytes: u64,
@@ -40,12 +41,12 @@ impl KeyMemory {
 pub struct KeyBudget {
     /// The limit of the memory in use.
     pub used_bytes: u64,
-    /// The limit while all keys are deleted.
+    /// The limit of the peak memory during a deletion of all keys.
     pub deleting_bytes: u64,
 }
 
 impl KeyBudget {
-    /// The most memory that a store of this shape may use.
+    /// The limit of `memory.used_bytes` that still leaves room to delete all keys.
     pub fn room_bytes(self, memory: KeyMemory) -> u64 {
         self.used_bytes.min(self.deleting_bytes.saturating_sub(memory.deletion_bytes))
     }
@@ -63,7 +64,8 @@ impl View {
 #[derive(Debug, Default)]
 pub struct KeyMemoryEstimate {
     hasher: RandomState,
-    /// By the hash of each key: its memory among the keys of leases.
+    /// Maps the hash of each key to the key's memory in the index of leased keys, or to 0 if it has
+    /// no lease.
     keys: HashMap<u64, u32>,
     index: IndexMemory,
     records: u64,
@@ -86,13 +88,15 @@ impl KeyMemoryEstimate {
         self.has_leases |= *lease != 0;
     }
 
-    /// The estimate. Deleted keys count like the others.
+    /// The estimate. Deleted keys count like live keys.
     pub fn finish(self) -> KeyMemory {
         let keys = self.keys.len() as u64;
         let records_bytes = keys * FIRST_RECORD_BYTES + (self.records - keys) * RECORD_BYTES;
         let blocks_bytes = self.stored_bytes / BLOCK_BYTES as u64 * BLOCK_OVERHEAD_BYTES as u64;
-        let leases_bytes = self.keys.into_values().map(u64::from).sum::<u64>()
-            + u64::from(self.has_leases) * self.records * LEASE_BYTES;
+        let mut leases_bytes: u64 = self.keys.into_values().map(u64::from).sum();
+        if self.has_leases {
+            leases_bytes += self.records * LEASE_BYTES;
+        }
         KeyMemory::new(self.index, keys, records_bytes + blocks_bytes + leases_bytes)
     }
 }

@@ -1,11 +1,12 @@
-//! The key part of a block: everything of its records except the values. It is always in memory.
+//! The key part of a block: its records without their values. It is always in memory.
 //!
-//! In a block file, each record has its key:
+//! In a block file, each record has its own copy of its key:
 //! ```text
 //!   count u32 │ end of record and end of value, 2 × u32 for each record │ records …
 //! ```
-//! Numbers are little-endian, ends are offsets in the records and in the value part. In memory, a record
-//! is a row of a [`NumberTable`] and a pointer to its key, which the key's other records share.
+//! Numbers are little-endian. The ends are offsets into the records and into the value part. In
+//! memory, a record is a row of a [`NumberTable`] and a pointer to its key, which all records of
+//! that key share.
 
 use std::ops::Range;
 use std::sync::{Arc, OnceLock};
@@ -67,8 +68,15 @@ pub(crate) struct KeyPart {
     /// Size of the records in a block file.
     records_bytes: usize,
     values_bytes: usize,
-    /// The slots of the lowest and the highest key. Only watchers that catch up need them.
-    bounds: OnceLock<(u32, u32)>,
+    /// Computed on first use: only watchers that catch up need it.
+    bounds: OnceLock<KeyBounds>,
+}
+
+/// The slots of the lowest and the highest key of a block.
+#[derive(Clone, Copy, Debug)]
+struct KeyBounds {
+    lowest: u32,
+    highest: u32,
 }
 
 impl KeyPart {
@@ -76,18 +84,20 @@ impl KeyPart {
     pub(super) fn from_bytes(bytes: &[u8]) -> Result<Self, CodecError> {
         let (count, rest) = bytes.split_first_chunk::<COUNT_LEN>().ok_or(CodecError::Truncated)?;
         let table_len = (u32::from_le_bytes(*count) as usize).saturating_mul(ENDS_LEN);
-        let (table, records) = rest
-            .split_at_checked(table_len)
-            .filter(|_| table_len > 0)
-            .ok_or(CodecError::Truncated)?;
+        if table_len == 0 {
+            return Err(CodecError::Truncated);
+        }
+        let (table, records) = rest.split_at_checked(table_len).ok_or(CodecError::Truncated)?;
         let mut builder = KeyPartBuilder::with_capacity(table_len / ENDS_LEN);
         let mut start = 0;
         let mut values_start = 0;
         for ends in table.as_chunks::<4>().0.as_chunks::<2>().0 {
             let [end, values_end] = ends.map(|end| u32::from_le_bytes(end) as usize);
-            let record =
-                records.get(start..end).filter(|_| values_end >= values_start + CHECKSUM_LEN);
-            let (fields, key) = Fields::decode(record.ok_or(CodecError::OutOfRange)?)?;
+            if values_end < values_start + CHECKSUM_LEN {
+                return Err(CodecError::OutOfRange);
+            }
+            let record = records.get(start..end).ok_or(CodecError::OutOfRange)?;
+            let (fields, key) = Fields::decode(record)?;
             builder.push_decoded(&fields, key, values_end)?;
             start = end;
             values_start = values_end;
@@ -98,7 +108,7 @@ impl KeyPart {
         }
     }
 
-    /// Encodes it for a block file.
+    /// Encodes the key part for a block file.
     pub(crate) fn to_bytes(&self) -> Bytes {
         let table_end = COUNT_LEN + self.len() * ENDS_LEN;
         let mut bytes = Vec::with_capacity(self.file_bytes());
@@ -118,7 +128,8 @@ impl KeyPart {
         self.fields(slot).encode(self.key(slot), out);
     }
 
-    /// The same records, with the keys that `find` knows. It gets a key and the key's previous revision.
+    /// The same records, sharing existing allocations of their keys. `find` looks for such an
+    /// allocation, given a key and the revision of the key's previous change.
     pub(super) fn with_shared_keys(
         &self,
         find: impl Fn(&[u8], Revision) -> Option<SharedKey>,
@@ -126,9 +137,12 @@ impl KeyPart {
         let mut keys: Vec<SharedKey> = Vec::with_capacity(self.len());
         for (slot, own) in self.keys.iter().enumerate() {
             let previous = self.fields(slot).previous();
-            let in_part = self.find(previous).and_then(|earlier| keys.get(earlier));
-            let known = in_part.filter(|it| it[..] == own[..]).cloned();
-            keys.push(known.or_else(|| find(own, previous)).unwrap_or_else(|| own.clone()));
+            let previous_key = self.find(previous).and_then(|earlier| keys.get(earlier));
+            let shared = match previous_key {
+                Some(key) if key[..] == own[..] => key.clone(),
+                _ => find(own, previous).unwrap_or_else(|| own.clone()),
+            };
+            keys.push(shared);
         }
         Self { keys: keys.into(), ..self.clone() }
     }
@@ -197,15 +211,20 @@ impl KeyPart {
         low
     }
 
-    /// Whether `range` overlaps the span from the lowest to the highest key. A deletion writes its keys
-    /// in order, so each of its blocks has a narrow span.
+    /// Whether `range` overlaps the span from the lowest to the highest key. A deletion writes its
+    /// keys in order, so each of its blocks has a narrow span.
     pub(super) fn may_have_keys_in(&self, range: &KeyRange) -> bool {
+        let bounds = self.bounds.get_or_init(|| self.find_bounds());
+        let lowest = &self.keys[bounds.lowest as usize][..];
+        let highest = &self.keys[bounds.highest as usize][..];
+        highest >= range.start() && !range.is_past(lowest)
+    }
+
+    fn find_bounds(&self) -> KeyBounds {
         let key = |slot: &usize| &self.keys[*slot][..];
-        let (lowest, highest) = *self.bounds.get_or_init(|| {
-            let slot = |found: Option<usize>| to_u32(found.unwrap_or(0));
-            (slot((0..self.len()).min_by_key(key)), slot((0..self.len()).max_by_key(key)))
-        });
-        key(&(highest as usize)) >= range.start() && !range.is_past(key(&(lowest as usize)))
+        let lowest = (0..self.len()).min_by_key(key).unwrap_or(0);
+        let highest = (0..self.len()).max_by_key(key).unwrap_or(0);
+        KeyBounds { lowest: to_u32(lowest), highest: to_u32(highest) }
     }
 
     /// Size of the value part.
@@ -234,7 +253,8 @@ pub(super) fn to_u32(count: usize) -> u32 {
     u32::try_from(count).expect("a block stays below 4 GiB")
 }
 
-/// Builds a [`KeyPart`]. `values_end` is the size of the value part with the record's value.
+/// Builds a [`KeyPart`]. In its methods, `values_end` is the offset in the value part at which the
+/// added record's value and checksum end.
 #[derive(Debug, Default)]
 pub(super) struct KeyPartBuilder {
     base: i64,
@@ -255,21 +275,26 @@ impl KeyPartBuilder {
         self.records_bytes
     }
 
-    /// Adds a record. It shares the `known` key, or else that of its previous record in this part.
+    /// Adds a record. It shares the `known` key, or else the key of its previous change in this
+    /// part.
     pub(super) fn push(&mut self, record: &Record, known: Option<SharedKey>, values_end: usize) {
-        let key = known.or_else(|| {
-            let at =
-                self.rows.binary_search_by_key(&record.previous, |row| self.revision(row)).ok()?;
-            Some(self.keys[at].clone()).filter(|key| key[..] == record.key[..])
-        });
-        let key = key.unwrap_or_else(|| SharedKey::new(&record.key));
+        let shared = known.or_else(|| self.key_of_previous(record));
+        let key = shared.unwrap_or_else(|| SharedKey::new(&record.key));
         self.push_row(&Fields::of(record), key, values_end);
+    }
+
+    /// The key of the record's previous change, if that change is in this part.
+    fn key_of_previous(&self, record: &Record) -> Option<SharedKey> {
+        let slot =
+            self.rows.binary_search_by_key(&record.previous, |row| self.revision(row)).ok()?;
+        let key = &self.keys[slot];
+        if key[..] == record.key[..] { Some(key.clone()) } else { None }
     }
 
     /// Adds a record that comes from a file or from another member.
     ///
     /// # Errors
-    /// When its revision is not above that of the record before.
+    /// When its revision is not above the previous record's revision.
     pub(super) fn push_decoded(
         &mut self,
         fields: &Fields,

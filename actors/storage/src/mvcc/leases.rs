@@ -1,5 +1,5 @@
-//! The leases and their keys. Part of the replicated state: it changes in log order only. The
-//! lease manager decides when a lease expires.
+//! The leases and their keys. They are part of the replicated state, and change in log order only.
+//! The lease manager decides when a lease expires.
 
 use std::collections::BTreeMap;
 
@@ -78,8 +78,8 @@ impl LeaseTable {
         self.leases.get(&id)
     }
 
-    /// The keys of lease `id`. The member that was asked for them checks whether its client may
-    /// read them.
+    /// The keys of lease `id`. Checks no permissions: the member that serves the client's request
+    /// does that.
     pub fn keys_of(&self, id: i64) -> Option<LeaseKeys> {
         let lease = self.get(id)?;
         let keys = self.keys.of(id).map(Bytes::copy_from_slice).collect();
@@ -112,8 +112,8 @@ impl LeaseTable {
     }
 }
 
-/// The keys of all leases. Views have them, so that the check of a keep-alive's permissions does not
-/// wait for writes. Cloning copies one pointer.
+/// The keys of all leases. Each view has a clone, so that the permission check of a keep-alive does
+/// not wait for writes. Cloning copies one pointer.
 #[derive(Clone, Debug, Default)]
 pub struct LeasedKeys(Index);
 
@@ -132,26 +132,32 @@ impl LeasedKeys {
         self.0.iter_from(&prefix).map_while(move |(name, _)| name.strip_prefix(&prefix))
     }
 
-    /// Checks that the caller may write all keys of lease `id`, if there is one.
+    /// Checks that the caller may write all keys of lease `id`, if that lease exists.
     ///
     /// # Errors
-    /// Those of `access`.
+    /// The errors of `access`.
     pub fn check_write_access(&self, id: i64, access: &Access) -> Result<(), Error> {
         if access.check_admin().is_ok() {
             return Ok(());
         }
-        self.of(id).try_for_each(|key| access.check_write(key, b""))
+        for key in self.of(id) {
+            access.check_write(key, b"")?;
+        }
+        Ok(())
     }
 
     /// Checks that the caller may read the keys of all leases.
     ///
     /// # Errors
-    /// Those of `access`.
+    /// The errors of `access`.
     pub fn check_read_access(&self, access: &Access) -> Result<(), Error> {
         if access.check_admin().is_ok() {
             return Ok(());
         }
-        self.0.iter_from(b"").try_for_each(|(name, _)| access.check_read(&name[ID_LEN..], b""))
+        for (name, _) in self.0.iter_from(b"") {
+            access.check_read(&name[ID_LEN..], b"")?;
+        }
+        Ok(())
     }
 
     pub(super) fn memory_bytes(&self) -> u64 {
@@ -164,7 +170,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn key_moves_to_the_lease_attached_last() {
+    fn attach_moves_key_to_the_new_lease() {
         let mut table = LeaseTable::default();
         table.grant(1, 10).unwrap();
         table.grant(2, 10).unwrap();

@@ -1,4 +1,4 @@
-//! Loads a store that comes from elsewhere, and writes its values to block files as they arrive.
+//! Loads a store from a snapshot or an import, and writes its values to block files as they arrive.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -8,12 +8,14 @@ use super::block::Block;
 use super::checkpoint::{StoreMeta, finish_file};
 use super::log::LogBlock;
 use super::store::Store;
-use crate::block_file::{BlockFileWriter, BlockFiles, ReceivedFiles};
+use crate::block_file::{BlockFileWriter, BlockFiles, NoWait, ReceivedFiles};
 
-/// The first values stay in memory until the next checkpoint, so that a small store needs no further file.
+/// This many bytes of values stay in memory until the next checkpoint, so that a small store needs
+/// no additional file.
 const KEPT_BYTES: u64 = 1 << 20;
 
-/// Holds the keys of a store, and a few buffers. Dropping it removes the files that it has written.
+/// Loads a store block by block. Only the keys and a few buffers stay in memory. Dropping the
+/// loader removes the files that it has written.
 #[derive(Default)]
 pub(crate) struct Loader {
     store: Store,
@@ -34,7 +36,7 @@ impl Loader {
         Self { files: ReceivedFiles { dir, numbers: BTreeSet::new() }, ..Self::default() }
     }
 
-    /// The blocks that were added so far. Their values cannot be read yet.
+    /// The store with the blocks that were added so far. Their values cannot be read yet.
     pub(super) fn store(&self) -> &Store {
         &self.store
     }
@@ -44,11 +46,12 @@ impl Loader {
     /// # Errors
     /// When its values cannot be written.
     pub(crate) fn add(&mut self, block: Block, compact_revision: i64) -> io::Result<()> {
-        let unsaved_bytes = self.store.unsaved_bytes();
-        let is_due = |dir: &&Arc<BlockFiles>| unsaved_bytes >= KEPT_BYTES.min(dir.file_bytes());
-        let Some(dir) = self.files.dir.as_ref().filter(is_due) else {
-            self.store.load(&LogBlock::new(block), compact_revision);
-            return Ok(());
+        let dir = match &self.files.dir {
+            Some(dir) if self.store.unsaved_bytes() >= KEPT_BYTES.min(dir.file_bytes()) => dir,
+            _ => {
+                self.store.load(&LogBlock::new(block), compact_revision);
+                return Ok(());
+            }
         };
         let (writer, blocks) = match &mut self.open {
             Some(open) => open,
@@ -58,11 +61,14 @@ impl Loader {
                 self.open.insert((writer, Vec::new()))
             }
         };
-        let values = block.values(None).expect("the values of a new block are in memory");
+        let values = block.values(NoWait).expect("the values of a new block are in memory");
         let is_full = writer.add(block.keys().file_bytes(), &values)?;
-        blocks
-            .push(self.store.load_block(&LogBlock::new(block.without_values()), compact_revision));
-        if is_full { self.finish_file() } else { Ok(()) }
+        let entry = LogBlock::new(block.without_values());
+        blocks.push(self.store.load_block(&entry, compact_revision));
+        if is_full {
+            self.finish_file()?;
+        }
+        Ok(())
     }
 
     /// The store with the leases of `meta`, and its files.
@@ -77,8 +83,9 @@ impl Loader {
 
     fn finish_file(&mut self) -> io::Result<()> {
         let Some((writer, blocks)) = self.open.take() else { return Ok(()) };
-        finish_file(writer, blocks)?
-            .for_each(|(block, place)| self.store.log.saved(&block, &place));
+        for (block, place) in finish_file(writer, blocks)? {
+            self.store.log.saved(&block, &place);
+        }
         Ok(())
     }
 }

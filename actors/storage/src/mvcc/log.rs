@@ -16,13 +16,13 @@ use std::sync::Arc;
 use super::block::{BLOCK_BYTES, Block, BlockBuilder};
 use super::record::Record;
 use crate::Revision;
-use crate::block_file::{MayWait, NotInMemory, Place};
+use crate::block_file::{MayWait, NoWait, Place, WaitPolicy};
 
 /// Most blocks in a chunk. Changing a block copies at most this many pointers.
 const CHUNK_BLOCKS: usize = 128;
 
-/// Tail blocks of similar size that are merged at a time. More would make the tail longer, which is
-/// copied with each view, and fewer would copy each record more often.
+/// Number of tail blocks of similar size that are merged at a time. A higher number makes the tail
+/// longer, and each view copies the tail. A lower number copies each record more often.
 const MERGED_BLOCKS: usize = 8;
 
 /// Blocks that are read into the page cache before a scan needs them.
@@ -51,7 +51,7 @@ impl DeadRecords {
         self.slots.get(slot / 64).is_some_and(|word| word >> (slot % 64) & 1 == 1)
     }
 
-    /// Returns false if it was added before.
+    /// Returns false if the slot was dead already.
     fn add(&mut self, slot: usize, bytes: usize) -> bool {
         if self.contains(slot) {
             return false;
@@ -88,7 +88,8 @@ impl LogBlock {
         self.dead.as_ref().map_or(0, |dead| dead.bytes)
     }
 
-    /// Size of the values that a checkpoint has to save. It omits dead blocks.
+    /// Size of the values that a checkpoint has to save. A checkpoint omits blocks without live
+    /// records.
     fn unsaved_bytes(&self) -> u64 {
         if self.live_bytes() > 0 { self.block.unsaved_bytes() as u64 } else { 0 }
     }
@@ -100,6 +101,15 @@ impl LogBlock {
 }
 
 type Chunk = Vec<LogBlock>;
+
+/// The position of a sealed block.
+#[derive(Clone, Copy, Debug)]
+struct SealedPosition {
+    /// Index of the chunk.
+    chunk: usize,
+    /// Index of the block in its chunk.
+    at: usize,
+}
 
 /// All records in revision order.
 #[derive(Clone, Debug, Default)]
@@ -114,7 +124,7 @@ pub struct RevisionLog {
 }
 
 impl RevisionLog {
-    /// Size of all records in bytes, including dead ones.
+    /// Size of all records in bytes, including dead records.
     pub fn bytes(&self) -> u64 {
         self.bytes
     }
@@ -124,7 +134,7 @@ impl RevisionLog {
         self.dead_bytes
     }
 
-    /// Size of all records in bytes: with the dead ones, and without them.
+    /// Size of all records in bytes, with and without the dead records.
     pub fn sizes(&self) -> (u64, u64) {
         (self.bytes, self.bytes - self.dead_bytes)
     }
@@ -148,13 +158,13 @@ impl RevisionLog {
     ///
     /// # Errors
     /// When its value must be read from the disk and `wait` does not permit that.
-    pub fn get(
+    pub fn get<W: WaitPolicy>(
         &self,
         revision: Revision,
-        wait: Option<MayWait>,
-    ) -> Result<Option<Record>, NotInMemory> {
-        let found = self.find(revision);
-        found.map(|(found, slot)| found.block.record(slot, wait)).transpose()
+        wait: W,
+    ) -> Result<Option<Record>, W::Miss> {
+        let Some((found, slot)) = self.find(revision) else { return Ok(None) };
+        found.block.record(slot, wait).map(Some)
     }
 
     /// As [`Self::get`], without the value.
@@ -162,13 +172,13 @@ impl RevisionLog {
         self.find(revision).map(|(found, slot)| found.block.record_keys(slot))
     }
 
-    /// The block that has the record at `revision`, and its slot there.
+    /// The block that has the record at `revision`, and the record's slot in that block.
     pub fn find(&self, revision: Revision) -> Option<(&LogBlock, usize)> {
         let found = self.block_of(revision)?;
         found.block.find(revision).map(|slot| (found, slot))
     }
 
-    /// The block that contains `revision` if any does.
+    /// The only block that can contain `revision`.
     fn block_of(&self, revision: Revision) -> Option<&LogBlock> {
         let is_before = |entry: &LogBlock| entry.first <= revision;
         if let Some(first) = self.tail.first()
@@ -176,16 +186,16 @@ impl RevisionLog {
         {
             return Some(&self.tail[self.tail.partition_point(is_before) - 1]);
         }
-        let (chunk, at) = self.position_of(revision)?;
+        let SealedPosition { chunk, at } = self.position_of(revision)?;
         Some(&self.sealed[chunk][at])
     }
 
-    /// The chunk, and the index there, of the sealed block that contains `revision` if any does.
-    fn position_of(&self, revision: Revision) -> Option<(usize, usize)> {
+    /// The position of the only sealed block that can contain `revision`.
+    fn position_of(&self, revision: Revision) -> Option<SealedPosition> {
         let next = self.sealed.partition_point(|chunk| chunk_first(chunk) <= revision);
         let chunk = next.checked_sub(1)?;
         let next = self.sealed[chunk].partition_point(|entry| entry.first <= revision);
-        Some((chunk, next.checked_sub(1)?))
+        Some(SealedPosition { chunk, at: next.checked_sub(1)? })
     }
 
     /// The blocks that may contain revisions from `from` on, in order.
@@ -197,18 +207,20 @@ impl RevisionLog {
         sealed.chain(&self.tail[before(&self.tail)..])
     }
 
-    /// As [`Self::blocks_from`]. Reads the values of the next blocks from the disk meanwhile.
+    /// As [`Self::blocks_from`], and prefetches the values of the next blocks.
     fn scan_from(&self, from: Revision) -> impl Iterator<Item = &LogBlock> {
+        let mut blocks = self.blocks_from(from).enumerate();
         let mut ahead = self.blocks_from(from);
         let mut started = 0;
-        self.blocks_from(from).enumerate().map(move |(at, entry)| {
+        std::iter::from_fn(move || {
+            let (at, entry) = blocks.next()?;
             while started < at + BLOCKS_AHEAD
                 && let Some(next) = ahead.next()
             {
                 next.block.read_ahead();
                 started += 1;
             }
-            entry
+            Some(entry)
         })
     }
 
@@ -222,17 +234,18 @@ impl RevisionLog {
     /// The records from revision `from` on, in order.
     pub fn records_from(&self, from: Revision, wait: MayWait) -> impl Iterator<Item = Record> {
         self.scan_from(from).flat_map(move |LogBlock { block, .. }| {
-            let values = block.values(Some(wait)).expect("it may wait");
+            let Ok(values) = block.values(wait);
             (block.lower_bound(from)..block.len()).map(move |slot| block.record_in(slot, &values))
         })
     }
 
-    /// Appends a block. Its revisions must be above all others.
+    /// Appends a block. Its revisions must be above all revisions in the log.
     pub fn push(&mut self, block: Block) {
         let entry = LogBlock::new(block);
         // Merging a full block with the tail would copy its values again.
         if entry.block.bytes() >= BLOCK_BYTES {
-            return self.push_sealed(entry);
+            self.push_sealed(entry);
+            return;
         }
         self.count(&entry);
         self.tail.push(entry);
@@ -260,29 +273,38 @@ impl RevisionLog {
         self.seal(entry);
     }
 
-    /// Marks the record at `revision` dead, if it is in a sealed block and `is_meant` accepts its
-    /// keys. Returns its block if it was not dead before.
+    /// Marks the record at `revision` dead, if it is in a sealed block and `should_mark` accepts
+    /// the record (without its value). Returns the record's block, unless the record was dead
+    /// already.
     pub fn mark_dead(
         &mut self,
         revision: Revision,
-        is_meant: impl FnOnce(&Record) -> bool,
+        should_mark: impl FnOnce(&Record) -> bool,
     ) -> Option<&LogBlock> {
-        let (chunk, at) = self.position_of(revision)?;
+        let SealedPosition { chunk, at } = self.position_of(revision)?;
         let block = &self.sealed[chunk][at].block;
-        let slot = block.find(revision).filter(|slot| is_meant(&block.record_keys(*slot)))?;
+        let slot = block.find(revision)?;
+        if !should_mark(&block.record_keys(slot)) {
+            return None;
+        }
         let bytes = block.record_bytes(slot);
         let entry = &mut Arc::make_mut(&mut Arc::make_mut(&mut self.sealed)[chunk])[at];
         self.unsaved_bytes -= entry.unsaved_bytes();
         let is_new = Arc::make_mut(entry.dead.get_or_insert_default()).add(slot, bytes);
         self.unsaved_bytes += entry.unsaved_bytes();
-        self.dead_bytes += if is_new { bytes as u64 } else { 0 };
-        is_new.then_some(entry)
+        if !is_new {
+            return None;
+        }
+        self.dead_bytes += bytes as u64;
+        Some(entry)
     }
 
     /// Replaces `count` sealed blocks, of which the first begins at `first`. All must be in one
     /// chunk. Returns whether they were found.
     pub fn replace(&mut self, first: Revision, count: usize, replacement: Option<Block>) -> bool {
-        let Some((chunk, start)) = self.position_of(first) else { return false };
+        let Some(SealedPosition { chunk, at: start }) = self.position_of(first) else {
+            return false;
+        };
         let blocks = &self.sealed[chunk];
         if blocks[start].block.first() != first || start + count > blocks.len() {
             return false;
@@ -309,7 +331,7 @@ impl RevisionLog {
 
     /// Notes that `block` is at `place` on disk now, unless it was replaced meanwhile.
     pub fn saved(&mut self, block: &Arc<Block>, place: &Place) {
-        if let Some((chunk, at)) = self.position_of(block.first())
+        if let Some(SealedPosition { chunk, at }) = self.position_of(block.first())
             && Arc::ptr_eq(&self.sealed[chunk][at].block, block)
         {
             let entry = &mut Arc::make_mut(&mut Arc::make_mut(&mut self.sealed)[chunk])[at];
@@ -320,14 +342,14 @@ impl RevisionLog {
         }
     }
 
-    /// The sealed block that begins at `first`, and those after it in the same chunk.
+    /// The sealed block that begins at `first`, and the following blocks of the same chunk.
     pub fn sealed_from(&self, first: Revision) -> &[LogBlock] {
-        let found = self.position_of(first);
-        let found = found.filter(|(chunk, at)| self.sealed[*chunk][*at].block.first() == first);
-        found.map_or(&[], |(chunk, at)| &self.sealed[chunk][at..])
+        let Some(SealedPosition { chunk, at }) = self.position_of(first) else { return &[] };
+        let blocks = &self.sealed[chunk][at..];
+        if blocks[0].block.first() == first { blocks } else { &[] }
     }
 
-    /// Adds a block to the sums.
+    /// Adds a block to the byte counters.
     fn count(&mut self, entry: &LogBlock) {
         self.bytes += entry.block.bytes() as u64;
         self.dead_bytes += entry.dead_bytes();
@@ -345,13 +367,13 @@ impl RevisionLog {
             }
             self.merge_tail_from(start);
         }
-        // Large blocks are sealed before there are many.
+        // Once the tail would fill a block, merge it for sealing, even if it has only a few blocks.
         if self.tail.iter().map(|entry| entry.block.bytes()).sum::<usize>() >= BLOCK_BYTES {
             self.merge_tail_from(0);
         }
     }
 
-    /// Replaces the blocks of the tail from `start` on, at least one, by one block.
+    /// Merges the blocks of the tail from `start` on into one block. There must be at least one.
     fn merge_tail_from(&mut self, start: usize) {
         let merged = merge(&self.tail[start..]);
         self.key_parts_bytes += merged.block.memory_bytes() as u64;
@@ -382,7 +404,7 @@ fn merge(tail: &[LogBlock]) -> LogBlock {
     let blocks = tail.iter().map(|entry| &*entry.block);
     let mut builder = BlockBuilder::with_capacity_of(&blocks);
     for block in blocks {
-        let values = block.values(None).expect("the values of the tail are in memory");
+        let values = block.values(NoWait).expect("the values of the tail are in memory");
         builder.copy(block, &values, 0..block.len());
     }
     LogBlock::new(builder.finish().expect("the tail has records"))
@@ -417,7 +439,9 @@ mod tests {
 
     fn push(log: &mut RevisionLog, records: &[Record]) {
         let mut builder = BlockBuilder::default();
-        records.iter().for_each(|record| builder.push(record));
+        for record in records {
+            builder.push(record);
+        }
         log.push(builder.finish().unwrap());
     }
 
@@ -488,7 +512,7 @@ mod tests {
         let before = log.bytes();
         let first = Arc::clone(&log.blocks_from(Revision::ZERO).next().unwrap().block);
         let mut builder = BlockBuilder::default();
-        builder.copy(&first, &first.values(None).unwrap(), 0..1);
+        builder.copy(&first, &first.values(NoWait).unwrap(), 0..1);
         assert!(log.replace(first.first(), 1, builder.finish()));
         assert_eq!(log.keys_from(Revision::ZERO).count(), 500 - first.len() + 1);
         assert!(log.bytes() < before);

@@ -7,30 +7,42 @@ const NUMBER_LEN: usize = size_of::<u64>();
 /// Rows of `N` numbers. Cloning copies one pointer.
 #[derive(Clone, Debug)]
 pub(super) struct NumberTable<const N: usize> {
-    /// The rows, little-endian, followed by [`NUMBER_LEN`] zeros so that any number can be read as a whole `u64`.
+    /// The rows, little-endian, followed by [`NUMBER_LEN`] zeros so that any number can be read as
+    /// a whole `u64`.
     bytes: Arc<[u8]>,
-    /// The offset of each column in a row, and its width in bytes.
-    columns: [(u8, u8); N],
+    columns: [Column; N],
     row_len: u8,
+}
+
+/// Where a column is in each row.
+#[derive(Clone, Copy, Debug, Default)]
+struct Column {
+    /// Offset from the start of the row, in bytes.
+    offset: u8,
+    /// Width in bytes.
+    width: u8,
 }
 
 impl<const N: usize> NumberTable<N> {
     pub(super) fn new(rows: &[[u64; N]]) -> Self {
         const { assert!(N * NUMBER_LEN <= u8::MAX as usize, "the offsets fit into a byte") };
-        let mut used_bits = [0; N];
+        let mut used_bits = [0u64; N];
         for row in rows {
-            used_bits.iter_mut().zip(row).for_each(|(bits, number)| *bits |= number);
+            for (bits, number) in used_bits.iter_mut().zip(row) {
+                *bits |= number;
+            }
         }
         let mut row_len = 0;
-        let columns = used_bits.map(|bits: u64| {
+        let mut columns = [Column::default(); N];
+        for (column, bits) in columns.iter_mut().zip(used_bits) {
             let width = (u64::BITS - bits.leading_zeros()).div_ceil(8) as u8;
+            *column = Column { offset: row_len, width };
             row_len += width;
-            (row_len - width, width)
-        });
+        }
         let mut bytes = vec![0; rows.len() * usize::from(row_len) + NUMBER_LEN];
         for (at, row) in rows.iter().enumerate() {
-            // The next number overwrites the leading zeros of this one.
-            for (number, (offset, _)) in row.iter().zip(columns) {
+            // Each number is written as 8 bytes. The next number overwrites its unused high bytes.
+            for (number, Column { offset, .. }) in row.iter().zip(columns) {
                 let start = at * usize::from(row_len) + usize::from(offset);
                 bytes[start..start + NUMBER_LEN].copy_from_slice(&number.to_le_bytes());
             }
@@ -39,7 +51,7 @@ impl<const N: usize> NumberTable<N> {
     }
 
     pub(super) fn get(&self, row: usize, column: usize) -> u64 {
-        let (offset, width) = self.columns[column];
+        let Column { offset, width } = self.columns[column];
         let start = row * usize::from(self.row_len) + usize::from(offset);
         let word = self.bytes[start..].first_chunk().expect("the row exists");
         u64::from_le_bytes(*word) & !u64::MAX.unbounded_shl(8 * u32::from(width))

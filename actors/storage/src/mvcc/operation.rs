@@ -84,14 +84,18 @@ pub enum OperationKind {
     LeaseGrant(LeaseGrantRequest),
     LeaseRevoke(LeaseRevokeRequest),
     LeaseCheckpoint(LeaseCheckpointRequest),
-    /// Applied by ApplyLoop already. It passes through the store to keep replies in order.
+    /// An operation that ApplyLoop has applied already. It passes through the store to keep replies
+    /// in order.
     Decided(Result<Outcome, Error>),
 }
 
 impl OperationKind {
     /// The operation of a transaction, in the form that takes less memory.
     pub fn of_txn(request: TxnRequest) -> Self {
-        PackedTxn::pack_if_long(&request).map_or(Self::Txn(request), Self::PackedTxn)
+        match PackedTxn::pack_if_long(&request) {
+            Some(packed) => Self::PackedTxn(packed),
+            None => Self::Txn(request),
+        }
     }
 }
 
@@ -115,7 +119,7 @@ impl PartialEq for DeferredPairs {
 pub struct Applied {
     /// The store's revision after the operation.
     pub revision: i64,
-    /// The applied term of the first view that has the operation.
+    /// The applied term of the first view that includes the operation.
     pub term: u64,
     /// The response, without the outer header.
     pub outcome: Outcome,
@@ -169,11 +173,12 @@ pub enum LeaseChange {
 }
 
 impl Store {
-    /// Applies an operation. Appends what it did to leases to `lease_changes`. Without
-    /// an `allowance`, as on other members and after a restart, the outcome has no pairs.
+    /// Applies an operation, and appends its changes of leases to `lease_changes`. Without an
+    /// `allowance`, the outcome has no key-value pairs. That is for operations for which no client
+    /// waits here: proposals of other members, and entries replayed after a restart.
     ///
     /// # Errors
-    /// As the method of [`Store`] for that operation; nothing has changed then.
+    /// The errors of the [`Store`] method for that operation. After an error, nothing has changed.
     pub fn apply(
         &mut self,
         operation: OperationKind,

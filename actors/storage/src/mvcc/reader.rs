@@ -6,12 +6,12 @@ use bytes::Bytes;
 use castd_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use castd_proto::etcdserverpb::{RangeRequest, RangeResponse};
 
-use super::block::{Block, Slot};
+use super::block::Slot;
 use super::index::{Entry, Index};
 use super::log::{BLOCKS_AHEAD, RevisionLog};
 use super::record::Record;
 use super::shortcuts::Shortcuts;
-use crate::block_file::{MayWait, NotInMemory};
+use crate::block_file::{MayWait, NotInMemory, WaitPolicy};
 use crate::{Error, KeyRange, Revision};
 
 /// Why a read has no result.
@@ -19,9 +19,9 @@ use crate::{Error, KeyRange, Revision};
 pub enum ReadError {
     /// The client gets this error.
     Refused(Error),
-    /// A value must be read from the disk, for which the read must be repeated on another thread.
+    /// A value must be read from the disk. Repeat the read on a thread that may wait.
     NotInMemory,
-    /// So must many values, or they must be copied from the page cache.
+    /// Many values must be read from the disk, or copied from the page cache.
     ManyNotInMemory,
 }
 
@@ -37,10 +37,11 @@ impl From<NotInMemory> for ReadError {
     }
 }
 
-/// Most bytes of values that a read copies without permission to wait.
+/// Most bytes of saved records that a read copies if it must not wait for the disk.
 const COPIED_BYTES_MAX: usize = 1 << 20;
 
-/// A read of values in this many blocks is a list. Its next page usually needs the values around them.
+/// A read that touches this many blocks is probably one page of a paginated list. The next page
+/// usually needs the neighbouring values, so they are prefetched.
 const LIST_BLOCKS_MIN: usize = 4;
 
 /// Most pairs that a read with limited memory holds before it filters and sorts them.
@@ -49,7 +50,7 @@ const CANDIDATES_MAX: usize = 1 << 14;
 /// The search for a key's old revision costs as much as reading this many changes in order.
 const CHANGES_PER_LOOKUP: usize = 8;
 
-/// For so few keys it does not pay to count the changes since a revision.
+/// Up to this many keys, looking up each key is cheaper than counting the changes since a revision.
 const FEW_KEYS: usize = if cfg!(test) { 2 } else { 64 };
 
 impl ReadError {
@@ -62,7 +63,7 @@ impl ReadError {
     }
 }
 
-/// The data that a read needs. A transaction reads its own changes from `pending`; it is empty
+/// The data that a read needs. A transaction reads its own changes from `pending`, which is empty
 /// for a published view.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Reader<'a> {
@@ -75,12 +76,10 @@ pub(super) struct Reader<'a> {
     /// The last change that a read of the newest revision sees.
     pub(super) last_change: Revision,
     pub(super) compact_revision: i64,
-    /// Whether the read may wait for the disk.
-    pub(super) wait: Option<MayWait>,
 }
 
-/// A record that a read has found, without its value, and the block and slot of that. A pending
-/// record is complete.
+/// A record that a read has found. A record from the log has its block and slot in `at`, and its
+/// value is not read yet. A pending record has its value, and no `at`.
 pub(super) struct Found<'a> {
     pub(super) record: Record,
     at: Option<Slot<'a>>,
@@ -104,10 +103,15 @@ impl Found<'_> {
 
 impl<'a> Reader<'a> {
     /// The record at `revision`.
-    pub(super) fn record(&self, revision: Revision) -> Result<Option<Record>, NotInMemory> {
-        match self.find(revision) {
-            Some(Found { at: Some((block, slot)), .. }) => block.record(slot, self.wait).map(Some),
-            found => Ok(found.map(|found| found.record)),
+    pub(super) fn record<W: WaitPolicy>(
+        &self,
+        revision: Revision,
+        wait: W,
+    ) -> Result<Option<Record>, W::Miss> {
+        let Some(found) = self.find(revision) else { return Ok(None) };
+        match found.at {
+            Some((block, slot)) => block.record(slot, wait).map(Some),
+            None => Ok(Some(found.record)),
         }
     }
 
@@ -126,7 +130,8 @@ impl<'a> Reader<'a> {
         self.find_upto(newest, Revision::end_of(revision))
     }
 
-    /// As [`Self::find_at`], after the change `upto`, which may be inside a transaction.
+    /// As [`Self::find_at`], for a read just after the change `upto`, which may be inside a
+    /// transaction.
     pub(super) fn find_upto(&self, newest: Entry, upto: Revision) -> Option<Revision> {
         if newest.revision <= upto {
             return newest.is_live().then_some(newest.revision);
@@ -135,7 +140,8 @@ impl<'a> Reader<'a> {
         (record.revision <= upto && !record.is_tombstone()).then_some(record.revision)
     }
 
-    /// The changes of a key that lead from its `newest` change to the last one up to `upto`.
+    /// Walks a key's history backward, from its `newest` change to its last change up to `upto`. A
+    /// shortcut may skip changes in between.
     pub(super) fn walk_back(
         &self,
         newest: Revision,
@@ -146,11 +152,14 @@ impl<'a> Reader<'a> {
             if later.revision <= upto || later.previous == Revision::ZERO {
                 return None;
             }
-            let shortcut = (later.revision == newest && later.previous > upto).then(|| {
+            if later.revision == newest && later.previous > upto {
                 let listed = self.shortcuts.after(&later.key, upto).take_while(|it| *it < newest);
-                listed.filter_map(record).find(|found| found.key == later.key)
-            });
-            shortcut.flatten().or_else(|| record(later.previous))
+                let shortcut = listed.filter_map(record).find(|found| found.key == later.key);
+                if shortcut.is_some() {
+                    return shortcut;
+                }
+            }
+            record(later.previous)
         })
     }
 
@@ -168,8 +177,8 @@ impl<'a> Reader<'a> {
         Ok(())
     }
 
-    /// As [`Self::check_revision`]. In a transaction, etcd also compares negative revisions with the
-    /// compact revision.
+    /// As [`Self::check_revision`]. In a transaction, etcd also compares negative revisions with
+    /// the compact revision.
     pub(super) fn check_revision_in_txn(&self, revision: i64) -> Result<(), Error> {
         if revision != 0 && revision < self.compact_revision {
             return Err(Error::Compacted);
@@ -187,9 +196,9 @@ impl<'a> Reader<'a> {
     }
 
     /// Serves a range request in etcd's order: count the whole range, then filter, sort, and apply
-    /// the limit. Without a sort order the limit comes before the sort, whatever its target.
-    /// Subtracts the size of the pairs from `left_bytes`, or returns `None` if they are larger.
-    /// `usize::MAX` stands for no limit.
+    /// the limit. Without a sort order, the limit is applied before the sort, whatever the sort
+    /// target. Subtracts the size of the pairs from `left_bytes`, or returns `None` if the pairs do
+    /// not fit. A `left_bytes` of `usize::MAX` stands for no limit.
     ///
     /// # Errors
     /// [`Error::FutureRevision`] or [`Error::Compacted`].
@@ -197,8 +206,9 @@ impl<'a> Reader<'a> {
         &self,
         request: &RangeRequest,
         left_bytes: &mut usize,
+        wait: Option<MayWait>,
     ) -> Result<Option<RangeResponse>, ReadError> {
-        let Some(mut response) = self.page(request, left_bytes)? else { return Ok(None) };
+        let Some(mut response) = self.page(request, left_bytes, wait)? else { return Ok(None) };
         let has_whole_range = request.limit <= 0 && !request.count_only && !has_filters(request);
         response.count = if has_whole_range {
             clamp(response.kvs.len() as u64)
@@ -213,6 +223,7 @@ impl<'a> Reader<'a> {
         &self,
         request: &RangeRequest,
         left_bytes: &mut usize,
+        wait: Option<MayWait>,
     ) -> Result<Option<RangeResponse>, ReadError> {
         self.check_revision(request.revision)?;
         if request.count_only {
@@ -235,7 +246,7 @@ impl<'a> Reader<'a> {
             if size_bytes(&found, true) > *left_bytes {
                 return Ok(None);
             }
-            self.read_values(&mut found)?;
+            read_values(&mut found, wait)?;
         }
         sort(&mut found, request);
         let limit = usize::try_from(request.limit).unwrap_or(0);
@@ -250,10 +261,12 @@ impl<'a> Reader<'a> {
             *left_bytes = left;
         }
         if request.keys_only {
-            // Pending records and those that were sorted by value have one.
-            found.iter_mut().for_each(|found| found.record.value = Bytes::new());
+            // Pending records, and records that were sorted by value, already have their values.
+            for found in &mut found {
+                found.record.value = Bytes::new();
+            }
         } else if !sorts_by_value {
-            self.read_values(&mut found)?;
+            read_values(&mut found, wait)?;
         }
         let kvs = found.into_iter().map(|found| found.record.into_key_value()).collect();
         Ok(Some(RangeResponse { header: None, kvs, more, count: 0 }))
@@ -284,12 +297,13 @@ impl<'a> Reader<'a> {
         if newest.revision <= upto {
             return newest.is_live();
         }
-        // A put also says since when its key exists.
-        let is_proof = |it: Record| !it.is_tombstone() && it.create_revision <= revision;
-        self.walk_back(newest.revision, upto).any(is_proof)
+        // The create revision of a later put can prove that the key existed.
+        let proves_existence = |it: Record| !it.is_tombstone() && it.create_revision <= revision;
+        self.walk_back(newest.revision, upto).any(proves_existence)
     }
 
-    /// Number of keys of `range` created after `revision` minus those deleted.
+    /// Number of keys of `range` that were created after `revision`, minus the number of keys that
+    /// were deleted.
     fn growth_since(&self, range: &KeyRange, revision: i64) -> i64 {
         let from = Revision::start_of(revision + 1);
         let pending = self.pending.iter().filter(|record| record.revision >= from).cloned();
@@ -316,56 +330,57 @@ impl<'a> Reader<'a> {
     }
 
     fn find_pair(&self, entry: Entry, revision: i64) -> Option<Found<'a>> {
-        self.find(if self.is_newest(revision) {
-            entry.is_live().then_some(entry.revision)?
-        } else {
-            self.find_at(entry, revision)?
-        })
-    }
-
-    /// Reads the values, block by block.
-    pub(super) fn read_values(&self, found: &mut [Found<'_>]) -> Result<(), ReadError> {
-        let saved_bytes = |(block, slot): (&Block, usize)| match block.place() {
-            Some(_) => block.record_bytes(slot),
-            None => 0,
-        };
-        let bytes = || found.iter().filter_map(|found| found.at.map(saved_bytes)).sum::<usize>();
-        if self.wait.is_none() && bytes() > COPIED_BYTES_MAX {
-            return Err(ReadError::ManyNotInMemory);
+        if !self.is_newest(revision) {
+            return self.find(self.find_at(entry, revision)?);
         }
-        if let [Found { record, at: Some((block, slot)) }] = found {
-            record.value = block.value(*slot, self.wait)?;
-            return Ok(());
-        }
-        let mut order: Vec<usize> = (0..found.len()).filter(|n| found[*n].at.is_some()).collect();
-        order.sort_by_key(|n| found[*n].record.revision);
-        let block_of = |n: usize| found[n].at.map(|(block, _)| std::ptr::from_ref(block));
-        let blocks: Vec<&[usize]> = order.chunk_by(|a, b| block_of(*a) == block_of(*b)).collect();
-        let mut slots = Vec::new();
-        for (number, in_block) in blocks.iter().enumerate() {
-            let Some((block, _)) = found[in_block[0]].at else { continue };
-            if self.wait.is_some()
-                && let Some(later) = blocks.get(number + BLOCKS_AHEAD)
-                && let Some((block, _)) = found[later[0]].at
-                && later.len() > 1
-            {
-                block.read_ahead();
-            }
-            if self.wait.is_some() && blocks.len() >= LIST_BLOCKS_MIN {
-                block.read_surroundings();
-            }
-            slots.clear();
-            slots.extend(in_block.iter().filter_map(|n| found[*n].at.map(|(_, slot)| slot)));
-            for (n, value) in in_block.iter().zip(block.values_at(&slots, self.wait)?) {
-                found[*n].record.value = value;
-            }
-        }
-        Ok(())
+        if entry.is_live() { self.find(entry.revision) } else { None }
     }
 
     fn is_newest(&self, revision: i64) -> bool {
         revision <= 0 || revision == self.revision
     }
+}
+
+/// Reads the values of the found records, block by block.
+pub(super) fn read_values(found: &mut [Found<'_>], wait: Option<MayWait>) -> Result<(), ReadError> {
+    if !wait.may_wait() && saved_bytes(found) > COPIED_BYTES_MAX {
+        return Err(ReadError::ManyNotInMemory);
+    }
+    if let [Found { record, at: Some((block, slot)) }] = found {
+        record.value = block.value(*slot, wait)?;
+        return Ok(());
+    }
+    let mut order: Vec<usize> = (0..found.len()).filter(|n| found[*n].at.is_some()).collect();
+    order.sort_by_key(|n| found[*n].record.revision);
+    let block_of = |n: usize| found[n].at.map(|(block, _)| std::ptr::from_ref(block));
+    let blocks: Vec<&[usize]> = order.chunk_by(|a, b| block_of(*a) == block_of(*b)).collect();
+    let mut slots = Vec::new();
+    for (number, in_block) in blocks.iter().enumerate() {
+        let Some((block, _)) = found[in_block[0]].at else { continue };
+        if wait.may_wait()
+            && let Some(later) = blocks.get(number + BLOCKS_AHEAD)
+            && let Some((block, _)) = found[later[0]].at
+            && later.len() > 1
+        {
+            block.read_ahead();
+        }
+        if wait.may_wait() && blocks.len() >= LIST_BLOCKS_MIN {
+            block.read_surroundings();
+        }
+        slots.clear();
+        slots.extend(in_block.iter().filter_map(|n| found[*n].at.map(|(_, slot)| slot)));
+        for (n, value) in in_block.iter().zip(block.values_at(&slots, wait)?) {
+            found[*n].record.value = value;
+        }
+    }
+    Ok(())
+}
+
+/// Size of the found records that are in block files.
+fn saved_bytes(found: &[Found<'_>]) -> usize {
+    let slots = found.iter().filter_map(|found| found.at);
+    let saved = slots.filter(|(block, _)| block.place().is_some());
+    saved.map(|(block, slot)| block.record_bytes(slot)).sum()
 }
 
 /// Number of pairs that a request examines. With a sort order or filters, the limit can only be
@@ -402,7 +417,7 @@ pub(super) fn passes_filters<R: Borrow<Record>>(
         && keep_at_least(request.min_create_revision, create_revision)
 }
 
-/// Ties stay in the order of their keys.
+/// Sorts as the request asks. Ties stay in key order.
 fn sort(found: &mut [Found<'_>], request: &RangeRequest) {
     let target = SortTarget::try_from(request.sort_target).unwrap_or(SortTarget::Key);
     let descends = request.sort_order == SortOrder::Descend as i32;

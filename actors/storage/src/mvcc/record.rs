@@ -32,9 +32,9 @@ impl Record {
         self.version == 0
     }
 
-    /// The record that a restore with `--bump-revision` leaves: in etcd's database it is empty. etcd
-    /// indexes it under the empty key, which no client can name, so it is hashed and outlasts compactions
-    /// until the next such restore.
+    /// The record that a restore with `--bump-revision` writes. In etcd's database its value is
+    /// empty. etcd indexes the record under the empty key, which no client can name. So the record
+    /// is hashed, and survives compactions until the next such restore.
     pub(crate) fn bump_pair(revision: i64) -> castd_proto::mvccpb::KeyValue {
         castd_proto::mvccpb::KeyValue {
             create_revision: revision,
@@ -68,7 +68,8 @@ impl Record {
         RecordKey { revision: main, number: sub, is_tombstone: self.is_tombstone() }.encode()
     }
 
-    /// The revision in such a key, and whether it is that of a deletion.
+    /// Parses the key of a record in etcd's database. Returns the revision, and whether the record
+    /// is a deletion.
     pub fn parse_database_key(key: &[u8]) -> Option<(Revision, bool)> {
         RecordKey::decode(key)
             .map(|key| (Revision::new(key.revision, key.number), key.is_tombstone))
@@ -100,13 +101,14 @@ struct RecordKeys<'a> {
 /// big-endian.
 const REVISION_LEN: usize = 12;
 
-/// The least size of an encoded record without its key and value: each of [`RecordKeys`]' six fields takes a byte.
+/// The least size of an encoded record without its key and value: each of [`RecordKeys`]' six
+/// fields takes a byte.
 pub(super) const FIELDS_BYTES_MIN: usize = REVISION_LEN + 6;
 
 /// Bytes of the checksum after each value.
 pub(super) const CHECKSUM_LEN: usize = 4;
 
-/// The numbers of a record, as they are stored.
+/// The numeric fields of a record, as they are stored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Fields {
     pub(super) revision: Revision,
@@ -146,7 +148,7 @@ impl Fields {
         }
     }
 
-    /// Appends everything of the record except its value to `out`.
+    /// Appends the record without its value to `out`.
     pub(super) fn encode(&self, key: &[u8], out: &mut Vec<u8>) {
         let Self { revision, previous_distance, previous_sub, create_distance, version, lease } =
             *self;
@@ -195,14 +197,15 @@ impl Fields {
     }
 }
 
-/// Appends the value of the record at `revision` to `out`, with its checksum. That covers the
-/// revision, so that an intact value in the wrong place is detected.
+/// Appends the value of the record at `revision` to `out`, with its checksum. The checksum also
+/// covers the revision, so that an intact value in the wrong place is detected.
 pub(super) fn encode_value(revision: Revision, value: &[u8], out: &mut Vec<u8>) {
     out.extend_from_slice(value);
     out.extend_from_slice(&checksum(revision, value).to_le_bytes());
 }
 
-/// The value in what [`encode_value`] has appended; `None` when it is damaged.
+/// Verifies bytes that [`encode_value`] has appended, and returns the value; `None` when they are
+/// damaged.
 pub(super) fn checked_value(revision: Revision, bytes: &[u8]) -> Option<&[u8]> {
     let (value, found) = bytes.split_last_chunk::<CHECKSUM_LEN>()?;
     (u32::from_le_bytes(*found) == checksum(revision, value)).then_some(value)
@@ -239,8 +242,8 @@ fn key_of(bytes: &[u8]) -> Option<&[u8]> {
 /// Number of fields of [`RecordKeys`] before the key.
 const NUMBERS_BEFORE_KEY: usize = 5;
 
-/// Encoded length of a number whose first byte is `first`: bincode writes small numbers as one
-/// byte, and a marker of the width before larger ones.
+/// Encoded length of a number whose first byte is `first`. bincode writes a small number as one
+/// byte, and puts a width marker before a larger number.
 fn number_len(first: u8) -> usize {
     match first {
         0..=250 => 1,
@@ -251,13 +254,13 @@ fn number_len(first: u8) -> usize {
     }
 }
 
-/// Appends a value with its length to the key part of its record. Other members receive records in
-/// this form.
+/// Appends a value with its length to the key part of its record. Snapshots contain records in this
+/// form.
 pub(super) fn join(value: &[u8], out: &mut Vec<u8>) {
     codec::append(&value, out);
 }
 
-/// Splits a record after [`join`] into key part and value.
+/// Splits a record that [`join`] has completed into key part and value.
 pub(super) fn split(bytes: &[u8]) -> Result<(&[u8], &[u8]), codec::CodecError> {
     let key = key_of(bytes).ok_or(codec::CodecError::Truncated)?;
     let keys_len = key.as_ptr_range().end as usize - bytes.as_ptr() as usize;
@@ -265,7 +268,7 @@ pub(super) fn split(bytes: &[u8]) -> Result<(&[u8], &[u8]), codec::CodecError> {
     Ok((keys, codec::read_borrowed(value)?))
 }
 
-/// Distance from `main` back to `earlier` plus one; 0 stands for no revision.
+/// The distance from `main` back to `earlier`, plus one. 0 stands for no revision.
 fn distance(main: i64, earlier: i64) -> u64 {
     if earlier == 0 { 0 } else { main.abs_diff(earlier) + 1 }
 }
@@ -318,7 +321,9 @@ mod tests {
     proptest! {
         #[test]
         fn record_survives_encoding(record in record()) {
-            let (mut keys, mut value, mut whole) = (Vec::new(), Vec::new(), Vec::new());
+            let mut keys = Vec::new();
+            let mut value = Vec::new();
+            let mut whole = Vec::new();
             Fields::of(&record).encode(&record.key, &mut keys);
             prop_assert_eq!(Fields::of(&record).encoded_bytes(&record.key), keys.len());
             encode_value(record.revision, &record.value, &mut value);

@@ -14,7 +14,9 @@ use crate::{KeyRange, Revision};
 impl Selection {
     /// The highest compact revision that keeps all selected pairs.
     pub(super) fn required_revision(&self) -> i64 {
-        self.upto.main - i64::from(self.upto != Revision::end_of(self.upto.main))
+        let main = self.upto.main;
+        let is_inside_transaction = self.upto != Revision::end_of(main);
+        if is_inside_transaction { main - 1 } else { main }
     }
 
     pub(super) fn is_in_key_order(&self) -> bool {
@@ -31,14 +33,14 @@ impl Selection {
     pub(super) fn count(&self, view: &View) -> i64 {
         let range = self.range_from(&self.request.key);
         if self.required_revision() == self.upto.main {
-            view.reader(None).count(&range, self.upto.main)
+            view.reader().count(&range, self.upto.main)
         } else {
             self.revisions(view, &range).count() as i64
         }
     }
 
     fn revisions<'a>(&self, view: &'a View, range: &'a KeyRange) -> impl Iterator<Item = Revision> {
-        let reader = view.reader(None);
+        let reader = view.reader();
         let upto = self.upto;
         view.index.iter_range(range).filter_map(move |(_, entry)| reader.find_upto(entry, upto))
     }
@@ -79,7 +81,8 @@ impl Selection {
             }
             SortTarget::Mod => slots.sort_by_cached_key(|(block, at)| block.revision(*at).main),
             SortTarget::Value => sort_by_value(&mut slots, |(block, at)| {
-                block.value(at, Some(wait)).expect("it may wait")
+                let Ok(value) = block.value(at, wait);
+                value
             }),
         }
         if descends {
@@ -90,7 +93,7 @@ impl Selection {
 }
 
 impl View {
-    /// The place of the record at `revision`, unless compaction has freed it.
+    /// The block and slot of the record at `revision`, unless compaction has freed the record.
     pub(super) fn slot(&self, revision: Revision) -> Option<Slot<'_>> {
         self.log.find(revision).map(|(found, slot)| (&*found.block, slot))
     }

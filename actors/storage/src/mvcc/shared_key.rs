@@ -12,7 +12,8 @@ use super::index::is_long_key;
 pub(super) struct SharedKey(ThinArc<(), u8>);
 
 impl SharedKey {
-    /// Memory of a key besides its bytes: the count of references, the length, and the allocator's rounding.
+    /// Memory of a key in addition to its bytes: the reference count, the length, and the
+    /// allocator's rounding.
     pub(super) const OVERHEAD_BYTES: u64 = 24;
 
     pub(super) fn new(key: &[u8]) -> Self {

@@ -1,8 +1,9 @@
 //! Shortcuts into the histories of keys.
 //!
 //! Each record links to the previous change of its key, so a read of an old revision walks back
-//! through the changes. About one in [`SPACING`] changes is listed here, by key and revision. A read
-//! starts at the first listed change after its revision, however long the history is.
+//! through the changes. About one in [`SPACING`] changes is listed here, by key and revision. The
+//! walk jumps to the first listed change after the wanted revision, so it is short however long the
+//! history is.
 
 use super::index::{Entry, Index};
 use super::record::Record;
@@ -11,7 +12,7 @@ use crate::Revision;
 /// The average number of changes of a key between two shortcuts.
 const SPACING: u64 = 8;
 
-/// A hash of the key, and the revision.
+/// Length of a shortcut's key in the index: a hash of the key, followed by the revision.
 const NAME_LEN: usize = 4 + 8 + 4;
 
 /// The shortcuts to records after the compact revision. Cloning copies one pointer.
@@ -36,7 +37,8 @@ impl Shortcuts {
         }
     }
 
-    /// The listed changes of `key` after `revision`, in order, among those of other keys with the same hash.
+    /// The revisions of the listed changes of `key` after `revision`, in order. Also includes the
+    /// changes of other keys with the same hash.
     pub(super) fn after(&self, key: &[u8], revision: Revision) -> impl Iterator<Item = Revision> {
         let first = name(key, revision.successor());
         let of_hash = self.0.iter_from(&first).take_while(move |(name, _)| name[..4] == first[..4]);
@@ -44,8 +46,9 @@ impl Shortcuts {
     }
 }
 
-/// Chosen by a hash of the revision: a key's version starts again after each deletion, and keys that are
-/// written in turns have revisions with a fixed remainder.
+/// Whether a record gets a shortcut. A hash of the revision decides. The key's version would not
+/// do, because it restarts after each deletion. The plain revision would not do either, because
+/// keys that are written round-robin have revisions with a fixed remainder.
 fn is_listed(record: &Record) -> bool {
     let Revision { main, sub } = record.revision;
     let mixed = (main.cast_unsigned() ^ u64::from(sub) << 40).wrapping_mul(0x9e37_79b9_7f4a_7c15);

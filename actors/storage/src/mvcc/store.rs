@@ -1,7 +1,7 @@
 //! The key-value state machine: writes.
 //!
 //! Owns the index, the revision log, the leases, and the newest and the compact revision. It
-//! applies decoded operations in log order; its state is a pure function of these.
+//! applies decoded operations in log order, and its state is a pure function of these operations.
 
 use std::sync::Arc;
 
@@ -63,7 +63,7 @@ pub(super) struct Batch {
     pub(super) files: Option<Arc<BlockFiles>>,
 }
 
-/// Number of writes, including those inside transactions.
+/// Number of writes, including the writes inside transactions.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Writes {
     /// Puts.
@@ -73,12 +73,12 @@ pub struct Writes {
     pub deletes: u64,
     /// Size of the written keys and values.
     pub bytes: u64,
-    /// The same without deleted keys.
+    /// Size of the keys and values of puts only.
     pub put_bytes: u64,
     /// Reads that the writes needed: comparisons, ranges and previous pairs.
     pub ranges: u64,
-    /// What etcd counts as transactions: several comparisons, or several reads and writes that
-    /// share a revision.
+    /// Transactions as etcd's metrics count them: several comparisons, or several reads and writes
+    /// that share a revision.
     pub txns: u64,
 }
 
@@ -140,7 +140,7 @@ impl Store {
         &self.leases
     }
 
-    /// Bytes of all records, including dead ones that are not freed yet.
+    /// Bytes of all records, including dead records that are not freed yet.
     pub fn db_size(&self) -> u64 {
         self.log.bytes()
     }
@@ -150,12 +150,14 @@ impl Store {
         self.log.sizes()
     }
 
-    /// The copy of `key` that the index or the key's `previous` record shares.
+    /// An existing allocation of `key`, from the index or from the key's `previous` record.
     pub(super) fn shared_key(&self, key: &[u8], previous: Revision) -> Option<SharedKey> {
-        self.index.shared_key(key).or_else(|| {
-            let (found, slot) = self.log.find(previous)?;
-            Some(found.block.keys().key(slot)).filter(|known| known[..] == *key).cloned()
-        })
+        if let Some(shared) = self.index.shared_key(key) {
+            return Some(shared);
+        }
+        let (found, slot) = self.log.find(previous)?;
+        let shared = found.block.keys().key(slot);
+        if shared[..] == *key { Some(shared.clone()) } else { None }
     }
 
     pub(super) fn begin<'a>(&self, allowance: Option<&'a mut Allowance>) -> Transaction<'a> {
@@ -170,7 +172,7 @@ impl Store {
         }
     }
 
-    /// Reads the store as it is in the middle of `transaction`. Its writer may wait for the disk.
+    /// A reader of the current state, including the changes that `transaction` has made so far.
     pub(super) fn reader(&self, transaction: Option<&Transaction>) -> Reader<'_> {
         let last_change = match transaction {
             Some(Transaction { main, changes: changes @ 1.., .. }) => {
@@ -186,15 +188,14 @@ impl Store {
             revision: last_change.main,
             last_change,
             compact_revision: self.compact_revision,
-            wait: Some(MayWait::writer()),
         }
     }
 
     /// Applies a put that is not part of a transaction.
     ///
     /// # Errors
-    /// Those of `access`, [`Error::KeyNotFound`] or [`Error::LeaseNotFound`]; nothing has changed
-    /// then.
+    /// The errors of `access`, [`Error::KeyNotFound`] or [`Error::LeaseNotFound`]; nothing has
+    /// changed then.
     pub fn put(&mut self, request: PutRequest, access: &Access) -> Result<PutResponse, Error> {
         self.apply_put(request, access, Some(&mut Allowance::new(usize::MAX)))
     }
@@ -216,7 +217,7 @@ impl Store {
     /// Applies a deletion that is not part of a transaction.
     ///
     /// # Errors
-    /// Those of `access`.
+    /// The errors of `access`.
     pub fn delete_range(
         &mut self,
         request: &DeleteRangeRequest,
@@ -250,7 +251,8 @@ impl Store {
         if request.prev_kv { access.check_read(&request.key, b"") } else { Ok(()) }
     }
 
-    /// Checks what [`Store::put`] can fail on.
+    /// Checks the preconditions of a put: its lease exists, and with `ignore_value` or
+    /// `ignore_lease` its key exists.
     pub(super) fn check_put(&self, request: &PutRequest) -> Result<(), Error> {
         if request.lease != 0 && !self.leases.contains(request.lease) {
             return Err(Error::LeaseNotFound);
@@ -287,12 +289,12 @@ impl Store {
         });
         let live = previous.filter(Entry::is_live);
         self.leases.attach(&request.key, live.map_or(0, |entry| entry.lease), entry.lease);
-        let value = match live.filter(|_| request.ignore_value) {
-            Some(old) => {
-                let old = self.reader(None).record(old.revision).expect("the writer may wait");
+        let value = match live {
+            Some(old) if request.ignore_value => {
+                let Ok(old) = self.reader(None).record(old.revision, MayWait::writer());
                 old.map(|record| record.value).unwrap_or_default()
             }
-            None => request.value,
+            _ => request.value,
         };
         let put_bytes = (request.key.len() + value.len()) as u64;
         self.writes.bytes += put_bytes;
@@ -329,7 +331,9 @@ impl Store {
             let keys: Vec<Bytes> = live.map(|(key, _)| Bytes::copy_from_slice(key)).collect();
             let last = keys.get(DELETED_KEYS_PER_STEP - 1).cloned();
             response.deleted += keys.len() as i64;
-            keys.into_iter().for_each(|key| self.delete_key(transaction, key));
+            for key in keys {
+                self.delete_key(transaction, key);
+            }
             let Some(last) = last else { return response };
             range = KeyRange::new(&last, &request.range_end);
         }
@@ -377,7 +381,7 @@ impl Store {
     /// Revokes a lease and deletes its keys in one transaction.
     ///
     /// # Errors
-    /// Those of `access`, [`Error::LeaseNotFound`].
+    /// The errors of `access`, [`Error::LeaseNotFound`].
     pub fn lease_revoke(
         &mut self,
         request: &LeaseRevokeRequest,
@@ -422,7 +426,7 @@ impl Store {
         // A checkpoint begins at half of the limit, at the latest.
         let room = Room { disk_bytes, unsaved_bytes_max: self.unsaved_bytes_max() / 2 };
         let Self { log, index, shortcuts, compact_revision, compaction, .. } = self;
-        compaction.scrub(log, (index, shortcuts), *compact_revision, records, room)
+        compaction.scrub(log, index, shortcuts, *compact_revision, records, room)
     }
 
     /// The bytes that the disk has room for, beyond the next checkpoint and a reserve.
@@ -431,7 +435,8 @@ impl Store {
         files.map_or(u64::MAX, |files| files.room_to_rewrite(self.log.unsaved_bytes()))
     }
 
-    /// Whether the disk has room for a checkpoint that is not due yet. It removes the files that are unused.
+    /// Whether the disk has room for an early checkpoint. Such a checkpoint removes unused block
+    /// files.
     pub fn has_room_for_checkpoint(&self) -> bool {
         let files = self.batch.files.as_ref();
         files.is_none_or(|files| files.has_room_to_save(self.log.unsaved_bytes()))
@@ -475,12 +480,13 @@ impl Store {
         }
     }
 
-    /// A new view after a scrub step, at the raft index of `last`.
+    /// A new view after a scrub step, with the applied index of the `last` view.
     pub fn view_after_scrub(&self, last: &View) -> View {
         self.view(last.applied_index, last.applied_term, Arc::clone(&last.cluster))
     }
 
-    /// Reads the pairs that a write is about to replace, if its client has asked for them and waits.
+    /// Reads the pairs that a write is about to replace, if a client waits for the response and has
+    /// set `prev_kv`.
     fn previous_pairs(
         &self,
         transaction: &mut Transaction<'_>,
@@ -497,13 +503,13 @@ impl Store {
         let request =
             RangeRequest { key: key.clone(), range_end: range_end.clone(), ..Default::default() };
         allowance
-            .read(&reader, &request)
+            .read(&reader, &request, Some(MayWait::writer()))
             .expect("the writer can always read the newest revision")
             .kvs
     }
 }
 
-/// Checks that the caller may delete the range, and read it if it is returned.
+/// Checks that the caller may delete the range and, with `prev_kv`, may also read it.
 pub(super) fn check_delete_access(
     request: &DeleteRangeRequest,
     access: &Access,

@@ -1,4 +1,4 @@
-//! The store against a model that keeps every revision of everything.
+//! Tests the store against a model that keeps every revision of every key.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -9,6 +9,7 @@ use castd_proto::etcdserverpb::{
     CompactionRequest, DeleteRangeRequest, LeaseGrantRequest, LeaseRevokeRequest, PutRequest,
     RangeRequest,
 };
+use castd_proto::mvccpb::KeyValue;
 use proptest::prelude::*;
 
 use super::{Block, LogBlock, ReadError, Store, StoreMeta, View};
@@ -63,8 +64,15 @@ fn step() -> impl Strategy<Value = Step> {
     ]
 }
 
-/// Value, create revision, mod revision, version and lease of a key.
-type Pair = (Bytes, i64, i64, i64, i64);
+/// The state of a key.
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct Pair {
+    value: Bytes,
+    create_revision: i64,
+    mod_revision: i64,
+    version: i64,
+    lease: i64,
+}
 
 /// The store's state at every revision.
 #[derive(Clone, Debug)]
@@ -118,7 +126,7 @@ fn apply(store: &mut Store, model: &mut Model, disk: &SimDisk, step: Step) {
             let revoked = store.lease_revoke(&LeaseRevokeRequest { id }, &Access::unrestricted());
             assert_eq!(revoked.is_ok(), model.leases.remove(&id).is_some());
             if revoked.is_ok() {
-                model.remove(|_, pair| pair.4 == id);
+                model.remove(|_, pair| pair.lease == id);
             }
         }
         Step::Finish => drop(store.finish_batch()),
@@ -160,8 +168,12 @@ fn put(store: &mut Store, model: &mut Model, key: &Bytes, value: u16, lease: u8)
     store.put(request, &Access::unrestricted()).unwrap();
     let (revision, mut state) = model.newest();
     let revision = revision + 1;
-    let (created, version) = state.get(key).map_or((revision, 0), |pair| (pair.1, pair.3));
-    state.insert(key.clone(), (value, created, revision, version + 1, lease));
+    let create_revision = state.get(key).map_or(revision, |pair| pair.create_revision);
+    let version = state.get(key).map_or(0, |pair| pair.version) + 1;
+    state.insert(
+        key.clone(),
+        Pair { value, create_revision, mod_revision: revision, version, lease },
+    );
     model.states.insert(revision, state);
 }
 
@@ -253,8 +265,8 @@ fn check(store: &Store, model: &Model) {
         let found: Vec<(Bytes, Pair)> = found
             .kvs
             .into_iter()
-            .map(|kv| {
-                (kv.key, (kv.value, kv.create_revision, kv.mod_revision, kv.version, kv.lease))
+            .map(|KeyValue { key, value, create_revision, mod_revision, version, lease }| {
+                (key, Pair { value, create_revision, mod_revision, version, lease })
             })
             .collect();
         let state = model.states.range(..=revision).next_back().map(|(_, state)| state.clone());
@@ -270,7 +282,9 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(200))]
     #[test]
     fn store_reads_every_revision_like_the_model(steps in prop::collection::vec(step(), 1..150)) {
-        let (mut store, mut model, disk) = (Store::default(), Model::new(), SimDisk::new());
+        let mut store = Store::default();
+        let mut model = Model::new();
+        let disk = SimDisk::new();
         for step in steps {
             apply(&mut store, &mut model, &disk, step);
         }

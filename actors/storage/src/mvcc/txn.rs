@@ -14,18 +14,27 @@ use super::reader::{ReadError, Reader};
 use super::store::{Store, Transaction, check_delete_access};
 use super::view::View;
 use crate::auth::Access;
-use crate::block_file::{MayWait, NotInMemory};
+use crate::block_file::{MayWait, WaitPolicy};
 use crate::log_entry::{PackedTxn, choose_flat_branches};
 use crate::{Error, KeyRange};
 
-/// The branch that a transaction takes, and those of the transactions nested in that branch, in
+/// The branch that a transaction takes, and the branches of the transactions nested in it, in
 /// order. All comparisons are evaluated before anything changes.
 #[derive(Debug)]
 struct Branch {
     succeeded: bool,
-    /// Number of comparisons that were evaluated, including nested ones.
+    /// Number of comparisons that were evaluated, including the comparisons of nested transactions.
     compared: u64,
     nested: Vec<Branch>,
+}
+
+/// The result of a list of comparisons.
+#[derive(Clone, Copy, Debug)]
+struct Evaluation {
+    /// Whether all comparisons hold.
+    succeeded: bool,
+    /// Number of comparisons that were evaluated. Evaluation stops at the first failure.
+    compared: u64,
 }
 
 impl Store {
@@ -33,7 +42,7 @@ impl Store {
     /// `needs_response`, the response has no results.
     ///
     /// # Errors
-    /// Those of `access`, or the first error of an operation: [`Error::KeyNotFound`],
+    /// The errors of `access`, or the first error of an operation: [`Error::KeyNotFound`],
     /// [`Error::LeaseNotFound`], [`Error::Compacted`], [`Error::FutureRevision`].
     pub fn txn(
         &mut self,
@@ -51,7 +60,7 @@ impl Store {
         allowance: Option<&mut Allowance>,
     ) -> Result<TxnResponse, Error> {
         check_access(&request, access, &|put| self.check_put_access(put, access))?;
-        let branch = self.choose(&request).map_err(ReadError::after_waiting)?;
+        let branch = self.choose(&request);
         self.writes.ranges += branch.compared;
         self.writes.txns += u64::from(branch.compared > 1);
         self.check(&request, &branch)?;
@@ -68,26 +77,29 @@ impl Store {
         allowance: Option<&mut Allowance>,
     ) -> Result<TxnResponse, Error> {
         let mut request = packed.unpack();
-        // Before the branches that are not taken are removed.
+        // Check access first: the check also covers the untaken branches, which are removed below.
         check_access(&request, access, &|put| self.check_put_access(put, access))?;
-        let hold =
-            |compare: &[Compare]| self.reader(None).hold(compare).expect("the writer may wait").0;
+        let hold = |comparisons: &[Compare]| {
+            let Ok(evaluation) = self.reader(None).evaluate(comparisons, MayWait::writer());
+            evaluation.succeeded
+        };
         choose_flat_branches(&mut request, &hold);
         self.apply_txn(request, &Access::unrestricted(), allowance)
     }
 
     /// Evaluates the comparisons.
-    fn choose(&self, request: &TxnRequest) -> Result<Branch, ReadError> {
-        let (succeeded, compared) = self.reader(None).hold(&request.compare)?;
-        let nested: Vec<Branch> = operations(request, succeeded)
-            .iter()
-            .filter_map(|op| match &op.request {
-                Some(Request::RequestTxn(inner)) => Some(self.choose(inner)),
-                _ => None,
-            })
-            .collect::<Result<_, _>>()?;
-        let compared = compared + nested.iter().map(|branch| branch.compared).sum::<u64>();
-        Ok(Branch { succeeded, compared, nested })
+    fn choose(&self, request: &TxnRequest) -> Branch {
+        let Ok(evaluation) = self.reader(None).evaluate(&request.compare, MayWait::writer());
+        let Evaluation { succeeded, mut compared } = evaluation;
+        let mut nested = Vec::new();
+        for op in operations(request, succeeded) {
+            if let Some(Request::RequestTxn(inner)) = &op.request {
+                let branch = self.choose(inner);
+                compared += branch.compared;
+                nested.push(branch);
+            }
+        }
+        Branch { succeeded, compared, nested }
     }
 
     /// Returns the first error that the operations would cause.
@@ -116,16 +128,17 @@ impl Store {
     ) -> Result<TxnResponse, Error> {
         let ops = if branch.succeeded { request.success } else { request.failure };
         let mut nested = branch.nested.iter();
-        let mut responses =
-            Vec::with_capacity(transaction.allowance.as_ref().map_or(0, |_| ops.len()));
+        let needs_response = transaction.allowance.is_some();
+        let mut responses = Vec::with_capacity(if needs_response { ops.len() } else { 0 });
         for op in ops {
             let response = match op.request {
                 Some(Request::RequestRange(range)) => {
-                    self.writes.ranges += u64::from(transaction.allowance.is_some());
+                    self.writes.ranges += u64::from(needs_response);
                     let reader = self.reader(Some(transaction));
                     let Some(allowance) = &mut transaction.allowance else { continue };
-                    let mut response =
-                        allowance.read(&reader, &range).map_err(ReadError::after_waiting)?;
+                    let mut response = allowance
+                        .read(&reader, &range, Some(MayWait::writer()))
+                        .map_err(ReadError::after_waiting)?;
                     response.header = self.header(transaction);
                     Some(Response::ResponseRange(response))
                 }
@@ -147,7 +160,7 @@ impl Store {
                 }
                 None => None,
             };
-            if transaction.allowance.is_some() {
+            if needs_response {
                 responses.push(ResponseOp { response });
             }
         }
@@ -161,11 +174,12 @@ impl Store {
 
 impl View {
     /// Serves a transaction of range operations only. Also returns the number of ranges that were
-    /// read, including those of comparisons.
+    /// read, including one for each evaluated comparison.
     ///
     /// # Errors
-    /// Those of `access`, [`Error::Compacted`], [`Error::FutureRevision`], and
-    /// [`Error::KeyNotFound`] for any other operation; [`ReadError::NotInMemory`] without `wait`.
+    /// The errors of `access`, [`Error::Compacted`], [`Error::FutureRevision`], and
+    /// [`Error::KeyNotFound`] for an operation that is not a range. [`ReadError::NotInMemory`] if
+    /// `wait` does not permit a read from the disk.
     pub fn read_txn(
         &self,
         request: &TxnRequest,
@@ -174,48 +188,51 @@ impl View {
         allowance: &mut Allowance,
     ) -> Result<(TxnResponse, u64), ReadError> {
         check_access(request, access, &|_| Err(Error::KeyNotFound))?;
-        let reader = self.reader(wait);
-        let (succeeded, compared) = reader.hold(&request.compare)?;
-        let read = |op: &RequestOp| {
+        let reader = self.reader();
+        let Evaluation { succeeded, compared } = reader.evaluate(&request.compare, wait)?;
+        let mut responses = Vec::new();
+        for op in operations(request, succeeded) {
             let Some(Request::RequestRange(range)) = &op.request else {
                 return Err(Error::KeyNotFound.into());
             };
             reader.check_revision_in_txn(range.revision)?;
-            let mut response = allowance.read(&reader, range)?;
+            let mut response = allowance.read(&reader, range, wait)?;
             response.header = header_in_txn(reader.revision);
-            Ok(ResponseOp { response: Some(Response::ResponseRange(response)) })
-        };
-        let responses = operations(request, succeeded).iter().map(read);
-        let responses = responses.collect::<Result<Vec<_>, ReadError>>()?;
+            responses.push(ResponseOp { response: Some(Response::ResponseRange(response)) });
+        }
         let ranges = compared + responses.len() as u64;
         Ok((TxnResponse { header: None, succeeded, responses }, ranges))
     }
 }
 
 impl Reader<'_> {
-    /// Whether all comparisons hold, and how many were evaluated.
-    fn hold(&self, comparisons: &[Compare]) -> Result<(bool, u64), NotInMemory> {
-        for (compare, number) in comparisons.iter().zip(1..) {
-            if !self.holds(compare)? {
-                return Ok((false, number));
+    /// Evaluates the comparisons in order, until one fails.
+    fn evaluate<W: WaitPolicy>(
+        &self,
+        comparisons: &[Compare],
+        wait: W,
+    ) -> Result<Evaluation, W::Miss> {
+        for (compare, compared) in comparisons.iter().zip(1..) {
+            if !self.holds(compare, wait)? {
+                return Ok(Evaluation { succeeded: false, compared });
             }
         }
-        Ok((true, comparisons.len() as u64))
+        Ok(Evaluation { succeeded: true, compared: comparisons.len() as u64 })
     }
 
     /// Whether the comparison holds for every key of its range.
-    fn holds(&self, compare: &Compare) -> Result<bool, NotInMemory> {
+    fn holds<W: WaitPolicy>(&self, compare: &Compare, wait: W) -> Result<bool, W::Miss> {
         let range = KeyRange::new(&compare.key, &compare.range_end);
         if let KeyRange::Single(key) = &range {
             let entry = self.index.get(key).filter(Entry::is_live);
-            return self.entry_holds(compare, entry);
+            return self.entry_holds(compare, entry, wait);
         }
         let mut live = self.index.iter_live(&range).peekable();
         if live.peek().is_none() {
-            return self.entry_holds(compare, None);
+            return self.entry_holds(compare, None, wait);
         }
         for (_, entry) in live {
-            if !self.entry_holds(compare, Some(entry))? {
+            if !self.entry_holds(compare, Some(entry), wait)? {
                 return Ok(false);
             }
         }
@@ -224,7 +241,12 @@ impl Reader<'_> {
 
     /// Compares one key. A missing key has zero revisions, version and lease, and no value
     /// comparison holds for it.
-    fn entry_holds(&self, compare: &Compare, entry: Option<Entry>) -> Result<bool, NotInMemory> {
+    fn entry_holds<W: WaitPolicy>(
+        &self,
+        compare: &Compare,
+        entry: Option<Entry>,
+        wait: W,
+    ) -> Result<bool, W::Miss> {
         let number = |of: fn(&Entry) -> i64| entry.as_ref().map_or(0, of);
         // As in etcd, an unknown target compares as equal, and an unknown result always holds.
         let Ok(target) = CompareTarget::try_from(compare.target) else {
@@ -237,7 +259,7 @@ impl Reader<'_> {
                     Some(TargetUnion::Value(value)) => value,
                     _ => &[],
                 };
-                let Some(record) = self.record(entry.revision)? else { return Ok(false) };
+                let Some(record) = self.record(entry.revision, wait)? else { return Ok(false) };
                 record.value.as_ref().cmp(wanted)
             }
             (CompareTarget::Version, union) => {
@@ -282,14 +304,18 @@ pub(crate) fn check_access(
     for compare in &request.compare {
         access.check_read(&compare.key, &compare.range_end)?;
     }
-    let mut ops = request.success.iter().chain(&request.failure);
-    ops.try_for_each(|op| match &op.request {
-        Some(Request::RequestRange(range)) => access.check_read(&range.key, &range.range_end),
-        Some(Request::RequestPut(put)) => check_put(put),
-        Some(Request::RequestDeleteRange(delete)) => check_delete_access(delete, access),
-        Some(Request::RequestTxn(inner)) => check_access(inner, access, check_put),
-        None => Ok(()),
-    })
+    for op in request.success.iter().chain(&request.failure) {
+        match &op.request {
+            Some(Request::RequestRange(range)) => {
+                access.check_read(&range.key, &range.range_end)?
+            }
+            Some(Request::RequestPut(put)) => check_put(put)?,
+            Some(Request::RequestDeleteRange(delete)) => check_delete_access(delete, access)?,
+            Some(Request::RequestTxn(inner)) => check_access(inner, access, check_put)?,
+            None => {}
+        }
+    }
+    Ok(())
 }
 
 /// Inside a transaction, etcd's headers have a revision only.

@@ -1,8 +1,9 @@
 //! Sorts records by their values, which may not fit into memory together.
 //!
-//! One pass reads each value once and keeps its *rank*: how it compares with one of the values, the
-//! pivot, and its first bytes after the prefix that it shares with the pivot. Only records of equal
-//! rank need another pass. So equal values and long common prefixes cost no more than other values.
+//! One pass reads each value once and keeps only its *rank*. The rank says how the value compares
+//! with a pivot value, and has the value's first bytes after the prefix that it shares with the
+//! pivot. Only records of equal rank need another pass. So equal values and long common prefixes
+//! cost no more than other values.
 
 use std::cmp::{Ordering, Reverse};
 use std::ops::Range;
@@ -12,10 +13,16 @@ use bytes::Bytes;
 /// Bytes of a value in its rank.
 const HEAD_LEN: usize = 24;
 
-/// The length tells a short value from one that continues with zeros.
-type Head = ([u8; HEAD_LEN], u8);
+/// The first bytes of a value after the prefix that it shares with the pivot.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Head {
+    /// Padded with zeros.
+    bytes: [u8; HEAD_LEN],
+    /// Distinguishes a short value from a value that continues with zeros.
+    len: u8,
+}
 
-/// The numbers are lengths of the common prefix.
+/// The position of a value relative to the pivot. The number is the length of their common prefix.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Rank {
     Below(u32, Head),
@@ -27,8 +34,8 @@ impl Rank {
     fn new(value: &[u8], pivot: &[u8]) -> Self {
         let shared = common_prefix_len(value, pivot);
         let rest = &value[shared..value.len().min(shared + HEAD_LEN)];
-        let mut head = ([0; HEAD_LEN], rest.len() as u8);
-        head.0[..rest.len()].copy_from_slice(rest);
+        let mut head = Head { bytes: [0; HEAD_LEN], len: rest.len() as u8 };
+        head.bytes[..rest.len()].copy_from_slice(rest);
         match value.get(shared).cmp(&pivot.get(shared)) {
             Ordering::Less => Self::Below(shared as u32, head),
             Ordering::Equal => Self::Equal,
@@ -39,7 +46,7 @@ impl Rank {
     /// Whether all values of this rank are equal.
     fn is_exact(self) -> bool {
         match self {
-            Self::Below(_, (_, len)) | Self::Above(_, (_, len)) => usize::from(len) < HEAD_LEN,
+            Self::Below(_, head) | Self::Above(_, head) => usize::from(head.len) < HEAD_LEN,
             Self::Equal => true,
         }
     }
@@ -52,10 +59,12 @@ fn common_prefix_len(a: &[u8], b: &[u8]) -> usize {
     steps * STEP + rest.take_while(|(a, b)| a == b).count()
 }
 
-/// A stable sort.
+/// Sorts `items` by the values that `read` returns. The sort is stable.
 pub(super) fn sort_by_value<T: Copy>(items: &mut [T], mut read: impl FnMut(T) -> Bytes) {
-    let mut unsorted: Vec<Range<usize>> =
-        Vec::from_iter((items.len() > 1).then_some(0..items.len()));
+    let mut unsorted: Vec<Range<usize>> = Vec::new();
+    if items.len() > 1 {
+        unsorted.push(0..items.len());
+    }
     while let Some(range) = unsorted.pop() {
         let mut start = range.start;
         let group = &mut items[range];
@@ -63,7 +72,9 @@ pub(super) fn sort_by_value<T: Copy>(items: &mut [T], mut read: impl FnMut(T) ->
         let mut ranked: Vec<(Rank, T)> =
             group.iter().map(|item| (Rank::new(&read(*item), &pivot), *item)).collect();
         ranked.sort_by_key(|(rank, _)| *rank);
-        group.iter_mut().zip(&ranked).for_each(|(place, (_, item))| *place = *item);
+        for (place, (_, item)) in group.iter_mut().zip(&ranked) {
+            *place = *item;
+        }
         for ties in ranked.chunk_by(|a, b| a.0 == b.0) {
             if ties.len() > 1 && !ties[0].0.is_exact() {
                 unsorted.push(start..start + ties.len());
@@ -81,10 +92,12 @@ mod tests {
 
     proptest! {
         #[test]
-        fn order_is_that_of_a_stable_sort(
+        fn sort_by_value_matches_a_stable_sort(
             runs in prop::collection::vec(prop::collection::vec((0u8..3, 0usize..70), 0..4), 0..80),
         ) {
-            let value = |runs: &Vec<(u8, usize)>| runs.iter().flat_map(|(byte, len)| vec![*byte; *len]).collect();
+            let value = |runs: &Vec<(u8, usize)>| {
+                runs.iter().flat_map(|(byte, len)| vec![*byte; *len]).collect()
+            };
             let values: Vec<Bytes> = runs.iter().map(value).collect();
             let mut sorted: Vec<usize> = (0..values.len()).collect();
             let mut expected = sorted.clone();

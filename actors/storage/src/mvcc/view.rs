@@ -13,7 +13,7 @@ use super::reader::{ReadError, Reader};
 use super::record::Record;
 use super::shortcuts::Shortcuts;
 use crate::auth::Access;
-use crate::block_file::{MayWait, NotInMemory};
+use crate::block_file::{MayWait, WaitPolicy};
 use crate::cluster::ClusterState;
 use crate::{KeyRange, Revision};
 
@@ -40,7 +40,8 @@ pub struct RecordSize<'a> {
     pub key: &'a [u8],
     /// The size of the whole record.
     pub bytes: u64,
-    /// Whether it has the current value of its key. Otherwise a compaction frees it.
+    /// Whether the record has the current value of its key. Otherwise a compaction frees the
+    /// record.
     pub is_current: bool,
 }
 
@@ -65,7 +66,7 @@ impl View {
         self.applied_index
     }
 
-    /// Raft term of that entry.
+    /// Raft term of the last applied entry.
     pub fn applied_term(&self) -> u64 {
         self.applied_term
     }
@@ -78,8 +79,8 @@ impl View {
     /// Serves a range request that was validated.
     ///
     /// # Errors
-    /// Those of `access`, `FutureRevision` or `Compacted`, and
-    /// [`ReadError::NotInMemory`] without `wait`.
+    /// The errors of `access`, `FutureRevision` or `Compacted`. [`ReadError::NotInMemory`] if
+    /// `wait` does not permit a read from the disk.
     pub fn range(
         &self,
         request: &RangeRequest,
@@ -101,20 +102,20 @@ impl View {
         allowance: &mut Allowance,
     ) -> Result<RangeResponse, ReadError> {
         access.check_read(&request.key, &request.range_end)?;
-        allowance.read(&self.reader(wait), request)
+        allowance.read(&self.reader(), request, wait)
     }
 
     /// Number of keys from `key` to `range_end` at the newest revision.
     pub fn count(&self, key: &Bytes, range_end: &Bytes) -> i64 {
-        self.reader(None).count(&KeyRange::new(key, range_end), 0)
+        self.reader().count(&KeyRange::new(key, range_end), 0)
     }
 
-    /// Bytes of all records, including dead ones that are not freed yet.
+    /// Bytes of all records, including dead records that are not freed yet.
     pub fn db_size(&self) -> u64 {
         self.log.bytes()
     }
 
-    /// Bytes of all records except dead ones.
+    /// Bytes of all live records.
     pub fn db_size_in_use(&self) -> u64 {
         self.log.bytes() - self.log.dead_bytes()
     }
@@ -154,12 +155,12 @@ impl View {
     /// The record at `revision`, unless compaction has freed it.
     ///
     /// # Errors
-    /// Without `wait`, when its value must be read from the disk.
-    pub fn record(
+    /// When the value must be read from the disk and `wait` does not permit that.
+    pub fn record<W: WaitPolicy>(
         &self,
         revision: Revision,
-        wait: Option<MayWait>,
-    ) -> Result<Option<Record>, NotInMemory> {
+        wait: W,
+    ) -> Result<Option<Record>, W::Miss> {
         self.log.get(revision, wait)
     }
 
@@ -186,7 +187,7 @@ impl View {
         })
     }
 
-    pub(super) fn reader(&self, wait: Option<MayWait>) -> Reader<'_> {
+    pub(super) fn reader(&self) -> Reader<'_> {
         Reader {
             index: &self.index,
             log: &self.log,
@@ -195,7 +196,6 @@ impl View {
             revision: self.revision,
             last_change: Revision::end_of(self.revision),
             compact_revision: self.compact_revision,
-            wait,
         }
     }
 }

@@ -1,11 +1,10 @@
 //! The key index: a persistent, counted B+ tree from keys to their newest change.
 //!
-//! *Persistent*: cloning copies one pointer, and a clone never changes. A node that is shared
-//! with a clone is copied before it is changed, others are changed in place, so a batch copies
-//! each node at most once. *Counted*: each inner node has the number of live keys below every
-//! child, so ranks and counts cost O(log n). A leaf keeps all its keys in one buffer: copying a
-//! leaf takes three memory copies. A *long* key is not in that buffer: the leaf shares it with the
-//! key's records.
+//! *Persistent*: cloning copies one pointer, and a clone never changes. A node that is shared with
+//! a clone is copied on write, and other nodes are changed in place, so a batch copies each node at
+//! most once. *Counted*: each inner node has the number of live keys below every child, so ranks
+//! and counts cost O(log n). A leaf keeps all its keys in one buffer: copying a leaf takes three
+//! memory copies. A *long* key is not in that buffer: the leaf shares it with the key's records.
 
 mod iter;
 mod node;
@@ -22,7 +21,7 @@ use node::{Node, Updated};
 use super::shared_key::SharedKey;
 use crate::{KeyRange, Revision};
 
-/// Whether a key is shared instead of copied. For a shorter key, a copy costs less time.
+/// Whether a key is long enough to be shared instead of copied. Copying a short key is faster.
 pub(super) fn is_long_key(key: &[u8]) -> bool {
     key.len() > 128
 }
@@ -30,26 +29,28 @@ pub(super) fn is_long_key(key: &[u8]) -> bool {
 /// Memory of keys in an index.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct IndexMemory {
-    /// The leaves, which a write copies if a view has them.
+    /// The leaves. A write copies a leaf that is shared with a view.
     pub(super) leaves_bytes: u64,
     /// The allocations of the long keys.
     pub(super) long_keys_bytes: u64,
-    /// The allocations that the short keys have if records share them.
+    /// The allocations of the short keys that records share. The index does not hold these
+    /// allocations.
     pub(super) short_keys_bytes: u64,
 }
 
 impl IndexMemory {
-    /// The memory of one key of this length.
+    /// The memory that `key` takes.
     pub(super) fn of_key(key: &[u8]) -> Self {
         let shared_bytes = key.len() as u64 + SharedKey::OVERHEAD_BYTES;
-        let (in_leaf, long_keys_bytes, short_keys_bytes) = if is_long_key(key) {
-            (size_of::<SharedKey>(), shared_bytes, 0)
-        } else {
-            (key.len(), 0, shared_bytes)
-        };
+        let is_long = is_long_key(key);
+        let in_leaf = if is_long { size_of::<SharedKey>() } else { key.len() };
         // Spare capacity and the nodes themselves add a quarter.
         let leaves_bytes = (in_leaf + size_of::<u32>() + size_of::<Entry>()) as u64 * 5 / 4;
-        Self { leaves_bytes, long_keys_bytes, short_keys_bytes }
+        if is_long {
+            Self { leaves_bytes, long_keys_bytes: shared_bytes, short_keys_bytes: 0 }
+        } else {
+            Self { leaves_bytes, long_keys_bytes: 0, short_keys_bytes: shared_bytes }
+        }
     }
 
     /// The memory that the index holds.
@@ -87,7 +88,7 @@ impl Entry {
     }
 }
 
-/// The tree.
+/// Maps each key to its newest change.
 #[derive(Clone, Debug, Default)]
 pub struct Index {
     root: Arc<Node>,
@@ -105,23 +106,29 @@ impl Index {
         self.root.find(key).map(|(leaf, at)| leaf.entries[at])
     }
 
-    /// The newest change of each key of `range` that has changed since revision `from`. Skips the nodes without such
-    /// a key, so the size of the range does not matter. `None` if there are more than about `max` of these keys.
+    /// The newest change of each key of `range` that has changed since revision `from`. Skips
+    /// unchanged subtrees, so the size of the range does not matter. `None` if more than about
+    /// `max` keys have changed.
     pub(super) fn changed_since(
         &self,
         range: &KeyRange,
         from: i64,
         max: usize,
     ) -> Option<Vec<Revision>> {
-        // The two outer leaves may have changed only outside of the range.
+        // The first and the last leaf use up budget even if their changes are all outside of the
+        // range.
         let mut found = Vec::new();
         let mut budget = max.saturating_add(2);
-        self.root.find_changed(range, from, &mut budget, &mut found).map(|()| found)
+        self.root.find_changed(range, from, &mut budget, &mut found)?;
+        Some(found)
     }
 
     /// The index's own copy of a long key.
     pub(super) fn shared_key(&self, key: &[u8]) -> Option<SharedKey> {
-        let (leaf, at) = is_long_key(key).then(|| self.root.find(key))??;
+        if !is_long_key(key) {
+            return None;
+        }
+        let (leaf, at) = self.root.find(key)?;
         Some(leaf.keys.to_shared(at))
     }
 
@@ -178,12 +185,12 @@ impl Index {
         }
     }
 
-    /// All keys from `start` on, in order, including deleted ones.
+    /// All keys from `start` on, in order, including deleted keys.
     pub fn iter_from(&self, start: &[u8]) -> Iter<'_> {
         Iter::new(&self.root, start, false)
     }
 
-    /// The keys of `range` in order, including deleted ones.
+    /// The keys of `range` in order, including deleted keys.
     pub fn iter_range<'a>(
         &'a self,
         range: &'a KeyRange,

@@ -55,7 +55,7 @@ impl Default for Node {
 }
 
 impl Node {
-    /// The parent of two halves.
+    /// The parent of the two halves of a split node.
     pub(super) fn parent_of(left: Arc<Node>, separator: &SharedKey, right: Arc<Node>) -> Self {
         let mut separators = PackedKeys::default();
         separators.push(separator);
@@ -64,13 +64,14 @@ impl Node {
         Self::Inner(Inner { separators, children: vec![left, right], live, newest })
     }
 
-    /// No key below this node has a later mod revision.
+    /// An upper bound of the mod revisions of all keys below this node.
     fn newest(&self) -> i64 {
         let (Self::Leaf(Leaf { newest, .. }) | Self::Inner(Inner { newest, .. })) = self;
         *newest
     }
 
-    /// See [`super::Index::changed_since`]. `budget` is the number of leaves and keys that may still be found.
+    /// See [`super::Index::changed_since`]. Each key that is found, and each visited leaf without
+    /// such a key, takes one unit of `budget`. Returns `None` when the budget is exceeded.
     pub(super) fn find_changed(
         &self,
         range: &KeyRange,
@@ -78,8 +79,10 @@ impl Node {
         budget: &mut usize,
         found: &mut Vec<Revision>,
     ) -> Option<()> {
+        if self.newest() < from {
+            return Some(());
+        }
         match self {
-            _ if self.newest() < from => {}
             Self::Leaf(leaf) => {
                 let before = found.len();
                 for (at, entry) in leaf.entries.iter().enumerate() {
@@ -109,7 +112,7 @@ impl Node {
         }
     }
 
-    /// The leaf of `key`, and its index there.
+    /// The leaf that has `key`, and the key's index in that leaf.
     pub(super) fn find(&self, key: &[u8]) -> Option<(&Leaf, usize)> {
         let mut node = self;
         loop {
@@ -148,7 +151,7 @@ impl Node {
         }
     }
 
-    /// The child of an inner node that has no other.
+    /// The child of an inner node with exactly one child.
     pub(super) fn only_child(&self) -> Option<Arc<Node>> {
         match self {
             Self::Inner(inner) if inner.children.len() == 1 => Some(Arc::clone(&inner.children[0])),
@@ -262,9 +265,9 @@ impl Inner {
         Some(before)
     }
 
-    /// Merges a child that became small with a neighbour. If they do not fit into one node, both
-    /// get half: otherwise deletions in key order would leave many almost empty leaves next to
-    /// full ones.
+    /// Merges a child that became small with a neighbour. If the two do not fit into one node,
+    /// their entries are divided evenly. Otherwise deletions in key order would leave many almost
+    /// empty leaves next to full leaves.
     fn merge_if_small(&mut self, at: usize) {
         let max = match *self.children[at] {
             Node::Leaf(_) => LEAF_MAX,
@@ -302,7 +305,7 @@ impl Inner {
         }
     }
 
-    /// Inserts the right half of the child at `at` after it.
+    /// After the child at `at` was split, inserts its right half as the next child.
     fn add_split(&mut self, at: usize, separator: &SharedKey, right: Arc<Node>) {
         self.live[at] = self.children[at].live();
         self.separators.insert_shared(at, separator);

@@ -8,8 +8,8 @@ use crate::mvcc::shared_key::SharedKey;
 pub(super) struct PackedKeys {
     bytes: Vec<u8>,
     ends: Vec<u32>,
-    /// The long keys at their indexes, and `None` between them. A long key takes no room in `bytes`.
-    /// It may end early, and is usually empty.
+    /// The long keys at their indexes, and `None` for short keys. A long key takes no room in
+    /// `bytes`. This vector may be shorter than `ends`, and is usually empty.
     long: Vec<Option<SharedKey>>,
 }
 
@@ -57,16 +57,17 @@ impl PackedKeys {
 
     pub(super) fn insert(&mut self, at: usize, key: &[u8]) {
         if is_long_key(key) {
-            self.insert_shared(at, &SharedKey::new(key))
+            self.insert_shared(at, &SharedKey::new(key));
         } else {
-            self.insert_packed(at, key)
+            self.insert_packed(at, key);
         }
     }
 
     /// As [`Self::insert`], without a copy of a long key.
     pub(super) fn insert_shared(&mut self, at: usize, key: &SharedKey) {
         if !is_long_key(key) {
-            return self.insert_packed(at, key);
+            self.insert_packed(at, key);
+            return;
         }
         self.insert_packed(at, b"");
         self.long.resize(self.long.len().max(at + 1), None);
@@ -140,8 +141,8 @@ impl PackedKeys {
     }
 }
 
-/// Reserves capacity for `more` elements and `spare` later ones. By default a vector doubles its
-/// capacity, and with hundreds of thousands of nodes the unused halves add up.
+/// If capacity is lacking, reserves it for `more` elements and `spare` further elements. By default
+/// a vector doubles its capacity, and with hundreds of thousands of nodes the unused halves add up.
 pub(super) fn make_room<T>(vector: &mut Vec<T>, more: usize, spare: usize) {
     if vector.capacity() - vector.len() < more {
         vector.reserve_exact(more + spare);

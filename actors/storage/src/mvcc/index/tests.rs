@@ -74,7 +74,8 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
     #[test]
     fn index_behaves_like_an_ordered_map(steps in steps(), from in key(), to in key()) {
-        let (mut index, mut model) = (Index::default(), BTreeMap::new());
+        let mut index = Index::default();
+        let mut model = BTreeMap::new();
         let mut clones = Vec::new();
         for (step, main) in steps.into_iter().zip(2..) {
             match step {
@@ -108,14 +109,16 @@ proptest! {
         queued in 1usize..3000,
         puts in 1u32..9000,
     ) {
-        let (mut index, mut model) = (Index::default(), BTreeMap::new());
+        let mut index = Index::default();
+        let mut model = BTreeMap::new();
         for n in 0..puts {
-            let (key, entry) = (n.to_be_bytes().to_vec(), entry(2, true));
+            let key = n.to_be_bytes().to_vec();
+            let entry = entry(2, true);
             index.set(&key, entry);
             model.insert(key, entry);
             if model.len() > queued {
-                let oldest = model.pop_first();
-                prop_assert_eq!(oldest.and_then(|(key, _)| index.remove(&key)), Some(entry));
+                let (oldest, _) = model.pop_first().unwrap();
+                prop_assert_eq!(index.remove(&oldest), Some(entry));
             }
         }
         check(&index, &model);

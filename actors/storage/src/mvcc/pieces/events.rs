@@ -58,8 +58,8 @@ impl EventFilter {
         self.find(view, Revision::start_of(self.revision)).count()
     }
 
-    /// Plans the field `events` of watch responses. Each has at most `fragment_bytes`, or a single
-    /// event.
+    /// Plans the field `events` of watch responses, one plan for each fragment. A fragment has at
+    /// most `fragment_bytes`, unless it has a single event.
     pub fn plan(&self, view: &View, fragment_bytes: u64) -> Vec<MessagePlan> {
         let mut fragments: Vec<(u64, Events)> = Vec::new();
         for event in self.find(view, Revision::start_of(self.revision)) {
@@ -95,22 +95,22 @@ impl EventFilter {
             .flat_map(slots)
             .take_while(|(block, slot)| block.revision(*slot).main == self.revision)
             .filter(|(block, slot)| self.range.contains(block.key(*slot)))
-            .filter_map(|pair @ (block, slot)| {
-                let record = block.record_keys(slot);
-                let (kind, is_left_out) = if record.is_tombstone() {
-                    (EventType::Delete, self.no_delete)
-                } else {
-                    (EventType::Put, self.no_put)
-                };
-                let has_previous = self.prev_kv && record.version != 1;
-                let previous = has_previous.then(|| view.slot(record.previous)).flatten();
-                (!is_left_out).then_some(FoundEvent {
-                    revision: record.revision,
-                    kind,
-                    pair,
-                    previous,
-                })
-            })
+            .filter_map(move |pair| self.event_at(view, pair))
+    }
+
+    /// The event of a record; `None` if the filter leaves it out.
+    fn event_at<'a>(&self, view: &'a View, pair: Slot<'a>) -> Option<FoundEvent<'a>> {
+        let (block, slot) = pair;
+        let record = block.record_keys(slot);
+        let is_deletion = record.is_tombstone();
+        let is_left_out = if is_deletion { self.no_delete } else { self.no_put };
+        if is_left_out {
+            return None;
+        }
+        let kind = if is_deletion { EventType::Delete } else { EventType::Put };
+        let has_previous = self.prev_kv && record.version != 1;
+        let previous = if has_previous { view.slot(record.previous) } else { None };
+        Some(FoundEvent { revision: record.revision, kind, pair, previous })
     }
 }
 
@@ -124,7 +124,8 @@ impl Events {
         wait: MayWait,
     ) -> bool {
         let read = |(block, slot): Slot<'_>| {
-            block.record(slot, Some(wait)).expect("it may wait").into_key_value()
+            let Ok(record) = block.record(slot, wait);
+            record.into_key_value()
         };
         let mut events = self.filter.find(view, at.next_revision.unwrap_or(self.first));
         while piece.len() < PIECE_BYTES && at.done < self.count {

@@ -27,11 +27,11 @@ use crate::block_file::MayWait;
 use events::Events;
 use pairs::Pairs;
 
-/// A piece ends with the first pair or event that reaches this size. Larger pieces would save little CPU time,
-/// and clients that read slowly would delay other responses for longer.
+/// A piece ends with the first pair or event that reaches this size. Larger pieces would save
+/// little CPU time, and clients that read slowly would delay other responses for longer.
 pub const PIECE_BYTES: usize = 256 << 10;
 
-/// The content of encoded messages, without the pairs that are in the store.
+/// Describes an encoded message. It refers to pairs in the store instead of holding them.
 #[derive(Debug)]
 pub struct MessagePlan {
     parts: Vec<Part>,
@@ -55,7 +55,8 @@ pub struct Position {
     done: usize,
     /// For pairs in the order of keys: the smallest key that the next pair can have.
     next_key: Option<Bytes>,
-    /// For sorted pairs: the number of a pair, and the revisions of some pairs from there on.
+    /// For sorted pairs: a cached part of the sort order. It has the position of its first pair,
+    /// and the revisions of the pairs from that position on.
     sorted: Option<(usize, Arc<[Revision]>)>,
     /// For events: the smallest revision that the next event can have.
     next_revision: Option<Revision>,
@@ -101,7 +102,7 @@ impl MessagePlan {
         view.compact_revision() <= self.required_revision
     }
 
-    /// This plan, and then `other`.
+    /// This plan followed by `other`.
     #[must_use]
     pub fn chain(mut self, other: Self) -> Self {
         self.parts.extend(other.parts);
@@ -119,7 +120,7 @@ impl MessagePlan {
         Self::from_encoded(key).chain(self)
     }
 
-    /// Reads the piece at a position. `view` is the view of the plan, or a newer one in which the
+    /// Reads the piece at a position. `view` is the view of the plan, or a newer view in which the
     /// plan [is readable](Self::is_readable_in).
     pub fn read_piece(&self, view: &View, mut at: Position, wait: MayWait) -> Piece {
         let mut bytes = Vec::new();

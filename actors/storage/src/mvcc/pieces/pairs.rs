@@ -10,14 +10,14 @@ use crate::auth::Access;
 use crate::block_file::MayWait;
 use crate::mvcc::allowance::Selection;
 use crate::mvcc::block::Slot;
-use crate::mvcc::reader::Found;
+use crate::mvcc::reader::{Found, read_values};
 use crate::mvcc::view::View;
 use crate::{Error, Revision};
 
-/// A sorted range is sorted this often at most while it is sent. In between, only that fraction of its
-/// order stays in memory.
+/// Most times that a range is sorted while it is sent. Each sort keeps only 1/`SORTS_MAX` of the
+/// order in memory.
 const SORTS_MAX: usize = 4;
-/// The order of this many pairs always stays in memory.
+/// Each sort keeps the order of at least this many pairs in memory.
 const SORTED_PAIRS_MIN: usize = 1 << 16;
 
 /// Field `kvs` of `RangeResponse`.
@@ -26,7 +26,7 @@ pub(super) const RANGE_PAIRS: u32 = 2;
 #[derive(Debug)]
 pub(super) struct Pairs {
     selection: Selection,
-    /// The number of the repeated field.
+    /// The protobuf field number of the pairs.
     field: u32,
     count: usize,
 }
@@ -54,7 +54,7 @@ impl View {
         wait: MayWait,
     ) -> Result<(MessagePlan, RangeSummary), Error> {
         access.check_read(&request.key, &request.range_end)?;
-        let reader = self.reader(None);
+        let reader = self.reader();
         reader.check_revision(request.revision)?;
         if request.count_only {
             return Ok(Default::default());
@@ -110,7 +110,7 @@ impl Pairs {
         at.done += slots.len();
         let mut found: Vec<Found<'_>> = slots.into_iter().map(Found::from).collect();
         if !self.selection.request.keys_only {
-            view.reader(Some(wait)).read_values(&mut found).expect("it may wait");
+            read_values(&mut found, Some(wait)).expect("it may wait");
         }
         for Found { record, .. } in found {
             prost::encoding::message::encode(self.field, &record.into_key_value(), piece);
@@ -118,7 +118,8 @@ impl Pairs {
         at.done == self.count
     }
 
-    /// The revisions of some sorted pairs, beginning with number `first`.
+    /// Sorts the range, and returns the revisions of the next part of the order, beginning at
+    /// position `first`.
     fn sort(&self, view: &View, first: usize, wait: MayWait) -> Arc<[Revision]> {
         let range = self.selection.range_from(&self.selection.request.key);
         let sorted = self.selection.sorted(view, &range, wait);

@@ -17,17 +17,17 @@ const DELETED_PAIRS: u32 = 3;
 const TXN_RESULTS: u32 = 3;
 
 impl View {
-    /// Plans a response together with its deferred pairs. This must be the view that the response
-    /// was read from, or the first view after its write.
+    /// Plans a response together with its deferred pairs. `self` must be the view that the response
+    /// was read from or, for a write, the first view after that write.
     pub fn plan_response(
         &self,
         response: Response,
         deferred: &mut DeferredRanges,
         wait: MayWait,
     ) -> MessagePlan {
-        let mut pairs = |field: u32| {
-            let plan = |selection| Pairs::plan(self, selection, field, wait).0;
-            deferred.next_result().map(plan).unwrap_or_default()
+        let mut pairs = |field: u32| match deferred.next_result() {
+            Some(selection) => Pairs::plan(self, selection, field, wait).0,
+            None => MessagePlan::default(),
         };
         match response {
             Response::ResponsePut(put) => {
@@ -45,14 +45,19 @@ impl View {
                 plan.chain(pairs).chain(MessagePlan::from_fields(&totals))
             }
             Response::ResponseTxn(mut txn) => {
-                let results = std::mem::take(&mut txn.responses).into_iter().map(|op| {
-                    let plan = op.response.map(|result| {
-                        let field = field_in_op(&result);
-                        self.plan_response(result, deferred, wait).into_field(field)
-                    });
-                    plan.unwrap_or_default().into_field(TXN_RESULTS)
-                });
-                results.fold(MessagePlan::from_fields(&txn), MessagePlan::chain)
+                let results = std::mem::take(&mut txn.responses);
+                let mut plan = MessagePlan::from_fields(&txn);
+                for op in results {
+                    let op_plan = match op.response {
+                        Some(result) => {
+                            let field = field_in_op(&result);
+                            self.plan_response(result, deferred, wait).into_field(field)
+                        }
+                        None => MessagePlan::default(),
+                    };
+                    plan = plan.chain(op_plan.into_field(TXN_RESULTS));
+                }
+                plan
             }
         }
     }
