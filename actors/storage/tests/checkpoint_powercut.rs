@@ -33,17 +33,18 @@ const VALUE_BYTES: usize = 700;
 
 fn value(number: u64) -> Bytes {
     let mut state = number.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1;
-    let words = (0..VALUE_BYTES / 8).flat_map(|_| {
+    let mut bytes = Vec::with_capacity(VALUE_BYTES);
+    for _ in 0..VALUE_BYTES / 8 {
         state ^= state << 13;
         state ^= state >> 7;
         state ^= state << 17;
-        state.to_le_bytes()
-    });
-    words.collect()
+        bytes.extend(state.to_le_bytes());
+    }
+    bytes.into()
 }
 
-/// Applies the entry at an index. It depends on the index only, so that parent and child process
-/// agree on the state: each index overwrites some keys, and most history is compacted.
+/// Applies the entry at an index. The entry depends only on the index, so that parent and child
+/// process agree on the state. Each entry overwrites some keys, and most history is compacted.
 fn apply(store: &mut Store, index: u64) {
     for number in index * PUTS_PER_INDEX..(index + 1) * PUTS_PER_INDEX {
         let key = format!("key/{}", number % KEYS).into();
@@ -61,7 +62,9 @@ fn apply(store: &mut Store, index: u64) {
 
 fn state_at(index: u64) -> Store {
     let mut store = Store::default();
-    (1..=index).for_each(|index| apply(&mut store, index));
+    for index in 1..=index {
+        apply(&mut store, index);
+    }
     store
 }
 
@@ -156,8 +159,8 @@ fn start_child(dir: &Path) -> Child {
         .expect("this program can start itself")
 }
 
-/// Cuts the power `delay` after the given number of checkpoints. Returns the highest index that was
-/// reported as durable before.
+/// Waits for the given number of checkpoints and then for `delay`, and cuts the power. Returns the
+/// highest index that was reported as durable.
 fn cut_power_while_writing(disk: &Disk, dir: &Path, checkpoints: usize, delay: Duration) -> u64 {
     let mut child = start_child(dir);
     let output = BufReader::new(child.stdout.take().expect("it is piped"));
@@ -234,7 +237,7 @@ fn full_disk_is_an_error_and_keeps_the_last_checkpoint() {
 
 #[test]
 #[ignore = "needs root, loop devices and mkfs.ext4"]
-fn disk_comes_back_although_another_process_has_copied_the_mounts() {
+fn disk_remounts_while_another_mount_namespace_exists() {
     let script = "read _; exec unshare --mount sh -c 'echo; read _'";
     let mut command = Command::new("sh");
     let mut other =

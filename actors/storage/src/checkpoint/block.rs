@@ -4,8 +4,8 @@
 //! ```text
 //!   crc32c u32 LE │ header, fixed size │ bytes
 //! ```
-//! The CRC covers the volume's number, the piece's index in the volume, the header and the bytes,
-//! so that an intact piece in the wrong place is found like a flipped bit.
+//! The CRC covers the volume's number, the piece's index in the volume, the header and the bytes.
+//! So it detects an intact piece in the wrong place as well as a flipped bit.
 
 use bincode::config::{Configuration, Fixint, Limit, LittleEndian};
 use bytes::{Bytes, BytesMut};
@@ -18,7 +18,7 @@ pub(super) const PIECE_BYTES_MAX: usize = 128 * 1024 - 256;
 
 const CRC_BYTES: usize = 4;
 const HEADER_BYTES: usize = 36;
-/// Bytes that a piece adds to those of its block.
+/// Bytes of a piece's CRC and header.
 pub(super) const PIECE_OVERHEAD_BYTES: usize = CRC_BYTES + HEADER_BYTES;
 
 /// Most bytes of a block. Far above any request; limits the allocation for a damaged length.
@@ -48,7 +48,7 @@ fn crc_of(volume: u64, index: u32, header_and_bytes: &[u8]) -> u32 {
     crc32c::crc32c_append(crc32c::crc32c(&position), header_and_bytes)
 }
 
-/// Splits a block into pieces. The first one has the given index in the volume. Fails for a block
+/// Splits a block into pieces. The first piece has the given index in the volume. Fails for a block
 /// above [`BLOCK_BYTES_MAX`].
 pub(super) fn encode<'a>(
     volume: u64,
@@ -102,7 +102,7 @@ pub(crate) struct Block {
     pub(crate) bytes: Bytes,
 }
 
-/// Joins the pieces of a volume to blocks. They must be pushed in order.
+/// Reassembles blocks from the pieces of a volume. The pieces must be pushed in order.
 pub(super) struct Assembler {
     volume: u64,
     index: u32,

@@ -41,7 +41,7 @@ impl CheckpointDir {
         self.disk.create_dir(&self.dir).map_err(StoreError::io("create", &self.dir))
     }
 
-    /// The names of all files and directories in it.
+    /// The names of all files and subdirectories.
     pub(super) fn list(&self) -> Result<Vec<String>, StoreError> {
         self.disk.list(&self.dir).map_err(StoreError::io("list", &self.dir))
     }
@@ -66,24 +66,21 @@ impl CheckpointDir {
             Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(None),
             Err(e) => return Err(StoreError::io("read", &path)(e)),
         };
-        let content = file.len().and_then(|length| {
-            let mut content = vec![0; length as usize];
-            file.read_at(&mut content, 0).map(|()| content)
-        });
-        content.map(Some).map_err(StoreError::io("read", &path))
+        let length = file.len().map_err(StoreError::io("read", &path))?;
+        let mut content = vec![0; length as usize];
+        file.read_at(&mut content, 0).map_err(StoreError::io("read", &path))?;
+        Ok(Some(content))
     }
 
     /// Writes a new file and syncs its content, but not the directory.
     pub(crate) fn write(&self, name: &str, content: &[u8]) -> Result<(), StoreError> {
         let path = self.path(name);
-        let written = self.disk.create(&path).and_then(|mut file| {
-            file.write_at(content, 0)?;
-            file.sync_data()
-        });
-        written.map_err(StoreError::io("write", &path))
+        let mut file = self.disk.create(&path).map_err(StoreError::io("write", &path))?;
+        file.write_at(content, 0).map_err(StoreError::io("write", &path))?;
+        file.sync_data().map_err(StoreError::io("write", &path))
     }
 
-    /// Renames a file and replaces the file that has the new name.
+    /// Renames a file. An existing file with the new name is replaced.
     pub(super) fn rename(&self, from: &str, to: &str) -> Result<(), StoreError> {
         let path = self.path(to);
         let renamed = self.disk.rename(&self.path(from), &path);

@@ -9,10 +9,10 @@ use super::StoreError;
 use super::volume::{VolumeEntry, VolumeLayout, VolumeWriter, Volumes};
 use crate::Revision;
 use crate::block_file::{Place, PlaceInFile};
-use crate::codec::{self, CodecError};
+use crate::codec;
 use crate::mvcc::{DeadRecords, LogBlock};
 
-/// Blocks in one value of the volume.
+/// Number of block entries in one value of the volume.
 const BLOCKS_PER_VALUE: usize = 1024;
 
 /// The blocks of a checkpoint, in revision order, and the rest of its state.
@@ -22,7 +22,7 @@ pub(super) struct Directory {
     pub(super) blocks: Vec<BlockEntry>,
 }
 
-/// One block.
+/// The directory's entry for one block.
 #[derive(Clone, Debug, PartialEq, Eq, bincode::Encode, bincode::Decode)]
 pub(super) struct BlockEntry {
     /// Number of its file.
@@ -37,7 +37,7 @@ impl BlockEntry {
         Self { file: place.file.number, at: place.at, dead }
     }
 
-    /// The dead records of the block that was read from this entry's place.
+    /// The dead records of the block.
     pub(super) fn dead(self) -> Option<Arc<DeadRecords>> {
         self.dead.map(Arc::new)
     }
@@ -75,21 +75,23 @@ impl Directory {
         let mut directory = Self::default();
         let mut is_first = true;
         volumes.read(entry, &mut |value| {
-            if std::mem::take(&mut is_first) {
+            if is_first {
+                is_first = false;
                 directory.meta = value.bytes;
                 return Ok(());
             }
-            let blocks: Result<Vec<BlockEntry>, CodecError> = codec::read(&value.bytes);
-            directory.blocks.extend(blocks.map_err(|error| {
+            let blocks: Vec<BlockEntry> = codec::read(&value.bytes).map_err(|error| {
                 StoreError::Caller(format!("the directory of blocks is invalid: {error}"))
-            })?);
+            })?;
+            directory.blocks.extend(blocks);
             Ok(())
         })?;
         Ok(directory)
     }
 }
 
-/// The revisions under which the values are stored, which only have to be in order.
+/// Placeholder revisions for the values of the volume. The volume format only requires that they
+/// increase.
 fn positions() -> impl Iterator<Item = Revision> {
     (0..).map(|number| Revision { main: i64::MIN, sub: number })
 }

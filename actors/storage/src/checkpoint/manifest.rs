@@ -18,8 +18,8 @@ const MAGIC: &[u8; 8] = b"castdckp";
 ///
 /// [`Directory`]: super::directory::Directory
 const FORMAT: u32 = 3;
-/// An older format that it reads: the volumes have the blocks themselves. Format 1 differs from it
-/// only in [`Manifest::meta`].
+/// An older format that this program still reads: the volumes contain the blocks themselves. Format
+/// 1 differs from this format only in [`Manifest::meta`].
 const FORMAT_WITH_BLOCKS: u32 = 2;
 const CRC_BYTES: usize = 4;
 /// Far above the size of any manifest.
@@ -32,11 +32,11 @@ const TEMPORARY_NAME: &str = "manifest.tmp";
 pub(super) enum Found {
     /// The current format.
     WithDirectory(Manifest),
-    /// The older one.
+    /// An older format, in which the volumes contain the blocks.
     WithBlocks(Manifest),
 }
 
-/// A checkpoint.
+/// Describes a checkpoint.
 #[derive(Clone, Debug, PartialEq, Eq, bincode::Encode, bincode::Decode)]
 pub(super) struct Manifest {
     pub(super) applied_index: u64,
@@ -74,7 +74,7 @@ fn decode(file: &[u8]) -> Result<Found, Unreadable> {
     if magic != MAGIC {
         return Err(damaged("it is not a manifest"));
     }
-    // Before the format: a flipped bit there must not look like another format.
+    // Check the CRC first: a flipped bit in the format number must not look like another format.
     let expected = u32::from_le_bytes(*crc);
     let found = crc32c::crc32c(signed);
     if expected != found {
@@ -120,7 +120,7 @@ fn check(manifest: &Manifest) -> Result<(), String> {
     }
 }
 
-/// Reads the manifest; `None` if there is none.
+/// Reads the manifest; `None` if it does not exist.
 pub(super) fn read(dir: &CheckpointDir) -> Result<Option<Found>, StoreError> {
     let Some(file) = dir.read(NAME)? else { return Ok(None) };
     let path = dir.path(NAME);

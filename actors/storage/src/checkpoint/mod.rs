@@ -1,10 +1,10 @@
 //! Checkpoints of the state on disk, from which a member starts.
 //!
 //! A [`CheckpointStore`] keeps one durable checkpoint. The records are in [block
-//! files](crate::block_file). Where each block is, and the state that is not in records, is in a
-//! *volume*, a small sled database. The *manifest* names the volume of the current checkpoint. Each
-//! checkpoint writes the blocks that are new, a new volume and a new manifest, and changes no file
-//! that the previous one uses.
+//! files](crate::block_file). A *volume*, a small sled database, holds the location of each block
+//! and the state that is not in records. The *manifest* names the volume of the current checkpoint.
+//! Each checkpoint writes the new blocks, a new volume and a new manifest. It changes no file that
+//! the previous checkpoint uses.
 //!
 //! ```text
 //!   member/snap/manifest                    names the volume; replaced by rename
@@ -15,10 +15,9 @@
 //! ```
 //!
 //! sled's own flush does not survive a power failure, and sled writes to a database when it merely
-//! opens it. So sled never opens the files of a volume: it builds a volume in memory, and we write
-//! and sync the bytes; it reads a volume from a private copy (see `scratch`). A crash at any time
-//! leaves the last manifest with all its files, and perhaps other files, which the next start
-//! removes.
+//! opens it. So sled never opens the files of a volume. It builds a volume in memory, and we write
+//! and sync the bytes. It reads a volume from a private copy (see `scratch`). A crash at any time
+//! leaves the last manifest with all its files. The next start removes any other files.
 //!
 //! Writing a checkpoint blocks the calling thread, which also pauses between writes. sled starts
 //! threads of its own.

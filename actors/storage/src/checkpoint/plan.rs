@@ -1,13 +1,14 @@
 //! Decides which block files a checkpoint rewrites.
 //!
 //! Blocks that are no longer in use leave gaps in their file. A file is rewritten when it is mostly
-//! gaps, and merged when it is one of many small ones. A file without blocks is removed anyway.
+//! gaps, and small files are merged when there are many. A file without used blocks is removed
+//! anyway.
 
 use std::collections::BTreeSet;
 
 use super::Reclaim;
 
-/// The use of a file.
+/// How much of a block file is in use.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub(super) struct FileUse {
     pub(super) number: u64,
@@ -24,14 +25,14 @@ pub(crate) struct Limits {
     /// Most bytes that one checkpoint rewrites with [`Reclaim::Paced`] because of gaps. One file is
     /// always allowed.
     pub(crate) rewrite_bytes: u64,
-    /// Each file takes a descriptor. Beyond this number, files that are not small are merged too.
+    /// The limit of file descriptors. With more files than this, even large files are merged.
     pub(crate) files_max: usize,
 }
 
 /// Number of small files that are merged.
 const MERGE_FAN_IN: usize = 8;
-/// Size classes of small files, as divisors of a full one. As in an LSM tree, each byte is rewritten
-/// about once for each class.
+/// Size classes of small files: the size of a full file divided by each of these numbers. As in an
+/// LSM tree, each byte is rewritten about once for each class.
 const SMALL_FRACTIONS: [u64; 4] = [2048, 256, 32, 4];
 
 /// The numbers of the files to rewrite. Their blocks fit into `room_bytes`.
@@ -54,27 +55,38 @@ pub(super) fn files_to_rewrite(
     let mut chosen: Vec<&FileUse> =
         files.iter().filter(|it| rewrite.contains(&it.number)).collect();
     chosen.sort_by_key(|file| file.used_bytes);
-    let fitting = chosen.into_iter().map_while(|file| {
-        room_bytes = room_bytes.checked_sub(file.used_bytes)?;
-        Some(file.number)
-    });
-    fitting.collect()
+    let mut fitting = BTreeSet::new();
+    for file in chosen {
+        if file.used_bytes > room_bytes {
+            break;
+        }
+        room_bytes -= file.used_bytes;
+        fitting.insert(file.number);
+    }
+    fitting
 }
 
-/// The four files that are used least, if their blocks fit into three files.
+/// The four files with the fewest used bytes, if each is at most three quarters full, so that their
+/// blocks fit into three files.
 fn least_used_files(files: &[FileUse], limits: Limits) -> Vec<u64> {
     let mut files = files.to_vec();
     files.sort_by_key(|file| file.used_bytes);
-    let fits = |four: &&[FileUse; 4]| four[3].used_bytes * 4 <= limits.file_bytes * 3;
-    files.first_chunk().filter(fits).into_iter().flatten().map(|file| file.number).collect()
+    let Some(four) = files.first_chunk::<4>() else { return Vec::new() };
+    if four[3].used_bytes * 4 > limits.file_bytes * 3 {
+        return Vec::new();
+    }
+    four.iter().map(|file| file.number).collect()
 }
 
 fn files_with_gaps(files: &[FileUse], reclaim: Reclaim, limits: Limits) -> BTreeSet<u64> {
-    // A rewrite pays from this share of gaps on, in tenths.
-    let (tenths, mut budget) = match reclaim {
-        Reclaim::Paced => (5, limits.rewrite_bytes),
-        Reclaim::Stepwise => (1, limits.rewrite_bytes),
-        Reclaim::All => (1, u64::MAX),
+    // A file is rewritten if more than this many tenths of it are gaps.
+    let tenths = match reclaim {
+        Reclaim::Paced => 5,
+        Reclaim::Stepwise | Reclaim::All => 1,
+    };
+    let mut budget = match reclaim {
+        Reclaim::Paced | Reclaim::Stepwise => limits.rewrite_bytes,
+        Reclaim::All => u64::MAX,
     };
     let has_gaps =
         |file: &&FileUse| file.bytes.saturating_sub(file.used_bytes) * 10 > file.bytes * tenths;
@@ -139,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn files_beyond_their_descriptors_are_merged_until_they_are_full() {
+    fn files_above_the_descriptor_limit_are_merged_unless_nearly_full() {
         assert_eq!(plan(&[(300, 300); 21], Reclaim::Paced), [0, 1, 2, 3]);
         assert_eq!(plan(&[(1000, 750); 21], Reclaim::Paced), [0, 1, 2, 3]);
         assert!(plan(&[(1000, 751); 21], Reclaim::Paced).is_empty());

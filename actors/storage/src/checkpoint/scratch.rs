@@ -1,10 +1,10 @@
 //! The scratch directory in which sled opens databases, separate from the checkpoint's files.
 //!
-//! sled keeps a database in one file, `db`, and writes to it even when it only opens it. In the
-//! scratch directory this file is in memory (a memfd behind a symbolic link): we write and sync
-//! the volume as a copy of the finished file, and sled reads a volume from a copy. This takes
-//! memory for one volume and causes no disk writes without rate limit. Without memfd, the file is
-//! an ordinary one.
+//! sled keeps a database in one file, `db`, and writes to that file even when it only opens the
+//! database. In the scratch directory the file is in memory (a memfd behind a symbolic link). We
+//! write and sync the volume as a copy of the finished file, and sled reads a volume from a copy.
+//! This takes memory for one volume, and sled causes no unthrottled disk writes. Without memfd,
+//! `db` is an ordinary file.
 //!
 //! sled also creates a few small files. If the disk has no room for them, a volume is read in a
 //! directory outside of the data directory.
@@ -16,14 +16,15 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use super::StoreError;
+use super::volume::Checksum;
 
 const NAME: &str = "stage";
 pub(super) const DB: &str = "db";
 pub(super) const CONF: &str = "conf";
 const COPY_BYTES: usize = 256 * 1024;
 
-/// Gives each database a path of its own. sled removes that path, at times on another thread after the
-/// database was closed.
+/// Gives each database a path of its own. sled removes that path, sometimes on another thread after
+/// the database was closed.
 static NEXT_NUMBER: AtomicU64 = AtomicU64::new(0);
 
 /// A directory for one sled database. Removed when dropped.
@@ -35,7 +36,7 @@ pub(super) struct ScratchDir {
 }
 
 impl ScratchDir {
-    /// Creates an empty scratch directory in `dir`. There may be one at a time.
+    /// Creates an empty scratch directory in `dir`. Only one may exist at a time.
     pub(super) fn create(dir: &Path) -> Result<Self, StoreError> {
         remove(dir)?;
         let parent = dir.join(NAME);
@@ -43,7 +44,7 @@ impl ScratchDir {
         Self::create_in(parent)
     }
 
-    /// Creates a private scratch directory in `dir`, which other users and members may use too.
+    /// Creates a private scratch directory in `dir`. Other users and members may share `dir`.
     pub(super) fn create_private(dir: &Path) -> Result<Self, StoreError> {
         let mut builder = tempfile::Builder::new();
         builder.prefix("castd-").permissions(Permissions::from_mode(0o700));
@@ -84,7 +85,7 @@ impl ScratchDir {
     }
 
     /// Copies `from` to the database file, and returns its length and CRC32C.
-    pub(super) fn fill_db(&self, from: &mut File, path: &Path) -> Result<(u64, u32), StoreError> {
+    pub(super) fn fill_db(&self, from: &mut File, path: &Path) -> Result<Checksum, StoreError> {
         let mut offset = 0;
         let mut crc = 0;
         let mut buffer = vec![0u8; COPY_BYTES];
@@ -92,7 +93,7 @@ impl ScratchDir {
             let read = retry_interrupted(|| from.read(&mut buffer))
                 .map_err(StoreError::io("read", path))?;
             if read == 0 {
-                return Ok((offset, crc));
+                return Ok(Checksum { length: offset, crc });
             }
             let bytes = &buffer[..read];
             crc = crc32c::crc32c_append(crc, bytes);
@@ -106,7 +107,7 @@ impl ScratchDir {
 impl Drop for ScratchDir {
     fn drop(&mut self) {
         if let Err(error) = remove_dir(&self.parent) {
-            // The next scratch directory replaces it.
+            // Harmless: creating the next scratch directory removes this directory first.
             tracing::debug!(%error, "failed to remove scratch directory of checkpoint");
         }
     }

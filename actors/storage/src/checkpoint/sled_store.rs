@@ -19,7 +19,7 @@ use crate::disk::{Disk, RealDisk};
 pub struct SledStoreOptions {
     /// Size of a full block file.
     pub file_bytes: u64,
-    /// Most bytes that one checkpoint rewrites to free unused ones, with
+    /// Most bytes that one checkpoint rewrites to free disk space, with
     /// [`Reclaim::Paced`](super::Reclaim::Paced).
     pub rewrite_bytes: u64,
     /// Whether a checkpoint that is not urgent leaves half of the disk's time to the raft log.
@@ -32,9 +32,9 @@ impl Default for SledStoreOptions {
     }
 }
 
-/// A [`CheckpointStore`] that keeps the directory of blocks, and the state that is not in records, in
-/// a database of sled 0.34. Only one process may open its directory: the caller must hold the lock of
-/// the data directory.
+/// A [`CheckpointStore`] that keeps the directory of blocks, and the state that is not in records,
+/// in a database of sled 0.34. Only one process may open the store: the caller must hold the lock
+/// of the data directory.
 #[derive(Debug)]
 pub struct SledStore(pub(super) VolumeStore);
 

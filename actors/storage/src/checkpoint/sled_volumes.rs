@@ -1,8 +1,9 @@
 //! Volumes as small sled databases.
 //!
-//! sled writes a value once when it links it to its leaf, and again when the leaf is split or has
-//! ten links: three times in total for blocks inserted in order. So we first insert all keys with
-//! empty values. After that no leaf is split or reaches ten links, and each value is written once.
+//! sled writes a value once when it appends the value to its leaf as a delta (a *link*), and again
+//! when the leaf is split or has ten links. That makes three writes for blocks that are inserted in
+//! order. So we first insert all keys with empty values. After that no leaf is split or reaches ten
+//! links, and each value is written once.
 
 use std::fs::File;
 use std::io::{Read, Write as _};
@@ -18,7 +19,7 @@ use super::volume::{
     VolumeFiles, VolumeLayout, VolumeVisitor, Volumes, check_file, name_of, read_pieces,
 };
 
-/// A file system in memory, which containers have too.
+/// A tmpfs that also exists in containers.
 const MEMORY_DIR: &str = "/dev/shm";
 
 /// Each volume is a directory with the files of one database.
@@ -59,7 +60,7 @@ impl Volumes for SledVolumes {
             }
             opened => opened?,
         };
-        // Dropped before the directory.
+        // Rebind the engine, so that it is dropped before the scratch directory.
         let mut engine = engine;
         let piece_at = |index: u32| {
             let piece = engine.run(|db| db.get(index.to_be_bytes()))?;
@@ -82,8 +83,8 @@ impl Volumes for SledVolumes {
 /// Upper bound of what sled adds to a value in its log: key, lengths, message and segment headers.
 const RECORD_OVERHEAD_BYTES: usize = 256;
 
-/// At least four times the longest piece, because sled writes longer records to separate files,
-/// and otherwise an eighth of the volume.
+/// sled's segment size for a volume: an eighth of the volume, but at least four times the longest
+/// piece. sled writes records above a quarter of a segment to separate files.
 fn segment_bytes_for(layout: &VolumeLayout) -> u32 {
     let longest = 4 * (layout.piece_bytes_max + RECORD_OVERHEAD_BYTES);
     let share = usize::try_from(layout.block_bytes / 8).unwrap_or(usize::MAX);
@@ -94,7 +95,7 @@ fn segment_bytes_for(layout: &VolumeLayout) -> u32 {
 /// A sled database. Panics of sled become errors.
 struct Engine {
     db: Option<sled::Db>,
-    /// Dropping it may remove the directory of the database.
+    /// Dropping the configuration may remove the directory of the database.
     _config: sled::Config,
     volume: PathBuf,
 }
@@ -151,15 +152,17 @@ fn catch_panic<T>(volume: &Path, f: impl FnOnce() -> sled::Result<T>) -> Result<
     }
 }
 
-/// sled splits leaves with more than 16 keys, into 9 and the rest. With this many additional keys
-/// no piece is in the last leaf, which may be larger and may have links already.
+/// sled splits a leaf with more than 16 keys into 9 keys and the rest. This many additional keys
+/// keep all pieces out of the last leaf, which may be larger and may have links already.
 const SPARE_KEYS: u32 = 17;
 
 /// Inserts the keys of all pieces with empty values; see the module documentation.
 fn insert_keys(engine: &Engine, pieces: u32) -> Result<(), StoreError> {
     engine.run(|db| {
-        (0..pieces + SPARE_KEYS)
-            .try_for_each(|index| db.insert(index.to_be_bytes(), &[][..]).map(|_| ()))
+        for index in 0..pieces + SPARE_KEYS {
+            db.insert(index.to_be_bytes(), &[][..])?;
+        }
+        Ok(())
     })
 }
 
@@ -195,8 +198,8 @@ impl NewVolume for NewDatabase {
     }
 }
 
-/// sled writes long records to separate files, which are not copied to the volume. The segment
-/// size prevents them.
+/// Checks that sled has written no record to a separate file (a blob), because blobs are not copied
+/// to the volume. The segment size is chosen to prevent blobs.
 fn check_no_blobs(scratch: &ScratchDir, volume: &Path) -> Result<(), StoreError> {
     let blobs = scratch.dir().join("blobs");
     let mut entries = std::fs::read_dir(&blobs).map_err(StoreError::io("list", &blobs))?;
@@ -259,9 +262,9 @@ fn copy_db(entry: &VolumeEntry, dir: &Path, scratch: &ScratchDir) -> Result<(), 
         let reason = format!("it has {length} bytes instead of {}", entry.db.length);
         return Err(StoreError::damaged(&path, None, reason));
     }
-    let (length, crc) = scratch.fill_db(&mut db, &path)?;
+    let found = scratch.fill_db(&mut db, &path)?;
     drop_from_cache(&db);
-    check_file(&path, entry.db, Checksum { length, crc })
+    check_file(&path, entry.db, found)
 }
 
 /// Opens a file of a volume. These files are never opened for writing.

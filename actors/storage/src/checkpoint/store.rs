@@ -16,8 +16,8 @@ pub enum Reclaim {
     /// Rewrite files that are mostly gaps, within a budget for each checkpoint.
     #[default]
     Paced,
-    /// The files of [`Self::All`], as many as [`Self::Paced`] permits. Needs little free disk space, and
-    /// does not delay the next checkpoint.
+    /// Rewrite the same files as [`Self::All`], within the budget of [`Self::Paced`]. Needs little
+    /// free disk space, and does not delay the next checkpoint.
     Stepwise,
     /// Rewrite every file with noticeable gaps.
     All,
@@ -28,7 +28,7 @@ pub enum Reclaim {
 pub struct CheckpointJob {
     /// Raft index of the last entry in the state.
     pub applied_index: u64,
-    /// Raft term of that entry.
+    /// Raft term of the entry at `applied_index`.
     pub applied_term: u64,
     /// The state that is not in records (leases, members, alarms, ...). The checkpoint store does
     /// not interpret it.
@@ -38,7 +38,8 @@ pub struct CheckpointJob {
     /// Whether to write without pauses. Set for a snapshot from the leader, which is not
     /// acknowledged until its checkpoint is durable.
     pub is_urgent: bool,
-    /// Whether it only frees memory or disk space. If the disk is full, it is abandoned instead of failing.
+    /// Whether the checkpoint is only meant to free memory or disk space. If the disk is full, an
+    /// optional checkpoint is abandoned instead of failing.
     pub is_optional: bool,
     /// The records, after [`Store::seal_blocks`](crate::mvcc::Store::seal_blocks).
     pub view: Arc<View>,
@@ -60,7 +61,7 @@ impl fmt::Debug for CheckpointJob {
 pub struct CheckpointWritten {
     /// Raft index of the last entry in the checkpoint.
     pub applied_index: u64,
-    /// Raft term of that entry.
+    /// Raft term of the entry at `applied_index`.
     pub applied_term: u64,
     /// Bytes written to disk.
     pub bytes_written: u64,
@@ -68,13 +69,13 @@ pub struct CheckpointWritten {
     pub took: Duration,
     /// Number of block files in the checkpoint.
     pub files: usize,
-    /// Number of block files written for it.
+    /// Number of block files written for this checkpoint.
     pub files_written: usize,
     /// The disk had no room for an optional job. The other fields describe the previous checkpoint.
     pub is_abandoned: bool,
     /// Bytes on disk after files that are no longer needed are removed.
     pub disk_bytes: u64,
-    /// The blocks that it has written. Their values need no longer be in memory.
+    /// The blocks that this checkpoint has written. Their values no longer have to stay in memory.
     pub saved: SavedBlocks,
 }
 
@@ -83,7 +84,7 @@ pub struct CheckpointWritten {
 pub struct CheckpointInfo {
     /// Raft index of the last entry in the checkpoint. The log is replayed after it.
     pub applied_index: u64,
-    /// Raft term of that entry.
+    /// Raft term of the entry at `applied_index`.
     pub applied_term: u64,
     /// As given in [`CheckpointJob::meta`].
     pub meta: Bytes,
@@ -108,14 +109,14 @@ pub trait CheckpointStore: Send {
     /// Writes a checkpoint and returns when it is durable.
     ///
     /// # Errors
-    /// When the checkpoint could not be made durable. The previous one is intact, but do not
+    /// When the checkpoint could not be made durable. The previous checkpoint is intact, but do not
     /// retry after a failed fsync: stop the member.
     fn write(&mut self, job: &CheckpointJob) -> Result<CheckpointWritten, StoreError>;
 
     /// Frees the disk space of removed files that are no longer read.
     fn close_removed_files(&mut self) {}
 
-    /// Its block files, to which a snapshot may be received.
+    /// The store's block files. A received snapshot may write its values there.
     fn block_files(&self) -> Option<Arc<BlockFiles>> {
         None
     }

@@ -1,4 +1,5 @@
-//! The store against a model, damaged files, and its limits on disk usage.
+//! Tests the checkpoint store against a model, with damaged files, and for its limits on disk
+//! usage.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -205,7 +206,8 @@ fn replacing_the_state_is_atomic() {
     }
 }
 
-/// A member that stops may order a checkpoint before the last one was reported to its store.
+/// A member that stops may request a checkpoint before the previous checkpoint was reported to its
+/// store.
 #[test]
 fn checkpoint_of_blocks_in_removed_files_is_complete() {
     let dir = tempfile::tempdir().unwrap();
@@ -217,7 +219,8 @@ fn checkpoint_of_blocks_in_removed_files_is_complete() {
     }
     let merging = job(9, &mut store);
     assert_eq!(checkpoints.write(&merging).unwrap().files, 1, "small files are merged");
-    // Nothing is left of one of them, so that the others would not be merged again.
+    // Overwrite all keys of one small file. The remaining files are then too few to be merged
+    // again.
     put(&mut store, 10..20, 100);
     compact(&mut store);
     write(&mut checkpoints, 10, &mut store);
@@ -287,8 +290,8 @@ fn block_files_in(dir: &Path) -> Vec<PathBuf> {
     files_in(dir).into_keys().filter(is_block_file).collect()
 }
 
-/// Opens and loads the checkpoint, and reads all values. The result must be a store with this hash,
-/// or there must be an error with a path in `dir` and the ways out.
+/// Opens and loads the checkpoint, and reads all values. The result must be a store with the
+/// expected hash, or an error that names a path in `dir` and says how to recover.
 fn check_damaged(dir: &Path, expected: HashKv) -> Result<(), String> {
     let loaded = try_open(dir).and_then(|mut checkpoints| load(&mut checkpoints));
     let checked = match loaded {
@@ -453,7 +456,8 @@ impl Model {
         }
     }
 
-    /// Continues with the loaded checkpoint, which must be a possible one.
+    /// Loads the checkpoint, checks that it is among the possible checkpoints, and continues with
+    /// its state.
     fn check(&mut self) {
         let loaded = load(&mut self.checkpoints).unwrap();
         let found = loaded.as_ref().map(|(index, store)| (*index, hash(store)));
@@ -483,7 +487,8 @@ proptest! {
     }
 }
 
-/// The simulated disk does not report its free space, like one that another process fills.
+/// The simulated disk does not report its free space, so it gets full unexpectedly, as if another
+/// process filled it.
 #[test]
 fn checkpoint_gives_up_rewriting_when_the_disk_gets_full() {
     let mut abandoned = 0;
@@ -499,7 +504,9 @@ fn checkpoint_gives_up_rewriting_when_the_disk_gets_full() {
         }
         let first = checkpoints.write(&job(1, &mut store)).unwrap();
         store.blocks_saved(&first.saved);
-        (0..20).for_each(|key| put(&mut store, 3 * key..3 * key + 1, 1));
+        for key in 0..20 {
+            put(&mut store, 3 * key..3 * key + 1, 1);
+        }
         store.compact(&CompactionRequest { revision: store.revision(), physical: true }).unwrap();
         while store.is_marking() {
             store.scrub(1000);

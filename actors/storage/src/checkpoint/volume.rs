@@ -1,7 +1,7 @@
 //! Volumes: the immutable parts of a checkpoint, each written once and read back.
 //!
-//! This file defines and checks their content. [`Volumes`] decides how they are stored: as sled
-//! databases, or as plain files on a simulated disk.
+//! This file defines and checks the content of volumes. [`Volumes`] decides how they are stored: as
+//! sled databases, or as plain files on a simulated disk.
 
 use std::fmt::Debug;
 use std::path::Path;
@@ -18,8 +18,8 @@ const PREFIX: &str = "vol-";
 pub(crate) trait Volumes: Debug + Send {
     /// Starts writing a volume.
     fn create(&self, number: u64, layout: &VolumeLayout) -> Result<Box<dyn NewVolume>, StoreError>;
-    /// Passes the blocks of a volume to `f`, in order. Checks the checksums of its files, and then
-    /// each piece.
+    /// Passes the blocks of a volume to `f`, in order. Verifies the checksums of the volume's
+    /// files, and then the checksum of each piece.
     fn read(&self, entry: &VolumeEntry, f: VolumeVisitor<'_>) -> Result<(), StoreError>;
     /// Removes a volume. This need not be durable: the next start removes volumes that are not in
     /// the manifest.
@@ -61,7 +61,8 @@ pub(crate) struct VolumeEntry {
     /// The volume has every revision in `from..=to` that was live when it was written.
     pub(crate) from: Revision,
     pub(crate) to: Revision,
-    /// The compact revision when it was written. Records superseded up to then are not in it.
+    /// The compact revision when the volume was written. The volume lacks the records that were
+    /// superseded up to that revision.
     pub(crate) compact_revision: i64,
     /// Number of pieces; a block has one or more.
     pub(crate) pieces: u32,
@@ -105,7 +106,8 @@ pub(super) fn number_of(name: &str) -> Option<u64> {
     if digits.len() == 16 { u64::from_str_radix(digits, 16).ok() } else { None }
 }
 
-/// Range and size of a volume that is about to be written, from the first visit of its blocks.
+/// Range and size of a volume that is about to be written, computed in a first pass over its
+/// blocks.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct VolumeLayout {
     pub(crate) from: Revision,
@@ -191,7 +193,8 @@ impl VolumeWriter {
     }
 }
 
-/// The error for a view that provides other blocks on the second visit than on the first.
+/// The error for blocks that differ between the first pass (the layout) and the second pass (the
+/// writing).
 pub(super) fn view_changed(layout: &VolumeLayout, pieces: u32) -> StoreError {
     StoreError::Caller(format!(
         "the view of {}..={} changed while it was written: {} pieces, then {pieces}",

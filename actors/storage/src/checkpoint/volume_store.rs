@@ -21,8 +21,8 @@ use crate::block_file::{BlockFile, BlockFiles, Place};
 use crate::codec::CodecError;
 use crate::mvcc::{Block, LogBlock, SavedBlocks, View};
 
-/// With more unsaved bytes than this, a checkpoint is written as fast as possible: they are all in
-/// memory.
+/// With more unsaved bytes than this, a checkpoint is written without pauses, because unsaved
+/// values take memory.
 const UNSAVED_BYTES_MAX: u64 = 40 << 20;
 
 /// A [`CheckpointStore`] with any kind of volumes. Only one process may open its directory.
@@ -38,24 +38,24 @@ pub(crate) struct VolumeStore {
     meta: Bytes,
     /// The blocks of the current checkpoint, until they are loaded.
     blocks: Vec<BlockEntry>,
-    /// The volumes of a checkpoint in the older format, which have the blocks.
+    /// The volumes of a checkpoint in the older format, in which volumes contain the blocks.
     volumes_with_blocks: Vec<VolumeEntry>,
     /// The block files of the current checkpoint.
     listed: BTreeMap<u64, Arc<BlockFile>>,
-    /// Removed files that may still be read. The system frees their space when they are closed, which
-    /// can take long and must not happen on a thread with async tasks.
+    /// Removed files that may still be read. The file system frees their space on the last close.
+    /// That can take long, so it must not happen on a thread with async tasks.
     removed: Vec<Arc<BlockFile>>,
     /// Number of the next volume.
     next_number: u64,
-    /// Crash points after which a test simulates a crash.
+    /// A test simulates a crash after passing this many crash points.
     #[cfg(test)]
     pub(super) crash_after: Option<u32>,
 }
 
-/// The files of a checkpoint that is not the current one yet.
+/// The files of a checkpoint that is not committed yet.
 struct NewFiles {
     saved: SavedBlocks,
-    /// All its block files, including those of earlier checkpoints.
+    /// All block files of the checkpoint, including the files that earlier checkpoints wrote.
     files: BTreeMap<u64, Arc<BlockFile>>,
     manifest: Manifest,
     manifest_bytes: u64,
@@ -99,8 +99,8 @@ impl VolumeStore {
         // after the next checkpoint.
         if store.manifest.is_some() {
             // A process that died after the rename may have left this manifest in the page cache
-            // only. It must be durable before the files that it retired are removed, and before
-            // the log is reset to its index.
+            // only. The manifest must be durable before the previous checkpoint's files are
+            // removed, and before the raft log is reset to the manifest's index.
             store.dir.sync()?;
             store.manifest_bytes = manifest::file_bytes(&store.dir)?;
             store.remove_unlisted(&BTreeMap::new())?;
@@ -149,19 +149,23 @@ impl VolumeStore {
         Ok(names.iter().filter_map(|name| volume::number_of(name)).collect())
     }
 
-    /// Removes everything that is not part of the current checkpoint: volumes, the block files of the
-    /// `old` one, and those that nobody uses. A snapshot that is being received uses others.
+    /// Removes the volumes and block files that are not part of the current checkpoint. A block
+    /// file that is in use stays, unless it is in `old`, the previous checkpoint: it may belong to
+    /// a snapshot that is being received.
     fn remove_unlisted(&self, old: &BTreeMap<u64, Arc<BlockFile>>) -> Result<(), StoreError> {
         let mut volumes = self.volumes_on_disk()?;
         for volume in self.listed_volumes() {
             volumes.remove(&volume.number);
         }
-        volumes.into_iter().try_for_each(|number| self.volumes.remove(number))?;
+        for number in volumes {
+            self.volumes.remove(number)?;
+        }
         let numbers = self.files.numbers().map_err(self.io("list"))?;
-        for number in numbers.into_iter().filter(|number| {
-            let is_free = old.contains_key(number) || !self.files.is_in_use(*number);
-            is_free && !self.listed.contains_key(number)
-        }) {
+        for number in numbers {
+            let is_free = old.contains_key(&number) || !self.files.is_in_use(number);
+            if !is_free || self.listed.contains_key(&number) {
+                continue;
+            }
             let path = self.files.path(number);
             self.files.remove(number).map_err(StoreError::io("remove", &path))?;
         }
@@ -190,7 +194,7 @@ impl VolumeStore {
         }
     }
 
-    /// The files to rewrite, among those that the blocks of `view` are in.
+    /// Chooses the files to rewrite, among the files that contain blocks of the job's view.
     fn plan(&self, job: &CheckpointJob, room_bytes: u64) -> Result<BTreeSet<u64>, StoreError> {
         let mut files: BTreeMap<u64, FileUse> = BTreeMap::new();
         for (entry, place) in placed_blocks(&job.view) {
@@ -198,8 +202,9 @@ impl VolumeStore {
             let file = files.entry(number).or_insert(FileUse { number, bytes, used_bytes: 0 });
             file.used_bytes += entry.block.file_bytes() as u64;
         }
-        // A job that was ordered before the last checkpoint was reported may have blocks in files that
-        // this one has removed. They can still be read.
+        // A job that was created before the last checkpoint was reported may have blocks in files
+        // that the last checkpoint has removed. These files are still open and readable, and must
+        // be rewritten.
         let numbers = self.files.numbers().map_err(self.io("list"))?;
         let is_removed = |number: &&u64| numbers.binary_search(number).is_err();
         let removed: Vec<u64> = files.keys().filter(is_removed).copied().collect();
@@ -209,7 +214,7 @@ impl VolumeStore {
         Ok(rewrite)
     }
 
-    /// Writes all blocks that are not saved yet or in one of the files to `rewrite`.
+    /// Writes all blocks that are not saved yet, and all blocks of the files in `rewrite`.
     fn write_blocks(
         &mut self,
         job: &CheckpointJob,
@@ -249,22 +254,22 @@ impl VolumeStore {
         Ok(entry)
     }
 
-    /// As [`Self::write_files`]. If the disk is full, tries again without the rewriting. Returns `None` if
-    /// there is no room for an optional job.
+    /// As [`Self::write_files`]. If the disk is full, tries again without the rewriting. Returns
+    /// `None` if there is no room for an optional job.
     fn write_what_fits(&mut self, job: &CheckpointJob) -> Result<Option<NewFiles>, StoreError> {
         let error = match self.write_files(job, self.room_bytes(job)) {
             Err(error) if error.is_disk_full() && job.reclaim != Reclaim::All => error,
             written => return written.map(Some),
         };
-        // Without a manifest, no file may be removed.
         let has_rewritten = self.plan(job, u64::MAX)? != self.plan(job, 0)?;
-        if self.manifest.is_none() || !job.is_optional && !has_rewritten {
+        // Without a manifest, no file may be removed.
+        if self.manifest.is_none() || (!job.is_optional && !has_rewritten) {
             return Err(error);
         }
         tracing::warn!(%error, "the disk has no room to rewrite block files");
         manifest::remove_temporary(&self.dir)?;
         self.remove_unlisted(&BTreeMap::new())?;
-        // Some file systems free the space only now.
+        // Some file systems free the space of removed files only after a sync.
         self.dir.sync()?;
         if job.is_optional { Ok(None) } else { self.write_files(job, 0).map(Some) }
     }

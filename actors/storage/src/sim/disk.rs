@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
-use super::inode::Inode;
+use super::inode::{FlippedBit, Inode};
 use crate::disk::{Disk, DiskFile};
 
 /// Names of the files in a directory, and their inode numbers.
@@ -36,7 +36,7 @@ impl Directory {
         }
     }
 
-    /// Keeps a random number of changes, in order.
+    /// Keeps a random prefix of the unsynced changes.
     fn crash(&mut self, rng: &mut StdRng) {
         let kept = rng.random_range(0..=self.since.len());
         self.since.truncate(kept);
@@ -56,7 +56,7 @@ struct State {
     inodes: BTreeMap<u64, Inode>,
     next_inode: u64,
     directories: BTreeMap<PathBuf, Directory>,
-    /// Number of operations that still succeed; later ones fail.
+    /// Number of operations that still succeed. All later operations fail.
     operations_left: Option<u64>,
     /// Size of all files in bytes.
     used: u64,
@@ -132,9 +132,9 @@ fn split(path: &Path) -> io::Result<(&Path, String)> {
 
 /// The simulated disk; clones share it.
 ///
-/// The content of a file is durable after a sync of the file, a changed name after a sync of its
-/// directory. Before that, a power failure leaves in each sector any of the contents that it had
-/// since the last sync, and in a directory the first changes up to a random one.
+/// The content of a file is durable after a sync of the file. A changed name is durable after a
+/// sync of its directory. Before the sync, a power failure leaves each sector with any content that
+/// the sector had since the last sync, and each directory with a random prefix of its changes.
 #[derive(Clone, Default)]
 pub struct SimDisk(Arc<Mutex<State>>);
 
@@ -196,15 +196,15 @@ impl SimDisk {
         self.0.lock().capacity = None;
     }
 
-    /// Size of all files in bytes, including removed ones that are open or may reappear after a
+    /// Size of all files in bytes, including removed files that are open or may reappear after a
     /// power failure.
     #[must_use]
     pub fn bytes(&self) -> u64 {
         self.0.lock().used
     }
 
-    /// Flips one bit of one file, in its current and its durable content. In three of four cases
-    /// the byte is not zero, if the file has such bytes. Returns the position, or `None` when all
+    /// Flips one bit of one file, in its current and its durable content. In three of four cases it
+    /// picks a non-zero byte, if the file has such bytes. Returns the position, or `None` when all
     /// files are empty.
     pub fn flip_bit(&self, seed: u64) -> Option<String> {
         let mut rng = StdRng::seed_from_u64(seed);
@@ -216,7 +216,7 @@ impl SimDisk {
             return None;
         }
         let (path, number) = files.swap_remove(rng.random_range(0..files.len()));
-        let (offset, bit) = state.inode(number).flip_bit(&mut rng);
+        let FlippedBit { offset, bit } = state.inode(number).flip_bit(&mut rng);
         Some(format!("{}: bit {bit} of byte {offset}", path.display()))
     }
 
@@ -307,7 +307,7 @@ impl Disk for SimDisk {
         Ok(self.open_inode(&mut state, number))
     }
 
-    /// Supports renames within one directory only, because others would have to be atomic over two
+    /// Supports renames within one directory only. Other renames would have to be atomic over two
     /// directories.
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
         let mut state = self.0.lock();

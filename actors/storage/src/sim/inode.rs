@@ -18,6 +18,14 @@ pub(super) struct Inode {
     handles: u32,
 }
 
+/// The position of a bit that was flipped.
+pub(super) struct FlippedBit {
+    /// Offset of the byte in the file.
+    pub(super) offset: usize,
+    /// Number of the bit in the byte.
+    pub(super) bit: u32,
+}
+
 /// A sector of `content`; shorter or empty at the end of the file.
 fn sector(content: &[u8], number: usize) -> &[u8] {
     let start = (number * SECTOR).min(content.len());
@@ -39,11 +47,12 @@ impl Inode {
 
     /// A copy without open handles.
     pub(super) fn copy(&self) -> Self {
-        let Self { current, durable, dirty, .. } = self;
-        let current = current.clone();
-        let durable = durable.clone();
-        let dirty = dirty.clone();
-        Self { current, durable, dirty, handles: 0 }
+        Self {
+            current: self.current.clone(),
+            durable: self.durable.clone(),
+            dirty: self.dirty.clone(),
+            handles: 0,
+        }
     }
 
     pub(super) fn len(&self) -> usize {
@@ -89,12 +98,16 @@ impl Inode {
         }
     }
 
-    /// Leaves in each dirty sector its durable content, or that after one of the writes since.
+    /// Simulates a power failure: each dirty sector keeps its durable content, or its content after
+    /// a random one of the unsynced writes.
     pub(super) fn crash(&mut self, rng: &mut StdRng) {
         let dirty = std::mem::take(&mut self.dirty);
         for (number, versions) in &dirty {
             let pick = rng.random_range(0..=versions.len());
-            let Some(content) = pick.checked_sub(1).map(|i| &versions[i]) else { continue };
+            if pick == 0 {
+                continue;
+            }
+            let content = &versions[pick - 1];
             let start = number * SECTOR;
             let end = start + content.len();
             if self.durable.len() < end {
@@ -110,8 +123,8 @@ impl Inode {
         }
     }
 
-    /// Flips a bit of a file that is not empty. Returns the byte's offset and the bit's number.
-    pub(super) fn flip_bit(&mut self, rng: &mut StdRng) -> (usize, u32) {
+    /// Flips a bit of a file that is not empty.
+    pub(super) fn flip_bit(&mut self, rng: &mut StdRng) -> FlippedBit {
         let from = rng.random_range(0..self.current.len());
         let bit = rng.random_range(0..8);
         let is_not_zero = |offset: &usize| self.current[*offset] != 0;
@@ -122,6 +135,6 @@ impl Inode {
                 *byte ^= 1 << bit;
             }
         }
-        (offset, bit)
+        FlippedBit { offset, bit }
     }
 }

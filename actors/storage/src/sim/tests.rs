@@ -1,4 +1,4 @@
-//! The disk against a model that copies the whole content at every step.
+//! Tests the disk against a model that copies the whole content at every step.
 
 use std::collections::BTreeMap;
 use std::path::Path;

@@ -1,5 +1,4 @@
-//! Checkpoints on a simulated disk, with volumes as plain files: the length of each piece, and the
-//! piece.
+//! Checkpoints on a simulated disk. A volume is a plain file of length-prefixed pieces.
 
 use std::path::Path;
 use std::sync::Arc;

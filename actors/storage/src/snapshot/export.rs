@@ -12,8 +12,8 @@ use crate::mvcc::{LogBlock, StoreMeta, View};
 /// Blocks that are read into the page cache before they are sent.
 const BLOCKS_AHEAD: usize = 8;
 
-/// The state at one applied index. Keeps that state in memory until it and its pieces are dropped;
-/// writes continue meanwhile.
+/// The state at one applied index. The state stays in memory until the export and its pieces are
+/// dropped. Writes continue meanwhile.
 #[derive(Clone, Debug)]
 pub struct Export {
     meta: StoreMeta,
@@ -45,7 +45,7 @@ impl Export {
         self.view.applied_index()
     }
 
-    /// Raft term of that entry.
+    /// Raft term of the last entry in the state.
     pub fn term(&self) -> u64 {
         self.view.applied_term()
     }
@@ -55,11 +55,11 @@ impl Export {
         self.view.cluster().conf_state()
     }
 
-    /// Sets the metadata of raft's snapshot message to this state. It may be newer than the one
-    /// that raft asked for.
+    /// Sets the metadata of raft's snapshot message to this state. The state may be newer than the
+    /// snapshot that raft asked for.
     ///
     /// # Errors
-    /// When this state is older.
+    /// When this state is older than the snapshot that raft asked for.
     pub fn set_metadata(&self, message: &mut Message) -> Result<(), String> {
         let metadata = message.mut_snapshot().mut_metadata();
         if self.index() < metadata.index {
@@ -77,7 +77,7 @@ impl Export {
         self.view.db_size()
     }
 
-    /// The stream, in pieces of `piece_bytes` bytes; the last one may be shorter. Encoding takes
+    /// The stream, in pieces of `piece_bytes` bytes. The last piece may be shorter. Encoding takes
     /// time, so iterate on a thread that may block.
     pub fn into_pieces(self, piece_bytes: usize) -> impl Iterator<Item = Bytes> + Send {
         let Self { meta, view } = self;
@@ -125,6 +125,9 @@ impl Iterator for Pieces {
             self.encode_next_frame();
         }
         let length = self.buffer.len().min(self.piece_bytes);
-        (length > 0).then(|| self.buffer.split_to(length).freeze())
+        if length == 0 {
+            return None;
+        }
+        Some(self.buffer.split_to(length).freeze())
     }
 }

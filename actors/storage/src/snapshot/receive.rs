@@ -80,7 +80,7 @@ impl ReceivedSnapshot {
         self.index
     }
 
-    /// Raft term of that entry.
+    /// Raft term of the last entry in the state.
     pub fn term(&self) -> u64 {
         self.term
     }
@@ -90,7 +90,8 @@ impl ReceivedSnapshot {
         &self.state.1
     }
 
-    /// The state. From now on its files belong to the next checkpoint.
+    /// Takes the state. Its block files are no longer removed on drop: the next checkpoint lists
+    /// them.
     pub fn into_state(mut self) -> (Store, StoreMeta) {
         self.files.numbers.clear();
         *self.state
@@ -117,6 +118,8 @@ pub fn fuzz_stream(data: &[u8]) {
 
 fn receive(stream: &[u8], piece_bytes: usize) -> Result<(), SnapshotError> {
     let mut receiver = SnapshotReceiver::default();
-    stream.chunks(piece_bytes).try_for_each(|piece| receiver.take(piece))?;
+    for piece in stream.chunks(piece_bytes) {
+        receiver.take(piece)?;
+    }
     receiver.finish().map(drop)
 }

@@ -4,10 +4,10 @@
 //!   "castsnap" │ version u8 │ frame │ frame │ … │ end
 //!   frame: kind u8 │ length u32 │ CRC of payload u32 │ CRC of head u32 │ payload
 //! ```
-//! Numbers are little-endian, checksums are CRC32C. The checksum of a frame's head continues that
-//! of the previous frame, so a missing, repeated or misplaced frame is detected at once, and no
+//! Numbers are little-endian, checksums are CRC32C. The checksum of a frame's head is chained to
+//! the previous head's checksum, so a missing, repeated or misplaced frame is detected at once. No
 //! length is used before its checksum was verified. The first frame is the [`Header`], then there
-//! is one frame for each block, and the last frame has their number.
+//! is one frame for each block, and the last frame has the numbers of blocks and records.
 
 use bytes::{BufMut, Bytes, BytesMut};
 
@@ -69,7 +69,7 @@ pub enum SnapshotError {
 pub(super) struct Header {
     /// Raft index of the last entry in the state.
     pub(super) index: u64,
-    /// Raft term of that entry.
+    /// Raft term of the last entry in the state.
     pub(super) term: u64,
     /// The rest of the state. Its member id is the sender's.
     pub(super) meta: StoreMeta,
@@ -99,7 +99,7 @@ impl Header {
     }
 }
 
-/// Two numbers of 8 bytes.
+/// Decodes two little-endian numbers of 8 bytes.
 fn numbers(bytes: &[u8; POSITION_BYTES]) -> [u64; 2] {
     let (numbers, _) = bytes.as_chunks::<8>();
     [u64::from_le_bytes(numbers[0]), u64::from_le_bytes(numbers[1])]
@@ -320,15 +320,13 @@ impl Decoder {
                 self.records += block.len() as u64;
                 Ok((Expect::FrameHead, Some(Item::Block(block))))
             }
-            (FRAME_END, Some(_)) => match payload.first_chunk().map(numbers) {
-                Some([blocks, records])
-                    if (payload.len(), blocks, records)
-                        == (POSITION_BYTES, self.blocks, self.records) =>
-                {
-                    Ok((Expect::Nothing, None))
+            (FRAME_END, Some(_)) => {
+                let counts = payload.first_chunk().map(numbers);
+                if payload.len() != POSITION_BYTES || counts != Some([self.blocks, self.records]) {
+                    return Err(self.damaged("blocks or records are missing".to_owned()));
                 }
-                _ => Err(self.damaged("blocks or records are missing".to_owned())),
-            },
+                Ok((Expect::Nothing, None))
+            }
             _ => Err(self.damaged(format!("unexpected frame of kind {kind}"))),
         }
     }

@@ -106,9 +106,11 @@ fn stream(store: &Store) -> Vec<u8> {
     export(store).into_pieces(1 << 20).flatten().collect()
 }
 
-fn receive(mut pieces: impl Iterator<Item = Bytes>) -> Result<ReceivedSnapshot, SnapshotError> {
+fn receive(pieces: impl Iterator<Item = Bytes>) -> Result<ReceivedSnapshot, SnapshotError> {
     let mut receiver = SnapshotReceiver::default();
-    pieces.try_for_each(|piece| receiver.take(&piece))?;
+    for piece in pieces {
+        receiver.take(&piece)?;
+    }
     receiver.finish()
 }
 
@@ -119,14 +121,15 @@ fn receive_bytes(stream: &[u8]) -> Result<ReceivedSnapshot, SnapshotError> {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(100))]
     #[test]
-    fn received_state_equals_the_sent_one(
+    fn received_state_equals_the_sent_state(
         steps in prop::collection::vec(step(), 0..150),
         piece_bytes in 1usize..5000,
     ) {
         let source = filled(&steps);
         let sent = export(&source);
         prop_assert_eq!((sent.index(), sent.term()), (77, 4));
-        prop_assert_eq!((sent.conf_state().voters, sent.conf_state().learners), (vec![1, 2], vec![3]));
+        let conf_state = sent.conf_state();
+        prop_assert_eq!((conf_state.voters, conf_state.learners), (vec![1, 2], vec![3]));
         let pieces: Vec<Bytes> = sent.into_pieces(piece_bytes).collect();
         let (last, others) = pieces.split_last().unwrap();
         prop_assert!(others.iter().all(|piece| piece.len() == piece_bytes));
@@ -157,7 +160,8 @@ proptest! {
         }
         // There are no older copies of deleted keys, so all compacted deletions are freed.
         let compacted = loaded.compact_revision();
-        let deletions = view(&loaded).records_from(Revision::ZERO, WAIT).filter(Record::is_tombstone)
+        let deletions = view(&loaded).records_from(Revision::ZERO, WAIT)
+            .filter(Record::is_tombstone)
             .filter(|record| record.revision.main < compacted).count();
         prop_assert_eq!(deletions, 0);
     }

@@ -28,9 +28,9 @@ pub(crate) struct Disk {
 }
 
 impl Disk {
-    /// Creates a sparse image with a file system, and mounts it. Only this thread, and the threads and processes that
-    /// it starts, see the mount. Otherwise any new mount namespace, such as a container's, would keep the dead file
-    /// system mounted.
+    /// Creates a sparse image with a file system, and mounts it. Only this thread, and the threads
+    /// and processes that it starts, see the mount. Otherwise any new mount namespace, such as a
+    /// container's, would keep the dead file system mounted.
     ///
     /// # Errors
     /// When a tool is missing or fails, for example without root.
