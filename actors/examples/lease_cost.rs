@@ -3,7 +3,9 @@
 
 use std::time::{Duration, Instant};
 
-use castd_actors::lease_manager::{KeepAliveOutcome, LEASES_PER_PAGE, LeaseCore, LeaseSettings};
+use castd_actors::lease_manager::{
+    KeepAliveOutcome, LEASES_PER_PAGE, LeaseCore, LeaseDeadline, LeaseSettings,
+};
 
 const TTL_S: i64 = 600;
 
@@ -26,25 +28,25 @@ fn finish_steps(core: &mut LeaseCore) {
         let start = Instant::now();
         core.step();
         let duration = start.elapsed();
-        steps = steps + 1;
+        steps += 1;
         longest = longest.max(duration);
-        total = total + duration;
+        total += duration;
     }
     print_duration(&format!("  {steps} steps"), total);
     print_duration("  longest step", longest);
 }
 
-/// Lists all leases in pages and sorts them, as `ActorSystem::leases` does.
+/// Lists all leases in pages and sorts them, as `LeaseHandle::leases` does.
 fn list(core: &LeaseCore) -> usize {
-    let mut leases: Vec<(u64, i64)> = Vec::new();
+    let mut leases: Vec<LeaseDeadline> = Vec::new();
     let mut longest = Duration::ZERO;
     let mut total = Duration::ZERO;
     loop {
         let start = Instant::now();
-        let page = core.list(leases.last().map(|(_, id)| *id), LEASES_PER_PAGE);
+        let page = core.list(leases.last().map(|lease| lease.id), LEASES_PER_PAGE);
         let duration = start.elapsed();
         longest = longest.max(duration);
-        total = total + duration;
+        total += duration;
         if page.is_empty() {
             break;
         }
@@ -65,11 +67,15 @@ fn main() {
     measure("lead in term 1", || core.set_leader_term(Some(1), 1));
     finish_steps(&mut core);
     let renewed = measure("renew all", || {
-        (1..=leases)
-            .filter(|id| matches!(core.keep_alive(*id, 2), KeepAliveOutcome::Renewed(_)))
-            .count()
+        let mut renewed = 0;
+        for id in 1..=leases {
+            if matches!(core.keep_alive(id, 2), KeepAliveOutcome::Renewed(_)) {
+                renewed += 1;
+            }
+        }
+        renewed
     });
-    assert_eq!(renewed as i64, leases, "all leases exist");
+    assert_eq!(renewed, leases, "all leases exist");
     measure("lead in term 3", || core.set_leader_term(Some(3), 3));
     finish_steps(&mut core);
     assert_eq!(list(&core) as i64, leases, "all leases exist");

@@ -6,7 +6,6 @@ use castd_proto::castdpb::{Question, answer, question};
 use castd_proto::etcdserverpb::internal_raft_request::Op;
 use castd_proto::etcdserverpb::{LeaseCheckpoint, LeaseCheckpointRequest, LeaseRevokeRequest};
 use futures::future::join_all;
-use tokio::sync::oneshot;
 
 use super::holders::Holders;
 use super::keep_alives::{Action, Effects, KeepAliveQueue, Role};
@@ -24,9 +23,9 @@ use crate::raft_node::{RaftMessage, RaftStatus, ReadReply};
 pub const TICK: Duration = Duration::from_millis(100);
 /// How often waiting keep-alives are retried and timed out.
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
-/// The pause between two [`LeaseCore::step`]s, which delay consensus.
+/// The pause between two [`LeaseCore::step`]s. Each step blocks the thread of RaftNode.
 const STEP_PAUSE: Duration = Duration::from_millis(5);
-/// Leases in one answer to [`LeaseMessage::List`].
+/// The most leases in one answer to [`LeaseMessage::List`].
 pub const LEASES_PER_PAGE: usize = 8192;
 
 /// LeaseManager's connections to other actors.
@@ -57,11 +56,11 @@ pub struct LeaseManager {
     edges: LeaseEdges,
     messages: Inbox<LeaseMessage>,
     metrics: LeaseMetrics,
-    /// A timer for the next retry of keep-alives is running.
+    /// Whether a timer for the next retry of keep-alives is running.
     is_retrying: bool,
-    /// A timer for the next step is running.
+    /// Whether a timer for the next [`LeaseCore::step`] is running.
     is_stepping: bool,
-    /// A batch of revocations is proposed.
+    /// Whether a batch of revocations is proposed and not finished.
     is_revoking: bool,
 }
 
@@ -89,22 +88,27 @@ impl LeaseManager {
         }
     }
 
+    /// Tells the core whether this member leads, and returns the member's role. A leader counts
+    /// only once it has applied an entry of its own term.
     fn update_role(&mut self, context: &Context<Self>) -> Role {
         let status = self.edges.raft.get();
-        let term = (status.is_leader && self.applied_term == status.term).then_some(status.term);
+        let is_ready_leader = status.is_leader && self.applied_term == status.term;
+        let term = is_ready_leader.then_some(status.term);
         if status.is_elected_early {
             self.core.set_early_leader_term(term, context.now_ms());
         } else {
             self.core.set_leader_term(term, context.now_ms());
         }
-        match (term, status.leader) {
-            (Some(term), _) => Role::Leader(term),
-            (None, _) if status.is_leader => Role::NewLeader,
-            (None, 0) => Role::Leaderless,
-            (None, leader) if self.edges.peer_status.get().runs_etcd(leader) => {
-                Role::FollowerOfEtcd(leader)
-            }
-            (None, leader) => Role::Follower(leader),
+        if is_ready_leader {
+            Role::Leader(status.term)
+        } else if status.is_leader {
+            Role::NewLeader
+        } else if status.leader == 0 {
+            Role::Leaderless
+        } else if self.edges.peer_status.get().runs_etcd(status.leader) {
+            Role::FollowerOfEtcd(status.leader)
+        } else {
+            Role::Follower(status.leader)
         }
     }
 
@@ -117,7 +121,7 @@ impl LeaseManager {
         self.process_keep_alives(context);
     }
 
-    /// Lets the core do its work in steps, with pauses for consensus.
+    /// Runs the core's remaining steps, with pauses in which RaftNode can use the thread.
     fn continue_work(&mut self, context: &mut Context<Self>) {
         if self.is_stepping || !self.core.has_work() {
             return;
@@ -138,8 +142,11 @@ impl LeaseManager {
         let now_ms = context.now_ms();
         self.keep_alives.postpone_expiry(&mut self.core, now_ms);
         let expired = self.core.take_expired(now_ms);
-        let follower_term = is_injected(InjectedFault::LeaseEndedByFollower).then_some(0);
-        let Some(term) = self.core.leader_term().or(follower_term) else { return };
+        let term = match self.core.leader_term() {
+            Some(term) => term,
+            None if is_injected(InjectedFault::LeaseEndedByFollower) => 0,
+            None => return,
+        };
         if expired.is_empty() {
             return;
         }
@@ -160,8 +167,8 @@ impl LeaseManager {
         });
     }
 
-    /// A batch of revocations is finished. `committed` is the commit index from before it was
-    /// proposed.
+    /// Handles the outcomes of a batch of revocations. `committed` is the commit index from before
+    /// the batch was proposed.
     fn revoked(
         &mut self,
         context: &mut Context<Self>,
@@ -173,7 +180,7 @@ impl LeaseManager {
         for (id, outcome) in outcomes {
             match outcome {
                 Ok(()) => self.metrics.expired.inc(),
-                // A client has revoked it.
+                // A client has revoked the lease.
                 Err(Error::LeaseNotFound) => {}
                 Err(_) => {
                     self.core.revoke_failed(*id);
@@ -183,7 +190,8 @@ impl LeaseManager {
             }
         }
         let entries = self.edges.raft.get().committed.saturating_sub(committed);
-        self.core.batch_applied(entries.saturating_sub(outcomes.len() as u64));
+        let other_entries = entries.saturating_sub(outcomes.len() as u64);
+        self.core.batch_applied(other_entries);
         // After a failure, the next tick retries.
         if !has_failures {
             self.revoke_expired(context);
@@ -196,10 +204,7 @@ impl LeaseManager {
         if due.is_empty() {
             return;
         }
-        let checkpoints =
-            due.into_iter().map(|(id, remaining_ttl)| LeaseCheckpoint { id, remaining_ttl });
-        let checkpoint =
-            Op::LeaseCheckpoint(LeaseCheckpointRequest { checkpoints: checkpoints.collect() });
+        let checkpoint = Op::LeaseCheckpoint(LeaseCheckpointRequest { checkpoints: due });
         self.propose(context, term, checkpoint, |_, _, outcome| {
             if let Err(error) = outcome {
                 // The leases' next checkpoints are due in some minutes.
@@ -221,7 +226,8 @@ impl LeaseManager {
         context.run_when_ready(proposal, then);
     }
 
-    /// Answers waiting keep-alives, and starts what the others need.
+    /// Answers the keep-alives that are ready, and sends the requests that the other keep-alives
+    /// need.
     fn process_keep_alives(&mut self, context: &mut Context<Self>) {
         let role = self.update_role(context);
         let now_ms = context.now_ms();
@@ -236,6 +242,7 @@ impl LeaseManager {
         self.carry_out(context, effects);
     }
 
+    /// Sends the answers and the requests of the queue, and starts the retry timer if necessary.
     fn carry_out(&mut self, context: &mut Context<Self>, effects: Effects<KeepAliveReply>) {
         let Effects { answers, renewed, actions } = effects;
         self.metrics.renewed.inc_by(renewed);
@@ -268,14 +275,13 @@ impl LeaseManager {
         batch_id: u64,
         waits_for_apply: bool,
     ) {
-        let (reply, answer) = oneshot::channel();
-        let read_index = if waits_for_apply {
-            RaftMessage::ReadIndex(ReadReply(reply))
-        } else {
-            RaftMessage::ConfirmLeader(ReadReply(reply))
-        };
-        // If this fails, `reply` is dropped and `answer` returns an error.
-        let _ = self.edges.raft_requests.try_send(read_index);
+        let answer = self.edges.raft_requests.try_ask(|reply| {
+            if waits_for_apply {
+                RaftMessage::ReadIndex(ReadReply(reply))
+            } else {
+                RaftMessage::ConfirmLeader(ReadReply(reply))
+            }
+        });
         let own = self.edges.own.clone();
         let confirmation = async move {
             let is_confirmed = matches!(answer.await, Ok(Ok(())));
@@ -304,10 +310,10 @@ impl LeaseManager {
     fn forward(&self, context: &mut Context<Self>, batch_id: u64, to: u64, ids: Vec<i64>) {
         let keep_alives = question::KeepAlive { ids, accepts_partial: true };
         let question = Question { question: Some(question::Question::KeepAlive(keep_alives)) };
-        let (reply, answer) = oneshot::channel();
-        let _ = self.edges.peers.try_send(PeerMessage::Ask { to, question, token: None, reply });
+        let answer =
+            self.edges.peers.try_ask(|reply| PeerMessage::Ask { to, question, token: None, reply });
         let request = async move {
-            match answer.await.unwrap_or(Err(Error::Stopped))?.answer {
+            match answer.await??.answer {
                 Some(answer::Answer::KeepAlive(answer)) => Ok(answer.ttl_s),
                 _ => Err(Error::NotLeader),
             }
@@ -343,7 +349,9 @@ impl LeaseManager {
                     self.holders.insert(id, client);
                 }
             }
-            LeaseMessage::Count(reply) => drop(reply.send(self.holders.counts())),
+            LeaseMessage::Count(reply) => {
+                let _ = reply.send(self.holders.counts());
+            }
             LeaseMessage::KeepAlive { id, permit, reply } => {
                 self.keep_alives.add(id, false, (Receiver::Client(reply), Some(permit)), now_ms);
             }
@@ -381,7 +389,9 @@ impl Actor for LeaseManager {
     fn step(&mut self, context: &mut Context<Self>) {
         let Some(batch) = context.take_batch(&mut self.messages) else { return };
         self.update_role(context);
-        batch.into_iter().for_each(|message| self.handle(message, context));
+        for message in batch {
+            self.handle(message, context);
+        }
         self.continue_work(context);
         self.process_keep_alives(context);
     }

@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::task::Waker;
 
 use prometheus::Registry;
+use tokio::sync::oneshot;
 
 use super::*;
 use crate::framework::{Clock, Credits, Driver, MailboxRegistry, Runtime};
@@ -48,16 +49,20 @@ fn new_leader_schedules_leases_in_steps_after_applying_earlier_terms() {
     let core = &driver.actor().core;
     assert_eq!((core.leader_term(), core.has_work()), (None, false), "no TTL has started");
     own.try_send(LeaseMessage::TermApplied(2)).unwrap();
-    let finished_ms = (0..1000).find(|now_ms| {
-        clock_ms.store(*now_ms, Relaxed);
+    let mut finished_ms = None;
+    for now_ms in 0..1000 {
+        clock_ms.store(now_ms, Relaxed);
         driver.turn(Waker::noop());
-        !driver.actor().core.has_work()
-    });
+        if !driver.actor().core.has_work() {
+            finished_ms = Some(now_ms);
+            break;
+        }
+    }
     assert_eq!(finished_ms.map(Duration::from_millis), Some(100 * STEP_PAUSE));
 }
 
 #[test]
-fn full_page_means_that_more_leases_may_follow() {
+fn list_continues_after_a_full_page() {
     let all = LEASES_PER_PAGE as i64 + 2;
     let (manager, own) = manager(all, 10);
     let mut driver = Driver::new(manager, &Runtime::default());
@@ -68,7 +73,7 @@ fn full_page_means_that_more_leases_may_follow() {
         answer.try_recv().unwrap()
     };
     let first = list(None);
-    assert_eq!((first.len(), first.last().unwrap().1), (LEASES_PER_PAGE, all - 2));
-    let ids: Vec<i64> = list(Some(all - 2)).into_iter().map(|(_, id)| id).collect();
+    assert_eq!((first.len(), first.last().unwrap().id), (LEASES_PER_PAGE, all - 2));
+    let ids: Vec<i64> = list(Some(all - 2)).into_iter().map(|lease| lease.id).collect();
     assert_eq!(ids, [all - 1, all]);
 }

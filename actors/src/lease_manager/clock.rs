@@ -1,13 +1,13 @@
 //! The clock for the expiry of leases.
 
-/// A clock that does not count times in which the member was paused: the process stopped or
-/// starved, or its machine suspended. Clients could not renew their leases then.
+/// A clock that skips the time in which the member was paused, because clients could not renew
+/// their leases then. A pause is a stopped or starved process, or a suspended machine.
 #[derive(Debug)]
 pub(super) struct LeaseClock {
-    /// A longer time without a call of [`Self::at`] is a pause.
+    /// A longer gap between two calls of [`Self::at`] counts as a pause.
     stall_ms: u64,
     last_ms: u64,
-    /// The length of all pauses.
+    /// The total length of all pauses.
     paused_ms: u64,
 }
 
@@ -16,8 +16,8 @@ impl LeaseClock {
         Self { stall_ms, last_ms: now_ms, paused_ms: 0 }
     }
 
-    /// The time without pauses at `now_ms` of the monotonic clock. Must be called several times
-    /// in every `stall_ms` while the member runs.
+    /// Converts `now_ms` of the monotonic clock to the time without pauses. Must be called several
+    /// times in every `stall_ms` while the member runs.
     pub(super) fn at(&mut self, now_ms: u64) -> u64 {
         let now_ms = now_ms.max(self.last_ms);
         let elapsed_ms = now_ms - self.last_ms;

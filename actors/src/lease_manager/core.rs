@@ -1,48 +1,55 @@
 //! The expiry of leases, as a state machine without I/O. Callers pass the time of a monotonic
 //! clock in milliseconds.
 //!
-//! Expiry times belong to an *epoch*, which starts when this member's role changes. Those of
-//! earlier epochs are invalid, so a new leader has nothing to clean up. A lease without a valid
-//! expiry time has its whole TTL from the start of the epoch. On a leader,
-//! [`LeaseCore::step`] schedules the expiry of a few leases at a time; a lease does not expire
-//! before it is scheduled.
+//! Expiry times belong to an *epoch*. A new epoch starts when this member gains or loses the
+//! leadership, and when a snapshot replaces the leases. Expiry times of earlier epochs are invalid,
+//! so a new leader need not visit all leases at once. A lease without a valid expiry time has its
+//! whole TTL, counted from the start of the epoch plus a grace period.
+//!
+//! On a leader, [`LeaseCore::step`] schedules the expiry of a few leases at a time. A lease does
+//! not expire before it is scheduled.
 
 use std::collections::BTreeMap;
 use std::ops::Bound::{self, Excluded, Unbounded};
 
+use castd_proto::etcdserverpb::LeaseCheckpoint;
+
 use super::Remaining;
 use super::clock::LeaseClock;
-use super::schedule::{Garbage, Lease, Schedule};
+use super::schedule::{Garbage, Lease, LeaseDeadline, Schedule, millis};
 use crate::framework::{InjectedFault, is_injected};
 use crate::mvcc::LeaseChange;
 
-/// Limit of a batch of revocations when there are no other writes.
+/// The most revocations in a batch while there are no other writes.
 const BATCH_MAX_IDLE: usize = 128;
-/// Limit of a batch beside few other writes.
+/// The most revocations in a batch while there are a few other writes.
 const BATCH_MAX_FEW_WRITES: usize = 64;
-/// Limit of any batch.
+/// The most revocations in any batch.
 const BATCH_MAX: usize = 256;
 
 /// Settings for the expiry of leases.
 #[derive(Clone, Copy, Debug)]
 pub struct LeaseSettings {
-    /// Revocations in the first batch, before their cost is known.
+    /// Number of revocations in the first batch, when their cost is not known yet.
     pub first_batch: usize,
-    /// Time that a new leader adds to all leases: the previous leader may have renewed them
-    /// for that long after it lost its leadership. It is the election timeout.
+    /// Time that a new leader adds to all leases, because the previous leader may have gone on
+    /// renewing them after it lost its leadership. Set to the election timeout.
     pub promotion_grace_ms: u64,
-    /// Leases that one [`LeaseCore::step`] handles.
+    /// Number of leases that one [`LeaseCore::step`] handles.
     pub leases_per_step: usize,
-    /// Whether a leader writes checkpoints, and starts from them. Otherwise it only clears those that
-    /// it finds when it renews a lease: a leader that runs etcd would never clear them.
+    /// Whether a leader writes lease checkpoints, and starts the TTLs from them. Even if this is
+    /// off, a leader clears an existing checkpoint when it renews the lease: a leader that runs
+    /// etcd would never clear it.
     pub uses_checkpoints: bool,
-    /// The interval of checkpoints, for leases that expire later than that.
+    /// The time between two checkpoints of a lease. A lease that expires sooner gets no checkpoint.
     pub checkpoint_interval_ms: u64,
-    /// Checkpoints of leases in one tick.
+    /// The most leases that are checkpointed in one tick.
     pub checkpoints_per_tick: usize,
-    /// A longer time without a call means that the member was paused. It does not count.
+    /// A longer gap between two calls means that the member was paused. A pause does not count
+    /// towards the expiry.
     pub stall_ms: u64,
-    /// Shorter TTLs are raised to this one. etcd proposes a TTL as its client sent it.
+    /// The minimum TTL. Shorter TTLs can be in the log, because etcd proposes a TTL as its client
+    /// sent it.
     pub ttl_min_s: i64,
 }
 
@@ -82,17 +89,18 @@ pub struct LeaseCore {
     settings: LeaseSettings,
     clock: LeaseClock,
     leases: BTreeMap<i64, Lease>,
-    /// The times of this epoch.
+    /// The expiries and checkpoints of this epoch.
     schedule: Schedule,
     epoch: u64,
     epoch_start_ms: u64,
     /// The time that is added to all leases at the start of this epoch.
     grace_ms: u64,
-    /// Where the leases start that are not scheduled in this epoch; `None` when all are.
-    unscheduled: Option<Bound<i64>>,
-    /// The times of earlier epochs.
+    /// The lease id at which [`Self::step`] continues to schedule leases; `None` when there is
+    /// nothing left to schedule.
+    next_to_schedule: Option<Bound<i64>>,
+    /// Schedules and leases of earlier epochs, which [`Self::step`] frees.
     garbage: Garbage,
-    /// Limit of the next batch of revocations.
+    /// The most revocations in the next batch.
     batch_limit: usize,
     /// The term in which this member leads.
     leader_term: Option<u64>,
@@ -114,7 +122,7 @@ impl LeaseCore {
             epoch: 0,
             epoch_start_ms: now_ms,
             grace_ms: settings.promotion_grace_ms,
-            unscheduled: None,
+            next_to_schedule: None,
             garbage: Garbage::default(),
             batch_limit: settings.first_batch,
             leader_term: None,
@@ -125,12 +133,13 @@ impl LeaseCore {
 
     /// Replaces all leases, in the form of [`LeaseCore::new`].
     pub fn reset(&mut self, leases: impl IntoIterator<Item = (i64, i64, i64)>, now_ms: u64) {
-        let lease = |(id, granted_ttl_s, checkpointed_ttl_s)| {
-            let granted_ttl_s = self.settings.ttl_min_s.max(granted_ttl_s);
+        let ttl_min_s = self.settings.ttl_min_s;
+        let leases = leases.into_iter().map(|(id, granted_ttl_s, checkpointed_ttl_s)| {
+            let granted_ttl_s = granted_ttl_s.max(ttl_min_s);
             (id, Lease { granted_ttl_s, checkpointed_ttl_s, ..Lease::default() })
-        };
-        let leases = leases.into_iter().map(lease).collect();
-        self.garbage.add_leases(std::mem::replace(&mut self.leases, leases));
+        });
+        let replaced = std::mem::replace(&mut self.leases, leases.collect());
+        self.garbage.add_leases(replaced);
         let now_ms = self.clock.at(now_ms);
         self.start_epoch(now_ms);
     }
@@ -139,35 +148,48 @@ impl LeaseCore {
     pub fn apply_change(&mut self, change: LeaseChange, now_ms: u64) {
         let now_ms = self.clock.at(now_ms);
         match change {
-            LeaseChange::Granted { id, ttl_s } => {
-                let ttl_s = ttl_s.max(self.settings.ttl_min_s);
-                self.leases.insert(id, Lease { granted_ttl_s: ttl_s, ..Lease::default() });
-                self.set_expiry(id, now_ms.saturating_add(millis(ttl_s)), now_ms);
-            }
-            LeaseChange::Revoked { id, keys } => {
-                if let Some(lease) = self.leases.remove(&id) {
-                    self.schedule.remove(id, &lease, self.epoch);
-                }
-                // Revoking a lease with many keys takes as long as revoking many leases.
-                self.batch_limit = self.batch_limit.min(BATCH_MAX / keys.max(1)).max(1);
-            }
+            LeaseChange::Granted { id, ttl_s } => self.apply_grant(id, ttl_s, now_ms),
+            LeaseChange::Revoked { id, keys } => self.apply_revocation(id, keys),
             LeaseChange::Remaining { id, remaining_s } => {
-                self.ensure_scheduled(id);
-                let Some(lease) = self.leases.get_mut(&id) else { return };
-                lease.checkpointed_ttl_s = remaining_s;
-                lease.is_checkpointing = false;
-                let expires_ms = now_ms.saturating_add(millis(lease.granted_ttl_s));
-                // The previous leader may have cleared the checkpoint in order to renew the
-                // lease, and this one may apply that after it became leader.
-                if remaining_s == 0 && self.leader_term.is_some() && expires_ms > lease.expires_ms {
-                    self.set_expiry(id, expires_ms, now_ms);
-                }
+                self.apply_checkpoint(id, remaining_s, now_ms)
             }
         }
     }
 
-    /// Renews a lease, if nothing has to happen before that. Only for a leader. An expired
-    /// lease can be renewed until its revocation is proposed.
+    fn apply_grant(&mut self, id: i64, ttl_s: i64, now_ms: u64) {
+        let granted_ttl_s = ttl_s.max(self.settings.ttl_min_s);
+        self.leases.insert(id, Lease { granted_ttl_s, ..Lease::default() });
+        self.restart_ttl(id, granted_ttl_s, now_ms);
+    }
+
+    fn apply_revocation(&mut self, id: i64, deleted_keys: usize) {
+        if let Some(lease) = self.leases.remove(&id) {
+            self.schedule.remove(id, &lease, self.epoch);
+        }
+        // Revoking a lease with many keys takes as long as revoking many leases.
+        let affordable_leases = BATCH_MAX / deleted_keys.max(1);
+        self.batch_limit = self.batch_limit.min(affordable_leases).max(1);
+    }
+
+    /// Records a lease checkpoint. A `remaining_s` of 0 clears the checkpoint.
+    fn apply_checkpoint(&mut self, id: i64, remaining_s: i64, now_ms: u64) {
+        self.ensure_scheduled(id);
+        let Some(lease) = self.leases.get_mut(&id) else { return };
+        lease.checkpointed_ttl_s = remaining_s;
+        lease.is_checkpointing = false;
+        if remaining_s != 0 || self.leader_term.is_none() {
+            return;
+        }
+        // The previous leader may have cleared the checkpoint in order to renew the lease. This
+        // member can apply that entry after its own election, and must then honour the renewal.
+        let renewed_expiry_ms = now_ms.saturating_add(millis(lease.granted_ttl_s));
+        if renewed_expiry_ms > lease.expires_ms {
+            self.set_expiry(id, renewed_expiry_ms, now_ms);
+        }
+    }
+
+    /// Renews a lease, unless it has a checkpoint or is being revoked. Only for a leader. An
+    /// expired lease can be renewed until its revocation is proposed.
     pub fn keep_alive(&mut self, id: i64, now_ms: u64) -> KeepAliveOutcome {
         debug_assert!(self.leader_term.is_some(), "only a leader renews leases");
         let now_ms = self.clock.at(now_ms);
@@ -180,29 +202,29 @@ impl LeaseCore {
             return KeepAliveOutcome::HasCheckpoint;
         }
         let ttl_s = lease.granted_ttl_s;
-        self.set_expiry(id, now_ms.saturating_add(millis(ttl_s)), now_ms);
+        self.restart_ttl(id, ttl_s, now_ms);
         KeepAliveOutcome::Renewed(ttl_s)
     }
 
     /// Whether a lease has expired whose revocation is not proposed yet.
     pub fn has_expired(&mut self, now_ms: u64) -> bool {
         let now_ms = self.clock.at(now_ms);
-        self.schedule.expiries.first().is_some_and(|(expires_ms, _)| *expires_ms <= now_ms)
+        self.schedule.expiries.first().is_some_and(|expiry| expiry.at_ms <= now_ms)
     }
 
-    /// Gives an expired lease its TTL again, for a keep-alive that cannot be answered yet. That
-    /// promises nothing, so it needs no confirmed leadership.
+    /// Restarts the TTL of an expired lease whose keep-alive cannot be answered yet. The client is
+    /// promised nothing, so the leadership need not be confirmed.
     pub fn postpone(&mut self, id: i64, now_ms: u64) {
         let now_ms = self.clock.at(now_ms);
         if let Some(lease) = self.leases.get(&id)
             && !lease.is_revoking
             && self.expires_ms(lease) <= now_ms
         {
-            self.set_expiry(id, now_ms.saturating_add(millis(lease.granted_ttl_s)), now_ms);
+            self.restart_ttl(id, lease.granted_ttl_s, now_ms);
         }
     }
 
-    /// The lease's checkpoint in the log was cleared.
+    /// Records that the lease's checkpoint in the log was cleared.
     pub fn checkpoint_cleared(&mut self, id: i64) {
         self.ensure_scheduled(id);
         if let Some(lease) = self.leases.get_mut(&id) {
@@ -221,12 +243,12 @@ impl LeaseCore {
         Some(Remaining { granted_ttl_s: lease.granted_ttl_s, ttl_s })
     }
 
-    /// Expiry times and ids of up to `count` leases with ids above `after` (`None`: all), in
-    /// order of their ids. The times are precise only on the leader.
-    pub fn list(&self, after: Option<i64>, count: usize) -> Vec<(u64, i64)> {
-        let range = (after.map_or(Unbounded, Excluded), Unbounded);
-        let leases = self.leases.range::<i64, _>(range).take(count);
-        leases.map(|(id, lease)| (self.expires_ms(lease), *id)).collect()
+    /// The expiries of up to `count` leases, in order of their ids. Starts after the id `after`, or
+    /// with the first lease. The times are precise only on the leader.
+    pub fn list(&self, after: Option<i64>, count: usize) -> Vec<LeaseDeadline> {
+        let start = after.map_or(Unbounded, Excluded);
+        let page = self.leases.range::<i64, _>((start, Unbounded)).take(count);
+        page.map(|(&id, lease)| LeaseDeadline { at_ms: self.expires_ms(lease), id }).collect()
     }
 
     pub(super) fn contains(&self, id: i64) -> bool {
@@ -249,16 +271,16 @@ impl LeaseCore {
         self.leader_term
     }
 
-    /// Sets the term in which this member leads. A new leader gives every lease its whole TTL,
-    /// or the remaining time of its last checkpoint, since it does not know which leases the
-    /// previous leader renewed. The same applies to a leader that leads again after another
-    /// one.
+    /// Sets the term in which this member leads. A new leader does not know which leases the
+    /// previous leader has renewed. So it gives every lease its whole TTL, or the remaining time of
+    /// its last checkpoint. So does a leader that is re-elected in a later term.
     pub fn set_leader_term(&mut self, term: Option<u64>, now_ms: u64) {
         self.change_term(term, self.settings.promotion_grace_ms, now_ms);
     }
 
-    /// As [`Self::set_leader_term`], for a leader whose election has not waited for the election timeout.
-    /// Leases get that time too, so that their holders have as long to reconnect as with etcd.
+    /// As [`Self::set_leader_term`], for a leader that was elected before the election timeout had
+    /// passed. Leases get a second election timeout, so that clients have as long to reconnect as
+    /// with etcd.
     pub fn set_early_leader_term(&mut self, term: Option<u64>, now_ms: u64) {
         self.change_term(term, 2 * self.settings.promotion_grace_ms, now_ms);
     }
@@ -270,23 +292,23 @@ impl LeaseCore {
         self.leader_term = term;
         self.grace_ms = grace_ms;
         let now_ms = self.clock.at(now_ms);
-        match term {
-            Some(_) if is_injected(InjectedFault::LeaseNotRenewedByLeader) => {}
-            _ => self.start_epoch(now_ms),
+        if term.is_some() && is_injected(InjectedFault::LeaseNotRenewedByLeader) {
+            return;
         }
+        self.start_epoch(now_ms);
     }
 
     fn start_epoch(&mut self, now_ms: u64) {
         self.epoch += 1;
         self.epoch_start_ms = now_ms;
         self.garbage.add_schedule(std::mem::take(&mut self.schedule));
-        self.unscheduled = self.schedules_expiry().then_some(Unbounded);
+        self.next_to_schedule = if self.schedules_expiry() { Some(Unbounded) } else { None };
         self.step();
     }
 
     /// Whether [`LeaseCore::step`] has work left.
     pub fn has_work(&self) -> bool {
-        self.unscheduled.is_some() || !self.garbage.is_empty()
+        self.next_to_schedule.is_some() || !self.garbage.is_empty()
     }
 
     /// Does a limited part of the work that a new epoch brings: schedules leases and frees data
@@ -296,43 +318,55 @@ impl LeaseCore {
         self.garbage.free(self.settings.leases_per_step.max(1));
     }
 
+    /// Schedules the expiry and the first checkpoint of the next few leases.
     fn schedule_leases(&mut self) {
-        let Some(mut start) = self.unscheduled.take() else { return };
-        let epoch = self.epoch;
-        let from_ms = self.epoch_start_ms + self.grace_ms;
+        let Some(start) = self.next_to_schedule.take() else { return };
+        let ttl_start_ms = self.ttl_start_ms();
         let checkpoint_ms = self.next_checkpoint_ms(self.epoch_start_ms);
-        let mut left = self.settings.leases_per_step.max(1);
-        for (id, lease) in self.leases.range_mut::<i64, _>((start, Unbounded)).take(left) {
-            start = Excluded(*id);
-            left -= 1;
-            if lease.epoch != epoch {
-                let expires_ms =
-                    from_ms.saturating_add(lease.initial_ttl_ms(self.settings.uses_checkpoints));
-                self.schedule.set_expiry(*id, lease, epoch, expires_ms);
-                self.schedule.set_checkpoint(*id, lease, checkpoint_ms);
+        let mut leases_left = self.settings.leases_per_step.max(1);
+        for (&id, lease) in self.leases.range_mut::<i64, _>((start, Unbounded)) {
+            // A grant or a keep-alive may have scheduled the lease already.
+            if lease.epoch != self.epoch {
+                let ttl_ms = lease.initial_ttl_ms(self.settings.uses_checkpoints);
+                self.schedule.set_expiry(
+                    id,
+                    lease,
+                    self.epoch,
+                    ttl_start_ms.saturating_add(ttl_ms),
+                );
+                self.schedule.set_checkpoint(id, lease, checkpoint_ms);
             }
-        }
-        if left == 0 {
-            self.unscheduled = Some(start);
+            leases_left -= 1;
+            if leases_left == 0 {
+                self.next_to_schedule = Some(Excluded(id));
+                break;
+            }
         }
     }
 
-    /// Whether expiry is scheduled: only on a leader.
+    /// Whether this member schedules the expiry of leases. Only a leader does.
     fn schedules_expiry(&self) -> bool {
         self.leader_term.is_some()
             || is_injected(InjectedFault::LeaseEndedByFollower)
             || is_injected(InjectedFault::LeaseNotRenewedByLeader)
     }
 
+    /// When the TTL starts for leases that were not granted or renewed in this epoch.
+    fn ttl_start_ms(&self) -> u64 {
+        self.epoch_start_ms + self.grace_ms
+    }
+
+    /// When a lease expires, whether or not it is scheduled yet.
     fn expires_ms(&self, lease: &Lease) -> u64 {
         if lease.epoch == self.epoch {
             return lease.expires_ms;
         }
-        let from_ms = self.epoch_start_ms + self.grace_ms;
-        from_ms.saturating_add(lease.initial_ttl_ms(self.settings.uses_checkpoints))
+        let ttl_ms = lease.initial_ttl_ms(self.settings.uses_checkpoints);
+        self.ttl_start_ms().saturating_add(ttl_ms)
     }
 
-    /// Schedules a lease before the values change from which its expiry is computed.
+    /// Schedules a lease unless it is scheduled already. Call this before changing the lease's
+    /// checkpoint, because the expiry of an unscheduled lease is computed from that checkpoint.
     fn ensure_scheduled(&mut self, id: i64) {
         let Some(lease) = self.leases.get(&id) else { return };
         if lease.epoch != self.epoch {
@@ -348,22 +382,22 @@ impl LeaseCore {
             return Vec::new();
         }
         let mut expired = Vec::new();
-        while expired.len() < self.batch_limit
-            && let Some((expires_ms, id)) = self.schedule.expiries.first().copied()
-            && expires_ms <= now_ms
-        {
-            self.schedule.expiries.pop_first();
-            if let Some(lease) = self.leases.get_mut(&id) {
-                debug_assert!(self.leader_term.is_some(), "only a leader lets leases expire");
-                debug_assert!(!lease.is_revoking, "lease {id:x} is revoked twice");
-                debug_assert_eq!(
-                    (lease.epoch, lease.expires_ms),
-                    (self.epoch, expires_ms),
-                    "lease {id:x} expires at a time that a renewal or an election has replaced"
-                );
-                lease.is_revoking = true;
-                expired.push(id);
+        while expired.len() < self.batch_limit {
+            let Some(&LeaseDeadline { at_ms, id }) = self.schedule.expiries.first() else { break };
+            if at_ms > now_ms {
+                break;
             }
+            self.schedule.expiries.pop_first();
+            let Some(lease) = self.leases.get_mut(&id) else { continue };
+            debug_assert!(self.leader_term.is_some(), "only a leader lets leases expire");
+            debug_assert!(!lease.is_revoking, "lease {id:x} is revoked twice");
+            debug_assert_eq!(
+                (lease.epoch, lease.expires_ms),
+                (self.epoch, at_ms),
+                "lease {id:x} expires at a time that a renewal or an election has replaced"
+            );
+            lease.is_revoking = true;
+            expired.push(id);
         }
         if expired.is_empty() {
             self.batch_limit = self.settings.first_batch;
@@ -371,9 +405,12 @@ impl LeaseCore {
         expired
     }
 
-    /// Adjusts the size of the next batch after one was applied. `other_entries` is the number
-    /// of entries that were committed meanwhile beside the revocations. A batch delays them, so
-    /// it is small beside few entries; beside many it is a third of the log.
+    /// Doubles the size of the next batch of revocations, up to a limit. Call it after a batch was
+    /// applied.
+    ///
+    /// `other_entries` is the number of other entries that were committed during that batch.
+    /// Revocations delay other writes, so the limit is low if there are few of them. If there are
+    /// many, revocations may be a third of the log.
     pub fn batch_applied(&mut self, other_entries: u64) {
         let limit = match usize::try_from(other_entries).unwrap_or(usize::MAX) {
             0 => BATCH_MAX_IDLE,
@@ -382,31 +419,26 @@ impl LeaseCore {
         self.batch_limit = (2 * self.batch_limit).min(limit);
     }
 
-    /// A revocation failed. The lease is still expired.
+    /// Records that a revocation has failed. The lease stays expired, so it is revoked again.
     pub fn revoke_failed(&mut self, id: i64) {
-        if let Some(lease) = self.leases.get_mut(&id)
-            && lease.is_revoking
-        {
-            lease.is_revoking = false;
-            if lease.epoch == self.epoch {
-                self.schedule.expiries.insert((lease.expires_ms, id));
-            }
+        let Some(lease) = self.leases.get_mut(&id) else { return };
+        if !lease.is_revoking {
+            return;
+        }
+        lease.is_revoking = false;
+        if lease.epoch == self.epoch {
+            self.schedule.expiries.insert(LeaseDeadline { at_ms: lease.expires_ms, id });
         }
     }
 
-    /// The leases that are due for a checkpoint, with their remaining seconds.
-    pub fn take_due_checkpoints(&mut self, now_ms: u64) -> Vec<(i64, i64)> {
+    /// The lease checkpoints that are due, which this member must propose.
+    pub fn take_due_checkpoints(&mut self, now_ms: u64) -> Vec<LeaseCheckpoint> {
         let now_ms = self.clock.at(now_ms);
-        let due: Vec<(u64, i64)> = self
-            .schedule
-            .checkpoints
-            .iter()
-            .take_while(|(at_ms, _)| *at_ms <= now_ms)
-            .take(self.settings.checkpoints_per_tick)
-            .copied()
-            .collect();
-        let mut checkpoints = Vec::with_capacity(due.len());
-        for (_, id) in due {
+        let due = self.schedule.checkpoints.iter().take_while(|next| next.at_ms <= now_ms);
+        let due_ids: Vec<i64> =
+            due.take(self.settings.checkpoints_per_tick).map(|next| next.id).collect();
+        let mut checkpoints = Vec::with_capacity(due_ids.len());
+        for id in due_ids {
             self.schedule_checkpoint(id, now_ms);
             let Some(lease) = self.leases.get_mut(&id) else { continue };
             let left_s = lease.expires_ms.saturating_sub(now_ms).div_ceil(1000);
@@ -414,12 +446,18 @@ impl LeaseCore {
             // After an election a lease may have more time left than its TTL.
             if left_s < lease.granted_ttl_s && !lease.is_revoking {
                 lease.is_checkpointing = true;
-                checkpoints.push((id, left_s));
+                checkpoints.push(LeaseCheckpoint { id, remaining_ttl: left_s });
             }
         }
         checkpoints
     }
 
+    /// Lets a lease expire `ttl_s` from now.
+    fn restart_ttl(&mut self, id: i64, ttl_s: i64, now_ms: u64) {
+        self.set_expiry(id, now_ms.saturating_add(millis(ttl_s)), now_ms);
+    }
+
+    /// Schedules a lease's expiry and its next checkpoint. Does nothing on a follower.
     fn set_expiry(&mut self, id: i64, expires_ms: u64, now_ms: u64) {
         if !self.schedules_expiry() {
             return;
@@ -437,12 +475,9 @@ impl LeaseCore {
         self.schedule.set_checkpoint(id, lease, at_ms);
     }
 
+    /// One checkpoint interval after `now_ms`; `None` if this member writes no checkpoints.
     fn next_checkpoint_ms(&self, now_ms: u64) -> Option<u64> {
         let writes_checkpoints = self.settings.uses_checkpoints && self.leader_term.is_some();
         writes_checkpoints.then_some(now_ms + self.settings.checkpoint_interval_ms)
     }
-}
-
-fn millis(seconds: i64) -> u64 {
-    u64::try_from(seconds).unwrap_or(0).saturating_mul(1000)
 }

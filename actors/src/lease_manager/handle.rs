@@ -9,7 +9,7 @@ use futures::FutureExt;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 use tokio::time::{Instant, sleep_until, timeout};
 
-use super::{LEASES_PER_PAGE, LeaseMessage};
+use super::{LEASES_PER_PAGE, LeaseDeadline, LeaseMessage};
 use crate::auth::Access;
 use crate::framework::{Error, Mailbox, Published};
 use crate::mvcc::{MvccHandle, MvccMessage, View};
@@ -20,14 +20,15 @@ use crate::raft_node::RaftStatus;
 /// Pause before a failed request to the same leader is retried.
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
-/// The most keep-alives that wait for their answers. Streams are not read beyond this number.
+/// The most keep-alives that may wait for their answers. At this limit, keep-alive streams are not
+/// read.
 pub(crate) const KEEP_ALIVES_MAX: usize = 65_536;
 
 /// The most unanswered keep-alives of one stream.
 const STREAM_KEEP_ALIVES_MAX: usize = 8192;
 
-/// The same if etcd may have to answer them. Each takes one of the connections to etcd, which
-/// other streams need too.
+/// The most unanswered keep-alives of one stream if the leader may run etcd. Each keep-alive takes
+/// one of the connections to etcd, which other streams need too.
 const STREAM_KEEP_ALIVES_MAX_FOR_ETCD: usize = 16;
 
 /// A lease's remaining time and keys.
@@ -60,18 +61,18 @@ impl LeaseHandle<'_> {
     /// Renews a lease. Returns its TTL in seconds, or 0 when the lease does not exist.
     ///
     /// # Errors
-    /// Those of `access`, when the caller may not write one of the lease's keys.
-    /// After the request timeout [`Error::NoLeader`] without a leader, otherwise [`Error::Timeout`].
+    /// The errors of `access`, when the caller may not write one of the lease's keys. After the
+    /// request timeout: [`Error::NoLeader`] without a leader, otherwise [`Error::Timeout`].
     /// [`Error::Stopped`].
     pub async fn lease_keep_alive(&self, id: i64, access: &Access) -> Result<i64, Error> {
         self.send_keep_alive(id, access).await?.await
     }
 
-    /// As [`Self::lease_keep_alive`], but returns once the keep-alive is on its way, with the future of
-    /// its answer.
+    /// As [`Self::lease_keep_alive`], but returns as soon as the keep-alive is queued. The returned
+    /// future resolves to the answer.
     ///
     /// # Errors
-    /// Those of `access`; [`Error::Stopped`].
+    /// The errors of `access`; [`Error::Stopped`].
     pub async fn send_keep_alive(
         &self,
         id: i64,
@@ -80,7 +81,7 @@ impl LeaseHandle<'_> {
         self.view.get().leased_keys().check_write_access(id, access)?;
         let permit = self.keep_alive_permits(1).await?;
         let (reply, answer) = oneshot::channel();
-        self.ask_leases(LeaseMessage::KeepAlive { id, permit, reply }).await?;
+        self.lease_manager.send(LeaseMessage::KeepAlive { id, permit, reply }).await?;
         Ok(answer.map(|answer| answer.unwrap_or(Err(Error::Stopped))))
     }
 
@@ -94,7 +95,7 @@ impl LeaseHandle<'_> {
         if may_go_to_etcd { STREAM_KEEP_ALIVES_MAX_FOR_ETCD } else { STREAM_KEEP_ALIVES_MAX }
     }
 
-    /// Renews leases for another member that takes this one for the leader. Returns their
+    /// Renews leases for a peer that believes this member to be the leader. Returns their
     /// TTLs in seconds, in the same order, with 0 for leases that do not exist.
     ///
     /// # Errors
@@ -109,15 +110,16 @@ impl LeaseHandle<'_> {
             return Ok(Vec::new());
         }
         let permits = self.keep_alive_permits(ids.len()).await?;
-        let (reply, answer) = oneshot::channel();
-        let message = LeaseMessage::ForwardedKeepAlives { ids, accepts_partial, permits, reply };
-        self.ask_leases(message).await?;
-        answer.await.unwrap_or(Err(Error::Stopped))
+        let message =
+            |reply| LeaseMessage::ForwardedKeepAlives { ids, accepts_partial, permits, reply };
+        self.lease_manager.ask(message).await?
     }
 
     async fn keep_alive_permits(&self, count: usize) -> Result<OwnedSemaphorePermit, Error> {
-        let count = u32::try_from(count).ok().filter(|_| count <= KEEP_ALIVES_MAX);
-        let count = count.ok_or(Error::TooManyRequests)?;
+        if count > KEEP_ALIVES_MAX {
+            return Err(Error::TooManyRequests);
+        }
+        let count = u32::try_from(count).map_err(|_| Error::TooManyRequests)?;
         let permits = Arc::clone(self.keep_alive_permits).acquire_many_owned(count).await;
         permits.map_err(|_| Error::Stopped)
     }
@@ -126,7 +128,7 @@ impl LeaseHandle<'_> {
     /// not exist.
     ///
     /// # Errors
-    /// Those of `access`, when the caller may not read one of the keys; otherwise as
+    /// The errors of `access`, when the caller may not read one of the keys; otherwise as
     /// [`Self::lease_keep_alive`].
     pub async fn lease_time_to_live(
         &self,
@@ -135,9 +137,12 @@ impl LeaseHandle<'_> {
         access: &Access,
     ) -> Result<Option<LeaseInfo>, Error> {
         let lease = self.ask_leader_for_lease(id, keys).await?;
-        if access.check_admin().is_err() {
-            let mut keys = lease.iter().flat_map(|lease| &lease.keys);
-            keys.try_for_each(|key| access.check_read(key, b""))?;
+        if access.check_admin().is_err()
+            && let Some(lease) = &lease
+        {
+            for key in &lease.keys {
+                access.check_read(key, b"")?;
+            }
         }
         Ok(lease)
     }
@@ -159,9 +164,8 @@ impl LeaseHandle<'_> {
                 Ok(lease) => return Ok(lease),
                 Err(error @ (Error::TooManyRequests | Error::Stopped)) => return Err(error),
                 Err(_) if Instant::now() + RETRY_INTERVAL < deadline => {
-                    let _ =
-                        timeout(RETRY_INTERVAL, self.raft_status.wait_for_leader_change(leader))
-                            .await;
+                    let leader_change = self.raft_status.wait_for_leader_change(leader);
+                    let _ = timeout(RETRY_INTERVAL, leader_change).await;
                 }
                 Err(_) if leader == 0 => return Err(Error::NoLeader),
                 Err(_) => return Err(Error::Timeout),
@@ -186,7 +190,7 @@ impl LeaseHandle<'_> {
         }
     }
 
-    /// As [`Self::lease_time_to_live`], for another member that takes this one for the leader.
+    /// As [`Self::lease_time_to_live`], for a peer that believes this member to be the leader.
     ///
     /// # Errors
     /// [`Error::NotLeader`], or the errors of [`Proposer::read_index`].
@@ -198,9 +202,8 @@ impl LeaseHandle<'_> {
         // Confirms that this member still leads, and waits for leases that other members have
         // just granted.
         self.proposer.read_index().await?;
-        let (reply, answer) = oneshot::channel();
-        self.ask_leases(LeaseMessage::TimeToLive { id, reply }).await?;
-        let remaining = answer.await.unwrap_or(Err(Error::Stopped))?;
+        let remaining =
+            self.lease_manager.ask(|reply| LeaseMessage::TimeToLive { id, reply }).await??;
         let Some(remaining) = remaining else { return Ok(None) };
         let keys = if keys {
             self.mvcc.lease_keys(id).await?.map(|lease| lease.keys).unwrap_or_default()
@@ -212,19 +215,18 @@ impl LeaseHandle<'_> {
         Ok(Some(LeaseInfo { granted_ttl_s: remaining.granted_ttl_s, ttl_s, keys }))
     }
 
-    /// The ids of all leases that this member knows, those that expire first in front. Leases
-    /// that are granted or revoked during the call may be missing or included.
+    /// The ids of all leases that this member knows, in order of their expiry. Leases that are
+    /// granted or revoked during the call may be missing or included.
     ///
     /// # Errors
-    /// Those of `access`, when the caller may not read one of their keys; [`Error::Stopped`].
+    /// The errors of `access`, unless the caller may read the keys of all leases;
+    /// [`Error::Stopped`].
     pub async fn leases(&self, access: &Access) -> Result<Vec<i64>, Error> {
         self.check_leases(access).await?;
-        let mut leases: Vec<(u64, i64)> = Vec::new();
+        let mut leases: Vec<LeaseDeadline> = Vec::new();
         loop {
-            let after = leases.last().map(|(_, id)| *id);
-            let (reply, answer) = oneshot::channel();
-            self.ask_leases(LeaseMessage::List { after, reply }).await?;
-            let page = answer.await.map_err(|_| Error::Stopped)?;
+            let after = leases.last().map(|lease| lease.id);
+            let page = self.lease_manager.ask(|reply| LeaseMessage::List { after, reply }).await?;
             let is_last = page.len() < LEASES_PER_PAGE;
             leases.extend(page);
             if is_last {
@@ -232,23 +234,21 @@ impl LeaseHandle<'_> {
             }
         }
         leases.sort_unstable();
-        Ok(leases.into_iter().map(|(_, id)| id).collect())
+        Ok(leases.into_iter().map(|lease| lease.id).collect())
     }
 
-    /// Names the client of a new lease, for [`Self::leases_by_client`].
+    /// Records the client of a new lease, for [`Self::leases_by_client`].
     pub async fn name_lease_holder(&self, id: i64, client: Arc<str>) {
         // Fails when the member stops.
-        let _ = self.ask_leases(LeaseMessage::GrantedTo { id, client }).await;
+        let _ = self.lease_manager.send(LeaseMessage::GrantedTo { id, client }).await;
     }
 
-    /// The number of leases that each client has got from this member, and that still exist.
+    /// For each client, the number of existing leases that this member has granted to it.
     ///
     /// # Errors
     /// [`Error::Stopped`].
     pub async fn leases_by_client(&self) -> Result<Vec<(Arc<str>, u64)>, Error> {
-        let (reply, answer) = oneshot::channel();
-        self.ask_leases(LeaseMessage::Count(reply)).await?;
-        answer.await.map_err(|_| Error::Stopped)
+        self.lease_manager.ask(LeaseMessage::Count).await
     }
 
     /// Checks that the caller may list all leases.
@@ -258,9 +258,5 @@ impl LeaseHandle<'_> {
         }
         let access = access.clone();
         self.mvcc.ask(|reply| MvccMessage::CheckLeases { access, reply }).await?
-    }
-
-    async fn ask_leases(&self, message: LeaseMessage) -> Result<(), Error> {
-        self.lease_manager.send(message).await.map_err(|_| Error::Stopped)
     }
 }

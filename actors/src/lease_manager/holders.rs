@@ -1,12 +1,15 @@
-//! Which client has asked this member for each lease. Only for reports, and not replicated.
+//! Records the client to which this member has granted each lease. The data serves only reports,
+//! and is not replicated.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// The leases of further clients are not counted, so that a report is quick.
+/// The most clients that are tracked, so that a report is quick. Leases of further clients are not
+/// counted.
 const CLIENTS_MAX: usize = 10_000;
 
-/// Trees, because a hash table that grows would pause the thread of RaftNode.
+/// The client of each lease, and the number of leases of each client. The maps are B-trees, because
+/// resizing a hash table would pause the thread of RaftNode.
 #[derive(Debug, Default)]
 pub(super) struct Holders {
     by_lease: BTreeMap<i64, Arc<str>>,
@@ -17,7 +20,7 @@ impl Holders {
     pub(super) fn insert(&mut self, id: i64, client: Arc<str>) {
         self.remove(id);
         let client = match self.counts.get_key_value(&client) {
-            // All leases of a client share its name.
+            // All leases of a client share one allocation of the client's name.
             Some((known, _)) => Arc::clone(known),
             None if self.counts.len() >= CLIENTS_MAX => return,
             None => client,
@@ -30,7 +33,9 @@ impl Holders {
         let Some(client) = self.by_lease.remove(&id) else { return };
         match self.counts.get_mut(&client) {
             Some(count) if *count > 1 => *count -= 1,
-            _ => drop(self.counts.remove(&client)),
+            _ => {
+                self.counts.remove(&client);
+            }
         }
     }
 

@@ -1,22 +1,22 @@
-//! The queue of keep-alives: which ones this member answers, and which ones it forwards to the
-//! leader. No keep-alive waits for another keep-alive.
+//! The queue of keep-alives. A leader answers them, and a follower forwards them to the leader. No
+//! keep-alive waits for another keep-alive.
 //!
-//! A leader answers when a majority has confirmed its leadership, which does not wait for writes. A
-//! confirmation covers the keep-alives that arrived before it was requested, and those that arrive up to
-//! [`KeepAliveSettings::confirmation_valid_ms`] later. The leader waits until entries are applied only in
-//! these cases:
+//! A leader answers once a majority has confirmed its leadership. Such a *confirmation* does not
+//! wait for writes. It covers the keep-alives that arrived before it was requested, and the
+//! keep-alives that arrive up to [`KeepAliveSettings::confirmation_valid_ms`] later. The leader
+//! waits until committed entries are applied only in these cases:
 //!
-//! | case | the entries may have |
+//! | case | the unapplied entries may contain |
 //! |---|---|
-//! | the lease is unknown | its grant |
+//! | the lease is unknown | the lease's grant |
 //! | the leader has not applied the entries of earlier terms | revocations and checkpoints of the previous leader |
 //! | the first keep-alives after a revocation has failed | that revocation |
 //!
-//! On a slow link, a confirmation would lapse before it arrives. There the leader requests confirmations in
-//! advance for as long as keep-alives come in.
+//! On a slow link, a confirmation would expire before it arrives. The leader then requests
+//! confirmations in advance, for as long as keep-alives come in.
 //!
-//! No lease expires while one of its keep-alives is in the leader's queue. Without a leader and after
-//! errors, keep-alives wait until they time out.
+//! No lease expires while one of its keep-alives is in the leader's queue. Without a leader and
+//! after errors, keep-alives wait until they time out.
 
 use std::collections::BTreeMap;
 use std::mem;
@@ -29,15 +29,16 @@ use crate::framework::{Error, InjectedFault, is_injected};
 pub struct KeepAliveSettings {
     /// How long a keep-alive may wait.
     pub timeout_ms: u64,
-    /// How long after its request a confirmation covers new keep-alives. Another member may lead a moment
-    /// after the request, so this must be well below the time that a new leader adds to each lease.
+    /// For how long after it was requested a confirmation covers new keep-alives. Another member
+    /// may become leader a moment after the request, so this must be well below the grace that a
+    /// new leader adds to each lease.
     pub confirmation_valid_ms: u64,
-    /// Leases in one request to the leader.
+    /// The most keep-alives in one request to the leader.
     pub batch_max: usize,
-    /// With this many unanswered requests, new keep-alives share the request of the next
-    /// [`KeepAliveQueue::retry`].
+    /// Once this many requests are unanswered, new keep-alives wait for the next
+    /// [`KeepAliveQueue::retry`], and share one request.
     pub immediate_requests_max: usize,
-    /// Concurrent requests to a leader that runs etcd.
+    /// The most concurrent requests to a leader that runs etcd.
     pub etcd_requests_max: usize,
 }
 
@@ -53,7 +54,7 @@ impl Default for KeepAliveSettings {
     }
 }
 
-/// The leader, as far as this member knows.
+/// The role of this member, and the leader that it knows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Role {
     /// This member leads, in this term.
@@ -68,8 +69,8 @@ pub enum Role {
     Leaderless,
 }
 
-/// Something that a batch of keep-alives needs before it can be answered. The caller reports
-/// the result with the batch's id.
+/// A request that a batch of keep-alives needs before it can be answered. The caller makes the
+/// request, and reports the result with the batch's id.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Action {
     /// Request a read index, then call [`KeepAliveQueue::leadership_confirmed`].
@@ -100,14 +101,14 @@ pub enum Action {
     },
 }
 
-/// What the caller of the queue has to do. `R` receives an answer.
+/// The work that the queue hands to its caller. `R` is the receiver of a keep-alive's answer.
 #[derive(Debug)]
 pub struct Effects<R> {
     /// The answers: a TTL in seconds, or 0 for a lease that does not exist.
     pub answers: Vec<(R, Result<i64, Error>)>,
     /// Number of leases that this member renewed.
     pub renewed: u64,
-    /// What other keep-alives need.
+    /// The requests for keep-alives that cannot be answered yet.
     pub actions: Vec<Action>,
 }
 
@@ -125,28 +126,33 @@ struct KeepAlive<R> {
     id: i64,
     reply: R,
     arrived_ms: u64,
-    /// Another member forwarded it. That member retries with the next leader.
+    /// Whether a peer forwarded the keep-alive. If the leader changes, that peer retries.
     from_peer: bool,
-    /// The term in which all entries that were committed before this keep-alive arrived were applied.
+    /// Set once all entries that were committed before this keep-alive arrived are applied. Holds
+    /// the term in which that happened.
     applied_term: Option<u64>,
 }
 
-/// What a batch waits for.
+/// Keep-alives that wait for the result of one [`Action`].
 #[derive(Debug)]
-enum Pending {
-    /// Its batch is empty: any confirmation may cover the keep-alives in `unconfirmed`.
-    Confirmation {
-        requested_ms: u64,
-    },
-    AppliedLog {
-        requested_ms: u64,
-        failed_revocations: u64,
-    },
-    ClearedCheckpoints,
-    Answer {
-        leader: u64,
-        ids: Vec<i64>,
-    },
+struct Batch<R> {
+    request: Request,
+    keep_alives: Vec<KeepAlive<R>>,
+}
+
+/// The request for which a batch waits.
+#[derive(Debug)]
+enum Request {
+    /// A majority confirms the leadership. The batch is empty, because any confirmation may cover
+    /// the keep-alives in [`KeepAliveQueue::unconfirmed`].
+    Confirmation { requested_ms: u64 },
+    /// A read index is confirmed and applied. That settles the revocations that had failed before
+    /// the request.
+    AppliedLog { requested_ms: u64, failed_revocations: u64 },
+    /// The checkpoints of the leases are cleared in the log.
+    ClearCheckpoints,
+    /// The leader answers with one TTL for each of `ids`, which are in ascending order.
+    Forward { leader: u64, ids: Vec<i64> },
 }
 
 /// The queue; see the module's documentation.
@@ -161,18 +167,18 @@ pub struct KeepAliveQueue<R> {
     delayed: Vec<KeepAlive<R>>,
     /// The keep-alives that wait for a confirmation.
     unconfirmed: Vec<KeepAlive<R>>,
-    /// Batches by their ids.
-    pending: BTreeMap<u64, (Pending, Vec<KeepAlive<R>>)>,
+    /// The batches whose request has no result yet, by batch id.
+    pending: BTreeMap<u64, Batch<R>>,
     last_batch_id: u64,
     /// Keep-alives that arrived before this time are covered by a confirmation.
     confirmed_until_ms: u64,
-    /// The batch of the last [`Pending::Confirmation`].
+    /// The batch id of the last [`Request::Confirmation`].
     last_confirmation: u64,
     /// When the last keep-alive arrived.
     last_arrived_ms: u64,
     /// Number of revocations with an unknown outcome.
     failed_revocations: u64,
-    /// Number of those revocations that can no longer be applied without [`LeaseCore`] knowing.
+    /// Number of failed revocations whose outcome has reached [`LeaseCore`] since.
     settled_revocations: u64,
 }
 
@@ -201,7 +207,8 @@ impl<R> KeepAliveQueue<R> {
         self.ready.push(KeepAlive { id, reply, arrived_ms: now_ms, from_peer, applied_term: None });
     }
 
-    /// Whether there are no keep-alives and no requests. Otherwise [`Self::retry`] must be called regularly.
+    /// Whether there are no keep-alives and no requests. While there are any, [`Self::retry`] must
+    /// be called regularly.
     pub fn is_empty(&self) -> bool {
         let lists = [&self.ready, &self.delayed, &self.unconfirmed];
         lists.iter().all(|list| list.is_empty()) && self.pending.is_empty()
@@ -210,90 +217,119 @@ impl<R> KeepAliveQueue<R> {
     /// Postpones the expiry of each lease that has a keep-alive in the queue. Must be called before
     /// expired leases are taken.
     pub fn postpone_expiry(&self, core: &mut LeaseCore, now_ms: u64) {
-        if core.has_expired(now_ms) {
-            let pending = self.pending.values().flat_map(|(_, batch)| batch);
-            let all =
-                self.ready.iter().chain(&self.delayed).chain(&self.unconfirmed).chain(pending);
-            all.for_each(|keep_alive| core.postpone(keep_alive.id, now_ms));
+        if !core.has_expired(now_ms) {
+            return;
+        }
+        let lists = [&self.ready, &self.delayed, &self.unconfirmed];
+        let batches = self.pending.values().map(|batch| &batch.keep_alives);
+        for keep_alive in lists.into_iter().chain(batches).flatten() {
+            core.postpone(keep_alive.id, now_ms);
         }
     }
 
-    /// A revocation has an unknown outcome, so it may still be applied.
+    /// Records that a revocation has an unknown outcome, so it may still be applied.
     pub fn revocation_failed(&mut self) {
         self.failed_revocations += 1;
     }
 
-    /// The requested read index arrived or failed.
+    /// Takes the result of an [`Action::ConfirmLeadership`].
     pub fn leadership_confirmed(&mut self, batch_id: u64, is_confirmed: bool) {
-        let Some((pending, mut batch)) = self.pending.remove(&batch_id) else { return };
-        let requested_ms = match (pending, self.role) {
-            (Pending::Confirmation { requested_ms }, _) if is_confirmed => requested_ms,
-            (Pending::AppliedLog { requested_ms, failed_revocations }, Role::Leader(term))
+        let Some(Batch { request, mut keep_alives }) = self.pending.remove(&batch_id) else {
+            return;
+        };
+        match (request, self.role) {
+            (Request::Confirmation { requested_ms }, _) => {
+                if is_confirmed {
+                    self.record_confirmation(requested_ms);
+                } else {
+                    self.delayed.append(&mut self.unconfirmed);
+                }
+            }
+            (Request::AppliedLog { requested_ms, failed_revocations }, Role::Leader(term))
                 if is_confirmed =>
             {
                 self.settled_revocations = self.settled_revocations.max(failed_revocations);
-                batch.iter_mut().for_each(|keep_alive| keep_alive.applied_term = Some(term));
-                requested_ms
+                self.record_confirmation(requested_ms);
+                for keep_alive in &mut keep_alives {
+                    keep_alive.applied_term = Some(term);
+                }
+                self.ready.append(&mut keep_alives);
             }
-            (Pending::Confirmation { .. }, _) => return self.delayed.append(&mut self.unconfirmed),
-            _ => return self.delayed.append(&mut batch),
-        };
+            _ => self.delayed.append(&mut keep_alives),
+        }
+    }
+
+    /// Makes the keep-alives ready that a confirmation covers.
+    fn record_confirmation(&mut self, requested_ms: u64) {
         let until_ms = self.confirmed_until_ms.max(self.covered_until_ms(requested_ms));
         self.confirmed_until_ms = until_ms;
-        self.ready.extend(self.unconfirmed.extract_if(.., |it| it.arrived_ms < until_ms));
-        self.ready.append(&mut batch);
+        let covered =
+            self.unconfirmed.extract_if(.., |keep_alive| keep_alive.arrived_ms < until_ms);
+        self.ready.extend(covered);
     }
 
-    /// The leases' checkpoints in the log were cleared, or that failed.
+    /// Takes the result of an [`Action::ClearCheckpoints`].
     pub fn checkpoints_cleared(&mut self, batch_id: u64, is_cleared: bool, core: &mut LeaseCore) {
-        let Some((_, mut batch)) = self.pending.remove(&batch_id) else { return };
-        if !is_cleared || core.leader_term().map(Role::Leader) != Some(self.role) {
-            return self.delayed.append(&mut batch);
+        let Some(Batch { mut keep_alives, .. }) = self.pending.remove(&batch_id) else { return };
+        let is_still_leader =
+            core.leader_term().is_some_and(|term| self.role == Role::Leader(term));
+        if !is_cleared || !is_still_leader {
+            self.delayed.append(&mut keep_alives);
+            return;
         }
-        batch.iter().for_each(|keep_alive| core.checkpoint_cleared(keep_alive.id));
-        self.ready.append(&mut batch);
+        for keep_alive in &keep_alives {
+            core.checkpoint_cleared(keep_alive.id);
+        }
+        self.ready.append(&mut keep_alives);
     }
 
-    /// The leader answered forwarded keep-alives, or that failed.
+    /// Takes the result of an [`Action::Forward`].
     pub fn leader_answered(
         &mut self,
         batch_id: u64,
         answer: Result<Vec<i64>, Error>,
     ) -> Effects<R> {
         let mut effects = Effects::default();
-        let Some((Pending::Answer { leader, ids }, mut batch)) = self.pending.remove(&batch_id)
-        else {
+        let Some(Batch { request, mut keep_alives }) = self.pending.remove(&batch_id) else {
             return effects;
         };
-        let Some(ttls_s) = answer.ok().filter(|ttls_s| ttls_s.len() == ids.len()) else {
-            self.delayed.append(&mut batch);
-            return effects;
+        let Request::Forward { leader, ids } = request else { return effects };
+        let ttls_s = match answer {
+            Ok(ttls_s) if ttls_s.len() == ids.len() => ttls_s,
+            _ => {
+                self.delayed.append(&mut keep_alives);
+                return effects;
+            }
         };
         let mut unanswered = Vec::new();
-        for keep_alive in batch {
-            match ttls_s[ids.partition_point(|id| *id < keep_alive.id)] {
+        for keep_alive in keep_alives {
+            let position = ids.partition_point(|id| *id < keep_alive.id);
+            match ttls_s[position] {
                 STILL_WAITING => unanswered.push(keep_alive),
                 ttl_s => effects.answers.push((keep_alive.reply, Ok(ttl_s))),
             }
         }
-        // In a batch of their own. Beside new keep-alives, they would be left waiting again.
+        // The unanswered keep-alives get a batch of their own. In a batch with new keep-alives, the
+        // leader's partial answer would leave them out again.
         self.forward(unanswered, leader, &mut effects);
         effects
     }
 
     /// Answers or forwards the keep-alives that are new, or whose wait has ended.
     pub fn process(&mut self, core: &mut LeaseCore, role: Role, now_ms: u64) -> Effects<R> {
-        let has_changed = self.set_role(role);
-        let may_request = has_changed || self.pending.len() < self.settings.immediate_requests_max;
+        let is_new_role = role != self.role;
+        self.set_role(role);
+        let may_request = is_new_role || self.pending.len() < self.settings.immediate_requests_max;
         let mut effects = Effects::default();
         self.process_ready(core, may_request, now_ms, &mut effects);
         effects
     }
 
-    /// As [`Self::process`], but also times keep-alives out, and tries again what has failed or was delayed.
+    /// As [`Self::process`], but also times keep-alives out, and retries the delayed keep-alives.
     /// This visits all keep-alives.
     pub fn retry(&mut self, core: &mut LeaseCore, role: Role, now_ms: u64) -> Effects<R> {
         self.set_role(role);
+        // The delayed keep-alives are older, so they go first.
         self.delayed.append(&mut self.ready);
         self.ready = mem::take(&mut self.delayed);
         let mut effects = Effects::default();
@@ -302,31 +338,39 @@ impl<R> KeepAliveQueue<R> {
         effects
     }
 
-    /// Stops waiting for the results of an earlier role or leader: renewing a lease twice is harmless.
-    /// Returns whether the role has changed.
-    fn set_role(&mut self, role: Role) -> bool {
-        if mem::replace(&mut self.role, role) == role {
-            return false;
+    /// If the role or the leader has changed, abandons all requests and makes all keep-alives
+    /// ready. Renewing a lease twice is harmless.
+    fn set_role(&mut self, role: Role) {
+        if role == self.role {
+            return;
         }
-        let pending = mem::take(&mut self.pending).into_values().flat_map(|(_, batch)| batch);
-        self.ready.extend(pending.chain(self.delayed.drain(..)).chain(self.unconfirmed.drain(..)));
+        self.role = role;
+        for batch in mem::take(&mut self.pending).into_values() {
+            self.ready.extend(batch.keep_alives);
+        }
+        self.ready.append(&mut self.delayed);
+        self.ready.append(&mut self.unconfirmed);
         self.confirmed_until_ms = 0;
-        // A leader begins when it has applied the entries of earlier terms.
+        // A leader renews leases only after it has applied the entries of earlier terms, which
+        // settles all earlier revocations.
         self.settled_revocations = self.failed_revocations;
-        true
     }
 
+    /// Fails the keep-alives that have waited too long, and drops the requests that are obsolete.
     fn time_out(&mut self, now_ms: u64, effects: &mut Effects<R>) {
         let error = if self.role == Role::Leaderless { Error::NoLeader } else { Error::Timeout };
         let timeout_ms = self.settings.timeout_ms;
-        let pending = self.pending.values_mut().map(|(_, batch)| batch);
-        for batch in pending.chain([&mut self.ready, &mut self.unconfirmed]) {
-            let late = batch.extract_if(.., |it| it.arrived_ms + timeout_ms <= now_ms);
-            effects.answers.extend(late.map(|keep_alive| (keep_alive.reply, Err(error))));
+        let batches = self.pending.values_mut().map(|batch| &mut batch.keep_alives);
+        for list in batches.chain([&mut self.ready, &mut self.unconfirmed]) {
+            for late in
+                list.extract_if(.., |keep_alive| keep_alive.arrived_ms + timeout_ms <= now_ms)
+            {
+                effects.answers.push((late.reply, Err(error)));
+            }
         }
-        self.pending.retain(|_, (pending, batch)| match pending {
-            Pending::Confirmation { requested_ms } => now_ms < *requested_ms + timeout_ms,
-            _ => !batch.is_empty(),
+        self.pending.retain(|_, batch| match batch.request {
+            Request::Confirmation { requested_ms } => now_ms < requested_ms + timeout_ms,
+            _ => !batch.keep_alives.is_empty(),
         });
     }
 
@@ -339,8 +383,9 @@ impl<R> KeepAliveQueue<R> {
     ) {
         let mut ready = mem::take(&mut self.ready);
         if !matches!(self.role, Role::Leader(_) | Role::NewLeader) {
-            let from_peers = ready.extract_if(.., |keep_alive| keep_alive.from_peer);
-            effects.answers.extend(from_peers.map(|it| (it.reply, Err(Error::NotLeader))));
+            for forwarded in ready.extract_if(.., |keep_alive| keep_alive.from_peer) {
+                effects.answers.push((forwarded.reply, Err(Error::NotLeader)));
+            }
         }
         match self.role {
             Role::Leader(term) => {
@@ -357,7 +402,8 @@ impl<R> KeepAliveQueue<R> {
         }
     }
 
-    /// Answers the keep-alives that wait for nothing. Returns those that need a request.
+    /// Answers the keep-alives that can be answered now. Returns the keep-alives that need a
+    /// request first.
     fn renew(
         &mut self,
         ready: Vec<KeepAlive<R>>,
@@ -375,9 +421,10 @@ impl<R> KeepAliveQueue<R> {
         let mut waiting =
             Waiting { confirmation: Vec::new(), log: Vec::new(), checkpoint: Vec::new() };
         for keep_alive in ready {
-            let has_waited_for_log = keep_alive.applied_term == Some(term);
-            let needs_log = self.settled_revocations < self.failed_revocations
-                || !core.contains(keep_alive.id) && !has_waited_for_log;
+            let has_unsettled_revocations = self.settled_revocations < self.failed_revocations;
+            let may_miss_grant =
+                !core.contains(keep_alive.id) && keep_alive.applied_term != Some(term);
+            let needs_log = has_unsettled_revocations || may_miss_grant;
             if needs_log && !skips_confirmation {
                 waiting.log.push(keep_alive);
                 continue;
@@ -399,7 +446,7 @@ impl<R> KeepAliveQueue<R> {
         waiting
     }
 
-    /// Requests what the leader's keep-alives wait for.
+    /// Makes the requests that the leader's keep-alives wait for.
     fn request(
         &mut self,
         waiting: Waiting<R>,
@@ -411,105 +458,131 @@ impl<R> KeepAliveQueue<R> {
         let Waiting { confirmation, log, checkpoint } = waiting;
         self.confirm_leadership(confirmation, now_ms, effects);
         if !may_request {
-            return self.delayed.extend(log.into_iter().chain(checkpoint));
+            self.delayed.extend(log);
+            self.delayed.extend(checkpoint);
+            return;
         }
         if !log.is_empty() {
             let failed_revocations = self.failed_revocations;
-            let pending = Pending::AppliedLog { requested_ms: now_ms, failed_revocations };
-            let batch_id = self.add_pending(pending, log);
+            let request = Request::AppliedLog { requested_ms: now_ms, failed_revocations };
+            let batch_id = self.add_pending(request, log);
             effects.actions.push(Action::ConfirmLeadership { batch_id, waits_for_apply: true });
         }
         if !checkpoint.is_empty() {
             let ids = distinct_ids(&checkpoint);
-            let batch_id = self.add_pending(Pending::ClearedCheckpoints, checkpoint);
+            let batch_id = self.add_pending(Request::ClearCheckpoints, checkpoint);
             effects.actions.push(Action::ClearCheckpoints { batch_id, term, ids });
         }
     }
 
-    /// Lets keep-alives wait for a confirmation. Requests one unless the last request will cover them, and also
-    /// if the last request takes long while keep-alives come in.
+    /// Adds keep-alives to [`Self::unconfirmed`], and requests a confirmation if necessary.
     fn confirm_leadership(
         &mut self,
         mut unconfirmed: Vec<KeepAlive<R>>,
         now_ms: u64,
         effects: &mut Effects<R>,
     ) {
-        let KeepAliveSettings { confirmation_valid_ms, timeout_ms, .. } = self.settings;
-        let needs_request = match self.pending.get(&self.last_confirmation) {
-            Some((Pending::Confirmation { requested_ms }, _)) => {
-                let is_slow = now_ms > *requested_ms + confirmation_valid_ms / 4;
-                let until_ms = self.covered_until_ms(*requested_ms);
-                is_slow && now_ms < self.last_arrived_ms + timeout_ms
-                    || unconfirmed.iter().any(|keep_alive| keep_alive.arrived_ms >= until_ms)
-            }
-            _ => !unconfirmed.is_empty() || !self.unconfirmed.is_empty(),
-        };
+        let needs_request = self.needs_confirmation(&unconfirmed, now_ms);
         self.unconfirmed.append(&mut unconfirmed);
         if needs_request {
             let batch_id =
-                self.add_pending(Pending::Confirmation { requested_ms: now_ms }, Vec::new());
+                self.add_pending(Request::Confirmation { requested_ms: now_ms }, Vec::new());
             self.last_confirmation = batch_id;
             effects.actions.push(Action::ConfirmLeadership { batch_id, waits_for_apply: false });
         }
     }
 
-    /// A confirmation that was requested at this time covers the keep-alives that arrive before the result.
+    /// Whether to request another confirmation, now that the `added` keep-alives wait for one.
+    fn needs_confirmation(&self, added: &[KeepAlive<R>], now_ms: u64) -> bool {
+        let last_request = self.pending.get(&self.last_confirmation).map(|batch| &batch.request);
+        let Some(&Request::Confirmation { requested_ms }) = last_request else {
+            // The last request has ended, so any waiting keep-alive needs a new request.
+            return !added.is_empty() || !self.unconfirmed.is_empty();
+        };
+        let is_slow = now_ms > requested_ms + self.settings.confirmation_valid_ms / 4;
+        let has_recent_keep_alives = now_ms < self.last_arrived_ms + self.settings.timeout_ms;
+        if is_slow && has_recent_keep_alives {
+            // Requests in advance, for the keep-alives that are still to come.
+            return true;
+        }
+        let until_ms = self.covered_until_ms(requested_ms);
+        added.iter().any(|keep_alive| keep_alive.arrived_ms >= until_ms)
+    }
+
+    /// A confirmation that was requested at `requested_ms` covers the keep-alives that arrive
+    /// before the returned time.
     fn covered_until_ms(&self, requested_ms: u64) -> u64 {
         requested_ms + self.settings.confirmation_valid_ms.max(1)
     }
 
+    /// Forwards keep-alives in batches of at most [`KeepAliveSettings::batch_max`].
     fn forward(&mut self, mut all: Vec<KeepAlive<R>>, leader: u64, effects: &mut Effects<R>) {
         while !all.is_empty() {
-            let batch = all.drain(..all.len().min(self.settings.batch_max)).collect();
+            let count = all.len().min(self.settings.batch_max);
+            let batch = all.drain(..count).collect();
             self.forward_batch(batch, leader, effects);
         }
     }
 
-    /// Forwards each lease in a request of its own, so that its answer waits for no other lease. A lease has
-    /// one request at a time: clients repeat an unanswered keep-alive, which must not lengthen the queue for
-    /// the connections to etcd.
+    /// Forwards each lease in a request of its own, so that its answer waits for no other lease. A
+    /// lease has one request at a time: clients repeat an unanswered keep-alive, which must not
+    /// lengthen the queue for the connections to etcd.
     fn forward_each(&mut self, all: Vec<KeepAlive<R>>, leader: u64, effects: &mut Effects<R>) {
-        let last_sent = self.last_batch_id;
-        let lease = |(batch_id, (_, batch)): (&u64, &(Pending, Vec<KeepAlive<R>>))| {
-            Some((batch.first()?.id, *batch_id))
-        };
-        let mut batch_ids: BTreeMap<i64, u64> = self.pending.iter().filter_map(lease).collect();
+        let last_sent_batch_id = self.last_batch_id;
+        let mut batch_of_lease = BTreeMap::new();
+        for (&batch_id, batch) in &self.pending {
+            if let Some(first) = batch.keep_alives.first() {
+                batch_of_lease.insert(first.id, batch_id);
+            }
+        }
         for keep_alive in all {
+            let id = keep_alive.id;
             let has_room = self.pending.len() < self.settings.etcd_requests_max;
-            match batch_ids.get(&keep_alive.id).copied() {
-                Some(batch_id) if batch_id > last_sent => {
-                    self.pending.entry(batch_id).and_modify(|(_, batch)| batch.push(keep_alive));
+            match batch_of_lease.get(&id).copied() {
+                // The lease's request is not sent yet, so it also covers this keep-alive.
+                Some(batch_id) if batch_id > last_sent_batch_id => {
+                    if let Some(batch) = self.pending.get_mut(&batch_id) {
+                        batch.keep_alives.push(keep_alive);
+                    }
                 }
                 None if has_room => {
-                    batch_ids.insert(keep_alive.id, self.last_batch_id + 1);
-                    self.forward_batch(vec![keep_alive], leader, effects);
+                    let batch_id = self.forward_batch(vec![keep_alive], leader, effects);
+                    batch_of_lease.insert(id, batch_id);
                 }
                 _ => self.delayed.push(keep_alive),
             }
         }
     }
 
-    fn forward_batch(&mut self, batch: Vec<KeepAlive<R>>, leader: u64, effects: &mut Effects<R>) {
+    /// Forwards keep-alives in one request, and returns the id of their batch.
+    fn forward_batch(
+        &mut self,
+        batch: Vec<KeepAlive<R>>,
+        leader: u64,
+        effects: &mut Effects<R>,
+    ) -> u64 {
         let ids = distinct_ids(&batch);
-        let batch_id = self.add_pending(Pending::Answer { leader, ids: ids.clone() }, batch);
+        let batch_id = self.add_pending(Request::Forward { leader, ids: ids.clone() }, batch);
         effects.actions.push(Action::Forward { batch_id, leader, ids });
+        batch_id
     }
 
-    fn add_pending(&mut self, pending: Pending, batch: Vec<KeepAlive<R>>) -> u64 {
+    /// Adds a batch that waits for `request`, and returns the batch's id.
+    fn add_pending(&mut self, request: Request, keep_alives: Vec<KeepAlive<R>>) -> u64 {
         self.last_batch_id += 1;
-        self.pending.insert(self.last_batch_id, (pending, batch));
+        self.pending.insert(self.last_batch_id, Batch { request, keep_alives });
         self.last_batch_id
     }
 }
 
-/// Keep-alives at the leader, by what they wait for.
+/// Keep-alives at the leader, grouped by the request that they need.
 struct Waiting<R> {
     confirmation: Vec<KeepAlive<R>>,
     log: Vec<KeepAlive<R>>,
     checkpoint: Vec<KeepAlive<R>>,
 }
 
-/// The leases of a batch, in ascending order.
+/// The distinct lease ids of a batch, in ascending order.
 fn distinct_ids<R>(batch: &[KeepAlive<R>]) -> Vec<i64> {
     let mut ids: Vec<i64> = batch.iter().map(|keep_alive| keep_alive.id).collect();
     ids.sort_unstable();

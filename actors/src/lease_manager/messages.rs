@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 
+use super::LeaseDeadline;
 use crate::framework::Error;
 use crate::mvcc::LeaseChange;
 
@@ -21,7 +22,7 @@ pub enum LeaseMessage {
     KeepAlive {
         /// The lease's id.
         id: i64,
-        /// Released with the answer, which bounds the keep-alives that wait.
+        /// Limits the number of pending keep-alives. It is released with the answer.
         permit: OwnedSemaphorePermit,
         /// Receives the answer.
         reply: oneshot::Sender<Result<i64, Error>>,
@@ -37,8 +38,8 @@ pub enum LeaseMessage {
         /// Receives the TTLs, in the order of `ids`.
         reply: oneshot::Sender<Result<Vec<i64>, Error>>,
     },
-    /// A lease's remaining time; `None` when the lease does not exist. Only the leader knows
-    /// it: other members answer [`Error::NotLeader`].
+    /// Asks for a lease's remaining time; `None` when the lease does not exist. Only the leader
+    /// knows the time. Other members answer [`Error::NotLeader`].
     TimeToLive {
         /// The lease's id.
         id: i64,
@@ -49,11 +50,11 @@ pub enum LeaseMessage {
     List {
         /// Start after this id; `None` for the first page.
         after: Option<i64>,
-        /// Receives expiry times and ids. The times are comparable with each other only, and
-        /// precise only on the leader.
-        reply: oneshot::Sender<Vec<(u64, i64)>>,
+        /// Receives the expiry of each lease. The times are only good for ordering the leases, and
+        /// are precise only on the leader.
+        reply: oneshot::Sender<Vec<LeaseDeadline>>,
     },
-    /// Names the client that has asked this member for a lease.
+    /// Records the client to which this member has granted a lease.
     GrantedTo {
         /// The lease's id.
         id: i64,
@@ -65,7 +66,7 @@ pub enum LeaseMessage {
     /// A requested read index has arrived or failed. LeaseManager sends this to itself, so that
     /// it handles lease changes up to that index first.
     LeadershipConfirmed {
-        /// The keep-alives that wait for it.
+        /// The batch of keep-alives that waits for the read index.
         batch_id: u64,
         /// Whether the read index arrived.
         is_confirmed: bool,

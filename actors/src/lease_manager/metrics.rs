@@ -18,7 +18,7 @@ impl LeaseMetrics {
     /// Creates and registers the metrics.
     ///
     /// # Errors
-    /// When a name is taken.
+    /// When a metric's name is already registered.
     pub fn new(registry: &Registry) -> Result<Self, prometheus::Error> {
         let counter = |name: &str, help: &str| -> Result<IntCounter, prometheus::Error> {
             let counter = IntCounter::new(name, help)?;

@@ -6,25 +6,26 @@
 //! and forwards keep-alives to the leader. Never revokes leases on a follower.
 //!
 //! Expired leases are revoked in batches, with one log entry per lease. The next batch is
-//! proposed when the last one is applied. Batches are small beside other writes, and for
+//! proposed when the previous batch is applied. Batches are smaller while clients write, and for
 //! leases with many keys.
 //!
-//! Guarantee: if a keep-alive is answered, the lease lives for its whole TTL from the time at which the
-//! keep-alive was sent, also under another leader.
-//! - A new leader starts the TTLs when it has applied the entries of earlier terms. It gives each lease its TTL, or
-//!   what its last lease checkpoint says, and an election timeout: the previous leader renews leases for half
-//!   that time after a majority has last confirmed it. So it does not matter how early the new leader is elected.
-//! - With the gate `LeaseCheckpoint`, the leader writes the remaining time of leases with more than five
-//!   minutes left to the log, as checkpoints from which a new leader starts. A checkpoint must be cleared
-//!   before its lease is renewed.
+//! Guarantee: if a keep-alive is answered, the lease lives for its whole TTL from the time at which
+//! the keep-alive was sent, even if the leader changes.
+//! - A new leader starts the TTLs once it has applied the entries of earlier terms. Each lease gets
+//!   its TTL, or the remaining time in its last lease checkpoint, plus an election timeout of
+//!   grace. The previous leader stops renewing leases half an election timeout after a majority has
+//!   last confirmed its leadership. So it does not matter how early the new leader is elected.
+//! - With the feature gate `LeaseCheckpoint`, the leader writes the remaining time of leases with
+//!   more than five minutes left to the log. A new leader starts from these lease checkpoints, so a
+//!   checkpoint must be cleared before its lease is renewed.
 //! - Revocations and checkpoints are valid only in the term in which they were proposed. A
 //!   former leader that was paused cannot revoke leases that its successor has renewed.
 //! - Time in which the member was paused does not count.
-//! - A keep-alive that reaches LeaseManager on the leader before the expiry saves the lease, however long
-//!   its answer takes.
+//! - A keep-alive that reaches the leader's LeaseManager before the expiry saves the lease, however
+//!   long the answer takes.
 //!
-//! LeaseManager shares a thread with RaftNode. So work on all leases, such as that of a new
-//! leader, is done in steps.
+//! LeaseManager shares a thread with RaftNode. So work that touches all leases, such as scheduling
+//! their expiry after an election, is done in small steps.
 
 mod actor;
 mod clock;
@@ -47,3 +48,4 @@ pub use keep_alives::{Action, Effects, KeepAliveQueue, KeepAliveSettings, Role, 
 pub use messages::{LeaseMessage, Remaining};
 pub use metrics::LeaseMetrics;
 pub use replies::{KeepAliveReply, Receiver};
+pub use schedule::LeaseDeadline;

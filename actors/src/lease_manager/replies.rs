@@ -21,13 +21,14 @@ pub enum Receiver {
     },
 }
 
-/// A keep-alive's receiver, and its place among the keep-alives that may wait.
+/// A keep-alive's receiver, and the permit that counts the keep-alive as pending.
 pub type KeepAliveReply = (Receiver, Option<OwnedSemaphorePermit>);
 
+/// The answer to a follower, while it is being collected.
 #[derive(Debug)]
 struct Batch {
     ttls_s: Vec<i64>,
-    /// Number of further answers after which the batch is sent.
+    /// Number of answers that must still arrive before the batch is answered.
     missing: usize,
     reply: oneshot::Sender<Result<Vec<i64>, Error>>,
 }
@@ -40,8 +41,8 @@ pub(super) struct FollowerBatches {
 }
 
 impl FollowerBatches {
-    /// Adds a batch of at least one keep-alive, and returns its number. If the follower accepts a partial
-    /// answer, the batch is answered together with its first keep-alive.
+    /// Adds a batch of at least one keep-alive, and returns its number. If the follower accepts a
+    /// partial answer, the batch is answered as soon as any of its keep-alives has an answer.
     pub(super) fn add(
         &mut self,
         count: usize,
@@ -60,7 +61,9 @@ impl FollowerBatches {
         let mut ended = Vec::new();
         for ((receiver, _permit), answer) in answers {
             match receiver {
-                Receiver::Client(reply) => drop(reply.send(answer)),
+                Receiver::Client(reply) => {
+                    let _ = reply.send(answer);
+                }
                 Receiver::Follower { batch: number, index } => {
                     let Some(batch) = self.batches.get_mut(&number) else { continue };
                     batch.missing = batch.missing.saturating_sub(1);
@@ -68,7 +71,9 @@ impl FollowerBatches {
                         Ok(ttl_s) => batch.ttls_s[index] = ttl_s,
                         Err(error) => ended.push((number, Err(error))),
                     }
-                    ended.extend((batch.missing == 0).then_some((number, Ok(()))));
+                    if batch.missing == 0 {
+                        ended.push((number, Ok(())));
+                    }
                 }
             }
         }

@@ -2,17 +2,26 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+/// The time at which a lease expires, or is due for a checkpoint. Sorts by time.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct LeaseDeadline {
+    /// The time on LeaseManager's clock.
+    pub at_ms: u64,
+    /// The lease's id.
+    pub id: i64,
+}
+
 /// The times of one lease.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Lease {
     pub(super) granted_ttl_s: i64,
-    /// The remaining TTL according to its last checkpoint in the log; 0 for the whole TTL.
+    /// The remaining TTL in the lease's last checkpoint in the log; 0 if it has no checkpoint.
     pub(super) checkpointed_ttl_s: i64,
-    /// Its revocation is proposed.
+    /// Whether the lease's revocation is proposed.
     pub(super) is_revoking: bool,
     /// The epoch in which the following fields were set. They are invalid in later epochs.
     pub(super) epoch: u64,
-    /// A checkpoint is proposed and not applied yet.
+    /// Whether a checkpoint is proposed and not applied yet.
     pub(super) is_checkpointing: bool,
     pub(super) expires_ms: u64,
     /// When the next checkpoint is due; 0 for never.
@@ -24,23 +33,29 @@ impl Lease {
     pub(super) fn initial_ttl_ms(&self, uses_checkpoints: bool) -> u64 {
         let has_checkpoint = uses_checkpoints && self.checkpointed_ttl_s > 0;
         let ttl_s = if has_checkpoint { self.checkpointed_ttl_s } else { self.granted_ttl_s };
-        u64::try_from(ttl_s).unwrap_or(0).saturating_mul(1000)
+        millis(ttl_s)
     }
 }
 
-/// Times in milliseconds and lease ids.
+/// Converts a TTL to milliseconds. A negative TTL counts as 0.
+pub(super) fn millis(seconds: i64) -> u64 {
+    u64::try_from(seconds).unwrap_or(0).saturating_mul(1000)
+}
+
+/// The expiries and checkpoints of one epoch, the earliest first.
 #[derive(Debug, Default)]
 pub(super) struct Schedule {
-    /// Without leases whose revocation is proposed.
-    pub(super) expiries: BTreeSet<(u64, i64)>,
-    pub(super) checkpoints: BTreeSet<(u64, i64)>,
+    /// The expiry of each scheduled lease, unless its revocation is proposed.
+    pub(super) expiries: BTreeSet<LeaseDeadline>,
+    /// The next checkpoint of each lease that lives long enough to need one.
+    pub(super) checkpoints: BTreeSet<LeaseDeadline>,
 }
 
 impl Schedule {
-    /// Sets a lease's expiry. Its times of another epoch become invalid.
+    /// Sets a lease's expiry in `epoch`, and discards the lease's state from an earlier epoch.
     pub(super) fn set_expiry(&mut self, id: i64, lease: &mut Lease, epoch: u64, expires_ms: u64) {
         if lease.epoch == epoch {
-            self.expiries.remove(&(lease.expires_ms, id));
+            self.expiries.remove(&LeaseDeadline { at_ms: lease.expires_ms, id });
         } else {
             lease.epoch = epoch;
             lease.is_checkpointing = false;
@@ -48,27 +63,30 @@ impl Schedule {
         }
         lease.expires_ms = expires_ms;
         if !lease.is_revoking {
-            self.expiries.insert((expires_ms, id));
+            self.expiries.insert(LeaseDeadline { at_ms: expires_ms, id });
         }
     }
 
-    /// Sets a lease's next checkpoint, unless the lease expires before it. The expiry must be
-    /// set.
+    /// Sets a lease's next checkpoint, unless the lease expires first. The lease's expiry must
+    /// already be set in this epoch.
     pub(super) fn set_checkpoint(&mut self, id: i64, lease: &mut Lease, at_ms: Option<u64>) {
         if lease.checkpoint_ms > 0 {
-            self.checkpoints.remove(&(lease.checkpoint_ms, id));
+            self.checkpoints.remove(&LeaseDeadline { at_ms: lease.checkpoint_ms, id });
         }
-        lease.checkpoint_ms = at_ms.filter(|at_ms| lease.expires_ms > *at_ms).unwrap_or(0);
+        lease.checkpoint_ms = match at_ms {
+            Some(at_ms) if at_ms < lease.expires_ms => at_ms,
+            _ => 0,
+        };
         if lease.checkpoint_ms > 0 {
-            self.checkpoints.insert((lease.checkpoint_ms, id));
+            self.checkpoints.insert(LeaseDeadline { at_ms: lease.checkpoint_ms, id });
         }
     }
 
     /// Removes a revoked lease.
     pub(super) fn remove(&mut self, id: i64, lease: &Lease, epoch: u64) {
         if lease.epoch == epoch {
-            self.expiries.remove(&(lease.expires_ms, id));
-            self.checkpoints.remove(&(lease.checkpoint_ms, id));
+            self.expiries.remove(&LeaseDeadline { at_ms: lease.expires_ms, id });
+            self.checkpoints.remove(&LeaseDeadline { at_ms: lease.checkpoint_ms, id });
         }
     }
 }
@@ -77,7 +95,7 @@ impl Schedule {
 /// entries at once would delay consensus.
 #[derive(Debug, Default)]
 pub(super) struct Garbage {
-    times: Vec<BTreeSet<(u64, i64)>>,
+    times: Vec<BTreeSet<LeaseDeadline>>,
     leases: Vec<BTreeMap<i64, Lease>>,
 }
 
@@ -87,8 +105,11 @@ impl Garbage {
     }
 
     pub(super) fn add_schedule(&mut self, schedule: Schedule) {
-        let sets = [schedule.expiries, schedule.checkpoints];
-        self.times.extend(sets.into_iter().filter(|set| !set.is_empty()));
+        for times in [schedule.expiries, schedule.checkpoints] {
+            if !times.is_empty() {
+                self.times.push(times);
+            }
+        }
     }
 
     pub(super) fn add_leases(&mut self, leases: BTreeMap<i64, Lease>) {

@@ -25,7 +25,7 @@ enum Event {
     },
     /// This member becomes leader; the previous leader does not learn of it.
     Elect(usize),
-    /// This member learns the current leader.
+    /// This member learns which member is the current leader.
     LearnLeader(usize),
     Pause(usize),
     Resume(usize),
@@ -52,15 +52,28 @@ fn event() -> impl Strategy<Value = Event> {
     ]
 }
 
+/// A keep-alive as its client remembers it.
+struct SentKeepAlive {
+    id: i64,
+    sent_ms: u64,
+}
+
+/// A leader and its term.
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct Leadership {
+    leader: usize,
+    term: u64,
+}
+
 struct Member {
     core: LeaseCore,
-    /// A reply is the lease, and the time at which its keep-alive was sent.
-    queue: KeepAliveQueue<(i64, u64)>,
+    /// The keep-alives that this member has received.
+    queue: KeepAliveQueue<SentKeepAlive>,
     applied: usize,
     applied_term: u64,
     is_paused: bool,
     /// The last leader and term that this member has learned of.
-    known_leader: (usize, u64),
+    known_leader: Leadership,
 }
 
 struct Cluster {
@@ -85,7 +98,7 @@ impl Cluster {
             applied: 0,
             applied_term: 0,
             is_paused: false,
-            known_leader: (0, 1),
+            known_leader: Leadership { leader: 0, term: 1 },
         };
         let members = (0..MEMBERS).map(|_| member()).collect();
         let log = Vec::new();
@@ -94,18 +107,20 @@ impl Cluster {
     }
 
     fn role(&self, at: usize) -> Role {
-        match self.members[at].known_leader {
-            (leader, term) if leader == at && self.members[at].applied_term == term => {
-                Role::Leader(term)
-            }
-            (leader, _) if leader == at => Role::NewLeader,
-            (leader, _) => Role::Follower(leader as u64),
+        let Leadership { leader, term } = self.members[at].known_leader;
+        if leader != at {
+            Role::Follower(leader as u64)
+        } else if self.members[at].applied_term == term {
+            Role::Leader(term)
+        } else {
+            Role::NewLeader
         }
     }
 
     /// Whether this member is the current leader and knows it.
     fn leads(&self, at: usize) -> bool {
-        at == self.leader && self.members[at].known_leader == (at, self.term)
+        at == self.leader
+            && self.members[at].known_leader == Leadership { leader: at, term: self.term }
     }
 
     fn apply(&mut self, at: usize) {
@@ -138,7 +153,9 @@ impl Cluster {
                 self.members[at].core.revoke_failed(id)
             }
         }
-        for (id, remaining_s) in self.members[at].core.take_due_checkpoints(self.now) {
+        for checkpoint in self.members[at].core.take_due_checkpoints(self.now) {
+            let id = checkpoint.id;
+            let remaining_s = checkpoint.remaining_ttl;
             if leads && self.promised.contains_key(&id) {
                 self.log.push(LeaseChange::Remaining { id, remaining_s });
             }
@@ -171,19 +188,22 @@ impl Cluster {
     }
 
     fn process_keep_alives(&mut self, at: usize) {
-        // Enough for every sequence of actions; what is left waits for other members.
+        // Eight rounds suffice for every sequence of actions. The remaining keep-alives wait for
+        // other members.
         for _ in 0..8 {
             let role = self.role(at);
             let now = self.now;
             let member = &mut self.members[at];
             let Effects { answers, actions, .. } = member.queue.retry(&mut member.core, role, now);
-            for (id, answer) in answers {
-                self.answered(id, answer.ok());
+            for (sent, answer) in answers {
+                self.answered(&sent, answer.ok());
             }
             if actions.is_empty() {
                 return;
             }
-            actions.into_iter().for_each(|action| self.execute(at, action));
+            for action in actions {
+                self.execute(at, action);
+            }
         }
     }
 
@@ -208,12 +228,14 @@ impl Cluster {
             Action::Forward { batch_id, leader, ids } => {
                 let answer = self.ask(leader as usize, &ids);
                 let answers = self.members[at].queue.leader_answered(batch_id, answer).answers;
-                answers.into_iter().for_each(|(id, answer)| self.answered(id, answer.ok()));
+                for (sent, answer) in answers {
+                    self.answered(&sent, answer.ok());
+                }
             }
         }
     }
 
-    /// The answer of a member to another one that takes it for the leader.
+    /// Forwards keep-alives to the member `to`, which the sender believes to be the leader.
     fn ask(&mut self, to: usize, ids: &[i64]) -> Result<Vec<i64>, crate::framework::Error> {
         if self.members[to].is_paused {
             return Err(crate::framework::Error::Timeout);
@@ -224,7 +246,8 @@ impl Cluster {
             KeepAliveQueue::new(KeepAliveSettings::default()),
         );
         for id in ids {
-            self.members[to].queue.add(*id, true, (*id, self.now), self.now);
+            let sent = SentKeepAlive { id: *id, sent_ms: self.now };
+            self.members[to].queue.add(*id, true, sent, self.now);
         }
         let mut ttls = BTreeMap::new();
         for _ in 0..8 {
@@ -232,8 +255,10 @@ impl Cluster {
             let now = self.now;
             let member = &mut self.members[to];
             let effects = member.queue.process(&mut member.core, role, now);
-            ttls.extend(effects.answers.into_iter().map(|((id, _), answer)| (id, answer.ok())));
-            effects.actions.into_iter().for_each(|action| self.execute(to, action));
+            ttls.extend(effects.answers.into_iter().map(|(sent, answer)| (sent.id, answer.ok())));
+            for action in effects.actions {
+                self.execute(to, action);
+            }
         }
         std::mem::swap(&mut queue, &mut self.members[to].queue);
         let all: Option<Vec<i64>> = ids.iter().map(|id| ttls.get(id).copied().flatten()).collect();
@@ -241,7 +266,8 @@ impl Cluster {
     }
 
     /// A client receives the answer to a keep-alive.
-    fn answered(&mut self, (id, sent): (i64, u64), ttl_s: Option<i64>) {
+    fn answered(&mut self, sent: &SentKeepAlive, ttl_s: Option<i64>) {
+        let SentKeepAlive { id, sent_ms } = *sent;
         match (ttl_s, self.promised.get_mut(&id)) {
             (None, _) => {}
             (Some(0), known) => {
@@ -252,7 +278,7 @@ impl Cluster {
             }
             // A former leader does not know yet that the lease was revoked.
             (Some(_), None) => {}
-            (Some(ttl_s), Some(until)) => *until = (*until).max(sent + 1000 * ttl_s as u64),
+            (Some(ttl_s), Some(until)) => *until = (*until).max(sent_ms + 1000 * ttl_s as u64),
         }
     }
 
@@ -262,11 +288,11 @@ impl Cluster {
                 let until = self.now + ms;
                 while self.now < until {
                     self.now = until.min(self.now + TICK_MS);
-                    (0..MEMBERS)
-                        .filter(|at| !self.members[*at].is_paused)
-                        .collect::<Vec<_>>()
-                        .into_iter()
-                        .for_each(|at| self.tick(at));
+                    for at in 0..MEMBERS {
+                        if !self.members[at].is_paused {
+                            self.tick(at);
+                        }
+                    }
                 }
             }
             Event::AllPaused(ms) => self.now += ms,
@@ -283,18 +309,21 @@ impl Cluster {
                 }
                 let id = 1 + (lease as i64).rem_euclid(self.next_lease - 1);
                 self.update_role(at);
-                self.members[at].queue.add(id, false, (id, self.now), self.now);
+                let sent = SentKeepAlive { id, sent_ms: self.now };
+                self.members[at].queue.add(id, false, sent, self.now);
                 self.process_keep_alives(at);
             }
             Event::Elect(at) => {
                 if !self.members[at].is_paused {
                     self.term += 1;
                     self.leader = at;
-                    self.members[at].known_leader = (at, self.term);
+                    self.members[at].known_leader = Leadership { leader: at, term: self.term };
                     self.update_role(at);
                 }
             }
-            Event::LearnLeader(at) => self.members[at].known_leader = (self.leader, self.term),
+            Event::LearnLeader(at) => {
+                self.members[at].known_leader = Leadership { leader: self.leader, term: self.term }
+            }
             Event::Pause(at) => self.members[at].is_paused = true,
             Event::Resume(at) => self.members[at].is_paused = false,
             Event::Apply(at) => {
@@ -308,9 +337,13 @@ impl Cluster {
 
     /// Checks that all leases expire under a stable leader.
     fn expire_all(&mut self) {
-        (0..MEMBERS).for_each(|at| self.members[at].is_paused = false);
+        for member in &mut self.members {
+            member.is_paused = false;
+        }
         self.handle(Event::Elect(0));
-        (0..MEMBERS).for_each(|at| self.members[at].known_leader = (0, self.term));
+        for member in &mut self.members {
+            member.known_leader = Leadership { leader: 0, term: self.term };
+        }
         self.handle(Event::Time(800_000));
         assert!(self.promised.is_empty(), "left: {:?}", self.promised);
     }

@@ -2,11 +2,20 @@
 
 use std::collections::BTreeMap;
 
+use castd_proto::etcdserverpb::LeaseCheckpoint;
 use proptest::prelude::*;
 
 use super::*;
 
 const NONE: [i64; 0] = [];
+
+fn checkpoint(id: i64, remaining_ttl: i64) -> LeaseCheckpoint {
+    LeaseCheckpoint { id, remaining_ttl }
+}
+
+fn expiry(at_ms: u64, id: i64) -> LeaseDeadline {
+    LeaseDeadline { at_ms, id }
+}
 
 #[test]
 fn lease_expires_when_not_renewed() {
@@ -82,7 +91,9 @@ fn leader_extends_leases_when_it_leads_in_later_term() {
 fn batches(core: &mut LeaseCore, others: u64, keys: usize) -> [usize; 6] {
     std::array::from_fn(|_| {
         let due = core.take_expired(5_000);
-        due.iter().for_each(|id| core.apply_change(LeaseChange::Revoked { id: *id, keys }, 5_000));
+        for id in &due {
+            core.apply_change(LeaseChange::Revoked { id: *id, keys }, 5_000);
+        }
         core.batch_applied(others);
         due.len()
     })
@@ -92,7 +103,9 @@ fn batches(core: &mut LeaseCore, others: u64, keys: usize) -> [usize; 6] {
 fn revocation_batches_grow_and_leave_room_for_other_writes() {
     let sizes = |others, keys| {
         let mut core = leader();
-        (0..5_000).for_each(|id| core.apply_change(granted(id, 1), 0));
+        for id in 0..5_000 {
+            core.apply_change(granted(id, 1), 0);
+        }
         batches(&mut core, others, keys)
     };
     assert_eq!(sizes(0, 1), [16, 32, 64, 128, 128, 128], "no other writes");
@@ -105,7 +118,9 @@ fn revocation_batches_grow_and_leave_room_for_other_writes() {
 #[test]
 fn revocation_batches_start_small_when_no_lease_was_due() {
     let mut core = leader();
-    (0..5_000).for_each(|id| core.apply_change(granted(id, if id < 496 { 1 } else { 10 }), 0));
+    for id in 0..5_000 {
+        core.apply_change(granted(id, if id < 496 { 1 } else { 10 }), 0);
+    }
     assert_eq!(batches(&mut core, 0, 1), [16, 32, 64, 128, 128, 128]);
     assert_eq!(core.take_expired(5_000), NONE);
     assert_eq!(core.take_expired(10_000).len(), 16);
@@ -117,9 +132,9 @@ fn leases_with_long_ttl_are_checkpointed() {
     core.apply_change(granted(1, 3600), 0);
     core.apply_change(granted(2, 300), 0);
     assert_eq!(core.take_due_checkpoints(299_999), []);
-    assert_eq!(core.take_due_checkpoints(300_000), [(1, 3300)]);
+    assert_eq!(core.take_due_checkpoints(300_000), [checkpoint(1, 3300)]);
     assert_eq!(core.take_due_checkpoints(300_500), []);
-    assert_eq!(core.take_due_checkpoints(600_000), [(1, 3000)]);
+    assert_eq!(core.take_due_checkpoints(600_000), [checkpoint(1, 3000)]);
     core.apply_change(LeaseChange::Remaining { id: 1, remaining_s: 3000 }, 600_100);
     core.set_leader_term(None, 600_200);
     assert_eq!(core.take_due_checkpoints(10_000_000), [], "a follower proposes no checkpoints");
@@ -131,7 +146,7 @@ fn leases_with_long_ttl_are_checkpointed() {
 fn checkpoint_is_cleared_before_lease_is_renewed() {
     let mut core = leader();
     core.apply_change(granted(1, 3600), 0);
-    assert_eq!(core.take_due_checkpoints(300_000), [(1, 3300)]);
+    assert_eq!(core.take_due_checkpoints(300_000), [checkpoint(1, 3300)]);
     assert_eq!(
         core.keep_alive(1, 300_001),
         KeepAliveOutcome::HasCheckpoint,
@@ -148,7 +163,9 @@ fn checkpoint_is_cleared_before_lease_is_renewed() {
 #[test]
 fn checkpoints_come_in_batches() {
     let mut core = leader();
-    (0..2500).for_each(|id| core.apply_change(granted(id, 3600), 0));
+    for id in 0..2500 {
+        core.apply_change(granted(id, 3600), 0);
+    }
     let sizes: Vec<usize> = (0..4).map(|_| core.take_due_checkpoints(300_000).len()).collect();
     assert_eq!(sizes, [1000, 1000, 500, 0]);
 }
@@ -157,7 +174,9 @@ fn checkpoints_come_in_batches() {
 fn leases_do_not_expire_while_member_is_paused() {
     let mut core = LeaseCore::new(LeaseSettings::default(), [], 0);
     core.set_leader_term(Some(1), 0);
-    (0..100).for_each(|id| core.apply_change(granted(id, 10), 0));
+    for id in 0..100 {
+        core.apply_change(granted(id, 10), 0);
+    }
     assert_eq!(core.take_expired(1_000), NONE);
     // Paused for an hour.
     let hour = 3_600_000;
@@ -173,12 +192,14 @@ fn leases_do_not_expire_while_member_is_paused() {
 #[test]
 fn reset_replaces_all_leases() {
     let mut core = leader();
-    (0..20).for_each(|id| core.apply_change(granted(id, 1), 0));
+    for id in 0..20 {
+        core.apply_change(granted(id, 1), 0);
+    }
     assert_eq!(core.take_expired(2_000).len(), 16);
     core.reset([(1, 10, 0), (40, 3600, 1800)], 2_000);
     assert_eq!(core.len(), 2);
     core.revoke_failed(1);
-    assert_eq!(core.list(None, 3), [(13_000, 1), (1_803_000, 40)]);
+    assert_eq!(core.list(None, 3), [expiry(13_000, 1), expiry(1_803_000, 40)]);
     assert_eq!(core.keep_alive(40, 2_000), KeepAliveOutcome::HasCheckpoint);
     assert_eq!(core.take_expired(13_000), [1]);
 }
@@ -191,7 +212,7 @@ fn new_leader(leases: impl IntoIterator<Item = (i64, i64, i64)>, step: usize) ->
     core
 }
 
-/// Does all steps; returns their number.
+/// Runs all remaining steps, and returns their number.
 fn finish_steps(core: &mut LeaseCore) -> usize {
     let mut steps = 0;
     while core.has_work() {
@@ -245,7 +266,7 @@ fn role_change_discards_unfinished_schedule() {
 fn checkpoint_of_previous_term_is_applied_by_next_leader() {
     let mut core = new_leader([(1, 10, 0), (2, 3600, 0)], 1);
     finish_steps(&mut core);
-    assert_eq!(core.take_due_checkpoints(300_000), [(2, 3301)]);
+    assert_eq!(core.take_due_checkpoints(300_000), [checkpoint(2, 3301)]);
     assert_eq!(core.keep_alive(2, 300_000), KeepAliveOutcome::HasCheckpoint);
     core.set_leader_term(Some(3), 300_001);
     assert_eq!(core.keep_alive(2, 300_002), KeepAliveOutcome::Renewed(3600));
@@ -255,16 +276,16 @@ fn checkpoint_of_previous_term_is_applied_by_next_leader() {
     assert_eq!(core.keep_alive(2, 300_004), KeepAliveOutcome::HasCheckpoint);
     assert_eq!(core.time_to_live(2, 300_004).map(|left| left.ttl_s), Some(3600));
     assert_eq!(core.take_due_checkpoints(600_002), []);
-    assert_eq!(core.take_due_checkpoints(600_003), [(2, 3301)]);
+    assert_eq!(core.take_due_checkpoints(600_003), [checkpoint(2, 3301)]);
 }
 
 #[test]
 fn leases_are_listed_in_pages() {
     let mut core = new_leader((1..=5).map(|id| (id, 10 * id, 0)), 2);
     core.keep_alive(5, 1_000);
-    assert_eq!(core.list(None, 2), [(11_000, 1), (21_000, 2)]);
-    assert_eq!(core.list(Some(2), 2), [(31_000, 3), (41_000, 4)]);
-    assert_eq!(core.list(Some(4), 2), [(51_000, 5)]);
+    assert_eq!(core.list(None, 2), [expiry(11_000, 1), expiry(21_000, 2)]);
+    assert_eq!(core.list(Some(2), 2), [expiry(31_000, 3), expiry(41_000, 4)]);
+    assert_eq!(core.list(Some(4), 2), [expiry(51_000, 5)]);
     assert_eq!(core.list(Some(i64::MAX), 2), []);
 }
 

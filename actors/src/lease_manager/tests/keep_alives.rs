@@ -78,7 +78,7 @@ fn forward(batch_id: u64, leader: u64, ids: &[i64]) -> Action {
 }
 
 #[test]
-fn known_lease_is_renewed_while_unknown_ones_wait_for_the_log() {
+fn known_lease_is_renewed_while_unknown_leases_wait_for_the_log() {
     let mut member = Member::new(LEADER);
     assert_eq!(member.send(2, "granted a moment ago", 0), waits_for_log(1));
     assert_eq!(member.send(3, "never granted", 1), waits_for_log(2), "not behind the first one");
@@ -171,7 +171,7 @@ fn follower_forwards_at_once_or_with_the_next_retry() {
 }
 
 #[test]
-fn follower_forwards_the_rest_of_a_partial_answer_alone() {
+fn follower_forwards_unanswered_keep_alives_in_a_separate_batch() {
     let mut member = Member::new(FOLLOWER);
     member.queue.add(1, false, "live", 0);
     assert_eq!(member.send(2, "slow", 0).1, [forward(1, 7, &[1, 2])]);
@@ -183,7 +183,9 @@ fn follower_forwards_the_rest_of_a_partial_answer_alone() {
 #[test]
 fn follower_of_etcd_has_one_request_for_each_lease() {
     let mut member = Member::new(Role::FollowerOfEtcd(7));
-    (1..).zip(["a", "b", "c"]).for_each(|(id, reply)| member.queue.add(id, false, reply, 0));
+    for (id, reply) in (1..).zip(["a", "b", "c"]) {
+        member.queue.add(id, false, reply, 0);
+    }
     assert_eq!(member.process(0).1, [forward(1, 7, &[1]), forward(2, 7, &[2])]);
     assert_eq!(split(member.queue.leader_answered(2, Ok(vec![10]))), answers(&[("b", 10)]));
     assert_eq!([member.send(1, "d", 1), member.send(1, "e", 2)], [NOTHING, NOTHING]);
