@@ -45,10 +45,17 @@ pub struct MonitorEdges {
     pub hashes: StoreHashes,
     /// Shows whether this member leads.
     pub raft: Published<RaftStatus>,
-    /// The connected peers and their programs.
+    /// Shows the connected peers, and whether each runs castd or etcd.
     pub peers: Published<PeerStatus>,
     /// The status that ClusterMonitor publishes.
     pub status: Publisher<MonitorStatus>,
+}
+
+/// The members and the connected peers at one moment.
+#[derive(Debug, Default)]
+struct Participants {
+    members: ConfState,
+    connected: BTreeSet<u64>,
 }
 
 /// The actor; see the module's documentation.
@@ -62,21 +69,23 @@ pub struct ClusterMonitor {
     has_caught_up: bool,
     admission: Admission,
     /// The members and the connected peers when the last divergence check began.
-    compared_among: (ConfState, BTreeSet<u64>),
+    compared_among: Participants,
     /// The last value that was sent to RaftNode with `SetQuarantined`.
     sent_quarantined: bool,
     quarantine_dir: Option<PathBuf>,
     edges: MonitorEdges,
     checks: Checks,
-    /// The time of the last tick. Running checks wait on it for their timeouts.
+    /// The time of the last tick. Running checks measure their timeouts with it.
     tick_ms: Publisher<u64>,
+    /// Wakes the running checks at each tick.
     ticked: Arc<tokio::sync::Notify>,
     metrics: MonitorMetrics,
     messages: Inbox<MonitorMessage>,
 }
 
 impl ClusterMonitor {
-    /// Creates the actor with its inbox. A stored quarantine takes effect at once, before RaftNode runs.
+    /// Creates the actor with its inbox. A stored quarantine takes effect at once, before RaftNode
+    /// runs.
     pub fn new(
         settings: MonitorSettings,
         edges: MonitorEdges,
@@ -111,7 +120,7 @@ impl ClusterMonitor {
             checked_compaction: 0,
             has_caught_up: false,
             admission: Admission::Pending,
-            compared_among: Default::default(),
+            compared_among: Participants::default(),
             sent_quarantined: false,
             quarantine_dir: settings.quarantine_dir.clone(),
             schedule: Schedule::new(settings),
@@ -126,7 +135,8 @@ impl ClusterMonitor {
         monitor
     }
 
-    /// Number of peers whose store has equalled this member's, and number of peers whose store differs.
+    /// Number of peers whose store equalled this member's store, and number of peers whose store
+    /// differs.
     pub fn compared_peers(&self) -> (usize, usize) {
         (self.divergence.agreeing_peers(), self.divergence.differing_peers())
     }
@@ -156,8 +166,10 @@ impl ClusterMonitor {
         context.run_when_ready(async move { steps(checks).await }, then);
     }
 
+    /// Runs the checks that precede the first client, and then starts the periodic checks.
     fn begin(&mut self, checks_hashes: bool, context: &mut Context<Self>) {
-        assert!(!std::mem::replace(&mut self.has_caught_up, true), "the checks begin once");
+        assert!(!self.has_caught_up, "the checks begin once");
+        self.has_caught_up = true;
         self.publish();
         let checks_hashes = checks_hashes && self.divergence.begin_initial_check();
         if checks_hashes {
@@ -214,7 +226,9 @@ impl ClusterMonitor {
                 self.spawn(context, compare, finish);
             }
             Check::CompactionHashes if may_accuse_peers => self.check_compactions(timeout, context),
-            Check::Divergence => self.check_divergence(context, move |it, _| it.finish(check)),
+            Check::Divergence => {
+                self.check_divergence(context, move |monitor, _| monitor.finish(check))
+            }
             Check::PeerRules => self.check_peer_rules(context),
             Check::ClusterVersion
             | Check::Downgrade
@@ -248,13 +262,15 @@ impl ClusterMonitor {
         let peers = self.edges.peers.get();
         self.warnings.update(view.cluster(), &peers);
         if new_peer_rules(self.edges.member_id, view.cluster(), &peers).is_none() {
-            return self.finish(Check::PeerRules);
+            self.finish(Check::PeerRules);
+            return;
         }
         let update = async |checks: Checks| checks.update_peer_rules().await;
         self.spawn(context, update, |monitor, _, ()| monitor.finish(Check::PeerRules));
     }
 
-    /// Ticks whenever a peer connects or leaves: the rules for its program must not wait for the next tick.
+    /// Ticks whenever a peer connects or leaves, so that the rules for a peer that runs etcd are
+    /// proposed without delay.
     fn follow_peers(&mut self, context: &mut Context<Self>) {
         let mut peers = self.edges.peers.subscribe();
         context.run_when_ready(async move { peers.changed().await }, |monitor, context, _| {
@@ -263,21 +279,24 @@ impl ClusterMonitor {
         });
     }
 
-    fn participants(&self) -> (ConfState, BTreeSet<u64>) {
+    fn participants(&self) -> Participants {
         let connected = self.edges.peers.get().active_since.keys().copied().collect();
-        (self.view().cluster().conf_state(), connected)
+        Participants { members: self.view().cluster().conf_state(), connected }
     }
 
-    /// Whether the members have changed since the last divergence check, or a peer has connected that may
-    /// complete a majority.
+    /// Whether the members have changed since the last divergence check, or a peer has connected
+    /// that may complete a majority.
     fn is_comparison_outdated(&self) -> bool {
-        let (members, connected) = self.participants();
+        let now = self.participants();
         let before = &self.compared_among;
-        members != before.0 || self.schedule.is_retrying() && !connected.is_subset(&before.1)
+        if now.members != before.members {
+            return true;
+        }
+        self.schedule.is_retrying() && !now.connected.is_subset(&before.connected)
     }
 
-    /// Compares this member's store with the stores of its peers if they may differ. Then it calls `then`,
-    /// unless the member must exit.
+    /// Compares this member's store with the stores of its peers, if they may differ. Then calls
+    /// `then`, unless the member must exit.
     fn check_divergence(
         &mut self,
         context: &mut Context<Self>,
@@ -286,7 +305,8 @@ impl ClusterMonitor {
         self.compared_among = self.participants();
         if !self.divergence.needs_comparison(&self.edges.peers.get()) {
             self.schedule.set_decided(true);
-            return then(self, context);
+            then(self, context);
+            return;
         }
         self.compare_after(Duration::ZERO, context, then);
     }
@@ -321,13 +341,17 @@ impl ClusterMonitor {
         self.divergence.retain_peers(|id| view.cluster().members.contains_key(id));
         let outcome = self.divergence.record(digests, &view.cluster().conf_state().voters);
         match outcome {
-            Outcome::Repeat => return self.compare_after(CONFIRMATION_DELAY, context, then),
+            Outcome::Repeat => {
+                self.compare_after(CONFIRMATION_DELAY, context, then);
+                return;
+            }
             Outcome::Exit => {
                 self.admission = Admission::Refused;
-                return self.publish();
+                self.publish();
+                return;
             }
             Outcome::Decided | Outcome::Open => {
-                self.schedule.set_decided(outcome == Outcome::Decided)
+                self.schedule.set_decided(outcome == Outcome::Decided);
             }
         }
         if self.admission == Admission::Pending && outcome == Outcome::Open && digests.len() == 1 {
@@ -354,18 +378,15 @@ impl ClusterMonitor {
     fn publish(&mut self) {
         let quarantine = self.divergence.quarantine();
         let is_quarantined = quarantine.withholds_data();
-        // If the mailbox is full, the next tick tries again.
-        if is_quarantined != self.sent_quarantined
-            && self
-                .edges
-                .raft_requests
-                .try_send(RaftMessage::SetQuarantined(is_quarantined))
-                .is_ok()
-        {
-            self.sent_quarantined = is_quarantined;
+        if is_quarantined != self.sent_quarantined {
+            let message = RaftMessage::SetQuarantined(is_quarantined);
+            // If the mailbox is full, the next tick tries again.
+            if self.edges.raft_requests.try_send(message).is_ok() {
+                self.sent_quarantined = is_quarantined;
+            }
         }
         let before = *self.edges.status.get();
-        let version = self.view().cluster().minor_version().filter(|_| self.has_caught_up);
+        let version = if self.has_caught_up { self.view().cluster().minor_version() } else { None };
         let highest_version = before.highest_version.max(version);
         let status = MonitorStatus { highest_version, quarantine, admission: self.admission };
         if quarantine.error() != before.quarantine.error() {
@@ -400,7 +421,10 @@ impl Actor for ClusterMonitor {
                 MonitorMessage::Begin { checks_hashes } => self.begin(checks_hashes, context),
                 MonitorMessage::PeerVersions(reply) => {
                     let ask = async |checks: Checks| checks.peers.ask_versions().await;
-                    self.spawn(context, ask, |_, _, versions| drop(reply.send(versions)));
+                    self.spawn(context, ask, |_, _, versions| {
+                        // The caller may be gone.
+                        let _ = reply.send(versions);
+                    });
                 }
             }
         }

@@ -9,6 +9,7 @@ use castd_proto::etcdserverpb::{
 };
 
 use super::corruption::{Comparison, compare_compaction, difference};
+use super::hashes::Revisions;
 use super::peer_rules::{check_members_can_apply, new_peer_rules};
 use super::peers::Peers;
 use super::versions::{Version, is_downgraded, next_version};
@@ -18,7 +19,8 @@ use crate::framework::{Error, Published};
 use crate::peer_transport::PeerStatus;
 use crate::proposer::Proposer;
 
-/// Runs the checks. It has no state of its own, so each check runs on a clone while the actor goes on.
+/// Runs the checks. It has no state of its own, so each check runs on a clone while the actor goes
+/// on.
 #[derive(Clone, Debug)]
 pub(super) struct Checks {
     pub(super) peers: Peers,
@@ -31,7 +33,7 @@ pub(super) struct Checks {
 }
 
 impl Checks {
-    /// Changes the cluster version if it has to change. For the leader.
+    /// Proposes a new cluster version if one is due. Only for the leader.
     pub(super) async fn update_cluster_version(&self) {
         let reported = self.reported_versions().await;
         // A new leader may not have applied the last change yet.
@@ -45,7 +47,7 @@ impl Checks {
         }
     }
 
-    /// Ends a downgrade when all members report its target. For the leader.
+    /// Ends a downgrade when all members report its target. Only for the leader.
     pub(super) async fn finish_downgrade(&self) {
         let Some(target) = self.peers.view.get().cluster().downgrade.0 else { return };
         if !is_downgraded(target, &self.reported_versions().await) {
@@ -62,11 +64,15 @@ impl Checks {
     async fn reported_versions(&self) -> Vec<Option<Version>> {
         let held = self.status.get().held_version(self.peers.view.get().cluster());
         let own = held.map(Version::from).or(self.own_version);
-        let others = self.peers.ask_versions().await.into_iter();
-        others.map(|(_, info)| Version::parse(&info?.version)).chain([own]).collect()
+        let mut versions = Vec::new();
+        for (_, info) in self.peers.ask_versions().await {
+            versions.push(info.and_then(|info| Version::parse(&info.version)));
+        }
+        versions.push(own);
+        versions
     }
 
-    /// Proposes the rules for the connected peers, unless they hold already.
+    /// Proposes the rules for the connected peers, unless these rules are already in effect.
     pub(super) async fn update_peer_rules(&self) {
         let own_id = self.peers.own_id;
         let peers = self.peer_status.get();
@@ -78,26 +84,28 @@ impl Checks {
         }
     }
 
-    /// Compares the newest state of all members, and raises the CORRUPT alarm for a member that differs.
-    /// For the leader.
+    /// Compares the newest state of all members, and raises the CORRUPT alarm for a member that
+    /// differs. Only for the leader.
     pub(super) async fn compare_newest_hashes(&self, timeout: Duration) -> Result<(), Error> {
         let own = self.hashes.up_to(0).await?;
         let answers = self.peers.ask_hashes(&self.peers.ids(), own.hash_revision, timeout).await;
         let newest = self.newest_revisions().await?;
-        let differing = answers
-            .iter()
-            .find_map(|(id, answer)| Some((*id, difference(&own, newest, answer.as_ref().ok()?)?)));
-        if let Some((id, reason)) = differing {
-            tracing::warn!({ "remote-peer-id" = format!("{id:x}") }, "{reason}");
-            self.raise_corrupt_alarm(id).await?;
+        for (id, answer) in &answers {
+            if let Ok(answer) = answer
+                && let Some(reason) = difference(&own, newest, answer)
+            {
+                tracing::warn!({ "remote-peer-id" = format!("{id:x}") }, "{reason}");
+                self.raise_corrupt_alarm(*id).await?;
+                break;
+            }
         }
         tracing::info!({ "number-of-peers" = answers.len() }, "finished peer corruption check");
         Ok(())
     }
 
-    /// Compares the hash of the newest compaction after `checked` that all members know, and raises the
-    /// CORRUPT alarm for members that differ. Returns the newest compaction on which all members agree.
-    /// For the leader.
+    /// Compares the hash of the newest compaction after `checked` that all members know, and raises
+    /// the CORRUPT alarm for members that differ. Returns the newest compaction on which all
+    /// members agree. Only for the leader.
     pub(super) async fn compare_compactions(
         &self,
         checked: i64,
@@ -132,11 +140,12 @@ impl Checks {
         Ok(checked)
     }
 
-    /// This member's revision and compact revision, once it has applied all that its peers had applied.
-    pub(super) async fn newest_revisions(&self) -> Result<(i64, i64), Error> {
+    /// This member's revisions after a read index. No healthy peer had higher revisions before the
+    /// call.
+    pub(super) async fn newest_revisions(&self) -> Result<Revisions, Error> {
         self.proposer.read_index().await?;
         let view = self.peers.view.get();
-        Ok((view.revision(), view.compact_revision()))
+        Ok(Revisions { revision: view.revision(), compact_revision: view.compact_revision() })
     }
 
     async fn raise_corrupt_alarm(&self, member_id: u64) -> Result<(), Error> {

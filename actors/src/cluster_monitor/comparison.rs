@@ -10,26 +10,32 @@ use futures::stream::FuturesUnordered;
 
 use super::Quarantine;
 use super::checks::Checks;
+use super::hashes::Revisions;
 use super::majority::{Digest, Digests, Verdict};
 use super::peers::Answers;
 use crate::cluster::quorum;
 use crate::framework::Error;
 use crate::mvcc::HashKv;
 
-/// A peer has this long for its hash, as in etcd, or [`ANSWER_FACTOR`] times as long as this member took.
+/// The shortest timeout for a peer's hash, as in etcd.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(7);
+/// A peer may take this many times as long as this member took for its own hash.
 const ANSWER_FACTOR: u32 = 10;
 
-/// What a peer's answer shows.
+/// The interpretation of a peer's answer.
 #[derive(Debug, PartialEq, Eq)]
 enum Reading {
+    /// The peer's digest, which can be compared with this member's digest.
     Digest(Digest),
-    /// The peer has another revision after a read index. Only its newest hash shows who agrees with it.
+    /// The peer's revision differs even after a read index, so the peer has diverged. Its newest
+    /// hash must be requested, to find the members that agree with it.
     OtherRevision,
+    /// The answer proves neither agreement nor a difference.
     NotComparable,
 }
 
-/// The revision to ask the peers for. Asked for its compact revision, a member would answer with the hash
+/// The revision to ask the peers for. If the store is compacted up to the hashed revision, this is
+/// 0, for the newest revision: asked for its compact revision, a peer would answer with the hash
 /// from before the compaction.
 fn asked_revision(own: &HashKv) -> i64 {
     if own.hash_revision == own.compact_revision { 0 } else { own.hash_revision }
@@ -39,21 +45,24 @@ fn own_digest(own: &HashKv) -> Digest {
     Digest { revision: own.hash_revision, compact_revision: own.compact_revision, hash: own.hash }
 }
 
-/// `newest` is this member's revision and compact revision after the answer and a read index.
-fn read(own: &HashKv, newest: (i64, i64), answer: &Result<answer::HashKv, Error>) -> Reading {
+/// Interprets a peer's answer. `newest` has this member's revisions from a read index after the
+/// answer.
+fn read(own: &HashKv, newest: Revisions, answer: &Result<answer::HashKv, Error>) -> Reading {
     let answer = match answer {
         Ok(answer) => answer,
         Err(Error::FutureRevision) => return Reading::OtherRevision,
-        // This member would have applied the same compaction.
-        Err(Error::Compacted) if newest.1 < own.hash_revision => return Reading::OtherRevision,
+        // If the peer had the same history, this member would have applied the same compaction.
+        Err(Error::Compacted) if newest.compact_revision < own.hash_revision => {
+            return Reading::OtherRevision;
+        }
         Err(_) => return Reading::NotComparable,
     };
     let digest = Digest::new(answer, asked_revision(own));
-    let differs =
-        own.contradicts(digest.hash, digest.compact_revision) || digest.compact_revision > newest.1;
+    let differs = own.contradicts(digest.hash, digest.compact_revision)
+        || digest.compact_revision > newest.compact_revision;
     if differs && digest.revision == own.hash_revision {
         Reading::Digest(digest)
-    } else if answer.revision > newest.0 {
+    } else if answer.revision > newest.revision {
         Reading::OtherRevision
     } else if digest == own_digest(own) {
         Reading::Digest(digest)
@@ -62,23 +71,37 @@ fn read(own: &HashKv, newest: (i64, i64), answer: &Result<answer::HashKv, Error>
     }
 }
 
-/// Whether the comparison at an `older` revision may stand in for the `newest` one: a majority confirms this
-/// member, and the difference is already there. An outvoted member goes on waiting, because the others need its
-/// hash for this conclusion.
+/// Whether the comparison at an `older` revision may replace the `newest` comparison. It may if a
+/// majority confirms this member at the older revision, and the difference already shows there. A
+/// member that is outvoted at the older revision goes on waiting, because the other members need
+/// its hash to reach their majority.
 fn can_replace(older: &Digests, newest: &Digests, own_id: u64, voters: &[u64]) -> bool {
     let (Some(own_older), Some(own)) = (older.get(&own_id), newest.get(&own_id)) else {
         return false;
     };
-    let differing = || newest.iter().filter(|(_, it)| *it != own);
-    let differs_in_older = |id: &u64| older.get(id).is_some_and(|it| it != own_older);
-    Verdict::of(*own_older, older, voters) == Verdict::Confirmed
-        && differing().any(|(id, _)| differs_in_older(id))
-        && differing().all(|(id, it)| differs_in_older(id) || it.revision < own.revision)
+    if Verdict::of(*own_older, older, voters) != Verdict::Confirmed {
+        return false;
+    }
+    let mut shows_difference = false;
+    for (id, digest) in newest {
+        if digest == own {
+            continue;
+        }
+        let differed_already = older.get(id).is_some_and(|older| older != own_older);
+        let is_lagging = digest.revision < own.revision;
+        if differed_already {
+            shows_difference = true;
+        } else if !is_lagging {
+            // This peer diverged after the older revision.
+            return false;
+        }
+    }
+    shows_difference
 }
 
 impl Checks {
-    /// The digests of this member and of the peers that give a comparable hash in time. Empty if it has
-    /// no peers.
+    /// The digests of this member and of the peers that give a comparable hash in time. Empty if
+    /// this member has no peers.
     ///
     /// # Errors
     /// [`Error::Stopped`].
@@ -93,8 +116,8 @@ impl Checks {
         Ok(self.compare_with_lagging_voters(&newest).await.unwrap_or(newest))
     }
 
-    /// Compares at the revision of a voter that lags. Members that wait for a majority send no snapshot, so
-    /// that voter may never catch up.
+    /// Compares at the revision of a voter that lags. Members that wait for a majority send no
+    /// snapshot, so that voter may never catch up.
     async fn compare_with_lagging_voters(&self, newest: &Digests) -> Option<Digests> {
         let own_id = self.peers.own_id;
         let voters = self.voters();
@@ -102,10 +125,16 @@ impl Checks {
         if Verdict::of(own, newest, &voters) != Verdict::Undecided {
             return None;
         }
-        let answers = self.ask_all(0, ANSWER_TIMEOUT).await.into_iter();
-        let revisions = answers.filter_map(|(_, answer)| Some(answer.ok()?.revision));
         let comparable = own.compact_revision.max(0) + 1..own.revision;
-        for revision in revisions.filter(|it| comparable.contains(it)).collect::<BTreeSet<i64>>() {
+        let mut lagging_revisions = BTreeSet::new();
+        for (_, answer) in self.ask_all(0, ANSWER_TIMEOUT).await {
+            if let Ok(answer) = answer
+                && comparable.contains(&answer.revision)
+            {
+                lagging_revisions.insert(answer.revision);
+            }
+        }
+        for revision in lagging_revisions {
             let older = self.digests_at(revision).await.ok()?;
             if can_replace(&older, newest, own_id, &voters) {
                 return Some(older);
@@ -123,37 +152,49 @@ impl Checks {
         let timeout = ANSWER_TIMEOUT.max(ANSWER_FACTOR * took);
         let mut answers = self.ask_all(asked_revision(&own), timeout).await;
         for (peer, answer) in &mut answers {
-            // Asked for its newest hash, the peer has not waited for a read index. Asked for this member's
-            // revision, it returns `FutureRevision` if it has diverged. A hash would not be comparable.
-            if answer.as_ref().is_ok_and(|it| (1..own.hash_revision).contains(&it.revision)) {
-                let again =
-                    self.peers.ask_hash(*peer, own.hash_revision, timer.deadline_ms(timeout));
-                *answer = again.await.and(Err(Error::Timeout));
+            // A peer gives its newest hash without a read index, so a lower revision may only be
+            // lag. Ask again for this member's revision: a diverged peer returns `FutureRevision`.
+            let is_behind =
+                answer.as_ref().is_ok_and(|hash| (1..own.hash_revision).contains(&hash.revision));
+            if is_behind {
+                let deadline_ms = timer.deadline_ms(timeout);
+                *answer = match self.peers.ask_hash(*peer, own.hash_revision, deadline_ms).await {
+                    // The hash would not be comparable, so it counts as no answer.
+                    Ok(_) => Err(Error::Timeout),
+                    Err(error) => Err(error),
+                };
             }
         }
         // Without a read index, a peer that is ahead proves nothing.
-        let newest = self.newest_revisions().await.unwrap_or((i64::MAX, i64::MAX));
+        let newest = self.newest_revisions().await.unwrap_or(Revisions::MAX);
         let digest = async |(peer, answer): &(u64, Result<answer::HashKv, Error>)| {
             let digest = match read(&own, newest, answer) {
                 Reading::Digest(digest) => digest,
                 Reading::OtherRevision => {
-                    let newest = self.peers.ask_hash(*peer, 0, timer.deadline_ms(timeout)).await;
+                    let deadline_ms = timer.deadline_ms(timeout);
+                    let peer_newest = self.peers.ask_hash(*peer, 0, deadline_ms).await.ok()?;
                     // After a compaction at 0, the answer is the hash of that compaction.
-                    Digest::new(&newest.ok().filter(|it| it.revision > 0)?, 0)
+                    if peer_newest.revision <= 0 {
+                        return None;
+                    }
+                    Digest::new(&peer_newest, 0)
                 }
                 Reading::NotComparable => return None,
             };
             Some((*peer, digest))
         };
-        let digests = join_all(answers.iter().map(digest)).await.into_iter().flatten();
-        Ok(digests.chain([(self.peers.own_id, own_digest(&own))]).collect())
+        let of_peers = join_all(answers.iter().map(digest)).await;
+        let mut digests: Digests = of_peers.into_iter().flatten().collect();
+        digests.insert(self.peers.own_id, own_digest(&own));
+        Ok(digests)
     }
 
     fn voters(&self) -> Vec<u64> {
         self.peers.view.get().cluster().conf_state().voters
     }
 
-    /// Asks all peers. Once a majority of the voters has answered, it waits only for connected peers.
+    /// Asks all peers for their hash at `revision`. Once a majority of the voters has answered,
+    /// only connected peers are waited for.
     async fn ask_all(&self, revision: i64, timeout: Duration) -> Answers {
         let peers = &self.peers;
         let deadline_ms = self.peers.timer.deadline_ms(timeout);
@@ -170,7 +211,7 @@ impl Checks {
         while !is_complete(&missing)
             && let Some((id, answer)) = asking.next().await
         {
-            missing.retain(|it| *it != id);
+            missing.retain(|peer| *peer != id);
             answers.push((id, answer));
         }
         answers
@@ -190,8 +231,12 @@ mod tests {
         has_keys: true,
     };
 
+    fn compacted_at(compact_revision: i64) -> Revisions {
+        Revisions { revision: 30, compact_revision }
+    }
+
     #[test]
-    fn only_comparable_hashes_and_lasting_differences_of_revisions_count() {
+    fn answer_counts_only_if_hash_is_comparable_or_revision_differs_after_read_index() {
         let digest = |hash, compact_revision| {
             Reading::Digest(Digest { revision: 20, compact_revision, hash })
         };
@@ -208,17 +253,20 @@ mod tests {
         ];
         for (own, (hash, compact_revision, revision), reading) in cases {
             let answer = answer::HashKv { hash, compact_revision, revision };
-            let newest = (30, own.compact_revision.max(12));
+            let newest = compacted_at(own.compact_revision.max(12));
             assert_eq!(read(&own, newest, &Ok(answer)), reading, "{answer:?}");
         }
-        assert_eq!(read(&OWN, (30, 12), &Err(Error::FutureRevision)), Reading::OtherRevision);
-        assert_eq!(read(&OWN, (30, 12), &Err(Error::Quarantined)), Reading::NotComparable);
-        assert_eq!(read(&OWN, (30, 12), &Err(Error::Compacted)), Reading::OtherRevision);
-        assert_eq!(read(&OWN, (30, 20), &Err(Error::Compacted)), Reading::NotComparable);
+        assert_eq!(
+            read(&OWN, compacted_at(12), &Err(Error::FutureRevision)),
+            Reading::OtherRevision
+        );
+        assert_eq!(read(&OWN, compacted_at(12), &Err(Error::Quarantined)), Reading::NotComparable);
+        assert_eq!(read(&OWN, compacted_at(12), &Err(Error::Compacted)), Reading::OtherRevision);
+        assert_eq!(read(&OWN, compacted_at(20), &Err(Error::Compacted)), Reading::NotComparable);
     }
 
     #[test]
-    fn older_comparison_counts_only_if_it_shows_the_difference_and_decides() {
+    fn older_comparison_counts_only_if_it_shows_the_difference_and_has_a_majority() {
         let digests = |members: &[(i64, u32)]| -> Digests {
             let digest = |&(revision, hash)| Digest { revision, compact_revision: -1, hash };
             (1..).zip(members.iter().map(digest)).collect()

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use castd_proto::castdpb::answer;
 
+use super::hashes::Revisions;
 use super::peers::Answers;
 use crate::cluster::quorum;
 use crate::framework::Error;
@@ -23,17 +24,17 @@ pub enum InitialCheckError {
     Failed(#[from] Error),
 }
 
-/// Why the answer of another member shows that it is corrupt. `own` is the leader's hash at the
-/// same revision, and `newest` its revision and compact revision after the answer.
+/// The reason why a peer's answer shows that the peer is corrupt, if it does. `own` is the leader's
+/// hash at the same revision. `newest` has the leader's revisions after the answer.
 pub(super) fn difference(
     own: &HashKv,
-    newest: (i64, i64),
+    newest: Revisions,
     answer: &answer::HashKv,
 ) -> Option<&'static str> {
-    if answer.revision > newest.0 {
+    if answer.revision > newest.revision {
         return Some("revision from follower must be less than or equal to leader's");
     }
-    if answer.compact_revision > newest.1 {
+    if answer.compact_revision > newest.compact_revision {
         return Some("compact revision from follower must be less than or equal to leader's");
     }
     let differs = own.contradicts(answer.hash, answer.compact_revision);
@@ -43,14 +44,16 @@ pub(super) fn difference(
 /// The result of comparing the hashes of a compaction.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Comparison {
-    /// All members have the same.
+    /// All members have the same hash.
     Equal,
-    /// Some members do not know the hash; those that do have the same.
+    /// Some members gave no comparable hash. All other members have the same hash.
     Incomplete,
-    /// These members differ from a quorum. Without a quorum it is 0, for the whole cluster.
+    /// These members differ from a quorum. If no quorum agrees, the list has only the id 0, which
+    /// stands for the whole cluster.
     Corrupt(Vec<u64>),
 }
 
+/// Compares this member's hash of a compaction with the answers of all peers.
 pub(super) fn compare_compaction(own_id: u64, own: &HashKv, answers: &Answers) -> Comparison {
     let mut members = BTreeMap::from([(own.hash, vec![own_id])]);
     let mut is_complete = true;
@@ -62,10 +65,8 @@ pub(super) fn compare_compaction(own_id: u64, own: &HashKv, answers: &Answers) -
             _ => is_complete = false,
         }
     }
-    match (members.len(), is_complete) {
-        (1, true) => return Comparison::Equal,
-        (1, false) => return Comparison::Incomplete,
-        _ => {}
+    if members.len() == 1 {
+        return if is_complete { Comparison::Equal } else { Comparison::Incomplete };
     }
     let majority = quorum(answers.len() + 1);
     let correct = members.iter().find(|(_, ids)| ids.len() >= majority).map(|(hash, _)| *hash);
@@ -91,6 +92,8 @@ mod tests {
         has_keys: true,
     };
 
+    const NEWEST: Revisions = Revisions { revision: 30, compact_revision: 12 };
+
     fn answer(hash: u32, compact_revision: i64, revision: i64) -> answer::HashKv {
         answer::HashKv { hash, compact_revision, revision }
     }
@@ -106,16 +109,16 @@ mod tests {
             (answer(7, 13, 25), true),
         ];
         for (answer, is_corrupt) in cases {
-            assert_eq!(difference(&OWN, (30, 12), &answer).is_some(), is_corrupt, "{answer:?}");
+            assert_eq!(difference(&OWN, NEWEST, &answer).is_some(), is_corrupt, "{answer:?}");
         }
     }
 
     #[test]
     fn other_hash_of_an_emptied_store_is_no_difference() {
         let emptied = HashKv { has_keys: false, ..OWN };
-        assert_eq!(difference(&emptied, (30, 12), &answer(8, 10, 25)), None);
+        assert_eq!(difference(&emptied, NEWEST, &answer(8, 10, 25)), None);
         let never_compacted = HashKv { compact_revision: -1, ..emptied };
-        assert!(difference(&never_compacted, (30, 12), &answer(8, -1, 25)).is_some());
+        assert!(difference(&never_compacted, NEWEST, &answer(8, -1, 25)).is_some());
     }
 
     #[test]

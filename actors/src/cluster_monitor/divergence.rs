@@ -1,7 +1,8 @@
 //! Decides what this member does after it has compared its store with the stores of its peers.
 //!
-//! The comparison is the initial corruption check, and it runs on every member while a peer runs etcd.
-//! Unlike the checks in `corruption`, it raises no alarm: one member must not stop the others.
+//! This comparison serves as the initial corruption check. It also runs periodically on every
+//! member while a peer runs etcd. Unlike the checks in `corruption`, it raises no alarm, because
+//! one diverged member must not stop the whole cluster.
 //!
 //! | [`Verdict`] | at a start with the initial check | otherwise |
 //! |---|---|---|
@@ -10,7 +11,7 @@
 //! | `Undecided` | waits for a majority, like a quarantined member | goes on as before |
 //! | `Outvoted` | exits | is quarantined |
 //!
-//! A member whose quarantine is active or lifted stays so until it is confirmed.
+//! An active or lifted quarantine keeps its state until the verdict is `Confirmed`.
 
 use std::collections::BTreeSet;
 
@@ -18,10 +19,11 @@ use super::Quarantine;
 use super::majority::{Digests, Verdict};
 use crate::peer_transport::PeerStatus;
 
-/// What follows from a comparison.
+/// The outcome of a comparison.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Outcome {
-    /// Nothing yet: a difference counts only if the next comparison shows it too.
+    /// The comparison must be repeated: a difference counts only if the next comparison shows it
+    /// too.
     Repeat,
     /// A majority has decided.
     Decided,
@@ -31,15 +33,17 @@ pub(super) enum Outcome {
     Exit,
 }
 
-/// What the comparisons so far say about this member's store.
+/// The results of past comparisons of this member's store, and the quarantine that follows from
+/// them.
 #[derive(Debug)]
 pub(super) struct Divergence {
     own_id: u64,
     quarantine: Quarantine,
     /// Whether the initial corruption check is running.
-    is_on_trial: bool,
-    /// Whether no majority has agreed since the data was taken over from etcd, or the initial check began.
-    is_unproven: bool,
+    is_in_initial_check: bool,
+    /// Whether the data still needs the confirmation of a majority. Set by an import from etcd, and
+    /// by the initial corruption check.
+    needs_majority: bool,
     /// The verdict and the differing peers of the last comparison.
     last: Option<(Verdict, BTreeSet<u64>)>,
     /// Number of peers whose store equalled this member's in the last comparison.
@@ -49,13 +53,13 @@ pub(super) struct Divergence {
 }
 
 impl Divergence {
-    /// Continues the `stored` quarantine.
+    /// Starts with the quarantine that was `stored` before the restart.
     pub(super) fn new(own_id: u64, stored: Quarantine, is_taken_over: bool) -> Self {
         Self {
             own_id,
             quarantine: stored,
-            is_on_trial: false,
-            is_unproven: is_taken_over || stored == Quarantine::Undecided,
+            is_in_initial_check: false,
+            needs_majority: is_taken_over || stored == Quarantine::Undecided,
             last: None,
             agreeing: 0,
             differing: BTreeSet::new(),
@@ -69,12 +73,14 @@ impl Divergence {
         }
     }
 
-    /// Makes the next comparisons the initial corruption check. Returns false if a difference is known
-    /// already: an exit would only cost the cluster a vote.
+    /// Makes the next comparisons the initial corruption check. Returns false, and skips that
+    /// check, if the quarantine is active or lifted. The difference is known then, and an exit
+    /// would only cost the cluster a voter.
     pub(super) fn begin_initial_check(&mut self) -> bool {
-        self.is_on_trial = matches!(self.quarantine, Quarantine::None | Quarantine::Undecided);
-        self.is_unproven = true;
-        self.is_on_trial
+        self.is_in_initial_check =
+            matches!(self.quarantine, Quarantine::None | Quarantine::Undecided);
+        self.needs_majority = true;
+        self.is_in_initial_check
     }
 
     pub(super) fn quarantine(&self) -> Quarantine {
@@ -89,11 +95,11 @@ impl Divergence {
         self.differing.len()
     }
 
-    /// Whether a peer runs etcd, or an earlier question is open.
+    /// Whether a peer runs etcd, or earlier comparisons have left a difference or a doubt.
     pub(super) fn needs_comparison(&self, peers: &PeerStatus) -> bool {
         peers.oldest_etcd().is_some()
             || !self.differing.is_empty()
-            || self.is_unproven
+            || self.needs_majority
             || self.quarantine != Quarantine::None
     }
 
@@ -102,37 +108,42 @@ impl Divergence {
         self.differing.retain(is_member);
     }
 
-    /// Takes the result of one comparison. `digests` includes this member's, unless it has no peers.
+    /// Records the result of one comparison. `digests` includes this member's digest, unless the
+    /// member has no peers.
     pub(super) fn record(&mut self, digests: &Digests, voters: &[u64]) -> Outcome {
         let own = digests.get(&self.own_id);
         let verdict = own.map_or(Verdict::Confirmed, |own| Verdict::of(*own, digests, voters));
         let differing = digests.iter().filter(|(_, digest)| Some(*digest) != own);
         let differing: BTreeSet<u64> = differing.map(|(id, _)| *id).collect();
-        let result = Some((verdict, differing.clone()));
-        let last = std::mem::replace(&mut self.last, result);
-        if !differing.is_empty() && last != self.last {
+        let previous = self.last.replace((verdict, differing.clone()));
+        if !differing.is_empty() && previous != self.last {
             return Outcome::Repeat;
         }
-        self.log(digests, &differing, last.is_none());
+        self.log(digests, &differing, previous.is_none());
         self.agreeing = digests.len().saturating_sub(differing.len() + 1);
         self.differing.retain(|peer| !digests.contains_key(peer));
         self.differing.extend(differing);
         self.follow(verdict, voters == [self.own_id])
     }
 
+    /// Updates the quarantine as in the table in the documentation of this module.
     fn follow(&mut self, verdict: Verdict, is_only_voter: bool) -> Outcome {
         use Quarantine::{Active, Lifted, None, Undecided};
         self.quarantine = match (self.quarantine, verdict) {
-            // Its own vote does not show that known wrong data has become right.
+            // A member's own vote cannot show that data that was known to be wrong is right now.
             (known @ (Active | Lifted), _) if is_only_voter => known,
             (_, Verdict::Confirmed) => None,
-            (_, Verdict::Outvoted) if self.is_on_trial => return Outcome::Exit,
+            (_, Verdict::Outvoted) if self.is_in_initial_check => return Outcome::Exit,
             (None, Verdict::Outvoted) => Active,
-            (None, Verdict::Undecided) if self.is_on_trial => Undecided,
+            (None, Verdict::Undecided) if self.is_in_initial_check => Undecided,
             (unchanged, _) => unchanged,
         };
-        self.is_on_trial &= self.quarantine == Undecided;
-        self.is_unproven &= verdict != Verdict::Confirmed;
+        if self.quarantine != Undecided {
+            self.is_in_initial_check = false;
+        }
+        if verdict == Verdict::Confirmed {
+            self.needs_majority = false;
+        }
         if verdict.is_decided() { Outcome::Decided } else { Outcome::Open }
     }
 

@@ -1,17 +1,19 @@
-//! Single members, and whole clusters in every combination of data, programs and order of start.
+//! Tests of single members, and of whole clusters in every combination of data, castd or etcd, and
+//! order of start.
 
 use super::super::majority::Digest;
 use super::*;
 
 const THREE: [u64; 3] = [1, 2, 3];
 
-/// Each hash belongs to the member with the next id; 0 is no answer.
+/// The digests of the members 1, 2, 3 and so on. The hash 0 stands for a member that does not
+/// answer.
 fn digests(hashes: impl IntoIterator<Item = u32>) -> Digests {
     let answered = (1..).zip(hashes).filter(|(_, hash)| *hash != 0);
     answered.map(|(id, hash)| (id, Digest { revision: 9, compact_revision: -1, hash })).collect()
 }
 
-/// Compares until the result counts.
+/// Records a comparison, and repeats it if a new difference needs confirmation.
 fn settle(divergence: &mut Divergence, digests: &Digests, voters: &[u64]) -> Outcome {
     match divergence.record(digests, voters) {
         Outcome::Repeat => divergence.record(digests, voters),
@@ -98,9 +100,9 @@ const RIGHT: u32 = 1;
 
 #[derive(Clone, Copy, Debug)]
 struct Kind {
-    /// 0 for a member that stays down.
+    /// The hash of the member's data; 0 for a member that stays down.
     hash: u32,
-    /// It starts, and gives a hash, only after all others have started.
+    /// Whether the member catches up, and gives a hash, only after all other members have started.
     is_lagging: bool,
     is_etcd: bool,
 }
@@ -110,7 +112,7 @@ struct Cluster<'a> {
     voters: Vec<u64>,
     has_initial_check: bool,
     is_running: Vec<bool>,
-    /// For each castd that has caught up.
+    /// The state of each castd that has caught up.
     cores: Vec<Option<Divergence>>,
     is_lag_over: bool,
 }
@@ -133,7 +135,7 @@ impl Cluster<'_> {
         2 * (0..self.kinds.len()).filter(|at| has(*at)).count() > self.kinds.len()
     }
 
-    /// etcd's initial check ends it if any peer differs.
+    /// Starts a member. An etcd exits in its initial check if any peer differs.
     fn start(&mut self, at: usize) {
         let Kind { hash, is_etcd, is_lagging } = self.kinds[at];
         let differs = |peer| ![0, hash].contains(&self.hash_seen_by(at, peer));
@@ -190,9 +192,9 @@ fn run_cluster(kinds: &[Kind], has_initial_check: bool) {
     }
 }
 
-/// Each sequence of kinds occurs, and so does each order of start.
+/// Covers every sequence of kinds, and so every order of start.
 #[test]
-fn only_a_majority_condemns_and_a_right_majority_serves_in_every_cluster() {
+fn member_is_quarantined_only_by_a_majority_and_correct_majority_serves() {
     let mut all = vec![Kind { hash: 0, is_lagging: false, is_etcd: false }];
     for (hash, is_lagging) in [(RIGHT, false), (RIGHT, true), (2, false), (3, false)] {
         all.extend([false, true].map(|is_etcd| Kind { hash, is_lagging, is_etcd }));

@@ -3,6 +3,18 @@
 use crate::framework::{Error, Published, run_blocking};
 use crate::mvcc::{HashKv, View};
 
+/// The revision and the compact revision of a store.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Revisions {
+    pub(super) revision: i64,
+    pub(super) compact_revision: i64,
+}
+
+impl Revisions {
+    /// Revisions that no peer can be ahead of.
+    pub(super) const MAX: Self = Self { revision: i64::MAX, compact_revision: i64::MAX };
+}
+
 /// Looks up or computes hashes of the store. Cheap to clone; usable from any thread.
 #[derive(Clone, Debug)]
 pub struct StoreHashes {
@@ -13,11 +25,15 @@ pub struct StoreHashes {
 }
 
 impl StoreHashes {
-    /// The hash of the history before the compaction at `revision`, if that is one of the last compactions.
+    /// The hash of the history before the compaction at `revision`. Only the hashes of the last few
+    /// compactions are kept.
     pub fn of_compaction(&self, revision: i64) -> Option<HashKv> {
+        // 0 stands for the newest revision, even after a compaction at 0.
+        if revision == 0 {
+            return None;
+        }
         let hashes = self.compactions.get();
-        // 0 stands for the newest revision, also after a compaction at 0.
-        let found = hashes.iter().find(|hash| hash.hash_revision == revision && revision != 0)?;
+        let found = hashes.iter().find(|hash| hash.hash_revision == revision)?;
         Some(HashKv { revision: self.view.get().revision(), ..*found })
     }
 
@@ -26,7 +42,9 @@ impl StoreHashes {
     /// # Errors
     /// [`Error::Compacted`], [`Error::FutureRevision`], [`Error::Stopped`].
     pub async fn up_to(&self, revision: i64) -> Result<HashKv, Error> {
-        if let Some(hash) = self.of_compaction(revision).filter(|hash| hash.is_comparable) {
+        if let Some(hash) = self.of_compaction(revision)
+            && hash.is_comparable
+        {
             return Ok(hash);
         }
         let view = self.view.get();

@@ -1,4 +1,5 @@
-//! The one rule for wrong data: a majority of the voters agree with each other on other data.
+//! Judges a member's data by majority. Data counts as wrong only if a majority of the voters agree
+//! with each other on different data.
 
 use std::collections::BTreeMap;
 
@@ -6,7 +7,8 @@ use castd_proto::castdpb::answer;
 
 use crate::cluster::quorum;
 
-/// Stands for the data of a member. Members with equal digests have the same data.
+/// A hash of a member's data, with the revisions that it covers. Members with equal digests have
+/// the same data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Digest {
     /// The revision up to which the history was hashed.
@@ -18,7 +20,8 @@ pub struct Digest {
 }
 
 impl Digest {
-    /// The digest in the answer to a request for `revision`, where 0 stands for the member's newest.
+    /// The digest in the answer to a request for `revision`, where 0 stands for the member's
+    /// newest.
     pub fn new(answer: &answer::HashKv, revision: i64) -> Self {
         let revision = if revision == 0 { answer.revision } else { revision };
         Self { revision, compact_revision: answer.compact_revision, hash: answer.hash }
@@ -50,13 +53,12 @@ impl Verdict {
     /// Judges the data with the digest `own`. `digests` includes the member that has this data.
     pub fn of(own: Digest, digests: &Digests, voters: &[u64]) -> Self {
         let votes = || voters.iter().filter_map(|id| digests.get(id));
-        let has_majority =
-            |digest: &&Digest| votes().filter(|it| it == digest).count() >= quorum(voters.len());
-        match votes().find(has_majority) {
-            Some(digest) if *digest == own => Self::Confirmed,
-            Some(_) => Self::Outvoted,
-            None if votes().all(|digest| *digest == own) => Self::Unopposed,
-            None => Self::Undecided,
+        for digest in votes() {
+            let agreeing = votes().filter(|other| *other == digest).count();
+            if agreeing >= quorum(voters.len()) {
+                return if *digest == own { Self::Confirmed } else { Self::Outvoted };
+            }
         }
+        if votes().all(|digest| *digest == own) { Self::Unopposed } else { Self::Undecided }
     }
 }

@@ -1,10 +1,11 @@
 //! ClusterMonitor: compares this member with its peers, by version and by the hash of the store.
 //!
-//! **Owns** the version that this member reports, the results of past comparisons, and the quarantine.
-//! **Receives** ticks, and the request to begin once the member has caught up. **Sends** questions to
-//! PeerTransport, and to RaftNode whether the store can be trusted. Proposes the cluster version, the
-//! end of a downgrade, the CORRUPT alarm and the rules for peers that run etcd. Publishes
-//! [`MonitorStatus`]. **Never** changes the store, and never delays a request.
+//! **Owns** the version that this member reports, the results of past comparisons, and the
+//! quarantine. **Receives** ticks, and the request to begin once the member has caught up.
+//! **Sends** questions to PeerTransport, and tells RaftNode whether this member is quarantined.
+//! Proposes the cluster version, the end of a downgrade, the CORRUPT alarm and the rules for peers
+//! that run etcd. Publishes [`MonitorStatus`]. **Never** changes the store, and never delays a
+//! request.
 //!
 //! | file | contents |
 //! |---|---|
@@ -68,22 +69,23 @@ pub struct MonitorSettings {
     pub compaction_hashes_interval: Option<Duration>,
     /// How often the leader checks whether a downgrade is complete.
     pub downgrade_interval: Option<Duration>,
-    /// Whether the data was taken over from etcd at this start. It is then compared with the peers even
-    /// if none of them runs etcd.
+    /// Whether the data was imported from etcd at this start. Imported data is compared with the
+    /// peers even if none of them runs etcd.
     pub is_taken_over: bool,
-    /// Whether the initial corruption check is on. Only then does a wait for a majority outlast a restart.
+    /// Whether the initial corruption check is on. If it is off, a restart ends
+    /// [`Quarantine::Undecided`].
     pub has_initial_check: bool,
     /// The directory that keeps a [`Quarantine`] across restarts.
     pub quarantine_dir: Option<PathBuf>,
-    /// The state in that directory at the start.
+    /// The quarantine that was stored in `quarantine_dir` at the start.
     pub quarantine: Quarantine,
 }
 
 /// The state that ClusterMonitor publishes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct MonitorStatus {
-    /// The highest cluster version since this process has caught up. The log before that point may have
-    /// had a higher version.
+    /// The highest cluster version since this process has caught up. Versions in the log before
+    /// that point do not count, even if they were higher.
     pub highest_version: Option<EtcdVersion>,
     /// Whether this member may serve keys.
     pub quarantine: Quarantine,
@@ -106,14 +108,16 @@ pub enum Admission {
 impl MonitorStatus {
     /// The version to report to peers, if it is lower than this member's own version.
     ///
-    /// A leader raises the cluster version to the lowest version that the members report, and then no
-    /// older etcd can return. So castd reports the highest cluster version since its start, as if it were
-    /// an etcd of that version. A downgrade thus runs as in etcd: it can be cancelled until a member has
-    /// restarted, and ends when all members have.
+    /// A leader raises the cluster version to the lowest version that the members report, and then
+    /// no older etcd can rejoin. So castd reports the highest cluster version since its start, as
+    /// if it were an etcd of that version. A downgrade thus runs as in etcd: it can be cancelled
+    /// until a member has restarted, and ends when all members have restarted.
     pub fn held_version(&self, cluster: &ClusterState) -> Option<EtcdVersion> {
         let current = cluster.minor_version()?;
-        // A leader that runs etcd 3.5 would follow a member that is still applying entries of 3.4.
+        // Report at least 3.5. Otherwise a member that is still applying entries of 3.4 would make
+        // a leader that runs etcd 3.5 adopt that version.
         let highest = self.highest_version.unwrap_or(EtcdVersion::V3_5);
-        Some(current.max(highest)).filter(|held| *held < EtcdVersion::V3_7)
+        let held = current.max(highest);
+        (held < EtcdVersion::V3_7).then_some(held)
     }
 }

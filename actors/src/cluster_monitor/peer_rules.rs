@@ -1,5 +1,5 @@
-//! Decides what a member does because some of its peers run etcd: which proposals it refuses, which
-//! [`PeerRules`] it proposes, and about which states it warns because the programs can diverge in them.
+//! Decides how a member adapts to peers that run etcd: which proposals it refuses, and which
+//! [`PeerRules`] it proposes. Also warns about configurations in which castd and etcd can diverge.
 
 use std::collections::BTreeSet;
 
@@ -20,40 +20,51 @@ pub(super) fn check_members_can_apply(
     caller: &Caller,
     op: &Op,
 ) -> Result<(), Error> {
-    // A member that does not know an operation in the log ends.
+    // A member exits when it finds an unknown operation in the log.
     if introduced_in(op).is_some_and(|version| !cluster.is_at_least(version)) {
         return Err(Error::NotCapable);
     }
-    let mut others = cluster.members.keys().filter(|id| **id != own_id);
-    others.try_for_each(|id| check_proposal(op, caller, cluster, peers.programs.get(id).copied()))
+    for id in cluster.members.keys() {
+        if *id != own_id {
+            check_proposal(op, caller, cluster, peers.programs.get(id).copied())?;
+        }
+    }
+    Ok(())
 }
 
-/// The rules for the connected peers, unless they hold already.
+/// The rules for the connected peers; `None` if these rules are already in effect.
 pub(super) fn new_peer_rules(
     own_id: u64,
     cluster: &ClusterState,
     peers: &PeerStatus,
 ) -> Option<PeerRules> {
-    let started = cluster.members.values().filter(|member| member.is_started());
-    let others = started.map(|member| &member.id).filter(|id| **id != own_id);
-    // A peer that is not connected may have changed its program.
-    let program = |id| peers.active_since.get(id).and(peers.programs.get(id).copied());
+    let mut programs = Vec::new();
+    for member in cluster.members.values() {
+        if member.id == own_id || !member.is_started() {
+            continue;
+        }
+        // A peer that is not connected may have switched between castd and etcd.
+        let is_connected = peers.active_since.contains_key(&member.id);
+        programs.push(if is_connected { peers.programs.get(&member.id).copied() } else { None });
+    }
     let current = cluster.peer_rules.0;
-    Some(current.for_peers(&Vec::from_iter(others.map(program)))).filter(|new| *new != current)
+    let wanted = current.for_peers(&programs);
+    (wanted != current).then_some(wanted)
 }
 
-/// The states that were warned about and still exist.
+/// The roles and peers that were warned about, so that each warning is logged once.
 #[derive(Debug, Default)]
 pub(super) struct Warnings {
     /// The auth revision at which `roles` were found.
     auth_revision: u64,
+    /// The roles whose permissions etcd may change differently from castd.
     roles: BTreeSet<String>,
     /// The peers that check fewer permissions than castd.
     peers: BTreeSet<u64>,
 }
 
 impl Warnings {
-    /// Warns about each new state.
+    /// Warns about each role and peer that has newly become a risk.
     pub(super) fn update(&mut self, cluster: &ClusterState, peers: &PeerStatus) {
         if peers.oldest_etcd().is_none() {
             *self = Self::default();
@@ -64,9 +75,10 @@ impl Warnings {
     }
 
     fn warn_about_roles(&mut self, auth: &AuthState) {
-        if std::mem::replace(&mut self.auth_revision, auth.revision()) == auth.revision() {
+        if self.auth_revision == auth.revision() {
             return;
         }
+        self.auth_revision = auth.revision();
         let roles: BTreeSet<String> = auth.ambiguous_roles().cloned().collect();
         for role in roles.difference(&self.roles) {
             tracing::warn!(
@@ -81,7 +93,10 @@ impl Warnings {
 
     fn warn_about_peers(&mut self, auth: &AuthState, peers: &PeerStatus) {
         let before = std::mem::take(&mut self.peers);
-        for (id, program) in peers.programs.iter().filter(|_| auth.is_enabled()) {
+        if !auth.is_enabled() {
+            return;
+        }
+        for (id, program) in &peers.programs {
             let Program::Etcd(release) = program else { continue };
             let Some(update) = release.fix_for(Difference::TxnPermissions) else { continue };
             self.peers.insert(*id);

@@ -19,13 +19,15 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 /// The hashes that other members have answered with, by member id.
 pub(super) type Answers = Vec<(u64, Result<answer::HashKv, Error>)>;
 
-/// Timeouts that end with a tick of the actor. Unlike tokio's timers, they also work in the simulator.
+/// Timeouts that end with a tick of the actor. Unlike tokio's timers, they also work in the
+/// simulator.
 #[derive(Clone, Debug)]
 pub(super) struct Timer {
     pub(super) clock: Clock,
     /// The clock's time at the last tick.
     pub(super) tick_ms: Published<u64>,
-    /// Wakes the sleepers in their order. A watch channel wakes them in a random order, which a seed cannot repeat.
+    /// Wakes the sleeping checks in the order in which they began to wait. A watch channel would
+    /// wake them in a random order, which the simulator cannot repeat.
     pub(super) ticked: Arc<Notify>,
 }
 
@@ -40,7 +42,7 @@ impl Timer {
     }
 
     async fn sleep_until(&self, deadline_ms: u64) {
-        // Ticks and sleepers share a thread, so no tick falls between the check and the wait.
+        // The actor ticks on this thread, so no tick falls between reading the time and waiting.
         while *self.tick_ms.get() < deadline_ms {
             self.ticked.notified().await;
         }
@@ -122,7 +124,8 @@ impl Peers {
         deadline_ms: u64,
     ) -> Result<answer::Answer, Error> {
         let asking = ask_peer(&self.transport, to, question, None);
-        // Without `biased`, tokio would choose at random, and a simulated run could not be repeated.
+        // Without `biased`, tokio would choose at random, and a simulated run could not be
+        // repeated.
         tokio::select! {
             biased;
             answer = asking => answer?.answer.ok_or(Error::NotCapable),

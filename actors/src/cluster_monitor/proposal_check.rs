@@ -1,4 +1,5 @@
-//! Checks a client's write before it is proposed, because peers that run etcd might apply it differently.
+//! Checks a client's write before it is proposed, because peers that run etcd might apply it
+//! differently.
 
 use castd_proto::etcdserverpb::TxnRequest;
 use castd_proto::etcdserverpb::internal_raft_request::Op;
@@ -47,7 +48,9 @@ impl ProposalCheck<'_> {
         self.proposer.read_index().await?;
         for id in leases {
             let keys = self.mvcc.lease_keys(id).await?.unwrap_or_default().keys;
-            keys.iter().try_for_each(|key| access.check_write(key, b""))?;
+            for key in &keys {
+                access.check_write(key, b"")?;
+            }
         }
         Ok(())
     }

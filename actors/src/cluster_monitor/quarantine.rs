@@ -1,7 +1,8 @@
-//! The quarantine of a member whose data differs from that of a majority, and its file.
+//! The quarantine of a member whose data differs from the majority's data, and the file that stores
+//! the quarantine.
 //!
-//! A quarantined member serves no keys, sends no snapshot and avoids leading, but still counts in the
-//! quorum. `divergence` begins and ends the quarantine.
+//! A quarantined member serves no keys, sends no snapshot and avoids leading, but still counts in
+//! the quorum. `divergence` begins and ends the quarantine.
 
 use std::fs::{self, File};
 use std::io;
@@ -9,23 +10,26 @@ use std::path::Path;
 
 use crate::framework::Error;
 
-/// Whether a member is quarantined. An empty file beside its checkpoints keeps that across restarts.
+/// Whether a member is quarantined. An empty file beside the checkpoints keeps the state across
+/// restarts.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Quarantine {
-    /// The member serves.
+    /// The member is not quarantined.
     #[default]
     None,
     /// The member is quarantined.
     Active,
-    /// The initial corruption check has found a difference, and waits for a majority. The member acts as if
-    /// it were quarantined, but gives its hash to peers that count votes.
+    /// The initial corruption check has found a difference, and waits until a majority agrees on
+    /// some data. The member acts as if it were quarantined, but gives its hash to peers that look
+    /// for a majority.
     Undecided,
-    /// The operator has ended the quarantine. No new one begins until the hashes have agreed once.
+    /// The operator has ended the quarantine. No new quarantine begins until the hashes have agreed
+    /// once.
     Lifted,
 }
 
 impl Quarantine {
-    /// The states that have a file, with its name.
+    /// The states that are stored as a file, and the name of each file.
     const FILES: [(Self, &str); 3] = [
         (Self::Active, "quarantine"),
         (Self::Lifted, "quarantine.lifted"),
@@ -46,7 +50,7 @@ impl Quarantine {
         self.error().is_some()
     }
 
-    /// The state in a member's directory of checkpoints.
+    /// Reads the state from a member's checkpoint directory.
     ///
     /// # Errors
     /// When the directory cannot be read.
@@ -59,19 +63,20 @@ impl Quarantine {
         Ok(Self::None)
     }
 
-    /// Replaces the state in that directory, durably.
+    /// Replaces the state in a member's checkpoint directory, durably.
     ///
     /// # Errors
     /// When a file cannot be created or removed.
     pub fn write(self, snap_dir: &Path) -> io::Result<()> {
         crate::pinned::check(snap_dir)?;
-        let (wanted, others): (Vec<_>, Vec<_>) =
-            Self::FILES.into_iter().partition(|(state, _)| *state == self);
-        for (_, name) in wanted {
-            File::create(snap_dir.join(name))?;
+        for (state, name) in Self::FILES {
+            if state == self {
+                File::create(snap_dir.join(name))?;
+            }
         }
-        for path in others.iter().map(|(_, name)| snap_dir.join(name)) {
-            if path.try_exists()? {
+        for (state, name) in Self::FILES {
+            let path = snap_dir.join(name);
+            if state != self && path.try_exists()? {
                 fs::remove_file(path)?;
             }
         }
@@ -98,7 +103,8 @@ impl Quarantine {
         }
     }
 
-    /// Writes the state unless the directory has it already. Logs a failure: the next check tries again.
+    /// Writes the state unless the directory has it already. A failure is only logged, because the
+    /// next check tries again.
     pub(super) fn store(self, snap_dir: &Path) {
         if Self::read(snap_dir).ok() != Some(self)
             && let Err(error) = self.write(snap_dir)

@@ -7,10 +7,12 @@ use super::MonitorSettings;
 
 /// How often the leader asks all members for their versions.
 const VERSION_INTERVAL: Duration = Duration::from_secs(4);
-/// The pause between two divergence checks is one second for this many bytes of the store. etcd delays
-/// writes while it hashes, so a large store is compared less often.
+/// The pause between two divergence checks is one second for this many bytes of the store. etcd
+/// delays writes while it hashes, so a large store is compared less often.
 const BYTES_PER_PAUSE_SECOND: u64 = 500_000;
+/// The shortest regular pause between two divergence checks.
 const DIVERGENCE_PAUSE_MIN: Duration = Duration::from_secs(5);
+/// The longest pause between two divergence checks.
 const DIVERGENCE_PAUSE_MAX: Duration = Duration::from_secs(3600);
 /// The first pause after a divergence check in which no majority has decided. It doubles each time.
 const DIVERGENCE_RETRY_PAUSE: Duration = Duration::from_secs(1);
@@ -26,18 +28,18 @@ pub(super) enum Check {
     NewestHashes,
     /// The leader compares the hashes of compactions.
     CompactionHashes,
-    /// A member beside etcd compares its store with the stores of its peers.
+    /// A member compares its store with the stores of its peers, mainly while a peer runs etcd.
     Divergence,
-    /// A member proposes the rules for the programs that its peers run.
+    /// A member proposes the rules for peers that run etcd.
     PeerRules,
 }
 
-/// The time at which each check is due. Pauses count from the end of a check, so a check never runs twice
-/// at the same time.
+/// The time at which each check is due. Pauses count from the end of a check, so a check never runs
+/// twice at the same time.
 #[derive(Debug)]
 pub(super) struct Schedule {
     settings: MonitorSettings,
-    /// Has no entry for a check that is running or disabled.
+    /// When each check is due. A check that is running or disabled has no entry.
     due_ms: BTreeMap<Check, u64>,
     was_leader: bool,
     /// Shortens the pause between divergence checks while no majority decides.
@@ -61,9 +63,10 @@ impl Schedule {
 
     /// The checks to start now. The caller must [`Self::finish`] each of them.
     pub(super) fn take_due(&mut self, now_ms: u64, is_leader: bool) -> Vec<Check> {
-        let is_new_leader = !std::mem::replace(&mut self.was_leader, is_leader) && is_leader;
+        let is_new_leader = is_leader && !self.was_leader;
+        self.was_leader = is_leader;
         let is_due = |check: &Check, due_ms: &mut u64| {
-            *due_ms <= now_ms || is_new_leader && *check == Check::ClusterVersion
+            *due_ms <= now_ms || (is_new_leader && *check == Check::ClusterVersion)
         };
         self.due_ms.extract_if(.., is_due).map(|(check, _)| check).collect()
     }
@@ -76,16 +79,27 @@ impl Schedule {
         debug_assert!(previous.is_none(), "{check:?} has ended, but was not running");
     }
 
-    /// Sets whether a majority has decided the last divergence check. Call it before [`Self::finish`].
+    /// Sets whether a majority has decided the last divergence check. Call it before
+    /// [`Self::finish`].
     pub(super) fn set_decided(&mut self, is_decided: bool) {
-        let pause = self.retry_pause.map_or(DIVERGENCE_RETRY_PAUSE, |it| it.saturating_mul(2));
-        self.retry_pause = (!is_decided).then_some(pause);
+        if is_decided {
+            self.retry_pause = None;
+            return;
+        }
+        self.retry_pause = match self.retry_pause {
+            None => Some(DIVERGENCE_RETRY_PAUSE),
+            Some(pause) => Some(pause.saturating_mul(2)),
+        };
     }
 
     /// Makes the divergence check due, unless it is running.
     pub(super) fn hurry_divergence(&mut self) {
-        self.retry_pause = self.retry_pause.map(|_| DIVERGENCE_RETRY_PAUSE);
-        self.due_ms.entry(Check::Divergence).and_modify(|due_ms| *due_ms = 0);
+        if self.is_retrying() {
+            self.retry_pause = Some(DIVERGENCE_RETRY_PAUSE);
+        }
+        if let Some(due_ms) = self.due_ms.get_mut(&Check::Divergence) {
+            *due_ms = 0;
+        }
     }
 
     /// Whether no majority has decided the last divergence check.

@@ -1,4 +1,5 @@
-//! Decides the cluster version: the highest version that all members report, or the target of a downgrade.
+//! Decides the cluster version: the lowest version that the members report, or the target of a
+//! downgrade.
 
 use std::fmt;
 
@@ -41,22 +42,25 @@ impl fmt::Display for Version {
     }
 }
 
-/// The storage has the cluster's version, once all members have reported their versions.
+/// The storage version, given the cluster version. The two are equal, but there is no storage
+/// version until all members have reported their versions.
 pub fn storage_version(cluster: Option<&str>) -> Option<&str> {
     cluster.filter(|text| Version::parse(text) != Some(Version::OLDEST))
 }
 
-/// The new cluster version, if it has to change. `reported` has the version of each member, or `None` for
-/// a member that does not answer.
+/// The new cluster version, if it has to change. `reported` has the version of each member, or
+/// `None` for a member that does not answer.
 pub(super) fn next_version(
     cluster: &ClusterState,
     reported: &[Option<Version>],
 ) -> Option<Version> {
     let current = cluster.version.as_deref().and_then(Version::parse);
-    match cluster.downgrade.0.map(Version::from) {
-        Some(target) => (current > Some(target) && !reported.contains(&None)).then_some(target),
-        None => choose_version(current, reported),
-    }
+    let Some(target) = cluster.downgrade.0.map(Version::from) else {
+        return choose_version(current, reported);
+    };
+    let is_above_target = current.is_some_and(|current| current > target);
+    let have_all_answered = !reported.contains(&None);
+    (is_above_target && have_all_answered).then_some(target)
 }
 
 /// Whether all members report the target of a downgrade.
@@ -64,8 +68,8 @@ pub(super) fn is_downgraded(target: EtcdVersion, reported: &[Option<Version>]) -
     reported.iter().all(|version| version.map(Version::without_patch) == Some(target.into()))
 }
 
-/// The new cluster version: that of the oldest member, once all have reported theirs. It is
-/// never lowered.
+/// The new cluster version: the version of the oldest member, once all members have reported their
+/// versions. The cluster version is never lowered.
 fn choose_version(current: Option<Version>, reported: &[Option<Version>]) -> Option<Version> {
     let all: Option<Vec<Version>> = reported.iter().copied().collect();
     let oldest = all.and_then(|all| all.into_iter().min()).map(Version::without_patch);
@@ -85,7 +89,7 @@ mod tests {
     }
 
     #[test]
-    fn cluster_version_is_that_of_oldest_member_once_all_have_reported() {
+    fn cluster_version_follows_oldest_member_once_all_have_reported() {
         let old = version("3.6.4");
         let new = version("3.7.1");
         assert_eq!(choose_version(None, &[new, None]), version("3.0.0"));
