@@ -1,7 +1,8 @@
 //! Creates all actors and connects them.
 //!
-//! [`assemble`] does not run them: in a member they run on threads and arbiters (see
-//! [`super::start`]), in the simulator in a loop that one seed determines.
+//! [`assemble`] does not run the actors. A member runs them on threads and arbiters (see
+//! [`super::start`]). The simulator runs them in a single loop, in an order that its seed
+//! determines.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -13,7 +14,7 @@ use tokio::sync::Semaphore;
 
 use super::config::{ActorSystemConfig, PeerConfig};
 use super::handle::ActorSystem;
-use super::mailboxes::{Mailboxes, mailboxes};
+use super::mailboxes::{MVCC_QUERIES_MAX, Mailboxes, mailboxes};
 use crate::apply_loop::{ApplyCore, ApplyEdges, ApplyLoop, ApplyMessage, TokenUse};
 use crate::auth::SimpleTokens;
 use crate::checkpointer::{
@@ -54,8 +55,6 @@ use crate::wal_writer::{
 };
 use crate::watch_hub::{HubEdges, HubMessage, HubMetrics, HubSettings, WatchHubHandle};
 
-/// Requests of others that Mvcc may have at a time.
-const MVCC_REQUESTS_MAX: usize = 32;
 /// A read index that is not confirmed is requested again after this time, as in etcd.
 const READ_RETRY: Duration = Duration::from_millis(500);
 
@@ -68,16 +67,16 @@ pub enum StartError {
     /// raft refuses its settings.
     #[error("raft cannot start: {0}")]
     Raft(#[from] raft::Error),
-    /// A metric's name is taken.
+    /// A metric's name is already registered.
     #[error("metrics: {0}")]
     Metrics(#[from] prometheus::Error),
 }
 
-/// What distinguishes this process of a member from its other processes.
+/// One run of a member's process: the values that differ after each restart.
 #[derive(Clone, Debug)]
 pub struct Incarnation {
-    /// The time of the start in milliseconds. Ids of proposals and reads are derived from it, so
-    /// each process of a member needs another one.
+    /// The start time in milliseconds. Ids of proposals and reads are derived from it, so it must
+    /// differ between the runs of a member.
     pub started_ms: u64,
     /// Seed of the random election timeouts; different for each member.
     pub seed: u64,
@@ -114,9 +113,9 @@ pub struct Assembled {
     pub wal: WalWriter<WalToRaft>,
     /// Writes checkpoints.
     pub checkpoint_writer: CheckpointWriter,
-    /// Creates PeerTransport.
+    /// The arguments that create PeerTransport.
     pub peers: PeerParts,
-    /// Creates WatchHub's shards.
+    /// The arguments that create WatchHub's shards.
     pub hub: HubParts,
     pub(super) wal_handle: WalHandle,
     pub(super) checkpointer: CheckpointerHandle,
@@ -130,24 +129,24 @@ impl std::fmt::Debug for Assembled {
 
 /// The arguments that create PeerTransport.
 pub struct PeerParts {
-    /// Its settings.
+    /// PeerTransport's settings.
     pub settings: PeerSettings,
-    /// Its connections to other actors.
+    /// PeerTransport's connections to other actors.
     pub edges: PeerEdges,
-    /// Its inbox.
+    /// PeerTransport's inbox.
     pub messages: Inbox<PeerMessage>,
-    /// Its metrics.
+    /// PeerTransport's metrics.
     pub metrics: PeerMetrics,
 }
 
 /// The arguments that create WatchHub's shards.
 #[derive(Debug)]
 pub struct HubParts {
-    /// Their settings.
+    /// The settings of all shards.
     pub settings: HubSettings,
-    /// Their connections to other actors.
+    /// The shards' connections to other actors.
     pub edges: HubEdges,
-    /// Their metrics.
+    /// The metrics that all shards share.
     pub metrics: HubMetrics,
     /// For each shard, an inbox for events and one for client requests.
     pub shards: Vec<(Inbox<HubMessage>, Inbox<HubMessage>)>,
@@ -199,7 +198,7 @@ pub fn assemble(
         tokens: tokens.reader(),
         v2: v2.reader(),
     };
-    let mvcc = MvccHandle::new(mailboxes.mvcc.clone(), Arc::new(Semaphore::new(MVCC_REQUESTS_MAX)));
+    let mvcc = MvccHandle::new(mailboxes.mvcc.clone(), Arc::new(Semaphore::new(MVCC_QUERIES_MAX)));
     let assembler = Assembler { identity, config, life, mailboxes, published, proposer, mvcc };
 
     let (wal_handle, wal) = assembler.wal(opened.wal, &mailbox_registry)?;
@@ -240,7 +239,7 @@ pub fn assemble(
     })
 }
 
-/// Creates one actor after the other.
+/// Holds the mailboxes and the published state that the actors share, and creates each actor.
 struct Assembler<'a> {
     identity: Identity,
     config: &'a ActorSystemConfig,
@@ -268,7 +267,7 @@ impl Assembler<'_> {
         let events =
             WalToRaft { raft: self.mailboxes.raft_completions.clone(), fatal: self.fatal() };
         let metrics = WalMetrics::new(self.metrics_registry())?;
-        let capacity = 2 * crate::raft_node::APPEND_WINDOW + 2;
+        let capacity = wal_writer::MAILBOX_CAPACITY;
         Ok(wal_writer::writer(wal, mailbox_registry, capacity, events, metrics))
     }
 
@@ -299,7 +298,7 @@ impl Assembler<'_> {
             checkpointer,
         };
         let unsaved_bytes_max = self.config.budgets.unsaved_bytes;
-        // Writes go on while a checkpoint saves the first half.
+        // A checkpoint starts at half of the limit, so that writes can go on while it is written.
         let policy = self.config.checkpoint_policy;
         let log_bytes = policy.log_bytes.min(unsaved_bytes_max / 2);
         let settings = MvccSettings {

@@ -9,7 +9,7 @@ use castd_proto::etcdserverpb::{
     AlarmType, ClusterMemberAttrSetRequest, MemberAttributes, ResponseHeader,
 };
 use castd_storage::block_file::BlockFiles;
-use tokio::sync::{Semaphore, mpsc, oneshot, watch};
+use tokio::sync::{Semaphore, mpsc, watch};
 use tonic::service::Routes;
 
 use super::request_batcher::RequestBatcher;
@@ -35,7 +35,8 @@ use crate::v2::V2Store;
 use crate::wal_writer::Identity;
 use crate::watch_hub::{Chunk, LaggingWatchers, WatchHubHandle, WatchStreamHandle};
 
-/// Records in one step of a defragmentation: about a millisecond, in which writes wait.
+/// Number of records in one step of a defragmentation. A step blocks writes for about a
+/// millisecond.
 const DEFRAGMENT_RECORDS: usize = 2000;
 
 /// A handle to the running actors. Cheap to clone; usable from any thread.
@@ -87,7 +88,7 @@ impl ActorSystem {
         self.view.get()
     }
 
-    /// The keys of the v2 API, and a way to wait for their changes.
+    /// The keys of the v2 API, as a receiver that can wait for changes.
     pub fn v2_store(&self) -> watch::Receiver<Arc<V2Store>> {
         self.v2.subscribe()
     }
@@ -97,7 +98,7 @@ impl ActorSystem {
         self.raft_status.get()
     }
 
-    /// The requests that change the members or the leader.
+    /// The API for changes of the membership and of the leader.
     pub fn raft(&self) -> RaftHandle<'_> {
         RaftHandle {
             member_id: self.identity.member_id,
@@ -113,7 +114,7 @@ impl ActorSystem {
         }
     }
 
-    /// The requests about leases that need no log entry.
+    /// The API for lease requests that need no log entry.
     pub fn lease_manager(&self) -> LeaseHandle<'_> {
         LeaseHandle {
             member_id: self.identity.member_id,
@@ -144,9 +145,12 @@ impl ActorSystem {
         self.peer_status.get()
     }
 
-    /// The applied members. For members without client URLs, the URLs come from log entries
-    /// that may not be committed: a member that lost its disk must learn that it has started
-    /// before, also from a member that has just restarted.
+    /// The applied members. Missing client URLs are filled in from log entries that may not be
+    /// committed.
+    ///
+    /// Client URLs show that a member has started before. A member that has lost its disk must
+    /// learn this from any peer, even from a peer that has just restarted and not applied its log
+    /// yet.
     pub fn members_with_wal_urls(&self) -> Vec<MemberInfo> {
         let mut members: Vec<MemberInfo> =
             self.view().cluster().members.values().cloned().collect();
@@ -156,11 +160,11 @@ impl ActorSystem {
         members
     }
 
-    /// Publishes this member's name and client URLs to the cluster, unless they are known.
-    /// Returns when they are applied here.
+    /// Publishes this member's name and client URLs to the cluster, unless the cluster has them
+    /// already. Returns when this member has applied them.
     ///
     /// # Errors
-    /// Those of [`Self::read_index`] and [`Self::propose`].
+    /// The errors of [`Self::read_index`] and [`Self::propose`].
     pub async fn publish(&self, name: &str, client_urls: &[String]) -> Result<(), Error> {
         self.read_index().await?;
         let member_id = self.identity.member_id;
@@ -192,8 +196,9 @@ impl ActorSystem {
         !self.serves_as_learner && self.is_learner()
     }
 
-    /// The budget above which this member refuses puts, given its `own` budget. Only the member that receives
-    /// a put checks it, so a replica also keeps to the budgets of the voters.
+    /// The memory budget above which this member refuses puts, given its `own` budget. Only the
+    /// member that receives a put checks the budget. So a replica also keeps to the budgets of the
+    /// voters.
     pub fn key_budget(&self, own: KeyBudget) -> KeyBudget {
         if !self.is_replica() {
             return own;
@@ -209,7 +214,7 @@ impl ActorSystem {
         budget
     }
 
-    /// Memory of the values that are on disk, too.
+    /// Bytes in the cache of values that are saved on disk.
     pub fn cached_bytes(&self) -> u64 {
         self.block_files.as_ref().map_or(0, |files| files.cached_bytes())
     }
@@ -219,18 +224,18 @@ impl ActorSystem {
         self.mailbox_registry.all()
     }
 
-    /// The counters to which reads of a view add.
+    /// The counters that readers of a view must increment.
     pub fn store_counters(&self) -> &StoreCounters {
         &self.store_counters
     }
 
-    /// The header of a response from this view. Its term is that of the last applied entry, so that clients can
-    /// recognise a stale member.
+    /// The header of a response from this view. The header has the term of the last applied entry,
+    /// so that clients can recognise a stale member.
     pub fn header(&self, view: &View) -> ResponseHeader {
         self.header_at(view.revision(), view.applied_term())
     }
 
-    /// The header of a response from the view with this applied term.
+    /// The header of a response from a view with this revision and applied term.
     pub fn header_at(&self, revision: i64, raft_term: u64) -> ResponseHeader {
         ResponseHeader {
             cluster_id: self.identity.cluster_id,
@@ -245,11 +250,13 @@ impl ActorSystem {
         self.tokens.get()
     }
 
-    /// The user to whom a simple token belongs, if the token is valid. Its TTL begins again.
+    /// The user to whom a simple token belongs, if the token is valid. Restarts the token's TTL.
     pub async fn use_token(&self, token: &str) -> Option<Arc<str>> {
         let (username, report) = self.tokens.get().check(token)?;
         // The request waits for room, because a lost report would let the token expire early.
-        if let Some(Err(SendError::Full(report))) = report.map(|it| self.token_uses.try_send(it)) {
+        if let Some(report) = report
+            && let Err(SendError::Full(report)) = self.token_uses.try_send(report)
+        {
             // Fails only when the member stops.
             let _ = Box::pin(self.token_uses.send(report)).await;
         }
@@ -258,10 +265,8 @@ impl ActorSystem {
 
     /// Revokes the simple tokens of all logins up to this log index, on this member.
     pub async fn revoke_tokens_up_to(&self, index: u64) {
-        let (done, cleared) = oneshot::channel();
-        // Both fail only when the member stops.
-        let _ = self.apply_loop.send(ApplyMessage::RevokeTokens(index, done)).await;
-        let _ = cleared.await;
+        // Fails only when the member stops.
+        let _ = self.apply_loop.ask(|done| ApplyMessage::RevokeTokens(index, done)).await;
     }
 
     /// Replicates and applies a write, if the caller is permitted to make it.
@@ -287,7 +292,8 @@ impl ActorSystem {
         if self.raft_status.get().is_apply_overloaded() {
             return Err(Error::TooManyRequests);
         }
-        // The most frequent write is the same in every version.
+        // Puts skip the check: every version applies them alike, and they are the most frequent
+        // write.
         if !matches!(op, Op::Put(_)) {
             self.proposal_check().run(caller, &op).await?;
         }
@@ -333,16 +339,18 @@ impl ActorSystem {
         self.quota.admits(self.view().db_sizes(), cost_bytes)
     }
 
-    /// Returns after the NOSPACE alarm was raised for this member, because of a request that costs
-    /// `cost_bytes`.
+    /// Raises the NOSPACE alarm for this member, because a request that costs `cost_bytes` exceeds
+    /// the quota. Waits until Compactor has handled the request.
     pub async fn raise_no_space_alarm(&self, cost_bytes: u64) {
         let alarm = (AlarmType::Nospace as i32, self.identity.member_id);
-        if !self.view().cluster().alarms.contains(&alarm) {
-            let (raised, done) = oneshot::channel();
-            // If the mailbox is full, the message is dropped, which ends the wait.
-            let _ = self.compactor.try_send(CompactorMessage::QuotaExceeded { cost_bytes, raised });
-            let _ = done.await;
+        if self.view().cluster().alarms.contains(&alarm) {
+            return;
         }
+        // A full mailbox ends the wait at once. Compactor answers by dropping `raised`.
+        let _ = self
+            .compactor
+            .try_ask(|raised| CompactorMessage::QuotaExceeded { cost_bytes, raised })
+            .await;
     }
 
     /// A handle for the requests of the network thread with this number, and its
@@ -361,13 +369,14 @@ impl ActorSystem {
         Self { proposer, watch_hub, ..self.clone() }
     }
 
-    /// The same handle for one request, whose writes `withdrawal` can withdraw.
+    /// A handle for one request, whose writes can be withdrawn through `withdrawal`.
     #[must_use]
     pub fn with_withdrawal(self, withdrawal: Withdrawal) -> Self {
         Self { proposer: self.proposer.with_withdrawal(withdrawal), ..self }
     }
 
-    /// Returns when writes have to wait, because this member has no leader or no connection to it.
+    /// Waits until this member has no leader, or no connection to the leader. Writes make no
+    /// progress then.
     pub async fn wait_until_leaderless(&self) {
         let mut raft = self.raft_status.subscribe();
         let mut peers = self.peer_status.subscribe();
@@ -394,7 +403,7 @@ impl ActorSystem {
         self.peer_service.as_ref().map(PeerService::settings)
     }
 
-    /// The HTTP routes for other members: those of castd, and the protocol of etcd.
+    /// The HTTP routes for other members: castd's own routes, and etcd's peer protocol.
     pub fn peer_http_routes(&self) -> axum::Router {
         self.peer_service.as_ref().map(PeerService::http_routes).unwrap_or_default()
     }
@@ -407,7 +416,7 @@ impl ActorSystem {
         self.watch_as(Arc::default()).await
     }
 
-    /// As [`Self::watch`], for a client that [`Self::lagging_watchers`] calls by this name.
+    /// As [`Self::watch`]. [`Self::lagging_watchers`] reports the stream under the name `client`.
     ///
     /// # Errors
     /// [`Error::Stopped`].
@@ -426,7 +435,7 @@ impl ActorSystem {
         self.watch_hub.lagging().await
     }
 
-    /// The client and the number of watchers of each stream that has any.
+    /// For each watch stream that has watchers: its client and its number of watchers.
     ///
     /// # Errors
     /// [`Error::Stopped`].
@@ -434,8 +443,8 @@ impl ActorSystem {
         self.watch_hub.count().await
     }
 
-    /// The whole state at one applied index, for a backup. Keeps that state in memory until it is
-    /// dropped.
+    /// The whole state at one applied index, for a backup. The state stays in memory until the
+    /// [`Export`] is dropped.
     ///
     /// # Errors
     /// [`Error::TooManyRequests`], [`Error::Stopped`].

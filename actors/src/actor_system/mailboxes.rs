@@ -1,5 +1,8 @@
-//! The mailboxes of all actors. A mailbox is either as large as the windows of its senders, so
-//! that it never fills, or its senders wait for room.
+//! The mailboxes of all actors, and their capacities.
+//!
+//! RaftNode and ApplyLoop cannot wait for room in a mailbox. So they limit their unconfirmed
+//! messages to a *window*, and the mailboxes in their cycle hold more than those windows. The
+//! assertions below check that. Other senders wait for room, or cope with a refused message.
 
 use super::config::{ActorSystemConfig, Budgets};
 use crate::apply_loop::{ApplyMessage, TokenUse};
@@ -11,22 +14,76 @@ use crate::framework::{
 use crate::lease_manager::LeaseMessage;
 use crate::mvcc::MvccMessage;
 use crate::peer_transport::PeerMessage;
-use crate::raft_node::{RaftCompletion, RaftInbound, RaftMessage};
+use crate::raft_node::{APPEND_WINDOW, COMMIT_WINDOW, RaftCompletion, RaftInbound, RaftMessage};
 use crate::watch_hub::HubMessage;
 
-/// Completions for RaftNode: its windows and one checkpoint.
-const COMPLETIONS: usize = 256;
-/// Messages for a shard of WatchHub.
-const HUB_MESSAGES: usize = 128;
-/// Messages for Mvcc: the commit window, and requests of others.
-const MVCC_MESSAGES: usize = 256;
-/// Messages for RaftNode: all proposals that fit into [`Budgets::PENDING_BYTES_MAX`], and room for
-/// reads and for proposals of the member itself.
-const RAFT_REQUESTS: usize = Budgets::PENDING_BYTES_MAX as usize / REQUEST_OVERHEAD_BYTES + 16_384;
-/// Batches of raft messages from other members. Their senders wait for room.
-const RAFT_INBOUND: usize = 256;
+/// The most queries that may wait for Mvcc. Each holds a permit of a semaphore of this size.
+pub(super) const MVCC_QUERIES_MAX: usize = 32;
+/// RaftNode installs one snapshot at a time.
+const INSTALLS_MAX: usize = 1;
+/// Mvcc orders one checkpoint at a time.
+const CHECKPOINTS_MAX: usize = 1;
 
-/// The senders.
+/// Capacity for completions to RaftNode.
+const RAFT_COMPLETIONS: usize = 256;
+const _: () = {
+    let persisted = APPEND_WINDOW;
+    // Each unapplied batch can cause one `ConfChanges` and one `Applied`.
+    let conf_changes = COMMIT_WINDOW;
+    let applied = COMMIT_WINDOW;
+    assert!(
+        RAFT_COMPLETIONS > persisted + conf_changes + applied + INSTALLS_MAX + CHECKPOINTS_MAX,
+        "RaftNode's mailbox must hold the completions of both windows"
+    );
+};
+
+/// Capacity for messages to ApplyLoop.
+const APPLY_MESSAGES: usize = 2 * COMMIT_WINDOW;
+const _: () = {
+    // A member sends `RevokeTokens` once, at its start.
+    let token_revocations = 1;
+    assert!(
+        APPLY_MESSAGES > COMMIT_WINDOW + INSTALLS_MAX + token_revocations,
+        "ApplyLoop's mailbox must hold the commit window"
+    );
+};
+
+/// Capacity for messages to Mvcc.
+const MVCC_MESSAGES: usize = 256;
+const _: () = {
+    let from_apply_loop = COMMIT_WINDOW + INSTALLS_MAX;
+    // Compactor sends its `Scrub` and its `Defragment` without the permit of a query.
+    let from_compactor = 2;
+    let stop = 1;
+    assert!(
+        MVCC_MESSAGES
+            > from_apply_loop + MVCC_QUERIES_MAX + from_compactor + CHECKPOINTS_MAX + stop,
+        "Mvcc's mailbox must hold the commit window and all queries"
+    );
+};
+
+/// Capacity for requests to RaftNode: all proposals that fit into [`Budgets::PENDING_BYTES_MAX`],
+/// and [`RAFT_REQUESTS_RESERVE`].
+const RAFT_REQUESTS: usize =
+    Budgets::PENDING_BYTES_MAX as usize / REQUEST_OVERHEAD_BYTES + RAFT_REQUESTS_RESERVE;
+/// Room in RaftNode's mailbox for reads, and for the proposals of the member itself.
+const RAFT_REQUESTS_RESERVE: usize = 16_384;
+/// Capacity for batches of raft messages from other members. Their senders wait for room.
+const RAFT_INBOUND: usize = 256;
+/// Capacity for reports to ApplyLoop that a token was used. Their senders wait for room.
+const TOKEN_USES: usize = 1024;
+/// Capacity for messages to LeaseManager. Their senders wait for room.
+const LEASE_MESSAGES: usize = 4096;
+/// Capacity of each of the two mailboxes of a WatchHub shard. Their senders wait for room.
+const HUB_MESSAGES: usize = 128;
+/// Capacity for messages to Compactor. Further messages are dropped.
+const COMPACTOR_MESSAGES: usize = 4;
+/// Capacity for messages to ClusterMonitor. Their senders wait for room.
+const MONITOR_MESSAGES: usize = 4;
+/// Capacity for messages to PeerTransport. Further raft messages are dropped, and raft retransmits.
+const PEER_MESSAGES: usize = 1024;
+
+/// The sending ends of all mailboxes.
 pub(super) struct Mailboxes {
     pub(super) raft_requests: Mailbox<RaftMessage>,
     pub(super) raft_inbound: Mailbox<RaftInbound>,
@@ -44,7 +101,7 @@ pub(super) struct Mailboxes {
     pub(super) peer_transport: Mailbox<PeerMessage>,
 }
 
-/// The receivers.
+/// The receiving ends of all mailboxes.
 pub(super) struct Inboxes {
     pub(super) raft_requests: Inbox<RaftMessage>,
     pub(super) raft_inbound: Inbox<RaftInbound>,
@@ -71,21 +128,23 @@ pub(super) fn mailboxes(
     let (raft_inbound, raft_inbound_inbox) =
         registry.mailbox("raft_inbound", limited(RAFT_INBOUND));
     let (raft_completions, raft_completions_inbox) =
-        registry.mailbox("raft_completions", COMPLETIONS);
-    let (apply_loop, apply_loop_inbox) =
-        registry.mailbox("apply_loop", 2 * crate::raft_node::COMMIT_WINDOW);
-    let (token_uses, token_uses_inbox) = registry.mailbox("token_uses", limited(1024));
+        registry.mailbox("raft_completions", RAFT_COMPLETIONS);
+    let (apply_loop, apply_loop_inbox) = registry.mailbox("apply_loop", APPLY_MESSAGES);
+    let (token_uses, token_uses_inbox) = registry.mailbox("token_uses", limited(TOKEN_USES));
     let (mvcc, mvcc_inbox) = registry.thread_mailbox("mvcc", MVCC_MESSAGES);
-    let (lease_manager, lease_manager_inbox) = registry.mailbox("lease_manager", limited(4096));
+    let (lease_manager, lease_manager_inbox) =
+        registry.mailbox("lease_manager", limited(LEASE_MESSAGES));
     let shard_mailboxes = |kind: &str| -> (Vec<_>, Vec<_>) {
         let name = |shard| format!("watch_hub_{shard}_{kind}");
         (0..shards).map(|shard| registry.mailbox(name(shard), limited(HUB_MESSAGES))).unzip()
     };
     let (hub_events, hub_events_inboxes) = shard_mailboxes("events");
     let (hub_requests, hub_requests_inboxes) = shard_mailboxes("requests");
-    let (compactor, compactor_inbox) = registry.mailbox("compactor", 4);
-    let (cluster_monitor, cluster_monitor_inbox) = registry.mailbox("cluster_monitor", 4);
-    let (peer_transport, peer_transport_inbox) = registry.mailbox("peer_transport", limited(1024));
+    let (compactor, compactor_inbox) = registry.mailbox("compactor", COMPACTOR_MESSAGES);
+    let (cluster_monitor, cluster_monitor_inbox) =
+        registry.mailbox("cluster_monitor", MONITOR_MESSAGES);
+    let (peer_transport, peer_transport_inbox) =
+        registry.mailbox("peer_transport", limited(PEER_MESSAGES));
     let mailboxes = Mailboxes {
         raft_requests,
         raft_inbound,

@@ -68,7 +68,7 @@ fn promotion_waits_until_committed_addition_is_applied() {
     let mut wal = Driver::new(member.wal, &runtime);
     let mut apply_loop = Driver::new(member.apply_loop, &runtime);
     let mut mvcc = Driver::new(member.mvcc, &runtime);
-    // Commits all proposals, and applies them if asked to.
+    // Commits all proposals. Mvcc applies them only if `applies` is set.
     let mut run = |applies| {
         for _ in 0..20 {
             raft_node.turn(Waker::noop());

@@ -9,9 +9,10 @@
 //!    └── watch ◀── WatchHub ◀───────────┼────────────┘            ▼
 //!                                   Compactor              LeaseManager
 //! ```
+//!
 //! RaftNode, ApplyLoop, LeaseManager, Compactor, ClusterMonitor and PeerTransport share an arbiter
-//! (a thread of actix), so that messages between them wake no thread. WatchHub has arbiters of its own,
-//! so that many events do not delay consensus.
+//! (a thread of actix), so that messages between them wake no thread. WatchHub has arbiters of its
+//! own, so that many events do not delay consensus.
 
 mod assemble;
 mod config;

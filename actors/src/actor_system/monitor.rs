@@ -1,7 +1,6 @@
 //! The handle's methods for versions, hashes and the quarantine, which ClusterMonitor owns.
 
 use castd_proto::castdpb::answer;
-use tokio::sync::oneshot;
 
 use super::handle::ActorSystem;
 use crate::EtcdVersion;
@@ -12,27 +11,26 @@ use crate::framework::Error;
 use crate::mvcc::HashKv;
 
 impl ActorSystem {
-    /// Runs the checks that must precede the first client, and begins the periodic checks. Call it once,
-    /// when this member has applied everything that was committed before its start.
+    /// Runs the checks that must precede the first client, and begins the periodic checks. Call it
+    /// once, when this member has applied everything that was committed before its start.
     ///
     /// # Errors
-    /// With `checks_hashes`, when a majority agrees on other data; [`Error::Stopped`].
+    /// [`InitialCheckError::Inconsistent`] if `checks_hashes` is set and the data of this member
+    /// differs from the data of a majority; [`Error::Stopped`].
     pub async fn begin_checks(&self, checks_hashes: bool) -> Result<(), InitialCheckError> {
-        self.cluster_monitor
-            .send(MonitorMessage::Begin { checks_hashes })
-            .await
-            .map_err(Error::from)?;
+        let begin = MonitorMessage::Begin { checks_hashes };
+        self.cluster_monitor.send(begin).await.map_err(Error::from)?;
         tokio::select! {
             biased;
             error = self.wait_for_failed_check() => Err(error),
-            () = self.wait_for_monitor(|it| it.admission == Admission::Granted) => Ok(()),
+            () = self.wait_for_monitor(|status| status.admission == Admission::Granted) => Ok(()),
         }
     }
 
-    /// Resolves when the initial corruption check fails. That can be after [`Self::begin_checks`], if the
-    /// check had to wait for a majority.
+    /// Resolves when the initial corruption check fails. That can be after [`Self::begin_checks`],
+    /// if the check had to wait for a majority.
     pub async fn wait_for_failed_check(&self) -> InitialCheckError {
-        self.wait_for_monitor(|it| it.admission == Admission::Refused).await;
+        self.wait_for_monitor(|status| status.admission == Admission::Refused).await;
         InitialCheckError::Inconsistent { member_id: self.identity.member_id }
     }
 
@@ -41,9 +39,7 @@ impl ActorSystem {
     /// # Errors
     /// [`Error::Stopped`].
     pub async fn peer_versions(&self) -> Result<Vec<(u64, Option<answer::Info>)>, Error> {
-        let (reply, versions) = oneshot::channel();
-        self.cluster_monitor.send(MonitorMessage::PeerVersions(reply)).await?;
-        versions.await.map_err(|_| Error::Stopped)
+        self.cluster_monitor.ask(MonitorMessage::PeerVersions).await
     }
 
     /// See [`MonitorStatus::held_version`].
@@ -51,7 +47,8 @@ impl ActorSystem {
         self.monitor_status.get().held_version(self.view().cluster())
     }
 
-    /// The hash of the history before the compaction at `revision`, if that is one of the last compactions.
+    /// The hash of the history before the compaction at `revision`. Only the hashes of the last few
+    /// compactions are kept.
     pub fn compaction_hash(&self, revision: i64) -> Option<HashKv> {
         self.hashes.of_compaction(revision)
     }
@@ -71,7 +68,9 @@ impl ActorSystem {
         is_reached: fn(&MonitorStatus) -> bool,
     ) -> impl Future<Output = ()> + use<> {
         let status = self.monitor_status.clone();
-        // Cannot fail: `status` keeps the channel open.
-        async move { drop(status.subscribe().wait_for(|status| is_reached(status)).await) }
+        async move {
+            // Cannot fail: `status` keeps the channel open.
+            let _ = status.subscribe().wait_for(|status| is_reached(status)).await;
+        }
     }
 }

@@ -27,27 +27,7 @@ impl QuestionHandler for ActorSystem {
                     answer::Answer::Promote(answer::Promote {})
                 }
                 Some(question::Question::HashKv(request)) => {
-                    // The hash would end each etcd that starts with the initial corruption check.
-                    let quarantine = self.quarantine();
-                    let has_vote = request.counts_votes && quarantine == Quarantine::Undecided;
-                    if quarantine.withholds_data() && !has_vote {
-                        return Err(Error::Quarantined);
-                    }
-                    // Only a member that has diverged lacks a revision after a read index.
-                    if request.revision > self.view().revision() {
-                        self.read_index().await?;
-                    }
-                    // After a compaction at 0, a leader that runs etcd asks for the hash of that compaction.
-                    let hashes = self.hashes.compactions.get();
-                    let found = match hashes.iter().find(|hash| hash.hash_revision == 0) {
-                        Some(found) if request.revision == 0 => HashKv { revision: 0, ..*found },
-                        _ => self.hashes.up_to(request.revision).await?,
-                    };
-                    answer::Answer::HashKv(answer::HashKv {
-                        hash: found.hash,
-                        compact_revision: found.compact_revision,
-                        revision: found.revision,
-                    })
+                    answer::Answer::HashKv(self.answer_hash_kv(&request).await?)
                 }
                 // PeerService answers `Info` itself. Other questions come from newer members.
                 Some(question::Question::Info(_)) | None => return Err(Error::NotCapable),
@@ -63,6 +43,32 @@ impl QuestionHandler for ActorSystem {
 }
 
 impl ActorSystem {
+    async fn answer_hash_kv(&self, request: &question::HashKv) -> Result<answer::HashKv, Error> {
+        // A quarantined member withholds its hash: an etcd that starts with the initial corruption
+        // check would exit on seeing it.
+        let quarantine = self.quarantine();
+        let has_vote = request.counts_votes && quarantine == Quarantine::Undecided;
+        if quarantine.withholds_data() && !has_vote {
+            return Err(Error::Quarantined);
+        }
+        // Catch up first. A member that still lacks the revision after a read index has diverged.
+        if request.revision > self.view().revision() {
+            self.read_index().await?;
+        }
+        // Revision 0 usually means the newest revision. But after a compaction at 0, a leader that
+        // runs etcd means the hash of that compaction.
+        let hashes = self.hashes.compactions.get();
+        let found = match hashes.iter().find(|hash| hash.hash_revision == 0) {
+            Some(found) if request.revision == 0 => HashKv { revision: 0, ..*found },
+            _ => self.hashes.up_to(request.revision).await?,
+        };
+        Ok(answer::HashKv {
+            hash: found.hash,
+            compact_revision: found.compact_revision,
+            revision: found.revision,
+        })
+    }
+
     async fn answer_time_to_live(
         &self,
         request: &question::TimeToLive,

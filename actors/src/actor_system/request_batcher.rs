@@ -1,25 +1,26 @@
 //! Batches the requests and replies of one network thread.
 //!
 //! Waking a task on another thread costs a system call. So the batcher, a task of the network
-//! thread, receives the replies to hundreds of calls as one message and hands them on
-//! locally. It also makes linearizable reads cheap: all reads that arrive while a read index
-//! is pending share the next one. If the answer takes long, that next one is requested beside it.
+//! thread, receives the replies to hundreds of calls as one message and hands them on locally.
+//!
+//! The batcher also makes linearizable reads cheap: all reads that arrive while a read index is
+//! pending share the next read index. If the pending read index takes long, the batcher requests
+//! the next without waiting for it.
 
 use std::pin::pin;
 
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
-use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep_until};
 
-use crate::framework::{Error, Inbox, Mailbox, MailboxRegistry};
+use crate::framework::{Inbox, Mailbox, MailboxRegistry};
 use crate::mvcc::{Delivery, ReplySender};
 use crate::proposer::ReadWaiter;
 use crate::raft_node::{RaftMessage, ReadReply, read_spacing};
 
-/// Batches of replies that may wait for the thread.
+/// The most batches of replies that may wait for the thread.
 const REPLY_BATCHES_MAX: usize = 256;
-/// Reads that may wait in the mailbox, and for the next read index.
+/// The most reads in the mailbox, and the most reads that wait for the next read index.
 const READS_MAX: usize = 16_384;
 
 /// The task; see the module's documentation.
@@ -49,7 +50,8 @@ impl RequestBatcher {
     pub async fn run(mut self) {
         let mut pending = FuturesUnordered::new();
         let mut requested_at = Instant::now();
-        // It is only reset when it has expired, so that fast answers cost no work on timers.
+        // The timer is reset only after it has expired, so that fast answers cause no timer
+        // updates.
         let mut timer = pin!(sleep_until(requested_at));
         loop {
             if !self.waiting.is_empty() {
@@ -64,7 +66,9 @@ impl RequestBatcher {
             }
             tokio::select! {
                 Some(batches) = self.replies.next() => {
-                    batches.into_iter().flatten().for_each(Delivery::deliver);
+                    for delivery in batches.into_iter().flatten() {
+                        delivery.deliver();
+                    }
                 }
                 Some(reads) = self.reads.next(), if self.waiting.len() < READS_MAX => {
                     self.waiting.extend(reads);
@@ -76,14 +80,12 @@ impl RequestBatcher {
         }
     }
 
-    /// Requests one read index for all waiting reads. The result answers them.
+    /// Requests one read index for all waiting reads. The returned future answers the reads.
     fn request_read_index(&mut self) -> impl Future<Output = ()> + use<> {
-        let (reply, answer) = oneshot::channel();
         let reads: Vec<ReadWaiter> = self.waiting.drain(..).collect();
-        let sent =
-            self.raft.try_send(RaftMessage::ReadIndex(ReadReply(reply))).map_err(Error::from);
+        let answer = self.raft.try_ask(|reply| RaftMessage::ReadIndex(ReadReply(reply)));
         answer.map(move |answer| {
-            let answer = sent.and_then(|()| answer.unwrap_or(Err(Error::Stopped)));
+            let answer = answer.unwrap_or_else(Err);
             for read in reads {
                 // The client may be gone.
                 let _ = read.send(answer);
