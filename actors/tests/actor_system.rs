@@ -107,7 +107,7 @@ fn pairs(actors: &ActorSystem) -> Vec<(String, String, i64)> {
     response.kvs.iter().map(|kv| (text(&kv.key), text(&kv.value), kv.mod_revision)).collect()
 }
 
-/// Waits for the first election before it writes.
+/// Waits for the first election, writes, and returns the revision of the write.
 async fn write(actors: &ActorSystem, op: Op) -> i64 {
     actors.read_index().await.expect("the only member leads");
     actors.propose(&Caller::default(), op).await.expect("the only member applies it").revision
@@ -261,7 +261,8 @@ async fn canceled_requests_do_not_fill_mvcc_mailbox() {
     stop(running);
 }
 
-/// Puts until the quota is exceeded, without checking it: like writes of other members.
+/// Puts until the quota is exceeded. The puts skip the quota check, like writes that come from
+/// other members.
 async fn fill(actors: &ActorSystem) {
     let value = "v".repeat(500);
     let refused = loop {

@@ -28,7 +28,8 @@ pub struct ApplyEdges {
     pub peers: Mailbox<PeerMessage>,
     /// The tokens of users who have logged in.
     pub tokens: Publisher<SimpleTokens>,
-    /// The keys of the v2 API. Their watches wait for this state, which no other change wakes.
+    /// The keys of the v2 API. They are published separately, so that other writes do not wake v2
+    /// watches.
     pub v2: Publisher<V2Store>,
 }
 
@@ -68,11 +69,14 @@ impl ApplyLoop {
     }
 
     fn change_tokens(&self, changes: Vec<TokenChange>) {
-        if !changes.is_empty() {
-            let mut tokens = SimpleTokens::clone(&self.edges.tokens.get());
-            changes.into_iter().for_each(|change| tokens.apply(change));
-            self.edges.tokens.set(Arc::new(tokens));
+        if changes.is_empty() {
+            return;
         }
+        let mut tokens = SimpleTokens::clone(&self.edges.tokens.get());
+        for change in changes {
+            tokens.apply(change);
+        }
+        self.edges.tokens.set(Arc::new(tokens));
     }
 
     fn publish_v2(&self) {
@@ -94,8 +98,8 @@ impl ApplyLoop {
         }
     }
 
-    /// Sends the list of members to PeerTransport. If raft messages fill the mailbox, the list is read only
-    /// when there is room, so that an old list never follows a newer list.
+    /// Sends the list of members to PeerTransport. If the mailbox is full, this waits for room and
+    /// reads the list only then, so that an old list never follows a newer list.
     fn send_members(&self, context: &mut Context<Self>) {
         if self.edges.peers.try_send(PeerMessage::Members(self.core.cluster())).is_err() {
             context.run_when_ready(self.edges.peers.clone().reserve(), |actor, _, send| {
@@ -106,8 +110,10 @@ impl ApplyLoop {
 
     fn send_batch(&self, mut batch: ApplyBatch) {
         let now = Instant::now();
-        for reply in batch.operations.iter_mut().filter_map(|operation| operation.reply.as_mut()) {
-            reply.notify_committed(now);
+        for operation in &mut batch.operations {
+            if let Some(reply) = &mut operation.reply {
+                reply.notify_committed(now);
+            }
         }
         let compacts =
             batch.operations.iter().any(|op| matches!(op.kind, OperationKind::Compaction(_)));
@@ -117,7 +123,8 @@ impl ApplyLoop {
         }
     }
 
-    /// Replaces the state with a snapshot's. Like a compaction, it may leave records to free.
+    /// Replaces the state with a snapshot's, and wakes Compactor: the snapshot may contain
+    /// compacted revisions that are not freed yet.
     fn install(&mut self, install: Install, context: &mut Context<Self>) {
         let revocations = skipped_revocations(&self.core.cluster(), &install.state.meta().cluster);
         self.change_tokens(revocations);
@@ -137,7 +144,7 @@ impl ApplyLoop {
     }
 
     fn wake_compactor(&self) {
-        // If the mailbox is full, the compactor is awake.
+        // If the mailbox is full, the queued messages wake Compactor.
         let _ = self.edges.compactor.try_send(CompactorMessage::Compacted);
     }
 }

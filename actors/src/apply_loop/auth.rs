@@ -20,7 +20,7 @@ pub(super) fn is_auth_operation(op: &Op) -> bool {
     matches!(op, Op::Authenticate(_)) || needs_admin(op)
 }
 
-/// Whether only a caller with the role `root` may do it.
+/// Whether the operation requires the role `root`.
 fn needs_admin(op: &Op) -> bool {
     matches!(
         op,
@@ -38,8 +38,8 @@ fn needs_admin(op: &Op) -> bool {
     )
 }
 
-/// The revocations of tokens in the log entries that a snapshot replaces. Other tokens stay, because an open watch
-/// stream cannot renew its token.
+/// The token revocations that this member misses because it installs a snapshot instead of applying
+/// the log. All other tokens stay valid, because an open watch stream cannot renew its token.
 pub(super) fn skipped_revocations(old: &ClusterState, new: &ClusterState) -> Vec<TokenChange> {
     if !new.auth.is_enabled() {
         return vec![TokenChange::Clear];
@@ -54,8 +54,8 @@ pub(super) fn skipped_revocations(old: &ClusterState, new: &ClusterState) -> Vec
     changes
 }
 
-/// Applies an operation that `username` has requested, from the log entry at `index`. Tokens of
-/// users who are deleted or change their password end.
+/// Applies an operation that `username` has requested, from the log entry at `index`. Deleting a
+/// user or changing a password revokes the tokens of that user.
 pub(super) fn apply(
     cluster: &mut Arc<ClusterState>,
     op: Op,
@@ -70,7 +70,8 @@ pub(super) fn apply(
     }
     if let Op::Authenticate(login) = op {
         cluster.auth.authenticate(&login.name)?;
-        // Members that have not applied this entry find its index in the token, and wait.
+        // The token ends with the entry's index, so that a member that has not applied the entry
+        // yet can wait for it.
         let token = Secret::from(format!("{}.{index}", login.simple_token));
         tokens.push(TokenChange::Assign { token: token.clone(), username: login.name });
         return Ok(Outcome::Authenticate(token));
@@ -106,7 +107,7 @@ pub(super) fn apply(
     Ok(Outcome::Done)
 }
 
-/// Logs a change with etcd's messages and fields, and who has requested it.
+/// Logs a change with etcd's messages and fields, and adds the user who has requested it.
 fn log_change(op: &Op, by: &str) {
     match op {
         Op::AuthEnable(_) => info!({ "changed-by" = by }, "enabled authentication"),
@@ -136,7 +137,7 @@ fn log_change(op: &Op, by: &str) {
         }
         Op::AuthRoleGrantPermission(AuthRoleGrantPermissionRequest { name, perm: Some(perm) }) => {
             info!(
-                // The role, under the name that etcd uses.
+                // etcd logs the role's name as `user-name`.
                 { "user-name" = name, "permission-name" = perm.perm_type().as_str_name(),
                   "key" = %text(&perm.key), "range-end" = %text(&perm.range_end),
                   "changed-by" = by },

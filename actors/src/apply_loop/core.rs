@@ -25,7 +25,7 @@ pub struct Plan {
     pub conf_changes: Vec<ConfChange>,
     /// Whether PeerTransport needs the new list of members: members or peer URLs changed.
     pub members_changed: bool,
-    /// Changes of the simple tokens, to be made before the batch is sent.
+    /// Changes of the simple tokens. They must be applied before the batch is sent.
     pub token_changes: Vec<TokenChange>,
 }
 
@@ -84,7 +84,8 @@ impl ApplyCore {
             plan.batch.operations.swap(0, 1);
         }
         plan.batch.cluster = self.cluster();
-        Ok((plan.batch.index > 0).then_some(plan))
+        let has_entries = plan.batch.index > 0;
+        Ok(has_entries.then_some(plan))
     }
 
     /// Applies an entry to the cluster's state; returns its operation, if it has one.
@@ -113,21 +114,28 @@ impl ApplyCore {
                 remove_outer_ranges(txn, &self.cluster);
             }
         }
-        if let Some(peer_rules) = PeerRules::from_op(&op).filter(|_| rules == Rules::Castd) {
+        if rules == Rules::Castd
+            && let Some(peer_rules) = PeerRules::from_op(&op)
+        {
             tracing::info!(index, ?peer_rules, "set the rules for members that run etcd");
             Arc::make_mut(&mut self.cluster).set_peer_rules(peer_rules);
         }
         let name = operation_name(&op);
-        // The default does not allocate, and most entries have it.
+        // Most entries have no username, and `Arc::default` does not allocate.
         let username =
             if header.username.is_empty() { Arc::default() } else { header.username.into() };
         let caller = Caller { username, revision: header.auth_revision };
         let access = self.cluster.auth.access(&caller);
         let kind = if auth::is_auth_operation(&op) {
-            let tokens = &mut plan.token_changes;
-            let cluster = &mut self.cluster;
-            let username = &caller.username;
-            let outcome = auth::apply(cluster, op, index, rules, username, &access, tokens);
+            let outcome = auth::apply(
+                &mut self.cluster,
+                op,
+                index,
+                rules,
+                &caller.username,
+                &access,
+                &mut plan.token_changes,
+            );
             OperationKind::Decided(outcome)
         } else {
             self.apply_operation(op)
@@ -179,11 +187,11 @@ impl ApplyCore {
                 OperationKind::Decided(Ok(Outcome::Done))
             }
             Op::DowngradeInfoSet(downgrade) => {
-                let target = downgrade.ver.parse().ok().filter(|_| downgrade.enabled);
+                let target = if downgrade.enabled { downgrade.ver.parse().ok() } else { None };
                 Arc::make_mut(&mut self.cluster).downgrade.0 = target;
                 OperationKind::Decided(Ok(Outcome::Done))
             }
-            // Reads have no effect, and users and roles are handled before.
+            // Reads have no effect. `apply_entry` has already handled changes of users and roles.
             Op::Range(_)
             | Op::AuthEnable(_)
             | Op::AuthDisable(_)
@@ -215,36 +223,40 @@ impl ApplyCore {
             Op::Txn(txn) => has_put(txn),
             _ => false,
         };
-        (grows_store && self.cluster.enforces_alarm(AlarmType::Nospace)).then_some(Error::NoSpace)
+        if grows_store && self.cluster.enforces_alarm(AlarmType::Nospace) {
+            return Some(Error::NoSpace);
+        }
+        None
     }
 
+    /// Lists, raises or disarms alarms. The response has the alarms that were listed, raised or
+    /// disarmed.
     fn alarm(&mut self, request: &AlarmRequest) -> AlarmResponse {
-        let kind = request.alarm;
-        let alarm = (kind, request.member_id);
-        let response = |alarms: Vec<(i32, u64)>| AlarmResponse {
-            header: None,
-            alarms: alarms
-                .into_iter()
-                .map(|(alarm, member_id)| AlarmMember { member_id, alarm })
-                .collect(),
-        };
+        let alarm = (request.alarm, request.member_id);
+        let has_type = request.alarm != AlarmType::None as i32;
+        let mut alarms = Vec::new();
         match request.action() {
             AlarmAction::Get => {
-                let all = self.cluster.alarms.iter().copied();
-                response(
-                    all.filter(|(k, _)| kind == AlarmType::None as i32 || *k == kind).collect(),
-                )
+                for &(kind, member_id) in &self.cluster.alarms {
+                    if !has_type || kind == request.alarm {
+                        alarms.push(AlarmMember { member_id, alarm: kind });
+                    }
+                }
             }
-            AlarmAction::Activate if kind == AlarmType::None as i32 => response(Vec::new()),
             AlarmAction::Activate => {
-                Arc::make_mut(&mut self.cluster).set_alarm(alarm, true);
-                response(vec![alarm])
+                if has_type {
+                    Arc::make_mut(&mut self.cluster).set_alarm(alarm, true);
+                    alarms.push(AlarmMember { member_id: request.member_id, alarm: request.alarm });
+                }
             }
             AlarmAction::Deactivate => {
-                let gone = Arc::make_mut(&mut self.cluster).set_alarm(alarm, false);
-                response(gone.then_some(alarm).into_iter().collect())
+                let was_active = Arc::make_mut(&mut self.cluster).set_alarm(alarm, false);
+                if was_active {
+                    alarms.push(AlarmMember { member_id: request.member_id, alarm: request.alarm });
+                }
             }
         }
+        AlarmResponse { header: None, alarms }
     }
 }
 
@@ -368,7 +380,7 @@ mod tests {
     }
 
     #[test]
-    fn outer_range_of_etcd_is_checked_only_after_the_entry_with_that_rule() {
+    fn outer_range_in_txn_of_etcd_is_kept_only_after_castd_sets_the_peer_rule() {
         let version = Some("3.6.0".to_owned());
         let mut core = ApplyCore::new(ClusterState { version, ..ClusterState::default() });
         let range = RequestOp { request: Some(TxnOp::RequestRange(Default::default())) };
@@ -447,7 +459,7 @@ mod tests {
     }
 
     #[test]
-    fn new_peer_urls_change_the_members_but_not_raft() {
+    fn peer_url_update_changes_the_members_but_not_the_raft_configuration() {
         let member = MemberInfo { id: 1, ..MemberInfo::default() };
         let members = [(1, member)].into();
         let mut core = ApplyCore::new(ClusterState { members, ..ClusterState::default() });

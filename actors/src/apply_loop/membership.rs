@@ -12,7 +12,7 @@ use crate::mvcc::OperationName;
 pub(super) struct AppliedChange {
     /// The operation's name, for metrics.
     pub name: OperationName,
-    /// The change for raft; `node_id` is 0 when it was refused, or changes only URLs.
+    /// The change for raft. Its `node_id` is 0 if the change was refused, or only updates URLs.
     pub conf_change: ConfChange,
     /// The answer to the proposer.
     pub outcome: Result<(), Error>,

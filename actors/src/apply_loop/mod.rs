@@ -1,11 +1,12 @@
 //! ApplyLoop: turns committed entries into operations, in log order.
 //!
 //! Owns the cluster's state (members, alarms, version, users), which decides what an entry does,
-//! and the simple tokens.
-//! Receives committed entries from RaftNode, and uses of tokens from the services. Sends batches of operations to Mvcc, and tells
-//! Compactor of compactions. Before that, it sends membership changes to RaftNode and
-//! PeerTransport. Never answers a client: outcomes that it decides go through Mvcc like all
-//! others, so that clients are answered in log order, after the view has the change.
+//! and the simple tokens. Receives committed entries from RaftNode, and uses of tokens from the
+//! services. Sends membership changes to RaftNode and PeerTransport, then the batch of operations
+//! to Mvcc, and then notifies Compactor of compactions.
+//!
+//! Never answers a client. Even the outcomes that ApplyLoop decides go through Mvcc, so that
+//! clients are answered in log order, and after the view has the change.
 
 mod actor;
 mod auth;
@@ -22,7 +23,7 @@ pub use tokens::{SimpleTokens, TokenChange, TokenUse, split_token};
 use crate::mvcc::Reply;
 use crate::snapshot::ReceivedSnapshot;
 
-/// Messages to ApplyLoop. Those of RaftNode are in log order.
+/// Messages to ApplyLoop. RaftNode sends its messages in log order.
 #[derive(Debug)]
 pub enum ApplyMessage {
     /// Apply these entries.
@@ -36,7 +37,7 @@ pub enum ApplyMessage {
 /// A snapshot that raft has accepted.
 #[derive(Debug)]
 pub struct Install {
-    /// The index of its last entry.
+    /// The index of the snapshot's last entry.
     pub index: u64,
     /// The term of that entry.
     pub term: u64,

@@ -1,11 +1,13 @@
-//! Simple tokens: which user a client has proved to be. The users themselves are in
+//! Simple tokens, which identify the users that have logged in. The users themselves are in
 //! [`castd_storage::auth`].
 //!
 //! Each member assigns and revokes tokens when it applies the log entries of logins and of changed
-//! users, so a token is valid on all members. Their expiry is not replicated: a token that is used
-//! stays valid on the member that is asked. Requests only read the table, and report a [`TokenUse`]
-//! to ApplyLoop when the recorded use has become too old. After a restart, a member drops
-//! the replayed tokens that may have expired meanwhile. Clients then log in again.
+//! users, so a token is valid on all members. Expiry is not replicated: using a token renews it
+//! only on the member that serves the request. Requests only read the table, and report a
+//! [`TokenUse`] to ApplyLoop when the recorded use has become too old.
+//!
+//! After a restart, a member drops the replayed tokens that may have expired meanwhile. Clients
+//! then log in again.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -17,11 +19,12 @@ use castd_storage::auth::Secret;
 
 use crate::framework::Clock;
 
-/// A login copies one shard of the tokens, and the list of shards.
+/// Number of shards in the table of tokens. A login copies only one shard, and the list of shards.
 const SHARDS: usize = 512;
 
-/// A use of a token is reported when the recorded use is this old, or a tenth of the TTL if that is less.
-/// A token stays valid this much longer than its TTL, so it never expires early. etcd has the same precision.
+/// A use of a token is reported once the recorded use is this old, or a tenth of the TTL if that is
+/// less. A token stays valid this much longer than its TTL, so it never expires early. etcd has the
+/// same precision.
 const USE_PRECISION_MS: u64 = 1000;
 
 /// Reports that a request has used a token.
@@ -40,7 +43,7 @@ impl fmt::Debug for TokenUse {
 /// A change of the tokens. All except `Use` and `RevokeUpTo` come from the log, in its order.
 #[derive(Debug)]
 pub enum TokenChange {
-    /// The TTL of a token begins again, unless the token has ended meanwhile.
+    /// Restarts the TTL of a token, unless the token was removed meanwhile.
     Use(TokenUse),
     /// A user has logged in.
     Assign {
@@ -49,26 +52,29 @@ pub enum TokenChange {
         /// The user.
         username: String,
     },
-    /// All tokens of a user end.
+    /// Revokes all tokens of a user.
     Revoke {
         /// The user.
         username: String,
     },
-    /// The tokens of all logins up to this log index end.
+    /// Revokes the tokens of all logins up to this log index.
     RevokeUpTo(u64),
-    /// All tokens end.
+    /// Revokes all tokens.
     Clear,
 }
 
-/// The random part of a token, and the log index at its end.
+/// Splits a token into its random part and the log index at its end.
 pub fn split_token(token: &str) -> Option<(&str, u64)> {
     let (random, index) = token.rsplit_once('.')?;
-    // With JWTs, etcd logs a login without a random part.
-    Some((random, index.parse().ok()?)).filter(|_| !random.is_empty())
+    // With JWTs, etcd writes a login without a random part to the log.
+    if random.is_empty() {
+        return None;
+    }
+    Some((random, index.parse().ok()?))
 }
 
-/// The valid simple tokens. ApplyLoop owns them, and publishes a copy after each change. Copies share
-/// the shards that have not changed.
+/// The valid simple tokens. ApplyLoop owns them, and publishes a copy after each change. Copies
+/// share the shards that have not changed.
 #[derive(Clone)]
 pub struct SimpleTokens {
     shards: Vec<Arc<Shard>>,
@@ -113,21 +119,28 @@ impl SimpleTokens {
         self.check(token).map(|(username, _)| username)
     }
 
-    /// The user to whom the token belongs, if it is valid, and the report of this use if one is due.
+    /// The user to whom the token belongs, if the token is valid. Also returns a report for
+    /// ApplyLoop if the recorded use is too old.
     pub(crate) fn check(&self, token: &str) -> Option<(Arc<str>, Option<TokenUse>)> {
         let now_ms = self.clock.now_ms();
         let (random, index) = split_token(token)?;
         let (random, token) = self.shards[shard_of(random)].get_key_value(random)?;
         let unused_ms = now_ms.saturating_sub(token.used_ms);
-        // A token of etcd ends with the index before the login's entry.
-        if token.index.checked_sub(index)? > 1 || unused_ms >= self.lifetime_ms {
+        // A token from castd ends with the index of the login's entry. A token from etcd ends with
+        // the index before it.
+        let has_login_index = matches!(token.index.checked_sub(index), Some(0 | 1));
+        if !has_login_index || unused_ms >= self.lifetime_ms {
             return None;
         }
-        let report = || TokenUse { random: Arc::clone(random), used_ms: now_ms };
-        Some((Arc::clone(&token.username), (unused_ms >= self.precision_ms).then(report)))
+        let report = if unused_ms >= self.precision_ms {
+            Some(TokenUse { random: Arc::clone(random), used_ms: now_ms })
+        } else {
+            None
+        };
+        Some((Arc::clone(&token.username), report))
     }
 
-    /// Makes a change.
+    /// Applies a change to the table.
     pub(crate) fn apply(&mut self, change: TokenChange) {
         match change {
             TokenChange::Use(TokenUse { random, used_ms }) => {
@@ -173,10 +186,13 @@ mod tests {
 
     use super::*;
 
-    /// Uses a token as a request does. Returns whether that was reported, or `None` for an invalid token.
+    /// Uses a token as a request does. Returns whether the use was reported, or `None` for an
+    /// invalid token.
     fn use_token(tokens: &mut SimpleTokens, token: &str) -> Option<bool> {
         let (_, report) = tokens.check(token)?;
-        Some(report.map(|report| tokens.apply(TokenChange::Use(report))).is_some())
+        let Some(report) = report else { return Some(false) };
+        tokens.apply(TokenChange::Use(report));
+        Some(true)
     }
 
     fn assign(tokens: &mut SimpleTokens, token: &str, username: &str) {
@@ -198,7 +214,9 @@ mod tests {
             assert_eq!(tokens.username("used.7").as_deref(), Some("alice"));
         }
         assert_eq!(tokens.username("unused.7"), None);
-        (0..10_000).for_each(|number| assign(&mut tokens, &format!("{number}.9"), "carol"));
+        for number in 0..10_000 {
+            assign(&mut tokens, &format!("{number}.9"), "carol");
+        }
         let count: usize = tokens.shards.iter().map(|shard| shard.len()).sum();
         assert_eq!(count, 10_001, "the expired one is removed");
         clock_ms.store(800_999, Relaxed);
@@ -232,7 +250,7 @@ mod tests {
     }
 
     #[test]
-    fn token_is_valid_in_the_forms_of_castd_and_etcd_only() {
+    fn token_is_valid_only_with_the_login_index_or_the_index_before() {
         let mut tokens = SimpleTokens::new(Duration::from_secs(300), Clock::real());
         assign(&mut tokens, "abc.9", "alice");
         assign(&mut tokens, ".10", "alice");
@@ -242,7 +260,7 @@ mod tests {
     }
 
     #[test]
-    fn tokens_end_with_their_user_and_with_auth() {
+    fn tokens_are_revoked_for_one_user_or_for_all() {
         let mut tokens = SimpleTokens::new(Duration::from_secs(300), Clock::real());
         for (token, username) in [("1.7", "alice"), ("2.7", "alice"), ("3.7", "bob")] {
             assign(&mut tokens, token, username);

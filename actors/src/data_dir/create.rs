@@ -1,4 +1,5 @@
-//! Creates a member's data: the checkpoint of a first state, and a log that begins after it.
+//! Creates a member's data: a checkpoint of the initial state, and a log that begins after the
+//! checkpoint.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -26,7 +27,7 @@ pub fn create(wal: WalOptions, snap_dir: &Path, member: ImportedMember) -> Resul
     let values = Arc::new(ValueCache::without_metrics(0));
     let dir = RealDataDir { wal, snap: snap_dir.to_path_buf(), values: Arc::clone(&values) };
     let ImportedMember { mut store, meta, applied, hard_state, entries } = member;
-    // The member serves no clients yet, so the disk may be busy.
+    // The member serves no clients yet, so the checkpoint may use the whole bandwidth of the disk.
     let options = SledStoreOptions { is_paced: false, ..Default::default() };
     let mut checkpoints = SledStore::open(snap_dir, options, values)?;
     write_checkpoint(&mut checkpoints, &mut store, &meta, applied, Reclaim::Paced)?;
@@ -38,7 +39,8 @@ pub fn create(wal: WalOptions, snap_dir: &Path, member: ImportedMember) -> Resul
         let hard_state = Some(HardState { commit, ..hard_state });
         Append { hard_state, ..Append::default() }
     };
-    // Term and vote come before the entries of that term, and the commit index after them.
+    // The term and the vote are written before the entries of that term. The commit index is
+    // written after the entries.
     wal.append(&hard_state_at(index))?;
     for entry in entries {
         wal.append(&Append { entries: vec![entry], ..Append::default() })?;

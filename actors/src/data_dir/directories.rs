@@ -25,7 +25,7 @@ pub enum OpenError {
     State {
         /// The checkpoint's directory.
         dir: PathBuf,
-        /// The error.
+        /// Why the checkpoint is invalid.
         reason: String,
     },
     /// The log or the checkpoint is missing, or they do not belong together.
@@ -43,9 +43,9 @@ pub(super) struct Log {
 
 /// Opens or creates a member's data, on a real or a simulated disk.
 pub(crate) trait DataDir {
-    /// The log's directory, for messages.
+    /// The log's directory, for error messages.
     fn wal_dir(&self) -> &Path;
-    /// The checkpoints' directory, for messages.
+    /// The checkpoints' directory, for error messages.
     fn snap_dir(&self) -> &Path;
     /// Whether a log exists.
     fn has_wal(&self) -> Result<bool, WalError>;
@@ -55,7 +55,7 @@ pub(crate) trait DataDir {
     fn open_wal(&self, after_index: u64) -> Result<(Wal, Recovered), WalError>;
     /// As [`wal_writer::open_at_snapshot`].
     fn open_wal_at_snapshot(&self, marker: &SnapshotMarker) -> Result<(Wal, Recovered), WalError>;
-    /// Opens the checkpoints; creates their directory if there is none.
+    /// Opens the checkpoint store, and creates its directory if necessary.
     fn open_checkpoints(&self) -> Result<Box<dyn CheckpointStore>, StoreError>;
 }
 

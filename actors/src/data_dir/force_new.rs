@@ -1,4 +1,5 @@
-//! `--force-new-cluster`: makes one member the only one of its cluster when the others are lost.
+//! `--force-new-cluster`: turns one member into a cluster of its own, when the other members are
+//! lost.
 
 use prost::Message;
 use raft::eraftpb::{Entry, EntryType, HardState};
@@ -10,13 +11,12 @@ use crate::log_entry::{conf_change, decode_member_change};
 use crate::mvcc::StoreMeta;
 use crate::wal_writer::{Append, Wal};
 
-/// Appends committed membership changes to the log that leave this member as the only voter.
-/// They are durable on return; a second call appends nothing. `initial` has the member's peer
-/// URLs in case the cluster does not know the member.
+/// Appends committed membership changes to the log that leave this member as the only voter. The
+/// changes are durable on return, and a second call appends nothing. `initial` supplies the
+/// member's peer URLs in case the cluster does not know the member.
 ///
-/// All writes in the log are kept, since the commit index on disk may be behind acknowledged
-/// writes. Only from the first membership change that may not be committed on, the log is
-/// truncated.
+/// Uncommitted writes are kept, since the commit index on disk may be behind acknowledged writes.
+/// The log is truncated only at the first membership change that may not be committed.
 ///
 /// # Errors
 /// When the member was removed from its cluster or has not joined it yet, or when the log
@@ -48,13 +48,15 @@ pub(super) fn force_new_cluster(
         // The log on disk is truncated by appending at an earlier index.
         added.push(Entry::default());
     }
-    let Some(count) = added.len().checked_sub(1) else { return Ok(()) };
+    if added.is_empty() {
+        return Ok(());
+    }
     let term = log.hard_state.term;
     for (entry, index) in added.iter_mut().zip(last + 1..) {
         entry.index = index;
         entry.term = term;
     }
-    log.hard_state = HardState { commit: last + 1 + count as u64, ..log.hard_state };
+    log.hard_state = HardState { commit: last + added.len() as u64, ..log.hard_state };
     wal.append(&Append {
         entries: added.clone(),
         hard_state: Some(log.hard_state),
@@ -81,13 +83,14 @@ fn members_at(cluster: &ClusterState, entries: &[Entry]) -> Result<ClusterState,
         let change = decode_member_change(&entry.data).map_err(|error| {
             OpenError::Mismatch(format!("entry {} cannot be read: {error}", entry.index))
         })?;
-        // A refused change has no effect, as when it was applied.
+        // A refused change has no effect, as in ApplyLoop.
         let _ = cluster.apply_change(entry.index, &change);
     }
     Ok(cluster)
 }
 
-/// Makes this member a voter before it removes the others, so that there is always a voter.
+/// The changes that leave `own` as the only member. They first make it a voter and then remove the
+/// other members, so that there is always a voter.
 fn changes_to_single_member(
     mut cluster: ClusterState,
     own: u64,
@@ -124,7 +127,7 @@ fn changes_to_single_member(
 fn conf_change_entry(change: &MemberChange) -> Entry {
     Entry {
         entry_type: EntryType::EntryConfChange.into(),
-        // Nobody waits for the outcome, so it needs no id.
+        // No proposer waits for the outcome, so the change needs no proposal id.
         data: conf_change(0, change).encode_to_vec().into(),
         ..Entry::default()
     }

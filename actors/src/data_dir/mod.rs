@@ -1,7 +1,7 @@
 //! Opens and creates a member's data: its raft log and its checkpoints.
 //!
-//! This code runs before the actors start, or in a tool while the member is stopped. [`open`] returns
-//! the state that [`crate::actor_system`] hands to the actors.
+//! This code runs before the actors start, or in a tool while the member is stopped. [`open`]
+//! returns the state that [`crate::actor_system`] hands to the actors.
 
 mod create;
 mod directories;

@@ -18,13 +18,13 @@ use crate::mvcc::{Origin, StoreMeta};
 use crate::snapshot::Export;
 use crate::wal_writer::{Identity, WalOptions};
 
-/// Entries that are applied together.
+/// Number of entries that are applied in one batch.
 const BATCH_ENTRIES: usize = 1000;
 
-/// Rewritten bytes that stay in memory before they are written.
+/// A defragmentation writes a checkpoint once this many rewritten bytes are in memory.
 const UNSAVED_BYTES_MAX: u64 = 32 << 20;
 
-/// Records in one step of scrubbing.
+/// Number of records in one step of scrubbing.
 const SCRUBBED_RECORDS: usize = 100_000;
 
 /// A block file of a stopped member cannot be read or written.
@@ -32,8 +32,10 @@ const SCRUBBED_RECORDS: usize = 100_000;
 #[error("{0}")]
 pub struct BlockFileFailure(String);
 
-/// Runs work on the data of [`open_stopped`]. The store has no error for a failed block file, since
-/// that ends a running member. In a tool the failure unwinds to this function.
+/// Runs `work` on the data from [`open_stopped`], and turns a failed block file into an error.
+///
+/// The store returns no error for a failed block file, because a running member exits on it. In a
+/// tool, the failure unwinds to this function instead.
 ///
 /// # Errors
 /// The failure of a block file, or the error of the work.
@@ -66,10 +68,11 @@ impl Opened {
     /// Writes a checkpoint of all committed entries, without compacted revisions.
     ///
     /// # Errors
-    /// When it cannot be written.
+    /// When the checkpoint cannot be written.
     pub fn defragment(&mut self) -> Result<(), StoreError> {
         self.apply_committed().map_err(StoreError::Caller)?;
-        // The store then leaves no reserve on the disk: a full one only ends this command.
+        // Without block files, the store keeps no reserve of disk space. A full disk only fails
+        // this command.
         self.store.set_block_files(None);
         while self.store.is_marking() {
             self.store.scrub(SCRUBBED_RECORDS);
@@ -102,7 +105,8 @@ impl Opened {
     /// When the log cannot be read.
     pub fn into_export(mut self) -> Result<(Export, HardState, Vec<Entry>), String> {
         let (mut hard_state, mut pending) = self.apply_committed()?;
-        // What the only voter has written is committed, whatever the commit index on disk says.
+        // In a cluster with one voter, every written entry is committed, whatever the commit index
+        // on disk says.
         if self.cluster.conf_state().voters == [self.identity.member_id]
             && pending.iter().all(|entry| entry.entry_type() == EntryType::EntryNormal)
         {
@@ -128,7 +132,8 @@ impl Opened {
         self.into_export().map(|(export, ..)| export)
     }
 
-    /// Returns raft's hard state, and the entries that may not be committed.
+    /// Applies the committed entries. Returns raft's hard state, and the entries that may not be
+    /// committed.
     fn apply_committed(&mut self) -> Result<(HardState, Vec<Entry>), String> {
         let state = self.log.initial_state().map_err(|error| error.to_string())?;
         let first = self.applied + 1;

@@ -9,7 +9,7 @@ use castd_proto::etcdserverpb::internal_raft_request::Op;
 use castd_storage::block_file::ValueCache;
 use castd_storage::is_format1_meta;
 use crossbeam_channel::Receiver;
-use raft::eraftpb::{Entry, EntryType};
+use raft::eraftpb::{ConfState, Entry, EntryType};
 
 use super::create::{create_log, write_checkpoint};
 use super::directories::{DataDir, Log, OpenError, RealDataDir};
@@ -23,7 +23,7 @@ use crate::mvcc::{LogBlock, Origin, Store, StoreMeta};
 use crate::raft_node::LogStore;
 use crate::wal_writer::{Identity, Recovered, SnapshotMarker, Wal, WalOptions};
 
-/// Blocks of a checkpoint that are read before the store needs them.
+/// Number of blocks of a checkpoint that are read ahead while the store is built.
 const BLOCKS_AHEAD: usize = 64;
 
 const IF_LOST: &str = "if it is lost, move this member's data away and start it with 'castd join'";
@@ -33,8 +33,8 @@ const IF_LOST: &str = "if it is lost, move this member's data away and start it 
 pub enum InitialState {
     /// As part of a new cluster. All its members start with the same list of members.
     Bootstrap(ClusterState),
-    /// In an existing cluster with these members. Its leader sends a snapshot, or the log of etcd from
-    /// the first entry.
+    /// In an existing cluster with these members. The leader sends a snapshot. A leader that runs
+    /// etcd may send its log from the first entry instead.
     Join(ClusterState),
 }
 
@@ -46,8 +46,8 @@ impl InitialState {
         }
     }
 
-    /// Index and term of the initial state. In a new cluster it counts as entry 1, so that
-    /// members that join later with an empty log are sent a snapshot.
+    /// Index and term of the initial state. In a new cluster the initial state counts as entry 1,
+    /// so that members that join later with an empty log are sent a snapshot.
     fn position(&self) -> (u64, u64) {
         match self {
             Self::Bootstrap(_) => (1, 1),
@@ -81,9 +81,9 @@ pub struct Opened {
     pub wal_client_urls: BTreeMap<u64, Vec<String>>,
 }
 
-/// Opens a member's data; `values` keeps values in memory. If there is no data, creates it for
-/// `identity` and `initial_state`, which are otherwise ignored. With `force_new` the member becomes
-/// the only one of its cluster.
+/// Opens a member's data, with `values` as the value cache. If there is no data, creates it for
+/// `identity` and `initial_state`, which are otherwise ignored. With `force_new`, the member
+/// becomes the only member of its cluster.
 ///
 /// # Errors
 /// When data is damaged, missing, of a newer version or of another member, or when
@@ -100,7 +100,8 @@ pub fn open(
     open_in(&dir, identity, initial_state, force_new)
 }
 
-/// Whether [`open`] would find a checkpoint. A process that is killed before its first checkpoint leaves files without one.
+/// Whether [`open`] would find a checkpoint. The directory can have files but no checkpoint, if a
+/// process was killed before its first checkpoint.
 ///
 /// # Errors
 /// When the files are damaged.
@@ -170,18 +171,16 @@ fn client_urls_in_log(entries: &[Entry], cluster: &ClusterState) -> BTreeMap<u64
     if cluster.members.values().all(|member| !member.client_urls.is_empty()) {
         return BTreeMap::new();
     }
-    let requests = entries
-        .iter()
-        .filter(|entry| entry.get_entry_type() == EntryType::EntryNormal)
-        .filter_map(|entry| decode_request(entry.data.clone()).ok());
-    requests
-        .filter_map(|(_, op)| match op {
-            Op::ClusterMemberAttrSet(published) => {
-                Some((published.member_id, published.member_attributes?.client_urls))
-            }
-            _ => None,
-        })
-        .collect()
+    let mut client_urls = BTreeMap::new();
+    for entry in entries {
+        if entry.get_entry_type() == EntryType::EntryNormal
+            && let Ok((_, Op::ClusterMemberAttrSet(published))) = decode_request(entry.data.clone())
+            && let Some(attributes) = published.member_attributes
+        {
+            client_urls.insert(published.member_id, attributes.client_urls);
+        }
+    }
+    client_urls
 }
 
 /// Writes a new member's first checkpoint, which has only the initial members.
@@ -215,10 +214,12 @@ fn mark_log_created(
     write_checkpoint(checkpoints, store, &meta, position, Reclaim::Paced)
 }
 
-/// Builds the store from blocks while the next ones are read.
+/// Builds the store from blocks, while another thread reads the next blocks.
 fn build_store(blocks: &Receiver<LogBlock>, compact_revision: i64) -> Store {
     let mut store = Store::default();
-    blocks.iter().for_each(|block| store.load(&block, compact_revision));
+    for block in blocks {
+        store.load(&block, compact_revision);
+    }
     store
 }
 
@@ -291,7 +292,9 @@ fn check_log(
             identity.cluster_id,
         )));
     }
-    if let Some(term) = recovered.after_term.filter(|term| *term != checkpoint.term) {
+    if let Some(term) = recovered.after_term
+        && term != checkpoint.term
+    {
         return Err(OpenError::Mismatch(format!(
             "entry {} is of term {term} in the log in {}, and of term {} in the checkpoint",
             checkpoint.index,
@@ -311,9 +314,7 @@ fn check_log(
 fn log_store(checkpoint: &CheckpointInfo, cluster: &ClusterState, log: Log) -> LogStore {
     let base = (checkpoint.applied_index, checkpoint.applied_term);
     // A joining member belongs to no raft configuration until it receives its first snapshot.
-    let conf_state = match base.0 {
-        0 => Default::default(),
-        _ => cluster.conf_state(),
-    };
+    let has_joined = checkpoint.applied_index > 0;
+    let conf_state = if has_joined { cluster.conf_state() } else { ConfState::default() };
     LogStore::new(base, log.hard_state, conf_state, log.entries)
 }

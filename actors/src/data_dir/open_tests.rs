@@ -1,4 +1,5 @@
-//! Opens what a crash leaves behind at every step of a first start and of a snapshot install.
+//! Opens the data that a crash leaves behind, at every step of a first start and of a snapshot
+//! install.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -71,7 +72,7 @@ impl Dir {
         append(&mut self.open().unwrap().wal, entries, hard_state);
     }
 
-    /// Writes a checkpoint of a store with `puts` puts, at an index of term 5.
+    /// Writes a checkpoint at `index` and term 5, of a store with `puts` puts.
     fn write_checkpoint(&self, index: u64, puts: i64, origin: Origin, cluster: &ClusterState) {
         let mut store = Store::default();
         for number in 0..puts {
@@ -106,8 +107,8 @@ impl Dir {
         SledStore::open(&self.snap(), SledStoreOptions::default(), values()).unwrap()
     }
 
-    /// A directory with a log up to index 30 of term 4, of which 20 are committed, a vote in
-    /// term 5, and a checkpoint at index 50 from a snapshot.
+    /// A directory with a checkpoint from a snapshot at index 50. Its log has entries of term 4 up
+    /// to index 30, the commit index 20, and a vote in term 5.
     fn installed(origin: Origin) -> Self {
         let dir = Self::bootstrapped();
         dir.log(puts(2..=30, 4), hard_state(5, 3, 20));
@@ -152,16 +153,36 @@ fn add(id: u64) -> MemberChange {
     MemberChange::Add { member, max_learners: 0 }
 }
 
-/// First index, last index, hard state, voters and learners of the log.
-fn log_state(opened: &Opened) -> (u64, u64, HardState, Vec<u64>, Vec<u64>) {
+#[derive(Debug, PartialEq)]
+struct LogState {
+    first: u64,
+    last: u64,
+    hard_state: HardState,
+    voters: Vec<u64>,
+    learners: Vec<u64>,
+}
+
+impl LogState {
+    fn new(
+        first: u64,
+        last: u64,
+        hard_state: HardState,
+        voters: Vec<u64>,
+        learners: Vec<u64>,
+    ) -> Self {
+        Self { first, last, hard_state, voters, learners }
+    }
+}
+
+fn log_state(opened: &Opened) -> LogState {
     let state = opened.log.initial_state().unwrap();
     let first = opened.log.first_index().unwrap();
     let last = opened.log.last_index().unwrap();
-    (first, last, state.hard_state, state.conf_state.voters, state.conf_state.learners)
+    LogState::new(first, last, state.hard_state, state.conf_state.voters, state.conf_state.learners)
 }
 
 fn entries(opened: &Opened) -> Vec<Entry> {
-    let (first, last, ..) = log_state(opened);
+    let LogState { first, last, .. } = log_state(opened);
     opened.log.entries(first, last + 1, None, GetEntriesContext::empty(false)).unwrap()
 }
 
@@ -170,7 +191,7 @@ fn members_after_log(opened: &Opened) -> Vec<(u64, bool)> {
     let mut cluster = opened.cluster.clone();
     for entry in entries(opened).iter().filter(|e| e.entry_type() == EntryType::EntryConfChange) {
         let change = decode_member_change(&entry.data).unwrap();
-        // Refused changes have no effect, as when they were applied.
+        // Refused changes have no effect, as in ApplyLoop.
         let _ = cluster.change(&change);
     }
     cluster.members.values().map(|member| (member.id, member.is_learner)).collect()
@@ -189,14 +210,17 @@ fn log_starts_after_entry_1_in_new_cluster_and_empty_when_joining() {
     for _ in 0..2 {
         let opened = dir.open().unwrap();
         assert_eq!((opened.applied, opened.applied_term), (1, 1));
-        assert_eq!(log_state(&opened), (2, 1, hard_state(1, 0, 1), vec![1, 2, 3], vec![]));
+        assert_eq!(
+            log_state(&opened),
+            LogState::new(2, 1, hard_state(1, 0, 1), vec![1, 2, 3], vec![])
+        );
     }
     let joining = Dir::new();
     for _ in 0..2 {
         let opened = joining.open_as(&InitialState::Join(cluster(&[OWN])), false).unwrap();
         assert_eq!((opened.applied, opened.applied_term), (0, 0));
         assert_eq!(opened.cluster.members.len(), 3, "the members to connect to");
-        assert_eq!(log_state(&opened), (1, 0, HardState::default(), vec![], vec![]));
+        assert_eq!(log_state(&opened), LogState::new(1, 0, HardState::default(), vec![], vec![]));
     }
 }
 
@@ -213,7 +237,7 @@ fn interrupted_first_start_is_completed() {
     dir.write_first_checkpoint();
     drop(wal_writer::create(dir.wal(), IDENTITY).unwrap());
     assert_eq!(log_state(&dir.open().unwrap()), expected);
-    // Only the checkpoint's note that a log exists is missing.
+    // The log has its marker, but the checkpoint does not record yet that a log exists.
     let dir = Dir::new();
     dir.write_first_checkpoint();
     let mut wal = wal_writer::create(dir.wal(), IDENTITY).unwrap();
@@ -246,7 +270,10 @@ fn installed_snapshot_restarts_log_after_it() {
     for _ in 0..2 {
         let opened = dir.open().unwrap();
         assert_eq!((opened.applied, opened.applied_term), (50, 5));
-        assert_eq!(log_state(&opened), (51, 50, hard_state(5, 3, 50), vec![1, 2], vec![3]));
+        assert_eq!(
+            log_state(&opened),
+            LogState::new(51, 50, hard_state(5, 3, 50), vec![1, 2], vec![3])
+        );
         assert_eq!((opened.store.revision(), opened.leases), (11, vec![(7, 60, 20)]));
     }
     dir.log(puts(51..=60, 6), hard_state(6, 0, 55));
@@ -270,13 +297,19 @@ fn snapshot_marker_restarts_log_with_and_without_later_entries() {
     wal.sync().unwrap();
     drop(wal);
     let opened = dir.open().unwrap();
-    assert_eq!(log_state(&opened), (51, 50, hard_state(5, 3, 50), vec![1, 2], vec![3]));
+    assert_eq!(
+        log_state(&opened),
+        LogState::new(51, 50, hard_state(5, 3, 50), vec![1, 2], vec![3])
+    );
     drop(opened);
-    // The same with later entries and a later checkpoint.
+    // The log goes on after the marker, and there is a later checkpoint.
     dir.log(puts(51..=60, 5), hard_state(5, 3, 58));
     dir.write_checkpoint(55, 12, Origin::Log, &cluster(&[]));
     let opened = dir.open().unwrap();
-    assert_eq!(log_state(&opened), (56, 60, hard_state(5, 3, 58), vec![1, 2, 3], vec![]));
+    assert_eq!(
+        log_state(&opened),
+        LogState::new(56, 60, hard_state(5, 3, 58), vec![1, 2, 3], vec![])
+    );
     drop(opened);
     // The marker is newer than the checkpoint, so the snapshot's state is lost.
     let (mut wal, _) = wal_writer::open(dir.wal(), 55).unwrap();
@@ -298,8 +331,12 @@ fn installed_snapshot_replaces_uncommitted_entries() {
     dir.log(puts(2..=80, 4), hard_state(4, 3, 20));
     dir.write_checkpoint(50, 10, Origin::Installed, &cluster(&[]));
     let opened = dir.open().unwrap();
-    assert_eq!((log_state(&opened).0, log_state(&opened).1), (51, 50));
-    assert_eq!(log_state(&opened).2, hard_state(5, 0, 50), "the vote was cast in an older term");
+    assert_eq!((log_state(&opened).first, log_state(&opened).last), (51, 50));
+    assert_eq!(
+        log_state(&opened).hard_state,
+        hard_state(5, 0, 50),
+        "the vote was cast in an older term"
+    );
 }
 
 #[test]
@@ -308,7 +345,7 @@ fn force_new_cluster_removes_other_members() {
     let mut log = puts(2..=5, 2);
     log.push(change_entry(6, 2, &add(4)));
     log.push(change_entry(7, 3, &MemberChange::Remove { id: 3 }));
-    // The disk does not show whether these were committed.
+    // The disk does not show whether the following entries were committed.
     log.extend(puts(8..=8, 3));
     log.push(change_entry(9, 3, &MemberChange::Remove { id: OWN }));
     log.extend(puts(10..=12, 3));
@@ -318,11 +355,11 @@ fn force_new_cluster_removes_other_members() {
     let found = entries(&opened);
     let added: Vec<(u64, u64)> = found[6..].iter().map(|e| (e.index, e.term)).collect();
     assert_eq!(added, [(8, 3), (9, 4), (10, 4)], "the write is kept, members 1 and 4 are removed");
-    assert_eq!(log_state(&opened).2, hard_state(4, 1, 10));
+    assert_eq!(log_state(&opened).hard_state, hard_state(4, 1, 10));
     drop(opened);
     for again in [dir.force_new().unwrap(), dir.open().unwrap()] {
         assert_eq!(entries(&again), found, "durable, and not appended twice");
-        assert_eq!(log_state(&again).2, hard_state(4, 1, 10));
+        assert_eq!(log_state(&again).hard_state, hard_state(4, 1, 10));
     }
 }
 
@@ -348,7 +385,7 @@ fn force_new_cluster_with_single_member_drops_only_uncommitted_change() {
     drop(opened);
     let mut opened = dir.open_as(&initial_state, true).unwrap();
     assert_eq!(
-        (log_state(&opened).1, log_state(&opened).2),
+        (log_state(&opened).last, log_state(&opened).hard_state),
         (6, hard_state(2, 2, 4)),
         "raft commits it"
     );
@@ -360,7 +397,7 @@ fn force_new_cluster_with_single_member_drops_only_uncommitted_change() {
         let last = entries(&opened).pop().unwrap();
         assert_eq!((last.index, last.term, last.data.len()), (7, 2, 0));
         assert_eq!(members_after_log(&opened), [(OWN, false)]);
-        assert_eq!(log_state(&opened).2, hard_state(2, 2, 7));
+        assert_eq!(log_state(&opened).hard_state, hard_state(2, 2, 7));
     }
 }
 

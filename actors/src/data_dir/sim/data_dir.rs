@@ -17,11 +17,11 @@ const WAL_DIR: &str = "/member/wal";
 const SNAP_DIR: &str = "/member/snap";
 
 /// Opens or creates a member's data on a simulated disk, as
-/// [`actor_system::open`](crate::data_dir::open) does in real directories. `segment_bytes` is
-/// the size of the log's segments. They are prepared on the thread that writes the log.
+/// [`data_dir::open`](crate::data_dir::open) does in real directories. `segment_bytes` is the size
+/// of the log's segments. Segments are prepared on the thread that writes the log.
 ///
 /// # Errors
-/// As for [`actor_system::open`](crate::data_dir::open).
+/// As for [`data_dir::open`](crate::data_dir::open).
 pub fn open(
     disk: &SimDisk,
     segment_bytes: u64,
@@ -80,8 +80,8 @@ fn allocate_directly(pool: SegmentPool) -> Result<Box<dyn SegmentAllocator>, Wal
     Ok(Box::new(DirectPool(pool)))
 }
 
-/// A pool without a thread of its own. It handles errors as the thread does: if a segment could
-/// not be prepared, the log tries again when it needs one.
+/// A segment pool without a background thread. It handles errors like the background pool: if a
+/// segment could not be prepared, the log tries again when it needs the segment.
 struct DirectPool(SegmentPool);
 
 impl SegmentAllocator for DirectPool {

@@ -1,4 +1,4 @@
-//! For the simulator of a whole cluster: the data of a member on a disk in memory that loses power.
+//! A member's data on an in-memory disk that can lose power, for the cluster simulator.
 //!
 //! Production code does not use this module. Nothing in it depends on time, threads or addresses;
 //! a seed determines all random choices.

@@ -1,5 +1,5 @@
 //! A member's data on a disk that loses power, gets full and fails. After each start, all
-//! acknowledged entries are in the log, and the state is the one of its index.
+//! acknowledged entries are in the log, and the store matches its applied index.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
@@ -48,7 +48,9 @@ fn apply(store: &mut Store, entry: &Entry) {
 
 fn state_at(index: u64) -> Store {
     let mut store = Store::default();
-    (2..=index).for_each(|index| apply(&mut store, &entry(index)));
+    for index in 2..=index {
+        apply(&mut store, &entry(index));
+    }
     store
 }
 
@@ -78,7 +80,7 @@ enum Step {
     PowerFailure {
         seed: u64,
     },
-    /// Makes disk operations fail after some more, until the process ends.
+    /// After `operations` more disk operations, all further operations fail until the process ends.
     FailLater {
         operations: u64,
     },
@@ -267,7 +269,9 @@ impl World {
     /// Applies all durable entries, writes a checkpoint, and releases the log up to it.
     fn write_checkpoint(&mut self, reclaim: Reclaim) {
         let Some(member) = &mut self.member else { return };
-        (self.applied + 1..=self.durable).for_each(|i| apply(&mut member.store, &entry(i)));
+        for index in self.applied + 1..=self.durable {
+            apply(&mut member.store, &entry(index));
+        }
         self.applied = self.applied.max(self.durable);
         if self.write_checkpoint_at(self.applied, reclaim, Origin::Log).is_none() {
             return;
@@ -306,7 +310,8 @@ proptest! {
     fn acknowledged_entries_survive_any_history(
         steps in prop::collection::vec(step(), 1..60),
     ) {
-        let (mut world, mut other) = (World::new(), World::new());
+        let mut world = World::new();
+        let mut other = World::new();
         for step in &steps {
             world.run(step);
             other.run(step);
@@ -337,7 +342,7 @@ fn interrupted_bootstrap_is_completed_at_the_next_start() {
 }
 
 /// A process that is killed while it writes a checkpoint may leave a manifest that is in the page
-/// cache only. Once it was read, a power failure must not revert it.
+/// cache only. Once a start has read that manifest, a power failure must not revert it.
 #[test]
 fn checkpoint_that_was_opened_survives_a_power_failure() {
     let mut newer = 0;
@@ -380,11 +385,11 @@ fn disk_usage_stays_bounded() {
     let mut world = world_after(20);
     let early = world.disk.bytes();
     for _ in 0..4 {
-        (0..20).for_each(|round| {
+        for round in 0..20 {
             world.run(&Step::Append { count: 8, sync: true });
             world.run(&Step::Checkpoint { reclaim: Reclaim::Paced });
             world.run(&Step::PowerFailure { seed: round });
-        });
+        }
     }
     assert!(world.disk.bytes() < 2 * early, "{} after {early}", world.disk.bytes());
 }
