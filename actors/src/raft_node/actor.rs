@@ -26,7 +26,7 @@ pub struct RaftEdges {
     pub apply: Mailbox<ApplyMessage>,
     /// Receives messages to peers.
     pub peers: Mailbox<PeerMessage>,
-    /// The members that are connected; read with every tick and message.
+    /// The connected members. RaftNode reads them before each tick and each batch of messages.
     pub reachable: Published<PeerStatus>,
     /// The status that RaftNode publishes.
     pub status: Publisher<RaftStatus>,
@@ -40,15 +40,22 @@ pub struct RaftNode {
     edges: RaftEdges,
     /// The heartbeat interval.
     tick: Duration,
-    /// The connections as the core knows them.
+    /// The connections that were last passed to the core.
     reachable: Arc<PeerStatus>,
     last_tick: Instant,
-    /// The last read index request, and when it was sent.
-    last_read: (u64, Instant),
+    last_read: LastRead,
     requests: Inbox<RaftMessage>,
     inbound: Inbox<RaftInbound>,
     completions: Inbox<RaftCompletion>,
     fatal: FatalReport,
+}
+
+/// The last read index request that the core has sent.
+#[derive(Clone, Copy, Debug)]
+struct LastRead {
+    /// The number of the request's context.
+    context: u64,
+    sent_at: Instant,
 }
 
 impl RaftNode {
@@ -71,7 +78,7 @@ impl RaftNode {
             tick,
             reachable,
             last_tick,
-            last_read: (0, last_tick),
+            last_read: LastRead { context: 0, sent_at: last_tick },
             requests,
             inbound,
             completions,
@@ -113,7 +120,7 @@ impl RaftNode {
         if effects.messages.is_empty() {
             return;
         }
-        // Messages to peers may be lost, but raft has to know, so that it does not wait for
+        // Messages to peers may be lost, but raft must be told, so that it does not wait for
         // responses.
         let sent = self.edges.peers.try_send(PeerMessage::Send(effects.messages));
         if let Err(SendError::Full(PeerMessage::Send(messages))) = sent {
@@ -135,19 +142,20 @@ impl RaftNode {
         self.process(|core, _| core.tick());
     }
 
-    /// Sends a further read index request if reads wait, and the last request has been under way for a
-    /// while. The core's ticks are too coarse for that.
+    /// Sends another read index request if reads are waiting and the last request is older than
+    /// [`read_spacing`]. The core's ticks are too coarse for this timer.
     fn pace_reads(&mut self, context: &mut Context<Self>) {
         let rounds = self.core.read_rounds();
-        if rounds.last != self.last_read.0 {
-            self.last_read = (rounds.last, context.now());
+        if rounds.last_context != self.last_read.context {
+            self.last_read = LastRead { context: rounds.last_context, sent_at: context.now() };
         }
         if !rounds.holds_reads {
             return;
         }
-        let due = self.last_read.1 + read_spacing(rounds.under_way);
+        let due = self.last_read.sent_at + read_spacing(rounds.under_way);
         if context.now() < due {
-            return context.wake_at(due);
+            context.wake_at(due);
+            return;
         }
         self.process(|core, _| core.overlap_reads());
         self.pace_reads(context);
@@ -167,9 +175,10 @@ impl RaftNode {
         self.reachable = reachable;
     }
 
-    /// Logs late heartbeats: a leader that sends them loses its followers.
+    /// Logs a late tick of the leader. Late heartbeats can make the followers start an election.
     fn check_tick_delay(&mut self, now: Instant) {
-        let took = now - std::mem::replace(&mut self.last_tick, now);
+        let took = now - self.last_tick;
+        self.last_tick = now;
         let status = self.edges.status.get();
         if took > 2 * self.tick && status.is_leader && status.voters > 1 {
             self.edges.metrics.late_heartbeats.inc();
@@ -200,7 +209,7 @@ impl Actor for RaftNode {
 
     fn start(&mut self, context: &mut Context<Self>) {
         self.last_tick = context.now();
-        self.last_read.1 = context.now();
+        self.last_read.sent_at = context.now();
         context.run_interval(self.tick, Self::tick);
         self.process(|_, _| {});
     }

@@ -1,8 +1,19 @@
-//! Drops messages that a later one makes redundant.
+//! Drops messages that a later message makes redundant.
 
 use std::collections::HashMap;
 
 use raft::eraftpb::{Message, MessageType};
+
+use crate::{LogIndex, MemberId, Term};
+
+/// The progress that a message reports to its receiver.
+#[derive(Clone, Copy, Debug)]
+struct Report {
+    /// The sender's term.
+    term: Term,
+    /// The acknowledged index of an append response, or the commit index of another message.
+    index: LogIndex,
+}
 
 /// Drops append and heartbeat responses, and appends without entries, if a later message of
 /// the same type to the same member covers them. raft tolerates the loss of any message; under
@@ -12,7 +23,7 @@ pub(super) fn coalesce(messages: &mut Vec<Message>) {
         return;
     }
     // Term and index of the next kept message, by receiver and type.
-    let mut later: HashMap<(u64, MessageType), (u64, u64)> = HashMap::new();
+    let mut later: HashMap<(MemberId, MessageType), Report> = HashMap::new();
     let mut kept = Vec::with_capacity(messages.len());
     for message in messages.drain(..).rev() {
         let kind = message.msg_type();
@@ -26,13 +37,13 @@ pub(super) fn coalesce(messages: &mut Vec<Message>) {
                 continue;
             }
         };
-        let has_entries = !message.entries.is_empty();
-        match later.get(&(message.to, kind)) {
-            Some(&(term, last)) if !has_entries && term == message.term && index <= last => {}
-            _ => {
-                later.insert((message.to, kind), (message.term, index));
-                kept.push(message);
-            }
+        let key = (MemberId::new(message.to), kind);
+        let report = Report { term: Term::new(message.term), index: LogIndex::new(index) };
+        let covers = |next: &Report| next.term == report.term && next.index >= report.index;
+        let is_redundant = message.entries.is_empty() && later.get(&key).is_some_and(covers);
+        if !is_redundant {
+            later.insert(key, report);
+            kept.push(message);
         }
     }
     kept.reverse();

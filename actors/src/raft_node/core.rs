@@ -13,7 +13,7 @@ use super::disk_watchdog::{DiskWatchdog, StallAction};
 use super::effects::{AcceptedSnapshot, Effects};
 use super::elections::{Elections, best_successor, step_down_after_removal};
 use super::flow_control::{
-    APPEND_WINDOW, COMMIT_WINDOW, COMMITTED_BYTES_MAX, FlowControl, MESSAGE_BYTES_MAX,
+    APPEND_WINDOW, Applying, COMMIT_WINDOW, COMMITTED_BYTES_MAX, FlowControl, MESSAGE_BYTES_MAX,
     UNCOMMITTED_BYTES_MAX, compact_log, inflight_max, step_append_response,
 };
 use super::internals;
@@ -26,11 +26,13 @@ use super::messages::{
 };
 use super::proposals::{Expired, Proposals};
 use super::quarantine::Quarantine;
-use super::read_index::{ReadRequests, ReadRounds};
+use super::read_index::{ExpiredRead, ReadRequests, ReadRounds};
 use super::removal::Removal;
 use super::settings::RaftSettings;
 use super::snapshots::Snapshots;
 use super::status::{RaftStatus, replication_progress};
+use super::tick::{Tick, Ticks};
+use super::typed::TypedRaft;
 use super::validation::{self, Verdict};
 use super::voters::is_only_voter;
 use crate::apply_loop::{Committed, CommittedEntry};
@@ -39,19 +41,19 @@ use crate::mvcc::Reply;
 use crate::snapshot::ReceivedSnapshot;
 use crate::wal_writer::Append;
 
-/// raft and the state machines around it. `S` is the state of a received snapshot.
+/// raft-rs and the state machines around it. `S` is the state of a received snapshot.
 pub struct RaftCore<S = ReceivedSnapshot> {
     pub(super) node: RawNode<LogStore>,
     settings: RaftSettings,
     status: RaftStatus,
-    /// Number of ticks since the start.
-    now: u64,
-    /// The last tick at which this member had a leader, or that of its start.
-    leader_seen_at: u64,
+    /// The current time.
+    now: Tick,
+    /// The last tick at which this member had a live leader, or [`Tick::START`].
+    leader_seen_at: Tick,
     /// The last index that the state machine has applied.
     applied: u64,
-    /// The members that are connected, with the tick since when.
-    connected_since: BTreeMap<u64, u64>,
+    /// The connected members, each with the tick at which it connected.
+    connected_since: BTreeMap<u64, Tick>,
     elections: Elections,
     disk_watchdog: DiskWatchdog,
     quarantine: Option<Quarantine>,
@@ -61,19 +63,20 @@ pub struct RaftCore<S = ReceivedSnapshot> {
     membership: Membership,
     removal: Removal,
     pub(super) flow_control: FlowControl,
-    /// Appends that are with WalWriter or held by `snapshots`, in order.
+    /// Appends that are not durable yet, in order. They were sent to WalWriter, or `snapshots`
+    /// holds them back.
     appending: VecDeque<Appending>,
-    /// A hard state of which only the commit index changed, and the number of the last ready. It is written
-    /// with the next append, or when `is_commit_due`.
-    unwritten_commit: Option<(HardState, u64)>,
+    /// Written with the next append, or when `is_commit_due` is set.
+    unwritten_commit: Option<UnwrittenCommit>,
+    /// Whether a tick or a request has asked to write `unwritten_commit` now.
     is_commit_due: bool,
-    /// Messages that may be sent only when the ready of this number is durable.
-    held_messages: VecDeque<(u64, Vec<Message>)>,
+    /// Messages that wait for the WAL, in the order of their readies.
+    held_messages: VecDeque<HeldMessages>,
     /// Committed entries that wait for room in the window of ApplyLoop.
     committed: VecDeque<Entry>,
-    /// Last indexes and sizes of the batches that are being applied, in order.
-    applying: VecDeque<(u64, u64)>,
-    /// Messages for the next effects.
+    /// The batches that are being applied, in order.
+    applying: VecDeque<Applying>,
+    /// Messages to peers, which [`Self::process`] moves into its effects.
     outgoing: Vec<Message>,
     durability: Durability,
 }
@@ -82,8 +85,23 @@ pub struct RaftCore<S = ReceivedSnapshot> {
 #[derive(Clone, Copy, Debug)]
 struct Appending {
     ready_number: u64,
-    /// Tick at which it was sent.
-    since: u64,
+    /// The tick at which the append was sent to WalWriter.
+    since: Tick,
+}
+
+/// A hard state in which only the commit index changed, and whose write is postponed.
+#[derive(Clone, Copy, Debug)]
+struct UnwrittenCommit {
+    hard_state: HardState,
+    /// The number of the last ready.
+    ready_number: u64,
+}
+
+/// Messages that may be sent only when their ready is durable.
+#[derive(Debug)]
+struct HeldMessages {
+    ready_number: u64,
+    messages: Vec<Message>,
 }
 
 impl<S> RaftCore<S> {
@@ -105,7 +123,7 @@ impl<S> RaftCore<S> {
             pre_vote: settings.pre_vote,
             max_committed_size_per_ready: COMMITTED_BYTES_MAX,
             max_uncommitted_size: UNCOMMITTED_BYTES_MAX,
-            // Messages would grow without bound when many go out together.
+            // With batching, raft would merge appends into messages of unlimited size.
             batch_append: false,
             ..Config::default()
         };
@@ -118,19 +136,16 @@ impl<S> RaftCore<S> {
         Ok(Self {
             node,
             status: RaftStatus::default(),
-            now: 0,
-            leader_seen_at: 0,
+            now: Tick::START,
+            leader_seen_at: Tick::START,
             applied: settings.applied,
             connected_since: BTreeMap::new(),
             elections: Elections::new(&settings),
             disk_watchdog: DiskWatchdog::default(),
             quarantine: None,
             is_commit_due: false,
-            proposals: Proposals::new(
-                settings.member_id,
-                settings.budgets.forwarded_bytes as usize,
-            ),
-            reads: ReadRequests::new(settings.member_id, settings.run, settings.read_retry_ticks),
+            proposals: Proposals::new(&settings),
+            reads: ReadRequests::new(&settings),
             snapshots: Snapshots::default(),
             membership: Membership::default(),
             removal: Removal::default(),
@@ -163,9 +178,13 @@ impl<S> RaftCore<S> {
                 RaftMessage::ReadIndex(reply) => self.reads.add(reply, true, self.now),
                 RaftMessage::ConfirmLeader(reply) => self.reads.add(reply, false, self.now),
                 RaftMessage::TransferLeader { to, reply } => {
-                    let node = &mut self.node;
-                    let connected_since = &self.connected_since;
-                    self.elections.transfer(node, connected_since, to, reply, self.now);
+                    self.elections.transfer(
+                        &mut self.node,
+                        &self.connected_since,
+                        to,
+                        reply,
+                        self.now,
+                    );
                 }
                 RaftMessage::WriteCommit(reply) => {
                     self.is_commit_due = true;
@@ -193,17 +212,20 @@ impl<S> RaftCore<S> {
         for inbound in batch {
             match inbound {
                 RaftInbound::Step(messages) => {
-                    messages.into_iter().for_each(|message| self.step(message, effects));
+                    for message in messages {
+                        self.step(message, effects);
+                    }
                 }
                 RaftInbound::Snapshot { message, state, hold } => {
-                    self.step_snapshot(message, (state, hold), effects);
+                    self.step_snapshot(message, state, hold, effects);
                 }
                 RaftInbound::Unreachable(id) => self.node.report_unreachable(id),
                 RaftInbound::Gone { peer, runs_etcd } => {
                     let failover = &mut self.elections.failover;
                     let was_leader =
                         failover.forget(&mut self.node, peer, &self.connected_since, self.now);
-                    // An etcd behind a firewall may still pass proposals on.
+                    // The peer may only be behind a firewall. If it runs etcd, it can still forward
+                    // this member's proposals to the next leader, so they must not fail early.
                     if was_leader && !runs_etcd {
                         self.proposals.record_leader_gone(self.node.raft.term);
                     }
@@ -232,44 +254,53 @@ impl<S> RaftCore<S> {
         }
         match kind {
             MessageType::MsgPropose => {
-                // Queued, so that they are proposed together with those of this member.
+                // Forwarded proposals are queued, and proposed together with this member's own.
                 self.proposals.receive(message, self.now);
             }
             MessageType::MsgReadIndex if self.node.raft.state != StateRole::Leader => {
-                // raft would forward it under the sender's id; the sender repeats it.
-            }
-            MessageType::MsgTimeoutNow
-                if !may_campaign(&self.node.raft, self.health(), Reason::Transfer) =>
-            {
-                tracing::info!("cannot take over the leadership now");
+                // Dropped, because raft would forward the request under the sender's id. The sender
+                // retries.
             }
             MessageType::MsgTimeoutNow => {
-                self.elections.step_timeout_now(&mut self.node, message, self.now);
+                if may_campaign(&self.node.raft, self.health(), Reason::Transfer) {
+                    self.elections.step_timeout_now(&mut self.node, message, self.now);
+                } else {
+                    tracing::info!("cannot take over the leadership now");
+                }
             }
-            MessageType::MsgHeartbeatResponse if self.removal.take_response(&message) => {}
             MessageType::MsgHeartbeatResponse => {
-                self.flow_control.step_heartbeat_response(&mut self.node, message);
+                let answers_removal = self.removal.take_response(&message);
+                if !answers_removal {
+                    self.flow_control.step_heartbeat_response(&mut self.node, message);
+                }
             }
             MessageType::MsgRequestPreVote => {
                 self.elections.failover.step_pre_vote(&mut self.node, message, self.now);
             }
             MessageType::MsgAppendResponse => step_append_response(&mut self.node, message),
-            MessageType::MsgAppend if !self.accepts_append(&message) => {}
-            // Ignore step errors: raft retransmits.
-            _ => drop(self.node.step(message)),
+            MessageType::MsgAppend => self.step_append(message),
+            _ => {
+                // Ignore step errors: raft retransmits.
+                let _ = self.node.step(message);
+            }
         }
     }
 
-    fn accepts_append(&mut self, append: &Message) -> bool {
-        self.flow_control.accepts_append(append, &self.node.raft, self.applied, self.now)
+    /// Passes an append message to raft, unless this member's backlog is full.
+    fn step_append(&mut self, append: Message) {
+        if self.flow_control.accepts_append(&append, &self.node.raft, self.applied, self.now) {
+            // Ignore step errors: raft retransmits.
+            let _ = self.node.step(append);
+        }
     }
 
-    /// Handles a snapshot message, whose state was received completely. If raft does not accept
-    /// it, the state and its hold are dropped.
+    /// Handles a snapshot message, whose state was received completely. If raft does not accept the
+    /// snapshot, the state and its hold are dropped.
     fn step_snapshot(
         &mut self,
         message: Message,
-        received: (S, SnapshotHold),
+        state: S,
+        hold: SnapshotHold,
         effects: &mut Effects<S>,
     ) {
         let index = message.get_snapshot().get_metadata().index;
@@ -279,7 +310,7 @@ impl<S> RaftCore<S> {
         }
         self.step(message, effects);
         if self.node.snap().is_some_and(|snap| snap.get_metadata().index == index) {
-            self.snapshots.accept(received);
+            self.snapshots.accept(state, hold);
         } else {
             tracing::info!(index, "a snapshot was not needed");
         }
@@ -306,7 +337,7 @@ impl<S> RaftCore<S> {
 
     /// Advances time by a tick, which is a heartbeat interval.
     pub fn tick(&mut self) {
-        self.now += 1;
+        self.now += Ticks::ONE;
         if validation::has_live_leader(&self.node.raft) {
             self.leader_seen_at = self.now;
         }
@@ -326,12 +357,14 @@ impl<S> RaftCore<S> {
         self.expire_requests();
     }
 
-    /// The read index requests, for the caller of [`Self::overlap_reads`].
+    /// The state of the read index requests, from which RaftNode decides when to call
+    /// [`Self::overlap_reads`].
     pub(super) fn read_rounds(&self) -> ReadRounds {
         self.reads.rounds()
     }
 
-    /// Lets the waiting reads have a read index request beside those that are under way.
+    /// Allows a new read index request for the waiting reads, although earlier requests are
+    /// unanswered.
     pub(super) fn overlap_reads(&mut self) {
         self.reads.allow_overlap();
     }
@@ -339,8 +372,10 @@ impl<S> RaftCore<S> {
     /// Sets the members that are connected now.
     pub fn set_connected(&mut self, connected: impl IntoIterator<Item = u64>) {
         let before = std::mem::take(&mut self.connected_since);
-        let since = |id| (id, before.get(&id).copied().unwrap_or(self.now));
-        self.connected_since = connected.into_iter().map(since).collect();
+        for id in connected {
+            let since = before.get(&id).copied().unwrap_or(self.now);
+            self.connected_since.insert(id, since);
+        }
     }
 
     /// Handles messages that PeerTransport's mailbox had no room for.
@@ -349,7 +384,9 @@ impl<S> RaftCore<S> {
             self.snapshots.finish_send(&mut self.node, message.to, false, self.now);
         }
         let receivers: BTreeSet<u64> = messages.iter().map(|message| message.to).collect();
-        receivers.into_iter().for_each(|id| self.node.report_unreachable(id));
+        for id in receivers {
+            self.node.report_unreachable(id);
+        }
     }
 
     /// Advances raft as far as the windows allow, and collects the effects.
@@ -375,7 +412,7 @@ impl<S> RaftCore<S> {
             self.write_commit(effects);
         }
         self.take_urgent_messages();
-        // Read indexes do not wait for room in the append window either.
+        // Like urgent messages, read indexes do not wait for room in the append window.
         for state in internals::take_read_states(&mut self.node) {
             self.reads.confirm(&state.request_ctx, state.index);
         }
@@ -407,17 +444,26 @@ impl<S> RaftCore<S> {
     }
 
     /// Writes the commit index of an idle log, without a sync. After an export, etcd's
-    /// `--force-new-cluster` drops the entries beyond it.
+    /// `--force-new-cluster` drops the entries beyond the written commit index.
     fn write_commit(&mut self, effects: &mut Effects<S>) {
         let is_idle = self.appending.is_empty() && !self.snapshots.is_busy();
-        if let Some((hard_state, ready_number)) = self.unwritten_commit.take_if(|_| is_idle) {
-            self.appending.push_back(Appending { ready_number, since: self.now });
-            let entries = Vec::new();
-            let hard_state = Some(hard_state);
-            effects.appends.push(Append { ready_number, entries, hard_state, must_sync: false });
+        if !is_idle {
+            return;
         }
+        let Some(UnwrittenCommit { hard_state, ready_number }) = self.unwritten_commit.take()
+        else {
+            return;
+        };
+        self.appending.push_back(Appending { ready_number, since: self.now });
+        effects.appends.push(Append {
+            ready_number,
+            entries: Vec::new(),
+            hard_state: Some(hard_state),
+            must_sync: false,
+        });
     }
 
+    /// Drops the outgoing snapshots of a quarantined member, and treats each as a failed send.
     fn withhold_snapshots(&mut self) {
         let is_snapshot = |message: &mut Message| message.msg_type() == MessageType::MsgSnapshot;
         for Message { to, .. } in self.outgoing.extract_if(.., is_snapshot) {
@@ -430,7 +476,7 @@ impl<S> RaftCore<S> {
         }
     }
 
-    /// Takes raft's readies as far as the append window allows; false if there was none.
+    /// Handles raft's readies as far as the append window allows. Returns whether it handled any.
     fn take_readies(&mut self, effects: &mut Effects<S>) -> bool {
         let mut taken = false;
         while self.node.has_ready() && self.appending.len() < APPEND_WINDOW {
@@ -440,6 +486,8 @@ impl<S> RaftCore<S> {
         taken
     }
 
+    /// Handles raft's next ready. Its messages that depend on the log wait until the append is
+    /// durable.
     fn take_ready(&mut self, effects: &mut Effects<S>) {
         let mut ready = self.node.ready();
         let ready_number = ready.number();
@@ -455,8 +503,9 @@ impl<S> RaftCore<S> {
         let overwritten = self.node.mut_store().append(entries.clone());
         self.proposals.record_overwritten(&overwritten);
         self.proposals.record_logged(&entries);
-        // A new hard state replaces the postponed one, whose term could overwrite a newer term.
-        let unwritten = self.unwritten_commit.take().map(|(hard_state, _)| hard_state);
+        // A new hard state replaces the postponed hard state, which could otherwise overwrite a
+        // newer term.
+        let unwritten = self.unwritten_commit.take().map(|commit| commit.hard_state);
         let hard_state = ready.hs().copied().or(unwritten);
         let is_hard_state_only = entries.is_empty() && ready.snapshot().is_empty();
         let is_skipped = is_hard_state_only && is_injected(InjectedFault::HardStateNotWritten);
@@ -465,17 +514,19 @@ impl<S> RaftCore<S> {
         self.node.advance_append_async(ready);
 
         if entries.is_empty() && !must_sync {
-            // Only the commit index changed, which is found again after a crash.
-            self.unwritten_commit = hard_state.map(|hard_state| (hard_state, ready_number));
+            // Only the commit index changed. raft learns it again after a crash, so its write can
+            // wait.
+            self.unwritten_commit =
+                hard_state.map(|hard_state| UnwrittenCommit { hard_state, ready_number });
             if self.appending.is_empty() {
                 self.node.on_persist_ready(ready_number);
                 self.outgoing.extend(messages);
             } else {
-                self.held_messages.push_back((ready_number, messages));
+                self.held_messages.push_back(HeldMessages { ready_number, messages });
             }
             return;
         }
-        self.held_messages.push_back((ready_number, messages));
+        self.held_messages.push_back(HeldMessages { ready_number, messages });
         self.appending.push_back(Appending { ready_number, since: self.now });
         let raft = &self.node.raft;
         self.durability.record_append(ready_number, &raft.hard_state(), raft.raft_log.last_index());
@@ -483,18 +534,19 @@ impl<S> RaftCore<S> {
         effects.appends.extend(self.snapshots.hold_append(append));
     }
 
-    /// Sends those of a follower's messages that may leave before its log is durable; returns
-    /// the others.
+    /// Sends the urgent messages, which need not wait until the log is durable. Returns the
+    /// remaining messages.
     fn send_urgent(&mut self, messages: Vec<Message>) -> Vec<Message> {
-        let all = is_injected(InjectedFault::AnsweredBeforeWritten);
+        let sends_all = is_injected(InjectedFault::AnsweredBeforeWritten);
         let (urgent, others): (Vec<_>, _) =
-            messages.into_iter().partition(|message| all || is_urgent(message));
+            messages.into_iter().partition(|message| sends_all || is_urgent(message));
         self.outgoing.extend(urgent);
         others
     }
 
-    /// Takes messages out of raft when the append window is full: those of a leader, and urgent
-    /// ones of a follower, must not wait for the disk.
+    /// Takes messages out of raft without a ready, because no ready is taken while the append
+    /// window is full. A leader's messages and a follower's urgent messages must not wait for the
+    /// disk.
     fn take_urgent_messages(&mut self) {
         let messages = std::mem::take(internals::unsent_messages(&mut self.node));
         if self.node.raft.state == StateRole::Leader {
@@ -504,7 +556,8 @@ impl<S> RaftCore<S> {
         }
     }
 
-    /// The appends up to the ready of this number are durable.
+    /// Records that the appends up to this ready are durable, and sends the messages that waited
+    /// for them.
     fn finish_appends(&mut self, ready_number: u64) {
         self.durability.record_synced(ready_number);
         while self.appending.front().is_some_and(|append| append.ready_number <= ready_number) {
@@ -512,51 +565,54 @@ impl<S> RaftCore<S> {
         }
         // Readies without an append are durable together with the append before them.
         let limit = self.appending.front().map_or(u64::MAX, |next| next.ready_number - 1);
-        let numbers = self.held_messages.iter().map(|(number, _)| *number);
-        let last = numbers.take_while(|number| *number <= limit).last();
-        let durable = last.map_or(ready_number, |last| last.max(ready_number));
+        let mut durable = ready_number;
+        for held in &self.held_messages {
+            if held.ready_number > limit {
+                break;
+            }
+            durable = durable.max(held.ready_number);
+        }
         self.node.on_persist_ready(durable);
-        while let Some((_, messages)) =
-            self.held_messages.pop_front_if(|(number, _)| *number <= durable)
+        while let Some(held) = self.held_messages.pop_front_if(|held| held.ready_number <= durable)
         {
-            self.outgoing.extend(messages);
+            self.outgoing.extend(held.messages);
         }
         self.advance_apply();
     }
 
     /// Sends the committed entries to ApplyLoop as far as there is room in its window.
     fn send_committed(&mut self, effects: &mut Effects<S>) {
-        while let Some((count, bytes)) =
-            self.flow_control.next_batch(&self.committed, &self.applying)
-        {
-            let committed: Vec<Entry> = self.committed.drain(..count).collect();
+        while let Some(size) = self.flow_control.next_batch(&self.committed, &self.applying) {
+            let committed: Vec<Entry> = self.committed.drain(..size.entries).collect();
             let last = committed.last().map_or(0, |entry| entry.index);
-            let previous = self.applying.back().map_or(self.applied, |(last, _)| *last);
+            let previous = self.applying.back().map_or(self.applied, |batch| batch.last_index);
             debug_assert!(
-                self.snapshots.is_busy() || last == previous + count as u64,
-                "{count} entries up to {last} do not continue the entries up to {previous}"
+                self.snapshots.is_busy() || last == previous + size.entries as u64,
+                "{} entries up to {last} do not continue the entries up to {previous}",
+                size.entries
             );
             self.membership.record_committed(&committed);
-            let entries = committed.into_iter().map(|entry| {
+            let mut entries = Vec::with_capacity(committed.len());
+            for entry in committed {
                 let reply = self.proposals.take_reply(&entry);
-                CommittedEntry { entry, reply }
-            });
-            effects.committed.push(Committed { entries: entries.collect() });
+                entries.push(CommittedEntry { entry, reply });
+            }
+            effects.committed.push(Committed { entries });
             self.proposals.fail_overwritten(last);
-            self.applying.push_back((last, bytes));
+            self.applying.push_back(Applying { last_index: last, bytes: size.bytes });
         }
     }
 
     fn finish_apply(&mut self, index: u64) {
-        while self.applying.front().is_some_and(|(last, _)| *last <= index) {
+        while self.applying.front().is_some_and(|batch| batch.last_index <= index) {
             self.applying.pop_front();
         }
         self.applied = self.applied.max(index);
         self.advance_apply();
     }
 
-    /// Tells raft what is applied, up to the durable end of the log: after a snapshot was
-    /// installed, the log behind it has to be durable first.
+    /// Tells raft the applied index, capped at the last durable index. After a snapshot is
+    /// installed, the WAL must have stored its marker first.
     fn advance_apply(&mut self) {
         let log = &self.node.raft.raft_log;
         self.snapshots.log_persisted(log.persisted);
@@ -581,14 +637,14 @@ impl<S> RaftCore<S> {
         };
         tracing::info!(index, term, "applying snapshot");
         self.node.mut_store().reset((index, term), metadata.get_conf_state().clone());
-        // The snapshot covers these.
+        // The snapshot covers the committed entries and membership changes that still wait.
         self.committed.clear();
         self.membership.clear();
         self.proposals.forget_overwritten(index);
         effects.install = Some(AcceptedSnapshot { index, term, state });
     }
 
-    /// The state machine is that of the snapshot at `index`: the log continues behind it.
+    /// Handles the installation of the snapshot at `index`: the WAL now continues after it.
     fn finish_install(&mut self, index: u64, effects: &mut Effects<S>) {
         let Some((marker, appends)) = self.snapshots.finish_install(index) else {
             tracing::warn!(index, "ignored an unexpected snapshot installation");
@@ -597,17 +653,21 @@ impl<S> RaftCore<S> {
         tracing::info!(index, "applied snapshot");
         self.applied = self.applied.max(index);
         self.applying.clear();
-        effects.marker =
-            Some(marker).filter(|_| !is_injected(InjectedFault::SnapshotWithoutMarker));
+        if !is_injected(InjectedFault::SnapshotWithoutMarker) {
+            effects.marker = Some(marker);
+        }
         effects.appends.extend(appends);
-        // WalWriter receives these only now.
-        self.appending.iter_mut().for_each(|append| append.since = self.now);
+        // WalWriter receives the held appends only now, so the disk lag starts now.
+        for append in &mut self.appending {
+            append.since = self.now;
+        }
     }
 
     /// Applies the membership changes that ApplyLoop has validated.
     fn apply_conf_changes(&mut self, changes: &[ConfChange], effects: &mut Effects<S>) {
         if self.snapshots.is_busy() {
-            // They are older than the snapshot, whose configuration raft has already.
+            // The changes are older than the snapshot, and raft already has the snapshot's
+            // configuration.
             return;
         }
         if let Err(reason) = self.membership.apply(&mut self.node, changes, self.applied) {
@@ -617,7 +677,7 @@ impl<S> RaftCore<S> {
         let raft = &self.node.raft;
         if raft.state == StateRole::Leader && !raft.promotable() {
             let index = self.membership.newest_index().unwrap_or(raft.raft_log.committed);
-            let deadline = self.now + self.settings.request_timeout_ticks;
+            let deadline = self.now + Ticks::new(self.settings.request_timeout_ticks);
             self.removal = Removal::new(raft, index, deadline);
             self.outgoing.extend(self.removal.heartbeats(self.now, raft.term));
             self.outgoing.extend(step_down_after_removal(&mut self.node, &self.connected_since));
@@ -626,36 +686,36 @@ impl<S> RaftCore<S> {
     }
 
     fn health(&self) -> Health {
+        let quarantine = self.quarantine.as_ref();
         Health {
             is_installing_snapshot: self.snapshots.is_busy(),
-            disk_lag_ticks: self.disk_lag(),
-            quarantined_leaderless_ticks: self
-                .quarantine
-                .as_ref()
-                .map(|it| it.leaderless_ticks(self.now)),
+            disk_lag: self.disk_lag(),
+            quarantined_leaderless: quarantine.map(|it| it.leaderless_ticks(self.now)),
         }
     }
 
     /// Ticks since the oldest append that is not durable was sent.
-    fn disk_lag(&self) -> u64 {
+    fn disk_lag(&self) -> Ticks {
         if self.snapshots.holds_appends() {
-            return 0;
+            return Ticks::ZERO;
         }
-        self.appending.front().map_or(0, |append| self.now - append.since)
+        self.appending.front().map_or(Ticks::ZERO, |append| self.now - append.since)
     }
 
     fn watch_disk(&mut self) {
         let lag = self.disk_lag();
-        let election_ticks = self.settings.election_ticks as u64;
         let raft = &self.node.raft;
         let log = &raft.raft_log;
         let is_outrun = raft.state == StateRole::Leader && log.committed > log.persisted;
-        match self.disk_watchdog.check(lag, election_ticks, is_outrun.then_some(log.persisted)) {
+        let outrun_at = is_outrun.then_some(log.persisted);
+        match self.disk_watchdog.check(lag, raft.timeout_ticks(), outrun_at) {
             Some(StallAction::TransferLeadership) => {
                 let successor = best_successor(raft, &self.connected_since);
                 let to = successor.map(|id| format!("{id:x}"));
                 tracing::warn!(to, "the disk stalls: transferring the leadership");
-                successor.into_iter().for_each(|id| self.node.transfer_leader(id));
+                if let Some(successor) = successor {
+                    self.node.transfer_leader(successor);
+                }
             }
             Some(StallAction::StepDown) => {
                 tracing::warn!("the disk stalls and no member took over: stepping down");
@@ -667,16 +727,17 @@ impl<S> RaftCore<S> {
 
     /// Fails proposals and reads that have no outcome in time.
     fn expire_requests(&mut self) {
-        let raft = &self.node.raft;
-        let connected_since = &self.connected_since;
-        let Some(deadline) = self.now.checked_sub(self.settings.request_timeout_ticks) else {
+        let Some(deadline) = self.now.checked_sub(Ticks::new(self.settings.request_timeout_ticks))
+        else {
             return;
         };
-        let timeout = |since| self.elections.timeout_error(raft, connected_since, since);
+        let timeout =
+            |since| self.elections.timeout_error(&self.node.raft, &self.connected_since, since);
         for Expired { reply, since, was_proposed } in self.proposals.expire(deadline) {
-            reply.send(Err(if was_proposed { timeout(since) } else { Error::NeverProposed }));
+            let error = if was_proposed { timeout(since) } else { Error::NeverProposed };
+            reply.send(Err(error));
         }
-        for (since, reply) in self.reads.expire(deadline) {
+        for ExpiredRead { reply, since } in self.reads.expire(deadline) {
             reply.send(Err(timeout(since)));
         }
     }
@@ -702,9 +763,9 @@ impl<S> RaftCore<S> {
     }
 }
 
-/// Whether a follower may send this message before its log is durable. A heartbeat response
-/// only says which leader the sender knows of in this term: after a crash it promises less,
-/// not more. Forwarded messages promise nothing.
+/// Whether a follower may send this message before its log is durable. A heartbeat response only
+/// confirms the leader of the current term, and a crash cannot make that confirmation wrong.
+/// Forwarded proposals and read index messages promise nothing about the log.
 fn is_urgent(message: &Message) -> bool {
     matches!(
         message.msg_type(),

@@ -1,10 +1,13 @@
 //! Detects that this member's disk stalls.
 //!
-//! In etcd, a leader whose disk does not answer stays leader, since its followers can commit
-//! without it; clients then wait for whatever needs the leader's own state. Here, when the disk
-//! stores nothing for an election timeout while the followers commit, the leader transfers its
-//! leadership to the most up-to-date voter. It steps down after another timeout if that fails, and
-//! does not campaign until the disk answers. If the disks of the followers are no faster, it stays.
+//! In etcd, a leader with a stalled disk stays leader, since its followers can commit without it.
+//! Requests that need the leader's own state then hang. In castd, if the leader's disk stores
+//! nothing for an election timeout while the followers commit, the leader transfers its leadership
+//! to the most up-to-date voter. If the transfer fails, the leader steps down after another
+//! timeout. It does not campaign until its disk answers. If the followers' disks are no faster, the
+//! leader stays.
+
+use super::tick::Ticks;
 
 /// What a leader has to do because its disk stalls.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -16,34 +19,54 @@ pub(super) enum StallAction {
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct DiskWatchdog {
     is_stalled: bool,
-    /// The last durable index of a leader whose followers have committed beyond it, and for how many ticks.
-    outrun: Option<(u64, u64)>,
+    outrun: Option<Outrun>,
+}
+
+/// The followers have committed entries that this leader's own disk has not stored.
+#[derive(Clone, Copy, Debug)]
+struct Outrun {
+    /// The leader's last durable index.
+    persisted: u64,
+    /// How long that index has not changed.
+    duration: Ticks,
 }
 
 impl DiskWatchdog {
     /// Checks the disk once per tick. `lag` is the age in ticks of the oldest append that is not
-    /// durable. `outrun_at` is the last durable index, if this member leads and more is committed.
+    /// durable. `outrun_at` is the last durable index, if this member leads and the commit index is
+    /// beyond that index.
     pub(super) fn check(
         &mut self,
-        lag: u64,
-        election_ticks: u64,
+        lag: Ticks,
+        election_timeout: Ticks,
         outrun_at: Option<u64>,
     ) -> Option<StallAction> {
-        match (std::mem::replace(&mut self.is_stalled, lag >= election_ticks), self.is_stalled) {
-            (true, false) => tracing::info!("the disk answers again"),
-            (false, true) => tracing::warn!(
-                ticks = lag,
+        let was_stalled = self.is_stalled;
+        self.is_stalled = lag >= election_timeout;
+        if was_stalled && !self.is_stalled {
+            tracing::info!("the disk answers again");
+        } else if !was_stalled && self.is_stalled {
+            tracing::warn!(
+                ticks = lag.get(),
                 "the disk has not stored an append for a whole election timeout"
-            ),
-            _ => {}
+            );
         }
-        let unchanged = self.outrun.filter(|(index, _)| Some(*index) == outrun_at);
-        let ticks = unchanged.map_or(0, |(_, ticks)| ticks) + 1;
-        self.outrun = outrun_at.map(|index| (index, ticks));
-        match self.outrun? {
-            (_, ticks) if ticks == election_ticks => Some(StallAction::TransferLeadership),
-            (_, ticks) if ticks == 2 * election_ticks => Some(StallAction::StepDown),
-            _ => None,
+
+        let Some(persisted) = outrun_at else {
+            self.outrun = None;
+            return None;
+        };
+        let duration = match self.outrun {
+            Some(outrun) if outrun.persisted == persisted => outrun.duration + Ticks::ONE,
+            _ => Ticks::ONE,
+        };
+        self.outrun = Some(Outrun { persisted, duration });
+        if duration == election_timeout {
+            Some(StallAction::TransferLeadership)
+        } else if duration == 2 * election_timeout {
+            Some(StallAction::StepDown)
+        } else {
+            None
         }
     }
 }
@@ -55,9 +78,14 @@ mod tests {
     /// The actions in 30 ticks of a stall, with their ticks.
     fn actions(outrun_at: impl Fn(u64) -> Option<u64>) -> Vec<(u64, StallAction)> {
         let mut watchdog = DiskWatchdog::default();
-        (1..=30)
-            .filter_map(|tick| Some((tick, watchdog.check(tick, 10, outrun_at(tick))?)))
-            .collect()
+        let mut actions = Vec::new();
+        for tick in 1..=30 {
+            if let Some(action) = watchdog.check(Ticks::new(tick), Ticks::new(10), outrun_at(tick))
+            {
+                actions.push((tick, action));
+            }
+        }
+        actions
     }
 
     #[test]

@@ -24,7 +24,7 @@ pub struct Effects<S = ReceivedSnapshot> {
     pub release: Option<u64>,
     /// The new status, if it changed.
     pub status: Option<RaftStatus>,
-    /// Why this member must end.
+    /// The reason for a fatal error, after which this member must exit.
     pub fatal: Option<String>,
 }
 
@@ -46,7 +46,7 @@ impl<S> Default for Effects<S> {
 /// A received snapshot that raft has accepted.
 #[derive(Debug)]
 pub struct AcceptedSnapshot<S> {
-    /// The last index it covers.
+    /// The last index that the snapshot covers.
     pub index: u64,
     /// The term of that index.
     pub term: u64,

@@ -14,36 +14,48 @@ use super::failover::Failover;
 use super::internals;
 use super::log_store::LogStore;
 use super::settings::RaftSettings;
+use super::tick::{Tick, Ticks};
+use super::typed::TypedRaft;
 use super::voters::{is_only_voter, rank, voters};
 use crate::framework::Error;
 
-/// A replica reports no leader after this many election timeouts of silence. By then each voter has campaigned.
-const REPLICA_SILENCE_TIMEOUTS: usize = 2;
+/// A read replica reports no leader after this many election timeouts without a message from the
+/// leader. By then each voter has campaigned.
+const REPLICA_SILENCE_TIMEOUTS: u64 = 2;
 
-/// A requested leadership transfer without an outcome.
+/// A requested leadership transfer that is still pending.
 #[derive(Debug)]
 struct Transfer {
     /// The new leader's id; 0 for any other member.
     to: u64,
-    /// Tick at which it fails.
-    deadline: u64,
+    /// The tick at which the transfer times out.
+    deadline: Tick,
     reply: oneshot::Sender<Result<(), Error>>,
 }
 
+/// A `MsgTimeoutNow`: the leader's order to campaign at once.
+#[derive(Debug)]
+struct TimeoutNow {
+    order: Message,
+    /// The tick at which the order arrived.
+    since: Tick,
+}
+
+/// The state of this member's elections, and the leadership transfers that were requested from it.
 #[derive(Debug)]
 pub(super) struct Elections {
     seed: u64,
     serves_as_learner: bool,
     /// Tick at which the last known leader was elected.
-    pub(super) elected_at: u64,
+    pub(super) elected_at: Tick,
     /// Number of times that this member's election timeout has passed.
     timeouts: u64,
-    /// The first election was brought forward, or need not be.
+    /// Whether [`Self::advance_first`] is done, or is not needed.
     is_first_advanced: bool,
     /// This member has become the only voter and has to campaign.
     pub(super) must_campaign: bool,
-    /// A `MsgTimeoutNow` that raft could not follow yet, with the tick of its arrival.
-    timeout_now: Option<(Message, u64)>,
+    /// An order to campaign that raft could not follow yet.
+    timeout_now: Option<TimeoutNow>,
     transfers: Vec<Transfer>,
     pub(super) failover: Failover,
 }
@@ -53,7 +65,7 @@ impl Elections {
         Self {
             seed: settings.seed,
             serves_as_learner: settings.serves_as_learner,
-            elected_at: 0,
+            elected_at: Tick::START,
             timeouts: 0,
             is_first_advanced: !settings.campaign_at_once,
             must_campaign: false,
@@ -70,8 +82,9 @@ impl Elections {
             return;
         }
         if !may_campaign(&node.raft, health, Reason::Timeout) {
-            // Time goes on, so that this member may vote for others.
-            return internals::advance_election_timer(node, node.raft.election_elapsed + 1);
+            // The election timer still advances, so that this member may vote for others.
+            internals::advance_election_timer(node, node.raft.elapsed_ticks() + Ticks::ONE);
+            return;
         }
         let timeout = self.election_timeout(&node.raft);
         if internals::tick_with_timeout(node, timeout) {
@@ -80,32 +93,35 @@ impl Elections {
         }
     }
 
-    /// The leader that clients are told of. A forgotten one stays until it is replaced or has timed out, so that
-    /// a false signal fails no health check and ends no watch.
+    /// The leader that is reported to clients. A leader that `failover` has forgotten is reported
+    /// until it is replaced or times out, so that a false alarm fails no health check and cancels
+    /// no watch.
     pub(super) fn presumed_leader(&self, raft: &Raft<LogStore>) -> u64 {
-        // Only a campaign ends raft's belief in a leader, and a learner never campaigns.
-        let is_silent = raft.election_elapsed >= REPLICA_SILENCE_TIMEOUTS * raft.election_timeout();
+        // raft clears its leader only in a campaign, and a learner never campaigns.
+        let is_silent = raft.elapsed_ticks() >= REPLICA_SILENCE_TIMEOUTS * raft.timeout_ticks();
         if self.serves_as_learner && !raft.promotable() && is_silent {
             return raft::INVALID_ID;
         }
         self.failover.forgotten_leader(raft).unwrap_or(raft.leader_id)
     }
 
-    /// The election timeout in ticks, from one to two of the configured ones. It replaces raft's
-    /// own, which comes from the process's random numbers: a simulation must be reproducible.
+    /// The next election timeout: between one and two times the configured timeout. It replaces
+    /// raft's randomized timeout, which is not seeded and would make simulations irreproducible.
     ///
-    /// Voters that lose their leader take turns, so that they neither wait for long nor split
-    /// the vote. After an election without a winner the timeout is random.
-    fn election_timeout(&self, raft: &Raft<LogStore>) -> usize {
-        let ticks = raft.election_timeout();
+    /// Voters that lose their leader campaign in turns, which avoids both a long wait and a split
+    /// vote. After an election without a winner, the timeout is random.
+    fn election_timeout(&self, raft: &Raft<LogStore>) -> Ticks {
+        let configured = raft.timeout_ticks();
         let leader = self.presumed_leader(raft);
         if leader != raft::INVALID_ID || self.timeouts == 0 {
-            return ticks + turn(raft, leader);
+            return configured + turn(raft, leader);
         }
-        let seed = [self.seed, raft.id, raft.term]
-            .into_iter()
-            .fold(self.timeouts, |seed, part| seed.rotate_left(17) ^ part);
-        ticks + StdRng::seed_from_u64(seed).random_range(0..ticks)
+        let mut seed = self.timeouts;
+        for part in [self.seed, raft.id, raft.term] {
+            seed = seed.rotate_left(17) ^ part;
+        }
+        let jitter = StdRng::seed_from_u64(seed).random_range(0..configured.to_raft());
+        configured + Ticks::from_raft(jitter)
     }
 
     /// Brings the first election of a starting cluster forward once this member is connected to
@@ -113,7 +129,7 @@ impl Elections {
     pub(super) fn advance_first(
         &mut self,
         node: &mut RawNode<LogStore>,
-        connected_since: &BTreeMap<u64, u64>,
+        connected_since: &BTreeMap<u64, Tick>,
     ) {
         let raft = &node.raft;
         self.is_first_advanced |= raft.leader_id != raft::INVALID_ID || self.timeouts > 0;
@@ -124,7 +140,7 @@ impl Elections {
         let connected = voters.iter().filter(|id| connected_since.contains_key(id)).count();
         if connected > 0 && 2 * (connected + 1) > voters.len() {
             self.is_first_advanced = true;
-            let elapsed = raft.election_timeout().saturating_sub(2);
+            let elapsed = raft.timeout_ticks().saturating_sub(Ticks::new(2));
             internals::advance_election_timer(node, elapsed);
         }
     }
@@ -143,32 +159,32 @@ impl Elections {
         }
     }
 
-    /// Handles the leader's order to campaign at once. raft does not campaign while a membership
-    /// change is committed and not applied, and a removed leader sends the order together with
-    /// its removal: the order is kept until that is applied. `since` is the tick of its arrival.
+    /// Handles a `MsgTimeoutNow` that arrived at tick `since`. raft does not campaign while a
+    /// committed membership change is not applied, and a removed leader sends this order together
+    /// with the commit of its removal. So the order is kept until the change is applied.
     pub(super) fn step_timeout_now(
         &mut self,
         node: &mut RawNode<LogStore>,
         order: Message,
-        since: u64,
+        since: Tick,
     ) {
         // Ignore step errors: the leader's transfer times out.
         let _ = node.step(order.clone());
         let raft = &node.raft;
         let is_waiting =
             raft.state == StateRole::Follower && raft.promotable() && raft.term == order.term;
-        self.timeout_now = is_waiting.then_some((order, since));
+        self.timeout_now = is_waiting.then_some(TimeoutNow { order, since });
     }
 
-    /// Tries a kept order to campaign again, unless it is too old.
+    /// Retries a kept `MsgTimeoutNow`, unless it is an election timeout old.
     pub(super) fn retry_timeout_now(
         &mut self,
         node: &mut RawNode<LogStore>,
         health: Health,
-        now: u64,
+        now: Tick,
     ) {
-        let Some((order, since)) = self.timeout_now.take() else { return };
-        let is_recent = now < since + node.raft.election_timeout() as u64;
+        let Some(TimeoutNow { order, since }) = self.timeout_now.take() else { return };
+        let is_recent = now < since + node.raft.timeout_ticks();
         if is_recent
             && order.term == node.raft.term
             && may_campaign(&node.raft, health, Reason::Transfer)
@@ -181,29 +197,32 @@ impl Elections {
     pub(super) fn transfer(
         &mut self,
         node: &mut RawNode<LogStore>,
-        connected_since: &BTreeMap<u64, u64>,
+        connected_since: &BTreeMap<u64, Tick>,
         to: u64,
         reply: oneshot::Sender<Result<(), Error>>,
-        now: u64,
+        now: Tick,
     ) {
-        let target = match transfer_target(&node.raft, connected_since, to) {
-            Ok(Some(target)) => target,
-            outcome => {
-                // The client may be gone; ignore the error.
-                let _ = reply.send(outcome.map(|_| ()));
+        let outcome = match transfer_target(&node.raft, connected_since, to) {
+            Ok(target) if target != node.raft.id => {
+                node.transfer_leader(target);
+                let deadline = now + 2 * node.raft.timeout_ticks();
+                self.transfers.push(Transfer { to, deadline, reply });
                 return;
             }
+            // The target is this member, which leads already.
+            Ok(_) => Ok(()),
+            Err(error) => Err(error),
         };
-        node.transfer_leader(target);
-        let deadline = now + 2 * node.raft.election_timeout() as u64;
-        self.transfers.push(Transfer { to, deadline, reply });
+        // The client may be gone; ignore the error.
+        let _ = reply.send(outcome);
     }
 
-    /// Chooses another successor if any will do, and the connection to the chosen one is lost.
+    /// Chooses another successor if the chosen successor has disconnected and a pending transfer
+    /// accepts any member.
     pub(super) fn redirect_transfer(
         &self,
         node: &mut RawNode<LogStore>,
-        connected_since: &BTreeMap<u64, u64>,
+        connected_since: &BTreeMap<u64, Tick>,
     ) {
         let is_lost =
             node.raft.lead_transferee.is_some_and(|to| !connected_since.contains_key(&to));
@@ -216,12 +235,13 @@ impl Elections {
     }
 
     /// Answers the transfers that have an outcome.
-    pub(super) fn answer_transfers(&mut self, raft: &Raft<LogStore>, now: u64) {
+    pub(super) fn answer_transfers(&mut self, raft: &Raft<LogStore>, now: Tick) {
         let leader = raft.leader_id;
         let has_other_leader = leader != raft::INVALID_ID && leader != raft.id;
         let is_aborted = raft.state == StateRole::Leader && raft.lead_transferee.is_none();
         for transfer in std::mem::take(&mut self.transfers) {
-            let outcome = if leader == transfer.to || (transfer.to == 0 && has_other_leader) {
+            let accepts_any = transfer.to == raft::INVALID_ID;
+            let outcome = if leader == transfer.to || (accepts_any && has_other_leader) {
                 Ok(())
             } else if is_aborted || now >= transfer.deadline {
                 Err(Error::TimeoutLeaderTransfer)
@@ -233,15 +253,15 @@ impl Elections {
         }
     }
 
-    /// The error for a request that has waited since tick `since` and timed out. Tells a lost
-    /// leader and a lost connection apart, as etcd does.
+    /// The error for a request that has waited since tick `since` and timed out. Distinguishes a
+    /// failed leader from a lost connection, as etcd does.
     pub(super) fn timeout_error(
         &self,
         raft: &Raft<LogStore>,
-        connected_since: &BTreeMap<u64, u64>,
-        since: u64,
+        connected_since: &BTreeMap<u64, Tick>,
+        since: Tick,
     ) -> Error {
-        let lost_at = self.elected_at.saturating_sub(2 * raft.election_timeout() as u64);
+        let lost_at = self.elected_at.saturating_sub(2 * raft.timeout_ticks());
         if (lost_at..self.elected_at).contains(&since) {
             return Error::TimeoutLeaderFailed;
         }
@@ -260,55 +280,58 @@ impl Elections {
     }
 }
 
-/// The new leader that a transfer asks for; `None` when this member already is.
+/// The member that is to lead after a transfer to `to`. It may be this member.
 fn transfer_target(
     raft: &Raft<LogStore>,
-    connected_since: &BTreeMap<u64, u64>,
+    connected_since: &BTreeMap<u64, Tick>,
     to: u64,
-) -> Result<Option<u64>, Error> {
+) -> Result<u64, Error> {
     if raft.state != StateRole::Leader {
         return Err(Error::NotLeader);
     }
-    if to == raft.id {
-        return Ok(None);
-    }
     if to == raft::INVALID_ID {
-        return best_successor(raft, connected_since).map(Some).ok_or(Error::Unhealthy);
+        return best_successor(raft, connected_since).ok_or(Error::Unhealthy);
     }
-    voters(raft).contains(&to).then_some(Some(to)).ok_or(Error::BadLeaderTransferee)
+    if to != raft.id && !voters(raft).contains(&to) {
+        return Err(Error::BadLeaderTransferee);
+    }
+    Ok(to)
 }
 
 /// The most up-to-date of the other voters that are connected.
 pub(super) fn best_successor(
     raft: &Raft<LogStore>,
-    connected_since: &BTreeMap<u64, u64>,
+    connected_since: &BTreeMap<u64, Tick>,
 ) -> Option<u64> {
     successors(raft, connected_since).first().copied()
 }
 
 /// The other voters that are connected, the most up-to-date first.
-pub(super) fn successors(raft: &Raft<LogStore>, connected_since: &BTreeMap<u64, u64>) -> Vec<u64> {
-    let others = voters(raft).into_iter().filter(|id| *id != raft.id);
-    let reachable = others.filter_map(|id| {
-        let progress = raft.prs().get(id)?;
-        connected_since
-            .contains_key(&id)
-            .then_some((Reverse((progress.recent_active, progress.matched)), id))
-    });
-    BTreeSet::from_iter(reachable).into_iter().map(|(_, id)| id).collect()
+pub(super) fn successors(raft: &Raft<LogStore>, connected_since: &BTreeMap<u64, Tick>) -> Vec<u64> {
+    let mut ranked = BTreeSet::new();
+    for id in voters(raft) {
+        if id != raft.id
+            && connected_since.contains_key(&id)
+            && let Some(progress) = raft.prs().get(id)
+        {
+            // Recently active voters come first, then longer logs, then lower ids.
+            ranked.insert((Reverse((progress.recent_active, progress.matched)), id));
+        }
+    }
+    ranked.into_iter().map(|(_, id)| id).collect()
 }
 
-/// Steps down after this leader was removed or has lost its vote: raft leaves that to its user. Returns
-/// messages that have to be sent as a leader's, without waiting for the disk.
+/// Steps down after this leader was removed or demoted to a learner, which raft-rs leaves to its
+/// caller. Returns the leader's last messages, which must be sent without waiting for the disk.
 pub(super) fn step_down_after_removal(
     node: &mut RawNode<LogStore>,
-    connected_since: &BTreeMap<u64, u64>,
+    connected_since: &BTreeMap<u64, Tick>,
 ) -> Vec<Message> {
     tracing::info!("stepping down: this member was removed or has no vote any more");
-    // The only voter campaigns by itself. On this order it might do so before it knows of the removal,
-    // and then ignore the heartbeats that tell it.
+    // A single remaining voter campaigns by itself. `MsgTimeoutNow` could make it campaign before
+    // it knows of the removal, and it would then ignore the heartbeats that announce the removal.
     let has_rivals = voters(&node.raft).len() > 1;
-    if let Some(successor) = best_successor(&node.raft, connected_since).filter(|_| has_rivals) {
+    if has_rivals && let Some(successor) = best_successor(&node.raft, connected_since) {
         internals::order_campaign(node, successor);
     }
     let messages = std::mem::take(internals::unsent_messages(node));
@@ -316,11 +339,13 @@ pub(super) fn step_down_after_removal(
     messages
 }
 
-/// Ticks that this member lets pass for others to campaign first; the order changes with the
-/// term. It is at least one: peers that heard from the leader a little later still ignore vote
-/// requests.
-fn turn(raft: &Raft<LogStore>, leader: u64) -> usize {
-    let count = voters(raft).into_iter().filter(|id| *id != leader).count().max(1);
-    let last = raft.election_timeout() - 1;
-    (1 + rank(raft, raft.id, leader) * (last / count).max(1)).min(last)
+/// The delay that lets the voters of a lower rank campaign before this member. The ranks rotate
+/// with the term. The delay is at least one tick, because peers that heard from the leader a little
+/// later still ignore vote requests.
+fn turn(raft: &Raft<LogStore>, leader: u64) -> Ticks {
+    let candidates = voters(raft).into_iter().filter(|id| *id != leader).count().max(1);
+    let longest = raft.election_timeout() - 1;
+    let spacing = (longest / candidates).max(1);
+    let delay = 1 + rank(raft, raft.id, leader) * spacing;
+    Ticks::from_raft(delay.min(longest))
 }

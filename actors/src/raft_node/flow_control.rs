@@ -10,24 +10,43 @@ use raft::{Progress, ProgressState, Raft, RawNode, StateRole};
 use super::internals;
 use super::log_store::LogStore;
 use super::settings::{RaftBudgets, RaftSettings};
+use super::tick::Tick;
+use super::typed::TypedRaft;
 
-/// Appends sent to WalWriter that are not durable.
-pub const APPEND_WINDOW: usize = 64;
-/// Batches of committed entries sent to ApplyLoop that are not applied.
-pub const COMMIT_WINDOW: usize = 64;
+/// Maximum number of appends that were sent to WalWriter and are not durable yet.
+pub(crate) const APPEND_WINDOW: usize = 64;
+/// Maximum number of batches that were sent to ApplyLoop and are not applied yet.
+pub(crate) const COMMIT_WINDOW: usize = 64;
 /// Bytes of committed entries that raft hands out at a time.
 pub(super) const COMMITTED_BYTES_MAX: u64 = 16 << 20;
 /// Bytes of entries in one message; a larger entry is sent alone.
 pub(super) const MESSAGE_BYTES_MAX: u64 = 1 << 20;
-/// Messages with entries that a follower has not acknowledged. Its first heartbeat response
-/// in a tick lets one more go, since acknowledgements may have been lost.
+/// Bounds of the number of unacknowledged append messages to one follower. The follower's first
+/// heartbeat response in a tick allows one more message, since acknowledgements may have been lost.
 const INFLIGHT_MAX: u64 = 128;
 const INFLIGHT_MIN: u64 = 16;
-/// A larger probe is repeated without its entries, as it may still be on its way through a narrow link.
+/// A probe above this size is repeated without its entries, because the first copy may still be in
+/// transit on a slow link.
 const REPEATED_PROBE_BYTES_MAX: usize = 16 << 10;
-/// Bytes of entries that a leader has proposed and not committed; further proposals wait.
-/// Credits bound the proposals of this member's clients, but not those of other members.
+/// Bytes of entries that a leader has proposed and not committed; further proposals wait. Credits
+/// bound the proposals of this member's clients, but not the proposals that other members forward.
 pub(super) const UNCOMMITTED_BYTES_MAX: u64 = 512 << 20;
+
+/// A batch of committed entries that was sent to ApplyLoop and is not applied yet.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Applying {
+    pub(super) last_index: u64,
+    /// Bytes of the entries' data.
+    pub(super) bytes: u64,
+}
+
+/// The size of a batch of committed entries.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct BatchSize {
+    pub(super) entries: usize,
+    /// Bytes of the entries' data.
+    pub(super) bytes: u64,
+}
 
 /// Flow control between this member and its peers.
 #[derive(Debug)]
@@ -37,8 +56,8 @@ pub(super) struct FlowControl {
     pub(super) responded: BTreeSet<u64>,
     /// Number of append messages dropped because the backlog was full.
     pub(super) refused_appends: u64,
-    /// Tick of the last one.
-    last_refused: Option<u64>,
+    /// The tick at which an append message was last dropped.
+    last_refused: Option<Tick>,
 }
 
 impl FlowControl {
@@ -50,63 +69,70 @@ impl FlowControl {
         self.responded.clear();
     }
 
-    /// The number and the bytes of the `committed` entries for ApplyLoop's next batch, if there is room beside the
-    /// batches in `applying`. There is always room for two, so that one is decoded while the other is applied.
+    /// The size of ApplyLoop's next batch, which is a prefix of `committed`. `None` if there are no
+    /// entries, or if `applying` fills the window. Two batches always fit, so that one is decoded
+    /// while the other is applied.
     pub(super) fn next_batch(
         &self,
         committed: &VecDeque<Entry>,
-        applying: &VecDeque<(u64, u64)>,
-    ) -> Option<(usize, u64)> {
-        let window_bytes = self.budgets.applying_bytes;
-        let is_full = || applying.iter().map(|(_, bytes)| bytes).sum::<u64>() >= window_bytes;
-        if committed.is_empty()
-            || applying.len() >= COMMIT_WINDOW
-            || applying.len() >= 2 && is_full()
-        {
+        applying: &VecDeque<Applying>,
+    ) -> Option<BatchSize> {
+        if committed.is_empty() || applying.len() >= COMMIT_WINDOW {
             return None;
         }
-        let mut count = 0;
-        let mut bytes = 0;
-        while let Some(entry) = committed.get(count).filter(|_| bytes <= window_bytes / 4) {
-            count = count + 1;
-            bytes = bytes + entry.data.len() as u64;
+        let window_bytes = self.budgets.applying_bytes;
+        if applying.len() >= 2 {
+            let applying_bytes: u64 = applying.iter().map(|batch| batch.bytes).sum();
+            if applying_bytes >= window_bytes {
+                return None;
+            }
         }
-        Some((count, bytes))
+        let mut batch = BatchSize::default();
+        for entry in committed {
+            if batch.bytes > window_bytes / 4 {
+                break;
+            }
+            batch.entries += 1;
+            batch.bytes += entry.data.len() as u64;
+        }
+        Some(batch)
     }
 
-    /// The bytes of entries that may be proposed now. A leader's followers can commit without it, so nothing
-    /// else would slow their clients while its own disk and store are behind.
+    /// The bytes of entries that may be proposed now. The followers can commit without the leader's
+    /// disk, so only this limit slows clients down while the leader's disk or state machine is
+    /// behind.
     pub(super) fn room_to_propose(&self, raft: &Raft<LogStore>, applied: u64) -> usize {
         if raft.state != StateRole::Leader {
             return usize::MAX;
         }
-        usize::try_from(self.budgets.log_bytes.saturating_sub(backlog_bytes(raft, applied)))
-            .unwrap_or(usize::MAX)
+        let room = self.budgets.log_bytes.saturating_sub(backlog_bytes(raft, applied));
+        usize::try_from(room).unwrap_or(usize::MAX)
     }
 
-    /// Whether there is room for the entries of an append message. If it is dropped, the
-    /// leader probes this member until there is.
+    /// Whether there is room for the entries of an append message. If not, the message is dropped,
+    /// and the leader probes this member until there is room.
     pub(super) fn accepts_append(
         &mut self,
         append: &Message,
         raft: &Raft<LogStore>,
         applied: u64,
-        now: u64,
+        now: Tick,
     ) -> bool {
         if append.entries.is_empty() || backlog_bytes(raft, applied) <= self.budgets.backlog_bytes {
             return true;
         }
         self.refused_appends += 1;
-        let log_interval = raft.election_timeout() as u64;
-        if self.last_refused.replace(now).is_none_or(|last| now - last > log_interval) {
+        let previous = self.last_refused.replace(now);
+        if previous.is_none_or(|previous| now - previous > raft.timeout_ticks()) {
             tracing::warn!("cannot keep up with the leader: dropping new entries");
         }
         false
     }
 
-    /// Passes a heartbeat response to raft. raft resends the entries that a follower lacks with
-    /// every response, also when they are on their way. Read index requests cause many responses
-    /// in a tick, as does a follower that was paused: only the first one may resend entries.
+    /// Passes a heartbeat response to raft. On every response, raft resends the entries that the
+    /// follower lacks, even if they are in flight. Read index requests, or a follower that was
+    /// paused, cause many responses in one tick. So only a follower's first response in a tick may
+    /// resend entries.
     pub(super) fn step_heartbeat_response(
         &mut self,
         node: &mut RawNode<LogStore>,
@@ -117,17 +143,22 @@ impl FlowControl {
         let is_counted = raft.state == StateRole::Leader
             && raft.term == response.term
             && raft.prs().get(from).is_some();
-        if is_counted && !self.responded.insert(from) {
-            return internals::step_without_resending(node, response);
+        if is_counted {
+            let is_first_in_tick = self.responded.insert(from);
+            if !is_first_in_tick {
+                internals::step_without_resending(node, response);
+                return;
+            }
         }
         let is_probing = |it: &Progress| it.state == ProgressState::Probe && it.paused;
         let has_probe = node.raft.prs().get(from).is_some_and(is_probing);
-        let earlier = node.raft.msgs.len();
+        let earlier_messages = node.raft.msgs.len();
         // Ignore step errors: raft retransmits.
         let _ = node.step(response);
-        for message in
-            internals::unsent_messages(node).iter_mut().skip(earlier).filter(|_| has_probe)
-        {
+        if !has_probe {
+            return;
+        }
+        for message in internals::unsent_messages(node).iter_mut().skip(earlier_messages) {
             let is_append = message.msg_type() == MessageType::MsgAppend;
             if is_append && message.encoded_len() > REPEATED_PROBE_BYTES_MAX {
                 message.entries.clear();
@@ -136,14 +167,15 @@ impl FlowControl {
     }
 }
 
-/// Passes an append response to raft. A follower that acknowledges only an empty probe has lost the earlier
-/// probe with entries, so the next probe has entries again.
+/// Passes an append response to raft. A follower that acknowledges only an empty probe has lost the
+/// earlier probe with entries, so the next probe has entries again.
 pub(super) fn step_append_response(node: &mut RawNode<LogStore>, response: Message) {
     let is_current = node.raft.state == StateRole::Leader && node.raft.term == response.term;
     if let Some(progress) = node.raft.prs().get(response.from)
         && is_current
         && progress.state == ProgressState::Probe
-        && (response.reject, response.index) == (false, progress.matched)
+        && !response.reject
+        && response.index == progress.matched
     {
         internals::resume_probing(node, response.from);
     }
@@ -161,14 +193,15 @@ fn backlog_bytes(raft: &Raft<LogStore>, applied: u64) -> u64 {
     unapplied + unsaved + log.unstable.entries_size as u64
 }
 
-/// The number of messages in flight to each follower. They stay in memory while the follower is paused, and a
-/// follower with the same memory drops what exceeds its backlog.
+/// The maximum number of append messages in flight to each follower. The messages stay in memory
+/// while the follower is paused, and a follower with the same budgets drops the entries that exceed
+/// its backlog.
 pub(super) fn inflight_max(settings: &RaftSettings) -> usize {
     let backlog_messages = settings.budgets.backlog_bytes / MESSAGE_BYTES_MAX;
     (2 * backlog_messages).clamp(INFLIGHT_MIN, INFLIGHT_MAX) as usize
 }
 
-/// Applied entries that a member without followers holds, to drop many at a time.
+/// A member without followers drops its applied entries once they exceed this number or this size.
 const ENTRIES_WITHOUT_FOLLOWERS: u64 = 256;
 const BYTES_WITHOUT_FOLLOWERS: u64 = 4 << 20;
 
@@ -197,7 +230,8 @@ pub(super) fn compact_log(
     node.mut_store().compact(index);
 }
 
-/// The last index that no follower needs any more, as long as there is memory for the rest.
+/// The index up to which no follower needs the log any more. Followers are ignored once the log in
+/// memory exceeds its budget.
 fn replicated_index(
     raft: &Raft<LogStore>,
     sent_snapshots: &mut BTreeMap<u64, u64>,
@@ -209,17 +243,24 @@ fn replicated_index(
     }
     let prs = raft.prs();
     sent_snapshots.retain(|id, index| {
-        prs.get(*id).is_some_and(|pr| pr.state != ProgressState::Replicate || pr.matched < *index)
+        let Some(progress) = prs.get(*id) else { return false };
+        let has_caught_up =
+            progress.state == ProgressState::Replicate && progress.matched >= *index;
+        !has_caught_up
     });
     let bytes = raft.store().bytes();
-    let replicating = prs
-        .iter()
-        .filter(|(id, _)| **id != raft.id)
-        .filter(|(_, pr)| {
-            pr.state == ProgressState::Replicate && bytes <= settings.budgets.applied_log_bytes
-        })
-        .map(|(_, pr)| pr.matched);
-    let catching_up =
-        sent_snapshots.values().copied().filter(|_| bytes <= settings.budgets.log_bytes);
-    replicating.chain(catching_up).min().unwrap_or(u64::MAX)
+    let mut replicated = u64::MAX;
+    if bytes <= settings.budgets.applied_log_bytes {
+        for (id, progress) in prs.iter() {
+            if *id != raft.id && progress.state == ProgressState::Replicate {
+                replicated = replicated.min(progress.matched);
+            }
+        }
+    }
+    if bytes <= settings.budgets.log_bytes {
+        for snapshot_index in sent_snapshots.values() {
+            replicated = replicated.min(*snapshot_index);
+        }
+    }
+    replicated
 }

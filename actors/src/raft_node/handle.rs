@@ -1,12 +1,11 @@
 //! The API for membership changes and leader transfer.
 //!
-//! The checks here are those that need the knowledge of one member, such as its connections.
-//! Checks on which all members must agree are made when a change is applied.
+//! The checks here use one member's local knowledge, such as its connections. Checks on which all
+//! members must agree are made when a change is applied.
 
 use std::time::{Duration, Instant};
 
 use castd_proto::castdpb::{answer, question};
-use tokio::sync::oneshot;
 use tokio::time::timeout;
 
 use super::{PromotionMetrics, RaftMessage, RaftStatus};
@@ -67,19 +66,15 @@ impl RaftHandle<'_> {
     /// The other members and the last log index that each is known to have.
     ///
     /// # Errors
-    /// [`Error::NotLeader`]: only the leader knows.
+    /// [`Error::NotLeader`]: only the leader tracks the progress.
     pub async fn progress(&self) -> Result<Vec<(u64, u64)>, Error> {
-        let (reply, answer) = oneshot::channel();
-        self.raft_requests.try_send(RaftMessage::Progress { reply })?;
-        answer.await.unwrap_or(Err(Error::Stopped))
+        self.raft_requests.try_ask(|reply| RaftMessage::Progress { reply }).await?
     }
 
-    /// Has the commit index written to the log. Call it before the actors stop.
+    /// Asks RaftNode to write the commit index to the WAL. Call it before the actors stop.
     pub async fn write_commit(&self) {
-        let (reply, answer) = oneshot::channel();
         // After a failure, the log has the commit index of the last tick.
-        let _ = self.raft_requests.try_send(RaftMessage::WriteCommit(reply));
-        let _ = answer.await;
+        let _ = self.raft_requests.try_ask(RaftMessage::WriteCommit).await;
     }
 
     /// Transfers leadership to the member `to`, or to the connected member with the longest
@@ -89,15 +84,13 @@ impl RaftHandle<'_> {
     /// [`Error::NotLeader`], [`Error::BadLeaderTransferee`],
     /// [`Error::Unhealthy`] when no member can take over, [`Error::Timeout`].
     pub async fn transfer_leader(&self, to: u64) -> Result<(), Error> {
-        let (reply, answer) = oneshot::channel();
-        self.raft_requests.try_send(RaftMessage::TransferLeader { to, reply })?;
-        answer.await.unwrap_or(Err(Error::Stopped))
+        self.raft_requests.try_ask(|reply| RaftMessage::TransferLeader { to, reply }).await?
     }
 
     /// Replicates and applies a membership change without the checks of [`MembershipRules`].
     ///
     /// # Errors
-    /// Those of the proposal and of [`ClusterState::change`](crate::ClusterState::change).
+    /// The errors of the proposal and of [`ClusterState::change`](crate::ClusterState::change).
     pub async fn change_members(&self, change: &MemberChange) -> Result<(), Error> {
         self.proposer.change_members(change).await.map(|_| ())
     }
@@ -151,7 +144,8 @@ impl RaftHandle<'_> {
         if self.rules.strict {
             self.check_removal(id)?;
         }
-        // castd would refuse the entry when it applies it, but a learner that runs etcd would not.
+        // The last voter must stay. castd would refuse its removal when it applies the entry, but a
+        // learner that runs etcd would not.
         if self.view.get().cluster().voters().all(|voter| voter.id == id) {
             return Err(refusal("remove", id, Error::MemberNotEnoughStarted));
         }
@@ -159,7 +153,7 @@ impl RaftHandle<'_> {
         let change = MemberChange::Remove { id };
         tokio::select! {
             outcome = self.change_members(&change) => outcome,
-            // The other members disconnect this one as soon as they have applied its removal.
+            // The other members disconnect this member as soon as they have applied its removal.
             () = self.wait_until_removed(), if id == self.member_id => Ok(()),
         }
     }
@@ -179,10 +173,12 @@ impl RaftHandle<'_> {
         }
     }
 
-    /// Whether this member, a removed leader, still has to tell the others that its removal is committed.
+    /// Whether this member, a removed leader, still has to tell the others that its removal is
+    /// committed.
     pub fn must_announce_removal(&self) -> bool {
         let raft = self.raft_status.get();
-        // A member that refuses this one has applied the removal, and answers no heartbeat.
+        // A peer that rejects this member as removed has applied the removal, and answers no
+        // heartbeat.
         (raft.is_leader || raft.is_repeating_removal) && !self.peer_status.get().removed
     }
 
@@ -217,7 +213,7 @@ impl RaftHandle<'_> {
         }
         let own = id == self.member_id;
         if !own && !self.peer_status.get().active_since.contains_key(&id) {
-            // Removing a disconnected member leaves the connected ones as they are.
+            // Removing a disconnected member does not reduce the number of connected voters.
             return Ok(());
         }
         let voters = cluster.voters().count();
@@ -243,31 +239,29 @@ impl RaftHandle<'_> {
     /// Changes a member's peer URLs.
     ///
     /// # Errors
-    /// [`Error::MemberNotFound`], [`Error::PeerUrlExists`], [`Error::LearnerUpdateUnsafe`], or those of
-    /// the proposal.
+    /// [`Error::MemberNotFound`], [`Error::PeerUrlExists`], [`Error::LearnerUpdateUnsafe`], or the
+    /// errors of the proposal.
     pub async fn update_member(&self, id: u64, peer_urls: Vec<String>) -> Result<(), Error> {
         self.proposer.read_index().await?;
         let view = self.view.get();
-        // Also for the id 0, whose entry would end a member that runs an earlier castd.
+        // This also refuses the id 0, whose entry would crash a member that runs an earlier castd.
         if !view.cluster().members.contains_key(&id) {
             return Err(Error::MemberNotFound);
         }
-        self.peer_status
-            .get()
-            .programs
-            .values()
-            .try_for_each(|peer| mixed::check_update(id, view.cluster(), *peer))?;
+        for program in self.peer_status.get().programs.values() {
+            mixed::check_update(id, view.cluster(), *program)?;
+        }
         drop(view);
         self.change_members(&MemberChange::Update { id, peer_urls }).await
     }
 
-    /// Promotes a learner to a voter, through the leader: only it knows the learner's progress.
-    /// Retries without a time limit while there is no leader; the caller sets one. A leader that runs
-    /// etcd checks the client's `token`.
+    /// Promotes a learner to a voter. The request goes to the leader, which alone knows the
+    /// learner's progress. Retries while there is no leader, so the caller must set a timeout. A
+    /// leader that runs etcd checks the client's `token`.
     ///
     /// # Errors
-    /// [`Error::MemberNotFound`], [`Error::MemberNotLearner`],
-    /// [`Error::LearnerNotReady`], [`Error::MemberNotEnoughStarted`], or those of the proposal.
+    /// [`Error::MemberNotFound`], [`Error::MemberNotLearner`], [`Error::LearnerNotReady`],
+    /// [`Error::MemberNotEnoughStarted`], or the errors of the proposal.
     pub async fn promote_member(&self, id: u64, token: Option<&Secret>) -> Result<(), Error> {
         loop {
             let leader = self.raft_status.get().leader;
@@ -292,10 +286,8 @@ impl RaftHandle<'_> {
         token: Option<Secret>,
     ) -> Result<(), Error> {
         let question = question::Question::Promote(question::Promote { member_id: id });
-        match ask_peer(self.peer_transport, leader, question, token)
-            .await
-            .map(|answer| answer.answer)
-        {
+        let outcome = ask_peer(self.peer_transport, leader, question, token).await;
+        match outcome.map(|answer| answer.answer) {
             // Waits until this member has applied the promotion, too.
             Ok(Some(answer::Answer::Promote(_))) => self.proposer.read_index().await,
             // The outcome is unknown. Retries, as etcd does.

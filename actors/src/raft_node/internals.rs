@@ -1,35 +1,40 @@
 //! All changes to raft-rs that `RawNode` has no method for.
 //!
-//! The fields of `Raft` are public, but raft-rs promises nothing about changing them. Each function names
-//! the behaviour that it relies on, and a test checks that behaviour. Read this file before updating raft-rs.
+//! The fields of `Raft` are public, but raft-rs promises nothing about changing them. Each function
+//! names the behaviour that it relies on, and a test checks that behaviour. Read this file before
+//! updating raft-rs.
 
 use raft::eraftpb::Message;
 use raft::{INVALID_ID, ProgressState, RawNode, ReadState};
 
 use super::log_store::LogStore;
+use super::tick::Ticks;
 
 type Node = RawNode<LogStore>;
 
-/// Ticks a follower or candidate with this election timeout. Returns whether the timeout has passed.
+/// Ticks a follower or candidate with this election timeout. Returns whether the timeout has
+/// passed.
 ///
-/// Relies on: a tick draws no new timeout before it compares, and a timeout resets `election_elapsed`.
-pub(super) fn tick_with_timeout(node: &mut Node, timeout_ticks: usize) -> bool {
-    node.raft.set_randomized_election_timeout(timeout_ticks);
+/// Relies on: a tick draws no new timeout before it compares, and a timeout resets
+/// `election_elapsed`.
+pub(super) fn tick_with_timeout(node: &mut Node, timeout: Ticks) -> bool {
+    node.raft.set_randomized_election_timeout(timeout.to_raft());
     node.tick();
     node.raft.promotable() && node.raft.election_elapsed == 0
 }
 
-/// Advances the election timer to `elapsed_ticks`, without a campaign.
+/// Advances the election timer to `elapsed`, without a campaign.
 ///
-/// Relies on: only a tick starts a campaign, and `election_elapsed` also ends the time in which a follower
-/// ignores vote requests.
-pub(super) fn advance_election_timer(node: &mut Node, elapsed_ticks: usize) {
-    node.raft.election_elapsed = node.raft.election_elapsed.max(elapsed_ticks);
+/// Relies on: only a tick starts a campaign, and `election_elapsed` also ends the leader lease,
+/// during which a follower ignores vote requests.
+pub(super) fn advance_election_timer(node: &mut Node, elapsed: Ticks) {
+    node.raft.election_elapsed = node.raft.election_elapsed.max(elapsed.to_raft());
 }
 
 /// Lets a follower answer vote requests at once.
 ///
-/// Relies on: a follower ignores vote requests only while `leader_id` is set, and a heartbeat sets it again.
+/// Relies on: a follower ignores vote requests only while `leader_id` is set, and a heartbeat sets
+/// it again.
 pub(super) fn forget_leader(node: &mut Node) {
     node.raft.leader_id = INVALID_ID;
 }
@@ -44,7 +49,7 @@ pub(super) fn step_down(node: &mut Node) {
 
 /// Tells a voter to campaign at once.
 ///
-/// Relies on: the order is sent even if the voter lacks entries, unlike in a transfer.
+/// Relies on: `MsgTimeoutNow` is sent even if the voter lacks entries, unlike in a transfer.
 pub(super) fn order_campaign(node: &mut Node, voter: u64) {
     node.raft.send_timeout_now(voter);
 }
@@ -72,20 +77,25 @@ pub(super) fn take_read_states(node: &mut Node) -> Vec<ReadState> {
 
 /// Passes a heartbeat response to a leader, which sends no entries in return.
 ///
-/// Relies on: raft sends no entries to a follower in the state `Snapshot`, but counts its responses.
+/// Relies on: raft sends no entries to a follower in the state `Snapshot`, but counts its
+/// responses.
 pub(super) fn step_without_resending(node: &mut Node, response: Message) {
     let from = response.from;
-    let progress = node.raft.mut_prs().get_mut(from);
-    let before = progress
-        .filter(|it| it.state != ProgressState::Snapshot)
-        .map(|it| (std::mem::replace(&mut it.state, ProgressState::Snapshot), it.paused));
+    let mut before = None;
+    if let Some(progress) = node.raft.mut_prs().get_mut(from)
+        && progress.state != ProgressState::Snapshot
+    {
+        before = Some((progress.state, progress.paused));
+        progress.state = ProgressState::Snapshot;
+    }
     // Ignore step errors: raft retransmits.
     let _ = node.step(response);
-    if let Some(before) = before
+    if let Some((state, paused)) = before
         && let Some(progress) = node.raft.mut_prs().get_mut(from)
         && progress.state == ProgressState::Snapshot
     {
-        (progress.state, progress.paused) = before;
+        progress.state = state;
+        progress.paused = paused;
     }
 }
 

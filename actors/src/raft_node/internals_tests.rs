@@ -50,7 +50,10 @@ fn answers_pre_vote(node: &mut Node) -> bool {
 fn follower_campaigns_exactly_at_the_given_timeout() {
     for timeout in 10..20 {
         let mut node = follower();
-        assert_eq!((1..30).find(|_| tick_with_timeout(&mut node, timeout)), Some(timeout));
+        assert_eq!(
+            (1..30).find(|_| tick_with_timeout(&mut node, Ticks::new(timeout))),
+            Some(timeout)
+        );
         assert_eq!(node.raft.state, StateRole::PreCandidate);
     }
 }
@@ -59,10 +62,10 @@ fn follower_campaigns_exactly_at_the_given_timeout() {
 fn advanced_timer_allows_votes_and_starts_no_campaign() {
     let mut node = follower();
     for (elapsed, answers) in [(9, false), (10, true), (100, true)] {
-        advance_election_timer(&mut node, elapsed);
+        advance_election_timer(&mut node, Ticks::new(elapsed));
         assert_eq!((answers_pre_vote(&mut node), node.raft.state), (answers, StateRole::Follower));
     }
-    assert!(tick_with_timeout(&mut node, 19));
+    assert!(tick_with_timeout(&mut node, Ticks::new(19)));
 }
 
 #[test]

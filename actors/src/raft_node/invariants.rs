@@ -1,8 +1,8 @@
-//! Checks that a member promises its peers only what is on its disk.
+//! Checks that a member acknowledges entries and casts votes only after they are on its disk.
 //!
-//! RaftCore holds back such messages by the number of their ready. This check compares the content of each
-//! message with what the WAL has confirmed, and so does not share that logic. A peer's messages decide what is
-//! sent, so the check runs only with debug assertions.
+//! RaftCore holds back such messages by the number of their ready. This check is independent of
+//! that logic: it compares the content of each message with the state that the WAL has confirmed.
+//! Input from a peer could trigger it, so it runs only with debug assertions.
 
 use std::collections::VecDeque;
 
@@ -17,12 +17,19 @@ struct Promises {
     index: u64,
 }
 
-/// What is synced to the disk, and what will be.
+/// An append that the WAL has not confirmed yet.
+#[derive(Clone, Copy, Debug)]
+struct PendingAppend {
+    ready_number: u64,
+    /// The state on the disk after the append.
+    promises: Promises,
+}
+
+/// The state that is synced to the disk, and the appends that will change it.
 #[derive(Debug)]
 pub(super) struct Durability {
     synced: Promises,
-    /// The state after each append that is not confirmed yet, with the number of its ready.
-    pending: VecDeque<(u64, Promises)>,
+    pending: VecDeque<PendingAppend>,
 }
 
 impl Durability {
@@ -36,13 +43,15 @@ impl Durability {
     pub(super) fn record_append(&mut self, ready: u64, hard_state: &HardState, last_index: u64) {
         if cfg!(debug_assertions) {
             let HardState { term, vote, .. } = *hard_state;
-            self.pending.push_back((ready, Promises { term, vote, index: last_index }));
+            let promises = Promises { term, vote, index: last_index };
+            self.pending.push_back(PendingAppend { ready_number: ready, promises });
         }
     }
 
     /// Records that the WAL has synced the appends of all raft `Ready`s up to this number.
     pub(super) fn record_synced(&mut self, ready: u64) {
-        while let Some((_, next)) = self.pending.pop_front_if(|(number, _)| *number <= ready) {
+        while let Some(append) = self.pending.pop_front_if(|append| append.ready_number <= ready) {
+            let next = append.promises;
             self.synced = Promises { index: self.synced.index.max(next.index), ..next };
         }
     }
@@ -50,8 +59,9 @@ impl Durability {
     /// Panics if a message acknowledges an entry, or casts a vote, that is not synced.
     pub(super) fn check(&self, messages: &[Message]) {
         let synced = self.synced;
-        let has_voted =
-            |term: u64, vote: u64| synced.term > term || (synced.term, synced.vote) == (term, vote);
+        let has_voted = |term: u64, vote: u64| {
+            synced.term > term || (synced.term == term && synced.vote == vote)
+        };
         let is_backed = |message: &Message| match message.msg_type() {
             _ if message.reject => true,
             // The response to a stale leader acknowledges no entry.

@@ -5,8 +5,8 @@ use std::collections::VecDeque;
 use raft::eraftpb::{ConfState, Entry, HardState, Snapshot};
 use raft::{Error, GetEntriesContext, RaftState, Result, Storage, StorageError};
 
-/// The entries that are not compacted, and the state that raft starts with. The WAL has all of
-/// it on disk.
+/// The entries that are not compacted, and the state that raft starts with. The WAL stores both on
+/// disk.
 #[derive(Debug, Default)]
 pub struct LogStore {
     hard_state: HardState,
@@ -18,8 +18,10 @@ pub struct LogStore {
     end_bytes: VecDeque<u64>,
     /// Total bytes of the log up to `base`.
     base_bytes: u64,
-    /// The last applied index and its configuration: those of a snapshot taken now.
-    applied: (u64, ConfState),
+    /// The last applied index. A snapshot that is taken now ends there.
+    applied: u64,
+    /// The configuration at `applied`.
+    applied_conf_state: ConfState,
 }
 
 impl LogStore {
@@ -30,13 +32,21 @@ impl LogStore {
         conf_state: ConfState,
         entries: Vec<Entry>,
     ) -> Self {
-        let applied = (base.0, conf_state.clone());
-        let mut store = Self { hard_state, conf_state, base, applied, ..Self::default() };
+        let applied_conf_state = conf_state.clone();
+        let mut store = Self {
+            hard_state,
+            conf_state,
+            base,
+            applied: base.0,
+            applied_conf_state,
+            ..Self::default()
+        };
         store.append(entries);
         store
     }
 
-    /// Appends entries; returns the old ones from the first index on, which they overwrite.
+    /// Appends entries. Returns the overwritten entries: all old entries from the first new index
+    /// on.
     pub fn append(&mut self, entries: Vec<Entry>) -> Vec<Entry> {
         let mut overwritten = Vec::new();
         let Some(first) = entries.first() else { return overwritten };
@@ -47,10 +57,11 @@ impl LogStore {
         }
         assert_eq!(first.index, self.last() + 1, "entries continue the log without a gap");
         let mut end = self.bytes_up_to(self.last());
-        self.end_bytes.extend(entries.iter().map(|entry| {
+        self.end_bytes.reserve(entries.len());
+        for entry in &entries {
             end += entry_bytes(entry);
-            end
-        }));
+            self.end_bytes.push_back(end);
+        }
         self.entries.extend(entries);
         overwritten
     }
@@ -60,15 +71,16 @@ impl LogStore {
         self.base = base;
         self.entries.clear();
         self.end_bytes.clear();
-        self.applied = (base.0, conf_state);
+        self.applied = base.0;
+        self.applied_conf_state = conf_state;
     }
 
     /// Records that the log is applied up to `index`. `conf_state` is the configuration there,
     /// if it changed.
     pub fn set_applied(&mut self, index: u64, conf_state: Option<ConfState>) {
-        self.applied.0 = index;
+        self.applied = index;
         if let Some(conf_state) = conf_state {
-            self.applied.1 = conf_state;
+            self.applied_conf_state = conf_state;
         }
     }
 
@@ -101,8 +113,10 @@ impl LogStore {
     /// Total bytes of the log up to `index`, compacted entries included.
     fn bytes_up_to(&self, index: u64) -> u64 {
         let count = index.saturating_sub(self.base.0).min(self.entries.len() as u64);
-        let end = (count as usize).checked_sub(1).and_then(|position| self.end_bytes.get(position));
-        end.copied().unwrap_or(self.base_bytes)
+        if count == 0 {
+            return self.base_bytes;
+        }
+        self.end_bytes.get(count as usize - 1).copied().unwrap_or(self.base_bytes)
     }
 
     /// Index of the first entry.
@@ -110,7 +124,7 @@ impl LogStore {
         self.base.0 + 1
     }
 
-    /// Index of the last entry, or of the last compacted one if there is none.
+    /// Index of the last entry, or of the last compacted entry if the log is empty.
     pub fn last(&self) -> u64 {
         self.base.0 + self.entries.len() as u64
     }
@@ -145,12 +159,16 @@ impl Storage for LogStore {
         assert!(end <= self.entries.len(), "raft asks for entries up to the last one only");
         let limit = max_size.into().unwrap_or(u64::MAX);
         let mut size = 0;
-        let fits = |entry: &&Entry| {
-            let first = size == 0;
+        let mut entries = Vec::new();
+        for entry in self.entries.range(start..end) {
             size += entry_bytes(entry);
-            first || size <= limit
-        };
-        Ok(self.entries.range(start..end).take_while(fits).cloned().collect())
+            // The first entry is returned even if it exceeds the limit.
+            if size > limit && !entries.is_empty() {
+                break;
+            }
+            entries.push(entry.clone());
+        }
+        Ok(entries)
     }
 
     fn term(&self, index: u64) -> Result<u64> {
@@ -172,15 +190,15 @@ impl Storage for LogStore {
     /// The metadata of a snapshot at the last applied entry. PeerTransport adds the state when
     /// it sends the message.
     fn snapshot(&self, request_index: u64, _to: u64) -> Result<Snapshot> {
-        let (index, conf_state) = &self.applied;
-        if *index == 0 || *index < request_index {
+        let index = self.applied;
+        if index == 0 || index < request_index {
             return Err(Error::Store(StorageError::SnapshotTemporarilyUnavailable));
         }
         let mut snapshot = Snapshot::default();
         let metadata = snapshot.mut_metadata();
-        metadata.index = *index;
-        metadata.term = self.term(*index)?;
-        metadata.set_conf_state(conf_state.clone());
+        metadata.index = index;
+        metadata.term = self.term(index)?;
+        metadata.set_conf_state(self.applied_conf_state.clone());
         Ok(snapshot)
     }
 }

@@ -65,8 +65,8 @@ const TYPE_NAMES: [(&str, &str); 5] = [
     ("Response", "Resp"),
 ];
 
-/// Numbers from here on are member ids, which etcd logs in hexadecimal; terms and indexes are
-/// smaller.
+/// Numbers of at least this size are taken for member ids, which etcd logs in hexadecimal. Terms
+/// and indexes are smaller.
 const MEMBER_ID_MIN: u64 = 1 << 48;
 
 struct TracingDrain;
@@ -112,21 +112,33 @@ impl Values {
     /// etcd's text for a message of raft-rs.
     fn text(&self, message: &str) -> String {
         let etcd_text = ETCD_TEXTS.iter().find(|(start, _)| message.starts_with(start));
-        let text = match etcd_text {
-            Some((_, text)) => self.0.iter().fold((*text).to_owned(), |text, (key, value)| {
-                text.replace(&format!("{{{key}}}"), value)
-            }),
+        let mut text = match etcd_text {
+            Some((_, template)) => self.fill_in(template),
             None => self.with_values(&with_hexadecimal_ids(message)),
         };
-        TYPE_NAMES.iter().fold(text, |text, (name, etcd_name)| text.replace(name, etcd_name))
+        for (name, etcd_name) in TYPE_NAMES {
+            text = text.replace(name, etcd_name);
+        }
+        text
     }
 
-    /// The message after the member's id, followed by the values that it does not contain.
-    /// Structures are omitted.
+    /// Replaces each `{key}` in `template` with its value.
+    fn fill_in(&self, template: &str) -> String {
+        let mut text = template.to_owned();
+        for (key, value) in &self.0 {
+            text = text.replace(&format!("{{{key}}}"), value);
+        }
+        text
+    }
+
+    /// The member's id, then the message, then the values that the message does not contain. Values
+    /// that are structs are omitted.
     fn with_values(&self, message: &str) -> String {
         let vote = self.0.get("msg type").map_or("vote", String::as_str);
         let mut text = message.replacen(" vote ", &format!(" {vote} "), 1);
-        if let Some(id) = self.0.get("raft_id").filter(|id| !text.starts_with(*id)) {
+        if let Some(id) = self.0.get("raft_id")
+            && !text.starts_with(id)
+        {
             text.insert_str(0, &format!("{id} "));
         }
         for (key, value) in &self.0 {

@@ -8,12 +8,21 @@ use raft::eraftpb::{ConfChange, ConfChangeType, ConfState, Entry, EntryType};
 use super::log_store::LogStore;
 use crate::framework::{InjectedFault, is_injected};
 
+/// The configuration that results from a membership change.
+#[derive(Debug)]
+struct Configuration {
+    /// The index of the change.
+    index: u64,
+    conf_state: ConfState,
+}
+
 #[derive(Debug, Default)]
 pub(super) struct Membership {
-    /// Indexes of the changes that ApplyLoop has and has not validated.
+    /// Indexes of the changes that were sent to ApplyLoop and are not validated yet.
     validating: VecDeque<u64>,
-    /// The configurations after the last applied one, by the index of their change.
-    unapplied: VecDeque<(u64, ConfState)>,
+    /// Configurations that raft already uses, but whose entries are not reported as applied yet.
+    /// Oldest first.
+    unapplied: VecDeque<Configuration>,
 }
 
 impl Membership {
@@ -29,24 +38,25 @@ impl Membership {
         self.unapplied.clear();
     }
 
-    /// The index of the newest change that raft has applied, while the state machine has not reported it.
+    /// The index of the newest change that raft has applied. `None` once the state machine has
+    /// applied that index too.
     pub(super) fn newest_index(&self) -> Option<u64> {
-        self.unapplied.back().map(|(index, _)| *index)
+        self.unapplied.back().map(|newest| newest.index)
     }
 
     /// The configuration at `applied`, if it changed since the last call.
     pub(super) fn conf_state_at(&mut self, applied: u64) -> Option<ConfState> {
         let mut newest = None;
-        while self.unapplied.front().is_some_and(|(index, _)| *index <= applied) {
-            newest = self.unapplied.pop_front().map(|(_, conf_state)| conf_state);
+        while let Some(next) = self.unapplied.pop_front_if(|next| next.index <= applied) {
+            newest = Some(next.conf_state);
         }
         newest
     }
 
-    /// Has raft apply the changes that ApplyLoop has validated. Rejected ones have node id 0.
+    /// Passes the changes that ApplyLoop has validated to raft. Rejected changes have node id 0.
     ///
     /// # Errors
-    /// When raft refuses a change that the cluster has accepted: this member must end.
+    /// When raft refuses a change that the cluster has accepted: this member must exit.
     pub(super) fn apply(
         &mut self,
         node: &mut RawNode<LogStore>,
@@ -67,7 +77,7 @@ impl Membership {
             })?;
             conf_state.voters.sort_unstable();
             conf_state.learners.sort_unstable();
-            self.unapplied.push_back((index, conf_state));
+            self.unapplied.push_back(Configuration { index, conf_state });
         }
         Ok(())
     }

@@ -19,7 +19,7 @@ pub enum RaftMessage {
     ConfirmLeader(ReadReply),
     /// Replicate and apply a membership change.
     ChangeMembers(ProposeMembers),
-    /// Transfer the leadership from this member to another one.
+    /// Transfer the leadership from this member to another member.
     TransferLeader {
         /// The new leader's id; 0 for the most up-to-date voter that is reachable.
         to: u64,
@@ -38,8 +38,7 @@ pub enum RaftMessage {
     },
 }
 
-/// Input from PeerTransport. `S` is the state of a received snapshot; tests use one of their
-/// own.
+/// Input from PeerTransport. `S` is the state of a received snapshot; tests use their own type.
 #[derive(Debug)]
 #[allow(clippy::large_enum_variant, reason = "a mailbox of a few hundred holds them")]
 pub enum RaftInbound<S = ReceivedSnapshot> {
@@ -51,24 +50,24 @@ pub enum RaftInbound<S = ReceivedSnapshot> {
         message: Message,
         /// The state.
         state: S,
-        /// Dropped when the sender's call may return.
+        /// Keeps the sender's call open until the hold is dropped.
         hold: SnapshotHold,
     },
-    /// Messages to this member are being lost.
+    /// Messages to this peer are being lost.
     Unreachable(u64),
-    /// All connections to and from this member are closed, and it refuses new ones. Its process has
-    /// probably ended, but a firewall or a proxy looks the same.
+    /// All connections to and from a peer are closed, and it refuses new connections. Its process
+    /// has probably ended, but a firewall or a proxy looks the same.
     Gone {
         /// The member's id.
         peer: u64,
-        /// Whether it ran etcd when it was last connected.
+        /// Whether the peer ran etcd when it was last connected.
         runs_etcd: bool,
     },
     /// The outcome of sending a snapshot.
     SnapshotSent {
         /// The receiver's id.
         to: u64,
-        /// Whether it was received.
+        /// Whether the snapshot was received.
         arrived: bool,
     },
 }
@@ -81,7 +80,7 @@ pub struct SnapshotHold {
 }
 
 impl SnapshotHold {
-    /// A hold, and a receiver that ends, always with an error, when the hold is dropped.
+    /// Creates a hold, and a receiver that completes with an error when the hold is dropped.
     pub fn new() -> (Self, oneshot::Receiver<()>) {
         let (released, release) = oneshot::channel();
         (Self { _released: released }, release)
@@ -91,7 +90,7 @@ impl SnapshotHold {
 /// A proposal that changes the membership.
 #[derive(Debug)]
 pub struct ProposeMembers {
-    /// The change; its id is as [`Propose::id`].
+    /// The change. Its `id` must be unique, like [`Propose::id`].
     pub change: ConfChange,
     /// Receives the outcome.
     pub reply: Reply,
@@ -137,15 +136,16 @@ pub enum RaftCompletion {
     },
     /// A complete checkpoint covers the log up to here.
     CheckpointWritten {
-        /// The last index it covers.
+        /// The last index that the checkpoint covers.
         index: u64,
     },
-    /// The state machine is that of the snapshot at this index, durably.
+    /// The snapshot at this index has durably replaced the state machine.
     Installed {
         /// The snapshot's index.
         index: u64,
     },
-    /// Committed membership changes as ApplyLoop has validated them; rejected ones have node
-    /// id 0. Sent before their batch goes on to Mvcc, so it arrives before its `Applied`.
+    /// Committed membership changes that ApplyLoop has validated. Rejected changes have node id 0.
+    /// ApplyLoop sends this before it passes the batch to Mvcc, so it arrives before the batch's
+    /// `Applied`.
     ConfChanges(Vec<ConfChange>),
 }

@@ -1,16 +1,17 @@
 //! RaftNode: this member's part in the consensus.
 //!
-//! Owns raft's state machine and the recent part of its log in memory. Receives proposals,
-//! read requests, raft messages of the peers, ticks, and completions: appends that the WAL
-//! has made durable, entries that Mvcc has applied, checkpoints. Sends appends to WalWriter,
-//! committed entries to ApplyLoop and messages to PeerTransport, and publishes
-//! [`RaftStatus`]. Never does I/O, and never waits: what exceeds a window stays inside raft
-//! until there is room again.
+//! Owns raft's state machine and the recent part of its log in memory. Receives proposals, read
+//! requests, raft messages of the peers, ticks, and completions: appends that the WAL has made
+//! durable, entries that Mvcc has applied, checkpoints. Sends appends to WalWriter, committed
+//! entries to ApplyLoop and messages to PeerTransport, and publishes [`RaftStatus`]. Never does
+//! I/O, and never waits: appends and committed entries have windows, and any excess stays in
+//! RaftNode until there is room again.
 //!
 //! [`RaftCore`] connects raft-rs with smaller state machines, each in a file of its own:
 //! `elections`, `failover`, `disk_watchdog`, `quarantine`, `proposals`, `read_index`, `snapshots`,
 //! `membership`, `removal` and `flow_control`. `campaign` decides whether this member may campaign.
-//! Only `internals` changes the fields of raft-rs.
+//! Only `internals` changes the fields of raft-rs. All of these count time in heartbeat intervals;
+//! see `tick`.
 
 mod actor;
 mod campaign;
@@ -40,13 +41,15 @@ mod snapshots;
 mod status;
 #[cfg(test)]
 mod tests;
+mod tick;
+mod typed;
 mod validation;
 mod voters;
 
 pub use actor::{RaftEdges, RaftNode};
 pub use core::RaftCore;
 pub use effects::{AcceptedSnapshot, Effects};
-pub use flow_control::{APPEND_WINDOW, COMMIT_WINDOW};
+pub(crate) use flow_control::{APPEND_WINDOW, COMMIT_WINDOW};
 pub use handle::{MembershipRules, RaftHandle};
 pub use log_store::LogStore;
 pub use messages::{
@@ -57,3 +60,4 @@ pub(crate) use promotion_metrics::PromotionMetrics;
 pub(crate) use read_index::read_spacing;
 pub use settings::{RaftBudgets, RaftSettings};
 pub use status::RaftStatus;
+pub use tick::Ticks;

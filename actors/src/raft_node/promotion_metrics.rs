@@ -30,7 +30,7 @@ impl PromotionMetrics {
     pub(crate) fn count(&self, outcome: Result<(), Error>) {
         match outcome {
             Ok(()) => self.done.inc(),
-            // The leader counts it.
+            // The request is retried at the leader, which counts the outcome.
             Err(Error::NotLeader) => {}
             Err(error) => self.failed.with_label_values(&[&reason(error)]).inc(),
         }

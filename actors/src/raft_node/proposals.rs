@@ -1,13 +1,14 @@
-//! Proposals without an outcome: those that are queued until there is a leader, and those of
-//! this member that are on their way through the log.
+//! Pending proposals. They wait in a queue until there is a leader. This member's own proposals are
+//! then tracked until they are committed or fail.
 //!
-//! A write that fails before the request timeout is never applied later. So only a proposal's own member may
-//! send it to a leader, and the `MsgPropose` names that leader's term in `log_term`. A receiver that does not
-//! lead in this term returns the proposal, with `reject` set. The proposal's member sends it to the next
-//! leader only if its client still waits. There is never more than one copy.
+//! A write that fails before the request timeout must never be applied later. So only the member
+//! that made a proposal may send it to a leader, and the `MsgPropose` names that leader's term in
+//! `log_term`. A receiver that does not lead in this term sends the proposal back, with `reject`
+//! set. The proposing member sends it to the next leader only if the client still waits. There is
+//! never more than one copy of a proposal.
 //!
-//! etcd and earlier releases of castd neither set nor read these fields. As in etcd, their proposals are passed on to
-//! the current leader.
+//! etcd and earlier releases of castd neither set nor read these fields. As in etcd, their
+//! proposals are passed on to the current leader.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -17,11 +18,13 @@ use raft::{Raft, RawNode, StateRole};
 
 use super::flow_control::{MESSAGE_BYTES_MAX, UNCOMMITTED_BYTES_MAX};
 use super::log_store::LogStore;
+use super::settings::RaftSettings;
+use super::tick::Tick;
 use crate::framework::{Error, InjectedFault, is_injected};
 use crate::log_entry::proposal_id;
 use crate::mvcc::Reply;
 
-/// Approximate bytes of an entry beside its data.
+/// Approximate overhead of an entry, in addition to its data.
 const ENTRY_BYTES: usize = 48;
 
 /// A proposal of this member without an outcome.
@@ -29,7 +32,7 @@ const ENTRY_BYTES: usize = 48;
 struct Pending {
     reply: Reply,
     /// Tick of the proposal.
-    since: u64,
+    since: Tick,
     /// Whether there was a leader at that time.
     had_leader: bool,
     /// See [`Propose`](super::Propose).
@@ -40,22 +43,23 @@ struct Pending {
 /// How far a proposal of this member has come.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Stage {
-    /// It waits for a leader.
+    /// The proposal waits for a leader.
     Queued,
-    /// It was sent to the leader of this term.
+    /// The proposal was sent to the leader of this term.
     Forwarded(u64),
-    /// It is or was in this member's log.
+    /// The proposal is or was in this member's log.
     Logged,
 }
 
-/// A proposal that timed out.
+/// A pending proposal that was removed in order to fail it, usually after a timeout.
 #[derive(Debug)]
 pub(super) struct Expired {
     pub(super) reply: Reply,
     /// Tick of the proposal.
-    pub(super) since: u64,
-    /// Whether there was a leader for it. etcd's raft then takes a proposal, even if the link to
-    /// the leader is about to be found broken, and its client gets a timeout error.
+    pub(super) since: Tick,
+    /// Whether there was a leader to take the proposal. If so, the client gets a timeout error, as
+    /// in etcd: etcd's raft takes a proposal even if the link to the leader is broken and that is
+    /// not detected yet.
     pub(super) was_proposed: bool,
 }
 
@@ -63,8 +67,8 @@ pub(super) struct Expired {
 #[derive(Debug)]
 struct Queued {
     entry: Entry,
-    /// Tick at which it was queued.
-    since: u64,
+    /// The tick at which the entry was queued.
+    since: Tick,
     origin: Origin,
 }
 
@@ -73,10 +77,19 @@ struct Queued {
 enum Origin {
     /// This member, with the proposal's id.
     Own(u64),
-    /// The proposal is valid only for the leader of `term`, or for any leader if that is 0.
-    Peer { id: u64, term: u64 },
+    /// Another member, which has forwarded the proposal.
+    Peer(Forwarder),
 }
 
+/// A member that has forwarded proposals to the leader of a term.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Forwarder {
+    member: u64,
+    /// Only the leader of this term may append the proposals. 0 allows any leader.
+    term: u64,
+}
+
+/// The queues of proposals, and the replies to this member's proposals.
 #[derive(Debug)]
 pub(super) struct Proposals {
     member_id: u64,
@@ -88,26 +101,27 @@ pub(super) struct Proposals {
     /// Bytes of queued entries that other members forwarded.
     forwarded_bytes: usize,
     forwarded_bytes_max: usize,
-    /// Ids of this member's entries that a new leader has overwritten, by index. They may
-    /// come back as long as the entries that replaced them are not committed.
+    /// Ids of this member's proposals that a new leader has overwritten, by log index. Another
+    /// leader may restore them until the entries that replaced them are committed.
     overwritten: BTreeMap<u64, Vec<u64>>,
-    /// Proposals that go back to their members, by member and term.
-    returning: BTreeMap<(u64, u64), Vec<Entry>>,
-    /// The last term whose leader has returned a proposal. That leader would return further proposals too.
+    /// Forwarded proposals that must be sent back, because they were meant for another leader.
+    returning: BTreeMap<Forwarder, Vec<Entry>>,
+    /// The last term whose leader has sent a proposal back. Nothing more is proposed in this term,
+    /// since it would be sent back too.
     ended_term: u64,
     /// The term of a leader that is gone, until the proposals that were sent to it are failed.
     gone_term: Option<u64>,
 }
 
 impl Proposals {
-    pub(super) fn new(member_id: u64, forwarded_bytes_max: usize) -> Self {
+    pub(super) fn new(settings: &RaftSettings) -> Self {
         Self {
-            member_id,
+            member_id: settings.member_id,
             pending: HashMap::default(),
             queue: VecDeque::new(),
             queued_changes: VecDeque::new(),
             forwarded_bytes: 0,
-            forwarded_bytes_max,
+            forwarded_bytes_max: settings.budgets.forwarded_bytes as usize,
             overwritten: BTreeMap::new(),
             returning: BTreeMap::new(),
             ended_term: 0,
@@ -122,7 +136,7 @@ impl Proposals {
         entry: Entry,
         only_in_term: Option<u64>,
         reply: Reply,
-        now: u64,
+        now: Tick,
         had_leader: bool,
     ) {
         let stage = Stage::Queued;
@@ -131,17 +145,18 @@ impl Proposals {
     }
 
     /// Queues the proposals of a `MsgPropose`.
-    pub(super) fn receive(&mut self, message: Message, now: u64) {
-        let Message { from: id, log_term: term, entries, reject, .. } = message;
-        if reject {
-            self.add_returned(entries, term, now)
+    pub(super) fn receive(&mut self, message: Message, now: Tick) {
+        let term = message.log_term;
+        if message.reject {
+            self.add_returned(message.entries, term, now);
         } else {
-            self.add_forwarded(entries, Origin::Peer { id, term }, now)
+            let forwarder = Forwarder { member: message.from, term };
+            self.add_forwarded(message.entries, forwarder, now);
         }
     }
 
-    /// Queues this member's proposals again, which the former leader of `term` has returned.
-    fn add_returned(&mut self, entries: Vec<Entry>, term: u64, now: u64) {
+    /// Requeues proposals of this member that the former leader of `term` has sent back.
+    fn add_returned(&mut self, entries: Vec<Entry>, term: u64, now: Tick) {
         for entry in entries {
             if let Some(id) = self.own_id(&entry)
                 && let Some(pending) = self.pending.get_mut(&id)
@@ -155,7 +170,7 @@ impl Proposals {
     }
 
     /// Queues proposals that another member forwarded, unless too many are queued.
-    fn add_forwarded(&mut self, entries: Vec<Entry>, origin: Origin, now: u64) {
+    fn add_forwarded(&mut self, entries: Vec<Entry>, forwarder: Forwarder, now: Tick) {
         for entry in entries {
             let bytes = entry_bytes(&entry);
             if self.forwarded_bytes + bytes > self.forwarded_bytes_max {
@@ -163,7 +178,7 @@ impl Proposals {
                 return;
             }
             self.forwarded_bytes += bytes;
-            self.enqueue(Queued { entry, since: now, origin });
+            self.enqueue(Queued { entry, since: now, origin: Origin::Peer(forwarder) });
         }
     }
 
@@ -174,12 +189,12 @@ impl Proposals {
         }
     }
 
-    /// Proposes the queued entries as far as there is a leader that accepts them, and until they have
-    /// taken `room_bytes`. Adds the returned proposals to `outgoing`.
+    /// Proposes queued entries while a leader accepts them, until they have used up `room_bytes`.
+    /// Forwarded proposals that must be sent back are added to `outgoing`.
     pub(super) fn propose(
         &mut self,
         node: &mut RawNode<LogStore>,
-        connected_since: &BTreeMap<u64, u64>,
+        connected_since: &BTreeMap<u64, Tick>,
         mut room_bytes: usize,
         outgoing: &mut Vec<Message>,
     ) {
@@ -194,16 +209,17 @@ impl Proposals {
             room_bytes = room_bytes.saturating_sub(entries.iter().map(entry_bytes).sum());
             self.send(node, entries, outgoing);
         }
-        while let Some(queued) = self
-            .queued_changes
-            .pop_front_if(|_| accepts_membership_change(&node.raft, connected_since))
+        while !self.queued_changes.is_empty()
+            && accepts_membership_change(&node.raft, connected_since)
+            && let Some(queued) = self.queued_changes.pop_front()
         {
             let entries = Vec::from_iter(self.advance(queued, &node.raft));
             self.send(node, entries, outgoing);
         }
     }
 
-    /// Passes `entries` to raft, and returns the proposals that [`Self::advance`] has set aside.
+    /// Passes `entries` to raft. Also sends back the forwarded proposals that [`Self::advance`] has
+    /// set aside.
     fn send(
         &mut self,
         node: &mut RawNode<LogStore>,
@@ -214,12 +230,17 @@ impl Proposals {
         let from = self.member_id;
         let proposal =
             |log_term, entries| Message { msg_type, from, log_term, entries, ..Message::default() };
-        while let Some(((to, term), entries)) = self.returning.pop_first() {
-            outgoing.push(Message { to, reject: true, ..proposal(term, entries) });
+        while let Some((forwarder, returned)) = self.returning.pop_first() {
+            outgoing.push(Message {
+                to: forwarder.member,
+                reject: true,
+                ..proposal(forwarder.term, returned)
+            });
         }
-        if !entries.is_empty()
-            && let Err(error) = node.raft.step(proposal(node.raft.term, entries))
-        {
+        if entries.is_empty() {
+            return;
+        }
+        if let Err(error) = node.raft.step(proposal(node.raft.term, entries)) {
             // The client gets a timeout error.
             tracing::warn!(%error, "raft dropped proposals");
         }
@@ -241,23 +262,37 @@ impl Proposals {
         entries
     }
 
-    /// Returns the entry to propose it now, unless it has failed or may not be proposed any more.
+    /// Returns the entry of a dequeued proposal, or `None` if the proposal has failed or may no
+    /// longer be proposed.
     fn advance(&mut self, queued: Queued, raft: &Raft<LogStore>) -> Option<Entry> {
-        let leads = raft.state == StateRole::Leader;
-        let passes_on = is_injected(InjectedFault::FailedWritePassedOn);
-        let id = match queued.origin {
-            Origin::Own(id) => id,
-            Origin::Peer { id, term } => {
-                self.forwarded_bytes -= entry_bytes(&queued.entry);
-                if term == 0 || leads && term == raft.term || passes_on {
-                    return Some(queued.entry);
-                }
-                self.returning.entry((id, term)).or_default().push(queued.entry);
-                return None;
-            }
-        };
+        match queued.origin {
+            Origin::Own(id) => self.advance_own(id, queued.entry, raft),
+            Origin::Peer(forwarder) => self.advance_forwarded(forwarder, queued.entry, raft),
+        }
+    }
+
+    /// Sets a forwarded proposal aside for its return, if it was meant for another leader.
+    fn advance_forwarded(
+        &mut self,
+        forwarder: Forwarder,
+        entry: Entry,
+        raft: &Raft<LogStore>,
+    ) -> Option<Entry> {
+        self.forwarded_bytes -= entry_bytes(&entry);
+        let is_for_any_leader =
+            forwarder.term == 0 || is_injected(InjectedFault::FailedWritePassedOn);
+        if is_for_any_leader || leads_in(raft, forwarder.term) {
+            return Some(entry);
+        }
+        self.returning.entry(forwarder).or_default().push(entry);
+        None
+    }
+
+    /// Moves a proposal of this member to its next stage, or ends it if it must not be proposed.
+    fn advance_own(&mut self, id: u64, entry: Entry, raft: &Raft<LogStore>) -> Option<Entry> {
         let pending = self.pending.get_mut(&id)?;
-        // A client that has given up may have written again since.
+        // The client has given up. It may have sent a newer write since, which this proposal must
+        // not overwrite.
         if !pending.reply.is_awaited() {
             self.pending.remove(&id);
             return None;
@@ -266,14 +301,15 @@ impl Proposals {
             self.pending.remove(&id)?.reply.send(Err(Error::NoLeader));
             return None;
         }
-        if pending.only_in_term.is_some_and(|term| !leads || term != raft.term)
+        if pending.only_in_term.is_some_and(|term| !leads_in(raft, term))
             && !is_injected(InjectedFault::LeaseEndedByFollower)
         {
             self.pending.remove(&id)?.reply.send(Err(Error::LeaderChanged));
             return None;
         }
+        let leads = raft.state == StateRole::Leader;
         pending.stage = if leads { Stage::Logged } else { Stage::Forwarded(raft.term) };
-        Some(queued.entry)
+        Some(entry)
     }
 
     /// Records entries that were appended to this member's log.
@@ -282,8 +318,9 @@ impl Proposals {
             return;
         }
         for entry in entries {
-            let id = self.own_id(entry);
-            if let Some(pending) = id.and_then(|id| self.pending.get_mut(&id)) {
+            if let Some(id) = self.own_id(entry)
+                && let Some(pending) = self.pending.get_mut(&id)
+            {
                 pending.stage = Stage::Logged;
             }
         }
@@ -293,17 +330,25 @@ impl Proposals {
         self.gone_term = Some(term);
     }
 
-    /// Fails the proposals that were sent to a leader that is gone, and are not in the log of its successor. They
-    /// are not repeated, because a snapshot may have covered them.
+    /// Fails the proposals that were sent to a leader that is gone, and are not in the log of its
+    /// successor. They are not retried, because a snapshot may have covered them.
     pub(super) fn fail_sent_to_gone_leader(&mut self, raft: &Raft<LogStore>) {
         if is_injected(InjectedFault::FailedWritePassedOn) {
             self.gone_term = raft.term.checked_sub(1);
         }
-        let is_settled = || raft.leader_id != raft::INVALID_ID && raft.commit_to_current_term();
-        if let Some(term) = self.gone_term.take_if(|_| is_settled()).filter(|it| *it < raft.term) {
-            for lost in self.remove_pending(|pending| pending.stage == Stage::Forwarded(term)) {
-                lost.reply.send(Err(Error::TimeoutLeaderFailed));
-            }
+        let Some(term) = self.gone_term else { return };
+        // Once a leader has committed an entry of its term, no older entry can be added to the log.
+        let is_settled = raft.leader_id != raft::INVALID_ID && raft.commit_to_current_term();
+        if !is_settled {
+            return;
+        }
+        self.gone_term = None;
+        // In the same term the leader is still there: the report was false.
+        if term >= raft.term {
+            return;
+        }
+        for lost in self.remove_pending(|pending| pending.stage == Stage::Forwarded(term)) {
+            lost.reply.send(Err(Error::TimeoutLeaderFailed));
         }
     }
 
@@ -319,14 +364,17 @@ impl Proposals {
     /// Removes the pending proposals that match; oldest first.
     fn remove_pending(&mut self, matches: impl Fn(&Pending) -> bool) -> Vec<Expired> {
         let matching = self.pending.iter().filter(|(_, pending)| matches(pending));
-        let mut ids: Vec<(u64, u64)> = matching.map(|(id, pending)| (pending.since, *id)).collect();
+        let mut ids: Vec<(Tick, u64)> =
+            matching.map(|(id, pending)| (pending.since, *id)).collect();
         ids.sort_unstable();
-        let removed = ids.into_iter().filter_map(|(since, id)| {
-            let Pending { reply, stage, had_leader, .. } = self.pending.remove(&id)?;
-            let was_proposed = had_leader || stage != Stage::Queued;
-            Some(Expired { reply, since, was_proposed })
-        });
-        removed.collect()
+        let mut removed = Vec::with_capacity(ids.len());
+        for (since, id) in ids {
+            if let Some(Pending { reply, stage, had_leader, .. }) = self.pending.remove(&id) {
+                let was_proposed = had_leader || stage != Stage::Queued;
+                removed.push(Expired { reply, since, was_proposed });
+            }
+        }
+        removed
     }
 
     /// Removes the pending proposal of a committed entry, if it is this member's.
@@ -344,7 +392,9 @@ impl Proposals {
             return;
         }
         for entry in entries {
-            if let Some(id) = self.own_id(entry).filter(|id| self.pending.contains_key(id)) {
+            if let Some(id) = self.own_id(entry)
+                && self.pending.contains_key(&id)
+            {
                 self.overwritten.entry(entry.index).or_default().push(id);
             }
         }
@@ -364,17 +414,17 @@ impl Proposals {
         }
     }
 
-    /// Forgets what was overwritten up to `index`: a snapshot replaces the log there, so the
-    /// outcome of these proposals is unknown.
+    /// Forgets the overwritten proposals up to `index`. A snapshot replaces the log there, so their
+    /// outcome is unknown.
     pub(super) fn forget_overwritten(&mut self, index: u64) {
         self.overwritten = self.overwritten.split_off(&(index + 1));
     }
 
     /// Removes the proposals that were made at tick `deadline` or before; oldest first.
-    pub(super) fn expire(&mut self, deadline: u64) -> Vec<Expired> {
+    pub(super) fn expire(&mut self, deadline: Tick) -> Vec<Expired> {
         for queue in [&mut self.queue, &mut self.queued_changes] {
             while let Some(first) = queue.pop_front_if(|first| first.since <= deadline) {
-                if matches!(first.origin, Origin::Peer { .. }) {
+                if matches!(first.origin, Origin::Peer(_)) {
                     self.forwarded_bytes -= entry_bytes(&first.entry);
                 }
             }
@@ -388,8 +438,13 @@ impl Proposals {
     }
 }
 
+/// Whether this member is the leader of `term`.
+fn leads_in(raft: &Raft<LogStore>, term: u64) -> bool {
+    raft.state == StateRole::Leader && raft.term == term
+}
+
 /// Bytes of entries that may be proposed now; `None` while proposals have to wait.
-fn proposable_bytes(raft: &Raft<LogStore>, connected_since: &BTreeMap<u64, u64>) -> Option<usize> {
+fn proposable_bytes(raft: &Raft<LogStore>, connected_since: &BTreeMap<u64, Tick>) -> Option<usize> {
     if raft.leader_id == raft::INVALID_ID {
         return None;
     }
@@ -404,9 +459,9 @@ fn proposable_bytes(raft: &Raft<LogStore>, connected_since: &BTreeMap<u64, u64>)
     (is_accepting && has_room).then_some(room)
 }
 
-/// Whether a membership change can be proposed. A leader replaces one by an empty entry while
-/// an earlier one is not applied.
-fn accepts_membership_change(raft: &Raft<LogStore>, connected_since: &BTreeMap<u64, u64>) -> bool {
+/// Whether a membership change can be proposed. While an earlier change is not applied, a leader
+/// replaces a new change with an empty entry.
+fn accepts_membership_change(raft: &Raft<LogStore>, connected_since: &BTreeMap<u64, Tick>) -> bool {
     let has_pending = raft.state == StateRole::Leader && raft.has_pending_conf();
     !has_pending && proposable_bytes(raft, connected_since).is_some()
 }

@@ -58,28 +58,28 @@ impl Proposer {
         }
     }
 
-    /// The same proposer, with replies through `reply_sender`.
+    /// Returns a proposer whose replies are batched by `reply_sender`.
     pub fn with_reply_sender(self, reply_sender: ReplySender) -> Self {
         Self { reply_sender: Some(reply_sender), ..self }
     }
 
-    /// The same proposer, with read indexes through `reads`.
+    /// Returns a proposer whose read index requests are batched by `reads`.
     pub(crate) fn with_batched_reads(self, reads: Mailbox<ReadWaiter>) -> Self {
         Self { batched_reads: Some(reads), ..self }
     }
 
-    /// The same proposer, with proposals that `withdrawal` can withdraw.
+    /// Returns a proposer whose proposals can be withdrawn through `withdrawal`.
     pub(crate) fn with_withdrawal(self, withdrawal: Withdrawal) -> Self {
         Self { withdrawal: Some(withdrawal), ..self }
     }
 
-    /// The same proposer with a [`Share`] of its own.
+    /// Returns a proposer for one connection, with its own [`Share`] of the credits.
     pub fn for_connection(&self) -> Self {
         Self { share: Some(self.credits.new_share()), ..self.clone() }
     }
 
-    /// Proposes `op` and waits until it is applied here, with the caller's permissions at that
-    /// time.
+    /// Proposes `op` and waits until this member has applied it. The caller's permissions are
+    /// checked when `op` is applied.
     ///
     /// # Errors
     /// [`Error::TooManyRequests`] at once when too many requests are pending; the error of the
@@ -107,10 +107,10 @@ impl Proposer {
         .await
     }
 
-    /// Proposes an operation of the member itself that has no effect unless this member appends
-    /// it to the log as the leader of `term`: a deposed leader cannot make decisions that belong
-    /// to its successor. Takes no permit, so that pending client requests cannot delay the
-    /// revocation of leases: the caller must limit its pending proposals.
+    /// Proposes an internal operation. It has no effect unless this member appends it to the log as
+    /// the leader of `term`, so a deposed leader cannot make its successor's decisions. Takes no
+    /// permit, so that pending client requests cannot delay the revocation of leases. The caller
+    /// must limit its pending proposals itself.
     ///
     /// # Errors
     /// As [`Self::propose`]; [`Error::LeaderChanged`] when this member no longer leads.
@@ -141,19 +141,18 @@ impl Proposer {
     /// [`Error::TooManyRequests`] at once when too many reads wait; [`Error::Stopped`] when the
     /// member stops.
     pub async fn read_index(&self) -> Result<(), Error> {
-        let (reply, answer) = oneshot::channel();
-        match &self.batched_reads {
-            Some(reads) => reads.try_send(reply)?,
-            None => self.raft.try_send(RaftMessage::ReadIndex(ReadReply(reply)))?,
-        }
-        answer.await.unwrap_or(Err(Error::Stopped))
+        let answer = match &self.batched_reads {
+            Some(reads) => reads.try_ask(|reply| reply),
+            None => self.raft.try_ask(|reply| RaftMessage::ReadIndex(ReadReply(reply))),
+        };
+        answer.await?
     }
 
     fn next_id(&self) -> u64 {
         self.next_id.fetch_add(1, Relaxed)
     }
 
-    /// A new id, and the log entry with it.
+    /// Returns a new proposal id, and the encoded request with that id.
     fn encode(&self, caller: &Caller, op: Op) -> (u64, Bytes) {
         let id = self.next_id();
         let username = caller.username.to_string();
@@ -186,7 +185,7 @@ mod tests {
     use crate::framework::MailboxRegistry;
 
     #[test]
-    fn write_passes_the_flood_of_another_connection() {
+    fn write_is_admitted_while_another_connection_floods() {
         let (raft, mut proposals) = MailboxRegistry::default().mailbox("raft_requests", 10_000);
         let proposer = Proposer::new(raft, Credits::new(16 << 20), 7, 1);
         let flooding = proposer.for_connection();

@@ -1,8 +1,8 @@
 //! Linearizable reads: one read index request to the leader for all reads that wait.
 //!
-//! Reads wait until the request before them is answered, or for [`read_spacing`]. So members that are close
-//! have one request under way, and members that are far apart have several. A confirmation of the
-//! leadership never waits.
+//! New reads wait until the previous request is answered, or for [`read_spacing`]. So a member
+//! close to the leader has one request under way, and a distant member has several. A
+//! `ConfirmLeader` request is sent without this wait.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -11,10 +11,13 @@ use raft::RawNode;
 
 use super::log_store::LogStore;
 use super::messages::ReadReply;
+use super::settings::RaftSettings;
+use super::tick::{Tick, Ticks};
 use crate::framework::{Error, InjectedFault, is_injected};
 
-/// The time between the starts of two overlapping read index requests. It grows with the requests that are
-/// `under_way`, which limits their number to about 10 for a round trip of 50 ms, and 35 for 600 ms.
+/// The time between the starts of two overlapping read index requests. It grows with the requests
+/// that are `under_way`, which limits their number to about 10 for a round trip of 50 ms, and 35
+/// for 600 ms.
 pub(crate) fn read_spacing(under_way: usize) -> Duration {
     Duration::from_micros(500 * under_way.max(8) as u64)
 }
@@ -22,8 +25,8 @@ pub(crate) fn read_spacing(under_way: usize) -> Duration {
 /// The state of the read index requests.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct ReadRounds {
-    /// Changes with each request that is sent.
-    pub(super) last: u64,
+    /// The number of the last context. It changes with each request that is sent.
+    pub(super) last_context: u64,
     pub(super) under_way: usize,
     /// Whether reads wait only because of the requests that are under way.
     pub(super) holds_reads: bool,
@@ -33,21 +36,30 @@ pub(super) struct ReadRounds {
 struct Read {
     reply: ReadReply,
     /// Tick of the request.
-    since: u64,
-    /// Otherwise it only needs the confirmation of the leader.
+    since: Tick,
+    /// Whether the read index must be applied before the reply. If not, the leader's confirmation
+    /// is enough.
     waits_for_apply: bool,
+}
+
+/// A read that timed out.
+#[derive(Debug)]
+pub(super) struct ExpiredRead {
+    pub(super) reply: ReadReply,
+    /// The tick at which the read arrived.
+    pub(super) since: Tick,
 }
 
 /// A read index request that the leader has not answered.
 #[derive(Debug)]
 struct Round {
-    /// Numbers of the contexts it was sent with. The answer to any of them will do: each was
-    /// sent after the reads had arrived.
+    /// Numbers of the contexts of the request and its retries. An answer to any of them is valid,
+    /// because each was sent after the reads had arrived.
     contexts: Vec<u64>,
     leader: u64,
     term: u64,
-    /// Tick at which it was last sent.
-    sent_at: u64,
+    /// The tick at which the request was last sent.
+    sent_at: Tick,
     reads: Vec<Read>,
 }
 
@@ -55,29 +67,29 @@ struct Round {
 pub(super) struct ReadRequests {
     member_id: u64,
     run: u64,
-    retry_ticks: u64,
-    /// Number of the last context. A context is never used twice: raft finds requests by it
-    /// and would answer with an old index.
+    retry_ticks: Ticks,
+    /// Number of the last context. A context is never used twice: raft identifies requests by their
+    /// context, and would answer with an old index.
     last_context: u64,
     /// Reads that arrived after the last round was sent.
     new: Vec<Read>,
-    /// Whether `new` may be sent beside the `rounds`.
+    /// Whether a request for the `new` reads may be sent while `rounds` are unanswered.
     may_overlap: bool,
     rounds: Vec<Round>,
     /// Reads by the index that must be applied before they are answered.
     confirmed: BTreeMap<u64, Vec<Read>>,
     /// See [`RaftStatus::slow_read_indexes`](super::RaftStatus).
     pub(super) slow: u64,
-    /// Number of requests that a change of the leader has failed.
+    /// Number of requests that failed because the leader changed.
     pub(super) failed: u64,
 }
 
 impl ReadRequests {
-    pub(super) fn new(member_id: u64, run: u64, retry_ticks: u64) -> Self {
+    pub(super) fn new(settings: &RaftSettings) -> Self {
         Self {
-            member_id,
-            run,
-            retry_ticks,
+            member_id: settings.member_id,
+            run: settings.run,
+            retry_ticks: Ticks::new(settings.read_retry_ticks),
             last_context: 0,
             new: Vec::new(),
             may_overlap: false,
@@ -88,25 +100,26 @@ impl ReadRequests {
         }
     }
 
-    pub(super) fn add(&mut self, reply: ReadReply, waits_for_apply: bool, now: u64) {
+    pub(super) fn add(&mut self, reply: ReadReply, waits_for_apply: bool, now: Tick) {
         self.new.push(Read { reply, since: now, waits_for_apply });
     }
 
     pub(super) fn rounds(&self) -> ReadRounds {
         let holds_reads = !self.new.is_empty() && !self.rounds.is_empty() && !self.may_overlap;
-        ReadRounds { last: self.last_context, under_way: self.rounds.len(), holds_reads }
+        ReadRounds { last_context: self.last_context, under_way: self.rounds.len(), holds_reads }
     }
 
     pub(super) fn allow_overlap(&mut self) {
         self.may_overlap = !self.new.is_empty();
     }
 
-    /// Sends or repeats the read index request if it is time to.
+    /// Retries overdue read index requests, and sends a request for the new reads if that is
+    /// allowed.
     pub(super) fn send_request(
         &mut self,
         node: &mut RawNode<LogStore>,
         is_installing: bool,
-        now: u64,
+        now: Tick,
     ) {
         if self.new.is_empty() && self.rounds.is_empty() {
             return;
@@ -133,17 +146,20 @@ impl ReadRequests {
         }
     }
 
-    fn send_round(&mut self, at: usize, node: &mut RawNode<LogStore>, now: u64) {
+    fn send_round(&mut self, at: usize, node: &mut RawNode<LogStore>, now: Tick) {
         let raft = &node.raft;
         let round = &mut self.rounds[at];
-        self.last_context += u64::from(!is_injected(InjectedFault::ReadContextReused));
+        if !is_injected(InjectedFault::ReadContextReused) {
+            self.last_context += 1;
+        }
         round.contexts.push(self.last_context);
         round.term = raft.term;
         round.sent_at = now;
 
         let context = self.encode_context(self.last_context);
         if is_injected(InjectedFault::ReadUnconfirmed) && raft.leader_id == raft.id {
-            return self.confirm(&context, raft.raft_log.committed);
+            self.confirm(&context, raft.raft_log.committed);
+            return;
         }
         node.read_index(context);
     }
@@ -152,7 +168,9 @@ impl ReadRequests {
         let is_old = |round: &mut Round| leader != raft::INVALID_ID && leader != round.leader;
         for round in self.rounds.extract_if(.., is_old) {
             self.failed += 1;
-            round.reads.into_iter().for_each(|read| read.reply.send(Err(Error::LeaderChanged)));
+            for read in round.reads {
+                read.reply.send(Err(Error::LeaderChanged));
+            }
         }
     }
 
@@ -161,14 +179,14 @@ impl ReadRequests {
     pub(super) fn confirm(&mut self, context: &[u8], index: u64) {
         let Some(number) = self.decode_context(context) else { return };
         let is_answered = |round: &mut Round| round.contexts.contains(&number);
-        match self.rounds.extract_if(.., is_answered).next() {
-            Some(Round { mut reads, .. }) => {
-                let confirmations = reads.extract_if(.., |read| !read.waits_for_apply);
-                confirmations.for_each(|read| read.reply.send(Ok(())));
-                self.confirmed.entry(index).or_default().extend(reads);
-            }
-            None => self.slow += 1,
+        let Some(mut round) = self.rounds.extract_if(.., is_answered).next() else {
+            self.slow += 1;
+            return;
+        };
+        for read in round.reads.extract_if(.., |read| !read.waits_for_apply) {
+            read.reply.send(Ok(()));
         }
+        self.confirmed.entry(index).or_default().extend(round.reads);
     }
 
     /// Answers the reads whose index is applied.
@@ -176,13 +194,14 @@ impl ReadRequests {
         while let Some(first) = self.confirmed.first_entry()
             && *first.key() <= applied
         {
-            first.remove().into_iter().for_each(|read| read.reply.send(Ok(())));
+            for read in first.remove() {
+                read.reply.send(Ok(()));
+            }
         }
     }
 
-    /// Removes the reads that arrived at tick `deadline` or before; returns their ticks and
-    /// replies.
-    pub(super) fn expire(&mut self, deadline: u64) -> Vec<(u64, ReadReply)> {
+    /// Removes the reads that arrived at tick `deadline` or before, and returns them.
+    pub(super) fn expire(&mut self, deadline: Tick) -> Vec<ExpiredRead> {
         let mut expired: Vec<Read> = Vec::new();
         let is_old = |read: &mut Read| read.since <= deadline;
         expired.extend(self.new.extract_if(.., is_old));
@@ -190,19 +209,24 @@ impl ReadRequests {
             expired.extend(round.reads.extract_if(.., is_old));
         }
         self.rounds.retain(|round| !round.reads.is_empty());
-        self.slow += u64::from(!expired.is_empty());
+        if !expired.is_empty() {
+            self.slow += 1;
+        }
         for reads in self.confirmed.values_mut() {
             expired.extend(reads.extract_if(.., is_old));
         }
         self.confirmed.retain(|_, reads| !reads.is_empty());
-        expired.into_iter().map(|read| (read.since, read.reply)).collect()
+        expired
+            .into_iter()
+            .map(|read| ExpiredRead { reply: read.reply, since: read.since })
+            .collect()
     }
 
     fn encode_context(&self, number: u64) -> Vec<u8> {
         [self.member_id, self.run, number].into_iter().flat_map(u64::to_le_bytes).collect()
     }
 
-    /// The context's number, if this run of this member sent it.
+    /// The context's number, if this process of this member sent the context.
     fn decode_context(&self, context: &[u8]) -> Option<u64> {
         let (words, rest) = context.as_chunks::<8>();
         let [member_id, run, number] = words else { return None };

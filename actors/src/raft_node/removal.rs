@@ -1,8 +1,9 @@
-//! The commit of a leader's own removal.
+//! Tells the followers that a leader's own removal is committed.
 //!
-//! The leader steps down as soon as it has applied its removal. A follower that has not learnt of the
-//! commit by then still counts the leader as a voter. With two members, it would never have a quorum again.
-//! So the former leader repeats the commit index in heartbeats, which do not wait behind entries.
+//! The leader steps down as soon as it has applied its removal. A follower that has not learnt of
+//! the commit by then still counts the leader as a voter. With two members, that follower would
+//! never have a quorum again. So the former leader repeats the commit index in heartbeats, which do
+//! not wait behind entries.
 
 use std::collections::BTreeMap;
 
@@ -11,22 +12,25 @@ use raft::Raft;
 use raft::eraftpb::{Message, MessageType};
 
 use super::log_store::LogStore;
+use super::tick::Tick;
 
-/// A response returns the context of its heartbeat. etcd's responses have no commit index.
+/// Marks these heartbeats. A response echoes the context, and is recognized by it, because etcd's
+/// responses have no commit index.
 const CONTEXT: Bytes = Bytes::from_static(b"removal");
 
 /// The heartbeats that their receivers have not answered yet.
 #[derive(Debug, Default)]
 pub(super) struct Removal {
     heartbeats: BTreeMap<u64, Message>,
-    /// The tick at which they are given up.
-    deadline: u64,
+    /// The tick at which the heartbeats stop, even if they are unanswered.
+    deadline: Tick,
 }
 
 impl Removal {
-    /// Must be called before the leader steps down. `index` is that of the removal. A follower without
-    /// that entry needs no heartbeat: the others can elect a leader, which replicates the entry.
-    pub(super) fn new(raft: &Raft<LogStore>, index: u64, deadline: u64) -> Self {
+    /// Must be called before the leader steps down. `index` is the log index of the removal. A
+    /// follower without that entry needs no heartbeat: the others can elect a leader, which
+    /// replicates the entry.
+    pub(super) fn new(raft: &Raft<LogStore>, index: u64, deadline: Tick) -> Self {
         let followers = raft.prs().iter().filter(|(id, it)| **id != raft.id && it.matched >= index);
         let heartbeat = |to: u64| Message {
             msg_type: MessageType::MsgHeartbeat.into(),
@@ -40,8 +44,9 @@ impl Removal {
         Self { heartbeats: followers.map(|(id, _)| (*id, heartbeat(*id))).collect(), deadline }
     }
 
-    /// The heartbeats for this tick. They end with their term, since followers would then ignore them.
-    pub(super) fn heartbeats(&mut self, now: u64, term: u64) -> impl Iterator<Item = Message> {
+    /// The heartbeats for this tick. They stop when the term changes, since followers would then
+    /// ignore them.
+    pub(super) fn heartbeats(&mut self, now: Tick, term: u64) -> impl Iterator<Item = Message> {
         self.heartbeats.retain(|_, heartbeat| now < self.deadline && heartbeat.term == term);
         self.heartbeats.values().cloned()
     }
@@ -49,7 +54,9 @@ impl Removal {
     /// Returns whether `response` answers one of the heartbeats.
     pub(super) fn take_response(&mut self, response: &Message) -> bool {
         let is_own = *response.context == *CONTEXT;
-        self.heartbeats.retain(|id, _| !is_own || *id != response.from);
+        if is_own {
+            self.heartbeats.remove(&response.from);
+        }
         is_own
     }
 

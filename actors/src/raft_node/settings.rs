@@ -14,13 +14,14 @@ pub struct RaftSettings {
     /// Whether the only voter campaigns at once, and the first election of a starting cluster
     /// does not wait for a whole election timeout.
     pub campaign_at_once: bool,
-    /// Number of applied entries in memory that triggers a compaction of the log there.
+    /// Number of applied entries in memory that triggers a compaction of the in-memory log.
     pub snapshot_count: u64,
     /// Number of applied entries that such a compaction keeps.
     pub catchup_entries: u64,
     /// The index that the loaded state covers.
     pub applied: u64,
-    /// Distinguishes this run's read contexts from those of earlier runs.
+    /// Distinguishes the read index contexts of this process from the contexts of earlier
+    /// processes.
     pub run: u64,
     /// Ticks after which a proposal or a read without an outcome fails.
     pub request_timeout_ticks: u64,
@@ -35,15 +36,18 @@ pub struct RaftSettings {
 /// The memory for entries, in bytes.
 #[derive(Clone, Copy, Debug)]
 pub struct RaftBudgets {
-    /// A leader's entries that wait for its own disk and store, or for a follower that receives a snapshot.
+    /// Limit of a leader's entries that wait for its own disk and state machine, or for a follower
+    /// that receives a snapshot.
     pub log_bytes: u64,
     /// Above this size of the log in memory, applied entries are dropped early.
     pub applied_log_bytes: u64,
-    /// A follower's entries that wait for its disk and store. It drops further ones.
+    /// Limit of a follower's entries that wait for its disk and state machine. The follower drops
+    /// further entries.
     pub backlog_bytes: u64,
-    /// The entries that were sent to ApplyLoop and are not applied.
+    /// Limit of the entries that were sent to ApplyLoop and are not applied yet.
     pub applying_bytes: u64,
-    /// Other members' proposals that wait at the leader. Further ones are dropped, and their clients time out.
+    /// Limit of the forwarded proposals that wait at the leader. Further proposals are dropped, and
+    /// their clients time out.
     pub forwarded_bytes: u64,
 }
 

@@ -1,4 +1,4 @@
-//! Snapshots that this member installs, and those that it sends as leader.
+//! Snapshots that this member installs as a follower, or sends as the leader.
 
 use std::collections::BTreeMap;
 
@@ -8,6 +8,8 @@ use raft::{RawNode, SnapshotStatus, StateRole};
 
 use super::log_store::LogStore;
 use super::messages::SnapshotHold;
+use super::tick::{Tick, Ticks};
+use super::typed::TypedRaft;
 use crate::wal_writer::{Append, SnapshotMarker};
 
 #[derive(Debug)]
@@ -18,8 +20,8 @@ pub(super) struct Snapshots<S> {
     installing: Option<SnapshotMarker>,
     /// Appends that the WAL must receive after the marker.
     held_appends: Vec<Append>,
-    /// Index of an installed snapshot until the WAL behind it is durable. Until then, there is
-    /// a gap between raft's log and the snapshot.
+    /// Index of an installed snapshot until the WAL has durably stored its marker. Until then,
+    /// there is a gap between raft's log and the snapshot.
     unsaved: Option<u64>,
     /// Dropped when the installed snapshot is durable.
     hold: Option<SnapshotHold>,
@@ -31,10 +33,11 @@ pub(super) struct Snapshots<S> {
 /// A follower to which a snapshot could not be sent.
 #[derive(Clone, Copy, Debug, Default)]
 struct FailedSnapshot {
-    /// Ticks between the failure and the next attempt; doubled each time.
-    backoff: u64,
+    /// The time between a failure and the next attempt. It doubles with each failure, up to the
+    /// election timeout.
+    backoff: Ticks,
     /// Tick at which raft is told of the failure.
-    report_at: Option<u64>,
+    report_at: Option<Tick>,
 }
 
 impl<S> Default for Snapshots<S> {
@@ -72,8 +75,8 @@ impl<S> Snapshots<S> {
     }
 
     /// Keeps the state of a snapshot message that raft has accepted.
-    pub(super) fn accept(&mut self, received: (S, SnapshotHold)) {
-        self.accepted = Some(received);
+    pub(super) fn accept(&mut self, state: S, hold: SnapshotHold) {
+        self.accepted = Some((state, hold));
     }
 
     /// Begins to install the accepted snapshot; returns its state.
@@ -96,9 +99,10 @@ impl<S> Snapshots<S> {
         Some((marker, std::mem::take(&mut self.held_appends)))
     }
 
-    /// The log is durable up to `persisted`.
+    /// Records that the log is durable up to `persisted`.
     pub(super) fn log_persisted(&mut self, persisted: u64) {
-        if self.unsaved.take_if(|index| *index <= persisted).is_some() {
+        if self.unsaved.is_some_and(|index| index <= persisted) {
+            self.unsaved = None;
             self.hold = None;
         }
     }
@@ -110,34 +114,37 @@ impl<S> Snapshots<S> {
         }
     }
 
-    /// Handles the outcome of sending a snapshot. A failure is reported to raft after a while:
-    /// it sends the next snapshot at once.
+    /// Handles the outcome of sending a snapshot. A failure is reported to raft only after a
+    /// backoff, because raft then sends the next snapshot at once.
     pub(super) fn finish_send(
         &mut self,
         node: &mut RawNode<LogStore>,
         to: u64,
         arrived: bool,
-        now: u64,
+        now: Tick,
     ) {
         if arrived {
             self.failed.remove(&to);
-            return node.report_snapshot(to, SnapshotStatus::Finish);
+            node.report_snapshot(to, SnapshotStatus::Finish);
+            return;
         }
         self.sent.remove(&to);
         let failed = self.failed.entry(to).or_default();
-        failed.backoff = (2 * failed.backoff).clamp(1, node.raft.election_timeout() as u64);
+        failed.backoff = (2 * failed.backoff).clamp(Ticks::ONE, node.raft.timeout_ticks());
         failed.report_at = Some(now + failed.backoff);
     }
 
     /// Reports failures whose backoff is over to raft.
-    pub(super) fn report_failures(&mut self, node: &mut RawNode<LogStore>, now: u64) {
+    pub(super) fn report_failures(&mut self, node: &mut RawNode<LogStore>, now: Tick) {
         if node.raft.state != StateRole::Leader {
-            return self.failed.clear();
+            self.failed.clear();
+            return;
         }
         let prs = node.raft.prs();
         self.failed.retain(|id, _| prs.get(*id).is_some());
         for (id, failed) in &mut self.failed {
-            if failed.report_at.take_if(|at| *at <= now).is_some() {
+            if failed.report_at.is_some_and(|at| at <= now) {
+                failed.report_at = None;
                 node.report_snapshot(*id, SnapshotStatus::Failure);
             }
         }

@@ -9,7 +9,7 @@ use crate::framework::{Error, Published};
 /// refused, as in etcd.
 const APPLY_BACKLOG_MAX: u64 = 5000;
 
-/// Published whenever it changes.
+/// The state of raft on this member. RaftNode publishes it after each change.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RaftStatus {
     /// The leader's member id; 0 when none is known.
@@ -34,7 +34,7 @@ pub struct RaftStatus {
     pub learners: u64,
     /// Number of read index requests that timed out, and of answers that came too late.
     pub slow_read_indexes: u64,
-    /// Number of read index requests that a change of the leader has failed.
+    /// Number of read index requests that failed because the leader changed.
     pub failed_read_indexes: u64,
     /// Number of append messages dropped because this member's disk or state machine was too
     /// far behind.
@@ -44,7 +44,8 @@ pub struct RaftStatus {
 }
 
 impl Published<RaftStatus> {
-    /// Waits until this member sees another leader than `leader`, or none.
+    /// Waits until this member's leader is no longer `leader`. Losing the leader counts as a
+    /// change.
     pub(crate) async fn wait_for_leader_change(&self, leader: u64) {
         // Cannot fail: `self` keeps the channel open.
         let _ = self.subscribe().wait_for(|status| status.leader != leader).await;
@@ -58,7 +59,7 @@ impl RaftStatus {
         self.committed > self.applied + APPLY_BACKLOG_MAX
     }
 
-    /// The status that follows this one. Logs a change of the leader as etcd does.
+    /// Computes the next status from raft's state. Logs a change of the leader as etcd does.
     pub(super) fn next(&self, raft: &Raft<LogStore>, leader: u64, applied: u64) -> Self {
         let is_changed = leader != self.leader;
         if is_changed {

@@ -1,30 +1,38 @@
-//! Validates messages of peers before raft sees them. raft trusts its messages, and panics on
-//! some that a stale, damaged or newly created member could send.
+//! Validates messages of peers before raft sees them. raft trusts its messages, and panics on some
+//! messages that a stale, damaged or newly created member could send.
 
 use raft::eraftpb::{ConfState, Entry, EntryType, Message, MessageType, Snapshot};
 use raft::{Raft, StateRole, Storage};
 
 use super::log_store::LogStore;
+use super::tick::Ticks;
+use super::typed::TypedRaft;
 use crate::log_entry::{decode_member_change, decode_request};
 
 /// What to do with a message.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Verdict {
-    /// Pass it to raft.
+    /// Pass the message to raft.
     Accept,
-    /// Drop it, for this reason.
+    /// Drop the message, for this reason.
     Drop(&'static str),
-    /// End this member: it, or a majority of the others, has lost durable entries.
+    /// Exit the process: this member, or a majority of the others, has lost durable entries.
     Fatal(String),
 }
 
 use Verdict::{Accept, Drop, Fatal};
 
-/// Number of election timeouts without a leader after which a member also votes for a candidate that it does not know.
+/// Number of election timeouts without a leader after which a member also votes for a candidate
+/// that it does not know.
 const UNKNOWN_CANDIDATE_TIMEOUTS: u64 = 5;
 
-/// Validates a message from a peer. `leaderless_ticks` have passed since [`has_live_leader`] was last true.
-pub(super) fn validate(raft: &Raft<LogStore>, message: &Message, leaderless_ticks: u64) -> Verdict {
+/// Validates a message from a peer. `leaderless_ticks` have passed since [`has_live_leader`] was
+/// last true.
+pub(super) fn validate(
+    raft: &Raft<LogStore>,
+    message: &Message,
+    leaderless_ticks: Ticks,
+) -> Verdict {
     if message.to != raft.id || message.from == raft.id || message.from == raft::INVALID_ID {
         return Drop("it is not from another member to this one");
     }
@@ -34,7 +42,7 @@ pub(super) fn validate(raft: &Raft<LogStore>, message: &Message, leaderless_tick
         return Drop("it has a term and must not, or has none and must");
     }
     if !has_no_term && message.term < raft.term {
-        // raft answers or ignores it, whatever its contents.
+        // raft answers or ignores a message of an older term without reading its contents.
         return Accept;
     }
     if needs_membership(raft, message, leaderless_ticks) && raft.prs().get(message.from).is_none() {
@@ -59,13 +67,14 @@ pub(super) fn validate(raft: &Raft<LogStore>, message: &Message, leaderless_tick
     }
 }
 
-/// Whether the sender must be in this member's configuration. After a restore, a member that is left over can
-/// have the same cluster id and another history.
+/// Whether the sender must be in this member's configuration. After a restore, a leftover member of
+/// the old cluster can have the same cluster id and a different log.
 ///
-/// A new member is not affected: it learns of a leader only from a leader that has added it. A leader whose
-/// addition this member has not applied yet is followed once the previous leader is silent. Such a candidate gets
-/// a vote once the known voters have failed to elect a leader.
-fn needs_membership(raft: &Raft<LogStore>, message: &Message, leaderless_ticks: u64) -> bool {
+/// A new member is not affected: it learns of a leader only from a leader that has added it. This
+/// member may not have applied the sender's addition yet. So it follows an unknown leader once the
+/// previous leader is silent, and votes for an unknown candidate once the known voters have failed
+/// to elect a leader.
+fn needs_membership(raft: &Raft<LogStore>, message: &Message, leaderless_ticks: Ticks) -> bool {
     // A joining member has no configuration before its first snapshot.
     let has_configuration = || raft.prs().get(raft.id).is_some();
     match message.msg_type() {
@@ -76,7 +85,7 @@ fn needs_membership(raft: &Raft<LogStore>, message: &Message, leaderless_ticks: 
             raft.leader_id != message.from && has_live_leader(raft) && has_configuration()
         }
         MessageType::MsgRequestVote | MessageType::MsgRequestPreVote => {
-            let patience = UNKNOWN_CANDIDATE_TIMEOUTS * raft.election_timeout() as u64;
+            let patience = UNKNOWN_CANDIDATE_TIMEOUTS * raft.timeout_ticks();
             has_configuration() && (leaderless_ticks < patience || knows_all_members(raft))
         }
         _ => false,
@@ -88,7 +97,8 @@ pub(super) fn has_live_leader(raft: &Raft<LogStore>) -> bool {
     raft.leader_id != raft::INVALID_ID && raft.election_elapsed < raft.election_timeout()
 }
 
-/// Whether no member can have been added unknown to this one: each quorum includes it, and it has applied its log.
+/// Whether this member cannot have missed an addition: it is part of every quorum, and has applied
+/// its whole log.
 fn knows_all_members(raft: &Raft<LogStore>) -> bool {
     let voters = raft.prs().conf().voters().ids();
     let is_in_each_quorum = voters.contains(raft.id) && voters.iter().count() <= 2;
@@ -104,24 +114,28 @@ fn validate_append(raft: &Raft<LogStore>, message: &Message) -> Verdict {
     if (message.index == 0) != (message.log_term == 0) {
         return Drop("the entry before its entries has no term");
     }
-    let previous = (message.index, message.log_term);
-    let mut last = previous;
-    for Entry { index, term, .. } in &message.entries {
-        let follows = *index == last.0.wrapping_add(1) && *term >= last.1 && *term <= message.term;
-        if !follows || *term == 0 {
+    let mut last_index = message.index;
+    let mut last_term = message.log_term;
+    for entry in &message.entries {
+        let is_next = entry.index == last_index.wrapping_add(1);
+        let has_valid_term = entry.term != 0 && (last_term..=message.term).contains(&entry.term);
+        if !is_next || !has_valid_term {
             return Drop("its entries are not contiguous");
         }
-        last = (*index, *term);
+        last_index = entry.index;
+        last_term = entry.term;
     }
+    let previous = (message.index, message.log_term);
     let entries = message.entries.iter().map(|entry| (entry.index, entry.term));
-    let mut entries = std::iter::once(previous).chain(entries);
-    match entries.find(|(index, term)| contradicts_committed(raft, *index, *term)) {
-        None => Accept,
-        Some((index, term)) => Fatal(format!(
-            "member {:x}, which leads in term {}, has an entry of term {term} at {index}, where this member has another one that is committed: a majority of the members has lost acknowledged writes, or was started with empty data directories; keep this member's data directory",
-            message.from, message.term
-        )),
+    for (index, term) in std::iter::once(previous).chain(entries) {
+        if contradicts_committed(raft, index, term) {
+            return Fatal(format!(
+                "member {:x}, which leads in term {}, has an entry of term {term} at {index}, where this member has another one that is committed: a majority of the members has lost acknowledged writes, or was started with empty data directories; keep this member's data directory",
+                message.from, message.term
+            ));
+        }
     }
+    Accept
 }
 
 /// Whether the entry at `index` is committed here with another term.
@@ -179,8 +193,8 @@ fn validate_append_response(raft: &Raft<LogStore>, message: &Message) -> Verdict
     ))
 }
 
-/// Every member must be able to apply a forwarded proposal: once it is in the log, it is too
-/// late to reject it.
+/// Every member must be able to apply a forwarded proposal: an entry that is in the log can no
+/// longer be rejected.
 fn validate_proposal(entries: &[Entry]) -> Verdict {
     let is_valid = |entry: &Entry| match EntryType::try_from(entry.entry_type) {
         // Decoding does not copy keys and values.
@@ -291,7 +305,8 @@ mod tests {
         (RaftCore::new(settings(0), log).unwrap(), ApplyCore::new(cluster))
     }
 
-    /// Passes a message of the peer to a member; returns the reason if that ends the member.
+    /// Passes a message of the peer to a member; returns the reason if the message causes a fatal
+    /// error.
     fn step(core: &mut RaftCore<()>, message: Message) -> Option<String> {
         let mut effects = Effects::default();
         let message = Message { from: PEER, to: ME, ..message };
@@ -300,7 +315,7 @@ mod tests {
     }
 
     #[test]
-    fn leader_ends_when_follower_has_committed_entries_beyond_its_log() {
+    fn leader_exits_when_follower_has_committed_entries_beyond_its_log() {
         let (mut core, mut apply) = leader();
         run_until_idle(&mut core, &mut apply);
         let term = core.node.raft.term;
@@ -311,7 +326,7 @@ mod tests {
         assert_eq!(step(&mut core, response(last, last)), None);
         assert_eq!(step(&mut core, response(last + 1, last)), None, "it is dropped");
         let unknown = Message { from: 99, to: ME, ..response(last + 1, last + 1) };
-        assert!(matches!(validate(&core.node.raft, &unknown, 0), Drop(_)));
+        assert!(matches!(validate(&core.node.raft, &unknown, Ticks::ZERO), Drop(_)));
         let fatal = step(&mut core, response(last + 1, last + 1)).expect("entries are lost");
         assert!(fatal.starts_with("member 8 knows that the log is committed up to 2,"), "{fatal}");
     }
@@ -323,7 +338,8 @@ mod tests {
         for kind in [MessageType::MsgReadIndex, MessageType::MsgPropose] {
             let entries = vec![put_entry("k".into())];
             let message = Message { msg_type: kind.into(), to: ME, entries, ..Message::default() };
-            let verdict = |from| validate(&core.node.raft, &Message { from, ..message.clone() }, 0);
+            let verdict =
+                |from| validate(&core.node.raft, &Message { from, ..message.clone() }, Ticks::ZERO);
             assert_eq!(verdict(PEER), Accept, "{kind:?}");
             assert!(matches!(verdict(99), Drop(_)), "{kind:?}");
         }
@@ -336,11 +352,13 @@ mod tests {
         let mut core = RaftCore::new(settings(0), log).unwrap();
         let msg_type = MessageType::MsgHeartbeat.into();
         let unknown = Message { msg_type, from: 99, to: ME, term: 3, ..Message::default() };
-        assert_eq!(validate(&core.node.raft, &unknown, 0), Accept, "there is no leader");
+        assert_eq!(validate(&core.node.raft, &unknown, Ticks::ZERO), Accept, "there is no leader");
         assert_eq!(step(&mut core, Message { msg_type, term: 2, ..Message::default() }), None);
-        assert!(matches!(validate(&core.node.raft, &unknown, 0), Drop(_)));
-        (0..core.node.raft.election_timeout()).for_each(|_| core.tick());
-        assert_eq!(validate(&core.node.raft, &unknown, 0), Accept);
+        assert!(matches!(validate(&core.node.raft, &unknown, Ticks::ZERO), Drop(_)));
+        for _ in 0..core.node.raft.election_timeout() {
+            core.tick();
+        }
+        assert_eq!(validate(&core.node.raft, &unknown, Ticks::ZERO), Accept);
     }
 
     #[test]
@@ -351,7 +369,7 @@ mod tests {
             let core = RaftCore::<()>::new(settings(0), log).unwrap();
             let msg_type = MessageType::MsgRequestPreVote.into();
             let request = Message { msg_type, from: 99, to: ME, term: 3, ..Message::default() };
-            validate(&core.node.raft, &request, leaderless_ticks) == Accept
+            validate(&core.node.raft, &request, Ticks::new(leaderless_ticks)) == Accept
         };
         assert!(!is_accepted(vec![ME, PEER, 98], 0));
         assert!(is_accepted(vec![ME, PEER, 98], 1000));
@@ -360,7 +378,7 @@ mod tests {
     }
 
     #[test]
-    fn follower_ends_when_leader_contradicts_committed_entries() {
+    fn follower_exits_when_leader_contradicts_committed_entries() {
         let entry = |index, term| Entry { index, term, ..Entry::default() };
         let follower = || {
             let entries = (1..=5).map(|index| entry(index, 2)).collect();
@@ -417,7 +435,7 @@ mod tests {
         }
     }
 
-    /// Random entries, from random bytes to almost valid ones.
+    /// Random entries, from random bytes to almost valid entries.
     fn any_entry() -> impl Strategy<Value = Entry> {
         let bytes = || prop::collection::vec(any::<u8>(), 0..40);
         let id = || prop_oneof![0u64..4, Just(ME), any::<u64>()];
@@ -451,7 +469,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn forwarded_proposals_never_end_the_members_that_apply_them(
+        fn random_forwarded_proposals_cause_no_fatal_error(
             proposals in prop::collection::vec(prop::collection::vec(any_entry(), 0..3), 1..20),
         ) {
             let (mut core, mut apply) = leader();

@@ -4,7 +4,7 @@ use raft::Raft;
 
 use super::log_store::LogStore;
 
-/// Whether no other member has a vote.
+/// Whether this member is a voter, and no other member is.
 pub(super) fn is_only_voter(raft: &Raft<LogStore>) -> bool {
     raft.promotable() && raft.prs().is_singleton()
 }

@@ -1,4 +1,5 @@
-//! One RaftCore whose disk and state machine are simulated by the test. `cluster` tests several of them.
+//! One RaftCore whose disk and state machine are simulated by the test. `cluster` tests several
+//! cores together.
 
 mod cluster;
 
@@ -91,7 +92,7 @@ fn propose_in_term(
     outcome
 }
 
-/// A proposal is dropped if its client has left.
+/// Keeps the receiver open, because a proposal is dropped once its client has left.
 fn keep_waiting(outcome: oneshot::Receiver<Result<Applied, Error>>) {
     std::mem::forget(outcome);
 }

@@ -24,11 +24,11 @@ struct Write {
 struct Read {
     member: u64,
     response: Response<()>,
-    /// Number of writes that had been acknowledged when it was sent.
+    /// Number of writes that had been acknowledged when the read was sent.
     must_see: usize,
 }
 
-/// Pending requests, and the outcomes of others.
+/// Pending requests, and the outcomes of finished requests.
 #[derive(Default)]
 pub(super) struct Clients {
     last_id: u64,
@@ -38,7 +38,7 @@ pub(super) struct Clients {
     reads: Vec<Read>,
     /// Ids of acknowledged writes, in order.
     pub(super) acknowledged: Vec<u64>,
-    /// Ids of writes that must never be applied, by their error.
+    /// Ids of writes whose error promises that they are never applied.
     pub(super) rejected: BTreeSet<u64>,
     /// Ids and errors of failed writes.
     pub(super) failures: Vec<(u64, Error)>,
@@ -162,7 +162,7 @@ impl Sim {
     }
 
     /// Checks that these members, which must have caught up, have applied all acknowledged writes
-    /// and no rejected one.
+    /// and no rejected write.
     pub(super) fn check_acknowledged_writes(&self, members: &[u64]) {
         for member in members {
             let writes = &self.members[member].state.writes;

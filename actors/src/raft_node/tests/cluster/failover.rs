@@ -30,7 +30,9 @@ impl Sim {
 
     fn kill_and_report(&mut self, leader: u64) {
         self.crash(leader, 0);
-        self.running().into_iter().for_each(|id| self.report_gone(id, leader));
+        for id in self.running() {
+            self.report_gone(id, leader);
+        }
     }
 }
 
@@ -76,7 +78,9 @@ fn next_follower_campaigns_when_the_first_has_no_signal() {
         sim.crash(leader, 0);
         let mut told = sim.running();
         told.remove(seed as usize % 4);
-        told.into_iter().for_each(|id| sim.report_gone(id, leader));
+        for id in told {
+            sim.report_gone(id, leader);
+        }
         sim.run_ticks(2);
         assert!(sim.leader().is_some(), "seed {seed}");
     }
@@ -91,7 +95,9 @@ fn false_signals_of_a_minority_depose_no_leader() {
         followers.retain(|id| *id != leader);
         for _ in 0..100 {
             followers.shuffle(&mut sim.rng);
-            followers[..size as usize / 2].iter().for_each(|id| sim.report_gone(*id, leader));
+            for id in &followers[..size as usize / 2] {
+                sim.report_gone(*id, leader);
+            }
             sim.run_until_idle();
             assert_eq!(sim.status(followers[0]).leader, leader, "clients notice nothing");
             sim.run_tick();
@@ -106,7 +112,9 @@ fn false_signals_of_a_minority_depose_no_leader() {
 fn followers_without_pre_vote_wait_for_the_election_timeout() {
     let mut sim = Sim::new(4, &[1, 2, 3]);
     sim.pre_vote = false;
-    (1..=3).for_each(|id| sim.start(id));
+    for id in 1..=3 {
+        sim.start(id);
+    }
     let leader = sim.wait_for_leader();
     sim.kill_and_report(leader);
     sim.run_ticks(ELECTION_TICKS - 1);
@@ -115,7 +123,7 @@ fn followers_without_pre_vote_wait_for_the_election_timeout() {
 }
 
 #[test]
-fn failed_early_election_does_not_delay_the_ordinary_one() {
+fn failed_early_election_does_not_delay_the_regular_election() {
     for seed in 0..20 {
         let (mut sim, leader) = settled(seed, 3);
         sim.kill_and_report(leader);
@@ -128,7 +136,7 @@ fn failed_early_election_does_not_delay_the_ordinary_one() {
 }
 
 #[test]
-fn sent_write_fails_and_kept_write_succeeds_as_soon_as_gone_leader_is_replaced() {
+fn forwarded_write_fails_and_queued_write_succeeds_as_soon_as_gone_leader_is_replaced() {
     let (mut sim, leader) = settled(5, 3);
     let follower = sim.other_than(&[leader]);
     let sent = sim.write(follower);
@@ -140,7 +148,7 @@ fn sent_write_fails_and_kept_write_succeeds_as_soon_as_gone_leader_is_replaced()
 }
 
 #[test]
-fn leader_hands_over_to_a_member_that_runs() {
+fn leadership_transfer_skips_stopped_member() {
     for (stopped, is_noticed) in (0..4).flat_map(|at| [(at, true), (at, false)]) {
         let (mut sim, leader) = settled(6, 5);
         let stopped = sim.running().into_iter().filter(|id| *id != leader).nth(stopped).unwrap();
@@ -160,7 +168,9 @@ fn write_that_failed_early_is_not_applied_when_it_reaches_the_former_leader() {
         let (mut sim, leader) = settled(7, 3);
         let (write, proposal) = sim.delayed_write(sim.other_than(&[leader]));
         sim.isolate(leader);
-        (1..=3).filter(|id| *id != leader).for_each(|id| sim.report_gone(id, leader));
+        for id in (1..=3).filter(|id| *id != leader) {
+            sim.report_gone(id, leader);
+        }
         sim.run_until_idle();
         assert_eq!(sim.clients.failure(write), Some(Error::TimeoutLeaderFailed));
         if restarts {
@@ -184,7 +194,9 @@ fn awaited_write_succeeds_when_it_reaches_the_former_leader() {
     for has_term in [true, false] {
         let (mut sim, leader) = settled(8, 3);
         let (write, mut proposal) = sim.delayed_write(sim.other_than(&[leader]));
-        proposal.log_term *= u64::from(has_term);
+        if !has_term {
+            proposal.log_term = 0;
+        }
         sim.isolate(leader);
         sim.run_ticks(4 * ELECTION_TICKS);
         sim.heal();

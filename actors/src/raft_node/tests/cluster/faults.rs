@@ -29,7 +29,7 @@ impl Sim {
         match self.rng.random_range(0..100) {
             0..40 => self.deliver_random_message(profile),
             40..60 => drop(self.write_next(id)),
-            60..75 => drop(self.is_running(id) && self.apply_next(id)),
+            60..75 if self.is_running(id) => drop(self.apply_next(id)),
             75..83 => self.tick(id),
             83..90 if self.is_running(id) => drop(self.write(id)),
             90..95 if self.is_running(id) => self.read(id),
@@ -204,7 +204,7 @@ fn any_message() -> impl Strategy<Value = Message> {
     )
 }
 
-/// 48 cases, or as many as PROPTEST_CASES says.
+/// 48 cases, unless `PROPTEST_CASES` sets the number.
 fn cases() -> ProptestConfig {
     let default = ProptestConfig { failure_persistence: None, ..ProptestConfig::default() };
     let cases = std::env::var("PROPTEST_CASES").map_or(48, |_| default.cases);

@@ -39,7 +39,7 @@ fn entries_are_resent_with_only_one_heartbeat_response_per_tick() {
     let mut sim = Sim::new(61, &[1, 2, 3]);
     let leader = sim.wait_for_leader();
     let slow = sim.other_than(&[leader]);
-    // It receives everything, but its acknowledgements are lost.
+    // The slow follower receives everything, but its acknowledgements are lost.
     let is_lost = |message: &Message| {
         message.from == slow && message.msg_type() == MessageType::MsgAppendResponse
     };
@@ -69,7 +69,7 @@ fn entries_are_resent_with_only_one_heartbeat_response_per_tick() {
     sim.check_acknowledged_writes(&[1, 2, 3]);
 }
 
-/// Bytes of a member's entries in memory, including those that are not in the log store yet.
+/// Bytes of a member's entries in memory, including entries that are not in the log store yet.
 fn log_bytes(sim: &Sim, id: u64) -> u64 {
     let log = &sim.members[&id].core.as_ref().unwrap().node.raft.raft_log;
     log.store.bytes() + log.unstable.entries_size as u64
@@ -89,7 +89,7 @@ fn with_overloaded_former_leader(seed: u64) -> (Sim, u64) {
     (sim, old)
 }
 
-/// Reconnects the former leader, and checks that it follows the new one.
+/// Reconnects the former leader, and checks that it follows the new leader.
 fn check_recovery(mut sim: Sim, former: u64) {
     sim.heal();
     let leader = sim.leader().unwrap();

@@ -1,5 +1,5 @@
-//! A simulated cluster of RaftCores in one thread, with network, disks, state machines and
-//! clients. Everything follows from a seed. It checks that all members apply the same entries,
+//! A simulated cluster of RaftCores in one thread, with network, disks, state machines and clients.
+//! A seed determines the whole run. The simulation checks that all members apply the same entries,
 //! that there is one leader per term, and that reads see all earlier acknowledged writes.
 
 mod clients;
@@ -234,7 +234,8 @@ impl Sim {
         self.step(from, |core, effects| core.inbound(vec![sent], effects));
     }
 
-    /// Has the disk carry out its next write; false if it does not.
+    /// Carries out the disk's next write. Returns false if there is none, or if the disk is
+    /// stalled.
     fn write_next(&mut self, id: u64) -> bool {
         let member = self.members.get_mut(&id).unwrap();
         if member.is_disk_stalled {
@@ -252,7 +253,8 @@ impl Sim {
         self.step(id, |core, effects| core.complete(completion, effects));
     }
 
-    /// Has the state machine carry out its next task; false if it does not.
+    /// Carries out the state machine's next task. Returns false if there is none, or if the state
+    /// machine is stalled.
     fn apply_next(&mut self, id: u64) -> bool {
         let member = self.members.get_mut(&id).unwrap();
         if member.is_apply_stalled {
@@ -337,11 +339,13 @@ impl Sim {
     }
 
     fn run_ticks(&mut self, count: usize) {
-        (0..count).for_each(|_| self.run_tick());
+        for _ in 0..count {
+            self.run_tick();
+        }
     }
 
-    /// Runs ticks until `is_done`; panics after 40 election timeouts. `what` says what it waits
-    /// for.
+    /// Runs ticks until `is_done`; panics after 40 election timeouts. `what` names the condition in
+    /// the panic message.
     fn run_until(&mut self, what: &str, is_done: impl Fn(&Self) -> bool) {
         for _ in 0..40 * ELECTION_TICKS {
             if is_done(self) {

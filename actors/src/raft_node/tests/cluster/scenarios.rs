@@ -31,7 +31,9 @@ fn same_seed_gives_same_messages() {
             sim.run_tick();
         }
         // After failed elections, the timeouts are random.
-        (1..=3).for_each(|id| sim.isolate(id));
+        for id in 1..=3 {
+            sim.isolate(id);
+        }
         sim.run_ticks(10 * ELECTION_TICKS);
         sim.heal();
         sim.wait_for_leader();
@@ -103,7 +105,7 @@ fn request_to_isolated_leader_times_out() {
     sim.read(leader);
     let timeout = REQUEST_TIMEOUT_TICKS as usize;
     sim.run_ticks(timeout);
-    // The leader has stepped down meanwhile, so this is no lost connection to a leader.
+    // The leader has stepped down meanwhile, so the error is not `TimeoutConnectionLost`.
     assert_eq!(sim.clients.failure(early), Some(Error::Timeout));
     assert_eq!(sim.clients.read_failures, [Error::Timeout]);
 
@@ -249,7 +251,7 @@ fn leadership_transfer_needs_no_election_timeout() {
     let leader = sim.wait_for_leader();
     let follower = sim.other_than(&[leader]);
     let mut response = sim.transfer_leader(leader, follower);
-    // All members delay these until the new leader is elected.
+    // All members delay these writes until the new leader is elected.
     let writes: Vec<u64> = [1, 2, 3].into_iter().map(|id| sim.write(id)).collect();
     sim.run_until_idle();
     assert_eq!(response.try_recv(), Ok(Ok(())));
@@ -314,7 +316,7 @@ fn leader_with_stalled_disk_steps_down_when_transfer_fails() {
     let leader = sim.wait_for_leader();
     sim.members.get_mut(&leader).unwrap().is_disk_stalled = true;
     sim.write(leader);
-    // Only the order to take over is lost.
+    // Only `MsgTimeoutNow` is lost.
     for _ in 0..3 * ELECTION_TICKS {
         sim.run_tick_dropping(|message| message.msg_type() == MessageType::MsgTimeoutNow);
     }
@@ -351,7 +353,7 @@ fn members_are_added_and_removed() {
     assert!(changes.iter().all(|id| sim.clients.is_acknowledged(*id)));
     assert_eq!(sim.status(leader).voters, 4);
 
-    // The removed leader steps down, and the others elect a new one.
+    // The removed leader steps down, and the others elect a new leader.
     sim.change_members(leader, ConfChangeType::RemoveNode, leader);
     sim.run_ticks(2);
     assert!(!sim.status(leader).is_leader);
@@ -388,7 +390,9 @@ fn removed_leader_repeats_the_commit_until_the_remaining_voter_has_it() {
     let has_commit = |message: &Message| message.from == leader && message.commit > committed;
     sim.change_members(other, ConfChangeType::RemoveNode, leader);
     sim.run_until_idle_dropping(has_commit);
-    (0..3).for_each(|_| sim.run_tick_dropping(has_commit));
+    for _ in 0..3 {
+        sim.run_tick_dropping(has_commit);
+    }
     assert!(!sim.status(leader).is_leader && sim.status(leader).is_repeating_removal);
     sim.read(leader);
     sim.run_ticks(2);
@@ -425,7 +429,7 @@ fn removed_leader_transfers_to_follower_that_has_not_applied_the_removal() {
     let mut sim = Sim::new(16, &[1, 2, 3]);
     let leader = sim.wait_for_leader();
     sim.change_members(leader, ConfChangeType::RemoveNode, leader);
-    // The order to take over arrives together with the commit of the removal.
+    // `MsgTimeoutNow` arrives together with the commit of the removal.
     let others: Vec<u64> = sim.running().into_iter().filter(|id| *id != leader).collect();
     for id in &others {
         sim.members.get_mut(id).unwrap().is_apply_stalled = true;

@@ -31,7 +31,7 @@ fn restarted_follower_receives_snapshot_and_follows() {
     assert_eq!(sim.snapshots_installed, 1);
     sim.check_acknowledged_writes(&[1, 2, 3]);
 
-    // It acknowledges later entries, and restarts from the snapshot.
+    // The follower acknowledges later entries, and restarts from the snapshot.
     let third = sim.other_than(&[leader, behind]);
     sim.crash(third, 0);
     let write = sim.write(behind);

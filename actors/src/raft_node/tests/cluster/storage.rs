@@ -45,7 +45,7 @@ pub(super) struct Disk {
     /// The checkpoint is an installed snapshot, whose marker is not in the log yet.
     is_ahead_of_log: bool,
     hard_state: HardState,
-    /// Index and term of the entry before the first one.
+    /// Index and term of the entry before `entries`.
     base: (u64, u64),
     entries: Vec<Entry>,
 }
