@@ -27,7 +27,7 @@ pub fn writer<E: WalEvents>(
     (handle, WalWriter { wal, inbox, events, metrics })
 }
 
-/// The requests of one group besides its records.
+/// The work that a group of messages requires in addition to writing its records.
 #[derive(Default)]
 struct Group {
     must_sync: bool,
@@ -47,7 +47,7 @@ pub struct WalWriter<E> {
 }
 
 impl<E: WalEvents> WalWriter<E> {
-    /// Writes the group that begins with `first`, and reports it.
+    /// Writes the group that begins with `first`, and reports it as persisted.
     fn serve(&mut self, first: WalMessage, context: &mut Context<Self>) -> Result<(), WalError> {
         let started = Instant::now();
         if is_injected(InjectedFault::AcknowledgedBeforeSync) {
@@ -74,7 +74,10 @@ impl<E: WalEvents> WalWriter<E> {
     }
 
     fn sync_rest(&mut self) -> Result<(), WalError> {
-        if self.wal.is_dirty() { self.sync() } else { Ok(()) }
+        if self.wal.is_dirty() {
+            self.sync()?;
+        }
+        Ok(())
     }
 
     /// Receives all waiting messages, up to the size of a group.
@@ -120,7 +123,10 @@ impl<E: WalEvents> WalWriter<E> {
             self.metrics.write_bytes.add(bytes as f64);
         }
         let is_late = is_injected(InjectedFault::AcknowledgedBeforeSync);
-        if group.must_sync && self.wal.is_dirty() && !is_late { self.sync() } else { Ok(()) }
+        if group.must_sync && self.wal.is_dirty() && !is_late {
+            self.sync()?;
+        }
+        Ok(())
     }
 
     fn sync(&mut self) -> Result<(), WalError> {
@@ -134,6 +140,7 @@ impl<E: WalEvents> WalWriter<E> {
         Ok(())
     }
 }
+
 impl<E: WalEvents> Actor for WalWriter<E> {
     const NAME: &'static str = "wal_writer";
 

@@ -102,7 +102,8 @@ fn serve(pool: &mut SegmentPool, request: Request, report: &Sender<WalError>) {
         }
         Request::Recycle(path) => {
             if let Err(error) = pool.recycle(path) {
-                // The channel is full when an earlier error was not read yet. Keep the first one.
+                // The channel is full when an earlier error was not read yet. Keep the earlier
+                // error.
                 let _ = report.try_send(error);
             }
         }

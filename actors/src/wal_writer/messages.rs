@@ -1,4 +1,4 @@
-//! What the log's thread receives and reports.
+//! The messages that WalWriter receives, and the events that it reports.
 
 use super::{Append, SnapshotMarker, WalError};
 
@@ -7,8 +7,8 @@ use super::{Append, SnapshotMarker, WalError};
 pub enum WalMessage {
     /// Write entries and a hard state.
     Append(Append),
-    /// Restart the log after a snapshot. Always synced, and covered by the report of the next
-    /// `Append`.
+    /// Restart the log after a snapshot. The marker is always synced. It has no report of its own:
+    /// the next `Append` is reported only after the marker is durable.
     Snapshot(SnapshotMarker),
     /// Entries up to this index are in a durable checkpoint and no longer needed.
     Release {
@@ -21,8 +21,8 @@ pub enum WalMessage {
 
 /// Receives the log's reports, on the log's thread. Must not block for long.
 pub trait WalEvents: Send + Unpin + 'static {
-    /// All requests up to this ready number, the highest of a group, are written, and synced if
-    /// one of them requires it.
+    /// Reports the highest ready number of a group. All appends up to that number are written, and
+    /// synced if any of them requires a sync.
     fn persisted(&mut self, ready_number: u64);
     /// The log has failed and its thread ends, so the process must end too. Requests that were not
     /// reported as persisted may be lost.
