@@ -21,16 +21,16 @@ use super::metrics::{HubMetrics, RevisionTimes};
 use super::pace::Pace;
 use super::store_read::{StoreEvents, StoreRead};
 use super::stream::RequiredRoom;
-use super::{Chunk, HubMessage, STREAM_CAPACITY_CHUNKS, StreamId};
+use super::{Chunk, HubMessage, LaggingWatchers, STREAM_CAPACITY_CHUNKS, StreamId};
 use crate::framework::{Actor, Context, Inbox, Published, panic_text, run_blocking};
 use crate::mvcc::View;
 
-/// Cost of the turns in one round; see [`Pace`].
+/// Total cost of the turns in one round. After a round, the shard yields; see [`Pace`].
 const TURN_BUDGET: usize = 64;
 /// How often the lag metrics are updated.
 const LAG_INTERVAL: Duration = Duration::from_secs(1);
 
-/// What a shard reads of other actors.
+/// The state of other actors that a shard reads.
 #[derive(Clone, Debug)]
 pub struct HubEdges {
     /// The latest view of the store. May be ahead of the events that the hub has received.
@@ -40,14 +40,14 @@ pub struct HubEdges {
 /// A stream that can continue, and the events that were read for it.
 type Unblocked = (StreamId, Option<Box<StoreEvents>>);
 
-/// Reads of a shard from the disk that run at a time.
+/// Maximum number of concurrent disk reads of a shard.
 const DISK_READS_MAX: usize = 4;
 
 /// Streams that cannot receive the next chunk because their channel is full, or because its events
 /// are read from the disk.
 #[derive(Debug)]
 struct BlockedStreams {
-    /// Each becomes ready when the stream can continue or is closed.
+    /// One future for each blocked stream. It completes when the stream can continue or is closed.
     streams: FuturesUnordered<LocalBoxFuture<'static, Unblocked>>,
     disk_reads: Arc<Semaphore>,
     /// Wakes the actor when a stream is added.
@@ -64,7 +64,8 @@ impl Default for BlockedStreams {
 impl BlockedStreams {
     fn await_room(&mut self, stream: StreamId, capacity: usize, chunks: Sender<Box<Chunk>>) {
         self.add(async move {
-            // Release the permits at once: the stream's turn takes its own.
+            // Only wait for the room, and release the permits at once: the stream's turn uses
+            // `try_send`.
             drop(chunks.reserve_many(capacity).await);
             (stream, None)
         });
@@ -79,7 +80,7 @@ impl BlockedStreams {
                 drop(permit);
                 Box::new(events)
             });
-            // Without a result the stream reads again.
+            // If the read fails, the stream repeats it in its next turn.
             (stream, events.await.ok())
         });
     }
@@ -91,7 +92,7 @@ impl BlockedStreams {
         }
     }
 
-    /// Ready with the streams that have room again.
+    /// Returns the streams that can continue, as soon as there is one.
     fn poll_unblocked(&mut self, context: &mut task::Context<'_>) -> Poll<Vec<Unblocked>> {
         let mut unblocked = Vec::new();
         while let Poll::Ready(Some(stream)) = self.streams.poll_next_unpin(context) {
@@ -109,7 +110,7 @@ impl BlockedStreams {
 struct StreamChannel {
     chunks: Sender<Box<Chunk>>,
     client: Arc<str>,
-    /// The number of its thread in [`Pace`].
+    /// The number under which [`Pace`] knows the thread that reads the channel.
     reader: Option<usize>,
     /// Permits of the requests that are not answered yet.
     permits: Vec<OwnedSemaphorePermit>,
@@ -124,14 +125,15 @@ struct StreamChannels {
 
 impl Outbox for StreamChannels {
     fn has_room(&self, stream: StreamId, room: RequiredRoom) -> bool {
-        self.channels.get(&stream).is_none_or(|channel| {
-            channel.chunks.capacity() >= capacity(room) || channel.chunks.is_closed()
-        })
+        let Some(channel) = self.channels.get(&stream) else { return true };
+        channel.chunks.capacity() >= capacity(room) || channel.chunks.is_closed()
     }
 
     fn send(&mut self, stream: StreamId, chunk: Chunk) {
         if let Some(channel) = self.channels.get(&stream) {
-            channel.reader.into_iter().for_each(|thread| self.pace.record_chunk(thread));
+            if let Some(thread) = channel.reader {
+                self.pace.record_chunk(thread);
+            }
             let sent = channel.chunks.try_send(Box::new(chunk));
             // Fails only if the stream has ended.
             assert!(!matches!(sent, Err(TrySendError::Full(_))), "the caller checks for room");
@@ -176,12 +178,12 @@ pub struct WatchHub {
     shard: String,
     metrics: HubMetrics,
     revision_times: RevisionTimes,
-    /// More turns have been scheduled.
+    /// The next round of turns is scheduled. Until it begins, no stream is served.
     has_scheduled_turns: bool,
 }
 
 impl WatchHub {
-    /// The shard with this number. The first inbox is for Mvcc and the second for the gRPC
+    /// Creates the shard with this number. The first inbox is for Mvcc and the second for the gRPC
     /// services, so that Mvcc never waits behind clients.
     pub fn new(
         shard: usize,
@@ -215,18 +217,22 @@ impl WatchHub {
         let now = context.now();
         self.update(context, |hub| {
             hub.refresh();
-            let requests = batch.iter().map(|message| match message {
-                HubMessage::Requests { requests, .. } => requests.len(),
-                _ => 0,
-            });
-            hub.core.expect_requests(requests.sum());
-            batch.into_iter().for_each(|message| hub.handle(message, now));
+            let mut request_count = 0;
+            for message in &batch {
+                if let HubMessage::Requests { requests, .. } = message {
+                    request_count += requests.len();
+                }
+            }
+            hub.core.expect_requests(request_count);
+            for message in batch {
+                hub.handle(message, now);
+            }
             hub.revision_times.record(hub.core.revision(), now);
         });
     }
 
-    /// Serves blocked streams as soon as they can continue. Called once, when the
-    /// actor starts; it then repeats itself.
+    /// Serves blocked streams as soon as they can continue. The first call is made when the actor
+    /// starts, and each callback makes the next call.
     fn watch_blocked_streams(&mut self, context: &mut Context<Self>) {
         let blocked = Rc::clone(&self.streams.blocked);
         let unblocked = poll_fn(move |context| blocked.borrow_mut().poll_unblocked(context));
@@ -252,8 +258,11 @@ impl WatchHub {
             self.take_turns()
         };
         match catch_unwind(AssertUnwindSafe(run)) {
-            Ok(false) => {}
-            Ok(true) => self.schedule_turns(context),
+            Ok(has_more) => {
+                if has_more {
+                    self.schedule_turns(context);
+                }
+            }
             Err(panic) => self.restart(&panic_text(panic.as_ref())),
         }
     }
@@ -266,28 +275,35 @@ impl WatchHub {
         self.core = HubCore::new(self.settings, self.edges.view.get(), self.metrics.clone());
     }
 
-    /// Serves streams within the budget. Returns whether there are more to serve.
+    /// Runs a round of turns, unless the next round is already scheduled. Returns whether there may
+    /// be more streams to serve.
     fn take_turns(&mut self) -> bool {
-        let mut budget = TURN_BUDGET;
-        let has_more = loop {
-            if self.has_scheduled_turns {
-                break true;
-            }
-            match self.core.serve_next(&mut self.streams) {
-                0 => break false,
-                cost if cost >= budget => break true,
-                cost => budget -= cost,
-            }
-        };
+        let has_more = self.has_scheduled_turns || self.serve_round();
         self.core.publish_metrics();
         has_more
     }
 
-    /// Continues with turns when the readers have caught up, and the mailboxes have been read.
+    /// Runs one round of turns. Returns true if the round has used up its budget, and false if no
+    /// stream is left to serve.
+    fn serve_round(&mut self) -> bool {
+        let mut spent = 0;
+        while spent < TURN_BUDGET {
+            let cost = self.core.serve_next(&mut self.streams);
+            if cost == 0 {
+                return false;
+            }
+            spent += cost;
+        }
+        true
+    }
+
+    /// Schedules the next round of turns. It begins when the reader threads have taken their
+    /// chunks, and the shard has read its mailboxes.
     fn schedule_turns(&mut self, context: &mut Context<Self>) {
-        if std::mem::replace(&mut self.has_scheduled_turns, true) {
+        if self.has_scheduled_turns {
             return;
         }
+        self.has_scheduled_turns = true;
         context.run_when_ready(
             self.streams.pace.end_round(),
             |hub: &mut Self, context: &mut Context<Self>, ()| {
@@ -297,7 +313,7 @@ impl WatchHub {
         );
     }
 
-    /// Reads what other actors have published.
+    /// Updates the term and the compact revision from the newest view.
     fn refresh(&mut self) {
         let view = self.edges.view.get();
         self.core.advance_term(&view);
@@ -309,8 +325,11 @@ impl WatchHub {
             HubMessage::Events(batch) => self.core.handle_events(&batch),
             HubMessage::Replaced(view) => self.core.install_snapshot(view),
             HubMessage::Open { stream, chunks, client, connection, reader } => {
-                let reader = reader.map(|thread| self.streams.pace.number(thread));
-                let channel = StreamChannel { chunks, client, reader, permits: Vec::new() };
+                let mut channel =
+                    StreamChannel { chunks, client, reader: None, permits: Vec::new() };
+                if let Some(thread) = reader {
+                    channel.reader = Some(self.streams.pace.register(thread));
+                }
                 self.streams.channels.insert(stream, channel);
                 self.core.open(connection, stream);
             }
@@ -322,24 +341,40 @@ impl WatchHub {
             }
             HubMessage::Lagging(reply) => {
                 // The client may be gone.
-                let _ = reply.send(self.core.lagging(|stream, revision| {
-                    let client =
-                        self.streams.channels.get(&stream).map(|it| Arc::clone(&it.client));
-                    (client.unwrap_or_default(), self.revision_times.age(revision, now))
-                }));
+                let _ = reply.send(self.lagging_watchers(now));
             }
             HubMessage::Count(reply) => {
-                let counts = self.core.streams.iter().filter_map(|(_, stream)| {
-                    let count = u64::try_from(stream.watchers.len()).ok().filter(|it| *it > 0)?;
-                    Some((Arc::clone(&self.streams.channels.get(&stream.id)?.client), count))
-                });
-                let _ = reply.send(counts.collect());
+                let _ = reply.send(self.count_watchers());
             }
             HubMessage::Close { stream } => {
                 self.streams.channels.remove(&stream);
                 self.core.close(stream);
             }
         }
+    }
+
+    /// The watchers that are furthest behind.
+    fn lagging_watchers(&self, now: Instant) -> Vec<LaggingWatchers> {
+        self.core.lagging(|stream, revision| {
+            let client = match self.streams.channels.get(&stream) {
+                Some(channel) => Arc::clone(&channel.client),
+                None => Arc::default(),
+            };
+            (client, self.revision_times.age(revision, now))
+        })
+    }
+
+    /// The client and the number of watchers of each stream that has watchers.
+    fn count_watchers(&self) -> Vec<(Arc<str>, u64)> {
+        let mut counts = Vec::new();
+        for (_, stream) in self.core.streams.iter() {
+            if !stream.watchers.is_empty()
+                && let Some(channel) = self.streams.channels.get(&stream.id)
+            {
+                counts.push((Arc::clone(&channel.client), stream.watchers.len() as u64));
+            }
+        }
+        counts
     }
 
     /// Publishes how far the slowest watcher is behind.

@@ -1,5 +1,8 @@
 //! The logic of a WatchHub shard: watchers, their positions, and which stream is served next.
-//! `slot` is the slot of a stream, `group_slot` that of a watcher group.
+//!
+//! Streams, watcher groups and watched ranges live in slabs, and refer to each other by their index
+//! there, the *slot*. In the methods of [`HubCore`], `slot` is the slot of a stream, and
+//! `group_slot` is the slot of a watcher group.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -10,14 +13,15 @@ use super::encode::{EncodedHeader, RESPONSE_EVENTS_BYTES};
 use super::metrics::{HubMetrics, ShardMetrics};
 use super::paged_slab::PagedSlab;
 use super::recent_reads::RecentReads;
-use super::run_queue::{QueueKind, RunQueues};
+use super::run_queue::{QueueKind, RunQueues, ScheduledStream};
 use super::store_read::{StoreEvents, StoreRead};
 use super::stream::{RequiredRoom, Stream, WatcherGroup};
 use super::watched_range::WatchedRanges;
 use super::{Chunk, StreamId};
 use crate::mvcc::{EventBatch, PieceLimits, View};
 
-/// However many requests wait, each gets this share of the look-ahead, as a divisor.
+/// [`HubSettings::look_ahead_records`] is divided by at most this number, however many requests
+/// wait.
 const LOOK_AHEAD_SHARES_MAX: usize = 128;
 
 /// Settings of the hub.
@@ -29,16 +33,18 @@ pub struct HubSettings {
     pub member_id: u64,
     /// Size in bytes above which responses to watchers with `fragment` are split.
     pub fragment_bytes: usize,
-    /// Larger events of one revision are not read from the store by the hub, but deferred.
+    /// If the events of one revision exceed this size, the hub does not read them from the store,
+    /// but sends [`DeferredEvents`](super::DeferredEvents).
     pub response_bytes_max: usize,
     /// Maximum size of a shard's event logs.
     pub log_bytes: usize,
     /// Limits of one read from the store.
     pub read_limits: PieceLimits,
-    /// Most keys that are examined to find the first events of new watchers, for all requests that the
-    /// shard takes from its mailbox together.
+    /// Maximum number of records that are examined to find the first events of new watchers. All
+    /// requests in one batch of the mailbox share this budget.
     pub look_ahead_records: usize,
-    /// A watcher group with more responses to be sent gets several revisions in one response.
+    /// When a watcher group is behind by more than this number of responses, several revisions are
+    /// merged into one response.
     pub unmerged_responses_max: usize,
 }
 
@@ -58,7 +64,8 @@ impl HubSettings {
             log_bytes: 16 << 20,
             read_limits,
             look_ahead_records: 32_768,
-            // etcd merges behind the 128 responses of a stream's channel, and those that gRPC buffers.
+            // etcd merges revisions once a stream's channel of 128 responses and gRPC's buffers are
+            // full.
             unmerged_responses_max: 1024,
         }
     }
@@ -71,13 +78,14 @@ impl HubSettings {
 
 /// Sends responses to the streams' channels.
 pub(super) trait Outbox {
-    /// Whether the stream's channel has this room. True if the stream has ended.
+    /// Whether the stream's channel has the required room. True if the stream has ended.
     fn has_room(&self, stream: StreamId, room: RequiredRoom) -> bool;
 
     /// Sends a chunk to a stream that has room.
     fn send(&mut self, stream: StreamId, chunk: Chunk);
 
-    /// Requests a call of [`HubCore::unblock`] as soon as the stream has this room.
+    /// Requests a call of [`HubCore::unblock`] as soon as the stream's channel has the required
+    /// room.
     fn await_room(&mut self, stream: StreamId, room: RequiredRoom);
 
     /// Runs `read` on a thread that may wait for the disk, and then requests a call of
@@ -101,15 +109,16 @@ pub(super) struct HubCore {
     /// Slots of the streams whose progress request is due at a revision that the hub has not
     /// reached yet.
     pub(super) deferred_progress: Vec<u32>,
-    /// The store at the last batch of events.
+    /// The view that came with the last batch of events.
     pub(super) view: Arc<View>,
-    /// The latest compact revision. May be ahead of the view's.
+    /// The latest compact revision. It may be newer than the compact revision of `view`.
     pub(super) compact_revision: i64,
-    /// The applied term of the latest view with the same revision as `view`.
+    /// The raft term for response headers: the applied term of the newest view that has the same
+    /// revision as `view`.
     pub(super) term: u64,
     /// One request's share of [`HubSettings::look_ahead_records`].
     pub(super) look_ahead_records: usize,
-    /// Header of the latest response with events; the watchers of a group get the same.
+    /// The encoded header of the latest response with events. All watchers of a group reuse it.
     pub(super) events_header: EncodedHeader,
     pub(super) metrics: ShardMetrics,
 }
@@ -136,7 +145,7 @@ impl HubCore {
         }
     }
 
-    /// Frees the events that were read for resuming watchers.
+    /// Empties the cache of recent reads from the store.
     pub fn forget_reads(&mut self) {
         self.recent_reads = RecentReads::default();
     }
@@ -146,14 +155,16 @@ impl HubCore {
         self.compact_revision = revision;
     }
 
-    /// Takes the term for response headers from a view, unless the shard lacks events of that view.
+    /// Takes the term for response headers from a view, unless the shard has not yet received all
+    /// events of that view.
     pub fn advance_term(&mut self, view: &View) {
         if view.revision() == self.view.revision() {
             self.term = self.term.max(view.applied_term());
         }
     }
 
-    /// Shares the look-ahead among this number of requests, which are handled before the next turn.
+    /// Divides [`HubSettings::look_ahead_records`] among the `count` requests that are handled
+    /// before the next turn.
     pub fn expect_requests(&mut self, count: usize) {
         self.look_ahead_records =
             self.settings.look_ahead_records / count.clamp(1, LOOK_AHEAD_SHARES_MAX);
@@ -176,7 +187,7 @@ impl HubCore {
         self.metrics.publish();
     }
 
-    /// Whether there are no streams and nothing is left of closed ones.
+    /// Whether there are no streams and closed streams have left nothing behind.
     #[cfg(test)]
     pub fn is_empty(&self) -> bool {
         self.streams.is_empty() && self.groups.is_empty() && self.ranges.is_empty()
@@ -195,7 +206,7 @@ impl HubCore {
         let closed = self.streams.remove(slot);
         self.metrics.add_streams(-1);
         self.metrics.add_watchers(-(closed.watchers.len() as i64));
-        let with_watchers = closed.watchers.values().map(|(group_slot, _)| *group_slot);
+        let with_watchers = closed.watchers.values().map(|position| position.group);
         let mut group_slots: Vec<u32> = with_watchers.chain(closed.queued_groups()).collect();
         // The order of removal determines the order of the remaining groups: it must not depend
         // on a hash table, or simulations would not be reproducible.
@@ -232,12 +243,16 @@ impl HubCore {
         self.advance_term(&batch.view);
         self.metrics.set_revision(self.view.revision());
         if batch.block.records.is_empty() {
+            // Any changes were too large for the batch, so their watchers read them from the view.
             for range in self.ranges.skip_logging(&self.view, first_revision) {
                 self.enqueue_range(range, first_revision, true);
             }
         }
         let changed_ranges = self.ranges.append(&batch.block, &self.view);
-        let Some(first) = batch.block.records.first() else { return self.schedule_progress() };
+        let Some(first) = batch.block.records.first() else {
+            self.schedule_progress();
+            return;
+        };
         debug_assert!(first.revision.main <= first_revision, "the shard has missed events");
         for range in changed_ranges {
             self.enqueue_range(range, first.revision.main, false);
@@ -253,8 +268,8 @@ impl HubCore {
         }
     }
 
-    /// Continues from a snapshot: `view` is a later state of the same history, whose events
-    /// were not delivered. All watchers read them from the new view.
+    /// Continues from a snapshot: `view` is a later state of the same history, whose events were
+    /// not delivered. All watchers read these events from the new view.
     pub fn install_snapshot(&mut self, view: Arc<View>) {
         if view.revision() < self.view.revision() {
             // The shard has started from a later view.
@@ -302,7 +317,11 @@ impl HubCore {
         for kind in QueueKind::ALL {
             if !stream.is_scheduled[kind as usize] && stream.has_work(kind, revision) {
                 stream.is_scheduled[kind as usize] = true;
-                self.run_queues.push(kind, stream.connection, (slot, stream.id));
+                self.run_queues.push(
+                    kind,
+                    stream.connection,
+                    ScheduledStream { slot, id: stream.id },
+                );
             }
         }
     }
@@ -311,10 +330,12 @@ impl HubCore {
     fn schedule_progress(&mut self) {
         let revision = self.view.revision();
         for slot in std::mem::take(&mut self.deferred_progress) {
-            match self.streams.get(slot).and_then(|stream| stream.progress_request) {
-                Some((due, _)) if due > revision => self.deferred_progress.push(slot),
-                Some(_) => self.schedule(slot),
-                None => {}
+            let Some(stream) = self.streams.get(slot) else { continue };
+            let Some(requests) = stream.progress_requests else { continue };
+            if requests.first_revision > revision {
+                self.deferred_progress.push(slot);
+            } else {
+                self.schedule(slot);
             }
         }
     }
@@ -329,17 +350,16 @@ impl HubCore {
         self.schedule(slot);
     }
 
-    /// Starts a round of progress notifications: to each watcher that requested them and was
-    /// sent no events since the last round.
+    /// Starts a round of progress notifications. They go to each watcher that has set
+    /// `progress_notify` and was sent no events since the last round.
     pub fn notify_progress(&mut self) {
-        let due: Vec<u32> = self
-            .streams
-            .iter()
-            .filter(|(_, stream)| {
-                !stream.notified_watchers.is_empty() && stream.next_notified.is_none()
-            })
-            .map(|(slot, _)| slot)
-            .collect();
+        let mut due = Vec::new();
+        for (slot, stream) in self.streams.iter() {
+            let is_round_running = stream.next_notified.is_some();
+            if !stream.notified_watchers.is_empty() && !is_round_running {
+                due.push(slot);
+            }
+        }
         for slot in due {
             self.streams[slot].next_notified = Some(i64::MIN);
             self.schedule(slot);
@@ -360,16 +380,16 @@ impl HubCore {
     /// Asserts the invariants between streams, watcher groups, ranges and queues.
     pub(super) fn check(&self) {
         for (slot, stream) in self.streams.iter() {
-            for (id, (group_slot, index)) in &stream.watchers {
-                let group = &self.groups[*group_slot];
+            for (id, position) in &stream.watchers {
+                let group = &self.groups[position.group];
                 assert_eq!(group.stream, slot);
-                assert_eq!(group.watchers[*index as usize].id, *id);
+                assert_eq!(group.watchers[position.index as usize].id, *id);
             }
             self.check_group_queues(slot, stream);
             self.check_run_queues(slot, stream);
-            for ((range, options), group_slot) in &stream.main_groups {
+            for (key, group_slot) in &stream.main_groups {
                 let group = &self.groups[*group_slot];
-                assert_eq!((group.range, group.options), (*range, *options));
+                assert_eq!(group.key(), *key);
             }
         }
         for (group_slot, group) in self.groups.iter() {
@@ -400,22 +420,19 @@ impl HubCore {
             let kind = self.groups[delivery.group].queue_kind();
             assert_eq!(stream.queue(kind).front(), Some(&delivery.group));
         }
-        for ((range, options, start), group_slot) in &stream.unstarted_groups {
+        for (key, group_slot) in &stream.unstarted_groups {
             let group = &self.groups[*group_slot];
-            assert_eq!(
-                (group.range, group.options, group.next_revision),
-                (*range, *options, *start)
-            );
+            assert_eq!(group.start_key(), *key);
             assert!(stream.queue(QueueKind::Unsynced).contains(group_slot));
             assert!(stream.delivery.as_ref().is_none_or(|delivery| delivery.group != *group_slot));
         }
     }
 
-    /// A stream is in the run queues for which it has work, unless it is blocked, and in each
-    /// once at most.
+    /// An unblocked stream is in each run queue for which it has work. No stream is in a run queue
+    /// twice.
     fn check_run_queues(&self, slot: u32, stream: &Stream) {
         for kind in QueueKind::ALL {
-            let entry = (slot, stream.id);
+            let entry = ScheduledStream { slot, id: stream.id };
             let entries = self.run_queues.iter(kind).filter(|queued| **queued == entry).count();
             assert_eq!(entries, usize::from(stream.is_scheduled[kind as usize]));
             if !stream.is_blocked && stream.has_work(kind, self.view.revision()) {
@@ -425,7 +442,7 @@ impl HubCore {
     }
 }
 
-/// Converts an index into its stored form.
+/// Converts an index to `u32`, in which indexes are stored to save memory.
 pub(super) fn to_u32(index: usize) -> u32 {
     u32::try_from(index).expect("memory ends before 2^32 entries")
 }

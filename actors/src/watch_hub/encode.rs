@@ -1,7 +1,7 @@
-//! Encoding of watch responses. A response is the stream's header, the watcher's id and the
-//! events. The encoded events are the same for all watchers of a group, so they are encoded
-//! once and put behind the header and id of each watcher: an encoded protobuf message is the
-//! concatenation of its fields.
+//! Encoding of watch responses. A response is the stream's header, the watcher's id and the events.
+//! The encoded events are the same for all watchers of a group, so they are encoded once and
+//! appended to the header and id of each watcher. This works because an encoded protobuf message is
+//! the concatenation of its fields.
 
 use std::ops::Range;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -23,15 +23,15 @@ pub(super) const CHUNK_BYTES: usize = 16 * 1024;
 /// Usual size of the events that a watcher gets in one turn. Only a single revision may exceed it.
 pub(super) const RESPONSE_EVENTS_BYTES: usize = CHUNK_BYTES - 256;
 
-/// Events of this size are sent without a copy. Copying smaller ones behind each watcher's
-/// header is cheaper than another buffer.
+/// Events of at least this size are sent without a copy. Smaller events are copied after each
+/// watcher's header, which is cheaper than another buffer.
 const ZERO_COPY_BYTES_MIN: usize = 4 * 1024;
 
-/// Most bytes of previous pairs that the hub's own thread copies at a time. One small deletion can have
-/// the whole store as previous pairs.
+/// Maximum size of the `prev_kv` pairs that the hub's own thread copies at a time. A single range
+/// deletion can have the whole store as its `prev_kv` pairs.
 pub(super) const COPIED_BYTES_MAX: usize = 4 << 20;
 
-/// Upper bound for a response without its events.
+/// Upper bound for the size of a response without its events.
 const RESPONSE_OVERHEAD_BYTES: usize = 80;
 
 // Field numbers and wire types of WatchResponse.
@@ -45,8 +45,9 @@ const EVENTS_TAG: u8 = 11 << 3 | 2;
 pub struct EventBlock {
     /// The records, in the order of their revisions.
     pub records: Vec<Record>,
+    /// The event of each record, without `prev_kv`.
     plain: Box<[OnceLock<Bytes>]>,
-    /// `None` if the previous pair was not in memory.
+    /// The event of each record, with `prev_kv`. See [`Self::with_prev_kv`] for `None`.
     with_prev_kv: Box<[OnceLock<Option<Bytes>>]>,
     /// Size of the previous pairs in `with_prev_kv`.
     copied_bytes: AtomicUsize,
@@ -65,8 +66,9 @@ impl EventBlock {
         self.plain[at].get_or_init(|| encode_event(&self.records[at], None)).clone()
     }
 
-    /// The encoded event of a record with the previous key-value pair, which is read from
-    /// `view`. `None` if that is on disk only, or too many were copied already.
+    /// The encoded event of a record with the previous key-value pair, which is read from `view`.
+    /// `None` if the previous pair is on disk only, or if the block has exceeded
+    /// [`COPIED_BYTES_MAX`].
     pub(super) fn with_prev_kv(&self, at: usize, view: &View) -> Option<Bytes> {
         let encode = || {
             if self.copied_bytes.load(Ordering::Relaxed) > COPIED_BYTES_MAX {
@@ -110,54 +112,84 @@ pub(super) fn encode_event(record: &Record, previous: Option<&Record>) -> Bytes 
     bytes.freeze()
 }
 
+/// Events that were read for a watcher group, from an event log or from the store.
+#[derive(Clone, Debug)]
+pub(super) struct FoundEvents {
+    pub(super) events: EncodedEvents,
+    /// The events are complete up to this revision.
+    pub(super) end_revision: i64,
+}
+
+/// The end of an event in [`EncodedEvents`].
+#[derive(Clone, Copy, Debug)]
+struct EventEnd {
+    /// The offset after the event's last byte.
+    offset: usize,
+    /// The event's revision.
+    revision: i64,
+}
+
+/// The events of a revision that is too large to be encoded at once.
+#[derive(Debug)]
+struct LargeRevision {
+    filter: EventFilter,
+    /// Number of events.
+    count: usize,
+}
+
 /// The encoded events that a watcher gets in one turn.
 #[derive(Clone, Debug, Default)]
 pub(super) struct EncodedEvents {
     bytes: Bytes,
-    /// The end of each event in `bytes`, and its revision.
-    ends: Vec<(usize, i64)>,
+    /// The end of each event in `bytes`.
+    ends: Vec<EventEnd>,
     /// Number of distinct revisions in `ends`.
     revisions: usize,
-    /// Instead of the bytes: events that are too large to be encoded at once, and their number.
-    deferred: Option<Arc<(EventFilter, usize)>>,
+    /// Events that the receiver of the stream reads itself. If this is set, `bytes` is empty.
+    deferred: Option<Arc<LargeRevision>>,
 }
 
 impl EncodedEvents {
     /// Joins encoded events, each given with its revision. A single event is not copied.
     pub(super) fn new(events: &[(i64, Bytes)]) -> Self {
-        let mut end = 0;
-        let ends = events.iter().map(|(revision, event)| {
-            end += event.len();
-            (end, *revision)
-        });
-        let ends = ends.collect();
+        let mut ends = Vec::with_capacity(events.len());
+        let mut size_bytes = 0;
+        for (revision, event) in events {
+            size_bytes += event.len();
+            ends.push(EventEnd { offset: size_bytes, revision: *revision });
+        }
         let bytes = match events {
             [(_, only)] => only.clone(),
             events => {
-                let mut bytes = BytesMut::with_capacity(end);
-                events.iter().for_each(|(_, event)| bytes.put_slice(event));
+                let mut bytes = BytesMut::with_capacity(size_bytes);
+                for (_, event) in events {
+                    bytes.put_slice(event);
+                }
                 bytes.freeze()
             }
         };
-        let revisions = events.chunk_by(|a, b| a.0 == b.0).count();
+        let revisions = count_revisions(&ends);
         Self { bytes, ends, revisions, deferred: None }
     }
 
-    /// Stands for this number of events, which the receiver of the stream reads.
+    /// A placeholder for `count` events that the receiver of the stream reads from the store.
     pub(super) fn deferred(filter: EventFilter, count: usize) -> Self {
-        Self { deferred: (count > 0).then(|| Arc::new((filter, count))), ..Self::default() }
+        if count == 0 {
+            return Self::default();
+        }
+        Self { deferred: Some(Arc::new(LargeRevision { filter, count })), ..Self::default() }
     }
 
-    /// The events from this revision on. Their bytes are shared.
+    /// The events from this revision on. Their bytes are not copied.
     pub(super) fn since(&self, revision: i64) -> Self {
-        let (before, rest) =
-            self.ends.split_at(self.ends.partition_point(|(_, it)| *it < revision));
-        let start = before.last().map_or(0, |(end, _)| *end);
+        let first = self.ends.partition_point(|end| end.revision < revision);
+        let (skipped, rest) = self.ends.split_at(first);
+        let start = skipped.last().map_or(0, |end| end.offset);
         Self {
             bytes: self.bytes.slice(start..),
-            ends: rest.iter().map(|(end, revision)| (end - start, *revision)).collect(),
-            revisions: rest.chunk_by(|a, b| a.1 == b.1).count(),
-            deferred: self.deferred.clone().filter(|it| it.0.revision >= revision),
+            ends: rest.iter().map(|end| EventEnd { offset: end.offset - start, ..*end }).collect(),
+            revisions: count_revisions(rest),
+            deferred: self.deferred.clone().filter(|large| large.filter.revision >= revision),
         }
     }
 
@@ -167,13 +199,18 @@ impl EncodedEvents {
 
     /// The revision of the last event, if there are events.
     pub(super) fn last_revision(&self) -> Option<i64> {
-        let deferred = self.deferred.as_deref().map(|(filter, _)| filter.revision);
-        deferred.or(self.ends.last().map(|(_, revision)| *revision))
+        match &self.deferred {
+            Some(large) => Some(large.filter.revision),
+            None => self.ends.last().map(|end| end.revision),
+        }
     }
 
     /// Number of events.
     pub(super) fn count(&self) -> usize {
-        self.deferred.as_deref().map_or(self.ends.len(), |(_, count)| *count)
+        match &self.deferred {
+            Some(large) => large.count,
+            None => self.ends.len(),
+        }
     }
 
     /// Number of distinct revisions of the encoded events.
@@ -186,6 +223,11 @@ impl EncodedEvents {
         let responses = if layout.is_merged { 1 } else { self.revisions };
         responses * RESPONSE_OVERHEAD_BYTES + self.bytes.len()
     }
+}
+
+/// Number of distinct revisions among these events.
+fn count_revisions(ends: &[EventEnd]) -> usize {
+    ends.chunk_by(|one, next| one.revision == next.revision).count()
 }
 
 /// How the events of a watcher are divided into responses.
@@ -213,7 +255,8 @@ impl EncodedHeader {
         encoded
     }
 
-    /// The encoding of `header` with this revision. It is computed again only if the header has changed.
+    /// The encoding of `header` with this revision. It is computed again only if the header has
+    /// changed.
     fn get(&mut self, header: &ResponseHeader, revision: i64) -> &[u8] {
         let header = ResponseHeader { revision, ..*header };
         if self.header != header {
@@ -248,8 +291,8 @@ impl ChunkBuilder {
         self.size_bytes < CHUNK_BYTES
     }
 
-    /// Whether events may be added. One response with events is always accepted: otherwise
-    /// control responses could starve them.
+    /// Whether events may be added. One response with events is always accepted: otherwise control
+    /// responses could starve the events.
     pub(super) fn accepts_events(&self) -> bool {
         self.has_space() || !self.has_events
     }
@@ -272,8 +315,8 @@ impl ChunkBuilder {
         }
     }
 
-    /// Adds a watcher's events. Fragments are adjacent: the Go client loses events if another response
-    /// comes between them. Returns false, and adds nothing, if there is no space.
+    /// Adds a watcher's events. Fragments are adjacent: the Go client loses events if another
+    /// response comes between them. Returns false, and adds nothing, if there is no space.
     pub(super) fn push_events(
         &mut self,
         encoded_header: &mut EncodedHeader,
@@ -287,7 +330,7 @@ impl ChunkBuilder {
         }
         self.has_events = true;
         let Layout { header, is_merged, fragment_bytes } = *layout;
-        if let Some((filter, _)) = events.deferred.as_deref() {
+        if let Some(LargeRevision { filter, .. }) = events.deferred.as_deref() {
             let header = ResponseHeader { revision: filter.revision, ..header };
             let filter = filter.clone();
             self.deferred =
@@ -304,37 +347,42 @@ impl ChunkBuilder {
             push(header.revision, 0..events.bytes.len(), false);
             return true;
         }
-        // The bytes of the next response, and the revision of its last event.
+        // The next response has the bytes `begin..end`. Its last event has `last_revision`.
         let mut begin = 0;
         let mut end = 0;
-        let mut last = 0;
-        for (next, revision) in events.ends.iter().copied() {
-            if end > begin && revision != last && !is_merged {
-                push(last, begin..end, false);
+        let mut last_revision = 0;
+        for event in &events.ends {
+            let has_events = end > begin;
+            if has_events && event.revision != last_revision && !is_merged {
+                push(last_revision, begin..end, false);
                 begin = end;
-            } else if end > begin && fragment_bytes.is_some_and(|limit| next - begin > limit) {
-                // A fragment names the newest revision that is complete at its end.
-                push(last.min(revision - 1), begin..end, true);
+            } else if has_events && fragment_bytes.is_some_and(|max| event.offset - begin > max) {
+                // A fragment's header names the newest revision that is complete at its end.
+                push(last_revision.min(event.revision - 1), begin..end, true);
                 begin = end;
             }
-            end = next;
-            last = revision;
+            end = event.offset;
+            last_revision = event.revision;
         }
-        push(if is_merged { header.revision } else { last }, begin..end, false);
+        let revision = if is_merged { header.revision } else { last_revision };
+        push(revision, begin..end, false);
         true
     }
 
-    /// Notes the number of events that were added for a watched range with this prefix.
+    /// Counts the events that were added for a watched range with this prefix.
     pub(super) fn count_events(&mut self, prefix: KeyPrefix, events: usize) {
         let events = u32::try_from(events).unwrap_or(u32::MAX);
-        match self.events.last_mut() {
-            Some((last, count)) if *last == prefix => *count = count.saturating_add(events),
-            _ if events > 0 => self.events.push((prefix, events)),
-            _ => {}
+        if let Some((last_prefix, count)) = self.events.last_mut()
+            && *last_prefix == prefix
+        {
+            *count = count.saturating_add(events);
+        } else if events > 0 {
+            self.events.push((prefix, events));
         }
     }
 
-    /// Adds one response with the `range` of `events`; `more` if another fragment follows.
+    /// Adds one response with the bytes `range` of `events`. `more` is true if another fragment
+    /// follows.
     fn push_event_response(
         &mut self,
         header: &[u8],
@@ -345,7 +393,8 @@ impl ChunkBuilder {
     ) {
         let id = watch_id.cast_unsigned();
         let id_bytes = if id == 0 { 0 } else { 1 + encoded_len_varint(id) };
-        let length = header.len() + id_bytes + if more { 2 } else { 0 } + range.len();
+        let flag_bytes = if more { 2 } else { 0 };
+        let length = header.len() + id_bytes + flag_bytes + range.len();
         write_prefix(length, &mut self.buffer);
         self.buffer.put_slice(header);
         if id != 0 {

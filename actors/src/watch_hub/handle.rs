@@ -23,14 +23,14 @@ pub struct WatchHubHandle {
 }
 
 impl WatchHubHandle {
-    /// A handle to the hub with these shards, at least one.
+    /// Creates a handle to the hub with these shards. Panics if there is no shard.
     pub fn new(shards: Vec<Mailbox<HubMessage>>) -> Self {
         assert!(!shards.is_empty(), "a hub has a shard");
         Self { shards: shards.into(), next: Arc::new(AtomicU64::new(1)), connection: 0 }
     }
 
-    /// A handle for the streams of one connection. They take their turns one after the other, so that
-    /// their chunks share a write.
+    /// A handle for the streams of one connection. These streams take consecutive turns, so that
+    /// their chunks share one write to the socket.
     pub fn for_connection(&self) -> Self {
         static CONNECTIONS: AtomicU64 = AtomicU64::new(1);
         Self { connection: CONNECTIONS.fetch_add(1, Relaxed), ..self.clone() }
@@ -66,7 +66,7 @@ impl WatchHubHandle {
         Ok(lagging)
     }
 
-    /// The client and the number of watchers of each stream that has any.
+    /// The client and the number of watchers of each stream that has watchers.
     ///
     /// # Errors
     /// [`Error::Stopped`] when the hub has stopped.
@@ -81,9 +81,7 @@ impl WatchHubHandle {
     ) -> Result<Vec<T>, Error> {
         let mut all = Vec::new();
         for shard in self.shards.iter() {
-            let (reply, answer) = oneshot::channel();
-            shard.send(question(reply)).await?;
-            all.extend(answer.await.map_err(|_| Error::Stopped)?);
+            all.extend(shard.ask(question).await?);
         }
         Ok(all)
     }

@@ -8,7 +8,7 @@ use super::core::HubCore;
 use super::stream::WatcherGroup;
 use crate::mvcc::KeyRange;
 
-/// The most streams in a report.
+/// Maximum number of streams in a report.
 pub(super) const LAGGING_MAX: usize = 20;
 
 /// The watchers of one stream that have events to be sent.
@@ -24,7 +24,8 @@ pub struct LaggingWatchers {
     pub revisions: i64,
     /// Age of the oldest revision that the slowest watcher has not been sent.
     pub age: Duration,
-    /// Whether the stream waits for its client or for the disk, and not for its turn.
+    /// True if the stream waits for its client or for the disk, false if it only waits for its
+    /// turn.
     pub is_blocked: bool,
 }
 
@@ -41,18 +42,20 @@ impl HubCore {
             slowest.extend(groups.min_by_key(|group| group.next_revision));
         }
         slowest.sort_unstable_by_key(|group| group.next_revision);
-        let report = |group: &WatcherGroup| {
+        slowest.truncate(LAGGING_MAX);
+        let mut reports = Vec::with_capacity(slowest.len());
+        for group in slowest {
             let stream = &self.streams[group.stream];
             let (client, age) = describe(stream.id, group.next_revision);
-            LaggingWatchers {
+            reports.push(LaggingWatchers {
                 client,
                 range: self.ranges.get(group.range).key_range(),
                 watchers: stream.queued_groups().map(|slot| self.groups[slot].watchers.len()).sum(),
                 revisions: self.revision() + 1 - group.next_revision,
                 age,
                 is_blocked: stream.is_blocked,
-            }
-        };
-        slowest.into_iter().take(LAGGING_MAX).map(report).collect()
+            });
+        }
+        reports
     }
 }

@@ -75,8 +75,8 @@ impl HubMetrics {
     }
 }
 
-/// A shard's contribution to the metrics. Updated at every change, because counting would visit
-/// all watchers. Withdrawn from the shared metrics on drop.
+/// A shard's contribution to the metrics. It is updated at every change, because counting on demand
+/// would visit all watchers. On drop, it is subtracted from the shared gauges.
 #[derive(Debug)]
 pub(super) struct ShardMetrics {
     metrics: HubMetrics,
@@ -89,7 +89,7 @@ pub(super) struct ShardMetrics {
     revision: i64,
     /// Events sent since they were last published.
     events: u64,
-    /// Published streams, watchers, slow watchers and pending revisions.
+    /// The last published numbers of streams, watchers, slow watchers and pending revisions.
     published: [i64; 4],
 }
 
@@ -169,7 +169,8 @@ impl Drop for ShardMetrics {
 /// Maximum number of entries in [`RevisionTimes`].
 const TIMES_MAX: usize = 4096;
 
-/// When revisions arrived. Older entries are thinned out, so old times are less exact.
+/// The arrival times of revisions. When the list is full, every second entry is removed, so old
+/// times are less exact.
 #[derive(Debug, Default)]
 pub(super) struct RevisionTimes(VecDeque<(i64, Instant)>);
 
@@ -189,7 +190,7 @@ impl RevisionTimes {
         self.0.push_back((revision, now));
     }
 
-    /// Removes the entries that are not needed for `revision` and later ones.
+    /// Removes the entries that are not needed for `revision` and later revisions.
     pub(super) fn remove_before(&mut self, revision: i64) {
         let unneeded = self.0.partition_point(|(recorded, _)| *recorded < revision);
         self.0.drain(..unneeded);

@@ -1,10 +1,10 @@
 //! WatchHub: delivers every change to its watchers.
 //!
-//! The hub is sharded by stream. A shard owns its watch streams and their watchers. It
-//! receives batches of changes from Mvcc and requests from the gRPC services, and sends
-//! encoded responses, one chunk at a time, to the bounded channel of each stream. It never
-//! waits for a channel and queues no events for a full one. (etcd does, for its victims.)
-//! A blocked stream costs only the revision up to which each of its watchers was served.
+//! The hub is sharded by stream. A shard owns its watch streams and their watchers. It receives
+//! batches of changes from Mvcc and requests from the gRPC services, and sends encoded responses,
+//! one chunk at a time, to the bounded channel of each stream. A shard never waits for a channel.
+//! Unlike etcd with its victim watchers, it queues no events for a full channel: for a blocked
+//! stream it keeps only each watcher's next revision.
 //!
 //! ```text
 //!  stream ── watcher group ── watcher group   watchers of one stream with the same range,
@@ -13,21 +13,23 @@
 //!                   \              /
 //!                     range index             key -> watched ranges
 //! ```
-//! Events are encoded once and appended to the event log of each watched range that contains
-//! the key; the watcher groups of these ranges are queued at their streams. Streams that have
-//! something to send and room for it take turns, one chunk each. As in etcd, watchers are
-//! synced or unsynced: a synced group reads from the event log of its range, an unsynced one
-//! is too far behind for that and reads from the store, a bounded part in each turn. Each
-//! kind has its own run queue of streams, so that history does not delay synced watchers.
+//! Events are encoded once and appended to the event log of each watched range that contains the
+//! key. The watcher groups of these ranges are then queued at their streams. Streams that have
+//! something to send, and room in their channel, take *turns*. Each turn sends one chunk.
 //!
-//! Guarantees for each watcher: `created` comes first; events are ordered by revision, none is
-//! lost or sent twice, and those of one revision are sent together. When a response is sent,
-//! all events up to the revision in its header have been sent. As in etcd, a response has one
-//! revision, unless its watcher reads history or has fallen far behind.
+//! As in etcd, watchers are synced or unsynced. A synced group reads from the event log of its
+//! range. An unsynced group is too far behind for the event log, and reads a bounded part of the
+//! store in each turn. Each kind has its own run queue of streams, so that reading history does not
+//! delay synced watchers.
+//!
+//! Guarantees for each watcher: `created` comes first; events are ordered by revision, none is lost
+//! or sent twice, and the events of one revision are sent together. When a response is sent, all
+//! events up to the revision in its header have been sent. As in etcd, a response has one revision,
+//! unless its watcher reads history or has fallen far behind.
 //!
 //! A stream buffers at most [`STREAM_CAPACITY_CHUNKS`] chunks, one read of events, and the
-//! responses to a bounded number of requests, however slow its client is. A chunk is larger than usual only if a single response is; the next one then waits until
-//! the channel is empty.
+//! responses to a bounded number of requests, however slow its client is. A chunk is larger than
+//! usual only if a single response is. The next chunk then waits until the channel is empty.
 
 mod actor;
 mod core;
@@ -89,28 +91,28 @@ const PREFIX_BYTES: usize = 5;
 /// Encoded responses of one stream, each with its gRPC prefix.
 #[derive(Clone, Debug, Default)]
 pub struct Chunk {
-    /// The bytes. A response may continue in the next part.
+    /// The encoded responses. A response may continue in the next part.
     pub parts: Vec<Bytes>,
     /// Number of responses.
     pub responses: u32,
-    /// Events that follow the responses.
+    /// Events that the receiver must read from the store, and send after the responses.
     pub deferred: Option<Box<DeferredEvents>>,
-    /// The number of events, including deferred ones, by the prefixes of their watched ranges.
+    /// Number of events, including deferred events, for each prefix of a watched range.
     pub events: EventCounts,
 }
 
 /// Numbers of events by prefix. Most chunks have one prefix.
 pub type EventCounts = SmallVec<[(KeyPrefix, u32); 1]>;
 
-/// A watcher's events that are too large for the hub to encode. The receiver of the stream reads them
-/// from the store while it sends them.
+/// A watcher's events that are too large for the hub to encode. The receiver of the stream reads
+/// them from the store while it sends them.
 #[derive(Clone, Debug)]
 pub struct DeferredEvents {
     /// The header of the response.
     pub header: ResponseHeader,
-    /// The watcher.
+    /// The watcher's id.
     pub watch_id: i64,
-    /// The events.
+    /// Selects the events in the store.
     pub filter: EventFilter,
     /// The size of fragments, if the watcher accepts them.
     pub fragment_bytes: Option<usize>,
@@ -122,8 +124,8 @@ impl Chunk {
         Self { parts, responses, ..Self::default() }
     }
 
-    /// Decodes the responses. `None` if the parts are malformed, which chunks of the hub never
-    /// are.
+    /// Decodes the responses. Returns `None` if the parts are malformed. The hub never sends such a
+    /// chunk.
     pub fn decode(&self) -> Option<Vec<WatchResponse>> {
         let mut bytes = Bytes::from(self.parts.concat());
         let mut responses = Vec::with_capacity(self.responses as usize);
@@ -155,10 +157,10 @@ pub enum HubMessage {
     Open {
         /// The new stream.
         stream: StreamId,
-        /// Channel for its responses. Chunks are boxed because tokio allocates more slots for a
-        /// channel than its capacity, and there are many channels.
+        /// Channel for the stream's responses. Chunks are boxed because tokio allocates more slots
+        /// for a channel than its capacity, and there are many channels.
         chunks: Sender<Box<Chunk>>,
-        /// The name of its client in reports.
+        /// The client's name, for diagnostics.
         client: Arc<str>,
         /// Identifies the client's connection.
         connection: u64,
@@ -167,13 +169,13 @@ pub enum HubMessage {
     },
     /// Asks for the watchers that are furthest behind.
     Lagging(oneshot::Sender<Vec<LaggingWatchers>>),
-    /// Asks for the client and the number of watchers of each stream that has any.
+    /// Asks for the client and the number of watchers of each stream that has watchers.
     Count(oneshot::Sender<Vec<(Arc<str>, u64)>>),
     /// Requests of a stream.
     Requests {
         /// The stream.
         stream: StreamId,
-        /// At most [`REQUEST_BATCH_MAX`].
+        /// At most [`REQUEST_BATCH_MAX`] requests, in order.
         requests: Vec<StreamRequest>,
         /// Released when the responses have been sent, which bounds the responses held for a
         /// client that does not read them.
@@ -189,8 +191,8 @@ pub enum HubMessage {
 /// The revision in the header of a watcher's `created` response.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum CreatedRevision {
-    /// The newest revision up to which the watcher is known to have no event. Some clients resume after it
-    /// if the stream ends before the first event.
+    /// The newest revision up to which the watcher is known to have no event. Some clients resume
+    /// after this revision if the stream ends before the first event.
     #[default]
     BeforeFirstEvent,
     /// The store's newest revision, as in etcd.
@@ -198,7 +200,8 @@ pub enum CreatedRevision {
 }
 
 impl CreatedRevision {
-    /// The revision for a watcher without events before `next`, in a store at `newest`.
+    /// Returns the header's revision. The watcher has no event before revision `next`, and `newest`
+    /// is the store's revision.
     pub fn of(self, next: i64, newest: i64) -> i64 {
         match self {
             Self::BeforeFirstEvent => newest.min(next - 1),
@@ -214,7 +217,7 @@ pub enum StreamRequest {
     Create(WatchCreateRequest, Access, CreatedRevision),
     /// Cancel the watcher with this id.
     Cancel(i64),
-    /// Report the revision that all watchers of the stream have reached. Dropped while one of them starts
-    /// in the future.
+    /// Report the revision that all watchers of the stream have reached. The request is dropped
+    /// while a watcher of the stream has a start revision in the future.
     Progress,
 }

@@ -1,8 +1,9 @@
 //! Keeps a shard from running ahead of the threads that send its chunks.
 //!
-//! Each chunk makes a task ready. With thousands of them in a thread's queue, every step of a request
-//! would wait for all their writes. So after each round of turns a shard waits until the threads have
-//! taken its chunks. Events that arrive meanwhile are sent together, which takes fewer writes.
+//! Each chunk wakes a task. With thousands of these tasks in a thread's queue, every step of any
+//! other request would wait for all their socket writes. So after each round of turns, a shard
+//! waits until the threads have taken its chunks. Events that arrive meanwhile are sent together,
+//! which takes fewer writes.
 
 use std::thread::{self, ThreadId};
 use std::time::Duration;
@@ -10,7 +11,8 @@ use std::time::Duration;
 use futures::future::join_all;
 use tokio::runtime::Handle;
 
-/// The longest wait after a round. A thread that is busy with requests still sends events.
+/// The longest wait after a round. It keeps events flowing even when a thread is busy with
+/// requests.
 const WAIT_MAX: Duration = Duration::from_millis(3);
 
 /// The thread that reads a stream's chunks.
@@ -21,43 +23,49 @@ pub struct ReaderThread {
 }
 
 impl ReaderThread {
-    /// `None` outside a runtime, as in the simulator.
+    /// The calling thread. `None` outside a tokio runtime, as in the simulator.
     pub(super) fn current() -> Option<Self> {
-        Handle::try_current().ok().map(|runtime| Self { id: thread::current().id(), runtime })
+        let runtime = Handle::try_current().ok()?;
+        Some(Self { id: thread::current().id(), runtime })
     }
 }
 
 #[derive(Debug, Default)]
 pub(super) struct Pace {
-    /// Each thread, and whether it has got chunks in this round.
+    /// Each thread, and whether it was sent chunks in this round.
     threads: Vec<(ReaderThread, bool)>,
 }
 
 impl Pace {
-    /// The number of a thread, for [`Self::record_chunk`].
-    pub(super) fn number(&mut self, thread: ReaderThread) -> usize {
-        self.threads.iter().position(|(known, _)| known.id == thread.id).unwrap_or_else(|| {
-            self.threads.push((thread, false));
-            self.threads.len() - 1
-        })
+    /// Adds a thread if it is new. Returns its number for [`Self::record_chunk`].
+    pub(super) fn register(&mut self, thread: ReaderThread) -> usize {
+        if let Some(number) = self.threads.iter().position(|(known, _)| known.id == thread.id) {
+            return number;
+        }
+        self.threads.push((thread, false));
+        self.threads.len() - 1
     }
 
     pub(super) fn record_chunk(&mut self, thread: usize) {
         self.threads[thread].1 = true;
     }
 
-    /// Ends a round. Completes when the next one may begin.
+    /// Ends a round. The future completes when the next round may begin.
     pub(super) fn end_round(&mut self) -> impl Future<Output = ()> + use<> {
-        // Tasks run in order, so an empty one ends after those that the chunks have woken.
-        let mark = |(thread, has_chunks): &mut (ReaderThread, bool)| {
-            std::mem::take(has_chunks).then(|| thread.runtime.spawn(async {}))
-        };
-        let marks: Vec<_> = self.threads.iter_mut().filter_map(mark).collect();
+        // Tasks run in order, so an empty marker task ends after the tasks that the chunks woke.
+        let mut markers = Vec::new();
+        for (thread, has_chunks) in &mut self.threads {
+            if *has_chunks {
+                *has_chunks = false;
+                markers.push(thread.runtime.spawn(async {}));
+            }
+        }
         async move {
-            if marks.is_empty() {
-                tokio::task::yield_now().await
+            if markers.is_empty() {
+                tokio::task::yield_now().await;
             } else {
-                drop(tokio::time::timeout(WAIT_MAX, join_all(marks)).await)
+                // After a timeout, the next round begins all the same.
+                let _ = tokio::time::timeout(WAIT_MAX, join_all(markers)).await;
             }
         }
     }
@@ -74,8 +82,8 @@ mod tests {
     async fn round_ends_after_the_tasks_that_were_ready() {
         let mut pace = Pace::default();
         let done = Arc::new(AtomicUsize::new(0));
-        let thread = pace.number(ReaderThread::current().unwrap());
-        assert_eq!(pace.number(ReaderThread::current().unwrap()), thread);
+        let thread = pace.register(ReaderThread::current().unwrap());
+        assert_eq!(pace.register(ReaderThread::current().unwrap()), thread);
         for _ in 0..1000 {
             let done = Arc::clone(&done);
             tokio::spawn(async move { done.fetch_add(1, Relaxed) });
@@ -90,7 +98,7 @@ mod tests {
         let stuck = tokio::runtime::Builder::new_current_thread().build().unwrap();
         let mut pace = Pace::default();
         let thread = pace
-            .number(ReaderThread { id: thread::current().id(), runtime: stuck.handle().clone() });
+            .register(ReaderThread { id: thread::current().id(), runtime: stuck.handle().clone() });
         pace.record_chunk(thread);
         let began = tokio::time::Instant::now();
         pace.end_round().await;

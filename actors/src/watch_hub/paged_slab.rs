@@ -1,7 +1,7 @@
 //! A slab in pages of a fixed size.
 //!
 //! A single vector of a hundred thousand entries is copied whenever it grows, which stalls the
-//! shard, and the allocator keeps the memory it leaves. Pages never move, and are freed when
+//! shard, and the allocator keeps the memory of the old copy. Pages never move, and are freed when
 //! they are empty.
 
 use std::ops::{Index, IndexMut};
@@ -59,7 +59,7 @@ impl<T> PagedSlab<T> {
 
     /// Removes the entry in `slot`. Panics if there is none.
     pub(super) fn remove(&mut self, slot: u32) -> T {
-        let (page, key) = split(slot);
+        let Location { page, key } = Location::of(slot);
         let entries = &mut self.pages[page];
         if entries.len() == PAGE {
             self.open.push(page);
@@ -73,12 +73,12 @@ impl<T> PagedSlab<T> {
     }
 
     pub(super) fn get(&self, slot: u32) -> Option<&T> {
-        let (page, key) = split(slot);
+        let Location { page, key } = Location::of(slot);
         self.pages.get(page)?.get(key)
     }
 
     pub(super) fn get_mut(&mut self, slot: u32) -> Option<&mut T> {
-        let (page, key) = split(slot);
+        let Location { page, key } = Location::of(slot);
         self.pages.get_mut(page)?.get_mut(key)
     }
 
@@ -91,23 +91,32 @@ impl<T> PagedSlab<T> {
     }
 }
 
-/// The page of a slot and the key in it.
-fn split(slot: u32) -> (usize, usize) {
-    (slot as usize / PAGE, slot as usize % PAGE)
+/// Where the entry of a slot is stored.
+struct Location {
+    /// Index of the page.
+    page: usize,
+    /// Key in the page's slab.
+    key: usize,
+}
+
+impl Location {
+    fn of(slot: u32) -> Self {
+        Self { page: slot as usize / PAGE, key: slot as usize % PAGE }
+    }
 }
 
 impl<T> Index<u32> for PagedSlab<T> {
     type Output = T;
 
     fn index(&self, slot: u32) -> &T {
-        let (page, key) = split(slot);
+        let Location { page, key } = Location::of(slot);
         &self.pages[page][key]
     }
 }
 
 impl<T> IndexMut<u32> for PagedSlab<T> {
     fn index_mut(&mut self, slot: u32) -> &mut T {
-        let (page, key) = split(slot);
+        let Location { page, key } = Location::of(slot);
         &mut self.pages[page][key]
     }
 }
@@ -125,7 +134,8 @@ mod tests {
         fn slab_matches_a_map(
             steps in prop::collection::vec((any::<bool>(), 0usize..1500), 1..20),
         ) {
-            let (mut slab, mut model) = (PagedSlab::new(), BTreeMap::new());
+            let mut slab = PagedSlab::new();
+            let mut model = BTreeMap::new();
             for (inserts, count) in steps {
                 for _ in 0..count {
                     if inserts {

@@ -2,10 +2,10 @@
 
 use std::fmt;
 
-/// Bytes of a key that decide its prefix.
+/// Only this many bytes at the start of a key determine its prefix.
 const BYTES_MAX: usize = 62;
 
-/// Separators in a prefix, without one at the start of the key.
+/// Maximum number of separators in a prefix. A separator at the start of the key does not count.
 const SEPARATORS_MAX: usize = 3;
 
 /// The beginning of a key.
@@ -17,7 +17,7 @@ const SEPARATORS_MAX: usize = 3;
 /// | `key00017` | `key`: without a separator, the text before the first digit |
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct KeyPrefix {
-    /// Filled up with zeros.
+    /// The prefix, padded with zeros.
     bytes: [u8; BYTES_MAX],
     length: u8,
 }
@@ -27,8 +27,11 @@ impl KeyPrefix {
     pub fn of(key: &[u8]) -> Self {
         let key = &key[..key.len().min(BYTES_MAX)];
         let is_text = |byte: &&u8| byte.is_ascii_graphic() && !byte.is_ascii_digit();
-        let end = separator_ends(key).take(SEPARATORS_MAX).last();
-        Self::new(&key[..end.unwrap_or_else(|| key.iter().take_while(is_text).count())])
+        let end = match separator_ends(key).take(SEPARATORS_MAX).last() {
+            Some(end) => end,
+            None => key.iter().take_while(is_text).count(),
+        };
+        Self::new(&key[..end])
     }
 
     fn new(prefix: &[u8]) -> Self {
@@ -40,10 +43,11 @@ impl KeyPrefix {
     /// The next shorter prefix; `None` for the empty prefix.
     pub fn parent(&self) -> Option<Self> {
         let (_, shorter) = self.as_bytes().split_last()?;
-        Some(Self::new(&shorter[..separator_ends(shorter).last().unwrap_or(0)]))
+        let end = separator_ends(shorter).last().unwrap_or(0);
+        Some(Self::new(&shorter[..end]))
     }
 
-    /// Number of its ancestors; 3 at most.
+    /// Number of the prefix's ancestors, 3 at most.
     pub fn depth(&self) -> usize {
         separator_ends(self.as_bytes()).count().max(usize::from(self.length > 0))
     }
@@ -54,9 +58,9 @@ impl KeyPrefix {
     }
 }
 
-/// The positions after the separators of a key, except after one at its start.
+/// The position after each separator of a key. A separator at the start of the key is ignored.
 fn separator_ends(key: &[u8]) -> impl Iterator<Item = usize> {
-    key.iter().zip(1..).skip(1).filter(|(byte, _)| matches!(byte, b'/' | b':')).map(|(_, end)| end)
+    (1..key.len()).filter(|at| matches!(key[*at], b'/' | b':')).map(|at| at + 1)
 }
 
 impl std::hash::Hash for KeyPrefix {

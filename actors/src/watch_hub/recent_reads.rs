@@ -1,46 +1,77 @@
-//! The last reads from the store, which the watchers of a range share when they resume together.
+//! A cache of recent reads from the store. The watchers of a range share these reads when they
+//! resume together.
 //!
-//! A watcher that begins inside of a read takes the rest of it. So watchers with different starts fall into step.
+//! A watcher whose next revision lies within a cached read gets the rest of that read. So watchers
+//! with different start revisions soon read the same revisions.
 
 use std::collections::BTreeMap;
 
-use super::encode::EncodedEvents;
+use super::encode::FoundEvents;
 use super::options::WatchOptions;
 use super::store_read::{StoreEvents, StoreRead};
 use crate::mvcc::KeyRange;
 
-/// The most cached reads that one lookup examines. It returns the usable one with the highest last revision.
+/// Maximum number of cached reads that one lookup examines.
 const CANDIDATES_MAX: usize = 64;
 
-/// Emptied when it is full, and once a second. Streams take turns, so they need the same read at about the same time.
+/// Orders the cached reads of the same range and options by their end.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct ReadKey {
+    range_slot: u32,
+    options: WatchOptions,
+    /// The last revision that was read.
+    end_revision: i64,
+}
+
+#[derive(Debug)]
+struct CachedRead {
+    found: StoreEvents,
+    /// The store's revision when the read was cached.
+    store_revision: i64,
+}
+
+impl CachedRead {
+    /// Whether the cached events can stand in for the result of `read`.
+    fn can_serve(&self, read: &StoreRead) -> bool {
+        let Self { found, store_revision } = self;
+        // As in etcd, a short history comes in one response. So a read that stopped at the end of
+        // the store is not used once the store has grown.
+        let is_outdated =
+            found.end_revision == *store_revision && *store_revision < read.view.revision();
+        // The slot may belong to another range by now.
+        found.range == read.range && found.next_revision <= read.next_revision && !is_outdated
+    }
+}
+
+/// The cache. It is emptied when it is full, and once a second. That is long enough: streams take
+/// turns, so they need the same read at about the same time.
 #[derive(Debug, Default)]
 pub(super) struct RecentReads {
-    /// Key: the range's slot, the options, and the last revision read. Value: the events, and the store's revision then.
-    reads: BTreeMap<(u32, WatchOptions, i64), (StoreEvents, i64)>,
+    reads: BTreeMap<ReadKey, CachedRead>,
     size_bytes: usize,
-    /// A compaction removes previous values from events.
+    /// The compact revision of all cached reads. A compaction invalidates the cache, because it
+    /// removes `prev_kv` from events.
     compact_revision: i64,
 }
 
 impl RecentReads {
-    /// Events with which the result of `read` would begin, and the revision up to which they are complete.
-    pub(super) fn get(&self, range_slot: u32, read: &StoreRead) -> Option<(EncodedEvents, i64)> {
+    /// Returns cached events from the first revision of `read` on. Among the usable candidates, it
+    /// chooses the read with the highest end revision.
+    pub(super) fn get(&self, range_slot: u32, read: &StoreRead) -> Option<FoundEvents> {
         if self.compact_revision != read.view.compact_revision() {
             return None;
         }
-        let key = |revision: i64| (range_slot, read.options, revision);
-        let is_usable = |(found, revision): &&(StoreEvents, i64)| {
-            // As in etcd, a short history comes in one response.
-            let would_be_longer =
-                found.end_revision == *revision && *revision < read.view.revision();
-            // Another range may have the slot by now.
-            found.range == read.range
-                && found.next_revision <= read.next_revision
-                && !would_be_longer
-        };
-        let later = self.reads.range(key(read.next_revision)..=key(i64::MAX)).take(CANDIDATES_MAX);
-        let (found, _) = later.map(|(_, entry)| entry).filter(is_usable).last()?;
-        Some((found.events.since(read.next_revision), found.end_revision))
+        let key = |end_revision| ReadKey { range_slot, options: read.options, end_revision };
+        let candidates = self.reads.range(key(read.next_revision)..=key(i64::MAX));
+        let mut best = None;
+        for (_, cached) in candidates.take(CANDIDATES_MAX) {
+            if cached.can_serve(read) {
+                best = Some(&cached.found);
+            }
+        }
+        let best = best?;
+        let events = best.events.since(read.next_revision);
+        Some(FoundEvents { events, end_revision: best.end_revision })
     }
 
     pub(super) fn insert(
@@ -59,7 +90,7 @@ impl RecentReads {
             + found.range.start().len()
             + end_bytes
             + found.events.memory_bytes();
-        self.reads
-            .insert((range_slot, found.options, found.end_revision), (found, read.view.revision()));
+        let key = ReadKey { range_slot, options: found.options, end_revision: found.end_revision };
+        self.reads.insert(key, CachedRead { found, store_revision: read.view.revision() });
     }
 }

@@ -6,7 +6,7 @@ use smallvec::smallvec;
 
 use super::core::{HubCore, Outbox, to_u32};
 use super::options::WatchOptions;
-use super::stream::{Watcher, WatcherGroup, WatcherPosition};
+use super::stream::{GroupKey, ProgressRequests, StartKey, Watcher, WatcherGroup, WatcherPosition};
 use super::{CreatedRevision, StreamId, StreamRequest};
 use crate::auth::Access;
 use crate::framework::Error;
@@ -23,14 +23,18 @@ struct LookAhead<'a> {
 }
 
 impl LookAhead<'_> {
-    /// The revision at which a watcher starts: the requested one, or a later one if the watcher has no event
-    /// before it. A client that resumes from the `created` response thus keeps ahead of compactions.
+    /// The revision at which a watcher starts: the requested revision, or a later revision if the
+    /// watcher has no event in between. A client that resumes from the `created` response thus
+    /// keeps ahead of compactions.
     fn start(self, range: &KeyRange, options: WatchOptions, requested: i64) -> i64 {
         let is_wanted = |record: &Record| options.accepts(record.is_tombstone());
-        match requested {
-            0 => self.view.revision() + 1,
-            compacted if compacted < self.view.compact_revision() => compacted,
-            start => self.view.next_change(range, start, self.records_max, is_wanted),
+        if requested == 0 {
+            self.view.revision() + 1
+        } else if requested < self.view.compact_revision() {
+            // The watcher is canceled in its first turn.
+            requested
+        } else {
+            self.view.next_change(range, requested, self.records_max, is_wanted)
         }
     }
 }
@@ -45,7 +49,10 @@ impl HubCore {
         newest: &View,
         out: &mut impl Outbox,
     ) {
-        let Some(slot) = self.stream_slot(stream) else { return out.answered(stream) };
+        let Some(slot) = self.stream_slot(stream) else {
+            out.answered(stream);
+            return;
+        };
         let look_ahead = LookAhead { view: newest, records_max: self.look_ahead_records };
         for request in requests {
             let response = match request {
@@ -63,9 +70,10 @@ impl HubCore {
             }
         }
         if self.streams[slot].control_responses.is_empty() {
-            return out.answered(stream);
+            out.answered(stream);
+        } else {
+            self.schedule(slot);
         }
-        self.schedule(slot);
     }
 
     /// Creates a watcher. Without a start revision, it starts after the newest revision.
@@ -116,15 +124,18 @@ impl HubCore {
         stream.latest_start = stream.latest_start.max(start);
         self.add_watcher(slot, &range, options, start, watcher);
         self.metrics.add_watchers(1);
-        // The response to a waiting progress request would reach this watcher, too.
-        if self.streams[slot].progress_request.take_if(|(first, _)| *first < start - 1).is_some() {
+        // The response to a waiting progress request would also reach the new watcher, and must not
+        // make its client resume before `start`. So an older request is renewed.
+        let stream = &mut self.streams[slot];
+        if stream.progress_requests.is_some_and(|requests| requests.first_revision < start - 1) {
+            stream.progress_requests = None;
             self.request_progress(slot, newest);
         }
         let header = Some(self.header(created_revision.of(start, newest)));
         WatchResponse { header, watch_id: id, ..created }
     }
 
-    /// Adds a watcher to a group that is at its start revision, or to a new one.
+    /// Adds a watcher to a group whose next revision is `start`, or to a new group.
     fn add_watcher(
         &mut self,
         slot: u32,
@@ -135,21 +146,18 @@ impl HubCore {
     ) {
         let range = self.ranges.get_or_insert(range);
         let revision = self.view.revision();
-        let stream = &mut self.streams[slot];
-        let main = stream.main_groups.get(&(range, options)).copied();
+        let key = GroupKey { range, options };
+        let main = self.streams[slot].main_groups.get(&key).copied();
         if let Some(main) = main
             && self.groups[main].is_synced_at(start, revision)
         {
-            let watchers = &mut self.groups[main].watchers;
-            stream.watchers.insert(watcher.id, (main, to_u32(watchers.len())));
-            watchers.push(watcher);
+            self.join_group(slot, main, watcher);
             return;
         }
-        if let Some(unstarted) = stream.unstarted_groups.get(&(range, options, start)).copied() {
+        let start_key = StartKey { group: key, start_revision: start };
+        if let Some(unstarted) = self.streams[slot].unstarted_groups.get(&start_key).copied() {
             // The history is read from the store once for the whole group.
-            let watchers = &mut self.groups[unstarted].watchers;
-            stream.watchers.insert(watcher.id, (unstarted, to_u32(watchers.len())));
-            watchers.push(watcher);
+            self.join_group(slot, unstarted, watcher);
             self.metrics.add_slow(1, start);
             return;
         }
@@ -164,15 +172,24 @@ impl HubCore {
             is_reading_history: start <= revision,
             watchers: smallvec![watcher],
         });
-        stream.watchers.insert(watcher.id, (group_slot, 0));
-        // A group that starts in the future cannot take in synced watchers: replace it.
+        let stream = &mut self.streams[slot];
+        stream.watchers.insert(watcher.id, WatcherPosition { group: group_slot, index: 0 });
+        // A main group that starts in the future cannot accept synced watchers. Replace it.
         if main.is_none_or(|main| self.groups[main].next_revision > revision + 1) {
-            stream.main_groups.insert((range, options), group_slot);
+            stream.main_groups.insert(key, group_slot);
         }
         self.enqueue(group_slot, start, true);
         if self.groups[group_slot].is_queued {
-            self.streams[slot].unstarted_groups.insert((range, options, start), group_slot);
+            self.streams[slot].unstarted_groups.insert(start_key, group_slot);
         }
+    }
+
+    /// Appends a watcher to an existing group of its stream.
+    fn join_group(&mut self, slot: u32, group_slot: u32, watcher: Watcher) {
+        let watchers = &mut self.groups[group_slot].watchers;
+        let position = WatcherPosition { group: group_slot, index: to_u32(watchers.len()) };
+        self.streams[slot].watchers.insert(watcher.id, position);
+        watchers.push(watcher);
     }
 
     /// Cancels a watcher. An unknown id has no response.
@@ -180,7 +197,8 @@ impl HubCore {
         let stream = &mut self.streams[slot];
         let canceled = WatchResponse { watch_id: id, canceled: true, ..Default::default() };
         if stream.compacted_watchers.remove(&id) {
-            // As the response that ended the watcher, it names no revision: events are missing.
+            // Like the response that reported the compaction, this response names no revision,
+            // because the watcher has missed events.
             return Some(WatchResponse { header: Some(self.header(0)), ..canceled });
         }
         let position = stream.watchers.remove(&id)?;
@@ -192,19 +210,20 @@ impl HubCore {
     }
 
     /// The revision up to which a watcher has been sent all its events.
-    fn sent_revision(&self, slot: u32, (group_slot, index): WatcherPosition) -> i64 {
-        let group = &self.groups[group_slot];
-        match &self.streams[slot].delivery {
-            Some(delivery) if delivery.group == group_slot && index < delivery.served => {
-                delivery.end_revision
-            }
-            _ if group.is_queued => group.next_revision - 1,
-            _ => self.view.revision(),
+    fn sent_revision(&self, slot: u32, position: WatcherPosition) -> i64 {
+        if let Some(delivery) = &self.streams[slot].delivery
+            && delivery.group == position.group
+            && position.index < delivery.served
+        {
+            return delivery.end_revision;
         }
+        let group = &self.groups[position.group];
+        if group.is_queued { group.next_revision - 1 } else { self.view.revision() }
     }
 
     /// Removes a watcher from its group.
-    fn remove_watcher(&mut self, slot: u32, (group_slot, mut index): WatcherPosition) {
+    fn remove_watcher(&mut self, slot: u32, position: WatcherPosition) {
+        let WatcherPosition { group: group_slot, mut index } = position;
         let group = &mut self.groups[group_slot];
         let stream = &mut self.streams[slot];
         if group.is_queued {
@@ -218,13 +237,16 @@ impl HubCore {
             delivery.served -= 1;
             if index != delivery.served {
                 group.watchers.swap(index as usize, delivery.served as usize);
-                stream.watchers.insert(group.watchers[index as usize].id, (group_slot, index));
+                stream.watchers.insert(
+                    group.watchers[index as usize].id,
+                    WatcherPosition { group: group_slot, index },
+                );
                 index = delivery.served;
             }
         }
         group.watchers.swap_remove(index as usize);
         if let Some(moved) = group.watchers.get(index as usize) {
-            stream.watchers.insert(moved.id, (group_slot, index));
+            stream.watchers.insert(moved.id, WatcherPosition { group: group_slot, index });
         }
         if group.watchers.is_empty() && !group.is_queued {
             self.remove_empty_group(group_slot);
@@ -234,7 +256,7 @@ impl HubCore {
     /// Removes a group that has no watchers and is not queued.
     pub(super) fn remove_empty_group(&mut self, group_slot: u32) {
         let group = &self.groups[group_slot];
-        let key = (group.range, group.options);
+        let key = group.key();
         let main_groups = &mut self.streams[group.stream].main_groups;
         if main_groups.get(&key) == Some(&group_slot) {
             main_groups.remove(&key);
@@ -242,24 +264,29 @@ impl HubCore {
         self.remove_group(group_slot);
     }
 
-    /// Drops the request while a watcher of the stream starts in the future, as etcd does: Go's client
-    /// resumes all watchers after the revision of a progress response.
+    /// Records a progress request that arrived when the store was at revision `newest`.
+    ///
+    /// As in etcd, the request is dropped while a watcher of the stream starts in the future,
+    /// because Go's client resumes all watchers after the revision of a progress response.
     fn request_progress(&mut self, slot: u32, newest: i64) {
         let stream = &mut self.streams[slot];
         let revision = self.view.revision();
-        if stream.latest_start > newest.max(revision) + 1 {
-            // That watcher may be gone. The next revision of a group is its start until that is reached.
-            let starts = stream.watchers.values().map(|(at, _)| self.groups[*at].next_revision);
+        let next_revision = newest.max(revision) + 1;
+        if stream.latest_start > next_revision {
+            // The watcher with the latest start may be gone, so compute the bound again. A group's
+            // next revision equals its start revision until the store reaches that revision.
+            let starts =
+                stream.watchers.values().map(|position| self.groups[position.group].next_revision);
             stream.latest_start = starts.max().unwrap_or(0);
-            if stream.latest_start > newest.max(revision) + 1 {
+            if stream.latest_start > next_revision {
                 return;
             }
         }
-        if let Some((_, last)) = &mut stream.progress_request {
-            *last = newest.max(*last);
+        if let Some(requests) = &mut stream.progress_requests {
+            requests.last_revision = requests.last_revision.max(newest);
             return;
         }
-        stream.progress_request = Some((newest, newest));
+        stream.progress_requests = Some(ProgressRequests::at(newest));
         if newest <= revision {
             self.schedule(slot);
         } else {

@@ -1,10 +1,10 @@
 //! The run queues of a shard: which stream takes the next turn.
 //!
-//! A synced watcher group reads from an event log in memory, which takes microseconds; an
-//! unsynced one reads from the store, which takes a hundred times as long. With a single
-//! queue, a thousand clients that reconnect together would delay all streams by their history.
-//! So synced turns go first, and unsynced turns have a share of the time, or all of it while
-//! there are no others.
+//! A synced watcher group reads from an event log in memory, which takes microseconds. An unsynced
+//! group reads from the store, which takes a hundred times as long. With a single queue, a thousand
+//! clients that reconnect together would delay all streams while their history is read. So synced
+//! turns go first, and unsynced turns get a fixed share of the time. While no synced turn waits,
+//! unsynced turns get all the time.
 
 use std::collections::VecDeque;
 
@@ -13,8 +13,8 @@ use super::StreamId;
 /// Cost of a turn that reads from the store; an ordinary turn costs 1.
 pub(super) const UNSYNCED_TURN_COST: usize = 16;
 
-/// Cost of synced turns for each unit spent on unsynced ones while both queues have streams:
-/// unsynced turns get an eighth of the time.
+/// While both queues have streams, synced turns may cost this many times as much as unsynced turns.
+/// So unsynced turns get an eighth of the time.
 const SYNCED_WEIGHT: usize = 7;
 
 /// Credit at which an unsynced turn is due.
@@ -33,14 +33,25 @@ impl QueueKind {
     pub(super) const ALL: [Self; 2] = [Self::Synced, Self::Unsynced];
 }
 
-/// Slot and id of a stream. The id detects that the slot was reused meanwhile.
-pub(super) type ScheduledStream = (u32, StreamId);
+/// A stream in a run queue.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct ScheduledStream {
+    pub(super) slot: u32,
+    /// Detects that the stream was closed and its slot was reused.
+    pub(super) id: StreamId,
+}
 
-/// Streams in passes. In each pass, those of one connection follow each other.
+#[derive(Debug)]
+struct Entry {
+    connection: u64,
+    stream: ScheduledStream,
+}
+
+/// A queue that is served in passes. A pass takes the streams that were queued when it began,
+/// sorted by connection, so that the streams of one connection take consecutive turns.
 #[derive(Debug, Default)]
 struct RunQueue {
-    /// Each stream with its connection.
-    streams: VecDeque<(u64, ScheduledStream)>,
+    streams: VecDeque<Entry>,
     /// The number of streams at the front that belong to the current pass.
     in_pass: usize,
 }
@@ -52,12 +63,12 @@ impl RunQueue {
 
     fn pop(&mut self) -> Option<ScheduledStream> {
         if self.in_pass == 0 {
-            self.streams.make_contiguous().sort_by_key(|(connection, _)| *connection);
+            self.streams.make_contiguous().sort_by_key(|entry| entry.connection);
             self.in_pass = self.streams.len();
         }
-        let (_, stream) = self.streams.pop_front()?;
+        let entry = self.streams.pop_front()?;
         self.in_pass -= 1;
-        Some(stream)
+        Some(entry.stream)
     }
 }
 
@@ -65,29 +76,31 @@ impl RunQueue {
 pub(super) struct RunQueues {
     /// By [`QueueKind`].
     queues: [RunQueue; 2],
-    /// Cost of the synced turns taken while unsynced streams waited, less the share that
-    /// unsynced turns have had for it.
+    /// Credit of the unsynced queue. Synced turns add their cost while unsynced streams wait.
+    /// Unsynced turns subtract their cost times [`SYNCED_WEIGHT`].
     credit: usize,
 }
 
 impl RunQueues {
     pub(super) fn push(&mut self, kind: QueueKind, connection: u64, stream: ScheduledStream) {
-        self.queues[kind as usize].streams.push_back((connection, stream));
+        self.queues[kind as usize].streams.push_back(Entry { connection, stream });
     }
 
     /// Removes the stream that takes the next turn.
     pub(super) fn pop(&mut self) -> Option<(QueueKind, ScheduledStream)> {
         let [synced, unsynced] = &self.queues;
-        let kind = match (synced.is_empty(), unsynced.is_empty()) {
-            (_, true) => QueueKind::Synced,
-            (true, false) => {
-                self.credit = 0;
-                QueueKind::Unsynced
-            }
-            (false, false) if self.credit >= CREDIT_MAX => QueueKind::Unsynced,
-            (false, false) => QueueKind::Synced,
+        let kind = if unsynced.is_empty() {
+            QueueKind::Synced
+        } else if synced.is_empty() {
+            self.credit = 0;
+            QueueKind::Unsynced
+        } else if self.credit >= CREDIT_MAX {
+            QueueKind::Unsynced
+        } else {
+            QueueKind::Synced
         };
-        self.queues[kind as usize].pop().map(|stream| (kind, stream))
+        let stream = self.queues[kind as usize].pop()?;
+        Some((kind, stream))
     }
 
     /// Accounts for the cost of a turn.
@@ -103,13 +116,17 @@ impl RunQueues {
 
     #[cfg(test)]
     pub(super) fn iter(&self, kind: QueueKind) -> impl Iterator<Item = &ScheduledStream> {
-        self.queues[kind as usize].streams.iter().map(|(_, stream)| stream)
+        self.queues[kind as usize].streams.iter().map(|entry| &entry.stream)
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    fn stream(slot: u32) -> ScheduledStream {
+        ScheduledStream { slot, id: slot.into() }
+    }
 
     /// Total cost per queue of the next `turns`, for streams that always have more to send.
     fn costs(queues: &mut RunQueues, turns: usize, unsynced_cost: usize) -> [usize; 2] {
@@ -128,9 +145,13 @@ mod tests {
     fn unsynced_streams_get_an_eighth_while_synced_streams_wait() {
         for unsynced_cost in [1, UNSYNCED_TURN_COST] {
             let mut queues = RunQueues::default();
-            (0..3).for_each(|n| queues.push(QueueKind::Unsynced, 0, (n, n.into())));
+            for n in 0..3 {
+                queues.push(QueueKind::Unsynced, 0, stream(n));
+            }
             assert_eq!(costs(&mut queues, 100, unsynced_cost), [0, 100 * unsynced_cost]);
-            (3..5).for_each(|n| queues.push(QueueKind::Synced, 0, (n, n.into())));
+            for n in 3..5 {
+                queues.push(QueueKind::Synced, 0, stream(n));
+            }
             assert_eq!(costs(&mut queues, 100, unsynced_cost), [100, 0], "synced turns go first");
             let [synced, unsynced] = costs(&mut queues, 10_000, unsynced_cost);
             let share = unsynced as f64 / (synced + unsynced) as f64;
@@ -142,27 +163,32 @@ mod tests {
     fn streams_of_a_connection_follow_each_other_once_in_each_pass() {
         let mut queues = RunQueues::default();
         let push = |queues: &mut RunQueues, n: u32| {
-            queues.push(QueueKind::Synced, u64::from(n % 2), (n, n.into()));
+            queues.push(QueueKind::Synced, u64::from(n % 2), stream(n));
         };
-        (0..4).for_each(|n| push(&mut queues, n));
-        let turns = (0..8).map(|_| {
-            let (_, (n, _)) = queues.pop().unwrap();
+        for n in 0..4 {
             push(&mut queues, n);
-            n
-        });
-        assert_eq!(Vec::from_iter(turns), [0, 2, 1, 3, 0, 2, 1, 3]);
+        }
+        let mut turns = Vec::new();
+        for _ in 0..8 {
+            let (_, next) = queues.pop().unwrap();
+            push(&mut queues, next.slot);
+            turns.push(next.slot);
+        }
+        assert_eq!(turns, [0, 2, 1, 3, 0, 2, 1, 3]);
     }
 
     #[test]
     fn streams_of_one_queue_take_equal_turns() {
         let mut queues = RunQueues::default();
-        (0..3).for_each(|n| queues.push(QueueKind::Unsynced, 0, (n, n.into())));
-        queues.push(QueueKind::Synced, 0, (9, 9));
+        for n in 0..3 {
+            queues.push(QueueKind::Unsynced, 0, stream(n));
+        }
+        queues.push(QueueKind::Synced, 0, stream(9));
         let mut turns = [0; 3];
         for _ in 0..3000 {
             let Some((kind, stream)) = queues.pop() else { break };
             if kind == QueueKind::Unsynced {
-                turns[stream.0 as usize] += 1;
+                turns[stream.slot as usize] += 1;
             }
             queues.push(kind, 0, stream);
             queues.charge(kind, if kind == QueueKind::Synced { 1 } else { UNSYNCED_TURN_COST });

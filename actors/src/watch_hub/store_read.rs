@@ -29,14 +29,15 @@ pub(super) struct StoreEvents {
     pub(super) events: EncodedEvents,
     /// The events are complete up to this revision.
     pub(super) end_revision: i64,
-    /// The store's compacted revision when the read began.
+    /// The store's compact revision when the read began.
     pub(super) compact_revision: i64,
 }
 
 impl StoreRead {
-    /// Whether this read would give these events.
+    /// Whether `events` come from a read with the same range, options and first revision.
     pub(super) fn gives(&self, events: &StoreEvents) -> bool {
-        (self.next_revision, self.options) == (events.next_revision, events.options)
+        self.next_revision == events.next_revision
+            && self.options == events.options
             && self.range == events.range
     }
 
@@ -54,8 +55,10 @@ impl StoreRead {
 
     /// Leaves the events of a large revision to the receiver of the stream.
     fn defer(&self, revision: i64, wait: Option<MayWait>) -> Result<StoreEvents, NotInMemory> {
-        // Counting them takes too long for the hub's thread.
-        wait.ok_or(NotInMemory)?;
+        // Counting the events takes too long for the hub's thread.
+        if wait.is_none() {
+            return Err(NotInMemory);
+        }
         let WatchOptions { prev_kv, no_put, no_delete, .. } = self.options;
         let filter =
             EventFilter { revision, range: self.range.clone(), no_put, no_delete, prev_kv };
@@ -68,6 +71,7 @@ impl StoreRead {
         let limits = PieceLimits { revision_bytes: *response_bytes_max, ..*limits };
         let changes = view.changes(range, *next_revision, limits, wait)?;
         if changes.next == *next_revision && changes.next <= view.revision() {
+            // The first revision alone exceeds `response_bytes_max`.
             return self.defer(changes.next, wait);
         }
         let found = |events: &[(i64, Bytes)], end_revision| {
@@ -75,17 +79,17 @@ impl StoreRead {
         };
         let mut events = Vec::new();
         let mut bytes = 0;
-        let mut last = 0;
+        let mut last_revision = 0;
         for record in &changes.records {
             let main = record.revision.main;
             // With `prev_kv`, events can be much larger than the records that were read.
-            if bytes >= limits.bytes && main != last {
-                return found(&events, last);
+            if bytes >= limits.bytes && main != last_revision {
+                return found(&events, last_revision);
             }
             if bytes > COPIED_BYTES_MAX && wait.is_none() {
                 return Err(NotInMemory);
             }
-            last = main;
+            last_revision = main;
             if options.accepts(record.is_tombstone()) {
                 let event = if options.prev_kv {
                     encode_event_with_prev_kv(record, view, wait)?
@@ -97,11 +101,10 @@ impl StoreRead {
             }
             if bytes > *response_bytes_max {
                 events.retain(|(revision, _)| *revision < main);
-                return if events.is_empty() {
-                    self.defer(main, wait)
-                } else {
-                    found(&events, main - 1)
-                };
+                if events.is_empty() {
+                    return self.defer(main, wait);
+                }
+                return found(&events, main - 1);
             }
         }
         let is_synced = changes.next > view.revision();

@@ -16,7 +16,8 @@ use super::store_read::StoreEvents;
 pub(super) enum RequiredRoom {
     /// At least one chunk fits.
     Any,
-    /// The channel is empty. Required after a chunk that was larger than usual, and among many streams.
+    /// The channel is empty. Required after a chunk that was larger than usual, and in a shard with
+    /// many streams.
     All,
 }
 
@@ -37,33 +38,60 @@ pub(super) struct WatcherGroup {
     pub(super) options: WatchOptions,
     /// Index in the watched range's list of groups.
     pub(super) index_in_range: u32,
-    /// First revision that has not been sent. Stale while the group is not queued: then
-    /// everything has been sent, unless this is a start revision in the future.
+    /// First revision that has not been sent. It is not updated while the group is not queued,
+    /// because such a group has been sent all its events. It may also be a start revision in the
+    /// future.
     pub(super) next_revision: i64,
     /// The group has events to read and is in a queue of its stream.
     pub(super) is_queued: bool,
-    /// The group is too far behind for the event log and reads from the store. Only set while
-    /// it is queued.
+    /// The group is too far behind for the event log and reads from the store. Only set while the
+    /// group is queued.
     pub(super) is_unsynced: bool,
-    /// The group has started in the past, and has been unsynced since.
+    /// The group's start revision was in the past, and the group has not caught up with the event
+    /// log yet.
     pub(super) is_reading_history: bool,
     /// Most groups have one watcher, which is stored inline.
     pub(super) watchers: SmallVec<[Watcher; 1]>,
 }
 
+/// What the watchers of a group have in common, apart from their next revision.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(super) struct GroupKey {
+    /// Slot of the watched range.
+    pub(super) range: u32,
+    pub(super) options: WatchOptions,
+}
+
+/// Identifies a group that has not read from the store yet.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(super) struct StartKey {
+    pub(super) group: GroupKey,
+    pub(super) start_revision: i64,
+}
+
 impl WatcherGroup {
-    /// Whether everything up to `revision` has been sent and `next_revision` comes next.
+    pub(super) fn key(&self) -> GroupKey {
+        GroupKey { range: self.range, options: self.options }
+    }
+
+    /// The group's key in [`Stream::unstarted_groups`].
+    pub(super) fn start_key(&self) -> StartKey {
+        StartKey { group: self.key(), start_revision: self.next_revision }
+    }
+
+    /// Whether the group has been sent all events up to the hub's `revision`, and continues at
+    /// `next_revision`.
     pub(super) fn is_synced_at(&self, next_revision: i64, revision: i64) -> bool {
         !self.is_queued && self.next_revision.max(revision + 1) == next_revision
     }
 
-    /// The queue that the group belongs to while it is queued.
+    /// Which queue of its stream holds the group while the group is queued.
     pub(super) fn queue_kind(&self) -> QueueKind {
         if self.is_unsynced { QueueKind::Unsynced } else { QueueKind::Synced }
     }
 }
 
-/// Events that are being sent to the watchers of a group. Until all watchers have them, the
+/// Events that are being sent to the watchers of a group. Until all watchers have these events, the
 /// group stays at the front of its queue and the stream sends no other events.
 #[derive(Debug)]
 pub(super) struct Delivery {
@@ -78,39 +106,62 @@ pub(super) struct Delivery {
     pub(super) served: u32,
 }
 
-/// Slot of a watcher's group, and the watcher's index in it.
-pub(super) type WatcherPosition = (u32, u32);
+/// Where a watcher is stored.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct WatcherPosition {
+    /// Slot of the watcher's group.
+    pub(super) group: u32,
+    /// Index in the group's list of watchers.
+    pub(super) index: u32,
+}
+
+/// The progress requests of a stream that have no response yet.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct ProgressRequests {
+    /// The store's revision at the first request. A response is due when the stream reaches it.
+    pub(super) first_revision: i64,
+    /// The store's revision at the last request.
+    pub(super) last_revision: i64,
+}
+
+impl ProgressRequests {
+    /// A single request that arrived when the store was at `revision`.
+    pub(super) fn at(revision: i64) -> Self {
+        Self { first_revision: revision, last_revision: revision }
+    }
+}
 
 #[derive(Debug)]
 pub(super) struct Stream {
     pub(super) id: StreamId,
     pub(super) connection: u64,
     pub(super) watchers: HashMap<i64, WatcherPosition>,
-    /// The watchers that a compaction has ended. A request to cancel one of them is answered.
+    /// Ids of the watchers that were canceled by a compaction. A cancel request for such an id
+    /// still gets a response.
     pub(super) compacted_watchers: BTreeSet<i64>,
-    /// By range and options: the group that synced watchers are merged into.
-    pub(super) main_groups: HashMap<(u32, WatchOptions), u32>,
+    /// For each range and options, the slot of the *main group*: other groups are merged with it
+    /// when they have caught up.
+    pub(super) main_groups: HashMap<GroupKey, u32>,
     /// The queued groups, by [`QueueKind`].
     queues: [VecDeque<u32>; 2],
-    /// By range, options and start revision: unsynced groups that have not read from the store
-    /// yet. New watchers with the same start join them.
-    pub(super) unstarted_groups: HashMap<(u32, WatchOptions, i64), u32>,
+    /// Slots of the unsynced groups that have not read from the store yet. New watchers with the
+    /// same range, options and start revision join these groups.
+    pub(super) unstarted_groups: HashMap<StartKey, u32>,
     pub(super) delivery: Option<Delivery>,
     /// The next events of an unsynced group, if they were read on another thread.
     pub(super) from_disk: Option<Box<StoreEvents>>,
     /// Responses to requests. They are sent before events.
     pub(super) control_responses: ChunkBuilder,
-    /// The store's revision at the first and at the last progress request that has no response
-    /// yet. A response is due when the stream has reached the first.
-    pub(super) progress_request: Option<(i64, i64)>,
-    /// The newest revision in a response with events. No progress response may name an older revision: Go's
-    /// client would resume from there, and get the event twice.
+    pub(super) progress_requests: Option<ProgressRequests>,
+    /// The newest revision in a response with events. No progress response may name an older
+    /// revision: Go's client would resume from there, and get the event twice.
     pub(super) newest_sent: i64,
-    /// No watcher starts at a later revision.
+    /// An upper bound for the start revisions of the stream's watchers.
     pub(super) latest_start: i64,
     /// Watchers created with `progress_notify`.
     pub(super) notified_watchers: BTreeSet<i64>,
-    /// The next watcher of the current round of progress notifications.
+    /// The watcher id at which the current round of progress notifications continues. `None`
+    /// between rounds.
     pub(super) next_notified: Option<i64>,
     /// Whether the stream is in the shard's run queues, by [`QueueKind`].
     pub(super) is_scheduled: [bool; 2],
@@ -134,7 +185,7 @@ impl Stream {
             delivery: None,
             from_disk: None,
             control_responses: ChunkBuilder::default(),
-            progress_request: None,
+            progress_requests: None,
             newest_sent: 0,
             latest_start: 0,
             notified_watchers: BTreeSet::new(),
@@ -146,17 +197,21 @@ impl Stream {
         }
     }
 
-    /// Whether a turn of this kind has something to send while the hub is at `revision`.
-    /// Control responses and progress belong to synced turns, but progress that is due while
-    /// unsynced groups are queued is sent in their turns.
+    /// Whether a turn of this kind has something to send while the hub is at `revision`. Control
+    /// responses and progress are sent in synced turns. While unsynced groups are queued, their
+    /// turns answer the progress requests instead.
     pub(super) fn has_work(&self, kind: QueueKind, revision: i64) -> bool {
-        let has_groups = !self.queue(kind).is_empty();
-        has_groups
-            || kind == QueueKind::Synced
-                && (!self.control_responses.is_empty()
-                    || self.next_notified.is_some()
-                    || self.queue(QueueKind::Unsynced).is_empty()
-                        && self.progress_request.is_some_and(|(due, _)| due <= revision))
+        if !self.queue(kind).is_empty() {
+            return true;
+        }
+        if kind == QueueKind::Unsynced {
+            return false;
+        }
+        if !self.control_responses.is_empty() || self.next_notified.is_some() {
+            return true;
+        }
+        let Some(requests) = self.progress_requests else { return false };
+        requests.first_revision <= revision && self.queue(QueueKind::Unsynced).is_empty()
     }
 
     /// Slots of the queued groups of this kind.
@@ -170,7 +225,7 @@ impl Stream {
 
     /// Notes that a group has started to read: new watchers can no longer join it.
     pub(super) fn mark_started(&mut self, group: &WatcherGroup, slot: u32) {
-        let start = (group.range, group.options, group.next_revision);
+        let start = group.start_key();
         if self.unstarted_groups.get(&start) == Some(&slot) {
             self.unstarted_groups.remove(&start);
             if self.unstarted_groups.is_empty() {

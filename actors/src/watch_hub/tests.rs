@@ -93,7 +93,7 @@ fn view(store: &Store) -> Arc<View> {
     Arc::new(store.view(1, 1, Arc::new(ClusterState::default())))
 }
 
-/// Sends a store to another member as a snapshot, and returns the received one.
+/// Sends a store to another member as a snapshot, and returns the received store.
 fn send_and_receive(store: &Store) -> Store {
     let meta = StoreMeta {
         revision: store.revision(),
@@ -102,8 +102,10 @@ fn send_and_receive(store: &Store) -> Store {
         ..StoreMeta::default()
     };
     let mut receiver = SnapshotReceiver::default();
-    let mut pieces = Export::new(meta, view(store)).into_pieces(700);
-    pieces.try_for_each(|piece| receiver.take(&piece)).unwrap();
+    let pieces = Export::new(meta, view(store)).into_pieces(700);
+    for piece in pieces {
+        receiver.take(&piece).unwrap();
+    }
     receiver.finish().unwrap().into_state().0
 }
 
@@ -129,21 +131,16 @@ impl World {
         let store = Store::default();
         let metrics = HubMetrics::new(&prometheus::Registry::new()).unwrap();
         let hub = HubCore::new(settings, view(&store), metrics.clone());
-        let channels = TestChannels::default();
-        let history = Vec::new();
-        let streams = Vec::new();
-        let turns_max = usize::MAX;
-        let disk = SimDisk::new();
         Self {
             store,
             hub,
             metrics,
-            channels,
-            history,
+            channels: TestChannels::default(),
+            history: Vec::new(),
             unpublished: Vec::new(),
-            turns_max,
-            streams,
-            disk,
+            turns_max: usize::MAX,
+            streams: Vec::new(),
+            disk: SimDisk::new(),
         }
     }
 
@@ -219,6 +216,18 @@ impl World {
             self.hub.unblock(stream, Some(Box::new(read_from_disk(&read))));
         }
         assert!(self.turns_max < usize::MAX, "the turns never end");
+    }
+
+    /// Runs turns until no stream is scheduled, and returns their total cost.
+    fn serve_and_sum_costs(&mut self) -> usize {
+        let mut total = 0;
+        loop {
+            let cost = self.hub.serve_next(&mut self.channels);
+            if cost == 0 {
+                return total;
+            }
+            total += cost;
+        }
     }
 
     /// As [`World::serve`], without the maximum.
@@ -334,7 +343,7 @@ enum Step {
         stream: usize,
         from: u8,
         to: u8,
-        /// Start revision, relative to the latest one and counted backwards. `None`: no start.
+        /// Start revision, as the number of revisions before the newest revision. `None`: no start.
         back: Option<i8>,
         options: u8,
     },
@@ -350,7 +359,7 @@ enum Step {
         stream: usize,
         chunks: usize,
     },
-    /// Closes the stream and opens another one in its slot.
+    /// Closes the stream and opens another stream in its slot.
     Reopen {
         stream: usize,
     },
@@ -530,17 +539,22 @@ proptest! {
         let mut world = World::new();
         let mut watches: BTreeMap<(StreamId, i64), ActiveWatch> = BTreeMap::new();
         world.streams = (1..4).collect();
-        (1..4).for_each(|stream| world.hub.open(0, stream));
+        for stream in 1..4 {
+            world.hub.open(0, stream);
+        }
         for step in steps {
             world.step(step, &mut watches);
             world.hub.check();
         }
         world.publish();
         let streams = world.streams.clone();
-        streams.iter().for_each(|stream| world.drain(*stream));
+        for stream in &streams {
+            world.drain(*stream);
+        }
         for ((stream, id), watch) in watches.clone() {
             let Some(compacted) = world.canceled_at(stream, id) else { continue };
-            // It was behind the compact revision, and had received all events before.
+            // The watcher was behind the compact revision, and missed no event until it was
+            // canceled.
             let seen = world.events(stream, id);
             let wanted: Vec<i64> = world
                 .history
@@ -554,9 +568,13 @@ proptest! {
             prop_assert!(last.max(watch.start - 1) < compacted);
             watches.remove(&(stream, id));
         }
-        streams.iter().for_each(|stream| world.check(*stream, &watches));
+        for stream in &streams {
+            world.check(*stream, &watches);
+        }
         prop_assert_eq!(world.metrics.lagging(), (0, 0));
-        streams.iter().for_each(|stream| world.hub.close(*stream));
+        for stream in &streams {
+            world.hub.close(*stream);
+        }
         prop_assert!(world.hub.is_empty(), "closed streams leave nothing behind");
     }
 }
@@ -583,7 +601,9 @@ fn blocked_stream_lags_and_catches_up() {
 fn created_response_has_the_revision_before_the_first_event() {
     let mut world = World::new();
     world.hub.open(0, 1);
-    ["k", "other", "other", "k", "other"].into_iter().for_each(|key| world.put(key));
+    for key in ["k", "other", "other", "k", "other"] {
+        world.put(key);
+    }
     world.publish();
     let named = |world: &mut World, request| world.watch(1, &request).header.unwrap().revision;
     for range_end in ["", "l"] {
@@ -597,7 +617,9 @@ fn created_response_has_the_revision_before_the_first_event() {
     }
     let deletions = |start| with_options(request("k", "", start), 1);
     assert_eq!(named(&mut world, deletions(1)), 6);
-    (0..100).for_each(|_| world.put("k"));
+    for _ in 0..100 {
+        world.put("k");
+    }
     assert_eq!(named(&mut world, request("quiet", "", 1)), 106, "ahead of the hub");
     assert_eq!(named(&mut world, deletions(7)), 14, "the look ahead is bounded");
     world.store.compact(&CompactionRequest { revision: 50, physical: false }).unwrap();
@@ -605,7 +627,7 @@ fn created_response_has_the_revision_before_the_first_event() {
 }
 
 #[test]
-fn revisions_share_a_response_only_in_history_or_far_behind() {
+fn revisions_are_merged_only_when_watcher_reads_history_or_lags() {
     let mut world = World::with(HubSettings::new(1, 2, FRAGMENT_BYTES));
     world.hub.open(0, 1);
     world.put_value("k", 20_000);
@@ -620,14 +642,18 @@ fn revisions_share_a_response_only_in_history_or_far_behind() {
         let own = world.responses(1).filter(|it| it.watch_id == id && !it.created);
         own.map(|response| (response.header.unwrap().revision, response.events.len())).collect()
     };
-    (0..1000).for_each(|_| world.put("k"));
+    for _ in 0..1000 {
+        world.put("k");
+    }
     world.put_all((0..3).map(|n| format!("k{n}")), 1);
     world.put("other");
     let each: Vec<_> = (3..1003).map(|revision| (revision, 1)).chain([(1003, 3)]).collect();
     assert_eq!([responses(&mut world, 0), responses(&mut world, 1)], [each.clone(), each]);
     let history = world.watch(1, &request("k", "l", 1000)).watch_id;
     assert_eq!(responses(&mut world, history), [(1004, 6)]);
-    (0..5000).for_each(|_| world.put("k"));
+    for _ in 0..5000 {
+        world.put("k");
+    }
     assert!(responses(&mut world, 0).len() < 1001 + 1100);
 }
 
@@ -635,7 +661,9 @@ fn revisions_share_a_response_only_in_history_or_far_behind() {
 fn header_has_the_last_event_revision_until_the_watcher_is_synced() {
     let mut world = World::new();
     world.hub.open(0, 1);
-    (0..20).for_each(|_| world.put("k"));
+    for _ in 0..20 {
+        world.put("k");
+    }
     world.put("other");
     world.publish();
     let id = world.watch(1, &request("k", "", 5)).watch_id;
@@ -653,9 +681,11 @@ fn header_has_the_last_event_revision_until_the_watcher_is_synced() {
 }
 
 #[test]
-fn read_is_shared_unless_a_compaction_has_overtaken_it() {
+fn cached_read_is_shared_unless_store_was_compacted_since() {
     let mut world = World::new();
-    (0..3).for_each(|_| world.put("k"));
+    for _ in 0..3 {
+        world.put("k");
+    }
     let read = |world: &mut World, next_revision| StoreRead {
         view: world.newest(),
         range: KeyRange::Between("a".into(), "z".into()),
@@ -723,9 +753,13 @@ fn stream_with_many_watchers_does_not_delay_others() {
 fn unsynced_watchers_do_not_delay_synced_ones() {
     let mut world = World::new();
     world.put_all((0..9).map(|n| format!("k{n}")), 1);
-    (0..100).for_each(|_| world.put("k0"));
+    for _ in 0..100 {
+        world.put("k0");
+    }
     world.publish();
-    (1..=50).for_each(|stream| world.hub.open(0, stream));
+    for stream in 1..=50 {
+        world.hub.open(0, stream);
+    }
     for stream in 1..50 {
         for n in 0..9 {
             world.watch(stream, &request(&format!("k{n}"), "l", 1));
@@ -734,7 +768,9 @@ fn unsynced_watchers_do_not_delay_synced_ones() {
     // One of the unsynced streams has a synced watcher too.
     let ids = [49, 50].map(|stream| world.watch(stream, &request("z", "", 0)).watch_id);
     let newest = |world: &World| [world.events(49, ids[0]), world.events(50, ids[1])].concat();
-    (1..=50).for_each(|stream| world.room(stream, 1000));
+    for stream in 1..=50 {
+        world.room(stream, 1000);
+    }
     for _ in 0..20 {
         // Read history, and start to send it.
         world.hub.serve_next(&mut world.channels);
@@ -754,7 +790,9 @@ fn unsynced_watchers_do_not_delay_synced_ones() {
 #[test]
 fn stream_in_a_reused_slot_ignores_old_run_queue_entries() {
     let mut world = World::new();
-    (0..20).for_each(|_| world.put("k"));
+    for _ in 0..20 {
+        world.put("k");
+    }
     world.publish();
     let create =
         StreamRequest::Create(request("k", "", 1), Access::unrestricted(), Default::default());
@@ -780,22 +818,20 @@ fn watchers_with_the_same_start_read_the_store_once() {
     let mut world = World::new();
     world.hub.open(0, 1);
     world.room(1, 10_000);
-    (0..100).for_each(|_| world.put("k"));
+    for _ in 0..100 {
+        world.put("k");
+    }
     world.publish();
     let create =
         StreamRequest::Create(request("k", "", 1), Access::unrestricted(), Default::default());
-    (0..1000).for_each(|_| world.ask(1, create.clone()));
+    for _ in 0..1000 {
+        world.ask(1, create.clone());
+    }
     world.ask(1, StreamRequest::Cancel(500));
     world.hub.check();
     world.hub.publish_metrics();
     assert_eq!(world.metrics.lagging(), (999, 999 * 100));
-    let turns = |world: &mut World| -> usize {
-        std::iter::from_fn(|| {
-            Some(world.hub.serve_next(&mut world.channels)).filter(|cost| *cost > 0)
-        })
-        .sum()
-    };
-    let cost = turns(&mut world);
+    let cost = world.serve_and_sum_costs();
     assert!(cost < 2000, "{cost}");
     let all: Vec<i64> = (2..=101).collect();
     assert!((0..1000).filter(|id| *id != 500).all(|id| world.events(1, id) == all));
@@ -807,7 +843,9 @@ fn watchers_with_the_same_start_read_the_store_once() {
 fn watcher_behind_compaction_is_canceled_with_the_compact_revision() {
     let mut world = World::new();
     world.hub.open(0, 1);
-    (0..5).for_each(|_| world.put("k"));
+    for _ in 0..5 {
+        world.put("k");
+    }
     world.publish();
     world.store.compact(&CompactionRequest { revision: 4, physical: false }).unwrap();
     // The hub has received no events since the compaction.
@@ -834,7 +872,9 @@ fn watchers_continue_after_a_snapshot_unless_compacted() {
     world.hub.open(0, 2);
     let future = world.watch(2, &request("k", "", 20)).watch_id;
     let first = world.events(1, behind);
-    (0..5).for_each(|_| world.put("k"));
+    for _ in 0..5 {
+        world.put("k");
+    }
     world.install(3);
     assert_eq!(world.hub.revision(), 7);
     world.ask(1, StreamRequest::Progress);
@@ -849,7 +889,9 @@ fn watchers_continue_after_a_snapshot_unless_compacted() {
     world.drain(2);
     assert_eq!((world.events(2, future), world.canceled_at(2, future)), (vec![], None));
     assert_eq!(world.progress(2), None, "its watcher starts in the future");
-    (0..20).for_each(|_| world.put("k"));
+    for _ in 0..20 {
+        world.put("k");
+    }
     world.install(-1);
     world.drain(1);
     world.drain(2);
@@ -971,10 +1013,12 @@ fn watcher_cancelled_between_two_chunks_is_removed() {
 }
 
 #[test]
-fn cancelled_watchers_cost_no_reads() {
+fn cancelled_watchers_cause_no_store_reads() {
     let mut world = World::new();
     world.hub.open(0, 1);
-    (0..100).for_each(|_| world.put("k"));
+    for _ in 0..100 {
+        world.put("k");
+    }
     world.publish();
     let create =
         StreamRequest::Create(request("k", "", 1), Access::unrestricted(), Default::default());
@@ -983,11 +1027,7 @@ fn cancelled_watchers_cost_no_reads() {
         world.ask(1, StreamRequest::Cancel(id));
     }
     world.room(1, 1000);
-    let cost: usize = std::iter::from_fn(|| {
-        let cost = world.hub.serve_next(&mut world.channels);
-        (cost > 0).then_some(cost)
-    })
-    .sum();
+    let cost = world.serve_and_sum_costs();
     assert!(cost < 100, "{cost}");
     world.hub.publish_metrics();
     assert_eq!(world.metrics.lagging(), (0, 0));
@@ -1022,7 +1062,9 @@ fn response_size_includes_previous_values() {
     let mut world = World::with(HubSettings::new(1, 2, FRAGMENT_BYTES));
     world.hub.open(0, 1);
     let keys = || (0..30).map(|n| format!("k{n:02}"));
-    keys().for_each(|key| world.put_value(&key, 20_000));
+    for key in keys() {
+        world.put_value(&key, 20_000);
+    }
     for key in keys() {
         let request = DeleteRangeRequest { key: key.into(), ..Default::default() };
         world.store.delete_range(&request, &Access::unrestricted()).unwrap();
@@ -1057,12 +1099,16 @@ fn progress_is_sent_while_requests_keep_coming() {
 fn progress_waits_for_the_newest_event_of_its_stream() {
     let mut world = World::new();
     world.hub.open(0, 1);
-    (0..30).for_each(|_| world.put("jobs"));
+    for _ in 0..30 {
+        world.put("jobs");
+    }
     world.publish();
     let config = world.watch(1, &request("config", "", 0)).watch_id;
     world.watch(1, &request("jobs", "", 1));
     world.ask(1, StreamRequest::Progress);
-    (0..30).for_each(|_| world.put("jobs"));
+    for _ in 0..30 {
+        world.put("jobs");
+    }
     world.put("config");
     world.publish();
     world.drain(1);

@@ -1,15 +1,15 @@
 //! Watched ranges: the distinct key ranges that have watchers, each with a log of its latest
 //! events.
 //!
-//! Events are kept only while a watcher group has still to read them, and the logs of a shard
-//! share a size limit. Groups that are further behind read from the store.
+//! Events are kept only while a watcher group still has to read them, and the logs of a shard share
+//! a size limit. Groups that are further behind read from the store.
 
 use std::collections::VecDeque;
 
 use bytes::Bytes;
 use smallvec::SmallVec;
 
-use super::encode::{EncodedEvents, EventBlock, RESPONSE_EVENTS_BYTES};
+use super::encode::{EncodedEvents, EventBlock, FoundEvents, RESPONSE_EVENTS_BYTES};
 use super::options::WatchOptions;
 use super::paged_slab::PagedSlab;
 use super::range_index::RangeIndex;
@@ -18,17 +18,17 @@ use crate::prefix::KeyPrefix;
 
 /// Memory of a logged event besides its encodings.
 const EVENT_OVERHEAD_BYTES: usize = 96;
-/// The logs of a shard have at most one event for this many bytes of their limit, dropped ones that were not
-/// yet removed from the common order included.
+/// The size limit of the logs, divided by this number, limits the length of
+/// `WatchedRanges::log_order`. That queue can still list events of dropped logs.
 const BYTES_PER_LOGGED_EVENT: usize = 64;
 
-/// Most events of one revision that are copied into a response, which a stream keeps until its client
-/// reads it. Larger revisions are read from the store, in pieces.
+/// Maximum size of the events of one revision that are copied into a response. A stream keeps the
+/// response until its client reads it. Larger revisions are read from the store, in pieces.
 const JOINED_BYTES_MAX: usize = 2 << 20;
 
 #[derive(Debug)]
 struct LoggedEvent {
-    /// Unique in the shard.
+    /// A number that is unique in the shard.
     sequence: u64,
     revision: i64,
     is_tombstone: bool,
@@ -46,13 +46,21 @@ impl LoggedEvent {
     }
 }
 
-/// Result of the last read from an event log. The next group usually wants the same.
+/// Result of the last read from an event log. The next group usually makes the same read.
 #[derive(Debug)]
 struct CachedRead {
     options: WatchOptions,
     next_revision: i64,
-    end_revision: i64,
-    events: EncodedEvents,
+    found: FoundEvents,
+}
+
+/// Identifies a logged event in the shard.
+#[derive(Clone, Copy, Debug)]
+struct EventId {
+    /// Slot of the watched range whose log has the event.
+    range: u32,
+    /// See [`LoggedEvent::sequence`].
+    sequence: u64,
 }
 
 /// A key range that is small in memory: there may be a million single keys.
@@ -106,11 +114,12 @@ impl EventLog {
         options: WatchOptions,
         next_revision: i64,
         revision: i64,
-    ) -> Option<(EncodedEvents, i64)> {
+    ) -> Option<FoundEvents> {
         if let Some(cached) = &self.cached
-            && (cached.options, cached.next_revision) == (options, next_revision)
+            && cached.options == options
+            && cached.next_revision == next_revision
         {
-            return Some((cached.events.clone(), cached.end_revision));
+            return Some(cached.found.clone());
         }
         if next_revision < self.first_revision {
             return None;
@@ -118,28 +127,39 @@ impl EventLog {
         let begin = self.events.partition_point(|event| event.revision < next_revision);
         let mut events = Vec::new();
         let mut bytes = 0;
-        let mut last = 0;
+        let mut last_revision = 0;
         let mut end_revision = revision;
         for event in self.events.range(begin..) {
-            if bytes >= RESPONSE_EVENTS_BYTES && event.revision != last {
-                end_revision = last;
+            if bytes >= RESPONSE_EVENTS_BYTES && event.revision != last_revision {
+                end_revision = last_revision;
                 break;
             }
-            last = event.revision;
+            last_revision = event.revision;
             if options.accepts(event.is_tombstone) {
                 let encoded = if options.prev_kv { &event.with_prev_kv } else { &event.plain };
                 let encoded = encoded.as_ref()?;
                 bytes += encoded.len();
-                if bytes > JOINED_BYTES_MAX && events.last().is_some_and(|(at, _)| *at == last) {
+                let continues_revision = events.last().is_some_and(|(at, _)| *at == event.revision);
+                if bytes > JOINED_BYTES_MAX && continues_revision {
                     return None;
                 }
                 events.push((event.revision, encoded.clone()));
             }
         }
-        let events = EncodedEvents::new(&events);
-        let cached = CachedRead { options, next_revision, end_revision, events: events.clone() };
-        self.cached = Some(cached);
-        Some((events, end_revision))
+        let found = FoundEvents { events: EncodedEvents::new(&events), end_revision };
+        self.cached = Some(CachedRead { options, next_revision, found: found.clone() });
+        Some(found)
+    }
+
+    /// Drops the oldest event, and returns its size in bytes.
+    fn drop_oldest(&mut self) -> usize {
+        let Some(event) = self.events.pop_front() else { return 0 };
+        self.first_revision = event.revision + 1;
+        self.cached = None;
+        if self.events.len() < self.events.capacity() / 4 {
+            self.events.shrink_to(2 * self.events.len());
+        }
+        event.size_bytes()
     }
 
     fn size_bytes(&self) -> usize {
@@ -157,7 +177,7 @@ pub(super) struct WatchedRange {
     queued_groups: u32,
     /// Number of groups with `prev_kv`.
     prev_kv_groups: u32,
-    /// Kept while a group has still to read from it.
+    /// The event log. It is kept while a group still has to read from it.
     log: Option<Box<EventLog>>,
 }
 
@@ -170,15 +190,17 @@ impl WatchedRange {
         KeyPrefix::of(self.range.start())
     }
 
-    /// Reads the events from `next_revision` on, as many as fit into a chunk, and the
-    /// revision up to which they are complete: `revision` at the end of the log. `None` if the
-    /// log does not reach back to `next_revision`.
+    /// Reads as many events from `next_revision` on as fit into a chunk. If that reaches the end of
+    /// the log, the events are complete up to the hub's `revision`.
+    ///
+    /// Returns `None` if the group must read from the store: the log does not reach back to
+    /// `next_revision`, lacks the encoding for `options`, or has a revision that is too large.
     pub(super) fn read_log(
         &mut self,
         options: WatchOptions,
         next_revision: i64,
         revision: i64,
-    ) -> Option<(EncodedEvents, i64)> {
+    ) -> Option<FoundEvents> {
         self.log.as_mut()?.read(options, next_revision, revision)
     }
 
@@ -189,7 +211,10 @@ impl WatchedRange {
 
     /// Number of events from `next_revision` on; `None` if the log does not reach back that far.
     pub(super) fn logged_events(&self, next_revision: i64) -> Option<usize> {
-        let events = &self.log.as_ref().filter(|_| self.has_logged(next_revision))?.events;
+        if !self.has_logged(next_revision) {
+            return None;
+        }
+        let events = &self.log.as_ref()?.events;
         Some(events.len() - events.partition_point(|event| event.revision < next_revision))
     }
 
@@ -204,8 +229,8 @@ impl WatchedRange {
 pub(super) struct WatchedRanges {
     ranges: PagedSlab<WatchedRange>,
     index: RangeIndex,
-    /// Range slot and sequence number of the logged events, oldest first.
-    log_order: VecDeque<(u32, u64)>,
+    /// The events of all logs, oldest first. Logs are trimmed in this order.
+    log_order: VecDeque<EventId>,
     /// Size of all event logs.
     log_bytes: usize,
     log_bytes_max: usize,
@@ -265,8 +290,8 @@ impl WatchedRanges {
         u32::try_from(range.groups.len() - 1).expect("there are fewer than 2^32 groups")
     }
 
-    /// Removes the watcher group at `index` of a range, and the range with its last group.
-    /// Returns the group that is at `index` now.
+    /// Removes the watcher group at `index` of a range, and the range itself if that was its last
+    /// group. Returns the slot of the group that has moved to `index`.
     pub(super) fn remove_group(
         &mut self,
         slot: u32,
@@ -298,17 +323,21 @@ impl WatchedRanges {
     pub(super) fn append(&mut self, block: &EventBlock, view: &View) -> Vec<u32> {
         let mut changed = Vec::new();
         let mut suspended = Vec::new();
-        let Some(first) = block.records.first().map(|record| record.revision.main) else {
-            return changed;
-        };
+        let Some(first_record) = block.records.first() else { return changed };
+        let first = first_record.revision.main;
         let mut matching = std::mem::take(&mut self.matching);
         for (at, record) in block.records.iter().enumerate() {
             self.find_containing(&record.key, &mut matching);
             for slot in matching.drain(..) {
-                if self.get(slot).log.as_ref().is_some_and(|log| log.first_revision > first) {
+                let log = self.get(slot).log.as_ref();
+                let is_batch_trimmed = log.is_some_and(|log| log.first_revision > first);
+                if is_batch_trimmed {
                     self.suspend(slot);
                     suspended.push(slot);
-                } else if self.append_event(slot, first, block, at, view) {
+                    continue;
+                }
+                let is_first_of_batch = self.append_event(slot, first, block, at, view);
+                if is_first_of_batch {
                     changed.push(slot);
                 }
             }
@@ -319,14 +348,16 @@ impl WatchedRanges {
         changed
     }
 
-    /// Notes that the events from `first_revision` on are in the view only. Drops the logs of the ranges
-    /// that contain their keys, and returns the slots of these ranges.
+    /// Handles events from `first_revision` on that are only in the view, and so cannot be logged.
+    /// Drops the logs of the ranges that contain their keys, and returns the slots of these ranges.
     pub(super) fn skip_logging(&mut self, view: &View, first_revision: i64) -> Vec<u32> {
         let mut changed = Vec::new();
         for record in view.keys_from(Revision::start_of(first_revision)) {
             let known = changed.len();
             self.find_containing(&record.key, &mut changed);
-            changed[known..].iter().for_each(|slot| self.suspend(*slot));
+            for slot in &changed[known..] {
+                self.suspend(*slot);
+            }
         }
         self.resume(&changed);
         changed
@@ -338,14 +369,15 @@ impl WatchedRanges {
         self.index.for_each_containing(key, key_of, |slot| found.push(slot));
     }
 
-    /// Drops the log of a range, and takes the range out of the index, so that the other keys of a large
-    /// batch do not find it again.
+    /// Drops the log of a range, and takes the range out of the index, so that the other keys of a
+    /// large batch do not find it again.
     fn suspend(&mut self, slot: u32) {
         self.drop_log(slot);
         let key_of = |slot: u32| self.ranges[slot].range.start();
         self.index.remove(&self.ranges[slot].key_range(), key_of);
     }
 
+    /// Puts suspended ranges back into the index.
     fn resume(&mut self, suspended: &[u32]) {
         for slot in suspended {
             self.index.insert(&self.ranges[*slot].key_range(), *slot);
@@ -365,8 +397,8 @@ impl WatchedRanges {
         }
     }
 
-    /// Appends an event to the log of a range. Returns whether it is the first one of the
-    /// block there; `first` is the block's first revision.
+    /// Appends the event of the block's record `at` to the log of a range. `first` is the block's
+    /// first revision. Returns whether the log had no event of this block before.
     fn append_event(
         &mut self,
         slot: u32,
@@ -378,18 +410,17 @@ impl WatchedRanges {
         let record = &block.records[at];
         let range = &mut self.ranges[slot];
         let has_plain_groups = range.groups.len() > range.prev_kv_groups as usize;
+        let has_prev_kv_groups = range.prev_kv_groups > 0;
         let event = LoggedEvent {
             sequence: self.next_sequence,
             revision: record.revision.main,
             is_tombstone: record.is_tombstone(),
-            plain: has_plain_groups.then(|| block.plain(at)),
-            with_prev_kv: (range.prev_kv_groups > 0)
-                .then(|| block.with_prev_kv(at, view))
-                .flatten(),
+            plain: if has_plain_groups { Some(block.plain(at)) } else { None },
+            with_prev_kv: if has_prev_kv_groups { block.with_prev_kv(at, view) } else { None },
         };
         self.next_sequence += 1;
         self.log_bytes += event.size_bytes();
-        self.log_order.push_back((slot, event.sequence));
+        self.log_order.push_back(EventId { range: slot, sequence: event.sequence });
         let log = range.log.get_or_insert_with(|| {
             let events = VecDeque::with_capacity(1);
             Box::new(EventLog { events, first_revision: first, cached: None })
@@ -409,31 +440,25 @@ impl WatchedRanges {
     }
 
     fn drop_log(&mut self, slot: u32) {
-        let range = &mut self.ranges[slot];
-        self.log_bytes -= range.log.take().map_or(0, |log| log.size_bytes());
+        if let Some(log) = self.ranges[slot].log.take() {
+            self.log_bytes -= log.size_bytes();
+        }
     }
 
     /// Drops the oldest events while the logs exceed their limits.
     fn trim_logs(&mut self) {
-        while let Some((slot, sequence)) = self.log_order.front().copied() {
-            let log = self.ranges.get_mut(slot).and_then(|range| range.log.as_mut());
-            let log = log.filter(|log| log.events.front().is_some_and(|e| e.sequence == sequence));
-            let is_full = self.log_bytes > self.log_bytes_max
-                || self.log_order.len() > self.log_bytes_max / BYTES_PER_LOGGED_EVENT;
-            match log {
-                Some(_) if !is_full => return,
-                Some(log) => {
-                    if let Some(event) = log.events.pop_front() {
-                        self.log_bytes -= event.size_bytes();
-                        log.first_revision = event.revision + 1;
-                        log.cached = None;
-                    }
-                    if log.events.len() < log.events.capacity() / 4 {
-                        log.events.shrink_to(2 * log.events.len());
-                    }
+        while let Some(oldest) = self.log_order.front().copied() {
+            // The event is gone already if its log was dropped after all groups had read it.
+            if let Some(range) = self.ranges.get_mut(oldest.range)
+                && let Some(log) = &mut range.log
+                && log.events.front().is_some_and(|event| event.sequence == oldest.sequence)
+            {
+                let is_full = self.log_bytes > self.log_bytes_max
+                    || self.log_order.len() > self.log_bytes_max / BYTES_PER_LOGGED_EVENT;
+                if !is_full {
+                    return;
                 }
-                // The log was dropped after all groups had read it.
-                None => {}
+                self.log_bytes -= log.drop_oldest();
             }
             self.log_order.pop_front();
         }

@@ -28,17 +28,17 @@ impl RangeIndex {
         range: &KeyRange,
         key_of: impl Fn(u32) -> &'a [u8],
     ) -> Option<u32> {
-        match bounds(range) {
-            Err(key) => self.singles.get(key, key_of),
-            Ok(bounds) => self.ranges.get(bounds),
+        match Shape::of(range) {
+            Shape::Key(key) => self.singles.get(key, key_of),
+            Shape::Interval(bounds) => self.ranges.get(bounds),
         }
     }
 
     /// Adds a range, which must be new.
     pub(super) fn insert(&mut self, range: &KeyRange, id: u32) {
-        match bounds(range) {
-            Err(key) => self.singles.insert(key, id),
-            Ok(bounds) => {
+        match Shape::of(range) {
+            Shape::Key(key) => self.singles.insert(key, id),
+            Shape::Interval(bounds) => {
                 let existing = self.ranges.insert(bounds, id);
                 debug_assert_eq!(existing, None, "a range is added once");
             }
@@ -51,9 +51,9 @@ impl RangeIndex {
         range: &KeyRange,
         key_of: impl Fn(u32) -> &'a [u8],
     ) -> Option<u32> {
-        match bounds(range) {
-            Err(key) => self.singles.remove(key, key_of),
-            Ok(bounds) => self.ranges.remove(bounds),
+        match Shape::of(range) {
+            Shape::Key(key) => self.singles.remove(key, key_of),
+            Shape::Interval(bounds) => self.ranges.remove(bounds),
         }
     }
 
@@ -77,11 +77,18 @@ impl RangeIndex {
     }
 }
 
-/// The bounds of a range, or its only key.
-fn bounds(range: &KeyRange) -> Result<Bounds<'_>, &[u8]> {
-    match range {
-        KeyRange::Single(key) => Err(key),
-        KeyRange::Between(from, to) => Ok(Bounds::new(from, Some(to))),
-        KeyRange::From(from) => Ok(Bounds::new(from, None)),
+/// Decides whether a range belongs in the hash table or in the interval tree.
+enum Shape<'a> {
+    Key(&'a [u8]),
+    Interval(Bounds<'a>),
+}
+
+impl<'a> Shape<'a> {
+    fn of(range: &'a KeyRange) -> Self {
+        match range {
+            KeyRange::Single(key) => Self::Key(key),
+            KeyRange::Between(from, to) => Self::Interval(Bounds::new(from, Some(to))),
+            KeyRange::From(from) => Self::Interval(Bounds::new(from, None)),
+        }
     }
 }

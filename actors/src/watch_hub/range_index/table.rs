@@ -9,7 +9,7 @@ type Link = u32;
 
 const NIL: Link = u32::MAX;
 
-/// Smaller vectors keep their capacity.
+/// Vectors with a smaller capacity than this are never shrunk.
 const SHRINK_CAPACITY_MIN: usize = 1024;
 
 #[derive(Debug)]
@@ -26,7 +26,7 @@ pub(super) struct KeyTable {
     hasher: RandomState,
     /// First entry of each bucket's linked list.
     buckets: Vec<Link>,
-    /// Entries without gaps: the last one replaces a removed one.
+    /// Entries without gaps: the last entry takes the place of a removed entry.
     entries: Vec<Entry>,
 }
 
@@ -53,7 +53,7 @@ impl KeyTable {
         self.link_entry(at);
     }
 
-    /// Removes a key; returns its id. `key_of` must still return its key.
+    /// Removes a key; returns its id. `key_of` must still return the key for that id.
     pub(super) fn remove<'a>(
         &mut self,
         key: &[u8],
@@ -145,8 +145,8 @@ impl KeyTable {
     }
 }
 
-/// The bucket of `hash` if there are `count` buckets. A bucket that does not exist yet is part
-/// of its source.
+/// The bucket of `hash` if there are `count` buckets. A bucket that does not exist yet is
+/// represented by the bucket from which it will be split.
 fn bucket_of(hash: u32, count: usize) -> usize {
     let mask = count.next_power_of_two() - 1;
     let bucket = hash as usize & mask;
@@ -166,8 +166,8 @@ fn shrink_capacity<T>(vector: &mut Vec<T>) {
 
 #[cfg(test)]
 impl KeyTable {
-    /// Asserts that each entry is in its bucket, once, and that the number of buckets fits that
-    /// of the entries.
+    /// Asserts that each entry is in its bucket, once, and that the number of buckets fits the
+    /// number of entries.
     pub(super) fn check<'a>(&self, key_of: impl Fn(u32) -> &'a [u8]) {
         let mut seen = vec![false; self.entries.len()];
         for (bucket, &first) in self.buckets.iter().enumerate() {

@@ -123,8 +123,12 @@ fn run_step(index: &mut TestIndex, list: &mut List, number: u32, step: Step) {
 
 /// Asserts the tree's invariants, and that all ranges are found.
 fn check(index: &TestIndex, list: &List) {
-    let mut expected: Vec<Bounds<'_>> =
-        list.0.iter().filter_map(|(range, _)| bounds(range).ok()).collect();
+    let mut expected = Vec::new();
+    for (range, _) in &list.0 {
+        if let Shape::Interval(bounds) = Shape::of(range) {
+            expected.push(bounds);
+        }
+    }
     expected.sort_unstable();
     assert_eq!(index.index.ranges.check(), expected);
     for (range, number) in &list.0 {
@@ -135,7 +139,8 @@ fn check(index: &TestIndex, list: &List) {
 proptest! {
     #[test]
     fn index_matches_a_list(steps in prop::collection::vec(step(), 1..300)) {
-        let (mut index, mut list) = (TestIndex::default(), List::default());
+        let mut index = TestIndex::default();
+        let mut list = List::default();
         for (number, step) in (0..).zip(steps) {
             run_step(&mut index, &mut list, number, step);
             index.index.ranges.check();

@@ -8,7 +8,7 @@ type Link = u32;
 
 const NIL: Link = u32::MAX;
 
-/// The end of a range. An open end is greater than all others.
+/// The end of a range. An open end is greater than all other ends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum End<'a> {
     /// The range ends before this key.
@@ -88,6 +88,14 @@ impl Node {
     }
 }
 
+/// A subtree whose first node was detached.
+struct Split {
+    /// The detached node.
+    first: Link,
+    /// The root of the remaining subtree.
+    rest: Link,
+}
+
 /// Ids by range.
 #[derive(Debug)]
 pub(super) struct IntervalTree {
@@ -163,8 +171,8 @@ impl IntervalTree {
         }
     }
 
-    /// [`Self::for_each_containing`] for a subtree in which all ranges start at or before `key`:
-    /// it is skipped if all of them end before the key.
+    /// [`Self::for_each_containing`] for a subtree in which all ranges start at or before `key`.
+    /// The subtree is skipped if all its ranges end before the key.
     fn visit_started(&self, at: Link, key: &[u8], found: &mut impl FnMut(u32)) {
         if at == NIL {
             return;
@@ -228,22 +236,22 @@ impl IntervalTree {
         if right == NIL {
             return left;
         }
-        let (first, rest) = self.split_first(right);
+        let Split { first, rest } = self.split_first(right);
         let top = self.node_mut(first);
         top.left = left;
         top.right = rest;
         self.rebalance(first)
     }
 
-    /// Detaches the first node of the subtree at `at`; returns it and the subtree's new root.
-    fn split_first(&mut self, at: Link) -> (Link, Link) {
+    /// Detaches the first node of the subtree at `at`.
+    fn split_first(&mut self, at: Link) -> Split {
         let node = self.node(at);
         if node.left == NIL {
-            return (at, node.right);
+            return Split { first: at, rest: node.right };
         }
-        let (first, rest) = self.split_first(node.left);
+        let Split { first, rest } = self.split_first(node.left);
         self.node_mut(at).left = rest;
-        (first, self.rebalance(at))
+        Split { first, rest: self.rebalance(at) }
     }
 
     /// Rebalances the subtree at `at`, whose sides may differ in height by two; returns the
@@ -352,7 +360,7 @@ impl IntervalTree {
         let mut at = self.free;
         while at != NIL {
             assert!(self.node(at).bounds.is_empty());
-            free = free + 1;
+            free += 1;
             at = self.node(at).left;
         }
         assert_eq!(self.len + free, self.nodes.len());
