@@ -10,11 +10,11 @@ use crate::framework::{
     Actor, Context, MailboxRegistry, Runtime, SendError, ThreadInbox, ThreadMailbox,
 };
 
-/// Interval of closing removed files between checkpoints.
+/// How often the checkpointer closes removed files while it writes no checkpoint.
 const CLOSE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The running thread. The process may end without waiting for it: an unfinished checkpoint leaves
-/// only volumes that the next start removes.
+/// The running thread. The process may end without waiting for it: an unfinished checkpoint only
+/// leaves files behind, which a restart removes.
 #[derive(Debug)]
 pub struct Checkpointer {
     link: CheckpointerHandle,
@@ -67,7 +67,8 @@ impl CheckpointerHandle {
     }
 }
 
-/// Creates the actor and its mailbox in `mailboxes`. One request may wait while a checkpoint is written.
+/// Creates the actor and its mailbox in `mailboxes`. One request may wait while a checkpoint is
+/// written.
 #[must_use]
 pub fn checkpoint_writer(
     store: Box<dyn CheckpointStore>,
@@ -97,16 +98,19 @@ impl Actor for CheckpointWriter {
 
     fn step(&mut self, context: &mut Context<Self>) {
         let Some(message) = context.take_one(&self.inbox) else { return };
-        let CheckpointMessage::Write(job) = message else { return context.stop() };
+        let CheckpointMessage::Write(job) = message else {
+            context.stop();
+            return;
+        };
         let started = Instant::now();
         let result = self.store.write(&job);
         self.inbox.stats().record_busy_time(started);
         match result {
             Ok(checkpoint) => {
                 if checkpoint.is_abandoned {
-                    self.metrics.add_failure()
+                    self.metrics.add_failure();
                 } else {
-                    self.metrics.observe(&checkpoint)
+                    self.metrics.observe(&checkpoint);
                 }
                 self.events.written(checkpoint);
             }
@@ -149,8 +153,8 @@ mod tests {
         }
     }
 
-    /// Reports each checkpoint to the test, and finishes it when the test says so. The one at
-    /// index 13 fails.
+    /// Reports each checkpoint to the test, and finishes it when the test says so. The checkpoint
+    /// at index 13 fails.
     struct GatedStore {
         started: Sender<u64>,
         finish: Receiver<()>,

@@ -1,4 +1,4 @@
-//! What the checkpointer receives and reports.
+//! Messages to the checkpointer, and its reports.
 
 use super::{CheckpointJob, CheckpointWritten, StoreError};
 
@@ -13,7 +13,7 @@ pub enum CheckpointMessage {
 
 /// Receives the checkpointer's reports, on the checkpointer's thread. Must not block.
 pub trait CheckpointEvents: Send {
-    /// A checkpoint is durable.
+    /// A checkpoint is durable, or was abandoned because the disk had no room.
     fn written(&mut self, checkpoint: CheckpointWritten);
     /// A checkpoint failed and the checkpointer has stopped.
     fn failed(&mut self, error: StoreError);

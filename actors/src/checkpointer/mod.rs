@@ -1,10 +1,11 @@
 //! Checkpointer: writes checkpoints of the state to disk, so that the raft log before them can be
 //! released.
 //!
-//! **Owns** the directory `member/snap`, with a [`CheckpointStore`]. **Receives** [`CheckpointJob`]s:
-//! an immutable view of the state at one applied index. **Sends** [`CheckpointWritten`] when the
-//! checkpoint is durable and was read back, or the [`StoreError`] that prevented it. **Never** serves
-//! reads. [`castd_storage::checkpoint`] describes the files.
+//! **Owns** the directory `member/snap`, with a [`CheckpointStore`]. **Receives**
+//! [`CheckpointJob`]s: an immutable view of the state at one applied index. **Sends**
+//! [`CheckpointWritten`] when the checkpoint is durable and was read back, or the [`StoreError`]
+//! that made the checkpoint fail. **Never** serves reads. [`castd_storage::checkpoint`] describes
+//! the files.
 
 mod actor;
 mod messages;
