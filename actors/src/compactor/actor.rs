@@ -1,4 +1,5 @@
-//! The actor around [`Schedule`].
+//! The actor: runs the [`Schedule`], paces scrubbing, hashes compactions and raises the NOSPACE
+//! alarm.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -21,10 +22,11 @@ use tokio::sync::oneshot;
 /// Number of compactions whose hashes are kept, as in etcd.
 const HASHES_MAX: usize = 10;
 
-/// Compactions that wait to be hashed.
+/// Maximum number of compactions that wait to be hashed.
 const HASHES_WAITING_MAX: usize = 4;
 
-/// Most values that waiting hashes keep in memory. On a busy machine they wait long.
+/// Limit for the unsaved values that the views of waiting compactions keep in memory. On a busy
+/// machine, compactions can wait long for their hashes.
 const HASHES_WAITING_BYTES_MAX: u64 = 32 << 20;
 
 /// Pause of automatic defragmentation after the disk had no room.
@@ -68,7 +70,7 @@ pub struct CompactorEdges {
     pub view: Published<View>,
     /// Shows whether this member leads.
     pub raft: Published<RaftStatus>,
-    /// The hashes of the last compactions, in order.
+    /// The hashes of the last compactions, oldest first.
     pub hashes: Publisher<Vec<HashKv>>,
 }
 
@@ -82,15 +84,16 @@ pub struct Compactor {
     quota_warnings: Throttle,
     /// A scrub step or the pause after it is pending.
     is_scrubbing: bool,
-    /// Another compaction came during the pending step.
+    /// A message arrived during the pending scrub step, so there may be more records to free.
     must_scrub_again: bool,
-    /// When the first of the current scrub steps began.
+    /// When the current scrub began with its first step.
     scrub_started_ms: Option<u64>,
     /// The earliest time of the next automatic defragmentation.
     next_defragmentation_ms: u64,
     /// The compact revision of the last finished scrub.
     scrubbed_revision: i64,
-    /// The views of compactions whose history is not hashed yet, and their previous compact revisions.
+    /// The views of compactions whose history is not hashed yet, and their previous compact
+    /// revisions.
     to_hash: VecDeque<(Arc<View>, i64)>,
     is_hashing: bool,
     messages: Inbox<CompactorMessage>,
@@ -122,8 +125,8 @@ impl Compactor {
         }
     }
 
-    /// Hashes the history before a compaction, after those that came before. Skips it if too many wait:
-    /// each keeps its history.
+    /// Hashes the history before a compaction, after those that came before. Skips it if too many
+    /// wait: each keeps its history.
     fn hash(&mut self, view: Arc<View>, previous: i64, context: &mut Context<Self>) {
         let kept_bytes: u64 = self.to_hash.iter().map(|(view, _)| view.unsaved_bytes()).sum();
         if self.to_hash.len() < HASHES_WAITING_MAX && kept_bytes < HASHES_WAITING_BYTES_MAX {
@@ -144,7 +147,8 @@ impl Compactor {
             let _ = done.send(view.hash_compaction(previous, MayWait::on_this_thread()));
         });
         if let Err(error) = hashing {
-            return tracing::warn!(%error, "cannot start a thread to hash a compaction");
+            tracing::warn!(%error, "cannot start a thread to hash a compaction");
+            return;
         }
         self.is_hashing = true;
         context.run_when_ready(hash, |compactor: &mut Self, context: &mut Context<Self>, hash| {
@@ -163,8 +167,8 @@ impl Compactor {
         });
     }
 
-    /// Raises the NOSPACE alarm for a write that costs `cost_bytes`, unless that is under way:
-    /// many writes may exceed the quota before the alarm is active.
+    /// Raises the NOSPACE alarm for a write that costs `cost_bytes`, unless the alarm is already
+    /// being raised. Many writes may exceed the quota before the alarm is active.
     fn raise_alarm(
         &mut self,
         cost_bytes: u64,
@@ -172,10 +176,10 @@ impl Compactor {
         context: &mut Context<Self>,
     ) {
         let CompactorSettings { quota, member_id, serves_as_learner, .. } = self.settings;
-        // The alarm would stop the writes of the whole cluster.
-        if serves_as_learner
-            && self.edges.view.get().cluster().voters().all(|it| it.id != member_id)
-        {
+        let is_read_replica = serves_as_learner
+            && self.edges.view.get().cluster().voters().all(|voter| voter.id != member_id);
+        // A read replica raises no alarm, because that would stop the writes of the whole cluster.
+        if is_read_replica {
             if self.quota_warnings.pass(context.now()) {
                 tracing::warn!(
                     { "quota-size-bytes" = quota.signed_bytes() },
@@ -184,9 +188,10 @@ impl Compactor {
             }
             return;
         }
-        if std::mem::replace(&mut self.is_raising_alarm, true) {
+        if self.is_raising_alarm {
             return;
         }
+        self.is_raising_alarm = true;
         let proposer = self.edges.proposer.clone();
         let view = self.edges.view.clone();
         let raise = async move {
@@ -221,8 +226,11 @@ impl Compactor {
         let view = self.edges.view.get();
         let is_leader = self.edges.raft.get().is_leader;
         let due = self.schedule.due_revision(now_ms, view.revision(), is_leader);
-        // The previous leader may have made this compaction.
-        let Some(revision) = due.filter(|due| *due > view.compact_revision()) else { return };
+        let Some(revision) = due else { return };
+        // The previous leader may have made this compaction already.
+        if revision <= view.compact_revision() {
+            return;
+        }
         let proposer = self.edges.proposer.clone();
         let compact = async move {
             tracing::info!(revision, "starting auto compaction");
@@ -235,15 +243,15 @@ impl Compactor {
         context.run_when_ready(compact, |_, _, ()| {});
     }
 
-    /// Starts a defragmentation if enough space is unused. As after a compaction, Mvcc then asks this
-    /// actor to drive the steps that rewrite the blocks.
+    /// Starts a defragmentation if enough space is unused. As after a compaction, Mvcc then asks
+    /// this actor to drive the steps that rewrite the blocks.
     fn defragment_if_due(&mut self, context: &mut Context<Self>) {
         let sizes = self.edges.view.get().db_sizes();
         let is_paused = context.now_ms() < self.next_defragmentation_ms;
         if self.is_scrubbing || is_paused || !self.settings.quota.wants_defragmentation(sizes) {
             return;
         }
-        let begun = QueryReply::new(None).0;
+        let (begun, _) = QueryReply::new(None);
         // If the mailbox is full, the next check tries again.
         if self.edges.mvcc.try_send(MvccMessage::Defragment { begun }).is_ok() {
             tracing::info!(
@@ -253,6 +261,7 @@ impl Compactor {
         }
     }
 
+    /// Sends the next scrub step to Mvcc, unless a step is pending.
     fn scrub(&mut self, context: &mut Context<Self>) {
         if self.is_scrubbing {
             self.must_scrub_again = true;
@@ -291,10 +300,12 @@ impl Compactor {
         }
     }
 
-    /// Logs etcd's message, which scripts wait for, if the scrub has freed a new compaction.
+    /// Logs etcd's message for a finished compaction, unless this revision was logged already.
+    /// Scripts wait for the message.
     fn log_finished_scrub(&mut self, revision: i64, now_ms: u64) {
         let Some(started_ms) = self.scrub_started_ms.take() else { return };
-        if std::mem::replace(&mut self.scrubbed_revision, revision) < revision {
+        let previous = std::mem::replace(&mut self.scrubbed_revision, revision);
+        if previous < revision {
             let took = Duration::from_millis(now_ms.saturating_sub(started_ms));
             let view = self.edges.view.get();
             tracing::info!(
@@ -307,7 +318,10 @@ impl Compactor {
 
     fn finish_step(&mut self, context: &mut Context<Self>, is_done: bool) {
         self.is_scrubbing = false;
-        if !is_done || std::mem::take(&mut self.must_scrub_again) {
+        if !is_done {
+            self.scrub(context);
+        } else if self.must_scrub_again {
+            self.must_scrub_again = false;
             self.scrub(context);
         }
     }
@@ -323,13 +337,14 @@ impl Actor for Compactor {
         if self.settings.quota.unused_bytes_max.is_some() {
             context.run_interval(CHECK_INTERVAL, Self::defragment_if_due);
         }
-        // Continues the scrubbing that the last process did not finish.
+        // Continues the scrubbing that a restart has interrupted.
         self.scrub(context);
     }
 
     fn step(&mut self, context: &mut Context<Self>) {
         let Some(batch) = context.take_batch(&mut self.messages) else { return };
-        // For any message: a notice of a compaction may have been lost to a full mailbox.
+        // Every message starts a scrub, because a `Compacted` may have been dropped at the full
+        // mailbox.
         self.scrub(context);
         for message in batch {
             match message {

@@ -23,8 +23,16 @@ const MINUTE_MS: u64 = 60_000;
 const HOUR_MS: u64 = 60 * MINUTE_MS;
 /// Interval of compactions in revision mode, as in etcd.
 const REVISION_INTERVAL_MS: u64 = 5 * MINUTE_MS;
-/// Samples of the revision in an hour, or in the retention if that is shorter.
+/// Number of revision samples per period. A period is one hour, or the retention if that is
+/// shorter.
 const SAMPLES: u64 = 10;
+
+/// The store's revision at a point in time.
+#[derive(Clone, Copy, Debug)]
+struct Sample {
+    at_ms: u64,
+    revision: i64,
+}
 
 /// The schedule of automatic compaction.
 ///
@@ -34,12 +42,12 @@ const SAMPLES: u64 = 10;
 #[derive(Debug)]
 pub struct Schedule {
     mode: AutoCompaction,
-    /// Time in milliseconds, and the revision at that time.
-    samples: VecDeque<(u64, i64)>,
+    /// The samples of the periodic mode, oldest first.
+    samples: VecDeque<Sample>,
     next_sample_ms: u64,
     next_compaction_ms: u64,
     last_target: i64,
-    /// The compaction that this member makes as soon as it leads.
+    /// The revision to which this member compacts as soon as it is the leader.
     due: Option<i64>,
 }
 
@@ -66,8 +74,9 @@ impl Schedule {
         self.mode != AutoCompaction::Off
     }
 
-    /// The revision to compact to, if a compaction is due. `revision` is the newest one. Only
-    /// the leader compacts; followers keep the schedule too, so that elections do not delay it.
+    /// The revision to compact to, if a compaction is due. `revision` is the store's newest
+    /// revision. Only the leader compacts; followers keep the schedule too, so that elections do
+    /// not delay compactions.
     pub fn due_revision(&mut self, now_ms: u64, revision: i64, is_leader: bool) -> Option<i64> {
         let target = match self.mode {
             AutoCompaction::Off => return None,
@@ -76,11 +85,13 @@ impl Schedule {
                 self.by_time(now_ms, revision, retention_ms)
             }
         };
-        if let Some(target) = target.filter(|target| *target > self.last_target) {
+        if let Some(target) = target
+            && target > self.last_target
+        {
             self.last_target = target;
             self.due = Some(target);
         }
-        self.due.take_if(|_| is_leader)
+        if is_leader { self.due.take() } else { None }
     }
 
     fn by_revision(&mut self, now_ms: u64, revision: i64, retention: i64) -> Option<i64> {
@@ -93,17 +104,17 @@ impl Schedule {
 
     fn by_time(&mut self, now_ms: u64, revision: i64, retention_ms: u64) -> Option<i64> {
         if now_ms >= self.next_sample_ms {
-            self.samples.push_back((now_ms, revision));
+            self.samples.push_back(Sample { at_ms: now_ms, revision });
             self.next_sample_ms = now_ms + (retention_ms.min(HOUR_MS) / SAMPLES).max(1);
         }
         if now_ms < self.next_compaction_ms {
             return None;
         }
         let mut target = None;
-        while let Some((at_ms, revision)) = self.samples.front()
-            && at_ms + retention_ms <= now_ms
+        while let Some(sample) = self.samples.front()
+            && sample.at_ms + retention_ms <= now_ms
         {
-            target = Some(*revision);
+            target = Some(sample.revision);
             self.samples.pop_front();
             self.next_compaction_ms = now_ms + retention_ms.min(HOUR_MS);
         }
@@ -115,8 +126,8 @@ impl Schedule {
 mod tests {
     use super::*;
 
-    /// Runs a schedule for `hours`, with a new revision and a check each second. Returns the
-    /// compactions: the second, and the target revision.
+    /// Runs a schedule for `hours`, with a new revision and a check each second. Returns the time
+    /// in seconds and the target revision of each compaction.
     fn compactions(mode: AutoCompaction, hours: u64) -> Vec<(u64, i64)> {
         let mut schedule = Schedule::new(mode, 0);
         let seconds = 0..=hours * 3600;

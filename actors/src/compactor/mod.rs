@@ -1,10 +1,11 @@
 //! Compactor: compacts automatically, frees compacted revisions, and raises the NOSPACE alarm.
 //!
-//! Owns the schedule of automatic compaction and the pace of scrubbing, which frees the
-//! records of compacted revisions. Receives notice of compactions from ApplyLoop, and of
-//! writes above the quota from Mvcc and the network services. Hashes the history before each
-//! compaction. Sends compactions (only on the leader) and alarms as proposals. Sends scrub steps to Mvcc, one at a time with pauses, so
-//! that clients do not notice them.
+//! **Owns** the schedule of automatic compaction, and the pace of scrubbing, which frees the
+//! records of compacted revisions. **Receives** notice of compactions from ApplyLoop, compactions
+//! to hash from Mvcc, and notice of writes above the quota from Mvcc and the network services.
+//! **Sends** compactions (only on the leader) and alarms as proposals. It sends scrub steps to Mvcc
+//! one at a time, with pauses, so that clients do not notice them. It publishes a hash of the
+//! history before each compaction, which ClusterMonitor compares with the other members.
 
 mod actor;
 mod core;
@@ -25,9 +26,9 @@ pub enum CompactorMessage {
     Compacted,
     /// Hash the history up to the compact revision of `view`, as it was before the compaction.
     Hash {
-        /// The store after the compaction, with all its records.
+        /// The store after the compaction. The compacted records are not freed yet.
         view: Arc<View>,
-        /// The compact revision before.
+        /// The compact revision before the compaction.
         previous: i64,
     },
     /// A write exceeds this member's space quota: raise the NOSPACE alarm.

@@ -1,4 +1,4 @@
-//! The actor: applies batches to the store, publishes views, and tells the other actors.
+//! The actor: applies batches to the store, publishes views, and notifies the other actors.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -11,9 +11,9 @@ use super::backpressure::{Backpressure, Hold};
 use super::checkpoint_schedule::CheckpointSchedule;
 use super::reply::ReplyBatch;
 use super::{
-    Allowance, Applied, ApplyBatch, CheckpointPolicy, DeferredPairs, EventBatch, LeaseChange,
-    MvccMessage, MvccMetrics, Operation, OperationKind, OperationName, Origin, Outcome, QueryReply,
-    Record, Reply, ScrubProgress, Store, View,
+    Allowance, Applied, ApplyBatch, CheckpointPolicy, DeferredPairs, DeferredRanges, EventBatch,
+    LeaseChange, MvccMessage, MvccMetrics, Operation, OperationKind, OperationName, Origin,
+    Outcome, QueryReply, Record, Reply, ScrubProgress, Store, View,
 };
 use crate::apply_loop::Install;
 use crate::auth::Access;
@@ -30,15 +30,17 @@ use crate::summary::{Detail, Summary};
 use crate::wal_writer::Identity;
 use crate::watch_hub::HubMessage;
 
-/// Most bytes of pairs that are read for one reply, and for all replies of a batch. The services read
-/// other pairs from a view.
+/// Maximum size of the key-value pairs that Mvcc reads for one reply. Further pairs are deferred:
+/// the network services read them from a view.
 const REPLY_BYTES_MAX: usize = 16 << 10;
+/// The same limit for all replies of a batch together.
 const BATCH_REPLY_BYTES_MAX: usize = 8 << 20;
 
 /// The mailboxes that Mvcc sends to.
 #[derive(Debug)]
 pub struct MvccEdges {
-    /// Receives the applied index, which makes room in RaftNode's window, and the index of each checkpoint.
+    /// Receives the applied index, which makes room in RaftNode's window, and the index of each
+    /// checkpoint.
     pub raft: Mailbox<RaftCompletion>,
     /// Receives changes to leases.
     pub leases: Mailbox<LeaseMessage>,
@@ -46,7 +48,7 @@ pub struct MvccEdges {
     pub hub: Vec<Mailbox<HubMessage>>,
     /// Notified when a write exceeds the quota.
     pub compactor: Mailbox<CompactorMessage>,
-    /// Receives the views of which to write checkpoints.
+    /// Receives the views to be saved as checkpoints.
     pub checkpointer: CheckpointerHandle,
 }
 
@@ -55,16 +57,39 @@ pub struct MvccEdges {
 pub struct MvccSettings {
     /// When a checkpoint is due.
     pub checkpoint_policy: CheckpointPolicy,
-    /// Values stay in memory until a checkpoint has saved them. Above this size, writes wait for it.
+    /// Values stay in memory until a checkpoint has saved them. When the unsaved values reach this
+    /// size, writes wait for the checkpoint.
     pub unsaved_bytes_max: u64,
     /// An operation that takes longer is logged.
     pub slow_apply: Duration,
     /// The space quota.
     pub quota: Quota,
-    /// See [`ActorSystemConfig`](crate::actor_system::ActorSystemConfig).
+    /// Whether Compactor hashes each compaction; see
+    /// [`ActorSystemConfig`](crate::actor_system::ActorSystemConfig).
     pub hash_compactions: bool,
-    /// The last index in the raft log at the start. The quota applies to later entries only.
+    /// The last index in the raft log when the process started. The quota applies to later entries
+    /// only.
     pub replay_end: u64,
+}
+
+/// A compaction with `physical`. Its reply waits until the compacted records are freed.
+#[derive(Debug)]
+struct PhysicalCompaction {
+    compact_revision: i64,
+    reply: Reply,
+    applied: Applied,
+}
+
+/// What remains to be sent after the operations of a batch, once its view is published.
+struct BatchEffects {
+    replies: ReplyBatch,
+    /// Replies with deferred key-value pairs, which need the view after the batch.
+    deferred_replies: Vec<(Reply, Applied, DeferredRanges)>,
+    lease_changes: Vec<LeaseChange>,
+    /// The cost of the last write that exceeded the quota.
+    over_quota_bytes: Option<u64>,
+    /// When the last operation ended.
+    ended: Instant,
 }
 
 /// The actor. Runs on a thread of its own.
@@ -77,17 +102,18 @@ pub struct Mvcc {
     settings: MvccSettings,
     metrics: MvccMetrics,
     checkpoints: CheckpointSchedule,
-    /// Start of the current defragmentation.
+    /// Start time of the current defragmentation.
     defragmenting: Option<Instant>,
-    /// Replies to physical compactions, by compact revision, that wait for the end of the work.
-    physical: Vec<(i64, Reply, Applied)>,
-    /// Start of each compaction whose work is not finished.
+    /// Physical compactions that wait for the end of scrubbing.
+    physical: Vec<PhysicalCompaction>,
+    /// Start time of each compaction whose records are not all freed yet.
     compacting: Vec<Instant>,
-    /// Time for which checkpoints have held writes back since the last batch.
+    /// How long writes have waited for a checkpoint since the last batch.
     stalled: Duration,
-    /// The time of the last step, if that step held writes back.
+    /// The time of the last step, if writes were waiting for a checkpoint then.
     stalled_since: Option<Instant>,
     backpressure: Backpressure,
+    /// The pause that `backpressure` has imposed after the last message.
     hold: Hold,
     /// Messages that have arrived during a hold. The windows of their senders limit their number.
     held: VecDeque<MvccMessage>,
@@ -95,7 +121,8 @@ pub struct Mvcc {
 }
 
 impl Mvcc {
-    /// The actor for `store` as it was loaded from a checkpoint. `view` shows the same state.
+    /// Creates the actor for a `store` that was loaded from a checkpoint. `view` must show the same
+    /// state.
     pub fn new(
         identity: Identity,
         store: Store,
@@ -133,7 +160,7 @@ impl Mvcc {
         }
     }
 
-    /// The next message to handle. During a hold, only the report of a checkpoint and `Stop` are handled.
+    /// The next message to handle. During a hold, only `CheckpointWritten` and `Stop` are handled.
     fn next_message(&mut self, context: &mut Context<Self>) -> Option<MvccMessage> {
         if let Some(since) = self.stalled_since.take() {
             self.stalled += context.now() - since;
@@ -141,7 +168,7 @@ impl Mvcc {
         while self.hold != Hold::None
             && let Some(message) = context.take_one(&self.inbox)
         {
-            // After `Stop`, the next start applies the held batches from the log.
+            // After `Stop`, a restart replays the held batches from the raft log.
             if matches!(message, MvccMessage::CheckpointWritten(_) | MvccMessage::Stop) {
                 context.wake();
                 return Some(message);
@@ -151,14 +178,22 @@ impl Mvcc {
         match self.hold {
             Hold::Until(deadline) if context.now() < deadline => context.wake_at(deadline),
             Hold::UntilCheckpoint => {}
-            Hold::None | Hold::Until(_) => {
-                let held = self.held.pop_front().inspect(|_| context.wake());
-                return held.or_else(|| context.take_one(&self.inbox));
-            }
+            Hold::None | Hold::Until(_) => return self.oldest_message(context),
         }
-        let holds_writes = self.held.iter().any(|message| matches!(message, MvccMessage::Apply(_)));
-        self.stalled_since = holds_writes.then(|| context.now());
+        if self.held.iter().any(|message| matches!(message, MvccMessage::Apply(_))) {
+            self.stalled_since = Some(context.now());
+        }
         None
+    }
+
+    /// Takes the oldest held message, or else the next message in the inbox.
+    fn oldest_message(&mut self, context: &Context<Self>) -> Option<MvccMessage> {
+        if let Some(message) = self.held.pop_front() {
+            // This step does not read the inbox, so it must request the next turn itself.
+            context.wake();
+            return Some(message);
+        }
+        context.take_one(&self.inbox)
     }
 
     /// Whether writes wait because a checkpoint is behind.
@@ -167,14 +202,14 @@ impl Mvcc {
         self.stalled_since.is_some()
     }
 
-    /// Whether all receivers have room for the messages of one step. Otherwise the step may block its
-    /// thread, so the simulator postpones it.
+    /// Whether all receivers have room for the messages of one step. Otherwise the step may block
+    /// its thread, so the simulator postpones it.
     #[cfg(feature = "sim")]
     pub fn has_room(&self) -> bool {
         const MESSAGES: usize = 2;
         let MvccEdges { raft, leases, hub, .. } = &self.edges;
-        let hub = hub.iter().all(|shard| shard.room() >= MESSAGES);
-        hub && raft.room() >= MESSAGES && leases.room() >= MESSAGES
+        let hub_has_room = hub.iter().all(|shard| shard.room() >= MESSAGES);
+        hub_has_room && raft.room() >= MESSAGES && leases.room() >= MESSAGES
     }
 
     fn report_slow_apply(
@@ -210,8 +245,8 @@ impl Mvcc {
                 self.defragmenting.get_or_insert_with(Instant::now);
                 self.metrics.defrag.inflight.set(1);
                 self.store.defragment();
-                // Wake Compactor, which finishes the defragmentation if the client disconnects.
-                // A full mailbox wakes it, too.
+                // Wake Compactor, which finishes the defragmentation if the client disconnects. If
+                // its mailbox is full, Compactor wakes up anyway.
                 let _ = self.edges.compactor.try_send(CompactorMessage::Compacted);
                 begun.send(());
             }
@@ -233,97 +268,116 @@ impl Mvcc {
     }
 
     fn apply(&mut self, batch: ApplyBatch) {
-        let mut replies = ReplyBatch::default();
-        let mut lease_changes = Vec::new();
+        let ApplyBatch { index, term, log_bytes, cluster, operations } = batch;
         let applied_before = self.view.get().applied_index();
-        let begins_term = batch.term != self.view.get().applied_term();
-        debug_assert!(batch.index > applied_before, "entry {} is applied again", batch.index);
+        let begins_term = term != self.view.get().applied_term();
+        debug_assert!(index > applied_before, "entry {index} is applied again");
         let revision_before = self.store.revision();
-        let previous = self.store.compact_revision();
-        // The quota does not apply to entries of an earlier run: space may have been freed since.
-        let replays = applied_before < self.settings.replay_end;
-        let mut over_quota = None;
-        let mut reply_bytes_left = BATCH_REPLY_BYTES_MAX;
-        // Replies with deferred pairs, which need the view after the batch.
-        let mut incomplete = Vec::new();
-        let mut started = Instant::now();
-        for Operation { name, kind, access, reply } in batch.operations {
-            let physical = matches!(&kind, OperationKind::Compaction(request) if request.physical);
-            let (cost_bytes, summary) = cost_and_summary(&kind);
-            let allowed_bytes = REPLY_BYTES_MAX.min(reply_bytes_left);
-            let mut allowance = Allowance::new(allowed_bytes);
-            let reply = reply.filter(Reply::is_awaited);
-            let for_reply = reply.is_some().then_some(&mut allowance);
-            let mut outcome = self.apply_operation(kind, &access, for_reply, &mut lease_changes);
-            reply_bytes_left -= allowed_bytes - allowance.left_bytes();
-            let ranges = allowance.into_deferred();
-            // As in etcd, the write is done, and the client gets an error nevertheless.
-            if outcome.is_ok()
-                && !replays
-                && !self.settings.quota.admits(self.store.db_sizes(), cost_bytes)
-            {
-                over_quota = Some(cost_bytes);
-                outcome = Err(Error::NoSpace);
-            }
-            // The end of one operation is the start of the next: reading the clock costs as much
-            // as everything else here.
-            let ended = Instant::now();
-            self.metrics.applies.observe(name, &outcome, ended - started);
-            if ended - started > self.settings.slow_apply {
-                self.report_slow_apply(name, &summary, outcome.as_ref().err(), ended - started);
-            }
-            started = ended;
-            let revision = self.store.revision();
-            let term = batch.term;
-            let result = outcome.map(|outcome| Applied { revision, term, outcome, deferred: None });
-            match (reply, result) {
-                (None, _) => {}
-                (Some(reply), Ok(applied)) if physical => {
-                    self.physical.push((self.store.compact_revision(), reply, applied));
-                }
-                (Some(reply), Ok(applied)) if !ranges.is_empty() => {
-                    incomplete.push((reply, applied, ranges))
-                }
-                (Some(reply), result) => replies.add(reply, result),
-            }
-        }
+        let compact_revision_before = self.store.compact_revision();
+        // Entries that are replayed after a restart are exempt: space may have been freed since.
+        let checks_quota = applied_before >= self.settings.replay_end;
+        let BatchEffects { mut replies, deferred_replies, lease_changes, over_quota_bytes, ended } =
+            self.apply_operations(operations, term, checks_quota);
+
         self.metrics.applies.flush();
         let writes = self.store.take_writes();
         self.metrics.add_writes(writes);
         let records = self.store.finish_batch();
-        let view = Arc::new(self.store.view(batch.index, batch.term, batch.cluster));
+        let view = Arc::new(self.store.view(index, term, cluster));
         self.view.set(Arc::clone(&view));
-        let committing = started.elapsed() + std::mem::take(&mut self.stalled);
-        self.metrics.commit_seconds.observe(committing.as_secs_f64());
-        for (reply, applied, ranges) in incomplete {
+        let commit_time = ended.elapsed() + std::mem::take(&mut self.stalled);
+        self.metrics.commit_seconds.observe(commit_time.as_secs_f64());
+
+        for (reply, applied, ranges) in deferred_replies {
             let deferred = Some(Box::new(DeferredPairs { ranges, view: Arc::clone(&view) }));
             replies.add(reply, Ok(Applied { deferred, ..applied }));
         }
-        // Before the replies, so that a client finds a lease that was granted to it.
+        // Lease changes precede the replies, so that a client finds the lease that it was granted.
         if !lease_changes.is_empty() {
             self.edges.leases.send_blocking(LeaseMessage::Changed(lease_changes));
         }
         if begins_term {
-            self.edges.leases.send_blocking(LeaseMessage::TermApplied(batch.term));
+            self.edges.leases.send_blocking(LeaseMessage::TermApplied(term));
         }
-        // After the view is published, so that clients read their own writes at any isolation
-        // level.
-        debug_assert_eq!(self.view.get().applied_index(), batch.index, "a reply precedes its view");
+        // The view precedes the replies, so that even serializable reads see the client's writes.
+        debug_assert_eq!(self.view.get().applied_index(), index, "a reply precedes its view");
         replies.send();
-        if let Some(cost_bytes) = over_quota {
-            let raised = oneshot::channel().0;
-            let message = CompactorMessage::QuotaExceeded { cost_bytes, raised };
-            // If the mailbox is full, the next write above the quota notifies again.
-            let _ = self.edges.compactor.try_send(message);
+
+        if let Some(cost_bytes) = over_quota_bytes {
+            self.report_quota_exceeded(cost_bytes);
         }
-        if self.settings.hash_compactions && view.compact_revision() > previous {
-            // If the mailbox is full, this compaction is not compared with that of other members.
-            let message = CompactorMessage::Hash { view: Arc::clone(&view), previous };
-            let _ = self.edges.compactor.try_send(message);
+        if self.settings.hash_compactions && view.compact_revision() > compact_revision_before {
+            self.request_hash(&view, compact_revision_before);
         }
-        self.publish_changes(&view, (view.revision() > revision_before).then_some(records));
-        // With `ignore_value`, a start would write much more than it reads from the log.
-        self.checkpoints.applied(batch.log_bytes.max(writes.bytes), &mut self.store, &view);
+        if view.revision() > revision_before {
+            self.send_events(Arc::clone(&view), records);
+        }
+        // This never blocks: RaftNode's mailbox is larger than its windows.
+        self.edges.raft.send_blocking(RaftCompletion::Applied { index: view.applied_index() });
+        // A put with `ignore_value` is small in the raft log, but replaying it writes a whole
+        // value.
+        let replay_bytes = log_bytes.max(writes.bytes);
+        self.checkpoints.applied(replay_bytes, &mut self.store, &view);
+    }
+
+    /// Applies the operations of a batch to the store. Sends and publishes nothing yet.
+    fn apply_operations(
+        &mut self,
+        operations: Vec<Operation>,
+        term: u64,
+        checks_quota: bool,
+    ) -> BatchEffects {
+        let mut replies = ReplyBatch::default();
+        let mut deferred_replies = Vec::new();
+        let mut lease_changes = Vec::new();
+        let mut over_quota_bytes = None;
+        let mut reply_bytes_left = BATCH_REPLY_BYTES_MAX;
+        let mut started = Instant::now();
+        for Operation { name, kind, access, reply } in operations {
+            let is_physical =
+                matches!(&kind, OperationKind::Compaction(request) if request.physical);
+            let (cost_bytes, summary) = cost_and_summary(&kind);
+            let allowed_bytes = REPLY_BYTES_MAX.min(reply_bytes_left);
+            let mut allowance = Allowance::new(allowed_bytes);
+            let reply = reply.filter(Reply::is_awaited);
+            let for_reply = if reply.is_some() { Some(&mut allowance) } else { None };
+            let mut outcome = self.apply_operation(kind, &access, for_reply, &mut lease_changes);
+            reply_bytes_left -= allowed_bytes - allowance.left_bytes();
+            let deferred_ranges = allowance.into_deferred();
+            // As in etcd, a write above the quota is applied, although its client gets an error.
+            if outcome.is_ok()
+                && checks_quota
+                && !self.settings.quota.admits(self.store.db_sizes(), cost_bytes)
+            {
+                over_quota_bytes = Some(cost_bytes);
+                outcome = Err(Error::NoSpace);
+            }
+
+            // The end of one operation is the start of the next: reading the clock costs as much
+            // as everything else here.
+            let ended = Instant::now();
+            let took = ended - started;
+            started = ended;
+            self.metrics.applies.observe(name, &outcome, took);
+            if took > self.settings.slow_apply {
+                self.report_slow_apply(name, &summary, outcome.as_ref().err(), took);
+            }
+
+            let Some(reply) = reply else { continue };
+            let revision = self.store.revision();
+            let result = outcome.map(|outcome| Applied { revision, term, outcome, deferred: None });
+            match result {
+                Ok(applied) if is_physical => {
+                    let compact_revision = self.store.compact_revision();
+                    self.physical.push(PhysicalCompaction { compact_revision, reply, applied });
+                }
+                Ok(applied) if !deferred_ranges.is_empty() => {
+                    deferred_replies.push((reply, applied, deferred_ranges));
+                }
+                result => replies.add(reply, result),
+            }
+        }
+        BatchEffects { replies, deferred_replies, lease_changes, over_quota_bytes, ended: started }
     }
 
     fn apply_operation(
@@ -340,18 +394,30 @@ impl Mvcc {
         outcome
     }
 
-    /// Sends a batch's changes to the watch hub and its index to RaftNode. This never blocks for
-    /// long: the mailboxes are sized to their windows, or drained by actors that never wait for
-    /// Mvcc.
-    fn publish_changes(&self, view: &Arc<View>, changes: Option<Vec<Record>>) {
-        if let Some(records) = changes {
-            let batch = EventBatch::new(Arc::clone(view), records);
-            self.send_to_hub(|| HubMessage::Events(batch.clone()));
-        }
-        self.edges.raft.send_blocking(RaftCompletion::Applied { index: view.applied_index() });
+    /// Asks Compactor to raise the NOSPACE alarm, without waiting for the alarm.
+    fn report_quota_exceeded(&self, cost_bytes: u64) {
+        let (raised, _) = oneshot::channel();
+        // If the mailbox is full, the next write above the quota notifies Compactor again.
+        let _ =
+            self.edges.compactor.try_send(CompactorMessage::QuotaExceeded { cost_bytes, raised });
     }
 
-    /// Sends a message to every shard of the watch hub.
+    /// Asks Compactor to hash the compaction that led to `view`. `previous` is the compact revision
+    /// before that compaction.
+    fn request_hash(&self, view: &Arc<View>, previous: i64) {
+        // If the mailbox is full, this compaction is never compared with the other members.
+        let message = CompactorMessage::Hash { view: Arc::clone(view), previous };
+        let _ = self.edges.compactor.try_send(message);
+    }
+
+    /// Sends a view, and the changes that led to it, to the watch hub.
+    fn send_events(&self, view: Arc<View>, records: Vec<Record>) {
+        let batch = EventBatch::new(view, records);
+        self.send_to_hub(|| HubMessage::Events(batch.clone()));
+    }
+
+    /// Sends a message to every shard of the watch hub. This never blocks for long, because the
+    /// shards never wait for Mvcc.
     fn send_to_hub(&self, message: impl Fn() -> HubMessage) {
         for shard in &self.edges.hub {
             shard.send_blocking(message());
@@ -376,8 +442,8 @@ impl Mvcc {
         self.checkpoints.installed(index, &mut self.store, &view);
     }
 
-    /// Handles a durable checkpoint: the values that it has saved leave the memory, as far as the
-    /// memory budget requires it.
+    /// Handles a durable checkpoint. The values that it has saved are evicted from memory, as far
+    /// as the memory budget requires.
     fn checkpoint_written(&mut self, checkpoint: &CheckpointWritten) {
         // RaftNode releases the log up to this index.
         debug_assert!(
@@ -387,33 +453,40 @@ impl Mvcc {
         self.store.blocks_saved(&checkpoint.saved);
         self.publish_same_state();
         self.checkpoints.written(checkpoint);
-        // Much may have been applied meanwhile, and no later batch may come to order it.
+        // The next checkpoint may be due already. On an idle member, no later batch would request
+        // it.
         self.checkpoints.order_if_due(&mut self.store, &self.view.get());
     }
 
-    /// Publishes a view of the same state with other blocks, so that the old ones are freed.
+    /// Publishes a view of the same state with the store's current blocks, to readers and to the
+    /// watch hub, so that the replaced blocks are freed.
     fn publish_same_state(&self) {
-        self.view.set(Arc::new(self.store.view_after_scrub(&self.view.get())));
-        // The hub reads history from the view of its last batch.
-        let batch = EventBatch::new(self.view.get(), Vec::new());
-        self.send_to_hub(|| HubMessage::Events(batch.clone()));
+        self.refresh_view();
+        // The hub keeps the view of its last batch, to read history from it.
+        self.send_events(self.view.get(), Vec::new());
     }
 
-    /// Runs one scrub step, and answers the physical compactions that it finishes.
+    /// Like [`Self::publish_same_state`], but for readers only.
+    fn refresh_view(&self) {
+        self.view.set(Arc::new(self.store.view_after_scrub(&self.view.get())));
+    }
+
+    /// Runs one scrub step, which frees compacted records, and answers the physical compactions
+    /// that the step finishes.
     fn scrub(&mut self, records: usize, reply: QueryReply<ScrubProgress>) {
         let progress = self.timed_scrub(records);
         if progress.done {
-            self.publish_same_state()
+            self.publish_same_state();
         } else {
-            self.view.set(Arc::new(self.store.view_after_scrub(&self.view.get())))
+            self.refresh_view();
         }
         self.checkpoints.order_if_due(&mut self.store, &self.view.get());
-        let (finished, waiting): (Vec<_>, Vec<_>) = std::mem::take(&mut self.physical)
-            .into_iter()
-            .partition(|(revision, _, _)| *revision <= progress.marked && progress.done);
-        self.physical = waiting;
-        for (_, reply, applied) in finished {
-            reply.send(Ok(applied));
+        for compaction in std::mem::take(&mut self.physical) {
+            if progress.done && compaction.compact_revision <= progress.marked {
+                compaction.reply.send(Ok(compaction.applied));
+            } else {
+                self.physical.push(compaction);
+            }
         }
         reply.send(progress);
     }
@@ -421,23 +494,26 @@ impl Mvcc {
     fn timed_scrub(&mut self, records: usize) -> ScrubProgress {
         let started = Instant::now();
         let is_marking = self.store.is_marking();
-        let dead = self.store.dead_records_total();
+        let dead_before = self.store.dead_records_total();
         let progress = self.store.scrub(records);
         let metrics = &self.metrics.compaction;
-        metrics.add_dead_records(self.store.dead_records_total() - dead);
+        metrics.add_dead_records(self.store.dead_records_total() - dead_before);
         if !self.compacting.is_empty() {
             metrics.observe_pause(is_marking, started.elapsed());
         }
         if progress.done {
             if let Some(started) = self.defragmenting.take() {
-                // An early checkpoint also writes all unsaved values.
+                // Disk space is freed by an early checkpoint, which needs room for all unsaved
+                // values.
                 if self.store.has_room_for_checkpoint() {
                     self.checkpoints.free_disk_space();
                 }
                 self.metrics.defrag.inflight.set(0);
                 self.metrics.defrag.seconds.observe(started.elapsed().as_secs_f64());
             }
-            self.compacting.drain(..).for_each(|started| metrics.observe_total(started.elapsed()));
+            for started in self.compacting.drain(..) {
+                metrics.observe_total(started.elapsed());
+            }
         }
         progress
     }
@@ -461,6 +537,7 @@ fn cost_and_summary(kind: &OperationKind) -> (u64, Summary) {
         OperationKind::LeaseCheckpoint(_) | OperationKind::Decided(_) => (0, Summary::default()),
     }
 }
+
 impl Actor for Mvcc {
     const NAME: &'static str = "mvcc";
 

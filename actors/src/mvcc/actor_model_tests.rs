@@ -1,4 +1,4 @@
-//! A member that installed a snapshot must equal one that applied the whole log, at every
+//! A member that installed a snapshot must equal a member that applied the whole log, at every
 //! revision, whatever is compacted, freed, checkpointed and restarted afterwards.
 
 use std::path::Path;
@@ -45,7 +45,7 @@ fn step() -> impl Strategy<Value = Step> {
     })
 }
 
-/// The operations of a step. `revision` is the newest one before them.
+/// The operations of a step. `revision` is the store's revision before the step.
 fn kinds(step: &Step, revision: i64) -> Vec<OperationKind> {
     let key = |number: u8| format!("key/{number}").into();
     let kind = |op: &Op| match *op {
@@ -178,9 +178,11 @@ proptest! {
         range in (any::<prop::sample::Index>(), any::<prop::sample::Index>()),
     ) {
         let dir = tempfile::tempdir().unwrap();
-        let (one, other) = (range.0.index(steps.len()), range.1.index(steps.len()));
+        let one = range.0.index(steps.len());
+        let other = range.1.index(steps.len());
         // The follower misses the steps from `missed` on, and gets a snapshot at `installed`.
-        let (missed, installed) = (one.min(other), one.max(other));
+        let missed = one.min(other);
+        let installed = one.max(other);
         let mut leader = Store::default();
         let mut follower = Follower::start(dir.path(), Vec::new());
         for (number, step) in steps.iter().enumerate() {
@@ -192,7 +194,7 @@ proptest! {
                 follower.apply(index);
             } else if number == installed {
                 let cluster = ClusterState::default();
-                follower.mvcc.install(snapshot_of(&leader, (index, 2), &cluster));
+                follower.mvcc.install(snapshot_of(&leader, index, 2, &cluster));
                 follower.wait_for(&RaftCompletion::Installed { index });
             } else {
                 continue;

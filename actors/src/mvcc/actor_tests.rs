@@ -28,7 +28,7 @@ use crate::wal_writer::Identity;
 use crate::watch_hub::HubMessage;
 
 const IDENTITY: Identity = Identity { cluster_id: 9, member_id: 2 };
-/// Most time to wait for another thread.
+/// Longest wait for another thread.
 const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Reports each checkpoint to the test, and finishes it when the test says so.
@@ -150,7 +150,7 @@ impl TestActor {
     }
 }
 
-/// Mvcc, and a test that decides when a checkpoint is durable.
+/// Mvcc with a checkpoint store that lets the test decide when a checkpoint is durable.
 struct World {
     mvcc: TestActor,
     started: Receiver<CheckpointJob>,
@@ -180,7 +180,7 @@ impl World {
     }
 }
 
-/// The next message. `batch` holds messages that were received together.
+/// Waits for the next message. `batch` keeps the rest of the messages that were received together.
 pub(super) fn next<M>(inbox: &mut Inbox<M>, batch: &mut Vec<M>) -> M {
     if batch.is_empty() {
         batch.extend(futures::executor::block_on(inbox.next()).expect("Mvcc runs"));
@@ -203,13 +203,14 @@ fn snapshot(revisions: i64) -> ReceivedSnapshot {
     }
     store.finish_batch();
     let cluster = ClusterState { version: Some("3.7.0".to_owned()), ..Default::default() };
-    snapshot_of(&store, (50, 4), &cluster)
+    snapshot_of(&store, 50, 4, &cluster)
 }
 
 /// A snapshot of another member's `store`, sent and received.
 pub(super) fn snapshot_of(
     store: &Store,
-    (index, term): (u64, u64),
+    index: u64,
+    term: u64,
     cluster: &ClusterState,
 ) -> ReceivedSnapshot {
     let meta = StoreMeta {
@@ -223,7 +224,9 @@ pub(super) fn snapshot_of(
     };
     let export = Export::new(meta, Arc::new(store.view(index, term, Arc::new(cluster.clone()))));
     let mut receiver = SnapshotReceiver::default();
-    export.into_pieces(1000).for_each(|piece| receiver.take(&piece).unwrap());
+    for piece in export.into_pieces(1000) {
+        receiver.take(&piece).unwrap();
+    }
     receiver.finish().unwrap()
 }
 
@@ -235,7 +238,9 @@ fn meta_of(job: &CheckpointJob) -> StoreMeta {
 fn snapshot_checkpoint_waits_for_the_current_checkpoint() {
     let mut world = World::new();
     let raft = &mut Vec::new();
-    (2..=4).for_each(|index| world.put(index));
+    for index in 2..=4 {
+        world.put(index);
+    }
     let ordinary = world.next_checkpoint();
     assert_eq!((ordinary.applied_index, meta_of(&ordinary).origin), (4, Origin::Log));
     world.mvcc.install(snapshot(30));
@@ -271,7 +276,9 @@ fn snapshot_checkpoint_waits_for_the_current_checkpoint() {
     assert_eq!(next(&mut world.mvcc.raft, raft), RaftCompletion::Installed { index: 50 });
 
     // The log continues after the snapshot, and the next checkpoint is an ordinary one.
-    (51..=53).for_each(|index| world.put(index));
+    for index in 51..=53 {
+        world.put(index);
+    }
     for index in 51..=53 {
         assert_eq!(next(&mut world.mvcc.raft, raft), RaftCompletion::Applied { index });
     }
@@ -304,9 +311,13 @@ fn snapshot_checkpoint_is_written_at_once_when_checkpointer_is_idle() {
 #[test]
 fn next_checkpoint_is_ordered_at_once_when_log_grew_during_the_last_one() {
     let world = World::new();
-    (2..=4).for_each(|index| world.put(index));
+    for index in 2..=4 {
+        world.put(index);
+    }
     assert_eq!(world.next_checkpoint().applied_index, 4);
-    (5..=8).for_each(|index| world.put(index));
+    for index in 5..=8 {
+        world.put(index);
+    }
     world.finish_checkpoint();
     assert_eq!(world.next_checkpoint().applied_index, 8);
     world.finish_checkpoint();
@@ -316,9 +327,13 @@ fn next_checkpoint_is_ordered_at_once_when_log_grew_during_the_last_one() {
 #[test]
 fn stop_orders_due_checkpoint_while_another_is_written() {
     let world = World::new();
-    (2..=4).for_each(|index| world.put(index));
+    for index in 2..=4 {
+        world.put(index);
+    }
     assert_eq!(world.next_checkpoint().applied_index, 4);
-    (5..=8).for_each(|index| world.put(index));
+    for index in 5..=8 {
+        world.put(index);
+    }
     let World { mvcc, started, finish } = world;
     mvcc.mvcc.send_blocking(MvccMessage::Stop);
     mvcc.thread.join().unwrap();

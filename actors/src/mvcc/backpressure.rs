@@ -1,11 +1,12 @@
 //! Slows writes down while a checkpoint is behind, so that unsaved values stay within their limit.
 //!
-//! From half of the limit on, Mvcc applies values only as fast as checkpoints save them, and the slower the
-//! less room is left. So writes slow down gradually on any disk. At the limit, they wait for the checkpoint.
+//! Once unsaved values exceed half of the limit, Mvcc applies values no faster than checkpoints
+//! save them. The less room is left, the slower Mvcc applies, so writes slow down gradually on any
+//! disk. At the limit, writes wait for the checkpoint.
 
 use std::time::{Duration, Instant};
 
-/// How long Mvcc applies nothing. The end of the checkpoint ends every hold.
+/// A pause in which Mvcc applies nothing. Every hold ends when the checkpoint is written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Hold {
     None,
@@ -21,7 +22,7 @@ struct Checkpoint {
 }
 
 impl Checkpoint {
-    /// The time for each byte if it ends at `now`.
+    /// The checkpoint's time per byte, if it were to end at `now`.
     fn seconds_per_byte(self, now: Instant) -> f64 {
         (now - self.ordered).as_secs_f64() / self.bytes as f64
     }
@@ -43,10 +44,14 @@ impl Backpressure {
     }
 
     pub(super) fn checkpoint_written(&mut self, now: Instant) {
-        self.seconds_per_byte = self.current.take().map_or(0.0, |it| it.seconds_per_byte(now));
+        self.seconds_per_byte = match self.current.take() {
+            Some(checkpoint) => checkpoint.seconds_per_byte(now),
+            None => 0.0,
+        };
     }
 
-    /// The hold after a message. `is_writing` tells whether a checkpoint is being written.
+    /// Returns how long Mvcc must pause after a message. `is_writing` tells whether a checkpoint is
+    /// being written.
     pub(super) fn hold(&mut self, unsaved_bytes: u64, is_writing: bool, now: Instant) -> Hold {
         let before = std::mem::replace(&mut self.unsaved_bytes, unsaved_bytes);
         if !is_writing {
@@ -59,13 +64,14 @@ impl Backpressure {
             return Hold::UntilCheckpoint;
         }
         let half = self.unsaved_bytes_max / 2;
-        let room = self.unsaved_bytes_max - unsaved_bytes;
-        let saving = current.seconds_per_byte(now).max(self.seconds_per_byte);
-        let seconds_per_byte = saving * half as f64 / room as f64;
-        match unsaved_bytes.saturating_sub(before.max(half)) {
-            0 => Hold::None,
-            added => Hold::Until(now + Duration::from_secs_f64(added as f64 * seconds_per_byte)),
+        let added_above_half = unsaved_bytes.saturating_sub(before.max(half));
+        if added_above_half == 0 {
+            return Hold::None;
         }
+        let room = self.unsaved_bytes_max - unsaved_bytes;
+        let disk_seconds_per_byte = current.seconds_per_byte(now).max(self.seconds_per_byte);
+        let seconds_per_byte = disk_seconds_per_byte * half as f64 / room as f64;
+        Hold::Until(now + Duration::from_secs_f64(added_above_half as f64 * seconds_per_byte))
     }
 }
 
@@ -75,7 +81,8 @@ mod tests {
 
     const MB: u64 = 1_000_000;
 
-    /// The longest wait of a client that writes 500 MB as fast as it may, beside a disk of this speed.
+    /// The longest wait of a client that writes 500 MB as fast as possible, with a disk of this
+    /// speed.
     fn longest_wait(disk_bytes_per_second: u64) -> Duration {
         let mut backpressure = Backpressure::new(128 * MB);
         let mut now = Instant::now();

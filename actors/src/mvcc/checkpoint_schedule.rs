@@ -1,7 +1,8 @@
-//! When Mvcc orders a checkpoint, and what follows when it is durable.
+//! Decides when Mvcc orders a checkpoint from Checkpointer, and tells RaftNode when the checkpoint
+//! is durable.
 //!
-//! One checkpoint is written at a time. Readers see an installed snapshot at once, raft relies on
-//! it only when its checkpoint is durable.
+//! One checkpoint is written at a time. Readers see an installed snapshot at once, but raft relies
+//! on the snapshot only when its checkpoint is durable.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,11 +15,12 @@ use crate::framework::{InjectedFault, Mailbox, SendError, is_injected};
 use crate::raft_node::RaftCompletion;
 use crate::wal_writer::Identity;
 
-/// A checkpoint is also due when the entries since the last one took this long to apply, as a start would
-/// take that long again.
+/// A checkpoint is also due when the entries since the last checkpoint took this long to apply,
+/// because replaying them after a restart would take as long.
 const REPLAY_TIME_MAX: Duration = Duration::from_secs(2);
 
-/// A checkpoint is due when one of these was applied since the last one.
+/// A checkpoint is due when the entries applied since the last checkpoint reach one of these
+/// limits.
 #[derive(Clone, Copy, Debug)]
 pub struct CheckpointPolicy {
     /// Bytes of raft log.
@@ -34,7 +36,7 @@ enum State {
     Idle,
     /// An ordinary checkpoint is being written.
     Writing,
-    /// As `Writing`; the checkpoint of an installed snapshot is next.
+    /// An ordinary checkpoint is being written, and the checkpoint of an installed snapshot waits.
     WritingBeforeSnapshot(Box<CheckpointJob>),
     /// The checkpoint of an installed snapshot is being written.
     WritingSnapshot,
@@ -51,17 +53,19 @@ pub(super) struct CheckpointSchedule {
     state: State,
     /// Bytes of raft log applied since the last checkpoint was ordered.
     log_bytes: u64,
-    /// The time that applying them took.
+    /// Time spent applying entries since the last checkpoint was ordered.
     apply_time: Duration,
     /// Raft index of the last checkpoint that was ordered.
     last_index: u64,
     /// Raft index of the last snapshot that was installed.
     installed_index: Option<u64>,
-    /// How much disk space the next checkpoint frees. With [`Reclaim::Stepwise`] it is due at once.
+    /// How much disk space the next checkpoint frees. With [`Reclaim::Stepwise`] that checkpoint is
+    /// due at once.
     reclaim: Reclaim,
     /// The value of `reclaim` in the last checkpoint that was ordered.
     last_reclaim: Reclaim,
-    /// The disk had no room for the last checkpoint, so unsaved values alone do not make the next one due.
+    /// The disk had no room for the last checkpoint, so unsaved values alone do not make the next
+    /// one due.
     is_disk_full: bool,
 }
 
@@ -92,20 +96,21 @@ impl CheckpointSchedule {
         }
     }
 
-    /// Notes an applied batch, which led to `view`, and orders a checkpoint if one is due.
+    /// Counts the bytes of the batch that led to `view`, and orders a checkpoint if one is due.
     pub(super) fn applied(&mut self, log_bytes: u64, store: &mut Store, view: &View) {
         self.log_bytes += log_bytes;
         self.order_if_due(store, view);
     }
 
-    /// Notes the time that a batch took.
+    /// Counts the time that a batch took to apply.
     pub(super) fn add_apply_time(&mut self, took: Duration) {
         self.apply_time += took;
     }
 
     /// Orders a checkpoint if one is due and none is being written.
     pub(super) fn order_if_due(&mut self, store: &mut Store, view: &View) {
-        // Rewritten blocks stay in memory until they are saved, too.
+        // Unsaved bytes can grow without the log: blocks that scrubbing has rewritten also stay in
+        // memory until they are saved.
         let frees_memory = store.unsaved_bytes() >= self.policy.log_bytes && !self.is_disk_full;
         let is_due = self.is_due(view) || frees_memory;
         if is_due && matches!(self.state, State::Idle) {
@@ -123,8 +128,8 @@ impl CheckpointSchedule {
         self.reclaim = Reclaim::Stepwise;
     }
 
-    /// Orders the last checkpoint if it is due, even while another one is being written: it saves
-    /// the next start from replaying the log.
+    /// Orders a final checkpoint at shutdown if one is due, even while another is being written.
+    /// This saves the restart from replaying the log.
     pub(super) fn stop(&mut self, store: &mut Store, view: &View) {
         if self.is_due(view) && matches!(self.state, State::Idle | State::Writing) {
             self.order(store, view);
@@ -142,10 +147,11 @@ impl CheckpointSchedule {
     }
 
     fn order(&mut self, store: &mut Store, view: &View) {
-        // Right after a snapshot, the WAL on disk may still end before the snapshot's index. A start
-        // accepts that only from a checkpoint with `Origin::Installed`.
+        // Right after a snapshot, the WAL on disk may still end before the snapshot's index. A
+        // restart accepts such a WAL only with a checkpoint with `Origin::Installed`.
         let is_snapshot = self.installed_index == Some(view.applied_index());
-        let job = self.job(store, view, if is_snapshot { Origin::Installed } else { Origin::Log });
+        let origin = if is_snapshot { Origin::Installed } else { Origin::Log };
+        let job = self.job(store, view, origin);
         if self.checkpointer.try_write(job).is_ok() {
             self.state = State::Writing;
             self.restart_counts(view.applied_index());

@@ -22,7 +22,8 @@ impl MvccHandle {
         Self { mailbox, queries }
     }
 
-    /// The newest applied state. This is as cheap for Mvcc as any other query.
+    /// Returns the newest applied state, for a snapshot. This costs Mvcc no more than any other
+    /// query.
     ///
     /// # Errors
     /// [`Error::TooManyRequests`] when Mvcc's mailbox is full, [`Error::Stopped`].

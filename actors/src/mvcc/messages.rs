@@ -1,4 +1,4 @@
-//! Messages that Mvcc receives, and what travels with them.
+//! Messages that Mvcc receives, and the types that they contain.
 
 use std::sync::Arc;
 
@@ -20,7 +20,7 @@ pub enum MvccMessage {
     Apply(ApplyBatch),
     /// Run one step of scrubbing, which frees records that compactions superseded.
     Scrub {
-        /// About how many records to process.
+        /// Approximate number of records to process.
         records: usize,
         /// Receives the progress.
         progress: QueryReply<ScrubProgress>,
@@ -41,7 +41,7 @@ pub enum MvccMessage {
     },
     /// Rewrite every block that has dead records, in the next scrub steps.
     Defragment {
-        /// Answered when the blocks are scheduled.
+        /// Answered when the blocks are scheduled for rewriting.
         begun: QueryReply<()>,
     },
     /// Replace the whole state with a snapshot's.
@@ -57,8 +57,8 @@ pub enum MvccMessage {
     Stop,
 }
 
-/// The sending end for the answer to a query, with the permit that admitted the query. The
-/// permit is released when Mvcc has handled the query, even if the caller gave up before.
+/// The reply channel of a query, with the permit that admitted the query. The permit is released
+/// when Mvcc has handled the query, even if the caller gave up earlier.
 #[derive(Debug)]
 pub struct QueryReply<T> {
     sender: oneshot::Sender<T>,
@@ -66,7 +66,7 @@ pub struct QueryReply<T> {
 }
 
 impl<T> QueryReply<T> {
-    /// The sending and the receiving end for one answer.
+    /// Creates the channel for one answer.
     pub fn new(permit: Option<OwnedSemaphorePermit>) -> (Self, oneshot::Receiver<T>) {
         let (sender, receiver) = oneshot::channel();
         (Self { sender, _permit: permit }, receiver)
@@ -81,7 +81,7 @@ impl<T> QueryReply<T> {
 /// A batch of committed operations.
 #[derive(Debug)]
 pub struct ApplyBatch {
-    /// Raft index of the last entry in the batch, even if that holds no operation.
+    /// Raft index of the last entry in the batch, even if that entry holds no operation.
     pub index: u64,
     /// Raft term of that entry.
     pub term: u64,
@@ -96,7 +96,7 @@ pub struct ApplyBatch {
 /// One committed operation, with the caller if it was proposed on this member.
 #[derive(Debug)]
 pub struct Operation {
-    /// What was proposed, also when ApplyLoop has decided it already.
+    /// The type of the proposed request. It is kept when ApplyLoop has already decided the outcome.
     pub name: OperationName,
     /// The operation.
     pub kind: OperationKind,
@@ -111,7 +111,7 @@ pub struct Operation {
 pub struct EventBatch {
     /// The store after the batch.
     pub view: Arc<View>,
-    /// The changes. Empty if they are too large for memory: then they must be read from the view.
+    /// The changes. Empty if they are too large for memory: then the hub reads them from the view.
     pub block: Arc<EventBlock>,
 }
 

@@ -28,7 +28,7 @@ pub struct MvccMetrics {
     pub(super) defrag: DefragMetrics,
 }
 
-/// The counters to which both writes and reads add.
+/// The counters that both writes and reads increase.
 #[derive(Clone, Debug)]
 pub struct StoreCounters {
     /// Ranges that were read.
@@ -82,7 +82,8 @@ impl MvccMetrics {
                 registry,
                 "etcd_disk_backend_commit_duration_seconds",
                 "Seconds to commit a batch of writes to the store, with any wait for a checkpoint.",
-                (0.001, 14),
+                0.001,
+                14,
             )?,
             put_bytes: register(registry, put_bytes)?,
             applies: ApplyTimes::new(registry)?,
@@ -105,7 +106,7 @@ impl MvccMetrics {
 #[derive(Debug)]
 pub(super) struct ApplyTimes {
     seconds: HistogramVec,
-    /// By operation and success; created with the first observation.
+    /// Indexed by operation and by success. Each histogram is created at its first observation.
     batch: [[Option<LocalHistogram>; 2]; OperationName::ALL.len()],
 }
 
@@ -140,7 +141,11 @@ impl ApplyTimes {
 
     /// Adds the observations since the last call to the registered metrics.
     pub(super) fn flush(&self) {
-        self.batch.iter().flatten().flatten().for_each(LocalHistogram::flush);
+        for by_success in &self.batch {
+            for histogram in by_success.iter().flatten() {
+                histogram.flush();
+            }
+        }
     }
 }
 
@@ -171,19 +176,22 @@ impl CompactionMetrics {
                 registry,
                 "etcd_debugging_mvcc_db_compaction_pause_duration_milliseconds",
                 "Milliseconds for which one batch of compaction work blocked writes.",
-                (1.0, 13),
+                1.0,
+                13,
             )?,
             index_pause_ms: histogram(
                 registry,
                 "etcd_debugging_mvcc_index_compaction_pause_duration_milliseconds",
                 "Milliseconds for which one batch of index compaction blocked writes.",
-                (0.5, 14),
+                0.5,
+                14,
             )?,
             total_ms: histogram(
                 registry,
                 "etcd_debugging_mvcc_db_compaction_total_duration_milliseconds",
                 "Milliseconds from a compaction request to the end of its work.",
-                (100.0, 14),
+                100.0,
+                14,
             )?,
         })
     }
@@ -225,7 +233,8 @@ impl DefragMetrics {
                 registry,
                 "etcd_disk_backend_defrag_duration_seconds",
                 "Seconds to defragment the store.",
-                (0.1, 13),
+                0.1,
+                13,
             )?,
         })
     }
@@ -235,14 +244,17 @@ fn millis(took: Duration) -> f64 {
     took.as_secs_f64() * 1000.0
 }
 
-/// Registers a histogram with `count` buckets: `first`, and then twice the previous one.
+/// Registers a histogram whose bucket bounds start at `first_bound` and double from bucket to
+/// bucket.
 fn histogram(
     registry: &Registry,
     name: &str,
     help: &str,
-    (first, count): (f64, usize),
+    first_bound: f64,
+    buckets: usize,
 ) -> Result<Histogram, prometheus::Error> {
-    let options = HistogramOpts::new(name, help).buckets(exponential_buckets(first, 2.0, count)?);
+    let options =
+        HistogramOpts::new(name, help).buckets(exponential_buckets(first_bound, 2.0, buckets)?);
     register(registry, Histogram::with_opts(options)?)
 }
 

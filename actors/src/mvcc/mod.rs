@@ -2,9 +2,10 @@
 //!
 //! **Owns** the [`Store`]; its thread is the store's only writer. **Receives** committed operations
 //! and snapshots from ApplyLoop in log order, scrub steps from Compactor, and reports of durable
-//! checkpoints from Checkpointer. **Sends** events to WatchHub, lease changes to LeaseManager,
-//! replies to proposers, and writes above the quota to Compactor. After each batch it publishes an
-//! immutable [`View`], which serves all reads. **Never** lets the time change the effect of an operation.
+//! checkpoints from Checkpointer. **Sends** events to WatchHub, lease changes to LeaseManager, and
+//! replies to proposers. It tells Compactor about writes above the quota, and about compactions to
+//! hash. After each batch, Mvcc publishes an immutable [`View`], which serves all reads. **Never**
+//! lets the clock change the effect of an operation.
 
 mod actor;
 mod backpressure;

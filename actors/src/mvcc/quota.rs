@@ -3,14 +3,14 @@
 use castd_proto::etcdserverpb::request_op::Request;
 use castd_proto::etcdserverpb::{PutRequest, RequestOp, TxnRequest};
 
-/// Cost of a key beside its own and its value's length, as in etcd.
+/// Cost of a put in addition to the lengths of its key and value, as in etcd.
 const KEY_OVERHEAD_BYTES: u64 = 256;
 
 /// Cost of a lease, as in etcd.
 pub const LEASE_COST_BYTES: u64 = 64;
 
 /// A member's space quota. Members may have different quotas, so the effect of a log entry must
-/// never depend on it.
+/// never depend on the quota.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Quota {
     /// The store must stay below this size. `None`: no limit.
@@ -21,8 +21,8 @@ pub struct Quota {
 }
 
 impl Quota {
-    /// Whether a store with this size and size in use has room for a request that costs `cost_bytes`.
-    /// Requests without cost are always admitted: deletions must work when the store is full.
+    /// Whether a store of these sizes has room for a request that costs `cost_bytes`. Requests
+    /// without cost are always admitted: deletions must work when the store is full.
     pub fn admits(self, (size_bytes, in_use_bytes): (u64, u64), cost_bytes: u64) -> bool {
         let size_bytes = if self.unused_bytes_max.is_some() { in_use_bytes } else { size_bytes };
         match self.max_bytes {
@@ -31,12 +31,14 @@ impl Quota {
         }
     }
 
-    /// Whether the member should defragment a store with this size and size in use: when enough is
-    /// unused, and when anything is unused in a store above nine tenths of the quota.
+    /// Whether the member should defragment a store of these sizes. It should if the unused bytes
+    /// reach [`Self::unused_bytes_max`], or if the store fills 90 % of the quota and has any unused
+    /// bytes.
     pub fn wants_defragmentation(self, (size_bytes, in_use_bytes): (u64, u64)) -> bool {
         let Some(unused_bytes_max) = self.unused_bytes_max else { return false };
         let is_almost_full = self.max_bytes.is_some_and(|max| size_bytes >= max / 10 * 9);
-        size_bytes - in_use_bytes >= if is_almost_full { 1 } else { unused_bytes_max }
+        let threshold_bytes = if is_almost_full { 1 } else { unused_bytes_max };
+        size_bytes - in_use_bytes >= threshold_bytes
     }
 
     /// The quota in etcd's form: -1 for no limit.
@@ -50,7 +52,7 @@ pub fn put_cost_bytes(request: &PutRequest) -> u64 {
     KEY_OVERHEAD_BYTES + request.key.len() as u64 + request.value.len() as u64
 }
 
-/// Cost of a transaction: that of its more expensive branch.
+/// Cost of a transaction: the cost of its more expensive branch.
 pub fn txn_cost_bytes(request: &TxnRequest) -> u64 {
     branch_cost_bytes(&request.success).max(branch_cost_bytes(&request.failure))
 }
@@ -85,7 +87,7 @@ mod tests {
     }
 
     #[test]
-    fn unused_bytes_are_freed_instead_of_counted() {
+    fn quota_with_auto_defragmentation_ignores_unused_bytes() {
         let quota = Quota { max_bytes: Some(1000), unused_bytes_max: Some(300) };
         assert!(quota.admits((2000, 998), 1) && !quota.admits((2000, 999), 1));
         for (sizes, wanted) in

@@ -10,7 +10,7 @@ use tokio::sync::oneshot;
 use super::Applied;
 use crate::framework::{Error, Mailbox, Permit};
 
-/// The sending end for an operation's outcome, with the permit that admitted the request.
+/// The reply channel for an operation's outcome, with the permit that admitted the request.
 pub struct Reply {
     sender: oneshot::Sender<Result<Applied, Error>>,
     batcher: Option<ReplySender>,
@@ -19,23 +19,26 @@ pub struct Reply {
     _permit: Option<Permit>,
 }
 
-/// Tells a caller when its proposal was committed, so that it can tell raft's time from Mvcc's.
+/// Tells a caller when its proposal was committed, so that the caller can separate the time spent
+/// in raft from the time spent in Mvcc.
 pub type CommitNotice = oneshot::Sender<Instant>;
 
-/// Lets a caller withdraw those of its proposals that no leader has received. Clones share their state.
+/// Lets a caller withdraw its proposals, unless a leader has received them already. Clones share
+/// their state.
 #[derive(Clone, Debug, Default)]
 pub struct Withdrawal(Arc<AtomicBool>);
 
 impl Withdrawal {
-    /// Makes these proposals, and all later proposals of the caller, fail with [`Error::NoLeader`].
+    /// Makes the proposals that no leader has received, and all later proposals of the caller, fail
+    /// with [`Error::NoLeader`].
     pub fn withdraw(&self) {
         self.0.store(true, Relaxed);
     }
 }
 
 impl Reply {
-    /// The sending and the receiving end for one outcome. Outcomes of a whole batch go through
-    /// `batcher`, if there is one.
+    /// Creates the channel for one outcome. Outcomes of a whole batch go through `batcher`, if
+    /// there is one.
     pub fn new(
         permit: Option<Permit>,
         batcher: Option<ReplySender>,
@@ -91,7 +94,7 @@ impl fmt::Debug for Reply {
 pub struct ReplySender(Mailbox<Vec<Delivery>>);
 
 impl ReplySender {
-    /// A sender to the task that receives from `mailbox`.
+    /// Creates a sender. A task on the network thread must receive from `mailbox`.
     pub fn new(mailbox: Mailbox<Vec<Delivery>>) -> Self {
         Self(mailbox)
     }
@@ -122,18 +125,20 @@ pub(super) struct ReplyBatch {
 impl ReplyBatch {
     pub(super) fn add(&mut self, mut reply: Reply, outcome: Result<Applied, Error>) {
         let Some(batcher) = reply.batcher.take() else {
-            return self.direct.push(Delivery { reply, outcome });
+            self.direct.push(Delivery { reply, outcome });
+            return;
         };
         let delivery = Delivery { reply, outcome };
-        let is_same = |(other, _): &&mut (ReplySender, _)| other.0.is_same(&batcher.0);
-        match self.batched.iter_mut().find(is_same) {
+        match self.batched.iter_mut().find(|(known, _)| known.0.is_same(&batcher.0)) {
             Some((_, deliveries)) => deliveries.push(delivery),
             None => self.batched.push((batcher, vec![delivery])),
         }
     }
 
     pub(super) fn send(self) {
-        self.direct.into_iter().for_each(Delivery::deliver);
+        for delivery in self.direct {
+            delivery.deliver();
+        }
         for (batcher, deliveries) in self.batched {
             batcher.0.send_blocking(deliveries);
         }

@@ -1,5 +1,5 @@
-//! What a request is about, for logs and traces. A summary never contains a value, a password or
-//! a token.
+//! Summaries of requests, for logs and traces. A summary never contains a value, a password or a
+//! token.
 
 use std::fmt;
 
@@ -108,8 +108,13 @@ impl From<&TxnRequest> for Summary {
             Request::RequestDeleteRange(delete) => Some(delete.into()),
             Request::RequestTxn(_) => None,
         });
-        let compared = || compare.first().map(|it| Self::new(&it.key, &it.range_end, detail));
-        Self { detail, ..first.or_else(compared).unwrap_or_default() }
+        if let Some(first) = first {
+            return Self { detail, ..first };
+        }
+        match compare.first() {
+            Some(comparison) => Self::new(&comparison.key, &comparison.range_end, detail),
+            None => detail.into(),
+        }
     }
 }
 
@@ -117,13 +122,18 @@ impl fmt::Display for Summary {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut fields: Vec<String> = Vec::new();
         for (name, key) in [("key", &self.key), ("range_end", &self.range_end)] {
+            if key.is_empty() {
+                continue;
+            }
             let cut = if key.len() > KEY_BYTES_MAX { "..." } else { "" };
             let text = key[..key.len().min(KEY_BYTES_MAX)].escape_ascii();
-            fields.extend((!key.is_empty()).then(|| format!("{name}:\"{text}\"{cut}")));
+            fields.push(format!("{name}:\"{text}\"{cut}"));
         }
         let mut add = |name: &str, value: &dyn fmt::Display| {
             let value = value.to_string();
-            fields.extend((value != "0" && value != "false").then(|| format!("{name}:{value}")));
+            if value != "0" && value != "false" {
+                fields.push(format!("{name}:{value}"));
+            }
         };
         match self.detail {
             Detail::None | Detail::Delete => {}
