@@ -2,10 +2,9 @@
 //! alarm.
 
 use std::collections::VecDeque;
-use std::sync::Arc;
 use std::time::Duration;
 
-use super::{CompactorMessage, Schedule};
+use super::{CompactorMessage, HashRequest, Schedule};
 use crate::auth::Caller;
 use crate::framework::{
     Actor, Context, Error, Inbox, Published, Publisher, ThreadMailbox, Throttle,
@@ -92,9 +91,8 @@ pub struct Compactor {
     next_defragmentation_ms: u64,
     /// The compact revision of the last finished scrub.
     scrubbed_revision: i64,
-    /// The views of compactions whose history is not hashed yet, and their previous compact
-    /// revisions.
-    to_hash: VecDeque<(Arc<View>, i64)>,
+    /// The compactions that wait to be hashed, oldest first.
+    to_hash: VecDeque<HashRequest>,
     is_hashing: bool,
     messages: Inbox<CompactorMessage>,
 }
@@ -125,21 +123,25 @@ impl Compactor {
         }
     }
 
-    /// Hashes the history before a compaction, after those that came before. Skips it if too many
-    /// wait: each keeps its history.
-    fn hash(&mut self, view: Arc<View>, previous: i64, context: &mut Context<Self>) {
-        let kept_bytes: u64 = self.to_hash.iter().map(|(view, _)| view.unsaved_bytes()).sum();
+    /// Queues a compaction for hashing. Each waiting compaction keeps its history in memory, so the
+    /// request is dropped if the queue is full. That compaction is then never compared with the
+    /// other members.
+    fn hash(&mut self, request: HashRequest, context: &mut Context<Self>) {
+        let kept_bytes: u64 = self.to_hash.iter().map(|queued| queued.view.unsaved_bytes()).sum();
         if self.to_hash.len() < HASHES_WAITING_MAX && kept_bytes < HASHES_WAITING_BYTES_MAX {
-            self.to_hash.push_back((view, previous));
+            self.to_hash.push_back(request);
+        } else {
+            request.dropped_hashes.inc();
         }
         if !self.is_hashing {
             self.hash_next(context);
         }
     }
 
-    /// Hashes on a thread of its own, and publishes the hash.
+    /// Hashes the oldest waiting compaction on a new thread, and publishes the hash.
     fn hash_next(&mut self, context: &mut Context<Self>) {
-        let Some((view, previous)) = self.to_hash.pop_front() else { return };
+        let Some(request) = self.to_hash.pop_front() else { return };
+        let HashRequest { view, previous, dropped_hashes } = request;
         let (done, hash) = oneshot::channel();
         #[expect(clippy::disallowed_methods, reason = "the thread has no other task")]
         let hashing = std::thread::Builder::new().name("hash".to_owned()).spawn(move || {
@@ -148,13 +150,18 @@ impl Compactor {
         });
         if let Err(error) = hashing {
             tracing::warn!(%error, "cannot start a thread to hash a compaction");
+            dropped_hashes.inc();
             return;
         }
         self.is_hashing = true;
-        context.run_when_ready(hash, |compactor: &mut Self, context: &mut Context<Self>, hash| {
+        context.run_when_ready(hash, move |compactor, context, hash| {
             compactor.is_hashing = false;
             compactor.hash_next(context);
-            let Ok(hash) = hash else { return };
+            let Ok(hash) = hash else {
+                // The thread has panicked.
+                dropped_hashes.inc();
+                return;
+            };
             tracing::info!(
                 { hash = hash.hash, revision = hash.hash_revision,
                   "compact-revision" = hash.compact_revision },
@@ -349,11 +356,59 @@ impl Actor for Compactor {
         for message in batch {
             match message {
                 CompactorMessage::Compacted => {}
-                CompactorMessage::Hash { view, previous } => self.hash(view, previous, context),
+                CompactorMessage::Hash(request) => self.hash(request, context),
                 CompactorMessage::QuotaExceeded { cost_bytes, raised } => {
                     self.raise_alarm(cost_bytes, raised, context);
                 }
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+    use std::task::Waker;
+
+    use prometheus::IntCounter;
+
+    use super::*;
+    use crate::compactor::AutoCompaction;
+    use crate::framework::{Credits, Driver, MailboxRegistry, Runtime};
+    use crate::mvcc::Store;
+
+    #[test]
+    fn hashes_are_counted_as_dropped_when_queue_is_full() {
+        let mailboxes = MailboxRegistry::default();
+        let (mailbox, inbox) = mailboxes.mailbox("compactor", 16);
+        let (raft, _raft_inbox) = mailboxes.mailbox("raft", 1);
+        let (mvcc, _mvcc_inbox) = mailboxes.thread_mailbox("mvcc", 1);
+        let member_id = 1;
+        let view = Published::new(Store::default().view(1, 1, Arc::default()));
+        let edges = CompactorEdges {
+            proposer: Proposer::new(raft, Credits::new(0), member_id, 1),
+            mvcc,
+            view: view.clone(),
+            raft: Published::new(RaftStatus::default()),
+            hashes: Publisher::new(Vec::new()),
+        };
+        let settings = CompactorSettings {
+            pace: ScrubPace { records: 1, pause: Duration::ZERO },
+            quota: Quota::default(),
+            member_id,
+            serves_as_learner: false,
+        };
+        let compactor =
+            Compactor::new(Schedule::new(AutoCompaction::Off, 0), settings, edges, inbox);
+
+        // The first request is hashed at once, the next ones fill the queue, and two are too many.
+        let dropped = IntCounter::new("dropped", "Dropped hashes.").unwrap();
+        for _ in 0..1 + HASHES_WAITING_MAX + 2 {
+            let request =
+                HashRequest { view: view.get(), previous: 0, dropped_hashes: dropped.clone() };
+            mailbox.try_send(CompactorMessage::Hash(request)).unwrap();
+        }
+        Driver::new(compactor, &Runtime::default()).turn(Waker::noop());
+        assert_eq!(dropped.get(), 2);
     }
 }

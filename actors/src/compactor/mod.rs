@@ -15,27 +15,37 @@ pub use core::{AutoCompaction, Schedule};
 
 use std::sync::Arc;
 
+use prometheus::IntCounter;
 use tokio::sync::oneshot;
 
 use crate::mvcc::View;
 
-/// Messages to Compactor.
+/// Messages to Compactor. Senders never wait: a message is dropped when the mailbox is full.
 #[derive(Debug)]
 pub enum CompactorMessage {
-    /// The compact revision has changed: there are records to free.
+    /// There are records to free. Dropping this message is harmless, because each message in the
+    /// full mailbox also starts a scrub.
     Compacted,
-    /// Hash the history up to the compact revision of `view`, as it was before the compaction.
-    Hash {
-        /// The store after the compaction. The compacted records are not freed yet.
-        view: Arc<View>,
-        /// The compact revision before the compaction.
-        previous: i64,
-    },
-    /// A write exceeds this member's space quota: raise the NOSPACE alarm.
+    /// Hash a compaction. No later message replaces a dropped `Hash`: this member then never
+    /// compares that compaction with the other members.
+    Hash(HashRequest),
+    /// A write exceeds this member's space quota: raise the NOSPACE alarm. If this message is
+    /// dropped, the next write above the quota sends it again.
     QuotaExceeded {
         /// The cost of the write.
         cost_bytes: u64,
         /// Dropped when the alarm is active, or is already being raised.
         raised: oneshot::Sender<()>,
     },
+}
+
+/// A request to hash the history up to a compaction's revision, as it was before the compaction.
+#[derive(Debug)]
+pub struct HashRequest {
+    /// The store after the compaction. The compacted records are not freed yet.
+    pub view: Arc<View>,
+    /// The compact revision before the compaction.
+    pub previous: i64,
+    /// `castd_compaction_hashes_dropped_total`, which Compactor increases if it gives up this hash.
+    pub dropped_hashes: IntCounter,
 }

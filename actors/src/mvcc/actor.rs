@@ -18,7 +18,7 @@ use super::{
 use crate::apply_loop::Install;
 use crate::auth::Access;
 use crate::checkpointer::{CheckpointWritten, CheckpointerHandle};
-use crate::compactor::CompactorMessage;
+use crate::compactor::{CompactorMessage, HashRequest};
 use crate::framework::{
     Actor, Context, Error, InjectedFault, Mailbox, Publisher, ThreadInbox, is_injected,
 };
@@ -46,7 +46,7 @@ pub struct MvccEdges {
     pub leases: Mailbox<LeaseMessage>,
     /// The shards of the watch hub; each receives every change to a key.
     pub hub: Vec<Mailbox<HubMessage>>,
-    /// Notified when a write exceeds the quota.
+    /// Receives the compactions to hash, and is notified when a write exceeds the quota.
     pub compactor: Mailbox<CompactorMessage>,
     /// Receives the views to be saved as checkpoints.
     pub checkpointer: CheckpointerHandle,
@@ -405,9 +405,17 @@ impl Mvcc {
     /// Asks Compactor to hash the compaction that led to `view`. `previous` is the compact revision
     /// before that compaction.
     fn request_hash(&self, view: &Arc<View>, previous: i64) {
-        // If the mailbox is full, this compaction is never compared with the other members.
-        let message = CompactorMessage::Hash { view: Arc::clone(view), previous };
-        let _ = self.edges.compactor.try_send(message);
+        let dropped_hashes = &self.metrics.compaction.dropped_hashes;
+        let request = HashRequest {
+            view: Arc::clone(view),
+            previous,
+            dropped_hashes: dropped_hashes.clone(),
+        };
+        if self.edges.compactor.try_send(CompactorMessage::Hash(request)).is_err() {
+            // Nothing repeats the request: this compaction is never compared with the other
+            // members.
+            dropped_hashes.inc();
+        }
     }
 
     /// Sends a view, and the changes that led to it, to the watch hub.

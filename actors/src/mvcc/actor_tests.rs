@@ -1,11 +1,11 @@
-//! The messages that Mvcc sends when a snapshot is installed, and when it orders checkpoints.
+//! The messages that Mvcc sends for installed snapshots, checkpoints and compactions.
 
 use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::Duration;
 
 use bytes::Bytes;
-use castd_proto::etcdserverpb::{LeaseGrantRequest, PutRequest};
+use castd_proto::etcdserverpb::{CompactionRequest, LeaseGrantRequest, PutRequest};
 use crossbeam_channel::{Receiver, Sender, bounded};
 use futures::{FutureExt, StreamExt};
 use prometheus::Registry;
@@ -19,6 +19,7 @@ use crate::checkpointer::{
     CheckpointWritten, Checkpointer, LoadVisitor, StoreError, checkpoint_writer,
 };
 use crate::cluster::ClusterState;
+use crate::compactor::CompactorMessage;
 use crate::framework::{Inbox, MailboxRegistry, Published, Publisher, Runtime, ThreadMailbox};
 use crate::lease_manager::LeaseMessage;
 use crate::quota::Quota;
@@ -30,6 +31,8 @@ use crate::watch_hub::HubMessage;
 const IDENTITY: Identity = Identity { cluster_id: 9, member_id: 2 };
 /// Longest wait for another thread.
 const TIMEOUT: Duration = Duration::from_secs(20);
+/// Capacity of Compactor's mailbox.
+const COMPACTOR_MESSAGES: usize = 4;
 
 /// Reports each checkpoint to the test, and finishes it when the test says so.
 struct GatedCheckpoints {
@@ -79,6 +82,17 @@ impl CheckpointEvents for Events {
     }
 }
 
+fn settings() -> MvccSettings {
+    MvccSettings {
+        unsaved_bytes_max: u64::MAX,
+        checkpoint_policy: CheckpointPolicy { log_bytes: u64::MAX, entries: 3 },
+        slow_apply: Duration::MAX,
+        quota: Quota::default(),
+        hash_compactions: false,
+        replay_end: 0,
+    }
+}
+
 /// Mvcc on its thread, with the inboxes of all actors that it sends to.
 pub(super) struct TestActor {
     pub(super) mvcc: ThreadMailbox<MvccMessage>,
@@ -88,17 +102,28 @@ pub(super) struct TestActor {
     pub(super) raft: Inbox<RaftCompletion>,
     leases: Inbox<LeaseMessage>,
     hub: Inbox<HubMessage>,
+    compactor: Inbox<CompactorMessage>,
+    registry: Registry,
 }
 
 impl TestActor {
     /// Starts with a store that has applied the log up to `index`.
     pub(super) fn start(checkpoints: Box<dyn CheckpointStore>, store: Store, index: u64) -> Self {
+        Self::start_with(checkpoints, store, index, settings())
+    }
+
+    fn start_with(
+        checkpoints: Box<dyn CheckpointStore>,
+        store: Store,
+        index: u64,
+        settings: MvccSettings,
+    ) -> Self {
         let mailboxes = MailboxRegistry::default();
         let (mvcc, inbox) = mailboxes.thread_mailbox("mvcc", 16);
         let (raft_mailbox, raft) = mailboxes.mailbox("raft", 16);
         let (leases_mailbox, leases) = mailboxes.mailbox("leases", 1024);
         let (hub_mailbox, hub) = mailboxes.mailbox("hub", 1024);
-        let (compactor_mailbox, _) = mailboxes.mailbox("compactor", 4);
+        let (compactor_mailbox, compactor) = mailboxes.mailbox("compactor", COMPACTOR_MESSAGES);
         let registry = Registry::new();
         let events = Box::new(Events(mvcc.clone()));
         let metrics = CheckpointMetrics::register(&registry).unwrap();
@@ -113,18 +138,10 @@ impl TestActor {
             compactor: compactor_mailbox,
             checkpointer: link,
         };
-        let settings = MvccSettings {
-            unsaved_bytes_max: u64::MAX,
-            checkpoint_policy: CheckpointPolicy { log_bytes: u64::MAX, entries: 3 },
-            slow_apply: Duration::MAX,
-            quota: Quota::default(),
-            hash_compactions: false,
-            replay_end: 0,
-        };
         let metrics = MvccMetrics::new(&registry).unwrap();
         let actor = Mvcc::new(IDENTITY, store, publisher, edges, settings, inbox, metrics);
         let thread = Runtime::default().spawn_on_thread("mvcc", actor).unwrap();
-        Self { mvcc, thread, checkpointer, view, raft, leases, hub }
+        Self { mvcc, thread, checkpointer, view, raft, leases, hub, compactor, registry }
     }
 
     pub(super) fn apply(&self, index: u64, kinds: Vec<OperationKind>) {
@@ -159,16 +176,37 @@ struct World {
 
 impl World {
     fn new() -> Self {
+        Self::with(settings())
+    }
+
+    fn with(settings: MvccSettings) -> Self {
         let (start, started) = bounded(1);
         let (finish, finished) = bounded(1);
         let checkpoints = Box::new(GatedCheckpoints { started: start, finish: finished });
-        let mvcc = TestActor::start(checkpoints, Store::default(), 1);
+        let mvcc = TestActor::start_with(checkpoints, Store::default(), 1, settings);
         Self { mvcc, started, finish }
     }
 
     fn put(&self, index: u64) {
         let put = PutRequest { key: "mine".into(), ..put() };
         self.mvcc.apply(index, vec![OperationKind::Put(put)]);
+    }
+
+    /// Applies a put and a compaction up to that put, and waits for Mvcc. Each entry must have
+    /// one put, so that revisions equal indexes.
+    fn put_and_compact(&mut self, index: u64) {
+        let put = PutRequest { key: "mine".into(), ..put() };
+        let compaction = CompactionRequest { revision: index as i64, physical: false };
+        self.mvcc
+            .apply(index, vec![OperationKind::Put(put), OperationKind::Compaction(compaction)]);
+        assert_eq!(next(&mut self.mvcc.raft, &mut Vec::new()), RaftCompletion::Applied { index });
+    }
+
+    fn dropped_hashes(&self) -> u64 {
+        let name = "castd_compaction_hashes_dropped_total";
+        let families = self.mvcc.registry.gather();
+        let family = families.iter().find(|family| family.name() == name).unwrap();
+        family.get_metric()[0].get_counter().get_value() as u64
     }
 
     fn next_checkpoint(&self) -> CheckpointJob {
@@ -341,4 +379,27 @@ fn stop_orders_due_checkpoint_while_another_is_written() {
     assert_eq!(started.recv_timeout(TIMEOUT).unwrap().applied_index, 8);
     finish.send(()).unwrap();
     mvcc.checkpointer.stop().unwrap();
+}
+
+#[test]
+fn hash_is_counted_as_dropped_when_compactor_mailbox_is_full() {
+    let checkpoint_policy = CheckpointPolicy { log_bytes: u64::MAX, entries: u64::MAX };
+    let mut world =
+        World::with(MvccSettings { hash_compactions: true, checkpoint_policy, ..settings() });
+    for index in 2..=5 {
+        world.put_and_compact(index);
+    }
+    assert_eq!((world.mvcc.compactor.waiting(), world.dropped_hashes()), (COMPACTOR_MESSAGES, 0));
+    world.put_and_compact(6);
+    world.put_and_compact(7);
+    assert_eq!(world.dropped_hashes(), 2);
+
+    // With room in the mailbox, the next compaction is hashed, but the dropped ones are not.
+    world.mvcc.compactor.try_take().unwrap();
+    world.put_and_compact(8);
+    let messages = world.mvcc.compactor.try_take().unwrap();
+    let [CompactorMessage::Hash(request)] = &messages[..] else { panic!("not one hash request") };
+    assert_eq!((request.previous, request.view.compact_revision()), (7, 8));
+    assert_eq!(world.dropped_hashes(), 2);
+    world.mvcc.stop();
 }

@@ -1,4 +1,4 @@
-//! Metrics of the store, under etcd's names.
+//! Metrics of the store, under etcd's names where etcd has them.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -157,6 +157,8 @@ pub(super) struct CompactionMetrics {
     pause_ms: Histogram,
     index_pause_ms: Histogram,
     total_ms: Histogram,
+    /// Compactions that were not hashed. Compactor increases this counter too.
+    pub(super) dropped_hashes: IntCounter,
 }
 
 impl CompactionMetrics {
@@ -172,6 +174,11 @@ impl CompactionMetrics {
                 "Records that compactions superseded.",
             )?,
             last: register(registry, last)?,
+            dropped_hashes: counter(
+                registry,
+                "castd_compaction_hashes_dropped_total",
+                "Compactions whose hash was skipped, and so is never compared with other members.",
+            )?,
             pause_ms: histogram(
                 registry,
                 "etcd_debugging_mvcc_db_compaction_pause_duration_milliseconds",
