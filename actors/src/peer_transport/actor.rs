@@ -1,4 +1,5 @@
-//! The actor: passes messages to the links, and starts and stops these.
+//! The actor: starts and stops the links, and passes messages to them. It reports the links' events
+//! to [`Reachability`], and carries out the resulting effects.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -6,55 +7,58 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use raft::eraftpb::{Message, MessageType};
-use tokio::sync::mpsc::error::TrySendError;
 use tokio::sync::watch;
 use tonic::service::Routes;
 
 use super::link::actor::{self as link, LinkHandle};
 use super::link::context::{LinkContext, LossReporter, PendingQuestion};
-use super::link::directions::{Blocked, Dialling};
-use super::link::queue::Lane;
+use super::link::directions::Blocked;
+use super::link::queue::{Lane, LaneSender};
 use super::messages::{CallerEvent, CallerMessage, EtcdStream, Notice, PeerMessage, PeerStatus};
 use super::metrics::PeerMetrics;
+use super::reachability::{Effect, OpenStreams, Reachability};
 use super::serve::callers::Callers;
 use super::serve::service::PeerService;
 use super::settings::PeerSettings;
 use super::snapshot::lane::{OutgoingSnapshot, SnapshotSource};
-use super::snapshot::pace::SnapshotPace;
+use super::snapshot::pace::{PaceRequest, SnapshotPace};
 use super::unknown_peers::UnknownPeers;
 use super::wire::{CallMetadata, Refusal};
 use crate::cluster::ClusterState;
-use crate::framework::{Actor, Context, Inbox, Mailbox, Published, Publisher, Throttle, timer_now};
+use crate::framework::{
+    Actor, Context, Inbox, Mailbox, MailboxRegistry, Published, Publisher, Throttle, timer_now,
+};
 use crate::mixed::Program;
 use crate::mvcc::{KeyBudget, View};
 use crate::raft_node::RaftInbound;
 
-/// How often links are restarted and removed.
+/// How often failed links are restarted, and unneeded links are stopped.
 const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(1);
 /// How long the link to a removed member stays open: it may still be sending the entry that
 /// commits the removal.
 const REMOVED_LINK_DELAY: Duration = Duration::from_secs(1);
 /// Minimum interval between log entries about the same refusal.
 const REFUSAL_LOG_INTERVAL: Duration = Duration::from_secs(30);
-/// Maximum number of entries in `refusal_logs`: anyone can call.
+/// Maximum number of entries in `refusal_logs`. Callers can claim any number of ids.
 const REFUSAL_LOGS_MAX: usize = 64;
-/// The lower bound of the room that the learners' queues share. Raft sends this much at once to a learner that
-/// catches up, and after a dropped message it sends the queued entries again.
+/// The minimum of the memory that the learners' queues share. Raft sends this much at once to a
+/// learner that catches up, and a dropped message makes raft send the queued entries again.
 const LEARNER_BURST_BYTES: usize = 16 << 20;
-/// The reason that is logged when a link is down although heartbeats would pass.
-const NO_ENTRIES: &str = "entries do not get through; check the MTU of the path to the peer";
+/// Capacity of the mailbox for [`PaceRequest`]s. Each snapshot lane sends one request at a time,
+/// and waits if the mailbox is full.
+const PACE_REQUESTS_MAX: usize = 64;
 
-/// What PeerTransport sends to and shares with other actors.
+/// The mailboxes that PeerTransport sends to, and the states that it reads and publishes.
 pub struct PeerEdges {
-    /// RaftNode's mailbox, for lost messages and the results of snapshots.
+    /// RaftNode's mailbox, for reports of lost messages and of sent snapshots.
     pub raft: Mailbox<RaftInbound>,
-    /// PeerTransport's own mailbox, for its links.
+    /// PeerTransport's own mailbox, to which its links send their events.
     pub transport: Mailbox<PeerMessage>,
     /// The reachability of the members is published here.
     pub status: Publisher<PeerStatus>,
-    /// The ids of the callers that have metrics of their own.
+    /// Publishes the ids of the calling peers that get their own metric label.
     pub known_callers: Publisher<BTreeSet<u64>>,
-    /// The latest view, for the members.
+    /// The latest view of the store, from which the links read the membership.
     pub view: Published<View>,
     /// Provides the state for snapshots.
     pub snapshots: Arc<dyn SnapshotSource>,
@@ -62,23 +66,33 @@ pub struct PeerEdges {
 
 /// The actor; see the [module](super).
 pub struct PeerTransport {
-    settings: Arc<PeerSettings>,
-    edges: PeerEdges,
+    pub(super) settings: Arc<PeerSettings>,
+    pub(super) edges: PeerEdges,
     inbox: Inbox<PeerMessage>,
-    metrics: PeerMetrics,
-    cluster: Option<Arc<ClusterState>>,
-    links: BTreeMap<u64, LinkHandle>,
+    pub(super) metrics: PeerMetrics,
+    pub(super) cluster: Option<Arc<ClusterState>>,
+    pub(super) links: BTreeMap<u64, LinkHandle>,
     last_link_id: u64,
-    /// Links to removed members, with the time of the removal and the id.
-    removed_links: Vec<(Instant, u64, LinkHandle)>,
-    snapshot_rate: SnapshotPace,
-    unknown_peers: UnknownPeers,
+    removed_links: Vec<RemovedLink>,
+    reachability: Reachability,
+    snapshot_pace: SnapshotPace,
+    /// The snapshot lanes ask through this mailbox when they may send their next piece.
+    pace_mailbox: Mailbox<PaceRequest>,
+    pace_inbox: Inbox<PaceRequest>,
+    pub(super) unknown_peers: UnknownPeers,
     callers: Callers,
     grpc_routes: Option<Routes>,
-    /// The term of the last leader that this member has followed or been.
+    /// The latest term in which this member was the leader or followed a leader.
     term: Publisher<u64>,
-    status: PeerStatus,
     refusal_logs: HashMap<(u64, Refusal), Throttle>,
+}
+
+/// The link to a removed member, which stays open for [`REMOVED_LINK_DELAY`].
+struct RemovedLink {
+    peer: u64,
+    removed_at: Instant,
+    /// Dropping the handle stops the link.
+    _handle: LinkHandle,
 }
 
 impl PeerTransport {
@@ -89,13 +103,19 @@ impl PeerTransport {
         inbox: Inbox<PeerMessage>,
         metrics: PeerMetrics,
     ) -> Self {
+        // This mailbox is internal, so it is not in the registry that the metrics list.
+        let (pace_mailbox, pace_inbox) =
+            MailboxRegistry::default().mailbox("snapshot_pace", PACE_REQUESTS_MAX);
         Self {
-            snapshot_rate: SnapshotPace::new(
+            reachability: Reachability::new(settings.lane_timeout()),
+            pace_mailbox,
+            pace_inbox,
+            snapshot_pace: SnapshotPace::new(
                 settings.snapshot_bytes_per_second,
                 settings.snapshot_speedup_max,
                 timer_now(),
             ),
-            // A leader sends heartbeats more often.
+            // A leader sends heartbeats far more often, so its link does not expire.
             unknown_peers: UnknownPeers::new(3 * settings.keepalive_timeout),
             settings: Arc::new(settings),
             edges,
@@ -108,12 +128,12 @@ impl PeerTransport {
             callers: Callers::default(),
             grpc_routes: None,
             term: Publisher::new(0),
-            status: PeerStatus::default(),
             refusal_logs: HashMap::new(),
         }
     }
 
-    /// Lets the links call back members that cannot connect to this one, and serve their calls.
+    /// Lets the links open connections for peers that cannot dial this member, and serve `service`
+    /// on these connections.
     #[must_use]
     pub fn with_service(self, service: Option<PeerService>) -> Self {
         Self { grpc_routes: service.map(|service| service.grpc_routes()), ..self }
@@ -121,15 +141,7 @@ impl PeerTransport {
 
     fn handle(&mut self, message: PeerMessage) {
         match message {
-            PeerMessage::Send(messages) => {
-                let now = timer_now();
-                self.snapshot_rate.observe(&messages, now);
-                self.observe_term(&messages, now);
-                messages.into_iter().for_each(|message| {
-                    self.keep_unknown_peer(message.to, now);
-                    self.send(message);
-                });
-            }
+            PeerMessage::Send(messages) => self.send_all(messages),
             PeerMessage::Members(cluster) => {
                 self.cluster = Some(cluster);
                 self.update_links();
@@ -138,143 +150,143 @@ impl PeerTransport {
                 self.ask(to, PendingQuestion::new(question, token, reply));
             }
             PeerMessage::Notice(notice) => self.handle_notice(notice),
-            PeerMessage::EtcdStream(EtcdStream { from, urls, program, key_budget, kind, body }) => {
-                self.handle_call(from, urls, timer_now());
-                self.set_key_budget(from, key_budget);
-                if let Some(link) = self.links.get_mut(&from) {
-                    link.etcd_streams.attach(
-                        program,
-                        kind,
-                        body,
-                        link.metrics.clone(),
-                        &self.settings,
-                    );
-                    // A peer that was swapped to etcd cannot confirm the repair of a stuck lane.
-                    if program != Program::Castd && link.lanes.stuck_in_term.take().is_some() {
-                        self.update_down_links(timer_now());
-                    }
-                }
-                self.update_reachability(from);
-            }
-            PeerMessage::Caller(CallerMessage { peer, event }) => {
-                let is_opened = matches!(event, CallerEvent::Opened(_));
-                if let CallerEvent::Opened(stream) = &event {
-                    self.set_key_budget(peer, stream.key_budget);
-                }
-                self.callers.handle(peer, event);
-                // The lanes can now ask for a callback on the new stream.
-                if is_opened && let Some(link) = self.links.get(&peer) {
-                    link.reconnect();
-                }
-                self.update_reachability(peer);
+            PeerMessage::EtcdStream(stream) => self.handle_etcd_stream(stream),
+            PeerMessage::Caller(message) => self.handle_caller(message),
+        }
+    }
+
+    fn send_all(&mut self, messages: Vec<Message>) {
+        let now = timer_now();
+        self.snapshot_pace.observe(&messages, now);
+        self.reachability.observe_term(&messages, now);
+        self.carry_out_effects();
+        for message in messages {
+            self.keep_unknown_peer(message.to, now);
+            match Lane::of(message.msg_type()) {
+                Some(Lane::Snapshot) => self.send_snapshot(message),
+                Some(lane) => self.send(lane, message),
+                None => self.metrics.count_undeliverable(),
             }
         }
     }
 
-    fn send(&mut self, message: Message) {
-        let Some(lane) = Lane::of(message.msg_type()) else {
-            return self.metrics.count_undeliverable();
+    /// Queues a message of the urgent or the bulk lane, or reports its loss to raft.
+    fn send(&self, lane: Lane, message: Message) {
+        let peer = message.to;
+        let Some(link) = self.links.get(&peer) else {
+            self.metrics.count_undeliverable();
+            return;
         };
-        if lane == Lane::Snapshot {
-            return self.send_snapshot(message);
-        }
-        let Some(link) = self.links.get(&message.to) else {
-            return self.metrics.count_undeliverable();
-        };
-        let (queue, dropped) = match lane {
+        let (lane_queue, dropped) = match lane {
             Lane::Urgent => (&link.urgent, &link.metrics.dropped_urgent),
             Lane::Bulk | Lane::Snapshot => (&link.bulk, &link.metrics.dropped_bulk),
         };
-        let stream = link.stream_for(lane, message.msg_type());
-        // Entries do not wait for a connection: raft must know that they are lost, and sends them again.
-        let is_lost = message.msg_type() == MessageType::MsgAppend
-            && stream.is_none()
-            && link.directions.dialling.has_failed()
-            && !self.status.active_since.contains_key(&message.to);
-        let is_lost = is_lost || self.status.drops(message.to, &message);
-        let queue = stream.unwrap_or(queue);
-        let send = |message: Message| match self.learner_queue_bytes(&message) {
-            Some(bytes_max) => queue.try_send_within(message, bytes_max),
-            None => queue.try_send(message),
-        };
-        if is_lost || send(message).is_err() {
-            dropped.inc();
-            link.metrics.send_failures.inc();
-            link.loss_reporter.report();
+        let stream = self.etcd_stream_for(peer, link, lane, message.msg_type());
+        if !self.reachability.drops(&message, stream.is_some()) {
+            let queue = stream.unwrap_or(lane_queue);
+            let queued = match self.learner_queue_bytes(&message) {
+                Some(bytes_max) => queue.try_send_within(message, bytes_max),
+                None => queue.try_send(message),
+            };
+            if queued.is_ok() {
+                return;
+            }
         }
+        dropped.inc();
+        link.metrics.send_failures.inc();
+        link.loss_reporter.report();
     }
 
-    /// The limit of the queue for a message with entries to a learner. Learners can be many, and can all stall.
+    /// The queue of the stream in etcd's protocol that carries this type of message to the peer.
+    /// `None` if the message uses the lane's own connection.
+    fn etcd_stream_for<'a>(
+        &self,
+        peer: u64,
+        link: &'a LinkHandle,
+        lane: Lane,
+        message: MessageType,
+    ) -> Option<&'a LaneSender> {
+        let queue = link.etcd_streams.queue_for(message)?;
+        let opened_by = link.etcd_streams.program();
+        self.reachability.prefers_etcd_stream(peer, lane, opened_by).then_some(queue)
+    }
+
+    /// The limit of the receiver's queue, if the message carries entries to a learner. The learners
+    /// share one budget, because there can be many, and all of them can stall.
     fn learner_queue_bytes(&self, message: &Message) -> Option<usize> {
         let members = &self.cluster.as_ref()?.members;
         let is_append = message.msg_type() == MessageType::MsgAppend && !message.entries.is_empty();
         if !is_append || !members.get(&message.to)?.is_learner {
             return None;
         }
-        let others = || members.values().filter(|it| it.is_learner && it.id != message.to);
-        let used_bytes: usize = others()
-            .filter_map(|learner| self.links.get(&learner.id))
-            .map(|link| link.stream_for(Lane::Bulk, MessageType::MsgAppend).unwrap_or(&link.bulk))
-            .map(|queue| queue.queued_bytes())
-            .sum();
+        let mut other_learners = 0;
+        let mut used_bytes = 0;
+        for member in members.values() {
+            if !member.is_learner || member.id == message.to {
+                continue;
+            }
+            other_learners += 1;
+            if let Some(link) = self.links.get(&member.id) {
+                let stream =
+                    self.etcd_stream_for(member.id, link, Lane::Bulk, MessageType::MsgAppend);
+                used_bytes += stream.unwrap_or(&link.bulk).queued_bytes();
+            }
+        }
         let budget_bytes = self.settings.learner_queues_bytes;
         let free_bytes = budget_bytes.max(LEARNER_BURST_BYTES).saturating_sub(used_bytes);
-        // Stalled learners cannot take the equal share of a healthy learner.
-        Some(free_bytes.max(budget_bytes / (others().count() + 1)))
+        // A healthy learner always gets its equal share, even if stalled learners use the budget.
+        Some(free_bytes.max(budget_bytes / (other_learners + 1)))
     }
 
-    /// Learns of a new leader from the messages that only a leader and its followers send.
-    fn observe_term(&mut self, messages: &[Message], now: Instant) {
-        use MessageType::{MsgAppend, MsgHeartbeat, MsgHeartbeatResponse};
-        let has_leader = |it: &&Message| {
-            matches!(it.msg_type(), MsgAppend | MsgHeartbeat | MsgHeartbeatResponse)
-        };
-        let term = messages.iter().filter(has_leader).map(|message| message.term).max();
-        if let Some(term) = term.filter(|term| *term > *self.term.get()) {
-            self.term.set(Arc::new(term));
-            self.update_down_links(now);
-        }
-    }
-
-    fn send_snapshot(&mut self, message: Message) {
+    fn send_snapshot(&self, message: Message) {
         let to = message.to;
-        // Reports the failure to raft if it is dropped here.
+        // Dropping an `OutgoingSnapshot` reports its failure to raft.
         let snapshot = OutgoingSnapshot::new(message, self.edges.raft.clone());
         let Some(link) = self.links.get(&to) else {
-            return self.metrics.count_undeliverable();
+            self.metrics.count_undeliverable();
+            return;
         };
         if link.snapshots.try_send(snapshot).is_err() {
             link.metrics.dropped_snapshots.inc();
         }
     }
 
-    fn ask(&mut self, to: u64, question: PendingQuestion) {
-        let Some(link) = self.links.get(&to) else { return question.refuse() };
-        if let Err(TrySendError::Full(question) | TrySendError::Closed(question)) =
-            link.questions.try_send(question)
-        {
+    fn answer_pace_request(&mut self, request: PaceRequest) {
+        let delay = self.snapshot_pace.take(request.bytes, timer_now());
+        // Fails if the transfer has ended meanwhile.
+        let _ = request.reply.send(delay);
+    }
+
+    fn ask(&self, to: u64, question: PendingQuestion) {
+        let Some(link) = self.links.get(&to) else {
             question.refuse();
+            return;
+        };
+        if let Err(error) = link.questions.try_send(question) {
+            error.into_inner().refuse();
         }
     }
 
-    /// Starts the links to new members, stops those to removed ones, and updates URLs.
+    /// Starts links to new members, stops the links to removed members, and updates URLs.
     fn update_links(&mut self) {
         let Some(cluster) = self.cluster.clone() else { return };
         let own_id = self.settings.identity.member_id;
         let members = &cluster.members;
         let removed = &cluster.removed;
         self.unknown_peers.retain(|id| !members.contains_key(&id) && !removed.contains(&id));
-        let is_gone = |id: &u64| !members.contains_key(id) && !self.unknown_peers.contains(*id);
-        for id in self.links.keys().copied().filter(is_gone).collect::<Vec<_>>() {
-            let link = self.remove_link(id, "removed from the cluster");
-            // A member that joins applies etcd's log from the start, before its leader was added.
-            if let Some(link) = link.as_ref().filter(|_| !removed.contains(&id)) {
-                self.unknown_peers.keep_urls(id, link.urls.clone());
+        let is_unneeded = |id: &u64| !members.contains_key(id) && !self.unknown_peers.contains(*id);
+        let unneeded: Vec<u64> = self.links.keys().copied().filter(is_unneeded).collect();
+        for peer in unneeded {
+            let Some(link) = self.remove_link(peer, "removed from the cluster") else { continue };
+            // A joining member replays etcd's log from the start. Its membership then lacks the
+            // leader, until it applies the entry that added the leader.
+            if !removed.contains(&peer) {
+                self.unknown_peers.keep_urls(peer, link.urls.clone());
             }
-            self.removed_links.extend(link.map(|link| (timer_now(), id, link)));
+            self.removed_links.push(RemovedLink { peer, removed_at: timer_now(), _handle: link });
         }
         self.metrics.known(own_id, own_id).set(i64::from(members.contains_key(&own_id)));
-        for member in cluster.members.values().filter(|member| member.id != own_id) {
+        for member in members.values().filter(|member| member.id != own_id) {
             match self.links.get_mut(&member.id) {
                 Some(link) if link.urls == member.peer_urls => {}
                 Some(link) => link.set_urls(member.peer_urls.clone()),
@@ -285,13 +297,7 @@ impl PeerTransport {
         self.publish_status();
     }
 
-    /// Updates which callers have metrics of their own.
-    fn update_known_callers(&self) {
-        let members = self.cluster.iter().flat_map(|cluster| cluster.members.keys().copied());
-        self.edges.known_callers.set(Arc::new(members.chain(self.unknown_peers.ids()).collect()));
-    }
-
-    fn start_link(&mut self, peer: u64, urls: Vec<String>) {
+    pub(super) fn start_link(&mut self, peer: u64, urls: Vec<String>) {
         let metrics = self.metrics.link(self.settings.identity.member_id, peer);
         metrics.known.set(1);
         self.last_link_id += 1;
@@ -311,7 +317,7 @@ impl PeerTransport {
             status: self.edges.status.reader(),
             loss_reporter: LossReporter::new(peer, self.edges.raft.clone(), self.settings.tick),
             metrics,
-            snapshot_rate: self.snapshot_rate.clone(),
+            snapshot_pace: self.pace_mailbox.clone(),
             transport: self.edges.transport.clone(),
             term: self.term.reader(),
             outages: Arc::default(),
@@ -324,69 +330,10 @@ impl PeerTransport {
             "started link to peer"
         );
         self.links.insert(peer, link);
+        self.reachability.add_link(peer, timer_now());
     }
 
-    /// Starts a link to a caller that is not in the list of members. This member may be behind,
-    /// and the caller may be the leader, which needs its responses.
-    fn link_unknown_peer(&mut self, from: u64, urls: Vec<String>, now: Instant) {
-        let is_removed =
-            self.cluster.as_ref().is_none_or(|cluster| cluster.removed.contains(&from));
-        if is_removed || urls.is_empty() {
-            return;
-        }
-        if let Some(evicted) = self.unknown_peers.insert(from, now) {
-            self.remove_unknown_peer(evicted, "too many unknown peers");
-        }
-        // The new URLs replace the kept ones.
-        let _ = self.unknown_peers.take_urls(from);
-        self.start_link(from, urls);
-        self.update_known_callers();
-    }
-
-    /// Keeps the link to an unknown peer that raft sends to, or starts it again: a peer with an
-    /// open stream does not call again.
-    fn keep_unknown_peer(&mut self, to: u64, now: Instant) {
-        if self.unknown_peers.contains(to) {
-            self.unknown_peers.touch(to, now);
-        } else if !self.links.contains_key(&to)
-            && let Some(urls) = self.unknown_peers.take_urls(to)
-        {
-            self.link_unknown_peer(to, urls, now);
-        }
-    }
-
-    /// Keeps the link to an unknown peer that calls again, and updates its URLs.
-    fn refresh_unknown_peer(&mut self, from: u64, urls: Vec<String>, now: Instant) {
-        self.unknown_peers.touch(from, now);
-        if let Some(link) = self.links.get_mut(&from)
-            && !urls.is_empty()
-            && link.urls != urls
-        {
-            link.set_urls(urls);
-        }
-    }
-
-    fn expire_unknown_peers(&mut self, now: Instant) {
-        let expired = self.unknown_peers.expire(now);
-        for id in &expired {
-            self.remove_unknown_peer(*id, "unknown peer was idle");
-        }
-        if !expired.is_empty() {
-            self.update_known_callers();
-        }
-    }
-
-    /// Removes the link to an unknown peer, and its metrics: there is no limit to the ids of
-    /// unknown peers.
-    fn remove_unknown_peer(&mut self, id: u64, reason: &str) {
-        if let Some(link) = self.links.get(&id) {
-            self.unknown_peers.keep_urls(id, link.urls.clone());
-        }
-        drop(self.remove_link(id, reason));
-        self.metrics.remove_peer(self.settings.identity.member_id, id);
-    }
-
-    /// This member's peer URLs: those in the cluster, and those of its configuration.
+    /// This member's peer URLs: first its URLs in the membership, then its other configured URLs.
     fn own_urls(&self) -> Vec<String> {
         let own_id = self.settings.identity.member_id;
         let member = self.cluster.as_ref().and_then(|cluster| cluster.members.get(&own_id));
@@ -395,11 +342,10 @@ impl PeerTransport {
         known.iter().chain(others).cloned().collect()
     }
 
-    /// Removes a link. It stops when the returned handle is dropped.
-    fn remove_link(&mut self, peer: u64, reason: &str) -> Option<LinkHandle> {
-        self.status.programs.remove(&peer);
-        self.status.down_until_term.remove(&peer);
-        self.set_inactive(peer, reason);
+    /// Removes a link. The link stops when the returned handle is dropped.
+    pub(super) fn remove_link(&mut self, peer: u64, reason: &str) -> Option<LinkHandle> {
+        self.reachability.remove_link(peer, reason);
+        self.carry_out_effects();
         let link = self.links.remove(&peer)?;
         link.metrics.known.set(0);
         link.metrics.set_blocked(None);
@@ -409,206 +355,161 @@ impl PeerTransport {
 
     /// Stops the links to members that were removed long enough ago, and removes their metrics.
     fn stop_removed_links(&mut self, now: Instant) {
-        let is_due = |(since, ..): &mut (Instant, u64, _)| now - *since >= REMOVED_LINK_DELAY;
-        for (_, peer, _) in self.removed_links.extract_if(.., is_due) {
-            if !self.links.contains_key(&peer) {
-                self.metrics.remove_peer(self.settings.identity.member_id, peer);
+        let is_due = |link: &mut RemovedLink| now - link.removed_at >= REMOVED_LINK_DELAY;
+        for link in self.removed_links.extract_if(.., is_due) {
+            if !self.links.contains_key(&link.peer) {
+                self.metrics.remove_peer(self.settings.identity.member_id, link.peer);
             }
         }
     }
 
     fn handle_notice(&mut self, notice: Notice) {
+        if self.is_from_stopped_link(&notice) {
+            return;
+        }
+        let now = timer_now();
         match notice {
-            Notice::Connected { peer, link_id, program, is_dialled } => {
-                let Some(link) = self.current_link(peer, link_id) else { return };
-                link.directions.relies_on_streams = false;
-                link.directions.is_one_way = !is_dialled;
-                if is_dialled {
-                    link.directions.dialling = Dialling::Connected;
-                } else {
-                    link.directions.has_called = true;
-                }
-                self.set_active(peer, program);
+            Notice::Connected { peer, program, is_dialled, .. } => {
+                self.reachability.connected(peer, program, is_dialled, now);
             }
-            Notice::Disconnected { peer, link_id, error } => {
-                let Some(link) = self.current_link(peer, link_id) else { return };
-                link.directions.dialling = Dialling::Pending;
-                link.directions.has_called = false;
-                self.set_inactive(peer, &error);
+            Notice::Disconnected { peer, error, .. } => {
+                self.reachability.disconnected(peer, &error)
             }
-            Notice::DialFailed { peer, link_id, is_turned_away } => {
-                let Some(link) = self.current_link(peer, link_id) else { return };
-                link.directions.dialling =
-                    if is_turned_away { Dialling::TurnedAway } else { Dialling::Unanswered };
-                self.update_reachability(peer);
+            Notice::DialFailed { peer, is_turned_away, .. } => {
+                self.reachability.dial_failed(peer, is_turned_away);
+                self.update_reachability(peer, now);
             }
-            Notice::LaneChanged { peer, link_id, lane, protocol } => {
-                let Some(link) = self.current_link(peer, link_id) else { return };
-                link.lanes.set_protocol(lane, protocol, timer_now());
-                self.update_down_links(timer_now());
+            Notice::LaneChanged { peer, lane, protocol, .. } => {
+                self.reachability.lane_changed(peer, lane, protocol, now);
             }
-            Notice::Stuck { peer, link_id, term } => {
-                let Some(link) = self.current_link(peer, link_id) else { return };
-                link.lanes.stuck_in_term = term;
-                link.lanes.stalled = None;
-                self.update_down_links(timer_now());
-            }
-            Notice::Stalled { peer, link_id } => {
-                let term = *self.term.get();
-                let now = timer_now();
-                let Some(link) = self.current_link(peer, link_id) else { return };
-                link.lanes.stalled = Some((term, now));
-                self.update_down_links(now);
-            }
+            Notice::Stuck { peer, term, .. } => self.reachability.set_stuck(peer, term, now),
+            Notice::Stalled { peer, .. } => self.reachability.stalled(peer, now),
             Notice::Refused { peer, refusal } => self.handle_refusal(peer, refusal),
             Notice::IncomingCall { from, urls } => {
-                self.handle_call(from, urls, timer_now());
-                self.update_reachability(from);
+                self.handle_call(from, urls, now);
+                self.update_reachability(from, now);
             }
             Notice::CallRefused { from, cluster_id, refusal } => {
                 self.log_refused_call(from, cluster_id, refusal);
             }
         }
+        self.carry_out_effects();
     }
 
-    /// Handles a call of another member: it is reachable, so its link reconnects at once.
-    fn handle_call(&mut self, from: u64, urls: Vec<String>, now: Instant) {
-        let Some(link) = self.links.get_mut(&from) else {
-            return self.link_unknown_peer(from, urls, now);
-        };
-        link.directions.has_called = true;
-        // The member runs, so it does not count as gone before the next attempt has failed.
-        if link.directions.dialling == Dialling::TurnedAway {
-            link.directions.dialling = Dialling::Unanswered;
-        }
-        // Members that advertise the default URL would otherwise dial themselves.
-        let claimed = urls.iter().filter(|url| !self.settings.advertised_urls.contains(url));
-        link.set_claimed_urls(claimed.cloned().collect());
-        link.reconnect();
-        if self.unknown_peers.contains(from) {
-            self.refresh_unknown_peer(from, urls, now);
-        }
-    }
-
-    /// Records the budget that a peer has named. A peer with a link keeps its budget while it is down.
-    fn set_key_budget(&mut self, peer: u64, budget: Option<KeyBudget>) {
-        let budgets = &mut self.status.key_budgets;
-        if budgets.get(&peer) == budget.as_ref() {
-            return;
-        }
-        budgets.retain(|id, _| self.links.contains_key(id) || self.callers.has_stream(*id));
-        match budget {
-            Some(budget) => budgets.insert(peer, budget),
-            None => budgets.remove(&peer),
-        };
-        self.publish_status();
-    }
-
-    /// Counts a peer that only calls with etcd's protocol as active, and tells raft if the peer is gone. The
-    /// cases are in [`super::link::directions`].
-    fn update_reachability(&mut self, peer: u64) {
-        let Some(link) = self.links.get_mut(&peer) else { return };
-        let directions = &mut link.directions;
-        let dialling = directions.dialling;
-        let has_etcd_stream = link.etcd_streams.is_open();
-        let relies_on_streams = dialling.has_failed() && has_etcd_stream && directions.has_called;
-        let relied = std::mem::replace(&mut directions.relies_on_streams, relies_on_streams);
-        directions.is_one_way |= relies_on_streams;
-        let is_refusing = dialling == Dialling::TurnedAway && !directions.is_one_way;
-        match link.etcd_streams.program() {
-            Some(program) if relies_on_streams => self.set_active(peer, program),
-            _ if relied => self.set_inactive(peer, "the peer closed the stream"),
-            _ => {}
-        }
-        let Some(link) = self.links.get(&peer) else { return };
-        let is_connected =
-            has_etcd_stream || self.callers.has_stream(peer) || link.connected_to.is_some();
-        if is_refusing && !is_connected {
-            // Raft may now fail these proposals, and the peer may restart as a program that passes them on.
-            link.bulk.discard_proposals();
-            let runs_etcd = self.status.runs_etcd(peer);
-            // If raft's mailbox is full, the next failed attempt is reported.
-            let _ = self.edges.raft.try_send(RaftInbound::Gone { peer, runs_etcd });
-        }
-    }
-
-    /// Takes the links down that carry no entries, and brings them up again. The rules are in
-    /// [`super::link::lane_states`].
-    fn update_down_links(&mut self, now: Instant) {
-        let term = *self.term.get();
-        let limit = self.settings.lane_timeout();
-        let down = self.links.iter().filter(|(_, link)| link.lanes.is_down(term, limit, now));
-        let down: BTreeMap<u64, u64> = down.map(|(peer, _)| (*peer, term)).collect();
-        if down == self.status.down_until_term {
-            return;
-        }
-        self.status.down_until_term = down;
-        let programs = self.links.iter().filter_map(|(id, link)| Some((*id, link.connected_to?)));
-        for (peer, program) in programs.collect::<Vec<_>>() {
-            self.set_active(peer, program);
-        }
-        self.publish_status();
-    }
-
-    fn report_one_way_links(&mut self, now: Instant) {
-        self.callers.remove_closed();
-        for (peer, link) in &mut self.links {
-            let has_stream = self.callers.has_stream(*peer) || link.etcd_streams.is_open();
-            let Some(blocked) = link.directions.check(has_stream, now) else { continue };
-            link.metrics.set_blocked(blocked);
-            let peer = format!("{peer:x}");
-            match blocked {
-                Some(Blocked::ToPeer) => tracing::warn!(
-                    { "remote-peer-id" = peer, "remote-peer-urls" = format!("{:?}", link.urls) },
-                    "link works in one direction only: this member cannot connect to the peer"
-                ),
-                Some(Blocked::FromPeer) => tracing::warn!(
-                    { "remote-peer-id" = peer },
-                    "link works in one direction only: the peer does not connect to this member"
-                ),
-                None if has_stream && link.directions.dialling == Dialling::Connected => {
-                    tracing::info!({ "remote-peer-id" = peer }, "link works in both directions");
-                }
-                None => {}
+    /// Whether the notice comes from a link that has since been removed or replaced.
+    fn is_from_stopped_link(&self, notice: &Notice) -> bool {
+        match notice {
+            Notice::Connected { peer, link_id, .. }
+            | Notice::Disconnected { peer, link_id, .. }
+            | Notice::DialFailed { peer, link_id, .. }
+            | Notice::LaneChanged { peer, link_id, .. }
+            | Notice::Stuck { peer, link_id, .. }
+            | Notice::Stalled { peer, link_id } => {
+                self.links.get(peer).is_none_or(|link| link.link_id != *link_id)
+            }
+            Notice::Refused { .. } | Notice::IncomingCall { .. } | Notice::CallRefused { .. } => {
+                false
             }
         }
     }
 
-    /// The peer's link, unless the link with this id was replaced.
-    fn current_link(&mut self, peer: u64, link_id: u64) -> Option<&mut LinkHandle> {
-        self.links.get_mut(&peer).filter(|link| link.link_id == link_id)
+    fn handle_etcd_stream(&mut self, stream: EtcdStream) {
+        let EtcdStream { from, urls, program, key_budget, kind, body } = stream;
+        let now = timer_now();
+        self.handle_call(from, urls, now);
+        self.set_key_budget(from, key_budget);
+        if let Some(link) = self.links.get_mut(&from) {
+            link.etcd_streams.attach(program, kind, body, link.metrics.clone(), &self.settings);
+        }
+        self.reachability.etcd_stream_opened(from, program, now);
+        self.carry_out_effects();
+        self.update_reachability(from, now);
     }
 
-    /// Records a connection. The peer is active unless its link is down.
-    fn set_active(&mut self, peer: u64, program: Program) {
-        let Some(link) = self.links.get_mut(&peer) else { return };
-        link.connected_to = Some(program);
-        if self.status.down_until_term.contains_key(&peer) {
-            return self.publish_inactive(peer, NO_ENTRIES);
+    fn handle_caller(&mut self, CallerMessage { peer, event }: CallerMessage) {
+        let is_opened = matches!(event, CallerEvent::Opened(_));
+        if let CallerEvent::Opened(stream) = &event {
+            self.set_key_budget(peer, stream.key_budget);
         }
-        let is_active = self.status.active_since.contains_key(&peer);
-        if is_active && self.status.programs.get(&peer) == Some(&program) {
+        self.callers.handle(peer, event);
+        // The lanes can now ask for a callback on the new stream.
+        if is_opened && let Some(link) = self.links.get(&peer) {
+            link.reconnect();
+        }
+        self.update_reachability(peer, timer_now());
+    }
+
+    /// Handles a request from a peer. The peer is running, so its link reconnects at once.
+    fn handle_call(&mut self, from: u64, urls: Vec<String>, now: Instant) {
+        let Some(link) = self.links.get_mut(&from) else {
+            self.link_unknown_peer(from, urls, now);
             return;
+        };
+        self.reachability.called(from);
+        // Skip this member's own URLs: members that all advertise the default URL would otherwise
+        // dial themselves.
+        let claimed = urls.iter().filter(|url| !self.settings.advertised_urls.contains(url));
+        link.set_claimed_urls(claimed.cloned().collect());
+        link.reconnect();
+        self.refresh_unknown_peer(from, urls, now);
+    }
+
+    fn set_key_budget(&mut self, peer: u64, budget: Option<KeyBudget>) {
+        self.reachability.set_key_budget(peer, budget, |id| self.callers.has_stream(id));
+        self.carry_out_effects();
+    }
+
+    /// Lets the core decide, with the peer's current streams, whether the peer is active or gone.
+    fn update_reachability(&mut self, peer: u64, now: Instant) {
+        let Some(link) = self.links.get(&peer) else { return };
+        let streams = self.open_streams(peer, link);
+        self.reachability.update_peer(peer, streams, now);
+        self.carry_out_effects();
+    }
+
+    fn open_streams(&self, peer: u64, link: &LinkHandle) -> OpenStreams {
+        let streams = &link.etcd_streams;
+        let etcd_protocol = if streams.is_open() { streams.program() } else { None };
+        OpenStreams { has_grpc: self.callers.has_stream(peer), etcd_protocol }
+    }
+
+    /// Lets the core apply its timeouts: for links that are down, and for one-way links.
+    fn check_links(&mut self, now: Instant) {
+        self.reachability.update_down_links(now);
+        self.carry_out_effects();
+        self.callers.remove_closed();
+        for (peer, link) in &self.links {
+            let streams = self.open_streams(*peer, link);
+            self.reachability.check_directions(*peer, streams, now);
         }
+        self.carry_out_effects();
+    }
+
+    /// Must be called after events were reported to the core, before the links change.
+    fn carry_out_effects(&mut self) {
+        for effect in self.reachability.take_effects() {
+            match effect {
+                Effect::PublishStatus => self.publish_status(),
+                Effect::PublishTerm(term) => self.term.set(Arc::new(term)),
+                Effect::Active { peer, program } => self.report_active(peer, program),
+                Effect::Inactive { peer, reason } => self.report_inactive(peer, &reason),
+                Effect::Gone { peer, runs_etcd } => self.report_gone(peer, runs_etcd),
+                Effect::OneWay { peer, blocked } => self.report_one_way(peer, blocked),
+                Effect::OneWayEnded { peer, works_both_ways } => {
+                    self.report_one_way_ended(peer, works_both_ways);
+                }
+            }
+        }
+    }
+
+    fn report_active(&mut self, peer: u64, program: Program) {
+        let Some(link) = self.links.get_mut(&peer) else { return };
         link.metrics.active.set(1);
         link.etcd_streams.keep_only(program);
-        self.status.active_since.insert(peer, timer_now());
-        self.status.programs.insert(peer, program);
         log_connection(self.settings.identity.member_id, peer, program);
-        self.publish_status();
     }
 
-    fn set_inactive(&mut self, peer: u64, reason: &str) {
-        if let Some(link) = self.links.get_mut(&peer) {
-            link.connected_to = None;
-        }
-        self.publish_inactive(peer, reason);
-    }
-
-    fn publish_inactive(&mut self, peer: u64, reason: &str) {
-        if self.status.active_since.remove(&peer).is_none() {
-            return;
-        }
+    fn report_inactive(&self, peer: u64, reason: &str) {
         if let Some(link) = self.links.get(&peer) {
             link.metrics.active.set(0);
             link.metrics.latency.set(0.0);
@@ -618,14 +519,47 @@ impl PeerTransport {
             { "remote-peer-id" = format!("{peer:x}"), error = reason },
             "peer became inactive"
         );
-        self.publish_status();
     }
 
-    /// Handles the refusal of this member's call by another one.
+    fn report_gone(&self, peer: u64, runs_etcd: bool) {
+        let Some(link) = self.links.get(&peer) else { return };
+        // Raft may now fail the queued proposals. They must not reach the peer after its restart,
+        // because it may then run a program that forwards them to the new leader.
+        link.bulk.discard_proposals();
+        // If raft's mailbox is full, the next failed attempt to connect repeats this report.
+        let _ = self.edges.raft.try_send(RaftInbound::Gone { peer, runs_etcd });
+    }
+
+    fn report_one_way(&self, peer: u64, blocked: Blocked) {
+        let Some(link) = self.links.get(&peer) else { return };
+        link.metrics.set_blocked(Some(blocked));
+        let peer = format!("{peer:x}");
+        match blocked {
+            Blocked::ToPeer => tracing::warn!(
+                { "remote-peer-id" = peer, "remote-peer-urls" = format!("{:?}", link.urls) },
+                "link works in one direction only: this member cannot connect to the peer"
+            ),
+            Blocked::FromPeer => tracing::warn!(
+                { "remote-peer-id" = peer },
+                "link works in one direction only: the peer does not connect to this member"
+            ),
+        }
+    }
+
+    fn report_one_way_ended(&self, peer: u64, works_both_ways: bool) {
+        let Some(link) = self.links.get(&peer) else { return };
+        link.metrics.set_blocked(None);
+        if works_both_ways {
+            let peer = format!("{peer:x}");
+            tracing::info!({ "remote-peer-id" = peer }, "link works in both directions");
+        }
+    }
+
+    /// Handles a peer's refusal of this member's call.
     fn handle_refusal(&mut self, peer: u64, refusal: Refusal) {
-        if refusal == Refusal::Removed && !self.status.removed {
-            self.status.removed = true;
-            self.publish_status();
+        if refusal == Refusal::Removed {
+            self.reachability.set_removed();
+            self.carry_out_effects();
         }
         if self.should_log(peer, refusal) {
             tracing::error!(
@@ -658,15 +592,21 @@ impl PeerTransport {
     }
 
     fn publish_status(&self) {
-        self.edges.status.set(Arc::new(self.status.clone()));
+        self.edges.status.set(Arc::new(self.reachability.status().clone()));
     }
 
     fn restart_failed_links(&mut self) {
-        let failed = self.links.iter().filter(|(_, link)| link.has_failed());
-        for (peer, urls) in failed.map(|(id, link)| (*id, link.urls.clone())).collect::<Vec<_>>() {
+        let mut failed = Vec::new();
+        for (peer, link) in &self.links {
+            if link.has_failed() {
+                failed.push((*peer, link.urls.clone()));
+            }
+        }
+        for (peer, urls) in failed {
             tracing::error!({ "remote-peer-id" = format!("{peer:x}") }, "restarting link to peer");
             self.metrics.count_restart();
-            self.set_inactive(peer, "the link failed");
+            self.reachability.clear_connection(peer, "the link failed");
+            self.carry_out_effects();
             self.start_link(peer, urls);
         }
     }
@@ -680,7 +620,7 @@ impl PeerTransport {
             self.links.clear();
             self.removed_links.clear();
             self.unknown_peers.clear();
-            self.status.active_since.clear();
+            self.reachability.clear_links();
             self.update_links();
         }
     }
@@ -714,17 +654,26 @@ impl Actor for PeerTransport {
                 transport.expire_unknown_peers(now);
                 transport.stop_removed_links(now);
                 transport.restart_failed_links();
-                transport.update_down_links(now);
-                transport.report_one_way_links(now);
+                transport.check_links(now);
             });
         });
     }
 
     fn step(&mut self, context: &mut Context<Self>) {
-        let Some(batch) = context.take_batch(&mut self.inbox) else { return };
-        self.supervise(|transport| {
-            batch.into_iter().for_each(|message| transport.handle(message));
-        });
+        if let Some(messages) = context.take_batch(&mut self.inbox) {
+            self.supervise(|transport| {
+                for message in messages {
+                    transport.handle(message);
+                }
+            });
+        }
+        if let Some(requests) = context.take_batch(&mut self.pace_inbox) {
+            self.supervise(|transport| {
+                for request in requests {
+                    transport.answer_pace_request(request);
+                }
+            });
+        }
     }
 }
 

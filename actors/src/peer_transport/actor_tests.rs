@@ -1,4 +1,4 @@
-//! Tests of which peers have links and metrics, at given times.
+//! Tests of when a peer gets and loses its link and its metrics.
 
 use futures::FutureExt;
 use futures::future::BoxFuture;
@@ -59,7 +59,7 @@ fn linked_peers(transport: &PeerTransport) -> Vec<u64> {
     transport.links.keys().copied().collect()
 }
 
-/// All labels of metrics that name a peer. Member 1 is always among them.
+/// The distinct values of all metric labels that name a peer. They always include member 1.
 fn peer_labels(registry: &Registry) -> Vec<String> {
     let families = registry.gather();
     let metrics = families.iter().flat_map(|family| family.get_metric());
@@ -93,7 +93,9 @@ async fn idle_unknown_peer_is_removed_with_its_metrics() {
 async fn new_unknown_peer_gets_a_link_when_there_are_too_many() {
     let (mut transport, registry) = transport();
     let start = Instant::now();
-    (100..200).for_each(|id| transport.handle_call(id, unreachable_urls(id), start));
+    for id in 100..200 {
+        transport.handle_call(id, unreachable_urls(id), start);
+    }
     transport.handle_call(0xa, unreachable_urls(0xa), start + SECOND);
     assert!(transport.links.contains_key(&0xa));
     assert_eq!((transport.links.len(), peer_labels(&registry).len()), (17, 18));
@@ -134,7 +136,9 @@ async fn unknown_peer_that_calls_again_updates_its_urls() {
 async fn callers_without_a_link_share_one_label() {
     let (transport, registry) = transport();
     let early = transport.metrics.caller(3);
-    (100..200).for_each(|id| transport.metrics.caller(id).received_bytes.inc_by(1));
+    for id in 100..200 {
+        transport.metrics.caller(id).received_bytes.inc_by(1);
+    }
     early.received_bytes.inc_by(1);
     assert_eq!(peer_labels(&registry), ["1", "2", "unknown"]);
     // When the caller becomes known, its open stream switches to its own label.

@@ -1,14 +1,14 @@
-//! Sends a question to another member, and waits for its answer.
+//! Questions: requests to another member, such as a lease renewal, and the reasons why they fail.
 
 use castd_proto::castdpb::{Answer, Question, question};
-use tokio::sync::oneshot;
 
 use super::PeerMessage;
+use super::connect::error::LinkError;
 use crate::auth::Secret;
 use crate::framework::{Error, Mailbox};
 
-/// Asks the member `to` through PeerTransport's mailbox. `token` is the client's token, if the question is
-/// asked for a client.
+/// Asks the member `to` through PeerTransport's mailbox, and waits for the answer. `token` is the
+/// client's token, if the question is asked on behalf of a client.
 pub(crate) async fn ask_peer(
     transport: &Mailbox<PeerMessage>,
     to: u64,
@@ -16,7 +16,66 @@ pub(crate) async fn ask_peer(
     token: Option<Secret>,
 ) -> Result<Answer, Error> {
     let question = Question { question: Some(question) };
-    let (reply, answer) = oneshot::channel();
-    transport.try_send(PeerMessage::Ask { to, question, token, reply })?;
-    answer.await.unwrap_or(Err(Error::Stopped))
+    transport.try_ask(|reply| PeerMessage::Ask { to, question, token, reply }).await?
+}
+
+/// Why a question has failed. Outside of PeerTransport it becomes an [`Error`], through
+/// [`Self::into_error`].
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum AskError {
+    /// There is no link or no connection to the peer, or the link's queue is full.
+    #[error("the question was not sent")]
+    NotSent,
+    /// etcd's protocol has no request for this question.
+    #[error("the question is not supported")]
+    Unsupported,
+    /// The peer did not answer in time.
+    #[error("no answer within the timeout")]
+    Timeout,
+    /// The connection could not be opened, or the request failed on it.
+    #[error("the connection failed: {0}")]
+    Connection(LinkError),
+    /// The lane dropped the question, because its connection or its link has ended.
+    #[error("the connection ended before the answer")]
+    Interrupted,
+    /// The answer could not be decoded, or does not fit the question.
+    #[error("malformed answer: {0}")]
+    Malformed(String),
+    /// The peer answered with this error.
+    #[error("the peer answered: {0}")]
+    Peer(Error),
+    /// The peer answered with an error that this member does not know.
+    #[error("the peer answered with an unknown error: {0}")]
+    UnknownPeerError(String),
+}
+
+impl AskError {
+    pub(super) fn malformed(reason: impl std::fmt::Display) -> Self {
+        Self::Malformed(reason.to_string())
+    }
+
+    /// Keeps only the start of the text, which may be a whole error page of a proxy.
+    pub(super) fn unknown_peer_error(text: &str) -> Self {
+        Self::UnknownPeerError(format!("{text:.200}"))
+    }
+
+    /// The error that other actors and clients see. This is the only conversion.
+    ///
+    /// [`Error`] has only etcd's errors. Whenever the peer may have handled the question and the
+    /// outcome is unknown, the result is [`Error::Timeout`], and the real cause is logged.
+    pub(super) fn into_error(self) -> Error {
+        match self {
+            Self::NotSent => Error::NoLeader,
+            Self::Unsupported => Error::NotCapable,
+            Self::Peer(error) => error,
+            Self::Timeout
+            | Self::Connection(_)
+            | Self::Interrupted
+            | Self::Malformed(_)
+            | Self::UnknownPeerError(_) => {
+                tracing::debug!(error = %self, "request to peer failed");
+                Error::Timeout
+            }
+        }
+    }
 }

@@ -25,42 +25,45 @@ pub enum PeerMessage {
     /// Raft messages to send, in order. Any of them may be lost. The state for a `MsgSnapshot`
     /// is requested from Mvcc, and may be newer than the index in the message.
     Send(Vec<Message>),
-    /// The current members of the cluster, and the removed ones.
+    /// The current and the removed members of the cluster.
     Members(Arc<ClusterState>),
-    /// A question to another member. There is always a reply, at the latest after
-    /// [`PeerSettings::ask_timeout`](super::PeerSettings): [`Error::NoLeader`] if the question
-    /// was not sent, [`Error::Timeout`] if it may have been handled.
+    /// A request to another member. There is always a reply, at the latest after
+    /// [`PeerSettings::ask_timeout`](super::PeerSettings). Without an answer, the reply is
+    /// [`Error::NoLeader`] if the question was not sent, and [`Error::Timeout`] if the member may
+    /// have handled it.
     Ask {
         /// Id of the member.
         to: u64,
         /// The question.
         question: Question,
-        /// The token of the client that the question is for. etcd checks it for a promotion.
+        /// The token of the client on whose behalf the question is asked. etcd checks the token
+        /// before it promotes a learner.
         token: Option<Secret>,
         /// Receives the answer.
         reply: oneshot::Sender<Result<Answer, Error>>,
     },
     /// An event of a link or of [`PeerService`](super::PeerService).
     Notice(Notice),
-    /// A member has opened a stream of etcd's protocol for the messages to it.
+    /// A peer has opened a stream of etcd's protocol, on which it receives raft messages.
     EtcdStream(EtcdStream),
-    /// An event of the connections that a member running castd opens.
+    /// An event of the incoming connections from a peer that runs castd.
     Caller(CallerMessage),
 }
 
-/// An event of the connections that one member opens.
+/// An event of the incoming connections from one peer.
 #[derive(Debug)]
 pub struct CallerMessage {
     pub(super) peer: u64,
     pub(super) event: CallerEvent,
 }
 
-/// What has happened to the connections from one member.
+/// The kind of event in a [`CallerMessage`].
 #[derive(Debug)]
 pub(super) enum CallerEvent {
     Opened(CallerStream),
     Closed,
-    /// A lane wants a connection. The reply is dropped if the member cannot be asked for one.
+    /// A lane wants the peer to open a connection to this member. The reply is dropped if the peer
+    /// has no stream on which it can be asked.
     CallbackWanted(oneshot::Sender<Box<dyn Socket>>),
     CalledBack(Box<dyn Socket>),
 }
@@ -74,7 +77,7 @@ impl CallerEvent {
 /// A stream of raft messages from another member.
 #[derive(Debug)]
 pub(super) struct CallerStream {
-    /// Takes requests for callbacks. Closed when the stream has ended.
+    /// Each message asks the peer for a callback. The channel closes when the stream ends.
     pub(super) requests: mpsc::Sender<()>,
     pub(super) calls_back: bool,
     pub(super) key_budget: Option<KeyBudget>,
@@ -89,7 +92,7 @@ pub struct EtcdStream {
     pub(super) program: Program,
     pub(super) key_budget: Option<KeyBudget>,
     pub(super) kind: StreamKind,
-    /// Takes the body of the response.
+    /// Bytes sent here become the body of the HTTP response.
     pub(super) body: mpsc::Sender<Bytes>,
 }
 
@@ -109,56 +112,58 @@ pub enum Notice {
     Connected {
         /// The member that the link leads to.
         peer: u64,
-        /// Id of the link: links are replaced.
+        /// Tells the link apart from earlier links to the same member.
         link_id: u64,
         /// The program that the member runs.
         program: Program,
-        /// Otherwise the member has called back.
+        /// True if this member opened the connection, and false if the peer called back.
         is_dialled: bool,
     },
     /// The urgent lane of a link could not connect.
     DialFailed {
         /// The member that the link leads to.
         peer: u64,
-        /// Id of the link: links are replaced.
+        /// Tells the link apart from earlier links to the same member.
         link_id: u64,
-        /// The connection was refused or reset. Otherwise nothing has answered, or the member has.
+        /// True if the connection was refused or reset. False if nothing answered, or if the peer
+        /// answered with a refusal.
         is_turned_away: bool,
     },
     /// The urgent lane of a link lost its connection.
     Disconnected {
         /// The member that the link leads to.
         peer: u64,
-        /// Id of the link: links are replaced.
+        /// Tells the link apart from earlier links to the same member.
         link_id: u64,
         /// The reason.
         error: String,
     },
-    /// The urgent or the bulk lane has got or lost a connection.
+    /// The urgent or the bulk lane has connected or disconnected.
     LaneChanged {
         /// The member that the link leads to.
         peer: u64,
-        /// Id of the link: links are replaced.
+        /// Tells the link apart from earlier links to the same member.
         link_id: u64,
         /// The lane.
         lane: Lane,
-        /// `None` without a connection.
+        /// The protocol of the new connection; `None` if the lane has disconnected.
         protocol: Option<Protocol>,
     },
-    /// The bulk lane got stuck, or works again.
+    /// The bulk lane got stuck, so that entries do not reach the peer; or the lane works again.
     Stuck {
         /// The member that the link leads to.
         peer: u64,
-        /// Id of the link: links are replaced.
+        /// Tells the link apart from earlier links to the same member.
         link_id: u64,
         /// The term in which the lane got stuck; `None` if it works again.
         term: Option<u64>,
     },
-    /// The bulk lane got stuck, but its link is down only for a while.
+    /// The bulk lane cannot carry proposals, or the entries of an etcd peer. Unlike
+    /// [`Self::Stuck`], this takes the link down only long enough for an election.
     Stalled {
         /// The member that the link leads to.
         peer: u64,
-        /// Id of the link: links are replaced.
+        /// Tells the link apart from earlier links to the same member.
         link_id: u64,
     },
     /// Another member refused this member's call.
@@ -168,8 +173,8 @@ pub enum Notice {
         /// The reason.
         refusal: Refusal,
     },
-    /// Another member called this one, so it is reachable. An unknown caller may have joined the
-    /// cluster in an entry that this member has not applied yet, and needs a link too.
+    /// A peer has sent a request to this member, so the peer is running. An unknown caller needs a
+    /// link too: it may have joined in an entry that this member has not applied yet.
     IncomingCall {
         /// Id of the caller.
         from: u64,
@@ -192,20 +197,21 @@ pub enum Notice {
 pub struct PeerStatus {
     /// The connected members, and when they were connected.
     pub active_since: BTreeMap<u64, Instant>,
-    /// The program of each peer when it was last connected. It may decide what is proposed, but never
-    /// how an entry is applied.
+    /// The program (castd or etcd) that each peer ran when it was last connected. The programs may
+    /// decide what is proposed, but never how an entry is applied.
     pub programs: BTreeMap<u64, Program>,
-    /// The memory for keys that each peer named when it last connected.
+    /// The memory limit for keys that each peer announced when it last connected.
     pub key_budgets: BTreeMap<u64, KeyBudget>,
-    /// The members whose links carry no entries, and the last term in which these links are down.
+    /// For each member whose link cannot carry entries, the last term whose messages are dropped.
     pub down_until_term: BTreeMap<u64, u64>,
-    /// Another member reported that this one was removed from the cluster.
+    /// Whether a peer has reported that this member was removed from the cluster.
     pub removed: bool,
 }
 
 impl PeerStatus {
-    /// Whether a message to `peer` is dropped, because the link is down. The messages of an election have
-    /// a higher term, and pass. In etcd's protocol the receiver notices a stuck lane, and drops them too.
+    /// Whether a message to or from `peer` is dropped, because the link is down. Election messages
+    /// have a higher term, so they pass. In etcd's protocol only the receiver notices a stuck lane,
+    /// so incoming messages are dropped too.
     pub(super) fn drops(&self, peer: u64, message: &Message) -> bool {
         self.down_until_term.get(&peer).is_some_and(|term| message.term <= *term)
     }

@@ -1,5 +1,5 @@
 //! PeerTransport's metrics, under etcd's names. Members and other peers with a link are labelled
-//! with their hexadecimal ids. All other callers share one label: anyone can call, with any
+//! with their hexadecimal ids. All other callers share one label, because callers can claim any
 //! number of ids.
 
 use std::collections::BTreeSet;
@@ -42,7 +42,7 @@ pub struct PeerMetrics {
     appends_received: IntCounter,
     restarts: IntCounter,
     undeliverable: IntCounter,
-    /// Ids of the callers that are labelled with them.
+    /// The callers whose metrics are labelled with their ids.
     known_callers: Published<BTreeSet<u64>>,
 }
 
@@ -148,7 +148,7 @@ impl PeerMetrics {
         let remote = format!("{remote_id:x}");
         let pair = [local.as_str(), remote.as_str()];
         let one = [remote.as_str()];
-        // Starts at 0, so that a rate shows the first failure.
+        // Creates the counter at 0, so that a rate query shows the first failure.
         self.receive_failures.with_label_values(&one);
         let [urgent, bulk, snapshot] = LANES;
         let dropped = |lane| self.dropped.with_label_values(&[remote.as_str(), lane]);
@@ -170,7 +170,8 @@ impl PeerMetrics {
         }
     }
 
-    /// Whether `remote` is in the list of members of `local`, which includes itself.
+    /// The gauge that is 1 if `remote` is in the list of members of `local`. A member lists itself
+    /// too.
     pub(super) fn known(&self, local: u64, remote: u64) -> IntGauge {
         self.known.with_label_values(&[format!("{local:x}"), format!("{remote:x}")])
     }
@@ -247,10 +248,12 @@ pub(super) struct LinkMetrics {
 }
 
 impl LinkMetrics {
-    /// Records a round trip, and keeps it in `previous`. One slow round trip alone may be a pause of a member.
+    /// Records a round-trip time, and stores it in `previous`. The latency gauge gets the lower of
+    /// the last two times, because a single slow round trip may only mean that a member paused.
     pub(super) fn observe_round_trip(&self, took: Duration, previous: &mut Duration) {
         self.round_trip.observe(took.as_secs_f64());
-        self.latency.set(took.min(std::mem::replace(previous, took)).as_secs_f64());
+        self.latency.set(took.min(*previous).as_secs_f64());
+        *previous = took;
     }
 
     pub(super) fn set_blocked(&self, blocked: Option<Blocked>) {
@@ -268,8 +271,8 @@ pub(super) struct CallerMetrics {
     pub(super) snapshots: SnapshotMetrics,
 }
 
-/// A counter for one caller. It switches to the caller's own label when the caller becomes known:
-/// a member may call before this one has received the list of members.
+/// A counter for one caller. It switches to the caller's own label when the caller becomes known: a
+/// peer may call before this member has received the list of members.
 #[derive(Clone, Debug)]
 pub(super) struct CallerCounter {
     from: u64,
@@ -286,13 +289,13 @@ impl CallerCounter {
 
     pub(super) fn inc_by(&self, value: u64) {
         if let Some(counter) = self.by_id.get() {
-            return counter.inc_by(value);
-        }
-        if self.known_callers.get().contains(&self.from) {
+            counter.inc_by(value);
+        } else if self.known_callers.get().contains(&self.from) {
             let counter = || self.counters.with_label_values(&[&format!("{:x}", self.from)]);
-            return self.by_id.get_or_init(counter).inc_by(value);
+            self.by_id.get_or_init(counter).inc_by(value);
+        } else {
+            self.counters.with_label_values(&[UNKNOWN_CALLER]).inc_by(value);
         }
-        self.counters.with_label_values(&[UNKNOWN_CALLER]).inc_by(value);
     }
 }
 

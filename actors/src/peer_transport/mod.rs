@@ -1,27 +1,33 @@
 //! PeerTransport: sends messages to the other members and receives theirs.
 //!
-//! Owns the links. One [actor](PeerTransport) passes each raft message to the link of the
-//! member it is for. A link is an actor with three lanes, each with a bounded queue and a
-//! connection of its own, so that large messages never delay urgent ones: heartbeats, elections
-//! and read indexes; entries and their acknowledgements; snapshots. The messages that wait in a
-//! lane are sent as one parcel. A message is dropped and counted when its queue is full or its
-//! lane stays down, and raft is told that the member is unreachable. Raft retransmits; the transport
-//! never does.
+//! Owns the links. The [actor](PeerTransport) passes each raft message to the *link* of its
+//! receiver. A link is an actor with three *lanes*. Each lane has its own bounded queue and its own
+//! connection, so that large messages never delay urgent messages:
 //!
-//! Receives raft messages from RaftNode, the list of members from ApplyLoop, and questions for
-//! other members from any actor. Sends the messages of other members to RaftNode: they arrive
-//! through [`PeerService`], the gRPC service that members call, and a slow RaftNode blocks their
-//! senders. Publishes in [`PeerStatus`] which members are reachable.
+//! - the urgent lane: heartbeats, elections and read indexes;
+//! - the bulk lane: entries, their acknowledgements, and proposals;
+//! - the snapshot lane.
 //!
-//! All lanes reach a peer by the same rules (`connect`): with gRPC, on a connection that the peer opens, or
-//! with etcd's protocol (`rafthttp`), which is the only way to a peer that runs etcd. So one direction
-//! between two members is enough. A link that carries no entries is down, heartbeats included (`link`).
+//! The messages that wait in a lane are sent as one batch, a *parcel*. A message is dropped and
+//! counted when its queue is full or its lane stays down, and raft is told that the member is
+//! unreachable. Raft retransmits; the transport never does.
 //!
-//! A caller that this member does not know also gets a link for a while: it may have joined
-//! meanwhile, and lead.
+//! Receives raft messages from RaftNode, and the list of members from ApplyLoop. Any actor can send
+//! it a *question*: a request to another member, such as a lease renewal. Sends the messages of
+//! other members to RaftNode. They arrive through [`PeerService`], the gRPC service that members
+//! call, and a slow RaftNode blocks their senders. Publishes in [`PeerStatus`] which members are
+//! reachable; the core in `reachability` decides that.
 //!
-//! Never decides anything about the cluster, and stores nothing: a link that fails is restarted,
-//! and so are all links when the actor panics.
+//! All lanes connect by the same rules (`connect`): with gRPC on a connection that this member
+//! dials, with gRPC on a connection that the peer opens, or with etcd's protocol (`rafthttp`). So
+//! it suffices if one of two members can dial the other. A peer that runs etcd supports only etcd's
+//! protocol. A link that cannot carry entries counts as down, and drops heartbeats too (`link`).
+//!
+//! A caller that this member does not know also gets a link for a while (`unknown_peers`): it may
+//! have joined the cluster meanwhile, and may be the leader.
+//!
+//! Never changes the membership, and stores nothing. A link that fails is restarted. If the actor
+//! panics, all links are restarted.
 
 mod actor;
 mod ask;
@@ -30,11 +36,13 @@ mod link;
 mod messages;
 mod metrics;
 mod rafthttp;
+mod reachability;
 mod serve;
 mod settings;
 mod snapshot;
 #[cfg(test)]
 mod tests;
+mod unknown_links;
 mod unknown_peers;
 mod wire;
 
@@ -47,6 +55,6 @@ pub use messages::{CallerMessage, EtcdStream, Notice, PeerMessage, PeerStatus, P
 pub use metrics::PeerMetrics;
 pub use rafthttp::{CASTD_VERSION_HEADER, hash_answer, hash_request, peer_error};
 pub use serve::service::{PeerService, QuestionHandler, ServiceEdges};
-pub use settings::{EtcdLimits, PeerSettings, SILENCE_TIMEOUT};
+pub use settings::{BackoffLimits, EtcdLimits, PeerSettings, SILENCE_TIMEOUT};
 pub use snapshot::lane::SnapshotSource;
 pub use wire::{ASK_PATH, Refusal};

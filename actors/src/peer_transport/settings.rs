@@ -14,8 +14,8 @@ use crate::framework::request_timeout;
 use crate::mvcc::KeyBudget;
 use crate::wal_writer::Identity;
 
-/// Maximum size of a message, as in etcd. Must exceed the largest entry that any member accepts
-/// from its clients, together with what is sent with it.
+/// Maximum size of a message, as in etcd. It must exceed the largest entry that any member accepts
+/// from its clients, plus the rest of the message that carries the entry.
 pub(super) const FRAME_BYTES_MAX: usize = crate::etcd::MESSAGE_BYTES_MAX as usize;
 
 /// etcd closes a connection to a peer after this time without progress.
@@ -32,8 +32,9 @@ pub struct PeerSettings {
     pub cluster_version: String,
     /// Raft's tick. An unreachable member is reported at most once per tick.
     pub tick: Duration,
-    /// Timeout of a lookup, and of a TCP connection. The TLS handshake and the first response may take
-    /// `keepalive_timeout`. After a timeout, further attempts are more patient.
+    /// Timeout of a DNS lookup, and of opening a TCP connection. The TLS handshake and the first
+    /// response may take `keepalive_timeout`. After a timeout, further attempts get longer
+    /// timeouts.
     pub connect_timeout: Duration,
     /// A connection is closed when nothing was received on it for this long. (Connections for
     /// snapshots use `snapshot_stall`.)
@@ -41,14 +42,16 @@ pub struct PeerSettings {
     /// The election timeout of raft.
     pub election_timeout: Duration,
     /// Minimum and maximum delay between connection attempts.
-    pub backoff: (Duration, Duration),
-    /// The request timeout. It limits a question to another member, and the wait of a proposal in a queue.
+    pub backoff: BackoffLimits,
+    /// The request timeout. It limits how long a question to a peer may take, and how long a
+    /// proposal may wait in a queue.
     pub ask_timeout: Duration,
     /// Interval at which the round-trip time is measured.
     pub probe_interval: Duration,
     /// Rate limit for all outgoing snapshots together, while they delay commits.
     pub snapshot_bytes_per_second: u64,
-    /// While commits are not delayed, the limit rises up to this multiple.
+    /// While snapshots do not delay commits, the rate limit rises up to this multiple of
+    /// `snapshot_bytes_per_second`.
     pub snapshot_speedup_max: u64,
     /// A snapshot is aborted when it made no progress for this long.
     pub snapshot_stall: Duration,
@@ -56,31 +59,44 @@ pub struct PeerSettings {
     pub block_files: Option<Arc<BlockFiles>>,
     /// Connects to the members.
     pub dialer: Dialer,
-    /// This member's configured peer URLs. After a move they differ from its URLs in the cluster.
+    /// This member's configured peer URLs. After the member has moved, they differ from its URLs in
+    /// the membership.
     pub advertised_urls: Vec<String>,
     /// This member's `--max-learners`.
     pub max_learners: u32,
-    /// This member's memory for keys. Its calls name it, so that replicas do not exceed it.
+    /// This member's memory limit for keys. The member announces the limit in its calls, so that
+    /// the replicated data does not exceed it.
     pub key_budget: Option<KeyBudget>,
     /// The memory that the queues of entries to all learners share equally.
     pub learner_queues_bytes: usize,
-    /// Whether this member's log begins with the founding of its cluster by castd.
+    /// Whether castd bootstrapped the cluster, and this member's log begins with that bootstrap.
     pub has_founding_log: bool,
     /// Limits of links to etcd.
     pub etcd: EtcdLimits,
 }
 
+/// The range of the delay between connection attempts.
+#[derive(Clone, Copy, Debug)]
+pub struct BackoffLimits {
+    /// The first delay.
+    pub min: Duration,
+    /// The delay doubles up to this limit.
+    pub max: Duration,
+}
+
 /// Limits of links to members that run etcd.
 #[derive(Clone, Debug)]
 pub struct EtcdLimits {
-    /// A stream from etcd is closed when nothing arrives for this long. A lane for entries is then stuck.
+    /// A stream from etcd is closed when nothing arrives for this long. If the stream carries
+    /// entries, its lane then counts as stuck.
     pub read_timeout: Duration,
     /// A stream or a post to etcd is closed when it makes no progress for this long.
     pub write_timeout: Duration,
-    /// Number of concurrent requests to one member for which file descriptors are reserved. Each request takes
-    /// a connection.
+    /// Number of concurrent requests to one member for which file descriptors are reserved. Each
+    /// request takes a connection.
     pub requests_max: usize,
-    /// The file descriptors that clients may use. Further requests borrow from them.
+    /// The file descriptors that clients may use. Requests beyond `requests_max` borrow descriptors
+    /// from this pool.
     pub client_descriptors: Option<Arc<Semaphore>>,
 }
 
@@ -96,8 +112,8 @@ impl Default for EtcdLimits {
 }
 
 impl PeerSettings {
-    /// The answer to a peer that asks for this member's versions. `held` is a lower version to report
-    /// instead of the real one; see `MonitorStatus::held_version`.
+    /// The answer to a peer that asks for this member's versions. `held` is a lower version to
+    /// report instead of the real one; see `MonitorStatus::held_version`.
     pub fn info(&self, held: Option<EtcdVersion>, applied_index: u64) -> Answer {
         let version = held.map_or_else(|| self.version.clone(), |held| held.to_string());
         let cluster_version = self.cluster_version.clone();
@@ -115,7 +131,10 @@ impl PeerSettings {
             connect_timeout: Duration::from_secs(1) + election.min(Duration::from_secs(4)),
             keepalive_timeout: SILENCE_TIMEOUT,
             election_timeout: election,
-            backoff: (Duration::from_millis(50), Duration::from_millis(200)),
+            backoff: BackoffLimits {
+                min: Duration::from_millis(50),
+                max: Duration::from_millis(200),
+            },
             ask_timeout: request_timeout(election),
             probe_interval: Duration::from_secs(4),
             snapshot_bytes_per_second: 40 << 20,
@@ -143,7 +162,8 @@ impl PeerSettings {
         self.dialer.open_http(url, self.timeouts()).await
     }
 
-    /// How long a link may lack its lane for entries, and how long a stalled link is down. An election fits into it.
+    /// How long the bulk lane may be without a connection before its link is down, and how long a
+    /// stalled link stays down. The time suffices for an election.
     pub(super) fn lane_timeout(&self) -> Duration {
         self.keepalive_timeout.max(2 * self.election_timeout)
     }

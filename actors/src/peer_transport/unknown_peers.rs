@@ -1,14 +1,16 @@
-//! Callers that are not in this member's list of members. This member may be behind, and the
-//! caller may be a leader that has joined meanwhile; or it is anyone who knows the cluster id.
-//! So an unknown peer has a link only while it calls, or raft sends messages to it. Its URLs are
-//! kept for a while after that, because a caller with an open stream does not call again.
+//! Tracks unknown peers: callers that are not in this member's list of members.
+//!
+//! If this member is behind, such a caller may be a leader that has joined meanwhile. But any
+//! process that knows the cluster id can call. So an unknown peer has a link only while it calls,
+//! or while raft sends messages to it. Its URLs are kept after its link has stopped, because a
+//! caller with an open stream does not call again.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, Instant};
 
 /// Maximum number of unknown peers with a link.
 const LINKED_MAX: usize = 16;
-/// Maximum number of removed peers whose URLs are kept.
+/// Maximum number of peers whose URLs are kept after their links have stopped.
 const REMOVED_MAX: usize = 64;
 
 #[derive(Debug)]
@@ -16,7 +18,7 @@ pub(super) struct UnknownPeers {
     idle_timeout: Duration,
     /// Peers with a link, and the time of the last message from or to each.
     last_active: BTreeMap<u64, Instant>,
-    /// URLs of removed peers, the latest last.
+    /// The URLs of peers whose links have stopped, oldest first.
     removed: VecDeque<(u64, Vec<String>)>,
 }
 
@@ -33,12 +35,14 @@ impl UnknownPeers {
         self.last_active.keys().copied()
     }
 
-    /// Adds a peer. If there are too many, removes and returns the one that was idle longest.
+    /// Adds a peer. If there are too many, removes and returns the peer that was idle longest.
     pub(super) fn insert(&mut self, id: u64, now: Instant) -> Option<u64> {
         let is_full = self.last_active.len() >= LINKED_MAX && !self.contains(id);
-        let oldest = || self.last_active.iter().min_by_key(|(_, at)| **at).map(|(id, _)| *id);
-        let evicted = if is_full { oldest() } else { None };
-        evicted.map(|id| self.last_active.remove(&id));
+        let mut evicted = None;
+        if is_full && let Some((&oldest, _)) = self.last_active.iter().min_by_key(|(_, at)| **at) {
+            self.last_active.remove(&oldest);
+            evicted = Some(oldest);
+        }
         self.last_active.insert(id, now);
         evicted
     }
@@ -56,7 +60,7 @@ impl UnknownPeers {
         self.last_active.extract_if(.., |_, at| is_idle(at)).map(|(id, _)| id).collect()
     }
 
-    /// Keeps the URLs of a removed peer.
+    /// Keeps the URLs of a peer whose link has stopped.
     pub(super) fn keep_urls(&mut self, id: u64, urls: Vec<String>) {
         self.removed.push_back((id, urls));
         if self.removed.len() > REMOVED_MAX {
@@ -90,7 +94,9 @@ mod tests {
     fn idle_peers_expire() {
         let start = Instant::now();
         let mut peers = UnknownPeers::new(6 * SECOND);
-        (1..=3).for_each(|id| assert_eq!(peers.insert(id, start), None));
+        for id in 1..=3 {
+            assert_eq!(peers.insert(id, start), None);
+        }
         peers.touch(1, start + 4 * SECOND);
         peers.insert(2, start + 5 * SECOND);
         peers.touch(9, start + 5 * SECOND);
@@ -104,7 +110,9 @@ mod tests {
     #[test]
     fn urls_of_the_last_removed_peers_are_kept() {
         let mut peers = UnknownPeers::new(SECOND);
-        (0..70).for_each(|id| peers.keep_urls(id, vec![id.to_string()]));
+        for id in 0..70 {
+            peers.keep_urls(id, vec![id.to_string()]);
+        }
         assert_eq!(peers.take_urls(5), None);
         assert_eq!(peers.take_urls(6), Some(vec!["6".to_owned()]));
         assert_eq!(peers.take_urls(6), None);
@@ -115,7 +123,9 @@ mod tests {
     fn new_peer_when_full_evicts_the_longest_idle() {
         let start = Instant::now();
         let mut peers = UnknownPeers::new(6 * SECOND);
-        (0..16).for_each(|id| assert_eq!(peers.insert(id, start), None));
+        for id in 0..16 {
+            assert_eq!(peers.insert(id, start), None);
+        }
         peers.touch(0, start + SECOND);
         assert_eq!(peers.insert(7, start + SECOND), None, "it is in the set already");
         assert_eq!(peers.insert(16, start + SECOND), Some(1));

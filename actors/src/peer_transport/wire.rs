@@ -9,6 +9,7 @@ use raft::eraftpb::Message;
 use tonic::metadata::{AsciiMetadataValue, MetadataMap};
 use tonic::{Code, Request, Status};
 
+use super::ask::AskError;
 use super::link::queue::Lane;
 use super::settings::PeerSettings;
 use crate::cluster::ClusterState;
@@ -21,30 +22,33 @@ const FROM: &str = "castd-from";
 const TO: &str = "castd-to";
 const VERSION: &str = "castd-version";
 const PEER_URLS: &str = "castd-peer-urls";
-/// The two sizes of a [`KeyBudget`], with a comma between them. Earlier releases neither set nor read it.
+/// The header with the two sizes of a [`KeyBudget`], separated by a comma. Earlier releases neither
+/// set nor read this header.
 const KEY_BUDGET: &str = "castd-key-budget";
 const STREAM: &str = "castd-stream";
 
 pub(super) const CALLBACK_PATH: &str = "/castd/callback";
-/// The headers with which the connection of a callback is upgraded.
+/// The headers that upgrade an HTTP/1.1 connection to a callback; see `connect::callback`.
 pub(super) const CALLBACK_HEADERS: [(HeaderName, HeaderValue); 2] = [
     (CONNECTION, HeaderValue::from_static("upgrade")),
     (UPGRADE, HeaderValue::from_static("castd-callback")),
 ];
 
-// The calls of the gRPC service over HTTP/1.1. They are below `/raft`, because a proxy may pass only
-// etcd's paths.
+// The HTTP/1.1 paths for the calls of the gRPC service. They are below `/raft`, because a proxy may
+// pass only etcd's paths.
 pub(super) const PARCEL_PATH: &str = "/raft/castd/parcel";
 pub(super) const SNAPSHOT_PATH: &str = "/raft/castd/snapshot";
-/// The path of questions. As with etcd's `/leases`, a caller keeps many connections open for them.
+/// The HTTP/1.1 path for questions between castd members. A caller keeps many connections open for
+/// this path, as it does for etcd's `/leases`.
 pub const ASK_PATH: &str = "/raft/castd/ask";
 
-/// What the caller of a stream expects in its responses, beside the answers to probes.
+/// The extra responses that the caller wants on its stream, beside the answers to probes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum StreamOption {
-    /// Regular signs of life, because the caller's pings wait behind its entries.
+    /// Periodic keep-alive responses. The caller's own pings are too slow, because they queue
+    /// behind its entries.
     Bulk,
-    /// Requests for a callback.
+    /// Requests to open another connection, on which the called member can send.
     CallsBack,
 }
 
@@ -56,7 +60,7 @@ impl StreamOption {
         }
     }
 
-    /// The option of a call. Earlier releases set none.
+    /// Reads the option from a call's metadata. Earlier releases set no option.
     pub(super) fn of(metadata: &MetadataMap) -> Option<Self> {
         let name = metadata.get(STREAM)?;
         [Self::Bulk, Self::CallsBack].into_iter().find(|option| name == option.name())
@@ -67,7 +71,7 @@ impl StreamOption {
     }
 }
 
-/// Why a member refuses a call of another one.
+/// Why a member refuses a peer's call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, thiserror::Error)]
 pub enum Refusal {
     /// The caller belongs to another cluster.
@@ -85,7 +89,8 @@ pub enum Refusal {
     /// The call has no member ID.
     #[error("missing member ID")]
     MissingMemberId,
-    /// The caller runs etcd, and has begun a log of its own for the cluster that castd has founded.
+    /// The caller runs etcd, and has bootstrapped its own log for a cluster that castd
+    /// bootstrapped.
     #[error(
         "etcd and castd cannot found a cluster together: start all first members with one program"
     )]
@@ -132,7 +137,8 @@ pub(super) struct CallMetadata {
 }
 
 impl CallMetadata {
-    /// `peer_urls` are this member's own, for a peer that does not know it yet.
+    /// `peer_urls` are this member's own URLs. A peer that does not know this member yet needs
+    /// them.
     pub(super) fn new(settings: &PeerSettings, to: u64, peer_urls: &[String]) -> Self {
         let ascii = |text: String| {
             // An invalid version is sent as an empty one, and refused.
@@ -171,8 +177,8 @@ impl CallMetadata {
     }
 }
 
-/// Whether a request has the metadata of a call. With it, a castd announces that it can use etcd's
-/// protocol with another castd.
+/// Whether an HTTP request has castd's call metadata. A castd member sends the metadata to announce
+/// that it can use etcd's protocol with another castd member.
 pub(super) fn has_call_metadata(headers: &HeaderMap) -> bool {
     headers.contains_key(FROM)
 }
@@ -181,12 +187,16 @@ pub(super) fn has_call_metadata(headers: &HeaderMap) -> bool {
 /// neither a snapshot nor a local message.
 pub(super) fn is_valid(message: &Message, from: u64, to: u64) -> bool {
     matches!(Lane::of(message.msg_type()), Some(Lane::Urgent | Lane::Bulk))
-        && (message.from, message.to) == (from, to)
+        && message.from == from
+        && message.to == to
 }
 
 /// The member id and cluster id that a caller claims to have; 0 if missing.
-pub(super) fn claimed_ids(metadata: &MetadataMap) -> (u64, u64) {
-    (id(metadata, FROM).unwrap_or(0), id(metadata, CLUSTER_ID).unwrap_or(0))
+pub(super) fn claimed_ids(metadata: &MetadataMap) -> Identity {
+    Identity {
+        member_id: id(metadata, FROM).unwrap_or(0),
+        cluster_id: id(metadata, CLUSTER_ID).unwrap_or(0),
+    }
 }
 
 /// The peer URLs that a caller claims to have.
@@ -194,7 +204,7 @@ pub(super) fn claimed_urls(metadata: &MetadataMap) -> Vec<String> {
     split_urls(metadata.get(PEER_URLS).and_then(|value| value.to_str().ok()).unwrap_or_default())
 }
 
-/// The memory for keys that a caller claims to have.
+/// The memory limit for keys that a caller announces.
 pub(super) fn claimed_key_budget(headers: &HeaderMap) -> Option<KeyBudget> {
     let (used, deleting) = headers.get(KEY_BUDGET)?.to_str().ok()?.split_once(',')?;
     Some(KeyBudget { used_bytes: used.parse().ok()?, deleting_bytes: deleting.parse().ok()? })
@@ -212,7 +222,10 @@ pub(super) fn check_call(
     version: &str,
     cluster: &ClusterState,
 ) -> Result<u64, Refusal> {
-    let from = id(metadata, FROM).filter(|from| *from != 0).ok_or(Refusal::MissingMemberId)?;
+    let from = id(metadata, FROM).unwrap_or(0);
+    if from == 0 {
+        return Err(Refusal::MissingMemberId);
+    }
     if id(metadata, CLUSTER_ID) != Some(identity.cluster_id) {
         return Err(Refusal::ClusterMismatch);
     }
@@ -240,18 +253,24 @@ fn major(version: &str) -> Option<u32> {
 
 /// Converts a result into an answer. Errors are sent as text.
 pub(super) fn to_answer(outcome: Result<Answer, Error>) -> Answer {
-    outcome
-        .unwrap_or_else(|error| Answer { answer: Some(answer::Answer::Error(error.to_string())) })
+    match outcome {
+        Ok(answer) => answer,
+        Err(error) => Answer { answer: Some(answer::Answer::Error(error.to_string())) },
+    }
 }
 
-/// Converts the answer of another member into a result. An unknown error becomes
-/// [`Error::Timeout`]: in both cases it is unknown what happened.
-pub(super) fn from_answer_to(question: &Question, answer: Answer) -> Result<Answer, Error> {
-    match &answer.answer {
-        Some(answer::Answer::Error(text)) => Err(Error::from_text(text).unwrap_or(Error::Timeout)),
-        _ if is_answer_to(question, &answer) => Ok(answer),
-        _ => Err(Error::Timeout),
+/// Converts a peer's answer into a result, and checks that the answer fits the question.
+pub(super) fn from_answer_to(question: &Question, answer: Answer) -> Result<Answer, AskError> {
+    if let Some(answer::Answer::Error(text)) = &answer.answer {
+        return match Error::from_text(text) {
+            Some(error) => Err(AskError::Peer(error)),
+            None => Err(AskError::unknown_peer_error(text)),
+        };
     }
+    if !is_answer_to(question, &answer) {
+        return Err(AskError::malformed("its type does not fit the question"));
+    }
+    Ok(answer)
 }
 
 /// Whether the answer has the type that the question requires.

@@ -5,6 +5,8 @@ use std::time::Duration;
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 
+use crate::peer_transport::settings::BackoffLimits;
+
 /// Exponential backoff with jitter, so that members that were disconnected at the same time do
 /// not reconnect at the same time.
 #[derive(Debug)]
@@ -16,7 +18,7 @@ pub(super) struct Backoff {
 }
 
 impl Backoff {
-    pub(super) fn new((min, max): (Duration, Duration), seed: u64) -> Self {
+    pub(super) fn new(BackoffLimits { min, max }: BackoffLimits, seed: u64) -> Self {
         Self { min, max, next: min, rng: SmallRng::seed_from_u64(seed) }
     }
 
@@ -27,7 +29,7 @@ impl Backoff {
         step.mul_f64(self.rng.random_range(0.5..=1.0))
     }
 
-    /// Begins again with the shortest delay, and with another longest one.
+    /// Resets the delay to the minimum, and sets a new maximum.
     pub(super) fn restart(&mut self, max: Duration) {
         self.next = self.min;
         self.max = max;
@@ -42,7 +44,7 @@ mod tests {
 
     #[test]
     fn backoff_grows_to_the_maximum_until_reset() {
-        let mut backoff = Backoff::new((50 * MS, 400 * MS), 1);
+        let mut backoff = Backoff::new(BackoffLimits { min: 50 * MS, max: 400 * MS }, 1);
         let steps = [50, 100, 200, 400, 400];
         for step in steps {
             let delay = backoff.delay();

@@ -6,12 +6,11 @@
 //! A ◀── gRPC ─────────── B     the roles are swapped: A serves, and a lane of B calls
 //! ```
 //!
-//! Each lane of B gets a connection of its own, and treats it like one that it has dialled.
+//! Each lane of B gets its own connection, and uses it like a dialled connection.
 
 use std::io;
 
 use axum::body::Body;
-use futures::TryFutureExt;
 use http::{Request, Uri};
 use hyper::server::conn::http2;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
@@ -30,9 +29,10 @@ use crate::peer_transport::link::context::LinkContext;
 use crate::peer_transport::messages::CallerEvent;
 use crate::peer_transport::wire::{CALLBACK_HEADERS, CALLBACK_PATH};
 
-/// Stands for the URL of a peer that has called back.
+/// The placeholder URL of a connection that the peer has opened as a callback.
 pub(super) const URL: &str = "http://localhost";
-/// The most open callbacks to one peer. Its lanes need three, but dead ones stay open until they time out.
+/// Maximum number of open callbacks to one peer. The peer's lanes need three, but dead connections
+/// stay open until they time out.
 const CALLBACKS_MAX: usize = 12;
 
 /// Asks the link's peer for a connection.
@@ -43,9 +43,12 @@ pub(super) async fn request(
     let (reply, socket) = oneshot::channel();
     let wanted = CallerEvent::CallbackWanted(reply).about(context.peer);
     context.transport.send(wanted).await.map_err(|_| LinkError::Closed)?;
-    // A connection that arrives too late goes to the next lane that waits for one.
-    let socket = timeout(timeouts.answer, socket).await;
-    socket.map_err(|_| LinkError::Timeout { url: URL.to_owned() })?.map_err(|_| LinkError::NoMember)
+    // A connection that arrives after the timeout goes to the next waiting lane.
+    match timeout(timeouts.answer, socket).await {
+        Ok(Ok(socket)) => Ok(socket),
+        Ok(Err(_)) => Err(LinkError::NoMember),
+        Err(_) => Err(LinkError::Timeout { url: URL.to_owned() }),
+    }
 }
 
 /// The connections that a peer has asked for, because it cannot dial.
@@ -53,7 +56,8 @@ pub(super) async fn request(
 pub(crate) struct Callbacks(JoinSet<()>);
 
 impl Callbacks {
-    /// Calls the peer back at the URL of the stream on which it has asked.
+    /// Opens a callback to the peer. `way` is the connection on which the peer's request arrived,
+    /// and provides the URL.
     pub(crate) fn open(&mut self, context: &LinkContext, way: &Way) {
         while self.0.try_join_next().is_some() {}
         if let Way::Grpc(url) = way
@@ -61,9 +65,11 @@ impl Callbacks {
         {
             let peer = format!("{:x}", context.peer);
             let calling = call_and_serve(context.clone(), url.clone());
-            self.0.spawn(calling.unwrap_or_else(move |error| {
-                tracing::warn!({ "remote-peer-id" = peer, %error }, "failed to call peer back");
-            }));
+            self.0.spawn(async move {
+                if let Err(error) = calling.await {
+                    tracing::warn!({ "remote-peer-id" = peer, %error }, "failed to call peer back");
+                }
+            });
         }
     }
 }
@@ -78,7 +84,8 @@ async fn call_and_serve(context: LinkContext, url: String) -> io::Result<()> {
     *request.headers_mut() = call_metadata.headers();
     request.headers_mut().extend(CALLBACK_HEADERS);
     let (ping_interval, silence_max) = called_timeouts(settings.keepalive_timeout);
-    // The peer repeats its request, so one patient attempt delays nothing.
+    // A long timeout delays nothing: the peer repeats its request, and each request starts a new
+    // attempt.
     let timeouts = Timeouts::all(3 * settings.keepalive_timeout);
     let upgrading = settings.dialer.open_http(&url, timeouts).await?.upgrade(request);
     let socket = within(timeouts.answer, "response", upgrading).await?;

@@ -1,4 +1,5 @@
-//! Makes the attempts to connect that [`Ways`] asks for. All three lanes use it.
+//! Runs the connection attempts that [`Ways`] schedules. Each of the three lanes has a
+//! [`Connector`].
 
 use std::time::Instant;
 
@@ -19,20 +20,20 @@ pub(crate) trait Connection: Sized + Send + 'static {
     /// What all attempts of a lane share.
     type Shared: Clone + Send + 'static;
 
-    /// Connects in one way, and checks that the peer answers.
+    /// Connects with the attempt's protocol and URL, and checks that the peer answers.
     fn open(
         context: &LinkContext,
         shared: Self::Shared,
         attempt: &Attempt,
     ) -> impl Future<Output = Result<Self, LinkError>> + Send;
 
-    /// Whether better ways are tried while this connection is in use.
+    /// Whether the lane keeps trying preferred kinds of connection while it uses this connection.
     fn may_upgrade(&self) -> bool {
         false
     }
 }
 
-/// This member cannot dial its peer. The attempts go on.
+/// Reports that this member cannot dial its peer. The [`Connector`] keeps trying.
 #[derive(Debug)]
 pub(crate) struct DialFailure {
     pub(crate) outage: Outage,
@@ -59,7 +60,8 @@ impl<C: Connection> Connector<C> {
         Self { context, shared, ways, retries, attempts: FuturesUnordered::new(), last_error: None }
     }
 
-    /// Waits for a connection that is better than the one in use, if any. Cancel safe.
+    /// Waits for a new connection. If the lane is connected, waits for a preferred kind of
+    /// connection. Cancel safe.
     pub(crate) async fn next(&mut self) -> Result<(Way, C), DialFailure> {
         loop {
             let next_at = self.ways.next_at();
@@ -114,12 +116,14 @@ impl<C: Connection> Connector<C> {
         if attempt.way != Way::Callback && !matches!(error, LinkError::NoMember) {
             self.last_error = Some(error);
         }
-        let error = || self.last_error.clone().unwrap_or(LinkError::NoMember);
-        outage.map_or(Ok(()), |outage| Err(DialFailure { outage, error: error() }))
+        let Some(outage) = outage else { return Ok(()) };
+        let error = self.last_error.clone().unwrap_or(LinkError::NoMember);
+        Err(DialFailure { outage, error })
     }
 }
 
-/// Returns at once if the time has come: a timer would add up to a millisecond to a failover.
+/// Waits until `time`, or forever if it is `None`. A time in the past needs no timer, which would
+/// add up to a millisecond to a failover.
 async fn wait_until(time: Option<Instant>) {
     match time {
         Some(time) if time <= timer_now() => {}

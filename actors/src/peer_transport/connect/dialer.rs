@@ -35,7 +35,8 @@ impl std::fmt::Debug for dyn Socket {
 /// The timeouts of the steps of one attempt to connect.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Timeouts {
-    /// A lookup that takes longer goes on for the next attempt.
+    /// For the DNS lookup. A slower lookup continues in the background, and the next attempt uses
+    /// its result.
     pub(crate) lookup: Duration,
     pub(crate) connect: Duration,
     /// For the TLS handshake, and again for the first response.
@@ -53,12 +54,12 @@ impl Timeouts {
 pub struct Dialer {
     /// For `https` and `unixs` URLs.
     pub tls: Option<Arc<Connector>>,
-    /// The source address of TCP connections, if the system must not choose it.
+    /// The source address of TCP connections; `None` lets the system choose.
     pub local_address: Option<IpAddr>,
 }
 
 impl Dialer {
-    /// Connects for a protocol such as `h2`.
+    /// Opens a socket. `protocol` is the ALPN protocol for TLS, such as `h2`.
     pub(crate) async fn connect(
         &self,
         url: &str,
@@ -92,8 +93,8 @@ impl Dialer {
         Ok(Box::new(within(timeouts.answer, "TLS handshake", handshake).await?))
     }
 
-    /// Opens an HTTP/1.1 connection. `lookup_limit` is the timeout of the lookup, and `limit` the timeout
-    /// of each further step.
+    /// Opens an HTTP/1.1 connection. `lookup_limit` is the timeout of the lookup, and `limit` the
+    /// timeout of each further step.
     ///
     /// # Errors
     /// When the URL is invalid, or the connection or its handshake fails.
@@ -118,7 +119,8 @@ impl Dialer {
     }
 }
 
-/// Fails with [`io::ErrorKind::TimedOut`] if `step` does not yield `what` in time.
+/// Runs `step`, and fails with [`io::ErrorKind::TimedOut`] after `limit`. `what` names the awaited
+/// result in the error.
 pub(crate) async fn within<T>(
     limit: Duration,
     what: &str,
@@ -128,7 +130,7 @@ pub(crate) async fn within<T>(
     timeout(limit, step).await.map_err(late)?
 }
 
-/// The `host:port` of a URL. A socket with an absolute path is on `localhost`.
+/// The `host:port` of a URL, or `localhost` for a Unix socket with an absolute path.
 fn authority(url: &str) -> &str {
     url.split('/').nth(2).filter(|authority| !authority.is_empty()).unwrap_or("localhost")
 }
@@ -136,10 +138,13 @@ fn authority(url: &str) -> &str {
 /// The authority without the zone of an IPv6 address, which only has a meaning on this machine.
 pub(super) fn host_header(url: &str) -> String {
     let authority = authority(url);
-    match authority.find('%').zip(authority.rfind(']')) {
-        Some((zone, end)) if zone < end => [&authority[..zone], &authority[end..]].concat(),
-        _ => authority.to_owned(),
+    if let Some(zone) = authority.find('%')
+        && let Some(end) = authority.rfind(']')
+        && zone < end
+    {
+        return [&authority[..zone], &authority[end..]].concat();
     }
+    authority.to_owned()
 }
 
 /// An HTTP/1.1 connection. Dropping it closes the socket, also in the middle of a body.
@@ -155,7 +160,8 @@ impl HttpConnection {
         self.sender.is_closed()
     }
 
-    /// Waits until the next request can be sent. Returns false if the server has closed the connection.
+    /// Waits until the next request can be sent. Returns false if the server has closed the
+    /// connection.
     pub(crate) async fn is_reusable(&mut self) -> bool {
         self.sender.ready().await.is_ok()
     }
@@ -170,7 +176,7 @@ impl HttpConnection {
         self.sender.send_request(request).await.map_err(io::Error::other)
     }
 
-    /// Sends a request for another protocol, and returns the socket if the server agrees.
+    /// Sends an HTTP upgrade request, and returns the socket if the server switches protocols.
     pub(crate) async fn upgrade(mut self, request: Request<Body>) -> io::Result<impl Socket> {
         let response = self.send(request).await?;
         if response.status() != StatusCode::SWITCHING_PROTOCOLS {

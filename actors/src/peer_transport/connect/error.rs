@@ -11,13 +11,14 @@ pub(crate) enum LinkError {
     /// The URL is invalid or not supported.
     #[error("peer URL {url}: {reason}")]
     Url { url: String, reason: String },
-    /// Another program has answered, or a castd that does not offer this way.
+    /// The server is not a member, or is a castd release that does not support this kind of
+    /// connection.
     #[error("no member answers at the peer URL")]
     NoMember,
     /// There was no answer within the timeout.
     #[error("{url} does not answer")]
     Timeout { url: String },
-    /// A step before the first request took too long.
+    /// The DNS lookup, the TCP connection or the TLS handshake timed out.
     #[error("cannot connect to {url}: {reason}")]
     Silent { url: String, reason: String },
     #[error("cannot connect to {url}: {reason}")]
@@ -25,15 +26,16 @@ pub(crate) enum LinkError {
     /// The other member refused the call.
     #[error("refused: {0}")]
     Refused(Refusal),
-    /// This member cannot work with the other one, which runs etcd.
+    /// This member cannot work with the peer, which runs etcd.
     #[error("the peer runs etcd {version}: {refusal}")]
     Unsupported { version: String, refusal: Refusal },
     #[error("the peer closed the stream")]
     Closed,
-    /// The receiver of entries waits for bytes in vain.
+    /// The connection is open, but entries do not reach their receiver.
     #[error("entries do not arrive")]
     Stuck,
-    /// The same for proposals, or for the entries of an etcd.
+    /// The connection is open, but proposals, or the entries of an etcd peer, do not reach their
+    /// receiver.
     #[error("messages do not arrive")]
     Stalled,
     /// The connection was lost, or the peer has answered with an error.
@@ -94,7 +96,7 @@ pub(super) fn reason(error: &dyn std::error::Error) -> String {
     with_causes(error.to_string(), error)
 }
 
-/// Appends the causes of an error that its text does not contain.
+/// Appends each cause of `error` to `text`, unless the text already contains that cause.
 fn with_causes(mut text: String, error: &dyn std::error::Error) -> String {
     let mut cause = error.source();
     while let Some(error) = cause {

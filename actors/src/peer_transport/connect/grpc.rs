@@ -21,11 +21,11 @@ use crate::peer_transport::settings::{FRAME_BYTES_MAX, PeerSettings};
 /// server, which sets its own windows.
 const WINDOW_BYTES: u32 = 1 << 20;
 
-/// An idle connection is pinged this often within its limit of silence, so that an outage may last for
-/// most of that limit.
+/// Number of pings on an idle connection within its silence timeout. With frequent pings, the
+/// connection survives an outage that lasts for most of the timeout.
 const PINGS_PER_TIMEOUT: u32 = 5;
 
-/// Connects in the attempt's way, and makes a first call, which shows that the peer answers. The
+/// Opens the attempt's connection, and makes a first call, which shows that the peer answers. The
 /// connection is closed when nothing arrives for `silence_max`.
 pub(crate) async fn connect<R, F: Future<Output = Result<R, Status>>>(
     context: &LinkContext,
@@ -65,7 +65,7 @@ async fn start_client(
         .keep_alive_while_idle(true)
         .initial_stream_window_size(WINDOW_BYTES)
         .initial_connection_window_size(WINDOW_BYTES);
-    // The lane reconnects, not the channel.
+    // The channel gets only this one socket. Reconnecting is the job of the lane.
     let mut socket = Some(TokioIo::new(SilenceTimeout::after_first_bytes(socket, silence_max)));
     let connect = move |_: Uri| std::future::ready(socket.take().ok_or("the connection was lost"));
     let channel = endpoint

@@ -1,8 +1,8 @@
-//! Windows and liveness of HTTP/2 connections.
+//! Flow control windows and liveness checks of HTTP/2 connections.
 //!
-//! A connection is alive while bytes arrive on it, or while the peer takes bytes from its full socket. Pings
-//! only make an idle peer send some: on a narrow link their answers come late, because the pings wait behind
-//! the data.
+//! A connection is alive while bytes arrive on it, or while the peer drains its full send buffer.
+//! Pings only serve to make an idle peer send bytes. Their round trip cannot decide liveness: on a
+//! slow network, pings queue behind the data.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
@@ -15,19 +15,22 @@ use tokio::time::{Instant, Interval, MissedTickBehavior, interval_at};
 /// Flow control window of a stream of entries or of a snapshot. TCP's default buffers allow less.
 pub const STREAM_WINDOW_BYTES: u32 = 8 << 20;
 
-/// The most streams on a connection. Members limit themselves to fewer.
+/// Maximum number of concurrent streams on a connection. A calling member opens fewer.
 pub const STREAMS_MAX: u32 = 1024;
 
-/// Timeout of a ping between members. It only ends a connection that takes bytes, but never answers.
+/// Timeout of a ping between members. It matters only for a peer that keeps reading bytes, but
+/// never answers.
 pub const PING_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// The limit of silence is divided into this many ticks.
+/// The silence timeout is divided into this many ticks.
 const SILENT_TICKS_MAX: u32 = 10;
 
-/// The interval of pings and the limit of silence of a called member, if its callers have this limit.
+/// Returns the ping interval and the silence timeout for the called member. `silence_max` is the
+/// silence timeout of its callers.
 ///
-/// The called member waits a second longer, so that the caller can first tell a stuck lane from a dead one. It
-/// must not wait for the request timeout: after an outage, TCP would deliver proposals whose clients have failed.
+/// The called member waits a second longer, so that the caller can first tell a stuck lane from a
+/// dead connection. The wait must be shorter than the request timeout: otherwise TCP could deliver
+/// proposals after an outage, when their requests have already failed.
 pub fn called_timeouts(silence_max: Duration) -> (Duration, Duration) {
     (silence_max * 4 / 5, silence_max + Duration::from_secs(1))
 }
@@ -43,24 +46,26 @@ pub struct SilenceTimeout<S> {
 
 #[derive(Debug)]
 enum State {
-    /// The first bytes decide which limit applies.
+    /// An accepted connection before its first bytes, which show whether it is HTTP/2 or HTTP/1.
     Undecided(SilenceLimits),
-    /// The timeout begins with the first bytes.
+    /// A dialled connection before its first bytes, which start the timeout.
     Connecting(Duration),
     On(Box<Timer>),
     Off,
 }
 
-/// The limits of an accepted connection; `None` for no limit.
+/// The silence timeouts of an accepted connection; `None` for no timeout.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct SilenceLimits {
-    /// For HTTP/2.
+    /// The timeout of reads and blocked writes in HTTP/2.
     pub http2: Option<Duration>,
-    /// For a full socket of HTTP/1. Reads have no limit there, as the receiver of a stream is always silent.
+    /// The timeout of blocked writes in HTTP/1. Reads have no timeout, because the receiver of a
+    /// stream in etcd's protocol never sends anything.
     pub http1_write: Option<Duration>,
 }
 
-/// Counts ticks instead of time. A stall of this member, in which it has sent no ping, is then one tick.
+/// Measures silence in ticks instead of time. So a pause of this process, which sends no pings
+/// meanwhile, counts as only one tick.
 #[derive(Debug)]
 struct Timer {
     ticks: Interval,
@@ -70,7 +75,8 @@ struct Timer {
     is_blocked: [bool; 2],
 }
 
-/// A write that succeeds after a pending flush is no progress: TLS may only have buffered it.
+/// Writes and flushes are tracked separately. A write that succeeds after a pending flush is not
+/// progress, because TLS may only have buffered the bytes.
 #[derive(Clone, Copy)]
 enum Output {
     Write,
@@ -102,18 +108,20 @@ impl<S> SilenceTimeout<S> {
         Self { socket, state: State::on(limit, true) }
     }
 
-    /// For a dialled connection. Until the peer answers, the timeout of the attempt applies.
+    /// Wraps a dialled connection. Until the peer answers, only the timeout of the connection
+    /// attempt applies.
     pub(crate) fn after_first_bytes(socket: S, limit: Duration) -> Self {
         Self { socket, state: State::Connecting(limit) }
     }
 
-    /// For an accepted connection.
+    /// Wraps an accepted connection.
     pub fn accepted(socket: S, limits: SilenceLimits) -> Self {
         Self { socket, state: State::Undecided(limits) }
     }
 
-    /// Applies the timeout to the result of a write or flush. A socket with room takes bytes for a dead peer too,
-    /// so only the end of a wait is progress.
+    /// Applies the timeout to the result of a write or flush. Only a call that succeeds after it
+    /// was blocked counts as progress, because a send buffer with room accepts bytes even if the
+    /// peer is dead.
     fn check_output<T>(
         &mut self,
         kind: Output,
@@ -121,8 +129,8 @@ impl<S> SilenceTimeout<S> {
         context: &mut Context<'_>,
     ) -> Poll<io::Result<T>> {
         let State::On(timer) = &mut self.state else { return result };
-        let was_blocked =
-            std::mem::replace(&mut timer.is_blocked[kind as usize], result.is_pending());
+        let was_blocked = timer.is_blocked[kind as usize];
+        timer.is_blocked[kind as usize] = result.is_pending();
         if result.is_pending() {
             return timer.poll_elapsed(context).map(Err);
         }
@@ -228,7 +236,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn own_stall_is_no_silence_of_the_peer() {
+    async fn pause_of_this_process_does_not_count_as_silence() {
         let (socket, _peer) = tokio::io::duplex(64);
         let mut socket = SilenceTimeout::new(socket, LIMIT);
         tokio::time::advance(10 * LIMIT).await;

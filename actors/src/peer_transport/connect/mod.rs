@@ -2,7 +2,7 @@
 //!
 //! | module | job |
 //! |---|---|
-//! | `ways` | the core, without I/O: which way to a peer is tried when, and for how long |
+//! | `ways` | the core, without I/O: which protocol and URL to try when, and with which timeouts |
 //! | `connector` | makes the attempts that the core asks for |
 //! | `dialer` | sockets, TLS and HTTP/1.1 |
 //! | `grpc` | gRPC on a socket |

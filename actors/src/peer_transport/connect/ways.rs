@@ -1,27 +1,33 @@
 //! Decides how a lane reaches its peer. It has no I/O and no clock.
 //!
-//! The *ways* to a peer are, best first: gRPC at each URL, a callback, and HTTP/1.1 at each URL.
+//! A *way* is a protocol together with a URL. The ways to a peer are, best first: gRPC at each URL,
+//! gRPC on a connection that the peer opens (a callback), and HTTP/1.1 at each URL.
 //!
-//! - A round tries the ways in order. A way begins when the previous one has failed, or has been silent
-//!   for a moment. The first connection wins.
-//! - While a lane is connected, rounds go on with the better ways.
-//! - A way that was silent gets a patient attempt, whose timeout grows. Attempts with the usual timeouts
-//!   continue beside it: the patient attempt may wait on a dead connection.
-//! - A way that connects and then fails its lane is tried after all others.
+//! - A *round* tries the ways in order. The next attempt starts when the previous attempt has
+//!   failed, or has had no answer for a moment. The first connection wins.
+//! - While a lane is connected, further rounds try only the better ways.
+//! - A way that timed out gets a *patient* attempt, with a longer timeout each time. Attempts with
+//!   the usual timeouts continue beside it, because the patient attempt may wait on a dead
+//!   connection.
+//! - A way is *broken* if its connections open, but then fail. Broken ways are tried last.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
 use super::backoff::Backoff;
 use super::dialer::Timeouts;
+use crate::peer_transport::settings::BackoffLimits;
 
-/// The last way of a round begins this long after the first one, at the latest.
+/// The last attempt of a round starts at most this long after the first attempt.
 const ROUND_SPREAD: Duration = Duration::from_millis(600);
-/// The timeout of the first and of the longest patient attempt, as a multiple of the usual one.
-const PATIENCE: (u32, u32) = (2, 8);
+/// After a timeout, the next attempt gets this multiple of the usual timeout.
+const PATIENCE_MIN: u32 = 2;
+/// The multiple of the usual timeout doubles after each further timeout, up to this limit.
+const PATIENCE_MAX: u32 = 8;
 /// The longest delay between two rounds while a lane is connected.
 const UPGRADE_DELAY_MAX: Duration = Duration::from_secs(5);
-/// A way is broken when this many connections in a row have lasted for less than [`SHORT_CONNECTION`].
+/// A way is broken when this many connections in a row have lasted for less than
+/// [`SHORT_CONNECTION`].
 const SHORT_CONNECTIONS_MAX: u32 = 3;
 const SHORT_CONNECTION: Duration = Duration::from_secs(10);
 /// A connected lane does not return to a broken way for this long.
@@ -37,7 +43,7 @@ pub(crate) enum Way {
 }
 
 impl Way {
-    /// Lower is better.
+    /// The preference among the ways. A lower rank is better.
     fn rank(&self) -> u8 {
         match self {
             Self::Grpc(_) => 0,
@@ -67,7 +73,7 @@ pub(crate) enum Failure {
     /// The connection was refused or closed, or another program has answered.
     TurnedAway,
     Silent,
-    /// A member has answered, and one of the two has refused the other.
+    /// The peer has answered, but it refused this member, or this member refused the peer.
     Refused,
     /// This member was removed from the cluster. No further attempt follows.
     Removed,
@@ -76,7 +82,8 @@ pub(crate) enum Failure {
 /// The result of a round in which this member could not dial the peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Outage {
-    /// A URL turns away all protocols, as does a machine whose member has ended.
+    /// Connections to a URL are refused or closed for all protocols, as happens after the peer's
+    /// process has exited.
     TurnedAway,
     Unanswered,
 }
@@ -84,21 +91,22 @@ pub(crate) enum Outage {
 /// Why a connection has ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Ending {
-    /// It has carried a whole snapshot.
+    /// The connection has carried a whole snapshot.
     Finished,
     Closed,
-    /// Its path drops large packets. Another URL may have another path, but another protocol has not.
+    /// The connection's network path drops large packets. Another URL may use another path, but
+    /// another protocol at the same URL would not help.
     Stuck,
-    /// It has failed to carry a snapshot.
+    /// A snapshot transfer has failed on the connection.
     Broken,
 }
 
-/// What is known of one way.
+/// A way to the peer, with its running attempts and its past failures.
 #[derive(Debug)]
 struct Candidate {
     way: Way,
     has_usual_attempt: bool,
-    /// The start of the running patient attempt.
+    /// The start of the running attempt with a longer timeout, if there is one.
     patient_since: Option<Instant>,
     patience: u32,
     last_failure: Option<Failure>,
@@ -112,14 +120,14 @@ impl Candidate {
             way,
             has_usual_attempt: false,
             patient_since: None,
-            patience: PATIENCE.0,
+            patience: PATIENCE_MIN,
             last_failure: None,
             short_connections: 0,
             broken_at: None,
         }
     }
 
-    /// Starts an attempt, unless the running ones suffice.
+    /// Starts an attempt, unless a usual attempt is running, or a patient attempt has just started.
     fn start(&mut self, usual: Timeouts, now: Instant) -> Option<Attempt> {
         let is_young = |since: Instant| now < since + usual.connect;
         if self.has_usual_attempt || self.patient_since.is_some_and(is_young) {
@@ -128,7 +136,8 @@ impl Candidate {
         let way = self.way.clone();
         if self.patient_since.is_none() && self.last_failure == Some(Failure::Silent) {
             let timeouts = Timeouts::all(usual.answer * self.patience);
-            (self.patient_since, self.patience) = (Some(now), PATIENCE.1.min(2 * self.patience));
+            self.patient_since = Some(now);
+            self.patience = PATIENCE_MAX.min(2 * self.patience);
             return Some(Attempt { way, timeouts, is_patient: true });
         }
         self.has_usual_attempt = true;
@@ -138,7 +147,8 @@ impl Candidate {
 
 #[derive(Debug)]
 enum State {
-    /// With the way of the last connection. No better way delays it.
+    /// The lane has no connection. Holds the way of the last connection, if that way is still
+    /// usable: its attempt starts without waiting for the better ways.
     Connecting(Option<Way>),
     Connected {
         way: Way,
@@ -152,12 +162,12 @@ enum State {
 #[derive(Debug)]
 pub(crate) struct Ways {
     timeouts: Timeouts,
-    delays: (Duration, Duration),
+    delays: BackoffLimits,
     backoff: Backoff,
-    /// By rank.
+    /// All ways, best first.
     candidates: Vec<Candidate>,
     state: State,
-    /// The ways of this round that have not begun.
+    /// The ways that this round has not tried yet.
     round: VecDeque<Way>,
     last_started: Option<Way>,
     next_at: Instant,
@@ -165,12 +175,7 @@ pub(crate) struct Ways {
 
 impl Ways {
     /// `delays` are the shortest and the longest delay between two rounds without a connection.
-    pub(crate) fn new(
-        timeouts: Timeouts,
-        delays: (Duration, Duration),
-        seed: u64,
-        now: Instant,
-    ) -> Self {
+    pub(crate) fn new(timeouts: Timeouts, delays: BackoffLimits, seed: u64, now: Instant) -> Self {
         Self {
             timeouts,
             delays,
@@ -183,18 +188,23 @@ impl Ways {
         }
     }
 
-    /// Sets the peer's URLs. An existing connection stays.
+    /// Sets the peer's URLs. An existing connection stays open.
     pub(crate) fn set_urls(&mut self, urls: &[String]) {
-        self.candidates.retain(|it| it.way.url().is_none_or(|url| urls.iter().any(|it| it == url)));
-        for way in urls.iter().flat_map(|url| [Way::Grpc(url.clone()), Way::Http1(url.clone())]) {
-            if self.candidate(&way).is_none() {
-                self.candidates.push(Candidate::new(way));
+        self.candidates.retain(|candidate| match candidate.way.url() {
+            Some(url) => urls.iter().any(|current| current == url),
+            None => true,
+        });
+        for url in urls {
+            for way in [Way::Grpc(url.clone()), Way::Http1(url.clone())] {
+                if self.candidate(&way).is_none() {
+                    self.candidates.push(Candidate::new(way));
+                }
             }
         }
         self.candidates.sort_by_key(|it| it.way.rank());
     }
 
-    /// Ends the delay before the next round of a lane without a connection.
+    /// If the lane has no connection, lets the next round start now.
     pub(crate) fn wake(&mut self, now: Instant) {
         if matches!(self.state, State::Connecting(_)) && self.round.is_empty() {
             self.next_at = self.next_at.min(now);
@@ -210,9 +220,12 @@ impl Ways {
         }
     }
 
-    /// Returns an attempt that must begin now. Its failure must be reported, unless it is cancelled.
+    /// Returns the attempt that must start now, if any. The caller must report the attempt's
+    /// failure to [`Self::failed`], unless it cancels the attempt.
     pub(crate) fn next_attempt(&mut self, now: Instant) -> Option<Attempt> {
-        self.next_at().filter(|at| *at <= now)?;
+        if self.next_at()? > now {
+            return None;
+        }
         if self.round.is_empty() {
             let mut wanted: Vec<&Candidate> = self.wanted(now).collect();
             wanted.sort_by_key(|it| it.broken_at);
@@ -223,7 +236,9 @@ impl Ways {
         while attempt.is_none()
             && let Some(way) = self.round.pop_front()
         {
-            attempt = self.candidate(&way).and_then(|it| it.start(timeouts, now));
+            if let Some(candidate) = self.candidate(&way) {
+                attempt = candidate.start(timeouts, now);
+            }
         }
         self.last_started = attempt.as_ref().map(|attempt| attempt.way.clone());
         self.next_at = now + self.delay();
@@ -232,14 +247,17 @@ impl Ways {
 
     /// The delay before the next way of this round, or before the next round.
     fn delay(&mut self) -> Duration {
+        if self.round.is_empty() {
+            return self.backoff.delay();
+        }
         match &self.state {
-            _ if self.round.is_empty() => self.backoff.delay(),
             State::Connecting(Some(last)) if self.round.contains(last) => Duration::ZERO,
             _ => ROUND_SPREAD / (self.candidates.len() as u32 - 1).max(1),
         }
     }
 
-    /// The ways that would improve the lane's state.
+    /// The ways to try: all ways if the lane has no connection, and otherwise the better ways that
+    /// were not broken recently.
     fn wanted(&self, now: Instant) -> impl Iterator<Item = &Candidate> {
         self.candidates.iter().filter(move |it| match &self.state {
             State::Connected { way, .. } => {
@@ -250,8 +268,8 @@ impl Ways {
         })
     }
 
-    /// Records a failed attempt. Returns an outage once all protocols have failed at the attempt's URL,
-    /// unless another URL may still work.
+    /// Records a failed attempt. Returns an outage once all protocols have failed at the attempt's
+    /// URL, unless another URL may still work.
     pub(crate) fn failed(
         &mut self,
         attempt: &Attempt,
@@ -290,15 +308,15 @@ impl Ways {
         dialled().all(|it| it.last_failure.is_some()).then_some(Outage::Unanswered)
     }
 
-    /// Records a connection. The running attempts must be cancelled. `may_upgrade` is false if the peer
-    /// runs etcd, which has no better way.
+    /// Records a connection. The caller must cancel the running attempts. `may_upgrade` is false if
+    /// the peer runs etcd, which supports no better way.
     pub(crate) fn connected(&mut self, way: Way, may_upgrade: bool, now: Instant) {
         self.candidates.sort_by_key(|it| (it.way.rank(), it.way != way));
         self.restart(State::Connected { way, since: now, may_upgrade }, UPGRADE_DELAY_MAX);
         self.next_at = now + self.backoff.delay();
     }
 
-    /// Records the end of the connection. The running attempts must be cancelled.
+    /// Records the end of the connection. The caller must cancel the running attempts.
     pub(crate) fn disconnected(&mut self, ending: Ending, now: Instant) {
         let State::Connected { way, since, .. } = &self.state else { return };
         let way = way.clone();
@@ -312,25 +330,28 @@ impl Ways {
             is_usable &= used.short_connections < SHORT_CONNECTIONS_MAX;
             used.broken_at = (!is_usable).then_some(now);
         }
-        self.restart(State::Connecting(is_usable.then_some(way)), self.delays.1);
-        // Usually at once: the next attempt shows whether the peer has ended, which may be the leader.
+        self.restart(State::Connecting(is_usable.then_some(way)), self.delays.max);
+        // The delay counts from the start of the connection, so it has usually passed. Retrying at
+        // once matters: the attempt shows whether the peer, which may be the leader, has exited.
         self.next_at = since + self.backoff.delay();
     }
 
-    /// Forgets the running attempts, which must be cancelled, and the earlier failures.
+    /// Forgets the running attempts and the earlier failures. The caller must cancel the attempts.
     pub(crate) fn cancel_attempts(&mut self) {
         self.round.clear();
-        for it in &mut self.candidates {
-            let short_connections = it.short_connections;
-            let broken_at = it.broken_at;
-            *it = Candidate { short_connections, broken_at, ..Candidate::new(it.way.clone()) };
+        for candidate in &mut self.candidates {
+            *candidate = Candidate {
+                short_connections: candidate.short_connections,
+                broken_at: candidate.broken_at,
+                ..Candidate::new(candidate.way.clone())
+            };
         }
     }
 
     fn restart(&mut self, state: State, delay_max: Duration) {
         self.cancel_attempts();
         self.state = state;
-        self.backoff.restart(delay_max.max(self.delays.1));
+        self.backoff.restart(delay_max.max(self.delays.max));
     }
 
     fn candidate(&mut self, way: &Way) -> Option<&mut Candidate> {

@@ -1,4 +1,4 @@
-//! Generated sequences of events, on a simulated clock.
+//! Tests of [`Ways`] with generated sequences of events, on a simulated clock.
 
 use proptest::prelude::*;
 
@@ -9,7 +9,7 @@ const SECOND: Duration = Duration::from_secs(1);
 const USUAL: Timeouts =
     Timeouts { lookup: SECOND, connect: Duration::from_secs(2), answer: Duration::from_secs(5) };
 
-/// What an attempt in one way meets.
+/// How the network treats the attempts of one way.
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Path {
     Connects {
@@ -27,7 +27,7 @@ struct Running {
     failure: Option<Failure>,
 }
 
-/// A lane with its paths, in the order of [`all_ways`].
+/// A simulated lane. `paths` is in the order of [`all_ways`].
 struct Lane {
     ways: Ways,
     paths: Vec<Path>,
@@ -51,7 +51,7 @@ fn position(way: &Way) -> usize {
 impl Lane {
     fn new(paths: &[Path]) -> Self {
         let now = Instant::now();
-        let mut ways = Ways::new(USUAL, (50 * MS, 200 * MS), 1, now);
+        let mut ways = Ways::new(USUAL, BackoffLimits { min: 50 * MS, max: 200 * MS }, 1, now);
         ways.set_urls(&["a".to_owned(), "b".to_owned()]);
         let running = Vec::new();
         let outages = Vec::new();
@@ -63,7 +63,8 @@ impl Lane {
         loop {
             let ends = self.running.iter().map(|it| it.ends_at);
             let Some(at) = ends.chain(self.ways.next_at()).min().filter(|at| *at <= end) else {
-                return self.now = end;
+                self.now = end;
+                return;
             };
             self.now = self.now.max(at);
             match self.running.iter().position(|it| it.ends_at <= self.now) {
@@ -90,7 +91,8 @@ impl Lane {
     fn end_attempt(&mut self, at: usize) {
         let Running { attempt, failure, .. } = self.running.remove(at);
         if let Some(failure) = failure {
-            return self.outages.extend(self.ways.failed(&attempt, failure, self.now));
+            self.outages.extend(self.ways.failed(&attempt, failure, self.now));
+            return;
         }
         self.running.clear();
         self.in_use = Some(position(&attempt.way));
@@ -107,7 +109,8 @@ impl Lane {
         }
     }
 
-    /// Running attempts keep their outcome: an attempt in a path that was dead stays dead.
+    /// Changes the network. Running attempts keep their outcome: an attempt that started on a dead
+    /// path still fails.
     fn set_paths(&mut self, paths: &[Path]) {
         let is_changed = self.in_use.is_some_and(|way| self.paths[way] != paths[way]);
         self.paths = paths.to_vec();
@@ -129,7 +132,8 @@ fn any_path() -> impl Strategy<Value = Path> + Clone {
     prop_oneof![3 => any_failing_path(), 1 => delays.prop_map(|after_ms| Path::Connects { after_ms })]
 }
 
-/// Paths that last for a while, and how their connection ends.
+/// Generates a lane's history. Each phase has its paths, its duration in milliseconds, and how its
+/// connection ends.
 fn any_past() -> impl Strategy<Value = Vec<([Path; 5], u32, Option<Ending>)>> {
     let endings = [Ending::Finished, Ending::Closed, Ending::Stuck, Ending::Broken];
     let paths = prop::array::uniform5(prop_oneof![5 => any_path(), 1 => Just(Path::Breaks)]);
@@ -143,7 +147,9 @@ fn lane_after(past: &[([Path; 5], u32, Option<Ending>)]) -> Lane {
         lane.set_paths(paths);
         lane.ways.wake(lane.now);
         lane.run_for(*lasts_ms * MS);
-        ending.iter().for_each(|ending| lane.disconnect(*ending));
+        if let Some(ending) = ending {
+            lane.disconnect(*ending);
+        }
     }
     lane
 }
@@ -156,7 +162,7 @@ proptest! {
     })]
 
     #[test]
-    fn lane_comes_to_use_the_best_way_that_works(
+    fn lane_eventually_uses_the_best_working_way(
         past in any_past(),
         paths in prop::array::uniform5(any_path()),
     ) {

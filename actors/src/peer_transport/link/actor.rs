@@ -1,6 +1,7 @@
 //! The link to another member: an actor with three lanes.
 //!
-//! The actor receives the member's URLs and [`Reconnect`]. Raft's messages bypass it, in the queues of the lanes.
+//! The actor receives the member's URLs and [`Reconnect`]. Raft's messages bypass the actor:
+//! PeerTransport puts them directly into the queues of the lanes.
 
 use std::sync::Arc;
 
@@ -8,19 +9,14 @@ use actix::{
     Actor, ActorContext, ActorFutureExt, Addr, AsyncContext, Context, Handler, Message,
     StreamHandler, WrapFuture,
 };
-use raft::eraftpb::MessageType;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tokio_stream::wrappers::WatchStream;
 
 use super::context::{CALLS_MAX, LinkContext, LossReporter, PendingQuestion};
-use super::directions::Directions;
-use super::lane_states::LaneStates;
 use super::message_lane::MessageLane;
 use super::queue::{BULK_QUEUE, Lane, LaneReceiver, LaneSender, URGENT_QUEUE, lane_queue};
-use crate::framework::{Publisher, timer_now};
-use crate::mixed::Program;
-use crate::peer_transport::messages::Protocol;
+use crate::framework::Publisher;
 use crate::peer_transport::metrics::LinkMetrics;
 use crate::peer_transport::rafthttp::OutgoingStreams;
 use crate::peer_transport::snapshot::lane::{OutgoingSnapshot, SnapshotLane, SnapshotSource};
@@ -34,18 +30,15 @@ pub(crate) struct LinkHandle {
     pub(crate) link_id: u64,
     /// The member's peer URLs in the cluster.
     pub(crate) urls: Vec<String>,
-    /// The member's previous URLs, and the URLs that it claims to have.
+    /// The member's URLs before their last change.
     old_urls: Vec<String>,
+    /// The URLs that the member announces in its calls.
     claimed_urls: Vec<String>,
-    /// Publishes the URLs to the link. The link stops when this stream ends.
+    /// Sends the URLs to the link. The link stops when this sender is dropped.
     dial_urls: watch::Sender<Vec<String>>,
     link: Addr<Link>,
     /// The streams of etcd's protocol that the member has opened.
     pub(crate) etcd_streams: OutgoingStreams,
-    /// The member's program, while heartbeats could reach it.
-    pub(crate) connected_to: Option<Program>,
-    pub(crate) lanes: LaneStates,
-    pub(crate) directions: Directions,
     pub(crate) urgent: LaneSender,
     pub(crate) bulk: LaneSender,
     pub(crate) snapshots: mpsc::Sender<OutgoingSnapshot>,
@@ -62,8 +55,8 @@ impl LinkHandle {
         self.update_dial_urls();
     }
 
-    /// Also tries the URLs that the member claims to have: a member that has moved needs the cluster
-    /// to record its new URLs.
+    /// Adds the URLs that the member announces to the URLs that are dialled. A member that has
+    /// moved must be reachable before the cluster can record its new URLs.
     pub(crate) fn set_claimed_urls(&mut self, urls: Vec<String>) {
         self.claimed_urls = urls;
         self.update_dial_urls();
@@ -80,19 +73,8 @@ impl LinkHandle {
 
     /// Ends the delay before the next attempt to connect.
     pub(crate) fn reconnect(&self) {
-        // A full mailbox already has such a message.
+        // If the mailbox is full, it already holds a `Reconnect`.
         let _ = self.link.try_send(Reconnect);
-    }
-
-    /// The stream that carries a message of this lane, if the lane itself does not.
-    pub(crate) fn stream_for(&self, lane: Lane, message: MessageType) -> Option<&LaneSender> {
-        let is_preferred = match self.lanes.protocol(lane) {
-            _ if self.etcd_streams.program() != Some(Program::Castd) => true,
-            Some(protocol) => protocol == Protocol::Http1,
-            // A castd also opens streams in attempts that it then cancels.
-            None => self.directions.relies_on_streams,
-        };
-        self.etcd_streams.queue_for(message).filter(|_| is_preferred)
     }
 
     /// Whether the link has failed.
@@ -132,9 +114,6 @@ pub(crate) fn start(
         dial_urls,
         link,
         etcd_streams: OutgoingStreams::default(),
-        connected_to: None,
-        lanes: LaneStates::new(timer_now()),
-        directions: Directions::default(),
         urgent,
         bulk,
         snapshots,
@@ -153,8 +132,8 @@ struct LinkQueues {
     source: Arc<dyn SnapshotSource>,
 }
 
-/// The actor. It owns the tasks of the lanes, which stop with it. When a lane ends, the whole
-/// link stops, and PeerTransport starts another one.
+/// The actor. It owns the tasks of the lanes, which stop with it. When a lane ends, the whole link
+/// stops, and PeerTransport starts a new link.
 struct Link {
     context: LinkContext,
     lane_urls: Publisher<Vec<String>>,
@@ -186,7 +165,8 @@ impl Actor for Link {
     }
 }
 
-/// Tells a link that its peer is reachable now, so that lanes without a connection try again at once.
+/// Tells a link that its peer is reachable now, so that lanes without a connection try again at
+/// once.
 #[derive(Message)]
 #[rtype(result = "()")]
 struct Reconnect;
@@ -205,7 +185,7 @@ impl StreamHandler<Vec<String>> for Link {
         self.context.retries.send_replace(());
     }
 
-    /// The handle was dropped.
+    /// Stops the link, because its [`LinkHandle`] was dropped.
     fn finished(&mut self, context: &mut Self::Context) {
         context.stop();
     }

@@ -11,47 +11,49 @@ use tonic::service::Routes;
 use crate::auth::Secret;
 use crate::framework::{Error, Mailbox, Published, timer_now};
 use crate::mvcc::View;
+use crate::peer_transport::ask::AskError;
 use crate::peer_transport::messages::{Notice, PeerMessage, PeerStatus};
 use crate::peer_transport::metrics::{LinkMetrics, PeerMetrics};
 use crate::peer_transport::settings::PeerSettings;
-use crate::peer_transport::snapshot::pace::SnapshotPace;
+use crate::peer_transport::snapshot::pace::PaceRequest;
 use crate::peer_transport::wire::CallMetadata;
 use crate::raft_node::RaftInbound;
 
-/// Maximum number of questions in flight. It exceeds the batches of keep-alives that a follower
-/// forwards within one request timeout, so that slow batches delay no other question.
+/// Maximum number of questions in flight on a link. A follower forwards fewer batches of lease
+/// keep-alives within one request timeout, so slow batches cannot delay other questions.
 pub(crate) const CALLS_MAX: usize = 768;
 
 /// What the lanes of a link share.
 #[derive(Clone)]
 pub(crate) struct LinkContext {
     pub(crate) peer: u64,
-    /// Distinguishes this link from earlier ones to the same member.
+    /// Tells this link apart from earlier links to the same member.
     pub(crate) link_id: u64,
     /// The URLs to connect to.
     pub(crate) dial_urls: Published<Vec<String>>,
-    /// The link tells its lanes here to read the URLs, and to end the delay before their next attempt.
+    /// A change tells the lanes to read `dial_urls` again, and to skip their backoff delay.
     pub(crate) retries: watch::Sender<()>,
     pub(crate) settings: Arc<PeerSettings>,
     pub(crate) call_metadata: CallMetadata,
-    /// This member's peer URLs, as it tells them to peers.
+    /// The peer URLs that this member announces in its requests.
     pub(crate) own_urls: Vec<String>,
     pub(crate) metrics: LinkMetrics,
-    /// For the messages of etcd, which arrive on connections that the link opens.
+    /// Counts received messages of etcd's protocol, which arrive on connections that the link
+    /// opens.
     pub(crate) all_metrics: PeerMetrics,
     pub(crate) raft: Mailbox<RaftInbound>,
     pub(crate) view: Published<View>,
     pub(crate) status: Published<PeerStatus>,
     pub(crate) loss_reporter: LossReporter,
-    /// Shared by the snapshots to all members.
-    pub(crate) snapshot_rate: SnapshotPace,
+    /// The snapshot lane asks PeerTransport here when it may send its next piece.
+    pub(crate) snapshot_pace: Mailbox<PaceRequest>,
     pub(crate) transport: Mailbox<PeerMessage>,
-    /// The term of the last leader that this member has followed or been.
+    /// The latest term in which this member was the leader or followed a leader.
     pub(crate) term: Published<u64>,
-    /// Counts the gaps in the urgent lane's stream of etcd's protocol. A bulk lane that was silent during such a
-    /// gap is not stuck.
+    /// Counts the periods of silence on the urgent lane's stream of etcd's protocol. If the bulk
+    /// lane is silent at the same time, the cause is an outage, and the bulk lane is not stuck.
     pub(crate) outages: Arc<AtomicU64>,
-    /// Serves the peer's calls on callbacks.
+    /// The gRPC service for the connections that this member opens at the peer's request.
     pub(crate) grpc_routes: Option<Routes>,
 }
 
@@ -78,7 +80,7 @@ impl LossReporter {
         Self { peer, raft, tick, start: timer_now(), next_ns: Arc::new(AtomicU64::new(0)) }
     }
 
-    /// To be called when a message was lost.
+    /// Reports a lost message, unless a loss was reported within the last tick.
     pub(crate) fn report(&self) {
         let ns = |time: Duration| u64::try_from(time.as_nanos()).unwrap_or(u64::MAX);
         let now = timer_now() - self.start;
@@ -92,8 +94,8 @@ impl LossReporter {
     }
 }
 
-/// A question that waits for its answer. It is always answered: with [`Error::Timeout`] when it
-/// is dropped.
+/// A question that waits for its answer. The asker always gets a reply: dropping the question
+/// replies with [`Error::Timeout`].
 #[derive(Debug)]
 pub(crate) struct PendingQuestion {
     pub(crate) question: Question,
@@ -110,28 +112,29 @@ impl PendingQuestion {
         Self { question, token, reply: Some(reply) }
     }
 
-    pub(crate) fn answer(mut self, result: Result<Answer, Error>) {
+    pub(crate) fn answer(mut self, result: Result<Answer, AskError>) {
         if let Some(reply) = self.reply.take() {
             // The receiver may be gone.
-            let _ = reply.send(result);
+            let _ = reply.send(result.map_err(AskError::into_error));
         }
     }
 
-    /// Answers a question that was not sent.
+    /// Fails a question that was not sent.
     pub(crate) fn refuse(self) {
-        self.answer(Err(Error::NoLeader));
+        self.answer(Err(AskError::NotSent));
     }
 }
 
 impl Drop for PendingQuestion {
     fn drop(&mut self) {
         if let Some(reply) = self.reply.take() {
-            let _ = reply.send(Err(Error::Timeout));
+            let _ = reply.send(Err(AskError::Interrupted.into_error()));
         }
     }
 }
 
-/// Waits for the next question: forever on the bulk lane, and when the link is being dropped.
+/// Waits for the next question. Never returns on the bulk lane, which has no questions, or after
+/// the link has closed the queue.
 pub(super) async fn next_question(
     questions: Option<&mut mpsc::Receiver<PendingQuestion>>,
 ) -> PendingQuestion {

@@ -5,12 +5,13 @@
 //! | connected | connected | active |
 //! | connected | no | active; the link is one-way |
 //! | fails | connected | active, if it calls back or uses etcd's protocol; the link is one-way |
-//! | is turned away | no | gone: its process has probably ended, unless the link was one-way |
+//! | is refused or reset | no | gone: its process has probably exited, unless the link was one-way |
 //! | gets no answer | no | inactive |
 
 use std::time::{Duration, Instant};
 
-/// A link is reported as one-way after this time. While members connect, each link is one-way for a moment.
+/// A link is reported as one-way after this time. While members connect, each link is one-way for a
+/// moment.
 const ONE_WAY_DELAY: Duration = Duration::from_secs(5);
 
 /// The last result of the urgent lane's attempts to connect.
@@ -39,20 +40,22 @@ pub(crate) enum Blocked {
 #[derive(Debug, Default)]
 pub(crate) struct Directions {
     pub(crate) dialling: Dialling,
-    /// The peer has called since the urgent lane last lost a connection. A stream from before that
-    /// may be dead without being closed.
+    /// Whether the peer has called since the urgent lane last lost its connection. An older stream
+    /// of the peer may be dead, although it is still open.
     pub(crate) has_called: bool,
     /// The peer is active only because of its streams of etcd's protocol.
     pub(crate) relies_on_streams: bool,
-    /// The last working connection was one that the peer had opened. So a refusal says nothing about its process.
+    /// Whether the peer opened the last working connection. If so, a refused connection does not
+    /// mean that the peer's process has exited.
     pub(crate) is_one_way: bool,
     blocked_since: Option<(Blocked, Instant)>,
     reported: Option<Blocked>,
 }
 
 impl Directions {
-    /// Returns `Some` when the report changes: with the direction that has been blocked for
-    /// [`ONE_WAY_DELAY`], or with `None` once it is not. `has_stream` is whether the peer has a stream open.
+    /// Checks whether the link is one-way. `has_stream` is whether the peer has a stream open.
+    /// Returns `Some(Some(direction))` once a direction has been blocked for [`ONE_WAY_DELAY`],
+    /// `Some(None)` once that direction is no longer blocked, and `None` if nothing has changed.
     pub(crate) fn check(&mut self, has_stream: bool, now: Instant) -> Option<Option<Blocked>> {
         let blocked = match (self.dialling, has_stream) {
             (Dialling::Connected, false) => Some(Blocked::FromPeer),
@@ -61,11 +64,19 @@ impl Directions {
             }
             _ => None,
         };
-        let unchanged = self.blocked_since.filter(|(known, _)| Some(*known) == blocked);
-        self.blocked_since = unchanged.or(blocked.map(|blocked| (blocked, now)));
-        let lasting = self.blocked_since.filter(|(_, since)| now - *since >= ONE_WAY_DELAY);
-        let lasting = lasting.map(|(blocked, _)| blocked);
-        (std::mem::replace(&mut self.reported, lasting) != lasting).then_some(lasting)
+        let blocked_before = self.blocked_since.map(|(direction, _)| direction);
+        if blocked != blocked_before {
+            self.blocked_since = blocked.map(|direction| (direction, now));
+        }
+        let lasting = match self.blocked_since {
+            Some((direction, since)) if now - since >= ONE_WAY_DELAY => Some(direction),
+            _ => None,
+        };
+        if lasting == self.reported {
+            return None;
+        }
+        self.reported = lasting;
+        Some(lasting)
     }
 }
 

@@ -1,4 +1,5 @@
-//! A lane's connection over HTTP/2: a stream of parcels, and the questions beside it.
+//! A lane's gRPC connection: one stream for batches of raft messages (parcels), and a unary call
+//! for each question.
 
 use std::time::{Duration, Instant};
 
@@ -17,7 +18,7 @@ use tonic::transport::Channel;
 use super::context::{CALLS_MAX, LinkContext, PendingQuestion, next_question};
 use super::queue::{Batch, Lane, LaneReceiver, count_appends};
 use super::stall::{PADDING, REPORT_INTERVAL, Stall, StallDetector};
-use crate::framework::Error;
+use crate::peer_transport::ask::AskError;
 use crate::peer_transport::connect::callback::Callbacks;
 use crate::peer_transport::connect::error::LinkError;
 use crate::peer_transport::connect::grpc;
@@ -47,7 +48,9 @@ impl GrpcStream {
         };
         let (parcels, body) = mpsc::channel(1);
         let mut request = context.call_metadata.request(ReceiverStream::new(body));
-        option.into_iter().for_each(|option| option.set(request.metadata_mut()));
+        if let Some(option) = option {
+            option.set(request.metadata_mut());
+        }
         let call = |mut client: PeerClient<Channel>| async move { client.deliver(request).await };
         let silence_max = context.settings.keepalive_timeout;
         let (client, answers) = grpc::connect(context, attempt, silence_max, call).await?;
@@ -61,12 +64,16 @@ impl GrpcStream {
         Ok(Self { context, lane, way, client, parcels, answers: answers.into_inner() })
     }
 
-    /// Returns when the peer has received [`PADDING`].
+    /// Sends [`PADDING`], and waits until the peer confirms it.
     pub(super) async fn send_padding(&mut self) -> Result<(), LinkError> {
         let parcel = Parcel { probe: 1, padding: PADDING, ..Parcel::default() };
         self.parcels.send(parcel).await.map_err(|_| LinkError::Closed)?;
-        while self.answers.message().await?.ok_or(LinkError::Closed)?.probe == 0 {}
-        Ok(())
+        loop {
+            let answer = self.answers.message().await?.ok_or(LinkError::Closed)?;
+            if answer.probe != 0 {
+                return Ok(());
+            }
+        }
     }
 
     /// Sends messages and questions until the stream breaks; returns the reason.
@@ -117,7 +124,7 @@ impl GrpcStream {
                     }
                     let elapsed_ns = u64::try_from(start.elapsed().as_nanos()).unwrap_or(u64::MAX);
                     let probe = if is_urgent { elapsed_ns.max(1) } else { 0 };
-                    // Skipped while the stream is busy.
+                    // The probe is skipped while the stream is busy.
                     let _ = parcels.try_send(Parcel { probe, ..Parcel::default() });
                 }
             }
@@ -132,8 +139,8 @@ impl GrpcStream {
     }
 }
 
-/// Sends the queued messages as one parcel as soon as the stream accepts one. Returns the number of appends.
-/// Cancel safe.
+/// Waits until the stream has room, and sends the queued messages as one parcel. Returns the number
+/// of `MsgAppend`s in the parcel. Cancel safe.
 async fn send_next(
     parcels: &mpsc::Sender<Parcel>,
     queue: &mut LaneReceiver,
@@ -148,7 +155,7 @@ async fn send_next(
     Ok(appends)
 }
 
-/// Why the stream was closed for sending: the status arrives on the receiving side.
+/// Finds out why sending on the stream has failed. The gRPC status arrives with the responses.
 async fn close_reason(answers: &mut Streaming<Delivered>) -> LinkError {
     let status_timeout = Duration::from_millis(100);
     match timeout(status_timeout, answers.message()).await {
@@ -166,8 +173,8 @@ async fn ask(
     let request = metadata.request(pending.question.clone());
     let result = match timeout(limit, client.ask(request)).await {
         Ok(Ok(answer)) => from_answer_to(&pending.question, answer.into_inner()),
-        // The question may have been handled.
-        _ => Err(Error::Timeout),
+        Ok(Err(status)) => Err(AskError::Connection(status.into())),
+        Err(_) => Err(AskError::Timeout),
     };
     pending.answer(result);
 }

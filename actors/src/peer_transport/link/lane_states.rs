@@ -1,16 +1,19 @@
 //! Whether a link carries entries.
 //!
-//! Heartbeats alone are no link: they would keep a leader that can commit nothing, or a follower that
-//! gets no entries. So a link is down while its bulk lane is stuck, or cannot connect.
+//! A link that carries only heartbeats does harm: a leader that can commit nothing would stay
+//! leader, and a follower that gets no entries would start no election. So a link counts as *down*
+//! while its bulk lane cannot connect, or is *stuck*: connected, but its data does not arrive.
 //!
-//! A stuck link is down for one term. The next leader may have only small entries, and a cluster in
-//! which all paths drop large packets would otherwise lose one link after the other.
+//! A stuck link is down only until the next term, because the next leader may have only small
+//! entries. If all network paths drop large packets, the cluster would otherwise lose all its links
+//! one by one.
 //!
-//! A *stalled* link is down only long enough for an election, which follows if a majority has that fault.
-//! A link stalls if only a follower's proposals are stuck, since that follower still gets entries. It also
-//! stalls if the entries of an etcd are stuck, since etcd has no route with which to test a repair.
+//! A *stalled* link is down only long enough for an election, which happens if a majority has the
+//! same fault. A link stalls if only a follower's proposals are stuck, since that follower still
+//! gets entries. A link also stalls if the entries of an etcd peer are stuck, since etcd has no
+//! route for testing whether large packets pass again.
 //!
-//! In both cases, a link to a castd is up again as soon as a large parcel has passed.
+//! A stuck or stalled link to a castd peer is up again as soon as a large test message has passed.
 
 use std::time::{Duration, Instant};
 
@@ -22,15 +25,21 @@ pub(crate) struct LaneStates {
     urgent: Option<Protocol>,
     bulk: Option<Protocol>,
     changed_at: Instant,
-    /// The term in which the bulk lane got stuck, until it works again.
+    /// The term in which the bulk lane got stuck; `None` while the lane works.
     pub(crate) stuck_in_term: Option<u64>,
-    /// The term and the time of the bulk lane's last stall.
-    pub(crate) stalled: Option<(u64, Instant)>,
+    pub(crate) last_stall: Option<LastStall>,
+}
+
+/// When the bulk lane last stalled.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct LastStall {
+    pub(crate) term: u64,
+    pub(crate) at: Instant,
 }
 
 impl LaneStates {
     pub(crate) fn new(now: Instant) -> Self {
-        Self { urgent: None, bulk: None, changed_at: now, stuck_in_term: None, stalled: None }
+        Self { urgent: None, bulk: None, changed_at: now, stuck_in_term: None, last_stall: None }
     }
 
     /// The protocol of a lane's connection.
@@ -39,17 +48,24 @@ impl LaneStates {
     }
 
     pub(crate) fn set_protocol(&mut self, lane: Lane, protocol: Option<Protocol>, now: Instant) {
-        *(if lane == Lane::Urgent { &mut self.urgent } else { &mut self.bulk }) = protocol;
+        if lane == Lane::Urgent {
+            self.urgent = protocol;
+        } else {
+            self.bulk = protocol;
+        }
         self.changed_at = now;
     }
 
-    /// Whether the link is down in this term. `limit` is the time that the bulk lane has to connect, and
-    /// that a stall lasts. With etcd's protocol, entries can also use the urgent lane's connection.
+    /// Whether the link is down in this term. `limit` is how long the bulk lane may take to
+    /// connect, and also how long a stall keeps the link down.
     pub(crate) fn is_down(&self, term: u64, limit: Duration, now: Instant) -> bool {
-        let lacks_bulk_lane = (self.urgent, self.bulk) == (Some(Protocol::Grpc), None);
-        lacks_bulk_lane && now >= self.changed_at + limit
-            || self.stuck_in_term >= Some(term)
-            || self.stalled.is_some_and(|(stalled_in, at)| stalled_in >= term && now < at + limit)
+        // With etcd's protocol, entries can also use the urgent lane's connection.
+        let lacks_bulk_lane = self.urgent == Some(Protocol::Grpc) && self.bulk.is_none();
+        let is_bulk_lane_overdue = lacks_bulk_lane && now >= self.changed_at + limit;
+        let is_stuck = self.stuck_in_term.is_some_and(|stuck_in| stuck_in >= term);
+        let is_stalled =
+            self.last_stall.is_some_and(|stall| stall.term >= term && now < stall.at + limit);
+        is_bulk_lane_overdue || is_stuck || is_stalled
     }
 }
 
@@ -81,7 +97,8 @@ mod tests {
     #[test]
     fn stalled_link_is_down_for_a_while_or_until_the_next_term() {
         let now = Instant::now();
-        let lanes = LaneStates { stalled: Some((3, now)), ..LaneStates::new(now) };
+        let lanes =
+            LaneStates { last_stall: Some(LastStall { term: 3, at: now }), ..LaneStates::new(now) };
         assert!(lanes.is_down(3, LIMIT, now + LIMIT / 2));
         assert!(!lanes.is_down(4, LIMIT, now) && !lanes.is_down(3, LIMIT, now + LIMIT));
     }

@@ -1,5 +1,5 @@
-//! The urgent and the bulk lane: each sends raft messages on a connection of its own. It reconnects when
-//! that connection breaks, and changes to a better one when there is one.
+//! The urgent and the bulk lane: each sends raft messages on its own connection. A lane reconnects
+//! when its connection breaks, and switches when a preferred kind of connection becomes possible.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,10 +22,11 @@ use crate::peer_transport::rafthttp::Http1Connection;
 
 /// Minimum interval between log entries about failed connection attempts.
 const FAILURE_LOG_INTERVAL: Duration = Duration::from_secs(30);
-/// The longest wait for the peer to receive what was sent on a replaced stream.
+/// How long a lane that switches connections waits for the peer to receive the messages on the old
+/// connection.
 const FINISH_TIMEOUT: Duration = Duration::from_millis(500);
-/// A replaced stream of etcd's protocol is read for this long. The peer writes to it until it has changed
-/// to a better way too.
+/// After a lane has switched connections, it reads its old stream of etcd's protocol for this long.
+/// The peer writes to that stream until the peer has switched too.
 const DRAIN_PERIOD: Duration = Duration::from_secs(10);
 
 enum LaneConnection {
@@ -34,7 +35,7 @@ enum LaneConnection {
 }
 
 impl Connection for LaneConnection {
-    /// With the lock of [`Http1Connection::open`].
+    /// The lane, and the lock that [`Http1Connection::open`] takes.
     type Shared = (Lane, Arc<Mutex<()>>);
 
     async fn open(
@@ -90,11 +91,12 @@ pub(super) struct MessageLane {
     questions: Option<mpsc::Receiver<PendingQuestion>>,
     dialler: LaneDialler,
     callbacks: Callbacks,
-    /// Reads replaced connections.
+    /// The tasks that still read old streams of etcd's protocol; see [`DRAIN_PERIOD`].
     draining: JoinSet<()>,
-    /// The term in which the bulk lane got stuck, until a large parcel has passed.
+    /// The term in which the bulk lane got stuck. Cleared when a large parcel has passed, or a new
+    /// term has begun.
     stuck_in_term: Option<u64>,
-    /// The term in which the bulk lane has stalled, until its next connection.
+    /// The term in which the bulk lane stalled. Cleared at the next connection.
     stalled_in_term: Option<u64>,
 }
 
@@ -110,16 +112,14 @@ impl MessageLane {
             context: context.clone(),
             reports: (lane == Lane::Urgent).then(|| Throttle::new(FAILURE_LOG_INTERVAL)),
         };
-        let callbacks = Callbacks::default();
-        let draining = JoinSet::new();
         Self {
             context,
             lane,
             queue,
             questions,
             dialler,
-            callbacks,
-            draining,
+            callbacks: Callbacks::default(),
+            draining: JoinSet::new(),
             stuck_in_term: None,
             stalled_in_term: None,
         }
@@ -139,9 +139,10 @@ impl MessageLane {
         }
     }
 
-    /// Waits for a connection. Once the peer cannot be dialled, it refuses questions and drops messages.
+    /// Waits for a connection. After dialling has failed, the lane refuses questions. If the outage
+    /// lasts, the lane also drops its queued messages.
     async fn connect(&mut self) -> (Way, LaneConnection) {
-        // Messages survive a short fault.
+        // Queued messages are kept during a short outage.
         let outdated_at = timer_now() + self.context.settings.keepalive_timeout / 2;
         let mut has_failed = false;
         loop {
@@ -158,7 +159,8 @@ impl MessageLane {
         }
     }
 
-    /// Sends until there is a better connection, or this one breaks.
+    /// Sends until this connection breaks, or a preferred connection is open. Returns the preferred
+    /// connection.
     async fn use_connection(
         &mut self,
         way: &Way,
@@ -206,21 +208,25 @@ impl MessageLane {
         }
     }
 
-    /// Lets a stuck lane go on when a large parcel has passed, or a new term has begun. A stalled lane
-    /// makes one such attempt.
+    /// If the lane is stuck, tests the new connection with a large parcel. The lane counts as
+    /// working again when the parcel has passed, or a new term has begun. A stalled lane makes this
+    /// test only once.
     async fn check_repair(&mut self, connection: &mut LaneConnection) -> Result<(), LinkError> {
-        let stalled_in =
-            self.stalled_in_term.take().filter(|_| connection.program() == Program::Castd);
+        let stalled_in = self.stalled_in_term.take();
+        // etcd has no route for the test.
+        let stalled_in = if connection.program() == Program::Castd { stalled_in } else { None };
         let Some(stuck_in) = self.stuck_in_term.or(stalled_in) else { return Ok(()) };
         let mut term = self.context.term.subscribe();
         let mut result = Ok(());
         if **term.borrow() <= stuck_in {
             let limit = self.context.settings.etcd.read_timeout;
             tokio::select! {
-                sent = timeout(limit, connection.send_padding()) => {
-                    sent.map_err(|_| self.stuck_in_term.map_or(LinkError::Closed, |_| LinkError::Stuck))??;
-                }
-                // The padding blocks this connection.
+                sent = timeout(limit, connection.send_padding()) => match sent {
+                    Ok(sent) => sent?,
+                    Err(_) if self.stuck_in_term.is_some() => return Err(LinkError::Stuck),
+                    Err(_) => return Err(LinkError::Closed),
+                },
+                // The stuck padding blocks this connection, so the new term needs a new connection.
                 _ = term.wait_for(|term| **term > stuck_in) => result = Err(LinkError::Closed),
             }
         }
@@ -248,10 +254,8 @@ impl MessageLane {
 
     /// Handles a broken connection. Messages in flight may be lost.
     async fn disconnected(&mut self, error: &LinkError) {
-        let LinkContext { peer, link_id, .. } = &self.context;
+        let LinkContext { peer, link_id, .. } = self.context;
         let lane = self.lane;
-        let peer = *peer;
-        let link_id = *link_id;
         let is_stuck = matches!(error, LinkError::Stuck | LinkError::Stalled);
         self.dialler.connector.disconnected(if is_stuck { Ending::Stuck } else { Ending::Closed });
         self.context.loss_reporter.report();
@@ -295,23 +299,25 @@ impl MessageLane {
     }
 }
 
-/// A lane's connector, and the reports of its failures.
+/// Opens a lane's connections, and reports failed attempts.
 struct LaneDialler {
     connector: Connector<LaneConnection>,
     context: LinkContext,
-    /// Only the urgent lane reports failures.
+    /// Limits the log entries about failures. `None` in the bulk lane, which reports no failures.
     reports: Option<Throttle>,
 }
 
 impl LaneDialler {
-    /// As [`Connector::next`]; `None` after a failure.
+    /// Waits for a connection, like [`Connector::next`]. Returns `None` if the peer cannot be
+    /// dialled.
     async fn next(&mut self) -> Option<(Way, LaneConnection)> {
         let DialFailure { outage, error } = match self.connector.next().await {
             Ok(connected) => return Some(connected),
             Err(failure) => failure,
         };
         let LinkContext { peer, link_id, .. } = self.context;
-        if self.reports.as_mut()?.pass(timer_now()) {
+        let reports = self.reports.as_mut()?;
+        if reports.pass(timer_now()) {
             let peer = format!("{peer:x}");
             tracing::warn!({ "remote-peer-id" = peer, %error }, "failed to connect to peer");
         }

@@ -11,16 +11,18 @@ use tokio::time::Instant;
 
 use crate::framework::SendError;
 
-/// Maximum number of messages and of bytes in the queue of the urgent lane.
-pub(crate) const URGENT_QUEUE: (usize, usize) = (4096, 16 << 20);
-/// The same for the bulk lane.
-pub(crate) const BULK_QUEUE: (usize, usize) = (4096, 64 << 20);
-/// Size at which no further message is added to a parcel.
+/// The limits of the urgent lane's queue.
+pub(crate) const URGENT_QUEUE: QueueLimits =
+    QueueLimits { messages_max: 4096, bytes_max: 16 << 20 };
+/// The limits of the bulk lane's queue.
+pub(crate) const BULK_QUEUE: QueueLimits = QueueLimits { messages_max: 4096, bytes_max: 64 << 20 };
+/// A parcel, which is one batch of raft messages, takes no further message once it has this size.
 pub(crate) const PARCEL_BYTES_MAX: usize = 1 << 20;
 /// Maximum number of messages in a parcel.
 const PARCEL_MESSAGES_MAX: usize = 1024;
 
-/// Lanes have separate queues and connections, so that large messages never delay urgent ones.
+/// A class of raft messages with its own queue and connection, so that large messages never delay
+/// urgent messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Lane {
     /// Heartbeats, elections, read indexes, and their responses: small, and useless when late.
@@ -58,15 +60,24 @@ impl Lane {
     }
 }
 
-/// Number of messages with new log entries.
+/// Number of `MsgAppend` messages.
 pub(crate) fn count_appends(messages: &[Message]) -> u64 {
     messages.iter().filter(|message| message.msg_type() == MessageType::MsgAppend).count() as u64
 }
 
-/// Creates a queue with a limit of messages and of bytes. An empty queue accepts a message of any
-/// size. It drops a proposal that has waited for `request_timeout`, as the proposal's client has failed by then.
+/// The capacity of a lane's queue.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct QueueLimits {
+    messages_max: usize,
+    /// Limits the encoded size of all queued messages. An empty queue accepts a message of any
+    /// size.
+    bytes_max: usize,
+}
+
+/// Creates a lane's queue. The queue drops a proposal that has waited for `request_timeout`,
+/// because the client's request has failed by then.
 pub(crate) fn lane_queue(
-    (messages_max, bytes_max): (usize, usize),
+    QueueLimits { messages_max, bytes_max }: QueueLimits,
     request_timeout: Duration,
 ) -> (LaneSender, LaneReceiver) {
     let (sender, receiver) = mpsc::channel(messages_max);
@@ -78,7 +89,7 @@ pub(crate) fn lane_queue(
 #[derive(Debug, Default)]
 struct Counts {
     queued_bytes: AtomicUsize,
-    /// Calls of [`LaneSender::discard_proposals`].
+    /// Number of calls to [`LaneSender::discard_proposals`].
     discards: AtomicUsize,
 }
 
@@ -86,12 +97,19 @@ struct Counts {
 struct Queued {
     message: Message,
     bytes: usize,
-    /// For a proposal, the time and the number of discards at which it was queued.
-    proposed_at: Option<(Instant, usize)>,
+    /// `None` unless the message is a proposal.
+    proposal: Option<QueuedProposal>,
 }
 
-/// The sender of a queue. There is only one, so the free space can only grow between the check
-/// and the send.
+/// Tells whether a queued proposal is outdated.
+#[derive(Clone, Copy, Debug)]
+struct QueuedProposal {
+    queued_at: Instant,
+    /// The value of [`Counts::discards`] when the proposal was queued.
+    discards: usize,
+}
+
+/// The only sender of a queue. So the free space can only grow between its check and its send.
 #[derive(Debug)]
 pub(crate) struct LaneSender {
     sender: mpsc::Sender<Queued>,
@@ -105,7 +123,7 @@ impl LaneSender {
         self.try_send_within(message, usize::MAX)
     }
 
-    /// As [`Self::try_send`], with a further limit of the queued bytes.
+    /// Like [`Self::try_send`], but also keeps the queued bytes within `bytes_max`.
     pub(crate) fn try_send_within(
         &self,
         message: Message,
@@ -118,14 +136,18 @@ impl LaneSender {
         }
         self.counts.queued_bytes.fetch_add(bytes, Relaxed);
         let is_proposal = message.msg_type() == MessageType::MsgPropose;
-        let proposed_at = is_proposal.then(|| (Instant::now(), self.counts.discards.load(Relaxed)));
-        self.sender.try_send(Queued { message, bytes, proposed_at }).map_err(|refused| {
-            self.counts.queued_bytes.fetch_sub(bytes, Relaxed);
-            match refused {
-                mpsc::error::TrySendError::Full(_) => SendError::Full(()),
-                mpsc::error::TrySendError::Closed(_) => SendError::Closed(()),
-            }
-        })
+        let proposal = is_proposal.then(|| QueuedProposal {
+            queued_at: Instant::now(),
+            discards: self.counts.discards.load(Relaxed),
+        });
+        let Err(refused) = self.sender.try_send(Queued { message, bytes, proposal }) else {
+            return Ok(());
+        };
+        self.counts.queued_bytes.fetch_sub(bytes, Relaxed);
+        match refused {
+            mpsc::error::TrySendError::Full(_) => Err(SendError::Full(())),
+            mpsc::error::TrySendError::Closed(_) => Err(SendError::Closed(())),
+        }
     }
 
     pub(crate) fn queued_bytes(&self) -> usize {
@@ -166,8 +188,8 @@ impl Batch {
 }
 
 impl LaneReceiver {
-    /// Waits for a message; returns it with the other queued ones that fit into a parcel. `None`
-    /// when the sender was dropped and the queue is empty. Cancel safe.
+    /// Waits for a message, and returns as many queued messages as fit into a parcel. Returns
+    /// `None` when the sender was dropped and the queue is empty. Cancel safe.
     pub(crate) async fn recv(&mut self) -> Option<Batch> {
         let mut batch = Batch::default();
         while batch.messages.is_empty() {
@@ -182,12 +204,13 @@ impl LaneReceiver {
     }
 
     /// Adds a message to the batch, unless it is an outdated proposal.
-    fn take(&self, Queued { message, bytes, proposed_at }: Queued, batch: &mut Batch) {
+    fn take(&self, Queued { message, bytes, proposal }: Queued, batch: &mut Batch) {
         self.counts.queued_bytes.fetch_sub(bytes, Relaxed);
-        let is_current = |(time, discards): (Instant, usize)| {
-            time.elapsed() < self.request_timeout && discards == self.counts.discards.load(Relaxed)
+        let is_current = |proposal: QueuedProposal| {
+            proposal.queued_at.elapsed() < self.request_timeout
+                && proposal.discards == self.counts.discards.load(Relaxed)
         };
-        if proposed_at.is_none_or(is_current) {
+        if proposal.is_none_or(is_current) {
             batch.bytes += bytes;
             batch.messages.push(message);
         }
@@ -224,7 +247,8 @@ mod tests {
 
     #[test]
     fn queue_returns_messages_in_order_and_in_bounded_parcels() {
-        let (sender, mut receiver) = lane_queue((16, 8 << 20), TIMEOUT);
+        let (sender, mut receiver) =
+            lane_queue(QueueLimits { messages_max: 16, bytes_max: 8 << 20 }, TIMEOUT);
         for index in 0..4 {
             sender.try_send(append(index, 600 << 10)).unwrap();
         }
@@ -238,7 +262,8 @@ mod tests {
 
     #[test]
     fn queue_is_limited_by_messages_and_by_bytes() {
-        let (sender, mut receiver) = lane_queue((2, 1000), TIMEOUT);
+        let (sender, mut receiver) =
+            lane_queue(QueueLimits { messages_max: 2, bytes_max: 1000 }, TIMEOUT);
         sender.try_send(append(0, 5000)).expect("an empty queue accepts any size");
         assert_eq!(sender.try_send(append(1, 1)), Err(SendError::Full(())));
         assert_eq!(receiver.clear(), 1);
@@ -268,9 +293,9 @@ mod tests {
             sender.try_send(proposal(1)).unwrap();
             sender.try_send(append(2, 1)).unwrap();
             if is_discarded {
-                sender.discard_proposals()
+                sender.discard_proposals();
             } else {
-                tokio::time::advance(TIMEOUT).await
+                tokio::time::advance(TIMEOUT).await;
             }
             sender.try_send(proposal(3)).unwrap();
             assert_eq!(receiver.recv().await.unwrap().messages, [append(2, 1), proposal(3)]);

@@ -1,11 +1,14 @@
-//! Notices that a stream of entries is stuck, as on a path that drops large packets.
+//! Detects that a stream of entries is stuck, for example on a network path that drops large
+//! packets.
 //!
-//! The sender writes at least once in each [`REPORT_INTERVAL`]. The receiver reports as often whether it
-//! has waited for bytes in vain. A narrow link still delivers bytes, and a slow receiver does not wait for
-//! any. A dead connection delivers no reports, and times out instead.
+//! The sender writes at least once in each [`REPORT_INTERVAL`]. At the same interval, the receiver
+//! reports whether it is *starved*: it has waited for bytes, and none arrived. A slow network does
+//! not starve the receiver, because some bytes arrive. A slow receiver is not starved, because it
+//! does not wait. A dead connection delivers no reports, and times out instead.
 //!
-//! After an outage, TCP delivers the reports of that time at once, and may need seconds more for the other
-//! direction. So only reports without a gap show that small packets pass where large packets do not.
+//! After an outage, TCP delivers the delayed reports all at once, and may need seconds more to
+//! resume the other direction. So a stream is stuck only if the reports arrived without a gap: that
+//! shows that small packets pass while large packets do not.
 
 use std::time::Duration;
 
@@ -13,28 +16,29 @@ use bytes::Bytes;
 
 pub(crate) const REPORT_INTERVAL: Duration = Duration::from_millis(500);
 
-/// A link is up again when this padding has passed. It is larger than a jumbo frame, and fits into TCP's
-/// initial window.
+/// The payload that tests whether large packets pass. A stuck link is up again once the payload has
+/// arrived. It is larger than a jumbo frame, and fits into TCP's initial window.
 pub(crate) const PADDING: Bytes = Bytes::from_static(&[0; 12 << 10]);
 
-/// Reports in a row that show a stall. Later ones may be missing: h2 stops reading when it cannot answer
-/// a ping.
+/// The number of consecutive starved reports that indicate a stall. Later reports may be missing,
+/// because h2 stops reading when it cannot answer a ping.
 const REPORTS_MIN: u32 = 4;
 
-/// Ticks without a report that show an outage.
+/// The number of ticks without a report that indicate an outage.
 const GAP_TICKS_MIN: u32 = 3;
 
-/// Why a stream has delivered nothing for the whole limit.
+/// Why a stream has delivered no bytes for the whole read timeout.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Stall {
-    /// The reports have passed meanwhile.
+    /// The receiver's reports kept arriving, so only large packets are lost.
     Stuck,
-    /// The reports were interrupted too.
+    /// The receiver's reports were interrupted too.
     Outage,
 }
 
-/// Counts ticks instead of time. A stall of the sender, in which it has written nothing, is then one tick.
-/// Each report of progress resets all counts.
+/// Evaluates the receiver's reports. It counts ticks instead of time, so that a pause of the
+/// sending process, which writes nothing meanwhile, counts as only one tick. Each report of
+/// progress resets all counts.
 #[derive(Debug, Default)]
 pub(super) struct StallDetector {
     starved_reports: u32,
@@ -59,7 +63,10 @@ impl StallDetector {
         self.ticks = self.ticks.saturating_add(1);
         let is_stalled =
             self.starved_reports >= REPORTS_MIN && REPORT_INTERVAL * self.ticks >= limit;
-        is_stalled.then_some(if self.has_gap { Stall::Outage } else { Stall::Stuck })
+        if !is_stalled {
+            return None;
+        }
+        Some(if self.has_gap { Stall::Outage } else { Stall::Stuck })
     }
 }
 
@@ -69,13 +76,19 @@ mod tests {
 
     const LIMIT: Duration = Duration::from_secs(5);
 
-    /// The tick at which the stream is stuck, if `report` gives the report before each tick.
+    /// The first tick at which the stream counts as stuck. `report` returns the receiver's report
+    /// before each tick, if there is one.
     fn stuck_at(report: impl Fn(u32) -> Option<bool>) -> Option<u32> {
         let mut detector = StallDetector::default();
-        (1..100).find(|tick| {
-            report(*tick).into_iter().for_each(|is_starved| detector.report(is_starved));
-            detector.tick(LIMIT) == Some(Stall::Stuck)
-        })
+        for tick in 1..100 {
+            if let Some(is_starved) = report(tick) {
+                detector.report(is_starved);
+            }
+            if detector.tick(LIMIT) == Some(Stall::Stuck) {
+                return Some(tick);
+            }
+        }
+        None
     }
 
     #[test]
@@ -89,7 +102,9 @@ mod tests {
     #[test]
     fn stall_of_the_sender_does_not_make_its_stream_stuck() {
         let mut detector = StallDetector::default();
-        (0..100).for_each(|_| detector.report(true));
+        for _ in 0..100 {
+            detector.report(true);
+        }
         assert_eq!(detector.tick(LIMIT), None);
     }
 
@@ -97,8 +112,12 @@ mod tests {
     fn reports_after_an_outage_do_not_make_a_stream_stuck() {
         for outage_ticks in 4..30 {
             let mut detector = StallDetector::default();
-            (0..outage_ticks).for_each(|_| assert_eq!(detector.tick(LIMIT), None));
-            (0..outage_ticks).for_each(|_| detector.report(true));
+            for _ in 0..outage_ticks {
+                assert_eq!(detector.tick(LIMIT), None);
+            }
+            for _ in 0..outage_ticks {
+                detector.report(true);
+            }
             assert_eq!((0..10).find_map(|_| detector.tick(LIMIT)), Some(Stall::Outage));
         }
     }

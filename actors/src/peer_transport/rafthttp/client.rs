@@ -23,9 +23,10 @@ use crate::peer_transport::link::context::LinkContext;
 use crate::peer_transport::link::queue::Batch;
 use crate::peer_transport::wire::PARCEL_PATH;
 
-/// A post gets a further second for this many bytes.
+/// The timeout of a post grows by one second for this many bytes of its body.
 const SLOW_LINK_BYTES_PER_SECOND: u64 = 64 << 10;
-/// The messages of a larger batch are posted one by one. A proxy may limit a body to a size that suits etcd.
+/// The messages of a batch above this size are posted one by one, because a proxy's limit on bodies
+/// may be chosen for etcd's single messages.
 const PARCEL_BYTES_MAX: usize = 512 << 10;
 
 /// Sends requests to one URL, and keeps their connections for further requests.
@@ -43,7 +44,8 @@ impl Client {
         Self { context, url, program, idle: Mutex::default(), slots }
     }
 
-    /// Closes the connections whose descriptors were borrowed, once they are no longer needed.
+    /// Closes idle connections, and returns their borrowed file descriptors once these are no
+    /// longer needed.
     pub(super) fn close_unneeded(&self) {
         let descriptors = self.slots.take_unneeded(timer_now());
         let mut idle = self.idle.lock();
@@ -51,13 +53,13 @@ impl Client {
         idle.drain(..count);
     }
 
-    /// Sends a request when there is a slot for it.
+    /// Sends a request. Waits while too many requests are in flight.
     pub(super) async fn fetch(&self, request: Request<Body>) -> io::Result<Response<Bytes>> {
         let _slot = self.slots.acquire().await;
         self.fetch_now(request).await
     }
 
-    /// Posts raft messages in order. They do not wait behind other requests.
+    /// Posts raft messages in order. They bypass the limit on concurrent requests.
     pub(super) async fn post(&self, Batch { messages, bytes }: Batch) -> Result<(), LinkError> {
         let parcel = |messages| Parcel { messages, ..Parcel::default() };
         if self.program == Program::Castd && bytes <= PARCEL_BYTES_MAX {
@@ -80,13 +82,16 @@ impl Client {
         let transfer = Duration::from_secs(body.len() as u64 / SLOW_LINK_BYTES_PER_SECOND);
         let limit = self.context.settings.etcd.write_timeout + transfer;
         let response = timeout(limit, self.fetch_now(request(Method::POST, path, body))).await;
-        accepted(&response.map_err(|_| LinkError::Timeout { url: self.url.clone() })??)
+        let response = response.map_err(|_| LinkError::Timeout { url: self.url.clone() })??;
+        if !response.status().is_success() {
+            return Err(failure(&response));
+        }
+        Ok(())
     }
 
     async fn fetch_now(&self, mut request: Request<Body>) -> io::Result<Response<Bytes>> {
         add_headers(&mut request, &self.context);
-        let idle = std::iter::from_fn(|| self.idle.lock().pop()).find(|idle| !idle.is_closed());
-        let mut connection = match idle {
+        let mut connection = match self.take_idle() {
             Some(connection) => connection,
             None => self.context.settings.connect_http(&self.url).await?,
         };
@@ -94,9 +99,20 @@ impl Client {
         self.idle.lock().push(connection);
         Ok(response)
     }
+
+    /// Takes the most recently used idle connection that is still open.
+    fn take_idle(&self) -> Option<HttpConnection> {
+        loop {
+            let connection = self.idle.lock().pop()?;
+            if !connection.is_closed() {
+                return Some(connection);
+            }
+        }
+    }
 }
 
-/// Opens a connection that has carried a request without effects. Returns the status of that request too.
+/// Opens a connection, and checks it with a probe request. Also returns the status of the probe's
+/// response.
 pub(in crate::peer_transport) async fn connect(
     context: &LinkContext,
     url: &str,
@@ -113,7 +129,8 @@ pub(in crate::peer_transport) async fn connect(
     };
     let probed = within(timeouts.answer, "response", probing).await;
     let (status, is_reusable) = probed.map_err(|error| LinkError::unanswered(url, &error))?;
-    Ok((if is_reusable { connection } else { open().await? }, status))
+    let connection = if is_reusable { connection } else { open().await? };
+    Ok((connection, status))
 }
 
 /// Posts a snapshot or a part of it, and waits until the peer has stored it.
@@ -126,14 +143,11 @@ pub(in crate::peer_transport) async fn post_snapshot(
     let body = Body::from_stream(pieces.map(Ok::<_, Infallible>));
     let mut request = request(Method::POST, path, body);
     add_headers(&mut request, context);
-    match connection.fetch(request).await? {
-        response if response.status() == StatusCode::NO_CONTENT => Ok(()),
+    let response = connection.fetch(request).await?;
+    match response.status() {
+        StatusCode::NO_CONTENT => Ok(()),
         // A web server at a wrong URL may answer each request with a page.
-        response if response.status().is_success() => Err(LinkError::NoMember),
-        response => Err(failure(&response)),
+        status if status.is_success() => Err(LinkError::NoMember),
+        _ => Err(failure(&response)),
     }
-}
-
-fn accepted(response: &Response<Bytes>) -> Result<(), LinkError> {
-    if response.status().is_success() { Ok(()) } else { Err(failure(response)) }
 }

@@ -1,5 +1,5 @@
-//! A lane's connection in etcd's protocol. The urgent lane reads the stream `message`, the bulk lane
-//! `msgapp`.
+//! A lane's connection in etcd's protocol. The urgent lane reads etcd's `message` stream, and the
+//! bulk lane reads its `msgapp` stream.
 
 use std::convert::Infallible;
 use std::io;
@@ -29,22 +29,24 @@ use crate::peer_transport::link::context::{CALLS_MAX, LinkContext, PendingQuesti
 use crate::peer_transport::link::queue::{Lane, LaneReceiver, count_appends};
 use crate::peer_transport::link::stall::PADDING;
 
-/// Pause before a stream is requested again from a member that does not know this one yet.
+/// Pause before a stream is requested again from a peer that does not know this member yet.
 const REDIAL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// A stream, and the connection that must live as long.
+/// A connection, and the response body that is the stream. Dropping the connection ends the stream.
 type OpenStream = (HttpConnection, Incoming);
 
 pub(in crate::peer_transport) struct Http1Connection {
     client: Arc<Client>,
     kind: StreamKind,
-    /// `None` while etcd does not know this member. It takes posts meanwhile, and answers by posts.
+    /// `None` while the etcd peer does not know this member. Meanwhile both sides send their
+    /// messages as posts.
     stream: Option<OpenStream>,
 }
 
 impl Http1Connection {
-    /// Requests the lane's stream. The peer ends a stream when it gets another request for it, so the
-    /// attempts of a lane take turns with `lock`, once their connections have carried a request.
+    /// Requests the lane's stream. The peer ends a stream when it gets another request for the same
+    /// stream. So concurrent attempts of a lane first probe their connections, and then hold `lock`
+    /// while they request the stream.
     pub async fn open(
         context: &LinkContext,
         url: &str,
@@ -64,7 +66,8 @@ impl Http1Connection {
         self.client.program
     }
 
-    /// Returns when [`PADDING`] has passed in both directions. etcd has no route for that.
+    /// Sends [`PADDING`], and waits until the peer has echoed it. Does nothing if the peer runs
+    /// etcd, which has no such route.
     pub async fn send_padding(&self) -> Result<(), LinkError> {
         match self.program() {
             Program::Castd => {
@@ -80,8 +83,8 @@ impl Http1Connection {
         receiving.map(|Err(error)| error)
     }
 
-    /// Sends messages and questions until the peer refuses them; returns the reason. After `stop` it ends
-    /// when no message is under way.
+    /// Sends messages and questions until the peer refuses them, and returns the reason. After
+    /// `stop` is notified, returns as soon as no message is in flight.
     pub async fn send(
         &self,
         queue: &mut LaneReceiver,
@@ -96,7 +99,8 @@ impl Http1Connection {
         }
     }
 
-    /// Posts the lane's messages in order. The lane gets messages only while the peer has no stream open.
+    /// Posts the lane's messages in order. The lane gets messages only while the peer has no stream
+    /// open.
     async fn post_all(&self, queue: &mut LaneReceiver, stop: &Notify) -> LinkError {
         let LinkContext { metrics, loss_reporter, .. } = &self.client.context;
         loop {
@@ -114,7 +118,7 @@ impl Http1Connection {
                     metrics.appends_sent.inc_by(appends);
                 }
                 Err(refused @ LinkError::Refused(_)) => return refused,
-                // Also when etcd has dropped a proposal, so the stream stays open.
+                // A post also fails when etcd has only dropped a proposal, so keep the stream open.
                 Err(_) => {
                     metrics.send_failures.inc();
                     loss_reporter.report();
@@ -162,13 +166,14 @@ async fn receive(
         sleep(REDIAL_INTERVAL).await;
         let connecting = settings.connect_http(url).await;
         let connection = connecting.map_err(|error| LinkError::connecting(url, &error))?;
-        let opened = request_stream(connection, context, url, kind, settings.timeouts()).await?;
-        // etcd also answers 404 while it shuts down. If it restarts between two requests, none
-        // of them fails, and only the release shows that it was upgraded.
-        if opened.0 != *program {
+        let (new_program, new_stream) =
+            request_stream(connection, context, url, kind, settings.timeouts()).await?;
+        // etcd also answers 404 while it shuts down. If it restarts between two requests, neither
+        // request fails, and only its version shows that it was upgraded.
+        if new_program != *program {
             return Err(LinkError::Disconnected("the peer runs another release".to_owned()));
         }
-        stream = opened.1;
+        stream = new_stream;
     };
     let metrics = all_metrics.caller(*peer);
     let intake = Intake { peer: *peer, program: *program, settings, raft, status, metrics };
@@ -185,7 +190,9 @@ async fn receive(
         let outages_before = outages.load(Relaxed);
         let mut next = timeout(half, body.next()).await;
         if next.is_err() {
-            outages.fetch_add(u64::from(kind == StreamKind::Message), Relaxed);
+            if kind == StreamKind::Message {
+                outages.fetch_add(1, Relaxed);
+            }
             next = timeout(half, body.next()).await;
         }
         let next = next.map_err(|_| silent(outages.load(Relaxed) > outages_before))?;
@@ -215,10 +222,11 @@ async fn request_stream(
     let response = within(timeouts.answer, "response", connection.send(request)).await;
     let response = response.map_err(|error| LinkError::unanswered(url, &error))?;
     let version = text(response.headers(), VERSION).to_owned();
-    // Earlier releases of castd answer without these headers.
-    let program = if version.is_empty() {
+    // Earlier releases of castd answer without etcd's version header.
+    if version.is_empty() {
         return Err(LinkError::NoMember);
-    } else if response.headers().contains_key(CASTD_VERSION_HEADER) {
+    }
+    let program = if response.headers().contains_key(CASTD_VERSION_HEADER) {
         Program::Castd
     } else {
         let checked = check_peer(*peer, response.headers(), settings, view.get().cluster());
@@ -227,6 +235,9 @@ async fn request_stream(
     match response.status() {
         StatusCode::OK => Ok((program, Some((connection, response.into_body())))),
         StatusCode::NOT_FOUND if program != Program::Castd => Ok((program, None)),
-        _ => Err(failure(&within(timeouts.answer, "response", collect(response)).await?)),
+        _ => {
+            let response = within(timeouts.answer, "response", collect(response)).await?;
+            Err(failure(&response))
+        }
     }
 }

@@ -14,7 +14,7 @@ use crate::peer_transport::settings::PeerSettings;
 use crate::peer_transport::wire::is_valid;
 use crate::raft_node::RaftInbound;
 
-/// Takes the messages of one peer.
+/// Checks the incoming messages of one peer, and passes them to raft.
 pub(in crate::peer_transport) struct Intake<'a> {
     pub peer: u64,
     pub program: Program,
@@ -25,7 +25,8 @@ pub(in crate::peer_transport) struct Intake<'a> {
 }
 
 impl Intake<'_> {
-    /// Drops the messages if raft has no room for too long: the peer closes a stream that is not read.
+    /// Passes the valid messages to raft. Drops them if raft's mailbox stays full for too long,
+    /// because the peer closes a stream that is not read.
     pub async fn pass_to_raft(&self, mut messages: Vec<Message>) {
         let bytes: usize = messages.iter().map(Message::encoded_len).sum();
         self.metrics.received_bytes.inc_by(bytes as u64);
@@ -34,10 +35,12 @@ impl Intake<'_> {
         let status = self.status.get();
         let own_id = self.settings.identity.member_id;
         messages.retain(|message| !status.drops(self.peer, message));
-        messages.retain_mut(|message| match self.program {
-            Program::Etcd(release) => self.translate(release, message),
-            Program::Castd => is_valid(message, self.peer, own_id),
-        });
+        match self.program {
+            Program::Etcd(release) => {
+                messages.retain_mut(|message| self.translate(release, message))
+            }
+            Program::Castd => messages.retain(|message| is_valid(message, self.peer, own_id)),
+        }
         let limit = match self.program {
             Program::Etcd(_) => self.settings.tick,
             Program::Castd => self.settings.etcd.write_timeout,
@@ -54,16 +57,19 @@ impl Intake<'_> {
 
     /// Translates a message for raft-rs. Returns false if raft must not see it.
     fn translate(&self, release: EtcdRelease, message: &mut Message) -> bool {
-        // These field numbers mean other things in etcd.
+        // etcd uses the protobuf numbers of these two fields for other fields.
         message.request_snapshot = 0;
         message.deprecated_priority = 0;
         let limit = max_learners(release.version, self.settings.max_learners);
-        message.entries.iter_mut().for_each(|entry| record_max_learners(entry, limit));
+        for entry in &mut message.entries {
+            record_max_learners(entry, limit);
+        }
         let own_id = self.settings.identity.member_id;
-        // A follower passes proposals and read requests on under the id of their first sender.
+        // A follower forwards proposals and read requests with the id of their original sender.
         match message.msg_type() {
             MessageType::MsgPropose => {
-                // The term of a castd's proposal was meant for the etcd that has passed it on.
+                // If a castd member made this proposal, its `log_term` was meant for the etcd
+                // member that forwarded the proposal.
                 message.from = self.peer;
                 message.log_term = 0;
                 message.reject = false;

@@ -1,12 +1,13 @@
-//! etcd's peer protocol, for members that run etcd, and between castds where HTTP/2 does not get through.
+//! etcd's peer protocol. It is used with members that run etcd, and between castd members if HTTP/2
+//! does not get through.
 //!
 //! It is HTTP/1.1 on the peer port. The *receiver* of raft messages dials: it requests two streams,
-//! and the endless bodies of the responses carry the messages. A member posts its messages while the
-//! receiver has no stream open.
+//! and the endless bodies of the responses carry the messages. A member posts its messages while
+//! the receiver has no stream open.
 //!
-//! A castd announces itself with the metadata of a gRPC call in its request, and with its version in its
-//! response. Two castds then use only the streams. Their posts, questions and snapshots have castd's own
-//! routes and bodies.
+//! A castd member identifies itself: its requests have the metadata of a gRPC call, and its
+//! responses have castd's version. Two castd members use only the streams of etcd's protocol. Their
+//! posts, questions and snapshots have castd's own routes and bodies.
 //!
 //! | module | job |
 //! |---|---|

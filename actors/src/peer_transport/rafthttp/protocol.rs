@@ -22,9 +22,9 @@ pub const PEER_URLS: &str = "x-peerurls";
 
 pub const PROBING_PATH: &str = "/raft/probing";
 
-/// The text with which a post of a removed member is refused.
+/// The response text that refuses a post from a removed member.
 pub const REMOVED_TEXT: &str = "cannot process message from removed member";
-/// The text with which a stream for another member is refused.
+/// The response text that refuses a stream request that is addressed to another member.
 pub const WRONG_MEMBER_TEXT: &str = "to field mismatch";
 
 /// The value of a header; empty if it is missing or not text.
@@ -70,7 +70,7 @@ pub fn check_peer(
     settings: &PeerSettings,
     cluster: &ClusterState,
 ) -> Result<EtcdRelease, Refusal> {
-    // Only founders have a name before their first start.
+    // Only the cluster's initial members have a name before they first publish their client URLs.
     let is_new_founder = |member: &MemberInfo| member.is_started() && member.client_urls.is_empty();
     if id(headers, CLUSTER_ID) != settings.identity.cluster_id {
         Err(Refusal::ClusterMismatch)
@@ -85,7 +85,7 @@ pub fn check_peer(
     }
 }
 
-/// The error for a response that is no success.
+/// Converts an unsuccessful response into an error.
 pub(super) fn failure(response: &Response<Bytes>) -> LinkError {
     let text = String::from_utf8_lossy(response.body());
     match (response.status(), text.trim_end()) {

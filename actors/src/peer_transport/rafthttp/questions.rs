@@ -1,4 +1,5 @@
-//! The questions of castd as HTTP/1.1 requests, and the errors of these requests.
+//! Sends questions (lease renewals, promotions, hashes) as HTTP/1.1 requests, and translates their
+//! errors.
 
 use std::time::Duration;
 
@@ -20,10 +21,11 @@ use super::protocol::request;
 use crate::auth::Secret;
 use crate::framework::Error;
 use crate::mixed::{EtcdRelease, Program};
+use crate::peer_transport::ask::AskError;
 use crate::peer_transport::link::context::PendingQuestion;
 use crate::peer_transport::wire::{ASK_PATH, from_answer_to};
 
-/// etcd reads its whole database for a hash.
+/// The timeout of a hash request. It is long, because etcd reads its whole database.
 const HASH_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The errors that members recognise by status and text. The follower that gets `lease not found`
@@ -59,14 +61,14 @@ pub struct LeaseInternalRequest {
     pub time_to_live: Option<LeaseTimeToLiveRequest>,
 }
 
-/// The response to it.
+/// The response to `POST /leases/internal`.
 #[derive(Clone, PartialEq, Message)]
 pub struct LeaseInternalResponse {
     #[prost(message, optional, tag = "1")]
     pub time_to_live: Option<LeaseTimeToLiveResponse>,
 }
 
-/// The status and body with which a member of etcd expects this error from a peer.
+/// The HTTP status and body that represent this error in etcd's peer protocol.
 pub fn peer_error(error: Error) -> (StatusCode, String) {
     match ERRORS.iter().find(|(known, ..)| *known == error) {
         Some((_, status, text)) => (*status, format!("{text}\n")),
@@ -74,20 +76,26 @@ pub fn peer_error(error: Error) -> (StatusCode, String) {
     }
 }
 
-/// The body of a successful response. An unknown error becomes [`Error::Timeout`]: in both cases it is
-/// unknown what happened.
-fn body_of(response: Response<Bytes>) -> Result<Bytes, Error> {
+/// The body of a successful response, or the peer's error.
+fn body_of(response: Response<Bytes>) -> Result<Bytes, AskError> {
     if response.status() == StatusCode::OK {
         return Ok(response.into_body());
     }
     let text = String::from_utf8_lossy(response.body());
-    let known =
-        ERRORS.iter().find(|(.., known)| *known == text.trim_end()).map(|(error, ..)| *error);
-    let other = if text.contains("auth: ") { Error::PermissionDenied } else { Error::Timeout };
-    Err(known.or_else(|| Error::from_text(text.trim_end())).unwrap_or(other))
+    let line = text.trim_end();
+    if let Some((error, ..)) = ERRORS.iter().find(|(.., known)| *known == line) {
+        return Err(AskError::Peer(*error));
+    }
+    if let Some(error) = Error::from_text(line) {
+        return Err(AskError::Peer(error));
+    }
+    if text.contains("auth: ") {
+        return Err(AskError::Peer(Error::PermissionDenied));
+    }
+    Err(AskError::unknown_peer_error(line))
 }
 
-/// The request for a peer's hash up to `revision`, 0 for its newest.
+/// The request for a peer's hash up to `revision`. Revision 0 means the peer's newest revision.
 pub fn hash_request(revision: i64) -> Request<Body> {
     request(Method::GET, "/members/hashkv", json!({ "revision": revision }).to_string())
 }
@@ -97,7 +105,11 @@ pub fn hash_request(revision: i64) -> Request<Body> {
 /// # Errors
 /// [`Error::Compacted`], [`Error::FutureRevision`], [`Error::Timeout`] for any other failure.
 pub fn hash_answer(response: Response<Bytes>) -> Result<answer::HashKv, Error> {
-    let json: Value = serde_json::from_slice(&body_of(response)?).map_err(|_| Error::Timeout)?;
+    parse_hash(response).map_err(AskError::into_error)
+}
+
+fn parse_hash(response: Response<Bytes>) -> Result<answer::HashKv, AskError> {
+    let json: Value = serde_json::from_slice(&body_of(response)?).map_err(AskError::malformed)?;
     // etcd leaves out fields that are zero.
     Ok(answer::HashKv {
         hash: json["hash"].as_u64().unwrap_or_default() as u32,
@@ -106,41 +118,43 @@ pub fn hash_answer(response: Response<Bytes>) -> Result<answer::HashKv, Error> {
     })
 }
 
-/// Sends a question, and answers it with the peer's response.
+/// Sends a question to the peer, and replies to the asker with the result.
 pub(super) async fn ask(client: &Client, pending: PendingQuestion) {
     let result = match client.program {
         Program::Castd => {
             let limit = client.context.settings.ask_timeout;
-            timeout(limit, ask_castd(client, &pending.question))
-                .await
-                .unwrap_or(Err(Error::Timeout))
+            let answered = timeout(limit, ask_castd(client, &pending.question)).await;
+            answered.unwrap_or(Err(AskError::Timeout))
         }
         Program::Etcd(release) => ask_etcd(client, release, &pending).await,
     };
     pending.answer(result);
 }
 
-/// The request for a question to a castd.
+/// The HTTP/1.1 request that carries a question to a castd peer.
 pub(in crate::peer_transport) fn castd_request(question: &Question) -> Request<Body> {
     request(Method::POST, ASK_PATH, question.encode_to_vec())
 }
 
-async fn ask_castd(client: &Client, question: &Question) -> Result<Answer, Error> {
+async fn ask_castd(client: &Client, question: &Question) -> Result<Answer, AskError> {
     let response = fetch(client, castd_request(question)).await?;
-    let body = (response.status() == StatusCode::OK).then(|| response.into_body());
-    from_answer_to(question, body.and_then(|body| Answer::decode(body).ok()).unwrap_or_default())
+    if response.status() != StatusCode::OK {
+        return Err(AskError::unknown_peer_error(&format!("HTTP {}", response.status())));
+    }
+    let answer = Answer::decode(response.into_body()).map_err(AskError::malformed)?;
+    from_answer_to(question, answer)
 }
 
 async fn ask_etcd(
     client: &Client,
     release: EtcdRelease,
     pending: &PendingQuestion,
-) -> Result<Answer, Error> {
+) -> Result<Answer, AskError> {
     use answer::Answer as A;
     use question::Question as Q;
     let question = &pending.question.question;
     let asking = async {
-        Ok(match question.as_ref().ok_or(Error::NotCapable)? {
+        Ok(match question.as_ref().ok_or(AskError::Unsupported)? {
             Q::KeepAlive(leases) => {
                 let ttl_s =
                     try_join_all(leases.ids.iter().map(|id| keep_alive(client, *id))).await?;
@@ -164,12 +178,12 @@ async fn ask_etcd(
         Some(Q::HashKv(_)) => HASH_TIMEOUT,
         _ => client.context.settings.ask_timeout,
     };
-    let result = timeout(limit, asking).await.unwrap_or(Err(Error::Timeout));
+    let result = timeout(limit, asking).await.unwrap_or(Err(AskError::Timeout));
     result.map(|answer| Answer { answer: Some(answer) })
 }
 
-async fn fetch(client: &Client, request: Request<Body>) -> Result<Response<Bytes>, Error> {
-    client.fetch(request).await.map_err(|_| Error::Timeout)
+async fn fetch(client: &Client, request: Request<Body>) -> Result<Response<Bytes>, AskError> {
+    client.fetch(request).await.map_err(|error| AskError::Connection(error.into()))
 }
 
 /// Posts a request about a lease; `None` if the lease does not exist.
@@ -177,19 +191,25 @@ async fn post_lease<R: Message + Default>(
     client: &Client,
     path: &str,
     body: impl Message,
-) -> Result<Option<R>, Error> {
-    match body_of(fetch(client, request(Method::POST, path, body.encode_to_vec())).await?) {
-        Err(Error::LeaseNotFound) => Ok(None),
-        body => R::decode(body?).map(Some).map_err(|_| Error::Timeout),
+) -> Result<Option<R>, AskError> {
+    let response = fetch(client, request(Method::POST, path, body.encode_to_vec())).await?;
+    match body_of(response) {
+        Ok(body) => R::decode(body).map(Some).map_err(AskError::malformed),
+        Err(AskError::Peer(Error::LeaseNotFound)) => Ok(None),
+        Err(error) => Err(error),
     }
 }
 
-async fn keep_alive(client: &Client, id: i64) -> Result<i64, Error> {
+async fn keep_alive(client: &Client, id: i64) -> Result<i64, AskError> {
     let renewed = post_lease(client, "/leases", LeaseKeepAliveRequest { id }).await?;
     Ok(renewed.map_or(0, |renewed: LeaseKeepAliveResponse| renewed.ttl))
 }
 
-async fn time_to_live(client: &Client, id: i64, keys: bool) -> Result<answer::TimeToLive, Error> {
+async fn time_to_live(
+    client: &Client,
+    id: i64,
+    keys: bool,
+) -> Result<answer::TimeToLive, AskError> {
     let request = LeaseInternalRequest { time_to_live: Some(LeaseTimeToLiveRequest { id, keys }) };
     let Some(LeaseInternalResponse { time_to_live }) =
         post_lease(client, "/leases/internal", request).await?
@@ -197,7 +217,7 @@ async fn time_to_live(client: &Client, id: i64, keys: bool) -> Result<answer::Ti
         return Ok(answer::TimeToLive::default());
     };
     let LeaseTimeToLiveResponse { ttl, granted_ttl, mut keys, .. } =
-        time_to_live.ok_or(Error::Timeout)?;
+        time_to_live.ok_or_else(|| AskError::malformed("it has no time to live"))?;
     keys.sort_unstable();
     Ok(answer::TimeToLive {
         found: true,
@@ -211,21 +231,26 @@ async fn promote(
     client: &Client,
     id: u64,
     token: Option<&Secret>,
-) -> Result<answer::Promote, Error> {
+) -> Result<answer::Promote, AskError> {
     let mut request = request(Method::POST, &format!("/members/promote/{id}"), ());
-    if let Some(Ok(token)) = token.map(|token| token.reveal().parse()) {
-        request.headers_mut().insert(AUTHORIZATION, token);
+    if let Some(token) = token
+        && let Ok(value) = token.reveal().parse()
+    {
+        request.headers_mut().insert(AUTHORIZATION, value);
     }
-    body_of(fetch(client, request).await?).map(|_| answer::Promote {})
+    body_of(fetch(client, request).await?)?;
+    Ok(answer::Promote {})
 }
 
-/// Fails with [`Error::FutureRevision`] only if the peer has applied all that was committed.
-async fn hash_kv(client: &Client, revision: i64) -> Result<answer::HashKv, Error> {
-    match hash_answer(fetch(client, hash_request(revision)).await?) {
-        Err(Error::FutureRevision) => {
-            // The only path that etcd answers after a read index.
+/// Asks for the peer's hash. Fails with [`Error::FutureRevision`] only after the peer has applied
+/// all committed entries.
+async fn hash_kv(client: &Client, revision: i64) -> Result<answer::HashKv, AskError> {
+    match parse_hash(fetch(client, hash_request(revision)).await?) {
+        Err(AskError::Peer(Error::FutureRevision)) => {
+            // Wait until the peer has caught up. This is the only peer route on which etcd does a
+            // linearizable read.
             body_of(fetch(client, request(Method::GET, "/downgrade/enabled", ())).await?)?;
-            hash_answer(fetch(client, hash_request(revision)).await?)
+            parse_hash(fetch(client, hash_request(revision)).await?)
         }
         answer => answer,
     }

@@ -1,8 +1,8 @@
 //! Limits the concurrent requests to one member that runs etcd.
 //!
-//! etcd renews one lease for each request, and each request takes a connection. The few reserved file
-//! descriptors would renew too few leases in a round trip, so further requests borrow descriptors that
-//! clients do not use.
+//! etcd renews one lease for each request, and each request takes a connection. The few reserved
+//! file descriptors would renew too few leases in a round trip, so further requests borrow
+//! descriptors that clients do not use.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -13,10 +13,10 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit};
 use crate::framework::timer_now;
 use crate::peer_transport::EtcdLimits;
 
-/// The most concurrent requests, with borrowed descriptors.
+/// Maximum number of concurrent requests, including requests on borrowed descriptors.
 const REQUESTS_MAX: usize = 512;
 
-/// Borrowed descriptors are returned when the reserved ones have sufficed for this long.
+/// Borrowed descriptors are returned when the reserved descriptors have sufficed for this long.
 const RETURN_AFTER: Duration = Duration::from_secs(60);
 
 pub(super) struct RequestSlots {
@@ -45,7 +45,8 @@ impl RequestSlots {
         self.free.acquire().await.expect("the semaphore is never closed")
     }
 
-    /// Leaves to clients at least as many descriptors as it has borrowed.
+    /// Borrows a descriptor if all slots are in use. Clients keep at least as many free descriptors
+    /// as are borrowed.
     fn borrow_if_needed(&self) {
         let mut borrowed = self.borrowed.lock();
         let free = self.free.available_permits();
@@ -53,23 +54,27 @@ impl RequestSlots {
         if free <= count {
             borrowed.last_needed = timer_now();
         }
-        let lender = self.lender.as_ref().filter(|lender| lender.available_permits() > count + 1);
         if free == 0
             && self.reserved + count < REQUESTS_MAX
-            && let Some(Ok(descriptor)) = lender.map(|it| Arc::clone(it).try_acquire_owned())
+            && let Some(lender) = &self.lender
+            && lender.available_permits() > count + 1
+            && let Ok(descriptor) = Arc::clone(lender).try_acquire_owned()
         {
             borrowed.descriptors.push(descriptor);
             self.free.add_permits(1);
         }
     }
 
-    /// Gives up idle borrowed descriptors: all that are no longer needed, or those that clients lack. The caller must close as many
-    /// connections before it drops them.
+    /// Takes idle borrowed descriptors, to return them. If none was needed for [`RETURN_AFTER`],
+    /// takes all. Otherwise keeps as many as the clients have free. The caller must close one
+    /// connection for each descriptor before it drops the descriptors.
     pub(super) fn take_unneeded(&self, now: Instant) -> Vec<OwnedSemaphorePermit> {
         let mut borrowed = self.borrowed.lock();
         let is_needed = now < borrowed.last_needed + RETURN_AFTER;
-        let kept =
-            self.lender.as_ref().filter(|_| is_needed).map_or(0, |it| it.available_permits());
+        let kept = match &self.lender {
+            Some(lender) if is_needed => lender.available_permits(),
+            _ => 0,
+        };
         let count = self.free.forget_permits(borrowed.descriptors.len().saturating_sub(kept));
         borrowed.descriptors.drain(..count).collect()
     }

@@ -16,7 +16,8 @@ use crate::peer_transport::link::queue::{
 use crate::peer_transport::metrics::LinkMetrics;
 use crate::peer_transport::settings::PeerSettings;
 
-/// The longest silence on a stream. etcd gives up after 5 seconds.
+/// An idle stream gets a heartbeat at this interval. etcd closes a stream after 5 seconds of
+/// silence.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(1500);
 /// Frames are written in pieces, so that the write timeout does not depend on their size.
 const PIECE_BYTES: usize = 256 << 10;
@@ -52,10 +53,13 @@ impl OutgoingStreams {
             Some(Program::Castd) => Lane::of(message) == Some(Lane::Bulk),
             _ => message == MessageType::MsgAppend,
         };
-        open(StreamKind::MsgApp).filter(|_| is_bulk).or_else(|| open(StreamKind::Message))
+        if is_bulk && let Some(queue) = open(StreamKind::MsgApp) {
+            return Some(queue);
+        }
+        open(StreamKind::Message)
     }
 
-    /// Whether a stream for all types of messages is open.
+    /// Whether the `message` stream is open, which can carry all types of messages.
     pub fn is_open(&self) -> bool {
         self.queue_for(MessageType::MsgHeartbeat).is_some()
     }
@@ -65,7 +69,7 @@ impl OutgoingStreams {
         self.program
     }
 
-    /// Closes the streams of etcd if the peer now runs castd, and the other way round.
+    /// Closes all streams if the peer has switched from etcd to castd, or from castd to etcd.
     pub fn keep_only(&mut self, program: Program) {
         if (self.program == Some(Program::Castd)) != (program == Program::Castd) {
             self.queues.clear();
@@ -87,7 +91,9 @@ async fn write(
             batch = queue.recv() => {
                 let Some(batch) = batch else { return };
                 frames.reserve(batch.bytes + 9 * batch.messages.len());
-                batch.messages.iter().for_each(|message| kind.encode(message, &mut frames));
+                for message in &batch.messages {
+                    kind.encode(message, &mut frames);
+                }
                 metrics.sent_bytes.inc_by(batch.bytes as u64);
                 metrics.appends_sent.inc_by(count_appends(&batch.messages));
             }
@@ -97,7 +103,8 @@ async fn write(
         while !frames.is_empty() {
             let piece = frames.split_to(frames.len().min(PIECE_BYTES)).freeze();
             if body.send_timeout(piece, timeout).await.is_err() {
-                return metrics.send_failures.inc();
+                metrics.send_failures.inc();
+                return;
             }
         }
     }

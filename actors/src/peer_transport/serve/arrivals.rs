@@ -1,8 +1,7 @@
-//! Tells whether the receiver of a stream waits for bytes in vain.
+//! Detects that the receiver of a stream is starved: it waits for bytes, and none arrive.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, Ordering::Relaxed};
-use std::task::Poll;
 
 use axum::body::Body;
 use axum::extract::Request;
@@ -15,8 +14,8 @@ const WAITING: u8 = 1;
 /// The receiver was already waiting at the last check.
 const STARVED: u8 = 2;
 
-/// The state that the body of a request shares with its handler. Whole parcels would be too coarse: on a
-/// narrow link, one parcel takes many seconds.
+/// Tracks the arrival of a request body's bytes, for the request's handler. Tracking whole parcels
+/// would be too coarse: on a slow network, one parcel takes many seconds.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Arrivals(Arc<AtomicU8>);
 
@@ -29,9 +28,10 @@ impl Arrivals {
             let mut pieces = body.into_data_stream();
             Body::from_stream(stream::poll_fn(move |context| {
                 let next = pieces.poll_next_unpin(context);
-                match next {
-                    Poll::Ready(_) => state.store(BUSY, Relaxed),
-                    Poll::Pending => drop(state.fetch_max(WAITING, Relaxed)),
+                if next.is_ready() {
+                    state.store(BUSY, Relaxed);
+                } else {
+                    state.fetch_max(WAITING, Relaxed);
                 }
                 next
             }))

@@ -1,4 +1,5 @@
-//! The streams that other castd members have opened to this one, and the callbacks requested on them.
+//! The gRPC streams that castd peers have opened to this member, and the callbacks that this member
+//! has requested on these streams.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -9,7 +10,7 @@ use crate::peer_transport::messages::{CallerEvent, CallerStream};
 
 #[derive(Debug, Default)]
 struct Caller {
-    /// The oldest first.
+    /// The peer's open streams, oldest first.
     streams: Vec<CallerStream>,
     /// The lanes that wait for a callback.
     waiting: VecDeque<oneshot::Sender<Box<dyn Socket>>>,
@@ -29,13 +30,17 @@ impl Callers {
             CallerEvent::CallbackWanted(lane) => {
                 // An older stream may be dead without being closed yet.
                 let newest = caller.streams.iter().rfind(|stream| stream.calls_back);
-                if newest.is_some_and(|stream| stream.requests.try_send(()).is_ok()) {
+                if let Some(stream) = newest
+                    && stream.requests.try_send(()).is_ok()
+                {
                     caller.waiting.push_back(lane);
                 }
             }
             CallerEvent::CalledBack(socket) => {
                 // A connection that no lane has asked for is closed.
-                let _ = caller.waiting.pop_front().map(|lane| lane.send(socket));
+                if let Some(lane) = caller.waiting.pop_front() {
+                    let _ = lane.send(socket);
+                }
             }
         }
         self.remove_closed();
@@ -50,7 +55,7 @@ impl Callers {
     }
 
     pub(crate) fn has_stream(&self, peer: u64) -> bool {
-        let mut streams = self.0.get(&peer).into_iter().flat_map(|caller| &caller.streams);
-        streams.any(|stream| !stream.requests.is_closed())
+        let Some(caller) = self.0.get(&peer) else { return false };
+        caller.streams.iter().any(|stream| !stream.requests.is_closed())
     }
 }

@@ -1,5 +1,5 @@
-//! The HTTP/1.1 routes that only castd calls: callbacks, and the calls of the gRPC service where HTTP/2
-//! does not get through.
+//! The HTTP/1.1 routes that only castd calls: callbacks, and the calls of the gRPC service where
+//! HTTP/2 does not get through.
 
 use axum::Router;
 use axum::body::{Body, to_bytes};
@@ -37,7 +37,7 @@ impl PeerService {
             .with_state(self.clone())
     }
 
-    /// Checks a request that has the metadata of a call as its headers; returns the caller's id.
+    /// Checks castd's call metadata in the headers of a request. Returns the caller's id.
     pub(super) fn check_castd(&self, headers: &HeaderMap) -> Result<u64, Failure> {
         self.inner.check_call(&MetadataMap::from_headers(headers.clone())).map_err(failure)
     }
@@ -82,13 +82,16 @@ async fn accept_callback(
 ) -> Result<impl IntoResponse, Failure> {
     let from = service.check_castd(request.headers())?;
     tokio::spawn(async move {
-        let socket = Box::new(TokioIo::new(hyper::upgrade::on(request).await.ok()?));
-        service.inner.edges.transport.send(CallerEvent::CalledBack(socket).about(from)).await.ok()
+        let Ok(upgraded) = hyper::upgrade::on(request).await else { return };
+        let called_back = CallerEvent::CalledBack(Box::new(TokioIo::new(upgraded)));
+        // Fails only if PeerTransport has stopped.
+        let _ = service.inner.edges.transport.send(called_back.about(from)).await;
     });
     Ok((StatusCode::SWITCHING_PROTOCOLS, CALLBACK_HEADERS))
 }
 
-/// Returns the parcel's padding, so that it tests both directions.
+/// Passes a parcel's messages to raft. The response echoes the parcel's padding, so that the
+/// padding tests both directions.
 async fn parcel(
     State(service): State<PeerService>,
     headers: HeaderMap,

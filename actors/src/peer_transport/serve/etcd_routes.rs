@@ -43,11 +43,12 @@ use crate::v2::format_time;
 /// Tells nginx to pass on each piece of a stream at once.
 const UNBUFFERED: (&str, &str) = ("x-accel-buffering", "no");
 
-/// The only mark that all releases of etcd put on a request for a hash.
+/// The start of etcd's user agent. Nothing else identifies a hash request from every release of
+/// etcd.
 const ETCD_USER_AGENT: &str = "Go-http-client/";
 
 impl PeerService {
-    /// The routes of etcd's peer protocol that need no user.
+    /// The routes of etcd's peer protocol that need no authenticated user.
     pub fn etcd_routes(&self) -> Router {
         let mut routes = Router::new()
             .route("/raft", post(message))
@@ -63,7 +64,8 @@ impl PeerService {
         routes.with_state(self.clone())
     }
 
-    /// Checks the caller of a raft route. etcd shuts down when it gets `removed_status`.
+    /// Checks the caller of a raft route. A removed member gets `removed_status`, which makes etcd
+    /// shut down.
     fn check_etcd(
         &self,
         headers: &HeaderMap,
@@ -73,13 +75,15 @@ impl PeerService {
         let from = protocol::id(headers, FROM);
         let cluster_id = protocol::id(headers, CLUSTER_ID);
         let checked = protocol::check_peer(from, headers, settings, edges.view.get().cluster());
-        checked.map(|release| (from, release)).map_err(|refusal| {
-            self.inner.notify(Notice::CallRefused { from, cluster_id, refusal });
-            match refusal {
-                Refusal::Removed => (removed_status, format!("{REMOVED_TEXT}\n")),
-                _ => (StatusCode::PRECONDITION_FAILED, format!("{refusal}\n")),
-            }
-        })
+        let refusal = match checked {
+            Ok(release) => return Ok((from, release)),
+            Err(refusal) => refusal,
+        };
+        self.inner.notify(Notice::CallRefused { from, cluster_id, refusal });
+        match refusal {
+            Refusal::Removed => Err((removed_status, format!("{REMOVED_TEXT}\n"))),
+            _ => Err((StatusCode::PRECONDITION_FAILED, format!("{refusal}\n"))),
+        }
     }
 
     /// Adds the headers that etcd reads in every response of a raft route.
@@ -102,7 +106,8 @@ impl PeerService {
 async fn stream(service: PeerService, headers: HeaderMap, kind: StreamKind) -> Response {
     let is_castd = headers.contains_key(CASTD_VERSION_HEADER);
     if is_castd && !has_call_metadata(&headers) {
-        // An earlier release, which would take this member for etcd if it got etcd's headers.
+        // The caller is an earlier release of castd. If the response had etcd's headers, the caller
+        // would take this member for etcd.
         return StatusCode::NOT_FOUND.into_response();
     }
     let opening = async {
@@ -144,7 +149,8 @@ async fn message(State(service): State<PeerService>, headers: HeaderMap, body: B
     service.respond(receiving.await)
 }
 
-/// Answers after the installation: etcd keeps its log for this member until then.
+/// Receives a snapshot, and responds only after installing it: etcd keeps its log for this member
+/// until the response.
 async fn snapshot(State(service): State<PeerService>, headers: HeaderMap, body: Body) -> Response {
     let installing = async {
         let (from, _) = service.check_etcd(&headers, StatusCode::FORBIDDEN)?;
@@ -195,9 +201,8 @@ async fn hash_kv(
     headers: HeaderMap,
     body: Bytes,
 ) -> Result<String, Failure> {
-    if ![0, service.inner.settings.identity.cluster_id]
-        .contains(&protocol::id(&headers, CLUSTER_ID))
-    {
+    let cluster_id = protocol::id(&headers, CLUSTER_ID);
+    if cluster_id != 0 && cluster_id != service.inner.settings.identity.cluster_id {
         return Err(peer_error(Error::ClusterIdMismatch));
     }
     let request: Value = serde_json::from_slice(&body).map_err(bad_request)?;

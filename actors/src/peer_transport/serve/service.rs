@@ -39,7 +39,7 @@ use crate::peer_transport::wire::{
 };
 use crate::raft_node::{RaftInbound, SnapshotHold};
 
-/// One for each lane.
+/// Maximum number of queued callback requests on a stream: one for each lane.
 const CALLBACK_REQUESTS_MAX: usize = 3;
 
 /// Answers the questions of other members.
@@ -47,7 +47,7 @@ pub trait QuestionHandler: Send + Sync + 'static {
     /// Answers a question of the member `from`. [`PeerService`] answers `Info` itself.
     ///
     /// # Errors
-    /// Any error; the caller receives the same one.
+    /// Any error. The asking member receives the same error.
     fn answer(&self, from: u64, question: Question) -> BoxFuture<'_, Result<Answer, Error>>;
 
     /// The version to report to peers, if it is lower than this member's.
@@ -56,7 +56,7 @@ pub trait QuestionHandler: Send + Sync + 'static {
     }
 }
 
-/// What [`PeerService`] sends to and reads of other actors.
+/// The mailboxes that [`PeerService`] sends to, and the states that it reads.
 #[derive(Clone)]
 pub struct ServiceEdges {
     /// Receives the raft messages. A full mailbox blocks the sending members.
@@ -65,7 +65,8 @@ pub struct ServiceEdges {
     pub transport: Mailbox<PeerMessage>,
     /// The latest view, for the members and the applied index.
     pub view: Published<View>,
-    /// The links that are down. Their messages in etcd's protocol are dropped.
+    /// Tells which links are down. Messages that arrive on such a link in etcd's protocol are
+    /// dropped.
     pub status: Published<PeerStatus>,
     /// Answers the questions.
     pub questions: Arc<dyn QuestionHandler>,
@@ -81,9 +82,9 @@ pub(crate) struct Inner {
     pub(crate) settings: PeerSettings,
     pub(crate) edges: ServiceEdges,
     pub(crate) metrics: PeerMetrics,
-    /// Limits the snapshots being received to one.
+    /// Ensures that only one snapshot is received at a time.
     snapshot: Semaphore,
-    /// The term of the snapshot that began last.
+    /// The term of the most recently started incoming snapshot.
     snapshot_term: watch::Sender<u64>,
     pub(super) snapshot_parts: PartReceiver,
 }
@@ -114,13 +115,14 @@ impl PeerService {
             .max_encoding_message_size(FRAME_BYTES_MAX)
     }
 
-    /// The routes of [`Self::server`]. With them, callers also learn when their streams are stuck.
+    /// [`Self::server`] as routes. They also track arriving bytes, so that a caller learns when its
+    /// stream is stuck.
     pub fn grpc_routes(&self) -> Routes {
         let routes = Routes::new(self.server()).into_axum_router();
         routes.layer(MapRequestLayer::new(Arrivals::watch)).with_state(()).into()
     }
 
-    /// The routes for HTTP/1.1: those for castd, and [`Self::etcd_routes`].
+    /// All HTTP/1.1 routes: castd's own routes, and [`Self::etcd_routes`].
     pub fn http_routes(&self) -> Router {
         self.castd_routes().merge(self.etcd_routes())
     }
@@ -137,10 +139,13 @@ impl Inner {
         let view = self.edges.view.get();
         let checked =
             check_call(metadata, self.settings.identity, &self.settings.version, view.cluster());
-        checked.map_err(|refusal| {
-            let (from, cluster_id) = claimed_ids(metadata);
-            self.refuse(from, cluster_id, refusal)
-        })
+        match checked {
+            Ok(from) => Ok(from),
+            Err(refusal) => {
+                let claimed = claimed_ids(metadata);
+                Err(self.refuse(claimed.member_id, claimed.cluster_id, refusal))
+            }
+        }
     }
 
     fn refuse(&self, from: u64, cluster_id: u64, refusal: Refusal) -> Status {
@@ -153,7 +158,8 @@ impl Inner {
     }
 
     pub(crate) fn notify(&self, notice: Notice) {
-        // Lost if PeerTransport is busy: the next call is reported too.
+        // The notice is lost if PeerTransport's mailbox is full. The peer's next call causes
+        // another notice.
         let _ = self.edges.transport.try_send(PeerMessage::Notice(notice));
     }
 
@@ -198,12 +204,16 @@ struct IncomingParcels {
 }
 
 impl IncomingParcels {
-    /// Passes messages to raft until a parcel has a probe; returns the response to it.
+    /// Passes messages to raft until a parcel has a probe. Returns the response to that probe.
     async fn next(mut self) -> Result<Option<(Delivered, Self)>, Status> {
         loop {
-            let parcel = self.parcels.message().await;
-            let Some(parcel) = parcel.inspect_err(|_| self.metrics.receive_failures.inc())? else {
-                return Ok(None);
+            let parcel = match self.parcels.message().await {
+                Ok(Some(parcel)) => parcel,
+                Ok(None) => return Ok(None),
+                Err(status) => {
+                    self.metrics.receive_failures.inc();
+                    return Err(status);
+                }
             };
             let probe = parcel.probe;
             self.service.pass_to_raft(self.from, parcel.messages, &self.metrics).await?;
@@ -214,11 +224,11 @@ impl IncomingParcels {
     }
 }
 
-/// The responses of an incoming stream. They end with its parcels.
+/// The response stream for an incoming stream of parcels. It ends when the incoming stream ends.
 struct Responses {
     from: u64,
     transport: Mailbox<PeerMessage>,
-    /// The answers to probes. Polling them passes the messages to raft.
+    /// The answers to probes. Polling this stream also passes the incoming messages to raft.
     answers: DeliveredStream,
     callbacks: mpsc::Receiver<()>,
     signs_of_life: Option<Interval>,
@@ -229,11 +239,15 @@ impl Stream for Responses {
     type Item = Result<Delivered, Status>;
 
     fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-        let call_back = self.callbacks.poll_recv(context) == Poll::Ready(Some(()));
-        let is_due = |ticks: &mut Interval| ticks.poll_tick(context).is_ready();
-        if call_back || self.signs_of_life.as_mut().is_some_and(is_due) {
-            let is_starved = !call_back && self.arrivals.check_starved();
-            return Poll::Ready(Some(Ok(Delivered { probe: 0, call_back, is_starved })));
+        if self.callbacks.poll_recv(context) == Poll::Ready(Some(())) {
+            let request = Delivered { probe: 0, call_back: true, is_starved: false };
+            return Poll::Ready(Some(Ok(request)));
+        }
+        if let Some(ticks) = &mut self.signs_of_life
+            && ticks.poll_tick(context).is_ready()
+        {
+            let is_starved = self.arrivals.check_starved();
+            return Poll::Ready(Some(Ok(Delivered { probe: 0, call_back: false, is_starved })));
         }
         self.answers.as_mut().poll_next(context)
     }
@@ -242,7 +256,8 @@ impl Stream for Responses {
 impl Drop for Responses {
     fn drop(&mut self) {
         self.callbacks.close();
-        // Lost if PeerTransport is busy, which then notices it with the next attempt to connect.
+        // The event is lost if PeerTransport's mailbox is full. PeerTransport then notices the
+        // closed stream after its next attempt to connect.
         let _ = self.transport.try_send(CallerEvent::Closed.about(self.from));
     }
 }
@@ -271,11 +286,12 @@ impl Peer for PeerService {
         let calls_back = option == Some(StreamOption::CallsBack);
         let stream = CallerStream { requests, calls_back, key_budget };
         transport.send(CallerEvent::Opened(stream).about(from)).await.map_err(|_| stopped())?;
-        let signs_of_life = (option == Some(StreamOption::Bulk)).then(|| {
+        let mut signs_of_life = None;
+        if option == Some(StreamOption::Bulk) {
             let mut ticks = interval(REPORT_INTERVAL);
             ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-            ticks
-        });
+            signs_of_life = Some(ticks);
+        }
         let answers = Box::pin(stream::try_unfold(incoming, IncomingParcels::next));
         let responses = Responses { from, transport, answers, callbacks, signs_of_life, arrivals };
         Ok(Response::new(Box::pin(responses)))
@@ -304,8 +320,8 @@ fn stopped() -> Status {
 
 impl PeerService {
     /// Receives a snapshot, and waits until it is installed or raft has rejected it. Snapshots are
-    /// received one at a time, since each is a complete state in memory. A snapshot of a newer term ends
-    /// the transfer, whose sender may be dead.
+    /// received one at a time, since each is a complete state in memory. A snapshot of a newer term
+    /// aborts this transfer, because the old leader may be dead.
     pub(super) async fn receive_snapshot(
         &self,
         from: u64,
@@ -330,7 +346,7 @@ impl PeerService {
         let inbound = RaftInbound::Snapshot { message, state, hold };
         self.inner.edges.raft.send(inbound).await.map_err(|_| stopped())?;
         guard.arrived();
-        // Always an error: the hold is dropped without a message.
+        // Waits until the hold is dropped. Nothing is ever sent, so the result is always an error.
         let _ = released.await;
         self.inner.metrics.snapshot_save_seconds.observe(started.elapsed().as_secs_f64());
         Ok(())

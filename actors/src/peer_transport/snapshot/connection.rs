@@ -1,5 +1,5 @@
-//! The connections of the snapshot lane. Each has carried a request, so a snapshot is only sent on a way
-//! that leads to the peer.
+//! The connections of the snapshot lane. Each connection is checked with a small request first, so
+//! that a snapshot is sent only where the peer answers.
 
 use castd_proto::castdpb::peer_client::PeerClient;
 use castd_proto::castdpb::{Answer, Question, question};
@@ -33,7 +33,8 @@ impl Connection for CastdConnection {
             let request = context.call_metadata.request(info);
             let call = |mut client: PeerClient<Channel>| async move { client.ask(request).await };
             let connecting = grpc::connect(context, attempt, context.settings.snapshot_stall, call);
-            return Ok(Self::Grpc(connecting.await?.0));
+            let (client, _answer) = connecting.await?;
+            return Ok(Self::Grpc(client));
         };
         let opened = context.settings.dialer.open_http(url, attempt.timeouts).await;
         let mut connection = opened.map_err(|error| LinkError::connecting(url, &error))?;
@@ -54,9 +55,10 @@ impl Connection for EtcdConnection {
 
     async fn open(context: &LinkContext, (): (), attempt: &Attempt) -> Result<Self, LinkError> {
         let Way::Http1(url) = &attempt.way else { return Err(LinkError::NoMember) };
-        match rafthttp::connect(context, url, attempt.timeouts).await? {
-            (connection, StatusCode::OK) => Ok(Self(connection)),
-            _ => Err(LinkError::NoMember),
+        let (connection, status) = rafthttp::connect(context, url, attempt.timeouts).await?;
+        if status != StatusCode::OK {
+            return Err(LinkError::NoMember);
         }
+        Ok(Self(connection))
     }
 }

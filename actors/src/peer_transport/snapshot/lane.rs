@@ -1,7 +1,7 @@
-//! The snapshot lane: streams this member's state to another one.
+//! The snapshot lane: streams this member's state to a peer.
 //!
-//! A separate thread encodes the state piece by piece. Only a few pieces are buffered, so
-//! it is no faster than the network.
+//! A separate thread encodes the state piece by piece. Only a few pieces are buffered, so the
+//! thread runs no faster than the network.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, OnceLock};
@@ -17,7 +17,7 @@ use tokio::time::{interval_at, sleep, timeout};
 use tonic::Code;
 
 use super::connection::{CastdConnection, EtcdConnection};
-use super::pace::SnapshotPace;
+use super::pace::PaceRequest;
 use crate::EtcdVersion;
 use crate::etcd::{StreamKind, write_snapshot};
 use crate::framework::{Error, Mailbox, SendError, timer_now};
@@ -35,10 +35,11 @@ use crate::snapshot::Export;
 const PIECE_BYTES: usize = 128 << 10;
 /// Maximum number of encoded pieces that wait to be sent.
 const PIECES_AHEAD: usize = 4;
-/// A snapshot fails if it has no connection after this many timeouts of an attempt. The most patient
-/// attempt ends by then.
+/// A snapshot fails if it has no connection after this multiple of the usual response timeout. Even
+/// the attempt with the longest timeout has ended by then.
 const CONNECT_TIMEOUTS: u32 = 16;
-/// The longest wait for an installation over HTTP/1.1, where no pings show that the connection is alive.
+/// How long to wait for the peer to install a snapshot that was sent over HTTP/1.1. That protocol
+/// has no pings to show that the connection is alive.
 const INSTALL_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Provides the state for snapshots.
@@ -56,7 +57,8 @@ impl SnapshotSource for MvccHandle {
     }
 }
 
-/// A snapshot to send. Its result is reported to raft once: as failed if it is dropped.
+/// A snapshot to send. Raft gets exactly one report of its result. Dropping an unsent snapshot
+/// reports a failure.
 #[derive(Debug)]
 pub(crate) struct OutgoingSnapshot {
     message: Message,
@@ -136,7 +138,10 @@ impl SnapshotLane {
                 }
             }
             // A snapshot that was sent completely counts as arrived: raft then probes the peer.
-            let arrived = result.map_or_else(|failure| failure.is_fully_sent, |_| true);
+            let arrived = match result {
+                Ok(_) => true,
+                Err(failure) => failure.is_fully_sent,
+            };
             snapshot.report(arrived).await;
         }
     }
@@ -175,10 +180,13 @@ impl SnapshotLane {
     ) -> Result<(), SendFailure> {
         let connection = connect(&mut self.to_castd, &self.context).await?;
         let encoded = encode_on_thread(|pieces| {
-            export.into_pieces(PIECE_BYTES).try_for_each(|piece| pieces.blocking_send(piece))
+            for piece in export.into_pieces(PIECE_BYTES) {
+                pieces.blocking_send(piece)?;
+            }
+            Ok(())
         })?;
-        let rate = self.context.snapshot_rate.clone();
-        let pieces = rate_limited(encoded, rate, Arc::clone(progress));
+        let pace = self.context.snapshot_pace.clone();
+        let pieces = rate_limited(encoded, pace, Arc::clone(progress));
         let is_installing = || progress.is_complete.load(Relaxed);
         let context = &self.context;
         match connection {
@@ -188,13 +196,12 @@ impl SnapshotLane {
                 // whether it is alive.
                 let call = client.send_snapshot(request);
                 let answered = unless_stalled(context, call, progress, is_installing).await?;
-                answered.map(drop).map_err(|status| {
-                    // The peer itself answers with other codes.
-                    let is_broken = matches!(status.code(), Code::Unknown | Code::Unavailable);
-                    SendFailure {
-                        error: status.into(),
-                        is_fully_sent: is_broken && is_installing(),
-                    }
+                let Err(status) = answered else { return Ok(()) };
+                // These codes mean a broken connection. The peer's own errors have other codes.
+                let is_broken = matches!(status.code(), Code::Unknown | Code::Unavailable);
+                Err(SendFailure {
+                    error: status.into(),
+                    is_fully_sent: is_broken && is_installing(),
                 })
             }
             CastdConnection::Http1(parts) => {
@@ -208,9 +215,10 @@ impl SnapshotLane {
                         && context.status.get().active_since.contains_key(&context.peer)
                         && timer_now() < *deadline.get_or_init(|| timer_now() + INSTALL_TIMEOUT)
                 };
-                let answered = unless_stalled(context, call, progress, may_wait).await;
-                Ok(answered
-                    .map_err(|error| SendFailure { error, is_fully_sent: is_installing() })??)
+                match unless_stalled(context, call, progress, may_wait).await {
+                    Ok(answered) => answered.map_err(SendFailure::from),
+                    Err(error) => Err(SendFailure { error, is_fully_sent: is_installing() }),
+                }
             }
         }
     }
@@ -234,20 +242,25 @@ impl SnapshotLane {
             })?;
             pieces.blocking_send(piece.freeze())
         })?;
-        let rate = self.context.snapshot_rate.clone();
-        let mut body = Box::pin(rate_limited(encoded, rate, Arc::clone(progress)).peekable());
-        // The first piece takes long, and etcd closes a connection that is silent for 5 seconds.
+        let pace = self.context.snapshot_pace.clone();
+        let mut body = Box::pin(rate_limited(encoded, pace, Arc::clone(progress)).peekable());
+        // Wait for the first piece before connecting: encoding it takes long, and etcd closes a
+        // connection that is silent for 5 seconds.
         body.as_mut().peek().await;
         let EtcdConnection(mut connection) = connect(&mut self.to_etcd, &self.context).await?;
         let call = post_snapshot(&mut connection, &self.context, "/raft/snapshot", body);
         // etcd answers before it installs the state, but after it has synced the whole file.
-        let answered = unless_stalled(&self.context, call, progress, || false).await;
-        let is_fully_sent = progress.is_complete.load(Relaxed);
-        Ok(answered.map_err(|error| SendFailure { error, is_fully_sent })??)
+        match unless_stalled(&self.context, call, progress, || false).await {
+            Ok(answered) => answered.map_err(SendFailure::from),
+            Err(error) => {
+                Err(SendFailure { error, is_fully_sent: progress.is_complete.load(Relaxed) })
+            }
+        }
     }
 }
 
-/// Connects in the first way that works. While the link is up, a way exists, so it keeps trying.
+/// Connects to the peer. Failed attempts are repeated while the peer is active, because the urgent
+/// lane then proves that a connection is possible.
 async fn connect<C: Connection>(
     connector: &mut Connector<C>,
     context: &LinkContext,
@@ -259,18 +272,20 @@ async fn connect<C: Connection>(
                 Ok((_, connection)) => return Some(connection),
                 Err(failure) => error = failure.error,
             }
-            context.status.get().active_since.get(&context.peer)?;
+            if !context.status.get().active_since.contains_key(&context.peer) {
+                return None;
+            }
         }
     };
-    let connection =
-        timeout(CONNECT_TIMEOUTS * context.settings.timeouts().answer, connecting).await;
-    connection.ok().flatten().ok_or_else(|| {
-        connector.give_up();
-        error
-    })
+    let limit = CONNECT_TIMEOUTS * context.settings.timeouts().answer;
+    if let Ok(Some(connection)) = timeout(limit, connecting).await {
+        return Ok(connection);
+    }
+    connector.give_up();
+    Err(error)
 }
 
-/// Waits for `call`. Fails if nothing is sent for `snapshot_stall`, unless `may_wait`.
+/// Waits for `call`. Fails if no byte is sent for `snapshot_stall`, unless `may_wait` returns true.
 async fn unless_stalled<R>(
     context: &LinkContext,
     call: impl Future<Output = R>,
@@ -322,7 +337,7 @@ struct SentSnapshot {
     took: Duration,
 }
 
-/// Starts a thread that encodes the pieces as they are received.
+/// Starts a thread that encodes the pieces. The thread waits while the returned channel is full.
 fn encode_on_thread(
     encode: impl FnOnce(mpsc::Sender<Bytes>) -> Result<(), mpsc::error::SendError<Bytes>>
     + Send
@@ -341,20 +356,23 @@ fn encode_on_thread(
 /// Delays the pieces to keep the rate limit, and records the progress.
 fn rate_limited(
     encoded: mpsc::Receiver<Bytes>,
-    rate: SnapshotPace,
+    pace: Mailbox<PaceRequest>,
     progress: Arc<Progress>,
 ) -> impl Stream<Item = Bytes> + Send {
-    stream::unfold((encoded, rate, progress), |(mut encoded, rate, progress)| async move {
+    stream::unfold((encoded, pace, progress), |(mut encoded, pace, progress)| async move {
         let Some(piece) = encoded.recv().await else {
             progress.is_complete.store(true, Relaxed);
             return None;
         };
-        let wait = rate.take(piece.len(), timer_now());
-        if !wait.is_zero() {
-            sleep(wait).await;
+        let bytes = piece.len();
+        // The request fails only if PeerTransport has stopped or panicked. Both stop this link.
+        if let Ok(delay) = pace.ask(|reply| PaceRequest { bytes, reply }).await
+            && !delay.is_zero()
+        {
+            sleep(delay).await;
         }
-        progress.bytes.fetch_add(piece.len() as u64, Relaxed);
-        Some((piece, (encoded, rate, progress)))
+        progress.bytes.fetch_add(bytes as u64, Relaxed);
+        Some((piece, (encoded, pace, progress)))
     })
 }
 

@@ -1,5 +1,5 @@
-//! castd's snapshots over HTTP/1.1. A proxy may limit the size of a body, so a snapshot is a sequence of
-//! numbered posts. The last post is empty, and is answered after the installation.
+//! castd's snapshots over HTTP/1.1. A proxy may limit the size of a body, so a snapshot is a
+//! sequence of numbered posts. The last post is empty, and is answered after the installation.
 
 use std::collections::HashMap;
 use std::convert::Infallible;
@@ -20,19 +20,19 @@ use crate::peer_transport::link::context::LinkContext;
 use crate::peer_transport::rafthttp::post_snapshot;
 use crate::peer_transport::wire::SNAPSHOT_PATH;
 
-/// Below nginx's default limit of 1 MiB.
+/// Maximum size of one post's body. It is below nginx's default limit of 1 MiB.
 pub(crate) const PART_BYTES_MAX: usize = 1_000_000;
 
 /// Posts the parts of one snapshot.
 pub(super) struct PartSender {
     pub(super) connection: HttpConnection,
-    /// For a new connection, since a proxy may close one after any response.
+    /// The URL for reconnecting, since a proxy may close the connection after any response.
     pub(super) url: String,
     pub(super) timeouts: Timeouts,
 }
 
 impl PartSender {
-    /// Returns when the peer has installed the snapshot.
+    /// Posts all parts, and returns when the peer has installed the snapshot.
     pub(super) async fn send(
         mut self,
         context: &LinkContext,
@@ -69,12 +69,13 @@ pub(crate) struct PartReceiver(Mutex<HashMap<u64, Upload>>);
 struct Upload {
     next_number: u64,
     parts: mpsc::Sender<Bytes>,
-    /// Fails by itself when no further part arrives.
+    /// The task that receives the snapshot. It times out if no further part arrives.
     receiving: JoinHandle<Result<(), Status>>,
 }
 
 impl PartReceiver {
-    /// Takes a part. The first one starts `receive`, whose body consists of all parts.
+    /// Accepts one part of a snapshot. Part 0 starts `receive`, with a body that consists of all
+    /// parts.
     pub(crate) async fn take<F: Future<Output = Result<(), Status>> + Send + 'static>(
         &self,
         from: u64,

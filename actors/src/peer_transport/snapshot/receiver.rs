@@ -14,7 +14,7 @@ use crate::etcd::{DatabaseReceiver, EtcdError, FrameDecoder, StreamKind};
 use crate::peer_transport::settings::PeerSettings;
 use crate::snapshot::{ReceivedSnapshot, SnapshotError, SnapshotReceiver};
 
-/// Maximum number of received pieces that wait for the builder.
+/// Maximum number of received pieces that wait for the builder, the thread that builds the state.
 const PIECES_AHEAD: usize = 4;
 
 /// The encoding of a snapshot's state.
@@ -38,9 +38,10 @@ impl IncomingSnapshot {
         settings: &PeerSettings,
     ) -> Result<Self, Status> {
         let next = timeout(settings.snapshot_stall, pieces.message()).await;
-        let message = match next.map_err(|_| stalled())??.and_then(|first| first.piece) {
-            Some(snapshot_piece::Piece::Message(message)) => message,
-            _ => return Err(Status::invalid_argument("the first piece is not a raft message")),
+        let first = next.map_err(|_| stalled())??;
+        let Some(SnapshotPiece { piece: Some(snapshot_piece::Piece::Message(message)) }) = first
+        else {
+            return Err(Status::invalid_argument("the first piece is not a raft message"));
         };
         let pieces = pieces.map(|piece| match piece?.piece {
             Some(snapshot_piece::Piece::State(bytes)) => Ok(bytes),
@@ -49,7 +50,8 @@ impl IncomingSnapshot {
         Ok(Self { message, format: Format::Castd, pieces: pieces.boxed() })
     }
 
-    /// From the body of an HTTP/1.1 request: a frame with the raft message, and then the state.
+    /// Reads the start of an HTTP/1.1 body, which has a frame with the raft message, and then the
+    /// state.
     pub(crate) async fn from_body(
         body: Body,
         format: Format,
@@ -61,21 +63,25 @@ impl IncomingSnapshot {
         let message = loop {
             let next =
                 timeout(settings.snapshot_stall, body.next()).await.map_err(|_| stalled())?;
-            decoder.push(
-                &next
-                    .ok_or_else(|| Status::invalid_argument("the raft message is incomplete"))??,
-            );
-            if let Some(message) = decoder.next_message().transpose() {
-                break message.map_err(|error| Status::invalid_argument(error.to_string()))?;
+            let Some(bytes) = next else {
+                return Err(Status::invalid_argument("the raft message is incomplete"));
+            };
+            decoder.push(&bytes?);
+            match decoder.next_message() {
+                Ok(Some(message)) => break message,
+                Ok(None) => {}
+                Err(error) => return Err(Status::invalid_argument(error.to_string())),
             }
         };
         let pieces = stream::iter([Ok(decoder.into_rest())]).chain(body);
         Ok(Self { message, format, pieces: pieces.boxed() })
     }
 
-    /// The sender's term, if the message is a snapshot of the member `from` for this one.
+    /// Checks that the raft message is a snapshot from the member `from` to this member. Returns
+    /// the sender's term.
     pub(crate) fn checked_term(&self, from: u64, settings: &PeerSettings) -> Result<u64, Status> {
-        check_message(&self.message, from, settings.identity.member_id).map(|()| self.message.term)
+        check_message(&self.message, from, settings.identity.member_id)?;
+        Ok(self.message.term)
     }
 
     /// Receives the state.
@@ -139,8 +145,8 @@ async fn receive_state(
     result
 }
 
-/// Logs the start and the result of a transfer; also if it is dropped because the sender has
-/// disconnected or was replaced.
+/// Logs the start and the result of a transfer. Dropping it before the end logs a failure: the
+/// sender has disconnected, or a newer snapshot has replaced the transfer.
 struct ReceiveLog {
     peer: String,
     index: u64,
@@ -190,10 +196,10 @@ fn check_message(message: &Message, from: u64, own_id: u64) -> Result<(), Status
     Err(Status::invalid_argument("the raft message is not a snapshot for this member"))
 }
 
-/// Checks that the state is the one that raft will be told of.
+/// Checks that the state belongs to this cluster, and has the index and term in the raft message.
 fn check_state(state: &ReceivedSnapshot, message: &Message, cluster_id: u64) -> Result<(), Status> {
     let expected = message.get_snapshot().get_metadata();
-    let is_expected = (state.index(), state.term()) == (expected.index, expected.term);
+    let is_expected = state.index() == expected.index && state.term() == expected.term;
     if is_expected && state.meta().cluster_id == cluster_id {
         return Ok(());
     }
@@ -217,7 +223,7 @@ async fn forward(
         let next = timeout(settings.snapshot_stall, pieces.next()).await;
         let piece = next.map_err(|_| stalled())?.transpose()?;
         let is_last = piece.is_none();
-        // If the builder has ended, it returns the reason.
+        // A failed send means that the builder has stopped. The builder reports the error.
         if builder.send(piece).await.is_err() || is_last {
             return Ok(());
         }
@@ -245,7 +251,8 @@ enum BuildError {
 
 type Built = Result<ReceivedSnapshot, BuildError>;
 
-/// Builds the state on a separate thread: to decode and index a large one takes seconds.
+/// Builds the state on a separate thread, because decoding and indexing a large state takes
+/// seconds.
 fn build_on_thread(
     build: impl FnOnce() -> Built + Send + 'static,
 ) -> Result<oneshot::Receiver<Built>, Status> {

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-/// A token bucket that holds the tokens of 200 ms.
+/// A token bucket whose capacity is 200 ms of its rate.
 #[derive(Debug)]
 pub(super) struct TokenBucket {
     per_second: f64,
@@ -25,7 +25,8 @@ impl TokenBucket {
         self.per_second = per_second.max(1) as f64;
     }
 
-    /// Takes `tokens`, which may leave a debt; returns the time until it is paid.
+    /// Takes `tokens`, even if the balance becomes negative. Returns the time until the balance is
+    /// no longer negative.
     pub(super) fn take(&mut self, tokens: usize, now: Instant) -> Duration {
         let earned = now.saturating_duration_since(self.updated_at).as_secs_f64() * self.per_second;
         self.updated_at = now;

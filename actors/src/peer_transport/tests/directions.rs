@@ -1,4 +1,4 @@
-//! Links of which one direction is blocked, or both.
+//! Tests of links that are blocked in one or both directions.
 
 use castd_proto::castdpb::question;
 use futures::FutureExt;
@@ -62,7 +62,7 @@ async fn peer_that_has_always_refused_is_not_gone_after_a_reset() {
     tokio::time::pause();
     let (mut a, mut b, _to_b, to_a) = one_way_pair().await;
     a.wait_for_notice(|notice| is_connected(notice, false)).await;
-    // B was gone before its first call.
+    // Discard the reports from before B's first call, when B counted as gone.
     is_reported_gone(&mut a).await;
     to_a.set(Mode::Cut);
     assert!(!is_reported_gone(&mut a).await);

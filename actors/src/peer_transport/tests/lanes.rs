@@ -32,7 +32,7 @@ async fn messages_arrive_in_order_in_each_lane() {
 async fn stalled_bulk_lane_does_not_delay_urgent_messages() {
     tokio::time::pause();
     let (a, mut b, relay) = pair().await;
-    // Enough for all heartbeats, but not for the entry.
+    // The relay passes enough bytes for all heartbeats, but not for the entry.
     relay.set(Mode::StallAfter(64 << 10));
     a.send(vec![append(1, 1 << 20)]);
     for index in 0..100 {
@@ -90,7 +90,8 @@ async fn peer_that_calls_is_reconnected_at_once() {
     tokio::time::pause();
     // Without the call, A would reconnect after an hour.
     let hour = Duration::from_secs(3600);
-    let settings_of_a = PeerSettings { backoff: (hour, hour), ..settings(CLUSTER_ID, A) };
+    let settings_of_a =
+        PeerSettings { backoff: BackoffLimits { min: hour, max: hour }, ..settings(CLUSTER_ID, A) };
     let (mut a, mut b, relay) = pair_with(settings_of_a).await;
     a.wait_connected().await;
     relay.set(Mode::Cut);
@@ -133,7 +134,8 @@ async fn link_follows_the_urls_and_removal_of_its_member() {
     a.flush().await;
     assert_eq!(a.metric("castd_peer_messages_undeliverable_total"), 1);
 
-    // B gets another URL: the connections stay, and only new ones use it. Then B is removed.
+    // B gets another URL: existing connections stay open, and only new connections use the URL.
+    // Then B is removed.
     let mut other = Relay::start(b.address).await;
     a.set_peer(B, other.address);
     a.send(vec![heartbeat(2)]);

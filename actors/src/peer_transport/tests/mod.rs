@@ -1,5 +1,5 @@
-//! Tests with several members in one process that are connected in memory. They run in virtual time, unless they
-//! need real sockets or the threads of a snapshot.
+//! Tests with several members in one process that are connected in memory. They run in virtual
+//! time, unless they need real sockets or the threads of a snapshot.
 
 mod admission;
 mod directions;
@@ -197,7 +197,7 @@ impl TestMember {
         self.transport.try_send(message).unwrap();
     }
 
-    /// Sets the members of the cluster: this one and the member `id` at `address`.
+    /// Sets the members of the cluster: this member, and the member `id` at `address`.
     fn set_peer(&self, id: u64, address: SocketAddr) {
         self.set_peer_urls(id, vec![format!("http://{address}")]);
     }
@@ -226,7 +226,7 @@ impl TestMember {
         }
     }
 
-    /// Discards all messages to raft until it is cancelled.
+    /// Discards all messages to raft until the future is dropped.
     async fn discard_inbound(&mut self) {
         while self.inbound.next().await.is_some() {}
     }
@@ -333,7 +333,9 @@ async fn relayed_pair(
     configure: fn(&mut PeerSettings),
 ) -> (TestMember, TestMember, Relay, Relay) {
     let mut all = [A, B].map(|id| settings(CLUSTER_ID, id));
-    all.iter_mut().for_each(configure);
+    for settings in &mut all {
+        configure(settings);
+    }
     let [a, b] = all.map(TestMember::start);
     let mut a = a.await;
     let mut b = b.await;
@@ -349,7 +351,8 @@ async fn relayed_pair(
     (a, b, to_b, to_a)
 }
 
-/// Sends a message until it arrives: the bulk lane reports no connection.
+/// Repeats a message until it arrives. A test cannot simply wait for `Notice::Connected`, which
+/// covers only the urgent lane.
 async fn deliver(from: &TestMember, to: &mut TestMember, message: Message) {
     let mut repeats = tokio::time::interval(Duration::from_millis(20));
     with_timeout(async {

@@ -1,6 +1,7 @@
 //! Sockets in memory, with bounded buffers. They need no I/O, so a test can pause tokio's clock.
 //!
-//! The crate turmoil does not serve here: its buffers count segments instead of bytes, and it never retransmits.
+//! The crate turmoil does not serve here: its buffers count segments instead of bytes, and it never
+//! retransmits.
 
 use std::cell::RefCell;
 use std::net::SocketAddr;
@@ -8,7 +9,8 @@ use std::net::SocketAddr;
 use tokio::io::{DuplexStream, duplex};
 use tokio::sync::mpsc;
 
-/// Far less than a window of HTTP/2, so that a socket is full first.
+/// The size of a socket's buffer. It is far below an HTTP/2 window, so that the socket fills before
+/// the window does.
 const BUFFER_BYTES: usize = 64 << 10;
 
 thread_local! {

@@ -1,4 +1,5 @@
-//! Seeded outages under load, on each way to a peer. Each lane must recover within a bound.
+//! Tests with seeded outages under load, for each kind of connection. Each lane must recover within
+//! a bound.
 
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
@@ -7,10 +8,12 @@ use tokio::time::{Instant, pause, resume, sleep, timeout};
 use super::snapshots::{snapshot, snapshot_result, state};
 use super::*;
 
-/// The silence timeout with its last tick, and a round of attempts to connect.
+/// The bound on recovery: the silence timeout, one more of its ticks, and one round of connection
+/// attempts.
 const RECOVERY_MAX: Duration = Duration::from_millis(6500);
 
-/// The modes of the relays to B and to A, with which A uses gRPC, callbacks or etcd's protocol.
+/// Pairs of modes for the relays to B and to A. They make A use gRPC, callbacks and etcd's
+/// protocol, in this order.
 const WAYS: [(Mode, Mode); 3] =
     [(Mode::Open, Mode::Open), (Mode::Cut, Mode::Open), (Mode::OnlyHttp1, Mode::OnlyHttp1)];
 
@@ -38,7 +41,8 @@ async fn run_outages(seed: u64) {
         let fault =
             [Mode::Vanished, Mode::Vanished, Mode::Silent, Mode::Cut][rng.random_range(0..4)];
         let length = Duration::from_millis(rng.random_range(100..20_000));
-        [&to_a, &to_b].iter().for_each(|relay| relay.set(fault));
+        to_a.set(fault);
+        to_b.set(fault);
         a.send(vec![append(0, 50_000); rng.random_range(0..12)]);
         while_discarding(&mut a, &mut b, sleep(length)).await;
         to_b.set(to_b_mode);
@@ -53,12 +57,11 @@ async fn run_outages(seed: u64) {
             let delivered = timeout(left, deliver(&a, &mut b, message)).await;
             assert!(delivered.is_ok(), "{outage}: no {kind:?} arrives");
         }
-        for notice in [&mut a.notices, &mut b.notices]
-            .into_iter()
-            .flat_map(|it| std::iter::from_fn(|| it.try_recv().ok()))
-        {
-            let is_stuck = matches!(notice, Notice::Stuck { .. } | Notice::Stalled { .. });
-            assert!(!is_stuck, "{outage}: {notice:?}");
+        for notices in [&mut a.notices, &mut b.notices] {
+            while let Ok(notice) = notices.try_recv() {
+                let is_stuck = matches!(notice, Notice::Stuck { .. } | Notice::Stalled { .. });
+                assert!(!is_stuck, "{outage}: {notice:?}");
+            }
         }
     }
 }

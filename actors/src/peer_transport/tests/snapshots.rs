@@ -120,7 +120,7 @@ async fn snapshot_without_progress_is_aborted() {
 
 #[actix::test]
 async fn sender_waits_for_a_slow_install_while_connected() {
-    // Also the timeout of pings.
+    // This is also the silence timeout of the snapshot's connection.
     let snapshot_stall = Duration::from_secs(1);
     let settings_of_a = PeerSettings { snapshot_stall, ..settings(CLUSTER_ID, A) };
     let (mut a, mut b, relay) = pair_with(settings_of_a).await;
@@ -173,7 +173,8 @@ async fn snapshots_that_are_not_sent_are_reported_as_failed() {
     let mut a = TestMember::start(settings_of_a).await;
     a.send(vec![snapshot(40)]);
     assert!(!snapshot_result(&mut a).await);
-    // One is being sent, one is queued, the others are dropped. Removing the link ends all.
+    // One snapshot is being sent, one is queued, and the other two are dropped. Removing the link
+    // fails the first two.
     let relay = Relay::start(b.address).await;
     relay.set(Mode::StallAfter(0));
     a.source.set(Arc::new(ExportAction::Return(state(1))));

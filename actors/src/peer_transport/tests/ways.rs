@@ -1,4 +1,4 @@
-//! Links on paths that HTTP/2 or large packets do not pass.
+//! Tests of links on network paths that block HTTP/2 or large packets.
 
 use castd_proto::castdpb::{answer, question};
 
@@ -25,7 +25,7 @@ async fn wait_for_activity(member: &TestMember, peer: u64, is_active: bool) {
 }
 
 #[actix::test]
-async fn castds_use_etcds_protocol_until_http2_gets_through() {
+async fn castd_members_use_etcd_protocol_until_http2_gets_through() {
     tokio::time::pause();
     for to_a_mode in [Mode::OnlyHttp1, Mode::Cut] {
         let (mut a, mut b, to_b, to_a) = relayed_pair(Mode::OnlyHttp1, to_a_mode, |_| {}).await;
@@ -43,7 +43,8 @@ async fn castds_use_etcds_protocol_until_http2_gets_through() {
         assert_eq!(a.ask(B, question).await.unwrap().answer, Some(kept));
 
         let active_since = a.status.get().active_since[&B];
-        [&to_a, &to_b].iter().for_each(|relay| relay.set(Mode::Open));
+        to_a.set(Mode::Open);
+        to_b.set(Mode::Open);
         wait_for_protocol(&mut a, Protocol::Grpc).await;
         deliver(&a, &mut b, append(3, 10)).await;
         assert_eq!(a.status.get().active_since[&B], active_since);
@@ -145,7 +146,7 @@ async fn follower_whose_proposals_are_stuck_hears_its_leader_and_recovers() {
 }
 
 #[actix::test]
-async fn error_page_over_http2_is_no_connection() {
+async fn error_page_over_http2_fails_the_dial() {
     tokio::time::pause();
     let (page_address, page) = listen();
     let unavailable = || async { (http::StatusCode::SERVICE_UNAVAILABLE, "<html></html>") };

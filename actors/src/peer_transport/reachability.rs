@@ -1,0 +1,389 @@
+//! The core of PeerTransport: decides which peers are reachable. It has no I/O and no clock.
+//!
+//! The actor reports the events of its links, and then carries out the resulting [`Effect`]s.
+//!
+//! | a peer is | when |
+//! |---|---|
+//! | active | heartbeats can reach it, and its link is not down |
+//! | behind a link that is down | entries cannot reach it; see [`super::link::lane_states`] |
+//! | gone | its process has probably exited; see [`super::link::directions`] |
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use raft::eraftpb::{Message, MessageType};
+
+use super::link::directions::{Blocked, Dialling, Directions};
+use super::link::lane_states::{LaneStates, LastStall};
+use super::link::queue::Lane;
+use super::messages::{PeerStatus, Protocol};
+use crate::mixed::Program;
+use crate::mvcc::KeyBudget;
+
+/// The reason that is logged when a link is down although heartbeats would pass.
+const NO_ENTRIES: &str = "entries do not get through; check the MTU of the path to the peer";
+
+/// An action that the actor carries out for the core.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Effect {
+    /// Publish [`Reachability::status`].
+    PublishStatus,
+    /// Publish the term of a new leader to the lanes.
+    PublishTerm(u64),
+    /// The peer has become active, or now runs another program.
+    Active { peer: u64, program: Program },
+    /// The peer is no longer active.
+    Inactive { peer: u64, reason: String },
+    /// The peer's process has probably exited. Raft must be told.
+    Gone { peer: u64, runs_etcd: bool },
+    /// Connections can be opened in one direction only.
+    OneWay { peer: u64, blocked: Blocked },
+    /// The link is no longer one-way: both directions work, or the blocked direction is unknown.
+    OneWayEnded { peer: u64, works_both_ways: bool },
+}
+
+/// The streams that a peer currently has open to this member.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct OpenStreams {
+    /// Whether the peer has an open gRPC stream.
+    pub(super) has_grpc: bool,
+    /// The peer's program, if the peer has an open stream of etcd's protocol.
+    pub(super) etcd_protocol: Option<Program>,
+}
+
+impl OpenStreams {
+    fn has_any(self) -> bool {
+        self.has_grpc || self.etcd_protocol.is_some()
+    }
+}
+
+/// The connections of one link.
+#[derive(Debug)]
+struct LinkState {
+    /// The peer's program, while there is a connection for heartbeats.
+    connected_to: Option<Program>,
+    lanes: LaneStates,
+    directions: Directions,
+}
+
+/// The core; see the [module](self). It ignores events about a peer without a link.
+#[derive(Debug)]
+pub(super) struct Reachability {
+    /// See [`PeerSettings::lane_timeout`](super::PeerSettings::lane_timeout).
+    lane_timeout: Duration,
+    /// The latest term in which this member was the leader or followed a leader.
+    term: u64,
+    links: BTreeMap<u64, LinkState>,
+    status: PeerStatus,
+    effects: Vec<Effect>,
+}
+
+impl Reachability {
+    pub(super) fn new(lane_timeout: Duration) -> Self {
+        Self {
+            lane_timeout,
+            term: 0,
+            links: BTreeMap::new(),
+            status: PeerStatus::default(),
+            effects: Vec::new(),
+        }
+    }
+
+    pub(super) fn status(&self) -> &PeerStatus {
+        &self.status
+    }
+
+    /// Returns the effects since the last call, in order.
+    pub(super) fn take_effects(&mut self) -> Vec<Effect> {
+        std::mem::take(&mut self.effects)
+    }
+
+    /// Whether a raft message must be dropped instead of queued. `uses_etcd_stream` is whether a
+    /// stream of etcd's protocol would carry the message.
+    pub(super) fn drops(&self, message: &Message, uses_etcd_stream: bool) -> bool {
+        let peer = message.to;
+        // Entries do not wait for a connection. Raft must learn of the loss, and then retransmits.
+        let is_append = message.msg_type() == MessageType::MsgAppend;
+        if is_append && !uses_etcd_stream && self.is_unreachable(peer) {
+            return true;
+        }
+        self.status.drops(peer, message)
+    }
+
+    /// Whether the peer is inactive, and the last attempt to dial it has failed.
+    fn is_unreachable(&self, peer: u64) -> bool {
+        let Some(link) = self.links.get(&peer) else { return false };
+        link.directions.dialling.has_failed() && !self.status.active_since.contains_key(&peer)
+    }
+
+    /// Whether a lane's messages use the peer's open stream of etcd's protocol, instead of the
+    /// lane's own connection. `opened_by` is the program that opened the stream.
+    pub(super) fn prefers_etcd_stream(
+        &self,
+        peer: u64,
+        lane: Lane,
+        opened_by: Option<Program>,
+    ) -> bool {
+        if opened_by != Some(Program::Castd) {
+            return true;
+        }
+        let Some(link) = self.links.get(&peer) else { return false };
+        match link.lanes.protocol(lane) {
+            Some(protocol) => protocol == Protocol::Http1,
+            // A castd peer also opens streams in connection attempts that it then cancels.
+            None => link.directions.relies_on_streams,
+        }
+    }
+
+    /// Records a new link without connections. It replaces an earlier link to the peer.
+    pub(super) fn add_link(&mut self, peer: u64, now: Instant) {
+        let link = LinkState {
+            connected_to: None,
+            lanes: LaneStates::new(now),
+            directions: Directions::default(),
+        };
+        self.links.insert(peer, link);
+    }
+
+    pub(super) fn remove_link(&mut self, peer: u64, reason: &str) {
+        self.status.programs.remove(&peer);
+        self.status.down_until_term.remove(&peer);
+        self.clear_connection(peer, reason);
+        self.links.remove(&peer);
+    }
+
+    /// Forgets all links and pending effects, after a panic of the actor.
+    pub(super) fn clear_links(&mut self) {
+        self.links.clear();
+        self.status.active_since.clear();
+        self.effects.clear();
+    }
+
+    /// Learns of a new leader from the messages that only a leader and its followers send.
+    pub(super) fn observe_term(&mut self, messages: &[Message], now: Instant) {
+        use MessageType::{MsgAppend, MsgHeartbeat, MsgHeartbeatResponse};
+        let mut term = self.term;
+        for message in messages {
+            if matches!(message.msg_type(), MsgAppend | MsgHeartbeat | MsgHeartbeatResponse) {
+                term = term.max(message.term);
+            }
+        }
+        if term > self.term {
+            self.term = term;
+            self.effects.push(Effect::PublishTerm(term));
+            self.update_down_links(now);
+        }
+    }
+
+    /// Records that the urgent lane has connected. `is_dialled` is false if the peer called back.
+    pub(super) fn connected(
+        &mut self,
+        peer: u64,
+        program: Program,
+        is_dialled: bool,
+        now: Instant,
+    ) {
+        let Some(link) = self.links.get_mut(&peer) else { return };
+        link.directions.relies_on_streams = false;
+        link.directions.is_one_way = !is_dialled;
+        if is_dialled {
+            link.directions.dialling = Dialling::Connected;
+        } else {
+            link.directions.has_called = true;
+        }
+        self.set_connection(peer, program, now);
+    }
+
+    /// Records that the urgent lane has lost its connection.
+    pub(super) fn disconnected(&mut self, peer: u64, reason: &str) {
+        let Some(link) = self.links.get_mut(&peer) else { return };
+        link.directions.dialling = Dialling::Pending;
+        link.directions.has_called = false;
+        self.clear_connection(peer, reason);
+    }
+
+    /// Records that the urgent lane could not connect. [`Self::update_peer`] must follow.
+    pub(super) fn dial_failed(&mut self, peer: u64, is_turned_away: bool) {
+        let Some(link) = self.links.get_mut(&peer) else { return };
+        link.directions.dialling =
+            if is_turned_away { Dialling::TurnedAway } else { Dialling::Unanswered };
+    }
+
+    /// Records a request from the peer. [`Self::update_peer`] must follow.
+    pub(super) fn called(&mut self, peer: u64) {
+        let Some(link) = self.links.get_mut(&peer) else { return };
+        link.directions.has_called = true;
+        // The peer is running, so it does not count as gone before the next attempt has failed.
+        if link.directions.dialling == Dialling::TurnedAway {
+            link.directions.dialling = Dialling::Unanswered;
+        }
+    }
+
+    /// Records that the peer has opened a stream of etcd's protocol.
+    pub(super) fn etcd_stream_opened(&mut self, peer: u64, program: Program, now: Instant) {
+        let Some(link) = self.links.get_mut(&peer) else { return };
+        // A peer that now runs etcd cannot confirm that a stuck lane works again.
+        if program != Program::Castd && link.lanes.stuck_in_term.is_some() {
+            link.lanes.stuck_in_term = None;
+            self.update_down_links(now);
+        }
+    }
+
+    /// Records the protocol of a lane's connection; `None` if the lane has lost its connection.
+    pub(super) fn lane_changed(
+        &mut self,
+        peer: u64,
+        lane: Lane,
+        protocol: Option<Protocol>,
+        now: Instant,
+    ) {
+        let Some(link) = self.links.get_mut(&peer) else { return };
+        link.lanes.set_protocol(lane, protocol, now);
+        self.update_down_links(now);
+    }
+
+    /// Records the term in which the bulk lane got stuck; `None` if the lane works again.
+    pub(super) fn set_stuck(&mut self, peer: u64, term: Option<u64>, now: Instant) {
+        let Some(link) = self.links.get_mut(&peer) else { return };
+        link.lanes.stuck_in_term = term;
+        link.lanes.last_stall = None;
+        self.update_down_links(now);
+    }
+
+    /// Records a stall of the bulk lane, which takes the link down for `lane_timeout`.
+    pub(super) fn stalled(&mut self, peer: u64, now: Instant) {
+        let Some(link) = self.links.get_mut(&peer) else { return };
+        link.lanes.last_stall = Some(LastStall { term: self.term, at: now });
+        self.update_down_links(now);
+    }
+
+    /// Records a peer's report that this member was removed from the cluster.
+    pub(super) fn set_removed(&mut self) {
+        if !self.status.removed {
+            self.status.removed = true;
+            self.effects.push(Effect::PublishStatus);
+        }
+    }
+
+    /// Records the key budget that a peer has announced. A budget is kept while its peer has a link
+    /// or an open gRPC stream, even if the peer is inactive.
+    pub(super) fn set_key_budget(
+        &mut self,
+        peer: u64,
+        budget: Option<KeyBudget>,
+        has_grpc_stream: impl Fn(u64) -> bool,
+    ) {
+        let budgets = &mut self.status.key_budgets;
+        if budgets.get(&peer) == budget.as_ref() {
+            return;
+        }
+        budgets.retain(|id, _| self.links.contains_key(id) || has_grpc_stream(*id));
+        match budget {
+            Some(budget) => budgets.insert(peer, budget),
+            None => budgets.remove(&peer),
+        };
+        self.effects.push(Effect::PublishStatus);
+    }
+
+    /// Decides whether a peer that cannot be dialled is active through its streams of etcd's
+    /// protocol, or is gone. The cases are in [`super::link::directions`].
+    pub(super) fn update_peer(&mut self, peer: u64, streams: OpenStreams, now: Instant) {
+        let Some(link) = self.links.get_mut(&peer) else { return };
+        let directions = &mut link.directions;
+        let relied_on_streams = directions.relies_on_streams;
+        let relies_on_streams = directions.dialling.has_failed()
+            && streams.etcd_protocol.is_some()
+            && directions.has_called;
+        directions.relies_on_streams = relies_on_streams;
+        directions.is_one_way |= relies_on_streams;
+        let is_refusing = directions.dialling == Dialling::TurnedAway && !directions.is_one_way;
+
+        if relies_on_streams && let Some(program) = streams.etcd_protocol {
+            self.set_connection(peer, program, now);
+        } else if relied_on_streams {
+            self.clear_connection(peer, "the peer closed the stream");
+        }
+
+        let is_connected = streams.has_any() || self.links[&peer].connected_to.is_some();
+        if is_refusing && !is_connected {
+            self.effects.push(Effect::Gone { peer, runs_etcd: self.status.runs_etcd(peer) });
+        }
+    }
+
+    /// Marks the links that carry no entries as down, and all other links as up. The rules are in
+    /// [`super::link::lane_states`].
+    pub(super) fn update_down_links(&mut self, now: Instant) {
+        let mut down_until_term = BTreeMap::new();
+        for (peer, link) in &self.links {
+            if link.lanes.is_down(self.term, self.lane_timeout, now) {
+                down_until_term.insert(*peer, self.term);
+            }
+        }
+        if down_until_term == self.status.down_until_term {
+            return;
+        }
+        self.status.down_until_term = down_until_term;
+        let peers: Vec<u64> = self.links.keys().copied().collect();
+        for peer in peers {
+            if let Some(program) = self.links[&peer].connected_to {
+                self.set_connection(peer, program, now);
+            }
+        }
+        self.effects.push(Effect::PublishStatus);
+    }
+
+    /// Reports a link that has become one-way, or is no longer one-way.
+    pub(super) fn check_directions(&mut self, peer: u64, streams: OpenStreams, now: Instant) {
+        let Some(link) = self.links.get_mut(&peer) else { return };
+        let has_stream = streams.has_any();
+        let Some(blocked) = link.directions.check(has_stream, now) else { return };
+        if let Some(blocked) = blocked {
+            self.effects.push(Effect::OneWay { peer, blocked });
+        } else {
+            let works_both_ways = has_stream && link.directions.dialling == Dialling::Connected;
+            self.effects.push(Effect::OneWayEnded { peer, works_both_ways });
+        }
+    }
+
+    /// Records a connection for heartbeats. The peer is active unless its link is down.
+    fn set_connection(&mut self, peer: u64, program: Program, now: Instant) {
+        let Some(link) = self.links.get_mut(&peer) else { return };
+        link.connected_to = Some(program);
+        if self.status.down_until_term.contains_key(&peer) {
+            self.deactivate(peer, NO_ENTRIES);
+        } else {
+            self.activate(peer, program, now);
+        }
+    }
+
+    /// Records that the peer has no connection for heartbeats, so it is inactive.
+    pub(super) fn clear_connection(&mut self, peer: u64, reason: &str) {
+        if let Some(link) = self.links.get_mut(&peer) {
+            link.connected_to = None;
+        }
+        self.deactivate(peer, reason);
+    }
+
+    fn activate(&mut self, peer: u64, program: Program, now: Instant) {
+        let is_active = self.status.active_since.contains_key(&peer);
+        if is_active && self.status.programs.get(&peer) == Some(&program) {
+            return;
+        }
+        self.status.active_since.insert(peer, now);
+        self.status.programs.insert(peer, program);
+        self.effects.push(Effect::Active { peer, program });
+        self.effects.push(Effect::PublishStatus);
+    }
+
+    fn deactivate(&mut self, peer: u64, reason: &str) {
+        if self.status.active_since.remove(&peer).is_none() {
+            return;
+        }
+        self.effects.push(Effect::Inactive { peer, reason: reason.to_owned() });
+        self.effects.push(Effect::PublishStatus);
+    }
+}
+
+#[cfg(test)]
+#[path = "reachability_tests.rs"]
+mod tests;

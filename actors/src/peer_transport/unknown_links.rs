@@ -1,0 +1,80 @@
+//! Starts and stops PeerTransport's links to unknown peers: callers that are not in this member's
+//! list of members. [`super::unknown_peers`] decides how long such a link lasts.
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use super::actor::PeerTransport;
+
+impl PeerTransport {
+    /// Starts a link to a caller that is not in the list of members. This member may be behind, and
+    /// the caller may be the leader, which needs this member's responses.
+    pub(super) fn link_unknown_peer(&mut self, from: u64, urls: Vec<String>, now: Instant) {
+        let Some(cluster) = &self.cluster else { return };
+        if cluster.removed.contains(&from) || urls.is_empty() {
+            return;
+        }
+        if let Some(evicted) = self.unknown_peers.insert(from, now) {
+            self.remove_unknown_peer(evicted, "too many unknown peers");
+        }
+        // The new URLs replace the URLs of an earlier link.
+        let _ = self.unknown_peers.take_urls(from);
+        self.start_link(from, urls);
+        self.update_known_callers();
+    }
+
+    /// Keeps or restarts the link to an unknown peer that raft sends to. Waiting for the peer's
+    /// next call would not work: a peer with an open stream does not call again.
+    pub(super) fn keep_unknown_peer(&mut self, to: u64, now: Instant) {
+        if self.unknown_peers.contains(to) {
+            self.unknown_peers.touch(to, now);
+        } else if !self.links.contains_key(&to)
+            && let Some(urls) = self.unknown_peers.take_urls(to)
+        {
+            self.link_unknown_peer(to, urls, now);
+        }
+    }
+
+    /// If the caller is an unknown peer with a link, keeps the link and updates its URLs.
+    pub(super) fn refresh_unknown_peer(&mut self, from: u64, urls: Vec<String>, now: Instant) {
+        if !self.unknown_peers.contains(from) {
+            return;
+        }
+        self.unknown_peers.touch(from, now);
+        if let Some(link) = self.links.get_mut(&from)
+            && !urls.is_empty()
+            && link.urls != urls
+        {
+            link.set_urls(urls);
+        }
+    }
+
+    /// Stops the links to unknown peers that were idle for too long.
+    pub(super) fn expire_unknown_peers(&mut self, now: Instant) {
+        let expired = self.unknown_peers.expire(now);
+        for id in &expired {
+            self.remove_unknown_peer(*id, "unknown peer was idle");
+        }
+        if !expired.is_empty() {
+            self.update_known_callers();
+        }
+    }
+
+    /// Removes the link to an unknown peer. Its metrics are removed too, because callers can claim
+    /// any number of ids.
+    fn remove_unknown_peer(&mut self, id: u64, reason: &str) {
+        if let Some(link) = self.links.get(&id) {
+            self.unknown_peers.keep_urls(id, link.urls.clone());
+        }
+        drop(self.remove_link(id, reason));
+        self.metrics.remove_peer(self.settings.identity.member_id, id);
+    }
+
+    /// Publishes the callers that get their own metric label: the members, and the unknown peers
+    /// with a link.
+    pub(super) fn update_known_callers(&self) {
+        let members = self.cluster.iter().flat_map(|cluster| cluster.members.keys().copied());
+        let callers = members.chain(self.unknown_peers.ids()).collect();
+        self.edges.known_callers.set(Arc::new(callers));
+    }
+}
