@@ -1,4 +1,4 @@
-//! Predicts when history that nothing compacts will fill the quota.
+//! Predicts when uncompacted history will fill the quota.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -7,21 +7,24 @@ use castd_actors::View;
 
 use crate::config::AutoCompaction;
 
-/// The growth is that of this time.
+/// The growth rate is measured over this period.
 const WINDOW: Duration = Duration::from_secs(3600);
-/// A store below this share of its quota, as a divisor, gets no prediction: a client that compacts, such as
-/// Kubernetes, may not have begun.
+/// A store smaller than its quota divided by this number gets no prediction: a client that
+/// compacts, such as Kubernetes, may not have begun.
 const STORED_SHARE_MIN: u64 = 20;
-/// Periodic compaction waits for the retention, and then runs at that interval, or at least at this one.
+/// Periodic compaction first runs after the retention. Its interval is then the retention, but at
+/// most this long.
 const PERIOD_MAX: Duration = Duration::from_secs(3600);
 /// Twice the interval of `--auto-compaction-mode=revision`.
 const BY_REVISION_WITHIN: Duration = Duration::from_secs(600);
-/// After a compaction, at least this much time is left for the next one.
+/// The next compaction is overdue no sooner than this long after the previous compaction.
 const AGAIN_WITHIN: Duration = Duration::from_secs(60);
-/// A member that starts on compacted data does not know the interval of the compactions. It waits this long for
-/// each of the first two, and meanwhile predicts only a quota that is reached within [`BY_REVISION_WITHIN`].
+/// A member that starts on compacted data does not know the interval of the compactions. The member
+/// waits this long for each of the first two compactions. Meanwhile it makes a prediction only if
+/// the quota would be reached within [`BY_REVISION_WITHIN`].
 const UNKNOWN_INTERVAL_MAX: Duration = Duration::from_secs(2 * 3600);
-/// Writes have ended if there was none for this long, and for half of the time that is known.
+/// Writes count as ended if there was none for this long, and none in the newer half of the
+/// samples.
 const PAUSE_MAX: Duration = Duration::from_secs(60);
 
 /// The store at one moment.
@@ -38,19 +41,18 @@ pub(super) struct Size {
 impl Size {
     pub(super) fn of(view: &View) -> Self {
         let (bytes, bytes_in_use) = view.db_sizes();
-        let revision = view.revision();
-        let compact_revision = view.compact_revision();
         Self {
             at: Instant::now(),
             bytes,
             bytes_in_use,
             keys: view.keys(),
-            revision,
-            compact_revision,
+            revision: view.revision(),
+            compact_revision: view.compact_revision(),
         }
     }
 
-    /// A compaction that leaves over half of the new revisions does not stop the growth.
+    /// Whether compactions have removed at least half as many revisions as were written since
+    /// `first`. Smaller compactions do not stop the growth.
     fn is_compacted_since(&self, first: &Self) -> bool {
         let removed = self.compact_revision - first.compact_revision;
         removed > 0 && 2 * removed >= self.revision - first.revision
@@ -58,18 +60,18 @@ impl Size {
 }
 
 /// The growth of a store since its last compaction.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(super) struct History {
     quota_bytes: Option<u64>,
-    /// The most time between two automatic compactions.
+    /// The maximum time between two automatic compactions.
     automatic_within: Duration,
-    /// When the last compaction was seen, or else the first size.
+    /// When the last compaction was seen. Before any compaction, the time of the first sample.
     compacted: Option<Instant>,
     /// The time after which the next compaction is overdue.
     expected_within: Duration,
     /// Number of compactions that must be seen before their interval is known.
     compactions_to_learn: u8,
-    /// Since the last compaction, the oldest first.
+    /// The samples since the last compaction, oldest first.
     sizes: VecDeque<Size>,
 }
 
@@ -82,15 +84,13 @@ impl History {
             }
             AutoCompaction::Revision(_) => BY_REVISION_WITHIN,
         };
-        let compacted = None;
-        let sizes = VecDeque::new();
         Self {
             quota_bytes,
             automatic_within: within,
-            compacted,
+            compacted: None,
             expected_within: within,
             compactions_to_learn: 0,
-            sizes,
+            sizes: VecDeque::new(),
         }
     }
 
@@ -100,7 +100,8 @@ impl History {
         }
         let compacted = self.compacted.get_or_insert(now.at);
         if self.sizes.front().is_some_and(|first| now.is_compacted_since(first)) {
-            let interval = now.at - std::mem::replace(compacted, now.at);
+            let interval = now.at - *compacted;
+            *compacted = now.at;
             self.expected_within = (2 * interval).max(AGAIN_WITHIN).max(self.automatic_within);
             self.compactions_to_learn = self.compactions_to_learn.saturating_sub(1);
             self.sizes.clear();
@@ -111,11 +112,15 @@ impl History {
         self.sizes.push_back(now);
     }
 
-    /// The seconds until the quota is reached. `None` if history does not grow, or a compaction is expected sooner.
+    /// The seconds until the quota is reached. `None` if history does not grow, or a compaction is
+    /// expected sooner.
     pub(super) fn seconds_to_quota(&self, now: Size) -> Option<f64> {
         let quota = self.quota_bytes?;
         let first = self.sizes.front()?;
-        let growth = now.bytes_in_use.checked_sub(first.bytes_in_use).filter(|it| *it > 0)?;
+        if now.bytes_in_use <= first.bytes_in_use {
+            return None;
+        }
+        let growth = now.bytes_in_use - first.bytes_in_use;
         let new_keys = now.keys.saturating_sub(first.keys);
         let is_history = now.revision.abs_diff(first.revision) > 2 * new_keys;
         let middle = self.sizes.get(self.sizes.len() / 2)?;
@@ -132,7 +137,8 @@ impl History {
         } else {
             self.expected_within.checked_sub(waited)
         };
-        until_compaction.is_none_or(|until| seconds < until.as_secs_f64()).then_some(seconds)
+        let fills_first = until_compaction.is_none_or(|until| seconds < until.as_secs_f64());
+        fills_first.then_some(seconds)
     }
 }
 
@@ -140,7 +146,8 @@ impl History {
 mod tests {
     use super::*;
 
-    /// The prediction after `seconds` in which one byte a second was written, with a quota of 10,000.
+    /// The prediction after `seconds` in which one byte a second was written, with a quota of
+    /// 10,000.
     fn predict(mode: AutoCompaction, seconds: u64, change: fn(u64, &mut Size)) -> Option<f64> {
         let start = Instant::now();
         let mut history = History::new(Some(10_000), mode);
@@ -158,7 +165,9 @@ mod tests {
             change(second, &mut size);
             size
         };
-        (0..seconds).for_each(|second| history.record(size(second)));
+        for second in 0..seconds {
+            history.record(size(second));
+        }
         history.seconds_to_quota(size(seconds))
     }
 
@@ -181,8 +190,10 @@ mod tests {
         assert_eq!(predict(AutoCompaction::Off, 4000, earlier), None);
         assert_eq!(predict(AutoCompaction::Off, 4000, soon), None);
         assert_eq!(predict(AutoCompaction::Off, 8000, earlier), Some(2000.0));
-        let almost_full =
-            |second, it: &mut Size| (it.compact_revision, it.bytes) = (1, 9800 + second);
+        let almost_full = |second, it: &mut Size| {
+            it.compact_revision = 1;
+            it.bytes = 9800 + second;
+        };
         assert_eq!(predict(AutoCompaction::Off, 100, almost_full), Some(100.0));
     }
 

@@ -3,6 +3,7 @@
 //! Owns: the lock of the data directory, the order of start and shutdown, signal handling.
 //! Starts the actor system, then the network services. Never: decides anything about data.
 
+mod actor_settings;
 mod bootstrap;
 mod check;
 mod check_advice;

@@ -1,25 +1,17 @@
 //! Starts a member, serves, and stops it.
 
 use std::convert::Infallible;
-use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use actix_rt::ArbiterHandle;
-use castd_actors::actor_system::{
-    ActorSystemConfig, MembershipRules, PeerConfig, Running, StartError, start,
-};
-use castd_actors::block_file::{CacheMetrics, ValueCache};
-use castd_actors::cluster_monitor::{InitialCheckError, MonitorSettings, Quarantine};
-use castd_actors::compactor::{AutoCompaction, ScrubPace};
+use castd_actors::actor_system::{Running, StartError, start};
+use castd_actors::cluster_monitor::{InitialCheckError, Quarantine};
 use castd_actors::data_dir::{InitialState, OpenError, Opened, open};
-use castd_actors::framework::{FatalReport, named_arbiter};
-use castd_actors::mvcc::{CheckpointPolicy, PIECE_BYTES};
-use castd_actors::peer_transport::{Dialer, EtcdLimits};
+use castd_actors::framework::named_arbiter;
+use castd_actors::peer_transport::Dialer;
 use castd_actors::pinned::DirReplaced;
-use castd_actors::quota::Quota;
-use castd_actors::wal_writer::{self, WalError, WalOptions};
+use castd_actors::wal_writer::{self, WalError};
 use castd_actors::{ActorSystem, ClusterState, Identity};
-use castd_common::logging::FATAL;
 use castd_common::os::{notify_ready, notify_stopping};
 use castd_common::signals::signal;
 use futures::FutureExt;
@@ -28,6 +20,9 @@ use prometheus::Registry;
 use rustix::fs::Mode;
 use tokio::signal::unix::{Signal, SignalKind};
 
+use super::actor_settings::{
+    actor_system_config, monitor_settings, peer_config, value_cache, wal_options,
+};
 use super::bootstrap::{bootstrap_or_join, check_supported};
 use super::data_dir::{DataDir, DataDirError, find_data_nearby, wait_for_replacement};
 use super::disk_space::DiskSpace;
@@ -40,21 +35,12 @@ use super::peers::{PeerError, check_before_migration};
 use super::plan::{Plan, Resources};
 use super::replayed_tokens::Absence;
 use super::startup::Startup;
-use super::vitals::Vitals;
+use super::vitals::{Sampler, Vitals};
 use super::{descriptors, tls, v2_expiry};
-use crate::config::{self, Config, Discovery, ETCD_VERSION};
+use crate::config::{Config, Discovery};
 use crate::diagnostics::Traces;
 use crate::metrics::register_features;
-use crate::server::{Listeners, Role, ServeError, ServerHandle, ServerOptions, serve};
-use crate::services::MESSAGE_OVERHEAD_BYTES;
-
-/// Log size and number of entries that trigger a checkpoint. A restart replays up to twice as
-/// much, as writes continue during a checkpoint. Until then, their values are in memory.
-const CHECKPOINT_POLICY: CheckpointPolicy =
-    CheckpointPolicy { log_bytes: 32 << 20, entries: 50_000 };
-
-/// As in etcd since 3.6, the raft log in memory is truncated this often, whatever `--snapshot-count` says.
-const TRUNCATION_ENTRIES_MAX: u64 = 100;
+use crate::server::{Listeners, Role, ServeError, ServerHandle, serve};
 
 /// Timeout for the last checkpoint on shutdown. Without it the next start replays more of the
 /// log.
@@ -68,7 +54,8 @@ const REMOVAL_GRACE_PERIOD: Duration = Duration::from_millis(200);
 /// Time for a leadership transfer in addition to an election timeout.
 const LEADER_TRANSFER_SLACK: Duration = Duration::from_millis(1500);
 
-/// Number of heartbeats a former leader keeps serving followers that do not know the new leader.
+/// Number of heartbeat intervals for which a former leader keeps serving the followers that do not
+/// know the new leader yet.
 const LEADER_TRANSFER_HEARTBEATS: u32 = 2;
 
 /// Why a member cannot run.
@@ -77,7 +64,7 @@ pub enum RunError {
     /// The data directory cannot be used.
     #[error(transparent)]
     DataDir(#[from] DataDirError),
-    /// Another directory has taken the place of the data.
+    /// A directory with the member's data was replaced, for example by a mount.
     #[error(transparent)]
     DirReplaced(#[from] DirReplaced),
     /// The data of etcd cannot be taken over.
@@ -112,7 +99,7 @@ pub enum RunError {
     /// The data belongs to a member that was removed from the cluster.
     #[error("the member has been permanently removed from the cluster")]
     Removed,
-    /// This member's store differs from that of its peers.
+    /// This member's store differs from its peers' stores.
     #[error(transparent)]
     Corrupt(#[from] InitialCheckError),
     /// A certificate or key cannot be used.
@@ -143,9 +130,9 @@ pub enum RunError {
 /// Why a member has stopped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum StopReason {
-    /// It received this signal.
+    /// The member received this signal.
     Signal(i32),
-    /// It was removed from its cluster.
+    /// The member was removed from its cluster.
     Removed,
 }
 
@@ -157,7 +144,7 @@ pub async fn run(config: Config) -> Result<StopReason, RunError> {
     let disk = DiskSpace::new(&config);
     let snap_dir = config.snap_dir();
     let wal_dir = config.wal_dir();
-    // The migration reports what is wrong with the files.
+    // After an error, assume a migration, which then reports what is wrong with the files.
     let is_taken_over = has_etcd_data(&snap_dir).unwrap_or(true);
     let stopped = run_member(config, is_taken_over).await;
     if is_taken_over && stopped.is_err() {
@@ -171,7 +158,7 @@ pub async fn run(config: Config) -> Result<StopReason, RunError> {
         );
     }
     stopped.map_err(|error| match disk.advice(&error.to_string()) {
-        // A migration needs more room, and says so itself.
+        // A migration needs more space than a start, and has its own error text.
         Some(advice) if !matches!(error, RunError::Migration(_)) => {
             RunError::DiskFull { advice, source: Box::new(error) }
         }
@@ -192,12 +179,14 @@ async fn run_member(config: Config, is_taken_over: bool) -> Result<StopReason, R
     let mut options = server_options(&config, &plan).map_err(RunError::Listen)?;
     let dialer =
         tls::configure(&config, plan.handshake_threads, &mut options).map_err(RunError::Tls)?;
-    // Before the ports are bound, so that members that start together do not wait for each other.
+    // Check before binding the ports, so that members that start together do not wait for each
+    // other.
     check_before_migration(&config, &dialer).await?;
     // Bind first: a port in use fails before anything is written, and requests of other members
     // wait in the backlog until this member has read its disk.
     let listeners = Listeners::bind(&options).map_err(|e| RunError::Listen(e.to_string()))?;
-    // Unix sockets have got their mode. Only the owner may read the data directory's files.
+    // Set the umask only after the Unix sockets are created, as it would affect their mode. Only
+    // the owner may read the data directory's files.
     rustix::process::umask(Mode::RWXG | Mode::RWXO);
     let mut data_dir = tokio::select! {
         opened = DataDir::open_when_unlocked(&config.data_dir, &member_dir) => opened?,
@@ -230,7 +219,7 @@ async fn run_member(config: Config, is_taken_over: bool) -> Result<StopReason, R
     let (actors, running) = start(opened, &actors_config)?;
     startup.follow_raft(actors.clone());
     DiskSpace::new(&config).check_quota(config.quota_backend_bytes);
-    let vitals = Vitals::register(&config, plan.services.keys, &actors, &registry)?;
+    let sampler = Vitals::register(&config, plan.services.keys, &actors, &registry)?;
     let members = actors.view().cluster().members.len();
     options.max_connections = plan.connections(members)?;
     let identity = actors.identity();
@@ -246,7 +235,7 @@ async fn run_member(config: Config, is_taken_over: bool) -> Result<StopReason, R
     let server = serve(listeners, &actors, &registry, &options, &handles)?;
     let stop_reason = tokio::select! {
         stop_reason = wait_for_stop(&actors, &mut signals) => stop_reason,
-        failed = serve_clients(&actors, &config, &server, &vitals, &absence, check_hashes, startup) => {
+        failed = serve_clients(&actors, &config, &server, &sampler, &absence, check_hashes, startup) => {
             let Err(error) = failed;
             running.stop();
             return Err(error);
@@ -262,7 +251,7 @@ async fn run_member(config: Config, is_taken_over: bool) -> Result<StopReason, R
         traces.stop().await;
     }
     match stop_reason {
-        // It was removed before this start.
+        // The member was removed before this start.
         StopReason::Removed if !was_serving => Err(RunError::Removed),
         stop_reason => Ok(stop_reason),
     }
@@ -271,11 +260,16 @@ async fn run_member(config: Config, is_taken_over: bool) -> Result<StopReason, R
 /// As in etcd, a member also serves if it cannot send its traces.
 fn start_traces(config: &Config) -> Option<Traces> {
     let options = config.traces.as_ref()?;
-    let traces = Traces::start(options)
-        .inspect_err(|error| tracing::warn!(%error, "distributed tracing is disabled"))
-        .ok()?;
-    tracing::info!(address = options.address, "distributed tracing setup enabled");
-    Some(traces)
+    match Traces::start(options) {
+        Ok(traces) => {
+            tracing::info!(address = options.address, "distributed tracing setup enabled");
+            Some(traces)
+        }
+        Err(error) => {
+            tracing::warn!(%error, "distributed tracing is disabled");
+            None
+        }
+    }
 }
 
 /// Takes over the data of etcd, if there is any. An interrupted migration is continued or started
@@ -340,15 +334,8 @@ fn open_data(
     registry: &Registry,
     bootstrap: Option<(Identity, InitialState)>,
 ) -> Result<Opened, RunError> {
-    let mut wal =
-        WalOptions { unsafe_no_fsync: config.unsafe_no_fsync, ..WalOptions::new(config.wal_dir()) };
-    if let Ok(most) = usize::try_from(config.max_wals)
-        && most > 0
-    {
-        wal.spare_segments = wal.spare_segments.min(most);
-    }
     let has_data = bootstrap.is_none();
-    // With data, both are read from disk and these values are ignored.
+    // A member with data reads its identity and its state from disk, and ignores these values.
     let (identity, initial_state) = bootstrap.unwrap_or_else(|| {
         (Identity { cluster_id: 0, member_id: 0 }, InitialState::Bootstrap(ClusterState::default()))
     });
@@ -359,7 +346,7 @@ fn open_data(
     }
     let owner = AsOwner::of(&config.snap_dir())?;
     let opened = open(
-        wal,
+        wal_options(config),
         &config.snap_dir(),
         value_cache(config, plan, registry)?,
         identity,
@@ -371,126 +358,14 @@ fn open_data(
     Ok(opened)
 }
 
-fn value_cache(
-    config: &Config,
-    plan: &Plan,
-    registry: &Registry,
-) -> Result<Arc<ValueCache>, RunError> {
-    let metrics = CacheMetrics::register(registry).map_err(StartError::from)?;
-    let fatal = fatal(config);
-    let fail = move |reason: &str| fatal("storage", reason.to_owned());
-    let cache = ValueCache::new(plan.cache_bytes, metrics, Arc::new(fail));
-    Ok(Arc::new(
-        cache.with_unsaved_bytes_max(plan.actors.unsaved_bytes).with_files_max(plan.block_files),
-    ))
-}
-
-fn actor_system_config(
-    config: &Config,
-    plan: &Plan,
-    registry: &Registry,
-    peers: PeerConfig,
-    monitor: MonitorSettings,
-) -> ActorSystemConfig {
-    let fragment = config.max_request_bytes.saturating_add(MESSAGE_OVERHEAD_BYTES as u64);
-    let records = usize::try_from(config.compaction_batch_limit).unwrap_or(usize::MAX);
-    ActorSystemConfig {
-        heartbeat: config.heartbeat(),
-        election: config.election_timeout(),
-        pre_vote: config.pre_vote,
-        serves_as_learner: config.serve_as_learner,
-        campaign_at_once: config.initial_election_tick_advance,
-        rules: MembershipRules {
-            strict: config.strict_reconfig_check,
-            max_learners: config.max_learners,
-        },
-        quota: Quota {
-            max_bytes: config.quota_backend_bytes,
-            unused_bytes_max: config.auto_defrag_threshold_bytes,
-        },
-        slow_apply: config.warning_apply_duration,
-        snapshot_count: config.snapshot_count.min(TRUNCATION_ENTRIES_MAX),
-        catchup_entries: config.snapshot_catchup_entries,
-        budgets: plan.actors,
-        checkpoint_policy: CHECKPOINT_POLICY,
-        compaction: auto_compaction(config.auto_compaction),
-        scrub: ScrubPace { records, pause: config.compaction_sleep_interval },
-        hash_compactions: true,
-        monitor,
-        watch_threads: plan.watch_threads,
-        watch_progress: config.watch_progress_notify_interval,
-        watch_response_bytes_max: PIECE_BYTES,
-        watch_fragment_bytes: usize::try_from(fragment).unwrap_or(usize::MAX),
-        peers,
-        lease_checkpoints: config.lease_checkpoint,
-        token_ttl: config.auth.simple_token_ttl,
-        version: ETCD_VERSION.to_owned(),
-        registry: registry.clone(),
-        fatal: fatal(config),
-    }
-}
-
-fn monitor_settings(config: &Config, is_taken_over: bool) -> Result<MonitorSettings, FileError> {
-    let snap_dir = config.snap_dir();
-    let unless_zero = |interval: Duration| Some(interval).filter(|it| !it.is_zero());
-    Ok(MonitorSettings {
-        newest_hashes_interval: unless_zero(config.corrupt_check_time),
-        compaction_hashes_interval: config.compact_hash_check_time,
-        downgrade_interval: unless_zero(config.downgrade_check_time),
-        is_taken_over,
-        has_initial_check: config.initial_corrupt_check,
-        quarantine: Quarantine::read(&snap_dir).map_err(failed("read", &snap_dir))?,
-        quarantine_dir: Some(snap_dir),
-    })
-}
-
-fn peer_config(
-    config: &Config,
-    dialer: Dialer,
-    plan: &Plan,
-    options: &ServerOptions,
-) -> PeerConfig {
-    let advertised_urls = config.advertise_peer_urls.iter().map(ToString::to_string).collect();
-    let etcd = EtcdLimits {
-        read_timeout: config.raft_read_timeout,
-        write_timeout: config.raft_write_timeout,
-        requests_max: descriptors::etcd_requests_max(plan.resources.open_files),
-        client_descriptors: Some(Arc::clone(&options.client_permits)),
-    };
-    PeerConfig { dialer, advertised_urls, etcd, key_budget: Some(plan.services.keys) }
-}
-
-fn auto_compaction(mode: config::AutoCompaction) -> AutoCompaction {
-    match mode {
-        config::AutoCompaction::Off => AutoCompaction::Off,
-        config::AutoCompaction::Periodic(retention) => AutoCompaction::Periodic {
-            retention_ms: u64::try_from(retention.as_millis()).unwrap_or(u64::MAX),
-        },
-        config::AutoCompaction::Revision(retention) => {
-            AutoCompaction::Revision { retention: i64::try_from(retention).unwrap_or(i64::MAX) }
-        }
-    }
-}
-
-/// Called when a stateful actor fails: exits the process. The next start rebuilds the state from
-/// disk.
-fn fatal(config: &Config) -> FatalReport {
-    let disk = DiskSpace::new(config);
-    Arc::new(move |actor, reason| {
-        let advice = disk.advice(&reason);
-        tracing::error!(target: FATAL, actor, error = reason, advice, "actor failed; exiting");
-        std::process::exit(1);
-    })
-}
-
 /// Publishes the member, opens the client listeners, and then runs the periodic tasks of the
-/// services. A published member has caught up. Before that it would delay its share of the requests
-/// of every client that has several endpoints.
+/// services. Once it is published, the member has caught up. If it accepted clients earlier, it
+/// would delay the requests that clients with several endpoints balance onto it.
 async fn serve_clients(
     actors: &ActorSystem,
     config: &Config,
     server: &ServerHandle,
-    vitals: &Vitals,
+    sampler: &Sampler,
     absence: &Absence,
     check_hashes: bool,
     startup: Startup,
@@ -502,14 +377,16 @@ async fn serve_clients(
     }
     .shared();
     let checking = async {
-        // A member that waits for a majority sends no snapshot, so it may have no quorum before its check.
+        // While its corruption check waits for a majority, a member sends no snapshots. The cluster
+        // may then have no quorum until the check has run, so the wait is limited.
         let is_waiting = actors.quarantine() == Quarantine::Undecided;
         let patience = if is_waiting { config.request_timeout() } else { Duration::MAX };
         let _ = tokio::time::timeout(patience, catching_up.clone()).await;
         actors.begin_checks(check_hashes).await
     };
     try_join(catching_up.clone().map(Ok), checking).await?;
-    // A learner would refuse the clients that have connected meanwhile, and end their watches.
+    // Wait for the promotion first: a learner would refuse the clients that have connected
+    // meanwhile, and end their watches.
     let joining = join::finish(config, actors).shared();
     let _ = tokio::time::timeout(config.request_timeout(), joining.clone()).await;
     server.accept_clients();
@@ -523,7 +400,7 @@ async fn serve_clients(
     drop(startup);
     notify_ready();
     let tasks =
-        join3(v2_expiry::expire_periodically(actors), vitals.sample_periodically(), joining);
+        join3(v2_expiry::expire_periodically(actors), sampler.sample_periodically(), joining);
     tokio::select! {
         (never, ..) = tasks => Ok(never),
         never = absence.note_presence(actors) => Ok(never),

@@ -1,4 +1,5 @@
-//! Watches what runs out slowly: certificates, disk, memory and quota, and what clients accumulate.
+//! Metrics of resources that run out slowly: certificates, disk, memory and quota. Also reports the
+//! watchers and leases that clients accumulate.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -6,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use castd_actors::ActorSystem;
+use castd_actors::framework::{Published, Publisher};
 use castd_common::expiry::{expiry_notice, unix_now};
 use castd_common::holders::suspects;
 use castd_tls::TlsOptions;
@@ -84,56 +86,86 @@ const METRICS: [MetricDesc; 12] = [
     HEARTBEAT,
 ];
 
-/// Collects its metrics on each scrape, and from what [`Vitals::sample_periodically`] has seen.
-#[derive(Clone)]
+/// The largest number of watchers and of leases that a single client holds.
+#[derive(Clone, Copy, Default)]
+struct MostHeld {
+    watchers: u64,
+    leases: u64,
+}
+
+/// Collects the metrics on each scrape, partly from the state that the [`Sampler`] publishes.
 pub(super) struct Vitals {
     actors: ActorSystem,
     disk: DiskSpace,
     heartbeat: Duration,
     key_budget: KeyBudget,
     certificates: Arc<Certificates>,
-    history: Arc<Mutex<History>>,
-    /// The most watchers and the most leases of one client, at the last sample.
-    most_held: Arc<Mutex<[u64; 2]>>,
+    history: Published<History>,
+    most_held: Published<MostHeld>,
     descs: Vec<Desc>,
 }
 
 impl Vitals {
-    /// Also starts to warn about certificates: a member whose certificate has ended may never become ready.
+    /// Registers the metrics, and returns their sampler. Also starts the warnings about
+    /// certificates at once, because a member with an expired certificate may never become ready.
     pub(super) fn register(
         config: &Config,
         key_budget: KeyBudget,
         actors: &ActorSystem,
         registry: &Registry,
-    ) -> prometheus::Result<Self> {
+    ) -> prometheus::Result<Sampler> {
         let history = History::new(config.quota_backend_bytes, config.auto_compaction);
-        let certificates = Certificates { options: tls::in_use(config), ends: Mutex::default() };
+        let sampler = Sampler {
+            actors: actors.clone(),
+            history: Publisher::new(history),
+            most_held: Publisher::new(MostHeld::default()),
+        };
+        let certificates =
+            Arc::new(Certificates { options: tls::in_use(config), ends: Mutex::default() });
         let vitals = Self {
             actors: actors.clone(),
             disk: DiskSpace::new(config),
             heartbeat: config.heartbeat(),
             key_budget,
-            certificates: Arc::new(certificates),
-            history: Arc::new(Mutex::new(history)),
-            most_held: Arc::default(),
+            certificates: Arc::clone(&certificates),
+            history: sampler.history.reader(),
+            most_held: sampler.most_held.reader(),
             descs: METRICS.iter().map(MetricDesc::desc).collect::<prometheus::Result<_>>()?,
         };
-        registry.register(Box::new(vitals.clone()))?;
-        actix::spawn(Arc::clone(&vitals.certificates).warn_periodically());
-        Ok(vitals)
+        registry.register(Box::new(vitals))?;
+        actix::spawn(certificates.warn_periodically());
+        Ok(sampler)
     }
+}
 
-    /// For a member that has caught up: a replay of the log is no growth.
+/// Samples the size of the store and the clients' watchers and leases, and publishes them for
+/// [`Vitals`].
+pub(super) struct Sampler {
+    actors: ActorSystem,
+    history: Publisher<History>,
+    most_held: Publisher<MostHeld>,
+}
+
+impl Sampler {
+    /// Samples until the member stops. Call this only once the member has caught up, so that the
+    /// replay of the log does not count as growth.
     pub(super) async fn sample_periodically(&self) {
         let mut ticks = interval(SAMPLE_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             ticks.tick().await;
-            self.history.lock().record(Size::of(&self.actors.view()));
-            let Ok(found) = holdings(&self.actors).await else { return };
-            let rows = found.iter().map(|row| suspects(&row.client, row.watchers, row.leases));
-            *self.most_held.lock() =
-                rows.fold([0, 0], |most, row| [most[0].max(row[0]), most[1].max(row[1])]);
+            let mut history = History::clone(&self.history.get());
+            history.record(Size::of(&self.actors.view()));
+            self.history.set(Arc::new(history));
+
+            let Ok(rows) = holdings(&self.actors).await else { return };
+            let mut most = MostHeld::default();
+            for row in &rows {
+                let [watchers, leases] = suspects(&row.client, row.watchers, row.leases);
+                most.watchers = most.watchers.max(watchers);
+                most.leases = most.leases.max(leases);
+            }
+            self.most_held.set(Arc::new(most));
         }
     }
 }
@@ -157,9 +189,9 @@ impl Collector for Vitals {
             inodes = inodes.with(&[("disk", name)], space.free_inodes as f64);
         }
         let view = self.actors.view();
-        let to_quota = self.history.lock().seconds_to_quota(Size::of(&view));
+        let to_quota = self.history.get().seconds_to_quota(Size::of(&view));
         let room_for_keys = self.actors.key_budget(self.key_budget).room_bytes(view.key_memory());
-        let [watchers, leases] = *self.most_held.lock();
+        let MostHeld { watchers, leases } = *self.most_held.get();
         let mut families = vec![
             expiries.build(),
             free.build(),
@@ -175,8 +207,11 @@ impl Collector for Vitals {
         ];
         let memory =
             [(MEMORY_LIMIT, memory::limit_bytes()), (MEMORY_AVAILABLE, memory::available_bytes())];
-        families
-            .extend(memory.iter().filter_map(|(it, bytes)| Some(it.with_value((*bytes)? as f64))));
+        for (desc, bytes) in memory {
+            if let Some(bytes) = bytes {
+                families.push(desc.with_value(bytes as f64));
+            }
+        }
         families.retain(|family| !family.get_metric().is_empty());
         families
     }
@@ -184,7 +219,8 @@ impl Collector for Vitals {
 
 struct Certificates {
     options: [TlsOptions; 2],
-    /// A file that cannot be used any more keeps its date, as its certificate stays in use.
+    /// The expiry time of each file. A file that has become unusable keeps its last time, because
+    /// the certificate that was loaded from it stays in use.
     ends: Mutex<BTreeMap<PathBuf, i64>>,
 }
 

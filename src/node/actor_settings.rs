@@ -1,0 +1,160 @@
+//! Translates the configuration and the plan into the settings of the actors and their storage.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use castd_actors::actor_system::{ActorSystemConfig, MembershipRules, PeerConfig, StartError};
+use castd_actors::block_file::{CacheMetrics, ValueCache};
+use castd_actors::cluster_monitor::{MonitorSettings, Quarantine};
+use castd_actors::compactor::{AutoCompaction, ScrubPace};
+use castd_actors::framework::FatalReport;
+use castd_actors::mvcc::{CheckpointPolicy, PIECE_BYTES};
+use castd_actors::peer_transport::{Dialer, EtcdLimits};
+use castd_actors::quota::Quota;
+use castd_actors::wal_writer::WalOptions;
+use castd_common::logging::FATAL;
+use prometheus::Registry;
+
+use super::descriptors;
+use super::disk_space::DiskSpace;
+use super::exchange::{FileError, failed};
+use super::plan::Plan;
+use crate::config::{self, Config, ETCD_VERSION};
+use crate::server::ServerOptions;
+use crate::services::MESSAGE_OVERHEAD_BYTES;
+
+/// The log size and the number of entries that trigger a checkpoint. A restart replays up to twice
+/// as much, as writes continue during a checkpoint. Values stay in memory until a checkpoint has
+/// saved them.
+const CHECKPOINT_POLICY: CheckpointPolicy =
+    CheckpointPolicy { log_bytes: 32 << 20, entries: 50_000 };
+
+/// As in etcd since 3.6, the raft log in memory is truncated this often, whatever
+/// `--snapshot-count` says.
+const TRUNCATION_ENTRIES_MAX: u64 = 100;
+
+pub(super) fn wal_options(config: &Config) -> WalOptions {
+    let mut wal =
+        WalOptions { unsafe_no_fsync: config.unsafe_no_fsync, ..WalOptions::new(config.wal_dir()) };
+    if let Ok(max_wals) = usize::try_from(config.max_wals)
+        && max_wals > 0
+    {
+        wal.spare_segments = wal.spare_segments.min(max_wals);
+    }
+    wal
+}
+
+pub(super) fn value_cache(
+    config: &Config,
+    plan: &Plan,
+    registry: &Registry,
+) -> Result<Arc<ValueCache>, StartError> {
+    let metrics = CacheMetrics::register(registry)?;
+    let fatal = fatal(config);
+    let fail = move |reason: &str| fatal("storage", reason.to_owned());
+    let cache = ValueCache::new(plan.cache_bytes, metrics, Arc::new(fail));
+    Ok(Arc::new(
+        cache.with_unsaved_bytes_max(plan.actors.unsaved_bytes).with_files_max(plan.block_files),
+    ))
+}
+
+pub(super) fn actor_system_config(
+    config: &Config,
+    plan: &Plan,
+    registry: &Registry,
+    peers: PeerConfig,
+    monitor: MonitorSettings,
+) -> ActorSystemConfig {
+    let fragment = config.max_request_bytes.saturating_add(MESSAGE_OVERHEAD_BYTES as u64);
+    let records = usize::try_from(config.compaction_batch_limit).unwrap_or(usize::MAX);
+    ActorSystemConfig {
+        heartbeat: config.heartbeat(),
+        election: config.election_timeout(),
+        pre_vote: config.pre_vote,
+        serves_as_learner: config.serve_as_learner,
+        campaign_at_once: config.initial_election_tick_advance,
+        rules: MembershipRules {
+            strict: config.strict_reconfig_check,
+            max_learners: config.max_learners,
+        },
+        quota: Quota {
+            max_bytes: config.quota_backend_bytes,
+            unused_bytes_max: config.auto_defrag_threshold_bytes,
+        },
+        slow_apply: config.warning_apply_duration,
+        snapshot_count: config.snapshot_count.min(TRUNCATION_ENTRIES_MAX),
+        catchup_entries: config.snapshot_catchup_entries,
+        budgets: plan.actors,
+        checkpoint_policy: CHECKPOINT_POLICY,
+        compaction: auto_compaction(config.auto_compaction),
+        scrub: ScrubPace { records, pause: config.compaction_sleep_interval },
+        hash_compactions: true,
+        monitor,
+        watch_threads: plan.watch_threads,
+        watch_progress: config.watch_progress_notify_interval,
+        watch_response_bytes_max: PIECE_BYTES,
+        watch_fragment_bytes: usize::try_from(fragment).unwrap_or(usize::MAX),
+        peers,
+        lease_checkpoints: config.lease_checkpoint,
+        token_ttl: config.auth.simple_token_ttl,
+        version: ETCD_VERSION.to_owned(),
+        registry: registry.clone(),
+        fatal: fatal(config),
+    }
+}
+
+pub(super) fn monitor_settings(
+    config: &Config,
+    is_taken_over: bool,
+) -> Result<MonitorSettings, FileError> {
+    let snap_dir = config.snap_dir();
+    let unless_zero = |interval: Duration| (!interval.is_zero()).then_some(interval);
+    Ok(MonitorSettings {
+        newest_hashes_interval: unless_zero(config.corrupt_check_time),
+        compaction_hashes_interval: config.compact_hash_check_time,
+        downgrade_interval: unless_zero(config.downgrade_check_time),
+        is_taken_over,
+        has_initial_check: config.initial_corrupt_check,
+        quarantine: Quarantine::read(&snap_dir).map_err(failed("read", &snap_dir))?,
+        quarantine_dir: Some(snap_dir),
+    })
+}
+
+pub(super) fn peer_config(
+    config: &Config,
+    dialer: Dialer,
+    plan: &Plan,
+    options: &ServerOptions,
+) -> PeerConfig {
+    let advertised_urls = config.advertise_peer_urls.iter().map(ToString::to_string).collect();
+    let etcd = EtcdLimits {
+        read_timeout: config.raft_read_timeout,
+        write_timeout: config.raft_write_timeout,
+        requests_max: descriptors::etcd_requests_max(plan.resources.open_files),
+        client_descriptors: Some(Arc::clone(&options.client_permits)),
+    };
+    PeerConfig { dialer, advertised_urls, etcd, key_budget: Some(plan.services.keys) }
+}
+
+fn auto_compaction(mode: config::AutoCompaction) -> AutoCompaction {
+    match mode {
+        config::AutoCompaction::Off => AutoCompaction::Off,
+        config::AutoCompaction::Periodic(retention) => AutoCompaction::Periodic {
+            retention_ms: u64::try_from(retention.as_millis()).unwrap_or(u64::MAX),
+        },
+        config::AutoCompaction::Revision(retention) => {
+            AutoCompaction::Revision { retention: i64::try_from(retention).unwrap_or(i64::MAX) }
+        }
+    }
+}
+
+/// Called when a stateful actor fails: exits the process. The next start rebuilds the state from
+/// disk.
+fn fatal(config: &Config) -> FatalReport {
+    let disk = DiskSpace::new(config);
+    Arc::new(move |actor, reason| {
+        let advice = disk.advice(&reason);
+        tracing::error!(target: FATAL, actor, error = reason, advice, "actor failed; exiting");
+        std::process::exit(1);
+    })
+}
