@@ -15,11 +15,11 @@ use super::resolve::Addresses;
 use super::{discovery, discovery_v2, peers, srv};
 use crate::config::{self, Config, Discovery, ETCD_VERSION, InitialCluster, Url, check_same_urls};
 
-/// For requests to other members. A member that accepts connections and does not respond is still
-/// reading its disk; one that bootstraps as well rejects requests.
+/// Timeout of requests to other members. A member that accepts connections and does not respond is
+/// still reading its disk. A member that is itself bootstrapping rejects requests.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// For connections to members that may not run yet.
+/// Timeout for connecting to the other initial members, which may not be running yet.
 const FOUNDER_CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Determines the identity of a new member and the members of its cluster.
@@ -40,7 +40,8 @@ pub(super) async fn bootstrap_or_join(
     }
 }
 
-/// The cluster of members that restore a snapshot, as the configuration describes it.
+/// The identity and the cluster of a member that is restored from a snapshot, both derived from the
+/// configuration.
 ///
 /// # Errors
 /// With etcd's texts.
@@ -54,10 +55,10 @@ async fn bootstrap(config: &Config, dialer: &Dialer) -> Result<(Identity, Initia
     let (mut identity, mut cluster) = restored_cluster(config).await?;
     check_founders(config, identity, dialer).await?;
     let own = identity.member_id;
-    let line = &config.initial_cluster;
+    let own_entry = &config.initial_cluster;
     let found = match &config.discovery {
-        Discovery::V2 { url } => Some(discovery_v2::join(url, own, line).await?),
-        Discovery::V3(service) => Some(discovery::join(service, own, line).await?),
+        Discovery::V2 { url } => Some(discovery_v2::join(url, own, own_entry).await?),
+        Discovery::V3(service) => Some(discovery::join(service, own, own_entry).await?),
         Discovery::Static | Discovery::Srv { .. } => None,
     };
     if let Some(text) = found {
@@ -95,8 +96,8 @@ fn new_cluster(
     Ok((Identity { cluster_id, member_id: own }, state))
 }
 
-/// Refuses to found a cluster with etcd, or one whose members list this member as started. Then its
-/// data is lost, and with it its votes and acknowledged entries.
+/// Refuses to bootstrap a cluster together with etcd members, or if a peer lists this member as
+/// already started. Such a member has lost its data, including its votes and acknowledged entries.
 async fn check_founders(
     config: &Config,
     identity: Identity,
@@ -116,11 +117,9 @@ async fn check_founders(
         );
         return Err(format!("member {own:x} has already been bootstrapped"));
     }
-    if clusters
-        .iter()
-        .flatten()
-        .any(|cluster| !cluster.is_castd && cluster.id == identity.cluster_id)
-    {
+    let is_etcd_founder =
+        |cluster: &RemoteCluster| !cluster.is_castd && cluster.id == identity.cluster_id;
+    if clusters.iter().flatten().any(is_etcd_founder) {
         return Err(Refusal::MixedFounders.to_string());
     }
     Ok(())
@@ -142,14 +141,10 @@ async fn join(config: &Config, dialer: &Dialer) -> Result<(Identity, InitialStat
     let running = remote::cluster(&other_peer_urls(config), Requests::new(dialer, REQUEST_TIMEOUT))
         .await
         .map_err(|error| format!("cannot fetch cluster info from peer urls: {error}"))?;
-    let own = match_members(&running, &config.initial_cluster)
-        .await
-        .map_err(|error| {
-            format!("error validating peerURLs {}: {error}", format_cluster(&running))
-        })?
-        .get(&config.name)
-        .copied()
-        .unwrap_or_default();
+    let ids = match_members(&running, &config.initial_cluster).await.map_err(|error| {
+        format!("error validating peerURLs {}: {error}", format_cluster(&running))
+    })?;
+    let own = ids.get(&config.name).copied().unwrap_or_default();
     if running.members.iter().any(|member| member.id == own && !member.client_urls.is_empty()) {
         tracing::warn!(
             { "data-dir" = %config.data_dir.display() },
@@ -214,17 +209,17 @@ fn find_by_address<'a>(
 ) -> Result<&'a str, String> {
     let mut last_error = String::new();
     let address = |url: &Url| addresses.of(url);
-    let found = configured.iter().find(|(_, theirs)| {
-        check_same_urls(urls, theirs, &address).map_err(|e| last_error = e).is_ok()
-    });
-    let name = found.map(|(name, _)| *name);
-    name.ok_or_else(|| {
-        format!(
-            "PeerURLs: no match found for existing member ({:x}, [{}]), last resolver error ({last_error})",
-            member.id,
-            member.peer_urls.join(" ")
-        )
-    })
+    for (name, configured_urls) in configured {
+        match check_same_urls(urls, configured_urls, &address) {
+            Ok(()) => return Ok(*name),
+            Err(error) => last_error = error,
+        }
+    }
+    Err(format!(
+        "PeerURLs: no match found for existing member ({:x}, [{}]), last resolver error ({last_error})",
+        member.id,
+        member.peer_urls.join(" ")
+    ))
 }
 
 /// Formats a cluster like etcd.
@@ -263,7 +258,7 @@ pub(super) fn check_supported(cluster: &ClusterState) -> Result<(), String> {
 }
 
 /// Requires that at least one other member reports its cluster version, and that this member
-/// supports all reported ones.
+/// supports all reported versions.
 pub(super) async fn check_versions(
     others: impl Iterator<Item = &MemberInfo>,
     options: Requests<'_>,

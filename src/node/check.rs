@@ -47,7 +47,7 @@ const NO_MEMBER_RUNS: &str =
 const COMPACTED_MEANWHILE: &str = "after the cluster's last compaction, the data of this stopped member \
     could not be compared: start its etcd, and check again";
 
-/// A reason not to go on.
+/// A reason not to replace etcd by castd yet.
 #[derive(Debug, thiserror::Error)]
 enum Problem {
     #[error(transparent)]
@@ -109,11 +109,15 @@ impl CheckReport {
     }
 
     fn add(&mut self, subject: &str, result: Result<impl fmt::Display, impl fmt::Display>) {
-        self.has_failed |= result.is_err();
         match result {
             Ok(text) => self.add_line("ok", subject, text),
-            Err(problem) => self.add_line("FAIL", subject, problem),
+            Err(problem) => self.add_failure(subject, problem),
         }
+    }
+
+    fn add_failure(&mut self, subject: &str, problem: impl fmt::Display) {
+        self.has_failed = true;
+        self.add_line("FAIL", subject, problem);
     }
 
     fn add_line(&mut self, verdict: &str, subject: &str, text: impl fmt::Display) {
@@ -174,8 +178,9 @@ fn check_expiries(config: &Config, report: &mut CheckReport) {
     let options = [config.tls.client.clone(), config.tls.peer.clone()];
     for (file, end) in tls::expiries(&options) {
         let Some(notice) = expiry_notice(&file.to_string_lossy(), end, now) else { continue };
-        // A CA that has ended may be out of use.
-        let fails = end <= now && options.iter().all(|it| it.trusted_ca.as_ref() != Some(&file));
+        // An expired CA is only a note, because it may no longer be in use.
+        let is_ca = options.iter().any(|it| it.trusted_ca.as_ref() == Some(&file));
+        let fails = end <= now && !is_ca;
         report.has_failed |= fails;
         report.add_line(if fails { "FAIL" } else { "note" }, "certificates", notice);
     }
@@ -207,7 +212,9 @@ fn check_directory(config: &Config) -> Result<String, Problem> {
         }
         Ok(format!("{dir} has etcd's data of member {:x}", read_identity(&wal_dir)?.member_id))
     } else if wal_writer::exists(&wal_dir)? {
-        match Quarantine::read(&snap_dir).map_err(|error| Problem::File(snap_dir, error))?.error() {
+        let quarantine =
+            Quarantine::read(&snap_dir).map_err(|error| Problem::File(snap_dir, error))?;
+        match quarantine.error() {
             Some(error) => Err(Problem::Quarantine(error)),
             None => Ok(format!("{dir} has data of castd")),
         }
@@ -218,12 +225,12 @@ fn check_directory(config: &Config) -> Result<String, Problem> {
     }
 }
 
-/// The directory, or the one in which it would be created.
+/// The directory if it exists, or else its nearest existing ancestor.
 fn existing(dir: &Path) -> &Path {
     dir.ancestors().find(|dir| dir.metadata().is_ok()).unwrap_or(Path::new("."))
 }
 
-/// etcd's files are kept, so the store needs its space again.
+/// Checks the free disk space. etcd's files are kept, so the store needs as much space again.
 fn check_space(config: &Config) -> Result<String, Problem> {
     let check = |dir: PathBuf, needed: u64| {
         let space = Space::of(existing(&dir)).map_err(|error| Problem::File(dir.clone(), error))?;
@@ -236,7 +243,8 @@ fn check_space(config: &Config) -> Result<String, Problem> {
     Ok(format!("{} free, {} needed", human_bytes(free), human_bytes(needed)))
 }
 
-/// Warns of the calls that will need a login, unless this member's etcd is known to refuse them already.
+/// Warns of the calls that will need a login, unless this member's etcd is known to require a login
+/// for them already.
 async fn note_logins(config: &Config, dialer: &Dialer, report: &mut CheckReport) {
     if !stored_cluster(config).is_some_and(|stored| stored.auth.is_enabled()) {
         return;
@@ -244,7 +252,7 @@ async fn note_logins(config: &Config, dialer: &Dialer, report: &mut CheckReport)
     let urls: Vec<String> = config.advertise_peer_urls.iter().map(Url::to_string).collect();
     let versions = remote::versions(&urls, Requests::new(dialer, REQUEST_TIMEOUT)).await;
     let release = versions.and_then(|versions| EtcdRelease::parse(&versions.server));
-    // This was the last of etcd's fixes to permissions.
+    // `TxnPermissions` was etcd's last fix to permissions, so a release with it has all of them.
     if release.is_none_or(|release| release.fix_for(Difference::TxnPermissions).is_some()) {
         report.add_line("note", "clients", CALLS_THAT_NEED_A_LOGIN);
     }
@@ -254,8 +262,14 @@ async fn check_cluster(config: &Config, dialer: &Dialer, report: &mut CheckRepor
     let options = Requests::new(dialer, REQUEST_TIMEOUT);
     let cluster = match find_cluster(config, options).await {
         Ok(Some(cluster)) => cluster,
-        Ok(None) => return report.add_line("note", "members", NO_MEMBER_RUNS),
-        Err(problem) => return report.add("members", Err::<&str, _>(problem)),
+        Ok(None) => {
+            report.add_line("note", "members", NO_MEMBER_RUNS);
+            return;
+        }
+        Err(problem) => {
+            report.add_failure("members", problem);
+            return;
+        }
     };
     let own_id = read_identity(&config.wal_dir()).ok().map(|identity| identity.member_id);
     let asking = cluster.members.iter().map(|member| peers::identify(cluster.id, member, options));
@@ -296,22 +310,22 @@ async fn check_cluster(config: &Config, dialer: &Dialer, report: &mut CheckRepor
         report.add("members", result);
     }
     if !is_member {
-        report.add("members", Err::<&str, _>(Problem::NotAMember));
+        report.add_failure("members", Problem::NotAMember);
     }
     for advice in releases.iter().copied().flat_map(operations_to_avoid) {
         report.add_line("note", "members", advice);
     }
-    match &stored {
-        _ if releases.is_empty() => {}
-        Some(stored) => {
+    if !releases.is_empty() {
+        if let Some(stored) = &stored {
             check_roles(&stored.auth, report);
             note_upgrade_order(stored, &releases, report);
-        }
-        None => report.add_line(
+        } else {
+            report.add_line(
             "note",
             "roles",
             "not checked without etcd's database: run this check also at a member that runs etcd",
-        ),
+        );
+        }
     }
     if cluster.members.len() > 1 {
         let learners = config.max_learners;
@@ -344,7 +358,8 @@ async fn check_stopped_member(
     report: &mut CheckReport,
 ) {
     if hashes.members.is_empty() {
-        return report.add_line("note", "hashes", NO_MEMBER_RUNS);
+        report.add_line("note", "hashes", NO_MEMBER_RUNS);
+        return;
     }
     let compared = match with_retries(|| StoredHistory::read(&config.snap_dir().join("db"))) {
         Ok(history) => hashes.run_for_stopped(stopped, &history).await,
@@ -353,7 +368,7 @@ async fn check_stopped_member(
     match compared {
         Ok(Compared::Equal(text)) => report.add_line("ok", "hashes", text),
         Ok(Compared::Compacted) => report.add_line("note", "hashes", COMPACTED_MEANWHILE),
-        Err(problem) => report.add("hashes", Err::<&str, _>(problem)),
+        Err(problem) => report.add_failure("hashes", problem),
     }
 }
 
@@ -364,10 +379,15 @@ fn stored_cluster(config: &Config) -> Option<castd_actors::ClusterState> {
 }
 
 fn with_retries<T>(read: impl Fn() -> Result<T, EtcdError>) -> Result<T, EtcdError> {
-    (1..READ_ATTEMPTS).fold(read(), |last, _| last.or_else(|_| read()))
+    for _ in 1..READ_ATTEMPTS {
+        if let Ok(value) = read() {
+            return Ok(value);
+        }
+    }
+    read()
 }
 
-/// Permissions decide nothing while authentication is disabled, so that is only a note.
+/// Reports roles with ambiguous permissions: as a failure, or as a note while auth is disabled.
 fn check_roles(auth: &AuthState, report: &mut CheckReport) {
     for role in auth.ambiguous_roles() {
         let commands = commands_to_split(auth, role).join("\n    ");
@@ -376,14 +396,15 @@ fn check_roles(auth: &AuthState, report: &mut CheckReport) {
              repeated grant differently from etcd. These commands make it safe:\n    {commands}"
         );
         if auth.is_enabled() {
-            report.add("roles", Err::<&str, _>(text))
+            report.add_failure("roles", text);
         } else {
-            report.add_line("note", "roles", text)
+            report.add_line("note", "roles", text);
         }
     }
 }
 
-/// The files of etcd do not have the peer rules, so castd applies the first entries by the cluster version.
+/// Advises on the order of the swap and an upgrade to 3.7. etcd's files do not record which rules
+/// the peers apply, so castd applies the first entries by the rules of the cluster version.
 fn note_upgrade_order(
     stored: &castd_actors::ClusterState,
     releases: &[EtcdRelease],
@@ -402,7 +423,8 @@ fn note_upgrade_order(
     report.add_line("note", "members", text);
 }
 
-/// Only a note, because a proxy or an address translation may be in front of a listener.
+/// Notes each peer URL that no listener matches. This is no failure, because a proxy or NAT may be
+/// in front of a listener.
 fn note_missing_listeners(member: &MemberInfo, config: &Config, report: &mut CheckReport) {
     for url in member.peer_urls.iter().flat_map(|url| Url::parse(url)) {
         let fits =
@@ -416,7 +438,8 @@ fn note_missing_listeners(member: &MemberInfo, config: &Config, report: &mut Che
     }
 }
 
-/// `own_id` is the member in etcd's files, if the directory has such files.
+/// Whether the data directory can belong to `member`. `own_id` is the member id in etcd's files, if
+/// the directory has such files.
 fn may_have_data_of(member: &MemberInfo, own_id: Option<u64>, config: &Config) -> bool {
     match own_id {
         Some(id) => id == member.id,
@@ -433,7 +456,7 @@ fn check_program(
     if let Program::Etcd(release) = program
         && !is_own
     {
-        if let Some(update) = release.fix_for(Difference::TxnPermissions).filter(|_| has_auth) {
+        if has_auth && let Some(update) = release.fix_for(Difference::TxnPermissions) {
             return Err(Problem::OutdatedForAuth { name, release, update });
         }
         if let Some(update) = release.required_update() {
@@ -443,8 +466,9 @@ fn check_program(
     Ok(format!("{name:?} runs {program}"))
 }
 
-/// Asks this member's etcd for the members, or else its peers. Returns `None` if all members of etcd's database have
-/// stopped.
+/// Gets the member list from the first member that answers: a member in etcd's database, this
+/// member's etcd, or a configured peer. Returns `None` if the database lists members and every
+/// connection is refused.
 async fn find_cluster(
     config: &Config,
     options: Requests<'_>,
@@ -466,13 +490,14 @@ async fn find_cluster(
         let answer = remote::cluster_at(&url, options).await;
         have_all_stopped &=
             answer.as_ref().is_err_and(|it| it.kind() == ErrorKind::ConnectionRefused);
-        failures.push(match answer {
+        let failure = match answer {
             Ok(cluster) if cluster_id.is_none_or(|id| id == cluster.id) => {
                 return Ok(Some(cluster));
             }
             Ok(_) => format!("{url} belongs to another cluster than the data directory"),
             Err(error) => format!("{url}: {error}"),
-        });
+        };
+        failures.push(failure);
     }
     if have_all_stopped { Ok(None) } else { Err(Problem::NoCluster(failures)) }
 }

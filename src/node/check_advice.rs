@@ -1,4 +1,4 @@
-//! What `castd check` advises about requests that etcd and castd would apply differently.
+//! The advice of `castd check` on requests that etcd and castd would apply differently.
 
 use std::collections::BTreeMap;
 
@@ -27,7 +27,8 @@ pub(super) const CALLS_THAT_NEED_A_LOGIN: &str = "authentication is enabled. Lik
 /// The operations to avoid while a peer runs this release.
 pub(super) fn operations_to_avoid(release: EtcdRelease) -> impl Iterator<Item = String> {
     TO_AVOID.into_iter().filter_map(move |(difference, advice)| {
-        Some(format!("beside etcd {release}, {advice} (fixed in {})", release.fix_for(difference)?))
+        let fix = release.fix_for(difference)?;
+        Some(format!("beside etcd {release}, {advice} (fixed in {fix})"))
     })
 }
 
@@ -38,7 +39,9 @@ pub(super) fn commands_to_split(auth: &AuthState, role: &str) -> Vec<String> {
     for permission in auth.ambiguous_permissions(role) {
         let kind = permission.perm_type();
         let merged = ranges.entry((permission.key, permission.range_end)).or_insert(kind);
-        *merged = if *merged == kind { kind } else { Type::Readwrite };
+        if *merged != kind {
+            *merged = Type::Readwrite;
+        }
     }
     let ranges = Vec::from_iter(ranges);
     let names = (2..).map(|number| format!("{role}-{number}"));
@@ -62,7 +65,8 @@ pub(super) fn commands_to_split(auth: &AuthState, role: &str) -> Vec<String> {
     commands.into_iter().map(|command| format!("etcdctl {command}")).collect()
 }
 
-/// The arguments of a command for a permission. A command line cannot have a zero byte.
+/// The arguments of a command for a permission. A range end of `\0` becomes `--from-key`, because a
+/// command line cannot contain a zero byte.
 fn arguments(names: &str, (key, end): &(Bytes, Bytes)) -> String {
     match (&key[..], &end[..]) {
         ([0], [0]) => format!("--from-key -- {names} ''"),
@@ -72,7 +76,7 @@ fn arguments(names: &str, (key, end): &(Bytes, Bytes)) -> String {
     }
 }
 
-/// One word for bash, without control characters.
+/// Quotes `bytes` as one word for bash, with control characters escaped.
 fn quote(bytes: &[u8]) -> String {
     let is_plain = bytes.iter().all(|byte| byte.is_ascii_alphanumeric() || b"/-_.".contains(byte));
     let text = bytes.escape_ascii();

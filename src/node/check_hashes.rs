@@ -18,7 +18,8 @@ use crate::config::Url;
 
 /// A member reads its whole database for a hash.
 const HASH_TIMEOUT: Duration = Duration::from_secs(300);
-/// Members are asked again when they lag, or a compaction comes between their answers.
+/// Attempts of a comparison. It can fail because a member lags, or because a compaction runs
+/// between two responses.
 const ATTEMPTS: usize = 4;
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -39,17 +40,17 @@ pub(super) enum HashProblem {
 /// The outcome of a comparison without a difference.
 pub(super) enum Compared {
     Equal(String),
-    /// The peers cannot compute a hash that is comparable with that of the stopped member.
+    /// After a compaction, the peers' hashes are not comparable with the stopped member's hash.
     Compacted,
 }
 
 /// Compares the hashes of the members that answer.
 pub(super) struct HashCheck<'a> {
-    /// Each with the peer URL at which it answers.
+    /// The members that answer, each with the peer URL at which it does.
     pub(super) members: Vec<(&'a MemberInfo, Url)>,
     pub(super) voters: Vec<u64>,
     pub(super) requests: Requests<'a>,
-    /// For early releases of etcd 3.4, which give a hash only to clients.
+    /// Client options for early releases of etcd 3.4, which serve hashes only in the client API.
     pub(super) client: ClientOptions,
 }
 
@@ -78,14 +79,16 @@ impl HashCheck<'_> {
         Ok(format!("{} members agree at revision {revision}", digests.len()))
     }
 
-    /// Compares the hashes at the revision of the stopped member, which may have missed compactions.
+    /// Compares the hashes at the revision of the stopped member, which may have missed
+    /// compactions.
     async fn compare_stopped(
         &self,
         stopped: &MemberInfo,
         history: &StoredHistory,
     ) -> Result<Compared, HashProblem> {
         let revision = history.revision();
-        // Asked for the revision of a compaction, etcd gives the hash that it had before that compaction.
+        // Ask for the newest revision first. At the revision of a compaction, etcd returns the hash
+        // from before that compaction.
         let mut digests = self.digests(0).await?;
         if digests.values().any(|it| it.revision != revision) {
             digests = self.digests(revision).await?;
@@ -101,7 +104,7 @@ impl HashCheck<'_> {
             Ok(()) => Ok(Compared::Equal(format!(
                 "the stopped member agrees with its peers at revision {revision}"
             ))),
-            Err(_) if is_incomparable || compact_revision > 0 && !history.has_keys() => {
+            Err(_) if is_incomparable || (compact_revision > 0 && !history.has_keys()) => {
                 Ok(Compared::Compacted)
             }
             Err(problem) => Err(problem),
@@ -116,7 +119,8 @@ impl HashCheck<'_> {
         revision: i64,
         stopped: Option<&MemberInfo>,
     ) -> Result<(), HashProblem> {
-        if digests.values().all(|it| Some(it) == digests.values().next()) {
+        let first = digests.values().next();
+        if digests.values().all(|digest| Some(digest) == first) {
             return Ok(());
         }
         let describe = |member: &MemberInfo| {
@@ -135,22 +139,25 @@ impl HashCheck<'_> {
         Err(HashProblem::Differ { revision, members: members.map(describe).collect() })
     }
 
-    /// A member that lacks `revision`, or has compacted it, gives the digest of its newest revision.
+    /// Fetches each member's digest at `revision`. A member that has not reached that revision, or
+    /// has compacted it, gives the digest at its newest revision.
     async fn digests(&self, revision: i64) -> Result<Digests, HashProblem> {
         let digest = async |(member, url): &(&MemberInfo, Url)| {
             let no_hash = |error| HashProblem::NoHash(member.name.clone(), error);
-            let digest = match self.ask(member, url, revision).await.map_err(no_hash)? {
-                Err(Error::FutureRevision | Error::Compacted) => {
-                    self.ask(member, url, 0).await.map_err(no_hash)?.map(|it| Digest::new(&it, 0))
-                }
-                answer => answer.map(|it| Digest::new(&it, revision)),
-            };
-            Ok((member.id, digest.map_err(io::Error::other).map_err(no_hash)?))
+            let mut asked_revision = revision;
+            let mut answer = self.ask(member, url, asked_revision).await.map_err(no_hash)?;
+            if let Err(Error::FutureRevision | Error::Compacted) = answer {
+                asked_revision = 0;
+                answer = self.ask(member, url, asked_revision).await.map_err(no_hash)?;
+            }
+            let hash = answer.map_err(|error| no_hash(io::Error::other(error)))?;
+            Ok((member.id, Digest::new(&hash, asked_revision)))
         };
         try_join_all(self.members.iter().map(digest)).await.map(Digests::from_iter)
     }
 
-    /// The inner error is the member's answer.
+    /// Requests a member's hash. The outer error is a failed request, and the inner error is an
+    /// error response of the member.
     async fn ask(
         &self,
         member: &MemberInfo,
@@ -159,7 +166,7 @@ impl HashCheck<'_> {
     ) -> io::Result<Result<HashKv, Error>> {
         let requests = Requests { response: HASH_TIMEOUT, ..self.requests };
         let response = remote::send(url, hash_request(revision), requests).await?;
-        // etcd without that path takes it for the path of a member.
+        // An etcd without the hash endpoint routes the request to `/members/<id>`, and rejects it.
         if ![StatusCode::NOT_FOUND, StatusCode::METHOD_NOT_ALLOWED].contains(&response.status()) {
             return Ok(hash_answer(response));
         }
@@ -172,9 +179,10 @@ impl HashCheck<'_> {
                 compact_revision: found.compact_revision,
                 revision: found.header.map_or(0, |header| header.revision),
             })),
-            Err(status) => Error::from_text(status.message())
-                .map(Err)
-                .ok_or_else(|| io::Error::other(status.message().to_owned())),
+            Err(status) => match Error::from_text(status.message()) {
+                Some(error) => Ok(Err(error)),
+                None => Err(io::Error::other(status.message().to_owned())),
+            },
         }
     }
 }

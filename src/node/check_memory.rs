@@ -1,4 +1,4 @@
-//! The part of `castd check` that compares etcd's keys and history with the memory for them.
+//! The part of `castd check` that tests whether etcd's keys and history fit into castd's memory.
 
 use std::fmt;
 
@@ -7,7 +7,7 @@ use castd_common::cli::human_bytes;
 
 use super::plan::Plan;
 
-/// The memory that keys and history need, and the memory that they may take.
+/// The memory that keys and history need, and their budget.
 #[derive(Debug)]
 pub(super) struct KeyRoom {
     needed_bytes: u64,

@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-/// The directory of a control group, and the names in its version of the hierarchy.
+/// The directory of a control group, and its file names, which differ between cgroup v1 and v2.
 pub(super) struct ControlGroup {
     dir: PathBuf,
     limit: &'static str,
@@ -26,7 +26,8 @@ impl ControlGroup {
         Self { dir: dir.to_owned(), limit, usage, cached }
     }
 
-    /// Reads one of the group's files, and parses the rest of the first line that begins with `prefix`.
+    /// Reads one of the group's files, and parses the rest of the first line that begins with
+    /// `prefix`.
     fn read(&self, file: &str, prefix: &str) -> Option<u64> {
         let text = std::fs::read_to_string(self.dir.join(file)).ok()?;
         text.lines().find_map(|line| line.strip_prefix(prefix))?.trim().parse().ok()
@@ -39,11 +40,12 @@ impl ControlGroup {
     pub(super) fn available_bytes(&self) -> Option<u64> {
         let limit = self.limit_bytes()?;
         let cached: Option<u64> = self.cached.iter().map(|it| self.read("memory.stat", it)).sum();
-        Some(limit.saturating_sub(self.read(self.usage, "")?.saturating_sub(cached?)))
+        let used = self.read(self.usage, "")?.saturating_sub(cached?);
+        Some(limit.saturating_sub(used))
     }
 }
 
-/// The control groups of the process (version 1 or 2), and the groups around them.
+/// The control groups of the process (version 1 or 2), and their ancestors.
 pub(super) fn control_groups() -> Vec<ControlGroup> {
     let mut found = Vec::new();
     for line in std::fs::read_to_string("/proc/self/cgroup").unwrap_or_default().lines() {
@@ -57,7 +59,8 @@ pub(super) fn control_groups() -> Vec<ControlGroup> {
     found
 }
 
-/// How long the CPU limits of all these groups have stopped their threads, summed over the cores.
+/// The time for which CPU limits have throttled the process's control groups and their ancestors,
+/// summed over the cores.
 pub(super) fn throttled_time() -> Duration {
     let of_group = |group: &ControlGroup| {
         let in_version_2 = group.read("cpu.stat", "throttled_usec ").map(Duration::from_micros);

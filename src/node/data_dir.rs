@@ -15,7 +15,7 @@ use super::owner::AsOwner;
 /// Interval of attempts to lock a data directory that is in use.
 const LOCK_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Interval of the check that no other directory has taken the place of a pinned one.
+/// Interval of the check whether a pinned directory was replaced, for example by a mount.
 const REPLACEMENT_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The name of the directory `member` while a snapshot is restored.
@@ -34,7 +34,7 @@ pub enum DataDirError {
         /// The error of the operating system.
         source: io::Error,
     },
-    /// Another process has locked it.
+    /// Another process has locked the directory.
     #[error("data directory {0} is in use by another castd process")]
     InUse(PathBuf),
     /// `castutl snapshot restore` was interrupted.
@@ -112,20 +112,21 @@ impl DataDir {
         }
     }
 
-    /// Pins a further directory of the member, which may be on a volume of its own.
+    /// Pins another directory of the member, so that its replacement is detected. The directory may
+    /// be on a separate volume.
     pub(super) fn pin(&mut self, dir: &Path) -> Result<(), FileError> {
         self.pinned.push(PinnedDir::open(dir).map_err(exchange::failed("open", dir))?);
         Ok(())
     }
 
-    /// The file that has the lock.
+    /// The lock file.
     pub(super) fn lock_file(&self) -> &File {
         &self.lock
     }
 }
 
-/// Waits until another directory takes the place of a pinned one. The open log would go on taking writes, which the
-/// next start would not find.
+/// Waits until a pinned directory is replaced. The member must then stop: its open WAL would go on
+/// accepting writes, which the next start would not find.
 pub(super) async fn wait_for_replacement() -> DirReplaced {
     loop {
         tokio::time::sleep(REPLACEMENT_CHECK_INTERVAL).await;
@@ -135,11 +136,12 @@ pub(super) async fn wait_for_replacement() -> DirReplaced {
     }
 }
 
-/// The data directories directly above and below `data_dir`. A directory that cannot be read is left out.
+/// The data directories directly above and below `data_dir`. A directory that cannot be read is
+/// left out.
 pub(super) fn find_data_nearby(data_dir: &Path) -> impl Iterator<Item = PathBuf> {
     let above = std::path::absolute(data_dir).ok().and_then(|dir| Some(dir.parent()?.to_owned()));
     let below = data_dir.read_dir().into_iter().flatten().flatten().map(|entry| entry.path());
-    // The content of `member` is hidden if root has restored it.
+    // Look only for `member` itself: after a restore by root, its content is unreadable.
     let has_member = |dir: &PathBuf| dir.join("member").metadata().is_ok_and(|it| it.is_dir());
     above.into_iter().chain(below).filter(has_member)
 }

@@ -5,27 +5,29 @@ use crate::server::ConnectionLimits;
 /// Number of descriptors that client connections cannot use. The same as in etcd.
 const RESERVED: u64 = 150;
 
-/// This many of the descriptors above are for block files. They suffice for a store of this size.
+/// The part of [`RESERVED`] for block files. It suffices for a store of [`SMALL_STORE_BYTES`].
 const SMALL_STORE_FILES: u64 = 40;
 const SMALL_STORE_BYTES: u64 = 2 << 30;
 
-/// Bytes of a larger store for each further descriptor. Most block files are larger.
+/// A larger store gets one more descriptor for each this many bytes. Most block files are larger.
 const BLOCK_FILE_BYTES: u64 = 16 << 20;
 
-/// Further descriptors for block files without a quota.
+/// Additional descriptors for block files if the store has no quota.
 const BLOCK_FILES: u64 = 256;
 
-/// Reserved for connections to metrics listeners.
+/// The part of [`RESERVED`] for connections to metrics listeners.
 const METRICS: usize = 32;
 
-/// Reserved for incoming peer connections. The rest is for the log, snapshots and listeners.
+/// The part of [`RESERVED`] for incoming peer connections. The rest is for the log, snapshots and
+/// listeners.
 const PEERS: usize = 54;
 
 /// Number of further descriptors reserved for each other member: three connections in each
-/// direction, and twelve broken ones that are not detected yet.
+/// direction, and twelve connections that are broken but not closed yet.
 const RESERVED_PER_MEMBER: u64 = 18;
 
-/// Incoming connections among them. The other six are outgoing: three, and three replacements.
+/// The part of [`RESERVED_PER_MEMBER`] for incoming connections. The other six descriptors are for
+/// three outgoing connections and their replacements.
 const PEERS_PER_MEMBER: usize = 12;
 
 /// The descriptors of the event loop of each network or watch thread.
@@ -41,13 +43,13 @@ pub struct TooFewDescriptors {
     reserved: u64,
 }
 
-/// The concurrent requests to a peer that runs etcd, without borrowing from clients. Each takes a descriptor, and a low limit
-/// leaves few in reserve.
+/// Maximum number of concurrent requests to an etcd peer before they borrow descriptors from client
+/// connections. Each request takes a descriptor, and a low limit leaves few in reserve.
 pub(super) fn etcd_requests_max(limit: Option<u64>) -> usize {
     if limit.is_none_or(|limit| limit >= 65_000) { 128 } else { 16 }
 }
 
-/// The descriptors that no connection can take from the block files.
+/// Maximum number of open block files. Connections cannot use these descriptors.
 pub(super) fn block_files_max(limit: Option<u64>, quota_bytes: Option<u64>) -> usize {
     let limit = limit.unwrap_or(u64::MAX);
     let ConnectionLimits { clients, metrics, peers } = ConnectionLimits::MAX;
@@ -60,12 +62,13 @@ pub(super) fn block_files_max(limit: Option<u64>, quota_bytes: Option<u64>) -> u
 fn further_block_files(limit: u64, quota_bytes: Option<u64>) -> u64 {
     let files = quota_bytes
         .map_or(BLOCK_FILES, |bytes| bytes.saturating_sub(SMALL_STORE_BYTES) / BLOCK_FILE_BYTES);
-    // A quota may be far above what the store ever reaches, to turn it off.
+    // Operators set a huge quota to disable it, so block files get half of the limit at most.
     files.min(limit / 2)
 }
 
 /// Divides the limit between client, metrics and peer connections, for a cluster with this many
-/// members, these threads and this quota. Descriptors beyond the client maximum go to metrics and peer connections.
+/// members, these threads and this quota. Descriptors beyond the client maximum go to metrics and
+/// peer connections.
 ///
 /// # Errors
 /// When the limit leaves no client connections.

@@ -70,8 +70,26 @@ pub(super) async fn join(
 /// The registered members.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Registry {
-    /// Create revision, key and `name=url,...`, in this order.
-    pub(super) members: Vec<(i64, String, String)>,
+    /// In the order of their registration.
+    pub(super) members: Vec<Registration>,
+}
+
+/// A member's key in the registry. Registrations are ordered by their create revision.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Registration {
+    create_revision: i64,
+    key: String,
+    /// The key's value: `name=url,...`.
+    line: String,
+}
+
+/// The result of reading the registry.
+struct Listing {
+    registry: Registry,
+    /// The size of the complete cluster.
+    size: usize,
+    /// The revision at which the members were read.
+    revision: i64,
 }
 
 impl Registry {
@@ -83,25 +101,25 @@ impl Registry {
             tracing::warn!(key, line, "invalid peer info returned from discovery service");
             return;
         }
-        if self.members.iter().any(|(_, known, _)| *known == key) {
+        if self.members.iter().any(|member| member.key == key) {
             tracing::warn!(key, line, "found duplicate peer from discovery service");
             return;
         }
         tracing::info!(key, line, "found peer from discovery service");
-        self.members.push((kv.create_revision, key, line));
+        self.members.push(Registration { create_revision: kv.create_revision, key, line });
         self.members.sort();
     }
 
     /// Whether the member with this key is, or would be, among the first `size`.
     pub(super) fn can_join(&self, key: &str, size: usize) -> bool {
-        self.members.iter().position(|(_, known, _)| known == key).unwrap_or(self.members.len())
-            < size
+        let position = self.members.iter().position(|member| member.key == key);
+        position.unwrap_or(self.members.len()) < size
     }
 
     /// The first `size` members.
     pub(super) fn cluster(&self, size: usize) -> Result<String, DiscoveryError> {
         let lines: Vec<&str> =
-            self.members.iter().take(size).map(|(_, _, line)| line.as_str()).collect();
+            self.members.iter().take(size).map(|member| member.line.as_str()).collect();
         let cluster = lines.join(",");
         InitialCluster::parse(&cluster).map_err(|_| DiscoveryError::InvalidUrl)?;
         Ok(cluster)
@@ -138,23 +156,23 @@ impl<'a> DiscoveryClient<'a> {
     async fn join(&mut self, line: &str) -> Result<String, DiscoveryError> {
         self.check().await?;
         self.register(line).await;
-        let (mut registry, size, revision) = self.check().await?;
+        let Listing { mut registry, size, revision } = self.check().await?;
         if registry.members.len() < size {
             self.wait_for_others(&mut registry, size, revision).await;
         }
         registry.cluster(size)
     }
 
-    /// The registered members, the cluster size, and the revision of the registry.
-    async fn check(&mut self) -> Result<(Registry, usize, i64), DiscoveryError> {
+    /// Reads the registry, with retries. Fails if the cluster is complete without this member.
+    async fn check(&mut self) -> Result<Listing, DiscoveryError> {
         loop {
             match self.fetch_registry().await {
-                Ok((registry, size, revision)) => {
+                Ok(listing) => {
                     self.attempts = 0;
-                    if !registry.can_join(&self.own_key, size) {
+                    if !listing.registry.can_join(&self.own_key, listing.size) {
                         return Err(DiscoveryError::Full);
                     }
-                    return Ok((registry, size, revision));
+                    return Ok(listing);
                 }
                 Err(DiscoveryError::Service(status)) => {
                     self.back_off("cluster status check", &status).await;
@@ -164,16 +182,17 @@ impl<'a> DiscoveryClient<'a> {
         }
     }
 
-    async fn fetch_registry(&mut self) -> Result<(Registry, usize, i64), DiscoveryError> {
-        let size = self.range(format!("{}/_config/size", self.prefix), false).await?;
-        let size = size.kvs.first().ok_or(DiscoveryError::SizeNotFound)?;
-        let size = std::str::from_utf8(&size.value).ok().and_then(|text| parse_int(text).ok());
-        let size = size.and_then(|size| usize::try_from(size).ok()).filter(|size| *size > 0);
-        let size = size.ok_or(DiscoveryError::BadSizeKey)?;
+    async fn fetch_registry(&mut self) -> Result<Listing, DiscoveryError> {
+        let config = self.range(format!("{}/_config/size", self.prefix), false).await?;
+        let size_key = config.kvs.first().ok_or(DiscoveryError::SizeNotFound)?;
+        let size = parse_size(&size_key.value).ok_or(DiscoveryError::BadSizeKey)?;
         let members = self.range(format!("{}/members", self.prefix), true).await?;
         let mut registry = Registry::default();
-        members.kvs.iter().for_each(|kv| registry.add(kv));
-        Ok((registry, size, members.header.map_or(0, |header| header.revision)))
+        for kv in &members.kvs {
+            registry.add(kv);
+        }
+        let revision = members.header.map_or(0, |header| header.revision);
+        Ok(Listing { registry, size, revision })
     }
 
     async fn register(&mut self, line: &str) {
@@ -215,9 +234,16 @@ impl<'a> DiscoveryClient<'a> {
             if response.canceled {
                 return Err(Status::unavailable(response.cancel_reason));
             }
-            let puts = response.events.iter().filter(|event| event.r#type() == EventType::Put);
-            puts.filter_map(|event| event.kv.as_ref()).for_each(|kv| registry.add(kv));
-            *next = response.header.map_or(*next, |header| header.revision + 1).max(*next);
+            for event in &response.events {
+                if event.r#type() == EventType::Put
+                    && let Some(kv) = &event.kv
+                {
+                    registry.add(kv);
+                }
+            }
+            if let Some(header) = response.header {
+                *next = (*next).max(header.revision + 1);
+            }
             self.attempts = 0;
         }
         Ok(())
@@ -245,6 +271,13 @@ impl<'a> DiscoveryClient<'a> {
         );
         tokio::time::sleep(pause).await;
     }
+}
+
+/// Parses the cluster size, which must be positive.
+fn parse_size(value: &[u8]) -> Option<usize> {
+    let text = std::str::from_utf8(value).ok()?;
+    let size = usize::try_from(parse_int(text).ok()?).ok()?;
+    (size > 0).then_some(size)
 }
 
 async fn with_timeout<T>(

@@ -18,7 +18,7 @@ use crate::config::InitialCluster;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 const RETRY_PAUSE: Duration = Duration::from_secs(2);
 
-/// The key with the number of members is below this one.
+/// The directory of the key `size`, which has the number of members.
 const CONFIG: &str = "_config";
 
 const KEY_NOT_FOUND: u32 = 100;
@@ -40,8 +40,8 @@ struct Node {
     created_index: i64,
 }
 
-/// Registers this member and waits until the cluster is complete. Returns its members in the format of
-/// `--initial-cluster`. Retries forever while the service does not respond.
+/// Registers this member and waits until the cluster is complete. Returns its members in the format
+/// of `--initial-cluster`. Retries forever while the service does not respond.
 ///
 /// # Errors
 /// With etcd's texts.
@@ -57,7 +57,7 @@ pub(super) async fn join(
         service.check(&name).await?;
         service.register(&name, &own.to_string()).await?;
         loop {
-            let (registry, size, index) = service.check(&name).await?;
+            let Listing { registry, size, index } = service.check(&name).await?;
             if registry.members.len() >= size {
                 return registry.cluster(size);
             }
@@ -66,6 +66,15 @@ pub(super) async fn join(
         }
     };
     joining.await.map_err(|error: DiscoveryError| error.to_string())
+}
+
+/// The result of reading the registry.
+struct Listing {
+    registry: Registry,
+    /// The size of the complete cluster.
+    size: usize,
+    /// The index of the v2 store at which the members were read.
+    index: u64,
 }
 
 struct Service {
@@ -89,8 +98,8 @@ impl Service {
         Ok(Self { endpoint, path: uri.path().trim_end_matches('/').to_owned(), tls })
     }
 
-    /// The registered members, the size of the cluster, and the index of the registry.
-    async fn check(&self, own: &str) -> Result<(Registry, usize, u64), DiscoveryError> {
+    /// Reads the registry. Fails if the cluster is complete without the member `own`.
+    async fn check(&self, own: &str) -> Result<Listing, DiscoveryError> {
         let (config, _) = self.request(Method::GET, &format!("/{CONFIG}/size"), "").await;
         if config.error_code == KEY_NOT_FOUND {
             return Err(DiscoveryError::SizeNotFound);
@@ -109,7 +118,7 @@ impl Service {
             }
         }
         if registry.can_join(own, size) {
-            Ok((registry, size, index))
+            Ok(Listing { registry, size, index })
         } else {
             Err(DiscoveryError::Full)
         }
@@ -138,7 +147,7 @@ impl Service {
         }
     }
 
-    /// Sends a request until the service answers it. Returns the answer and the index.
+    /// Sends a request until the service answers it. Returns the reply and its `X-Etcd-Index`.
     async fn request(&self, method: Method, path: &str, body: &str) -> (Reply, u64) {
         loop {
             let request = self.request_once(method.clone(), path, body);

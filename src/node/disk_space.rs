@@ -1,4 +1,4 @@
-//! The disk space that a member needs, and what it says when there is too little.
+//! The disk space that a member needs, and the advice that it logs when space runs out.
 
 use std::path::{Path, PathBuf};
 
@@ -6,9 +6,10 @@ use castd_actors::space::Space;
 
 use crate::config::Config;
 
-/// Beside the store: the WAL of the fastest writers, and the checkpoint that is being written.
+/// Space needed in addition to the store: for the WAL at the highest write rate, and for the
+/// checkpoint that is being written.
 const WORK_BYTES: u64 = 384 << 20;
-/// The same for a start: a new segment of the WAL, and a checkpoint.
+/// Additional space needed for a start: a new WAL segment and a checkpoint.
 const START_BYTES: u64 = 128 << 20;
 
 /// The texts of ENOSPC and EDQUOT, in lower case.
@@ -32,8 +33,9 @@ impl DiskSpace {
         dirs.into_iter().filter_map(|(name, dir)| Some((name, space(dir)?)))
     }
 
-    /// Warns if the disk would be full before the store reaches its quota. Block files are rewritten only
-    /// when half of them is unused, so they take up to twice the size of the store.
+    /// Warns if the disk would be full before the store reaches its quota. Block files are
+    /// rewritten only when half of their bytes are unused, so they take up to twice the size of the
+    /// store.
     pub(super) fn check_quota(&self, quota_bytes: Option<u64>) {
         let (Some(quota), Some(free)) = (quota_bytes, free_bytes(&self.snap_dir)) else { return };
         let needed = quota.saturating_mul(2).saturating_add(WORK_BYTES);
@@ -46,7 +48,7 @@ impl DiskSpace {
         }
     }
 
-    /// What to do about a failure with this text, if its cause is a full disk.
+    /// Advice for the operator, if the error text `failure` reports a full disk.
     pub(super) fn advice(&self, failure: &str) -> Option<String> {
         let failure = failure.to_lowercase();
         if !FULL_DISK_TEXTS.iter().any(|text| failure.contains(text)) {
@@ -57,7 +59,7 @@ impl DiskSpace {
                 "the disk of the {name} has no free inodes, and no data is lost: remove other files from it"
             ));
         }
-        // A start saves what it replays from the WAL.
+        // A start writes the replayed WAL entries into a checkpoint, so it needs their size again.
         let needed_mib = (files_bytes(&self.wal_dir) + START_BYTES).div_ceil(1 << 20);
         let dirs = [&self.snap_dir, &self.wal_dir].map(|dir| (free_bytes(dir).unwrap_or(0), dir));
         let (free, dir) = dirs.into_iter().min()?;
@@ -70,7 +72,8 @@ impl DiskSpace {
     }
 }
 
-/// `dir` need not exist yet. `None` if the file system reports no size.
+/// The space on the file system of `dir`, which need not exist yet. `None` if the file system
+/// reports no size.
 fn space(dir: &Path) -> Option<Space> {
     dir.ancestors().find_map(|dir| Space::of(dir).ok())?
 }

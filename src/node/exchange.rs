@@ -1,4 +1,4 @@
-//! Durable steps with which the files of etcd and castd are exchanged in a member's directories.
+//! Durable file operations for swapping the files of etcd and castd in a member's directories.
 
 use std::fs;
 use std::io;
@@ -18,7 +18,8 @@ pub struct FileError {
     pub(super) source: io::Error,
 }
 
-/// The path of a directory without links, so that a path beside it is on its file system.
+/// Resolves the symbolic links in the path of a directory, so that a sibling of the result is on
+/// the directory's file system.
 pub(super) fn resolve(dir: &Path) -> Result<PathBuf, FileError> {
     match dir.canonicalize() {
         Err(error) if is_missing(&error) => Ok(dir.to_path_buf()),
@@ -28,8 +29,9 @@ pub(super) fn resolve(dir: &Path) -> Result<PathBuf, FileError> {
 
 pub(crate) fn exists(path: &Path) -> Result<bool, FileError> {
     match path.metadata() {
+        Ok(_) => Ok(true),
         Err(error) if is_missing(&error) => Ok(false),
-        found => found.map(|_| true).map_err(failed("look for", path)),
+        Err(error) => Err(failed("look for", path)(error)),
     }
 }
 
@@ -37,8 +39,13 @@ pub(crate) fn exists(path: &Path) -> Result<bool, FileError> {
 pub(crate) fn existing<P: AsRef<Path>>(
     paths: impl IntoIterator<Item = P>,
 ) -> Result<Vec<P>, FileError> {
-    let look_for = |path: P| exists(path.as_ref()).map(|exists| exists.then_some(path)).transpose();
-    paths.into_iter().filter_map(look_for).collect()
+    let mut found = Vec::new();
+    for path in paths {
+        if exists(path.as_ref())? {
+            found.push(path);
+        }
+    }
+    Ok(found)
 }
 
 pub(super) fn is_missing(error: &io::Error) -> bool {
@@ -50,13 +57,14 @@ pub(super) fn create_file(path: &Path) -> Result<(), FileError> {
     fs::File::create(path).and_then(|_| sync_parent(path)).map_err(failed("create", path))
 }
 
+/// The sibling of `dir` whose name has `extension` appended: `wal` becomes `wal.etcd`.
 pub(super) fn beside(dir: &Path, extension: &str) -> PathBuf {
     let mut name = dir.components().as_path().as_os_str().to_owned();
     name.push(extension);
     name.into()
 }
 
-/// The wanted names in a directory, in order; none if it does not exist.
+/// The sorted names in a directory that pass `is_wanted`. Empty if the directory does not exist.
 pub(super) fn list(dir: &Path, is_wanted: fn(&str) -> bool) -> Result<Vec<String>, FileError> {
     let mut names = match DISK.list(dir) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
@@ -67,8 +75,9 @@ pub(super) fn list(dir: &Path, is_wanted: fn(&str) -> bool) -> Result<Vec<String
     Ok(names)
 }
 
-/// Moves files durably, and replaces none. The outer directory always has the newest files of a log, so
-/// that etcd never finds a log without its end.
+/// Moves files durably, without overwriting any. If one directory is inside the other, the order of
+/// the moves keeps the newest WAL files in the outer directory. So etcd never finds a WAL whose end
+/// is missing.
 pub(super) fn move_files(
     from: &Path,
     to: &Path,
@@ -86,8 +95,8 @@ pub(super) fn move_files(
     Ok(())
 }
 
-/// Moves a file or a directory, and replaces no file. overlayfs cannot rename a directory of a lower layer.
-/// Such a directory moves file by file, and a repeated call continues that move.
+/// Moves a file or a directory, without overwriting a file. overlayfs cannot rename a directory of
+/// a lower layer. Such a directory moves file by file, and a repeated call continues that move.
 pub(super) fn move_entry(from: &Path, to: &Path) -> Result<(), FileError> {
     let is_dir = from.symlink_metadata().map_err(failed("look for", from))?.is_dir();
     if !exists(to)? {

@@ -1,14 +1,18 @@
 //! Replaces castd's files in a data directory by files for etcd: the reverse of `migration`.
 //!
-//! The directories `wal` and `snap` stay where they are, and nothing outside them has to be writable:
+//! The directories `wal` and `snap` stay where they are, and nothing outside them has to be
+//! writable:
 //!
 //! 1. etcd's files are written into `wal.export` and `snap.export`.
-//! 2. `snap.export` becomes `snap.exported`. The next export or start of castd undoes the steps before this
-//!    one, and completes the steps after it.
-//! 3. castd's files move into `wal.keeping` and `snap.keeping`, with those that a migration has kept.
-//! 4. etcd's files move to their places: the database first, the log last. Until then etcd cannot start.
-//! 5. The kept directories are named `wal.castd` and `snap.castd`. They move beside their directories,
-//!    where the file system allows it.
+//! 2. `snap.export` becomes `snap.exported`. This rename commits the export. After an interruption,
+//!    the next export or start of castd rolls back an uncommitted export, and completes a committed
+//!    export.
+//! 3. castd's files move into `wal.keeping` and `snap.keeping`, together with the old etcd files
+//!    that a migration has kept.
+//! 4. etcd's files move to their places: the database first, the log last. Until then etcd cannot
+//!    start.
+//! 5. The kept directories are named `wal.castd` and `snap.castd`. They move next to `wal` and
+//!    `snap`, where the file system allows it.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -20,10 +24,11 @@ use super::exchange::{
     rename, resolve,
 };
 
-/// While this file exists, etcd does not take a directory without a log for the directory of a new member.
+/// A placeholder in the WAL directory. It keeps etcd from starting as a new member while the
+/// directory has no WAL.
 const GUARD: &str = "castd-export.wal";
 
-/// In the directory `snap`: etcd's files, once they are complete.
+/// The subdirectory of `snap` that has etcd's files, once they are complete.
 const READY: &str = "snap.exported";
 
 /// Why the files cannot be exchanged.
@@ -44,7 +49,7 @@ pub enum ExportError {
 struct Directory {
     path: PathBuf,
     name: &'static str,
-    /// Whether the directory above belongs to the member, too.
+    /// Whether the parent directory belongs to the member, too.
     may_use_parent: bool,
 }
 
@@ -53,17 +58,17 @@ impl Directory {
         self.path.join(format!("{}{extension}", self.name))
     }
 
-    /// The places for a kept directory, the preferred one first.
+    /// The possible paths of a directory with kept files, in order of preference.
     fn places(&self, extension: &str) -> impl Iterator<Item = PathBuf> + use<> {
         let outer = self.may_use_parent.then(|| beside(&self.path, extension));
         outer.into_iter().chain([self.inside(extension)])
     }
 
-    /// Step 3.
+    /// Step 3: moves castd's files out of the way.
     fn keep(&self, is_of_castd: fn(&str) -> bool) -> Result<(), FileError> {
         let keeping = self.inside(".keeping");
         move_files(&self.path, &keeping, is_of_castd)?;
-        // They would block the next migration.
+        // The files that an earlier migration has kept would block the next migration.
         for migrated in existing(self.places(".etcd"))? {
             if let Err(error) = move_entry(&migrated, &keeping.join(format!("{}.etcd", self.name)))
             {
@@ -73,7 +78,8 @@ impl Directory {
         Ok(())
     }
 
-    /// Step 5. Files of earlier exports are not replaced.
+    /// Step 5: gives the directory with the kept files its final name. Files of earlier exports are
+    /// not replaced.
     fn name_kept_files(&self) -> Result<(), FileError> {
         let keeping = self.inside(".keeping");
         if !exists(&keeping)? {
@@ -95,7 +101,8 @@ impl Directory {
     }
 }
 
-/// The exchange in the directories of a stopped member. The caller holds the lock of the data directory.
+/// The exchange in the directories of a stopped member. The caller holds the lock of the data
+/// directory.
 pub(crate) struct InPlaceExport {
     snap: Directory,
     wal: Directory,
@@ -105,7 +112,7 @@ impl InPlaceExport {
     pub(crate) fn new(snap_dir: &Path, wal_dir: &Path) -> Result<Self, FileError> {
         let snap = resolve(snap_dir)?;
         let wal = resolve(wal_dir)?;
-        // The log may be in the data directory itself.
+        // The WAL directory may be the data directory itself, whose parent is not the member's.
         let wal = Directory { may_use_parent: !snap.starts_with(&wal), path: wal, name: "wal" };
         Ok(Self { snap: Directory { path: snap, name: "snap", may_use_parent: true }, wal })
     }
@@ -127,11 +134,15 @@ impl InPlaceExport {
         self.recover()?;
         let snap = self.snap.inside(".export");
         let wal = self.wal.inside(".export");
-        let commit = || rename(&snap, &self.snap.path.join(READY)).map_err(ExportError::File);
-        let written = write((&snap, &wal)).and_then(|()| Ok(commit()?));
-        // Also after an error, so that a full disk gets its space back.
+        let mut written = write((&snap, &wal));
+        if written.is_ok() {
+            let committed = rename(&snap, &self.snap.path.join(READY));
+            written = committed.map_err(|error| E::from(ExportError::File(error)));
+        }
+        // Clean up even after an error, to free the space on a full disk.
         let recovered = self.recover();
-        written.and_then(|()| Ok(recovered?))
+        written?;
+        Ok(recovered?)
     }
 
     /// Completes or undoes an export that has begun.

@@ -5,8 +5,8 @@ use std::time::Duration;
 use super::control_groups::control_groups;
 use crate::metrics::Memory;
 
-/// When freed memory is returned to the system. Until then it counts against the limit, and the limits of
-/// the queues know nothing of it. So the less memory is left, the more often it is returned.
+/// When freed memory is returned to the system. Until then it counts against the memory limit, but
+/// not against the budgets of the queues. So purges become more frequent as less memory is left.
 #[derive(Debug)]
 pub struct PurgeSchedule {
     limit_bytes: Option<u64>,
@@ -15,7 +15,7 @@ pub struct PurgeSchedule {
 impl PurgeSchedule {
     const PAUSE_MIN: Duration = Duration::from_millis(5);
     const PAUSE_MAX: Duration = Duration::from_millis(500);
-    /// More than a member allocates in a millisecond.
+    /// An upper bound of what a member allocates in a millisecond.
     const GROWTH_BYTES_PER_MS: u64 = 4 << 20;
 
     /// The schedule for the memory limit of this process.
@@ -30,7 +30,8 @@ impl PurgeSchedule {
 
     fn pause_at(&self, used_bytes: u64) -> Duration {
         let left_bytes = self.limit_bytes.unwrap_or(u64::MAX).saturating_sub(used_bytes);
-        // A member that has most of its memory left is not woken for this, however small the limit is.
+        // With over three quarters of its memory left, a member purges rarely, even under a small
+        // limit.
         if left_bytes / 3 > used_bytes {
             return Self::PAUSE_MAX;
         }
@@ -45,7 +46,7 @@ pub(crate) fn limit_bytes() -> Option<u64> {
     of_groups.chain(machine_bytes("MemTotal:")).min()
 }
 
-/// The memory that the process can still get, beside all other processes.
+/// The memory that the process can still get, given what all other processes use.
 pub(super) fn available_bytes() -> Option<u64> {
     let of_groups = control_groups().into_iter().filter_map(|group| group.available_bytes());
     of_groups.chain(machine_bytes("MemAvailable:")).min()

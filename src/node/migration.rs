@@ -1,14 +1,15 @@
 //! Replaces the files of etcd in a data directory by castd's.
 //!
-//! The directories `wal` and `snap` stay where they are, as each may be a mount point, a link or the
-//! data directory itself. Their files are exchanged through directories inside them:
+//! The directories `wal` and `snap` stay where they are, as each may be a mount point, a link or
+//! the data directory itself. Their files are exchanged through directories inside them:
 //!
 //! 1. castd's files are written into `wal.import` and `snap.import`.
-//! 2. etcd's log moves into `wal.etcd`. From then on etcd cannot start, and so cannot outdate the import.
-//! 3. `snap.import` becomes `snap.ready`. A start undoes the steps before this one, and completes the
-//!    steps after it.
+//! 2. etcd's log moves into `wal.etcd`. From then on etcd cannot start, and so cannot write data
+//!    that the import lacks.
+//! 3. `snap.import` becomes `snap.ready`. This rename commits the migration. After an interruption,
+//!    the next start rolls back an uncommitted migration, and completes a committed migration.
 //! 4. etcd's other files move into `snap.etcd`, and castd's files to their places.
-//! 5. `wal.etcd` and `snap.etcd` move beside their directories, where the file system allows it.
+//! 5. `wal.etcd` and `snap.etcd` move next to `wal` and `snap`, where the file system allows it.
 
 use std::fs::{self, File};
 use std::io;
@@ -32,13 +33,13 @@ use super::in_place_export::{ExportError, InPlaceExport};
 /// Why the files of etcd cannot be replaced. Nothing has changed then.
 #[derive(Debug, thiserror::Error)]
 pub enum MigrationError {
-    /// They cannot be read.
+    /// etcd's files cannot be read.
     #[error("cannot take over the data of etcd: {0}")]
     Read(#[from] EtcdError),
     /// castd's files cannot be written.
     #[error("cannot take over the data of etcd: {0}")]
     Write(#[from] OpenError),
-    /// etcd runs.
+    /// etcd is still running.
     #[error("{0} is in use by a running etcd: stop it first")]
     InUse(PathBuf),
     /// Files of an earlier migration are in the way.
@@ -80,10 +81,11 @@ impl From<FileError> for MigrationError {
     }
 }
 
-/// While this file exists, etcd does not take a directory without its log for that of a new member.
+/// A placeholder in the WAL directory. It keeps etcd from starting as a new member while its WAL is
+/// moved away.
 const GUARD: &str = "castd-migration.wal";
 
-/// In the directory `snap`: castd's files, once they are complete.
+/// The subdirectory of `snap` that has castd's files, once they are complete.
 const READY: &str = "snap.ready";
 
 /// The directory `wal` or `snap`, and the directories for the exchange of its files.
@@ -126,7 +128,8 @@ pub fn migrate(snap_dir: &Path, wal_dir: &Path) -> Result<(), MigrationError> {
     let started = Instant::now();
     tracing::info!(dir = %snap_dir.display(), "taking over the data of etcd");
     if let Err(error) = prepare(&snap, &wal) {
-        return undo(&snap, &wal).and(Err(error));
+        undo(&snap, &wal)?;
+        return Err(error);
     }
     let kept = finish(&snap, &wal)?;
     tracing::info!(
@@ -136,13 +139,14 @@ pub fn migrate(snap_dir: &Path, wal_dir: &Path) -> Result<(), MigrationError> {
     Ok(())
 }
 
-/// Completes or undoes an interrupted migration or export. Returns the lock of etcd's database, if there is one.
+/// Completes or undoes an interrupted migration or export. Returns the lock of etcd's database, if
+/// there is one.
 pub(super) fn recover(snap_dir: &Path, wal_dir: &Path) -> Result<Option<File>, MigrationError> {
     InPlaceExport::new(snap_dir, wal_dir)?.recover()?;
     finish_renaming_directories(snap_dir, wal_dir)?;
     let snap = Directory::new(snap_dir, "snap")?;
     let wal = Directory::new(wal_dir, "wal")?;
-    let lock = has_member(snap_dir)?.then(|| lock_database(snap_dir)).transpose()?;
+    let lock = if has_member(snap_dir)? { Some(lock_database(snap_dir)?) } else { None };
     if exists(&snap.path.join(READY))? {
         finish(&snap, &wal)?;
     }
@@ -150,18 +154,19 @@ pub(super) fn recover(snap_dir: &Path, wal_dir: &Path) -> Result<Option<File>, M
     Ok(lock)
 }
 
-/// Checks that no earlier migration has left files where this one keeps those of etcd.
+/// Checks that no earlier migration has left files at the paths where this migration will keep
+/// etcd's files.
 pub(super) fn check_no_kept_files(snap_dir: &Path, wal_dir: &Path) -> Result<(), MigrationError> {
     let dirs = [Directory::new(snap_dir, "snap")?, Directory::new(wal_dir, "wal")?];
     let kept = dirs.into_iter().flat_map(|dir| [dir.kept, beside(&dir.path, ".etcd")]);
-    existing(kept)?
-        .into_iter()
-        .next()
-        .map_or(Ok(()), |earlier| Err(MigrationError::Exists(earlier)))
+    match existing(kept)?.into_iter().next() {
+        Some(earlier) => Err(MigrationError::Exists(earlier)),
+        None => Ok(()),
+    }
 }
 
-/// Whether the directory is still etcd's. An etcd that is started on castd's files fails, and leaves an
-/// unused database, which does not count.
+/// Whether the directory is still etcd's. An etcd that is started on castd's files fails, and
+/// leaves an unused database, which does not count.
 ///
 /// # Errors
 /// When the directory has data of both, or a migration or export was interrupted.
@@ -170,12 +175,12 @@ pub(crate) fn has_etcd_data(snap_dir: &Path) -> Result<bool, MigrationError> {
     if exists(&snap_dir.join(READY))? {
         return Err(MigrationError::Interrupted(snap_dir.to_path_buf()));
     }
-    match (has_member(snap_dir)?, has_checkpoint(snap_dir)?) {
-        (true, true) if !has_unused_database(snap_dir)? => {
-            Err(MigrationError::Both(snap_dir.to_path_buf()))
-        }
-        (has_database, has_checkpoint) => Ok(has_database && !has_checkpoint),
+    let has_database = has_member(snap_dir)?;
+    let has_checkpoint = has_checkpoint(snap_dir)?;
+    if has_database && has_checkpoint && !has_unused_database(snap_dir)? {
+        return Err(MigrationError::Both(snap_dir.to_path_buf()));
     }
+    Ok(has_database && !has_checkpoint)
 }
 
 /// Logs which program can start after a failed migration or export.
@@ -185,7 +190,8 @@ pub(crate) fn log_program_to_start(snap_dir: &Path, wal_dir: &Path) {
     const UNREADABLE: &str =
         "the data directory cannot be read: once that is repaired, castd can start on it";
     let Ok(log) = list(wal_dir, |name| name.ends_with(".wal")) else {
-        return tracing::error!("{UNREADABLE}");
+        tracing::error!("{UNREADABLE}");
+        return;
     };
     let advice = match has_etcd_data(snap_dir) {
         Ok(true) if log.iter().any(|name| name == GUARD) => MOVING,
@@ -232,9 +238,9 @@ fn prepare(snap: &Directory, wal: &Directory) -> Result<(), MigrationError> {
 
 /// Undoes steps 1 and 2, if they have begun and step 3 has not.
 fn undo(snap: &Directory, wal: &Directory) -> Result<(), MigrationError> {
-    // A start with another WAL directory has removed `snap.import`, and has left the file `GUARD`.
+    // `GUARD` without `snap.import` is left by a start with another `--wal-dir`.
     let has_begun =
-        exists(&snap.import)? || exists(&wal.path.join(GUARD))? && has_member(&snap.path)?;
+        exists(&snap.import)? || (exists(&wal.path.join(GUARD))? && has_member(&snap.path)?);
     if !has_begun || exists(&snap.path.join(READY))? || has_checkpoint(&snap.path)? {
         return Ok(());
     }
@@ -248,8 +254,9 @@ fn undo(snap: &Directory, wal: &Directory) -> Result<(), MigrationError> {
     Ok(remove(&snap.import, |path| fs::remove_dir_all(path))?)
 }
 
-/// Whether a WAL file is missing between the moved files and the remaining files. etcd can run after an
-/// interrupted move, and purge its oldest files. It would not start with the gap.
+/// Whether a WAL file is missing between the moved files and the remaining files. etcd can run
+/// after an interrupted move, and purge its oldest files. etcd would not start if the moved files
+/// were put back before such a gap.
 fn has_purged_gap(wal: &Directory) -> Result<bool, FileError> {
     let sequences = |dir: &Path| -> Result<Vec<u64>, FileError> {
         let names = list(dir, |name| name.ends_with(".wal"))?;
@@ -257,7 +264,10 @@ fn has_purged_gap(wal: &Directory) -> Result<bool, FileError> {
     };
     let moved = sequences(&wal.kept)?;
     let left = sequences(&wal.path)?;
-    Ok(moved.last().zip(left.first()).is_some_and(|(moved, left)| left.saturating_sub(*moved) > 1))
+    let (Some(last_moved), Some(first_left)) = (moved.last(), left.first()) else {
+        return Ok(false);
+    };
+    Ok(first_left.saturating_sub(*last_moved) > 1)
 }
 
 /// Steps 4 and 5. Returns the directory that has etcd's database.
@@ -276,7 +286,7 @@ fn finish(snap: &Directory, wal: &Directory) -> Result<PathBuf, MigrationError> 
         let target = beside(&dir.path, ".etcd");
         if fs::rename(&dir.kept, &target).is_ok() { target } else { dir.kept.clone() }
     };
-    // Nothing is put beside the data directory.
+    // If the WAL directory is the data directory itself, its parent is not the member's.
     if !snap.path.starts_with(&wal.path) {
         move_beside(wal);
     }
@@ -302,7 +312,8 @@ fn finish_renaming_directories(snap_dir: &Path, wal_dir: &Path) -> Result<(), Mi
     Ok(())
 }
 
-/// Keeps etcd from locking its database. The lock is shared, as NFS gives an exclusive lock only to a writer.
+/// Locks etcd's database, so that etcd cannot start. The lock is shared, because NFS grants an
+/// exclusive lock only on a file that is open for writing.
 fn lock_database(snap_dir: &Path) -> Result<File, MigrationError> {
     let path = snap_dir.join("db");
     let file = File::open(&path).map_err(failed("open", &path))?;
@@ -315,12 +326,13 @@ fn lock_database(snap_dir: &Path) -> Result<File, MigrationError> {
 
 #[cfg(test)]
 #[test]
-fn undo_puts_back_only_files_that_join_the_log() {
+fn undo_restores_wal_files_only_without_gap() {
     for (left, expected) in [(1, 2), (2, 1)] {
         let dir = tempfile::tempdir().unwrap();
         let [snap, wal] =
             ["snap", "wal"].map(|it| Directory::new(&dir.path().join(it), it).unwrap());
-        [&snap.import, &wal.kept].into_iter().for_each(|dir| fs::create_dir_all(dir).unwrap());
+        fs::create_dir_all(&snap.import).unwrap();
+        fs::create_dir_all(&wal.kept).unwrap();
         for (dir, sequence) in [(&wal.kept, 0), (&wal.path, left)] {
             File::create(dir.join(format!("{sequence:016x}-0.wal"))).unwrap();
         }

@@ -1,4 +1,4 @@
-//! Server options from the configuration.
+//! Translates the configuration into the options of the server and its services.
 
 use std::net::{SocketAddr, ToSocketAddrs, UdpSocket};
 use std::sync::Arc;
@@ -69,15 +69,19 @@ fn endpoints(urls: &[Url]) -> Result<Vec<Endpoint>, String> {
             Some(path) => vec![Endpoint::Unix(path)],
             None => tcp(url)?,
         };
-        all.extend(endpoints.into_iter().map(|endpoint| {
-            if url.scheme().is_tls() { Endpoint::Tls(Box::new(endpoint)) } else { endpoint }
-        }));
+        for endpoint in endpoints {
+            all.push(if url.scheme().is_tls() {
+                Endpoint::Tls(Box::new(endpoint))
+            } else {
+                endpoint
+            });
+        }
     }
     Ok(all)
 }
 
-/// The local addresses of a URL's host. `localhost` may have one of each family, and some
-/// containers resolve it to an address that they do not have.
+/// The local addresses of a URL's host. `localhost` may resolve to an IPv4 and an IPv6 address, and
+/// some containers lack one of them.
 fn tcp(url: &Url) -> Result<Vec<Endpoint>, String> {
     let port = url.port().unwrap_or_default();
     let failed = |reason: &str| format!("cannot listen on {}: {reason}", url.as_str());

@@ -1,6 +1,7 @@
 //! Lets root create files in a member's directory that belong to the member's user.
 //!
-//! Changing the owner afterwards would not do: an interrupted command would leave files that the member cannot use.
+//! A `chown` afterwards would not be enough: an interrupted command would leave files that the
+//! member cannot use.
 
 use std::marker::PhantomData;
 use std::os::unix::fs::MetadataExt;
@@ -12,14 +13,16 @@ use rustix::thread::{CapabilitySet, capabilities, set_capabilities};
 
 use super::exchange::{FileError, failed, is_missing};
 
-/// Until this is dropped, new files of the calling thread get the owner and group of a member's files.
+/// Until this is dropped, new files of the calling thread get the owner and group of a member's
+/// files.
 #[derive(Debug)]
 pub(crate) struct AsOwner {
     _same_thread: PhantomData<*const ()>,
 }
 
 impl AsOwner {
-    /// `dir` is the member's directory `snap`. `None` if it is missing or all belongs to root, or if the caller is not root.
+    /// Switches to the owner of `dir`, the member's directory `snap`. Returns `None` if `dir` is
+    /// missing, if `dir` and its data belong to root, or if the caller is not root.
     pub(crate) fn of(dir: &Path) -> Result<Option<Self>, FileError> {
         Self::switch(dir).map_err(failed("act as the owner of", dir))
     }
@@ -53,7 +56,8 @@ impl Drop for AsOwner {
     }
 }
 
-/// The directory itself may belong to root and to the member's group.
+/// Finds a file of the member whose owner is not root. The files come first, because the directory
+/// itself may belong to root and to the member's group.
 fn find_owner(dir: &Path) -> io::Result<Option<fs::Metadata>> {
     for path in [&dir.join("manifest"), &dir.join("db"), dir] {
         match fs::metadata(path) {

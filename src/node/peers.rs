@@ -1,4 +1,4 @@
-//! Which programs the peers run, before this member has started.
+//! Finds out whether each peer runs castd or etcd, before this member has started.
 
 use std::time::Duration;
 
@@ -12,10 +12,11 @@ use super::migration::has_etcd_data;
 use super::remote::{self, Requests};
 use crate::config::{Config, Url};
 
-/// A peer that does not answer in this time counts as stopped. A link checks it again later.
+/// A peer that does not answer in this time counts as stopped. The peer transport checks that peer
+/// again when it connects.
 const START_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Why a peer's program is not one that castd can work with.
+/// Why castd cannot work with a peer.
 #[derive(Debug, thiserror::Error)]
 pub enum PeerError {
     /// No member of the cluster answers at the peer's URLs.
@@ -23,10 +24,10 @@ pub enum PeerError {
     Unreachable {
         /// The member.
         id: u64,
-        /// The failure at its last URL.
+        /// The failure at the member's last URL.
         reason: String,
     },
-    /// The peer runs another version than 3.5 to 3.7.
+    /// The peer runs an etcd version outside of 3.5 to 3.7.
     #[error(
         "member {id:x} runs etcd {version:?}, and castd runs only beside 3.5 to 3.7: upgrade etcd \
          first, or stop all members before castd starts"
@@ -34,9 +35,9 @@ pub enum PeerError {
     Unsupported {
         /// The member.
         id: u64,
-        /// Its version.
+        /// The member's etcd version.
         version: String,
-        /// The URL at which it answers.
+        /// The URL at which the member answers.
         url: Url,
     },
 }
@@ -76,8 +77,12 @@ pub(super) async fn check_programs(
 ) -> Result<(), PeerError> {
     let options = Requests::new(dialer, START_TIMEOUT);
     let results = join_all(members.map(|member| identify(cluster_id, member, options))).await;
-    let mut errors = results.into_iter().filter_map(Result::err);
-    errors.find(|error| matches!(error, PeerError::Unsupported { .. })).map_or(Ok(()), Err)
+    for result in results {
+        if let Err(error @ PeerError::Unsupported { .. }) = result {
+            return Err(error);
+        }
+    }
+    Ok(())
 }
 
 /// Checks the peers of a data directory that is still etcd's.
@@ -85,7 +90,7 @@ pub(super) async fn check_before_migration(
     config: &Config,
     dialer: &Dialer,
 ) -> Result<(), PeerError> {
-    // The migration reports files that cannot be read, and changes nothing then.
+    // Errors are ignored here: the migration reports unreadable files before it changes anything.
     if let Ok(true) = has_etcd_data(&config.snap_dir())
         && let Ok((identity, cluster)) = read_cluster(&config.snap_dir(), &config.wal_dir())
     {

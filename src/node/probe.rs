@@ -24,7 +24,7 @@ const TIMEOUT: Duration = Duration::from_secs(2);
 
 const HEALTH_PATH: &str = "/health";
 
-/// Leaves out what a restart of the container would not repair: a missing quorum, and alarms.
+/// A health check that ignores a missing quorum and alarms, which a restart would not repair.
 const LIVENESS_PATH: &str = "/health?serializable=true&exclude=NOSPACE&exclude=CORRUPT";
 
 /// A response to `/health` with a status other than 200.
@@ -47,50 +47,55 @@ pub fn probe(url: &str) -> Result<String, String> {
             url.as_str()
         ));
     }
-    let response = get_health(url.authority(), url.authority(), HEALTH_PATH, None).map_err(
-        |error| match error.kind() {
-            io::ErrorKind::Other => {
-                format!("{error}. If this port needs TLS, use the URL of --listen-metrics-urls")
-            }
-            _ => error.to_string(),
-        },
-    )?;
+    let response = match get_health(url.authority(), url.authority(), HEALTH_PATH, None) {
+        Ok(response) => response,
+        Err(error) if error.kind() == io::ErrorKind::Other => {
+            return Err(format!(
+                "{error}. If this port needs TLS, use the URL of --listen-metrics-urls"
+            ));
+        }
+        Err(error) => return Err(error.to_string()),
+    };
     healthy_body(&response).map_err(|error| error.to_string())
 }
 
-/// As [`probe`], for the member that runs in this container: its own settings say where it listens. Fails only
-/// if a member that has started refuses connections, does not answer in time, or cannot read its own data.
-/// Returns `None` if no member runs.
+/// As [`probe`], for the member that runs in this container: its own settings say where it listens.
+/// Fails only if a member that has started refuses connections, does not answer in time, or cannot
+/// read its own data. Returns `None` if no member runs.
 ///
 /// Changes the working directory to the member's, against which its paths are resolved.
 pub fn probe_container() -> Option<Result<String, String>> {
-    own_processes().find_map(|process| {
+    for process in own_processes() {
         if is_starting(&process) {
-            return Some(Ok(
-                "the member is starting: it reads its data, or waits for its peers".into()
-            ));
+            let text = "the member is starting: it reads its data, or waits for its peers";
+            return Some(Ok(text.into()));
         }
-        // Without the right to do so, absolute paths still work.
+        // If changing the directory is not permitted, absolute paths still work.
         let _ = std::env::set_current_dir(process.join("cwd"));
-        member_config(&process).map(|(config, has_file)| probe_member(&config, has_file))
-    })
+        if let Some((config, has_file)) = member_config(&process) {
+            return Some(probe_member(&config, has_file));
+        }
+    }
+    None
 }
 
-/// The health of a container without a member. Only a gRPC proxy without TLS can show that it is unhealthy.
+/// The health of a container without a member. Only a gRPC proxy without TLS can show that it is
+/// unhealthy.
 ///
 /// # Errors
-/// The response of that proxy.
+/// When a gRPC proxy in this container reports that it is unhealthy.
 pub fn probe_without_member() -> Result<String, Unhealthy> {
     let address = own_processes().find_map(|it| proxy::grpc_address(read_list(&it, "cmdline")?));
-    let response =
-        address.and_then(|address| get_health(&address, &address, HEALTH_PATH, None).ok());
-    response
-        .as_ref()
-        .and_then(verdict)
-        .unwrap_or_else(|| Ok("no member is seen to run here".into()))
+    if let Some(address) = address
+        && let Ok(response) = get_health(&address, &address, HEALTH_PATH, None)
+        && let Some(verdict) = verdict(&response)
+    {
+        return verdict;
+    }
+    Ok("no member is seen to run here".into())
 }
 
-/// The directories in `/proc` of the processes that run this program in the same network.
+/// The directories in `/proc` of the processes that run this program in the same network namespace.
 fn own_processes() -> impl Iterator<Item = PathBuf> {
     let identity =
         |process: &Path| ["exe", "ns/net"].map(|it| fs::read_link(process.join(it)).ok());
@@ -118,7 +123,7 @@ fn member_config(process: &Path) -> Option<(Box<Config>, bool)> {
     let has_file = Cell::new(false);
     let read_file = |path: &Path| {
         has_file.set(true);
-        // A pipe or a descriptor does not give this process what it gave the member.
+        // Reading a pipe or `/dev/fd/N` here would not return what the member has read.
         let is_plain =
             path.metadata()?.is_file() && !path.starts_with("/dev") && !path.starts_with("/proc");
         if is_plain { fs::read(path) } else { Err(io::ErrorKind::Unsupported.into()) }
@@ -140,7 +145,7 @@ fn probe_member(config: &Config, has_file: bool) -> Result<String, String> {
     let listen = &config.listen;
     let has_http_urls = !listen.client_http_urls.is_empty();
     let client_urls = if has_http_urls { &listen.client_http_urls } else { &listen.client_urls };
-    // The system chooses the port for 0.
+    // Port 0 stands for a port that the system has chosen, which is unknown here.
     let urls = listen.metrics_urls.iter().chain(client_urls).filter(|url| url.port() != Some(0));
     let Some(url) = urls.min_by_key(|url| (url.scheme().is_unix(), url.scheme().is_tls())) else {
         return Ok(format!("the member has no known port; {ADVICE}"));
@@ -157,7 +162,10 @@ fn probe_member(config: &Config, has_file: bool) -> Result<String, String> {
         _ => Ok(format!("the member accepts connections, or cannot be asked ({error}); {ADVICE}")),
     };
     if let Some(path) = url.socket_path() {
-        return UnixStream::connect(path).map_or_else(failed, |_| listens());
+        return match UnixStream::connect(path) {
+            Ok(_) => listens(),
+            Err(error) => failed(error),
+        };
     }
     let port = url.port().unwrap_or_default();
     let address = match url.host().parse::<IpAddr>() {
@@ -167,16 +175,25 @@ fn probe_member(config: &Config, has_file: bool) -> Result<String, String> {
     };
     // The request has no secret, and the member's certificate need not be valid for this address.
     let options = TlsOptions { skip_server_verification: true, ..config.tls.client.clone() };
-    let Ok(tls) = url.scheme().is_tls().then(|| Connector::new(&options)).transpose() else {
-        return Ok(format!("the member's certificates cannot be read; {ADVICE}"));
-    };
+    let mut tls = None;
+    if url.scheme().is_tls() {
+        let Ok(connector) = Connector::new(&options) else {
+            return Ok(format!("the member's certificates cannot be read; {ADVICE}"));
+        };
+        tls = Some(connector);
+    }
     let host = config.host_whitelist.iter().find(|host| *host != "*").unwrap_or(&address);
-    get_health(&address, host, LIVENESS_PATH, tls.as_ref()).map_or_else(failed, |response| {
-        verdict(&response).map_or_else(listens, |it| it.map_err(|error| error.to_string()))
-    })
+    let response = match get_health(&address, host, LIVENESS_PATH, tls.as_ref()) {
+        Ok(response) => response,
+        Err(error) => return failed(error),
+    };
+    match verdict(&response) {
+        Some(verdict) => verdict.map_err(|error| error.to_string()),
+        None => listens(),
+    }
 }
 
-/// `None` if the response says nothing about health, such as one that rejects the request.
+/// `None` if the response says nothing about health, for example because it rejects the request.
 fn verdict(response: &Response<Bytes>) -> Option<Result<String, Unhealthy>> {
     let tells = matches!(response.status(), StatusCode::OK | StatusCode::SERVICE_UNAVAILABLE);
     tells.then(|| healthy_body(response))

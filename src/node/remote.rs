@@ -28,7 +28,7 @@ pub(super) struct Requests<'a> {
 }
 
 impl<'a> Requests<'a> {
-    /// With the same timeout for each step.
+    /// Uses the same timeout for each step.
     pub fn new(dialer: &'a Dialer, timeout: Duration) -> Self {
         Self { lookup: timeout, connect: timeout, response: timeout, dialer }
     }
@@ -43,7 +43,7 @@ pub(super) struct RemoteCluster {
     pub members: Vec<MemberInfo>,
     /// Whether the responding member runs castd.
     pub is_castd: bool,
-    /// The responding member's limit of learners. etcd and castd 0.3 do not tell it.
+    /// The responding member's limit of learners. etcd and castd 0.3 do not report it.
     pub max_learners: Option<u32>,
 }
 

@@ -1,8 +1,10 @@
 //! Decides which simple tokens a member keeps after its start.
 //!
-//! A token's TTL begins when its login is applied, so a replay of the log would revive expired tokens. The log
-//! has no times. But a login beyond the log that the member had at its start is younger than the member's
-//! absence. So the member notes in its lock file when it last served with a leader.
+//! A token's TTL begins when its login is applied, so a replay of the log would revive expired
+//! tokens. The log has no timestamps. But a login after the end of the log that the member had at
+//! its start has happened during the member's downtime, its 'absence'. If the absence is shorter
+//! than the TTL, such a token is still valid. To measure its absence, the member records in its
+//! lock file when it last served with a leader.
 
 use std::convert::Infallible;
 use std::fs::File;
@@ -13,11 +15,12 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use castd_actors::ActorSystem;
 
-/// The time is noted this often within a TTL. An absence seems longer by that interval at most.
+/// The time is recorded this many times per TTL. An absence is overestimated by at most one such
+/// interval.
 const NOTES_PER_TTL: u32 = 10;
 const NOTE_INTERVAL_MIN: Duration = Duration::from_millis(500);
 
-/// What a member knows about its absence.
+/// A member's downtime before this start.
 pub(super) struct Absence {
     lock: Arc<File>,
     token_ttl: Duration,
@@ -28,7 +31,8 @@ pub(super) struct Absence {
 }
 
 impl Absence {
-    /// Takes the time out of the lock file, so that it does not count for a later start with other data.
+    /// Reads the recorded time and empties the lock file, so that a later start with other data
+    /// does not use that time.
     ///
     /// # Errors
     /// When the file cannot be read or emptied.
@@ -44,12 +48,14 @@ impl Absence {
         Ok(Self { lock: Arc::new(lock), token_ttl, since, log_end: u64::MAX })
     }
 
-    /// Sets the end of the log of a member that has data. Without it, all tokens are dropped.
+    /// Sets the end of the log of a member that has data. Without this call, all tokens are
+    /// revoked.
     pub(super) fn set_log_end(&mut self, index: u64) {
         self.log_end = index;
     }
 
-    /// The last index whose login may have expired. To be called when the member has caught up.
+    /// The log index up to which tokens may have expired, and must be revoked. Call this when the
+    /// member has caught up.
     pub(super) fn last_doubtful_index(&self, now: SystemTime) -> u64 {
         // Fails if the clock was set back.
         let absence = self.since.and_then(|since| now.duration_since(since).ok());
@@ -57,7 +63,7 @@ impl Absence {
         if is_short { self.log_end } else { u64::MAX }
     }
 
-    /// Notes the time while the member serves.
+    /// Records the time periodically, as long as the member has a leader.
     pub(super) async fn note_presence(&self, actors: &ActorSystem) -> Infallible {
         loop {
             if actors.raft_status().leader != 0 {
@@ -70,7 +76,8 @@ impl Absence {
     }
 }
 
-/// Writes the milliseconds since 1970, always with the same length. Needs no sync: an older time is safe.
+/// Writes the milliseconds since 1970, always with the same length. Needs no sync: an older time is
+/// safe.
 fn note(lock: &File, now: SystemTime) -> io::Result<()> {
     let millis = now.duration_since(UNIX_EPOCH).unwrap_or_default().as_millis();
     lock.write_all_at(format!("{millis:020}").as_bytes(), 0)

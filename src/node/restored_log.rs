@@ -1,7 +1,8 @@
 //! Moves the log of a restore to `--wal-dir`.
 //!
-//! A restore without `--wal-dir` writes its log into the data directory, and etcd starts after it with any
-//! empty WAL directory. Only a log that no member has used is moved: any other may be an outdated copy.
+//! A restore without `--wal-dir` writes its log into the data directory, and etcd can then start
+//! with any empty WAL directory. Only a log that no member has used is moved: a used log may be an
+//! outdated copy.
 
 use std::fs::{self, File};
 use std::io;
@@ -18,7 +19,8 @@ use super::run::RunError;
 /// The term of a restored log. An election raises it.
 const RESTORED_TERM: u64 = 1;
 
-/// Moves an unused log from `member_dir` to `wal_dir`, if that has none. Completes an interrupted move.
+/// Moves an unused log from `member_dir` to `wal_dir`, if `wal_dir` has no log. Completes an
+/// interrupted move.
 pub(super) fn move_restored_log(member_dir: &Path, wal_dir: &Path) -> Result<(), RunError> {
     let snap_dir = member_dir.join("snap");
     let restored = member_dir.join("wal");
@@ -53,10 +55,11 @@ fn has_log(dir: &Path) -> Result<bool, FileError> {
 
 fn term(snap_dir: &Path, wal_dir: &Path) -> Option<u64> {
     let opened = open_stopped(snap_dir, wal_dir).ok()?;
-    opened.into_export().ok().map(|(_, hard_state, _)| hard_state.term)
+    let (_, hard_state, _) = opened.into_export().ok()?;
+    Some(hard_state.term)
 }
 
-/// Copies durably. A file has its name only when it is complete.
+/// Copies files durably. Each file gets its final name only when it is complete.
 fn copy_files(from: &Path, to: &Path) -> io::Result<()> {
     fs::create_dir_all(to)?;
     sync_parent(to)?;

@@ -69,8 +69,8 @@ async fn own_addresses(
     Ok(addresses)
 }
 
-/// Names the targets: this member's own by its name, the others by numbers. Skips targets
-/// without an address.
+/// Formats the targets as `name=url`. This member's target gets its name, and the other targets get
+/// numbers. Skips targets without an address.
 fn name_targets(
     targets: &[Target],
     own: &[(SocketAddr, Url)],

@@ -1,7 +1,8 @@
-//! Shows supervisors that a member is still starting, with a thread that lives until the member serves clients.
+//! Shows supervisors that a member is still starting, with a thread that lives until the member
+//! serves clients.
 //!
-//! The thread extends systemd's timeout while the start makes progress. The health check of a container
-//! looks for the thread's name, because a starting member answers no request.
+//! The thread extends systemd's timeout while the start makes progress. The health check of a
+//! container looks for the thread's name, because a starting member answers no request.
 
 use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, sync_channel};
 use std::time::{Duration, Instant};
@@ -32,7 +33,8 @@ impl Startup {
         Ok(Self(sender))
     }
 
-    /// From now on, CPU time of the calling thread is progress. A thread whose disk hangs takes none.
+    /// From now on, the start makes progress whenever the calling thread uses CPU time. A thread
+    /// that hangs on its disk uses none.
     pub(super) fn follow_this_thread(&self) {
         let mut clock = 0;
         let mut last = None;
@@ -40,16 +42,21 @@ impl Startup {
         unsafe { libc::pthread_getcpuclockid(libc::pthread_self(), &raw mut clock) };
         self.follow(move || {
             let now = read_clock(clock);
-            std::mem::replace(&mut last, now) != now
+            let has_run = now != last;
+            last = now;
+            has_run
         });
     }
 
-    /// From now on, applying entries is progress, and so is having a leader, which may be sending a snapshot.
+    /// From now on, the start makes progress while entries are applied, or while the member has a
+    /// leader, which may be sending a snapshot.
     pub(super) fn follow_raft(&self, actors: ActorSystem) {
         let mut applied = 0;
         self.follow(move || {
             let status = actors.raft_status();
-            std::mem::replace(&mut applied, status.applied) != status.applied || status.leader != 0
+            let has_applied = status.applied != applied;
+            applied = status.applied;
+            has_applied || status.leader != 0
         });
     }
 
@@ -73,10 +80,10 @@ fn report_progress(checks: &Receiver<ProgressCheck>) {
     }
 }
 
-/// Seconds and nanoseconds. `None` once the clock's thread has ended.
-fn read_clock(clock: libc::clockid_t) -> Option<(libc::time_t, libc::c_long)> {
+/// The CPU time of a thread's clock. `None` once that thread has ended.
+fn read_clock(clock: libc::clockid_t) -> Option<Duration> {
     let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
     // SAFETY: `time` is valid for a write, and an invalid clock is only an error.
     let result = unsafe { libc::clock_gettime(clock, &raw mut time) };
-    (result == 0).then_some((time.tv_sec, time.tv_nsec))
+    (result == 0).then(|| Duration::new(time.tv_sec as u64, time.tv_nsec as u32))
 }

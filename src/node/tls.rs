@@ -17,8 +17,8 @@ const HTTP: [&str; 2] = ["h2", "http/1.1"];
 /// Metrics listeners serve HTTP/1 only.
 const HTTP_1: [&str; 1] = ["http/1.1"];
 
-/// Adds the TLS settings of all listeners to `options`, and returns what connects to other
-/// members. Generates certificates if configured.
+/// Adds the TLS settings of all listeners to `options`, and returns the dialer for peers. Generates
+/// certificates if configured.
 ///
 /// # Errors
 /// When a file is missing or invalid.
@@ -57,15 +57,19 @@ pub(super) fn configure(
     let uses_tls = peer.server.is_some()
         || peer.trusted_ca.is_some()
         || members.chain(&config.advertise_peer_urls).any(|url| url.scheme().is_tls());
-    let tls = uses_tls.then(|| Connector::new(&peer).map(Arc::new)).transpose()?;
+    let tls = if uses_tls { Some(Arc::new(Connector::new(&peer)?)) } else { None };
     Ok(Dialer { tls, local_address: local_address(config) })
 }
 
-/// As [`configure`], without generating certificates. Also checks that peers will accept this member's.
+/// As [`configure`], without generating certificates. Also checks that peers will accept this
+/// member's certificate.
 pub(super) async fn check(config: &Config) -> Result<Dialer, String> {
     let TlsOptions { server, trusted_ca, .. } = config.tls.peer.clone();
     let url = config.advertise_peer_urls.iter().find(|url| url.scheme().is_tls());
-    if let Some(url) = url.filter(|_| server.is_some() && trusted_ca.is_some()) {
+    if let Some(url) = url
+        && server.is_some()
+        && trusted_ca.is_some()
+    {
         let acceptor = Acceptor::new(&TlsOptions { server, ..TlsOptions::default() }, &HTTP)?;
         let peer = Connector::new(&TlsOptions { trusted_ca, ..TlsOptions::default() })?;
         let (near, far) = tokio::io::duplex(1 << 20);
@@ -75,7 +79,10 @@ pub(super) async fn check(config: &Config) -> Result<Dialer, String> {
     }
     let mut config = config.clone();
     config.tls.client_auto = false;
-    config.tls.peer.skip_server_verification |= std::mem::take(&mut config.tls.peer_auto);
+    if config.tls.peer_auto {
+        config.tls.peer_auto = false;
+        config.tls.peer.skip_server_verification = true;
+    }
     configure(&config, 1, &mut ServerOptions::default())
 }
 
@@ -85,16 +92,21 @@ fn generated_dir(config: &Config, kind: &str) -> PathBuf {
 
 /// The settings for clients and for peers, with the files that [`configure`] has generated.
 pub(super) fn in_use(config: &Config) -> [TlsOptions; 2] {
+    let with_generated = |options: &TlsOptions, is_generated: bool, kind: &str| {
+        let mut options = options.clone();
+        if is_generated {
+            options.server = Some(self_signed_files(&generated_dir(config, kind)));
+        }
+        options
+    };
     let tls = &config.tls;
-    [(&tls.client, tls.client_auto, "client"), (&tls.peer, tls.peer_auto, "peer")].map(
-        |(options, is_generated, kind)| {
-            let generated = is_generated.then(|| self_signed_files(&generated_dir(config, kind)));
-            TlsOptions { server: generated.or(options.server.clone()), ..options.clone() }
-        },
-    )
+    [
+        with_generated(&tls.client, tls.client_auto, "client"),
+        with_generated(&tls.peer, tls.peer_auto, "peer"),
+    ]
 }
 
-/// When each file of these settings must have been replaced, in seconds since 1970.
+/// The expiry time of each certificate file in these settings, in seconds since 1970.
 pub(super) fn expiries(options: &[TlsOptions]) -> BTreeMap<PathBuf, i64> {
     let mut ends = BTreeMap::new();
     for (file, end) in options.iter().flat_map(|options| options.expiries(unix_now())) {
@@ -106,7 +118,10 @@ pub(super) fn expiries(options: &[TlsOptions]) -> BTreeMap<PathBuf, i64> {
 
 /// The source address of connections to peers, which they compare with this member's certificate.
 fn local_address(config: &Config) -> Option<IpAddr> {
-    let urls = config.advertise_peer_urls.iter().filter(|_| config.set_member_local_addr);
+    if !config.set_member_local_addr {
+        return None;
+    }
+    let urls = config.advertise_peer_urls.iter();
     let mut addresses = urls.filter_map(|url| url.host().parse::<IpAddr>().ok());
     addresses.find(|address| !address.is_loopback() && !address.is_unspecified())
 }
@@ -124,7 +139,7 @@ fn generate<'a>(
     let files = files
         .map_err(|error| format!("cannot generate a certificate in {}: {error}", dir.display()))?;
     options.server = Some(files);
-    // Other members have generated theirs, too.
+    // The other members have self-signed certificates too, which cannot be verified.
     options.skip_server_verification = true;
     Ok(())
 }

@@ -1,5 +1,5 @@
-//! Removes keys of the v2 API that have expired. The leader decides when, so that all members remove
-//! them at the same place in the log.
+//! Removes keys of the v2 API that have expired. The leader decides when, so that all members
+//! remove them at the same place in the log.
 
 use std::convert::Infallible;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};

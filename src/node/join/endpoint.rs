@@ -14,8 +14,9 @@ use tonic::{Code, Status};
 use super::{Failure, JoinError, LOOKUP_TIMEOUT, endpoints};
 use crate::config::Config;
 
-/// Time after which each address of a host name is tried too. The first address may be that of a member without a
-/// quorum, such as this one. The name goes first, because a proxy may need it.
+/// Delay after which each IP address of an endpoint's host name is tried too. The first address may
+/// lead to a member without a quorum, such as this member. The host name is tried first, because a
+/// proxy may need it.
 const ADDRESSES_DELAY: Duration = Duration::from_millis(500);
 
 /// A client of one endpoint.
@@ -60,7 +61,7 @@ impl Endpoint {
         Err(Failure::NoList(reasons))
     }
 
-    /// `options` name one endpoint.
+    /// Requests the member list from the single endpoint in `options`.
     async fn list(
         config: &Config,
         options: ClientOptions,
@@ -76,13 +77,14 @@ impl Endpoint {
 
     pub(super) async fn call<R: Rpc>(&self, request: R) -> Result<R::Response, CallError> {
         let response = timeout(self.timeout, self.client.call(request)).await;
-        response
-            .unwrap_or_else(|_| Err(Status::deadline_exceeded("no response in time")))
-            .map_err(|status| CallError(Box::new(status)))
+        let response =
+            response.unwrap_or_else(|_| Err(Status::deadline_exceeded("no response in time")));
+        response.map_err(|status| CallError(Box::new(status)))
     }
 }
 
-/// Options for each address of the endpoint's host name. The attempt with the name reports a failed lookup.
+/// Client options for each IP address of the endpoint's host name. Empty if the lookup fails: the
+/// attempt with the host name reports that error.
 async fn for_each_address(url: &str, options: &ClientOptions) -> Vec<ClientOptions> {
     let authority = url.split_once("://").map_or(url, |(_scheme, rest)| rest).trim_end_matches('/');
     if url.starts_with("unix") || authority.parse::<SocketAddr>().is_ok() {
@@ -110,9 +112,9 @@ fn describe(status: &Status) -> String {
     let text = connect_error(status).map_or(status.message().to_owned(), |it| it.to_string());
     let needs_root =
         status.code() == Code::PermissionDenied || text.ends_with("user name is empty");
-    text + if needs_root {
-        " (ETCDCTL_USER or ETCDCTL_CERT must name a user with the role root)"
+    if needs_root {
+        text + " (ETCDCTL_USER or ETCDCTL_CERT must name a user with the role root)"
     } else {
-        ""
+        text
     }
 }

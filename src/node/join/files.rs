@@ -1,4 +1,4 @@
-//! What the data directory says about a join.
+//! The state of a join in the data directory.
 
 use std::fs::{self, File};
 use std::io::{self, Write};
@@ -17,8 +17,8 @@ use crate::node::data_dir::find_data_nearby;
 use crate::node::exchange::{FileError, exists, failed};
 use crate::node::owner::AsOwner;
 
-/// The file `member/joining`, which exists from the registration to the end of a join. It has the member's id in
-/// hexadecimal if the member is to vote, and the word `replica` otherwise.
+/// The file `member/joining`, which exists from the registration to the end of a join. It has the
+/// member's id in hexadecimal if the member is to vote, and the word `replica` otherwise.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Intent {
     Voter(u64),
@@ -40,18 +40,22 @@ impl Intent {
     /// Reads the intent of the member `id`. Any other content is an error.
     pub(super) fn read(config: &Config, id: u64) -> Result<Option<Self>, FileError> {
         let path = Self::path(config);
-        let read = || -> io::Result<Self> {
-            let bytes = fs::read(&path)?;
-            let mut intents = [Self::Voter(id), Self::Replica].into_iter();
-            let advice = format!("remove it, and for a voter run 'castctl member promote {id:x}'");
-            intents
-                .find(|intent| intent.text().as_bytes() == bytes.trim_ascii())
-                .ok_or_else(|| io::Error::other(format!("the file is invalid: {advice}")))
-        };
-        exists(&path)?.then(read).transpose().map_err(failed("read", &path))
+        if !exists(&path)? {
+            return Ok(None);
+        }
+        let bytes = fs::read(&path).map_err(failed("read", &path))?;
+        for intent in [Self::Voter(id), Self::Replica] {
+            if intent.text().as_bytes() == bytes.trim_ascii() {
+                return Ok(Some(intent));
+            }
+        }
+        let advice = format!("remove it, and for a voter run 'castctl member promote {id:x}'");
+        let invalid = io::Error::other(format!("the file is invalid: {advice}"));
+        Err(failed("read", &path)(invalid))
     }
 
-    /// Need not be atomic: after an interruption there is no checkpoint, so the file is written again.
+    /// Writes the file. The write need not be atomic: after an interruption there is no checkpoint,
+    /// so the file is written again.
     pub(super) fn write(self, config: &Config) -> Result<(), FileError> {
         let _owner = AsOwner::of(&config.snap_dir())?;
         let path = Self::path(config);
@@ -72,7 +76,8 @@ impl Intent {
     }
 }
 
-/// Whether a member without a log has the checkpoint of an unfinished join. Opening it creates the log, or reports its loss.
+/// Whether a member without a log has the checkpoint of an unfinished join. Opening that checkpoint
+/// creates the log, or reports that the log is lost.
 ///
 /// # Errors
 /// When there are files that may be a member's data, and that this member would not use.
@@ -105,7 +110,10 @@ pub(super) fn check_still_empty(config: &Config) -> Result<(), Failure> {
             return Err(JoinError::DataAppeared(dir).into());
         }
     }
-    pinned::find_replaced().map_or(Ok(()), |replaced| Err(JoinError::DirReplaced(replaced).into()))
+    match pinned::find_replaced() {
+        Some(replaced) => Err(JoinError::DirReplaced(replaced).into()),
+        None => Ok(()),
+    }
 }
 
 /// The configured and the default WAL directory.

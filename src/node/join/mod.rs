@@ -1,10 +1,10 @@
 //! `castd join`: registers a member without data in a running cluster, and has it promoted.
 //!
-//! Changes the cluster only through its client API. Never: founds a cluster, reuses an id, touches existing data, or
-//! removes an entry other than the one with this member's peer URLs.
+//! Changes the cluster only through its client API. Never: founds a cluster, reuses an id, touches
+//! existing data, or removes a member that does not have this member's peer URLs.
 //!
-//! All progress is in the member list and the data directory, so a restart continues. Before its first checkpoint a
-//! member has acknowledged nothing, so it simply registers again.
+//! All progress is in the member list and the data directory, so a restart continues. Before its
+//! first checkpoint a member has acknowledged nothing, so it simply registers again.
 
 mod endpoint;
 mod files;
@@ -26,10 +26,11 @@ use files::Intent;
 pub(super) use files::has_data;
 pub(super) use register::register;
 
-/// Above a second, because a new id derives from the time in seconds.
+/// The pause between attempts. It exceeds a second, because a new member id is derived from the
+/// time in seconds.
 const RETRY_PAUSE: Duration = Duration::from_millis(1100);
 
-/// Enough for two silent name servers, each of which takes five seconds.
+/// Timeout of a DNS lookup. It allows for two unresponsive name servers, five seconds each.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(12);
 
 const DEFAULT_PEER_URL: &str = "http://localhost:2380";
@@ -127,7 +128,8 @@ fn peer_urls(member: &MemberInfo) -> BTreeSet<Url> {
     member.peer_urls.iter().flat_map(|url| Url::parse(url)).collect()
 }
 
-/// Asks the cluster to promote this learner, if it joined to become a voter. Retries after each failure.
+/// Asks the cluster to promote this learner, if it joined to become a voter. Retries after each
+/// failure.
 pub(super) async fn finish(config: &Config, actors: &ActorSystem) {
     while config.join.is_some()
         && let Err(reason) = try_finish(config, actors).await
@@ -143,13 +145,16 @@ async fn try_finish(config: &Config, actors: &ActorSystem) -> Result<(), Failure
         return Ok(());
     };
     if intent == Intent::Voter(id) && !config.serve_as_learner {
-        // The leader would also promote a learner that lacks a tenth of the log.
+        // Catch up first: the leader would promote a learner that still lacks a tenth of the log.
         actors.read_index().await.map_err(Failure::step("catch up"))?;
         if actors.is_learner() {
             if let Err(reason) = promote(config, id, None).await {
-                // With authentication, a follower that runs etcd may be unable to forward the request.
+                // With authentication, a follower that runs etcd may be unable to forward the
+                // request.
                 let leader = actors.raft_status().leader;
-                promote(config, id, Some(leader)).await.or(Err(reason))?;
+                if promote(config, id, Some(leader)).await.is_err() {
+                    return Err(reason);
+                }
             }
             actors.read_index().await.map_err(Failure::step("apply the promotion"))?;
         }

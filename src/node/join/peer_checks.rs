@@ -1,4 +1,4 @@
-//! What a joining member checks at peer URLs, before it changes the cluster.
+//! The checks that a joining member makes at its peers' URLs before it changes the cluster.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -19,14 +19,14 @@ use crate::node::remote::{self, RemoteCluster, Requests};
 /// A peer that does not answer in this time counts as stopped.
 const PEER_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The pause between two requests to a voter that is observed.
+/// The pause between two probes of a voter in [`PeerChecks::observe`].
 const PROBE_INTERVAL: Duration = Duration::from_millis(500);
 
-/// When a member accepts the addition of a learner.
+/// The conditions under which a member accepts the addition of a learner.
 #[derive(Clone, Copy)]
 pub(super) struct AdditionRules {
     pub(super) max_learners: u32,
-    /// Otherwise a quorum is enough.
+    /// Whether all voters must be connected. Otherwise a quorum is enough.
     pub(super) needs_all_voters: bool,
 }
 
@@ -43,7 +43,8 @@ impl<'a> PeerChecks<'a> {
         Self { config, requests }
     }
 
-    /// The first of the clusters at `urls` that is `wanted`. Otherwise returns all clusters that have answered.
+    /// The first of the clusters at `urls` that passes `is_wanted`. Otherwise returns all clusters
+    /// that have answered.
     async fn find_cluster(
         self,
         urls: &BTreeSet<Url>,
@@ -68,14 +69,17 @@ impl<'a> PeerChecks<'a> {
         urls: &BTreeSet<Url>,
         cluster_id: u64,
     ) -> Result<(), JoinError> {
-        let found = self.find_cluster(urls, |cluster| cluster.id == cluster_id).await;
-        match found.err().unwrap_or_default().first() {
+        let Err(others) = self.find_cluster(urls, |cluster| cluster.id == cluster_id).await else {
+            return Ok(());
+        };
+        match others.first() {
             Some(other) => Err(JoinError::TwoClusters { endpoints: cluster_id, peers: other.id }),
             None => Ok(()),
         }
     }
 
-    /// The `--initial-cluster` that starts this member, if a peer lists it as an added voter that has never started.
+    /// The `--initial-cluster` that starts this member, if a peer lists it as an added voter that
+    /// has never started.
     pub(super) async fn initial_cluster_of_added_voter(
         self,
         urls: &BTreeSet<Url>,
@@ -99,7 +103,8 @@ impl<'a> PeerChecks<'a> {
         Some(pairs.join(","))
     }
 
-    /// What both this member and `asked` require of an addition. etcd does not tell its `--max-learners`.
+    /// The rules for adding a learner that satisfy both this member and the member `asked`. etcd
+    /// does not report its `--max-learners`.
     pub(super) async fn addition_rules(
         self,
         cluster_id: u64,
@@ -116,14 +121,17 @@ impl<'a> PeerChecks<'a> {
             }
             Ok((Program::Castd, url)) => {
                 let cluster = remote::cluster_at(&url, self.requests).await.ok();
-                rules.max_learners = own.min(cluster.and_then(|it| it.max_learners).unwrap_or(own));
+                if let Some(limit) = cluster.and_then(|it| it.max_learners) {
+                    rules.max_learners = own.min(limit);
+                }
             }
             Err(_) => {}
         }
         rules
     }
 
-    /// Requires that `needed` voters answer for the whole `duration`, and that this member can work with them.
+    /// Requires that `needed` voters answer for the whole `duration`, and that this member can work
+    /// with them.
     pub(super) async fn check_voters(
         self,
         cluster_id: u64,
@@ -167,7 +175,8 @@ impl<'a> PeerChecks<'a> {
         Ok(voter)
     }
 
-    /// Requires that the old member is gone. This process rejects its own request.
+    /// Requires that no other process, such as the old member, answers at this member's peer URLs.
+    /// This process rejects connections while it joins, so it does not find itself.
     pub(super) async fn check_own_urls_are_free(self) -> Result<(), Failure> {
         for url in &self.config.advertise_peer_urls {
             if remote::cluster_at(url, self.requests).await.is_ok() {

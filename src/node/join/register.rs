@@ -17,11 +17,13 @@ use crate::config::{Config, Discovery, InitialCluster, Url};
 use crate::node::resolve::Addresses;
 use crate::node::{RunError, srv};
 
-/// How long the other voters must answer before a removal. A cluster accepts the addition that follows only if they
-/// have been connected for five seconds. Until then the old entry fails the cluster's health check.
+/// How long the other voters must answer before a removal. A cluster accepts the addition that
+/// follows only if they have been connected for five seconds. Until then the old entry fails the
+/// cluster's health check.
 const STEADY_DURATION: Duration = Duration::from_secs(6);
 
-/// Tries until this member is a learner with a new id. After an unknown outcome, it begins again with the member list.
+/// Tries until this member is a learner with a new id. After an unknown outcome, the next attempt
+/// reads the member list again.
 pub(in crate::node) async fn register(
     config: &Config,
     dialer: &Dialer,
@@ -76,9 +78,10 @@ impl Listing {
             return Err(JoinError::OtherCluster(cluster_id).into());
         }
         checks.check_same_cluster(&known_peers, cluster_id).await?;
-        let old_entry = own_entry(config, &others)?.map(|position| others.remove(position));
-        if old_entry.is_none() {
-            check_default_url(config, &others)?;
+        let mut old_entry = None;
+        match own_entry(config, &others)? {
+            Some(position) => old_entry = Some(others.remove(position)),
+            None => check_default_url(config, &others)?,
         }
         let asked = others.iter().find(|member| member.id == header.member_id);
         let AdditionRules { max_learners: limit, needs_all_voters } =
@@ -99,7 +102,8 @@ impl Listing {
         duration: Duration,
     ) -> Result<(), Failure> {
         let voters: Vec<&MemberInfo> = self.others.iter().filter(|it| !it.is_learner).collect();
-        // A new member has nothing to lose, and etcd may have its strict checks off.
+        // A failed addition does no harm unless an old entry is removed first, and etcd may run
+        // without `--strict-reconfig-check`. So only a replacement waits for all voters.
         let needs_all = self.needs_all_voters && self.old_entry.is_some();
         let needed = if needs_all { voters.len() } else { voters.len() / 2 + 1 };
         checks.check_voters(self.cluster_id, &voters, needed, duration).await
@@ -136,8 +140,10 @@ async fn attempt(
     let peer_urls = config.advertise_peer_urls.iter().map(Url::to_string).collect();
     let adding = endpoint.call(MemberAddRequest { peer_urls, is_learner: true });
     let added = adding.await.map_err(Failure::step("add this member as a learner"))?;
-    let member_id =
-        added.member.ok_or("the response has none").map_err(Failure::step("read the new id"))?.id;
+    let Some(member) = added.member else {
+        return Err(Failure::step("read the new id")("the response has none"));
+    };
+    let member_id = member.id;
     tracing::info!(
         { "local-member-id" = format!("{member_id:x}") },
         "added this member as a learner"
@@ -151,7 +157,8 @@ async fn attempt(
     Ok((Identity { cluster_id, member_id }, ClusterState { members, ..ClusterState::default() }))
 }
 
-/// The quorum may need this member, which then cannot join through the client API.
+/// Logs how to start a voter that was added but has never run. If the quorum needs this voter, the
+/// client API is unavailable, and `castd join` cannot succeed.
 fn log_start_command(members: &str) {
     tracing::warn!(
         "the peers list this member as a voter that has never started. Leave out 'join' and --endpoints, and start it \
@@ -171,7 +178,8 @@ fn log_replacement(config: &Config, old_entry: &MemberInfo) {
     }
 }
 
-/// If `--initial-cluster` names this member, it must agree with the advertised URLs, as for a founder.
+/// If `--initial-cluster` names this member, its URLs there must match the advertised URLs, as in a
+/// bootstrap.
 async fn check_own_urls(config: &Config) -> Result<(), JoinError> {
     if !config.initial_cluster.members().contains_key(&config.name) {
         return Ok(());
@@ -180,7 +188,8 @@ async fn check_own_urls(config: &Config) -> Result<(), JoinError> {
     config.check_bootstrap(&|url| addresses.of(url)).map_err(JoinError::OwnUrls)
 }
 
-/// Refuses the default peer URL, unless this member listens there, and another member is on this machine too.
+/// Refuses the default peer URL, unless this member listens there, and another member is on this
+/// machine too.
 fn check_default_url(config: &Config, others: &[MemberInfo]) -> Result<(), JoinError> {
     if config.advertise_peer_urls.iter().any(|url| url.as_str() != DEFAULT_PEER_URL) {
         return Ok(());
@@ -212,7 +221,8 @@ async fn known_peers(config: &Config) -> Result<BTreeSet<Url>, Failure> {
     if urls.is_empty() { Err(JoinError::NoPeers.into()) } else { Ok(urls) }
 }
 
-/// The position of the entry with this member's peer URLs and name. An entry that has never started has no name.
+/// The position of the entry with this member's peer URLs and name. An entry that has never started
+/// has no name.
 fn own_entry(config: &Config, members: &[MemberInfo]) -> Result<Option<usize>, JoinError> {
     let own_urls = BTreeSet::from_iter(config.advertise_peer_urls.clone());
     let mut found = None;
