@@ -62,10 +62,9 @@ pub(crate) fn assemble(
         listen: listen(settings),
         max_wals: settings.uint("max-wals"),
         quota_backend_bytes: quota_bytes(settings),
-        auto_defrag_threshold_bytes: Some(settings.uint("auto-defrag-threshold-megabytes"))
-            .filter(|megabytes| *megabytes > 0)
+        auto_defrag_threshold_bytes: uint_unless_zero(settings, "auto-defrag-threshold-megabytes")
             .map(|megabytes| megabytes.saturating_mul(1 << 20)),
-        memory_budget: Some(settings.uint("memory-budget")).filter(|bytes| *bytes > 0),
+        memory_budget: uint_unless_zero(settings, "memory-budget"),
         cores: cores(settings)?,
         max_txn_ops: settings.uint("max-txn-ops"),
         max_request_bytes: max_request_bytes(settings, notices),
@@ -135,14 +134,16 @@ fn traces(settings: &Settings) -> Result<Option<TraceOptions>, String> {
         return Ok(None);
     }
     let rate = settings.int("distributed-tracing-sampling-rate");
-    let samples_per_million = u32::try_from(rate).ok().filter(|rate| *rate <= 1_000_000);
-    let invalid =
-        || format!("--distributed-tracing-sampling-rate[{rate}] should be from 0 to 1000000");
+    let Ok(samples_per_million @ 0..=1_000_000) = u32::try_from(rate) else {
+        return Err(format!(
+            "--distributed-tracing-sampling-rate[{rate}] should be from 0 to 1000000"
+        ));
+    };
     Ok(Some(TraceOptions {
         address: settings.text("distributed-tracing-address").to_owned(),
         service_name: settings.text("distributed-tracing-service-name").to_owned(),
         instance_id: settings.text("distributed-tracing-instance-id").to_owned(),
-        samples_per_million: samples_per_million.ok_or_else(invalid)?,
+        samples_per_million,
     }))
 }
 
@@ -180,7 +181,10 @@ fn cores(settings: &Settings) -> Result<Option<usize>, String> {
 }
 
 fn dedicated_wal_dir(settings: &Settings) -> Option<PathBuf> {
-    Some(settings.text("wal-dir")).filter(|dir| !dir.is_empty()).map(PathBuf::from)
+    match settings.text("wal-dir") {
+        "" => None,
+        dir => Some(dir.into()),
+    }
 }
 
 fn cluster_state(settings: &Settings) -> ClusterState {
@@ -190,7 +194,8 @@ fn cluster_state(settings: &Settings) -> ClusterState {
     }
 }
 
-/// The token that member and cluster ids are derived from: with discovery, its token or URL.
+/// The token that member and cluster ids are derived from: with discovery, the discovery token or
+/// URL.
 fn cluster_token(settings: &Settings, discovery: &Discovery) -> String {
     match discovery {
         Discovery::V2 { url } => url.clone(),
@@ -254,7 +259,7 @@ fn discovery_tls(settings: &Settings) -> Result<Option<TlsOptions>, String> {
         ..TlsOptions::default()
     };
     let mut endpoints = settings.list("discovery-endpoints").iter();
-    // As in etcd, any of these flags turns it on.
+    // As in etcd, any of these flags enables TLS.
     let is_used = options != TlsOptions::default()
         || !settings.bool("discovery-insecure-transport")
         || endpoints.any(|endpoint| endpoint.trim().starts_with("https://"));
@@ -283,8 +288,8 @@ fn max_learners(settings: &Settings) -> Result<u32, String> {
     }
 }
 
-/// Derives advertised URLs and the initial cluster that are not set from the default host and
-/// from `--name`.
+/// Fills in unset values: the advertised URLs from the default host, and the initial cluster from
+/// `--name`.
 fn fill_cluster_from_name(
     settings: &mut Settings,
     system: &System<'_>,
@@ -338,7 +343,8 @@ fn data_dir(settings: &Settings) -> PathBuf {
     }
 }
 
-/// Whether the member has a WAL, of castd or of etcd. An unreadable directory fails the start later.
+/// Whether the member has a WAL, of castd or of etcd. An unreadable directory fails the start
+/// later.
 pub(super) fn has_data(settings: &Settings) -> bool {
     let dir = dedicated_wal_dir(settings).unwrap_or_else(|| data_dir(settings).join("member/wal"));
     let mut files = dir.read_dir().into_iter().flatten().flatten();
@@ -378,14 +384,20 @@ fn metrics(settings: &Settings, notices: &mut Vec<Notice>) -> MetricsDetail {
     }
 }
 
+/// A number, or `None` when it is 0.
+fn uint_unless_zero(settings: &Settings, name: &str) -> Option<u64> {
+    let value = settings.uint(name);
+    (value != 0).then_some(value)
+}
+
 /// A number, or its default when it is 0.
 fn uint_or_default(settings: &Settings, name: &str) -> u64 {
-    let default =
-        || match settings.get(name).flag.kind.default_value(settings.get(name).flag.default) {
-            Value::Uint(value) => value,
-            _ => 0,
-        };
-    Some(settings.uint(name)).filter(|value| *value != 0).unwrap_or_else(default)
+    let value = settings.uint(name);
+    let flag = settings.get(name).flag;
+    match flag.kind.default_value(flag.default) {
+        Value::Uint(default) if value == 0 => default,
+        _ => value,
+    }
 }
 
 fn batch_limit(settings: &Settings) -> u64 {

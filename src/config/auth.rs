@@ -35,9 +35,8 @@ fn token_kind(text: &str, notices: &mut Vec<Notice>) -> Result<TokenKind, String
     let kind = parts.next().unwrap_or_default();
     let mut options = BTreeMap::new();
     for part in parts {
-        let (key, value) = match part.split('=').collect::<Vec<_>>()[..] {
-            [key, value] => (key, value),
-            _ => return Err(invalid(&format!("{} is not key=value", quote(part)))),
+        let [key, value] = part.split('=').collect::<Vec<_>>()[..] else {
+            return Err(invalid(&format!("{} is not key=value", quote(part))));
         };
         if options.insert(key, value).is_some() {
             return Err(invalid(&format!("{} is given twice", quote(key))));

@@ -5,8 +5,8 @@ use super::url::{self, Url};
 use std::net::SocketAddr;
 
 impl Config {
-    /// The URLs that [`Self::check_bootstrap`] resolves: none when the advertised URLs equal those
-    /// of the initial cluster.
+    /// The URLs that [`Self::check_bootstrap`] resolves: none when the advertised URLs equal this
+    /// member's URLs in the initial cluster.
     pub(crate) fn urls_to_resolve(&self) -> Vec<&Url> {
         match self.own_urls() {
             Ok(own) if own != self.advertise_peer_urls => {
@@ -26,8 +26,9 @@ impl Config {
         self.initial_cluster.check_unique_urls("initial cluster")
     }
 
-    /// Whether this member may join a cluster. Unlike in `check_bootstrap`, its URLs may
-    /// differ from those it advertises: the cluster has stored them when it was added.
+    /// Whether this member may join a cluster. Unlike in `check_bootstrap`, the member's URLs in
+    /// the initial cluster may differ from its advertised URLs: the cluster stored them when the
+    /// member was added.
     pub fn check_join(&self) -> Result<(), String> {
         self.own_urls()?;
         self.initial_cluster.check_unique_urls("initial cluster")?;
@@ -49,7 +50,8 @@ impl Config {
         })
     }
 
-    /// The error text for advertised URLs that differ from those of the initial cluster.
+    /// The error text for advertised URLs that differ from this member's URLs in the initial
+    /// cluster.
     fn mismatch(&self, own: &[Url], reason: &str) -> String {
         let advertised = url::join(&self.advertise_peer_urls);
         let name = &self.name;

@@ -243,24 +243,25 @@ pub(crate) fn auto_compaction(
     let periodic = mode == "periodic";
     let plain = text.trim_start_matches('+').bytes().all(|b| b.is_ascii_digit());
     let count = if plain { parse_decimal(text) } else { None };
-    let nanos = match (count, periodic) {
-        (Some(0), _) => return Ok(AutoCompaction::Off),
-        (Some(count), false) => return Ok(AutoCompaction::Revision(count)),
-        (Some(hours), true) => {
-            return Ok(AutoCompaction::Periodic(Duration::from_secs(hours.saturating_mul(3600))));
-        }
-        (None, _) => {
-            parse_duration(text).map_err(|e| format!("error parsing CompactionRetention: {e}"))?.0
-        }
-    };
-    match (u64::try_from(nanos), periodic) {
-        (Err(_), _) => {
+    if let Some(count) = count {
+        return Ok(match count {
+            0 => AutoCompaction::Off,
+            hours if periodic => {
+                AutoCompaction::Periodic(Duration::from_secs(hours.saturating_mul(3600)))
+            }
+            revisions => AutoCompaction::Revision(revisions),
+        });
+    }
+    let retention =
+        parse_duration(text).map_err(|e| format!("error parsing CompactionRetention: {e}"))?;
+    match u64::try_from(retention.0) {
+        Err(_) => {
             warn("auto compaction is off, because its retention is negative");
             Ok(AutoCompaction::Off)
         }
-        (Ok(0), _) => Ok(AutoCompaction::Off),
-        (Ok(nanos), true) => Ok(AutoCompaction::Periodic(Duration::from_nanos(nanos))),
-        (Ok(nanos), false) => {
+        Ok(0) => Ok(AutoCompaction::Off),
+        Ok(nanos) if periodic => Ok(AutoCompaction::Periodic(Duration::from_nanos(nanos))),
+        Ok(nanos) => {
             warn("auto compaction keeps one revision for each nanosecond of its retention");
             Ok(AutoCompaction::Revision(nanos))
         }

@@ -24,8 +24,8 @@ pub(crate) enum EnvironmentError {
 
 /// The value of a variable; `None` when it is unset or empty.
 pub(crate) fn get<'a>(variables: &'a Variables, name: &str) -> Option<&'a str> {
-    let found = variables.iter().find(|(key, _)| key == name)?;
-    Some(found.1.as_str()).filter(|value| !value.is_empty())
+    let (_, value) = variables.iter().find(|(key, _)| key == name)?;
+    (!value.is_empty()).then_some(value.as_str())
 }
 
 /// Applies the variables to the settings that no flag has set.
@@ -64,16 +64,19 @@ pub(crate) fn apply(
                 let notice = Notice::warn("invalid value of a removed setting, ignored");
                 notices.push(notice.with("variable-name", key.as_str()).with("error", error));
             }
-            // As in etcd, the last error is the one that is reported.
+            // As in etcd, only the last error is reported.
             Err(e) => bad_value = Some(format!("invalid value {} for {key}: {e}", quote(value))),
         }
         used.insert(key);
     }
     check_unused(&variables, &used, &shadowed, notices)?;
-    bad_value.map_or(Ok(()), |text| Err(EnvironmentError::InvalidValue(text)))
+    match bad_value {
+        Some(text) => Err(EnvironmentError::InvalidValue(text)),
+        None => Ok(()),
+    }
 }
 
-/// Warns about unknown `ETCD_` variables; rejects those whose flag is set as well.
+/// Warns about unknown `ETCD_` variables, and rejects a variable whose flag is set as well.
 fn check_unused(
     variables: &Variables,
     used: &BTreeSet<String>,

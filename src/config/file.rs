@@ -49,7 +49,10 @@ pub(crate) fn apply(
         let notice = Notice::warn("further document in the configuration file, ignored");
         notices.push(notice.with("position", position.to_string()));
     }
-    document.root.map_or(Ok(()), |root| apply_object("", &root, settings, notices))
+    match document.root {
+        Some(root) => apply_object("", &root, settings, notices),
+        None => Ok(()),
+    }
 }
 
 /// What a key sets.
@@ -74,7 +77,10 @@ fn find_key(object: &str, key: &str) -> KeyTarget {
     let inside = |(outer, name, _): &&(&str, &str, &'static str)| {
         *outer == object && name.eq_ignore_ascii_case(key)
     };
-    OBJECTS.iter().find(inside).map_or(KeyTarget::Unknown, |(_, _, path)| KeyTarget::Object(path))
+    match OBJECTS.iter().find(inside) {
+        Some((_, _, path)) => KeyTarget::Object(path),
+        None => KeyTarget::Unknown,
+    }
 }
 
 /// The objects in the file: parent object, key, and path in the settings table.
@@ -110,15 +116,17 @@ fn apply_object(
         let path = if name.is_empty() { key.clone() } else { format!("{name}.{key}") };
         let refuse =
             |error| FileError::Value { key: path.clone(), error, position: value.position };
-        // Unicode has a second lower-case s.
+        // Go's case folding also treats the long s, U+017F, as `s`.
         let folded = key.to_lowercase().replace('\u{17f}', "s");
-        match (find_key(name, &folded), spellings.insert(folded, key)) {
+        let target = find_key(name, &folded);
+        let other_spelling = spellings.insert(folded, key);
+        match (target, other_spelling) {
             (KeyTarget::Unknown, _) => {
                 let notice = Notice::warn("unknown key in the configuration file, ignored");
                 notices.push(notice.with("key", path));
             }
             (_, Some(other)) => return Err(refuse(ValueError::Ambiguous(other.clone()))),
-            // A key without a value is like no key. etcd's sample file has many.
+            // A key without a value is ignored. etcd's sample file has many such keys.
             _ if value.is_null() => {}
             (KeyTarget::Setting(flag), None) => match ValueReader(flag).read(value) {
                 Err(error) if flag.may_be_invalid() => {
@@ -148,13 +156,14 @@ fn describe(node: &Node) -> String {
     }
 }
 
-/// Whether a scalar may stand for its text. This includes `off` and `007`, which are text in YAML 1.2.
+/// Whether a scalar is accepted where a string is expected. This includes `off` and `007`, which
+/// are text in YAML 1.2.
 fn is_text(Scalar { text, meaning }: &Scalar) -> bool {
     match meaning {
         Meaning::Bool(_) => yaml::parse_switch(text).is_some(),
         Meaning::Integer(_) | Meaning::Float(_) => {
             let digits = text.trim_start_matches(['+', '-']);
-            digits.contains('_') || digits.len() > 1 && digits.starts_with('0')
+            digits.contains('_') || (digits.len() > 1 && digits.starts_with('0'))
         }
         Meaning::Null | Meaning::Text | Meaning::Merge => true,
     }

@@ -1,6 +1,6 @@
 //! Feature gates: `--feature-gates Name=true,...`.
 //!
-//! Owns: the gates of etcd 3.6 and 3.7 and their defaults. Never: their effects.
+//! Owns: the gates of etcd 3.6 and 3.7 and their defaults. Never: implements their effects.
 
 use castd_common::go;
 
@@ -29,11 +29,11 @@ pub struct Gate {
     /// The name in `--feature-gates`.
     pub name: &'static str,
     stage: Stage,
-    /// Whether it is on by default.
+    /// Whether the gate is on by default.
     pub default: bool,
-    /// Whether its value changes anything in castd.
+    /// Whether the gate's value changes anything in castd.
     pub has_effect: bool,
-    /// What it does, or why it has no effect.
+    /// What the gate does, or why it has no effect.
     pub help: &'static str,
 }
 
@@ -47,10 +47,10 @@ impl Gate {
     }
 }
 
-/// Compares the store with that of the other members before it serves clients.
+/// A member compares its store with the other members' stores before it serves clients.
 pub(crate) const INITIAL_CORRUPT_CHECK: &str = "InitialCorruptCheck";
 
-/// Hashes the history before each compaction, and compares it with that of the other members.
+/// Hashes the history before each compaction, and compares the hashes of all members.
 pub(crate) const COMPACT_HASH_CHECK: &str = "CompactHashCheck";
 
 /// Writes the remaining TTLs of leases to the log.
@@ -100,7 +100,8 @@ fn read(text: &str) -> Result<BTreeMap<String, bool>, String> {
     Ok(given)
 }
 
-/// Each gate's value: its own if given, else that of its stage, else the default.
+/// Each gate's value: the value given for the gate, else for its stage (`AllAlpha` or `AllBeta`),
+/// else the default.
 fn resolve(given: &BTreeMap<String, bool>) -> Result<BTreeMap<&'static str, bool>, String> {
     let known = |name: &str| {
         matches!(name, "AllAlpha" | "AllBeta") || GATES.iter().any(|gate| gate.name == name)

@@ -23,7 +23,9 @@ impl InitialCluster {
                 Url::parse(url).map_err(|e| format!("error setting up initial cluster: {e}"))?;
             members.entry(name.to_owned()).or_default().push(url);
         }
-        members.values_mut().for_each(|urls| urls.sort());
+        for urls in members.values_mut() {
+            urls.sort();
+        }
         Ok(Self { members })
     }
 

@@ -1,8 +1,9 @@
-//! The command line of `castd join`: its own flag, among the flags of a member.
+//! The command line of `castd join`: the flags of a member, and `--endpoints`.
 
 use castd_common::go::quote;
 
-/// What `castd join` needs besides the settings of a member. A configuration file does not replace it.
+/// What `castd join` needs besides the settings of a member. These options also apply with
+/// `--config-file`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct JoinOptions {
     /// `--endpoints`: client URLs of the cluster, with commas between them.
@@ -21,13 +22,21 @@ pub(super) fn take(args: &mut Vec<String>) -> Result<Option<JoinOptions>, Missin
     let mut options = JoinOptions::default();
     let mut rest = args.split_off(1).into_iter().skip(1);
     while let Some(word) = rest.next() {
-        let (name, value) = word.split_once('=').unzip();
-        if matches!(name.unwrap_or(&word), "--endpoints" | "-endpoints") {
-            let value =
-                value.map(str::to_owned).or_else(|| rest.next()).filter(|it| !it.starts_with('-'));
-            options.endpoints = Some(value.ok_or(MissingValue(word))?);
-        } else {
+        let (name, value) = match word.split_once('=') {
+            Some((name, value)) => (name, Some(value)),
+            None => (word.as_str(), None),
+        };
+        if !matches!(name, "--endpoints" | "-endpoints") {
             args.push(word);
+            continue;
+        }
+        let value = match value {
+            Some(value) => Some(value.to_owned()),
+            None => rest.next(),
+        };
+        match value {
+            Some(value) if !value.starts_with('-') => options.endpoints = Some(value),
+            _ => return Err(MissingValue(word)),
         }
     }
     Ok(Some(options))

@@ -76,7 +76,8 @@ pub struct Exit {
     pub stderr: String,
     /// Log lines, written after `stdout` and `stderr`.
     pub notices: Vec<Notice>,
-    /// Logger configuration for `notices`: the default one if the log flags were not read yet.
+    /// Logger configuration for `notices`: the default configuration if the log flags were not read
+    /// yet.
     pub log: LogConfig,
 }
 
@@ -201,7 +202,8 @@ impl Loader<'_> {
         self.notices.push(Notice::info("Running: ").with("args", redact_arguments(args.to_vec())));
     }
 
-    /// Applies variables and the file, and validates. `None`: the error is in the notices.
+    /// Applies variables and the file, and validates. Returns `None` after an error that is already
+    /// in the notices.
     fn build_config(
         &mut self,
         mut settings: Settings,

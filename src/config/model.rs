@@ -40,7 +40,7 @@ pub struct Config {
     pub auto_defrag_threshold_bytes: Option<u64>,
     /// `--memory-budget`; `None` for the default.
     pub memory_budget: Option<u64>,
-    /// `--cores`; `None` for those of the process.
+    /// `--cores`; `None` for the number of cores that the process may use.
     pub cores: Option<usize>,
     /// The maximum number of operations in a transaction.
     pub max_txn_ops: u64,
@@ -80,7 +80,7 @@ pub struct Config {
     pub discovery: Discovery,
     /// Whether the member bootstraps a cluster or joins one.
     pub initial_cluster_state: ClusterState,
-    /// Member and cluster ids are derived from it.
+    /// The token from which member and cluster ids are derived.
     pub initial_cluster_token: String,
     /// Whether membership changes that would lose quorum are rejected.
     pub strict_reconfig_check: bool,
@@ -146,7 +146,8 @@ pub struct TraceOptions {
     pub service_name: String,
     /// The attribute `service.instance.id`; left out if it is empty.
     pub instance_id: String,
-    /// How many of a million calls are traced, of those whose client has not decided it.
+    /// Number of traced calls per million. Applies to calls without a sampling decision of the
+    /// client.
     pub samples_per_million: u32,
 }
 
@@ -155,13 +156,13 @@ pub struct TraceOptions {
 pub struct TlsConfig {
     /// For connections of clients and metrics scrapers.
     pub client: TlsOptions,
-    /// Whether to generate a certificate for them (`--auto-tls`).
+    /// Whether to generate a certificate for the client listeners (`--auto-tls`).
     pub client_auto: bool,
     /// Whether a scraper's certificate need not be valid for its address.
     pub skip_client_address: bool,
     /// For connections between members.
     pub peer: TlsOptions,
-    /// Whether to generate a certificate for them (`--peer-auto-tls`).
+    /// Whether to generate a certificate for the peer listeners (`--peer-auto-tls`).
     pub peer_auto: bool,
     /// Whether a member's certificate need not be valid for its address.
     pub skip_peer_address: bool,
@@ -174,7 +175,7 @@ pub struct TlsConfig {
 pub struct AuthConfig {
     /// How clients prove that they have logged in (`--auth-token`).
     pub tokens: TokenKind,
-    /// How long a simple token is valid that is not used.
+    /// The time after which an unused simple token expires.
     pub simple_token_ttl: Duration,
     /// The cost of password hashes. bcrypt supports 4 to 31.
     pub bcrypt_cost: u32,
@@ -268,7 +269,7 @@ pub struct Feature {
     pub name: &'static str,
     /// `ALPHA` or `BETA`.
     pub stage: &'static str,
-    /// Whether it is on.
+    /// Whether the gate is on.
     pub enabled: bool,
 }
 

@@ -15,19 +15,19 @@ pub(super) fn redact_value<'a>(name: &str, value: &'a str) -> &'a str {
 /// Command-line arguments as they may be shown.
 pub fn redact_arguments(args: impl IntoIterator<Item = String>) -> Vec<String> {
     let mut is_value_secret = false;
-    let shown = |arg: String| {
-        if std::mem::take(&mut is_value_secret) {
-            return HIDDEN.to_owned();
+    let mut shown = Vec::new();
+    for arg in args {
+        if is_value_secret {
+            is_value_secret = false;
+            shown.push(HIDDEN.to_owned());
+        } else if let Some((name, value)) = arg.split_once('=') {
+            shown.push(format!("{name}={}", redact_value(name, value)));
+        } else {
+            is_value_secret = arg.starts_with('-') && is_secret(&arg);
+            shown.push(arg);
         }
-        match arg.split_once('=') {
-            Some((name, value)) => format!("{name}={}", redact_value(name, value)),
-            None => {
-                is_value_secret = arg.starts_with('-') && is_secret(&arg);
-                arg
-            }
-        }
-    };
-    args.into_iter().map(shown).collect()
+    }
+    shown
 }
 
 #[cfg(test)]

@@ -32,7 +32,7 @@ impl Setting {
         self.value != self.flag.kind.default_value(self.flag.default)
     }
 
-    /// The name by which the user set it: flag, variable, or key in the file.
+    /// The name under which the user gave the setting: flag, variable, or key in the file.
     pub(crate) fn name_as_set(&self) -> String {
         match (self.source, self.flag.file) {
             (Source::Environment, _) => self.flag.env_variable(),
@@ -181,7 +181,7 @@ impl Settings {
     }
 
     fn are_both_flags(&self, alias: &Setting, current: &str) -> bool {
-        [alias.source, self.get(current).source] == [Source::CommandLine; 2]
+        alias.source == Source::CommandLine && self.get(current).source == Source::CommandLine
     }
 
     /// Moves the flags that feature gates replaced to `--feature-gates`.

@@ -1,6 +1,7 @@
 //! The log line with the versions and the effective settings, under etcd's keys.
 //!
-//! Never: shows the URL, token, user or password of discovery, which admit to a new cluster.
+//! Never: shows the URL, token, user or password of discovery, with which anyone could join a new
+//! cluster.
 
 use std::time::Duration;
 

@@ -1,7 +1,7 @@
 //! Settings of etcd that castd does not implement.
 //!
-//! Most have no effect, and get one warning. A setting is refused only if ignoring it would weaken
-//! security or serve something else than was asked.
+//! Most of these settings have no effect, and get one warning. A setting is refused only if
+//! ignoring it would weaken security or provide a different service than the operator asked for.
 
 use castd_common::logging::Notice;
 

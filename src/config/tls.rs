@@ -10,7 +10,7 @@ use super::model::TlsConfig;
 use super::settings::Settings;
 use super::url::Url;
 
-/// The flags of client connections, or of those between members.
+/// The names of the TLS flags, either for client connections or for peer connections.
 struct Flags {
     cert: &'static str,
     key: &'static str,
@@ -115,7 +115,10 @@ pub(super) fn key_pair(
 }
 
 pub(super) fn path(settings: &Settings, name: &str) -> Option<PathBuf> {
-    Some(settings.text(name)).filter(|text| !text.is_empty()).map(PathBuf::from)
+    match settings.text(name) {
+        "" => None,
+        text => Some(text.into()),
+    }
 }
 
 fn cipher_suites(settings: &Settings, notices: &mut Vec<Notice>) -> Result<CipherSuites, String> {
@@ -145,7 +148,8 @@ fn auto(settings: &Settings, flag: &str, options: &TlsOptions, notices: &mut Vec
     is_set && options.server.is_none()
 }
 
-/// Checks that listeners with TLS have a certificate, and warns about those that do not use it.
+/// Checks that listeners with TLS have a certificate, and warns about listeners without TLS if a
+/// certificate is configured.
 fn check_listeners(
     settings: &Settings,
     name: &str,

@@ -32,12 +32,12 @@ impl Scheme {
         }
     }
 
-    /// Whether it is a Unix domain socket.
+    /// Whether the transport is a Unix domain socket.
     pub fn is_unix(self) -> bool {
         matches!(self, Self::Unix | Self::Unixs)
     }
 
-    /// Whether it uses TLS.
+    /// Whether the transport uses TLS.
     pub fn is_tls(self) -> bool {
         matches!(self, Self::Https | Self::Unixs)
     }
@@ -108,7 +108,7 @@ impl Url {
         split_host_port(&self.authority).map_or("", |(host, _)| host)
     }
 
-    /// The host if it is an IP address, without the zone of a link-local one.
+    /// The host if it is an IP address, without the zone of a link-local address.
     pub fn ip(&self) -> Option<IpAddr> {
         match self.host().split_once("%25") {
             Some((address, zone)) if !zone.is_empty() => address.parse().ok().map(IpAddr::V6),

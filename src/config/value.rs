@@ -54,7 +54,7 @@ pub enum Value {
     Duration(GoDuration),
     /// Of [`Kind::Urls`].
     Urls(Vec<Url>),
-    /// Of the kinds that are lists of text.
+    /// The value of every kind that is a list of strings.
     List(Vec<String>),
 }
 
@@ -126,15 +126,12 @@ fn unique<T: PartialEq>(mut sorted: Vec<T>) -> Vec<T> {
 }
 
 fn parse_uint32(text: &str) -> Result<u64, String> {
-    let value = go::parse_uint(text)
-        .and_then(|v| if u32::try_from(v).is_ok() { Ok(v) } else { Err(ParseError::Range) });
-    value.map_err(|e| {
-        let reason = match e {
-            ParseError::Syntax => "invalid syntax",
-            ParseError::Range => "value out of range",
-        };
-        format!("strconv.ParseUint: parsing {}: {reason}", go::quote(text))
-    })
+    let reason = match go::parse_uint(text) {
+        Ok(value) if u32::try_from(value).is_ok() => return Ok(value),
+        Ok(_) | Err(ParseError::Range) => "value out of range",
+        Err(ParseError::Syntax) => "invalid syntax",
+    };
+    Err(format!("strconv.ParseUint: parsing {}: {reason}", go::quote(text)))
 }
 
 fn parse_some_of(valid: &[&str], text: &str) -> Result<Value, String> {

@@ -1,4 +1,4 @@
-//! Flags of older releases: those of the v2 API, and those that etcd itself ignores.
+//! Flags of older releases: the flags of the v2 API, and the flags that etcd itself ignores.
 
 use super::{FileKey, Flag, PROXY, SINCE_3_4, Section, Support, Versions, versions};
 use crate::config::value::Kind;

@@ -22,11 +22,11 @@ pub struct Flag {
     pub kind: Kind,
     /// The default, as on the command line.
     pub default: &'static str,
-    /// The releases of etcd that have this setting; 3.0 stands for none.
+    /// The releases of etcd that have this setting; 3.0 marks a setting that only castd has.
     pub versions: Versions,
     /// The section of the help text.
     pub section: Section,
-    /// Whether castd supports it.
+    /// Whether castd supports the setting.
     pub support: Support,
     /// The description in the help text.
     pub help: &'static str,
@@ -37,9 +37,9 @@ pub struct Flag {
 /// Whether castd supports a setting.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Support {
-    /// It works as in etcd.
+    /// The setting works as in etcd.
     Works,
-    /// Every value is accepted, because castd always meets what it asks for.
+    /// Every value is accepted, because castd always behaves as the setting asks.
     AlwaysMet,
     /// Every value is accepted, with a warning that it has no effect and this reason.
     NoEffect(&'static str),
@@ -47,7 +47,7 @@ pub enum Support {
     NotYet(&'static str),
     /// As [`Self::NotYet`] while the setting `flag` is changed too; otherwise it has no effect.
     RefusedWith {
-        /// The setting that gives this one its effect in etcd.
+        /// The other setting, without which this setting has no effect in etcd either.
         flag: &'static str,
         /// Why the combination is refused.
         reason: &'static str,
@@ -76,7 +76,7 @@ pub enum FileKey {
 /// A range of etcd releases, 3.`since` to 3.`until`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Versions {
-    /// The first minor release; 4 includes all earlier ones.
+    /// The first minor release; 4 includes all earlier releases.
     pub since: u8,
     /// The last minor release.
     pub until: u8,
@@ -154,14 +154,15 @@ impl Flag {
         format!("ETCD_{}", self.name.to_uppercase().replace('-', "_"))
     }
 
-    /// Whether an invalid variable or key is only warned about: later releases of etcd ignore it,
-    /// and it changes nothing here but the log.
+    /// Whether an invalid value in a variable or a file is only a warning. This holds for settings
+    /// that later releases of etcd ignore, and that affect at most the log in castd.
     pub(crate) fn may_be_invalid(&self) -> bool {
         let has_no_effect = matches!(self.support, Support::NoEffect(_));
-        self.versions.until < 7 && has_no_effect || ["debug", "log-output"].contains(&self.name)
+        let is_removed = self.versions.until < 7;
+        (is_removed && has_no_effect) || ["debug", "log-output"].contains(&self.name)
     }
 
-    /// Whether it is a flag and a variable, and not only a key in a file.
+    /// Whether the setting has a flag and a variable, and not only a key in a file.
     pub fn is_on_command_line(&self) -> bool {
         !matches!(self.file, FileKey::OnlyInside(..))
     }

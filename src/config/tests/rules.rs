@@ -153,7 +153,7 @@ fn compaction_retention_is_hours_duration_or_revisions() {
 }
 
 #[test]
-fn defaults_equal_those_of_etcd() {
+fn defaults_match_etcd() {
     let config = config_from(&[]);
     assert_eq!((config.name.as_str(), config.data_dir.to_str()), ("default", Some("default.etcd")));
     assert_eq!(config.wal_dir(), Path::new("default.etcd/member/wal"));
@@ -178,7 +178,7 @@ fn defaults_equal_those_of_etcd() {
 }
 
 #[test]
-fn explicit_defaults_equal_implicit_ones() {
+fn setting_a_flag_to_its_default_changes_nothing() {
     let implicit = config_from(&[]);
     let args: Vec<String> = all_flags()
         .filter(|flag| flag.is_on_command_line() && !matches!(flag.name, "version" | "config-file"))

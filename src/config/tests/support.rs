@@ -97,7 +97,7 @@ fn feature_gates_are_rejected_only_when_contradictory() {
 }
 
 #[test]
-fn compactions_are_compared_with_their_gate_only() {
+fn compact_hash_check_requires_its_feature_gate() {
     let minute = Duration::from_secs(60);
     assert_eq!(config_from(&["--compact-hash-check-time=5s"]).compact_hash_check_time, None);
     let config = config_from(&["--feature-gates=CompactHashCheck=true", "--corrupt-check-time=1m"]);

@@ -89,7 +89,7 @@ fn unsupported_cipher_suites_are_skipped_with_a_warning() {
 }
 
 #[test]
-fn generated_certificates_are_not_used_beside_given_ones() {
+fn auto_tls_is_ignored_when_certificate_is_given() {
     let config = config_from(&["--auto-tls", "--cert-file=c", "--key-file=k"]);
     assert!(!config.tls.client_auto);
     let warnings = messages(&config.notices, Level::Warn);

@@ -27,14 +27,16 @@ fn collect(characters: impl Iterator<Item = Option<char>>) -> Result<String, Yam
     let mut position = Position { line: 1, column: 1 };
     for character in characters.skip_while(|character| *character == Some(BYTE_ORDER_MARK)) {
         // UTF-32, and UTF-16 without a mark, appear as text with zeros.
-        let character = character.filter(|character| *character != '\0');
-        let character = character.ok_or_else(|| Problem::Encoding.at(position))?;
+        let character = match character {
+            None | Some('\0') => return Err(Problem::Encoding.at(position)),
+            Some(character) => character,
+        };
         match character {
             '\n' if text.ends_with('\r') => {}
             '\n' | '\r' | '\u{85}' | '\u{2028}' | '\u{2029}' => {
                 position = Position { line: position.line + 1, column: 1 };
             }
-            // Left by joining files. The parser would count it as indentation.
+            // Concatenating files leaves such a mark. The parser would count it as indentation.
             BYTE_ORDER_MARK if position.column == 1 => {
                 return Err(Problem::LateByteOrderMark.at(position));
             }

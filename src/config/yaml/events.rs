@@ -1,5 +1,5 @@
-//! A safe interface to the parser of libyaml, from which etcd's parser descends. The serde libraries on
-//! top of it hide tags and quotes, on which the meaning of a value depends.
+//! A safe interface to the parser of libyaml, from which etcd's parser descends. The serde
+//! libraries on top of libyaml hide tags and quotes, on which the meaning of a value depends.
 
 use std::ffi::CStr;
 use std::marker::PhantomData;
@@ -51,8 +51,8 @@ impl<'a> Parser<'a> {
     /// The next event; `StreamEnd` after the end and after an error.
     pub(super) fn next_event(&mut self) -> Result<Event, YamlError> {
         let mut raw = MaybeUninit::<sys::yaml_event_t>::uninit();
-        // SAFETY: the parser is initialized. It either initializes the event, which is deleted after
-        // its last use, or sets `problem` to a static C string.
+        // SAFETY: the parser is initialized. It either initializes the event, which is deleted
+        // after its last use, or sets `problem` to a static C string.
         let event = unsafe {
             if !sys::yaml_parser_parse(self.raw, raw.as_mut_ptr()).ok {
                 let parser = &*self.raw;
@@ -63,7 +63,10 @@ impl<'a> Parser<'a> {
             sys::yaml_event_delete(raw.as_mut_ptr());
             event
         };
-        event.map_or_else(|| self.next_event(), Ok)
+        match event {
+            Some(event) => Ok(event),
+            None => self.next_event(),
+        }
     }
 }
 

@@ -1,7 +1,7 @@
 //! Reads a YAML or JSON file into a tree, with the meaning that it has for etcd.
 //!
-//! Aliases and merge keys are resolved. Of two equal keys the later one counts, also if it comes from a
-//! merge. Only the first document counts.
+//! Aliases and merge keys are resolved. Of two equal keys the later key counts, even if it comes
+//! from a merge. Only the first document counts.
 
 mod encoding;
 mod error;
@@ -16,14 +16,14 @@ pub(super) use error::{Position, YamlError};
 use events::{Event, EventKind, Parser};
 pub(super) use scalar::{Meaning, Scalar, parse_switch};
 
-/// Most levels of lists and objects, which are read and dropped recursively.
+/// Maximum nesting depth of lists and objects, which are read and dropped recursively.
 const LEVELS_MAX: usize = 100;
 
 /// A value. Aliases share it, so they cannot make the tree grow exponentially.
 pub(super) struct Node {
     pub(super) content: Content,
     pub(super) position: Position,
-    /// Levels of values in this one.
+    /// The nesting depth of this value's content; 0 for a scalar.
     height: usize,
 }
 
@@ -64,7 +64,7 @@ struct Reader<'a> {
 }
 
 impl Reader<'_> {
-    /// The next value; `None` at the end of the enclosing one.
+    /// The next value; `None` at the end of the enclosing list, object or document.
     fn next_node(&mut self, depth: usize) -> Result<Option<Rc<Node>>, YamlError> {
         let Event { kind, anchor, position } = self.parser.next_event()?;
         if depth > LEVELS_MAX {
@@ -85,8 +85,10 @@ impl Reader<'_> {
                 (Content::Scalar(scalar.map_err(|problem| problem.at(position))?), 0)
             }
             EventKind::SequenceStart | EventKind::MappingStart => {
-                let children = std::iter::from_fn(|| self.next_node(depth + 1).transpose());
-                let children = children.collect::<Result<Vec<_>, _>>()?;
+                let mut children = Vec::new();
+                while let Some(child) = self.next_node(depth + 1)? {
+                    children.push(child);
+                }
                 let height = children.iter().map(|child| child.height + 1).max().unwrap_or(0);
                 match kind {
                     EventKind::SequenceStart => (Content::List(children), height),
@@ -95,7 +97,7 @@ impl Reader<'_> {
             }
         };
         let node = Rc::new(Node { content, position, height });
-        // The last anchor of a name counts, which may be inside this value.
+        // Of several anchors with the same name the last counts, even if it is inside this value.
         if let Some(name) = anchor
             && self.anchors.get(&name).is_none_or(|other| other.position < position)
         {
@@ -105,7 +107,7 @@ impl Reader<'_> {
     }
 
     fn find_further_document(&mut self) -> Result<Option<Position>, YamlError> {
-        // A line with less indentation than the first one ends the document. etcd drops the rest.
+        // A line with less indentation than the first line ends the document. etcd drops the rest.
         self.parser.next_event().map_err(|error| Problem::TrailingText.at(error.position))?;
         loop {
             match self.parser.next_event() {
@@ -126,14 +128,17 @@ fn build_object(keys_and_values: &[Rc<Node>]) -> Result<Object, YamlError> {
     for [key, value] in keys_and_values.as_chunks().0 {
         match &key.content {
             Content::Scalar(key) if key.meaning == Meaning::Merge => object.extend(merged(value)?),
-            Content::Scalar(key) => object.extend([(key.text.clone(), Rc::clone(value))]),
+            Content::Scalar(key) => {
+                object.insert(key.text.clone(), Rc::clone(value));
+            }
             _ => return Err(Problem::ComplexKey.at(key.position)),
         }
     }
     Ok(object)
 }
 
-/// The keys that a merge adds. In a list of objects, the first one that has a key decides.
+/// The keys that a merge adds. In a list of objects, the first object that has a key provides its
+/// value.
 fn merged(value: &Rc<Node>) -> Result<Object, YamlError> {
     let sources = match &value.content {
         Content::List(items) => items.as_slice(),

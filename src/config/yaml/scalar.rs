@@ -9,7 +9,7 @@ use super::error::Problem;
 /// What `!!` stands for in a tag.
 const TAG_PREFIX: &str = "tag:yaml.org,2002:";
 
-/// A value that is no list and no object.
+/// A value that is neither a list nor an object.
 pub(crate) struct Scalar {
     pub(crate) text: String,
     pub(crate) meaning: Meaning,
@@ -61,9 +61,10 @@ fn infer(text: &str) -> Meaning {
         "true" | "True" | "TRUE" => Meaning::Bool(true),
         "false" | "False" | "FALSE" => Meaning::Bool(false),
         "<<" => Meaning::Merge,
-        _ => {
-            parse_switch(text).map(Meaning::Bool).or_else(|| number(text)).unwrap_or(Meaning::Text)
-        }
+        _ => match parse_switch(text) {
+            Some(is_on) => Meaning::Bool(is_on),
+            None => number(text).unwrap_or(Meaning::Text),
+        },
     }
 }
 
