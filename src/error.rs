@@ -25,7 +25,8 @@ impl ServiceError {
         Self::Other(code as i32, text.into())
     }
 
-    /// Wraps a temporary failure of a login. Go's client ends a watch for good at any of etcd's own texts.
+    /// Wraps a temporary failure of a login. The text differs from etcd's error texts, because Go's
+    /// client cancels a watch permanently on any of them.
     pub(crate) fn retry_login(cause: Error) -> Self {
         Self::new(Code::Unavailable, format!("castd: try to log in again: {cause}"))
     }

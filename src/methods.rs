@@ -71,7 +71,7 @@ macro_rules! methods {
                 match self { $(Self::$variant => concat!($service, "/", $name),)* }
             }
 
-            /// Who may call it.
+            /// Who may call the method.
             pub(crate) fn rule(self) -> Rule {
                 match self { $(Self::$variant => Rule::$rule,)* }
             }
@@ -81,7 +81,7 @@ macro_rules! methods {
                 matches!(self, Self::Range | Self::Status | Self::Snapshot | Self::Activity)
             }
 
-            /// Whether it reads or changes keys, which a quarantined member must not do.
+            /// Whether the method reads or changes keys, which a quarantined member must not do.
             pub(crate) fn uses_keys(self) -> bool {
                 match self {
                     // The leader renews leases.
@@ -91,7 +91,7 @@ macro_rules! methods {
                 }
             }
 
-            /// Whether it is a stream.
+            /// Whether the method is unary or streaming.
             pub fn kind(self) -> Kind {
                 match self { $(Self::$variant => Kind::$kind,)* }
             }

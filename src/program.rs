@@ -17,7 +17,7 @@ unsafe extern "C" {
     safe fn mi_collect(force: bool);
 }
 
-/// Runs the command line of this process. Its allocator must be mimalloc.
+/// Runs the command line of this process. The global allocator must be mimalloc.
 pub fn run() -> ExitCode {
     castd_common::signals::end_process_one_on_signals();
     // With huge pages, a partially received request occupies 2 MiB, and its event loop is blocked
@@ -76,7 +76,9 @@ fn print_and_exit(exit: &Exit) -> ExitCode {
     if !exit.notices.is_empty()
         && let Ok(logger) = logging::init(&exit.log)
     {
-        exit.notices.iter().for_each(|notice| logger.write(notice));
+        for notice in &exit.notices {
+            logger.write(notice);
+        }
     }
     ExitCode::from(exit.code)
 }
@@ -89,7 +91,9 @@ fn serve(config: Config) -> ExitCode {
             return ExitCode::FAILURE;
         }
     };
-    config.notices.iter().for_each(|notice| logger.write(notice));
+    for notice in &config.notices {
+        logger.write(notice);
+    }
     let run = async {
         actix::spawn(purge_memory());
         node::run(config).await
@@ -104,9 +108,9 @@ fn serve(config: Config) -> ExitCode {
     }
 }
 
-/// Returns freed memory to the system. mimalloc does this by itself one second after memory was freed, but
-/// only in a thread that allocates, which is blocked meanwhile. It takes 0.2 seconds per gigabyte, so it
-/// runs on the main thread, which serves no clients.
+/// Returns freed memory to the system. mimalloc does this by itself one second after memory was
+/// freed, but only in a thread that allocates, which is blocked meanwhile. A purge takes 0.2
+/// seconds per gigabyte, so this task runs on the main thread, which serves no clients.
 async fn purge_memory() {
     let schedule = PurgeSchedule::of_process();
     loop {
@@ -117,12 +121,12 @@ async fn purge_memory() {
 
 /// Ends the process by the signal, as its parent expects.
 fn exit_by_signal(signal: i32) -> ExitCode {
-    // A build instrumented for profile-guided optimization (`packaging/optimize`) writes its profile
-    // in `exit`, which a signal skips. `black_box` keeps the branch in the optimized build too: the
-    // compiler discards the profile of code whose control flow differs.
+    // A build instrumented for profile-guided optimization (`packaging/optimize`) writes its
+    // profile in `exit`, which a signal skips. `black_box` keeps the branch in the optimized build
+    // too: the compiler discards the profile of code whose control flow differs.
     let is_instrumented = std::hint::black_box(cfg!(instrumented));
-    // Signals have no default action for process 1 of a container, where etcd exits with 0. Not
-    // `return`, as that would wait for DNS lookups that are still running.
+    // Signals have no default action for process 1 of a container, where etcd exits with 0.
+    // Returning instead of exiting would wait for DNS lookups that are still running.
     if std::process::id() == 1 || is_instrumented {
         std::process::exit(0);
     }

@@ -16,12 +16,12 @@ pub(crate) async fn acquire(permits: &Arc<Semaphore>) -> OwnedSemaphorePermit {
 /// A pool of threads for blocking work.
 #[derive(Debug)]
 pub(crate) struct Threads {
-    /// Only its blocking threads are used. `None` while being dropped.
+    /// Only the runtime's blocking threads are used. `None` while being dropped.
     runtime: Option<Runtime>,
 }
 
 impl Threads {
-    /// At most `max` threads with this name.
+    /// Creates a pool of at most `max` threads with this name.
     pub(crate) fn new(name: &str, max: usize) -> Self {
         let runtime = Builder::new_current_thread()
             .thread_name(name)
@@ -31,8 +31,8 @@ impl Threads {
         Self { runtime: Some(runtime) }
     }
 
-    /// Runs `work`, and releases `permit` when it is done. Once started, it is completed even if the
-    /// caller is dropped.
+    /// Runs `work`, and releases `permit` when it is done. Once started, `work` completes even if
+    /// the future is dropped.
     ///
     /// # Errors
     /// `Internal` when `work` panics or the member stops.

@@ -14,7 +14,7 @@ const NAME_CHARS_MAX: usize = 100;
 pub(super) enum Client {
     /// One user on one TCP connection.
     Connection(SocketAddr, Option<Arc<str>>),
-    /// One user on all connections of a host, or without a host on Unix sockets.
+    /// One user on all connections of a host. The host is `None` for Unix sockets.
     Host(Option<IpAddr>, Option<Arc<str>>),
     /// One user on all hosts.
     User(Arc<str>),

@@ -41,7 +41,8 @@ impl Counts for Held {
     }
 }
 
-/// The largest holders, the largest first. The connections of a host that hold little share a row.
+/// The clients with the most watchers and leases, in descending order. A host's connections that
+/// hold only a few are merged into one row.
 pub(crate) async fn holdings(actors: &ActorSystem) -> Result<Vec<Holding>, Error> {
     let watchers = actors.watchers_by_stream().await?;
     let leases = actors.lease_manager().leases_by_client().await?;
@@ -51,8 +52,12 @@ pub(crate) async fn holdings(actors: &ActorSystem) -> Result<Vec<Holding>, Error
 
 fn sum(watchers: Vec<(Arc<str>, u64)>, leases: Vec<(Arc<str>, u64)>) -> Vec<Holding> {
     let mut tally: Tally<Holder, Held> = Tally::new(ROWS_MAX);
-    watchers.into_iter().for_each(|(client, count)| tally.row(Holder(client)).watchers += count);
-    leases.into_iter().for_each(|(client, count)| tally.row(Holder(client)).leases += count);
+    for (client, count) in watchers {
+        tally.row(Holder(client)).watchers += count;
+    }
+    for (client, count) in leases {
+        tally.row(Holder(client)).leases += count;
+    }
     let row = |(client, Held { watchers, leases }): (Holder, Held)| Holding {
         client: client.0.to_string(),
         watchers,

@@ -63,7 +63,7 @@ impl Diagnostics {
         store_counters: StoreCounters,
     ) -> Arc<Self> {
         for stage in Stage::ALL {
-            // A counter that begins at 0 shows its first increase.
+            // Create each counter at 0, so that Prometheus sees its first increase.
             metrics.services.slow_requests.with_label_values(&[stage.name()]);
         }
         let started = Instant::now();
@@ -72,7 +72,7 @@ impl Diagnostics {
         Arc::new(Self { settings, metrics, store_counters, started, slow, threads })
     }
 
-    /// The observer for the calls of another network thread.
+    /// Registers a network thread, and returns the observer for its calls.
     pub(crate) fn add_thread(self: &Arc<Self>) -> Arc<Observer> {
         let traffic = Arc::new(Mutex::new(Traffic::new(self.started)));
         self.threads.lock().push(Arc::clone(&traffic));
@@ -90,7 +90,7 @@ impl Diagnostics {
     }
 }
 
-/// What the calls of one connection share.
+/// The diagnostic state that the calls of one connection share.
 pub(crate) struct Observer {
     pub(crate) diagnostics: Arc<Diagnostics>,
     traffic: Arc<Mutex<Traffic>>,

@@ -15,10 +15,11 @@ use crate::metrics::Memory;
 /// Samples in a second of CPU time, as in Go.
 const FREQUENCY_HZ: i32 = 100;
 
-/// The profiler takes about 100 MB. The rest is for the requests meanwhile.
+/// The profiler takes about 100 MB. The rest is for the requests that are served during the
+/// profile.
 const FREE_BYTES_MIN: u64 = 256 << 20;
 
-/// The process has one timer for profiles.
+/// Allows one profile at a time, because the process has only one profiling timer.
 static PROFILER: Semaphore = Semaphore::const_new(1);
 
 /// Why there is no profile.
@@ -61,20 +62,21 @@ pub(crate) async fn cpu_profile(
 }
 
 fn start() -> Result<ProfilerGuard<'static>, ProfileError> {
-    // The first sample loads the unwind tables, and allocates. It must not interrupt the allocator,
-    // so this thread takes it while the timer is a second away.
+    // The first sample loads the unwind tables, and allocates. That sample must not interrupt the
+    // allocator, so this thread triggers it by hand, a second before the timer would fire.
     let warm_up = ProfilerGuard::new(1)?;
     signal_hook::low_level::raise(signal_hook::consts::SIGPROF)?;
     drop(warm_up);
     Ok(ProfilerGuard::new(FREQUENCY_HZ)?)
 }
 
-/// Numbers the strings and functions of a profile.
+/// Builds a profile, and assigns ids to its strings and functions.
 #[derive(Default)]
 struct Builder {
     profile: Profile,
     strings: HashMap<String, u64>,
-    /// By the number of the name. Each function has one location with the same id.
+    /// Function ids by the string index of the function's name. Each function has one location with
+    /// the same id.
     functions: HashMap<u64, u64>,
 }
 
@@ -125,7 +127,8 @@ impl Builder {
     }
 }
 
-// The fields of pprof's `profile.proto` that are written. Names and units are numbers of `strings`.
+// The fields of pprof's `profile.proto` that are written. Names and units are indexes into
+// `strings`.
 
 #[derive(Message)]
 struct Profile {

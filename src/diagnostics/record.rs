@@ -1,4 +1,5 @@
-//! The client, keys, sizes and stage times of one call. The gRPC layer and the handler fill them in.
+//! The client, keys, sizes and stage times of one call. The gRPC layer and the handler fill them
+//! in.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -21,7 +22,8 @@ use super::traffic::{Amount, Cause};
 use crate::methods::{Kind, Method};
 use crate::metrics::Metrics;
 
-/// The summary of a larger request copies its keys, so that the request can be freed.
+/// Above this request size, the summary copies the request's keys, so that the request can be
+/// freed.
 const SHARED_REQUEST_BYTES_MAX: u64 = 1024;
 
 /// A call in progress. It is reported when it [fails](Self::end) or is dropped, so a successful
@@ -36,7 +38,7 @@ pub(crate) struct CallRecord {
 
 struct Progress {
     timeline: Timeline,
-    /// Tells when the pending proposal was committed.
+    /// Receives the time at which the pending proposal was committed.
     committed: Option<oneshot::Receiver<Instant>>,
     span: Option<Box<CallSpan>>,
     user: Option<Arc<str>>,
@@ -99,7 +101,8 @@ impl CallRecord {
         now
     }
 
-    /// Begins the stage of raft. The notice begins the next one.
+    /// Begins [`Stage::Raft`]. [`Stage::Apply`] begins at the time that is sent on the returned
+    /// notice.
     pub(crate) fn enter_raft(&self) -> (Instant, CommitNotice) {
         let now = Instant::now();
         let (notice, committed) = oneshot::channel();
@@ -110,17 +113,18 @@ impl CallRecord {
         (now, notice)
     }
 
-    /// Notes what the request is about. The requests that a handler makes for it are ignored.
+    /// Records the summary of the request. Only the first summary counts, so the internal requests
+    /// that a handler makes are ignored.
     pub(crate) fn describe(&self, summary: Summary) {
         self.update(|progress| {
-            let is_large = progress.request_bytes > SHARED_REQUEST_BYTES_MAX;
-            progress
-                .summary
-                .get_or_insert_with(|| if is_large { summary.detached() } else { summary });
+            if progress.summary.is_none() {
+                let is_large = progress.request_bytes > SHARED_REQUEST_BYTES_MAX;
+                progress.summary = Some(if is_large { summary.detached() } else { summary });
+            }
         });
     }
 
-    /// Notes the user that the client has proved to be.
+    /// Records the authenticated user.
     pub(crate) fn set_user(&self, name: &Arc<str>) {
         self.update(|progress| progress.user = user_name(name));
     }
@@ -180,9 +184,9 @@ impl CallRecord {
         });
     }
 
-    /// Adds to the traffic. Without `prefix`, that of the request's key applies.
+    /// Adds `amount` to the traffic. Without `prefix`, the prefix of the request's key is used.
     fn count(&self, progress: &Progress, prefix: Option<KeyPrefix>, amount: Amount, now: Instant) {
-        // On an idle member the reports would be the largest traffic in themselves.
+        // Otherwise the activity reports themselves would be the largest traffic of an idle member.
         if self.method == Method::Activity {
             return;
         }
@@ -195,14 +199,16 @@ impl CallRecord {
         self.observer.traffic.lock().count(&cause, amount, now);
     }
 
-    /// Counts the call's status code. Reports a call that has failed, because tasks of its handler
+    /// Counts the call's status code. Reports a failed call at once, because tasks of its handler
     /// may keep the record much longer.
     pub(crate) fn end(&self, code: Code) {
         let seconds = || self.started.elapsed().as_secs_f64();
         self.metrics().calls.record_handled(self.method, code as usize, seconds);
         if code != Code::Ok {
             let progress = self.progress.lock().take();
-            progress.into_iter().for_each(|mut progress| self.report(&mut progress, code));
+            if let Some(mut progress) = progress {
+                self.report(&mut progress, code);
+            }
         }
     }
 
@@ -248,9 +254,10 @@ impl Progress {
         self.switch(stage, now);
     }
 
-    /// Begins the stage of the apply if the proposal is committed.
+    /// Begins [`Stage::Apply`] if the proposal is committed.
     fn notice_commit(&mut self) {
-        if let Some(at) = self.committed.take().and_then(|mut committed| committed.try_recv().ok())
+        if let Some(mut committed) = self.committed.take()
+            && let Ok(at) = committed.try_recv()
         {
             self.switch(Stage::Apply, at);
         }

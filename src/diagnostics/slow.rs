@@ -1,4 +1,5 @@
-//! The log of slow requests, and at the level `debug` of all unary requests, with the messages and fields of etcd.
+//! The log of slow requests, and at the level `debug` of all unary requests, with the messages and
+//! fields of etcd.
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
@@ -19,10 +20,10 @@ use super::timeline::{Stage, Timeline};
 use crate::methods::Method;
 use crate::metrics::code_name;
 
-/// The most requests that are logged in a second.
+/// Maximum number of requests that are logged per second.
 const LOGGED_PER_SECOND: u32 = 20;
 
-/// The logged requests that are kept for reports.
+/// Number of logged requests that are kept for reports.
 const RECENT_MAX: usize = 20;
 
 /// A call that has ended.
@@ -48,7 +49,8 @@ impl EndedCall<'_> {
         if self.is_abandoned() { "abandoned" } else { code_name(self.code as usize) }
     }
 
-    /// The time that counts as slow. Waiting for a lock or an election does not, nor does a report for `top`.
+    /// The duration that is compared with the threshold for slow requests. It excludes waiting for
+    /// a lock or an election, and is zero for the reports that `castctl top` requests.
     fn working_time(&self) -> Duration {
         match self.method {
             Method::Lock | Method::Campaign => {
@@ -59,7 +61,8 @@ impl EndedCall<'_> {
         }
     }
 
-    /// The time that etcd compares with the limit of applies: that of a read with its read index.
+    /// The duration that etcd compares with `--warning-apply-duration`: the time of a read,
+    /// including its read index. Zero for other calls.
     fn reading_time(&self) -> Duration {
         let spent = |stage| self.timeline.spent(stage);
         let is_read = matches!(self.method, Method::Range | Method::Txn);
@@ -75,11 +78,14 @@ impl EndedCall<'_> {
     }
 
     fn stages(&self) -> Json {
-        let spent = Stage::ALL.into_iter().map(|stage| (stage.name(), self.timeline.spent(stage)));
-        let entered = spent.filter(|(_, spent)| !spent.is_zero());
-        let field =
-            |(name, spent): (&str, Duration)| (name.to_owned(), format!("{spent:?}").into());
-        Json::of(&entered.map(field).collect::<Map<String, Value>>())
+        let mut stages: Map<String, Value> = Map::new();
+        for stage in Stage::ALL {
+            let spent = self.timeline.spent(stage);
+            if !spent.is_zero() {
+                stages.insert(stage.name().to_owned(), format!("{spent:?}").into());
+            }
+        }
+        Json::of(&stages)
     }
 
     fn log_stats(&self, is_slow: bool, suppressed: u64) {
@@ -109,7 +115,7 @@ impl EndedCall<'_> {
                       user = self.user.map(|user| &**user), outcome = self.outcome(),
                       "ended in" = has_failed.then(|| self.timeline.current.name()),
                       stages = self.stages().field(), suppressed = (suppressed > 0).then_some(suppressed),
-                      // The fields of version 0.1.
+                      // castd 0.1 logged these fields.
                       request_type = self.method.name(), time_spent = ?self.took, succeeded = !has_failed },
                     "request stats"
                 )
@@ -162,7 +168,9 @@ impl Diagnostics {
         if call.reading_time() > slow_apply {
             self.store_counters.slow_applies.inc();
             let admitted = self.slow.reads.lock().admit(now);
-            admitted.into_iter().for_each(|_| call.log_slow_read(slow_apply));
+            if admitted.is_some() {
+                call.log_slow_read(slow_apply);
+            }
         }
         if call.working_time() <= slow_request {
             return false;
@@ -182,7 +190,7 @@ impl Diagnostics {
 pub(super) struct SlowLog {
     requests: Mutex<RateLimit>,
     reads: Mutex<RateLimit>,
-    /// The newest first, each with the time of its end.
+    /// The recently logged requests with their end times, newest first.
     recent: Mutex<VecDeque<(Instant, SlowRequest)>>,
 }
 
@@ -209,7 +217,8 @@ struct RateLimit {
 }
 
 impl RateLimit {
-    /// If a line may be written now, the number of lines that were left out before it.
+    /// Returns `None` if a line must be suppressed now. Otherwise returns the number of lines that
+    /// were suppressed since the last logged line.
     fn admit(&mut self, now: Instant) -> Option<u64> {
         if now.saturating_duration_since(self.since) >= Duration::from_secs(1) {
             self.since = now;
@@ -229,7 +238,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lines_beyond_the_limit_are_counted_in_the_next_one() {
+    fn suppressed_lines_are_counted_in_next_logged_line() {
         let since = Instant::now();
         let mut limit = RateLimit { since, logged: 0, suppressed: 0 };
         assert_eq!((0..100).filter_map(|_| limit.admit(since)).count(), 20);

@@ -6,7 +6,7 @@ use castd_proto::castdpb::Stored;
 
 use super::tally::{Counts, Tally};
 
-/// Rows of the table while the store is counted.
+/// Maximum number of rows in the tally while the store is scanned.
 const ROWS_MAX: usize = 14_000;
 
 impl Counts for Stored {

@@ -1,8 +1,8 @@
 //! Finds the largest of any number of clients or prefixes in fixed memory.
 //!
 //! When a table is full, each small row is added to its parent: a connection to its host, a prefix
-//! to the next shorter one. Sums stay exact, and many small rows with the same parent still show as
-//! one large row.
+//! to the next shorter prefix. Sums stay exact, and many small rows with the same parent still show
+//! as one large row.
 
 use std::collections::HashMap;
 use std::hash::Hash;
@@ -12,7 +12,7 @@ use castd_actors::prefix::KeyPrefix;
 /// The highest [`Group::depth`].
 const DEPTH_MAX: usize = 3;
 
-/// A row is reported if it has this fraction of a measure, or more: one in so many.
+/// A row is reported if one of its measures is at least the total divided by this number.
 const REPORTED_ONE_IN: u64 = 25;
 
 /// The key of a row.
@@ -35,7 +35,7 @@ impl Group for KeyPrefix {
 /// The value of a row.
 pub(super) trait Counts: Default {
     fn add(&mut self, other: &Self);
-    /// The numbers by which a row can be large. The first one orders a report.
+    /// The counters that decide whether a row is large. A report is sorted by the first counter.
     fn measures(&self) -> [u64; 3];
 }
 
@@ -51,10 +51,10 @@ impl<G: Group, C: Counts> Tally<G, C> {
         Self { rows: HashMap::default(), rows_max }
     }
 
-    /// The counts of a group, to be added to.
+    /// The counts of a group. Inserts the row if it is missing.
     pub(super) fn row(&mut self, group: G) -> &mut C {
         if self.rows.len() >= self.rows_max {
-            // Each of the three measures keeps a quarter of the rows at most.
+            // At most a quarter of the rows can be large in each of the three measures.
             self.merge_small_rows(self.rows_max as u64 / 4);
         }
         self.rows.entry(group).or_default()
@@ -74,10 +74,12 @@ impl<G: Group, C: Counts> Tally<G, C> {
         rows
     }
 
-    /// Adds each row that has less than one in `one_in` of every measure to its parent.
+    /// Merges a row into its parent if each of its measures is below 1/`one_in` of the total.
     fn merge_small_rows(&mut self, one_in: u64) {
         let mut all = C::default();
-        self.rows.values().for_each(|counts| all.add(counts));
+        for counts in self.rows.values() {
+            all.add(counts);
+        }
         let least = all.measures().map(|total| total.div_ceil(one_in).max(1));
         let is_small = |counts: &C| counts.measures().iter().zip(least).all(|(it, min)| *it < min);
         for depth in (1..=DEPTH_MAX).rev() {
@@ -99,7 +101,9 @@ mod tests {
 
     impl Counts for [u64; 3] {
         fn add(&mut self, other: &Self) {
-            self.iter_mut().zip(other).for_each(|(sum, more)| *sum += more);
+            for (sum, more) in self.iter_mut().zip(other) {
+                *sum += more;
+            }
         }
 
         fn measures(&self) -> [u64; 3] {

@@ -17,8 +17,8 @@ pub(crate) enum Stage {
     Read,
     /// Other work of the handler, such as verifying a password or waiting for a lock.
     Handler,
-    /// The response is passed to the connection. A large one is read meanwhile, and waits for its
-    /// client.
+    /// The response is passed to the connection. A large response is read from the store during
+    /// this stage, at the pace of the client.
     Send,
 }
 

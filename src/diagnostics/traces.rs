@@ -1,6 +1,7 @@
-//! Sends a span for each sampled call, and one for each of its stages, to an OpenTelemetry collector.
+//! Sends a span for each sampled call, and one for each of its stages, to an OpenTelemetry
+//! collector.
 //!
-//! A thread of the SDK exports the spans. Its queue has 2,048 places, and drops what does not fit.
+//! A thread of the SDK exports the spans. Its queue holds 2,048 spans, and drops further spans.
 
 use std::time::{Duration, Instant, SystemTime};
 
@@ -26,7 +27,8 @@ use crate::config::TraceOptions;
 use crate::methods::Method;
 use crate::metrics::code_name;
 
-/// The most stages of one call that get a span. A lock passes its stages many times.
+/// Maximum number of stages of one call that get a span. A `Lock` call repeats its stages many
+/// times.
 const STAGES_MAX: usize = 32;
 
 /// How long a stopping member waits for its collector.
@@ -93,12 +95,14 @@ impl Traces {
     ) -> Option<Box<CallSpan>> {
         let propagator = TraceContextPropagator::new();
         let parent = propagator.extract_with_context(&Context::new(), &Headers(headers));
-        let started = (started, SystemTime::now());
+        let start_time = SystemTime::now();
         let builder = self.tracer.span_builder(method.full_name()).with_kind(SpanKind::Server);
-        let span = builder.with_start_time(started.1).start_with_context(&self.tracer, &parent);
-        span.is_recording().then(|| {
-            Box::new(CallSpan { tracer: self.tracer.clone(), span, started, stages: Vec::new() })
-        })
+        let span = builder.with_start_time(start_time).start_with_context(&self.tracer, &parent);
+        if !span.is_recording() {
+            return None;
+        }
+        let tracer = self.tracer.clone();
+        Some(Box::new(CallSpan { tracer, span, started, start_time, stages: Vec::new() }))
     }
 }
 
@@ -106,26 +110,37 @@ impl Traces {
 pub(super) struct CallSpan {
     tracer: SdkTracer,
     span: Span,
-    /// The start of the call by both clocks.
-    started: (Instant, SystemTime),
-    stages: Vec<(Stage, Instant, Instant)>,
+    /// The start of the call on the monotonic clock.
+    started: Instant,
+    /// The start of the call on the wall clock.
+    start_time: SystemTime,
+    stages: Vec<StageSpan>,
+}
+
+/// A period that a call has spent in one stage.
+struct StageSpan {
+    stage: Stage,
+    start: Instant,
+    end: Instant,
 }
 
 impl CallSpan {
     pub(super) fn add_stage(&mut self, stage: Stage, start: Instant, end: Instant) {
-        let has_room = self.stages.len() < STAGES_MAX;
-        match self.stages.last_mut() {
-            Some((last, _, last_end)) if *last == stage && *last_end == start => *last_end = end,
-            _ if has_room => self.stages.push((stage, start, end)),
-            _ => {}
+        if let Some(last) = self.stages.last_mut()
+            && last.stage == stage
+            && last.end == start
+        {
+            last.end = end;
+        } else if self.stages.len() < STAGES_MAX {
+            self.stages.push(StageSpan { stage, start, end });
         }
     }
 
     pub(super) fn end(self, call: &EndedCall<'_>) {
-        let Self { tracer, mut span, started, stages } = self;
-        let time = |at: Instant| started.1 + at.saturating_duration_since(started.0);
+        let Self { tracer, mut span, started, start_time, stages } = self;
+        let time = |at: Instant| start_time + at.saturating_duration_since(started);
         let parent = Context::new().with_remote_span_context(span.span_context().clone());
-        for (stage, start, end) in stages {
+        for StageSpan { stage, start, end } in stages {
             let builder = tracer.span_builder(stage.name()).with_start_time(time(start));
             builder.start_with_context(&tracer, &parent).end_with_timestamp(time(end));
         }
@@ -143,7 +158,7 @@ impl CallSpan {
         if call.code != Code::Ok {
             span.set_status(Status::error(code_name(call.code as usize)));
         }
-        span.end_with_timestamp(started.1 + call.took);
+        span.end_with_timestamp(start_time + call.took);
     }
 }
 
@@ -168,11 +183,13 @@ struct LoggingExporter {
 
 impl SpanExporter for LoggingExporter {
     async fn export(&self, batch: Vec<SpanData>) -> OTelSdkResult {
-        self.exporter.export(batch).await.inspect_err(|error| {
-            if self.warnings.lock().pass(Instant::now()) {
-                tracing::warn!(%error, "failed to send traces; dropping them");
-            }
-        })
+        let exported = self.exporter.export(batch).await;
+        if let Err(error) = &exported
+            && self.warnings.lock().pass(Instant::now())
+        {
+            tracing::warn!(%error, "failed to send traces; dropping them");
+        }
+        exported
     }
 
     fn set_resource(&mut self, resource: &Resource) {

@@ -10,10 +10,10 @@ use super::client::Client;
 use super::tally::{Counts, Group, Tally};
 use crate::methods::Method;
 
-/// A report covers the current period and the one before.
+/// A report covers the current period and the previous period.
 const PERIOD: Duration = Duration::from_secs(5);
 
-/// Rows of a table. A thread has four tables, and a row takes about 250 bytes.
+/// Maximum number of rows in a table. A thread has four tables, and a row takes about 250 bytes.
 const ROWS_MAX: usize = 448;
 
 /// The traffic of a request or of a part of a stream.
@@ -24,7 +24,7 @@ pub(super) struct Amount {
     pub(super) events: u64,
 }
 
-/// Who has caused an [`Amount`], and how.
+/// The client, method and key prefix that have caused an [`Amount`].
 #[derive(Clone, Debug)]
 pub(super) struct Cause {
     pub(super) client: Client,
@@ -36,7 +36,7 @@ pub(super) struct Cause {
 #[derive(Debug, Default)]
 struct Usage {
     sum: Amount,
-    /// The amount with the most bytes.
+    /// The size in bytes and the cause of the largest single amount.
     largest: Option<(u64, Cause)>,
 }
 
@@ -86,9 +86,11 @@ pub(super) struct Traffic {
 
 impl Traffic {
     pub(super) fn new(started: Instant) -> Self {
-        let current = Tables::default();
-        let previous = Tables::default();
-        Self { current, previous, period_end: started + PERIOD }
+        Self {
+            current: Tables::default(),
+            previous: Tables::default(),
+            period_end: started + PERIOD,
+        }
     }
 
     pub(super) fn count(&mut self, cause: &Cause, amount: Amount, now: Instant) {
@@ -198,7 +200,9 @@ mod tests {
         let now = Instant::now();
         let mut traffic = Traffic::new(now);
         let mut report = TrafficReport::new(now, now);
-        (1..=5000).for_each(|port| traffic.count(&put_from(port), ONE, now));
+        for port in 1..=5000 {
+            traffic.count(&put_from(port), ONE, now);
+        }
         report.add(&mut traffic);
         let [host] = &report.finish().clients[..] else { panic!("one row") };
         assert_eq!((host.name.as_str(), host.requests), ("app@10.0.0.1", 5000));

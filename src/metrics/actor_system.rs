@@ -205,10 +205,12 @@ fn raft_metrics(raft: &RaftStatus, is_learner: bool) -> Vec<MetricFamily> {
 }
 
 fn store_metrics(view: &View) -> Vec<MetricFamily> {
-    let alarms = view.cluster().alarms.iter().fold(Family::new(ALARMS), |family, alarm| {
+    let mut alarms = Family::new(ALARMS);
+    for alarm in &view.cluster().alarms {
         let kind = AlarmType::try_from(alarm.0).map_or("UNKNOWN", |kind| kind.as_str_name());
-        family.with(&[("server_id", &format!("{:x}", alarm.1)), ("alarm_type", kind)], 1.0)
-    });
+        let member = format!("{:x}", alarm.1);
+        alarms = alarms.with(&[("server_id", &member), ("alarm_type", kind)], 1.0);
+    }
     vec![
         alarms.build(),
         CHECKS_OUTER_RANGES.with_value(bool_value(checks_outer_ranges(view.cluster()))),
@@ -234,16 +236,15 @@ fn mailbox_metrics(all: &[std::sync::Arc<MailboxStats>]) -> Vec<MetricFamily> {
         (REFUSED, |stats| stats.refused() as f64),
         (BUSY, |stats| stats.busy().as_secs_f64()),
     ];
-    values
-        .into_iter()
-        .map(|(desc, value_of)| {
-            all.iter()
-                .fold(Family::new(desc), |family, stats| {
-                    family.with(&[("mailbox", stats.name.as_str())], value_of(stats))
-                })
-                .build()
-        })
-        .collect()
+    let mut families = Vec::new();
+    for (desc, value_of) in values {
+        let mut family = Family::new(desc);
+        for stats in all {
+            family = family.with(&[("mailbox", stats.name.as_str())], value_of(stats));
+        }
+        families.push(family.build());
+    }
+    families
 }
 
 fn bool_value(is_set: bool) -> f64 {

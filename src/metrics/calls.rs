@@ -73,7 +73,7 @@ impl CallMetrics {
         )?;
         let received = vec("grpc_server_msg_received_total", "Received messages.", labels)?;
         let sent = vec("grpc_server_msg_sent_total", "Sent messages.", labels)?;
-        let seconds = extensive.then(|| handling_seconds(registry, labels)).transpose()?;
+        let seconds = if extensive { Some(handling_seconds(registry, labels)?) } else { None };
         let methods = Method::ALL
             .iter()
             .map(|method| {
@@ -189,11 +189,14 @@ impl ClientVersions {
     }
 
     fn find(&self, name: &str) -> &Version {
-        self.known
-            .iter()
-            .map(|slot| slot.get_or_init(|| version(&self.vec, name)))
-            .find(|known| &*known.name == name)
-            .unwrap_or_else(|| self.others.get_or_init(|| version(&self.vec, "others")))
+        for slot in &self.known {
+            // The first free slot is taken for this version.
+            let known = slot.get_or_init(|| version(&self.vec, name));
+            if &*known.name == name {
+                return known;
+            }
+        }
+        self.others.get_or_init(|| version(&self.vec, "others"))
     }
 }
 

@@ -1,8 +1,8 @@
 //! Prometheus metrics of the member, in the registry that `/metrics` serves.
 //!
-//! Owns: the metrics of the network services, and those that are read from the actor system on
-//! each scrape. Actors register their own metrics (fsyncs, batches) in the same registry.
-//! Never: does more per call than adding to an atomic.
+//! Owns: the metrics of the network services, and the metrics that are read from the actor system
+//! on each scrape. Actors register their own metrics (fsyncs, batches) in the same registry. Never:
+//! does more per call than adding to an atomic.
 
 mod actor_system;
 mod calls;

@@ -71,9 +71,11 @@ impl Collector for V2Collector {
             ("compareAndSwap", store.compare_and_swap),
             ("compareAndDelete", store.compare_and_delete),
         ];
-        let writes = actions.into_iter().fold(Family::new(WRITES), |family, (action, counter)| {
-            family.with(&[("action", action)], (counter.succeeded + counter.failed) as f64)
-        });
+        let mut writes = Family::new(WRITES);
+        for (action, counter) in actions {
+            writes =
+                writes.with(&[("action", action)], (counter.succeeded + counter.failed) as f64);
+        }
         vec![
             reads.build(),
             writes.build(),

@@ -24,7 +24,7 @@ const CASTCTL_0E5D8CA: Release = &[
     ("check", "perf datascale"),
 ];
 
-/// Only the lists that have changed.
+/// Has only the lists that differ from the previous release.
 const CASTCTL_EA0ACC4: Release = &[
     (
         "",
@@ -65,7 +65,7 @@ fn check(root: &Command, release: Release) {
     for (parent, names) in release {
         let parent = root.find_subcommand(parent).unwrap_or(root);
         for name in names.split(' ') {
-            // clap adds this command.
+            // clap adds the command `help`.
             let all = || names.split(' ').chain(["help"]);
             let is_unique =
                 |prefix: &&str| all().filter(|other| other.starts_with(prefix)).count() == 1;

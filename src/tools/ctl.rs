@@ -1,4 +1,5 @@
-//! `castctl`: the client of [`castd_ctl`], with the code of `castutl` for the commands that work on files.
+//! `castctl`: the client of [`castd_ctl`], with the code of `castutl` for the commands that work on
+//! files.
 
 use std::ffi::OsString;
 use std::path::PathBuf;
@@ -25,8 +26,8 @@ fn run_offline(command: OfflineCommand) -> Result<(), Failure> {
     })
 }
 
-/// `snapshot status`. Unlike etcdutl 3.7, etcdctl counts all entries of the database as keys, prints
-/// no version, and draws its table in ASCII.
+/// `snapshot status`. Unlike etcdutl 3.7, etcdctl counts all entries of the database as keys,
+/// prints no version, and draws its table in ASCII.
 fn status(filenames: &[PathBuf], format: Format) -> Result<(), Failure> {
     let status = utl::SnapshotStatus::read(filenames)?;
     let text = format.render(&status.columns(status.entries))?;

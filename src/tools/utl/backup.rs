@@ -2,7 +2,8 @@
 //!
 //! A checkpoint's files never change, and the log only grows. So the files that exist at one moment
 //! are what a crash at that moment would leave. A copy is inconsistent if the member finishes a
-//! checkpoint or recycles a segment meanwhile. Opening the copy detects that, and it is made again.
+//! checkpoint or recycles a segment meanwhile. Opening the copy detects the inconsistency, and the
+//! copy is then repeated.
 
 use std::fs::{self, DirBuilder, File};
 use std::io;
@@ -20,7 +21,7 @@ use crate::node::existing;
 
 const ATTEMPTS_MAX: u32 = 10;
 
-/// Copies the member's files. The copy has its name only when it is complete.
+/// Copies the member's files. The copy gets its final name only when it is complete.
 pub(in crate::tools) fn backup(options: &Backup) -> Result<(), Failure> {
     let source = StoppedMember::new(&options.data_dir, options.wal_dir.as_ref());
     source.check()?;
@@ -40,7 +41,8 @@ pub(in crate::tools) fn backup(options: &Backup) -> Result<(), Failure> {
     Ok(sync_parent(&member_dir)?)
 }
 
-/// Copies the member's files to a new data directory, until the copy opens. Leaves nothing after a failure.
+/// Copies the member's files to a new data directory, and retries until the copy can be opened.
+/// Leaves nothing after a failure.
 pub(super) fn copy_consistently(
     source: &StoppedMember,
     data_dir: &Path,
@@ -66,7 +68,7 @@ pub(super) fn copy_consistently(
 }
 
 fn copy_member(source: &StoppedMember, target: &StoppedMember) -> Result<(), Failure> {
-    // The checkpoint is opened first, so that the log reaches at least as far.
+    // The checkpoint is opened first, so that the log reaches at least the checkpoint's index.
     let checkpoint = open_files(&source.snap_dir, &target.snap_dir)?;
     let mut log = open_files(&source.wal_dir, &target.wal_dir)?;
     log.retain(|(_, path)| path.extension().is_some_and(|extension| extension == "wal"));

@@ -19,7 +19,8 @@ use crate::node::{
     AsOwner, ExportError, InPlaceExport, exists, has_etcd_data, log_program_to_start,
 };
 
-/// The quota that is advised leaves this much room for writes, or a quarter of the database if that is more.
+/// The advised quota leaves this much room for writes, or a quarter of the database if that is
+/// more.
 const ROOM_BYTES_MIN: u64 = 16 << 20;
 
 /// etcd's default of `--quota-backend-bytes`.
@@ -27,11 +28,11 @@ const DEFAULT_QUOTA_BYTES: u64 = 2 << 30;
 
 pub(super) fn export(options: &Export, timeout: Duration) -> Result<(), Failure> {
     let member = StoppedMember::new(&options.data_dir, options.wal_dir.as_ref());
-    export_member(&member, options, timeout).inspect_err(|_| {
-        if options.in_place {
-            log_program_to_start(&member.snap_dir, &member.wal_dir);
-        }
-    })
+    let exported = export_member(&member, options, timeout);
+    if exported.is_err() && options.in_place {
+        log_program_to_start(&member.snap_dir, &member.wal_dir);
+    }
+    exported
 }
 
 fn export_member(
@@ -69,22 +70,25 @@ fn export_to(
         return Err(Failure::new(1, format!("{} exists", output.display())));
     }
     let (_lock, opened) = member.open(timeout)?;
-    // An incomplete directory must not look like a complete one.
+    // An incomplete directory must not have the final name.
     let partial = output.with_added_extension("partial");
     if exists(&partial)? {
         fs::remove_dir_all(&partial)?;
     }
     let snap_dir = partial.join("member/snap");
     let wal_dir = partial.join("member/wal");
-    write(opened, (&snap_dir, &wal_dir), version)
-        .and_then(|()| Ok(sync_parent(&partial.join("member"))?))
+    let written = write(opened, (&snap_dir, &wal_dir), version)
+        .and_then(|()| Ok(sync_parent(&partial.join("member"))?));
+    if let Err(error) = written {
         // Fails if the directory was not created.
-        .inspect_err(|_| drop(fs::remove_dir_all(&partial)))?;
+        let _ = fs::remove_dir_all(&partial);
+        return Err(error);
+    }
     fs::rename(&partial, output)?;
     Ok(sync_parent(output)?)
 }
 
-/// Can be repeated after an interruption at any step.
+/// Replaces castd's files by etcd's. The command can be repeated after an interruption at any step.
 fn export_in_place(
     member: &StoppedMember,
     version: EtcdVersion,
@@ -92,8 +96,9 @@ fn export_in_place(
 ) -> Result<(), Failure> {
     let exchange = InPlaceExport::new(&member.snap_dir, &member.wal_dir)?;
     let is_interrupted = match InPlaceExport::check_complete(&member.snap_dir) {
+        Ok(()) => false,
         Err(ExportError::Interrupted(_)) => true,
-        checked => checked.map(|()| false)?,
+        Err(error) => return Err(error.into()),
     };
     if is_interrupted || has_etcd_data(&member.snap_dir)? {
         tracing::info!({ "data-dir" = %member.data_dir.display() }, "the files for etcd exist already");
@@ -114,7 +119,8 @@ fn export_in_place(
 
 /// Checks that etcd `version` can use the files of an earlier export.
 fn check_version(member: &StoppedMember, version: EtcdVersion) -> Result<(), Failure> {
-    match read_cluster(&member.snap_dir, &member.wal_dir)?.1.minor_version() {
+    let (_, cluster) = read_cluster(&member.snap_dir, &member.wal_dir)?;
+    match cluster.minor_version() {
         Some(written) if written > version => {
             let text = format!(
                 "{} has files for etcd {written} already: for etcd {version}, start castd on them, stop \
@@ -134,7 +140,7 @@ fn write(opened: Opened, dirs: (&Path, &Path), version: EtcdVersion) -> Result<(
         opened.into_export().map_err(|reason| Failure::new(1, reason))?;
     let mut current = export.meta().cluster.minor_version().unwrap_or(version);
     let mut is_pending = false;
-    // The commit index on disk lags, so the member may have applied these entries.
+    // The commit index on disk lags, so the member may have applied the entries after it.
     for (_, op) in entries.iter().flat_map(|entry| decode_request(entry.data.clone())) {
         is_pending |= matches!(op, Op::V2(_));
         if let Op::ClusterVersionSet(set) = op {
@@ -172,7 +178,8 @@ fn write(opened: Opened, dirs: (&Path, &Path), version: EtcdVersion) -> Result<(
     Ok(())
 }
 
-/// castd's `dbSize` can be half of etcd's, so a quota that was enough may not be.
+/// Prints the quota that etcd needs. castd's `dbSize` can be half of etcd's, so castd's quota may
+/// be too small for etcd.
 fn print_quota(database_bytes: u64) {
     let quota = database_bytes + (database_bytes / 4).max(ROOM_BYTES_MIN);
     let default = if quota <= DEFAULT_QUOTA_BYTES { "is enough" } else { "is too small" };

@@ -1,6 +1,7 @@
-//! `castutl`, the counterpart of `etcdutl`: backups and data directories of members that do not run.
+//! `castutl`, the counterpart of `etcdutl`: backups and data directories of members that do not
+//! run.
 //!
-//! Commands, flags, output and exit codes are those of etcdutl 3.7. `backup` is from 3.5; `export`,
+//! Commands, flags, output and exit codes match etcdutl 3.7. `backup` is from 3.5; `export`,
 //! `lift-quarantine` and `snapshot save` are castd's own.
 
 mod args;
@@ -38,13 +39,13 @@ pub(super) fn with_log(command: impl FnOnce() -> Result<(), Failure>) -> Result<
         outputs: vec![Output::Stderr],
         ..LogConfig::default()
     };
-    // Without a logger the command works, too.
+    // The command also works if the logger cannot start.
     let _logger = logging::init(&log);
     catch_block_file_failure(command)
 }
 
 fn execute(cli: args::Cli) -> Result<(), Failure> {
-    // An error only for commands that print a result.
+    // An invalid format is an error only for the commands that print a result.
     let format = Format::parse(&cli.write_out);
     match cli.command.or(cli.version.then_some(Command::Version)) {
         None => {

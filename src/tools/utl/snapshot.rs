@@ -27,8 +27,7 @@ use serde_json::{Value, json};
 use crate::config::{self, Config, InitialCluster, Outcome};
 use crate::node::{RESTORING, exists, restored_cluster};
 
-/// A file has a SHA-256 at its end when it is this much longer than a multiple of
-/// [`SECTOR_BYTES`].
+/// A snapshot ends with a SHA-256 if its length is a multiple of this size plus the hash's length.
 const SECTOR_BYTES: u64 = 512;
 
 /// `snapshot status`.
@@ -178,9 +177,11 @@ pub(in crate::tools) fn restore(options: &Restore) -> Result<(), Failure> {
     if options.mark_compacted != (options.bump_revision > 0) {
         return Err(Failure::bad_arguments("--mark-compacted required if --revision-bump > 0"));
     }
-    restore_file(path, options).inspect_err(|_| {
+    let restored = restore_file(path, options);
+    if restored.is_err() {
         tracing::error!("nothing is restored: repeat the restore before castd starts");
-    })
+    }
+    restored
 }
 
 fn restore_file(path: &Path, options: &Restore) -> Result<(), Failure> {
@@ -200,14 +201,15 @@ fn restore_file(path: &Path, options: &Restore) -> Result<(), Failure> {
         // A wrong hash explains why the file cannot be read.
         checking.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))?;
         bump_revision(imported?, options.bump_revision)
-    })
-    .inspect_err(|_| {
-        // The next restore would remove it, too.
+    });
+    if imported.is_err() {
+        // If this fails, the next restore removes the directory.
         let _ = fs::remove_dir_all(&target.restoring);
         if is_dir_new {
             let _ = fs::remove_dir(&data_dir);
         }
-    })?;
+    }
+    let imported = imported?;
     for member in cluster.members.values() {
         tracing::info!(
             {
@@ -250,13 +252,15 @@ fn cluster(options: &Restore) -> Result<(Identity, ClusterState), Failure> {
     let mut config: Config = match config::load(args, std::iter::empty()) {
         Outcome::Run(config) => *config,
         Outcome::Exit(exit) => {
-            let error = exit.notices.iter().rev().flat_map(|notice| &notice.fields);
-            let error = error.clone().find(|(name, _)| *name == "error");
-            let text = error.map_or(exit.stderr.clone(), |(_, error)| text_of(error));
+            let mut fields = exit.notices.iter().rev().flat_map(|notice| &notice.fields);
+            let text = match fields.find(|(name, _)| *name == "error") {
+                Some((_, error)) => text_of(error),
+                None => exit.stderr.clone(),
+            };
             return Err(Failure::new(1, text.trim()));
         }
     };
-    // The server replaces the default cluster when it has another name.
+    // Undo the server's rule that derives a default `--initial-cluster` from `--name`.
     config.initial_cluster = initial_cluster;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     runtime.block_on(restored_cluster(&config)).map_err(|error| Failure::new(1, error))
@@ -303,10 +307,10 @@ fn check_hash(path: &Path, skip: bool) -> Result<(), Failure> {
     Err(Failure::new(1, format!("expected sha256 {expected}, got {found} in {}", path.display())))
 }
 
-/// A file in a new `--wal-dir`, as long as the restore is not complete.
+/// A marker file in a new `--wal-dir`. It exists until the restore is complete.
 const INCOMPLETE: &str = "restoring";
 
-/// The new data directory. Until everything is durable, its content has another name.
+/// The new data directory. Its directory `member` has a temporary name until all files are durable.
 struct Target {
     member: PathBuf,
     restoring: PathBuf,
@@ -317,7 +321,8 @@ struct Target {
 impl Target {
     fn prepare(data_dir: &Path, wal_dir: Option<&Path>) -> Result<Self, Failure> {
         let restoring = data_dir.join(RESTORING);
-        // Left behind by an interrupted restore. Without it, the log may belong to a member.
+        // An interrupted restore leaves this directory behind. Only then may a WAL be removed:
+        // otherwise the WAL may belong to a member.
         if exists(&restoring)? {
             match wal_dir {
                 Some(dir) if exists(&dir.join(INCOMPLETE))? => fs::remove_dir_all(dir)?,
@@ -327,9 +332,9 @@ impl Target {
             }
             // Removes the log's parent directories if they are empty.
             let above = wal_dir.into_iter().flat_map(Path::ancestors);
-            above
-                .take_while(|dir| dir.starts_with(data_dir))
-                .for_each(|dir| drop(fs::remove_dir(dir)));
+            for dir in above.take_while(|dir| dir.starts_with(data_dir)) {
+                let _ = fs::remove_dir(dir);
+            }
             if exists(&restoring)? {
                 fs::remove_dir_all(&restoring)?;
             }
@@ -350,7 +355,7 @@ impl Target {
         }
         let member = data_dir.join("member");
         let wal = wal_dir.map_or_else(|| member.join("wal"), Path::to_path_buf);
-        // A log below `member` gets its place with that directory.
+        // A WAL inside `member` is written under the temporary name too, and is renamed with it.
         let wal = match resolve_existing(&wal)?.strip_prefix(resolve_existing(&member)?) {
             Ok(below) => restoring.join(below),
             Err(_) => wal,
@@ -372,25 +377,30 @@ impl Target {
         let _progress = Progress::spinner("writing");
         create(WalOptions::new(&self.wal), &self.restoring.join("snap"), member)?;
         fs::rename(&self.restoring, &self.member)?;
-        let finished =
-            sync_parent(&self.member).and_then(|()| incomplete.map_or(Ok(()), fs::remove_file));
+        let mut finished = sync_parent(&self.member);
+        if finished.is_ok()
+            && let Some(file) = incomplete
+        {
+            finished = fs::remove_file(file);
+        }
         if finished.is_err() {
-            // A restore that has failed can be repeated.
+            // Undo the rename, so that the failed restore can be repeated.
             fs::rename(&self.member, &self.restoring)?;
         }
         Ok(finished?)
     }
 }
 
-/// The absolute path, without links in the part that exists.
+/// The absolute path, with symbolic links resolved in the part that exists.
 fn resolve_existing(path: &Path) -> io::Result<PathBuf> {
     let path = std::path::absolute(path)?;
-    match (path.canonicalize(), path.parent().zip(path.file_name())) {
-        (Err(error), Some((parent, name))) if error.kind() == io::ErrorKind::NotFound => {
-            Ok(resolve_existing(parent)?.join(name))
-        }
-        (Err(error), None) if error.kind() == io::ErrorKind::NotFound => Ok(path),
-        (resolved, _) => resolved,
+    match path.canonicalize() {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+        resolved => return resolved,
+    }
+    match (path.parent(), path.file_name()) {
+        (Some(parent), Some(name)) => Ok(resolve_existing(parent)?.join(name)),
+        _ => Ok(path),
     }
 }
 

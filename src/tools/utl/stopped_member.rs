@@ -68,7 +68,8 @@ impl StoppedMember {
         let version = target.parse::<EtcdVersion>().map_err(|_| {
             Failure::new(1, format!("target version {target:?} not supported. Use 3.5 to 3.7"))
         })?;
-        // An older version is asked for in order to start an older etcd.
+        // An operator who asks for an older version wants to start an older etcd, which needs an
+        // export.
         if version < EtcdVersion::V3_7
             && !has_etcd_data(&self.snap_dir)?
             && self.snap_dir.try_exists()?
@@ -98,7 +99,8 @@ impl StoppedMember {
         Ok(())
     }
 
-    /// `snapshot save`. If the member runs, this saves a copy of its files, which it keeps beside `path` meanwhile.
+    /// `snapshot save`. If the member is running, the snapshot is made from a temporary copy of its
+    /// files, next to `path`.
     pub(super) fn save(&self, path: &Path, timeout: Duration) -> Result<(), Failure> {
         self.check()?;
         if !matches!(DataDir::open(&self.data_dir, &self.member_dir), Err(DataDirError::InUse(_))) {
@@ -112,7 +114,7 @@ impl StoppedMember {
                 format!("cannot copy the files of the running member to {dir}: {reason}"),
             )
         };
-        // An interrupted run may have left its copy. Otherwise this fails.
+        // Removes the copy of an interrupted run. Fails if there is no such copy.
         let _ = fs::remove_dir_all(&copy_dir);
         DirBuilder::new()
             .mode(0o700)
@@ -124,7 +126,7 @@ impl StoppedMember {
         saved
     }
 
-    /// The file has its name only when it is complete.
+    /// Saves the snapshot. The file gets its final name only when it is complete.
     fn save_stopped(&self, path: &Path, timeout: Duration) -> Result<(), Failure> {
         let (_lock, opened) = self.open(timeout)?;
         let export = opened.into_backup().map_err(|reason| Failure::new(1, reason))?;
