@@ -10,8 +10,8 @@ use tonic::codec::{BufferSettings, Codec, DecodeBuf, Decoder, EncodeBuf, Encoder
 
 use crate::diagnostics::CallRecord;
 
-/// Initial size of the buffers for requests and responses. Small, because each call has two and
-/// most messages are.
+/// Initial size of the buffers for requests and responses. Small, because each call has two buffers
+/// and most messages are short.
 const BUFFER_BYTES: usize = 1024;
 
 /// Ready messages of a stream are sent together up to about this size.

@@ -30,13 +30,13 @@ thread_local! {
     static IS_FANNING_OUT: Cell<bool> = const { Cell::new(false) };
 }
 
-/// Whether stream responses were sent on this thread since the last [`end_fan_out`]. More are
-/// likely to follow, because many clients watch the same keys.
+/// Whether watch responses were sent on this thread since the last [`end_fan_out`]. More responses
+/// are likely to follow, because many clients watch the same keys.
 pub(crate) fn is_fanning_out() -> bool {
     IS_FANNING_OUT.get()
 }
 
-/// Called when a stream response is sent.
+/// Called when a watch response is sent.
 pub(crate) fn begin_fan_out() {
     IS_FANNING_OUT.set(true);
 }
@@ -79,8 +79,8 @@ where
     }
 }
 
-/// Calls the handler. Drops the request's headers, which a stream would keep for as long as it is
-/// open.
+/// Calls the handler. Drops the request's headers, which a stream would otherwise keep for as long
+/// as it is open.
 async fn open<B, Req, S, F, Fut>(
     services: Arc<Services>,
     record: Arc<CallRecord>,

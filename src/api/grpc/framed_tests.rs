@@ -55,7 +55,7 @@ impl Fixture {
     }
 }
 
-/// The sum of a metric's counters, or of those with this code.
+/// The sum of a metric's counters, or only of the counters with this status code.
 fn sum(registry: &Registry, name: &str, code: Option<&str>) -> u64 {
     let families = registry.gather();
     let family = families.iter().find(|family| family.name() == name).expect("registered");
@@ -65,7 +65,7 @@ fn sum(registry: &Registry, name: &str, code: Option<&str>) -> u64 {
     counts.map(|metric| metric.get_counter().get_value() as u64).sum()
 }
 
-/// Number of calls that ended with this code, and with any.
+/// Number of calls that ended with this code, and number of all ended calls.
 fn ended_calls(registry: &Registry, code: &str) -> (u64, u64) {
     let name = "grpc_server_handled_total";
     (sum(registry, name, Some(code)), sum(registry, name, None))

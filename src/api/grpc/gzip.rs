@@ -26,7 +26,8 @@ static ENCODING: HeaderName = HeaderName::from_static("grpc-encoding");
 /// The first byte of a compressed message. A client may leave some messages uncompressed.
 const COMPRESSED: u8 = 1;
 
-/// Limits the threads that decompress, and so the messages that are not counted yet.
+/// Limits the threads that decompress. That also limits the decompressed messages that the upload
+/// budget has not counted yet.
 static THREADS: Semaphore = Semaphore::const_new(2);
 
 /// Whether the messages of a request may be compressed.
@@ -70,7 +71,7 @@ pub(crate) fn decompress(
 /// The messages of a request's body.
 struct Messages {
     body: Body,
-    /// Received and not returned yet.
+    /// Bytes that were received, and not yet returned as a message.
     buffer: BytesMut,
     max_bytes: usize,
     uploads: Uploads,
@@ -87,7 +88,7 @@ impl Messages {
             return Ok(Some(message));
         }
         let max_bytes = self.max_bytes;
-        // The permit moves to the thread, which goes on when the call is canceled.
+        // The permit moves to the thread, which keeps running when the call is canceled.
         let permit = THREADS.acquire().await.expect("the semaphore is never closed");
         let inflating = tokio::task::spawn_blocking(move || (inflate(&message, max_bytes), permit));
         let (message, _permit) =
@@ -110,7 +111,11 @@ impl Messages {
                 }
             }
             match self.body.frame().await.transpose()? {
-                Some(frame) => self.buffer.extend(frame.into_data()),
+                Some(frame) => {
+                    if let Ok(data) = frame.into_data() {
+                        self.buffer.extend_from_slice(&data);
+                    }
+                }
                 None if self.buffer.is_empty() => return Ok(None),
                 None => return Err(Status::internal("unexpected EOF")),
             }
@@ -125,7 +130,7 @@ impl Messages {
     }
 }
 
-/// Decompresses a message. Argument and result have a prefix.
+/// Decompresses a message. Both `compressed` and the result begin with gRPC's message prefix.
 fn inflate(compressed: &[u8], max_bytes: usize) -> Result<Bytes, Status> {
     let mut message = vec![0; PREFIX_BYTES];
     let length = MultiGzDecoder::new(&compressed[PREFIX_BYTES..])

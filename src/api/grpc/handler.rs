@@ -48,7 +48,8 @@ where
 {
     let mut recorder = CallRecorder::start(&services.observer, method, request.headers());
     let mut grpc = grpc(&services, &recorder.record);
-    // The request counts until it is answered, long after tonic has dropped its body.
+    // The request counts in the upload budget until it is answered, long after tonic has dropped
+    // its body.
     let received = Arc::default();
     let request = request
         .map(OneRequest::new)
@@ -65,15 +66,17 @@ where
     recorder.record.enter(Stage::Send);
     let encoded = response.extensions_mut().remove::<EncodedResponse>();
     if let Some(chunks) = encoded.and_then(|encoded| encoded.0.lock().take()) {
-        // A shutdown completes the response, as that of any request in progress.
-        // Until its last piece is sent, the client can still abandon it.
+        // A shutdown does not interrupt this response, because it completes all requests in
+        // progress. The call counts as cancelled until the last piece is sent, because the client
+        // can still abandon it.
         recorder.set_code(Code::Cancelled);
         return response.map(|_| Body::new(FramedBody::new(chunks, pending().boxed(), recorder)));
     }
     response
 }
 
-/// The pieces of a response, in a form that can be an extension: these must be `Clone` and `Sync`.
+/// The pieces of an encoded response, wrapped to be an HTTP extension. Extensions must be `Clone`
+/// and `Sync`.
 #[derive(Clone)]
 struct EncodedResponse(Arc<Mutex<Option<Responses<Chunk>>>>);
 
@@ -131,9 +134,13 @@ where
         .max_encoding_message_size(SEND_BYTES_MAX)
 }
 
-/// The status code in the headers of a response. A response with messages has it in its trailers.
+/// The status code in the headers of a response. A response with messages has its status in the
+/// trailers instead.
 fn code_of(response: &Response<Body>) -> Code {
-    response.headers().get(&GRPC_STATUS).map_or(Code::Ok, |code| Code::from_bytes(code.as_bytes()))
+    match response.headers().get(&GRPC_STATUS) {
+        Some(code) => Code::from_bytes(code.as_bytes()),
+        None => Code::Ok,
+    }
 }
 
 /// As [`with_go_text`], for a response of tonic.
@@ -150,17 +157,19 @@ pub(crate) fn with_go_status(response: Response<Body>) -> Response<Body> {
 /// A handler function and its context.
 struct Handler<F> {
     method: Method,
-    /// The function and the parts of its [`Call`]. It is called once.
+    /// The function and the parts of its [`Call`]. The function is called once.
     start: Option<(F, Arc<Services>, Arc<CallRecord>)>,
-    /// `None` for a unary call, whose end [`unary`] records.
+    /// `None` for a unary call, because [`unary`] itself records the end of the call.
     recorder: Option<CallRecorder>,
 }
 
 impl<F> Handler<F> {
     fn admit(&mut self, metadata: &MetadataMap) -> Result<(Call, F), Status> {
-        let called = || Status::internal("castd: a handler was called twice");
-        let (function, services, record) = self.start.take().ok_or_else(called)?;
-        Ok((admit(services, record, metadata.as_ref()).map_err(ServiceError::from)?, function))
+        let Some((function, services, record)) = self.start.take() else {
+            return Err(Status::internal("castd: a handler was called twice"));
+        };
+        let call = admit(services, record, metadata.as_ref()).map_err(ServiceError::from)?;
+        Ok((call, function))
     }
 }
 
@@ -168,7 +177,8 @@ struct UnaryCall<F>(Handler<F>);
 
 type IntoTonic<Resp> = fn(ServiceResult<Resp>) -> Result<tonic::Response<Resp>, Status>;
 
-/// An encoded response is passed as an extension of an empty one, which is never encoded.
+/// Converts a handler's result for tonic. An encoded response travels as an extension of an empty
+/// message, which tonic never encodes.
 fn into_tonic<Resp: Default>(result: ServiceResult<Resp>) -> Result<tonic::Response<Resp>, Status> {
     match result? {
         Reply::Message(message) => Ok(tonic::Response::new(message)),
@@ -239,15 +249,20 @@ impl<F> StreamCall<F> {
                 let interruption = call.services.stream_interruption(requires_leader, uses_keys);
                 let call = call.authorize(rule).await.map_err(ServiceError::from)?;
                 call.record.enter(Stage::Handler);
-                Ok::<_, Status>((function(call, request.into_inner()).await?, interruption))
+                let responses = function(call, request.into_inner()).await?;
+                Ok::<_, Status>((responses, interruption))
             };
-            let opened = opening.await;
-            if let (Err(status), Some(recorder)) = (&opened, &mut recorder) {
-                recorder.set_code(status.code());
+            match opening.await {
+                Ok((responses, interruption)) => {
+                    Ok(tonic::Response::new(ResponseStream::new(responses, interruption, recorder)))
+                }
+                Err(status) => {
+                    if let Some(recorder) = &mut recorder {
+                        recorder.set_code(status.code());
+                    }
+                    Err(status)
+                }
             }
-            opened.map(|(responses, interruption)| {
-                tonic::Response::new(ResponseStream::new(responses, interruption, recorder))
-            })
         })
     }
 }

@@ -36,7 +36,7 @@ pub(super) async fn list(_call: Call, _request: ()) -> ServiceResult<HealthListR
     Ok(HealthListResponse { statuses: BTreeMap::from([(String::new(), serving)]) }.into())
 }
 
-/// Sends the status once. It changes only with a shutdown, which ends the stream.
+/// Sends the status once. The status changes only with a shutdown, which ends the stream.
 pub(super) async fn watch(
     _call: Call,
     request: HealthCheckRequest,

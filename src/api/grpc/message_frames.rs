@@ -1,7 +1,7 @@
 //! Cuts the bytes of a response body into the DATA frames that grpc-go sends.
 //!
-//! Each message begins a frame, and all its frames except the last are full. Some clients that use no
-//! library of gRPC, such as eetcd and etcdex, read only one message from each frame.
+//! Each message begins a frame, and all its frames except the last are full. Some clients that use
+//! no gRPC library, such as eetcd and etcdex, read only one message from each frame.
 
 use bytes::{Buf, Bytes};
 
@@ -10,7 +10,7 @@ use crate::services::PREFIX_BYTES;
 /// The size of a full frame.
 const FRAME_BYTES: usize = 16 << 10;
 
-/// Takes the messages of a body in pieces of any size.
+/// Receives a body in pieces of any size, and returns it as frames.
 #[derive(Debug, Default)]
 pub(super) struct MessageFrames {
     /// The start of the next frame, if that frame began in an earlier piece.
@@ -28,7 +28,8 @@ impl MessageFrames {
         self.piece = piece;
     }
 
-    /// Removes the next frame. Several frames of one message may be returned together, since h2 cuts them.
+    /// Removes the next frame. Several frames of one message may be returned together, because h2
+    /// splits them again.
     pub(super) fn pop(&mut self) -> Option<Bytes> {
         if self.message_bytes == 0 {
             let mut length = &self.peek(PREFIX_BYTES)?[1..];
@@ -47,7 +48,8 @@ impl MessageFrames {
         Some(frames)
     }
 
-    /// The next `length` bytes, if they have arrived. Copies them only if they are in several pieces.
+    /// The next `length` bytes, if they have arrived. Copies them only if they are in several
+    /// pieces.
     fn peek(&mut self, length: usize) -> Option<&[u8]> {
         if self.joined.is_empty() && self.piece.len() >= length {
             return Some(&self.piece[..length]);

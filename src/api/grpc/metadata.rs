@@ -44,15 +44,18 @@ impl<'a> Known<'a> {
 
     /// The auth token.
     fn token(&self) -> Option<Secret> {
-        let text = String::from_utf8_lossy(self.token.or(self.authorization)?.as_bytes());
-        Some(text.strip_prefix("Bearer ").unwrap_or(&text).to_owned().into())
+        let header = self.token.or(self.authorization)?;
+        let text = String::from_utf8_lossy(header.as_bytes());
+        let token = text.strip_prefix("Bearer ").unwrap_or(&text);
+        Some(Secret::from(token.to_owned()))
     }
 }
 
 /// Checks whether this member may serve a request.
 ///
 /// # Errors
-/// `NotSupportedForLearner`, `Quarantined`, `AwaitsMajority`, `InvalidClientApiVersion`, `NoLeader`.
+/// `NotSupportedForLearner`, `Quarantined`, `AwaitsMajority`, `InvalidClientApiVersion`,
+/// `NoLeader`.
 pub(super) fn admit(
     services: Arc<Services>,
     record: Arc<CallRecord>,
@@ -60,12 +63,14 @@ pub(super) fn admit(
 ) -> Result<Call, Error> {
     let method = record.method();
     let raft = services.actors.raft_status();
-    // raft's configuration can lag behind the list of members, which decides.
+    // raft's configuration can lag behind the member list, and the member list is authoritative.
     let is_learner = raft.is_learner && services.actors.refuses_as_learner();
     if is_learner && !method.is_for_learners() {
         return Err(Error::NotSupportedForLearner);
     }
-    if let Some(error) = services.actors.quarantine().error().filter(|_| method.uses_keys()) {
+    if method.uses_keys()
+        && let Some(error) = services.actors.quarantine().error()
+    {
         return Err(error);
     }
     let known = Known::of(headers);
@@ -99,9 +104,10 @@ pub(super) fn admit(
     })
 }
 
-/// etcd's C++ client ends a watch whose `created` response has a revision below its start.
+/// Chooses the revision that this client gets in `created` responses. etcd's C++ client ends a
+/// watch whose `created` response has a revision below the start revision.
 pub(crate) fn created_revision(headers: &HeaderMap) -> CreatedRevision {
-    // A program may put its own name first.
+    // A program may put its own name before the library's name.
     let agent = headers.get(USER_AGENT).map(|agent| String::from_utf8_lossy(agent.as_bytes()));
     if agent.is_some_and(|agent| agent.contains("grpc-c++/")) {
         CreatedRevision::Newest
@@ -110,8 +116,8 @@ pub(crate) fn created_revision(headers: &HeaderMap) -> CreatedRevision {
     }
 }
 
-/// Tells the client of a watch stream if it may resume after the revision of a `created` response. It
-/// may not with etcd, so `grpc-proxy` has to know.
+/// Tells the client of a watch stream that it may resume after the revision of a `created`
+/// response. That is not safe with etcd, so `grpc-proxy` needs this header.
 pub(crate) fn announce_created_revision(created: CreatedRevision, headers: &mut HeaderMap) {
     if created == CreatedRevision::BeforeFirstEvent {
         headers.insert(castd_proto::RESUMABLE_CREATED_KEY, HeaderValue::from_static("true"));

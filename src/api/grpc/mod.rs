@@ -56,8 +56,8 @@ use crate::services::{
 use framed::framed_stream;
 use handler::{bidi_stream, server_stream, unary};
 
-/// Boxed, because hyper moves a request's future several times, and its task keeps the memory
-/// while a stream is open.
+/// Boxed, because hyper moves a request's future several times, and hyper's task keeps the future's
+/// memory while a stream is open.
 pub(crate) type ResponseFuture = BoxFuture<'static, Result<Response<Body>, Infallible>>;
 
 /// Whether this is a gRPC request, of any method.
@@ -77,11 +77,11 @@ where
         let text = methods::unknown(request.uri().path());
         return boxed(std::future::ready(Status::unimplemented(text).into_http()));
     };
-    // The methods that are called most have futures of their own, which are smaller.
+    if needs_deadline(method) || gzip::is_compressed(request.headers()) {
+        return boxed(serve_wrapped(services, method, request.map(Body::new)));
+    }
+    // The most frequent methods have futures of their own, which are smaller.
     match method {
-        _ if needs_deadline(method) || gzip::is_compressed(request.headers()) => {
-            boxed(serve_wrapped(services, method, request.map(Body::new)))
-        }
         Method::Put => boxed(unary(services, method, request, kv::put)),
         Method::Range => boxed(unary(services, method, request, kv::range)),
         Method::Txn => boxed(unary(services, method, request, kv::txn)),
@@ -93,7 +93,7 @@ fn boxed(call: impl Future<Output = Response<Body>> + Send + 'static) -> Respons
     Box::pin(call.map(Ok))
 }
 
-/// Whether a call can last long. The other calls only wait for raft, with a timer of their own.
+/// Whether a call can last long. Other calls only wait for raft, and that wait has its own timeout.
 fn needs_deadline(method: Method) -> bool {
     use Method::{Authenticate, Campaign, Compact, Defragment, Hash, HashKv, Lock};
     method.kind() != Kind::Unary
@@ -106,7 +106,7 @@ async fn serve_wrapped(
     method: Method,
     request: Request<Body>,
 ) -> Response<Body> {
-    let timeout = timeout(request.headers()).filter(|_| needs_deadline(method));
+    let timeout = if needs_deadline(method) { timeout(request.headers()) } else { None };
     let max_bytes = services.options.max_message_bytes();
     match decompress(request, max_bytes, &services.uploads, Arc::default()) {
         Ok(request) => {
@@ -189,7 +189,8 @@ async fn serve_other(
     }
 }
 
-/// `RangeStream` has one request, but its responses are framed as those of a watch.
+/// `RangeStream` has one request, but its responses are already encoded and framed, like watch
+/// responses.
 async fn range(
     call: Call,
     mut requests: Requests<RangeRequest>,

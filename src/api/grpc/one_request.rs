@@ -1,5 +1,5 @@
-//! Ends the body of a unary call after its request. grpc-go answers without waiting for the end of the
-//! stream, and tonic would wait.
+//! Ends the body of a unary call after its request. grpc-go answers without waiting for the end of
+//! the stream, and tonic would wait.
 
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};

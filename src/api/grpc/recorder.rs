@@ -8,7 +8,8 @@ use tonic::Code;
 use crate::diagnostics::{CallRecord, Observer};
 use crate::methods::Method;
 
-/// Starts the record of a call, and ends it with the call's status code when this is dropped.
+/// Starts the record of a call, and ends it with the call's status code when the recorder is
+/// dropped.
 pub(super) struct CallRecorder {
     pub(super) record: Arc<CallRecord>,
     code: Code,
@@ -16,7 +17,7 @@ pub(super) struct CallRecorder {
 
 impl CallRecorder {
     pub(super) fn start(observer: &Arc<Observer>, method: Method, headers: &HeaderMap) -> Self {
-        // Without another code, the client has canceled the call.
+        // The call counts as cancelled by the client, unless `set_code` is called.
         Self { record: CallRecord::start(observer, method, headers), code: Code::Cancelled }
     }
 

@@ -1,11 +1,12 @@
 //! Counts the bytes of a large request while they arrive.
 //!
-//! The streams of a connection share its flow control window, so a stream that waited for memory could
-//! block the streams that have it. Without memory the request is refused instead.
+//! The streams of a connection share its flow control window, so a stream that waited for memory
+//! could block the streams that hold the memory. A request that gets no memory is therefore
+//! refused.
 //!
-//! tonic allocates a message's whole length when its first bytes arrive. The allocator reuses such large
-//! buffers late, so hundreds of requests that are refused halfway would exhaust the memory. Therefore
-//! a message waits in small blocks until it is complete.
+//! tonic allocates a message's whole length when its first bytes arrive. The allocator reuses such
+//! large buffers late, so hundreds of requests that are refused halfway would exhaust the memory.
+//! Therefore a message waits in small blocks until it is complete.
 
 use std::collections::VecDeque;
 use std::pin::Pin;
@@ -56,12 +57,12 @@ impl Blocks {
     }
 }
 
-/// Whether tonic can decode or refuse a message that begins with `start`, of which `bytes` have arrived.
+/// Whether tonic can decode or refuse a message. The message begins with `start`, and `bytes` of it
+/// have arrived.
 fn is_ready(start: &[u8], bytes: usize, length_max: usize) -> bool {
-    start.first_chunk().is_some_and(|&[_, a, b, c, d]: &[u8; PREFIX_BYTES]| {
-        let length = u32::from_be_bytes([a, b, c, d]) as usize;
-        length > length_max || bytes - PREFIX_BYTES >= length
-    })
+    let Some(&[_, length @ ..]) = start.first_chunk::<PREFIX_BYTES>() else { return false };
+    let length = u32::from_be_bytes(length) as usize;
+    length > length_max || bytes - PREFIX_BYTES >= length
 }
 
 /// The body of a call with one request.
@@ -79,7 +80,7 @@ pub(super) struct Upload<B> {
 /// The wait for the rest of a large request.
 struct Stall {
     timer: Pin<Box<Sleep>>,
-    /// The refusals of other requests before the wait.
+    /// The value of [`Uploads::refusals`] when the wait began.
     refusals: u64,
 }
 
@@ -146,19 +147,22 @@ impl<B: Body<Data = Bytes, Error: Into<StdError>> + Unpin> Body for Upload<B> {
             let data = frame.as_ref().and_then(Frame::data_ref);
             let counted = services.uploads.count(&mut received.lock(), data.map_or(0, Bytes::len));
             counted.map_err(|error| Status::from(ServiceError::from(error)))?;
+            if !*is_holding {
+                return Poll::Ready(frame.map(Ok));
+            }
             let max = services.options.max_message_bytes();
             match data {
-                _ if !*is_holding => {}
                 Some(data) if held.bytes == 0 && is_ready(data, data.len(), max) => {
-                    *is_holding = false
+                    *is_holding = false;
                 }
                 Some(data) => {
                     held.push(data);
-                    *is_holding =
-                        !held.blocks.front().is_some_and(|first| is_ready(first, held.bytes, max));
+                    let first = held.blocks.front();
+                    let is_complete = first.is_some_and(|first| is_ready(first, held.bytes, max));
+                    *is_holding = !is_complete;
                     continue;
                 }
-                // tonic reports this after the blocks.
+                // The body ended inside the message. tonic reports that after reading the blocks.
                 None if held.bytes > 0 => {
                     *is_holding = false;
                     *is_cut_short = true;

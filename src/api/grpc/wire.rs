@@ -1,7 +1,8 @@
 //! Gives a response the form that grpc-go gives it on the wire: its headers, trailers and frames.
 //!
-//! gRPC's libraries hide these details, but clients that speak HTTP/2 themselves rely on those of etcd.
-//! Members and `grpc-proxy` pass every gRPC response to a client through this module.
+//! gRPC's libraries hide these details, but clients that speak HTTP/2 themselves rely on etcd's
+//! exact behaviour. Members and `grpc-proxy` pass every gRPC response to a client through this
+//! module.
 
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
@@ -21,17 +22,19 @@ use crate::methods::{Kind, Method};
 /// The ASCII characters that grpc-go escapes in `grpc-message`. tonic escapes more, such as spaces.
 const ESCAPED: &AsciiSet = &CONTROLS.add(b'%');
 
-/// The starts of the user agents of gRPC's own libraries and of tonic. `grpc-c/` covers Python, Ruby and PHP.
-/// Other libraries also begin with `grpc-`.
+/// User agent prefixes of the official gRPC libraries and of tonic. `grpc-c/` covers Python, Ruby
+/// and PHP. `grpc-` alone would also match other libraries.
 const LIBRARIES: [&str; 7] =
     ["grpc-go/", "tonic/", "grpc-java-", "grpc-c/", "grpc-c++/", "grpc-node-js/", "grpc-dotnet/"];
 
-/// What a request decides about the form of its response.
+/// The form of a response on the wire, which depends on the request.
 pub(crate) struct WireForm {
-    /// A library reads messages from any frames, and shared frames cost much less CPU time.
+    /// Whether the client uses one of the [`LIBRARIES`]. They accept several messages in one frame,
+    /// which costs much less CPU time.
     is_library: bool,
-    /// Whether the headers wait for the first response. Released programs wait for the early headers of a
-    /// stream, so libraries and streams of requests keep those.
+    /// Whether the headers are held back until the first response. Released programs wait for the
+    /// headers of a stream before any response. So headers are sent at once to libraries, and for
+    /// calls with a stream of requests.
     delays_headers: bool,
     /// The content type of the request, if it has a subtype such as `+proto`.
     content_type: Option<HeaderValue>,
@@ -68,19 +71,23 @@ impl WireForm {
     }
 }
 
-/// A program may put its own name before that of its library.
+/// Whether the user agent names one of the [`LIBRARIES`]. A program may put its own name first.
 fn is_library(user_agent: &HeaderValue) -> bool {
     let mut products = user_agent.as_bytes().split(|byte| *byte == b' ');
     products.any(|product| LIBRARIES.iter().any(|library| product.starts_with(library.as_bytes())))
 }
 
-/// If the stream ends without a response, its status moves into the headers.
+/// Waits for the first frame of the body. If the stream ends without a response, its status moves
+/// from the trailers into the headers.
 async fn wait_for_first_response(response: &mut Response<WireBody>) {
     let WireBody { body, frames } = response.body_mut();
     let trailers = match body.frame().await {
         None => return,
         Some(Ok(frame)) => match frame.into_data() {
-            Ok(piece) => return frames.get_or_insert_default().push(piece),
+            Ok(piece) => {
+                frames.get_or_insert_default().push(piece);
+                return;
+            }
             Err(frame) => frame.into_trailers().unwrap_or_default(),
         },
         Some(Err(status)) => status.into_http::<()>().into_parts().0.headers,
@@ -89,8 +96,8 @@ async fn wait_for_first_response(response: &mut Response<WireBody>) {
     response.headers_mut().extend(trailers);
 }
 
-/// Encodes the message of a status again, if there is a status. grpc-go also sends an empty message,
-/// and eetcd expects both fields in this order.
+/// Re-encodes `grpc-message` as grpc-go does, if the headers have a status. grpc-go sends the field
+/// even if it is empty, and eetcd expects `grpc-status` followed by `grpc-message`.
 fn encode_status(headers: &mut HeaderMap) {
     if !headers.contains_key(Status::GRPC_STATUS) {
         return;
@@ -130,9 +137,12 @@ impl http_body::Body for WireBody {
             if let Some(trailers) = frame.trailers_mut() {
                 encode_status(trailers);
             }
-            match (frames.as_mut(), frame.data_mut()) {
-                (Some(frames), Some(piece)) => frames.push(std::mem::take(piece)),
-                _ => return Poll::Ready(Some(Ok(frame))),
+            if let Some(frames) = frames.as_mut()
+                && let Some(piece) = frame.data_mut()
+            {
+                frames.push(std::mem::take(piece));
+            } else {
+                return Poll::Ready(Some(Ok(frame)));
             }
         }
     }

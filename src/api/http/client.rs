@@ -1,4 +1,5 @@
-//! The HTTP endpoints for clients: who may use them, and the JSON gateway among them.
+//! The HTTP endpoints for clients: checks of host and origin, and routing to the JSON gateway, the
+//! v2 API and the other paths.
 
 use std::sync::Arc;
 
@@ -22,8 +23,9 @@ use crate::services::Services;
 pub struct HttpOptions {
     /// The origins of web pages that may read responses, or `*`.
     pub cors_origins: Vec<String>,
-    /// The host names that requests without TLS may be addressed to, or `*`. Others may come from
-    /// a web page whose own name was changed to this member's address (DNS rebinding).
+    /// The host names that requests without TLS may be addressed to, or `*`. A request for another
+    /// host may come from a web page whose own name was changed to this member's address (DNS
+    /// rebinding).
     pub host_whitelist: Vec<String>,
     /// Whether to serve the JSON gateway.
     pub enable_gateway: bool,
@@ -31,7 +33,7 @@ pub struct HttpOptions {
     pub enable_v2: bool,
     /// Whether to serve CPU profiles.
     pub enable_pprof: bool,
-    /// The memory that the process may use. A profile needs a part of it.
+    /// The memory that the process may use. Taking a CPU profile needs a part of this memory.
     pub memory_limit_bytes: Option<u64>,
 }
 
@@ -49,10 +51,10 @@ impl Default for HttpOptions {
     }
 }
 
-/// The endpoints.
+/// The HTTP endpoints of a client listener.
 pub(crate) struct ClientHttp {
     pub(super) options: HttpOptions,
-    /// All but the gateway and the v2 API.
+    /// All routes except the gateway and the v2 API.
     pub(super) routes: Router,
     /// The metrics, from which the v2 API reads its statistics.
     pub(super) registry: Registry,
@@ -96,7 +98,7 @@ impl ClientHttp {
 
     fn reject_host<B>(&self, request: &Request<B>) -> Option<Response<Body>> {
         let header = request.headers().get(HOST).and_then(|host| host.to_str().ok());
-        // HTTP/2 has no header for it.
+        // HTTP/2 has no `Host` header. The host is in the URI's authority.
         let authority = request.uri().authority().map(|authority| authority.as_str());
         let host = hostname(authority.or(header).unwrap_or_default());
         if is_listed(&self.options.host_whitelist, host) {
@@ -129,7 +131,7 @@ impl ClientHttp {
     }
 }
 
-/// Whether a list contains a name. An empty list contains all, and so does `*`.
+/// Whether a list contains a name. An empty list or the entry `*` matches every name.
 fn is_listed(list: &[String], name: &str) -> bool {
     list.is_empty() || list.iter().any(|listed| listed == "*" || listed == name)
 }

@@ -26,8 +26,8 @@ pub(super) async fn health(
     }
     let excluded = values(&params, "exclude");
     // Only the first value of a repeated parameter counts.
-    let serializable =
-        params.iter().find(|(name, _)| name == "serializable").is_some_and(|(_, v)| v == "true");
+    let serializable = params.iter().find(|(name, _)| name == "serializable");
+    let serializable = serializable.is_some_and(|(_, value)| value == "true");
     let result = check(&http, &excluded, serializable).await;
     let metrics = &http.services.metrics.services;
     match result {

@@ -15,7 +15,8 @@ use crate::config::CASTD_VERSION;
 use crate::methods::Rule;
 use crate::services::Call;
 
-/// Tells a joining member whether there is a place for it, before it removes its old entry.
+/// The limit of learners. Before a joining member removes its old member entry, it checks that
+/// there is room for another learner.
 pub(crate) const MAX_LEARNERS_HEADER: HeaderName = HeaderName::from_static("x-castd-max-learners");
 
 #[derive(Serialize)]
@@ -47,7 +48,8 @@ pub(super) async fn members(State(http): State<HttpServices>, method: Method) ->
     ([(CONTENT_TYPE, JSON)], headers, body).into_response()
 }
 
-/// etcd leaves the check of the client's token to the leader.
+/// Promotes a learner for a follower that runs etcd. etcd leaves the check of the client's token to
+/// the leader.
 pub(super) async fn promote(
     State(http): State<HttpServices>,
     Path(id): Path<u64>,

@@ -38,8 +38,8 @@ pub(crate) use profile::routes as profile_routes;
 const JSON: HeaderValue = HeaderValue::from_static("application/json");
 const METRICS: HeaderValue = HeaderValue::from_static("text/plain; version=0.0.4; charset=utf-8");
 
-/// Whether a request may last for as long as its client is connected, such as a watch, a profile or a stream
-/// of raft messages.
+/// Whether a request may last for as long as its client is connected, such as a watch, a profile or
+/// a stream of raft messages.
 pub(crate) fn is_open_ended(uri: &Uri) -> bool {
     let path = uri.path();
     super::json::is_open_ended(path)

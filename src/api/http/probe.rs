@@ -1,4 +1,4 @@
-//! `/livez` and `/readyz`: named health checks, together and each at a path of its own.
+//! `/livez` and `/readyz`: named health checks. Each check also has a path of its own.
 
 use axum::Router;
 use axum::extract::{Query, State};
@@ -98,7 +98,7 @@ pub(super) fn routes(mut router: Router<HttpServices>) -> Router<HttpServices> {
     router
 }
 
-/// Runs one check of an endpoint, or all that are not excluded.
+/// Runs one check of an endpoint, or all checks that are not excluded.
 fn handler(endpoint: Endpoint, only: Option<Check>) -> axum::routing::MethodRouter<HttpServices> {
     any(
         move |State(http): State<HttpServices>, method: Method, Query(params): Query<Params>| async move {
@@ -107,7 +107,8 @@ fn handler(endpoint: Endpoint, only: Option<Check>) -> axum::routing::MethodRout
             }
             let excluded = if only.is_none() { values(&params, "exclude") } else { Vec::new() };
             let verbose = params.iter().any(|(name, _)| name == "verbose");
-            // Before the checks, so that they see the result of the initial corruption check.
+            // Read before the checks run, so that the checks see the result of the initial
+            // corruption check.
             let is_starting =
                 endpoint.name == READYZ.name && !*http.services.accepts_clients.borrow();
             let mut results = Vec::new();
@@ -127,7 +128,7 @@ fn handler(endpoint: Endpoint, only: Option<Check>) -> axum::routing::MethodRout
     )
 }
 
-/// The response: `ok`, with the results of all checks if `verbose` or one failed.
+/// The response: `ok`, with the results of all checks if `verbose` is set or a check failed.
 fn report(endpoint: &str, results: &[(&str, Result<(), String>)], verbose: bool) -> Response {
     let lines: String = results.iter().map(|(name, result)| line(name, result)).collect();
     if results.iter().any(|(_, result)| result.is_err()) {

@@ -21,17 +21,20 @@ pub(super) async fn version(State(http): State<HttpServices>, method: Method) ->
     respond(&http, &method, &http.services.options.version)
 }
 
-/// For peers: the leader derives the cluster version from it.
+/// `/version` for peers. The leader derives the cluster version from the answer.
 pub(super) async fn peer_version(State(http): State<HttpServices>, method: Method) -> Response {
     let held = http.services.actors.held_version().map(|held| held.to_string());
     respond(&http, &method, held.as_ref().unwrap_or(&http.services.options.version))
 }
 
-/// `/downgrade/enabled`, for an etcd that joins.
+/// `/downgrade/enabled`, which a joining etcd member requests.
 pub(super) async fn downgrade_enabled(State(http): State<HttpServices>) -> Response {
     let actors = &http.services.actors;
-    let target = actors.read_index().await.map(|()| actors.view().cluster().downgrade.0);
-    target.map(|target| target.is_some().to_string()).map_err(peer_error).into_response()
+    if let Err(error) = actors.read_index().await {
+        return peer_error(error).into_response();
+    }
+    let is_enabled = actors.view().cluster().downgrade.0.is_some();
+    is_enabled.to_string().into_response()
 }
 
 fn respond(http: &HttpServices, method: &Method, server: &str) -> Response {
@@ -58,7 +61,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn storage_has_no_version_while_a_member_has_not_reported() {
+    fn storage_version_is_unknown_until_all_members_report() {
         assert!(json("3.7.1", Some("3.0.0")).ends_with(r#""3.0.0","storage":"unknown"}"#));
     }
 

@@ -49,7 +49,8 @@ pub(super) struct Responses {
 
 impl Responses {
     /// Starts a call. An empty body stands for a request without fields, except in a stream of
-    /// requests. With any `framing`, the first piece of each response has the length of its text.
+    /// requests. Unless `framing` is [`Framing::None`], the first piece of each response has the
+    /// length of its text.
     ///
     /// # Errors
     /// The error of the first request, or the call's status.
@@ -107,12 +108,15 @@ impl Responses {
     /// # Errors
     /// The call's status, or the error of a request.
     pub(super) async fn next(&mut self) -> Option<Result<JsonPiece, Status>> {
-        until(self.deadline, self.receive()).await.and_then(|piece| piece).transpose()
+        match until(self.deadline, self.receive()).await {
+            Ok(received) => received.transpose(),
+            Err(deadline_exceeded) => Some(Err(deadline_exceeded)),
+        }
     }
 
     async fn receive(&mut self) -> Result<Option<JsonPiece>, Status> {
         if self.is_inside_message() {
-            // Other connections of this thread do not wait for a long response.
+            // Yields, so that other connections of this thread do not wait for a long response.
             tokio::task::yield_now().await;
         }
         loop {
@@ -127,7 +131,11 @@ impl Responses {
             let Some(frame) = self.body.frame().await.transpose()? else { return Ok(None) };
             match frame.into_data() {
                 Ok(bytes) => self.transcoder.push(bytes),
-                Err(frame) => frame.trailers_ref().map_or(Ok(()), check_status)?,
+                Err(frame) => {
+                    if let Some(trailers) = frame.trailers_ref() {
+                        check_status(trailers)?;
+                    }
+                }
             }
         }
     }
@@ -136,7 +144,10 @@ impl Responses {
 /// # Errors
 /// The status in headers or trailers, unless it is `Ok`.
 fn check_status(headers: &HeaderMap) -> Result<(), Status> {
-    Status::from_header_map(headers).filter(|status| status.code() != Code::Ok).map_or(Ok(()), Err)
+    match Status::from_header_map(headers) {
+        Some(status) if status.code() != Code::Ok => Err(status),
+        _ => Ok(()),
+    }
 }
 
 /// # Errors
@@ -150,14 +161,16 @@ async fn until<T>(deadline: Option<Instant>, work: impl Future<Output = T>) -> R
 /// The client's timeout for the call, if it has one.
 fn timeout(headers: &HeaderMap) -> Result<Option<Duration>, Status> {
     let Some(value) = headers.get(TIMEOUT) else { return Ok(None) };
-    grpc::parse_timeout(value.as_bytes()).map(Some).ok_or_else(|| {
+    let Some(timeout) = grpc::parse_timeout(value.as_bytes()) else {
         let value = value.as_bytes().escape_ascii();
-        Status::invalid_argument(format!("invalid grpc-timeout: {value}"))
-    })
+        return Err(Status::invalid_argument(format!("invalid grpc-timeout: {value}")));
+    };
+    Ok(Some(timeout))
 }
 
-/// Translates a stream of requests. It ends with the first error, with which the service then ends the call.
-/// As in etcd, invalid text after a valid request of a body ends only the requests.
+/// Translates a stream of requests. The stream ends with its first error, and the service ends the
+/// call with that error. As in etcd, invalid JSON after a valid request in an HTTP body ends only
+/// the requests, not the call.
 fn translate<B>(
     values: JsonValues<B>,
     descriptor: MessageDescriptor,
@@ -170,11 +183,15 @@ where
         let (mut values, descriptor, ignores_invalid) = state?;
         match values.next().await?.and_then(|value| codec::parse(&value, descriptor.clone())) {
             Ok(request) => {
-                Some((Ok(request), Some((values, descriptor, framing != Framing::Frames))))
+                let ignores_invalid = framing != Framing::Frames;
+                Some((Ok(request), Some((values, descriptor, ignores_invalid))))
             }
             Err(error) if ignores_invalid && error.code() == Code::InvalidArgument => {
                 tracing::warn!("ignored invalid JSON after the requests of a stream");
-                values.skip_to_end().await.err().map(|error| (Err(error), None))
+                match values.skip_to_end().await {
+                    Ok(()) => None,
+                    Err(error) => Some((Err(error), None)),
+                }
             }
             Err(error) => Some((Err(error), None)),
         }
@@ -182,13 +199,15 @@ where
     .boxed()
 }
 
-/// The metadata of a gRPC request: the token, the trace, and headers with a prefix.
+/// The metadata of a gRPC request: the token, the trace, and headers that begin with
+/// [`METADATA_PREFIX`].
 fn metadata(headers: &HeaderMap) -> HeaderMap {
     let mut metadata = HeaderMap::new();
     for (name, value) in headers {
         let name = match name.as_str().strip_prefix(METADATA_PREFIX) {
             Some(name) => HeaderName::from_bytes(name.as_bytes()).ok(),
-            None => Some(name.clone()).filter(|name| PASSED_ON.contains(&name.as_str())),
+            None if PASSED_ON.contains(&name.as_str()) => Some(name.clone()),
+            None => None,
         };
         if let Some(name) = name {
             metadata.append(name, value.clone());

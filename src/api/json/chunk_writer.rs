@@ -1,8 +1,8 @@
 //! Writes one HTTP/1.1 chunk in several pieces.
 //!
-//! hyper makes a chunk of each frame of a body, but some clients take a chunk for a whole response. So the
-//! pieces of a long response bypass hyper. The body yields no frame meanwhile, and the socket sends each
-//! piece when hyper flushes it, which hyper does after all its earlier output.
+//! hyper makes a chunk of each frame of a body, but some clients take a chunk for a whole response.
+//! So the pieces of a long response bypass hyper. The body yields no frame meanwhile, and the
+//! socket sends each piece when hyper flushes it, which hyper does after all its earlier output.
 
 use std::io;
 use std::pin::Pin;
@@ -19,13 +19,13 @@ use super::transcode::JsonPiece;
 /// The unsent rest of a piece, and a sender that is dropped when the piece is sent.
 type Unsent = (Bytes, oneshot::Sender<()>);
 
-/// Connects a response body with the socket of its connection. The server puts it into the extensions of
-/// each HTTP/1.1 request.
+/// Connects a response body with the socket of its connection. The server puts it into the
+/// extensions of each HTTP/1.1 request.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ChunkWriter(Arc<Mutex<Option<Unsent>>>);
 
 impl ChunkWriter {
-    /// Sends a piece of a chunk. Only a body that hyper polls may call it.
+    /// Sends a piece of a chunk. Only a body that hyper polls may call this function.
     pub(super) async fn write(&self, piece: JsonPiece) {
         let head = piece.total_bytes.map(|length| format!("{length:X}\r\n")).unwrap_or_default();
         let end: &[u8] = if piece.is_last { b"\r\n" } else { b"" };

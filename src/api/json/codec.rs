@@ -33,8 +33,8 @@ pub(super) fn write(message: Bytes, descriptor: MessageDescriptor) -> Result<Vec
     Ok(json)
 }
 
-/// The length of the text that [`write`] gives for pairs, events and similar messages, at a fraction of its
-/// cost. `None` for a message with any other kind of field.
+/// Computes the length of the JSON that [`write`] returns for key-value pairs, events and similar
+/// messages, much faster than writing it. `None` for a message with any other kind of field.
 pub(super) fn text_bytes(mut message: &[u8], descriptor: &MessageDescriptor) -> Option<usize> {
     let quoted = |length: usize| length + 2;
     let digits = |number: u64| number.ilog10() as usize + 1;
@@ -64,11 +64,11 @@ pub(super) fn base64_bytes(bytes: usize) -> usize {
     bytes.div_ceil(3) * 4
 }
 
-/// The beginning of an encoded field: its key, and its length or number.
+/// The beginning of an encoded field: its protobuf key, and the varint after the key.
 pub(super) struct FieldHead {
     pub(super) number: u32,
     pub(super) head_bytes: usize,
-    /// The length or the number.
+    /// The length of a length-delimited field, or the value of a numeric field.
     varint: u64,
     /// The size of the content after the head.
     pub(super) content_bytes: usize,
@@ -95,7 +95,7 @@ mod tests {
     use super::super::routes::ROUTES;
     use super::*;
 
-    /// Pieces of JSON, of requests, and of neither.
+    /// A pattern for random text: JSON tokens, field names of requests, and arbitrary characters.
     const PIECES: &str = r#"(\{|\}|\[|\]|:|,|"|\\|null|true|-?[0-9]{1,20}|1e999|"[a-zA-Z+/=_-]{0,8}"|"(key|compare|success|request_txn|request_range|create_request|target|TTL|ID|peerURLs)":|.){0,40}"#;
 
     fn pair() -> impl Strategy<Value = Option<KeyValue>> {
@@ -111,10 +111,11 @@ mod tests {
 
     proptest! {
         #[test]
-        fn length_of_an_event_is_that_of_its_text(r#type in 0..2, kv in pair(), prev_kv in pair()) {
+        fn text_bytes_of_event_equals_json_length(r#type in 0..2, kv in pair(), prev_kv in pair()) {
             let watch = ROUTES.iter().find(|route| route.path == "/watch").unwrap();
             let events = watch.method.output().get_field_by_name("events").unwrap().kind();
-            let (descriptor, event) = (events.as_message().unwrap(), Event { r#type, kv, prev_kv });
+            let descriptor = events.as_message().unwrap();
+            let event = Event { r#type, kv, prev_kv };
             let text = write(event.encode_to_vec().into(), descriptor.clone()).unwrap();
             prop_assert_eq!(text_bytes(&event.encode_to_vec(), descriptor), Some(text.len()));
         }

@@ -7,7 +7,8 @@ use tonic::{Code, Status};
 
 use crate::services::Services;
 
-/// The fields of an error. Clients choose them by the cluster version.
+/// Selects the fields of a JSON error. Clients expect different fields depending on the cluster
+/// version.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct ErrorFormat {
     /// Whether to add the fields that etcd 3.6 has dropped.

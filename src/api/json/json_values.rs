@@ -7,14 +7,14 @@ use bytes::{Buf, Bytes, BytesMut};
 use http_body_util::BodyExt;
 use tonic::Status;
 
-/// The most that is read and dropped after the last value, and how long that may take.
+/// Limits of size and time for discarding the rest of a body after the last value.
 const REST_BYTES_MAX: usize = 64 << 20;
 const REST_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The JSON values of a body, one after the other, whether or not anything separates them.
 pub(super) struct JsonValues<B> {
     body: Pin<Box<B>>,
-    /// Received and not returned yet.
+    /// Bytes that were received, and not yet returned as a value.
     buffer: BytesMut,
     scan: Scan,
     /// The longest value, in bytes.
@@ -29,7 +29,7 @@ impl<B: http_body::Body<Data = Bytes>> JsonValues<B> {
     /// The next value; `None` at the end of the body.
     ///
     /// # Errors
-    /// `ResourceExhausted` for a value that is too long, `InvalidArgument` for an incomplete one,
+    /// `ResourceExhausted` for a value that is too long, `InvalidArgument` for an incomplete value,
     /// `Aborted` if the client has gone before the end of the body.
     pub(super) async fn next(&mut self) -> Option<Result<Bytes, Status>> {
         loop {
@@ -42,7 +42,11 @@ impl<B: http_body::Body<Data = Bytes>> JsonValues<B> {
                 return Some(Err(Status::resource_exhausted(text)));
             }
             match self.body.frame().await {
-                Some(Ok(frame)) => self.buffer.extend(frame.into_data()),
+                Some(Ok(frame)) => {
+                    if let Ok(data) = frame.into_data() {
+                        self.buffer.extend_from_slice(&data);
+                    }
+                }
                 Some(Err(_)) => return Some(Err(aborted())),
                 None => return self.last(),
             }
@@ -71,11 +75,15 @@ impl<B: http_body::Body<Data = Bytes>> JsonValues<B> {
     /// `Aborted` if the client has gone before the end of the body.
     pub(super) async fn skip_to_end(mut self) -> Result<(), Status> {
         self.buffer = BytesMut::new();
-        while self.body.frame().await.transpose().map_err(|_| aborted())?.is_some() {}
+        while let Some(frame) = self.body.frame().await {
+            if frame.is_err() {
+                return Err(aborted());
+            }
+        }
         Ok(())
     }
 
-    /// What is left at the end of the body.
+    /// Returns the bytes that remain at the end of the body as the last value.
     fn last(&mut self) -> Option<Result<Bytes, Status>> {
         let start = self.buffer.iter().position(|byte| !byte.is_ascii_whitespace())?;
         self.buffer.advance(start);
@@ -100,12 +108,13 @@ struct Scan {
     depth: usize,
     in_string: bool,
     is_escaped: bool,
-    /// The value is neither an object nor an array, and ends before a blank.
+    /// The value is neither an object nor an array, and ends at whitespace.
     is_scalar: bool,
 }
 
 impl Scan {
-    /// The end of the first value of `bytes`, which begin as in the previous call.
+    /// Finds the end of the first value in `bytes`, which must begin with the bytes of the previous
+    /// call.
     fn find_end(&mut self, bytes: &[u8]) -> Option<usize> {
         while let Some(byte) = bytes.get(self.position) {
             self.position += 1;

@@ -2,12 +2,12 @@
 //! gRPC.
 //!
 //! `POST /v3/kv/range` with `{"key":"Zm9v"}` is the call `etcdserverpb.KV/Range`. A stream of
-//! responses is sent as lines of `{"result":…}`. As in etcd, each line is one chunk of HTTP/1.1, or one
-//! frame of a WebSocket.
+//! responses is sent as lines of `{"result":…}`. As in etcd, each line is one chunk of HTTP/1.1, or
+//! one frame of a WebSocket.
 //!
 //! Owns: paths, the translation between JSON and protobuf, and HTTP status codes. Sends: gRPC
-//! requests to the member's own [`grpc`](crate::api::grpc) adapter, so that permissions, limits, errors
-//! and metrics are the same. Never does: interpret a message.
+//! requests to the member's own [`grpc`](crate::api::grpc) adapter, so that permissions, limits,
+//! errors and metrics are the same. Never does: interpret a message.
 
 mod call;
 mod chunk_writer;
@@ -53,8 +53,8 @@ pub(crate) async fn serve<B>(mut services: Arc<Services>, request: Request<B>) -
 where
     B: http_body::Body<Data = Bytes> + Send + 'static,
 {
-    // As in etcd, only a token is a login here. Over gRPC, a certificate with an empty common name
-    // is enough for the calls that need a login but no permission.
+    // As in etcd, only a token authenticates a client of the gateway. Over gRPC, a certificate with
+    // an empty common name is enough for the calls that need a login but no permission.
     if services.common_name.is_some() {
         Arc::make_mut(&mut services).common_name = None;
     }
@@ -63,7 +63,9 @@ where
         return respond(StatusCode::OK, Full::new(openapi::document()));
     }
     let route = Route::find(path);
-    if let Some(route) = route.filter(|_| websocket::is_upgrade(&request)) {
+    if let Some(route) = route
+        && websocket::is_upgrade(&request)
+    {
         return websocket::accept(route, services, request);
     }
     let errors = ErrorFormat::of(&services);
@@ -81,13 +83,11 @@ where
         Some(route) if head.method == Method::POST => route,
         route => {
             values.discard_rest().await;
-            return reject(
-                errors,
-                &match route {
-                    Some(_) => Status::unimplemented("Method Not Allowed"),
-                    None => Status::not_found("Not Found"),
-                },
-            );
+            let status = match route {
+                Some(_) => Status::unimplemented("Method Not Allowed"),
+                None => Status::not_found("Not Found"),
+            };
+            return reject(errors, &status);
         }
     };
     let reservation = if route.method.is_client_streaming() {
@@ -133,19 +133,21 @@ where
     response
 }
 
-/// The response of a unary call, in pieces. An error aborts the body, so that the client does not take it
-/// for complete.
+/// The response of a unary call, in pieces. An error aborts the body, so that the client does not
+/// mistake a partial response for a complete response.
 fn long_response(first: JsonPiece, responses: Responses) -> Response<Body> {
-    let length = first.total_bytes.map(|length| (CONTENT_LENGTH, length.into()));
+    let total_bytes = first.total_bytes;
     let rest =
         stream::unfold(responses, async |mut responses| Some((responses.next().await?, responses)));
     let frames = stream::iter([Ok(first)]).chain(rest).map_ok(|it| Frame::data(it.text.into()));
     let mut response = respond(StatusCode::OK, StreamBody::new(frames));
-    response.headers_mut().extend(length);
+    if let Some(total_bytes) = total_bytes {
+        response.headers_mut().insert(CONTENT_LENGTH, total_bytes.into());
+    }
     response
 }
 
-/// The responses of a stream, with a line each. With `chunks`, each line is one chunk.
+/// The responses of a stream, one on each line. With `chunks`, each line is one chunk.
 fn lines(
     route: &'static Route,
     errors: ErrorFormat,
@@ -156,7 +158,8 @@ fn lines(
     let first = first.map(|piece| Ok(item(route, errors, Ok(piece))));
     let pieces = stream::iter(first).chain(items(route, errors, responses));
     StreamBody::new(pieces.map_ok(line).try_filter_map(move |piece| {
-        let chunks = chunks.as_ref().filter(|_| !(piece.is_first && piece.is_last)).cloned();
+        let is_whole_line = piece.is_first && piece.is_last;
+        let chunks = if is_whole_line { None } else { chunks.clone() };
         async move {
             let Some(chunks) = chunks else { return Ok(Some(Frame::data(piece.text.into()))) };
             chunks.write(piece).await;
@@ -165,8 +168,8 @@ fn lines(
     }))
 }
 
-/// The pieces of a call's responses, and of the error that ends the call. An error inside a response
-/// cannot be written, and must abort the connection.
+/// The pieces of a call's responses, and of the error that ends the call. An error inside a
+/// response cannot be written, and must abort the connection.
 fn items(
     route: &'static Route,
     errors: ErrorFormat,
@@ -184,11 +187,11 @@ fn items(
 
 /// A piece of a response, or the error that ends the call.
 fn item(route: &Route, errors: ErrorFormat, response: Result<JsonPiece, Status>) -> JsonPiece {
-    match (route.is_stream(), response) {
-        (true, Ok(piece)) => piece.enclosed(r#"{"result":"#, "}"),
-        (true, Err(status)) => JsonPiece::whole(errors.stream(&status)),
-        (false, Ok(piece)) => piece,
-        (false, Err(status)) => JsonPiece::whole(errors.unary(&status)),
+    match response {
+        Ok(piece) if route.is_stream() => piece.enclosed(r#"{"result":"#, "}"),
+        Ok(piece) => piece,
+        Err(status) if route.is_stream() => JsonPiece::whole(errors.stream(&status)),
+        Err(status) => JsonPiece::whole(errors.unary(&status)),
     }
 }
 
@@ -203,8 +206,6 @@ fn reject(errors: ErrorFormat, status: &Status) -> Response<Body> {
 
 /// The response of a stream that has failed before its first message.
 fn reject_stream(errors: ErrorFormat, status: &Status) -> Response<Body> {
-    respond(
-        http_status(status.code()),
-        Full::new(line(JsonPiece::whole(errors.stream(status))).text.into()),
-    )
+    let error = line(JsonPiece::whole(errors.stream(status)));
+    respond(http_status(status.code()), Full::new(error.text.into()))
 }

@@ -63,13 +63,18 @@ fn write() -> Value {
 fn operation(route: &Route) -> Value {
     let method = &route.method;
     let output = reference(&method.output());
-    let (schema, description) = if route.is_stream() {
-        (
-            json!({ "type": "object", "properties": { "result": output, "error": { "type": "object" } } }),
-            "A stream: an object on each line. An error ends it.",
-        )
+    let description = if route.is_stream() {
+        "A stream: an object on each line. An error ends it."
     } else {
-        (output, "The response.")
+        "The response."
+    };
+    let schema = if route.is_stream() {
+        json!({
+            "type": "object",
+            "properties": { "result": output, "error": { "type": "object" } },
+        })
+    } else {
+        output
     };
     let comment = comment(&method.parent_file(), method.path());
     json!({
@@ -99,7 +104,7 @@ fn add_schema(schemas: &mut BTreeMap<String, Value>, message: &MessageDescriptor
     if schemas.contains_key(message.full_name()) {
         return;
     }
-    // Before the fields, because operations of a transaction contain transactions.
+    // A placeholder ends the recursion, because operations of a transaction contain transactions.
     schemas.insert(message.full_name().to_owned(), Value::Null);
     let mut properties = Map::new();
     for field in message.fields() {
@@ -151,8 +156,9 @@ fn describe(schema: &mut Value, comment: String) {
 fn comment(file: &FileDescriptor, path: &[i32]) -> String {
     let source = file.file_descriptor_proto().source_code_info.as_ref();
     let location = source.and_then(|source| source.location.iter().find(|l| l.path == path));
-    let lines = location.map(|location| location.leading_comments().lines().map(str::trim));
-    lines.map(|lines| lines.collect::<Vec<_>>().join(" ")).unwrap_or_default().trim().to_owned()
+    let Some(location) = location else { return String::new() };
+    let lines: Vec<&str> = location.leading_comments().lines().map(str::trim).collect();
+    lines.join(" ").trim().to_owned()
 }
 
 #[cfg(test)]

@@ -1,7 +1,7 @@
 //! Reads the messages of a request from JSON.
 //!
-//! Not prost-reflect's reader, because that rounds numbers to `f64` and refuses several forms of
-//! [`scalars`] that etcd reads.
+//! prost-reflect's reader is not used, because it rounds numbers to `f64` and refuses several forms
+//! of [`scalars`] that etcd reads.
 
 use std::fmt;
 
@@ -27,7 +27,7 @@ pub(super) fn read(
 
 struct MessageReader {
     descriptor: MessageDescriptor,
-    /// Number of messages around this message.
+    /// The nesting depth: the number of enclosing messages.
     depth: usize,
 }
 
@@ -89,7 +89,9 @@ impl<'de> Visitor<'de> for FieldReader<'_> {
     fn visit_seq<A: SeqAccess<'de>>(self, mut items: A) -> Result<Option<Value>, A::Error> {
         let mut list = Vec::new();
         while let Some(value) = items.next_element_seed(self.0)? {
-            list.extend(value);
+            if let Some(value) = value {
+                list.push(value);
+            }
         }
         Ok(Some(Value::List(list)))
     }
@@ -113,11 +115,10 @@ impl<'de> DeserializeSeed<'de> for ValueReader<'_> {
                 .map_err(|expected| Error::custom(format!("{name} must be {expected}")));
         };
         let reader = MessageReader { descriptor, depth: self.depth };
-        let message = match self.depth {
-            SECOND_PARSER_DEPTH => {
-                <&RawValue>::deserialize(json)?.deserialize_map(reader).map_err(Error::custom)?
-            }
-            _ => json.deserialize_map(reader)?,
+        let message = if self.depth == SECOND_PARSER_DEPTH {
+            <&RawValue>::deserialize(json)?.deserialize_map(reader).map_err(Error::custom)?
+        } else {
+            json.deserialize_map(reader)?
         };
         Ok(Some(Value::Message(message)))
     }

@@ -80,7 +80,7 @@ pub(super) struct Route {
     is_open_ended: bool,
 }
 
-/// All routes. Created for the first request, because many members never get one.
+/// All routes. Created for the first request, because many members never get a JSON request.
 pub(super) static ROUTES: LazyLock<Vec<Route>> = LazyLock::new(|| {
     let pool = DescriptorPool::decode(FILE_DESCRIPTORS).expect("the build has encoded them");
     PATHS.iter().map(|(path, method)| Route::new(&pool, path, *method)).collect()
@@ -115,7 +115,7 @@ impl Route {
     }
 }
 
-/// Whether the gateway serves this path, if only with an error.
+/// Whether the gateway serves this path, even if the response is an error.
 pub(crate) fn is_gateway_path(path: &str) -> bool {
     let path = normalized(path);
     PREFIXES.iter().any(|prefix| path.starts_with(prefix))
@@ -126,7 +126,8 @@ pub(crate) fn is_open_ended(path: &str) -> bool {
     is_gateway_path(path) && Route::find(path).is_some_and(|route| route.is_open_ended)
 }
 
-/// The path without escapes and repeated slashes. Some clients add their slash to a URL that ends in one.
+/// The path without escapes and repeated slashes. Some clients append `/v3` to a URL that already
+/// ends in a slash.
 fn normalized(path: &str) -> Cow<'_, str> {
     let path = percent_decode_str(path).decode_utf8_lossy();
     if !path.contains("//") {

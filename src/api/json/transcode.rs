@@ -1,11 +1,13 @@
 //! Translates a stream of gRPC messages to JSON while they arrive.
 //!
-//! A short message is translated at once. A long one is translated field by field, and so are its long
-//! fields, so that the memory does not depend on its size. This relies on how the member encodes: the
-//! elements of a repeated field follow each other, and no other field occurs twice.
+//! A short message is translated at once. A long message and its long fields are translated field
+//! by field, so that memory use does not depend on the message's size. This relies on how the
+//! member encodes: the elements of a repeated field follow each other, and no other field occurs
+//! twice.
 //!
-//! The length of a long message's text is found by a first pass that keeps no text. A message that the
-//! member reads in pieces arrives twice for this, first as a preview. Any other message is in memory anyway.
+//! The length of a long message's JSON is measured in a first pass that keeps no text. If the
+//! member reads a message in pieces, it sends the message twice: the first copy, the *preview*, is
+//! only measured. Any other message is completely in memory, and is measured there.
 
 use std::collections::VecDeque;
 
@@ -21,7 +23,7 @@ use crate::services::{PREFIX_BYTES, PREVIEW_MARK};
 /// Messages and fields up to this size are translated at once. A multiple of 3, for base64.
 const SHORT_BYTES: usize = 24 << 10;
 
-/// The longest key and length of a field.
+/// The most bytes that the protobuf key and the length of a field take together.
 const FIELD_HEAD_BYTES: usize = 15;
 
 /// Consecutive JSON text of one message.
@@ -42,7 +44,8 @@ impl JsonPiece {
         Self { total_bytes: Some(text.len()), text, is_first: true, is_last: true }
     }
 
-    /// The same piece of the message with `start` before it and `end` after it.
+    /// Encloses the message in `start` and `end`: the first piece gets `start`, and the last piece
+    /// gets `end`.
     pub(super) fn enclosed(mut self, start: &str, end: &str) -> Self {
         if self.is_first {
             self.text.splice(..0, start.bytes());
@@ -80,7 +83,7 @@ impl Text {
 
 /// A long value whose beginning is translated.
 struct OpenValue {
-    /// `None` for bytes.
+    /// The type of the value if it is a message; `None` if it is a `bytes` field.
     message: Option<MessageDescriptor>,
     /// Size of the fields that have not begun yet.
     left_bytes: usize,
@@ -94,22 +97,27 @@ impl OpenValue {
         Self { message, left_bytes, field: None }
     }
 
-    /// Writes what stands between the last value and a value of `field`.
+    /// Writes the separator and the field name between the last value and a value of `field`.
     fn begin_field(&mut self, field: &FieldDescriptor, text: &mut Vec<u8>) {
         if let Some(last) = self.field.replace(field.clone()) {
             if last == *field {
-                return text.push(b',');
+                text.push(b',');
+                return;
             }
             text.extend_from_slice(if last.is_list() { b"]," } else { b"," });
         }
         text.push(b'"');
         text.extend_from_slice(field.name().as_bytes());
         text.extend_from_slice(b"\":");
-        text.extend(field.is_list().then_some(b'['));
+        if field.is_list() {
+            text.push(b'[');
+        }
     }
 
     fn close(&self, text: &mut Vec<u8>) {
-        text.extend(self.field.as_ref().filter(|field| field.is_list()).map(|_| b']'));
+        if self.field.as_ref().is_some_and(FieldDescriptor::is_list) {
+            text.push(b']');
+        }
         text.push(if self.message.is_some() { b'}' } else { b'"' });
     }
 }
@@ -153,7 +161,7 @@ impl Input {
 pub(super) struct Transcoder {
     descriptor: MessageDescriptor,
     input: Input,
-    /// The long values around the current position, the message first.
+    /// The long values that enclose the current position, outermost first.
     open: Vec<OpenValue>,
     /// Whether the first piece of each message must have [`JsonPiece::total_bytes`].
     needs_lengths: bool,
@@ -203,19 +211,34 @@ impl Transcoder {
             return Ok(Output::Incomplete);
         }
         let is_last = self.open.is_empty();
-        self.text_bytes = text.len() + if is_first { 0 } else { self.text_bytes };
+        if is_first {
+            self.text_bytes = 0;
+        }
+        self.text_bytes += text.len();
         if self.is_measuring {
-            self.lengths.extend(is_last.then_some(self.text_bytes));
+            if is_last {
+                self.lengths.push_back(self.text_bytes);
+            }
             return Ok(Output::Measured);
         }
         let measured =
             if is_last { self.lengths.pop_front() } else { self.lengths.front().copied() };
-        if measured.is_some_and(|measured| (self.text_bytes >= measured) != is_last)
-            || is_last && measured.is_some_and(|measured| measured != self.text_bytes)
-        {
-            return Err(Status::internal("castd: a response does not have its measured length"));
+        if let Some(measured) = measured {
+            let is_consistent =
+                if is_last { self.text_bytes == measured } else { self.text_bytes < measured };
+            if !is_consistent {
+                return Err(Status::internal(
+                    "castd: a response does not have its measured length",
+                ));
+            }
         }
-        let total_bytes = measured.or(is_last.then_some(self.text_bytes)).filter(|_| is_first);
+        let total_bytes = if !is_first {
+            None
+        } else if is_last {
+            Some(self.text_bytes)
+        } else {
+            measured
+        };
         Ok(Output::Piece(JsonPiece { text: text.bytes, is_first, is_last, total_bytes }))
     }
 
@@ -256,7 +279,8 @@ impl Transcoder {
         Ok(copy.lengths)
     }
 
-    /// Translates the next part of the innermost open value. Returns whether there was one.
+    /// Translates the next part of the innermost open value. Returns false if no value is open, or
+    /// more bytes are needed.
     fn step(&mut self, text: &mut Text) -> Result<bool, Status> {
         let Some(value) = self.open.last_mut() else { return Ok(false) };
         if value.left_bytes == 0 {
@@ -272,7 +296,7 @@ impl Transcoder {
             if self.is_measuring {
                 text.counted_bytes += codec::base64_bytes(bytes.len());
             } else {
-                text.bytes.extend_from_slice(BASE64_STANDARD.encode(bytes).as_bytes())
+                text.bytes.extend_from_slice(BASE64_STANDARD.encode(bytes).as_bytes());
             }
             return Ok(true);
         };
@@ -284,10 +308,8 @@ impl Transcoder {
         let field = message.get_field(number).ok_or_else(invalid)?;
         let kind = field.kind();
         let is_long = content_bytes > SHORT_BYTES && matches!(kind, Kind::Message(_) | Kind::Bytes);
-        let Some(encoded) = self.input.take(head_bytes + if is_long { 0 } else { content_bytes })
-        else {
-            return Ok(false);
-        };
+        let taken_bytes = if is_long { head_bytes } else { head_bytes + content_bytes };
+        let Some(encoded) = self.input.take(taken_bytes) else { return Ok(false) };
         value.left_bytes =
             value.left_bytes.checked_sub(head_bytes + content_bytes).ok_or_else(invalid)?;
         value.begin_field(&field, &mut text.bytes);
@@ -302,9 +324,10 @@ impl Transcoder {
         } else {
             // As a message of its own, the field is `{"name":value}` or `{"name":[value]}`.
             let object = codec::write(encoded, message)?;
-            let bracket = usize::from(field.is_list());
-            let inner = r#"{"":"#.len() + field.name().len() + bracket..object.len() - 1 - bracket;
-            text.bytes.extend_from_slice(object.get(inner).ok_or_else(invalid)?);
+            let bracket_bytes = usize::from(field.is_list());
+            let start = r#"{"":"#.len() + field.name().len() + bracket_bytes;
+            let end = object.len() - 1 - bracket_bytes;
+            text.bytes.extend_from_slice(object.get(start..end).ok_or_else(invalid)?);
         }
         Ok(true)
     }
@@ -349,7 +372,8 @@ mod tests {
             let body = if has_preview { [preview, body].concat() } else { body };
             let descriptor = Route::find("/v3/kv/txn").unwrap().method.output();
             let whole = codec::write(message.into(), descriptor.clone()).unwrap();
-            let (mut transcoder, mut text) = (Transcoder::new(descriptor, needs_lengths), Vec::new());
+            let mut transcoder = Transcoder::new(descriptor, needs_lengths);
+            let mut text = Vec::new();
             for buffer in body.chunks(buffer_bytes) {
                 transcoder.push(Bytes::copy_from_slice(buffer));
                 loop {

@@ -1,4 +1,5 @@
-//! WebSockets: each message of the client is a request, each frame to it a response.
+//! WebSockets: each message from the client is a request, and each frame to the client is a
+//! response.
 //!
 //! tungstenite reads the messages, and makes the control frames. It can write only a frame that is
 //! completely in memory, so this module writes all frames itself.
@@ -51,8 +52,8 @@ const CONTROL_BYTES_MAX: usize = 4 << 10;
 /// The most requests that wait to be read by a call.
 const REQUESTS_MAX: usize = 16;
 
-/// Serves a connection after it was upgraded to a WebSocket. The server puts an empty one into the
-/// extensions of each request, and runs the task when HTTP has ended.
+/// Serves a connection after it was upgraded to a WebSocket. The server puts an empty
+/// `WebSocketTask` into the extensions of each request, and runs the task when HTTP has ended.
 #[derive(Clone, Default)]
 pub(crate) struct WebSocketTask(Arc<Mutex<Option<BoxFuture<'static, ()>>>>);
 
@@ -118,8 +119,13 @@ fn call_headers(headers: &HeaderMap) -> HeaderMap {
     let cookies = text(COOKIE).into_iter().flat_map(|cookies| cookies.split(';'));
     let cookie = cookies.filter_map(|cookie| cookie.trim().strip_prefix("token=")).next();
     let token = cookie.or(protocol.map(|(_, token)| token.trim()));
-    let token = token.and_then(|token| HeaderValue::try_from(format!("Bearer {token}")).ok());
-    token.map(|token| (AUTHORIZATION, token)).into_iter().collect()
+    let mut with_token = HeaderMap::new();
+    if let Some(token) = token
+        && let Ok(value) = HeaderValue::try_from(format!("Bearer {token}"))
+    {
+        with_token.insert(AUTHORIZATION, value);
+    }
+    with_token
 }
 
 async fn serve(
@@ -171,8 +177,9 @@ async fn serve(
     };
 }
 
-/// Passes on the client's messages until it has closed the WebSocket, also when the call needs no more
-/// of them. Returns why the server closes it.
+/// Forwards the client's messages to the call until the client closes the WebSocket. Keeps reading
+/// even if the call needs no more messages. Returns a close frame if the server must close the
+/// WebSocket.
 async fn receive(
     source: &mut (impl Stream<Item = Result<Message, Error>> + Unpin),
     messages: mpsc::Sender<Bytes>,
@@ -180,24 +187,24 @@ async fn receive(
     loop {
         match source.next().await {
             Some(Ok(message @ (Message::Text(_) | Message::Binary(_)))) => {
-                // A line of its own, so that its end is known even if it is not JSON.
+                // The newline marks the end of the message, even if the message is not valid JSON.
                 let line = [&message.into_data()[..], b"\n"].concat();
-                // Fails when the call needs no more.
+                // Fails when the call needs no more messages.
                 let _ = messages.send(line.into()).await;
             }
             // tungstenite answers pings itself.
             Some(Ok(Message::Ping(_) | Message::Pong(_) | Message::Frame(_))) => {}
             Some(Err(Error::Capacity(error))) => {
-                let code = CloseCode::Size;
                 let reason = error.to_string().into();
-                return Some(CloseFrame { code, reason });
+                return Some(CloseFrame { code: CloseCode::Size, reason });
             }
             Some(Ok(Message::Close(_)) | Err(_)) | None => return None,
         }
     }
 }
 
-/// The pieces of a call's responses, and of its error. An error inside a response cannot be written.
+/// The pieces of a call's responses, and of its error. An error inside a response cannot be
+/// written.
 fn pieces(
     route: &'static Route,
     errors: ErrorFormat,
@@ -209,8 +216,8 @@ fn pieces(
     }
 }
 
-/// Writes each response as one frame, and control frames between responses, until there are no more control
-/// frames. Notifies `end_call` after the last response.
+/// Writes each response as one frame, and control frames between responses, until there are no more
+/// control frames. Notifies `end_call` after the last response.
 async fn write_frames(
     pieces: impl Stream<Item = Result<JsonPiece, Status>>,
     mut control_frames: mpsc::Receiver<Bytes>,

@@ -1,5 +1,5 @@
-//! Users and roles of the v2 API, which are independent of those of v3. They are documents in the store
-//! of the keys, so that each change has an index, as in etcd.
+//! Users and roles of the v2 API, which are independent of v3's users and roles. They are JSON
+//! documents in the v2 store, beside the keys, so that each change has an index, as in etcd.
 
 use std::collections::BTreeSet;
 
@@ -11,7 +11,7 @@ use castd_actors::auth::Secret;
 use castd_actors::v2::{ErrorCode, V2Store};
 use castd_proto::etcdserverpb::V2Request;
 use http::header::AUTHORIZATION;
-use http::{Method, StatusCode};
+use http::{HeaderValue, Method, StatusCode};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
@@ -74,7 +74,7 @@ impl Permissions {
         is_empty(&self.kv.read) && is_empty(&self.kv.write)
     }
 
-    /// Whether a key, or all below it, may be read or written.
+    /// Whether a key may be read or written. With `is_recursive`, this includes all keys below it.
     fn allows(&self, key: &[u8], is_recursive: bool, is_read: bool) -> bool {
         let patterns = if is_read { &self.kv.read } else { &self.kv.write };
         patterns.iter().flatten().any(|pattern| match pattern.strip_suffix('*') {
@@ -107,7 +107,7 @@ pub(super) fn unauthorized() -> Response {
     message(StatusCode::UNAUTHORIZED, "Insufficient credentials")
 }
 
-/// A document with its index; `None` if it does not exist.
+/// Reads a user or a role, and the index of its last modification; `None` if it does not exist.
 fn read<T: DeserializeOwned>(store: &V2Store, directory: &str, name: &str) -> Option<(T, u64)> {
     let path = format!("{directory}{name}");
     let node = store.get(path.as_bytes()).ok()?;
@@ -136,8 +136,8 @@ fn role(store: &V2Store, name: &str) -> Option<(Role, u64)> {
 
 /// The names of all documents in a directory.
 fn names(store: &V2Store, directory: &str) -> Vec<String> {
-    let node = store.get(directory.as_bytes()).ok();
-    let names = node.into_iter().flat_map(|node| node.children()).map(|(name, _)| name);
+    let Ok(node) = store.get(directory.as_bytes()) else { return Vec::new() };
+    let names = node.children().map(|(name, _)| name);
     let visible = names.filter(|name| !name.starts_with(b"_"));
     visible.map(|name| String::from_utf8_lossy(name).into_owned()).collect()
 }
@@ -146,8 +146,8 @@ fn is_enabled(store: &V2Store) -> bool {
     store.get(ENABLED.as_bytes()).is_ok_and(|node| node.value() == Some(b"true"))
 }
 
-/// The user who has made the request with the right password, or whose certificate it was. `None` without
-/// either.
+/// The user that the request authenticates, by password or by client certificate. `None` if the
+/// request has neither.
 ///
 /// # Errors
 /// When the name or the password is wrong.
@@ -157,20 +157,26 @@ async fn caller(call: &Call, store: &V2Store) -> Result<Option<User>, ()> {
         let name = call.services.common_name.as_deref();
         return Ok(name.and_then(|name| user(store, name)).map(|(user, _)| user));
     };
-    let credentials = header.to_str().ok().and_then(|text| {
-        let (scheme, encoded) = text.split_once(' ')?;
-        let decoded = BASE64_STANDARD.decode(encoded).ok()?;
-        scheme.eq_ignore_ascii_case("basic").then(|| String::from_utf8(decoded).ok())?
-    });
-    let credentials = credentials.as_deref().and_then(|text| text.split_once(':')).ok_or(())?;
-    let (found, _) = user(store, credentials.0).ok_or(())?;
-    let password = crate::auth::Passwords::significant_part(credentials.1.to_owned());
+    let credentials = basic_credentials(header).ok_or(())?;
+    let (name, password) = credentials.split_once(':').ok_or(())?;
+    let (found, _) = user(store, name).ok_or(())?;
+    let password = crate::auth::Passwords::significant_part(password.to_owned());
     let verified =
         call.services.options.passwords.verify(password, found.password.as_bytes()).await;
     if verified.unwrap_or(false) { Ok(Some(found)) } else { Err(()) }
 }
 
-/// Whether the caller has the role root, or there are no users yet.
+/// Decodes `name:password` from an `Authorization` header with the scheme `Basic`.
+fn basic_credentials(header: &HeaderValue) -> Option<String> {
+    let (scheme, encoded) = header.to_str().ok()?.split_once(' ')?;
+    if !scheme.eq_ignore_ascii_case("basic") {
+        return None;
+    }
+    let decoded = BASE64_STANDARD.decode(encoded).ok()?;
+    String::from_utf8(decoded).ok()
+}
+
+/// Whether the caller has the role root, or v2 auth is disabled.
 pub(super) async fn is_admin(call: &Call) -> bool {
     let store = call.store();
     if !is_enabled(&store) {
@@ -180,7 +186,7 @@ pub(super) async fn is_admin(call: &Call) -> bool {
     caller.is_some_and(|user| user.roles.iter().flatten().any(|role| role == ROOT))
 }
 
-/// Whether the caller may use a key, and all below it if `is_recursive`.
+/// Whether the caller may use a key, and all keys below it if `is_recursive`.
 pub(super) async fn may_use_key(
     call: &Call,
     key: &[u8],
@@ -203,7 +209,8 @@ pub(super) async fn may_use_key(
     })
 }
 
-/// Changes a document, and creates the settings before the first change.
+/// Proposes a change of a user or a role. The first change also creates the auth directories and
+/// the `enabled` key.
 async fn change(call: &Call, request: V2Request) -> Result<Result<(), ErrorCode>, AuthError> {
     if call.store().get(ENABLED.as_bytes()).is_err() {
         let create = |path: &str, value: &'static str| V2Request {
@@ -213,11 +220,14 @@ async fn change(call: &Call, request: V2Request) -> Result<Result<(), ErrorCode>
         };
         let settings = DIRECTORIES.iter().map(|path| create(path, ""));
         for request in settings.chain([create(ENABLED, "false")]) {
-            // Another request may have created it.
+            // Another request may have created the directory or key.
             let _ = call.propose(request).await?;
         }
     }
-    Ok(call.propose(request).await?.map(|_| ()).map_err(|error| error.code))
+    match call.propose(request).await? {
+        Ok(_) => Ok(Ok(())),
+        Err(refusal) => Ok(Err(refusal.code)),
+    }
 }
 
 fn put(path: &str, value: impl Into<bytes::Bytes>) -> V2Request {
@@ -280,14 +290,14 @@ pub(super) async fn serve_enable(call: &Call) -> Response {
     respond(call, result)
 }
 
-/// The name in the path.
+/// The name of the user or role in the path; `None` if the name contains a slash.
 fn name_in_path(call: &Call, directory: &str) -> Option<String> {
     let name = call.path.get(directory.len()..).unwrap_or_default();
     let name = String::from_utf8_lossy(name).into_owned();
     (!name.contains('/')).then_some(name)
 }
 
-/// The document in the body. What follows it is ignored.
+/// Parses the first JSON document in the body, and ignores the rest.
 fn body<T: DeserializeOwned>(call: &Call) -> Result<T, AuthError> {
     let body = call.body.as_deref().unwrap_or_default();
     let mut documents = serde_json::Deserializer::from_slice(body).into_iter();
@@ -311,7 +321,7 @@ pub(super) async fn serve_users(call: &Call) -> Response {
     respond(call, result)
 }
 
-/// A user with whole roles.
+/// A user with the full definitions of its roles.
 #[derive(Serialize)]
 struct UserWithRoles {
     user: String,
@@ -341,9 +351,11 @@ fn missing_role(name: &str) -> AuthError {
 
 fn get_user(store: &V2Store, name: &str) -> Result<Response, AuthError> {
     let (user, _) = user(store, name).ok_or_else(|| missing_user(name))?;
-    let roles = user.roles.unwrap_or_default();
-    let roles = roles.iter().map(|name| Ok(role(store, name).ok_or_else(|| missing_role(name))?.0));
-    let roles = roles.collect::<Result<Vec<_>, AuthError>>()?;
+    let mut roles = Vec::new();
+    for role_name in user.roles.unwrap_or_default() {
+        let (role, _) = role(store, &role_name).ok_or_else(|| missing_role(&role_name))?;
+        roles.push(role);
+    }
     let user = UserWithRoles { user: name.to_owned(), roles };
     Ok(json_line(StatusCode::OK, &json::serialize(&user)))
 }
@@ -357,13 +369,15 @@ async fn put_user(call: &Call, name: &str) -> Result<Response, AuthError> {
     let has_roles = has(&given.roles);
     let has_changes = has(&given.grant) || has(&given.revoke);
     let exists = user(&call.store(), name).is_some();
-    let (user, status) = match (has_roles, has_changes) {
-        (true, true) => {
-            return Err(AuthError::invalid("User JSON contains both roles and grant/revoke"));
-        }
-        (true, false) => (create_user(call, given).await?, StatusCode::OK),
-        (false, false) if !exists => (create_user(call, given).await?, StatusCode::CREATED),
-        (false, _) => (update_user(call, given).await?, StatusCode::OK),
+    if has_roles && has_changes {
+        return Err(AuthError::invalid("User JSON contains both roles and grant/revoke"));
+    }
+    let (user, status) = if has_roles {
+        (create_user(call, given).await?, StatusCode::OK)
+    } else if has_changes || exists {
+        (update_user(call, given).await?, StatusCode::OK)
+    } else {
+        (create_user(call, given).await?, StatusCode::CREATED)
     };
     let user = User { password: String::new(), ..user };
     Ok(json_line(status, &json::serialize(&user)))
@@ -476,10 +490,9 @@ fn list_roles(store: &V2Store) -> Response {
 fn check_not_root(name: &str) -> Result<(), AuthError> {
     if name == ROOT {
         let text = "auth: Cannot modify role root: is root role.";
-        Err(AuthError(StatusCode::FORBIDDEN, text.to_owned()))
-    } else {
-        Ok(())
+        return Err(AuthError(StatusCode::FORBIDDEN, text.to_owned()));
     }
+    Ok(())
 }
 
 async fn put_role(call: &Call, name: &str) -> Result<Response, AuthError> {

@@ -1,4 +1,4 @@
-//! Paths and forms, read as Go does.
+//! Paths and forms, parsed as Go's HTTP server parses them.
 
 /// The parameters of a request, in order.
 pub(super) type Form = Vec<(Vec<u8>, Vec<u8>)>;
@@ -6,10 +6,10 @@ pub(super) type Form = Vec<(Vec<u8>, Vec<u8>)>;
 /// The most parameters of a query or a body. The API has 16.
 const PARAMETERS_MAX: usize = 100;
 
-/// Decodes `%` and a hexadecimal number, in queries also `+`.
+/// Decodes percent escapes. In a query, also decodes `+` as a space.
 ///
 /// # Errors
-/// Go's text, when an escape is invalid.
+/// Go's error text, when an escape is invalid.
 pub(super) fn unescape(text: &[u8], is_query: bool) -> Result<Vec<u8>, String> {
     let mut decoded = Vec::with_capacity(text.len());
     let mut rest = text;
@@ -18,7 +18,7 @@ pub(super) fn unescape(text: &[u8], is_query: bool) -> Result<Vec<u8>, String> {
         match byte {
             b'%' => {
                 let digit = |index: usize| Some(char::from(*after.get(index)?).to_digit(16)? as u8);
-                let (Some(high), Some(low)) = (digit(0), digit(1)) else {
+                let Some((high, low)) = digit(0).zip(digit(1)) else {
                     let escape = String::from_utf8_lossy(&after[..after.len().min(2)]);
                     return Err(format!("invalid URL escape \"%{escape}\""));
                 };
@@ -42,13 +42,16 @@ pub(super) fn escape_path(path: &[u8]) -> String {
     path.iter().map(escape).collect()
 }
 
-/// The path without empty elements and dots; `None` if it has none. A slash at the end remains.
+/// Removes empty elements and resolves `.` and `..`; `None` if the path is already clean. A
+/// trailing slash remains.
 pub(super) fn clean_path(path: &[u8]) -> Option<Vec<u8>> {
     let mut elements: Vec<&[u8]> = Vec::new();
     for element in path.split(|byte| *byte == b'/') {
         match element {
             b"" | b"." => {}
-            b".." => drop(elements.pop()),
+            b".." => {
+                elements.pop();
+            }
             element => elements.push(element),
         }
     }
@@ -62,7 +65,7 @@ pub(super) fn clean_path(path: &[u8]) -> Option<Vec<u8>> {
 /// Reads the parameters of a query or a body.
 ///
 /// # Errors
-/// Go's text for the first invalid one.
+/// Go's error text for the first invalid parameter.
 pub(super) fn parse(text: &[u8]) -> Result<Form, String> {
     let mut form = Form::new();
     for pair in text.split(|byte| *byte == b'&').filter(|pair| !pair.is_empty()) {

@@ -27,7 +27,9 @@ pub(super) fn quote(text: &[u8]) -> String {
                 character => json.push(character),
             }
         }
-        chunk.invalid().iter().for_each(|_| json.push_str("\\ufffd"));
+        for _ in chunk.invalid() {
+            json.push_str("\\ufffd");
+        }
     }
     json.push('"');
     json
@@ -38,7 +40,7 @@ pub(super) fn client_path(path: &[u8]) -> &[u8] {
     path.strip_prefix(KEYS.as_bytes()).unwrap_or(path)
 }
 
-/// An event, or the result of a read, on a line. `now` is Unix time in nanoseconds.
+/// An event, or the result of a read, as a line of JSON. `now` is Unix time in nanoseconds.
 pub(super) fn line(
     action: &str,
     node: Option<&NodeInfo>,
@@ -54,7 +56,7 @@ pub(super) fn line(
     json + "}\n"
 }
 
-/// An event on a line.
+/// An event as a line of JSON.
 pub(super) fn event_line(event: &Event, now: i64) -> String {
     line(action_name(event.action), Some(&event.node), event.previous.as_ref(), now)
 }

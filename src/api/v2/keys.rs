@@ -25,16 +25,18 @@ const INDEX_HEADER: HeaderName = HeaderName::from_static("x-etcd-index");
 const RAFT_INDEX_HEADER: HeaderName = HeaderName::from_static("x-raft-index");
 const RAFT_TERM_HEADER: HeaderName = HeaderName::from_static("x-raft-term");
 
-/// The longest path: JSON that is nested more deeply, such as etcd's snapshots, is refused by its parser.
+/// The most levels of a path. Deeper directories would nest JSON, such as etcd's snapshots, beyond
+/// the limit of the JSON parser.
 const LEVELS_MAX: usize = 60;
 
-/// The most bytes of keys and values: each checkpoint has all of them.
+/// The most bytes of keys and values, limited because each checkpoint contains the whole v2 store.
 const STORE_BYTES_MAX: usize = 256 << 20;
 
-/// Larger responses are written on a thread of their own.
+/// Larger responses are written on a blocking thread.
 const SMALL_BYTES: usize = 64 << 10;
 
-/// Why a request failed: etcd's number, the cause, and the index of the store if it was asked.
+/// Why a request failed: etcd's error code, the cause, and the store's index if the request reached
+/// the store.
 struct KeysError {
     code: u16,
     cause: Vec<u8>,
@@ -132,7 +134,9 @@ async fn read(call: &Call, options: &Options) -> Result<Response, KeysError> {
     let counters = &call.services.v2_reads;
     let counter = if found.is_ok() { &counters.succeeded } else { &counters.failed };
     counter.fetch_add(1, Relaxed);
-    counters.recursive.fetch_add(u64::from(options.is_recursive), Relaxed);
+    if options.is_recursive {
+        counters.recursive.fetch_add(1, Relaxed);
+    }
     let levels = if options.is_recursive { LEVELS_MAX } else { 1 };
     found?;
     let bytes = store.bytes();
@@ -143,10 +147,10 @@ async fn read(call: &Call, options: &Options) -> Result<Response, KeysError> {
         json::line("get", Some(&info), None, now())
     };
     let body = off_thread_if(bytes > SMALL_BYTES, render).await;
-    Ok(success(&call.services, StatusCode::OK, (index, term), body.into()))
+    Ok(success(&call.services, StatusCode::OK, index, term, body.into()))
 }
 
-/// Does work that may take long without delaying other requests.
+/// Runs `work` on a blocking thread if `is_long`, so that it does not delay other requests.
 async fn off_thread_if<T: Send + 'static>(
     is_long: bool,
     work: impl FnOnce() -> T + Send + 'static,
@@ -176,24 +180,20 @@ async fn write(call: &Call, options: &Options) -> Result<Response, KeysError> {
     } else {
         render(event).await
     };
-    Ok(success(&call.services, status, (index, applied_term(call)), body.into()))
+    Ok(success(&call.services, status, index, applied_term(call), body.into()))
 }
 
 async fn render(event: Arc<Event>) -> String {
     off_thread_if(event.bytes() > SMALL_BYTES, move || json::event_line(&event, now())).await
 }
 
-/// ApplyLoop publishes the v2 store ahead of the view, so a store that is taken later has reached this term.
+/// The applied raft term. ApplyLoop publishes the v2 store before the view, so a store that is read
+/// after this call has reached this term.
 fn applied_term(call: &Call) -> u64 {
     call.services.actors.view().applied_term()
 }
 
-fn success(
-    services: &Services,
-    status: StatusCode,
-    (index, term): (u64, u64),
-    body: Body,
-) -> Response {
+fn success(services: &Services, status: StatusCode, index: u64, term: u64, body: Body) -> Response {
     let raft = services.actors.raft_status();
     let numbers =
         [(INDEX_HEADER, index), (RAFT_INDEX_HEADER, raft.committed), (RAFT_TERM_HEADER, term)];
@@ -209,9 +209,9 @@ struct Watch {
     stopped: BoxFuture<'static, Error>,
     path: Vec<u8>,
     is_recursive: bool,
-    /// Whether it continues after the first event.
+    /// Whether the watch continues after the first event.
     is_stream: bool,
-    /// The first index that was not looked at.
+    /// The first index whose events have not been checked.
     next: u64,
     events: VecDeque<Arc<Event>>,
     is_done: bool,
@@ -236,7 +236,7 @@ fn watch(call: &Call, options: &Options) -> Result<Response, KeysError> {
     } else if options.since > 0
         && let Some(event) = store.event_since(options.since, &path, options.is_recursive)?
     {
-        // A stream continues with the events after it.
+        // A stream continues with the events after this event.
         next = event.index() + 1;
         events.push_back(Arc::clone(event));
     }
@@ -254,11 +254,12 @@ fn watch(call: &Call, options: &Options) -> Result<Response, KeysError> {
         is_done: false,
     };
     let body = Body::from_stream(stream::unfold(watch, Watch::next_line));
-    Ok(success(services, StatusCode::OK, (store.index(), term), body))
+    Ok(success(services, StatusCode::OK, store.index(), term, body))
 }
 
 impl Watch {
-    /// The next event. The body ends when the member stops, or has events no more that were not sent.
+    /// The next event. The body ends when the member stops, or when unsent events have left the
+    /// store's history.
     async fn next_line(mut self) -> Option<(Result<String, std::convert::Infallible>, Self)> {
         loop {
             if self.is_done {
@@ -279,10 +280,9 @@ impl Watch {
             }
         }
     }
-}
 
-impl Watch {
-    /// Finds the events since the last call. Returns false if some are not kept any more.
+    /// Finds the events since the last call. Returns false if some of them have left the store's
+    /// history.
     fn look_for_events(&mut self) -> bool {
         let store = Arc::clone(&self.store.borrow_and_update());
         if self.next <= store.forgotten() {
@@ -305,15 +305,15 @@ fn now() -> i64 {
 
 /// The parameters of a request.
 struct Options {
-    /// The path as it was sent, from the client's root.
+    /// The path as the client sent it, without the prefix `/v2/keys`.
     requested: Vec<u8>,
-    /// The change; for reads only its path.
+    /// The request to propose. A read uses only its path.
     request: V2Request,
     is_recursive: bool,
     is_quorum: bool,
     is_watch: bool,
     is_stream: bool,
-    /// The first index of a watch; 0 for the next one.
+    /// The first index of a watch; 0 to start after the current index.
     since: u64,
     /// Whether the response to a write has no nodes.
     is_quiet: bool,
@@ -395,7 +395,7 @@ impl Options {
     }
 }
 
-/// The parameters of body and query. Those of the body come first.
+/// The parameters of body and query. The body's parameters come first.
 fn read_form(call: &Call) -> Result<Form, String> {
     let content_type = call.headers().get(CONTENT_TYPE).and_then(|value| value.to_str().ok());
     let media_type = content_type.and_then(|value| value.split(';').next()).unwrap_or_default();
@@ -420,12 +420,14 @@ impl Fields<'_> {
 
     fn switch(&self, name: &str) -> Result<bool, KeysError> {
         let invalid = || KeysError::new(209, format!("invalid value for \"{name}\""));
-        self.get(name).map_or(Ok(false), |text| boolean(text).ok_or_else(invalid))
+        let Some(text) = self.get(name) else { return Ok(false) };
+        boolean(text).ok_or_else(invalid)
     }
 
     fn index(&self, name: &str) -> Result<u64, KeysError> {
         let invalid = || KeysError::new(203, format!("invalid value for \"{name}\""));
-        self.get(name).map_or(Ok(0), |text| number(text).ok_or_else(invalid))
+        let Some(text) = self.get(name) else { return Ok(0) };
+        number(text).ok_or_else(invalid)
     }
 }
 
@@ -435,5 +437,8 @@ fn boolean(text: &[u8]) -> Option<bool> {
 
 fn number(text: &[u8]) -> Option<u64> {
     let text = std::str::from_utf8(text).ok()?;
-    text.bytes().all(|byte| byte.is_ascii_digit()).then(|| text.parse().ok())?
+    if !text.bytes().all(|byte| byte.is_ascii_digit()) {
+        return None;
+    }
+    text.parse().ok()
 }

@@ -1,7 +1,8 @@
-//! etcd's v2 API over HTTP, for `--enable-v2`: keys, members, statistics, and users of its own.
+//! etcd's v2 API over HTTP, for `--enable-v2`: keys, members, statistics, and the v2 users and
+//! roles.
 //!
-//! Owns: paths, parameters, and response texts. Reads the keys that ApplyLoop publishes, and proposes
-//! changes. Users and roles are in the same store as the keys, as in etcd.
+//! Owns: paths, parameters, and response texts. Reads the keys that ApplyLoop publishes, and
+//! proposes changes. Users and roles are in the same store as the keys, as in etcd.
 
 mod auth;
 mod form;
@@ -39,13 +40,13 @@ pub(crate) fn is_v2_path(path: &str) -> bool {
     path.strip_prefix("/v2").is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
 }
 
-/// A request with what is needed to respond to it.
+/// A request, and the services that answer it.
 struct Call {
     services: Arc<Services>,
     parts: Parts,
     /// The decoded path.
     path: Vec<u8>,
-    /// `None` if it is too long.
+    /// `None` if the body is too long, or cannot be read.
     body: Option<Bytes>,
 }
 
@@ -96,7 +97,7 @@ where
     }
 }
 
-/// What a path is for.
+/// The endpoint that a path selects.
 #[derive(Clone, Copy)]
 enum Route {
     Keys,
@@ -134,12 +135,15 @@ fn route(path: &[u8]) -> Route {
 
 /// The response for a path without a route: a redirect if it has empty elements or dots, as in Go.
 pub(super) async fn unknown_path(parts: Parts) -> Response {
-    let path = form::unescape(parts.uri.path().as_bytes(), false).ok();
-    let clean = path.and_then(|path| form::clean_path(&path));
-    clean.map_or_else(not_found, |clean| redirect(&parts, &clean))
+    if let Ok(path) = form::unescape(parts.uri.path().as_bytes(), false)
+        && let Some(clean) = form::clean_path(&path)
+    {
+        return redirect(&parts, &clean);
+    }
+    not_found()
 }
 
-/// Sends a client to the path without empty elements and dots.
+/// Redirects a client to the path without empty elements and dots.
 fn redirect(parts: &Parts, clean: &[u8]) -> Response {
     let query = parts.uri.query().map(|query| format!("?{query}")).unwrap_or_default();
     let location = form::escape_path(clean) + &query;
@@ -179,7 +183,7 @@ fn message(status: StatusCode, text: &str) -> Response {
 }
 
 impl Call {
-    /// The newest keys.
+    /// The newest v2 store.
     fn store(&self) -> Arc<V2Store> {
         let actors = &self.services.actors;
         let published = Arc::clone(&actors.v2_store().borrow());
@@ -193,7 +197,8 @@ impl Call {
     /// Replicates and applies a change.
     ///
     /// # Errors
-    /// The outer one when the cluster cannot apply it, the inner one when the store refuses it.
+    /// The outer error means that the cluster could not apply the change. The inner error means
+    /// that the store refused it.
     async fn propose(&self, request: V2Request) -> Result<Result<Arc<Event>, V2Error>, Error> {
         let caller = Caller::internal();
         let proposing = self.services.actors.propose(&caller, Op::V2(request));
@@ -205,10 +210,10 @@ impl Call {
         }
     }
 
-    /// Waits for the cluster as long as etcd does.
+    /// Limits `work` to etcd's request timeout.
     ///
     /// # Errors
-    /// That of the work; `Timeout` also when there was no leader.
+    /// The error of `work`, or `Timeout`. A request that found no leader also gets `Timeout`.
     async fn with_timeout<T>(
         &self,
         work: impl Future<Output = Result<T, Error>>,

@@ -31,9 +31,9 @@ pub(super) fn of_self(call: &Call, registry: &Registry) -> Response {
     let view = actors.view();
     let name = view.cluster().members.get(&id).map(|member| member.name.clone());
     let leader = raft.leader;
-    let (known, since) = *services.leader.borrow();
-    // The monitor notices a new one later.
-    let since = if known == leader { since } else { SystemTime::now() };
+    let known = *services.leader.borrow();
+    // The `LeaderMonitor` may not have noticed a new leader yet.
+    let since = if known.id == leader { known.since } else { SystemTime::now() };
     let uptime = GoDuration::from(since.elapsed().unwrap_or_default()).to_string();
     let families = registry.gather();
     let count = |name| sum(&families, name);
@@ -105,7 +105,8 @@ struct Counts {
     success: u64,
 }
 
-/// Milliseconds. Only the average is exact: a histogram knows the others up to the width of its buckets.
+/// Round-trip times in milliseconds. Only the average is exact. The other values are estimated from
+/// the buckets of a histogram.
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
 struct Latency {
@@ -165,9 +166,8 @@ pub(super) fn of_store(call: &Call) -> Response {
         ("compareAndSwap", counters.compare_and_swap),
         ("compareAndDelete", counters.compare_and_delete),
     ] {
-        let succeeded = counter.succeeded;
-        let failed = counter.failed;
-        members.push(format!("\"{name}Success\":{succeeded},\"{name}Fail\":{failed}"));
+        members.push(format!("\"{name}Success\":{}", counter.succeeded));
+        members.push(format!("\"{name}Fail\":{}", counter.failed));
     }
     let watches = reads.watches.load(Relaxed);
     members.push(format!("\"expireCount\":{},\"watchers\":{watches}", counters.expired));
