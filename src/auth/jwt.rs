@@ -1,4 +1,5 @@
-//! JSON web tokens (RFC 7519): signed by the member that a user logs in to, verified by all.
+//! JSON web tokens (RFC 7519): signed by the member that a user logs in to, and verified by any
+//! member.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -25,7 +26,7 @@ use x509_parser::parse_x509_certificate;
 pub struct JwtOptions {
     /// The name of the algorithm, such as `RS256` (`sign-method`).
     pub method: String,
-    /// Verifies tokens (`pub-key`). Not needed beside a private key.
+    /// Verifies tokens (`pub-key`). Not needed if there is a private key.
     pub public_key: Option<PathBuf>,
     /// Signs tokens (`priv-key`).
     pub private_key: Option<PathBuf>,
@@ -207,8 +208,10 @@ impl JwtKey {
         })?;
         let private_key = KeyFile::read(options.private_key.as_deref())?;
         let signer = private_key.map(|file| Signer::load(method, &file)).transpose()?;
-        let public_key =
-            options.public_key.as_deref().filter(|_| !matches!(method, Method::Hmac(_)));
+        let public_key = match method {
+            Method::Hmac(_) => None,
+            _ => options.public_key.as_deref(),
+        };
         let verifier = match (KeyFile::read(public_key)?, &signer) {
             (Some(file), _) => Verifier::load(method, &file)?,
             (None, Some(signer)) => signer.verifier(method),
@@ -238,11 +241,11 @@ impl JwtKey {
         Ok(format!("{message}.{}", BASE64_URL_SAFE_NO_PAD.encode(signature)))
     }
 
-    /// The user whom a valid token names.
+    /// Returns the token's user if the token is valid.
     pub fn verify(&self, token: &str) -> Option<Caller> {
         let (message, signature) = token.rsplit_once('.')?;
         let (header, claims) = message.split_once('.')?;
-        // Decides by the configured algorithm, never by that of the token.
+        // Only the configured algorithm is accepted. A token must not choose its own.
         if decode::<Header>(header)?.alg != self.name {
             return None;
         }
@@ -296,5 +299,6 @@ fn encode(part: &serde_json::Value) -> String {
 fn decode<T: for<'a> Deserialize<'a>>(part: &str) -> Option<T> {
     let json = BASE64_URL_SAFE_NO_PAD.decode(part).ok()?;
     // Parsed as an object first, because serde also reads a struct from an array.
-    serde_json::from_value(serde_json::Value::Object(serde_json::from_slice(&json).ok()?)).ok()
+    let object = serde_json::from_slice(&json).ok()?;
+    serde_json::from_value(serde_json::Value::Object(object)).ok()
 }

@@ -19,6 +19,6 @@ pub enum Tokens {
     Simple,
     /// Signed tokens that name the user.
     Jwt(JwtKey),
-    /// No token is valid. Users can only have certificates.
+    /// No token is valid. Users can authenticate only with certificates.
     Disabled,
 }

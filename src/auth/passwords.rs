@@ -13,7 +13,7 @@ use super::verifier::{LoginLimits, Verifier};
 use crate::error::ServiceError;
 use crate::threads::{Threads, acquire};
 
-/// The costs that bcrypt supports, and the one that replaces others.
+/// The range of costs that bcrypt supports, and the default that replaces a cost outside the range.
 const COST_MIN: u32 = 4;
 const COST_MAX: u32 = 31;
 const DEFAULT_COST: u32 = 10;
@@ -55,7 +55,8 @@ impl Passwords {
         }
     }
 
-    /// Truncates a password to the bytes that bcrypt reads, so that waiting logins need little memory.
+    /// Truncates a password to the bytes that bcrypt reads, so that waiting logins need little
+    /// memory.
     pub(crate) fn significant_part(mut password: String) -> Secret {
         if password.len() > PASSWORD_BYTES_MAX {
             password.truncate(password.ceil_char_boundary(PASSWORD_BYTES_MAX));

@@ -1,9 +1,11 @@
-//! Verifies passwords, so that a fleet of clients that returns at once needs one bcrypt for each user.
+//! Verifies passwords, so that many clients that reconnect at once need only one bcrypt run for
+//! each user.
 //!
-//! - Logins with the same password and stored hash share one verification. It is dropped with its last login, unless
-//!   it runs already.
-//! - Each user has at most one verification in the queue of the threads, so users take turns.
-//! - A right password is remembered. Its tag includes the stored hash, so it ends with a change of the password.
+//! - Logins with the same password and stored hash share one verification. The verification is
+//!   cancelled when its last login is dropped, unless it is already running.
+//! - Each user has at most one verification waiting for a thread, so users take turns.
+//! - A correct password is cached. The cache key includes the stored hash, so a change of the
+//!   password invalidates the entry.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -21,9 +23,10 @@ use tokio::sync::Semaphore;
 use crate::error::ServiceError;
 use crate::threads::{Threads, acquire};
 
-/// Right passwords that are remembered.
+/// The most correct passwords in the cache.
 const VERIFIED_MAX: usize = 20_000;
-/// Different passwords of one user that wait. Guesses at one user must leave room for the other users.
+/// The most different passwords of one user that wait for verification. Guesses at one user's
+/// password must leave room for the other users.
 const PASSWORDS_MAX: usize = 256;
 
 /// A keyed hash of a password and a stored hash.
@@ -34,7 +37,8 @@ type Verification = BoxFuture<'static, Result<bool, ServiceError>>;
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct LoginLimits {
     pub(crate) threads: usize,
-    /// Logins that wait for a verification. Unauthenticated clients can send them.
+    /// The most logins that wait for a verification. Limited, because unauthenticated clients can
+    /// send logins.
     pub(crate) waiting_max: usize,
 }
 
@@ -51,7 +55,7 @@ pub(super) struct Verifier {
     waiting: Semaphore,
     key: hmac::Key,
     verified: Cache<Tag, ()>,
-    /// By the user's stored hash.
+    /// The queue of each user, keyed by the user's stored hash.
     queues: Mutex<HashMap<Arc<[u8]>, UserQueue>>,
 }
 
@@ -112,7 +116,9 @@ impl Verifier {
         }
         let entry = QueueEntry { verifier: Arc::clone(self), hash, tag };
         let verification = entry.verify(password, Arc::clone(&queue.turn)).boxed().shared();
-        queue.verifications.extend(verification.downgrade().map(|weak| (tag, weak)));
+        if let Some(weak) = verification.downgrade() {
+            queue.verifications.insert(tag, weak);
+        }
         Ok(verification)
     }
 }
@@ -165,7 +171,7 @@ mod tests {
         (Arc::new(Verifier::new(LoginLimits::default())), bcrypt::hash("right", 4).unwrap())
     }
 
-    /// Returns the login once it waits.
+    /// Starts a login, and returns its future once it waits in the queue.
     fn queued<'a>(
         verifier: &'a Arc<Verifier>,
         password: &str,

@@ -30,7 +30,8 @@ pub(crate) async fn activity(
         }
         Ok::<_, ServiceError>(response)
     };
-    // Not on a read thread, for which it would wait behind the requests that it is to name.
+    // Not on a read thread: there the report would queue behind the slow requests that it should
+    // list.
     let mut response = tokio::task::spawn_blocking(report).await.map_err(internal)??;
     if request.stored {
         let actors = call.services.actors.clone();

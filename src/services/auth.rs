@@ -61,7 +61,7 @@ pub(crate) async fn role_add(
     Ok(AuthRoleAddResponse { header }.into())
 }
 
-/// Grants a permission by entries that have the same effect in etcd and castd; see
+/// Grants a permission through log entries that have the same effect in etcd and castd; see
 /// [`Rules`](castd_actors::log_entry::Rules).
 pub(crate) async fn role_grant_permission(
     call: Call,
@@ -75,21 +75,21 @@ pub(crate) async fn role_grant_permission(
     held.retain(|permission| permission.key == granted.key);
     // etcd changes only the first permission with the key in place.
     let changed_in_place = usize::from(is_order_known || held.len() == 1);
-    if held
+    let would_duplicate = held
         .iter()
         .skip(changed_in_place)
-        .any(|permission| permission.range_end == granted.range_end)
-    {
+        .any(|permission| permission.range_end == granted.range_end);
+    if would_duplicate {
         held.retain(|permission| permission.range_end == granted.range_end);
         if held.iter().all(|permission| *permission == granted) {
             // A revocation would deny the role's requests until the grant is applied.
             return Ok(AuthRoleGrantPermissionResponse { header }.into());
         }
-        let role = request.name.clone();
-        let key = granted.key;
-        let range_end = granted.range_end;
-        let op =
-            Op::AuthRoleRevokePermission(AuthRoleRevokePermissionRequest { role, key, range_end });
+        let op = Op::AuthRoleRevokePermission(AuthRoleRevokePermissionRequest {
+            role: request.name.clone(),
+            key: granted.key,
+            range_end: granted.range_end,
+        });
         match change(&call, RequestKind::AuthRoleRevokePermission, op).await {
             Ok(_) | Err(Error::PermissionNotGranted) => {}
             Err(error) => return Err(error.into()),
@@ -140,14 +140,14 @@ pub(crate) async fn status(
     call: Call,
     _request: AuthStatusRequest,
 ) -> ServiceResult<AuthStatusResponse> {
-    // An invalid token is an error, although none is needed.
+    // This call needs no token, but an invalid token is an error.
     call.caller().await?;
     let (header, (enabled, auth_revision)) =
         read(&call, |auth| Ok((auth.is_enabled(), auth.revision()))).await?;
     Ok(AuthStatusResponse { header, enabled, auth_revision }.into())
 }
 
-/// For administrators, and for the user itself.
+/// Allowed for administrators, and for the requested user.
 pub(crate) async fn user_get(
     call: Call,
     request: AuthUserGetRequest,
@@ -177,7 +177,7 @@ pub(crate) async fn user_list(
     Ok(AuthUserListResponse { header, users }.into())
 }
 
-/// For administrators, and for users with the role.
+/// Allowed for administrators, and for users that have the role.
 pub(crate) async fn role_get(
     call: Call,
     request: AuthRoleGetRequest,
@@ -213,7 +213,8 @@ pub(crate) async fn authenticate(
 ) -> ServiceResult<AuthenticateResponse> {
     let name = request.name;
     let password = Passwords::significant_part(request.password);
-    // Go's client logs in for each stream. It ends a watch for good at any of etcd's own errors.
+    // Go's client logs in for each stream. Any of etcd's own errors would end its watch
+    // permanently.
     log_in(&call, &name, &password).await.map_err(|error| match error {
         ServiceError::Etcd(Error::TooManyRequests) => {
             ServiceError::new(Code::Unavailable, "castd: too many requests wait for a login")
@@ -235,7 +236,7 @@ async fn log_in(call: &Call, name: &str, password: &Secret) -> ServiceResult<Aut
     loop {
         let auth_revision = verify_password(call, name, password).await?;
         let (header, token) = create_token(call, name, auth_revision).await?;
-        // The user may have been deleted, or have a new password, since it was verified.
+        // The user may have been deleted, or have a new password, since the password was verified.
         if call.services.actors.view().cluster().auth.revision() == auth_revision {
             return Ok(AuthenticateResponse { header, token }.into());
         }
@@ -243,28 +244,34 @@ async fn log_in(call: &Call, name: &str, password: &Secret) -> ServiceResult<Aut
     }
 }
 
-/// Returns the auth revision at which it is the user's password.
+/// Verifies a user's password. Returns the auth revision at which the password was valid.
 async fn verify_password(call: &Call, name: &str, password: &Secret) -> Result<u64, ServiceError> {
     let view = call.services.actors.view();
     let auth = &view.cluster().auth;
-    let outcome = match auth.user(name) {
-        _ if !auth.is_enabled() => return Err(Error::AuthNotEnabled.into()),
-        Some(user) if user.no_password => Err(Error::NoPasswordUser),
+    if !auth.is_enabled() {
+        return Err(Error::AuthNotEnabled.into());
+    }
+    let error = match auth.user(name) {
+        Some(user) if user.no_password => Error::NoPasswordUser,
         Some(user) => {
             let hash = user.password_hash.clone();
             let revision = auth.revision();
             // A waiting login must not keep old values in memory.
             drop(view);
             let is_valid = call.services.options.passwords.verify(password.clone(), &hash).await?;
-            if is_valid { Ok(revision) } else { Err(Error::AuthFailed) }
+            if is_valid {
+                return Ok(revision);
+            }
+            Error::AuthFailed
         }
-        None => Err(Error::AuthFailed),
+        None => Error::AuthFailed,
     };
-    outcome.map_err(|error| {
-        let remote = call.services.observer.remote_address();
-        tracing::warn!({ user = name, "remote-addr" = remote, %error }, "invalid authentication was requested");
-        error.into()
-    })
+    let remote = call.services.observer.remote_address();
+    tracing::warn!(
+        { user = name, "remote-addr" = remote, %error },
+        "invalid authentication was requested"
+    );
+    Err(error.into())
 }
 
 async fn create_token(
@@ -281,7 +288,8 @@ async fn create_token(
         InternalAuthenticateRequest { name: name.to_owned(), simple_token, ..Default::default() };
     let applied = call.propose(RequestKind::Authenticate, Op::Authenticate(login)).await?;
     let Outcome::Authenticate(token) = applied.outcome else { return Err(unexpected_outcome()) };
-    // etcd accepts only its own form of a token, and so does castd 0.1, which never runs beside etcd.
+    // etcd accepts only tokens that end in the index before the login's log entry. castd 0.1
+    // accepts only the entry's own index, but never shares a cluster with etcd.
     let has_etcd = call.services.actors.peers().oldest_etcd().is_some();
     let token = match split_token(token.reveal()) {
         Some((random, index)) if has_etcd => format!("{random}.{}", index - 1),
@@ -292,9 +300,10 @@ async fn create_token(
 
 fn random_letters() -> String {
     let mut random = rand::rng();
-    let letter = |_| {
+    let mut letters = String::with_capacity(TOKEN_LETTERS);
+    for _ in 0..TOKEN_LETTERS {
         let letter = char::from(random.random_range(b'a'..=b'z'));
-        if random.random() { letter.to_ascii_uppercase() } else { letter }
-    };
-    (0..TOKEN_LETTERS).map(letter).collect()
+        letters.push(if random.random() { letter.to_ascii_uppercase() } else { letter });
+    }
+    letters
 }

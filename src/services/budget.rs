@@ -1,8 +1,9 @@
 //! The memory that the services may use, and its accounting for large responses.
 //!
-//! Half of the responses' budget is for pieces that are being read; requests wait for it. The other half is for
-//! bytes that connections have not sent yet. A client that does not read keeps its part of that
-//! half, so nothing waits for it: without room, responses are sent in small frames instead.
+//! Half of the response budget is for pieces that are being read, and requests wait for that half.
+//! The other half is for bytes that connections have not sent yet. A client that does not read
+//! keeps its unsent bytes, so nothing waits for the second half: when it is full, responses are
+//! sent in small frames instead.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
@@ -25,7 +26,7 @@ pub struct ServiceBudgets {
     pub backups: usize,
     /// The number of compacted states of the store that unfinished responses may keep.
     pub compacted_views: usize,
-    /// Puts are refused beyond it.
+    /// The memory for keys. Puts are refused when it is used up.
     pub keys: KeyBudget,
 }
 
@@ -57,7 +58,8 @@ impl ResponseBudget {
         self.count_unsent(buffer.capacity(), buffer)
     }
 
-    /// As [`Self::hold`], for a value of the store. It keeps the rest of its block in memory, too.
+    /// As [`Self::hold`], for a value of the store. A value also keeps the rest of its block in
+    /// memory.
     pub(super) fn hold_value(&self, value: Bytes) -> Bytes {
         self.count_unsent(value.len() + BLOCK_BYTES, value)
     }
@@ -102,7 +104,8 @@ pub(crate) struct Reservation(OwnedSemaphorePermit);
 impl Reservation {
     /// Releases all but this many bytes.
     pub(super) fn shrink_to(&mut self, bytes: usize) {
-        drop(self.0.split(self.0.num_permits().saturating_sub(bytes.div_ceil(KIB))));
+        let excess_kib = self.0.num_permits().saturating_sub(bytes.div_ceil(KIB));
+        drop(self.0.split(excess_kib));
     }
 }
 
@@ -132,7 +135,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn unsent_bytes_count_until_the_last_is_dropped_and_block_no_read() {
+    fn unsent_buffer_counts_until_dropped_and_does_not_block_reads() {
         let budget = ResponseBudget::new(8 << 10);
         let last_byte = budget.hold(vec![0; 4 * KIB]).split_off(4 * KIB - 1);
         assert!(!budget.has_room_to_send());

@@ -25,7 +25,7 @@ pub(crate) struct Call {
     pub(crate) services: Arc<Services>,
     /// The stages of the call, and what it is about.
     pub(crate) record: Arc<CallRecord>,
-    /// Whether this member is a learner that serves few requests.
+    /// Whether this member is a learner that refuses most requests.
     pub(crate) is_learner: bool,
     /// The client's timeout, if it has set one.
     pub(crate) timeout: Option<Duration>,
@@ -33,12 +33,12 @@ pub(crate) struct Call {
     pub(crate) waits_only_with_leader: bool,
     /// The token that the client has sent.
     pub(crate) token: Option<Secret>,
-    /// The revision that the client expects when a watcher was created.
+    /// The revision that the client expects in the `created` response of a watch.
     pub(crate) created_revision: CreatedRevision,
 }
 
 impl Call {
-    /// A request of this member itself.
+    /// A request that this member makes itself.
     pub(crate) fn internal(services: &Arc<Services>) -> Self {
         let record = CallRecord::unreported(&services.observer);
         Self {
@@ -58,8 +58,8 @@ impl Call {
         if self.is_learner { Err(Error::NotSupportedForLearner) } else { Ok(()) }
     }
 
-    /// The user that the client has proved to be. Nobody while auth is disabled, and without a
-    /// token or certificate.
+    /// The authenticated user. The caller is anonymous while auth is disabled, or if the client has
+    /// neither a token nor a certificate.
     ///
     /// # Errors
     /// `InvalidAuthToken`, or the error of a read index.
@@ -77,11 +77,12 @@ impl Call {
             Tokens::Disabled => None,
             Tokens::Simple => {
                 let username = || self.services.actors.use_token(token.reveal());
-                // A token ends with the index of the log entry that created it, or with the index before.
+                // A token ends with the index of the log entry that created it, or with the index
+                // before.
                 let index = split_token(token.reveal()).map(|(_, index)| index);
                 let applied = Some(view.applied_index());
                 let mut found = username().await;
-                if index > applied || index == applied && found.is_none() {
+                if index > applied || (index == applied && found.is_none()) {
                     Box::pin(self.read_index()).await?;
                     found = username().await;
                 }
@@ -103,7 +104,7 @@ impl Call {
         parts.is_some_and(|(_, index)| index > self.services.actors.view().applied_index())
     }
 
-    /// What the client may do now.
+    /// The client's current permissions.
     ///
     /// # Errors
     /// As [`Self::caller`].
@@ -136,7 +137,8 @@ impl Call {
     }
 
     /// Checks whether the store has room for a request that costs `cost_bytes`. If not, raises the
-    /// NOSPACE alarm, unless the client is unauthenticated: the alarm blocks the writes of all.
+    /// NOSPACE alarm, unless the client is unauthenticated: the alarm blocks the writes of all
+    /// clients.
     ///
     /// # Errors
     /// `NoSpace`, or as [`Self::authorize`].
@@ -150,8 +152,9 @@ impl Call {
         Err(Error::NoSpace)
     }
 
-    /// As [`Self::check_quota`], for a request that may put keys. Also checks that their memory is not
-    /// used up. That raises no alarm, because other members may have more memory.
+    /// As [`Self::check_quota`], for a request that may put keys. Also checks that the memory for
+    /// keys is not used up. A lack of memory raises no alarm, because other members may have more
+    /// memory.
     ///
     /// # Errors
     /// `KeysExceedMemory`, or as [`Self::check_quota`].
@@ -165,7 +168,8 @@ impl Call {
         self.check_quota(cost_bytes).await
     }
 
-    /// Replicates and applies a write, with the permissions that the client has then.
+    /// Replicates and applies a write, with the permissions that the client has when the entry is
+    /// applied.
     ///
     /// # Errors
     /// `RequestTooLarge`, `Timeout`, or the error of the proposal.
@@ -199,7 +203,8 @@ impl Call {
         result
     }
 
-    /// Records the latency of a request. One that has failed stays in the stage where it did.
+    /// Records the latency of a request. The record of a failed request stays in the stage where it
+    /// failed.
     pub(super) fn record_latency(&self, kind: RequestKind, succeeded: bool, started: Instant) {
         let now = if succeeded { self.record.enter(Stage::Handler) } else { Instant::now() };
         self.services.metrics.services.record_request(kind, succeeded, now - started);
@@ -216,11 +221,11 @@ impl Call {
         Ok(())
     }
 
-    /// Prepares a read: a linearizable one waits as in [`Self::read_index`]. Returns when the
+    /// Prepares a read: a linearizable read waits as in [`Self::read_index`]. Returns when the
     /// preparation began and when it ended.
     ///
     /// # Errors
-    /// As [`Self::read_index`], after recording them for a request of this kind.
+    /// As [`Self::read_index`]. An error is recorded as a failed request of this `kind`.
     pub(super) async fn begin_read(
         &self,
         kind: RequestKind,
@@ -232,7 +237,10 @@ impl Call {
         }
         let started = self.record.enter(Stage::ReadIndex);
         let confirmed = self.with_timeout(self.services.actors.read_index()).await;
-        confirmed.inspect_err(|_| self.record_latency(kind, false, started))?;
+        if let Err(error) = confirmed {
+            self.record_latency(kind, false, started);
+            return Err(error);
+        }
         Ok((started, self.record.enter(Stage::Read)))
     }
 
@@ -249,7 +257,7 @@ impl Call {
     /// Limits `work` to the timeout of the request.
     ///
     /// # Errors
-    /// `Timeout`, or those of `work`.
+    /// `Timeout`, or the errors of `work`.
     pub(super) fn with_timeout<T>(
         &self,
         work: impl Future<Output = Result<T, Error>>,
@@ -258,8 +266,8 @@ impl Call {
             .map(|result| result.unwrap_or(Err(Error::Timeout)))
     }
 
-    /// The actor system ends late requests itself, with a more precise error. So this is an
-    /// election timeout longer than its own limit.
+    /// The time limit of this request. The actor system ends late requests itself, with a more
+    /// precise error, so this limit is one election timeout longer than the actor system's limit.
     fn request_timeout(&self) -> Duration {
         let options = &self.services.options;
         let limit = options.request_timeout() + options.election_timeout;

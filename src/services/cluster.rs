@@ -28,7 +28,7 @@ pub(crate) async fn member_add(
     request: MemberAddRequest,
 ) -> ServiceResult<MemberAddResponse> {
     let mut peer_urls = parse_peer_urls(&request.peer_urls)?;
-    // As in etcd, which sorts them here but not in an update.
+    // As in etcd, which sorts the URLs here but not in an update.
     peer_urls.sort();
     let is_learner = request.is_learner;
     let id = new_member_id(&peer_urls);
@@ -81,7 +81,7 @@ pub(crate) fn new_member_id(peer_urls: &[String]) -> u64 {
 /// Parses peer URLs as etcd does.
 ///
 /// # Errors
-/// `MemberBadUrls` when there are none or one is invalid.
+/// `MemberBadUrls` when the list is empty, or a URL is invalid.
 fn parse_peer_urls(texts: &[String]) -> Result<Vec<String>, Error> {
     if texts.is_empty() {
         return Err(Error::MemberBadUrls);
@@ -95,7 +95,7 @@ fn header(call: &Call) -> Option<ResponseHeader> {
     call.header(0, call.services.actors.view().applied_term())
 }
 
-/// The members of the cluster, without this one if it was removed.
+/// The members of the cluster, without this member if it was removed.
 fn members(call: &Call) -> Vec<Member> {
     let actors = &call.services.actors;
     let view = actors.view();

@@ -1,4 +1,5 @@
-//! Limits the views that unread responses keep after a compaction. Each holds values in memory, and removed files.
+//! Limits the views that unread responses keep after a compaction. Each such view keeps values in
+//! memory, and keeps deleted files on the disk.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
@@ -37,7 +38,8 @@ impl CompactedViews {
     pub(super) fn has_expired(&self, view: &KeptView, views_max: usize, now: Instant) -> bool {
         let all = self.0.lock();
         let later = all.range(*view.compact_revision + 1..).filter(|(_, it)| it.strong_count() > 0);
-        now - view.since > if later.count() < views_max { TIMEOUT } else { CROWDED_TIMEOUT }
+        let timeout = if later.count() < views_max { TIMEOUT } else { CROWDED_TIMEOUT };
+        now - view.since > timeout
     }
 }
 

@@ -1,7 +1,9 @@
-//! Contests, which locks and elections are: each entrant puts a key under `name/`, and the one with
-//! the oldest key leads. Its lease deletes the key of an entrant that has died.
+//! The shared logic of locks and elections, called a *contest* here. Each *entrant* (a client that
+//! wants the lock or the leadership) puts a key under `name/`. The entrant with the oldest key
+//! leads. If an entrant dies, its lease expires and deletes its key.
 //!
-//! The keys are those of etcd's clients, so that both can contest the same name.
+//! The keys have the format of etcd's client libraries, so that those libraries and this service
+//! can compete for the same name.
 
 use std::collections::VecDeque;
 use std::iter;
@@ -26,7 +28,7 @@ use tokio::sync::mpsc;
 
 use super::{Call, ServiceError, Services, kv, lease, watch};
 
-/// TTL of the lease of an entrant that names none, in seconds, as in etcd.
+/// TTL of the lease of an entrant that names no lease, in seconds, as in etcd.
 const DEFAULT_TTL_S: i64 = 60;
 
 /// Attempts to delete the key of a client that has gone, and the pause between them.
@@ -49,10 +51,10 @@ fn key_of(contest: &KeyRange, lease: i64) -> Bytes {
     [&contest.0[..], id.as_bytes()].concat().into()
 }
 
-/// The lease of an entrant: its own, or a new one if it has none.
+/// Returns the lease `id`, or grants a new lease if `id` is 0.
 ///
 /// # Errors
-/// Those of the grant.
+/// The errors of the grant.
 pub(super) async fn lease_or_new(call: &Call, id: i64) -> Result<i64, ServiceError> {
     if id != 0 {
         return Ok(id);
@@ -62,7 +64,7 @@ pub(super) async fn lease_or_new(call: &Call, id: i64) -> Result<i64, ServiceErr
     Ok(lease::grant(call.clone(), request).await?.into_message().await?.id)
 }
 
-/// An entrant. Its creation revision tells its key from a later one with the same name.
+/// An entrant. Its creation revision distinguishes its key from a later key with the same name.
 #[derive(Clone, Debug)]
 pub(super) struct Entrant {
     pub(super) key: Bytes,
@@ -71,14 +73,16 @@ pub(super) struct Entrant {
 }
 
 impl Entrant {
-    /// Enters the contest and waits until this entrant leads it. `kind` is for error texts. Without a
-    /// value, the key keeps the one it has.
+    /// Enters the contest and waits until this entrant leads it. `kind` is for error texts. If
+    /// `value` is `None`, an existing key keeps its value.
     ///
-    /// If the client goes away before, the key is deleted, unless another call has used it since.
+    /// If the client disconnects while it waits, the key is deleted, unless another call has put
+    /// the key since.
     ///
     /// # Errors
-    /// When the key is deleted while it waits, which the end of its lease does. `NoLeader` if
-    /// the call requires a leader and the member loses it. Those of the requests that it makes.
+    /// When the key is deleted during the wait, for example because its lease expires. `NoLeader`
+    /// if the call requires a leader and the member loses its leader. Also the errors of the
+    /// underlying requests.
     pub(super) async fn enter(
         call: &Call,
         kind: &str,
@@ -88,8 +92,8 @@ impl Entrant {
     ) -> Result<(Self, Option<ResponseHeader>), ServiceError> {
         let lease = lease_or_new(call, lease).await?;
         let range = keys_of(name);
-        // A task, because a client that goes away does not stop the transaction. What the task returns
-        // is then dropped, which deletes the key.
+        // A separate task, because the transaction continues even if the client disconnects. The
+        // task's result is then dropped, which deletes the key.
         let task_call = Call { timeout: None, ..call.clone() };
         let entering = tokio::spawn(Entry::make(task_call, range.clone(), lease, value));
         let mut entry = entering.await.map_err(|_| Error::Stopped)??;
@@ -108,11 +112,12 @@ impl Entrant {
         Ok((entry.entrant, entry.header))
     }
 
-    /// Waits until no older key is left. Finds that out, and that its own key still exists, at one
-    /// revision: a lease may end while its holder waits. Returns `None` if it does not exist.
+    /// Waits until no older key is left. The same read checks that the entrant's own key still
+    /// exists, because its lease may expire during the wait. Returns `None` if the key is gone.
     ///
-    /// `written` is when this call has put the key. If another call has put it since, as after a lost
-    /// connection, it is put once more: the end of that call would delete it otherwise.
+    /// `written` is the revision at which this call put the key. If another call has put the key
+    /// since, for example after a lost connection, the key is put once more. Otherwise the end of
+    /// the other call would delete it.
     async fn wait(
         &self,
         call: &Call,
@@ -148,7 +153,7 @@ impl Entrant {
                 let request =
                     PutRequest { ignore_value: true, ..put(&self.key, Bytes::new(), self.lease) };
                 let put_again = transact(call, self.is_in(), Request::RequestPut(request)).await?;
-                return Ok(put_again.header.filter(|_| put_again.succeeded));
+                return Ok(if put_again.succeeded { put_again.header } else { None });
             };
             let watched = [older.key.clone(), self.key.clone()].map(|key| (key, Bytes::new()));
             let mut events = Events::after(call, read.header, watched).await?;
@@ -159,7 +164,7 @@ impl Entrant {
     /// Changes the value.
     ///
     /// # Errors
-    /// When the key is not this entrant's any more; those of the transaction.
+    /// When the key is not this entrant's any more; the errors of the transaction.
     pub(super) async fn proclaim(
         &self,
         call: &Call,
@@ -167,17 +172,16 @@ impl Entrant {
     ) -> Result<Option<ResponseHeader>, ServiceError> {
         let put = put(&self.key, value, self.lease);
         let response = transact(call, self.is_in(), Request::RequestPut(put)).await?;
-        if response.succeeded {
-            Ok(response.header)
-        } else {
-            Err(ServiceError::new(Code::Unknown, "election: not leader"))
+        if !response.succeeded {
+            return Err(ServiceError::new(Code::Unknown, "election: not leader"));
         }
+        Ok(response.header)
     }
 
     /// Leaves the contest, if the key is still this entrant's.
     ///
     /// # Errors
-    /// Those of the transaction.
+    /// The errors of the transaction.
     pub(super) async fn resign(&self, call: &Call) -> Result<Option<ResponseHeader>, ServiceError> {
         Ok(transact(call, self.is_in(), delete(&self.key)).await?.header)
     }
@@ -196,8 +200,8 @@ struct Entry {
 }
 
 impl Entry {
-    /// Puts the entrant's key. One that exists, as after a lost connection, is put again: then it belongs
-    /// to this call, and the end of the earlier one does not delete it.
+    /// Puts the entrant's key. An existing key, for example after a lost connection, is put again.
+    /// It then belongs to this call, and the end of the earlier call does not delete it.
     async fn make(
         call: Call,
         range: KeyRange,
@@ -226,7 +230,11 @@ impl Entry {
         let led_before = leads && !response.succeeded;
         let written = revision_of(response.header);
         let actors = call.services.actors.clone();
-        let withdrawal = Withdrawal((!led_before).then(|| (actors, key.clone(), written)));
+        let withdrawal = if led_before {
+            Withdrawal(None)
+        } else {
+            Withdrawal(Some((actors, key.clone(), written)))
+        };
         let entrant = Entrant { key, created, lease };
         Ok(Self { entrant, leads, header: response.header, withdrawal })
     }
@@ -272,7 +280,8 @@ fn delete(key: &Bytes) -> Request {
     Request::RequestDeleteRange(request)
 }
 
-/// Whether the creation revision, or that of the last change, is this one. 0 is that of an absent key.
+/// Compares the key's create revision or mod revision with `revision`. Both are 0 for an absent
+/// key.
 fn compare(key: &Bytes, revision: TargetUnion) -> Compare {
     let target = match revision {
         TargetUnion::ModRevision(_) => CompareTarget::Mod,
@@ -323,7 +332,7 @@ fn first_of(range: &KeyRange, keys_only: bool) -> RangeRequest {
 /// Reads the oldest key of a contest.
 ///
 /// # Errors
-/// Those of the read.
+/// The errors of the read.
 pub(super) async fn leader(call: &Call, range: &KeyRange) -> Result<RangeResponse, ServiceError> {
     kv::range(call.clone(), first_of(range, false)).await?.into_message().await
 }
@@ -345,7 +354,7 @@ impl Events {
     /// Watches each of the ranges after the revision of a response.
     ///
     /// # Errors
-    /// `Stopped` when the member stops, and those of the client's token.
+    /// `Stopped` when the member stops, and the errors of the client's token.
     pub(super) async fn after(
         call: &Call,
         header: Option<ResponseHeader>,
@@ -370,8 +379,8 @@ impl Events {
         })
     }
 
-    /// The next event, with the header of its response. `None` when the watch was cancelled, as after
-    /// a compaction: then the keys have to be read again.
+    /// The next event, with the header of its response. `None` when the watch was cancelled, as
+    /// after a compaction: then the keys have to be read again.
     ///
     /// # Errors
     /// `Stopped` when the member stops.
@@ -404,7 +413,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn keys_are_those_of_the_go_client() {
+    fn contest_keys_match_go_client() {
         let contest = keys_of(b"job");
         assert_eq!(contest, (Bytes::from("job/"), Bytes::from("job0")));
         assert_eq!(key_of(&contest, 0x2a), "job/2a");

@@ -1,9 +1,9 @@
 //! Rejects transactions that write a key twice: two puts of one key, or a put into a range that
 //! is also deleted.
 //!
-//! Only one branch of a nested transaction is executed, so both may write the same key. As in
-//! etcd, a nested put conflicts with deletions in the enclosing transaction and in earlier nested
-//! ones, but not in later ones.
+//! Only one branch of a nested transaction is executed, so both branches may write the same key. As
+//! in etcd, a nested put conflicts with deletions in the enclosing transaction and in earlier
+//! nested transactions, but not in later nested transactions.
 
 use std::collections::{BTreeMap, HashSet};
 use std::ops::Bound;
@@ -21,7 +21,7 @@ pub(super) fn check(ops: &[RequestOp]) -> Result<(), Error> {
     match ops {
         [] => Ok(()),
         [only] if !matches!(only.request, Some(Request::RequestTxn(_))) => Ok(()),
-        // There is no value or lease to keep.
+        // A deleted key has no value or lease that the put could keep.
         _ if puts_deleted_key(ops, |put| put.ignore_value || put.ignore_lease) => {
             Err(Error::DuplicateKey)
         }
@@ -135,7 +135,7 @@ impl<'a> Intervals<'a> {
         }
     }
 
-    /// Merges the interval at `first` with those that start inside it.
+    /// Merges the interval at `first` with the intervals that start inside it.
     fn merge(&mut self, first: &'a [u8]) {
         let Some(mut end) = self.0.get(first).copied() else { return };
         while let Some((&next, &reached)) =

@@ -90,7 +90,7 @@ impl Observer {
         Ok(response)
     }
 
-    /// Waits until there is a leader. The header has the revision at which it was found.
+    /// Waits until there is a leader. The header has the revision at which the leader was found.
     async fn next_leader(&self) -> Result<LeaderResponse, ServiceError> {
         loop {
             let mut read = read_leader(&self.call, &self.range).await?;

@@ -5,7 +5,8 @@ use bytes::{Buf, BufMut, Bytes};
 
 use super::budget::ResponseBudget;
 
-/// Values of at least this size are sent from the store's memory. Each ends an HTTP/2 frame.
+/// Values of at least this size are sent from the store's memory. Each such value ends an HTTP/2
+/// frame.
 const SHARED_BYTES_MIN: usize = 128 << 10;
 
 /// A buffer for prost, which passes each field of type `Bytes` to [`BufMut::put`].
@@ -41,7 +42,7 @@ impl Encoder {
     }
 }
 
-// SAFETY: the three required methods are those of `Vec<u8>`.
+// SAFETY: the three required methods delegate to `Vec<u8>`.
 unsafe impl BufMut for Encoder {
     fn remaining_mut(&self) -> usize {
         self.copied.remaining_mut()
@@ -79,7 +80,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn parts_are_the_message_and_share_large_values_within_the_budget() {
+    fn large_values_are_not_copied_and_count_in_budget() {
         let lengths = [SHARED_BYTES_MIN, 0, SHARED_BYTES_MIN - 1, 3, 2 * SHARED_BYTES_MIN];
         let pair = |length: usize| KeyValue {
             key: Bytes::from_static(b"key"),

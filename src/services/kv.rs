@@ -133,7 +133,9 @@ async fn read_only_txn(call: &Call, request: TxnRequest) -> ServiceResult<TxnRes
                 let (mut response, ranges) = view.read_txn(&request, &access, wait, allowance)?;
                 let counters = services.actors.store_counters();
                 counters.ranges.inc_by(ranges);
-                counters.txns.inc_by(u64::from(ranges > 1));
+                if ranges > 1 {
+                    counters.txns.inc();
+                }
                 response.header = Some(services.actors.header(view));
                 Ok(response)
             },
@@ -185,7 +187,7 @@ pub(super) fn unexpected_outcome() -> ServiceError {
 /// Checks that this member can serve reads, by reading one key.
 ///
 /// # Errors
-/// Those of the read.
+/// The errors of the read.
 pub(crate) async fn check_read(services: &Arc<Services>, serializable: bool) -> Result<(), Error> {
     let all_keys = Bytes::from_static(b"\0");
     let request = RangeRequest {
@@ -200,9 +202,12 @@ pub(crate) async fn check_read(services: &Arc<Services>, serializable: bool) -> 
         Call::internal(services).read_index().await?;
     }
     let started = Instant::now();
-    // It needs no values.
+    // The read needs no values, so it never waits for the disk.
     let view = services.actors.view();
     let mut allowance = Allowance::new(usize::MAX);
-    read_view(services, &view, &request, &Access::unrestricted(), None, &mut allowance, started)
-        .map_or_else(|error| Err(error.after_waiting()), |_| Ok(()))
+    let access = Access::unrestricted();
+    match read_view(services, &view, &request, &access, None, &mut allowance, started) {
+        Ok(_) => Ok(()),
+        Err(error) => Err(error.after_waiting()),
+    }
 }

@@ -56,8 +56,8 @@ pub(crate) async fn revoke(
     Ok(response.into())
 }
 
-/// Passes each request on at once, and answers in the order of the requests. The first error ends the
-/// stream.
+/// Passes each request on at once, and answers in the order of the requests. The first error ends
+/// the stream.
 pub(crate) async fn keep_alive(
     call: Call,
     requests: Requests<LeaseKeepAliveRequest>,
@@ -76,11 +76,11 @@ pub(crate) async fn keep_alive(
         let state = renewal.is_ok().then_some((call, requests));
         Some((ready(renewal).try_flatten(), state))
     });
-    Ok(read_ahead(renewals.boxed(), move || actors.lease_manager().stream_keep_alives_max())
-        .boxed())
+    let limit = move || actors.lease_manager().stream_keep_alives_max();
+    Ok(read_ahead(renewals.boxed(), limit).boxed())
 }
 
-/// Sends a keep-alive on its way, and returns the future of its response.
+/// Sends a keep-alive to the LeaseManager, and returns the future of its response.
 async fn send_keep_alive(
     call: &Call,
     request: LeaseKeepAliveRequest,
@@ -98,7 +98,7 @@ async fn send_keep_alive(
 }
 
 /// Yields the outputs of `futures` in order, and takes up to `limit()` of them ahead. Unlike
-/// [`StreamExt::buffered`], it polls only the first one, and its limit may change.
+/// [`StreamExt::buffered`], it polls only the first future, and its limit may change.
 fn read_ahead<F: Future + Unpin>(
     futures: impl Stream<Item = F> + Unpin,
     limit: impl Fn() -> usize,
@@ -178,7 +178,9 @@ mod tests {
         let futures = stream::iter(receivers).inspect(|_| _ = taken.fetch_add(1, Relaxed));
         let mut outputs = read_ahead(futures, || 3);
         let first = senders.remove(0);
-        senders.into_iter().zip(1..).for_each(|(sender, number)| sender.send(number).unwrap());
+        for (sender, number) in senders.into_iter().zip(1..) {
+            sender.send(number).unwrap();
+        }
         assert!(outputs.next().now_or_never().is_none(), "the first output is missing");
         assert_eq!(taken.load(Relaxed), 3);
         first.send(0).unwrap();

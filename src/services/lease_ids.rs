@@ -1,4 +1,4 @@
-//! Ids for leases whose client chose none.
+//! Ids for leases whose client did not choose an id.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{SystemTime, UNIX_EPOCH};

@@ -42,11 +42,17 @@ pub(crate) async fn status(call: Call, _request: StatusRequest) -> ServiceResult
     if raft.leader == 0 {
         errors.push(Error::NoLeader.to_string());
     }
-    errors.extend(actors.quarantine().error().map(|error| error.to_string()));
-    errors.extend(view.cluster().alarms.iter().map(|(alarm, member)| {
+    if let Some(error) = actors.quarantine().error() {
+        errors.push(error.to_string());
+    }
+    for (alarm, member) in &view.cluster().alarms {
         let name = AlarmType::try_from(*alarm).map_or("UNKNOWN", |alarm| alarm.as_str_name());
-        format!("memberID:{member} alarm:{name} ")
-    }));
+        errors.push(format!("memberID:{member} alarm:{name} "));
+    }
+    let downgrade_info = match view.cluster().downgrade.0 {
+        Some(target) => DowngradeInfo { enabled: true, target_version: target.to_string() },
+        None => DowngradeInfo::default(),
+    };
     let options = &call.services.options;
     let (db_size, db_size_in_use) = view.reported_db_sizes();
     let response = StatusResponse {
@@ -65,10 +71,7 @@ pub(crate) async fn status(call: Call, _request: StatusRequest) -> ServiceResult
             .unwrap_or_default()
             .to_owned(),
         db_size_quota: actors.quota().signed_bytes(),
-        downgrade_info: Some(view.cluster().downgrade.0.map_or_else(
-            DowngradeInfo::default,
-            |target| DowngradeInfo { enabled: true, target_version: target.to_string() },
-        )),
+        downgrade_info: Some(downgrade_info),
     };
     Ok(response.into())
 }

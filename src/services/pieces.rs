@@ -1,11 +1,12 @@
 //! Sends a large response piece by piece, within the member's [budget](super::budget).
 //!
 //! Each response has a task, because a connection does not poll a response that its client does not
-//! read. The task then drops its piece, which it can read again, and moves on to newer views: an old
-//! view keeps values in memory and removed files on the disk.
+//! read. While the client does not read, the task drops its piece, which it can read again later.
+//! It also switches to newer views, because an old view keeps values in memory and deleted files on
+//! the disk.
 //!
-//! The JSON gateway has to know the length of a response's text before it sends the first byte. It gets a
-//! *preview*: all pieces once more in advance, between two [`PREVIEW_MARK`]s.
+//! The JSON gateway has to know the length of a response's text before it sends the first byte. So
+//! the gateway first gets a *preview*: an extra copy of all pieces, between two [`PREVIEW_MARK`]s.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -26,7 +27,8 @@ use super::reply::{PREFIX_BYTES, SMALL_RESPONSE_BYTES, prefix};
 use super::{Responses, ServiceError, Services};
 use crate::threads::acquire;
 
-/// Begins and ends a preview. It is the prefix of an empty message, with a flag that gRPC does not use.
+/// Begins and ends a preview. It is the prefix of an empty message, with a flag that gRPC does not
+/// use.
 pub(crate) const PREVIEW_MARK: [u8; PREFIX_BYTES] = [0x80, 0, 0, 0, 0];
 
 /// How long a piece waits for its client while other requests may wait for its memory.
@@ -56,7 +58,8 @@ pub(super) fn send_all(
     let responses = messages.len() as u32;
     let mut plan = MessagePlan::default();
     for message in messages {
-        plan = plan.chain(MessagePlan::from_encoded(prefix(message.size_bytes())?)).chain(message);
+        let prefix = MessagePlan::from_encoded(prefix(message.size_bytes())?);
+        plan = plan.chain(prefix).chain(message);
     }
     let services = Arc::clone(services);
     let plan = Arc::new(plan);
@@ -76,7 +79,8 @@ pub(super) fn send_all(
     Ok(ReceiverStream::new(receiver).boxed())
 }
 
-/// The error of a response whose pairs are gone. Clients repeat reads and resume watches after it.
+/// The error of a response whose key-value pairs were compacted. Clients repeat reads and resume
+/// watches after this error.
 pub(super) fn compacted() -> ServiceError {
     let text =
         "castd: the revision of a large response was compacted before the client had read it";
@@ -116,7 +120,7 @@ impl Task {
 
     async fn send_pieces(&mut self, sender: &Sender) -> Result<(), ServiceError> {
         let services = Arc::clone(&self.services);
-        // `sent_bytes` of the piece at `next` are with the connection.
+        // The first `sent_bytes` of the piece at `next` were already passed to the connection.
         let mut next = Some(Position::default());
         let mut sent_bytes = 0;
         while let Some(position) = next.clone() {
@@ -170,7 +174,7 @@ impl Task {
         Chunk::new(vec![part], std::mem::take(&mut self.responses))
     }
 
-    /// Waits for `event`, and keeps the view new meanwhile.
+    /// Waits for `event`, and switches to newer views meanwhile.
     async fn wait<T>(&mut self, event: impl Future<Output = T>) -> Result<T, ServiceError> {
         let mut event = pin!(event);
         loop {

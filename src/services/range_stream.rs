@@ -13,10 +13,11 @@ use futures::stream::{self, StreamExt, TryStreamExt};
 use super::read_threads::Cost;
 use super::{Call, Responses, ServiceError, pieces, validate};
 
-/// Keys of the first response. The number for later ones depends on the size of the previous one.
+/// Number of keys in the first response. For later responses, the number depends on the size of the
+/// previous response.
 const FIRST_KEYS: i64 = 10;
 
-/// Limits a page of large values that follows pages of small ones.
+/// Limits a page of large values that follows pages of small values.
 const PAGE_BYTES_MAX: u64 = 16 << 20;
 
 /// The only field of `RangeStreamResponse`.
@@ -43,11 +44,11 @@ pub(crate) async fn range_stream(
 }
 
 /// Reads the range page by page. Each page is read from the newest view, so that a slow client
-/// keeps no old one in memory. It gets an error when its revision is compacted.
+/// keeps no old view in memory. The client gets an error when its revision is compacted.
 struct RangeReader {
     call: Call,
     caller: Caller,
-    /// Reads the next page.
+    /// The request for the next page.
     request: RangeRequest,
     /// Number of keys until the client's limit.
     remaining_keys: i64,
@@ -69,7 +70,7 @@ impl RangeReader {
         Self { call, caller, request, remaining_keys, sent_keys: 0, header }
     }
 
-    /// The next response, and the reader unless it was the last one.
+    /// The next response, and the reader unless that response was the last.
     async fn next(mut self) -> Result<(Responses<Chunk>, Option<Self>), ServiceError> {
         let services = Arc::clone(&self.call.services);
         let cost = if is_paged(&self.request) { Cost::Page } else { Cost::Scan };
@@ -82,7 +83,7 @@ impl RangeReader {
         Ok((pieces::send(&services, view, plan.into_field(RANGE_RESPONSE))?, reader))
     }
 
-    /// Plans the next page. Returns its `RangeResponse`, and whether it is the last one.
+    /// Plans the next page. Returns its `RangeResponse`, and whether the page is the last.
     fn plan(&mut self, view: &View, wait: MayWait) -> Result<(MessagePlan, bool), Error> {
         self.call.services.actors.store_counters().ranges.inc();
         let access = view.cluster().auth.access(&self.caller);
@@ -98,15 +99,14 @@ impl RangeReader {
             self.advance(found, pairs.size_bytes() as usize);
             return Ok((pairs, false));
         }
-        // Only in the last response, because counting can take as long as reading.
+        // Only the last response has the count, because counting can take as long as reading.
         let counted = view.range(&self.count_request(), &access, Some(wait));
         let count = self.sent_keys + counted.map_err(ReadError::after_waiting)?.count;
         let header = RangeResponse { header: Some(self.header), ..Default::default() };
         let totals = RangeResponse { more: found.more, count, ..Default::default() };
-        Ok((
-            MessagePlan::from_fields(&header).chain(pairs).chain(MessagePlan::from_fields(&totals)),
-            true,
-        ))
+        let plan =
+            MessagePlan::from_fields(&header).chain(pairs).chain(MessagePlan::from_fields(&totals));
+        Ok((plan, true))
     }
 
     /// Counts the keys from the start of the current page.
@@ -126,14 +126,14 @@ impl RangeReader {
     }
 }
 
-/// A page starts after the last key of the previous page, which requires the order of keys. Pairs in
-/// another order are sent as one response.
+/// A page starts after the last key of the previous page, which requires the order of keys. Pairs
+/// in another order are sent as one response.
 fn is_paged(request: &RangeRequest) -> bool {
     request.sort_target() == SortTarget::Key
 }
 
-/// The limit of the next page, after one with `limit` keys had `bytes`: doubled or halved if that
-/// was far from `target`.
+/// The limit of the next page, after a page with `limit` keys had `bytes`. The limit is doubled or
+/// halved if `bytes` was far from `target`.
 fn next_limit(limit: i64, bytes: usize, target: usize) -> i64 {
     if bytes < target / 2 {
         limit.saturating_mul(2)

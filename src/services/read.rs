@@ -28,10 +28,11 @@ enum Read<M> {
 impl Call {
     /// Reads the response from the newest view. Anything but a short read of values in memory runs
     /// on a read thread. `view` is for short reads: a queued read takes the newest view when it
-    /// starts, so that it keeps no old one in memory. `kind` is the variant for the response's type.
+    /// starts, so that it keeps no old view in memory. `kind` is the variant for the response's
+    /// type.
     ///
     /// # Errors
-    /// Those of `read`.
+    /// The errors of `read`.
     pub(super) async fn read<M: Message + Default + 'static>(
         &self,
         cost: Cost,
@@ -70,10 +71,10 @@ impl Call {
         .await
     }
 
-    /// Replies with a response and the pairs that are missing in it.
+    /// Replies with a response, after adding the key-value pairs whose reading was `deferred`.
     ///
     /// # Errors
-    /// When it is too long to be sent.
+    /// When the response is too long to be sent.
     pub(super) async fn complete<M: Message + Default + 'static>(
         &self,
         response: M,
@@ -93,7 +94,7 @@ impl Call {
     /// Replies with a message that contains this number of keys.
     ///
     /// # Errors
-    /// When it is too long to be sent.
+    /// When the response is too long to be sent.
     pub(super) async fn reply<M: Message + Default + 'static>(
         &self,
         message: M,

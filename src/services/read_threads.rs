@@ -1,8 +1,8 @@
 //! Threads for long reads.
 //!
-//! On machines with few cores, the network and raft share a thread. So reads whose cost a client
-//! decides, reads that wait for the disk, and the encoding of their responses run on threads of their
-//! own.
+//! On machines with few cores, the network and raft share a thread. So reads that a client can make
+//! arbitrarily expensive, reads that wait for the disk, and the encoding of their responses run on
+//! threads of their own.
 
 use std::borrow::Borrow;
 use std::sync::Arc;
@@ -29,15 +29,16 @@ const SCANS_MAX: usize = 2;
 /// The cost of a read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Cost {
-    /// A few milliseconds at most. Runs where it was requested.
+    /// A few milliseconds at most. Runs on the network thread.
     Short,
-    /// Few keys, but possibly a long history of each to search.
+    /// Few keys, but each key may have a long history to search.
     Page,
     /// Many keys.
     Scan,
     /// The whole store, as fast as the client receives it.
     Snapshot,
-    /// All keys, for the operator. One runs at a time, and does not wait for the scans of clients.
+    /// All keys, for the operator. One report runs at a time, and does not wait for the scans of
+    /// clients.
     Report,
 }
 
@@ -54,16 +55,18 @@ impl Cost {
             is_past |= request.revision > 0 && request.revision < view.revision();
             keys = keys.saturating_add(keys_to_read(view, request));
         }
-        match keys > SHORT_READ_KEYS {
-            true => Self::Scan,
-            false if is_past => Self::Page,
-            false => Self::Short,
+        if keys > SHORT_READ_KEYS {
+            Self::Scan
+        } else if is_past {
+            Self::Page
+        } else {
+            Self::Short
         }
     }
 }
 
-/// Number of keys that a range examines. For a past revision this is an estimate: the number at
-/// the newest one, which is cheap to count.
+/// Number of keys that a range examines. For a past revision this is an estimate: the number at the
+/// newest revision, which is cheap to count.
 fn keys_to_read(view: &View, request: &RangeRequest) -> i64 {
     let is_newest = request.revision <= 0 || request.revision >= view.revision();
     if request.range_end.is_empty() || (request.count_only && is_newest) {
@@ -89,7 +92,7 @@ impl Drop for Running {
     }
 }
 
-/// The threads.
+/// The read threads, with a limit of concurrent reads for each [`Cost`].
 pub(super) struct ReadThreads {
     threads: Threads,
     pages: Arc<Semaphore>,

@@ -10,7 +10,7 @@ use super::budget::ResponseBudget;
 use super::encoder::Encoder;
 use super::{Responses, ServiceError};
 
-/// The longest message that is sent, in bytes: gRPC clients cannot receive longer ones.
+/// The longest message that is sent, in bytes: gRPC clients cannot receive longer messages.
 pub(crate) const SEND_BYTES_MAX: usize = i32::MAX as usize;
 
 /// Responses up to this size need no budget: they take about as much memory as their stream.

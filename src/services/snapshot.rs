@@ -22,15 +22,15 @@ use super::{Call, Responses, ServiceError, Services};
 /// Bytes of the file in one response, as in etcd.
 const CHUNK_BYTES: usize = 32 * 1024;
 
-/// Responses that wait for the client. Few, so that sending them does not delay other requests on
-/// the same network thread.
+/// The most responses that wait for the client. The limit is low, so that sending them does not
+/// delay other requests on the same network thread.
 const CHUNKS_AHEAD: usize = 4;
 
 /// After this many responses the thread pauses for a third of the time that they took, to leave the
 /// cores to other requests.
 const CHUNKS_WITHOUT_PAUSE: u32 = 8;
 
-/// The longest pause: a slow client already causes longer ones.
+/// The longest pause: a slow client already causes longer pauses.
 const PAUSE_MAX: Duration = Duration::from_millis(2);
 
 const STALL_CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -46,13 +46,14 @@ enum Interruption {
 
 type Chunks = mpsc::Sender<Result<SnapshotResponse, ServiceError>>;
 
-/// The last response has the SHA-256 of the file. As in etcd, none has a header.
+/// Streams a backup. The last response has the SHA-256 of the file. As in etcd, no response has a
+/// header.
 pub(crate) async fn snapshot(
     call: Call,
     _request: SnapshotRequest,
 ) -> Result<Responses<SnapshotResponse>, ServiceError> {
     let services = Arc::clone(&call.services);
-    // First, because an export keeps its state of the store in memory.
+    // Waits before the export begins, because an export keeps its state of the store in memory.
     let permit = wait_for_thread(&services).await;
     let export = services.actors.export().await?;
     if services.actors.quarantine().withholds_data() {
@@ -84,8 +85,8 @@ pub(crate) async fn snapshot(
         }
         None
     };
-    // A task of its own, because the stream is not polled while its client does not read. It adds a response
-    // only if it fails.
+    // A task of its own, because the stream is not polled while its client does not read. The
+    // task's result adds an item to the stream only if the backup fails.
     let failure = stream::once(tokio::spawn(sending)).filter_map(|it| ready(it.ok().flatten()));
     Ok(ReceiverStream::new(received).chain(failure).boxed())
 }
@@ -111,24 +112,30 @@ async fn wait_for_thread(services: &Services) -> OwnedSemaphorePermit {
     }
 }
 
-/// The plan has room for a second copy of the keys, which all backups share.
+/// Whether another backup fits into memory. The member's memory plan reserves room for a second
+/// copy of the keys, which all backups share.
 fn has_memory(services: &Services) -> bool {
     let view = services.actors.view();
     let kept_bytes = services.backups.compacted_bytes(view.compact_revision());
     kept_bytes == 0 || kept_bytes + key_bytes(&view) <= services.options.budgets.keys.used_bytes
 }
 
-/// The most memory that the keys of a view take. During a compaction, the blocks still hold long keys that
-/// the index no longer counts.
+/// The most memory that the keys of a view take. During a compaction, the blocks still hold long
+/// keys that the index no longer counts.
 fn key_bytes(view: &View) -> u64 {
-    view.key_memory().used_bytes + if view.is_scrubbed() { 0 } else { view.db_size() }
+    let used_bytes = view.key_memory().used_bytes;
+    if view.is_scrubbed() { used_bytes } else { used_bytes + view.db_size() }
 }
 
 /// Sends all responses, and returns the size of the file.
 fn send(export: Export, chunks: &Chunks, transfer: &Transfer) -> Result<u64, Interruption> {
     let send_response = |response: SnapshotResponse| {
         let sent = futures::executor::block_on(transfer.wait_for(chunks.send(Ok(response))));
-        sent.ok_or(Interruption::Stalled)?.map_err(|_| Interruption::Cancelled)
+        match sent {
+            Some(Ok(())) => Ok(()),
+            Some(Err(_)) => Err(Interruption::Cancelled),
+            None => Err(Interruption::Stalled),
+        }
     };
     let version = export.meta().cluster.version.clone().unwrap_or_default();
     let database = EtcdDatabase::writer(export, EtcdVersion::V3_7.limit(&version));

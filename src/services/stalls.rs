@@ -1,4 +1,5 @@
-//! Ends backups whose clients have stopped reading, when another backup needs their thread or their memory.
+//! Ends backups whose clients have stopped reading, when another backup needs their thread or their
+//! memory.
 
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
@@ -79,7 +80,7 @@ impl Transfer {
 
 #[cfg(test)]
 #[test]
-fn only_running_backups_from_before_the_end_of_a_compaction_keep_memory() {
+fn compacted_bytes_count_only_running_backups_older_than_compaction() {
     let stalls = Stalls::default();
     let _running = [stalls.begin(Some(4), 1), stalls.begin(Some(5), 10), stalls.begin(None, 1000)];
     drop(stalls.begin(Some(3), 100));

@@ -26,10 +26,11 @@ use crate::metrics::{Metrics, V2Reads};
 /// Bytes that a message may have beyond the largest request, as in etcd.
 pub(crate) const MESSAGE_OVERHEAD_BYTES: usize = 512 * 1024;
 
-/// Election timeouts without a leader after which streams that require one end.
+/// Election timeouts without a leader after which streams that require a leader are ended.
 const LEADERLESS_TIMEOUTS: u32 = 3;
 
-/// Responses that one connection sends in pieces at a time. Each has about 100 KiB of buffers.
+/// The most responses that one connection sends in pieces at a time. Each has about 100 KiB of
+/// buffers.
 const LARGE_RESPONSES_MAX: usize = 128;
 
 /// Configuration of the services.
@@ -135,9 +136,9 @@ pub struct Services {
     /// Reads through the v2 API.
     pub(crate) v2_reads: Arc<V2Reads>,
     pub(crate) started: SystemTime,
-    /// The leader, and since when it is known.
-    pub(crate) leader: watch::Receiver<(u64, SystemTime)>,
-    /// Whether the client listeners accept connections. The member is not ready before.
+    /// The leader that the [`LeaderMonitor`] saw last.
+    pub(crate) leader: watch::Receiver<KnownLeader>,
+    /// Whether the client listeners accept connections. The member is not ready until they do.
     pub(crate) accepts_clients: watch::Receiver<bool>,
     phase: watch::Receiver<Phase>,
     leader_losses: watch::Receiver<u64>,
@@ -193,15 +194,15 @@ impl Services {
         Self { actors, observer: self.observer.diagnostics.add_thread(), ..self.clone() }
     }
 
-    /// The same services for one connection, with its own limits of large responses and of writes, and
-    /// the common name of the client's certificate if it has one.
+    /// The same services for one connection, with its own limits of large responses and of writes,
+    /// and the common name of the client's certificate if it has one.
     pub(crate) fn for_connection(
         &self,
         remote: Option<SocketAddr>,
         common_name: Option<String>,
     ) -> Self {
-        let common_name = common_name.filter(|_| self.options.accepts_certificates);
-        let common_name = common_name.map(Arc::from);
+        let common_name =
+            if self.options.accepts_certificates { common_name.map(Arc::from) } else { None };
         let large_responses = Arc::new(Semaphore::new(LARGE_RESPONSES_MAX));
         let observer = self.observer.for_connection(remote, common_name.as_ref());
         let actors = self.actors.for_connection();
@@ -246,7 +247,7 @@ impl Services {
     }
 }
 
-/// A receiver that ignores past changes. A plain clone reports those that `receiver` has not
+/// A receiver that ignores past changes. A plain clone reports the changes that `receiver` has not
 /// seen, which would end a new stream because of an old loss of the leader.
 fn future_changes<T>(receiver: &watch::Receiver<T>) -> watch::Receiver<T> {
     let mut receiver = receiver.clone();
@@ -254,17 +255,26 @@ fn future_changes<T>(receiver: &watch::Receiver<T>) -> watch::Receiver<T> {
     receiver
 }
 
+/// A leader, and since when this member knows it.
+#[derive(Clone, Copy)]
+pub(crate) struct KnownLeader {
+    /// The leader's id; 0 if there is no leader.
+    pub(crate) id: u64,
+    /// When the [`LeaderMonitor`] noticed the change of leader.
+    pub(crate) since: SystemTime,
+}
+
 /// Tells streams that require a leader when there is none. Streams are expensive to reopen, so
 /// they are told only after several election timeouts.
 pub(crate) struct LeaderMonitor {
     losses: watch::Sender<u64>,
-    leader: watch::Sender<(u64, SystemTime)>,
+    leader: watch::Sender<KnownLeader>,
 }
 
 impl LeaderMonitor {
     /// Does nothing before [`run`](Self::run).
     pub(crate) fn new() -> Self {
-        let leader = watch::Sender::new((0, SystemTime::now()));
+        let leader = watch::Sender::new(KnownLeader { id: 0, since: SystemTime::now() });
         Self { losses: watch::Sender::new(0), leader }
     }
 
@@ -274,8 +284,8 @@ impl LeaderMonitor {
         let mut ticks = std::pin::pin!(ticks(election_timeout));
         while ticks.next().await.is_some() {
             let leader = actors.raft_status().leader;
-            if leader != self.leader.borrow().0 {
-                self.leader.send_replace((leader, SystemTime::now()));
+            if leader != self.leader.borrow().id {
+                self.leader.send_replace(KnownLeader { id: leader, since: SystemTime::now() });
             }
             leaderless = if leader == 0 { leaderless + 1 } else { 0 };
             if leaderless >= LEADERLESS_TIMEOUTS {

@@ -19,7 +19,7 @@ const UNKNOWN_BODY_BYTES: u64 = 256 << 10;
 /// A body is in memory about this many times while it is parsed and proposed.
 const COPIES: usize = 3;
 
-/// A slow client, or one that waits for a lock, keeps its reservation for this long at most.
+/// A client that is slow, or that waits for a lock, keeps its reservation for this long at most.
 const RESERVATION_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A body of which no byte arrives for this long loses its reservation.
@@ -28,9 +28,9 @@ const SILENCE_TIMEOUT: Duration = Duration::from_millis(250);
 /// The memory for large bodies. Clones share it.
 #[derive(Clone, Debug)]
 pub(crate) struct Uploads {
-    /// For JSON, which waits in its socket.
+    /// For JSON requests, which wait in their sockets until memory is free.
     reserved: MemoryPool,
-    /// For gRPC, which cannot wait.
+    /// For gRPC requests, which cannot wait, and are refused if no memory is free.
     counted: MemoryPool,
     refusals: Arc<AtomicU64>,
 }
@@ -50,7 +50,7 @@ impl Received {
 }
 
 impl Uploads {
-    /// The requests of gRPC and those of JSON may each have `budget_bytes`.
+    /// gRPC requests and JSON requests each get a budget of `budget_bytes`.
     pub(crate) fn new(budget_bytes: u64) -> Self {
         let pool = || MemoryPool::new(budget_bytes);
         Self { reserved: pool(), counted: pool(), refusals: Arc::default() }
@@ -64,14 +64,16 @@ impl Uploads {
     /// Counts more bytes of a request.
     ///
     /// # Errors
-    /// `TooManyRequests` when the request is large, and others have all the memory.
+    /// `TooManyRequests` when the request is large, and other requests hold all the memory.
     pub(crate) fn count(&self, received: &mut Received, bytes: usize) -> Result<(), Error> {
         received.uncounted_bytes += bytes;
         if received.uncounted_bytes as u64 > SMALL_BODY_BYTES {
-            let reservation =
-                self.counted.try_reserve(std::mem::take(&mut received.uncounted_bytes));
-            self.refusals.fetch_add(reservation.is_none().into(), Relaxed);
-            received.reservations.push(reservation.ok_or(Error::TooManyRequests)?);
+            let uncounted_bytes = std::mem::take(&mut received.uncounted_bytes);
+            let Some(reservation) = self.counted.try_reserve(uncounted_bytes) else {
+                self.refusals.fetch_add(1, Relaxed);
+                return Err(Error::TooManyRequests);
+            };
+            received.reservations.push(reservation);
         }
         Ok(())
     }
@@ -90,7 +92,8 @@ impl Uploads {
     }
 }
 
-/// Runs `call`, and releases the reservation when the call ends, has taken too long, or its body has stalled.
+/// Runs `call`, and releases the reservation when the call ends, has taken too long, or its body
+/// has stalled.
 pub(crate) async fn release_after<T>(
     reservation: Option<Reservation>,
     missing_bytes: impl Fn() -> u64,
@@ -112,7 +115,7 @@ pub(crate) async fn release_after<T>(
 
 #[cfg(test)]
 #[tokio::test]
-async fn stalled_body_loses_its_reservation_before_a_moving_one() {
+async fn stalled_body_loses_reservation_before_progressing_body() {
     let uploads = Uploads::new(600 << 10);
     let missing = AtomicU64::new(100);
     let reserve = || uploads.reserve(Some(100 << 10), usize::MAX);

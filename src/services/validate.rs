@@ -27,7 +27,8 @@ pub(super) fn range(request: &RangeRequest) -> Result<(), Error> {
 }
 
 /// # Errors
-/// Those of [`range`], then `Unimplemented` for sort orders and filters that need the whole range.
+/// The errors of [`range`], then `Unimplemented` for sort orders and filters that need the whole
+/// range.
 pub(super) fn range_stream(request: &RangeRequest) -> Result<(), ServiceError> {
     range(request)?;
     let sorted = match request.sort_order() {
@@ -79,14 +80,14 @@ pub(super) fn delete_range(request: &DeleteRangeRequest) -> Result<(), Error> {
 }
 
 /// Checks a transaction. Its longest list may have `ops_max` operations, and a nested transaction
-/// as many as the enclosing ones leave.
+/// may have what the enclosing transactions leave of that limit.
 ///
 /// # Errors
 /// `TooManyOps`, the errors of its operations, `KeyNotFound` for an empty operation, and
 /// `DuplicateKey`.
 pub(super) fn txn(request: &TxnRequest, ops_max: usize) -> Result<(), Error> {
     txn_ops(request, ops_max)?;
-    // After the number of operations, which limits the cost of this check.
+    // Checked after the number of operations, which limits the cost of this check.
     duplicate_keys::check(&request.success)?;
     duplicate_keys::check(&request.failure)
 }
@@ -100,7 +101,7 @@ pub(super) fn lease_ttl(ttl_s: i64) -> Result<(), Error> {
 /// Checks the name of a new user or role.
 ///
 /// # Errors
-/// `InvalidArgument` when it is too long to be a key in a backup.
+/// `InvalidArgument` when the name is too long to be a key in a backup.
 pub(super) fn name(name: &str) -> Result<(), ServiceError> {
     const NAME_BYTES_MAX: usize = 32 << 10;
     if name.len() > NAME_BYTES_MAX {
@@ -119,7 +120,10 @@ fn txn_ops(request: &TxnRequest, ops_max: usize) -> Result<(), Error> {
     if request.compare.iter().any(|compare| compare.key.is_empty()) {
         return Err(Error::EmptyKey);
     }
-    request.success.iter().chain(&request.failure).try_for_each(|op| operation(op, left))
+    for op in request.success.iter().chain(&request.failure) {
+        operation(op, left)?;
+    }
+    Ok(())
 }
 
 fn operation(op: &RequestOp, ops_max: usize) -> Result<(), Error> {

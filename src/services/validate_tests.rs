@@ -126,7 +126,7 @@ fn txn_is_limited_in_operations() {
         txn(&TxnRequest { compare, ..TxnRequest::default() }, OPS_MAX),
         Err(Error::TooManyOps)
     );
-    // A nested transaction may have as many as its parent leaves.
+    // A nested transaction may have as many operations as its parent leaves.
     assert_eq!(txn(&success(vec![nested(many(127), vec![])]), OPS_MAX), Ok(()));
     assert_eq!(txn(&success(vec![nested(many(128), vec![])]), OPS_MAX), Err(Error::TooManyOps));
     let mut deep = many(1);

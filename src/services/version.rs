@@ -16,7 +16,9 @@ pub(crate) async fn downgrade(
     request: DowngradeRequest,
 ) -> ServiceResult<DowngradeResponse> {
     match DowngradeAction::try_from(request.action) {
-        Ok(DowngradeAction::Validate) => _ = validate(&call, &request.version).await?,
+        Ok(DowngradeAction::Validate) => {
+            validate(&call, &request.version).await?;
+        }
         Ok(DowngradeAction::Enable) => {
             let ver = validate(&call, &request.version).await?.to_string();
             propose(&call, Op::DowngradeInfoSet(DowngradeInfoSetRequest { enabled: true, ver }))
@@ -35,13 +37,17 @@ pub(crate) async fn downgrade(
     Ok(DowngradeResponse { header: call.current_header(), version }.into())
 }
 
-/// Returns the target, which must be the version before the cluster's.
+/// Validates and returns the target of a downgrade: one minor version below the cluster version.
 async fn validate(call: &Call, target: &str) -> Result<EtcdVersion, Error> {
     let target = parse(target)?;
     call.read_index().await?;
     let allowed = EtcdVersion::from_minor(current_version(call)?.minor() - 1);
-    let target = target.filter(|_| target == allowed).ok_or(Error::InvalidDowngradeTarget)?;
-    check_no_downgrade(call).map(|()| target)
+    let Some(target) = target else { return Err(Error::InvalidDowngradeTarget) };
+    if Some(target) != allowed {
+        return Err(Error::InvalidDowngradeTarget);
+    }
+    check_no_downgrade(call)?;
+    Ok(target)
 }
 
 async fn upgrade(call: &Call, text: &str) -> Result<(), ServiceError> {
@@ -64,8 +70,9 @@ async fn upgrade(call: &Call, text: &str) -> Result<(), ServiceError> {
         };
         return Err(refusal(Code::FailedPrecondition, reason));
     }
-    Ok(propose(call, Op::ClusterVersionSet(ClusterVersionSetRequest { ver: target.to_string() }))
-        .await?)
+    let request = ClusterVersionSetRequest { ver: target.to_string() };
+    propose(call, Op::ClusterVersionSet(request)).await?;
+    Ok(())
 }
 
 /// Parses `3.6`, `3.6.2` or `3.6.0-rc.1`. `None` for a version that castd does not know.
@@ -77,7 +84,10 @@ fn parse(text: &str) -> Result<Option<EtcdVersion>, Error> {
         Ok(&[major, minor, _]) => (major, minor),
         _ => return Err(Error::WrongDowngradeVersionFormat),
     };
-    Ok(EtcdVersion::from_minor(minor).filter(|_| major == 3))
+    if major != 3 {
+        return Ok(None);
+    }
+    Ok(EtcdVersion::from_minor(minor))
 }
 
 fn current_version(call: &Call) -> Result<EtcdVersion, Error> {
@@ -86,7 +96,7 @@ fn current_version(call: &Call) -> Result<EtcdVersion, Error> {
 
 fn check_no_downgrade(call: &Call) -> Result<(), Error> {
     let target = call.services.actors.view().cluster().downgrade.0;
-    target.map_or(Ok(()), |_| Err(Error::DowngradeInProgress))
+    if target.is_some() { Err(Error::DowngradeInProgress) } else { Ok(()) }
 }
 
 async fn propose(call: &Call, op: Op) -> Result<(), Error> {

@@ -2,7 +2,7 @@
 //!
 //! A task of each stream passes its requests to the watch hub, so that a client can send requests
 //! while it receives responses. The task ends with the last request. The stream stays open until
-//! the client drops it or the hub closes it. The hub encodes the responses, except large ones.
+//! the client drops it or the hub closes it. The hub encodes the responses, except large responses.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -21,7 +21,7 @@ use tokio::task::AbortHandle;
 use super::read_threads::Cost;
 use super::{Call, Requests, Responses, ServiceError, Services, pieces};
 
-/// A large response may continue in the next chunk.
+/// Opens a watch stream. A large response may continue in the next chunk.
 pub(crate) async fn watch(
     call: Call,
     requests: Requests<WatchRequest>,
@@ -32,8 +32,8 @@ pub(crate) async fn watch(
         Ok(_) => {}
         // The token is simply invalid. As in etcd, each watch request is then refused.
         Err(Error::InvalidAuthToken) if !was_token_ahead || call.is_token_ahead() => {}
-        // This member lags behind the login, or has skipped it with a snapshot. Clients repeat a failed
-        // stream, but not a cancelled watch.
+        // This member lags behind the login, or has skipped it with a snapshot. Clients repeat a
+        // failed stream, but not a cancelled watch.
         Err(cause) => return Err(ServiceError::retry_login(cause)),
     }
     let client = call.record.client_name().into();
@@ -118,8 +118,8 @@ enum RequestState {
     Failed(ServiceError),
 }
 
-/// Waits for a request, and returns it with those that have arrived since. Drops requests of a kind
-/// that this version does not know.
+/// Waits for a request, and returns it with any further requests that have already arrived. Drops
+/// requests of a kind that this version does not know.
 async fn next_batch<S>(requests: &mut S) -> (Vec<RequestUnion>, RequestState)
 where
     S: Stream<Item = Result<WatchRequest, ServiceError>> + Unpin,
@@ -128,7 +128,11 @@ where
     let mut next = requests.next().await;
     loop {
         match next {
-            Some(Ok(request)) => batch.extend(request.request_union),
+            Some(Ok(request)) => {
+                if let Some(request) = request.request_union {
+                    batch.push(request);
+                }
+            }
             Some(Err(error)) => return (batch, RequestState::Failed(error)),
             None => return (batch, RequestState::Ended),
         }
