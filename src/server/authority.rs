@@ -2,16 +2,16 @@
 //!
 //! Some versions of etcd's Go client send the endpoint as configured (`http://127.0.0.1:2379`) or a
 //! list of endpoints (`#initially=[127.0.0.1:2379]`). gRPC does not use the value, and Go servers
-//! accept any. But h2 resets streams whose `:authority` is not valid in a URI, and neither h2 nor
-//! hyper has an option for that.
+//! accept any value. But h2 resets streams whose `:authority` is not valid in a URI, and neither h2
+//! nor hyper has an option for that.
 //!
 //! So [`AuthorityFilter`] reads a connection before h2 does, and replaces an invalid value by a
-//! valid one of the same length. Both sides of a connection keep recent header fields in a table,
-//! and evict the oldest ones by size (HPACK, RFC 7541). With the same length the tables remain
+//! valid value of the same length. Both sides of a connection keep recent header fields in a table,
+//! and evict the oldest fields by size (HPACK, RFC 7541). With the same length the tables remain
 //! equal, and nothing else has to be changed.
 //!
 //! If the first request of a connection has a valid `:authority`, the rest is not inspected. Empty
-//! values are not replaced: there is no valid one of that length, and no client is known to send
+//! values are not replaced: there is no valid value of that length, and no client is known to send
 //! them.
 
 use std::io;
@@ -159,7 +159,7 @@ impl ReadFilter for AuthorityFilter {
     }
 }
 
-/// Replaces the authority in a HEADERS frame. `None` if it has no invalid one.
+/// Replaces the authority in a HEADERS frame. `None` if the frame has no invalid authority.
 fn replace_authority(frame: &[u8]) -> Option<Vec<u8>> {
     let flags = frame[4];
     let padding_length_bytes = if flags & PADDED != 0 { 1 } else { 0 };
@@ -238,7 +238,8 @@ fn read_string(rest: &mut &[u8]) -> Option<Vec<u8>> {
 /// [`CHARACTERS`].
 fn decode_huffman(coded: &[u8]) -> Option<Vec<u8>> {
     let mut text = Vec::new();
-    // The bits since the last character, their number, and the first code with that number.
+    // `code` has the bits since the last character, and `length` counts them. `first` is the first
+    // Huffman code of that length.
     let mut code = 0_usize;
     let mut length = 0_usize;
     let mut first = 0_usize;

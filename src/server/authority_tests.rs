@@ -46,7 +46,7 @@ fn first_block(authority: &[u8]) -> Vec<u8> {
     [&b"\x83\x86"[..], path, b"\x41", authority, others].concat()
 }
 
-/// The header block of the second request, which refers to the fields of the first one.
+/// The header block of the second request, which refers to the fields of the first request.
 const SECOND_BLOCK: &[u8] = b"\x83\x86\xc2\xc1\xc0\xbf\xbe";
 
 fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {

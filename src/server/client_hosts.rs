@@ -1,4 +1,5 @@
-//! Counts the connections of clients by host, so that a member at its limit can name their holder.
+//! Counts the connections of clients by host, so that a member at its limit can name the host with
+//! the most connections.
 
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
@@ -22,7 +23,7 @@ const OF_HOST: MetricDesc = MetricDesc::gauge(
     "The most connections of one host. The label names it while over 80 % of all connections are in use.",
 );
 
-/// Clones share the counts.
+/// The number of client connections of each host. Clones share the counts.
 #[derive(Clone)]
 pub(super) struct ClientHosts {
     /// `None` stands for Unix sockets.
@@ -71,7 +72,8 @@ impl Collector for ClientHosts {
     fn collect(&self) -> Vec<MetricFamily> {
         let open: usize = self.counts.lock().values().sum();
         let (host, held) = self.top().unwrap_or_default();
-        // Otherwise each change of the host would begin a new series.
+        // The label is set only near the limit. Otherwise each new top host would begin a new
+        // series.
         let host = if open as f64 > 0.8 * self.max as f64 { host.as_str() } else { "" };
         let of_host = Family::new(OF_HOST).with(&[("host", host)], held as f64).build();
         vec![OPEN.with_value(open as f64), MAX.with_value(self.max as f64), of_host]

@@ -1,15 +1,15 @@
 //! Combines small writes, so that fewer system calls are needed.
 //!
-//! If a socket supports vectored writes, h2 sends every DATA frame of 256 bytes or more in a
-//! system call of its own. If not, h2 copies frames below a kilobyte into one buffer, and sends
-//! all that are ready in one call. Most responses are that small, and the system call is most of
-//! their cost. So [`CoalescingSocket`] reports no support. h2 then writes larger frames in two
-//! parts, which this socket passes to the system together, without copying a large second one.
+//! If a socket supports vectored writes, h2 sends every DATA frame of 256 bytes or more in a system
+//! call of its own. If not, h2 copies frames below a kilobyte into one buffer, and sends all that
+//! are ready in one call. Most responses are that small, and the system call is most of their cost.
+//! So [`CoalescingSocket`] reports no support. h2 then writes larger frames in two parts, which
+//! this socket passes to the system together, without copying a large second part.
 //!
 //! A change is often sent to many streams, one after the other. While that goes on, flushes are
 //! delayed until all tasks that were ready have run, so that the small responses of a connection
-//! are sent together. The same holds for the frames of a large response: Go's clients accept frames of
-//! 16 KiB at most, and h2 flushes after each.
+//! are sent together. The same holds for the frames of a large response: Go's clients accept frames
+//! of 16 KiB at most, and h2 flushes after each.
 
 use std::cell::Cell;
 use std::io::{self, IoSlice};
@@ -27,22 +27,24 @@ use crate::api::grpc;
 /// Size of the write buffer.
 const BUFFER_BYTES: usize = 64 * 1024;
 
-/// The buffer grows up to this size while the socket has that much room. With one more frame, a write has 256 KiB.
+/// The buffer grows up to this size while the socket has that much room. With one more frame, a
+/// write has 256 KiB.
 const LARGE_BUFFER_BYTES: usize = 240 * 1024;
 
-/// Writes of at least this size are not buffered. They are sent together with the buffer. For smaller
-/// ones, a copy costs less than a system call.
+/// Writes of at least this size are not buffered. They are sent together with the buffer. For
+/// smaller writes, a copy costs less than a system call.
 const DIRECT_BYTES: usize = 16 * 1024 + 1;
 
-/// A write of at least this size is the second part of a full frame, which another frame usually follows.
+/// A write of at least this size is the second part of a full frame, which another frame usually
+/// follows.
 const FULL_FRAME_BYTES: usize = 14 * 1024;
 
 /// After reading this much without a pause, a connection yields to the tasks that its input has
-/// woken. Otherwise they would hold all of the input in memory.
+/// woken. Otherwise those tasks would hold all of the input in memory.
 const READ_BYTES: usize = 32 * 1024;
 
 thread_local! {
-    /// The write buffer of the thread. Connections without buffered data do not need one.
+    /// The write buffer of the thread. Connections without buffered data do not need a buffer.
     static SPARE_BUFFER: Cell<Vec<u8>> = const { Cell::new(Vec::new()) };
 }
 
@@ -55,15 +57,16 @@ pub(super) struct CoalescingSocket<S> {
     /// Number of bytes of `buffer` that were sent.
     sent: usize,
     window: SendWindow,
-    /// Cached result of [`SendWindow::room_bytes`], until the buffer is sent. Zero after a blocked write.
+    /// Cached result of [`SendWindow::room_bytes`], until the buffer is sent. Zero after a blocked
+    /// write.
     room_bytes: Option<usize>,
     flush_delay: Option<Arc<Pause>>,
     /// Whether the last write since the last flush ended a full frame.
     expects_frame: bool,
     /// Number of bytes read without a pause.
     read: usize,
-    /// Whether the first bytes are those of HTTP/2. Only HTTP/2 connections flush again after a
-    /// delay; a WebSocket does not. A client that sends its first bytes one by one has no delays.
+    /// Whether the first bytes match the HTTP/2 preface. Only HTTP/2 connections flush again after
+    /// a delay; a WebSocket does not. A client that sends its first bytes one by one has no delays.
     is_http2: Option<bool>,
 }
 
@@ -89,15 +92,22 @@ impl<S: AsyncWrite + Unpin> CoalescingSocket<S> {
 
     /// Whether the buffer may grow to this size.
     fn has_room(&mut self, size_bytes: usize) -> bool {
-        size_bytes <= BUFFER_BYTES
-            || size_bytes <= LARGE_BUFFER_BYTES
-                && size_bytes <= *self.room_bytes.get_or_insert_with(|| self.window.room_bytes())
+        if size_bytes <= BUFFER_BYTES {
+            return true;
+        }
+        if size_bytes > LARGE_BUFFER_BYTES {
+            return false;
+        }
+        let room_bytes = *self.room_bytes.get_or_insert_with(|| self.window.room_bytes());
+        size_bytes <= room_bytes
     }
 
-    /// Returns `Pending` after a write that would block. Shrinks a large buffer, because the client may have stalled.
+    /// Returns `Pending` after a write that would block. Shrinks a large buffer, because the client
+    /// may have stalled.
     fn shrink_and_wait<T>(&mut self) -> Poll<T> {
         if self.buffer.capacity() > BUFFER_BYTES.max(self.buffer.len() - self.sent) {
-            self.buffer = self.buffer[std::mem::take(&mut self.sent)..].to_vec();
+            self.buffer = self.buffer[self.sent..].to_vec();
+            self.sent = 0;
         }
         self.room_bytes = Some(0);
         Poll::Pending
@@ -122,7 +132,9 @@ impl<S: AsyncWrite + Unpin> CoalescingSocket<S> {
                 let is_http2 = self.is_http2 == Some(true);
                 let expects_more = expects_frame || grpc::is_fanning_out();
                 let delays = is_http2 && !self.buffer.is_empty() && expects_more;
-                self.flush_delay = delays.then(|| Pause::start(context));
+                if delays {
+                    self.flush_delay = Some(Pause::start(context));
+                }
                 delays
             }
         }
@@ -228,7 +240,8 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for CoalescingSocket<S> {
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        // Reports success during a delay. Its end wakes the connection, which then flushes again.
+        // Reports success during a delay. The end of the delay wakes the connection, which then
+        // flushes again.
         if self.delays_flush(context) {
             return Poll::Ready(Ok(()));
         }

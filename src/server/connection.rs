@@ -36,22 +36,24 @@ use crate::api::http::ClientHttp;
 use crate::api::json::WebSocketTask;
 use crate::services::{Phase, Services};
 
-/// Flow control window of a connection, in bytes. h2 derives from it how many small DATA frames
-/// may be unread before it closes the connection: each counts as up to 256 bytes of half of it.
-/// A client may fill the largest window of a stream with watch requests of 15 bytes.
+/// Flow control window of a connection, in bytes. h2 derives from it how many small DATA frames may
+/// be unread before it closes the connection: each frame counts as up to 256 bytes, against a limit
+/// of half the window. A client may fill the largest window of a stream with watch requests of 15
+/// bytes.
 const CONNECTION_WINDOW_BYTES: u32 = 64 << 20;
 
 /// The most response data that h2 buffers for a stream whose client does not read, in bytes.
 const SEND_BUFFER_BYTES: usize = 16 << 10;
 
-/// The most that HTTP/1 buffers in each direction, in bytes. It also limits the headers of a request.
+/// The most that HTTP/1 buffers in each direction, in bytes. It also limits the headers of a
+/// request.
 const HTTP1_BUFFER_BYTES: usize = 112 << 10;
 
 /// The largest header list of a request, in bytes. Go's HTTP server has the same limit.
 const HEADER_LIST_BYTES_MAX: u32 = 1 << 20;
 
-/// The most streams that a client has reset before they were accepted. More close the connection,
-/// but a [`Transport`] pauses long before.
+/// The most streams that a client has reset before they were accepted. Beyond this limit h2 closes
+/// the connection, but a [`Transport`] pauses reading long before that.
 const PENDING_RESETS_MAX: usize = 16_384;
 
 /// Time for a TLS handshake, as in etcd.
@@ -61,12 +63,12 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// the time between two requests.
 pub(crate) const HEADER_TIMEOUT: Duration = Duration::from_secs(300);
 
-/// The same for metrics scrapers, which return within a minute, and other members, which send one
-/// HTTP/1 request on a connection.
+/// The header timeout for metrics scrapers, which return within a minute, and for other members,
+/// which send one HTTP/1 request on a connection.
 const SHORT_HEADER_TIMEOUT: Duration = Duration::from_secs(90);
 
-/// Time that a connection has for its first bytes, or for reading a response, even if others wait
-/// to be accepted.
+/// Time that a connection has for its first bytes, or for reading a response, even if other
+/// connections wait to be accepted.
 const GRACE_PERIOD: Duration = Duration::from_secs(1);
 
 /// The shortest interval of pings to a client, as in etcd.
@@ -99,27 +101,27 @@ impl ConnectionContext {
     /// etcd does not count pings where gRPC and HTTP share a port with TLS, so its clients may ping
     /// at any rate there.
     fn keepalive_min_time(&self, role: Role, is_encrypted: bool) -> Duration {
-        match (role, is_encrypted) {
-            (Role::GrpcOnly, _) | (Role::Client, false) => self.keepalive_min_time,
-            _ => Duration::ZERO,
-        }
+        let counts_pings = role == Role::GrpcOnly || (role == Role::Client && !is_encrypted);
+        if counts_pings { self.keepalive_min_time } else { Duration::ZERO }
     }
 }
 
 /// The interval of pings to an idle client. As in etcd, a timeout of zero turns the pings off.
 fn client_ping_interval(options: &ServerOptions) -> Option<Duration> {
-    let interval = options.keepalive_interval.filter(|_| !options.keepalive_timeout.is_zero());
-    interval.map(|it| it.max(KEEPALIVE_INTERVAL_MIN))
+    if options.keepalive_timeout.is_zero() {
+        return None;
+    }
+    options.keepalive_interval.map(|interval| interval.max(KEEPALIVE_INTERVAL_MIN))
 }
 
-/// Ends the connection of a client that answers no ping. hyper first sends a GOAWAY, so on a full socket it
-/// would wait forever.
+/// The limits that end the connection of a client that answers no ping. hyper's own keepalive is
+/// not enough: it first sends a GOAWAY, which waits forever on a full socket.
 pub(crate) fn client_silence(options: &ServerOptions) -> SilenceLimits {
     let http2 = client_ping_interval(options).map(|interval| interval + options.keepalive_timeout);
     SilenceLimits { http2, http1_write: None }
 }
 
-/// For connections of clients, which must have a [`Transport`].
+/// The HTTP settings for client connections, which must have a [`Transport`].
 pub(crate) fn client_builder(options: &ServerOptions) -> auto::Builder<TokioExecutor> {
     let mut builder = builder(Role::Client);
     builder
@@ -131,7 +133,7 @@ pub(crate) fn client_builder(options: &ServerOptions) -> auto::Builder<TokioExec
     builder
 }
 
-/// For other members. The limits for clients do not apply to them.
+/// The HTTP settings for peer connections. The limits for clients do not apply to peers.
 pub(super) fn peer_builder(keepalive_interval: Duration) -> auto::Builder<TokioExecutor> {
     let mut builder = builder(Role::Peer);
     builder
@@ -143,8 +145,8 @@ pub(super) fn peer_builder(keepalive_interval: Duration) -> auto::Builder<TokioE
     builder
 }
 
-/// For the metrics listeners. They serve HTTP/1 only, as in etcd, because idle HTTP/2 connections
-/// do not time out.
+/// The HTTP settings for the metrics listeners, which serve HTTP/1 only, as in etcd, because idle
+/// HTTP/2 connections do not time out.
 pub(super) fn metrics_builder() -> auto::Builder<TokioExecutor> {
     builder(Role::Metrics).http1_only()
 }
@@ -180,11 +182,11 @@ fn header_timeout(role: Role) -> Duration {
 
 /// The last phase in which new requests are accepted.
 fn last_phase(role: Role) -> Phase {
-    // Members stay connected while clients are served.
+    // Peers stay connected while the requests of clients drain.
     if role == Role::Peer { Phase::Draining } else { Phase::Serving }
 }
 
-/// Makes the TLS handshake, if the listener or the client wants one. Returns the connection and the
+/// Makes the TLS handshake, if the listener or the client wants TLS. Returns the connection and the
 /// client's certificate; `None` if the connection has failed.
 pub(super) async fn negotiate(
     socket: Socket,
@@ -294,14 +296,14 @@ pub(super) async fn serve(
 /// period if its permit is wanted.
 async fn preface_timeout(timeout: Duration, wanted: impl Future<Output = ()>) {
     tokio::time::sleep(GRACE_PERIOD).await;
-    // Both outcomes are the end.
+    // The time is over in both cases: after the timeout, and when the permit is wanted.
     let _ = tokio::time::timeout(timeout.saturating_sub(GRACE_PERIOD), wanted).await;
 }
 
-/// Resolves when a connection must be closed because others wait for its permit. This applies to
-/// metrics listeners: scrapers can reconnect at any time, and health checks must get through. It also
-/// applies to a peer's connection after a `lease_request`: etcd keeps up to 1,024 of them open, and raft
-/// must get through.
+/// Resolves when a connection must be closed because other connections wait for its permit. This
+/// applies to metrics listeners: scrapers can reconnect at any time, and health checks must get
+/// through. It also applies to a peer's connection after a `lease_request`: etcd keeps up to 1,024
+/// such connections open, and raft messages must get through.
 async fn eviction(role: Role, permit: &ConnectionPermit, lease_request: Option<Arc<Notify>>) {
     if role.is_for_clients() {
         return std::future::pending().await;
@@ -377,7 +379,8 @@ async fn respond_http(
     response.map(Body::new)
 }
 
-/// Withdraws a write that waits for a leader, once the client has [closed its half](super::half_close).
+/// Answers a client's HTTP request. Withdraws a write that waits for a leader, once the client has
+/// [closed its half](super::half_close).
 async fn respond_to_client(
     http: &ClientHttp,
     mut services: Arc<Services>,
@@ -386,10 +389,12 @@ async fn respond_to_client(
 ) -> Response<Body> {
     let withdrawal = Withdrawal::default();
     let may_be_withdrawn = request.version() != Version::HTTP_2 && !request.method().is_safe();
-    let actors = may_be_withdrawn.then(|| {
+    let actors = if may_be_withdrawn {
         let own = services.actors.clone().with_withdrawal(withdrawal.clone());
-        std::mem::replace(&mut Arc::make_mut(&mut services).actors, own)
-    });
+        Some(std::mem::replace(&mut Arc::make_mut(&mut services).actors, own))
+    } else {
+        None
+    };
     let hidden_end = request.body().hidden_end();
     let withdrawing = async {
         if let Some(actors) = &actors {

@@ -1,8 +1,9 @@
 //! Limits on the number of connections.
 //!
-//! Clients, metrics scrapers and other members have separate limits, so that none can use up the
-//! file descriptors that the others and the WAL need. A follower that runs etcd takes a connection for each
-//! keep-alive that it forwards, so peers may also borrow descriptors that clients do not use.
+//! Clients, metrics scrapers and other members have separate limits, so that no group can use up
+//! the file descriptors that the other groups and the WAL need. A follower that runs etcd takes a
+//! connection for each keep-alive that it forwards, so peers may also borrow descriptors that
+//! clients do not use.
 
 use std::sync::Arc;
 
@@ -56,19 +57,22 @@ pub(super) struct ConnectionLimiter {
 #[derive(Clone, Debug)]
 struct Lender {
     limiter: ConnectionLimiter,
-    /// Each borrowed permit also holds one of these.
+    /// Limits the loans. Each borrowed permit also holds a permit of this semaphore.
     loans: Arc<Semaphore>,
     loans_max: usize,
 }
 
 impl Lender {
-    /// Keeps at least as many permits as it has lent. Returns the lent permit, and that of the loan.
+    /// Lends a permit, but keeps at least as many free permits as are lent. Returns the lent
+    /// permit, and a permit of `loans`.
     fn try_lend(&self) -> Option<(ConnectionPermit, OwnedSemaphorePermit)> {
         let lent = self.loans_max - self.loans.available_permits();
         if self.limiter.permits.available_permits() <= lent + 1 {
             return None;
         }
-        Some((self.limiter.try_acquire()?, Arc::clone(&self.loans).try_acquire_owned().ok()?))
+        let permit = self.limiter.try_acquire()?;
+        let loan = Arc::clone(&self.loans).try_acquire_owned().ok()?;
+        Some((permit, loan))
     }
 }
 
@@ -119,12 +123,13 @@ impl Drop for Waiting<'_> {
 pub(super) struct ConnectionPermit {
     _permit: OwnedSemaphorePermit,
     waiting: Arc<watch::Sender<usize>>,
-    /// The permit of the lender, if this one is borrowed.
+    /// The permit of the lender, if the connection has borrowed it.
     borrowed: Option<Box<Self>>,
 }
 
 impl ConnectionPermit {
-    /// Resolves when another connection waits for a permit of the limiter to which this permit returns.
+    /// Resolves when another connection waits for a permit of the limiter to which this permit
+    /// returns.
     pub(super) fn wanted(&self) -> impl Future<Output = ()> + Send + use<> {
         let mut waiting = self.borrowed.as_deref().unwrap_or(self).waiting.subscribe();
         async move {
@@ -145,7 +150,7 @@ mod tests {
     const MAX: ConnectionLimits = ConnectionLimits { clients: 2, metrics: 1, peers: 1 };
 
     #[test]
-    fn clients_share_a_limit_that_others_do_not_use() {
+    fn client_listeners_share_limit_separate_from_peers_and_metrics() {
         let limiters = ConnectionLimiters::new(MAX, Arc::new(Semaphore::new(0)));
         let first = limiters.of(Role::Client).try_acquire().unwrap();
         let _second = limiters.of(Role::HttpOnly).try_acquire().unwrap();

@@ -25,7 +25,8 @@ impl FrameScanner {
     /// Calls `found` with the type and the flags of each frame whose head ends in `bytes`.
     pub(super) fn scan(&mut self, mut bytes: &[u8], mut found: impl FnMut(u8, u8)) {
         while bytes.len() > self.payload_bytes {
-            bytes = &bytes[std::mem::take(&mut self.payload_bytes)..];
+            bytes = &bytes[self.payload_bytes..];
+            self.payload_bytes = 0;
             let (part, rest) = bytes.split_at(bytes.len().min(FRAME_HEAD_BYTES - self.head_bytes));
             self.head[self.head_bytes..][..part.len()].copy_from_slice(part);
             self.head_bytes += part.len();

@@ -1,11 +1,11 @@
 //! Answers HTTP/1 clients that close their half of the connection after the request, as socat does.
 //!
-//! hyper either takes the end of the input for a client that has gone, or does not look for it during a
-//! request. The second way would keep the watches and lock requests of clients that have gone. So the end of
-//! the input is hidden from hyper only while it answers a request that ends by itself.
+//! hyper has two modes. It either treats the end of the input as a disconnect, or ignores it during
+//! a request. Ignoring it would keep the watches and lock requests of disconnected clients. So this
+//! module hides the end of the input from hyper, but only during a request that ends by itself.
 //!
-//! The client may also have gone, and may have written again at another member. So its write does not wait for a
-//! leader any longer, and is withdrawn.
+//! A client that has closed its half may really have disconnected, and may have repeated its write
+//! at another member. So a write that waits for a leader is withdrawn.
 
 use std::future::poll_fn;
 use std::io;
@@ -28,9 +28,9 @@ pub(super) struct HalfClose {
     /// The end of an answer is still in hyper's buffer, which hyper would discard.
     is_flushing: AtomicBool,
     has_input_ended: AtomicBool,
-    /// Wakes the connection when it may see the end.
+    /// Wakes the connection when hyper may see the end of the input.
     reader: AtomicWaker,
-    /// Wakes the request when the end is hidden.
+    /// Wakes the request when the input has ended, and that is hidden from hyper.
     request: AtomicWaker,
 }
 
@@ -103,7 +103,7 @@ impl<B> RequestBody<B> {
         Self { body, half_close }
     }
 
-    /// Resolves when the input has ended, and the request is still answered.
+    /// Resolves when the input has ended, and the request is still being answered.
     pub(super) fn hidden_end(&self) -> impl Future<Output = ()> + use<B> {
         let half_close = Arc::clone(&self.half_close);
         poll_fn(move |context| {

@@ -1,10 +1,11 @@
 //! TLS handshakes.
 //!
-//! They run on threads of their own: signing takes up to a millisecond, which would delay the
-//! requests of others and, on small machines, raft.
+//! Handshakes run on threads of their own: signing takes up to a millisecond, which would delay the
+//! requests of other clients and, on small machines, raft.
 //!
-//! When thousands of clients connect at once, handshakes begin one at a time, and begun handshakes go first. Otherwise
-//! all would finish late, when their clients have given up. A client queues only once it has sent its first bytes.
+//! When thousands of clients connect at once, handshakes start one at a time, and running
+//! handshakes have priority. Otherwise all handshakes would finish late, after their clients have
+//! given up. A client joins the queue only once it has sent its first bytes.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -29,11 +30,16 @@ struct HandshakeThread {
 }
 
 impl HandshakeThread {
-    /// The network threads poll the clients' sockets, so only lookups need descriptors.
+    /// The network threads poll the clients' sockets, so this thread needs an I/O driver only for
+    /// DNS lookups.
     fn start(makes_lookups: bool) -> io::Result<Self> {
         let mut builder = Builder::new_current_thread();
-        let runtime =
-            if makes_lookups { builder.enable_all() } else { builder.enable_time() }.build()?;
+        if makes_lookups {
+            builder.enable_all();
+        } else {
+            builder.enable_time();
+        }
+        let runtime = builder.build()?;
         let handle = runtime.handle().clone();
         std::thread::Builder::new().name("tls-handshake".to_owned()).spawn(move || {
             runtime.block_on(std::future::pending::<()>());
@@ -41,7 +47,7 @@ impl HandshakeThread {
         Ok(Self { runtime: handle, turn: Mutex::new(()) })
     }
 
-    /// Returns after the earlier callers, when no begun handshake has work.
+    /// Waits for earlier callers, and then lets the running handshakes do their pending work.
     async fn wait_for_turn(&self) {
         let _turn = self.turn.lock().await;
         tokio::task::yield_now().await;
@@ -87,9 +93,9 @@ impl Tls {
         Ok(Self { acceptor: Arc::new(acceptor), checks_address, threads })
     }
 
-    /// Performs the TLS handshake. A `timeout` limits the time before and after the queue. Returns the
-    /// connection and the client's certificate, if it has one. Logs rejected connections with
-    /// etcd's messages.
+    /// Performs the TLS handshake. One `timeout` limits the wait for the first bytes, and another
+    /// limits the handshake. Time in the queue does not count. Returns the connection and the
+    /// client's certificate, if it has one. Logs rejected connections with etcd's messages.
     pub(super) async fn accept<T: Future<Output = ()> + Send + 'static>(
         &self,
         role: Role,
@@ -102,7 +108,8 @@ impl Tls {
         let for_first_bytes = timeout();
         let for_handshake = timeout();
         let accepting = async move {
-            // Input that is not TLS skips the queue: it fails at once, and is logged even if its client has left.
+            // Input that is not TLS skips the queue: it fails at once, and is logged even if its
+            // client has left.
             if with_timeout(for_first_bytes, socket.is_starting_tls()).await? {
                 tls.threads[number].wait_for_turn().await;
                 socket.check_open().await?;
@@ -110,24 +117,13 @@ impl Tls {
             // Boxed, so that a client in the queue needs little memory.
             with_timeout(for_handshake, Box::pin(tls.shake_hands(socket, remote))).await
         };
-        let result = self.threads[number].runtime.spawn(accepting).await;
-        result
-            .unwrap_or_else(|error| Err(io::Error::other(error)))
-            .map_err(|error: io::Error| {
-                let remote = remote.map(|address| address.to_string()).unwrap_or_default();
-                match role {
-                    _ if is_abandoned(&error) => tracing::debug!(
-                        { "remote-addr" = remote, %error }, "connection closed during its TLS handshake"
-                    ),
-                    Role::Peer => tracing::warn!(
-                        { "remote-addr" = remote, %error }, "rejected connection on peer endpoint"
-                    ),
-                    _ => tracing::warn!(
-                        { "remote-addr" = remote, %error }, "rejected connection on client endpoint"
-                    ),
-                }
-            })
-            .ok()
+        let error = match self.threads[number].runtime.spawn(accepting).await {
+            Ok(Ok(accepted)) => return Some(accepted),
+            Ok(Err(error)) => error,
+            Err(error) => io::Error::other(error),
+        };
+        log_rejection(role, remote, &error);
+        None
     }
 
     async fn shake_hands(
@@ -136,7 +132,9 @@ impl Tls {
         remote: Option<SocketAddr>,
     ) -> io::Result<(Socket, Option<Certificate>)> {
         let (stream, certificate) = self.acceptor.accept(socket).await?;
-        if let (true, Some(remote), Some(certificate)) = (self.checks_address, remote, &certificate)
+        if self.checks_address
+            && let Some(remote) = remote
+            && let Some(certificate) = &certificate
         {
             check_address(certificate, remote.ip()).await?;
         }
@@ -144,7 +142,24 @@ impl Tls {
     }
 }
 
-/// Whether a handshake has failed only because the client has closed the connection, as a TCP health check does.
+/// Logs a failed handshake with etcd's messages.
+fn log_rejection(role: Role, remote: Option<SocketAddr>, error: &io::Error) {
+    let remote = remote.map(|address| address.to_string()).unwrap_or_default();
+    if is_abandoned(error) {
+        tracing::debug!(
+            { "remote-addr" = remote, %error }, "connection closed during its TLS handshake"
+        );
+    } else if role == Role::Peer {
+        tracing::warn!({ "remote-addr" = remote, %error }, "rejected connection on peer endpoint");
+    } else {
+        tracing::warn!(
+            { "remote-addr" = remote, %error }, "rejected connection on client endpoint"
+        );
+    }
+}
+
+/// Whether a handshake has failed only because the client has closed the connection, as a TCP
+/// health check does.
 pub(crate) fn is_abandoned(error: &io::Error) -> bool {
     use io::ErrorKind::{BrokenPipe, ConnectionReset, UnexpectedEof};
     matches!(error.kind(), UnexpectedEof | ConnectionReset | BrokenPipe)
@@ -171,8 +186,8 @@ async fn check_address(certificate: &Certificate, remote: IpAddr) -> io::Result<
     }))
 }
 
-/// Whether one of the names belongs to the address: by its reverse record, or by their own. All
-/// lookups run at the same time, because each may take seconds.
+/// Whether one of the names belongs to the address: by the address's PTR record, or by a name's
+/// address records. All lookups run at the same time, because each may take seconds.
 async fn resolves_to(names: &[String], address: IpAddr) -> bool {
     if names.is_empty() {
         return false;
@@ -210,7 +225,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn refusal_names_the_addresses_of_a_certificate_without_names() {
+    async fn address_error_lists_ip_addresses_if_certificate_has_no_dns_names() {
         let addresses = vec![[10, 0, 0, 1].into(), [10, 0, 0, 2].into()];
         let certificate = Certificate { addresses, ..Certificate::default() };
         let error = check_address(&certificate, [10, 0, 0, 3].into()).await.unwrap_err();
@@ -221,7 +236,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn begun_handshake_goes_before_the_queue() {
+    async fn started_handshake_runs_before_queued_handshakes() {
         let thread = Arc::new(HandshakeThread { runtime: Handle::current(), turn: Mutex::new(()) });
         let steps = Arc::new(parking_lot::Mutex::new(Vec::new()));
         let handshakes = (0..20).map(|client| {

@@ -81,11 +81,12 @@ pub(super) enum Security {
 }
 
 impl Security {
-    /// For a listener that serves all of these endpoints.
+    /// The security of a listener that serves all of these endpoints.
     fn of(role: Role, endpoints: &[&Endpoint], tls: Option<&Tls>) -> Self {
-        let Some(tls) = tls.filter(|_| endpoints.iter().any(|endpoint| endpoint.is_tls())) else {
+        let Some(tls) = tls else { return Self::Plain };
+        if !endpoints.iter().any(|endpoint| endpoint.is_tls()) {
             return Self::Plain;
-        };
+        }
         match endpoints.iter().find(|endpoint| !endpoint.is_tls()) {
             None => Self::Tls(tls.clone()),
             // etcd serves no plain clients here, so an installation may rely on that.
@@ -130,13 +131,13 @@ impl Listeners {
         Ok(Self(all))
     }
 
-    /// Closes all connections to the listeners with these roles while this is polled. Their callers would
-    /// wait for a response that this member cannot give yet.
+    /// Closes all connections to the listeners with these roles while the future is polled. Their
+    /// clients would wait for a response that this member cannot give yet.
     pub async fn reject_connections(&self, is_rejected: impl Fn(Role) -> bool) -> Infallible {
         let listeners = self.0.iter().filter(|listener| is_rejected(listener.role));
         let rejecting = listeners.map(|listener| reject_connections(&listener.socket));
         for result in join_all(rejecting).await {
-            // Connections wait in the kernel's queue then.
+            // After an error, connections wait in the kernel's queue.
             let Err(error) = result;
             tracing::warn!(%error, "failed to reject connections");
         }
@@ -185,7 +186,7 @@ async fn reject_all<L: Listener>(listener: L) -> io::Result<Infallible> {
     }
 }
 
-/// Groups the endpoints that share a socket. As in etcd, only endpoints for clients can.
+/// Groups the endpoints that share a socket. As in etcd, only client endpoints can share a socket.
 fn group_by_socket(role: Role, endpoints: &[Endpoint]) -> Vec<Vec<&Endpoint>> {
     let mut groups: Vec<Vec<&Endpoint>> = Vec::new();
     for endpoint in endpoints {
@@ -197,10 +198,14 @@ fn group_by_socket(role: Role, endpoints: &[Endpoint]) -> Vec<Vec<&Endpoint>> {
     groups
 }
 
-/// Binds one of the `listed` endpoints. `0.0.0.0` leaves IPv6 to another endpoint with its port.
+/// Binds one of the `listed` endpoints. `0.0.0.0` listens only on IPv4 if an IPv6 endpoint has the
+/// same port.
 fn bind(endpoint: &Endpoint, listed: &[&Endpoint], reuse_port: bool) -> io::Result<ListenerSocket> {
     let has_ipv6 = |port| {
-        listed.iter().any(|other| matches!(other.address(), Endpoint::Tcp(SocketAddr::V6(it)) if it.port() == port))
+        listed.iter().any(|other| match other.address() {
+            Endpoint::Tcp(SocketAddr::V6(address)) => address.port() == port,
+            _ => false,
+        })
     };
     match endpoint {
         Endpoint::Tcp(address) if address.is_ipv4() && has_ipv6(address.port()) => {
@@ -234,7 +239,7 @@ fn bind_exactly(address: SocketAddr, reuse_port: bool) -> io::Result<TcpListener
     if address.is_ipv6() && address.ip().is_unspecified() {
         socket.set_only_v6(false)?;
     }
-    // Accepted connections inherit it.
+    // Accepted connections inherit the keepalive settings.
     let keepalive = TcpKeepalive::new().with_time(KEEPALIVE).with_interval(KEEPALIVE);
     socket.set_tcp_keepalive(&keepalive)?;
     socket.set_nonblocking(true)?;

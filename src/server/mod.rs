@@ -1,8 +1,8 @@
 //! Listeners and their connections.
 //!
 //! Owns: sockets, HTTP/1 and HTTP/2, limits of connections and streams, and graceful shutdown.
-//! Sends each request to [`grpc`](crate::api::grpc) or [`http`](crate::api::http). Never does: interpret a
-//! request.
+//! Sends each request to [`grpc`](crate::api::grpc) or [`http`](crate::api::http). Never does:
+//! interpret a request.
 //!
 //! The first arbiter accepts all connections, and distributes them over all arbiters in turn.
 
@@ -73,7 +73,7 @@ pub struct ServerHandle {
 }
 
 impl ServerHandle {
-    /// Starts to accept clients. Before, their connections stay in the kernel's queue, so that
+    /// Starts to accept clients. Until then, their connections stay in the kernel's queue, so that
     /// clients try their other endpoints. Other members and metrics scrapers are always served.
     pub fn accept_clients(&self) {
         self.accepts_clients.send_replace(true);
@@ -139,18 +139,15 @@ pub fn serve(
     );
     registry
         .register(Box::new(V2Collector::new(actors.clone(), Arc::clone(&services.v2_reads))?))?;
-    let workers: Vec<Worker> = arbiters
-        .iter()
-        .enumerate()
-        .map(|(thread, arbiter)| {
-            let (actors, batcher) = actors.with_request_batcher(thread);
-            arbiter.spawn(batcher.run());
-            let peer_grpc = actors.peer_grpc_routes();
-            let services = services.for_thread(actors);
-            let context = Arc::new(connection_context(services, peer_grpc, registry, options));
-            Worker { arbiter: arbiter.clone(), context }
-        })
-        .collect();
+    let mut workers = Vec::with_capacity(arbiters.len());
+    for (thread, arbiter) in arbiters.iter().enumerate() {
+        let (actors, batcher) = actors.with_request_batcher(thread);
+        arbiter.spawn(batcher.run());
+        let peer_grpc = actors.peer_grpc_routes();
+        let services = services.for_thread(actors);
+        let context = Arc::new(connection_context(services, peer_grpc, registry, options));
+        workers.push(Worker { arbiter: arbiter.clone(), context });
+    }
     let (connection_guard, connections) = mpsc::channel(1);
     let hosts = ClientHosts::new(options.max_connections.clients)?;
     registry.register(Box::new(hosts.clone()))?;
@@ -211,7 +208,7 @@ fn connection_context(
     registry: &Registry,
     options: &ServerOptions,
 ) -> ConnectionContext {
-    // The same as on the connections to other members.
+    // Incoming peer connections use the same timeouts as outgoing peer connections.
     let peers = services.actors.peer_settings();
     let (keepalive_interval, silence_max) =
         http2::called_timeouts(peers.map_or(SILENCE_TIMEOUT, |peers| peers.keepalive_timeout));
@@ -309,21 +306,23 @@ impl Acceptor {
                     continue;
                 }
             };
-            // Only after accepting, because an idle listener must not hold a permit.
+            // The permit is taken only after accepting, because an idle listener must not hold a
+            // permit.
             let permit = self.acquire_permit(role, &mut limit_warnings).await;
             let Some(worker) = workers.next() else { return Ok(()) };
             self.spawn(worker, role, stream, security.clone(), permit);
         }
     }
 
-    /// Waits until there may be another connection to a listener of this role.
+    /// Waits until the limit allows another connection to a listener of this role.
     async fn acquire_permit(&self, role: Role, warnings: &mut Throttle) -> ConnectionPermit {
         let limiter = self.limiters.of(role);
         if let Some(permit) = limiter.try_acquire() {
             return permit;
         }
         if warnings.pass(Instant::now()) {
-            let (host, held) = self.hosts.top().filter(|_| role.is_for_clients()).unzip();
+            let top = if role.is_for_clients() { self.hosts.top() } else { None };
+            let (host, held) = top.unzip();
             tracing::warn!({ ?role, "top-host" = host, "top-host-connections" = held }, "too many connections: new ones wait until another ends");
         }
         limiter.acquire().await
@@ -343,10 +342,11 @@ impl Acceptor {
         let context = Arc::clone(&worker.context);
         // A shutdown does not wait for connections of other members.
         let guard = (role != Role::Peer).then(|| self.connection_guard.clone());
-        let counted = role.is_for_clients().then(|| self.hosts.count(remote.map(|it| it.ip())));
+        let host = remote.map(|address| address.ip());
+        let counted = if role.is_for_clients() { Some(self.hosts.count(host)) } else { None };
         worker.arbiter.spawn(async move {
             let Ok(socket) = S::attach(socket) else { return };
-            // On the runtime itself, not in the arbiter's `LocalSet`.
+            // Spawned on the runtime itself, not in the arbiter's `LocalSet`.
             tokio::spawn(async move {
                 // Boxed, so that the task does not keep the memory of a handshake.
                 let accepted = Box::pin(connection::negotiate(

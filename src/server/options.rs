@@ -12,7 +12,7 @@ use super::Tls;
 use crate::api::http::HttpOptions;
 use crate::services::ServiceOptions;
 
-/// The most connections at a time. More wait until one ends.
+/// The most connections at a time. Further connections wait until a connection ends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ConnectionLimits {
     /// On all client listeners together.
@@ -33,9 +33,9 @@ impl ConnectionLimits {
 pub enum Endpoint {
     /// A TCP address; port 0 lets the system choose.
     Tcp(SocketAddr),
-    /// The path of a Unix domain socket. The file of a previous one is replaced.
+    /// The path of a Unix domain socket. An old socket file is replaced.
     Unix(PathBuf),
-    /// One of the others, with TLS.
+    /// A TCP or Unix endpoint with TLS.
     Tls(Box<Self>),
 }
 
@@ -101,16 +101,17 @@ pub struct ServerOptions {
     pub keepalive_min_time: Duration,
     /// The most connections at a time.
     pub max_connections: ConnectionLimits,
-    /// Empty until the server adds a permit for each client that it may accept. Links to etcd borrow
-    /// from these permits.
+    /// Empty until the server adds a permit for each client that it may accept. Connections to etcd
+    /// peers borrow from these permits.
     pub client_permits: Arc<Semaphore>,
     /// Time for requests in progress to complete during a shutdown.
     pub drain: Duration,
 }
 
 impl ServerOptions {
-    /// A request of the default size limit then needs one round trip. hyper's adaptive windows are no
-    /// choice: they tie the window of a connection to that of a stream, so one unread stream stops all others.
+    /// The largest flow control window of a stream. With it, a request of the default size limit
+    /// needs one round trip. hyper's adaptive windows are unsuitable: they tie the connection's
+    /// window to the stream's window, so one unread stream stops all other streams.
     pub const STREAM_WINDOW_BYTES_MAX: u32 = 1600 << 10;
 }
 

@@ -3,7 +3,8 @@
 //! h2 reads all available input before it hands out a request, and queues its replies without a
 //! limit. Its defence against floods is to close a connection after some number of resets, which
 //! also ends the watches of a client whose calls time out or are refused. [`PacedSocket`] stops
-//! reading instead: until other tasks have run, and until a client far behind has read its replies.
+//! reading instead: until other tasks have run, and until a client that is far behind has read its
+//! replies.
 //!
 //! h2 does not report pings, so the [`PingPolicy`] is applied here, too.
 
@@ -109,7 +110,7 @@ impl<S: AsyncWrite + Unpin> PacedSocket<S> {
     ) -> Poll<T> {
         let result = operation(Pin::new(&mut self.socket), context);
         if self.is_output_blocked && result.is_ready() && self.pause.is_some() {
-            // Only another pause shows whether the rest of h2's queue can be written, too.
+            // Pause again, to see whether h2 can also write the rest of its queue.
             self.pause = Some(Pause::start(context));
         }
         self.is_output_blocked = result.is_pending();

@@ -8,7 +8,7 @@ use std::task::{Context, Wake, Waker};
 
 use crate::api::grpc;
 
-/// Lasts until the thread has run all tasks that were ready, or a batch of them.
+/// A pause that lasts until the thread has run all tasks that were ready, or a batch of them.
 #[derive(Debug)]
 pub(super) struct Pause {
     is_over: AtomicBool,

@@ -24,8 +24,12 @@ impl PingPolicy {
     }
 
     pub(super) fn record_ping(&mut self, now: Instant) {
-        let is_early = self.last_ping.replace(now).is_some_and(|last| now - last < self.min_time);
-        self.strikes += u32::from(is_early);
+        if let Some(last_ping) = self.last_ping
+            && now - last_ping < self.min_time
+        {
+            self.strikes += 1;
+        }
+        self.last_ping = Some(now);
     }
 
     /// Forgets all pings, because clients ping after a response to measure the bandwidth.

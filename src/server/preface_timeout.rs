@@ -5,7 +5,7 @@
 
 use std::io;
 use std::pin::Pin;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 
 use futures::future::BoxFuture;
 use tokio::io::{AsyncRead, ReadBuf};
@@ -49,7 +49,8 @@ impl ReadFilter for PrefaceTimeout {
             self.receive(&buffer.filled()[start..]);
             return result;
         }
-        self.timeout.as_mut().poll(context).map(|()| Err(io::ErrorKind::TimedOut.into()))
+        ready!(self.timeout.as_mut().poll(context));
+        Poll::Ready(Err(io::ErrorKind::TimedOut.into()))
     }
 
     fn is_done(&self) -> bool {

@@ -23,7 +23,7 @@ pub(super) trait ReadFilter {
 /// A socket that is read through a [`ReadFilter`], and written directly.
 pub(super) struct FilteredSocket<S, F> {
     socket: S,
-    /// `None` once it is done.
+    /// `None` once the filter is done.
     pub(super) filter: Option<F>,
 }
 

@@ -4,25 +4,27 @@ use std::os::fd::{AsRawFd, RawFd};
 
 use super::socket::Socket;
 
-/// The send window of a socket, which must stay open meanwhile. The default never has room.
+/// The send window of a socket, which must stay open while this value is used. The default never
+/// has room.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct SendWindow(Option<RawFd>);
 
 impl SendWindow {
-    /// Other sockets than plain TCP report no room. With TLS, rustls splits a large write anyway.
+    /// Only plain TCP sockets report room. With TLS, rustls splits a large write anyway.
     pub(super) fn of(socket: &Socket) -> Self {
         Self(if let Socket::Tcp(socket) = socket { Some(socket.as_raw_fd()) } else { None })
     }
 
     /// The smaller of the congestion window and the client's receive window, minus the send queue.
-    /// Linux reports this from 5.4 on. Otherwise it is zero.
+    /// Zero before Linux 5.4, which added the receive window to `TCP_INFO`.
     pub(super) fn room_bytes(self) -> usize {
         let Some(socket) = self.0 else { return 0 };
         // SAFETY: the structure has only numbers.
         let mut info: libc::tcp_info = unsafe { std::mem::zeroed() };
         let mut length = size_of_val(&info) as libc::socklen_t;
         let mut queued_bytes: libc::c_int = 0;
-        // SAFETY: the kernel writes at most `length` bytes to `info`, and one integer to `queued_bytes`.
+        // SAFETY: the kernel writes at most `length` bytes to `info`, and one integer to
+        // `queued_bytes`.
         let is_known = unsafe {
             libc::getsockopt(
                 socket,
@@ -33,13 +35,12 @@ impl SendWindow {
             ) == 0
                 && libc::ioctl(socket, libc::TIOCOUTQ, &raw mut queued_bytes) == 0
         };
-        let window_bytes =
-            info.tcpi_snd_wnd.min(info.tcpi_snd_cwnd.saturating_mul(info.tcpi_snd_mss));
-        if is_known {
-            window_bytes.saturating_sub(queued_bytes.cast_unsigned()) as usize
-        } else {
-            0
+        if !is_known {
+            return 0;
         }
+        let congestion_window_bytes = info.tcpi_snd_cwnd.saturating_mul(info.tcpi_snd_mss);
+        let window_bytes = info.tcpi_snd_wnd.min(congestion_window_bytes);
+        window_bytes.saturating_sub(queued_bytes.cast_unsigned()) as usize
     }
 }
 

@@ -1,6 +1,6 @@
 //! The socket of an accepted connection, with or without TLS.
 //!
-//! One type for all of them, so that the compiler creates the HTTP server once.
+//! One type covers all kinds of sockets, so that the compiler instantiates the HTTP server once.
 
 use std::io::{self, IoSlice};
 use std::mem::MaybeUninit;

@@ -1,5 +1,5 @@
-//! The layers between an accepted socket and hyper. Members and `grpc-proxy` use the same ones, so that
-//! they accept the same clients.
+//! The layers between an accepted socket and hyper. Members and `grpc-proxy` use the same layers,
+//! so that they accept the same clients.
 
 use std::io;
 use std::pin::Pin;
@@ -34,8 +34,9 @@ use crate::api::json::ChunkWriter;
 pub(crate) fn set_tcp_options(socket: &TcpStream) -> io::Result<()> {
     // Responses are written whole, so waiting for more data only delays them.
     socket.set_nodelay(true)?;
-    // Otherwise the kernel takes megabytes for a client that does not read, and they count as the
-    // process's memory. Data in flight is not limited. The connection also works without the option.
+    // Otherwise the kernel takes megabytes for a client that does not read, and that buffer counts
+    // as the process's memory. Data in flight is not limited. The connection also works without the
+    // option.
     let _ = socket2::SockRef::from(socket).set_tcp_notsent_lowat(64 << 10);
     Ok(())
 }
@@ -75,7 +76,8 @@ impl Transport {
         TokioIo::new(FlushingSocket { socket, transport: self.clone() })
     }
 
-    /// Answers a request that is not gRPC with `respond`. Must be called as soon as hyper has the request.
+    /// Answers a request that is not gRPC with `respond`. Must be called as soon as hyper has the
+    /// request.
     pub(crate) fn serve_http<R, F>(
         &self,
         mut request: Request<Incoming>,
@@ -89,7 +91,7 @@ impl Transport {
             request.extensions_mut().insert(self.chunks.clone());
         }
         let ends_by_itself = request.version() != Version::HTTP_2 && !is_open_ended(request.uri());
-        let answering = ends_by_itself.then(|| self.half_close.hide_end());
+        let answering = if ends_by_itself { Some(self.half_close.hide_end()) } else { None };
         let wrap = |body| RequestBody::new(body, Arc::clone(&self.half_close));
         let response = respond(DrainedBody::wrap(request).map(wrap));
         async move {
@@ -103,8 +105,8 @@ impl Transport {
     }
 }
 
-/// A socket that uses hyper's flushes, at which hyper has written all its output: it sends the pieces of the
-/// [`ChunkWriter`], and tells [`HalfClose`] that an answer is complete.
+/// A socket that acts on each flush, when hyper has written all its output. It sends the pieces of
+/// the [`ChunkWriter`], and tells [`HalfClose`] that an answer is complete.
 struct FlushingSocket<S> {
     socket: S,
     transport: Transport,

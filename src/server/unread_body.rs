@@ -1,7 +1,7 @@
 //! Reads the rest of a request body that its handler has not read.
 //!
-//! When an HTTP/2 body is dropped before its end, the server resets the stream after the response. The
-//! protocol allows that, but curl then reports an error instead of the response.
+//! When an HTTP/2 body is dropped before its end, the server resets the stream after the response.
+//! The protocol allows that, but curl then reports an error instead of the response.
 
 use std::pin::Pin;
 use std::task::{Context, Poll};
@@ -13,7 +13,7 @@ use http_body::{Body, Frame, SizeHint};
 use http_body_util::{BodyExt, Limited};
 use hyper::body::Incoming;
 
-/// The stream is reset after all if the rest is larger, or takes longer.
+/// The stream is still reset if the rest is larger, or takes longer.
 const REST_BYTES_MAX: usize = 1 << 20;
 const REST_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -40,7 +40,8 @@ impl Body for DrainedBody {
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, hyper::Error>>> {
-        self.body.as_mut().map_or(Poll::Ready(None), |body| Pin::new(body).poll_frame(context))
+        let Some(body) = &mut self.body else { return Poll::Ready(None) };
+        Pin::new(body).poll_frame(context)
     }
 
     fn is_end_stream(&self) -> bool {
@@ -54,14 +55,16 @@ impl Body for DrainedBody {
 
 impl Drop for DrainedBody {
     fn drop(&mut self) {
-        let unread = self.body.take().filter(|body| self.is_http2 && !body.is_end_stream());
-        // There is no runtime while the member stops.
-        if let (Some(body), Ok(runtime)) = (unread, tokio::runtime::Handle::try_current()) {
-            runtime.spawn(async move {
-                let mut rest = Limited::new(body, REST_BYTES_MAX);
-                let discard = async { while let Some(Ok(_)) = rest.frame().await {} };
-                let _ = tokio::time::timeout(REST_TIMEOUT, discard).await;
-            });
+        let Some(body) = self.body.take() else { return };
+        if !self.is_http2 || body.is_end_stream() {
+            return;
         }
+        // There is no runtime while the member stops.
+        let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
+        runtime.spawn(async move {
+            let mut rest = Limited::new(body, REST_BYTES_MAX);
+            let discard = async { while let Some(Ok(_)) = rest.frame().await {} };
+            let _ = tokio::time::timeout(REST_TIMEOUT, discard).await;
+        });
     }
 }
