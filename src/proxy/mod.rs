@@ -4,6 +4,8 @@ mod grpc;
 mod tcp;
 
 use std::ffi::OsString;
+use std::io;
+use std::net::SocketAddr;
 use std::process::ExitCode;
 
 use castd_client::srv;
@@ -14,7 +16,7 @@ use tokio::net::{TcpListener, TcpStream};
 
 use crate::server::{ACCEPT_BACKOFF, bind_tcp, set_tcp_options};
 
-/// The name of the command line's first argument, if it starts a proxy.
+/// Whether the command line's first argument names a proxy.
 pub fn is_command(argument: &str) -> bool {
     matches!(argument, "gateway" | "grpc-proxy")
 }
@@ -84,7 +86,7 @@ impl Servers {
         self.discovery_srv.as_deref().filter(|domain| !domain.is_empty())
     }
 
-    /// The endpoints, or those of the SRV records.
+    /// The endpoints from the SRV records if a domain is set, and otherwise from `--endpoints`.
     async fn discover(&self) -> Result<Vec<String>, Failure> {
         let Some(domain) = self.domain() else { return Ok(self.endpoints.clone()) };
         let found = srv::client_endpoints(domain, &self.discovery_srv_name).await;
@@ -113,19 +115,18 @@ pub fn run(args: impl IntoIterator<Item = OsString>) -> ExitCode {
         }
     };
     castd_common::os::raise_open_files_limit();
-    let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();
-    cli::finish(runtime.map_err(Failure::from).and_then(|runtime| {
-        let result = runtime.block_on(async {
-            match cli.command {
-                Command::Gateway { command: Gateway::Start(options) } => tcp::run(options).await,
-                Command::GrpcProxy { command: GrpcProxy::Start(options) } => {
-                    grpc::run(*options).await
-                }
-            }
-        });
-        runtime.shutdown_background();
-        result
-    }))
+    let runtime = match tokio::runtime::Builder::new_multi_thread().enable_all().build() {
+        Ok(runtime) => runtime,
+        Err(error) => return cli::finish(Err(Failure::from(error))),
+    };
+    let result = runtime.block_on(async {
+        match cli.command {
+            Command::Gateway { command: Gateway::Start(options) } => tcp::run(options).await,
+            Command::GrpcProxy { command: GrpcProxy::Start(options) } => grpc::run(*options).await,
+        }
+    });
+    runtime.shutdown_background();
+    cli::finish(result)
 }
 
 fn with_host(address: &str) -> String {
@@ -134,13 +135,21 @@ fn with_host(address: &str) -> String {
 }
 
 async fn listen(address: &str) -> Result<TcpListener, Failure> {
-    let listening = castd_tls::look_up(&with_host(address)).await.and_then(|found| {
-        let none = Err(std::io::ErrorKind::AddrNotAvailable.into());
-        let first =
-            found.iter().fold(none, |bound, next| bound.or_else(|_| bind_tcp(*next, false)));
-        first.and_then(TcpListener::from_std)
-    });
+    let found = castd_tls::look_up(&with_host(address)).await;
+    let listening = found.and_then(|addresses| bind_first(&addresses));
     listening.map_err(|error| Failure::new(1, format!("cannot listen on {address}: {error}")))
+}
+
+/// Listens on the first address that can be bound. Fails with the error of the last address.
+fn bind_first(addresses: &[SocketAddr]) -> io::Result<TcpListener> {
+    let mut last_error = io::Error::from(io::ErrorKind::AddrNotAvailable);
+    for address in addresses {
+        match bind_tcp(*address, false) {
+            Ok(listener) => return TcpListener::from_std(listener),
+            Err(error) => last_error = error,
+        }
+    }
+    Err(last_error)
 }
 
 /// Serves each connection in a task of its own.
@@ -151,7 +160,7 @@ where
     loop {
         match listener.accept().await {
             Ok((socket, _)) => {
-                // Fails on a closed connection, which is noticed next.
+                // Fails on a closed connection, which the first read then notices.
                 let _ = set_tcp_options(&socket);
                 tokio::spawn(serve(socket));
             }
@@ -164,7 +173,7 @@ where
 }
 
 /// Completes when the process is asked to end.
-async fn termination() -> std::io::Result<()> {
+async fn termination() -> io::Result<()> {
     use tokio::signal::unix::SignalKind;
 
     use castd_common::signals::signal;

@@ -48,7 +48,7 @@ struct Member {
 
 struct Gateway {
     members: Vec<Member>,
-    /// For the turns of members without weights.
+    /// The round-robin counter for members without weights.
     next: AtomicUsize,
     retry_delay: Duration,
 }
@@ -116,10 +116,10 @@ async fn members(options: &Options) -> Result<Vec<Member>, Failure> {
 /// Checks the certificate of a member with `--trusted-ca-file`.
 async fn check_certificate(options: &Options, scheme: &str, address: &str) -> Result<(), String> {
     let trusted_ca = non_empty(options.trusted_ca_file.as_ref()).cloned();
-    let Some(trusted_ca) = trusted_ca.filter(|_| scheme == "https") else {
+    if trusted_ca.is_none() || scheme != "https" {
         return Ok(());
-    };
-    let tls = TlsOptions { trusted_ca: Some(trusted_ca), ..TlsOptions::default() };
+    }
+    let tls = TlsOptions { trusted_ca, ..TlsOptions::default() };
     let tls = Connector::new(&tls)?;
     let connecting = castd_tls::connect(address, "h2", Some(&tls));
     let connected = tokio::time::timeout(CONNECT_TIMEOUT, connecting).await;
@@ -165,7 +165,8 @@ impl Gateway {
         tracing::warn!("closed a connection, because no endpoint can be reached");
     }
 
-    /// An active member of the best priority: by its weight, or in turn if there are no weights.
+    /// Picks an active member with the best priority: at random by weight, or round-robin if there
+    /// are no weights.
     fn pick(&self) -> Option<&Member> {
         let active = || self.members.iter().filter(|m| m.is_active.load(Ordering::Relaxed));
         let best = active().map(|member| member.priority).min()?;
@@ -176,11 +177,14 @@ impl Gateway {
             return candidates.get(turn % candidates.len()).copied();
         }
         let mut left = rand::rng().random_range(0..total);
-        candidates.into_iter().find(|member| {
-            let is_chosen = left < u32::from(member.weight);
-            left = left.saturating_sub(u32::from(member.weight));
-            is_chosen
-        })
+        for member in candidates {
+            let weight = u32::from(member.weight);
+            if left < weight {
+                return Some(member);
+            }
+            left -= weight;
+        }
+        None
     }
 
     /// Does not use a member until the retry delay has passed.

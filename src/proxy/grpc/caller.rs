@@ -7,7 +7,8 @@ use tonic::metadata::AsciiMetadataValue;
 
 use crate::api::grpc::requires_leader;
 
-/// Only equal callers share watches, renewals and cached reads.
+/// A client's token and its `hasleader` flag. Only equal callers share watches, renewals and cached
+/// reads.
 #[derive(Clone, PartialEq, Eq, Hash)]
 pub(super) struct Caller {
     token: Option<AsciiMetadataValue>,

@@ -15,7 +15,8 @@ const RETRY_PAUSE: Duration = Duration::from_secs(1);
 pub(super) struct Advertised {
     /// This proxy's address for clients.
     pub(super) url: String,
-    /// Below this prefix all proxies register their addresses; empty if they do not.
+    /// The key prefix under which all proxies register their addresses; empty if they do not
+    /// register.
     pub(super) prefix: String,
     pub(super) ttl: i64,
 }
@@ -54,7 +55,8 @@ impl Advertised {
         }
     }
 
-    /// Registers this proxy, in etcd's format, until its lease has expired.
+    /// Registers this proxy, in etcd's format, and renews the registration's lease until it
+    /// expires.
     async fn register_once(&self, client: &Client) -> Result<(), Status> {
         let lease = client.call(LeaseGrantRequest { ttl: self.ttl, id: 0 }).await?.id;
         let metadata = serde_json::json!({ "name": hostname() }).to_string();

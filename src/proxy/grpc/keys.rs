@@ -21,14 +21,15 @@ use super::caller::Caller;
 use super::metrics::Metrics;
 use crate::error::ServiceError;
 
-/// Limits of the cache. Each write is compared with all responses in it.
+/// Limits of the cache. Each write is compared with all cached responses.
 const CACHE_RESPONSES: u64 = 2048;
 const CACHE_BYTES: u64 = 64 << 20;
 
-/// Serializable reads may be stale, but no more than this because of the cache.
+/// How long a response stays in the cache. The cache makes a serializable read at most this much
+/// more stale.
 const CACHE_TIME: Duration = Duration::from_secs(1);
 
-/// Serves the service KV.
+/// Serves the KV service.
 pub(super) struct Keys {
     client: Client,
     namespace: Namespace,
@@ -39,7 +40,8 @@ pub(super) struct Keys {
 struct ReadCache {
     /// Cached responses, keyed by caller and encoded range request.
     responses: Cache<(Caller, Bytes), Arc<Cached>, Size>,
-    /// Number of finished writes. A read during which it changes may have missed one, and is not cached.
+    /// Number of finished writes. If the number changes during a read, the read may have missed a
+    /// write, and is not cached.
     writes: u64,
 }
 
@@ -138,7 +140,9 @@ impl Keys {
         let response = caller.client(&self.client).call(request).await;
         self.forget(&[range]);
         let mut response = response?;
-        response.prev_kvs.iter_mut().for_each(|kv| self.namespace.strip(&mut kv.key));
+        for kv in &mut response.prev_kvs {
+            self.namespace.strip(&mut kv.key);
+        }
         Ok(response)
     }
 
@@ -154,7 +158,8 @@ impl Keys {
         let compared: Vec<(Bytes, Bytes)> = compared.collect();
         let response = caller.client(&self.client).call(request).await;
         if response.as_ref().is_ok_and(|response| !response.succeeded) {
-            // The client may have compared with a cached response, and reads again before its next attempt.
+            // The client may have compared with a cached response, and reads again before its next
+            // attempt.
             written.extend(compared);
         }
         self.forget(&written);
@@ -199,7 +204,8 @@ fn overlap(a: (&Bytes, &Bytes), b: (&Bytes, &Bytes)) -> bool {
     ends_after(a, b.0) && ends_after(b, a.0)
 }
 
-/// Refuses an empty key, as a member does. With the prefix of a namespace, the member would accept it.
+/// Refuses an empty key, as a member does. With the prefix of a namespace, the member would accept
+/// it.
 fn require_key(key: &[u8]) -> Result<(), Status> {
     if key.is_empty() { Err(ServiceError::from(Error::EmptyKey).into()) } else { Ok(()) }
 }

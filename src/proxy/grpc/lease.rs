@@ -1,7 +1,8 @@
-//! Forwards renewals at once, and merges them: however many clients renew a lease, the cluster gets few
-//! renewals of it.
+//! Forwards lease renewals without delay, and merges them: the cluster gets few renewals of a
+//! lease, however many clients renew it.
 
 use std::collections::HashMap;
+use std::collections::hash_map::Entry;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -13,17 +14,18 @@ use tonic::{Status, Streaming};
 
 use super::caller::Caller;
 
-/// A renewal serves later ones for this share of the TTL, as a divisor, and for this time at most: the
-/// lease may be revoked without the proxy.
-const SHARED_SHARE: u32 = 10;
+/// The response to a renewal also answers later renewals, for the TTL divided by this number.
+const SHARED_TTL_DIVISOR: u32 = 10;
+/// The longest time for which a response is reused: the lease may be revoked without the proxy.
 const SHARED_MAX: Duration = Duration::from_secs(1);
 
 /// All renewals are forgotten when there are more than this.
 const RENEWALS_MAX: usize = 10_000;
 
-/// The requests of a client that have arrived together form a batch, which has one stream to a member.
-/// These are the most requests in a batch, and the most unanswered batches of a client's stream.
+/// The most requests in a batch. A batch has the requests of a client that arrived together, and
+/// uses one stream to a member.
 const BATCH_MAX: usize = 256;
+/// The most unanswered batches of a client's stream.
 const BATCHES_MAX: usize = 128;
 
 type Answer = Result<LeaseKeepAliveResponse, Status>;
@@ -37,7 +39,7 @@ struct Renewal {
 impl Renewal {
     fn is_recent(&self) -> bool {
         let ttl = Duration::from_secs(self.response.ttl.max(0).unsigned_abs());
-        self.sent.elapsed() < SHARED_MAX.min(ttl / SHARED_SHARE)
+        self.sent.elapsed() < SHARED_MAX.min(ttl / SHARED_TTL_DIVISOR)
     }
 }
 
@@ -81,11 +83,13 @@ impl Leases {
         let mut responses = HashMap::new();
         let mut missing = Vec::new();
         for id in batch.iter().flatten().map(|request| request.id) {
-            responses.entry(id).or_insert_with(|| {
+            if let Entry::Vacant(entry) = responses.entry(id) {
                 let response = self.recent_response(&caller, id);
-                missing.extend(response.is_none().then_some(id));
-                response
-            });
+                if response.is_none() {
+                    missing.push(id);
+                }
+                entry.insert(response);
+            }
         }
         let mut failure = Status::internal("castd: a member has not answered a renewal");
         while !missing.is_empty() {

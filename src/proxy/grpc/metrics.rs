@@ -4,7 +4,7 @@ use prometheus::{IntCounter, IntGauge, Registry};
 
 use crate::metrics::ProcessCollector;
 
-/// What clients saved the cluster.
+/// Counts the requests and events that the proxy has cached or merged.
 pub(super) struct Metrics {
     pub(super) registry: Registry,
     pub(super) cache_hits: IntGauge,

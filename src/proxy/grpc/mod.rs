@@ -1,8 +1,8 @@
 //! `grpc-proxy start`: serves many clients with few requests to the cluster.
 //!
-//! Watches of the same keys are merged, and so are renewals of leases. Serializable reads are cached for
-//! a second. All other requests are forwarded as they are. Clients' tokens are passed on, and nothing is
-//! shared between clients with different tokens.
+//! Watches of the same keys are merged, and so are renewals of leases. Serializable reads are
+//! cached for a second. All other requests are forwarded as they are. Clients' tokens are passed
+//! on, and nothing is shared between clients with different tokens.
 
 mod caller;
 mod cluster;
@@ -131,7 +131,7 @@ pub(super) async fn run(mut options: Options) -> Result<(), Failure> {
 /// How to connect to the members.
 async fn upstream(options: &Options) -> Result<ClientOptions, Failure> {
     let endpoints = options.servers.discover().await?;
-    // Members would take it for the user of all clients.
+    // Members would treat the certificate's common name as the user of all clients.
     if let Some(path) = &options.cert {
         let certificate = Certificate::read(path).map_err(|error| Failure::new(1, error))?;
         if !certificate.common_name.is_empty() {

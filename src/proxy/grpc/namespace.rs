@@ -16,8 +16,9 @@ use super::caller::Caller;
 use crate::api::grpc::Method;
 
 impl Proxy {
-    /// Serves the methods that the proxy would forward unchanged without `--namespace`. The match has no
-    /// catch-all arm, so that a new method does not compile until its keys are taken care of.
+    /// Serves the methods that the proxy would forward unchanged without `--namespace`. The match
+    /// has no catch-all arm, so that a new method does not compile until its keys are mapped to the
+    /// namespace.
     pub(super) async fn forward_in_namespace(
         self: Arc<Self>,
         method: Method,
@@ -34,7 +35,8 @@ impl Proxy {
             Method::Activity => {
                 tonic::Status::unimplemented("Activity is not served with --namespace").into_http()
             }
-            // The proxy has its own handlers for these methods. Forwarded, they would leave the namespace.
+            // The proxy has its own handlers for these methods. Forwarded, they would leave the
+            // namespace.
             Method::Put
             | Method::Range
             | Method::RangeStream
@@ -51,7 +53,8 @@ impl Proxy {
                 tonic::Status::internal(format!("castd: {} is not forwarded", method.name()))
                     .into_http()
             }
-            // As in etcd, these methods concern the whole cluster, also through a proxy with a namespace.
+            // As in etcd, these methods concern the whole cluster, also through a proxy with a
+            // namespace.
             Method::Compact
             | Method::LeaseLeases
             | Method::MemberAdd
@@ -97,7 +100,9 @@ impl Proxy {
                 let mut request = request.into_inner();
                 namespace.add(&mut request.name);
                 let leaders = client.stream(request).await?.map_ok(move |mut leader| {
-                    leader.kv.iter_mut().for_each(|kv| namespace.strip(&mut kv.key));
+                    if let Some(kv) = &mut leader.kv {
+                        namespace.strip(&mut kv.key);
+                    }
                     leader
                 });
                 Ok(tonic::Response::new(leaders))

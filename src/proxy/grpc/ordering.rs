@@ -1,5 +1,5 @@
-//! `--experimental-serializable-ordering`: no read returns a lower revision than an earlier one, even
-//! if the proxy has changed to a member that lags.
+//! `--experimental-serializable-ordering`: no read returns a lower revision than an earlier read,
+//! even if the proxy has changed to a member that lags.
 
 use std::sync::atomic::{AtomicI64, Ordering};
 
@@ -10,7 +10,7 @@ use tonic::Status;
 use super::caller::Caller;
 use super::keys::Keys;
 
-/// Orders the reads of all clients, if it is enabled.
+/// Orders the reads of all clients, if the flag is set.
 pub(super) struct ReadOrder {
     pub(super) is_enabled: bool,
     /// The highest revision returned. While it is 0, reads are linearizable: clients may have seen
@@ -23,7 +23,7 @@ impl ReadOrder {
         Self { is_enabled, revision: AtomicI64::new(0) }
     }
 
-    /// Repeats a serializable read as a linearizable one if its revision is too low.
+    /// Repeats a serializable read as a linearizable read if its revision is too low.
     pub(super) async fn range(
         &self,
         keys: &Keys,
@@ -46,7 +46,8 @@ impl ReadOrder {
         }
     }
 
-    /// Makes the reads of a transaction linearizable. It is never repeated, as it may write.
+    /// Makes the reads of a transaction linearizable. A transaction is never repeated, because it
+    /// may write.
     pub(super) async fn txn(
         &self,
         keys: &Keys,

@@ -1,4 +1,5 @@
-//! The proxy's HTTP pages: health checks and metrics, its own and those of the cluster, and CPU profiles.
+//! The proxy's HTTP pages: health checks, the metrics of the proxy and of the cluster, and CPU
+//! profiles.
 
 use castd_common::fetch::fetch;
 use castd_proto::etcdserverpb::RangeRequest;
@@ -16,7 +17,9 @@ const TEXT: HeaderValue = HeaderValue::from_static("text/plain; version=0.0.4; c
 
 pub(super) async fn respond(proxy: &Proxy, request: Request<()>) -> Response<Body> {
     let path = request.uri().path();
-    if let Some(profiles) = proxy.profiles.as_ref().filter(|_| path.starts_with("/debug/pprof/")) {
+    if path.starts_with("/debug/pprof/")
+        && let Some(profiles) = &proxy.profiles
+    {
         let Ok(response) = profiles.clone().oneshot(request.map(|()| Body::empty())).await;
         return response.map(Body::new);
     }

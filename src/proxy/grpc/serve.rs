@@ -54,17 +54,18 @@ use crate::server::{HEADER_TIMEOUT, Transport, is_abandoned};
 use crate::services::MESSAGE_OVERHEAD_BYTES;
 use crate::services::uploads::Uploads;
 
-/// A connection pauses while more of its requests wait for their task to start. The runtime has
-/// several queues, and could otherwise prefer a flooded connection to the tasks that it spawns.
+/// A connection pauses while more than this number of its requests wait for their tasks to start.
+/// The runtime has several queues, and could otherwise prefer a flooded connection to the tasks
+/// that it spawns.
 const UNSTARTED_REQUESTS_MAX: usize = 512;
 
-/// Serves requests. One for all connections.
+/// Serves requests. All connections share one `Proxy`.
 pub(super) struct Proxy {
     pub(super) client: Client,
-    /// For pages that members serve.
+    /// The endpoints and TLS settings for fetching the members' HTTP pages.
     pub(super) upstream: ClientOptions,
     pub(super) metrics: Arc<Metrics>,
-    /// With `--enable-pprof`.
+    /// The routes of CPU profiles, with `--enable-pprof`.
     pub(super) profiles: Option<axum::Router>,
     pub(super) keys: Keys,
     pub(super) order: ReadOrder,
@@ -137,7 +138,7 @@ where
 
 impl Proxy {
     async fn respond(self: Arc<Self>, request: Request<Incoming>) -> Response<Body> {
-        // The request counts until it is answered.
+        // The request counts in the upload budget until it is answered.
         let received = Arc::default();
         let max_bytes = self.max_request_bytes + MESSAGE_OVERHEAD_BYTES;
         match decompress(request.map(Body::new), max_bytes, &self.uploads, Arc::clone(&received)) {
@@ -256,8 +257,10 @@ impl Proxy {
             .max_encoding_message_size(usize::MAX);
         let mut handler = Some(handler);
         let serve = service_fn(move |request: tonic::Request<Q>| {
-            let called =
-                handler.take().map(|handler| handler(Arc::clone(&self), request.into_inner()));
+            let mut called = None;
+            if let Some(handler) = handler.take() {
+                called = Some(handler(Arc::clone(&self), request.into_inner()));
+            }
             async move {
                 let called = called.ok_or_else(|| Status::internal("a call was served twice"))?;
                 called.await.map(tonic::Response::new)
@@ -275,10 +278,11 @@ impl Proxy {
         let responses = watch::serve(Arc::clone(&self.watches), caller, created, requests);
         // The stream ends with an error, or because the client has gone.
         let frames = responses.map(|chunk| match chunk {
-            Ok(chunk) => Ok(Frame::data(chunk)),
+            Ok(chunk) => Ok::<_, Status>(Frame::data(chunk)),
             Err(status) => {
                 let mut trailers = HeaderMap::new();
-                with_go_text(status).add_header(&mut trailers).map(|()| Frame::trailers(trailers))
+                with_go_text(status).add_header(&mut trailers)?;
+                Ok(Frame::trailers(trailers))
             }
         });
         let mut response = Response::new(Body::new(StreamBody::new(frames)));
@@ -287,7 +291,8 @@ impl Proxy {
         response
     }
 
-    /// Sends a request in the namespace. Unlike a forwarded request, it can go on at another member.
+    /// Sends a request in the namespace. Unlike a forwarded request, it can be retried at another
+    /// member.
     pub(super) async fn relay<R: Rpc + Default>(
         self: Arc<Self>,
         caller: Caller,

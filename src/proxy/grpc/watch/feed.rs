@@ -1,4 +1,5 @@
-//! Takes a client's events from the shared watch, or from a dedicated watch while it is behind.
+//! Takes a client's events from the shared watch, or from a dedicated watch while the client is
+//! behind.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
@@ -40,12 +41,12 @@ pub(super) struct Feed {
     pub(super) position: Arc<AtomicI64>,
     source: Source,
     is_ended: bool,
-    /// Wakes the watch when its client asks for progress.
+    /// Wakes the feed when its client asks for progress.
     pub(super) progress: Arc<Notify>,
 }
 
 enum Source {
-    /// The watch has not begun, or begins before the shared one.
+    /// The watch has not begun, or begins before the position of the shared watch.
     None,
     Shared {
         watch: Arc<SharedWatch>,
@@ -54,7 +55,7 @@ enum Source {
     Dedicated(Box<DedicatedWatch>),
 }
 
-/// A watch of the cluster for one group of a client.
+/// A watch on the cluster that serves only one [`Feed`].
 pub(super) struct DedicatedWatch {
     watcher: Watcher,
     /// The first response, if it was received and not handled yet.
@@ -62,8 +63,8 @@ pub(super) struct DedicatedWatch {
 }
 
 impl DedicatedWatch {
-    /// Opens a watch at `start`, and waits for its `created` response. `None` if that fails or refuses the
-    /// watch.
+    /// Opens a watch at `start`, and waits for its `created` response. `None` if the request fails,
+    /// or the cluster refuses the watch.
     pub(super) async fn open(
         hub: &WatchHub,
         key: &Key,
@@ -71,7 +72,11 @@ impl DedicatedWatch {
         start: i64,
     ) -> Option<Box<Self>> {
         let mut watch = Self::new(hub, key, request, start);
-        watch.created = Some(watch.watcher.next().await.ok().filter(|it| !it.canceled)?);
+        let created = watch.watcher.next().await.ok()?;
+        if created.canceled {
+            return None;
+        }
+        watch.created = Some(created);
         Some(watch)
     }
 
@@ -131,10 +136,10 @@ impl Feed {
                     let Some(shared) = shared else {
                         // This client was too slow, or the watch has ended.
                         self.next = self.next.max(responses.first_discarded());
-                        // It has missed nothing if it starts in the future.
+                        // A watch that starts at a future revision has missed nothing.
                         let again = {
                             let mut position = watch.position.lock();
-                            (self.next >= position.next).then(|| position.subscribe()).flatten()
+                            if self.next >= position.next { position.subscribe() } else { None }
                         };
                         match again {
                             Some(again) => *responses = again,
@@ -157,7 +162,7 @@ impl Feed {
                     };
                     let is_live = !response.canceled;
                     if is_live && (response.created || !response.events.is_empty()) {
-                        // The answer comes after all events that are known now.
+                        // The progress response comes after all events that are known now.
                         watch.watcher.request_progress();
                     }
                     if !response.created {
@@ -182,14 +187,13 @@ impl Feed {
             return Some(Item::End(encoded.clone()));
         }
         if response.events.is_empty() {
-            // A client would resume before its start after an earlier notification.
+            // A notification from before the start revision would make the client resume too early.
             let has_started = *next >= self.next;
             self.next = self.next.max(*next);
-            return Some(if self.request.progress_notify && has_started {
-                Item::Notification(encoded.clone(), next - 1)
-            } else {
-                Item::Progress(next - 1)
-            });
+            if self.request.progress_notify && has_started {
+                return Some(Item::Notification(encoded.clone(), next - 1));
+            }
+            return Some(Item::Progress(next - 1));
         }
         if *next <= self.next {
             return None;
@@ -214,7 +218,7 @@ impl Feed {
         self.hub.record_header(response.header);
         self.next = self.next.max(next_revision(&response));
         if response.events.is_empty() && !response.canceled {
-            // If a new shared watch is refused, the dedicated one continues.
+            // If a new shared watch is refused, the dedicated watch continues.
             let _ = self.try_join_shared_watch().await;
             return Ok(Item::Progress(self.next - 1));
         }
@@ -236,8 +240,9 @@ impl Feed {
         Ok(self.next)
     }
 
-    /// Takes a watch that was opened at the start revision, and continues with it unless the shared watch is
-    /// used. Returns the first revision that may have events: castd tells in `created` how far it has found none.
+    /// Continues with a dedicated watch that was opened at the start revision, unless the feed
+    /// already uses the shared watch. Returns the first revision that may have events: castd's
+    /// `created` response tells up to which revision there are none.
     pub(super) fn continue_with(&mut self, watch: Box<DedicatedWatch>) -> i64 {
         self.hub.record_header(watch.created.as_ref().and_then(|created| created.header));
         self.next = self.next.max(watch.watcher.next_revision());
@@ -248,7 +253,8 @@ impl Feed {
         self.next
     }
 
-    /// Uses the shared watch if this client has all events before its position, or begins now.
+    /// Joins the shared watch if the client has all events before the shared watch's position, or
+    /// if the client's watch begins now.
     async fn try_join_shared_watch(&mut self) -> Result<(), Status> {
         let watch = self.hub.join(&self.key, &self.request).await?;
         let responses = {

@@ -22,8 +22,8 @@ use crate::proxy::grpc::metrics::Metrics;
 /// Interval of checking whether a shared watch still has clients.
 const UNUSED_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Watches with equal keys are shared: the caller, and the encoded create request without
-/// `start_revision` and `watch_id`.
+/// Identifies a shared watch: the caller, and the encoded create request without `start_revision`
+/// and `watch_id`.
 pub(super) type Key = (Caller, Bytes);
 
 /// All shared watches.
@@ -31,12 +31,13 @@ pub(in crate::proxy::grpc) struct WatchHub {
     pub(super) client: Client,
     pub(super) namespace: Namespace,
     shared: Mutex<HashMap<Key, Weak<SharedWatch>>>,
-    /// With the highest revision that was received. Go clients need a header in each response.
+    /// The header with the highest revision that was received. Go clients need a header in each
+    /// response.
     pub(super) latest: Mutex<ResponseHeader>,
     pub(super) metrics: Arc<Metrics>,
 }
 
-/// A watch of the cluster that has no missing events. Open as long as a client has it.
+/// A watch on the cluster that has missed no events. It stays open as long as a client uses it.
 #[derive(Default)]
 pub(super) struct SharedWatch {
     pub(super) position: Mutex<Position>,
@@ -71,9 +72,9 @@ impl Position {
 /// A response for all clients of a shared watch.
 pub(super) struct Shared {
     pub(super) response: WatchResponse,
-    /// Without a watch id.
+    /// The encoded response, without a watch id.
     pub(super) encoded: Bytes,
-    /// The first revision whose events are not in this response or an earlier one.
+    /// The first revision whose events are not in this response or in an earlier response.
     pub(super) next: i64,
 }
 
@@ -83,9 +84,13 @@ impl WatchHub {
         namespace: Namespace,
         metrics: Arc<Metrics>,
     ) -> Arc<Self> {
-        let shared = Mutex::default();
-        let latest = Mutex::default();
-        Arc::new(Self { client, namespace, shared, latest, metrics })
+        Arc::new(Self {
+            client,
+            namespace,
+            shared: Mutex::default(),
+            latest: Mutex::default(),
+            metrics,
+        })
     }
 
     /// The shared watch for a request.
@@ -99,7 +104,8 @@ impl WatchHub {
             match shared.get(key).and_then(Weak::upgrade).filter(|watch| !watch.has_ended()) {
                 Some(watch) => watch,
                 None => {
-                    // Remove unused entries only when the table is full, for amortized constant cost.
+                    // Remove unused entries only when the table is full, for amortized constant
+                    // cost.
                     if shared.len() == shared.capacity() {
                         shared.retain(|_, watch| watch.strong_count() > 0);
                         let used = shared.len();
@@ -112,8 +118,8 @@ impl WatchHub {
             }
         };
         if !watch.started.initialized() {
-            // In a task of its own: several clients may wait for this, and each may stop at any time to
-            // do something else first.
+            // Started in a separate task: several clients may wait for the start, and each of them
+            // may stop polling at any time.
             let hub = Arc::clone(self);
             let watch = Arc::clone(&watch);
             let caller = key.0.clone();
@@ -151,7 +157,7 @@ impl WatchHub {
         Ok(())
     }
 
-    /// Creates a watch of the cluster. Returns it with the revision after which it begins.
+    /// Creates a watch of the cluster. Returns the watch, and the revision after which it begins.
     async fn open(
         &self,
         caller: &Caller,
@@ -161,14 +167,14 @@ impl WatchHub {
         let created = watcher.next().await?;
         self.record_header(created.header);
         if created.canceled {
-            Err(Status::cancelled(created.cancel_reason))
-        } else {
-            Ok((watcher, revision(&created)))
+            return Err(Status::cancelled(created.cancel_reason));
         }
+        Ok((watcher, revision(&created)))
     }
 
-    /// Checks that the caller may join an existing watch. Members check permissions only when a watch
-    /// is created, and they may have changed since. Returns the member's revision, or 0 without such a watch.
+    /// Checks that the caller may join an existing watch. Members check permissions only when a
+    /// watch is created, and the permissions may have changed since. Returns the member's revision,
+    /// or 0 without such a watch.
     pub(super) async fn check_permission(
         &self,
         key: &Key,
@@ -178,7 +184,7 @@ impl WatchHub {
         let revision = self.read_revision(key, request).await?;
         if revision < next - 1 {
             // The member lags or was restored. The shared watch would skip its next events, so new
-            // clients get another one.
+            // clients get a new shared watch.
             self.shared.lock().remove(key);
         }
         Ok(revision)
@@ -198,7 +204,8 @@ impl WatchHub {
                 self.record_header(counted.header);
                 Ok(counted.header.unwrap_or_default().revision)
             }
-            // Ask with a real watch: it waits for a connection and has the exact cancel reason.
+            // Retry with a real watch, which waits for a connection and returns the exact cancel
+            // reason.
             Err(_) => self.open(&key.0, request.clone()).await.map(|(_, revision)| revision),
         }
     }
@@ -237,7 +244,7 @@ impl WatchHub {
                 other => other.map(Some),
             };
             let Ok(response) = response else {
-                // Each client tries a dedicated watch, and gets the error from that.
+                // Each client tries a dedicated watch, and gets the error from that watch.
                 watch.position.lock().subscribers = None;
                 return;
             };
@@ -251,7 +258,7 @@ impl WatchHub {
         }
     }
 
-    /// Sends a response to all clients of a watch. Returns false if it is the last one.
+    /// Sends a response to all clients of a watch. Returns false if the response ends the watch.
     fn pass_on(&self, mut response: WatchResponse, watch: &SharedWatch) -> bool {
         self.namespace.strip_watch(&mut response);
         response.watch_id = 0;
@@ -275,7 +282,9 @@ impl WatchHub {
 
     pub(super) fn record_header(&self, header: Option<ResponseHeader>) {
         let mut latest = self.latest.lock();
-        if let Some(header) = header.filter(|header| header.revision >= latest.revision) {
+        if let Some(header) = header
+            && header.revision >= latest.revision
+        {
             *latest = header;
         }
     }
@@ -287,7 +296,7 @@ impl WatchHub {
         position.subscribers.is_some().then_some(position.next)
     }
 
-    /// The response about the creation of a watch that gets events from `next` on.
+    /// The `created` response for a watch that gets events from `next` on.
     pub(super) fn created(&self, next: i64, revision: CreatedRevision) -> Bytes {
         let latest = *self.latest.lock();
         let header =
@@ -296,7 +305,7 @@ impl WatchHub {
         created.encode_to_vec().into()
     }
 
-    /// A response about a watch that has ended, or does not begin.
+    /// The `canceled` response for a watch that has ended, or was refused.
     pub(super) fn canceled(&self, created: bool, reason: &str) -> Bytes {
         let response = WatchResponse {
             header: Some(*self.latest.lock()),
@@ -323,7 +332,7 @@ pub(super) fn event_revision(event: &Event) -> i64 {
     event.kv.as_ref().map_or(0, |kv| kv.mod_revision)
 }
 
-/// The first revision whose events are not in this response or an earlier one.
+/// The first revision whose events are not in this response or in an earlier response.
 pub(super) fn next_revision(response: &WatchResponse) -> i64 {
     match response.events.last().map(event_revision) {
         // The rest of the revision follows.

@@ -1,7 +1,7 @@
 //! Merges watches: all clients that watch the same keys share one watch of the cluster.
 //!
-//! A client that begins in the past, or has received its events too slowly, has a watch of its own
-//! until it has reached the others.
+//! A client that starts at a past revision, or reads its events too slowly, gets a dedicated watch
+//! until it has caught up with the shared watch.
 
 mod feed;
 mod hub;

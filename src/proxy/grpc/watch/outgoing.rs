@@ -7,7 +7,8 @@ use prost::encoding::{encode_varint, encoded_len_varint};
 
 /// The field `watch_id` of a response: number 2, a varint.
 const WATCH_ID_TAG: u8 = 2 << 3;
-/// All streams send a response of this size from the same memory. Each such response ends an HTTP/2 frame.
+/// Responses of at least this size are not copied: all streams share their memory. Each such
+/// response ends an HTTP/2 frame.
 const SHARED_BYTES_MIN: usize = 4 << 10;
 
 #[derive(Debug, Default)]
@@ -19,7 +20,8 @@ pub(super) struct Outgoing {
 }
 
 impl Outgoing {
-    /// Adds a response with the header of gRPC and the watch id, which may be anywhere in a message.
+    /// Adds a response, with gRPC's message prefix before it and the watch id after it. protobuf
+    /// allows fields in any order.
     pub(super) fn push(&mut self, id: i64, response: &Bytes) {
         let id_bytes = if id == 0 { 0 } else { 1 + encoded_len_varint(id as u64) };
         let message_bytes = id_bytes + response.len();

@@ -1,5 +1,6 @@
-//! Decides whether a watch of the cluster can go on after it was created again, as after a lost
-//! connection. Its clients have their `created` response already, and ignore a second one.
+//! Decides whether a watch on the cluster can continue after it was created again, for example
+//! after a lost connection. Its clients already have their `created` response, and would ignore a
+//! second `created` response.
 
 use std::time::Duration;
 
@@ -12,12 +13,12 @@ use tonic::Status;
 const READ_ATTEMPTS: usize = 10;
 const READ_PAUSE: Duration = Duration::from_millis(200);
 
-/// Checks the `created` response of a watch of `key` that has seen the cluster at revision `reached`.
-/// Returns the last response for its clients if the watch has to end.
+/// Checks the `created` response of a watch of `key` that has seen the cluster at revision
+/// `reached`. Returns the last response for its clients if the watch has to end.
 ///
 /// # Errors
-/// When the member has refused the watch, usually because a restart has ended the token. After the code
-/// `Unavailable`, clients log in and create their watches again.
+/// When the member has refused the watch, usually because a restart has invalidated the token.
+/// After the code `Unavailable`, clients log in and create their watches again.
 pub(super) async fn check(
     client: &Client,
     key: &Bytes,
@@ -34,10 +35,14 @@ pub(super) async fn check(
     if created.header.unwrap_or_default().revision >= reached {
         return Ok(None);
     }
-    // Either this member lags, or the cluster was restored from a backup. Then the watch would miss all
-    // events up to `reached`. Clients answer a compaction by reading their keys again.
-    let current = cluster_revision(client, key).await.filter(|current| *current < reached);
-    Ok(current.map(|current| WatchResponse {
+    // Either this member lags, or the cluster was restored from a backup. After a restore, the
+    // watch would miss all events up to `reached`. Clients answer a compaction by reading their
+    // keys again.
+    let Some(current) = cluster_revision(client, key).await else { return Ok(None) };
+    if current >= reached {
+        return Ok(None);
+    }
+    Ok(Some(WatchResponse {
         header: created.header,
         canceled: true,
         compact_revision: current,
@@ -46,9 +51,9 @@ pub(super) async fn check(
     }))
 }
 
-/// The revision of a linearizable read; `None` if the cluster does not answer one.
+/// The revision of a linearizable read; `None` if the cluster does not answer the read.
 async fn cluster_revision(client: &Client, key: &Bytes) -> Option<i64> {
-    // Only watches accept the empty key for the lowest one.
+    // Only a watch accepts the empty key as the lowest key. A range request needs `\0`.
     let key = if key.is_empty() { Bytes::from_static(b"\0") } else { key.clone() };
     let count = RangeRequest { key, count_only: true, ..RangeRequest::default() };
     for _ in 0..READ_ATTEMPTS {

@@ -27,20 +27,22 @@ use super::hub::{Key, WatchHub, event_revision};
 use super::outgoing::Outgoing;
 use crate::proxy::grpc::caller::Caller;
 
-/// The most chunks of responses that wait to be sent to a client, and the size from which no more
-/// responses are added to one.
+/// The most chunks of responses that wait to be sent to a client.
 const CHUNKS_MAX: usize = 2;
+/// No more responses are added to a chunk of this size.
 const CHUNK_BYTES: usize = 32 << 10;
 
-/// Interval of repeating progress requests: they are lost with a connection, and etcd drops some.
+/// Interval of repeating progress requests: a request is lost when its connection fails, and etcd
+/// drops some requests.
 const PROGRESS_RETRY: Duration = Duration::from_millis(200);
 
 /// The most bytes of responses that wait for the answer to a progress request.
 const HELD_BYTES_MAX: usize = 4 << 20;
-/// The longest time that they wait. A member does not answer for a watch that is ahead of it.
+/// The longest time that responses wait for that answer. A member does not answer for a watch that
+/// is ahead of it.
 const HELD_TIME_MAX: Duration = Duration::from_secs(2);
 
-/// Serves a client's stream of requests. The responses are encoded, with the headers of gRPC.
+/// Serves a client's stream of requests. The responses are encoded, with gRPC's message prefixes.
 pub(in crate::proxy::grpc) fn serve(
     hub: Arc<WatchHub>,
     caller: Caller,
@@ -88,7 +90,7 @@ struct Session {
     progress: Option<Progress>,
     /// The highest revision whose events were sent.
     sent: i64,
-    /// Responses to send, with the headers of gRPC.
+    /// Responses to send, with gRPC's message prefixes.
     outgoing: Outgoing,
 }
 
@@ -98,17 +100,18 @@ struct Group {
     ids: Vec<i64>,
     /// The start revision that the client has named; 0 for none.
     start: i64,
-    /// The first revision whose events were not sent; 0 if it is behind the shared watch.
+    /// The first revision whose events were not sent; 0 if the group is behind the shared watch.
     next: Arc<AtomicI64>,
-    /// The highest revision of the responses and the progress that its feed has delivered.
+    /// The highest revision that the group's feed has delivered, in a response or as progress.
     delivered: i64,
     watch: AbortHandle,
     /// Makes the group's feed send a progress request.
     progress: Arc<Notify>,
 }
 
-/// An answer about the progress of all watches that the client waits for. Its revision must not be
-/// below that of any event sent before, so events are held until the answer is known.
+/// A client's unanswered progress request, which covers all its watches. The answer's revision must
+/// not be below the revision of any event sent before, so events are held back until the answer is
+/// known.
 #[derive(Default)]
 struct Progress {
     /// The revisions that the groups have reached since they were asked.
@@ -117,10 +120,19 @@ struct Progress {
     answers_at_retry: Option<usize>,
     /// The client has asked again: there has to be another answer.
     is_repeated: bool,
-    /// Watch ids and responses with their revisions, in order.
-    held: Vec<(i64, i64, Bytes)>,
+    /// The responses that wait for the answer, in order.
+    held: Vec<HeldResponse>,
     held_bytes: usize,
     held_since: Option<Instant>,
+}
+
+/// A response that is held back until a progress request is answered.
+struct HeldResponse {
+    watch_id: i64,
+    /// The last revision that the response covers; `i64::MAX` if it ends the watch.
+    revision: i64,
+    /// The encoded response, without the watch id.
+    response: Bytes,
 }
 
 impl Progress {
@@ -176,7 +188,9 @@ impl Session {
                     Err(status) => return Err(status),
                 };
                 // The `canceled` of an earlier watch with this id must come first.
-                self.flush_held_responses_if(|it| it.held.iter().any(|(held, ..)| *held == id));
+                self.flush_held_responses_if(|progress| {
+                    progress.held.iter().any(|held| held.watch_id == id)
+                });
                 self.outgoing.push(id, &created);
             }
             Some(RequestUnion::CancelRequest(WatchCancelRequest { watch_id })) => {
@@ -201,26 +215,38 @@ impl Session {
     }
 
     fn ask_for_progress(&self) {
-        self.groups.values().for_each(|group| group.progress.notify_one());
-    }
-
-    /// Asks the groups again that have not answered, unless answers still arrive. With many groups,
-    /// requests would otherwise pile up faster than the member answers them.
-    fn retry_progress(&mut self) {
-        let Some(Progress { reached, answers_at_retry, .. }) = &mut self.progress else { return };
-        if answers_at_retry.replace(reached.len()) == Some(reached.len()) {
-            let waiting = self.groups.iter().filter(|(number, _)| !reached.contains_key(number));
-            waiting.for_each(|(_, group)| group.progress.notify_one());
+        for group in self.groups.values() {
+            group.progress.notify_one();
         }
     }
 
-    /// Sends a response, unless events are held.
+    /// Repeats the progress request for the groups that have not answered, unless answers are still
+    /// arriving. With many groups, requests would otherwise pile up faster than the member answers
+    /// them.
+    fn retry_progress(&mut self) {
+        let Some(Progress { reached, answers_at_retry, .. }) = &mut self.progress else { return };
+        let previous_answers = answers_at_retry.replace(reached.len());
+        if previous_answers != Some(reached.len()) {
+            return;
+        }
+        for (number, group) in &self.groups {
+            if !reached.contains_key(number) {
+                group.progress.notify_one();
+            }
+        }
+    }
+
+    /// Sends a response, or holds it back while a progress request is unanswered.
     fn send(&mut self, id: i64, revision: i64, response: &Bytes) {
         match &mut self.progress {
             Some(progress) => {
                 progress.held_since.get_or_insert_with(Instant::now);
                 progress.held_bytes += response.len();
-                progress.held.push((id, revision, response.clone()));
+                progress.held.push(HeldResponse {
+                    watch_id: id,
+                    revision,
+                    response: response.clone(),
+                });
             }
             None => {
                 self.sent = self.sent.max(if revision == i64::MAX { 0 } else { revision });
@@ -229,8 +255,9 @@ impl Session {
         }
     }
 
-    /// Begins a watch. Returns its id and the `created` response: clients expect these in the order of
-    /// their requests. An error with the code `Cancelled` refuses this watch, others end the stream.
+    /// Begins a watch. Returns its id and the `created` response: clients expect `created`
+    /// responses in the order of their requests. An error with the code `Cancelled` refuses only
+    /// this watch. Other errors end the stream.
     async fn create(&mut self, mut request: WatchCreateRequest) -> Result<(i64, Bytes), Status> {
         if request.start_revision < 0 {
             return Err(Status::cancelled(Error::Compacted.to_string()));
@@ -290,8 +317,9 @@ impl Session {
         Ok((id, self.hub.created(first, self.created_revision)))
     }
 
-    /// Begins a watch at `start`. Returns the first revision that may have events. For a start in the past, a
-    /// dedicated watch tells that revision. It is opened at once if that need is known.
+    /// Begins a watch at `start`. Returns the first revision that may have events. For a start in
+    /// the past, a dedicated watch tells that revision. The dedicated watch is opened concurrently
+    /// if it is already known to be needed.
     async fn resume(
         &mut self,
         feed: &mut Feed,
@@ -317,7 +345,8 @@ impl Session {
         Ok(dedicated.map_or(first, |watch| feed.continue_with(watch)))
     }
 
-    /// Adds a watch that begins now to a group with all events so far. Returns its first revision.
+    /// Adds a watch that begins now to an equal group that has received all events so far. Returns
+    /// the first revision of the watch.
     fn join_group(&mut self, key: &Key, id: i64, start: i64) -> Option<i64> {
         let current = self.hub.position(key)?.max(start);
         let is_current =
@@ -360,10 +389,12 @@ impl Session {
             }
             Item::End(response) => {
                 self.send_to_group(number, i64::MAX, &response);
-                for id in self.groups.remove(&number).into_iter().flat_map(|group| group.ids) {
-                    self.group_of_id.remove(&id);
-                    self.ended_ids.insert(id);
-                    self.hub.metrics.merged_watchers.dec();
+                if let Some(group) = self.groups.remove(&number) {
+                    for id in group.ids {
+                        self.group_of_id.remove(&id);
+                        self.ended_ids.insert(id);
+                        self.hub.metrics.merged_watchers.dec();
+                    }
                 }
             }
             Item::Failed(status) => return Err(status),
@@ -378,11 +409,13 @@ impl Session {
         Ok(())
     }
 
-    /// Sends the held responses, for example if they take too much memory or time. The progress request then
-    /// needs a later revision for its answer.
+    /// Sends the held responses, for example if they take too much memory or time. The progress
+    /// request then needs a later revision for its answer.
     fn flush_held_responses_if(&mut self, condition: impl FnOnce(&Progress) -> bool) {
         if let Some(full) = self.progress.take_if(|progress| condition(progress)) {
-            full.held.iter().for_each(|(id, last, response)| self.send(*id, *last, response));
+            for held in &full.held {
+                self.send(held.watch_id, held.revision, &held.response);
+            }
             self.progress = Some(Progress { is_repeated: full.is_repeated, ..Progress::default() });
         }
     }
@@ -391,7 +424,9 @@ impl Session {
         let Some(group) = self.groups.get_mut(&number) else { return };
         group.delivered = group.delivered.max(revision);
         let ids = std::mem::take(&mut group.ids);
-        ids.iter().for_each(|id| self.send(*id, revision, response));
+        for id in &ids {
+            self.send(*id, revision, response);
+        }
         if let Some(group) = self.groups.get_mut(&number) {
             group.ids = ids;
         }
@@ -420,18 +455,21 @@ impl Session {
         let delivered = self.groups.values().map(|group| group.delivered).max();
         self.sent = self.sent.min(delivered.unwrap_or(0));
         if revision < self.sent {
-            return self.ask_for_progress();
+            self.ask_for_progress();
+            return;
         }
         let Progress { held, is_repeated, .. } = self.progress.take().unwrap_or_default();
         let mut after = Vec::new();
-        for (id, last, response) in held {
-            if last <= revision {
-                self.send(id, last, &response);
+        for held in held {
+            if held.revision <= revision {
+                self.send(held.watch_id, held.revision, &held.response);
                 continue;
             }
-            let (earlier, later) = split(response, revision);
-            earlier.iter().for_each(|earlier| self.send(id, revision, earlier));
-            after.push((id, last, later));
+            let (earlier, later) = split(held.response, revision);
+            if let Some(earlier) = earlier {
+                self.send(held.watch_id, revision, &earlier);
+            }
+            after.push(HeldResponse { response: later, ..held });
         }
         // As a member does, drop the request while a watch starts in the future.
         if self.groups.values().all(|group| group.start <= revision + 1) {
@@ -439,7 +477,9 @@ impl Session {
             let answer = WatchResponse { header, ..WatchResponse::default() };
             self.send(-1, revision, &answer.encode_to_vec().into());
         }
-        after.iter().for_each(|(id, revision, response)| self.send(*id, *revision, response));
+        for held in &after {
+            self.send(held.watch_id, held.revision, &held.response);
+        }
         if is_repeated {
             self.progress = Some(Progress::default());
             self.ask_for_progress();

@@ -1,7 +1,8 @@
 //! The responses of a shared watch that one client has not taken yet.
 //!
-//! The shared watch never waits. A client that falls too far behind loses its subscription with the queued
-//! responses, and continues with a dedicated watch. So all queues of a watch hold the same newest responses.
+//! The shared watch never waits. A client that falls too far behind loses its subscription with the
+//! queued responses, and continues with a dedicated watch. So all queues of a watch hold the same
+//! newest responses.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -11,7 +12,8 @@ use tokio::sync::Notify;
 
 use super::hub::{Shared, event_revision};
 
-/// How far a client may be behind. The size does not include its next response, which may be of any size.
+/// How far a client may be behind. The byte limit does not include the client's next response,
+/// which may be of any size.
 const RESPONSES_MAX: usize = 8192;
 const BYTES_MAX: usize = 16 << 20;
 
@@ -34,10 +36,10 @@ struct Queue {
     first_discarded: i64,
 }
 
-/// The side of the shared watch.
+/// The sending end of a client's queue, held by the shared watch.
 pub(super) struct Subscriber(Arc<Channel>);
 
-/// The side of the client.
+/// The receiving end of a client's queue.
 pub(super) struct Subscription(Arc<Channel>);
 
 pub(super) fn subscribe() -> (Subscriber, Subscription) {
@@ -94,8 +96,8 @@ impl Subscription {
         }
     }
 
-    /// After the last response, the first revision that may have a discarded event; 0 if there is none. The
-    /// client must continue there: the revisions before it may be compacted.
+    /// After the last response, the first revision that may have a discarded event; 0 if there is
+    /// none. The client must continue there: the revisions before it may be compacted.
     pub(super) fn first_discarded(&self) -> i64 {
         self.0.queue.lock().first_discarded
     }
@@ -110,8 +112,10 @@ impl Drop for Subscription {
 impl Queue {
     fn discard(&mut self) {
         let first = self.responses.iter().find_map(|shared| shared.response.events.first());
-        let first_discarded =
-            first.map(event_revision).or(self.responses.back().map(|last| last.next)).unwrap_or(0);
+        let first_discarded = match first {
+            Some(event) => event_revision(event),
+            None => self.responses.back().map_or(0, |last| last.next),
+        };
         *self = Self { is_closed: true, first_discarded, ..Self::default() };
     }
 }
@@ -136,10 +140,13 @@ mod tests {
         for (size, expected) in [(1, RESPONSES_MAX), (1 << 20, 17), (2 * BYTES_MAX, 2)] {
             let shared = response(size);
             let (subscriber, mut subscription) = subscribe();
-            assert_eq!(
-                (0..2 * RESPONSES_MAX).filter(|_| subscriber.offer(&shared)).count(),
-                expected
-            );
+            let mut queued = 0;
+            for _ in 0..2 * RESPONSES_MAX {
+                if subscriber.offer(&shared) {
+                    queued += 1;
+                }
+            }
+            assert_eq!(queued, expected);
             assert_eq!(Arc::strong_count(&shared), 1);
             assert!(subscription.next().now_or_never().unwrap().is_none());
             assert_eq!(subscription.first_discarded(), 7);
@@ -148,8 +155,8 @@ mod tests {
 
     #[test]
     fn client_continues_after_discarded_progress_responses() {
-        let (response, encoded) = Default::default();
-        let progress = Arc::new(Shared { response, encoded, next: 9 });
+        let response = WatchResponse::default();
+        let progress = Arc::new(Shared { response, encoded: bytes::Bytes::new(), next: 9 });
         let (subscriber, subscription) = subscribe();
         while subscriber.offer(&progress) {}
         assert_eq!(subscription.first_discarded(), 9);
