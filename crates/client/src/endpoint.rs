@@ -62,6 +62,22 @@ impl fmt::Display for Address {
 pub struct ConnectError {
     endpoint: String,
     reason: String,
+    kind: io::ErrorKind,
+    #[cfg(feature = "tls")]
+    handshake_failure: Option<castd_tls::HandshakeFailure>,
+}
+
+impl ConnectError {
+    /// The kind of the underlying error, such as [`io::ErrorKind::ConnectionRefused`].
+    pub fn kind(&self) -> io::ErrorKind {
+        self.kind
+    }
+
+    /// The reason, if the TLS handshake has failed in a way that the client's settings can mend.
+    #[cfg(feature = "tls")]
+    pub fn handshake_failure(&self) -> Option<castd_tls::HandshakeFailure> {
+        self.handshake_failure
+    }
 }
 
 impl fmt::Display for ConnectError {
@@ -155,7 +171,13 @@ impl Endpoint {
             Err(_) => io::ErrorKind::TimedOut.into(),
         };
         tracing::debug!(endpoint = %self.address, %error, "cannot connect");
-        Err(ConnectError { endpoint: self.address.to_string(), reason: error.to_string() })
+        Err(ConnectError {
+            endpoint: self.address.to_string(),
+            reason: error.to_string(),
+            kind: error.kind(),
+            #[cfg(feature = "tls")]
+            handshake_failure: castd_tls::HandshakeFailure::of(&error),
+        })
     }
 
     async fn open(&self, protocol: &str) -> io::Result<Box<dyn Socket>> {

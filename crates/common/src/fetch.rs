@@ -33,7 +33,7 @@ pub async fn send(
     tls: Option<&Connector>,
 ) -> io::Result<Response<Bytes>> {
     let (scheme, address) = endpoint.split_once("://").unwrap_or(("", endpoint));
-    let tls = tls.filter(|_| scheme != "http");
+    let tls = if scheme == "http" { None } else { tls };
     let socket = castd_tls::connect(address, "http/1.1", tls).await?;
     let handshake = http1::handshake(TokioIo::new(socket)).await;
     let (mut sender, connection) = handshake.map_err(io::Error::other)?;

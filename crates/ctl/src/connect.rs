@@ -1,11 +1,15 @@
 //! Connections to servers, and the errors of requests.
 
-use std::io::IsTerminal;
+use std::io::{ErrorKind, IsTerminal};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use castd_client::{Client, ClientOptions, Credentials, Error, Rpc, StreamRpc, connect_error, srv};
+use castd_client::{
+    Client, ClientOptions, ConnectError, Credentials, Error, Rpc, StreamRpc, connect_error, srv,
+};
 use castd_common::cli::{Failure, Security};
 use castd_common::go::with_go_text;
+use castd_tls::HandshakeFailure;
 use tonic::{Code, Status, Streaming};
 
 use super::args::Global;
@@ -225,12 +229,19 @@ impl Connection {
             Err(match unreachable {
                 None => Status::deadline_exceeded(EXCEEDED),
                 Some(status) => match connect_error(&status) {
-                    Some(reason) => Status::deadline_exceeded(format!("{EXCEEDED}: {reason}")),
+                    Some(reason) => never_connected(reason.clone()),
                     None => status,
                 },
             })
         })
     }
+}
+
+/// The status of a command that has reached no server. As in etcdctl, it is a timeout.
+fn never_connected(reason: ConnectError) -> Status {
+    let mut status = Status::deadline_exceeded(format!("{EXCEEDED}: {reason}"));
+    status.set_source(Arc::new(reason));
+    status
 }
 
 /// The text of an error as in etcdctl, with what can be done about it.
@@ -253,7 +264,7 @@ pub(super) fn describe(status: &Status) -> String {
 pub(super) fn failure(error: Error) -> Failure {
     let status = match error {
         Error::SessionLost | Error::KeyDeleted => return Failure::new(1, "session expired"),
-        Error::Connect(reason) => Status::deadline_exceeded(format!("{EXCEEDED}: {reason}")),
+        Error::Connect(reason) => never_connected(reason),
         error => error.into(),
     };
     Failure::new(1, describe(&status))
@@ -266,19 +277,28 @@ pub(super) fn in_parentheses(failure: &Failure) -> String {
     format!("({error}){hint}")
 }
 
+fn connect_hint(error: &ConnectError) -> Option<&'static str> {
+    if error.kind() == ErrorKind::ConnectionRefused {
+        return Some("is the server running, and does --endpoints name its client URL?");
+    }
+    match error.handshake_failure()? {
+        HandshakeFailure::NotTls => Some(NO_TLS_HINT),
+        HandshakeFailure::UnknownIssuer => {
+            Some("--cacert names the CA of the server's certificate")
+        }
+        _ => None,
+    }
+}
+
 fn hint(status: &Status) -> Option<&'static str> {
+    if let Some(error) = connect_error(status) {
+        return connect_hint(error);
+    }
     let text = status.message();
     Some(match text {
-        _ if text.contains("Connection refused") => {
-            "is the server running, and does --endpoints name its client URL?"
-        }
         _ if text.starts_with("the connection was lost") => {
             "does the server use TLS (https://, --cacert), and accept your certificate (--cert, --key)?"
         }
-        _ if text.contains("InvalidContentType") || text.contains("tls handshake eof") => {
-            NO_TLS_HINT
-        }
-        _ if text.contains("UnknownIssuer") => "--cacert names the CA of the server's certificate",
         "etcdserver: user name is empty" => "log in with --user name:password",
         "etcdserver: mvcc: database space exceeded" => {
             "see what takes the space with 'top --view prefixes', and delete keys if needed. Then run \

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use castd_common::cli::Failure;
 use castd_common::fetch::fetch;
-use castd_tls::Connector;
+use castd_tls::{Connector, HandshakeFailure};
 use futures::future::join_all;
 use tokio::time::timeout;
 
@@ -73,23 +73,16 @@ async fn probe(endpoint: &str, tls: Option<&Connector>) -> Option<String> {
                 format!("{endpoint} has no leader; a majority of the members must run and reach each other")
             })
         }
-        Err(error) => {
-            // The alert is the cause of hyper's error.
-            let causes = format!("{error:?}");
-            if causes.contains("InvalidContentType") || causes.contains("tls handshake eof") {
-                Some(NO_TLS_HINT.to_owned())
-            } else if causes.contains("CertificateRequired") {
-                Some(format!(
-                    "{endpoint} needs a client certificate of its CA: see --cert and --key"
-                ))
-            } else {
-                causes.contains("AlertReceived").then(|| {
-                    format!(
-                        "{endpoint} refuses the client certificate: is --cert signed by the server's \
-                         --trusted-ca-file, valid today, and meant for clients? The server's log has the reason"
-                    )
-                })
-            }
-        }
+        Err(error) => match HandshakeFailure::of(&error)? {
+            HandshakeFailure::NotTls => Some(NO_TLS_HINT.to_owned()),
+            HandshakeFailure::CertificateRequired => Some(format!(
+                "{endpoint} needs a client certificate of its CA: see --cert and --key"
+            )),
+            HandshakeFailure::Refused => Some(format!(
+                "{endpoint} refuses the client certificate: is --cert signed by the server's \
+                 --trusted-ca-file, valid today, and meant for clients? The server's log has the reason"
+            )),
+            _ => None,
+        },
     }
 }

@@ -5,8 +5,8 @@ use std::path::Path;
 
 use rustls::pki_types::CertificateDer;
 
-use crate::files;
 use crate::x509::{Name, Parsed};
+use crate::{LoadError, files};
 
 /// The names in a client's certificate.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -23,10 +23,18 @@ impl Certificate {
     /// The names in the first certificate of a PEM file.
     ///
     /// # Errors
-    /// When there is none; with the path.
-    pub fn read(path: &Path) -> Result<Self, String> {
+    /// When the file has no valid certificate.
+    pub fn load(path: &Path) -> Result<Self, LoadError> {
         let certificate = files::certificates(path)?.first().and_then(Self::parse);
-        certificate.ok_or_else(|| format!("{}: the certificate is invalid", path.display()))
+        certificate.ok_or_else(|| LoadError::InvalidCertificate(path.to_owned()))
+    }
+
+    /// Like [`Self::load`].
+    ///
+    /// # Errors
+    /// The text of the [`LoadError`].
+    pub fn read(path: &Path) -> Result<Self, String> {
+        Self::load(path).map_err(|error| error.to_string())
     }
 
     /// The names in an encoded certificate; `None` if it is invalid.

@@ -14,6 +14,7 @@ use tokio_rustls::client::TlsStream;
 use tokio_util::either::Either;
 
 use crate::TlsOptions;
+use crate::error::{HandshakeEof, LoadError};
 use crate::files::{self, Reloading};
 use crate::verify::ServerVerifier;
 
@@ -48,7 +49,7 @@ impl Connector {
     ///
     /// # Errors
     /// When a file is missing or invalid.
-    pub fn new(options: &TlsOptions) -> Result<Self, String> {
+    pub fn load(options: &TlsOptions) -> Result<Self, LoadError> {
         let key_pair = options.client.iter().chain(&options.server).next();
         let paths = key_pair.into_iter().flat_map(|files| [&files.certificate, &files.key]);
         let paths = paths.chain(&options.trusted_ca).cloned().collect();
@@ -56,6 +57,14 @@ impl Connector {
         let options = options.clone();
         let config = Arc::new(Reloading::new(paths, move || load(&options))?);
         Ok(Self { config, server_name })
+    }
+
+    /// Like [`Self::load`].
+    ///
+    /// # Errors
+    /// The text of the [`LoadError`].
+    pub fn new(options: &TlsOptions) -> Result<Self, String> {
+        Self::load(options).map_err(|error| error.to_string())
     }
 
     /// The same settings, for connections to an IP address of `host`.
@@ -86,9 +95,12 @@ impl Connector {
     }
 }
 
-/// rustls prints the errors of a custom verifier in their debug format.
 fn with_reason(error: io::Error) -> io::Error {
+    if error.kind() == io::ErrorKind::UnexpectedEof {
+        return io::Error::new(error.kind(), HandshakeEof);
+    }
     match error.get_ref().and_then(|reason| reason.downcast_ref()) {
+        // rustls prints the errors of a custom verifier in their debug format.
         Some(Error::InvalidCertificate(CertificateError::Other(reason))) => {
             io::Error::new(error.kind(), format!("invalid peer certificate: {reason}"))
         }
@@ -96,13 +108,13 @@ fn with_reason(error: io::Error) -> io::Error {
     }
 }
 
-fn load(options: &TlsOptions) -> Result<ClientConfig, String> {
+fn load(options: &TlsOptions) -> Result<ClientConfig, LoadError> {
     let provider = options.cipher_suites.provider();
     let versions = options.cipher_suites.versions(&provider);
     let verifier = ServerVerifier::load(options, &provider)?;
     let builder = ClientConfig::builder_with_provider(Arc::clone(&provider))
         .with_protocol_versions(&versions)
-        .map_err(|error| error.to_string())?
+        .map_err(LoadError::Settings)?
         .dangerous()
         .with_custom_certificate_verifier(Arc::new(verifier));
     let mut config = match options.client.iter().chain(&options.server).next() {

@@ -10,8 +10,8 @@ use rustls::crypto::CryptoProvider;
 use rustls::pki_types::CertificateDer;
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
 
-use crate::KeyPairFiles;
 use crate::pem::{self, Block};
+use crate::{KeyPairFiles, LoadError};
 
 /// What differs when a file was replaced or written: device, inode, size and change time. Unlike
 /// the modification time, the change time cannot be preserved by a copy.
@@ -20,7 +20,7 @@ type Stamp = Option<(u64, u64, u64, i64, i64)>;
 /// A value that is loaded from files, and again when they have changed.
 pub(crate) struct Reloading<T> {
     paths: Vec<PathBuf>,
-    load: Box<dyn Fn() -> Result<T, String> + Send + Sync>,
+    load: Box<dyn Fn() -> Result<T, LoadError> + Send + Sync>,
     current: Mutex<Loaded<T>>,
 }
 
@@ -41,15 +41,15 @@ impl<T> Reloading<T> {
     /// Loads the value from these files.
     pub(crate) fn new(
         paths: Vec<PathBuf>,
-        load: impl Fn() -> Result<T, String> + Send + Sync + 'static,
-    ) -> Result<Self, String> {
+        load: impl Fn() -> Result<T, LoadError> + Send + Sync + 'static,
+    ) -> Result<Self, LoadError> {
         let stamps = stamps(&paths);
         let current = Mutex::new(Loaded { value: Arc::new(load()?), stamps, has_failed: false });
         Ok(Self { paths, load: Box::new(load), current })
     }
 
-    /// The value of the newest files. While they are invalid, such as a certificate whose key is
-    /// not replaced yet, that of the last valid ones.
+    /// The value of the newest files. While they are invalid, as when a certificate's key is not
+    /// replaced yet, returns the last valid value.
     pub(crate) fn get(&self) -> Arc<T> {
         // Taken before loading, so that a change in the meantime is noticed the next time.
         let newest = stamps(&self.paths);
@@ -67,7 +67,7 @@ impl<T> Reloading<T> {
                 }
                 Err(_) if !has_changed => {}
                 Err(error) => tracing::warn!(
-                    error,
+                    %error,
                     "failed to reload TLS files; the previous certificates stay in use"
                 ),
             }
@@ -84,16 +84,16 @@ fn stamps(paths: &[PathBuf]) -> Vec<Stamp> {
     paths.iter().map(stamp).collect()
 }
 
-pub(crate) fn read(path: &Path) -> Result<Vec<u8>, String> {
-    fs::read(path).map_err(|error| format!("open {}: {error}", path.display()))
+pub(crate) fn read(path: &Path) -> Result<Vec<u8>, LoadError> {
+    fs::read(path).map_err(|error| LoadError::Open { path: path.to_owned(), error })
 }
 
 /// Reads all certificates of a file.
-pub(crate) fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, String> {
+pub(crate) fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, LoadError> {
     let mut blocks = pem::blocks(&read(path)?, path);
     blocks.retain(|block| block.label == "CERTIFICATE");
     if blocks.is_empty() {
-        return Err(format!("{} has no certificate in PEM format", path.display()));
+        return Err(LoadError::NoCertificate(path.to_owned()));
     }
     Ok(blocks.into_iter().map(|block| block.contents.into()).collect())
 }
@@ -102,9 +102,8 @@ pub(crate) fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, 
 pub(crate) fn key_pair(
     files: &KeyPairFiles,
     provider: &CryptoProvider,
-) -> Result<Arc<SingleCertAndKey>, String> {
+) -> Result<Arc<SingleCertAndKey>, LoadError> {
     let chain = certificates(&files.certificate)?;
-    let path = files.key.display();
     let text = read(&files.key)?;
     let blocks = pem::blocks(&text, &files.key);
     let key = blocks
@@ -113,23 +112,19 @@ pub(crate) fn key_pair(
         .find_map(Block::private_key);
     let key = key.ok_or_else(|| {
         if String::from_utf8_lossy(&text).contains("ENCRYPTED") {
-            format!("{path} is encrypted: castd needs a key without a password")
+            LoadError::EncryptedKey(files.key.clone())
         } else {
-            format!("{path} has no private key in PEM format")
+            LoadError::NoKey(files.key.clone())
         }
     })?;
     let key = provider.key_provider.load_private_key(key);
-    let key = key.map_err(|error| {
-        format!(
-            "{path} has no valid private key: {error}. An RSA key must have 2,048 to 8,192 bits"
-        )
-    })?;
+    let key = key.map_err(|error| LoadError::InvalidKey { path: files.key.clone(), error })?;
     // Not rustls' own check, which rejects certificates of X.509 version 1.
     let certificate = chain.first().and_then(|der| x509_parser::parse_x509_certificate(der).ok());
     let public_key = certificate.as_ref().map(|(_, certificate)| certificate.public_key().raw);
     if public_key.is_none() || key.public_key().is_some_and(|key| Some(&*key) != public_key) {
-        let certificate = files.certificate.display();
-        return Err(format!("{certificate}, {path}: tls: private key does not match public key"));
+        let KeyPairFiles { certificate, key } = files.clone();
+        return Err(LoadError::KeyMismatch { certificate, key });
     }
     Ok(Arc::new(CertifiedKey::new(chain, key).into()))
 }
@@ -141,7 +136,7 @@ mod tests {
     #[test]
     fn failed_reload_is_retried_without_another_change() {
         let file = tempfile::NamedTempFile::new().unwrap();
-        let results = Mutex::new([Ok(1), Err("too many open files".to_owned()), Ok(2)].into_iter());
+        let results = Mutex::new([Ok(1), Err(LoadError::NoSystemCa), Ok(2)].into_iter());
         let load = move || results.lock().next().unwrap();
         let value = Reloading::new(vec![file.path().to_owned()], load).unwrap();
         fs::write(&file, "renewed").unwrap();

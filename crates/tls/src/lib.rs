@@ -8,6 +8,7 @@
 
 mod certificate;
 mod client;
+mod error;
 mod expiry;
 mod files;
 pub mod pem;
@@ -22,6 +23,7 @@ use std::path::PathBuf;
 pub use castd_tcp::{connect_tcp, connect_to_any, decode_zone, look_up};
 pub use certificate::Certificate;
 pub use client::{Connector, Socket, connect};
+pub use error::{CipherSuiteError, HandshakeFailure, LoadError};
 pub use self_signed::{create_self_signed, self_signed_files};
 pub use server::Acceptor;
 pub use suites::{CipherSuites, Version};

@@ -14,7 +14,7 @@ use crate::certificate::Certificate;
 use crate::files::{self, Reloading};
 use crate::verify::{ClientVerifier, RevocationList};
 use crate::x509::Invalid;
-use crate::{KeyPairFiles, TlsOptions};
+use crate::{KeyPairFiles, LoadError, TlsOptions};
 
 /// Accepts TLS connections.
 pub struct Acceptor(Reloading<ServerConfig>);
@@ -30,24 +30,33 @@ impl Acceptor {
     ///
     /// # Errors
     /// When the options are incomplete, or a file is missing or invalid.
-    pub fn new(options: &TlsOptions, protocols: &[&str]) -> Result<Self, String> {
-        let Some(files) = options.server.clone() else {
-            return Err("KeyFile and CertFile must both be present".to_owned());
-        };
+    pub fn load(options: &TlsOptions, protocols: &[&str]) -> Result<Self, LoadError> {
+        let files = options.server.clone().ok_or(LoadError::NoKeyPair)?;
         let protocols: Vec<Vec<u8>> =
             protocols.iter().map(|name| name.as_bytes().to_vec()).collect();
         let mut paths = vec![files.certificate.clone(), files.key.clone()];
         paths.extend(options.trusted_ca.clone());
-        let revoked = options.revocation_list.as_deref().filter(|_| needs_certificate(options));
-        if let (Some(path), None) = (&options.revocation_list, revoked) {
-            tracing::warn!(
-                path = %path.display(),
-                "the revocation list has no effect: without a trusted CA file, clients send no certificate"
-            );
-        }
-        let revoked = revoked.map(RevocationList::load).transpose()?;
+        let revoked = match &options.revocation_list {
+            Some(path) if needs_certificate(options) => Some(RevocationList::load(path)?),
+            Some(path) => {
+                tracing::warn!(
+                    path = %path.display(),
+                    "the revocation list has no effect: without a trusted CA file, clients send no certificate"
+                );
+                None
+            }
+            None => None,
+        };
         let options = options.clone();
         Reloading::new(paths, move || load(&options, &files, &protocols, revoked.clone())).map(Self)
+    }
+
+    /// Like [`Self::load`].
+    ///
+    /// # Errors
+    /// The text of the [`LoadError`].
+    pub fn new(options: &TlsOptions, protocols: &[&str]) -> Result<Self, String> {
+        Self::load(options, protocols).map_err(|error| error.to_string())
     }
 
     /// Makes the handshake. Returns the connection, and the client's certificate if it has one.
@@ -108,12 +117,12 @@ fn load(
     files: &KeyPairFiles,
     protocols: &[Vec<u8>],
     revoked: Option<RevocationList>,
-) -> Result<ServerConfig, String> {
+) -> Result<ServerConfig, LoadError> {
     let provider = options.cipher_suites.provider();
     let versions = options.cipher_suites.versions(&provider);
     let builder = ServerConfig::builder_with_provider(Arc::clone(&provider))
         .with_protocol_versions(&versions)
-        .map_err(|error| error.to_string())?;
+        .map_err(LoadError::Settings)?;
     let needs_certificate = needs_certificate(options);
     let builder = if needs_certificate {
         let verifier = ClientVerifier::load(options, &provider, revoked)?;
@@ -130,7 +139,7 @@ fn load(
         config.session_storage = Arc::new(NoServerSessionStorage {});
         config.send_tls13_tickets = 0;
     } else {
-        config.ticketer = Ticketer::new().map_err(|error| error.to_string())?;
+        config.ticketer = Ticketer::new().map_err(LoadError::Settings)?;
     }
     Ok(config)
 }

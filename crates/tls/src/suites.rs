@@ -6,6 +6,8 @@ use rustls::crypto::{CryptoProvider, aws_lc_rs};
 use rustls::version::{TLS12, TLS13};
 use rustls::{CipherSuite, SupportedCipherSuite, SupportedProtocolVersion};
 
+use crate::CipherSuiteError;
+
 /// A protocol version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Version {
@@ -81,16 +83,16 @@ const UNSUPPORTED: [&str; 15] = [
 ];
 
 impl CipherSuites {
-    /// The suites with these names; all if there are none. Returns the names that are skipped,
-    /// because rustls does not have them, too.
+    /// The suites with these names, or all suites if the list is empty. Also returns the names that
+    /// are skipped because rustls does not have them.
     ///
     /// # Errors
-    /// With etcd's text for an unknown name; when no suite is left.
-    pub fn new(
+    /// When a name is unknown, or no suite is left.
+    pub fn from_names(
         names: &[String],
         min: Version,
         max: Version,
-    ) -> Result<(Self, Vec<String>), String> {
+    ) -> Result<(Self, Vec<String>), CipherSuiteError> {
         let mut suites = Vec::new();
         let mut skipped = Vec::new();
         for name in names {
@@ -102,17 +104,25 @@ impl CipherSuites {
                 {
                     skipped.push(name.clone());
                 }
-                None => return Err(format!("unexpected TLS cipher suite {name:?}")),
+                None => return Err(CipherSuiteError::Unknown(name.clone())),
             }
         }
         if suites.is_empty() && !skipped.is_empty() {
-            return Err(format!(
-                "none of the --cipher-suites is supported by castd: {}; it has the suites with \
-                 ECDHE and AES-GCM or ChaCha20",
-                skipped.join(",")
-            ));
+            return Err(CipherSuiteError::Unsupported(skipped));
         }
         Ok((Self { suites, min, max }, skipped))
+    }
+
+    /// Like [`Self::from_names`].
+    ///
+    /// # Errors
+    /// The text of the [`CipherSuiteError`].
+    pub fn new(
+        names: &[String],
+        min: Version,
+        max: Version,
+    ) -> Result<(Self, Vec<String>), String> {
+        Self::from_names(names, min, max).map_err(|error| error.to_string())
     }
 
     /// The algorithms of a connection.

@@ -17,7 +17,7 @@ use rustls::{
 use crate::certificate::Certificate;
 use crate::files::{self, Reloading};
 use crate::x509::{Invalid, Parsed, Roots, Usage};
-use crate::{AllowedNames, TlsOptions, pem};
+use crate::{AllowedNames, LoadError, TlsOptions, pem};
 
 /// Why a certificate is rejected.
 #[derive(Debug, thiserror::Error)]
@@ -58,7 +58,7 @@ struct Trust {
 }
 
 impl Trust {
-    fn load(options: &TlsOptions, provider: &CryptoProvider) -> Result<Self, String> {
+    fn load(options: &TlsOptions, provider: &CryptoProvider) -> Result<Self, LoadError> {
         Ok(Self {
             roots: load_roots(options.trusted_ca.as_deref())?,
             algorithms: provider.signature_verification_algorithms,
@@ -84,7 +84,7 @@ impl Trust {
 }
 
 /// The certificates of the file, or else of the system.
-fn load_roots(trusted_ca: Option<&Path>) -> Result<Roots, String> {
+fn load_roots(trusted_ca: Option<&Path>) -> Result<Roots, LoadError> {
     let certificates = match trusted_ca {
         // etcd ignores the labels in this file.
         Some(path) => {
@@ -101,8 +101,8 @@ fn load_roots(trusted_ca: Option<&Path>) -> Result<Roots, String> {
     }
     if roots.subjects().next().is_none() {
         return Err(match trusted_ca {
-            Some(path) => format!("{} has no valid CA certificate in PEM format", path.display()),
-            None => "the system has no trusted CA certificates: set a trusted CA file".to_owned(),
+            Some(path) => LoadError::NoTrustedCa(path.to_owned()),
+            None => LoadError::NoSystemCa,
         });
     }
     Ok(roots)
@@ -149,7 +149,7 @@ fn verify_tls13_signature(
 pub(crate) struct RevocationList(Arc<Reloading<BTreeSet<Vec<u8>>>>);
 
 impl RevocationList {
-    pub(crate) fn load(path: &Path) -> Result<Self, String> {
+    pub(crate) fn load(path: &Path) -> Result<Self, LoadError> {
         let path = path.to_owned();
         Ok(Self(Arc::new(Reloading::new(vec![path.clone()], move || revoked_serials(&path))?)))
     }
@@ -164,12 +164,12 @@ impl RevocationList {
 }
 
 /// The serial numbers in a revocation list, which may be in DER or PEM.
-fn revoked_serials(path: &Path) -> Result<BTreeSet<Vec<u8>>, String> {
+fn revoked_serials(path: &Path) -> Result<BTreeSet<Vec<u8>>, LoadError> {
     let bytes = files::read(path)?;
     let block = pem::blocks(&bytes, path).into_iter().find(|block| block.label == "X509 CRL");
     let der = block.map_or(bytes, |block| block.contents);
     let (_, list) = x509_parser::parse_x509_crl(&der)
-        .map_err(|_| format!("{} is no revocation list in PEM or DER format", path.display()))?;
+        .map_err(|_| LoadError::InvalidRevocationList(path.to_owned()))?;
     Ok(list.iter_revoked_certificates().map(|entry| entry.user_certificate.to_bytes_be()).collect())
 }
 
@@ -187,7 +187,7 @@ impl ClientVerifier {
         options: &TlsOptions,
         provider: &CryptoProvider,
         revoked: Option<RevocationList>,
-    ) -> Result<Self, String> {
+    ) -> Result<Self, LoadError> {
         let trust = Trust::load(options, provider)?;
         let root_subjects = trust.roots.subjects().cloned().map(Into::into).collect();
         Ok(Self { trust, root_subjects, revoked })
@@ -249,7 +249,7 @@ impl ServerVerifier {
     pub(crate) fn load(
         options: &TlsOptions,
         provider: &Arc<CryptoProvider>,
-    ) -> Result<Self, String> {
+    ) -> Result<Self, LoadError> {
         let algorithms = provider.signature_verification_algorithms;
         if options.skip_server_verification {
             return Ok(Self { algorithms, trust: None });
