@@ -4,6 +4,7 @@ use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::time::Duration;
 
+use castd_launcher::{FreePort, ServerProcess};
 use castd_proto::etcdserverpb::kv_client::KvClient;
 use castd_proto::etcdserverpb::lease_client::LeaseClient;
 use castd_proto::etcdserverpb::maintenance_client::MaintenanceClient;
@@ -11,7 +12,7 @@ use castd_proto::etcdserverpb::{
     LeaseGrantRequest, LeaseKeepAliveRequest, PutRequest, StatusRequest,
 };
 
-use super::cluster::{FreePort, MemberProcess, TestCluster};
+use super::cluster::TestCluster;
 
 /// Much longer than elections and reconnects.
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -69,7 +70,7 @@ async fn put_with_retries(cluster: &TestCluster, n: usize, key: &str) {
 
 /// Restarts the second of three members, and then stops the third. Each time the first is needed
 /// for a majority: its vote, its log, and new connections. Returns the second member.
-async fn stop_others_in_turn(cluster: &TestCluster, others: [MemberProcess; 2]) -> MemberProcess {
+async fn stop_others_in_turn(cluster: &TestCluster, others: [ServerProcess; 2]) -> ServerProcess {
     let [second, third] = others;
     drop(second);
     put_with_retries(cluster, 2, "without the second").await;
@@ -88,7 +89,7 @@ async fn member_stays_in_quorum_when_clients_use_all_their_descriptors() {
     let mut first = cluster.start_with_file_limit(0, &members, DESCRIPTORS, &[]);
     let mut others = [1, 2].map(|n| cluster.start(n, &members, &[]));
     first.wait_until_ready();
-    others.iter_mut().for_each(MemberProcess::wait_until_ready);
+    others.iter_mut().for_each(ServerProcess::wait_until_ready);
 
     let address = cluster.members[0].client_url.trim_start_matches("http://");
     let connections = silent_connections(address, DESCRIPTORS + 100);
@@ -112,7 +113,7 @@ async fn silent_connections_do_not_exhaust_descriptors_of_other_listeners() {
     let mut first = cluster.start_with_file_limit(0, &members, DESCRIPTORS, &flags);
     let mut others = [1, 2].map(|n| cluster.start(n, &members, &[]));
     first.wait_until_ready();
-    others.iter_mut().for_each(MemberProcess::wait_until_ready);
+    others.iter_mut().for_each(ServerProcess::wait_until_ready);
 
     // On all listeners at once: each has its own limit.
     let address = |url: &str| url.trim_start_matches("http://").to_owned();
@@ -132,11 +133,11 @@ async fn silent_connections_do_not_exhaust_descriptors_of_other_listeners() {
 async fn followers_forward_keep_alives_despite_client_stream_limit() {
     let cluster = TestCluster::new(3);
     let members = [0, 1, 2];
-    let mut all: Vec<MemberProcess> = members
+    let mut all: Vec<ServerProcess> = members
         .iter()
         .map(|n| cluster.start(*n, &members, &["--max-concurrent-streams", "1"]))
         .collect();
-    all.iter_mut().for_each(MemberProcess::wait_until_ready);
+    all.iter_mut().for_each(ServerProcess::wait_until_ready);
     let mut lease = LeaseClient::new(cluster.channel(0).await);
     let grant = LeaseGrantRequest { ttl: 60, id: 0 };
     let id = lease.lease_grant(grant).await.unwrap().into_inner().id;

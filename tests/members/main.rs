@@ -6,6 +6,7 @@ mod docs;
 mod limits;
 mod stop;
 
+use castd_launcher::ServerProcess;
 use castd_proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use castd_proto::etcdserverpb::kv_client::KvClient;
 use castd_proto::etcdserverpb::request_op::Request;
@@ -15,7 +16,7 @@ use castd_proto::etcdserverpb::{
 };
 use tonic::Code;
 
-use cluster::{MemberProcess, TestCluster, start_members};
+use cluster::{TestCluster, start_members};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn promoted_learner_replaces_removed_member() {
@@ -107,7 +108,7 @@ async fn member_without_data_does_not_start_while_others_restart() {
     let (log, status) = cluster.start(2, &[0, 1, 2], &[]).wait_for_exit();
     assert!(log.contains("has already been bootstrapped"), "{log}");
     assert_eq!(status.code(), Some(1));
-    others.iter_mut().for_each(MemberProcess::wait_until_ready);
+    others.iter_mut().for_each(ServerProcess::wait_until_ready);
 }
 
 /// Changes five bytes so that their checksum stays the same: adds the polynomial of CRC32C.
@@ -163,7 +164,7 @@ async fn corrupt_check_stops_only_member_with_different_store() {
     // With the check, members that start together do not wait for each other.
     let check = ["--feature-gates=InitialCorruptCheck=true"];
     let mut others = [0, 1].map(|n| cluster.start(n, &[0, 1, 2], &check));
-    others.iter_mut().for_each(MemberProcess::wait_until_ready);
+    others.iter_mut().for_each(ServerProcess::wait_until_ready);
     let (log, status) = cluster.start(2, &[0, 1, 2], &check).wait_for_exit();
     assert!(log.contains("found data inconsistency with peers"), "{log}");
     assert_eq!(status.code(), Some(1));

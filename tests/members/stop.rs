@@ -7,6 +7,7 @@ use std::sync::mpsc::{self, RecvTimeoutError};
 use std::thread;
 use std::time::Duration;
 
+use castd_launcher::ServerProcess;
 use castd_proto::etcdserverpb::lease_client::LeaseClient;
 use castd_proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use castd_proto::etcdserverpb::watch_client::WatchClient;
@@ -16,15 +17,15 @@ use castd_proto::etcdserverpb::{
     WatchCreateRequest, WatchRequest, WatchResponse,
 };
 use futures::{StreamExt, stream};
-use rustix::process::{Signal, kill_process};
+use rustix::process::{Pid, Signal, kill_process};
 use tonic::transport::Channel;
 use tonic::{Code, Status, Streaming};
 
-use super::cluster::{MemberProcess, TestCluster, start_members};
+use super::cluster::{TestCluster, start_members};
 
 const SIGTERM: i32 = 15;
 
-fn wait_until_terminated(member: MemberProcess) {
+fn wait_until_terminated(member: ServerProcess) {
     let (log, status) = member.wait_for_exit();
     assert_eq!(status.signal(), Some(SIGTERM), "{log}");
     assert!(!log.contains("client connections that have not ended"), "{log}");
@@ -37,7 +38,7 @@ fn member_retries_name_lookup_until_sigterm() {
     let mut member = cluster.start(0, &[0], &elsewhere);
     member.wait_for_log("failed to resolve URL Host");
     member.wait_for_log("failed to resolve URL Host");
-    member.terminate();
+    send(&member, Signal::TERM);
     wait_until_terminated(member);
 }
 
@@ -47,9 +48,9 @@ fn unused_signals_do_not_end_member() {
     let mut member = cluster.start(0, &[0], &[]);
     member.wait_for_log("started member");
     for signal in [Signal::USR1, Signal::USR2, Signal::ALARM] {
-        member.signal(signal);
+        send(&member, signal);
     }
-    member.terminate();
+    send(&member, Signal::TERM);
     wait_until_terminated(member);
 }
 
@@ -74,7 +75,7 @@ fn first_process_of_container_stops_during_name_lookup() {
     let (opened, opening) = mpsc::sync_channel(1);
     thread::spawn(move || opened.send(File::options().write(true).open(aliases)));
     let _pipe = opening.recv_timeout(LOOKUP_MAX).expect("the lookup starts").unwrap();
-    let first = member.child_pid();
+    let first = child_pid(&member);
     let (ended, ending) = mpsc::sync_channel::<()>(1);
     let watchdog = thread::spawn(move || {
         if ending.recv_timeout(LOOKUP_MAX) == Err(RecvTimeoutError::Timeout) {
@@ -140,7 +141,7 @@ async fn stop_does_not_wait_for_open_streams() {
         }
         renewals.push(keep_alive(channel).await);
     }
-    member.terminate();
+    send(&member, Signal::TERM);
     wait_until_terminated(member);
     for mut watch in watches {
         assert_unavailable(&watch.message().await.unwrap_err());
@@ -148,4 +149,16 @@ async fn stop_does_not_wait_for_open_streams() {
     for mut renewals in renewals {
         assert_unavailable(&renewals.message().await.unwrap_err());
     }
+}
+
+fn send(member: &ServerProcess, signal: Signal) {
+    let pid = Pid::from_raw(member.id().cast_signed()).unwrap();
+    kill_process(pid, signal).unwrap();
+}
+
+/// The id of the member's process, if it was started with a launcher that is still running.
+fn child_pid(launcher: &ServerProcess) -> Pid {
+    let id = launcher.id();
+    let children = std::fs::read_to_string(format!("/proc/{id}/task/{id}/children")).unwrap();
+    Pid::from_raw(children.trim().parse().unwrap()).unwrap()
 }

@@ -1,4 +1,4 @@
-//! A free port for a server. The tests of other packages include this file too.
+//! A free port for a server. The tests' launcher includes this file too.
 
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -10,25 +10,30 @@ use tokio::net::TcpSocket;
 /// It is taken by a socket that does not listen. Linux lets a server listen on the same port, as
 /// both have `SO_REUSEADDR`, but no longer gives the port to others that ask for any free one.
 #[derive(Debug)]
-pub(crate) struct FreePort {
+pub struct FreePort {
     address: SocketAddr,
     _socket: TcpSocket,
 }
 
 impl FreePort {
-    pub(crate) fn find() -> io::Result<Self> {
+    /// Reserves a port.
+    ///
+    /// # Errors
+    /// When the system has no free port or file descriptor.
+    pub fn find() -> io::Result<Self> {
         let socket = TcpSocket::new_v4()?;
         socket.set_reuseaddr(true)?;
         socket.bind((Ipv4Addr::LOCALHOST, 0).into())?;
         Ok(Self { address: socket.local_addr()?, _socket: socket })
     }
 
-    #[allow(dead_code, reason = "some tests that include this file need only the URL")]
-    pub(crate) fn address(&self) -> SocketAddr {
+    /// The address, for a server to listen on.
+    pub fn address(&self) -> SocketAddr {
         self.address
     }
 
-    pub(crate) fn url(&self) -> String {
+    /// The address with the scheme `http`.
+    pub fn url(&self) -> String {
         format!("http://{}", self.address)
     }
 }

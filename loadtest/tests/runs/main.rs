@@ -6,9 +6,6 @@ mod chaos;
 mod empty;
 #[cfg(test)]
 mod etcd;
-
-#[path = "../../src/cluster/free_port.rs"]
-mod free_port;
 #[cfg(test)]
 mod sim;
 #[cfg(test)]

@@ -1,52 +1,40 @@
 //! Servers under load, and the program that is tested.
 
-use std::io::{BufRead, BufReader, Read};
+use std::io::{BufRead, BufReader};
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Output, Stdio};
+use std::process::{Command, Output, Stdio};
 
+use castd_launcher::{MemberConfig, ServerProcess, initial_cluster};
 use serde_json::Value;
-
-use crate::free_port::FreePort;
 
 pub(crate) const LOADTEST: &str = env!("CARGO_BIN_EXE_loadtest");
 
 /// A server's process, which is killed at the end of the test.
 pub(crate) struct Server {
-    child: Child,
+    process: ServerProcess,
     pub(crate) endpoint: String,
-    _dir: Option<tempfile::TempDir>,
-    _ports: Vec<FreePort>,
+    _member: Option<(MemberConfig, tempfile::TempDir)>,
 }
 
 impl Server {
     pub(crate) fn pid(&self) -> String {
-        self.child.id().to_string()
+        self.process.id().to_string()
     }
 
     pub(crate) fn kill(&mut self) {
-        self.child.kill().unwrap();
-        self.child.wait().unwrap();
-    }
-}
-
-impl Drop for Server {
-    fn drop(&mut self) {
-        let _ = self.child.kill();
-        let _ = self.child.wait();
+        self.process.kill();
     }
 }
 
 /// Starts the server of empty calls on a free port, which it prints.
 pub(crate) fn empty_server() -> Server {
-    let mut child = Command::new(LOADTEST)
-        .args(["empty-server", "--listen", "127.0.0.1:0"])
-        .stdout(Stdio::piped())
-        .spawn()
-        .unwrap();
+    let mut command = Command::new(LOADTEST);
+    command.args(["empty-server", "--listen", "127.0.0.1:0"]).stdout(Stdio::piped());
+    let mut process = ServerProcess::spawn(&mut command);
     let mut line = String::new();
-    BufReader::new(child.stdout.take().unwrap()).read_line(&mut line).unwrap();
+    BufReader::new(process.take_stdout().unwrap()).read_line(&mut line).unwrap();
     let port = line.split([':', ',']).nth(1).unwrap();
-    Server { child, endpoint: format!("127.0.0.1:{port}"), _dir: None, _ports: Vec::new() }
+    Server { process, endpoint: format!("127.0.0.1:{port}"), _member: None }
 }
 
 /// The path of etcd.
@@ -60,28 +48,12 @@ pub(crate) fn reference_etcd() -> PathBuf {
 /// Starts etcd and waits until its log says that it is ready.
 pub(crate) fn etcd(binary: &Path) -> Server {
     let dir = tempfile::tempdir().unwrap();
-    let ports = vec![FreePort::find().unwrap(), FreePort::find().unwrap()];
-    let client = ports[0].url();
-    let peer = ports[1].url();
-    let mut child = Command::new(binary)
-        .arg("--data-dir")
-        .arg(dir.path().join("data"))
-        .args(["--listen-client-urls", &client, "--advertise-client-urls", &client])
-        .args(["--listen-peer-urls", &peer, "--initial-advertise-peer-urls", &peer])
-        .args(["--initial-cluster", &format!("default={peer}")])
-        .stdout(Stdio::null())
-        .stderr(Stdio::piped())
-        .spawn()
-        .unwrap();
-    let mut log = BufReader::new(child.stderr.take().unwrap());
-    let mut line = String::new();
-    while !line.contains("ready to serve client requests") {
-        line.clear();
-        assert_ne!(log.read_line(&mut line).unwrap(), 0, "etcd exited before it was ready");
-    }
-    // With a full pipe etcd would block.
-    std::thread::spawn(move || log.read_to_end(&mut Vec::new()));
-    Server { child, endpoint: client, _dir: Some(dir), _ports: ports }
+    let member = MemberConfig::new("default");
+    let mut command = Command::new(binary);
+    member.add_flags(&mut command, &dir.path().join("data"), &initial_cluster([&member]));
+    let mut process = ServerProcess::spawn(&mut command);
+    process.wait_until_ready();
+    Server { process, endpoint: member.client_url.clone(), _member: Some((member, dir)) }
 }
 
 pub(crate) fn loadtest(arguments: &str) -> Output {

@@ -5,6 +5,7 @@ use std::io::Write;
 use std::net::TcpStream;
 use std::time::{Duration, Instant};
 
+use castd_launcher::ServerProcess;
 use castd_proto::etcdserverpb::alarm_request::AlarmAction;
 use castd_proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use castd_proto::etcdserverpb::watch_client::WatchClient;
@@ -14,7 +15,7 @@ use castd_proto::etcdserverpb::{
 };
 
 use super::{check_page, code, section};
-use crate::cluster::{MemberProcess, TestCluster};
+use crate::cluster::TestCluster;
 
 const COLUMNS: [&str; 4] = ["name", "type", "labels", "meaning"];
 
@@ -35,7 +36,7 @@ async fn page_is_current() {
     let urls: Vec<&str> = cluster.members.iter().map(|member| &member.client_url[..]).collect();
     let flags = ["--metrics=extensive", "--auto-tls"];
     let mut members = [0, 1].map(|n| cluster.start(n, &[0, 1], &flags));
-    members.iter_mut().for_each(MemberProcess::wait_until_ready);
+    members.iter_mut().for_each(ServerProcess::wait_until_ready);
     cause_events(&cluster).await;
     wait_for_family(urls[0], "etcd_cluster_version").await;
     wait_for_family(urls[0], "castd_watch_lag_revisions").await;

@@ -7,43 +7,33 @@
 //! With `CASTD_MEMBERS=3` a server has three members, and clients use all of them.
 
 use std::env;
-use std::fs::{self, File};
-use std::path::PathBuf;
-use std::process::{Child, Command, Stdio};
-use std::time::{Duration, Instant};
+use std::process::Command;
 
-use etcd_client::{Client, ConnectOptions, Error};
+use castd_launcher::{MemberConfig, ServerProcess, initial_cluster};
+use etcd_client::{Client, ConnectOptions};
 use tempfile::TempDir;
-
-#[path = "../../../../loadtest/src/cluster/free_port.rs"]
-mod free_port;
-
-use free_port::FreePort;
-
-/// Limit for the time from the start of a member to its first response.
-const READY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A server with one or more members. Drop kills its processes and removes their
 /// directories.
 pub struct Server {
-    members: Vec<Member>,
+    /// Comes first, so that the processes end before their directories are removed.
+    processes: Vec<ServerProcess>,
+    members: Vec<MemberConfig>,
+    directory: TempDir,
 }
 
 impl Server {
     /// Starts the server with empty directories and waits until every member is ready.
     pub async fn start() -> Self {
-        let mut members: Vec<Member> = (1..=member_count()).map(Member::new).collect();
-        let pairs: Vec<String> =
-            members.iter().map(|m| format!("{}={}", m.name, m.peer.url())).collect();
-        let initial_cluster = pairs.join(",");
-        for member in &mut members {
-            member.initial_cluster.clone_from(&initial_cluster);
-            member.launch();
+        let members = (1..=member_count()).map(|n| MemberConfig::new(format!("m{n}"))).collect();
+        let directory = TempDir::new().expect("a temporary directory");
+        let mut server = Self { processes: Vec::new(), members, directory };
+        let starting: Vec<ServerProcess> =
+            server.members.iter().map(|member| server.launch(member)).collect();
+        for process in starting {
+            server.processes.push(ready(process).await);
         }
-        for member in &members {
-            member.wait_until_ready().await;
-        }
-        Self { members }
+        server
     }
 
     /// Number of members.
@@ -55,15 +45,13 @@ impl Server {
     /// The client URLs of all members.
     #[must_use]
     pub fn urls(&self) -> Vec<String> {
-        self.members.iter().map(|member| member.client.url()).collect()
+        self.members.iter().map(|member| member.client_url.clone()).collect()
     }
 
     /// Kills a member with SIGKILL and restarts it with the same directory.
     pub async fn kill_and_restart(&mut self) {
-        let member = &mut self.members[0];
-        member.kill();
-        member.launch();
-        member.wait_until_ready().await;
+        self.processes[0].kill();
+        self.processes[0] = ready(self.launch(&self.members[0])).await;
     }
 
     /// Connects a new client to all members.
@@ -79,93 +67,24 @@ impl Server {
     async fn connect(&self, options: Option<ConnectOptions>) -> Client {
         Client::connect(self.urls(), options).await.expect("a connection")
     }
-}
 
-struct Member {
-    name: String,
-    client: FreePort,
-    peer: FreePort,
-    initial_cluster: String,
-    directory: TempDir,
-    process: Option<Child>,
-}
-
-impl Member {
-    fn new(number: usize) -> Self {
-        Self {
-            name: format!("m{number}"),
-            client: FreePort::find().expect("a free port"),
-            peer: FreePort::find().expect("a free port"),
-            initial_cluster: String::new(),
-            directory: TempDir::new().expect("a temporary directory"),
-            process: None,
-        }
-    }
-
-    fn launch(&mut self) {
+    fn launch(&self, member: &MemberConfig) -> ServerProcess {
         let binary =
             env::var_os("CASTD_BIN").expect("CASTD_BIN must name the server binary to test");
-        let log = File::options()
-            .create(true)
-            .append(true)
-            .open(self.log_path())
-            .expect("a log file can be written");
-        let Self { name, client, peer, initial_cluster, .. } = self;
-        let (client, peer) = (client.url(), peer.url());
-        let process = Command::new(binary)
-            .arg(format!("--name={name}"))
-            .arg("--data-dir")
-            .arg(self.directory.path().join("data"))
-            .arg(format!("--listen-client-urls={client}"))
-            .arg(format!("--advertise-client-urls={client}"))
-            .arg(format!("--listen-peer-urls={peer}"))
-            .arg(format!("--initial-advertise-peer-urls={peer}"))
-            .arg(format!("--initial-cluster={initial_cluster}"))
-            .stdin(Stdio::null())
-            .stdout(Stdio::null())
-            .stderr(log)
-            .spawn()
-            .expect("the binary starts");
-        self.process = Some(process);
-    }
-
-    /// Kills the process, if it is running.
-    fn kill(&mut self) {
-        if let Some(mut process) = self.process.take() {
-            // Both fail only if the process has already exited.
-            let _ = process.kill();
-            let _ = process.wait();
-        }
-    }
-
-    async fn wait_until_ready(&self) {
-        let deadline = Instant::now() + READY_TIMEOUT;
-        loop {
-            match self.try_read().await {
-                Ok(()) => return,
-                Err(error) if Instant::now() > deadline => {
-                    let log = fs::read_to_string(self.log_path()).unwrap_or_default();
-                    panic!("not ready within {READY_TIMEOUT:?}: {error}\n{log}");
-                }
-                Err(_) => tokio::time::sleep(Duration::from_millis(20)).await,
-            }
-        }
-    }
-
-    async fn try_read(&self) -> Result<(), Error> {
-        let mut client = Client::connect([self.client.url()], None).await?;
-        client.get("ready", None).await.map(drop)
-    }
-
-    fn log_path(&self) -> PathBuf {
-        self.directory.path().join("server.log")
+        let mut command = Command::new(binary);
+        let data_dir = self.directory.path().join(&member.name);
+        member.add_flags(&mut command, &data_dir, &initial_cluster(&self.members));
+        ServerProcess::spawn(&mut command)
     }
 }
 
-impl Drop for Member {
-    fn drop(&mut self) {
-        self.kill();
-    }
+/// Waits on another thread, so that the tasks of the clients keep running.
+async fn ready(mut process: ServerProcess) -> ServerProcess {
+    let waiting = tokio::task::spawn_blocking(move || {
+        process.wait_until_ready();
+        process
+    });
+    waiting.await.expect("the member starts")
 }
 
 /// `CASTD_MEMBERS`, or 1.
