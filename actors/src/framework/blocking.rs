@@ -6,7 +6,7 @@ use tokio::runtime::Handle;
 use super::Error;
 
 /// Runs `work` on a thread that may wait for the disk. The simulator, which has no runtime, runs it
-/// here.
+/// on the calling thread.
 ///
 /// # Errors
 /// [`Error::Stopped`] when the member stops.

@@ -17,7 +17,7 @@ const TICK_TOLERANCE: Duration = Duration::from_millis(5);
 
 type Callback<A> = Box<dyn FnOnce(&mut A, &mut Context<A>)>;
 
-/// The [`Driver`](super::Driver) passes it to each step and callback of actor `A`.
+/// The time, timers and futures of actor `A`. The [`Driver`](super::Driver) passes the context to each step and callback.
 pub struct Context<A> {
     clock: Clock,
     /// Causes another turn.
@@ -152,8 +152,11 @@ impl<A: 'static> Context<A> {
     /// turn, so that the messages that have arrived meanwhile are handled first.
     pub(super) fn run_timers(&mut self, actor: &mut A, began: Instant) {
         let last_due = (began, self.timer_count);
-        while let Some(timer) = self.timers.first_entry().filter(|timer| *timer.key() <= last_due) {
-            timer.remove()(actor, self);
+        while let Some(timer) = self.timers.first_entry()
+            && *timer.key() <= last_due
+        {
+            let callback = timer.remove();
+            callback(actor, self);
         }
     }
 
@@ -167,7 +170,9 @@ impl<A: 'static> Context<A> {
             ready.push(callback);
         }
         let polled = self.futures.len();
-        ready.into_iter().for_each(|callback| callback(actor, self));
+        for callback in ready {
+            callback(actor, self);
+        }
         if self.futures.len() > polled {
             self.wake();
         }

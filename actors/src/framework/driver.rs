@@ -9,7 +9,7 @@ use std::time::Instant;
 
 use super::{Context, FatalReport, Runtime, fail_stop};
 
-/// The most steps in one turn. Then the timers run, and the other actors of the thread.
+/// Maximum number of steps in one turn, so that a flood of messages cannot starve the timers and the other actors of the thread.
 const STEPS_MAX: usize = 16;
 
 /// A state machine with mailboxes. It gets the time from its [`Context`].
@@ -50,10 +50,14 @@ impl<A: Actor> Driver<A> {
         let began = context.now();
         context.begin_turn(waker);
         fail_stop(A::NAME, fatal, || {
-            let is_drained = (0..STEPS_MAX).any(|_| {
+            let mut is_drained = false;
+            for _ in 0..STEPS_MAX {
                 actor.step(context);
-                context.end_step()
-            });
+                is_drained = context.end_step();
+                if is_drained {
+                    break;
+                }
+            }
             if !is_drained {
                 context.wake();
             }

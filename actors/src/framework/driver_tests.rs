@@ -55,7 +55,9 @@ impl World {
     }
 
     fn send(&self, count: usize) {
-        (0..count).for_each(|_| self.mailbox.try_send(()).unwrap());
+        for _ in 0..count {
+            self.mailbox.try_send(()).unwrap();
+        }
     }
 
     fn turn_at(&mut self, now_ms: u64) {

@@ -1,10 +1,10 @@
 //! Mailboxes: the bounded queues between actors.
 //!
 //! Senders hold a [`Mailbox`], the actor holds its [`Inbox`]. An actor on an arbiter reads it in
-//! batches: all messages that arrived while it was busy come as one `Vec`. An
-//! actor with an OS thread of its own has a [`ThreadInbox`]. A full mailbox refuses messages
-//! or makes the sender wait; it never grows. [`Credits`] limit the requests that enter the
-//! actor system, so mailboxes inside can be large enough never to fill.
+//! batches: all messages that arrived while it was busy come as one `Vec`. An actor with an OS
+//! thread of its own has a [`ThreadInbox`]. A full mailbox refuses messages or makes the sender
+//! wait; it never grows. [`Credits`](super::Credits) limit the requests that enter the actor
+//! system, so the mailboxes on the way of a write can be large enough never to fill.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -16,12 +16,11 @@ use crossbeam_channel as crossbeam;
 use futures::Stream;
 use futures::task::AtomicWaker;
 use parking_lot::RwLock;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
+use tokio::sync::{mpsc, oneshot};
 
 use super::Error;
-use super::share::{Share, SharePermit};
 
-/// Messages in one batch at most.
+/// Maximum number of messages in one batch.
 pub(super) const BATCH_MAX: usize = 512;
 
 /// Why a message was not sent. Returns the message.
@@ -47,7 +46,7 @@ impl<M> From<SendError<M>> for Error {
 pub struct MailboxStats {
     /// The mailbox's name, usually that of its actor.
     pub name: String,
-    /// Messages that it holds at most.
+    /// Maximum number of queued messages.
     pub capacity: usize,
     sent: AtomicU64,
     taken: AtomicU64,
@@ -160,7 +159,7 @@ impl<M> Clone for Mailbox<M> {
 }
 
 impl<M> Mailbox<M> {
-    /// Whether both send to the same inbox.
+    /// Whether both mailboxes send to the same inbox.
     pub fn is_same(&self, other: &Self) -> bool {
         self.sender.same_channel(&other.sender)
     }
@@ -294,11 +293,18 @@ impl<M> Inbox<M> {
     pub(super) fn take_and_register(&mut self, waker: &Waker) -> Option<Vec<M>> {
         let mut context = Context::from_waker(waker);
         let mut batch = Vec::new();
-        while let room @ 1.. = BATCH_MAX - batch.len()
-            && let Poll::Ready(1..) = self.receiver.poll_recv_many(&mut context, &mut batch, room)
-        {
+        while batch.len() < BATCH_MAX {
+            let room = BATCH_MAX - batch.len();
+            let polled = self.receiver.poll_recv_many(&mut context, &mut batch, room);
+            if matches!(polled, Poll::Pending | Poll::Ready(0)) {
+                break;
+            }
         }
-        (!batch.is_empty()).then_some(batch).inspect(|batch| self.stats.record_batch(batch.len()))
+        if batch.is_empty() {
+            return None;
+        }
+        self.stats.record_batch(batch.len());
+        Some(batch)
     }
 
     /// The mailbox's counters.
@@ -384,7 +390,7 @@ pub struct ThreadInbox<M> {
 }
 
 impl<M> ThreadInbox<M> {
-    /// The next queued message, if there is one. Wakes `waker` if or when there is a further message.
+    /// The next queued message, if there is one. Wakes `waker` at once if a further message is queued, or else when one arrives.
     pub(super) fn take_and_register(&self, waker: &Waker) -> Option<M> {
         self.waker.register(waker);
         let message = self.receiver.try_recv().ok()?;
@@ -395,7 +401,7 @@ impl<M> ThreadInbox<M> {
         Some(message)
     }
 
-    /// The next queued message, which counts to the same batch as the previous message.
+    /// The next queued message, counted as part of the previous message's batch.
     pub fn try_take_into_batch(&self) -> Option<M> {
         let message = self.receiver.try_recv().ok()?;
         self.stats.taken.fetch_add(1, Relaxed);
@@ -408,54 +414,11 @@ impl<M> ThreadInbox<M> {
     }
 }
 
-/// Memory of a pending request beside its data: its stream, its call and its log entry.
-/// Measured: 7 KB with 5,000 puts that wait for a leader.
-pub const REQUEST_OVERHEAD_BYTES: usize = 8192;
-
-/// Limits the memory of all pending requests. A request holds a [`Permit`] until it is
-/// answered.
-#[derive(Clone, Debug)]
-pub struct Credits {
-    kib: Arc<Semaphore>,
-    total_bytes: usize,
-}
-
-/// The share of one request in the [`Credits`], released on drop.
-#[derive(Debug)]
-pub struct Permit {
-    _kib: OwnedSemaphorePermit,
-    _share: Option<SharePermit>,
-}
-
-impl Permit {
-    /// Waits until a request with `bytes` of data also has its place in `share`. `None` if that is full.
-    pub async fn within(self, share: &Arc<Share>, bytes: usize) -> Option<Self> {
-        Some(Self { _share: Some(share.acquire(bytes + REQUEST_OVERHEAD_BYTES).await?), ..self })
-    }
-}
-
-impl Credits {
-    /// Allows `bytes` for all requests together, their overhead included.
-    pub fn new(bytes: usize) -> Self {
-        Self { kib: Arc::new(Semaphore::new(bytes / 1024)), total_bytes: bytes }
-    }
-
-    /// The share of a new connection. It leaves a quarter of the credits to the others.
-    pub fn new_share(&self) -> Arc<Share> {
-        Share::new(self.total_bytes / 4 * 3)
-    }
-
-    /// A permit for a request with `bytes` of data; `None` when the limit is reached.
-    pub fn try_acquire(&self, bytes: usize) -> Option<Permit> {
-        let kib = u32::try_from((bytes + REQUEST_OVERHEAD_BYTES).div_ceil(1024)).ok()?;
-        let kib = Arc::clone(&self.kib).try_acquire_many_owned(kib).ok()?;
-        Some(Permit { _kib: kib, _share: None })
-    }
-}
-
 #[cfg(test)]
 mod tests {
-    use futures::StreamExt;
+    use std::pin::pin;
+
+    use futures::{FutureExt, StreamExt};
 
     use super::*;
 
@@ -494,13 +457,25 @@ mod tests {
     }
 
     #[test]
-    fn credits_limit_bytes_including_overhead() {
-        let credits = Credits::new(24 * 1024);
-        let first = credits.try_acquire(5000).expect("13 of 24 KiB");
-        assert!(credits.try_acquire(5000).is_none(), "24 KiB would be exceeded");
-        let second = credits.try_acquire(10).expect("9 more KiB");
-        assert!(credits.try_acquire(0).is_none(), "2 KiB are less than the overhead");
-        drop((first, second));
-        assert!(credits.try_acquire(16 * 1024).is_some());
+    fn ask_waits_for_room_and_for_the_answer() {
+        let (mailbox, mut inbox) = MailboxRegistry::default().mailbox("test", 1);
+        let _first = mailbox.try_ask(|reply| reply);
+        let mut second = pin!(mailbox.ask(|reply| reply));
+        assert_eq!(second.as_mut().now_or_never(), None);
+        assert_eq!(inbox.try_take().unwrap().len(), 1);
+        assert_eq!(second.as_mut().now_or_never(), None);
+        inbox.try_take().unwrap().remove(0).send(7).unwrap();
+        assert_eq!(second.now_or_never(), Some(Ok(7)));
+    }
+
+    #[test]
+    fn try_ask_fails_when_mailbox_is_full_or_actor_has_ended() {
+        let (mailbox, inbox) = MailboxRegistry::default().mailbox::<oneshot::Sender<()>>("test", 1);
+        let ask = || mailbox.try_ask(|reply| reply);
+        let queued = ask();
+        assert_eq!(ask().now_or_never(), Some(Err(Error::TooManyRequests)));
+        drop(inbox);
+        assert_eq!(queued.now_or_never(), Some(Err(Error::Stopped)));
+        assert_eq!(ask().now_or_never(), Some(Err(Error::Stopped)));
     }
 }

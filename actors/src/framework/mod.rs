@@ -1,10 +1,71 @@
-//! What all actors use: mailboxes, the driver, supervision, published snapshots, and the error table of
-//! [`castd_storage`]. Nothing here decides anything about data.
+//! Runs the same actors on threads in a member, and in virtual time in the simulator.
+//!
+//! The worst bugs of a replicated store need a rare order of messages, timeouts and crashes. To
+//! find them, the simulator must run the real actors, choose that order, and repeat it from a seed.
+//!
+//! actix provides the threads that actors share, its *arbiters*, and schedules the actors on them.
+//! But its handlers get one message at a time, when actix chooses, and its timers use real time.
+//! So the ten actors do not implement `actix::Handler`. Each implements [`Actor::step`], which
+//! takes all waiting messages as one batch, and gets the time and timers from a [`Context`].
+//!
+//! A [`Driver`] owns one actor and runs it in *turns*. In a member, [`Runtime`] makes the driver an
+//! actix actor, or gives it a thread of its own if it must wait for the disk. The simulator calls
+//! [`Driver::turn`] itself. PeerTransport is the one actor that it replaces, by a simulated network.
+//!
+//! A complete actor, run as in the simulator:
+//!
+//! ```
+//! use std::task::Waker;
+//!
+//! use castd_actors::framework::{Actor, Context, Driver, Inbox, MailboxRegistry, Runtime};
+//! use tokio::sync::oneshot;
+//!
+//! enum CounterMessage {
+//!     Add(u64),
+//!     Total(oneshot::Sender<u64>),
+//! }
+//!
+//! struct Counter {
+//!     inbox: Inbox<CounterMessage>,
+//!     total: u64,
+//! }
+//!
+//! impl Actor for Counter {
+//!     const NAME: &'static str = "counter";
+//!
+//!     fn step(&mut self, context: &mut Context<Self>) {
+//!         let Some(batch) = context.take_batch(&mut self.inbox) else { return };
+//!         for message in batch {
+//!             match message {
+//!                 CounterMessage::Add(amount) => self.total += amount,
+//!                 CounterMessage::Total(reply) => {
+//!                     // Fails if the caller no longer waits.
+//!                     let _ = reply.send(self.total);
+//!                 }
+//!             }
+//!         }
+//!     }
+//! }
+//!
+//! let (mailbox, inbox) = MailboxRegistry::default().mailbox("counter", 2);
+//! let mut driver = Driver::new(Counter { inbox, total: 0 }, &Runtime::default());
+//!
+//! assert!(mailbox.try_send(CounterMessage::Add(5)).is_ok());
+//! let total = mailbox.try_ask(CounterMessage::Total);
+//! // Backpressure: the mailbox holds two messages, and refuses a third.
+//! assert!(mailbox.try_send(CounterMessage::Add(1)).is_err());
+//!
+//! driver.turn(Waker::noop());
+//! assert_eq!(futures::executor::block_on(total), Ok(5));
+//! ```
+//!
+//! State that many threads read is not asked for. Its owner publishes it with a [`Publisher`].
 
 mod arbiter;
 mod blocking;
 mod clock;
 mod context;
+mod credits;
 mod driver;
 mod mailbox;
 mod published;
@@ -23,10 +84,10 @@ pub use blocking::run_blocking;
 pub use clock::Clock;
 pub(crate) use clock::timer_now;
 pub use context::Context;
+pub use credits::{Credits, Permit, REQUEST_OVERHEAD_BYTES};
 pub use driver::{Actor, Driver};
 pub use mailbox::{
-    Answer, Credits, Inbox, Mailbox, MailboxRegistry, MailboxStats, Permit, REQUEST_OVERHEAD_BYTES,
-    SendError, ThreadInbox, ThreadMailbox,
+    Answer, Inbox, Mailbox, MailboxRegistry, MailboxStats, SendError, ThreadInbox, ThreadMailbox,
 };
 pub use published::{Published, Publisher};
 pub use runtime::Runtime;

@@ -72,7 +72,7 @@ impl Runtime {
 /// whole time slice to another process.
 struct Parker {
     thread: Thread,
-    /// The thread's own token is not enough, because a blocking send can consume that token.
+    /// The thread's park token is not enough, because a blocking send also parks the thread and can consume the token.
     is_woken: AtomicBool,
 }
 
@@ -123,7 +123,7 @@ impl<A: Actor> ActorFuture<Driver<A>> for Turns {
             return Poll::Ready(());
         }
         let Some(deadline) = driver.deadline() else { return Poll::Pending };
-        // A timer that is too early stays: one empty turn costs less than a reset in every turn.
+        // A timer that fires before the deadline is not reset: one empty turn costs less than a reset in every turn.
         if self.timer.is_elapsed() || deadline < self.timer.deadline().into_std() {
             self.timer.as_mut().reset(deadline.into());
         }

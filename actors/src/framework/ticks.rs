@@ -7,7 +7,7 @@ use tokio::time::{Instant, MissedTickBehavior, interval_at};
 use tokio_stream::wrappers::IntervalStream;
 
 /// A tick after each interval from now on. Ticks that were missed while the process was
-/// paused come as one: a burst of them would look like elapsed time and end in timeouts.
+/// paused come as one tick: a burst of them would look like elapsed time and end in timeouts.
 pub fn ticks(interval: Duration) -> impl Stream<Item = ()> {
     let mut ticks = interval_at(Instant::now() + interval, interval);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
