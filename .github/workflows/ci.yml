@@ -8,18 +8,52 @@ on:
 permissions:
   contents: read
 
+env:
+  # The rust-version of Cargo.toml. A newer clippy has new lints, which -D warnings turns into errors.
+  RUSTUP_TOOLCHAIN: 1.95.0
+
 jobs:
-  ci:
-    # The image has Rust, Go, Python, Node and Java.
+  quick:
     runs-on: ubuntu-24.04
-    timeout-minutes: 120
+    timeout-minutes: 60
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal --component clippy,rustfmt
+      - uses: Swatinem/rust-cache@v2
+      - run: .ci/run --quick
+
+  full:
+    needs: quick
+    runs-on: ubuntu-24.04
+    timeout-minutes: 150
+    container:
+      # The scripts install Debian 12's packages: its etcd is 3.4, and its chromium is no snap.
+      image: rust:1.95.0-bookworm
+      # The tests create network namespaces, cgroups, mounts and containers. --init reaps their orphans.
+      options: --privileged --init --cgroupns host --volume /tmp
+    env:
+      CASTD_REQUIRE_ADVISORIES: 1
+      # A container is used once, so a copy of the builds would only fill the disk.
+      CASTD_CI_CACHE: ''
     steps:
       - uses: actions/checkout@v4
         with:
           # The upgrade tests build earlier commits.
           fetch-depth: 0
           persist-credentials: false
+      - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
+      - run: rustup component add clippy rustfmt
+      - run: |
+          apt-get update -qq
+          apt-get install -y -qq --no-install-recommends default-jdk-headless jq maven python3-dev python3-venv
+      - uses: actions/setup-go@v5
+        with:
+          go-version-file: tests/go/go.mod
+          cache: false
+      - uses: actions/setup-node@v4
+        with:
+          node-version: 20
       - uses: mamba-org/setup-micromamba@v2
-      - run: rustup update stable
-      # The tests need root for network namespaces, cgroups and mounts.
-      - run: sudo --preserve-env env "PATH=$PATH" "HOME=$HOME" .ci/run
+      - run: .ci/run
